@@ -19,7 +19,9 @@ void bind_partition(nb::module_& module) {
         options.shards = shards.value_or(options.shards);
         return call_runtime([&] { return partition(data, options, peers, seed); });
       },
-      nb::arg(), nb::arg(), nb::arg(), nb::arg(), nb::arg().none(), nb::arg().none(), nb::arg(), nb::arg());
+      "samples"_a, "labels"_a, "peers"_a, "scheme"_a, "alpha"_a.none(), "shards"_a.none(), "min_samples"_a,
+      "seed"_a,
+      "Returns the sample indices of each peer. ``labels`` is empty or numbers the classes from 0.");
 }
 
 }  // namespace gossamer

@@ -1,5 +1,5 @@
 // Binds the simulator for training scripts, and the reader of output directories.
-#include "python/binding.h"
+#include "python/python_worker.h"
 #include "runtime/monitoring/collector/output_dir.h"
 #include "runtime/monitoring/metrics/summary.h"
 #include "simulator/fiber.h"
@@ -49,7 +49,8 @@ void raise_terminated(const std::exception_ptr& exception, void* type) {
 }
 
 // `script` returns None, or the code and message of its error.
-void run_process(sim::ScriptProcess& process, const nb::callable& script) {
+void run_process(sim::ScriptProcess& process,
+                 const Callback<std::optional<std::pair<Errc, nb::bytes>>()>& script) {
   const nb::gil_scoped_release release;
   process.run([&] {
     Result<> result;
@@ -69,60 +70,80 @@ using Source = std::pair<bool, std::string>;
 
 void bind_simulation(nb::module_& module) {
   // Like SystemExit, it passes through `except Exception`.
-  PyObject* const terminated = PyErr_NewException("gossamer._core.Terminated", PyExc_BaseException, nullptr);
+  const std::string qualified_name = nb::cast<std::string>(module.attr("__name__")) + ".Terminated";
+  PyObject* const terminated = PyErr_NewExceptionWithDoc(
+      qualified_name.c_str(), "Unwinds a simulated peer that has crashed, or whose simulation has ended.",
+      PyExc_BaseException, nullptr);
   module.attr("Terminated") = nb::handle(terminated);
   nb::register_exception_translator(raise_terminated, terminated);
 
   using sim::ScriptProcess, sim::ScriptSimulation;
-  nb::class_<ScriptProcess>(module, "SimulatedProcess")
+  nb::class_<ScriptProcess>(module, "SimulatedProcess", "See simulator/script.h.")
       .def_prop_ro("rank", &ScriptProcess::rank)
       .def_prop_ro("index", &ScriptProcess::index)
       .def_prop_ro("crashed", &ScriptProcess::crashed)
-      .def("host",
-           [](std::shared_ptr<ScriptProcess> self, Options& options) { options.host = std::move(self); })
-      .def("run", run_process);
+      .def(
+          "host",
+          [](std::shared_ptr<ScriptProcess> self, Options& options) { options.host = std::move(self); },
+          "options"_a, "Makes ``options`` join the simulated run as this process.")
+      .def("run", run_process, "script"_a);
 
   nb::class_<NetworkModel>(module, "Network")
-      .def_static("load",
-                  [](const Source& network, const Source& faults) {
-                    return NetworkModel{
-                        value_or_raise(network.first ? sim::load_network(network.second)
-                                                     : sim::parse_network(network.second, "network")),
-                        value_or_raise(faults.first ? sim::load_faults(faults.second)
-                                                    : sim::parse_faults(faults.second, "faults"))};
-                  })
+      .def_static(
+          "load",
+          [](const Source& network, const Source& faults) {
+            return NetworkModel{value_or_raise(network.first ? sim::load_network(network.second)
+                                                             : sim::parse_network(network.second, "network")),
+                                value_or_raise(faults.first ? sim::load_faults(faults.second)
+                                                            : sim::parse_faults(faults.second, "faults"))};
+          },
+          "network"_a, "faults"_a, "Each argument is (True, path) or (False, YAML text).")
       .def_prop_ro("random", [](const NetworkModel& self) { return self.options.random(); });
 
-  nb::class_<ScriptSimulation>(module, "Simulation")
-      .def_static("create",
-                  [](std::size_t peers, const NetworkModel& network) {
-                    value_or_raise(sim::validate(network.options, network.faults, peers));
-                    return ScriptSimulation::create(peers, network.options, network.faults);
-                  })
-      .def("run",
-           [](ScriptSimulation& self, const nb::callable& start_thread, nb::callable activate) {
-             const ProcessSwitcher switcher(self, std::move(activate));
-             call_runtime([&] {
-               return self.run([&](std::shared_ptr<ScriptProcess> process) {
-                 const nb::gil_scoped_acquire acquire;
-                 start_thread(std::move(process));
-               });
-             });
-           })
+  nb::class_<ScriptSimulation>(module, "Simulation", "See simulator/script.h.")
+      .def_static(
+          "create",
+          [](std::size_t peers, const NetworkModel& network) {
+            value_or_raise(sim::validate(network.options, network.faults, peers));
+            return ScriptSimulation::create(peers, network.options, network.faults);
+          },
+          "peers"_a, "network"_a)
+      .def(
+          "run",
+          [](ScriptSimulation& self, const Callback<void(std::shared_ptr<ScriptProcess>)>& start_thread,
+             Callback<void(std::size_t)> activate) {
+            const ProcessSwitcher switcher(self, std::move(activate));
+            call_runtime([&] {
+              return self.run([&](std::shared_ptr<ScriptProcess> process) {
+                const nb::gil_scoped_acquire acquire;
+                start_thread(std::move(process));
+              });
+            });
+          },
+          "start_thread"_a, "activate"_a,
+          "Calls ``activate(index)`` whenever a different process is about to run Python code.")
       .def("cancel", &ScriptSimulation::cancel)
       .def_prop_ro("running", &ScriptSimulation::running)
       .def_prop_ro("steps", &ScriptSimulation::steps)
       .def_prop_ro("seconds", [](const ScriptSimulation& self) { return seconds(self.elapsed()); });
 
   using Late = std::tuple<PeerId, std::uint64_t, std::string, double>;
-  module.def("add_late_values", [](const std::string& directory, const std::vector<Late>& tuples) {
-    std::vector<LateValue> values;
-    for (const auto& [peer, step, name, value] : tuples) values.push_back({peer, step, name, value});
-    call_runtime([&] { return add_late_values(directory, values); });
-  });
-  module.def("read_summary", [](const std::string& directory) {
-    return to_json(call_runtime([&] { return read_output_dir(directory); }).summary);
-  });
+  module.def(
+      "add_late_values",
+      [](const std::string& directory, const std::vector<Late>& tuples) {
+        std::vector<LateValue> values;
+        for (const auto& [peer, step, name, value] : tuples) values.push_back({peer, step, name, value});
+        call_runtime([&] { return add_late_values(directory, values); });
+      },
+      "directory"_a, "values"_a,
+      "Adds values, each with its peer, step and name, to the metrics and the report of a run.");
+  module.def(
+      "read_summary",
+      [](const std::string& directory) {
+        return to_json(call_runtime([&] { return read_output_dir(directory); }).summary);
+      },
+      "directory"_a,
+      "Returns a run's summary as JSON. For an unfinished run, it is derived from the metrics.");
 }
 
 }  // namespace gossamer

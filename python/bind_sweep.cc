@@ -109,7 +109,11 @@ Result<Split> cached_data(const RunConfig& run, const std::string& contents) {
 }
 
 std::vector<Row> to_rows(const sim::SimulationOutcome& outcome) {
-  double steps = 0, finished = 0, bytes = 0, local_loss = 0, local_accuracy = 0;
+  double steps = 0;
+  double finished = 0;
+  double bytes = 0;
+  double local_loss = 0;
+  double local_accuracy = 0;
   for (const sim::PeerOutcome& peer : outcome.peers) {
     bytes += static_cast<double>(peer.bytes_sent);
     if (peer.crashed || peer.evicted) continue;
@@ -165,25 +169,41 @@ Result<std::pair<std::vector<Row>, std::string>> simulate_trial(const TrialConfi
 
 void bind_trial_config(nb::module_& module) {
   using Config = TrialConfig;
-  nb::class_<Config> type(module, "TrialConfig");
-  type.def_static("load", [](const std::string& base, const std::vector<std::pair<std::string, Sets>>& layers,
-                             bool external_loop, bool simulated) {
-    return value_or_raise(load_trial_config(base, layers, external_loop, simulated));
-  });
+  nb::class_<Config> type(
+      module, "TrialConfig",
+      "The config of one run of a sweep. ``steps``, ``epochs`` and ``seconds`` are the trainer's length.");
+  type.def_static(
+      "load",
+      [](const std::string& base, const std::vector<std::pair<std::string, Sets>>& layers, bool external_loop,
+         bool simulated) {
+        return value_or_raise(load_trial_config(base, layers, external_loop, simulated));
+      },
+      "base"_a, "layers"_a, "external_loop"_a, "simulated"_a);
   type.def("check", [](const Config& self) { value_or_raise(check_compatibility(self.run)); });
   type.def("to_yaml", [](const Config& self) { return to_yaml(self.run); });
-  type.def("set_seed", &set_seed);
-  type.def("make_probe", &make_probe);
-  type.def("hold_out", [](Config& self, double fraction) {
-    if (needs_data(self.run.trainer.task)) self.run.trainer.data.validation_fraction = fraction;
-  });
-  type.def("with_data", [](const Config& self, const std::string& contents) {
-    return Config{self.run, value_or_raise(cached_data(self.run, contents))};
-  });
-  type.def("simulate", [](const Config& self, const NetworkModel& network, std::size_t points, bool evaluate,
-                          const std::string& out) {
-    return call_runtime([&] { return simulate_trial(self, network, points, evaluate, out); });
-  });
+  type.def("set_seed", &set_seed, "stream"_a, "seed"_a);
+  type.def("make_probe", &make_probe, "Keeps the communication, and minimizes the computation.");
+  type.def(
+      "hold_out",
+      [](Config& self, double fraction) {
+        if (needs_data(self.run.trainer.task)) self.run.trainer.data.validation_fraction = fraction;
+      },
+      "fraction"_a, "Evaluates on this fraction of the training set instead of the test set.");
+  type.def(
+      "with_data",
+      [](const Config& self, const std::string& contents) {
+        return Config{self.run, value_or_raise(cached_data(self.run, contents))};
+      },
+      "contents"_a,
+      "Returns a copy that holds the dataset, which is cached by a hash of the files' ``contents``.");
+  type.def(
+      "simulate",
+      [](const Config& self, const NetworkModel& network, std::size_t points, bool evaluate,
+         const std::string& out) {
+        return call_runtime([&] { return simulate_trial(self, network, points, evaluate, out); });
+      },
+      "network"_a, "points"_a, "evaluate"_a, "out"_a,
+      "Runs the built-in trainer. Returns its curve, and its error or an empty string.");
   type.def_prop_rw(
       "steps", [](const Config& self) { return self.run.trainer.steps; },
       [](Config& self, std::uint64_t steps) { self.run.trainer.steps = steps; });
@@ -215,24 +235,41 @@ void bind_trial_config(nb::module_& module) {
 void bind_sweep(nb::module_& module) {
   bind_trial_config(module);
   module.def("config_keys", &run_config_keys);
-  module.def("shorthand_key", &shorthand_key);
-  module.def("check_values", [](const std::string& origin, const Sets& sets) {
-    value_or_raise(check_values({origin, sets}));
-  });
-  module.def("parse_yaml", [](const std::string& text, const std::string& origin) {
-    return read_yaml(text, origin, yaml_to_python);
-  });
-  module.def("parse_bytes", [](const std::string& text, const std::string& origin) {
-    return read_yaml(text, origin, [](const YamlValue& value) { return value.bytes(); });
-  });
-  module.def("parse_seconds", [](const std::string& text, const std::string& origin) {
-    return read_yaml(text, origin, [](const YamlValue& value) { return seconds(value.duration()); });
-  });
-  module.def("format_bytes", &format_bytes);
-  module.def("format_duration", &format_duration);
-  module.def("student_t_quantile", [](double degrees, double probability) {
-    return boost::math::quantile(boost::math::students_t(degrees), probability);
-  });
+  module.def("shorthand_key", &shorthand_key, "section"_a, "value"_a,
+             "Returns the key within a config section that a scalar sets, or an empty string.");
+  module.def(
+      "check_values",
+      [](const std::string& origin, const Sets& sets) {
+        value_or_raise(check_values({origin, sets}));
+      },
+      "origin"_a, "sets"_a, "Validates pairs of config key and YAML value, each by itself.");
+  module.def(
+      "parse_yaml",
+      [](const std::string& text, const std::string& origin) {
+        return read_yaml(text, origin, yaml_to_python);
+      },
+      "text"_a, "origin"_a, nb::sig("def parse_yaml(text: str, origin: str) -> typing.Any"),
+      "Returns nested dicts and lists of strings.");
+  module.def(
+      "parse_bytes",
+      [](const std::string& text, const std::string& origin) {
+        return read_yaml(text, origin, [](const YamlValue& value) { return value.bytes(); });
+      },
+      "text"_a, "origin"_a);
+  module.def(
+      "parse_seconds",
+      [](const std::string& text, const std::string& origin) {
+        return read_yaml(text, origin, [](const YamlValue& value) { return seconds(value.duration()); });
+      },
+      "text"_a, "origin"_a);
+  module.def("format_bytes", &format_bytes, "count"_a);
+  module.def("format_duration", &format_duration, "seconds"_a);
+  module.def(
+      "student_t_quantile",
+      [](double degrees, double probability) {
+        return boost::math::quantile(boost::math::students_t(degrees), probability);
+      },
+      "degrees_of_freedom"_a, "probability"_a);
 }
 
 }  // namespace gossamer

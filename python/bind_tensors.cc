@@ -5,7 +5,7 @@
 #include "kernels/convert.h"
 #include "kernels/device/stream.h"
 #include "kernels/gradient_sketch.h"
-#include "python/binding.h"
+#include "python/python_worker.h"
 
 namespace gossamer {
 namespace {
@@ -19,7 +19,7 @@ std::span<T> span_at(const AddressRange& range) {
   return {reinterpret_cast<T*>(range.first), range.second};
 }
 
-void sketch_tensors(Self self, const AddressRange& parts, std::uint64_t size, std::uint32_t seed,
+void sketch_tensors(PythonWorker& self, const AddressRange& parts, std::uint64_t size, std::uint32_t seed,
                     const AddressRange& sums) {
   const auto run = [&](Stream& stream) {
     sketch_gradient(stream, span_at<const device::GradientPart>(parts), size, seed, span_at<float>(sums));
@@ -62,9 +62,12 @@ nb::bytearray read_strided(const std::vector<StridedSample>& samples) {
 }  // namespace
 
 void bind_tensors(nb::module_& module, nb::class_<PythonWorker>& type) {
-  module.def("max_magnitude", &max_magnitude_at);
-  module.def("read_strided", &read_strided);
-  type.def("sketch_gradient", &sketch_tensors);
+  module.def("max_magnitude", &max_magnitude_at, "address"_a, "count"_a, "float_type"_a,
+             "Returns the largest magnitude, or NaN, in an array in host memory.");
+  module.def("read_strided", &read_strided, "samples"_a,
+             "Takes the address, float type and ``choose_sample()`` of host arrays. Returns float32 values.");
+  type.def("sketch_gradient", &sketch_tensors, "parts"_a, "size"_a, "seed"_a, "sums"_a,
+           "See kernels/gradient_sketch.h. The arrays are given by address and length.");
 }
 
 }  // namespace gossamer

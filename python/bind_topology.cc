@@ -1,5 +1,5 @@
-// Binds the topologies library for gossamer.Topology, and the calls that change a run's graph or bypass it.
-#include "python/binding.h"
+// Binds the topologies library for gossamer.Topology.
+#include "python/python_worker.h"
 #include "simulator/routing.h"
 #include "topologies/analysis/check.h"
 #include "topologies/analysis/draw.h"
@@ -7,16 +7,6 @@
 
 namespace gossamer {
 namespace {
-
-struct PythonTopology {
-  explicit PythonTopology(TopologySpec from)
-      : spec(std::move(from)), graph(value_or_raise(make_topology(spec))) {}
-  explicit PythonTopology(const std::string& yaml)
-      : PythonTopology(value_or_raise(parse_topology_yaml(yaml, "topology", ""))) {}
-
-  TopologySpec spec;
-  std::shared_ptr<const Topology> graph;
-};
 
 // `function` takes the round and the number of peers, and returns a _core.Topology.
 TopologyFunction wrap_function(nb::object function) {
@@ -40,22 +30,28 @@ TopologyFunction wrap_function(nb::object function) {
 void bind_topology(nb::module_& module) {
   module.attr("PLACEMENT_KEYS") = std::vector<std::string>(kPlacementKeys.begin(), kPlacementKeys.end());
   nb::class_<PythonTopology> type(module, "Topology");
-  type.def(nb::init<const std::string&>());
-  type.def_static("from_node_link", [](const std::string& json) {
-    return PythonTopology(value_or_raise(import_node_link(json, "networkx graph")));
-  });
+  type.def(nb::init<const std::string&>(), "yaml"_a);
+  type.def_static(
+      "from_node_link",
+      [](const std::string& json) {
+        return PythonTopology(value_or_raise(import_node_link(json, "networkx graph")));
+      },
+      "json"_a);
   type.def_prop_ro("peers", [](const PythonTopology& self) { return self.graph->peer_count(); });
   type.def_prop_ro("period", [](const PythonTopology& self) { return self.graph->period(); });
   type.def("to_yaml", [](const PythonTopology& self) { return value_or_raise(to_yaml(self.spec)); });
-  type.def("edges", [](const PythonTopology& self, Round round) {
-    std::vector<std::tuple<PeerId, PeerId, double>> edges;
-    for (PeerId peer = 0; peer < self.graph->peer_count(); ++peer) {
-      const Neighbourhood local = self.graph->at(round, peer);
-      edges.emplace_back(peer, peer, local.self_weight);
-      for (const Edge& edge : local.out) edges.emplace_back(peer, edge.peer, edge.weight);
-    }
-    return edges;
-  });
+  type.def(
+      "edges",
+      [](const PythonTopology& self, Round round) {
+        std::vector<std::tuple<PeerId, PeerId, double>> edges;
+        for (PeerId peer = 0; peer < self.graph->peer_count(); ++peer) {
+          const Neighbourhood local = self.graph->at(round, peer);
+          edges.emplace_back(peer, peer, local.self_weight);
+          for (const Edge& edge : local.out) edges.emplace_back(peer, edge.peer, edge.weight);
+        }
+        return edges;
+      },
+      "round"_a, "Returns (sender, receiver, weight) for each edge and self weight.");
   type.def("draw", [](const PythonTopology& self) {
     DrawOptions options;
     for (const PeerSpec& member : self.spec.members) options.labels.push_back(member.name);
@@ -69,37 +65,21 @@ void bind_topology(nb::module_& module) {
         options.eta = eta.value_or(options.eta);
         return to_json(value_or_raise(check_topology(*self.graph, options)));
       },
-      "parameters"_a.none(), "eta"_a.none());
-  type.def("round_time", [](const PythonTopology& self, const NetworkModel& network, double payload_bytes) {
-    value_or_raise(sim::validate(network.options, {}, self.spec.peers));
-    return round_time(sim::network_times(network.options, self.spec.peers, payload_bytes), *self.graph);
-  });
-}
+      "parameters"_a.none(), "eta"_a.none(), "Returns the report as JSON.");
+  type.def(
+      "round_time",
+      [](const PythonTopology& self, const NetworkModel& network, double payload_bytes) {
+        value_or_raise(sim::validate(network.options, {}, self.spec.peers));
+        return round_time(sim::network_times(network.options, self.spec.peers, payload_bytes), *self.graph);
+      },
+      "network"_a, "payload_bytes"_a);
 
-void bind_neighbours(nb::module_& module, nb::class_<PythonWorker>& type) {
-  module.def("set_topology_function", [](Options& options, nb::object function) {
-    options.topology_function = wrap_function(std::move(function));
-  });
-  type.def("set_topology", [](Self self, const PythonTopology& topology) {
-    self.call([&](Worker& worker) { return worker.session().set_topology(topology.spec); });
-  });
-  type.def("send_receive", [](Self self, const nb::bytes& data, const std::vector<PeerId>& send_to,
-                              const std::vector<PeerId>& receive_from) {
-    const std::string_view message(data.c_str(), data.size());
-    nb::dict result;
-    for (const auto& [peer, bytes] : self.call([&](Worker& worker) {
-           return worker.session().group().send_receive(message, send_to, receive_from);
-         }))
-      result[nb::cast(peer)] = nb::bytes(bytes.data(), bytes.size());
-    return result;
-  });
-  type.def("measure_links", [](Self self) {
-    std::vector<std::pair<double, double>> links;
-    for (const LinkEstimate& link :
-         self.call([](Worker& worker) { return worker.session().group().measure_links(); }))
-      links.emplace_back(link.latency, link.throughput);
-    return links;
-  });
+  module.def(
+      "set_topology_function",
+      [](Options& options, Callback<PythonTopology(Round, std::size_t)> function) {
+        options.topology_function = wrap_function(std::move(function));
+      },
+      "options"_a, "function"_a, "``function`` takes the round and the number of peers.");
 }
 
 }  // namespace gossamer

@@ -49,13 +49,13 @@ class Checks:
             self.local_model,
             PerStepCollectiveCheck(comm, collectives_remedy),
             LocalRescalingCheck(comm),
-            *decision_checks(comm),
+            *decision_checks(comm.run, comm.group, comm.progress, comm.rank),
             DenseTableCheck(comm),
             UnevenRowsCheck(comm),
             PartlySharedRowsCheck(comm),
             RareParameterCheck(comm),
         ]
-        self._comm = comm
+        self._exchange = comm.exchange
         self._is_exact = False
         self._seen: weakref.WeakSet[Optimizer] = weakref.WeakSet()
         self._inspect()
@@ -81,7 +81,7 @@ class Checks:
         if self.per_gradient:
             self.per_gradient = [check for check in self.per_gradient if check.keeps_watching()]
         self._steps += 1
-        was_exact, self._is_exact = self._is_exact, self._comm.peer.worker.in_exact_start
+        was_exact, self._is_exact = self._is_exact, self._exchange.in_exact_start
         if self._steps == INSPECTION_PERIOD or (was_exact and not self._is_exact):
             self._inspect()
         elif self._steps >= INSPECTED_STEPS:

@@ -76,7 +76,7 @@ class PerStepCollectiveCheck(StepCheck):
         if not (self._active and gossiped):
             return
         count = self._comm.count_collectives()
-        previous, self._step = self._step, self._comm.peer.worker.steps
+        previous, self._step = self._step, self._comm.progress.steps
         if self._counts and (count <= self._counts[-1] or self._step != previous + 1):  # the series has ended
             self._counts.clear()
         self._counts.append(count)

@@ -14,7 +14,7 @@ import warnings
 from collections.abc import Collection
 from typing import Any, NamedTuple
 
-from .._comm.communicator import Communicator
+from .._core import Group, Progress, RunSettings
 from .observer import StepCheck
 
 # By how many steps of the job a common decision may differ between peers that are not in lockstep.
@@ -23,21 +23,26 @@ _SLACK = 8
 _COMMON_VALUE = "from gossip.all_reduce() or from evaluating inside averaged_model()"
 
 
-def decision_checks(comm: Communicator) -> list[StepCheck]:
-    """Returns the checks that suit the run."""
-    worker = comm.peer.worker
-    if worker.peers == 1:
+def decision_checks(run: RunSettings, group: Group, progress: Progress, rank: int) -> list[StepCheck]:
+    """Returns the checks that suit the run. ``rank`` is that of this process, which the warnings name."""
+    if group.size == 1:
         return []
-    if worker.elastic or worker.asynchronous:
-        return [LearningRateCheck(comm, _SLACK), LooseStopCheck(comm)]
-    return [LearningRateCheck(comm, 0), LockstepStopCheck(comm)]
+    if run.elastic or run.asynchronous:
+        return [
+            LearningRateCheck(run, group, progress, rank, _SLACK),
+            LooseStopCheck(run, group, progress, rank),
+        ]
+    return [LearningRateCheck(run, group, progress, rank, 0), LockstepStopCheck(run, group, progress, rank)]
 
 
 class _DecisionCheck(StepCheck):
     """Sends messages to the peers that compare themselves with this one, and warns at most once."""
 
-    def __init__(self, comm: Communicator, topic: str) -> None:
-        self._comm = comm
+    def __init__(self, run: RunSettings, group: Group, progress: Progress, rank: int, topic: str) -> None:
+        self._elastic = run.elastic
+        self._group = group
+        self._progress = progress
+        self._rank = rank
         self._topic = topic
         self._has_warned = False
 
@@ -46,21 +51,20 @@ class _DecisionCheck(StepCheck):
 
     def _send(self, message: Any) -> None:
         for rank in self._receivers():
-            self._comm.peer.worker.send(rank, self._topic, json.dumps(message))
+            self._group.send(rank, self._topic, json.dumps(message))
 
     def _receivers(self) -> list[int]:
-        worker = self._comm.peer.worker
-        if not worker.elastic:
-            return [(worker.rank + 1) % worker.peers]
-        aggregator = worker.aggregator
+        if not self._elastic:
+            return [(self._group.rank + 1) % self._group.size]
+        aggregator = self._group.aggregator
         if aggregator is None:
             return []
-        if aggregator != worker.rank:
+        if aggregator != self._group.rank:
             return [aggregator]
-        return [rank for rank in range(worker.peers) if rank != worker.rank]
+        return [rank for rank in range(self._group.size) if rank != self._group.rank]
 
     def _receive(self) -> list[Any]:
-        return [json.loads(text) for _, text in self._comm.peer.worker.receive(self._topic)]
+        return [json.loads(text) for _, text in self._group.receive(self._topic)]
 
     def _warn(self, message: str) -> None:
         if not self._has_warned:
@@ -83,7 +87,6 @@ class LearningRateCheck(_DecisionCheck):
     A peer reports its rate whenever that has moved by a tenth, so a smooth schedule causes few messages.
 
     Args:
-        comm: The peer's communicator.
         slack: By how many steps the peers may differ in when they change their rate.
     """
 
@@ -91,8 +94,8 @@ class LearningRateCheck(_DecisionCheck):
     _TOLERANCE = 0.01
     _HISTORY = 256  # steps; a peer that is further behind is not compared
 
-    def __init__(self, comm: Communicator, slack: int) -> None:
-        super().__init__(comm, "learning-rate")
+    def __init__(self, run: RunSettings, group: Group, progress: Progress, rank: int, slack: int) -> None:
+        super().__init__(run, group, progress, rank, "learning-rate")
         self._slack = slack
         self._reported = math.nan
         self._skipped = 0
@@ -105,8 +108,8 @@ class LearningRateCheck(_DecisionCheck):
         if not has_updated:
             self._skipped += 1
             return
-        step = self._comm.peer.worker.job_step
-        own = _Rate(step, step - self._skipped, lr, self._comm.rank)
+        step = self._progress.job_step
+        own = _Rate(step, step - self._skipped, lr, self._rank)
         self._history.append(own)
         if not math.isclose(lr, self._reported, rel_tol=self._CHANGE):
             self._reported = lr
@@ -131,7 +134,7 @@ class LearningRateCheck(_DecisionCheck):
                 nearest = min(rates, key=lambda own: abs(own.step - theirs.step))
                 self._warn(
                     f"the learning rate at step {theirs.step} is {theirs.lr:.3g} on rank {theirs.rank}, but "
-                    f"{nearest.lr:.3g} on rank {self._comm.rank}; use the same schedule on all ranks, pass "
+                    f"{nearest.lr:.3g} on rank {self._rank}; use the same schedule on all ranks, pass "
                     "the scheduler to register_state(), and give a scheduler such as ReduceLROnPlateau the "
                     f"same metric everywhere, {_COMMON_VALUE}"
                 )
@@ -176,15 +179,15 @@ class LockstepStopCheck(_DecisionCheck):
     end its step. It therefore also looks for messages while the runtime blocks.
     """
 
-    def __init__(self, comm: Communicator) -> None:
-        super().__init__(comm, "left-loop")
+    def __init__(self, run: RunSettings, group: Group, progress: Progress, rank: int) -> None:
+        super().__init__(run, group, progress, rank, "left-loop")
         self._position = _LoopPosition(-1, False)
         self._own_exits: set[_LoopPosition] = set()
         self._their_exits: list[tuple[_LoopPosition, int]] = []  # each with its rank
-        comm.peer.worker.set_monitor(self._while_blocked)
+        group.set_monitor(self._while_blocked)
 
     def iteration_started(self) -> None:
-        self._position = _LoopPosition(self._comm.peer.worker.steps, False)
+        self._position = _LoopPosition(self._progress.steps, False)
 
     def gradients_final(self, indices: Collection[int]) -> None:
         self._position = _LoopPosition(self._position.iteration, True)
@@ -196,7 +199,7 @@ class LockstepStopCheck(_DecisionCheck):
 
     def loop_left(self) -> None:
         self._own_exits.add(self._position)
-        self._send([self._position, self._comm.rank])
+        self._send([self._position, self._rank])
 
     def training_ended(self) -> None:
         self._collect()
@@ -216,7 +219,7 @@ class LockstepStopCheck(_DecisionCheck):
             if position not in self._own_exits:
                 step = position.iteration + position.has_stepped
                 self._warn(
-                    f"rank {rank} left its training loop at step {step}, but rank {self._comm.rank} goes on, "
+                    f"rank {rank} left its training loop at step {step}, but rank {self._rank} goes on, "
                     "and has to wait until that rank calls finish(); to stop early, decide from a value that "
                     f"is the same on all ranks, {_COMMON_VALUE}; if a rank has less data, pass its own total "
                     "to steps()"
@@ -238,8 +241,8 @@ class LooseStopCheck(_DecisionCheck):
     leave at slightly different steps, but none completes an iteration well after the one that another left.
     """
 
-    def __init__(self, comm: Communicator) -> None:
-        super().__init__(comm, "left-loop")
+    def __init__(self, run: RunSettings, group: Group, progress: Progress, rank: int) -> None:
+        super().__init__(run, group, progress, rank, "left-loop")
         self._iteration: int | None = None  # None after an exit
         self._completed = -1  # the latest iteration after which the script went on
         self._own_exits: list[int] = []
@@ -248,7 +251,7 @@ class LooseStopCheck(_DecisionCheck):
 
     def iteration_started(self) -> None:
         self._announce()
-        step = self._comm.peer.worker.job_step
+        step = self._progress.job_step
         if self._iteration is not None:
             self._completed = min(self._iteration, step)  # a collective call can take a peer back
         self._iteration = step
@@ -262,11 +265,11 @@ class LooseStopCheck(_DecisionCheck):
         if self._iteration is None:
             return
         self._own_exits.append(self._iteration)
-        self._unsent = _Exit(len(self._own_exits), self._iteration, self._comm.rank)
+        self._unsent = _Exit(len(self._own_exits), self._iteration, self._rank)
         self._iteration = None
         self._completed = -1
         # An exception also leaves the loop. An elastic run survives it, so wait until the script goes on.
-        if not self._comm.peer.worker.elastic:
+        if not self._elastic:
             self._announce()
 
     def _announce(self) -> None:
@@ -281,7 +284,7 @@ class LooseStopCheck(_DecisionCheck):
             if self._completed >= theirs.iteration + _SLACK:
                 self._warn(
                     f"rank {theirs.rank} left its training loop in step {theirs.iteration}, but rank "
-                    f"{self._comm.rank} trains on without it; to stop early, decide from a value that is the "
+                    f"{self._rank} trains on without it; to stop early, decide from a value that is the "
                     f"same on all ranks, {_COMMON_VALUE}, and compare step numbers with >="
                 )
 

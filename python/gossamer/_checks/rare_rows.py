@@ -48,13 +48,11 @@ class UnevenRowsCheck(StepCheck):
             rows = (table.last_use > self._FIRST_END).nonzero()[:, 0].cpu()
             sample = rows[:: len(rows) // self._SAMPLE_SIZE + 1]
             message = name, sample.tolist(), int(self._seen.pop(name)[sample].sum())
-            with self._comm.worker() as worker:
-                worker.send(0, self._TOPIC, json.dumps(message))
+            with self._comm.guard():
+                self._comm.group.send(0, self._TOPIC, json.dumps(message))
 
     def _compare(self) -> None:
-        messages = self._waiting + [
-            json.loads(text) for _, text in self._comm.peer.worker.receive(self._TOPIC)
-        ]
+        messages = self._waiting + [json.loads(text) for _, text in self._comm.group.receive(self._TOPIC)]
         self._waiting = [message for message in messages if message[0] not in self._seen]
         for name, rows, repeated in messages:
             if name not in self._seen:
@@ -128,12 +126,12 @@ class RareParameterCheck(StepCheck):
 
     def _receive(self) -> None:
         if self._active and self._comm.rank == 0:
-            messages = self._comm.peer.worker.receive(self._TOPIC)
+            messages = self._comm.group.receive(self._TOPIC)
             if messages:
                 self._warn(messages[0][1])
 
     def _observe(self, use: ParameterUse) -> None:
-        self._windows[use.key].append((self._comm.peer.worker.steps, use.has_own_gradient))
+        self._windows[use.key].append((self._comm.progress.steps, use.has_own_gradient))
         if len(self._windows[use.key]) < self._WINDOW:
             return
         steps, uses = zip(*self._windows.pop(use.key), strict=True)
@@ -153,8 +151,8 @@ class RareParameterCheck(StepCheck):
         if self._comm.rank == 0:
             warnings.warn(message, stacklevel=1)
         else:
-            with self._comm.worker() as worker:
-                worker.send(0, self._TOPIC, message)
+            with self._comm.guard():
+                self._comm.group.send(0, self._TOPIC, message)
 
 
 class DenseTableCheck(StepCheck):

@@ -29,7 +29,7 @@ class LocalRescalingCheck(StepCheck):
     def __init__(self, comm: Communicator) -> None:
         self._comm = comm
         self._flat = comm.flat
-        self._active = comm.rank == 0 and comm.peer.worker.peers > 1
+        self._active = comm.rank == 0 and comm.group.size > 1
         self._steps = self._inspections = 0
         self._chosen: set[int] = set()
         # By position: the row and column of the element, and the value that the optimizer should get. The row

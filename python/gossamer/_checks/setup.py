@@ -143,10 +143,9 @@ class IdenticalBatchCheck(StepCheck):
     _TOPIC = "first-gradient"
 
     def __init__(self, comm: Communicator) -> None:
-        worker = comm.peer.worker
         self._comm = comm
-        self._sending = worker.peers > 1 and comm.is_node_leader and not worker.rejoined
-        self._receiving = self._sending and worker.rank == 0
+        self._sending = comm.group.size > 1 and comm.is_node_leader and not comm.progress.rejoined
+        self._receiving = self._sending and comm.group.rank == 0
         self._norms: list[Tensor] = []
         self._received: dict[int, str] = {}
 
@@ -170,8 +169,8 @@ class IdenticalBatchCheck(StepCheck):
             self._norms.clear()
             if 0 < total < math.inf:  # zero and overflowed gradients say nothing about the data
                 self._sending = False
-                with self._comm.worker() as worker:
-                    worker.send(0, self._TOPIC, repr(total))
+                with self._comm.guard():
+                    self._comm.group.send(0, self._TOPIC, repr(total))
 
     def step_ended(self, gossiped: bool) -> None:
         self._compare()
@@ -182,9 +181,8 @@ class IdenticalBatchCheck(StepCheck):
     def _compare(self) -> None:
         if not self._receiving:
             return
-        worker = self._comm.peer.worker
-        self._received.update(worker.receive(self._TOPIC))
-        self._receiving = len(self._received) < worker.peers
+        self._received.update(self._comm.group.receive(self._TOPIC))
+        self._receiving = len(self._received) < self._comm.group.size
         if not self._receiving and len(set(self._received.values())) == 1:
             warnings.warn(
                 "all peers appear to train on identical batches; shard the data with DistributedSampler, "

@@ -33,7 +33,7 @@ def all_reduce(comm: Communicator, tensor: Tensor, op: str) -> Tensor:
     if op == "mean" and not (tensor.is_floating_point() or tensor.is_complex()):
         tensor = tensor.double()
     # A ring cannot survive the loss of a member.
-    if is_large and not comm.peer.worker.elastic:
+    if is_large and not comm.run.elastic:
         return _reduce_in_ring(comm, local(tensor), op)
     values = list(comm.all_gather(tensor).values())
     _require_same_shape([tuple(value.shape) for value in values])
@@ -71,13 +71,13 @@ def _reduce_over_nodes(comm: Communicator, values: Tensor, reduction: _Reduction
 
 
 def _reduce_over_peers(comm: Communicator, values: Tensor, reduction: _Reduction) -> Tensor:
-    rank, peers = comm.peer.worker.rank, comm.peer.worker.peers
+    rank, peers = comm.group.rank, comm.group.size
     successor, predecessor = (rank + 1) % peers, (rank - 1) % peers
     parts = list(values.tensor_split(peers))
 
     def pass_on(index: int) -> Tensor:
-        with comm.worker() as worker:
-            received = worker.send_receive(dumps(parts[index % peers]), [successor], [predecessor])
+        with comm.guard():
+            received = comm.group.send_receive(dumps(parts[index % peers]), [successor], [predecessor])
         part: Tensor = loads(received[predecessor])
         return part
 

@@ -41,6 +41,10 @@ class Communicator:
 
     Attributes:
         peer: Owns the worker.
+        run: What the config and the launcher have decided.
+        group: The peers. Unlike those of this class, its ranks count a node once.
+        exchange: What the algorithm does with gradients and models.
+        progress: The step counts.
         node: The processes that form this peer, or None if it is a single process.
         flat: The trainable parameters as one vector.
         header: The metadata in front of the gradients, if the algorithm averages them without compression.
@@ -99,20 +103,23 @@ class Communicator:
             for name, shape in layout:
                 options.add_tensor(name, shape, name in bf16)
             self.peer = WorkerHandle(options, node)
-        worker = self.peer.worker
+        self.run = self.peer.run
+        self.group = self.peer.group
+        self.exchange = self.peer.exchange
+        self.progress = self.peer.progress
         if node:
             self.peer.cleanup.callback(lambda: node.close(self.peer.aborting))
         elif hosts:
-            hosts.warn_about_cost(worker)
-        self.mixes_models = not worker.exchanges_gradients
-        self.has_local_model = self.mixes_models and worker.peers > 1
-        self.algorithm_mode = SyncMode.of_algorithm(worker)
+            hosts.warn_about_cost(self.group)
+        self.mixes_models = not self.exchange.exchanges_gradients
+        self.has_local_model = self.mixes_models and self.group.size > 1
+        self.algorithm_mode = SyncMode.of_algorithm(self.run, self.exchange)
         if node:
             self.ranks_by_node = node.ranks_by_node
-            self.rank = node.ranks_by_node[worker.rank][node.local_rank]
+            self.rank = node.ranks_by_node[self.group.rank][node.local_rank]
         else:
-            self.ranks_by_node = [[rank] for rank in range(worker.peers)]
-            self.rank = worker.rank
+            self.ranks_by_node = [[rank] for rank in range(self.group.size)]
+            self.rank = self.group.rank
         self.world_size = sum(map(len, self.ranks_by_node))
         self.is_node_leader = not node or node.local_rank == 0
         self._runtime_device = flat.device
@@ -127,7 +134,7 @@ class Communicator:
     @property
     def sync_mode(self) -> SyncMode:
         """What the current step does with its gradients."""
-        if self.peer.worker.in_exact_start:
+        if self.exchange.in_exact_start:
             return SyncMode.EXACT_START
         return self.algorithm_mode
 
@@ -145,7 +152,7 @@ class Communicator:
         self._model = [segment.to(self._runtime_device) for segment in self._slice]
         self.peer.worker.set_model(self._model)
 
-    def worker(self, *, recoverable: bool = True) -> Guard:
+    def guard(self, *, recoverable: bool = True) -> Guard:
         """Like ``WorkerHandle.guard()``, but also orders the worker after the current CUDA stream."""
         if self._is_isolated:
             raise IsolatedError
@@ -172,7 +179,7 @@ class Communicator:
     @contextlib.contextmanager
     def updating_model(self, *, recoverable: bool = True) -> Iterator[Worker]:
         """Yields the worker for a call that reads the model and may change it."""
-        with self.worker(recoverable=recoverable) as worker:
+        with self.guard(recoverable=recoverable) as worker:
             self.push_model()
             try:
                 yield worker
@@ -229,7 +236,7 @@ class Communicator:
 
     @contextlib.contextmanager
     def _updating_slice(self) -> Iterator[Worker]:
-        with self.worker() as worker:
+        with self.guard() as worker:
             self.push_model()
             yield worker
             if self.stages_on_host:
@@ -238,13 +245,13 @@ class Communicator:
 
     def step(self, lr: float, loss: float) -> None:
         """Ends a training step, mixing the model if an exchange is due."""
-        with self.worker() as worker:
+        with self.guard() as worker:
             reads_model = worker.next_step_reads_model
             if reads_model or (self.flat.segmented and not self.stages_on_host):
                 self.push_model()
-            rejoins = worker.rejoins
+            rejoins = self.progress.rejoins
             worker.step(lr, loss)
-            if worker.exchanged or worker.rejoins > rejoins:
+            if self.exchange.exchanged or self.progress.rejoins > rejoins:
                 self.pull_model(after_barrier=worker.node_confirmed_step)
             elif reads_model and self.mixes_models:
                 self.flat.write()
@@ -256,36 +263,36 @@ class Communicator:
 
     def accept_model(self) -> None:
         """Declares that the weights were loaded, so that they are not mistaken for a bad update."""
-        with self.worker() as worker:
+        with self.guard() as worker:
             self.push_model()
             worker.accept_model()
 
     def send_bucket(self, segments: list[Tensor], bucket: int, offset: int) -> None:
         """Starts reducing a range of the gradient. ``exchange_gradient()`` completes the reduction."""
-        with self.worker() as worker:
-            worker.gradient(self._stage_gradient(segments, offset), math.nan, bucket)
+        with self.guard():
+            self.exchange.gradient(self._stage_gradient(segments, offset), math.nan, bucket)
 
     def exchange_gradient(self, gradient: list[Tensor], lr: float, buckets_sent: bool) -> None:
         """Lets the algorithm average or correct the gradient's segments in place."""
-        with self.worker() as worker:
+        with self.guard() as worker:
             worker.enter_barrier()
             part = self._local_slice(gradient)
             if not buckets_sent:
                 self._stage_gradient(part, 0)
             if self._host_gradient is None:
-                worker.gradient(part, lr)
+                self.exchange.gradient(part, lr)
             else:
-                worker.gradient([self._host_gradient], lr)
+                self.exchange.gradient([self._host_gradient], lr)
                 _copy_segments(self._host_gradient.split([len(segment) for segment in part]), part)
             if self.node:
                 self.node.gather_slices(gradient)
 
     def average_gradient(self, gradient: list[Tensor]) -> None:
         """Averages segments of any size in place, if the worker averages exactly."""
-        with self.worker() as worker:
+        with self.guard():
             part = self._local_slice(gradient)
             staged = [segment.to(self._runtime_device) for segment in part]
-            worker.gradient(staged, math.nan)
+            self.exchange.gradient(staged, math.nan)
             if self.stages_on_host:
                 _copy_segments(staged, part)
             if self.node:
@@ -302,20 +309,20 @@ class Communicator:
         return [staged]
 
     @property
-    def in_dry_run(self) -> bool:
-        """Whether this process takes its first step alone, before it becomes a member."""
-        return self.peer.worker.in_dry_run
+    def next_step_mixes(self) -> bool:
+        """Whether ``step()`` may mix this peer's model with others that differ from it."""
+        return self.has_local_model and self.peer.worker.next_step_reads_model
 
     def between_steps(self) -> bool:
         """Runs the step boundary. Returns False if the run has stopped on request."""
-        with self.worker(recoverable=False) as worker:
+        with self.guard(recoverable=False) as worker:
             # With fixed membership only a checkpoint reads the model, and it asks for the update.
-            if worker.elastic or self.flat.segmented:
+            if self.run.elastic or self.flat.segmented:
                 self.push_model()
-            rejoins = worker.rejoins
+            rejoins = self.progress.rejoins
             proceed = worker.between_steps()
-            if worker.elastic:
-                self.pull_model(gathers=worker.rejoins > rejoins)
+            if self.run.elastic:
+                self.pull_model(gathers=self.progress.rejoins > rejoins)
             return proceed
 
     def average(self, tensor: Tensor, sharded: bool = False) -> Tensor:
@@ -337,8 +344,8 @@ class Communicator:
         """Returns the mean of one float32 number over the peers. Those that have finished count as zero."""
         own = value.to(self._runtime_device)
         mean = torch.empty_like(own)
-        with self.worker() as worker:
-            worker.average_statistic(own, mean)
+        with self.guard():
+            self.group.average_statistic(own, mean)
         return mean.to(value.device)
 
     def broadcast_tensor(self, tensor: Tensor, src: int, sharded: bool = False) -> None:
@@ -386,7 +393,7 @@ class Communicator:
         message = dumps(value)
         if self.node:
             local_rank = next(ranks.index(src) for ranks in self.ranks_by_node if src in ranks)
-            with self.worker():
+            with self.guard():
                 message = self.node.all_gather(message)[local_rank]
         return loads(message)
 
@@ -396,11 +403,11 @@ class Communicator:
         Equal values are one object unless ``copies`` is set, because decoding dominates with many peers.
         """
         message = dumps(value)
-        with self.worker() as worker:
-            messages = worker.all_gather(message)
+        with self.guard():
+            messages = self.group.all_gather(message)
             by_local_rank = [messages]
             if self.node:  # each process has heard only from those with its own local rank
-                worker.share_eviction()
+                self.group.share_eviction()
                 by_local_rank = self.node.all_gather(messages)
         by_rank = sorted(
             (rank, by_local_rank[local_rank][node])
@@ -414,8 +421,8 @@ class Communicator:
         return {rank: decode(message) for rank, message in by_rank}
 
     def barrier(self) -> None:
-        with self.worker() as worker:
-            worker.barrier()
+        with self.guard():
+            self.group.barrier()
             if self.node:
                 self.node.all_gather(None)
 
@@ -443,21 +450,21 @@ class Communicator:
         return vector
 
     def _share_eviction(self) -> None:
-        with self.worker() as worker:
-            worker.share_eviction()
+        with self.guard():
+            self.group.share_eviction()
 
     def _average_over_peers(self, values: Tensor) -> Tensor:
         mean = torch.empty_like(values, device=self._runtime_device)
         if values.numel():
-            with self.worker() as worker:
-                worker.average(values.to(self._runtime_device), mean)
+            with self.guard():
+                self.group.average(values.to(self._runtime_device), mean)
         return mean.to(values.device)
 
     def _broadcast_over_peers(self, values: Tensor, source: int) -> Tensor:
         staged = values.cpu()
-        with self.worker() as worker:
+        with self.guard():
             try:
-                worker.broadcast(as_bytes(staged), source)
+                self.group.broadcast(as_bytes(staged), source)
             except Error as error:
                 if error.code == ErrorCode.NOT_FOUND:
                     raise SourceLostError(*error.args) from None

@@ -48,6 +48,7 @@ class EarlyGradients:
 
     def __init__(self, comm: Communicator, ready: ReadyGradients, header_size: int) -> None:
         self._comm = comm
+        self._exchange = comm.exchange
         self._flat = comm.flat
         self._ready = ready
         self._ranges = _own_ranges(comm, header_size)
@@ -70,10 +71,10 @@ class EarlyGradients:
         if self._begun:
             return
         self._begun = True
-        if not self._comm.peer.worker.overlaps_gradient(self._size):
+        if not self._exchange.overlaps_gradient(self._size):
             return
-        with self._comm.worker() as worker:
-            worker.begin_gradient(self._layout)
+        with self._comm.guard():
+            self._exchange.begin_gradient(self._layout)
         if not self._comm.stages_on_host:  # a copy to the host would stall the backward pass
             self._missing = [part for part in self._ranges if part.parameter != _HEADER]
 
@@ -103,18 +104,18 @@ class EarlyGradients:
         """Makes all peers average the final gradients instead of those that were added."""
         self._missing = []
         self._batch = []
-        with self._comm.worker() as worker:
-            worker.discard_gradient()
+        with self._comm.guard():
+            self._exchange.discard_gradient()
 
     def _send_batch(self) -> None:
         batch = self._batch
         self._batch = []
         self._batch_size = 0
         for stream, entries in itertools.groupby(batch, lambda entry: entry[1].stream):
-            with on_stream(stream), self._comm.worker() as worker:
+            with on_stream(stream), self._comm.guard():
                 segments = [self._segment(part, ready.gradient) for part, ready in entries]
                 self._missing_size -= sum(map(len, segments))
-                worker.add_gradient(segments[::-1], self._missing_size / self._size)
+                self._exchange.add_gradient(segments[::-1], self._missing_size / self._size)
 
     def _segment(self, part: _Range, gradient: Tensor | None) -> Tensor:
         """Returns a range of a gradient in the memory order of its parameter."""

@@ -18,7 +18,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from .._core import Options, Worker
+from .._core import Group, Options
 from .local_group import NodeCollectives, machine_identity
 from .node import NodeAssignment, has_process_group
 from .parameters import trainable_parameters
@@ -89,9 +89,9 @@ class HostGrouping:
         rendezvous = f"{discovery.root_prefix}{counterpart.rendezvous_port}"
         self.assignment = NodeAssignment(_connect(store, ranks, local_rank, device), nodes, rendezvous)
 
-    def warn_about_cost(self, worker: Worker) -> None:
+    def warn_about_cost(self, group: Group) -> None:
         """Warns on rank 0 if hosts with several processes could not be grouped."""
-        if self._obstacle and worker.rank == 0 and 1 < self._per_host < worker.peers:
+        if self._obstacle and group.rank == 0 and 1 < self._per_host < group.size:
             warnings.warn(
                 f"the {self._per_host} processes of a host are separate peers, so its network link carries "
                 f"up to {self._per_host} times the traffic of one peer, which can be more than with DDP. "

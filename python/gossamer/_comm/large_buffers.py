@@ -13,7 +13,7 @@ LARGE_WORDS = 1 << 14
 def header_buffers(comm: Communicator, packing: BufferPacking) -> HeaderBuffers:
     """Returns the way in which the exact averages of this run carry the buffers."""
     # All processes must see the same flags. Shards have separate headers, and an evicted peer keeps its own.
-    has_one_header = not (comm.flat.sharded or comm.peer.worker.elastic)
+    has_one_header = not (comm.flat.sharded or comm.run.elastic)
     if has_one_header and any(words > LARGE_WORDS for words in packing.words):
         return _ChangedBuffers(comm, packing)
     return HeaderBuffers(packing)
@@ -44,7 +44,7 @@ class _ChangedBuffers(HeaderBuffers):
 
     def write(self, part: Tensor, is_root: bool) -> None:
         has_others, present, *slots = part.split(self._sizes)
-        has_others.fill_(self._comm.peer.worker.rank != 0)
+        has_others.fill_(self._comm.group.rank != 0)
         for index in self._large:
             slots[index].fill_(index not in self._received)
         if not is_root:

@@ -26,7 +26,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from .._core import Options, Worker, launch_info, slice_size
+from .._core import Group, Options, Worker, launch_info, slice_size
 from .._runtime.classes import is_instance
 from .._runtime.errors import ConfigError, PeerLostError
 from .._runtime.peer import reject_in_simulation
@@ -478,7 +478,8 @@ class Node:
             self.begin_leaving()
             raise
         if self.elastic:
-            self._number_processes(worker.rank, worker.peers)
+            peers = Group(worker)
+            self._number_processes(peers.rank, peers.size)
         if self.shards:
             self.shards.add_hooks(self._hooks)
         return worker

@@ -42,23 +42,22 @@ class Reducer:
     """
 
     def __init__(self, comm: Communicator, ready: ReadyGradients) -> None:
-        worker = comm.peer.worker
         self._comm = comm
         self._flat = comm.flat
         self._ready = ready
         self.header = comm.header
         self._segmented = comm.flat.segmented
-        self._buckets = worker.buckets
+        self._buckets = comm.exchange.buckets
         if self._buckets and comm.mixes_models:
             raise ConfigError(
-                f"overlap='layerwise' sends gradients during backward, but {worker.algorithm} exchanges "
+                f"overlap='layerwise' sends gradients during backward, but {comm.run.algorithm} exchanges "
                 "parameters; use overlap='delayed'"
             )
         # The shards of a node are reduced separately, so each needs a root that provides the buffers.
-        self._is_root = comm.rank == 0 or (self._flat.sharded and worker.rank == 0)
+        self._is_root = comm.rank == 0 or (self._flat.sharded and comm.group.rank == 0)
         self._vector = torch.empty(0)  # only the header if the model is segmented
         self._views: list[Tensor] = []
-        if worker.needs_gradients:
+        if comm.exchange.needs_gradients:
             self._allocate()
         self._collecting = False  # the running backward pass has already written to the vector
         # Buckets are sent from the last to the first, which is roughly the order of the backward pass.

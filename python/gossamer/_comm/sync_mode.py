@@ -2,7 +2,7 @@
 
 import enum
 
-from .._core import Worker
+from .._core import Exchange, RunSettings
 
 
 class SyncMode(enum.Enum):
@@ -22,15 +22,15 @@ class SyncMode(enum.Enum):
     GOSSIP = enum.auto()
 
     @classmethod
-    def of_algorithm(cls, worker: Worker) -> "SyncMode":
+    def of_algorithm(cls, run: RunSettings, exchange: Exchange) -> "SyncMode":
         """Returns the mode of the steps after the exact start."""
-        if worker.averages_gradients:
+        if run.averages_gradients:
             return cls.ALL_REDUCE
-        if worker.buckets:
+        if exchange.buckets:
             return cls.COMPRESSED_BUCKETS
-        if worker.exchanges_gradients:
+        if exchange.exchanges_gradients:
             return cls.GRADIENTS_IN_STEP
-        if worker.needs_gradients:
+        if exchange.needs_gradients:
             return cls.CORRECTED_GOSSIP
         return cls.GOSSIP
 

@@ -73,7 +73,7 @@ class BatchStatistics(Estimator):
     @property
     def is_exact(self) -> bool:
         """Whether the gradients of the current step cover the combined batch, and need no estimates."""
-        return self._comm.sync_mode.reduces_in_backward or self._comm.peer.worker.peers == 1
+        return self._comm.sync_mode.reduces_in_backward or self._comm.group.size == 1
 
     def _name_call(self, series: str) -> str:
         if self._comm.peer.evaluating:  # its calls must not shift those of the next training step
@@ -95,7 +95,7 @@ class BatchStatistics(Estimator):
 
     def mean(self, value: Tensor, name: str) -> Mean:
         """Returns the mean of a number over all processes, on the device of ``value``."""
-        comm, worker = self._comm, self._comm.peer.worker
+        comm = self._comm
         call = self._name_call(f"mean/{name}")
         device = value.device
         if comm.node:
@@ -106,8 +106,8 @@ class BatchStatistics(Estimator):
             estimate = self._estimate_mean(call)
         own, pieces = self._prepare(own, estimate, over_node=True)
         # A member that joins an elastic run would miss a collective.
-        exact = self.is_exact and not worker.elastic
-        if comm.is_node_leader and (worker.in_exact_start or not exact):
+        exact = self.is_exact and not comm.run.elastic
+        if comm.is_node_leader and (comm.exchange.in_exact_start or not exact):
             self._observe(call, own, averaged=False)
         if exact:
             mean = comm.average_statistic(own)[0]
@@ -117,7 +117,7 @@ class BatchStatistics(Estimator):
 
     def validate_clipping(self, parameters: list[Tensor], norm_type: float) -> list[int]:
         """Returns the indices for ``clip()``. Raises ConfigError if it does not support these arguments."""
-        flat, worker = self._comm.flat, self._comm.peer.worker
+        flat = self._comm.flat
         indices = flat.positions(parameters)
         has_others = len(indices) < len(parameters)
         if has_others and any(id(p) not in flat.index and p.grad is not None for p in parameters):
@@ -125,16 +125,16 @@ class BatchStatistics(Estimator):
                 "clip_grad_norm_() got a parameter that is not in the joined model; add it before "
                 "joining, or clip it with torch.nn.utils.clip_grad_norm_()"
             )
-        if norm_type != 2 and (worker.in_exact_start or not self.is_exact):
+        if norm_type != 2 and (self._comm.exchange.in_exact_start or not self.is_exact):
             raise ConfigError(
-                f"norm_type={norm_type} needs the averaged gradient, which {worker.algorithm} does not have "
-                "at this point; use norm_type=2, or plain all-reduce"
+                f"norm_type={norm_type} needs the averaged gradient, which {self._comm.run.algorithm} does "
+                "not have at this point; use norm_type=2, or plain all-reduce"
             )
         return indices
 
     def clip(self, indices: list[int], max_norm: float, norm_type: float) -> Clipping:
         """Clips gradients by the norm of their average over all processes. They must have been reduced."""
-        comm, worker = self._comm, self._comm.peer.worker
+        comm = self._comm
         parameters = comm.flat.parameters
         # Calls that only measure are often periodic, and must not shift the others.
         if max_norm < math.inf:
@@ -150,7 +150,7 @@ class BatchStatistics(Estimator):
                     norm = comm.node.shards.clip(gradients, max_norm, norm_type)
             else:
                 norm = nn.utils.clip_grad_norm_([parameters[index] for index in indices], max_norm, norm_type)
-            if worker.in_exact_start and self._estimates_norms:
+            if comm.exchange.in_exact_start and self._estimates_norms:
                 self._observe(name, norm.float().square().reshape(1), averaged=True)
             return Clipping(norm.to(comm.flat.device), [], 1.0)
 
@@ -218,7 +218,7 @@ class BatchStatistics(Estimator):
 
     def _wait_for_squared_norm(self, estimate: float) -> float:
         """Returns the value of the current step, or the estimate if no other peer has a gradient."""
-        with self._comm.worker() as worker:
+        with self._comm.guard() as worker:
             if self._estimates_norms and (measured := worker.wait_for_squared_norm()) is not None:
                 estimate = measured
             if self._comm.node and not self._clips_alone:

@@ -16,7 +16,7 @@ from torch.optim import Optimizer
 from .._comm.communicator import Communicator
 from .._comm.measures import read_samples
 from .._comm.tensors import in_order_of, local
-from .._core import Worker, choose_sample
+from .._core import choose_sample
 from .._runtime.errors import ConfigError
 from .estimator import DelayedValues, Estimator, Update
 from .optimizer_set import OptimizerSet
@@ -28,9 +28,10 @@ _Observation = tuple[
 ]
 
 
-def measures_local_gradients(worker: Worker) -> bool:
+def measures_local_gradients(comm: Communicator) -> bool:
     """Returns whether the current step has a multiplier that follows this peer's own gradients."""
-    return not worker.fixed_lr_scale and worker.max_lr_scale > 1 and not worker.in_exact_start
+    worker = comm.peer.worker
+    return not worker.fixed_lr_scale and worker.max_lr_scale > 1 and not comm.exchange.in_exact_start
 
 
 class _Sampler:
@@ -152,7 +153,7 @@ class LrScale(Estimator):
         if limit == 1:
             self.value = 1.0
             return
-        if measures_local_gradients(worker):
+        if measures_local_gradients(self._comm):
             update.keys = self._optimizers.usage_keys(update.optimizer)
         update.traits = self._adaptive_traits(update.optimizer)
         update.peers = limit**2
@@ -168,7 +169,7 @@ class LrScale(Estimator):
 
     def before_update(self, update: Update) -> None:
         """Scales the update, but not the weight decay."""
-        worker, optimizer, traits = self._comm.peer.worker, update.optimizer, update.traits
+        comm, optimizer, traits = self._comm, update.optimizer, update.traits
         if traits is None:
             return
         running = self._running[update] = _ScaledUpdate()
@@ -178,9 +179,9 @@ class LrScale(Estimator):
                 measurement = self._measure(update, traits, unit)
                 running.measurements.append(measurement)
                 scale = measurement.scale
-                if measurement.is_adam and not worker.in_exact_start:
+                if measurement.is_adam and not comm.exchange.in_exact_start:
                     running.overrides += [_replace_beta2(group, measurement) for group in unit]
-            elif not worker.in_exact_start:
+            elif not comm.exchange.in_exact_start:
                 scale = self._fixed
             self._step_scales.append(scale)
             for group in unit:
@@ -225,7 +226,7 @@ class LrScale(Estimator):
 
         normalization = traits.normalization_of(unit[0])
         scale, second_moment = 1.0, normalization[1]
-        if not worker.in_exact_start:  # whose samples only prepare the shadow
+        if not self._comm.exchange.in_exact_start:  # whose samples only prepare the shadow
             spike = max((share for index, share in update.spike_shares.items() if index in keys), default=0)
             scale, second_moment, residuals = worker.multipliers(list(keys.values()), normalization, spike)
             update.residuals.update(zip(keys, residuals, strict=True))
@@ -246,7 +247,7 @@ class LrScale(Estimator):
         tensors = [
             (key, *self._sampler.descriptions[index], key not in unused) for index, key in keys.items()
         ]
-        averaged = self._comm.peer.worker.in_exact_start
+        averaged = self._comm.exchange.in_exact_start
         return tensors, _to_host(values), _to_host(steps), normalization, scale, second_moment, averaged
 
     def after_update(self, update: Update) -> None:
@@ -311,12 +312,12 @@ class LrScale(Estimator):
         worker = self._comm.peer.worker
         self.value = max(self._step_scales)
         self._step_scales.clear()
-        worker.log("lr_scale", self.value)
+        self._comm.peer.reporter.log("lr_scale", self.value)
         self.agreement = worker.agreement
         if self.agreement is None:
             return
-        worker.log("agreement", self.agreement)
-        reports = self._comm.is_node_leader and worker.rank == worker.aggregator
+        self._comm.peer.reporter.log("agreement", self.agreement)
+        reports = self._comm.is_node_leader and self._comm.group.rank == self._comm.group.aggregator
         if reports and (message := worker.take_agreement_warning()):
             warnings.warn(message, stacklevel=1)
 

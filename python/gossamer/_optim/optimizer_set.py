@@ -126,7 +126,6 @@ class OptimizerSet:
 
     def validate(self, optimizer: Optimizer) -> None:
         """Raises ConfigError for parameters outside the model, or if the algorithm needs plain SGD."""
-        worker = self._comm.peer.worker
         for parameter in parameters_of(optimizer):
             if id(parameter) not in self._comm.flat.index and parameter.requires_grad:
                 raise ConfigError(
@@ -134,9 +133,9 @@ class OptimizerSet:
                     "joined model; add it to the model before joining or, if it must stay local, give it an "
                     "optimizer of its own that is not passed to join()"
                 )
-        if worker.requires_plain_sgd and not all(map(_is_plain_sgd, self.updaters_in(optimizer))):
+        if self._comm.run.requires_plain_sgd and not all(map(_is_plain_sgd, self.updaters_in(optimizer))):
             raise ConfigError(
-                f"{worker.algorithm} has its own update rule; use torch.optim.SGD without momentum"
+                f"{self._comm.run.algorithm} has its own update rule; use torch.optim.SGD without momentum"
             )
 
     def parts(self, optimizer: Optimizer) -> list[Optimizer]:

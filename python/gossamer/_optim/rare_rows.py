@@ -116,7 +116,7 @@ class SparseRowScale(Estimator):
         table = self._tables[key]
         table.clock += 1
         self._samples.current.append(
-            (key, worker.steps, _sample_rows(numbers, values, worker.row_sample_size))
+            (key, self._comm.progress.steps, _sample_rows(numbers, values, worker.row_sample_size))
         )
 
         # Other peers may use the table in steps that its clock does not count.
@@ -260,12 +260,12 @@ class UnusedParameters(Estimator):
 
     def end_updates(self) -> None:
         worker = self._comm.peer.worker
-        if not measures_local_gradients(worker):
+        if not measures_local_gradients(self._comm):
             return
         # Another peer may know an optimizer that has not stepped here yet.
         known = set(range(len(self._comm.flat.parameters)))
         for updater in self._optimizers.updaters[1:]:
             known.update(self._optimizers.usage_keys(updater).values())
-        worker.observe_usage(worker.steps, sorted(known - self._used), sorted(self._updated))
+        worker.observe_usage(self._comm.progress.steps, sorted(known - self._used), sorted(self._updated))
         self._used.clear()
         self._updated.clear()

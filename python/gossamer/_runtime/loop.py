@@ -6,7 +6,7 @@ import sys
 from collections.abc import Callable, Iterator
 from typing import TypeVar
 
-from .._core import ErrorCode, StateSource, Worker, exit_code
+from .._core import ErrorCode, StateSource, exit_code
 from . import rng
 from .errors import ConfigError, Error, PeerLostError
 from .peer import StrPath, WorkerHandle
@@ -23,7 +23,7 @@ class ExplicitLoop:
         output_dir: Receives the automatic checkpoints if the script has not chosen a directory.
         remedy: What to do if a plain loop needs the step boundary.
         boundary: Calls ``Worker.between_steps()`` and returns its result.
-        load: Passes the worker to a function that may load a checkpoint, and returns the result.
+        load: Calls a function that may load a checkpoint, and returns the result.
         end_iteration: Called after each iteration with whether it took a step. If not, it must take one.
         barrier_at_end: Waits for the loops of the peer's other processes. It takes whether this one is beyond
             its total, and returns whether all are.
@@ -37,7 +37,7 @@ class ExplicitLoop:
         output_dir: str,
         remedy: str,
         boundary: Callable[[], bool],
-        load: Callable[[Callable[[Worker], StateSource]], StateSource],
+        load: Callable[[Callable[[], StateSource]], StateSource],
         end_iteration: Callable[[bool], None],
         barrier_at_end: Callable[[bool], bool] = bool,
         begin_iteration: Callable[[], None] = lambda: None,
@@ -47,9 +47,11 @@ class ExplicitLoop:
         self._flush_log = flush_log
         self._remedy, self._barrier_at_end = remedy, barrier_at_end
         self._peer, self._output_dir = peer, output_dir
+        self._checkpointer = peer.checkpointer
+        self._progress = peer.progress
         self._boundary, self._load, self._end_iteration = boundary, load, end_iteration
         # Simulations always have an output directory, but are rarely meant to be continued.
-        self._continues = not WorkerHandle.simulated or peer.worker.requests_checkpoints
+        self._continues = not WorkerHandle.simulated or peer.checkpointer.requested
         # Identifies the latest iteration; abandoned ones may be finalized at any time.
         self._iteration: object = None
         self._stepped: bool | None = None  # None outside of an iteration
@@ -65,11 +67,11 @@ class ExplicitLoop:
 
     @property
     def step(self) -> int:
-        return self._peer.worker.job_step
+        return self._progress.job_step
 
     @property
     def asynchronous(self) -> bool:
-        return self._peer.worker.asynchronous
+        return self._peer.run.asynchronous
 
     @property
     def in_iteration(self) -> bool:
@@ -104,7 +106,7 @@ class ExplicitLoop:
         self._continues |= not read_only
         if read_only and (source := self._continue_run()) != StateSource.NONE:
             return source
-        source = self._load(lambda _: self._peer.resume(directory, read_only))
+        source = self._load(lambda: self._peer.resume(directory, read_only))
         self._has_read_other_run |= read_only and source != StateSource.NONE
         return source
 
@@ -113,7 +115,7 @@ class ExplicitLoop:
         self._continue_run()
         path = os.fspath(directory)
         source = self._load(
-            lambda worker: StateSource.WEIGHTS if worker.start_from(path) else StateSource.NONE
+            lambda: StateSource.WEIGHTS if self._checkpointer.start_from(path) else StateSource.NONE
         )
         return source == StateSource.WEIGHTS
 
@@ -125,41 +127,41 @@ class ExplicitLoop:
     def continue_at(self, step: int) -> bool:
         """Like ``start_at()``, but ignores the checkpoints of the output directory."""
         source = self._load(
-            lambda worker: StateSource.AVERAGED if worker.start_at(step) else StateSource.NONE
+            lambda: StateSource.AVERAGED if self._checkpointer.start_at(step) else StateSource.NONE
         )
         return source == StateSource.AVERAGED
 
     def _continue_run(self) -> StateSource:
         """Resumes from the output directory, unless the script has chosen where to save."""
-        if not self._output_dir or self._peer.worker.checkpoint_dir or not self._continues:
+        if not self._output_dir or self._checkpointer.directory or not self._continues:
             return StateSource.NONE
         directory = f"{self._output_dir}/checkpoints"
-        if self._peer.worker.rejoined:  # it already has the newest state
-            with self._peer.guard(recoverable=False) as worker:
-                return worker.continue_in(directory)
-        return self._load(lambda worker: worker.continue_in(directory))
+        if self._progress.rejoined:  # it already has the newest state
+            with self._peer.guard(recoverable=False):
+                return self._checkpointer.continue_in(directory)
+        return self._load(lambda: self._checkpointer.continue_in(directory))
 
     def set_total(self, total: int | None) -> None:
         """Lets asynchronous peers share the steps up to ``total``. With None, each takes all of its own."""
         if total is not None:
             total = min(total, sys.maxsize)
-        self._peer.worker.set_total(total)
+        self._progress.set_total(total)
 
     def start(self) -> None:
         """Continues the run, enables automatic checkpoints, and handles stop signals until leaving."""
         self._continue_run()
-        if self._peer.worker.rejoined:
-            rng.branch(self._peer.worker.steps)  # the script's setup may have seeded as it did for step 0
+        if self._progress.rejoined:
+            rng.branch(self._progress.steps)  # the script's setup may have seeded as it did for step 0
         self.set_total(None)
-        with self._peer.guard() as worker:
-            if self._output_dir and not worker.checkpoint_dir:
-                worker.claim_checkpoint_dir(f"{self._output_dir}/checkpoints")
-            if worker.requests_checkpoints and not worker.saves_checkpoints:
+        with self._peer.guard():
+            if self._output_dir and not self._checkpointer.directory:
+                self._checkpointer.claim(f"{self._output_dir}/checkpoints")
+            if self._checkpointer.requested and not self._checkpointer.enabled:
                 raise ConfigError(
                     "checkpoint.every is set, but checkpoints have no directory; call resume(directory) "
                     "before the loop, or set `out`"
                 )
-            if worker.saves_checkpoints:
+            if self._checkpointer.enabled:
                 self._signals.install()
 
     def between_steps(self) -> None:
@@ -173,8 +175,8 @@ class ExplicitLoop:
         if not self._has_framework_loop:
             self._has_framework_loop = True
             self._signals.install()
-        with self._peer.guard(recoverable=False) as worker:
-            stops = worker.agree_to_stop()
+        with self._peer.guard(recoverable=False):
+            stops = self._checkpointer.agree_to_stop()
         if stops:
             save()
             self._stop()
@@ -208,16 +210,16 @@ class ExplicitLoop:
         """Returns whether the loop goes on. If not, call ``end()``."""
         if not self._continues:
             return completed < total
-        return self._peer.worker.continues_loop(completed, min(total, sys.maxsize), unit)
+        return self._checkpointer.continues_loop(completed, min(total, sys.maxsize), unit)
 
     def end(self, completed: int, total: int, unit: str) -> None:
         """Saves the checkpoint of a loop that has reached its total. Call it after ``between_steps()``."""
-        if self._has_read_other_run or (self._continues and self._peer.worker.checkpoint_dir):
-            with self._peer.guard(recoverable=False) as worker:
+        if self._has_read_other_run or (self._continues and self._checkpointer.directory):
+            with self._peer.guard(recoverable=False):
                 if self._barrier_at_end(completed > total):
-                    worker.end_loop(completed, total, unit)
+                    self._checkpointer.end_loop(completed, total, unit)
                 else:
-                    worker.end_loop(0, 0, unit)
+                    self._checkpointer.end_loop(0, 0, unit)
 
     def iteration(self, item: _Item) -> Iterator[_Item]:
         """Yields ``item`` to the script, and then completes the step."""
@@ -232,7 +234,7 @@ class ExplicitLoop:
             if self._iteration is iteration:
                 self._stepped = None
                 with contextlib.suppress(Error):  # the iteration may have ended the run
-                    self._peer.worker.end_iteration()
+                    self._progress.end_iteration()
 
     def count_step(self) -> None:
         """Call before ``Worker.step()``. Raises ConfigError if the step lacks a boundary that it needs."""

@@ -20,8 +20,14 @@ from typing import Any, ClassVar, NoReturn, Protocol
 
 from .._core import (
     Attendance,
+    Checkpointer,
     ErrorCode,
+    Exchange,
+    Group,
     Options,
+    Progress,
+    Reporter,
+    RunSettings,
     StateSource,
     Terminated,
     Worker,
@@ -92,13 +98,42 @@ class SimulatedHost(Protocol):
         """Raises ConfigError if another peer trains one of these tensors or arrays."""
 
 
+class StateProvider(Protocol):
+    """Gives the worker access to the training state. Its methods run inside calls of the worker."""
+
+    def update_model(self) -> None:
+        """Brings the arrays of ``Worker.set_model()`` up to date for an automatic checkpoint."""
+
+    def model_changed(self) -> None:
+        """Copies the flat model back, after a checkpoint has changed it and was then given up."""
+
+    def measure_state(self, recent: bool) -> list[tuple[str, float, bool]]:
+        """Returns (name, largest magnitude, is_buffer) for the buffers and the optimizers' state.
+
+        ``recent`` marks the check of every STATE_CHECK_INTERVAL-th step, which may be one step late.
+        """
+
+    def export_state(
+        self, with_parameters: bool
+    ) -> tuple[bytes, list[tuple[str, str, list[int], Any, bool]]]:
+        """Returns metadata and, for each tensor, (name, safetensors dtype, shape, bytes, is_model)."""
+
+    def import_state(self, metadata: bytes, source: StateSource, reset_momentum: bool) -> None:
+        """Loads saved state, whose tensors ``Checkpointer.read_tensor()`` returns.
+
+        ``reset_momentum`` says that the optimizers' momentum is another peer's, and should start from zero.
+        """
+
+
 @dataclasses.dataclass
 class Ending:
     """The parts of ``Worker.finish()`` that only a front end can provide.
 
-    See FinishOptions in runtime/worker/worker.h.
+    See FinishOptions in runtime/worker/worker.h. The functions may call the worker, but must not close it.
 
     Attributes:
+        model_file: Returns the name, safetensors dtype and shape of each tensor, a function for the bytes of
+            one of them on the CPU, and the metadata.
         test: The script's evaluation.
         export: Runs once the final model is in place, while collectives are still possible.
         failure: The exception of ``test``, which waits until the final model is saved.
@@ -112,6 +147,7 @@ class Ending:
     failure: Exception | None = None
 
     def evaluate(self) -> tuple[float, float] | None:
+        """Returns the loss and the accuracy, or None if the evaluation has failed."""
         if self.failure is None:
             try:
                 return self.test()
@@ -196,7 +232,16 @@ def _exit_if_ended(saved: bool = False) -> Iterator[None]:
 class WorkerHandle:
     """Owns the worker and notifies the other peers if this process fails.
 
+    Other objects may keep the worker's parts, from ``run`` to ``reporter``. These stay valid when the peer
+    rejoins, and raise Error once it has left the run.
+
     Attributes:
+        run: What the config and the launcher have decided.
+        group: The ranks, messages and collectives of the peers.
+        exchange: What the algorithm does with gradients and models.
+        progress: The step counts.
+        checkpointer: Saves and resumes.
+        reporter: Records the metrics.
         aborting: Whether ``abort()`` has been called.
         failure: The error that ``abort()`` has reported.
         loss_remedy: Added to a PeerLostError if this peer has no checkpoint directory to save to.
@@ -227,11 +272,18 @@ class WorkerHandle:
         with _exit_if_ended(), contextlib.ExitStack() as cleanup:
             if not WorkerHandle.simulated:
                 cleanup.enter_context(_stack_dumps(options))
-            self._worker: Worker | None = node.create_worker(options) if node else Worker(options, None)
+            worker = node.create_worker(options) if node else Worker(options, None)
             self.cleanup = cleanup.pop_all()
+        self._worker: Worker | None = worker
+        self.run = RunSettings(worker)
+        self.group = Group(worker)
+        self.exchange = Exchange(worker)
+        self.progress = Progress(worker)
+        self.checkpointer = Checkpointer(worker)
+        self.reporter = Reporter(worker)
         WorkerHandle._current = self
         atexit.register(close_at_exit)
-        if self.worker.standalone:
+        if self.run.standalone:
             logger.warning(
                 "training with a single peer; to start more, use `gossamer run --peers 4 -- python train.py`"
             )
@@ -254,7 +306,7 @@ class WorkerHandle:
         return self._worker
 
     def stats(self) -> dict[str, Any]:
-        return dict(self._final_stats or self.worker.stats())
+        return dict(self._final_stats or self.reporter.stats())
 
     def guard(self, *, recoverable: bool = True) -> Guard:
         """Returns a context manager that yields the worker, and aborts the run if the block fails.
@@ -268,7 +320,7 @@ class WorkerHandle:
         """Handles an error inside ``guard()``. Raises it, or the exit that it stands for."""
         if self._node and self.active and isinstance(error, PeerLostError):
             error.args = (f"{error} ({self._node.describe_peers()})",)
-        unsaved = self.loss_remedy and self.active and not self.worker.checkpoint_dir
+        unsaved = self.loss_remedy and self.active and not self.checkpointer.directory
         if not (recoverable and isinstance(error, ConfigError | SourceLostError)):
             self.abort(error)
         if unsaved and isinstance(error, PeerLostError):
@@ -282,14 +334,14 @@ class WorkerHandle:
         if self._has_caller or not self.active:
             yield
             return
-        self.worker.set_caller(name)
+        self.group.set_caller(name)
         self._has_caller = True
         try:
             yield
         finally:
             self._has_caller = False
             with contextlib.suppress(Error):  # the block may have ended the run
-                self.worker.set_caller("")
+                self.group.set_caller("")
 
     @contextlib.contextmanager
     def extend_timeout(self, seconds: float) -> Iterator[None]:
@@ -316,7 +368,7 @@ class WorkerHandle:
         if WorkerHandle.simulated and self.earlier_step is not None:
             WorkerHandle.simulated.log_late(self.earlier_step, name, value)
         else:
-            self.worker.log(name, value)
+            self.reporter.log(name, value)
 
     @contextlib.contextmanager
     def evaluation(self, attendance: Attendance) -> Iterator[bool]:
@@ -326,19 +378,19 @@ class WorkerHandle:
             return
         self.evaluating = True
         try:
-            with self.guard() as worker:
-                is_joint = worker.begin_evaluation(attendance)
+            with self.guard():
+                is_joint = self.reporter.begin_evaluation(attendance)
             yield is_joint
         except BaseException as error:
             if WorkerHandle.current() is self and not isinstance(error, Terminated):
                 with contextlib.suppress(Error):
-                    self.worker.end_evaluation(False)
+                    self.reporter.end_evaluation(False)
             raise
         finally:
             self.evaluating = False
         if self.active:
-            with self.guard() as worker:
-                worker.end_evaluation(True)
+            with self.guard():
+                self.reporter.end_evaluation(True)
 
     def checkpoint_path(self, directory: StrPath) -> str:
         """Returns where the checkpoints for ``directory`` go. The runs of a sweep must not share any."""
@@ -350,19 +402,19 @@ class WorkerHandle:
     def resume(self, directory: StrPath, read_only: bool = False) -> StateSource:
         """Loads the newest checkpoint. Unless ``read_only``, the directory also receives the next ones."""
         if read_only:
-            return self.worker.resume(os.fspath(directory))
+            return self.checkpointer.resume(os.fspath(directory))
         path = self.checkpoint_path(directory)
-        self.worker.claim_checkpoint_dir(path)
-        source = self.worker.resume(path)
+        self.checkpointer.claim(path)
+        source = self.checkpointer.resume(path)
         if (
             WorkerHandle.simulated
-            and self.worker.rank == 0
-            and self.worker.steps
-            and not self.worker.rejoined
+            and self.group.rank == 0
+            and self.progress.steps
+            and not self.progress.rejoined
         ):
             logger.warning(  # a simulation hides the runtime's own message
                 "the simulation continues from step %d in %s; to start from step 0, use another directory",
-                self.worker.job_step,
+                self.progress.job_step,
                 path,
             )
         return source
@@ -374,7 +426,7 @@ class WorkerHandle:
         self._finishing = True
         self._begin_leaving()
         if sys.exc_info()[1]:  # as in a `finally` block
-            self.worker.interrupt_loop()
+            self.checkpointer.interrupt_loop()
         try:
             self.worker.finish(lr, ending, saves_replicas)
         except Error:
@@ -415,7 +467,7 @@ class WorkerHandle:
                     self._report_missing_finish()
                     error = SystemExit("the script exited without finish(); call finish() after training")
                 with contextlib.suppress(Error):
-                    self.worker.drain_checkpoint()
+                    self.checkpointer.drain()
             if not isinstance(error, Terminated):  # like a killed process, it tells nobody
                 self._saved_for_exit = self.worker.abort(*to_core(error))
         finally:
@@ -432,8 +484,8 @@ class WorkerHandle:
             return lost
         deadline = time.monotonic() + _LOSS_DETECTION_S
         try:
-            while self.worker.peers > 1 and time.monotonic() < deadline:
-                self.worker.check_peers()
+            while self.group.size > 1 and time.monotonic() < deadline:
+                self.group.check_peers()
                 time.sleep(0.01)
         except Error as found:
             if isinstance(found, PeerLostError):
@@ -445,20 +497,20 @@ class WorkerHandle:
             self._node.begin_leaving()
 
     def _report_missing_finish(self) -> None:
-        if (directory := self.worker.output_dir) and not WorkerHandle.simulated:
+        if (directory := self.reporter.output_dir) and not WorkerHandle.simulated:
             logger.error(
                 "the script exited without finish(), so %s has no model; call finish() after training",
                 directory,
             )
             exit_with_failure_later()
-        elif not self.worker.averages_gradients:  # otherwise the models are equal
+        elif not self.run.averages_gradients:  # otherwise the models are equal
             logger.warning(
                 "the script exited without finish(), or Accelerate's end_training(), so the models were not "
                 "averaged"
             )
 
     def _close(self) -> None:
-        self.worker.close()
+        self.worker.close(self._closed_message)
         self._worker = WorkerHandle._current = None
         atexit.unregister(close_at_exit)
         self.cleanup.close()

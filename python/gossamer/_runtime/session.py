@@ -13,7 +13,7 @@ from typing import Any, SupportsFloat
 import numpy
 from numpy.typing import NDArray
 
-from .._core import Attendance, StateSource, Worker, damped_columns, parse_yaml
+from .._core import Attendance, StateSource, damped_columns, parse_yaml
 from . import rng
 from .errors import ConfigError
 from .loop import ExplicitLoop, check_count
@@ -77,7 +77,9 @@ class Session:
         options.add_tensor("model", model.shape)
         self._peer = WorkerHandle(options)
         with self._peer.guard(recoverable=False) as worker:
-            if int(parse_yaml(worker.config, "config").get("mixing", {}).get("optimizer_state_every", 0)):
+            if int(
+                parse_yaml(self._peer.run.config, "config").get("mixing", {}).get("optimizer_state_every", 0)
+            ):
                 raise ConfigError(
                     "mixing.optimizer_state_every needs the optimizer of join(); remove it, and average your "
                     "own state with average()"
@@ -89,11 +91,14 @@ class Session:
             self._state = _State(self._peer, model, state or {})
             worker.set_model([model])
             worker.start(self._state)
-        self.rank, self.world_size, self.local_rank = worker.rank, worker.peers, worker.local_rank
-        self.output_dir, self.config = worker.output_dir, worker.config
-        self._received = self._state.checksum() if worker.rejoined else None
-        if worker.rejoined:
-            rng.branch(worker.steps)  # do not replay the first batches
+        self.rank = self._peer.group.rank
+        self.world_size = self._peer.group.size
+        self.local_rank = self._peer.run.local_rank
+        self.output_dir = self._peer.reporter.output_dir
+        self.config = self._peer.run.config
+        self._received = self._state.checksum() if self._peer.progress.rejoined else None
+        if self._peer.progress.rejoined:
+            rng.branch(self._peer.progress.steps)  # do not replay the first batches
         remedy = "iterate with `for step in session.steps(N)`"
         self._loop = ExplicitLoop(
             self._peer, self.output_dir, remedy, self._between_steps, self._load, self._end_iteration
@@ -142,17 +147,17 @@ class Session:
         """Collective: begins a new run with the model of another one. See ``Gossip.start_from()``."""
         return self._loop.start_from(directory)
 
-    def _load(self, call: Callable[[Worker], StateSource]) -> StateSource:
-        with self._peer.guard(recoverable=False) as worker:
-            source = call(worker)
+    def _load(self, call: Callable[[], StateSource]) -> StateSource:
+        with self._peer.guard(recoverable=False):
+            source = call()
         if source in (StateSource.AVERAGED, StateSource.PEER):
-            rng.branch(worker.steps)  # do not replay the first batches
+            rng.branch(self._peer.progress.steps)  # do not replay the first batches
         return source
 
     def save(self, directory: StrPath) -> None:
         """Collective: saves a checkpoint. See ``Gossip.save()``."""
-        with self._peer.guard(recoverable=False) as worker:
-            worker.save_checkpoint(self._peer.checkpoint_path(directory), None)
+        with self._peer.guard(recoverable=False):
+            self._peer.checkpointer.save(self._peer.checkpoint_path(directory), None)
 
     def gradient(self, gradient: Array, lr: float) -> None:
         """Averages or corrects a gradient in place. Gradient-based algorithms need this before each update.
@@ -164,8 +169,8 @@ class Session:
             gradient: An array with the model's shape.
             lr: The learning rate of this step.
         """
-        with self._peer.guard() as worker:
-            worker.gradient([_check_array(gradient, self._shape)], lr)
+        with self._peer.guard():
+            self._peer.exchange.gradient([_check_array(gradient, self._shape)], lr)
 
     def begin_update(self, model: Array, momentum: float) -> None:
         """Lets ``exchange()`` damp the update of a matrix, and send the model that the momentum predicts.
@@ -215,12 +220,14 @@ class Session:
         """
         with self._peer.evaluation(Attendance.REQUIRED):
             with self._peer.guard() as worker:
-                if worker.asynchronous:  # an exchange that only one side has applied would bias the mean
-                    worker.flush(self._lr)
+                if (
+                    self._peer.run.asynchronous
+                ):  # an exchange that only one side has applied would bias the mean
+                    self._peer.exchange.flush(self._lr)
                 mean = self._state.model.copy()
                 worker.set_model([mean])
                 try:
-                    worker.average_model()
+                    self._peer.exchange.average_model()
                 finally:
                     worker.set_model([self._state.model])
             previous, self._is_averaged = self._is_averaged, True
@@ -232,14 +239,14 @@ class Session:
     def average(self, array: Array) -> Array:
         """Returns the mean of ``array`` over all peers, which must call this after the same step."""
         mean = numpy.empty_like(_check_array(array))
-        with self._peer.guard() as worker:
-            worker.average(array, mean)
+        with self._peer.guard():
+            self._peer.group.average(array, mean)
         return mean
 
     def barrier(self) -> None:
         """Blocks until all peers have called it."""
-        with self._peer.guard() as worker:
-            worker.barrier()
+        with self._peer.guard():
+            self._peer.group.barrier()
 
     def set_topology(self, topology: Any) -> None:
         """Uses another graph from the next round on. See ``Gossip.set_topology()``.
@@ -249,12 +256,12 @@ class Session:
         graph = to_native(topology, self.world_size)
         with self._peer.guard() as worker:
             worker.check_model()
-            worker.set_topology(graph)
+            self._peer.exchange.set_topology(graph)
 
     def links(self) -> Links:
         """Measures the latency and throughput between all pairs of peers. See ``Gossip.links()``."""
-        with self._peer.guard() as worker:
-            return measure_links(worker)
+        with self._peer.guard():
+            return measure_links(self._peer.group)
 
     def stats(self) -> dict[str, Any]:
         """Returns the counters described in ``Gossip.stats()``."""
@@ -345,7 +352,7 @@ class _State:
             del targets["model"]
         for name, array in targets.items():
             if array.size:
-                _bytes_of(array)[:] = numpy.frombuffer(self._peer.worker.read_tensor(name), numpy.uint8)
+                _bytes_of(array)[:] = numpy.frombuffer(self._peer.checkpointer.read_tensor(name), numpy.uint8)
         if source == StateSource.EXACT:
             (version, words, gauss), numpy_state = saved["generators"]
             random.setstate((version, tuple(words), gauss))

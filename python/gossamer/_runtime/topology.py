@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy
 from numpy.typing import NDArray
 
-from .._core import PLACEMENT_KEYS, Worker, parse_yaml
+from .._core import PLACEMENT_KEYS, Group, parse_yaml
 from .._core import Topology as NativeTopology
 from .errors import ConfigError
 from .validate import load_network, to_json, to_plain, typed
@@ -265,8 +265,8 @@ class Links(NamedTuple):
     throughput: NDArray[numpy.float64]
 
 
-def measure_links(worker: Worker) -> Links:
-    return Links(*numpy.array(worker.measure_links()).T.reshape(2, worker.peers, worker.peers))
+def measure_links(group: Group) -> Links:
+    return Links(*numpy.array(group.measure_links()).T.reshape(2, group.size, group.size))
 
 
 def to_native(topology: Any, peers: int) -> NativeTopology:

@@ -97,11 +97,11 @@ class WeightLoadTracker:
         """Collective: restarts the algorithm from the current weights, or makes them the final ones."""
         self._flat.bind()
         with self._comm.updating_model() as worker:
-            self.is_final = worker.elastic and (self.trained or worker.rejoined)
+            self.is_final = self._comm.run.elastic and (self.trained or self._comm.progress.rejoined)
             if self.is_final:
                 worker.accept_model()
             else:
-                worker.reset_algorithm()
+                self._comm.exchange.reset_algorithm()
         self.clear()
 
     def require_trainable(self) -> None:

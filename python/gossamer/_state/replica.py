@@ -61,7 +61,7 @@ class ModelReplica:
 
     def broadcast_initial_state(self, with_buffers: bool) -> None:
         """Copies rank 0's frozen parameters and buffers. The worker broadcasts the trainable parameters."""
-        if not self._comm.peer.worker.rejoined:  # a peer that rejoins receives them with the training state
+        if not self._comm.progress.rejoined:  # a peer that rejoins receives them with the training state
             tensors: dict[str, Tensor] = dict(self._flat.frozen)
             if with_buffers:
                 tensors.update(self.buffers())
@@ -181,7 +181,7 @@ class ModelReplica:
         """Returns the tensors besides the trainable parameters that the averaged model replaces."""
         if not self._comm.mixes_models:  # like DDP, use the buffers of the first peer
             return self._combine_untrained(source=0)
-        replacements = self._combine_untrained(self._comm.peer.worker.server)
+        replacements = self._combine_untrained(self._comm.exchange.server)
         # Copy the buffers that are already equal, too, so that the two models are independent.
         combined = {id(tensor) for tensor, _ in replacements}
         for buffer in self.buffers().values():
@@ -210,8 +210,8 @@ class ModelReplica:
         self._modes = self.copies.modes()
         try:
             if self._comm.has_local_model:
-                with self._comm.updating_model() as worker:
-                    worker.average_model()
+                with self._comm.updating_model():
+                    self._comm.exchange.average_model()
             originals = [_fingerprint(local(parameter)) for parameter in flat.parameters]
             yield modified
             for index, parameter in enumerate(flat.parameters):

@@ -25,7 +25,7 @@ from .._comm.tensors import (
     local,
     unshard,
 )
-from .._core import STATE_CHECK_INTERVAL, StateSource
+from .._core import STATE_CHECK_INTERVAL, Checkpointer, StateSource
 from .._optim.hyperparameters import reporting_replaced
 from .._optim.optimizer_set import OptimizerSet
 from .._optim.schedulers import SchedulerSync
@@ -97,11 +97,13 @@ class TrainingState:
     def __init__(
         self,
         comm: Communicator,
+        checkpointer: Checkpointer,
         replica: ModelReplica,
         optimizers: OptimizerSet,
         parts: Mapping[str, StatePart],
     ) -> None:
         self._comm, self._flat = comm, comm.flat
+        self._checkpointer = checkpointer
         self._replica, self._optimizers, self._parts = replica, optimizers, parts
         self._gpu: int | None = None
         if self._flat.device.type == "cuda":
@@ -131,9 +133,9 @@ class TrainingState:
         # Checksums of the weights (under None) and the optimizers, while the script must not change them.
         self._guarded: dict[Optimizer | None, list[int]] = {}
         self._measurement: Callable[[], list[tuple[str, float, bool]]] | None = None  # in flight on a GPU
-        self._elastic = comm.peer.worker.elastic
+        self._elastic = comm.run.elastic
         self.epochs = Epochs(comm.rank, comm.world_size, self._elastic, self._objects.values())
-        self._schedulers = SchedulerSync(self._elastic, comm.peer.worker.asynchronous)
+        self._schedulers = SchedulerSync(self._elastic, comm.run.asynchronous)
         optimizers.on_attach = self._load_pending
         optimizers.on_discover = self._optimizer_states.reject_late_optimizer
 
@@ -162,12 +164,12 @@ class TrainingState:
 
         Call it between steps.
         """
-        self._in_dry_run = self._comm.in_dry_run
+        self._in_dry_run = self._comm.progress.in_dry_run
         if self._of_rank or (self._elastic and self.epochs.in_use):
             self._open_rank_files()
         if not self.epochs.is_leaving_epoch:
             self._load_pending()
-            self._schedulers.catch_up(self._objects, self._comm.peer.worker.job_step)
+            self._schedulers.catch_up(self._objects, self._comm.progress.job_step)
 
     def continue_random_numbers(self) -> None:
         """Undoes the draws of a resumed script's setup, such as ``iter(loader)``. Call it between steps.
@@ -209,10 +211,9 @@ class TrainingState:
 
     def _open_rank_files(self) -> None:
         """Locates the files, which the worker's callbacks cannot do, and takes the awaited states."""
-        worker = self._comm.peer.worker
-        if not worker.checkpoint_dir:
+        if not self._checkpointer.directory:
             return
-        place = worker.checkpoint_dir, worker.run_id, self._comm.rank
+        place = self._checkpointer.directory, self._checkpointer.run_id, self._comm.rank
         self._rank_files = RankFile(*place), RankFile(*place, weights=True)
         if self._awaits_epochs:
             self._awaits_epochs = False
@@ -284,13 +285,13 @@ class TrainingState:
         self.last_step_was_dry_run = self._in_dry_run
         self._optimizer_states.end_step()
         self.epochs.end_step()
-        if self._comm.peer.worker.has_pending_state:
+        if self._comm.progress.has_pending_state:
             for parameter in self._flat.parameters:  # the gradients of a discarded model may be NaN
                 if parameter.grad is not None:
                     parameter.grad.detach().zero_()
-        self._schedulers.step = self._comm.peer.worker.job_step
+        self._schedulers.step = self._comm.progress.job_step
         # Measuring one step early means that the worker never waits for the GPU.
-        if self._gpu is not None and (self._comm.peer.worker.steps + 1) % STATE_CHECK_INTERVAL == 0:
+        if self._gpu is not None and (self._comm.progress.steps + 1) % STATE_CHECK_INTERVAL == 0:
             self._measurement = self._start_measurement()
 
     def end_iteration(self) -> None:
@@ -308,7 +309,7 @@ class TrainingState:
         if any(self._checksums(owner) != saved for owner, saved in self._guarded.items()):
             raise ConfigError(
                 "the script changed the weights or the optimizer state after this process had loaded those "
-                f"of step {self._comm.peer.worker.steps}; initialize them before joining, or only if "
+                f"of step {self._comm.progress.steps}; initialize them before joining, or only if "
                 "gossip.step == 0"
             )
 
@@ -539,7 +540,7 @@ class TrainingState:
         """Called by the worker with the result of ``export_state()``."""
 
         def read_bytes(name: str) -> Tensor:
-            return torch.frombuffer(self._comm.peer.worker.read_tensor(name), dtype=torch.uint8).clone()
+            return torch.frombuffer(self._checkpointer.read_tensor(name), dtype=torch.uint8).clone()
 
         if source == StateSource.PEER:
             self._optimizer_states.discard()

@@ -128,7 +128,7 @@ class BufferSync:
             return
         self._changed.clear()
         # Rank 0 may be absent from an elastic run, and under gossip the buffers stay local.
-        if self._comm.sync_mode.reduces_in_backward and not self._comm.peer.worker.elastic:
+        if self._comm.sync_mode.reduces_in_backward and not self._comm.run.elastic:
             with self._comm.peer.calling("forward()"):
                 broadcast_buffers(self._comm, self._packing, self._REMEDY)
 

@@ -104,9 +104,9 @@ class Evaluations:
         self._is_running = False
         self._checked_optimizers: weakref.WeakSet[Optimizer] = weakref.WeakSet()
         # A process that rejoins would be alone in the function's collectives.
-        self._needs_trial = has_output and not every and not comm.peer.worker.rejoined
+        self._needs_trial = has_output and not every and not comm.progress.rejoined
         self._last_step: int | None = None
-        self._warns = (comm.rank == 0 or bool(WorkerHandle.simulated)) and not comm.peer.worker.elastic
+        self._warns = (comm.rank == 0 or bool(WorkerHandle.simulated)) and not comm.run.elastic
         self._snapshots: Snapshots | None = None
         if WorkerHandle.simulated and every:
             self._snapshots = Snapshots(WorkerHandle.simulated, comm, replica, every, registered_modules)
@@ -116,11 +116,11 @@ class Evaluations:
     def between_steps(self) -> None:
         """Call at each step boundary of an explicit loop."""
         self._try_once()
-        step, last = self._peer.worker.job_step, self._last_step
+        step, last = self._peer.progress.job_step, self._last_step
         if not (self._function and self._every) or step == last:
             return
         is_due = step % self._every == 0
-        if self._peer.worker.asynchronous and last is not None:  # the step may skip a multiple
+        if self._peer.run.asynchronous and last is not None:  # the step may skip a multiple
             if step < last:
                 return
             is_due = step // self._every > last // self._every
@@ -150,7 +150,7 @@ class Evaluations:
         if self._snapshots:
             self._snapshots.finish()
         elif self._every:
-            self._peer.worker.retire_from_evaluations()
+            self._peer.reporter.retire_from_evaluations()
 
     def final(self) -> tuple[float, float]:
         """Returns the loss and the accuracy for the run's summary, and logs the other results."""
@@ -195,7 +195,7 @@ class Evaluations:
             except IsolatedError:
                 self._snapshots = None
                 return False
-        if snapshots.take(self._peer.worker.job_step) and snapshots.asynchronous:
+        if snapshots.take(self._peer.progress.job_step) and snapshots.asynchronous:
             with self._peer.evaluation(Attendance.ALONE):  # gives the step a record for the later results
                 self._peer.log("evaluation_seconds", 0)
         self._evaluate_snapshots(run_has_ended=False)

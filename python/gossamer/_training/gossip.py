@@ -233,17 +233,18 @@ class Gossip:
                 stacklevel=3,
             )
         self._peer = comm.peer
+        self._checkpointer = self._peer.checkpointer
         self._finished = self._lacks_data_position = False
-        with comm.worker(recoverable=False) as worker:
+        with comm.guard(recoverable=False):
             self.rank, self.world_size = comm.rank, comm.world_size
-            self.node_rank, self.num_nodes = worker.rank, worker.peers
-            self.local_rank, self.local_world_size = worker.local_rank, worker.local_world_size
+            self.node_rank, self.num_nodes = comm.group.rank, comm.group.size
+            self.local_rank, self.local_world_size = comm.run.local_rank, comm.run.local_world_size
             if node:
                 self.local_rank, self.local_world_size = node.local_rank, node.size
-            self.algorithm = worker.algorithm
-            self.config = worker.config
+            self.algorithm = comm.run.algorithm
+            self.config = comm.run.config
             self.mixes_models = comm.mixes_models
-            if worker.elastic and not broadcast_buffers:
+            if comm.run.elastic and not broadcast_buffers:
                 buffers_with_gradients = False  # one member's bad statistics must not reach all members
 
             self._optimizers = OptimizerSet(comm)
@@ -257,11 +258,11 @@ class Gossip:
                 "buffers": self._buffers,
                 "mixing_check": self._checks.mixing,
             }
-            self._state = TrainingState(comm, self._replica, self._optimizers, parts)
+            self._state = TrainingState(comm, self._checkpointer, self._replica, self._optimizers, parts)
             self.attach(*optimizers)
-            self.output_dir: str = worker.output_dir
+            self.output_dir: str = self._peer.reporter.output_dir
             if node:  # only the leader has one
-                self.output_dir = node.all_gather(worker.output_dir)[0]
+                self.output_dir = node.all_gather(self.output_dir)[0]
             self._steps = StepBoundaries(
                 comm,
                 self._optimizers,
@@ -293,10 +294,10 @@ class Gossip:
             worker.start(self._state)
         self._replica.broadcast_initial_state(self._syncs_initial_buffers)
         self._comm.accept_model()
-        self._loads.mark(verify=not worker.rejoined)
-        if worker.rejoined:
+        self._loads.mark(verify=not self._comm.progress.rejoined)
+        if self._comm.progress.rejoined:
             self._state.guard_progress()
-            rng.branch(worker.steps)  # do not replay the first batches
+            rng.branch(self._comm.progress.steps)  # do not replay the first batches
 
     # Training
 
@@ -311,13 +312,13 @@ class Gossip:
         if self._peer.earlier_step is not None:
             return self._peer.earlier_step
         if self.active:
-            return self._peer.worker.job_step
+            return self._peer.progress.job_step
         return self.stats()["step"]
 
     @property
     def rejoined(self) -> bool:
         """Whether this process joined an elastic run in progress, and so missed the earlier collectives."""
-        return self._peer.worker.rejoined
+        return self._peer.progress.rejoined
 
     @property
     def in_dry_run(self) -> bool:
@@ -325,12 +326,12 @@ class Gossip:
 
         That iteration's update is discarded, so skip whatever would last, such as writing the best model.
         """
-        return self.active and self._comm.in_dry_run
+        return self.active and self._peer.progress.in_dry_run
 
     @property
     def in_exact_start(self) -> bool:
         """Whether this step is one of the first ``exact_steps``, which average gradients as DDP does."""
-        return self.active and self._peer.worker.in_exact_start
+        return self.active and self._peer.exchange.in_exact_start
 
     def steps(self, total: int) -> Iterator[int]:
         """Runs the training loop until ``step`` reaches ``total``, starting where a resumed run left off.
@@ -722,7 +723,7 @@ class Gossip:
         self._step.before_using_model()
         with self._replica.unaveraged(), self._comm.updating_model() as worker:
             worker.check_model()
-            worker.set_topology(graph)
+            self._comm.exchange.set_topology(graph)
 
     def exchange(
         self, value: Any, send_to: Iterable[int], receive_from: Iterable[int] | None = None
@@ -761,8 +762,8 @@ class Gossip:
         message = b""
         if targets:
             message = dumps(value)
-        with self._comm.worker() as worker:
-            received = worker.send_receive(message, targets, sources)
+        with self._comm.guard():
+            received = self._comm.group.send_receive(message, targets, sources)
         self._step.script_exchanged()
         device = self._comm.flat.device
         return {
@@ -783,8 +784,8 @@ class Gossip:
             ConfigError: The run is elastic.
         """
         self._before_collective("links()")
-        with self._comm.worker() as worker:
-            return measure_links(worker)
+        with self._comm.guard():
+            return measure_links(self._comm.group)
 
     # Metrics
 
@@ -880,10 +881,11 @@ class Gossip:
         previous, self._state.user_values = self._state.user_values, values
         with self._replica.unaveraged():
             self._steps.guard.check()
-            with self._comm.updating_model(recoverable=False) as worker:
+            with self._comm.updating_model(recoverable=False):
                 self._step.losses.flush()
-                worker.save_checkpoint(directory, keep)
-        if worker.checkpoint_dir and Path(directory).resolve() != Path(worker.checkpoint_dir).resolve():
+                self._checkpointer.save(directory, keep)
+        claimed = self._checkpointer.directory
+        if claimed and Path(directory).resolve() != Path(claimed).resolve():
             self._state.user_values = previous  # automatic checkpoints do not repeat those of a side copy
 
     def wait_for_checkpoint(self) -> None:
@@ -892,8 +894,8 @@ class Gossip:
         Raises:
             Error: The checkpoint could not be written. Training can continue.
         """
-        with self._comm.worker() as worker:
-            step, error = worker.wait_for_checkpoint()
+        with self._comm.guard():
+            step, error = self._checkpointer.wait()
         if error:
             raise Error(f"the checkpoint of step {step} was not saved: {error}")
 
@@ -982,7 +984,7 @@ class Gossip:
             self._steps.guard.check()
             with self._comm.updating_model() as worker:
                 worker.check_model()
-                algorithm = torch.frombuffer(worker.save_algorithm_state(), dtype=torch.uint8)
+                algorithm = torch.frombuffer(self._checkpointer.save_algorithm_state(), dtype=torch.uint8)
             return {**deep_copy(self._state.collect()), "algorithm": algorithm}
 
     @_collective
@@ -1000,12 +1002,12 @@ class Gossip:
         self._steps.guard.require_local("load_state_dict()")
         self._state.validate(state)
         self._state.release_progress()
-        with self._comm.worker() as worker:
-            if not worker.elastic:  # rejects a different configuration before anything is loaded
-                worker.load_algorithm_state(state["algorithm"].cpu())
+        with self._comm.guard():
+            if not self._comm.run.elastic:  # rejects a different configuration before anything is loaded
+                self._checkpointer.load_algorithm_state(state["algorithm"].cpu())
             self._state.restore(state, StateSource.EXACT, lambda tensor: tensor)
-            if worker.elastic:  # restarts the algorithm from the loaded weights
-                worker.load_algorithm_state(state["algorithm"].cpu())
+            if self._comm.run.elastic:  # restarts the algorithm from the loaded weights
+                self._checkpointer.load_algorithm_state(state["algorithm"].cpu())
         self._comm.accept_model()
         self._loads.mark()
 
@@ -1027,7 +1029,7 @@ class Gossip:
         """
         if not self.active:
             return
-        with self._comm.worker(recoverable=False), contextlib.ExitStack() as cleanup:
+        with self._comm.guard(recoverable=False), contextlib.ExitStack() as cleanup:
             self._steps.guard.require_local("finish()")
             self._steps.before_collective("finish()")
             self._step.losses.flush()

@@ -110,7 +110,7 @@ class GradientSync:
         self._exact_reducer = ExactReducer(comm, self._ready, broadcast_buffers)
         self._algorithm_reducer: Reducer = self._exact_reducer
         # The runtime averages the gradients of a plain all-reduce in the same way as those of an exact start.
-        if comm.mixes_models or not comm.peer.worker.averages_exactly:
+        if comm.mixes_models or not comm.exchange.averages_exactly:
             self._algorithm_reducer = Reducer(comm, self._ready)
         comm.peer.cleanup.callback(self._algorithm_reducer.release)
         comm.peer.cleanup.callback(self._exact_reducer.buffers.release)
@@ -293,17 +293,16 @@ class GradientSync:
         """Shows the runtime the gradients that an optimizer is about to apply. A retry does not repeat it."""
         if self._comm.sync_mode.exchanges_in_step:
             self._exchange(optimizer)
-        worker = self._comm.peer.worker
-        if worker.compares_gradients and optimizer not in self._reported:
+        if self._comm.exchange.compares_gradients and optimizer not in self._reported:
             self._reported.add(optimizer)
             groups = []
             for index in indices:
                 gradient = self._comm.flat.parameters[index].grad
                 groups.append([] if gradient is None else [stored_values(gradient)])
-            worker.applied_gradient(measure_magnitudes(groups)())
+            self._comm.exchange.applied_gradient(measure_magnitudes(groups)())
 
     def _exchange(self, optimizer: Optimizer) -> None:
-        algorithm = self._comm.peer.worker.algorithm
+        algorithm = self._comm.run.algorithm
         if self._exchanged and self._state.passes:
             raise ConfigError(
                 f"{algorithm} processes gradients once per step with these settings; finish all backward "

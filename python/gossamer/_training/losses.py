@@ -47,7 +47,7 @@ class LossLog:
         elif callable(value):
             self._downloads.append(value)
         else:
-            self._peer.worker.log("loss", value)
+            self._peer.reporter.log("loss", value)
 
     def add_scalar(self, name: str, value: SupportsFloat) -> None:
         """Records a value for the last completed step, in the order of the calls."""
@@ -72,7 +72,7 @@ class LossLog:
     def flush(self) -> None:
         """Records the values of all completed steps."""
         while self._downloads:
-            self._peer.worker.log("loss", self._downloads.pop(0)())
+            self._peer.reporter.log("loss", self._downloads.pop(0)())
         while self._scalars:
             name, read = self._scalars.pop(0)
             self._peer.log(name, read())

@@ -164,7 +164,7 @@ class NodeBarriers:
         if self._position() == self._last_boundary:
             return True
         self._last_boundary = self._position()
-        if needs_barrier or self._comm.peer.worker.elastic:
+        if needs_barrier or self._comm.run.elastic:
             self._barrier(Call.BOUNDARY)
             return self._comm.between_steps()
         self._group.enter_section(Call.BOUNDARY, self._without_timeout)
@@ -190,8 +190,7 @@ class NodeBarriers:
 
     def _position(self) -> tuple[int, int]:
         """Identifies a step boundary. A node that rejoins may return to an earlier step."""
-        worker = self._comm.peer.worker
-        return worker.rejoins, worker.steps
+        return self._comm.progress.rejoins, self._comm.progress.steps
 
     def _start(self) -> None:
         """Announces a reduction, unless it has begun."""
@@ -310,7 +309,7 @@ class NodeBarriers:
         if set(lags) in ({_Status(0)}, {_Status.SKIPPED}):  # all have done the same
             return
         source, flat = lags.index(min(lags)), self._comm.flat
-        with self._comm.worker(recoverable=False):
+        with self._comm.guard(recoverable=False):
             flat.read(keep_rounding_error=self._comm.mixes_models)
             for chunk in float_chunks(flat.segments):
                 self._group.broadcast(chunk, source)

@@ -102,11 +102,11 @@ class Snapshots:
     ) -> None:
         self._registered_modules = registered_modules
         self._host, self._comm, self._replica, self._every = host, comm, replica, every
-        self.asynchronous = comm.peer.worker.asynchronous
+        self.asynchronous = comm.run.asynchronous
         self._priority = comm.rank  # the lowest provides the tensors that are not averaged
-        if comm.rank == comm.peer.worker.server:
+        if comm.rank == comm.exchange.server:
             self._priority = -1
-        self._averages = comm.mixes_models and comm.peer.worker.server is None
+        self._averages = comm.mixes_models and comm.exchange.server is None
         self._all: list[Snapshots]
         self._means: weakref.WeakValueDictionary[int, _Mean]  # by step
         self._all, self._means = host.shared.setdefault(Snapshots, ([], weakref.WeakValueDictionary()))

@@ -13,6 +13,7 @@ from .._checks.all_checks import Checks
 from .._comm.communicator import Communicator
 from .._comm.measures import are_finite
 from .._comm.tensors import stored_values
+from .._core import Reporter
 from .._optim.damping import TensorUpdates
 from .._optim.estimator import Update
 from .._optim.estimators import Estimators
@@ -58,6 +59,7 @@ class TrainingStep:
     def __init__(
         self,
         comm: Communicator,
+        reporter: Reporter,
         optimizers: OptimizerSet,
         estimators: Estimators,
         replica: ModelReplica,
@@ -73,6 +75,7 @@ class TrainingStep:
         check_overflow: bool | None,
     ) -> None:
         self._comm = comm
+        self._reporter = reporter
         self._optimizers = optimizers
         self._estimators = estimators
         self._replica = replica
@@ -300,7 +303,7 @@ class TrainingStep:
 
     def _share_corrections(self) -> None:
         """Collective within a node: gives all processes what the step has applied to each slice."""
-        with self._replica.copies.following(), self._comm.worker(recoverable=False):
+        with self._replica.copies.following(), self._comm.guard(recoverable=False):
             self._comm.push_model()
             self._comm.pull_model()
 
@@ -347,7 +350,7 @@ class TrainingStep:
 
     def _end_step(self) -> None:
         """Counts the step and exchanges the model. Nothing else ends a step."""
-        comm, worker = self._comm, self._comm.peer.worker
+        comm = self._comm
         has_updated = self.state.has_updated
         self.sync.end_step()
         self.state.end()
@@ -366,14 +369,14 @@ class TrainingStep:
         self._estimators.end_step()
 
         gossips = comm.has_local_model and comm.sync_mode.gossips
-        mixes = comm.has_local_model and worker.next_step_reads_model
+        mixes = comm.next_step_mixes
         with self._replica.copies.following() if mixes else contextlib.nullcontext():
             comm.step(self._last_lr, loss)
-        if worker.optimizer_average_due:
+        if comm.exchange.optimizer_average_due:
             average_moments(comm, self._optimizers)
 
         for loss in further_losses:
-            worker.log("loss", loss)
+            self._reporter.log("loss", loss)
         self._estimators.lr_scale.log()
         self._buffers.end_step()
         self._saved_state.end_step()
@@ -389,7 +392,7 @@ class TrainingStep:
         if self._optimizers.attached:
             raise ConfigError("end_step() is for models without an optimizer; optimizer.step() ends the step")
         self._estimators.lr_scale.validate()
-        algorithm = self._comm.peer.worker.algorithm
+        algorithm = self._comm.run.algorithm
         if self._comm.algorithm_mode.exchanges_in_step:
             raise ConfigError(
                 f"{algorithm} processes the gradients inside optimizer.step() with these settings; put the "
@@ -577,11 +580,11 @@ class TrainingStep:
 
     def _record_mixed_model(self) -> None:
         """The metrics of a built-in rule describe the mixed model, so those of the script's rule must too."""
-        if self._script_mixed and self._comm.peer.worker.record_due:
+        if self._script_mixed and self._reporter.record_due:
             self._guard.check()
-            with self._comm.worker() as worker:
+            with self._comm.guard():
                 self._comm.push_model()
-                worker.record(self._last_lr)
+                self._reporter.record(self._last_lr)
         self._script_mixed = False
 
     def _require_trainable(self) -> None:

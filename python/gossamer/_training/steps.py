@@ -8,7 +8,7 @@ from typing import TypeVar
 from .._checks.all_checks import Checks
 from .._comm.communicator import Communicator
 from .._comm.local_group import Call
-from .._core import Attendance, StateSource, Terminated, Worker
+from .._core import Attendance, StateSource, Terminated
 from .._optim.estimators import Estimators
 from .._optim.moments import average_moments
 from .._optim.optimizer_set import OptimizerSet
@@ -99,6 +99,7 @@ class StepBoundaries:
         state.loop_total = lambda: self.loop.open_total
         self.step = TrainingStep(
             comm,
+            self._peer.reporter,
             optimizers,
             estimators,
             replica,
@@ -147,13 +148,14 @@ class StepBoundaries:
                 continue
             if call == Call.LOOP_END:  # this process has left its loop early
                 self._all_beyond_total(True)
-                with self._comm.worker(recoverable=False) as worker:
-                    worker.end_loop(worker.job_step, worker.job_step, "steps")
+                with self._comm.guard(recoverable=False):
+                    step = self._peer.progress.job_step
+                    self._peer.checkpointer.end_loop(step, step, "steps")
                 continue
             self._estimators.end_step()
             self._comm.step(self._optimizers.lr(), math.nan)
             self._state.epochs.end_step()
-            if self._peer.worker.optimizer_average_due:
+            if self._peer.exchange.optimizer_average_due:
                 average_moments(self._comm, self._optimizers)
 
     def _all_beyond_total(self, own: bool) -> bool:
@@ -166,18 +168,18 @@ class StepBoundaries:
         self.follow_node(Call.LOOP_END)
         return self._all_beyond_total(beyond_total)
 
-    def load(self, call: Callable[[Worker], StateSource]) -> StateSource:
-        """Makes a call of the worker that may load a checkpoint, and returns its result."""
+    def load(self, call: Callable[[], StateSource]) -> StateSource:
+        """Makes a call that may load a checkpoint, and returns its result."""
         self.guard.require_local("resume()")
-        with self._comm.updating_model(recoverable=False) as worker:
-            source = call(worker)
+        with self._comm.updating_model(recoverable=False):
+            source = call()
         if source == StateSource.NONE and self.step.taken:
             return source
         self.resumes |= source in (StateSource.EXACT, StateSource.AVERAGED)
         self._loads.mark(verify=source == StateSource.NONE)
         self._state.catch_up()
         if source in (StateSource.AVERAGED, StateSource.PEER):
-            rng.branch(worker.steps)  # do not replay the first batches
+            rng.branch(self._comm.progress.steps)  # do not replay the first batches
         return source
 
     @contextlib.contextmanager
@@ -190,9 +192,9 @@ class StepBoundaries:
         with self._peer.evaluation(Attendance.REQUIRED):
             self._buffers.synchronize()
             # An exchange that only one side has applied would bias the mean.
-            if self._peer.worker.asynchronous and not self._loads.is_final:
-                with self._comm.updating_model() as worker:
-                    worker.flush(self._optimizers.lr())
+            if self._peer.run.asynchronous and not self._loads.is_final:
+                with self._comm.updating_model():
+                    self._comm.exchange.flush(self._optimizers.lr())
             with self._checks.local_model.paused(), self._buffers.paused():
                 with self._replica.averaged(self._loads.was_loaded):
                     yield
@@ -210,7 +212,7 @@ class StepBoundaries:
         with self._peer.guard(recoverable=False):
             self._state.catch_up()
         self.step.begin_iteration()
-        if proceed and not self._comm.in_dry_run:
+        if proceed and not self._peer.progress.in_dry_run:
             self.evaluations.between_steps()
         return proceed
 
@@ -227,13 +229,12 @@ class StepBoundaries:
             self._state.end_iteration()
 
     def _after_step(self) -> None:
-        worker = self._peer.worker
         if self.step.taken == 2:  # every regular optimizer has been attached by now
             self._state.warn_about_unused()
-            may_jump = self.resumes or worker.asynchronous
-            if worker.elastic or (may_jump and self.loop.in_iteration):
+            may_jump = self.resumes or self._peer.run.asynchronous
+            if self._peer.run.elastic or (may_jump and self.loop.in_iteration):
                 self._state.warn_about_unregistered_scheduler()
-            if self.loop.in_iteration and (worker.elastic or worker.saves_checkpoints):
+            if self.loop.in_iteration and (self._peer.run.elastic or self._peer.checkpointer.enabled):
                 self._state.check_optimizers()
         if not self.loop.in_iteration:
             self.evaluations.end_plain_step()

@@ -99,12 +99,14 @@ class FrameworkGossip(DdpGossip):
                 "the steps since the last save_state() are lost; to let healthy peers save them, use "
                 "accelerator.gossip.steps() or epochs(), and add the setting checkpoint_dir"
             )
-        with self._comm.worker(recoverable=False) as worker:
-            self.elastic, self.asynchronous = worker.elastic, worker.asynchronous
+        with self._comm.guard(recoverable=False):
+            self.elastic, self.asynchronous = self._comm.run.elastic, self._comm.run.asynchronous
             self.standalone = self.elastic or self._was_started_separately(world_size)
             if self.standalone:
                 self._start_standalone(world_size, checkpoint_dir)
-            elif not has_loop and (checkpoint_dir or "checkpoint" in settings or worker.requests_checkpoints):
+            elif not has_loop and (
+                checkpoint_dir or "checkpoint" in settings or self._checkpointer.requested
+            ):
                 raise ConfigError(
                     "checkpoint_dir and the checkpoint settings are for elastic runs; use the framework's "
                     "checkpoints"
@@ -134,7 +136,7 @@ class FrameworkGossip(DdpGossip):
             raise ConfigError("this run does not use the framework's checkpoints; remove save_peer_state")
         if checkpoint_dir:
             self.resume(checkpoint_dir)
-        elif self.elastic or self.output_dir or self._peer.worker.requests_checkpoints:
+        elif self.elastic or self.output_dir or self._checkpointer.requested:
             raise ConfigError("this run saves its own checkpoints; add the setting checkpoint_dir")
         if self.step and not self.rejoined:  # the script did not ask to resume, so its setup assumes step 0
             self._state.guard_progress()
@@ -149,13 +151,13 @@ class FrameworkGossip(DdpGossip):
     def _begin_loop(self) -> None:
         self.has_begun_loop = True
         self.on_loop()
-        if self.checkpoint_dir and not self._peer.worker.checkpoint_dir:
+        if self.checkpoint_dir and not self._checkpointer.directory:
             self.resume(self.checkpoint_dir)
 
     @property
     def has_resumed(self) -> bool:
         """Whether the job continues from Gossamer's checkpoints."""
-        return self._steps.resumes and bool(self.active and self._peer.worker.checkpoint_dir)
+        return self._steps.resumes and bool(self.active and self._checkpointer.directory)
 
     def stop_if_requested(self, save: Callable[[], None]) -> None:
         """Call between the steps of a fixed run. After a stop request, all peers call ``save`` and exit."""
@@ -163,8 +165,8 @@ class FrameworkGossip(DdpGossip):
         def save_and_settle() -> None:
             save()
             if not self.saves_peer_state:  # a peer may leave only after completing its exchanges like this
-                with self._comm.updating_model() as worker:
-                    worker.save_algorithm_state()
+                with self._comm.updating_model():
+                    self._checkpointer.save_algorithm_state()
 
         if self.active:
             self._loop.between_framework_steps(save_and_settle)
@@ -257,8 +259,10 @@ class FrameworkGossip(DdpGossip):
 
     def rank_files(self) -> list[RankFile]:
         """Returns the files in which the ranks keep their data positions. Call it before finishing."""
-        worker = self._peer.worker
-        return [RankFile(worker.checkpoint_dir, worker.run_id, rank) for rank in range(self.world_size)]
+        return [
+            RankFile(self._checkpointer.directory, self._checkpointer.run_id, rank)
+            for rank in range(self.world_size)
+        ]
 
     def data_seed(self) -> int:
         """Returns a seed offset that gives each standalone member a new data order whenever it starts."""
@@ -373,7 +377,7 @@ class FrameworkGossip(DdpGossip):
             # The hyperparameters were compared when the framework loaded its own copy of them.
             self._state.reports_changes = False
             try:
-                source = self._steps.load(lambda worker: worker.resume(os.fspath(directory)))
+                source = self._steps.load(lambda: self._checkpointer.resume(os.fspath(directory)))
             finally:
                 self._state.reports_changes = True
             missing = source == StateSource.NONE

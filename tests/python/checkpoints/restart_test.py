@@ -184,7 +184,7 @@ class Script:
         if event == "pause" and rank() == 1:
             signal.raise_signal(signal.SIGSTOP)
         if event in ("kill", "exception"):
-            self.handle._peer.worker.wait_for_checkpoint()
+            self.handle._peer.checkpointer.wait()
         if event not in ("pause", "rerun"):
             self.handle.barrier()
             Path(f"arrived-{rank()}").touch()  # a peer that is still in the barrier would save alone

@@ -270,7 +270,7 @@ def test_stops_overlapping_if_gradients_keep_changing():
         model, overlaps = Chain(), []
         with join(model, optimizer := sgd(model), "all-reduce") as gossip:
             for step in range(6):
-                overlaps.append(gossip._peer.worker.overlaps_gradient(len(flat(model))))
+                overlaps.append(gossip._peer.exchange.overlaps_gradient(len(flat(model))))
                 model(sample(step, rank()), "reentrant").backward()
                 optimizer.step()
         return overlaps

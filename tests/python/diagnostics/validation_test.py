@@ -255,7 +255,7 @@ def test_binding_never_copies_arrays():
     with join(mlp()) as gossip:
         for array in torch.zeros(4).double(), torch.zeros(8)[::2]:
             with pytest.raises(TypeError):
-                gossip._peer.worker.average(torch.zeros(4), array)
+                gossip._peer.group.average(torch.zeros(4), array)
 
 
 def test_finish_restores_global_state(tmp_path):

@@ -61,7 +61,7 @@ def test_exact_start_accepts_different_gradient_dtypes():
     def run():
         session = gossamer.Session(numpy.zeros(9, numpy.float32), out=None)
         gradient = torch.full((9,), 1 + 2**-10) if rank() else torch.ones(9, dtype=torch.bfloat16)
-        session._peer.worker.gradient([gradient], 0.1)
+        session._peer.exchange.gradient([gradient], 0.1)
         session.exchange(numpy.zeros(9, numpy.float32), 0.1)
         session.finish(numpy.zeros(9, numpy.float32))
         return gradient[0].item()

@@ -162,7 +162,7 @@ def test_averages_combine_small_tensors(wrap):
             tensors = [local(t) for t in [*other.parameters(), *other.buffers()]]
             for index, tensor in enumerate(tensors):
                 tensor.fill_(index + 2 * gossip.node_rank)
-            with mock.patch.object(gossip._comm, "worker", wraps=gossip._comm.worker) as collectives:
+            with mock.patch.object(gossip._comm, "guard", wraps=gossip._comm.guard) as collectives:
                 gossip.average_module(other)
         assert collectives.call_count <= 6
         for index, tensor in enumerate(tensors):  # counters are taken from rank 0
@@ -519,7 +519,7 @@ def test_node_saves_if_only_some_of_its_exchanges_fail(algorithm, failing_rank, 
     fatal_step, take_step = 6, Communicator.step
 
     def fail_before_exchange(comm, lr, loss):
-        if rank() == failing_rank and comm.peer.worker.steps == fatal_step:
+        if rank() == failing_rank and comm.progress.steps == fatal_step:
             time.sleep(2)
             raise InterruptedError
         take_step(comm, lr, loss)

@@ -23,16 +23,16 @@ SETTINGS = {
 }
 
 
-class RecordingWorker:
-    """Forwards to a worker, and notes the calls that communicate or end a step."""
+class Recorder:
+    """Forwards to an object of the binding, and notes the calls that communicate or end a step."""
 
-    def __init__(self, worker):
-        self.worker, self.calls = worker, []
+    def __init__(self, target, calls):
+        self.target, self.calls = target, calls
 
     def __getattr__(self, name):
         if name in ("gradient", "step", "average_statistic", "observe_update", "observe_statistic"):
             self.calls.append(name)
-        return getattr(self.worker, name)
+        return getattr(self.target, name)
 
 
 def plain(gossip, model, optimizers, step):
@@ -87,13 +87,16 @@ def record(loop, name):
         model = mlp(device="cpu")
         optimizers = create_optimizers(model, sgd if name == "gradient-tracking" else adamw)
         with gossamer.join(model, optimizers) as gossip:
-            gossip._peer._worker = recorder = RecordingWorker(gossip._peer.worker)
+            calls, comm = [], gossip._comm
+            comm.peer._worker = Recorder(comm.peer.worker, calls)
+            comm.group = Recorder(comm.group, calls)
+            comm.exchange = Recorder(comm.exchange, calls)
             for step in gossip.steps(STEPS):
-                recorder.calls.append("|")
+                calls.append("|")
                 model.zero_grad()
                 iterate(gossip, model, optimizers, step)
             weights = [round(value, 7) for value in flat(model)[::20].tolist()]
-            return {"calls": " ".join(recorder.calls), "weights": weights}
+            return {"calls": " ".join(calls), "weights": weights}
 
     torch.manual_seed(0)
     return gossamer.simulate(run, 3, **SETTINGS[name]).values[1]

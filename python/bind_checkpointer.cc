@@ -1,0 +1,138 @@
+// Binds _core.Checkpointer: saving and resuming. runtime/worker/checkpointer.h lists the errors of each call.
+#include "python/python_worker.h"
+#include "runtime/worker/checkpointer.h"
+
+namespace gossamer {
+namespace {
+
+struct PythonCheckpointer {
+  PythonWorker& owner;
+
+  Checkpointer& checkpoints() const { return owner.worker().checkpoints(); }
+
+  // Calls function(Checkpointer&), which may block.
+  template <class Function>
+  auto call(const Function& function) const {
+    return owner.call([&](Worker& worker) { return function(worker.checkpoints()); });
+  }
+};
+
+// Adapts a blocking method of Checkpointer.
+template <class T, class... Args>
+auto blocking(Result<T> (Checkpointer::*method)(Args...)) {
+  return [method](PythonCheckpointer& self, Args... args) {
+    return self.call([&](Checkpointer& checkpoints) { return (checkpoints.*method)(args...); });
+  };
+}
+
+void bind_saving(nb::class_<PythonCheckpointer>& type) {
+  type.def("claim", blocking(&Checkpointer::claim), "directory"_a,
+           "Collective: locks a directory against other runs, and uses it for automatic checkpoints.");
+  type.def_prop_ro(
+      "directory", [](PythonCheckpointer& self) { return self.checkpoints().directory(); },
+      "The claimed directory, or an empty string.");
+  type.def_prop_ro(
+      "run_id", [](PythonCheckpointer& self) { return self.checkpoints().run_id(); },
+      "Identifies the run across restarts.");
+  type.def_prop_ro(
+      "requested", [](PythonCheckpointer& self) { return self.checkpoints().requested(); },
+      "Whether the config explicitly asks for automatic checkpoints.");
+  type.def_prop_ro(
+      "enabled", [](PythonCheckpointer& self) { return self.checkpoints().enabled(); },
+      "Whether automatic checkpoints have a directory, and are not turned off.");
+  type.def(
+      "save",
+      [](PythonCheckpointer& self, const std::string& directory, std::optional<std::uint32_t> keep) {
+        const std::uint32_t count = keep.value_or(self.owner.config().checkpoint.keep);
+        self.owner.call([&](Worker& worker) { return worker.save_checkpoint(directory, count); });
+      },
+      "directory"_a, "keep"_a.none(),
+      "Collective: writes a checkpoint, which is committed in the background, and keeps the newest ones.");
+  type.def(
+      "wait",
+      [](PythonCheckpointer& self) {
+        const auto status = self.call([](Checkpointer& checkpoints) { return checkpoints.wait(); });
+        return std::pair(status.step, status.error);
+      },
+      "Waits for the last checkpoint. Returns its step and an error message, which is empty on success.");
+  type.def(
+      "drain",
+      [](PythonCheckpointer& self) {
+        self.call([](Checkpointer& checkpoints) -> Result<> {
+          checkpoints.drain();
+          return {};
+        });
+      },
+      "Like ``wait()``, but for at most ``timeouts.stop``. Call it before an early exit.");
+}
+
+void bind_resuming(nb::class_<PythonCheckpointer>& type) {
+  type.def("resume", blocking(&Checkpointer::resume), "directory"_a,
+           "Collective: loads the newest usable checkpoint, without modifying the directory.");
+  type.def("continue_in", blocking(&Checkpointer::continue_in), "directory"_a,
+           "Collective: claims a directory and resumes from it, unless another one is claimed.");
+  type.def("start_from", blocking(&Checkpointer::start_from), "directory"_a,
+           "Collective: loads the model of another run. Returns False if this job continues its own.");
+  type.def("start_at", blocking(&Checkpointer::start_at), "step"_a,
+           "Collective: sets the step count. Returns False if this job continues its own run.");
+  type.def(
+      "read_tensor",
+      [](PythonCheckpointer& self, const std::string& name) { return self.owner.state().read_tensor(name); },
+      "name"_a, "Returns a copy of a saved tensor. Call it from ``StateProvider.import_state()``.");
+}
+
+void bind_loop_totals(nb::class_<PythonCheckpointer>& type) {
+  type.def(
+      "continues_loop",
+      [](PythonCheckpointer& self, std::uint64_t completed, std::uint64_t total, std::string_view unit) {
+        return self.checkpoints().continues_loop(completed, total, unit);
+      },
+      "completed"_a, "total"_a, "unit"_a,
+      "Whether a loop goes on. It does not if the resumed job had left it early, and had then finished.");
+  type.def(
+      "interrupt_loop", [](PythonCheckpointer& self) { self.checkpoints().interrupt_loop(); },
+      "Declares that an error has ended the loop, so that the next job continues it.");
+  type.def("end_loop", blocking(&Checkpointer::end_loop), "completed"_a, "total"_a, "unit"_a,
+           "Saves the checkpoint of a loop that has reached its total.");
+}
+
+void bind_custom_formats(nb::class_<PythonCheckpointer>& type) {
+  type.def("agree_to_stop", blocking(&Checkpointer::agree_to_stop),
+           "Returns True on all peers at the same step boundary after a stop request.");
+  type.def(
+      "save_algorithm_state",
+      [](PythonCheckpointer& self) {
+        Writer writer;
+        self.call([&](Checkpointer& checkpoints) { return checkpoints.save_algorithm_state(writer); });
+        const std::vector<std::byte> state = writer.take();
+        return nb::bytearray(state.data(), state.size());
+      },
+      "Collective: returns the step count and the algorithm's state, for custom checkpoint formats.");
+  type.def(
+      "load_algorithm_state",
+      [](PythonCheckpointer& self, const HostBytes& state) {
+        Reader reader(std::as_bytes(std::span(state.data(), state.size())));
+        self.call([&](Checkpointer& checkpoints) { return checkpoints.load_algorithm_state(reader); });
+      },
+      "state"_a.noconvert(), "Collective: restores the result of ``save_algorithm_state()``.");
+}
+
+}  // namespace
+
+void bind_checkpointer(nb::module_& module) {
+  nb::enum_<StateSource>(module, "StateSource", "Where a loaded state comes from.")
+      .value("NONE", StateSource::none)
+      .value("EXACT", StateSource::exact)
+      .value("AVERAGED", StateSource::averaged)
+      .value("PEER", StateSource::peer)
+      .value("WEIGHTS", StateSource::weights);
+
+  auto type = bind_worker_part<PythonCheckpointer>(module, "Checkpointer",
+                                                   "Saves and restores the state of this process.");
+  bind_saving(type);
+  bind_resuming(type);
+  bind_loop_totals(type);
+  bind_custom_formats(type);
+}
+
+}  // namespace gossamer

@@ -1,0 +1,140 @@
+// Binds _core.Exchange: what the algorithm does with gradients and models. See runtime/session/session.h.
+#include "python/python_worker.h"
+
+namespace gossamer {
+namespace {
+
+struct PythonExchange {
+  PythonWorker& owner;
+
+  ExchangeSession& session() const { return owner.session(); }
+
+  std::vector<std::pair<std::size_t, std::size_t>> buckets() const {
+    std::vector<std::pair<std::size_t, std::size_t>> ranges;
+    if (owner.config().overlap != Overlap::layerwise) return ranges;
+    for (const Bucket& bucket : session().layerwise().buckets())
+      ranges.emplace_back(bucket.offset, bucket.offset + bucket.layout.size());
+    return ranges;
+  }
+
+  void gradient(const Arrays& arrays, double lr, std::optional<std::size_t> bucket) const {
+    const std::vector<VectorSegment> segments = owner.state().segments(arrays);
+    const Vector values = owner.state().vector(segments);
+    owner.call([&, host = owner.simulated_host()](Worker& worker) {
+      if (host) host->before_gradient(worker.session(), bucket);
+      if (bucket) return worker.session().layerwise().gradient(*bucket, values, lr);
+      return worker.session().gradient(values, lr);
+    });
+  }
+
+  void begin_gradient(const std::vector<std::pair<std::size_t, bool>>& segments) const {
+    std::vector<VectorSegment> layout(1);
+    for (const auto& [count, bf16] : segments)
+      layout.push_back({nullptr, VectorView(layout).size(), count, bf16 ? FloatType::bf16 : FloatType::fp32});
+    owner.call([&, host = owner.simulated_host()](Worker& worker) {
+      if (host) host->before_part(1);
+      return worker.session().exact_steps().begin_gradient(VectorView(layout));
+    });
+  }
+
+  void add_gradient(const Arrays& arrays, double missing) const {
+    const std::vector<VectorSegment> segments = owner.state().segments(arrays);
+    const Vector part = owner.state().vector(segments);
+    owner.call([&, host = owner.simulated_host()](Worker& worker) {
+      if (host) host->before_part(missing);
+      return worker.session().exact_steps().add_gradient(part);
+    });
+  }
+};
+
+void bind_gradient_exchange(nb::class_<PythonExchange>& type) {
+  type.def_prop_ro(
+      "exchanges_gradients", [](PythonExchange& self) { return self.session().exchanges_gradients(); },
+      "Whether the algorithm exchanges gradients instead of models.");
+  type.def_prop_ro(
+      "needs_gradients", [](PythonExchange& self) { return self.session().needs_gradients(); },
+      "Whether every step must call ``gradient()``.");
+  type.def_prop_ro("buckets", &PythonExchange::buckets,
+                   "The element range of each bucket. Empty without layerwise overlap.");
+  type.def("gradient", &PythonExchange::gradient, "gradient"_a.noconvert(), "lr"_a, "bucket"_a = nb::none(),
+           "Averages or corrects the segments of the gradient in place, or starts sending one bucket.");
+}
+
+void bind_exact_steps(nb::class_<PythonExchange>& type) {
+  type.def_prop_ro(
+      "in_exact_start", [](PythonExchange& self) { return self.session().exact_steps().in_exact_start(); },
+      "Whether the current step is one of the first ``exact_steps``.");
+  type.def_prop_ro(
+      "averages_exactly",
+      [](PythonExchange& self) { return self.session().exact_steps().averages_exactly(); },
+      "Whether ``gradient()`` computes the plain mean of vectors of any size in the current step.");
+  type.def_prop_ro(
+      "compares_gradients",
+      [](PythonExchange& self) { return self.session().exact_steps().compares_gradients(); },
+      "Whether this step needs ``applied_gradient()`` to detect diverging replicas.");
+  type.def(
+      "applied_gradient",
+      [](PythonExchange& self, const std::vector<float>& magnitudes) {
+        self.session().exact_steps().applied_gradient(magnitudes);
+      },
+      "magnitudes"_a, "Takes the largest magnitude of each gradient that an optimizer is about to apply.");
+  type.def(
+      "overlaps_gradient",
+      [](PythonExchange& self, std::size_t size) {
+        return self.session().exact_steps().overlaps_gradient(size);
+      },
+      "size"_a, "Whether this step can average ``size`` elements during the backward pass.");
+  type.def("begin_gradient", &PythonExchange::begin_gradient, "segments"_a,
+           "Starts such an average. Takes the size of each segment, and whether it is bfloat16.");
+  type.def("add_gradient", &PythonExchange::add_gradient, "part"_a.noconvert(), "missing"_a,
+           "Copies the part of the gradient that ends where the previous part began.\n\n"
+           "``missing`` is the share of the gradient that precedes ``part``, for the simulator's clock.");
+  type.def(
+      "discard_gradient", [](PythonExchange& self) { self.session().exact_steps().discard_gradient(); },
+      "Call it before ``gradient()`` if a part has changed since it was added.");
+}
+
+void bind_model_exchange(nb::class_<PythonExchange>& type) {
+  type.def_prop_ro(
+      "server", [](PythonExchange& self) { return self.session().group().server(); },
+      "The rank of the parameter server, if its model is the result of the run.");
+  type.def_prop_ro(
+      "exchanged", [](PythonExchange& self) { return self.session().exchanged(); },
+      "Whether the last step communicated, as opposed to being a local step.");
+  type.def_prop_ro(
+      "optimizer_average_due",
+      [](PythonExchange& self) { return self.owner.worker().optimizer_average_due(); },
+      "Whether the caller must average its optimizer state after the last step.");
+  type.def(
+      "flush",
+      [](PythonExchange& self, double lr) {
+        self.owner.call([&](Worker& worker) { return worker.flush(lr); });
+      },
+      "lr"_a, "Collective: completes the exchanges in flight, so that the models are consistent.");
+  type.def(
+      "average_model",
+      [](PythonExchange& self) { self.owner.call([](Worker& worker) { return worker.average_model(); }); },
+      "Collective: overwrites the model with the average, or with the parameter server's model.");
+  type.def(
+      "reset_algorithm",
+      [](PythonExchange& self) { self.owner.call([](Worker& worker) { return worker.reset_algorithm(); }); },
+      "Collective: restarts the algorithm's state after the weights were replaced.");
+  type.def(
+      "set_topology",
+      [](PythonExchange& self, const PythonTopology& topology) {
+        self.owner.call([&](Worker& worker) { return worker.session().set_topology(topology.spec); });
+      },
+      "topology"_a, "Collective: replaces the graph from the next round on.");
+}
+
+}  // namespace
+
+void bind_exchange(nb::module_& module) {
+  auto type = bind_worker_part<PythonExchange>(module, "Exchange",
+                                               "What the algorithm does with gradients and models.");
+  bind_gradient_exchange(type);
+  bind_exact_steps(type);
+  bind_model_exchange(type);
+}
+
+}  // namespace gossamer

@@ -1,0 +1,141 @@
+// Binds _core.Group: the ranks of a run, and the messages and collectives between them.
+#include "python/python_worker.h"
+
+namespace gossamer {
+namespace {
+
+struct PythonGroup {
+  PythonWorker& owner;
+
+  Group& group() const { return owner.session().group(); }
+
+  // Calls function(Group&), which may block.
+  template <class Function>
+  auto call(const Function& function) const {
+    return owner.call([&](Worker& worker) { return function(worker.session().group()); });
+  }
+};
+
+void bind_ranks(nb::class_<PythonGroup>& type) {
+  type.def_prop_ro(
+      "rank", [](PythonGroup& self) { return self.group().rank(); },
+      "This peer's rank. The processes of a node share one.");
+  type.def_prop_ro(
+      "size", [](PythonGroup& self) { return self.group().size(); },
+      "The number of ranks, including the absent ones of an elastic run.");
+  type.def_prop_ro(
+      "aggregator", [](PythonGroup& self) { return self.group().aggregator(); },
+      "The rank that aggregates the metrics, or None while this peer is joining.");
+  type.def(
+      "check_peers",
+      [](PythonGroup& self) { self.owner.call([](Worker& worker) { return worker.session().poll(); }); },
+      "Raises PeerLostError if a peer of a fixed run is known to have failed.");
+  type.def(
+      "share_eviction",
+      [](PythonGroup& self) { self.owner.call([](Worker& worker) { return worker.share_eviction(); }); },
+      "Collective within an elastic node: if one of its processes has been evicted, all then are.");
+}
+
+void bind_group_messages(nb::class_<PythonGroup>& type) {
+  type.def(
+      "send",
+      [](PythonGroup& self, PeerId to, std::string_view topic, const std::string& bytes) {
+        self.call([&](Group& group) { return group.send(to, topic, bytes); });
+      },
+      "to"_a, "topic"_a, "message"_a, "Sends a control message without waiting for its receiver.");
+  type.def(
+      "receive",
+      [](PythonGroup& self, std::string_view topic) {
+        std::vector<std::pair<PeerId, std::string>> messages;
+        for (const auto& [sender, bytes] : self.group().receive(topic)) messages.emplace_back(sender, bytes);
+        return messages;
+      },
+      "topic"_a, "Returns the messages of a topic that have arrived, each with its sender.");
+  type.def(
+      "set_monitor",
+      [](PythonGroup& self, Callback<void()> monitor) { self.owner.set_monitor(std::move(monitor)); },
+      "monitor"_a, "Makes calls that block run ``monitor`` twice per second, except in simulations.");
+}
+
+void bind_byte_collectives(nb::class_<PythonGroup>& type) {
+  type.def(
+      "set_caller", [](PythonGroup& self, std::string name) { self.group().set_caller(std::move(name)); },
+      "name"_a, "Names the script's call in errors about mismatched collectives. An empty name resets it.");
+  type.def(
+      "barrier", [](PythonGroup& self) { self.call([](Group& group) { return group.barrier(); }); },
+      "Collective: waits for all members.");
+  type.def(
+      "broadcast",
+      [](PythonGroup& self, const HostBytes& data, PeerId root) {
+        const auto bytes = std::as_writable_bytes(std::span(data.data(), data.size()));
+        self.call([&](Group& group) { return group.broadcast(bytes, root); });
+      },
+      "data"_a.noconvert(), "root"_a, "Collective: overwrites an array of bytes with that of ``root``.");
+  type.def(
+      "all_gather",
+      [](PythonGroup& self, const nb::bytes& data) {
+        const std::string_view own(data.c_str(), data.size());
+        const auto gathered = self.call([&](Group& group) { return group.all_gather(own); });
+        std::vector<nb::bytes> result;
+        for (const std::string& bytes : gathered) result.push_back(to_bytes(bytes));
+        return result;
+      },
+      "data"_a, "Collective: returns every peer's data by rank. The entries of absent peers are empty.");
+  type.def(
+      "send_receive",
+      [](PythonGroup& self, const nb::bytes& data, const std::vector<PeerId>& send_to,
+         const std::vector<PeerId>& receive_from) {
+        const std::string_view own(data.c_str(), data.size());
+        const auto received =
+            self.call([&](Group& group) { return group.send_receive(own, send_to, receive_from); });
+        std::map<PeerId, nb::bytes> result;
+        for (const auto& [sender, bytes] : received) result.emplace(sender, to_bytes(bytes));
+        return result;
+      },
+      "data"_a, "send_to"_a, "receive_from"_a,
+      "Collective: exchanges data with the listed peers, and returns theirs by rank.");
+}
+
+void bind_tensor_collectives(nb::class_<PythonGroup>& type) {
+  type.def(
+      "average",
+      [](PythonGroup& self, const FloatArray& input, const FloatArray& output) {
+        const Vector own = self.owner.state().vector(input);
+        const Vector mean = self.owner.state().vector(output);
+        self.owner.call([&](Worker& worker) { return worker.session().average(own, mean); });
+      },
+      "input"_a.noconvert(), "output"_a.noconvert(),
+      "Collective: computes the mean of float32 arrays, bitwise identical on all members.");
+  type.def(
+      "average_statistic",
+      [](PythonGroup& self, const FloatArray& input, const FloatArray& output) {
+        const Vector own = self.owner.state().vector(input);
+        const Vector mean = self.owner.state().vector(output);
+        self.owner.call([&](Worker& worker) { return worker.session().average_statistic(own, mean); });
+      },
+      "input"_a.noconvert(), "output"_a.noconvert(),
+      "Like ``average()``, for one number about the current batch. Peers that have finished add zero.");
+  type.def(
+      "measure_links",
+      [](PythonGroup& self) {
+        const auto estimates =
+            self.owner.call([](Worker& worker) { return worker.session().group().measure_links(); });
+        std::vector<std::pair<double, double>> links;
+        for (const LinkEstimate& link : estimates) links.emplace_back(link.latency, link.throughput);
+        return links;
+      },
+      "Collective: returns the latency and throughput of each link, by sender and then by receiver.");
+}
+
+}  // namespace
+
+void bind_group(nb::module_& module) {
+  auto type = bind_worker_part<PythonGroup>(
+      module, "Group", "The ranks of a run, and the messages and collectives between them.");
+  bind_ranks(type);
+  bind_group_messages(type);
+  bind_byte_collectives(type);
+  bind_tensor_collectives(type);
+}
+
+}  // namespace gossamer

@@ -1,0 +1,48 @@
+// Binds _core.Progress: how far this process and its job have come.
+#include "python/python_worker.h"
+#include "runtime/worker/job_progress.h"
+
+namespace gossamer {
+namespace {
+
+struct PythonProgress {
+  PythonWorker& owner;
+
+  Worker& worker() const { return owner.worker(); }
+};
+
+}  // namespace
+
+void bind_progress(nb::module_& module) {
+  auto type =
+      bind_worker_part<PythonProgress>(module, "Progress", "How far this process and its job have come.");
+  type.def_prop_ro(
+      "steps", [](PythonProgress& self) { return self.worker().steps(); }, "This peer's own count of steps.");
+  type.def_prop_ro(
+      "job_step", [](PythonProgress& self) { return self.worker().progress().step(); },
+      "The step that loops and schedules go by. Asynchronous peers follow the mean of their counts.");
+  type.def(
+      "set_total",
+      [](PythonProgress& self, std::optional<std::uint64_t> total) {
+        self.worker().progress().set_total(total);
+      },
+      "total"_a.none(), "Takes the step at which the next loop ends, or None if the loop decides by itself.");
+  type.def(
+      "end_iteration", [](PythonProgress& self) { self.worker().progress().end_iteration(); },
+      "Call it when the script has left the iteration that ``Worker.begin_step()`` began.");
+
+  type.def_prop_ro(
+      "rejoined", [](PythonProgress& self) { return self.owner.session().group().joining(); },
+      "Whether this peer has joined a run that was already in progress.");
+  type.def_prop_ro(
+      "in_dry_run", [](PythonProgress& self) { return self.owner.session().admission().in_dry_run(); },
+      "Whether this process takes its first step alone, before it becomes a member.");
+  type.def_prop_ro(
+      "rejoins", [](PythonProgress& self) { return self.worker().rejoins(); },
+      "How often this process has rejoined the run, which replaces its model.");
+  type.def_prop_ro(
+      "has_pending_state", [](PythonProgress& self) { return self.worker().has_pending_state(); },
+      "Whether a member's state has arrived, and waits for ``Worker.between_steps()``.");
+}
+
+}  // namespace gossamer

@@ -1,0 +1,87 @@
+// Binds _core.Reporter: the metrics of training and of evaluations.
+#include <cmath>
+
+#include "python/python_worker.h"
+#include "runtime/worker/evaluator.h"
+#include "runtime/worker/job_progress.h"
+
+namespace gossamer {
+namespace {
+
+std::optional<double> if_known(double value) {
+  if (!std::isfinite(value)) return std::nullopt;
+  return value;
+}
+
+struct PythonReporter {
+  PythonWorker& owner;
+
+  bool record_due() const {
+    Worker& worker = owner.worker();
+    return worker.reporter().due(worker.progress().step());
+  }
+
+  nb::dict stats() const {
+    Worker& worker = owner.worker();
+    const SessionStats training = worker.reporter().training_stats();
+    nb::dict result;
+    result["step"] = worker.progress().step();
+    result["steps_taken"] = worker.progress().steps_taken();
+    result["rounds"] = training.rounds;
+    result["bytes_sent"] = training.bytes_sent;
+    result["bytes_received"] = training.bytes_received;
+    result["waited_s"] = seconds(training.waited);
+    result["correction_norm"] = if_known(training.rounds > 0 ? training.correction_norm : kUnknown);
+    result["consensus_distance"] = if_known(worker.reporter().consensus_distance());
+    result["staleness"] = training.staleness;
+    return result;
+  }
+};
+
+}  // namespace
+
+void bind_reporter(nb::module_& module) {
+  nb::enum_<Attendance>(module, "Attendance", "Who takes part in an evaluation.")
+      .value("ALONE", Attendance::alone)
+      .value("REQUIRED", Attendance::required)
+      .value("OPTIONAL", Attendance::optional);
+
+  auto type =
+      bind_worker_part<PythonReporter>(module, "Reporter", "The metrics of training and of evaluations.");
+  type.def_prop_ro(
+      "output_dir", [](PythonReporter& self) { return self.owner.worker().output_dir(); },
+      "The directory of the report, or an empty string.");
+  type.def(
+      "log",
+      [](PythonReporter& self, std::string_view name, double value) { self.owner.worker().log(name, value); },
+      "name"_a, "value"_a, "Records a scalar at the last step. NaN is ignored.");
+  type.def_prop_ro("record_due", &PythonReporter::record_due, "Whether the last step has a metrics record.");
+  type.def(
+      "record",
+      [](PythonReporter& self, double lr) {
+        self.owner.call([&](Worker& worker) { return worker.record(lr); });
+      },
+      "lr"_a, "Makes the metrics record of the last step from the current model.");
+  type.def("stats", &PythonReporter::stats, "Returns this peer's counters, without its evaluations.");
+
+  type.def(
+      "begin_evaluation",
+      [](PythonReporter& self, Attendance attendance) {
+        return self.owner.call([&](Worker& worker) { return worker.evaluator().begin(attendance); });
+      },
+      "attendance"_a, "Stops the clock of the metrics. Returns whether all peers attend.");
+  type.def(
+      "end_evaluation",
+      [](PythonReporter& self, bool wait) {
+        self.owner.call([&](Worker& worker) { return worker.evaluator().end(wait); });
+      },
+      "wait"_a, "Restarts the clock. After an error, do not ``wait`` for the other peers.");
+  type.def(
+      "retire_from_evaluations",
+      [](PythonReporter& self) {
+        self.owner.call([](Worker& worker) { return worker.evaluator().retire(); });
+      },
+      "Tells the other peers that this one attends no more optional evaluations.");
+}
+
+}  // namespace gossamer

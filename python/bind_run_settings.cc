@@ -1,0 +1,49 @@
+// Binds _core.RunSettings: what the config and the launcher have decided.
+#include "gossip/algorithms.h"
+#include "python/python_worker.h"
+#include "runtime/config/composition.h"
+
+namespace gossamer {
+namespace {
+
+struct RunSettings {
+  PythonWorker& owner;
+
+  const RunConfig& config() const { return owner.config(); }
+  const LaunchInfo& launch() const { return owner.script().launch; }
+  const Algorithm& algorithm() const { return *find_algorithm(config().algorithm); }
+};
+
+}  // namespace
+
+void bind_run_settings(nb::module_& module) {
+  auto type = bind_worker_part<RunSettings>(
+      module, "RunSettings", "What the config and the launcher have decided. It never changes.");
+  type.def_prop_ro(
+      "local_rank", [](RunSettings& self) { return self.launch().local_rank; },
+      "The rank of this process on its host.");
+  type.def_prop_ro(
+      "local_world_size", [](RunSettings& self) { return self.launch().local_world_size; },
+      "The number of processes on this host.");
+  type.def_prop_ro(
+      "standalone", [](RunSettings& self) { return self.launch().source == "alone"; },
+      "Whether the process was started without a launcher.");
+  type.def_prop_ro(
+      "config", [](RunSettings& self) { return to_yaml(self.config()); }, "The resolved config as YAML.");
+  type.def_prop_ro(
+      "algorithm", [](RunSettings& self) { return self.config().algorithm; }, "The name of the algorithm.");
+  type.def_prop_ro(
+      "elastic", [](RunSettings& self) { return self.config().membership.mode == MembershipMode::elastic; },
+      "Whether peers may leave and join during the run.");
+  type.def_prop_ro(
+      "asynchronous", [](RunSettings& self) { return self.algorithm().asynchronous; },
+      "Whether each peer steps at its own pace.");
+  type.def_prop_ro(
+      "requires_plain_sgd", [](RunSettings& self) { return self.algorithm().own_momentum; },
+      "Whether the algorithm applies a momentum of its own.");
+  type.def_prop_ro(
+      "averages_gradients", [](RunSettings& self) { return averages_gradients(self.config()); },
+      "Whether every step averages the gradients of all peers.");
+}
+
+}  // namespace gossamer

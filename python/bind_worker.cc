@@ -1,0 +1,149 @@
+// Binds _core.Worker: the life cycle of a training process. runtime/worker/worker.h describes each call.
+#include "python/python_worker.h"
+#include "runtime/worker/checkpointer.h"
+#include "runtime/worker/state_guard.h"
+
+namespace gossamer {
+namespace {
+
+// Adapts a blocking method of Worker.
+template <class T>
+auto blocking(Result<T> (Worker::*method)()) {
+  return
+      [method](PythonWorker& self) { return self.call([&](Worker& worker) { return (worker.*method)(); }); };
+}
+
+// Calls Worker::finish() with the methods of `ending`, which is an Ending (gossamer/_runtime/peer.py).
+void finish(PythonWorker& self, double lr, const nb::object& ending, bool saves_replicas) {
+  nb::object read;
+  nb::ndarray<const std::uint8_t, nb::c_contig, nb::device::cpu> data;
+  FinishOptions options{.lr = lr, .saves_replicas = saves_replicas};
+  options.after_rounds = [&] { return self.call_back([&] { ending.attr("after_rounds")(); }); };
+  options.evaluate = [&](ModelKind) -> Result<Evaluation> {
+    std::optional<std::pair<double, double>> result;
+    GOSSAMER_TRY(self.call_back([&] { result = nb::cast<decltype(result)>(ending.attr("evaluate")()); }));
+    if (!result) return fail(Errc::internal, "the evaluation failed");
+    return Evaluation{result->first, result->second};
+  };
+  options.combine_buffers = [&](std::optional<PeerId> source) {
+    return self.call_back([&] { ending.attr("combine_buffers")(source); });
+  };
+  options.tensors = [&](ModelKind) -> Result<TensorSource> {
+    TensorSource source;
+    GOSSAMER_TRY(self.call_back([&] {
+      const nb::object file = ending.attr("model_file")();
+      using Headers = std::vector<std::tuple<std::string, std::string, TensorShape>>;
+      for (const auto& [name, dtype, shape] : nb::cast<Headers>(file[0]))
+        source.tensors.push_back({name, dtype, shape});
+      read = file[1];
+      source.metadata = nb::cast<Metadata>(file[2]);
+    }));
+    source.read = [&](std::size_t index) {
+      return call_python([&] {
+               data = {};  // frees the previous tensor first
+               data = nb::cast<decltype(data)>(read(index));
+             })
+          .map([&] { return std::as_bytes(std::span(data.data(), data.size())); });
+    };
+    return source;
+  };
+  self.call([&](Worker& worker) { return worker.finish(options); });
+}
+
+void bind_start(nb::class_<PythonWorker>& type) {
+  type.def(nb::init<Options&, nb::object>(), "options"_a, "local_all_gather"_a.none(),
+           nb::sig("def __init__(self, options: Options, "
+                   "local_all_gather: collections.abc.Callable[[bytes], list[bytes]] | None) -> None"),
+           "Blocks until all peers have joined. The processes of a node pass their all-gather.");
+  type.def(
+      "set_model",
+      [](PythonWorker& self, const Arrays& model) {
+        self.script();  // a call in progress may be using the previous arrays
+        self.state().set_model(model);
+      },
+      "model"_a.noconvert(), "Takes the segments of the model, which later calls read and modify in place.");
+  type.def(
+      "set_stream", [](PythonWorker& self, std::uintptr_t stream) { self.state().set_stream(stream); },
+      "stream"_a, "Orders the next calls after the work on this CUDA stream.");
+  type.def(
+      "start",
+      [](PythonWorker& self, nb::object provider) {
+        self.state().set_provider(std::move(provider));
+        self.call([&](Worker& worker) { return worker.start(self.state()); });
+      },
+      "provider"_a, nb::sig("def start(self, provider: gossamer._runtime.peer.StateProvider) -> None"),
+      "Broadcasts rank 0's model. A rejoining peer receives a member's state instead.");
+}
+
+void bind_steps(nb::class_<PythonWorker>& type) {
+  type.def("between_steps", blocking(&Worker::between_steps),
+           "Lets checkpoints, rejoins and stop requests take effect. Returns False after a stop.");
+  type.def_prop_ro(
+      "loop_requirement", [](PythonWorker& self) { return self.worker().loop_requirement(); },
+      "The setting that needs ``between_steps()``, or an empty string if that call is optional.");
+  type.def(
+      "begin_step", [](PythonWorker& self) { self.worker().begin_step(); },
+      "Call it when the loop goes on after ``between_steps()``.");
+  type.def_prop_ro(
+      "next_step_reads_model", [](PythonWorker& self) { return self.worker().next_step_reads_model(); },
+      "Whether the arrays of ``set_model()`` must be up to date for the next ``step()``.");
+  type.def(
+      "step",
+      [](PythonWorker& self, double lr, double loss) {
+        self.call([&, host = self.simulated_host()](Worker& worker) {
+          if (host) host->before_step();
+          return worker.step(lr, loss);
+        });
+      },
+      "lr"_a, "loss"_a, "Exchanges the model after the optimizer has run. ``loss`` may be NaN.");
+  type.def_prop_ro(
+      "node_confirmed_step", [](PythonWorker& self) { return self.worker().node_confirmed_step(); },
+      "Whether the last ``step()`` is known to have succeeded in all processes of the node.");
+  type.def("check_model", blocking(&Worker::check_model),
+           "Raises an error if the state is bad. In an elastic run, fetches a member's instead.");
+  type.def("accept_model", blocking(&Worker::accept_model),
+           "Declares that the weights were loaded, so that they are not mistaken for a bad update.");
+  type.def(
+      "extend_hang_timeout",
+      [](PythonWorker& self, double extension_s) {
+        return seconds(self.extend_hang_timeout(from_seconds(extension_s)));
+      },
+      "extension_s"_a, "Adds seconds to ``timeouts.hang``, and returns the previous extension.");
+}
+
+void bind_end(nb::class_<PythonWorker>& type) {
+  type.def("request_stop", &PythonWorker::request_stop,
+           "Requests a final checkpoint. Safe in signal handlers.");
+  type.def("finish", &finish, "lr"_a, "ending"_a, "saves_replicas"_a,
+           nb::sig("def finish(self, lr: float, ending: gossamer._runtime.peer.Ending, "
+                   "saves_replicas: bool) -> None"),
+           "Waits for all peers, computes the final model, and writes the models and the report.");
+  type.def("leave", blocking(&Worker::leave), "Leaves the run after ``finish()`` or a stop.");
+  type.def(
+      "abort",
+      [](PythonWorker& self, Errc code, const nb::bytes& message) {
+        const Error error{code, to_string(message)};
+        return self.call_unchecked([&](Worker& worker) -> Result<bool> {
+          worker.abort(error);
+          return worker.checkpoints().saved_for_exit();
+        });
+      },
+      "code"_a, "message"_a,
+      "Reports an error to the other peers. Returns whether a checkpoint was committed for this exit.");
+  type.def("close", &PythonWorker::close, "reason"_a,
+           "Frees the worker. Later calls, also those of its parts, raise an error with ``reason``.");
+}
+
+}  // namespace
+
+void bind_worker(nb::module_& module) {
+  module.attr("STATE_CHECK_INTERVAL") = StateGuard::kInterval;
+  nb::class_<PythonWorker> type(module, "Worker", "The life cycle of one training process.");
+  bind_start(type);
+  bind_steps(type);
+  bind_end(type);
+  bind_update_rule(module, type);
+  bind_tensors(module, type);
+}
+
+}  // namespace gossamer

@@ -17,7 +17,7 @@ dependencies:
   - ccache
   - cxx-compiler
   - meson-python>=0.18
-  - nanobind>=2.7
+  - nanobind>=3.1
   - ninja
   - pip
   - pkg-config

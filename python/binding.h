@@ -29,10 +29,11 @@ namespace nb = nanobind;
 using namespace nb::literals;
 
 // Declare array arguments noconvert(). Otherwise nanobind copies a mismatched array and the update is lost.
-using FloatArray = nb::ndarray<float, nb::c_contig>;
-using Arrays = std::vector<nb::ndarray<nb::c_contig>>;  // the segments of a vector
-using ByteArray = nb::ndarray<const std::uint8_t, nb::c_contig>;
-using HostBytes = nb::ndarray<std::uint8_t, nb::c_contig, nb::device::cpu>;
+// nb::array_api makes the type stub accept PyTorch tensors as well as NumPy arrays.
+using FloatArray = nb::ndarray<nb::array_api, float, nb::c_contig>;
+using Arrays = std::vector<nb::ndarray<nb::array_api, nb::c_contig>>;  // the segments of a vector
+using ByteArray = nb::ndarray<nb::array_api, const std::uint8_t, nb::c_contig>;
+using HostBytes = nb::ndarray<nb::array_api, std::uint8_t, nb::c_contig, nb::device::cpu>;
 using TensorShape = std::vector<std::size_t>;
 
 // A Python function whose signature appears in the type stub.

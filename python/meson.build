@@ -24,6 +24,9 @@ binding_objects = binding_lib.extract_all_objects(recursive: false)
 
 core_module = python.extension_module('_core', objects: binding_objects, dependencies: binding_dep,
   subdir: 'gossamer', install: wheel, install_tag: 'python-runtime')
+binding_build_dir = meson.current_build_dir()
+subdir('gossamer')
+
 if wheel
   caches = []
   foreach package : ['', '_checks', '_comm', '_experiments', '_experiments/sweep', '_optim', '_runtime',
@@ -31,5 +34,5 @@ if wheel
     caches += package / '__pycache__'
   endforeach
   install_subdir('gossamer', install_dir: python.get_install_dir(), install_tag: 'python-runtime',
-    exclude_directories: caches)
+    exclude_directories: caches, exclude_files: 'meson.build')
 endif

@@ -38,7 +38,7 @@ use_environment() {
   fi
   if ! "$python" -c 'import mesonpy, nanobind' 2>/dev/null; then
     logged "$root/build/tools.log" "installing the build tools" \
-      "$python" -m pip install --no-input 'meson-python>=0.18' 'nanobind>=2.7' 'pip>=24'
+      "$python" -m pip install --no-input 'meson-python>=0.18' 'nanobind>=3.1' 'pip>=24'
   fi
   PATH=$environment/bin:$PATH
 }

@@ -1,4 +1,4 @@
-python_site = custom_target('site', input: [core_module, gossamer_exe], output: 'site.stamp',
+python_site = custom_target('site', input: [core_module, core_stub, gossamer_exe], output: 'site.stamp',
   build_always_stale: true, build_by_default: true,
   command: [python, files('stage_package.py'), '@INPUT@', '@OUTPUT@'])
 

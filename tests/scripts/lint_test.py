@@ -51,7 +51,9 @@ def test_meson_line_length():
 
 
 @pytest.mark.full
-def test_mypy():
+def test_mypy(monkeypatch):
+    if build := os.environ.get("BUILD_UNDER_TEST"):
+        monkeypatch.setenv("MYPYPATH", f"{build}/python")  # has the binding's stub
     check("mypy")
 
 

@@ -39,15 +39,17 @@ void bind_ranks(nb::class_<PythonGroup>& type) {
 void bind_group_messages(nb::class_<PythonGroup>& type) {
   type.def(
       "send",
-      [](PythonGroup& self, PeerId to, std::string_view topic, const std::string& bytes) {
+      [](PythonGroup& self, PeerId to, std::string_view topic, const nb::bytes& message) {
+        const std::string bytes = to_string(message);
         self.call([&](Group& group) { return group.send(to, topic, bytes); });
       },
       "to"_a, "topic"_a, "message"_a, "Sends a control message without waiting for its receiver.");
   type.def(
       "receive",
       [](PythonGroup& self, std::string_view topic) {
-        std::vector<std::pair<PeerId, std::string>> messages;
-        for (const auto& [sender, bytes] : self.group().receive(topic)) messages.emplace_back(sender, bytes);
+        std::vector<std::pair<PeerId, nb::bytes>> messages;
+        for (const auto& [sender, bytes] : self.group().receive(topic))
+          messages.emplace_back(sender, to_bytes(bytes));
         return messages;
       },
       "topic"_a, "Returns the messages of a topic that have arrived, each with its sender.");

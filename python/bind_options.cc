@@ -46,7 +46,12 @@ void bind_options(nb::module_& module) {
       .def_ro("rank", &HostDiscovery::rank)
       .def_ro("local_world_size", &HostDiscovery::local_world_size)
       .def_ro("obstacle", &HostDiscovery::obstacle)
-      .def_ro("messages", &HostDiscovery::messages)
+      .def_prop_ro("messages",
+                   [](const HostDiscovery& self) {
+                     std::vector<nb::bytes> messages;
+                     for (const std::string& message : self.messages) messages.push_back(to_bytes(message));
+                     return messages;
+                   })
       .def_ro("root_prefix", &HostDiscovery::root_prefix);
   nb::class_<Options>(module, "Options", "The arguments for joining a run. See runtime/worker/script.h.")
       .def(nb::init<>())
@@ -89,17 +94,19 @@ void bind_options(nb::module_& module) {
            })
       .def(
           "discover_hosts",
-          [](Options& options, std::size_t parameters, std::size_t world_size, const std::string& message) {
+          [](Options& options, std::size_t parameters, std::size_t world_size, const nb::bytes& message) {
+            const std::string own = to_string(message);
             if (!options.host) options.interrupted = signal_raised;
-            return call_runtime([&] { return discover_hosts(options, parameters, world_size, message); });
+            return call_runtime([&] { return discover_hosts(options, parameters, world_size, own); });
           },
           "parameters"_a, "world_size"_a, "message"_a,
           "Collective: exchanges ``message`` if the hosts should become peers. Call it after set_launch().")
       .def(
           "discover_nodes",
-          [](Options& options, const std::string& message) {
+          [](Options& options, const nb::bytes& message) {
+            const std::string own = to_string(message);
             options.interrupted = signal_raised;
-            return call_runtime([&] { return discover_nodes(options, message); });
+            return call_runtime([&] { return discover_nodes(options, own); });
           },
           "message"_a,
           "Exchanges ``message`` between one process of each node, if nodes have separate process groups.")

@@ -92,6 +92,7 @@ NB_MODULE(_core, module) {
   bind_exchange(module);
   bind_framework_job(module);
   bind_group(module);
+  bind_messages(module);
   bind_options(module);
   bind_partition(module);
   bind_progress(module);

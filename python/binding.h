@@ -123,6 +123,7 @@ void bind_checkpointer(nb::module_& module);
 void bind_exchange(nb::module_& module);
 void bind_framework_job(nb::module_& module);
 void bind_group(nb::module_& module);
+void bind_messages(nb::module_& module);
 void bind_options(nb::module_& module);
 void bind_partition(nb::module_& module);
 void bind_progress(nb::module_& module);

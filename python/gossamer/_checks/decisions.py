@@ -8,13 +8,12 @@ The peers of asynchronous and elastic runs are not in lockstep. They are compare
 """
 
 import collections
-import json
 import math
 import warnings
 from collections.abc import Collection
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from .._core import Group, Progress, RunSettings
+from .._core import Group, LoopExit, Progress, RunSettings, StepRate
 from .observer import StepCheck
 
 # By how many steps of the job a common decision may differ between peers that are not in lockstep.
@@ -49,9 +48,9 @@ class _DecisionCheck(StepCheck):
     def keeps_watching(self) -> bool:
         return True  # any single step may be the one that differs
 
-    def _send(self, message: Any) -> None:
+    def _send(self, message: StepRate | LoopExit) -> None:
         for rank in self._receivers():
-            self._group.send(rank, self._topic, json.dumps(message))
+            self._group.send(rank, self._topic, message.serialize())
 
     def _receivers(self) -> list[int]:
         if not self._elastic:
@@ -63,22 +62,13 @@ class _DecisionCheck(StepCheck):
             return [aggregator]
         return [rank for rank in range(self._group.size) if rank != self._group.rank]
 
-    def _receive(self) -> list[Any]:
-        return [json.loads(text) for _, text in self._group.receive(self._topic)]
+    def _receive(self) -> list[bytes]:
+        return [data for _, data in self._group.receive(self._topic)]
 
     def _warn(self, message: str) -> None:
         if not self._has_warned:
             self._has_warned = True
             warnings.warn(message, stacklevel=1)
-
-
-class _Rate(NamedTuple):
-    """The learning rate of a step."""
-
-    step: int
-    updates: int  # the steps so far that the peer has not skipped
-    lr: float
-    rank: int
 
 
 class LearningRateCheck(_DecisionCheck):
@@ -99,8 +89,8 @@ class LearningRateCheck(_DecisionCheck):
         self._slack = slack
         self._reported = math.nan
         self._skipped = 0
-        self._history: collections.deque[_Rate] = collections.deque(maxlen=self._HISTORY)
-        self._waiting: list[_Rate] = []  # of steps that this peer has not reached
+        self._history: collections.deque[StepRate] = collections.deque(maxlen=self._HISTORY)
+        self._waiting: list[StepRate] = []  # of steps that this peer has not reached
 
     def step_ending(self, lr: float, has_updated: bool) -> None:
         if math.isnan(lr):
@@ -109,7 +99,7 @@ class LearningRateCheck(_DecisionCheck):
             self._skipped += 1
             return
         step = self._progress.job_step
-        own = _Rate(step, step - self._skipped, lr, self._rank)
+        own = StepRate(step, step - self._skipped, lr, self._rank)
         self._history.append(own)
         if not math.isclose(lr, self._reported, rel_tol=self._CHANGE):
             self._reported = lr
@@ -122,7 +112,7 @@ class LearningRateCheck(_DecisionCheck):
         self._compare()
 
     def _compare(self) -> None:
-        self._waiting += [_Rate(*message) for message in self._receive()]
+        self._waiting += [StepRate.parse(data) for data in self._receive()]
         while self._waiting and self._history and self._has_passed(self._waiting[0]):
             theirs = self._waiting.pop(0)
             rates = self._rates_to_compare(theirs)
@@ -139,10 +129,10 @@ class LearningRateCheck(_DecisionCheck):
                     f"same metric everywhere, {_COMMON_VALUE}"
                 )
 
-    def _has_passed(self, theirs: _Rate) -> bool:
+    def _has_passed(self, theirs: StepRate) -> bool:
         return min(_lead(self._history[-1], theirs)) >= self._slack
 
-    def _rates_to_compare(self, theirs: _Rate) -> list[_Rate]:
+    def _rates_to_compare(self, theirs: StepRate) -> list[StepRate]:
         """Returns this peer's rates around that step, or nothing if they do not show what it had there."""
         matching = [own for own in self._history if 0 in _lead(own, theirs)]
         if not self._slack:
@@ -160,7 +150,7 @@ class LearningRateCheck(_DecisionCheck):
         return []
 
 
-def _lead(own: _Rate, theirs: _Rate) -> tuple[int, int]:
+def _lead(own: StepRate, theirs: StepRate) -> tuple[int, int]:
     """Some loops advance their scheduler in a step that GradScaler skips, and others do not."""
     return own.step - theirs.step, own.updates - theirs.updates
 
@@ -199,7 +189,7 @@ class LockstepStopCheck(_DecisionCheck):
 
     def loop_left(self) -> None:
         self._own_exits.add(self._position)
-        self._send([self._position, self._rank])
+        self._send(LoopExit(self._rank, self._position.iteration, self._position.has_stepped))
 
     def training_ended(self) -> None:
         self._collect()
@@ -211,7 +201,8 @@ class LockstepStopCheck(_DecisionCheck):
         self._collect()
 
     def _collect(self) -> None:
-        self._their_exits += [(_LoopPosition(*position), rank) for position, rank in self._receive()]
+        for theirs in map(LoopExit.parse, self._receive()):
+            self._their_exits.append((_LoopPosition(theirs.iteration, theirs.has_stepped), theirs.rank))
 
     def _compare(self) -> None:
         while self._their_exits and self._their_exits[0][0] < self._position:
@@ -226,14 +217,6 @@ class LockstepStopCheck(_DecisionCheck):
                 )
 
 
-class _Exit(NamedTuple):
-    """A ``break`` out of ``steps()`` or ``epochs()``."""
-
-    number: int  # among that peer's exits, from 1
-    iteration: int  # by the step of the job
-    rank: int
-
-
 class LooseStopCheck(_DecisionCheck):
     """Warns if a peer of an asynchronous or elastic run breaks out of its loop while another goes on.
 
@@ -246,8 +229,8 @@ class LooseStopCheck(_DecisionCheck):
         self._iteration: int | None = None  # None after an exit
         self._completed = -1  # the latest iteration after which the script went on
         self._own_exits: list[int] = []
-        self._unsent: _Exit | None = None
-        self._their_exits: list[_Exit] = []
+        self._unsent: LoopExit | None = None
+        self._their_exits: list[LoopExit] = []
 
     def iteration_started(self) -> None:
         self._announce()
@@ -265,7 +248,7 @@ class LooseStopCheck(_DecisionCheck):
         if self._iteration is None:
             return
         self._own_exits.append(self._iteration)
-        self._unsent = _Exit(len(self._own_exits), self._iteration, self._rank)
+        self._unsent = LoopExit(self._rank, self._iteration, number=len(self._own_exits))
         self._iteration = None
         self._completed = -1
         # An exception also leaves the loop. An elastic run survives it, so wait until the script goes on.
@@ -278,7 +261,7 @@ class LooseStopCheck(_DecisionCheck):
             self._unsent = None
 
     def _compare(self) -> None:
-        exits = self._their_exits + [_Exit(*message) for message in self._receive()]
+        exits = self._their_exits + [LoopExit.parse(data) for data in self._receive()]
         self._their_exits = [theirs for theirs in exits if not self._has_left_too(theirs)]
         for theirs in self._their_exits:
             if self._completed >= theirs.iteration + _SLACK:
@@ -288,6 +271,6 @@ class LooseStopCheck(_DecisionCheck):
                     f"same on all ranks, {_COMMON_VALUE}, and compare step numbers with >="
                 )
 
-    def _has_left_too(self, theirs: _Exit) -> bool:
+    def _has_left_too(self, theirs: LoopExit) -> bool:
         """A member that has joined late has left fewer loops than the others."""
         return theirs.number <= len(self._own_exits) or theirs.iteration in self._own_exits

@@ -1,7 +1,6 @@
 """Detects rarely used rows and parameters that the estimators cannot make learn as fast as under DDP."""
 
 import collections
-import json
 import math
 import warnings
 
@@ -9,6 +8,7 @@ from torch import Tensor, nn
 
 from .._comm.communicator import Communicator
 from .._comm.tensors import local
+from .._core import ForwardedWarning, UsedRows
 from .._optim.estimator import ParameterUse, TableUse, Update
 from .._optim.optimizers import parameters_of
 from .observer import StepCheck
@@ -30,7 +30,7 @@ class UnevenRowsCheck(StepCheck):
         self._comm = comm
         self._active = comm.is_node_leader
         self._seen: dict[str, Tensor] = {}  # by table: whether the first period has used each row
-        self._waiting: list[tuple[str, list[int], int]] = []
+        self._waiting: list[UsedRows] = []
         self._theirs: collections.Counter[str] = collections.Counter()
         self._ours: collections.Counter[str] = collections.Counter()
 
@@ -47,18 +47,19 @@ class UnevenRowsCheck(StepCheck):
         elif table.clock == self._SECOND_END and name in self._seen:
             rows = (table.last_use > self._FIRST_END).nonzero()[:, 0].cpu()
             sample = rows[:: len(rows) // self._SAMPLE_SIZE + 1]
-            message = name, sample.tolist(), int(self._seen.pop(name)[sample].sum())
+            message = UsedRows(name, sample.tolist(), reused=int(self._seen.pop(name)[sample].sum()))
             with self._comm.guard():
-                self._comm.group.send(0, self._TOPIC, json.dumps(message))
+                self._comm.group.send(0, self._TOPIC, message.serialize())
 
     def _compare(self) -> None:
-        messages = self._waiting + [json.loads(text) for _, text in self._comm.group.receive(self._TOPIC)]
-        self._waiting = [message for message in messages if message[0] not in self._seen]
-        for name, rows, repeated in messages:
+        messages = self._waiting + [UsedRows.parse(data) for _, data in self._comm.group.receive(self._TOPIC)]
+        self._waiting = [message for message in messages if message.table not in self._seen]
+        for message in messages:
+            name = message.table
             if name not in self._seen:
                 continue
-            self._theirs[name] += repeated
-            self._ours[name] += int(self._seen[name][rows].sum())
+            self._theirs[name] += message.reused
+            self._ours[name] += int(self._seen[name][message.rows].sum())
             theirs, ours = self._theirs[name], self._ours[name]
             if ours < self._MIN_SHARE * theirs and theirs - ours > 3 * math.sqrt(theirs + ours):
                 self._active = False
@@ -128,7 +129,8 @@ class RareParameterCheck(StepCheck):
         if self._active and self._comm.rank == 0:
             messages = self._comm.group.receive(self._TOPIC)
             if messages:
-                self._warn(messages[0][1])
+                _, data = messages[0]
+                self._warn(ForwardedWarning.parse(data).text)
 
     def _observe(self, use: ParameterUse) -> None:
         self._windows[use.key].append((self._comm.progress.steps, use.has_own_gradient))
@@ -152,7 +154,7 @@ class RareParameterCheck(StepCheck):
             warnings.warn(message, stacklevel=1)
         else:
             with self._comm.guard():
-                self._comm.group.send(0, self._TOPIC, message)
+                self._comm.group.send(0, self._TOPIC, ForwardedWarning(message).serialize())
 
 
 class DenseTableCheck(StepCheck):

@@ -10,6 +10,7 @@ from torch import Tensor
 from .._comm.communicator import Communicator
 from .._comm.node import has_process_group
 from .._comm.tensors import checksum, stored_values
+from .._core import FirstGradient
 from .._optim.batch_statistics import Clipping
 from .._optim.optimizer_set import OptimizerSet
 from .._runtime.errors import ConfigError
@@ -147,7 +148,7 @@ class IdenticalBatchCheck(StepCheck):
         self._sending = comm.group.size > 1 and comm.is_node_leader and not comm.progress.rejoined
         self._receiving = self._sending and comm.group.rank == 0
         self._norms: list[Tensor] = []
-        self._received: dict[int, str] = {}
+        self._received: dict[int, float] = {}
 
     def keeps_watching(self) -> bool:
         return self._sending
@@ -170,7 +171,7 @@ class IdenticalBatchCheck(StepCheck):
             if 0 < total < math.inf:  # zero and overflowed gradients say nothing about the data
                 self._sending = False
                 with self._comm.guard():
-                    self._comm.group.send(0, self._TOPIC, repr(total))
+                    self._comm.group.send(0, self._TOPIC, FirstGradient(total).serialize())
 
     def step_ended(self, gossiped: bool) -> None:
         self._compare()
@@ -181,7 +182,8 @@ class IdenticalBatchCheck(StepCheck):
     def _compare(self) -> None:
         if not self._receiving:
             return
-        self._received.update(self._comm.group.receive(self._TOPIC))
+        for sender, data in self._comm.group.receive(self._TOPIC):
+            self._received[sender] = FirstGradient.parse(data).norm
         self._receiving = len(self._received) < self._comm.group.size
         if not self._receiving and len(set(self._received.values())) == 1:
             warnings.warn(

@@ -7,18 +7,17 @@ The groups are private. They need no ``init_process_group()``, and the script ma
 """
 
 import datetime
-import json
 import os
 import socket
 import warnings
 import zlib
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import nn
 
-from .._core import Group, Options
+from .._core import Group, HostProcess, Options
 from .local_group import NodeCollectives, machine_identity
 from .node import NodeAssignment, has_process_group
 from .parameters import trainable_parameters
@@ -26,16 +25,6 @@ from .parameters import trainable_parameters
 _CONNECT_TIMEOUT = datetime.timedelta(minutes=5)
 # The runtime's watchdog detects hung processes, and respects extend_timeout().
 _COLLECTIVE_TIMEOUT = datetime.timedelta(days=20)
-
-
-class _Process(NamedTuple):
-    """What each process tells all others."""
-
-    host: str
-    layout: int  # a checksum of the parameters' names, shapes and types
-    can_be_grouped: bool
-    rendezvous_port: int
-    store_port: int
 
 
 class HostGrouping:
@@ -58,16 +47,16 @@ class HostGrouping:
         world_size = dist.get_world_size() if has_process_group() else 1
         # Any process may turn out to be the first of its host, which serves the store of the host's group.
         with socket.create_server(("127.0.0.1", 0)) as listener:
-            own = _Process(
+            own = HostProcess(
                 host=_host_identity(),
                 layout=_layout_checksum(parameters),
                 can_be_grouped=_can_be_grouped(device),
                 rendezvous_port=port,
                 store_port=listener.getsockname()[1],
             )
-            discovery = options.discover_hosts(size, world_size, json.dumps(own))
+            discovery = options.discover_hosts(size, world_size, own.serialize())
             self._obstacle, self._per_host = discovery.obstacle, discovery.local_world_size
-            processes = [_Process(*json.loads(message)) for message in discovery.messages]
+            processes = [HostProcess.parse(message) for message in discovery.messages]
             ranks_by_host: dict[str, list[int]] = {}
             for rank, process in enumerate(processes):
                 ranks_by_host.setdefault(process.host, []).append(rank)
@@ -127,7 +116,7 @@ def _can_be_grouped(device: torch.device) -> bool:
     return device.type in ("cpu", "cuda") and dist.is_available() and dist.is_gloo_available()
 
 
-def _find_obstacle(processes: list[_Process], nodes: list[list[int]], num_parameters: int) -> str:
+def _find_obstacle(processes: list[HostProcess], nodes: list[list[int]], num_parameters: int) -> str:
     """Returns why the hosts cannot become peers, or an empty string."""
     fewest, most = min(map(len, nodes)), max(map(len, nodes))
     if fewest != most:

@@ -26,7 +26,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from .._core import Group, Options, Worker, launch_info, slice_size
+from .._core import Group, NodeListeners, Options, Worker, launch_info, slice_size
 from .._runtime.classes import is_instance
 from .._runtime.errors import ConfigError, PeerLostError
 from .._runtime.peer import reject_in_simulation
@@ -444,12 +444,12 @@ class Node:
         """
         own_listeners = self.all_gather((socket.gethostname(), port))
 
-        def discover_nodes() -> tuple[int, str, list[str]]:
-            discovery = options.discover_nodes(json.dumps(own_listeners))
+        def discover_nodes() -> tuple[int, str, list[bytes]]:
+            discovery = options.discover_nodes(NodeListeners(own_listeners).serialize())
             return discovery.rank, discovery.root_prefix, discovery.messages
 
         node_rank, root_prefix, messages = self.group.run_on_leader(discover_nodes)
-        listeners_by_node = [json.loads(message) for message in messages]
+        listeners_by_node = [NodeListeners.parse(message).addresses for message in messages]
         sizes = [len(listeners) for listeners in listeners_by_node]
         if len(set(sizes)) > 1:
             raise ConfigError(f"the nodes have {sizes} processes; start equally many on each")

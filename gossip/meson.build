@@ -1,3 +1,4 @@
+subdir('update')
 subdir('mixers')
 
 gossip_lib = static_library('gossamer_gossip',
@@ -25,6 +26,7 @@ gossip_lib = static_library('gossamer_gossip',
   'update/parameter_usage.cc',
   'update/row_overlap.cc',
   'update/shadow_optimizer.cc',
+  update_proto,
   mixer_files,
   include_directories: root_inc,
   dependencies: [base_dep, topologies_dep, kernels_dep, transports_dep, xxhash_dep],

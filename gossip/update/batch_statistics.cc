@@ -6,6 +6,9 @@
 #include <numbers>
 #include <numeric>
 
+#include "base/message.h"
+#include "gossip/update/update.pb.h"
+
 namespace gossamer {
 namespace {
 
@@ -70,24 +73,28 @@ void BatchStatistics::Sum::add(const Sum& other) {
 }
 
 // The rounding error of 8 bits is far below the sampling error of the sketch.
-void BatchStatistics::Sum::save(Writer& to) const {
+void BatchStatistics::Sum::encode(wire::BatchSum& to) const {
   double unit = 0;
   for (const double element : sketch) unit = std::max(unit, std::abs(element) / kSketchLevels);
-  std::vector<std::int8_t> levels;
-  for (const double element : sketch)
-    levels.push_back(static_cast<std::int8_t>(unit > 0 ? std::lround(element / unit) : 0));
-  for (const double number : {value, unit, level}) to.put(number);
-  for (const std::uint32_t number : {peers, subset}) to.put(number);
-  to.array<std::int8_t>(levels);
+  std::string multiples(sketch.size(), '\0');
+  if (unit > 0) {
+    for (std::size_t i = 0; i < sketch.size(); ++i)
+      multiples[i] = static_cast<char>(std::lround(sketch[i] / unit));
+  }
+  to.set_value(value);
+  to.set_peers(peers);
+  to.set_sketch(std::move(multiples));
+  to.set_sketch_unit(unit);
+  to.set_subset(subset);
+  to.set_level(level);
 }
 
-BatchStatistics::Sum BatchStatistics::Sum::load(Reader& from) {
-  Sum sum{from.get<double>()};
-  const auto unit = from.get<double>();
-  sum.level = from.get<double>();
-  for (std::uint32_t* number : {&sum.peers, &sum.subset}) *number = from.get<std::uint32_t>();
-  for (const std::int8_t levels : from.vector<std::int8_t>()) sum.sketch.push_back(unit * levels);
-  if (!std::isfinite(sum.value + sketch_power(sum.sketch))) from.fail();
+std::optional<BatchStatistics::Sum> BatchStatistics::Sum::decode(const wire::BatchSum& from) {
+  Sum sum{.value = from.value(), .peers = from.peers(), .subset = from.subset(), .level = from.level()};
+  sum.sketch.reserve(from.sketch().size());
+  for (const char multiple : from.sketch())
+    sum.sketch.push_back(from.sketch_unit() * static_cast<std::int8_t>(multiple));
+  if (!std::isfinite(sum.value + sum.level + sketch_power(sum.sketch))) return std::nullopt;
   return sum;
 }
 
@@ -218,17 +225,19 @@ double BatchStatistics::spike_limit(const std::string& name, double max_norm, st
 }
 
 std::string BatchStatistics::summarize(double squared_norm, std::span<const float> sketch) {
-  Writer to;
-  if (const auto sum = Sum::of(squared_norm, sketch)) sum->save(to);
-  return to.string();
+  const std::optional<Sum> sum = Sum::of(squared_norm, sketch);
+  if (!sum) return {};
+  wire::BatchSum encoded;
+  sum->encode(encoded);
+  return encoded.SerializeAsString();
 }
 
 std::optional<double> BatchStatistics::combine(std::string_view own, std::span<const std::string> others,
                                                std::size_t training, std::size_t peers) {
   const auto read = [](std::string_view summary) {
-    Reader from(summary);
-    const Sum sum = Sum::load(from);
-    return from.ok() ? sum : Sum();
+    const auto encoded = parse_message<wire::BatchSum>(summary);
+    if (!encoded) return Sum();
+    return Sum::decode(*encoded).value_or(Sum());
   };
   const Sum mine = read(own);
   Sum theirs, all = mine;
@@ -249,21 +258,24 @@ std::optional<double> BatchStatistics::combine(std::string_view own, std::span<c
 }
 
 std::string BatchStatistics::encode(const Message& message) {
-  Writer to;
+  wire::BatchSums encoded;
   for (const auto& [key, sum] : message) {
-    to.text(key.first);
-    to.put(key.second);
-    sum.save(to);
+    wire::BatchSum& entry = *encoded.add_sums();
+    entry.set_name(key.first);
+    entry.set_age(key.second);
+    sum.encode(entry);
   }
-  return to.string();
+  return encoded.SerializeAsString();
 }
 
 BatchStatistics::Message BatchStatistics::decode(std::string_view bytes) {
+  const auto encoded = parse_message<wire::BatchSums>(bytes);
+  if (!encoded) return {};
   Message message;
-  for (Reader from(bytes); from.left() > 0;) {
-    Message::key_type key{from.text(), from.get<std::uint8_t>()};
-    Sum sum = Sum::load(from);
-    if (from.ok()) message.emplace(std::move(key), std::move(sum));
+  for (const wire::BatchSum& entry : encoded->sums()) {
+    std::optional<Sum> sum = Sum::decode(entry);
+    if (!sum || entry.age() > std::numeric_limits<std::uint8_t>::max()) continue;
+    message.emplace(std::pair(entry.name(), static_cast<std::uint8_t>(entry.age())), std::move(*sum));
   }
   return message;
 }

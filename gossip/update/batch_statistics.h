@@ -35,6 +35,10 @@
 
 namespace gossamer {
 
+namespace wire {
+class BatchSum;
+}
+
 class BatchStatistics final : public Reducible {
  public:
   static constexpr std::size_t kSketchSize = 512;
@@ -79,7 +83,7 @@ class BatchStatistics final : public Reducible {
   // values do, and they repeat the latest values of the other quantities.
   void publish(std::uint64_t step, bool aligned) override;
   const std::map<std::uint64_t, std::string>& pending() const override { return pending_; }
-  // Returns the sum of two messages. An empty one is neutral, and malformed parts are skipped.
+  // Returns the sum of two messages. An empty or malformed one is neutral.
   static std::string add(std::string_view first, std::string_view second);
   // Removes the first pending message, and records the sum of those of the other peers. `training` of all
   // `peers` had not finished. If that number changes, the earlier steps are forgotten. Finished peers count
@@ -105,8 +109,8 @@ class BatchStatistics final : public Reducible {
 
     static std::optional<Sum> of(double value, std::span<const float> sketch);  // empty unless finite
     void add(const Sum& other);
-    void save(Writer& to) const;
-    static Sum load(Reader& from);
+    void encode(wire::BatchSum& to) const;
+    static std::optional<Sum> decode(const wire::BatchSum& from);  // empty unless finite
   };
   // By name and, with local steps, by the number of later values in the same message.
   using Message = std::map<std::pair<std::string, std::uint8_t>, Sum>;

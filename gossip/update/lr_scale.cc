@@ -3,6 +3,8 @@
 #include <utility>
 #include <vector>
 
+#include "base/message.h"
+#include "gossip/update/update.pb.h"
 #include "kernels/convert.h"
 
 namespace gossamer {
@@ -35,18 +37,19 @@ void LrScaleEstimator::compare(std::string_view other) {
 }
 
 std::string LrScaleEstimator::statistics() const {
-  Writer to;
-  to.text(usage_.statistics());
-  to.text(shadow_.statistics());
-  return to.string();
+  wire::LrScaleStatistics encoded;
+  encoded.set_usage(usage_.statistics());
+  encoded.set_shadow(shadow_.statistics());
+  return encoded.SerializeAsString();
 }
 
 void LrScaleEstimator::update(std::span<const std::string> statistics) {
   std::vector<std::string> of_shadows;
   for (const std::string& process : statistics) {
-    Reader from(process);
-    usage_.update(from.text());  // all processes use the same parameters, so any one of them will do
-    of_shadows.push_back(from.text());
+    const auto encoded = parse_message<wire::LrScaleStatistics>(process);
+    if (!encoded) continue;
+    usage_.update(encoded->usage());  // all processes use the same parameters, so any one of them will do
+    of_shadows.push_back(encoded->shadow());
   }
   shadow_.update(of_shadows);
 }

@@ -3,23 +3,15 @@
 #include <algorithm>
 #include <bit>
 #include <cmath>
-#include <limits>
+
+#include "base/message.h"
+#include "gossip/update/update.pb.h"
 
 namespace gossamer {
 namespace {
 
 // Per comparison. It averages over the partners, which take turns.
 constexpr double kUsageDecay = 0.95;
-
-// Takes the place of a parameter and precedes the part of RowOverlap, so that dense models send nothing for
-// it.
-constexpr std::uint32_t kRowsFollow = std::numeric_limits<std::uint32_t>::max();
-
-void append_rows(std::string_view rows, Writer& to) {
-  if (rows.empty()) return;
-  to.put(kRowsFollow);
-  to.text(rows);
-}
 
 // Converts a mask that ends at step `from` into one that ends at `to`.
 std::uint64_t shift_steps(std::uint64_t mask, std::uint64_t from, std::uint64_t to) {
@@ -49,28 +41,26 @@ void ParameterUsage::observe(std::uint64_t step, std::span<const std::uint32_t> 
 }
 
 std::string ParameterUsage::message() const {
-  Writer to;
-  to.put(history_.step);
-  to.put(history_.observed);
+  wire::UsageHistory encoded;
+  encoded.set_step(history_.step);
+  encoded.set_observed(history_.observed);
   for (const auto& [parameter, mask] : history_.unused) {
-    to.put(parameter);
-    to.put(mask);
+    encoded.add_parameters(parameter);
+    encoded.add_unused(mask);
   }
-  append_rows(rows_.message(), to);
-  return to.string();
+  encoded.set_rows(rows_.message());
+  return encoded.SerializeAsString();
 }
 
 ParameterUsage::History ParameterUsage::History::decode(std::string_view message) {
-  Reader from(message);
-  History history{from.get<std::uint64_t>(), from.get<std::uint64_t>(), {}};
-  while (from.left() > 0) {
-    const auto parameter = from.get<std::uint32_t>();
-    if (parameter == kRowsFollow)
-      history.rows = from.text();
-    else
-      history.unused[parameter] = from.get<std::uint64_t>();
-  }
-  return from.ok() ? history : History();
+  const auto encoded = parse_message<wire::UsageHistory>(message);
+  if (!encoded || !encoded->has_step() || !encoded->has_observed()) return {};
+  if (encoded->parameters_size() != encoded->unused_size()) return {};
+  History history{
+      .step = encoded->step(), .observed = encoded->observed(), .unused = {}, .rows = encoded->rows()};
+  for (int i = 0; i < encoded->parameters_size(); ++i)
+    history.unused[encoded->parameters(i)] = encoded->unused(i);
+  return history;
 }
 
 std::uint64_t ParameterUsage::History::uses(std::uint32_t parameter, std::uint64_t last) const {
@@ -94,23 +84,22 @@ void ParameterUsage::compare(std::string_view own, std::string_view other) {
 }
 
 std::string ParameterUsage::statistics() const {
-  Writer to;
+  wire::UsageStatistics encoded;
   for (const auto& [parameter, counts] : counts_) {
     if (counts.both == counts.own && !estimates_.contains(parameter)) continue;
-    to.put(parameter);
-    to.put(counts.both / counts.own);
+    encoded.add_parameters(parameter);
+    encoded.add_overlaps(counts.both / counts.own);
   }
-  append_rows(rows_.statistics(), to);
-  return to.string();
+  encoded.set_rows(rows_.statistics());
+  return encoded.SerializeAsString();
 }
 
 void ParameterUsage::update(std::string_view statistics) {
-  for (Reader from(statistics); from.left() > 0;) {
-    if (const auto parameter = from.get<std::uint32_t>(); parameter == kRowsFollow)
-      rows_.update(from.text());
-    else
-      estimates_[parameter].overlap = from.get<double>();
-  }
+  const auto encoded = parse_message<wire::UsageStatistics>(statistics);
+  if (!encoded || encoded->parameters_size() != encoded->overlaps_size()) return;
+  for (int i = 0; i < encoded->parameters_size(); ++i)
+    estimates_[encoded->parameters(i)].overlap = encoded->overlaps(i);
+  rows_.update(encoded->rows());
 }
 
 void ParameterUsage::save(Writer& to) const {

@@ -8,6 +8,9 @@
 #include <span>
 #include <utility>
 
+#include "base/message.h"
+#include "gossip/update/update.pb.h"
+
 namespace gossamer {
 namespace {
 
@@ -49,13 +52,16 @@ void RowOverlap::observe(std::uint32_t table, std::uint64_t step, Sample sample)
 }
 
 std::string RowOverlap::message() const {
-  Writer to;
+  wire::RowSamples encoded;
   for (const auto& [number, table] : tables_) {
     if (table.own.empty()) continue;
-    to.put(number);
-    write_rows(table.own.rbegin()->first, table.own.rbegin()->second, to);
+    const auto& [step, rows] = *table.own.rbegin();
+    wire::RowSamples::Table& entry = *encoded.add_tables();
+    entry.set_key(number);
+    entry.set_step(step);
+    for (const std::uint64_t row : rows) entry.add_rows(row);
   }
-  return to.string();
+  return encoded.SerializeAsString();
 }
 
 void RowOverlap::Table::add(const Sample& theirs, const Sample& same_step, const Sample& previous) {
@@ -81,11 +87,12 @@ void RowOverlap::Table::add(const Sample& theirs, const Sample& same_step, const
 }
 
 void RowOverlap::compare(std::string_view other) {
-  for (Reader from(other); from.left() > 0;) {
-    const auto table = tables_.find(from.get<std::uint32_t>());
-    auto sample = read_rows(from);
-    if (!from.ok()) break;
-    if (table != tables_.end()) table->second.waiting.insert(std::move(sample));
+  if (const auto encoded = parse_message<wire::RowSamples>(other)) {
+    for (const wire::RowSamples::Table& entry : encoded->tables()) {
+      const auto table = tables_.find(entry.key());
+      if (table == tables_.end() || static_cast<std::size_t>(entry.rows_size()) > kSampleSize) continue;
+      table->second.waiting.emplace(entry.step(), Sample(entry.rows().begin(), entry.rows().end()));
+    }
   }
   for (auto& [number, table] : tables_) {
     auto& waiting = table.waiting;
@@ -100,23 +107,25 @@ void RowOverlap::compare(std::string_view other) {
 }
 
 std::string RowOverlap::statistics() const {
-  Writer to;
+  wire::RowStatistics encoded;
   for (const auto& [number, table] : tables_) {
-    to.put(number);
+    encoded.add_keys(number);
     // About one standard error is discounted, or the clamp would turn noise into sharing.
     const double rows = std::max(table.rows, 1.), noise = 0.4 * std::sqrt(rows);
-    to.put(std::clamp((table.shared - noise) / (rows - noise), 0., 1.));
+    encoded.add_shared(std::clamp((table.shared - noise) / (rows - noise), 0., 1.));
     // Two vectors at an angle a differ in a share a / pi of their signs.
-    to.put(std::max(std::cos(std::numbers::pi * table.different_signs / table.signs), 0.));
+    encoded.add_correlations(std::max(std::cos(std::numbers::pi * table.different_signs / table.signs), 0.));
   }
-  return to.string();
+  return encoded.SerializeAsString();
 }
 
 void RowOverlap::update(std::string_view statistics) {
-  for (Reader from(statistics); from.left() > 0;) {
-    Table& table = tables_[from.get<std::uint32_t>()];
-    table.estimate = {from.get<double>(), from.get<double>()};
-  }
+  const auto encoded = parse_message<wire::RowStatistics>(statistics);
+  if (!encoded) return;
+  const int count = encoded->keys_size();
+  if (encoded->shared_size() != count || encoded->correlations_size() != count) return;
+  for (int i = 0; i < count; ++i)
+    tables_[encoded->keys(i)].estimate = {encoded->shared(i), encoded->correlations(i)};
 }
 
 std::map<std::uint32_t, RowOverlap::Estimate> RowOverlap::estimates() const {

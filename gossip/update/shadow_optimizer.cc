@@ -3,13 +3,14 @@
 #include <fmt/format.h>
 
 #include <algorithm>
-#include <array>
 #include <cmath>
 #include <cstring>
 #include <numbers>
 #include <numeric>
 #include <utility>
 
+#include "base/message.h"
+#include "gossip/update/update.pb.h"
 #include "kernels/codes.h"
 
 namespace gossamer {
@@ -40,24 +41,33 @@ constexpr std::size_t kMinOvershootSize = 128;  // parameters
 float finite_or_zero(float value) { return std::isfinite(value) ? value : 0; }
 
 // Samples travel as bfloat16, which has the range of any gradient.
-constexpr std::size_t kBf16Block = 64;  // values per call of the Writer, which costs more than a value
+constexpr std::size_t kBf16Bytes = sizeof(std::uint16_t);
 
-void put_bf16(std::span<const float> values, Writer& to) {
-  std::array<std::uint16_t, kBf16Block> codes;
-  for (std::size_t first = 0; first < values.size(); first += kBf16Block) {
-    const std::size_t count = std::min(kBf16Block, values.size() - first);
-    for (std::size_t i = 0; i < count; ++i) codes[i] = static_cast<std::uint16_t>(to_bf16(values[first + i]));
-    to.bytes(std::as_bytes(std::span(codes).first(count)));
+void append_bf16(std::span<const float> values, std::string& to) {
+  const std::size_t start = to.size();
+  to.resize(start + values.size() * kBf16Bytes);
+  for (std::size_t i = 0; i < values.size(); ++i) {
+    const auto code = static_cast<std::uint16_t>(to_bf16(values[i]));
+    std::memcpy(&to[start + i * kBf16Bytes], &code, kBf16Bytes);
   }
 }
 
-void get_bf16(Reader& from, std::span<float> values) {
-  const std::span<const std::byte> bytes = from.bytes(values.size() * sizeof(std::uint16_t));
-  for (std::size_t i = 0; i < bytes.size() / sizeof(std::uint16_t); ++i) {
+// Fills `values` from the start of `from`, and removes those bytes. REQUIRES: there are enough of them.
+void take_bf16(std::string_view& from, std::span<float> values) {
+  for (float& value : values) {
     std::uint16_t code = 0;
-    std::memcpy(&code, bytes.data() + i * sizeof code, sizeof code);
-    values[i] = finite_or_zero(float_of(std::uint32_t{code} << 16));
+    std::memcpy(&code, from.data(), kBf16Bytes);
+    from.remove_prefix(kBf16Bytes);
+    value = finite_or_zero(float_of(std::uint32_t{code} << 16));
   }
+}
+
+bool has_consistent_sizes(const wire::GradientSamples& samples) {
+  if (samples.counts_size() != samples.keys_size()) return false;
+  if (samples.powers().size() != static_cast<std::size_t>(samples.keys_size()) * kBf16Bytes) return false;
+  std::uint64_t bytes = 0;
+  for (const std::uint64_t count : samples.counts()) bytes += count * kBf16Bytes;
+  return samples.gradients().size() == bytes && samples.normalized().size() == bytes;
 }
 
 double bias_correction(double decay, std::uint64_t steps) {
@@ -230,30 +240,33 @@ void ShadowOptimizer::Message::add(const Message& other) {
 }
 
 std::string ShadowOptimizer::Message::encode() const {
-  Writer to;
-  to.put(peers);
+  wire::GradientSamples encoded;
+  encoded.set_peers(peers);
   for (const auto& [key, sum] : sums) {
-    to.put(key);
-    to.put(static_cast<std::uint16_t>(sum.gradient.size()));
-    put_bf16({&sum.power, 1}, to);
-    put_bf16(sum.gradient, to);
-    put_bf16(sum.normalized, to);
+    encoded.add_keys(key);
+    encoded.add_counts(static_cast<std::uint32_t>(sum.gradient.size()));
+    append_bf16({&sum.power, 1}, *encoded.mutable_powers());
+    append_bf16(sum.gradient, *encoded.mutable_gradients());
+    append_bf16(sum.normalized, *encoded.mutable_normalized());
   }
-  return to.string();
+  return encoded.SerializeAsString();
 }
 
 ShadowOptimizer::Message ShadowOptimizer::Message::decode(std::string_view bytes) {
-  Reader from(bytes);
-  Message message{from.get<std::uint32_t>()};
-  while (from.left() > 0) {
-    Sum& sum = message.sums[from.get<std::uint32_t>()];
-    const std::size_t count = from.get<std::uint16_t>();
-    sum = {std::vector<float>(count), std::vector<float>(count)};
-    get_bf16(from, {&sum.power, 1});
-    get_bf16(from, sum.gradient);
-    get_bf16(from, sum.normalized);
+  const auto encoded = parse_message<wire::GradientSamples>(bytes);
+  if (!encoded || !has_consistent_sizes(*encoded)) return {};
+  std::string_view powers = encoded->powers();
+  std::string_view gradients = encoded->gradients();
+  std::string_view normalized = encoded->normalized();
+  Message message{.peers = encoded->peers()};
+  for (int i = 0; i < encoded->keys_size(); ++i) {
+    Sum& sum = message.sums[encoded->keys(i)];
+    sum.gradient.resize(encoded->counts(i));
+    sum.normalized.resize(encoded->counts(i));
+    take_bf16(powers, {&sum.power, 1});
+    take_bf16(gradients, sum.gradient);
+    take_bf16(normalized, sum.normalized);
   }
-  if (!from.ok()) return {};
   return message;
 }
 
@@ -335,12 +348,19 @@ void ShadowOptimizer::Powers::add(const Powers& other) {
 }
 
 std::string ShadowOptimizer::statistics() const {
-  Writer to;
+  wire::ShadowStatistics encoded;
   for (const auto& [key, tensor] : tensors_) {
-    to.put(key);
-    to.array<Powers>({&tensor.powers, 1});
+    wire::ShadowStatistics::Tensor& entry = *encoded.add_tensors();
+    entry.set_key(key);
+    entry.set_ideal(tensor.powers.ideal);
+    entry.set_actual(tensor.powers.actual);
+    entry.set_independent(tensor.powers.independent);
+    entry.set_single(tensor.powers.single);
+    entry.set_smooth_ideal(tensor.powers.smooth_ideal);
+    entry.set_smooth_actual(tensor.powers.smooth_actual);
+    entry.set_smooth_product(tensor.powers.smooth_product);
   }
-  return to.string();
+  return encoded.SerializeAsString();
 }
 
 void ShadowOptimizer::update(std::span<const std::string> statistics) {
@@ -348,13 +368,19 @@ void ShadowOptimizer::update(std::span<const std::string> statistics) {
   constexpr double kNegligible = 1e-30;
   std::map<std::uint32_t, Powers> totals;
   for (const std::string& process : statistics) {
-    for (Reader from(process); from.left() > 0;) {
-      Powers& total = totals[from.get<std::uint32_t>()];
-      Powers part;
-      from.array<Powers>({&part, 1});
-      total.add(part);
+    const auto encoded = parse_message<wire::ShadowStatistics>(process);
+    if (!encoded) continue;
+    for (const wire::ShadowStatistics::Tensor& entry : encoded->tensors()) {
+      totals[entry.key()].add({.ideal = entry.ideal(),
+                               .actual = entry.actual(),
+                               .independent = entry.independent(),
+                               .single = entry.single(),
+                               .smooth_ideal = entry.smooth_ideal(),
+                               .smooth_actual = entry.smooth_actual(),
+                               .smooth_product = entry.smooth_product()});
     }
   }
+
   double agreeing = 0, attainable = 0, all = 0, log_overshoot = 0;
   for (auto& [key, tensor] : tensors_) {
     const Powers& total = totals[key];

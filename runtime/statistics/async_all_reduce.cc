@@ -3,9 +3,12 @@
 #include <algorithm>
 #include <bit>
 
+#include "runtime/statistics/statistics.pb.h"
+
 namespace gossamer {
 namespace {
 
+constexpr std::uint32_t kMaxReductionStages = 64;  // one per binary digit of the number of peers
 constexpr std::size_t kStepsPerStage = 2;
 // A peer is at most one lag ahead of any other, which needs a sum for one more.
 constexpr std::size_t kReductionsPerStage = 4 * kStepsPerStage;
@@ -150,33 +153,40 @@ const AsyncAllReduce::Part* AsyncAllReduce::result(std::uint64_t step) const {
 
 // Without a part, this asks for one.
 Result<> AsyncAllReduce::send(PeerId to, const Key& key, std::size_t stage, const Part* part) {
-  Writer message;
-  message.put(tag_);
-  message.put(key.first);
-  message.put(key.second);
-  message.put(static_cast<std::uint8_t>(stage));
+  wire::StatisticsMessage message;
+  wire::ReductionStage& entry = *message.add_reductions();
+  entry.set_series(static_cast<std::uint32_t>(series_));
+  entry.set_epoch(key.first);
+  entry.set_step(key.second);
+  entry.set_stage(static_cast<std::uint32_t>(stage));
   if (part) {
-    message.put(part->training);
-    message.text(part->message);
-    message.put(part->slowest);
+    entry.set_sum(part->message);
+    entry.set_training(part->training);
+    entry.set_slowest(part->slowest);
   }
-  return send_ ? send_(to, message.string()) : session_.group().send(to, kTrainingTopic, message.string());
+  if (send_) return send_(to, message.SerializeAsString());
+  return session_.group().send(to, kTrainingTopic, message.SerializeAsString());
 }
 
-void AsyncAllReduce::receive(Reader& message) {
-  const Key key{message.get<std::uint32_t>(), message.get<std::uint64_t>()};
-  const std::size_t stage = message.get<std::uint8_t>();
-  std::optional<Part> part;
-  if (message.left() > 0)
-    part = Part{message.get<std::uint32_t>(), message.text(), message.get<std::uint64_t>()};
-  if (!message.ok() || key < oldest_) return;
+bool AsyncAllReduce::accepts(const wire::ReductionStage& message) const {
+  return message.series() == static_cast<std::uint32_t>(series_) && message.stage() < kMaxReductionStages;
+}
+
+void AsyncAllReduce::receive(const wire::ReductionStage& message) {
+  const Key key{message.epoch(), message.step()};
+  if (key < oldest_) return;
   Reduction& reduction = reductions_[key];
-  if (!part) {
+  if (!message.has_sum()) {
     reduction.wanted = true;
-  } else if (samples_are_aligned(session_)) {
-    reduction.received.emplace(stage, std::move(*part));
+    return;
+  }
+  const std::size_t stage = message.stage();
+  Part part{.training = message.training(), .message = message.sum(), .slowest = message.slowest()};
+  if (samples_are_aligned(session_)) {
+    reduction.received.emplace(stage, std::move(part));
   } else {
-    reduction.received[stage] = std::move(*part);
+    // The new part replaces an older one, so the sums that include this stage are out of date.
+    reduction.received[stage] = std::move(part);
     reduction.sums.resize(std::min(reduction.sums.size(), stage + 1));
     // Other peers pass it on with their next values.
     if (finished_ || (reduction.own && reduction.own->message.empty()))

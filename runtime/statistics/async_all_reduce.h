@@ -24,11 +24,14 @@
 #include <utility>
 #include <vector>
 
-#include "base/serial.h"
 #include "gossip/update/reducible.h"
 #include "runtime/session/session.h"
 
 namespace gossamer {
+
+namespace wire {
+class ReductionStage;
+}
 
 // The current members and this peer, by rank.
 std::vector<PeerId> sampling_members(const ExchangeSession& session);
@@ -37,20 +40,22 @@ bool samples_are_aligned(const ExchangeSession& session);
 
 class AsyncAllReduce {
  public:
+  // Tells apart the instances that share a topic. The values are part of the protocol.
+  enum class Series : std::uint8_t { batch_statistics = 1, gradient_samples = 2 };
+  // Delivers an encoded wire::StatisticsMessage.
   using Send = std::function<Result<>(PeerId to, std::string message)>;
 
-  // `session` must outlive this object. `tag` is the first byte of its messages in kTrainingTopic. `poll`
-  // must pass those to receive(), and then call advance(). `send` replaces Group::send().
-  AsyncAllReduce(ExchangeSession& session, bool elastic, std::uint8_t tag, Reducible::Add add,
+  // `session` must outlive this object, and `elastic` says whether its membership can change. `add` sums two
+  // messages. `poll` must pass the incoming messages of `series` to receive(), and then call advance().
+  // Without `send`, messages go to Group::send() under kTrainingTopic.
+  AsyncAllReduce(ExchangeSession& session, bool elastic, Series series, Reducible::Add add,
                  std::function<Result<>()> poll, Send send = {})
       : session_(session),
         elastic_(elastic),
-        tag_(tag),
+        series_(series),
         add_(add),
         poll_(std::move(poll)),
         send_(std::move(send)) {}
-
-  std::uint8_t tag() const { return tag_; }
 
   // Sends the new values. Call it before the exchange of the model that ends `step`.
   //
@@ -64,8 +69,10 @@ class AsyncAllReduce {
   // Call after the last step.
   Result<> finish(const Reducible& reducible, std::uint64_t steps);
 
-  // Takes a message without its tag. Fails `message` if it is malformed.
-  void receive(Reader& message);
+  // Whether a message belongs to this instance's series and is valid.
+  bool accepts(const wire::ReductionStage& message) const;
+  // Stores a partial sum, or notes a request for one. REQUIRES: accepts(message).
+  void receive(const wire::ReductionStage& message);
   // Sends whatever has become possible.
   Result<> advance();
 
@@ -104,7 +111,7 @@ class AsyncAllReduce {
 
   ExchangeSession& session_;
   const bool elastic_;
-  const std::uint8_t tag_;
+  const Series series_;
   const Reducible::Add add_;
   const std::function<Result<>()> poll_;
   const Send send_;

@@ -4,3 +4,4 @@ statistics_files = files(
   'norm_exchange.cc',
   'sample_exchange.cc',
   )
+statistics_proto = custom_target(input: 'statistics.proto', kwargs: compile_proto)

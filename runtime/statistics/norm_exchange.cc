@@ -6,6 +6,7 @@
 
 #include "gossip/update/batch_statistics.h"
 #include "runtime/statistics/async_all_reduce.h"
+#include "runtime/statistics/statistics.pb.h"
 
 namespace gossamer {
 namespace {
@@ -47,7 +48,7 @@ Result<NormExchange::Outcome> NormExchange::wait(const Clock& clock, Duration ti
   const std::size_t enough = aligned ? asked.size() : (asked.size() + 1) / 2;
   ++number_;
   answers_.clear();
-  for (const PeerId peer : asked) GOSSAMER_TRY(send(peer, Kind::request, number_, offers_.back().name));
+  for (const PeerId peer : asked) GOSSAMER_TRY(send_request(peer, offers_.back()));
   GOSSAMER_TRY(poll_());
   if (!aligned) std::erase_if(asked, [this](PeerId peer) { return silent_.contains(peer); });
 
@@ -109,30 +110,39 @@ Result<> NormExchange::finish() {
   return answer();
 }
 
-Result<> NormExchange::send(PeerId to, Kind kind, std::uint64_t number, std::string_view text) {
-  Writer message;
-  message.put(kTag);
-  message.put(static_cast<std::uint8_t>(kind));
-  message.put(number);
-  message.text(text);
-  if (kind == Kind::request) {
-    message.put(offers_.back().position.step);
-    message.put(offers_.back().position.barriers);
-  }
-  return session_.group().send(to, kTrainingTopic, message.string());
+Result<> NormExchange::send_request(PeerId to, const Offer& own) {
+  wire::StatisticsMessage message;
+  wire::NormRequest& request = *message.add_norm_requests();
+  request.set_number(number_);
+  request.set_name(own.name);
+  request.set_step(own.position.step);
+  request.set_barriers(own.position.barriers);
+  return session_.group().send(to, kTrainingTopic, message.SerializeAsString());
 }
 
-void NormExchange::receive(PeerId from, Reader& message) {
-  const Kind kind{message.get<std::uint8_t>()};
-  const auto number = message.get<std::uint64_t>();
-  std::string text = message.text();
-  if (kind > Kind::finished) message.fail();
-  if (!message.ok()) return;
-  silent_.erase(from);
-  if (kind == Kind::request)
-    requests_[from] = {number, {message.get<std::uint64_t>(), message.get<std::uint64_t>()}, std::move(text)};
-  else if (number == number_)
-    answers_[from] = kind == Kind::answer ? std::optional(std::move(text)) : std::nullopt;
+Result<> NormExchange::send_answer(PeerId to, const Request& request,
+                                   const std::optional<std::string>& summary) {
+  wire::StatisticsMessage message;
+  wire::NormAnswer& reply = *message.add_norm_answers();
+  reply.set_number(request.number);
+  if (summary) reply.set_summary(*summary);
+  return session_.group().send(to, kTrainingTopic, message.SerializeAsString());
+}
+
+void NormExchange::receive(PeerId from, const wire::StatisticsMessage& message) {
+  for (const wire::NormRequest& request : message.norm_requests()) {
+    silent_.erase(from);
+    requests_[from] = {
+        .number = request.number(), .position = {request.step(), request.barriers()}, .name = request.name()};
+  }
+  for (const wire::NormAnswer& reply : message.norm_answers()) {
+    silent_.erase(from);
+    if (reply.number() != number_) continue;  // this peer no longer waits for it
+    if (reply.has_summary())
+      answers_[from] = reply.summary();
+    else
+      answers_[from] = std::nullopt;
+  }
 }
 
 // An offer after a further barrier does not count, because an earlier request would have missed it.
@@ -153,9 +163,11 @@ Result<> NormExchange::answer() {
     // A request that arrives before finish() must get the same answer as one that arrives after it.
     const bool has_passed = aligned ? position_ > request.position : !finished_;
     if (const Offer* const offer = find(request))
-      GOSSAMER_TRY(send(peer, Kind::answer, request.number, offer->summary));
-    else if (has_passed || is_new || finished_)
-      GOSSAMER_TRY(send(peer, has_passed || is_new ? Kind::answer : Kind::finished, request.number, {}));
+      GOSSAMER_TRY(send_answer(peer, request, offer->summary));
+    else if (has_passed || is_new)
+      GOSSAMER_TRY(send_answer(peer, request, std::string()));
+    else if (finished_)
+      GOSSAMER_TRY(send_answer(peer, request, std::nullopt));
     else
       requests_[peer] = request;
   }

@@ -25,16 +25,16 @@
 #include <string>
 #include <vector>
 
-#include "base/serial.h"
 #include "runtime/session/session.h"
 
 namespace gossamer {
 
+namespace wire {
+class StatisticsMessage;
+}
+
 class NormExchange {
  public:
-  // The first byte of this class's messages in kTrainingTopic.
-  static constexpr std::uint8_t kTag = 4;
-
   struct Outcome {
     std::optional<double> squared_norm = {};  // empty if nothing is known about the others' gradients
     std::vector<PeerId> timed_out = {};       // only in a synchronous run
@@ -59,14 +59,12 @@ class NormExchange {
   // Call after the last step.
   Result<> finish();
 
-  // Takes a message without its tag. Fails `message` if it is malformed.
-  void receive(PeerId from, Reader& message);
+  // Stores the requests and answers in a message, and ignores its other entries.
+  void receive(PeerId from, const wire::StatisticsMessage& message);
   // Sends the answers that have become possible.
   Result<> answer();
 
  private:
-  enum class Kind : std::uint8_t { request, answer, finished };
-
   struct Position {
     // With fixed membership, this counts from the start of the session, so loading a checkpoint never repeats
     // it.
@@ -89,7 +87,9 @@ class NormExchange {
 
   std::vector<PeerId> partners() const;
   const Offer* find(const Request& request) const;
-  Result<> send(PeerId to, Kind kind, std::uint64_t number, std::string_view text);
+  Result<> send_request(PeerId to, const Offer& own);
+  // An answer without a summary says that this peer has finished.
+  Result<> send_answer(PeerId to, const Request& request, const std::optional<std::string>& summary);
 
   ExchangeSession& session_;
   const bool elastic_;

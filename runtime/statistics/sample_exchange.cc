@@ -7,12 +7,13 @@
 #include <limits>
 #include <vector>
 
+#include "base/message.h"
 #include "kernels/buffer.h"
+#include "runtime/statistics/statistics.pb.h"
 
 namespace gossamer {
 namespace {
 
-constexpr std::uint8_t kStatisticsTag = 2, kShadowTag = 3, kBundleTag = 255;
 constexpr std::uint64_t kSampleLag = 2;  // exchanges
 constexpr std::uint64_t kNoMoreSamples = std::numeric_limits<std::uint64_t>::max();
 
@@ -30,13 +31,10 @@ SamplePartners sample_partners(const ExchangeSession& session, std::uint64_t num
   return {members[(self + distance) % count], members[(self + count - distance) % count]};
 }
 
-// A truncated bundle ends with an empty message, which is malformed too.
-std::vector<std::string> unbundle(const std::string& bytes) {
-  Reader reader(bytes);
-  if (reader.get<std::uint8_t>() != kBundleTag) return {bytes};
-  std::vector<std::string> messages;
-  while (reader.ok() && reader.left() > 0) messages.push_back(reader.text());
-  return messages;
+bool has_entries(const wire::StatisticsMessage& message) {
+  return !message.reductions().empty() || !message.norm_requests().empty() ||
+         !message.norm_answers().empty() || !message.usage_requests().empty() ||
+         !message.usage_samples().empty();
 }
 
 }  // namespace
@@ -46,11 +44,11 @@ SampleExchange::SampleExchange(ExchangeSession& session, const LocalGroup& group
       group_(group),
       norms_(session, elastic, [this] { return poll(); }),
       sums_(
-          session, elastic, kStatisticsTag, BatchStatistics::add, [this] { return poll(); },
-          std::bind_front(&SampleExchange::post, this)),
+          session, elastic, AsyncAllReduce::Series::batch_statistics, BatchStatistics::add,
+          [this] { return poll(); }, std::bind_front(&SampleExchange::post, this)),
       shadow_sums_(
-          session, elastic, kShadowTag, ShadowOptimizer::add, [this] { return poll(); },
-          std::bind_front(&SampleExchange::post, this)) {
+          session, elastic, AsyncAllReduce::Series::gradient_samples, ShadowOptimizer::add,
+          [this] { return poll(); }, std::bind_front(&SampleExchange::post, this)) {
   if (waits())
     session.group().serve_in_background(
         [this] { background_status_ = catch_out_of_memory([this] { return poll(); }); });
@@ -61,29 +59,31 @@ Result<> SampleExchange::bundle(const std::function<Result<>()>& work) {
   if (outbox_) return work();
   outbox_.emplace();
   const Result<> status = catch_out_of_memory(work);
-  const auto outbox = *std::exchange(outbox_, std::nullopt);
-  for (const auto& [to, messages] : outbox) {
-    Writer all;
-    all.put(kBundleTag);
-    for (const std::string& message : messages) all.text(message);
-    GOSSAMER_TRY(post(to, messages.size() == 1 ? messages.front() : all.string()));
-  }
+  std::map<PeerId, std::string> outbox = std::move(*outbox_);
+  outbox_.reset();
+  for (auto& [to, message] : outbox) GOSSAMER_TRY(post(to, std::move(message)));
   return status;
 }
 
 Result<> SampleExchange::post(PeerId to, std::string message) {
   if (!outbox_) return session_.group().send(to, kTrainingTopic, std::move(message));
-  (*outbox_)[to].push_back(std::move(message));
+  (*outbox_)[to] += message;  // concatenating encoded messages merges their entries
   return {};
 }
 
-Result<> SampleExchange::send(PeerId to, bool is_request, std::uint64_t number, std::string_view bytes) {
+Result<> SampleExchange::send_sample(PeerId to, std::uint64_t number, const std::string& history) {
   if (to == session_.group().rank()) return {};
-  Writer message;
-  message.put<std::uint8_t>(is_request);
-  message.put(number);
-  message.text(bytes);
-  return post(to, message.string());
+  wire::StatisticsMessage message;
+  wire::UsageSample& sample = *message.add_usage_samples();
+  sample.set_number(number);
+  sample.set_history(history);
+  return post(to, message.SerializeAsString());
+}
+
+Result<> SampleExchange::request_sample(PeerId from, std::uint64_t number) {
+  wire::StatisticsMessage message;
+  message.add_usage_requests(number);
+  return post(from, message.SerializeAsString());
 }
 
 // After resuming, this also repeats the samples that were in flight.
@@ -96,7 +96,7 @@ Result<> SampleExchange::send_pending(const LrScaleEstimator& estimator, std::ui
     if (holds_last && number == through)
       held_ = Sample{number, bytes};
     else
-      GOSSAMER_TRY(send(sample_partners(session_, number).to, false, number, bytes));
+      GOSSAMER_TRY(send_sample(sample_partners(session_, number).to, number, bytes));
   }
   sent_through_ = through;
   return poll();
@@ -105,34 +105,36 @@ Result<> SampleExchange::send_pending(const LrScaleEstimator& estimator, std::ui
 Result<> SampleExchange::send_held() {
   const std::optional<Sample> sample = std::exchange(held_, std::nullopt);
   if (!sample) return {};
-  return send(sample_partners(session_, sample->number).to, false, sample->number, sample->bytes);
+  return send_sample(sample_partners(session_, sample->number).to, sample->number, sample->bytes);
 }
 
-void SampleExchange::receive(PeerId from, Reader& message) {
-  const auto tag = message.get<std::uint8_t>();
-  if (tag == sums_.tag()) {
-    sums_.receive(message);
-  } else if (tag == shadow_sums_.tag()) {
-    shadow_sums_.receive(message);
-  } else if (tag == NormExchange::kTag) {
-    norms_.receive(from, message);
-  } else if (Sample sample{message.get<std::uint64_t>(), message.text()}; tag != 0) {
-    requests_[from] = sample.number;
-  } else if (sent_through_ != kNoMoreSamples) {
-    received_.push_back(std::move(sample));
+bool SampleExchange::receive(PeerId from, std::string_view bytes) {
+  const auto message = parse_message<wire::StatisticsMessage>(bytes);
+  if (!message || !has_entries(*message)) return false;
+  for (const wire::ReductionStage& stage : message->reductions()) {
+    if (sums_.accepts(stage))
+      sums_.receive(stage);
+    else if (shadow_sums_.accepts(stage))
+      shadow_sums_.receive(stage);
+    else
+      return false;
   }
+  norms_.receive(from, *message);
+  for (const std::uint64_t number : message->usage_requests()) requests_[from] = number;
+  if (sent_through_ != kNoMoreSamples) {
+    for (const wire::UsageSample& sample : message->usage_samples())
+      received_.push_back({sample.number(), sample.history()});
+  }
+  return true;
 }
 
 Result<> SampleExchange::poll() {
   const auto turn = session_.group().exclude_background();
   GOSSAMER_TRY(background_status_);
-  for (const auto& [peer, bytes] : session_.group().receive(kTrainingTopic))
-    for (const std::string& message : unbundle(bytes)) {
-      Reader reader(message);
-      receive(peer, reader);
-      if (!reader.ok())
-        return fail(Errc::corrupt, fmt::format("peer {} sent a malformed gradient sample", peer));
-    }
+  for (const auto& [peer, bytes] : session_.group().receive(kTrainingTopic)) {
+    if (!receive(peer, bytes))
+      return fail(Errc::corrupt, fmt::format("peer {} sent a malformed gradient sample", peer));
+  }
   return bundle([this] { return answer(); });
 }
 
@@ -142,7 +144,7 @@ Result<> SampleExchange::answer() {
   // Messages stay in order, so a sample that was sent arrives before this empty one.
   for (const auto& [peer, number] : std::exchange(requests_, {})) {
     if (number <= sent_through_)
-      GOSSAMER_TRY(send(peer, false, number));
+      GOSSAMER_TRY(send_sample(peer, number, ""));
     else
       requests_[peer] = number;
   }
@@ -155,7 +157,7 @@ Result<> SampleExchange::answer() {
 Result<std::string> SampleExchange::take(std::uint64_t number, PeerId from) {
   const auto find = [&] { return std::ranges::find(received_, number, &Sample::number); };
   if (waits() && find() == received_.end() && from != session_.group().rank()) {
-    GOSSAMER_TRY(send(from, true, number));
+    GOSSAMER_TRY(request_sample(from, number));
     const std::uint32_t view = session_.group().view();
     Result<> status;
     GOSSAMER_TRY(session_.group().wait([&] {

@@ -63,10 +63,11 @@ class SampleExchange {
   // Calls `work`, which must not wait for others, and then sends what it has passed to post().
   Result<> bundle(const std::function<Result<>()>& work);
   Result<> post(PeerId to, std::string message);
-  // Fails `message` if it is malformed.
-  void receive(PeerId from, Reader& message);
+  // Passes the entries of a message to their receivers. Returns false if it is malformed.
+  bool receive(PeerId from, std::string_view bytes);
   Result<> answer();
-  Result<> send(PeerId to, bool is_request, std::uint64_t number, std::string_view bytes = {});
+  Result<> send_sample(PeerId to, std::uint64_t number, const std::string& history);
+  Result<> request_sample(PeerId from, std::uint64_t number);
   // With `holds_last`, the sample `through` waits for the next call, or for a request.
   Result<> send_pending(const LrScaleEstimator& estimator, std::uint64_t through, bool holds_last = false);
   Result<> send_held();
@@ -81,7 +82,7 @@ class SampleExchange {
   std::optional<Sample> held_;                // counts as sent
   std::map<PeerId, std::uint64_t> requests_;  // unanswered
   std::deque<Sample> received_;               // in order of arrival
-  std::optional<std::map<PeerId, std::vector<std::string>>> outbox_;  // set during bundle()
+  std::optional<std::map<PeerId, std::string>> outbox_;  // set during bundle()
 };
 
 }  // namespace gossamer

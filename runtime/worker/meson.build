@@ -22,6 +22,7 @@ worker_lib = static_library('gossamer_worker',
   'update_rule.cc',
   'worker.cc',
   statistics_files,
+  statistics_proto,
   include_directories: root_inc, dependencies: [collector_dep, dashboard_dep, json_dep, xxhash_dep],
   override_options: unity + ['optimization=1'])
 worker_dep = declare_dependency(link_with: worker_lib, dependencies: [collector_dep, dashboard_dep])

@@ -1,4 +1,4 @@
-// Fuzzes the messages with which peers add up gradient samples, norms and sketches.
+// Fuzzes the messages with which peers share gradient samples, norms, sketches and the usage of parameters.
 //
 // Input: pairs of a position and a byte, which overwrite a valid message of each kind. The whole input is
 // also used as a message.
@@ -9,6 +9,7 @@
 #include <vector>
 
 #include "gossip/update/batch_statistics.h"
+#include "gossip/update/parameter_usage.h"
 #include "gossip/update/shadow_optimizer.h"
 
 using namespace gossamer;
@@ -53,11 +54,24 @@ void fuzz_norms(std::string_view input) {
   (void)BatchStatistics::combine(own, std::vector{corrupt(own, input), std::string(input)}, kPeers, kPeers);
 }
 
+void fuzz_usage(std::string_view input) {
+  const std::uint32_t unused[] = {1};
+  ParameterUsage usage;
+  for (std::uint64_t step = 1; step <= 3; ++step) {
+    usage.observe(step, unused, {}, kPeers);
+    usage.rows().observe(0, step, {step << 32, (step + 1) << 32});
+    usage.compare(usage.message(), corrupt(usage.message(), input));
+    usage.compare(usage.message(), input);
+    usage.update(usage.statistics());
+  }
+}
+
 }  // namespace
 
 extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   const std::string_view input(reinterpret_cast<const char*>(data), size);
   fuzz_shadow(input);
   fuzz_norms(input);
+  fuzz_usage(input);
   return 0;
 }

@@ -2,7 +2,9 @@
 
 #include <cmath>
 
+#include "base/message.h"
 #include "gossip/update/batch_statistics.h"
+#include "runtime/statistics/statistics.pb.h"
 #include "tests/protocols/cluster.h"
 
 namespace gossamer::protocol_test::async_all_reduce_test {
@@ -26,13 +28,17 @@ std::vector<std::vector<double>> run(const sim::SimulationSetup& setup,
   std::vector<std::vector<double>> sums(peers);
   Cluster::run(setup, [&](Cluster::Process& self) -> Result<> {
     BatchStatistics statistics;
-    AsyncAllReduce sum(self.session(), false, 2, BatchStatistics::add, [&] { return self.poll(); });
+    AsyncAllReduce sum(self.session(), false, AsyncAllReduce::Series::batch_statistics, BatchStatistics::add,
+                       [&] { return self.poll(); });
     self.poll = [&] {
       for (const auto& [peer, message] : self.session().group().receive(kTrainingTopic)) {
-        Reader reader(message);
-        EXPECT_EQ(reader.get<std::uint8_t>(), sum.tag());
-        sum.receive(reader);
-        EXPECT_TRUE(reader.ok());
+        const auto parsed = parse_message<wire::StatisticsMessage>(message).value();
+        EXPECT_EQ(parsed.reductions_size(), 1);
+        wire::ReductionStage stage = parsed.reductions(0);
+        EXPECT_TRUE(sum.accepts(stage));
+        sum.receive(stage);
+        stage.clear_series();
+        EXPECT_FALSE(sum.accepts(stage));
       }
       return sum.advance();
     };

@@ -6,6 +6,7 @@ protocols_test = executable('protocols_test',
   'norm_exchange_test.cc',
   'safepoint_coordinator_test.cc',
   'step_counts_test.cc',
+  statistics_proto[1],
   override_options: unoptimized, dependencies: [simulator_dep, gtest_dep])
 in_memory = {'TMPDIR': '/dev/shm'}  # the tests flush thousands of checkpoint files
 gtests += {'program': protocols_test, 'tests': {'protocols': ['*', {'timeout': 600, 'env': in_memory}]}}

@@ -2,7 +2,9 @@
 
 #include <cmath>
 
+#include "base/message.h"
 #include "gossip/update/batch_statistics.h"
+#include "runtime/statistics/statistics.pb.h"
 #include "tests/protocols/cluster.h"
 
 namespace gossamer::protocol_test::norm_exchange_test {
@@ -17,10 +19,9 @@ struct Clipper {
     self.poll = [this] {
       norms.count_collectives();
       for (const auto& [peer, message] : self.session().group().receive(kTrainingTopic)) {
-        Reader reader(message);
-        EXPECT_EQ(reader.get<std::uint8_t>(), NormExchange::kTag);
-        norms.receive(peer, reader);
-        EXPECT_TRUE(reader.ok());
+        const auto parsed = parse_message<wire::StatisticsMessage>(message).value();
+        EXPECT_EQ(parsed.norm_requests_size() + parsed.norm_answers_size(), 1);
+        norms.receive(peer, parsed);
         ++messages;
       }
       return norms.answer();

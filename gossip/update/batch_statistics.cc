@@ -13,9 +13,11 @@ namespace gossamer {
 namespace {
 
 // A spike exceeds the median of the last norms by some standard deviations, within a range of factors.
-constexpr std::size_t kMinSpikeSteps = 3, kSpikeSteps = 20;
+constexpr std::size_t kMinSpikeSteps = 3;
+constexpr std::size_t kSpikeSteps = 20;
 constexpr double kSpikeDeviations = 3;
-constexpr double kMinSpikeFactor = 1.5, kMaxSpikeFactor = 4;
+constexpr double kMinSpikeFactor = 1.5;
+constexpr double kMaxSpikeFactor = 4;
 
 constexpr std::size_t kValuesPerMessage = 8;  // of one quantity; earlier local steps are left out
 constexpr std::size_t kStepsPerSubset = 4;
@@ -31,15 +33,23 @@ double median_of_last(std::span<const double> values, std::size_t count) {
   values = values.last(std::min(count, values.size()));
   std::vector<double> sorted(values.begin(), values.end());
   std::ranges::sort(sorted);
-  return sorted.empty() ? 0 : (sorted[(sorted.size() - 1) / 2] + sorted[sorted.size() / 2]) / 2;
+  if (sorted.empty()) return 0;
+  return (sorted[(sorted.size() - 1) / 2] + sorted[sorted.size() / 2]) / 2;
 }
 
-// Is 1 for equal values, 0.3 if one is 1.5 times the other, and 0.02 if it is twice as large.
+// Returns 1 for equal values, 0.3 if one is 1.5 times the other, and 0.02 if it is twice as large.
 double similarity_of(double a, double b) {
-  const double distance = a == b ? 0 : (a - b) / (std::abs(a) + std::abs(b));
+  if (a == b) return 1;
+  const double distance = (a - b) / (std::abs(a) + std::abs(b));
   double result = 1 - distance * distance;
   for (int i = 0; i < 5; ++i) result *= result;
   return result;
+}
+
+// Returns the geometric mean if it exists, and otherwise the arithmetic one.
+double boundary_between(double lower, double upper) {
+  if (lower > 0) return std::sqrt(lower * upper);
+  return (lower + upper) / 2;
 }
 
 // Returns how far the logarithm of the squared norms has moved from `level` to `now`, since a step that had
@@ -61,7 +71,10 @@ std::optional<BatchStatistics::Sum> BatchStatistics::Sum::of(double value, std::
   Sum sum{value, {sketch.begin(), sketch.end()}, 1};
   const double power = sketch_power(sum.sketch);
   if (!std::isfinite(value + power)) return {};
-  for (double& element : sum.sketch) element *= power > 0 ? std::sqrt(std::abs(value) / power) : 0;
+  // Gives the sketch exactly the norm of its gradient.
+  double factor = 0;
+  if (power > 0) factor = std::sqrt(std::abs(value) / power);
+  for (double& element : sum.sketch) element *= factor;
   return sum;
 }
 
@@ -119,7 +132,7 @@ void BatchStatistics::observe_averaged(const std::string& name, double value) {
   if (std::isfinite(value)) quantities_[name].averaged = value;
 }
 
-// The median ignores a single spike.
+// Returns the typical logarithm of this peer's latest values. The median ignores a single spike.
 double BatchStatistics::Quantity::level() const {
   std::vector<double> logarithms;
   for (const Size& size : recent) logarithms.push_back(size.logarithm);
@@ -129,7 +142,11 @@ double BatchStatistics::Quantity::level() const {
 // A ridge regression of the others' logarithms on this peer's level. It gives about 1 while all gradients
 // shrink or grow together, and 0 if the level is only noise.
 double BatchStatistics::Quantity::trend_exponent() const {
-  double steps = 0, x = 0, y = 0, xx = 0, xy = 0;
+  double steps = 0;
+  double x = 0;
+  double y = 0;
+  double xx = 0;
+  double xy = 0;
   for (const Record& record : history) {
     if (record.others <= 0) continue;
     const double logarithm = std::log(record.others);
@@ -139,18 +156,26 @@ double BatchStatistics::Quantity::trend_exponent() const {
     xx += record.level * record.level;
     xy += record.level * logarithm;
   }
-  return steps > 0 ? std::clamp((xy - x * y / steps) / (xx - x * x / steps + 1), 0., 1.) : 0;
+  if (steps == 0) return 0;
+  const double covariance = xy - x * y / steps;
+  const double variance = xx - x * x / steps;
+  return std::clamp(covariance / (variance + 1), 0., 1.);
 }
 
-// Prefers recent steps, the more so while there are few, because gradients change fastest at the start.
+// Draws a past step in which this peer's value was similar to `own`. Recent steps are more likely,
+// especially while the history is short, because gradients change fastest at the start.
 const BatchStatistics::Record& BatchStatistics::Quantity::draw(double own, std::uint32_t subset) const {
   const auto size = static_cast<double>(history.size());
   std::array<double, kHistory> cumulative;
-  double total = 0, recency = 1;
-  for (std::size_t age = 0; age < history.size(); ++age, recency *= size / (size + 12)) {
+  double total = 0;
+  double recency = 1;
+  for (std::size_t age = 0; age < history.size(); ++age) {
     const Record& record = history.rbegin()[age];
-    total += recency * similarity_of(own, record.own) * (record.subset == subset ? 1 : kOtherSubsetWeight);
+    double weight = recency * similarity_of(own, record.own);
+    if (record.subset != subset) weight *= kOtherSubsetWeight;
+    total += weight;
     cumulative[age] = total;
+    recency *= size / (size + 12);
   }
   // This sequence is uniform over the steps of any period, and peers tend to draw the same step.
   const double target = total * std::fmod(static_cast<double>(count) * std::numbers::phi, 1);
@@ -158,7 +183,7 @@ const BatchStatistics::Record& BatchStatistics::Quantity::draw(double own, std::
   return history.rbegin()[drawn - cumulative.begin()];
 }
 
-// Has one piece for the values that are closest to each recorded one.
+// The result has one piece for each recorded value of this peer, which covers the values closest to it.
 BatchStatistics::Estimate BatchStatistics::Quantity::estimate(std::size_t peers, bool is_norm,
                                                               std::uint32_t subset) const {
   const auto n = static_cast<double>(peers);
@@ -175,14 +200,14 @@ BatchStatistics::Estimate BatchStatistics::Quantity::estimate(std::size_t peers,
     for (const Record& record : history)
       if (record.subset != subset) values.push_back(record.own);
   std::ranges::sort(values);
-  const double exponent = is_norm && training > 0 ? trend_exponent() : 0, now = level();
+  double exponent = 0;
+  if (is_norm && training > 0) exponent = trend_exponent();
+  const double now = level();
   Estimate result{{}};
   for (std::size_t i = 0; i < values.size(); ++i) {
     const Record& record = draw(values[i], subset);
     Estimate::Piece& piece = result.pieces.emplace_back();
-    if (i > 0)
-      piece.start =
-          values[i - 1] > 0 ? std::sqrt(values[i - 1] * values[i]) : (values[i - 1] + values[i]) / 2;
+    if (i > 0) piece.start = boundary_between(values[i - 1], values[i]);
     piece.weight = is_norm ? record.coherence / (n * n) : 1 / n;
     const double trend = std::exp(exponent * change_since(record.level, record.own, now));
     piece.offset = piece.weight * (n - 1) * record.others * trend;
@@ -192,13 +217,15 @@ BatchStatistics::Estimate BatchStatistics::Quantity::estimate(std::size_t peers,
 
 BatchStatistics::Estimate BatchStatistics::mean(const std::string& name, std::size_t peers) const {
   const auto found = quantities_.find(name);
-  return found == quantities_.end() ? Estimate() : found->second.estimate(peers, false, 0);
+  if (found == quantities_.end()) return {};
+  return found->second.estimate(peers, false, 0);
 }
 
 BatchStatistics::Estimate BatchStatistics::squared_norm(const std::string& name, std::size_t peers,
                                                         std::uint32_t subset) const {
   const auto found = quantities_.find(name);
-  return found == quantities_.end() ? Estimate() : found->second.estimate(peers, true, subset);
+  if (found == quantities_.end()) return {};
+  return found->second.estimate(peers, true, subset);
 }
 
 double BatchStatistics::spike_limit(const std::string& name, double max_norm, std::uint32_t subset) const {
@@ -212,13 +239,15 @@ double BatchStatistics::spike_limit(const std::string& name, double max_norm, st
   const std::vector<Size>& recent = found->second.recent;
   const bool recurs =
       static_cast<std::size_t>(std::ranges::count(recent, subset, &Size::subset)) >= kStepsPerSubset;
-  std::vector<double> logarithms, changes;  // of the norms
+  std::vector<double> logarithms;  // of the norms
+  std::vector<double> changes;     // between successive logarithms
   for (const Size& size : recent)
     if (!recurs || size.subset == subset) logarithms.push_back(size.logarithm / 2);
   for (std::size_t i = 1; i < logarithms.size(); ++i)
     changes.push_back(std::abs(logarithms[i] - logarithms[i - 1]));
   // The median change is about one standard deviation of the noise, and ignores trends and earlier spikes.
-  const double noise = changes.size() < kSpikeSteps ? 0 : median_of_last(changes, kHistory);
+  double noise = 0;
+  if (changes.size() >= kSpikeSteps) noise = median_of_last(changes, kHistory);
   const double factor = std::clamp(std::exp(kSpikeDeviations * noise), kMinSpikeFactor, kMaxSpikeFactor);
   const double limit = factor * std::exp(median_of_last(logarithms, kSpikeSteps));
   return limit * limit;
@@ -240,18 +269,24 @@ std::optional<double> BatchStatistics::combine(std::string_view own, std::span<c
     return Sum::decode(*encoded).value_or(Sum());
   };
   const Sum mine = read(own);
-  Sum theirs, all = mine;
+  Sum theirs;
+  Sum all = mine;
   for (const std::string& summary : others) theirs.add(read(summary));
   all.add(theirs);
   double total = sketch_power(all.sketch);
-  if (const double known = theirs.peers, expected = static_cast<double>(training - 1); known < expected) {
+  const double known = theirs.peers;
+  const auto expected = static_cast<double>(training - 1);
+  if (known < expected) {
     if (known == 0) return {};
-    // These are mean inner products. This peer's gradient is unusual, so it does not stand in for any other.
+    // Each missing gradient gets the mean inner products of the known ones: with this peer's gradient, and
+    // with each other. This peer's own is unusually large, so it is no model for the missing ones.
     const double power = sketch_power(theirs.sketch);
     const double with_own = std::max(total - power - sketch_power(mine.sketch), 0.) / (2 * known);
-    const double mutual = known > 1        ? std::max(power - theirs.value, 0.) / (known * (known - 1))
-                          : mine.value > 0 ? with_own * std::sqrt(theirs.value / mine.value)
-                                           : 0;
+    double mutual = 0;
+    if (known > 1)
+      mutual = std::max(power - theirs.value, 0.) / (known * (known - 1));
+    else if (mine.value > 0)
+      mutual = with_own * std::sqrt(theirs.value / mine.value);
     total += (expected - known) * (theirs.value / known + 2 * with_own + (expected + known - 1) * mutual);
   }
   return total / static_cast<double>(peers * peers);
@@ -281,7 +316,8 @@ BatchStatistics::Message BatchStatistics::decode(std::string_view bytes) {
 }
 
 std::string BatchStatistics::add(std::string_view first, std::string_view second) {
-  if (first.empty() || second.empty()) return std::string(first.empty() ? second : first);
+  if (first.empty()) return std::string(second);
+  if (second.empty()) return std::string(first);
   Message message = decode(first);
   for (const auto& [key, sum] : decode(second)) message[key].add(sum);
   return encode(message);
@@ -289,12 +325,16 @@ std::string BatchStatistics::add(std::string_view first, std::string_view second
 
 void BatchStatistics::publish(std::uint64_t step, bool aligned) {
   const auto is_due = [&](const auto& entry) {
-    return aligned ? entry.second.count > 0 : entry.second.idle == 0;
+    const Quantity& quantity = entry.second;
+    if (aligned) return quantity.count > 0;
+    return quantity.idle == 0;
   };
   if (std::ranges::none_of(quantities_, is_due)) return;
+  const std::uint64_t max_repeats = aligned ? 1 : kHistory;
   Message message;
   for (auto& [name, quantity] : quantities_) {
-    if (quantity.idle++ >= (aligned ? 1 : kHistory)) continue;
+    ++quantity.idle;
+    if (quantity.idle > max_repeats) continue;
     for (std::uint8_t later = 0; later < quantity.latest.size(); ++later)
       message[{name, later}] = quantity.latest.rbegin()[later];
   }
@@ -309,10 +349,14 @@ void BatchStatistics::complete(std::string_view others, std::size_t training, st
   for (auto entry = mine.rbegin(); entry != mine.rend(); ++entry) {
     const auto& [key, own] = *entry;
     Sum& sum = theirs[key];
-    const double known = sum.peers, expected = static_cast<double>(training - 1);
+    const double known = sum.peers;
+    const double expected = static_cast<double>(training - 1);
     const double mean = known > 0 ? sum.value / known : own.value;
-    Record record{own.value, mean * expected / static_cast<double>(peers - 1), 1 + expected, own.subset,
-                  own.level};
+    Record record{.own = own.value,
+                  .others = mean * expected / static_cast<double>(peers - 1),
+                  .coherence = 1 + expected,
+                  .subset = own.subset,
+                  .level = own.level};
     sum.add(own);
     if (known > 0 && sum.value > 0) {
       const double measured = sketch_power(sum.sketch) / sum.value;

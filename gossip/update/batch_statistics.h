@@ -16,7 +16,10 @@
 // Earlier steps cannot tell whether the others share a spike. A peer whose gradient exceeds spike_limit()
 // therefore waits for their sketches of the current step (runtime/statistics/norm_exchange.h).
 //
-// This class does no I/O; runtime/statistics/async_all_reduce.h adds up the messages. Not thread-safe.
+// In each step, a caller gets an Estimate from mean() or squared_norm(), evaluates it at its own value, and
+// passes that value to observe(). Each quantity has a name, which must be the same on all peers.
+//
+// This class does no I/O; an AsyncAllReduce sums its messages (reducible.h). Not thread-safe.
 #pragma once
 
 #include <cstddef>
@@ -44,12 +47,13 @@ class BatchStatistics final : public Reducible {
   static constexpr std::size_t kSketchSize = 512;
   static constexpr std::size_t kHistory = 64;  // steps
 
-  // The statistic as a function of this peer's value in the current step. The caller can evaluate that on a
-  // device, and observe the value later.
+  // The statistic as a piecewise linear function of this peer's value in the current step. A caller whose
+  // value is on a GPU can evaluate the function there, and so need not wait for the value.
   struct Estimate {
     struct Piece {
       double start = -std::numeric_limits<double>::infinity();  // it applies from here to the next piece
-      double weight = 1, offset = 0;
+      double weight = 1;                                        // the result is weight * own + offset
+      double offset = 0;
     };
     std::vector<Piece> pieces = {Piece()};  // at most kHistory, in ascending order
 
@@ -61,7 +65,8 @@ class BatchStatistics final : public Reducible {
   // which may differ between steps and peers. A non-finite value counts as missing.
   void observe(const std::string& name, double value, std::span<const float> sketch = {},
                std::uint32_t subset = 0);
-  // Records the squared norm of an averaged gradient, which stands in until the first sum arrives.
+  // Records the squared norm of an averaged gradient, which serves as the estimate until the first sum
+  // arrives.
   void observe_averaged(const std::string& name, double value);
 
   // The mean of a quantity over all `peers`.
@@ -73,8 +78,9 @@ class BatchStatistics final : public Reducible {
   double spike_limit(const std::string& name, double max_norm, std::uint32_t subset = 0) const;
   // Encodes one gradient for combine(). The result is empty if it is not finite.
   static std::string summarize(double squared_norm, std::span<const float> sketch);
-  // The squared norm of the mean gradient of all `peers`, of which `training` have not finished. The valid
-  // summaries among `others` stand in for the missing ones. Returns nothing if all are missing.
+  // Returns the squared norm of the mean gradient, from the summaries of one step. The run has `peers`
+  // members, of which `training` have not finished. If `others` covers only some of them, the result is
+  // extrapolated from those. Returns nothing if other peers are training, but none has a valid summary.
   static std::optional<double> combine(std::string_view own, std::span<const std::string> others,
                                        std::size_t training, std::size_t peers);
 
@@ -93,8 +99,8 @@ class BatchStatistics final : public Reducible {
   void abandon() override { pending_.erase(pending_.begin()); }
 
   void save(Writer& to) const;
-  // The state is valid only if from.ok() afterwards. Unless it is this peer's `own`, the steps that it has
-  // recorded stand in only until the first sum arrives.
+  // The result is valid only if from.ok() afterwards. `own` is false for the state of another peer or run,
+  // whose history is then used only until the first sum arrives.
   static BatchStatistics load(Reader& from, bool own);
 
  private:
@@ -115,26 +121,30 @@ class BatchStatistics final : public Reducible {
   // By name and, with local steps, by the number of later values in the same message.
   using Message = std::map<std::pair<std::string, std::uint8_t>, Sum>;
 
+  // One past step whose sum has arrived.
   struct Record {
-    double own = 0, others = 0;  // the latter is a mean
-    double coherence = 1;        // the squared norm of the gradients' sum, divided by the sum of theirs
+    double own = 0;
+    double others = 0;     // the mean of the other peers' values
+    double coherence = 1;  // the squared norm of the gradients' sum, divided by the sum of theirs
     std::uint64_t subset = 0;
-    double level = 0;  // before that step
+    double level = 0;  // Quantity::level() before that step
   };
 
+  // One of this peer's recent values.
   struct Size {
     double logarithm = 0;
     std::uint64_t subset = 0;
   };
 
+  // Everything that is known under one name.
   struct Quantity {
     std::vector<Sum> latest = {};      // the values of one message, oldest first
     std::vector<Record> history = {};  // oldest first
     std::vector<Size> recent = {};     // of the last kHistory positive values
-    double averaged = 0;
-    std::uint64_t count = 0;     // of local values
-    std::uint64_t idle = 1;      // messages since `latest` has changed
-    std::uint64_t training = 0;  // peers during `history`, or 0 if another peer has recorded that
+    double averaged = 0;               // see observe_averaged()
+    std::uint64_t count = 0;           // of local values
+    std::uint64_t idle = 1;            // messages since `latest` has changed
+    std::uint64_t training = 0;        // peers during `history`, or 0 if another peer has recorded that
 
     double level() const;
     double trend_exponent() const;

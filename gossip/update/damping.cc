@@ -20,7 +20,8 @@ float noise_correlation(const TensorUpdate& update) {
   const float m = update.momentum;
   if (!update.nesterov) return m;
   // The update weighs the gradients by 1 + m, m^2, m^3, ...
-  const float first = (1 + m) * (1 - m * m), tail = m * m * m * m;
+  const float first = (1 + m) * (1 - m * m);
+  const float tail = m * m * m * m;
   return (first * m * m + tail * m) / (first * (1 + m) + tail);
 }
 
@@ -112,7 +113,8 @@ void UpdateAdjuster::load(Stream& stream, Reader& from) {
 }
 
 void DistanceWatch::observe(double norm, double lr) {
-  constexpr double kPeakDecay = 0.9, kFall = 4;
+  constexpr double kPeakDecay = 0.9;
+  constexpr double kFall = 4;
   if (std::isnan(lr)) lr = 1;
   if (!(norm > 0 && lr > 0)) return;
   peak_ = std::max(kPeakDecay * peak_, norm);

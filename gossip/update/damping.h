@@ -22,13 +22,14 @@
 
 namespace gossamer {
 
+// Damps and scales the updates of an optimizer in place, given a copy of the model from before them.
 class UpdateAdjuster {
  public:
-  // Unless it `damps`, it only scales the updates.
+  // If `damps` is false, the updates are only scaled.
   explicit UpdateAdjuster(bool damps) : damps_(damps) {}
 
-  // Optional. Sizes the tables for a model, in which a slice may split the rows at both ends
-  // (slice_updates()).
+  // Optional. Sizes the workspace for a model with that many tensors. The slice of one process can begin and
+  // end within a row, which adds two matrices (slice_updates()).
   void reserve(std::size_t tensors) { workspace_.max_matrices = tensors + 2; }
   // Call whenever `before` has become a new copy of the model.
   void begin_step() { adjusted_.clear(); }
@@ -51,7 +52,8 @@ class UpdateAdjuster {
 // once, whatever its size, and growth that follows the learning rate does not count.
 class DistanceWatch {
  public:
-  // `norm` is that of one round's correction. `lr` is NaN if it is unknown.
+  // `norm` is that of one round's correction, which is what mixing has added to the model. `lr` is NaN if it
+  // is unknown.
   void observe(double norm, double lr);
   unsigned doublings() const { return doublings_; }
 
@@ -59,8 +61,9 @@ class DistanceWatch {
   void load(Reader& from);
 
  private:
-  double peak_ = 0;                // the largest recent norm
-  double mark_ = 0, mark_lr_ = 0;  // the norm and the learning rate when the count last changed
+  double peak_ = 0;     // the largest recent norm
+  double mark_ = 0;     // the peak when the count last changed
+  double mark_lr_ = 0;  // the learning rate at that time
   std::uint32_t doublings_ = 0;
 };
 

@@ -18,8 +18,9 @@ namespace gossamer {
 
 // The momentum of the optimizer that updates a range of the vector. Elements outside all ranges have none.
 struct MomentumRange {
-  std::size_t offset = 0, count = 0;  // in elements
-  float momentum = 0;                 // from 0 to 1
+  std::size_t offset = 0;  // of the first element
+  std::size_t count = 0;   // of elements
+  float momentum = 0;      // from 0 to 1
 };
 
 }  // namespace gossamer

@@ -13,8 +13,8 @@ namespace gossamer {
 void sample_gradient(Stream& stream, VectorView gradient, std::span<float> sample) {
   constexpr std::size_t kBlocks = 64;
   for (std::size_t block = 0; block < kBlocks; ++block) {
-    const std::size_t begin = sample.size() * block / kBlocks,
-                      count = sample.size() * (block + 1) / kBlocks - begin;
+    const std::size_t begin = sample.size() * block / kBlocks;
+    const std::size_t count = sample.size() * (block + 1) / kBlocks - begin;
     if (count > 0)
       read_view(stream, gradient.subspan(begin * gradient.size() / sample.size(), count),
                 sample.subspan(begin, count));
@@ -24,7 +24,9 @@ void sample_gradient(Stream& stream, VectorView gradient, std::span<float> sampl
 void LrScaleEstimator::observe(std::span<const TensorSample> samples, const Normalization& normalization,
                                const Multipliers& used, bool averaged) {
   for (const TensorSample& sample : samples) shadow_.observe(sample, normalization, used, averaged);
-  if (!averaged) active_ = has_news_ = true;
+  if (averaged) return;
+  active_ = true;
+  has_news_ = true;
 }
 
 void LrScaleEstimator::publish(std::uint64_t number) {

@@ -1,6 +1,9 @@
-// Everything that `lr_scale: auto` measures: the multipliers, and how the peers share rarely used parameters.
+// Everything that the setting `lr_scale: auto` measures: the learning-rate multipliers (ShadowOptimizer), and
+// how often the peers use the same parameters in the same step (ParameterUsage).
 //
-// This class does no I/O; runtime/statistics/sample_exchange.h delivers the messages. Not thread-safe.
+// The update rule calls observe() for each update. With each exchange of the model, SampleExchange
+// (runtime/statistics/sample_exchange.h) calls publish(), compare() and update(), and delivers the messages.
+// This class does no I/O. Not thread-safe.
 #pragma once
 
 #include <cstdint>
@@ -34,6 +37,7 @@ class LrScaleEstimator {
   ParameterUsage& usage() { return usage_; }
 
   // Puts the message of usage() in pending(), if there was a local update since the last call.
+  // `number` counts the exchanges of the model.
   void publish(std::uint64_t number);
   // The messages that have not been compared yet, by number.
   const std::map<std::uint64_t, std::string>& pending() const { return pending_; }
@@ -54,7 +58,8 @@ class LrScaleEstimator {
   ShadowOptimizer shadow_;
   ParameterUsage usage_;
   std::map<std::uint64_t, std::string> pending_;
-  bool active_ = false, has_news_ = false;
+  bool active_ = false;    // an update has had local gradients
+  bool has_news_ = false;  // one has since the last publish()
 };
 
 }  // namespace gossamer

@@ -10,12 +10,13 @@
 namespace gossamer {
 namespace {
 
-// Per comparison. It averages over the partners, which take turns.
+// The decay of the counts per comparison. They average over several partners, because those take turns.
 constexpr double kUsageDecay = 0.95;
 
 // Converts a mask that ends at step `from` into one that ends at `to`.
 std::uint64_t shift_steps(std::uint64_t mask, std::uint64_t from, std::uint64_t to) {
-  return to >= from && to - from < 64 ? mask << (to - from) : 0;
+  if (to < from || to - from >= 64) return 0;
+  return mask << (to - from);
 }
 
 }  // namespace
@@ -65,11 +66,14 @@ ParameterUsage::History ParameterUsage::History::decode(std::string_view message
 
 std::uint64_t ParameterUsage::History::uses(std::uint32_t parameter, std::uint64_t last) const {
   const auto found = unused.find(parameter);
-  return shift_steps(found == unused.end() ? observed : observed & ~found->second, step, last);
+  std::uint64_t used = observed;
+  if (found != unused.end()) used &= ~found->second;
+  return shift_steps(used, step, last);
 }
 
 void ParameterUsage::compare(std::string_view own, std::string_view other) {
-  const History ours = History::decode(own), theirs = History::decode(other);
+  const History ours = History::decode(own);
+  const History theirs = History::decode(other);
   rows_.compare(theirs.rows);
   const std::uint64_t last = std::max(ours.step, theirs.step);
   const std::uint64_t common =

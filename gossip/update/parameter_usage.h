@@ -22,7 +22,7 @@ class ParameterUsage {
  public:
   struct Estimate {
     double overlap = 1;  // the probability that another peer uses the parameter when this one does
-    double updates = 1;  // under DDP, per local use
+    double updates = 1;  // the updates that DDP makes for each use by this peer
     double owed = 0;     // DDP's updates that this peer has not made yet
 
     // Whether the next step should update the parameter even if that takes a gradient of zeros.
@@ -34,6 +34,7 @@ class ParameterUsage {
   void observe(std::uint64_t step, std::span<const std::uint32_t> unused,
                std::span<const std::uint32_t> updated, double peers);
 
+  // Encodes this peer's recent steps for another peer's compare().
   std::string message() const;
   // Compares the steps that two messages have in common. Ignores malformed ones.
   void compare(std::string_view own, std::string_view other);
@@ -44,7 +45,7 @@ class ParameterUsage {
   // Omits the parameters that other peers have never been seen to skip.
   const std::map<std::uint32_t, Estimate>& estimates() const { return estimates_; }
 
-  // Its messages and statistics are part of this object's.
+  // The same for the rows of sparse gradients. message() and statistics() include theirs.
   RowOverlap& rows() { return rows_; }
 
   void save(Writer& to) const;
@@ -54,7 +55,8 @@ class ParameterUsage {
  private:
   // Bit i of a mask stands for `step - i`.
   struct History {
-    std::uint64_t step = 0, observed = 0;
+    std::uint64_t step = 0;
+    std::uint64_t observed = 0;
     std::map<std::uint32_t, std::uint64_t> unused;  // without empty masks
     std::string rows = {};                          // of a decoded message
 
@@ -65,7 +67,8 @@ class ParameterUsage {
 
   // Moving sums of the steps in which this peer, and both peers, have used a parameter.
   struct Counts {
-    double own = 1, both = 1;
+    double own = 1;
+    double both = 1;
   };
 
   History history_;

@@ -21,7 +21,8 @@ std::uint64_t hash_of_row(std::uint64_t entry) { return entry >> 32; }
 
 const std::uint64_t* find_row(const RowOverlap::Sample& sample, std::uint64_t entry) {
   const auto found = std::ranges::lower_bound(sample, hash_of_row(entry), {}, hash_of_row);
-  return found != sample.end() && hash_of_row(*found) == hash_of_row(entry) ? &*found : nullptr;
+  if (found == sample.end() || hash_of_row(*found) != hash_of_row(entry)) return nullptr;
+  return &*found;
 }
 
 // Whether the sample would have this row if its gradient did.
@@ -65,11 +66,14 @@ std::string RowOverlap::message() const {
 }
 
 void RowOverlap::Table::add(const Sample& theirs, const Sample& same_step, const Sample& previous) {
-  int count = 0, now = 0, before = 0, differences = 0;
+  int count = 0;        // the other peer's rows that can be compared
+  int now = 0;          // those that this peer has in the same step
+  int before = 0;       // those that it had in its previous gradient
+  int differences = 0;  // the signs that differ in the rows of `now`
   for (const std::uint64_t entry : theirs) {
     if (!covers_row(same_step, entry) || !covers_row(previous, entry)) break;
     ++count;
-    before += find_row(previous, entry) != nullptr;
+    if (find_row(previous, entry)) ++before;
     if (const std::uint64_t* match = find_row(same_step, entry)) {
       ++now;
       differences += std::popcount(*match ^ entry);
@@ -111,7 +115,8 @@ std::string RowOverlap::statistics() const {
   for (const auto& [number, table] : tables_) {
     encoded.add_keys(number);
     // About one standard error is discounted, or the clamp would turn noise into sharing.
-    const double rows = std::max(table.rows, 1.), noise = 0.4 * std::sqrt(rows);
+    const double rows = std::max(table.rows, 1.);
+    const double noise = 0.4 * std::sqrt(rows);
     encoded.add_shared(std::clamp((table.shared - noise) / (rows - noise), 0., 1.));
     // Two vectors at an angle a differ in a share a / pi of their signs.
     encoded.add_correlations(std::max(std::cos(std::numbers::pi * table.different_signs / table.signs), 0.));

@@ -32,15 +32,17 @@ class RowOverlap {
     double correlation = 1;  // of two peers' gradients for one row
   };
 
+  // Records the rows that the sparse gradient of the parameter `table` has in a step.
   // A step that is not later than the previous one replaces the history from there on.
   void observe(std::uint32_t table, std::uint64_t step, Sample sample);
 
-  // Empty if there is no table.
+  // Encodes the latest sample of each table for another peer's compare(). Empty if there is no table.
   std::string message() const;
   // Samples of steps that this peer has not reached yet are compared once it has. Ignores malformed ones.
   void compare(std::string_view other);
 
-  // As in ParameterUsage.
+  // Comparisons reach estimates() only through update(), so that all processes of a peer can use the same
+  // statistics().
   std::string statistics() const;
   void update(std::string_view statistics);
   std::map<std::uint32_t, Estimate> estimates() const;
@@ -51,10 +53,13 @@ class RowOverlap {
 
  private:
   struct Table {
-    std::map<std::uint64_t, Sample> own, waiting;  // by step
+    std::map<std::uint64_t, Sample> own;      // by step
+    std::map<std::uint64_t, Sample> waiting;  // other peers' samples of steps that this one has not reached
     // Moving sums over the other peers' rows. Each ratio starts with one row that agrees with its default.
-    double shared = 1, rows = 1;
-    double different_signs = 0, signs = 32;
+    double shared = 1;
+    double rows = 1;
+    double different_signs = 0;
+    double signs = 32;
     Estimate estimate;
 
     void add(const Sample& theirs, const Sample& same_step, const Sample& previous);

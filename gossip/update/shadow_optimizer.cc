@@ -17,7 +17,8 @@ namespace gossamer {
 namespace {
 
 constexpr double kMultiplierDecay = 0.7;
-constexpr double kUpdateDecay = 0.9, kAgreementDecay = 0.97;
+constexpr double kUpdateDecay = 0.9;
+constexpr double kAgreementDecay = 0.97;
 // Peers whose gradients cancel would need any multiplier, and their own updates would drive them apart. It is
 // therefore at most this many times what independent peers need.
 constexpr double kCancellationLimit = 1.25;
@@ -26,13 +27,15 @@ constexpr double kCancellationLimit = 1.25;
 constexpr double kMaxStaleness = 1.5;
 // The limit of a multiplier, relative to the sqrt(peers) that noise needs. It starts at 1 and rises with the
 // updates, because a young second moment changes faster than the sums arrive.
-constexpr double kMaxRatio = 4, kStepsPerRatio = 16;
+constexpr double kMaxRatio = 4;
+constexpr double kStepsPerRatio = 16;
 // Below the square of the usual beta1, the updates of a weight without gradients would grow.
 constexpr double kMinSpikeDecay = 0.81;
 // Local steps leave gaps between the samples, but a second moment needs several of them.
 constexpr double kMinSkippedDecay = 0.9;
 // Shuffled data reaches 0.85 or more. An optimizer that takes only signs reaches 2 / pi of that under noise.
-constexpr double kPoorAgreement = 0.75, kSignAgreement = 2 / std::numbers::pi;
+constexpr double kPoorAgreement = 0.75;
+constexpr double kSignAgreement = 2 / std::numbers::pi;
 constexpr std::uint64_t kPoorComparisons = 100;
 // The multipliers of a small sample can fall this far by chance.
 constexpr double kReportedOvershoot = 2;
@@ -78,7 +81,11 @@ double bias_correction(double decay, std::uint64_t steps) {
 
 SamplePositions choose_sample(std::size_t size, std::size_t tensors, std::size_t model_size,
                               std::size_t process, std::size_t processes) {
-  constexpr std::size_t kElementsPerValue = 512, kMinTotal = 512, kMaxTotal = 16384, kMin = 8, kMax = 512;
+  constexpr std::size_t kElementsPerValue = 512;
+  constexpr std::size_t kMinTotal = 512;
+  constexpr std::size_t kMaxTotal = 16384;
+  constexpr std::size_t kMin = 8;
+  constexpr std::size_t kMax = 512;
   if (size == 0) return {};
   const std::size_t total = std::clamp(model_size / kElementsPerValue, kMinTotal, kMaxTotal);
   const std::size_t count = std::min(size, std::clamp(total / tensors, kMin, kMax));
@@ -97,13 +104,16 @@ void ShadowOptimizer::SecondMoment::add(std::span<const float> values, double de
   double mean = 0;
   if (shared)
     for (const double value : values) mean += value * value / static_cast<double>(values.size());
-  for (std::size_t i = 0; i < values.size(); ++i)
-    squares[i] = decay * squares[i] + share * (shared ? mean : double{values[i]} * values[i]);
+  for (std::size_t i = 0; i < values.size(); ++i) {
+    const double square = shared ? mean : double{values[i]} * values[i];
+    squares[i] = decay * squares[i] + share * square;
+  }
   weight = decay * weight + share;
 }
 
 double ShadowOptimizer::SecondMoment::normalize(std::size_t i, double value, double epsilon) const {
-  return squares[i] > 0 ? value / (std::sqrt(squares[i] / weight) + epsilon) : 0;
+  if (squares[i] > 0) return value / (std::sqrt(squares[i] / weight) + epsilon);
+  return 0;
 }
 
 void ShadowOptimizer::Tensor::restart(std::size_t count, std::uint64_t earlier_steps, double beta2) {
@@ -134,9 +144,10 @@ double ShadowOptimizer::Tensor::limit(double value, double peers) const {
   return std::min(value, largest * std::sqrt(peers));
 }
 
-// Over the elements of all measured tensors, or 1 if there are none.
+// Returns the mean multiplier over the elements of all measured tensors, or 1 if there are none.
 double ShadowOptimizer::mean_ratio(double peers) const {
-  double weighted = 0, size = 0;
+  double weighted = 0;
+  double size = 0;
   for (const auto& [key, tensor] : tensors_) {
     if (tensor.ratio == 0) continue;
     weighted += static_cast<double>(tensor.size) * tensor.limit(tensor.ratio, peers);
@@ -155,8 +166,10 @@ Multipliers ShadowOptimizer::multipliers(std::span<const std::uint32_t> keys,
     const auto found = tensors_.find(key);
     return found != tensors_.end() && !(found->second.ratio > 0);
   };
-  const double usual_ratio = spike_share > 0 || std::ranges::any_of(keys, is_unmeasured) ? mean_ratio(n) : 1;
-  const double usual_beta2 = normalization.adam && !is_stale(keys) ? 1 - (1 - beta2) / n : beta2;
+  double usual_ratio = 1;
+  if (spike_share > 0 || std::ranges::any_of(keys, is_unmeasured)) usual_ratio = mean_ratio(n);
+  double usual_beta2 = beta2;
+  if (normalization.adam && !is_stale(keys)) usual_beta2 = 1 - (1 - beta2) / n;
   Multipliers result{.second_moment = usual_beta2};
   if (normalization.adam && spike_share > 0) {
     // The ratios are a few steps late. They stay right if a spike adds ratio^2 times as much to the second
@@ -164,17 +177,20 @@ Multipliers ShadowOptimizer::multipliers(std::span<const std::uint32_t> keys,
     const double matching = 1 - (1 - beta2) * usual_ratio * usual_ratio * spike_share;
     result.second_moment = std::min(usual_beta2, std::max(matching, kMinSpikeDecay));
   }
+  // The weight that this update and the unobserved ones have in the second moment.
   const double gained = 1 - std::pow(usual_beta2, static_cast<double>(unobserved)) * result.second_moment;
 
   // The optimizer applies the mean multiplier, so that 16-bit weights are rounded at about the right size.
-  double weighted = 0, size = 0;
+  double weighted = 0;
+  double size = 0;
   for (const std::uint32_t key : keys) {
     double& scale = result.residuals.emplace_back(0);
     const auto found = tensors_.find(key);
     if (found == tensors_.end()) continue;
     const Tensor& tensor = found->second;
     // A sample may miss all weights that have gradients, as in a table of which few rows are used.
-    scale = tensor.limit(tensor.ratio > 0 ? tensor.ratio : usual_ratio, n);
+    const double ratio = tensor.ratio > 0 ? tensor.ratio : usual_ratio;
+    scale = tensor.limit(ratio, n);
     if (normalization.adam) {
       // Adam corrects its bias as if it had always had the new beta2.
       const double weight = (1 - gained) * tensor.local.weight + gained;
@@ -201,7 +217,8 @@ void ShadowOptimizer::observe(const TensorSample& sample, const Normalization& n
   tensor.steps = steps;
   tensor.size = sample.size;
   tensor.normalization = normalization;
-  const bool shared = tensor.normalization.factored &= sample.is_matrix;
+  const bool shared = normalization.factored && sample.is_matrix;
+  tensor.normalization.factored = shared;
 
   const double momentum = normalization.momentum;
   for (std::size_t i = 0; i < tensor.sample.size(); ++i)
@@ -218,7 +235,8 @@ void ShadowOptimizer::observe(const TensorSample& sample, const Normalization& n
   double epsilon = used.lr_scale * normalization.epsilon;
   if (normalization.adam)
     epsilon *= std::sqrt(bias_correction(used.second_moment, tensor.steps) / tensor.local.weight);
-  Sum& own = latest_.sums[sample.key] = {tensor.sample, std::vector<float>(tensor.sample.size())};
+  Sum& own = latest_.sums[sample.key];
+  own = {tensor.sample, std::vector<float>(tensor.sample.size())};
   for (std::size_t i = 0; i < tensor.sample.size(); ++i) {
     own.normalized[i] = static_cast<float>(tensor.local.normalize(i, tensor.sample[i], epsilon));
     own.power += own.normalized[i] * own.normalized[i];
@@ -279,7 +297,8 @@ void ShadowOptimizer::publish(std::uint64_t step, bool aligned) {
 }
 
 std::string ShadowOptimizer::add(std::string_view first, std::string_view second) {
-  if (first.empty() || second.empty()) return std::string(first.empty() ? second : first);
+  if (first.empty()) return std::string(second);
+  if (second.empty()) return std::string(first);
   Message sum = Message::decode(first);
   sum.add(Message::decode(second));
   return sum.encode();
@@ -288,9 +307,14 @@ std::string ShadowOptimizer::add(std::string_view first, std::string_view second
 void ShadowOptimizer::complete(std::string_view others, std::size_t, std::size_t) {
   // Samples that repeat, as those of finished peers do, would look like steady gradients.
   const Message theirs = Message::decode(others);
-  if (!aligned_ && std::exchange(last_others_, others) == others && !theirs.sums.empty()) return abandon();
+  if (!aligned_) {
+    const bool repeats = others == last_others_ && !theirs.sums.empty();
+    last_others_ = others;
+    if (repeats) return abandon();
+  }
   const std::uint64_t step = pending_.begin()->first;
-  const std::uint64_t elapsed = compared_step_ > 0 && step > compared_step_ ? step - compared_step_ : 1;
+  std::uint64_t elapsed = 1;
+  if (compared_step_ > 0 && step > compared_step_) elapsed = step - compared_step_;
   compared_step_ = step;
   Message all = Message::decode(pending_.begin()->second);
   abandon();
@@ -301,7 +325,10 @@ void ShadowOptimizer::complete(std::string_view others, std::size_t, std::size_t
     if (found != tensors_.end() && found->second.sample.size() == sum.gradient.size())
       found->second.compare(sum, all.peers, elapsed);
   }
-  poor_comparisons_ = agrees_poorly_ ? poor_comparisons_ + 1 : 0;
+  if (agrees_poorly_)
+    ++poor_comparisons_;
+  else
+    poor_comparisons_ = 0;
 }
 
 // The optimizer's first moment is left out of both updates. They then come from the same samples, even if
@@ -320,8 +347,8 @@ void ShadowOptimizer::Tensor::compare(const Sum& sum, double peers, std::uint64_
 
   Powers now{.independent = sum.power / (peers * peers), .single = sum.power / peers};
   for (std::size_t i = 0; i < mean.size(); ++i) {
-    const double wanted = global.normalize(i, mean[i], normalization.epsilon),
-                 made = sum.normalized[i] / peers;
+    const double wanted = global.normalize(i, mean[i], normalization.epsilon);
+    const double made = sum.normalized[i] / peers;
     now.ideal += wanted * wanted;
     now.actual += made * made;
     ideal[i] = kUpdateDecay * ideal[i] + wanted;
@@ -381,7 +408,10 @@ void ShadowOptimizer::update(std::span<const std::string> statistics) {
     }
   }
 
-  double agreeing = 0, attainable = 0, all = 0, log_overshoot = 0;
+  double agreeing = 0;
+  double attainable = 0;
+  double all = 0;
+  double log_overshoot = 0;
   for (auto& [key, tensor] : tensors_) {
     const Powers& total = totals[key];
     if (std::min(total.ideal, total.independent) < kNegligible) continue;
@@ -394,7 +424,8 @@ void ShadowOptimizer::update(std::span<const std::string> statistics) {
     const auto size = static_cast<double>(tensor.size);
     agreeing +=
         size * total.smooth_product / (std::sqrt(total.smooth_ideal * total.smooth_actual) + kNegligible);
-    attainable += size * (tensor.normalization.second_moment > 0 ? 1 : kSignAgreement);
+    const double best_agreement = tensor.normalization.second_moment > 0 ? 1 : kSignAgreement;
+    attainable += size * best_agreement;
     all += size;
     if (used > 0 && tensor.normalization.adam) log_overshoot += size * std::log(used / tensor.ratio);
   }

@@ -1,4 +1,6 @@
-// A shadow of DDP's optimizer, which gives each tensor its learning-rate multiplier (docs/update-rule.md).
+// Computes the learning-rate multiplier of each tensor (docs/update-rule.md). For a small sample of the
+// weights, this "shadow" simulates the optimizer that DistributedDataParallel (DDP) would run on the mean
+// gradient of all peers.
 //
 // An optimizer such as Adam divides by the size of its gradients. A local gradient has more noise than the
 // mean over n peers, so the averaged model moves less than it would with averaged gradients.
@@ -9,11 +11,13 @@
 // agreement with DDP. For that, both are averaged over some steps first, because a lasting difference matters
 // most.
 //
-// A peer's square also enters its second moment n times more strongly than DDP's, which damps rare gradients
-// but not steady ones. Adam therefore gets a beta2 with which it remembers n times as many steps, except
-// while that memory is stale, because the gradients have shrunk.
+// With n peers, the square of one peer's gradient also has n times more weight in that peer's second moment
+// than in DDP's. This shortens the updates of rare gradients, but not of steady ones. Adam therefore gets a
+// beta2 with which it remembers n times as many steps. While that memory is out of date, because the
+// gradients have shrunk, it keeps the script's beta2.
 //
-// This class does no I/O; runtime/statistics/async_all_reduce.h adds up the messages. Not thread-safe.
+// Call multipliers() before each update, observe() for each of its tensors, and update() when sums have
+// arrived. This class does no I/O; an AsyncAllReduce sums its messages (reducible.h). Not thread-safe.
 #pragma once
 
 #include <cstddef>
@@ -32,7 +36,9 @@ namespace gossamer {
 
 // The elements first, first + stride, ... of a tensor, in the order of its memory.
 struct SamplePositions {
-  std::size_t first = 0, stride = 1, count = 0;
+  std::size_t first = 0;
+  std::size_t stride = 1;
+  std::size_t count = 0;
 };
 
 // Chooses the sample of a tensor with `size` elements, in a model of `tensors` tensors and `model_size`
@@ -73,7 +79,8 @@ struct TensorSample {
 
 class ShadowOptimizer final : public Reducible {
  public:
-  // Returns the settings for an update with local gradients. `unobserved` updates precede it. If clipping
+  // Returns the settings for an update of the tensors `keys` with local gradients, in a run with `peers`
+  // members. `unobserved` is the number of earlier updates that have not reached observe() yet. If clipping
   // has measured a spike, `spike_share` is the squared norm of the mean gradient over that of this peer's.
   Multipliers multipliers(std::span<const std::uint32_t> keys, const Normalization& normalization,
                           std::size_t peers, std::uint64_t unobserved, double spike_share = 0) const;
@@ -81,8 +88,10 @@ class ShadowOptimizer final : public Reducible {
   // peers. Values that are not finite count as zeros.
   void observe(const TensorSample& sample, const Normalization& normalization, const Multipliers& used,
                bool averaged);
+  // Discards what is known about a tensor, for example because its optimizer's state was reset.
   void forget(std::uint32_t key) { tensors_.erase(key); }
 
+  // See Reducible.
   void publish(std::uint64_t step, bool aligned) override;
   const std::map<std::uint64_t, std::string>& pending() const override { return pending_; }
   // Returns the sum of two messages. An empty or malformed one is neutral.
@@ -90,7 +99,8 @@ class ShadowOptimizer final : public Reducible {
   void complete(std::string_view others, std::size_t training, std::size_t peers) override;
   void abandon() override { pending_.erase(pending_.begin()); }
 
-  // The results change only in update(), which takes the statistics() of all processes of this peer.
+  // The processes of a node sample different elements, but need the same multipliers. These therefore change
+  // only in update(), which takes the statistics() of all processes of this peer.
   std::string statistics() const;
   void update(std::span<const std::string> statistics);
   // The cosine between the peers' mean update and DDP's, as a mean over recent steps and all parameters.
@@ -107,7 +117,8 @@ class ShadowOptimizer final : public Reducible {
  private:
   // The samples of one tensor, summed over some peers.
   struct Sum {
-    std::vector<float> gradient, normalized;
+    std::vector<float> gradient;
+    std::vector<float> normalized;
     float power = 0;  // the sum of the peers' squared norms of `normalized`
   };
   struct Message {
@@ -130,23 +141,30 @@ class ShadowOptimizer final : public Reducible {
 
   // Moving sums of squared norms and inner products, over the sample.
   struct Powers {
-    double ideal = 0, actual = 0;  // of DDP's normalized gradient, and of the mean of the peers'
-    double independent = 0;        // what `actual` would be if the peers were independent
-    double single = 0;             // of one peer's, on average
-    double smooth_ideal = 0, smooth_actual = 0, smooth_product = 0;  // of their moving averages
+    double ideal = 0;        // of DDP's normalized gradient
+    double actual = 0;       // of the mean of the peers' normalized gradients
+    double independent = 0;  // what `actual` would be if the peers were independent
+    double single = 0;       // of one peer's, on average
+    // The squared norms of Tensor::ideal and Tensor::actual, and their inner product.
+    double smooth_ideal = 0;
+    double smooth_actual = 0;
+    double smooth_product = 0;
 
     void add(const Powers& other);
   };
 
   struct Tensor {
-    std::uint64_t size = 0, steps = 0;
+    std::uint64_t size = 0;
+    std::uint64_t steps = 0;
     Normalization normalization = {};
-    std::vector<float> sample = {};  // of what the optimizer normalizes
-    SecondMoment local = {}, global = {};
-    bool inherits = false;                        // `local` has earlier steps, which `global` still lacks
-    std::vector<double> ideal = {}, actual = {};  // moving averages of the normalized gradients
+    std::vector<float> sample = {};   // of what the optimizer normalizes
+    SecondMoment local = {};          // of this peer's optimizer
+    SecondMoment global = {};         // of DDP's optimizer
+    bool inherits = false;            // `local` has earlier steps, which `global` still lacks
+    std::vector<double> ideal = {};   // moving average of DDP's normalized gradient
+    std::vector<double> actual = {};  // likewise of the mean of the peers'
     Powers powers = {};
-    double ratio = 0;      // 0 until it is measured
+    double ratio = 0;      // the multiplier before its limit; 0 until it is measured
     double staleness = 1;  // how many times smaller a peer's normalized gradient is than DDP's
 
     double limit(double value, double peers) const;
@@ -161,16 +179,18 @@ class ShadowOptimizer final : public Reducible {
   double mean_ratio(double peers) const;
 
   std::map<std::uint32_t, Tensor> tensors_;
-  Message latest_;  // since the last publish()
-  bool publishes_ = false, aligned_ = true;
-  std::string last_others_;  // unless aligned
+  Message latest_;           // since the last publish()
+  bool publishes_ = false;   // an update has had local gradients
+  bool aligned_ = true;      // see Reducible::publish()
+  std::string last_others_;  // the previous sum, unless aligned
   std::map<std::uint64_t, std::string> pending_;
   std::uint64_t compared_step_ = 0;
   std::optional<double> agreement_;
   bool agrees_poorly_ = false;
   std::uint64_t poor_comparisons_ = 0;  // in a row
   double overshoot_ = 1;                // the largest sudden fall of the multipliers
-  bool warned_ = false, warned_of_overshoot_ = false;
+  bool warned_ = false;
+  bool warned_of_overshoot_ = false;
 };
 
 }  // namespace gossamer

@@ -8,12 +8,13 @@
 namespace gossamer {
 
 struct TensorUpdate {
-  std::size_t offset = 0, count = 0;  // in elements of the vector
-  std::size_t columns = 0;            // the length of a row in memory, or 0 if the tensor must not be damped
-  float momentum = 0;                 // the decay rate of the optimizer's average of gradients, from 0 to 1
-  bool nesterov = false;              // the update adds the gradient to that average once more
-  float scale = 1;                    // multiplies the update, apart from the weight decay
-  float decay = 0;                    // the share of each weight that decoupled weight decay has removed
+  std::size_t offset = 0;   // of the first element in the model vector
+  std::size_t count = 0;    // of elements
+  std::size_t columns = 0;  // the length of a row in memory, or 0 if the tensor must not be damped
+  float momentum = 0;       // the decay rate of the optimizer's average of gradients, from 0 to 1
+  bool nesterov = false;    // the update adds the gradient to that average once more
+  float scale = 1;          // multiplies the update, apart from the weight decay
+  float decay = 0;          // the share of each weight that decoupled weight decay has removed
 };
 
 // Returns TensorUpdate::columns for each row-major shape of a model. A vector, such as a bias, is a matrix of

@@ -35,10 +35,12 @@ AsyncAllReduce::Part AsyncAllReduce::add(const Part& first, const Part& second) 
 // the others to reach a step boundary before it can answer.
 std::uint64_t AsyncAllReduce::lag(std::uint64_t step) const {
   const std::uint64_t early = session_.schedule().exchanges_in(step) / 3;
-  return std::max(std::min<std::uint64_t>(early, kStepsPerStage * stages_.size()),
-                  elastic_ ? std::uint64_t{kStepsPerStage} : 0);
+  const std::uint64_t steps = std::min<std::uint64_t>(early, kStepsPerStage * stages_.size());
+  if (elastic_) return std::max<std::uint64_t>(steps, kStepsPerStage);
+  return steps;
 }
 
+// If the epoch has changed, drops the partial sums of the old one and plans the stages for the new members.
 void AsyncAllReduce::follow_epoch() {
   const Group& group = session_.group();
   if (epoch_ == group.view() + rewinds_) return;
@@ -48,23 +50,27 @@ void AsyncAllReduce::follow_epoch() {
   // Peers that are behind may still need this one's messages.
   std::map<Key, Reduction> kept;
   for (auto& [old, reduction] : reductions_) {
-    if (old.first >= *epoch_) {
+    if (old.epoch >= *epoch_) {
       const std::optional<Part> own = kept[old].own;
-      (kept[old] = std::move(reduction)).own = own;
+      kept[old] = std::move(reduction);
+      kept[old].own = own;
     } else if (reduction.own) {
-      kept[key(old.second)].own = std::move(reduction.own);
+      kept[key(old.step)].own = std::move(reduction.own);
     }
   }
   reductions_ = std::move(kept);
 
-  const auto members = group.member(group.rank()) ? sampling_members(session_) : std::vector{group.rank()};
+  std::vector<PeerId> members = {group.rank()};
+  if (group.member(group.rank())) members = sampling_members(session_);
   const auto self = static_cast<std::size_t>(std::ranges::find(members, group.rank()) - members.begin());
   members_ = members.size();
   stages_.clear();
   for (auto digit = std::bit_width(members_ - 1); digit-- > 0;) {
-    const std::size_t covered = (members_ - 1) >> digit, distance = (covered + 1) / 2;
-    stages_.push_back({members[(self + distance) % members_],
-                       members[(self + members_ - distance) % members_], covered % 2 == 1});
+    const std::size_t covered = (members_ - 1) >> digit;
+    const std::size_t distance = (covered + 1) / 2;
+    stages_.push_back({.to = members[(self + distance) % members_],
+                       .from = members[(self + members_ - distance) % members_],
+                       .includes_own = covered % 2 == 1});
   }
 }
 
@@ -82,9 +88,9 @@ void AsyncAllReduce::contribute(const Reducible& reducible, std::uint64_t step) 
 
 Result<> AsyncAllReduce::begin(Reducible& reducible, std::uint64_t step, bool in_pairs) {
   const auto turn = session_.group().exclude_background();
-  if (step <= last_ && !elastic_) {
+  if (step <= last_ && !elastic_) {  // the run has gone back to a checkpoint
     for (auto& [_, reduction] : reductions_) reduction.own.reset();
-    rewinds_ += samples_are_aligned(session_);  // otherwise, only some peers may go back
+    if (samples_are_aligned(session_)) ++rewinds_;  // otherwise, only some peers may go back
     last_ = 0;
   }
   if (last_ == 0 && session_.group().joining()) first_ = step;
@@ -109,9 +115,13 @@ Result<> AsyncAllReduce::end(Reducible& reducible, std::uint64_t step) {
     const auto settled = [&] { return oldest <= interrupted_ || key(oldest) < oldest_ || result(oldest); };
     if (!settled()) {
       reductions_[key(oldest)].wanted = true;
-      Result<> status = advance();
-      if (status && aligned)
-        GOSSAMER_TRY(session_.group().wait([&] { return !(status = poll_()) || settled(); }));
+      GOSSAMER_TRY(advance());
+      Result<> status;
+      const auto has_failed_or_settled = [&] {
+        status = poll_();
+        return !status || settled();
+      };
+      if (aligned) GOSSAMER_TRY(session_.group().wait(has_failed_or_settled));
       GOSSAMER_TRY(status);
     }
     // A step before the first one of a new member does not describe the current members.
@@ -136,8 +146,10 @@ Result<> AsyncAllReduce::finish(const Reducible& reducible, std::uint64_t steps)
   return advance();
 }
 
+// In an asynchronous run, removes a finished peer's values once all others have passed its last step.
 void AsyncAllReduce::withdraw_if_overtaken() {
-  const Part* const others = finished_ && !samples_are_aligned(session_) ? result(last_) : nullptr;
+  if (!finished_ || samples_are_aligned(session_)) return;
+  const Part* const others = result(last_);
   if (!others || others->slowest <= last_ || others->slowest == Part().slowest) return;
   if (Reduction& reduction = reductions_[key(last_)]; reduction.own && reduction.own->training > 0) {
     reduction.own = Part();
@@ -145,10 +157,11 @@ void AsyncAllReduce::withdraw_if_overtaken() {
   }
 }
 
+// Returns the sum over all other peers, or null if a stage is still missing.
 const AsyncAllReduce::Part* AsyncAllReduce::result(std::uint64_t step) const {
   const auto found = reductions_.find(key(step));
-  return found != reductions_.end() && found->second.sums.size() > stages_.size() ? &found->second.sums.back()
-                                                                                  : nullptr;
+  if (found == reductions_.end() || found->second.sums.size() <= stages_.size()) return nullptr;
+  return &found->second.sums.back();
 }
 
 // Without a part, this asks for one.
@@ -156,8 +169,8 @@ Result<> AsyncAllReduce::send(PeerId to, const Key& key, std::size_t stage, cons
   wire::StatisticsMessage message;
   wire::ReductionStage& entry = *message.add_reductions();
   entry.set_series(static_cast<std::uint32_t>(series_));
-  entry.set_epoch(key.first);
-  entry.set_step(key.second);
+  entry.set_epoch(key.epoch);
+  entry.set_step(key.step);
   entry.set_stage(static_cast<std::uint32_t>(stage));
   if (part) {
     entry.set_sum(part->message);
@@ -198,7 +211,7 @@ Result<> AsyncAllReduce::advance() {
   if (!epoch_) return {};  // before the first step
   follow_epoch();
   for (auto& [key, reduction] : reductions_)
-    if (key.first == epoch_ && (finished_ || key.second <= last_)) GOSSAMER_TRY(advance(key, reduction));
+    if (key.epoch == epoch_ && (finished_ || key.step <= last_)) GOSSAMER_TRY(advance(key, reduction));
   while (reductions_.size() > kReductionsPerStage * (stages_.size() + 1))
     oldest_ = reductions_.erase(reductions_.begin())->first;
   return {};
@@ -207,8 +220,10 @@ Result<> AsyncAllReduce::advance() {
 Result<> AsyncAllReduce::advance(const Key& key, Reduction& reduction) {
   if (!reduction.own) {
     const bool aligned = samples_are_aligned(session_);
-    reduction.own = Part{aligned ? key.second <= last_ : !finished_};
-    if (aligned && key.second < first_) reduction.own->slowest = 0;  // it had not started
+    const bool was_training = aligned ? key.step <= last_ : !finished_;
+    reduction.own = Part();
+    if (was_training) reduction.own->training = 1;
+    if (aligned && key.step < first_) reduction.own->slowest = 0;  // it had not started
     reduction.wanted = true;  // the peers before this one may have no values either
   }
   std::vector<Part>& sums = reduction.sums;
@@ -216,8 +231,10 @@ Result<> AsyncAllReduce::advance(const Key& key, Reduction& reduction) {
     sums.push_back(add(sums.back(), reduction.received[sums.size() - 1]));
   withdraw_if_overtaken();
   if (holds_ && !reduction.wanted && !finished_) return {};
-  for (std::size_t& stage = reduction.sent; stage < std::min(sums.size(), stages_.size()); ++stage) {
-    const Part part = stages_[stage].includes_own ? add(sums[stage], *reduction.own) : sums[stage];
+  for (; reduction.sent < std::min(sums.size(), stages_.size()); ++reduction.sent) {
+    const std::size_t stage = reduction.sent;
+    Part part = sums[stage];
+    if (stages_[stage].includes_own) part = add(part, *reduction.own);
     GOSSAMER_TRY(send(stages_[stage].to, key, stage, &part));
   }
   if (!reduction.wanted || std::exchange(reduction.requested, true)) return {};

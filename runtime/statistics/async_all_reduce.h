@@ -1,19 +1,27 @@
-// Adds up the peers' values (gossip/update/reducible.h) over the control plane, while they train.
+// Sums small statistics (gossip/update/reducible.h) over all peers, without stopping the training for it.
+// Each step starts one all-reduce on the control plane, whose result is used a few steps later:
 //
-// The members form a ring, and each needs the sum over the n - 1 before it. A peer that knows the sum over
-// the m before it sends that m places ahead, which doubles m for the receiver. If it includes its own message
-// and sends one place further, m becomes 2m + 1. The binary digits of n - 1 select between the two, so a sum
-// takes ceil(log2(n)) stages of one message each, on any graph. Peers that have finished or have no values in
-// a step still pass on those of the others.
+//   all_reduce.begin(statistics, step);    // sends this step's values
+//   ...                                    // the exchange of the model
+//   all_reduce.end(statistics, step);      // gives `statistics` the sums of earlier steps
 //
-// A synchronous run uses each sum a fixed number of steps later, by when it has normally arrived. If not, the
-// peer asks for it and waits, so the result does not depend on timing. Other runs never wait, and add up the
-// latest messages that have arrived. There, the last message of a finished peer counts until all others have
-// reached its step, so that being slow does not change the weight of a peer's data.
+// The algorithm is recursive doubling. The n members form a ring, and each needs the sum over the n - 1
+// before it. A peer that knows the sum over the m before it sends that m places ahead, which doubles m for
+// the receiver. If it adds its own values and sends one place further, m becomes 2m + 1. The binary digits of
+// n - 1 select between the two, so a sum takes ceil(log2(n)) stages of one message each, whatever the gossip
+// topology. Peers that have finished, or have no values in a step, still forward those of the others.
 //
-// receive() and advance() require Group::exclude_background(). The other methods take it themselves.
+// A synchronous run uses each sum after a fixed number of steps, called the lag. If the sum has not arrived
+// by then, the peer requests it and waits, so the result does not depend on timing. Other runs never wait,
+// and sum the latest messages that have arrived. There, the last message of a finished peer counts until all
+// others have reached its step, so that a peer's speed does not change the weight of its data.
+//
+// The session's background thread may call receive() and advance(), so their caller must hold the lock of
+// Group::exclude_background(). The other methods are for the training thread, and take it themselves. All
+// errors are those of the Group or of `poll`, such as the loss of a peer.
 #pragma once
 
+#include <compare>
 #include <cstddef>
 #include <cstdint>
 #include <functional>
@@ -33,7 +41,7 @@ namespace wire {
 class ReductionStage;
 }
 
-// The current members and this peer, by rank.
+// Returns the ranks of the current members in ascending order. They always include this peer.
 std::vector<PeerId> sampling_members(const ExchangeSession& session);
 // Whether peers compare values of the same step, and wait for them if necessary.
 bool samples_are_aligned(const ExchangeSession& session);
@@ -59,25 +67,32 @@ class AsyncAllReduce {
 
   // Sends the new values. Call it before the exchange of the model that ends `step`.
   //
-  // A message costs far more than its bytes. If the peers stay within one step of each other, the lag allows
-  // them to send `in_pairs`: only during this call in even steps, and whenever another peer asks.
+  // A small message costs far more than its bytes. With `in_pairs`, the messages of two steps therefore leave
+  // together: during this call in even steps, or earlier if another peer requests them. Set it only if the
+  // peers stay within one step of each other, so that the sums still arrive within the lag.
   Result<> begin(Reducible& reducible, std::uint64_t step, bool in_pairs = false);
-  // Whether the last begin() has done so, which requires a synchronous run with fixed membership.
+  // Whether the last begin() has honoured `in_pairs`, which requires a synchronous run with fixed membership.
   bool sends_in_pairs() const { return holds_; }
-  // Passes on the sums that are due. Call it after that exchange.
+  // Gives `reducible` the sums whose lag has passed, and may wait for them. Call it after the exchange.
   Result<> end(Reducible& reducible, std::uint64_t step);
-  // Call after the last step.
+  // Call after the last of this peer's `steps`. From then on, advance() only forwards the others' values.
   Result<> finish(const Reducible& reducible, std::uint64_t steps);
 
   // Whether a message belongs to this instance's series and is valid.
   bool accepts(const wire::ReductionStage& message) const;
   // Stores a partial sum, or notes a request for one. REQUIRES: accepts(message).
   void receive(const wire::ReductionStage& message);
-  // Sends whatever has become possible.
+  // Sends every stage whose inputs have arrived. Does not wait.
   Result<> advance();
 
  private:
-  using Key = std::pair<std::uint32_t, std::uint64_t>;  // the epoch, and the step if that is aligned
+  // Identifies one all-reduce.
+  struct Key {
+    std::uint32_t epoch = 0;
+    std::uint64_t step = 0;  // 0 unless samples_are_aligned()
+
+    auto operator<=>(const Key&) const = default;
+  };
 
   // The sum over some peers.
   struct Part {
@@ -87,7 +102,8 @@ class AsyncAllReduce {
   };
 
   struct Stage {
-    PeerId to = 0, from = 0;
+    PeerId to = 0;
+    PeerId from = 0;
     bool includes_own = false;
   };
 
@@ -95,8 +111,9 @@ class AsyncAllReduce {
     std::optional<Part> own;
     std::map<std::size_t, Part> received;  // by stage
     std::vector<Part> sums = {Part()};     // over the peers before this one, after each number of stages
-    std::size_t sent = 0;                  // stages
-    bool wanted = false, requested = false;
+    std::size_t sent = 0;                  // the number of stages
+    bool wanted = false;                   // this peer or another is waiting for it
+    bool requested = false;                // this peer has asked for its missing stages
   };
 
   Key key(std::uint64_t step) const { return {*epoch_, samples_are_aligned(session_) ? step : 0}; }
@@ -120,9 +137,10 @@ class AsyncAllReduce {
   std::size_t members_ = 0;
   std::vector<Stage> stages_;
   std::map<Key, Reduction> reductions_;
-  Key oldest_;                          // messages about earlier reductions are no longer needed
-  std::uint64_t first_ = 0, last_ = 0;  // the steps that this peer has taken part in
-  std::uint64_t interrupted_ = 0;       // the last step before the latest change of the epoch
+  Key oldest_;                     // messages about earlier reductions are no longer needed
+  std::uint64_t first_ = 0;        // the first step of a peer that has joined a run in progress
+  std::uint64_t last_ = 0;         // the latest step that this peer has contributed to
+  std::uint64_t interrupted_ = 0;  // the last step before the latest change of the epoch
   bool finished_ = false;
   bool holds_ = false;  // only the reductions that a peer has asked for may send
 };

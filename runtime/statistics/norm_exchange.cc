@@ -33,7 +33,8 @@ Result<> NormExchange::offer(std::uint64_t step, const std::string& name, std::s
   if (elastic_) position_.step = step;
   offers_.push_back({position_, name, std::move(summary)});
   // An asynchronous peer asks before it answers, so that one with the same spike has not yet moved on.
-  return samples_are_aligned(session_) ? answer() : Result<>();
+  if (!samples_are_aligned(session_)) return {};
+  return answer();
 }
 
 Result<NormExchange::Outcome> NormExchange::wait(const Clock& clock, Duration timeout) {
@@ -58,8 +59,13 @@ Result<NormExchange::Outcome> NormExchange::wait(const Clock& clock, Duration ti
     return answers_.size() >= enough || std::ranges::all_of(asked, is_settled) || group.view() != view_;
   };
   Result<> status;
-  GOSSAMER_TRY(group.wait([&] { return !(status = poll_()) || done(); },
-                          clock.now() + (aligned ? std::max(timeout, step_time_) : step_time_)));
+  const auto has_failed_or_is_done = [&] {
+    status = poll_();
+    return !status || done();
+  };
+  Duration patience = step_time_;
+  if (aligned) patience = std::max(timeout, step_time_);
+  GOSSAMER_TRY(group.wait(has_failed_or_is_done, clock.now() + patience));
   GOSSAMER_TRY(status);
 
   Outcome outcome;
@@ -93,7 +99,9 @@ void NormExchange::count_collectives() {
 Result<> NormExchange::end_step(std::uint64_t step, Duration compute_time) {
   const auto turn = session_.group().exclude_background();
   count_collectives();
-  position_ = {(elastic_ ? step : position_.step) + 1, 0};
+  if (elastic_) position_.step = step;
+  ++position_.step;
+  position_.barriers = 0;
   // A single step may include an evaluation or a pause.
   step_time_ = std::min(std::exchange(last_compute_time_, compute_time), compute_time);
   // The lag of AsyncAllReduce bounds how far a peer that clips can be ahead of any other.
@@ -149,8 +157,9 @@ void NormExchange::receive(PeerId from, const wire::StatisticsMessage& message) 
 const NormExchange::Offer* NormExchange::find(const Request& request) const {
   const bool aligned = samples_are_aligned(session_);
   const auto found = std::find_if(offers_.rbegin(), offers_.rend(), [&](const Offer& offer) {
-    const bool in_time = offer.position.step == request.position.step && offer.position <= request.position;
-    return (aligned ? in_time : !finished_) && offer.name == request.name;
+    if (offer.name != request.name) return false;
+    if (!aligned) return !finished_;
+    return offer.position.step == request.position.step && offer.position <= request.position;
   });
   return found == offers_.rend() ? nullptr : &*found;
 }

@@ -18,7 +18,8 @@ constexpr std::uint64_t kSampleLag = 2;  // exchanges
 constexpr std::uint64_t kNoMoreSamples = std::numeric_limits<std::uint64_t>::max();
 
 struct SamplePartners {
-  PeerId to = 0, from = 0;
+  PeerId to = 0;
+  PeerId from = 0;
 };
 
 // A peer that is alone is its own partner.
@@ -27,7 +28,9 @@ SamplePartners sample_partners(const ExchangeSession& session, std::uint64_t num
   const auto self =
       static_cast<std::size_t>(std::ranges::find(members, session.group().rank()) - members.begin());
   const std::size_t count = members.size();
-  const std::size_t distance = count == 1 ? 0 : count >> (1 + number % (std::bit_width(count) - 1));
+  if (count == 1) return {members[self], members[self]};
+  const std::size_t halvings = 1 + number % (std::bit_width(count) - 1);
+  const std::size_t distance = count >> halvings;
   return {members[(self + distance) % count], members[(self + count - distance) % count]};
 }
 

@@ -1,20 +1,22 @@
-// Delivers the messages of gossip/update/lr_scale.h over the control plane. Those of its shadow are added up.
+// Carries all statistics of the update rule between the peers, over the control plane. A Worker has one for
+// each session. It owns the topic kTrainingTopic, which four protocols share (statistics.proto):
 //
-// With each exchange of the model, a peer also sends a sample of the parameters and rows that it has used to
-// one partner: of n members, the one n/2, n/4, ..., 1 places after it, in turn. That works on any graph, and
-// needs O(log n) connections.
+//   - an AsyncAllReduce of the batch statistics, for clipping and token counts;
+//   - an AsyncAllReduce of gradient samples, for the learning-rate multipliers;
+//   - a NormExchange, for gradient spikes;
+//   - usage samples, which say which parameters and rows had gradients. This class sends them itself.
 //
-// In a synchronous run, a sample is compared two exchanges later, by when the partner's has normally arrived.
-// If not, the peer asks for it and waits, so the result does not depend on timing. A partner that has no such
-// sample, because it has skipped the step or has finished, says so. Other runs never wait, and compare with
-// the latest sample that has arrived.
+// With each exchange of the model, a peer sends its usage sample to one partner: of n members, the one n/2,
+// n/4, ..., 1 places after it, in turn. That works with any topology, and needs O(log n) connections. A
+// synchronous run compares a sample with the partner's two exchanges later. If that has not arrived by then,
+// the peer requests it and waits, so the result does not depend on timing. A partner that has skipped the
+// step or has finished answers with an empty sample. Other runs never wait, and use the latest sample.
 //
-// A peer also answers between its steps, where it may be waiting for the asker in a collective of the script.
+// Small messages cost more than their bytes, so those that one call produces for a partner travel as one.
 //
-// Small messages cost more than their bytes, so those that arise together travel to a partner as one. With
-// lookahead, the peers stay close enough to send those of two steps together.
-//
-// Not thread-safe.
+// The methods are for the training thread. In a synchronous run, the session's background thread also calls
+// poll(), because the script may be blocked in a collective of its own while another peer needs an answer.
+// Errors: those of the Group, and corrupt for a malformed message.
 #pragma once
 
 #include <cstdint>
@@ -76,10 +78,11 @@ class SampleExchange {
   ExchangeSession& session_;
   const LocalGroup& group_;
   NormExchange norms_;
-  AsyncAllReduce sums_, shadow_sums_;
+  AsyncAllReduce sums_;                       // of the batch statistics
+  AsyncAllReduce shadow_sums_;                // of the gradient samples
   Result<> background_status_;                // returned by the next poll()
-  std::uint64_t sent_through_ = 0;            // no later sample has been sent, and no earlier one will be
-  std::optional<Sample> held_;                // counts as sent
+  std::uint64_t sent_through_ = 0;            // the number of the latest exchange that has sent its sample
+  std::optional<Sample> held_;                // waits to travel with the next step's messages
   std::map<PeerId, std::uint64_t> requests_;  // unanswered
   std::deque<Sample> received_;               // in order of arrival
   std::optional<std::map<PeerId, std::string>> outbox_;  // set during bundle()

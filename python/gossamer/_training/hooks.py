@@ -1,11 +1,9 @@
 """Autograd and optimizer hooks that drive communication from an unmodified training loop."""
 
-import collections
 import contextlib
 import dataclasses
 import enum
 import functools
-import inspect
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -24,7 +22,7 @@ from .._optim.estimator import Update
 from .._optim.optimizer_set import OptimizerSet
 from .._optim.optimizers import is_hooked_wrapper
 from .._runtime.peer import WorkerHandle
-from .patches import observe_compiled_autograd, observe_scalers
+from .patches import observe_compiled_autograd, observe_failed_steps, observe_scalers
 from .step import TrainingStep
 
 _Arguments = tuple[tuple[Any, ...], dict[str, Any]]
@@ -121,7 +119,7 @@ class _Role(enum.Enum):
 
 @dataclasses.dataclass(eq=False)
 class _Call:
-    """A call of ``step()`` that has begun, and is not known to have ended."""
+    """A call of ``step()`` that is running."""
 
     optimizer: Optimizer
     role: _Role
@@ -139,8 +137,8 @@ class StepHooks:
     """Translates PyTorch's hooks into the events of a ``TrainingStep``.
 
     PyTorch runs the optimizer hooks for the script's call of ``step()``, and for those that a subclass, a
-    container or a hook makes inside it. After an exception it skips the post-step hooks, so a call that has
-    failed is noticed only later, when it is no longer on the stack.
+    container or a hook makes inside it. A call that succeeds ends in ``post_step()``, and one that raises in
+    ``drop_calls()``.
 
     Args:
         personal_step: Called for the steps of optimizers whose parameters are all outside the model.
@@ -174,6 +172,10 @@ class StepHooks:
     def before_unscaling(self) -> None:
         self._step.before_unscaling()
 
+    def before_step(self) -> Callable[[], None]:
+        """Returns the function that drops the call of ``step()`` that is about to begin, should it fail."""
+        return functools.partial(self.drop_calls, len(self._calls))
+
     def pre_step(
         self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> _Arguments | None:
@@ -185,7 +187,6 @@ class StepHooks:
                 self._personal_step(optimizer)
             return None
 
-        self.drop_failed_calls(starting=optimizer)
         call = _Call(optimizer, self._role_of(optimizer))
         if call.role is _Role.OUTERMOST:
             self._step.begin_optimizer(optimizer, has_closure=callable(_closure_of(args, kwargs)))
@@ -281,8 +282,6 @@ class StepHooks:
 
     def _innermost(self, optimizer: Optimizer) -> _Call | None:
         """Returns the call whose hooks are running, unless that optimizer is not tracked."""
-        if len(self._calls) > 1 and any(call.optimizer is optimizer for call in self._calls):
-            self.drop_failed_calls()  # it may have handled the exception of an inner one
         if self._calls and self._calls[-1].optimizer is optimizer:
             return self._calls[-1]
         return None
@@ -291,39 +290,13 @@ class StepHooks:
     def in_optimizer(self) -> bool:
         return bool(self._calls)
 
-    def drop_failed_calls(self, starting: Optimizer | None = None) -> None:
-        """Drops the calls that have left the stack. The innermost call of ``starting`` is a new one."""
-        if not self._calls:
-            return
-        running = _running_steps()
-        running[id(starting)] -= 1
-        for position, call in enumerate(self._calls):
-            running[id(call.optimizer)] -= 1
-            if running[id(call.optimizer)] < 0:
-                self.drop_calls(position)
-                return
-
+    @torch.compiler.disable
     def drop_calls(self, first: int = 0) -> None:
-        """Undoes the preparations of the calls from this position on, which have failed."""
+        """Undoes the preparations of the calls from this position on, which have failed or are skipped."""
         while len(self._calls) > first:
             call = self._calls.pop()
             call.remove_hooks()
             self._cancel_update(call)
-
-
-_HOOKED_STEP = Optimizer.profile_hook_step(lambda: None).__code__  # runs the hooks around every step()
-
-
-def _running_steps() -> collections.Counter[int]:
-    """Counts this thread's running calls of ``step()``, by the ID of their optimizer."""
-    running: collections.Counter[int] = collections.Counter()
-    frame = inspect.currentframe()
-    while frame:
-        code = frame.f_code  # Dynamo may run a copy, whose name contains the original one
-        if code.co_filename == _HOOKED_STEP.co_filename and _HOOKED_STEP.co_name in code.co_name:
-            running[id(frame.f_locals.get("self"))] += 1
-        frame = frame.f_back
-    return running
 
 
 def _closure_of(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
@@ -346,6 +319,7 @@ def _dispatch_steps(peer: WorkerHandle, hooks: StepHooks) -> Iterator[None]:
     if not _hooks_by_peer:
         _global_hooks.enter_context(register_optimizer_step_pre_hook(_for_current_peer(StepHooks.pre_step)))
         _global_hooks.enter_context(register_optimizer_step_post_hook(_for_current_peer(StepHooks.post_step)))
+        _global_hooks.enter_context(observe_failed_steps(_for_current_peer(StepHooks.before_step)))
         _global_hooks.enter_context(observe_compiled_autograd(_for_current_peer(StepHooks.end_compiled_pass)))
         before_scaling = _for_current_peer(StepHooks.before_scaling)
         before_unscaling = _for_current_peer(StepHooks.before_unscaling)

@@ -8,6 +8,9 @@ from typing import Any
 import torch
 from torch._dynamo import compiled_autograd
 from torch.amp import GradScaler
+from torch.autograd.profiler import record_function
+
+_STEP_SCOPE = "Optimizer.step#"  # followed by the name of the class
 
 
 @contextlib.contextmanager
@@ -47,6 +50,38 @@ def _reporting_calls(
         return original(scaler, *args, **kwargs)
 
     return _replacing(GradScaler, name, report_and_call)
+
+
+@contextlib.contextmanager
+def observe_failed_steps(before_step: Callable[[], Callable[[], None] | None]) -> Iterator[None]:
+    """Reports the calls of ``Optimizer.step()`` that raise, and for which PyTorch skips the post-step hooks.
+
+    PyTorch runs each call and its hooks inside a profiler scope, whose exit sees the exception. A wrapper
+    around ``step()`` would miss calls, because schedulers and scripts keep references to the original.
+
+    Args:
+        before_step: Called before the hooks of each call. It may return a function to run if the call fails.
+    """
+    original_enter = record_function.__enter__
+    original_exit = record_function.__exit__
+
+    @functools.wraps(original_enter)
+    def enter_scope(scope: Any) -> Any:
+        if scope.name.startswith(_STEP_SCOPE):
+            scope.gossamer_on_failure = before_step()
+        return original_enter(scope)
+
+    @functools.wraps(original_exit)
+    def exit_scope(scope: Any, kind: Any, error: Any, trace: Any) -> None:
+        original_exit(scope, kind, error, trace)
+        if kind is not None and (on_failure := getattr(scope, "gossamer_on_failure", None)):
+            on_failure()
+
+    with (
+        _replacing(record_function, "__enter__", enter_scope),
+        _replacing(record_function, "__exit__", exit_scope),
+    ):
+        yield
 
 
 def observe_compiled_autograd(after_pass: Callable[[], None]) -> contextlib.AbstractContextManager[None]:

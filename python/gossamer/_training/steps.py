@@ -129,7 +129,6 @@ class StepBoundaries:
 
     def before_collective(self, name: str) -> None:
         """Ends a step that the script has skipped, because the other peers have ended theirs by now."""
-        self._hooks.drop_failed_calls()
         if not self._hooks.in_optimizer:
             self.step.before_collective(name)
         for check in self._checks:
@@ -137,7 +136,7 @@ class StepBoundaries:
 
     def skip_step(self) -> None:
         """Implements ``Gossip.skip_step()``."""
-        self._hooks.drop_calls()  # a scheduler may follow, and must not see the multiplier of a failed call
+        self._hooks.drop_calls()  # the script may skip from inside step(), as in a closure
         self.step.skip()
 
     def follow_node(self, own: Call = Call.FINISH) -> None:
@@ -221,7 +220,6 @@ class StepBoundaries:
             check.iteration_started()
 
     def _end_iteration(self, has_stepped: bool) -> None:
-        self._hooks.drop_calls()
         self._hooks.backward.forget_pass()
         self.step.end_iteration(has_stepped)
         # Loops may or may not advance their schedulers if GradScaler skips a step.

@@ -2,10 +2,12 @@
 
 import contextlib
 import copy
+import functools
 import itertools
 import math
 import multiprocessing
 import warnings
+from unittest import mock
 
 import pytest
 import torch
@@ -293,6 +295,55 @@ def test_failed_step_leaves_the_hyperparameters_alone():
         optimizer.step()
         assert failure.traceback and gossip.step == 1
     assert_close([model.weight.item(), optimizer.param_groups[0]["lr"]], [-0.2, 0.1])
+
+
+@pytest.mark.parametrize("place", ["pre-step hook", "closure", "update"])
+@pytest.mark.parametrize("route", ["method", "scheduler", "class", "compiled"])
+def test_failed_step_is_undone_before_the_script_sees_its_exception(route, place):
+    """The script takes its reference to step() before joining, and retries while it handles the error."""
+    model = scalar_model()
+    optimizer = adamw(model, lr=0.1, weight_decay=0)
+    if route == "scheduler":
+        torch.optim.lr_scheduler.ConstantLR(optimizer, factor=1)
+    step = optimizer.step
+    if route == "class":
+        step = functools.partial(type(optimizer).step, optimizer)
+    elif route == "compiled":
+        step = torch.compile(step, backend="eager")
+
+    @torch.compiler.disable
+    def fail(*_):
+        raise MemoryError
+
+    with join(model, optimizer, lr_scale=2) as gossip:
+        model.weight.grad = torch.ones_like(model.weight)
+        try:
+            if place == "closure":
+                step(fail)
+            elif place == "pre-step hook":
+                with optimizer.register_step_pre_hook(fail):
+                    step()
+            else:
+                with mock.patch.object(optimizer, "_optimizer_step_code", fail):  # follows the update
+                    step()
+        except MemoryError:
+            assert (gossip.step, optimizer.param_groups[0]["lr"]) == (0, 0.1)
+            before = model.weight.item()
+            optimizer.step()
+        assert gossip.step == 1
+        assert_close(model.weight.item() - before, -0.2)
+
+
+def test_profiler_scopes_work_during_a_run():
+    def double(values):
+        with torch.autograd.profiler.record_function("double"):
+            return 2 * values
+
+    model = scalar_model()
+    with join(model, sgd(model)):
+        compiled = torch.compile(double, backend="eager", fullgraph=True)
+        for function in double, compiled:
+            assert function(torch.ones(1)).item() == 2
 
 
 @pytest.mark.parametrize("settings", [{"algorithm": "all-reduce"}, {"exact_steps": 9}], ids=str)

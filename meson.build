@@ -42,7 +42,9 @@ endif
 
 # Parsing headers dominates compile time, so libraries use unity builds. Names in anonymous namespaces must
 # therefore be unique within a library.
-unity = ['unity=on', 'unity_size=32']
+unity = ['unity=on', 'unity_size=256']
+# Only loops over tensors gain from -O3. All other code uses these options, and compiles a third faster.
+control_code = unity + ['optimization=1']
 # Spurious in unity builds.
 add_project_arguments(cpp.get_supported_arguments('-Wno-subobject-linkage'), language: 'cpp')
 

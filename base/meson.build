@@ -4,6 +4,6 @@ base_lib = static_library('gossamer_base',
   'environment.cc', 'host_memory.cc', 'interfaces.cc', 'text.cc', 'version.cc',
   cpp_args: '-DGOSSAMER_VERSION="@0@"'.format(meson.project_version()),
   include_directories: root_inc, dependencies: [fmt_dep, spdlog_dep, threads_dep, yaml_dep, dependency('dl')],
-  override_options: unity)
+  override_options: control_code)
 base_dep = declare_dependency(link_with: base_lib, include_directories: root_inc,
   dependencies: [fmt_dep, protobuf_dep, threads_dep])

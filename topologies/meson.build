@@ -9,7 +9,8 @@ topologies_lib = static_library('gossamer_topologies',
   'analysis/prediction.cc', embed.process('assets/convert_graph.py', 'assets/topology.css'),
   include_directories: root_inc,
   dependencies: [base_dep, fmt_dep, eigen_dep.as_system(), json_dep.as_system(), boost_dep, dependency('dl')],
-  # Almost all of this code runs once at start-up, and -O3 triples its compile time.
-  override_options: unity + ['optimization=1'])
+  # Eigen's assertions are slow to compile.
+  cpp_args: sanitized ? [] : '-DEIGEN_NO_DEBUG',
+  override_options: control_code)
 topologies_dep = declare_dependency(link_with: topologies_lib, include_directories: root_inc,
   dependencies: [base_dep])

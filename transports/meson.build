@@ -34,10 +34,10 @@ tcp_lib = static_library('gossamer_tcp',
   'tcp/stream.cc',
   cpp_args: asio_args, include_directories: root_inc,
   dependencies: [base_dep, boost_dep, openssl_dep, threads_dep],
-  override_options: unity + ['optimization=1'])
+  override_options: control_code)
 
 transports_lib = static_library('gossamer_transports', transports_sources,
   include_directories: root_inc, dependencies: [base_dep, xxhash_dep] + transports_backend_deps,
-  link_with: tcp_lib, override_options: unity)
+  link_with: tcp_lib, override_options: control_code)
 transports_dep = declare_dependency(link_with: transports_lib, include_directories: root_inc,
   dependencies: [base_dep])

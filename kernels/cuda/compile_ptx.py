@@ -14,13 +14,15 @@ import sys
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
-ARCHITECTURE = "-arch=compute_75"
+VIRTUAL_ARCHITECTURE = "compute_75"
+ARCHITECTURE = f"-arch={VIRTUAL_ARCHITECTURE}"
 PTX_VERSION = "8.0"  # CUDA 12.0
 GPUS = "80,90,100,120"  # Ampere and Ada, Hopper, and both kinds of Blackwell
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--ptx-only", action="store_true", help="leave machine code out of the fat binary")
     parser.add_argument("nvcc", type=Path)
     parser.add_argument("ptx", type=Path)
     parser.add_argument("fatbin", type=Path)
@@ -33,8 +35,11 @@ def main() -> int:
         return status
     ptx = re.sub(r"^\.version .*", f".version {PTX_VERSION}", args.ptx.read_text(), flags=re.M)
     args.ptx.write_text(ptx)
-    known = subprocess.check_output([args.nvcc, "--list-gpu-code"], text=True).split()
-    code = ",".join(f"sm_{gpu}" for gpu in GPUS.split(",") if f"sm_{gpu}" in known)
+    if args.ptx_only:
+        code = VIRTUAL_ARCHITECTURE
+    else:
+        known = subprocess.check_output([args.nvcc, "--list-gpu-code"], text=True).split()
+        code = ",".join(f"sm_{gpu}" for gpu in GPUS.split(",") if f"sm_{gpu}" in known)
     assemble = [ARCHITECTURE, f"-code={code}", "--fmad=false", "--threads=0", "-Xfatbin=-compress-all"]
     return subprocess.call([args.nvcc, *assemble, "-fatbin", args.ptx, "-o", args.fatbin])
 

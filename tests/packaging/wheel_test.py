@@ -91,7 +91,7 @@ def built(sdist):
 @pytest.fixture(scope="module")
 def wheel(sdist, built):
     (sdist / "build/wheel").symlink_to("release")
-    run("tools/wheel", cwd=sdist)
+    run("tools/wheel", "-Dcuda=auto", cwd=sdist)  # as in the shared build, so that nothing is recompiled
     (path,) = sdist.glob("wheelhouse/*.whl")
     return path
 

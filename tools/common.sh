@@ -114,12 +114,19 @@ logged() {
   return "$status"
 }
 
+# reject_warnings LOG: fails if a build log has a compiler warning. Unlike -Werror, this leaves the compiler's
+# arguments alone, so CI shares its cached objects with all other builds. ccache repeats the warnings of a cached object.
+reject_warnings() {
+  if grep -E -A 4 ': warning( #[0-9]+-D)?: ' "$1" >&2; then
+    die "the compiler printed warnings" "Fix them; the full output is in $1."
+  fi
+}
+
 # configure DIR OPTION...: runs `meson setup` if DIR is new or the options have changed. Meson itself notices changed
 # meson.build files.
 configure() {
   local dir=$1 options verb=()
   shift
-  if [ "${CI:-}" = true ]; then set -- -Dwerror=true "$@"; else set -- -Dwerror=false "$@"; fi
   options=$(printf '%s\n' "$@")
   if [ -f "$dir/build.ninja" ] && [ "$(cat "$dir/environment.txt" 2>/dev/null)" != "$environment" ]; then
     say "build: starting over, because $dir was built for another environment"

@@ -4,9 +4,10 @@ cuda_args = []
 if cuda_found
   # Machine code avoids that delay, but is slow to build. So it is left out unless a GPU is expected.
   expects_gpu = get_option('cuda').enabled() or fs.exists('/dev/nvidiactl')
+  compile_ptx = find_program('compile_ptx.py')
   kernels_ptx = custom_target('kernels.ptx', input: 'kernels.cu', output: ['kernels.ptx', 'kernels.fatbin'],
     depfile: 'kernels.ptx.d',
-    command: [find_program('compile_ptx.py'), expects_gpu ? [] : '--ptx-only', nvcc.full_path(), '@OUTPUT@',
+    command: [compile_ptx, expects_gpu ? [] : '--ptx-only', nvcc.full_path(), '@OUTPUT@',
       '-MD', '-MF', '@DEPFILE@'])
   cuda_sources += embed.process(kernels_ptx)
   cuda_args += ['-DGOSSAMER_HAVE_CUDA', '-Wno-overlength-strings']

@@ -41,3 +41,9 @@ gtests += {'program': cuda_test, 'common': {'env': cuda_test_env, 'depends': [li
   }}
 
 subdir('pytorch')
+
+# A build without a GPU does not assemble the PTX, so this checks that the assembler accepts it.
+if cuda_found
+  test('cuda-machine-code', compile_ptx, suite: 'long', timeout: 300,
+    args: [nvcc.full_path(), 'assembled.ptx', 'assembled.fatbin'], workdir: meson.current_build_dir())
+endif

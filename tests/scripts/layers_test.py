@@ -8,22 +8,44 @@ import pytest
 pytestmark = pytest.mark.quick
 
 ROOT = Path(__file__).resolve().parents[2]
+ARCHITECTURE = (ROOT / "docs/architecture.md").read_text()
+DIRECTORY_ROW = re.compile(r"^\| `([\w/]+)/` \|", re.M)
 
 # A directory may include itself and the directories before it.
-LAYERS = """
-    include base topologies topologies/analysis kernels
-    transports transports/common transports/tcp transports/ucx transports/libfabric transports/factory
-    gossip trainer
-    runtime/control runtime/config runtime/session runtime/node runtime/checkpoint runtime/launcher
-    runtime/monitoring/metrics runtime/monitoring/report runtime/monitoring/collector runtime/monitoring/dashboard peer runtime/library
-    simulator cli benchmarks python examples tests
-""".split()
+LAYERS = DIRECTORY_ROW.findall(ARCHITECTURE.partition("### Other directories")[0])
+# These interface headers lie below their users, so each belongs to an earlier layer than its directory.
+INTERFACE_HEADERS = {
+    "gossip/vector_io.h": "gossip/update",
+    "gossip/algorithm_option.h": "gossip/collectives",
+    "gossip/algorithms.h": "gossip/collectives",
+    "gossip/mixer.h": "gossip/collectives",
+    "gossip/mixers/mixers.h": "gossip/collectives",
+    "gossip/outer_options.h": "gossip/collectives",
+    "gossip/scratch.h": "gossip/collectives",
+    "gossip/view.h": "gossip/collectives",
+    "gossip/mixers/list.inc": "gossip",
+    "runtime/control/control.h": "runtime/control/net",
+    "runtime/control/control.pb.h": "runtime/control/net",
+    "runtime/control/key.h": "runtime/control/net",
+}
 # These components are restricted further, to keep them independent of each other.
 ALLOWED_COMPONENTS = {
     "kernels": {"base"},
     "transports": {"base"},
-    "trainer": {"base", "kernels"},
     "examples": set(),
+}
+# Words that are not the field's terms, and what to write instead.
+STANDARD_TERMS = {
+    "knock": "connection preamble",
+    "switchboard": "port multiplexer",
+    "scout": "run discovery",
+    "inviter": "run announcer",
+    "inquiry": "join query",
+    "census": "safepoint",
+    "rehears": "dry run",
+    "meeting": "node barrier",
+    "summand": "reducible",
+    "verdict": "speedup estimate",
 }
 
 INCLUDE = re.compile(r'^\s*#\s*include\s*(["<])([^">]+)', re.M)
@@ -49,6 +71,8 @@ def headers(sources):
 
 
 def layer_of(path: str) -> int | None:
+    if path in INTERFACE_HEADERS:
+        return LAYERS.index(INTERFACE_HEADERS[path])
     matches = [layer for layer in LAYERS if path.startswith(f"{layer}/")]
     return LAYERS.index(max(matches, key=len)) if matches else None
 
@@ -56,7 +80,7 @@ def layer_of(path: str) -> int | None:
 def layering_violations(sources):
     for path, text in sources.items():
         if layer_of(path) is None:
-            yield f"{path}: its directory is not in LAYERS"
+            yield f"{path}: its directory is not a layer in docs/architecture.md"
             continue
         component = path.split("/")[0]
         allowed = ALLOWED_COMPONENTS.get(component)
@@ -90,7 +114,14 @@ def duplicate_types(sources):
                 yield f"{path}: {namespace}::{name} is also defined in {first}"
 
 
-RULES = [layering_violations, relative_includes, unguarded_headers, duplicate_types]
+def nonstandard_terms(sources):
+    for path, text in sources.items():
+        for word, term in STANDARD_TERMS.items():
+            if word in text.lower():
+                yield f"{path}: write '{term}' instead of '{word}'"
+
+
+RULES = [layering_violations, relative_includes, unguarded_headers, duplicate_types, nonstandard_terms]
 VALID_TREE = {
     "base/a.h": "#pragma once\nnamespace gossamer {\nclass A final : public Base {\n};\nclass B;\n}",
     "gossip/b.h": '#pragma once\n#include "base/a.h"\n#include <vector>\n'
@@ -116,7 +147,11 @@ def test_accepts_valid_tree(rule):
     [
         (layering_violations, "base/c.cc", '  # include "gossip/b.h"'),
         (layering_violations, "transports/c.cc", "#include <kernels/vector.h>"),
-        (layering_violations, "trainer/c.cc", '#include "gossip/b.h"'),
+        (layering_violations, "runtime/worker/c.cc", '#include "trainer/task.h"'),
+        (layering_violations, "gossip/update/c.cc", '#include "gossip/b.h"'),
+        (layering_violations, "runtime/control/net/c.cc", '#include "runtime/control/mesh/relay.h"'),
+        (layering_violations, "runtime/control/control.h", '#include "runtime/control/agent.h"'),
+        (layering_violations, "runtime/session/group/c.cc", '#include "runtime/session/session.h"'),
         (layering_violations, "transports/c.cc", '#include "transports/ucx/ucx.h"'),
         (layering_violations, "runtime/config/c.cc", '#include "runtime/session/session.h"'),
         (layering_violations, "examples/c.cc", '#include "tests/support.h"'),
@@ -128,6 +163,7 @@ def test_accepts_valid_tree(rule):
         (relative_includes, "base/c.cc", '#include "../base/a.h"'),
         (relative_includes, "base/c.cc", '#include "sub/c.h"'),
         (relative_includes, "base/c.cc", "#include <base/a.h>"),
+        (nonstandard_terms, "base/c.cc", "class CensusMessage;"),
         (unguarded_headers, "base/c.h", "// #pragma once"),
         (duplicate_types, "gossip/c.h", "namespace gossamer {\nclass B;\nstruct A {\n};\n}"),
     ],
@@ -135,6 +171,15 @@ def test_accepts_valid_tree(rule):
 def test_detects_violation(rule, path, text):
     (violation,) = rule({**VALID_TREE, path: text})
     assert violation.startswith(path)
+
+
+def test_each_source_directory_has_one_row():
+    files = [Path(path) for path in read_sources(ROOT)]
+    for directory in ("benchmarks", "python", "tools"):
+        files += [path.relative_to(ROOT) for path in (ROOT / directory).rglob("*.py")]
+    described_as_a_whole = {"examples", "include", "tests"}
+    directories = {path.parent.as_posix() for path in files if path.parts[0] not in described_as_a_whole}
+    assert sorted(DIRECTORY_ROW.findall(ARCHITECTURE)) == sorted(directories | described_as_a_whole)
 
 
 def test_ignores_build_and_hidden_directories(tmp_path):

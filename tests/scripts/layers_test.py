@@ -44,8 +44,6 @@ STANDARD_TERMS = {
     "census": "safepoint",
     "rehears": "dry run",
     "meeting": "node barrier",
-    "summand": "reducible",
-    "verdict": "speedup estimate",
 }
 
 INCLUDE = re.compile(r'^\s*#\s*include\s*(["<])([^">]+)', re.M)

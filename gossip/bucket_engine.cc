@@ -55,7 +55,7 @@ std::vector<ExtrapolatedRange> ranges_to_predict(const Layout& layout,
 }  // namespace
 
 BucketEngine::BucketEngine(const EngineSetup& setup, std::uint32_t bucket, std::size_t size,
-                           const Clock& clock, const Topology& topology, Mixer& mixer, Channels& transport,
+                           const Clock& clock, const Topology& topology, Mixer& mixer, Channels& channels,
                            Stream& stream, std::shared_ptr<ScratchPool> scratch)
     : setup_(setup),
       bucket_(bucket),
@@ -64,10 +64,10 @@ BucketEngine::BucketEngine(const EngineSetup& setup, std::uint32_t bucket, std::
       mixer_(mixer),
       traits_(mixer.traits()),
       in_place_(setup.trainer_waits && setup.max_open_rounds == 1 && !traits_.asynchronous),
-      transport_(transport),
+      channels_(channels),
       stream_(stream),
       scratch_(std::move(scratch)),
-      inbox_(transport, stream) {
+      inbox_(channels, stream) {
   GOSSAMER_CHECK(setup.max_open_rounds >= 1, "max_open_rounds must be at least 1");
   for (const auto& [offset, layout] : mixer.chunks()) {
     // An asynchronous peer adds up many corrections, which needs fp32.
@@ -131,8 +131,8 @@ void BucketEngine::enter(const View& view, Round first_round) {
   mixer_.view(view, graph(views_.front()), ranks);
   // The channel that carried the training state stays open only if its sender is still a member.
   for (const PeerId peer : ranks) {
-    if (!view.has(peer, transport_.incarnation(peer))) {
-      transport_.drop_peer(peer);
+    if (!view.has(peer, channels_.incarnation(peer))) {
+      channels_.drop_peer(peer);
       inbox_.release_all(peer);
     }
     if (view.has(peer)) {
@@ -197,8 +197,8 @@ void BucketEngine::install(const View& next) {
     }
     // A newer incarnation may already be connected to receive the training state. Its channel stays open,
     // and carries rounds only in a view that includes it.
-    const Incarnation connected = transport_.incarnation(peer);
-    if (connected <= view().incarnations[peer]) transport_.drop_peer(peer);
+    const Incarnation connected = channels_.incarnation(peer);
+    if (connected <= view().incarnations[peer]) channels_.drop_peer(peer);
     forget(peer);
     if (next.has(peer) && connected <= next.incarnations[peer]) {
       gone_.erase(peer);
@@ -247,7 +247,7 @@ bool BucketEngine::drop_receiver(Exchange& exchange, PeerId peer) {
   bool dropped = false;
   for (Pending& pending : exchange.sends) {
     dropped |= std::erase(pending.what.to, peer) > 0;
-    if (pending.what.to.empty() && pending.buffer) transport_.return_buffer(*pending.buffer);
+    if (pending.what.to.empty() && pending.buffer) channels_.return_buffer(*pending.buffer);
   }
   std::erase_if(exchange.sends, [](const Pending& pending) { return pending.what.to.empty(); });
   return dropped;
@@ -630,7 +630,7 @@ void BucketEngine::listen() {
   if (!traits_.asynchronous || !published_) return;
   for (const PeerId peer : requesters_)
     if (!gone_.contains(peer))
-      if (const auto opened = transport_.open(peer, true); !opened) gone_.insert(peer);
+      if (const auto opened = channels_.open(peer, true); !opened) gone_.insert(peer);
 }
 
 Result<> BucketEngine::take(const Arrival& arrival) {
@@ -638,7 +638,7 @@ Result<> BucketEngine::take(const Arrival& arrival) {
   // A restored link delivers the payloads of rounds that have finished without them.
   if (const auto broke = broke_in_.find(arrival.from);
       broke != broke_in_.end() && arrival.header.view < broke->second) {
-    transport_.release(arrival);
+    channels_.release(arrival);
     return {};
   }
   const Inbox::Key key = Inbox::key_of(arrival);
@@ -649,7 +649,7 @@ Result<> BucketEngine::take(const Arrival& arrival) {
   last = std::max(last, key.round);
   if (missing_.erase(key) > 0) {
     ++stats_.dropped;
-    transport_.release(arrival);
+    channels_.release(arrival);
     return {};
   }
 
@@ -660,7 +660,7 @@ Result<> BucketEngine::take(const Arrival& arrival) {
     // average() can open mailboxes before the first publish(). Early requests must not block its payloads.
     if (!published_) return inbox_.insert(arrival) ? inbox_.spill(key.from) : unexpected_payload(arrival);
     const auto served = serve_request(arrival);
-    transport_.release(arrival);
+    channels_.release(arrival);
     return served;
   }
   const bool late = exchange
@@ -774,7 +774,7 @@ Result<> BucketEngine::advance(OpenRound& round, Exchange& exchange) {
   while (exchange.state != Exchange::State::done) {
     // A peer can send only after it was granted a mailbox.
     for (const Await& await : exchange.awaits)
-      if (!gone_.contains(await.from)) GOSSAMER_TRY(transport_.open(await.from, true));
+      if (!gone_.contains(await.from)) GOSSAMER_TRY(channels_.open(await.from, true));
     GOSSAMER_TRY(send(exchange));
     // Finish sending first, because mixing may overwrite the source data of unsent payloads.
     if (!exchange.sends.empty()) break;
@@ -871,25 +871,25 @@ Result<> BucketEngine::send(Exchange& exchange) {
     std::vector<PeerId> ready;
     for (const PeerId to : pending.what.to) {
       if (gone_.contains(to)) continue;
-      GOSSAMER_TRY(transport_.open(to, false));
-      if (transport_.has_credit(to) && !(setup_.prioritize_first_buckets && transport_.busy(to)))
+      GOSSAMER_TRY(channels_.open(to, false));
+      if (channels_.has_credit(to) && !(setup_.prioritize_first_buckets && channels_.busy(to)))
         ready.push_back(to);
     }
     if (ready.empty()) continue;
     if (!pending.buffer) {
-      const auto buffer = transport_.lease();
+      const auto buffer = channels_.lease();
       if (!buffer && buffer.error().code == Errc::would_block) continue;
       if (!buffer) return Failure(buffer.error());
       pending.buffer = *buffer;
       if (const auto status = encode(exchange, pending); !status) {
-        transport_.return_buffer(*std::exchange(pending.buffer, std::nullopt));
+        channels_.return_buffer(*std::exchange(pending.buffer, std::nullopt));
         return status;
       }
     }
     GOSSAMER_TRY_ASSIGN(const bool encoded, reached(pending.encoded));
     if (!encoded) continue;
     std::erase_if(pending.what.to, [&](PeerId to) { return std::ranges::find(ready, to) != ready.end(); });
-    transport_.send(*pending.buffer, pending.header, ready, pending.what.to.empty());
+    channels_.send(*pending.buffer, pending.header, ready, pending.what.to.empty());
     if (pending.what.to.empty()) pending.buffer.reset();
     stats_.payloads_sent += ready.size();
   }
@@ -994,7 +994,7 @@ std::vector<PeerId> BucketEngine::blocked_senders() const {
   const OpenRound& round = open_.begin()->second;
   const Exchange& oldest = round.exchanges[round.first_unfinished];
   for (const Await& await : oldest.awaits)
-    if (transport_.mailbox_full(await.from) && !inbox_.find(key_of(oldest, await)))
+    if (channels_.mailbox_full(await.from) && !inbox_.find(key_of(oldest, await)))
       senders.push_back(await.from);
   return senders;
 }
@@ -1030,7 +1030,7 @@ void BucketEngine::request(OpenRound& round) {
   peers.insert(round.unaware.begin(), round.unaware.end());
   for (const PeerId peer : peers)
     if (!gone_.contains(peer))
-      transport_.request(
+      channels_.request(
           {.peer = peer, .bucket = bucket_, .view = round.info.view, .round = round.info.round});
   round.timeout = std::min(4 * round.timeout, kRequestAfterMax);
   round.request_due = clock_.now() + round.timeout;

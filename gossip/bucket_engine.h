@@ -38,7 +38,7 @@ class BucketEngine {
   // `bucket` is the ID used in payload headers and `size` the number of elements. All references must outlive
   // this object.
   BucketEngine(const EngineSetup& setup, std::uint32_t bucket, std::size_t size, const Clock& clock,
-               const Topology& topology, Mixer& mixer, Channels& transport, Stream& stream,
+               const Topology& topology, Mixer& mixer, Channels& channels, Stream& stream,
                std::shared_ptr<ScratchPool> scratch);
 
   Mixer& mixer() { return mixer_; }
@@ -261,7 +261,7 @@ class BucketEngine {
   Mixer& mixer_;
   const MixerTraits traits_;
   const bool in_place_;  // for all hops
-  Channels& transport_;
+  Channels& channels_;
   Stream& stream_;
   std::shared_ptr<ScratchPool> scratch_;
 

@@ -19,16 +19,16 @@ constexpr std::uint32_t kAverageBucket = ~std::uint32_t{0}, kTransferBucket = kA
 }  // namespace
 
 Engine::Engine(EngineSetup setup, const Clock& clock, const Topology& topology, Mixer& mixer,
-               Channels& transport, Stream& stream)
-    : Engine(setup, clock, topology, std::vector<EngineBucket>{{0, setup.vector_size, &mixer}}, transport,
+               Channels& channels, Stream& stream)
+    : Engine(setup, clock, topology, std::vector<EngineBucket>{{0, setup.vector_size, &mixer}}, channels,
              stream) {}
 
 Engine::Engine(EngineSetup setup, const Clock& clock, const Topology& topology,
-               std::span<const EngineBucket> buckets, Channels& transport, Stream& stream)
-    : setup_(setup), clock_(clock), topology_(topology), transport_(transport), stream_(stream) {
+               std::span<const EngineBucket> buckets, Channels& channels, Stream& stream)
+    : setup_(setup), clock_(clock), topology_(topology), channels_(channels), stream_(stream) {
   make_buckets(buckets);
-  average_ = std::make_unique<PipelinedAllReduce>(setup.self, kAverageBucket, clock, transport, stream);
-  transfers_ = std::make_unique<Transfers>(kTransferBucket, clock, transport, stream);
+  average_ = std::make_unique<PipelinedAllReduce>(setup.self, kAverageBucket, clock, channels, stream);
+  transfers_ = std::make_unique<Transfers>(kTransferBucket, clock, channels, stream);
 }
 
 void Engine::make_buckets(std::span<const EngineBucket> buckets) {
@@ -41,7 +41,7 @@ void Engine::make_buckets(std::span<const EngineBucket> buckets) {
     end += bucket.count;
     engines_.push_back(std::make_unique<BucketEngine>(setup_, static_cast<std::uint32_t>(engines_.size()),
                                                       bucket.count, clock_, topology_, *bucket.mixer,
-                                                      transport_, stream_, scratch));
+                                                      channels_, stream_, scratch));
   }
   GOSSAMER_CHECK(!buckets_.empty() && end == setup_.vector_size, "buckets must cover the whole vector");
 }
@@ -85,9 +85,9 @@ void Engine::enter(const View& view, Round first_round) {
 
 void Engine::install(const View& view) {
   average_->abort();
-  for (const PeerId peer : this->view().unreachable(setup_.self)) transport_.set_excluded(peer, false);
+  for (const PeerId peer : this->view().unreachable(setup_.self)) channels_.set_excluded(peer, false);
   for (const PeerId peer : view.unreachable(setup_.self)) {
-    transport_.set_excluded(peer, true);
+    channels_.set_excluded(peer, true);
     transfers_->cancel(peer);
   }
   for (auto& engine : engines_) {
@@ -133,10 +133,10 @@ void Engine::publish(std::size_t bucket, VectorView range, double learning_rate)
   GOSSAMER_CHECK(!held_, "publish() while the engine is held");
   const Round round = next_round();
   engines_[bucket]->publish(range, learning_rate);
-  if (next_round() == round || traits().asynchronous || !transport_.shares_mailboxes()) return;
+  if (next_round() == round || traits().asynchronous || !channels_.shares_mailboxes()) return;
   std::set<PeerId> senders;
   for (const auto& engine : engines_) engine->add_senders(senders);
-  transport_.set_active_senders(senders);
+  channels_.set_active_senders(senders);
 }
 
 std::size_t Engine::open_rounds() const {
@@ -205,7 +205,7 @@ Result<> Engine::step() {
 
 Result<> Engine::step_buckets() {
   events_.clear();
-  transport_.poll(&events_);
+  channels_.poll(&events_);
   for (auto& engine : engines_) engine->lost(events_.gone);
   if (!events_.faults.empty()) return Failure(events_.faults.front().error);
   for (auto& engine : engines_) engine->listen();
@@ -262,21 +262,21 @@ Result<> Engine::advance_buckets() {
   const auto first = std::ranges::find_if(order, &BucketEngine::open_rounds);
   std::vector<PeerId> blocked =
       first == order.end() ? transfers_->waiting_for() : (*first)->blocked_senders();
-  std::erase_if(blocked, [this](PeerId sender) { return !transport_.mailbox_full(sender); });
+  std::erase_if(blocked, [this](PeerId sender) { return !channels_.mailbox_full(sender); });
   for (const PeerId sender : blocked)
     for (BucketEngine* engine : order) GOSSAMER_TRY(engine->spill(sender));
   return {};
 }
 
 Time Engine::next_deadline() const {
-  Time next = std::min({transport_.next_deadline(), average_->next_deadline(), transfers_->next_deadline()});
+  Time next = std::min({channels_.next_deadline(), average_->next_deadline(), transfers_->next_deadline()});
   for (const auto& engine : engines_) next = std::min(next, engine->next_deadline());
   return next;
 }
 
 bool Engine::drained() const {
-  return transport_.drained() && std::all_of(engines_.begin(), engines_.end(),
-                                             [](const auto& engine) { return engine->replies_sent(); });
+  return channels_.drained() && std::all_of(engines_.begin(), engines_.end(),
+                                            [](const auto& engine) { return engine->replies_sent(); });
 }
 
 std::vector<PeerId> Engine::waiting_for() const {

@@ -120,10 +120,10 @@ class Engine {
 
   // All references must outlive the engine. The first overload uses a single bucket. REQUIRES: the buckets
   // cover the vector in order without gaps, and all use the same algorithm.
-  Engine(EngineSetup setup, const Clock& clock, const Topology& topology, Mixer& mixer, Channels& transport,
+  Engine(EngineSetup setup, const Clock& clock, const Topology& topology, Mixer& mixer, Channels& channels,
          Stream& stream);
   Engine(EngineSetup setup, const Clock& clock, const Topology& topology,
-         std::span<const EngineBucket> buckets, Channels& transport, Stream& stream);
+         std::span<const EngineBucket> buckets, Channels& channels, Stream& stream);
   ~Engine();
   Engine(const Engine&) = delete;
   Engine& operator=(const Engine&) = delete;
@@ -273,7 +273,7 @@ class Engine {
   EngineSetup setup_;
   const Clock& clock_;
   const Topology& topology_;
-  Channels& transport_;
+  Channels& channels_;
   Stream& stream_;
   std::vector<EngineBucket> buckets_;
   std::vector<std::unique_ptr<BucketEngine>> engines_;

@@ -28,7 +28,7 @@ std::optional<Round> Inbox::latest_round() const {
 
 void Inbox::release(Key key) {
   const auto node = entries_.extract(key);
-  if (node && !node.mapped().copy) transport_.release(node.mapped().arrival);
+  if (node && !node.mapped().copy) channels_.release(node.mapped().arrival);
 }
 
 void Inbox::release_all(PeerId from) {
@@ -42,7 +42,7 @@ Result<> Inbox::spill(PeerId from) {
     const std::span<const std::byte> bytes = entry.arrival.bytes.range();
     const std::span<std::byte> to = entry.copy.emplace(&stream_, bytes.size()).span();
     GOSSAMER_TRY(copy_bytes(stream_, bytes, to));
-    transport_.release(entry.arrival);
+    channels_.release(entry.arrival);
     entry.arrival.bytes = {to.data(), to.size(), entry.arrival.bytes.device()};
   }
   return {};

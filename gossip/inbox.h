@@ -32,7 +32,7 @@ class Inbox {
   }
 
   // Both references must outlive the inbox.
-  Inbox(Channels& transport, Stream& stream) : transport_(transport), stream_(stream) {}
+  Inbox(Channels& channels, Stream& stream) : channels_(channels), stream_(stream) {}
 
   // Returns false for a duplicate.
   bool insert(const Arrival& arrival);
@@ -56,7 +56,7 @@ class Inbox {
     std::optional<Buffer<std::byte>> copy;  // set by spill()
   };
 
-  Channels& transport_;
+  Channels& channels_;
   Stream& stream_;
   std::map<Key, Entry> entries_;
 };

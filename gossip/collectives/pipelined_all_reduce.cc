@@ -91,7 +91,7 @@ void PipelinedAllReduce::begin(const View& view, AverageTask task, std::optional
   }
   const bool ring = has_ring(view, members, task_.shares_hosts);
   links_ = links_of(view, members, position_, ring);
-  const std::size_t slice_max = std::min(transport_.payload_size_max(), kSliceBytesMax) /
+  const std::size_t slice_max = std::min(channels_.payload_size_max(), kSliceBytesMax) /
                                 (task_.gradient ? sizeof(float) : sizeof(double));
   GOSSAMER_CHECK(slice_max > 0, "payload capacity is below Engine::kPayloadSizeMin");
   for (const PeerId peer : links_.below) sources_[peer] = {};
@@ -114,7 +114,7 @@ std::size_t PipelinedAllReduce::plan_ring(std::size_t slice_max) {
                     stripes = blocks_ * divide_up(segment, slice_max);
   // A slice moves on after half a round trip, whereas its credit takes a whole one. A little more than half a
   // window of stripes at a time therefore fills the window, and more would only occupy send buffers.
-  const std::size_t groups = divide_up(stripes, std::max<std::size_t>(2, transport_.window() * 9 / 16));
+  const std::size_t groups = divide_up(stripes, std::max<std::size_t>(2, channels_.window() * 9 / 16));
   pipeline_depth_ = groups == 0 ? 1 : divide_up(stripes, groups);
   stripes_ = groups * pipeline_depth_;
   messages_ = stripes_ * ring_phases();
@@ -209,11 +209,11 @@ void PipelinedAllReduce::end(Errc outcome) {
   // After a failure, kernels may still be using the buffers. A device error is reported by the next call.
   if (waits_for_device()) (void)stream_.finish().has_value();
   for (; !enqueued_.empty(); enqueued_.pop_front())
-    for (const Arrival& arrival : enqueued_.front().arrivals) transport_.release(arrival);
+    for (const Arrival& arrival : enqueued_.front().arrivals) channels_.release(arrival);
   for (const auto& [peer, source] : sources_)
-    for (const Arrival& arrival : source.arrivals) transport_.release(arrival);
+    for (const Arrival& arrival : source.arrivals) channels_.release(arrival);
   for (const Flow& flow : flows_)
-    for (const Payload& payload : flow.unsent) transport_.return_buffer(payload.buffer);
+    for (const Payload& payload : flow.unsent) channels_.return_buffer(payload.buffer);
   sources_.clear();
   flows_.clear();
   provided_.clear();
@@ -233,12 +233,12 @@ Result<> PipelinedAllReduce::take(const Arrival& arrival) {
     return fail(Errc::corrupt, fmt::format("peer {} sent an unrequested averaging payload (bucket {})",
                                            arrival.from, arrival.header.bucket));
   if (outcome_ || call < call_) {  // belongs to an aborted call
-    transport_.release(arrival);
+    channels_.release(arrival);
   } else if (const auto source = sources_.find(arrival.from);
              source != sources_.end() && source->second.received++ < messages_) {
     source->second.arrivals.push_back(arrival);
   } else if (task_.speculative) {
-    transport_.release(arrival);
+    channels_.release(arrival);
     abort();
   } else {
     return fail(Errc::corrupt, fmt::format("peer {} sent an unexpected averaging payload", arrival.from));
@@ -269,9 +269,9 @@ Result<> PipelinedAllReduce::request() {
   const bool is_due = clock_.now() >= request_due_;
   for (const auto& [peer, source] : sources_) {
     if (source.received == messages_) continue;
-    GOSSAMER_TRY(transport_.open(peer, true));
+    GOSSAMER_TRY(channels_.open(peer, true));
     if (is_due && source.received == 0)
-      transport_.request({.peer = peer, .bucket = bucket_, .view = call_.view, .round = call_.number});
+      channels_.request({.peer = peer, .bucket = bucket_, .view = call_.view, .round = call_.number});
   }
   if (!is_due) return {};
   request_due_ = clock_.now() + timeout_;
@@ -309,7 +309,7 @@ Result<bool> PipelinedAllReduce::run(const Hop& hop, Flow& flow) {
   }
   if (!hop.to.empty()) {
     if (flow.unsent.size() >= pipeline_depth_) return false;
-    const auto leased = transport_.lease();
+    const auto leased = channels_.lease();
     if (!leased && leased.error().code == Errc::would_block) return false;
     if (!leased) return Failure(leased.error());
     flow.unsent.push_back({*leased,
@@ -347,7 +347,7 @@ Result<> PipelinedAllReduce::retire() {
   for (; !enqueued_.empty(); enqueued_.pop_front()) {
     GOSSAMER_TRY_ASSIGN(const bool reached, stream_.reached(enqueued_.front().mark));
     if (!reached) break;
-    for (const Arrival& arrival : enqueued_.front().arrivals) transport_.release(arrival);
+    for (const Arrival& arrival : enqueued_.front().arrivals) channels_.release(arrival);
   }
   return {};
 }
@@ -405,10 +405,10 @@ Result<> PipelinedAllReduce::send(Flow& flow) {
   for (; has_filled_payload(flow); flow.unsent.pop_front()) {
     auto& [buffer, header, receivers, filled] = flow.unsent.front();
     for (const PeerId to : std::vector(receivers)) {
-      GOSSAMER_TRY(transport_.open(to, false));
-      if (requests_[to] != call_ || !transport_.has_credit(to)) continue;
+      GOSSAMER_TRY(channels_.open(to, false));
+      if (requests_[to] != call_ || !channels_.has_credit(to)) continue;
       std::erase(receivers, to);
-      transport_.send(buffer, header, {&to, 1}, receivers.empty());
+      channels_.send(buffer, header, {&to, 1}, receivers.empty());
     }
     if (!receivers.empty()) break;
   }

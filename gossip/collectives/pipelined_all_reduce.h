@@ -52,9 +52,9 @@ struct AverageTask {
 class PipelinedAllReduce {
  public:
   // `bucket` is the ID used in payload headers. All references must outlive this object.
-  PipelinedAllReduce(PeerId self, std::uint32_t bucket, const Clock& clock, Channels& transport,
+  PipelinedAllReduce(PeerId self, std::uint32_t bucket, const Clock& clock, Channels& channels,
                      Stream& stream)
-      : self_(self), bucket_(bucket), clock_(clock), transport_(transport), stream_(stream) {}
+      : self_(self), bucket_(bucket), clock_(clock), channels_(channels), stream_(stream) {}
 
   // The peers with which `self` exchanges slices if all `peers` are members.
   static std::vector<PeerId> neighbours(PeerId self, std::size_t peers, bool shares_hosts);
@@ -153,7 +153,7 @@ class PipelinedAllReduce {
   PeerId self_;
   std::uint32_t bucket_;
   const Clock& clock_;
-  Channels& transport_;
+  Channels& channels_;
   Stream& stream_;
 
   Call call_;  // the latest call

@@ -45,7 +45,7 @@ void copy_between(Stream& stream, MemoryView from, MemoryView to) {
 void Transfers::send(PeerId to, Tag tag, Buffers data, std::optional<PeerId> source) {
   const std::size_t size = total_size(data);
   sends_[to] = {.tag = tag,
-                .incarnation = transport_.incarnation(to),
+                .incarnation = channels_.incarnation(to),
                 .buffers = std::move(data),
                 .size = size,
                 .source = source};
@@ -60,7 +60,7 @@ void Transfers::send_detached(PeerId to, Tag tag, Buffers data, Release release)
 
 void Transfers::receive(PeerId from, Tag tag, Allocate allocate, Release release) {
   receives_[from] = {.tag = tag,
-                     .incarnation = transport_.incarnation(from),
+                     .incarnation = channels_.incarnation(from),
                      .release = std::move(release),
                      .allocate = std::move(allocate),
                      .request_due = clock_.now(),
@@ -91,7 +91,7 @@ Result<> Transfers::take(const Arrival& arrival) {
   const bool expected =
       found != receives_.end() && !found->second.status && found->second.tag == arrival.header.round;
   const Result<> stored = expected ? store(found->second, arrival) : Result<>();
-  transport_.release(arrival);
+  channels_.release(arrival);
   return stored;
 }
 
@@ -136,8 +136,8 @@ Result<> Transfers::copy_slice(Message& message, MemoryView slice, bool to_slice
 // Ends the message if its peer is lost. Repeating this also restores a mailbox that was revoked.
 Result<> Transfers::open(PeerId peer, Message& message, bool receive) {
   if (message.status) return {};
-  if (message.incarnation != 0 && message.incarnation == transport_.incarnation(peer)) {
-    const Result<> opened = transport_.open(peer, receive);
+  if (message.incarnation != 0 && message.incarnation == channels_.incarnation(peer)) {
+    const Result<> opened = channels_.open(peer, receive);
     if (opened || opened.error().code != Errc::peer_gone) return opened;
   }
   message.status = Errc::peer_gone;
@@ -149,7 +149,7 @@ Result<> Transfers::advance() {
   for (auto& [from, message] : receives_) {
     GOSSAMER_TRY(open(from, message, true));
     if (message.status || !message.allocate || clock_.now() < message.request_due) continue;
-    transport_.request({.peer = from, .bucket = bucket_, .round = message.tag});
+    channels_.request({.peer = from, .bucket = bucket_, .round = message.tag});
     message.request_due = clock_.now() + message.request_interval;
     message.request_interval = std::min(2 * message.request_interval, kLastRequestInterval);
   }
@@ -167,7 +167,7 @@ Result<> Transfers::advance() {
   }
   std::erase_if(sends_, [this](const auto& entry) {
     const Message& message = entry.second;
-    return message.detached && message.status && (message.status != Errc::ok || transport_.drained());
+    return message.detached && message.status && (message.status != Errc::ok || channels_.drained());
   });
   return {};
 }
@@ -193,15 +193,15 @@ Time Transfers::next_turn(const Message& detached) const {
 
 // An empty message has one empty slice.
 Result<> Transfers::send_slices(PeerId to, Message& message) {
-  while (!message.status && transport_.has_credit(to)) {
+  while (!message.status && channels_.has_credit(to)) {
     const std::size_t size =
-        std::min({message.size - message.done, transport_.payload_size_max(), kTransferSliceMax});
+        std::min({message.size - message.done, channels_.payload_size_max(), kTransferSliceMax});
     if (message.source && receives_.at(*message.source).done < message.done + size) break;
-    const auto buffer = transport_.lease();
+    const auto buffer = channels_.lease();
     if (!buffer) return buffer.error().code == Errc::would_block ? Result<>() : Failure(buffer.error());
     GOSSAMER_TRY(copy_slice(message, {buffer->bytes.address(), size, stream_.kind()}, true));
-    transport_.send(*buffer, {.round = message.tag, .count = message.size, .used = size, .bucket = bucket_},
-                    {&to, 1}, true);
+    channels_.send(*buffer, {.round = message.tag, .count = message.size, .used = size, .bucket = bucket_},
+                   {&to, 1}, true);
   }
   return {};
 }

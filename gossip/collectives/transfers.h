@@ -31,8 +31,8 @@ class Transfers {
   using Allocate = std::function<Buffers(std::size_t size)>;
 
   // `bucket` is the ID used in payload headers. All references must outlive this object.
-  Transfers(std::uint32_t bucket, const Clock& clock, Channels& transport, Stream& stream)
-      : bucket_(bucket), clock_(clock), transport_(transport), stream_(stream) {}
+  Transfers(std::uint32_t bucket, const Clock& clock, Channels& channels, Stream& stream)
+      : bucket_(bucket), clock_(clock), channels_(channels), stream_(stream) {}
 
   // Start a message to or from the incarnation that the transport knows. The buffers must stay valid while
   // waiting_for() lists the peer. With `source`, they are being filled by a receive() from that peer, and
@@ -91,7 +91,7 @@ class Transfers {
 
   std::uint32_t bucket_;
   const Clock& clock_;
-  Channels& transport_;
+  Channels& channels_;
   Stream& stream_;
   Messages sends_, receives_;
   std::map<PeerId, Tag> requested_;  // the latest request of each peer

@@ -1,11 +1,20 @@
-// Runs the rounds of one bucket. The topology selects the neighbours, the mixer encodes and decodes payloads,
-// and the transport carries them. Each chunk of the bucket passes through its phases
-// independently, so encoding, transfer and mixing are pipelined.
+// Runs the gossip rounds of one bucket, which is a contiguous range of a peer's model or gradient.
 //
-// Engine (engine.h) owns one BucketEngine per bucket, polls the shared transport and dispatches payloads. The
-// rules for rounds and views in engine.h apply to each bucket separately.
+// publish() opens a round. For each chunk of the bucket, the algorithm's Mixer then plans a *phase*: the
+// payloads to send, and those to await. This class sends the former through Channels, collects the latter,
+// and passes them to the mixer, which plans the next phase or produces the chunk's correction. Chunks advance
+// independently, so encoding, transfer and mixing are pipelined. The round closes when all chunks are done.
 //
-// Not thread-safe.
+// Everything but moving payloads is delegated:
+//
+//   ViewSchedule     who the neighbours of a round are
+//   SnapshotStore    the values that a round mixes, and the corrections that result
+//   CorrectionNorms  how large those corrections are
+//   AsyncRounds      when an asynchronous algorithm opens a round
+//   BackupWorkers    when a round stops waiting for stragglers
+//
+// Only Engine (engine.h) uses this class. It has one instance per bucket, polls the channels that they share,
+// and hands each its events. No method waits for the network. Not thread-safe.
 #pragma once
 
 #include <cstdint>
@@ -15,280 +24,185 @@
 #include <optional>
 #include <set>
 #include <span>
-#include <string>
 #include <vector>
 
 #include "base/clock.h"
 #include "base/memory.h"
 #include "base/result.h"
-#include "gossip/chunk_store.h"
-#include "gossip/engine.h"
+#include "gossip/async_rounds.h"
+#include "gossip/backup_workers.h"
+#include "gossip/correction_norms.h"
+#include "gossip/engine_setup.h"
 #include "gossip/inbox.h"
 #include "gossip/mixer.h"
-#include "gossip/scratch.h"
-#include "gossip/view.h"
-#include "kernels/buffer.h"
-#include "topologies/topology.h"
+#include "gossip/open_round.h"
+#include "gossip/snapshot_store.h"
+#include "gossip/view_schedule.h"
 #include "transports/channel.h"
 
 namespace gossamer {
 
 class BucketEngine {
  public:
-  // `bucket` is the ID used in payload headers and `size` the number of elements. All references must outlive
-  // this object.
+  // `bucket` is the ID used in payload headers and `size` the number of elements. All references except
+  // `setup` must outlive this object.
   BucketEngine(const EngineSetup& setup, std::uint32_t bucket, std::size_t size, const Clock& clock,
                const Topology& topology, Mixer& mixer, Channels& channels, Stream& stream,
                std::shared_ptr<ScratchPool> scratch);
+  BucketEngine(const BucketEngine&) = delete;
+  BucketEngine& operator=(const BucketEngine&) = delete;
 
-  Mixer& mixer() { return mixer_; }
   const MixerTraits& traits() const { return traits_; }
-
-  // See the Engine methods of the same names.
-  bool can_publish() const;
-  void resume(Round next_round);
-  void enter(const View& view, Round first_round);
-  void install(const View& view);
-  const View& view() const { return views_.back().view; }
-  bool routable() const { return views_.back().routable; }
-  std::vector<PeerId> neighbours() const;
-  bool needs_snapshot() const { return traits_.asynchronous && !published_; }
-  void offer(VectorView vector);
-  bool needs_exchange() const { return traits_.server && owed_ && open_.empty(); }
-  std::vector<VectorSegment> prepare_lookahead(VectorView vector, std::span<const MomentumRange> momentum);
-  bool can_predict() const { return momentum_.has_value(); }
-  void predict(VectorView vector, const Layout& layout, std::uint32_t* max_bits);
-  void publish(VectorView vector, double learning_rate);
-  std::size_t open_rounds() const { return open_.size(); }
-  void add_idle_memory(std::vector<std::span<float>>& blocks) const {
-    for (const Chunk& chunk : chunks_) chunk.store.add_idle_memory(blocks);
-  }
-  bool mixes_in_place() const { return !open_.empty() && open_.begin()->second.in_place; }
-  bool waits_for_device() const { return unreached_ != kNoMark; }
-  bool correction_ready() const { return correction_ready_; }
-  // Serializes the pending correction, if any.
-  void save_correction(Writer& to) const;
-  void load_correction(Reader& from);
-  void apply(VectorView vector);
-  void cancel();
-  std::vector<PeerId> waiting_for() const;
+  const ViewSchedule& views() const { return views_; }
+  SnapshotStore& snapshots() { return snapshots_; }
+  const CorrectionNorms& norms() const { return norms_; }
   const EngineStats& stats() const { return stats_; }
-  double squared_correction_norm() const;
-  double largest_correction() const { return largest_correction_; }
-  Round next_round() const { return next_round_; }
-  std::optional<Round> requested_round() const;
 
-  // Engine::step() calls these, in this order.
+  // --- For the trainer. The Engine methods of the same names state the preconditions. ---
+
+  // Sets the first round of a peer that has loaded a checkpoint.
+  void resume(Round next_round);
+  // Sets the first view and round of a peer that joins a run.
+  void enter(const View& view, Round first_round);
+  // Applies a membership change. Open rounds finish without the peers that it disconnects.
+  void install(const View& view);
+
+  // Whether publish() may be called. If not, earlier rounds have to make progress first.
+  bool can_publish() const;
+  // Opens the next round on `vector`, the bucket's values. An asynchronous peer may skip the exchange.
+  void publish(VectorView vector, double learning_rate);
+  // Applies the pending corrections to `vector`.
+  void apply(VectorView vector);
+  // Likewise, and returns a copy of the result, from which the next round predicts the model.
+  std::vector<VectorSegment> prepare_lookahead(VectorView vector, std::span<const MomentumRange> momentum);
+  // If a round is mixing the trainer's vector in place, abandons it. advance() then fails.
+  void cancel();
+
+  // Asynchronous algorithms: whether this peer has no model to reply with yet.
+  bool needs_snapshot() const { return async_ && !published_; }
+  // Gives it that model, without opening a round.
+  void offer(VectorView vector);
+  // Whether a parameter server lacks the last published model, and a round could now send it.
+  bool needs_exchange() const;
+
+  // --- For Engine::step(), which calls these in this order. All errors are fatal. ---
+
+  // Records that the connections to `peers` were lost.
   void lost(std::span<const PeerId> peers);
-  void listen();  // async only: opens channels for incoming requests
-  Result<> take(const Arrival& arrival);
+  // Asynchronous algorithms: lets all neighbours send to this peer.
+  void listen();
+  // Records that a neighbour is waiting for this peer to open a round.
   void take(const Request& request);
-  // Starts chunks while fewer than `window` are in flight, and subtracts those in flight from `window`.
+  // Takes ownership of a received payload. Fails with corrupt if no round can use it.
+  Result<> take(const Arrival& arrival);
+  // Sends and mixes whatever is ready. Starts chunks while fewer than `window` are in flight, and subtracts
+  // those in flight from `window`. Fails on a lost neighbour, a timeout, an invalid payload or a device
+  // error.
   Result<> advance(std::size_t& window);
-
   // Returns the senders that the oldest unfinished chunk is waiting for, but whose mailbox is full.
   std::vector<PeerId> blocked_senders() const;
+  // Makes room in that mailbox, by copying this bucket's payloads out of it.
   Result<> spill(PeerId sender) { return inbox_.spill(sender); }
 
-  // Adds the senders of the open rounds and of the next round.
-  void add_senders(std::set<PeerId>& senders) const;
-  Round oldest_round() const { return open_.empty() ? next_round_ : open_.begin()->first; }
+  // --- Progress ---
 
-  // The time at which advance() must run even if nothing arrives.
-  Time next_deadline() const;
+  Round next_round() const { return next_round_; }
+  // The oldest open round, or next_round() if none is open.
+  Round oldest_round() const { return open_.empty() ? next_round_ : open_.begin()->first; }
+  std::size_t open_rounds() const { return open_.size(); }
+  // The latest round that a neighbour needs and this peer has not opened.
+  std::optional<Round> requested_round() const;
+  // Whether an open round still accesses the trainer's vector.
+  bool mixes_in_place() const { return !open_.empty() && open_.begin()->second.in_place; }
+  // Whether the last advance() stopped at a kernel that had not finished.
+  bool waits_for_device() const { return unreached_ != kNoMark; }
   // Whether all replies to asynchronous requests have been sent.
   bool replies_sent() const { return replies_.empty(); }
+  // The peers that keep a round from closing, or the next one from opening.
+  std::vector<PeerId> waiting_for() const;
+  // Adds the senders of the open rounds and of the next round, which need mailboxes.
+  void add_senders(std::set<PeerId>& senders) const;
+  // The time at which advance() must run even if nothing arrives.
+  Time next_deadline() const;
 
  private:
-  // Time to wait for a payload before requesting it. The timeout quadruples after each request.
+  // Time to wait for a payload before requesting it. The interval quadruples after each request.
   static constexpr Duration kRequestAfter = std::chrono::milliseconds(10);
   static constexpr Duration kRequestAfterMax = std::chrono::minutes(1);
-  // An asynchronous round is overdue after this multiple of the usual time of a round.
-  static constexpr int kOverdueFactor = 4;
-  static constexpr Duration kFirstRoundTime = std::chrono::milliseconds(250);
-  // Each round that is set aside holds the chunks that its partner had credit for.
-  static constexpr std::size_t kMaxSetAside = 8;
   static constexpr Stream::Mark kNoMark = ~Stream::Mark{0};
 
-  struct Chunk {
-    std::size_t offset, size;
-    ChunkStore store;
-    Buffer<float> snapshot = {};       // async only: persists between rounds
-    Buffer<float> before_update = {};  // lookahead only: from prepare_lookahead() to publish()
-    double squared_norm = 0;           // of the last correction
-    double unapplied_norm = 0;         // bounds the norm of the corrections since the last apply()
-    bool norm_unread = false;          // the new value of `squared_norm` is in norms_
-    std::size_t fragment = 0;
-  };
-  struct Pending {  // a payload not yet sent to all of its receivers
-    Outgoing what;
-    std::optional<SendBuffer> buffer;  // set once the payload is encoded
-    PayloadHeader header;
-    Stream::Mark encoded = 0;
-  };
-  struct Consumed {  // a received payload that kernels may be reading until `mark`
+  // A received payload that kernels may be reading until the stream reaches `mark`.
+  struct Consumed {
     Inbox::Key key;
     Stream::Mark mark;
   };
-  // The progress of one chunk in one round.
-  struct Exchange {
-    // An exchange that starts by sending is `deferred` until the window has room, and `active` afterwards.
-    // One that starts by receiving is `passive`; its senders' windows limit it.
-    enum class State : std::uint8_t { deferred, active, passive, done };
-    State state = State::passive;
-    bool queued = false;  // is in OpenRound::queue
-    bool in_place = false;
-    RoundInfo info;
-    std::vector<Pending> sends;
-    std::vector<Await> awaits;
-    bool continues = false;              // see Plan
-    Buffer<float> snapshot;              // empty in async and in-place rounds
-    Buffer<float> staged;                // the snapshot in fp32, while a converted chunk is in flight
-    std::optional<Time> grace_deadline;  // backup workers: end of the wait for stragglers
-  };
-  struct OpenRound {
-    RoundInfo info;
-    std::vector<Neighbourhood> hops;
-    bool in_place = false;            // the current hops mix the trainer's vector
-    std::vector<Exchange> exchanges;  // by chunk
-    std::deque<Exchange*> queue;      // exchanges that may be able to progress, in FIFO order
-    std::size_t active = 0;           // number of active exchanges
-    std::size_t next_deferred = 0;    // no earlier exchange is deferred
-    std::size_t first_unfinished = 0;
-    Time opened;
-    std::set<PeerId> unaware;  // senders that learn of this round only through a request
-    Duration timeout = kRequestAfter;
-    Time request_due;
-    Time overdue;            // async: from then on, it may be set aside
-    bool set_aside = false;  // async: later rounds do not wait for it
-  };
-  struct ViewGraph {  // a view and the graph of its members
-    View view;
-    std::unique_ptr<Topology> reduced = {};   // set if some ranks are not members
-    std::unique_ptr<Topology> rerouted = {};  // set if some links are removed from that
-    bool routable = true;
-  };
-
-  void assign_fragments(std::size_t size);
-  void reserve();
 
   // Membership.
-  const Topology& graph(const ViewGraph& view) const {
-    return view.rerouted ? *view.rerouted : view.reduced ? *view.reduced : topology_;
-  }
-  ViewGraph with_graph(const View& view) const;
-  Neighbourhood next_edges(const ViewGraph& view, std::uint32_t hop) const;
-  bool view_ends() const;
   void next_view();
   void forget(PeerId peer);
-  static void drop_edges(PeerId peer, OpenRound& round);
-  bool drop_receiver(Exchange& exchange, PeerId peer);
+  bool drop_receiver(ChunkExchange& exchange, PeerId peer);
 
   // Rounds.
+  std::uint64_t vectors_published() const { return next_round_ + stats_.skipped; }
+  OpenRound& open_round(double learning_rate);
   void begin_hops(OpenRound& round, std::uint32_t first, VectorView vector);
-  bool has_delayed_hops_left(const OpenRound& round) const { return round.in_place && !in_place_; }
-  void take_snapshots(OpenRound& round, VectorView vector);
-  void begin(OpenRound& round, std::uint32_t index, VectorView vector);
-  static void set_plan(Exchange& exchange, Plan plan);
-  static void find_unaware_senders(OpenRound& round, const Exchange& exchange);
-  static void enqueue(OpenRound& round, Exchange& exchange);
-  Result<> advance(OpenRound& round, std::size_t window);
-  Result<> advance(OpenRound& round, Exchange& exchange);
-  Result<> encode(Exchange& exchange, Pending& pending);
-  Result<> send(Exchange& exchange);
-  Result<bool> receive(OpenRound& round, Exchange& exchange);
-  Result<> mix(Exchange& exchange, std::span<const Arrival> arrivals);
-  void collect_result(Exchange& exchange);
-  void collect_lent_snapshot(Exchange& exchange);
-  std::span<float> flat_snapshot(Exchange& exchange);
-  void update_snapshots(VectorView vector);
+  bool has_delayed_hops_left(const OpenRound& round) const;
+  Result<> advance_round(OpenRound& round, std::size_t window);
+  void send_requests(OpenRound& round);
+  Result<> close_round(const OpenRound& round);
+
+  // One chunk in one round.
+  void begin_exchange(OpenRound& round, std::uint32_t chunk);
+  Result<> advance_exchange(OpenRound& round, ChunkExchange& exchange);
+  void stage(ChunkExchange& exchange);
+  Result<> encode(ChunkExchange& exchange, UnsentPayload& payload);
+  Result<> send(ChunkExchange& exchange);
+  Result<bool> receive(OpenRound& round, ChunkExchange& exchange);
+  Result<> mix(ChunkExchange& exchange, std::span<const Arrival> arrivals);
+  void collect_result(ChunkExchange& exchange);
+  void collect_lent_snapshot(ChunkExchange& exchange);
+
+  // Exchanges that an asynchronous neighbour has started.
+  Result<> take_unsolicited(const Arrival& arrival);
   void serve_early_requests();
   Result<> serve_request(const Arrival& arrival);
-  static bool needs_request(const OpenRound& round);
-  void request(OpenRound& round);
-
-  // Lookahead.
-  std::vector<VectorSegment> segments_before_update();
-  void predict_snapshots(OpenRound& round, VectorView vector);
-
-  // Asynchronous rounds whose partner does not respond.
-  const OpenRound* current_round() const;
-  bool can_set_aside() const;
-  Neighbourhood edges_to_idle_neighbours() const;
-  void record_round_time(Duration time);
 
   // Work on a device.
   Result<bool> reached(Stream::Mark mark);
   Result<> release_consumed();
   void release_all_consumed();
-  Result<> read_norms(std::size_t first, std::size_t count);
+
+  // Errors.
+  Result<> check_progress(const OpenRound& round) const;
   Failure stream_error(const Error& error) const;
-
-  // Chunks that are not stored as an fp32 array.
-  bool needs_staging(const Exchange& exchange) const {
-    if (setup_.lends_snapshots) return false;
-    return exchange.in_place ? !vector_.is_flat() : chunks_[exchange.info.chunk].store.packed();
-  }
-  bool converts_on_device(VectorView vector) const {
-    return stream_.kind() != MemoryKind::host && !vector.is_flat() && setup_.fragments == 1;
-  }
-  bool stages_at_once() const;
-  void convert_snapshots(OpenRound& round, VectorView vector);
-  void convert_corrections(VectorView vector);
-  void stage(Exchange& exchange);
-  std::span<float> in_place_values(Exchange& exchange);
-  void write_back(Exchange& exchange, bool same_on_all_peers);
-  std::optional<std::uint64_t> rounding(const Chunk& chunk, std::uint64_t source) const;
-
-  // Backup workers.
-  bool skip_missing(OpenRound& round, Exchange& exchange, const std::vector<Await>& missing);
-  bool lag_limit_reached() const;
-  Result<> check_missing() const;
-
-  // Diagnostics.
-  static Inbox::Key key_of(const Exchange& exchange, const Await& await) {
-    return {exchange.info.round, exchange.info.chunk, await.phase, await.from};
-  }
-  std::set<PeerId> missing_senders(const OpenRound& round) const;
-  static std::set<PeerId> unserved_receivers(const OpenRound& round);
-  Result<> check(const OpenRound& round) const;
   Failure unexpected_payload(const Arrival& arrival) const;
 
-  EngineSetup setup_;
-  std::uint32_t bucket_;
+  const EngineSetup setup_;
+  const std::uint32_t bucket_;
   const Clock& clock_;
-  const Topology& topology_;
   Mixer& mixer_;
   const MixerTraits traits_;
-  const bool in_place_;  // for all hops
   Channels& channels_;
   Stream& stream_;
-  std::shared_ptr<ScratchPool> scratch_;
 
-  std::vector<Chunk> chunks_;
-  VectorView vector_;            // in place: the trainer's vector, while a round is open
-  std::deque<ViewGraph> views_;  // the front applies to the next round
-  bool published_ = false;       // publish() or offer() has been called
-  bool owed_ = false;            // the last publish() was skipped
-  std::optional<std::vector<MomentumRange>> momentum_;  // from prepare_lookahead() to predict()
-  bool correction_ready_ = false;
-  double largest_correction_ = 0;
-  Round next_round_ = 0;
-  std::size_t skips_ = 0;  // consecutive skipped exchanges
-  Duration usual_round_time_ = kFirstRoundTime;
-  std::map<Round, OpenRound> open_;
-  std::vector<std::size_t> slots_;  // free values of RoundInfo::slot
-  std::vector<Exchange> replies_;   // unsent replies to asynchronous requests
-  std::optional<Error> failed_;     // returned by every later advance()
-  std::deque<Consumed> consumed_;
-  Stream::Mark unreached_ = kNoMark;  // the first mark that the last advance() had to wait for
-  Buffer<double> norms_;              // RoundInfo::squared_norm of each chunk
+  ViewSchedule views_;
+  SnapshotStore snapshots_;
+  CorrectionNorms norms_;
+  std::optional<AsyncRounds> async_;  // set if the algorithm is asynchronous
+  BackupWorkers backup_workers_;
   Inbox inbox_;
-  std::set<Inbox::Key> missing_;    // late payloads of rounds that have already closed
-  std::optional<Round> requested_;  // the latest round that a peer has requested
-  std::vector<PeerId> requesters_;  // async: peers that may send requests
-  std::set<PeerId> gone_;
+
+  bool published_ = false;  // publish() or offer() has been called
+  Round next_round_ = 0;
+  OpenRounds open_;
+  std::vector<std::size_t> free_slots_;  // unused values of RoundInfo::slot
+  std::vector<ChunkExchange> replies_;   // unsent replies to asynchronous requests
+  std::optional<Round> requested_;       // the latest round that a peer has requested
+  std::deque<Consumed> consumed_;
+  Stream::Mark unreached_ = kNoMark;          // the first mark that the last advance() had to wait for
+  std::set<PeerId> gone_;                     // peers that were lost, or are not members
   std::map<PeerId, std::uint32_t> broke_in_;  // the latest view in which the link to a peer broke
+  std::optional<Error> failed_;               // returned by every later advance()
   EngineStats stats_;
 };
 

@@ -97,11 +97,11 @@ void Engine::install(const View& view) {
   }
 }
 
-const View& Engine::view() const { return engines_.front()->view(); }
+const View& Engine::view() const { return engines_.front()->views().latest(); }
 
-bool Engine::routable() const { return engines_.front()->routable(); }
+bool Engine::routable() const { return engines_.front()->views().routable(); }
 
-std::vector<PeerId> Engine::neighbours() const { return engines_.front()->neighbours(); }
+std::vector<PeerId> Engine::neighbours() const { return engines_.front()->views().neighbours(); }
 
 bool Engine::needs_snapshot() const { return std::ranges::all_of(engines_, &BucketEngine::needs_snapshot); }
 
@@ -118,10 +118,10 @@ std::vector<VectorSegment> Engine::prepare_lookahead(VectorView vector,
   return engines_.front()->prepare_lookahead(vector, momentum);
 }
 
-bool Engine::can_predict() const { return engines_.front()->can_predict(); }
+bool Engine::can_predict() const { return engines_.front()->snapshots().can_predict(); }
 
 void Engine::predict(VectorView vector, const Layout& layout, std::uint32_t* max_bits) {
-  engines_.front()->predict(vector, layout, max_bits);
+  engines_.front()->snapshots().predict(vector, layout, max_bits);
 }
 
 void Engine::publish(VectorView vector, double learning_rate) {
@@ -155,7 +155,7 @@ bool Engine::waits_for_device() const {
 
 bool Engine::correction_ready() const {
   return std::any_of(engines_.begin(), engines_.end(),
-                     [](const auto& engine) { return engine->correction_ready(); });
+                     [](const auto& engine) { return engine->snapshots().correction_ready(); });
 }
 
 void Engine::apply(VectorView vector) {
@@ -171,11 +171,11 @@ void Engine::cancel() {
 void Engine::apply(std::size_t bucket, VectorView range) { engines_[bucket]->apply(range); }
 
 void Engine::save_corrections(Writer& to) const {
-  for (const auto& engine : engines_) engine->save_correction(to);
+  for (const auto& engine : engines_) engine->snapshots().save_corrections(to);
 }
 
 void Engine::load_corrections(Reader& from) {
-  for (const auto& engine : engines_) engine->load_correction(from);
+  for (const auto& engine : engines_) engine->snapshots().load_corrections(from);
 }
 
 void Engine::average(AverageTask task) {
@@ -192,7 +192,7 @@ std::optional<Errc> Engine::average_status() const { return average_->outcome();
 
 std::vector<std::span<float>> Engine::idle_memory() const {
   std::vector<std::span<float>> blocks;
-  for (const auto& engine : engines_) engine->add_idle_memory(blocks);
+  for (const auto& engine : engines_) engine->snapshots().add_idle_memory(blocks);
   return blocks;
 }
 
@@ -293,7 +293,7 @@ std::vector<PeerId> Engine::waiting_for() const {
 
 EngineStats Engine::stats() const {
   EngineStats all = engines_.front()->stats();
-  double square = engines_.front()->squared_correction_norm();
+  double square = engines_.front()->norms().squared_norm();
   for (std::size_t bucket = 1; bucket < engines_.size(); ++bucket) {
     const EngineStats& one = engines_[bucket]->stats();
     all.rounds = std::min(all.rounds, one.rounds);
@@ -302,7 +302,7 @@ EngineStats Engine::stats() const {
     all.dropped += one.dropped;
     all.payloads_sent += one.payloads_sent;
     all.payloads_received += one.payloads_received;
-    square += engines_[bucket]->squared_correction_norm();
+    square += engines_[bucket]->norms().squared_norm();
     for (const auto& [peer, round] : one.last_from) {
       const auto [last, inserted] = all.last_from.emplace(peer, round);
       if (!inserted) last->second = std::min(last->second, round);
@@ -318,7 +318,7 @@ EngineStats Engine::stats() const {
 
 double Engine::largest_correction() const {
   double largest = 0;
-  for (const auto& engine : engines_) largest = std::max(largest, engine->largest_correction());
+  for (const auto& engine : engines_) largest = std::max(largest, engine->norms().largest());
   return largest;
 }
 

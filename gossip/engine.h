@@ -1,49 +1,48 @@
-// Runs the exchange rounds of one peer. Publishing a vector (a model or a gradient) opens a round. The peer
-// exchanges payloads with that round's neighbours, and the result is a correction that the trainer applies.
+// Runs the gossip rounds of one peer.
 //
-// The engine owns no thread and never blocks. step() does a bounded amount of work, and is called by a driver
-// in production and by the event queue in the simulator.
+// The trainer *publishes* a vector, which is its model or its gradient. That opens a *round*, in which the
+// peer exchanges payloads with its neighbours in the Topology. The algorithm's Mixer turns them into a
+// *correction*, which the trainer then applies to its vector:
 //
-// Synchronization. A round closes when all payloads that the mixer expects have arrived. A `sync` trainer
-// waits for that. With `stale: s`, up to s older rounds may be open when the trainer publishes. An `async`
-// trainer waits only after EngineSetup::max_skips consecutive skipped exchanges, and only if the network is
-// the cause or it has no other neighbour. A round that takes far longer than the last ones is set aside
-// instead. It stays open, so that a late reply is still applied, and later rounds avoid its partner.
+//   engine.publish(model, learning_rate);
+//   while (engine.open_rounds() > 0) GOSSAMER_TRY(engine.step());
+//   engine.apply(model);
 //
-// Backup workers. A round may close without its slowest payloads, which are dropped on arrival. Their senders
-// may lag by at most EngineSetup::max_lag rounds.
+// If the trainer waits like this (EngineSetup::trainer_waits), the round mixes its vector *in place*.
+// Otherwise the round is *delayed*: it works on a copy, the *snapshot*, while training continues.
 //
-// Buckets. The vector may be split into buckets, in the same way on all peers. Each bucket has its own mixer
-// and rounds, and all share the transport. A round is closed when it is closed for every bucket.
+// The work is divided as follows, in the same way on all peers:
 //
-// Chunks. A bucket is streamed in the chunks that its mixer reports (chunked_mixer.h). Chunks start in a
-// fixed order, oldest round first, and at most EngineSetup::max_active_chunks are in flight, so transport
-// buffers and temporaries do not grow with the vector. A chunk is mixed either completely or not at all.
+//   - A *bucket* is a range of the vector with its own mixer. It can be published as soon as the backward
+//     pass has produced it. A round is closed when it is closed for every bucket.
+//   - A *chunk* is the part of a bucket that travels in one payload. Only EngineSetup::max_active_chunks are
+//     in flight, oldest round first, so buffers do not grow with the vector. A chunk is mixed either
+//     completely or not at all.
+//   - A *hop* is one exchange on one graph of the topology. A round has MixerTraits::hops of them. The first
+//     EngineSetup::blocking_hops mix in place, and the others start from a snapshot of that result.
 //
-// Hops. A round consists of MixerTraits::hops exchanges. The first EngineSetup::blocking_hops of them mix the
-// trainer's vector in place. The others start from a snapshot of the result, while training continues.
+// Synchronization. A round closes when all payloads that the mixer expects have arrived, or all but the
+// slowest few (backup_workers.h). Up to EngineSetup::max_open_rounds may be open at once. Peers of an
+// asynchronous algorithm do not share rounds (async_rounds.h). They reply to their neighbours at any time,
+// with the last published vector plus all pending corrections.
 //
-// Devices. The engine polls a GPU for encoded payloads and for free receive buffers, and waits for it once
-// per round to read the norms. Mixers that make only deferred codec calls (kernels/compressor.h) add no
-// waits.
+// Membership. A *view* lists the members and their broken links from some round on, and install() applies a
+// new one. Earlier rounds finish without the members that left and without the links that broke, and the
+// view's first round starts after they have closed.
 //
-// Segments. A vector that is not one fp32 array is converted chunk by chunk. This requires mixers whose
-// begin() only records the snapshot and can be repeated, or asynchronous ones. 16-bit weights are rounded
-// stochastically.
+// Memory. Vectors are in the memory of the Stream. The engine polls a GPU for encoded payloads and for free
+// receive buffers, and waits for it once per round to read the norms of the corrections. A vector that is
+// not one fp32 array is converted chunk by chunk (snapshot_store.h). This requires an asynchronous mixer, or
+// one whose begin() only records the snapshot and can be repeated.
 //
-// Views. install() applies a membership change. Earlier rounds finish without the members that left and
-// without the links that broke, and the view's first round starts after they have closed.
+// The engine also drives exact averages and bulk transfers, because they share its Channels.
 //
-// The snapshot is the last published vector plus all pending corrections. An asynchronous peer replies with
-// its snapshot, so it cannot reply before its first publish().
-//
-// Not thread-safe; runtime/session/data_plane/engine_driver.h serializes access.
+// Threading. The engine owns no thread and never waits for the network: step() does a bounded amount of work.
+// It is not thread-safe. In production, EngineDriver (runtime/session/data_plane/engine_driver.h) calls
+// step() and serializes access, and in the simulator the event queue does.
 #pragma once
 
 #include <cstdint>
-#include <functional>
-#include <limits>
-#include <map>
 #include <memory>
 #include <optional>
 #include <span>
@@ -53,6 +52,7 @@
 #include "base/result.h"
 #include "base/vector_view.h"
 #include "gossip/collectives/pipelined_all_reduce.h"
+#include "gossip/engine_setup.h"
 #include "gossip/mixer.h"
 #include "gossip/update/lookahead.h"
 #include "gossip/view.h"
@@ -63,48 +63,6 @@ namespace gossamer {
 
 class BucketEngine;
 class Transfers;
-
-struct EngineSetup {
-  PeerId self = 0;
-  std::size_t peers = 0;
-  std::size_t vector_size = 0;      // elements
-  std::size_t max_open_rounds = 1;  // must match MixerSetup::max_open_rounds
-  // Async: how many consecutive publish() calls may skip their exchange because the previous one is open.
-  std::size_t max_skips = 8;
-  // Number of payloads that may be missing when a phase completes. At least one must arrive.
-  std::size_t backup_workers = 0;
-  std::size_t max_lag = 0;  // maximum age of a missing payload, in rounds
-  // The trainer does not access the vector between publish() and apply(). Unless rounds overlap or are
-  // asynchronous, step() then mixes the vector in place, without a snapshot.
-  bool trainer_waits = false;
-  // Otherwise, the trainer waits only for this many hops; see mixes_in_place(). Requires a mixer with more
-  // hops and rounds that do not overlap each other.
-  std::uint32_t blocking_hops = 0;
-  std::size_t max_active_chunks = std::numeric_limits<std::size_t>::max();  // over all buckets and rounds
-  // The mixers turn each snapshot into its correction (RoundInfo::lent_snapshot), so a chunk needs no fp32
-  // temporary. Requires wholly delayed rounds that do not overlap each other.
-  bool lends_snapshots = false;
-  // Round r exchanges only the chunks that start in part r % fragments of their bucket, on the graph of round
-  // r / fragments. Values above 1 require synchronous rounds that do not overlap each other.
-  std::size_t fragments = 1;
-  // Submit only enough payloads to keep the network busy, and send the lowest waiting bucket next.
-  bool prioritize_first_buckets = false;
-  Duration round_timeout = std::chrono::seconds(60);
-  bool elastic = false;  // a lost peer is not an error; rounds wait for the next view
-  // Optional. Runs at the start of step(), so an error prevents published vectors from being sent.
-  std::function<Result<>()> before_step = {};
-};
-
-struct EngineStats {
-  Round rounds = 0;                 // closed by every bucket
-  Round cut_short = 0;              // rounds during which a neighbour left
-  Round skipped = 0;                // async: exchanges skipped because the previous one was open
-  std::uint64_t dropped = 0;        // payloads that arrived after their round had closed
-  double correction_norm = 0;       // 2-norm of the last correction of the whole vector
-  std::uint64_t payloads_sent = 0;  // summed over all buckets
-  std::uint64_t payloads_received = 0;
-  std::map<PeerId, Round> last_from;  // latest round received from each sender
-};
 
 // A contiguous range of the vector that is exchanged independently.
 struct EngineBucket {
@@ -138,7 +96,7 @@ class Engine {
 
   // Whether publish() may be called without exceeding `max_open_rounds`, `max_lag` or `max_skips`.
   bool can_publish() const;
-  // While held, the engine starts no round.
+  // While the engine is held, can_publish() is false. This keeps the next round fixed during a view change.
   void hold(bool held) { held_ = held; }
   bool held() const { return held_; }
 
@@ -155,6 +113,7 @@ class Engine {
   // new members before the next step(). REQUIRES: view numbers increase, view.first_round >= next_round(),
   // and no round is partially published.
   void install(const View& view);
+  // The latest installed view, whose first round may not have started yet.
   const View& view() const;
   // Whether the algorithm and the collectives can do without the broken links of view(). If not, rounds just
   // omit those edges, and a member has to leave.
@@ -178,8 +137,9 @@ class Engine {
   std::vector<VectorSegment> prepare_lookahead(VectorView vector, std::span<const MomentumRange> momentum);
   // Whether such a copy exists.
   bool can_predict() const;
-  // Optional, just before publish(). Makes its prediction, and in the same pass raises max_bits[i] for tensor
-  // i of `vector`, as update_max_magnitudes() does. REQUIRES: can_predict().
+  // Computes the prediction from the updated `vector`, which publish() would otherwise do. Calling it first
+  // saves the caller a pass over the weights: it also raises max_bits[i] to the bit pattern of the largest
+  // magnitude in tensor i of `layout`, as update_max_magnitudes() does. REQUIRES: can_predict().
   void predict(VectorView vector, const Layout& layout, std::uint32_t* max_bits);
 
   // Opens the next round with a snapshot of `vector`. If an asynchronous exchange is still open, only updates
@@ -200,15 +160,15 @@ class Engine {
   // Applies all pending corrections: vector = a * vector + add. If the engine mixes in place, this only
   // acknowledges the round, and `vector` must be the published one.
   void apply(VectorView vector);
+  // Applies the corrections of one bucket whose rounds have closed.
+  void apply(std::size_t bucket, VectorView range);
+  // Save and restore the pending corrections. Malformed input makes the reader fail.
+  void save_corrections(Writer& to) const;
+  void load_corrections(Reader& from);
 
   // Stops accessing a vector that is being mixed in place, after the trainer has stopped waiting for the
   // round. If there is such a round, step() fails from then on. Also aborts an average().
   void cancel();
-  // Applies the corrections of one bucket whose rounds have closed.
-  void apply(std::size_t bucket, VectorView range);
-  // Saves and restores pending corrections.
-  void save_corrections(Writer& to) const;
-  void load_corrections(Reader& from);
 
   // Starts averaging a vector over all members of view(); step() makes progress. The members' tasks may
   // differ only in their memory. The result is bitwise identical on all members.
@@ -225,7 +185,7 @@ class Engine {
   // member was lost or the view changed (retry in the next view). A failure may affect only some members, so
   // they must agree on the status before using the result.
   std::optional<Errc> average_status() const;
-  // For an average whose vector is still being written; see AverageTask::incomplete.
+  // For an average whose vector is still being written; see AverageTask::speculative.
   PipelinedAllReduce& current_average() const { return *average_; }
   // The memory of the snapshots, which the caller may use until the next publish() or set_buckets().
   // REQUIRES: EngineSetup::fragments is 1.
@@ -236,14 +196,15 @@ class Engine {
   // Whether the caller is waiting for an average or a transfer.
   bool in_collective() const;
 
-  // Makes progress on the transport, rounds and average. Errors are fatal: a lost neighbour, a timeout or a
-  // protocol violation.
+  // Makes progress on the channels, rounds, average and transfers. All errors are fatal: a lost neighbour
+  // (peer_gone), a round that takes too long (timed_out), a protocol violation (corrupt or version), a
+  // failure of the codec or the device, or a lack of memory.
   Result<> step();
 
   // The time at which step() must be called even if nothing arrives.
   Time next_deadline() const;
 
-  // Whether step() should be called again soon, because it is waiting for a GPU, which signals no descriptor.
+  // Whether step() should be called again soon, because it is waiting for a GPU, which has to be polled.
   bool waits_for_device() const;
 
   // Whether all outgoing payloads have been delivered.

@@ -45,7 +45,7 @@ class Dpsgd final : public Mixer {
   std::size_t payload_capacity() const override { return setup_.compressor->capacity(*setup_.layout); }
 
   Plan begin(Stream&, const RoundInfo& info, std::span<const float> snapshot) override {
-    OpenRound& round = rounds_[info.slot];
+    RoundState& round = rounds_[info.slot];
     round.snapshot = round.model = snapshot;
     round.hop = 0;
     return plan(info);
@@ -53,7 +53,7 @@ class Dpsgd final : public Mixer {
 
   Result<Encoded> encode(Stream& stream, const RoundInfo& info, const Outgoing& what,
                          std::span<std::byte> out) override {
-    OpenRound& round = rounds_[info.slot];
+    RoundState& round = rounds_[info.slot];
     const Compressor& codec = *setup_.compressor;
     const std::uint64_t dither = mix_seed(mix_seed(setup_.seed, info.round), what.phase);
     GOSSAMER_TRY_ASSIGN(
@@ -65,14 +65,14 @@ class Dpsgd final : public Mixer {
   }
 
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
-    OpenRound& round = rounds_[info.slot];
+    RoundState& round = rounds_[info.slot];
     const bool is_last = is_last_hop(info, round.hop);
     return mix_hop(stream, info, arrivals, is_last ? round.snapshot : std::span<const float>(),
                    round.mixed.span());
   }
 
   std::optional<Affine> result(Stream& stream, const RoundInfo& info, std::span<float> add) override {
-    OpenRound& round = rounds_[info.slot];
+    RoundState& round = rounds_[info.slot];
     if (round.mixed.acquired())
       copy(stream, round.mixed.span(), add);
     else
@@ -88,7 +88,7 @@ class Dpsgd final : public Mixer {
   }
 
  private:
-  struct OpenRound {
+  struct RoundState {
     Scratch own;    // a copy of the payload that this peer has sent in the current hop
     Scratch mixed;  // unless mixing in place: the model between hops, and finally the correction
     std::span<const float> snapshot = {}, model = {};
@@ -112,7 +112,7 @@ class Dpsgd final : public Mixer {
   // out = (model - origin) + the correction of this hop. Returns the plan of the next hop.
   Result<Plan> mix_hop(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals,
                        std::span<const float> origin, std::span<float> out) {
-    OpenRound& round = rounds_[info.slot];
+    RoundState& round = rounds_[info.slot];
     std::vector<MixedPayload> payloads;
     for (const Arrival& arrival : arrivals) {
       GOSSAMER_TRY(check_payload(arrival, setup_.compressor->codec(), setup_.layout->size()));
@@ -139,8 +139,8 @@ class Dpsgd final : public Mixer {
 
   const MixerSetup setup_;
   const std::uint32_t hops_ = hops_of(setup_);
-  const double damping_;           // 1 unless rounds overlap
-  std::vector<OpenRound> rounds_;  // by RoundInfo::slot
+  const double damping_;            // 1 unless rounds overlap
+  std::vector<RoundState> rounds_;  // by RoundInfo::slot
 };
 
 Result<std::unique_ptr<Mixer>> make_dpsgd(const MixerSetup& setup) { return std::make_unique<Dpsgd>(setup); }

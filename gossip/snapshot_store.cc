@@ -1,0 +1,317 @@
+#include "gossip/snapshot_store.h"
+
+#include <algorithm>
+#include <utility>
+
+#include "base/check.h"
+#include "base/random.h"
+#include "kernels/convert.h"
+#include "kernels/vector.h"
+
+namespace gossamer {
+namespace {
+
+// Appends `part` to the vector that `segments` form.
+void append_segments(VectorView part, std::vector<VectorSegment>& segments) {
+  const std::size_t start = segments.empty() ? 0 : VectorView(segments).size();
+  part.for_each_segment([&](VectorSegment segment) {
+    segment.offset += start;
+    segments.push_back(segment);
+  });
+}
+
+// Splits the vector at the boundaries of all tensors and of all ranges of `momentum`. Elements outside those
+// ranges get a momentum of 0. `max_bits` is null or has one element per tensor.
+std::vector<ExtrapolatedRange> ranges_to_predict(const Layout& layout,
+                                                 std::span<const MomentumRange> momentum,
+                                                 std::uint32_t* max_bits) {
+  std::vector<ExtrapolatedRange> ranges;
+  auto next = momentum.begin();
+  for (const Tensor& tensor : layout.tensors()) {
+    const std::size_t tensor_end = tensor.offset + tensor.count;
+    for (std::size_t at = tensor.offset; at < tensor_end; at += ranges.back().count) {
+      while (next != momentum.end() && next->offset + next->count <= at) ++next;
+      if (next == momentum.end()) {
+        ranges.push_back({at, tensor_end - at, 0, max_bits});
+      } else if (at < next->offset) {
+        ranges.push_back({at, std::min(tensor_end, next->offset) - at, 0, max_bits});
+      } else {
+        const std::size_t end = std::min(tensor_end, next->offset + next->count);
+        ranges.push_back({at, end - at, next->momentum, max_bits});
+      }
+    }
+    if (max_bits) ++max_bits;
+  }
+  return ranges;
+}
+
+}  // namespace
+
+SnapshotStore::SnapshotStore(const EngineSetup& setup, const MixerTraits& traits, std::uint32_t bucket,
+                             std::size_t size, std::span<const Bucket> chunks, Stream& stream,
+                             std::shared_ptr<ScratchPool> scratch)
+    : setup_(setup),
+      traits_(traits),
+      bucket_(bucket),
+      always_in_place_(setup.trainer_waits && setup.max_open_rounds == 1 && !traits.asynchronous),
+      stream_(stream),
+      scratch_(std::move(scratch)) {
+  const bool wholly_delayed = !always_in_place_ && !traits.asynchronous && setup.blocking_hops == 0;
+  GOSSAMER_CHECK(!setup.lends_snapshots || (wholly_delayed && setup.max_open_rounds == 1),
+                 "only wholly delayed rounds can lend their snapshots");
+  for (const auto& [offset, layout] : chunks) {
+    // An asynchronous peer adds up many corrections, which needs fp32.
+    const Layout stored = traits.asynchronous ? Layout::flat(layout.size()) : layout;
+    chunks_.push_back({offset, layout.size(), {stream, stored, scratch_}});
+  }
+  if (chunks_.empty()) chunks_.push_back({0, size, {stream, Layout::flat(size), scratch_}});
+  if (setup.fragments > 1) assign_fragments(size);
+  reserve();
+}
+
+// Only one fragment is in flight at a time, so the k-th chunks of all fragments share their snapshot memory.
+void SnapshotStore::assign_fragments(std::size_t size) {
+  std::vector<ChunkStore*> stores;
+  std::vector<std::size_t> counts(setup_.fragments);
+  for (Chunk& chunk : chunks_) {
+    chunk.fragment = chunk.offset * setup_.fragments / size;
+    const std::size_t k = counts[chunk.fragment]++;
+    if (k < stores.size())
+      chunk.store.share_memory(*stores[k]);
+    else
+      stores.push_back(&chunk.store);
+  }
+}
+
+// Allocates the snapshots, and the temporary that receives a mixer's result, so that rounds need not.
+void SnapshotStore::reserve() {
+  const bool needs_temporary = !setup_.lends_snapshots && !(always_in_place_ && traits_.mixes_in_one_pass);
+  for (Chunk& chunk : chunks_) {
+    if (traits_.asynchronous) chunk.permanent = Buffer<float>(&stream_, chunk.size);
+    if (!always_in_place_) chunk.store.reserve(setup_.max_open_rounds);
+    if (needs_temporary) scratch_->put(scratch_->take(&stream_, chunk.size));
+  }
+}
+
+void SnapshotStore::add_idle_memory(std::vector<std::span<float>>& blocks) const {
+  for (const Chunk& chunk : chunks_) chunk.store.add_idle_memory(blocks);
+}
+
+void SnapshotStore::take(OpenRound& round, VectorView vector) {
+  if (chunks_.front().before_update.size() > 0) return take_predictions(round, vector);
+  if (converts_on_device(vector)) return take_in_one_launch(round, vector);
+  for (std::size_t index = 0; index < chunks_.size(); ++index) {
+    if (!takes_part(index, round.info.round)) continue;
+    Chunk& chunk = chunks_[index];
+    round.exchanges[index].snapshot = chunk.store.snapshot(chunk.range_of(vector));
+  }
+}
+
+// Turns the copies of prepare_lookahead() into the snapshots of the round.
+void SnapshotStore::take_predictions(OpenRound& round, VectorView vector) {
+  if (can_predict()) predict(vector, Layout::flat(vector.size()), nullptr);
+  // One kernel launch unpacks all chunks that can be staged now.
+  std::vector<VectorSegment> packed;
+  std::vector<VectorSegment> staged;
+  for (std::size_t index = 0; index < chunks_.size(); ++index) {
+    Chunk& chunk = chunks_[index];
+    ChunkExchange& exchange = round.exchanges[index];
+    exchange.snapshot = std::exchange(chunk.before_update, {});
+    if (!converts_on_device(vector) || !stages_at_once() || !chunk.store.packed()) continue;
+    exchange.staged = scratch_->take(&stream_, chunk.size);
+    append_segments(chunk.store.view(exchange.snapshot), packed);
+    append_segments(exchange.staged.span().first(chunk.size), staged);
+  }
+  if (!staged.empty()) update_view(stream_, 0, VectorView(packed), VectorView(staged));
+}
+
+// If all chunks will be in flight at once, those with bf16 tensors are staged directly, without a snapshot.
+void SnapshotStore::take_in_one_launch(OpenRound& round, VectorView vector) {
+  std::vector<VectorSegment> copies;
+  for (std::size_t index = 0; index < chunks_.size(); ++index) {
+    Chunk& chunk = chunks_[index];
+    ChunkExchange& exchange = round.exchanges[index];
+    if (stages_at_once() && chunk.store.packed()) {
+      exchange.staged = scratch_->take(&stream_, chunk.size);
+      append_segments(exchange.staged.span().first(chunk.size), copies);
+    } else {
+      exchange.snapshot = chunk.store.allocate();
+      append_segments(chunk.store.view(exchange.snapshot), copies);
+    }
+  }
+  if (!copies.empty()) update_view(stream_, 0, vector, VectorView(copies));
+}
+
+void SnapshotStore::refresh(VectorView vector) {
+  for (Chunk& chunk : chunks_) read_view(stream_, chunk.range_of(vector), chunk.permanent.span());
+}
+
+// Whether one kernel launch should convert all chunks of `vector`, instead of one launch for each.
+bool SnapshotStore::converts_on_device(VectorView vector) const {
+  return stream_.kind() != MemoryKind::host && !vector.is_flat() && setup_.fragments == 1;
+}
+
+// Whether all chunks of a round are in flight at once, so that staging them together needs no more memory.
+bool SnapshotStore::stages_at_once() const {
+  if (setup_.lends_snapshots || setup_.max_open_rounds != 1) return false;
+  const bool is_only_bucket = chunks_.back().offset + chunks_.back().size == setup_.vector_size;
+  return is_only_bucket && chunks_.size() <= setup_.max_active_chunks;
+}
+
+bool SnapshotStore::needs_staging(const ChunkExchange& exchange) const {
+  if (setup_.lends_snapshots) return false;
+  if (exchange.in_place) return !borrowed_.is_flat();
+  return chunks_[exchange.info.chunk].store.packed();
+}
+
+std::span<const float> SnapshotStore::initial_values(ChunkExchange& exchange, Scratch& placeholder) {
+  const Chunk& chunk = chunks_[exchange.info.chunk];
+  if (traits_.asynchronous) return chunk.permanent.span();
+  if (exchange.staged.size() > 0) return exchange.staged.span().first(chunk.size);
+  if (needs_staging(exchange)) return placeholder.span();
+  if (exchange.in_place) return chunk.range_of(borrowed_).flat();
+  return flat_snapshot(exchange);
+}
+
+std::optional<std::span<const float>> SnapshotStore::stage(ChunkExchange& exchange) {
+  if (!needs_staging(exchange) || exchange.staged.size() > 0) return std::nullopt;
+  Chunk& chunk = chunks_[exchange.info.chunk];
+  exchange.staged = scratch_->take(&stream_, chunk.size);
+  const std::span<float> values = exchange.staged.span().first(chunk.size);
+  if (exchange.in_place)
+    read_view(stream_, chunk.range_of(borrowed_), values);
+  else
+    chunk.store.unpack(exchange.snapshot, values);
+  return values;
+}
+
+VectorView SnapshotStore::stored_snapshot(ChunkExchange& exchange) {
+  return chunks_[exchange.info.chunk].store.view(exchange.snapshot);
+}
+
+std::span<float> SnapshotStore::flat_snapshot(ChunkExchange& exchange) {
+  const Chunk& chunk = chunks_[exchange.info.chunk];
+  return exchange.snapshot.span().first(chunk.store.packed() ? 0 : chunk.size);
+}
+
+std::span<float> SnapshotStore::in_place_values(ChunkExchange& exchange) {
+  const Chunk& chunk = chunks_[exchange.info.chunk];
+  if (needs_staging(exchange)) return exchange.staged.span().first(chunk.size);
+  return chunk.range_of(borrowed_).flat();
+}
+
+void SnapshotStore::write_back(ChunkExchange& exchange, bool same_on_all_peers, std::uint64_t published) {
+  if (!needs_staging(exchange)) return;
+  // Peers normally use independent random bits, so that their rounding errors average out.
+  std::uint64_t source = setup_.self;
+  if (same_on_all_peers) {
+    source = setup_.peers;
+  } else if (!always_in_place_) {
+    // Delayed hops follow, after which apply() rounds the same weights. It must not get the same bits.
+    source = setup_.peers + 1 + setup_.self;
+  }
+  const Chunk& chunk = chunks_[exchange.info.chunk];
+  write_view(stream_, in_place_values(exchange), chunk.range_of(borrowed_),
+             rounding_seed(chunk, source, published));
+  scratch_->put(std::move(exchange.staged));
+}
+
+// Gradients get no seed, and are rounded to nearest. For weights, that would discard every correction below
+// half the distance between two 16-bit values. Each `source` selects independent random bits.
+std::optional<std::uint64_t> SnapshotStore::rounding_seed(const Chunk& chunk, std::uint64_t source,
+                                                          std::uint64_t published) const {
+  if (traits_.exchanges == Exchanges::gradient) return std::nullopt;
+  return mix_seed(mix_seed(published, source), bucket_) + chunk.offset;
+}
+
+void SnapshotStore::release(ChunkExchange& exchange) {
+  chunks_[exchange.info.chunk].store.recycle(std::move(exchange.snapshot));
+}
+
+void SnapshotStore::store_correction(ChunkExchange& exchange, double a, std::span<float> add) {
+  Chunk& chunk = chunks_[exchange.info.chunk];
+  scratch_->put(std::move(exchange.staged));
+  if (traits_.asynchronous) affine_apply(stream_, a, add, chunk.permanent.span());
+  chunk.store.accumulate(a, add);
+  correction_ready_ = true;
+}
+
+void SnapshotStore::store_snapshot_as_correction(ChunkExchange& exchange, double a) {
+  chunks_[exchange.info.chunk].store.set_correction(a, std::move(exchange.snapshot));
+  correction_ready_ = true;
+}
+
+void SnapshotStore::round_closed() {
+  if (always_in_place_) correction_ready_ = true;
+}
+
+void SnapshotStore::apply(VectorView vector, std::uint64_t published) {
+  if (!correction_ready_) return;
+  correction_ready_ = false;
+  GOSSAMER_CHECK(!always_in_place_ || vector == borrowed_, "apply() requires the published vector");
+  if (converts_on_device(vector)) apply_in_one_launch(vector, published);
+  for (Chunk& chunk : chunks_)
+    chunk.store.apply(chunk.range_of(vector), rounding_seed(chunk, setup_.self, published));
+}
+
+// Does nothing unless all chunks have a pending correction with the same factor.
+void SnapshotStore::apply_in_one_launch(VectorView vector, std::uint64_t published) {
+  const double factor = chunks_.front().store.factor();
+  std::vector<VectorSegment> corrections;
+  for (Chunk& chunk : chunks_) {
+    if (!chunk.store.pending() || chunk.store.factor() != factor) return;
+    append_segments(chunk.store.correction(), corrections);
+  }
+  update_view(stream_, static_cast<float>(factor), VectorView(corrections), vector,
+              rounding_seed(chunks_.front(), setup_.self, published));
+  for (Chunk& chunk : chunks_) chunk.store.recycle(chunk.store.take_correction());
+}
+
+void SnapshotStore::save_corrections(Writer& to) const {
+  for (const Chunk& chunk : chunks_) chunk.store.save(to);
+}
+
+void SnapshotStore::load_corrections(Reader& from) {
+  for (Chunk& chunk : chunks_) chunk.store.load(from);
+  correction_ready_ = std::ranges::any_of(chunks_, [](const Chunk& chunk) { return chunk.store.pending(); });
+}
+
+std::vector<VectorSegment> SnapshotStore::prepare_lookahead(VectorView vector,
+                                                            std::span<const MomentumRange> momentum,
+                                                            std::uint64_t published) {
+  GOSSAMER_CHECK(
+      !always_in_place_ && !traits_.asynchronous && setup_.blocking_hops == 0 && setup_.fragments == 1,
+      "lookahead requires rounds that are wholly delayed");
+  // Usually every chunk has an additive correction. A single pass then adds it to the vector and overwrites
+  // it with the copy, and apply() finds nothing left to add.
+  const bool in_one_pass = std::ranges::all_of(
+      chunks_, [](const Chunk& chunk) { return chunk.store.pending() && chunk.store.factor() == 1; });
+  if (in_one_pass)
+    for (Chunk& chunk : chunks_) chunk.before_update = chunk.store.take_correction();
+  apply(vector, published);
+
+  for (Chunk& chunk : chunks_)
+    if (chunk.before_update.size() == 0) chunk.before_update = chunk.store.allocate();
+  std::vector<VectorSegment> copy = segments_before_update();
+  if (in_one_pass)
+    add_and_copy(stream_, vector, VectorView(copy), *rounding_seed(chunks_.front(), setup_.self, published));
+  else
+    copy_view(stream_, vector, VectorView(copy));
+  momentum_.emplace(momentum.begin(), momentum.end());
+  return copy;
+}
+
+void SnapshotStore::predict(VectorView vector, const Layout& layout, std::uint32_t* max_bits) {
+  GOSSAMER_CHECK(can_predict(), "predict() must follow prepare_lookahead()");
+  const std::vector<VectorSegment> segments = segments_before_update();
+  extrapolate(stream_, ranges_to_predict(layout, *momentum_, max_bits), vector, VectorView(segments));
+  momentum_.reset();
+}
+
+std::vector<VectorSegment> SnapshotStore::segments_before_update() {
+  std::vector<VectorSegment> segments;
+  for (Chunk& chunk : chunks_) append_segments(chunk.store.view(chunk.before_update), segments);
+  return segments;
+}
+
+}  // namespace gossamer

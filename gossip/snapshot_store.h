@@ -1,0 +1,163 @@
+// Provides the values that the rounds of one bucket mix, and returns their results to the trainer's vector.
+//
+// A round gets its values in one of three ways:
+//
+//   - In place: The trainer waits, so the round reads and writes its vector directly.
+//       borrow() -> in_place_values() -> write_back()
+//   - Delayed: The trainer continues, so the round works on a copy, the *snapshot*. Its result is stored as a
+//     *correction*, vector = a * vector + add, until the trainer is ready for it.
+//       take() -> store_correction() -> apply()
+//   - Asynchronous: One permanent snapshot serves all rounds and replies. It follows every published vector
+//     and every correction.
+//       refresh() -> store_correction() -> apply()
+//
+// Mixers need fp32 arrays, but the vector may consist of separate or 16-bit tensors, and snapshots of bf16
+// tensors are bf16. *Staging* converts such a chunk into an fp32 temporary when the mixer first needs it, so
+// only the chunks in flight take extra memory. Weights are written back to 16 bits with stochastic rounding.
+// It is seeded by the argument `published`, which is the number of vectors that have been published so far.
+//
+// All vectors are in the stream's memory and have the size of the bucket. Not thread-safe.
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+#include <memory>
+#include <optional>
+#include <span>
+#include <vector>
+
+#include "base/layout.h"
+#include "base/serial.h"
+#include "base/vector_view.h"
+#include "gossip/chunk_store.h"
+#include "gossip/engine_setup.h"
+#include "gossip/open_round.h"
+#include "gossip/scratch.h"
+#include "gossip/update/lookahead.h"
+
+namespace gossamer {
+
+class SnapshotStore {
+ public:
+  // Allocates the snapshots of the bucket with the index `bucket`, which has `size` elements. If `chunks` is
+  // empty, the bucket is one fp32 chunk. `setup` and `stream` must outlive this object. Throws
+  // std::bad_alloc.
+  SnapshotStore(const EngineSetup& setup, const MixerTraits& traits, std::uint32_t bucket, std::size_t size,
+                std::span<const Bucket> chunks, Stream& stream, std::shared_ptr<ScratchPool> scratch);
+
+  std::size_t chunk_count() const { return chunks_.size(); }
+  // Whether `round` exchanges this chunk. It always does unless EngineSetup::fragments is above 1.
+  bool takes_part(std::size_t chunk, Round round) const {
+    return chunks_[chunk].fragment == round % setup_.fragments;
+  }
+  // Whether all hops of all rounds mix in place, so that there are no snapshots.
+  bool always_in_place() const { return always_in_place_; }
+  // Returns an fp32 temporary of the chunk's size, which takes memory only once it is used.
+  Scratch temporary(std::size_t chunk) const { return {scratch_, &stream_, chunks_[chunk].size}; }
+  // Appends the memory for snapshots that is not in use.
+  void add_idle_memory(std::vector<std::span<float>>& blocks) const;
+
+  // --- Starting a round ---
+
+  // In place: remembers the trainer's vector, which must stay valid while hops mix it.
+  void borrow(VectorView vector) { borrowed_ = vector; }
+  VectorView borrowed() const { return borrowed_; }
+  // Delayed: gives the round's exchanges their snapshots of `vector`. After prepare_lookahead(), these hold
+  // the predicted vector instead.
+  void take(OpenRound& round, VectorView vector);
+  // Asynchronous: copies `vector` into the permanent snapshot.
+  void refresh(VectorView vector);
+  std::span<const float> permanent_snapshot(std::size_t chunk) const {
+    return chunks_[chunk].permanent.span();
+  }
+
+  // --- Passing a chunk to the mixer ---
+
+  // Returns the values for Mixer::begin(). A chunk that has yet to be staged gets the unspecified contents of
+  // `placeholder`, which suffice for the mixer to plan its payloads.
+  std::span<const float> initial_values(ChunkExchange& exchange, Scratch& placeholder);
+  // Converts the chunk to fp32, unless that is unnecessary or has been done. If it returns values, the caller
+  // must repeat Mixer::begin() with them.
+  std::optional<std::span<const float>> stage(ChunkExchange& exchange);
+  // Returns the snapshot as it is stored, for a mixer that overwrites it (EngineSetup::lends_snapshots).
+  VectorView stored_snapshot(ChunkExchange& exchange);
+  // Returns the same memory if it is an fp32 array, and otherwise an empty span.
+  std::span<float> flat_snapshot(ChunkExchange& exchange);
+
+  // --- Finishing a chunk ---
+
+  // In place: returns the values to change. REQUIRES: stage() was called.
+  std::span<float> in_place_values(ChunkExchange& exchange);
+  // In place: stores those values in the trainer's vector, if they were staged. With `same_on_all_peers`, all
+  // peers round them identically.
+  void write_back(ChunkExchange& exchange, bool same_on_all_peers, std::uint64_t published);
+  // Frees the exchange's snapshot, if it has one, so that its correction can reuse the memory.
+  void release(ChunkExchange& exchange);
+  // Composes x -> a * x + add with the chunk's pending correction.
+  void store_correction(ChunkExchange& exchange, double a, std::span<float> add);
+  // Likewise if the mixer has overwritten stored_snapshot() with `add`. REQUIRES: the chunk has no pending
+  // correction.
+  void store_snapshot_as_correction(ChunkExchange& exchange, double a);
+  // Call when a round closes. The trainer acknowledges even an in-place round with apply().
+  void round_closed();
+
+  // --- Corrections ---
+
+  // Whether the trainer has to call apply().
+  bool correction_ready() const { return correction_ready_; }
+  // Applies the pending corrections, if any, to `vector`.
+  void apply(VectorView vector, std::uint64_t published);
+  // Save and restore the pending corrections. Malformed input makes the reader fail.
+  void save_corrections(Writer& to) const;
+  void load_corrections(Reader& from);
+
+  // --- Lookahead: a delayed round mixes the vector that the optimizer's momentum predicts ---
+
+  // Like apply(), and then copies `vector` before the optimizer changes it. Returns the copy.
+  std::vector<VectorSegment> prepare_lookahead(VectorView vector, std::span<const MomentumRange> momentum,
+                                               std::uint64_t published);
+  // Whether that copy exists and has not been turned into a prediction.
+  bool can_predict() const { return momentum_.has_value(); }
+  // Overwrites the copy with the prediction from the updated `vector`. take() does so if the caller has not.
+  // Unless it is null, `max_bits` receives the largest magnitude of each tensor; see Engine::predict().
+  void predict(VectorView vector, const Layout& layout, std::uint32_t* max_bits);
+
+ private:
+  struct Chunk {
+    VectorView range_of(VectorView vector) const { return vector.subspan(offset, size); }
+
+    std::size_t offset;  // in elements, from the start of the bucket
+    std::size_t size;
+    ChunkStore store;
+    Buffer<float> permanent = {};      // the snapshot of an asynchronous peer
+    Buffer<float> before_update = {};  // the copy of prepare_lookahead(), until take()
+    std::size_t fragment = 0;
+  };
+
+  void assign_fragments(std::size_t size);
+  void reserve();
+
+  bool needs_staging(const ChunkExchange& exchange) const;
+  bool converts_on_device(VectorView vector) const;
+  bool stages_at_once() const;
+  void take_predictions(OpenRound& round, VectorView vector);
+  void take_in_one_launch(OpenRound& round, VectorView vector);
+  void apply_in_one_launch(VectorView vector, std::uint64_t published);
+  std::vector<VectorSegment> segments_before_update();
+  std::optional<std::uint64_t> rounding_seed(const Chunk& chunk, std::uint64_t source,
+                                             std::uint64_t published) const;
+
+  const EngineSetup& setup_;
+  const MixerTraits traits_;
+  const std::uint32_t bucket_;
+  const bool always_in_place_;
+  Stream& stream_;
+  std::shared_ptr<ScratchPool> scratch_;
+
+  std::vector<Chunk> chunks_;
+  VectorView borrowed_;
+  bool correction_ready_ = false;
+  std::optional<std::vector<MomentumRange>> momentum_;  // from prepare_lookahead() to predict()
+};
+
+}  // namespace gossamer

@@ -1,0 +1,79 @@
+// Tells a peer who its neighbours are in each round, while members leave, join or lose their links.
+//
+// A view (view.h) lists the members and broken links from a given round on. It may be installed before this
+// peer reaches that round, so the schedule is a queue. Its front is the *current* view, in which rounds are
+// being opened, and its back is the *latest* one. For each view, the run's topology is repaired so that it
+// connects the members without the broken links.
+//
+//   schedule.push(view);                                   // when the members have agreed on a view
+//   while (schedule.ends_before(round)) schedule.pop();    // before opening a round
+//   Neighbourhood edges = schedule.current_edges(round, hop);
+//
+// Not thread-safe.
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+#include <deque>
+#include <memory>
+#include <vector>
+
+#include "gossip/engine_setup.h"
+#include "gossip/mixer.h"
+#include "gossip/view.h"
+#include "topologies/topology.h"
+
+namespace gossamer {
+
+class ViewSchedule {
+ public:
+  // Starts with the view that contains all ranks. `topology` must outlive this object.
+  ViewSchedule(const EngineSetup& setup, const MixerTraits& traits, const Topology& topology);
+
+  // Replaces the initial view, for a peer that joins a run. REQUIRES: no other view is queued.
+  void start_with(const View& view);
+  // Makes `view` the latest view.
+  void push(const View& view);
+  // Whether `round` belongs to a later view than the current one.
+  bool ends_before(Round round) const;
+  // Switches to the next view, which must exist. Returns the ranks that left, joined, restarted or became
+  // unreachable.
+  std::vector<PeerId> pop();
+
+  const View& current() const { return views_.front().view; }
+  const View& latest() const { return views_.back().view; }
+  // The graph of the current view's members. It is valid until that view is popped.
+  const Topology& current_graph() const { return graph(views_.front()); }
+
+  // This peer's edges in one hop of a round.
+  Neighbourhood current_edges(Round round, std::uint32_t hop) const;
+  Neighbourhood latest_edges(Round round, std::uint32_t hop) const;
+  // The peers that a new round must leave out even if current_edges() lists them, because they are
+  // unreachable or a queued view disconnects them. A rank may appear twice.
+  std::vector<PeerId> unavailable_peers() const;
+
+  // All members that this peer may have an edge to in the latest view.
+  std::vector<PeerId> neighbours() const;
+  // Whether the algorithm and the collectives can do without the broken links of the latest view.
+  bool routable() const { return views_.back().routable; }
+
+ private:
+  struct Entry {
+    View view;
+    std::unique_ptr<Topology> reduced = {};   // the topology without absent ranks, if there are any
+    std::unique_ptr<Topology> rerouted = {};  // that graph without broken links, if there are any
+    bool routable = true;
+  };
+
+  Entry make_entry(const View& view) const;
+  const Topology& graph(const Entry& entry) const;
+  Neighbourhood edges(const Entry& entry, Round round, std::uint32_t hop) const;
+
+  const PeerId self_;
+  const std::size_t fragments_;
+  const MixerTraits traits_;
+  const Topology& topology_;
+  std::deque<Entry> views_;  // never empty
+};
+
+}  // namespace gossamer

@@ -6,75 +6,81 @@
 #include <utility>
 
 #include "base/check.h"
+#include "base/message.h"
+#include "gossip/gossip.pb.h"
 
 namespace gossamer {
 namespace {
 
-constexpr std::uint32_t kMagic = 0x56535347;  // "GSSV"
-constexpr std::uint16_t kVersion = 9;
-enum class Kind : std::uint16_t { apply = 1, prepare = 2, promise = 3, install = 4, invite = 5, links = 6 };
-enum PromiseFlag : std::uint8_t { kClosed = 1, kViewsPending = 2 };
+constexpr std::uint32_t kMembershipVersion = 10;
 
-Writer begin(Kind kind) {
-  Writer writer;
-  writer.put(kMagic);
-  writer.put(kVersion);
-  writer.put(kind);
-  return writer;
+void write_ballot(const Membership::Ballot& ballot, wire::MembershipBallot* to) {
+  to->set_view_number(ballot.number);
+  to->set_order(ballot.order);
+  to->set_attempt(ballot.attempt);
 }
 
-template <class Ballot>
-void put_ballot(Writer& writer, const Ballot& ballot) {
-  writer.put(ballot.number);
-  writer.put(ballot.order);
-  writer.put(ballot.attempt);
+Membership::Ballot read_ballot(const wire::MembershipBallot& ballot) {
+  return {ballot.view_number(), ballot.order(), ballot.attempt()};
 }
 
-void put(Writer& writer, const View& view) {
-  writer.put(view.number);
-  writer.put(view.first_round);
-  writer.put(view.first_step);
-  writer.put(view.aggregator);
-  writer.array(std::span<const Incarnation>(view.incarnations));
-  writer.put<std::uint64_t>(view.broken.size());
-  for (const auto& [from, to] : view.broken) writer.put(from), writer.put(to);
+void write_membership_view(const View& view, wire::MembershipView* to) {
+  to->set_number(view.number);
+  to->set_first_round(view.first_round);
+  to->set_first_step(view.first_step);
+  to->set_aggregator(view.aggregator);
+  for (const Incarnation incarnation : view.incarnations) to->add_incarnations(incarnation);
+  for (const auto& [reporter, unreachable] : view.broken) {
+    wire::MembershipView::BrokenLink* const link = to->add_broken();
+    link->set_reporter(reporter);
+    link->set_unreachable(unreachable);
+  }
 }
 
-template <class Ballot>
-Ballot get_ballot(Reader& reader) {
-  Ballot ballot;
-  ballot.number = reader.get<std::uint32_t>();
-  ballot.order = reader.get<std::uint32_t>();
-  ballot.attempt = reader.get<std::uint32_t>();
-  return ballot;
-}
-
-View get_view(Reader& reader, std::size_t peers) {
+// Returns nullopt unless `from` is a valid view of a run with `peers` ranks. A missing view is invalid too,
+// because it has no incarnations.
+std::optional<View> read_membership_view(const wire::MembershipView& from, std::size_t peers) {
   View view;
-  view.number = reader.get<std::uint32_t>();
-  view.first_round = reader.get<Round>();
-  view.first_step = reader.get<std::uint64_t>();
-  view.aggregator = reader.get<PeerId>();
-  view.incarnations.resize(peers);
-  reader.array(std::span<Incarnation>(view.incarnations));
-  for (auto left = reader.get<std::uint64_t>(); left > 0 && reader.ok(); --left)
-    view.broken.push_back({reader.get<PeerId>(), reader.get<PeerId>()});
+  view.number = from.number();
+  view.first_round = from.first_round();
+  view.first_step = from.first_step();
+  view.aggregator = from.aggregator();
+  view.incarnations.assign(from.incarnations().begin(), from.incarnations().end());
+  if (view.incarnations.size() != peers || !view.has(view.aggregator)) return std::nullopt;
+  for (const auto& link : from.broken()) {
+    const bool joins_members = view.has(link.reporter()) && view.has(link.unreachable());
+    if (!joins_members || link.reporter() == link.unreachable()) return std::nullopt;
+    view.broken.emplace_back(link.reporter(), link.unreachable());
+  }
+  if (!std::ranges::is_sorted(view.broken)) return std::nullopt;
   return view;
 }
 
-bool is_valid(const View& view) {
-  const auto joins_members = [&](const auto& link) {
-    return link.first != link.second && view.has(link.first) && view.has(link.second);
-  };
-  return view.has(view.aggregator) && std::ranges::is_sorted(view.broken) &&
-         std::ranges::all_of(view.broken, joins_members);
+std::vector<std::byte> serialize_with_version(wire::MembershipMessage& message) {
+  message.set_version(kMembershipVersion);
+  std::vector<std::byte> bytes(message.ByteSizeLong());
+  message.SerializeWithCachedSizesToArray(reinterpret_cast<std::uint8_t*>(bytes.data()));
+  return bytes;
+}
+
+std::vector<std::byte> install_message(const Membership::Ballot& ballot, const View& view) {
+  wire::MembershipMessage message;
+  write_ballot(ballot, message.mutable_install()->mutable_ballot());
+  write_membership_view(view, message.mutable_install()->mutable_view());
+  return serialize_with_version(message);
+}
+
+Failure malformed_message(PeerId from) {
+  return fail(Errc::corrupt, fmt::format("peer {} sent a malformed membership message", from));
 }
 
 }  // namespace
 
 bool has_quorum(std::span<const PeerId> members, const std::function<bool(PeerId)>& present) {
-  const auto votes = 2 * static_cast<std::size_t>(std::ranges::count_if(members, present));
-  return votes > members.size() || (votes == members.size() && (members.empty() || present(members.front())));
+  if (members.empty()) return true;
+  const auto votes = static_cast<std::size_t>(std::ranges::count_if(members, present));
+  if (2 * votes == members.size()) return present(members.front());
+  return 2 * votes > members.size();
 }
 
 Membership::Membership(MembershipSetup setup)
@@ -134,11 +140,13 @@ void Membership::request_join(Round first_round, std::uint64_t first_step) {
 
 // Any peer may become the next proposer.
 void Membership::send_join_request() {
-  Writer writer = begin(Kind::apply);
-  writer.put(setup_.incarnation);
-  writer.put(requested_starts_[setup_.self].first);
-  writer.put(requested_starts_[setup_.self].second);
-  messages_.push_back({kAllPeers, {writer.view().begin(), writer.view().end()}});
+  const auto [first_round, first_step] = requested_starts_[setup_.self];
+  wire::MembershipMessage message;
+  wire::MembershipJoinRequest* const request = message.mutable_join_request();
+  request->set_incarnation(setup_.incarnation);
+  request->set_first_round(first_round);
+  request->set_first_step(first_step);
+  messages_.push_back({kAllPeers, serialize_with_version(message)});
 }
 
 bool Membership::close() {
@@ -203,11 +211,14 @@ void Membership::report_links() {
     for (const auto& [from, to] : view_.broken)
       if (from == setup_.self) known.peers.push_back(to);
   }
-  if (std::exchange(known.peers, report.peers) == report.peers || report.proposer == setup_.self) return;
-  Writer writer = begin(Kind::links);
-  writer.put(report.view);
-  for (const PeerId peer : report.peers) writer.put(peer);
-  send(report.proposer, writer);
+  if (known.peers == report.peers) return;
+  known.peers = report.peers;
+  if (report.proposer == setup_.self) return;
+
+  wire::MembershipMessage message;
+  message.mutable_link_report()->set_view_number(report.view);
+  for (const PeerId peer : report.peers) message.mutable_link_report()->add_unreachable(peer);
+  send(report.proposer, serialize_with_version(message));
 }
 
 // A member that knows of a failure waits for the prepare. If it started an overlapped round and returned to
@@ -245,9 +256,10 @@ void Membership::propose(Round next_round) {
   const auto is_kept = [this](PeerId peer) { return survives(peer); };
   if (!has_quorum(voters, is_kept)) {
     const std::size_t kept = std::erase_if(voters, is_kept);
+    const char* const noun = voters.size() == 1 ? "peer" : "peers";
+    const char* const verb = voters.size() == 1 ? "is" : "are";
     error_ = Error{Errc::evicted, fmt::format("quorum lost: only {} of {} members are left ({} {} {} gone)",
-                                              kept, view_.members(), voters.size() == 1 ? "peer" : "peers",
-                                              fmt::join(voters, ", "), voters.size() == 1 ? "is" : "are")};
+                                              kept, view_.members(), noun, fmt::join(voters, ", "), verb)};
     return;
   }
   const Ballot ballot{view_.number + 1, order(setup_.self), ++attempts_};
@@ -256,25 +268,29 @@ void Membership::propose(Round next_round) {
   proposal_ = Proposal{ballot, incarnations, {}};
   promised_ = ballot;
   proposal_->promises[setup_.self] = std::max(next_round, view_.first_round);
-  Writer writer = begin(Kind::prepare);
-  put_ballot(writer, proposal_->ballot);
-  put_ballot(writer, chosen_);
-  put(writer, view_);
-  send_to_members(writer);
+  wire::MembershipMessage message;
+  wire::MembershipPrepare* const prepare = message.mutable_prepare();
+  write_ballot(ballot, prepare->mutable_ballot());
+  write_ballot(chosen_, prepare->mutable_view_ballot());
+  write_membership_view(view_, prepare->mutable_view());
+  send_to_members(serialize_with_version(message));
   count_promises();
 }
 
 void Membership::promise(PeerId to, const Ballot& ballot, Round next_round) {
-  Writer writer = begin(Kind::promise);
-  put_ballot(writer, ballot);
+  wire::MembershipMessage message;
+  wire::MembershipPromise* const reply = message.mutable_promise();
+  write_ballot(ballot, reply->mutable_ballot());
   // A joining peer may not have reached the first round of its first view yet.
-  writer.put(std::max(next_round, view_.first_round));
-  writer.put(step_);
-  writer.put<std::uint8_t>((closed_ ? kClosed : 0) | (fresh_.empty() ? 0 : kViewsPending));
-  put(writer, view_);
-  send(to, writer);
+  reply->set_next_round(std::max(next_round, view_.first_round));
+  reply->set_step(step_);
+  reply->set_closed(closed_);
+  reply->set_views_pending(!fresh_.empty());
+  write_membership_view(view_, reply->mutable_view());
+  send(to, serialize_with_version(message));
 }
 
+// Decides and installs the proposed view once all surviving members have promised.
 void Membership::count_promises() {
   if (!proposal_ || proposal_->ballot != promised_) return;
   Round first = 0;
@@ -302,10 +318,7 @@ void Membership::count_promises() {
   // If the aggregator left, choose the lowest surviving rank. This peer survives, so the loop terminates.
   for (PeerId peer = 0; !continues(next.aggregator); ++peer) next.aggregator = peer;
   const Ballot ballot = proposal_->ballot;
-  Writer writer = begin(Kind::install);
-  put_ballot(writer, ballot);
-  put(writer, next);
-  send_to_members(writer);
+  send_to_members(install_message(ballot, next));
   install(next, ballot);
 }
 
@@ -327,20 +340,14 @@ void Membership::install(const View& view, const Ballot& ballot) {
   report_view();
 }
 
-Writer Membership::install_message() const {
-  Writer writer = begin(Kind::install);
-  put_ballot(writer, chosen_);
-  put(writer, view_);
-  return writer;
-}
-
 // The next proposer needs to know who has the view if it must invite peers, and needs the view itself if the
 // previous proposer may have failed while sending it.
 void Membership::report_view() {
   if (!uninvited_ && (!proposer_ || survives(*proposer_))) return;
   const PeerId to = next_proposer().value_or(setup_.self);
   if (to != setup_.self) {
-    if (std::exchange(reported_to_, to) != to) send(to, install_message());
+    if (reported_to_ != to) send(to, install_message(chosen_, view_));
+    reported_to_ = to;
   } else if (uninvited_) {
     invite();
   }
@@ -349,24 +356,30 @@ void Membership::report_view() {
 // A majority of the old members, or all live ones, must have the view first. Otherwise this peer could fail
 // right after the invitation, and the others might never install that view.
 void Membership::invite() {
-  std::size_t old_members = 0, votes = 0;
-  bool all_live = true;
+  std::size_t old_members = 0;
+  std::size_t votes = 0;
+  bool awaits_live_member = false;
   for (PeerId peer = 0; peer < before_.size(); ++peer) {
     if (!view_.has(peer, before_[peer])) continue;
     const auto report = reports_.find(peer);
     const bool voted = peer == setup_.self || (report != reports_.end() && report->second == view_);
     ++old_members;
-    votes += voted;
-    all_live = all_live && (voted || !survives(peer));
+    if (voted)
+      ++votes;
+    else if (survives(peer))
+      awaits_live_member = true;
   }
-  if (2 * votes <= old_members && !all_live) return;
+  if (2 * votes <= old_members && awaits_live_member) return;
   uninvited_ = false;
-  Writer writer = begin(Kind::invite);
-  put_ballot(writer, chosen_);
-  put(writer, view_);
-  writer.array(std::span<const Incarnation>(before_));
+
+  wire::MembershipMessage message;
+  wire::MembershipInvite* const body = message.mutable_invite();
+  write_ballot(chosen_, body->mutable_ballot());
+  write_membership_view(view_, body->mutable_view());
+  for (const Incarnation incarnation : before_) body->add_previous_incarnations(incarnation);
+  const std::vector<std::byte> bytes = serialize_with_version(message);
   for (PeerId peer = 0; peer < before_.size(); ++peer)
-    if (peer != setup_.self && survives(peer) && !view_.has(peer, before_[peer])) send(peer, writer);
+    if (peer != setup_.self && survives(peer) && !view_.has(peer, before_[peer])) send(peer, bytes);
 }
 
 void Membership::installed(const View& view, const Ballot& ballot) {
@@ -381,7 +394,7 @@ void Membership::installed(const View& view, const Ballot& ballot) {
   std::erase_if(reports_, [&](const auto& report) { return report.second.number < view.number; });
   uninvited_ = false;
   for (PeerId peer = 0; peer < before_.size(); ++peer)
-    uninvited_ |= view.has(peer) && !view.has(peer, before_[peer]);
+    if (view.has(peer) && !view.has(peer, before_[peer])) uninvited_ = true;
   // The members of a view were alive when it was proposed, even if the control plane has not reported them
   // here yet.
   for (PeerId peer = 0; peer < view.incarnations.size(); ++peer)
@@ -398,114 +411,125 @@ void Membership::reply_to_deferred_prepare(Round next_round) {
 }
 
 Result<> Membership::receive(PeerId from, std::span<const std::byte> bytes, Round next_round) {
-  GOSSAMER_TRY(take(from, bytes, next_round));
+  if (from >= setup_.alive.size() || from == setup_.self)
+    return fail(Errc::corrupt, fmt::format("membership message from invalid rank {}", from));
+  const auto message =
+      parse_message<wire::MembershipMessage>({reinterpret_cast<const char*>(bytes.data()), bytes.size()});
+  if (!message || message->version() == 0) return malformed_message(from);
+  if (message->version() != kMembershipVersion)
+    return fail(Errc::version, fmt::format("peer {} uses membership protocol version {}, but this peer uses "
+                                           "{}; run the same build on all peers",
+                                           from, message->version(), kMembershipVersion));
+  GOSSAMER_TRY(dispatch(from, *message, next_round));
   // The message may make this peer the proposer, for example a prepare from a peer that is known to be dead.
   advance(next_round);
   return {};
 }
 
-Result<> Membership::take(PeerId from, std::span<const std::byte> bytes, Round next_round) {
-  if (from >= setup_.alive.size() || from == setup_.self)
-    return fail(Errc::corrupt, fmt::format("membership message from invalid rank {}", from));
-  Reader reader(bytes);
-  const auto corrupt = [&] {
-    return fail(Errc::corrupt, fmt::format("peer {} sent a malformed membership message", from));
-  };
-  if (reader.get<std::uint32_t>() != kMagic) return corrupt();
-  if (const auto version = reader.get<std::uint16_t>(); version != kVersion)
-    return fail(Errc::version, fmt::format("peer {} uses membership protocol version {}, but this peer uses "
-                                           "{}; run the same build on all peers",
-                                           from, version, kVersion));
-  const auto kind = reader.get<Kind>();
-  if (kind == Kind::apply) {
-    const auto incarnation = reader.get<Incarnation>();
-    const auto first_round = reader.get<Round>();
-    const auto first_step = reader.get<std::uint64_t>();
-    if (!reader.ok() || reader.left() > 0) return corrupt();
-    if (incarnation >= join_requests_[from]) requested_starts_[from] = {first_round, first_step};
-    join_requests_[from] = std::max(join_requests_[from], incarnation);
-    return {};
+Result<> Membership::dispatch(PeerId from, const wire::MembershipMessage& message, Round next_round) {
+  switch (message.body_case()) {
+    case wire::MembershipMessage::kJoinRequest: on_join_request(from, message.join_request()); return {};
+    case wire::MembershipMessage::kPrepare: return on_prepare(from, message.prepare(), next_round);
+    case wire::MembershipMessage::kPromise: return on_promise(from, message.promise());
+    case wire::MembershipMessage::kInstall: return on_install(from, message.install());
+    case wire::MembershipMessage::kInvite: return on_invite(from, message.invite());
+    case wire::MembershipMessage::kLinkReport: return on_link_report(from, message.link_report());
+    case wire::MembershipMessage::BODY_NOT_SET: break;
   }
-  if (kind == Kind::links) {
-    LinkReport report{reader.get<std::uint32_t>(), setup_.self, {}};
-    while (reader.ok() && reader.left() > 0) report.peers.push_back(reader.get<PeerId>());
-    if (!reader.ok() || std::ranges::count(report.peers, from) > 0) return corrupt();
-    link_reports_[from] = std::move(report);
-    return {};
-  }
-  if (kind == Kind::invite) {
-    const auto ballot = get_ballot<Ballot>(reader);
-    const View view = get_view(reader, setup_.alive.size());
-    std::vector<Incarnation> before(setup_.alive.size());
-    reader.array(std::span<Incarnation>(before));
-    if (!reader.ok() || reader.left() > 0 || !is_valid(view)) return corrupt();
-    if (member_ || view.number <= view_.number || !view.has(setup_.self, setup_.incarnation)) return {};
-    before_ = std::move(before);
-    installed(view, ballot);
-    return {};
-  }
-  const auto ballot = get_ballot<Ballot>(reader);
-  const auto chosen = kind == Kind::prepare ? get_ballot<Ballot>(reader) : Ballot{};
-  const Round theirs = kind == Kind::promise ? reader.get<Round>() : 0;
-  const auto step = kind == Kind::promise ? reader.get<std::uint64_t>() : 0;
-  const int flags = kind == Kind::promise ? reader.get<std::uint8_t>() : 0;
-  const View view = get_view(reader, setup_.alive.size());
-  if (!reader.ok() || reader.left() > 0 || !is_valid(view)) return corrupt();
-  switch (kind) {
-    case Kind::apply:
-    case Kind::links:
-    case Kind::invite: break;
-    case Kind::prepare:
-      // This peer may not have received the proposer's view yet, if the previous proposer failed or is slow.
-      install(view, chosen);
-      if (!member_ || view.number > view_.number) {
-        if (!deferred_prepare_ || deferred_prepare_->second < ballot) deferred_prepare_ = {from, ballot};
-        return {};
-      }
-      if (ballot >= promised_) promised_ = ballot;
-      if (ballot == promised_ || view.number < view_.number) promise(from, ballot, next_round);
-      return {};
-    case Kind::promise: {
-      if (!member_) return {};
-      closed_ |= (flags & kClosed) != 0;
-      set_step(step);
-      const bool asked =
-          proposal_ && proposal_->ballot == promised_ &&
-          std::pair(ballot.number, ballot.order) == std::pair(promised_.number, promised_.order);
-      if (view.number > view_.number) {
-        rejected_ = std::max(rejected_, view.number);
-        if (!asked) return {};
-        // A member has installed this view, so all members must install it before the next one.
-        install(view, promised_);
-        send_to_members(install_message());
-        proposal_.reset();
-        return {};
-      }
-      // If the sender has closed, a proposal with joining peers is void; advance() makes another.
-      if (asked && proposal_->ballot == ballot && proposal_->incarnations == desired()) {
-        proposal_->promises[from] = theirs;
-        if (flags & kViewsPending) proposal_->restores_links = false;
-        count_promises();
-      }
-      return {};
-    }
-    case Kind::install:
-      reports_[from] = view;
-      install(view, ballot);
-      return {};
-  }
-  return fail(Errc::corrupt, fmt::format("peer {} sent a membership message of unknown kind {}", from,
-                                         static_cast<int>(kind)));
+  return fail(Errc::corrupt, fmt::format("peer {} sent a membership message of unknown kind", from));
 }
 
-void Membership::send_to_members(const Writer& writer) {
+void Membership::on_join_request(PeerId from, const wire::MembershipJoinRequest& message) {
+  if (message.incarnation() < join_requests_[from]) return;
+  join_requests_[from] = message.incarnation();
+  requested_starts_[from] = {message.first_round(), message.first_step()};
+}
+
+Result<> Membership::on_prepare(PeerId from, const wire::MembershipPrepare& message, Round next_round) {
+  const std::optional<View> view = read_membership_view(message.view(), setup_.alive.size());
+  if (!view || !message.has_ballot() || !message.has_view_ballot()) return malformed_message(from);
+  const Ballot ballot = read_ballot(message.ballot());
+
+  // This peer may not have received the proposer's view yet, if the previous proposer failed or is slow.
+  install(*view, read_ballot(message.view_ballot()));
+  if (!member_ || view->number > view_.number) {
+    if (!deferred_prepare_ || deferred_prepare_->second < ballot) deferred_prepare_ = {from, ballot};
+    return {};
+  }
+  if (ballot >= promised_) promised_ = ballot;
+  // A proposer with an outdated view gets a reply in any case, from which it learns the current one.
+  if (ballot == promised_ || view->number < view_.number) promise(from, ballot, next_round);
+  return {};
+}
+
+Result<> Membership::on_promise(PeerId from, const wire::MembershipPromise& message) {
+  const std::optional<View> view = read_membership_view(message.view(), setup_.alive.size());
+  if (!view || !message.has_ballot()) return malformed_message(from);
+  const Ballot ballot = read_ballot(message.ballot());
+
+  if (!member_) return {};
+  if (message.closed()) closed_ = true;
+  set_step(message.step());
+  // Whether it answers any of this peer's attempts to decide the view that it is still proposing.
+  const bool is_proposing = proposal_ && proposal_->ballot == promised_;
+  const bool asked = is_proposing && ballot.number == promised_.number && ballot.order == promised_.order;
+  if (view->number > view_.number) {
+    rejected_ = std::max(rejected_, view->number);
+    if (!asked) return {};
+    // A member has installed this view, so all members must install it before the next one.
+    install(*view, promised_);
+    send_to_members(install_message(chosen_, view_));
+    proposal_.reset();
+    return {};
+  }
+  // If the sender has closed, a proposal with joining peers is void; advance() makes another.
+  if (asked && proposal_->ballot == ballot && proposal_->incarnations == desired()) {
+    proposal_->promises[from] = message.next_round();
+    if (message.views_pending()) proposal_->restores_links = false;
+    count_promises();
+  }
+  return {};
+}
+
+Result<> Membership::on_install(PeerId from, const wire::MembershipInstall& message) {
+  const std::optional<View> view = read_membership_view(message.view(), setup_.alive.size());
+  if (!view || !message.has_ballot()) return malformed_message(from);
+  reports_[from] = *view;
+  install(*view, read_ballot(message.ballot()));
+  return {};
+}
+
+Result<> Membership::on_invite(PeerId from, const wire::MembershipInvite& message) {
+  const std::optional<View> view = read_membership_view(message.view(), setup_.alive.size());
+  const auto& previous = message.previous_incarnations();
+  if (!view || !message.has_ballot() || std::cmp_not_equal(previous.size(), setup_.alive.size()))
+    return malformed_message(from);
+
+  if (member_ || view->number <= view_.number || !view->has(setup_.self, setup_.incarnation)) return {};
+  before_.assign(previous.begin(), previous.end());
+  installed(*view, read_ballot(message.ballot()));
+  return {};
+}
+
+// Ranks that are not members need no check here, because desired_links() ignores them.
+Result<> Membership::on_link_report(PeerId from, const wire::MembershipLinkReport& message) {
+  std::vector<PeerId> peers(message.unreachable().begin(), message.unreachable().end());
+  if (std::ranges::count(peers, from) > 0) return malformed_message(from);
+  link_reports_[from] = {message.view_number(), setup_.self, std::move(peers)};
+  return {};
+}
+
+void Membership::send_to_members(const std::vector<std::byte>& bytes) {
   for (PeerId peer = 0; peer < setup_.alive.size(); ++peer)
-    if (peer != setup_.self && survives(peer)) send(peer, writer);
+    if (peer != setup_.self && survives(peer)) send(peer, bytes);
 }
 
-void Membership::send(PeerId to, const Writer& writer) {
-  auto& messages = setup_.alive[to] > reported_[to] ? early_ : messages_;
-  messages.push_back({to, {writer.view().begin(), writer.view().end()}});
+void Membership::send(PeerId to, const std::vector<std::byte>& bytes) {
+  const bool has_address = setup_.alive[to] <= reported_[to];
+  if (has_address)
+    messages_.push_back({to, bytes});
+  else
+    early_.push_back({to, bytes});
 }
 
 std::vector<Membership::Message> Membership::take_messages() { return std::exchange(messages_, {}); }

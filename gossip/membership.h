@@ -1,7 +1,20 @@
-// Membership protocol: peers agree on a sequence of views in two phases, similar to Paxos.
+// Lets the peers of an elastic run agree on who takes part in which gossip round.
 //
-// Membership is a state machine without clock, thread or connection, so the simulator runs the same code. Its
-// inputs are failures, rejoins, broken links and messages, and its outputs are messages and views.
+// The result is a sequence of *views* (view.h). Each lists the members, the broken links between them, and
+// the first round to which it applies. A restarted rank counts as a different peer, and is told apart by its
+// *incarnation* number.
+//
+// Every peer has one Membership. It is a state machine without clock, thread or connection, so the simulator
+// runs the same code. Its owner feeds it events and carries out what it returns:
+//
+//   membership.died(peer, incarnation);    // or returned(), set_reachable(), receive()
+//   membership.advance(next_round);
+//   for (const auto& message : membership.take_messages()) send(message.to, message.bytes);
+//   for (const View& view : membership.take_views()) engine.install(view);
+//   engine.hold(membership.frozen());
+//
+// As in Paxos, one peer proposes a view in two phases, and a *ballot* identifies each attempt. gossip.proto
+// declares the messages.
 //
 // The proposer is the lowest live rank that was also in the previous view, or otherwise the lowest live
 // member. (A joining peer may not yet know that it is a member.)
@@ -47,10 +60,19 @@
 
 #include "base/ids.h"
 #include "base/result.h"
-#include "base/serial.h"
 #include "gossip/view.h"
 
 namespace gossamer {
+
+namespace wire {
+class MembershipInstall;
+class MembershipInvite;
+class MembershipJoinRequest;
+class MembershipLinkReport;
+class MembershipMessage;
+class MembershipPrepare;
+class MembershipPromise;
+}  // namespace wire
 
 struct MembershipSetup {
   PeerId self = 0;
@@ -67,12 +89,21 @@ bool has_quorum(std::span<const PeerId> members, const std::function<bool(PeerId
 
 class Membership {
  public:
+  // Identifies one attempt to decide a view. A later ballot supersedes an earlier one.
+  struct Ballot {
+    std::uint32_t number = 0;  // of the proposed view
+    std::uint32_t order = 0;   // the proposer's position in the order of succession
+    std::uint32_t attempt = 0;
+    friend auto operator<=>(const Ballot&, const Ballot&) = default;
+  };
+
   explicit Membership(MembershipSetup setup);
 
-  // Events from the control plane. Events for outdated incarnations are ignored.
+  // The control plane reports that a peer has failed or left. Events for outdated incarnations are ignored.
   void died(PeerId peer, Incarnation incarnation);
   // Call before died() if the peer announced its departure.
   void left(PeerId peer, Incarnation incarnation) { left_[peer] = incarnation; }
+  // The control plane reports that a new incarnation of the rank has connected.
   void returned(PeerId peer, Incarnation incarnation);
   // An event from the data transport: the link to a peer has broken or has been restored.
   void set_reachable(PeerId peer, Incarnation incarnation, bool reachable);
@@ -85,7 +116,7 @@ class Membership {
   bool close();
 
   // Handles a message from another peer. `next_round` is the first round that this peer has not started.
-  // Fails with corrupt if the message is malformed.
+  // Fails with corrupt if the message is malformed, and with version if it is from another protocol version.
   Result<> receive(PeerId from, std::span<const std::byte> bytes, Round next_round);
   // Call after these events, and after starting rounds, to keep a proposer's own promise current.
   void advance(Round next_round);
@@ -116,17 +147,12 @@ class Membership {
   const std::optional<Error>& error() const { return error_; }
 
  private:
-  struct Ballot {
-    std::uint32_t number = 0;  // of the proposed view
-    std::uint32_t order = 0;   // the proposer's position in the order of succession
-    std::uint32_t attempt = 0;
-    friend auto operator<=>(const Ballot&, const Ballot&) = default;
-  };
+  // The view that this peer is proposing.
   struct Proposal {
     Ballot ballot;
     std::vector<Incarnation> incarnations;
-    std::map<PeerId, Round> promises;
-    bool restores_links = true;
+    std::map<PeerId, Round> promises;  // the next round of each member that has replied
+    bool restores_links = true;        // whether the view may omit broken links that work again
   };
   using Links = std::vector<std::pair<PeerId, PeerId>>;
   struct LinkReport {  // the members that one member cannot reach
@@ -147,7 +173,6 @@ class Membership {
   std::vector<Incarnation> desired() const;
   Links desired_links(bool restores) const;
   void report_links();
-  Result<> take(PeerId from, std::span<const std::byte> bytes, Round next_round);
   void propose(Round next_round);
   void promise(PeerId to, const Ballot& ballot, Round next_round);
   void count_promises();
@@ -156,10 +181,19 @@ class Membership {
   void invite();
   void reply_to_deferred_prepare(Round next_round);
   void installed(const View& view, const Ballot& ballot);
-  Writer install_message() const;
   void learn(PeerId peer, Incarnation incarnation);
-  void send_to_members(const Writer& writer);
-  void send(PeerId to, const Writer& writer);
+
+  // Each handler validates its message before it changes any state.
+  Result<> dispatch(PeerId from, const wire::MembershipMessage& message, Round next_round);
+  void on_join_request(PeerId from, const wire::MembershipJoinRequest& message);
+  Result<> on_prepare(PeerId from, const wire::MembershipPrepare& message, Round next_round);
+  Result<> on_promise(PeerId from, const wire::MembershipPromise& message);
+  Result<> on_install(PeerId from, const wire::MembershipInstall& message);
+  Result<> on_invite(PeerId from, const wire::MembershipInvite& message);
+  Result<> on_link_report(PeerId from, const wire::MembershipLinkReport& message);
+
+  void send_to_members(const std::vector<std::byte>& bytes);
+  void send(PeerId to, const std::vector<std::byte>& bytes);
   void send_join_request();
 
   MembershipSetup setup_;
@@ -168,8 +202,8 @@ class Membership {
   std::vector<Incarnation> before_;  // the members of the previous view
   std::vector<View> fresh_;          // views not yet returned by take_views()
   Ballot chosen_;                    // ballot of view_
-  Ballot promised_;
-  std::uint64_t step_ = 0;  // the largest step count of any member that this peer knows of
+  Ballot promised_;                  // the latest ballot that this peer has promised or proposed
+  std::uint64_t step_ = 0;           // the largest step count of any member that this peer knows of
   std::uint32_t attempts_ = 0;
   std::uint32_t rejected_ = 0;         // latest view rejected for an outdated ballot
   std::optional<PeerId> proposer_;     // proposer of view_, unless this peer joined in that view
@@ -184,11 +218,10 @@ class Membership {
   std::map<PeerId, Incarnation> left_;  // latest incarnation that announced its departure
   std::map<PeerId, Incarnation> unreachable_;
   std::map<PeerId, LinkReport> link_reports_;  // the latest of each member, including this one
-  // State of a joining peer.
-  bool join_requested_ = false;
-  std::optional<std::pair<PeerId, Ballot>>
-      deferred_prepare_;  // latest prepare that arrived before its base view
-  std::vector<Message> messages_;
+  bool join_requested_ = false;                // request_join() has been called
+  // The sender and ballot of the latest prepare that arrived before the view that it builds on.
+  std::optional<std::pair<PeerId, Ballot>> deferred_prepare_;
+  std::vector<Message> messages_;      // not yet returned by take_messages()
   std::vector<Incarnation> reported_;  // latest incarnation of each rank reported by the control plane
   std::vector<Message> early_;         // messages for peers whose address is still unknown
   bool closed_ = false;                // close() was called here or reported in a promise

@@ -1,6 +1,8 @@
 subdir('update')
 subdir('mixers')
 
+gossip_proto = custom_target(input: 'gossip.proto', kwargs: compile_proto)
+
 gossip_lib = static_library('gossamer_gossip',
   'algorithm_option.cc',
   'algorithms.cc',
@@ -34,6 +36,7 @@ gossip_lib = static_library('gossamer_gossip',
   'update/shadow_optimizer.cc',
   update_proto,
   mixer_files,
+  gossip_proto,
   include_directories: root_inc,
   dependencies: [base_dep, topologies_dep, kernels_dep, transports_dep, xxhash_dep],
   override_options: unity)

@@ -85,7 +85,7 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
         check_outputs(self);
         break;
       }
-      case 3: {  // a forged message
+      case 3: {  // a forged message: its size, and then a wire::MembershipMessage
         const auto bytes = input.bytes(std::min<std::size_t>(input.left(), input.get<std::uint8_t>()));
         const std::vector<std::byte> copy(bytes.begin(), bytes.end());
         const auto result = peers[self].receive(other, copy, next[self]);

@@ -12,6 +12,7 @@
 #include <optional>
 
 #include "base/random.h"
+#include "gossip/gossip.pb.h"
 
 namespace gossamer::membership_test {
 namespace {
@@ -278,6 +279,75 @@ TEST(Membership, MalformedMessagesAreRejected) {
   EXPECT_FALSE(membership.receive(0, good, 0));
   EXPECT_FALSE(membership.receive(7, good, 0));
   EXPECT_TRUE(membership.receive(1, good, 0));
+}
+
+// Returns how peer 0 of three takes a message from peer 1.
+Errc receive_from_peer(wire::MembershipMessage message, std::uint32_t version = 10) {
+  message.set_version(version);
+  const std::string bytes = message.SerializeAsString();
+  const auto received = Membership({.alive = {1, 1, 1}}).receive(1, std::as_bytes(std::span(bytes)), 0);
+  return received ? Errc::ok : received.error().code;
+}
+
+// Returns a prepare, a promise, an install and an invite that are valid if `view` is.
+std::vector<wire::MembershipMessage> messages_with(const View& view) {
+  wire::MembershipView encoded;
+  encoded.set_aggregator(view.aggregator);
+  for (const Incarnation incarnation : view.incarnations) encoded.add_incarnations(incarnation);
+  for (const auto& [reporter, unreachable] : view.broken) {
+    auto* const link = encoded.add_broken();
+    link->set_reporter(reporter);
+    link->set_unreachable(unreachable);
+  }
+  const auto fill = [&](auto* body) {
+    body->mutable_ballot()->set_view_number(1);
+    *body->mutable_view() = encoded;
+    return body;
+  };
+  std::vector<wire::MembershipMessage> messages(4);
+  fill(messages[0].mutable_prepare())->mutable_view_ballot();
+  fill(messages[1].mutable_promise());
+  fill(messages[2].mutable_install());
+  fill(messages[3].mutable_invite())->mutable_previous_incarnations()->Resize(3, 1);
+  return messages;
+}
+
+TEST(Membership, EveryMessageValidatesItsView) {
+  for (const auto& message : messages_with({.incarnations = {1, 1, 1}, .broken = {{0, 1}, {1, 2}}})) {
+    EXPECT_EQ(receive_from_peer(message), Errc::ok);
+    EXPECT_EQ(receive_from_peer(message, 11), Errc::version);
+    EXPECT_EQ(receive_from_peer(message, 0), Errc::corrupt);
+  }
+  const std::vector<View> invalid = {
+      {.incarnations = {}},
+      {.incarnations = {1, 1}},
+      {.incarnations = {1, 1, 1, 1}},
+      {.incarnations = {1, 1, 1}, .aggregator = 3},
+      {.incarnations = {1, 1, 0}, .aggregator = 2},
+      {.incarnations = {1, 1, 1}, .broken = {{1, 1}}},
+      {.incarnations = {1, 1, 1}, .broken = {{3, 1}}},
+      {.incarnations = {1, 1, 0}, .broken = {{1, 2}}},
+      {.incarnations = {1, 1, 1}, .broken = {{1, 2}, {0, 1}}},
+  };
+  for (std::size_t i = 0; i < invalid.size(); ++i)
+    for (const auto& message : messages_with(invalid[i]))
+      EXPECT_EQ(receive_from_peer(message), Errc::corrupt)
+          << "view " << i << ", body " << message.body_case();
+}
+
+TEST(Membership, MissingAndInconsistentFieldsAreRejected) {
+  const std::vector<wire::MembershipMessage> valid = messages_with(View::first(3));
+  std::vector<wire::MembershipMessage> invalid = valid;
+  invalid[0].mutable_prepare()->clear_ballot();
+  invalid[1].mutable_promise()->clear_ballot();
+  invalid[2].mutable_install()->clear_ballot();
+  invalid[3].mutable_invite()->clear_ballot();
+  invalid.emplace_back(valid[0]).mutable_prepare()->clear_view_ballot();
+  invalid.emplace_back(valid[3]).mutable_invite()->add_previous_incarnations(1);
+  invalid.emplace_back().mutable_link_report()->add_unreachable(1);  // the sender itself
+  invalid.emplace_back();                                            // no body
+  for (std::size_t i = 0; i < invalid.size(); ++i)
+    EXPECT_EQ(receive_from_peer(invalid[i]), Errc::corrupt) << i;
 }
 
 // A joining peer is invited only once enough members have the view. The next proposer may have to do that

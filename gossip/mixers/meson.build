@@ -6,7 +6,7 @@ algorithms = [
   'beer', 'motef', 'ada_gossip', 'moniqua', 'decentlam', 'saps_psgd', 'gosgd', 'gossip_grad',
 ]
 
-mixer_files = files('common.cc', 'replica_store.cc')
+mixer_files = files('common.cc', 'momentum_mixer.cc', 'replica_store.cc')
 algorithm_lines = []
 foreach name : algorithms
   algorithm_lines += 'GOSSAMER_ALGORITHM(@0@)'.format(name)

@@ -116,6 +116,9 @@ void load_vector(const MixerSetup& setup, Reader& reader, Buffer<T>& vector) {
   read_array(setup.stream, reader, vector.span());
 }
 
+// Ends Mixer::load(). Fails with corrupt if the reader has failed, with a message that names `algorithm`.
+Result<> check_loaded_state(const Reader& reader, std::string_view algorithm);
+
 // Implements result() for a round that moves the model from `snapshot` to `target`. With `overwrite` the
 // model becomes exactly `target`; otherwise the steps taken since the snapshot are kept.
 Affine move_to(Stream& stream, std::span<const float> target, std::span<const float> snapshot, bool overwrite,

@@ -10,78 +10,35 @@
 // divided by the sum of their learning rates. The mixer applies the momentum, so the optimizer must be plain
 // SGD. With momentum 0 this is D-PSGD.
 #include "gossip/algorithms.h"
-#include "gossip/mixers/local_steps.h"
-#include "gossip/mixers/mixers.h"
+#include "gossip/mixers/momentum_mixer.h"
 #include "kernels/vector.h"
 
 namespace gossamer {
 namespace {
 
-constexpr AlgorithmOption kQgMomentum{.name = "momentum",
-                                      .help = "beta and mu in the paper",
-                                      .default_value = 0.9,
-                                      .range = {.min = 0, .max = 1, .exclusive_max = true}};
+constexpr AlgorithmOption kQgMomentum = momentum_option("beta and mu in the paper");
 
-class QgDsgdm final : public Mixer {
+class QgDsgdm final : public MomentumMixer {
  public:
-  explicit QgDsgdm(const MixerSetup& setup)
-      : setup_(setup), momentum_(setup.stream, setup.layout->size()), steps_(setup) {}
+  QgDsgdm(const MixerSetup& setup, double beta) : MomentumMixer(setup, beta, /*gain=*/1 - beta) {}
 
   std::string_view name() const override { return "qg-dsgdm"; }
-  MixerTraits traits() const override { return {.corrects_gradient = true}; }
-  std::size_t payload_capacity() const override { return setup_.compressor->capacity(*setup_.layout); }
 
+  // The optimizer steps along beta m + g.
   void gradient(Stream& stream, const RoundInfo& info, std::span<float> gradient) override {
-    axpy(stream, static_cast<float>(beta_), momentum_.span(), gradient);
-    steps_.add(stream, info.learning_rate, gradient);
-  }
-
-  Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> snapshot) override {
-    steps_.begin(stream);
-    return neighbours_.begin(info, snapshot);
-  }
-
-  Result<Encoded> encode(Stream& stream, const RoundInfo&, const Outgoing&,
-                         std::span<std::byte> out) override {
-    return neighbours_.encode(stream, out);
-  }
-
-  Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
-    return neighbours_.add(stream, info, arrivals);
-  }
-
-  std::optional<Affine> result(Stream& stream, const RoundInfo&, std::span<float> add) override {
-    const Affine affine = additive_correction(stream, neighbours_.sum(stream), add);
-    if (steps_.rates() > 0) {  // the direction is undefined at a learning rate of 0
-      const auto mu = static_cast<float>(beta_);
-      const auto per_rate = static_cast<float>((1 - beta_) / steps_.rates());
-      add_difference(stream, mu, per_rate, steps_.moved(), neighbours_.sum(stream), momentum_.span());
-    }
-    neighbours_.release();
-    return affine;
-  }
-
-  void save(Writer& writer) const override {
-    save_vector(setup_, writer, momentum_);
-    steps_.save(writer);
-  }
-
-  Result<> load(Reader& reader) override {
-    load_vector(setup_, reader, momentum_);
-    steps_.load(reader);
-    return reader.ok() ? Result<>{} : fail(Errc::corrupt, "the checkpoint has invalid state for qg-dsgdm");
+    axpy(stream, beta(), momentum(), gradient);
+    MomentumMixer::gradient(stream, info, gradient);
   }
 
  private:
-  MixerSetup setup_;
-  const double beta_ = kQgMomentum.number(setup_);
-  Buffer<float> momentum_;  // m
-  LocalSteps steps_;
-  NeighbourSum neighbours_{setup_};
+  Affine write_correction(Stream& stream, std::span<const float> mixing, double /*learning_rates*/,
+                          std::span<float> add) override {
+    return additive_correction(stream, mixing, add);
+  }
 };
 
 Result<std::unique_ptr<Mixer>> make_qg_dsgdm(const MixerSetup& setup) {
-  return std::make_unique<QgDsgdm>(setup);
+  return std::make_unique<QgDsgdm>(setup, kQgMomentum.number(setup));
 }
 
 }  // namespace

@@ -53,8 +53,10 @@ Result<> AlgorithmOption::check(const AlgorithmSettings& settings) const {
 std::string AlgorithmOption::valid_values() const {
   if (type == Type::flag) return "true, false";
   if (type == Type::choice) return fmt::format("{}", fmt::join(choices, ", "));
-  return fmt::format("{}{}{}", automatic ? "auto, or " : "", type == Type::integer ? "integer " : "",
-                     format_range(range));
+  std::string text;
+  if (automatic) text += "auto, or ";
+  if (type == Type::integer) text += "integer ";
+  return text + format_range(range);
 }
 
 std::string AlgorithmOption::default_text() const {

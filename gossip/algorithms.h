@@ -22,6 +22,7 @@
 
 namespace gossamer {
 
+// What a mixer needs to know about its peer, its vector and the run.
 struct MixerSetup {
   PeerId self = 0;
   std::size_t peers = 0;
@@ -103,6 +104,7 @@ struct TrafficPlan {
   std::optional<CompressionOptions> equivalent_codec = {};
 };
 
+// Describes an algorithm: what it requires of a run, what it supports, and how to create its Mixer.
 struct Algorithm {
   std::string_view name;     // as written in config files
   std::string_view summary;  // one sentence
@@ -127,8 +129,9 @@ struct Algorithm {
   bool propagates_overflow = false;  // a non-finite input makes the result non-finite, with every codec
   bool memory_bound = false;         // without a codec, a round is one pass over the neighbours' payloads
   bool looks_ahead = false;          // supports mixing.lookahead (lookahead.h)
-  // Although it has state, the vector need not be an fp32 array: begin() only records the snapshot, and the
-  // state is itself rounded, in the blocks of the preset's codec.
+  // The algorithm has state, but can still mix 16-bit or scattered tensors without an fp32 copy of the model.
+  // Its begin() must only record the snapshot. It quantizes its state in the blocks of the preset's codec, so
+  // chunks must not split those blocks.
   bool reads_segments = false;
   // Applies MixerSetup::outer itself instead of being wrapped, and supports synchronization.fragments.
   bool own_outer_optimizer = false;

@@ -33,8 +33,8 @@ void affine_apply(Stream& stream, double a, std::span<const float> add, std::spa
 ChunkStore::ChunkStore(Stream& stream, const Layout& layout, std::shared_ptr<ScratchPool> scratch)
     : stream_(stream), scratch_(std::move(scratch)), size_(layout.size()) {
   for (const Tensor& tensor : layout.tensors()) {
-    segments_.push_back(
-        {nullptr, tensor.offset, tensor.count, tensor.bf16 ? FloatType::bf16 : FloatType::fp32});
+    const FloatType type = tensor.bf16 ? FloatType::bf16 : FloatType::fp32;
+    segments_.push_back({nullptr, tensor.offset, tensor.count, type});
     stored_size_ += floats_needed(segments_.back());
   }
   if (std::ranges::none_of(layout.tensors(), &Tensor::bf16)) segments_ = {};
@@ -44,7 +44,10 @@ ChunkStore::ChunkStore(Stream& stream, const Layout& layout, std::shared_ptr<Scr
 VectorView ChunkStore::view(Buffer<float>& buffer) {
   if (!packed()) return buffer.span().first(size_);
   float* next = buffer.span().data();
-  for (VectorSegment& segment : segments_) segment.data = std::exchange(next, next + floats_needed(segment));
+  for (VectorSegment& segment : segments_) {
+    segment.data = next;
+    next += floats_needed(segment);
+  }
   return VectorView(segments_);
 }
 

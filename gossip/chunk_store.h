@@ -3,6 +3,8 @@
 // A round's correction reuses the memory of its snapshot, so each open round costs one copy of the chunk.
 // Copies of bf16 tensors are stored as bf16. That is exact for a snapshot, and keeps 8 significant bits of a
 // correction, however small it is.
+//
+// SnapshotStore has one instance per chunk, and decides when copies are taken and applied. Not thread-safe.
 #pragma once
 
 #include <cstddef>

@@ -14,7 +14,8 @@ namespace gossamer {
 namespace {
 
 // Bucket IDs reserved for the payloads of average() and transfers().
-constexpr std::uint32_t kAverageBucket = ~std::uint32_t{0}, kTransferBucket = kAverageBucket - 1;
+constexpr std::uint32_t kAverageBucket = ~std::uint32_t{0};
+constexpr std::uint32_t kTransferBucket = kAverageBucket - 1;
 
 }  // namespace
 
@@ -133,6 +134,7 @@ void Engine::publish(std::size_t bucket, VectorView range, double learning_rate)
   GOSSAMER_CHECK(!held_, "publish() while the engine is held");
   const Round round = next_round();
   engines_[bucket]->publish(range, learning_rate);
+  // Once all buckets have opened the round, the channels can move their mailboxes to its senders.
   if (next_round() == round || traits().asynchronous || !channels_.shares_mailboxes()) return;
   std::set<PeerId> senders;
   for (const auto& engine : engines_) engine->add_senders(senders);
@@ -257,11 +259,14 @@ Result<> Engine::advance_buckets() {
   // The device may be about to free mailbox slots.
   if (std::ranges::any_of(engines_, &BucketEngine::waits_for_device)) return {};
 
-  // Mailbox slots are freed in FIFO order. If later payloads have overtaken the one needed first, move them
-  // out. Open rounds free their slots by themselves, so a transfer is blocked only by rounds that are not.
-  const auto first = std::ranges::find_if(order, &BucketEngine::open_rounds);
-  std::vector<PeerId> blocked =
-      first == order.end() ? transfers_->waiting_for() : (*first)->blocked_senders();
+  // A mailbox may be full of payloads that have overtaken the one that is needed first. Copy them out to make
+  // room. A transfer needs this only if no round is open, because open rounds consume their payloads.
+  const auto first_open = std::ranges::find_if(order, &BucketEngine::open_rounds);
+  std::vector<PeerId> blocked;
+  if (first_open != order.end())
+    blocked = (*first_open)->blocked_senders();
+  else
+    blocked = transfers_->waiting_for();
   std::erase_if(blocked, [this](PeerId sender) { return !channels_.mailbox_full(sender); });
   for (const PeerId sender : blocked)
     for (BucketEngine* engine : order) GOSSAMER_TRY(engine->spill(sender));

@@ -195,7 +195,8 @@ class FusedMixer final : public Mixer {
  private:
   struct Member {
     Mixer* mixer;
-    std::size_t offset, count;
+    std::size_t offset;
+    std::size_t count;
     std::vector<Await> awaits;
 
     template <class Float>

@@ -32,8 +32,11 @@ void Inbox::release(Key key) {
 }
 
 void Inbox::release_all(PeerId from) {
-  for (auto next = entries_.begin(); next != entries_.end();)
-    if (const Key key = (next++)->first; key.from == from) release(key);
+  for (auto next = entries_.begin(); next != entries_.end();) {
+    const Key key = next->first;
+    ++next;  // before release() erases the entry
+    if (key.from == from) release(key);
+  }
 }
 
 Result<> Inbox::spill(PeerId from) {

@@ -1,4 +1,9 @@
-// Holds received payloads until their chunk is ready to mix them. Not thread-safe.
+// Holds the payloads that one bucket has received, until their chunk is ready to mix them.
+//
+// A payload normally stays in its slot of the sender's mailbox, the receive buffer that Channels keeps for
+// that peer. The sender gets the credit to reuse the slot only when the payload is released or spilled.
+//
+// Not thread-safe.
 #pragma once
 
 #include <compare>

@@ -1,14 +1,19 @@
 // Interface of a gossip algorithm. Mixers do no I/O and have no clock or thread.
 //
 // A mixer decides which payloads travel along which edges, encodes and decodes them, and computes a
-// correction to the model. The engine (engine.h) makes these calls in each round:
+// correction to the model. A round starts from a *snapshot* of the model, and consists of one or more
+// *phases*, in each of which the peer sends some payloads and awaits others. The engine (engine.h) moves the
+// payloads, and makes these calls in each round:
 //
 //   begin(info, snapshot)        -> Plan: payloads to send and to await
 //   encode(info, outgoing, out)     once per payload, when it can be sent
 //   arrived(info, arrivals)      -> Plan for the next phase; the round ends if it awaits nothing
 //   result(info, add)            -> Affine: model = a * model + add
 //
-// If some hops of a round block and the others are delayed, each part has its own begin() and result().
+// All vectors and payloads are in the memory of the Stream, on which the mixer enqueues its kernels.
+//
+// A round may repeat its exchange on several graphs, once per *hop*. If the trainer waits for the first hops
+// and overlaps the others with its computation, each of these two parts has its own begin() and result().
 //
 // All payloads of a phase are encoded before arrived() is called. Arrivals are passed together, sorted by
 // sender, so floating-point sums are reproducible.
@@ -60,12 +65,12 @@ struct RoundInfo {
   std::uint32_t chunk = 0;                         // index into Mixer::chunks()
   std::span<const Neighbourhood> later_hops = {};  // the edges of the hops that follow `edges`
   Phase first_hop = 0;                             // the position of `edges` among the hops of the round
-  // In the stream's memory, or null. Adding squared norms to it (kernels/vector.h) avoids waiting for a
-  // device.
+  // An accumulator for the squared 2-norm of the correction, in the stream's memory; may be null. If a kernel
+  // adds the norm there (kernels/vector.h), the mixer need not wait for a device to return it.
   double* squared_norm = nullptr;
-  // With EngineSetup::lends_snapshots: the snapshot, which the last arrived() must replace with the
-  // correction. The vectors of begin() and result() are then that same memory, or empty if it is not one fp32
-  // array.
+  // Set with EngineSetup::lends_snapshots. It is the snapshot as the engine stores it, and the last arrived()
+  // must overwrite it with the correction. The vectors passed to begin() and result() are then that same
+  // memory, or are empty if it is not one fp32 array.
   std::optional<VectorView> lent_snapshot = {};
 };
 
@@ -77,12 +82,14 @@ struct Outgoing {
   std::vector<PeerId> to;
 };
 
+// A payload that must arrive before the phase can be mixed.
 struct Await {
   PeerId from = 0;
   Phase phase = 0;
   friend auto operator<=>(const Await&, const Await&) = default;
 };
 
+// The communication of one phase.
 struct Plan {
   std::vector<Outgoing> send;
   std::vector<Await> await;
@@ -162,14 +169,17 @@ class Mixer {
   // These may also get one call without edges before the first round, whose plan is ignored.
   virtual Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> snapshot) = 0;
 
+  // Writes the payload `what` of the current plan to `out`, which has at least payload_capacity() bytes. An
+  // error, such as a value that the codec cannot represent, ends the run.
   virtual Result<Encoded> encode(Stream& stream, const RoundInfo& info, const Outgoing& what,
                                  std::span<std::byte> out) = 0;
 
-  // Arrivals are untrusted; return an error, which is fatal, if one is malformed. For an asynchronous
-  // request, info.round is the sender's round.
+  // Mixes the payloads of a phase, and plans the next phase. Arrivals are untrusted: if one is malformed,
+  // return an error, which ends the run. For an asynchronous request, info.round is the sender's round.
   virtual Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) = 0;
 
-  // Writes every element of `add`. Only asynchronous mixers may return no value, which means no correction.
+  // Returns the round's correction, and writes every element of `add`. Only asynchronous mixers may return no
+  // value, which means no correction.
   virtual std::optional<Affine> result(Stream& stream, const RoundInfo& info, std::span<float> add) = 0;
 
   // Optional fusion of arrived() and result(), used if the snapshot is the trainer's vector. Adds the

@@ -10,8 +10,8 @@ namespace {
 
 Buffer<float> outer_state(const MixerSetup& setup, bool needed) {
   const std::size_t size = needed ? setup.layout->size() : 0;
-  return setup.outer.offload ? Buffer<float>(setup.stream, size, Placement::pinned_host)
-                             : Buffer<float>(setup.stream, size);
+  const Placement placement = setup.outer.offload ? Placement::pinned_host : Placement::device;
+  return Buffer<float>(setup.stream, size, placement);
 }
 
 class OuterMixer final : public Mixer {
@@ -127,9 +127,10 @@ bool OuterOptimizer::begin(Stream& stream, std::span<const float> trained) {
 }
 
 void OuterOptimizer::step(Stream& stream, Round round, double scale, std::span<const float> displacement) {
-  const auto weight = static_cast<float>(scale),
-             beta = static_cast<float>(setup_.outer.momentum_in(earlier_rounds_ + round));
-  const std::span<float> slow = slow_.span(), momentum = momentum_.span();
+  const auto weight = static_cast<float>(scale);
+  const auto beta = static_cast<float>(setup_.outer.momentum_in(earlier_rounds_ + round));
+  const std::span<float> slow = slow_.span();
+  const std::span<float> momentum = momentum_.span();
   if (momentum.empty()) return axpy(stream, weight, displacement, slow);
   const WeightedVector velocity[] = {{beta, momentum}, {weight, displacement}};
   weighted_sum(stream, velocity, momentum);

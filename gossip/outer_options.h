@@ -15,7 +15,8 @@ struct OuterOptions {
 
   // The momentum in a round, numbered from 0.
   double momentum_in(std::uint64_t round) const {
-    return round + 1 >= warmup ? momentum : momentum * static_cast<double>(round + 1) / warmup;
+    if (round + 1 >= warmup) return momentum;
+    return momentum * static_cast<double>(round + 1) / warmup;
   }
 
   // False if the outer optimizer would have no effect.

@@ -22,7 +22,8 @@ class PeriodicAverage final : public Mixer {
     return traits;
   }
   std::size_t payload_capacity() const override {
-    return std::max(every_ == 1 ? 0 : mixer_->payload_capacity(), average_->payload_capacity());
+    if (every_ == 1) return average_->payload_capacity();
+    return std::max(mixer_->payload_capacity(), average_->payload_capacity());
   }
 
   void start(std::span<const float> common) override {
@@ -68,7 +69,8 @@ class PeriodicAverage final : public Mixer {
  private:
   Mixer& of(const RoundInfo& info) const { return (info.round + 1) % every_ == 0 ? *average_ : *mixer_; }
 
-  std::unique_ptr<Mixer> mixer_, average_;
+  std::unique_ptr<Mixer> mixer_;
+  std::unique_ptr<Mixer> average_;
   const std::uint32_t every_;
   std::span<const float> snapshot_;
 };

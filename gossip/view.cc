@@ -21,9 +21,13 @@ std::vector<PeerId> disconnected(const View& before, const View& after, PeerId s
 
 std::optional<std::vector<std::size_t>> spanning_tree(const View& view, std::span<const PeerId> peers,
                                                       std::size_t fanout) {
-  std::vector<std::size_t> parents(peers.size()), children(peers.size()), attached{0};
+  std::vector<std::size_t> parents(peers.size());
+  std::vector<std::size_t> children(peers.size());
+  std::vector<std::size_t> attached{0};
   std::list<std::size_t> waiting(peers.size() - 1);
   std::iota(waiting.begin(), waiting.end(), std::size_t{1});
+  // Each pass attaches peers breadth first. If broken links leave some out, the next pass allows one more
+  // child.
   for (; !waiting.empty(); ++fanout) {
     const std::size_t before = attached.size();
     for (std::size_t i = 0; i < attached.size(); ++i) {

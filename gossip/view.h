@@ -74,7 +74,8 @@ std::optional<std::vector<std::size_t>> spanning_tree(const View& view, std::spa
                                                       std::size_t fanout);
 
 struct TreeLinks {
-  std::vector<PeerId> below, above;  // the children and the parent
+  std::vector<PeerId> below;  // the children
+  std::vector<PeerId> above;  // the parent; empty for the root
 };
 // Returns the links of peers[position] in the chain or binary tree that collectives use. Without a spanning
 // tree it ignores the broken links, and the collective waits for the next view.

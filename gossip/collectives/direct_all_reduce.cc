@@ -27,7 +27,8 @@ Result<> DirectAllReduce::check(const MixerSetup& setup) {
 DirectAllReduce::DirectAllReduce(const MixerSetup& setup) : setup_(setup), mean_(setup.scratch()) {
   const Layout& layout = *setup.layout;
   const CompressionOptions blocks{.codec = setup.compressor->codec(), .scope = setup.compression.scope};
-  for (std::size_t index = 1, begin = 0; index <= setup.peers; ++index) {
+  std::size_t begin = 0;
+  for (std::size_t index = 1; index <= setup.peers; ++index) {
     const std::size_t target = layout.size() * index / setup.peers;
     const std::size_t end = target <= begin ? begin : next_split_point(blocks, layout, target);
     slices_.push_back({begin, layout.slice(begin, end - begin)});
@@ -38,9 +39,11 @@ DirectAllReduce::DirectAllReduce(const MixerSetup& setup) : setup_(setup), mean_
 
 std::size_t DirectAllReduce::payload_capacity(bool compress) const {
   std::size_t bytes = 0;
-  for (const auto& [offset, layout] : slices_)
-    if (layout.size() > 0)
-      bytes = std::max(bytes, compress ? setup_.compressor->capacity(layout) : layout.size() * sizeof(float));
+  for (const auto& [offset, layout] : slices_) {
+    if (layout.size() == 0) continue;
+    const std::size_t size = compress ? setup_.compressor->capacity(layout) : layout.size() * sizeof(float);
+    bytes = std::max(bytes, size);
+  }
   return bytes;
 }
 
@@ -52,8 +55,9 @@ void DirectAllReduce::set_members(const View& view) {
 
 // While ranks are absent, a member owns several slices, whose payloads differ in their phase.
 Phase DirectAllReduce::phase(std::size_t slice) const {
-  return static_cast<Phase>(slice / members_.size() * kPhasesPerSlice + 2 * input_.operation +
-                            (hop_ == Hop::gather));
+  std::size_t number = slice / members_.size() * kPhasesPerSlice + 2 * input_.operation;
+  if (hop_ == Hop::gather) ++number;
+  return static_cast<Phase>(number);
 }
 
 std::span<float> DirectAllReduce::range(std::size_t slice) {
@@ -140,22 +144,26 @@ Result<> DirectAllReduce::decode_mean(Stream& stream, std::size_t slice,
     terms.push_back({weight, {reinterpret_cast<const float*>(bytes.data()), out.size()}});
   }
   weighted_sum(stream, terms, out);
-  return all_finite(stream, out) ? Result<>()
-                                 : fail(Errc::corrupt, "received a value that is NaN or infinite");
+  if (!all_finite(stream, out)) return fail(Errc::corrupt, "received a value that is NaN or infinite");
+  return {};
 }
 
 Result<Encoded> DirectAllReduce::encode(Stream& stream, const RoundInfo& info, const Outgoing& what,
                                         std::span<std::byte> out) {
-  const std::size_t slice = what.id, count = slices_[slice].layout.size();
+  const std::size_t slice = what.id;
+  const std::size_t count = slices_[slice].layout.size();
   if (count == 0 || what.kind == kNoContribution) return Encoded{0, codec(), count};
-  const bool scatters = hop_ == Hop::scatter;
-  if (scatters) load_local(stream, slice);
+  if (hop_ == Hop::scatter) {
+    load_local(stream, slice);
+    GOSSAMER_TRY_ASSIGN(const std::size_t used,
+                        encode_slice(stream, slice, codec_seed(setup_, info, 0), out));
+    return Encoded{used, codec(), count};
+  }
   // The seed for the mean must not depend on the owner.
-  const std::uint64_t seed =
-      scatters ? codec_seed(setup_, info, 0) : codec_seed(setup_, {.round = info.round}, 1);
+  const std::uint64_t seed = codec_seed(setup_, {.round = info.round}, 1);
   GOSSAMER_TRY_ASSIGN(const std::size_t used, encode_slice(stream, slice, seed, out));
   // The owner must use the same rounded values as the others.
-  if (!scatters) GOSSAMER_TRY(decode_mean(stream, slice, {WeightedPayload{out.first(used)}}));
+  GOSSAMER_TRY(decode_mean(stream, slice, {WeightedPayload{out.first(used)}}));
   return Encoded{used, codec(), count};
 }
 
@@ -170,11 +178,12 @@ Result<> DirectAllReduce::reduce(Stream& stream, const RoundInfo& info, std::siz
     GOSSAMER_TRY(check_payload(arrival, codec(), layout.size()));
     if (arrival.header.kind == kNoContribution) continue;
     payloads.push_back({arrival.bytes.range()});
-    lower_ranks += arrival.from < setup_.self;
+    if (arrival.from < setup_.self) ++lower_ranks;
   }
   load_local(stream, slice);
-  Scratch own(setup_.pool, setup_.stream,
-              input_.compress ? aligned(setup_.compressor->capacity(layout)) / sizeof(float) : layout.size());
+  std::size_t payload_floats = layout.size();
+  if (input_.compress) payload_floats = aligned(setup_.compressor->capacity(layout)) / sizeof(float);
+  Scratch own(setup_.pool, setup_.stream, payload_floats);
   if (input_.contributes || payloads.empty()) {
     const std::span<std::byte> bytes = std::as_writable_bytes(own.span());
     GOSSAMER_TRY_ASSIGN(const std::size_t used,
@@ -198,7 +207,9 @@ Result<Plan> DirectAllReduce::arrived(Stream& stream, const RoundInfo& info,
       GOSSAMER_TRY(decode_mean(stream, slice, {WeightedPayload{arrival.bytes.range()}}));
     }
   }
-  return std::exchange(hop_, Hop::gather) == Hop::scatter ? plan(info) : Plan{};
+  if (hop_ == Hop::gather) return Plan{};
+  hop_ = Hop::gather;
+  return plan(info);
 }
 
 std::span<const float> DirectAllReduce::mean(Stream& stream) {

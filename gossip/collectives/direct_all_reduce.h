@@ -7,6 +7,9 @@
 // Slices follow the codec's blocks and owners also quantize their own values, so the result does not depend
 // on chunking. It is bitwise identical on all members, unless one leaves during the operation: the slices
 // whose mean was not received then keep their local values.
+//
+// This class does no I/O. A Mixer owns it, forwards its own begin(), encode() and arrived() to it, and then
+// reads mean(). Not thread-safe.
 #pragma once
 
 #include <optional>
@@ -36,7 +39,9 @@ class DirectAllReduce {
   // `setup` must outlive this object. In elastic runs, its graph must be complete.
   explicit DirectAllReduce(const MixerSetup& setup);
 
+  // Upper bound on the bytes that encode() writes if Input::compress has this value.
   std::size_t payload_capacity(bool compress) const;
+  // Divides the slices among the members of `view`. Call it between operations.
   void set_members(const View& view);
 
   // See Mixer. The operation is complete when a plan awaits nothing. The input must not change until then.

@@ -15,10 +15,16 @@ namespace {
 
 // Each slice costs a GPU a launch and an event, so slices are as large as the payloads of the largest models.
 constexpr std::size_t kSliceBytesMax = std::size_t{8} << 20;
-constexpr Duration kRequestAfter = std::chrono::milliseconds(10), kRequestAfterMax = std::chrono::seconds(1);
+constexpr Duration kRequestAfter = std::chrono::milliseconds(10);
+constexpr Duration kRequestAfterMax = std::chrono::seconds(1);
 
-// Small blocks would have slices that do not fill the payloads, whose size grows with the model's. The number
-// must not depend on the buffers, because the result does.
+// The phases of a slice in a tree.
+constexpr Phase kTreeSumPhase = 0;
+constexpr Phase kTreeMeanPhase = 1;
+
+// Returns the number of blocks in which a ring reduces `size` elements. Larger models have larger payloads,
+// and need larger blocks to fill them. The actual payload size must not be used here, because the blocks
+// determine the order of summation, and the result must not depend on the buffers.
 std::size_t count_blocks(std::size_t size, std::size_t members) {
   constexpr std::size_t kBlocksMax = 16;
   const std::size_t segment = std::clamp<std::size_t>(size / 64, 1 << 15, 1 << 22);
@@ -59,7 +65,8 @@ std::vector<PeerId> PipelinedAllReduce::neighbours(PeerId self, std::size_t peer
 }
 
 bool PipelinedAllReduce::has_blocks(std::size_t size, std::size_t peers, bool shares_hosts) {
-  return peers > 1 && count_blocks(size, reduces_on_ring(peers, shares_hosts) ? peers : 1) > 1;
+  const std::size_t segments_per_block = reduces_on_ring(peers, shares_hosts) ? peers : 1;
+  return peers > 1 && count_blocks(size, segments_per_block) > 1;
 }
 
 // One slice of each block travels at a time, and its credit returns two phases later.
@@ -74,7 +81,8 @@ void PipelinedAllReduce::begin(const View& view, AverageTask task, std::optional
   GOSSAMER_CHECK(outcome_, "average() called while another average is in progress");
   GOSSAMER_CHECK(view.has(self_) && task.vector.size() == task.mean.size(),
                  "average() requires a member, and input and output of equal size");
-  call_ = {view.number, number.value_or(call_.view == view.number ? call_.number + 1 : 1)};
+  const Round next_number = call_.view == view.number ? call_.number + 1 : 1;
+  call_ = {view.number, number.value_or(next_number)};
   task_ = std::move(task);
   incomplete_ = task_.speculative;
   usable_from_ = incomplete_ ? task_.vector.size() : 0;
@@ -91,13 +99,17 @@ void PipelinedAllReduce::begin(const View& view, AverageTask task, std::optional
   }
   const bool ring = has_ring(view, members, task_.shares_hosts);
   links_ = links_of(view, members, position_, ring);
-  const std::size_t slice_max = std::min(channels_.payload_size_max(), kSliceBytesMax) /
-                                (task_.gradient ? sizeof(float) : sizeof(double));
+  const std::size_t element_size = task_.gradient ? sizeof(float) : sizeof(double);
+  const std::size_t slice_max = std::min(channels_.payload_size_max(), kSliceBytesMax) / element_size;
   GOSSAMER_CHECK(slice_max > 0, "payload capacity is below Engine::kPayloadSizeMin");
   for (const PeerId peer : links_.below) sources_[peer] = {};
   const std::size_t largest = ring ? plan_ring(slice_max) : plan_tree(slice_max);
-  const std::size_t temporaries =
-      task_.gradient && !task_.gradient->is_fp32() ? 1 + sources_.size() : !task_.vector.is_flat();
+  // Values that are not an fp32 array have to be converted: the local ones, and those of each source.
+  std::size_t temporaries = 0;
+  if (task_.gradient && !task_.gradient->is_fp32())
+    temporaries = 1 + sources_.size();
+  else if (!task_.vector.is_flat())
+    temporaries = 1;
   while (temporaries_.size() < temporaries) temporaries_.emplace_back(&stream_, largest);
   timeout_ = kRequestAfter;
   request_due_ = clock_.now();
@@ -110,8 +122,8 @@ std::size_t PipelinedAllReduce::plan_ring(std::size_t slice_max) {
     return (a + b - 1) / std::max<std::size_t>(b, 1);
   };
   blocks_ = task_.in_blocks ? count_blocks(task_.vector.size(), members_) : 1;
-  const std::size_t segment = divide_up(task_.vector.size(), blocks_ * members_),
-                    stripes = blocks_ * divide_up(segment, slice_max);
+  const std::size_t segment = divide_up(task_.vector.size(), blocks_ * members_);
+  const std::size_t stripes = blocks_ * divide_up(segment, slice_max);
   // A slice moves on after half a round trip, whereas its credit takes a whole one. A little more than half a
   // window of stripes at a time therefore fills the window, and more would only occupy send buffers.
   const std::size_t groups = divide_up(stripes, std::max<std::size_t>(2, channels_.window() * 9 / 16));
@@ -122,44 +134,75 @@ std::size_t PipelinedAllReduce::plan_ring(std::size_t slice_max) {
   return std::min(segment, slice_max);
 }
 
-// Each message is the slice that was received pipeline_depth_ messages earlier, except in phase 0, where it
-// carries the local values. Even hops start such a message, and odd hops process a received one.
-PipelinedAllReduce::Hop PipelinedAllReduce::ring_hop(std::uint64_t index) const {
-  const std::size_t n = members_;
-  const bool receives = index % 2 == 1;
-  if (receives && index / 2 + 1 < pipeline_depth_) return {};
-  const std::uint64_t message = receives ? index / 2 + 1 - pipeline_depth_ : index / 2;
-  const std::uint64_t together = pipeline_depth_ * ring_phases();
-  const std::size_t phase = message % together / pipeline_depth_ + receives;  // of the result
-  if (message >= messages_ || (!receives && phase > 0)) return {};
+// The stripes circle the ring in groups of pipeline_depth_, starting with the last one. A member sends one
+// message for each stripe of the group in phase 0, then one for each in phase 1, and so on.
+std::size_t PipelinedAllReduce::phase_of(std::uint64_t message) const {
+  return message / pipeline_depth_ % ring_phases();
+}
 
-  const std::size_t number =
-      stripes_ - 1 - (message / together * pipeline_depth_ + message % pipeline_depth_);
-  const std::size_t block = ((number + 1) * blocks_ - 1) / stripes_, earlier = stripes_ * block / blocks_;
-  const std::size_t stripe = number - earlier, stripes = stripes_ * (block + 1) / blocks_ - earlier;
-  // A block has one segment per member, and a stripe has a slice of each. The segment determines the order of
-  // summation, which therefore does not depend on the payload size.
-  const std::size_t segment = block * n + (position_ + 2 * n - phase) % n, segments = blocks_ * n;
-  const std::size_t begin = task_.vector.size() * segment / segments;
-  const std::size_t size = task_.vector.size() * (segment + 1) / segments - begin,
-                    first = size * stripe / stripes;
-  return {.action = phase + 1 < n    ? Hop::Action::add
-                    : phase + 1 == n ? Hop::Action::add_and_divide
-                                     : Hop::Action::copy,
-          .begin = begin + first,
-          .count = size * (stripe + 1) / stripes - first,
-          .from = std::span(links_.below).first(receives),
-          .to = std::span(links_.above).first(phase < ring_phases()),
-          .received_phase = static_cast<Phase>(phase - 1),
-          .sent_phase = static_cast<Phase>(phase)};
+std::size_t PipelinedAllReduce::stripe_of(std::uint64_t message) const {
+  const std::uint64_t group = message / (pipeline_depth_ * ring_phases());
+  const std::uint64_t sent_earlier = group * pipeline_depth_ + message % pipeline_depth_;
+  return stripes_ - 1 - sent_earlier;
+}
+
+// Returns the slice of `stripe` that this member sends in `phase`.
+PipelinedAllReduce::Slice PipelinedAllReduce::ring_slice(std::size_t stripe, std::size_t phase) const {
+  const std::size_t block = ((stripe + 1) * blocks_ - 1) / stripes_;
+  const std::size_t first_stripe = stripes_ * block / blocks_;
+  const std::size_t stripes_in_block = stripes_ * (block + 1) / blocks_ - first_stripe;
+  const std::size_t stripe_in_block = stripe - first_stripe;
+
+  // The segment alone determines the order of summation, which therefore does not depend on the payload size.
+  const std::size_t segments = blocks_ * members_;
+  const std::size_t segment = block * members_ + (position_ + 2 * members_ - phase) % members_;
+  const std::size_t segment_begin = task_.vector.size() * segment / segments;
+  const std::size_t segment_size = task_.vector.size() * (segment + 1) / segments - segment_begin;
+  return {.begin = segment_begin + segment_size * stripe_in_block / stripes_in_block,
+          .end = segment_begin + segment_size * (stripe_in_block + 1) / stripes_in_block};
+}
+
+// Even hops send a slice of the local values, which is needed only in phase 0. Odd hops process a received
+// slice and forward it. They lag behind, so that a whole group of stripes is in flight before the first wait.
+PipelinedAllReduce::Hop PipelinedAllReduce::ring_hop(std::uint64_t index) const {
+  const bool receives = index % 2 == 1;
+  std::uint64_t message = index / 2;
+  if (receives) {
+    const std::size_t lag = pipeline_depth_ - 1;
+    if (message < lag) return {};
+    message -= lag;
+  }
+  if (message >= messages_) return {};
+
+  std::size_t phase = phase_of(message);
+  if (!receives && phase > 0) return {};
+  if (receives) ++phase;  // a received slice is forwarded in the next phase
+
+  const Slice slice = ring_slice(stripe_of(message), phase);
+  Hop hop{.begin = slice.begin, .count = slice.end - slice.begin, .sent_phase = static_cast<Phase>(phase)};
+  const std::size_t members_visited = phase + 1;
+  if (members_visited < members_)
+    hop.action = Hop::Action::add;
+  else if (members_visited == members_)
+    hop.action = Hop::Action::add_and_divide;
+  else
+    hop.action = Hop::Action::copy;
+  if (receives) {
+    hop.from = links_.below;
+    hop.received_phase = static_cast<Phase>(phase - 1);
+  }
+  if (phase < ring_phases()) hop.to = links_.above;
+  return hop;
 }
 
 // The levels of the tree work at the same time only if there are more slices than levels. Returns the size of
 // the largest slice.
 std::size_t PipelinedAllReduce::plan_tree(std::size_t slice_max) {
-  constexpr std::size_t kSlices = 64, kSliceMin = 8192;
+  constexpr std::size_t kSlices = 64;
+  constexpr std::size_t kSliceMin = 8192;
   const std::size_t slice = std::min(slice_max, std::max(kSliceMin, task_.vector.size() / kSlices));
-  messages_ = stripes_ = (task_.vector.size() + slice - 1) / slice;
+  stripes_ = (task_.vector.size() + slice - 1) / slice;
+  messages_ = stripes_;
   pipeline_depth_ = 1;
   flows_.push_back({&PipelinedAllReduce::hop_up, messages_});
   for (const PeerId parent : links_.above) {
@@ -170,19 +213,32 @@ std::size_t PipelinedAllReduce::plan_tree(std::size_t slice_max) {
 }
 
 PipelinedAllReduce::Hop PipelinedAllReduce::hop_up(std::uint64_t index) const {
-  const std::size_t slice = stripes_ - 1 - index, begin = task_.vector.size() * slice / stripes_;
-  const bool is_root = links_.above.empty();
-  return {.action = is_root ? Hop::Action::add_and_divide : Hop::Action::add,
+  const std::size_t slice = stripes_ - 1 - index;
+  const std::size_t begin = task_.vector.size() * slice / stripes_;
+  Hop hop{.action = Hop::Action::add,
           .begin = begin,
           .count = task_.vector.size() * (slice + 1) / stripes_ - begin,
           .from = links_.below,
-          .to = is_root ? links_.below : links_.above,
-          .sent_phase = is_root};
+          .to = links_.above,
+          .received_phase = kTreeSumPhase,
+          .sent_phase = kTreeSumPhase};
+  if (links_.above.empty()) {  // the root completes the mean, and sends it back down
+    hop.action = Hop::Action::add_and_divide;
+    hop.to = links_.below;
+    hop.sent_phase = kTreeMeanPhase;
+  }
+  return hop;
 }
 
 PipelinedAllReduce::Hop PipelinedAllReduce::hop_down(std::uint64_t index) const {
   const Hop up = hop_up(index);
-  return {Hop::Action::copy, up.begin, up.count, links_.above, links_.below, 1, 1};
+  return {.action = Hop::Action::copy,
+          .begin = up.begin,
+          .count = up.count,
+          .from = links_.above,
+          .to = links_.below,
+          .received_phase = kTreeMeanPhase,
+          .sent_phase = kTreeMeanPhase};
 }
 
 std::vector<PeerId> PipelinedAllReduce::waiting_for() const {
@@ -235,7 +291,8 @@ Result<> PipelinedAllReduce::take(const Arrival& arrival) {
   if (outcome_ || call < call_) {  // belongs to an aborted call
     channels_.release(arrival);
   } else if (const auto source = sources_.find(arrival.from);
-             source != sources_.end() && source->second.received++ < messages_) {
+             source != sources_.end() && source->second.received < messages_) {
+    ++source->second.received;
     source->second.arrivals.push_back(arrival);
   } else if (task_.speculative) {
     channels_.release(arrival);
@@ -248,20 +305,26 @@ Result<> PipelinedAllReduce::take(const Arrival& arrival) {
 
 Result<> PipelinedAllReduce::advance() {
   if (outcome_) return {};
-  for (; !provided_.empty() && (!provided_[0].written || provided_[0].written()); provided_.pop_front())
-    usable_from_ = provided_.front().first;
+  while (!provided_.empty()) {
+    const Provided& next = provided_.front();
+    if (next.written && !next.written()) break;
+    usable_from_ = next.first;
+    provided_.pop_front();
+  }
   GOSSAMER_TRY(retire());
   Result<> moved = request();
   for (Flow& flow : flows_)
     if (moved) moved = advance(flow);
-  if (!moved &&
-      (moved.error().code == Errc::peer_gone || (task_.speculative && moved.error().code == Errc::corrupt))) {
+  if (!moved) {
+    const bool lost_member = moved.error().code == Errc::peer_gone;
+    const bool speculation_failed = task_.speculative && moved.error().code == Errc::corrupt;
+    if (!lost_member && !speculation_failed) return moved;
     abort();
     return {};
   }
   const auto is_done = [](const Flow& flow) { return flow.done == flow.hops && flow.unsent.empty(); };
-  if (moved && !waits_for_device() && std::ranges::all_of(flows_, is_done)) end(Errc::ok);
-  return moved;
+  if (!waits_for_device() && std::ranges::all_of(flows_, is_done)) end(Errc::ok);
+  return {};
 }
 
 // Repeats the request to each source until its first slice arrives.
@@ -292,16 +355,18 @@ Result<> PipelinedAllReduce::advance(Flow& flow) {
 Result<bool> PipelinedAllReduce::run(const Hop& hop, Flow& flow) {
   if (hop.action == Hop::Action::none) return true;
   if (hop.begin < usable_from_) return false;
-  const bool copies = hop.action == Hop::Action::copy, sends_sum = hop.action == Hop::Action::add;
-  const GradientFormat format =
-      task_.gradient ? task_.gradient->slice(hop.begin, hop.count) : GradientFormat();
+  const bool copies = hop.action == Hop::Action::copy;
+  const bool sends_sum = hop.action == Hop::Action::add;
+  GradientFormat format;
+  if (task_.gradient) format = task_.gradient->slice(hop.begin, hop.count);
   const std::size_t mean_size = format.payload_size(hop.count);
   const std::size_t sum_size = task_.gradient ? mean_size : hop.count * sizeof(double);
+  const std::size_t received_size = copies ? mean_size : sum_size;
   for (const PeerId peer : hop.from) {
     if (sources_[peer].arrivals.empty()) return false;
     const Arrival& arrival = sources_[peer].arrivals.front();
     if (arrival.header.phase != hop.received_phase || arrival.header.count != hop.count ||
-        arrival.bytes.size() != (copies ? mean_size : sum_size))
+        arrival.bytes.size() != received_size)
       return fail(
           Errc::corrupt,
           fmt::format("peer {} is averaging a vector of a different size; all peers must pass the same size",
@@ -375,9 +440,13 @@ void PipelinedAllReduce::add_model(const Hop& hop, const SendBuffer& out) {
   const std::span<const float> own = task_.vector.subspan(hop.begin, hop.count).flat();
   const std::span<double> total = elements<double>(out, hop.count);
   if (hop.from.empty()) widen(stream_, {}, own, total);
-  for (const PeerId peer : hop.from)
-    widen(stream_, elements<double>(sources_[peer].arrivals.front()),
-          peer == hop.from.front() ? own : std::span<const float>(), total);
+  for (const PeerId peer : hop.from) {
+    const std::span<const double> partial_sum = elements<double>(sources_[peer].arrivals.front());
+    if (peer == hop.from.front())
+      widen(stream_, partial_sum, own, total);
+    else
+      widen(stream_, partial_sum, {}, total);
+  }
   if (hop.action == Hop::Action::add) return;
   const std::span<float> mean = task_.mean.subspan(hop.begin, hop.count).flat();
   add_correction(stream_, {.wide = total, .step = 1 / static_cast<double>(members_)}, {}, mean, nullptr);

@@ -1,17 +1,23 @@
-// Exact average of the vectors of all members, computed by a pipelined all-reduce in rank order.
+// Computes the exact mean of one vector per member, with a result that is bitwise identical on all of them.
+// Unlike the all-reduce mixers, it runs outside gossip rounds and can avoid broken links.
 //
-// The vector is split into slices. Each slice travels first as a partial sum, then as the mean: twice
-// around a ring (see reduces_on_ring()), or up and down a tree if that is too long or has a broken link. Only
-// the slices in flight need extra memory, and unlike halving-doubling, the tree needs few mailboxes.
+// Every member calls begin() with its vector. Engine::step() then passes it requests and payloads with take()
+// and calls advance(), until outcome() has a value. Other code starts it through Engine::average().
+//
+// The vector is split into *slices*, each of which fits into a payload. A slice travels first as a partial
+// sum, to which every member adds its values, and then as the mean. It goes twice around a ring, or up and
+// down a tree if the ring is too long (see reduces_on_ring()) or has a broken link. Only the slices in flight
+// need extra memory. They start from the end of the vector, so a gradient can be averaged while the backward
+// pass is still writing its beginning.
+//
+// On a ring, the vector consists of one or more *blocks*, and each block has one *segment* per member, at
+// which its summation starts. A *stripe* is one slice from each segment of a block. Its slices circle the
+// ring together, so that all links are busy.
 //
 // A call is identified by its view and its sequence number within the view. A member sends only after the
-// receiver has requested that call, so slices never occupy receive buffers that a round needs.
+// receiver has requested that call, so slices never occupy receive buffers that a gossip round needs.
 //
-// Slices start from the end of the vector, so a gradient can be averaged while the backward pass writes it.
-//
-// Only a failed call blocks on the device. Otherwise marks tell when a slice can be sent or released.
-//
-// Not thread-safe.
+// No method waits for the network, and only a failed call waits for the device. Not thread-safe.
 #pragma once
 
 #include <compare>
@@ -36,13 +42,13 @@
 namespace gossamer {
 
 struct AverageTask {
-  // `mean` is either `vector` or an array of its size. Only a gradient may have segments.
-  VectorView vector, mean;
+  VectorView vector;  // this member's input; it must be one fp32 array unless it is a gradient
+  VectorView mean;    // the output: either `vector` itself, or an fp32 array of its size
   // A gradient is summed in fp32 and sent in this format, as by the algorithm `all-reduce`. Other vectors are
   // summed in fp64, so that the mean of equal ones is exact.
   std::optional<GradientFormat> gradient = {};
   bool shares_hosts = false;  // see reduces_on_ring()
-  // A ring reduces a large vector in consecutive blocks, which changes the order of summation.
+  // Lets a ring finish the end of a large vector first. This changes the order of summation.
   bool in_blocks = false;
   // The vector's values arrive later, through PipelinedAllReduce::provide(), and the members have not agreed
   // on the call. It is aborted if their vectors turn out to differ in size or format. Requires segments.
@@ -64,18 +70,24 @@ class PipelinedAllReduce {
 
   // The window with which a gradient of `size` elements circles the ring without ever waiting for credit.
   struct RingWindow {
-    std::size_t slots = 0, slot_bytes = 0;
+    std::size_t slots = 0;
+    std::size_t slot_bytes = 0;
   };
   static RingWindow ring_window(std::size_t size, std::size_t peers);
 
-  // See Engine::average() and Engine::average_status().
+  // Starts a call among the members of `view`. Its `number` defaults to the next one in that view. The task's
+  // vectors must stay valid until the call ends. REQUIRES: this peer is a member, and no call is in progress.
   void begin(const View& view, AverageTask task, std::optional<Round> number = {});
+  // nullopt during a call. Afterwards ok, or peer_gone if a member was lost or the call was aborted, in which
+  // case the mean is undefined. Members may get different outcomes.
   std::optional<Errc> outcome() const { return outcome_; }
+  // The members that the call is waiting for, to send a slice or to accept one.
   std::vector<PeerId> waiting_for() const;
 
-  // Declares that the elements from `first` on can be used once `written`, if set, returns true. The vector
-  // is complete if `first` is 0. REQUIRES: incomplete().
+  // For a speculative call: declares that the elements from `first` on have their values, or will have them
+  // once `written` returns true. The last call passes 0. REQUIRES: incomplete().
   void provide(std::size_t first, std::function<bool()> written = {});
+  // Whether provide(0) has yet to be called.
   bool incomplete() const { return incomplete_; }
 
   // Ends the call in progress, if any, with the outcome peer_gone. The other members must abort it too.
@@ -85,7 +97,9 @@ class PipelinedAllReduce {
   void take(const Request& request);
   Result<> take(const Arrival& arrival);
   Result<> advance();
+  // The time at which advance() must run even if nothing arrives.
   Time next_deadline() const;
+  // Whether it should run again soon, to poll the device.
   bool waits_for_device() const { return !enqueued_.empty() || !provided_.empty(); }
 
  private:
@@ -98,9 +112,16 @@ class PipelinedAllReduce {
   struct Hop {
     enum class Action : std::uint8_t { none, add, add_and_divide, copy };
     Action action = Action::none;
-    std::size_t begin = 0, count = 0;  // elements
-    std::span<const PeerId> from = {}, to = {};
-    Phase received_phase = 0, sent_phase = 0;
+    std::size_t begin = 0;  // the slice's first element
+    std::size_t count = 0;  // its number of elements
+    std::span<const PeerId> from = {};
+    std::span<const PeerId> to = {};
+    Phase received_phase = 0;
+    Phase sent_phase = 0;
+  };
+  struct Slice {  // in elements
+    std::size_t begin = 0;
+    std::size_t end = 0;
   };
   struct Payload {
     SendBuffer buffer;
@@ -116,7 +137,8 @@ class PipelinedAllReduce {
   // Hops that run in order. A ring has one flow. A tree has one for each direction.
   struct Flow {
     Hop (PipelinedAllReduce::*hop)(std::uint64_t index) const;
-    std::uint64_t hops = 0, done = 0;
+    std::uint64_t hops = 0;
+    std::uint64_t done = 0;
     std::deque<Payload> unsent = {};
   };
   struct Source {
@@ -135,6 +157,9 @@ class PipelinedAllReduce {
   std::size_t ring_phases() const { return 2 * (members_ - 1); }
   std::size_t plan_ring(std::size_t slice_max);
   std::size_t plan_tree(std::size_t slice_max);
+  std::size_t phase_of(std::uint64_t message) const;
+  std::size_t stripe_of(std::uint64_t message) const;
+  Slice ring_slice(std::size_t stripe, std::size_t phase) const;
   Hop ring_hop(std::uint64_t index) const;
   Hop hop_up(std::uint64_t index) const;
   Hop hop_down(std::uint64_t index) const;
@@ -160,7 +185,8 @@ class PipelinedAllReduce {
   std::optional<Errc> outcome_ = Errc::ok;
   AverageTask task_;
   std::vector<Buffer<float>> temporaries_;  // of one slice: the local values, then those of each source
-  std::size_t members_ = 0, position_ = 0;  // their number, and this peer's index among them
+  std::size_t members_ = 0;                 // the number of members
+  std::size_t position_ = 0;                // this peer's index among them
   TreeLinks links_;
   std::size_t pipeline_depth_ = 1;  // limits Flow::unsent
   std::size_t stripes_ = 0;         // in a ring, each stripe has one slice per member
@@ -173,7 +199,7 @@ class PipelinedAllReduce {
   std::deque<Provided> provided_;  // not yet known to be written
   bool incomplete_ = false;
   std::map<PeerId, Call> requests_;  // the latest call that each peer has requested
-  Duration timeout_{};
+  Duration timeout_{};               // between repeated requests
   Time request_due_;
 };
 

@@ -11,11 +11,12 @@
 namespace gossamer {
 namespace {
 
-// Every hop of a chain delays its end by one slice.
+// Each peer that forwards a broadcast delays it by the time of one slice, so slices must not be too large.
 constexpr std::size_t kTransferSliceMax = std::size_t{4} << 20;
 constexpr Duration kFirstRequestInterval = std::chrono::milliseconds(10);
 constexpr Duration kLastRequestInterval = std::chrono::seconds(1);
-constexpr Duration kDetachedTurn = std::chrono::seconds(1), kDetachedPeriod = 4 * kDetachedTurn;
+constexpr Duration kDetachedTurn = std::chrono::seconds(1);
+constexpr Duration kDetachedPeriod = 4 * kDetachedTurn;
 // A smaller message is limited by its round trips, and takes no noticeable share of the link.
 constexpr std::size_t kYieldingSizeMin = std::size_t{256} << 10;
 
@@ -118,7 +119,12 @@ Result<> Transfers::copy_slice(Message& message, MemoryView slice, bool to_slice
     const std::size_t count = std::min(slice.size - at, buffer.size - message.offset);
     const MemoryView own{buffer.data + message.offset, count, buffer.kind};
     const MemoryView part{slice.data + at, count, slice.kind};
-    if (count > 0) copy_between(stream_, to_slice ? own : part, to_slice ? part : own);
+    if (count > 0) {
+      if (to_slice)
+        copy_between(stream_, own, part);
+      else
+        copy_between(stream_, part, own);
+    }
     if (message.release) copied.push_back(own);
     at += count;
     message.offset += count;
@@ -177,18 +183,22 @@ Result<> Transfers::advance() {
 void Transfers::set_exchanging(bool is_exchanging) {
   if (is_exchanging == exchange_began_.has_value()) return;
   const Time now = clock_.now();
-  if (is_exchanging)
+  if (is_exchanging) {
     exchange_began_ = now;
-  else
-    link_idle_at_ = now + (now - *std::exchange(exchange_began_, std::nullopt));
+  } else {
+    link_idle_at_ = now + (now - *exchange_began_);
+    exchange_began_.reset();
+  }
 }
 
+// Returns when a detached message may send: at the start of each period, or once the link is idle.
 Time Transfers::next_turn(const Message& detached) const {
   const Time now = clock_.now();
   const Duration phase = (now - detached.began) % kDetachedPeriod;
   if (phase < kDetachedTurn) return now;
   const Time next_period = now + (kDetachedPeriod - phase);
-  return exchange_began_ ? next_period : std::min(next_period, std::max(now, link_idle_at_));
+  if (exchange_began_) return next_period;
+  return std::min(next_period, std::max(now, link_idle_at_));
 }
 
 // An empty message has one empty slice.
@@ -198,7 +208,8 @@ Result<> Transfers::send_slices(PeerId to, Message& message) {
         std::min({message.size - message.done, channels_.payload_size_max(), kTransferSliceMax});
     if (message.source && receives_.at(*message.source).done < message.done + size) break;
     const auto buffer = channels_.lease();
-    if (!buffer) return buffer.error().code == Errc::would_block ? Result<>() : Failure(buffer.error());
+    if (!buffer && buffer.error().code == Errc::would_block) break;
+    if (!buffer) return Failure(buffer.error());
     GOSSAMER_TRY(copy_slice(message, {buffer->bytes.address(), size, stream_.kind()}, true));
     channels_.send(*buffer, {.round = message.tag, .count = message.size, .used = size, .bucket = bucket_},
                    {&to, 1}, true);

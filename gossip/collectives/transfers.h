@@ -5,6 +5,9 @@
 // transport's, so it needs no further memory. The sender starts only after the receiver has requested the
 // message by its tag. Slices are therefore consumed on arrival, and may share a channel with open rounds.
 //
+// One side calls send() and the other receive(), with the same tag. Both return at once, and Engine::step()
+// moves the data until waiting_for() is empty. The receiver then checks receive_status().
+//
 // There is one message per peer and direction at a time. Not thread-safe.
 #pragma once
 
@@ -39,8 +42,8 @@ class Transfers {
   // each slice is forwarded as soon as it has arrived.
   void send(PeerId to, Tag tag, Buffers data, std::optional<PeerId> source = {});
   void receive(PeerId from, Tag tag, Allocate allocate, Release release = {});
-  // Sends a message that the caller does not wait for. `release` must own the buffers. It yields to
-  // the exchanges of training, except for one second in four, so that it ends even if they fill the link.
+  // Sends a message in the background. The `release` callback must keep the buffers alive. A large message
+  // pauses while training uses the link, except for one second in four, so that it eventually completes.
   void send_detached(PeerId to, Tag tag, Buffers data, Release release);
 
   // Empty while in progress, then ok, or peer_gone if the peer was lost or cancel() was called.
@@ -60,7 +63,9 @@ class Transfers {
   void take(const Request& request) { requested_[request.peer] = request.round; }
   Result<> take(const Arrival& arrival);
   Result<> advance();
+  // Tells detached messages whether a round or a collective is using the network.
   void set_exchanging(bool is_exchanging);
+  // The time at which advance() must run even if nothing arrives.
   Time next_deadline() const;
 
  private:
@@ -69,12 +74,15 @@ class Transfers {
     Incarnation incarnation = 0;
     Buffers buffers = {};
     std::optional<Errc> status = {};
-    std::size_t size = 0, done = 0;      // bytes
-    std::size_t buffer = 0, offset = 0;  // the position of byte `done` in `buffers`
+    std::size_t size = 0;    // bytes
+    std::size_t done = 0;    // bytes that have been copied
+    std::size_t buffer = 0;  // the index of the buffer that holds the next byte
+    std::size_t offset = 0;  // the position of that byte in the buffer
     Release release = {};
     // Sends only.
     std::optional<PeerId> source = {};
-    bool detached = false, yields = false;
+    bool detached = false;
+    bool yields = false;  // it is paused in favour of training
     Time began = {};
     // Receives only.
     Allocate allocate = {};  // cleared by the first slice
@@ -93,11 +101,13 @@ class Transfers {
   const Clock& clock_;
   Channels& channels_;
   Stream& stream_;
-  Messages sends_, receives_;
+  Messages sends_;
+  Messages receives_;
   std::map<PeerId, Tag> requested_;  // the latest request of each peer
   std::optional<Time> exchange_began_;
   Time link_idle_at_ = {};
-  std::uint64_t failures_ = 0, bytes_received_ = 0;
+  std::uint64_t failures_ = 0;
+  std::uint64_t bytes_received_ = 0;
 };
 
 }  // namespace gossamer

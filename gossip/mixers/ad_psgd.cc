@@ -28,9 +28,11 @@
 namespace gossamer {
 namespace {
 
-constexpr Phase kRequest = 0, kReply = 1;
+constexpr Phase kRequest = 0;
+constexpr Phase kReply = 1;
 // Outgoing::kind of a reply, which selects the mixing weight. Requests use kRequest.
-constexpr std::uint16_t kHalf = 1, kThird = 2;
+constexpr std::uint16_t kHalf = 1;
+constexpr std::uint16_t kThird = 2;
 
 class AdPsgd final : public Mixer {
  public:
@@ -57,8 +59,8 @@ class AdPsgd final : public Mixer {
                          std::span<std::byte> out) override {
     Scratch decoded = setup_.scratch();
     // A reply has the round of its request, so both models get the same dither.
-    const std::uint64_t dither =
-        mix_seed(mix_seed(setup_.seed, info.round), what.kind == kRequest ? info.self : what.to.front());
+    const PeerId requester = what.kind == kRequest ? info.self : what.to.front();
+    const std::uint64_t dither = mix_seed(mix_seed(setup_.seed, info.round), requester);
     if (what.kind == kRequest) {
       Scratch& sent = sent_.emplace(what.to.front(), setup_.scratch()).first->second;
       return encode_vector(stream, setup_, snapshot_, dither, out, sent.span());

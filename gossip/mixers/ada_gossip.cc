@@ -71,7 +71,7 @@ class AdaGossip final : public Mixer {
     rounds_ = reader.get<std::uint64_t>();
     load_vector(setup_, reader, square_);
     models_.load(reader);
-    return reader.ok() ? Result<>{} : fail(Errc::corrupt, "the checkpoint has invalid state for ada-gossip");
+    return check_loaded_state(reader, name());
   }
 
  private:

@@ -96,7 +96,7 @@ class AllGather final : public Mixer {
   Result<> load(Reader& reader) override {
     load_vector(setup_, reader, velocity_);
     load_vector(setup_, reader, residual_);
-    return reader.ok() ? Result<>{} : fail(Errc::corrupt, "the checkpoint has invalid state for all-gather");
+    return check_loaded_state(reader, name());
   }
 
  private:
@@ -107,7 +107,9 @@ class AllGather final : public Mixer {
 
   // Zeroes the velocity of the elements that were sent.
   void mask_momentum(Stream& stream) {
-    const std::span<float> sent = own_.span(), velocity = velocity_.span(), scratch = sum_.span();
+    const std::span<float> sent = own_.span();
+    const std::span<float> velocity = velocity_.span();
+    const std::span<float> scratch = sum_.span();
     if (stream.kind() == MemoryKind::host) {
       for (std::size_t i = 0; i < sent.size(); ++i)
         if (sent[i] != 0) velocity[i] = 0;

@@ -28,7 +28,8 @@ namespace {
 // What one peer does in one phase. Ranges count the elements of its chunk.
 struct ReduceStep {
   struct Range {
-    std::size_t begin = 0, end = 0;
+    std::size_t begin = 0;
+    std::size_t end = 0;
 
     template <class Float>
     std::span<Float> of(std::span<Float> chunk) const {
@@ -36,8 +37,10 @@ struct ReduceStep {
     }
   };
   std::size_t phase = 0;
-  std::optional<PeerId> to = {}, from = {};
-  Range sent = {}, received = {};
+  std::optional<PeerId> to = {};
+  std::optional<PeerId> from = {};
+  Range sent = {};
+  Range received = {};
   bool reduces = false;      // the payloads are partial sums
   bool sends_own = false;    // `sent` has no partial sum yet
   bool adds_to_own = false;  // `received` has none yet
@@ -53,7 +56,9 @@ struct ReduceSchedule {
 // intersects. An unsplit vector also sends its empty slices, because fused buckets must go through the same
 // phases.
 ReduceSchedule ring_schedule(const MixerSetup& setup) {
-  const std::size_t n = setup.peers, size = setup.layout->size(), full_size = setup.layout->full_size();
+  const std::size_t n = setup.peers;
+  const std::size_t size = setup.layout->size();
+  const std::size_t full_size = setup.layout->full_size();
   const std::size_t offset = setup.layout->origin().offset;
   const auto boundary = [&](std::size_t i) {
     return std::clamp(full_size * i / n, offset, offset + size) - offset;
@@ -92,27 +97,39 @@ class ReduceCorners {
 
   std::size_t number(PeerId peer) const {
     if (peers_ <= kMaxRingPeers) return peer;
-    return peer < 2 * twins_ ? reversed(peer / 2) + peer % 2 * m_ : reversed(peer - twins_);
+    if (peer >= 2 * twins_) return reversed(peer - twins_);
+    // The lowest ranks form pairs of a corner and its twin.
+    const std::size_t corner = reversed(peer / 2);
+    const bool is_twin = peer % 2 == 1;
+    return is_twin ? corner + m_ : corner;
   }
 
   // Returns nullopt for the twin of a corner that has none.
   std::optional<PeerId> peer(std::size_t number) const {
-    const bool is_twin = number >= m_, by_rank = peers_ <= kMaxRingPeers;
+    const bool is_twin = number >= m_;
+    const bool by_rank = peers_ <= kMaxRingPeers;
     const std::size_t position = by_rank ? number % m_ : reversed(number % m_);
     if (is_twin && position >= twins_) return std::nullopt;
     if (by_rank) return static_cast<PeerId>(number);
-    return static_cast<PeerId>(position + std::min(position, twins_) + is_twin);
+    std::size_t rank = position + std::min(position, twins_);
+    if (is_twin) ++rank;  // a twin follows its corner
+    return static_cast<PeerId>(rank);
   }
 
  private:
   // Reverses the order of the log2 m bits.
   std::size_t reversed(std::size_t bits) const {
     std::size_t result = 0;
-    for (std::size_t bit = 1; bit < m_; bit *= 2) result = 2 * result + ((bits & bit) != 0);
+    for (std::size_t bit = 1; bit < m_; bit *= 2) {
+      result *= 2;
+      if ((bits & bit) != 0) ++result;
+    }
     return result;
   }
 
-  std::size_t peers_, m_, twins_;
+  std::size_t peers_;
+  std::size_t m_;
+  std::size_t twins_;
 };
 
 // In each phase, a peer sends half of its range to a partner and adds the partner's values of the other half.
@@ -120,10 +137,12 @@ class ReduceCorners {
 // twin sends its chunk to its corner, and gets the result.
 ReduceSchedule halving_schedule(const MixerSetup& setup) {
   const ReduceCorners corners(setup.peers);
-  const std::size_t m = std::bit_floor(setup.peers), size = setup.layout->size();
+  const std::size_t m = std::bit_floor(setup.peers);
+  const std::size_t size = setup.layout->size();
   const std::size_t self = corners.number(setup.self);
   // A range must consist of whole tiles for a codec to encode it in the same way in every phase.
-  const std::size_t unit = setup.compressor && setup.compressor->codec() != CodecId::none ? kTile : 1;
+  const bool has_codec = setup.compressor && setup.compressor->codec() != CodecId::none;
+  const std::size_t unit = has_codec ? kTile : 1;
   const std::size_t units = (size + unit - 1) / unit;
   const auto range = [&](std::size_t peer, std::size_t width) {
     const auto boundary = [&](std::size_t i) { return std::min(size, units * i / m * unit); };
@@ -131,9 +150,12 @@ ReduceSchedule halving_schedule(const MixerSetup& setup) {
   };
   const ReduceStep::Range all{0, size};
   const std::optional<PeerId> twin = corners.peer(self ^ m);
-  const std::size_t folds = m < setup.peers, last = 2 * static_cast<std::size_t>(std::countr_zero(m)) + 1;
+  // If any peer is a twin, the first and the last phase move whole chunks between twins and their corners.
+  const bool has_twins = m < setup.peers;
+  const std::size_t last = 2 * static_cast<std::size_t>(std::countr_zero(m)) + 1;
+  const std::size_t larger_half = std::min(size, (units + 1) / 2 * unit);
 
-  ReduceSchedule schedule{.max_count = folds ? size : std::min(size, (units + 1) / 2 * unit)};
+  ReduceSchedule schedule{.max_count = has_twins ? size : larger_half};
   std::vector<ReduceStep>& steps = schedule.steps;
   if (self >= m) {
     steps = {{.phase = 0, .to = twin, .sent = all, .reduces = true, .sends_own = true},
@@ -141,7 +163,7 @@ ReduceSchedule halving_schedule(const MixerSetup& setup) {
     return schedule;
   }
   if (twin) steps.push_back({.from = twin, .received = all, .reduces = true, .adds_to_own = true});
-  std::size_t phase = folds;
+  std::size_t phase = has_twins ? 1 : 0;
   for (std::size_t width = m / 2; width >= 1; width /= 2) {
     const std::optional<PeerId> partner = corners.peer(self ^ width);
     const bool first = steps.empty();
@@ -182,7 +204,8 @@ class ScheduledAllReduce final : public Mixer {
   MixerTraits traits() const override { return {.exchanges = Exchanges::gradient, .uses_graph = false}; }
   std::size_t payload_capacity() const override {
     const std::size_t count = schedule_.max_count;
-    return exact() ? count * sizeof(float) : setup_.compressor->capacity(Layout::flat(count));
+    if (exact()) return count * sizeof(float);
+    return setup_.compressor->capacity(Layout::flat(count));
   }
 
   Plan begin(Stream&, const RoundInfo&, std::span<const float> snapshot) override {
@@ -197,8 +220,11 @@ class ScheduledAllReduce final : public Mixer {
     if (step.sent.begin == step.sent.end) return Encoded{0, codec_, 0};
     if (exact()) {
       const GradientFormat format = format_of(step.sent);
-      const std::span<float> total = step.finalizes ? step.sent.of(sum_.span()) : std::span<float>();
-      if (step.finalizes) divide(stream, total, total);
+      std::span<float> total;
+      if (step.finalizes) {
+        total = step.sent.of(sum_.span());
+        divide(stream, total, total);
+      }
       const auto values = step.sent.of(step.sends_own ? local_ : sum_.span());
       format.encode(stream, values, out.data());
       if (step.finalizes && !format.is_fp32()) format.decode(stream, out.data(), total);
@@ -222,8 +248,8 @@ class ScheduledAllReduce final : public Mixer {
     if (sum.empty()) return plan();
     if (!exact()) {
       if (step.reduces && step.adds_to_own) divide(stream, own, sum);
-      GOSSAMER_TRY(
-          decode(stream, arrival.bytes.range(), step.reduces ? DecodeTo::add : DecodeTo::assign, sum));
+      const DecodeTo target = step.reduces ? DecodeTo::add : DecodeTo::assign;
+      GOSSAMER_TRY(decode(stream, arrival.bytes.range(), target, sum));
       return plan();
     }
     const GradientFormat format = format_of(step.received);
@@ -332,9 +358,9 @@ class QuantizedAllReduce final : public Mixer {
 
 TrafficPlan all_reduce_traffic(const MixerSetup& setup) {
   using enum TrafficPlan::Pattern;
-  return {.pattern = is_lossy(setup.compression.codec)                  ? direct
-                     : reduces_on_ring(setup.peers, setup.shares_hosts) ? ring
-                                                                        : hypercube};
+  if (is_lossy(setup.compression.codec)) return {.pattern = direct};
+  if (reduces_on_ring(setup.peers, setup.shares_hosts)) return {.pattern = ring};
+  return {.pattern = hypercube};
 }
 
 Result<std::unique_ptr<Mixer>> make_all_reduce(const MixerSetup& setup) {
@@ -342,9 +368,9 @@ Result<std::unique_ptr<Mixer>> make_all_reduce(const MixerSetup& setup) {
     GOSSAMER_TRY(DirectAllReduce::check(setup));
     return std::make_unique<QuantizedAllReduce>(setup);
   }
-  const bool ring = reduces_on_ring(setup.peers, setup.shares_hosts);
-  return std::make_unique<ScheduledAllReduce>(setup, "all-reduce",
-                                              ring ? ring_schedule(setup) : halving_schedule(setup));
+  if (reduces_on_ring(setup.peers, setup.shares_hosts))
+    return std::make_unique<ScheduledAllReduce>(setup, "all-reduce", ring_schedule(setup));
+  return std::make_unique<ScheduledAllReduce>(setup, "all-reduce", halving_schedule(setup));
 }
 
 Result<std::unique_ptr<Mixer>> make_halving_doubling(const MixerSetup& setup) {

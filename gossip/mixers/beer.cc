@@ -64,8 +64,8 @@ class Motef final : public Mixer {
   void start(std::span<const float> common) override { models_.start(common); }
 
   void gradient(Stream& stream, const RoundInfo&, std::span<float> gradient) override {
-    blend(stream, started_ ? 1 - lambda_ : 0, mean_.span(), started_ ? lambda_ : 1, gradient, 1,
-          next_.span());
+    const double lambda = started_ ? lambda_ : 1;  // m starts as the first gradient
+    blend(stream, 1 - lambda, mean_.span(), lambda, gradient, 1, next_.span());
     started_ = true;
     add_difference(stream, 1, next_.span(), mean_.span(), tracker_.span());
     std::swap(mean_, next_);
@@ -128,8 +128,7 @@ class Motef final : public Mixer {
     load_vector(setup_, reader, mean_);
     models_.load(reader);
     trackers_.load(reader);
-    return reader.ok() ? Result<>{}
-                       : fail(Errc::corrupt, fmt::format("the checkpoint has invalid state for {}", name_));
+    return check_loaded_state(reader, name());
   }
 
  private:
@@ -138,10 +137,12 @@ class Motef final : public Mixer {
   MixerSetup setup_;
   const double step_size_ = kBeerStepSize.number(setup_);
   std::span<const float> snapshot_;
-  Aggregate models_, trackers_;
+  Aggregate models_;
+  Aggregate trackers_;
   Buffer<float> tracker_;  // v
   Buffer<float> mean_;     // m
-  Buffer<float> next_, published_;
+  Buffer<float> next_;
+  Buffer<float> published_;
   bool started_ = false;  // gradient() has been called
 };
 

@@ -107,7 +107,8 @@ class ChocoPerEdge final : public Choco {
       : Choco(setup), replicas_(setup_, has_bf16_replicas(setup)), sum_(setup.scratch()) {}
 
   std::size_t payload_capacity() const override {
-    const std::size_t slice = setup_.elastic ? replicas_.storage_size() / kMaxReplicaSlices + 1 : 0;
+    if (!setup_.elastic) return Choco::payload_capacity();
+    const std::size_t slice = replicas_.storage_size() / kMaxReplicaSlices + 1;
     return std::max(Choco::payload_capacity(), slice * sizeof(float));
   }
 
@@ -149,7 +150,10 @@ class ChocoPerEdge final : public Choco {
             fmt::format("replica mismatch with peer {} in round {}: their edge is new at only one end",
                         arrival.from, arrival.header.round));
       const Edge in{arrival.from, weight_from(*info.edges, arrival.from)};
-      GOSSAMER_TRY(is_new ? receive_slice(stream, arrival, in) : receive_difference(stream, arrival, in));
+      if (is_new)
+        GOSSAMER_TRY(receive_slice(stream, arrival, in));
+      else
+        GOSSAMER_TRY(receive_difference(stream, arrival, in));
     }
     ++phase_;
     return plan(*info.edges);
@@ -173,7 +177,7 @@ class ChocoPerEdge final : public Choco {
   void save(Writer& writer) const override { replicas_.save(writer); }
   Result<> load(Reader& reader) override {
     replicas_.load(reader);
-    return reader.ok() ? Result<>{} : fail(Errc::corrupt, "the checkpoint has invalid state for choco-sgd");
+    return check_loaded_state(reader, name());
   }
 
  private:
@@ -193,7 +197,7 @@ class ChocoPerEdge final : public Choco {
       if (phase_ > 0 && !is_new) continue;
       plan.send.push_back(
           {.id = edge.peer, .phase = phase_, .kind = is_new ? kReplicaSlice : kind(), .to = {edge.peer}});
-      plan.continues |= is_new;
+      if (is_new) plan.continues = true;
     }
     for (const Edge& edge : edges.in)
       if (phase_ == 0 || new_senders_.contains(edge.peer)) plan.await.push_back({edge.peer, phase_});
@@ -238,7 +242,8 @@ class ChocoPerEdge final : public Choco {
   // Adds a compressed difference to the sender's replica, and mixes with that replica.
   Result<> receive_difference(Stream& stream, const Arrival& arrival, const Edge& in) {
     const ReplicaStore::Key key{in.peer, Replica::theirs};
-    Scratch their_scratch = setup_.scratch(), own_scratch = setup_.scratch();
+    Scratch their_scratch = setup_.scratch();
+    Scratch own_scratch = setup_.scratch();
     GOSSAMER_TRY_ASSIGN(const auto q, codec_bytes(arrival));
     GOSSAMER_TRY_ASSIGN(const std::span<float> theirs, replicas_.checkout(key, their_scratch));
     const std::vector<Edge> counterparts = take_counterparts(in);
@@ -341,7 +346,7 @@ class ChocoAggregate final : public Choco {
   void save(Writer& writer) const override { models_.save(writer); }
   Result<> load(Reader& reader) override {
     models_.load(reader);
-    return reader.ok() ? Result<>{} : fail(Errc::corrupt, "the checkpoint has invalid state for choco-sgd");
+    return check_loaded_state(reader, name());
   }
 
  private:
@@ -353,7 +358,8 @@ bool uses_edge_replicas(const MixerSetup& setup) {
 }
 
 double choco_state_vectors(const MixerSetup& setup) {
-  return uses_edge_replicas(setup) ? ReplicaStore::max_vectors(setup, has_bf16_replicas(setup)) : 3;
+  if (uses_edge_replicas(setup)) return ReplicaStore::max_vectors(setup, has_bf16_replicas(setup));
+  return 3;  // an Aggregate has one fp32 and one fp64 vector
 }
 
 Result<std::unique_ptr<Mixer>> make_choco(const MixerSetup& setup) {

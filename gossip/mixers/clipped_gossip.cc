@@ -67,7 +67,9 @@ class ClippedGossip final : public Mixer {
   MixerSetup setup_;
   const double radius_ = kClipRadius.number(setup_);
   std::span<const float> snapshot_;
-  Buffer<float> decoded_, received_, sum_;
+  Buffer<float> decoded_;
+  Buffer<float> received_;
+  Buffer<float> sum_;
 };
 
 Result<std::unique_ptr<Mixer>> make_clipped_gossip(const MixerSetup& setup) {

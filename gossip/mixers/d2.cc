@@ -56,13 +56,14 @@ class D2 final : public Mixer {
   void save(Writer& writer) const override { save_vector(setup_, writer, correction_); }
   Result<> load(Reader& reader) override {
     load_vector(setup_, reader, correction_);
-    return reader.ok() ? Result<>{} : fail(Errc::corrupt, "the checkpoint has invalid state for d2");
+    return check_loaded_state(reader, name());
   }
 
  private:
   MixerSetup setup_;
   Buffer<float> correction_;  // c
-  Buffer<float> z_, decoded_;
+  Buffer<float> z_;
+  Buffer<float> decoded_;
 };
 
 Result<std::unique_ptr<Mixer>> make_d2(const MixerSetup& setup) {

@@ -63,7 +63,7 @@ class DcdPsgd final : public Mixer {
   void save(Writer& writer) const override { models_.save(writer); }
   Result<> load(Reader& reader) override {
     models_.load(reader);
-    return reader.ok() ? Result<>{} : fail(Errc::corrupt, "the checkpoint has invalid state for dcd-psgd");
+    return check_loaded_state(reader, name());
   }
 
  private:

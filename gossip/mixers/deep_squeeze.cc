@@ -84,8 +84,7 @@ class DeepSqueeze final : public Mixer {
   void save(Writer& writer) const override { save_vector(setup_, writer, error_); }
   Result<> load(Reader& reader) override {
     load_vector(setup_, reader, error_);
-    return reader.ok() ? Result<>{}
-                       : fail(Errc::corrupt, "the checkpoint has invalid state for deep-squeeze");
+    return check_loaded_state(reader, name());
   }
 
  private:

@@ -64,10 +64,7 @@ class AllReduceDiloco final : public Diloco {
 
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
     GOSSAMER_TRY_ASSIGN(Plan plan, reduce_.arrived(stream, info, arrivals));
-    const std::size_t last = !new_view_                   ? kDisplacement
-                             : !outer_.momentum().empty() ? kMomentum
-                                                          : kSlowWeights;
-    if (!plan.await.empty() || operand_ == last) return plan;
+    if (!plan.await.empty() || operand_ == last_operand()) return plan;
     apply_mean(stream, info);
     ++operand_;
     return reduce_.begin(
@@ -87,7 +84,16 @@ class AllReduceDiloco final : public Diloco {
   }
 
  private:
-  static constexpr std::size_t kDisplacement = 0, kSlowWeights = 1, kMomentum = 2;
+  static constexpr std::size_t kDisplacement = 0;
+  static constexpr std::size_t kSlowWeights = 1;
+  static constexpr std::size_t kMomentum = 2;
+
+  // A round averages the vectors above in order, up to this one.
+  std::size_t last_operand() {
+    if (!new_view_) return kDisplacement;
+    if (outer_.momentum().empty()) return kSlowWeights;
+    return kMomentum;
+  }
 
   std::span<float> state() { return operand_ == kSlowWeights ? outer_.slow_weights() : outer_.momentum(); }
 
@@ -178,13 +184,14 @@ constexpr AlgorithmOption kDilocoOptions[] = {for_diloco_gossip(kChocoStepSize),
                                               for_diloco_gossip(kReplicaDtype)};
 
 TrafficPlan diloco_traffic(const MixerSetup& setup) {
-  return is_complete(*setup.topology) ? TrafficPlan{.pattern = TrafficPlan::Pattern::direct}
-                                      : choco_algorithm().traffic(setup);
+  if (is_complete(*setup.topology)) return {.pattern = TrafficPlan::Pattern::direct};
+  return choco_algorithm().traffic(setup);
 }
 
 double diloco_replica_vectors(const MixerSetup& setup) {
   const auto count = diloco_gossip(setup).graph_state_vectors;
-  return count && !is_complete(*setup.topology) ? count(setup) : 0;
+  if (!count || is_complete(*setup.topology)) return 0;
+  return count(setup);
 }
 
 Result<std::unique_ptr<Mixer>> make_diloco(const MixerSetup& setup) {

@@ -46,7 +46,8 @@ class Dpsgd final : public Mixer {
 
   Plan begin(Stream&, const RoundInfo& info, std::span<const float> snapshot) override {
     RoundState& round = rounds_[info.slot];
-    round.snapshot = round.model = snapshot;
+    round.snapshot = snapshot;
+    round.model = snapshot;
     round.hop = 0;
     return plan(info);
   }
@@ -66,9 +67,10 @@ class Dpsgd final : public Mixer {
 
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
     RoundState& round = rounds_[info.slot];
-    const bool is_last = is_last_hop(info, round.hop);
-    return mix_hop(stream, info, arrivals, is_last ? round.snapshot : std::span<const float>(),
-                   round.mixed.span());
+    // Subtracting the snapshot in the last hop leaves the correction.
+    std::span<const float> origin;
+    if (is_last_hop(info, round.hop)) origin = round.snapshot;
+    return mix_hop(stream, info, arrivals, origin, round.mixed.span());
   }
 
   std::optional<Affine> result(Stream& stream, const RoundInfo& info, std::span<float> add) override {
@@ -91,7 +93,8 @@ class Dpsgd final : public Mixer {
   struct RoundState {
     Scratch own;    // a copy of the payload that this peer has sent in the current hop
     Scratch mixed;  // unless mixing in place: the model between hops, and finally the correction
-    std::span<const float> snapshot = {}, model = {};
+    std::span<const float> snapshot = {};
+    std::span<const float> model = {};
     std::size_t hop = 0;  // counted from RoundInfo::first_hop
   };
 
@@ -134,7 +137,9 @@ class Dpsgd final : public Mixer {
     }
     round.own.release();
     round.model = out;
-    return is_last_hop(info, round.hop++) ? Plan{} : plan(info);
+    if (is_last_hop(info, round.hop)) return Plan{};
+    ++round.hop;
+    return plan(info);
   }
 
   const MixerSetup setup_;

@@ -80,8 +80,9 @@ class EcdPsgd final : public Mixer {
     t_ = reader.get<std::uint64_t>();
     load_vector(setup_, reader, model_);
     load_vector(setup_, reader, estimate_);
-    return reader.ok() && t_ >= 1 ? Result<>{}
-                                  : fail(Errc::corrupt, "the checkpoint has invalid state for ecd-psgd");
+    const bool is_valid = t_ >= 1;
+    if (!is_valid) reader.fail();
+    return check_loaded_state(reader, name());
   }
 
  private:
@@ -89,7 +90,9 @@ class EcdPsgd final : public Mixer {
   std::uint64_t t_ = 1;     // t of the last round
   Buffer<float> model_;     // x after the last round
   Buffer<float> estimate_;  // u
-  Buffer<float> move_, sent_, decoded_;
+  Buffer<float> move_;
+  Buffer<float> sent_;
+  Buffer<float> decoded_;
 };
 
 constexpr CodecId kEcdCodecs[] = {CodecId::qsgd, CodecId::int8};

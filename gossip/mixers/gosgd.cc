@@ -79,8 +79,9 @@ class Gosgd final : public Mixer {
   void save(Writer& writer) const override { writer.put(weight_); }
   Result<> load(Reader& reader) override {
     weight_ = reader.get<double>();
-    return reader.ok() && weight_ >= 0 ? Result<>{}
-                                       : fail(Errc::corrupt, "the checkpoint has invalid state for gosgd");
+    const bool is_valid = weight_ >= 0;
+    if (!is_valid) reader.fail();
+    return check_loaded_state(reader, name());
   }
 
  private:

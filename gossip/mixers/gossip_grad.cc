@@ -30,9 +30,10 @@ class GossipGrad final : public Mixer {
   std::size_t payload_capacity() const override { return setup_.compressor->capacity(*setup_.layout); }
 
   Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> snapshot) override {
-    const bool models = rounds_++ / period_ % kPeriods == 0;
+    const bool exchanges_models = rounds_ / period_ % kPeriods == 0;
+    ++rounds_;
     add_difference(stream, 0, 1, snapshot, model_.span(), update_.span());
-    if (models) copy(stream, snapshot, update_.span());
+    if (exchanges_models) copy(stream, snapshot, update_.span());
     copy(stream, snapshot, model_.span());
     return neighbours_.begin(info, update_.span());
   }
@@ -60,7 +61,7 @@ class GossipGrad final : public Mixer {
   Result<> load(Reader& reader) override {
     rounds_ = reader.get<std::uint64_t>();
     load_vector(setup_, reader, model_);
-    return reader.ok() ? Result<>{} : fail(Errc::corrupt, "the checkpoint has invalid state for gossip-grad");
+    return check_loaded_state(reader, name());
   }
 
  private:

@@ -83,8 +83,7 @@ class GradientTracking final : public Mixer {
   Result<> load(Reader& reader) override {
     load_vector(setup_, reader, tracker_);
     load_vector(setup_, reader, old_);
-    return reader.ok() ? Result<>{}
-                       : fail(Errc::corrupt, "the checkpoint has invalid state for gradient-tracking");
+    return check_loaded_state(reader, name());
   }
 
  private:
@@ -93,7 +92,9 @@ class GradientTracking final : public Mixer {
   Buffer<float> tracker_;    // y
   Buffer<float> old_;        // the last gradient; zero before the first, so that y starts as g
   Buffer<float> published_;  // y at the start of the current round
-  Buffer<float> decoded_x_, decoded_y_, sum_;
+  Buffer<float> decoded_x_;
+  Buffer<float> decoded_y_;
+  Buffer<float> sum_;
 };
 
 Result<std::unique_ptr<Mixer>> make_gradient_tracking(const MixerSetup& setup) {

@@ -75,7 +75,8 @@ class NeighbourSum {
  private:
   const MixerSetup& setup_;
   std::span<const float> local_;  // Q(x_i) once it is encoded
-  Scratch decoded_, sum_;
+  Scratch decoded_;
+  Scratch sum_;
 };
 
 // Seeds the codec for this sender, round and payload. Receivers need no seed.

@@ -10,11 +10,13 @@
 // compression, this is D-PSGD.
 //
 // References have 16 bits per element (kernels/edge_reference.h), and start as the common model. An edge that
-// appears later has none, so its first hop has further stages. Both ends send their snapshots in that format,
-// in slices that fit the usual buffers. The mean becomes the reference, and the last stage is the exchange.
+// appears later has no reference, so its first hop takes several phases, called stages. In all but the last,
+// both ends send a slice of their snapshots in the 16-bit format, and store the mean as the reference. The
+// slices fit the usual buffers. The last stage is the normal exchange.
 //
-// If the engine lends its snapshot, a round holds only its payloads until the last hop (SignRound). Otherwise
-// each hop mixes a vector, which also works in place and for other codecs.
+// With EngineSetup::lends_snapshots, a round needs no fp32 temporary: it keeps only the payloads of its hops,
+// and the last hop applies them all in one pass (SignRound). Otherwise each hop updates an fp32 vector, which
+// also works in place and with other codecs.
 //
 // A fault can let only one end complete an exchange. Each payload therefore says how many exchanges its
 // reference has seen. If the ends disagree, they skip the exchange and start the edge again.
@@ -22,7 +24,6 @@
 
 #include <algorithm>
 #include <cmath>
-#include <limits>
 #include <map>
 #include <optional>
 #include <set>
@@ -49,16 +50,20 @@ bool gains_edges(const MixerSetup& setup) { return setup.elastic || setup.topolo
 // Splits a layout between its tiles, into slices of about `size` elements.
 std::vector<Bucket> slices_of(const Layout& layout, std::size_t size) {
   std::vector<Bucket> slices;
-  for (std::size_t begin = 0, end = 0; begin < layout.size(); begin = end) {
-    end = next_split_point({.codec = CodecId::sign}, layout, begin + size);
+  std::size_t begin = 0;
+  while (begin < layout.size()) {
+    const std::size_t end = next_split_point({.codec = CodecId::sign}, layout, begin + size);
     slices.push_back({begin, layout.slice(begin, end - begin)});
+    begin = end;
   }
   return slices;
 }
 
-// A slice is no larger than a payload of signs, unless its size hardly matters and fewer trips are better.
+// A sixteenth of a 16-bit reference is about as large as a payload of signs, so it needs no larger buffers.
+// Small models use fewer slices, because their buffers hardly matter and each slice costs a network trip.
 std::vector<Bucket> slices_of_new_edge(const Layout& layout) {
-  constexpr std::size_t kMaxSlices = 16, kMinSize = 1 << 19;
+  constexpr std::size_t kMaxSlices = 16;
+  constexpr std::size_t kMinSize = 1 << 19;
   return slices_of(layout, std::max((layout.size() + kMaxSlices - 1) / kMaxSlices, kMinSize));
 }
 
@@ -70,8 +75,9 @@ std::size_t largest_slice_of_new_edge(const Layout& layout) {
 }
 
 double one_bit_step_size(const MixerSetup& setup) {
-  // An outer momentum accumulates the errors of the signs.
-  return sends_tiled_signs(setup.compression) ? 1 - setup.outer.momentum : choco_step_size(setup);
+  if (!sends_tiled_signs(setup.compression)) return choco_step_size(setup);
+  // An outer momentum accumulates the errors of the signs, so the steps must be smaller.
+  return 1 - setup.outer.momentum;
 }
 
 constexpr AlgorithmOption kOneBitStepSize = step_size_option(one_bit_step_size);
@@ -95,7 +101,8 @@ Result<> check_outliers(Stream& stream, const Layout& layout, std::span<const fl
   std::unique_ptr<OnHost<float>> block;
   std::size_t block_start = 0;
   for (const Tensor& tensor : layout.tensors()) {
-    for (std::size_t first = tensor.offset, end = first + tensor.count; first < end; first += kTile) {
+    const std::size_t end = tensor.offset + tensor.count;
+    for (std::size_t first = tensor.offset; first < end; first += kTile) {
       const std::size_t count = std::min<std::size_t>(kTile, end - first);
       if (!block || first + count > block_start + block->span().size()) {
         block_start = first;
@@ -168,10 +175,11 @@ class EdgeReferences {
     if (reference.values.size() == 0) reference.values = allocate();
     return reference.values.span();
   }
-  // Counts the start of a new edge, too.
+  // Advances the edge's version, after an exchange or once its new reference is complete.
   void count_exchange(PeerId peer) {
     std::uint16_t& version = references_.at(peer).version;
-    version = version == std::numeric_limits<std::uint16_t>::max() ? kFirst : version + 1;
+    ++version;
+    if (version == kNew) version = kFirst;  // it has wrapped around
   }
   void restart(PeerId peer) {
     if (const auto found = references_.find(peer); found != references_.end()) found->second.version = kNew;
@@ -241,8 +249,11 @@ class OneBitGossip final : public Mixer {
   }
 
   Plan begin(Stream&, const RoundInfo& info, std::span<const float> snapshot) override {
-    snapshot_ = model_ = snapshot;
-    hop_ = stage_ = stages_done_ = 0;
+    snapshot_ = snapshot;
+    model_ = snapshot;
+    hop_ = 0;
+    stage_ = 0;
+    stages_done_ = 0;
     return plan(info);
   }
 
@@ -250,10 +261,17 @@ class OneBitGossip final : public Mixer {
                          std::span<std::byte> out) override {
     GOSSAMER_TRY(started_);
     const PeerId peer = what.to.front();
-    GOSSAMER_TRY_ASSIGN(const std::size_t used, is_new(peer) ? encode_slice(stream, info, out)
-                                                             : encode_distance(stream, info, peer, out));
-    // The transport may reuse a payload's buffer before the neighbour's payload arrives.
-    const std::span<std::byte> kept = (is_new(peer) ? slice_memory() : payload_memory(info)).first(used);
+    // This peer mixes with its own payload too. It keeps a copy, because the send buffer may be reused before
+    // the neighbour's payload arrives.
+    std::size_t used = 0;
+    std::span<std::byte> kept;
+    if (is_new(peer)) {
+      GOSSAMER_TRY_ASSIGN(used, encode_slice(stream, info, out));
+      kept = slice_memory().first(used);
+    } else {
+      GOSSAMER_TRY_ASSIGN(used, encode_distance(stream, info, peer, out));
+      kept = payload_memory(info).first(used);
+    }
     enqueue_copy(stream, out.first(used), kept);
     sent_[peer] = kept;
     return Encoded{used, setup_.compressor->codec(), setup_.layout->size()};
@@ -295,8 +313,7 @@ class OneBitGossip final : public Mixer {
   void save(Writer& writer) const override { references_.save(writer); }
   Result<> load(Reader& reader) override {
     references_.load(reader);
-    if (!reader.ok()) return fail(Errc::corrupt, "the checkpoint has invalid state for one-bit-gossip");
-    return {};
+    return check_loaded_state(reader, name());
   }
 
  private:
@@ -368,7 +385,8 @@ class OneBitGossip final : public Mixer {
 
   Result<> average_slices(Stream& stream, const Arrival& arrival) {
     const Layout& slice = slices_[stage_].layout;
-    Scratch own(setup_.pool, setup_.stream, slice.size()), theirs(setup_.pool, setup_.stream, slice.size());
+    Scratch own(setup_.pool, setup_.stream, slice.size());
+    Scratch theirs(setup_.pool, setup_.stream, slice.size());
     GOSSAMER_TRY(unpack_reference(stream, slice, sent_.at(arrival.from), own.span()));
     GOSSAMER_TRY(unpack_reference(stream, slice, arrival.bytes.range(), theirs.span()));
     const WeightedVector halves[] = {{0.5, own.span()}, {0.5, theirs.span()}};
@@ -395,11 +413,14 @@ class OneBitGossip final : public Mixer {
   std::span<std::byte> payload_memory(const RoundInfo& info) {
     const std::size_t stride = aligned(payload_capacity());
     if (unused_memory_.empty()) {
-      const std::size_t floats = (info.lent_snapshot ? 1 : degree_) * stride / sizeof(float);
+      const std::size_t payloads = info.lent_snapshot ? 1 : degree_;
+      const std::size_t floats = payloads * stride / sizeof(float);
       unused_memory_ =
           std::as_writable_bytes(memory_.emplace_back(setup_.pool, setup_.stream, floats).span());
     }
-    return std::exchange(unused_memory_, unused_memory_.subspan(stride)).first(stride);
+    const std::span<std::byte> room = unused_memory_.first(stride);
+    unused_memory_ = unused_memory_.subspan(stride);
+    return room;
   }
   void drop_payloads() {
     sent_.clear();
@@ -411,7 +432,7 @@ class OneBitGossip final : public Mixer {
 
   SignRound held_round(const RoundInfo& info) const { return {*info.lent_snapshot, held_, stages_done_}; }
 
-  // Only records the exchanges, except that the last stage completes them all.
+  // With a lent snapshot: keeps this stage's payloads. The round's last stage applies all that were kept.
   Result<> hold_stage(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) {
     const Layout& layout = *setup_.layout;
     for (const Arrival& arrival : arrivals) {
@@ -481,17 +502,22 @@ class OneBitGossip final : public Mixer {
     const Layout& layout = *setup_.layout;
     SignMix exchange = operands(info, arrival);
     if (is_fused()) {
-      exchange.x = exchange.out = correction;
+      exchange.x = correction;
+      exchange.out = correction;
       return mix_signs(stream, layout, exchange);
     }
-    Scratch first = setup_.scratch(), second = setup_.scratch();
-    const std::span<float> own = first.span(), theirs = second.span();
+    Scratch first = setup_.scratch();
+    Scratch second = setup_.scratch();
+    const std::span<float> own = first.span();
+    const std::span<float> theirs = second.span();
     GOSSAMER_TRY(decode_vector(stream, setup_, exchange.own, own));
     GOSSAMER_TRY(decode_vector(stream, setup_, exchange.theirs, theirs));
     add_difference(stream, 1, exchange.weight, theirs, own, correction);
 
     const WeightedVector halves[] = {{0.5, own}, {0.5, theirs}};
-    const std::span<float> reference = own, previous = theirs;  // the payloads are no longer needed
+    // The decoded payloads are not needed after their mean, so their memory is reused.
+    const std::span<float> reference = own;
+    const std::span<float> previous = theirs;
     weighted_sum(stream, halves, reference);
     GOSSAMER_TRY(unpack_reference(stream, layout, exchange.reference, previous));
     axpy(stream, 1, previous, reference);
@@ -506,9 +532,11 @@ class OneBitGossip final : public Mixer {
   Result<> started_;            // the outcome of start()
 
   // The open round.
-  std::span<const float> snapshot_, model_;  // `model_` includes the corrections of the hops so far
+  std::span<const float> snapshot_;
+  std::span<const float> model_;  // the snapshot plus the corrections of the hops so far
   Scratch mixed_;  // unless mixing in place: the model between hops, and finally the correction
-  std::uint32_t hop_ = 0, stage_ = 0;                  // only new edges have more than one stage per hop
+  std::uint32_t hop_ = 0;
+  std::uint32_t stage_ = 0;                            // only new edges have more than one stage per hop
   std::uint32_t stages_done_ = 0;                      // in all hops
   std::set<PeerId> starting_;                          // the edges that have sent slices in the last stage
   std::size_t degree_ = 0;                             // of this stage

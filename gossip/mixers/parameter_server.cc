@@ -14,7 +14,8 @@
 namespace gossamer {
 namespace {
 
-constexpr Phase kUp = 0, kDown = 1;
+constexpr Phase kUp = 0;
+constexpr Phase kDown = 1;
 
 class ParameterServer final : public Mixer {
  public:
@@ -87,7 +88,8 @@ class ParameterServer final : public Mixer {
  private:
   // With two peers, rank 0 is the server.
   bool is_server(const RoundInfo& info) const {
-    return info.peers > 2 ? info.edges->in.size() == info.peers - 1 : info.self == 0;
+    if (info.peers <= 2) return info.self == 0;
+    return info.edges->in.size() == info.peers - 1;
   }
 
   MixerSetup setup_;

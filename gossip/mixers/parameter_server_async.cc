@@ -27,7 +27,9 @@
 namespace gossamer {
 namespace {
 
-constexpr Phase kPush = 0, kAnswer = 1;  // also Outgoing::kind
+// A payload's Outgoing::kind equals its phase.
+constexpr Phase kPush = 0;
+constexpr Phase kAnswer = 1;
 
 class AsyncParameterServer final : public Mixer {
  public:
@@ -77,8 +79,11 @@ class AsyncParameterServer final : public Mixer {
 
   Result<Plan> arrived(Stream& stream, const RoundInfo&, std::span<const Arrival> arrivals) override {
     const Arrival& arrival = arrivals.front();
-    const bool expected = is_server() ? arrival.header.kind == kPush && requests_.insert(arrival.from).second
-                                      : arrival.header.kind == kAnswer && arrival.from == server_;
+    bool expected = false;
+    if (is_server())
+      expected = arrival.header.kind == kPush && requests_.insert(arrival.from).second;
+    else
+      expected = arrival.header.kind == kAnswer && arrival.from == server_;
     if (!expected)
       return fail(Errc::corrupt, fmt::format("peer {} sent an unexpected payload of kind {}; expected one "
                                              "push per worker, or the server's reply",
@@ -115,8 +120,7 @@ class AsyncParameterServer final : public Mixer {
   Result<> load(Reader& reader) override {
     started_ = reader.get<std::uint8_t>() != 0;
     load_vector(setup_, reader, base_);
-    return reader.ok() ? Result<>{}
-                       : fail(Errc::corrupt, "the checkpoint has invalid state for parameter-server-async");
+    return check_loaded_state(reader, name());
   }
 
  private:
@@ -135,18 +139,23 @@ class AsyncParameterServer final : public Mixer {
   float share_;                      // 1/n
   std::span<const float> snapshot_;  // changes with every correction
   Buffer<float> base_;               // worker: b; server: z
-  Buffer<float> received_, move_;
+  Buffer<float> received_;
+  Buffer<float> move_;
   std::set<PeerId> requests_;  // workers waiting for a reply
   bool started_ = false;
   bool moved_ = false;
 };
 
-Result<std::unique_ptr<Mixer>> make_parameter_server_async(const MixerSetup& setup) {
+// With two peers, either could be the centre, and rank 0 is chosen.
+PeerId centre_of_star(const MixerSetup& setup) {
+  if (setup.peers == 2) return 0;
   const Neighbourhood edges = setup.topology->at(0, setup.self);
-  const PeerId server = setup.peers == 2                     ? 0
-                        : edges.in.size() == setup.peers - 1 ? setup.self
-                                                             : edges.in.front().peer;
-  return std::make_unique<AsyncParameterServer>(setup, server);
+  if (edges.in.size() == setup.peers - 1) return setup.self;
+  return edges.in.front().peer;
+}
+
+Result<std::unique_ptr<Mixer>> make_parameter_server_async(const MixerSetup& setup) {
+  return std::make_unique<AsyncParameterServer>(setup, centre_of_star(setup));
 }
 
 }  // namespace

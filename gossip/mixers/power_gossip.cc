@@ -50,8 +50,8 @@ class PowerGossip final : public Mixer {
     for (const Tensor& tensor : setup.layout->tensors()) {
       if (tensor.count == 0) continue;
       LowRankChunk chunk{.first = tensor.offset, .count = tensor.count};
-      const std::size_t rows = tensor.shape.size() < 2 ? 1 : tensor.shape.front(),
-                        columns = tensor.count / rows;
+      const std::size_t rows = tensor.shape.size() < 2 ? 1 : tensor.shape.front();
+      const std::size_t columns = tensor.count / rows;
       if (std::min(rows, columns) > rank_) {
         chunk.rows = rows;
         chunk.columns = columns;
@@ -88,14 +88,17 @@ class PowerGossip final : public Mixer {
   Result<Encoded> encode(Stream& stream, const RoundInfo& info, const Outgoing& what,
                          std::span<std::byte> out) override {
     GOSSAMER_TRY_ASSIGN(Link * link, link_to(stream, info.self, what.to.front()));
-    const std::span<float> body = link->body.span(), whole = body.first(whole_), product = product_of(*link);
+    const std::span<float> body = link->body.span();
+    const std::span<float> whole = body.first(whole_);
+    const std::span<float> product = product_of(*link);
     if (what.phase > 0) clear(stream, whole);
     for (const LowRankChunk& chunk : chunks_)
       if (what.phase == 0 && !chunk.matrix())
         copy(stream, snapshot_.subspan(chunk.first, chunk.count), whole.subspan(chunk.at, chunk.count));
     // Multiply the model, including this round's corrections so far.
     GOSSAMER_TRY(multiply(stream, matrices_, rank_, link->other(), snapshot_, sum_.span(), body));
-    const std::size_t before = what.phase == 0 ? whole_ : 0, count = before + product.size();
+    const std::size_t before = what.phase == 0 ? whole_ : 0;
+    const std::size_t count = before + product.size();
     const std::span<float> payload(reinterpret_cast<float*>(out.data()), count);
     copy(stream, whole.first(before), payload.first(before));
     copy(stream, product, payload.subspan(before));
@@ -106,20 +109,25 @@ class PowerGossip final : public Mixer {
     for (const Arrival& arrival : arrivals) {
       GOSSAMER_TRY_ASSIGN(Link * link, link_to(stream, info.self, arrival.from));
       const std::span<float> product = product_of(*link);
-      const std::size_t before = phase_ == 0 ? whole_ : 0, count = before + product.size();
+      const std::size_t before = phase_ == 0 ? whole_ : 0;
+      const std::size_t count = before + product.size();
       GOSSAMER_TRY(check_payload(arrival, CodecId::none, count));
       if (arrival.bytes.size() != count * sizeof(float))
         return fail(Errc::corrupt, fmt::format("peer {} sent low-rank factors of {} bytes, expected {}",
                                                arrival.from, arrival.bytes.size(), count * sizeof(float)));
       const std::span<const float> theirs(reinterpret_cast<const float*>(arrival.bytes.address()), count);
+      // Both ends subtract the lower rank's values from the higher rank's, and move in opposite directions.
       const bool lower = info.self < arrival.from;
       const auto subtract = [&](std::span<const float> from, std::span<float> own) {
-        add_difference(stream, 0, 1, lower ? from : own, lower ? own : from, own);
+        if (lower)
+          add_difference(stream, 0, 1, from, own, own);
+        else
+          add_difference(stream, 0, 1, own, from, own);
       };
       subtract(theirs.first(before), link->body.span().first(before));
       subtract(theirs.subspan(before), product);
-      const auto weight =
-          static_cast<float>((lower ? 1 : -1) * step_size_ * weight_from(*info.edges, arrival.from));
+      const double direction = lower ? 1 : -1;
+      const auto weight = static_cast<float>(direction * step_size_ * weight_from(*info.edges, arrival.from));
       GOSSAMER_TRY(add_body(stream, chunks_, rank_, weight, link->body.span(), sum_.span()));
       ++link->iterations;  // the product becomes the next basis
       GOSSAMER_TRY(make_bases(stream, *link, info.self, arrival.from, 0));
@@ -156,8 +164,7 @@ class PowerGossip final : public Mixer {
       link.body = Buffer<float>(setup_.stream, body.size());
       from_host<float>(setup_.stream, body, link.body.span());
     }
-    return reader.ok() ? Result<>{}
-                       : fail(Errc::corrupt, "the checkpoint has invalid state for power-gossip");
+    return check_loaded_state(reader, name());
   }
 
  private:
@@ -180,13 +187,13 @@ class PowerGossip final : public Mixer {
   }
 
   std::span<float> product_of(Link& link) const {
-    return link.other() == Side::left ? link.body.span().subspan(whole_, left_)
-                                      : link.body.span().subspan(whole_ + left_);
+    if (link.other() == Side::left) return link.body.span().subspan(whole_, left_);
+    return link.body.span().subspan(whole_ + left_);
   }
   template <class Float>
   std::span<Float> basis_of(const Link& link, const LowRankChunk& matrix, std::span<Float> body) const {
-    return link.side() == Side::left ? body.subspan(matrix.at, rank_ * matrix.rows)
-                                     : body.subspan(matrix.right, rank_ * matrix.columns);
+    if (link.side() == Side::left) return body.subspan(matrix.at, rank_ * matrix.rows);
+    return body.subspan(matrix.right, rank_ * matrix.columns);
   }
 
   Random draws(PeerId self, PeerId other, std::size_t matrix, std::uint64_t iteration) const {
@@ -240,9 +247,14 @@ class PowerGossip final : public Mixer {
 
   MixerSetup setup_;
   const double step_size_ = kPowerStepSize.number(setup_);
-  const std::size_t rank_ = kPowerRank.integer(setup_), iterations_ = kPowerIterations.integer(setup_);
-  std::vector<LowRankChunk> chunks_, matrices_;   // all tensors, and the compressed ones
-  std::size_t whole_ = 0, left_ = 0, right_ = 0;  // section sizes of Link::body, in floats
+  const std::size_t rank_ = kPowerRank.integer(setup_);
+  const std::size_t iterations_ = kPowerIterations.integer(setup_);
+  std::vector<LowRankChunk> chunks_;    // all tensors
+  std::vector<LowRankChunk> matrices_;  // the compressed ones
+  // The sizes of the three sections of Link::body, in floats.
+  std::size_t whole_ = 0;
+  std::size_t left_ = 0;
+  std::size_t right_ = 0;
   std::map<PeerId, Link> links_;
   std::span<const float> snapshot_;
   Buffer<float> sum_;

@@ -87,7 +87,8 @@ class RelaySgd final : public Mixer {
       axpy(stream, 1, received.sum.span(), add);
       count += received.count;
     }
-    const double own = static_cast<double>(count), n = static_cast<double>(members_);
+    const double own = static_cast<double>(count);
+    const double n = static_cast<double>(members_);
     blend(stream, 1, add, -own, snapshot_, n, add);
     return Affine{};
   }
@@ -110,7 +111,7 @@ class RelaySgd final : public Mixer {
       received.count = reader.get<std::uint64_t>();
       load_vector(setup_, reader, received.sum);
     }
-    return reader.ok() ? Result<>{} : fail(Errc::corrupt, "the checkpoint has invalid state for relay-sgd");
+    return check_loaded_state(reader, name());
   }
 
  private:
@@ -129,7 +130,8 @@ class RelaySgd final : public Mixer {
   std::size_t members_;
   std::map<PeerId, Received> received_;
   std::span<const float> snapshot_;
-  Buffer<float> message_, decoded_;
+  Buffer<float> message_;
+  Buffer<float> decoded_;
 };
 
 double relayed_sums(const MixerSetup& setup) {

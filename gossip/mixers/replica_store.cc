@@ -26,10 +26,13 @@ std::set<ReplicaStore::Key> scheduled_replicas(const Topology& graph, PeerId sel
 
 // The number of buffers once every edge has been active.
 std::size_t max_replicas(const MixerSetup& setup) {
-  const std::size_t replicas = setup.topology->period() > 0
-                                   ? scheduled_replicas(*setup.topology, setup.self).size()
-                                   : 2 * potential_neighbours(*setup.topology, setup.self).size();
-  return replicas + !edges_are_known(setup);
+  std::size_t replicas = 0;
+  if (setup.topology->period() > 0)
+    replicas = scheduled_replicas(*setup.topology, setup.self).size();
+  else
+    replicas = 2 * potential_neighbours(*setup.topology, setup.self).size();
+  if (!edges_are_known(setup)) ++replicas;  // the initial model is kept for edges that appear later
+  return replicas;
 }
 
 }  // namespace
@@ -49,7 +52,8 @@ double ReplicaStore::max_vectors(const MixerSetup& setup, bool bf16) {
 }
 
 std::size_t ReplicaStore::storage_size() const {
-  return bf16_ ? aligned(bf16_->capacity(*setup_.layout)) / sizeof(float) : setup_.layout->size();
+  if (!bf16_) return setup_.layout->size();
+  return aligned(bf16_->capacity(*setup_.layout)) / sizeof(float);
 }
 
 Buffer<float> ReplicaStore::allocate() {
@@ -150,7 +154,8 @@ void ReplicaStore::load(Reader& reader) {
   load_vector(setup_, reader, initial_);
   for (auto left = reader.get<std::uint64_t>(); left > 0 && reader.ok(); --left) {
     const Key key{reader.get<PeerId>(), reader.get<Replica>()};
-    load_vector(setup_, reader, replicas_[key] = allocate());
+    replicas_[key] = allocate();
+    load_vector(setup_, reader, replicas_[key]);
   }
 }
 

@@ -50,7 +50,8 @@ class SapsPsgd final : public Mixer {
  private:
   MixerSetup setup_;
   std::span<const float> snapshot_;
-  Buffer<float> decoded_, sum_;
+  Buffer<float> decoded_;
+  Buffer<float> sum_;
 };
 
 constexpr CodecId kSapsCodecs[] = {CodecId::random_k};

@@ -133,8 +133,9 @@ class Sgp final : public Mixer {
     weight_ = reader.get<double>();
     load_vector(setup_, reader, x_);
     load_vector(setup_, reader, expected_);
-    return reader.ok() && weight_ > 0 ? Result<>{}
-                                      : fail(Errc::corrupt, "the checkpoint has invalid state for sgp");
+    const bool is_valid = weight_ > 0;
+    if (!is_valid) reader.fail();
+    return check_loaded_state(reader, name());
   }
 
  private:

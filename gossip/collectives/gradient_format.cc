@@ -23,22 +23,26 @@ GradientFormat::GradientFormat(VectorView gradient) {
   });
 }
 
-GradientFormat::GradientFormat(Reader& from) {
-  const auto run_count = from.get<std::uint32_t>();
-  for (std::uint32_t i = 0; i < run_count && from.ok(); ++i) {
-    const auto begin = from.get<std::uint64_t>();
-    const auto end = from.get<std::uint64_t>();
-    if (!runs_.empty() && begin < runs_.back().end) from.fail();
-    add(begin, end);
+std::optional<GradientFormat> GradientFormat::from_bf16_bounds(std::span<const std::uint64_t> bounds,
+                                                               std::uint64_t count) {
+  if (bounds.size() % 2 != 0) return std::nullopt;
+  GradientFormat format;
+  for (std::size_t i = 0; i < bounds.size(); i += 2) {
+    const Run run{bounds[i], bounds[i + 1]};
+    const bool follows_previous = i == 0 || bounds[i - 1] < run.begin;
+    if (!follows_previous || run.begin >= run.end || run.end > count) return std::nullopt;
+    format.runs_.push_back(run);
   }
+  return format;
 }
 
-void GradientFormat::save(Writer& to) const {
-  to.put(static_cast<std::uint32_t>(runs_.size()));
+std::vector<std::uint64_t> GradientFormat::bf16_bounds() const {
+  std::vector<std::uint64_t> bounds;
   for (const Run& run : runs_) {
-    to.put(run.begin);
-    to.put(run.end);
+    bounds.push_back(run.begin);
+    bounds.push_back(run.end);
   }
+  return bounds;
 }
 
 void GradientFormat::add(std::uint64_t begin, std::uint64_t end) {

@@ -7,12 +7,12 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <optional>
 #include <span>
 #include <vector>
 
 #include "base/layout.h"
 #include "base/memory.h"
-#include "base/serial.h"
 #include "base/vector_view.h"
 
 namespace gossamer {
@@ -22,9 +22,11 @@ class GradientFormat {
   GradientFormat() = default;  // fp32 for all elements
   explicit GradientFormat(const Layout& layout);
   explicit GradientFormat(VectorView gradient);
-  // Reads the output of save(), and fails the reader if it is malformed.
-  explicit GradientFormat(Reader& from);
-  void save(Writer& to) const;
+  // The inverse of bf16_bounds(), for a gradient of `count` elements. Returns nullopt for invalid bounds.
+  static std::optional<GradientFormat> from_bf16_bounds(std::span<const std::uint64_t> bounds,
+                                                        std::uint64_t count);
+  // The begin and the end of each run of bf16 elements, as one strictly increasing list of indices.
+  std::vector<std::uint64_t> bf16_bounds() const;
 
   friend bool operator==(const GradientFormat&, const GradientFormat&) = default;
 

@@ -1,5 +1,12 @@
 # The ExchangeSession API, through which a training loop communicates with other peers.
+subdir('data_plane')
+subdir('group')
+subdir('exchange')
+
 session_lib = static_library('gossamer_session',
+  data_plane_proto,
+  group_proto,
+  exchange_proto,
   'session.cc',
   'session_join.cc',
   'data_plane/bucket_mixers.cc',
@@ -15,6 +22,7 @@ session_lib = static_library('gossamer_session',
   'exchange/algorithm_state.cc',
   'exchange/bucket_exchange.cc',
   'exchange/bucket_tuner.cc',
+  'exchange/exact_step_status.cc',
   'exchange/exact_steps.cc',
   'exchange/gradient_copy.cc',
   'exchange/momentum_checkpoint.cc',
@@ -28,6 +36,7 @@ session_lib = static_library('gossamer_session',
   'group/collectives.cc',
   'group/control_all_reduce.cc',
   'group/elastic.cc',
+  'group/failure_report.cc',
   'group/group.cc',
   'group/link_probe.cc',
   'group/peer_tracker.cc',

@@ -21,6 +21,9 @@ gtests += {'program': runtime_test, 'tests': {
 }}
 
 session_test = executable('session_test',
+  data_plane_proto[1],
+  exchange_proto[1],
+  group_proto[1],
   'session/data_plane/engine_driver_test.cc',
   'session/data_plane/handshake_test.cc',
   'session/data_plane/update_guard_test.cc',
@@ -33,6 +36,7 @@ session_test = executable('session_test',
   'session/group/elastic_test.cc',
   'session/group/spill_buffer_test.cc',
   'session/jitter_test.cc',
+  'session/messages_test.cc',
   'session/session_test.cc',
   override_options: unoptimized, dependencies: [runtime_dep, trainer_dep, cuda_dep, gtest_dep, gmock_dep])
 gtests += {'program': session_test, 'except': ['*SessionOnADevice.*', '*OnAGpu.*'], 'tests': {

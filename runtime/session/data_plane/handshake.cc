@@ -4,11 +4,13 @@
 
 #include <algorithm>
 #include <future>
+#include <limits>
 #include <set>
 #include <thread>
 
-#include "base/serial.h"
+#include "base/message.h"
 #include "runtime/control/mesh/overlay.h"
+#include "runtime/session/data_plane/data_plane.pb.h"
 #include "transports/tcp/tcp.h"
 
 namespace gossamer {
@@ -46,6 +48,12 @@ std::vector<const Roster::Entry*> first_peers_of_hosts(const Roster& roster) {
   return peers;
 }
 
+std::string encode_trial_result(bool works) {
+  wire::FabricTrialResult result;
+  result.set_works(works);
+  return result.SerializeAsString();
+}
+
 // Rank 0 greets each other host over `fabric`, collects their reports, and announces the verdict. A host
 // stops polling before it reports, so it cannot discard the first messages of the run.
 Result<bool> connects_hosts(Fabric& fabric, const Roster& roster, Messenger& messenger, Duration timeout) {
@@ -72,9 +80,10 @@ Result<bool> connects_hosts(Fabric& fabric, const Roster& roster, Messenger& mes
         fabric.poll(&events);
         return !events.notifications.empty();
       });
-      messenger.send(0, kTopic, has_heard ? "works" : "");
+      messenger.send(0, kTopic, encode_trial_result(has_heard));
     }
   }
+  std::optional<PeerId> malformed_from;
   bool works = true;
   std::size_t missing = roster.self == 0 ? hosts.size() - 1 : 1;
   const bool is_decided = wait_until(timeout + std::chrono::minutes(1), [&] {
@@ -84,45 +93,52 @@ Result<bool> connects_hosts(Fabric& fabric, const Roster& roster, Messenger& mes
     if (roster.self == 0) fabric.poll(&events);
     messenger.fetch();
     for (const auto& [sender, report] : messenger.take(kTopic)) {
-      works &= !report.empty();
+      const auto result = parse_message<wire::FabricTrialResult>(report);
+      if (!result) {
+        malformed_from = sender;
+        return true;
+      }
+      if (!result->works()) works = false;
       --missing;
     }
     return missing == 0;
   });
+  if (malformed_from) return malformed_topic(*malformed_from, kTopic);
   if (!is_decided)
     return fail(Errc::timed_out, fmt::format("a peer has stopped responding during the test of {}; check the "
                                              "other peers' logs, or set transport.backend to tcp",
                                              fabric.name()));
-  if (roster.self == 0) messenger.send(kAllPeers, kTopic, works ? "works" : "");
+  if (roster.self == 0) messenger.send(kAllPeers, kTopic, encode_trial_result(works));
   return works;
 }
 
 }  // namespace
 
 std::string make_session_handshake(const SessionWorld& world) {
-  Writer writer;
-  writer.text(world.fabric->name());
-  writer.text(world.fabric->address());
-  writer.text(world.preferred_fabric ? world.preferred_fabric->address() : "");
-  writer.text(world.host);
-  writer.put(world.probe_listener.port());
-  writer.put<std::uint8_t>(world.is_launched);
-  for (const MemoryLimit& limit : world.memory_limits) writer.put(limit.id);
-  return writer.string();
+  wire::DataPlaneAddress address;
+  address.set_backend(std::string(world.fabric->name()));
+  address.set_fabric_address(world.fabric->address());
+  if (world.preferred_fabric) address.set_preferred_address(world.preferred_fabric->address());
+  address.set_host(world.host);
+  address.set_probe_port(world.probe_listener.port());
+  address.set_is_launched(world.is_launched);
+  for (const MemoryLimit& limit : world.memory_limits) address.add_memory_limits(limit.id);
+  return address.SerializeAsString();
 }
 
 Result<SessionHandshake> parse_session_handshake(const Roster::Entry& peer) {
-  Reader reader(peer.transport_address);
-  SessionHandshake handshake{reader.text(),
-                             reader.text(),
-                             reader.text(),
-                             reader.text(),
-                             reader.get<std::uint16_t>(),
-                             reader.get<std::uint8_t>() != 0};
-  while (reader.left() > 0) handshake.memory_limits.push_back(reader.get<std::uint64_t>());
-  if (!reader.ok())
+  const auto address = parse_message<wire::DataPlaneAddress>(peer.transport_address);
+  if (!address || address->backend().empty() ||
+      address->probe_port() > std::numeric_limits<std::uint16_t>::max())
     return fail(Errc::corrupt, fmt::format("peer {} on {} sent a malformed address", peer.rank, peer.host));
-  return handshake;
+  return SessionHandshake{
+      .backend = address->backend(),
+      .fabric_address = address->fabric_address(),
+      .preferred_address = address->preferred_address(),
+      .host = address->host(),
+      .probe_port = static_cast<std::uint16_t>(address->probe_port()),
+      .is_launched = address->is_launched(),
+      .memory_limits = {address->memory_limits().begin(), address->memory_limits().end()}};
 }
 
 Result<> select_fabric(SessionWorld& world, const Roster& roster, Log* log, Messenger* messenger,

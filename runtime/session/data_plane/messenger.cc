@@ -1,9 +1,15 @@
 #include "runtime/session/data_plane/messenger.h"
 
+#include <fmt/format.h>
+
 #include <set>
 #include <utility>
 
 namespace gossamer {
+
+Failure malformed_topic(PeerId sender, std::string_view topic) {
+  return fail(Errc::corrupt, fmt::format("peer {} sent a malformed '{}' message", sender, topic));
+}
 
 void Messenger::send(PeerId to, std::string_view topic, std::string bytes) {
   const std::lock_guard lock(mutex_);

@@ -11,6 +11,9 @@
 
 namespace gossamer {
 
+// The error, with Errc::corrupt, for a message of `topic` that cannot be parsed or has invalid fields.
+Failure malformed_topic(PeerId sender, std::string_view topic);
+
 class Messenger {
  public:
   using Messages = std::vector<std::pair<PeerId, std::string>>;  // sender and payload

@@ -126,18 +126,20 @@ Result<> UpdateGuard::accept(VectorView model, bool trained) {
   return {};
 }
 
-void UpdateGuard::save(Writer& to) const {
-  to.put<std::uint64_t>(history_.size());
-  for (const History& history : history_) to.put(history.scale);
+std::vector<double> UpdateGuard::scales() const {
+  std::vector<double> scales;
+  for (const History& history : history_) scales.push_back(history.scale);
+  return scales;
 }
 
-void UpdateGuard::load(Reader& from) {
-  const auto count = from.get<std::uint64_t>();
-  for (std::uint64_t i = 0; i < count && from.ok(); ++i) {
-    const auto scale = from.get<double>();
-    if (count == history_.size()) history_[i].scale = std::fmax(history_[i].scale, scale);
-  }
+void UpdateGuard::raise_scales(std::span<const double> scales) {
+  if (scales.size() != history_.size()) return;
+  for (std::size_t i = 0; i < scales.size(); ++i) history_[i].scale = std::fmax(history_[i].scale, scales[i]);
 }
+
+void UpdateGuard::save(Writer& to) const { to.array<double>(scales()); }
+
+void UpdateGuard::load(Reader& from) { raise_scales(from.vector<double>()); }
 
 Result<> UpdateGuard::check(double mixed) {
   if (checked_ == ready_) return status_;

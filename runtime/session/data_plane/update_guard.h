@@ -42,9 +42,12 @@ class UpdateGuard {
   // scales, because the initialization says little about the size of the solution.
   // REQUIRES: no measurement is queued.
   Result<> accept(VectorView model, bool trained);
-  // Carry the scales over to a run that resumes, or to a peer that joins. The current weights cannot replace
-  // them, because a small tensor may happen to be near zero. load() only raises scales, and skips those of a
-  // model with another number of tensors.
+  // Carry the scales over to a peer that joins. The current weights cannot replace them, because a small
+  // tensor may happen to be near zero. raise_scales() ignores those of a model with another number of
+  // tensors.
+  std::vector<double> scales() const;
+  void raise_scales(std::span<const double> scales);
+  // The same for a checkpoint.
   void save(Writer& to) const;
   void load(Reader& from);
 

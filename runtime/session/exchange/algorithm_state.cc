@@ -11,6 +11,7 @@
 #include "runtime/session/data_plane/stream_guard.h"
 #include "runtime/session/exchange/bucket_exchange.h"
 #include "runtime/session/exchange/exact_steps.h"
+#include "runtime/session/exchange/exchange.pb.h"
 #include "runtime/session/exchange/momentum_checkpoint.h"
 #include "runtime/session/exchange/topology_updater.h"
 #include "runtime/session/exchange/vector_exchange.h"
@@ -148,9 +149,8 @@ Result<> AlgorithmState::complete_exchanges(double lr) {
   if (!is_free_running(options_) || data_.exchanges_gradients()) return {};
   if (data_.traits().asynchronous) {
     // A peer that has not stepped yet must reply to those that have. If none has, load() remains possible.
-    GOSSAMER_TRY_ASSIGN(const auto flags,
-                        collectives_.all_gather(exchange_.outstanding() ? "outstanding" : ""));
-    if (!std::ranges::all_of(flags, &std::string::empty)) {
+    GOSSAMER_TRY_ASSIGN(const bool any_has_stepped, collectives_.any(exchange_.outstanding()));
+    if (any_has_stepped) {
       position_.mixers_used = true;
       GOSSAMER_TRY(exchange_.offer_model());
     }
@@ -220,16 +220,18 @@ Result<> AlgorithmState::write(Writer& to) {
 
 // Fails on all peers unless each has a `valid` state, and the states belong together.
 Result<> AlgorithmState::agree_on_round(const Result<>& valid, Round round) {
-  GOSSAMER_TRY_ASSIGN(const auto rounds, collectives_.all_gather(valid ? std::to_string(round) : ""));
+  wire::SavedRound own;
+  if (valid) own.set_round(round);
+  GOSSAMER_TRY_ASSIGN(const auto saved, collectives_.all_gather_messages(own));
   GOSSAMER_TRY(valid);
-  for (PeerId peer = 0; peer < rounds.size(); ++peer) {
-    if (rounds[peer].empty())
+  for (PeerId peer = 0; peer < saved.size(); ++peer) {
+    if (!saved[peer].has_round())
       return fail(Errc::invalid_argument,
                   fmt::format("peer {} rejected its saved algorithm state; see its error", peer));
-    if (rounds[peer] != rounds[0] && !data_.traits().asynchronous)
+    if (saved[peer].round() != saved[0].round() && !data_.traits().asynchronous)
       return fail(Errc::invalid_argument, fmt::format("peer 0 has algorithm state from round {}, but peer {} "
                                                       "from round {}; load states that were saved together",
-                                                      rounds[0], peer, rounds[peer]));
+                                                      saved[0].round(), peer, saved[peer].round()));
   }
   return {};
 }

@@ -5,8 +5,6 @@
 #include <algorithm>
 #include <bit>
 #include <cmath>
-#include <optional>
-#include <set>
 #include <utility>
 #include <vector>
 
@@ -14,6 +12,7 @@
 #include "kernels/buffer.h"
 #include "kernels/convert.h"
 #include "kernels/vector.h"
+#include "runtime/session/exchange/exact_step_status.h"
 #include "runtime/session/exchange/gradient_copy.h"
 #include "runtime/session/exchange/replica_check.h"
 #include "runtime/session/group/collectives.h"
@@ -36,33 +35,7 @@ constexpr std::uint64_t kWastedCopiesMax = 3, kRetryPeriod = 64;
 // Up to this many elements, a copy costs less than waiting for the reduction on the control plane.
 constexpr std::size_t kSmallGradient = std::size_t{1} << 20;
 
-enum ExactFlag : std::uint16_t {
-  kHasGradient = 1,
-  kEndsStep = 2,
-  kLocalUpdate = 4,    // the peer's gradient was not averaged
-  kFollows = 8,        // the peer copies the model
-  kAdmits = 16,        // the peer has finished, but may have admitted a member that it has not heard from
-  kMayDiffer = 32,     // the optimizers' states are not known to be equal
-  kAgreesOnEnd = 64,   // the peer needs a reduction at the end of the step
-  kSameStep = 128,     // the peer is still in a step that ends without a reduction
-  kOtherStep = 256,    // the peer is not
-  kBeganCopy = 512,    // the peer has begun to average a copy of its gradient
-  kNoCopy = 1024,      // the peer is not averaging a complete copy
-  kNoGradient = 2048,  // the peer has skipped the step, or has updated its model without passing a gradient
-  kUncompared = 4096,  // the peer has finished, and its last step has not compared the models
-  kHasStatistic = 8192,
-};
-
 }  // namespace
-
-// What the peers are doing.
-struct ExactSteps::Status {
-  std::uint16_t flags = 0;  // the union over all peers
-  std::uint64_t gradient_size = 0;
-  PeerId source = 0;           // the peer whose model the others copy
-  float median_magnitude = 0;  // of the gradients
-  GradientFormat format = {};  // fp32 unless the gradients of all peers have the same types
-};
 
 ExactSteps::ExactSteps(const ExchangeOptions& options, const Layout& layout, SessionPosition& position,
                        DataPlane& data, PeerTracker& peers, CallChecker& calls, WaitLoop& wait,
@@ -87,82 +60,57 @@ void ExactSteps::applied_gradient(std::span<const float> magnitudes) {
   if (compares_gradients()) replicas_->add_gradients(magnitudes);
 }
 
-Result<ExactSteps::Status> ExactSteps::agree(std::uint16_t flags, VectorView gradient, float magnitude) {
-  const auto combine = [this](const ControlAllReduce::Values& values) {
-    std::uint16_t all = 0;
-    std::set<std::uint64_t> sizes;
-    std::set<std::string> formats;
-    std::vector<float> magnitudes;
-    ControlAllReduce::Values digests;
-    // Peers that train come first, and of them those that do not follow.
-    std::set<std::pair<int, PeerId>> sources;
-    for (const auto& [peer, value] : values) {
-      Reader reader(value);
-      const auto theirs = reader.get<std::uint16_t>();
-      const auto their_size = reader.get<std::uint64_t>();
-      const auto their_magnitude = reader.get<float>();
-      std::string their_format = reader.text();
-      all |= theirs;
-      if (theirs & kHasGradient) {
-        sizes.insert(their_size);
-        formats.insert(std::move(their_format));
-        magnitudes.push_back(std::fmin(their_magnitude, HUGE_VALF));  // NaN cannot be sorted
-      }
-      digests[peer] = reader.text();
-      if (theirs & kUncompared) sources.emplace(2, peer);
-      if (theirs & kEndsStep) sources.emplace((theirs & kFollows) != 0, peer);
-    }
-    std::ranges::sort(magnitudes);
-    if (formats.size() > 1) all |= kNoCopy;
-    Writer result;
-    result.put(all);
-    result.put<std::uint64_t>(sizes.empty() ? 0 : *sizes.begin());
-    result.put<PeerId>(sources.empty() ? 0 : sources.begin()->second);
-    result.put<float>(magnitudes.empty() ? 0 : magnitudes[(magnitudes.size() - 1) / 2]);
-    if (formats.size() == 1)
-      result.bytes(std::as_bytes(std::span(*formats.begin())));
-    else
-      GradientFormat().save(result);
-    result.put<std::uint64_t>(sizes.empty() ? 0 : *sizes.rbegin());
-    result.text(replicas_->find_difference(digests));
-    return result.string();
+// Tells all peers what this one is doing, and returns what they are doing.
+Result<ExactSteps::Status> ExactSteps::agree(const Flags& own, VectorView gradient, float magnitude) {
+  wire::ExactStepReport report;
+  Flags& flags = *report.mutable_flags();
+  flags = own;
+  flags.set_same_step(ends_alone_);
+  flags.set_other_step(!ends_alone_);
+  report.set_gradient_size(gradient.size());
+  report.set_largest_magnitude(magnitude);
+  for (const std::uint64_t bound : GradientFormat(gradient).bf16_bounds()) report.add_bf16_bounds(bound);
+  const ReplicaCheck::Digest& digest = replicas_->digest();
+  report.mutable_weight_magnitudes()->Add(digest.weights.begin(), digest.weights.end());
+  // The gradients are complete, and comparable, only at the end of a step that has averaged them.
+  if (averaged_ && own.ends_step() && !own.follows())
+    report.mutable_gradient_magnitudes()->Add(digest.gradients.begin(), digest.gradients.end());
+
+  const auto summarize = [this](const Collectives::Contributions& reports) {
+    return summarize_exact_step(reports, [this](const ReplicaCheck::Digests& digests) {
+      return replicas_->find_difference(digests);
+    });
   };
-  Writer own, format;
-  GradientFormat(gradient).save(format);
-  own.put<std::uint16_t>(flags | (ends_alone_ ? kSameStep : kOtherStep));
-  own.put<std::uint64_t>(gradient.size());
-  own.put(magnitude);
-  own.text(format.string());
-  own.text(replicas_->digest(averaged_ && (flags & (kEndsStep | kFollows)) == kEndsStep));
-  const auto result = collectives_.all_reduce(own.string(), combine);
-  if (!result) return tl::unexpected(result.error());
-  Reader reader(*result);
-  const Status status{reader.get<std::uint16_t>(), reader.get<std::uint64_t>(), reader.get<PeerId>(),
-                      reader.get<float>(), GradientFormat(reader)};
-  const auto largest_size = reader.get<std::uint64_t>();
-  const std::string difference = reader.text();
-  if (!reader.ok() || status.source >= peers_.size())
-    return fail(Errc::corrupt, "received a malformed collective result");
-  if (largest_size != status.gradient_size)
-    return fail(Errc::invalid_argument,
-                fmt::format("the peers' gradients have {} and {} elements; use the same model on all peers",
-                            status.gradient_size, largest_size));
-  const auto has = [&](int both) { return (status.flags & both) == both; };
-  if (has(kHasStatistic) && (status.flags & (kHasGradient | kEndsStep)))
+  GOSSAMER_TRY_ASSIGN(const std::string summary,
+                      collectives_.all_reduce(report.SerializeAsString(), summarize));
+  GOSSAMER_TRY_ASSIGN(Status status, parse_exact_step_summary(summary, peers_.size()));
+  GOSSAMER_TRY(check_calls_match(status.any));
+  if (status.difference.empty()) return status;
+
+  std::uint64_t step = position_.step;             // the digests describe the weights after the previous step
+  if (status.any.optimizers_may_differ()) ++step;  // or the gradients of this one
+  return diverged(step, status.difference);
+}
+
+Result<> ExactSteps::check_calls_match(const Flags& any) const {
+  if (any.has_statistic() && (any.has_gradient() || any.ends_step()))
     return fail(
         Errc::invalid_argument,
         fmt::format("only some peers called estimate_mean() at step {}, where it is a collective; all "
                     "peers must make the same collective calls in the same order",
                     position_.step));
-  if (has(kSameStep | kOtherStep) || (averaged_ && has(kHasGradient | kEndsStep)))
-    return fail(Errc::invalid_argument,
-                fmt::format("the peers ran different numbers of backward passes in step {}, but the first {} "
-                            "steps average each one, as DDP does; run the others under no_sync(), or set "
-                            "exact_steps to 0",
-                            position_.step + (ends_alone_ || !has(kSameStep)), steps_));
-  // A digest describes the weights after the previous step, or the gradients of this one.
-  if (!difference.empty()) return diverged(position_.step + (has(kMayDiffer) ? 1 : 0), difference);
-  return status;
+
+  const bool in_different_steps = any.same_step() && any.other_step();
+  const bool some_have_more_gradients = averaged_ && any.has_gradient() && any.ends_step();
+  if (!in_different_steps && !some_have_more_gradients) return {};
+  // All peers name the same step, even those that have already counted it.
+  const bool has_counted_step = any.same_step() && !ends_alone_;
+  const std::uint64_t step = has_counted_step ? position_.step : position_.step + 1;
+  return fail(Errc::invalid_argument,
+              fmt::format("the peers ran different numbers of backward passes in step {}, but the first {} "
+                          "steps average each one, as DDP does; run the others under no_sync(), or set "
+                          "exact_steps to 0",
+                          step, steps_));
 }
 
 Failure ExactSteps::diverged(std::uint64_t step, std::string_view difference) const {
@@ -182,11 +130,15 @@ Result<float> ExactSteps::magnitude_of(VectorView gradient) {
   return std::fmin(magnitudes.front(), HUGE_VALF);
 }
 
-Result<ExactSteps::Status> ExactSteps::agree_on_gradient(std::uint16_t flags, VectorView gradient,
-                                                         float magnitude) {
-  // New members enter at the end of a step.
-  const bool agrees_on_end = peers_.is_elastic() || !optimizers_agree() || compares_models();
-  return agree(flags | kHasGradient | (agrees_on_end ? kAgreesOnEnd : 0), gradient, magnitude);
+Result<ExactSteps::Status> ExactSteps::agree_on_gradient(VectorView gradient, float magnitude,
+                                                         bool has_copy) {
+  Flags own;
+  own.set_has_gradient(true);
+  own.set_began_copy(std::exchange(began_copy_, false));
+  own.set_lacks_copy(!has_copy);
+  // An elastic run needs it because new members enter at the end of a step.
+  own.set_needs_final_reduction(peers_.is_elastic() || !optimizers_agree() || compares_models());
+  return agree(own, gradient, magnitude);
 }
 
 // Notes the outcome of a gradient that will not be averaged again.
@@ -197,8 +149,8 @@ void ExactSteps::record(const Status& status) {
     return;
   }
   has_gradient_ = true;
-  averaged_ = !(status.flags & kEndsStep);
-  ends_alone_ = averaged_ && !(status.flags & (kAgreesOnEnd | kFollows));
+  averaged_ = !status.any.ends_step();
+  ends_alone_ = averaged_ && !status.any.needs_final_reduction() && !status.any.follows();
 }
 
 // An elastic run must check the whole gradient before it sends any of it.
@@ -262,14 +214,13 @@ Result<> ExactSteps::average_gradient(VectorView gradient) {
   if (has_copy) GOSSAMER_TRY(wait_.progress(data_.lock()));
   const CallChecker::Scope call(calls_, kExactCall);
   GOSSAMER_TRY_ASSIGN(const float magnitude, magnitude_of(gradient));
-  const Result<Status> agreed = agree_on_gradient(
-      (std::exchange(began_copy_, false) ? kBeganCopy : 0) | (has_copy ? 0 : kNoCopy), gradient, magnitude);
-  const bool uses_copy = agreed && !(agreed->flags & kNoCopy);
+  const Result<Status> agreed = agree_on_gradient(gradient, magnitude, has_copy);
+  const bool uses_copy = agreed && !agreed->any.lacks_copy();
   if (!uses_copy) data_.lock()->current_average().abort();
   GOSSAMER_TRY_ASSIGN(const Status status, agreed);
-  if (status.flags & kBeganCopy) wasted_copies_ = uses_copy ? 0 : wasted_copies_ + 1;
+  if (status.any.began_copy()) wasted_copies_ = uses_copy ? 0 : wasted_copies_ + 1;
   record(status);
-  if (status.flags & kEndsStep) return {};
+  if (status.any.ends_step()) return {};  // a peer has skipped the step, so the models will be averaged
   if (uses_copy) {
     GOSSAMER_TRY(collectives_.end_speculation());
     const auto guard = data_.lock();
@@ -288,7 +239,9 @@ Result<> ExactSteps::average_gradient(VectorView gradient) {
 
 Result<> ExactSteps::average_statistic(std::span<const float> own, std::span<float> mean) {
   const CallChecker::Scope call(calls_, kExactCall);
-  GOSSAMER_TRY(agree(kHasStatistic, {}));
+  Flags flags;
+  flags.set_has_statistic(true);
+  GOSSAMER_TRY(agree(flags));
   return collectives_.average(own, mean);
 }
 
@@ -322,26 +275,36 @@ Result<> ExactSteps::end_step() {
 }
 
 Result<> ExactSteps::agree_on_end() {
-  std::uint16_t flags = kEndsStep;
-  if (!averaged_) flags |= has_gradient_ ? kLocalUpdate : kNoGradient;
-  if (peers_.roster().started)
-    flags |= kFollows;
-  else if (!optimizers_agree())
-    flags |= kMayDiffer;
-  GOSSAMER_TRY(complete_step(flags));
+  const bool joined_late = peers_.roster().started;
+  Flags own;
+  own.set_ends_step(true);
+  own.set_local_update(!averaged_ && has_gradient_);
+  own.set_no_gradient(!averaged_ && !has_gradient_);
+  own.set_follows(joined_late);
+  own.set_optimizers_may_differ(!joined_late && !optimizers_agree());
+  GOSSAMER_TRY(complete_step(own));
   return {};
 }
 
 // A new member takes part in collectives from its second step on, and may have more steps to take. An elastic
 // run therefore stops admitting peers, and then checks once more that all have finished.
 Result<> ExactSteps::finish() {
-  if (all_reduces_) return complete_step(0).map([this](const Status&) { copy_->release(); });
-  averaged_ = ends_alone_ = false;
-  for (bool admits = peers_.is_elastic(); in_exact_start(); ++position_.step) {
-    GOSSAMER_TRY_ASSIGN(const Status status, complete_step(kFollows | (admits ? kAdmits : 0) |
-                                                           (replicas_->has_weights() ? kUncompared : 0)));
-    if (status.flags & kEndsStep) continue;
-    if (!(status.flags & kAdmits)) break;
+  if (all_reduces_) {
+    GOSSAMER_TRY(complete_step(Flags()));
+    copy_->release();
+    return {};
+  }
+  averaged_ = false;
+  ends_alone_ = false;
+  bool admits = peers_.is_elastic();
+  for (; in_exact_start(); ++position_.step) {
+    Flags own;
+    own.set_follows(true);
+    own.set_admits(admits);
+    own.set_uncompared(!replicas_->digest().weights.empty());
+    GOSSAMER_TRY_ASSIGN(const Status status, complete_step(own));
+    if (status.any.ends_step()) continue;  // some peer is still training
+    if (!status.any.admits()) break;
     GOSSAMER_TRY(wait_.for_control([this] { return peers_.elastic()->close(); }));
     const auto guard = data_.lock();
     admits = peers_.elastic()->view().first_step > position_.step;  // a node enters one step ahead
@@ -350,27 +313,28 @@ Result<> ExactSteps::finish() {
 }
 
 // Returns once no peer has another gradient in this step.
-Result<ExactSteps::Status> ExactSteps::complete_step(std::uint16_t flags) {
+Result<ExactSteps::Status> ExactSteps::complete_step(Flags own) {
+  own.set_lacks_copy(true);
   for (;;) {
     const CallChecker::Scope call(calls_, kExactCall);
-    GOSSAMER_TRY_ASSIGN(const Status status, agree(flags | kNoCopy, {}));
-    if (status.flags & kHasStatistic) {
+    GOSSAMER_TRY_ASSIGN(const Status status, agree(own));
+    if (status.any.has_statistic()) {
       GOSSAMER_TRY(contribute_zero_statistic());
       continue;
     }
-    if (status.flags & kHasGradient) {
+    if (status.any.has_gradient()) {
       const VectorSegment zeros[] = {{.count = status.gradient_size}};
-      if (!(status.flags & kEndsStep))
+      if (!status.any.ends_step())
         GOSSAMER_TRY(collectives_.average_gradient(VectorView(zeros), status.format));
       if (all_reduces_) record(status);
       continue;
     }
     replicas_->clear();
     Result<> reconciled;
-    if (status.flags & kEndsStep)
-      reconciled = reconcile_models(status, flags);
-    else if (status.flags & kUncompared)
-      reconciled = compare_models(status.source, flags & kUncompared, position_.step);
+    if (status.any.ends_step())
+      reconciled = reconcile_models(status, own);
+    else if (status.any.uncompared())
+      reconciled = compare_models(status.source, own.uncompared(), position_.step);
     if (reconciled) return status;
     if (reconciled.error().code != Errc::not_found) return Failure(reconciled.error());  // the source failed
   }
@@ -383,17 +347,17 @@ Result<> ExactSteps::compare_models(PeerId source, bool takes_part, std::uint64_
 }
 
 // Also counts the step as a common one if the optimizers still agree after it.
-Result<> ExactSteps::reconcile_models(const Status& status, std::uint16_t own_flags) {
+Result<> ExactSteps::reconcile_models(const Status& status, const Flags& own) {
   const Transfers::Buffers model = buffers_of(data_.model(), data_.stream().kind());
-  const bool agreed = !(status.flags & (kLocalUpdate | kMayDiffer));
-  if (status.flags & (kLocalUpdate | kNoGradient)) {
+  const bool agreed = !status.any.local_update() && !status.any.optimizers_may_differ();
+  if (status.any.local_update() || status.any.no_gradient()) {
     if (!agreed) return average_models();
     GOSSAMER_TRY_ASSIGN(const bool all_skipped, collectives_.all_equal(model));
     if (!all_skipped) return average_models();
   } else {
-    const bool copies = status.flags & kFollows;
+    const bool copies = status.any.follows();
     if (agreed && (copies || compares_models()))
-      GOSSAMER_TRY(compare_models(status.source, !(own_flags & kFollows), position_.step + 1));
+      GOSSAMER_TRY(compare_models(status.source, !own.follows(), position_.step + 1));
     else if (agreed)
       replicas_->record_weights();
     if (copies) {

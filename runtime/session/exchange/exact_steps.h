@@ -51,6 +51,11 @@ class GradientCopy;
 class PeerTracker;
 class ReplicaCheck;
 class WaitLoop;
+struct ExactStepStatus;
+
+namespace wire {
+class ExactStepFlags;
+}
 
 class ExactSteps {
  public:
@@ -109,10 +114,12 @@ class ExactSteps {
   Result<> finish();
 
  private:
-  struct Status;
+  using Flags = wire::ExactStepFlags;
+  using Status = ExactStepStatus;
 
-  Result<Status> agree(std::uint16_t flags, VectorView gradient, float magnitude = 0);
-  Result<Status> agree_on_gradient(std::uint16_t flags, VectorView gradient, float magnitude = 0);
+  Result<Status> agree(const Flags& own, VectorView gradient = {}, float magnitude = 0);
+  Result<> check_calls_match(const Flags& any) const;
+  Result<Status> agree_on_gradient(VectorView gradient, float magnitude, bool has_copy);
   void record(const Status& status);
   bool may_copy() const;
   bool is_overlapping() const;
@@ -123,8 +130,8 @@ class ExactSteps {
   Failure diverged(std::uint64_t step, std::string_view difference) const;
   Result<> agree_on_end();
   Result<> contribute_zero_statistic();
-  Result<Status> complete_step(std::uint16_t flags);
-  Result<> reconcile_models(const Status& status, std::uint16_t own_flags);
+  Result<Status> complete_step(Flags own);
+  Result<> reconcile_models(const Status& status, const Flags& own);
   Result<> compare_models(PeerId source, bool takes_part, std::uint64_t step);
   Result<> average_models();
   Result<> start_gossip();

@@ -7,6 +7,7 @@
 #include "gossip/vector_io.h"
 #include "kernels/vector.h"
 #include "runtime/session/data_plane/config_fields.h"
+#include "runtime/session/exchange/exchange.pb.h"
 
 namespace gossamer {
 namespace {
@@ -57,10 +58,11 @@ Result<> load_momentum(const ExchangeOptions& options, const Layout& layout, Dat
     return fail(Errc::corrupt, "the saved outer momentum has the wrong size; resume from another checkpoint");
 
   // Over all-reduce the peers usually have the same values already, which saves traffic on a slow link.
-  const std::string hash = std::to_string(XXH3_64bits(saved.data(), saved.size()));
-  GOSSAMER_TRY_ASSIGN(const auto hashes, collectives.all_gather(hash));
-  const bool equal =
-      std::ranges::all_of(hashes, [&](const std::string& other) { return other.empty() || other == hash; });
+  wire::SavedMomentum own;
+  own.set_hash(XXH3_64bits(saved.data(), saved.size()));
+  GOSSAMER_TRY_ASSIGN(const auto all, collectives.all_gather_messages(own));
+  const bool equal = std::ranges::all_of(
+      all, [&](const wire::SavedMomentum& other) { return !other.has_hash() || other.hash() == own.hash(); });
   for (const auto& [offset, optimizer] : data.mixers().outer_optimizers()) {
     const std::span<float> momentum = optimizer->momentum();
     const auto part = saved.empty() ? saved : saved.subspan(offset * sizeof(float), momentum.size_bytes());

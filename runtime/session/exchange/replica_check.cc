@@ -5,10 +5,11 @@
 #include <algorithm>
 #include <bit>
 #include <cmath>
-#include <optional>
 
+#include "base/message.h"
 #include "kernels/buffer.h"
 #include "kernels/convert.h"
+#include "runtime/session/exchange/exchange.pb.h"
 #include "runtime/session/group/state_transfer.h"
 
 namespace gossamer {
@@ -50,11 +51,13 @@ bool gradients_differ(std::span<const float> first, std::span<const float> secon
   return false;
 }
 
-std::vector<float> read_magnitudes(Reader& from) {
-  std::vector<float> values;
-  for (auto count = from.get<std::uint64_t>(); count > 0 && from.ok(); --count)
-    values.push_back(from.get<float>());
-  return values;
+Result<std::string> first_replica_difference(const Collectives::Contributions& differences) {
+  for (const auto& [peer, bytes] : differences) {
+    const auto difference = parse_message<wire::ReplicaDifference>(bytes);
+    if (!difference) return malformed_contribution(peer);
+    if (!difference->description().empty()) return bytes;
+  }
+  return wire::ReplicaDifference().SerializeAsString();
 }
 
 }  // namespace
@@ -80,42 +83,34 @@ struct ReplicaCheck::TensorDistance {
 };
 
 void ReplicaCheck::record_weights() {
-  weights_ = data_.checked_magnitudes();
-  for (std::size_t i = 0; i < weights_.size(); ++i)
-    if (std::isfinite(weights_[i])) peaks_[i] = std::max(peaks_[i], weights_[i]);
+  digest_.weights = data_.checked_magnitudes();
+  for (std::size_t i = 0; i < digest_.weights.size(); ++i)
+    if (std::isfinite(digest_.weights[i])) peaks_[i] = std::max(peaks_[i], digest_.weights[i]);
 }
 
 void ReplicaCheck::add_gradients(std::span<const float> magnitudes) {
-  gradients_.insert(gradients_.end(), magnitudes.begin(), magnitudes.end());
+  digest_.gradients.insert(digest_.gradients.end(), magnitudes.begin(), magnitudes.end());
 }
 
-std::string ReplicaCheck::digest(bool with_gradients) const {
-  Writer writer;
-  writer.array<float>(weights_);
-  writer.array(with_gradients ? std::span(gradients_) : std::span<const float>());
-  return writer.string();
-}
-
-std::string ReplicaCheck::find_difference(const Collectives::Contributions& digests) const {
-  struct Digest {
-    PeerId peer;
-    std::vector<float> weights, gradients;
-  };
-  std::optional<Digest> first;
-  for (const auto& [peer, bytes] : digests) {
-    Reader reader(bytes);
-    Digest other{peer, read_magnitudes(reader), read_magnitudes(reader)};
+std::string ReplicaCheck::find_difference(const Digests& digests) const {
+  // Each digest is compared with the first one that is not empty.
+  const Digest* first = nullptr;
+  PeerId first_peer = 0;
+  for (const auto& [peer, other] : digests) {
     if (other.weights.empty() && other.gradients.empty()) continue;
-    if (!first) first = other;
+    if (!first) {
+      first = &other;
+      first_peer = peer;
+    }
     if (gradients_differ(first->gradients, other.gradients))
-      return fmt::format("the optimizers of peers {} and {} received different gradients", first->peer, peer);
+      return fmt::format("the optimizers of peers {} and {} received different gradients", first_peer, peer);
     if (first->weights.size() != peaks_.size() || other.weights.size() != peaks_.size()) continue;
     for (std::size_t i = 0; i < peaks_.size(); ++i) {
       const float a = first->weights[i], b = other.weights[i];
       const auto bits = std::bit_cast<std::uint32_t>(a) | std::bit_cast<std::uint32_t>(b);
       const float peak = std::max({a, b, peaks_[i]});
       if (std::abs(a - b) > own_rounding(peak, bits) + earlier_rounding(1, typical_magnitude(peak), bits))
-        return describe(i, first->peer, peer, std::abs(a - b));
+        return describe(i, first_peer, peer, std::abs(a - b));
     }
   }
   return {};
@@ -133,11 +128,13 @@ Result<std::string> ReplicaCheck::compare(PeerId source, bool takes_part) {
     if (std::sqrt(tensor.squared_excess) > earlier_rounding(layout_.tensors()[i].count, norm, tensor.bits))
       own = describe(i, source, peers_.rank(), std::sqrt(tensor.squared));
   }
-  return collectives_.all_reduce(own, [](const Collectives::Contributions& differences) {
-    for (const auto& [peer, difference] : differences)
-      if (!difference.empty()) return difference;
-    return std::string();
-  });
+  wire::ReplicaDifference report;
+  report.set_description(own);
+  GOSSAMER_TRY_ASSIGN(const std::string result,
+                      collectives_.all_reduce(report.SerializeAsString(), first_replica_difference));
+  const auto difference = parse_message<wire::ReplicaDifference>(result);
+  if (!difference) return malformed_result();
+  return difference->description();
 }
 
 // Works in chunks, which bounds the memory.

@@ -12,6 +12,7 @@
 #pragma once
 
 #include <cstdint>
+#include <map>
 #include <span>
 #include <string>
 #include <vector>
@@ -22,6 +23,13 @@ namespace gossamer {
 
 class ReplicaCheck {
  public:
+  // The largest magnitude in each tensor. A list is empty if it has not been recorded.
+  struct Digest {
+    std::vector<float> weights;
+    std::vector<float> gradients;
+  };
+  using Digests = std::map<PeerId, Digest>;
+
   // The references must outlive this object.
   ReplicaCheck(const Layout& layout, DataPlane& data, const PeerTracker& peers, Collectives& collectives)
       : layout_(layout),
@@ -32,18 +40,13 @@ class ReplicaCheck {
 
   // Puts DataPlane::checked_magnitudes() into the digest.
   void record_weights();
-  bool has_weights() const { return !weights_.empty(); }
   // See ExactSteps::applied_gradient().
   void add_gradients(std::span<const float> magnitudes);
-  void clear() {
-    weights_.clear();
-    gradients_.clear();
-  }
+  void clear() { digest_ = {}; }
+  const Digest& digest() const { return digest_; }
 
-  // The gradients are complete, and comparable, only at the end of a step that has averaged them.
-  std::string digest(bool with_gradients) const;
   // Describes a difference between the peers' digests. Returns an empty string if there is none.
-  std::string find_difference(const Collectives::Contributions& digests) const;
+  std::string find_difference(const Digests& digests) const;
 
   // Collective. Describes a difference between the model of `source` and that of a peer that `takes_part`, or
   // returns an empty string. Errors: not_found if the source has failed.
@@ -59,8 +62,9 @@ class ReplicaCheck {
   DataPlane& data_;
   const PeerTracker& peers_;
   Collectives& collectives_;
-  std::vector<float> weights_, gradients_;  // the largest magnitude in each tensor
-  std::vector<float> peaks_;  // the largest `weights_` so far, whose rounding errors stay if a tensor shrinks
+  Digest digest_;
+  // The largest weight that each tensor has ever had. Its rounding errors remain if the tensor shrinks.
+  std::vector<float> peaks_;
 };
 
 }  // namespace gossamer

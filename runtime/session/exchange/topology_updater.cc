@@ -9,6 +9,7 @@
 #include "runtime/config/check_graph.h"
 #include "runtime/config/check_run.h"
 #include "runtime/session/data_plane/config_fields.h"
+#include "runtime/session/exchange/exchange.pb.h"
 #include "topologies/family.h"
 #include "topologies/topology_file.h"
 
@@ -28,6 +29,11 @@ std::uint64_t hash_of_matrix(const Topology& graph, Round round) {
       hash = mix_seed(mix_seed(hash, edge.peer), std::bit_cast<std::uint64_t>(edge.weight));
   }
   return hash;
+}
+
+std::string describe_choice(const wire::TopologyChoice& choice) {
+  if (choice.fingerprint().empty()) return "an invalid graph";
+  return fmt::format("graph {} in round {}", choice.fingerprint(), choice.round());
 }
 
 // Returns the run's options with another topology.
@@ -160,19 +166,23 @@ void TopologyUpdater::install(std::shared_ptr<const Topology> graph, std::string
 Result<> TopologyUpdater::set(const TopologySpec& spec) {
   GOSSAMER_TRY(check_replaceable());
   auto graph = connect(spec);
-  std::string yaml = graph ? to_yaml(spec).value() : "";
-  const std::string choice =
-      fmt::format("graph {} in round {}", fingerprint("topology", yaml).value, data_.stats().next_round);
+  std::string yaml;
+  wire::TopologyChoice own;
+  if (graph) {
+    yaml = to_yaml(spec).value();
+    own.set_fingerprint(fingerprint("topology", yaml).value);
+    own.set_round(data_.stats().next_round);
+  }
 
   // Agree before changing anything, so that either all peers switch or none does.
-  GOSSAMER_TRY_ASSIGN(const auto choices, collectives_.all_gather(graph ? choice : ""));
+  GOSSAMER_TRY_ASSIGN(const auto choices, collectives_.all_gather_messages(own));
   GOSSAMER_TRY(graph);
   for (PeerId peer = 0; peer < choices.size(); ++peer)
-    if (choices[peer] != choice)
+    if (choices[peer].fingerprint() != own.fingerprint() || choices[peer].round() != own.round())
       return fail(Errc::invalid_argument,
                   fmt::format("this peer called set_topology() with {}, but peer {} with {}; all peers must "
                               "pass the same graph after the same step",
-                              choice, peer, choices[peer].empty() ? "an invalid graph" : choices[peer]));
+                              describe_choice(own), peer, describe_choice(choices[peer])));
   install(std::move(*graph), std::move(yaml));
   return {};
 }

@@ -1,10 +1,11 @@
 #include "runtime/session/group/barrier.h"
 
-#include <fmt/format.h>
 #include <algorithm>
 #include <utility>
 
-#include "base/serial.h"
+#include "base/message.h"
+#include "runtime/session/data_plane/messenger.h"
+#include "runtime/session/group/group.pb.h"
 
 namespace gossamer {
 
@@ -21,19 +22,19 @@ void Barrier::report() {
     reports_[self_] = {reached_, number_};
     return;
   }
-  Writer writer;
-  writer.put(reached_);
-  writer.put(number_);
-  writer.put(released_);
-  writer.put(result_);
-  messages_.push_back({*aggregator_, kReached, writer.string()});
+  wire::BarrierProgress progress;
+  progress.set_reached(reached_);
+  progress.set_number(number_);
+  progress.set_released(released_);
+  progress.set_result(result_);
+  messages_.push_back({*aggregator_, kReached, progress.SerializeAsString()});
 }
 
 void Barrier::release(PeerId to) {
-  Writer writer;
-  writer.put(released_);
-  writer.put(result_);
-  messages_.push_back({to, kReleased, writer.string()});
+  wire::BarrierProgress progress;
+  progress.set_released(released_);
+  progress.set_result(result_);
+  messages_.push_back({to, kReleased, progress.SerializeAsString()});
 }
 
 void Barrier::set_members(std::optional<PeerId> aggregator, const std::vector<Incarnation>& members) {
@@ -44,15 +45,19 @@ void Barrier::set_members(std::optional<PeerId> aggregator, const std::vector<In
 }
 
 Result<> Barrier::receive(PeerId from, std::string_view topic, std::string_view bytes) {
-  Reader reader(bytes);
-  Report report;
-  if (topic == kReached) report = {reader.get<std::uint64_t>(), reader.get<std::uint64_t>(), true};
-  const auto released = reader.get<std::uint64_t>(), result = reader.get<std::uint64_t>();
-  if (!reader.ok() || reader.left() != 0 || from >= reports_.size())
-    return fail(Errc::corrupt, fmt::format("peer {} sent a malformed '{}' message", from, topic));
-  if (topic == kReached) reports_[from] = report;
+  const auto progress = parse_message<wire::BarrierProgress>(bytes);
+  if (!progress || from >= reports_.size()) return malformed_topic(from, topic);
+  if (topic == kReached) {
+    if (progress->reached() == 0) return malformed_topic(from, topic);
+    reports_[from] = {.reached = progress->reached(), .number = progress->number(), .waits = true};
+  } else if (progress->reached() != 0 || progress->released() == 0) {
+    return malformed_topic(from, topic);
+  }
   // A previous aggregator may have released only the sender.
-  if (released > released_) released_ = released, result_ = result;
+  if (progress->released() > released_) {
+    released_ = progress->released();
+    result_ = progress->result();
+  }
   advance();
   return {};
 }

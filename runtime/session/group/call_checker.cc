@@ -2,7 +2,8 @@
 
 #include <fmt/format.h>
 
-#include "base/serial.h"
+#include "base/message.h"
+#include "runtime/session/group/group.pb.h"
 
 namespace gossamer {
 namespace {
@@ -29,30 +30,30 @@ void CallChecker::announce(PeerId peer) {
   graphs_.flush();
   neighbours_.flush();
   if (!active_) return;
-  Writer writer;
-  writer.put(latest_.id.step);
-  writer.put(latest_.id.number);
-  writer.put(latest_.position.stage);
-  writer.put(latest_.position.job_step());
-  writer.text(latest_.name);
-  writer.text(latest_.label);
-  messenger_.send(peer, kStalledCallTopic, writer.string());
+  wire::StalledCall call;
+  call.set_call_step(latest_.id.step);
+  call.set_call_number(latest_.id.number);
+  call.set_stage(static_cast<std::uint32_t>(latest_.position.stage));
+  call.set_step(latest_.position.job_step());
+  call.set_name(latest_.name);
+  call.set_label(latest_.label);
+  messenger_.send(peer, kStalledCallTopic, call.SerializeAsString());
 }
 
 void CallChecker::announce_blocked(PeerId peer, bool before_call) {
   if (lockstep_) return;
   const CallId passed = before_call && active_ ? previous_ : latest_.id;
-  Writer writer;
-  writer.put(passed.step);
-  writer.put(passed.number);
-  messenger_.send(peer, kBlockedTopic, writer.string());
+  wire::BlockedOnModel blocked;
+  blocked.set_call_step(passed.step);
+  blocked.set_call_number(passed.number);
+  messenger_.send(peer, kBlockedTopic, blocked.SerializeAsString());
 }
 
 Result<> CallChecker::check_blocked() {
   for (const auto& [peer, bytes] : messenger_.take(kBlockedTopic)) {
-    Reader reader(bytes);
-    const CallId id{reader.get<std::uint64_t>(), reader.get<std::uint64_t>()};
-    if (reader.ok()) blocked_[peer] = id;
+    const auto blocked = parse_message<wire::BlockedOnModel>(bytes);
+    if (!blocked) return malformed_topic(peer, kBlockedTopic);
+    blocked_[peer] = {blocked->call_step(), blocked->call_number()};
   }
   for (const auto& [peer, id] : blocked_)
     if (active_ && could_reply_ <= id && id < latest_.id)
@@ -94,6 +95,8 @@ void CallChecker::record_neighbours(std::span<const PeerId> send_to, std::span<c
 }
 
 Result<> CallChecker::check_choices() {
+  GOSSAMER_TRY(graphs_.receive());
+  GOSSAMER_TRY(neighbours_.receive());
   if (const auto conflict = graphs_.find_conflict())
     return fail(
         Errc::invalid_argument,
@@ -117,12 +120,13 @@ Result<> CallChecker::check() {
   GOSSAMER_TRY(check_choices());
   GOSSAMER_TRY(check_blocked());
   for (const auto& [peer, bytes] : messenger_.take(kStalledCallTopic)) {
-    Reader reader(bytes);
-    Call call{{reader.get<std::uint64_t>(), reader.get<std::uint64_t>()},
-              {reader.get<SessionStage>(), reader.get<std::uint64_t>()},
-              reader.text(),
-              reader.text()};
-    if (reader.ok()) announced_[peer] = std::move(call);
+    const auto call = parse_message<wire::StalledCall>(bytes);
+    if (!call || call->call_number() == 0 || call->stage() > static_cast<std::uint32_t>(SessionStage::left))
+      return malformed_topic(peer, kStalledCallTopic);
+    announced_[peer] = {.id = {call->call_step(), call->call_number()},
+                        .position = {.stage = static_cast<SessionStage>(call->stage()), .step = call->step()},
+                        .name = call->name(),
+                        .label = call->label()};
   }
   for (const auto& [peer, call] : announced_)
     if (const std::string conflict = describe_conflict(call); !conflict.empty())

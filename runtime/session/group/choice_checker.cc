@@ -5,7 +5,8 @@
 #include <limits>
 #include <utility>
 
-#include "base/serial.h"
+#include "base/message.h"
+#include "runtime/session/group/group.pb.h"
 
 namespace gossamer {
 
@@ -13,10 +14,7 @@ void ChoiceChecker::record(std::uint64_t number, const std::map<PeerId, std::uin
   constexpr std::uint64_t kBatchSizeMax = 64;
   for (const auto& [peer, value] : values) {
     own_[peer].push_back({number, value});
-    Writer writer;
-    writer.put(number);
-    writer.put(value);
-    unsent_[peer] += writer.string();
+    unsent_[peer].push_back({number, value});
   }
   next_ = number + 1;
   // The first batches are small, because most mistakes show at once.
@@ -24,7 +22,15 @@ void ChoiceChecker::record(std::uint64_t number, const std::map<PeerId, std::uin
 }
 
 void ChoiceChecker::flush() {
-  for (auto& [peer, bytes] : std::exchange(unsent_, {})) messenger_.send(peer, topic_, std::move(bytes));
+  for (const auto& [peer, choices] : unsent_) {
+    wire::ChoiceBatch batch;
+    for (const Choice& choice : choices) {
+      batch.add_numbers(choice.number);
+      batch.add_values(choice.value);
+    }
+    messenger_.send(peer, topic_, batch.SerializeAsString());
+  }
+  unsent_.clear();
 }
 
 void ChoiceChecker::close() {
@@ -32,11 +38,17 @@ void ChoiceChecker::close() {
   flush();
 }
 
-std::optional<ChoiceChecker::Conflict> ChoiceChecker::find_conflict() {
-  for (const auto& [peer, bytes] : messenger_.take(topic_))
-    for (Reader reader(bytes); reader.left() >= sizeof(Choice);)
-      theirs_[peer].push_back({reader.get<std::uint64_t>(), reader.get<std::uint64_t>()});
+Result<> ChoiceChecker::receive() {
+  for (const auto& [peer, bytes] : messenger_.take(topic_)) {
+    const auto batch = parse_message<wire::ChoiceBatch>(bytes);
+    if (!batch || batch->numbers_size() != batch->values_size()) return malformed_topic(peer, topic_);
+    for (int i = 0; i < batch->numbers_size(); ++i)
+      theirs_[peer].push_back({batch->numbers(i), batch->values(i)});
+  }
+  return {};
+}
 
+std::optional<ChoiceChecker::Conflict> ChoiceChecker::find_conflict() {
   for (auto& [peer, theirs] : theirs_)
     for (; !theirs.empty() && theirs.front().number < next_; theirs.pop_front()) {
       const Choice other = theirs.front();

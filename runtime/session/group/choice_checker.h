@@ -9,6 +9,7 @@
 #include <map>
 #include <optional>
 #include <string_view>
+#include <vector>
 
 #include "runtime/session/data_plane/messenger.h"
 
@@ -32,7 +33,9 @@ class ChoiceChecker {
   // Declares that this peer makes no further choices, and flushes.
   void close();
 
-  // Compares the values that have arrived. Once there is a conflict, every call returns one.
+  // Takes the other peers' values from the messenger. Errors: corrupt if a message is malformed.
+  Result<> receive();
+  // Compares the values received so far. Once there is a conflict, every call returns one.
   std::optional<Conflict> find_conflict();
   // Whether find_conflict() has matched every recorded value.
   bool confirmed() const { return own_.empty(); }
@@ -47,7 +50,7 @@ class ChoiceChecker {
   std::uint64_t count_ = 0;
   std::uint64_t next_ = 0;                             // all lower numbers have been decided
   std::map<PeerId, std::deque<Choice>> own_, theirs_;  // not matched yet; no list is empty
-  std::map<PeerId, std::string> unsent_;
+  std::map<PeerId, std::vector<Choice>> unsent_;
 };
 
 }  // namespace gossamer

@@ -9,6 +9,7 @@
 #include "base/random.h"
 #include "kernels/buffer.h"
 #include "kernels/convert.h"
+#include "runtime/session/group/group.pb.h"
 
 namespace gossamer {
 namespace {
@@ -25,22 +26,88 @@ MemoryView view_of(std::string_view bytes) {
   return {reinterpret_cast<std::byte*>(const_cast<char*>(bytes.data())), bytes.size()};
 }
 
-Failure malformed_collective(PeerId peer) {
-  return fail(Errc::corrupt, fmt::format("peer {} sent a malformed collective message", peer));
-}
-
 Failure lost_in_collective(PeerId peer, const std::string& call) {
   return fail(Errc::not_found, fmt::format("{} failed because peer {} has left the run or one of the two "
                                            "peers has only just joined; use a current member as the source",
                                            call, peer));
 }
 
-std::string no_result(const std::map<PeerId, std::string>&) { return {}; }
+std::string encode_outcome(const Result<std::string>& outcome) {
+  wire::CollectiveResult message;
+  if (outcome)
+    message.set_value(*outcome);
+  else if (outcome.error().code == Errc::invalid_argument)
+    message.set_mismatch(outcome.error().message);
+  else
+    message.set_malformed(outcome.error().message);
+  return message.SerializeAsString();
+}
 
-std::string largest_value(const std::map<PeerId, std::string>& values) {
-  std::string largest;
-  for (const auto& [peer, value] : values) largest = std::max(largest, value);
-  return largest;
+Result<std::string> decode_outcome(std::string_view bytes) {
+  const auto message = parse_message<wire::CollectiveResult>(bytes);
+  if (!message) return malformed_result();
+  if (message->has_value()) return message->value();
+  if (message->has_mismatch()) return fail(Errc::invalid_argument, message->mismatch());
+  if (message->has_malformed()) return fail(Errc::corrupt, message->malformed());
+  return malformed_result();
+}
+
+std::string encode_condition(bool holds) {
+  wire::CollectiveCondition message;
+  message.set_holds(holds);
+  return message.SerializeAsString();
+}
+
+Result<bool> decode_condition(std::string_view bytes) {
+  const auto message = parse_message<wire::CollectiveCondition>(bytes);
+  if (!message) return malformed_result();
+  return message->holds();
+}
+
+// The reducers for Collectives::all_reduce().
+
+Result<std::string> no_result(const Collectives::Contributions&) { return std::string(); }
+
+Result<std::string> any_condition_holds(const Collectives::Contributions& conditions) {
+  bool holds = false;
+  for (const auto& [peer, bytes] : conditions) {
+    const auto condition = parse_message<wire::CollectiveCondition>(bytes);
+    if (!condition) return malformed_contribution(peer);
+    if (condition->holds()) holds = true;
+  }
+  return encode_condition(holds);
+}
+
+Result<std::string> hashes_are_equal(const Collectives::Contributions& statuses) {
+  std::set<std::uint64_t> hashes;
+  for (const auto& [peer, bytes] : statuses) {
+    const auto status = parse_message<wire::BufferStatus>(bytes);
+    if (!status) return malformed_contribution(peer);
+    if (status->has_hash()) hashes.insert(status->hash());
+  }
+  return encode_condition(hashes.size() <= 1);
+}
+
+Result<std::string> concatenate_entries(const Collectives::Contributions& values) {
+  wire::GatheredValues all;
+  for (const auto& [peer, bytes] : values) {
+    const auto one = parse_message<wire::GatheredValues>(bytes);
+    if (!one || one->entries_size() != 1 || one->entries(0).rank() != peer)
+      return malformed_contribution(peer);
+    all.MergeFrom(*one);
+  }
+  return all.SerializeAsString();
+}
+
+Result<std::string> latest_attempt(const Collectives::Contributions& attempts) {
+  wire::AverageAttempt latest;
+  for (const auto& [peer, bytes] : attempts) {
+    const auto attempt = parse_message<wire::AverageAttempt>(bytes);
+    if (!attempt) return malformed_contribution(peer);
+    latest.set_view(std::max(latest.view(), attempt->view()));
+    latest.set_last_average(std::max(latest.last_average(), attempt->last_average()));
+  }
+  return latest.SerializeAsString();
 }
 
 }  // namespace
@@ -55,43 +122,41 @@ Result<> Collectives::wait_for_view() {
 
 Result<std::string> Collectives::all_reduce(std::string_view value, const Reducer& reduce) {
   GOSSAMER_TRY(wait_for_view());
-  Writer contribution;
-  contribution.text(calls_.name());
-  contribution.text(calls_.label());
-  contribution.text(value);
-  ControlAllReduce& all_reduce = peers_.begin_all_reduce(contribution.string());
+  wire::CollectiveContribution contribution;
+  contribution.set_call(calls_.name());
+  contribution.set_label(calls_.label());
+  contribution.set_value(std::string(value));
+  ControlAllReduce& reduction = peers_.begin_all_reduce(contribution.SerializeAsString());
   GOSSAMER_TRY(wait_.for_control([&] {
-    if (auto values = all_reduce.take_values())
-      all_reduce.decide(check_and_reduce(std::move(*values), reduce));
+    if (auto values = reduction.take_values())
+      reduction.decide(encode_outcome(check_and_reduce(std::move(*values), reduce)));
     peers_.flush_all_reduce();
-    return all_reduce.result().has_value();
+    return reduction.result().has_value();
   }));
-  Reader reader(*all_reduce.result());
-  std::string error = reader.text(), result = reader.text();
-  if (!reader.ok()) return fail(Errc::corrupt, "received a malformed collective result");
-  if (!error.empty()) return fail(Errc::invalid_argument, std::move(error));
-  return result;
+  return decode_outcome(*reduction.result());
 }
 
-// Runs on the coordinator. Returns an error message, which is empty on success, and the result.
-std::string Collectives::check_and_reduce(Contributions values, const Reducer& reduce) const {
-  std::string error;
-  for (auto& [peer, value] : values) {
-    Reader reader(value);
-    const std::string call = reader.text(), label = reader.text();
-    value = reader.text();
-    // Equal labels would hide what differs, such as the size of an average.
-    const bool by_label = label != calls_.label();
-    if (!reader.ok() || call != calls_.name())
-      error = fmt::format(
-          "peer {} called {}, but peer {} called {}; all peers must make the same collective calls in the "
-          "same order",
-          peers_.rank(), by_label ? calls_.label() : calls_.name(), peer, by_label ? label : call);
+// Runs on the coordinator. Checks that all peers are in the same call, and reduces their values.
+Result<std::string> Collectives::check_and_reduce(Contributions values, const Reducer& reduce) const {
+  std::string mismatch;
+  for (auto& [peer, bytes] : values) {
+    const auto theirs = parse_message<wire::CollectiveContribution>(bytes);
+    if (!theirs) return malformed_contribution(peer);
+    bytes = theirs->value();
+    if (theirs->call() == calls_.name()) continue;
+    std::string_view own_call = calls_.label();
+    std::string_view their_call = theirs->label();
+    if (own_call == their_call) {  // the labels would hide what differs, such as the size of an average
+      own_call = calls_.name();
+      their_call = theirs->call();
+    }
+    mismatch = fmt::format(
+        "peer {} called {}, but peer {} called {}; all peers must make the same collective calls in the "
+        "same order",
+        peers_.rank(), own_call, peer, their_call);
   }
-  Writer reply;
-  reply.text(error);
-  reply.text(error.empty() ? reduce(values) : "");
-  return reply.string();
+  if (!mismatch.empty()) return fail(Errc::invalid_argument, std::move(mismatch));
+  return reduce(values);
 }
 
 Result<> Collectives::barrier() {
@@ -99,7 +164,7 @@ Result<> Collectives::barrier() {
   return {};
 }
 
-std::string Collectives::hash(const Transfers::Buffers& buffers) {
+std::uint64_t Collectives::hash(const Transfers::Buffers& buffers) {
   const auto guard = data_.lock();
   std::uint64_t hash = 0;
   for (const MemoryView& buffer : buffers)
@@ -108,55 +173,69 @@ std::string Collectives::hash(const Transfers::Buffers& buffers) {
                                     buffer.bytes().subspan(at, std::min(kHashChunkSize, buffer.size - at)));
       hash = XXH3_64bits_withSeed(chunk.span().data(), chunk.span().size(), hash);
     }
-  return fmt::format("{:016x}", hash);
+  return hash;
+}
+
+Result<bool> Collectives::any(bool condition) {
+  GOSSAMER_TRY_ASSIGN(const std::string result, all_reduce(encode_condition(condition), any_condition_holds));
+  return decode_condition(result);
 }
 
 Result<bool> Collectives::all_equal(const Transfers::Buffers& buffers) {
-  const auto compare = [](const Contributions& hashes) {
-    std::set<std::string> distinct;
-    for (const auto& [peer, other] : hashes)
-      if (!other.empty()) distinct.insert(other);
-    return std::string(distinct.size() > 1 ? "different" : "");
+  wire::BufferStatus own;
+  if (!buffers.empty()) own.set_hash(hash(buffers));
+  GOSSAMER_TRY_ASSIGN(const std::string result, all_reduce(own.SerializeAsString(), hashes_are_equal));
+  return decode_condition(result);
+}
+
+// Runs on the coordinator. Selects the peers that lack the root's data, or all peers if broken links keep
+// those from reaching each other.
+Result<std::string> Collectives::plan_broadcast(const Contributions& statuses, PeerId root) const {
+  std::map<PeerId, wire::BufferStatus> parsed;
+  for (const auto& [peer, bytes] : statuses) {
+    const auto status = parse_message<wire::BufferStatus>(bytes);
+    if (!status) return malformed_contribution(peer);
+    parsed[peer] = *status;
+  }
+  const bool has_root = parsed.contains(root);
+  const auto lacks_data = [&](const wire::BufferStatus& status) {
+    if (!status.has_hash()) return status.incomplete();
+    return !has_root || status.hash() != parsed.at(root).hash();
   };
-  GOSSAMER_TRY_ASSIGN(const std::string result, all_reduce(buffers.empty() ? "" : hash(buffers), compare));
-  return result.empty();
+  std::vector<PeerId> involved = {root};
+  for (const auto& [peer, status] : parsed)
+    if (lacks_data(status)) involved.push_back(peer);
+  const View view = peers_.participants();
+  const bool needs_relays = has_root && !spanning_tree(view, involved, 1);
+
+  wire::BroadcastPlan plan;
+  plan.set_has_root(has_root);
+  plan.set_view(view.number);
+  for (const auto& [peer, status] : parsed)
+    if (lacks_data(status) || (needs_relays && peer != root)) plan.add_receivers(peer);
+  return plan.SerializeAsString();
 }
 
 // Peers often have the data already, from a common seed or file, so only the others form the chain. If one of
 // them fails in an elastic run, those that still lack data form a new chain.
 Result<> Collectives::broadcast(const Transfers::Buffers& buffers, PeerId root) {
-  // Each peer reports its hash at first. After an attempt, it reports nothing if it has the data.
-  std::string report = hash(buffers);
-  for (bool first = true;; first = false) {
-    const auto select_receivers = [&](const Contributions& reports) {
-      const std::string wanted = first && reports.contains(root) ? reports.at(root) : "";
-      std::vector<PeerId> involved = {root};
-      for (const auto& [peer, other] : reports)
-        if (other != wanted) involved.push_back(peer);
-      const View view = peers_.participants();
-      const bool needs_relays = reports.contains(root) && !spanning_tree(view, involved, 1);
-      Writer chain;
-      chain.put<std::uint8_t>(reports.contains(root));
-      chain.put(view.number);
-      for (const auto& [peer, other] : reports)
-        if (other != wanted || (needs_relays && peer != root)) chain.put(peer);
-      return chain.string();
-    };
-    const Result<std::string> selected = all_reduce(report, select_receivers);
-    if (!selected) return Failure(selected.error());
-    Reader reader(*selected);
-    const bool has_root = reader.get<std::uint8_t>() != 0;
-    const auto view = reader.get<std::uint32_t>();
+  const auto make_plan = [&](const Contributions& statuses) { return plan_broadcast(statuses, root); };
+  wire::BufferStatus own;
+  own.set_hash(hash(buffers));
+  for (;;) {
+    GOSSAMER_TRY_ASSIGN(const std::string result, all_reduce(own.SerializeAsString(), make_plan));
+    const auto plan = parse_message<wire::BroadcastPlan>(result);
+    if (!plan) return malformed_result();
     std::vector<PeerId> chain = {root};
-    while (reader.ok() && reader.left() > 0) chain.push_back(reader.get<PeerId>());
-    if (!reader.ok() || std::ranges::max(chain) >= peers_.size())
-      return malformed_collective(*peers_.aggregator());
-    if (chain.size() == 1) return {};
-    if (!has_root) return lost_in_collective(root, calls_.name());
+    for (const PeerId receiver : plan->receivers()) chain.push_back(receiver);
+    if (std::ranges::max(chain) >= peers_.size()) return malformed_result();
+    if (plan->receivers().empty()) return {};
+    if (!plan->has_root()) return lost_in_collective(root, calls_.name());
     // In ring order, a peer has the same source for every root, and so needs only one mailbox.
     std::rotate(chain.begin() + 1, std::upper_bound(chain.begin() + 1, chain.end(), root), chain.end());
-    GOSSAMER_TRY_ASSIGN(const bool complete, relay(buffers, chain, view));
-    report = complete ? "" : "incomplete";
+    GOSSAMER_TRY_ASSIGN(const bool complete, relay(buffers, chain, plan->view()));
+    own.clear_hash();
+    own.set_incomplete(!complete);
   }
 }
 
@@ -260,26 +339,27 @@ Result<> Collectives::wait_for_transfers(LockedEngine engine, const std::vector<
 }
 
 Result<std::vector<std::string>> Collectives::all_gather(std::string_view bytes) {
-  Writer entry;
-  entry.put(peers_.rank());
-  entry.put<std::uint64_t>(bytes.size());
-  if (bytes.size() <= kInlineSizeMax) entry.bytes(std::as_bytes(std::span(bytes)));
-  const auto concatenate = [](const Contributions& entries) {
-    std::string table;
-    for (const auto& [peer, value] : entries) table += value;
-    return table;
-  };
-  GOSSAMER_TRY_ASSIGN(const std::string table, all_reduce(entry.string(), concatenate));
+  wire::GatheredValues own;
+  wire::GatheredValues::Entry& own_entry = *own.add_entries();
+  own_entry.set_rank(peers_.rank());
+  own_entry.set_size(bytes.size());
+  if (bytes.size() <= kInlineSizeMax) own_entry.set_value(std::string(bytes));
+  GOSSAMER_TRY_ASSIGN(const std::string result, all_reduce(own.SerializeAsString(), concatenate_entries));
+  const auto table = parse_message<wire::GatheredValues>(result);
+  if (!table) return malformed_result();
 
   std::vector<std::string> gathered(peers_.size());
-  for (Reader reader(table); reader.left() > 0;) {
-    const auto peer = reader.get<PeerId>();
-    const auto size = reader.get<std::uint64_t>();
-    const auto inlined = reader.bytes(size <= kInlineSizeMax ? size : 0);
-    if (!reader.ok() || peer >= gathered.size()) return malformed_collective(*peers_.aggregator());
-    std::string& value = gathered[peer] = peer == peers_.rank() ? std::string(bytes) : string_of(inlined);
-    if (size <= kInlineSizeMax) continue;
-    value.resize(size);
+  for (const wire::GatheredValues::Entry& entry : table->entries()) {
+    const PeerId peer = entry.rank();
+    if (peer >= gathered.size()) return malformed_result();
+    std::string& value = gathered[peer];
+    if (entry.size() <= kInlineSizeMax) {
+      if (entry.value().size() != entry.size()) return malformed_contribution(peer);
+      value = entry.value();
+      continue;
+    }
+    if (peer == peers_.rank()) value = bytes;
+    value.resize(entry.size());
     const Result<> status = broadcast({view_of(value)}, peer);
     if (!status && status.error().code != Errc::not_found) return Failure(status.error());
     if (!status) value.clear();
@@ -344,8 +424,8 @@ Result<> Collectives::run_average(AverageTask task) {
   for (;;) {
     GOSSAMER_TRY_ASSIGN(const bool succeeded, try_average(task));
     // After a failure only some members may have the result, so all must agree on whether to retry.
-    GOSSAMER_TRY_ASSIGN(const std::string failed, all_reduce(succeeded ? "" : "failed", largest_value));
-    if (failed.empty()) return {};
+    GOSSAMER_TRY_ASSIGN(const bool any_failed, any(!succeeded));
+    if (!any_failed) return {};
   }
 }
 
@@ -377,26 +457,14 @@ Result<> Collectives::end_average() {
 // One attempt in an elastic run. All participants must use the same view, so that the next view either aborts
 // the attempt on a peer or keeps it from starting.
 Result<bool> Collectives::try_average(const AverageTask& task) {
-  const auto pack = [](std::uint32_t view, Round calls) {
-    Writer writer;
-    writer.put(view);
-    writer.put(calls);
-    return writer.string();
-  };
-  const auto find_latest = [&](const Contributions& values) {
-    std::uint32_t view = 0;
-    Round calls = 0;
-    for (const auto& [peer, value] : values) {
-      Reader reader(value);
-      view = std::max(view, reader.get<std::uint32_t>());
-      calls = std::max(calls, reader.get<Round>());
-    }
-    return pack(view, calls);
-  };
-  GOSSAMER_TRY_ASSIGN(const std::string latest, all_reduce(pack(peers_.view(), ring_calls_), find_latest));
-  Reader reader(latest);
-  const auto view = reader.get<std::uint32_t>();
-  ring_calls_ = reader.get<Round>() + 1;
+  wire::AverageAttempt own;
+  own.set_view(peers_.view());
+  own.set_last_average(ring_calls_);
+  GOSSAMER_TRY_ASSIGN(const std::string result, all_reduce(own.SerializeAsString(), latest_attempt));
+  const auto latest = parse_message<wire::AverageAttempt>(result);
+  if (!latest) return malformed_result();
+  const std::uint32_t view = latest->view();
+  ring_calls_ = latest->last_average() + 1;
   GOSSAMER_TRY(wait_.for_control([&](Engine& engine) { return engine.view().number >= view; }));
   const View members = peers_.participants();
   if (members.number != view) return false;

@@ -11,6 +11,7 @@
 #include <string>
 #include <vector>
 
+#include "base/message.h"
 #include "gossip/collectives/transfers.h"
 #include "runtime/session/group/wait_loop.h"
 
@@ -47,19 +48,36 @@ class Collectives {
   Result<std::map<PeerId, std::string>> send_receive(std::string_view bytes, std::span<const PeerId> send_to,
                                                      std::span<const PeerId> receive_from);
 
+  // Gathers one Protocol Buffers message per rank. Those of absent peers have no fields set.
+  template <class Proto>
+  Result<std::vector<Proto>> all_gather_messages(const Proto& own) {
+    GOSSAMER_TRY_ASSIGN(const std::vector<std::string> gathered, all_gather(own.SerializeAsString()));
+    std::vector<Proto> messages;
+    for (PeerId peer = 0; peer < gathered.size(); ++peer) {
+      auto message = parse_message<Proto>(gathered[peer]);
+      if (!message) return malformed_contribution(peer);
+      messages.push_back(std::move(*message));
+    }
+    return messages;
+  }
+
+  // Whether `condition` is true on at least one peer.
+  Result<bool> any(bool condition);
   // Whether the buffers of all peers have the same hash. Peers that pass no buffers are left out.
   Result<bool> all_equal(const Transfers::Buffers& buffers);
   // A barrier that survives the failure of any member. Returns the largest `value`.
   Result<std::uint64_t> all_max(std::uint64_t value);
 
   using Contributions = ControlAllReduce::Values;
-  using Reducer = std::function<std::string(const Contributions&)>;
-  // Sends a small `value` to the coordinator and returns the result of `reduce` on all peers.
+  // Combines the values of all participants. It may fail only because one of them is malformed.
+  using Reducer = std::function<Result<std::string>(const Contributions&)>;
+  // Sends a small `value` to the coordinator, which calls `reduce`, and returns the result on all peers.
+  // Errors: invalid_argument if the peers are in different calls; corrupt.
   Result<std::string> all_reduce(std::string_view value, const Reducer& reduce);
 
  private:
   Result<> wait_for_view();
-  std::string check_and_reduce(Contributions values, const Reducer& reduce) const;
+  Result<std::string> check_and_reduce(Contributions values, const Reducer& reduce) const;
   Result<> average_in_place(VectorView vector, const std::optional<GradientFormat>& gradient,
                             bool contributes);
   Result<> run_average(AverageTask task);
@@ -67,7 +85,8 @@ class Collectives {
   Result<> end_average();
   Result<bool> try_average(const AverageTask& task);
   Result<bool> wait_for_average(LockedEngine engine);
-  std::string hash(const Transfers::Buffers& buffers);
+  std::uint64_t hash(const Transfers::Buffers& buffers);
+  Result<std::string> plan_broadcast(const Contributions& statuses, PeerId root) const;
   Result<bool> relay(const Transfers::Buffers& buffers, const std::vector<PeerId>& chain, std::uint32_t view);
   bool is_present(const View& participants, PeerId peer) const;
   Result<> connect(PeerId peer);

@@ -2,9 +2,16 @@
 
 #include <fmt/format.h>
 
-#include "base/serial.h"
+#include "base/message.h"
+#include "runtime/session/group/group.pb.h"
 
 namespace gossamer {
+
+Failure malformed_contribution(PeerId sender) {
+  return fail(Errc::corrupt, fmt::format("peer {} sent a malformed collective message", sender));
+}
+
+Failure malformed_result() { return fail(Errc::corrupt, "received a malformed collective result"); }
 
 void ControlAllReduce::begin(CallId id, std::vector<Incarnation> participants, std::string value) {
   if (calls_.size() == 2) calls_.pop_front();
@@ -36,19 +43,17 @@ std::optional<ControlAllReduce::Values> ControlAllReduce::take_values() {
 void ControlAllReduce::decide(std::string result) { calls_.back().result = std::move(result); }
 
 Result<> ControlAllReduce::receive(PeerId from, std::string_view bytes) {
-  Reader reader(bytes);
-  const CallId id{reader.get<std::uint64_t>(), reader.get<std::uint64_t>()};
-  const bool is_result = reader.get<std::uint8_t>() != 0;
-  std::string content = reader.text();
-  if (!reader.ok())
-    return fail(Errc::corrupt, fmt::format("peer {} sent a malformed collective message", from));
-  if (!is_result) {
-    values_[from] = {id, std::move(content)};
+  auto message = parse_message<wire::ControlAllReduceMessage>(bytes);
+  if (!message || message->call_number() == 0) return malformed_contribution(from);
+  const CallId id{message->call_step(), message->call_number()};
+  if (message->has_value()) {
+    values_[from] = {id, std::move(*message->mutable_value())};
     return {};
   }
+  if (!message->has_result()) return malformed_contribution(from);
   // A late result from a failed coordinator is ignored, because its successor may compute a different one.
   if (!calls_.empty() && calls_.back().id == id && !result() && takes_part(calls_.back(), from))
-    decide(std::move(content));
+    decide(std::move(*message->mutable_result()));
   return {};
 }
 
@@ -58,14 +63,21 @@ std::vector<std::pair<PeerId, std::string>> ControlAllReduce::take_messages() {
     const PeerId to = coordinator(call);
     if (call.reported_to == to || (to == self_ && !call.result)) continue;
     call.reported_to = to;
-    Writer writer;
-    writer.put(call.id.step);
-    writer.put(call.id.number);
-    writer.put<std::uint8_t>(call.result.has_value());
-    writer.text(call.result ? *call.result : call.value);
+    wire::ControlAllReduceMessage message;
+    message.set_call_step(call.id.step);
+    message.set_call_number(call.id.number);
+    if (call.result)
+      message.set_result(*call.result);
+    else
+      message.set_value(call.value);
+    const std::string bytes = message.SerializeAsString();
+    if (to != self_) {
+      messages.emplace_back(to, bytes);
+      continue;
+    }
+    // This peer is the coordinator, and distributes the result.
     for (PeerId peer = 0; peer < call.participants.size(); ++peer)
-      if (peer != self_ && (to == self_ ? takes_part(call, peer) : peer == to))
-        messages.emplace_back(peer, writer.string());
+      if (peer != self_ && takes_part(call, peer)) messages.emplace_back(peer, bytes);
   }
   return messages;
 }

@@ -21,9 +21,13 @@
 
 namespace gossamer {
 
+// The errors, with Errc::corrupt, for an invalid input or output of a collective.
+Failure malformed_contribution(PeerId sender);
+Failure malformed_result();
+
 class ControlAllReduce {
  public:
-  static constexpr std::string_view kTopic = "agreement";
+  static constexpr std::string_view kTopic = "all-reduce";
 
   using Values = std::map<PeerId, std::string>;
   // Must not return true for an incarnation after it has returned false.

@@ -4,8 +4,10 @@
 #include <algorithm>
 #include <utility>
 
+#include "base/message.h"
 #include "base/serial.h"
 #include "runtime/session/data_plane/handshake.h"
+#include "runtime/session/group/group.pb.h"
 #include "runtime/session/group/state_transfer.h"
 #include "topologies/topology_spec.h"
 
@@ -63,7 +65,7 @@ void Elastic::set_reachable(PeerId peer, Incarnation incarnation, bool reachable
   // Possibly only this end has noticed that its transfer to a joining peer is stuck.
   if (!reachable && member_ && !view().has(peer, incarnation)) {
     engine_.transfers().cancel(peer);
-    messages_.push_back({peer, kStateOffer, ""});
+    decline_request(peer);
   }
   advance();
 }
@@ -98,7 +100,9 @@ void Elastic::request_state(std::optional<PeerId> suggested) {
   }
   source_ = Source{*found};
   last_asked_ = *found;
-  messages_.push_back({*found, kStateRequest, std::to_string(roster_.peers[self_].incarnation)});
+  wire::StateRequest request;
+  request.set_incarnation(roster_.peers[self_].incarnation);
+  messages_.push_back({*found, kStateRequest, request.SerializeAsString()});
 }
 
 Result<> Elastic::receive(PeerId from, std::string_view topic, std::string_view bytes) {
@@ -107,19 +111,30 @@ Result<> Elastic::receive(PeerId from, std::string_view topic, std::string_view 
         membership_.receive(from, std::as_bytes(std::span(bytes.data(), bytes.size())), prepare_promise()));
     advance();
   } else if (topic == kStateRequest) {
-    // The sender may have failed since.
-    if (!membership_.alive(from) || bytes != std::to_string(roster_.peers[from].incarnation)) return {};
-    if (member_) {
-      requesters_.insert(from);
-    } else {
-      Writer suggestion;
-      suggestion.put(last_asked_);
-      messages_.push_back({from, kStateOffer, suggestion.string()});
-    }
+    return handle_request(from, bytes);
   } else if (topic == kStateOffer && source_ && source_->peer == from) {
     return accept_offer(bytes);
   }
   return {};
+}
+
+Result<> Elastic::handle_request(PeerId from, std::string_view bytes) {
+  const auto request = parse_message<wire::StateRequest>(bytes);
+  if (!request) return malformed_topic(from, kStateRequest);
+  // The sender may have failed since.
+  if (!membership_.alive(from) || request->incarnation() != roster_.peers[from].incarnation) return {};
+  if (member_) {
+    requesters_.insert(from);
+  } else {
+    wire::StateOffer offer;
+    offer.set_suggested_peer(last_asked_);
+    messages_.push_back({from, kStateOffer, offer.SerializeAsString()});
+  }
+  return {};
+}
+
+void Elastic::decline_request(PeerId requester) {
+  messages_.push_back({requester, kStateOffer, wire::StateOffer().SerializeAsString()});
 }
 
 void Elastic::request_newer_state() {
@@ -130,19 +145,24 @@ void Elastic::request_newer_state() {
 
 Result<> Elastic::accept_offer(std::string_view bytes) {
   const Roster::Entry& sender = roster_.peers[source_->peer];
-  Reader reader(bytes);
-  if (bytes.size() <= sizeof(PeerId)) {
-    skip_source(bytes.empty() ? std::nullopt : std::optional(reader.get<PeerId>()));
+  const auto offer = parse_message<wire::StateOffer>(bytes);
+  if (!offer) return malformed_state(sender.rank);
+  if (!offer->has_transfer()) {
+    std::optional<PeerId> suggested;
+    if (offer->has_suggested_peer()) suggested = offer->suggested_peer();
+    skip_source(suggested);
     return {};
   }
-  const auto tag = reader.get<Transfers::Tag>();
-  source_->step = reader.get<std::uint64_t>();
-  source_->base_step = reader.get<std::uint64_t>();
-  data_.update_guard().load(reader);
-  if (!reader.ok() || std::exchange(source_->offered, true)) return malformed_state(sender.rank);
+  const wire::StateOffer::Transfer& transfer = offer->transfer();
+  if (transfer.tag() == 0 || source_->offered) return malformed_state(sender.rank);
+  source_->offered = true;
+  source_->step = transfer.step();
+  source_->base_step = transfer.base_step();
+  const std::vector<double> scales(transfer.weight_scales().begin(), transfer.weight_scales().end());
+  data_.update_guard().raise_scales(scales);
   GOSSAMER_TRY(data_.add_peer(sender, sender.incarnation));
   overwrote_model_ = true;
-  receive_snapshot(engine_.transfers(), sender.rank, tag, state_.model(), source_->saved);
+  receive_snapshot(engine_.transfers(), sender.rank, transfer.tag(), state_.model(), source_->saved);
   return {};
 }
 
@@ -181,7 +201,7 @@ std::vector<PeerId> Elastic::state_requests() const {
 }
 
 void Elastic::decline_requests() {
-  for (const PeerId rank : std::exchange(requesters_, {})) messages_.push_back({rank, kStateOffer, ""});
+  for (const PeerId rank : std::exchange(requesters_, {})) decline_request(rank);
 }
 
 Result<> Elastic::serve_state(std::span<const PeerId> peers) {
@@ -197,12 +217,13 @@ Result<> Elastic::serve_state(std::span<const PeerId> peers) {
     }
     GOSSAMER_TRY(data_.add_peer(peer, peer.incarnation));
     send_snapshot(engine_.transfers(), rank, ++offers_, *snapshot);
-    Writer offer;
-    offer.put(offers_);
-    offer.put(state_.step());
-    offer.put(base_step_);
-    data_.update_guard().save(offer);
-    messages_.push_back({rank, kStateOffer, offer.string()});
+    wire::StateOffer offer;
+    wire::StateOffer::Transfer& transfer = *offer.mutable_transfer();
+    transfer.set_tag(offers_);
+    transfer.set_step(state_.step());
+    transfer.set_base_step(base_step_);
+    for (const double scale : data_.update_guard().scales()) transfer.add_weight_scales(scale);
+    messages_.push_back({rank, kStateOffer, offer.SerializeAsString()});
   }
   return {};
 }

@@ -33,11 +33,9 @@ namespace gossamer {
 
 class Elastic {
  public:
-  // Message topics.
+  // Message topics; see group.proto.
   static constexpr std::string_view kViews = "view";  // the Membership protocol
   static constexpr std::string_view kStateRequest = "state-request";
-  // Announces the transfer. A sender that is joining itself names the peer that it has asked instead. Empty
-  // if the sender cannot deliver the state.
   static constexpr std::string_view kStateOffer = "state-offer";
 
   // The references, except `synchronization`, must outlive this object.
@@ -118,6 +116,8 @@ class Elastic {
 
   void request_state(std::optional<PeerId> suggested = {});
   void skip_source(std::optional<PeerId> suggested = {});
+  Result<> handle_request(PeerId from, std::string_view bytes);
+  void decline_request(PeerId requester);
   Result<> accept_offer(std::string_view bytes);
   std::uint64_t completed_steps() const;
   Round prepare_promise();

@@ -3,6 +3,9 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <utility>
+
+#include "runtime/session/group/group.pb.h"
 
 namespace gossamer {
 namespace {
@@ -55,17 +58,19 @@ Result<std::vector<LinkEstimate>> probe_links(const SessionWorld& world, const D
     }
   }
 
-  Writer writer;
+  wire::MeasuredLinks own;
   for (const LinkEstimate& link : row) {
-    writer.put(link.latency);
-    writer.put(link.throughput);
+    own.add_latencies(link.latency);
+    own.add_throughputs(link.throughput);
   }
-  GOSSAMER_TRY_ASSIGN(const auto rows, collectives.all_gather(writer.string()));
+  GOSSAMER_TRY_ASSIGN(const auto rows, collectives.all_gather_messages(own));
   std::vector<LinkEstimate> links;
   for (PeerId peer = 0; peer < count; ++peer) {
-    Reader reader(rows[peer]);
-    for (std::size_t i = 0; i < count; ++i) links.push_back({reader.get<double>(), reader.get<double>()});
-    if (!reader.ok()) return fail(Errc::corrupt, fmt::format("peer {} sent malformed link estimates", peer));
+    const wire::MeasuredLinks& measured = rows[peer];
+    const int size = measured.latencies_size();
+    if (std::cmp_not_equal(size, count) || measured.throughputs_size() != size)
+      return fail(Errc::corrupt, fmt::format("peer {} sent malformed link estimates", peer));
+    for (int i = 0; i < size; ++i) links.push_back({measured.latencies(i), measured.throughputs(i)});
   }
   return links;
 }

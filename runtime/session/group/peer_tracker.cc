@@ -10,11 +10,11 @@
 #include <utility>
 
 #include "base/check.h"
-#include "base/text.h"
 #include "base/thread.h"
 #include "gossip/collectives/transfers.h"
 #include "kernels/buffer.h"
 #include "runtime/session/data_plane/handshake.h"
+#include "runtime/session/group/failure_report.h"
 #include "runtime/session/group/watchdog.h"
 
 namespace gossamer {
@@ -23,6 +23,17 @@ namespace {
 constexpr std::string_view kCrashedTopic = "crashed";  // the sender's program failed, as with an exception
 constexpr std::string_view kFailedTopic = "failed";    // the sender failed with another local error
 constexpr std::string_view kAbortedTopic = "aborted";  // the sender was stopped or lost another peer
+
+std::string_view failure_topic(Errc code) {
+  switch (code) {
+    case Errc::internal: return kCrashedTopic;
+    case Errc::peer_gone:
+    case Errc::interrupted:
+    case Errc::timed_out:
+    case Errc::evicted: return kAbortedTopic;
+    default: return kFailedTopic;
+  }
+}
 
 // Only once all events of a poll are known is it clear whether this peer continues after a loss.
 std::vector<Event> with_consequences(std::vector<Event> events) {
@@ -334,8 +345,8 @@ Result<> PeerTracker::handle_hangs() {
     if (!is_joining) messenger_.send(peer, Watchdog::kReply, "");
   messenger_.take(Watchdog::kReply);  // obsolete, because this thread is running again
   for (const auto& [peer, report] : messenger_.take(Watchdog::kHung)) {
-    const std::string text =
-        fmt::format("peer {} on {} is hung: {}", peer, roster_.peers[peer].host, escape_controls(report));
+    const std::string text = fmt::format("peer {} on {} is hung: {}", peer, roster_.peers[peer].host,
+                                         decode_failure_report(report));
     // All peers receive the report, but one incident is enough.
     PeerId first = 0;
     while (first == peer || !is_alive(first)) ++first;
@@ -358,7 +369,7 @@ Result<> PeerTracker::check_admission_possible() const {
 Result<> PeerTracker::handle_aborts(Engine& engine) {
   for (const std::string_view topic : {kCrashedTopic, kFailedTopic, kAbortedTopic}) {
     for (const auto& [peer, bytes] : messenger_.take(topic)) {
-      const std::string reason = escape_controls(bytes);
+      const std::string reason = decode_failure_report(bytes);
       const char* const verb = topic == kAbortedTopic ? "stopped" : "aborted";
       if (is_required(peer)) {
         failure_reported_ = true;
@@ -499,22 +510,17 @@ Error PeerTracker::diagnose(Error error) {
 
 void PeerTracker::withdraw(const Error& error) {
   withdrawal_ = error;
-  messenger_.send(kAllPeers, kAbortedTopic, error.message.substr(0, kBroadcastLimit));
+  messenger_.send(kAllPeers, kAbortedTopic, encode_failure_report(error.message));
 }
 
 void PeerTracker::abort(const Error& error) {
   if (world_.watchdog) world_.watchdog->stop();
-  // Every peer sees the failures that the control plane reports. A failure that only this peer's transport
-  // detected must be forwarded.
-  const bool lost_peer = error.code == Errc::peer_gone;
-  const bool own_fault = !lost_peer && error.code != Errc::interrupted && error.code != Errc::timed_out &&
-                         error.code != Errc::evicted;
-  if (!withdrawal_ && (lost_peer ? !failure_reported_ && !is_elastic() : error.code != Errc::aborted))
-    messenger_.send(kAllPeers,
-                    error.code == Errc::internal ? kCrashedTopic
-                    : own_fault                  ? kFailedTopic
-                                                 : kAbortedTopic,
-                    error.message.substr(0, kBroadcastLimit));
+  // The others need no report if they have seen the cause themselves: another peer's abort, or a failure that
+  // the control plane has detected. A failure that only this peer's transport detected must be forwarded.
+  bool others_know = error.code == Errc::aborted;
+  if (error.code == Errc::peer_gone) others_know = failure_reported_ || is_elastic();
+  if (!withdrawal_ && !others_know)
+    messenger_.send(kAllPeers, failure_topic(error.code), encode_failure_report(error.message));
   (void)world_.control->abort(std::chrono::seconds(2)).has_value();
 }
 

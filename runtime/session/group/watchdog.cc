@@ -10,6 +10,7 @@
 #include <cstdlib>
 
 #include "base/thread.h"
+#include "runtime/session/group/failure_report.h"
 
 namespace gossamer {
 namespace {
@@ -110,7 +111,7 @@ void Watchdog::report_and_exit(Duration idle) {
       seconds(idle));
   const std::string stack =
       options_.stack_trace ? options_.stack_trace() : native_stack_trace(training_thread_);
-  (void)control_.send(kAllPeers, kHung, (summary + "\n" + stack).substr(0, kBroadcastLimit)).has_value();
+  (void)control_.send(kAllPeers, kHung, encode_failure_report(summary + "\n" + stack)).has_value();
   // Leave before logging, because a blocked standard error may be the cause of the hang.
   (void)control_.abort(std::chrono::seconds(2)).has_value();
   log_.error("{}", stack);

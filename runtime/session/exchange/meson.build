@@ -1,0 +1,1 @@
+exchange_proto = custom_target(input: 'exchange.proto', kwargs: compile_proto)

@@ -81,7 +81,7 @@ Result<> ExchangeSession::connect() {
   GOSSAMER_TRY(peers_->rendezvous());
   calls_->set_rank(group_->rank(), group_->size());
   NetworkFacts& network = options_.exchange.network;
-  network.shares_hosts |= peers_->roster().shares_hosts;
+  if (peers_->roster().shares_hosts) network.shares_hosts = true;
   network.window_scale =
       window_scale(options_.exchange, layout_.size() * sizeof(float), peers_->roster().round_trip);
   auto status = select_fabric(*world_, peers_->roster(), options_.log, messenger_.get());
@@ -132,12 +132,15 @@ Result<> ExchangeSession::gradient(Vector gradient, double lr) {
   position_.has_gradient = true;
   position_.mixers_used = true;
   if (exchanges_gradients()) ++position_.step;
-  if (layerwise_->in_step())
-    return exchanges_gradients() ? layerwise_->end_step(gradient.view()) : Result<>();
+  if (layerwise_->in_step()) {  // the buckets have already been corrected and sent
+    if (!exchanges_gradients()) return {};
+    return layerwise_->end_step(gradient.view());
+  }
   if (!peers_->is_elastic()) GOSSAMER_TRY(peers_->poll());  // otherwise exchange() reports an eviction
   // Stateless algorithms, which accept segments, do not correct gradients.
   if (gradient.segments.empty()) data_->lock()->gradient(gradient.span(), lr);
-  return exchanges_gradients() ? exchange_->reduce_gradient(gradient.view(), lr) : Result<>();
+  if (!exchanges_gradients()) return {};
+  return exchange_->reduce_gradient(gradient.view(), lr);
 }
 
 bool ExchangeSession::sees_update() const {
@@ -193,32 +196,43 @@ Result<> ExchangeSession::exchange(Vector model, double lr) {
   if (logs_transport_) log_transport();
   data_->set_model(model.view());
   exchanged_ = false;
-  std::optional<StreamGuard> stream;
-  const bool offers = !next_step_exchanges() && data_->needs_snapshot();
-  if (!overlaps_on_device() || next_step_exchanges() || offers) {
-    if (overlaps_on_device()) {
-      exchange_->use_idle_time(model.stream);
-      GOSSAMER_TRY(exchange_->wait_until_ready());
+  const bool mixes = next_step_exchanges();
+  // An asynchronous peer must be able to reply to its neighbours during its local steps.
+  const bool offers_model = !mixes && data_->needs_snapshot();
+
+  if (overlaps_on_device()) {
+    if (!mixes && !offers_model) {  // nothing is sent, so the round in flight continues undisturbed
+      GOSSAMER_TRY(data_->check_local_step(model));
+      return end_regular_step(lr, offers_model);
     }
-    stream.emplace(*data_, model, "exchange");
-    GOSSAMER_TRY(next_step_exchanges() ? data_->check_before_round()
-                                       : data_->check_update(model.view(), 0, false));
-  } else {
-    GOSSAMER_TRY(data_->check_local_step(model));
+    exchange_->use_idle_time(model.stream);
+    GOSSAMER_TRY(exchange_->wait_until_ready());
   }
-  if (exchanges_gradients()) return {};
+  const StreamGuard stream(*data_, model);
+  if (mixes)
+    GOSSAMER_TRY(data_->check_before_round());
+  else
+    GOSSAMER_TRY(data_->check_update(model.view(), 0, /*wait=*/false));
+  return end_regular_step(lr, offers_model);
+}
+
+// Counts a step after the exact start, and runs its round if it has one. The model has been checked.
+Result<> ExchangeSession::end_regular_step(double lr, bool offers_model) {
+  if (exchanges_gradients()) return {};  // gradient() has done both
   GOSSAMER_TRY(layerwise_->require_none_pending());
   GOSSAMER_TRY(peers_->poll());
   if (next_step_exchanges() && !layerwise_->in_step()) GOSSAMER_TRY(topology_->prepare_round());
   position_.mixers_used = true;
-  exchanged_ = schedule_.exchanges_after(++position_.step);
+  ++position_.step;
+  exchanged_ = schedule_.exchanges_after(position_.step);
   if (layerwise_->in_step()) {
-    GOSSAMER_TRY(layerwise_->end_step(model.view()));
+    GOSSAMER_TRY(layerwise_->end_step(data_->model()));
   } else if (exchanged_) {
     GOSSAMER_TRY(exchange_->mix_model(lr));
     if (tuner_) GOSSAMER_TRY(tuner_->round_completed());
   }
-  return offers ? exchange_->offer_model() : Result<>();
+  if (offers_model) return exchange_->offer_model();
+  return {};
 }
 
 Result<> ExchangeSession::set_local_steps(std::uint32_t steps) {
@@ -246,14 +260,15 @@ Result<> ExchangeSession::set_topology(const TopologySpec& topology) {
                 "the topology cannot change during a layerwise exchange; finish the step first");
   const CallChecker::Scope call(*calls_, "set_topology()");
   GOSSAMER_TRY(topology_->set(topology));
-  return topology_->restarts_mixers() ? state_->restart_on_new_graph() : Result<>();
+  if (topology_->restarts_mixers()) return state_->restart_on_new_graph();
+  return {};
 }
 
 Result<> ExchangeSession::poll() {
   const auto turn = peers_->exclude_background();
   GOSSAMER_TRY(position_.require(SessionStage::training, "poll()"));
   GOSSAMER_TRY(admission_->admit_former_members());
-  return peers_->poll(true);
+  return peers_->poll(/*between_steps=*/true);
 }
 
 Result<> ExchangeSession::finish(Vector model, double lr, bool* stopped) {
@@ -261,7 +276,7 @@ Result<> ExchangeSession::finish(Vector model, double lr, bool* stopped) {
   GOSSAMER_TRY(check_step_call("finish()", model));
   const StreamGuard stream(*data_, model);
   data_->set_model(model.view());
-  GOSSAMER_TRY(data_->check_update(model.view(), 0, true));
+  GOSSAMER_TRY(data_->check_update(model.view(), 0, /*wait=*/true));
   GOSSAMER_TRY(admission_->admit_former_members());
   if (exact_->averages_exactly()) GOSSAMER_TRY(exact_->finish());
   position_.stage = SessionStage::finishing;
@@ -276,7 +291,8 @@ Result<> ExchangeSession::finish(Vector model, double lr, bool* stopped) {
   GOSSAMER_TRY(wait_->for_control([this](Engine& engine) {
     return engine.drained() && (!peers_->elastic() || peers_->elastic()->close());
   }));
-  GOSSAMER_TRY_ASSIGN(const std::uint64_t any_stopped, collectives_->all_max(stopped && *stopped));
+  const bool stops_early = stopped && *stopped;
+  GOSSAMER_TRY_ASSIGN(const std::uint64_t any_stopped, collectives_->all_max(stops_early ? 1 : 0));
   if (stopped) *stopped = any_stopped != 0;
   // Asynchronous neighbours could start exchanges until they reached the barrier.
   if (!exchanges_gradients()) exchange_->apply(data_->model());
@@ -343,7 +359,8 @@ Result<> ExchangeSession::leave() {
   if (world_->watchdog) world_->watchdog->stop();
   // All members have finished, so a late confirmation does not fail the run. The control plane logs it.
   const Result<> left = world_->control->leave(std::chrono::seconds(10));
-  return left || left.error().code == Errc::timed_out ? Result<>() : left;
+  if (!left && left.error().code == Errc::timed_out) return {};
+  return left;
 }
 
 void ExchangeSession::abort(const Error& error) {
@@ -375,7 +392,7 @@ Result<> ExchangeSession::check_step_call(std::string_view call, Vector vector) 
 
 Result<> ExchangeSession::start(Vector model, ModelState* state) {
   GOSSAMER_TRY(position_.require(SessionStage::joined, "start()"));
-  peers_->stop_background();  // of a dry run
+  peers_->stop_background();  // it is running if this call ends a dry run
   GOSSAMER_TRY(data_->check_vector(model, layout_.size()));
   const StreamGuard stream(*data_, model);
   const CallChecker::Scope call(*calls_, "start()");
@@ -410,19 +427,21 @@ Result<> ExchangeSession::average_exact_gradient(Vector gradient) {
   position_.has_gradient = exchanges_gradients();
   if (exchanges_gradients()) position_.mixers_used = true;
   const Result<> status = exact_->average_gradient(gradient.view());
-  return !status && status.error().code == Errc::evicted ? Result<>() : status;  // exchange() reports it
+  if (!status && status.error().code == Errc::evicted) return {};  // exchange() reports it
+  return status;
 }
 
 Result<> ExchangeSession::end_exact_step(Vector model) {
   const StreamGuard stream(*data_, model);
   data_->set_model(model.view());
   exchanged_ = false;
-  GOSSAMER_TRY(data_->check_update(model.view(), 0, true));
+  GOSSAMER_TRY(data_->check_update(model.view(), 0, /*wait=*/true));
   position_.mixers_used = true;
   GOSSAMER_TRY(exact_->end_step());
   exchanged_ = true;
-  return exact_->in_exact_start() ? Result<>()
-                                  : exchange_->offer_model();  // it may now pause while others continue
+  if (exact_->in_exact_start()) return {};
+  // Gossip begins here. Asynchronous neighbours may ask for the model before this peer takes its next step.
+  return exchange_->offer_model();
 }
 
 // Contributes the final model, or zero gradients, to the rounds of peers that are still training. The
@@ -434,7 +453,8 @@ Result<> ExchangeSession::serve_remaining_rounds(double lr) {
   barrier.reach(asynchronous ? 0 : data_->stats().next_round);
   GOSSAMER_TRY(peers_->poll());
   const VectorSegment no_gradient[] = {{.count = layout_.size()}};
-  for (Buffer<float> zeros;;) {
+  Buffer<float> zeros;
+  for (;;) {
     bool needed = false;
     GOSSAMER_TRY(wait_->for_control([&](Engine& engine) {
       const bool behind = barrier.released() && engine.next_round() < barrier.result();

@@ -126,7 +126,8 @@ class ExchangeSession {
   // the model may already be mixed.
   Result<> exchange(Vector model, double lr);
 
-  // Whether the last exchange() communicated, as opposed to ending a local step.
+  // Whether the last exchange() communicated. With synchronization.local_steps = n, only every n-th step
+  // does, and the others are "local steps".
   bool exchanged() const;
   // Whether the next exchange() will read and mix the model.
   bool next_step_exchanges() const;
@@ -152,8 +153,9 @@ class ExchangeSession {
   // Whether the algorithm exchanges or corrects gradients, so that every step must call gradient().
   bool needs_gradients() const;
 
-  // Call after the last step. Completes pending rounds and keeps exchanging until all peers have finished.
-  // `*stopped` says whether this peer ends before its last step, and receives whether any peer does.
+  // Call after the last step. Completes pending rounds and keeps exchanging until all peers have finished,
+  // which may change the model. If `stopped` is given, set it to whether this peer stops early; on return it
+  // says whether any peer does.
   Result<> finish(Vector model, double lr, bool* stopped = nullptr);
 
   // Collective. Computes the mean of equally sized vectors, bitwise identical on all members. `mean` may
@@ -183,6 +185,7 @@ class ExchangeSession {
   Result<> check_step_call(std::string_view call, Vector vector) const;
   Result<> average_exact_gradient(Vector gradient);
   Result<> end_exact_step(Vector model);
+  Result<> end_regular_step(double lr, bool offers_model);
   Result<> serve_remaining_rounds(double lr);
   void log_transport();
 

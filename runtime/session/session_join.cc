@@ -32,12 +32,13 @@ namespace {
 
 // Whether the user selected networks through the library's own settings, or selected non-IP devices.
 bool uses_library_selection(const TransportOptions& transport) {
-  const auto either = [](const std::string& setting, const char* variable) {
+  const auto setting_or_variable = [](const std::string& setting, const char* variable) -> std::string {
     const char* const value = std::getenv(variable);
-    return setting.empty() && value ? std::string(value) : setting;
+    if (setting.empty() && value) return value;
+    return setting;
   };
-  const std::string tls = either(transport.ucx_tls, "UCX_TLS");
-  const std::string provider = either(transport.provider, "FI_PROVIDER");
+  const std::string tls = setting_or_variable(transport.ucx_tls, "UCX_TLS");
+  const std::string provider = setting_or_variable(transport.provider, "FI_PROVIDER");
   const auto rdma = [&](std::string_view name) { return tls.find(name) != std::string::npos; };
   return std::getenv("UCX_NET_DEVICES") || std::getenv("FI_TCP_IFACE") || rdma("ib") || rdma("rc") ||
          rdma("ud") || rdma("dc") || (!provider.empty() && provider.find("tcp") == std::string::npos);
@@ -89,13 +90,18 @@ std::string interface_of_ddp(std::string_view preferred = {}) {
 std::string fastest_interface_of(const SessionOptions& options) {
   if (has_rdma_adapter()) return {};
   const std::string& network = options.exchange.control_interface;
-  const auto at = control::parse_host_port(options.rendezvous);
-  std::string control = network.empty() ? source_address_for(at ? at->host : "") : host_of(network);
+  std::string control;
+  if (network.empty()) {
+    const auto rendezvous = control::parse_host_port(options.rendezvous);
+    control = source_address_for(rendezvous ? rendezvous->host : "");
+  } else {
+    control = host_of(network);
+  }
   // The local host name may resolve to a loopback address.
-  const bool loopback = !loopback_host(control + ":1").empty();
-  const std::string met_at = advertised_address(loopback ? "" : control).value_or("");
-  const std::string named = interface_of_ddp(met_at);
-  return named.empty() ? fastest_interface(met_at) : named;
+  if (!loopback_host(control + ":1").empty()) control.clear();
+  const std::string control_address = advertised_address(control).value_or("");
+  if (std::string named = interface_of_ddp(control_address); !named.empty()) return named;
+  return fastest_interface(control_address);
 }
 
 // Peers on one host share the key file, and run without a key if it cannot be created. With several hosts,
@@ -120,12 +126,14 @@ Result<Key> key_for(const SessionOptions& options) {
 
 // Returns this peer's port in the topology, or 0.
 std::uint16_t own_port(const SessionOptions& options) {
-  return options.rank ? assigned_port(options.exchange.topology, *options.rank) : std::uint16_t{0};
+  if (!options.rank) return 0;
+  return assigned_port(options.exchange.topology, *options.rank);
 }
 
 // Returns the local port that the user has opened for this peer, or 0 if it may use any.
 std::uint16_t configured_port(const SessionOptions& options) {
-  return options.exchange.control_port != 0 ? options.exchange.control_port : own_port(options);
+  if (options.exchange.control_port != 0) return options.exchange.control_port;
+  return own_port(options);
 }
 
 // A peer that has a host and a port in the topology is dialled there.
@@ -177,8 +185,9 @@ ControlOptions control_options(const SessionOptions& options, Key key) {
       .join_timeout = options.former_run ? exchange.timeouts.rejoin : exchange.timeouts.rendezvous(),
       .heartbeat_interval = exchange.timeouts.heartbeat_interval,
       .heartbeat_timeout = exchange.timeouts.heartbeat};
+  // The first process of each node, its leader, has already joined. The others follow its result.
   if (options.slice && !options.slice->leads) {
-    if (!options.former_run) result.join_timeout = exchange.timeouts.join;  // the leaders have met
+    if (!options.former_run) result.join_timeout = exchange.timeouts.join;
     result.first_slot = 2;  // the job's addresses lead to the leaders
     result.fallback_addresses.clear();
     result.former_run = options.slice->contacts;
@@ -217,6 +226,12 @@ ControlOptions rendezvous_options(const SessionOptions& options, const Layout& l
   return control_plane;
 }
 
+// Returns why a new fabric does not use RDMA, or an empty string if it does.
+std::string rdma_failure_of(const Result<std::unique_ptr<Fabric>>& made) {
+  if (!made) return made.error().message;
+  return (*made)->tcp_fallback_cause();
+}
+
 // Narrows the RDMA adapters that the user allows down to this GPU's share of the closest ones.
 Result<std::unique_ptr<Fabric>> make_fabric_near(int gpu, const FabricOptions& fabric, Log& log) {
   const bool is_ucx = fabric.kind == "ucx";
@@ -230,10 +245,12 @@ Result<std::unique_ptr<Fabric>> make_fabric_near(int gpu, const FabricOptions& f
     return make_fabric(fabric);
   }
   const char* const variable = std::getenv(is_ucx ? "UCX_NET_DEVICES" : "FI_EFA_IFACE");
+  std::string allowed = fabric.ucx.interface;
+  if (allowed.empty() && variable) allowed = variable;
   GOSSAMER_TRY_ASSIGN(const auto context, cuda::PrimaryContext::open(gpu));
   AdapterChoice choice = choose_adapters(
       {.gpu_bus = context.pci_bus_id(),
-       .allowed = fabric.ucx.interface.empty() && variable ? variable : fabric.ucx.interface,
+       .allowed = allowed,
        .local_rank = local_rank(process_environment()).value_or(static_cast<std::size_t>(gpu))});
   if (choice.ports.empty()) return make_fabric(fabric);
   FabricOptions near = fabric;
@@ -243,7 +260,7 @@ Result<std::unique_ptr<Fabric>> make_fabric_near(int gpu, const FabricOptions& f
     if (adapters.size() < wire::kRailsMax) adapters.push_back(port.substr(0, port.find(':')));
   near.ofi.interface = fmt::format("{}", fmt::join(adapters, ","));
   auto made = make_fabric(near);
-  if (const std::string cause = made ? (*made)->tcp_fallback_cause() : made.error().message; !cause.empty()) {
+  if (const std::string cause = rdma_failure_of(made); !cause.empty()) {
     made = make_fabric(fabric);
     if (!made || !(*made)->tcp_fallback_cause().empty()) return made;  // see log_transport_choice()
     choice.warning = fmt::format("GPU {} cannot use its closest adapters ({}), so {} chooses others: {}",
@@ -255,7 +272,8 @@ Result<std::unique_ptr<Fabric>> make_fabric_near(int gpu, const FabricOptions& f
 
 // The backends that can use RDMA, best first. libfabric is the native library of EFA and Slingshot.
 std::array<const char*, 2> rdma_backends() {
-  return has_efa() || has_slingshot() ? std::array{"libfabric", "ucx"} : std::array{"ucx", "libfabric"};
+  if (has_efa() || has_slingshot()) return {"libfabric", "ucx"};
+  return {"ucx", "libfabric"};
 }
 
 // Resolves `auto` to tcp, unless another option needs a network library.
@@ -266,7 +284,8 @@ std::string backend_of(const SessionOptions& options) {
   if (!transport.provider.empty()) return "libfabric";
   if (!transport.interface.empty() && host_of(transport.interface).empty()) return rdma_backends().front();
   if (transport.gpu_memory != "direct") return "tcp";
-  return single_host_address(options).empty() ? rdma_backends().front() : "ucx";  // for CUDA IPC
+  if (single_host_address(options).empty()) return rdma_backends().front();
+  return "ucx";  // for CUDA IPC
 }
 
 // Peers that meet through a gateway or an invitation need not be on one RDMA network.
@@ -288,15 +307,15 @@ std::string preferred_backend(const SessionOptions& options, FabricOptions& fabr
   for (const char* backend : rdma_backends()) {
     FabricOptions candidate = fabric;
     candidate.kind = backend;
-    const auto made = make_fabric(candidate);
-    const std::string cause = made ? (*made)->tcp_fallback_cause() : made.error().message;
+    const std::string cause = rdma_failure_of(make_fabric(candidate));
     if (cause.empty()) {
       fabric.tcp.fallback_cause =
           "another host has no usable RDMA device, or is on another RDMA network; run `gossamer doctor` on "
           "every host";
       return backend;
     }
-    causes += (causes.empty() ? "" : "; ") + cause;
+    if (!causes.empty()) causes += "; ";
+    causes += cause;
     // libfabric would use adapters that the site has excluded.
     if (const char* devices = std::getenv("UCX_NET_DEVICES");
         devices && candidate.kind == "ucx" && std::string_view(devices) != "all")
@@ -345,20 +364,26 @@ Result<> add_fabrics(const SessionOptions& options, FabricOptions fabric, const 
   const auto make = [&](const std::string& backend) {
     FabricOptions selected = fabric;
     selected.kind = backend;
-    selected.tcp.device = selected.ucx.device = selected.ofi.device = selected.loopback.device = device;
-    return device.memory ? make_fabric_near(device.memory->device(), selected, log_of(options))
-                         : make_fabric(selected);
+    selected.tcp.device = device;
+    selected.ucx.device = device;
+    selected.ofi.device = device;
+    selected.loopback.device = device;
+    if (!device.memory) return make_fabric(selected);
+    return make_fabric_near(device.memory->device(), selected, log_of(options));
   };
   if (const std::string preferred = preferred_backend(options, fabric); !preferred.empty()) {
+    GOSSAMER_TRY_ASSIGN(auto made, make(preferred));
     // The members of an elastic run change, so its backend cannot depend on them.
-    const bool elastic = options.exchange.membership.mode == MembershipMode::elastic;
-    GOSSAMER_TRY_ASSIGN((elastic ? world.fabric : world.preferred_fabric), make(preferred));
+    if (options.exchange.membership.mode == MembershipMode::elastic)
+      world.fabric = std::move(made);
+    else
+      world.preferred_fabric = std::move(made);
   }
   if (!world.fabric) {
     GOSSAMER_TRY_ASSIGN(world.fabric, make(fabric.kind));
   }
-  log_of(options).debug("transport: {}",
-                        (world.preferred_fabric ? world.preferred_fabric : world.fabric)->description());
+  const Fabric& best = world.preferred_fabric ? *world.preferred_fabric : *world.fabric;
+  log_of(options).debug("transport: {}", best.description());
   return {};
 }
 
@@ -387,7 +412,8 @@ Result<SessionWorld> make_world(const SessionOptions& options, const Layout& lay
   const auto warn = [&](const std::string& problem) {
     if (!problem.empty()) log.warn("{}", problem);
   };
-  std::string interface = exchange.transport.interface, tls = exchange.transport.ucx_tls;
+  std::string interface = exchange.transport.interface;
+  std::string tls = exchange.transport.ucx_tls;
   // If all peers are on this host, no port needs to be reachable from outside.
   const bool single_host = !single_host_address(options).empty();
   if (interface.empty() && !uses_library_selection(exchange.transport))
@@ -406,8 +432,10 @@ Result<SessionWorld> make_world(const SessionOptions& options, const Layout& lay
     GOSSAMER_TRY_ASSIGN(
         stream, make_cuda_stream(*options.device, {.allocator = options.allocator, .high_priority = true}));
     GOSSAMER_TRY_ASSIGN(device.memory, make_cuda_memory({.device = *options.device}));
-    if (exchange.transport.gpu_memory != "direct")
-      device.path = exchange.transport.gpu_memory == "staged" ? DevicePath::staged : DevicePath::automatic;
+    if (exchange.transport.gpu_memory == "staged")
+      device.path = DevicePath::staged;
+    else if (exchange.transport.gpu_memory != "direct")
+      device.path = DevicePath::automatic;
   }
   FabricOptions fabric{.kind = backend_of(options),
                        .ucx = {.tls = tls, .interface = interface},
@@ -432,8 +460,12 @@ Result<SessionWorld> make_world(const SessionOptions& options, const Layout& lay
   if (!single_host && options.rank.value_or(0) == 0) warn(check_ucx_over_tcp(*world.fabric));
   const bool uses_tcp = world.fabric->name() == "tcp";
   world.checks_connectivity = !single_host && (over_ip || uses_tcp);
-  if (uses_tcp) world.dialer = control_plane.data_port;
-  if (uses_tcp ? fabric.tcp.requires_host : configured_port(options) == 0) world.host = host;
+  if (uses_tcp) {
+    world.dialer = control_plane.data_port;
+    if (fabric.tcp.requires_host) world.host = host;
+  } else if (configured_port(options) == 0) {
+    world.host = host;
+  }
   // A backend that selects its own port needs all ports to be open.
   if (world.checks_connectivity && configured_port(options) == 0 && !(uses_tcp && fabric.tcp.shared_port)) {
     GOSSAMER_TRY_ASSIGN(world.probe_listener, ProbeListener::open(world.host));
@@ -474,8 +506,11 @@ Result<Roster> discover_processes(const SessionOptions& options, const Layout& l
   };
   // Rank 0 leaves first, once a binary tree has confirmed that all have the roster. A process that left
   // earlier could find this rendezvous still running when it joins the next one.
-  const std::size_t self = roster.self, count = roster.peers.size();
-  const std::size_t children = std::size_t{2 * self + 1 < count} + std::size_t{2 * self + 2 < count};
+  const std::size_t self = roster.self;
+  const std::size_t count = roster.peers.size();
+  std::size_t children = 0;
+  for (const std::size_t child : {2 * self + 1, 2 * self + 2})
+    if (child < count) ++children;
   GOSSAMER_TRY(wait_until([&] { return reports == children; }));
   if (self > 0) {
     GOSSAMER_TRY(control->send(static_cast<PeerId>((self - 1) / 2), kTopic, ""));
@@ -511,7 +546,8 @@ void ExchangeSession::decline(const SessionOptions& options, const Error& error,
   ControlOptions control_plane = control_options(options, std::move(*key));
   // The peer's own port may be the cause of the error. Rank 0 then still listens at the rendezvous address.
   if (control_plane.port != 0) {
-    control_plane.port = control_plane.shared_port = 0;
+    control_plane.port = 0;
+    control_plane.shared_port = 0;
     control_plane.advertise = options.exchange.control_advertise;
   }
   // Peers of one job start within seconds of each other.

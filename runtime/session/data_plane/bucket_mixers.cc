@@ -22,7 +22,7 @@ BucketMixers::BucketMixers(const ExchangeOptions& options, const SessionWorld& w
 MixerSetup BucketMixers::setup_for(const Layout& layout, std::size_t index) const {
   MixerSetup setup = mixer_setup(options_, rank_, topology_, compressor_, layout, index);
   setup.stream = world_.stream.get();
-  setup.verify_replicas |= world_.verify_replicas;
+  if (world_.verify_replicas) setup.verify_replicas = true;
   return setup;
 }
 
@@ -46,10 +46,11 @@ Result<> BucketMixers::reset() {
     const auto make = [&](const Bucket& chunk) {
       setup.layout = &chunk.layout;
       auto mixer = compose_mixer(options_, setup);
-      if (auto* const outer = mixer ? (*mixer)->outer_optimizer() : nullptr)
+      if (!mixer) return mixer;
+      if (auto* const outer = (*mixer)->outer_optimizer())
         outer_optimizers_[bucket.offset + chunk.offset] = outer;
-      if (mixer && world_.wrap_mixer) *mixer = world_.wrap_mixer(std::move(*mixer), chunk, chunks_.size());
-      if (mixer) chunks_.push_back({bucket.offset + chunk.offset, chunk.layout.size(), mixer->get()});
+      if (world_.wrap_mixer) *mixer = world_.wrap_mixer(std::move(*mixer), chunk, chunks_.size());
+      chunks_.push_back({bucket.offset + chunk.offset, chunk.layout.size(), mixer->get()});
       return mixer;
     };
     GOSSAMER_TRY_ASSIGN(auto mixer, make_chunked_mixer(buffers_.chunks(mixers_.size()), make,
@@ -88,7 +89,9 @@ std::size_t BucketMixers::group_of(std::size_t bucket) const {
 }
 
 std::size_t BucketMixers::group_size(std::size_t group) const {
-  return (group + 1 < firsts_.size() ? firsts_[group + 1] : buckets_.size()) - firsts_[group];
+  const bool is_last = group + 1 == firsts_.size();
+  const std::size_t end = is_last ? buckets_.size() : firsts_[group + 1];
+  return end - firsts_[group];
 }
 
 std::vector<std::size_t> BucketMixers::plan(std::span<const float> ready, const ExchangeCost& cost) const {
@@ -101,7 +104,8 @@ std::vector<std::size_t> BucketMixers::plan(std::span<const float> ready, const 
 }
 
 std::size_t BucketMixers::payload_size_max() const {
-  std::size_t total = 0, largest = 0;
+  std::size_t total = 0;
+  std::size_t largest = 0;
   for (const auto& mixer : mixers_) {
     total += fused_size(mixer->payload_capacity());
     largest = std::max(largest, mixer->payload_capacity());

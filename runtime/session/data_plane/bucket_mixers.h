@@ -1,4 +1,12 @@
-// Owns the mixer of each bucket, and fuses adjacent buckets into the groups that the engine exchanges.
+// Creates and owns the mixers of a session. A Mixer implements the algorithm for one range of the model.
+//
+// The model is divided in three ways:
+// - A bucket is a range of tensors that the backward pass completes together. Each has one mixer.
+// - A chunk is a part of a bucket that is mixed on its own, which bounds the memory of large models.
+// - A group is a run of adjacent buckets that the engine exchanges as one payload. It has a single bucket,
+//   unless BucketTuner has fused several.
+//
+// Not thread-safe. Hold the engine's lock to use or replace the mixers.
 #pragma once
 
 #include <map>
@@ -62,9 +70,12 @@ class BucketMixers {
   BufferPlan buffers_;
   std::vector<Bucket> buckets_;
   std::shared_ptr<ScratchPool> scratch_;
-  std::vector<std::unique_ptr<Mixer>> mixers_, fused_, replaced_;
-  std::vector<std::size_t> firsts_;
-  std::vector<EngineBucket> groups_, chunks_;
+  std::vector<std::unique_ptr<Mixer>> mixers_;    // by bucket
+  std::vector<std::unique_ptr<Mixer>> fused_;     // of the groups that have several buckets
+  std::vector<std::unique_ptr<Mixer>> replaced_;  // see release_replaced()
+  std::vector<std::size_t> firsts_;               // the first bucket of each group
+  std::vector<EngineBucket> groups_;
+  std::vector<EngineBucket> chunks_;
   std::map<std::size_t, OuterOptimizer*> outer_optimizers_;
 };
 

@@ -25,13 +25,16 @@ std::vector<ConfigField> settings_of(RunConfig run) {
   std::vector<std::string> path;  // dotted names of the enclosing keys
   std::istringstream lines(to_yaml(run));
   for (std::string line; std::getline(lines, line);) {
-    const std::size_t indent = std::min(line.find_first_not_of(' '), line.size()), colon = line.find(':');
+    const std::size_t indent = std::min(line.find_first_not_of(' '), line.size());
+    const std::size_t colon = line.find(':');
     if (line.substr(indent, 1) == "-" || colon == line.npos || indent / 2 > path.size()) {  // list item
       if (!fields.empty()) fields.back().value += line.substr(indent) + "\n";
       continue;
     }
     path.resize(indent / 2);
-    path.push_back((path.empty() ? "" : path.back() + ".") + line.substr(indent, colon - indent));
+    std::string key = line.substr(indent, colon - indent);
+    if (!path.empty()) key = path.back() + "." + key;
+    path.push_back(std::move(key));
     fields.push_back({path.back(), line.substr(std::min(colon + 2, line.size()))});
   }
   std::erase_if(fields, [](const ConfigField& field) { return field.value.empty(); });

@@ -113,24 +113,7 @@ Result<> DataPlane::open(const Layout& layout, const Roster& roster) {
                                                     buffer_budget(exchange, layout.size() * sizeof(float)) /
                                                     (limits.window * limits.payload_size));
   }
-  transport_ = std::make_unique<Channels>(
-      ChannelsSetup{.self = roster.self,
-                    .peers = peers,
-                    .incarnation = roster.peers[roster.self].incarnation,
-                    .run = mix_seed(exchange.seeds.exchange, layout.size()),
-                    .payload_size_max = limits.payload_size,
-                    .window = limits.window,
-                    .mailboxes_max = limits.mailboxes,
-                    .zero_copy_min_bytes = exchange.transport.zero_copy ? ChannelsSetup{}.zero_copy_min_bytes
-                                                                        : kZeroCopyDisabled,
-                    .resend_after = world_.resend_after,
-                    // Long enough for the control plane to report a dead or partitioned peer first.
-                    .reconnect_timeout = elastic ? exchange.timeouts.heartbeat
-                                                 : exchange.timeouts.heartbeat + std::chrono::seconds(30),
-                    .keeps_reconnecting = elastic,
-                    .checksum = exchange.transport.checksum,
-                    .memory = stream().kind()},
-      *world_.fabric, *world_.clock);
+  create_channels(layout, roster, limits);
   update_guard_ = std::make_unique<UpdateGuard>(layout, stream(), exchange.max_weight_growth);
   if (const BufferPlan& plan = mixers_->buffers(); plan.preallocates(stream().kind())) {
     const auto reserved = transport_->reserve(plan.mailboxes(limits, roster.self), limits.send_buffers);
@@ -156,23 +139,14 @@ Result<> DataPlane::open(const Layout& layout, const Roster& roster) {
                   .before_step = [this] { return complete_update_check(); }},
       *world_.clock, *topology_, mixers_->groups(), *transport_, stream());
 
-  // Polling costs time per registered peer, so register only those that are needed. A joining peer registers
-  // the members when a view admits it.
-  std::vector<PeerId> needed(roster.started ? 0 : peers);
-  std::iota(needed.begin(), needed.end(), PeerId{0});
-  if (engine_->traits().uses_graph && !elastic) needed = potential_neighbours(*topology_, roster.self);
-  if (exchange.overlap == Overlap::backward &&
-      !elastic)  // it uses only collectives, which find their own way
-    std::erase_if(needed, [&](PeerId peer) { return are_separated(self_, roster.peers[peer]); });
-  for (const PeerId peer : needed)
-    if (peer != roster.self && roster.peers[peer].alive)
-      GOSSAMER_TRY(add_peer(roster.peers[peer], roster.peers[peer].incarnation));
+  GOSSAMER_TRY(add_initial_peers(roster));
 
-  // In other modes the training thread publishes while rounds are open, so the stream might never be idle.
-  // Asynchronous mixing does so only once the GPU has caught up; see VectorExchange::use_idle_time().
-  const bool awaits_stream = is_free_running(exchange)
-                                 ? !exchanges_gradients() && exchange.overlap != Overlap::layerwise
-                                 : exchange.overlap == Overlap::delayed;
+  // The background thread may wait for an idle GPU stream only if the training thread does not keep
+  // publishing while rounds are open. That holds for delayed rounds, and for free-running models, which are
+  // published only once the GPU has caught up; see VectorExchange::use_idle_time().
+  bool awaits_stream = exchange.overlap == Overlap::delayed;
+  if (is_free_running(exchange))
+    awaits_stream = !exchanges_gradients() && exchange.overlap != Overlap::layerwise;
   // Created last, because its thread starts immediately.
   driver_ =
       world_.make_driver({.engine = *engine_,
@@ -181,6 +155,44 @@ Result<> DataPlane::open(const Layout& layout, const Roster& roster) {
                           .wake_fd = world_.control->wake_fd(),
                           .background = background,
                           .await_stream = awaits_stream ? dynamic_cast<DeviceStream*>(&stream()) : nullptr});
+  return {};
+}
+
+void DataPlane::create_channels(const Layout& layout, const Roster& roster, const BufferLimits& limits) {
+  const ExchangeOptions& exchange = options_.exchange;
+  const bool elastic = exchange.membership.mode == MembershipMode::elastic;
+  ChannelsSetup setup{.self = roster.self,
+                      .peers = roster.peers.size(),
+                      .incarnation = roster.peers[roster.self].incarnation,
+                      .run = mix_seed(exchange.seeds.exchange, layout.size()),
+                      .payload_size_max = limits.payload_size,
+                      .window = limits.window,
+                      .mailboxes_max = limits.mailboxes,
+                      .resend_after = world_.resend_after,
+                      // Long enough for the control plane to report a dead or partitioned peer first.
+                      .reconnect_timeout = exchange.timeouts.heartbeat,
+                      .keeps_reconnecting = elastic,
+                      .checksum = exchange.transport.checksum,
+                      .memory = stream().kind()};
+  if (!elastic) setup.reconnect_timeout += std::chrono::seconds(30);  // giving up ends the run
+  if (!exchange.transport.zero_copy) setup.zero_copy_min_bytes = kZeroCopyDisabled;
+  transport_ = std::make_unique<Channels>(setup, *world_.fabric, *world_.clock);
+}
+
+// Polling costs time per registered peer, so this registers only those that are needed. A joining peer
+// registers the members when a view admits it.
+Result<> DataPlane::add_initial_peers(const Roster& roster) {
+  std::vector<PeerId> needed(roster.started ? 0 : roster.peers.size());
+  std::iota(needed.begin(), needed.end(), PeerId{0});
+  if (options_.exchange.membership.mode != MembershipMode::elastic) {
+    if (traits().uses_graph) needed = potential_neighbours(*topology_, roster.self);
+    // This mode uses only collectives, which route around missing links.
+    if (options_.exchange.overlap == Overlap::backward)
+      std::erase_if(needed, [&](PeerId peer) { return are_separated(self_, roster.peers[peer]); });
+  }
+  for (const PeerId peer : needed)
+    if (peer != roster.self && roster.peers[peer].alive)
+      GOSSAMER_TRY(add_peer(roster.peers[peer], roster.peers[peer].incarnation));
   return {};
 }
 
@@ -193,10 +205,11 @@ Result<> DataPlane::add_peer(const Roster::Entry& peer, Incarnation incarnation)
 
 Result<> DataPlane::check_memory_kind(Vector vector) const {
   if (vector.kind == stream().kind()) return {};
+  if (vector.kind == MemoryKind::host)
+    return fail(Errc::unsupported,
+                "this session expects vectors in GPU memory (SessionOptions::device), but got host memory");
   return fail(Errc::unsupported,
-              vector.kind == MemoryKind::host
-                  ? "this session expects vectors in GPU memory (SessionOptions::device), but got host memory"
-                  : "this session expects vectors in host memory; set SessionOptions::device to use a GPU");
+              "this session expects vectors in host memory; set SessionOptions::device to use a GPU");
 }
 
 Result<> DataPlane::check_vector(Vector vector, std::size_t size) const {
@@ -207,8 +220,9 @@ Result<> DataPlane::check_vector(Vector vector, std::size_t size) const {
         fmt::format(
             "{} keeps state about the vector with these settings; pass one fp32 array instead of segments",
             options_.exchange.algorithm));
-  if (const std::size_t given = vector.data || !vector.segments.empty() ? vector.view().size() : 0;
-      given != size)
+  const bool is_null = !vector.data && vector.segments.empty();
+  const std::size_t given = is_null ? 0 : vector.view().size();
+  if (given != size)
     return fail(Errc::invalid_argument, fmt::format("expected a vector of {} elements, got {}", size, given));
   return {};
 }
@@ -217,7 +231,7 @@ void DataPlane::start_mixers() {
   if (model_.is_flat()) return engine_->start(model_.flat());
   if (!find_algorithm(options_.exchange.algorithm)->reads_segments) return;  // then it has no state
   for (const EngineBucket& chunk : mixers_->chunks()) {
-    if (mixers_->buffers().has_large_chunks()) {  // which are too large for a copy
+    if (mixers_->buffers().has_large_chunks()) {  // an fp32 copy would take too much memory
       chunk.mixer->start_from_segments(model_.subspan(chunk.offset, chunk.count));
       continue;
     }
@@ -231,16 +245,18 @@ Result<> DataPlane::check_update(VectorView range, std::size_t offset, bool wait
   const auto guard = lock();
   if (update_guard_->full()) GOSSAMER_TRY(complete_all_checks());
   update_guard_->measure(range, offset);
-  return wait || stream().kind() == MemoryKind::host ? complete_update_check() : Result<>();
+  if (wait || stream().kind() == MemoryKind::host) return complete_update_check();
+  return {};
 }
 
 Result<> DataPlane::check_before_round() {
-  if (!lock()->can_predict()) return check_update(model_, 0, false);
+  if (!lock()->can_predict()) return check_update(model_, 0, /*wait=*/false);
   const auto guard = lock();
   if (update_guard_->full()) GOSSAMER_TRY(complete_all_checks());
   update_guard_->measure_with(
       [this](const Layout& layout, std::uint32_t* max_bits) { engine_->predict(model_, layout, max_bits); });
-  return stream().kind() == MemoryKind::host ? complete_update_check() : Result<>();
+  if (stream().kind() == MemoryKind::host) return complete_update_check();
+  return {};
 }
 
 std::vector<float> DataPlane::checked_magnitudes() {
@@ -268,8 +284,8 @@ Result<> DataPlane::complete_all_checks() {
 }
 
 Result<> DataPlane::complete_update_check() {
-  return update_guard_->check(
-      exchanges_gradients() ? 0 : std::max(largest_correction_, engine_->largest_correction()));
+  if (exchanges_gradients()) return update_guard_->check(0);  // no round moves the weights
+  return update_guard_->check(std::max(largest_correction_, engine_->largest_correction()));
 }
 
 Result<> DataPlane::accept_model(VectorView model, bool trained) {

@@ -1,7 +1,16 @@
-// Builds and owns the data path of a session: topology, codec, mixers, transport, engine and driver.
+// Builds and owns the objects that move a session's tensors:
+// - the topology, which names the neighbours of each round;
+// - the mixers and their codec, which turn the model into payloads, and received payloads into corrections;
+// - the channels, which deliver payloads;
+// - the engine, which runs the rounds, and the driver, which gives it a thread and lets the caller wait for
+//   it;
+// - the update guard, which keeps diverged weights from being sent.
 //
-// The driver may run the engine on a background thread, so only lock() gives access to it. Hold the lock
-// for the other parts too.
+// Call configure() before the rendezvous and open() after it. The other components of the session then reach
+// these objects through the accessors.
+//
+// The driver may run the engine on a background thread, so only lock() gives access to it. Hold that lock for
+// the other objects too. It is not recursive, so each method says whether it requires or acquires it.
 #pragma once
 
 #include <algorithm>
@@ -70,7 +79,7 @@ class DataPlane {
   DynamicTopology& topology() const { return *topology_; }
   // These need no lock.
   const MixerTraits& traits() const { return engine_->traits(); }
-  // The sorted pairs of initial peers for which are_separated() is true.
+  // The sorted pairs of initial peers that cannot connect, because neither accepts incoming connections.
   const std::vector<std::pair<PeerId, PeerId>>& separated() const { return separated_; }
   bool shares_hosts() const { return options_.exchange.network.shares_hosts; }
   bool exchanges_gradients() const { return traits().exchanges == Exchanges::gradient; }
@@ -89,15 +98,18 @@ class DataPlane {
   // Passes model(), which must be identical on all peers, to the mixers. Requires the lock.
   void start_mixers();
 
-  // These pass weights to the UpdateGuard and acquire the lock. Unless `wait` is set, device memory is
-  // checked asynchronously, and the engine returns the error instead of sending.
+  // The next five methods use the UpdateGuard and acquire the lock. Errors: diverged. This one checks
+  // `range`, which starts at element `offset` of the model. Unless `wait` is set, device memory is checked
+  // asynchronously, and the engine returns the error instead of sending.
   Result<> check_update(VectorView range, std::size_t offset, bool wait);
-  // For model(), just before it is published. With lookahead, the prediction shares the pass.
+  // Checks model() just before it is published. With lookahead, the same pass over the weights also computes
+  // the predicted model.
   Result<> check_before_round();
   // The largest magnitude in each tensor, after a check_update() of the whole model that has waited.
   std::vector<float> checked_magnitudes();
   // For a step that sends nothing. Enqueues the check of a device model on the caller's stream.
   Result<> check_local_step(const Vector& model);
+  // Takes the weights as the new reference; see UpdateGuard::accept().
   Result<> accept_model(VectorView model, bool trained);
   // Requires the lock.
   UpdateGuard& update_guard() { return *update_guard_; }
@@ -113,6 +125,8 @@ class DataPlane {
 
  private:
   Result<> avoid_separated_peers(const Roster& roster);
+  void create_channels(const Layout& layout, const Roster& roster, const BufferLimits& limits);
+  Result<> add_initial_peers(const Roster& roster);
   Result<> complete_update_check();
   Result<> complete_all_checks();
 

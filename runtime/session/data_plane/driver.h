@@ -69,7 +69,9 @@ class Progress {
  private:
   const Engine& engine_;
   std::size_t open_;
-  bool free_, in_collective_, in_place_;
+  bool free_;
+  bool in_collective_;
+  bool in_place_;
 };
 
 using MakeDriver = std::function<std::unique_ptr<Driver>(const DriverSetup&)>;

@@ -97,7 +97,8 @@ Result<> EngineDriver::pause(std::unique_lock<std::mutex>& guard, std::optional<
     const auto left =
         std::chrono::ceil<std::chrono::milliseconds>(std::max(latest - clock_.now(), Duration()));
     pollfd control{wake_fd_, POLLIN, 0};
-    ::poll(&control, 1, static_cast<int>(std::min(left, delivered ? kSleepMax : kDeliveryPoll).count()));
+    const std::chrono::milliseconds interval = delivered ? kSleepMax : kDeliveryPoll;
+    ::poll(&control, 1, static_cast<int>(std::min(left, interval).count()));
     guard.lock();
     return progress(guard);
   }
@@ -123,7 +124,8 @@ void EngineDriver::sleep(Time deadline, int wake_fd) {
 void EngineDriver::run() {
   while (!stop_) {
     Time deadline;
-    bool armed = false, polls = false;
+    bool armed = false;
+    bool polls = false;
     {
       std::unique_lock guard(mutex_);
       // The stream may be waiting for a whole training step. Holding the lock for that long would block the

@@ -33,9 +33,11 @@ std::vector<std::string> dial_all(SharedPort& dialer, const std::vector<const Ro
   const auto deadline = std::chrono::steady_clock::now() + 2 * kTimeout;
   for (std::size_t i = 0; i < peers.size(); ++i) {
     const bool is_ready = causes[i].wait_until(deadline) == std::future_status::ready;
-    if (const std::string cause = is_ready ? causes[i].get() : "no response"; !cause.empty())
-      errors.push_back(fmt::format("cannot reach peer {} ({}) at {}: {}{}", peers[i]->rank, peers[i]->host,
-                                   peers[i]->address, cause, errors.empty() ? kReachRemedy : ""));
+    std::string cause = is_ready ? causes[i].get() : "no response";
+    if (cause.empty()) continue;
+    if (errors.empty()) cause += kReachRemedy;
+    errors.push_back(fmt::format("cannot reach peer {} ({}) at {}: {}", peers[i]->rank, peers[i]->host,
+                                 peers[i]->address, cause));
   }
   return errors;
 }
@@ -54,7 +56,7 @@ std::string encode_trial_result(bool works) {
   return result.SerializeAsString();
 }
 
-// Rank 0 greets each other host over `fabric`, collects their reports, and announces the verdict. A host
+// Rank 0 greets each other host over `fabric`, collects their reports, and announces the result. A host
 // stops polling before it reports, so it cannot discard the first messages of the run.
 Result<bool> connects_hosts(Fabric& fabric, const Roster& roster, Messenger& messenger, Duration timeout) {
   constexpr std::string_view kTopic = "fabric-trial";
@@ -62,9 +64,11 @@ Result<bool> connects_hosts(Fabric& fabric, const Roster& roster, Messenger& mes
   if (hosts.size() == 1) return true;
   const SteadyClock clock;
   const auto wait_until = [&](Duration limit, const auto& is_done) {
-    for (const Time end = clock.now() + limit; !is_done();
-         std::this_thread::sleep_for(std::chrono::milliseconds(1)))
+    const Time end = clock.now() + limit;
+    while (!is_done()) {
       if (clock.now() >= end) return false;
+      std::this_thread::sleep_for(std::chrono::milliseconds(1));
+    }
     return true;
   };
   FabricEvents events;
@@ -152,7 +156,7 @@ Result<> select_fabric(SessionWorld& world, const Roster& roster, Log* log, Mess
       return fail(Errc::version, fmt::format("peer {} on {} selected the {} backend, but this peer selected "
                                              "{}; set transport.backend to tcp if only some hosts have RDMA",
                                              peer.rank, peer.host, handshake.backend, world.fabric->name()));
-    is_launched &= handshake.is_launched;
+    if (!handshake.is_launched) is_launched = false;
     if (preferred && peer.outbound_only) {
       if (log && roster.self == 0)
         log->warn(
@@ -177,7 +181,8 @@ Result<std::string> fabric_address_of(const Roster::Entry& peer, const Fabric& s
   GOSSAMER_TRY_ASSIGN(const SessionHandshake handshake, parse_session_handshake(peer));
   if (selected.name() == "tcp")
     return complete_tcp_address(handshake.fabric_address, peer.address, peer.control_port, peer.rank);
-  return handshake.preferred_address.empty() ? handshake.fabric_address : handshake.preferred_address;
+  if (handshake.preferred_address.empty()) return handshake.fabric_address;
+  return handshake.preferred_address;
 }
 
 Failure separated_peers(const Roster::Entry& a, const Roster::Entry& b) {
@@ -212,9 +217,9 @@ Result<> check_connectivity(const SessionWorld& world, const Roster& roster, Log
       dialled.push_back(&peer);
       continue;
     }
-    destinations.push_back({fmt::format("peer {} ({})", peer.rank, peer.host),
-                            handshake.host.empty() ? peer.address : handshake.host,
-                            handshake.probe_port == 0 ? peer.control_port : handshake.probe_port});
+    const std::string& host = handshake.host.empty() ? peer.address : handshake.host;
+    const std::uint16_t port = handshake.probe_port == 0 ? peer.control_port : handshake.probe_port;
+    destinations.push_back({fmt::format("peer {} ({})", peer.rank, peer.host), host, port});
   }
   std::vector<std::string> errors = unreachable(destinations, world.host);
   if (errors.empty() && world.dialer) errors = dial_all(*world.dialer, dialled);

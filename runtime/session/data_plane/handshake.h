@@ -1,4 +1,5 @@
-// The data-plane addresses that peers exchange during the rendezvous.
+// Sets up the data plane after the rendezvous: the addresses that peers exchange, the choice of a common
+// fabric (a transport backend such as TCP or UCX), and a test that the hosts can reach each other.
 #pragma once
 
 #include <string>
@@ -19,6 +20,7 @@ struct SessionHandshake {
   std::vector<std::uint64_t> memory_limits = {};  // values of MemoryLimit::id
 };
 
+// Encode this peer's handshake for ControlPlane::join(), and decode another peer's. Errors: corrupt.
 std::string make_session_handshake(const SessionWorld& world);
 Result<SessionHandshake> parse_session_handshake(const Roster::Entry& peer);
 

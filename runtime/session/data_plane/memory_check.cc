@@ -59,7 +59,8 @@ Result<> MemoryCheck::allocate(const std::function<Result<>()>& reserve) const {
 }
 
 Result<> MemoryCheck::check(const MemoryLimit& limit) const {
-  std::size_t processes = 0, needed = 0;
+  std::size_t processes = 0;
+  std::size_t needed = 0;
   for (const Roster::Entry& peer : roster_.peers) {
     // The members of a running job have allocated their memory already.
     if (peer.rank != roster_.self && (roster_.started || !peer.alive)) continue;
@@ -67,7 +68,8 @@ Result<> MemoryCheck::check(const MemoryLimit& limit) const {
     if (std::ranges::count(handshake.memory_limits, limit.id) == 0) continue;
     GOSSAMER_TRY_ASSIGN(const MemoryEstimate memory, plan_.estimate(peer.rank));
     processes += options_.local_world_size;
-    needed += options_.local_world_size * (options_.device ? memory.host_state : memory.total());
+    const std::size_t host_bytes = options_.device ? memory.host_state : memory.total();
+    needed += options_.local_world_size * host_bytes;
   }
   if (needed <= limit.available) return {};
   return out_of_memory(fmt::format(

@@ -32,7 +32,8 @@ class Messenger {
 
   // The bytes that have passed through send() and take().
   struct Bytes {
-    std::uint64_t sent = 0, received = 0;
+    std::uint64_t sent = 0;
+    std::uint64_t received = 0;
   };
   Bytes bytes(std::string_view topic) const;
 

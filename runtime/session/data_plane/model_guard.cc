@@ -8,7 +8,7 @@ Result<> ModelGuard::check(Vector model) {
   GOSSAMER_TRY(data_.check_vector(model, layout_.size()));
   const StreamGuard stream(data_, model, "check_model");
   data_.set_model(model.view());
-  return data_.check_update(model.view(), 0, true);
+  return data_.check_update(model.view(), 0, /*wait=*/true);
 }
 
 Result<> ModelGuard::accept(Vector model) {

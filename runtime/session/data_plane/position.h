@@ -16,7 +16,7 @@ enum class SessionStage : std::uint8_t { joined, dry_run, training, finishing, f
 
 struct SessionPosition {
   SessionStage stage = SessionStage::joined;
-  std::uint64_t step = 0;
+  std::uint64_t step = 0;             // the number of completed steps
   bool has_gradient = false;          // the caller has passed a gradient in the current step
   std::int64_t step_offset = 0;       // see Group::set_step_offset()
   bool has_published_bucket = false;  // the current step has begun a layerwise exchange
@@ -42,7 +42,8 @@ struct SessionPosition {
 
   // Orders the collectives of an elastic run. Those after finish() follow every step.
   std::uint64_t collective_step() const {
-    return stage >= SessionStage::finished ? std::numeric_limits<std::uint64_t>::max() : job_step();
+    if (stage >= SessionStage::finished) return std::numeric_limits<std::uint64_t>::max();
+    return job_step();
   }
 };
 
@@ -52,7 +53,10 @@ struct CallId {
   std::uint64_t step = 0;
   std::uint64_t number = 0;  // starts at 1
 
-  CallId next(std::uint64_t at_step) const { return {at_step, at_step == step ? number + 1 : 1}; }
+  CallId next(std::uint64_t at_step) const {
+    if (at_step != step) return {at_step, 1};
+    return {step, number + 1};
+  }
   friend auto operator<=>(const CallId&, const CallId&) = default;
 };
 

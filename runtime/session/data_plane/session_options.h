@@ -39,9 +39,9 @@ class ModelState {
   virtual Result<> load(Reader&) { return {}; }  // the input is 8-byte aligned
   // Override this instead of load() to keep the buffer that holds the input, or to release its pages.
   virtual Result<> adopt(Reader& from, const SpillBuffer&) { return load(from); }
-  // Asked after loading. If true, start() returns without admission, so that the caller can prepare while
-  // nobody waits for it. Its calls cover only itself, and it must start() again before exchange() or
-  // finish().
+  // Asked on a joining peer after loading. If true, start() returns before the peer is admitted, so that it
+  // can do slow first-time work, such as compiling kernels, while nobody waits for it. During this dry run,
+  // its collectives cover only itself. It must call start() again before exchange() or finish().
   virtual bool wants_dry_run() const { return false; }
 };
 
@@ -95,10 +95,12 @@ struct ViewStart {
   std::uint64_t step = 0;
 };
 
-// For a session that exchanges one slice of a node in an elastic run; see runtime/worker/node_membership.h.
-// It sends its state only in Admission::send_state().
+// A node is a group of processes that act as one peer. Each process exchanges one slice of the model, in its
+// own session. These options make the sessions of a node enter an elastic run together; see
+// runtime/worker/node_membership.h. Such a session sends its state only in Admission::send_state().
 struct SliceOptions {
-  // Whether the views of this session decide when nodes enter. They then leave the other sessions one step.
+  // Whether this is the session of the node's leader, whose views decide when other nodes enter. Those views
+  // start one step late, which gives the node's other sessions time to follow.
   bool leads = false;
   // On a joining peer: the only peer to ask for the state. Without it, start() fails with Errc::evicted.
   std::function<PeerId()> donor = {};
@@ -152,7 +154,8 @@ struct SessionStats {
   Round cut_short = 0;          // rounds that lost a required peer
   // Payloads that arrived after their round had completed (backup workers).
   std::uint64_t dropped = 0;
-  std::uint64_t bytes_sent = 0, bytes_received = 0;
+  std::uint64_t bytes_sent = 0;
+  std::uint64_t bytes_received = 0;
   double correction_norm = 0;                 // 2-norm of the last mixing correction; NaN for gradients
   std::map<PeerId, std::uint64_t> staleness;  // rounds since the last payload of each neighbour
   std::map<PeerId, std::uint64_t> sent_to;    // payload bytes by neighbour, excluding headers

@@ -158,11 +158,13 @@ Result<> UpdateGuard::check_step(const float* magnitudes, double mixed) {
     if (magnitude == 0) continue;  // includes the tensors that were not measured
     // Several corrections may have been applied since the last check, so `mixed` gets a margin.
     const double explained = 4 * mixed;
-    const double limit = std::isfinite(magnitude) ? growth * history.scale + explained : history.scale;
+    double limit = history.scale;  // infinity passes only if the tensor contained it when it was accepted
+    if (std::isfinite(magnitude)) limit = growth * history.scale + explained;
     if (!(magnitude <= limit)) return rejected_update(layout_.tensors()[i], magnitude, history.last);
-    history.scale = std::clamp<double>(magnitude, history.scale,
-                                       calibrating ? limit : std::max(2 * history.scale, explained));
-    history.changes += std::exchange(history.last, magnitude) != magnitude;
+    const double scale_max = calibrating ? limit : std::max(2 * history.scale, explained);
+    history.scale = std::clamp<double>(magnitude, history.scale, scale_max);
+    if (magnitude != history.last) ++history.changes;
+    history.last = magnitude;
     if (history.changes == kCalibrationUpdates || ++history.checks == kCalibrationStepsMax)
       calibrating_ = false;
   }

@@ -5,10 +5,11 @@
 // magnitudes that are not zero, or 1 if there are none. A weight above `max_growth` times the scale is
 // rejected. The scale at most doubles per step, so an explosion that takes several steps is rejected too.
 //
-// On a device, the measurements of several steps are queued and checked later, one by one, so the verdict is
+// On a device, the measurements of several steps are queued and checked later, one by one, so the result is
 // the same as on the host.
 //
-// Requires the engine's lock.
+// Call accept() with the initial weights, and then measure() and check() after each update. All methods
+// require the engine's lock.
 #pragma once
 
 #include <cstdint>
@@ -89,8 +90,10 @@ class UpdateGuard {
   Buffer<std::uint32_t> max_bits_;  // a ring with one row per measurement and one column per tensor
   std::vector<float> magnitudes_;   // the same rows after download()
   std::vector<History> history_;
-  // Counts of measurements, in increasing order. The stream is ordered after the `ready_` ones.
-  std::uint64_t checked_ = 0, ready_ = 0, measured_ = 0;
+  // Counts of measurements, with checked_ <= ready_ <= measured_.
+  std::uint64_t checked_ = 0;   // check() has judged them
+  std::uint64_t ready_ = 0;     // later work on `stream_` sees their results
+  std::uint64_t measured_ = 0;  // enqueued on any stream
   bool calibrating_ = true;
   Result<> status_;
 };

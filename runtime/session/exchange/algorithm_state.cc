@@ -57,10 +57,14 @@ Result<> AlgorithmState::flush(Vector model, double lr) {
   if (position_.stage == SessionStage::dry_run) return {};
   const StreamGuard stream(data_, model);
   data_.set_model(model.view());
-  if (!is_free_running(options_)) return layerwise_.in_step() ? Result<>() : wait_.for_rounds();
+  if (!is_free_running(options_)) {
+    if (layerwise_.in_step()) return {};  // its round cannot complete before the remaining buckets are sent
+    return wait_.for_rounds();
+  }
   const CallChecker::Scope call(calls_, "flush()");
   const Result<> status = complete_exchanges(lr);
-  return group_.is_isolated(status) ? Result<>() : status;
+  if (group_.is_isolated(status)) return {};
+  return status;
 }
 
 Result<> AlgorithmState::save(Vector model, double lr, Writer& to) {
@@ -271,8 +275,9 @@ Result<> AlgorithmState::read(Reader& from) {
 Result<> AlgorithmState::restart_on_new_graph() {
   GOSSAMER_TRY(exchange_.prepare_save());
   exchange_.apply(data_.model());
-  GOSSAMER_TRY(data_.check_update(data_.model(), 0, true));  // while the engine knows the correction's size
-  return restart_mixers(true);
+  GOSSAMER_TRY(
+      data_.check_update(data_.model(), 0, /*wait=*/true));  // while the engine knows the correction's size
+  return restart_mixers(/*rebuild=*/true);
 }
 
 Result<> AlgorithmState::rebuild_mixers(Engine& engine) {
@@ -311,8 +316,8 @@ Result<> AlgorithmState::start_from_mean() {
   for (std::span<const EngineBucket> rest = data_.mixers().chunks(); !rest.empty();) {
     const auto chunks = rest.first(std::min(chunks_per_average, rest.size()));
     rest = rest.subspan(chunks.size());
-    const std::size_t begin = chunks.front().offset,
-                      count = chunks.back().offset + chunks.back().count - begin;
+    const std::size_t begin = chunks.front().offset;
+    const std::size_t count = chunks.back().offset + chunks.back().count - begin;
     auto guard = data_.lock();
     std::span<float> mean;
     if (has_large_chunks)

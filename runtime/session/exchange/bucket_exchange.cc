@@ -56,14 +56,15 @@ Result<> BucketExchange::gradient(std::size_t bucket, Vector gradient, double lr
     data_.mixers().mixer(bucket).gradient(
         data_.stream(), {.round = engine->next_round(), .learning_rate = lr}, gradient.span());
   }
-  return data_.exchanges_gradients() ? send(bucket, gradient.view(), lr) : Result<>();
+  if (!data_.exchanges_gradients()) return {};
+  return send(bucket, gradient.view(), lr);
 }
 
 Result<> BucketExchange::publish(std::size_t bucket, Vector range, double lr) {
   const auto turn = peers_.exclude_background();
   GOSSAMER_TRY(check_call("publish()", active() && !data_.exchanges_gradients(), bucket, range));
   const StreamGuard stream(data_, range);
-  GOSSAMER_TRY(data_.check_update(range.view(), buckets()[bucket].offset, false));
+  GOSSAMER_TRY(data_.check_update(range.view(), buckets()[bucket].offset, /*wait=*/false));
   GOSSAMER_TRY(topology_.prepare_round());
   return send(bucket, range.view(), lr);
 }
@@ -101,7 +102,8 @@ Result<> BucketExchange::end_step(VectorView vector) {
   GOSSAMER_TRY(wait_.for_rounds());
   position_.has_published_bucket = false;
   data_.lock()->apply(vector);
-  return tuner_ ? tuner_->round_completed() : Result<>();
+  if (tuner_) return tuner_->round_completed();
+  return {};
 }
 
 Result<> BucketExchange::wait_bucket(std::size_t bucket, Vector range) {

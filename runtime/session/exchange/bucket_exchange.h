@@ -1,10 +1,14 @@
-// Exchanges buckets while the backward pass is still running (overlap: layerwise).
+// Exchanges buckets while the backward pass is still running (overlap: layerwise). A bucket is a range of
+// consecutive tensors of the model.
 //
 // In a step in which active() is true, call gradient() as soon as each bucket's gradient is ready. If
-// ExchangeSession::exchanges_gradients(), end the step with ExchangeSession::gradient(). Otherwise update
-// each bucket, publish() it, and end the step with ExchangeSession::exchange().
+// ExchangeSession::exchanges_gradients(), end the step with ExchangeSession::gradient(). Otherwise apply the
+// optimizer to each bucket, publish() it, and end the step with ExchangeSession::exchange().
 //
-// An ExchangeSession owns this object, and the rules of session.h for errors and threads apply here too.
+// `bucket` is an index into buckets(), each vector covers only that bucket, and `lr` is the learning rate. A
+// wrong index, size or order of calls fails with invalid_argument.
+//
+// Obtain it from ExchangeSession::layerwise(). Not thread-safe.
 #pragma once
 
 #include <map>
@@ -39,7 +43,8 @@ class BucketExchange {
 
   // Corrects a bucket's gradient in place, and sends it if the algorithm exchanges gradients.
   Result<> gradient(std::size_t bucket, Vector gradient, double lr);
-  // Sends the updated range of the model. Fused buckets are sent with the last one of their group.
+  // Starts sending a bucket's updated weights. Buckets that `bucket_mib: auto` has fused into one message are
+  // sent when the last of them is published. Errors: diverged if the weights are non-finite or have exploded.
   Result<> publish(std::size_t bucket, Vector range, double lr);
   // With priority_scheduling, a step ends without waiting. The next step must call this for each bucket, in
   // order, before using it. It waits for the bucket's exchange and applies the result to `range`, a part of

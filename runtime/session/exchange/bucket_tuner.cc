@@ -35,7 +35,11 @@ Result<> BucketTuner::gradient_ready(std::size_t bucket, bool first_of_step) {
   return {};
 }
 
-Result<> BucketTuner::round_completed() { return ++rounds_ == kWarmupRounds ? tune() : Result<>(); }
+Result<> BucketTuner::round_completed() {
+  ++rounds_;
+  if (rounds_ == kWarmupRounds) return tune();
+  return {};
+}
 
 // Returns when all peers have switched. The average serves as a barrier on the data transport.
 Result<> BucketTuner::switch_groups(std::span<const EngineBucket> groups, Round next_round,
@@ -74,23 +78,25 @@ Result<> BucketTuner::tune() {
   const EngineStats stats = engine->stats();
   engine.unlock();
 
+  // The buckets' ready times are followed by two for each probe size: alone, and with concurrent exchanges.
   std::vector<float> times = ready_;
-  std::size_t bytes[2];  // sizes of the small and the large payload
-  for (const std::size_t large : {0, 1}) {
+  std::vector<std::size_t> bytes;  // of each probe's payload
+  for (const std::size_t elements : {kSmallProbe, DataPlane::kProbeSizeMax}) {
     for (const std::size_t vectors : {1, kConcurrentProbes}) {
-      GOSSAMER_TRY_ASSIGN(times.emplace_back(),
-                          time_round(vectors, large ? DataPlane::kProbeSizeMax : kSmallProbe, stats));
+      GOSSAMER_TRY_ASSIGN(const float time, time_round(vectors, elements, stats));
+      times.push_back(time);
     }
-    bytes[large] = probes_.back()->mixers.front()->payload_capacity();
+    bytes.push_back(probes_.back()->mixers.front()->payload_capacity());
   }
   Buffer<float> buffer(&data_.stream(), times.size());
   from_host<float>(&data_.stream(), times, buffer.span());
   GOSSAMER_TRY(collectives_.average(buffer.span(), buffer.span()));
   const OnHost<float> mean(&data_.stream(), buffer.span());
   const auto rounds = mean.span().subspan(ready_.size());
-  const auto total = [&](std::size_t large) { return to_nanoseconds(rounds[2 * large]); };
-  const auto busy = [&](std::size_t large) {
-    return std::max<std::int64_t>(to_nanoseconds(rounds[2 * large + 1]) - total(large), 0) /
+  const auto total = [&](std::size_t probe) { return to_nanoseconds(rounds[2 * probe]); };
+  // The time that each further concurrent exchange adds, which cannot be overlapped.
+  const auto busy = [&](std::size_t probe) {
+    return std::max<std::int64_t>(to_nanoseconds(rounds[2 * probe + 1]) - total(probe), 0) /
            (kConcurrentProbes - 1);
   };
   const ExchangeCost cost{.busy = fit_line(bytes[0], busy(0), bytes[1], busy(1)),

@@ -21,16 +21,18 @@
 namespace gossamer {
 namespace {
 
-// All calls match each other, so they have one name.
+// The name for the CallChecker. One peer's gradient may be matched with another's end of a step or finish(),
+// so all of these calls share it.
 constexpr const char* kExactCall = "a training step or finish()";
 
-// Relative to the median magnitude, which counts as at least 1, because some peers may fit their batch
-// exactly.
+// An elastic run leaves out a gradient whose largest element exceeds the peers' median by this factor. The
+// median counts as at least 1, because peers that fit their batch exactly have gradients near zero.
 constexpr float kGradientRatioMax = 1e5f;
 
 // A discarded copy doubles the traffic of its step, and a loop that causes one usually does so in every step.
 // After this many in a row, only an occasional step tries again.
-constexpr std::uint64_t kWastedCopiesMax = 3, kRetryPeriod = 64;
+constexpr std::uint64_t kWastedCopiesMax = 3;
+constexpr std::uint64_t kRetryPeriod = 64;
 
 // Up to this many elements, a copy costs less than waiting for the reduction on the control plane.
 constexpr std::size_t kSmallGradient = std::size_t{1} << 20;
@@ -141,7 +143,7 @@ Result<ExactSteps::Status> ExactSteps::agree_on_gradient(VectorView gradient, fl
   return agree(own, gradient, magnitude);
 }
 
-// Notes the outcome of a gradient that will not be averaged again.
+// Notes that the peers have dealt with one gradient, and what that means for the end of the step.
 void ExactSteps::record(const Status& status) {
   if (all_reduces_) {  // each gradient is a step
     ++position_.step;
@@ -247,7 +249,8 @@ Result<> ExactSteps::average_statistic(std::span<const float> own, std::span<flo
 
 Result<> ExactSteps::contribute_zero_statistic() {
   auto guard = data_.lock();
-  Buffer<float> own(&data_.stream(), 1), mean(&data_.stream(), 1);
+  Buffer<float> own(&data_.stream(), 1);
+  Buffer<float> mean(&data_.stream(), 1);
   clear(data_.stream(), own.span());
   guard.unlock();
   const Result<> status = collectives_.average(own.span(), mean.span());
@@ -258,7 +261,8 @@ Result<> ExactSteps::contribute_zero_statistic() {
 // Each comparison reads the whole model, and most causes show in the first steps.
 bool ExactSteps::compares_models() const {
   const std::uint64_t number = position_.step + 1;
-  return number == steps_ || (std::has_single_bit(number) && std::countr_zero(number) % 2 == 0);
+  const bool is_power_of_four = std::has_single_bit(number) && std::countr_zero(number) % 2 == 0;
+  return number == steps_ || is_power_of_four;
 }
 
 Result<> ExactSteps::end_step() {
@@ -269,9 +273,11 @@ Result<> ExactSteps::end_step() {
   } else {
     GOSSAMER_TRY(agree_on_end());
   }
-  has_gradient_ = averaged_ = false;
+  has_gradient_ = false;
+  averaged_ = false;
   ++position_.step;
-  return in_exact_start() ? Result<>() : start_gossip();
+  if (in_exact_start()) return {};
+  return start_gossip();
 }
 
 Result<> ExactSteps::agree_on_end() {
@@ -346,7 +352,8 @@ Result<> ExactSteps::compare_models(PeerId source, bool takes_part, std::uint64_
   return {};
 }
 
-// Also counts the step as a common one if the optimizers still agree after it.
+// Ends a step with equal models: verifies, copies or averages them, depending on what the peers have done.
+// Counts the step in `common_steps_` if the optimizers still agree after it.
 Result<> ExactSteps::reconcile_models(const Status& status, const Flags& own) {
   const Transfers::Buffers model = buffers_of(data_.model(), data_.stream().kind());
   const bool agreed = !status.any.local_update() && !status.any.optimizers_may_differ();
@@ -374,17 +381,21 @@ Result<> ExactSteps::reconcile_models(const Status& status, const Flags& own) {
 
 // Works in chunks, which bounds the memory for measuring the change. They depend only on the model's size.
 Result<> ExactSteps::average_models() {
-  constexpr std::size_t kChunks = 16, kMinChunkSize = 1 << 20, kMaxChunkSize = 1 << 24;
+  constexpr std::size_t kChunks = 16;
+  constexpr std::size_t kMinChunkSize = 1 << 20;
+  constexpr std::size_t kMaxChunkSize = 1 << 24;
   const VectorView model = data_.model();
   const std::size_t chunk_size = std::clamp(model.size() / kChunks, kMinChunkSize, kMaxChunkSize);
   const std::size_t largest = std::min(chunk_size, model.size());
   Stream& stream = data_.stream();
   auto guard = data_.lock();
-  Buffer<float> staged(&stream, largest), means(&stream, largest);
+  Buffer<float> staged(&stream, largest);
+  Buffer<float> means(&stream, largest);
   Buffer<double> squared_moves(&stream, (model.size() + chunk_size - 1) / chunk_size);
   for (std::size_t at = 0; at < model.size(); at += chunk_size) {
     const VectorView chunk = model.subspan(at, std::min(chunk_size, model.size() - at));
-    const std::span<float> own = staged.span().first(chunk.size()), mean = means.span().first(chunk.size());
+    const std::span<float> own = staged.span().first(chunk.size());
+    const std::span<float> mean = means.span().first(chunk.size());
     read_view(stream, chunk, own);
     guard.unlock();
     const Result<> status = collectives_.average(own, mean);
@@ -402,7 +413,8 @@ Result<> ExactSteps::average_models() {
   return {};
 }
 
-// The other members treat a peer that joined as one that knows no common model.
+// Initializes the mixers with the common model. A peer that joined late does not, because the other members
+// assume that it shares no state with them.
 Result<> ExactSteps::start_gossip() {
   const auto guard = data_.lock();
   copy_->release();

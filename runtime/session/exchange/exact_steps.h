@@ -1,33 +1,44 @@
-// Runs the steps that average gradients as DistributedDataParallel does: the exact start of a gossip run
-// (`exact_steps`), and all steps of an overlapped all-reduce.
+// Runs the steps that average the gradients of all peers, as DistributedDataParallel (DDP) does, instead of
+// mixing models with neighbours. These are the first `exact_steps` steps of a gossip run, called the exact
+// start, and all steps of `all-reduce` with `overlap: backward`.
 //
-// Each call starts with a reduction on the control plane, which tells all peers what the others are doing. If
-// all have a gradient, they average it in one pipeline. Peers that have finished contribute zeros, as with
-// DDP's join().
+// ExchangeSession::gradient() and exchange() call this class themselves. A training loop needs it only to ask
+// what kind of step it is in, or to start the average during the backward pass:
 //
-// The pipeline may begin before that reduction, even during the backward pass. It then averages a copy to
-// which the caller adds the parts that are ready, and no peer waits for another. A peer discards its copy if
-// a part changes again, or if it blocks in any other call. Unless all peers have a copy in the end, they
-// average their final gradients in place. Both ways give the same bits.
+//   ExactSteps& exact = session.exact_steps();
+//   if (exact.overlaps_gradient(size)) exact.begin_gradient(layout);
+//   for (...) exact.add_gradient(part);  // as each part becomes ready
+//   session.gradient(gradient, lr);      // waits, and replaces the gradient with the mean
 //
-// `all-reduce` with `overlap: backward` averages the gradients of all its steps in this way. Nothing below
-// applies to it.
+// Not thread-safe.
 //
-// Gossip lets peers skip updates, so these steps must too. A step in which some peer has no gradient ends
-// with the exact average of the models instead. The optimizers' states may differ from then on, so later
-// steps compare the models and average them if necessary. Peers that have finished, or have joined with older
-// state, copy another peer's model after each step.
+// Averaging. Each average involves a small reduction on the control plane, which tells all peers what the
+// others are doing (exchange.proto). If all have a gradient, they average it on the data plane. Peers that
+// have finished training contribute zeros, as with DDP's join().
 //
-// Otherwise, the models must stay equal by themselves (replica_check.h), so that a loop that replaces the
-// averaged gradient with a local one does not go unnoticed. Every reduction compares digests. The whole
-// models are compared in steps 1, 4, 16, ..., at the end of the start or the run, and before a peer copies
-// one.
+// Overlap. begin_gradient() starts to average a copy of the gradient before that reduction, without knowing
+// whether the others do the same. A peer discards its copy if a part changes again, or if it blocks in
+// another call. Unless all peers have a complete copy in the end, they average their final gradients in
+// place. Both ways give the same bits.
 //
-// In an elastic run, one peer's bad gradient must not end the job. A peer contributes zeros if its gradient
-// is non-finite or far above the median. If most are non-finite, so is the mean, which lets loss scalers back
-// off.
+// The remaining paragraphs apply only to the exact start.
 //
-// The engine runs no rounds meanwhile. After the last step, its mixers restart from the common model.
+// Skipped updates. Gossip lets a peer skip an update, so these steps must too. A step in which some peer has
+// no gradient ends with the average of the models instead. The optimizers' states may differ from then on, so
+// later steps compare the models and average them if necessary. Peers that have finished, or have joined with
+// older state, copy another peer's model after each step.
+//
+// Divergence. In all other cases, equal gradients must keep the models equal. That is verified, because a
+// loop might replace the averaged gradient with a local one (replica_check.h). Every reduction compares short
+// digests. The whole models are compared in steps 1, 4, 16, ..., at the end of the exact start or of the run,
+// and before a peer copies one.
+//
+// Bad gradients. In an elastic run, one peer's bad gradient must not end the job. A peer contributes zeros if
+// its gradient is non-finite or far above the median. If most are non-finite, so is the mean, which lets loss
+// scalers back off.
+//
+// No gossip rounds run during the exact start. After its last step, the algorithm starts from the common
+// model.
 #pragma once
 
 #include <cstdint>
@@ -136,8 +147,9 @@ class ExactSteps {
   Result<> average_models();
   Result<> start_gossip();
 
-  const std::uint64_t steps_;
-  const bool all_reduces_, may_copy_;
+  const std::uint64_t steps_;  // the length of the exact start
+  const bool all_reduces_;     // all steps are exact (overlap: backward)
+  const bool may_copy_;        // the settings allow overlap
   SessionPosition& position_;
   DataPlane& data_;
   PeerTracker& peers_;
@@ -149,9 +161,9 @@ class ExactSteps {
   bool began_copy_ = false;          // since the last reduction
   std::uint64_t wasted_copies_ = 0;  // consecutive reductions in which the peers did not use their copies
   std::uint64_t all_reduce_rounds_ = 0;
-  bool has_gradient_ = false;  // this peer has passed a gradient in this step
-  bool averaged_ = false;      // this step has averaged a gradient
-  bool ends_alone_ = false;  // all peers have averaged it, and none needs a reduction at the end of the step
+  bool has_gradient_ = false;       // this peer has passed a gradient in this step
+  bool averaged_ = false;           // this step has averaged a gradient
+  bool ends_alone_ = false;         // the peers have agreed that this step ends without another reduction
   std::uint64_t common_steps_ = 0;  // steps in which all optimizers received the same gradient, or none
 };
 

@@ -9,7 +9,9 @@ namespace gossamer {
 Result<> GradientCopy::prepare(VectorView layout) {
   const LockedEngine engine = data_.lock();
   std::vector<std::span<float>> blocks = engine->idle_memory();
-  std::size_t needed = 0, idle = 0;  // in floats, so that every segment is aligned to them
+  // Sizes are counted in floats, so that every segment is aligned to 4 bytes.
+  std::size_t needed = 0;
+  std::size_t idle = 0;
   const auto floats_of = [](const VectorSegment& segment) { return (segment.bytes().size() + 3) / 4; };
   layout.for_each_segment([&](const VectorSegment& segment) { needed += floats_of(segment); });
   for (const std::span<float> block : blocks) idle += block.size();

@@ -23,8 +23,8 @@ class GradientCopy {
   // The number of elements at the beginning that have not been added.
   std::size_t missing() const { return missing_; }
 
-  // Copies the last part.size missing elements, on the stream of `part`. Returns the argument `written` of
-  // PipelinedAllReduce::provide().
+  // Copies `part` to the end of the missing elements, on the part's own stream. For device memory, returns a
+  // function that tells whether the copy has finished; pass it to PipelinedAllReduce::provide().
   std::function<bool()> add(const Vector& part);
   void release() { extra_ = {}; }
 

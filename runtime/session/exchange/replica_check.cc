@@ -15,13 +15,16 @@
 namespace gossamer {
 namespace {
 
-constexpr double kWeightsRelativeTolerance = 1e-5, kWeightsAbsoluteTolerance = 1e-7;
+constexpr double kWeightsRelativeTolerance = 1e-5;
+constexpr double kWeightsAbsoluteTolerance = 1e-7;
 constexpr double kGradientsRelativeTolerance = 0.02;  // clipping rounds bf16 gradients
 
 // The relative spacing of the coarsest format that holds values whose bit patterns have the union `bits`. The
 // type of the vector does not tell, because some algorithms get an fp32 copy of 16-bit weights.
 double format_spacing(std::uint32_t bits) {
-  return (bits & 0xffff) == 0 ? 0x1p-7 : (bits & 0x1fff) == 0 ? 0x1p-10 : 0x1p-23;
+  if ((bits & 0xffff) == 0) return 0x1p-7;   // bf16
+  if ((bits & 0x1fff) == 0) return 0x1p-10;  // fp16
+  return 0x1p-23;                            // fp32
 }
 
 // The difference that rounding explains in a weight of this magnitude.
@@ -29,11 +32,12 @@ double own_rounding(double magnitude, std::uint32_t bits) {
   return std::max(kWeightsRelativeTolerance, 2 * format_spacing(bits)) * magnitude;
 }
 
-// A weight keeps the rounding errors of its earlier values, for which the tensor's other weights stand in.
-// Each counts as at most 1, so that a large one cannot hide the rest.
+// A weight that is now small keeps the rounding errors of its earlier, larger values. Those values are
+// estimated from the other weights of its tensor. Each counts as at most 1, so that an outlier cannot inflate
+// the tolerance.
 double typical_magnitude(double magnitude) { return std::min(magnitude, 1.0); }
 
-// The distance that this explains in `count` weights whose typical magnitudes have the given norm.
+// The distance that such earlier errors explain in `count` weights whose typical magnitudes have this norm.
 double earlier_rounding(std::size_t count, double norm, std::uint32_t bits) {
   return (kWeightsRelativeTolerance + format_spacing(bits) / 8) * norm +
          kWeightsAbsoluteTolerance * std::sqrt(static_cast<double>(count));
@@ -45,7 +49,8 @@ bool gradients_differ(std::span<const float> first, std::span<const float> secon
   const double ratio = static_cast<double>(std::ranges::max(first)) / std::ranges::max(second);
   const double factor = std::isnormal(ratio) ? ratio : 1;
   for (std::size_t i = 0; i < first.size(); ++i) {
-    const double a = first[i], b = factor * second[i];
+    const double a = first[i];
+    const double b = factor * second[i];
     if (std::abs(a - b) > kGradientsRelativeTolerance * std::max(a, b)) return true;
   }
   return false;
@@ -73,7 +78,8 @@ struct ReplicaCheck::TensorDistance {
       bits |= std::bit_cast<std::uint32_t>(own[i]) | std::bit_cast<std::uint32_t>(theirs[i]);
     for (std::size_t i = 0; i < own.size(); ++i) {
       if (!std::isfinite(own[i])) continue;  // a mask
-      const double magnitude = std::abs(own[i]), distance = std::abs(double{own[i]} - theirs[i]);
+      const double magnitude = std::abs(own[i]);
+      const double distance = std::abs(double{own[i]} - theirs[i]);
       const double excess = std::max(distance - own_rounding(magnitude, bits), 0.0);
       squared += distance * distance;
       squared_excess += excess * excess;
@@ -106,7 +112,8 @@ std::string ReplicaCheck::find_difference(const Digests& digests) const {
       return fmt::format("the optimizers of peers {} and {} received different gradients", first_peer, peer);
     if (first->weights.size() != peaks_.size() || other.weights.size() != peaks_.size()) continue;
     for (std::size_t i = 0; i < peaks_.size(); ++i) {
-      const float a = first->weights[i], b = other.weights[i];
+      const float a = first->weights[i];
+      const float b = other.weights[i];
       const auto bits = std::bit_cast<std::uint32_t>(a) | std::bit_cast<std::uint32_t>(b);
       const float peak = std::max({a, b, peaks_[i]});
       if (std::abs(a - b) > own_rounding(peak, bits) + earlier_rounding(1, typical_magnitude(peak), bits))
@@ -117,7 +124,8 @@ std::string ReplicaCheck::find_difference(const Digests& digests) const {
 }
 
 Result<std::string> ReplicaCheck::compare(PeerId source, bool takes_part) {
-  const auto model = takes_part ? buffers_of(data_.model(), data_.stream().kind()) : Transfers::Buffers();
+  Transfers::Buffers model;
+  if (takes_part) model = buffers_of(data_.model(), data_.stream().kind());
   GOSSAMER_TRY_ASSIGN(const bool equal, collectives_.all_equal(model));
   if (equal) return std::string();
   GOSSAMER_TRY_ASSIGN(const auto tensors, distances_from(source));
@@ -142,7 +150,8 @@ Result<std::vector<ReplicaCheck::TensorDistance>> ReplicaCheck::distances_from(P
   constexpr std::size_t kChunkSize = 1 << 20;
   const VectorView model = data_.model();
   std::vector<TensorDistance> distances(layout_.tensors().size());
-  std::vector<float> own, theirs;
+  std::vector<float> own;
+  std::vector<float> theirs;
   for (std::size_t at = 0; at < model.size(); at += kChunkSize) {
     const std::size_t count = std::min(kChunkSize, model.size() - at);
     {
@@ -169,8 +178,8 @@ Result<std::vector<ReplicaCheck::TensorDistance>> ReplicaCheck::distances_from(P
 
 std::string ReplicaCheck::describe(std::size_t tensor, PeerId first, PeerId second, double distance) const {
   const std::string& name = layout_.tensors()[tensor].name;
-  return fmt::format("{} differs by {:.2g} between peers {} and {}",
-                     name.empty() ? "the model" : fmt::format("'{}'", name), distance, first, second);
+  const std::string subject = name.empty() ? "the model" : fmt::format("'{}'", name);
+  return fmt::format("{} differs by {:.2g} between peers {} and {}", subject, distance, first, second);
 }
 
 }  // namespace gossamer

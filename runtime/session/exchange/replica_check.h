@@ -1,14 +1,17 @@
-// Detects replicas that diverge although the peers average their gradients.
+// Detects replicas of the model that diverge although the peers average their gradients. ExactSteps uses it.
 //
-// compare() is exact, but reads the whole model on the host. Between its calls, a digest of a few bytes per
-// tensor accompanies the messages that the peers exchange anyway. It holds the largest magnitude in each
-// tensor after the last step, which most causes change at once.
+// There are two checks. compare() examines every weight, but must read the whole model on the host, so it
+// runs rarely. In between, each peer attaches digest() to a message that it sends anyway, and the coordinator
+// calls find_difference(). The digest holds the largest magnitude in each tensor after the last step, which
+// most mistakes change at once.
 //
-// The tolerance allows for optimizers that round differently on different hardware. It is set for each tensor
-// and weight, so that large ones hide nothing.
+// Both tolerate optimizers that round differently on different hardware. The tolerance is relative to each
+// tensor and weight, so that large weights do not hide errors in small ones.
 //
 // If the optimizers' states differ, so do their updates. The digest then describes the gradients that the
 // optimizers have received instead, which must still be equal.
+//
+// Not thread-safe. Call it without the engine's lock.
 #pragma once
 
 #include <cstdint>

@@ -1,5 +1,11 @@
 // Changes a session's graph during a run: for every round (SessionOptions::topology_function), or on request
 // (ExchangeSession::set_topology()).
+//
+// It validates each new graph, installs it in the DataPlane, and has it compared with the other peers'
+// graphs. Both features need fixed membership and rounds that all peers share, and fail with invalid_argument
+// otherwise.
+//
+// Not thread-safe. Call it without the engine's lock.
 #pragma once
 
 #include <memory>

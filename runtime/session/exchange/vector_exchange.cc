@@ -15,7 +15,8 @@ namespace gossamer {
 namespace {
 
 // The limits of DistanceWatch::doublings(). Momentum spreads a sudden rise of the gradients over up to four.
-constexpr unsigned kUnstableDoublings = 5, kDivergedDoublings = 12;
+constexpr unsigned kUnstableDoublings = 5;
+constexpr unsigned kDivergedDoublings = 12;
 
 // Distances also grow when training leaves a plateau, but they then stay far below the size of the model.
 bool is_far_from_neighbours(DataPlane& data) {
@@ -106,7 +107,8 @@ Result<> VectorExchange::reduce_gradient(VectorView gradient, double lr) {
   auto guard = data_.lock();
   for (std::size_t at = 0; at < gradient.size(); at += swap_block_.size()) {
     const std::size_t count = std::min(swap_block_.size(), gradient.size() - at);
-    const auto block = swap_block_.span().first(count), delayed = delayed_gradient_.span().subspan(at, count);
+    const auto block = swap_block_.span().first(count);
+    const auto delayed = delayed_gradient_.span().subspan(at, count);
     copy(stream, delayed, block);
     read_view(stream, gradient.subspan(at, count), delayed);
     write_view(stream, block, gradient.subspan(at, count));
@@ -154,7 +156,7 @@ void VectorExchange::end_update(std::span<const TensorUpdate> updates, std::uint
   adjuster_.adjust(data_.stream(), updates, VectorView(before_update_), data_.model(), rounding);
 }
 
-// A synchronous run calls this only while no round is open, so the verdict does not depend on timing. Each
+// A synchronous run calls this only while no round is open, so the result does not depend on timing. Each
 // peer decides for itself, because its neighbours receive the same messages whether it waits or not.
 void VectorExchange::watch_distances() {
   if (!unwatched_lr_) return;
@@ -183,7 +185,8 @@ Result<> VectorExchange::mix_model(double lr) {
   if (watches_) unwatched_lr_ = lr;
   if (!free_running_ && (!late_ || unstable_)) return blocking_round(data_.model(), lr);
   GOSSAMER_TRY(start_round(data_.model(), lr));
-  return free_running_ || delayed_ ? Result<>() : wait_.for_rounds();
+  if (free_running_ || delayed_) return {};
+  return wait_.for_rounds();
 }
 
 Result<> VectorExchange::offer_model() {

@@ -1,7 +1,17 @@
-// Exchanges the full vector once per round: blocking, wholly or partly delayed by one exchange, or
-// free-running.
+// Runs the rounds in which a session exchanges its whole model or gradient, and decides when a step waits.
 //
-// Methods that take no vector work on DataPlane::model().
+// A round begins when the peer publishes its vector to the engine. Its result is a correction, which is added
+// to the vector. There are three modes:
+// - Blocking: the step waits for its own round and applies the correction at once.
+// - Late: the correction is applied at the next exchange. With `overlap: delayed`, the round runs in the
+//   background until then.
+// - Free-running (stale and asynchronous algorithms): several rounds may be open, and each step applies the
+//   corrections that have arrived.
+//
+// ExchangeSession calls reduce_gradient() or mix_model() once per round. Methods that take no vector work on
+// DataPlane::model(), and `lr` is the learning rate of the step.
+//
+// Not thread-safe. The methods acquire the engine's lock themselves, unless their comment requires it.
 #pragma once
 
 #include <algorithm>
@@ -23,11 +33,14 @@ class VectorExchange {
   // Allocates the buffers for vectors with this layout. Call it once, after DataPlane::open().
   void reserve(const Layout& layout);
 
-  // Match the steps with the reductions. A loop may learn only after a step's reduction that the previous
-  // step is over, so one reduction can be carried into the next step. take_reduction() ends a step, and
-  // returns whether it had one.
+  // These verify that every step reduces a gradient. A loop may learn only after the next reduction that a
+  // step is over, so up to two can be pending. take_reduction() ends a step, and returns whether it had one.
   void count_reduction() { reductions_ = std::min(reductions_ + 1, 2); }
-  bool take_reduction() { return std::exchange(reductions_, std::max(reductions_ - 1, 0)) > 0; }
+  bool take_reduction() {
+    if (reductions_ == 0) return false;
+    --reductions_;
+    return true;
+  }
 
   // Replaces the gradient with the average. With delayed overlap that is the previous step's average, and
   // zero in the first step.
@@ -39,8 +52,9 @@ class VectorExchange {
   void begin_update(std::span<const MomentumRange> momentum);
   // Damps and scales the updates since begin_update(). Does nothing if the step had no such call.
   void end_update(std::span<const TensorUpdate> updates, std::uint64_t rounding);
-  // If the distances to the neighbours keep growing, a run that damps stops delaying its rounds. Errors:
-  // diverged if the growth goes on in a free-running one, which cannot wait.
+  // Starts a round with the model, and waits as far as the mode requires. If the distances to the neighbours'
+  // models are being watched and keep growing, late rounds become blocking ones. Errors: diverged if the
+  // growth goes on in a free-running run, which cannot switch.
   Result<> mix_model(double lr);
   // Lets an asynchronous peer that has not exchanged yet reply to its neighbours. Otherwise it does nothing.
   Result<> offer_model();
@@ -80,8 +94,13 @@ class VectorExchange {
   DataPlane& data_;
   WaitLoop& wait_;
   Log* const log_;
-  const bool free_running_, late_, delayed_, looks_ahead_, damps_, watches_;
-  int reductions_ = 0;              // that no step has taken
+  const bool free_running_;
+  const bool late_;                 // see applies_late()
+  const bool delayed_;              // overlap: delayed
+  const bool looks_ahead_;          // it sends the model that the momentum predicts
+  const bool damps_;                // see gossip/update/damping.h
+  const bool watches_;              // it tracks the growth of the distances to the neighbours
+  int reductions_ = 0;              // pending; see count_reduction()
   bool outstanding_ = false;        // a published round has not been applied
   Buffer<float> delayed_gradient_;  // the previous step's gradient; its average once the round has closed
   Buffer<float> swap_block_;

@@ -79,7 +79,7 @@ Result<> Admission::admit_former_members() {
   ProgressTimeout timeout(clock_, options_.exchange.timeouts.stall);
   Result<> status;
   GOSSAMER_TRY(wait_.for_caller([&] {
-    status = peers_.poll(true);
+    status = peers_.poll(/*between_steps=*/true);
     return !status ||
            has_quorum(options_.former_run->members, [this](PeerId peer) { return group_.member(peer); }) ||
            timeout.expired(data_.stats().bytes_sent);
@@ -90,14 +90,17 @@ Result<> Admission::admit_former_members() {
 Result<> Admission::wait_for_admission() {
   Elastic& elastic = *peers_.elastic();
   const TimeoutOptions& timeouts = options_.exchange.timeouts;
-  const Duration limit = options_.former_run ? std::max(timeouts.join, timeouts.rejoin) : timeouts.join;
+  Duration limit = timeouts.join;
+  if (options_.former_run) limit = std::max(limit, timeouts.rejoin);
   ProgressTimeout timeout(clock_, limit);
   const Time began = clock_.now();
   bool is_awaited = false;
   if (in_dry_run() && !peers_.missed_run()) GOSSAMER_TRY(peers_.poll());  // sends the request
   const Result<> status = wait_.for_control([&](Engine& engine) {
-    // The donor may evaluate for any time, but could be blocked forever by a member that waits for this peer.
-    is_awaited |= !group_.receive(kPausedTopic).empty();
+    // The donor replies only between steps, and may be in a long evaluation, so that time does not count. But
+    // if a member has paused until this peer is admitted, it may be blocking the donor, and the wait must
+    // end.
+    if (!group_.receive(kPausedTopic).empty()) is_awaited = true;
     const bool may_be_blocked = is_awaited && clock_.now() - began > timeouts.hang;
     if (elastic.awaits_offer() && !may_be_blocked) timeout.restart();
     return peers_.missed_run() || elastic.member() || elastic.defers_admission() ||
@@ -122,8 +125,10 @@ Result<> Admission::wait_for_admission() {
   return {};
 }
 
-// The members wait for a node whose leader they have admitted. If this session cannot admit it too, as after
-// its last step, it must leave soon. A view takes at most as long as the eviction of a silent member.
+// Asks for admission at the step on which the processes of this node agree. Once the members have admitted
+// the node's leader, they wait for the whole node. If they cannot admit this process too, for example after
+// their last step, it must give up soon. The deadline allows for the eviction of one silent member, which is
+// the longest that a view can take.
 Result<> Admission::apply_with_node() {
   Elastic& elastic = *peers_.elastic();
   GOSSAMER_TRY_ASSIGN(const ViewStart earliest, options_.slice->agree_on_start(elastic.state_step()));

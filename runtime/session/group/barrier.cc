@@ -72,10 +72,14 @@ void Barrier::advance() {
     all = all && reports_[peer].reached > released_;
     largest = std::max(largest, reports_[peer].number);
   }
-  if (all) ++released_, result_ = largest;
+  if (all) {
+    ++released_;
+    result_ = largest;
+  }
   for (PeerId peer = 0; peer < reports_.size(); ++peer) {
     Report& report = reports_[peer];
-    if (report.reached > released_ || !std::exchange(report.waits, false)) continue;
+    if (report.reached > released_ || !report.waits) continue;
+    report.waits = false;
     release(peer);
   }
 }

@@ -1,9 +1,11 @@
-// A fault-tolerant barrier that also computes the maximum of one number per member.
+// A fault-tolerant barrier that also computes the maximum of one number per member. A session uses it at the
+// end of training, where the peers need not be at the same step.
 //
-// Members report to the aggregator, which releases them when all have arrived. If the aggregator changes, all
-// members report again. The class performs no I/O: its owner delivers the messages and the membership.
+// A member calls reach(), and waits until released(). Members report to one of them, the aggregator, which
+// releases them when all have arrived. If the aggregator changes, all members report again.
 //
-// Not thread-safe.
+// The class performs no I/O. Its owner sends take_messages(), passes incoming messages to receive(), and
+// keeps the membership up to date. Not thread-safe.
 #pragma once
 
 #include <cstdint>

@@ -8,10 +8,12 @@
 namespace gossamer {
 namespace {
 
-constexpr std::string_view kStalledCallTopic = "stalled-call", kBlockedTopic = "blocked";
+constexpr std::string_view kStalledCallTopic = "stalled-call";
+constexpr std::string_view kBlockedTopic = "blocked";
 
 // The directions in which a pair of peers transfers data.
-constexpr std::uint64_t kToHigherRank = 1, kToLowerRank = 2;
+constexpr std::uint64_t kToHigherRank = 1;
+constexpr std::uint64_t kToLowerRank = 2;
 
 std::uint64_t direction_of(PeerId from, PeerId to) { return from < to ? kToHigherRank : kToLowerRank; }
 
@@ -20,8 +22,8 @@ std::uint64_t direction_of(PeerId from, PeerId to) { return from < to ? kToHighe
 CallChecker::Scope::Scope(CallChecker& checker, std::string name) : checker_(checker) {
   checker.previous_ = checker.latest_.id;
   std::string label = checker.caller_.empty() ? name : checker.caller_;
-  checker.latest_ = {checker.previous_.next(checker.elastic_ ? checker.position_.collective_step() : 0),
-                     checker.position_, std::move(name), std::move(label)};
+  const std::uint64_t step = checker.elastic_ ? checker.position_.collective_step() : 0;
+  checker.latest_ = {checker.previous_.next(step), checker.position_, std::move(name), std::move(label)};
   checker.active_ = true;
   ++checker.count_;
 }
@@ -42,7 +44,8 @@ void CallChecker::announce(PeerId peer) {
 
 void CallChecker::announce_blocked(PeerId peer, bool before_call) {
   if (lockstep_) return;
-  const CallId passed = before_call && active_ ? previous_ : latest_.id;
+  CallId passed = latest_.id;
+  if (before_call && active_) passed = previous_;
   wire::BlockedOnModel blocked;
   blocked.set_call_step(passed.step);
   blocked.set_call_number(passed.number);
@@ -82,8 +85,9 @@ std::string CallChecker::describe_conflict(const Call& other) const {
 // If any two peers disagree, so do two that are adjacent in rank.
 void CallChecker::record_graph(Round round, std::uint64_t hash) {
   std::map<PeerId, std::uint64_t> values;
-  if (self_ > 0) values[self_ - 1] = hash | 1;
-  if (self_ + 1 < peers_) values[self_ + 1] = hash | 1;
+  const std::uint64_t nonzero_hash = hash | 1;  // zero would mean that there is no value
+  if (self_ > 0) values[self_ - 1] = nonzero_hash;
+  if (self_ + 1 < peers_) values[self_ + 1] = nonzero_hash;
   graphs_.record(round, values);
 }
 
@@ -105,9 +109,16 @@ Result<> CallChecker::check_choices() {
                     conflict->number, conflict->peer));
   const auto conflict = neighbours_.find_conflict();
   if (!conflict) return {};
-  const bool outgoing = (conflict->own ^ conflict->theirs) & direction_of(self_, conflict->peer);
-  const PeerId from = outgoing ? self_ : conflict->peer, to = outgoing ? conflict->peer : self_;
-  const bool sent = (outgoing ? conflict->own : conflict->theirs) & direction_of(from, to);
+  // Describe the transfer from this peer, unless the two disagree only about the opposite one.
+  PeerId from = self_;
+  PeerId to = conflict->peer;
+  std::uint64_t senders_choice = conflict->own;
+  const std::uint64_t disputed = conflict->own ^ conflict->theirs;
+  if ((disputed & direction_of(from, to)) == 0) {
+    std::swap(from, to);
+    senders_choice = conflict->theirs;
+  }
+  const bool sent = (senders_choice & direction_of(from, to)) != 0;
   return fail(
       Errc::invalid_argument,
       fmt::format("in neighbour exchange number {0}, peer {1} {3} peer {2} in send_to, but peer {2} {4} "

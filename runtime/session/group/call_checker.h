@@ -1,13 +1,17 @@
 // Turns mismatched collective calls into errors instead of deadlocks.
 //
-// A peer that stalls in a collective announces the call to the peers that it waits for. A blocked peer that
-// has skipped this call, or is in a different one, then fails. No messages are sent unless a call stalls.
+// Each collective holds a CallChecker::Scope, which names and numbers it. A peer that stalls in one announces
+// the call to the peers that it waits for. Every blocked peer calls check(), which fails if that peer has
+// skipped the announced call, or is in a different one. No messages are sent unless a call stalls.
 //
-// Asynchronous peers may make a call at different steps, because they reply to their neighbours meanwhile.
-// One that has no snapshot yet cannot, so it fails if a neighbour reports that it is blocked.
+// Asynchronous peers may make a call at different steps, because a waiting peer keeps replying to its
+// neighbours with a snapshot of its model. A peer that has no snapshot yet cannot reply, so it fails if a
+// neighbour reports that it is blocked.
 //
 // The graphs of a topology function and the neighbours of send_receive() are chosen without a collective, so
-// they are compared in the background (choice_checker.h).
+// they are compared later, without waiting (choice_checker.h).
+//
+// Only the training thread may use this class.
 #pragma once
 
 #include <map>
@@ -46,7 +50,7 @@ class CallChecker {
 
   // Describes the latest call, such as "barrier()".
   const std::string& name() const { return latest_.name; }
-  // The same for messages, which prefer the name that set_caller() has given.
+  // The name of that call in error messages: the one given to set_caller(), if any.
   const std::string& label() const { return latest_.label; }
   CallId id() const { return latest_.id; }
   std::uint64_t count() const { return count_; }  // of the calls that have begun
@@ -57,11 +61,11 @@ class CallChecker {
   // Tells `peer` that this one has stalled for lack of its reply. `before_call` means that it needs the reply
   // to take part in the call in progress.
   void announce_blocked(PeerId peer, bool before_call);
-  // Call before blocking. See Engine::needs_snapshot().
+  // Call before blocking, with whether this peer has a snapshot to send to its neighbours.
   void set_can_reply(bool can_reply) {
     if (can_reply) could_reply_ = latest_.id;
   }
-  // Call while blocked. Errors: invalid_argument.
+  // Call while blocked. Errors: invalid_argument for a mismatch; corrupt for a malformed message.
   Result<> check();
 
   // Record this peer's choices for check() to compare.
@@ -74,7 +78,8 @@ class CallChecker {
   struct Call {
     CallId id;
     SessionPosition position;
-    std::string name, label;
+    std::string name;
+    std::string label;
   };
 
   std::string describe_conflict(const Call& other) const;
@@ -83,7 +88,8 @@ class CallChecker {
 
   const SessionPosition& position_;
   Messenger& messenger_;
-  bool lockstep_, elastic_;
+  bool lockstep_;
+  bool elastic_;
   CallId previous_;  // the call before latest_
   Call latest_;
   std::uint64_t count_ = 0;
@@ -92,7 +98,8 @@ class CallChecker {
   std::map<PeerId, Call> announced_;
   std::map<PeerId, CallId> blocked_;  // the latest call of each peer at the time when it waited for this one
   CallId could_reply_;                // the latest call in or after which this peer could reply
-  ChoiceChecker graphs_{messenger_, "graphs"}, neighbours_{messenger_, "neighbours"};
+  ChoiceChecker graphs_{messenger_, "graphs"};
+  ChoiceChecker neighbours_{messenger_, "neighbours"};
   PeerId self_ = 0;
   std::size_t peers_ = 0;
   std::uint64_t neighbour_calls_ = 0;

@@ -20,7 +20,9 @@ class ChoiceChecker {
   struct Conflict {
     PeerId peer = 0;
     std::uint64_t number = 0;
-    std::uint64_t own = 0, theirs = 0;  // 0 if that side recorded no value about the other
+    // Each is 0 if that side has recorded no value about the other.
+    std::uint64_t own = 0;
+    std::uint64_t theirs = 0;
   };
 
   // `messenger` and `topic` must outlive this object.
@@ -42,14 +44,17 @@ class ChoiceChecker {
 
  private:
   struct Choice {
-    std::uint64_t number = 0, value = 0;
+    std::uint64_t number = 0;
+    std::uint64_t value = 0;
   };
 
   Messenger& messenger_;
   std::string_view topic_;
   std::uint64_t count_ = 0;
-  std::uint64_t next_ = 0;                             // all lower numbers have been decided
-  std::map<PeerId, std::deque<Choice>> own_, theirs_;  // not matched yet; no list is empty
+  std::uint64_t next_ = 0;  // all lower numbers have been decided
+  // The choices that have not been matched yet. No list is empty.
+  std::map<PeerId, std::deque<Choice>> own_;
+  std::map<PeerId, std::deque<Choice>> theirs_;
   std::map<PeerId, std::vector<Choice>> unsent_;
 };
 

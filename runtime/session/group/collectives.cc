@@ -252,7 +252,10 @@ Result<bool> Collectives::relay(const Transfers::Buffers& buffers, const std::ve
   TreeLinks links = tree_links(participants, chain, static_cast<std::size_t>(self - chain.begin()));
   std::vector<PeerId> neighbours = std::move(links.below);
   std::optional<PeerId> source;
-  if (!links.above.empty()) neighbours.push_back(source.emplace(links.above.front()));
+  if (!links.above.empty()) {
+    source = links.above.front();
+    neighbours.push_back(*source);
+  }
   if (participants.number != view) return !source;
 
   LockedEngine engine = data_.lock();
@@ -377,12 +380,13 @@ Result<> Collectives::average_gradient(VectorView gradient, const GradientFormat
 }
 
 Result<> Collectives::speculate(VectorView gradient) {
+  speculated_ = ring_calls_ + 1;
   return begin_average({.vector = gradient,
                         .mean = gradient,
                         .gradient = GradientFormat(gradient),
                         .in_blocks = true,
                         .speculative = true},
-                       speculated_ = ring_calls_ + 1);
+                       speculated_);
 }
 
 Result<> Collectives::end_speculation() {
@@ -415,7 +419,8 @@ Result<> Collectives::average_in_place(VectorView vector, const std::optional<Gr
 // An elastic run repeats the average among the survivors of a failure.
 Result<> Collectives::run_average(AverageTask task) {
   if (!peers_.is_elastic()) {
-    GOSSAMER_TRY(begin_average(std::move(task), ring_calls_ += 2));
+    ring_calls_ += 2;
+    GOSSAMER_TRY(begin_average(std::move(task), ring_calls_));
     return end_average();
   }
   task.shares_hosts = data_.shares_hosts();
@@ -478,8 +483,10 @@ Result<bool> Collectives::wait_for_average(LockedEngine engine) {
   std::optional<Errc> outcome;
   auto status = wait_.progress(std::move(engine));
   if (status)
-    status =
-        wait_.for_engine([&](Engine& locked) { return (outcome = locked.average_status()).has_value(); });
+    status = wait_.for_engine([&](Engine& locked) {
+      outcome = locked.average_status();
+      return outcome.has_value();
+    });
   if (status) return outcome == Errc::ok;
   // The caller may free its vectors as soon as this call returns.
   data_.lock()->cancel();

@@ -1,9 +1,13 @@
-// Collective operations over all peers, or over the current members of an elastic run.
+// Collective operations over all peers, or over the current members of an elastic run. This is the
+// implementation that a session's components share; programs use Group, which also validates arguments.
 //
 // Each collective on bytes starts with a round trip to a coordinator on the control plane, which checks that
 // all peers are in the same call. Bulk data is then relayed on the data transport without extra memory:
 // along a chain, or a binary tree if there are many receivers. Averages use the engine
 // (gossip/collectives/pipelined_all_reduce.h).
+//
+// Name the call with a CallChecker::Scope first. The methods block, and fail if a required peer is lost. Call
+// them from the training thread, without the engine's lock.
 #pragma once
 
 #include <functional>
@@ -33,10 +37,10 @@ class Collectives {
   // Replaces `gradient` with the mean. Unless `contributes` is set, which only an elastic run may omit, this
   // peer's gradient counts as zero. All peers must pass the same format.
   Result<> average_gradient(VectorView gradient, const GradientFormat& format, bool contributes = true);
-  // The same for an incomplete gradient (PipelinedAllReduce::provide()), with fixed membership. speculate()
-  // does not wait for the other peers, which may not call it at all. Once they agree that all have completed
-  // their vectors, all call end_speculation(), and otherwise they abort the average. REQUIRES:
-  // can_speculate().
+  // The same for a gradient that the backward pass is still computing, with fixed membership. The caller
+  // passes on each finished part with PipelinedAllReduce::provide(). speculate() does not wait for the other
+  // peers, which may not call it at all. If they later agree that all have completed their vectors, all call
+  // end_speculation(). Otherwise they abort the average. REQUIRES: can_speculate().
   Result<> speculate(VectorView gradient);
   Result<> end_speculation();
   // False after speculate() until the next average has ended.
@@ -98,9 +102,11 @@ class Collectives {
   PeerTracker& peers_;
   WaitLoop& wait_;
   const CallChecker& calls_;
-  // The numbers of the latest calls on the data transport. With fixed membership, those that all peers make
-  // are even, and leave the odd ones for speculation.
-  Round ring_calls_ = 0, speculated_ = 0;
+  // The numbers of the latest average that all peers took part in, and of the latest speculative one. They
+  // tag the payloads. With fixed membership the former are even and the latter odd, so that an abandoned
+  // speculation does not shift the numbering.
+  Round ring_calls_ = 0;
+  Round speculated_ = 0;
   CallId send_receive_id_;
 };
 

@@ -4,7 +4,9 @@
 // result back. If it fails, each participant sends its successor the result if it has one, and otherwise its
 // value again. The successor therefore computes a new result only if no survivor has seen the old one.
 //
-// The class performs no I/O: its owner delivers the messages. Not thread-safe.
+// The class performs no I/O. After begin(), its owner repeats these steps until result() is set: pass
+// incoming messages to receive(), call decide() if take_values() returns values, and send take_messages().
+// Values are small byte strings that travel on the control plane. Not thread-safe.
 #pragma once
 
 #include <deque>

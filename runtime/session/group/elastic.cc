@@ -93,9 +93,9 @@ void Elastic::request_state(std::optional<PeerId> suggested) {
   };
   const auto found = std::find_if(peers.begin(), peers.end(), is_candidate);
   if (found == peers.end()) {
-    error_ = Error{Errc::timed_out,
-                   slice_ ? fmt::format("node {} could not send the training state", peers.front())
-                          : "no running peer could send the training state to this peer"};
+    std::string message = "no running peer could send the training state to this peer";
+    if (slice_) message = fmt::format("node {} could not send the training state", peers.front());
+    error_ = Error{Errc::timed_out, std::move(message)};
     return;
   }
   source_ = Source{*found};
@@ -246,13 +246,19 @@ std::uint64_t Elastic::completed_steps() const {
   return std::min(position_.step, synchronization_.step_of(exchanges + 1) - 1);
 }
 
-// Sets the step that this peer promises, and returns the round. While a node is joining, the leading session
-// promises one step more, which the node's other sessions cannot pass before they know of the view.
+// When a view is proposed, each member promises not to pass a certain step and round until it is decided.
+// This sets that step and returns that round. While a node is joining, the session of each node's leader
+// promises one step more, so that the node's other sessions learn of the view before they reach its start.
 Round Elastic::prepare_promise() {
   bool delays = false;
-  for (PeerId peer = 0; slice_ && slice_->leads && peer < peers_; ++peer)
-    delays |= membership_.alive(peer) && !view().has(peer, roster_.peers[peer].incarnation);
-  const std::uint64_t step = completed_steps() + delays;
+  if (slice_ && slice_->leads) {
+    for (PeerId peer = 0; peer < peers_; ++peer) {
+      const bool is_joining = membership_.alive(peer) && !view().has(peer, roster_.peers[peer].incarnation);
+      if (is_joining) delays = true;
+    }
+  }
+  std::uint64_t step = completed_steps();
+  if (delays) ++step;
   membership_.set_step(step);
   if (!delays || engine_.traits().asynchronous) return engine_.next_round();
   const Round skipped = synchronization_.exchanges_in(base_step_);
@@ -297,7 +303,8 @@ void Elastic::advance() {
   membership_.advance(prepare_promise());
   const std::vector<View> views = membership_.take_views();
   if (!views.empty()) {
-    const View before = member_ ? engine_.view() : View{.incarnations = std::vector<Incarnation>(peers_)};
+    View before{.incarnations = std::vector<Incarnation>(peers_)};
+    if (member_) before = engine_.view();
     for (const PeerId peer : changed(before, views.back()))
       if (peer != self_ && views.back().has(peer))
         joining_peers_.push_back({peer, views.back().incarnations[peer]});

@@ -1,17 +1,22 @@
-// Membership changes and state transfer in elastic runs.
+// Membership changes and state transfer in elastic runs, in which peers may fail, leave and join.
 //
-// Forwards control-plane events to the Membership protocol and installs its views (numbered member lists)
-// in the engine. Its owner delivers the control messages.
+// The members agree on a sequence of views, which are numbered member lists (gossip/membership.h). This class
+// feeds that protocol with events, and installs each new view in the engine. It never blocks. Its owner, the
+// PeerTracker, reports events and incoming messages, and then sends take_messages() and checks error().
 //
-// If the algorithm cannot do without the broken links of a view, the member with most of them leaves.
+// A joining peer goes through these steps:
+// 1. It asks one live peer, preferably a neighbour, for the training state.
+// 2. That peer calls serve_state() between two steps, and sends the state over the data transport.
+// 3. The joining peer loads it in load_state(), and asks to become a member.
+// 4. A view admits it. It starts at the first round and step of that view, with a slightly older model.
 //
-// A joining peer requests the training state from its lowest-ranked live neighbour, receives it over the data
-// transport, and then asks to become a member. It starts at the first round and step of the view that admits
-// it, with a slightly older model.
+// If a peer is a node of several processes, each exchanges one slice of the model (SliceOptions). The node
+// then chooses the peer to ask, and decides when to call serve_state() and apply().
 //
-// In a session for a slice of a node, the node names the source, and decides when to send and to apply.
+// A view also lists broken links. If the algorithm cannot route around them, the member with most of them
+// leaves.
 //
-// Requires the engine's lock.
+// All methods require the engine's lock.
 #pragma once
 
 #include <map>
@@ -43,6 +48,8 @@ class Elastic {
           const SessionPosition& position, const Roster& roster, DataPlane& data, Engine& engine,
           ModelState& state, const std::optional<SliceOptions>& slice);
 
+  // Events of the control plane. An incarnation is one of the successive processes that have had a rank. A
+  // peer that leaves on purpose is reported with left() and then died().
   void died(PeerId peer, Incarnation incarnation);
   void left(PeerId peer, Incarnation incarnation) { membership_.left(peer, incarnation); }
   void returned(PeerId peer, Incarnation incarnation);
@@ -55,20 +62,22 @@ class Elastic {
 
   // The peers that have requested the training state, and can receive it now.
   std::vector<PeerId> state_requests() const;
-  // Starts sending the state to those of `peers` that have. Call only between steps.
+  // Starts sending the state to those of `peers` that are in state_requests(). Call only between steps.
   Result<> serve_state(std::span<const PeerId> peers);
-  // Makes them look for another source.
+  // Tells all requesting peers to look for another source.
   void decline_requests();
-  // On a joining peer, loads the state once the transfer is complete. Then applies, unless the caller does.
+  // On a joining peer, loads the state if the transfer is complete. Then asks for admission, unless a node or
+  // a dry run decides when to do so. Errors: corrupt, or those of ModelState::adopt().
   Result<> load_state();
   // Whether a live peer has been asked for the state, and has yet to reach a step boundary.
   bool awaits_offer() const { return source_ && !source_->offered; }
   bool has_state() const { return has_state_; }
   // Whether the state has arrived, but the caller asks for admission only after a dry run.
   bool defers_admission() const { return has_state_ && state_.wants_dry_run(); }
+  // Asks for the state again after a dry run, during which the members have moved on.
   void request_newer_state();
   std::uint64_t state_step() const { return state_.step(); }
-  // Asks for admission. REQUIRES: has_state().
+  // Asks for admission in a view that starts at `earliest` or later. REQUIRES: has_state().
   void apply(ViewStart earliest);
   // The start of the view that has admitted this peer.
   ViewStart admission() const { return admission_; }
@@ -110,7 +119,8 @@ class Elastic {
   struct Source {
     PeerId peer = 0;
     bool offered = false;
-    std::uint64_t step = 0, base_step = 0;
+    std::uint64_t step = 0;
+    std::uint64_t base_step = 0;
     SpillBuffer saved = {};
   };
 
@@ -140,7 +150,8 @@ class Elastic {
   std::map<PeerId, std::uint64_t> admitted_at_;  // View::first_step of each member that joined later
   Transfers::Tag offers_ = 0;                    // numbers the states that this peer sends
   // Used on joining peers only.
-  bool overwrote_model_ = false, has_state_ = false;
+  bool overwrote_model_ = false;
+  bool has_state_ = false;
   ViewStart admission_;
   std::optional<Source> source_;
   PeerId last_asked_ = self_;

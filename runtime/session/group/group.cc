@@ -85,7 +85,8 @@ Result<> Group::barrier() {
   GOSSAMER_TRY(check_collective("barrier()"));
   const CallChecker::Scope call(calls_, "barrier()");
   const Result<> status = collectives_.barrier();
-  return is_isolated(status) ? Result<>() : status;
+  if (is_isolated(status)) return {};
+  return status;
 }
 
 Result<> Group::broadcast(std::span<std::byte> bytes, PeerId root) {
@@ -199,10 +200,11 @@ Result<> Group::check_neighbours(std::string_view list, std::span<const PeerId> 
   std::set<PeerId> seen{rank()};
   for (const PeerId peer : ranks) {
     GOSSAMER_TRY(check_rank(peer));
-    if (!seen.insert(peer).second)
-      return fail(Errc::invalid_argument,
-                  fmt::format("{} contains {}; list only other peers, once each", list,
-                              peer == rank() ? "this peer's own rank" : fmt::format("rank {} twice", peer)));
+    if (seen.insert(peer).second) continue;
+    std::string mistake = fmt::format("rank {} twice", peer);
+    if (peer == rank()) mistake = "this peer's own rank";
+    return fail(Errc::invalid_argument,
+                fmt::format("{} contains {}; list only other peers, once each", list, mistake));
   }
   return {};
 }
@@ -216,7 +218,9 @@ bool Group::is_isolated_by(const Error& error) {
 
 void Group::isolate(const std::string& reason) {
   const auto turn = peers_.exclude_background();
-  if (!isolation_) peers_.withdraw(isolation_.emplace(Error{Errc::evicted, reason}));
+  if (isolation_) return;
+  isolation_ = Error{Errc::evicted, reason};
+  peers_.withdraw(*isolation_);
 }
 
 }  // namespace gossamer

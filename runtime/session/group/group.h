@@ -1,6 +1,18 @@
-// The peers of a run: their ranks, and messages and collectives on bytes between them.
+// The peers of a run: who they are, and messages and collectives on bytes between them. It plays the role of
+// an MPI communicator for everything but the model, such as metrics and the coordination of checkpoints.
 //
-// An ExchangeSession owns its group, and the rules of session.h for errors and threads apply here too.
+//   Group& group = session.group();
+//   auto values = group.all_gather(own_value);  // all peers call it, and it blocks
+//   group.send(0, "topic", bytes);              // does not block
+//   for (auto& [sender, bytes] : group.receive("topic")) ...
+//
+// Ranks run from 0 to size() - 1. With fixed membership, every rank is a member, and the loss of one is an
+// error. In an elastic run, the current members form a numbered view. A peer that the others have removed
+// from the view is evicted, and may join again with a new session. The accessors describe the run as of the
+// last session call that handled events.
+//
+// An ExchangeSession owns its group. Not thread-safe, except as described at serve_in_background(). After an
+// error other than invalid_argument or not_found, the session is unusable.
 #pragma once
 
 #include <cstdint>
@@ -53,8 +65,8 @@ class Group {
   bool member(PeerId peer) const;  // whether the peer is currently a member
   std::vector<PeerId> members() const;
   std::size_t member_count() const;
-  // Tells apart the processes that have had a rank since the rendezvous. A member's successor counts once it
-  // has taken that member's place.
+  // Numbers the successive processes that have had a rank. After a restart, it stays that of the old process
+  // for as long as that one is a member.
   Incarnation incarnation(PeerId peer) const;
   bool alive(PeerId peer) const;  // also true for a peer that is joining
   // The sequence number of the latest view. It increases whenever the membership changes.
@@ -62,8 +74,11 @@ class Group {
   // The peer that aggregates metrics: rank 0, or its successor after a failure. Empty on a joining peer
   // before ExchangeSession::start().
   std::optional<PeerId> aggregator() const;
-  std::string address(PeerId peer) const;  // Roster::Entry::endpoint()
-  FormerRun former_run() const;            // call it before ExchangeSession::abort()
+  // Where the peer's control plane listens.
+  std::string address(PeerId peer) const;
+  // What a new session needs to rejoin this run (SessionOptions::former_run). Call it before
+  // ExchangeSession::abort().
+  FormerRun former_run() const;
 
   // Collectives on host memory of any size, available until ExchangeSession::leave(). All peers must make the
   // same calls in the same order; a mismatch fails with invalid_argument, at the latest after timeouts.stall.
@@ -78,7 +93,8 @@ class Group {
   // Returns every peer's bytes by rank. Sizes may differ. The entries of absent peers are empty.
   Result<std::vector<std::string>> all_gather(std::string_view bytes);
 
-  // The eviction because of which a collective of this session has covered only this peer, if any.
+  // Set once a collective has covered only this peer because it was evicted. Such a call succeeds, so check
+  // this before relying on its result.
   const std::optional<Error>& isolation() const { return isolation_; }
   // Makes a member of an elastic run behave as if it had been evicted, and the others continue without it.
   void isolate(const std::string& reason);
@@ -129,8 +145,9 @@ class Group {
   // The slash separates application topics from the session's own.
   static std::string application_topic(std::string_view topic) { return "/" + std::string(topic); }
 
-  // An evicted peer completes collectives alone. Its next step reports the eviction, because the caller can
-  // replace its state and rejoin there.
+  // Whether a collective has failed only because this peer was evicted during training, which isolation()
+  // then records. The caller completes the collective alone. The next step reports the eviction, because only
+  // there can the program replace its state and rejoin.
   template <class T>
   bool is_isolated(const Result<T>& result) {
     return !result && is_isolated_by(result.error());

@@ -18,8 +18,12 @@ constexpr std::size_t kLinkProbeBytesMax = std::size_t{4} << 20;
 Result<double> time_round_trip(const Clock& clock, Collectives& collectives, std::span<const PeerId> partner,
                                bool leads, std::string_view probe) {
   constexpr int kAttempts = 3;
-  const std::span<const PeerId> target = leads ? partner : partner.first(0),
-                                source = leads ? partner.first(0) : partner;
+  std::span<const PeerId> target;
+  std::span<const PeerId> source;
+  if (leads)
+    target = partner;
+  else
+    source = partner;
   Duration shortest = Duration::max();
   for (int attempt = 0; attempt <= kAttempts; ++attempt) {
     const Time start = clock.now();

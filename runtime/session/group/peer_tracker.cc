@@ -24,6 +24,14 @@ constexpr std::string_view kCrashedTopic = "crashed";  // the sender's program f
 constexpr std::string_view kFailedTopic = "failed";    // the sender failed with another local error
 constexpr std::string_view kAbortedTopic = "aborted";  // the sender was stopped or lost another peer
 
+std::string describe_death(const Death& death) {
+  if (death.pid == 0)
+    return fmt::format("peer {} is gone: {} (incarnation {}, whose start was not reported)", death.rank,
+                       name(death.cause), death.incarnation);
+  return fmt::format("peer {} on {} (pid {}) is gone: {}, silent for {:.1f} s", death.rank, death.host,
+                     death.pid, name(death.cause), seconds(death.silent));
+}
+
 std::string_view failure_topic(Errc code) {
   switch (code) {
     case Errc::internal: return kCrashedTopic;
@@ -72,8 +80,12 @@ void PeerTracker::start_elastic(ModelState& state) {
                         .ended = std::vector<Incarnation>(size()),
                         .rounds_shared = !data_.traits().asynchronous,
                         .member = !roster_.started};
-  for (const Roster::Entry& peer : roster_.peers)
-    (peer.alive ? setup.alive : setup.ended)[peer.rank] = peer.incarnation;
+  for (const Roster::Entry& peer : roster_.peers) {
+    if (peer.alive)
+      setup.alive[peer.rank] = peer.incarnation;
+    else
+      setup.ended[peer.rank] = peer.incarnation;
+  }
   for (PeerId peer = 0; peer < size() && !roster_.started; ++peer)
     if (initial_[peer] == 0) setup.absent.push_back(peer);
   elastic_ = std::make_unique<Elastic>(std::move(setup), options_.exchange.synchronization, position_,
@@ -91,12 +103,18 @@ void PeerTracker::start_elastic(ModelState& state) {
   update_known();
 }
 
+// By rank, with 0 for those that are not members.
+const std::vector<Incarnation>& PeerTracker::member_incarnations() const {
+  if (elastic_) return elastic_->view().incarnations;
+  return initial_;
+}
+
 void PeerTracker::update_known() {
   known_.peers.resize(size());
   for (PeerId rank = 0; rank < size(); ++rank) {
     const Roster::Entry& peer = roster_.peers[rank];
     Incarnation admitted = 0;
-    if (is_member(rank)) admitted = elastic_ ? elastic_->view().incarnations[rank] : initial_[rank];
+    if (is_member(rank)) admitted = member_incarnations()[rank];
     known_.peers[rank] = {peer.host, peer.incarnation, admitted, is_alive(rank)};
   }
   known_.view = view();
@@ -104,7 +122,9 @@ void PeerTracker::update_known() {
 }
 
 void PeerTracker::start_background() {
-  if (!(elastic_ || (!handlers_.empty() && size() > 1)) || world_.control->wake_fd() < 0) return;
+  const bool has_work = elastic_ || (!handlers_.empty() && size() > 1);
+  const bool is_simulated = world_.control->wake_fd() < 0;
+  if (!has_work || is_simulated) return;
   stop_fd_ = eventfd(0, EFD_CLOEXEC);
   GOSSAMER_CHECK(stop_fd_ >= 0, "cannot create an eventfd; raise the open file limit");
   background_ = start_background_thread([this] { run_background(); });
@@ -119,15 +139,17 @@ void PeerTracker::stop_background() {
 
 // The handler calls this too, so it must not read background_, which changes while that thread runs.
 std::unique_lock<std::recursive_mutex> PeerTracker::exclude_background() const {
-  return stop_fd_ >= 0 ? std::unique_lock(turn_) : std::unique_lock<std::recursive_mutex>();
+  if (stop_fd_ < 0) return {};  // there is no background thread
+  return std::unique_lock(turn_);
 }
 
 void PeerTracker::run_background() {
   constexpr int kIntervalMs = 50;  // departures and outages signal no descriptor
   // With fixed membership, the caller normally handles each message soon, so none wakes this thread.
-  for (bool listens = elastic_ != nullptr;;) {
-    std::array<pollfd, 2> descriptors{
-        {{stop_fd_, POLLIN, 0}, {listens ? world_.control->wake_fd() : -1, POLLIN, 0}}};
+  bool listens = elastic_ != nullptr;
+  for (;;) {
+    const int wake_fd = listens ? world_.control->wake_fd() : -1;
+    std::array<pollfd, 2> descriptors{{{stop_fd_, POLLIN, 0}, {wake_fd, POLLIN, 0}}};
     ::poll(descriptors.data(), descriptors.size(), kIntervalMs);
     if (descriptors[0].revents != 0) return;
     const std::lock_guard turn(turn_);
@@ -155,7 +177,9 @@ void PeerTracker::pass_replies_to_watchdog() {
 void PeerTracker::poll_in_background() {
   is_ahead_ = true;
   LockedEngine engine = data_.lock();
-  const Result<> status = catch_out_of_memory([&] { return handle_events(*engine, true, false, true); });
+  const Result<> status = catch_out_of_memory([&] {
+    return handle_events(*engine, /*has_events=*/true, /*between_steps=*/false, /*in_background=*/true);
+  });
   if (!status) background_error_ = status.error();
   messenger_.flush();
   // An overlapped round may have waited for the new view. The driver keeps any error for the caller.
@@ -243,8 +267,13 @@ Result<> PeerTracker::poll(bool between_steps) {
   if (!has_events && !elastic_ && messenger_.flushed() && barrier_.released() && !barrier_.has_messages())
     return check_interrupted();
   LockedEngine engine = data_.lock();
-  Result<> status = background_error_ ? Result<>(Failure(*std::exchange(background_error_, std::nullopt)))
-                                      : handle_events(*engine, has_events, between_steps);
+  Result<> status;
+  if (background_error_) {
+    status = Failure(std::move(*background_error_));
+    background_error_.reset();
+  } else {
+    status = handle_events(*engine, has_events, between_steps);
+  }
   // Aborts may be left over from a call that failed, and views from the start.
   if (has_events || was_ahead || !events_.empty() || known_.view != view()) update_known();
   messenger_.flush();
@@ -261,7 +290,8 @@ Result<> PeerTracker::handle_events(Engine& engine, bool has_events, bool betwee
     const std::vector<Death> deaths = world_.control->deaths();
     // Once a peer has left after the final barrier, a death that is reported with it does not matter.
     if (position_.stage == SessionStage::leaving && world_.control->run_ended())
-      for (const PeerId peer : world_.control->departed()) shutting_down_ |= is_alive(peer);
+      for (const PeerId peer : world_.control->departed())
+        if (is_alive(peer)) shutting_down_ = true;
     for (const Death& death : deaths) GOSSAMER_TRY(handle_death(engine, death));
     for (const Roster::Entry& peer : world_.control->rejoined()) handle_restart(engine, peer);
     departed = world_.control->departed();
@@ -295,11 +325,7 @@ Result<> PeerTracker::handle_death(Engine& engine, const Death& death) {
     presence_[death.rank] = Presence::failed;
     return {};
   }
-  std::string text = death.pid == 0
-                         ? fmt::format("peer {} is gone: {} (incarnation {}, whose start was not reported)",
-                                       death.rank, name(death.cause), death.incarnation)
-                         : fmt::format("peer {} on {} (pid {}) is gone: {}, silent for {:.1f} s", death.rank,
-                                       death.host, death.pid, name(death.cause), seconds(death.silent));
+  std::string text = describe_death(death);
   if (is_required(death.rank)) {
     failure_reported_ = true;
     if (is_elastic()) text += "; it had not finished broadcasting the initial model";
@@ -332,8 +358,8 @@ void PeerTracker::handle_restart(Engine& engine, const Roster::Entry& peer) {
 void PeerTracker::set_greeting(const std::string& topic, std::string bytes) {
   if (std::exchange(greetings_[topic], bytes) == bytes || bytes.empty()) return;
   for (const Roster::Entry& peer : roster_.peers) {
-    const bool admitted = elastic_ ? elastic_->view().has(peer.rank, peer.incarnation)
-                                   : initial_[peer.rank] == peer.incarnation;
+    bool admitted = initial_[peer.rank] == peer.incarnation;
+    if (elastic_) admitted = elastic_->view().has(peer.rank, peer.incarnation);
     if (peer.rank != rank() && is_alive(peer.rank) && !admitted) messenger_.send(peer.rank, topic, bytes);
   }
 }
@@ -379,7 +405,8 @@ Result<> PeerTracker::handle_aborts(Engine& engine) {
       // An error on most peers is a bug, and the rest would train a model that lacks most of the data.
       if (topic == kCrashedTopic && is_member(peer) && position_.stage <= SessionStage::finishing) {
         crashed_.insert(peer);
-        const auto others = std::ranges::count(presence_, Presence::alive) - is_alive(peer);
+        auto others = std::ranges::count(presence_, Presence::alive);
+        if (is_alive(peer)) --others;
         if (std::cmp_greater(crashed_.size(), others)) {
           failure_reported_ = true;
           return fail(Errc::aborted,
@@ -398,7 +425,7 @@ Result<> PeerTracker::handle_departure(Engine& engine, PeerId peer) {
   if (!is_alive(peer)) return {};
   // The other peer may have been released from the final barrier before this one. If it has aborted instead,
   // the barrier must stop waiting for it.
-  shutting_down_ |= position_.stage == SessionStage::leaving && world_.control->run_ended();
+  if (position_.stage == SessionStage::leaving && world_.control->run_ended()) shutting_down_ = true;
   if (shutting_down_ || !is_elastic()) {
     presence_[peer] = Presence::left;
     data_.transport().stop_reconnecting(peer, roster_.peers[peer].incarnation);
@@ -419,9 +446,9 @@ Result<> PeerTracker::handle_outages() {
         {Event::Kind::reconnected, peer, fmt::format("restored the control connection to peer {}", peer)});
   for (const Outage& outage : data_.transport().take_outages()) {
     if (are_separated(roster_.peers[rank()], roster_.peers[outage.peer])) continue;  // the views know that
-    const std::string details =
-        fmt::format("the data connection to peer {} after {:.2f} s{}", outage.peer, seconds(outage.duration),
-                    outage.cause.empty() ? "" : " (" + outage.cause + ")");
+    std::string details =
+        fmt::format("the data connection to peer {} after {:.2f} s", outage.peer, seconds(outage.duration));
+    if (!outage.cause.empty()) details += " (" + outage.cause + ")";
     if (outage.restored) events_.push_back({Event::Kind::reconnected, outage.peer, "restored " + details});
     if (!is_alive(outage.peer) || roster_.peers[outage.peer].incarnation != outage.incarnation) continue;
     if (elastic_) elastic_->set_reachable(outage.peer, outage.incarnation, outage.restored);
@@ -481,8 +508,7 @@ Result<> PeerTracker::advance_elastic(bool between_steps) {
 }
 
 Result<> PeerTracker::advance_barrier() {
-  if (position_.has_started())
-    barrier_.set_members(aggregator_, elastic_ ? elastic_->view().incarnations : initial_);
+  if (position_.has_started()) barrier_.set_members(aggregator_, member_incarnations());
   for (const std::string_view topic : {Barrier::kReached, Barrier::kReleased})
     for (const auto& [peer, bytes] : messenger_.take(topic))
       GOSSAMER_TRY(barrier_.receive(peer, topic, bytes));

@@ -1,9 +1,15 @@
-// Tracks which peers are alive and are members, and turns control-plane events into errors, views and
-// observer events.
+// Tracks which peers are alive and which are members. It is the session's event handler for the control
+// plane.
 //
-// While the caller of an elastic run computes, a background thread handles the events, so that membership
-// changes do not wait for the end of a step. The two threads take turns: every session call holds
-// exclude_background(). Observer events, errors and known() reach the caller only in its own poll().
+// After rendezvous(), the session calls poll() in every step and while it waits. poll() fetches messages and
+// reports of failures, and advances the protocols that this class owns: Elastic, Barrier and
+// ControlAllReduce. With fixed membership, a lost peer becomes an error. In an elastic run it leads to a new
+// view, which is a numbered list of the members, and to an event for the SessionObserver.
+//
+// Threads. While the training thread of an elastic run computes, a background thread handles the events, so
+// that membership changes do not wait for the end of a step. The two take turns: every session call holds
+// exclude_background(), which must be acquired before the engine's lock. What the background thread finds,
+// including errors, reaches known() and the observer only in the training thread's next poll().
 //
 // With fixed membership, that thread only fetches messages for the handlers of Group::serve_in_background().
 #pragma once
@@ -71,15 +77,20 @@ class PeerTracker {
     return is_ahead_ && known_.peers[peer].incarnation != roster_.peers[peer].incarnation;
   }
 
+  // The accessors from here on include what the background thread has seen, unlike known().
   const Roster& roster() const { return roster_; }
   PeerId rank() const { return roster_.self; }
   std::size_t size() const { return roster_.peers.size(); }
   bool is_elastic() const { return options_.exchange.membership.mode == MembershipMode::elastic; }
   bool is_member(PeerId peer) const {
-    return elastic_ ? elastic_->view().has(peer) : peer < size() && initial_[peer] != 0;
+    if (elastic_) return elastic_->view().has(peer);
+    return peer < size() && initial_[peer] != 0;
   }
   // The peer that provides the initial model: rank 0, unless another one has formed the run again.
-  PeerId root() const { return options_.former_run && !roster_.started ? rank() : 0; }
+  PeerId root() const {
+    const bool forms_run_again = options_.former_run && !roster_.started;
+    return forms_run_again ? rank() : 0;
+  }
   FormerRun former_run() const;
   // The members that take part in a collective at the current step. A joining peer does so from the end of
   // its first step on, and is its own only participant until then.
@@ -116,6 +127,7 @@ class PeerTracker {
   enum class Presence : std::uint8_t { alive, failed, aborted, left };
 
   bool is_required(PeerId peer) const;
+  const std::vector<Incarnation>& member_incarnations() const;
   Result<> check_interrupted() const;
   void update_known();
   void run_background();
@@ -158,7 +170,8 @@ class PeerTracker {
 
   Known known_;  // only the caller's thread uses it
   mutable std::recursive_mutex turn_;
-  bool publishing_ = false, is_ahead_ = false;
+  bool publishing_ = false;
+  bool is_ahead_ = false;
   std::optional<Error> background_error_;        // returned by the next poll()
   std::vector<std::function<void()>> handlers_;  // of the background thread
   int stop_fd_ = -1;

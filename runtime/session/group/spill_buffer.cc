@@ -34,9 +34,10 @@ FileDescriptor open_unnamed_file() {
 }  // namespace
 
 SpillBuffer::SpillBuffer(std::size_t size) {
+  FileDescriptor file;
+  if (size > kUnspilledSizeMax) file = open_unnamed_file();
   // The space is reserved, because writing to a mapping on a full disk would raise SIGBUS.
-  if (const FileDescriptor file = size > kUnspilledSizeMax ? open_unnamed_file() : FileDescriptor();
-      file && ::fallocate(file.number(), 0, 0, static_cast<off_t>(size)) == 0) {
+  if (file && ::fallocate(file.number(), 0, 0, static_cast<off_t>(size)) == 0) {
     *this = SpillBuffer(file, size);
     return;
   }
@@ -57,8 +58,9 @@ void SpillBuffer::release(std::span<const std::byte> range) const {
   const auto address = [](const std::byte* data) { return reinterpret_cast<std::uintptr_t>(data); };
   const std::size_t offset = address(range.data()) - address(bytes_.data());
   if (!mapped_ || offset >= bytes_.size()) return;
-  const std::size_t block = offset / kFaultBlockSize;
-  const std::size_t begin = (block - (block > 0)) * kFaultBlockSize;  // the mapping may not start a block
+  std::size_t first_block = offset / kFaultBlockSize;
+  if (first_block > 0) --first_block;  // the mapping need not be aligned to the kernel's blocks
+  const std::size_t begin = first_block * kFaultBlockSize;
   const std::size_t end = std::min(offset + range.size() + kFaultBlockSize, bytes_.size());
   ::madvise(bytes_.data() + begin, end - begin, MADV_DONTNEED);
 }

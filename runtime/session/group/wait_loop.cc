@@ -17,7 +17,10 @@ Result<> WaitLoop::progress(LockedEngine engine) {
 
 Result<bool> WaitLoop::for_quiet(Time deadline) {
   bool quiet = false;
-  const auto is_quiet = [&](Engine& engine) { return quiet = engine.open_rounds() == 0 && engine.drained(); };
+  const auto is_quiet = [&](Engine& engine) {
+    quiet = engine.open_rounds() == 0 && engine.drained();
+    return quiet;
+  };
   GOSSAMER_TRY(wait(Source::control, is_quiet, {}, deadline));
   return quiet;
 }
@@ -39,24 +42,32 @@ Result<> WaitLoop::wait(Source source, const EngineCondition& done, const Condit
   const auto turn = peers_.exclude_background();
   const Duration stall = options_.exchange.timeouts.stall;
   const Time start = clock_.now();
-  // Its slices occupy receive buffers until the caller adds the rest, which it cannot do while it waits.
+  // Such an average occupies receive buffers until the caller completes it, which it cannot do while it
+  // waits.
   abort_incomplete_average();
   bool has_answered = options_.observer == nullptr;
-  for (Time next_report = start + stall;;) {
+  Time next_report = start + stall;
+  for (;;) {
     if ((done_unlocked && done_unlocked()) || (deadline && clock_.now() >= *deadline)) break;
     LockedEngine engine = data_.lock();
     calls_.set_can_reply(!engine->needs_snapshot());
     if (done && done(*engine)) break;
     waiting_since_ = start;
-    // Requests that an earlier poll has fetched would not end the wait, and their senders may be its cause.
-    if (!std::exchange(has_answered, true)) {
+    // Let the observer answer pending requests before the first sleep. They have already been fetched, so
+    // they would not wake this thread, and their senders may be the peers that it waits for.
+    if (!has_answered) {
+      has_answered = true;
       engine.unlock();
       GOSSAMER_TRY(options_.observer->waiting());
       continue;
     }
     Result<> status;
-    if (!peers_.is_ahead())  // events that the background thread has taken would not end the wait
-      status = source != Source::control && !engine->held() ? engine.wait() : engine.pause(deadline);
+    if (!peers_.is_ahead()) {  // events that the background thread has taken would not wake this one
+      if (source == Source::control || engine->held())
+        status = engine.pause(deadline);
+      else
+        status = engine.wait();
+    }
     engine.unlock();
     if (!status) return Failure(peers_.diagnose(std::move(status).error()));
     GOSSAMER_TRY(peers_.poll());

@@ -1,5 +1,12 @@
-// The one place where a session blocks. While waiting it drives the engine, handles membership events, calls
-// the observer and reports stalls.
+// The one place where a session blocks.
+//
+// A peer that simply slept could deadlock the run, because others may need its replies. While it waits, this
+// loop therefore drives the engine, handles membership events, checks for mismatched collectives, and calls
+// the SessionObserver. After timeouts.stall it reports a stall, but keeps waiting.
+//
+// Every for_*() method returns early with an error if a required peer is lost, this peer is evicted or
+// interrupted, or the peers' calls do not match. Call them from the training thread, without the engine's
+// lock.
 #pragma once
 
 #include <functional>
@@ -55,7 +62,8 @@ class WaitLoop {
 
   // Drives the engine without blocking so that queued payloads are sent. Releases the lock.
   Result<> progress(LockedEngine engine);
-  // Aborts a speculative average whose vector is incomplete. Every wait begins with this.
+  // Aborts the average of a gradient that the backward pass has not completed (Collectives::speculate()).
+  // Every wait begins with this.
   void abort_incomplete_average();
 
   void stop_reporting_stalls() { reports_stalls_ = false; }

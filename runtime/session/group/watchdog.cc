@@ -69,7 +69,8 @@ void Watchdog::stop() {
 // Counts intervals instead of reading the clock, so that a suspended process is not taken for a hung one.
 void Watchdog::run() {
   const Duration interval = timeout_ / kChecksPerTimeout;
-  Duration idle{}, extension{};
+  Duration idle{};
+  Duration extension{};
   std::unique_lock lock(mutex_);
   while (!stop_requested_.wait_for(lock, interval, [this] { return stopped_; })) {
     const Duration previous = extension;

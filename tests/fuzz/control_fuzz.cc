@@ -2,6 +2,7 @@
 //
 // Input: one byte that selects frames, an address, an invitation, a record, a clock reading, a status report
 // or a summary, followed by the data. Accepted messages must survive a round trip.
+// The selector 's' stands for the messages of a session.
 #include <sys/socket.h>
 #include <unistd.h>
 
@@ -16,6 +17,9 @@
 #include "runtime/control/net/port_multiplexer.h"
 #include "runtime/control/rendezvous/invitation.h"
 #include "runtime/monitoring/metrics/messages.h"
+#include "runtime/session/data_plane/handshake.h"
+#include "runtime/session/exchange/exact_step_status.h"
+#include "runtime/session/group/failure_report.h"
 
 using namespace gossamer;
 
@@ -38,6 +42,42 @@ struct Owner final : control::ControlLink::Handler {
   void on_idle(control::ControlLink&) override {}
   bool over = false;
 };
+
+// Passes the bytes to each parser of the session that works without peers.
+void session_message(const std::string& bytes) {
+  constexpr std::size_t kPeers = 2;
+  const auto check_summary = [](const std::string& summary) {
+    const auto status = parse_exact_step_summary(summary, kPeers);
+    if (!status) return;
+    require(status->source < kPeers);
+    for (const std::uint64_t bound : status->format.bf16_bounds()) require(bound <= status->gradient_size);
+  };
+  check_summary(bytes);
+  const auto no_difference = [](const ReplicaCheck::Digests&) { return std::string(); };
+  if (const auto summary = summarize_exact_step({{0, bytes}, {1, bytes}}, no_difference))
+    check_summary(*summary);
+
+  // Whatever a peer accepts, the other one must accept its reply.
+  for (const std::string_view topic : {Barrier::kReached, Barrier::kReleased}) {
+    Barrier aggregator(0, kPeers);
+    aggregator.set_members(0, {1, 1});
+    aggregator.reach(1);
+    if (!aggregator.receive(1, topic, bytes)) continue;
+    for (const Barrier::Message& reply : aggregator.take_messages())
+      require(Barrier(1, kPeers).receive(0, reply.topic, reply.bytes).has_value());
+  }
+  ControlAllReduce coordinator(0, [](PeerId, Incarnation) { return true; });
+  coordinator.begin({0, 1}, {1, 1}, "");
+  if (coordinator.receive(1, bytes)) {
+    if (const auto values = coordinator.take_values()) coordinator.decide(values->at(1));
+    for (const auto& [to, reply] : coordinator.take_messages())
+      require(ControlAllReduce(to, {}).receive(0, reply).has_value());
+  }
+
+  if (const auto handshake = parse_session_handshake({.transport_address = bytes}))
+    require(!handshake->backend.empty());
+  require(decode_failure_report(bytes).find('\x1b') == std::string::npos);
+}
 
 void frames(const std::string& bytes) {
   int ends[2];
@@ -70,6 +110,10 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
   if (size < 1 || size > 64'000) return 0;
   // A separate copy, so that AddressSanitizer detects a read past its end.
   const std::string bytes(reinterpret_cast<const char*>(data) + 1, size - 1);
+  if (data[0] == 's') {
+    session_message(bytes);
+    return 0;
+  }
   if (data[0] == 'i') {
     const auto invitation = parse_invitation(bytes);
     if (!invitation) return 0;

@@ -43,7 +43,8 @@ class GradientFormat {
 
  private:
   struct Run {
-    std::uint64_t begin = 0, end = 0;
+    std::uint64_t begin = 0;
+    std::uint64_t end = 0;
     friend bool operator==(const Run&, const Run&) = default;
   };
 

@@ -8,7 +8,8 @@
 
 #include <algorithm>
 
-#include "base/serial.h"
+#include "base/message.h"
+#include "runtime/checkpoint/checkpoint.pb.h"
 #include "runtime/checkpoint/identity.h"
 
 namespace gossamer {
@@ -35,6 +36,15 @@ bool is_ready(const Future& future, Duration timeout = {}) {
 
 }  // namespace
 
+Result<CheckpointStatus> share_outcome(const LocalGroup& node, const CheckpointStatus& own) {
+  wire::CommitOutcome message;
+  message.set_error(own.error);
+  GOSSAMER_TRY_ASSIGN(const std::string bytes, node.from_leader(message.SerializeAsString()));
+  const auto outcome = parse_message<wire::CommitOutcome>(bytes);
+  if (!outcome) return fail(Errc::corrupt, "local rank 0 sent a malformed checkpoint message");
+  return CheckpointStatus{own.step, outcome->error()};
+}
+
 void CheckpointCommitter::Report::merge(const Report& other) {
   manifest.files.insert(manifest.files.end(), other.manifest.files.begin(), other.manifest.files.end());
   manifest.replaces.insert(other.manifest.replaces.begin(), other.manifest.replaces.end());
@@ -42,18 +52,18 @@ void CheckpointCommitter::Report::merge(const Report& other) {
 }
 
 std::string CheckpointCommitter::Report::pack() const {
-  Writer writer;
-  writer.text(error);
-  writer.text(to_json(manifest));
-  return writer.string();
+  wire::CommitReport message;
+  message.set_manifest_json(to_json(manifest));
+  message.set_error(error);
+  return message.SerializeAsString();
 }
 
 Result<CheckpointCommitter::Report> CheckpointCommitter::Report::unpack(std::string_view bytes) {
-  Reader reader(bytes);
-  std::string error = reader.text();
-  auto manifest = parse_manifest(reader.text());
+  const auto message = parse_message<wire::CommitReport>(bytes);
+  if (!message) return fail(Errc::corrupt, "received a malformed checkpoint message");
+  auto manifest = parse_manifest(message->manifest_json());
   if (!manifest) return fail("received a malformed checkpoint message", manifest.error());
-  return Report{std::move(*manifest), std::move(error)};
+  return Report{std::move(*manifest), message->error()};
 }
 
 void CheckpointCommitter::submit(Job job, std::unique_ptr<StateFileWriter> file) {
@@ -65,8 +75,11 @@ void CheckpointCommitter::submit(Job job, std::unique_ptr<StateFileWriter> file)
     const auto entry = file->finish();
     // The future keeps this function alive, and a removed file occupies its space until it is closed.
     file.reset();
-    if (entry) report.manifest.files = {*entry};
-    Result<> status = entry ? Result<>() : Failure(entry.error());
+    Result<> status;
+    if (entry)
+      report.manifest.files = {*entry};
+    else
+      status = Failure(entry.error());
     // Commit without the training thread, which may be about to lose its session.
     if (status && manifest.independent_since) status = write_manifest(root, report.manifest);
     if (!status) report.error = fmt::format("peer {}: {}", rank, status.error().message);
@@ -87,9 +100,9 @@ void CheckpointCommitter::give_up() {
   const bool leads = job_->leader == peers_.rank();
   const std::vector<PeerId> missing = leads ? missing_writers() : std::vector{job_->leader};
   if (committing_.valid() || missing.empty()) return;
-  const bool several = missing.size() > 1;
-  const std::string error = fmt::format("peer{} {} {} not confirmed it in time", several ? "s" : "",
-                                        fmt::join(missing, ", "), several ? "have" : "has");
+  std::string error = fmt::format("peer {} has not confirmed it in time", missing.front());
+  if (missing.size() > 1)
+    error = fmt::format("peers {} have not confirmed it in time", fmt::join(missing, ", "));
   if (leads) return commit({job_->manifest, error});
   warn_of_failure(error);
   job_.reset();
@@ -105,18 +118,20 @@ std::optional<CheckpointFile> CheckpointCommitter::flushed_file(const std::strin
                                                                 std::uint64_t step) const {
   if (root != last_root_ || step != status_.step || !status_.error.empty()) return std::nullopt;
   const Report& report = last_flush_.get();
-  return report.error.empty() ? std::optional(report.manifest.files.front()) : std::nullopt;
+  if (!report.error.empty()) return std::nullopt;
+  return report.manifest.files.front();
 }
 
 // Sends the files of all local processes to the leader, once all are flushed.
 Result<> CheckpointCommitter::report_files() {
   if (!job_ || !flushing_.valid()) return {};
-  GOSSAMER_TRY_ASSIGN(const auto reports,
-                      group_.all_gather(is_ready(flushing_) ? flushing_.get().pack() : ""));
+  std::string own;  // empty while this process is still flushing
+  if (is_ready(flushing_)) own = flushing_.get().pack();
+  GOSSAMER_TRY_ASSIGN(const auto reports, node_.all_gather(own));
   if (std::ranges::any_of(reports, &std::string::empty)) return {};
   flushing_ = {};
   if (job_->leader != peers_.rank()) undecided_ = job_;
-  if (!group_.is_leader()) {
+  if (!node_.is_leader()) {
     job_.reset();
     return {};
   }
@@ -142,6 +157,7 @@ Result<> CheckpointCommitter::handle_messages() {
   return {};
 }
 
+// Acts on the leader's decision, once this peer has both received it and reported its own files.
 void CheckpointCommitter::apply_outcome() {
   if (!outcome_ || !undecided_ || outcome_->manifest.sequence != undecided_->manifest.sequence) return;
   Report outcome = *std::exchange(outcome_, {});
@@ -181,6 +197,7 @@ void CheckpointCommitter::commit(Report outcome) {
   });
 }
 
+// Publishes the outcome, and removes the files that are no longer needed in the background.
 void CheckpointCommitter::complete(Report outcome) {
   status_.error = outcome.error;
   if (on_complete_) on_complete_(status_);
@@ -189,17 +206,18 @@ void CheckpointCommitter::complete(Report outcome) {
     if (outcome.error.empty()) {
       // Without a local manifest, the new files would look uncommitted, so nothing may be removed.
       if (!job.manifest.independent_since && !write_manifest(job.root, outcome.manifest)) return;
-      prune_checkpoints(
-          job.root, job.keep, job.manifest.step,
-          job.manifest.independent_since ? std::optional(rank) : std::nullopt,
-          {.step = undecided, .unless_of = job.asynchronous ? std::optional(rank) : std::nullopt});
+      std::optional<PeerId> independent_peer;
+      if (job.manifest.independent_since) independent_peer = rank;
+      PendingFiles pending{.step = undecided};
+      if (job.asynchronous) pending.unless_of = rank;
+      prune_checkpoints(job.root, job.keep, job.manifest.step, independent_peer, pending);
     }
     if (job.manifest.step != undecided) remove_uncommitted_files(job.root, job.manifest.step, rank);
   });
 }
 
 Result<> CheckpointCommitter::poll() {
-  if (group_.size == 1) GOSSAMER_TRY(report_files());
+  if (node_.size == 1) GOSSAMER_TRY(report_files());
   GOSSAMER_TRY(handle_messages());
   if (job_ && job_->leader == peers_.rank() && !committing_.valid()) commit_if_complete();
   if (is_ready(committing_)) {
@@ -231,8 +249,7 @@ Result<CheckpointStatus> CheckpointCommitter::wait(const std::function<bool()>& 
     return !status || !busy() || (expired && expired());
   }));
   GOSSAMER_TRY(status);
-  GOSSAMER_TRY_ASSIGN(const std::string error, group_.from_leader(status_.error));
-  status_.error = error;
+  GOSSAMER_TRY_ASSIGN(status_, share_outcome(node_, status_));
   return status_;
 }
 

@@ -4,17 +4,43 @@
 
 #include <algorithm>
 
+#include "base/message.h"
 #include "gossip/algorithms.h"
 #include "kernels/buffer.h"
+#include "runtime/checkpoint/checkpoint.pb.h"
 #include "runtime/checkpoint/identity.h"
 #include "runtime/checkpoint/order.h"
 
 namespace gossamer {
 namespace {
 
-constexpr std::string_view kSafepointTopic = "census", kProcessTopic = "process-file";
-constexpr std::uint8_t kSave = PeerStatus::kSave, kStop = PeerStatus::kStop;
-constexpr std::uint8_t kAlone = 4;  // tells the processes of a node that the checkpoint lacks a peer
+constexpr std::string_view kSafepointTopic = "safepoint";
+constexpr std::string_view kProcessTopic = "process-file";
+constexpr std::uint8_t kSave = PeerStatus::kSave;
+constexpr std::uint8_t kStop = PeerStatus::kStop;
+
+// Returns the messages of all processes of the node, by local rank.
+template <class Message>
+Result<std::vector<Message>> gather_in_node(const LocalGroup& node, const Message& own) {
+  GOSSAMER_TRY_ASSIGN(const auto gathered, node.all_gather(own.SerializeAsString()));
+  std::vector<Message> messages;
+  for (const std::string& bytes : gathered) {
+    std::optional<Message> message = parse_message<Message>(bytes);
+    if (!message) return fail(Errc::corrupt, "a process of this node sent a malformed checkpoint message");
+    messages.push_back(std::move(*message));
+  }
+  return messages;
+}
+
+// Returns local rank 0's `number` in all processes of the node.
+Result<std::optional<std::uint64_t>> number_from_leader(const LocalGroup& node,
+                                                        std::optional<std::uint64_t> number) {
+  wire::CheckpointNumber own;
+  if (number) own.set_value(*number);
+  GOSSAMER_TRY_ASSIGN(const auto all, gather_in_node(node, own));
+  if (!all.front().has_value()) return std::nullopt;
+  return std::optional<std::uint64_t>(all.front().value());
+}
 
 // Peers that save because of the same event may be a few steps apart. Their models can still be averaged.
 std::uint64_t oldest_similar_step(std::uint64_t step) {
@@ -25,9 +51,9 @@ std::uint64_t oldest_similar_step(std::uint64_t step) {
 }  // namespace
 
 CheckpointCoordinator::CheckpointCoordinator(const RunConfig& config, ExchangeSession& session,
-                                             const LocalGroup& group, const Clock& clock, Log& log)
+                                             const LocalGroup& node, const Clock& clock, Log& log)
     : session_(session),
-      group_(group),
+      node_(node),
       clock_(clock),
       log_(log),
       elastic_(config.membership.mode == MembershipMode::elastic),
@@ -38,30 +64,31 @@ CheckpointCoordinator::CheckpointCoordinator(const RunConfig& config, ExchangeSe
       stop_timeout_(config.timeouts.stop),
       heartbeat_(config.timeouts.heartbeat),
       min_peers_(config.membership.min_peers),
-      committer_(session.group(), group, log),
+      committer_(session.group(), node, log),
       safepoints_(session.group().rank(), session.group().size(), stall_) {}
 
 CheckpointCoordinator::~CheckpointCoordinator() {
-  if (!answers_) return;
-  const auto turn = session_.group().exclude_background();
-  *answers_ = false;
+  if (!is_alive_) return;
+  const auto lock = session_.group().exclude_background();
+  *is_alive_ = false;
 }
 
 void CheckpointCoordinator::answer_in_background(const std::atomic<bool>& stop) {
-  answers_ = std::make_shared<bool>(true);
-  session_.group().serve_in_background([this, &stop, answers = answers_] {
-    if (!*answers) return;
-    safepoints_.own().stalled =
-        false;  // a wait for other peers excludes this thread, so the last one is over
+  is_alive_ = std::make_shared<bool>(true);
+  session_.group().serve_in_background([this, &stop, is_alive = is_alive_] {
+    if (!*is_alive) return;
+    // This handler cannot run while the training thread waits for other peers, so any stall is over.
+    safepoints_.own().stalled = false;
+    // A script that never asks for checkpoints has no step boundaries at which the peers could stop.
     const bool has_boundaries = safepoints_.own().next_boundary > 0;
     if (stop && has_boundaries && !elastic_) request(kSave | kStop);
-    safepoint_status_ = catch_out_of_memory([this] { return poll_safepoints(); });
+    message_status_ = catch_out_of_memory([this] { return poll_safepoints(); });
   });
 }
 
 Result<> CheckpointCoordinator::poll_safepoints() {
   Group& peers = session_.group();
-  GOSSAMER_TRY(safepoint_status_);
+  GOSSAMER_TRY(message_status_);
   safepoints_.tick(clock_.now());
   for (const auto& [peer, bytes] : peers.receive(kSafepointTopic))
     GOSSAMER_TRY(safepoints_.receive(peer, bytes));
@@ -71,32 +98,34 @@ Result<> CheckpointCoordinator::poll_safepoints() {
   return {};
 }
 
+// Blocks at `place` until the peers release this one. Returns at once if nobody needs it to wait.
 Result<BoundaryDecision> CheckpointCoordinator::wait_at(PeerStatus::Place place) {
-  const auto turn = session_.group().exclude_background();
+  const auto lock = session_.group().exclude_background();
   safepoints_.own().place = place;
   safepoints_.own().asynchronous = uses_cuts();
   safepoints_.own().collectives = session_.group().collectives_begun();
   std::optional<BoundaryDecision> decision;
   const auto may_leave = [&] {
-    safepoint_status_ = poll_safepoints();
+    message_status_ = poll_safepoints();
     if (!decision) decision = safepoints_.try_leave();
-    return !safepoint_status_ || decision;
+    return !message_status_ || decision;
   };
   while (!may_leave()) {
     const std::optional<Time> deadline = safepoints_.deadline();
     GOSSAMER_TRY(
         session_.group().wait([&] { return may_leave() || safepoints_.deadline() != deadline; }, deadline));
   }
-  return safepoint_status_.map([&] { return *decision; });
+  GOSSAMER_TRY(message_status_);
+  return *decision;
 }
 
 void CheckpointCoordinator::advance_to(std::uint64_t step) {
-  const auto turn = session_.group().exclude_background();
+  const auto lock = session_.group().exclude_background();
   safepoints_.own().earliest_end = std::max(safepoints_.own().earliest_end, step);
 }
 
 Result<bool> CheckpointCoordinator::all_loops_end_at(std::uint64_t step) {
-  const auto turn = session_.group().exclude_background();
+  const auto lock = session_.group().exclude_background();
   safepoints_.own().earliest_end = step;
   return wait_at(PeerStatus::Place::loop_ended).map([](const BoundaryDecision& end) { return end.common; });
 }
@@ -106,41 +135,47 @@ Result<bool> CheckpointCoordinator::all_evaluate() {
 }
 
 Result<> CheckpointCoordinator::retire() {
-  const auto turn = session_.group().exclude_background();
+  const auto lock = session_.group().exclude_background();
   safepoints_.own().retired = true;
   return poll_safepoints();
 }
 
 Result<> CheckpointCoordinator::start(std::uint64_t step) {
-  first_step_ = highest_step_ = saved_step_ = step;
-  interval_start_ = saved_at_ = clock_.now();
+  first_step_ = step;
+  highest_step_ = step;
+  saved_step_ = step;
+  saved_at_ = clock_.now();
+  interval_start_ = saved_at_;
   return {};
 }
 
 Result<> CheckpointCoordinator::finish() {
-  const auto turn = session_.group().exclude_background();
+  const auto lock = session_.group().exclude_background();
   safepoints_.own().place = PeerStatus::Place::finished;
-  const bool is_news = elastic_ ? !simulated_ : schedule_.every_steps > 0 && !has_absentee();
-  if (asynchronous_ && is_news) safepoints_.announce(0);
+  // Asynchronous peers may train on for long. Elastic ones list in their manifests who is still training.
+  // Fixed ones each follow the step schedule on their own from the moment that the first has finished.
+  const bool changes_manifests = elastic_ && !simulated_;
+  const bool changes_schedule = !elastic_ && schedule_.every_steps > 0 && !any_peer_finished();
+  if (asynchronous_ && (changes_manifests || changes_schedule)) safepoints_.announce(0);
   return poll_safepoints();
 }
 
-bool CheckpointCoordinator::has_absentee() {
-  const auto turn = session_.group().exclude_background();
+bool CheckpointCoordinator::any_peer_finished() {
+  const auto lock = session_.group().exclude_background();
   return std::ranges::any_of(
       safepoints_.heard(), [](const auto& peer) { return peer.second.place == PeerStatus::Place::finished; });
 }
 
 PeerStatus CheckpointCoordinator::heard_from(PeerId peer) {
-  const auto turn = session_.group().exclude_background();
+  const auto lock = session_.group().exclude_background();
   return safepoints_.heard()[peer];
 }
 
-// A peer that has exited may come back.
+// A rank that has exited may rejoin, and must not inherit the announcements of its previous process.
 void CheckpointCoordinator::forget_former_members() {
-  const auto turn = session_.group().exclude_background();
+  const auto lock = session_.group().exclude_background();
   for (const auto& [peer, bytes] : session_.group().receive(kSafepointTopic))
-    if (safepoint_status_) safepoint_status_ = safepoints_.receive(peer, bytes);
+    if (message_status_) message_status_ = safepoints_.receive(peer, bytes);
   std::erase_if(safepoints_.heard(),
                 [this](const auto& peer) { return !session_.group().member(peer.first); });
 }
@@ -148,15 +183,19 @@ void CheckpointCoordinator::forget_former_members() {
 void CheckpointCoordinator::request_stop() {
   if (std::exchange(stop_requested_, true)) return;
   stop_requested_at_ = clock_.now();
-  if (!elastic_ && group_.is_leader()) request(kSave | kStop);
+  if (!elastic_ && node_.is_leader()) request(kSave | kStop);
 }
 
 void CheckpointCoordinator::request(std::uint8_t reasons) {
-  const auto turn = session_.group().exclude_background();
-  if ((reasons & kStop) == 0 || !std::exchange(safepoint_has_stop_, true)) safepoints_.own().wants |= reasons;
+  const auto lock = session_.group().exclude_background();
+  if ((reasons & kStop) != 0) {
+    if (safepoint_has_stop_) return;  // both threads may report the same stop
+    safepoint_has_stop_ = true;
+  }
+  safepoints_.own().wants |= reasons;
 }
 
-// The other half of the timeout is left for saving.
+// The peers get half of timeouts.stop to agree on a stop. The other half is left for saving alone.
 bool CheckpointCoordinator::is_stop_overdue() const {
   return !elastic_ && stop_requested_ && !writing_ && !stopping_ &&
          clock_.now() - stop_requested_at_ >= stop_timeout_ / 2;
@@ -165,12 +204,14 @@ bool CheckpointCoordinator::is_stop_overdue() const {
 Result<> CheckpointCoordinator::check_stop_deadline() const {
   if (elastic_ || !stop_requested_) return {};
   // An asynchronous peer does not rely on the others even after they have arrived at the checkpoint.
-  const bool saves_together =
-      asynchronous_ && (writing_ || (stopping_ && committer_.unconfirmed() && !committer_.flushing()));
-  const bool waited = session_.stats().waiting >= stop_timeout_ / 2;
-  const auto turn = session_.group().exclude_background();
-  const bool blocked = saves_together ? waited : is_stop_overdue() && (waited || safepoints_.postponed());
-  return blocked ? stop_alone() : Result<>();
+  const bool awaits_commit = stopping_ && committer_.unconfirmed() && !committer_.flushing();
+  const bool saves_together = asynchronous_ && (writing_ || awaits_commit);
+  const bool waited_too_long = session_.stats().waiting >= stop_timeout_ / 2;
+  if (saves_together && waited_too_long) return stop_alone();
+
+  const auto lock = session_.group().exclude_background();
+  if (is_stop_overdue() && (waited_too_long || safepoints_.postponed())) return stop_alone();
+  return {};
 }
 
 Result<> CheckpointCoordinator::stop_alone() const {
@@ -183,12 +224,13 @@ Result<> CheckpointCoordinator::stop_alone() const {
 
 Result<> CheckpointCoordinator::poll() {
   GOSSAMER_TRY(committer_.poll());
-  const auto turn = session_.group().exclude_background();
+  const auto lock = session_.group().exclude_background();
   PeerStatus& own = safepoints_.own();
-  // The aggregator keeps the time for the peers that are still training.
+  // An aggregator that has finished still runs the checkpoint timer for the peers that are training.
   if (!elastic_ && own.place == PeerStatus::Place::finished && own.next_boundary > 0 && take_interval())
     request(kSave);
-  own.stalled = session_.stats().waiting > (elastic_ ? std::max(stall_, heartbeat_) : stall_);
+  const Duration stall = elastic_ ? std::max(stall_, heartbeat_) : stall_;
+  own.stalled = session_.stats().waiting > stall;
   own.collectives = session_.group().collectives_begun();
   GOSSAMER_TRY(poll_safepoints());
   // Peers that stop together all send a request, and one checkpoint serves them all.
@@ -200,19 +242,20 @@ Result<> CheckpointCoordinator::poll() {
 }
 
 void CheckpointCoordinator::set_saving(bool saving) {
-  const auto turn = session_.group().exclude_background();
+  const auto lock = session_.group().exclude_background();
   if (!elastic_ || asynchronous_ || safepoints_.own().place == PeerStatus::Place::finished) return;
   safepoints_.own().place = saving ? PeerStatus::Place::saving : PeerStatus::Place::training;
   slow_save_at_ = clock_.now() + heartbeat_;
 }
 
-// A peer that blocks in its save gets as much time as a frozen one. It stays if most members are as slow.
+// Leaves an elastic run if this peer's save has taken longer than timeouts.heartbeat, after which a frozen
+// peer would be evicted too, and at least half of the members are waiting. If most are as slow, it stays.
 void CheckpointCoordinator::withdraw_if_blocking() {
   if (slow_save_at_ && clock_.now() < *slow_save_at_) return;
   if (std::exchange(slow_save_at_, std::nullopt)) safepoints_.announce(0);
   std::size_t waiting = 0;
-  for (const auto& [peer, standing] : safepoints_.heard())
-    if (session_.group().member(peer) && standing.stalled && standing.place == PeerStatus::Place::training)
+  for (const auto& [peer, other] : safepoints_.heard())
+    if (session_.group().member(peer) && other.stalled && other.place == PeerStatus::Place::training)
       ++waiting;
   const std::size_t count = session_.group().member_count();
   if (2 * waiting >= count && count > min_peers_)
@@ -221,7 +264,8 @@ void CheckpointCoordinator::withdraw_if_blocking() {
         "timeouts.heartbeat");
 }
 
-// A member that had not completed this peer's last step would complete it without this peer's contribution.
+// Keeps a stopping peer in an elastic run until the others have completed its last step. They would
+// otherwise complete that step without its contribution.
 Result<> CheckpointCoordinator::wait_for_release() {
   if (asynchronous_) return {};
   const Time deadline = clock_.now() + std::min(stall_, stop_timeout_ / 2);
@@ -233,7 +277,8 @@ Result<> CheckpointCoordinator::wait_for_release() {
   };
   const Result<> status = session_.group().wait(
       [&] { return std::ranges::all_of(session_.group().members(), is_done); }, deadline);
-  return !status && status.error().code == Errc::evicted ? Result<>() : status;
+  if (!status && status.error().code == Errc::evicted) return {};  // it was about to leave anyway
+  return status;
 }
 
 // A process may be admitted long before its script names the directory, and cannot save until then.
@@ -246,17 +291,34 @@ MemberList CheckpointCoordinator::list_members(std::uint64_t attempt) const {
   return list;
 }
 
+// Returns whether another process has reported that it has written its process file.
+bool CheckpointCoordinator::receive_process_files() {
+  const std::size_t known = on_disk_.size();
+  for (const auto& [peer, bytes] : session_.group().receive(kProcessTopic)) {
+    const auto message = parse_message<wire::ProcessFile>(bytes);
+    if (message && !message->name().empty()) {
+      on_disk_.insert(message->name());
+    } else {
+      const auto lock = session_.group().exclude_background();
+      message_status_ = fail(Errc::corrupt, fmt::format("peer {} sent a malformed process name", peer));
+    }
+  }
+  return on_disk_.size() > known;
+}
+
 void CheckpointCoordinator::record_members(const std::string& root, std::uint64_t attempt) {
   Group& group = session_.group();
   if (member_list_root_.empty()) {
     if (!group.member(group.rank())) return;
     for (const PeerId peer : group.members()) on_disk_.insert(process_name(group, peer));
-    if (session_.group().joining())
-      (void)group.send(kAllPeers, kProcessTopic, process_name(group, group.rank())).has_value();
+    if (group.joining()) {
+      wire::ProcessFile message;
+      message.set_name(process_name(group, group.rank()));
+      (void)group.send(kAllPeers, kProcessTopic, message.SerializeAsString()).has_value();
+    }
   }
-  bool has_news = root != member_list_root_ || group.view() != member_list_.view;
-  for (auto& [peer, name] : group.receive(kProcessTopic)) has_news |= on_disk_.insert(std::move(name)).second;
-  if (!has_news) return;
+  const bool has_new_process = receive_process_files();
+  if (!has_new_process && root == member_list_root_ && group.view() == member_list_.view) return;
   forget_former_members();
   member_list_root_ = root;
   member_list_ = list_members(attempt);
@@ -293,10 +355,11 @@ void CheckpointCoordinator::write_members() {
 }
 
 Result<CheckpointStatus> CheckpointCoordinator::wait() {
-  if (group_.elastic) return wait_within_node();
+  if (node_.elastic) return wait_within_node();
   if (elastic_ && stopping_) return wait_alone();
   auto result = committer_.wait();
-  return result || result.error().code != Errc::evicted ? result : wait_alone();  // the next step handles it
+  if (!result && result.error().code == Errc::evicted) return wait_alone();  // the next step rejoins
+  return result;
 }
 
 // An elastic peer commits without the others.
@@ -308,14 +371,12 @@ Result<CheckpointStatus> CheckpointCoordinator::wait_alone() {
   return status();
 }
 
-// It does not use the session, which may have failed in only some of the processes.
+// For an elastic node. Avoids the session, which may have failed in only some of the processes.
 Result<CheckpointStatus> CheckpointCoordinator::wait_within_node() {
   committer_.join_threads();
   GOSSAMER_TRY(committer_.poll_group());
-  GOSSAMER_TRY_ASSIGN(CheckpointStatus result, wait_alone());
-  GOSSAMER_TRY_ASSIGN(const std::string error, group_.from_leader(result.error));
-  result.error = error;
-  return result;
+  GOSSAMER_TRY_ASSIGN(const CheckpointStatus own, wait_alone());
+  return share_outcome(node_, own);
 }
 
 void CheckpointCoordinator::drain(Duration timeout) {
@@ -351,11 +412,14 @@ bool CheckpointCoordinator::take_interval() {
   return true;
 }
 
-// The step of an asynchronous job may skip a multiple of the interval, or repeat it.
+// Whether the step schedule calls for a checkpoint. Returns true at most once for each step.
 bool CheckpointCoordinator::ends_step_interval(std::uint64_t step) {
   const std::uint64_t every = schedule_.every_steps;
   const std::uint64_t before = std::exchange(highest_step_, std::max(highest_step_, step));
-  return every > 0 && step > before && (uses_cuts() ? step / every > before / every : step % every == 0);
+  if (every == 0 || step <= before) return false;
+  // The step of an asynchronous job may jump over a multiple of the interval.
+  if (uses_cuts()) return step / every > before / every;
+  return step % every == 0;
 }
 
 Result<bool> CheckpointCoordinator::should_checkpoint(std::uint64_t step) {
@@ -369,22 +433,31 @@ Result<bool> CheckpointCoordinator::agree_to_stop(bool requested) {
   if (requested) request_stop();
   GOSSAMER_TRY_ASSIGN(const bool due, decide_fixed(0));
   // If a peer has finished, the framework cannot save, and the others are about to finish too.
-  if (std::exchange(alone_, false)) return stop_agreed_ = false;
+  if (alone_) {
+    alone_ = false;
+    stop_agreed_ = false;
+    return false;
+  }
   return due;
 }
 
-// A peer that waits in a collective of the script, as after its loop, can put off a common checkpoint for
-// hours.
+// Whether an asynchronous peer should save alone. Another peer that waits in a collective of the script, for
+// example after its loop, can delay a common checkpoint for hours. Common checkpoints get a grace period;
+// once this peer has saved alone, it follows the regular schedule.
 bool CheckpointCoordinator::is_save_overdue(std::uint64_t step) const {
   const Duration elapsed = clock_.now() - saved_at_;
-  if (schedule_.every_steps > 0)
-    return step >= saved_step_ + schedule_.every_steps &&
-           (saved_alone_ || elapsed >= CheckpointOptions().every);
-  return schedule_.every > Duration::zero() &&
-         elapsed >= schedule_.every + (saved_alone_ ? Duration() : std::max(schedule_.every, stall_));
+  if (schedule_.every_steps > 0) {
+    if (step < saved_step_ + schedule_.every_steps) return false;
+    const Duration default_interval = CheckpointOptions().every;
+    return saved_alone_ || elapsed >= default_interval;
+  }
+  if (schedule_.every <= Duration::zero()) return false;
+  if (saved_alone_) return elapsed >= schedule_.every;
+  const Duration grace_period = std::max(schedule_.every, stall_);
+  return elapsed >= schedule_.every + grace_period;
 }
 
-// A peer can also freeze after the gathering, and before it has confirmed the checkpoint.
+// Abandons a commit that blocks the next checkpoint, because a peer has frozen before confirming its file.
 void CheckpointCoordinator::give_up_if_unconfirmed(std::uint64_t step) {
   if (!committer_.unconfirmed()) return;
   // The disks of the others may be as slow as this one, so their time counts from the end of its flush.
@@ -392,25 +465,34 @@ void CheckpointCoordinator::give_up_if_unconfirmed(std::uint64_t step) {
   if (committer_.flushing() || !is_save_overdue(step)) return;
   // A peer that was frozen itself needs time to read its messages. Peer 0 goes first, because only it knows
   // who is missing.
-  if (!give_up_at_) give_up_at_ = clock_.now() + (session_.group().rank() == 0 ? stall_ : 2 * stall_);
+  const Duration grace_period = session_.group().rank() == 0 ? stall_ : 2 * stall_;
+  if (!give_up_at_) give_up_at_ = clock_.now() + grace_period;
   if (clock_.now() >= *give_up_at_) committer_.give_up();
 }
 
 // Returns the reasons for a checkpoint at this boundary of a fixed run, if any.
-Result<BoundaryDecision> CheckpointCoordinator::gather(std::uint64_t step) {
-  // Asynchronous peers reach a step at different times, so the aggregator's count applies while it can.
-  const bool by_step = ends_step_interval(step);
-  if (take_interval() || (by_step && (!asynchronous_ || (!has_absentee() && is_idle_aggregator()))))
+Result<BoundaryDecision> CheckpointCoordinator::negotiate(std::uint64_t step) {
+  const bool due_by_step = ends_step_interval(step);
+  if (take_interval()) {
     request(kSave);
+  } else if (due_by_step) {
+    // Asynchronous peers reach a step at different times, so only the aggregator's step counts.
+    if (!asynchronous_ || (!any_peer_finished() && is_idle_aggregator())) request(kSave);
+  }
   if (!uses_cuts()) return wait_at(PeerStatus::Place::at_boundary);
 
   give_up_if_unconfirmed(step);
-  const auto turn = session_.group().exclude_background();
+  const auto lock = session_.group().exclude_background();
   GOSSAMER_TRY_ASSIGN(BoundaryDecision decision, wait_at(PeerStatus::Place::at_boundary));
   cut_timeout_ = safepoints_.timeout();
-  // Nothing blocks this peer while the others are in a collective that it will not reach in time.
+  // The others may be in a collective that this peer will not reach in time. It is not blocked then, so
+  // check_stop_deadline() would never be called.
   if (decision.reasons == 0 && is_stop_overdue()) GOSSAMER_TRY(stop_alone());
-  if (has_absentee() ? by_step : !committer_.busy() && is_save_overdue(step)) decision.reasons |= kSave;
+  if (any_peer_finished()) {  // no further cut is possible
+    if (due_by_step) decision.reasons |= kSave;
+  } else if (!committer_.busy() && is_save_overdue(step)) {
+    decision.reasons |= kSave;
+  }
   // Saving alone would first wait for the peers that have yet to confirm the last checkpoint.
   if (decision.reasons == kSave && !decision.common && committer_.unconfirmed()) decision.reasons = 0;
   return decision;
@@ -418,42 +500,45 @@ Result<BoundaryDecision> CheckpointCoordinator::gather(std::uint64_t step) {
 
 Result<bool> CheckpointCoordinator::decide_fixed(std::uint64_t step) {
   // Local rank 0 contributes the decision, and the other processes their stop requests.
-  std::uint8_t flags = stop_requested_ ? kStop : 0;
-  if (group_.is_leader()) {
-    GOSSAMER_TRY_ASSIGN(const BoundaryDecision decision, gather(step));
-    flags = decision.reasons;
-    if (flags != 0 && !decision.common) flags |= kAlone;
+  wire::CheckpointDecision own;
+  if (node_.is_leader()) {
+    GOSSAMER_TRY_ASSIGN(const BoundaryDecision negotiated, negotiate(step));
+    own.set_save((negotiated.reasons & kSave) != 0);
+    own.set_stop((negotiated.reasons & kStop) != 0);
+    own.set_alone(negotiated.reasons != 0 && !negotiated.common);
+  } else {
+    own.set_stop(stop_requested_);
   }
-  GOSSAMER_TRY_ASSIGN(const auto all, group_.all_gather(std::string(1, static_cast<char>(flags))));
+  GOSSAMER_TRY_ASSIGN(const auto all, gather_in_node(node_, own));
   for (std::size_t rank = 1; rank < all.size(); ++rank)
-    if (all[rank][0] & kStop) request_stop();
-  stop_agreed_ |= (all[0][0] & kStop) != 0;
-  alone_ = (all[0][0] & kAlone) != 0;
-  needs_cut_ = uses_cuts() && all[0][0] == kSave;
-  return stop_agreed_ || (all[0][0] & kSave) != 0;
+    if (all[rank].stop()) request_stop();
+
+  const wire::CheckpointDecision& decision = all.front();
+  if (decision.stop()) stop_agreed_ = true;
+  alone_ = decision.alone();
+  needs_cut_ = uses_cuts() && decision.save() && !decision.stop() && !decision.alone();
+  return stop_agreed_ || decision.save();
 }
 
 Result<bool> CheckpointCoordinator::decide_elastic(std::uint64_t step) {
   {
-    const auto turn = session_.group().exclude_background();
+    const auto lock = session_.group().exclude_background();
     safepoints_.own().next_boundary = step;
     safepoints_.own().asynchronous = asynchronous_;
-    if (stop_requested_ || (group_.is_leader() && take_interval())) {
+    if (stop_requested_ || (node_.is_leader() && take_interval())) {
       requested_at_ = step;
       safepoints_.announce(stop_requested_ ? kStop : kSave);
     }
     GOSSAMER_TRY(poll_safepoints());
   }
   // Requests reach the processes of a node at different times, so local rank 0 decides.
-  GOSSAMER_TRY_ASSIGN(const std::string request,
-                      group_.from_leader(requested_at_ ? std::to_string(*requested_at_) : ""));
-  requested_at_.reset();
-  if (!request.empty()) requested_at_ = std::stoull(request);
+  GOSSAMER_TRY_ASSIGN(requested_at_, number_from_leader(node_, requested_at_));
   return ends_step_interval(step) || requested_at_;
 }
 
-// The peers take the largest proposal before any of them continues. A peer that looked at the disk later,
-// after a freeze, would rank the checkpoint above those that the others have saved in the meantime.
+// Returns a sequence number above all that this peer knows. The peers agree on the largest one before any of
+// them continues. If a peer chose it later, after a freeze, this checkpoint would count as newer than those
+// that the others have saved in the meantime.
 std::uint64_t CheckpointCoordinator::propose_sequence(const std::string& root) const {
   return std::max(next_sequence(list_checkpoints(root).manifests, {}), sequence_ + 1);
 }
@@ -461,15 +546,23 @@ std::uint64_t CheckpointCoordinator::propose_sequence(const std::string& root) c
 // Returns the step of a common checkpoint, and sets its sequence.
 Result<std::uint64_t> CheckpointCoordinator::agree_on_checkpoint(const std::string& root,
                                                                  std::uint64_t step) {
-  const auto steps = session_.group().all_gather(fmt::format("{} {}", step, propose_sequence(root)));
-  if (!steps && steps.error().code == Errc::invalid_argument)
-    return fail("cannot save a checkpoint", steps.error());
-  GOSSAMER_TRY(steps);
+  wire::CheckpointProposal own;
+  own.set_step(step);
+  own.set_sequence(propose_sequence(root));
+  const auto proposals = session_.group().all_gather(own.SerializeAsString());
+  if (!proposals && proposals.error().code == Errc::invalid_argument)
+    return fail("cannot save a checkpoint", proposals.error());
+  GOSSAMER_TRY(proposals);
   std::uint64_t largest = step;
-  for (PeerId peer = 0; peer < steps->size(); ++peer) {
-    char* rest = nullptr;
-    const std::uint64_t other = std::strtoull((*steps)[peer].c_str(), &rest, 10);
-    sequence_ = std::max<std::uint64_t>(sequence_, std::strtoull(rest, nullptr, 10));
+  for (PeerId peer = 0; peer < proposals->size(); ++peer) {
+    const auto proposal = parse_message<wire::CheckpointProposal>((*proposals)[peer]);
+    if (!proposal || proposal->sequence() == 0)
+      return fail(Errc::invalid_argument,
+                  fmt::format("peer {} is in another collective call while this peer saves a checkpoint; all "
+                              "peers must save at the same step",
+                              peer));
+    const std::uint64_t other = proposal->step();
+    sequence_ = std::max<std::uint64_t>(sequence_, proposal->sequence());
     if (other != step && !asynchronous_)
       return fail(Errc::invalid_argument, fmt::format("peer {} is saving a checkpoint at step {}, but this "
                                                       "peer at step {}; all peers must save at the same step",
@@ -479,38 +572,41 @@ Result<std::uint64_t> CheckpointCoordinator::agree_on_checkpoint(const std::stri
   return largest;
 }
 
-// Waits at a place of a cut with all processes of this peer. Returns the largest proposal, unless the cut
-// fails.
-Result<std::optional<std::uint64_t>> CheckpointCoordinator::pass(PeerStatus::Place place, bool ready,
-                                                                 std::uint64_t proposal) {
-  GOSSAMER_TRY_ASSIGN(const auto votes, group_.all_gather(ready ? "" : "late"));
+// Waits until all peers have completed the phase `place` of a cut, and returns their largest proposal.
+// Returns no value if the attempt fails, as it does unless all processes of this node are `ready`.
+Result<std::optional<std::uint64_t>> CheckpointCoordinator::complete_phase(PeerStatus::Place place,
+                                                                           bool ready,
+                                                                           std::uint64_t proposal) {
+  wire::CutVote vote;
+  vote.set_ready(ready);
+  GOSSAMER_TRY_ASSIGN(const auto votes, gather_in_node(node_, vote));
   std::optional<std::uint64_t> largest;
-  if (group_.is_leader()) {
-    const auto turn = session_.group().exclude_background();
+  if (node_.is_leader()) {
+    const auto lock = session_.group().exclude_background();
     safepoints_.own().proposal = proposal;
-    if (!std::ranges::all_of(votes, &std::string::empty)) safepoints_.withdraw();
+    if (!std::ranges::all_of(votes, &wire::CutVote::ready)) safepoints_.withdraw();
     GOSSAMER_TRY_ASSIGN(const BoundaryDecision decision, wait_at(place));
     if (decision.common) largest = decision.value;
   }
-  GOSSAMER_TRY_ASSIGN(const std::string text, group_.from_leader(largest ? std::to_string(*largest) : ""));
-  if (text.empty()) return std::nullopt;
-  return std::optional<std::uint64_t>(std::stoull(text));
+  return number_from_leader(node_, largest);
 }
 
 // Once all peers have settled, no exchange is in flight. No peer may start another one before the
 // others have captured their state.
 Result<bool> CheckpointCoordinator::try_cut(const std::string& root, std::uint64_t step, const Cut& cut) {
   needs_cut_ = false;
-  GOSSAMER_TRY_ASSIGN(const std::string timeout, group_.from_leader(std::to_string(cut_timeout_.count())));
-  const Time deadline = clock_.now() + Duration(std::stoll(timeout));
+  GOSSAMER_TRY_ASSIGN(const auto timeout_ns, number_from_leader(node_, cut_timeout_.count()));
+  if (!timeout_ns) return fail(Errc::corrupt, "local rank 0 did not send the timeout of a checkpoint");
+  const Time deadline = clock_.now() + Duration(*timeout_ns);
   // The previous checkpoint must be over on all peers before any of them reports a file of this one.
   GOSSAMER_TRY(committer_.wait([&] { return clock_.now() >= deadline; }));
   GOSSAMER_TRY_ASSIGN(const bool settled, cut.settle(deadline));
   GOSSAMER_TRY_ASSIGN(const auto largest,
-                      pass(PeerStatus::Place::settled, settled && !committer_.busy(), step));
+                      complete_phase(PeerStatus::Place::settled, settled && !committer_.busy(), step));
   if (!largest) return false;
   GOSSAMER_TRY(cut.capture());
-  GOSSAMER_TRY_ASSIGN(const auto sequence, pass(PeerStatus::Place::captured, true, propose_sequence(root)));
+  GOSSAMER_TRY_ASSIGN(const auto sequence,
+                      complete_phase(PeerStatus::Place::captured, true, propose_sequence(root)));
   if (!sequence) return false;
   cut_step_ = largest;
   sequence_ = *sequence;
@@ -521,10 +617,11 @@ Result<> CheckpointCoordinator::save(const std::string& root, std::uint32_t keep
                                      const WriteState& write) {
   // The processes of an elastic node wait for each other here, so that all withdraw if one of them blocks.
   set_saving(true);
-  const Result<> submitted = group_.agree(submit(root, keep, std::move(manifest), write));
+  const Result<> submitted = node_.agree(submit(root, keep, std::move(manifest), write));
   set_saving(false);
   GOSSAMER_TRY(submitted);
-  interval_start_ = saved_at_ = clock_.now();
+  saved_at_ = clock_.now();
+  interval_start_ = saved_at_;
   stopping_ = elastic_ ? stop_requested_ : stop_agreed_;
   alone_ = alone_ && stopping_;
   if (stopping_ && elastic_) return wait_for_release();
@@ -532,6 +629,7 @@ Result<> CheckpointCoordinator::save(const std::string& root, std::uint32_t keep
   return {};
 }
 
+// Chooses who commits the checkpoint, writes this process's file, and passes it to the committer.
 Result<> CheckpointCoordinator::submit(const std::string& root, std::uint32_t keep, Manifest manifest,
                                        const WriteState& write) {
   const std::optional<std::uint64_t> cut_step = std::exchange(cut_step_, std::nullopt);
@@ -559,11 +657,14 @@ Result<> CheckpointCoordinator::submit(const std::string& root, std::uint32_t ke
   } else {
     job.leader = session_.group().rank();
     job.writers = {job.leader};
-    job.manifest.independent_since = requested_at_ ? oldest_similar_step(std::min(step, *requested_at_))
-                                                   : std::max<std::uint64_t>(step, 1) - 1;
+    // Requests reach the peers at different steps, whereas the step schedule is the same for all.
+    if (requested_at_)
+      job.manifest.independent_since = oldest_similar_step(std::min(step, *requested_at_));
+    else
+      job.manifest.independent_since = std::max<std::uint64_t>(step, 1) - 1;
     requested_at_.reset();
   }
-  auto file = std::make_unique<StateFileWriter>(root, step, session_.group().rank(), group_.rank);
+  auto file = std::make_unique<StateFileWriter>(root, step, session_.group().rank(), node_.rank);
   writing_ = true;
   GOSSAMER_TRY(write(*file));
   writing_ = false;
@@ -596,7 +697,7 @@ bool CheckpointCoordinator::save_emergency(const std::string& root, std::uint32_
       manifest.files = {*flushed};
       return write_manifest(root, manifest);
     }
-    StateFileWriter file(root, manifest.step, session_.group().rank(), group_.rank);
+    StateFileWriter file(root, manifest.step, session_.group().rank(), node_.rank);
     GOSSAMER_TRY(write(file));
     GOSSAMER_TRY_ASSIGN(manifest.files.emplace_back(), file.finish());
     return write_manifest(root, manifest);

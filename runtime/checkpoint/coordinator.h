@@ -1,15 +1,31 @@
-// Decides with the other peers when to save a checkpoint and when to stop.
+// Decides with the other peers when to save a checkpoint and when to stop, and then saves it.
 //
-// With fixed membership, all peers save after the same step; asynchronous peers save at their own steps,
-// while no exchange is in flight, and try again later if one of them does not respond. Once a peer has
-// finished or failed, the others save on their own, without the algorithm state. So do asynchronous peers
-// whose common checkpoint is overdue, whether they have failed to gather or to commit it.
+// Each process has one CheckpointCoordinator for each session. It applies the checkpoint schedule and stop
+// requests, uses a SafepointCoordinator to agree on a step, and hands the written file to a
+// CheckpointCommitter, which completes the checkpoint in the background. After every step, the owner calls:
 //
-// In an elastic run, each peer commits its own file, so that no failure can
-// block or invalidate a checkpoint. The metrics aggregator and stopping peers ask all members to save after
-// their next step. A stopping peer takes no further step, and leaves as soon as the others have completed
-// its last one. A peer whose save keeps the others waiting leaves the run, and rejoins later. Not
-// thread-safe.
+//   poll_group();
+//   if (should_checkpoint(step) && (!needs_cut() || try_cut(...))) save(...);
+//   if (should_stop()) leave the training loop;
+//
+// There are two kinds of checkpoints:
+//   - A *common* checkpoint has the files of all peers, and allows an exact resume. It needs fixed
+//   membership.
+//     Synchronous peers save after the same step. Asynchronous peers save a consistent cut: each is at its
+//     own step, but no model exchange is in flight. They try again later if a peer does not respond.
+//   - An *independent* checkpoint is committed by one peer alone, so no failure can block or invalidate it.
+//     It lacks the state of the gossip algorithm. Fixed members fall back on it once a peer has finished or
+//     failed, or a cut is long overdue. Elastic runs use no other kind.
+//
+// In an elastic run, the metrics aggregator (on its timer) and stopping peers ask all members to save after
+// their next step. A stopping peer takes no further step, and leaves as soon as the others have completed its
+// last one. A peer whose slow save blocks the others leaves the run, and rejoins later.
+//
+// A peer may consist of several processes, called a node. Local rank 0 decides for them, and all must call
+// the methods that are marked "node-collective" in the same order.
+//
+// Call all methods on the training thread. Those that return a Result fail if the session does, and with
+// Errc::corrupt after a malformed message.
 #pragma once
 
 #include <atomic>
@@ -27,150 +43,204 @@ namespace gossamer {
 
 class CheckpointCoordinator {
  public:
+  // Writes the state of this process to its file.
   using WriteState = std::function<Result<>(StateFileWriter&)>;
 
+  // The work that the owner does for try_cut(). Neither function is collective.
+  struct Cut {
+    // Completes this peer's pending exchanges. Returns false if `deadline` comes first.
+    std::function<Result<bool>(Time deadline)> settle;
+    // Takes a snapshot of the algorithm state. Called while no peer has an exchange in flight.
+    std::function<Result<>()> capture;
+  };
+
   // The references must outlive this object.
-  CheckpointCoordinator(const RunConfig& config, ExchangeSession& session, const LocalGroup& group,
+  CheckpointCoordinator(const RunConfig& config, ExchangeSession& session, const LocalGroup& node,
                         const Clock& clock, Log& log);
   ~CheckpointCoordinator();
 
-  // Call before ExchangeSession::start(). Lets the session's background thread answer the census, and open
-  // one as soon as `stop` is set. That flag must outlive this object.
+  // ---- Life cycle.
+
+  // Lets the session's background thread answer other peers during a step, and tell them as soon as `stop` is
+  // set. That flag must outlive this object. Call before ExchangeSession::start().
   void answer_in_background(const std::atomic<bool>& stop);
+  // Makes every call wait for the disk activity that it starts, so that simulations are deterministic.
+  void make_synchronous() { committer_.make_synchronous(); }
   // Call when training starts or resumes at `step`.
   Result<> start(std::uint64_t step);
+  // Handles pending messages without blocking. Call it while the session waits.
+  Result<> poll();
+  // Advances the commit in progress. Call it after every step. Node-collective.
+  Result<> poll_group();
   // Call after the last step. The other peers then save without this one.
   Result<> finish();
-  // Declares that no loop of this peer will end before `step`.
-  void advance_to(std::uint64_t step);
-  // Fixed membership: returns whether the loops of all peers end at `step`, as that of this peer has.
-  Result<bool> all_loops_end_at(std::uint64_t step);
-  // Fixed membership: returns whether all peers come to this evaluation, or one has called retire() instead.
-  Result<bool> all_evaluate();
-  Result<> retire();
 
-  // See the Worker methods that wrap these. `manifest` describes the run at this peer's current step.
+  // ---- Saving. `root` is the checkpoint directory, `keep` the number of checkpoints to retain, and
+  // `manifest` describes the run at this peer's current step.
+
+  // Returns whether to save now, after `step` steps. Waits for other peers only if one has requested a
+  // checkpoint or a stop. Node-collective. Errors: interrupted, as in check_stop_deadline().
   Result<bool> should_checkpoint(std::uint64_t step);
-  Result<> save(const std::string& root, std::uint32_t keep, Manifest manifest, const WriteState& write);
-  // A stopping peer of an elastic run may call this after it has left the session.
-  Result<CheckpointStatus> wait();
-  // Like wait(), but waits at most `timeout` for the other peers, and only logs failures.
-  void drain(Duration timeout);
-  void request_stop();
-  // Replaces should_checkpoint() in a fixed run that a framework saves. Returns true on all peers in the same
-  // call, after one has passed `requested`.
-  Result<bool> agree_to_stop(bool requested);
-  bool stops_only() const { return stops_only_; }
-  bool stopping() const { return stopping_; }
-  // Whether the checkpoint that should_checkpoint() has asked for, or the final one, lacks a fixed member.
+  // Whether that checkpoint, or the final one, is independent although the membership is fixed.
   bool saves_alone() const { return alone_; }
   // Whether that checkpoint must be prepared with try_cut(). save() then waits for no other peer.
   bool needs_cut() const { return needs_cut_; }
-  // The parts of try_cut() that use the session. Neither is collective.
-  struct Cut {
-    std::function<Result<bool>(Time deadline)> settle;  // see AlgorithmState::settle()
-    std::function<Result<>()> capture;                  // called while no peer has an exchange in flight
-  };
-  // Collective within the local group. Returns false if a peer has not responded in time, in which case
-  // should_checkpoint() will ask again. `step` is this peer's, and `root` must then be passed to save().
+  // Returns false if a peer has not responded in time, in which case should_checkpoint() will ask again.
+  // Otherwise, call save() with the same `root`. Node-collective.
   Result<bool> try_cut(const std::string& root, std::uint64_t step, const Cut& cut);
-  // Call while the session waits during training. Fails with Errc::interrupted if other fixed members keep a
-  // stop request from being served in time. save_emergency() must then be used.
-  Result<> check_stop_deadline() const;
-  bool should_stop() const { return stopping_ && (elastic_ || !committer_.busy()); }
-  const CheckpointStatus& status() const { return committer_.status(); }
-  void on_complete(std::function<void(const CheckpointStatus&)> callback) {
-    committer_.on_complete(std::move(callback));
-  }
-
+  // Waits for the previous checkpoint, calls `write`, and starts the commit. Disk errors appear later, in
+  // status(). Node-collective, and all peers must call it for a common checkpoint.
+  // Errors: invalid_argument if synchronous peers are at different steps.
+  Result<> save(const std::string& root, std::uint32_t keep, Manifest manifest, const WriteState& write);
   // Saves this peer's state without communication, after a failure. `kind` describes the checkpoint in the
   // log. Returns whether a checkpoint of that state is committed.
   bool save_emergency(const std::string& root, std::uint32_t keep, Manifest manifest, const WriteState& write,
                       std::string_view kind = "an emergency");
 
-  // Returns the current members, and those of their processes that have left their file on a disk.
+  // Blocks until the last checkpoint is committed or has failed. Node-collective. A stopping peer of an
+  // elastic run may call this after it has left the session.
+  Result<CheckpointStatus> wait();
+  // Like wait(), but waits at most `timeout` for the other peers, and only logs failures.
+  void drain(Duration timeout);
+  // The step of the last checkpoint, and its error if it has failed.
+  const CheckpointStatus& status() const { return committer_.status(); }
+  // `callback` receives the outcome of each checkpoint, on the training thread.
+  void on_complete(std::function<void(const CheckpointStatus&)> callback) {
+    committer_.on_complete(std::move(callback));
+  }
+
+  // ---- Stopping.
+
+  // Requests a final checkpoint, after which all peers stop or, in an elastic run, only this one.
+  void request_stop();
+  // Whether the final checkpoint has been started.
+  bool stopping() const { return stopping_; }
+  // Whether the training loop should end now.
+  bool should_stop() const { return stopping_ && (elastic_ || !committer_.busy()); }
+  // Call while the session waits during training. Fails with Errc::interrupted if other fixed members have
+  // delayed this peer's stop by half of timeouts.stop. The owner must then use save_emergency().
+  Result<> check_stop_deadline() const;
+  // Replaces should_checkpoint() if the membership is fixed and a framework writes the checkpoints. After any
+  // peer has passed `requested`, it returns true on all peers at the same step. Node-collective.
+  Result<bool> agree_to_stop(bool requested);
+  // Whether agree_to_stop() is in use.
+  bool stops_only() const { return stops_only_; }
+
+  // ---- Fixed membership: whether all peers reach the same point, so that a collective there cannot hang.
+
+  // Call when a training loop has ended at `step`. Blocks until it is known whether those of all peers do.
+  Result<bool> all_loops_end_at(std::uint64_t step);
+  // Declares that no loop of this peer will end before `step`, which releases peers that ended earlier.
+  void advance_to(std::uint64_t step);
+  // Blocks, and returns true once all peers have called it, or false once a peer has called retire().
+  Result<bool> all_evaluate();
+  // Declares that this peer will not call all_evaluate() again.
+  Result<> retire();
+
+  // ---- Elastic membership: the list on disk that tells a restart whose checkpoints it needs
+  // (member_list.h). `attempt` identifies this start of the job.
+
+  // Returns the current members, and those of their processes that have called write_process_file().
   MemberList list_members(std::uint64_t attempt) const;
-  // Elastic runs: updates this peer's member list in `root` in the background, if that has changed.
-  // REQUIRES: this process has left its file there.
+  // Updates this peer's list in `root` in the background, if the members have changed.
+  // REQUIRES: this process has called write_process_file() there.
   void record_members(const std::string& root, std::uint64_t attempt);
-  // Removes this peer and the other exiting members from that list, and waits until it is on disk.
+  // Removes this peer and the other exiting members from the list, and waits until it is on disk.
   void record_exit(bool run_finished);
 
-  // Call poll() while the session waits, and poll_group() after every step.
-  Result<> poll();
-  Result<> poll_group();
-  // See CheckpointCommitter::make_synchronous().
-  void make_synchronous() { committer_.make_synchronous(); }
-
  private:
+  // The schedule.
   bool is_idle_aggregator() const;
   bool take_interval();
   bool ends_step_interval(std::uint64_t step);
-  bool uses_cuts() const { return asynchronous_ && !stops_only_; }
+  bool is_save_overdue(std::uint64_t step) const;
+  bool is_stop_overdue() const;
+  Result<> stop_alone() const;
+
+  // Access to `safepoints_`.
   void request(std::uint8_t reasons);
   Result<> poll_safepoints();
   Result<BoundaryDecision> wait_at(PeerStatus::Place place);
-  void withdraw_if_blocking();
   PeerStatus heard_from(PeerId peer);
-  void forget_former_members();
-  bool has_absentee();
-  bool is_stop_overdue() const;
-  Result<> stop_alone() const;
-  bool is_save_overdue(std::uint64_t step) const;
-  void give_up_if_unconfirmed(std::uint64_t step);
-  void list_training_members(Manifest& manifest);
-  Result<BoundaryDecision> gather(std::uint64_t step);
+  bool any_peer_finished();
+
+  // Fixed membership.
+  bool uses_cuts() const { return asynchronous_ && !stops_only_; }
   Result<bool> decide_fixed(std::uint64_t step);
-  Result<bool> decide_elastic(std::uint64_t step);
+  Result<BoundaryDecision> negotiate(std::uint64_t step);
+  void give_up_if_unconfirmed(std::uint64_t step);
   std::uint64_t propose_sequence(const std::string& root) const;
   Result<std::uint64_t> agree_on_checkpoint(const std::string& root, std::uint64_t step);
-  Result<std::optional<std::uint64_t>> pass(PeerStatus::Place place, bool ready, std::uint64_t proposal);
+  Result<std::optional<std::uint64_t>> complete_phase(PeerStatus::Place place, bool ready,
+                                                      std::uint64_t proposal);
+
+  // Elastic membership.
+  Result<bool> decide_elastic(std::uint64_t step);
   void set_saving(bool saving);
-  Result<> submit(const std::string& root, std::uint32_t keep, Manifest manifest, const WriteState& write);
+  void withdraw_if_blocking();
   Result<> wait_for_release();
   Result<CheckpointStatus> wait_alone();
   Result<CheckpointStatus> wait_within_node();
+  void forget_former_members();
+  void list_training_members(Manifest& manifest);
+  bool receive_process_files();
   void write_members();
 
+  Result<> submit(const std::string& root, std::uint32_t keep, Manifest manifest, const WriteState& write);
+
   ExchangeSession& session_;
-  const LocalGroup& group_;
+  const LocalGroup& node_;
   const Clock& clock_;
   Log& log_;
-  const bool elastic_, asynchronous_, simulated_;
+  const bool elastic_;
+  const bool asynchronous_;
+  const bool simulated_;
   const CheckpointOptions& schedule_;
-  const Duration stall_, stop_timeout_, heartbeat_;
+  const Duration stall_;
+  const Duration stop_timeout_;
+  const Duration heartbeat_;
   const std::size_t min_peers_;
   CheckpointCommitter committer_;
-  // The background thread uses these too, so they require Group::exclude_background().
-  SafepointCoordinator safepoints_;
-  Result<> safepoint_status_;
-  bool safepoint_has_stop_ = false;
-  std::optional<Time> slow_save_at_;  // elastic: when to announce that the save is still in progress
-  std::shared_ptr<bool> answers_;     // cleared by the destructor, which the thread outlives
 
+  // Shared with the session's background thread, and guarded by Group::exclude_background().
+  SafepointCoordinator safepoints_;
+  Result<> message_status_;           // the first error in handling messages, which the next poll returns
+  bool safepoint_has_stop_ = false;   // this peer's stop request has been passed to `safepoints_`
+  std::optional<Time> slow_save_at_;  // elastic: when to announce that the save is still in progress
+  std::shared_ptr<bool> is_alive_;    // cleared by the destructor, because the thread outlives this object
+
+  // The schedule.
   std::uint64_t first_step_ = 0;
-  std::uint64_t highest_step_ = 0;  // that a decision has seen
+  std::uint64_t highest_step_ = 0;  // the highest step for which a decision has been made
   Time interval_start_;
-  Time saved_at_;  // the time and this peer's step of the last checkpoint, or of the start
+
+  // The last checkpoint, or else the start of training.
+  Time saved_at_;
   std::uint64_t saved_step_ = 0;
   bool saved_alone_ = false;
-  std::optional<Time> give_up_at_;  // set once the last checkpoint is overdue and unconfirmed
-  // The Manifest::sequence of the last common checkpoint. It may be committed where this peer cannot see it.
+  std::optional<Time> give_up_at_;  // set if it is still unconfirmed when the next one is overdue
+  // The Manifest::sequence of the last common checkpoint, which may be committed only on other disks.
   std::uint64_t sequence_ = 0;
-  Time stop_requested_at_;
-  bool stop_requested_ = false;
-  bool stops_only_ = false;  // agree_to_stop() is in use
+
+  // The upcoming checkpoint.
   bool alone_ = false;
   bool needs_cut_ = false;
   Duration cut_timeout_{};
-  std::optional<std::uint64_t> cut_step_;      // names the checkpoint that try_cut() has prepared
-  bool writing_ = false;                       // all peers have arrived at the current checkpoint
-  bool stop_agreed_ = false;                   // the next checkpoint is the final one
-  bool stopping_ = false;                      // the final checkpoint has been started
-  std::optional<std::uint64_t> requested_at_;  // elastic: the step of the peer that asked for a checkpoint
-  std::string member_list_root_;               // empty until record_members() is called
+  std::optional<std::uint64_t> cut_step_;      // the step on which try_cut() has agreed
+  std::optional<std::uint64_t> requested_at_;  // elastic: the step of the peer that asked for it
+  bool writing_ = false;                       // save() is writing the state
+
+  // Stopping.
+  bool stop_requested_ = false;
+  Time stop_requested_at_;
+  bool stop_agreed_ = false;  // the next checkpoint is the final one
+  bool stopping_ = false;
+  bool stops_only_ = false;
+
+  // The member list.
+  std::string member_list_root_;  // empty until record_members() is called
   MemberList member_list_;
-  std::set<std::string> on_disk_;  // the processes that are known to have left their file
+  std::set<std::string> on_disk_;  // the processes that are known to have written their process file
   std::future<void> writing_members_;
 };
 

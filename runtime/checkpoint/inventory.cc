@@ -1,57 +1,48 @@
 #include "runtime/checkpoint/inventory.h"
 
 #include "base/file.h"
+#include "base/message.h"
+#include "runtime/checkpoint/checkpoint.pb.h"
 #include "runtime/checkpoint/identity.h"
 
 namespace gossamer {
 namespace {
 
-struct InventoryWriter : Writer {
-  void field(std::unsigned_integral auto number) { put(number); }
-  void field(const std::string& value) { text(value); }
-  void field(const std::vector<PeerId>& ranks) { array<PeerId>(ranks); }
-  void field(const std::vector<std::string>& names) {
-    put<std::uint64_t>(names.size());
-    for (const std::string& name : names) text(name);
-  }
-  void field(const SavedPosition& position) { position.save(*this); }
-  template <class Key, class Value>
-  void field(const std::map<Key, Value>& entries) {
-    put<std::uint64_t>(entries.size());
-    for (const auto& [key, value] : entries) {
-      field(key);
-      field(value);
-    }
-  }
-};
+using WireInventory = wire::CheckpointInventory;
 
-struct InventoryReader : Reader {
-  void field(std::unsigned_integral auto& number) { number = get<std::decay_t<decltype(number)>>(); }
-  void field(std::string& value) { value = text(); }
-  void field(std::vector<PeerId>& ranks) { ranks = vector<PeerId>(); }
-  void field(std::vector<std::string>& names) {
-    for (auto count = get<std::uint64_t>(); count > 0 && ok(); --count) names.push_back(text());
-  }
-  void field(SavedPosition& position) { position = SavedPosition::load(*this); }
-  template <class Key, class Value>
-  void field(std::map<Key, Value>& entries) {
-    for (auto count = get<std::uint64_t>(); count > 0 && ok(); --count) {
-      Key key{};
-      field(key);
-      field(entries[key]);
-    }
-  }
-};
+void encode_run_step(const std::string& run, std::uint64_t step, WireInventory::RunStep* to) {
+  to->set_run(run);
+  to->set_step(step);
+}
 
-// Writes or reads everything but the manifests, which fill the rest of the message.
-void visit_inventory(auto& message, auto& inventory) {
-  const auto visit = [&](auto&... fields) { (message.field(fields), ...); };
-  auto& members = inventory.members;
-  visit(inventory.error_step, inventory.time, inventory.unfinished_run, inventory.saved_steps,
-        inventory.partial_steps, inventory.early_ends, inventory.error, inventory.intact,
-        inventory.unreadable);
-  visit(members.last.attempt, members.last.view, members.last.ranks, members.writers, members.last.processes,
-        inventory.processes);
+void encode_keyed_text(std::uint64_t key, const std::string& text, WireInventory::KeyedText* to) {
+  to->set_key(key);
+  to->set_text(text);
+}
+
+void encode_members(const MemberRecord& members, WireInventory::Members* to) {
+  to->set_attempt(members.last.attempt);
+  to->set_view(members.last.view);
+  for (const PeerId rank : members.last.ranks) to->add_ranks(rank);
+  for (const auto& [rank, name] : members.last.processes) encode_keyed_text(rank, name, to->add_processes());
+  for (const PeerId rank : members.writers) to->add_writers(rank);
+}
+
+Failure malformed_inventory() {
+  return fail(Errc::corrupt, "another peer sent a malformed list of its checkpoints");
+}
+
+Result<MemberRecord> decode_members(const WireInventory::Members& from) {
+  MemberRecord members;
+  members.last.attempt = from.attempt();
+  members.last.view = from.view();
+  members.last.ranks.assign(from.ranks().begin(), from.ranks().end());
+  for (const WireInventory::KeyedText& process : from.processes()) {
+    if (!std::in_range<PeerId>(process.key())) return malformed_inventory();
+    members.last.processes[static_cast<PeerId>(process.key())] = process.text();
+  }
+  members.writers.assign(from.writers().begin(), from.writers().end());
+  return members;
 }
 
 }  // namespace
@@ -85,21 +76,51 @@ Inventory read_inventory(const std::string& root, Log& log) {
 }
 
 std::string pack_inventory(const Inventory& inventory) {
-  InventoryWriter message;
-  visit_inventory(message, inventory);
-  for (const Manifest& manifest : inventory.manifests) message.text(to_json(manifest));
-  return message.string();
+  WireInventory message;
+  message.set_time_ms(inventory.time);
+  message.set_unfinished_run(inventory.unfinished_run);
+  for (const auto& [run, step] : inventory.saved_steps) encode_run_step(run, step, message.add_saved_steps());
+  for (const auto& [run, step] : inventory.partial_steps)
+    encode_run_step(run, step, message.add_partial_steps());
+  for (const auto& [step, text] : inventory.early_ends)
+    encode_keyed_text(step, text, message.add_early_ends());
+  for (const Manifest& manifest : inventory.manifests) message.add_manifests_json(to_json(manifest));
+  message.set_error(inventory.error);
+  message.set_error_step(inventory.error_step);
+  encode_members(inventory.members, message.mutable_members());
+  for (const std::string& name : inventory.processes) message.add_processes(name);
+  for (const auto& [id, position] : inventory.intact) {
+    WireInventory::IntactReplica* const replica = message.add_intact();
+    replica->set_id(id);
+    replica->set_job_step(position.job_step);
+    replica->set_own_step(position.own_step);
+    replica->set_collectives(position.collectives);
+  }
+  for (const auto& [id, error] : inventory.unreadable) encode_keyed_text(id, error, message.add_unreadable());
+  return message.SerializeAsString();
 }
 
 Result<Inventory> unpack_inventory(std::string_view bytes) {
-  InventoryReader message{Reader(bytes)};
+  const auto message = parse_message<WireInventory>(bytes);
+  if (!message || !message->has_members()) return malformed_inventory();
   Inventory inventory;
-  visit_inventory(message, inventory);
-  while (message.left() > 0) {
-    GOSSAMER_TRY_ASSIGN(inventory.manifests.emplace_back(), parse_manifest(message.text()));
-    if (inventory.manifests.back().files.empty()) message.fail();
+  inventory.time = message->time_ms();
+  inventory.unfinished_run = message->unfinished_run();
+  for (const auto& entry : message->saved_steps()) inventory.saved_steps[entry.run()] = entry.step();
+  for (const auto& entry : message->partial_steps()) inventory.partial_steps[entry.run()] = entry.step();
+  for (const auto& entry : message->early_ends()) inventory.early_ends[entry.key()] = entry.text();
+  for (const std::string& json : message->manifests_json()) {
+    GOSSAMER_TRY_ASSIGN(Manifest manifest, parse_manifest(json));
+    if (manifest.files.empty()) return malformed_inventory();
+    inventory.manifests.push_back(std::move(manifest));
   }
-  if (!message.ok()) return fail(Errc::corrupt, "another peer sent a malformed list of its checkpoints");
+  inventory.error = message->error();
+  inventory.error_step = message->error_step();
+  GOSSAMER_TRY_ASSIGN(inventory.members, decode_members(message->members()));
+  inventory.processes.assign(message->processes().begin(), message->processes().end());
+  for (const auto& replica : message->intact())
+    inventory.intact[replica.id()] = {replica.job_step(), replica.own_step(), replica.collectives()};
+  for (const auto& entry : message->unreadable()) inventory.unreadable[entry.key()] = entry.text();
   return inventory;
 }
 

@@ -6,7 +6,9 @@
 #include <filesystem>
 
 #include "base/environment.h"
+#include "base/message.h"
 #include "base/text.h"
+#include "runtime/checkpoint/checkpoint.pb.h"
 #include "runtime/checkpoint/manifest.h"
 
 namespace gossamer {
@@ -23,6 +25,19 @@ std::string comparable_path(const std::string& directory) {
   return (std::filesystem::absolute(directory, ignored) / "").lexically_normal().parent_path();
 }
 
+std::string pack_checkpoint_directory(const std::string& path) {
+  wire::CheckpointDirectory message;
+  message.set_path(path);
+  return message.SerializeAsString();
+}
+
+Result<std::string> unpack_checkpoint_directory(PeerId sender, std::string_view bytes) {
+  const auto message = parse_message<wire::CheckpointDirectory>(bytes);
+  if (!message || message->path().empty())
+    return fail(Errc::corrupt, fmt::format("peer {} sent a malformed checkpoint directory", sender));
+  return message->path();
+}
+
 }  // namespace
 
 void MemberDirectories::begin(const Group& group) {
@@ -30,22 +45,29 @@ void MemberDirectories::begin(const Group& group) {
 }
 
 Result<> MemberDirectories::share(Group& group, const std::string& directory, Log& log) {
-  GOSSAMER_TRY_ASSIGN(const auto paths, group.all_gather(comparable_path(directory)));
+  const std::string own = comparable_path(directory);
+  GOSSAMER_TRY_ASSIGN(const auto messages, group.all_gather(pack_checkpoint_directory(own)));
   paths_.clear();
-  for (PeerId peer = 0; peer < paths.size(); ++peer)
-    if (!paths[peer].empty()) paths_[peer] = paths[peer];
-  const auto other =
-      std::ranges::find_if(paths_, [&](const auto& entry) { return entry.second != paths[group.rank()]; });
+  for (PeerId peer = 0; peer < messages.size(); ++peer) {
+    if (messages[peer].empty()) continue;  // the peer is absent
+    GOSSAMER_TRY_ASSIGN(paths_[peer], unpack_checkpoint_directory(peer, messages[peer]));
+  }
+  const auto other = std::ranges::find_if(paths_, [&](const auto& entry) { return entry.second != own; });
   if (other != paths_.end() && group.aggregator() == group.rank())
     log.warn(
         "peer {} saves to {} and peer {} to {}; if they belong to different jobs, give each job its own name "
         "or output directory",
-        group.rank(), paths[group.rank()], other->first, escape_controls(other->second));
+        group.rank(), own, other->first, escape_controls(other->second));
   return {};
 }
 
-void MemberDirectories::poll(Group& group) {
-  for (auto& [peer, path] : group.receive(kDirectoryTopic)) paths_.emplace(peer, std::move(path));
+void MemberDirectories::poll(Group& group, Log& log) {
+  for (const auto& [peer, bytes] : group.receive(kDirectoryTopic)) {
+    if (const auto path = unpack_checkpoint_directory(peer, bytes))
+      paths_.emplace(peer, *path);
+    else
+      log.warn("{}", path.error().message);
+  }
 }
 
 void MemberDirectories::save(Writer& to) const {
@@ -68,9 +90,9 @@ void MemberDirectories::load(Reader& from) {
 Result<> MemberDirectories::check_joiner(Group& group, const std::string& directory, const std::string& run) {
   if (checked_) return {};
   const std::string own = comparable_path(directory);
-  const auto previous = paths_.find(group.rank());
-  const bool is_new = previous == paths_.end();
-  const std::string& expected = (is_new ? paths_.begin() : previous)->second;
+  const bool is_new = !paths_.contains(group.rank());
+  const PeerId compared_rank = is_new ? paths_.begin()->first : group.rank();
+  const std::string& expected = paths_.at(compared_rank);
   const auto is_expected = [&](const auto& entry) { return entry.second == expected; };
   const auto has_checkpoints = [&] {
     return !directory.empty() && std::ranges::any_of(list_checkpoints(directory).manifests,
@@ -78,18 +100,22 @@ Result<> MemberDirectories::check_joiner(Group& group, const std::string& direct
   };
   std::error_code absent;
   const bool matches = own == expected || std::filesystem::equivalent(own, expected, absent);
-  if (!matches && (!is_new || (std::ranges::all_of(paths_, is_expected) && !has_checkpoints())))
+  // A new rank may have a directory of its own if the members do, or if this run has saved there before.
+  const auto may_differ = [&] {
+    return is_new && (!std::ranges::all_of(paths_, is_expected) || has_checkpoints());
+  };
+  if (!matches && !may_differ())
     return fail(
         Errc::version,
         fmt::format("this process saves to {}, but rank {} of the running job to {}, so it belongs to "
                     "another job; to join that job, use the same path, and otherwise another "
                     "rendezvous address",
-                    own, is_new ? paths_.begin()->first : group.rank(), escape_controls(expected)));
+                    own, compared_rank, escape_controls(expected)));
   checked_ = true;
   if (!is_new) return {};
   const std::string path = matches ? expected : own;
   paths_[group.rank()] = path;
-  return group.send(kAllPeers, kDirectoryTopic, path);
+  return group.send(kAllPeers, kDirectoryTopic, pack_checkpoint_directory(path));
 }
 
 }  // namespace gossamer

@@ -1,7 +1,11 @@
-// Tells a process that joins an elastic run from one of another job that differs only in where it saves.
+// Keeps a process from joining the wrong elastic run. Two jobs may have the same config and rendezvous
+// address, and differ only in their checkpoint directories.
 //
 // A script names its checkpoint directory after it has joined, and each rank may have its own. The members
-// therefore remember the directory of every rank, and pass that list on with the training state.
+// therefore remember the directory of every rank, and pass that list on with the training state. The joining
+// process compares its own directory with the list.
+//
+// Not thread-safe.
 #pragma once
 
 #include <map>
@@ -20,15 +24,18 @@ class MemberDirectories {
   void begin(const Group& group);
   // Collective among those members. Warns if their directories differ.
   Result<> share(Group& group, const std::string& directory, Log& log);
-  // Records the ranks that have joined for the first time. Call it between steps.
-  void poll(Group& group);
+  // Records the directories of ranks that have joined for the first time. Call it between steps.
+  // Skips malformed messages with a warning.
+  void poll(Group& group, Log& log);
 
+  // Write and read the list in the training state that a member streams to a joining process.
   void save(Writer& to) const;
   void load(Reader& from);
   // Call after load(), before the process takes a step. Further calls do nothing. Errors: version unless the
   // directory is that of the previous process with this rank. A new rank needs the directory of the others if
   // they have only one, or else checkpoints of `run`.
   Result<> check_joiner(Group& group, const std::string& directory, const std::string& run);
+  // False from load() until check_joiner() has succeeded.
   bool checked() const { return checked_; }
 
  private:

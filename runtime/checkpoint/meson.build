@@ -1,5 +1,7 @@
 # Checkpoint files, commit protocol and resume.
+checkpoint_proto = custom_target(input: 'checkpoint.proto', kwargs: compile_proto)
 checkpoint_lib = static_library('gossamer_checkpoint',
+  checkpoint_proto,
   'committer.cc',
   'coordinator.cc',
   'identity.cc',

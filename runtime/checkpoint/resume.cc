@@ -10,7 +10,9 @@
 #include <set>
 #include <sstream>
 
+#include "base/message.h"
 #include "kernels/codes.h"
+#include "runtime/checkpoint/checkpoint.pb.h"
 
 namespace gossamer {
 namespace {
@@ -95,7 +97,7 @@ class StartReader {
   }
 
  private:
-  // Rank 0 answers ahead of the others, so that the manifests of a shared disk are not sent by every peer.
+  // Rank 0 sends its inventory first. The others then omit its manifests, which on a shared disk are all.
   Result<> take_inventory(const Clock& clock) {
     if (node_.is_leader()) own_ = read_inventory(request_.root, log_);
     own_.time = Duration(clock.calendar().ns) / std::chrono::milliseconds(1);
@@ -109,12 +111,15 @@ class StartReader {
     return {};
   }
 
+  // Exchanges the inventories, and updates `answers_`.
   Result<> gather(const std::string& inventory) {
     GOSSAMER_TRY_ASSIGN(const auto messages, peers_.all_gather(inventory));
     if (peers_.isolation()) return Failure(*peers_.isolation());
     // The processes of an elastic node may notice the failure of another node in different collectives.
-    std::string senders;
-    for (const std::string& message : messages) senders += message.empty() ? '0' : '1';
+    wire::InventorySenders received;
+    for (PeerId rank = 0; rank < messages.size(); ++rank)
+      if (!messages[rank].empty()) received.add_ranks(rank);
+    const std::string senders = received.SerializeAsString();
     GOSSAMER_TRY_ASSIGN(const auto views, node_.all_gather(senders));
     if (std::ranges::count(views, senders) != std::ssize(views)) return gather(inventory);
 
@@ -139,7 +144,8 @@ class StartReader {
         Reader algorithm(file->algorithm());
         found.intact[id] = SavedPosition::load(algorithm);
         files_[id] = *file;
-      } else {  // a local disk lacks most files, whose messages would fill the inventory
+      } else {
+        // A local disk lacks the files of most peers. Omit those errors to keep the inventory small.
         const bool absent = file.error().code == Errc::not_found && node_.is_leader();
         found.unreadable[id] = absent ? "" : file.error().message;
       }
@@ -172,9 +178,12 @@ class StartReader {
     const std::uint64_t own = point.own.source.id;
     if (!point.own.receives) point.file = files_.at(own);
     std::set<std::uint64_t> sent;
-    for (const auto& [rank, start] : point.ranks)
-      if (const std::uint64_t id = start.source.id; start.receives && sent.insert(id).second)
-        GOSSAMER_TRY(transfer(start.source, point.own.receives && id == own ? &point.file : nullptr));
+    for (const auto& [rank, start] : point.ranks) {
+      if (!start.receives || sent.contains(start.source.id)) continue;
+      sent.insert(start.source.id);
+      const bool needs_it = point.own.receives && start.source.id == own;
+      GOSSAMER_TRY(transfer(start.source, needs_it ? &point.file : nullptr));
+    }
     point.state = point.file.state();
     point.state.reset_momentum = point.own.source.peer != peers_.rank() &&
                                  !exchanged_gradients(point.manifest) &&
@@ -202,22 +211,27 @@ class StartReader {
     const bool is_reader = source.reader == peers_.rank();
     std::map<std::string, std::span<const std::byte>> values;
     if (is_reader) values = copied_tensors(files_.at(source.id).state());
-    Writer own;
-    own.put<std::uint64_t>(values.size());
+    wire::CopiedTensors own;
+    own.set_present(true);
     for (const auto& [name, bytes] : values) {
-      own.text(name);
-      own.put<std::uint64_t>(bytes.size());
+      own.add_names(name);
+      own.add_sizes(bytes.size());
     }
-    GOSSAMER_TRY_ASSIGN(const auto lists, peers_.all_gather(own.string()));
-    Reader list(lists[source.reader]);
-    const auto count = list.get<std::uint64_t>();
-    if (!list.ok())
+    GOSSAMER_TRY_ASSIGN(const auto lists, peers_.all_gather(own.SerializeAsString()));
+    const auto list = parse_message<wire::CopiedTensors>(lists[source.reader]);
+    if (!list || list->names_size() != list->sizes_size())
+      return fail(Errc::corrupt, fmt::format("peer {} sent a malformed list of tensors", source.reader));
+    if (!list->present())
       return fail(Errc::not_found, fmt::format("peer {} has failed during the resume", source.reader));
 
     std::set<std::string> names;
-    for (std::uint64_t i = 0; i < count; ++i) {
-      const std::string name = list.text();
-      const std::span<std::byte> copy = point->buffers.emplace_back(list.get<std::uint64_t>()).span();
+    for (int i = 0; i < list->names_size(); ++i) {
+      const std::string& name = list->names(i);
+      if (list->sizes(i) > entry_of(source).size)
+        return fail(
+            Errc::corrupt,
+            fmt::format("peer {} announced a tensor that is larger than its checkpoint", source.reader));
+      const std::span<std::byte> copy = point->buffers.emplace_back(list->sizes(i)).span();
       if (is_reader) std::ranges::copy(values[name], copy.begin());
       for (std::size_t begin = 0; begin < copy.size(); begin += kAverageChunk) {
         const std::size_t size = std::min(kAverageChunk, copy.size() - begin);
@@ -273,7 +287,8 @@ class StartReader {
     for (std::size_t begin = 0; begin < count; begin += kAverageChunk) {
       const std::size_t size = std::min(kAverageChunk, count - begin);
       const auto sum_of = [&](auto term) -> Result<std::vector<double>> {
-        std::vector<double> sum(size), local(size);
+        std::vector<double> sum(size);
+        std::vector<double> local(size);
         for (const auto& [file, data] : inputs) {
           for (std::size_t i = 0; i < size; ++i)
             local[i] += term(format.load(data + (begin + i) * format.size));
@@ -306,7 +321,7 @@ class StartReader {
   Log& log_;
   Inventory own_;  // the same in all processes of the node
   StartAnswers answers_;
-  std::map<std::uint64_t, StateFile> files_;  // that this process has verified, by SavedReplica::id
+  std::map<std::uint64_t, StateFile> files_;  // the files that this process has verified, by SavedReplica::id
 };
 
 }  // namespace

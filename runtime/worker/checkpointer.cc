@@ -116,7 +116,7 @@ Result<> Checkpointer::waiting() {
 
 void Checkpointer::record_membership() {
   record_run_id();
-  if (tracks_directories()) member_directories_.poll(peer_.session->group());
+  if (tracks_directories()) member_directories_.poll(peer_.session->group(), peer_.log);
   // Until the first step, resume() may still need the lists of the previous attempt.
   if (peer_.elastic() && peer_.has_stepped() && !directory_.empty() && peer_.options.local_group.is_leader())
     coordinator_->record_members(directory_, attempt_);

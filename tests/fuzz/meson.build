@@ -1,7 +1,7 @@
 # Each target replays its corpus as a test. tests/fuzz/run builds the libFuzzer programs with clang.
 fuzz_deps = {
   'agent': [control_dep, boost_dep, protobuf_dep],
-  'safepoint': [],
+  'safepoint': [checkpoint_dep],
   'checkpoint': [json_dep],
   'control': [session_dep, control_dep, boost_dep, protobuf_dep],
   'decode': [kernels_dep],
@@ -17,7 +17,6 @@ fuzz_deps = {
   'wire': [transports_dep, xxhash_dep],
 }
 fuzz_sources = {'agent': control_proto[1],
-  'safepoint': files('../../runtime/checkpoint/safepoint_coordinator.cc'),
   'checkpoint': files('../../runtime/checkpoint/safetensors.cc'),
   'progress': files('../../runtime/worker/step_counts.cc', '../../runtime/worker/step_window.cc'),
   'control': [files('../../runtime/monitoring/metrics/messages.cc'), control_proto[1], exchange_proto[1]]}

@@ -6,6 +6,7 @@ subdir('library')
 
 runtime_test = executable('runtime_test',
   'checkpoint/checkpoint_files_test.cc',
+  'checkpoint/checkpoint_messages_test.cc',
   'checkpoint/safetensors_test.cc',
   'checkpoint/start_plan_test.cc',
   'config/base_test.cc',

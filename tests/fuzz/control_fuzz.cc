@@ -1,7 +1,7 @@
 // Fuzzes control-plane preambles, framing and addresses, and the metrics messages.
 //
-// Input: one byte that selects frames, an address, an invitation, a record, a clock reading, a status report
-// or a summary, followed by the data. Accepted messages must survive a round trip.
+// Input: one byte that selects frames, an address, an invitation or a kind of metrics message, followed by
+// the data. Accepted messages must survive a round trip.
 // The selector 's' stands for the messages of a session.
 #include <sys/socket.h>
 #include <unistd.h>
@@ -27,6 +27,17 @@ namespace {
 
 void require(bool holds) {
   if (!holds) std::abort();
+}
+
+// An encoding is not unique, so the comparison starts from the first re-encoding.
+template <class Value>
+void round_trip(const std::string& bytes, Result<Value> (*unpack)(std::string_view),
+                std::string (*pack)(const std::type_identity_t<Value>&)) {
+  const Result<Value> value = unpack(bytes);
+  if (!value) return require(!value.error().message.empty());
+  const std::string packed = pack(*value);
+  const Result<Value> again = unpack(packed);
+  require(again && pack(*again) == packed);
 }
 
 struct Owner final : control::ControlLink::Handler {
@@ -122,14 +133,15 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
     return 0;
   }
   if (data[0] == 4) {
-    const auto status_report = messages::unpack_status_report(bytes);
-    if (!status_report) require(!status_report.error().message.empty());
-    if (status_report) require(messages::unpack_status_report(messages::pack(*status_report)).has_value());
+    round_trip(bytes, messages::unpack_status_report, messages::pack);
     return 0;
   }
   if (data[0] == 5) {
-    const auto reading = messages::unpack_clock_reading(bytes);
-    require(reading ? messages::pack(*reading) == bytes : !reading.error().message.empty());
+    round_trip(bytes, messages::unpack_incident_report, messages::pack);
+    return 0;
+  }
+  if (data[0] == 'd') {
+    round_trip(bytes, messages::unpack_directory, messages::pack_directory);
     return 0;
   }
   if (data[0] == 6) {
@@ -140,17 +152,8 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
   switch (data[0] & 3) {
     case 0:
     case 1: frames(bytes); break;
-    case 2: {
-      const auto record = messages::unpack_record(bytes);
-      if (!record) require(!record.error().message.empty());
-      if (record) require(messages::unpack_record(messages::pack(*record)).has_value());
-      break;
-    }
-    default: {
-      const auto summary = messages::unpack_summary(bytes);
-      if (!summary) require(!summary.error().message.empty());
-      if (summary) require(messages::unpack_summary(messages::pack(*summary)).has_value());
-    }
+    case 2: round_trip(bytes, messages::unpack_record_batch, messages::pack); break;
+    default: round_trip(bytes, messages::unpack_summary, messages::pack);
   }
   return 0;
 }

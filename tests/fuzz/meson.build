@@ -3,7 +3,7 @@ fuzz_deps = {
   'agent': [control_dep, boost_dep, protobuf_dep],
   'safepoint': [checkpoint_dep],
   'checkpoint': [json_dep],
-  'control': [session_dep, control_dep, boost_dep, protobuf_dep],
+  'control': [metrics_dep, session_dep, control_dep, boost_dep, protobuf_dep],
   'decode': [kernels_dep],
   'inventory': [checkpoint_dep],
   'membership': [gossip_dep],
@@ -19,7 +19,7 @@ fuzz_deps = {
 fuzz_sources = {'agent': control_proto[1],
   'checkpoint': files('../../runtime/checkpoint/safetensors.cc'),
   'progress': files('../../runtime/worker/step_counts.cc', '../../runtime/worker/step_window.cc'),
-  'control': [files('../../runtime/monitoring/metrics/messages.cc'), control_proto[1], exchange_proto[1]]}
+  'control': [control_proto[1], exchange_proto[1]]}
 fuzz_replay = static_library('fuzz_replay', 'replay.cc', override_options: unoptimized,
   dependencies: base_dep)
 foreach name, deps : fuzz_deps

@@ -190,9 +190,8 @@ Result<> MetricsAggregator::open(RecordWriter::Start start, std::uint64_t last) 
   return write_file_atomically(out_ + "/topology.svg", topology_svg_);
 }
 
-Result<> MetricsAggregator::add_clock_reading(PeerId from, std::string_view bytes, double at) {
+void MetricsAggregator::add_clock_reading(PeerId from, const messages::ClockReading& reading, double at) {
   using Origin = messages::ClockReading::Origin;
-  GOSSAMER_TRY_ASSIGN(const auto reading, messages::unpack_clock_reading(bytes));
   if (reading.origin == Origin::this_join) {
     before_.erase(from);
     std::erase_if(existing_totals_, [from](const auto& entry) { return entry.first.first == from; });
@@ -201,7 +200,6 @@ Result<> MetricsAggregator::add_clock_reading(PeerId from, std::string_view byte
   if (reading.origin != Origin::run) before_.try_emplace(from, latest_totals_[from]);
   before_[from].seconds = std::max(0.0, at - reading.now);  // no process has trained for longer than the run
   joined_at_[from] = reading.joined_at;
-  return {};
 }
 
 // Peers resend their recent records to a new aggregator. One that is on disk shows what its predecessor
@@ -231,8 +229,7 @@ void MetricsAggregator::convert_to_totals(IntervalRecord& row) {
   convert(row.bytes_received, before.bytes_received, latest.bytes_received);
 }
 
-Result<> MetricsAggregator::add_record(PeerId from, std::string_view bytes) {
-  GOSSAMER_TRY_ASSIGN(auto record, messages::unpack_record(bytes));
+Result<> MetricsAggregator::add_record(PeerId from, messages::Record record) {
   IntervalRecord& row = record.record;
   row.peer = from;
   learn_offsets(row);
@@ -253,8 +250,7 @@ Result<> MetricsAggregator::add_record(PeerId from, std::string_view bytes) {
   return replica_status_;
 }
 
-Result<> MetricsAggregator::add_summary(PeerId from, std::string_view bytes) {
-  GOSSAMER_TRY_ASSIGN(auto summary, messages::unpack_summary(bytes));
+Result<> MetricsAggregator::add_summary(PeerId from, PeerSummary summary) {
   summary.peer = from;
   summary.bytes_sent += before_[from].bytes_sent;
   summary.bytes_received += before_[from].bytes_received;

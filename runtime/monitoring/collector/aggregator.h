@@ -37,11 +37,12 @@ class MetricsAggregator {
   // the run before a checkpoint wrote.
   Result<> open(RecordWriter::Start start, std::uint64_t last = std::numeric_limits<std::uint64_t>::max());
 
-  // Adds a message from a peer. Errors: corrupt, or diverged if replicas that must be identical differ.
-  Result<> add_record(PeerId from, std::string_view bytes);
-  Result<> add_summary(PeerId from, std::string_view bytes);
-  // `at` is the current time in seconds since the start of the run.
-  Result<> add_clock_reading(PeerId from, std::string_view bytes, double at);
+  // Add a message from a peer. Resent records are ignored. Errors: diverged if models that must be identical
+  // differ.
+  Result<> add_record(PeerId from, messages::Record record);
+  Result<> add_summary(PeerId from, PeerSummary summary);
+  // Relates the clock of a peer that has joined late to that of the run, which now shows `at` seconds.
+  void add_clock_reading(PeerId from, const messages::ClockReading& reading, double at);
 
   // Appends to the incident log. incidents() includes the entries that open() found on disk.
   void add_incident(const Incident& incident);

@@ -28,6 +28,12 @@ struct RunInfo {
   Duration stall{};                // timeouts.stall
 };
 
+// Whether `event` says that its peer is no longer a member of the run.
+inline bool is_departure(const Event& event) {
+  return event.kind == Event::Kind::died || event.kind == Event::Kind::left ||
+         event.kind == Event::Kind::aborted;
+}
+
 // Called on the training thread, so implementations must not block.
 class RunObserver {
  public:

@@ -13,6 +13,12 @@
 
 namespace gossamer {
 
+std::optional<Incident::Kind> Incident::find_kind(std::string_view name) {
+  const auto found = std::ranges::find(kKindNames, name);
+  if (found == kKindNames.end()) return std::nullopt;
+  return static_cast<Kind>(found - kKindNames.begin());
+}
+
 std::string to_json_line(const Incident& incident) {
   const nlohmann::ordered_json object = {{"kind", incident.kind_name()},
                                          {"peer", incident.peer},
@@ -33,10 +39,9 @@ Result<Incident> parse_incident(std::string_view line) {
   reader("seconds", incident.seconds);
   reader("text", incident.text);
   GOSSAMER_TRY(reader.done());
-  const auto name = std::ranges::find(Incident::kKindNames, kind);
-  if (name == Incident::kKindNames.end())
-    return fail(Errc::corrupt, fmt::format("unknown incident kind '{}'", kind));
-  incident.kind = static_cast<Incident::Kind>(name - Incident::kKindNames.begin());
+  const std::optional<Incident::Kind> known = Incident::find_kind(kind);
+  if (!known) return fail(Errc::corrupt, fmt::format("unknown incident kind '{}'", kind));
+  incident.kind = *known;
   return incident;
 }
 

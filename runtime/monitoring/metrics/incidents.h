@@ -3,6 +3,7 @@
 
 #include <array>
 #include <cstdint>
+#include <optional>
 #include <string>
 #include <string_view>
 #include <vector>
@@ -44,6 +45,8 @@ struct Incident {
   std::uint64_t step = 0;  // of the reporting peer, or of the checkpoint
   double seconds = 0;      // training time at which a peer noticed it
 
+  // The inverse of kind_name(). Returns no value for an unknown name.
+  static std::optional<Kind> find_kind(std::string_view name);
   std::string_view kind_name() const { return kKindNames[static_cast<std::size_t>(kind)]; }
   bool is_fault() const { return kind < Kind::join; }
 };

@@ -1,5 +1,7 @@
 # Metric records and their serialization.
+metrics_proto = custom_target(input: 'metrics.proto', kwargs: compile_proto)
 metrics_lib = static_library('gossamer_metrics',
+  metrics_proto,
   'drift.cc',
   'incidents.cc',
   'jsonl.cc',

@@ -3,167 +3,264 @@
 #include <fmt/format.h>
 
 #include <cmath>
-#include <type_traits>
 
-#include "base/serial.h"
+#include "base/message.h"
+#include "runtime/monitoring/metrics/metrics.pb.h"
 
 namespace gossamer::messages {
 namespace {
 
-constexpr std::uint64_t kListMax = 1 << 20;  // longer lists are rejected
+using WireCounts = google::protobuf::RepeatedPtrField<wire::PeerCount>;
+using WireValues = google::protobuf::RepeatedPtrField<wire::LoggedValues>;
 
-// Calls `use` for each member in wire order, which has the floating-point members last.
-template <class Row, class Use>
-void each_in_order(Row& row, Use use) {
-  for (const bool reals : {false, true})
-    std::remove_const_t<Row>::each_member(row, [&](const char*, auto& member) {
-      if (std::is_floating_point_v<std::remove_cvref_t<decltype(member)>> == reals) use(member);
-    });
+Failure invalid_metrics(const std::string& problem) {
+  return fail(Errc::corrupt, "received a malformed metrics message: " + problem);
 }
 
-template <class Row>
-void put(Writer& writer, const Row& row) {
-  each_in_order(row, [&]<class T>(const T& member) {
-    if constexpr (std::is_same_v<T, std::string>)
-      writer.text(member);
-    else
-      writer.put(member);
-  });
+template <class Message>
+Result<Message> parse_metrics(std::string_view bytes, std::string_view description) {
+  std::optional<Message> message = parse_message<Message>(bytes);
+  if (!message)
+    return fail(Errc::corrupt, fmt::format("received a malformed {} ({} bytes)", description, bytes.size()));
+  return std::move(*message);
 }
 
-template <class Row>
-void get(Reader& reader, Row& row) {
-  each_in_order(row, [&]<class T>(T& member) {
-    if constexpr (std::is_same_v<T, std::string>)
-      member = reader.text();
-    else
-      member = reader.get<T>();
-  });
+Result<> check_length(int length) {
+  constexpr int kMaxLength = 1 << 20;
+  if (length > kMaxLength) return invalid_metrics("a list is too long");
+  return {};
 }
 
-using ByPeer = std::map<PeerId, std::uint64_t>;
-
-void put_counts(Writer& writer, const ByPeer& counts) {
-  writer.put<std::uint64_t>(counts.size());
+void encode_counts(const std::map<PeerId, std::uint64_t>& counts, WireCounts* to) {
   for (const auto& [peer, count] : counts) {
-    writer.put(peer);
-    writer.put(count);
+    wire::PeerCount* const entry = to->Add();
+    entry->set_peer(peer);
+    entry->set_count(count);
   }
 }
 
-void get_counts(Reader& reader, ByPeer& counts) {
-  for (auto left = std::min(reader.get<std::uint64_t>(), kListMax); left > 0 && reader.ok(); --left) {
-    const auto peer = reader.get<PeerId>();
-    counts[peer] = reader.get<std::uint64_t>();
-  }
+Result<std::map<PeerId, std::uint64_t>> decode_counts(const WireCounts& from) {
+  GOSSAMER_TRY(check_length(from.size()));
+  std::map<PeerId, std::uint64_t> counts;
+  for (const wire::PeerCount& entry : from) counts[entry.peer()] = entry.count();
+  return counts;
 }
 
-using Scalars = std::map<std::string, double>;
-
-// Scalars take up the rest of a message.
-void put_scalars(Writer& writer, const Scalars& scalars) {
+void encode_scalars(const std::map<std::string, double>& scalars, WireValues* to) {
   for (const auto& [name, value] : scalars) {
-    writer.text(name);
-    writer.put(value);
+    wire::LoggedValues* const entry = to->Add();
+    entry->set_name(name);
+    entry->add_values(value);
   }
 }
 
-void get_scalars(Reader& reader, Scalars& scalars) {
-  while (reader.left() > 0) {
-    const std::string name = reader.text();
-    scalars[name] = reader.get<double>();
+Result<std::map<std::string, double>> decode_scalars(const WireValues& from) {
+  std::map<std::string, double> scalars;
+  for (const wire::LoggedValues& entry : from) {
+    if (entry.values_size() != 1) return invalid_metrics("a scalar must have exactly one value");
+    scalars[entry.name()] = entry.values(0);
   }
+  return scalars;
+}
+
+void encode_record(const Record& from, wire::MetricsRecord* to) {
+  const IntervalRecord& record = from.record;
+  to->set_peer(record.peer);
+  to->set_step(record.step);
+  to->set_round(record.round);
+  to->set_epoch(record.epoch);
+  to->set_seconds(record.seconds);
+  to->set_loss(record.loss);
+  to->set_test_loss(record.test_loss);
+  to->set_accuracy(record.accuracy);
+  to->set_learning_rate(record.learning_rate);
+  to->set_samples_per_s(record.samples_per_s);
+  to->set_bytes_sent(record.bytes_sent);
+  to->set_bytes_received(record.bytes_received);
+  to->set_correction_norm(record.correction_norm);
+  to->set_consensus_distance(record.consensus_distance);
+  encode_counts(record.staleness, to->mutable_staleness());
+  encode_scalars(record.scalars, to->mutable_scalars());
+  for (const auto& [name, values] : record.earlier) {
+    wire::LoggedValues* const entry = to->add_earlier();
+    entry->set_name(name);
+    entry->mutable_values()->Add(values.begin(), values.end());
+  }
+  to->mutable_sketch()->Add(from.sketch.begin(), from.sketch.end());
+}
+
+Result<Record> decode_record(const wire::MetricsRecord& from) {
+  IntervalRecord record;
+  record.peer = from.peer();
+  record.step = from.step();
+  record.round = from.round();
+  record.epoch = from.epoch();
+  record.seconds = from.seconds();
+  record.loss = from.loss();
+  record.test_loss = from.test_loss();
+  record.accuracy = from.accuracy();
+  record.learning_rate = from.learning_rate();
+  record.samples_per_s = from.samples_per_s();
+  record.bytes_sent = from.bytes_sent();
+  record.bytes_received = from.bytes_received();
+  record.correction_norm = from.correction_norm();
+  record.consensus_distance = from.consensus_distance();
+  GOSSAMER_TRY_ASSIGN(record.staleness, decode_counts(from.staleness()));
+  GOSSAMER_TRY_ASSIGN(record.scalars, decode_scalars(from.scalars()));
+  GOSSAMER_TRY(check_length(from.earlier_size()));
+  for (const wire::LoggedValues& entry : from.earlier())
+    record.earlier[entry.name()].assign(entry.values().begin(), entry.values().end());
+  record.logged_only = from.sketch().empty();
+  return Record{std::move(record), std::vector<double>(from.sketch().begin(), from.sketch().end())};
+}
+
+static_assert(static_cast<int>(ClockReading::Origin::this_join) == wire::ClockReading::Origin_MAX);
+
+void encode_clock_reading(const ClockReading& reading, wire::ClockReading* to) {
+  to->set_origin(static_cast<wire::ClockReading::Origin>(reading.origin));
+  to->set_joined_at(reading.joined_at);
+  to->set_now(reading.now);
+}
+
+Result<ClockReading> decode_clock_reading(const wire::ClockReading& from) {
+  if (!wire::ClockReading::Origin_IsValid(from.origin()))
+    return invalid_metrics("a clock reading has an unknown origin");
+  if (!std::isfinite(from.joined_at()) || !std::isfinite(from.now()))
+    return invalid_metrics("a clock reading is not finite");
+  return ClockReading{static_cast<ClockReading::Origin>(from.origin()), from.joined_at(), from.now()};
 }
 
 }  // namespace
 
-std::string pack(const ClockReading& from) {
-  Writer writer;
-  writer.put(from.origin);
-  writer.put(from.joined_at);
-  writer.put(from.now);
-  return writer.string();
+std::string pack(const RecordBatch& batch) {
+  wire::RecordBatch message;
+  if (batch.clock_reading) encode_clock_reading(*batch.clock_reading, message.mutable_clock_reading());
+  for (const Record& record : batch.records) encode_record(record, message.add_records());
+  return message.SerializeAsString();
 }
 
-Result<ClockReading> unpack_clock_reading(std::string_view bytes) {
-  Reader reader(bytes);
-  const ClockReading to{reader.get<ClockReading::Origin>(), reader.get<double>(), reader.get<double>()};
-  if (!reader.ok() || reader.left() != 0 || to.origin > ClockReading::Origin::this_join ||
-      !std::isfinite(to.joined_at) || !std::isfinite(to.now))
-    return fail(Errc::corrupt, fmt::format("received a malformed clock reading ({} bytes)", bytes.size()));
-  return to;
-}
-
-std::string pack(const Record& from) {
-  Writer writer;
-  put(writer, from.record);
-  put_counts(writer, from.record.staleness);
-  writer.array(std::span(from.sketch));
-  writer.put<std::uint64_t>(from.record.earlier.size());
-  for (const auto& [name, values] : from.record.earlier) {
-    writer.text(name);
-    writer.array(std::span(values));
+Result<RecordBatch> unpack_record_batch(std::string_view bytes) {
+  GOSSAMER_TRY_ASSIGN(const auto message, parse_metrics<wire::RecordBatch>(bytes, "metrics record"));
+  RecordBatch batch;
+  if (message.has_clock_reading()) {
+    GOSSAMER_TRY_ASSIGN(batch.clock_reading, decode_clock_reading(message.clock_reading()));
   }
-  put_scalars(writer, from.record.scalars);
-  return writer.string();
+  for (const wire::MetricsRecord& entry : message.records()) {
+    GOSSAMER_TRY_ASSIGN(Record record, decode_record(entry));
+    batch.records.push_back(std::move(record));
+  }
+  return batch;
 }
 
-Result<Record> unpack_record(std::string_view bytes) {
-  Reader reader(bytes);
-  Record to;
-  get(reader, to.record);
-  get_counts(reader, to.record.staleness);
-  const auto get_values = [&](std::vector<double>& values) {
-    for (auto left = reader.get<std::uint64_t>(); left > 0 && reader.ok(); --left)
-      values.push_back(reader.get<double>());
-  };
-  get_values(to.sketch);
-  to.record.logged_only = to.sketch.empty();
-  for (auto left = std::min(reader.get<std::uint64_t>(), kListMax); left > 0 && reader.ok(); --left)
-    get_values(to.record.earlier[reader.text()]);
-  get_scalars(reader, to.record.scalars);
-  if (!reader.ok() || reader.left() != 0)
-    return fail(Errc::corrupt, fmt::format("received a malformed metrics record ({} bytes)", bytes.size()));
-  return to;
-}
-
-std::string pack(const StatusReport& status_report) {
-  Writer writer;
-  put(writer, status_report);
-  put_counts(writer, status_report.staleness);
-  put_counts(writer, status_report.sent_to);
-  writer.array(std::span(status_report.waiting_for));
-  return writer.string();
+std::string pack(const StatusReport& report) {
+  wire::StatusReport message;
+  message.set_step(report.step);
+  message.set_round(report.round);
+  message.set_bytes_sent(report.bytes_sent);
+  message.set_bytes_received(report.bytes_received);
+  message.set_seconds(report.seconds);
+  message.set_loss(report.loss);
+  message.set_wait_s(report.wait_s);
+  message.set_waiting_s(report.waiting_s);
+  for (const PeerId peer : report.waiting_for) message.add_waiting_for(peer);
+  encode_counts(report.staleness, message.mutable_staleness());
+  encode_counts(report.sent_to, message.mutable_sent_to());
+  return message.SerializeAsString();
 }
 
 Result<StatusReport> unpack_status_report(std::string_view bytes) {
-  Reader reader(bytes);
-  StatusReport status_report;
-  get(reader, status_report);
-  get_counts(reader, status_report.staleness);
-  get_counts(reader, status_report.sent_to);
-  for (auto left = std::min(reader.get<std::uint64_t>(), kListMax); left > 0 && reader.ok(); --left)
-    status_report.waiting_for.push_back(reader.get<PeerId>());
-  if (!reader.ok() || reader.left() != 0)
-    return fail(Errc::corrupt, fmt::format("received a malformed status report ({} bytes)", bytes.size()));
-  return status_report;
+  GOSSAMER_TRY_ASSIGN(const auto message, parse_metrics<wire::StatusReport>(bytes, "status report"));
+  StatusReport report;
+  report.step = message.step();
+  report.round = message.round();
+  report.bytes_sent = message.bytes_sent();
+  report.bytes_received = message.bytes_received();
+  report.seconds = message.seconds();
+  report.loss = message.loss();
+  report.wait_s = message.wait_s();
+  report.waiting_s = message.waiting_s();
+  GOSSAMER_TRY(check_length(message.waiting_for_size()));
+  report.waiting_for.assign(message.waiting_for().begin(), message.waiting_for().end());
+  GOSSAMER_TRY_ASSIGN(report.staleness, decode_counts(message.staleness()));
+  GOSSAMER_TRY_ASSIGN(report.sent_to, decode_counts(message.sent_to()));
+  return report;
 }
 
 std::string pack(const PeerSummary& summary) {
-  Writer writer;
-  put(writer, summary);
-  put_scalars(writer, summary.scalars);
-  return writer.string();
+  wire::PeerSummary message;
+  message.set_peer(summary.peer);
+  message.set_host(summary.host);
+  message.set_steps(summary.steps);
+  message.set_rounds(summary.rounds);
+  message.set_samples(summary.samples);
+  message.set_loss(summary.loss);
+  message.set_accuracy(summary.accuracy);
+  message.set_distance(summary.distance);
+  message.set_bytes_sent(summary.bytes_sent);
+  message.set_bytes_received(summary.bytes_received);
+  message.set_wall_s(summary.wall_s);
+  message.set_compute_s(summary.compute_s);
+  message.set_wait_s(summary.wait_s);
+  encode_scalars(summary.scalars, message.mutable_scalars());
+  return message.SerializeAsString();
 }
 
 Result<PeerSummary> unpack_summary(std::string_view bytes) {
-  Reader reader(bytes);
+  GOSSAMER_TRY_ASSIGN(const auto message, parse_metrics<wire::PeerSummary>(bytes, "peer summary"));
   PeerSummary summary;
-  get(reader, summary);
-  get_scalars(reader, summary.scalars);
-  if (!reader.ok() || reader.left() != 0)
-    return fail(Errc::corrupt, fmt::format("received a malformed peer summary ({} bytes)", bytes.size()));
+  summary.peer = message.peer();
+  summary.host = message.host();
+  summary.steps = message.steps();
+  summary.rounds = message.rounds();
+  summary.samples = message.samples();
+  summary.loss = message.loss();
+  summary.accuracy = message.accuracy();
+  summary.distance = message.distance();
+  summary.bytes_sent = message.bytes_sent();
+  summary.bytes_received = message.bytes_received();
+  summary.wall_s = message.wall_s();
+  summary.compute_s = message.compute_s();
+  summary.wait_s = message.wait_s();
+  GOSSAMER_TRY_ASSIGN(summary.scalars, decode_scalars(message.scalars()));
   return summary;
+}
+
+std::string pack(const IncidentReport& report) {
+  wire::IncidentReport message;
+  message.set_kind(std::string(report.incident.kind_name()));
+  message.set_peer(report.incident.peer);
+  message.set_text(report.incident.text);
+  message.set_step(report.incident.step);
+  message.set_seconds(report.incident.seconds);
+  message.set_age_ns(report.age.count());
+  return message.SerializeAsString();
+}
+
+Result<IncidentReport> unpack_incident_report(std::string_view bytes) {
+  GOSSAMER_TRY_ASSIGN(const auto message, parse_metrics<wire::IncidentReport>(bytes, "incident report"));
+  const std::optional<Incident::Kind> kind = Incident::find_kind(message.kind());
+  if (!kind) return invalid_metrics("an incident has an unknown kind");
+  if (!std::isfinite(message.seconds()) || message.age_ns() < 0)
+    return invalid_metrics("an incident has an invalid time");
+  Incident incident;
+  incident.kind = *kind;
+  incident.peer = message.peer();
+  incident.text = message.text();
+  incident.step = message.step();
+  incident.seconds = message.seconds();
+  return IncidentReport{std::move(incident), Duration(message.age_ns())};
+}
+
+std::string pack_directory(const std::string& path) {
+  wire::OutputDirectory message;
+  message.set_path(path);
+  return message.SerializeAsString();
+}
+
+Result<std::string> unpack_directory(std::string_view bytes) {
+  GOSSAMER_TRY_ASSIGN(const auto message, parse_metrics<wire::OutputDirectory>(bytes, "output directory"));
+  if (message.path().empty()) return invalid_metrics("the output directory is missing");
+  return message.path();
 }
 
 }  // namespace gossamer::messages

@@ -1,30 +1,34 @@
-// Topics and encodings of the messages between peers and the metrics aggregator.
+// The messages between peers and the metrics aggregator: their topics, and conversions between the structs
+// of records.h and the Protocol Buffers of metrics.proto.
 //
-// The parsers validate all input, because it comes from the network.
+// The input of the unpack functions comes from the network. They fail with Errc::corrupt if it is malformed.
 #pragma once
 
-#include <span>
+#include <optional>
 #include <string>
 #include <string_view>
 #include <vector>
 
+#include "base/clock.h"
 #include "base/result.h"
+#include "runtime/monitoring/metrics/incidents.h"
 #include "runtime/monitoring/metrics/records.h"
 
 namespace gossamer::messages {
 
-// From a peer: a ClockReading or an empty string, and then the records of at most one interval. They share a
-// topic because their order matters.
-inline constexpr std::string_view kRecord = "record";
-inline constexpr std::string_view kStatusReport = "status";  // from a peer, every second
-inline constexpr std::string_view kSummary = "summary";      // from a peer: its final metrics
-inline constexpr std::string_view kIncident = "incident";    // from a peer: an incident that only it saw
-inline constexpr std::string_view kWritten = "written";      // from the aggregator: results are written
-inline constexpr std::string_view kDirectory = "outdir";     // from the aggregator: the output directory
+// Topics from a peer to the aggregator.
+inline constexpr std::string_view kRecord = "record";        // RecordBatch
+inline constexpr std::string_view kStatusReport = "status";  // StatusReport
+inline constexpr std::string_view kSummary = "summary";      // PeerSummary
+inline constexpr std::string_view kIncident = "incident";    // IncidentReport
+
+// Topics from the aggregator to the other peers.
+inline constexpr std::string_view kWritten = "written";   // no body: the results are on disk
+inline constexpr std::string_view kDirectory = "outdir";  // the output directory
 
 struct Record {
   IntervalRecord record;
-  // Count-sketch of the model at record.step, for the consensus distance. Empty if record.logged_only.
+  // Count sketch of the model at record.step, for the consensus distance. Empty if record.logged_only.
   std::vector<double> sketch;
 };
 
@@ -32,25 +36,38 @@ struct Record {
 // to each aggregator, which then converts its later records to totals of the run.
 struct ClockReading {
   enum class Origin : std::uint8_t {
-    run,           // the process has been there at the start of the run
-    earlier_join,  // it has started later, and may have sent records since
-    this_join,     // it has started later, and has sent nothing yet
+    run,           // the process has existed since the start of the run
+    earlier_join,  // it started later, and may have sent records since
+    this_join,     // it started later, and has sent nothing yet
   };
   Origin origin = Origin::run;
-  double joined_at = 0;  // seconds of its training time at its last join
-  double now = 0;        // likewise, when it sent this
+  double joined_at = 0;  // its training time at its last join, in seconds
+  double now = 0;        // its training time when it sent this reading
 };
 
-std::string pack(const ClockReading& reading);
-Result<ClockReading> unpack_clock_reading(std::string_view bytes);
+struct RecordBatch {
+  std::optional<ClockReading> clock_reading = {};
+  std::vector<Record> records = {};
+};
 
-std::string pack(const Record& record);
-Result<Record> unpack_record(std::string_view bytes);
+struct IncidentReport {
+  Incident incident;  // `seconds` is the training time of the peer that observed it
+  Duration age{};     // the time that has passed since then
+};
 
-std::string pack(const StatusReport& status_report);
+std::string pack(const RecordBatch& batch);
+Result<RecordBatch> unpack_record_batch(std::string_view bytes);
+
+std::string pack(const StatusReport& report);
 Result<StatusReport> unpack_status_report(std::string_view bytes);
 
 std::string pack(const PeerSummary& summary);
 Result<PeerSummary> unpack_summary(std::string_view bytes);
+
+std::string pack(const IncidentReport& report);
+Result<IncidentReport> unpack_incident_report(std::string_view bytes);
+
+std::string pack_directory(const std::string& path);
+Result<std::string> unpack_directory(std::string_view bytes);
 
 }  // namespace gossamer::messages

@@ -1,9 +1,13 @@
 # Asio's macros change function signatures, so they must match those of the library.
 monitoring_test = executable('monitoring_test',
+  'collector/interval_metrics_test.cc',
+  'collector/metrics_delivery_test.cc',
+  'collector/training_counters_test.cc',
   'dashboard/http_server_test.cc',
   'dashboard/live_run_test.cc',
   'metrics/drift_test.cc',
   'metrics/jsonl_test.cc',
+  'metrics/messages_test.cc',
   'metrics/speedup_estimate_test.cc',
   'metrics/stalls_test.cc',
   'metrics/summary_test.cc',

@@ -1,0 +1,237 @@
+#include "runtime/monitoring/collector/aggregator_role.h"
+
+#include <fmt/format.h>
+#include <unistd.h>
+
+#include <algorithm>
+#include <cmath>
+#include <filesystem>
+
+#include "base/text.h"
+#include "runtime/monitoring/collector/aggregator.h"
+#include "runtime/monitoring/report/table.h"
+#include "runtime/session/group/group.h"
+
+namespace gossamer {
+
+AggregatorRole::AggregatorRole(const RunConfig& run, const Topology& topology, std::size_t parameters,
+                               const ReporterSetup& setup, const TrainingCounters& counters,
+                               const Clock& clock, Log& log)
+    : run_(run),
+      topology_(topology),
+      parameters_(parameters),
+      setup_(setup),
+      counters_(counters),
+      clock_(clock),
+      log_(log),
+      drift_(run) {}
+
+AggregatorRole::~AggregatorRole() = default;
+
+void AggregatorRole::create_aggregator(Group& group) {
+  group_ = &group;
+  rank_ = group.rank();
+  aggregator_ = std::make_unique<MetricsAggregator>(run_, topology_, parameters_, log_, setup_.out,
+                                                    std::string(group.backend()));
+}
+
+Result<> AggregatorRole::open(Group& group, std::optional<std::uint64_t> resumed) {
+  if (!setup_.out.empty()) {
+    GOSSAMER_TRY_ASSIGN(DirectoryLock lock, DirectoryLock::take(setup_.out));
+    directory_lock_.emplace(std::move(lock));
+    if (setup_.prepare_out) GOSSAMER_TRY(setup_.prepare_out(*directory_lock_));
+    // A summary marks the run as finished, which no longer holds once it resumes.
+    std::error_code ignored;
+    std::filesystem::remove(setup_.out + "/" + kSummaryFile, ignored);
+  }
+  create_aggregator(group);
+  if (resumed) return aggregator_->open(RecordWriter::Start::resume, *resumed);
+  return aggregator_->open(RecordWriter::Start::fresh);
+}
+
+Result<> AggregatorRole::take_over(Group& group) {
+  create_aggregator(group);
+  return aggregator_->open(RecordWriter::Start::resume);
+}
+
+void AggregatorRole::start() {
+  for (PeerId peer = 0; peer < group_->size(); ++peer)
+    if (!group_->member(peer)) aggregator_->left(peer);
+  if (!setup_.out.empty()) {  // a rejoining peer may have been started without --out
+    const std::string path = std::filesystem::absolute(setup_.out).string();
+    group_->greet_joiners(messages::kDirectory, messages::pack_directory(path));
+  }
+  if (setup_.show_progress) status_line_ = std::make_unique<StatusLine>(make_status_line(STDOUT_FILENO));
+  if (!setup_.observe) return;
+  observers_ = setup_.observe(describe_run());
+  for (const auto& observer : observers_)
+    for (const Incident& incident : aggregator_->incidents()) observer->incident(incident);
+}
+
+RunInfo AggregatorRole::describe_run() const {
+  RunInfo info{.name = run_.name,
+               .algorithm = run_.algorithm,
+               .codec = describe_codec(run_.compression),
+               .transport = std::string(group_->backend()),
+               .topology = &topology_,
+               .parameters = parameters_,
+               .steps = setup_.length.steps,
+               .epochs = setup_.length.epochs,
+               .aggregator = rank_,
+               .out = setup_.out,
+               .stall = run_.timeouts.stall};
+  for (PeerId peer = 0; peer < group_->size(); ++peer) {
+    info.hosts.push_back(group_->host(peer));
+    info.present.push_back(group_->member(peer));
+  }
+  return info;
+}
+
+void AggregatorRole::resign() {
+  observers_.clear();
+  status_line_.reset();
+  aggregator_.reset();
+  directory_lock_.reset();
+  group_ = nullptr;
+}
+
+double AggregatorRole::run_seconds() const {
+  if (!active()) return counters_.elapsed();
+  return aggregator_->run_seconds(rank_, counters_.elapsed());
+}
+
+Result<> AggregatorRole::poll(const SynchronizationOptions& schedule) {
+  retry_directory_lock();
+  GOSSAMER_TRY(receive_records());
+  for (const auto& [peer, bytes] : group_->receive(messages::kSummary)) {
+    GOSSAMER_TRY_ASSIGN(PeerSummary summary, messages::unpack_summary(bytes));
+    GOSSAMER_TRY(aggregator_->add_summary(peer, std::move(summary)));
+  }
+  show_intervals(schedule);
+  return {};
+}
+
+// A successor cannot wait for the lock: a paused predecessor holds it until it learns that it was replaced.
+void AggregatorRole::retry_directory_lock() {
+  if (directory_lock_ || setup_.out.empty() || clock_.now() < next_lock_attempt_) return;
+  next_lock_attempt_ = clock_.now() + std::chrono::seconds(1);
+  if (auto lock = DirectoryLock::take(setup_.out, {})) directory_lock_.emplace(std::move(*lock));
+}
+
+Result<> AggregatorRole::receive_records() {
+  for (const auto& [peer, bytes] : group_->receive(messages::kRecord)) {
+    GOSSAMER_TRY_ASSIGN(messages::RecordBatch batch, messages::unpack_record_batch(bytes));
+    if (batch.clock_reading) aggregator_->add_clock_reading(peer, *batch.clock_reading, run_seconds());
+    for (messages::Record& record : batch.records)
+      GOSSAMER_TRY(aggregator_->add_record(peer, std::move(record)));
+  }
+  return {};
+}
+
+void AggregatorRole::show_intervals(const SynchronizationOptions& schedule) {
+  std::vector<Status> intervals = aggregator_->intervals();
+  for (Status& status : intervals) {
+    status.steps = setup_.length.steps;
+    status.epochs = std::round(10 * setup_.length.epochs) / 10;
+    if (std::isnan(status.accuracy)) status.accuracy = latest_.accuracy;
+    if (!first_loss_) first_loss_ = status.loss;
+    latest_ = status;
+    for (const auto& observer : observers_) observer->interval(status);
+
+    const DriftDetector::Sample sample{status.step, status.consensus_distance, status.model_norm,
+                                       status.learning_rate};
+    if (const auto warning = drift_.observe(sample, schedule)) {
+      log_.warn("{}", *warning);
+      record_incident({Incident::Kind::drift, rank_, *warning, status.step});
+    }
+  }
+  if (status_line_ && !intervals.empty()) status_line_->update(latest_, clock_.now());
+}
+
+Result<> AggregatorRole::receive_incidents() {
+  for (const auto& [peer, bytes] : group_->receive(messages::kIncident)) {
+    GOSSAMER_TRY_ASSIGN(const messages::IncidentReport report, messages::unpack_incident_report(bytes));
+    record_incident(report.incident, report.age);
+  }
+  return {};
+}
+
+// There are two estimates of the incident's time, and the later is the better, because both can only be too
+// early. The observer's clock lacks the time before it joined. The age includes any time without a quorum, in
+// which the run's clock stood still.
+void AggregatorRole::record_incident(Incident incident, Duration age) {
+  const double now = run_seconds();
+  const double estimate = std::max(incident.seconds, now - seconds(age));
+  incident.seconds = std::min(now, estimate);
+  aggregator_->add_incident(incident);
+  for (const auto& observer : observers_) observer->incident(incident);
+}
+
+void AggregatorRole::membership_changed(const Event& event) {
+  if (is_departure(event)) aggregator_->left(event.peer);
+  if (event.kind == Event::Kind::entered) aggregator_->rejoined(event.peer);
+  for (const auto& observer : observers_) observer->event(event);
+}
+
+void AggregatorRole::show_status_report(PeerId peer, const StatusReport& report) {
+  for (const auto& observer : observers_) observer->status_report(peer, report);
+}
+
+// Long runs have few records, so the status line advances the step and time between them.
+void AggregatorRole::show_progress(std::uint64_t step) {
+  if (!status_line_ || !first_loss_) return;
+  Status status = latest_;
+  status.step = std::max(status.step, step);
+  status.epoch = setup_.length.epoch_at(status.step);
+  status.elapsed_s = run_seconds();
+  status_line_->update(status, clock_.now());
+}
+
+bool AggregatorRole::has_all_summaries() const { return aggregator_->complete(); }
+
+void AggregatorRole::write_results(const FinalResults& results, std::optional<PeerId> server,
+                                   const std::string& speedup_estimate) {
+  if (status_line_) status_line_->finish(latest_);
+  std::optional<Evaluation> averaged;
+  if (!server && results.evaluate_averaged) averaged = results.evaluate_averaged();
+  const std::string warning = divergence_warning(first_loss_.value_or(kUnknown), latest_.loss);
+  if (!warning.empty()) log_.warn("{}", warning);
+
+  const Result<RunSummary> summary =
+      aggregator_->finish(averaged, server, setup_.batch_size, counters_.counted_from(), speedup_estimate);
+  if (!summary) {
+    log_.warn("the final model is saved, but the report is not: {}", summary.error().message);
+    return;
+  }
+  for (const auto& observer : observers_) observer->ended(*summary);
+  if (setup_.show_progress) fmt::print("{}", comparison_text({{run_.name, *summary}}));
+  if (run_.external_loop && !setup_.out.empty()) log_report_path();
+}
+
+void AggregatorRole::log_report_path() const {
+  std::error_code ignored;
+  const std::string relative = std::filesystem::proximate(setup_.out, ignored);
+  const bool is_shorter = !relative.empty() && relative.size() < setup_.out.size();
+  log_.info("wrote {}/report.html", is_shorter ? relative : setup_.out);
+}
+
+void AggregatorRole::write_last_records() {
+  if (const Result<> received = receive_records(); !received) log_.error("{}", received.error().message);
+  aggregator_->flush();
+}
+
+void AggregatorRole::failed(const Error& reason, const Incident& stop) {
+  if (status_line_) status_line_->clear();
+  for (const auto& observer : observers_) observer->failed(reason.message);
+
+  // Leaving after a stop request and then aborting is one incident. An elastic peer commits its checkpoint
+  // between the two.
+  const std::vector<Incident>& earlier = aggregator_->incidents();
+  const auto last = std::find_if(earlier.rbegin(), earlier.rend(), [](const Incident& incident) {
+    return incident.kind != Incident::Kind::checkpoint;
+  });
+  const bool is_repeated = last != earlier.rend() && last->text == stop.text && last->step == stop.step;
+  if (!is_repeated) aggregator_->add_incident(stop);
+}
+
+}  // namespace gossamer

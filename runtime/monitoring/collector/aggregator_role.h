@@ -1,0 +1,111 @@
+// The duties of the one peer that collects the metrics of all peers: rank 0, or its successor after a
+// failure.
+//
+// While it is active, this class locks the output directory, feeds the peers' messages to a MetricsAggregator
+// (which combines them and writes the files), and presents the results on the terminal's status line and to
+// observers such as the dashboard.
+//
+// Every peer has an inactive instance, because any may have to take over. To activate it, call open() or
+// take_over(), add the incidents that were held back, and call start(). Then call poll() regularly.
+//
+// Not thread-safe.
+#pragma once
+
+#include <memory>
+#include <optional>
+#include <string>
+#include <vector>
+
+#include "base/log.h"
+#include "runtime/config/run_config.h"
+#include "runtime/monitoring/collector/reporter_setup.h"
+#include "runtime/monitoring/collector/training_counters.h"
+#include "runtime/monitoring/metrics/drift.h"
+#include "runtime/monitoring/metrics/messages.h"
+#include "runtime/monitoring/report/status_line.h"
+
+namespace gossamer {
+
+class Group;
+class MetricsAggregator;
+
+class AggregatorRole {
+ public:
+  // `parameters` is the size of the model, and `counters` are this peer's. The references must outlive this
+  // object.
+  AggregatorRole(const RunConfig& run, const Topology& topology, std::size_t parameters,
+                 const ReporterSetup& setup, const TrainingCounters& counters, const Clock& clock, Log& log);
+  ~AggregatorRole();
+
+  // Becomes the first aggregator of a job. Existing records are kept up to the step `resumed`, if it is set.
+  // `group` must stay valid until resign(). Fails if the output directory is in use or cannot be written.
+  Result<> open(Group& group, std::optional<std::uint64_t> resumed);
+  // Like open(), but replaces a failed aggregator and continues its files.
+  Result<> take_over(Group& group);
+  // Reads the current members, and creates the status line and the observers.
+  void start();
+  // Becomes inactive, and releases the output directory.
+  void resign();
+  bool active() const { return aggregator_ != nullptr; }
+
+  // Seconds since the start of the run. An inactive peer knows only its own training time, and returns that.
+  double run_seconds() const;
+  // The consensus distance of the last interval that this peer has aggregated, or NaN.
+  double consensus_distance() const { return latest_.consensus_distance; }
+
+  // ---- All remaining methods require active().
+
+  // Receives records and summaries, and presents the completed intervals. `schedule` is the current one, for
+  // advice about drifting models. Errors: corrupt; diverged if models that must be identical differ.
+  Result<> poll(const SynchronizationOptions& schedule);
+  // Records the incidents that other peers have sent. Errors: corrupt.
+  Result<> receive_incidents();
+  // Appends an incident to the run's log. It was observed `age` ago.
+  void record_incident(Incident incident, Duration age = {});
+  void membership_changed(const Event& event);
+  void show_status_report(PeerId peer, const StatusReport& report);
+  // Advances the status line to this peer's step, if that is later than the last interval.
+  void show_progress(std::uint64_t step);
+
+  // Whether all current members have sent their summaries.
+  bool has_all_summaries() const;
+  // Writes summary.json and report.html. `server` is the parameter server, if the algorithm has one. Errors
+  // are only logged, because the model is already saved. REQUIRES: has_all_summaries().
+  void write_results(const FinalResults& results, std::optional<PeerId> server,
+                     const std::string& speedup_estimate);
+  // Writes the remaining records of a run that was stopped. Errors are only logged.
+  void write_last_records();
+  // Clears the status line, tells the observers the `reason` for which this peer exits, and records `stop`.
+  void failed(const Error& reason, const Incident& stop);
+
+ private:
+  void create_aggregator(Group& group);
+  RunInfo describe_run() const;
+  void retry_directory_lock();
+  Result<> receive_records();
+  void show_intervals(const SynchronizationOptions& schedule);
+  void log_report_path() const;
+
+  const RunConfig& run_;
+  const Topology& topology_;
+  const std::size_t parameters_;
+  const ReporterSetup& setup_;
+  const TrainingCounters& counters_;
+  const Clock& clock_;
+  Log& log_;
+
+  // Set while active.
+  Group* group_ = nullptr;
+  PeerId rank_ = 0;
+  std::optional<DirectoryLock> directory_lock_;
+  std::unique_ptr<MetricsAggregator> aggregator_;
+  std::vector<std::unique_ptr<RunObserver>> observers_;
+  std::unique_ptr<StatusLine> status_line_;
+
+  Time next_lock_attempt_;
+  Status latest_;                     // the last completed interval, averaged over the peers
+  std::optional<double> first_loss_;  // the mean loss of the first interval
+  DriftDetector drift_;
+};
+
+}  // namespace gossamer

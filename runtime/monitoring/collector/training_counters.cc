@@ -1,0 +1,115 @@
+#include "runtime/monitoring/collector/training_counters.h"
+
+#include <algorithm>
+#include <utility>
+
+namespace gossamer {
+
+void TrainingCounters::attach(std::function<SessionStats()> read_session) {
+  read_session_ = std::move(read_session);
+  started_ = clock_.now();
+  if (detached_) earlier_ = *detached_;
+}
+
+void TrainingCounters::start() {
+  started_ = clock_.now();
+  detached_.reset();
+}
+
+void TrainingCounters::detach(bool is_member) {
+  if (read_session_ && (is_member || !detached_)) detached_ = totals();
+  excluded_ = {};
+  read_session_ = nullptr;
+}
+
+std::optional<double> TrainingCounters::detached_at() const {
+  if (!detached_) return std::nullopt;
+  return detached_->seconds;
+}
+
+double TrainingCounters::elapsed() const {
+  const Time until = evaluation_ ? evaluation_->since : clock_.now();
+  return earlier_.seconds + seconds(until - started_);
+}
+
+SessionStats TrainingCounters::session_stats() const {
+  if (!read_session_) return {};
+  SessionStats stats = read_session_();
+  stats.bytes_sent -= excluded_.bytes_sent;
+  stats.bytes_received -= excluded_.bytes_received;
+  stats.waited -= excluded_.waited;
+  if (!evaluation_) return stats;
+
+  stats.waited = evaluation_->frozen.waited;
+  if (evaluation_->has_traffic) {
+    stats.bytes_sent = evaluation_->frozen.bytes_sent;
+    stats.bytes_received = evaluation_->frozen.bytes_received;
+  }
+  return stats;
+}
+
+SessionStats TrainingCounters::total_stats() const {
+  SessionStats stats = session_stats();
+  stats.rounds += earlier_.rounds;
+  stats.bytes_sent += earlier_.bytes_sent;
+  stats.bytes_received += earlier_.bytes_received;
+  stats.waited += earlier_.waited;
+  return stats;
+}
+
+TrainingCounters::Totals TrainingCounters::totals() const {
+  const SessionStats stats = total_stats();
+  return {elapsed(), stats.rounds, stats.bytes_sent, stats.bytes_received, stats.waited};
+}
+
+void TrainingCounters::add_compute_time(Duration time) {
+  last_compute_time_ = std::max(Duration(), time - evaluation_time_);
+  evaluation_time_ = {};
+  compute_time_ += last_compute_time_;
+}
+
+void TrainingCounters::begin_evaluation() { evaluation_ = OpenEvaluation{clock_.now(), session_stats()}; }
+
+void TrainingCounters::begin_evaluation_traffic() {
+  evaluation_->frozen = session_stats();
+  evaluation_->has_traffic = true;
+}
+
+TrainingCounters::EvaluationCost TrainingCounters::end_evaluation() {
+  const SessionStats all = read_session_();
+  const SessionStats training = session_stats();
+  const Totals excluded{.bytes_sent = all.bytes_sent - training.bytes_sent,
+                        .bytes_received = all.bytes_received - training.bytes_received,
+                        .waited = all.waited - training.waited};
+  const EvaluationCost cost{.time = clock_.now() - evaluation_->since,
+                            .bytes_sent = excluded.bytes_sent - excluded_.bytes_sent};
+  excluded_ = excluded;
+  started_ = started_ + cost.time;
+  evaluation_time_ += cost.time;
+  evaluation_.reset();
+  return cost;
+}
+
+Result<> TrainingCounters::untimed(const std::function<Result<>()>& work) {
+  const Totals before = totals();
+  const Result<> status = work();
+  const Totals after = totals();
+  earlier_.seconds -= after.seconds - before.seconds;
+  earlier_.waited -= after.waited - before.waited;
+  return status;
+}
+
+void TrainingCounters::save(Writer& to) const {
+  const Totals until_now = totals();
+  to.array(std::span(&until_now, 1));
+  to.put(counted_from_);
+  to.put(compute_time_.count());
+}
+
+void TrainingCounters::load(Reader& from) {
+  from.array(std::span(&earlier_, 1));
+  counted_from_ = from.get<std::uint64_t>();
+  compute_time_ = Duration(from.get<Duration::rep>());
+}
+
+}  // namespace gossamer

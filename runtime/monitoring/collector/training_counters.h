@@ -1,0 +1,105 @@
+// Measures the time and the network traffic that one process has spent on training.
+//
+// The counters of a session (the process's connection to the other peers) are not enough for that. They
+// restart at zero when the process rejoins the run or resumes from a checkpoint, and they include the cost of
+// evaluating the model. This class carries the totals over, and subtracts evaluations.
+//
+// For each session, call attach(), then start() when training begins, and detach() if the session is lost.
+//
+// Not thread-safe.
+#pragma once
+
+#include <functional>
+#include <optional>
+
+#include "base/clock.h"
+#include "base/result.h"
+#include "base/serial.h"
+#include "runtime/session/data_plane/session_options.h"
+
+namespace gossamer {
+
+class TrainingCounters {
+ public:
+  struct EvaluationCost {
+    Duration time{};
+    std::uint64_t bytes_sent = 0;
+  };
+
+  // `clock` must outlive this object.
+  explicit TrainingCounters(const Clock& clock) : clock_(clock) {}
+
+  // `read_session` returns the counters of the new session, and must stay callable until detach().
+  void attach(std::function<SessionStats()> read_session);
+  // Restarts the clock, so that the time to set up the session does not count.
+  void start();
+  // Keeps the totals for the next session. A failed attempt to rejoin, in which this process never became a
+  // member, adds nothing to them. REQUIRES: !evaluating().
+  void detach(bool is_member);
+  // From detach() until the next start(): the training time at which the session was lost, in seconds.
+  std::optional<double> detached_at() const;
+
+  // The training time in seconds: in total, and before the current session.
+  double elapsed() const;
+  double earlier_seconds() const { return earlier_.seconds; }
+  // The counters of the current session without evaluations. All zero if there is no session.
+  SessionStats session_stats() const;
+  // The same, plus the totals of earlier sessions and of a loaded checkpoint.
+  SessionStats total_stats() const;
+  // The step from which the totals count. It is not 0 if the run has resumed without its counters.
+  std::uint64_t counted_from() const { return counted_from_; }
+  void set_counted_from(std::uint64_t step) { counted_from_ = step; }
+
+  // Adds the compute time of a step, minus the time of the evaluations since the previous step.
+  void add_compute_time(Duration time);
+  Duration compute_time() const { return compute_time_; }
+  Duration last_compute_time() const { return last_compute_time_; }
+
+  // Stops the clock. Traffic still counts as training, because earlier exchanges may be in flight.
+  void begin_evaluation();
+  // Attributes all further traffic to the evaluation. REQUIRES: evaluating().
+  void begin_evaluation_traffic();
+  // Resumes counting, and returns what was left out. REQUIRES: evaluating(), and a session is attached.
+  EvaluationCost end_evaluation();
+  bool evaluating() const { return evaluation_.has_value(); }
+
+  // Calls `work`, whose duration counts neither as training nor as waiting, and returns its result.
+  Result<> untimed(const std::function<Result<>()>& work);
+
+  // Write and read the totals in a checkpoint. The caller checks `from.ok()`.
+  void save(Writer& to) const;
+  void load(Reader& from);
+
+ private:
+  // Checkpoints contain the bytes of this struct.
+  struct Totals {
+    double seconds = 0;
+    std::uint64_t rounds = 0;
+    std::uint64_t bytes_sent = 0;
+    std::uint64_t bytes_received = 0;
+    Duration waited{};
+  };
+
+  struct OpenEvaluation {
+    Time since;
+    SessionStats frozen;  // session_stats() when the evaluation or its traffic began
+    bool has_traffic = false;
+  };
+
+  Totals totals() const;
+
+  const Clock& clock_;
+  std::function<SessionStats()> read_session_;  // empty without a session
+  Time started_;                                // moves forward by the duration of each evaluation
+  std::uint64_t counted_from_ = 0;
+  Totals earlier_;                  // of earlier sessions, or from a checkpoint
+  std::optional<Totals> detached_;  // set from detach() until the next start()
+  Duration compute_time_{};
+  Duration last_compute_time_{};
+
+  std::optional<OpenEvaluation> evaluation_;
+  Totals excluded_;             // what evaluations have added to the current session's counters
+  Duration evaluation_time_{};  // since the last step
+};
+
+}  // namespace gossamer

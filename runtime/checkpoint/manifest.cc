@@ -219,7 +219,8 @@ Result<> write_manifest(const std::string& root, const Manifest& manifest) {
     name = file.local_rank == 0 ? fmt::format("manifest-{}.json", file.peer)
                                 : fmt::format("manifest-{}.local-{}.json", file.peer, file.local_rank);
   }
-  const std::string path = checkpoint_path(root, manifest.step, name), text = to_json(manifest);
+  const std::string path = checkpoint_path(root, manifest.step, name);
+  const std::string text = to_json(manifest);
   // On a shared file system another peer has usually written it already.
   if (read_file(path, kManifestSizeMax).value_or("") == text) return {};
   GOSSAMER_TRY(write_file_atomically(path, std::string_view(text)));
@@ -234,7 +235,8 @@ void prune_checkpoints(const std::string& root, std::size_t keep, std::uint64_t 
   const CheckpointListing listing = list_checkpoints(root);
   // An elastic run may have restarted without this host, or from before a damaged checkpoint.
   const auto is_ahead = [&](std::uint64_t other) { return independent_peer && other > step; };
-  std::set<std::uint64_t> kept, committed;
+  std::set<std::uint64_t> kept;
+  std::set<std::uint64_t> committed;
   for (const Manifest& manifest : listing.manifests) committed.insert(manifest.step);
   // Once the run has passed such a checkpoint, a higher sequence number must not make a restart prefer it.
   std::vector<Manifest> candidates = listing.manifests;

@@ -32,8 +32,9 @@ struct CheckpointFile {
   friend bool operator==(const CheckpointFile&, const CheckpointFile&) = default;
 };
 
+// Describes a checkpoint, or one peer's part of it if the peers saved independently.
 struct Manifest {
-  std::string run = {};                 // see identity.h
+  std::string run = {};                 // a random ID, which the run keeps across restarts
   std::set<std::string> replaces = {};  // the other runs that had used the directory
   std::uint64_t step = 0;               // names the subdirectory; asynchronous peers may be at earlier steps
   // Orders checkpoints in time. Steps cannot, because they decrease when a run resumes from an older
@@ -47,8 +48,9 @@ struct Manifest {
   std::uint32_t peers = 0;
   std::uint32_t local_world_size = 1;
   bool sharded = false;
-  bool elastic = false;        // of the algorithm state, elastic runs save only the outer momentum
-  std::string settings, data;  // fingerprints of the config and the dataset
+  bool elastic = false;  // of the algorithm state, elastic runs save only the outer momentum
+  std::string settings;  // fingerprint of the config
+  std::string data;      // fingerprint of the dataset
   std::vector<CheckpointFile> files;
   // Set if one peer saved independently. The state may be averaged with others saved after this step.
   std::optional<std::uint64_t> independent_since;
@@ -72,10 +74,11 @@ std::string incomplete_marker(PeerId peer);
 struct CheckpointListing {
   std::vector<Manifest> manifests;  // newest first; see order.h
   std::vector<Manifest> partial;    // independent checkpoints that lack the file of some local rank
-  std::vector<std::string> errors;  // describes the checkpoints that cannot be read
-  std::uint64_t error_step = 0;     // of the first error, which is the latest; the maximum for the root
+  std::vector<std::string> errors;  // why checkpoints cannot be read, starting with that of `error_step`
+  std::uint64_t error_step = 0;     // the highest step with an error; UINT64_MAX if the root has one
   bool empty() const { return manifests.empty() && errors.empty(); }
 };
+// Reads the manifests in `root`, which need not exist. Does not verify the state files.
 CheckpointListing list_checkpoints(const std::string& root);
 
 // Commits a checkpoint whose files are on disk.
@@ -87,11 +90,13 @@ struct PendingFiles {
   std::optional<PeerId> unless_of = {};    // the files of all peers but this one
 };
 
-// Removes all but the newest `keep` checkpoints and those of last_positions(). Uncommitted ones from `step`
-// on are kept, because they may still be in progress. This function and the next never remove unrelated
-// files, and they ignore errors because leftover files are harmless. With `independent_peer`, all uncommitted
-// files of other peers are kept, and so are all checkpoints after `step`, which do not count towards `keep`.
-// The `pending` files are kept too.
+// Removes old checkpoints after the one at `step` has been committed. It keeps:
+//   - the newest `keep` checkpoints, and the last file of each asynchronous peer (see last_positions());
+//   - uncommitted files from `step` on, which may still be in progress, and the `pending` files;
+//   - if `independent_peer` has saved alone: all uncommitted files of other peers, and all checkpoints after
+//     `step`, which do not count towards `keep`.
+// This function and the next never remove unrelated files. They ignore errors, because leftovers are
+// harmless.
 void prune_checkpoints(const std::string& root, std::size_t keep, std::uint64_t step,
                        std::optional<PeerId> independent_peer = {}, const PendingFiles& pending = {});
 // Removes the files of `peer` at `step` that no manifest lists.

@@ -23,22 +23,23 @@ namespace gossamer {
 class Group;
 
 struct MemberList {
-  std::uint64_t attempt = 0;  // see Manifest::attempt
-  std::uint32_t view = 0;
+  std::uint64_t attempt = 0;       // see Manifest::attempt
+  std::uint32_t view = 0;          // increases with each membership change of that attempt
   std::vector<PeerId> ranks = {};  // omits the members that are known to be exiting
-  // Those whose disks may have or get newer state than the writer's. A finished run has none.
+  // The names of the processes whose disks may have or get newer state than the writer's, by rank. Empty once
+  // the run has finished.
   std::map<PeerId, std::string> processes = {};
 };
 
-// What several lists say together.
+// Combines the lists of several peers.
 struct MemberRecord {
-  MemberList last;
-  std::vector<PeerId> writers;  // of the lists of the last attempt; empty if there is no list
+  MemberList last;              // the newest known membership
+  std::vector<PeerId> writers;  // the peers that wrote a list in the last attempt; empty if none did
 
   void add(PeerId writer, const MemberList& list);
 };
 
-// The name differs from those of all other processes, in any job.
+// Returns a name for the process that now has the rank `peer`. It is unique across all jobs.
 std::string process_name(const Group& group, PeerId peer);
 
 Result<> write_member_list(const std::string& root, PeerId writer, const MemberList& list);
@@ -47,10 +48,11 @@ void remove_member_lists(const std::string& root);
 // Skips damaged lists with a warning.
 MemberRecord read_member_lists(const std::string& root, Log& log);
 
+// Records that the process `name` saves to `root`. Errors: io.
 Result<> write_process_file(const std::string& root, const std::string& name);
 // Returns the sorted names of the processes that have used `root`.
 std::vector<std::string> read_process_files(const std::string& root);
-// Removes the files of the processes that have had another rendezvous than `name`.
+// Removes the files of the processes that belong to another job than the process `name`.
 void remove_earlier_process_files(const std::string& root, const std::string& name);
 
 }  // namespace gossamer

@@ -42,18 +42,22 @@ std::vector<Manifest> comparable_checkpoints(std::span<const CheckpointGroup> gr
 
 std::vector<Manifest> last_positions(std::span<const CheckpointGroup> groups) {
   std::vector<Manifest> manifests;
-  const Algorithm* const algorithm = groups.empty() ? nullptr : find_algorithm(groups[0][0].algorithm);
-  if (!algorithm || !algorithm->asynchronous) return manifests;
+  if (groups.empty()) return manifests;
   const Manifest& newest = groups[0][0];
-  std::set<PeerId> members, seen;
+  const Algorithm* const algorithm = find_algorithm(newest.algorithm);
+  if (!algorithm || !algorithm->asynchronous) return manifests;
+  std::set<PeerId> members;
+  std::set<PeerId> seen;
   for (const Manifest& manifest : groups[0]) {
     members.insert(manifest.training.begin(), manifest.training.end());
     for (const CheckpointFile& file : manifest.files) members.insert(file.peer);
   }
   for (const Manifest& manifest : comparable_checkpoints(groups)) {
     bool needed = false;
-    for (const CheckpointFile& file : manifest.files)
-      needed |= (!newest.elastic || members.contains(file.peer)) && seen.insert(file.peer).second;
+    for (const CheckpointFile& file : manifest.files) {
+      if (newest.elastic && !members.contains(file.peer)) continue;
+      if (seen.insert(file.peer).second) needed = true;
+    }
     if (needed) manifests.push_back(manifest);
   }
   return manifests;
@@ -63,13 +67,15 @@ std::uint64_t next_sequence(std::vector<Manifest> existing, const Manifest& next
   if (existing.empty()) return 1;
   const Manifest newest = order_checkpoints(std::move(existing)).front().front();
   const bool same_run = next.independent_since && newest.independent_since && next.attempt == newest.attempt;
-  return newest.sequence + (same_run ? 0 : 1);
+  if (same_run) return newest.sequence;
+  return newest.sequence + 1;
 }
 
 // If the steps continue those of the previous attempt, they order the checkpoints of both.
 std::uint64_t resumed_sequence(const Manifest& resumed, std::uint64_t newest_sequence, std::uint64_t step) {
   const bool continues = resumed.elastic && step == resumed.step && resumed.sequence == newest_sequence;
-  return newest_sequence + (continues ? 0 : 1);
+  if (continues) return newest_sequence;
+  return newest_sequence + 1;
 }
 
 bool is_newer_with_fewer_steps(const Manifest& other, const Manifest& manifest) {

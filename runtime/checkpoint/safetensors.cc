@@ -160,13 +160,13 @@ Result<> copy_tensors(const Safetensors& from, const Layout& layout, std::span<f
   GOSSAMER_CHECK(values.size() == layout.size(), "vector size must match the layout");
   for (const Tensor& tensor : layout.tensors()) {
     const Safetensors::Tensor* const found = from.find(tensor.name);
-    if (found == nullptr || found->type != "F32" || !std::ranges::equal(found->shape, tensor.shape))
+    if (found == nullptr)
       return fail(Errc::invalid_argument,
-                  fmt::format("the saved model does not match: tensor '{}' {}", tensor.name,
-                              found == nullptr ? "is missing"
-                                               : fmt::format("has shape [{}], expected [{}]",
-                                                             fmt::join(found->shape, ", "),
-                                                             fmt::join(tensor.shape, ", "))));
+                  fmt::format("the saved model does not match: tensor '{}' is missing", tensor.name));
+    if (found->type != "F32" || !std::ranges::equal(found->shape, tensor.shape))
+      return fail(Errc::invalid_argument,
+                  fmt::format("the saved model does not match: tensor '{}' has shape [{}], expected [{}]",
+                              tensor.name, fmt::join(found->shape, ", "), fmt::join(tensor.shape, ", ")));
     if (!found->bytes.empty())
       std::memcpy(values.data() + tensor.offset, found->bytes.data(), found->bytes.size());
   }

@@ -41,6 +41,12 @@ std::set<PeerId> peers_of(std::span<const Manifest> manifests, std::uint64_t fro
   return peers;
 }
 
+// Returns, for example, "peer 3" or "peers 3, 5".
+std::string name_ranks(std::string_view noun, const std::vector<PeerId>& ranks) {
+  return fmt::format("{}{} {}", noun, ranks.size() == 1 ? "" : "s", fmt::join(ranks, ", "));
+}
+
+// Implements plan_start(). A "disk" is the checkpoint directory as one peer sees it.
 class StartPlanner {
  public:
   StartPlanner(const StartRequest& request, const StartAnswers& answers)
@@ -137,7 +143,8 @@ class StartPlanner {
     return holders;
   }
 
-  // Only their ranks tell apart the peers that share a disk. If none has kept its rank, all must be back.
+  // Whether a former member is part of this job. Members that shared a disk can be told apart only by rank.
+  // If none of them has kept its rank, the disk must have at least as many peers as before.
   bool has_returned(PeerId member) const {
     if (answers_.contains(member) && !disks_.contains(member)) return true;  // left to check_lost_disks()
     const std::vector<PeerId> holders = holders_of(member);
@@ -147,8 +154,9 @@ class StartPlanner {
     return std::ranges::find_first_of(holders, writers) == holders.end() && holders.size() >= writers.size();
   }
 
-  // A majority of the former members would not be enough: a run can shrink to any size, one member at a time,
-  // and its former members cannot know that. It does stop training below membership.min_peers.
+  // Refuses to restart an elastic run whose missing members may still be training behind a network partition.
+  // A majority of the former members would not rule that out: a run can shrink to any size, one member at a
+  // time, without its former members knowing. But it stops training below membership.min_peers.
   Result<> check_former_members() {
     if (!former_.writers.empty()) plan_.attempt = std::max(plan_.attempt, former_.last.attempt + 1);
     // Ranks beyond the new maximum were removed on purpose.
@@ -157,8 +165,8 @@ class StartPlanner {
     if (missing.empty()) return {};
     const bool may_train = missing.size() >= request_.min_peers;
     const bool has_vacancy = answers_.size() < job_.peers;
-    const std::string problem = fmt::format("the job is restarting without its former member{} {}",
-                                            missing.size() == 1 ? "" : "s", fmt::join(missing, ", "));
+    const std::string problem =
+        fmt::format("the job is restarting without its {}", name_ranks("former member", missing));
     if (may_train && has_vacancy && !request_.force_restart)
       return fail(Errc::peer_gone,
                   problem +
@@ -168,15 +176,15 @@ class StartPlanner {
     return {};
   }
 
-  // Any member may have saved after the others, whether its disk is absent, blank or outdated now.
+  // Requires the disk of every former member, because any of them may have saved after the others.
   Result<> check_former_disks() {
     std::vector<PeerId> missing;
     for (const auto& [rank, process] : former_.last.processes)
       if (holders_of(rank).empty()) missing.push_back(rank);
     if (missing.empty()) return {};
-    const std::string problem = fmt::format(
-        "no peer has the files of the former member{} {} in {}, which may include a checkpoint after step {}",
-        missing.size() == 1 ? "" : "s", fmt::join(missing, ", "), root_, first_step());
+    const std::string problem =
+        fmt::format("no peer has the files of the {} in {}, which may include a checkpoint after step {}",
+                    name_ranks("former member", missing), root_, first_step());
     return refuse_unless_forced(Errc::peer_gone, problem, "restart with those files");
   }
 
@@ -200,8 +208,9 @@ class StartPlanner {
 
   std::uint64_t first_step() const { return plan_.resume ? plan_.resume->ranks.begin()->second.step : 0; }
 
-  // Returns the dead peers whose disk no living one shares. Those whose inventory has arrived count only
-  // `with_known`.
+  // Returns the dead peers whose disk no living peer shares. Unless `with_known` is set, omits those that
+  // sent
+  // their inventory before they died.
   std::vector<PeerId> lost_disks(bool with_known) const {
     std::vector<PeerId> lost;
     for (const auto& [rank, answer] : answers_) {
@@ -223,14 +232,14 @@ class StartPlanner {
     return replicas.empty() || replicas.front().step != groups[0][0].step;
   }
 
-  // If no other disk shows an earlier job, the run counts as new, and survives the loss like any later one.
-  // So does one that only reads a finished run, unless newer state is known to exist.
+  // Refuses to start if a peer that died during the search may have had newer state. A warning is enough if
+  // nothing suggests that: the other disks show no earlier job, or this job only reads a finished run.
   Result<> check_lost_disks(const std::vector<PeerId>& lost) {
     if (lost.empty()) return {};
     const std::string problem = fmt::format(
-        "peer{} {} failed before the search for checkpoints had ended, and may have one after step {}; "
+        "{} failed before the search for checkpoints had ended, and may have one after step {}; "
         "restart the job to use it",
-        lost.size() == 1 ? "" : "s", fmt::join(lost, ", "), first_step());
+        name_ranks("peer", lost), first_step());
     const bool has_history = any_disk(is_unfinished) || (request_.continues() && any_disk(has_files));
     const bool has_answered =
         std::ranges::any_of(lost, [this](PeerId rank) { return disks_.contains(rank); });
@@ -263,13 +272,14 @@ class StartPlanner {
   void collect_early_ends(std::uint64_t step) {
     for (const auto& [rank, disk] : disks_) {
       std::istringstream fields(disk.early_ends.contains(step) ? disk.early_ends.at(step) : "");
-      std::string run, unit;
+      std::string run;
+      std::string unit;
       for (std::uint64_t total = 0; fields >> run >> total >> unit;)
         if (run == plan_.run) plan_.ended_totals[unit] = std::max(plan_.ended_totals[unit], total);
     }
   }
 
-  // Verifying a file means reading all of it, so a living peer does that only once a plan depends on it.
+  // Assumes that an unverified replica is readable, and asks `rank` to verify it before the next plan.
   bool can_read(PeerId rank, const SavedReplica& replica) {
     const Inventory& disk = disks_.at(rank);
     if (disk.unreadable.contains(replica.id)) return false;
@@ -354,7 +364,7 @@ class StartPlanner {
     return {};
   }
 
-  // Takes the first intact one of `groups`, if only damaged ones precede it.
+  // Chooses the newest checkpoint that allows an exact resume. It skips newer ones only if they are damaged.
   void choose_exact(CheckpointGroups groups) {
     for (const CheckpointGroup& group : groups) {
       const Manifest& saved = group.front();  // only independent checkpoints form groups of several
@@ -477,7 +487,8 @@ class StartPlanner {
       return each.position.own_step != each.job_step();
     };
     const bool shared = !newest.elastic && std::ranges::any_of(replicas, shares_steps);
-    const std::uint64_t last = replicas.back().job_step(), step = shared ? last : replicas.front().job_step();
+    const std::uint64_t last = replicas.back().job_step();
+    const std::uint64_t step = shared ? last : replicas.front().job_step();
     const std::span<const SavedReplica> sources(  // Clang 14 cannot compile ranges::equal_range()
         std::ranges::lower_bound(replicas, step, {}, &SavedReplica::job_step),
         std::ranges::upper_bound(replicas, step, {}, &SavedReplica::job_step));
@@ -576,7 +587,8 @@ class StartPlanner {
           root_, ahead->front().step);
   }
 
-  // Any one disk is enough for a fixed job, so an absent one may have been enough for another job since.
+  // A job with fixed membership can resume from any one disk, so another job may have continued from a disk
+  // that is absent now.
   void warn_about_absent_disks(const Manifest& newest, const std::vector<SavedReplica>& replicas) {
     std::vector<PeerId> absent;
     for (const auto& [peer, replica] : replicas_of(newest))
@@ -584,10 +596,9 @@ class StartPlanner {
         absent.push_back(peer);
     if (absent.empty()) return;
     warn(
-        "continuing from step {} without the files of peer{} {}; if a later job has run on their hosts, it "
-        "has "
+        "continuing from step {} without the files of {}; if a later job has run on their hosts, it has "
         "left a newer checkpoint there, so restart on those hosts to use it",
-        newest.step, absent.size() == 1 ? "" : "s", fmt::join(absent, ", "));
+        newest.step, name_ranks("peer", absent));
   }
 
   // Peers that save on their own have no common data position, and may be in the middle of a step.

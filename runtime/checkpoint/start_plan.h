@@ -1,19 +1,27 @@
-// Decides from the inventories of all peers how a job starts. Does no I/O.
+// Decides how a job starts: from which checkpoint, and which rank reads which file.
 //
-// The run resumes exactly from the newest checkpoint that has the same configuration and whose files are all
-// intact. If there is none, it resumes from the average of the readable models of the newest usable
-// checkpoint. Files need to be readable on only one host. Asynchronous peers then continue at their own steps
-// if they can. Otherwise, all continue at the newest step if they have shared their steps, or else at that of
-// the slowest.
+// A *run* is one training, which may take several *jobs* if it is interrupted. A *replica* is the state that
+// one peer has saved. Each peer of a new job lists its checkpoint directory in an Inventory, and every peer
+// calls plan_start() with all inventories. The function is pure, so they all get the same plan. Verifying a
+// file means reading all of it, so the plan first names the files that it needs. The peers verify those,
+// exchange their inventories again, and repeat. resume.h implements that loop.
 //
-// A job passes over a damaged checkpoint only with `force_restart`. An elastic run may have newer ones
-// elsewhere, so it also needs the disks of all its last members (member_list.h).
+// The plan is the first of these that is possible:
+//   1. An exact resume from the newest checkpoint that has the same configuration and only intact files.
+//   2. A resume from the average of the readable models of the newest usable checkpoint. Each file needs to
+//      be readable on only one host. Asynchronous peers continue at their own steps if they can. Otherwise,
+//      all continue at the newest step if they shared the job's steps, or else at that of the slowest.
+//   3. A start from step 0, if there are no checkpoints.
+//
+// Unless `force_restart` is set, a job refuses to start if it might lose progress: when a newer checkpoint is
+// damaged, or when an elastic run lacks the disk of one of its last members (member_list.h).
 #pragma once
 
 #include "runtime/checkpoint/inventory.h"
 
 namespace gossamer {
 
+// What the job does with the checkpoints that it finds.
 enum class StartMode : std::uint8_t {
   continues,   // the job saves to the directory, and becomes the run that it finds there
   overwrites,  // likewise, but it discards a finished run
@@ -22,17 +30,18 @@ enum class StartMode : std::uint8_t {
 };
 
 struct StartRequest {
-  std::string root;
+  std::string root;  // the checkpoint directory
   StartMode mode = StartMode::continues;
-  Manifest job;  // as this job would write it
-  bool exchanges_gradients = false;
-  std::uint64_t exact_steps = 0;
-  std::size_t min_peers = 0;  // this field and the next are the membership settings
-  bool force_restart = false;
+  Manifest job;                      // the configuration of this job, as it would appear in a manifest
+  bool exchanges_gradients = false;  // the algorithm averages gradients, so all replicas must be identical
+  std::uint64_t exact_steps = 0;     // the number of initial steps that use all-reduce
+  std::size_t min_peers = 0;         // membership.min_peers
+  bool force_restart = false;        // membership.force_restart
 
   bool continues() const { return mode == StartMode::continues || mode == StartMode::overwrites; }
 };
 
+// What is known about one rank of the new job.
 struct StartAnswer {
   std::string host;
   bool alive = false;
@@ -43,25 +52,27 @@ using StartAnswers = std::map<PeerId, StartAnswer>;  // of all ranks with which 
 // The state that one peer has saved.
 struct SavedReplica {
   PeerId peer = 0;
-  std::uint64_t step = 0, sequence = 0;  // of its manifest
-  std::vector<CheckpointFile> files;     // by local rank
-  PeerId reader = 0;                     // the peer that provides it to the others
+  std::uint64_t step = 0;             // Manifest::step
+  std::uint64_t sequence = 0;         // Manifest::sequence
+  std::vector<CheckpointFile> files;  // by local rank
+  PeerId reader = 0;                  // the peer that provides it to the others
   SavedPosition position = {step, step};
   std::uint64_t id = step;  // a hash of the step and the files
 
   std::uint64_t job_step() const { return position.job_step; }
 };
 
+// How one rank resumes.
 struct RankStart {
-  SavedReplica source;     // of the state that is not averaged
-  bool receives = false;   // the rank cannot read `source` itself
-  std::uint64_t step = 0;  // 0 if only the model applies
+  SavedReplica source;     // provides the state that is not averaged, such as that of the optimizer
+  bool receives = false;   // the rank cannot read `source`, and gets it from `source.reader`
+  std::uint64_t step = 0;  // where it continues; 0 if it takes only the model
   double epoch = 0;
   bool own_position = false;  // an asynchronous peer continues where it had saved `source`
 };
 
 struct ResumePlan {
-  Manifest manifest;
+  Manifest manifest;                   // of the chosen checkpoint
   bool same_config = false;            // same peers, processes and settings
   bool exact = false;                  // every rank reads its own replica, whose algorithm state is valid
   bool uneven = false;                 // the ranks continue at different steps
@@ -73,17 +84,20 @@ struct StartPlan {
   // By rank and ID, the replicas that the plan assumes to be intact. Unless this is empty, nothing else is
   // final: the ranks must verify them, and answer again.
   std::map<PeerId, std::map<std::uint64_t, SavedReplica>> unverified;
-  // invalid_argument if there are several runs, or the data or the sharding differs; corrupt if the newest
-  // checkpoint is unusable; peer_gone if an absent peer may still be training, or a dead peer or a missing
-  // disk may have newer state.
+  // Why the job must not start:
+  //   invalid_argument  there are files of several runs, or the dataset or the sharding differs
+  //   corrupt           the newest checkpoint is unusable
+  //   peer_gone         an absent peer may still be training, or a missing disk may have newer state
   std::optional<Error> refusal;
-  std::vector<std::string> warnings, notes;
-  std::string run;                                    // that the directory belongs to, if any
-  std::uint64_t attempt = 0;                          // of an elastic job that continues it
-  std::uint64_t newest_sequence = 0;                  // on any disk
-  bool discards = false;                              // the checkpoints are to be removed
-  std::optional<ResumePlan> resume;                   // no value if the job starts from step 0
-  std::map<std::string, std::uint64_t> ended_totals;  // by unit; see kEarlyEndFile
+  std::vector<std::string> warnings;  // to be logged by one peer
+  std::vector<std::string> notes;     // the same, at info level
+  std::string run;                    // the ID of the run that the directory belongs to, if any
+  std::uint64_t attempt = 0;          // the Manifest::attempt for an elastic job that continues it
+  std::uint64_t newest_sequence = 0;  // the largest Manifest::sequence on any disk
+  bool discards = false;              // the existing checkpoints are to be removed
+  std::optional<ResumePlan> resume;   // no value if the job starts from step 0
+  // The planned lengths of the loops that the script has left early, by unit; see kEarlyEndFile.
+  std::map<std::string, std::uint64_t> ended_totals;
 };
 
 // REQUIRES: some peer is alive.

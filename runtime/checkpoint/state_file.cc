@@ -98,9 +98,10 @@ StateFileWriter::StateFileWriter(const std::string& root, std::uint64_t step, Pe
   for (int version = 1; status_ && !file_;) {
     std::error_code error;
     std::filesystem::create_directories(checkpoint_path(root, step), error);
-    entry_.name = fmt::format("peer-{}{}{}.safetensors", peer,
-                              local_rank > 0 ? fmt::format(".local-{}", local_rank) : "",
-                              version > 1 ? fmt::format(".v{}", version) : "");
+    entry_.name = fmt::format("peer-{}", peer);
+    if (local_rank > 0) entry_.name += fmt::format(".local-{}", local_rank);
+    if (version > 1) entry_.name += fmt::format(".v{}", version);
+    entry_.name += ".safetensors";
     path_ = checkpoint_path(root, step, entry_.name);
     const std::string marker = checkpoint_path(root, step, incomplete_marker(peer));
     const FileDescriptor marked(::open(marker.c_str(), O_WRONLY | O_CREAT | O_CLOEXEC, 0666));
@@ -110,8 +111,10 @@ StateFileWriter::StateFileWriter(const std::string& root, std::uint64_t step, Pe
     } else if (errno == EEXIST) {
       ++version;
     } else if (errno != ENOENT || retries-- == 0) {  // a faster peer may have pruned the empty directory
-      status_ = error ? system_failure("cannot create directory", checkpoint_path(root, step), error.value())
-                      : system_failure("cannot write", path_, errno);
+      if (error)
+        status_ = system_failure("cannot create directory", checkpoint_path(root, step), error.value());
+      else
+        status_ = system_failure("cannot write", path_, errno);
     }
   }
 }

@@ -62,7 +62,9 @@ class StateFile {
  private:
   std::shared_ptr<const void> owner_;
   bool mapped_ = false;
-  std::span<const std::byte> bytes_, counters_, algorithm_;
+  std::span<const std::byte> bytes_;
+  std::span<const std::byte> counters_;
+  std::span<const std::byte> algorithm_;
   StateDict state_;
 };
 

@@ -39,8 +39,10 @@ std::optional<double> take_mean(std::vector<PeerSummary>& peers, const std::stri
     if (entry.empty()) continue;
     const double value = entry.mapped();
     ++count;
-    // Equal values keep all their bits.
-    mean = !mean || *mean == value ? value : (*mean * (count - 1) + value) / count;
+    if (!mean || *mean == value)
+      mean = value;  // avoids rounding errors if all peers agree
+    else
+      mean = (*mean * (count - 1) + value) / count;
   }
   return mean;
 }
@@ -54,7 +56,8 @@ Result<> check_replicas(const RunConfig& run, const std::map<PeerId, messages::R
     return {};
   const auto& [first_peer, first] = *records.begin();
   for (const auto& [peer, other] : records) {
-    double norm = 0, distance = 0;
+    double norm = 0;
+    double distance = 0;
     for (std::size_t i = 0; i < std::min(first.sketch.size(), other.sketch.size()); ++i) {
       norm = std::hypot(norm, first.sketch[i]);
       distance = std::hypot(distance, first.sketch[i] - other.sketch[i]);
@@ -104,14 +107,20 @@ Status mean_of(const std::vector<const IntervalRecord*>& rows) {
   return all;
 }
 
-// How a script divides its data is unknown.
+// Whether all peers draw their samples from the same distribution.
 bool has_interchangeable_data(const RunConfig& run) {
-  const TrainerOptions& trainer = run.trainer;
-  return !run.external_loop &&
-         (needs_data(trainer.task) ? trainer.partition.scheme == "iid" : trainer.task.heterogeneity == 0);
+  if (run.external_loop) return false;  // how a script divides its data is unknown
+  if (needs_data(run.trainer.task)) return run.trainer.partition.scheme == "iid";
+  return run.trainer.task.heterogeneity == 0;
 }
 
-// A few more steps do no harm.
+int qsgd_bits(const CompressionOptions& options) {
+  if (options.levels == 1) return 2;
+  if (options.levels <= 7) return 4;
+  return 8;
+}
+
+// Returns a warning if some peers took so many more steps that their data dominates the model, or else "".
 std::string uneven_steps_warning(const RunConfig& run, const std::vector<PeerSummary>& peers) {
   constexpr std::uint64_t kToleratedPercent = 10;
   const bool asynchronous = run.synchronization.mode == Synchronization::async;
@@ -125,8 +134,7 @@ std::string uneven_steps_warning(const RunConfig& run, const std::vector<PeerSum
     for (const PeerSummary& peer : peers) percent += static_cast<double>(peer.steps) / 100;
     return fmt::format(
         "peer {} took {:.3g} % of all steps and peer {} only {:.3g} %, so their data has those weights in "
-        "the "
-        "model; {}let every peer draw from the whole dataset, or use a synchronous algorithm",
+        "the model; {}let every peer draw from the whole dataset, or use a synchronous algorithm",
         last.peer, static_cast<double>(last.steps) / percent, first.peer,
         static_cast<double>(first.steps) / percent,
         run.external_loop ? "unless each peer has a random sample of the data, " : "");
@@ -146,8 +154,7 @@ std::string describe_codec(const CompressionOptions& options) {
   switch (options.codec) {
     case CodecId::top_k:
     case CodecId::random_k: return fmt::format("{}, {:g} %", name, 100 * options.ratio);
-    case CodecId::qsgd:
-      return fmt::format("{}, {} bits", name, options.levels == 1 ? 2 : options.levels <= 7 ? 4 : 8);
+    case CodecId::qsgd: return fmt::format("{}, {} bits", name, qsgd_bits(options));
     case CodecId::threshold: return fmt::format("{}, {:g}", name, options.threshold);
     case CodecId::low_rank: return fmt::format("{}, rank {}", name, options.rank);
     default: return name;
@@ -172,8 +179,9 @@ Result<> MetricsAggregator::open(RecordWriter::Start start, std::uint64_t last) 
     writers_.push_back(std::move(writer));
     GOSSAMER_TRY_ASSIGN(auto rows, read_records(path));
     for (IntervalRecord& row : rows) {
-      existing_totals_[{peer, row.step}] =
-          latest_totals_[peer] = {row.seconds, row.bytes_sent, row.bytes_received};
+      const Counts totals{row.seconds, row.bytes_sent, row.bytes_received};
+      existing_totals_[{peer, row.step}] = totals;
+      latest_totals_[peer] = totals;
       reported_[peer] = row.step;
       completed_until_ = std::max(completed_until_.value_or(0), row.step);
       records_.push_back(std::move(row));
@@ -202,8 +210,8 @@ void MetricsAggregator::add_clock_reading(PeerId from, const messages::ClockRead
   joined_at_[from] = reading.joined_at;
 }
 
-// Peers resend their recent records to a new aggregator. One that is on disk shows what its predecessor
-// added.
+// Peers resend their recent records to a new aggregator. If such a record is already on disk, the
+// difference between the two versions is the offset that the previous aggregator used.
 void MetricsAggregator::learn_offsets(const IntervalRecord& row) {
   const auto found = existing_totals_.find({row.peer, row.step});
   if (found == existing_totals_.end()) return;
@@ -220,7 +228,8 @@ void MetricsAggregator::learn_offsets(const IntervalRecord& row) {
 void MetricsAggregator::convert_to_totals(IntervalRecord& row) {
   const auto convert = []<class T>(T& value, T& offset, T& latest) {
     if (value + offset < latest) offset = latest - value;
-    value = latest = std::max(latest, value + offset);
+    latest = std::max(latest, value + offset);
+    value = latest;
   };
   Counts& before = before_[row.peer];
   Counts& latest = latest_totals_[row.peer];
@@ -239,7 +248,10 @@ Result<> MetricsAggregator::add_record(PeerId from, messages::Record record) {
     if (const auto last = reported_.find(from); last != reported_.end() && step <= last->second) return {};
     reported_[from] = step;
     convert_to_totals(row);
-    row.logged_only ? write(row) : add_async_record(from, std::move(record));
+    if (row.logged_only)
+      write(row);
+    else
+      add_async_record(from, std::move(record));
     return {};
   }
   if (completed_until_ && step <= *completed_until_) return {};  // the step is already written
@@ -270,9 +282,8 @@ double MetricsAggregator::run_seconds(PeerId peer, double peer_seconds) const {
   if (const auto before = before_.find(peer); before != before_.end())
     return before->second.seconds + peer_seconds;
   // The offset is unknown until the peer's first record arrives.
-  return records_.empty()
-             ? peer_seconds
-             : std::max(peer_seconds, std::ranges::max(records_, {}, &IntervalRecord::seconds).seconds);
+  if (records_.empty()) return peer_seconds;
+  return std::max(peer_seconds, std::ranges::max(records_, {}, &IntervalRecord::seconds).seconds);
 }
 
 void MetricsAggregator::left(PeerId peer) {
@@ -281,8 +292,11 @@ void MetricsAggregator::left(PeerId peer) {
 }
 
 void MetricsAggregator::complete_ready_steps() {
-  for (auto at = steps_.begin(); at != steps_.end();)
-    if (const std::uint64_t step = (at++)->first; all_reported(step)) complete_step(step);
+  for (auto at = steps_.begin(); at != steps_.end();) {
+    const std::uint64_t step = at->first;
+    ++at;  // complete_step() erases the entry
+    if (all_reported(step)) complete_step(step);
+  }
 }
 
 void MetricsAggregator::flush() {
@@ -343,7 +357,10 @@ void MetricsAggregator::complete_step(std::uint64_t step) {
   for (auto& [peer, record] : records)
     if (record.record.logged_only) write(record.record);
   std::erase_if(records, [](const auto& entry) { return entry.second.record.logged_only; });
-  if (records.empty()) return (void)steps_.erase(step);
+  if (records.empty()) {
+    steps_.erase(step);
+    return;
+  }
   if (replica_status_) replica_status_ = check_replicas(run_, records);
   // The models of the peers that have finished still count, but they have no sketch of this step.
   const bool partial = std::ranges::any_of(summaries_, [&](const auto& entry) {
@@ -406,13 +423,14 @@ Result<RunSummary> MetricsAggregator::finish(const std::optional<Evaluation>& re
   double duration = 0;
   for (const auto& [peer, one] : summaries_) duration = std::max(duration, run_seconds(peer, one.wall_s));
   compute_totals(summary, batch_size, from, duration);
-  if (!summary.peers.empty())
-    if (const auto warning = unused_gossip_warning(
-            run_, std::ranges::max(summary.peers, {}, &PeerSummary::steps).steps,
-            std::ranges::max(summary.peers, {}, &PeerSummary::rounds).rounds,
-            std::ranges::any_of(records_, [](const IntervalRecord& row) { return !row.staleness.empty(); }),
-            from))
+  if (!summary.peers.empty()) {
+    const std::uint64_t steps = std::ranges::max(summary.peers, {}, &PeerSummary::steps).steps;
+    const Round rounds = std::ranges::max(summary.peers, {}, &PeerSummary::rounds).rounds;
+    const bool heard_neighbours =
+        std::ranges::any_of(records_, [](const IntervalRecord& row) { return !row.staleness.empty(); });
+    if (const auto warning = unused_gossip_warning(run_, steps, rounds, heard_neighbours, from))
       log_.warn("{}", *warning);
+  }
   if (const std::string warning = uneven_steps_warning(run_, summary.peers); !warning.empty())
     log_.warn("{}", warning);
   if (out_.empty()) return summary;

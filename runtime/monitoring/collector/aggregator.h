@@ -1,6 +1,14 @@
 // Combines the metrics of all peers, and writes their records, the summary and the report.
 //
-// Runs on one peer. No training step waits for it. Not thread-safe.
+// One peer of a run has a MetricsAggregator. Call open(), add the peers' messages as they arrive, and call
+// finish() once complete() is true. The records of a step are held back until all members have reported it,
+// because the consensus distance (how far the models are from their average) needs all their sketches.
+// Asynchronous peers have no common steps, so each record is compared with the latest ones of the others.
+//
+// A process that joins late counts its time and traffic from zero. The aggregator adds offsets, so that the
+// files always show totals of the run.
+//
+// Does not communicate. Not thread-safe.
 #pragma once
 
 #include <limits>
@@ -56,7 +64,7 @@ class MetricsAggregator {
   // Writes the steps that only some peers have reported, because a stopped run gets no summaries.
   void flush();
 
-  // Track the membership.
+  // Track the membership. No step waits for the records of a peer that has left.
   void left(PeerId peer);
   void rejoined(PeerId peer);
   // Whether all current members have sent their summaries.
@@ -88,9 +96,10 @@ class MetricsAggregator {
   std::map<PeerId, std::uint64_t> reported_;  // each peer's last step
   struct Counts {
     double seconds = 0;
-    std::uint64_t bytes_sent = 0, bytes_received = 0;
+    std::uint64_t bytes_sent = 0;
+    std::uint64_t bytes_received = 0;
   };
-  std::map<PeerId, Counts> before_;     // what each peer's own counters lack
+  std::map<PeerId, Counts> before_;     // the offsets to add to each peer's own counters
   std::map<PeerId, double> joined_at_;  // see ClockReading
   // Cumulative counters. latest_totals_ holds those of each peer's most recent row. existing_totals_ holds
   // those of the rows that open() found on disk, by peer and step.

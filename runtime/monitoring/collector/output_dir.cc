@@ -67,7 +67,8 @@ bool is_run_output(const std::string& name) {
 
 // Returns the step of the latest resume that has not kept the earlier records, or 0.
 std::uint64_t first_step_of(const ReportRun& run) {
-  std::uint64_t first_record = std::numeric_limits<std::uint64_t>::max(), first_step = 0;
+  std::uint64_t first_record = std::numeric_limits<std::uint64_t>::max();
+  std::uint64_t first_step = 0;
   for (const IntervalRecord& row : run.records)
     if (!row.logged_only) first_record = std::min(first_record, row.step);
   for (const Incident& incident : run.incidents)
@@ -360,7 +361,10 @@ Result<> prepare_to_resume(const DirectoryLock& lock, bool force) {
 }
 
 Result<> prepare_directory(const DirectoryLock& lock, const RunConfig& run, bool resume, bool force) {
-  GOSSAMER_TRY(resume ? prepare_to_resume(lock, force) : prepare_output(lock, force));
+  if (resume)
+    GOSSAMER_TRY(prepare_to_resume(lock, force));
+  else
+    GOSSAMER_TRY(prepare_output(lock, force));
   return write_file_atomically(lock.directory() + "/" + kRunConfig, std::string_view(to_yaml(run)));
 }
 

@@ -16,7 +16,10 @@ namespace gossamer {
 
 // Static information about a run.
 struct RunInfo {
-  std::string name, algorithm, codec, transport;
+  std::string name;
+  std::string algorithm;
+  std::string codec;
+  std::string transport;
   const Topology* topology = nullptr;  // outlives the observer
   std::size_t parameters = 0;
   std::uint64_t steps = 0;  // per peer; 0 if unknown

@@ -21,15 +21,20 @@ StatusReports::StatusReports(ExchangeSession& session, const Clock& clock, Durat
 
 void StatusReports::count_step(double loss) {
   if (std::isnan(loss)) return;
-  loss_ = losses_ == 0 ? loss : loss_ + (loss - loss_) / static_cast<double>(losses_ + 1);
   ++losses_;
+  if (losses_ == 1)
+    loss_ = loss;
+  else
+    loss_ += (loss - loss_) / static_cast<double>(losses_);
 }
 
 StatusReport StatusReports::take(std::uint64_t step, double since_start) {
   SessionStats stats = session_.stats();
   losses_ = 0;
+  Round round = stats.next_round;
+  if (!stats.waiting_for.empty() && round > 0) --round;  // the last round that was begun is still open
   return {.step = step,
-          .round = stats.next_round - std::min<Round>(stats.next_round, stats.waiting_for.size() > 0),
+          .round = round,
           .bytes_sent = stats.bytes_sent,
           .bytes_received = stats.bytes_received,
           .seconds = since_start,
@@ -46,8 +51,9 @@ Duration StatusReports::deadlock_time(std::size_t min_peers) const {
   if (time == Duration::zero()) return time;
   std::size_t members = 0;
   for (PeerId peer = 0; peer < session_.group().size(); ++peer) {
-    if (session_.group().member(peer) && !stalls_.has_report(peer)) return {};
-    members += session_.group().member(peer);
+    if (!session_.group().member(peer)) continue;
+    if (!stalls_.has_report(peer)) return {};
+    ++members;
   }
   return members < min_peers ? Duration{} : time;
 }
@@ -63,6 +69,23 @@ std::optional<PeerId> StatusReports::backup_of(PeerId aggregator) const {
   return std::nullopt;
 }
 
+Result<> StatusReports::send(const StatusReport& report, PeerId aggregator) {
+  Group& group = session_.group();
+  const std::string message = messages::pack(report);
+  const bool is_aggregator = aggregator == group.rank();
+  if (!is_aggregator) GOSSAMER_TRY(group.send(aggregator, messages::kStatusReport, message));
+
+  // The backup also needs the first report after a wait for the aggregator, to learn that it has ended.
+  const bool waits_for_aggregator =
+      report.waiting_s > 0 && std::ranges::count(report.waiting_for, aggregator) > 0;
+  if (is_aggregator || waits_for_aggregator || notified_backup_) {
+    if (const auto backup = backup_of(aggregator))
+      GOSSAMER_TRY(group.send(*backup, messages::kStatusReport, message));
+  }
+  notified_backup_ = waits_for_aggregator;
+  return {};
+}
+
 Result<std::vector<std::pair<PeerId, StatusReport>>> StatusReports::exchange(std::uint64_t step,
                                                                              double since_start,
                                                                              PeerId aggregator) {
@@ -76,20 +99,14 @@ Result<std::vector<std::pair<PeerId, StatusReport>>> StatusReports::exchange(std
   }
   if (now >= next_) {
     next_ = now + every_;
-    // A new aggregator still has its predecessor's report, which would hide a deadlock.
-    for (PeerId peer = 0; aggregator == session_.group().rank() && peer < session_.group().size(); ++peer)
-      if (!session_.group().member(peer)) stalls_.remove(peer);
-    StatusReport status_report = take(step, since_start);
-    const bool recording = aggregator == session_.group().rank();
-    const bool for_aggregator =
-        status_report.waiting_s > 0 && std::ranges::count(status_report.waiting_for, aggregator) > 0;
-    if (!recording)
-      GOSSAMER_TRY(session_.group().send(aggregator, messages::kStatusReport, messages::pack(status_report)));
-    if (recording || for_aggregator || notified_backup_)
-      if (const auto backup = backup_of(aggregator))
-        GOSSAMER_TRY(session_.group().send(*backup, messages::kStatusReport, messages::pack(status_report)));
-    notified_backup_ = for_aggregator;
-    if (recording) received.emplace_back(aggregator, std::move(status_report));
+    StatusReport own = take(step, since_start);
+    GOSSAMER_TRY(send(own, aggregator));
+    if (aggregator == session_.group().rank()) {
+      // A new aggregator still has its predecessor's report, which would hide a deadlock.
+      for (PeerId peer = 0; peer < session_.group().size(); ++peer)
+        if (!session_.group().member(peer)) stalls_.remove(peer);
+      received.emplace_back(aggregator, std::move(own));
+    }
   }
   for (const auto& [peer, status_report] : received) stalls_.update(peer, status_report, now);
   return received;

@@ -38,14 +38,17 @@ class StatusReports {
 
   // Returns the next stall message. The backup reports only stalls that the aggregator causes.
   std::optional<StallDetector::Message> stalls(PeerId aggregator) {
-    return stalls_.next_message(
-        clock_.now(), aggregator == session_.group().rank() ? std::nullopt : std::optional(aggregator));
+    if (aggregator == session_.group().rank()) return stalls_.next_message(clock_.now());
+    return stalls_.next_message(clock_.now(), aggregator);
   }
-  Duration deadlock_time(std::size_t min_peers) const;  // 0 while the run is paused below `min_peers`
+  // How long all members have been blocked. Zero while the run is paused with fewer than `min_peers`.
+  Duration deadlock_time(std::size_t min_peers) const;
+  // Forgets the last report of a peer that has left the run.
   void gone(PeerId peer);
 
  private:
   StatusReport take(std::uint64_t step, double since_start);
+  Result<> send(const StatusReport& report, PeerId aggregator);
   std::optional<PeerId> backup_of(PeerId aggregator) const;
 
   ExchangeSession& session_;

@@ -10,7 +10,8 @@
 namespace gossamer {
 
 struct ServerEvent {
-  std::string name, data;
+  std::string name;
+  std::string data;
 };
 
 // Connects to `address` (host:port) and passes each event to `handle`, until that returns false, the server

@@ -115,7 +115,10 @@ class HttpServer::Connection : public std::enable_shared_from_this<Connection> {
     stream_.expires_after(kRequestTimeout);
     http::async_read_header(stream_, buffer_, *parser_,
                             [self = shared_from_this()](error_code error, std::size_t) {
-                              error ? self->close() : self->handle_request();
+                              if (error)
+                                self->close();
+                              else
+                                self->handle_request();
                             });
   }
 
@@ -196,7 +199,10 @@ class HttpServer::Connection : public std::enable_shared_from_this<Connection> {
     stream_.expires_after(kWriteTimeout);
     http::async_write(stream_, response_,
                       [self = shared_from_this(), keep_alive](error_code error, std::size_t) {
-                        error || !keep_alive ? self->close() : self->read();
+                        if (error || !keep_alive)
+                          self->close();
+                        else
+                          self->read();
                       });
   }
 
@@ -223,7 +229,10 @@ class HttpServer::Connection : public std::enable_shared_from_this<Connection> {
                       [self = shared_from_this(), text = std::move(text)](error_code error, std::size_t) {
                         self->writing_ = false;
                         if (!self->streams_) return;
-                        error ? self->close() : self->push();
+                        if (error)
+                          self->close();
+                        else
+                          self->push();
                       });
   }
 
@@ -232,7 +241,8 @@ class HttpServer::Connection : public std::enable_shared_from_this<Connection> {
   beast::flat_buffer buffer_{2 * kMaxHeaderBytes};
   std::optional<http::request_parser<http::empty_body>> parser_;
   http::response<http::string_body> response_;
-  bool streams_ = false, writing_ = false;
+  bool streams_ = false;
+  bool writing_ = false;
   std::chrono::steady_clock::time_point idle_since_;
   char discard_[64];
   std::uint64_t seen_ = 0;  // version of the last event sent

@@ -21,7 +21,11 @@ constexpr double kRateWindow = 5;
 // intervals and two recent step times.
 constexpr double kSilenceGrace = 5;
 
-double mean_of_known(double a, double b) { return std::isnan(a) ? b : std::isnan(b) ? a : (a + b) / 2; }
+double mean_of_known(double a, double b) {
+  if (std::isnan(a)) return b;
+  if (std::isnan(b)) return a;
+  return (a + b) / 2;
+}
 
 LiveSample merged(const LiveSample& a, const LiveSample& b) {
   LiveSample both = b;
@@ -156,9 +160,9 @@ void LiveRun::add_event(LiveEvent::Kind kind, std::string text, double at) {
 Time LiveRun::known_until(Time now) const {
   const PeerState& aggregator = peers_[info_.aggregator];
   if (ended_) return *ended_;
-  return aggregator.status_report && now - aggregator.last_report > 2 * status_report_interval(peers_.size())
-             ? aggregator.last_report
-             : now;
+  const bool is_silent =
+      aggregator.status_report && now - aggregator.last_report > 2 * status_report_interval(peers_.size());
+  return is_silent ? aggregator.last_report : now;
 }
 
 std::vector<LivePeer> LiveRun::peers(Time now) const {
@@ -174,8 +178,8 @@ std::vector<LivePeer> LiveRun::peers(Time now) const {
       peer.bytes_sent = known.sent_before + report.bytes_sent;
       peer.bytes_received = known.received_before + report.bytes_received;
       peer.wait_s = report.wait_s;
-      peer.silent_s =
-          gossamer::seconds((id == info_.aggregator ? ended_.value_or(now) : until) - known.last_report);
+      const Time observed_until = id == info_.aggregator ? ended_.value_or(now) : until;
+      peer.silent_s = gossamer::seconds(observed_until - known.last_report);
       const double elapsed = report.seconds - known.from.seconds;
       if (known.present && elapsed > 0 && report.step > known.from.step) {
         peer.step_s = elapsed / static_cast<double>(report.step - known.from.step);
@@ -183,13 +187,18 @@ std::vector<LivePeer> LiveRun::peers(Time now) const {
         peer.bytes_per_s = static_cast<double>(report.bytes_sent - known.from.bytes_sent) / elapsed;
       }
       for (const auto& [from, rounds] : report.staleness) peer.staleness = std::max(peer.staleness, rounds);
-      const double timeout = kSilenceGrace + 2 * gossamer::seconds(status_report_interval(peers_.size())) +
-                             (std::isnan(peer.step_s) ? 0 : 2 * peer.step_s);
-      peer.state = (info_.steps > 0 && report.step >= info_.steps) || result_ ? LivePeer::State::finished
-                   : ended_                                                   ? LivePeer::State::stopped
-                   : peer.silent_s > timeout                                  ? LivePeer::State::silent
-                   : report.waiting_s >= 1                                    ? LivePeer::State::waiting
-                                                                              : LivePeer::State::training;
+      double timeout = kSilenceGrace + 2 * gossamer::seconds(status_report_interval(peers_.size()));
+      if (!std::isnan(peer.step_s)) timeout += 2 * peer.step_s;
+      if ((info_.steps > 0 && report.step >= info_.steps) || result_)
+        peer.state = LivePeer::State::finished;
+      else if (ended_)
+        peer.state = LivePeer::State::stopped;
+      else if (peer.silent_s > timeout)
+        peer.state = LivePeer::State::silent;
+      else if (report.waiting_s >= 1)
+        peer.state = LivePeer::State::waiting;
+      else
+        peer.state = LivePeer::State::training;
       if (peer.state == LivePeer::State::waiting) {
         peer.waiting_s = report.waiting_s;
         peer.waiting_for = report.waiting_for;
@@ -225,12 +234,11 @@ std::vector<LiveEdge> LiveRun::edges(Time now) const {
     const double elapsed = known.status_report->seconds - known.from.seconds;
     for (const auto& [to, bytes] : known.status_report->sent_to) {
       const auto before = known.from.sent_to.find(to);
-      const std::uint64_t recent_bytes = bytes - (before == known.from.sent_to.end() ? 0 : before->second);
+      std::uint64_t recent_bytes = bytes;
+      if (before != known.from.sent_to.end()) recent_bytes -= before->second;
       if (recent_bytes == 0 || elapsed <= 0 || to >= peers_.size() || !peers_[to].present) continue;
-      LiveEdge edge{
-          .from = from,
-          .to = to,
-          .bytes_per_s = senders[from].bytes_per_s > 0 ? static_cast<double>(recent_bytes) / elapsed : 0};
+      LiveEdge edge{.from = from, .to = to};
+      if (senders[from].bytes_per_s > 0) edge.bytes_per_s = static_cast<double>(recent_bytes) / elapsed;
       if (peers_[to].status_report)
         if (const auto rounds = peers_[to].status_report->staleness.find(from);
             rounds != peers_[to].status_report->staleness.end())
@@ -243,7 +251,9 @@ std::vector<LiveEdge> LiveRun::edges(Time now) const {
 
 LiveSample LiveRun::mean() const {
   LiveSample mean;
-  double count = 0, losses = 0, loss = 0;
+  double count = 0;
+  double losses = 0;
+  double loss = 0;
   for (const PeerState& peer : peers_) {
     if (!peer.status_report || !peer.present) continue;
     ++count;
@@ -268,7 +278,8 @@ LiveSample LiveRun::mean() const {
 }
 
 double LiveRun::seconds(Time now) const {
-  return started_ ? std::max(0.0, gossamer::seconds(ended_.value_or(now) - *started_)) : 0;
+  if (started_) return std::max(0.0, gossamer::seconds(ended_.value_or(now) - *started_));
+  return 0;
 }
 
 double LiveRun::seconds_left(Time now) const {

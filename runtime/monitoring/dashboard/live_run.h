@@ -25,10 +25,11 @@ struct LivePeer {
   std::uint64_t step = 0;
   Round round = 0;
   double loss = kUnknown;
-  double step_s = kUnknown;                          // recent mean step time
-  double waiting_share = kUnknown;                   // fraction of the step time spent waiting
-  double bytes_per_s = kUnknown;                     // recent send rate
-  std::uint64_t bytes_sent = 0, bytes_received = 0;  // summed over all incarnations
+  double step_s = kUnknown;          // recent mean step time
+  double waiting_share = kUnknown;   // fraction of the step time spent waiting
+  double bytes_per_s = kUnknown;     // recent send rate
+  std::uint64_t bytes_sent = 0;      // summed over all incarnations
+  std::uint64_t bytes_received = 0;  // summed over all incarnations
   double wait_s = 0;
   double waiting_s = 0;             // duration of the current wait
   std::vector<PeerId> waiting_for;  // the peers that this peer is blocked on
@@ -38,7 +39,8 @@ struct LivePeer {
 
 // Traffic from one peer to another.
 struct LiveEdge {
-  PeerId from = 0, to = 0;
+  PeerId from = 0;
+  PeerId to = 0;
   double bytes_per_s = 0;                  // recent rate
   std::optional<std::uint64_t> staleness;  // rounds since the last payload arrived
 };
@@ -52,9 +54,14 @@ struct LiveEvent {
 
 // One point on the charts.
 struct LiveSample {
-  double step = 0, seconds = 0, bytes = 0;  // means over the peers
-  double loss = kUnknown, min_loss = kUnknown, max_loss = kUnknown;
-  double accuracy = kUnknown, consensus_distance = kUnknown;
+  double step = 0;     // mean over the peers
+  double seconds = 0;  // mean over the peers
+  double bytes = 0;    // mean over the peers
+  double loss = kUnknown;
+  double min_loss = kUnknown;
+  double max_loss = kUnknown;
+  double accuracy = kUnknown;
+  double consensus_distance = kUnknown;
 };
 
 class LiveRun {
@@ -101,18 +108,22 @@ class LiveRun {
  private:
   // A snapshot of a peer's counters, from which rates are computed.
   struct Counters {
-    double seconds = 0, wait_s = 0;
-    std::uint64_t step = 0, bytes_sent = 0;
+    double seconds = 0;
+    double wait_s = 0;
+    std::uint64_t step = 0;
+    std::uint64_t bytes_sent = 0;
     std::map<PeerId, std::uint64_t> sent_to;
   };
   struct PeerState {
     bool present = true;
     std::optional<StatusReport> status_report;  // the latest report
     Time last_report;
-    Time last_sent;                                      // of the last report that showed new traffic
-    double loss = kUnknown;                              // the latest known value
-    Counters from, next;                                 // start of the current and of the next rate window
-    std::uint64_t sent_before = 0, received_before = 0;  // byte totals of previous incarnations
+    Time last_sent;                     // of the last report that showed new traffic
+    double loss = kUnknown;             // the latest known value
+    Counters from;                      // start of the current rate window
+    Counters next;                      // start of the next one
+    std::uint64_t sent_before = 0;      // byte totals of previous incarnations
+    std::uint64_t received_before = 0;  // byte totals of previous incarnations
   };
 
   void add(const LiveSample& sample, Time now);
@@ -121,9 +132,11 @@ class LiveRun {
   RunInfo info_;
   std::vector<PeerState> peers_;
   StallDetector stalls_;
-  std::optional<Time> started_, ended_;
+  std::optional<Time> started_;
+  std::optional<Time> ended_;
   std::vector<LiveSample> samples_;
-  std::size_t points_per_sample_ = 1, points_in_last_sample_ = 0;
+  std::size_t points_per_sample_ = 1;
+  std::size_t points_in_last_sample_ = 0;
   std::uint64_t samples_version_ = 1;
   Time sampled_;
   bool status_reports_sampled_ = false;  // a status report has added a sample since the last interval()

@@ -187,7 +187,8 @@ std::string charts_html(const LiveRun& run) {
                 .unit = each.unit,
                 .empty_text = values.empty() ? "No data yet." : "All models are identical."};
     if (each.value == &LiveSample::accuracy && values.empty()) continue;
-    double minimum = kUnknown, maximum = kUnknown;
+    double minimum = kUnknown;
+    double maximum = kUnknown;
     for (const Point& point : values) {
       minimum = std::fmin(minimum, point.y);
       maximum = std::fmax(maximum, point.y);

@@ -96,8 +96,10 @@ class Dashboard final : public RunObserver, private HttpServer::Site {
     if (peer == aggregator_ && status_report.seconds >= kAnnounceAfterSeconds &&
         !std::exchange(announced_, true)) {
       // Other users may be able to read the log, so it omits the token.
-      endpoint_.loopback ? log_.info("watch this run at http://{}/", endpoint_.address)
-                         : log_.info("watch this run: gossamer watch {}", endpoint_.address);
+      if (endpoint_.loopback)
+        log_.info("watch this run at http://{}/", endpoint_.address);
+      else
+        log_.info("watch this run: gossamer watch {}", endpoint_.address);
     }
     post_update([=, this](Time now) { run_.status_report(peer, status_report, now); });
   }
@@ -156,7 +158,8 @@ class Dashboard final : public RunObserver, private HttpServer::Site {
   std::string directory_;
   PeerId aggregator_;
   DashboardAddress endpoint_;
-  bool wrote_address_ = false, announced_ = false;
+  bool wrote_address_ = false;
+  bool announced_ = false;
   std::string run_text_;
   std::uint64_t charts_version_ = 0;  // LiveRun::samples_version() of the published charts
   std::unique_ptr<HttpServer> server_;

@@ -11,10 +11,11 @@ namespace gossamer {
 namespace {
 
 std::string_view drift_remedy(const ExchangeOptions& options, const SynchronizationOptions& schedule) {
-  if (const Algorithm* algorithm = find_algorithm(options.algorithm);
-      algorithm && algorithm->lossy_codecs && algorithm->find_option("step_size"))
-    return options.mixing.options.contains("step_size") ? "set mixing.step_size to auto, or compress less"
-                                                        : "compress less, or lower the learning rate";
+  const Algorithm* const algorithm = find_algorithm(options.algorithm);
+  if (algorithm && algorithm->lossy_codecs && algorithm->find_option("step_size")) {
+    if (options.mixing.options.contains("step_size")) return "set mixing.step_size to auto, or compress less";
+    return "compress less, or lower the learning rate";
+  }
   if (schedule.local_steps > 1) return "lower synchronization.local_steps or the learning rate";
   return "lower the learning rate, or use a topology that mixes faster";
 }
@@ -77,7 +78,10 @@ std::optional<std::string> DriftDetector::observe(const Sample& sample,
   if (sample.step < *first_step_ + settling_steps(schedule)) return std::nullopt;
 
   const bool drifting = track_instability(sample, schedule) || is_large_and_growing(sample);
-  evidence_ = std::clamp(evidence_ + (drifting ? 1 : -1), 0, kRequiredEvidence);
+  if (drifting)
+    evidence_ = std::min(evidence_ + 1, kRequiredEvidence);
+  else
+    evidence_ = std::max(evidence_ - 1, 0);
   if (evidence_ < kRequiredEvidence || sample.distance < 2 * reported_distance_) return std::nullopt;
   // Beyond the model's norm, training has diverged and further warnings add nothing.
   reported_distance_ = sample.distance > sample.model_norm ? HUGE_VAL : sample.distance;

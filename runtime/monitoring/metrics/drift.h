@@ -37,7 +37,8 @@ class DriftDetector {
   std::optional<std::uint64_t> first_step_;
   std::deque<Sample> recent_;  // the second half of the observed steps
   // Maxima over the first half.
-  double earlier_distance_ = 0, earlier_lr_ = 0;
+  double earlier_distance_ = 0;
+  double earlier_lr_ = 0;
   std::set<std::uint64_t> earlier_phases_;  // their positions in the period of the exchanges
   std::optional<Sample> surge_;             // the start of a fast rise, and the distance that it settled at
   double peak_lr_ = 0;

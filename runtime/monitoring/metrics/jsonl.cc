@@ -57,7 +57,8 @@ std::string to_json_line(const IntervalRecord& record) {
     separator = ",";
   }
   line += "}";
-  nlohmann::json scalars, earlier;
+  nlohmann::json scalars;
+  nlohmann::json earlier;
   for (const auto& [name, value] : record.scalars) scalars[name] = real_to_json(value);
   for (const auto& [name, values] : record.earlier)
     for (const double value : values) earlier[name].push_back(real_to_json(value));

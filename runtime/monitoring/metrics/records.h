@@ -1,4 +1,5 @@
-// The metrics behind peer-<rank>.jsonl, summary.json and the report. Serializers use each_member().
+// The metrics behind peer-<rank>.jsonl, summary.json and the report. The JSON files use each_member().
+// A new member also needs a field in metrics.proto.
 #pragma once
 
 #include <cmath>
@@ -45,11 +46,16 @@ struct IntervalRecord {
   // If a name was logged several times in this step: the values before the last one.
   std::map<std::string, std::vector<double>> earlier = {};
 
+  // Returns the member or the entry of `scalars` that holds the logged value `name`. A new entry is NaN.
+  double& logged_value(const std::string& name) {
+    if (name == "test_loss") return test_loss;
+    if (name == "accuracy") return accuracy;
+    return scalars.try_emplace(name, kUnknown).first->second;
+  }
+
   // Adds a logged value, and keeps the one that it replaces in `earlier`.
   void add(const std::string& name, double value) {
-    double& last = name == "test_loss"  ? test_loss
-                   : name == "accuracy" ? accuracy
-                                        : scalars.try_emplace(name, kUnknown).first->second;
+    double& last = logged_value(name);
     if (!std::isnan(last)) earlier[name].push_back(last);
     last = value;
   }

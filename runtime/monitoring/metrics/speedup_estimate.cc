@@ -9,7 +9,9 @@ namespace gossamer {
 namespace {
 
 constexpr std::uint64_t kGossipWarmUp = 4;  // steps, which open connections and allocate buffers
-constexpr std::size_t kFewestTimes = 5, kTimesUntilDue = 25, kTimesKept = 1000;
+constexpr std::size_t kFewestTimes = 5;
+constexpr std::size_t kTimesUntilDue = 25;
+constexpr std::size_t kTimesKept = 1000;
 constexpr double kSmallestGain = 1.1;  // less is within the noise of so few steps
 
 double median_time(const std::deque<double>& times) {
@@ -19,7 +21,8 @@ double median_time(const std::deque<double>& times) {
 }
 
 std::string format_step_time(double seconds) {
-  return seconds < 0.9995 ? fmt::format("{:.3g} ms", 1000 * seconds) : fmt::format("{:.2f} s", seconds);
+  if (seconds < 0.9995) return fmt::format("{:.3g} ms", 1000 * seconds);
+  return fmt::format("{:.2f} s", seconds);
 }
 
 }  // namespace
@@ -41,7 +44,10 @@ void SpeedupEstimate::count_step(std::uint64_t step, double seconds, double comp
                                  std::uint64_t period) {
   now_ = {step, seconds, computed_s};
   if (!first_step_) first_step_ = step;
-  step <= exact_steps_ ? count_exact_step(members) : count_gossip_step(members, period);
+  if (step <= exact_steps_)
+    count_exact_step(members);
+  else
+    count_gossip_step(members, period);
 }
 
 void SpeedupEstimate::count_exact_step(std::size_t members) {
@@ -69,7 +75,8 @@ void SpeedupEstimate::interrupt() {
 
 bool SpeedupEstimate::take_due() {
   if (was_due_ || !gossip_ || gossip_->times.size() != kTimesUntilDue) return false;
-  return was_due_ = obstacle().empty();
+  was_due_ = obstacle().empty();
+  return was_due_;
 }
 
 std::string SpeedupEstimate::obstacle() const {
@@ -82,7 +89,8 @@ std::string SpeedupEstimate::obstacle() const {
 }
 
 std::string SpeedupEstimate::conclusion() const {
-  const double exact = median_time(exact_->times), gossip = median_time(gossip_->times);
+  const double exact = median_time(exact_->times);
+  const double gossip = median_time(gossip_->times);
   // A script all-reduces within its backward pass, so its compute time includes that wait.
   const double exact_compute =
       std::min(median_time(exact_->compute_times), std::max(0.0, exact - exact_waited_s_));
@@ -97,7 +105,8 @@ std::string SpeedupEstimate::conclusion() const {
   const double gain = std::min(measured, at_equal_load);
   if (gain < kSmallestGain) return "gossip cannot be judged from this run, because " + change;
   const std::string text = fmt::format("gossip makes steps {:.1f} times as fast", gain);
-  return measured < kSmallestGain * gain ? text : fmt::format("{}, not counting that {}", text, change);
+  if (measured < kSmallestGain * gain) return text;
+  return fmt::format("{}, not counting that {}", text, change);
 }
 
 std::string SpeedupEstimate::text() const {
@@ -109,10 +118,10 @@ std::string SpeedupEstimate::text() const {
       (counters.waited_s - gossip_->before.waited_s) / (now_.seconds - gossip_->first.seconds);
   const std::string cost = fmt::format("{} with gossip, which waits {:.0f} % of the time",
                                        format_step_time(gossip), 100 * std::clamp(waiting, 0.0, 1.0));
-  const std::string agreement =
-      agreement_
-          ? fmt::format("; the agreement with DDP's update is {:.2f} (1 is the same direction)", *agreement_)
-          : "";
+  std::string agreement;
+  if (agreement_)
+    agreement =
+        fmt::format("; the agreement with DDP's update is {:.2f} (1 is the same direction)", *agreement_);
   if (const std::string reason = obstacle(); !reason.empty())
     return fmt::format("no comparison with all-reduce, because {}: a step takes {}{}", reason, cost,
                        agreement);

@@ -1,9 +1,15 @@
-// Tells whether gossip makes the steps of a run faster than those of its exact start, which all-reduces.
+// Estimates how much faster gossip makes the steps of a run than all-reduce would.
 //
-// It compares median times, so that compiling, checkpoints and pauses of the script count for neither. The
-// first half of the exact steps and the first steps of gossip warm up, and are left out. Only times of this
-// process and of equally many members are compared: a resumed job may have other hosts. The load of a
-// host may change too, so a conclusion must also hold if both kinds of steps had computed equally long.
+// A run begins with `exact_steps` steps that all-reduce their gradients, so it can time both methods. Call
+// count_step() after every step, and text() for a sentence that states the result.
+//
+// To keep the comparison fair:
+//   - It uses median times, so that compilation, checkpoints and pauses of the script count for neither.
+//   - It omits the first half of the all-reduce steps and the first steps of gossip, which warm up.
+//   - It compares only times of this process with equally many members; a resumed job may have other hosts.
+//   - The load of a host may change, so a gain must also hold if both kinds of steps had computed equally
+//   long.
+//
 // Not thread-safe.
 #pragma once
 
@@ -20,7 +26,8 @@ namespace gossamer {
 class SpeedupEstimate {
  public:
   struct Counters {
-    double bytes_sent = 0, waited_s = 0;
+    double bytes_sent = 0;
+    double waited_s = 0;
   };
 
   // `read` returns the totals so far, and is called only a few times.
@@ -34,6 +41,7 @@ class SpeedupEstimate {
                   std::uint64_t period);
   // Call when the next step does not continue the last one, as after loading a checkpoint.
   void interrupt();
+  // Sets the similarity of the update's direction to that of DDP (1 is the same), which text() mentions.
   void set_agreement(double agreement) { agreement_ = agreement; }
 
   // Returns true once, as soon as enough steps of both kinds have been timed.
@@ -44,13 +52,15 @@ class SpeedupEstimate {
  private:
   struct Moment {
     std::uint64_t step = 0;
-    double seconds = 0, computed_s = 0;
+    double seconds = 0;
+    double computed_s = 0;
   };
 
   // Consecutive steps of one kind.
   struct Stretch {
     std::size_t members = 0;
-    Moment first, last;
+    Moment first;
+    Moment last;
     Counters before;
     std::deque<double> times = {};          // per step, of the latest blocks
     std::deque<double> compute_times = {};  // of the latest steps of this process
@@ -70,7 +80,8 @@ class SpeedupEstimate {
   const std::function<Counters()> read_;
   Moment now_;
   std::optional<std::uint64_t> first_step_;  // since the last interruption
-  std::optional<Stretch> exact_, gossip_;
+  std::optional<Stretch> exact_;
+  std::optional<Stretch> gossip_;
   std::optional<double> exact_bytes_;  // per step; known once the exact start has ended
   double exact_waited_s_ = 0;          // likewise
   std::optional<double> agreement_;

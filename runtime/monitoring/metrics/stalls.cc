@@ -27,10 +27,17 @@ std::string peer_list(const std::set<PeerId>& peers) {
   std::size_t count = 0;
   for (const PeerId peer : peers) {
     if (count == named) break;
-    const bool last = ++count == peers.size();
-    text += fmt::format("{}{}", count == 1 ? " " : last ? " and " : ", ", peer);
+    ++count;
+    if (count == 1)
+      text += " ";
+    else if (count == peers.size())
+      text += " and ";
+    else
+      text += ", ";
+    text += std::to_string(peer);
   }
-  return named == peers.size() ? text : text + fmt::format(" and {} others", peers.size() - named);
+  if (named == peers.size()) return text;
+  return text + fmt::format(" and {} others", peers.size() - named);
 }
 
 StallDetector::StallDetector(PeerId self, Duration timeout, Duration report_interval,
@@ -74,28 +81,39 @@ std::optional<StallDetector::Message> StallDetector::next_message(Time now, std:
   if (!stall || (only && stall->slow != only)) return std::nullopt;
   // Reset the backoff after a long period without stalls.
   const bool fresh = backoff_ == Duration{} || now - quiet_until_ > backoff_;
-  backoff_ = fresh ? 12 * timeout_ : std::min(2 * backoff_, std::max(kBackoffMax, 12 * timeout_));
+  const Duration initial = 12 * timeout_;
+  if (fresh)
+    backoff_ = initial;
+  else
+    backoff_ = std::min(2 * backoff_, std::max(kBackoffMax, initial));
   quiet_until_ = now + backoff_;
   reported_ = std::move(stall);
   return Message{reported_->text, false};
 }
 
 std::optional<StallDetector::Stall> StallDetector::current(Time now) const {
-  std::set<PeerId> waiting, running;
+  std::set<PeerId> waiting;
+  std::set<PeerId> running;
   double longest = 0;
   for (const auto& [peer, received] : peers_) {
-    const bool waits_now = waits(received, now);
-    (waits_now ? waiting : running).insert(peer);
-    if (waits_now) longest = std::max(longest, received.status_report.waiting_s);
+    if (waits(received, now)) {
+      waiting.insert(peer);
+      longest = std::max(longest, received.status_report.waiting_s);
+    } else {
+      running.insert(peer);
+    }
   }
   if (longest < seconds(timeout_)) return std::nullopt;
   std::map<PeerId, std::set<PeerId>> blocked_by;  // maps a straggler to the peers that wait for it
   bool all_for_neighbours = true;
   for (const PeerId peer : waiting) {
     const std::vector<PeerId>& neighbours = peers_.at(peer).status_report.waiting_for;
-    all_for_neighbours &= !neighbours.empty();
-    // A peer that is not waiting for a neighbour is in a barrier, and so waits for all running peers.
-    for (const PeerId other : neighbours.empty() ? running : std::set(neighbours.begin(), neighbours.end()))
+    std::set<PeerId> awaited(neighbours.begin(), neighbours.end());
+    if (awaited.empty()) {  // the peer is in a barrier, and so waits for all running peers
+      all_for_neighbours = false;
+      awaited = running;
+    }
+    for (const PeerId other : awaited)
       if (!waiting.contains(other)) blocked_by[other].insert(peer);
   }
   // If others are waiting for this peer, it was the straggler and has recovered.
@@ -107,7 +125,8 @@ std::optional<StallDetector::Stall> StallDetector::current(Time now) const {
     return peers_.contains(peer) ? now - peers_.at(peer).at : Duration::max();
   };
   std::optional<PeerId> slow;  // empty for a circular wait
-  std::set<PeerId> others, rest;
+  std::set<PeerId> others;     // the peers that wait for `slow`
+  std::set<PeerId> rest;       // further stragglers
   for (const auto& [peer, blocked] : blocked_by) {
     rest.insert(peer);
     if (slow && std::pair(blocked.size(), silence(peer)) <= std::pair(others.size(), silence(*slow)))
@@ -139,9 +158,11 @@ Duration StallDetector::deadlock_time(Time now) const {
   const auto is_blocked = [&](const auto& entry) { return waits(entry.second, now); };
   if (peers_.empty() || !std::ranges::all_of(peers_, is_blocked)) return {};
   double shortest = peers_.begin()->second.status_report.waiting_s;
-  for (const auto& [peer, received] : peers_)
-    shortest = std::min(
-        shortest, received.last_sent ? seconds(now - *received.last_sent) : received.status_report.waiting_s);
+  for (const auto& [peer, received] : peers_) {
+    double idle_s = received.status_report.waiting_s;
+    if (received.last_sent) idle_s = seconds(now - *received.last_sent);
+    shortest = std::min(shortest, idle_s);
+  }
   if (members_changed_) shortest = std::min(shortest, seconds(now - *members_changed_));
   return from_seconds(shortest);
 }

@@ -62,7 +62,8 @@ class StallDetector {
   std::string describe(PeerId peer, Time now) const;
 
   PeerId self_;
-  Duration timeout_, report_interval_;
+  Duration timeout_;
+  Duration report_interval_;
   std::function<std::string(PeerId)> host_;
   std::map<PeerId, Received> peers_;
   std::optional<Stall> reported_;

@@ -74,9 +74,9 @@ void compute_totals(RunSummary& summary, std::size_t batch_size, std::uint64_t f
   const double mean_steps = static_cast<double>(all_steps) / n;  // an all-reduce would share them evenly
   summary.all_reduce_bytes_per_peer =
       2 * (n - 1) / n * 4 * static_cast<double>(summary.parameters) * mean_steps;
-  summary.samples_per_s = summary.wall_s > 0 && batch_size > 0
-                              ? static_cast<double>(all_steps * batch_size) / summary.wall_s
-                              : kUnknown;
+  summary.samples_per_s = kUnknown;
+  if (summary.wall_s > 0 && batch_size > 0)
+    summary.samples_per_s = static_cast<double>(all_steps * batch_size) / summary.wall_s;
 }
 
 std::string to_json(const RunSummary& summary) { return text_of(summary_json(summary)); }

@@ -27,13 +27,19 @@ Scale scale_for(Unit unit, double maximum) {
     if (maximum >= 180) return {1.0 / 60, "min"};
     return maximum > 0 && maximum < 0.5 ? Scale{1000, "ms"} : Scale{1, "s"};
   }
-  if (unit == Unit::bytes || unit == Unit::count) {
-    const bool bytes = unit == Unit::bytes;
-    if (maximum >= 2e12) return {1e-12, bytes ? "TB" : "trillion"};
-    if (maximum >= 2e9) return {1e-9, bytes ? "GB" : "billion"};
-    if (maximum >= 2e6) return {1e-6, bytes ? "MB" : "million"};
-    if (maximum >= (bytes ? 2e3 : 2e4)) return {1e-3, bytes ? "kB" : "thousand"};
-    return {1, bytes ? "B" : ""};
+  if (unit == Unit::bytes) {
+    if (maximum >= 2e12) return {1e-12, "TB"};
+    if (maximum >= 2e9) return {1e-9, "GB"};
+    if (maximum >= 2e6) return {1e-6, "MB"};
+    if (maximum >= 2e3) return {1e-3, "kB"};
+    return {1, "B"};
+  }
+  if (unit == Unit::count) {
+    if (maximum >= 2e12) return {1e-12, "trillion"};
+    if (maximum >= 2e9) return {1e-9, "billion"};
+    if (maximum >= 2e6) return {1e-6, "million"};
+    if (maximum >= 2e4) return {1e-3, "thousand"};
+    return {1, ""};
   }
   return {};
 }
@@ -43,7 +49,10 @@ double nice_step(double range, std::size_t ticks) {
   const double raw = range / static_cast<double>(std::max<std::size_t>(ticks, 1));
   const double power = std::pow(10.0, std::floor(std::log10(raw)));
   const double leading = raw / power;
-  return power * (leading < 1.5 ? 1 : leading < 3.5 ? 2 : leading < 7.5 ? 5 : 10);
+  if (leading < 1.5) return power;
+  if (leading < 3.5) return 2 * power;
+  if (leading < 7.5) return 5 * power;
+  return 10 * power;
 }
 
 std::string label(double value, double step) {
@@ -68,7 +77,7 @@ void linear_ticks(Axis& axis, double low, double high, std::size_t wanted, AxisL
   if (!(high > low)) {                          // a single value: widen the range around it
     const double padding = low == 0 ? 1 : std::abs(low) * 0.1;
     high = low + padding;
-    low = limits == AxisLimits::exact ? low : low - padding;
+    if (limits != AxisLimits::exact) low -= padding;
   }
   const double step = nice_step(high - low, wanted);
   if (limits == AxisLimits::round) {
@@ -89,12 +98,16 @@ void linear_ticks(Axis& axis, double low, double high, std::size_t wanted, AxisL
 // Takes log10(x), rounds x down to 1, 2 or 5 times a power of ten, and returns the log10 of the result.
 // -round_down(-exponent) rounds up, because the reciprocals of such numbers have the same form.
 double round_down(double exponent) {
-  const double whole = std::floor(exponent + 1e-9), rest = exponent + 1e-9 - whole;
-  return whole + (rest >= std::log10(5.0) ? std::log10(5.0) : rest >= std::log10(2.0) ? std::log10(2.0) : 0);
+  const double whole = std::floor(exponent + 1e-9);
+  const double rest = exponent + 1e-9 - whole;
+  if (rest >= std::log10(5.0)) return whole + std::log10(5.0);
+  if (rest >= std::log10(2.0)) return whole + std::log10(2.0);
+  return whole;
 }
 
 void log_ticks(Axis& axis, double low, double high, std::size_t wanted, AxisLimits limits) {
-  double a = std::log10(low), b = std::log10(high);
+  double a = std::log10(low);
+  double b = std::log10(high);
   if (b - a < 1e-9) {
     a -= 0.5;
     b += 0.5;
@@ -109,7 +122,8 @@ void log_ticks(Axis& axis, double low, double high, std::size_t wanted, AxisLimi
   }
   axis.low = a;
   axis.high = b;
-  const int first = static_cast<int>(std::ceil(a - 1e-9)), last = static_cast<int>(std::floor(b + 1e-9));
+  const int first = static_cast<int>(std::ceil(a - 1e-9));
+  const int last = static_cast<int>(std::floor(b + 1e-9));
   const auto at = [&](double value) { return (std::log10(value) - a) / (b - a); };
   if (last - first >= 2) {
     const int stride = std::max(1, (last - first + static_cast<int>(wanted)) / static_cast<int>(wanted + 1));
@@ -126,14 +140,19 @@ void log_ticks(Axis& axis, double low, double high, std::size_t wanted, AxisLimi
     }
   if (axis.ticks.size() >= 3) return;
   axis.ticks.clear();
-  const double from = std::pow(10.0, a), to = std::pow(10.0, b), step = nice_step(to - from, wanted);
+  const double from = std::pow(10.0, a);
+  const double to = std::pow(10.0, b);
+  const double step = nice_step(to - from, wanted);
   for (double value = std::ceil(from / step) * step; value <= to; value += step)
     axis.ticks.push_back({at(value), fmt::format("{:.4g}", value)});
 }
 
 }  // namespace
 
-double Axis::position(double value) const { return ((log ? std::log10(value) : value) - low) / (high - low); }
+double Axis::position(double value) const {
+  if (log) value = std::log10(value);
+  return (value - low) / (high - low);
+}
 
 Axis make_axis(double low, double high, Unit unit, bool log, AxisLimits limits, std::size_t ticks) {
   GOSSAMER_CHECK(std::isfinite(low) && std::isfinite(high) && (!log || low > 0),

@@ -16,7 +16,8 @@ namespace {
 constexpr std::size_t kMaxMarkers = 24;  // lines with up to this many points get markers
 
 struct XAxisStyle {
-  std::string_view css_class, title;
+  std::string_view css_class;
+  std::string_view title;
   Unit unit;
 };
 // In the order of kXAxes.
@@ -49,11 +50,12 @@ struct Box {
 };
 
 struct Range {
-  double low = 0, high = 0;
+  double low = 0;
+  double high = 0;
   bool any = false;
   void include(double value) {
-    low = any ? std::min(low, value) : value;
-    high = any ? std::max(high, value) : value;
+    if (!any || value < low) low = value;
+    if (!any || value > high) high = value;
     any = true;
   }
 };
@@ -79,7 +81,8 @@ void append_axes(std::string& out, const Axis& x, std::string_view x_title, cons
 }
 
 void append_line(std::string& out, const ChartLine& line, const Box& box, bool log, std::size_t points) {
-  std::string path, marks;
+  std::string path;
+  std::string marks;
   const std::size_t total = line.line.size();
   for (auto begin = line.line.begin(), end = begin; begin != line.line.end(); begin = end) {
     end = std::find_if(begin + 1, line.line.end(), [](const Point& p) { return p.after_gap; });
@@ -101,9 +104,11 @@ void append_line(std::string& out, const ChartLine& line, const Box& box, bool l
 void append_band(std::string& out, const Line& low, const Line& high, const Box& box, std::size_t points) {
   const std::size_t size = low.size();
   const std::size_t stride = points == 0 ? 1 : std::max<std::size_t>(1, (size + points - 1) / points);
-  std::string lower_path, back;
+  std::string lower_path;
+  std::string back;
   for (std::size_t i = 0; i < size; i += stride) {
-    Point minimum = low[i], maximum = high[i];
+    Point minimum = low[i];
+    Point maximum = high[i];
     for (std::size_t k = i; k < std::min(i + stride, size); ++k) {
       minimum.y = std::min(minimum.y, low[k].y);
       maximum.y = std::max(maximum.y, high[k].y);
@@ -117,9 +122,13 @@ void append_band(std::string& out, const Line& low, const Line& high, const Box&
 }
 
 std::string draw(const Chart& chart, const Plot& plot, const XAxisStyle& axis, std::size_t points) {
-  Range xs, ys;
+  Range xs;
+  Range ys;
   const auto include = [&](const Line& line) {
-    for (const Point& p : line) xs.include(p.x), ys.include(p.y);
+    for (const Point& p : line) {
+      xs.include(p.x);
+      ys.include(p.y);
+    }
   };
   for (const ChartLine& line : plot.lines) include(line.line);
   include(plot.low);
@@ -159,7 +168,8 @@ std::string draw(const Chart& chart, const Plot& plot, const XAxisStyle& axis, s
 
 std::string colour_class(int colour) {
   if (colour < 0) return "m";
-  return fmt::format("c{}{}", colour % kColours, colour / kColours % 2 == 1 ? " d" : "");
+  const bool dashed = (colour / kColours) % 2 == 1;  // tells apart lines that reuse a colour
+  return fmt::format("c{}{}", colour % kColours, dashed ? " d" : "");
 }
 
 std::string chart_figure(const Chart& chart, std::size_t points) {

@@ -29,7 +29,8 @@ struct ChartLine {
 // The data for one x axis.
 struct Plot {
   std::vector<ChartLine> lines;
-  Line low, high;       // optional band over all peers; both edges have the same x values
+  Line low;             // lower edge of an optional band over all peers
+  Line high;            // upper edge, with the same x values
   double x_extent = 0;  // the x axis extends at least this far, which aligns related charts
 };
 

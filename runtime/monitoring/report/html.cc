@@ -115,11 +115,12 @@ std::string fold(std::string_view title, std::string_view hint, const std::strin
 
 // Returns true if the loss should be plotted on a log scale.
 bool spans_decades(const std::vector<IntervalRecord>& records) {
-  double low = 0, high = 0;
+  double low = 0;
+  double high = 0;
   for (const IntervalRecord& record : records) {
     if (!std::isfinite(record.loss)) continue;
     if (record.loss <= 0) return false;
-    low = low == 0 ? record.loss : std::min(low, record.loss);
+    if (low == 0 || record.loss < low) low = record.loss;
     high = std::max(high, record.loss);
   }
   return low > 0 && high / low > 50;
@@ -139,8 +140,8 @@ std::string tiles(const ReportRun& run) {
     if (value == "-") return;
     out += fmt::format("<div class=\"tile\"><b>{}</b><span>{}</span></div>", value, escape_html(description));
   };
-  const std::string model =
-      s.hub ? fmt::format("the parameter server (peer {})", *s.hub) : "the averaged model";
+  std::string model = "the averaged model";
+  if (s.hub) model = fmt::format("the parameter server (peer {})", *s.hub);
   tile(format_percent(s.mean_model_accuracy), "accuracy of " + model);
   tile(format_number(s.mean_model_loss), "loss of " + model);
   if (std::isnan(s.mean_model_loss))
@@ -239,8 +240,10 @@ int peer_colour(PeerId peer) { return static_cast<int>(peer % (2 * kColours)); }
 
 // Renders the charts and legend of one run: the mean, plus one line per peer or a band over all peers.
 std::string run_charts(const ReportRun& run, const Detail& detail) {
-  std::string figures, notes;
-  bool banded = false, averaged = false;
+  std::string figures;
+  std::string notes;
+  bool banded = false;
+  bool averaged = false;
   std::set<PeerId> peers;
   for (const MetricStyle& text : kMetricStyles) {
     Chart chart{.title = text.title, .explanation = text.explanation, .unit = text.unit};
@@ -479,7 +482,9 @@ bool did_same_work(const RunSummary& a, const RunSummary& b) {
 
 // Names what makes a ranking of these runs unfair.
 std::string ranking_caveats(const RunList& runs) {
-  bool unequal = false, resumed = false, faulty = false;
+  bool unequal = false;
+  bool resumed = false;
+  bool faulty = false;
   for (const ReportRun* run : runs) {
     if (!did_same_work(runs.front()->summary, run->summary)) unequal = true;
     if (run->summary.first_step > 0) resumed = true;
@@ -511,10 +516,12 @@ std::string conclusion(const std::vector<ReportRun>& runs) {
 }
 
 std::string comparison_table(const std::vector<ReportRun>& runs, const Detail& detail) {
-  std::optional<double> best_accuracy, fewest_bytes;
+  std::optional<double> best_accuracy;
+  std::optional<double> fewest_bytes;
   for (const ReportRun& run : runs) {
     if (!run.summary.ended) continue;
-    const double accuracy = run.summary.mean_model_accuracy, bytes = run.summary.bytes_sent_per_peer;
+    const double accuracy = run.summary.mean_model_accuracy;
+    const double bytes = run.summary.bytes_sent_per_peer;
     if (std::isfinite(accuracy)) best_accuracy = std::max(best_accuracy.value_or(accuracy), accuracy);
     if (std::isfinite(bytes)) fewest_bytes = std::min(fewest_bytes.value_or(bytes), bytes);
   }
@@ -524,9 +531,9 @@ std::string comparison_table(const std::vector<ReportRun>& runs, const Detail& d
     const double baseline = s.all_reduce_bytes_per_peer;
     const double ratio = baseline > 0 ? s.bytes_sent_per_peer / baseline : kUnknown;
     // Only the runs that the charts show have a colour.
-    const std::string swatch =
-        i < kCompareLines ? fmt::format("<i class=\"sw\" style=\"background:var(--c{})\"></i>", i % kColours)
-                          : "";
+    std::string swatch;
+    if (i < kCompareLines)
+      swatch = fmt::format("<i class=\"sw\" style=\"background:var(--c{})\"></i>", i % kColours);
     std::string extent = s.ended ? "" : ", unfinished";
     if (s.first_step > 0) extent += fmt::format(", after step {}", s.first_step);
     rows.push_back(

@@ -28,7 +28,8 @@ std::vector<double> common_grid(std::span<const PeerLine> lines) {
     for (const Point& point : lines.front().line) grid.push_back(point.x);
     return grid;
   }
-  double low = lines.front().line.front().x, high = low;
+  double low = lines.front().line.front().x;
+  double high = low;
   std::size_t points = 2;
   for (const PeerLine& line : lines) {
     low = std::min(low, line.line.front().x);
@@ -88,11 +89,13 @@ Envelope envelope(std::span<const PeerLine> lines) {
   if (lines.empty()) return out;
   const std::vector<double> grid = common_grid(lines);
   struct Cell {
-    double sum = 0, low = 0, high = 0;
+    double sum = 0;
+    double low = 0;
+    double high = 0;
     std::size_t count = 0;
     void add(double y) {
-      low = count == 0 ? y : std::min(low, y);
-      high = count == 0 ? y : std::max(high, y);
+      if (count == 0 || y < low) low = y;
+      if (count == 0 || y > high) high = y;
       sum += y;
       ++count;
     }
@@ -112,7 +115,8 @@ Envelope envelope(std::span<const PeerLine> lines) {
       if (points[next].x == grid[i]) {
         cells[i].add(points[next].y);
       } else if (next > 0 && !points[next].after_gap) {
-        const Point a = points[next - 1], b = points[next];
+        const Point a = points[next - 1];
+        const Point b = points[next];
         cells[i].add(a.y + (b.y - a.y) * (grid[i] - a.x) / (b.x - a.x));
       }
     }
@@ -139,16 +143,19 @@ Envelope envelope(std::span<const PeerLine> lines) {
 }
 
 Line downsample(const Line& line, std::size_t points, bool log) {
-  if (line.size() <= points || points < 3)
-    return line.size() <= points || line.empty() ? line : Line{line.front(), line.back()};
+  if (line.size() <= points) return line;
+  if (points < 3) return Line{line.front(), line.back()};
   const auto height = [&](const Point& p) { return log ? std::log10(p.y) : p.y; };
   Line out = {line.front()};
-  const std::size_t groups = points - 2, inner = line.size() - 2;
+  const std::size_t groups = points - 2;
+  const std::size_t inner = line.size() - 2;
   const auto edge = [&](std::size_t group) { return 1 + group * inner / groups; };
   for (std::size_t group = 0; group < groups; ++group) {
     // The third corner is the mean of the next group, or the last point after the last group.
-    const std::size_t from = edge(group + 1), to = group + 1 == groups ? from + 1 : edge(group + 2);
-    double x = 0, y = 0;
+    const std::size_t from = edge(group + 1);
+    const std::size_t to = group + 1 == groups ? from + 1 : edge(group + 2);
+    double x = 0;
+    double y = 0;
     for (std::size_t i = from; i < to; ++i) {
       x += line[i].x;
       y += height(line[i]);

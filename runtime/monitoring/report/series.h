@@ -40,7 +40,9 @@ std::vector<PeerLine> peer_lines(std::span<const IntervalRecord> records, ChartM
 // The pointwise mean, minimum and maximum of several lines. Lines with different x values are interpolated on
 // a uniform grid, over the range that at least half of them cover. Gaps are not interpolated.
 struct Envelope {
-  Line mean, low, high;
+  Line mean;
+  Line low;
+  Line high;
 };
 Envelope envelope(std::span<const PeerLine> lines);
 

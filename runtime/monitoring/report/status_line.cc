@@ -92,7 +92,8 @@ void StatusLine::show(const Status& status) {
   // Overwrite and pad in a single write to avoid flicker. The padding is capped at the current width, in case
   // the terminal has shrunk.
   const std::size_t length = display_width(line);
-  const std::size_t blanks = std::min(on_screen_, width) > length ? std::min(on_screen_, width) - length : 0;
+  const std::size_t visible = std::min(on_screen_, width);
+  const std::size_t blanks = visible > length ? visible - length : 0;
   write_("\r" + line + std::string(blanks, ' '));
   on_screen_ = length;
   last_ = line;

@@ -18,9 +18,10 @@ struct Status {
   std::uint64_t step = 0;
   std::uint64_t steps = 0;  // planned total; 0 if unknown
   double epoch = 0;
-  double epochs = 0;                                // 0 if unknown
-  double loss = kUnknown;                           // loss and accuracy are means over peers
-  double min_loss = kUnknown, max_loss = kUnknown;  // over peers
+  double epochs = 0;           // 0 if unknown
+  double loss = kUnknown;      // loss and accuracy are means over peers
+  double min_loss = kUnknown;  // over peers
+  double max_loss = kUnknown;  // over peers
   double accuracy = kUnknown;
   double consensus_distance = kUnknown;
   double bytes_per_peer = 0;

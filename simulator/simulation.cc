@@ -511,7 +511,7 @@ RunSummary Simulation::summarize(const SimulationOutcome& outcome, std::span<con
   summary.mean_model_accuracy = outcome.accuracy;
   for (const Peer* peer : present()) {
     summary.hub = peer->training->session()->group().server();
-    if (summary.peers.empty()) summary.verdict = peer->training->verdict();
+    if (summary.peers.empty()) summary.speedup_estimate = peer->training->speedup_estimate();
     PeerSummary& one = summary.peers.emplace_back(peer->training->summary());
     one.loss = peer->outcome.loss;
     one.accuracy = peer->outcome.accuracy;

@@ -387,7 +387,9 @@ Result<> TrainingPeer::finish() {
   return {};
 }
 
-const std::string& TrainingPeer::verdict() const { return worker_->reporter().final_verdict(); }
+const std::string& TrainingPeer::speedup_estimate() const {
+  return worker_->reporter().final_speedup_estimate();
+}
 
 void TrainingPeer::scale_optimizer(double spike_share) {
   if (run_.trainer.optimizer.name != "adamw") return;

@@ -81,7 +81,7 @@ class TrainingPeer final : private TrainingState {
   std::uint64_t steps() const { return trainer_->steps(); }
   // This peer's totals up to its last step.
   PeerSummary summary() const { return worker_->reporter().summary(); }
-  const std::string& verdict() const;  // see Reporter::final_verdict()
+  const std::string& speedup_estimate() const;  // see Reporter::final_speedup_estimate()
   const ExchangeSession* session() const {
     return worker_ && worker_->joined() ? &worker_->session() : nullptr;
   }

@@ -1,5 +1,6 @@
-// Drives the censuses of three peers, and corrupts their messages. Until then, all messages must be accepted,
-// and the peers must gather at the same boundaries, or pass the places of a cut with the same proposals.
+// Drives the safepoint coordinators of three peers, and corrupts their messages. Until then, all messages
+// must be accepted, and the peers must gather at the same boundaries, or pass the places of a cut with the
+// same proposals.
 #include <cstdlib>
 #include <deque>
 #include <map>
@@ -17,13 +18,13 @@ constexpr PeerId kPeers = 3;
 // The training thread of one peer.
 struct Trainer {
   // Returns the decision with which the peer has left its place, if it has.
-  std::optional<BoundaryDecision> advance(SafepointCoordinator& census) {
-    if (!waits) census.own().place = next;
-    const auto decision = census.try_leave();
+  std::optional<BoundaryDecision> advance(SafepointCoordinator& safepoints) {
+    if (!waits) safepoints.own().place = next;
+    const auto decision = safepoints.try_leave();
     waits = !decision;
     if (!decision) return decision;
     const bool cuts =
-        census.own().asynchronous && decision->common && (decision->reasons & PeerStatus::kStop) == 0;
+        safepoints.own().asynchronous && decision->common && (decision->reasons & PeerStatus::kStop) == 0;
     if (!cuts || next == Place::captured)
       next = Place::at_boundary;
     else
@@ -50,25 +51,25 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
   Reader input(std::as_bytes(std::span(data, size)));
   const auto next = [&] { return input.get<std::uint8_t>(); };
   const bool asynchronous = next() % 2 == 1;
-  for (SafepointCoordinator& census : peers) census.own().asynchronous = asynchronous;
+  for (SafepointCoordinator& safepoints : peers) safepoints.own().asynchronous = asynchronous;
   for (Time now; input.left() > 0;) {
     const PeerId rank = next() % kPeers;
-    SafepointCoordinator& census = peers[rank];
+    SafepointCoordinator& safepoints = peers[rank];
     Trainer& trainer = trainers[rank];
     auto& inbox = inboxes[rank];
     const int action = next();
-    census.tick(now);
+    safepoints.tick(now);
     if (action < 2) {
       now = now + std::chrono::milliseconds(10 * next());
     } else if (action < 4) {
-      census.announce(next());
+      safepoints.announce(next());
     } else if (action < 16) {
-      census.own().wants |= action < 6 ? next() : PeerStatus::kSave;
+      safepoints.own().wants |= action < 6 ? next() : PeerStatus::kSave;
     } else if (action < 96) {
-      if (!trainer.waits) census.own().proposal = next();
-      if (asynchronous && !trainer.waits) census.own().advances = true;
-      const auto decision = trainer.advance(census);
-      if (decision && !asynchronous) agree(census.own().next_boundary, decision->reasons);
+      if (!trainer.waits) safepoints.own().proposal = next();
+      if (asynchronous && !trainer.waits) safepoints.own().advances = true;
+      const auto decision = trainer.advance(safepoints);
+      if (decision && !asynchronous) agree(safepoints.own().next_boundary, decision->reasons);
       if (decision && decision->place == Place::captured) agree(trainer.cuts_ended++, decision->value);
     } else if (!inbox.empty()) {
       auto [from, bytes] = inbox.front();
@@ -77,10 +78,10 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
       if (action == 253) from = next();
       if (action == 254) bytes.resize(next());
       if (action == 255) bytes[next() % bytes.size()] ^= static_cast<char>(next());
-      if (!census.receive(from, bytes) && !corrupted) std::abort();
+      if (!safepoints.receive(from, bytes) && !corrupted) std::abort();
     }
-    if (const auto missed = census.take_missed()) agree(trainer.cuts_ended++, *missed);
-    for (const auto& [to, bytes] : census.take_messages())
+    if (const auto missed = safepoints.take_missed()) agree(trainer.cuts_ended++, *missed);
+    for (const auto& [to, bytes] : safepoints.take_messages())
       for (PeerId other = 0; other < kPeers; ++other)
         if (to == other || to == kAllPeers) inboxes[other].emplace_back(rank, bytes);
   }

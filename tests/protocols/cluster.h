@@ -207,7 +207,7 @@ inline void for_each_case(const std::function<void(Choices&)>& test) {
   }
 }
 
-// Requests for a census. Each has its own bit among the reasons.
+// Requests for a safepoint. Each has its own bit among the reasons.
 class Requests {
  public:
   static constexpr std::uint64_t kLatestStep = 20;

@@ -1,4 +1,4 @@
-// The census of asynchronous peers, in virtual time.
+// The safepoints of asynchronous peers, in virtual time.
 #include "runtime/checkpoint/safepoint_coordinator.h"
 #include "tests/protocols/cluster.h"
 
@@ -9,34 +9,35 @@ constexpr std::uint64_t kEndless = 20'000;  // steps; far more than any fault de
 
 using Place = PeerStatus::Place;
 
-// Connects a census to a session.
+// Connects a SafepointCoordinator to a session.
 struct Driver {
   Result<> poll() {
-    census.tick(self.clock().now());
-    census.own().collectives = group.collectives_begun();
-    for (const auto& [peer, bytes] : group.receive("census")) GOSSAMER_TRY(census.receive(peer, bytes));
-    for (auto& [peer, bytes] : census.take_messages()) GOSSAMER_TRY(group.send(peer, "census", bytes));
+    safepoints.tick(self.clock().now());
+    safepoints.own().collectives = group.collectives_begun();
+    for (const auto& [peer, bytes] : group.receive("safepoint"))
+      GOSSAMER_TRY(safepoints.receive(peer, bytes));
+    for (auto& [peer, bytes] : safepoints.take_messages()) GOSSAMER_TRY(group.send(peer, "safepoint", bytes));
     return {};
   }
 
   Result<BoundaryDecision> wait_at(Place place) {
-    census.own().place = place;
+    safepoints.own().place = place;
     std::optional<BoundaryDecision> decision;
     const auto may_leave = [&] {
       EXPECT_TRUE(poll());
-      if (!decision) decision = census.try_leave();
+      if (!decision) decision = safepoints.try_leave();
       return decision.has_value();
     };
     while (!may_leave()) {
-      const auto deadline = census.deadline();
-      GOSSAMER_TRY(group.wait([&] { return may_leave() || census.deadline() != deadline; }, deadline));
+      const auto deadline = safepoints.deadline();
+      GOSSAMER_TRY(group.wait([&] { return may_leave() || safepoints.deadline() != deadline; }, deadline));
     }
     return *decision;
   }
 
   Cluster::Process& self;
   Group& group;
-  SafepointCoordinator& census;
+  SafepointCoordinator& safepoints;
 };
 
 struct Gathering {
@@ -61,13 +62,13 @@ struct Case {
   void run() {
     Cluster::run(setup, [this](Cluster::Process& self) -> Result<> {
       Group& group = self.session().group();
-      SafepointCoordinator census(self.rank(), peers, setup.run.timeouts.stall);
-      census.own().asynchronous = true;
-      Driver driver{self, group, census};
+      SafepointCoordinator safepoints(self.rank(), peers, setup.run.timeouts.stall);
+      safepoints.own().asynchronous = true;
+      Driver driver{self, group, safepoints};
       std::uint8_t& reasons = seen[self.rank()];
       std::uint8_t attempted = 0;  // the reasons of the last tentative gathering
       const auto record_missed = [&] {
-        const auto step = census.take_missed();
+        const auto step = safepoints.take_missed();
         if (!step) return;
         reasons |= attempted;
         gatherings[self.rank()].push_back({.reasons = attempted, .step = *step, .missed = true});
@@ -77,7 +78,7 @@ struct Case {
         GOSSAMER_TRY(self.compute());
         if (barrier_interval > 0 && step % barrier_interval == 0)
           GOSSAMER_TRY(barriers_are_foreign ? self.foreign_barrier() : group.barrier());
-        census.own().wants |= wants(requests.made_by(self.rank(), step));
+        safepoints.own().wants |= wants(requests.made_by(self.rank(), step));
         const Time arrived = self.now();
         GOSSAMER_TRY_ASSIGN(const BoundaryDecision outcome, driver.wait_at(Place::at_boundary));
         record_missed();
@@ -98,7 +99,7 @@ struct Case {
         else
           ++incomplete;
       }
-      census.own().place = Place::finished;
+      safepoints.own().place = Place::finished;
       return self.finish().map(record_missed);
     });
   }
@@ -110,8 +111,8 @@ struct Case {
       GOSSAMER_TRY(self.compute());
       gathering.arrived = self.now();
       const bool ready = self.rank() != peers - 1 || refusals-- <= 0;
-      driver.census.own().proposal = gathering.step;
-      if (!ready) driver.census.withdraw();
+      driver.safepoints.own().proposal = gathering.step;
+      if (!ready) driver.safepoints.withdraw();
       GOSSAMER_TRY_ASSIGN(const BoundaryDecision decision, driver.wait_at(place));
       if (!decision.common) return false;
       EXPECT_TRUE(ready && decision.value >= gathering.step);

@@ -1,4 +1,4 @@
-// Interleaves the training threads, the background threads and the messages of a census at random.
+// Interleaves the training threads, the background threads and the messages of a safepoint at random.
 #include "runtime/checkpoint/safepoint_coordinator.h"
 
 #include <deque>
@@ -11,7 +11,7 @@ namespace {
 using Place = PeerStatus::Place;
 
 struct Member {
-  SafepointCoordinator census;
+  SafepointCoordinator safepoints;
   std::set<std::uint64_t> loop_ends = {};
   std::uint64_t step = 1;                                   // the last one that it has begun
   std::map<std::uint64_t, BoundaryDecision> gathered = {};  // by step
@@ -29,7 +29,7 @@ class Case {
   }
 
   void run() {
-    const auto has_finished = [](Member& each) { return each.census.own().place == Place::finished; };
+    const auto has_finished = [](Member& each) { return each.safepoints.own().place == Place::finished; };
     for (int left = 1'000'000; !std::ranges::all_of(members, has_finished); --left) {
       ASSERT_GT(left, 0) << "deadlock";
       const auto rank = static_cast<PeerId>(choose_.between(0, size_ - 1));
@@ -41,15 +41,15 @@ class Case {
   void answer(PeerId rank) {
     const auto from = static_cast<PeerId>(rank == 0 ? choose_.between(0, size_ - 1) : 0);
     if (auto& wire = wires_[{from, rank}]; !wire.empty()) {
-      EXPECT_TRUE(members[rank].census.receive(from, wire.front()));
+      EXPECT_TRUE(members[rank].safepoints.receive(from, wire.front()));
       wire.pop_front();
     }
-    for (auto& [to, bytes] : members[rank].census.take_messages()) wires_[{rank, to}].push_back(bytes);
+    for (auto& [to, bytes] : members[rank].safepoints.take_messages()) wires_[{rank, to}].push_back(bytes);
   }
 
   void train(PeerId rank) {
     Member& self = members[rank];
-    PeerStatus& own = self.census.own();
+    PeerStatus& own = self.safepoints.own();
     Place& place = places_[rank];
     if (place == Place::finished) return;
     if (place == Place::training) {
@@ -58,7 +58,7 @@ class Case {
       own.wants |= requests.made_by(all_request ? 0 : rank, self.step);
       own.place = place = Place::at_boundary;
     }
-    const auto decision = self.census.try_leave();
+    const auto decision = self.safepoints.try_leave();
     if (!decision) return;
     if (decision->reasons != 0) self.gathered[self.step] = *decision;
     if (place == Place::loop_ended) self.ended[self.step] = decision->common;

@@ -398,9 +398,9 @@ bool MetricsAggregator::complete() const {
 
 Result<RunSummary> MetricsAggregator::finish(const std::optional<Evaluation>& result,
                                              std::optional<PeerId> hub, std::size_t batch_size,
-                                             std::uint64_t from, const std::string& verdict) {
+                                             std::uint64_t from, const std::string& speedup_estimate) {
   RunSummary summary;
-  summary.verdict = verdict;
+  summary.speedup_estimate = speedup_estimate;
   summary.hub = hub;
   summary.algorithm = run_.algorithm;
   summary.topology = topology_.name();

@@ -154,7 +154,7 @@ class Reporter final : public SessionObserver {
   // Fixes the traffic of the summary. Call it after ExchangeSession::finish().
   void stop_counters() { final_stats_ = stats(); }
   // A sentence on whether gossip was faster than all-reduce, as of stop_clock(). May be empty.
-  const std::string& final_verdict() const { return final_speedup_estimate_; }
+  const std::string& final_speedup_estimate() const { return final_speedup_estimate_; }
   // This peer's totals up to its last step.
   PeerSummary summary() const;
   // Sends this peer's summary, and blocks until the aggregator has written the results. Call it once the

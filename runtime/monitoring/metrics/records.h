@@ -161,8 +161,8 @@ struct RunSummary {
   double wall_s = 0;
   double samples_per_s = 0;  // summed over peers
   std::vector<PeerSummary> peers;
-  std::string verdict = {};      // see SpeedupEstimate::text()
-  std::uint64_t first_step = 0;  // the time, traffic and records lack the steps up to this one
+  std::string speedup_estimate = {};  // see SpeedupEstimate::text()
+  std::uint64_t first_step = 0;       // the time, traffic and records lack the steps up to this one
 };
 
 }  // namespace gossamer

@@ -38,7 +38,7 @@ nlohmann::ordered_json summary_json(const RunSummary& summary) {
       {"samples_per_s", summary.samples_per_s},
       {"peers", nlohmann::ordered_json::array()}};
   if (!summary.ended) object["ended"] = false;
-  if (!summary.verdict.empty()) object["verdict"] = summary.verdict;
+  if (!summary.speedup_estimate.empty()) object["verdict"] = summary.speedup_estimate;
   if (summary.first_step > 0) object["first_step"] = summary.first_step;
   if (summary.hub) object["mean_model"]["hub"] = *summary.hub;
   double all_steps = 0;
@@ -101,7 +101,7 @@ Result<RunSummary> parse_summary(std::string_view json) {
             "unsupported format version {} (expected {}); use the Gossamer release that wrote the file",
             version, kVersion));
   reader("ended", summary.ended);
-  reader("verdict", summary.verdict);
+  reader("verdict", summary.speedup_estimate);
   reader("first_step", summary.first_step);
   reader("algorithm", summary.algorithm);
   reader("topology", summary.topology);

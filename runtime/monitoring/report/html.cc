@@ -369,10 +369,11 @@ std::string quality_text(const RunSummary& s) {
   return "";
 }
 
-// Runs that have no verdict, such as those of all-reduce, state their result instead.
-std::string verdict_line(const RunSummary& s) {
+// Runs that have no speedup estimate, such as those of all-reduce, state their result instead.
+std::string headline(const RunSummary& s) {
   constexpr std::size_t kMaxLength = 400;
-  if (!s.verdict.empty()) return "<p><b>Verdict:</b> " + escape_html(clip(s.verdict, kMaxLength)) + ".</p>\n";
+  if (!s.speedup_estimate.empty())
+    return "<p><b>Speedup estimate:</b> " + escape_html(clip(s.speedup_estimate, kMaxLength)) + ".</p>\n";
   if (!s.ended) return "<p><b>Result:</b> the run has not finished. These are its latest metrics.</p>\n";
   const std::string quality = quality_text(s);
   return fmt::format("<p><b>Result:</b> the run ended after {}{}, and sent {} per peer.</p>\n",
@@ -390,7 +391,7 @@ std::string coverage_line(const RunSummary& s) {
 }
 
 std::string run_body(const ReportRun& run, const Detail& detail) {
-  return verdict_line(run.summary) + coverage_line(run.summary) + tiles(run) + run_charts(run, detail) +
+  return headline(run.summary) + coverage_line(run.summary) + tiles(run) + run_charts(run, detail) +
          incident_table(run.incidents, detail) +
          fold("Peers", "results, traffic and waiting time of each", peer_table(run, detail)) +
          fold("Topology", name_of(run.summary.topology), drawing(run.topology_svg, detail.drawing_bytes)) +

@@ -334,7 +334,7 @@ def test_plain_loop_must_announce_a_skipped_spike(sequel):
 
 @pytest.mark.parametrize("algorithm", ["auto", "ad-psgd", "choco-sgd"])
 @pytest.mark.parametrize("latency_ms", [0, 4])
-def test_verdict_has_the_simulated_times(algorithm, latency_ms, tmp_path):
+def test_speedup_estimate_has_the_simulated_times(algorithm, latency_ms, tmp_path):
     def run():
         model = nn.Linear(128, 128)
         with gossamer.join(model, optimizer := adamw(model, lr=1e-3)) as gossip:
@@ -347,12 +347,14 @@ def test_verdict_has_the_simulated_times(algorithm, latency_ms, tmp_path):
     network = {"compute": "20 ms", "latency": f"{latency_ms} ms"}
     gossamer.simulate(run, 2, exact_steps=10, network=network, out=tmp_path, **settings)
     [summary] = tmp_path.rglob("summary.json")
-    verdict = json.loads(summary.read_text())["verdict"]
-    exact, gossip = map(float, re.findall(r"([\d.]+) ms", verdict))
+    estimate = json.loads(summary.read_text())["verdict"]
+    exact, gossip = map(float, re.findall(r"([\d.]+) ms", estimate))
     expected = 20 + latency_ms * (algorithm == "choco-sgd")  # which waits for its exchange
-    assert exact >= 20 + latency_ms and gossip == pytest.approx(expected, rel=0.05), verdict
-    assert ("keep DDP" in verdict) == (latency_ms == 0) and "% less; the agreement" in verdict
-    assert f"<main><p><b>Verdict:</b> {verdict[:60]}" in summary.with_name("report.html").read_text()
+    assert exact >= 20 + latency_ms and gossip == pytest.approx(expected, rel=0.05), estimate
+    assert ("keep DDP" in estimate) == (latency_ms == 0) and "% less; the agreement" in estimate
+    assert (
+        f"<main><p><b>Speedup estimate:</b> {estimate[:60]}" in summary.with_name("report.html").read_text()
+    )
 
 
 @pytest.mark.parametrize("algorithm", ["auto", "all-reduce"])
@@ -370,7 +372,7 @@ def test_summary_counts_only_the_parameters(algorithm, tmp_path):
     assert (summary["parameters"], summary["all_reduce_bytes_per_peer"]) == (44, 3 * 4 * 44)
 
 
-def test_one_process_logs_the_verdict_twice(capsys, monkeypatch):
+def test_one_process_logs_the_speedup_estimate_twice(capsys, monkeypatch):
     monkeypatch.setenv("GOSSAMER_LOG", "info")
 
     def run():

@@ -11,18 +11,18 @@ namespace {
 using ::testing::HasSubstr;
 
 struct Job {
-  explicit Job(std::uint64_t exact_steps) : verdict(exact_steps, [this] { return counters; }) {}
+  explicit Job(std::uint64_t exact_steps) : estimate(exact_steps, [this] { return counters; }) {}
 
   void train(int steps, double step_time, double bytes = 100, double waited = 0) {
     for (int i = 0; i < steps; ++i) {
       counters = {counters.bytes_sent + bytes, counters.waited_s + waited};
-      verdict.count_step(++step, seconds += step_time, computed, members, period);
-      if (verdict.take_due()) due.push_back(step);
+      estimate.count_step(++step, seconds += step_time, computed, members, period);
+      if (estimate.take_due()) due.push_back(step);
     }
   }
 
   SpeedupEstimate::Counters counters;
-  SpeedupEstimate verdict;
+  SpeedupEstimate estimate;
   std::uint64_t step = 0, period = 1;
   std::size_t members = 4;
   double seconds = 0, computed = 0.05;
@@ -32,10 +32,10 @@ struct Job {
 TEST(SpeedupEstimate, StatesTheGainOnce) {
   Job job(20);
   job.train(20, 1.5);
-  EXPECT_EQ(job.verdict.text(), "");
+  EXPECT_EQ(job.estimate.text(), "");
   job.train(2000, 0.5, 5, 0.05);
-  job.verdict.set_agreement(0.934);
-  EXPECT_EQ(job.verdict.text(),
+  job.estimate.set_agreement(0.934);
+  EXPECT_EQ(job.estimate.text(),
             "gossip makes steps 3.0 times as fast: a step takes 1.50 s with all-reduce and 500 ms with "
             "gossip, which waits 10 % of the time and sends 95 % less; the agreement with DDP's update is "
             "0.93 (1 is the same direction)");
@@ -48,8 +48,8 @@ TEST(SpeedupEstimate, WarmUpAndPausesAreNoGain) {
   job.train(7, 0.1);
   job.train(1, 600);
   job.train(50, 0.098, 150);
-  EXPECT_THAT(job.verdict.text(), HasSubstr("keep DDP: a step takes 100 ms with all-reduce and 98 ms"));
-  EXPECT_THAT(job.verdict.text(), HasSubstr("50 % more"));
+  EXPECT_THAT(job.estimate.text(), HasSubstr("keep DDP: a step takes 100 ms with all-reduce and 98 ms"));
+  EXPECT_THAT(job.estimate.text(), HasSubstr("50 % more"));
 }
 
 TEST(SpeedupEstimate, ChangeOfLoadIsNeitherGainNorLoss) {
@@ -73,7 +73,7 @@ TEST(SpeedupEstimate, ChangeOfLoadIsNeitherGainNorLoss) {
       job.train(20, one.exact_compute + one.exact_wait, 100, one.exact_wait);
       job.computed = one.gossip_compute;
       job.train(50, one.gossip_compute + one.gossip_overhead);
-      EXPECT_THAT(job.verdict.text(), testing::StartsWith(one.start));
+      EXPECT_THAT(job.estimate.text(), testing::StartsWith(one.start));
     }
 }
 
@@ -85,7 +85,7 @@ TEST(SpeedupEstimate, LocalStepsShareTheTimeOfTheirExchange) {
     job.train(3, 0.1);
     job.train(1, 0.9);
   }
-  EXPECT_THAT(job.verdict.text(), HasSubstr("300 ms with gossip"));
+  EXPECT_THAT(job.estimate.text(), HasSubstr("300 ms with gossip"));
 }
 
 TEST(SpeedupEstimate, DoesNotCompareWhatItHasNotMeasured) {
@@ -96,8 +96,8 @@ TEST(SpeedupEstimate, DoesNotCompareWhatItHasNotMeasured) {
   shrunk.members = 3;
   for (Job* job : {&without, &resumed, &resumed_early, &shrunk}) {
     job->train(50, 0.1);
-    EXPECT_THAT(job->verdict.text(), HasSubstr("no comparison with all-reduce"));
-    EXPECT_THAT(job->verdict.text(), HasSubstr("100 ms with gossip"));
+    EXPECT_THAT(job->estimate.text(), HasSubstr("no comparison with all-reduce"));
+    EXPECT_THAT(job->estimate.text(), HasSubstr("100 ms with gossip"));
     EXPECT_TRUE(job->due.empty());
   }
 }

@@ -174,15 +174,15 @@ TEST(Report, ConclusionNamesTiesAndUnfairComparisons) {
   EXPECT_THAT(conclusion_of(runs), HasSubstr("none yet"));
 }
 
-TEST(Report, SingleRunStartsWithVerdictOrResult) {
+TEST(Report, SingleRunStartsWithSpeedupEstimateOrResult) {
   ReportRun run = sample_run("run", 2, 5);
   EXPECT_THAT(
       report_html({"", {run}}),
       HasSubstr("<main><p><b>Result:</b> the run ended after 1 min 40 s with an accuracy of 93.75 %"));
   run.summary.ended = false;
   EXPECT_THAT(report_html({"", {run}}), HasSubstr("<main><p><b>Result:</b> the run has not finished"));
-  run.summary.verdict = "keep DDP";
-  EXPECT_THAT(report_html({"", {run}}), HasSubstr("<main><p><b>Verdict:</b> keep DDP."));
+  run.summary.speedup_estimate = "keep DDP";
+  EXPECT_THAT(report_html({"", {run}}), HasSubstr("<main><p><b>Speedup estimate:</b> keep DDP."));
 }
 
 TEST(Report, SaysWhichStepsItCovers) {

@@ -3,8 +3,7 @@
 //
 // A common checkpoint, which has files of all peers, uses a two-phase commit:
 //   1. Every peer flushes its files on a background thread, and reports their checksums to the leader.
-//   2. The leader writes the manifest and sends it to all peers, which store a copy and remove old
-//   checkpoints.
+//   2. The leader writes the manifest and sends it to all peers, which store a copy and remove old files.
 // A peer that saves independently, as in an elastic run, is its own leader and the only writer. If a peer is
 // a node of several processes, local rank 0 reports the files of all of them.
 //

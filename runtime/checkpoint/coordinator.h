@@ -10,9 +10,8 @@
 //
 // There are two kinds of checkpoints:
 //   - A *common* checkpoint has the files of all peers, and allows an exact resume. It needs fixed
-//   membership.
-//     Synchronous peers save after the same step. Asynchronous peers save a consistent cut: each is at its
-//     own step, but no model exchange is in flight. They try again later if a peer does not respond.
+//     membership. Synchronous peers save after the same step. Asynchronous peers save a consistent cut: each
+//     is at its own step, but no model exchange is in flight. They try again if a peer does not respond.
 //   - An *independent* checkpoint is committed by one peer alone, so no failure can block or invalidate it.
 //     It lacks the state of the gossip algorithm. Fixed members fall back on it once a peer has finished or
 //     failed, or a cut is long overdue. Elastic runs use no other kind.

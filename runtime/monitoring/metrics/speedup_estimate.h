@@ -7,8 +7,7 @@
 //   - It uses median times, so that compilation, checkpoints and pauses of the script count for neither.
 //   - It omits the first half of the all-reduce steps and the first steps of gossip, which warm up.
 //   - It compares only times of this process with equally many members; a resumed job may have other hosts.
-//   - The load of a host may change, so a gain must also hold if both kinds of steps had computed equally
-//   long.
+//   - The load of a host may change, so a gain must also hold at equal compute times.
 //
 // Not thread-safe.
 #pragma once

@@ -149,7 +149,7 @@ Result<MemoryEstimate> fits(const Algorithm& algorithm, const TopologySpec& spec
   run.algorithm = algorithm.name;
   apply_preset(algorithm, run);
   run.topology = spec;
-  GOSSAMER_TRY(check_compatibility(run));
+  if (const auto conflict = find_conflict(run)) return fail(conflict->code, conflict->reason);
   return BufferPlan(run, topology, Layout::flat(parameters)).estimate();
 }
 

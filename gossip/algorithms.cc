@@ -64,7 +64,7 @@ const Algorithm* find_algorithm(std::string_view name) {
 Result<std::unique_ptr<Mixer>> make_mixer(std::string_view name, const MixerSetup& setup) {
   const Algorithm* algorithm = find_algorithm(name);
   if (!algorithm) return fail(Errc::not_found, fmt::format("unknown algorithm '{}'", name));
-  GOSSAMER_TRY(check_requirements(*algorithm, setup));
+  if (const auto conflict = unmet_requirement(*algorithm, setup)) return Failure(to_error(*conflict));
   return algorithm->make(setup);
 }
 

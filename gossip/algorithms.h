@@ -13,6 +13,7 @@
 #include "base/layout.h"
 #include "base/result.h"
 #include "gossip/algorithm_option.h"
+#include "gossip/conflict.h"
 #include "gossip/mixer.h"
 #include "gossip/outer_options.h"
 #include "gossip/scratch.h"
@@ -144,6 +145,8 @@ struct Algorithm {
   double state_vectors = 0;
   double (*graph_state_vectors)(const MixerSetup&) = nullptr;  // additional state that depends on the graph
   std::size_t payload_vectors = 1;
+  // Optional: checks requirements that the fields above cannot express. It runs after those are met.
+  std::optional<Conflict> (*find_conflict)(const MixerSetup&) = nullptr;
   Result<std::unique_ptr<Mixer>> (*make)(const MixerSetup&) = nullptr;
 
   // Returns null if the algorithm has no such option.

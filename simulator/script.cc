@@ -186,11 +186,6 @@ class ScriptedSimulation final : public ScriptSimulation,
   Result<> admit(const Peer& peer, const RunConfig& config, const WorkerOptions& options) {
     const std::vector<ConfigField> fields = fields_to_compare(config, options);
     if (!fields_.empty()) return compare(peer, fields);
-    if (config.topology.peers != size_)
-      return fail(Errc::invalid_argument,
-                  fmt::format("membership.max_peers is {0}, but {1} peers are simulated; simulate {0} peers, "
-                              "and delay some with the fault `late_starts`",
-                              config.topology.peers, size_));
     run_ = config;
     setup_.seed = config.seeds.network;
     GOSSAMER_TRY(build_network());

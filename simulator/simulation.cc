@@ -161,9 +161,9 @@ Result<> Simulation::build_network() {
   if (run_.membership.mode == MembershipMode::fixed &&
       (std::any_of(setup_.faults.crashes.begin(), setup_.faults.crashes.end(), restarts) ||
        std::any_of(setup_.faults.pauses.begin(), setup_.faults.pauses.end(), restarts)))
-    return fail(Errc::invalid_argument,
-                "faults: restart_after requires elastic membership; set membership.mode: elastic, or remove "
-                "restart_after");
+    return reject_run(run_, {.reason = "faults: restart_after requires elastic membership",
+                             .remedies = {set_key("membership.mode", "elastic")},
+                             .advice = "remove restart_after"});
   const auto wake_up = [this](PeerId id) { wake(id); };
   network_ = std::make_unique<Network>(queue_, setup_.network, setup_.faults, n, setup_.seed, wake_up);
   network_->set_link_timeout(run_.timeouts.heartbeat);

@@ -66,23 +66,22 @@ class D2 final : public Mixer {
   Buffer<float> decoded_;
 };
 
-Result<std::unique_ptr<Mixer>> make_d2(const MixerSetup& setup) {
-  if (setup.self != 0)
-    return std::make_unique<D2>(
-        setup);  // the eigenvalue is the same for all peers, so only peer 0 computes it
+std::optional<Conflict> d2_conflict(const MixerSetup& setup) {
+  if (setup.self != 0) return std::nullopt;  // the eigenvalue is the same for all peers
   std::optional<double> smallest = setup.topology->properties().lambda_min;
   if (!smallest) {
-    GOSSAMER_TRY_ASSIGN(const TopologyReport report, check_topology(*setup.topology));
-    smallest = report.lambda_min;
+    const Result<TopologyReport> report = check_topology(*setup.topology);
+    if (!report) return Conflict{.reason = report.error().message, .code = report.error().code};
+    smallest = report->lambda_min;
   }
-  if (!smallest || !(*smallest > -1. / 3 + 1e-9))
-    return fail(Errc::invalid_argument,
-                fmt::format("d2 diverges unless the smallest eigenvalue of W is above -1/3, and that of {} "
-                            "is {:.4g}; use weights: lazy, "
-                            "or algorithm: gradient-tracking",
-                            setup.topology->name(), smallest.value_or(-1)));
-  return std::make_unique<D2>(setup);
+  if (smallest && *smallest > -1. / 3 + 1e-9) return std::nullopt;
+  return Conflict{
+      fmt::format("d2 diverges unless the smallest eigenvalue of W is above -1/3, and that of {} is {:.4g}",
+                  setup.topology->name(), smallest.value_or(-1)),
+      {set_key("topology.weights", "lazy"), set_key("algorithm", "gradient-tracking")}};
 }
+
+Result<std::unique_ptr<Mixer>> make_d2(const MixerSetup& setup) { return std::make_unique<D2>(setup); }
 
 }  // namespace
 
@@ -97,6 +96,7 @@ Algorithm d2_algorithm() {
           // Standard weights give an even-sized ring the eigenvalue -1/3, at which D2 diverges.
           .preset = {.weights = WeightRule::lazy},
           .state_vectors = 3,
+          .find_conflict = d2_conflict,
           .make = make_d2};
 }
 

@@ -73,11 +73,14 @@ class DcdPsgd final : public Mixer {
   Buffer<float> half_;
 };
 
-Result<std::unique_ptr<Mixer>> make_dcd_psgd(const MixerSetup& setup) {
+std::optional<Conflict> dcd_psgd_conflict(const MixerSetup& setup) {
   if (setup.compression.unbiased && setup.compressor->contraction(Layout::flat(4096)) <= 0)
-    return fail(
-        Errc::invalid_argument,
-        "dcd-psgd diverges if the compression error exceeds the signal; set compression.unbiased: false");
+    return Conflict{"dcd-psgd diverges if the compression error exceeds the signal",
+                    {set_key("compression.unbiased", "false")}};
+  return std::nullopt;
+}
+
+Result<std::unique_ptr<Mixer>> make_dcd_psgd(const MixerSetup& setup) {
   return std::make_unique<DcdPsgd>(setup);
 }
 
@@ -93,6 +96,7 @@ Algorithm dcd_psgd_algorithm() {
           // The paper reports lower accuracy with fewer than 8 bits.
           .preset = {.compression = {.codec = CodecId::qsgd, .levels = 127}},
           .state_vectors = 4,
+          .find_conflict = dcd_psgd_conflict,
           .make = make_dcd_psgd};
 }
 

@@ -194,9 +194,13 @@ double diloco_replica_vectors(const MixerSetup& setup) {
   return count(setup);
 }
 
+std::optional<Conflict> diloco_conflict(const MixerSetup& setup) {
+  if (setup.outer.pull == 1) return std::nullopt;
+  return Conflict{"diloco does not support outer.pull",
+                  {remove_key("outer.pull"), set_key("algorithm", "d-psgd")}};
+}
+
 Result<std::unique_ptr<Mixer>> make_diloco(const MixerSetup& setup) {
-  if (setup.outer.pull != 1)
-    return fail(Errc::invalid_argument, "diloco does not support outer.pull; use algorithm: d-psgd");
   if (is_complete(*setup.topology)) {
     GOSSAMER_TRY(DirectAllReduce::check(setup));
     return std::make_unique<AllReduceDiloco>(setup);
@@ -225,6 +229,7 @@ Algorithm diloco_algorithm() {
                  .outer = {.momentum = 0.8, .nesterov = true, .warmup = 32}},
       .traffic = diloco_traffic,
       .graph_state_vectors = diloco_replica_vectors,
+      .find_conflict = diloco_conflict,
       .make = make_diloco};
 }
 

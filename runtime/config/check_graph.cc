@@ -1,7 +1,6 @@
 #include "runtime/config/check_graph.h"
 
 #include <fmt/format.h>
-#include <fmt/ranges.h>
 
 #include <algorithm>
 #include <optional>
@@ -18,8 +17,8 @@ constexpr std::size_t kMaxGraphWork = 4'000'000;  // peers and edges to visit
 
 // Averaging with weights that are only row stochastic shifts the mean, so the topology has to ask for it.
 Weights required_weights(const Algorithm& algorithm, WeightRule rule) {
-  return algorithm.weights == Weights::rows && rule != WeightRule::row_stochastic ? Weights::doubly
-                                                                                  : algorithm.weights;
+  if (algorithm.weights == Weights::rows && rule != WeightRule::row_stochastic) return Weights::doubly;
+  return algorithm.weights;
 }
 
 // Returns a round and a peer whose edges do not meet `required`.
@@ -37,7 +36,8 @@ std::optional<std::pair<Round, PeerId>> find_violation(const Topology& topology,
     for (PeerId peer = 0; peer < topology.peer_count(); ++peer) {
       const Neighbourhood edges = topology.at(round, peer);
       if (!satisfies(edges, required)) return std::pair(round, peer);
-      if ((work += cost * (1 + edges.in.size())) > kMaxGraphWork) return {};
+      work += cost * (1 + edges.in.size());
+      if (work > kMaxGraphWork) return {};
     }
   return {};
 }
@@ -89,16 +89,15 @@ const Algorithm& first_algorithm_for(Weights weights) {
   return *std::ranges::find(algorithms(), weights, &Algorithm::weights);
 }
 
-// Tries the run's own algorithm, plain averaging and push-sum with each weight rule, and describes the
-// combinations that work.
-std::string list_remedies(const ExchangeOptions& run, const Algorithm& current) {
-  const Algorithm &averaging = first_algorithm_for(Weights::rows),
-                  &push_sum = first_algorithm_for(Weights::columns);
+// Tries the run's own algorithm, plain averaging and push-sum, and returns for each the first weight rule
+// that suits the graph.
+std::vector<Remedy> graph_remedies(const ExchangeOptions& run, const Algorithm& current) {
+  const Algorithm& averaging = first_algorithm_for(Weights::rows);
+  const Algorithm& push_sum = first_algorithm_for(Weights::columns);
   std::vector<const Algorithm*> candidates{&current};
   for (const Algorithm* other : {&averaging, &push_sum})
-    if (other != &current && (other->elastic || run.membership.mode != MembershipMode::elastic))
-      candidates.push_back(other);
-  std::vector<std::string> remedies;
+    if (other != &current) candidates.push_back(other);
+  std::vector<Remedy> remedies;
   for (const Algorithm* algorithm : candidates)
     for (const WeightRule rule : {run.topology.weights, WeightRule::standard, WeightRule::row_stochastic,
                                   WeightRule::column_stochastic}) {
@@ -108,22 +107,20 @@ std::string list_remedies(const ExchangeOptions& run, const Algorithm& current) 
       if (!topology || find_violation(**topology, required_weights(*algorithm, rule)) ||
           drains_weight(*algorithm, **topology))
         continue;
-      std::vector<std::string> settings;
-      if (algorithm != &current) settings.push_back(fmt::format("`algorithm: {}`", algorithm->name));
-      if (rule != run.topology.weights) settings.push_back(fmt::format("`topology.weights: {}`", name(rule)));
+      Remedy remedy;
+      if (algorithm != &current) remedy.push_back({"algorithm", std::string(algorithm->name)});
+      if (rule != run.topology.weights) remedy.push_back({"topology.weights", std::string(name(rule))});
       if (!spec.allow_disconnected && find_missing_path(**topology, false))
-        settings.emplace_back("`topology.allow_disconnected: true`");
-      remedies.push_back(fmt::format("set {}", fmt::join(settings, " and ")));
+        remedy.push_back({"topology.allow_disconnected", "true"});
+      remedies.push_back(std::move(remedy));
       break;
     }
-  if (remedies.empty())
-    return "remove the self weights, and make every peer's incoming weights sum to at most 1 in each round";
-  return fmt::format("{}", fmt::join(remedies, ", or "));
+  return remedies;
 }
 
 }  // namespace
 
-Result<> check_mixing_weights(const ExchangeOptions& run, const Topology& topology) {
+std::optional<Conflict> mixing_weights_conflict(const ExchangeOptions& run, const Topology& topology) {
   const Algorithm* algorithm = find_algorithm(run.algorithm);
   if (algorithm == nullptr) return {};
   const Weights required = required_weights(*algorithm, run.topology.weights);
@@ -134,38 +131,42 @@ Result<> check_mixing_weights(const ExchangeOptions& run, const Topology& topolo
   double incoming = edges.self_weight, outgoing = edges.self_weight;
   for (const Edge& edge : edges.in) incoming += edge.weight;
   for (const Edge& edge : edges.out) outgoing += edge.weight;
-  const std::string cause =
-      satisfies(edges, Weights::doubly)
-          ? "differ between the two directions of an edge"
-          : fmt::format("sum to {:.6g} (incoming) and {:.6g} (outgoing)", incoming, outgoing);
-  return fail(
-      Errc::invalid_argument,
-      fmt::format("{} requires {} weights, but in round {} of {} those of peer {} {}; {}", algorithm->name,
-                  describe(required), round, topology.name(), peer, cause, list_remedies(run, *algorithm)));
+  std::string cause = "differ between the two directions of an edge";
+  if (!satisfies(edges, Weights::doubly))
+    cause = fmt::format("sum to {:.6g} (incoming) and {:.6g} (outgoing)", incoming, outgoing);
+  Conflict conflict{fmt::format("{} requires {} weights, but in round {} of {} those of peer {} {}",
+                                algorithm->name, describe(required), round, topology.name(), peer, cause),
+                    graph_remedies(run, *algorithm)};
+  if (conflict.remedies.empty())
+    conflict.advice =
+        "remove the self weights, and make every peer's incoming weights sum to at most 1 in each round";
+  return conflict;
 }
 
-Result<> check_connected(const ExchangeOptions& run, const Topology& topology) {
+std::optional<Conflict> connectivity_conflict(const ExchangeOptions& run, const Topology& topology) {
   if (topology.properties().degree == 0u) return {};  // the family has no edges by definition
   const auto missing = find_missing_path(topology, false);
   if (!missing) return {};
   const Algorithm& algorithm = *find_algorithm(run.algorithm);
   if (drains_weight(algorithm, topology)) {
     const MissingPath back = *find_missing_path(topology, true);
-    return fail(Errc::invalid_argument,
-                fmt::format("topology {} is not connected: there is no path from peer {} to peer {}, so the "
-                            "push-sum weight of peer {} would decay to 0; add such a path, or {}",
-                            topology.name(), back.from, back.to, back.to, list_remedies(run, algorithm)));
+    return Conflict{
+        fmt::format("topology {} is not connected: there is no path from peer {} to peer {}, so the "
+                    "push-sum weight of peer {} would decay to 0",
+                    topology.name(), back.from, back.to, back.to),
+        graph_remedies(run, algorithm), "add such a path"};
   }
   if (run.topology.allow_disconnected) return {};
-  return fail(
-      Errc::invalid_argument,
+  return Conflict{
       fmt::format("topology {} is not connected: there is no path from peer {} to peer {}, so they would "
-                  "train separate models; add edges, or set `topology.allow_disconnected: true`",
-                  topology.name(), missing->from, missing->to));
+                  "train separate models",
+                  topology.name(), missing->from, missing->to),
+      {set_key("topology.allow_disconnected", "true")},
+      "add edges"};
 }
 
 // Positive weights on all edges and self-loops rule out oscillation without a spectral analysis.
-Result<> check_reaches_consensus(const Topology& topology) {
+std::optional<Conflict> consensus_conflict(const Topology& topology) {
   constexpr std::size_t kEdgesMax = 1'000'000;  // per period; larger graphs would delay the start
   const std::size_t peers = topology.peer_count(), period = topology.period();
   if (peers == 1 || period == 0 || topology.properties().second_modulus.value_or(1) < 1 - 1e-9) return {};
@@ -174,18 +175,19 @@ Result<> check_reaches_consensus(const Topology& topology) {
   for (Round round = 0; round < period; ++round)
     for (PeerId self = 0; self < peers; ++self) {
       const Neighbourhood edges = topology.at(round, self);
-      if ((edge_count += 1 + edges.in.size()) > kEdgesMax) return {};
-      positive &= edges.self_weight > 0 &&
-                  std::ranges::all_of(edges.in, [](const Edge& edge) { return edge.weight > 0; });
+      edge_count += 1 + edges.in.size();
+      if (edge_count > kEdgesMax) return {};
+      const auto is_positive = [](const Edge& edge) { return edge.weight > 0; };
+      if (edges.self_weight <= 0 || !std::ranges::all_of(edges.in, is_positive)) positive = false;
     }
   if (positive) return {};
   const auto report = check_topology(topology);
   if (!report || !report->connected || report->second_eigenvalue_modulus < 1 - 1e-9) return {};
-  return fail(
-      Errc::invalid_argument,
-      fmt::format("the models would never reach consensus on topology {}, whose second eigenvalue has "
-                  "modulus {:.3g}; give each peer a positive self weight, or remove the weights",
-                  topology.name(), report->second_eigenvalue_modulus));
+  return Conflict{.reason = fmt::format(
+                      "the models would never reach consensus on topology {}, whose second eigenvalue has "
+                      "modulus {:.3g}",
+                      topology.name(), report->second_eigenvalue_modulus),
+                  .advice = "give each peer a positive self weight, or remove the weights"};
 }
 
 }  // namespace gossamer

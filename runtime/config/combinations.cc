@@ -61,7 +61,8 @@ Result<RunConfig> run_of(const Algorithm& algorithm, std::span<const Choice> sel
 
 Result<> combine(const Algorithm& algorithm, std::span<const Choice> selected) {
   GOSSAMER_TRY_ASSIGN(const RunConfig run, run_of(algorithm, selected));
-  return check_compatibility(run);
+  if (const auto conflict = find_conflict(run)) return fail(conflict->code, conflict->reason);
+  return {};
 }
 
 }  // namespace gossamer

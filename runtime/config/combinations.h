@@ -1,7 +1,7 @@
 // Enumerates combinations of algorithms and algorithm-independent settings, for `gossamer algorithms` and
 // tests.
 //
-// A combination is the algorithm's preset, overridden by one or more choices. check_compatibility() decides
+// A combination is the algorithm's preset, overridden by one or more choices. The validator decides
 // whether it is supported.
 #pragma once
 
@@ -41,7 +41,7 @@ std::string written(const Choice& choice);
 // files nor the environment.
 Result<RunConfig> run_of(const Algorithm& algorithm, std::span<const Choice> selected);
 
-// Checks whether the combination is supported. Errors are those of check_compatibility().
+// Checks whether the combination is supported. The error gives the reason.
 Result<> combine(const Algorithm& algorithm, std::span<const Choice> selected);
 
 }  // namespace gossamer

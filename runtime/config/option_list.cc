@@ -586,6 +586,18 @@ void add_process(RunConfig& run, Options& options) {
 
 }  // namespace
 
+std::vector<std::string_view> Condition::values() const {
+  constexpr std::string_view kSeparator = ", ";
+  std::vector<std::string_view> values;
+  std::string_view rest = where;
+  for (;;) {
+    const std::size_t end = rest.find(kSeparator);
+    values.push_back(rest.substr(0, end));
+    if (end == std::string_view::npos) return values;
+    rest.remove_prefix(end + kSeparator.size());
+  }
+}
+
 std::vector<Option> options_of(RunConfig& run) {
   Options options;
   add_run(run, options);
@@ -610,8 +622,7 @@ const Condition* unmet_condition(const Option& option, const std::vector<Option>
     }
     const Option& owner = option_for(condition.keys.front(), all);
     if (const Condition* above = unmet_condition(owner, all)) return above;
-    if ((", " + condition.where + ", ").find(", " + owner.value.text() + ", ") == std::string::npos)
-      return &condition;
+    if (std::ranges::count(condition.values(), owner.value.text()) == 0) return &condition;
   }
   return nullptr;
 }

@@ -42,6 +42,9 @@ struct Condition {
   std::string where;
   std::function<bool()> holds = {};
   bool by_command = false;  // the command decides it, with the precedence of a flag
+
+  // Returns the values that `where` lists. REQUIRES: `holds` is not set.
+  std::vector<std::string_view> values() const;
 };
 
 struct Option {

@@ -5,6 +5,7 @@
 
 #include <algorithm>
 #include <filesystem>
+#include <limits>
 #include <set>
 #include <span>
 #include <utility>
@@ -14,6 +15,7 @@
 #include "base/nearest.h"
 #include "base/yaml.h"
 #include "gossip/algorithms.h"
+#include "runtime/config/check_run.h"
 #include "runtime/config/option_list.h"
 #include "runtime/config/placement.h"
 #include "runtime/config/presets.h"
@@ -22,6 +24,14 @@
 #include "topologies/topology_file.h"
 
 namespace gossamer {
+
+struct ConfigSources {
+  std::string text;
+  std::string origin;   // the file name
+  Overrides overrides;  // always has an environment
+  bool needs_data_files = false;
+};
+
 namespace {
 
 constexpr std::size_t kFileMax = 16u << 20;
@@ -75,43 +85,112 @@ bool is_superseded(const YamlValue& value, std::span<const std::string_view> key
       keys, [&](std::string_view key) { return value_at(top, key).layer() > value.layer(); });
 }
 
-// Reports that `option` is set although `unmet` keeps it from having an effect.
-void reject(const YamlValue& value, const Option& option, const Condition& unmet,
-            const std::vector<Option>& all) {
-  if (unmet.holds) return value.fail(fmt::format("applies only {}; remove it", unmet.where));
-  const Option& owner = option_for(unmet.keys.front(), all);
-  const std::string owner_value = owner.value.text();
-  if (owner_value.empty()) return;  // it is missing, which is the error
-  const std::string_view key =
-      section_of(owner.key) == section_of(option.key) ? leaf_of(owner.key) : owner.key;
-  std::string values = unmet.where;
-  if (const std::size_t last = values.rfind(", "); last != std::string::npos) values.replace(last, 2, " or ");
-  value.fail(fmt::format("does not apply to {0}: {1}; remove it, or set {0}: {2}", key, owner_value, values));
+// Loads a config with `changes` applied, and lists the keys without an effect instead of rejecting them.
+Result<ChangedConfig> load_changed(const ConfigSources& sources, const Remedy& changes);
+
+// Formats a non-empty list as "a, b or c".
+std::string list_alternatives(const std::vector<std::string_view>& values) {
+  if (values.size() == 1) return std::string(values.front());
+  return fmt::format("{} or {}", fmt::join(values.begin(), values.end() - 1, ", "), values.back());
 }
 
-// Adds the key to `unused` if overrides have made it ineffective.
+// Handles the keys that a config sets although they would have no effect.
+class IneffectiveKeys {
+ public:
+  enum class Action : std::uint8_t {
+    report,   // records an error in the document
+    collect,  // only lists the key, because this config is a candidate remedy
+  };
+
+  IneffectiveKeys(const ConfigSources& sources, Action action) : sources_(sources), action_(action) {}
+
+  // For a key that an override of higher precedence has made ineffective, which only causes a warning.
+  void drop(std::string description) { dropped_.insert(std::move(description)); }
+
+  // For `option`, which is set to `value` although its condition `unmet` does not hold.
+  void reject(const YamlValue& value, const Option& option, const Condition& unmet,
+              const std::vector<Option>& all) {
+    if (unmet.holds) {
+      if (needs_error(option.key)) value.fail(fmt::format("applies only {}; remove it", unmet.where));
+      return;
+    }
+    const Option& owner = option_for(unmet.keys.front(), all);
+    const std::string owner_value = owner.value.text();
+    if (owner_value.empty()) return;  // the owner is missing, which is the error
+    if (!needs_error(option.key)) return;
+
+    std::string_view owner_name = owner.key;
+    if (section_of(owner.key) == section_of(option.key)) owner_name = leaf_of(owner.key);
+    std::vector<std::string_view> accepted;
+    for (const std::string_view candidate : unmet.values()) {
+      if (is_accepted(set_key(owner.key, candidate))) accepted.push_back(candidate);
+    }
+    if (accepted.empty())
+      value.fail(fmt::format("does not apply to {}: {}, only to {}; remove it", owner_name, owner_value,
+                             list_alternatives(unmet.values())));
+    else
+      value.fail(fmt::format("does not apply to {0}: {1}; remove it, or set {0}: {2}", owner_name,
+                             owner_value, list_alternatives(accepted)));
+  }
+
+  // For a key that describes a graph, although `algorithm` uses none.
+  void reject_graph(const YamlValue& value, std::string_view algorithm) {
+    if (!needs_error(value.path())) return;
+    std::string message = fmt::format(
+        "does not apply to algorithm: {}, which averages over all peers without a graph; remove it",
+        algorithm);
+    if (is_accepted(set_key("algorithm", kFallbackAlgorithm)))
+      message += fmt::format(", or set algorithm: {}", kFallbackAlgorithm);
+    value.fail(message);
+  }
+
+  const std::set<std::string>& dropped() const { return dropped_; }
+  const std::vector<std::string>& rejected() const { return rejected_; }
+
+ private:
+  // Lists `key` as rejected. A document reports only its first error, so later keys need no message.
+  bool needs_error(const std::string& key) {
+    rejected_.push_back(key);
+    return action_ == Action::report && rejected_.size() == 1;
+  }
+
+  bool is_accepted(const Remedy& remedy) const {
+    const Result<ChangedConfig> changed = load_changed(sources_, remedy);
+    return changed && changed->ineffective_keys.empty() && !find_conflict(changed->run);
+  }
+
+  const ConfigSources& sources_;
+  Action action_;
+  std::set<std::string> dropped_;
+  std::vector<std::string> rejected_;
+};
+
+// Parses one option into the config that it refers to.
 void read_option(const YamlMap& top, const Paths& paths, const Option& option,
-                 const std::vector<Option>& options, std::set<std::string>& unused) {
+                 const std::vector<Option>& options, IneffectiveKeys& ineffective) {
   if (!option.value.set) return;
   const YamlMap section = map_at(top, section_of(option.key));
   const YamlValue value = section.find(leaf_of(option.key));
-  if (!value.present() && option.default_text != "required") return;
-  const Condition* unmet = unmet_condition(option, options);
-  if (unmet == nullptr && value.present())
-    option.value.set(value, paths);
-  else if (unmet == nullptr)
-    section.require(leaf_of(option.key));
-  else if (!value.present())
+  if (!value.present()) {
+    if (option.default_text == "required" && !unmet_condition(option, options))
+      section.require(leaf_of(option.key));
     return;
-  else if (unmet->by_command ? value.layer() < kFromFlags : is_superseded(value, unmet->keys, top))
-    unused.insert(option.key);
+  }
+  const Condition* unmet = unmet_condition(option, options);
+  if (unmet == nullptr) {
+    option.value.set(value, paths);
+    return;
+  }
+  const bool is_overridden_by_command = unmet->by_command && value.layer() < kFromFlags;
+  if (is_overridden_by_command || is_superseded(value, unmet->keys, top))
+    ineffective.drop(option.key);
   else
-    reject(value, option, *unmet, options);
+    ineffective.reject(value, option, *unmet, options);
 }
 
 // An algorithm with its own communication pattern averages over all peers, as on a complete graph, typically
 // by passing slices along a ring. Any other graph would be ignored. A topology file still provides the peers.
-void drop_unused_graph(const YamlMap& top, RunConfig& run, std::set<std::string>& unused) {
+void drop_unused_graph(const YamlMap& top, RunConfig& run, IneffectiveKeys& ineffective) {
   const std::vector<GraphSpec> complete = family_spec("complete", 1).schedule;
   if (run.topology.weights == WeightRule::standard &&
       (run.topology.schedule == complete || run.topology.schedule == family_spec("ring", 1).schedule))
@@ -120,23 +199,24 @@ void drop_unused_graph(const YamlMap& top, RunConfig& run, std::set<std::string>
   for (const char* key : {"weights", "family", "edges", "graph", "schedule"})
     if (const YamlValue value = top.map("topology").find(key);
         value.present() && !is_superseded(value, kOwners, top))
-      value.fail(
-          fmt::format("does not apply to algorithm: {}, which averages over all peers without a graph; "
-                      "remove it, or use a gossip algorithm such as d-psgd",
-                      run.algorithm));
-  unused.insert("the graph of the topology");
+      ineffective.reject_graph(value, run.algorithm);
+  ineffective.drop("the graph of the topology");
   run.topology.schedule = complete;
   run.topology.weights = WeightRule::standard;
 }
 
 // Some algorithms only choose partners from the graph, and mix with weights of their own.
-void drop_unused_weights(TopologySpec& topology, std::set<std::string>& unused) {
-  bool weighted = std::exchange(topology.weights, WeightRule::standard) != WeightRule::standard;
+void drop_unused_weights(TopologySpec& topology, IneffectiveKeys& ineffective) {
+  bool weighted = topology.weights != WeightRule::standard;
+  topology.weights = WeightRule::standard;
   for (GraphSpec& graph : topology.schedule) {
-    for (EdgeSpec& edge : graph.edges) weighted |= std::exchange(edge.weight, std::nullopt).has_value();
+    for (EdgeSpec& edge : graph.edges) {
+      if (edge.weight) weighted = true;
+      edge.weight.reset();
+    }
     std::erase_if(graph.edges, [](const EdgeSpec& edge) { return edge.from == edge.to; });
   }
-  if (weighted) unused.insert("the weights of the topology");
+  if (weighted) ineffective.drop("the weights of the topology");
 }
 
 // Validation beyond the type and range of individual options.
@@ -249,19 +329,21 @@ bool prefers_backward_overlap(const RunConfig& run) {
          run.topology.peers <= kMaxRingPeers;
 }
 
-// Errors are recorded in `document`.
-RunConfig read(YamlDocument& document, const Paths& paths, const Overrides& overrides) {
-  RunConfig run;
-  run.external_loop = overrides.external_loop && !(overrides.either_loop && document.root().has("trainer"));
-  run.simulated = overrides.simulated;
-  const std::vector<Option> options = options_of(run);
-  // `epochs` from a higher layer overrides `steps` and `time`.
+// `trainer.epochs` from a layer of higher precedence replaces the other ways to set the length of a run.
+void let_epochs_override_length(YamlDocument& document) {
   const YamlValue epochs = value_at(document.root(), "trainer.epochs");
-  for (const auto& [other, none] : {std::pair("trainer.steps", "0"), std::pair("trainer.time", "0 s")})
-    if (const YamlValue length = value_at(document.root(), other);
-        epochs.present() && length.present() && epochs.layer() > length.layer())
-      (void)document.set(other, none, "trainer.epochs", epochs.layer());
-  const std::size_t initial_peers = reserve_ranks(document);
+  if (!epochs.present()) return;
+  for (const auto& [key, disabled] : {std::pair("trainer.steps", "0"), std::pair("trainer.time", "0 s")}) {
+    const YamlValue length = value_at(document.root(), key);
+    if (length.present() && epochs.layer() > length.layer())
+      (void)document.set(key, disabled, "trainer.epochs", epochs.layer());
+  }
+}
+
+// Selects the algorithm and applies its preset. The graph is read here too, because the preset completes it,
+// and `algorithm: auto` depends on it.
+void read_algorithm_and_graph(YamlDocument& document, const Paths& paths, const std::vector<Option>& options,
+                              RunConfig& run) {
   const YamlMap top = document.root();
   if (const YamlValue value = top.find("algorithm"); value.present())
     option_for("algorithm", options).value.set(value, paths);
@@ -277,33 +359,40 @@ RunConfig read(YamlDocument& document, const Paths& paths, const Overrides& over
     run.algorithm = kFallbackAlgorithm;
     run.compression = find_algorithm(kFallbackAlgorithm)->tuned->compression;
   }
-  const Algorithm& algorithm = *find_algorithm(run.algorithm);
-  const bool is_default = run.tuned && algorithm.tuned->adapts_to_peers;
-  if (!run.external_loop && !top.has("trainer"))
-    top.require(
-        "trainer",
-        "describe the model and data there, or train with your own program: gossamer run FILE -- PROGRAM");
-  std::set<std::string> unused;
-  if (!algorithm.uses_graph) drop_unused_graph(top, run, unused);
-  if (algorithm.weights == Weights::any) drop_unused_weights(run.topology, unused);
+}
+
+// Reads all options except the algorithm and the graph, and derives the defaults that depend on them.
+void read_other_options(const YamlMap& top, const Paths& paths, const std::vector<Option>& options,
+                        RunConfig& run, IneffectiveKeys& ineffective) {
+  const YamlMap mixing = top.map("mixing");
+  const bool adapts_to_peers = run.tuned && find_algorithm(run.algorithm)->tuned->adapts_to_peers;
   if (run.topology.peers == 1) run.synchronization.exact_steps = 0;
-  if (is_default && (top.map("mixing").has("blocking_hops") || top.map("mixing").has("lookahead")))
+  if (adapts_to_peers && (mixing.has("blocking_hops") || mixing.has("lookahead")))
     run.overlap = Overlap::delayed;
-  // The default overlap depends on the options before the transport's, some of which depend on it.
+
+  // The conditions of other options refer to the trainer, so it comes first.
+  for (const Option& option : options) {
+    if (option.key.starts_with("trainer.")) read_option(top, paths, option, options, ineffective);
+  }
+  const auto read_range = [&](std::span<const Option> range) {
+    for (const Option& option : range) {
+      if (option.key != "algorithm" && !option.key.starts_with("trainer."))
+        read_option(top, paths, option, options, ineffective);
+    }
+  };
   const auto transport = std::ranges::find_if(
       options, [](const Option& option) { return option.key.starts_with("transport."); });
-  for (const Option& option : options)
-    if (option.key.starts_with("trainer.")) read_option(top, paths, option, options, unused);
-  for (auto option = options.begin(); option != options.end(); ++option) {
-    if (option == transport && is_default) apply_default_hops(top, run);
-    if (option == transport && !top.map("mixing").has("lookahead"))
-      run.mixing.lookahead = run.tuned && supports_lookahead(run);
-    if (option == transport && !top.has("overlap") && prefers_backward_overlap(run))
-      run.overlap = Overlap::backward;
-    if (option->key != "algorithm" && !option->key.starts_with("trainer."))
-      read_option(top, paths, *option, options, unused);
-  }
-  run.membership.initial_peers = initial_peers;
+  read_range({options.begin(), transport});
+
+  // These defaults depend on the options of the exchange, which precede the transport in the list.
+  if (adapts_to_peers) apply_default_hops(top, run);
+  if (!mixing.has("lookahead")) run.mixing.lookahead = run.tuned && supports_lookahead(run);
+  if (!top.has("overlap") && prefers_backward_overlap(run)) run.overlap = Overlap::backward;
+
+  read_range({transport, options.end()});
+}
+
+void apply_default_timeouts(const YamlMap& top, const Overrides& overrides, RunConfig& run) {
   // Nobody can take the place of a fixed member, so training waits for it as long as NCCL does. Tools that
   // only inspect a config do not train.
   if (run.membership.mode == MembershipMode::fixed && !top.map("timeouts").has("heartbeat") &&
@@ -313,13 +402,41 @@ RunConfig read(YamlDocument& document, const Paths& paths, const Overrides& over
   // has more likely missed the end of its run, unless people start the machines.
   const bool is_fixed_script =
       run.external_loop && !overrides.either_loop && run.membership.mode == MembershipMode::fixed;
-  const bool is_invited = overrides.environment.value_or(process_environment()).contains(kInvitedVariable);
+  const bool is_invited = overrides.environment->contains(kInvitedVariable);
   if ((is_fixed_script || is_invited) && !top.map("timeouts").has("join"))
     run.timeouts.start = std::chrono::minutes(30);
+}
+
+// Errors are recorded in `document`.
+RunConfig read(YamlDocument& document, const Paths& paths, const Overrides& overrides,
+               IneffectiveKeys& ineffective) {
+  RunConfig run;
+  run.external_loop = overrides.external_loop && !(overrides.either_loop && document.root().has("trainer"));
+  run.simulated = overrides.simulated;
+  run.script = overrides.script;
+  const std::vector<Option> options = options_of(run);
+
+  let_epochs_override_length(document);
+  const std::size_t initial_peers = reserve_ranks(document);
+  read_algorithm_and_graph(document, paths, options, run);
+
+  const YamlMap top = document.root();
+  if (!run.external_loop && !top.has("trainer"))
+    top.require(
+        "trainer",
+        "describe the model and data there, or train with your own program: gossamer run FILE -- PROGRAM");
+  const Algorithm& algorithm = *find_algorithm(run.algorithm);
+  if (!algorithm.uses_graph) drop_unused_graph(top, run, ineffective);
+  if (algorithm.weights == Weights::any) drop_unused_weights(run.topology, ineffective);
+
+  read_other_options(top, paths, options, run, ineffective);
+  run.membership.initial_peers = initial_peers;
+  apply_default_timeouts(top, overrides, run);
   check_constraints(top, run);
-  if (!unused.empty())
-    run.unused_warning = fmt::format("this {} does not use: {}; `gossamer keys` says where each key applies",
-                                     run.simulated ? "simulation" : "run", fmt::join(unused, ", "));
+  if (!ineffective.dropped().empty())
+    run.unused_warning =
+        fmt::format("this {} does not use: {}; `gossamer keys` says where each key applies",
+                    run.simulated ? "simulation" : "run", fmt::join(ineffective.dropped(), ", "));
   return run;
 }
 
@@ -440,10 +557,23 @@ Result<YamlDocument> merge_sources(std::string_view text, const std::string& ori
   return document;
 }
 
-Result<RunConfig> parse(std::string_view text, const std::string& origin, const Overrides& overrides,
-                        Paths paths) {
-  const Environment environment = overrides.environment ? *overrides.environment : process_environment();
-  GOSSAMER_TRY_ASSIGN(YamlDocument document, merge_sources(text, origin, overrides, environment));
+// Makes a change as the user would, in the source that sets the key. A change of the topology is an override
+// instead, which replaces the previous graph and also applies to a topology file.
+Result<> apply_change(YamlDocument& document, const KeyChange& change) {
+  if (!change.value) {
+    document.erase(change.key);
+    return {};
+  }
+  std::uint32_t layer = value_at(document.root(), change.key).layer();
+  if (section_of(change.key) == "topology") layer = std::numeric_limits<std::uint32_t>::max();
+  return apply_override(document, change.key, *change.value, change.key, layer);
+}
+
+Result<RunConfig> parse(const ConfigSources& sources, const Remedy& changes, IneffectiveKeys& ineffective) {
+  const Overrides& overrides = sources.overrides;
+  const Environment& environment = *overrides.environment;
+  GOSSAMER_TRY_ASSIGN(YamlDocument document,
+                      merge_sources(sources.text, sources.origin, overrides, environment));
   // A count must not replace a list of peers, which carries their names, hosts and ports.
   const bool lists_peers = overrides.peers && value_at(document.root(), "topology.peers").is_list();
   std::size_t replaced_count = 0;  // that the program has asked for; a launcher's flags take precedence
@@ -461,8 +591,11 @@ Result<RunConfig> parse(std::string_view text, const std::string& origin, const 
     for (const auto& [key, value] : overrides.layers[i].sets)
       GOSSAMER_TRY(document.set(key, value, overrides.layers[i].origin,
                                 kFromFlags + 1 + static_cast<std::uint32_t>(i)));
-  paths.data_directory = value_of(environment, "GOSSAMER_DATA");
-  RunConfig run = read(document, paths, overrides);
+  for (const KeyChange& change : changes) GOSSAMER_TRY(apply_change(document, change));
+
+  const Paths paths{.data_directory = std::string(value_of(environment, "GOSSAMER_DATA")),
+                    .check = sources.needs_data_files};
+  RunConfig run = read(document, paths, overrides, ineffective);
   GOSSAMER_TRY(document.finish());
   if (lists_peers && *overrides.peers != run.topology.peers) {
     if (run.membership.max_peers == 0) return wrong_peer_count(run.topology.peers, *overrides.peers);
@@ -470,13 +603,27 @@ Result<RunConfig> parse(std::string_view text, const std::string& origin, const 
   }
   if (replaced_count > 0 && replaced_count != run.topology.peers) {
     if (run.simulated) return wrong_peer_count(replaced_count, run.topology.peers);
-    run.unused_warning +=
-        fmt::format("{}the program sets topology.peers to {}, but this run has {}",
-                    run.unused_warning.empty() ? "" : "; ", replaced_count, run.topology.peers);
+    if (!run.unused_warning.empty()) run.unused_warning += "; ";
+    run.unused_warning += fmt::format("the program sets topology.peers to {}, but this run has {}",
+                                      replaced_count, run.topology.peers);
   }
-  if (run.name.empty()) run.name = std::filesystem::path(origin).stem().string();
+  if (run.name.empty()) run.name = std::filesystem::path(sources.origin).stem().string();
   if (run.name.empty()) run.name = "run";
   return run;
+}
+
+Result<RunConfig> load_from(ConfigSources sources) {
+  if (!sources.overrides.environment) sources.overrides.environment = process_environment();
+  IneffectiveKeys ineffective(sources, IneffectiveKeys::Action::report);
+  GOSSAMER_TRY_ASSIGN(RunConfig run, parse(sources, {}, ineffective));
+  run.sources = std::make_shared<const ConfigSources>(std::move(sources));
+  return run;
+}
+
+Result<ChangedConfig> load_changed(const ConfigSources& sources, const Remedy& changes) {
+  IneffectiveKeys ineffective(sources, IneffectiveKeys::Action::collect);
+  GOSSAMER_TRY_ASSIGN(RunConfig run, parse(sources, changes, ineffective));
+  return ChangedConfig{std::move(run), ineffective.rejected()};
 }
 
 // Marks all nested keys as known.
@@ -518,12 +665,26 @@ std::string Paths::resolve(const YamlValue& value) const {
 
 Result<RunConfig> load_run_config(const std::string& path, const Overrides& overrides) {
   GOSSAMER_TRY_ASSIGN(const std::string text, read_file(path, kFileMax));
-  return parse(text, path, overrides, {.check = true});
+  return load_from({.text = text, .origin = path, .overrides = overrides, .needs_data_files = true});
 }
 
 Result<RunConfig> parse_run_config(std::string_view text, const std::string& origin,
                                    const Overrides& overrides) {
-  return parse(text, origin, overrides, {});
+  return load_from({.text = std::string(text), .origin = origin, .overrides = overrides});
+}
+
+Result<ChangedConfig> reload_with_changes(const RunConfig& run, const Remedy& changes) {
+  ConfigSources sources;
+  if (run.sources) {
+    sources = *run.sources;
+  } else {
+    GOSSAMER_TRY(make_topology(run.topology));  // to_yaml() requires a valid one
+    sources.text = to_yaml(run);
+    sources.overrides = {
+        .environment = Environment(), .external_loop = run.external_loop, .simulated = run.simulated};
+  }
+  sources.overrides.script = run.script;
+  return load_changed(sources, changes);
 }
 
 Result<bool> leaves_graph_to_preset(const std::string& path, const Overrides& overrides) {

@@ -9,6 +9,7 @@
 #pragma once
 
 #include <cstdint>
+#include <memory>
 #include <optional>
 #include <string>
 #include <string_view>
@@ -19,6 +20,7 @@
 #include "base/environment.h"
 #include "base/ids.h"
 #include "base/result.h"
+#include "gossip/conflict.h"
 #include "runtime/config/options.h"
 #include "runtime/config/trainer_options.h"
 
@@ -63,6 +65,24 @@ struct CheckpointOptions {
   bool enabled() const { return every > Duration::zero() || every_steps > 0; }
 };
 
+// The interface through which a user's training script uses the runtime.
+enum class ScriptApi : std::uint8_t {
+  unknown,  // for tools that inspect a config; only the rules that hold for all scripts apply
+  cpp,
+  pytorch,
+  numpy,
+};
+
+// The facts about a training script that determine which settings it supports (check_run.h).
+struct ScriptTraits {
+  ScriptApi api = ScriptApi::unknown;
+  bool nodes_as_peers = false;  // several processes form one peer
+};
+
+// The text and the overrides from which a config was loaded.
+struct ConfigSources;
+
+// The settings of a run, after all defaults and overrides have been applied.
 struct RunConfig : ExchangeOptions {
   std::string name;            // defaults to the config file's stem
   bool external_loop = false;  // a user's program trains instead of `trainer`
@@ -71,6 +91,8 @@ struct RunConfig : ExchangeOptions {
   TrainerOptions trainer;
   CheckpointOptions checkpoint;
   ReportOptions report;
+  ScriptTraits script;                           // only with `external_loop`
+  std::shared_ptr<const ConfigSources> sources;  // null if the config was built in code
 };
 
 // Values that override the file and earlier layers. If a layer selects a different codec, for example, lower
@@ -94,6 +116,7 @@ struct Overrides {
   bool either_loop = false;                // with external_loop: unless the config has a `trainer` section
   bool simulated = false;                  // has the precedence of a flag over keys of real runs
   std::vector<OverrideLayer> layers = {};  // highest precedence
+  ScriptTraits script = {};                // only with `external_loop`
 };
 
 // Loads a config file, applies the preset, environment and `overrides`, and validates all values. Paths in
@@ -105,9 +128,19 @@ Result<RunConfig> load_run_config(const std::string& path, const Overrides& over
 Result<RunConfig> parse_run_config(std::string_view text, const std::string& origin,
                                    const Overrides& overrides = {});
 
+struct ChangedConfig {
+  RunConfig run;
+  std::vector<std::string> ineffective_keys;  // load_run_config() would reject these keys
+};
+
+// Returns the config that the user would get by making `changes` in the sources of `run`. Presets and other
+// defaults follow the changes. A config that was built in code counts as a file that sets every key.
+// Errors: those of load_run_config(), except for keys without an effect.
+Result<ChangedConfig> reload_with_changes(const RunConfig& run, const Remedy& changes);
+
 // Reads only the settings that help to determine this process's rank and the number of peers: the topology's
-// peers, the membership mode and limit, and control.port. Everything else depends on
-// that number, and keeps its default. topology.peers is 0 if no source sets it. `path` may be empty.
+// peers, the membership mode and limit, and control.port. Everything else depends on that number, and keeps
+// its default. topology.peers is 0 if no source sets it. `path` may be empty.
 Result<RunConfig> load_launch_settings(const std::string& path, const Overrides& overrides);
 
 // Returns the resolved config with every applicable key. Loading the result gives the same config.

@@ -56,10 +56,6 @@ class __attribute__((visibility("hidden"))) Peer::Impl {
       return false;
     };
     script = value_or_throw(configure_script(script_options));
-    require(!layerwise() || find_algorithm(config().algorithm)->exchanges == Exchanges::gradient,
-            "overlap: layerwise sends gradients during the backward pass, but {} exchanges parameters; use "
-            "overlap: delayed",
-            config().algorithm);
   }
 
   const RunConfig& config() const { return script->config; }

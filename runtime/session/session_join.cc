@@ -404,10 +404,6 @@ Result<SessionWorld> make_world(const SessionOptions& options, const Layout& lay
   if (options.rank)
     GOSSAMER_TRY(check_placement(exchange, *options.rank, options.rendezvous, process_environment()));
   GOSSAMER_TRY(check_interface(exchange.transport.interface));
-  if (!exchange.transport.ucx_tls.empty() && !exchange.transport.provider.empty())
-    return fail(
-        Errc::invalid_argument,
-        "transport.ucx_tls selects UCX, but transport.provider selects libfabric; remove one of them");
   Log& log = log_of(options);
   const auto warn = [&](const std::string& problem) {
     if (!problem.empty()) log.warn("{}", problem);

@@ -149,6 +149,7 @@ void identify_by_directory(const ScriptOptions& options, const std::string& outp
 // Returns the config file, which may be empty, and its overrides.
 std::pair<std::string, Overrides> config_sources(const ScriptOptions& options) {
   Overrides overrides{.external_loop = true, .simulated = options.host != nullptr};
+  overrides.script = {.api = options.api, .nodes_as_peers = options.node || options.node_size > 1};
   if (std::string file(value_of(process_environment(), "GOSSAMER_RUN")); !file.empty())
     return {file, overrides};
   overrides.arguments = options.arguments;
@@ -183,15 +184,6 @@ Result<std::unique_ptr<ScriptWorker>> configure_script(const ScriptOptions& opti
   GOSSAMER_TRY(check_run(config));
   // Fixed nodes have already met, so one that is missing now has failed.
   if (options.node && config.membership.mode == MembershipMode::fixed) config.timeouts.start.reset();
-  if (config.priority_scheduling)
-    return fail(Errc::unsupported,
-                "priority_scheduling is not supported in training scripts, whose optimizers update all "
-                "layers at once; remove it");
-  if (options.node || options.node_size > 1) GOSSAMER_TRY(check_slices(config));
-  if (options.node_size > 1 && config.membership.mode == MembershipMode::elastic)
-    return fail(Errc::invalid_argument,
-                "cannot use membership.mode: elastic with nodes as peers: only a PyTorch script can replace "
-                "a node; use membership: {mode: fixed} with checkpoints, or node_group in PyTorch");
   GOSSAMER_TRY(check_dashboard_setting(config.report.watch));
   if (const MembershipOptions& membership = config.membership; !options.host)
     report_to_launcher(PeerState::starting,

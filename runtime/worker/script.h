@@ -39,7 +39,8 @@ class ScriptHost {
 };
 
 struct ScriptOptions {
-  std::string name = "run";  // names the run if there is no config file
+  ScriptApi api = ScriptApi::cpp;  // determines which settings are supported
+  std::string name = "run";        // names the run if there is no config file
   // Arguments are config keys with JSON values, and override the file. GOSSAMER_RUN replaces both.
   std::string config_file = {};
   std::vector<std::pair<std::string, std::string>> arguments = {};

@@ -93,10 +93,10 @@ TEST_F(TopologyCommand, CheckAgreesWithRunValidation) {
           parse_run_config("{algorithm: " + word + ", trainer: {task: quadratic}}", "run",
                            {.sets = {{"topology.file", file}}, .environment = Environment{}});
       ASSERT_TRUE(run_config) << run_config.error().message;
-      const auto starts = check_compatibility(*run_config);
-      EXPECT_EQ(reported[word]["fits"], starts.has_value()) << word << " on " << name;
-      EXPECT_EQ(reported[word]["reason"], starts ? "" : starts.error().message) << word << " on " << name;
-      accepted[word] += starts.has_value();
+      const auto conflict = find_conflict(*run_config);
+      EXPECT_EQ(reported[word]["fits"], !conflict) << word << " on " << name;
+      EXPECT_EQ(reported[word]["reason"], conflict ? conflict->reason : "") << word << " on " << name;
+      accepted[word] += conflict ? 0 : 1;
     }
   }
   for (const auto& [word, count] : accepted)

@@ -13,6 +13,7 @@ runtime_test = executable('runtime_test',
   'config/launch_info_test.cc',
   'config/round_trip_test.cc',
   'config/run_config_test.cc',
+  'config/check_run_test.cc',
   'launcher/launch_test.cc',
   override_options: unoptimized, dependencies: [commands_dep, gtest_dep, gmock_dep])
 gtests += {'program': runtime_test, 'tests': {

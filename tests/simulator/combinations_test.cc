@@ -10,6 +10,7 @@
 #include <string>
 #include <vector>
 
+#include "runtime/config/check_run.h"
 #include "simulator/simulation.h"
 #include "tests/simulator/runs.h"
 
@@ -25,7 +26,7 @@ std::string label(const Algorithm& algorithm, std::span<const Choice> over) {
   return text;
 }
 
-constexpr const char* kRemedies[] = {"; set `", "use ", "Use ", "drop ", "remove "};
+constexpr const char* kRemedies[] = {"set `", "remove "};
 
 // Each choice alone, and in pairs with each choice of another option.
 std::vector<std::vector<Choice>> singles_and_pairs() {
@@ -43,16 +44,23 @@ struct Allowed {
   RunConfig run;
 };
 
-// Returns the distinct supported combinations. Pairs are subsampled to one in twelve, with an offset per
-// algorithm, unless $GOSSAMER_COMBINATIONS is set.
+// Returns all single choices, and one pair in twelve with an offset per algorithm. $GOSSAMER_COMBINATIONS
+// selects all pairs.
+std::vector<std::vector<Choice>> sampled_choices(const Algorithm& algorithm) {
+  const std::size_t share = std::getenv("GOSSAMER_COMBINATIONS") == nullptr ? 12 : 1;
+  auto pairs = static_cast<std::size_t>(find_algorithm(algorithm.name) - algorithms().data());
+  std::vector<std::vector<Choice>> sampled;
+  for (const std::vector<Choice>& over : singles_and_pairs())
+    if (over.size() == 1 || ++pairs % share == 0) sampled.push_back(over);
+  return sampled;
+}
+
+// Returns the distinct supported combinations.
 std::vector<Allowed> allowed(const Algorithm& algorithm) {
-  static const std::size_t kShare = std::getenv("GOSSAMER_COMBINATIONS") == nullptr ? 12 : 1;
   std::vector<Allowed> all;
   std::set<std::string> known;
-  std::size_t pairs = static_cast<std::size_t>(find_algorithm(algorithm.name) - algorithms().data());
-  for (const std::vector<Choice>& over : singles_and_pairs()) {
+  for (const std::vector<Choice>& over : sampled_choices(algorithm)) {
     if (!combine(algorithm, over)) continue;
-    if (over.size() == 2 && ++pairs % kShare != 0) continue;
     RunConfig run = run_of(algorithm, over).value();
     if (known.insert(to_yaml(run)).second) all.push_back({label(algorithm, over), std::move(run)});
   }
@@ -123,16 +131,17 @@ TEST_P(Combinations, ElasticCombinationsSurviveRestart) {
 }
 
 TEST_P(Combinations, RejectionsSuggestRemedy) {
-  for (const std::vector<Choice>& over : singles_and_pairs()) {
-    const auto fits = combine(GetParam(), over);
-    if (fits) continue;
+  for (const std::vector<Choice>& over : sampled_choices(GetParam())) {
+    if (combine(GetParam(), over)) continue;
+    const auto run = run_of(GetParam(), over);
+    const Result<> fits = run.and_then(check_run);
+    ASSERT_FALSE(fits) << label(GetParam(), over);
     const std::string& why = fits.error().message;
     EXPECT_TRUE(fits.error().code == Errc::invalid_argument || fits.error().code == Errc::unsupported) << why;
     const bool remedy = std::any_of(std::begin(kRemedies), std::end(kRemedies),
                                     [&](const char* word) { return why.find(word) != std::string::npos; });
     EXPECT_TRUE(remedy) << label(GetParam(), over) << ": " << why;
     // The run is also rejected before anything starts.
-    const auto run = run_of(GetParam(), over);
     EXPECT_TRUE(!run || !sim::simulate({.run = *run})) << label(GetParam(), over);
   }
 }

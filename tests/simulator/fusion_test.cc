@@ -60,7 +60,7 @@ TEST(FusedRun, RejectsElasticAndBackupWorkers) {
   for (const RunConfig& rejected : {elastic, backup}) {
     const auto checked = check_run(rejected);
     ASSERT_FALSE(checked);
-    EXPECT_NE(checked.error().message.find("use a fixed bucket size"), std::string::npos)
+    EXPECT_NE(checked.error().message.find("set `bucket_mib: 1`"), std::string::npos)
         << checked.error().message;
   }
 }

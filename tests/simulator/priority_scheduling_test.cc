@@ -98,8 +98,8 @@ TEST(PriorityScheduling, RejectsElasticAndFusion) {
   RunConfig elastic = run, merged = run;
   elastic.membership.mode = MembershipMode::elastic;
   merged.bucket_mib = 0;
-  EXPECT_NE(check_run(elastic).error().message.find("use membership.mode: fixed"), std::string::npos);
-  EXPECT_NE(check_run(merged).error().message.find("use a fixed bucket size"), std::string::npos);
+  EXPECT_NE(check_run(elastic).error().message.find("set `membership.mode: fixed`"), std::string::npos);
+  EXPECT_NE(check_run(merged).error().message.find("set `bucket_mib: 1`"), std::string::npos);
 }
 
 }  // namespace

@@ -319,7 +319,7 @@ TEST(Simulation, SupportsTimeLimit) {
   setup.run.algorithm = "d-psgd";
   const auto rejected = simulate(setup);
   ASSERT_FALSE(rejected);
-  EXPECT_NE(rejected.error().message.find("use trainer.steps"), std::string::npos)
+  EXPECT_NE(rejected.error().message.find("(trainer.steps); remove `trainer.time`"), std::string::npos)
       << rejected.error().message;
 }
 

@@ -6,7 +6,6 @@
 #include <bit>
 
 #include "base/random.h"
-#include "runtime/config/check_graph.h"
 #include "runtime/config/check_run.h"
 #include "runtime/session/data_plane/config_fields.h"
 #include "runtime/session/exchange/exchange.pb.h"
@@ -80,7 +79,7 @@ Result<> TopologyUpdater::check_function() const {
     return fail(Errc::invalid_argument,
                 "the config has a topology function, which a file cannot contain; pass the function to "
                 "join(), or choose another topology");
-  return check_mode("a topology function");
+  return {};
 }
 
 Result<std::shared_ptr<const Topology>> TopologyUpdater::evaluate(Round round) {

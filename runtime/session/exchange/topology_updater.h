@@ -21,7 +21,7 @@ class TopologyUpdater {
   TopologyUpdater(const SessionOptions& options, DataPlane& data, PeerTracker& peers,
                   Collectives& collectives, CallChecker& calls);
 
-  // Fails if the config asks for a topology function that is missing or unsupported.
+  // Fails if the config asks for a topology function that is missing.
   Result<> check_function() const;
   // Evaluates the topology function, if there is one, for the engine's next round. Call it before publishing.
   // Further calls in the same round do nothing.

@@ -51,7 +51,7 @@ def settings_entry(**variables):
         ({"RUN": "conflict.yaml"}, "overlap"),
         ({"TRANSPORT_UCX_TLS": "absent"}, "UCX"),
         ({"TRANSPORT_PROVIDER": "absent"}, "libfabric"),
-        ({"TRANSPORT_UCX_TLS": "tcp", "TRANSPORT_PROVIDER": "tcp"}, "remove one of them"),
+        ({"TRANSPORT_UCX_TLS": "tcp", "TRANSPORT_PROVIDER": "tcp"}, "remove `transport.ucx_tls`"),
         ({"CONTROL_INTERFACE": "absent0"}, "absent0"),
         ({"ALGORITHM": "d-pgsd"}, "d-pgsd"),
         ({"TOPOLOGY": "rign"}, "rign"),

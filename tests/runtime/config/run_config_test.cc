@@ -146,7 +146,7 @@ TEST(RunConfig, DerivesStepSizeFromCodec) {
   const auto fits = check_run(
       parsed("algorithm: choco-sgd\ncompression: {codec: random-k, unbiased: true}\n" + std::string(kSmall)));
   ASSERT_FALSE(fits);
-  EXPECT_NE(fits.error().message.find("set compression.unbiased: false"), std::string::npos)
+  EXPECT_NE(fits.error().message.find("set `compression.unbiased: false`"), std::string::npos)
       << fits.error().message;
 }
 
@@ -349,8 +349,8 @@ INSTANTIATE_TEST_SUITE_P(
         Bad{QUADRATIC "synchronization: {local_steps: 0}",
             "run.yaml:2:32: synchronization.local_steps: 0 is out of range; it must be in [1, 1000000]"},
         Bad{QUADRATIC "synchronization: {max_skips: 2}",
-            "run.yaml:2:30: synchronization.max_skips: does not apply to mode: sync; remove it, or set mode: "
-            "async"},
+            "run.yaml:2:30: synchronization.max_skips: does not apply to mode: sync, only to async; remove "
+            "it"},
         Bad{QUADRATIC "synchronization: {mode: async, max_skips: 0}",
             "run.yaml:2:43: synchronization.max_skips: 0 is out of range; it must be in [1, 1000000]"},
         Bad{QUADRATIC "synchronization: {stale: 2}",
@@ -367,7 +367,7 @@ INSTANTIATE_TEST_SUITE_P(
             "not complete; remove it"},
         Bad{QUADRATIC "topology: {family: star}\nalgorithm: all-reduce",
             "run.yaml:2:20: topology.family: does not apply to algorithm: all-reduce, which averages over "
-            "all peers without a graph; remove it, or use a gossip algorithm such as d-psgd"},
+            "all peers without a graph; remove it, or set algorithm: d-psgd"},
         Bad{"algorithm: d-psgd",
             "run.yaml:1:1: trainer: required key is missing; describe the model and data there, or train "
             "with your own program: gossamer run FILE -- PROGRAM"},
@@ -395,10 +395,9 @@ INSTANTIATE_TEST_SUITE_P(
         Bad{"trainer: {task: mlp, data: {format: idx, images: a}}",
             "run.yaml:1:28: trainer.data.labels: required key is missing"},
         Bad{"trainer: {task: mlp, data: {format: csv, file: a, images: b}}",
-            "run.yaml:1:59: trainer.data.images: does not apply to format: csv; remove it, or set format: "
-            "idx"},
+            "run.yaml:1:59: trainer.data.images: does not apply to format: csv, only to idx; remove it"},
         Bad{"trainer: {task: quadratic, hidden: [3]}",
-            "run.yaml:1:36: trainer.hidden: does not apply to task: quadratic; remove it, or set task: mlp"},
+            "run.yaml:1:36: trainer.hidden: does not apply to task: quadratic, only to mlp; remove it"},
         Bad{"trainer: {task: quadratic, optimizer: {name: adamw, momentum: 0.9}}",
             "run.yaml:1:63: trainer.optimizer.momentum: does not apply to name: adamw; remove it, or set "
             "name: sgd"},

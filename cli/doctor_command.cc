@@ -80,9 +80,6 @@ Result<RunConfig> load_job_config(DoctorFlags flags, const Environment& environm
   auto run =
       has_file ? load_run_config(flags.file, flags.overrides) : parse_run_config("", "", flags.overrides);
   if (run && has_file && settings.topology.peers > 0) GOSSAMER_TRY(check_run(*run));
-  if (run && run->transport.backend == "loopback")
-    return fail(Errc::invalid_argument,
-                "the loopback transport uses no network; set transport.backend to auto");
   return run;
 }
 

@@ -36,7 +36,7 @@ int main(int argc, char** argv) {
   using namespace gossamer;
   return run_program({.name = "gossamer",
                       .help = "Decentralized gossip-based training",
-                      .commands = {run_subcommand(run_peer),
+                      .commands = {run_subcommand(),
                                    peer_subcommand(run_peer),
                                    watch_command(),
                                    topology_command(),

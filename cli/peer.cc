@@ -108,7 +108,6 @@ Result<> train(const PeerProcess& process, Log& log) {
                       .interrupted = [&process] { return process.stop && *process.stop; },
                       .observe = dashboard_observers(run.report.watch, log)};
   SessionOptions options = session_options_for(process.launch);
-  options.hub = process.hub;
   const auto loaded = with_memory_remedy([&] { return load_task(run, process.launch, &setup, log); });
   if (!loaded) {
     options.exchange = run;

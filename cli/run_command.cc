@@ -6,12 +6,11 @@
 #include <algorithm>
 #include <cstdio>
 #include <filesystem>
-#include <mutex>
-#include <thread>
 
 #include "base/file.h"
 #include "cli/hosts.h"
 #include "cli/site.h"
+#include "cli/start_command.h"
 #include "runtime/checkpoint/manifest.h"
 #include "runtime/config/check_run.h"
 #include "runtime/config/placement.h"
@@ -21,7 +20,6 @@
 #include "runtime/monitoring/dashboard/watch.h"
 #include "runtime/session/session.h"
 #include "topologies/topology_file.h"
-#include "transports/loopback.h"
 
 namespace gossamer {
 namespace {
@@ -29,54 +27,6 @@ namespace {
 void warn_about_misspelled_variables(const Environment& environment) {
   for (const std::string& warning : misspelled_variables(environment))
     fmt::print(stderr, "gossamer: {}\n", warning);
-}
-
-// Runs one thread per peer. The first failure stops the other peers.
-int run_in_threads(const RunArguments& arguments, const RunConfig& run, const std::string& out,
-                   const std::string& rendezvous, LogLevel log, const PeerMain& peer_main) {
-  StopSignals signals;
-  const std::size_t peers = run.topology.peers;
-  const auto hub = std::make_shared<LoopbackHub>();
-  const auto prepare_out = [&](const DirectoryLock& lock) {
-    return prepare_directory(lock, run, arguments.resume, arguments.force);
-  };
-  std::atomic<bool> saved = false;
-  std::mutex mutex;
-  std::vector<std::pair<std::size_t, Error>> failed;  // in order of failure
-  std::vector<std::thread> threads;
-  for (std::size_t rank = 0; rank < peers; ++rank) {
-    threads.emplace_back([&, rank] {
-      const auto done = peer_main({.launch = {.rank = static_cast<PeerId>(rank),
-                                              .peers = peers,
-                                              .rendezvous = rendezvous,
-                                              .source = "one process",
-                                              .local_rank = rank,
-                                              .local_world_size = peers},
-                                   .run = run,
-                                   .out = out,
-                                   .prepare_out = prepare_out,
-                                   .resume = arguments.resume,
-                                   .log = log,
-                                   .hub = hub,
-                                   .stop = &signals.stop(),
-                                   .status_line = !arguments.quiet,
-                                   .saved = &saved});
-      if (done) return;
-      const std::lock_guard lock(mutex);
-      failed.emplace_back(rank, done.error());
-      signals.set_stop();
-    });
-  }
-  for (std::thread& thread : threads) thread.join();
-  if (failed.empty()) return 0;
-  // Report the root cause, not a peer that was stopped or lost another peer.
-  const auto cause = std::find_if(failed.begin(), failed.end(), [](const auto& failure) {
-    const Errc code = failure.second.code;
-    return code != Errc::interrupted && !is_secondary_failure(code);
-  });
-  const auto& [rank, error] = cause == failed.end() ? failed.front() : *cause;
-  fmt::print(stderr, "gossamer: peer {}: {}\n", rank, error.message);
-  return exit_code(signals.interrupted() && cause == failed.end() ? Errc::interrupted : error.code, saved);
 }
 
 // run.yaml lists every setting explicitly, so changing the algorithm on resume does not apply its preset
@@ -101,9 +51,97 @@ bool resume_in_directory(std::string* file, std::string* out) {
   return true;
 }
 
-Result<int> start_run(RunArguments arguments, const PeerMain& peer_main) {
+// Creates the output directory, and sets `arguments.resume` if it has checkpoints of this run. The metrics
+// aggregator prepares the directory again; doing it here reports errors before any peer starts.
+Result<> prepare_trainer_output(RunArguments& arguments, const RunConfig& run,
+                                const std::vector<Host>& hosts) {
+  if (arguments.out.empty()) {
+    GOSSAMER_TRY_ASSIGN(arguments.out, make_new_directory(run.name, ""));
+  }
+  GOSSAMER_TRY_ASSIGN(const DirectoryLock lock, DirectoryLock::take(arguments.out));
+  if (!arguments.force && has_checkpoints_of(arguments.out, run)) arguments.resume = true;
+  if (arguments.resume)  // keeps run.yaml until all peers have accepted the checkpoint
+    GOSSAMER_TRY(prepare_to_resume(lock, arguments.force));
+  else
+    GOSSAMER_TRY(prepare_directory(lock, run, false, arguments.force));
+  if (places_peers(run.topology)) return save_hosts(arguments.out, {});  // run.yaml has the hosts
+  return save_hosts(arguments.out, hosts);
+}
+
+// Returns the `gossamer peer` command of each rank.
+LaunchOptions trainer_command(const RunArguments& arguments, std::size_t peers) {
+  LaunchOptions command;
+  for (std::size_t rank = 0; rank < peers; ++rank) {
+    std::vector<std::string> words = {
+        "peer", "--rank", std::to_string(rank), "--peers", std::to_string(peers), "--out", arguments.out};
+    if (arguments.force) words.push_back("--force");
+    if (arguments.resume) words.push_back("--resume");
+    if (arguments.quiet) words.push_back("--quiet");
+    if (arguments.verbose) words.push_back("--verbose");
+    command.arguments.push_back(std::move(words));
+  }
+  return command;
+}
+
+void announce_trainer(const RunArguments& arguments, const RunConfig& run, const std::vector<Host>& hosts,
+                      bool uses_saved_hosts) {
+  std::string where = describe_placement(hosts, run.topology);
+  if (uses_saved_hosts) where += " as before (override with --hosts)";
+  std::string output = arguments.out;
+  if (!hosts.empty()) output += " on " + hosts.front().name;
+  const std::size_t peers = run.initial_peers();
+  fmt::print(stderr, "gossamer: {} peer{}{}, {}, transport {}; output in {}\n", peers, peers == 1 ? "" : "s",
+             where, run.algorithm, run.transport.backend, output);
+  if (arguments.file.empty())
+    fmt::print(stderr, "gossamer: no config file or command was given, so the peers train the {} task\n",
+               run.trainer.task.kind);
+}
+
+void print_report_location(const std::string& out, const std::vector<Host>& hosts) {
+  const std::string page = out + "/report.html";
+  std::error_code ignored;
+  if (std::filesystem::exists(page, ignored))
+    fmt::print("report: {}\n", page);
+  else if (!hosts.empty())  // no shared file system
+    fmt::print("report: {} on {}\n", page, hosts.front().name);
+}
+
+Result<int> run_built_in_trainer(RunArguments arguments, const Environment& environment,
+                                 std::vector<Host> hosts) {
+  const bool in_directory = arguments.resume && resume_in_directory(&arguments.file, &arguments.out);
+  std::vector<Host> saved_hosts;
+  if (arguments.resume && hosts.empty() && !arguments.out.empty()) {
+    GOSSAMER_TRY_ASSIGN(saved_hosts, load_hosts(arguments.out, &arguments.overrides.peers));
+  }
+  GOSSAMER_TRY_ASSIGN(const RunConfig run, load_trainer_config(arguments.file, arguments.overrides));
+  if (arguments.resume && arguments.out.empty())
+    return fail(Errc::invalid_argument,
+                "--resume needs an output directory; pass it with --out or instead of the config file");
+  GOSSAMER_TRY(check_run(run));
+  warn_about_unused_keys(run);
+  if (in_directory) warn_about_retained_codec(run, arguments.overrides);
+  GOSSAMER_TRY(check_dashboard_setting(run.report.watch));
+
+  const bool uses_saved_hosts = !saved_hosts.empty() && !places_peers(run.topology);
+  Result<PeerPlacement> placement = place_peers(run, environment, uses_saved_hosts ? saved_hosts : hosts);
+  if (!placement && uses_saved_hosts)
+    placement.error().message +=
+        "\n          These hosts come from the saved run; to use others, pass e.g. --hosts n1:4,n2:4";
+  if (!placement) return Failure(placement.error());
+  if (placement->hosts.empty() && run.trainer.device == "cuda") GOSSAMER_TRY(training_gpus());
+
+  GOSSAMER_TRY(prepare_trainer_output(arguments, run, placement->hosts));
+  if (!arguments.quiet) announce_trainer(arguments, run, placement->hosts, uses_saved_hosts);
+  GOSSAMER_TRY_ASSIGN(const int code, start_command(trainer_command(arguments, run.initial_peers()), run,
+                                                    *placement, environment));
+  if (code == 0 && !arguments.quiet) print_report_location(arguments.out, placement->hosts);
+  fmt::print(stderr, "{}", resume_hint("run", arguments.out, code));
+  return code;
+}
+
+Result<int> start_run(RunArguments arguments) {
   const Environment environment = process_environment();
-  GOSSAMER_TRY_ASSIGN(const LogLevel log, log_level(arguments.quiet, arguments.verbose, environment));
+  GOSSAMER_TRY(log_level(arguments.quiet, arguments.verbose, environment));  // or every peer would fail
   warn_about_misspelled_variables(environment);
   GOSSAMER_TRY(recognize_topology_file(&arguments.file, &arguments.overrides));
   if (uses_invitation(arguments, environment) && !arguments.hosts.empty())
@@ -121,101 +159,12 @@ Result<int> start_run(RunArguments arguments, const PeerMain& peer_main) {
                                                         "conflicts with {} from --set {}; remove one of them",
                                                         *peers, value, key));
   }
-  if (!arguments.command.empty()) {
-    if (arguments.resume)
-      return fail(Errc::invalid_argument,
-                  "--resume only applies to the built-in trainer; a script continues when you rerun the same "
-                  "command with the same --out");
-    return start_command(arguments, environment, std::move(hosts));
-  }
-  const bool in_directory = arguments.resume && resume_in_directory(&arguments.file, &arguments.out);
-  bool same_hosts = arguments.resume && hosts.empty() && !arguments.out.empty();
-  if (same_hosts) {
-    GOSSAMER_TRY_ASSIGN(hosts, load_hosts(arguments.out, &arguments.overrides.peers));
-  }
-  GOSSAMER_TRY_ASSIGN(const RunConfig run, load_trainer_config(arguments.file, arguments.overrides));
-  const bool placed = places_peers(run.topology);
-  if (placed && std::exchange(same_hosts, false)) hosts.clear();
-  if (arguments.resume && arguments.out.empty())
+  if (arguments.command.empty()) return run_built_in_trainer(arguments, environment, std::move(hosts));
+  if (arguments.resume)
     return fail(Errc::invalid_argument,
-                "--resume needs an output directory; pass it with --out or instead of the config file");
-  GOSSAMER_TRY(check_run(run));
-  warn_about_unused_keys(run);
-  GOSSAMER_TRY(take_hosts_from_topology(run, 1, environment, &hosts));
-  if (in_directory) warn_about_retained_codec(run, arguments.overrides);
-  GOSSAMER_TRY(check_dashboard_setting(run.report.watch));
-  const std::size_t peers = run.initial_peers();
-  if (hosts.empty() && run.trainer.device == "cuda") GOSSAMER_TRY(training_gpus());
-  if (!hosts.empty()) {
-    if (hosts.front().peers == 0) distribute_peers(hosts, peers);
-    if (run.transport.backend == "loopback")
-      return fail(
-          Errc::invalid_argument,
-          "the loopback transport only works within one process; with several hosts, use --transport auto");
-  }
-  auto rendezvous_point = choose_rendezvous(hosts, run);
-  if (!rendezvous_point && same_hosts && !hosts.empty())
-    rendezvous_point.error().message +=
-        "\n          These hosts come from the saved run; to use others, pass e.g. --hosts n1:4,n2:4";
-  if (!rendezvous_point) return Failure(rendezvous_point.error());
-  const std::string rendezvous = rendezvous_point->address();
-  GOSSAMER_TRY_ASSIGN(auto own_variables, variables_of_processes(run.topology, 1, peers, hosts));
-  const std::string on_first_host = hosts.empty() ? "" : " on " + hosts.front().name;
-
-  std::string out = arguments.out;
-  if (out.empty()) {
-    GOSSAMER_TRY_ASSIGN(out, make_new_directory(run.name, ""));
-  }
-  {  // The metrics aggregator repeats this; doing it here reports errors before any peer starts.
-    GOSSAMER_TRY_ASSIGN(const DirectoryLock lock, DirectoryLock::take(out));
-    arguments.resume |= !arguments.force && has_checkpoints_of(out, run);
-    if (arguments.resume)  // keeps run.yaml until all peers have accepted the checkpoint
-      GOSSAMER_TRY(prepare_to_resume(lock, arguments.force));
-    else
-      GOSSAMER_TRY(prepare_directory(lock, run, false, arguments.force));
-    GOSSAMER_TRY(save_hosts(out, placed ? std::vector<Host>() : hosts));  // run.yaml has the topology
-  }
-
-  if (!arguments.quiet)
-    fmt::print(stderr, "gossamer: {} peer{}{}{}, {}, transport {}; output in {}{}\n", peers,
-               peers == 1 ? "" : "s", describe_placement(hosts, run.topology),
-               same_hosts && !hosts.empty() ? " as before (override with --hosts)" : "", run.algorithm,
-               run.transport.backend, out, on_first_host);
-  if (!arguments.quiet && arguments.file.empty())
-    fmt::print(stderr, "gossamer: no config file or command was given, so the peers train the {} task\n",
-               run.trainer.task.kind);
-  const auto finish = [&](int code) {
-    std::error_code error;
-    const std::string page = out + "/report.html";
-    if (code == 0 && !arguments.quiet && std::filesystem::exists(page, error))
-      fmt::print("report: {}\n", page);
-    else if (code == 0 && !arguments.quiet && !hosts.empty())  // no shared file system
-      fmt::print("report: {}{}\n", page, on_first_host);
-    fmt::print(stderr, "{}", resume_hint("run", out, code));
-    return code;
-  };
-  if (run.transport.backend == "loopback")
-    return finish(run_in_threads(arguments, run, out, rendezvous, log, peer_main));
-
-  LaunchOptions options;
-  options.own_variables = std::move(own_variables);
-  for (std::size_t rank = 0; rank < peers; ++rank) {
-    auto& args = options.arguments.emplace_back(
-        std::vector<std::string>{"peer", "--rank", std::to_string(rank), "--peers", std::to_string(peers),
-                                 "--rendezvous", rendezvous, "--out", out});
-    if (arguments.force) args.push_back("--force");
-    if (arguments.resume) args.push_back("--resume");
-    if (arguments.quiet) args.push_back("--quiet");
-    if (arguments.verbose) args.push_back("--verbose");
-  }
-  options.elastic = run.membership.mode == MembershipMode::elastic;
-  options.restarts = run.membership.restarts;
-  options.restart_after = run.membership.restart_after;
-  options.stop_timeout = run.timeouts.stop;
-
-  GOSSAMER_TRY_ASSIGN(const LaunchReport report, launch_on(hosts, options, environment, to_yaml(run)));
-  if (!report.message.empty()) fmt::print(stderr, "gossamer: {}\n", report.message);
-  return finish(report.exit_code);
+                "--resume only applies to the built-in trainer; a script continues when you rerun the same "
+                "command with the same --out");
+  return run_user_program(arguments, environment, std::move(hosts));
 }
 
 // `run` is default-constructed if the config failed to load.
@@ -271,10 +220,6 @@ Result<> start_peer(PeerArguments arguments, const PeerMain& peer_main, PeerProc
       fmt::print(stderr, "gossamer: the run in {} has already finished\n", previous_out);
     return {};
   }
-  if (process.run.transport.backend == "loopback" && process.launch.peers > 1)
-    return fail(Errc::invalid_argument,
-                "the loopback transport only works within one process; use `gossamer run`, or "
-                "transport.backend: auto");
   process.out = arguments.out;
   if (!process.out.empty()) {
     GOSSAMER_TRY(make_output_directory(process.out));
@@ -389,8 +334,8 @@ Result<LogLevel> log_level(bool quiet, bool verbose, const Environment& environm
   return log_level(environment);
 }
 
-int run_command(const RunArguments& arguments, const PeerMain& peer_main) {
-  const auto code = start_run(arguments, peer_main);
+int run_command(const RunArguments& arguments) {
+  const auto code = start_run(arguments);
   return code ? *code : reject("gossamer", code.error());
 }
 
@@ -427,7 +372,7 @@ int peer_command(const PeerArguments& arguments, const PeerMain& peer_main) {
   return status;
 }
 
-Command run_subcommand(PeerMain peer_main) {
+Command run_subcommand() {
   const auto flags = std::make_shared<RunArguments>();
   return {
       .name = "run",
@@ -446,7 +391,7 @@ Command run_subcommand(PeerMain peer_main) {
            {"--resume", &flags->resume, "Resume from the latest checkpoint in the output directory, if any"},
            {"--quiet", &flags->quiet, "Print only warnings and errors"},
            {"--verbose", &flags->verbose, "Print debug messages"}}),
-      .run = [flags, peer_main] { return run_command(*flags, peer_main); },
+      .run = [flags] { return run_command(*flags); },
       .footer =
           "Each peer runs the command after --, with the same environment variables as under torchrun:\n  "
           "gossamer run --peers 4 -- python train.py\n  gossamer run --topology cluster.yaml -- python "

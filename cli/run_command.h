@@ -20,8 +20,6 @@
 namespace gossamer {
 
 class DirectoryLock;
-class LoopbackHub;
-struct Host;
 
 // Appends --topology, --set, --peers and --transport, which store into `overrides`, to `others`.
 std::vector<Argument> with_overrides(Overrides& overrides, std::vector<Argument> others);
@@ -63,7 +61,7 @@ struct PeerArguments {
   bool verbose = false;
 };
 
-// The inputs of one peer, which is a process or, with the loopback transport, a thread.
+// The inputs of one process of the built-in trainer.
 struct PeerProcess {
   LaunchInfo launch;  // counts processes, not node groups
   RunConfig run;      // topology.peers * local_world_size == launch.peers
@@ -72,7 +70,6 @@ struct PeerProcess {
   std::function<Result<std::string>()> choose_out;
   bool resume = false;
   LogLevel log = LogLevel::info;
-  std::shared_ptr<LoopbackHub> hub;         // connects the threads of a loopback run
   const std::atomic<bool>* stop = nullptr;  // set when a stop is requested
   bool status_line = true;                  // rank 0 prints progress to stdout
   std::atomic<bool>* saved = nullptr;  // the peer sets it if it has committed a checkpoint for an early exit
@@ -89,18 +86,14 @@ Result<std::vector<CudaDevice>> training_gpus();
 
 // Both functions print errors to stderr and return the exit code.
 //
-// run_command() starts one process per peer, each of which calls `peer_main`. With the loopback transport it
-// starts one thread per peer instead.
-int run_command(const RunArguments& arguments, const PeerMain& peer_main);
+// run_command() starts one process per peer. For the built-in trainer, each of them executes this program's
+// `peer` command, and peer_command() then calls `peer_main`.
+int run_command(const RunArguments& arguments);
 int peer_command(const PeerArguments& arguments, const PeerMain& peer_main);
 
 // The two commands above, with their flags.
-Command run_subcommand(PeerMain peer_main);
+Command run_subcommand();
 Command peer_subcommand(PeerMain peer_main);
-
-// Launches the user's command once per peer and returns the exit code. The peers get their rank and settings
-// from environment variables.
-Result<int> start_command(RunArguments arguments, Environment environment, std::vector<Host> hosts);
 
 // Returns a line that tells the user how to resume after exit code `code`. Returns "" if there is no
 // checkpoint, or if resuming would hit the same error.

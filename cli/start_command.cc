@@ -1,4 +1,5 @@
-// `gossamer run [FILE] -- COMMAND`: launches a user program as the peers of a run.
+#include "cli/start_command.h"
+
 #include <fmt/format.h>
 #include <unistd.h>
 
@@ -7,8 +8,6 @@
 
 #include "base/nearest.h"
 #include "base/yaml.h"
-#include "cli/hosts.h"
-#include "cli/run_command.h"
 #include "cli/site.h"
 #include "runtime/config/shorthands.h"
 
@@ -102,8 +101,8 @@ bool sets_peer_count(const RunArguments& arguments, const Environment& environme
 }
 
 // Returns the options for `copies` processes of the command, without their places in the run.
-Result<LaunchOptions> command_options(const RunArguments& arguments, const RunConfig& run,
-                                      const Environment& environment, std::size_t copies) {
+Result<LaunchOptions> command_options(const RunArguments& arguments, const Environment& environment,
+                                      std::size_t copies) {
   LaunchOptions options;
   options.name = arguments.command.front();
   GOSSAMER_TRY_ASSIGN(options.executable, find_program(options.name, value_of(environment, "PATH")));
@@ -118,43 +117,49 @@ Result<LaunchOptions> command_options(const RunArguments& arguments, const RunCo
     options.environment.push_back("GOSSAMER_OUT=" + std::filesystem::absolute(arguments.out).string());
   if (arguments.force) options.environment.emplace_back("GOSSAMER_FORCE=1");
   options.user_program = true;
+  return options;
+}
+
+void set_restart_policy(const RunConfig& run, LaunchOptions& options) {
   options.elastic = run.membership.mode == MembershipMode::elastic;
   options.restarts = run.membership.restarts;
   options.restart_after = run.membership.restart_after;
   options.stop_timeout = run.timeouts.stop;
-  return options;
 }
 
-Result<LaunchReport> launch_all_peers(const RunArguments& arguments, const RunConfig& run,
-                                      const Environment& environment, std::vector<Host> hosts) {
+// Prints why the job has failed, if it has, and returns its exit code.
+int conclude_job(const LaunchReport& report) {
+  if (!report.message.empty()) fmt::print(stderr, "gossamer: {}\n", report.message);
+  return report.exit_code;
+}
+
+Result<int> launch_all_peers(const RunArguments& arguments, const RunConfig& run,
+                             const Environment& environment, std::vector<Host> hosts) {
   if (!sets_peer_count(arguments, environment))
     return fail(
         Errc::invalid_argument,
         "the number of peers is not set; use --peers or --topology, or specify a config file before --");
   const std::size_t peers = run.initial_peers();
-  GOSSAMER_TRY_ASSIGN(LaunchOptions options, command_options(arguments, run, environment, peers));
-  GOSSAMER_TRY(take_hosts_from_topology(run, 1, environment, &hosts));
-  if (!hosts.empty()) distribute_peers(hosts, peers);
+  GOSSAMER_TRY_ASSIGN(LaunchOptions command, command_options(arguments, environment, peers));
   std::vector<std::string> files = arguments.command;
   files.insert(files.end(), {arguments.file, arguments.overrides.topology});
-  GOSSAMER_TRY_ASSIGN(const RendezvousPoint rendezvous_point, choose_rendezvous(hosts, run, files));
-  if (const std::string placement = describe_placement(hosts, run.topology);
-      !placement.empty() && !arguments.quiet)
-    fmt::print(stderr, "gossamer: {} peer{}{}{}\n", peers, peers == 1 ? "" : "s", placement,
-               hosts.empty() ? "" : "; results on " + hosts.front().name);
+  GOSSAMER_TRY_ASSIGN(const PeerPlacement placement, place_peers(run, environment, std::move(hosts), files));
 
-  GOSSAMER_TRY_ASSIGN(options.own_variables, variables_of_processes(run.topology, 1, peers, hosts));
-  options.environment.push_back(fmt::format("GOSSAMER_PEERS={}", peers));
-  options.environment.push_back("GOSSAMER_RENDEZVOUS=" + rendezvous_point.address());
-  options.torchrun = {
-      .world_size = peers, .master_addr = rendezvous_point.host, .master_port = rendezvous_point.master_port};
-  return launch_on(hosts, options, environment);
+  std::string where = describe_placement(placement.hosts, run.topology);
+  if (!placement.hosts.empty()) where += "; results on " + placement.hosts.front().name;
+  if (!where.empty() && !arguments.quiet)
+    fmt::print(stderr, "gossamer: {} peer{}{}\n", peers, peers == 1 ? "" : "s", where);
+
+  command.torchrun = {.world_size = peers,
+                      .master_addr = placement.rendezvous.host,
+                      .master_port = placement.rendezvous.master_port};
+  return start_command(std::move(command), run, placement, environment);
 }
 
 // torch.distributed cannot span sites, so the command gets none of torchrun's variables.
-Result<LaunchReport> launch_site(const RunArguments& arguments, const RunConfig& run,
-                                 const Environment& environment) {
-  GOSSAMER_TRY_ASSIGN(LaunchOptions options, command_options(arguments, run, environment, 1));
+Result<int> launch_site(const RunArguments& arguments, const RunConfig& run, const Environment& environment) {
+  GOSSAMER_TRY_ASSIGN(LaunchOptions options, command_options(arguments, environment, 1));
+  set_restart_policy(run, options);
   std::optional<std::size_t> peers;
   if (sets_peer_count(arguments, environment)) peers = run.initial_peers();
   options.whole_machine = true;
@@ -165,7 +170,7 @@ Result<LaunchReport> launch_site(const RunArguments& arguments, const RunConfig&
     GOSSAMER_TRY_ASSIGN(const LaunchReport report, launch_on({}, options, environment));
     // Only a new process can take part in the start of a job. The first machine would begin one unasked.
     const bool is_first = site.rank == 0 && !site.reservation;
-    if (!report.stranded || is_first) return report;
+    if (!report.stranded || is_first) return conclude_job(report);
     fmt::print(stderr,
                "gossamer: the run has no members left; this machine joins again when the first one restarts "
                "the job\n");
@@ -174,15 +179,33 @@ Result<LaunchReport> launch_site(const RunArguments& arguments, const RunConfig&
 
 }  // namespace
 
-Result<int> start_command(RunArguments arguments, Environment environment, std::vector<Host> hosts) {
+Result<PeerPlacement> place_peers(const RunConfig& run, const Environment& environment,
+                                  std::vector<Host> hosts, std::vector<std::string> files) {
+  const std::size_t peers = run.initial_peers();
+  GOSSAMER_TRY(take_hosts_from_topology(run, 1, environment, &hosts));
+  if (!hosts.empty()) distribute_peers(hosts, peers);
+  GOSSAMER_TRY_ASSIGN(RendezvousPoint rendezvous, choose_rendezvous(hosts, run, std::move(files)));
+  GOSSAMER_TRY_ASSIGN(auto variables, variables_of_processes(run.topology, 1, peers, hosts));
+  return PeerPlacement{std::move(hosts), std::move(rendezvous), std::move(variables)};
+}
+
+Result<int> start_command(LaunchOptions command, const RunConfig& run, const PeerPlacement& placement,
+                          const Environment& environment) {
+  set_restart_policy(run, command);
+  command.own_variables = placement.variables;
+  command.environment.push_back(fmt::format("GOSSAMER_PEERS={}", run.initial_peers()));
+  command.environment.push_back("GOSSAMER_RENDEZVOUS=" + placement.rendezvous.address());
+  // A user's program resolves its config itself, because its own arguments take part in that.
+  const std::string config = command.user_program ? "" : to_yaml(run);
+  GOSSAMER_TRY_ASSIGN(const LaunchReport report,
+                      launch_on(placement.hosts, std::move(command), environment, config));
+  return conclude_job(report);
+}
+
+Result<int> run_user_program(RunArguments arguments, Environment environment, std::vector<Host> hosts) {
   Overrides& overrides = arguments.overrides;
   GOSSAMER_TRY(export_overrides(overrides, environment));
   GOSSAMER_TRY_ASSIGN(const RunConfig run, load_for_launcher(arguments, environment));
-  if (run.transport.backend == "loopback")
-    return fail(Errc::invalid_argument,
-                "the loopback transport only works within one process, but a command runs one process per "
-                "peer; use --transport auto");
-  const bool across_sites = uses_invitation(arguments, environment);
   if (arguments.quiet) environment["GOSSAMER_LOG"] = "warn";
   if (arguments.verbose) environment["GOSSAMER_LOG"] = "debug";
   // Flags take precedence over the variables of the calling shell.
@@ -195,11 +218,8 @@ Result<int> start_command(RunArguments arguments, Environment environment, std::
     environment[env_var_name("topology")] =
         fmt::format("{{file: {}}}", yaml_text(std::filesystem::absolute(overrides.topology).string()));
   }
-  GOSSAMER_TRY_ASSIGN(const LaunchReport report,
-                      across_sites ? launch_site(arguments, run, environment)
-                                   : launch_all_peers(arguments, run, environment, std::move(hosts)));
-  if (!report.message.empty()) fmt::print(stderr, "gossamer: {}\n", report.message);
-  return report.exit_code;
+  if (uses_invitation(arguments, environment)) return launch_site(arguments, run, environment);
+  return launch_all_peers(arguments, run, environment, std::move(hosts));
 }
 
 }  // namespace gossamer

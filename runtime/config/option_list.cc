@@ -478,14 +478,13 @@ void add_process(RunConfig& run, Options& options) {
   MembershipOptions& membership = run.membership;
   const Condition elastic = when("membership.mode", "elastic");
   options.add(
-      "transport.backend", choice(transport.backend, {"auto", "tcp", "ucx", "libfabric", "loopback"}),
+      "transport.backend", choice(transport.backend, {"auto", "tcp", "ucx", "libfabric"}),
       "`auto` selects `ucx` or `libfabric` if all hosts have RDMA, and otherwise the built-in, encrypted "
-      "`tcp`; `loopback` runs all peers as threads of one process (see [transports](transports.md))",
+      "`tcp` (see [transports](transports.md))",
       {real});
   options.add("transport.interface", text(transport.interface, "interface, subnet or address"),
               "network for model traffic, e.g. `eth0`, `10.1.0.0/16`, or a device name such as `mlx5_0:1`",
-              {when("transport.backend", "auto, tcp, ucx, libfabric")},
-              "the fastest (see [clusters](clusters.md))");
+              {real}, "the fastest (see [clusters](clusters.md))");
   options.add("transport.ucx_tls", text(transport.ucx_tls), "UCX transport list (UCX_TLS), e.g. `tcp,self`",
               {when("transport.backend", "ucx, auto")}, "chosen by UCX");
   options.add(

@@ -71,7 +71,9 @@ enum class Overlap : std::uint8_t {
 };
 
 struct TransportOptions {
-  std::string backend = "auto";     // auto | tcp | ucx | libfabric | loopback
+  // auto | tcp | ucx | libfabric. Tests can also assign "loopback", which connects the threads of one
+  // process.
+  std::string backend = "auto";
   std::string interface;            // interface name or subnet; empty selects one automatically
   std::string ucx_tls;              // UCX_TLS; empty lets UCX choose
   std::string provider;             // libfabric provider; empty lets libfabric choose

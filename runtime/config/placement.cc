@@ -39,7 +39,7 @@ std::string selected_gpu(std::size_t local_rank, const Environment& environment)
 
 // Only `gossamer run` applies `gpu` and `env`, so other launchers must have been given the same.
 Result<> check_variables(std::span<const PeerSpec> peers, PeerId rank, const Environment& environment) {
-  constexpr const char* kRemedy = "start the peers as processes with `gossamer run --topology FILE`";
+  constexpr const char* kRemedy = "start the peers with `gossamer run --topology FILE`";
   const PeerSpec& self = peers[rank];
   for (const auto& [name, value] : self.env)
     if (const auto found = environment.find(name); found == environment.end() || found->second != value)

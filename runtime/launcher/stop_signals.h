@@ -50,7 +50,6 @@ class StopSignals {
   ~StopSignals();
 
   const std::atomic<bool>& stop() const { return stop_; }
-  void set_stop() { stop_ = true; }  // requests a stop without a signal
   bool interrupted() const { return interrupted_; }
 
  private:

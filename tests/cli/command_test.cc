@@ -1,4 +1,4 @@
-// Tests the CLI executable, run_command(), and the consistency of the CLI documentation.
+// Tests the CLI executable, and the consistency of the CLI documentation.
 #include <fmt/format.h>
 #include <gtest/gtest.h>
 #include <sys/wait.h>
@@ -7,12 +7,10 @@
 #include <cstdlib>
 #include <filesystem>
 #include <map>
-#include <mutex>
 #include <nlohmann/json.hpp>
 #include <regex>
 #include <set>
 #include <string>
-#include <thread>
 
 #include "base/file.h"
 #include "base/version.h"
@@ -40,9 +38,7 @@ class Command : public testing::Test {
     directory_ = name;
     file_ = directory_ + "/small.yaml";
     ASSERT_TRUE(write_file_atomically(
-        file_,
-        std::string_view(
-            "topology: {peers: 3}\ntrainer: {task: quadratic, steps: 2}\ntransport: {backend: loopback}\n")));
+        file_, std::string_view("topology: {peers: 3}\ntrainer: {task: quadratic, steps: 2}\n")));
   }
   void TearDown() override { std::filesystem::remove_all(directory_); }
 
@@ -116,7 +112,7 @@ TEST_F(Command, RejectsInvalidUserCommand) {
          "the number of peers is not set; use --peers or --topology, or specify a config file");
   expect("run none.yaml -- sh", 3, "cannot read none.yaml");
   expect("run small.yaml -- sh", 2, "trainer.task: applies only with the built-in trainer");
-  expect("run --peers 2 --transport loopback -- sh", 2, "use --transport auto");
+  expect("run --peers 2 --transport loopback -- sh", 2, "unknown value `loopback`");
   expect("run --peers 2 -- pyton", 3, "program pyton not found in PATH; check the spelling");
   expect("run --peers 2 -- small.yaml", 3, "use ./small.yaml for the file in the current directory");
   expect("run --peers 2 -- ./small.yaml", 4, "permission denied");
@@ -196,37 +192,14 @@ TEST_F(Command, DoctorReportsGpus) {
   EXPECT_TRUE(ucx.ends_with("and CUDA memory") || findings["UCX"]["remedy"] != "") << ucx;
 }
 
-// Tests run_command() over loopback with an injected peer function.
-
-class RunCommand : public Command {
- protected:
-  RunArguments arguments(const std::string& out) const {
-    RunArguments all;
-    all.file = file_;
-    all.out = directory_ + "/" + out;
-    all.quiet = true;
-    all.overrides.environment = Environment{};
-    return all;
-  }
-};
+using RunCommand = Command;
 
 TEST_F(RunCommand, StartsEachPeerAndSavesConfig) {
-  std::mutex mutex;
-  std::set<PeerId> ranks;
-  std::set<const void*> hubs;
-  const int code = run_command(arguments("a"), [&](const PeerProcess& process) -> Result<> {
-    const std::lock_guard lock(mutex);
-    EXPECT_EQ(process.launch.peers, 3u);
-    EXPECT_EQ(process.run.trainer.steps, 2u);
-    EXPECT_TRUE(check_rendezvous(process.launch.rendezvous));
-    EXPECT_TRUE(ranks.insert(process.launch.rank).second);
-    hubs.insert(process.hub.get());
-    return {};
-  });
-  EXPECT_EQ(code, 0);
-  EXPECT_EQ(ranks, (std::set<PeerId>{0, 1, 2}));
-  EXPECT_EQ(hubs.size(), 1u) << "all peers must share one hub";
-  EXPECT_FALSE(hubs.contains(nullptr));
+  const Outcome run = gossamer("run small.yaml --out a --quiet");
+  ASSERT_EQ(run.code, 0) << run.output;
+  const auto summary = nlohmann::json::parse(read_file(directory_ + "/a/summary.json").value());
+  ASSERT_EQ(summary["peers"].size(), 3u);
+  for (const auto& peer : summary["peers"]) EXPECT_EQ(peer["steps"], 2);
   const auto resolved = load_run_config(directory_ + "/a/run.yaml", {.environment = Environment{}});
   ASSERT_TRUE(resolved) << resolved.error().message;
   EXPECT_EQ(resolved->name, "small") << "the name comes from the original file";
@@ -234,14 +207,9 @@ TEST_F(RunCommand, StartsEachPeerAndSavesConfig) {
 }
 
 TEST_F(RunCommand, FailedPeerStopsOthersAndSetsExitCode) {
-  const int code = run_command(arguments("b"), [&](const PeerProcess& process) -> Result<> {
-    if (process.launch.rank == 1) return fail(Errc::diverged, "the loss became infinite");
-    for (int i = 0; i < 1000 && !process.stop->load(); ++i)
-      std::this_thread::sleep_for(std::chrono::milliseconds(5));
-    EXPECT_TRUE(process.stop->load());
-    return fail(Errc::interrupted, "asked to stop");
-  });
-  EXPECT_EQ(code, 10);
+  const Outcome run = gossamer(
+      "run small.yaml --out b --set trainer.steps=1000000 --set trainer.optimizer.learning_rate=1e30");
+  EXPECT_EQ(run.code, 10) << run.output;
 }
 
 // Returns the contents of a documentation page.

@@ -156,7 +156,11 @@ def test_peers_get_their_gpus_and_variables():
         ("[{gpu: 0}, {name: b}]", "run", "has 0 GPUs"),
         ("[{gpu: 0}, {gpu: 0}]", "run", "twice; to share it"),
         ("[{gpu: 0, env: {CUDA_VISIBLE_DEVICES: 1}}]", "run", "conflicts with `gpu`"),
-        ("[{env: {SITE: east}}]", "run --transport loopback", "sets SITE"),
+        (
+            "[{env: {SITE: east}}]",
+            "peer --rank 0 --rendezvous 127.0.0.1:1 --set timeouts.join=1s",
+            "sets SITE",
+        ),
         ("[{gpu: 5}]", "peer --rank 0 --rendezvous 127.0.0.1:1 --set timeouts.join=1s", "assigns GPU 5"),
     ],
 )

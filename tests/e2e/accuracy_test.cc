@@ -24,14 +24,14 @@ const std::vector<Method> kGossip = {
     {"choco-sgd, qsgd 4 bits", "choco-sgd", {}},
 };
 
-// Returns the mean accuracy over the seeds, in percent. Loopback suffices, because all transports give
+// Returns the mean accuracy over the seeds, in percent. One transport suffices, because all give
 // bitwise identical results.
 double accuracy(const Method& method, int seeds, int epochs) {
   const Scratch scratch;
   double sum = 0;
   for (int seed = 1; seed <= seeds; ++seed) {
     const std::string out = scratch / std::to_string(seed);
-    Args sets = {"transport={backend: loopback}",  "topology={family: ring, peers: 8}",
+    Args sets = {"transport={backend: tcp}",       "topology={family: ring, peers: 8}",
                  "trainer.schedule.kind=cosine",   "trainer.epochs=" + std::to_string(epochs),
                  "report.evaluate_every_epochs=0", "seed=" + std::to_string(seed)};
     if (method.example == kAllReduce.example) sets[1] = "topology={family: complete, peers: 8}";
@@ -68,8 +68,8 @@ TEST(Accuracy, WarnsAboutDriftingModels) {
   for (const std::string codec : {"qsgd", "top-k"}) {
     const ProcessResult run =
         gossamer(digits("choco-sgd", scratch / codec,
-                        {"transport={backend: loopback}", "trainer.epochs=50",
-                         "report.evaluate_every_epochs=0", "compression.codec=" + codec}),
+                        {"transport={backend: tcp}", "trainer.epochs=50", "report.evaluate_every_epochs=0",
+                         "compression.codec=" + codec}),
                  scratch);
     EXPECT_EQ(run.code, 0) << run.err;
     EXPECT_EQ(run.err.find("drifting apart") != std::string::npos, codec == "top-k") << run.err;

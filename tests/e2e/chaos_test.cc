@@ -109,8 +109,8 @@ TEST_P(Chaos, SurvivorsKeepThroughputAndLoss) {
     }
     return all;
   };
-  const ProcessResult baseline = gossamer(
-      args(scratch / "baseline", {"transport={backend: loopback}", "report.interval_steps=0"}), scratch);
+  const ProcessResult baseline =
+      gossamer(args(scratch / "baseline", {"transport={backend: tcp}", "report.interval_steps=0"}), scratch);
   ASSERT_EQ(baseline.code, 0) << baseline.err;
   const double undisturbed = summary(scratch / "baseline")["mean_model"]["loss"];
 

@@ -102,8 +102,7 @@ class Elastic : public testing::Test {
     });
   }
 
-  // Returns the averaged model's loss in a run without failures. Uses loopback, which is bitwise identical to
-  // processes for synchronous algorithms.
+  // Returns the averaged model's loss in a run without failures.
   double baseline_loss(Args sets) const {
     static std::map<Args, double> known;
     if (const auto found = known.find(sets); found != known.end()) return found->second;
@@ -112,7 +111,7 @@ class Elastic : public testing::Test {
     // Without the run's pace, asynchronous peers would take turns on the cores, and end at another loss.
     if (std::ranges::count(sets, "algorithm=ad-psgd") > 0)
       sets.push_back("trainer.min_step_time=" + std::to_string(20 * kTimeoutScale) + " ms");
-    sets.push_back("transport={backend: loopback}");
+    sets.push_back("transport={backend: tcp}");
     const ProcessResult result =
         gossamer(with({"run", file(), "--quiet", "--out", baseline}, sets), scratch_);
     EXPECT_EQ(result.code, 0) << result.err;

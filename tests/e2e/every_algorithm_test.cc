@@ -155,7 +155,7 @@ TEST_F(Algorithms, DependOnSeed) {
   const Args sets = {"algorithm=d-psgd"};
   const std::string first = simulate(kSmall, sets);
   EXPECT_FALSE(first == simulate(kSmall, {"algorithm=d-psgd", "seed=2"}));
-  run(kSmall, {"algorithm=d-psgd", "seed=2", "transport={backend: loopback}"});
+  run(kSmall, {"algorithm=d-psgd", "seed=2", "transport={backend: tcp}"});
   EXPECT_FALSE(local_models(out()) == first);
 }
 
@@ -186,7 +186,7 @@ TEST_P(AsyncAlgorithms, PreserveModelAverage) {
   if (GetParam().label == "gosgd") GTEST_SKIP() << "GoSGD preserves a weighted average";
   static std::vector<std::vector<float>> alone;  // where 40 steps without communication take each peer
   if (alone.empty()) {
-    run(kFlat, {"algorithm=d-psgd", "synchronization.local_steps=1000000", "transport={backend: loopback}"},
+    run(kFlat, {"algorithm=d-psgd", "synchronization.local_steps=1000000", "transport={backend: tcp}"},
         "alone");
     for (std::size_t peer = 0; peer < kPeers; ++peer)
       alone.push_back(model(out("alone") + "/model-" + std::to_string(peer) + ".safetensors"));

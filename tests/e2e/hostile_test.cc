@@ -115,8 +115,7 @@ TEST_P(Hostile, ConnectionsDoNotAffectTraining) {
       bytes += contents(scratch / out + "/model-" + std::to_string(peer) + ".safetensors");
     return bytes;
   };
-  ASSERT_EQ(gossamer(run_args(file, scratch / "baseline", {"transport={backend: loopback}"}), scratch).code,
-            0);
+  ASSERT_EQ(gossamer(run_args(file, scratch / "baseline", {"transport={backend: tcp}"}), scratch).code, 0);
 
   const std::string key_file = scratch.file("key", key);
   std::filesystem::permissions(key_file, std::filesystem::perms::owner_read);

@@ -13,6 +13,6 @@ int main(int argc, char** argv) {
     return run_peer(process);
   };
   return run_program(
-      {.name = "gossamer", .help = "", .commands = {run_subcommand(peer_main), peer_subcommand(peer_main)}},
-      argc, argv);
+      {.name = "gossamer", .help = "", .commands = {run_subcommand(), peer_subcommand(peer_main)}}, argc,
+      argv);
 }

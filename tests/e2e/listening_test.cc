@@ -73,7 +73,7 @@ TEST_P(Listening, LocalRunUsesOnlyLoopback) {
 
 std::vector<const char*> transports() {
   std::vector<const char*> all = {"{backend: auto}", "{backend: ucx}", "{backend: ucx, interface: lo}",
-                                  "{backend: ucx, ucx_tls: tcp}", "{backend: loopback}"};
+                                  "{backend: ucx, ucx_tls: tcp}", "{backend: tcp}"};
 #ifdef GOSSAMER_HAVE_LIBFABRIC
   all.push_back("{backend: libfabric}");
 #endif

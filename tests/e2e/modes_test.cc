@@ -21,10 +21,10 @@ void PrintTo(const Mode& mode, std::ostream* out) { *out << mode.label; }
 
 class Modes : public testing::TestWithParam<Mode> {};
 
-TEST_P(Modes, TrainIdenticallyAsProcessesAndThreads) {
+TEST_P(Modes, TrainIdenticallyOverUcxAndTcp) {
   const Scratch scratch;
   std::string models[2];
-  for (const char* kind : {"ucx", "loopback"}) {
+  for (const char* kind : {"ucx", "tcp"}) {
     const std::string out = scratch / kind;
     Args sets = {"trainer.epochs=25", "report.evaluate_every_epochs=5"};
     sets.insert(sets.end(), GetParam().sets.begin(), GetParam().sets.end());

@@ -158,8 +158,7 @@ TEST(MetricsRecords, AreDenserAtStart) {
   const Scratch scratch;
   const std::string file =
       scratch.file("run.yaml", "trainer: {task: quadratic, steps: 5000}\ntopology: {peers: 2}\n");
-  const ProcessResult run =
-      gossamer(run_args(file, scratch / "out", {"transport={backend: loopback}"}), scratch);
+  const ProcessResult run = gossamer(run_args(file, scratch / "out", {"transport={backend: tcp}"}), scratch);
   ASSERT_EQ(run.code, 0) << run.err;
   std::vector<std::uint64_t> steps;
   for (const Json& row : rows(scratch / "out", 0)) steps.push_back(row["step"]);

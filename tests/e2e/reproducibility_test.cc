@@ -36,26 +36,26 @@ class Reproducibility : public testing::TestWithParam<Method> {
 };
 
 TEST_P(Reproducibility, HoldsAcrossTransportsAndRepeats) {
-  const std::string loopback = models("loopback", {"transport={backend: loopback}"});
-  ASSERT_GT(loopback.size(), 9u * 17226 * 4);
-  EXPECT_TRUE(models("tcp", {"transport.ucx_tls=tcp,self"}) == loopback) << "UCX over TCP";
-  EXPECT_TRUE(models("shared", {"transport.ucx_tls=sm,self"}) == loopback) << "UCX over shared memory";
+  const std::string reference = models("built-in", {"transport={backend: tcp}"});
+  ASSERT_GT(reference.size(), 9u * 17226 * 4);
+  EXPECT_TRUE(models("tcp", {"transport.ucx_tls=tcp,self"}) == reference) << "UCX over TCP";
+  EXPECT_TRUE(models("shared", {"transport.ucx_tls=sm,self"}) == reference) << "UCX over shared memory";
   EXPECT_TRUE(models("copied", {"transport={backend: ucx, ucx_tls: \"sm,self\"}", "internal.no_zero_copy"}) ==
-              loopback)
+              reference)
       << "without zero-copy";
-  EXPECT_TRUE(models("again", {"transport.ucx_tls=sm,self"}) == loopback)
+  EXPECT_TRUE(models("again", {"transport.ucx_tls=sm,self"}) == reference)
       << "two runs with the same seed differ";
-  EXPECT_FALSE(models("other", {"transport={backend: loopback}", "seed=2"}) == loopback)
+  EXPECT_FALSE(models("other", {"transport={backend: tcp}", "seed=2"}) == reference)
       << "the seed has no effect";
 }
 
 class LibfabricReproducibility : public Reproducibility {};
 
-TEST_P(LibfabricReproducibility, MatchesLoopback) {
-  const std::string loopback = models("loopback", {"transport={backend: loopback}"});
-  EXPECT_TRUE(models("tcp", {"transport={backend: libfabric, provider: tcp, interface: lo}"}) == loopback)
+TEST_P(LibfabricReproducibility, MatchesBuiltInBackend) {
+  const std::string reference = models("built-in", {"transport={backend: tcp}"});
+  EXPECT_TRUE(models("tcp", {"transport={backend: libfabric, provider: tcp, interface: lo}"}) == reference)
       << "over TCP";
-  EXPECT_TRUE(models("shm", {"transport.provider=shm"}) == loopback) << "over shared memory";
+  EXPECT_TRUE(models("shm", {"transport.provider=shm"}) == reference) << "over shared memory";
 }
 
 #ifdef GOSSAMER_HAVE_LIBFABRIC

@@ -89,7 +89,7 @@ class EveryKind : public Resuming, public testing::WithParamInterface<Kind> {};
 
 TEST_P(EveryKind, MatchesUninterruptedRun) {
   Args sets = GetParam().sets;
-  sets.push_back("transport={backend: loopback}");
+  sets.push_back("transport={backend: tcp}");
   ASSERT_EQ(run("out", sets).code, 0);
   const std::string uninterrupted = models("out");
   const std::vector<Json> expected_rows = rows(scratch_ / "out", 2);
@@ -118,7 +118,7 @@ class EveryAsynchronousKind : public Resuming, public testing::WithParamInterfac
 
 TEST_P(EveryAsynchronousKind, Resumes) {
   Args sets = GetParam().sets;
-  sets.push_back("transport={backend: loopback}");
+  sets.push_back("transport={backend: tcp}");
   sets.push_back("trainer.min_step_time=5 ms");
   const ProcessResult first = run("out", sets);
   ASSERT_EQ(first.code, 0) << first.err;
@@ -296,10 +296,9 @@ TEST_F(Resuming, ElasticRunUsesAveragedModel) {
 }
 
 TEST_F(Resuming, StartsFromAnotherRunOnlyOnRequest) {
-  const std::string loopback = "transport={backend: loopback}";
-  ASSERT_EQ(run("first", {loopback}).code, 0);
-  const Args sets = {loopback, "trainer.start_from=" + scratch_ / "first/checkpoints",
-                     "checkpoint.every=5 steps"};
+  const std::string tcp = "transport={backend: tcp}";
+  ASSERT_EQ(run("first", {tcp}).code, 0);
+  const Args sets = {tcp, "trainer.start_from=" + scratch_ / "first/checkpoints", "checkpoint.every=5 steps"};
   const ProcessResult second = run("second", sets);
   EXPECT_NE(second.err.find("a new run at step 0"), std::string::npos) << second.err;
   const Json start = rows(scratch_ / "second", 0).front();
@@ -310,14 +309,14 @@ TEST_F(Resuming, StartsFromAnotherRunOnlyOnRequest) {
 
   drop_last_checkpoint("first");
   fs::copy(checkpoint("second", 60), checkpoint("first", 60));
-  const ProcessResult mixed = run("first", {loopback}, {"--resume"});
+  const ProcessResult mixed = run("first", {tcp}, {"--resume"});
   EXPECT_EQ(mixed.code, 2);
   EXPECT_NE(mixed.err.find("has files of different runs"), std::string::npos) << mixed.err;
 }
 
 TEST_F(Resuming, SameCommandRepeatsExtendsOrReplacesTheRun) {
   const auto train = [&](const std::string& out, const std::string& set, const Args& flags = {}) {
-    return run(out, {"transport={backend: loopback}", set}, flags);
+    return run(out, {"transport={backend: tcp}", set}, flags);
   };
   ASSERT_EQ(train("out", "trainer.steps=30").code, 0);
   const std::string shorter = models("out");
@@ -349,7 +348,7 @@ TEST_F(Resuming, StartsFreshWithoutCheckpoint) {
 }
 
 TEST_F(Resuming, NewAlgorithmKeepsSavedCodec) {
-  ASSERT_EQ(run("out", {"trainer.steps=30"}, {"--transport", "loopback"}).code, 0);
+  ASSERT_EQ(run("out", {"trainer.steps=30"}, {"--transport", "tcp"}).code, 0);
   Args args = {"run", scratch_ / "out", "--resume", "--set", "algorithm=choco-sgd"};
   const std::string message = "resuming with choco-sgd and the saved compression.codec: sign";
   const ProcessResult result = gossamer(args, scratch_);
@@ -413,7 +412,7 @@ TEST_F(Resuming, OnlyOneConcurrentRunGetsDirectory) {
 }
 
 TEST_F(Resuming, RejectsDirectoryInUse) {
-  for (const std::string transport : {"ucx", "loopback"}) {
+  for (const std::string transport : {"ucx", "tcp"}) {
     const std::string out = scratch_ / transport;
     Process first({"run", file_, "--out", out, "--transport", transport, "--set",
                    "trainer.min_step_time=50 ms", "--set", "trainer.steps=200"},
@@ -433,6 +432,7 @@ TEST_F(Resuming, RejectsDirectoryInUse) {
     // --force must not overwrite the checkpoints of a killed run.
     first.send(SIGKILL);
     first.wait();
+    ASSERT_TRUE(all_exited(out));
     const ProcessResult over = run(transport, {}, {"--force"});
     EXPECT_EQ(over.code, 2) << over.err;
     EXPECT_NE(over.err.find("continue it with --resume"), std::string::npos) << over.err;
@@ -441,12 +441,12 @@ TEST_F(Resuming, RejectsDirectoryInUse) {
 
 TEST_F(Resuming, RejectedRunKeepsCheckpointInProgress) {
   const std::string out = scratch_ / "out";
-  Process first({"run", file_, "--out", out, "--transport", "loopback", "--peers", "1", "--set",
+  Process first({"run", file_, "--out", out, "--transport", "tcp", "--peers", "1", "--set",
                  "trainer.min_step_time=20 ms", "--set", "trainer.steps=500"},
                 scratch_);
   ASSERT_TRUE(eventually(kTimeout, [&] { return fs::exists(out + "/checkpoints/25/manifest.json"); }))
       << first.err();
-  first.send(SIGSTOP);
+  for (const pid_t process : processes_with(out)) ::kill(process, SIGSTOP);
   fs::create_directories(out + "/checkpoints/1000");
   const Port port;
   const ProcessResult second = gossamer({"peer", out, "--resume", "--transport", "ucx", "--peers", "1",
@@ -458,8 +458,7 @@ TEST_F(Resuming, RejectedRunKeepsCheckpointInProgress) {
 }
 
 TEST_F(Resuming, FailedCheckpointIsNotFatal) {
-  const Args sets = {"trainer.dimension=50000", "trainer.optimizer.momentum=0.9",
-                     "transport={backend: loopback}"};
+  const Args sets = {"trainer.dimension=50000", "trainer.optimizer.momentum=0.9", "transport={backend: tcp}"};
   // The peers inherit this limit, which fits a model but not a model plus its momentum.
   const test::FileSizeLimit limit(300'000);
   const ProcessResult result = run("out", sets);

@@ -79,7 +79,7 @@ TEST(Straggler, DelaysItsNeighbours) {
   const ProcessResult run =
       gossamer(digits("d-psgd", scratch / "out",
                       {"trainer.min_step_time=10 ms", "trainer.straggler={peer: 3, factor: 10}",
-                       "trainer.steps=20", "transport={backend: loopback}"}),
+                       "trainer.steps=20", "transport={backend: tcp}"}),
                scratch);
   ASSERT_EQ(run.code, 0) << run.err;
   const Json all = summary(scratch / "out");

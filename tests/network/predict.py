@@ -102,7 +102,7 @@ def measure(gossamer, network, file, out):
 def step_time(gossamer, file, directory):
     """Seconds per round without a network: minimum step time, encoding, mixing and optimizer."""
     out = os.path.join(directory, "loopback")
-    run(gossamer, "run", file, "--quiet", "--out", out, "--force", "--set", "transport={backend: loopback}")
+    run(gossamer, "run", file, "--quiet", "--out", out, "--force", "--set", "transport={backend: tcp}")
     with open(os.path.join(out, "summary.json")) as file:
         summary = json.load(file)
     return summary["wall_s"] / summary["peers"][0]["rounds"]

@@ -185,7 +185,7 @@ def member_that_left(remedy):
 
 DIGITS = Path(__file__).resolve().parents[3] / "examples/digits/d-psgd.yaml"
 SMALL_AND_SKEWED = (
-    "topology.peers=4 transport.backend=loopback report.evaluate_every_epochs=0 trainer.steps=80 "
+    "topology.peers=4 transport.backend=tcp report.evaluate_every_epochs=0 trainer.steps=80 "
     "trainer.hidden=[8] trainer.schedule.kind=constant trainer.partition.scheme=by-label"
 )
 RATE = "trainer.optimizer.learning_rate"

@@ -118,11 +118,11 @@ RunConfig random_run(std::uint64_t seed) {
   t.min_step_time = std::chrono::milliseconds(random.below(1000));
   if (random.below(2) == 0)
     t.straggler = {.peer = static_cast<PeerId>(random.below(2)), .factor = 1.5 + real(9)};
-  run.transport.backend = pick("auto", "tcp", "ucx", "libfabric", "loopback");
+  run.transport.backend = pick("auto", "tcp", "ucx", "libfabric");
   run.control_port = static_cast<std::uint16_t>(pick(0, 7000));
   run.control_advertise = pick("", "example.org", "[::1]:7000");
   run.control_interface = pick("", "eth0", "10.0.0.0/8");
-  if (run.transport.backend != "loopback") run.transport.interface = run.control_interface;
+  run.transport.interface = run.control_interface;
   if (run.transport.backend == "ucx") run.transport.ucx_tls = pick("", "tcp,self", "^ib");
   if (run.transport.backend == "libfabric") run.transport.provider = pick("", "tcp", "verbs;ofi_rxm");
   run.timeouts.join = Duration(1 + static_cast<std::int64_t>(random.below(1'000'000'000'000)));

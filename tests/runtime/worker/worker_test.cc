@@ -75,9 +75,9 @@ class WorkerTest : public testing::Test {
 
   // Returns each peer's error message, which is empty on success.
   std::vector<std::string> run(const std::string& yaml, std::size_t peers, const Body& body) {
-    const auto config =
-        parse_run_config(yaml, "test", {.peers = peers, .transport = "loopback", .external_loop = true});
+    auto config = parse_run_config(yaml, "test", {.peers = peers, .external_loop = true});
     if (!config) return {config.error().message};
+    config->transport.backend = "loopback";
     const ReservedPort port = reserve_port().value();
     const auto hub = std::make_shared<LoopbackHub>();
     const auto run_peer = [&](PeerId rank) {

@@ -85,16 +85,16 @@ void expect_bitwise_resume(const ExchangeOptions& exchange) {
 ExchangeOptions exchange_for(const std::string& name, const std::string& more = "") {
   const Algorithm& algorithm = *find_algorithm(name);
   const Shape shape = algorithm.shape;
-  const auto exchange = parse_run_config(
-      fmt::format("{{algorithm: {}, topology: {{family: {}, peers: 4}}, transport: {{backend: loopback}}{}}}",
-                  name,
-                  shape == Shape::star                             ? "star"
-                  : shape == Shape::tree                           ? "path"
-                  : shape == Shape::fixed || !algorithm.uses_graph ? "ring"
-                                                                   : "one-peer-hypercube",
-                  more),
-      "test", {.external_loop = true});
+  auto exchange =
+      parse_run_config(fmt::format("{{algorithm: {}, topology: {{family: {}, peers: 4}}{}}}", name,
+                                   shape == Shape::star                             ? "star"
+                                   : shape == Shape::tree                           ? "path"
+                                   : shape == Shape::fixed || !algorithm.uses_graph ? "ring"
+                                                                                    : "one-peer-hypercube",
+                                   more),
+                       "test", {.external_loop = true});
   EXPECT_TRUE(exchange) << exchange.error().message;
+  exchange->transport.backend = "loopback";
   return *exchange;
 }
 

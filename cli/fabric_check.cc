@@ -11,8 +11,10 @@
 #include <sstream>
 
 #include "base/file.h"
+#include "base/message.h"
 #include "base/version.h"
 #include "cli/doctor.h"
+#include "cli/doctor.pb.h"
 #include "cli/link_tester.h"
 #include "kernels/buffer.h"
 #include "kernels/cuda/cuda.h"
@@ -37,6 +39,8 @@ NLOHMANN_DEFINE_TYPE_NON_INTRUSIVE(FabricReport, ranks, links, expected_bandwidt
 namespace {
 
 using Json = nlohmann::json;
+using wire::DoctorCommand;
+using wire::DoctorReply;
 
 constexpr std::string_view kDoctorTopic = "doctor";
 constexpr double kBurstSeconds = 0.1;
@@ -76,21 +80,50 @@ double adapter_rate(const std::string& adapter) {
 }
 
 // Returns the plain diagnosis of this host, and what else a bug report needs.
-Json describe_host() {
+DoctorReply describe_host() {
   const Diagnosis diagnosis = diagnose();
-  Json host = {{"diagnosis", Json::parse(to_json(diagnosis))},
-               {"environment", network_variables(process_environment())},
-               {"problems", Json::array()}};
+  DoctorReply reply;
   for (const Finding& finding : diagnosis.findings) {
-    if (finding.name == "RDMA ports") host["ports"] = finding.items;
+    if (finding.name == "RDMA ports")
+      reply.mutable_ports()->Assign(finding.items.begin(), finding.items.end());
     if (finding.state == Finding::State::problem)
-      host["problems"].push_back(fmt::format("{}: {}; {}", finding.name, finding.detail, finding.remedy));
+      reply.add_problems(fmt::format("{}: {}; {}", finding.name, finding.detail, finding.remedy));
   }
+  Json host = {{"diagnosis", Json::parse(to_json(diagnosis))},
+               {"environment", network_variables(process_environment())}};
   for (const char* file :
        {"/proc/driver/nvidia/version", "/sys/module/nvidia_peermem/version", "/sys/module/mlx5_core/version",
         "/sys/module/efa/version", "/sys/class/dmi/id/product_name", "/etc/os-release"})
     if (const auto text = read_file(file, 1 << 16)) host["files"][file] = *text;
-  return host;
+  reply.set_host_report(dump_json(host));
+  return reply;
+}
+
+// Returns one rank's entry in the file for bug reports.
+Json details_as_json(const DoctorReply& details) {
+  Json entry = Json::parse(details.host_report(), nullptr, /*allow_exceptions=*/false);
+  if (!entry.is_object()) entry = Json::object();
+  for (const std::string& problem : details.problems()) entry["problems"].push_back(problem);
+  for (const std::string& port : details.ports()) entry["ports"].push_back(port);
+  for (const DoctorReply::Adapter& adapter : details.adapters())
+    entry["adapters"][adapter.name()] = adapter.rate();
+  if (!details.gpu().empty()) entry["gpu"] = details.gpu();
+  if (!details.nccl_error().empty()) entry["no_nccl"] = details.nccl_error();
+  entry["visible_gpus"] = details.visible_gpus();
+  entry["fabric"] = details.fabric();
+  entry["route"] = details.route();
+  entry["short_of_cpu"] = details.short_of_cpu();
+  entry["log"] = details.log();
+  return entry;
+}
+
+DoctorReply reply_with(const Result<double>& measurement) {
+  DoctorReply reply;
+  if (measurement)
+    reply.set_value(*measurement);
+  else
+    reply.set_error(measurement.error().message);
+  return reply;
 }
 
 // Averages a vector over the GPUs of this host, and returns the bus bandwidth as nccl-tests defines it.
@@ -173,38 +206,49 @@ class FabricAgent {
   // On ranks other than 0. Returns the exit code of rank 0, once that has finished.
   Result<int> follow() {
     for (;;) {
-      std::vector<Message> commands;
+      std::vector<Message> messages;
       bool lost = false;
       const auto has_command = [&] {
-        for (const Death& death : world_.control->deaths()) lost |= death.rank == 0;
-        commands = world_.control->receive();
-        std::erase_if(commands, [](const Message& message) { return message.topic != kDoctorTopic; });
-        return lost || !commands.empty() || !world_.control->membership_status();
+        for (const Death& death : world_.control->deaths())
+          if (death.rank == 0) lost = true;
+        messages = world_.control->receive();
+        std::erase_if(messages, [](const Message& message) { return message.topic != kDoctorTopic; });
+        return lost || !messages.empty() || !world_.control->membership_status();
       };
       wait(has_command, 2 * step_timeout());
+      std::vector<DoctorCommand> commands;
+      for (const Message& message : messages) {
+        const auto command = parse_message<DoctorCommand>(message.bytes);
+        if (!command || !is_valid(*command))
+          return fail(Errc::corrupt, "rank 0 sent a malformed command; run the same build on all hosts");
+        commands.push_back(*command);
+      }
       // The launcher may be stopping this rank because another one has already exited with the verdict.
-      for (const Message& message : commands)
-        if (const Json command = Json::parse(message.bytes); command["do"] == "leave")
-          return leave_with(command["code"].get<int>());
+      for (const DoctorCommand& command : commands)
+        if (command.action() == DoctorCommand::LEAVE) return leave_with(command.exit_code());
       if (stop_) return fail(Errc::interrupted, "asked to stop");
       if (commands.empty())
         return fail(Errc::peer_gone, fmt::format("lost contact with rank 0 on {}", roster_.peers[0].host));
-      for (const Message& message : commands) send(0, execute(Json::parse(message.bytes)));
+      for (const DoctorCommand& command : commands) send(0, execute(command));
     }
   }
 
-  // On rank 0. Runs one command per rank and returns the replies. That of a lost rank is an empty object.
-  std::vector<Json> run_step(const std::vector<Json>& commands) {
-    std::vector<Json> replies(commands.size(), Json::object());
+  // On rank 0. Runs one command per rank and returns the replies. That of a lost rank is empty.
+  std::vector<DoctorReply> run_step(const std::vector<DoctorCommand>& commands) {
+    std::vector<DoctorReply> replies(commands.size());
     if (stop_) return replies;
     std::set<PeerId> pending;
     for (PeerId rank = 1; rank < commands.size(); ++rank)
       if (!lost_.contains(rank) && pending.insert(rank).second) send(rank, commands[rank]);
     replies[0] = execute(commands[0]);
     const auto complete = [&] {
-      for (const Message& message : world_.control->receive())
-        if (message.topic == kDoctorTopic && pending.erase(message.from) > 0)
-          replies[message.from] = Json::parse(message.bytes);
+      for (const Message& message : world_.control->receive()) {
+        if (message.topic != kDoctorTopic || pending.erase(message.from) == 0) continue;
+        if (const auto reply = parse_message<DoctorReply>(message.bytes))
+          replies[message.from] = *reply;
+        else
+          lost_.emplace(message.from, "sent a malformed reply");
+      }
       for (const Death& death : world_.control->deaths()) {
         lost_.emplace(death.rank, "exited");
         pending.erase(death.rank);
@@ -223,7 +267,10 @@ class FabricAgent {
 
   // On rank 0. Makes all ranks exit with `code`, and returns it.
   int finish(int code) {
-    for (PeerId rank = 1; rank < roster_.peers.size(); ++rank) send(rank, {{"do", "leave"}, {"code", code}});
+    DoctorCommand leave;
+    leave.set_action(DoctorCommand::LEAVE);
+    leave.set_exit_code(code);
+    for (PeerId rank = 1; rank < roster_.peers.size(); ++rank) send(rank, leave);
     return leave_with(code);
   }
 
@@ -253,89 +300,112 @@ class FabricAgent {
   }
 
   // A message that cannot be sent shows up as a missing reply.
-  void send(PeerId to, const Json& message) {
-    (void)world_.control->send(to, kDoctorTopic, dump_json(message)).has_value();
+  void send(PeerId to, const google::protobuf::MessageLite& message) {
+    (void)world_.control->send(to, kDoctorTopic, message.SerializeAsString()).has_value();
   }
 
-  Json execute(const Json& command) {
+  bool is_valid(const DoctorCommand& command) const {
+    if (command.action() == DoctorCommand::ALL_REDUCE)
+      return options_.device && command.group_rank() < command.group_size();
+    const std::size_t ranks = roster_.peers.size();
+    return DoctorCommand::Action_IsValid(command.action()) && command.to() < ranks && command.from() < ranks;
+  }
+
+  DoctorReply execute(const DoctorCommand& command) {
     // Longer than rank 0 waits, so that it reports this rank before a launcher stops the job.
     exit_if_stuck_for(2 * step_timeout());
-    const std::string action = command["do"];
-    if (action == "describe") return describe_rank();
-    if (action == "summarize") return summarize();
-    Result<double> value = 0;
-    if (action == "latency" || action == "bandwidth") value = test_link(command);
-    if (action == "explain") return explain_link(command["to"]);
-    if (action == "all-reduce")
-      value = catch_out_of_memory([&] {
-        return time_all_reduce({.name = command["name"],
-                                .rank = command["rank"],
-                                .size = command["size"],
-                                .timeout = options_.exchange.timeouts.heartbeat},
-                               *options_.device, static_cast<DeviceStream&>(*world_.stream));
-      });
-    return value ? Json{{"value", *value}} : Json{{"error", value.error().message}};
+    switch (command.action()) {
+      case DoctorCommand::DESCRIBE: return describe_rank();
+      case DoctorCommand::LATENCY:
+      case DoctorCommand::BANDWIDTH: return reply_with(test_link(command));
+      case DoctorCommand::EXPLAIN: return explain_link(command.to());
+      case DoctorCommand::ALL_REDUCE: return reply_with(test_all_reduce(command));
+      case DoctorCommand::SUMMARIZE: return summarize();
+      default: return {};
+    }
   }
 
-  Json describe_rank() {
-    Json reply = is_first_on_host() ? describe_host() : Json::object();
+  DoctorReply describe_rank() {
+    DoctorReply reply;
+    if (is_first_on_host()) reply = describe_host();
     if (const auto reached = check_connectivity(world_, roster_, options_.log); !reached)
-      reply["problems"].push_back(reached.error().message);
+      reply.add_problems(reached.error().message);
     if (!options_.device) return reply;
-    if (const auto gpu = cuda::PrimaryContext::open(*options_.device)) reply["gpu"] = gpu->pci_bus_id();
-    reply["visible_gpus"] = cuda_devices().value_or(std::vector<CudaDevice>()).size();
-    if (const auto library = nccl::load(); !library) reply["no_nccl"] = library.error().message;
+    if (const auto gpu = cuda::PrimaryContext::open(*options_.device)) reply.set_gpu(gpu->pci_bus_id());
+    reply.set_visible_gpus(cuda_devices().value_or(std::vector<CudaDevice>()).size());
+    if (const auto library = nccl::load(); !library) reply.set_nccl_error(library.error().message);
     return reply;
   }
 
-  Result<double> test_link(const Json& command) {
-    const auto rank = [&](const char* key) {
-      return command.contains(key) ? std::optional(command[key].get<PeerId>()) : std::nullopt;
-    };
-    const std::optional<PeerId> to = rank("to");
-    GOSSAMER_TRY(tester_.connect(to, rank("from")));
+  Result<double> test_link(const DoctorCommand& command) {
+    std::optional<PeerId> to;
+    std::optional<PeerId> from;
+    if (command.has_to()) to = command.to();
+    if (command.has_from()) from = command.from();
+    GOSSAMER_TRY(tester_.connect(to, from));
     if (!to) return 0;
-    if (command["do"] == "latency") return tester_.latency(*to);
+    if (command.action() == DoctorCommand::LATENCY) return tester_.latency(*to);
     const Time start = world_.clock->now();
     const double waited = cpu_wait_seconds();
     const Result<double> bandwidth =
-        tester_.bandwidth(*to, command["latency"], command["length"], command["estimate"]);
+        tester_.bandwidth(*to, command.latency(), command.burst_length(), command.estimate());
     cpu_wait_s_ += cpu_wait_seconds() - waited;
     sending_s_ += seconds(world_.clock->now() - start);
     return bandwidth;
   }
 
-  Json explain_link(PeerId to) const {
+  Result<double> test_all_reduce(const DoctorCommand& command) {
+    const NodePosition position{.name = command.group_name(),
+                                .rank = command.group_rank(),
+                                .size = command.group_size(),
+                                .timeout = options_.exchange.timeouts.heartbeat};
+    return catch_out_of_memory([&] {
+      return time_all_reduce(position, *options_.device, static_cast<DeviceStream&>(*world_.stream));
+    });
+  }
+
+  DoctorReply explain_link(PeerId to) const {
     const Roster::Entry& peer = roster_.peers.at(to);
     const Result<> path =
         check_path(control::format_host_port(peer.address, peer.control_port), load_key().value_or(Key()));
-    return is_path_fault(path) ? Json{{"cause", path.error().message}} : Json::object();
+    DoctorReply reply;
+    if (is_path_fault(path)) reply.set_error(path.error().message);
+    return reply;
   }
 
-  Json summarize() const {
+  DoctorReply summarize() const {
     const Fabric& fabric = *world_.fabric;
     const std::string description = fabric.description();
-    Json reply = {{"fabric", description}, {"log", read_file(log_file_).value_or("")}};
-    reply["short_of_cpu"] = cpu_wait_s_ > 0.1 * sending_s_;
+    DoctorReply reply;
+    reply.set_fabric(description);
+    reply.set_log(read_file(log_file_).value_or(""));
+    reply.set_short_of_cpu(cpu_wait_s_ > 0.1 * sending_s_);
     const auto is_remote = [&](const Roster::Entry& peer) {
       return peer.host != roster_.peers[roster_.self].host;
     };
     const bool expects_rdma = !rdma_devices().empty() && options_.exchange.transport.backend != "tcp" &&
                               std::ranges::any_of(roster_.peers, is_remote);
     std::vector<std::string> routes;
+    std::set<std::string> adapters;
+    std::string problem;
     for (const FabricRoute& route : fabric.routes()) {
       routes.push_back(describe(route));
-      for (const std::string& adapter : route.adapters) reply["adapters"][adapter] = adapter_rate(adapter);
+      adapters.insert(route.adapters.begin(), route.adapters.end());
       if (expects_rdma && options_.device && !route.direct &&
           options_.exchange.transport.gpu_memory == "auto")
-        reply["problems"] = {
-            fmt::format("no GPUDirect RDMA: {}; to accept that, set transport.gpu_memory to staged",
-                        route.staging_cause)};
+        problem = fmt::format("no GPUDirect RDMA: {}; to accept that, set transport.gpu_memory to staged",
+                              route.staging_cause);
     }
     if (const std::string cause = fabric.tcp_fallback_cause(); expects_rdma && !cause.empty())
-      reply["problems"] = {"uses TCP although it has RDMA devices: " + cause};
-    reply["route"] = routes.empty() ? description.substr(0, description.find("; "))
-                                    : fmt::format("{}", fmt::join(routes, "; "));
+      problem = "uses TCP although it has RDMA devices: " + cause;
+    if (!problem.empty()) reply.add_problems(problem);
+    for (const std::string& name : adapters) {
+      DoctorReply::Adapter& adapter = *reply.add_adapters();
+      adapter.set_name(name);
+      adapter.set_rate(adapter_rate(name));
+    }
+    if (routes.empty()) routes.push_back(description.substr(0, description.find("; ")));
+    reply.set_route(fmt::format("{}", fmt::join(routes, "; ")));
     return reply;
   }
 
@@ -359,19 +429,20 @@ class FabricCheck {
   }
 
   FabricResult run(const std::vector<std::pair<PeerId, PeerId>>& required) {
-    details_.assign(report_.ranks.size(), Json::object());
-    ask_all("describe");
+    details_.resize(report_.ranks.size());
+    ask_all(DoctorCommand::DESCRIBE);
     note_blocked_ports();
     report_.links = plan_links(report_.ranks, required);
     test_links();
     explain_broken_links();
     test_all_reduces();
-    ask_all("summarize");
+    ask_all(DoctorCommand::SUMMARIZE);
     for (PeerId i = 0; i < details_.size(); ++i) {
       RankReport& rank = report_.ranks[i];
-      rank.gpu = details_[i].value("gpu", "");
-      rank.route = details_[i].value("route", "-");
-      rank.ports = details_[i].value("ports", rank.ports);
+      const DoctorReply& details = details_[i];
+      rank.gpu = details.gpu();
+      rank.route = details.route().empty() ? "-" : details.route();
+      rank.ports.assign(details.ports().begin(), details.ports().end());
     }
     share_port_rates();
     for (const auto& [rank, how] : agent_.lost())
@@ -384,7 +455,7 @@ class FabricCheck {
           "or omit --fabric to check only this host");
     std::set<std::string> busy;
     for (PeerId i = 0; i < report_.ranks.size(); ++i)
-      if (details_[i].value("short_of_cpu", false)) busy.insert(report_.ranks[i].host);
+      if (details_[i].short_of_cpu()) busy.insert(report_.ranks[i].host);
     if (!busy.empty())
       report_.notes.push_back(
           fmt::format("{}: the ranks had to wait for a CPU core, which makes links appear slow; repeat the "
@@ -394,16 +465,18 @@ class FabricCheck {
     return to_result(report_, details_);
   }
 
-  static FabricResult to_result(const FabricReport& report, const std::vector<Json>& details) {
+  static FabricResult to_result(const FabricReport& report, const std::vector<DoctorReply>& details) {
     Json all = report;
     all["version"] = gossamer_version();
-    all["details"] = details;
+    for (const DoctorReply& rank : details) all["details"].push_back(details_as_json(rank));
     return {report, dump_json(all)};
   }
 
  private:
-  std::vector<Json> to_all(const char* action) const {
-    return std::vector<Json>(report_.ranks.size(), Json{{"do", action}});
+  std::vector<DoctorCommand> to_all(DoctorCommand::Action action) const {
+    DoctorCommand command;
+    command.set_action(action);
+    return std::vector<DoctorCommand>(report_.ranks.size(), command);
   }
 
   // The ranks of a host often find the same problem.
@@ -423,38 +496,40 @@ class FabricCheck {
 
   // Each rank examines one of its broken links, which bounds the time.
   void explain_broken_links() {
-    std::vector<Json> commands = to_all("nothing");
-    for (const LinkReport& link : report_.links)
-      if (!link.error.empty()) commands[link.from] = {{"do", "explain"}, {"to", link.to}};
-    const std::vector<Json> replies = agent_.run_step(commands);
+    std::vector<DoctorCommand> commands = to_all(DoctorCommand::NOTHING);
+    for (const LinkReport& link : report_.links) {
+      if (link.error.empty()) continue;
+      commands[link.from].set_action(DoctorCommand::EXPLAIN);
+      commands[link.from].set_to(link.to);
+    }
+    const std::vector<DoctorReply> replies = agent_.run_step(commands);
     for (PeerId rank = 0; rank < replies.size(); ++rank)
-      if (const std::string cause = replies[rank].value("cause", ""); !cause.empty())
+      if (const std::string cause = replies[rank].error(); !cause.empty())
         report_.notes.push_back(fmt::format("from {}, {}", report_.ranks[rank].host, cause));
   }
 
-  void ask_all(const char* action) {
-    const std::vector<Json> replies = agent_.run_step(to_all(action));
+  void ask_all(DoctorCommand::Action action) {
+    const std::vector<DoctorReply> replies = agent_.run_step(to_all(action));
     for (PeerId rank = 0; rank < replies.size(); ++rank) {
-      details_[rank].update(replies[rank]);
-      for (const std::string problem : replies[rank].value("problems", Json::array()))
+      details_[rank].MergeFrom(replies[rank]);
+      for (const std::string& problem : replies[rank].problems())
         add_problem(report_.ranks[rank].host + ": " + problem);
     }
   }
 
   void share_port_rates() {
-    using Rates = std::map<std::string, double>;
     std::map<std::pair<std::string, std::string>, double> users;  // by host and adapter
     for (PeerId i = 0; i < details_.size(); ++i)
-      for (const auto& [adapter, rate] : details_[i].value("adapters", Rates()))
-        ++users[{report_.ranks[i].host, adapter}];
+      for (const DoctorReply::Adapter& adapter : details_[i].adapters())
+        ++users[{report_.ranks[i].host, adapter.name()}];
     for (PeerId i = 0; i < details_.size(); ++i)
-      for (const auto& [adapter, rate] : details_[i].value("adapters", Rates()))
-        report_.ranks[i].port_rate += rate / users[{report_.ranks[i].host, adapter}];
+      for (const DoctorReply::Adapter& adapter : details_[i].adapters())
+        report_.ranks[i].port_rate += adapter.rate() / users[{report_.ranks[i].host, adapter.name()}];
   }
 
   // Returns the results by link, which are 0 if the test failed. `length` is that of a burst, in seconds.
-  std::map<std::size_t, double> measure(const char* action, std::vector<std::vector<std::size_t>> steps,
-                                        double length = 0) {
+  std::map<std::size_t, double> measure(DoctorCommand::Action action,
+                                        std::vector<std::vector<std::size_t>> steps, double length = 0) {
     std::map<std::size_t, double> results;
     for (std::vector<std::size_t>& step : steps) {
       // A transfer needs both directions, so a second timeout would add nothing.
@@ -464,18 +539,21 @@ class FabricCheck {
           link.error = known->second;
         return !link.error.empty() || is_lost(link);
       });
-      std::vector<Json> commands = to_all(action);
+      std::vector<DoctorCommand> commands = to_all(action);
       for (const std::size_t index : step) {
         const LinkReport& link = report_.links[index];
-        commands[link.from].update(
-            {{"to", link.to}, {"latency", link.latency}, {"length", length}, {"estimate", link.bandwidth}});
-        commands[link.to]["from"] = link.from;
+        DoctorCommand& sender = commands[link.from];
+        sender.set_to(link.to);
+        sender.set_latency(link.latency);
+        sender.set_burst_length(length);
+        sender.set_estimate(link.bandwidth);
+        commands[link.to].set_from(link.from);
       }
-      const std::vector<Json> replies = agent_.run_step(commands);
+      const std::vector<DoctorReply> replies = agent_.run_step(commands);
       for (const std::size_t index : step) {
         LinkReport& link = report_.links[index];
-        results[index] = replies[link.from].value("value", 0.0);
-        link.error = replies[link.from].value("error", "");
+        results[index] = replies[link.from].value();
+        link.error = replies[link.from].error();
         if (!link.error.empty()) broken_.emplace(std::minmax(link.from, link.to), link.error);
       }
     }
@@ -491,8 +569,9 @@ class FabricCheck {
     std::vector<std::size_t> all(links.size());
     std::iota(all.begin(), all.end(), std::size_t{0});
     const auto steps = schedule_links(links, all);
-    for (const auto& [index, latency] : measure("latency", steps)) links[index].latency = latency;
-    for (const auto& [index, rate] : measure("bandwidth", steps, kBurstSeconds))
+    for (const auto& [index, latency] : measure(DoctorCommand::LATENCY, steps))
+      links[index].latency = latency;
+    for (const auto& [index, rate] : measure(DoctorCommand::BANDWIDTH, steps, kBurstSeconds))
       links[index].bandwidth = rate;
     report_.expected_bandwidth = typical_bandwidth(links);
     for (const double length : {0.25, 0.5, 1.0}) retest_slow_links(length);
@@ -517,9 +596,10 @@ class FabricCheck {
     if (report_.min_bandwidth == 0) {
       const auto typical = static_cast<std::size_t>(
           std::ranges::find(links, report_.expected_bandwidth, &LinkReport::bandwidth) - links.begin());
-      gain = std::max(gain, measure("bandwidth", {{typical}}, length)[typical] / report_.expected_bandwidth);
+      gain = std::max(
+          gain, measure(DoctorCommand::BANDWIDTH, {{typical}}, length)[typical] / report_.expected_bandwidth);
     }
-    for (const auto& [index, rate] : measure("bandwidth", steps, length))
+    for (const auto& [index, rate] : measure(DoctorCommand::BANDWIDTH, steps, length))
       links[index].bandwidth = std::max(links[index].bandwidth, rate / gain);
   }
 
@@ -527,9 +607,9 @@ class FabricCheck {
   std::string all_reduce_obstacle(const std::vector<PeerId>& ranks) const {
     std::set<std::string> gpus;
     for (const PeerId rank : ranks) {
-      if (details_[rank].contains("no_nccl")) return details_[rank]["no_nccl"];
-      if (!details_[rank].contains("gpu") || agent_.lost().contains(rank) ||
-          !gpus.insert(details_[rank]["gpu"].get<std::string>()).second)
+      const DoctorReply& details = details_[rank];
+      if (!details.nccl_error().empty()) return details.nccl_error();
+      if (details.gpu().empty() || agent_.lost().contains(rank) || !gpus.insert(details.gpu()).second)
         return "it needs one working rank per GPU";
     }
     return "";
@@ -540,9 +620,9 @@ class FabricCheck {
     for (PeerId rank = 0; rank < report_.ranks.size(); ++rank)
       hosts[report_.ranks[rank].host].push_back(rank);
     std::map<std::string, std::vector<std::string>> notes;  // the hosts to which each one applies
-    std::vector<Json> commands = to_all("nothing");
+    std::vector<DoctorCommand> commands = to_all(DoctorCommand::NOTHING);
     for (const auto& [host, ranks] : hosts) {
-      const std::size_t gpus = details_[ranks[0]].value("visible_gpus", std::size_t{0});
+      const std::size_t gpus = details_[ranks[0]].visible_gpus();
       if (gpus > ranks.size()) notes["some GPUs were not tested; start one rank per GPU"].push_back(host);
       if (gpus == 0 || ranks.size() == 1) continue;
       if (const std::string obstacle = all_reduce_obstacle(ranks); !obstacle.empty()) {
@@ -551,16 +631,21 @@ class FabricCheck {
       }
       const std::string name =
           fmt::format("gossamer doctor {} {}", ranks[0], agent_.roster().peers[ranks[0]].pid);
-      for (std::size_t i = 0; i < ranks.size(); ++i)
-        commands[ranks[i]] = {{"do", "all-reduce"}, {"name", name}, {"rank", i}, {"size", ranks.size()}};
+      for (std::size_t i = 0; i < ranks.size(); ++i) {
+        DoctorCommand& command = commands[ranks[i]];
+        command.set_action(DoctorCommand::ALL_REDUCE);
+        command.set_group_name(name);
+        command.set_group_rank(static_cast<std::uint32_t>(i));
+        command.set_group_size(static_cast<std::uint32_t>(ranks.size()));
+      }
     }
     for (const auto& [note, affected] : notes)
       report_.notes.push_back(fmt::format("{}: {}", fmt::join(affected, ", "), note));
-    const std::vector<Json> replies = agent_.run_step(commands);
+    const std::vector<DoctorReply> replies = agent_.run_step(commands);
     for (const auto& [host, ranks] : hosts) {
-      report_.ranks[ranks[0]].all_reduce = replies[ranks[0]].value("value", 0.0);
+      report_.ranks[ranks[0]].all_reduce = replies[ranks[0]].value();
       for (const PeerId rank : ranks)
-        if (const std::string error = replies[rank].value("error", ""); !error.empty())
+        if (const std::string error = replies[rank].error(); !error.empty())
           add_problem(fmt::format(
               "broken node: the NCCL all-reduce on {} failed: {}; repeat with NCCL_DEBUG=INFO", host, error));
     }
@@ -568,7 +653,7 @@ class FabricCheck {
 
   FabricAgent& agent_;
   FabricReport report_;
-  std::vector<Json> details_;  // by rank
+  std::vector<DoctorReply> details_;  // by rank
   std::set<std::string> known_problems_;
   std::map<std::pair<PeerId, PeerId>, std::string> broken_;  // errors by lower and higher rank
 };
@@ -603,10 +688,10 @@ Result<int> check_fabric(const LaunchInfo& launch, const ExchangeOptions& exchan
   const auto agent = join();
   if (!agent && launch.rank != 0) return Failure(agent.error());
   if (!agent) {
-    Json host = describe_host();
-    host["log"] = read_file(log_file.path()).value_or("");
+    DoctorReply host = describe_host();
+    host.set_log(read_file(log_file.path()).value_or(""));
     FabricReport report{.problems = {"the ranks cannot join: " + agent.error().message}};
-    for (const std::string problem : host["problems"])
+    for (const std::string& problem : host.problems())
       report.problems.push_back(control::machine_name() + ": " + problem);
     return publish(FabricCheck::to_result(report, {host}));
   }

@@ -69,10 +69,10 @@ Result<int> launch_local_peers(const LaunchRequest& request) {
   options.ranks = request.ranks;
   options.host = request.host;
   options.user_program = request.user_program;
-  options.elastic = request.elastic;
-  options.restarts = request.restarts;
-  options.restart_after = from_seconds(request.restart_after_s);
-  options.stop_timeout = from_seconds(request.stop_timeout_s);
+  options.elastic = request.policy.elastic;
+  options.restarts = request.policy.restarts;
+  options.restart_after = request.policy.restart_after;
+  options.stop_timeout = request.policy.stop_timeout;
   options.parent_fd = STDIN_FILENO;
   GOSSAMER_TRY_ASSIGN(const LaunchReport report, launch_on({}, options, environment, request.run_config));
   if (!report.message.empty()) fmt::print(stderr, "{}{}\n", kReportMark, report.message);

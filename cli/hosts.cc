@@ -446,19 +446,17 @@ Result<LaunchReport> launch_on(const std::vector<Host>& hosts, LaunchOptions opt
   auto key = load_or_create_key();
   if (!key && hosts.size() > 1) return Failure(key.error());
   std::error_code error;
-  LaunchRequest request{.kind = LaunchRequest::Kind::launch,
-                        .directory = std::filesystem::current_path(error),
-                        .key = key ? key->secret : "",
-                        .run_config = std::move(run_config),
-                        .executable = options.executable,
-                        .name = options.name,
-                        .variables = options.environment,
-                        .user_program = options.user_program,
-                        .elastic = options.elastic,
-                        .restarts = options.restarts,
-                        .restart_after_s = seconds(options.restart_after),
-                        .stop_timeout_s = seconds(options.stop_timeout),
-                        .torchrun = options.torchrun};
+  LaunchRequest request{
+      .kind = LaunchRequest::Kind::launch,
+      .directory = std::filesystem::current_path(error),
+      .key = key ? key->secret : "",
+      .run_config = std::move(run_config),
+      .executable = options.executable,
+      .name = options.name,
+      .variables = options.environment,
+      .user_program = options.user_program,
+      .policy = {options.elastic, options.restarts, options.restart_after, options.stop_timeout},
+      .torchrun = options.torchrun};
   request.torchrun.num_nodes = hosts.size();
   for (const auto& [name, value] : environment)
     if (!is_host_specific(name)) request.environment.emplace(name, value);

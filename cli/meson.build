@@ -16,6 +16,7 @@ if cuda_found
   built_with += '"CUDA"'
 endif
 cli_args += '-DGOSSAMER_BUILT_WITH=' + ','.join(built_with)
+doctor_proto = custom_target(input: 'doctor.proto', kwargs: compile_proto)
 commands_lib = static_library('gossamer_commands',
   'algorithms_command.cc',
   'command_line.cc',
@@ -37,6 +38,7 @@ commands_lib = static_library('gossamer_commands',
   'topology_command.cc',
   'topology_design.cc',
   'watch_command.cc',
+  doctor_proto,
   include_directories: root_inc, cpp_args: cli_args,
   dependencies: [runtime_dep, simulator_dep, doctor_deps, cli11_dep.as_system(), json_dep.as_system(),
     fmt_dep, threads_dep],

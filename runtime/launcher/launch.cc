@@ -14,12 +14,13 @@
 #include <cstring>
 #include <functional>
 #include <set>
-#include <sstream>
 #include <string_view>
 #include <utility>
 
 #include "base/file.h"
 #include "base/file_descriptor.h"
+#include "base/message.h"
+#include "runtime/launcher/encoding.h"
 #include "runtime/launcher/exit_code.h"
 #include "runtime/launcher/peer_environment.h"
 #include "runtime/launcher/processes.h"
@@ -157,6 +158,7 @@ class Launcher {
   Result<> send_request(std::size_t index, Child& child) const;
   Result<> open_policy_pipe();
   void read_reports();
+  void read_remote_status(std::string_view line);
   void poll_once(Duration timeout);
   void handle_signal(int signal);
   void send_heartbeats();
@@ -246,18 +248,35 @@ Result<> Launcher::open_policy_pipe() {
 void Launcher::read_reports() {
   const RestartPolicy before = policy_;
   const bool was_exporting = exporting_;
-  for (PeerReport report; ::read(policies_.number(), &report, sizeof report) == sizeof report;) {
-    if (report.child < children_.size()) children_[report.child].state = report.state;
-    if (report.state == PeerState::exporting) exporting_ = true;
-    if (report.state != PeerState::starting) continue;
-    policy_ = report.policy;
+  while (const std::optional<PeerReport> report = read_peer_report(policies_.number())) {
+    if (report->child < children_.size()) children_[report->child].state = report->state;
+    if (report->state == PeerState::exporting) exporting_ = true;
+    if (report->state != PeerState::starting) continue;
+    policy_ = report->policy;
     exporting_ = false;
   }
-  if (has_parent_ &&
-      (policy_.elastic != before.elastic || exporting_ != was_exporting ||
-       policy_.stop_timeout != before.stop_timeout || policy_.heartbeat_timeout != before.heartbeat_timeout))
-    print(fmt::format("{0}{0}{1:d}{2:d} {3} {4}\n", kReportMark, exporting_, policy_.elastic,
-                      seconds(policy_.stop_timeout), seconds(policy_.heartbeat_timeout)));
+
+  const bool has_changed = policy_.elastic != before.elastic || exporting_ != was_exporting ||
+                           policy_.stop_timeout != before.stop_timeout ||
+                           policy_.heartbeat_timeout != before.heartbeat_timeout;
+  if (!has_parent_ || !has_changed) return;
+  wire::RemoteLauncherStatus status;
+  status.set_exporting(exporting_);
+  *status.mutable_policy() = encode_policy(policy_);
+  print(fmt::format("{0}{0}{1}\n", kReportMark, to_hex_line(status.SerializeAsString())));
+}
+
+// The remote launcher restarts its own peers, so the main launcher does not adopt those settings.
+void Launcher::read_remote_status(std::string_view line) {
+  const std::optional<std::string> bytes = from_hex_line(line);
+  if (!bytes) return;
+  const auto status = parse_message<wire::RemoteLauncherStatus>(*bytes);
+  if (!status || !status->has_policy()) return;
+  const RestartPolicy remote = decode_policy(status->policy());
+  exporting_ = status->exporting();
+  policy_.elastic = remote.elastic;
+  policy_.heartbeat_timeout = remote.heartbeat_timeout;
+  policy_.stop_timeout = std::max(policy_.stop_timeout, remote.stop_timeout + kRemoteStopMargin);
 }
 
 // Creates the stdin pipe of a remote launcher and writes the request to it.
@@ -468,17 +487,10 @@ void Launcher::read_lines(std::size_t index, Child& child) {
 }
 
 void Launcher::forward_line(std::size_t index, std::string_view line) {
-  if (is_report(line)) children_[index].last_ack = clock_.now();
-  if (is_report(line) && line.size() == 1) return;
-  if (is_report(line) && line[1] == kReportMark) {
-    std::string flags;
-    double stop_seconds = 0, heartbeat_seconds = 0;
-    std::istringstream(std::string(line.substr(2))) >> flags >> stop_seconds >> heartbeat_seconds;
-    policy_.heartbeat_timeout = from_seconds(heartbeat_seconds);
-    exporting_ = flags.starts_with('1');
-    policy_.elastic = flags.ends_with('1');
-    policy_.stop_timeout = std::max(policy_.stop_timeout, from_seconds(stop_seconds) + kRemoteStopMargin);
-    return;
+  if (is_report(line)) {
+    children_[index].last_ack = clock_.now();
+    if (line.size() == 1) return;  // only an acknowledgement
+    if (line[1] == kReportMark) return read_remote_status(line.substr(2));
   }
   // Remote launchers have already added the peer prefix.
   const std::string name = fmt::format("[{}]", name_of(index)),

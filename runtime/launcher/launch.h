@@ -45,9 +45,8 @@ struct HostLink {
 
 // A remote launcher exits with the code of the first failed peer, or with kSignalCode plus the signal that
 // killed it. Its last line is kReportMark followed by the failure message. It acknowledges each signal or
-// heartbeat with a line that contains only kReportMark. Two marks, followed by two binary digits and two
-// numbers of seconds, report PeerState::exporting, and `elastic`, `stop_timeout` and `heartbeat_timeout` of
-// its RestartPolicy.
+// heartbeat with a line that contains only kReportMark. A line that starts with two marks carries a
+// RemoteLauncherStatus (launcher.proto).
 inline constexpr int kSignalCode = 128;
 inline constexpr char kReportMark = '\x1e';
 // How much longer than its own stop timeout a remote launcher has to kill its peers and report.

@@ -7,19 +7,14 @@
 
 #include <cerrno>
 #include <filesystem>
-#include <nlohmann/json.hpp>
+#include <limits>
 
 #include "base/file.h"
+#include "base/message.h"
 #include "base/version.h"
+#include "runtime/launcher/encoding.h"
 
 namespace gossamer {
-
-NLOHMANN_DEFINE_TYPE_NON_INTRUSIVE(TorchrunJob, world_size, node_rank, num_nodes, master_addr, master_port)
-NLOHMANN_DEFINE_TYPE_NON_INTRUSIVE(ProbeReply, address, rendezvous_port, master_port, machine_id, file_hashes)
-NLOHMANN_DEFINE_TYPE_NON_INTRUSIVE(LaunchRequest, kind, directory, environment, key, by_ssh, network, files,
-                                   run_config, executable, name, arguments, variables, own_variables, ranks,
-                                   host, user_program, elastic, restarts, restart_after_s, stop_timeout_s,
-                                   torchrun)
 
 namespace {
 
@@ -37,6 +32,95 @@ Result<> read_exactly(int descriptor, char* to, std::size_t size) {
     size -= static_cast<std::size_t>(got);
   }
   return {};
+}
+
+using VariableList = google::protobuf::RepeatedPtrField<std::string>;
+
+void encode_variables(const Environment& environment, VariableList* list) {
+  for (const auto& [name, value] : environment) list->Add(name + "=" + value);
+}
+
+Environment decode_variables(const VariableList& list) {
+  Environment environment;
+  for (const std::string& variable : list) {
+    const std::size_t equals = variable.find('=');
+    if (equals != std::string::npos) environment[variable.substr(0, equals)] = variable.substr(equals + 1);
+  }
+  return environment;
+}
+
+bool is_valid_port(std::uint32_t number) {
+  return number > 0 && number <= std::numeric_limits<std::uint16_t>::max();
+}
+
+static_assert(static_cast<int>(LaunchRequest::Kind::probe) == wire::HostRequest::PROBE);
+static_assert(static_cast<int>(LaunchRequest::Kind::count_gpus) == wire::HostRequest::COUNT_GPUS);
+static_assert(static_cast<int>(LaunchRequest::Kind::launch) == wire::HostRequest::LAUNCH);
+
+wire::HostRequest encode_request(const LaunchRequest& request) {
+  wire::HostRequest message;
+  message.set_kind(static_cast<wire::HostRequest::Kind>(request.kind));
+  message.set_directory(request.directory);
+  encode_variables(request.environment, message.mutable_environment());
+
+  message.set_by_ssh(request.by_ssh);
+  message.set_network(request.network);
+  for (const std::string& file : request.files) message.add_files(file);
+
+  message.set_key(request.key);
+  message.set_run_config(request.run_config);
+  message.set_executable(request.executable);
+  message.set_name(request.name);
+  for (const std::string& variable : request.variables) message.add_variables(variable);
+  for (std::size_t i = 0; i < request.arguments.size(); ++i) {
+    wire::HostRequest::Child& child = *message.add_children();
+    child.set_rank(request.ranks.at(i));
+    for (const std::string& argument : request.arguments[i]) child.add_arguments(argument);
+    if (!request.own_variables.empty())
+      encode_variables(request.own_variables.at(i), child.mutable_variables());
+  }
+  message.set_host(request.host);
+  message.set_user_program(request.user_program);
+  *message.mutable_policy() = encode_policy(request.policy);
+
+  message.set_world_size(request.torchrun.world_size);
+  message.set_node_rank(request.torchrun.node_rank);
+  message.set_num_nodes(request.torchrun.num_nodes);
+  message.set_master_addr(request.torchrun.master_addr);
+  message.set_master_port(request.torchrun.master_port);
+  return message;
+}
+
+LaunchRequest decode_request(const wire::HostRequest& message) {
+  LaunchRequest request;
+  request.kind = static_cast<LaunchRequest::Kind>(message.kind());
+  request.directory = message.directory();
+  request.environment = decode_variables(message.environment());
+
+  request.by_ssh = message.by_ssh();
+  request.network = message.network();
+  request.files.assign(message.files().begin(), message.files().end());
+
+  request.key = message.key();
+  request.run_config = message.run_config();
+  request.executable = message.executable();
+  request.name = message.name();
+  request.variables.assign(message.variables().begin(), message.variables().end());
+  for (const wire::HostRequest::Child& child : message.children()) {
+    request.ranks.push_back(child.rank());
+    request.arguments.emplace_back(child.arguments().begin(), child.arguments().end());
+    request.own_variables.push_back(decode_variables(child.variables()));
+  }
+  request.host = message.host();
+  request.user_program = message.user_program();
+  request.policy = decode_policy(message.policy());
+
+  request.torchrun = {.world_size = message.world_size(),
+                      .node_rank = message.node_rank(),
+                      .num_nodes = message.num_nodes(),
+                      .master_addr = message.master_addr(),
+                      .master_port = static_cast<std::uint16_t>(message.master_port())};
+  return request;
 }
 
 }  // namespace
@@ -63,28 +147,39 @@ std::uint64_t hash_of_script(const std::string& path) {
   std::error_code error;
   if (!std::filesystem::is_regular_file(path, error)) return 0;
   const auto text = read_file(path, kScriptBytesMax);
-  return text ? std::hash<std::string>()(*text) | 1 : 0;
+  if (!text) return 0;
+  return std::hash<std::string>()(*text) | 1;  // never 0
 }
 
 std::string format_probe_reply(const ProbeReply& reply) {
-  return nlohmann::json(reply).dump(-1, ' ', false, nlohmann::json::error_handler_t::replace);
+  wire::HostProbeReply message;
+  message.set_address(reply.address);
+  message.set_rendezvous_port(reply.rendezvous_port);
+  message.set_master_port(reply.master_port);
+  message.set_machine_id(reply.machine_id);
+  for (const std::uint64_t hash : reply.file_hashes) message.add_file_hashes(hash);
+  return to_hex_line(message.SerializeAsString());
 }
 
 Result<ProbeReply> parse_probe_reply(const std::string& line) {
-  try {
-    return nlohmann::json::parse(line).get<ProbeReply>();
-  } catch (const nlohmann::json::exception&) {
+  std::optional<wire::HostProbeReply> message;
+  if (const auto bytes = from_hex_line(line)) message = parse_message<wire::HostProbeReply>(*bytes);
+  if (!message || !is_valid_port(message->rendezvous_port()) || !is_valid_port(message->master_port())) {
     return fail(Errc::corrupt,
                 fmt::format("unexpected reply `{}`; check that all hosts run the same build and "
                             "that the remote shell prints nothing on exit",
                             line));
   }
+  return ProbeReply{.address = message->address(),
+                    .rendezvous_port = static_cast<std::uint16_t>(message->rendezvous_port()),
+                    .master_port = static_cast<std::uint16_t>(message->master_port()),
+                    .machine_id = message->machine_id(),
+                    .file_hashes = {message->file_hashes().begin(), message->file_hashes().end()}};
 }
 
 std::string pack(const LaunchRequest& request) {
-  const auto bytes = nlohmann::json::to_msgpack(request);  // unlike JSON, allows invalid UTF-8
-  return fmt::format("{} {}\n{}", gossamer_version(), bytes.size(),
-                     std::string_view(reinterpret_cast<const char*>(bytes.data()), bytes.size()));
+  const std::string bytes = encode_request(request).SerializeAsString();
+  return fmt::format("{} {}\n{}", gossamer_version(), bytes.size(), bytes);
 }
 
 Result<LaunchRequest> read_launch_request(int descriptor) {
@@ -100,9 +195,10 @@ Result<LaunchRequest> read_launch_request(int descriptor) {
     return fail(Errc::corrupt, "the launch request on standard input is too large");
   std::string bytes(size, '\0');
   GOSSAMER_TRY(read_exactly(descriptor, bytes.data(), size));
-  const auto parsed = nlohmann::json::from_msgpack(bytes, true, false);
-  if (parsed.is_discarded()) return fail(Errc::corrupt, "the launch request on standard input is malformed");
-  return parsed.get<LaunchRequest>();
+  const auto message = parse_message<wire::HostRequest>(bytes);
+  if (!message || !wire::HostRequest::Kind_IsValid(message->kind()))
+    return fail(Errc::corrupt, "the launch request on standard input is malformed");
+  return decode_request(*message);
 }
 
 }  // namespace gossamer

@@ -1,4 +1,5 @@
-// The protocol between `gossamer run --hosts` and the `gossamer host` process that it starts on each host.
+// The requests that `gossamer run --hosts` sends to the `gossamer host` process that it starts on each host.
+// launcher.proto has their encoding, and describes each field.
 #pragma once
 
 #include <cstdint>
@@ -11,6 +12,7 @@
 #include "base/file_descriptor.h"
 #include "base/result.h"
 #include "runtime/launcher/launch.h"
+#include "runtime/launcher/restart_policy.h"
 
 namespace gossamer {
 
@@ -32,9 +34,8 @@ struct LaunchRequest {
   std::vector<Environment> own_variables;
   std::vector<std::size_t> ranks;
   std::string host;
-  bool user_program = false, elastic = false;
-  std::uint32_t restarts = 0;
-  double restart_after_s = 1, stop_timeout_s = 30;
+  bool user_program = false;
+  RestartPolicy policy;
   TorchrunJob torchrun;
 };
 
@@ -69,7 +70,7 @@ class FileInMemory {
 Result<FileInMemory> attach_run_config(std::string_view text,
                                        std::vector<std::vector<std::string>>* arguments);
 
-// Serializes a request, prefixed with the Gossamer version.
+// Serializes a request, prefixed with the Gossamer version. REQUIRES: it has one rank per argument list.
 std::string pack(const LaunchRequest& request);
 // Reads exactly one request written by pack(). Fails with `version` if the sender has a different version.
 Result<LaunchRequest> read_launch_request(int descriptor);

@@ -1,18 +1,16 @@
-// What a launcher does after one of its peers fails, or after a signal. A training script may choose that in
-// its own arguments, so every peer reports its resolved settings, and later its state, through a pipe.
+// Reports from a peer to the launcher that has started it (launch.h).
+//
+// The launcher needs the membership mode and the timeouts to decide what to do after a failure or a signal. A
+// training script may set those in its own arguments, which the launcher cannot see. Every peer therefore
+// writes its resolved settings to a pipe, and later each change of its state.
 #pragma once
 
-#include <fcntl.h>
-#include <sys/stat.h>
-#include <unistd.h>
-
 #include <cstdint>
-#include <sstream>
+#include <optional>
 #include <string>
 
 #include "base/clock.h"
 #include "base/environment.h"
-#include "base/file_descriptor.h"
 
 namespace gossamer {
 
@@ -35,29 +33,26 @@ enum class PeerState : std::uint8_t {
   stranded,    // no member is left, and it cannot form the run again, but a restarted job will need it
 };
 
+inline constexpr PeerState kLastPeerState = PeerState::stranded;
+
 struct PeerReport {
   PeerState state = PeerState::starting;
   RestartPolicy policy = {};
-  std::uint32_t child = 0;
+  std::uint32_t child = 0;  // the peer's index among the launcher's children
 };
+
+// Returns the bytes that a peer writes to the pipe.
+std::string pack(const PeerReport& report);
+
+// Reads one report from a non-blocking pipe. Returns nullopt if there is none, or if it is malformed.
+std::optional<PeerReport> read_peer_report(int descriptor);
 
 // Holds "PATH INODE" of the pipe, and the index of the child. A path also works behind wrappers that close
 // inherited descriptors.
 inline constexpr char kLauncherPipeVariable[] = "GOSSAMER_LAUNCHER";
 
-// Does nothing unless `gossamer run` has started this process.
-inline void report_to_launcher(PeerState state, const RestartPolicy& policy = {},
-                               const Environment& environment = process_environment()) {
-  PeerReport report{state, policy};
-  std::string path;
-  ino_t inode = 0;
-  std::istringstream(std::string(value_of(environment, kLauncherPipeVariable))) >> path >> inode >>
-      report.child;
-  // In a container, the path may belong to another process.
-  struct stat status {};
-  if (::stat(path.c_str(), &status) != 0 || !S_ISFIFO(status.st_mode) || status.st_ino != inode) return;
-  const FileDescriptor pipe(::open(path.c_str(), O_WRONLY | O_NONBLOCK | O_CLOEXEC));
-  [[maybe_unused]] const auto written = ::write(pipe.number(), &report, sizeof report);
-}
+// Sends a report without blocking. Does nothing unless `gossamer run` has started this process.
+void report_to_launcher(PeerState state, const RestartPolicy& policy = {},
+                        const Environment& environment = process_environment());
 
 }  // namespace gossamer

@@ -51,26 +51,8 @@ struct LocalGroup {
   void forget_failure() const { failure.reset(); }
 
  private:
-  // Rejoining cannot repair most errors. If it can, it must know whether the state is worth saving.
-  static int severity(Errc code) {
-    if (code == Errc::ok) return 0;
-    if (code == Errc::evicted) return 1;
-    return code == Errc::diverged ? 2 : 3;
-  }
-
-  Result<std::vector<std::string>> vote(Errc code, const std::string& message) const {
-    if (failure) return Failure(*failure);
-    auto messages = collective(static_cast<char>(code) + message);
-    Error worst = messages ? Error{Errc::ok, ""} : messages.error();
-    for (std::size_t index = 0; messages && index < size; ++index) {
-      std::string& text = (*messages)[index];
-      const auto theirs = static_cast<Errc>(text.front());
-      text.erase(0, 1);
-      if (severity(theirs) > severity(worst.code)) worst = {theirs, text};
-    }
-    if (worst.code == Errc::ok) return messages;
-    return Failure(failure.emplace(std::move(worst)));
-  }
+  // An all-gather in which each process contributes a message or, if `code` is not ok, an error.
+  Result<std::vector<std::string>> vote(Errc code, const std::string& message) const;
 };
 
 }  // namespace gossamer

@@ -14,6 +14,8 @@
 #include <thread>
 
 #include "base/file.h"
+#include "base/message.h"
+#include "runtime/node/node.pb.h"
 
 namespace gossamer {
 namespace {
@@ -209,15 +211,24 @@ Result<std::vector<std::string>> NodeMembers::all_gather_chunk(std::string_view 
 
 Result<std::vector<SharedMemory>> NodeMembers::open_all(const SharedMemory& own) {
   const SharedHandle handle = own.handle();
-  GOSSAMER_TRY_ASSIGN(const auto handles,
-                      all_gather({reinterpret_cast<const char*>(&handle), sizeof handle}));
+  wire::NodeMemoryHandle message;
+  message.set_process(handle.process);
+  message.set_descriptor_number(handle.descriptor);
+  message.set_device(handle.device);
+  message.set_inode(handle.inode);
+  message.set_size(handle.size);
+  GOSSAMER_TRY_ASSIGN(const auto handles, all_gather(message.SerializeAsString()));
+
   std::vector<SharedMemory> all(size());
   for (std::size_t rank = 0; rank < size(); ++rank) {
-    SharedHandle other;
-    if (handles[rank].size() != sizeof other)
-      return fail(Errc::version, "the processes of this node run different Gossamer versions");
-    std::memcpy(&other, handles[rank].data(), sizeof other);
-    if (other.size == 0) continue;
+    const auto received = parse_message<wire::NodeMemoryHandle>(handles[rank]);
+    if (!received) return malformed_node_message();
+    if (received->size() == 0) continue;
+    const SharedHandle other{.process = received->process(),
+                             .descriptor = received->descriptor_number(),
+                             .device = received->device(),
+                             .inode = received->inode(),
+                             .size = received->size()};
     GOSSAMER_TRY_ASSIGN(all[rank], SharedMemory::open(other));
   }
   GOSSAMER_TRY(all_gather(""));  // the owner must keep the memory until all have mapped it
@@ -248,6 +259,10 @@ void NodeMembers::wait(int wake_fd, Duration timeout) const {
     if (process) all.push_back({process.number(), POLLIN, 0});
   ::poll(all.data(), all.size(),
          static_cast<int>(std::chrono::ceil<std::chrono::milliseconds>(timeout).count()));
+}
+
+Failure malformed_node_message() {
+  return fail(Errc::version, "the processes of this node run different Gossamer versions");
 }
 
 }  // namespace gossamer

@@ -81,4 +81,7 @@ class NodeMembers {
   unsigned sequence_ = 0;                // number of all_gather_chunk() calls
 };
 
+// The error for a message of node.proto that cannot be parsed.
+Failure malformed_node_message();
+
 }  // namespace gossamer

@@ -11,7 +11,9 @@
 #include <thread>
 
 #include "base/cuda_driver.h"
+#include "base/message.h"
 #include "runtime/node/nccl.h"
+#include "runtime/node/node.pb.h"
 #include "runtime/node/node_group.h"
 
 namespace gossamer {
@@ -84,14 +86,21 @@ class NcclGroup final : public NodeGroup {
 
  private:
   Result<> agree_on_version() {
-    GOSSAMER_TRY_ASSIGN(const auto versions, members_.all_gather(std::to_string(nccl_.version)));
+    wire::NcclVersion own;
+    own.set_version(nccl_.version);
+    GOSSAMER_TRY_ASSIGN(const auto messages, members_.all_gather(own.SerializeAsString()));
+    std::vector<int> versions;
+    for (const std::string& bytes : messages) {
+      const auto message = parse_message<wire::NcclVersion>(bytes);
+      if (!message) return malformed_node_message();
+      versions.push_back(message->version());
+    }
     for (std::size_t rank = 1; rank < versions.size(); ++rank)
       if (versions[rank] != versions[0])
         return fail(Errc::version,
                     fmt::format("process {} of this node has NCCL {}, and process 0 has {}; install "
                                 "the same version for all",
-                                rank, nccl::version_text(std::stoi(versions[rank])),
-                                nccl::version_text(std::stoi(versions[0]))));
+                                rank, nccl::version_text(versions[rank]), nccl::version_text(versions[0])));
     return {};
   }
 

@@ -3,29 +3,40 @@
 #include <fmt/format.h>
 
 #include <algorithm>
-#include <sstream>
+#include <optional>
 #include <utility>
 
+#include "base/message.h"
 #include "base/reserved_port.h"
+#include "runtime/node/node.pb.h"
 
 namespace gossamer {
 namespace {
 
 constexpr std::string_view kSlicePortsTopic = "slices";
 
-// Returns the rendezvous addresses of node 0 by local rank, separated by spaces.
+// Collective over local rank 0 of all nodes. `own_ports` has a wire::SlicePort from each process of this
+// node. Returns the wire::SliceAddresses of node 0.
 Result<std::string> share_slice_addresses(Group& nodes, const std::vector<std::string>& own_ports) {
-  std::string all;
-  if (nodes.rank() == 0) {
-    for (const std::string& port : own_ports) all += sibling_address(nodes.address(0), port) + " ";
-    for (PeerId node = 1; node < nodes.size(); ++node) GOSSAMER_TRY(nodes.send(node, kSlicePortsTopic, all));
-    return all;
+  if (nodes.rank() != 0) {
+    std::optional<std::string> received;
+    GOSSAMER_TRY(nodes.wait([&] {
+      for (auto& [node, addresses] : nodes.receive(kSlicePortsTopic)) received = std::move(addresses);
+      return received.has_value();
+    }));
+    return *received;
   }
-  GOSSAMER_TRY(nodes.wait([&] {
-    for (auto& [node, addresses] : nodes.receive(kSlicePortsTopic)) all = std::move(addresses);
-    return !all.empty();
-  }));
-  return all;
+
+  wire::SliceAddresses message;
+  for (const std::string& bytes : own_ports) {
+    const auto port = parse_message<wire::SlicePort>(bytes);
+    if (!port) return malformed_node_message();
+    message.add_addresses(sibling_address(nodes.address(0), std::to_string(port->port())));
+  }
+  const std::string addresses = message.SerializeAsString();
+  for (PeerId node = 1; node < nodes.size(); ++node)
+    GOSSAMER_TRY(nodes.send(node, kSlicePortsTopic, addresses));
+  return addresses;
 }
 
 }  // namespace
@@ -87,7 +98,9 @@ Result<std::unique_ptr<ExchangeSession>> Node::connect(SessionOptions options, L
   if (options.rank == 0 && rank() > 0) {
     GOSSAMER_TRY_ASSIGN(port, reserve_port());
   }
-  GOSSAMER_TRY_ASSIGN(const auto own_ports, members_->all_gather(std::to_string(port.number)));
+  wire::SlicePort own_port;
+  own_port.set_port(port.number);
+  GOSSAMER_TRY_ASSIGN(const auto own_ports, members_->all_gather(own_port.SerializeAsString()));
   if (rank() == 0) {
     GOSSAMER_TRY_ASSIGN(auto session, ExchangeSession::join(std::move(options), std::move(slice)));
     GOSSAMER_TRY_ASSIGN(const std::string addresses, share_slice_addresses(session->group(), own_ports));
@@ -95,8 +108,10 @@ Result<std::unique_ptr<ExchangeSession>> Node::connect(SessionOptions options, L
     return session;
   }
   GOSSAMER_TRY_ASSIGN(const auto gathered, members_->all_gather(""));
-  std::istringstream addresses(gathered.front());
-  for (std::size_t i = 0; i <= rank(); ++i) addresses >> options.rendezvous;
+  const auto slices = parse_message<wire::SliceAddresses>(gathered.front());
+  if (!slices || static_cast<std::size_t>(slices->addresses_size()) != size())
+    return malformed_node_message();
+  options.rendezvous = slices->addresses(static_cast<int>(rank()));
   return ExchangeSession::join(std::move(options), std::move(slice));
 }
 

@@ -25,6 +25,7 @@ worker_lib = static_library('gossamer_worker',
   statistics_proto,
   include_directories: root_inc, dependencies: [collector_dep, dashboard_dep, json_dep, xxhash_dep],
   override_options: unity + ['optimization=1'])
-worker_dep = declare_dependency(link_with: worker_lib, dependencies: [collector_dep, dashboard_dep])
+worker_dep = declare_dependency(link_with: worker_lib,
+  dependencies: [launcher_dep, collector_dep, dashboard_dep])
 
-runtime_dep = declare_dependency(dependencies: [worker_dep, launcher_dep])
+runtime_dep = declare_dependency(dependencies: worker_dep)

@@ -69,12 +69,26 @@ TEST(Hosts, AreRestoredOnResume) {
   EXPECT_EQ(again({}), "") << "a local run clears the saved hosts";
 }
 
+TEST(LaunchRequest, ProbeReplyIsOneLineAndRejectsOtherOutput) {
+  const ProbeReply reply{"10.0.0.1", 10, 65535, "id\n\xff", {0, ~std::uint64_t{0}}};
+  const std::string line = format_probe_reply(reply);
+  EXPECT_EQ(line.find('\n'), std::string::npos);
+  const auto parsed = parse_probe_reply(line);
+  ASSERT_TRUE(parsed) << parsed.error().message;
+  EXPECT_EQ(parsed->address, reply.address);
+  EXPECT_EQ(parsed->rendezvous_port, reply.rendezvous_port);
+  EXPECT_EQ(parsed->master_port, reply.master_port);
+  EXPECT_EQ(parsed->machine_id, reply.machine_id);
+  EXPECT_EQ(parsed->file_hashes, reply.file_hashes);
+  for (const char* other : {"", "logout", "0", "ff", "1001"}) EXPECT_FALSE(parse_probe_reply(other)) << other;
+}
+
 TEST(LaunchRequest, RoundTrips) {
   const LaunchRequest request{.kind = LaunchRequest::Kind::launch,
                               .environment = {{"NAME", "not UTF-8: \xff\n"}},
                               .arguments = {{"a", ""}, {"b"}},
                               .ranks = {7, 9},
-                              .elastic = true};
+                              .policy = {.elastic = true, .stop_timeout = std::chrono::seconds(3)}};
   int ends[2];
   ASSERT_EQ(::pipe(ends), 0);
   ASSERT_TRUE(write_all(ends[1], pack(request) + "next", "pipe"));
@@ -82,6 +96,9 @@ TEST(LaunchRequest, RoundTrips) {
   ASSERT_TRUE(read) << read.error().message;
   EXPECT_EQ(pack(*read), pack(request));
   EXPECT_EQ(read->environment, request.environment);
+  EXPECT_EQ(read->arguments, request.arguments);
+  EXPECT_EQ(read->ranks, request.ranks);
+  EXPECT_EQ(read->policy.stop_timeout, request.policy.stop_timeout);
   char rest[8];
   EXPECT_EQ(::read(ends[0], rest, sizeof rest), 4) << "trailing bytes must not be consumed";
   ASSERT_TRUE(write_all(ends[1], "0.0.1 5\n", "pipe"));

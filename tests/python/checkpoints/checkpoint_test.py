@@ -648,7 +648,7 @@ def test_stop_keeps_the_metrics_of_the_last_steps(tmp_path, algorithm, node_size
 @pytest.mark.parametrize("algorithm", [None, "ad-psgd", "choco-sgd"])
 @pytest.mark.parametrize("finished_peer", [0, 1])
 def test_finished_node_tells_its_launcher_of_a_stop(tmp_path, algorithm, finished_peer):
-    report_size, starting, saved = 48, 0, 5  # of PeerReport, which begins with its PeerState
+    starting, saved = 0, 5  # values of PeerState
 
     def run():
         reader, writer = os.pipe2(os.O_NONBLOCK)
@@ -663,7 +663,10 @@ def test_finished_node_tells_its_launcher_of_a_stop(tmp_path, algorithm, finishe
                     gossip.request_stop()
             gossip.finish()
         os.close(writer)
-        return list(os.read(reader, 4096)[::report_size])
+        states = []
+        while length := os.read(reader, 1):
+            states.append(os.read(reader, length[0])[1])  # a LauncherReport begins with a tag and its state
+        return states
 
     assert launch(run, 4)[::2] == [[starting, saved]] * 2
 

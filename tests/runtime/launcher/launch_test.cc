@@ -93,7 +93,7 @@ class Launch : public testing::Test {
   std::string reports(PeerState state, std::uint32_t child) const {
     const PeerReport report{.state = state, .child = child};
     const std::string path = directory_ + "/report-" + std::to_string(child);
-    std::ofstream(path).write(reinterpret_cast<const char*>(&report), sizeof report);
+    std::ofstream(path) << pack(report);
     return "cat " + path + " > ${GOSSAMER_LAUNCHER%% *}; ";
   }
 

@@ -53,8 +53,12 @@ void bind_options(nb::module_& module) {
                      return messages;
                    })
       .def_ro("root_prefix", &HostDiscovery::root_prefix);
+  nb::enum_<ScriptApi>(module, "ScriptApi", "The front end, which determines the supported settings.")
+      .value("PYTORCH", ScriptApi::pytorch)
+      .value("NUMPY", ScriptApi::numpy);
   nb::class_<Options>(module, "Options", "The arguments for joining a run. See runtime/worker/script.h.")
       .def(nb::init<>())
+      .def_rw("api", &Options::api)
       .def_rw("name", &Options::name)
       .def_rw("config_file", &Options::config_file)
       .def_rw("arguments", &Options::arguments)

@@ -48,11 +48,6 @@ class Reducer:
         self.header = comm.header
         self._segmented = comm.flat.segmented
         self._buckets = comm.exchange.buckets
-        if self._buckets and comm.mixes_models:
-            raise ConfigError(
-                f"overlap='layerwise' sends gradients during backward, but {comm.run.algorithm} exchanges "
-                "parameters; use overlap='delayed'"
-            )
         # The shards of a node are reduced separately, so each needs a root that provides the buffers.
         self._is_root = comm.rank == 0 or (self._flat.sharded and comm.group.rank == 0)
         self._vector = torch.empty(0)  # only the header if the model is segmented

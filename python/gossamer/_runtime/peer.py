@@ -28,6 +28,7 @@ from .._core import (
     Progress,
     Reporter,
     RunSettings,
+    ScriptApi,
     StateSource,
     Terminated,
     Worker,
@@ -156,7 +157,9 @@ class Ending:
         return None
 
 
-def make_options(config: StrPath | None, out: StrPath | None, force: bool, **settings: Any) -> Options:
+def make_options(
+    api: ScriptApi, /, config: StrPath | None, out: StrPath | None, force: bool, **settings: Any
+) -> Options:
     """Converts the arguments of ``join()`` and ``Session`` to worker options.
 
     This is the first stage of joining, so it also installs the exception hook.
@@ -172,8 +175,6 @@ def make_options(config: StrPath | None, out: StrPath | None, force: bool, **set
         config, out, force, settings = WorkerHandle.simulated.override(config, settings)
     elif not isinstance(sys.excepthook, _ExceptHook):
         sys.excepthook = _ExceptHook()
-    if "trainer" in settings:
-        raise ConfigError("the 'trainer' section only applies to the built-in trainer; remove it")
     topology = settings["topology"]
     settings["topology"] = to_config(topology)
     if settings["compression"] is None:
@@ -181,6 +182,7 @@ def make_options(config: StrPath | None, out: StrPath | None, force: bool, **set
     elif settings["compression"] == "auto":
         del settings["compression"]
     options = Options()
+    options.api = api
     options.continues = settings.pop(CONTINUES, False)
     if callable(topology):
         set_topology_function(options, lambda round, peers: to_native(topology(round), peers))

@@ -13,7 +13,7 @@ from typing import Any, SupportsFloat
 import numpy
 from numpy.typing import NDArray
 
-from .._core import Attendance, StateSource, damped_columns, parse_yaml
+from .._core import Attendance, ScriptApi, StateSource, damped_columns
 from . import rng
 from .errors import ConfigError
 from .loop import ExplicitLoop, check_count
@@ -70,24 +70,20 @@ class Session:
         self._momentum: float | None = None  # of the update that has begun
         self._is_averaged = False
         options = make_options(
-            config, out, force, algorithm=algorithm, topology=topology, compression=compression, **settings
+            ScriptApi.NUMPY,
+            config,
+            out,
+            force,
+            algorithm=algorithm,
+            topology=topology,
+            compression=compression,
+            **settings,
         )
         if WorkerHandle.simulated:
             WorkerHandle.simulated.claim([model])
         options.add_tensor("model", model.shape)
         self._peer = WorkerHandle(options)
         with self._peer.guard(recoverable=False) as worker:
-            if int(
-                parse_yaml(self._peer.run.config, "config").get("mixing", {}).get("optimizer_state_every", 0)
-            ):
-                raise ConfigError(
-                    "mixing.optimizer_state_every needs the optimizer of join(); remove it, and average your "
-                    "own state with average()"
-                )
-            if worker.fixed_lr_scale not in (None, 1):
-                raise ConfigError(
-                    "lr_scale needs the optimizer of join(); remove it, and scale your own rate"
-                )
             self._state = _State(self._peer, model, state or {})
             worker.set_model([model])
             worker.start(self._state)

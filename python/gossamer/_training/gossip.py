@@ -25,7 +25,7 @@ from .._comm.node import Node, ddp_wrappers
 from .._comm.parameters import reshard
 from .._comm.serialization import deep_copy, dumps, encode, loads
 from .._comm.tensors import float_chunks, is_sharded
-from .._core import StateSource
+from .._core import ScriptApi, StateSource
 from .._optim.copies import WeightCopies
 from .._optim.estimators import Estimators
 from .._optim.optimizer_set import OptimizerSet
@@ -196,7 +196,14 @@ class Gossip:
             test = EvaluationFunction(evaluate, model)
         optimizers = _list_optimizers(optimizer)
         options = make_options(
-            config, out, force, algorithm=algorithm, topology=topology, compression=compression, **settings
+            ScriptApi.PYTORCH,
+            config,
+            out,
+            force,
+            algorithm=algorithm,
+            topology=topology,
+            compression=compression,
+            **settings,
         )
         if evaluate_every:
             options.consistency = [("evaluate_every", str(evaluate_every))]

@@ -21,17 +21,21 @@ constexpr std::size_t kMinSlots = 32;             // the budget holds at least t
 constexpr std::size_t kMinChunkBytes = 64 << 10;  // per-message costs dominate below this size
 constexpr std::size_t kMaxChunks = 1 << 16;
 constexpr std::size_t kMaxWindow = 64;
-constexpr std::size_t kSampledRanks = 64, kSampledRounds = 8;
-// Bounds the buffers of large chunks on a network with short round trips, on which a few more trips cost
-// nothing.
+constexpr std::size_t kSampledRanks = 64;
+constexpr std::size_t kSampledRounds = 8;
+// Bounds the buffers of large chunks if the network's latency is low. Fewer chunks in flight then cost a few
+// more round trips, which are cheap.
 constexpr std::size_t kLargeChunkBufferBytes = 384 * kBytesPerMib;
 // With more exchanges per round than the default has, their payloads would take too much memory.
 constexpr std::size_t kMaxHeldExchanges = 4;
 
-// One large chunk can be encoded while another is staged and a third travels. More only add launches, but let
-// a very large model stay within kLargeChunkBufferBytes.
+// With three large chunks, one can be encoded while another is copied to the host and a third is sent. More
+// chunks only add kernel launches, but a very large model needs them to stay within kLargeChunkBufferBytes.
 std::size_t count_large_chunks(std::size_t size) {
-  constexpr std::size_t kMinSize = 1 << 20, kUsualLargeChunks = 3, kLargeSize = 1 << 26, kMaxLargeChunks = 16;
+  constexpr std::size_t kMinSize = 1 << 20;
+  constexpr std::size_t kUsualLargeChunks = 3;
+  constexpr std::size_t kLargeSize = 1 << 26;
+  constexpr std::size_t kMaxLargeChunks = 16;
   return std::clamp<std::size_t>(size / kMinSize, 1,
                                  std::clamp(size / kLargeSize, kUsualLargeChunks, kMaxLargeChunks));
 }
@@ -57,7 +61,10 @@ std::size_t temporaries_per_chunk(const ExchangeOptions& options, const TrafficP
   if (!algorithm || algorithm->asynchronous || algorithm->exchanges == Exchanges::gradient ||
       algorithm->own_outer_optimizer || options.synchronization.average_every > 0)
     return 1;
-  return std::size_t{keeps_own_payload(options, *algorithm, traffic)} + (traffic.hops > 1);
+  std::size_t temporaries = 0;
+  if (keeps_own_payload(options, *algorithm, traffic)) ++temporaries;
+  if (traffic.hops > 1) ++temporaries;
+  return temporaries;
 }
 
 // Returns the first position from `from` on that splits neither a block of the codec nor one of the state.
@@ -65,7 +72,8 @@ std::size_t next_chunk_boundary(const ExchangeOptions& options, const Layout& la
   const Algorithm& algorithm = *find_algorithm(options.algorithm);
   for (;;) {
     const std::size_t end = next_split_point(options.compression, layout, from);
-    from = algorithm.reads_segments ? next_split_point(algorithm.preset.compression, layout, end) : end;
+    if (!algorithm.reads_segments) return end;
+    from = next_split_point(algorithm.preset.compression, layout, end);
     if (from == end) return end;
   }
 }
@@ -86,7 +94,8 @@ std::size_t buffer_budget(const ExchangeOptions& options, std::size_t model_byte
 }
 
 std::uint32_t window_scale(const ExchangeOptions& options, std::size_t model_bytes, Duration round_trip) {
-  constexpr double kBytesPerSecond = 1.25e9, kMaxScale = 4;
+  constexpr double kBytesPerSecond = 1.25e9;
+  constexpr double kMaxScale = 4;
   if (options.buffer_mib > 0) return options.network.window_scale;
   // D-PSGD with 8-bit models has 8 chunks in flight, with one byte per element.
   const double in_flight = static_cast<double>(buffer_budget(options, model_bytes)) / 16;
@@ -118,7 +127,8 @@ BufferPlan::BufferPlan(const ExchangeOptions& options, const Topology& topology,
   }
   // Every peer computes the plan, so large graphs are sampled. For a tiny model the degree is irrelevant.
   const std::size_t peers = topology.peer_count();
-  const std::size_t ranks = 2 * peers * model_bytes_ <= budget_ ? 1 : std::min(peers, kSampledRanks);
+  const bool is_tiny = 2 * peers * model_bytes_ <= budget_;
+  const std::size_t ranks = is_tiny ? 1 : std::min(peers, kSampledRanks);
   for (std::size_t i = 0; i < ranks; ++i) {
     const auto rank = static_cast<PeerId>(i * peers / ranks);
     if (const std::size_t senders = count_senders(rank); senders > senders_) {
@@ -152,12 +162,12 @@ std::optional<BufferPlan::LargeChunks> BufferPlan::plan_large_chunks(std::size_t
       degree = std::max(degree, edges.size());
       if (degree * traffic_.hops > kMaxHeldExchanges) return std::nullopt;
       for (const Edge& edge : edges)
-        large_chunks.repeats_edges |= std::ranges::count(previous, edge.peer, &Edge::peer) > 0;
+        if (std::ranges::count(previous, edge.peer, &Edge::peer) > 0) large_chunks.repeats_edges = true;
       previous = std::move(edges);
     }
   }
-  large_chunks.held_payloads =
-      degree * (2 * traffic_.hops - 1);  // the last ones are read from their mailboxes
+  // Each hop holds a sent and a received payload per neighbour, but the last hop reads from the mailboxes.
+  large_chunks.held_payloads = degree * (2 * traffic_.hops - 1);
   return large_chunks;
 }
 
@@ -172,7 +182,8 @@ std::size_t BufferPlan::count_senders(PeerId rank) const {
   if (asynchronous_ || (has_static_rounds() && topology_.period() > 1))
     return potential_neighbours(topology_, rank).size();
   std::size_t senders = 0;
-  for (Round round = 0; round < (senders_vary_ ? kSampledRounds : 1); ++round)
+  const Round rounds = senders_vary_ ? kSampledRounds : 1;
+  for (Round round = 0; round < rounds; ++round)
     senders = std::max(senders, topology_.at(round, rank).in.size());
   return senders;
 }
@@ -185,24 +196,32 @@ std::size_t BufferPlan::mailboxes_needed() const {
 }
 
 std::vector<Bucket> BufferPlan::split(const Layout& bucket) const {
-  const std::size_t peers = topology_.peer_count(), size = bucket.size();
-  const std::size_t slots =
-      std::max({kMinSlots, direct_ ? 0 : 2 * mailboxes_needed(), uses_ring_ ? 4 * peers : 0});
+  const std::size_t peers = topology_.peer_count();
+  const std::size_t size = bucket.size();
+  std::size_t slots = kMinSlots;
+  if (!direct_) slots = std::max(slots, 2 * mailboxes_needed());
+  if (uses_ring_) slots = std::max(slots, 4 * peers);
   const std::size_t bytes = std::max({budget_ / slots, std::min(budget_ / kMinSlots, kMinChunkBytes),
                                       model_bytes_ / kMaxChunks, sizeof(float)});
-  const std::size_t count = count_large_chunks(size);
-  const std::size_t target = large_chunks_ ? (size + count - 1) / count : bytes / sizeof(float);
+  std::size_t target = bytes / sizeof(float);  // elements per chunk
+  if (large_chunks_) {
+    const std::size_t count = count_large_chunks(size);
+    target = (size + count - 1) / count;
+  }
   const std::size_t fragments = options_.synchronization.fragments;
-  if (!streams_ || (fragments == 1 && size <= target * (only_ring_ ? peers : 1))) return {{0, bucket}};
+  const std::size_t largest_unsplit = only_ring_ ? target * peers : target;
+  if (!streams_ || (fragments == 1 && size <= largest_unsplit)) return {{0, bucket}};
 
   // A chunk that spanned two slices of a ring all-reduce would make the windows of their owners wait for each
   // other, so slices are split separately.
   const std::size_t slices = uses_ring_ ? peers : 1;
   std::vector<Bucket> chunks;
-  for (std::size_t slice = 1, begin = 0; slice <= slices; ++slice) {
+  std::size_t begin = 0;
+  for (std::size_t slice = 1; slice <= slices; ++slice) {
     const std::size_t slice_end = size * slice / slices;
     while (begin < slice_end) {
-      const std::size_t fragment_end = ((begin * fragments / size + 1) * size + fragments - 1) / fragments;
+      const std::size_t fragment = begin * fragments / size;
+      const std::size_t fragment_end = ((fragment + 1) * size + fragments - 1) / fragments;
       std::size_t end = std::min({begin + target, slice_end, fragment_end});
       // The ring encodes each slice separately, so it does not follow the codec's blocks.
       if (!only_ring_) end = next_chunk_boundary(options_, bucket, end);
@@ -214,18 +233,21 @@ std::vector<Bucket> BufferPlan::split(const Layout& bucket) const {
   return chunks;
 }
 
+BufferLimits BufferPlan::large_chunk_limits(std::size_t payload_bytes, std::size_t scale) const {
+  constexpr std::size_t kSendBuffers = 2;
+  // A slot becomes free only two hops later, so a neighbour in consecutive hops needs a second one.
+  const std::size_t slots = large_chunks_->repeats_edges ? 2 : 1;
+  const std::size_t payloads = large_chunks_->held_payloads + slots * (mailboxes_needed() + kSendBuffers);
+  const std::size_t fit = std::max<std::size_t>(kLargeChunkBufferBytes / (payloads * payload_bytes + 1), 2);
+  const std::size_t active = scale > 1 ? chunk_count_ : std::min(chunk_count_, fit);
+  return {.window = static_cast<std::uint32_t>(std::max<std::size_t>(slots * active, 2)),
+          .mailboxes = kUnlimited,
+          .active_chunks = active};
+}
+
 // Returns the window and the chunks in flight that the rounds need.
 BufferLimits BufferPlan::round_limits(std::size_t payload_bytes, std::size_t scale) const {
-  if (large_chunks_) {
-    const std::size_t slots = large_chunks_->repeats_edges ? 2 : 1;  // credit takes two hops to return
-    const std::size_t payloads =
-        large_chunks_->held_payloads + slots * (mailboxes_needed() + 2);  // 2: send buffers
-    const std::size_t fit = std::max<std::size_t>(kLargeChunkBufferBytes / (payloads * payload_bytes + 1), 2);
-    const std::size_t active = scale > 1 ? chunk_count_ : std::min(chunk_count_, fit);
-    return {.window = static_cast<std::uint32_t>(std::max<std::size_t>(slots * active, 2)),
-            .mailboxes = kUnlimited,
-            .active_chunks = active};
-  }
+  if (large_chunks_) return large_chunk_limits(payload_bytes, scale);
   const std::size_t fp32_slots = scale * kMinSlots;
   const std::size_t slots = scale * budget_ / std::max<std::size_t>(payload_bytes, 1);
 
@@ -252,11 +274,12 @@ BufferLimits BufferPlan::round_limits(std::size_t payload_bytes, std::size_t sca
   }
   // Temporaries are fp32, so compressed payloads would admit more chunks than fit into the budget.
   const bool is_split = chunk_count_ > chunks_.size();
-  if (const std::size_t held = temporaries_per_chunk(options_, traffic_) + has_bf16(chunks_);
-      held > 0 && model_bytes_ > budget_ && is_split) {
+  std::size_t held = temporaries_per_chunk(options_, traffic_);
+  if (has_bf16(chunks_)) ++held;
+  if (held > 0 && model_bytes_ > budget_ && is_split) {
     // A chunk's send buffers count as one more temporary.
-    const std::size_t fit =
-        uses_ring_ ? fp32_slots / (2 * topology_.peer_count() * held) : fp32_slots * 3 / 4 / (held + 1);
+    std::size_t fit = fp32_slots * 3 / 4 / (held + 1);
+    if (uses_ring_) fit = fp32_slots / (2 * topology_.peer_count() * held);
     limits.active_chunks = std::min(limits.active_chunks, std::max<std::size_t>(fit, 2));
     if (!uses_ring_ && !direct_) window = std::min(window, fit);
   }
@@ -275,12 +298,14 @@ std::size_t BufferPlan::average_window(std::size_t scale) const {
   return std::min(average_budget(scale), model_bytes_ / 4);
 }
 
-// Lets the exact start take only the trips of a ring, if the budget allows it.
+// If the budget allows it, enlarges the mailboxes so that the ring all-reduce of the exact start never waits
+// for a free slot.
 void BufferPlan::widen_for_averages(BufferLimits& limits) const {
-  const std::size_t peers = topology_.peer_count(), scale = options_.network.window_scale;
+  const std::size_t peers = topology_.peer_count();
+  const std::size_t scale = options_.network.window_scale;
   const auto ring = PipelinedAllReduce::ring_window(model_bytes_ / sizeof(float), peers);
-  const std::size_t slots = std::max<std::size_t>(limits.window, ring.slots),
-                    slot = std::max(limits.payload_size, ring.slot_bytes);
+  const std::size_t slots = std::max<std::size_t>(limits.window, ring.slots);
+  const std::size_t slot = std::max(limits.payload_size, ring.slot_bytes);
   if (options_.synchronization.exact_steps > 0 && reduces_on_ring(peers, options_.network.shares_hosts) &&
       slots * slot <= average_budget(scale)) {
     limits.window = static_cast<std::uint32_t>(slots);
@@ -308,8 +333,12 @@ BufferLimits BufferPlan::limits(std::size_t payload_bytes, std::size_t min_windo
   if (senders_vary_)
     limits.mailboxes = std::max(mailboxes_needed() + partners_, scale * budget_ / slot / window);
   const bool is_split = chunk_count_ > chunks_.size();
-  // The window of one receiver may still be in flight when that of the next one fills.
-  limits.send_buffers = window * (direct_ ? senders_ : is_split || traffic_.hops > 1 ? 2 : 1);
+  std::size_t receivers = 1;  // whose windows are in flight at the same time
+  if (direct_)
+    receivers = senders_;
+  else if (is_split || traffic_.hops > 1)
+    receivers = 2;  // one window may still be in flight when the next one fills
+  limits.send_buffers = window * receivers;
   return limits;
 }
 
@@ -373,15 +402,20 @@ std::vector<std::size_t> BufferPlan::temporaries() const {
     return {is_split ? largest : std::min(largest, ScratchPool::kBlockSize)};
 
   const std::size_t active = std::min(limits(payload_size(*algorithm, **codec)).active_chunks, sizes.size());
-  sizes.resize(std::min(active * (uses_ring_ ? 2 * topology_.peer_count() : 1), sizes.size()));
+  const std::size_t in_flight = uses_ring_ ? active * 2 * topology_.peer_count() : active;
+  sizes.resize(std::min(in_flight, sizes.size()));
   // The chunk being mixed needs up to three more. Those of a whole bucket are too large to round up.
   // An asynchronous peer may first need them in any step, when it serves a request during its own.
   const bool rounds_up = is_split || (asynchronous_ && model_bytes_ <= budget_);
   const bool sums_in_flight = algorithm->exchanges == Exchanges::gradient || only_averages_;
-  std::vector<std::size_t> all(rounds_up || traffic_.converts_state ? 3
-                               : direct_                            ? 2
-                                                                    : !sums_in_flight,
-                               largest);
+  std::size_t for_mixing = 1;
+  if (rounds_up || traffic_.converts_state)
+    for_mixing = 3;
+  else if (direct_)
+    for_mixing = 2;
+  else if (sums_in_flight)
+    for_mixing = 0;
+  std::vector<std::size_t> all(for_mixing, largest);
   for (std::size_t i = 0; i < temporaries_per_chunk(options_, traffic_); ++i)
     all.insert(all.end(), sizes.begin(), sizes.end());
   return all;
@@ -414,22 +448,27 @@ Result<MemoryEstimate> BufferPlan::estimate(std::optional<PeerId> rank) const {
   std::size_t snapshot_bytes = 0;
   for (const std::vector<Bucket>& bucket : chunks_)
     for (const Bucket& chunk : bucket)
-      for (const Tensor& tensor : chunk.layout.tensors())
-        snapshot_bytes += tensor.count * (tensor.bf16 && !asynchronous_ ? 2 : sizeof(float));
+      for (const Tensor& tensor : chunk.layout.tensors()) {
+        const bool stays_bf16 = tensor.bf16 && !asynchronous_;
+        const std::size_t element_bytes = stays_bf16 ? 2 : sizeof(float);
+        snapshot_bytes += tensor.count * element_bytes;
+      }
 
   const BufferLimits limit = limits(payload_size(*algorithm, *codec));
-  const std::size_t payloads =
-      topology_.peer_count() == 1
-          ? 0
-          : mailboxes(limit, rank.value_or(busiest_)) * limit.window + limit.send_buffers;
-  // The engine has one more temporary, for the correction of the largest chunk.
+  std::size_t payloads = 0;
+  if (topology_.peer_count() > 1)
+    payloads = mailboxes(limit, rank.value_or(busiest_)) * limit.window + limit.send_buffers;
+
   const std::vector<std::size_t> sizes = temporaries();
-  const std::size_t in_flight =
-      std::min(limit.active_chunks, chunk_count_) * (uses_ring_ ? 2 * topology_.peer_count() : 1);
-  const std::size_t converted = has_bf16(chunks_) ? std::min(in_flight, chunk_count_) : 0;
-  const std::size_t largest = sizes.empty() ? model_bytes_ / sizeof(float) : sizes.front();
-  const std::size_t elements =
-      std::accumulate(sizes.begin(), sizes.end(), large_chunks_ ? 0 : (1 + converted) * largest);
+  std::size_t elements = std::accumulate(sizes.begin(), sizes.end(), std::size_t{0});
+  if (!large_chunks_) {
+    // The engine has one more temporary for the correction of a chunk, and one for each bf16 chunk in flight.
+    const std::size_t largest = sizes.empty() ? model_bytes_ / sizeof(float) : sizes.front();
+    std::size_t in_flight = std::min(limit.active_chunks, chunk_count_);
+    if (uses_ring_) in_flight *= 2 * topology_.peer_count();
+    elements += largest;
+    if (has_bf16(chunks_)) elements += std::min(in_flight, chunk_count_) * largest;
+  }
   return MemoryEstimate{.state = static_cast<std::size_t>(state * static_cast<double>(model_bytes_)),
                         .snapshots = snapshots * snapshot_bytes / options_.synchronization.fragments,
                         .buffers = payloads * limit.payload_size + elements * sizeof(float),

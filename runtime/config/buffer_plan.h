@@ -1,6 +1,20 @@
-// Derives chunk sizes, flow-control windows and the mailbox pool from `buffer_mib`. See docs/memory.md.
+// Decides how the model is split into chunks, and how many buffers their exchange may use.
 //
-// The plan depends only on the options and the layout, so all peers compute the same one.
+// A peer receives payloads in preallocated buffers, which together should fit into a budget (`buffer_mib`).
+// A model that is too large for it is streamed, a few chunks at a time. docs/memory.md has measurements.
+//
+//   bucket     consecutive tensors that are exchanged together; the whole model unless overlap is layerwise
+//   chunk      the part of a bucket that is encoded, sent and mixed as one unit
+//   payload    one encoded chunk
+//   mailbox    the receive buffer for one sender, with one slot per payload
+//   window     the number of slots in a mailbox, and so of the payloads that a sender may have in flight
+//   temporary  an fp32 scratch vector of a mixer
+//
+// Construct a BufferPlan, create one mixer for each of its chunks(), and then size the channels with
+// limits(). estimate() predicts the memory use without allocating the buffers.
+//
+// The plan depends only on the options, the graph and the layout, so all peers compute the same one. It does
+// not change after construction.
 #pragma once
 
 #include <cstddef>
@@ -61,8 +75,9 @@ class BufferPlan {
 
   // Whether the engine mixes the published vector in place; see EngineSetup::trainer_waits.
   bool in_place() const;
-  // Whether the model travels in a few large chunks that are all in flight at once, because they hold only
-  // payloads; see EngineSetup::lends_snapshots.
+  // Whether the model is split into a few large chunks instead of many small ones. This suits a mixer that
+  // reads the engine's copy of the model and keeps only compressed payloads; see
+  // EngineSetup::lends_snapshots.
   bool has_large_chunks() const { return large_chunks_.has_value(); }
   // Whether the pools are filled at start-up. For a small host model that would only waste descriptors.
   bool preallocates(MemoryKind memory) const {
@@ -77,8 +92,8 @@ class BufferPlan {
 
  private:
   struct LargeChunks {
-    std::size_t held_payloads = 0;  // by one chunk, at most
-    bool repeats_edges = false;     // in consecutive hops
+    std::size_t held_payloads = 0;  // the most that one chunk holds during a round
+    bool repeats_edges = false;     // consecutive hops receive from the same neighbour
   };
 
   std::optional<LargeChunks> plan_large_chunks(std::size_t sampled_ranks) const;
@@ -86,6 +101,7 @@ class BufferPlan {
   void widen_for_averages(BufferLimits& limits) const;
   std::size_t count_senders(PeerId rank) const;
   std::size_t mailboxes_needed() const;
+  BufferLimits large_chunk_limits(std::size_t payload_bytes, std::size_t scale) const;
   BufferLimits round_limits(std::size_t payload_bytes, std::size_t scale) const;
   std::size_t average_window(std::size_t scale) const;
   std::size_t payload_size(const Algorithm& algorithm, const Compressor& codec) const;
@@ -100,7 +116,7 @@ class BufferPlan {
   bool direct_;             // all rounds are a DirectAllReduce
   bool only_averages_;      // all rounds are a ring or halving-doubling all-reduce
   bool uses_ring_ = false;  // some rounds are a ring all-reduce
-  bool only_ring_ = false;  // all rounds are
+  bool only_ring_ = false;  // all rounds are a ring all-reduce
   bool asynchronous_ = false;
   bool senders_vary_ = false;   // the set of senders changes from round to round
   bool streams_ = false;        // buckets may be split, and windows may be shorter than a round

@@ -43,16 +43,19 @@ std::optional<std::pair<Round, PeerId>> find_violation(const Topology& topology,
 }
 
 struct MissingPath {
-  PeerId from, to;
+  PeerId from;
+  PeerId to;
 };
 
 // Returns two peers without a path between them in the union of all rounds. With `within_components`, only
 // peers that have a path in the opposite direction count.
 std::optional<MissingPath> find_missing_path(const Topology& topology, bool within_components) {
-  const std::size_t peers = topology.peer_count(), period = topology.period();
+  const std::size_t peers = topology.peer_count();
+  const std::size_t period = topology.period();
   // Aperiodic families are connected over time by construction.
   if (topology.properties().connected == true || period == 0 || period > kMaxGraphWork / peers) return {};
-  std::vector<bool> forward(peers), backward(peers);
+  std::vector<bool> forward(peers);
+  std::vector<bool> backward(peers);
   const auto search = [&](PeerId root, std::vector<Edge> Neighbourhood::*direction, std::vector<bool>& seen) {
     std::vector<PeerId> found{root};
     seen[root] = true;
@@ -70,8 +73,8 @@ std::optional<MissingPath> find_missing_path(const Topology& topology, bool with
   for (PeerId root = 0; root < peers; ++root) {
     if (forward[root]) continue;
     if (root > 0 && !within_components) return MissingPath{0, root};
-    const std::vector<PeerId> after = search(root, &Neighbourhood::out, forward),
-                              before = search(root, &Neighbourhood::in, backward);
+    const std::vector<PeerId> after = search(root, &Neighbourhood::out, forward);
+    const std::vector<PeerId> before = search(root, &Neighbourhood::in, backward);
     for (const PeerId peer : before)
       if (!forward[peer]) return MissingPath{root, peer};
     for (const PeerId peer : after)
@@ -128,7 +131,8 @@ std::optional<Conflict> mixing_weights_conflict(const ExchangeOptions& run, cons
   if (!violation) return {};
   const auto [round, peer] = *violation;
   const Neighbourhood edges = topology.at(round, peer);
-  double incoming = edges.self_weight, outgoing = edges.self_weight;
+  double incoming = edges.self_weight;
+  double outgoing = edges.self_weight;
   for (const Edge& edge : edges.in) incoming += edge.weight;
   for (const Edge& edge : edges.out) outgoing += edge.weight;
   std::string cause = "differ between the two directions of an edge";
@@ -168,7 +172,8 @@ std::optional<Conflict> connectivity_conflict(const ExchangeOptions& run, const 
 // Positive weights on all edges and self-loops rule out oscillation without a spectral analysis.
 std::optional<Conflict> consensus_conflict(const Topology& topology) {
   constexpr std::size_t kEdgesMax = 1'000'000;  // per period; larger graphs would delay the start
-  const std::size_t peers = topology.peer_count(), period = topology.period();
+  const std::size_t peers = topology.peer_count();
+  const std::size_t period = topology.period();
   if (peers == 1 || period == 0 || topology.properties().second_modulus.value_or(1) < 1 - 1e-9) return {};
   bool positive = true;
   std::size_t edge_count = 0;

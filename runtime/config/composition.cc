@@ -16,16 +16,14 @@ Algorithm all_reduce_algorithm();
 Algorithm halving_doubling_algorithm();
 
 std::size_t max_open_rounds(const ExchangeOptions& options) {
-  return options.synchronization.mode == Synchronization::stale
-             ? options.synchronization.stale + std::size_t{1}
-             : 1;
+  if (options.synchronization.mode != Synchronization::stale) return 1;
+  return options.synchronization.stale + std::size_t{1};
 }
 
 std::size_t max_lag(const ExchangeOptions& options) {
+  if (options.synchronization.backup_workers == 0) return 0;
   // A round that is still in flight may complete without a payload when the next one starts.
-  return options.synchronization.backup_workers == 0
-             ? 0
-             : std::max<std::size_t>(options.synchronization.max_lag, max_open_rounds(options) - 1);
+  return std::max<std::size_t>(options.synchronization.max_lag, max_open_rounds(options) - 1);
 }
 
 bool supports_hops(const ExchangeOptions& options) {
@@ -58,8 +56,9 @@ bool damps_updates(const ExchangeOptions& options) {
 
 bool averages_on_ring(const ExchangeOptions& options, std::size_t peers) {
   constexpr std::size_t kMaxPeersWithGossip = 8;
-  return options.synchronization.average_every > 1 ? peers <= kMaxPeersWithGossip
-                                                   : reduces_on_ring(peers, options.network.shares_hosts);
+  const bool also_gossips = options.synchronization.average_every > 1;
+  if (also_gossips) return peers <= kMaxPeersWithGossip;
+  return reduces_on_ring(peers, options.network.shares_hosts);
 }
 
 std::vector<Bucket> split_into_buckets(const ExchangeOptions& options, const Layout& layout) {
@@ -73,7 +72,8 @@ std::vector<Bucket> split_into_buckets(const ExchangeOptions& options, const Lay
 
 std::size_t max_concurrent_exchanges(const ExchangeOptions& options, std::size_t buckets) {
   constexpr std::size_t kMaxAutoExchanges = 16;  // each exchange needs transport buffers
-  return options.overlap == Overlap::layerwise && options.bucket_mib == 0 ? kMaxAutoExchanges : buckets;
+  const bool tunes_buckets = options.overlap == Overlap::layerwise && options.bucket_mib == 0;
+  return tunes_buckets ? kMaxAutoExchanges : buckets;
 }
 
 MixerSetup common_setup(const ExchangeOptions& options, const Topology& topology) {
@@ -129,8 +129,10 @@ Result<std::unique_ptr<Mixer>> compose_mixer(const ExchangeOptions& options, con
   if (const auto* const codec = dynamic_cast<const RatioWarmup*>(setup.compressor))
     mixer = with_ratio_warmup(std::move(mixer), *codec);
   const std::uint32_t every = options.synchronization.average_every;
-  if (every == 0)
-    return options.outer.active() ? with_outer_optimizer(std::move(mixer), setup) : std::move(mixer);
+  if (every == 0) {
+    if (options.outer.active()) return with_outer_optimizer(std::move(mixer), setup);
+    return mixer;
+  }
   MixerSetup uncompressed = setup;
   uncompressed.compressor = nullptr;
   const Algorithm reduction =
@@ -144,7 +146,8 @@ Result<std::unique_ptr<Mixer>> compose_mixer(const ExchangeOptions& options, con
 double max_lr_scale(const ExchangeOptions& options, std::size_t peers) {
   const Algorithm* algorithm = find_algorithm(options.algorithm);
   const bool own_batch = algorithm != nullptr && algorithm->exchanges == Exchanges::model;
-  return own_batch && !options.outer.active() ? std::sqrt(static_cast<double>(peers)) : 1;
+  if (!own_batch || options.outer.active()) return 1;
+  return std::sqrt(static_cast<double>(peers));
 }
 
 bool averages_gradients(const ExchangeOptions& options) {

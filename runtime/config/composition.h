@@ -1,4 +1,14 @@
-// Pure functions that derive the engine's components and parameters from ExchangeOptions.
+// Turns the settings of a run (ExchangeOptions) into the parts of its gossip engine: buckets, codec and
+// mixer.
+//
+// The predicates say which features these settings allow. The config loader chooses its defaults with them,
+// the validator rejects settings with them, and the session relies on them, so that the three cannot
+// disagree.
+//
+// A round is one exchange of the model. It consists of one or more hops, each of which uses the next graph of
+// the topology. The training step waits for a blocking hop, whereas a delayed hop overlaps the next step.
+//
+// All functions are pure and thread-safe.
 #pragma once
 
 #include <cstddef>
@@ -57,8 +67,9 @@ Result<std::unique_ptr<Compressor>> compose_codec(const ExchangeOptions& options
 // make_mixer().
 Result<std::unique_ptr<Mixer>> compose_mixer(const ExchangeOptions& options, const MixerSetup& setup);
 
-// The `lr_scale` that pure noise needs (gossip/update/lr_scale.h). It is 1 if the optimizer sees averaged
-// gradients, or if an outer optimizer determines the size of the averaged update.
+// The largest learning-rate multiplier, sqrt(peers), which suits gradients that are pure noise
+// (gossip/update/lr_scale.h). It is 1 if the optimizer sees averaged gradients, or if an outer optimizer
+// determines the size of the averaged update.
 double max_lr_scale(const ExchangeOptions& options, std::size_t peers);
 
 // Whether ExchangeSession::gradient() returns the mean of the current gradients, keeps no state and tolerates

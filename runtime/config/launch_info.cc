@@ -80,7 +80,8 @@ bool torchrun_inside_gossamer(const Environment& environment) {
 // Whether this process's torchrun job has fewer agents than the `started` processes of an outer launcher. The
 // others then belong to separate torchrun jobs, as with --standalone.
 bool has_fewer_agents(const Environment& environment, std::string_view started) {
-  std::size_t agents = 0, outer = 0;
+  std::size_t agents = 0;
+  std::size_t outer = 0;
   return environment.contains("TORCHELASTIC_RUN_ID") &&
          parse(value_of(environment, "GROUP_WORLD_SIZE"), &agents) && parse(started, &outer) &&
          agents < outer;
@@ -163,7 +164,8 @@ Result<const LauncherVariables*> innermost_launcher(const Environment& environme
 }
 
 void read_slurm_environment(const Environment& environment, LaunchInfo& info) {
-  std::size_t job = 0, step = 0;
+  std::size_t job = 0;
+  std::size_t step = 0;
   if (!parse(value_of(environment, "SLURM_JOB_ID"), &job) ||
       !parse(value_of(environment, "SLURM_STEP_ID"), &step))
     return;
@@ -173,9 +175,9 @@ void read_slurm_environment(const Environment& environment, LaunchInfo& info) {
   }
   if (!info.rendezvous.empty()) return;
   // The node name of a single-node job may not resolve outside Slurm.
-  const auto hosts = value_of(environment, "SLURM_STEP_NUM_NODES") == "1"
-                         ? std::vector<std::string>{"127.0.0.1"}
-                         : expand_hosts(value_of(environment, "SLURM_STEP_NODELIST"));
+  std::vector<std::string> hosts = {"127.0.0.1"};
+  if (value_of(environment, "SLURM_STEP_NUM_NODES") != "1")
+    hosts = expand_hosts(value_of(environment, "SLURM_STEP_NODELIST"));
   // Fibonacci hashing spreads the ports of consecutive jobs, which may share a node.
   if (!hosts.empty()) info.rendezvous = control::format_host_port(hosts.front(), port_of(job * 6181 + step));
   // With --distribution=arbitrary and in heterogeneous jobs, task 0 can be on any node.
@@ -192,9 +194,9 @@ void read_launcher_environment(const LauncherVariables& launcher, const Environm
   const std::string_view job = value_of(environment, "PMIX_NAMESPACE");
   const std::string_view host = value_of(environment, "MASTER_ADDR");
   std::size_t port = 0;
-  const std::string master = !host.empty() && parse(value_of(environment, "MASTER_PORT"), &port)
-                                 ? control::format_host_port(host, port)
-                                 : "";
+  std::string master;
+  if (!host.empty() && parse(value_of(environment, "MASTER_PORT"), &port))
+    master = control::format_host_port(host, port);
   if (launcher.name == "Open MPI" && !job.empty()) {
     if (info.one_host)
       info.rendezvous = control::format_host_port("127.0.0.1", port_of(job));
@@ -212,7 +214,8 @@ void read_launcher_environment(const LauncherVariables& launcher, const Environm
 // Expands one entry such as "n[07-08,12]-ib".
 void expand_host(const std::string& host, std::vector<std::string>* hosts) {
   constexpr std::size_t kHostsMax = 100'000;
-  const std::size_t open = host.find('['), close = host.find(']', std::min(open, host.size()));
+  const std::size_t open = host.find('[');
+  const std::size_t close = host.find(']', std::min(open, host.size()));
   // IPv6 addresses also use brackets.
   if (close == host.npos || host.find_first_not_of("0123456789,-", open + 1) != close) {
     hosts->push_back(host);
@@ -221,9 +224,10 @@ void expand_host(const std::string& host, std::vector<std::string>* hosts) {
   std::istringstream ranges(host.substr(open + 1, close - open - 1));
   for (std::string range; std::getline(ranges, range, ',');) {
     const std::size_t dash = std::min(range.find('-'), range.size());
-    const std::string first = range.substr(0, dash),
-                      last = dash < range.size() ? range.substr(dash + 1) : first;
-    std::size_t number = 0, end = 0;
+    const std::string first = range.substr(0, dash);
+    const std::string last = dash < range.size() ? range.substr(dash + 1) : first;
+    std::size_t number = 0;
+    std::size_t end = 0;
     if (!parse(first, &number) || !parse(last, &end) || end < number) return hosts->push_back(host);
     for (; number <= end && hosts->size() < kHostsMax; ++number)
       expand_host(
@@ -248,7 +252,8 @@ std::vector<std::size_t> slurm_tasks_per_node(const Environment& environment) {
   std::vector<std::size_t> counts;
   std::istringstream entries{std::string(value_of(environment, "SLURM_STEP_TASKS_PER_NODE"))};
   for (std::string entry; std::getline(entries, entry, ',');) {
-    std::size_t tasks = 0, repeats = 1;
+    std::size_t tasks = 0;
+    std::size_t repeats = 1;
     if (std::sscanf(entry.c_str(), "%zu(x%zu)", &tasks, &repeats) < 1) break;
     counts.insert(counts.end(), std::min(repeats, kMaxNodes - counts.size()), tasks);
   }
@@ -274,12 +279,13 @@ std::optional<LocalPosition> local_position(const Environment& environment) {
       {"LOCAL_RANK", "LOCAL_WORLD_SIZE"},
       {"OMPI_COMM_WORLD_LOCAL_RANK", "OMPI_COMM_WORLD_LOCAL_SIZE"},
       {"MPI_LOCALRANKID", "MPI_LOCALNRANKS"}};
-  std::size_t rank = 0, size = 0;
-  for (const auto& [rank_name, size_name] : kVariables)
-    if (parse(value_of(environment, rank_name), &rank))
-      return LocalPosition{rank, parse(value_of(environment, size_name), &size)
-                                     ? std::optional(size)
-                                     : slurm_tasks_on_node(environment)};
+  std::size_t rank = 0;
+  std::size_t size = 0;
+  for (const auto& [rank_name, size_name] : kVariables) {
+    if (!parse(value_of(environment, rank_name), &rank)) continue;
+    if (parse(value_of(environment, size_name), &size)) return LocalPosition{rank, size};
+    return LocalPosition{rank, slurm_tasks_on_node(environment)};
+  }
   // Outside a job step, every process inherits SLURM_LOCALID=0 from the batch script.
   if (environment.contains("SLURM_STEP_NUM_TASKS") && parse(value_of(environment, "SLURM_LOCALID"), &rank))
     return LocalPosition{rank, slurm_tasks_on_node(environment)};
@@ -336,8 +342,8 @@ Result<> find_rank_by_host(const LaunchDefaults& defaults, const Environment& en
   const std::size_t each = defaults.processes_per_peer;
   const std::vector<PeerId> here =
       peers_on_this_host(std::span(defaults.members).first(hosts.size() / each), environment);
-  const std::size_t wanted = here.size() * each,
-                    started = local->size.value_or(std::max(wanted, local->rank + 1));
+  const std::size_t wanted = here.size() * each;
+  const std::size_t started = local->size.value_or(std::max(wanted, local->rank + 1));
   std::string problem;
   if (started != wanted || local->rank >= wanted)
     problem = fmt::format("{} started {} on {}, where the topology places {}", info.source,
@@ -351,12 +357,11 @@ Result<> find_rank_by_host(const LaunchDefaults& defaults, const Environment& en
     info.rank = static_cast<PeerId>(here[local->rank / each] * each + local->rank % each);
     return {};
   }
+  std::string remedy = fmt::format("start one process on each of {}", fmt::join(hosts, ","));
+  if (info.source == "Slurm")
+    remedy = fmt::format("use `srun --distribution=arbitrary --nodelist={}`", fmt::join(hosts, ","));
   return fail(Errc::invalid_argument,
-              fmt::format("{}; {}, or remove the hosts from the topology", problem,
-                          info.source == "Slurm"
-                              ? fmt::format("use `srun --distribution=arbitrary --nodelist={}`",
-                                            fmt::join(hosts, ","))
-                              : fmt::format("start one process on each of {}", fmt::join(hosts, ","))));
+              fmt::format("{}; {}, or remove the hosts from the topology", problem, remedy));
 }
 
 // Places the rendezvous on the host of peer 0, if the topology has one.
@@ -408,8 +413,12 @@ std::vector<std::string> expand_hosts(std::string_view list) {
   std::vector<std::string> hosts;
   while (!list.empty()) {
     std::size_t end = 0;
-    for (bool inside = false; end < list.size() && (inside || list[end] != ','); ++end)
-      inside = list[end] == '[' || (inside && list[end] != ']');
+    bool in_brackets = false;
+    for (; end < list.size(); ++end) {
+      if (list[end] == ',' && !in_brackets) break;
+      if (list[end] == '[') in_brackets = true;
+      if (list[end] == ']') in_brackets = false;
+    }
     if (end > 0) expand_host(std::string(list.substr(0, end)), &hosts);
     list.remove_prefix(std::min(end + 1, list.size()));
   }
@@ -439,7 +448,8 @@ Result<LaunchInfo> detect_launch_info(const LaunchFlags& flags, const Environmen
   const Environment environment = without_outer_positions(inherited);
   if (!inherited.contains("GOSSAMER_RANK")) GOSSAMER_TRY(check_torchrun_spans_launch(environment));
   LaunchInfo info;
-  std::optional<std::size_t> rank = flags.rank, peers = flags.peers;
+  std::optional<std::size_t> rank = flags.rank;
+  std::optional<std::size_t> peers = flags.peers;
   info.rendezvous = flags.rendezvous;
   info.source = "flags";
 
@@ -461,7 +471,8 @@ Result<LaunchInfo> detect_launch_info(const LaunchFlags& flags, const Environmen
   }
   GOSSAMER_TRY(from_variable(&peers, "GOSSAMER_PEERS", "environment"));
   if (info.rendezvous.empty()) info.rendezvous = value_of(environment, "GOSSAMER_RENDEZVOUS");
-  const bool chose_rank = rank.has_value(), chose_rendezvous = !info.rendezvous.empty();
+  const bool chose_rank = rank.has_value();
+  const bool chose_rendezvous = !info.rendezvous.empty();
 
   const auto innermost = innermost_launcher(environment);
   if (!innermost && !(rank && peers)) return Failure(innermost.error());
@@ -523,7 +534,10 @@ Result<LaunchInfo> detect_launch_info(const LaunchFlags& flags, const Environmen
     std::istringstream list(std::exchange(info.rendezvous, ""));
     for (std::string address; std::getline(list >> std::ws, address, ',');) {
       GOSSAMER_TRY(check_rendezvous(address));
-      (info.rendezvous.empty() ? info.rendezvous : info.fallback_addresses.emplace_back()) = address;
+      if (info.rendezvous.empty())
+        info.rendezvous = address;
+      else
+        info.fallback_addresses.push_back(address);
     }
     GOSSAMER_TRY(check_rendezvous(info.rendezvous));
   }

@@ -39,9 +39,8 @@ struct LaunchInfo {
   std::string launch;          // identifies the launcher job; see ControlOptions::launch
   bool requeued = false;       // Slurm restarted this job
 
-  std::vector<std::string>
-      fallback_addresses;                    // the entries after the first in a list of rendezvous addresses
-  std::shared_ptr<const ReservedPort> port;  // reserves the rendezvous port until rank 0 listens
+  std::vector<std::string> fallback_addresses;  // further entries in a list of rendezvous addresses
+  std::shared_ptr<const ReservedPort> port;     // reserves the rendezvous port until rank 0 listens
 };
 
 struct LaunchFlags {

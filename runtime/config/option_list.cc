@@ -349,10 +349,14 @@ void add_trainer(RunConfig& run, Options& options) {
   PartitionOptions& partition = trainer.partition;
   OptimizerOptions& optimizer = trainer.optimizer;
   ScheduleOptions& schedule = trainer.schedule;
-  const std::vector<Condition> built_in{built_in_trainer(run)}, with_data{with_dataset()},
-      quadratic{when("trainer.task", "quadratic")}, idx{when("trainer.data.format", "idx")},
-      csv{when("trainer.data.format", "csv")}, table{when("trainer.data.format", "csv, libsvm")},
-      sgd{when("trainer.optimizer.name", "sgd")}, step{when("trainer.schedule.kind", "step")};
+  const std::vector<Condition> built_in{built_in_trainer(run)};
+  const std::vector<Condition> with_data{with_dataset()};
+  const std::vector<Condition> quadratic{when("trainer.task", "quadratic")};
+  const std::vector<Condition> idx{when("trainer.data.format", "idx")};
+  const std::vector<Condition> csv{when("trainer.data.format", "csv")};
+  const std::vector<Condition> table{when("trainer.data.format", "csv, libsvm")};
+  const std::vector<Condition> sgd{when("trainer.optimizer.name", "sgd")};
+  const std::vector<Condition> step{when("trainer.schedule.kind", "step")};
   options.add("trainer.task", choice(task.kind, {"quadratic", "linear", "logistic", "mlp"}), "model and loss",
               built_in);
   options.add("trainer.hidden", list(task.hidden, "list of widths"), "hidden layer sizes",

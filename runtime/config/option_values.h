@@ -28,8 +28,9 @@ inline OptionValue flag(bool& field) {
 
 template <class T>
 OptionValue count(T& field, CountRange range = {}) {
+  const bool is_unbounded = range.min == 0 && range.max >= 0xffffffff;
   return {
-      range.min == 0 && range.max >= 0xffffffff ? "integer" : format_range(range),
+      is_unbounded ? "integer" : format_range(range),
       [&field, range](const YamlValue& value, const Paths&) { field = static_cast<T>(value.count(range)); },
       [&field] { return fmt::format("{}", field); }};
 }
@@ -149,9 +150,10 @@ inline OptionValue algorithm_option(ExchangeOptions& run, const AlgorithmOption&
     // An override of the graph or codec may make a conditional option inapplicable, so its default is
     // omitted.
     if (found == settings.end()) return option.applies ? "" : option.default_text();
-    if (const double* number = std::get_if<double>(&found->second))
-      return option.type == AlgorithmOption::Type::integer ? fmt::format("{:.0f}", *number)
-                                                           : yaml_number(*number);
+    if (const double* number = std::get_if<double>(&found->second)) {
+      if (option.type == AlgorithmOption::Type::integer) return fmt::format("{:.0f}", *number);
+      return yaml_number(*number);
+    }
     if (const bool* flag = std::get_if<bool>(&found->second)) return *flag ? "true" : "false";
     return yaml_text(std::get<std::string>(found->second));
   };

@@ -16,17 +16,28 @@ std::string_view enum_name(E value, const std::string_view (&choices)[N]) {
 }  // namespace
 
 std::uint64_t SynchronizationOptions::exchanges_in(std::uint64_t steps) const {
-  const std::uint64_t first = std::min(steps, std::max(exact_steps, local_sgd_start_step));
-  const std::uint64_t rest = (steps - first) % cycle(), alone = cycle() - mixing_steps;
-  return first - std::min(steps, exact_steps) + (steps - first) / cycle() * mixing_steps +
-         (rest > alone ? rest - alone : 0);
+  // Before the cycles of local steps begin, every step after the exact start ends with an exchange.
+  const std::uint64_t steps_before_cycles = std::min(steps, std::max(exact_steps, local_sgd_start_step));
+  std::uint64_t exchanges = steps_before_cycles - std::min(steps, exact_steps);
+
+  const std::uint64_t steps_in_cycles = steps - steps_before_cycles;
+  exchanges += steps_in_cycles / cycle() * mixing_steps;
+
+  // A cycle starts with its steps without an exchange.
+  const std::uint64_t steps_in_last_cycle = steps_in_cycles % cycle();
+  const std::uint64_t steps_without_exchange = cycle() - mixing_steps;
+  if (steps_in_last_cycle > steps_without_exchange) exchanges += steps_in_last_cycle - steps_without_exchange;
+  return exchanges;
 }
 
 std::uint64_t SynchronizationOptions::step_of(std::uint64_t exchange) const {
   if (exchange == 0) return 0;
-  const std::uint64_t step = exact_steps + exchange, first = std::max(exact_steps, local_sgd_start_step);
-  if (step <= first) return step;
-  return step + ((step - first - 1) / mixing_steps + 1) * (cycle() - mixing_steps);
+  const std::uint64_t step = exact_steps + exchange;  // if every step ended with an exchange
+  const std::uint64_t steps_before_cycles = std::max(exact_steps, local_sgd_start_step);
+  if (step <= steps_before_cycles) return step;
+  const std::uint64_t cycles_begun = (step - steps_before_cycles - 1) / mixing_steps + 1;
+  const std::uint64_t steps_without_exchange = cycle() - mixing_steps;
+  return step + cycles_begun * steps_without_exchange;
 }
 
 std::string_view name(Synchronization mode) { return enum_name(mode, {"sync", "stale", "async"}); }

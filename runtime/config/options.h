@@ -55,8 +55,8 @@ enum class MixingOrder : std::uint8_t { adapt_then_combine, combine_then_adapt }
 struct MixingOptions {
   MixingOrder order = MixingOrder::adapt_then_combine;
   std::uint32_t blocking_hops = 0;  // Overlap::delayed: the first hops of a round, which its step waits for
-  bool lookahead =
-      false;  // Overlap::delayed: send the model that the momentum predicts (gossip/update/lookahead.h)
+  // Overlap::delayed: send the model that the momentum predicts (gossip/update/lookahead.h).
+  bool lookahead = false;
   std::uint32_t optimizer_state_every = 0;  // steps between averages of the optimizer state; 0 disables them
   AlgorithmSettings options;                // the algorithm's own keys, e.g. options["step_size"] = 0.5
   // For tests, without a config key: keep replicas per edge, send their hashes and fail on a mismatch.
@@ -67,7 +67,7 @@ enum class Overlap : std::uint8_t {
   none,
   delayed,    // results are applied one exchange late, so communication overlaps the next steps
   layerwise,  // each bucket is sent as soon as its gradients are ready
-  backward,   // the exact all-reduce of a script begins during the backward pass (session/exact_steps.h)
+  backward,   // the exact all-reduce of a script begins during the backward pass
 };
 
 struct TransportOptions {
@@ -150,8 +150,8 @@ struct ExchangeOptions {
   double bucket_mib = 1;
   double buffer_mib = 0;     // size of the receive pool; 0 derives it from the model size
   bool check_memory = true;  // fail at start-up if the estimate exceeds the available host memory
-  bool priority_scheduling =
-      false;  // layerwise overlap: start the next step as soon as the first layers are exchanged
+  // Layerwise overlap: start the next step as soon as the first layers are exchanged.
+  bool priority_scheduling = false;
   TransportOptions transport;
   std::string control_interface;   // like transport.interface; empty uses the route to the rendezvous
   std::uint16_t control_port = 0;  // the port to listen on; 0 selects a free port

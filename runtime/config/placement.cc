@@ -83,13 +83,16 @@ std::vector<PeerId> peers_on_this_host(std::span<const PeerSpec> peers, const En
 
 Failure wrong_peer_count(std::size_t nodes, std::size_t processes, std::string_view origin,
                          std::size_t processes_per_node) {
-  const bool groups = processes_per_node > 1;
-  return fail(
-      Errc::invalid_argument,
-      fmt::format("the topology has {} nodes{}, but the run has {} {}{}; start {}, or change the topology",
-                  nodes, groups ? fmt::format(" of {} processes", processes_per_node) : "", processes,
-                  groups ? "processes" : "peers", origin.empty() ? "" : fmt::format(" (from {})", origin),
-                  nodes * processes_per_node));
+  std::string expected = fmt::format("{} nodes", nodes);
+  std::string actual = fmt::format("{} peers", processes);
+  if (processes_per_node > 1) {
+    expected += fmt::format(" of {} processes", processes_per_node);
+    actual = fmt::format("{} processes", processes);
+  }
+  if (!origin.empty()) actual += fmt::format(" (from {})", origin);
+  return fail(Errc::invalid_argument,
+              fmt::format("the topology has {}, but the run has {}; start {}, or change the topology",
+                          expected, actual, nodes * processes_per_node));
 }
 
 std::uint16_t assigned_port(const TopologySpec& topology, PeerId rank) {

@@ -52,7 +52,9 @@ Hops one_bit_hops(const TopologySpec& spec) {
 }
 
 std::string_view simplest_family(Shape shape) {
-  return shape == Shape::tree ? "binary-tree" : shape == Shape::star ? "star" : "ring";
+  if (shape == Shape::tree) return "binary-tree";
+  if (shape == Shape::star) return "star";
+  return "ring";
 }
 
 // Says what keeps a run with 8-bit models from using one-bit gossip, apart from its algorithm and codec.
@@ -70,8 +72,9 @@ std::string explain_fallback(ExchangeOptions options) {
 
 void apply_preset(const Algorithm& algorithm, ExchangeOptions& options) {
   const Preset& preset = options.tuned ? *algorithm.tuned : algorithm.preset;
-  options.topology = family_spec(
-      std::string(preset.family.empty() ? simplest_family(algorithm.shape) : preset.family), kPeers);
+  std::string_view family = preset.family;
+  if (family.empty()) family = simplest_family(algorithm.shape);
+  options.topology = family_spec(std::string(family), kPeers);
   options.topology.weights = preset.weights;
   if (algorithm.asynchronous) options.synchronization.mode = Synchronization::async;
   options.synchronization.local_steps = preset.local_steps;
@@ -106,8 +109,8 @@ std::string graph_against_one_bit(const TopologySpec& spec) {
 }
 
 Hops default_hops(const ExchangeOptions& options) {
-  Hops hops =
-      options.algorithm == kDefaultAlgorithm ? one_bit_hops(options.topology) : defaults_for(options).hops;
+  Hops hops = defaults_for(options).hops;
+  if (options.algorithm == kDefaultAlgorithm) hops = one_bit_hops(options.topology);
   if (!supports_hops(options)) hops.total = 1;
   const SynchronizationOptions& schedule = options.synchronization;
   if (schedule.mode != Synchronization::sync || schedule.local_steps > 1 || !supports_blocking_hops(options))
@@ -121,14 +124,16 @@ std::optional<std::string> unused_gossip_warning(const ExchangeOptions& options,
   if (steps <= first_step || options.topology.peers == 1) return std::nullopt;
   const Algorithm& algorithm = *find_algorithm(options.algorithm);
   const std::uint64_t exact_steps = options.synchronization.exact_steps;
-  bool graph = algorithm.uses_graph, codec = options.compression.codec != CodecId::none;
-  const bool is_empty = graph && std::ranges::all_of(options.topology.schedule, [](const GraphSpec& each) {
-                          return each.family == "empty" || (each.family.empty() && each.edges.empty());
-                        });
+  bool chose_graph = algorithm.uses_graph;
+  bool chose_codec = options.compression.codec != CodecId::none;
+  const bool is_empty =
+      chose_graph && std::ranges::all_of(options.topology.schedule, [](const GraphSpec& each) {
+        return each.family == "empty" || (each.family.empty() && each.edges.empty());
+      });
   const bool may_have_gossiped = rounds > 0 || algorithm.asynchronous || first_step > exact_steps;
   std::string cause;
   if (is_empty && !had_neighbours) {
-    graph = false;
+    chose_graph = false;
     cause = "the graph has no edges and exchange() does not compress; remove it";
   } else if (steps <= exact_steps) {
     cause = fmt::format(
@@ -141,19 +146,18 @@ std::optional<std::string> unused_gossip_warning(const ExchangeOptions& options,
         "synchronization.local_steps",
         steps);
   }
-  if (options.tuned) {  // its own choices are not the user's
+  if (options.tuned) {  // a warning about the preset's own graph or codec would not help the user
     ExchangeOptions preset;
     preset.tuned = true;
     apply_preset(algorithm, preset);
-    graph &= options.topology.schedule != preset.topology.schedule;
-    codec &= options.compression.codec != preset.compression.codec;
+    if (options.topology.schedule == preset.topology.schedule) chose_graph = false;
+    if (options.compression.codec == preset.compression.codec) chose_codec = false;
   }
-  if (cause.empty() || !(graph || codec)) return std::nullopt;
-  return fmt::format("the {} had no effect, because {}",
-                     graph && codec ? "codec and the topology"
-                     : graph        ? "topology"
-                                    : "codec",
-                     cause);
+  if (cause.empty()) return std::nullopt;
+  if (chose_graph && chose_codec) return "the codec and the topology had no effect, because " + cause;
+  if (chose_graph) return "the topology had no effect, because " + cause;
+  if (chose_codec) return "the codec had no effect, because " + cause;
+  return std::nullopt;
 }
 
 std::optional<std::string> describe_default(const ExchangeOptions& options) {
@@ -170,15 +174,16 @@ std::optional<std::string> describe_default(const ExchangeOptions& options) {
         options.topology.peers, options.synchronization.local_steps, name(options.compression.codec),
         options.outer.lr, options.outer.momentum, name(options.overlap));
   }
-  const std::string hops = find_algorithm(options.algorithm)->find_option("hops")
-                               ? fmt::format(", mixing.hops: {}", flow.hops)
-                               : "";
-  const std::uint32_t blocking = options.mixing.blocking_hops;
+  std::string hops;
+  if (find_algorithm(options.algorithm)->find_option("hops"))
+    hops = fmt::format(", mixing.hops: {}", flow.hops);
+  std::string blocking_hops;
+  if (options.mixing.blocking_hops > 0)
+    blocking_hops = fmt::format(", mixing.blocking_hops: {}", options.mixing.blocking_hops);
   return fmt::format(
       "using {} on {} peers (exact_steps: {}, topology: {}, compression: {}{}, overlap: {}{}){}",
       options.algorithm, options.topology.peers, options.synchronization.exact_steps, (*topology)->name(),
-      name(options.compression.codec), hops, name(options.overlap),
-      blocking > 0 ? fmt::format(", mixing.blocking_hops: {}", blocking) : "", explain_fallback(options));
+      name(options.compression.codec), hops, name(options.overlap), blocking_hops, explain_fallback(options));
 }
 
 }  // namespace gossamer

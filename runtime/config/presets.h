@@ -18,7 +18,8 @@ struct Overrides;
 struct TopologySpec;
 
 // The algorithms of `algorithm: auto`: one-bit gossip wherever it is possible, and otherwise D-PSGD.
-inline constexpr std::string_view kDefaultAlgorithm = "one-bit-gossip", kFallbackAlgorithm = "d-psgd";
+inline constexpr std::string_view kDefaultAlgorithm = "one-bit-gossip";
+inline constexpr std::string_view kFallbackAlgorithm = "d-psgd";
 
 // Return why `algorithm: auto` cannot use one-bit gossip with these settings or on this graph, or an empty
 // string if it can. The first reads the codec, the synchronization and the outer optimizer.
@@ -33,8 +34,8 @@ void apply_preset(const Algorithm& algorithm, ExchangeOptions& options);
 // the peers. Errors: those of load_run_config().
 Result<bool> leaves_graph_to_preset(const std::string& path, const Overrides& overrides);
 
-// The hops of `algorithm: auto`, which depend on the graph and the other options but never on
-// timing.
+// How many times a round of `algorithm: auto` mixes with the neighbours. This depends on the graph and the
+// other options, but never on timing.
 struct Hops {
   std::uint32_t total = 1;
   std::uint32_t blocking = 1;  // the others overlap with the next step

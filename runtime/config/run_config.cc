@@ -39,7 +39,10 @@ constexpr std::size_t kFileMax = 16u << 20;
 constexpr const char* kGraphKeys[] = {"file", "family", "edges", "graph", "schedule"};
 
 // Precedence levels for YamlDocument::set(). Higher levels win; the config file shares level 0.
-constexpr std::uint32_t kFromPreset = 0, kFromProgram = 1, kFromEnvironment = 2, kFromFlags = 3;
+constexpr std::uint32_t kFromPreset = 0;
+constexpr std::uint32_t kFromProgram = 1;
+constexpr std::uint32_t kFromEnvironment = 2;
+constexpr std::uint32_t kFromFlags = 3;
 
 std::string_view leaf_of(std::string_view key) { return key.substr(key.rfind('.') + 1); }
 std::string_view section_of(std::string_view key) {
@@ -72,10 +75,14 @@ void complete_topology(YamlDocument& document, const RunConfig& preset) {
     (void)document.set("topology.family", preset.topology.schedule.front().family, origin, kFromPreset);
   if (needs_peers)
     (void)document.set("topology.peers", std::to_string(preset.topology.peers), origin, kFromPreset);
-  const Family* family = absent({"family"}) ? nullptr : find_family(topology.map().text("family", ""));
-  const bool own_weights = family != nullptr && family->own_weights;
-  if (preset.topology.weights != WeightRule::standard && !own_weights &&
-      (absent({"file"}) || family != nullptr) && absent({"edges", "graph", "schedule", "matcha", "weights"}))
+  const Family* family = nullptr;
+  if (!absent({"family"})) family = find_family(topology.map().text("family", ""));
+
+  // The preset's weight rule applies only to a plain family without weights of its own.
+  const bool is_family =
+      (absent({"file"}) || family != nullptr) && absent({"edges", "graph", "schedule", "matcha"});
+  const bool has_weights = (family != nullptr && family->own_weights) || !absent({"weights"});
+  if (preset.topology.weights != WeightRule::standard && is_family && !has_weights)
     (void)document.set("topology.weights", std::string(name(preset.topology.weights)), origin, kFromPreset);
 }
 
@@ -256,8 +263,8 @@ void check_constraints(const YamlMap& top, const RunConfig& run) {
 // Rejects a launch with another number of peers than an explicit graph declares. An elastic run may start
 // with fewer.
 Result<> check_graph_size(const YamlDocument& document, std::size_t launched) {
-  const YamlValue peers = value_at(document.root(), "topology.peers"),
-                  schedule = value_at(document.root(), "topology.schedule");
+  const YamlValue peers = value_at(document.root(), "topology.peers");
+  const YamlValue schedule = value_at(document.root(), "topology.schedule");
   if (!peers.present() || !schedule.present() || schedule.layer() != peers.layer() ||
       value_at(document.root(), "membership.max_peers").present())
     return {};
@@ -268,12 +275,12 @@ Result<> check_graph_size(const YamlDocument& document, std::size_t launched) {
 
 // Sizes the topology for membership.max_peers. Returns the peer count that it replaces, or 0.
 std::size_t reserve_ranks(YamlDocument& document) {
-  const YamlValue limit = value_at(document.root(), "membership.max_peers"),
-                  mode = value_at(document.root(), "membership.mode");
+  const YamlValue limit = value_at(document.root(), "membership.max_peers");
+  const YamlValue mode = value_at(document.root(), "membership.mode");
   if (!limit.present() || !mode.present() || mode.text() != "elastic" || limit.count() == 0) return 0;
   const YamlValue peers = value_at(document.root(), "topology.peers");
-  const std::size_t launched = peers.present() && peers.is_scalar() ? peers.count() : 0;
   if (peers.present() && !peers.is_scalar()) return 0;  // a list of peers fixes the size
+  const std::size_t launched = peers.count();           // 0 if absent
   (void)document.set("topology.peers", limit.yaml(), "membership.max_peers",
                      std::max(limit.layer(), peers.layer()));
   return launched;
@@ -347,7 +354,8 @@ void read_algorithm_and_graph(YamlDocument& document, const Paths& paths, const 
   const YamlMap top = document.root();
   if (const YamlValue value = top.find("algorithm"); value.present())
     option_for("algorithm", options).value.set(value, paths);
-  const bool tuned = selects_tuned(top), automatic = tuned && top.text("algorithm", "auto") == "auto";
+  const bool tuned = selects_tuned(top);
+  const bool automatic = tuned && top.text("algorithm", "auto") == "auto";
   if (automatic) run.algorithm = default_algorithm_for(top, paths);
   run.tuned = tuned && find_algorithm(run.algorithm)->tuned;
   apply_preset(*find_algorithm(run.algorithm), run);
@@ -442,9 +450,11 @@ RunConfig read(YamlDocument& document, const Paths& paths, const Overrides& over
 
 std::string indented(std::string_view lines) {
   std::string text;
-  for (std::size_t end = 0; !lines.empty(); lines.remove_prefix(std::min(end + 1, lines.size())))
-    if (end = std::min(lines.find('\n'), lines.size()); end > 0)
-      text += fmt::format("  {}\n", lines.substr(0, end));
+  while (!lines.empty()) {
+    const std::string_view line = lines.substr(0, lines.find('\n'));
+    if (!line.empty()) text += fmt::format("  {}\n", line);
+    lines.remove_prefix(std::min(line.size() + 1, lines.size()));
+  }
   return text;
 }
 
@@ -454,8 +464,12 @@ Result<> add_bases(std::string_view text, const std::string& origin, YamlDocumen
   constexpr int kMaxDepth = 8;
   const YamlValue first = document.root().find("base");
   constexpr std::string_view kLengths[] = {"trainer.steps", "trainer.epochs", "trainer.time"};
-  bool has_codec = false, has_graph = false, has_peers = false, has_length = false;
-  std::string content(text), from = origin;
+  bool has_codec = false;
+  bool has_graph = false;
+  bool has_peers = false;
+  bool has_length = false;
+  std::string content(text);
+  std::string from = origin;
   for (int count = 0; first.present(); ++count) {
     // Parse each file separately, because `document` already contains merged values.
     GOSSAMER_TRY_ASSIGN(const YamlDocument file, YamlDocument::parse(content, from));
@@ -473,9 +487,11 @@ Result<> add_bases(std::string_view text, const std::string& origin, YamlDocumen
     const std::string next = file.root().text("base", "");
     if (next.empty()) break;
     from = (std::filesystem::path(from).parent_path() / next).lexically_normal().string();
-    auto base = count < kMaxDepth ? read_file(from, kFileMax)
-                                  : fail(Errc::invalid_argument,
-                                         "base files are circular or nested more than 8 levels deep");
+    if (count >= kMaxDepth) {
+      first.fail("base files are circular or nested more than 8 levels deep");
+      return {};
+    }
+    auto base = read_file(from, kFileMax);
     if (!base) {
       first.fail(base.error().message, base.error().code);
       return {};
@@ -517,8 +533,8 @@ Result<> apply_topology_flag(YamlDocument& document, const Overrides& overrides)
 // Expands the shorthand in a program argument. Unlike --set, topology="ring" replaces the whole section.
 std::string expand_argument(const std::string& key, const std::string& value) {
   const auto parsed = YamlDocument::parse(value, key);
-  const std::string leaf =
-      parsed && parsed->top().is_scalar() ? shorthand_key(key, parsed->top().text()) : "";
+  if (!parsed || !parsed->top().is_scalar()) return value;
+  const std::string leaf = shorthand_key(key, parsed->top().text());
   return leaf.empty() ? value : fmt::format("{{{}: {}}}", leaf, value);
 }
 
@@ -529,7 +545,8 @@ Result<YamlDocument> merge_sources(std::string_view text, const std::string& ori
   GOSSAMER_TRY(add_bases(text, origin, document));
   const std::vector<std::string> keys = run_config_keys();
   for (const auto& argument : overrides.arguments) {
-    const std::string &key = argument.first, &value = argument.second;
+    const std::string& key = argument.first;
+    const std::string& value = argument.second;
     const auto inside = std::ranges::find_if(keys, [&](const std::string& each) {
       return leaf_of(each) == key && each != key && !each.starts_with("trainer.");
     });
@@ -576,7 +593,8 @@ Result<RunConfig> parse(const ConfigSources& sources, const Remedy& changes, Ine
                       merge_sources(sources.text, sources.origin, overrides, environment));
   // A count must not replace a list of peers, which carries their names, hosts and ports.
   const bool lists_peers = overrides.peers && value_at(document.root(), "topology.peers").is_list();
-  std::size_t replaced_count = 0;  // that the program has asked for; a launcher's flags take precedence
+  // The number of peers in the program's arguments, if the launcher has started another number.
+  std::size_t replaced_count = 0;
   if (overrides.peers && !lists_peers) {
     GOSSAMER_TRY(check_graph_size(document, *overrides.peers));
     if (const YamlValue peers = value_at(document.root(), "topology.peers");
@@ -700,7 +718,8 @@ Result<RunConfig> load_launch_settings(const std::string& path, const Overrides&
                       path.empty() ? Result<std::string>("") : read_file(path, kFileMax));
   const Environment environment = overrides.environment ? *overrides.environment : process_environment();
   GOSSAMER_TRY_ASSIGN(const YamlDocument document, merge_sources(text, path, overrides, environment));
-  const YamlMap top = document.root(), topology = top.map("topology");
+  const YamlMap top = document.root();
+  const YamlMap topology = top.map("topology");
   const Paths paths;
   RunConfig run;
   run.topology = read_topology_peers(topology, paths.directory_of(topology.find("file")));
@@ -774,8 +793,14 @@ std::vector<std::string> environment_keys() {
 
 std::string env_var_name(std::string_view key) {
   std::string variable = "GOSSAMER_";
-  for (const char c : key)
-    variable += c == '.' || c == '-' ? '_' : static_cast<char>(c >= 'a' && c <= 'z' ? c - 'a' + 'A' : c);
+  for (const char c : key) {
+    if (c == '.' || c == '-')
+      variable += '_';
+    else if (c >= 'a' && c <= 'z')
+      variable += static_cast<char>(c - 'a' + 'A');
+    else
+      variable += c;
+  }
   return variable;
 }
 
@@ -795,10 +820,11 @@ std::vector<std::string> misspelled_variables(const Environment& environment) {
     });
     const std::string near = nearest(variable, variables);
     const bool typo = !near.empty() && edit_distance(variable, near) <= 1;
-    if (typo || in_section)
-      found.push_back(
-          fmt::format("ignoring environment variable {}, which matches no config key; {}", variable,
-                      typo ? fmt::format("did you mean `{}`?", near) : "`gossamer keys` lists the keys"));
+    if (!typo && !in_section) continue;
+    std::string hint = "`gossamer keys` lists the keys";
+    if (typo) hint = fmt::format("did you mean `{}`?", near);
+    found.push_back(
+        fmt::format("ignoring environment variable {}, which matches no config key; {}", variable, hint));
   }
   return found;
 }

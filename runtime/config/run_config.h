@@ -60,7 +60,8 @@ struct CheckpointOptions {
   Duration every = std::chrono::minutes(10);  // 0 disables time-based checkpoints
   std::uint64_t every_steps = 0;              // 0 disables step-based checkpoints
   std::uint32_t keep = 2;                     // number of recent checkpoints to keep
-  bool automatic = true;                      // no interval was requested, so a plain loop may go without
+  // The user has set no interval. It is then not an error if the training loop cannot save checkpoints.
+  bool automatic = true;
 
   bool enabled() const { return every > Duration::zero() || every_steps > 0; }
 };
@@ -112,9 +113,11 @@ struct Overrides {
   // (key, YAML value) pairs from a user program, such as Python keyword arguments. The environment overrides
   // them, so that users can change settings without editing the program.
   std::vector<std::pair<std::string, std::string>> arguments = {};
-  bool external_loop = false;              // a user program trains, so `trainer` keys are errors
-  bool either_loop = false;                // with external_loop: unless the config has a `trainer` section
-  bool simulated = false;                  // has the precedence of a flag over keys of real runs
+  bool external_loop = false;  // a user program trains, so `trainer` keys are errors
+  // For tools that inspect any config: `external_loop` applies only if there is no `trainer` section.
+  bool either_loop = false;
+  // Keys of real runs, such as `transport`, are then dropped with a warning, or rejected if a flag sets them.
+  bool simulated = false;
   std::vector<OverrideLayer> layers = {};  // highest precedence
   ScriptTraits script = {};                // only with `external_loop`
 };

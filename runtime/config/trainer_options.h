@@ -35,11 +35,13 @@ struct DataOptions {
   std::string format;  // idx | csv | libsvm; empty for a synthetic task (quadratic)
 
   // Every file may be gzipped (name.gz).
-  std::string file;            // csv, libsvm
-  std::string images, labels;  // idx
+  std::string file;    // csv, libsvm
+  std::string images;  // idx
+  std::string labels;  // idx
   // Optional test set. If absent, `test_fraction` of each class is held out.
   std::string test_file;
-  std::string test_images, test_labels;
+  std::string test_images;
+  std::string test_labels;
   double test_fraction = 0.2;  // in (0, 1)
   // Fraction of each training class, in [0, 1), that is held out and replaces the test set, for tuning.
   double validation_fraction = 0;

@@ -40,10 +40,12 @@ constexpr Duration kExitGracePeriod = std::chrono::seconds(2);
 // After a secondary failure: how long the peer with the root cause has to print its error and exit.
 constexpr Duration kRootCauseGracePeriod = std::chrono::seconds(5);
 // Heartbeats from the main launcher to remote launchers.
-constexpr Duration kHeartbeatInterval = std::chrono::seconds(5), kHeartbeatTimeout = std::chrono::seconds(20);
+constexpr Duration kHeartbeatInterval = std::chrono::seconds(5);
+constexpr Duration kHeartbeatTimeout = std::chrono::seconds(20);
 // During a stop, a host is abandoned once it has been unresponsive for kUnresponsiveTimeout and has not
 // acknowledged the stop within kStopAckTimeout.
-constexpr Duration kUnresponsiveTimeout = std::chrono::seconds(8), kStopAckTimeout = std::chrono::seconds(3);
+constexpr Duration kUnresponsiveTimeout = std::chrono::seconds(8);
+constexpr Duration kStopAckTimeout = std::chrono::seconds(3);
 
 // The read end of a pipe, which yields whole lines.
 struct LinePipe {
@@ -72,7 +74,8 @@ struct LinePipe {
       for (std::size_t stop; (stop = partial.find('\n', begin)) != std::string::npos; begin = stop + 1)
         forward(std::string_view(partial).substr(begin, stop - begin));
       partial.erase(0, begin);
-      if (partial.size() > (end ? kMaxLineBytes : 0)) forward(std::exchange(partial, {}));
+      const bool is_last_line = !end && !partial.empty();
+      if (is_last_line || partial.size() > kMaxLineBytes) forward(std::exchange(partial, {}));
     }
   }
 };
@@ -109,8 +112,8 @@ bool is_fatal(const ExitStatus& status) {
 // Whether a user program has failed by itself, as opposed to being killed, stopped or cut off from its peers.
 bool is_program_error(const ExitStatus& status) {
   // A shell exits with kSignalCode plus the signal that has ended its command.
-  const int signal = status.code > kSignalCode && status.code - kSignalCode < NSIG ? status.code - kSignalCode
-                                                                                   : status.signal;
+  int signal = status.signal;
+  if (status.code > kSignalCode && status.code - kSignalCode < NSIG) signal = status.code - kSignalCode;
   if (signal != 0) return std::set{SIGABRT, SIGBUS, SIGFPE, SIGILL, SIGSEGV}.contains(signal);
   return status.code != 0 && status.code != exit_code(Errc::peer_gone) &&
          status.code != exit_code(Errc::evicted);
@@ -171,11 +174,12 @@ class Launcher {
   bool is_duplicate_error(std::string_view line);
   void print(const std::string& text);
   std::string name_of(std::size_t index) const {
-    return options_.hosts.empty() ? fmt::format("peer {}", options_.rank_of(index))
-                                  : options_.hosts[index].name;
+    if (!options_.hosts.empty()) return options_.hosts[index].name;
+    return fmt::format("peer {}", options_.rank_of(index));
   }
   std::string name_with_host(std::size_t index) const {
-    return name_of(index) + (options_.host.empty() ? "" : fmt::format(" ({})", options_.host));
+    if (options_.host.empty()) return name_of(index);
+    return fmt::format("{} ({})", name_of(index), options_.host);
   }
   // Whether `line` is a control message from a remote launcher.
   bool is_report(std::string_view line) const {
@@ -190,6 +194,13 @@ class Launcher {
   std::string describe_with_last_line(std::size_t index, const ExitStatus& status) const;
   static void finish(Child& child);
   void reap(std::size_t index, Child& child);
+  void handle_success(std::size_t index, const Child& child);
+  void handle_failure(std::size_t index, Child& child);
+  void continue_without(std::size_t index, Child& child);
+  void forget_program_error(std::size_t index);
+  std::optional<std::size_t> find_failed_child(const std::vector<ExitStatus>& statuses) const;
+  void report_interruption(LaunchReport& report) const;
+  void append_remarks(LaunchReport& report) const;
   void restart_due();
   void cut_dry_runs_short();
   void stop_all(int signal = SIGTERM);
@@ -204,7 +215,8 @@ class Launcher {
   const LaunchOptions& options_;
   const Clock& clock_;
   RestartPolicy policy_{options_.elastic, options_.restarts, options_.restart_after, options_.stop_timeout};
-  FileDescriptor policies_, policies_input_;  // the ends of the pipe in restart_policy.h
+  FileDescriptor policies_;        // the read end of the pipe in restart_policy.h
+  FileDescriptor policies_input_;  // its write end, which the peers open through /proc
   std::string policy_variable_;
   SignalReader signals_;
   std::vector<Child> children_;
@@ -223,7 +235,8 @@ class Launcher {
   const std::uint64_t initial_oom_kills_ = oom_kill_count();
   std::set<std::string> reasons_;              // error messages that were already forwarded
   bool has_parent_ = options_.parent_fd >= 0;  // connected to a main launcher
-  Time next_heartbeat_, last_parent_heartbeat_ = clock_.now();
+  Time next_heartbeat_;
+  Time last_parent_heartbeat_ = clock_.now();
 };
 
 Result<> Launcher::start() {
@@ -307,7 +320,8 @@ Result<> Launcher::start(std::size_t index, Child& child) {
   Environment values = peer_environment(options_, index, child.status.restarts);
   if (policies_) values[kLauncherPipeVariable] = fmt::format("{} {}", policy_variable_, index);
   for (const auto& [variable, value] : values) variables.push_back(variable + "=" + value);
-  std::vector<char*> arguments = {name.data()}, environment;
+  std::vector<char*> arguments = {name.data()};
+  std::vector<char*> environment;
   for (const std::string& argument : options_.arguments[index])
     arguments.push_back(const_cast<char*>(argument.c_str()));
   arguments.push_back(nullptr);
@@ -369,13 +383,17 @@ void Launcher::wait() {
       kill_at_ = clock_.now() + std::chrono::seconds(1);
     }
     Time next = clock_.now() + std::chrono::hours(1);  // a child or signal wakes us earlier
-    if (kill_at_ || stop_at_) next = kill_at_ ? *kill_at_ : *stop_at_;
+    if (kill_at_)
+      next = *kill_at_;
+    else if (stop_at_)
+      next = *stop_at_;
     for (const Child& child : children_)
       if (child.restart_at) next = std::min(next, *child.restart_at);
     if (!options_.hosts.empty() || has_parent_) {
       send_heartbeats();
       abandon_unresponsive_hosts();
-      next = std::min(next, clock_.now() + (kill_at_ ? std::chrono::seconds(1) : kHeartbeatInterval));
+      const Duration interval = kill_at_ ? std::chrono::seconds(1) : kHeartbeatInterval;
+      next = std::min(next, clock_.now() + interval);
     }
     poll_once(next - clock_.now());
     restart_due();
@@ -454,8 +472,8 @@ void Launcher::abandon_unresponsive_hosts() {
   for (Child& child : children_) {
     const bool ignores_stop =
         kill_at_ && now - stop_requested_at_ >= kStopAckTimeout && child.last_ack <= stop_requested_at_;
-    if (!child.alive || now - child.last_ack < (ignores_stop ? kUnresponsiveTimeout : silence_limit()))
-      continue;
+    const Duration limit = ignores_stop ? kUnresponsiveTimeout : silence_limit();
+    if (!child.alive || now - child.last_ack < limit) continue;
     child.abandoned = true;
     kill(child);
     kill(child);  // the second call kills ssh itself
@@ -493,8 +511,8 @@ void Launcher::forward_line(std::size_t index, std::string_view line) {
     if (line[1] == kReportMark) return read_remote_status(line.substr(2));
   }
   // Remote launchers have already added the peer prefix.
-  const std::string name = fmt::format("[{}]", name_of(index)),
-                    prefix = options_.hosts.empty() ? name : "[peer ";
+  const std::string name = fmt::format("[{}]", name_of(index));
+  const std::string prefix = options_.hosts.empty() ? name : "[peer ";
   // Log lines start with a timestamp, so the prefix need not be at the start.
   const bool named = line.substr(0, 40).find(prefix) != std::string_view::npos;
   // Track the last line for the exit report. For a remote launcher, ignore lines that its peers printed.
@@ -533,9 +551,9 @@ std::string Launcher::describe(std::size_t index, const ExitStatus& status) cons
                        ::strsignal(status.signal), status.oom_kills > 0 ? memory : "");
   }
   const std::string text = fmt::format("{} exited with code {}", name_with_host(index), status.code);
-  return options_.user_program && !is_secondary_failure(status)
-             ? text
-             : fmt::format("{}: {}", text, describe_exit_code(status.code));
+  // A user program gives its own meaning to the other exit codes.
+  if (options_.user_program && !is_secondary_failure(status)) return text;
+  return fmt::format("{}: {}", text, describe_exit_code(status.code));
 }
 
 std::string Launcher::describe_with_last_line(std::size_t index, const ExitStatus& status) const {
@@ -543,9 +561,8 @@ std::string Launcher::describe_with_last_line(std::size_t index, const ExitStatu
   const std::string text = describe(index, status);
   // The last output of a child that was killed externally is unrelated to its exit.
   const bool killed_externally = status.signal == SIGKILL || status.signal == SIGTERM;
-  return status.last_line.empty() || children_[index].abandoned || killed_externally
-             ? text
-             : fmt::format("{}; last output: {}", text, status.last_line);
+  if (status.last_line.empty() || children_[index].abandoned || killed_externally) return text;
+  return fmt::format("{}; last output: {}", text, status.last_line);
 }
 
 // Waits for a child and kills the rest of its process group.
@@ -573,41 +590,42 @@ void Launcher::reap(std::size_t index, Child& child) {
       child.status.code != kSavedExitCode)
     child.status.signal = std::exchange(child.status.code, 0) - kSignalCode;
   if (options_.independent) return;
-  if (policy_.elastic && child.status.succeeded()) {
-    // The results are written, so a built-in peer that is still running rejoined too late. A user program may
-    // have more work to do, such as uploading the model.
-    finished_ = true;
-    for (Child& other : children_) {
-      other.restart_at.reset();
-      if (!options_.user_program || !other.alive || !is_paused(other.pid)) continue;
-      other.paused = true;
-      kill(other);
-    }
-    if (!kill_at_ && !options_.user_program)
-      stop_at_ = clock_.now() + std::min(options_.stop_timeout, kExitGracePeriod);
+  if (child.status.succeeded())
+    handle_success(index, child);
+  else
+    handle_failure(index, child);
+}
+
+void Launcher::forget_program_error(std::size_t index) {
+  std::erase_if(program_errors_, [&](const auto& error) { return error.first == index; });
+}
+
+void Launcher::handle_success(std::size_t index, const Child& child) {
+  if (child.state != PeerState::missed_run) forget_program_error(index);
+  if (!policy_.elastic) return;
+  // The results are written, so a built-in peer that is still running rejoined too late. A user program may
+  // have more work to do, such as uploading the model.
+  finished_ = true;
+  for (Child& other : children_) {
+    other.restart_at.reset();
+    if (!options_.user_program || !other.alive || !is_paused(other.pid)) continue;
+    other.paused = true;
+    kill(other);
   }
+  if (!kill_at_ && !options_.user_program)
+    stop_at_ = clock_.now() + std::min(options_.stop_timeout, kExitGracePeriod);
+}
+
+void Launcher::handle_failure(std::size_t index, Child& child) {
   const bool program_error = options_.user_program && !is_lost(index) && is_program_error(child.status);
-  if (child.status.succeeded() ? child.state != PeerState::missed_run
-                               : program_error && !child.stop_requested)
-    std::erase_if(program_errors_, [&](const auto& error) { return error.first == index; });
-  if (child.status.succeeded()) return;
-  if (program_error && policy_.elastic && !child.stop_requested)
-    program_errors_.emplace_back(index, child.status);
+  if (program_error && !child.stop_requested) {
+    forget_program_error(index);
+    if (policy_.elastic) program_errors_.emplace_back(index, child.status);
+  }
   if (options_.whole_machine && child.state == PeerState::stranded) return;  // its rank is no longer reserved
   // After the last step, a restarted program would find nothing to do, and so hide its error.
   if (policy_.elastic && (kill_at_ || stop_at_ || finished_ || (program_error && exporting_))) return;
-  if (policy_.elastic && !is_fatal(child.status)) {
-    const bool restart = child.status.restarts < policy_.restarts;
-    if (restart) child.restart_at = clock_.now() + policy_.restart_after;
-    print(fmt::format(
-        "gossamer: {}; {}\n",
-        options_.hosts.empty() ? describe(index, child.status) : describe_with_last_line(index, child.status),
-        !options_.hosts.empty() ? "continuing without that host if enough peers remain"
-        : restart ? fmt::format("restarting it in {:g} s (attempt {} of {})", seconds(policy_.restart_after),
-                                child.status.restarts + 1, policy_.restarts)
-                  : fmt::format("not restarting it (membership.restarts: {})", policy_.restarts)));
-    return;
-  }
+  if (policy_.elastic && !is_fatal(child.status)) return continue_without(index, child);
   if (exporting_ && !kill_at_ && (child.status.signal != 0 || is_lost(index))) {
     lost_in_export_.push_back(index);
     return print(fmt::format("gossamer: {} after the last step; waiting for the other peers' results\n",
@@ -619,6 +637,23 @@ void Launcher::reap(std::size_t index, Child& child) {
     stop_all();
   else if (!stop_at_)
     stop_at_ = clock_.now() + kRootCauseGracePeriod;
+}
+
+// Lets an elastic run go on after a child has failed, and schedules its restart if the policy allows one.
+void Launcher::continue_without(std::size_t index, Child& child) {
+  const bool restarts = child.status.restarts < policy_.restarts;
+  if (restarts) child.restart_at = clock_.now() + policy_.restart_after;
+  if (!options_.hosts.empty()) {
+    print(fmt::format("gossamer: {}; continuing without that host if enough peers remain\n",
+                      describe_with_last_line(index, child.status)));
+  } else if (restarts) {
+    print(fmt::format("gossamer: {}; restarting it in {:g} s (attempt {} of {})\n",
+                      describe(index, child.status), seconds(policy_.restart_after),
+                      child.status.restarts + 1, policy_.restarts));
+  } else {
+    print(fmt::format("gossamer: {}; not restarting it (membership.restarts: {})\n",
+                      describe(index, child.status), policy_.restarts));
+  }
 }
 
 // Performs the scheduled stop and restarts that are due.
@@ -695,63 +730,113 @@ void Launcher::kill(Child& child) {
   ::kill(-child.pid, SIGKILL);
 }
 
-LaunchReport Launcher::report() const {
-  LaunchReport report;
-  for (const Child& child : children_) report.statuses.push_back(child.status);
-  for (const auto& [index, status] : program_errors_) report.statuses[index] = status;
+// Returns the child whose failure has most likely ended the job, or nullopt if the job has not failed.
+std::optional<std::size_t> Launcher::find_failed_child(const std::vector<ExitStatus>& statuses) const {
   // Excludes children that the launcher stopped (130, 143, SIGTERM, SIGKILL, or 1 from libinfinipath's signal
   // handler) and secondary failures (5, 6, 11).
   const auto is_root_cause = [&](std::size_t i) {
-    const ExitStatus& status = report.statuses[i];
-    const bool stopped = status.code == kSavedExitCode || status.code == exit_code(Errc::interrupted);
-    return !status.killed && status.signal != SIGTERM && !is_secondary_failure(status) &&
-           (status.signal != 0 || (!stopped && !(status.code == 1 && children_[i].stop_requested)));
+    const ExitStatus& status = statuses[i];
+    if (status.killed || status.signal == SIGTERM || is_secondary_failure(status)) return false;
+    if (status.signal != 0) return true;
+    if (status.code == kSavedExitCode || status.code == exit_code(Errc::interrupted)) return false;
+    return status.code != 1 || !children_[i].stop_requested;
   };
   // A lower value means a more likely root cause. A user program that exits with 1 after a stop request may
   // still be the cause, because an uncaught Python exception produces the same code.
   const auto cause_rank = [&](std::size_t i) {
-    return is_root_cause(i) ? 0 : options_.user_program && report.statuses[i].code == 1 ? 1 : 2;
+    if (is_root_cause(i)) return 0;
+    if (options_.user_program && statuses[i].code == 1) return 1;
+    return 2;
   };
   std::vector<std::size_t> failed = failed_;
   if (!failed.empty() || lost_in_export_.size() == children_.size())
     failed.insert(failed.begin(), lost_in_export_.begin(), lost_in_export_.end());
   for (auto error = program_errors_.rbegin(); error != program_errors_.rend(); ++error)
     failed.insert(failed.begin(), error->first);
-  if (!failed.empty()) report.failed = *std::ranges::min_element(failed, {}, cause_rank);
-  // Peers on other hosts may detect a lost host before the launcher does.
-  for (std::size_t i = 0; report.failed && cause_rank(*report.failed) > 0 && i < children_.size(); ++i)
-    if (is_lost(i)) report.failed = i;
-  // An elastic run fails if no child succeeded.
-  if (policy_.elastic && !report.failed && !interrupted_at_ && !stop_at_ && !finished_) {
-    report.failed = 0;
-    while (*report.failed + 1 < children_.size() && !is_root_cause(*report.failed)) ++*report.failed;
+
+  if (!failed.empty()) {
+    std::size_t cause = *std::ranges::min_element(failed, {}, cause_rank);
+    // Peers on other hosts may detect a lost host before the launcher does.
+    for (std::size_t i = 0; i < children_.size() && cause_rank(cause) > 0; ++i)
+      if (is_lost(i)) cause = i;
+    return cause;
   }
-  std::size_t killed = 0;
-  for (const Child& child : children_)
-    if (child.status.killed && !child.paused && !child.abandoned && child.state != PeerState::dry_run)
-      ++killed;
-  if (options_.whole_machine && children_[0].state == PeerState::saved &&
-      (interrupted_at_ || report.failed)) {
+
+  // An elastic run tolerates failures, unless no child has succeeded.
+  if (!policy_.elastic || interrupted_at_ || stop_at_ || finished_) return std::nullopt;
+  std::size_t cause = 0;
+  while (cause + 1 < children_.size() && !is_root_cause(cause)) ++cause;
+  return cause;
+}
+
+// Sets the outcome of a job that a signal has stopped.
+void Launcher::report_interruption(LaunchReport& report) const {
+  // A member of an elastic run may have saved and left long ago.
+  const bool saved = std::ranges::any_of(children_, [this](const Child& child) {
+    return (child.status.code == kSavedExitCode || child.state == PeerState::saved) &&
+           (child.stop_requested || !policy_.elastic);
+  });
+  report.exit_code = exit_code(Errc::interrupted, saved);
+  report.message = "stopped by a signal";
+  if (options_.independent) return;  // probes of hosts save nothing
+
+  // The checkpoint may lack a peer that was killed, or could not write.
+  for (std::size_t i = 0; i < children_.size(); ++i) {
+    const Child& child = children_[i];
+    if (child.state == PeerState::saved || child.state == PeerState::dry_run) continue;
+    const bool unsaved = child.status.signal == SIGKILL || child.status.code == exit_code(Errc::io);
+    if (!unsaved || !child.stop_requested || child.paused || child.abandoned) continue;
+    report.failed = i;
+    report.exit_code = child.status.signal != 0 ? exit_code(Errc::peer_gone) : child.status.code;
+  }
+}
+
+// Mentions the other children that did not end normally.
+void Launcher::append_remarks(LaunchReport& report) const {
+  const auto append = [&report](const std::string& remark) {
+    if (!report.message.empty()) report.message += "; ";
+    report.message += remark;
+  };
+  if (policy_.elastic && !report.failed && !interrupted_at_) {
+    for (std::size_t i = 0; i < children_.size(); ++i) {
+      const ExitStatus& status = report.statuses[i];
+      if (status.succeeded() || children_[i].abandoned) continue;
+      append(fmt::format("{} (restarted {} times)", describe_with_last_line(i, status), status.restarts));
+    }
+  }
+
+  const auto killed = std::ranges::count_if(children_, [](const Child& child) {
+    return child.status.killed && !child.paused && !child.abandoned && child.state != PeerState::dry_run;
+  });
+  if (killed > 0 && interrupted_twice_) {
+    append(fmt::format("{} of {} peers were killed after a second signal", killed, children_.size()));
+  } else if (killed > 0) {
+    const std::string_view kind = options_.hosts.empty() ? "peers" : "hosts";
+    append(fmt::format("{} of {} {} did not stop within {:g} s and were killed", killed, children_.size(),
+                       kind, seconds(policy_.stop_timeout)));
+  }
+
+  for (std::size_t i = 0; i < children_.size(); ++i)
+    if (children_[i].abandoned && (interrupted_at_ || report.failed != i))
+      append(describe(i, children_[i].status));
+  for (std::size_t i = 0; i < children_.size(); ++i)
+    if (children_[i].paused && children_[i].status.killed)
+      append(name_with_host(i) + " was suspended and had to be killed");
+}
+
+LaunchReport Launcher::report() const {
+  LaunchReport report;
+  for (const Child& child : children_) report.statuses.push_back(child.status);
+  for (const auto& [index, status] : program_errors_) report.statuses[index] = status;
+  report.failed = find_failed_child(report.statuses);
+
+  const bool site_has_saved = options_.whole_machine && children_[0].state == PeerState::saved;
+  if (site_has_saved && (interrupted_at_ || report.failed)) {
     // The request may have come from another site, and a wrapper such as torchrun hides the peer's exit code.
     report.exit_code = kSavedExitCode;
     report.message = "stopped; the checkpoint is saved, and the same command continues from it";
   } else if (interrupted_at_) {
-    // A member of an elastic run may have saved and left long ago.
-    const bool saved = std::ranges::any_of(children_, [this](const Child& child) {
-      return (child.status.code == kSavedExitCode || child.state == PeerState::saved) &&
-             (child.stop_requested || !policy_.elastic);
-    });
-    report.exit_code = exit_code(Errc::interrupted, saved);
-    report.message = "stopped by a signal";
-    // The checkpoint may lack a peer that was killed, or could not write. Probes of hosts have none.
-    for (std::size_t i = 0; !options_.independent && i < children_.size(); ++i) {
-      if (children_[i].state == PeerState::saved || children_[i].state == PeerState::dry_run) continue;
-      const ExitStatus& status = children_[i].status;
-      const bool unsaved = status.signal == SIGKILL || status.code == exit_code(Errc::io);
-      if (!unsaved || !children_[i].stop_requested || children_[i].paused || children_[i].abandoned) continue;
-      report.failed = i;
-      report.exit_code = status.signal != 0 ? exit_code(Errc::peer_gone) : status.code;
-    }
+    report_interruption(report);
   } else if (report.failed) {
     const ExitStatus& status = report.statuses[*report.failed];
     const bool gone = status.signal != 0 || is_lost(*report.failed);
@@ -759,23 +844,7 @@ LaunchReport Launcher::report() const {
     report.message = describe_with_last_line(*report.failed, status);
     report.stranded = children_[*report.failed].state == PeerState::stranded;
   }
-  for (std::size_t i = 0; policy_.elastic && !report.failed && !interrupted_at_ && i < children_.size(); ++i)
-    if (const ExitStatus& status = report.statuses[i]; !status.succeeded() && !children_[i].abandoned)
-      report.message += fmt::format("{}{} (restarted {} times)", report.message.empty() ? "" : "; ",
-                                    describe_with_last_line(i, status), status.restarts);
-  if (killed > 0 && interrupted_twice_)
-    report.message +=
-        fmt::format("; {} of {} peers were killed after a second signal", killed, report.statuses.size());
-  else if (killed > 0)
-    report.message += fmt::format("; {} of {} {} did not stop within {:g} s and were killed", killed,
-                                  report.statuses.size(), options_.hosts.empty() ? "peers" : "hosts",
-                                  seconds(policy_.stop_timeout));
-  for (std::size_t i = 0; i < children_.size(); ++i)
-    if (children_[i].abandoned && (interrupted_at_ || report.failed != i))
-      report.message += (report.message.empty() ? "" : "; ") + describe(i, children_[i].status);
-  for (std::size_t i = 0; i < children_.size(); ++i)
-    if (children_[i].paused && children_[i].status.killed)
-      report.message += fmt::format("; {} was suspended and had to be killed", name_with_host(i));
+  append_remarks(report);
   return report;
 }
 

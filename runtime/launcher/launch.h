@@ -11,8 +11,7 @@
 //   mismatch, divergence or too few peers. Once one child succeeds, none is restarted. Built-in peers then
 //   have two seconds to exit, and user programs run to completion.
 // - An elastic run succeeds although children were killed or cut off. It fails, once the others have ended,
-// if
-//   the last attempt of a user program has crashed or exited with an error of its own.
+//   if the last attempt of a user program has crashed or exited with an error of its own.
 // - A job that has stopped or finished does not wait for a child that is still in its dry run.
 // - When a child exits, the rest of its process group is killed.
 //
@@ -55,7 +54,8 @@ inline constexpr Duration kRemoteStopMargin = std::chrono::seconds(5);
 // The job-wide values behind torchrun's environment variables (see peer_environment.h).
 struct TorchrunJob {
   std::size_t world_size = 0;
-  std::size_t node_rank = 0, num_nodes = 1;
+  std::size_t node_rank = 0;
+  std::size_t num_nodes = 1;
   std::string master_addr = {};  // host of rank 0
   std::uint16_t master_port = 0;
 

@@ -18,7 +18,8 @@ namespace gossamer {
 
 namespace {
 
-constexpr std::size_t kMaxHeaderBytes = 200, kMaxRequestBytes = std::size_t{1} << 30;
+constexpr std::size_t kMaxHeaderBytes = 200;
+constexpr std::size_t kMaxRequestBytes = std::size_t{1} << 30;
 
 Result<> read_exactly(int descriptor, char* to, std::size_t size) {
   while (size > 0) {

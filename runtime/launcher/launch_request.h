@@ -28,7 +28,8 @@ struct LaunchRequest {
 
   // Used by Kind::launch; see LaunchOptions.
   std::string run_config;  // YAML for the built-in trainer
-  std::string executable, name;
+  std::string executable;
+  std::string name;
   std::vector<std::vector<std::string>> arguments;
   std::vector<std::string> variables;
   std::vector<Environment> own_variables;
@@ -41,10 +42,11 @@ struct LaunchRequest {
 
 // A host's reply to a probe request.
 struct ProbeReply {
-  std::string address;  // for the rendezvous; empty if the host's name should be used
-  std::uint16_t rendezvous_port = 0, master_port = 0;  // two free ports
-  std::string machine_id;                              // equal for all names of one host; empty if unknown
-  std::vector<std::uint64_t> file_hashes = {};         // of LaunchRequest::files; see hash_of_script()
+  std::string address;                          // for the rendezvous; empty if the host's name should be used
+  std::uint16_t rendezvous_port = 0;            // a free port
+  std::uint16_t master_port = 0;                // another one, for torch.distributed
+  std::string machine_id;                       // equal for all names of one host; empty if unknown
+  std::vector<std::uint64_t> file_hashes = {};  // of LaunchRequest::files; see hash_of_script()
 };
 
 // Hashes a regular file that is small enough to be a script or a config. Returns 0 for any other path.

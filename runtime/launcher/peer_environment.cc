@@ -16,7 +16,8 @@ Environment peer_environment(const LaunchOptions& options, std::size_t local_ran
     for (const auto& [name, value] : options.own_variables[local_rank]) environment[name] = value;
 
   const auto set = [&](const char* name, const auto& value) { environment[name] = fmt::to_string(value); };
-  const std::size_t rank = options.rank_of(local_rank), local_world_size = options.arguments.size();
+  const std::size_t rank = options.rank_of(local_rank);
+  const std::size_t local_world_size = options.arguments.size();
   set("GOSSAMER_RANK", rank);
   if (!options.whole_machine) {
     set("GOSSAMER_LOCAL_RANK", local_rank);

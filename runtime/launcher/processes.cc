@@ -22,8 +22,10 @@ bool is_paused(pid_t pid) {
 std::uint64_t oom_kill_count() {
   constexpr std::string_view kKey = "\noom_kill ";
   const auto counts = read_file("/proc/vmstat", std::size_t{1} << 20);
-  const std::size_t at = counts ? counts->find(kKey) : std::string::npos;
-  return at == std::string::npos ? 0 : std::strtoull(counts->c_str() + at + kKey.size(), nullptr, 10);
+  if (!counts) return 0;
+  const std::size_t at = counts->find(kKey);
+  if (at == std::string::npos) return 0;
+  return std::strtoull(counts->c_str() + at + kKey.size(), nullptr, 10);
 }
 
 std::string machine_id() {

@@ -19,7 +19,7 @@ struct RestartPolicy {
   std::uint32_t restarts = 0;  // maximum per child
   Duration restart_after{};
   Duration stop_timeout{};  // see TimeoutOptions::stop
-  // How long the peers wait for a silent one, which the launchers of different hosts then also do.
+  // After this long without a heartbeat, a peer is declared dead. Launchers wait as long for a silent host.
   Duration heartbeat_timeout{};
 };
 
@@ -28,7 +28,7 @@ enum class PeerState : std::uint8_t {
   dry_run,     // it is not a member yet, and has nothing to save
   joining,     // its dry run is over
   exporting,   // training is over, and the peers can write the final model without each other
-  missed_run,  // the run has finished without it, so its success repairs no error of its predecessor
+  missed_run,  // the run has finished without it, so an error of the process that it replaces still counts
   saved,       // it has stopped on request, and its checkpoint is committed
   stranded,    // no member is left, and it cannot form the run again, but a restarted job will need it
 };

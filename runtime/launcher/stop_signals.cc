@@ -31,7 +31,9 @@ void forward_to_signalfd(int signal, siginfo_t*, void* interrupted) {
 }
 
 struct SignalFilter {
-  pid_t process = 0, owner = 0;  // a fork inherits the handler, but is another process
+  // a fork inherits the handler, but is another process
+  pid_t process = 0;
+  pid_t owner = 0;
   struct sigaction previous {};
 };
 SignalFilter signal_filters[NSIG];
@@ -120,9 +122,11 @@ void StopSignals::watch() {
   while (watched[1].revents == 0) {
     if (::poll(watched, 2, -1) < 0) continue;
     for (int signals = signals_.take(); signals > 0; --signals) {
-      if (policy.should_exit_now(signals_.last(), SteadyClock().now()))
-        ::_exit(kSignalCode + (signals_.last() == SIGINT ? SIGTERM : signals_.last()));  // 130 means saved
-      interrupted_ = true;
+      if (policy.should_exit_now(signals_.last(), SteadyClock().now())) {
+        // The usual exit code for SIGINT, 130, would claim that a checkpoint was saved.
+        const int reported = signals_.last() == SIGINT ? SIGTERM : signals_.last();
+        ::_exit(kSignalCode + reported);
+      }
       stop_ = true;
     }
   }

@@ -33,7 +33,8 @@ class SignalReader {
   bool handles(int signal) const { return sigismember(&handled_, signal) == 1; }
 
  private:
-  sigset_t handled_, previous_mask_;
+  sigset_t handled_;
+  sigset_t previous_mask_;
   std::map<int, struct sigaction> previous_actions_;
   FileDescriptor descriptor_;
   int last_ = 0;
@@ -50,12 +51,11 @@ class StopSignals {
   ~StopSignals();
 
   const std::atomic<bool>& stop() const { return stop_; }
-  bool interrupted() const { return interrupted_; }
 
  private:
   void watch();
 
-  std::atomic<bool> stop_{false}, interrupted_{false};
+  std::atomic<bool> stop_{false};
   SignalReader signals_;
   FileDescriptor shutdown_event_;
   std::thread watcher_;

@@ -95,7 +95,8 @@ class HostGroup final : public NodeGroup {
 
   // Blocks until all processes have reached the same barrier.
   Result<> barrier() {
-    constexpr int kSpins = 2000, kYields = 100;
+    constexpr int kSpins = 2000;
+    constexpr int kYields = 100;
     area(rank()).reached.store(++reached_, std::memory_order_release);
     for (std::size_t other = 0; other < size(); ++other)
       for (int tries = 0; area(other).reached.load(std::memory_order_acquire) < reached_; ++tries) {
@@ -121,7 +122,8 @@ class HostGroup final : public NodeGroup {
 
 std::size_t slice_size(std::size_t vector, std::size_t members) {
   constexpr std::size_t kLine = 256;
-  const std::size_t each = (vector + members - 1) / members, aligned = (each + kLine - 1) / kLine * kLine;
+  const std::size_t each = (vector + members - 1) / members;
+  const std::size_t aligned = (each + kLine - 1) / kLine * kLine;
   return (members - 1) * aligned < vector ? aligned : each;
 }
 

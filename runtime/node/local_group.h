@@ -1,8 +1,13 @@
-// The processes that together form one peer, as seen by checkpoints and metrics.
+// Small collectives among the processes that together form one peer, such as the 8 processes of a GPU node.
+// Checkpoints and metrics use them to act as one. The front end supplies the underlying all-gather, and a
+// default-constructed LocalGroup stands for a peer with a single process.
 //
-// In an elastic run, each of them has its own session, which may fail while the others work. They must
-// recover together, so a process that fails takes its error to agree(). The others receive it from whichever
-// call of this class they make next. Later calls return it at once, until forget_failure().
+// In an elastic run, each process has its own connections to other nodes, so one may fail while the others
+// continue. They must recover together. The process that fails therefore passes its error to agree(), and the
+// others receive that error from whichever collective they call next. From then on, all collectives return
+// it without communicating, until forget_failure().
+//
+// Not thread-safe. The collectives block until all processes have made a call.
 #pragma once
 
 #include <functional>
@@ -23,10 +28,11 @@ struct LocalGroup {
   std::function<Result<std::vector<std::string>>(const std::string&)> collective = {};
   // Several processes form a member of an elastic run.
   bool elastic = false;
-  mutable std::optional<Error> failure = {};  // that all processes know of
+  mutable std::optional<Error> failure = {};  // the error that all processes have agreed on
 
   bool is_leader() const { return rank == 0; }
 
+  // Collective. Returns the messages of all processes, by local rank.
   Result<std::vector<std::string>> all_gather(const std::string& message) const {
     if (size == 1) return std::vector{message};
     return elastic ? vote(Errc::ok, message) : collective(message);
@@ -38,7 +44,8 @@ struct LocalGroup {
     return std::move(messages.front());
   }
 
-  // Collective if `elastic`. Returns `result` unless a process passes an error, and then the same one to all.
+  // Collective if `elastic`; otherwise only returns `result`. If any process passes an error, all of them get
+  // the most severe one. If none does, each gets its own `result` back.
   template <class T>
   Result<T> agree(Result<T> result) const {
     if (!elastic) return result;

@@ -104,13 +104,12 @@ Result<> NodeMembers::serve_page() {
   GOSSAMER_TRY_ASSIGN(const FileDescriptor listener, make_socket());
   const Address address(position_.name);
   if (::bind(listener.number(), address.get(), address.size) != 0 ||
-      ::listen(listener.number(), kSizeMax) != 0)
-    return errno == EADDRINUSE
-               ? fail(
-                     Errc::address_in_use,
-                     fmt::format("node name `{}` is already in use on this host; give each run a unique name",
-                                 position_.name))
-               : system_failure("cannot listen on", position_.name, errno);
+      ::listen(listener.number(), kSizeMax) != 0) {
+    if (errno != EADDRINUSE) return system_failure("cannot listen on", position_.name, errno);
+    return fail(Errc::address_in_use,
+                fmt::format("node name `{}` is already in use on this host; give each run a unique name",
+                            position_.name));
+  }
   std::size_t served = 1;
   return until(
       [&] {
@@ -118,8 +117,8 @@ Result<> NodeMembers::serve_page() {
           const FileDescriptor other(::accept4(listener.number(), nullptr, nullptr, SOCK_CLOEXEC));
           if (!other) return false;
           const SharedHandle& handle = memory_.handle();
-          if (is_same_user(other.number()))
-            served += ::send(other.number(), &handle, sizeof handle, MSG_NOSIGNAL) == sizeof handle;
+          if (!is_same_user(other.number())) continue;
+          if (::send(other.number(), &handle, sizeof handle, MSG_NOSIGNAL) == sizeof handle) ++served;
         }
         return true;
       },
@@ -143,15 +142,17 @@ Result<> NodeMembers::open_page() {
         SharedHandle handle;
         if (::recv(connection->number(), &handle, sizeof handle, 0) != sizeof handle) return false;
         auto memory = SharedMemory::open(handle);
-        if (memory && memory->bytes().size() >= sizeof(Page))
-          memory_ = std::move(*memory);
+        if (!memory)
+          problem = memory.error();
+        else if (memory->bytes().size() < sizeof(Page))
+          problem = Error{Errc::corrupt, "process 0 of this node runs a different Gossamer version"};
         else
-          problem = memory ? Error{Errc::corrupt, "process 0 of this node runs a different Gossamer version"}
-                           : memory.error();
+          memory_ = std::move(*memory);
         return true;
       },
       [] { return std::string("process 0 of this node"); }));
-  return problem ? Result<>(Failure(*problem)) : Result<>();
+  if (problem) return Failure(*problem);
+  return {};
 }
 
 Result<> NodeMembers::check_alive() const {
@@ -185,7 +186,7 @@ Result<std::vector<std::string>> NodeMembers::all_gather(std::string_view own) {
     GOSSAMER_TRY_ASSIGN(const auto chunks, all_gather_chunk(own.substr(0, kSlotSize)));
     for (std::size_t rank = 0; rank < size(); ++rank) {
       gathered[rank] += chunks[rank];
-      more |= chunks[rank].size() == kSlotSize;
+      if (chunks[rank].size() == kSlotSize) more = true;
     }
   }
   return gathered;

@@ -16,9 +16,11 @@ using Status = int;          // ncclResult_t
 using Communicator = void*;  // ncclComm_t
 using CudaStream = void*;    // cudaStream_t
 
-inline constexpr Status kSuccess = 0, kInProgress = 7;
-inline constexpr int kFloat32 = 7, kAverage = 4;  // ncclDataType_t, ncclRedOp_t
-inline constexpr int kVersionMin = 21400;         // first version with non-blocking communicators
+inline constexpr Status kSuccess = 0;
+inline constexpr Status kInProgress = 7;
+inline constexpr int kFloat32 = 7;         // ncclDataType_t
+inline constexpr int kAverage = 4;         // ncclRedOp_t
+inline constexpr int kVersionMin = 21400;  // first version with non-blocking communicators
 
 struct UniqueId {
   char bytes[128];

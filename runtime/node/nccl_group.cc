@@ -19,7 +19,8 @@
 namespace gossamer {
 namespace {
 
-constexpr Duration kNcclTimeout = std::chrono::minutes(2), kNcclPause = std::chrono::microseconds(100);
+constexpr Duration kNcclTimeout = std::chrono::minutes(2);
+constexpr Duration kNcclPause = std::chrono::microseconds(100);
 
 class NcclGroup final : public NodeGroup {
  public:
@@ -44,7 +45,8 @@ class NcclGroup final : public NodeGroup {
     GOSSAMER_TRY_ASSIGN(const auto ids, members_.all_gather({id.bytes, sizeof id.bytes}));
     std::copy(ids.front().begin(), ids.front().end(), id.bytes);
     nccl::Config config;
-    const auto size = static_cast<int>(members_.size()), rank = static_cast<int>(members_.rank());
+    const auto size = static_cast<int>(members_.size());
+    const auto rank = static_cast<int>(members_.rank());
     GOSSAMER_TRY_ASSIGN(const auto context, cuda::PrimaryContext::open(device));
     const cuda::ContextScope scope(context);  // NCCL selects the GPU of the current context
     const std::lock_guard lock(mutex_);
@@ -123,7 +125,10 @@ class NcclGroup final : public NodeGroup {
     return complete(enqueue(), operation);
   }
 
-  Result<> current_status() const { return error_ ? Result<>(Failure(*error_)) : Result<>(); }
+  Result<> current_status() const {
+    if (error_) return Failure(*error_);
+    return {};
+  }
 
   // The functions below require `mutex_`.
 
@@ -155,7 +160,10 @@ class NcclGroup final : public NodeGroup {
     if (status == nccl::kSuccess || status == nccl::kInProgress) return status;
     // Report an exited process in preference to the errors that it causes.
     const auto text = members_.lost();
-    abort(text ? Error{Errc::peer_gone, *text} : to_result(status, "intra-node collective").error());
+    if (text)
+      abort(Error{Errc::peer_gone, *text});
+    else
+      abort(to_result(status, "intra-node collective").error());
     return status;
   }
 

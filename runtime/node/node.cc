@@ -68,7 +68,8 @@ LocalGroup Node::local_group() const {
 }
 
 Result<Layout> Node::slice(const Layout& whole) const {
-  const std::size_t length = slice_size(whole.size(), size()), begin = length * rank();
+  const std::size_t length = slice_size(whole.size(), size());
+  const std::size_t begin = length * rank();
   if (length * (size() - 1) >= whole.size())
     return fail(Errc::invalid_argument,
                 fmt::format("the model has {} parameters, too few for the {} processes of a node; use one "
@@ -78,8 +79,12 @@ Result<Layout> Node::slice(const Layout& whole) const {
   for (const Tensor& tensor : whole.tensors()) {
     const std::size_t first = std::max(begin, tensor.offset);
     const std::size_t end = std::min(begin + length, tensor.offset + tensor.count);
-    if (first < end)
-      part.add(tensor.name, end - first == tensor.count ? tensor.shape : std::vector{end - first});
+    if (first >= end) continue;
+    const std::size_t count = end - first;
+    if (count == tensor.count)
+      part.add(tensor.name, tensor.shape);
+    else
+      part.add(tensor.name, std::vector{count});
   }
   return part;
 }

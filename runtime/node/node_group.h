@@ -44,7 +44,8 @@ std::size_t slice_size(std::size_t vector, std::size_t members);
 // Returns the slice of the process with local rank `rank`.
 template <class T>
 std::span<T> slice_of(std::span<T> vector, std::size_t rank, std::size_t members) {
-  const std::size_t size = slice_size(vector.size(), members), begin = std::min(rank * size, vector.size());
+  const std::size_t size = slice_size(vector.size(), members);
+  const std::size_t begin = std::min(rank * size, vector.size());
   return vector.subspan(begin, std::min(size, vector.size() - begin));
 }
 

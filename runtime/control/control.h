@@ -4,6 +4,9 @@
 // through the address of any other peer, and exchanges transport addresses. Heartbeats, membership changes
 // and broadcasts then use an overlay with O(log N) connections per peer. See docs/control-plane.md.
 //
+// Usage: start(), join(), then send() and receive() while polling deaths() and rejoined(), and finally
+// leave(). The roster that join() returns lists every rank with its addresses.
+//
 // Incarnations: every rank starts as incarnation 1. In an elastic run, a rank that died or left can be
 // restarted, and rejoins as the next incarnation.
 //
@@ -44,12 +47,12 @@ struct ConfigField {
 
 // What a former member of an elastic run needs to rejoin it, or to form it again if no member is left.
 struct FormerRun {
-  std::vector<PeerId> members;         // of its last view, sorted
+  std::vector<PeerId> members;         // the ranks that it last knew to be members, sorted
   std::string address;                 // its own host:port, at which the others look for it
-  std::vector<std::string> addresses;  // of the other peers
+  std::vector<std::string> addresses;  // host:port of the other peers
   std::uint64_t progress = 0;          // its steps plus one, or 0 if its state cannot continue the run
-  bool lost_quorum = false;            // as opposed to being evicted
-  Duration delay{};                    // before the first request
+  bool lost_quorum = false;            // too few members were reachable; false if it was evicted
+  Duration delay{};                    // how long to wait before the first request to join
   bool outbound_only = false;          // as in Roster::Entry
 };
 
@@ -97,9 +100,9 @@ struct ControlOptions {
   // Elastic runs: further addresses at which to look for a run in progress. If `port` is 0, a rank other than
   // 0 binds the first one that is local and free.
   std::vector<std::string> fallback_addresses;
-  // Set if this process was a member before. Once no other former member can still be training, the waiting
-  // one with the most progress gets a roster in which it is alone, and the others join it. If there is none,
-  // join() fails with peer_gone.
+  // Set if this process was a member before. If the run has no members left, the former members that wait to
+  // rejoin elect the one with the most progress. It gets a roster in which it is alone, and the others then
+  // join it. join() fails with peer_gone if none of them has a state that can continue the run.
   std::optional<FormerRun> former_run;
   // An elastic run starts once `initial_peers` have joined, or `last_call` after `min_peers` have. Rank 0 is
   // always required. The roster lists missing ranks as not alive, and they can join later.

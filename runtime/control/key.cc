@@ -42,7 +42,8 @@ Result<Key> read_key(const std::string& file) {
   // mount if this user is root too, as with fsGroup in Kubernetes.
   struct statvfs mount {};
   const bool read_only = ::fstatvfs(fd.number(), &mount) == 0 && (mount.f_flag & ST_RDONLY) != 0;
-  const mode_t others = info.st_uid == ::geteuid() && !read_only ? S_IRWXG | S_IRWXO : S_IRWXO;
+  mode_t others = S_IRWXO;
+  if (info.st_uid == ::geteuid() && !read_only) others |= S_IRWXG;
   if ((info.st_mode & others) != 0)
     return fail(Errc::invalid_argument, "other users have access to key file " + file + ": run `chmod 600 " +
                                             file +
@@ -101,8 +102,8 @@ std::array<unsigned char, 32> hmac(std::string_view secret, std::string_view mes
 }
 
 Result<Key> load_key() {
-  const std::string configured = get_env("GOSSAMER_KEY_FILE"),
-                    file = configured.empty() ? default_key_path() : configured;
+  const std::string configured = get_env("GOSSAMER_KEY_FILE");
+  const std::string file = configured.empty() ? default_key_path() : configured;
   if (file.empty()) return no_key_location("HOME is not set");
   auto key = read_key(file);
   if (!key && key.error().code == Errc::not_found)

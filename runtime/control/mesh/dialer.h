@@ -1,8 +1,12 @@
-// Opens the connections to other members, for the control plane and the TCP backend.
+// Opens the connections to other members of the run, for the control plane and the TCP backend.
 //
-// If a member accepts no connections or its address does not respond, it receives a wire::Call and connects
-// to this peer instead. Only the TCP handshake is reversed: this peer is still the client of TLS and of
-// everything above it. The source of such a connection is also how a changed address becomes known.
+// A member behind NAT or a firewall cannot accept connections. In that case, or if its address does not
+// respond, the Dialer requests a reverse connection: it sends a "call" (wire::Call) over connections that
+// already exist, and the member connects to this peer. Only the TCP handshake is reversed; this peer is still
+// the client of TLS and of everything above it. If the member's address has changed, the source of the
+// reverse connection reveals the new one.
+//
+// Use it only on the control thread.
 #pragma once
 
 #include <deque>
@@ -37,6 +41,7 @@ class Dialer {
 
   // Opens the connection that another member has asked for. Ignores invalid and repeated calls.
   void on_call(const wire::Call& call);
+  // Completes the dial() that has sent the call with this number.
   void on_called_back(std::uint64_t call, Tcp::socket socket);
 
  private:

@@ -75,7 +75,7 @@ void EventQueue::add(Roster::Entry entry) {
 void EventQueue::add_departed(PeerId rank, bool run_ended) {
   const std::lock_guard lock(mutex_);
   departed_.push_back(rank);
-  run_ended_ |= run_ended;
+  if (run_ended) run_ended_ = true;
   new_departure_ = true;
 }
 
@@ -135,14 +135,22 @@ std::vector<Death> EventQueue::deaths() {
   const std::lock_guard lock(mutex_);
   std::vector<Death> taken;
   std::vector<Death> kept;
-  for (Death& death : deaths_)
-    (death.incarnation > incarnations_[death.rank] ? kept : taken).push_back(std::move(death));
+  for (Death& death : deaths_) {
+    const bool held = death.incarnation > incarnations_[death.rank];  // its rejoin is not reported yet
+    if (held)
+      kept.push_back(std::move(death));
+    else
+      taken.push_back(std::move(death));
+  }
   deaths_ = std::exchange(kept, {});
   for (Death& death : unseen_deaths_) {
     const bool held = std::any_of(rejoined_.begin(), rejoined_.end(), [&](const Roster::Entry& entry) {
       return entry.rank == death.rank && entry.incarnation < death.incarnation;
     });
-    (held ? kept : taken).push_back(std::move(death));
+    if (held)
+      kept.push_back(std::move(death));
+    else
+      taken.push_back(std::move(death));
   }
   unseen_deaths_ = std::move(kept);
   signal();
@@ -160,7 +168,10 @@ std::vector<Roster::Entry> EventQueue::rejoined(const std::function<void(const R
     };
     const bool held = std::any_of(deaths_.begin(), deaths_.end(), before) ||
                       std::any_of(unseen_deaths_.begin(), unseen_deaths_.end(), before);
-    (held ? kept : taken).push_back(std::move(entry));
+    if (held)
+      kept.push_back(std::move(entry));
+    else
+      taken.push_back(std::move(entry));
   }
   rejoined_ = std::move(kept);
   for (const Roster::Entry& entry : taken) {

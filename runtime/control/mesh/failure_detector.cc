@@ -7,7 +7,8 @@ namespace gossamer::control {
 namespace {
 
 // A silent peer is reported after the first time, and then at the given interval.
-constexpr Duration kSilence = std::chrono::seconds(10), kSilenceInterval = std::chrono::minutes(1);
+constexpr Duration kSilence = std::chrono::seconds(10);
+constexpr Duration kSilenceInterval = std::chrono::minutes(1);
 
 }  // namespace
 

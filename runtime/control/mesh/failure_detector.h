@@ -3,8 +3,11 @@
 // Each peer pings its successors in the overlay, and expects pings from its predecessors. Such a peer, or one
 // to which a connection is being opened, is declared dead if it sends nothing for the heartbeat timeout.
 //
-// Because of the long links, the larger side of a network partition detects the other side within one
-// timeout. If the partition ended half detected, the two sides would evict each other's members.
+// The overlay (overlay.h) also has links across the ring of ranks. After a network partition, the larger side
+// therefore finds all peers of the other side dead within one timeout. This matters if the partition heals:
+// had each side detected only a part of the other, they would evict each other's members.
+//
+// Use it only on the control thread.
 #pragma once
 
 #include <set>

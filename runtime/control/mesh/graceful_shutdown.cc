@@ -34,7 +34,8 @@ void GracefulShutdown::progress() {
 }
 
 void GracefulShutdown::on_timeout() {
-  std::vector<PeerId> undelivered, unconfirmed;
+  std::vector<PeerId> undelivered;
+  std::vector<PeerId> unconfirmed;
   for (PeerId rank = 0; rank < members_.size(); ++rank) {
     if (messages_.has_undelivered(rank))
       undelivered.push_back(rank);

@@ -64,7 +64,8 @@ void MemberTable::evict_self(const std::string& reason) {
 }
 
 PeerId MemberTable::rank_at(std::size_t distance, bool ascending) const {
-  return static_cast<PeerId>((self_ + (ascending ? distance : size() - distance)) % size());
+  const std::size_t offset = ascending ? distance : size() - distance;
+  return static_cast<PeerId>((self_ + offset) % size());
 }
 
 bool MemberTable::ends_run(PeerId rank) const {
@@ -194,7 +195,7 @@ void MemberTable::remove(PeerId rank, wire::Departure departure) {
   departure.set_incarnation(members_[rank].incarnation());
   status_[rank] = status_after(departure);
   log_.add(departure);
-  run_is_ending_ |= ends_run(rank);
+  if (ends_run(rank)) run_is_ending_ = true;
   observer_.on_departure(departure);
   observer_.on_membership_changed();
 }

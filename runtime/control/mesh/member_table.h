@@ -1,7 +1,11 @@
 // This peer's view of the run: the latest known incarnation of each rank and whether it is alive.
 //
+// An incarnation is one process that has held a rank. Its number grows each time that the rank is restarted.
 // A higher incarnation supersedes a lower one, and the departure of an incarnation supersedes its arrival.
-// Changes can therefore be applied in any order and more than once. The table performs no I/O.
+// Changes can therefore be applied in any order and more than once. The table performs no I/O: it appends
+// each change to its log(), which the owner forwards to other peers, and notifies the Observer.
+//
+// Use it only on the control thread.
 #pragma once
 
 #include <optional>
@@ -65,8 +69,9 @@ class MemberTable {
   bool shares_machine(PeerId rank) const {
     return members_[rank].place().machine() == local().place().machine();
   }
-  // Whether this peer can connect to the member, and whether neither can connect to the other.
+  // Whether this peer can connect to the member.
   bool can_dial(PeerId rank) const { return !members_[rank].outbound_only() || shares_machine(rank); }
+  // Whether neither can connect to the other, so that a third member must relay their messages.
   bool is_separated(PeerId rank) const { return !can_dial(rank) && local().outbound_only(); }
   void set_address(PeerId rank, const std::string& address) { members_[rank].set_address(address); }
   // Whether the member has left because the run is ending.
@@ -75,10 +80,11 @@ class MemberTable {
   // Set if the local peer joined a run in progress.
   const std::optional<wire::Arrival>& local_arrival() const { return local_arrival_; }
 
-  // The live peers in the overlay (overlay.h): the nearest ones after this peer, those to which its long
-  // links lead, and the peers of both kinds in both directions.
+  // The nearest live peers after this one on the ring of ranks (overlay.h).
   std::set<PeerId> successors() const { return nearest_alive(true); }
+  // The live peers to which this one's long links across the ring lead.
   std::set<PeerId> far_successors() const { return far_alive(true); }
+  // Both of the above, and the corresponding peers in the opposite direction.
   std::set<PeerId> neighbours() const;
   // Whether a departure has shown that all other peers are about to leave as well.
   bool run_is_ending() const { return run_is_ending_; }

@@ -65,7 +65,7 @@ Roster MembershipReporter::report_joined(bool started) {
     if (departure == nullptr) continue;
     const bool left = is_graceful(departure->kind());
     if (left) departed.push_back(rank);
-    run_ended |= departure->kind() == wire::Departure::LEFT;
+    if (departure->kind() == wire::Departure::LEFT) run_ended = true;
     send_window_.close(
         rank, incarnations[rank],
         {Errc::peer_gone, fmt::format("rank {} {} before this peer joined", rank, left ? "left" : "died")});

@@ -61,7 +61,8 @@ class MessageChannel {
   struct Sender {
     std::deque<Outgoing> queue;
     std::deque<Unacked> unacked;
-    std::uint64_t sent = 0, acked = 0;
+    std::uint64_t sent = 0;
+    std::uint64_t acked = 0;
   };
   struct Receiver {
     std::optional<Message> partial;

@@ -58,7 +58,8 @@ void PeerConnections::open(PeerId rank) {
 
 std::optional<PeerId> PeerConnections::relay() const {
   const std::optional<PeerId> leader = members_.leader();
-  return leader && !members_[*leader].outbound_only() ? leader : std::nullopt;
+  if (!leader || members_[*leader].outbound_only()) return std::nullopt;
+  return leader;
 }
 
 void PeerConnections::connect(PeerId rank) {
@@ -214,7 +215,7 @@ bool PeerConnections::replace_outbound(PeerId rank, const LinkPtr& link) {
   Peer& peer = peers_[rank];
   if (peer.outbound && peer.outbound->finishing()) return false;
   if (peer.outbound) links_.abort(peer.outbound);
-  peer.resuming |= peer.state == State::ready;
+  if (peer.state == State::ready) peer.resuming = true;
   attach(rank, link);
   peer.state = State::connecting;
   peer.last_reply = steady_now();
@@ -332,9 +333,11 @@ void PeerConnections::on_closed(ControlLink& link, ControlLink::CloseReason reas
     peer.outbound.reset();
     // A flooded Listener may drop a connection during the TLS handshake, so that is not a refusal.
     // Neither is a reset after it: a process that has the key would send a Rejection.
-    if (peer.state == State::connecting && !link.finishing())
-      return retry(rank, reason == ControlLink::CloseReason::reset ? "connection reset" : "connection closed",
-                   (link.open() && !encrypted_) || reason == ControlLink::CloseReason::key_mismatch);
+    if (peer.state == State::connecting && !link.finishing()) {
+      const bool was_reset = reason == ControlLink::CloseReason::reset;
+      const bool refused = (link.open() && !encrypted_) || reason == ControlLink::CloseReason::key_mismatch;
+      return retry(rank, was_reset ? "connection reset" : "connection closed", refused);
+    }
     peer.state = State::closed;
     peer.resuming = true;
   }

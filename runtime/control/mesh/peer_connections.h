@@ -7,7 +7,9 @@
 // broadcasts arrive before its departure on every path.
 //
 // The side that opened a connection reopens it if it breaks. The peer is dead if it then refuses to connect.
-// The leader relays the connections between two peers that both accept none.
+// If neither of two peers accepts connections, as behind NAT, MemberTable::leader() relays between them.
+//
+// Use it only on the control thread.
 #pragma once
 
 #include <memory>
@@ -63,7 +65,7 @@ class PeerConnections final : private ControlLink::Handler {
   // Returns true if no connection exists or is in progress.
   bool disconnected(PeerId rank) const { return !inbound(rank) && peers_[rank].state == State::closed; }
 
-  // Sends a call to its receiver on every path that may work.
+  // Sends a request for a reverse connection (see Dialer) to its receiver, on every path that may work.
   void send_call(const wire::Call& call);
   // Sends each neighbour the membership changes that it has not been sent yet.
   void broadcast_changes();
@@ -80,14 +82,17 @@ class PeerConnections final : private ControlLink::Handler {
  private:
   enum class State : std::uint8_t { closed, connecting, ready };
   struct Peer {
-    LinkPtr inbound, outbound;
+    LinkPtr inbound;
+    LinkPtr outbound;
     State state = State::closed;  // state of the outbound connection
     bool suspect = false;         // a connection broke, and the outbound one has not been established since
     bool hung_up = false;   // its host has closed a connection, as after a crash, and has opened none since
     bool resuming = false;  // the outbound connection broke, so messages may have been lost
-    std::uint64_t outbound_attempt = 0, inbound_attempt = 0;  // see Hello::attempt
+    std::uint64_t outbound_attempt = 0;  // see Hello::attempt
+    std::uint64_t inbound_attempt = 0;
     std::optional<Instant> refused_since;
-    Instant suspect_since, last_reply;
+    Instant suspect_since;
+    Instant last_reply;
     std::unique_ptr<Timer> retry_timer;
     bool leave_announced = false;
   };

@@ -13,6 +13,11 @@ namespace {
 // A fixed run waits many minutes for a silent peer, but looks for a new path much earlier.
 constexpr Duration kFixedRunPathTimeout = std::chrono::seconds(50);
 
+Duration path_timeout(const ControlOptions& options) {
+  if (options.elastic) return options.heartbeat_timeout;
+  return std::min(options.heartbeat_timeout, kFixedRunPathTimeout);
+}
+
 }  // namespace
 
 void Relay::forward(ControlLink& link, PeerId to, std::optional<wire::Frame> first) {
@@ -54,8 +59,7 @@ PathFinder::PathFinder(Dialer& dialer, const ControlOptions& options, MemberTabl
     : dialer_(dialer),
       elastic_(options.elastic),
       interval_(options.heartbeat_interval),
-      timeout_(elastic_ ? options.heartbeat_timeout
-                        : std::min(options.heartbeat_timeout, kFixedRunPathTimeout)),
+      timeout_(path_timeout(options)),
       members_(members),
       connections_(connections),
       detector_(detector),

@@ -54,7 +54,8 @@ class PathFinder final : private ControlLink::Handler {
     Duration silence{};  // counted in ticks, so that a suspension of this process does not add to it
   };
   struct Probe {
-    PeerId to = 0, via = 0;  // equal for the direct path
+    PeerId to = 0;
+    PeerId via = 0;  // the relay, or `to` for the direct path
     Incarnation incarnation = 0;
     Instant started;
   };
@@ -70,7 +71,8 @@ class PathFinder final : private ControlLink::Handler {
 
   Dialer& dialer_;
   const bool elastic_;
-  const Duration interval_, timeout_;
+  const Duration interval_;
+  const Duration timeout_;
   MemberTable& members_;
   PeerConnections& connections_;
   FailureDetector& detector_;

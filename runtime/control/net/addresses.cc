@@ -35,7 +35,8 @@ std::optional<IpAddress> parse_literal(const std::string& text) {
 std::uint16_t parse_16_bits(std::string_view text) {
   std::uint16_t number = 0;
   const auto [end, error] = std::from_chars(text.data(), text.data() + text.size(), number);
-  return error == std::errc{} && end == text.data() + text.size() ? number : std::uint16_t{0};
+  if (error != std::errc{} || end != text.data() + text.size()) return 0;
+  return number;
 }
 
 struct LocalAddress {
@@ -98,7 +99,9 @@ Result<HostPort> parse_host_port(std::string_view text) {
 
 std::string format_host_port(std::string_view host, std::size_t port, std::size_t slot) {
   const bool v6 = host.find(':') != std::string_view::npos;
-  std::string text = (v6 ? "[" + std::string(host) + "]" : std::string(host)) + ":" + std::to_string(port);
+  std::string text(host);
+  if (v6) text = "[" + text + "]";
+  text.append(":").append(std::to_string(port));
   if (slot != 0) text.append("/").append(std::to_string(slot));
   return text;
 }

@@ -72,7 +72,8 @@ void challenge(SocketPtr socket, std::uint16_t slot, const std::optional<Identit
   arm(*timer, timer, socket);
   const auto check = [=, done = std::move(done)](error_code error, std::size_t) {
     error = disarm(*timer, error);
-    const bool is_right = expected ? *answer == expected->proof(preamble.number) : *answer != kVacantSlot;
+    bool is_right = *answer != kVacantSlot;
+    if (expected) is_right = *answer == expected->proof(preamble.number);
     if (!error && !is_right) error = boost::asio::error::connection_refused;
     done(error, socket);
   };
@@ -121,8 +122,8 @@ void Connector::resolve() {
 
 void Connector::connect() {
   const auto self = shared_from_this();
-  const Tcp::endpoint endpoint =
-      request_.translate ? request_.translate(endpoints_.front()) : endpoints_.front();
+  Tcp::endpoint endpoint = endpoints_.front();
+  if (request_.translate) endpoint = request_.translate(endpoint);
   socket_ = std::make_shared<Tcp::socket>(timer_.get_executor());
   error_code failed;
   socket_->open(endpoint.protocol(), failed);

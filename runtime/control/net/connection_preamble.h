@@ -1,7 +1,11 @@
 // The optional first bytes of a connection, which select and identify a process before TLS begins.
 //
-//   preamble  := u8 kind | u16 slot | u64 number
-//   answer := u64
+//   preamble := u8 kind | u16 slot | u64 number
+//   answer   := u64
+//
+// Several processes of a host can share one port, and the slot says which of them the client wants. The
+// answer tells the client whether it has reached the expected process, or one that has replaced it. The
+// format has a fixed size, so that the receiver can peek at it and then hand the socket to another process.
 //
 // Integers are little-endian. A preamble only routes a connection, whose ends TLS still authenticates.
 #pragma once
@@ -38,9 +42,10 @@ struct ConnectionPreamble {
 
 inline constexpr std::uint64_t kVacantSlot = 0;
 
+// Identifies one process of a run.
 struct Identity {
-  std::string key;
-  std::uint64_t instance = 0;
+  std::string key;             // the run's pre-shared key
+  std::uint64_t instance = 0;  // a random number that the process has drawn at start-up
 
   // Only a holder of the key can compute this. It is never kVacantSlot.
   std::uint64_t proof(std::uint64_t challenge) const;
@@ -71,8 +76,8 @@ class Connector : public std::enable_shared_from_this<Connector> {
     std::uint32_t slot = 0;
     std::optional<Identity> expected = {};
     Duration timeout = kHandshakeTimeout;  // for the TCP handshake with each address
-    Duration retry_for{};                  // after errors other than a refusal
-    bool retries_refusal = false;          // reverses that, for a port that may not be open yet
+    Duration retry_for{};                  // how long to retry after errors other than a refusal
+    bool retries_refusal = false;          // retry only refusals instead, for a port that may not be open yet
     std::string source = {};               // if set, the local IP address
     // Replaces an endpoint of `address`, if set.
     std::function<Tcp::endpoint(const Tcp::endpoint&)> translate = {};
@@ -94,7 +99,7 @@ class Connector : public std::enable_shared_from_this<Connector> {
   ConnectCallback done_;
   Tcp::resolver resolver_;
   std::vector<Tcp::endpoint> endpoints_;  // those that have not failed
-  Instant started_ = steady_now();        // with the first of them
+  Instant started_ = steady_now();        // when the attempts at the first of them began
   Timer timer_;
   SocketPtr socket_;
 };

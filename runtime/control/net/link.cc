@@ -103,8 +103,8 @@ void ControlLink::detect_protocol(Router* router, bool has_preamble) {
         if (error == asio::error::would_block) return self->detect_protocol(router, has_preamble);
         if (error)
           return self->close(SocketStream::is_eof(error) ? CloseReason::end_of_stream : CloseReason::reset);
-        const auto outcome =
-            router ? router->route(self->stream_.socket(), has_preamble) : Router::Outcome::control;
+        Router::Outcome outcome = Router::Outcome::control;
+        if (router) outcome = router->route(self->stream_.socket(), has_preamble);
         if (outcome == Router::Outcome::preamble) return self->detect_protocol(router, true);
         if (outcome == Router::Outcome::taken) return self->close(CloseReason::end_of_stream);
         if (self->tls_ == nullptr) return self->start_io();

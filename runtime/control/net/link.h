@@ -75,8 +75,7 @@ class ControlLink : public std::enable_shared_from_this<ControlLink> {
    public:
     enum class Outcome : std::uint8_t {
       control,   // the link continues
-      preamble,  // the router has consumed a preamble (connection_preamble.h), and needs to see the following
-                 // bytes
+      preamble,  // the router has consumed a ConnectionPreamble, and must see the following bytes too
       taken,     // the router has taken the socket
     };
     virtual Outcome route(boost::asio::ip::tcp::socket& socket, bool has_preamble) = 0;

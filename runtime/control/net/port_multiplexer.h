@@ -12,15 +12,16 @@
 
 namespace gossamer::control {
 
-// A forked child, such as a data loader worker, would keep a slot taken and receive a share of the port's
-// connections. Clear the mark before closing the descriptor. Thread-safe.
+// Sets whether a forked child closes `descriptor`. Otherwise a child such as a data loader worker would keep
+// a slot taken, and receive a share of the port's connections. Call it with false before closing the
+// descriptor. Thread-safe.
 void set_close_on_fork(int descriptor, bool closes);
 
 class PortMultiplexer final : public ControlLink::Router {
  public:
   struct Receivers {
     std::function<void(Tcp::socket)> passed;  // a connection that another process has accepted
-    std::function<void(std::uint64_t call, Tcp::socket)> called_back;
+    std::function<void(std::uint64_t call, Tcp::socket)> called_back;  // a reverse connection; see Dialer
   };
 
   // `data_port` receives the data connections, and may be null.

@@ -27,7 +27,9 @@ void clean(Changes* changes) {
 }  // namespace
 
 std::string printable(std::string_view text) {
-  return escape_controls(text.substr(0, kTextLimit), "") + (text.size() > kTextLimit ? "..." : "");
+  std::string escaped = escape_controls(text.substr(0, kTextLimit), "");
+  if (text.size() > kTextLimit) escaped += "...";
+  return escaped;
 }
 
 void make_printable(wire::Frame& frame) {

@@ -28,7 +28,8 @@ std::string list_ranks(const std::vector<PeerId>& ranks) {
   if (listed < ranks.size()) parts.push_back(std::to_string(ranks.size() - listed) + " more");
   std::string text;
   for (std::size_t i = 0; i < parts.size(); ++i) {
-    if (i > 0) text += i + 1 == parts.size() ? " and " : ", ";
+    const bool is_last = i + 1 == parts.size();
+    if (i > 0) text += is_last ? " and " : ", ";
     text += parts[i];
   }
   return text;

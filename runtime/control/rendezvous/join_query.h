@@ -1,4 +1,5 @@
-// Questions to a peer's port from a process that has not joined the run. The calls block.
+// Queries that a process sends to a peer's control port without joining the run: an invited machine asks for
+// a rank, and `gossamer doctor` tests the network path. The calls block.
 #pragma once
 
 #include <memory>
@@ -22,10 +23,10 @@ struct OfferedRank {
 
 // Asks the peer at `address` (host:port) for a vacant rank: `preferred` if possible, or else the lowest.
 //
-// Errors that a later call may not have:
+// Transient errors, after which a retry may succeed:
 // - not_found: the host name is unknown, or the port is closed or blocked.
 // - would_block: the peer has not replied, or has no rank to offer.
-// Others:
+// Permanent errors:
 // - invalid_argument: the address is malformed.
 // - version: the peer has another key, or does not understand the question.
 // - unsupported: the run has started and is not elastic.

@@ -64,7 +64,8 @@ class TorchStore {
     stream_.flush();
     std::uint64_t size = 0;
     stream_.read(reinterpret_cast<char*>(&size), sizeof size);
-    std::string value(stream_ && size <= kMaxReplyBytes ? size : 0, '\0');
+    if (!stream_ || size > kMaxReplyBytes) return {};
+    std::string value(size, '\0');
     stream_.read(value.data(), static_cast<std::streamsize>(value.size()));
     return stream_ ? value : std::string();
   }
@@ -102,12 +103,15 @@ Result<std::string> exchange_via_torchrun(const std::string& address, const std:
     TorchStore store(endpoint);
     if (rank == 0) store.set(key, rendezvous);
     const std::string found = store.get(key);
-    if (rank == 0 ? found == rendezvous : is_listening(found)) return found;
-    GOSSAMER_TRY(deadline.check(
-        rank == 0
-            ? "the torchrun store at " + address + " does not respond; set GOSSAMER_RENDEZVOUS to host:port"
-            : "rank 0 did not publish a rendezvous address in the torchrun store at " + address +
-                  "; check that rank 0 started, or increase timeouts.join"));
+    if (rank == 0) {
+      if (found == rendezvous) return found;
+      GOSSAMER_TRY(deadline.check("the torchrun store at " + address +
+                                  " does not respond; set GOSSAMER_RENDEZVOUS to host:port"));
+    } else {
+      if (is_listening(found)) return found;
+      GOSSAMER_TRY(deadline.check("rank 0 did not publish a rendezvous address in the torchrun store at " +
+                                  address + "; check that rank 0 started, or increase timeouts.join"));
+    }
     std::this_thread::sleep_for(kPollInterval);
   }
 }
@@ -146,8 +150,10 @@ class PmiClient {
       }
     }
     const std::string wanted = " " + std::string(name) + "=";
-    const std::size_t found = reply.find(wanted), begin = found + wanted.size();
-    return found == reply.npos ? "" : reply.substr(begin, reply.find_first_of(" \n", begin) - begin);
+    const std::size_t found = reply.find(wanted);
+    if (found == reply.npos) return "";
+    const std::size_t begin = found + wanted.size();
+    return reply.substr(begin, reply.find_first_of(" \n", begin) - begin);
   }
 
  private:
@@ -199,7 +205,8 @@ class Library {
     if (!library) return;
     int (*init)(Process*, void*, std::size_t) = nullptr;
     // PMIx threads live until the process exits and must not receive its signals.
-    sigset_t all, before;
+    sigset_t all;
+    sigset_t before;
     sigfillset(&all);
     pthread_sigmask(SIG_SETMASK, &all, &before);
     if (library->bind(init, "PMIx_Init") && library->bind(put, "PMIx_Put") &&

@@ -44,9 +44,9 @@ std::vector<std::string> probe_batch(std::span<const Destination> batch, const s
   std::vector<std::string> problems;
   for (std::size_t i = 0; i < batch.size(); ++i) {
     if (!errors[i]) continue;
-    const std::string reason = errors[i] == boost::asio::error::timed_out
-                                   ? fmt::format("no response within {:g} s", seconds(timeout))
-                                   : errors[i].message();
+    std::string reason = errors[i].message();
+    if (errors[i] == boost::asio::error::timed_out)
+      reason = fmt::format("no response within {:g} s", seconds(timeout));
     problems.push_back(fmt::format("cannot reach {} at {}: {}", batch[i].name, batch[i].address, reason));
   }
   return problems;

@@ -97,7 +97,9 @@ bool Rendezvous::bind_former_port() {
   const auto address = former_address(options_);
   if (!address) return false;
   const bool shared = address->slot != 0;
-  return bind(shared && options_.shared_port != 0 ? options_.shared_port : address->port, shared).has_value();
+  std::uint16_t port = address->port;
+  if (shared && options_.shared_port != 0) port = options_.shared_port;
+  return bind(port, shared).has_value();
 }
 
 // Returns whether the rendezvous address belongs to this host.
@@ -114,7 +116,8 @@ Result<bool> Rendezvous::resolve_target() {
   return std::ranges::any_of(*addresses, [&](const IpAddress& address) {
     if (address.to_string() == advertised_.host) return true;
     const IpAddress& bound = listen_address_.bind;
-    return bound.is_unspecified() ? is_local(address) : unmap_v4(address) == unmap_v4(bound);
+    if (bound.is_unspecified()) return is_local(address);
+    return unmap_v4(address) == unmap_v4(bound);
   });
 }
 
@@ -152,7 +155,8 @@ void Rendezvous::describe_port() {
 // REQUIRES: the rendezvous address has resolved to this host.
 bool Rendezvous::listens_at_target() const {
   const bool forwarded = target_addresses_.front().to_string() == advertised_.host;
-  return target_.address.port == (forwarded ? request_.control_port() : request_.place().port());
+  const std::uint32_t own_port = forwarded ? request_.control_port() : request_.place().port();
+  return target_.address.port == own_port;
 }
 
 Result<> Rendezvous::listen() {
@@ -288,8 +292,8 @@ bool Rendezvous::on_join(ControlLink& link, const wire::Frame& frame) {
     listener_.defer(link, frame);  // until start()
   } else {
     // A loopback target is on this host, which the client has just reached at the link's local address.
-    const std::string host =
-        target_.loopback ? unmap_v4(link.local().address()).to_string() : target_.address.host;
+    std::string host = target_.address.host;
+    if (target_.loopback) host = unmap_v4(link.local().address()).to_string();
     link.send(make_redirect(format_host_port(host, target_.address.port, target_.address.slot)));
     link.finish(kCloseTimeout);
   }
@@ -316,8 +320,8 @@ void Rendezvous::on_announcement(const wire::RunAnnouncement& announcement) {
   const auto address = parse_host_port(announcement.address());
   const bool same_run =
       announcement.protocol() == kProtocolVersion && announcement.run_hash() == options_.run_hash;
-  const bool coordinating =
-      state_ == State::idle ? start_as_coordinator_ : state_ == State::coordinator && !coordinator_.failed();
+  const bool will_coordinate = state_ == State::idle && start_as_coordinator_;
+  const bool coordinating = will_coordinate || (state_ == State::coordinator && !coordinator_.failed());
   if (options_.elastic && same_run && coordinating && announcement.address().empty()) {
     if (!std::exchange(knows_closed_run_, true))
       log_.warn(
@@ -362,7 +366,8 @@ void Rendezvous::set_timeout(Duration timeout, bool extendable) {
 }
 
 std::string Rendezvous::waiting_for() const {
-  return state_ == State::coordinator ? "the other peers; " + coordinator_.status() : client_.waiting_for();
+  if (state_ == State::coordinator) return "the other peers; " + coordinator_.status();
+  return client_.waiting_for();
 }
 
 void Rendezvous::tick() {

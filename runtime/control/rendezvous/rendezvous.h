@@ -1,5 +1,12 @@
-// Takes a peer from start-up to the roster: selects its port and its role (coordinator or client), switches
-// roles when necessary, and enforces the join timeout.
+// Takes a peer from start-up to the roster, which lists all peers of the run with their addresses.
+//
+// One peer is the coordinator. All others are clients, which send it a join request (wire::Join) and wait for
+// the roster. This class binds the peer's port, chooses its role from the configured addresses, and enforces
+// the join timeout. The role can change: a client may learn that the rendezvous address is its own, and a
+// restarted coordinator that its run is still in progress elsewhere.
+//
+// Call listen() and start(). Then pass the first frame of every accepted connection to handle(), and call
+// tick() periodically. After listen(), use it only on the control thread.
 #pragma once
 
 #include <optional>
@@ -24,7 +31,7 @@ class Rendezvous {
   // Returns ControlOptions::rendezvous, if it resolved at start-up and needs no preamble.
   const std::optional<Tcp::endpoint>& configured_endpoint() const { return configured_endpoint_; }
   bool is_coordinating() const { return state_ == State::coordinator; }
-  // Returns this peer's Join.
+  // Returns this peer's join request.
   const wire::Join& request() const { return request_; }
 
   // Calls `done` exactly once. A non-empty `failure` reports that this peer cannot take part.

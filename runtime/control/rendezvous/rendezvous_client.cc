@@ -96,7 +96,10 @@ RendezvousClient::RendezvousClient(boost::asio::io_context& io, const ControlOpt
 void RendezvousClient::start(wire::Join request, Target target) {
   request_ = std::move(request);
   target_ = std::move(target);
-  options_.former_run ? begin_attempt_after(options_.former_run->delay) : begin_attempt();
+  if (options_.former_run)
+    begin_attempt_after(options_.former_run->delay);
+  else
+    begin_attempt();
 }
 
 void RendezvousClient::stop() {
@@ -186,7 +189,7 @@ void RendezvousClient::expect_reply(Duration timeout) {
   timer_.expires_after(timeout);
   timer_.async_wait([this, generation = generation_, timeout](error_code error) {
     if (error || generation != generation_) return;
-    abandoned_ += link_ != nullptr;
+    if (link_) ++abandoned_;
     if (link_) links_.abort(std::exchange(link_, nullptr));
     retry(fmt::format("no response from {} within {:.1f} s", contacted_, seconds(timeout)));
   });
@@ -318,8 +321,8 @@ void RendezvousClient::on_rejection(const ControlLink& link, const wire::Rejecti
   const bool whole_run_failed = code == wire::Rejection::INCOMPLETE || code == wire::Rejection::UNREACHABLE ||
                                 code == wire::Rejection::MISMATCH || code == wire::Rejection::FAILED ||
                                 code == wire::Rejection::FINISHED;
-  const std::string prefix =
-      whole_run_failed ? "" : "the peer at " + link.remote_name() + " rejected this peer: ";
+  std::string prefix;
+  if (!whole_run_failed) prefix = "the peer at " + link.remote_name() + " rejected this peer: ";
   report_failure({to_errc(code), prefix + rejection.reason()});
 }
 
@@ -357,11 +360,11 @@ void RendezvousClient::on_roster_source(const wire::RosterSource& source) {
 void RendezvousClient::on_roster(const wire::Frame& frame) {
   const wire::Roster& roster = frame.roster();
   if (const auto valid = validate_roster(roster, request_); !valid) return report_failure(valid.error());
-  const LinkPtr link = std::exchange(coordinator_link_ ? coordinator_link_ : link_, nullptr);
-  done_(RendezvousResult{roster,
-                         request_.rank(),
-                         {{roster.coordinator(), link}},
-                         roster.started() ? nullptr : std::make_shared<const std::string>(encode(frame))});
+  LinkPtr link = std::exchange(coordinator_link_, nullptr);
+  if (!link) link = std::exchange(link_, nullptr);
+  std::shared_ptr<const std::string> encoded;  // at the start of a run, other peers may fetch the roster here
+  if (!roster.started()) encoded = std::make_shared<const std::string>(encode(frame));
+  done_(RendezvousResult{roster, request_.rank(), {{roster.coordinator(), link}}, encoded});
 }
 
 void RendezvousClient::on_malformed(ControlLink& link, const std::string& reason) {
@@ -383,8 +386,11 @@ void RendezvousClient::on_closed(ControlLink& link, ControlLink::CloseReason rea
 }
 
 std::string RendezvousClient::waiting_for() const {
-  if (accepted_) return (rejoining_ ? "admission; " : "the other peers; ") + status_;
-  return "a response from " + options_.rendezvous + (last_failure_.empty() ? "" : " (" + last_failure_ + ")");
+  if (accepted_ && rejoining_) return "admission; " + status_;
+  if (accepted_) return "the other peers; " + status_;
+  std::string text = "a response from " + options_.rendezvous;
+  if (!last_failure_.empty()) text += " (" + last_failure_ + ")";
+  return text;
 }
 
 void RendezvousClient::on_timeout() {

@@ -99,11 +99,11 @@ class RendezvousClient final : private ControlLink::Handler {
   const std::function<void()> elected_;
   wire::Join request_;
   Target target_;
-  std::vector<HostPort> fallbacks_;   // from replies
+  std::vector<HostPort> fallbacks_;   // addresses that other peers have sent
   std::vector<HostPort> configured_;  // from ControlOptions
 
   std::map<std::string, Presence> former_;  // by address
-  Instant changed_at_ = steady_now();       // of any entry
+  Instant changed_at_ = steady_now();       // when an entry of `former_` last changed
   std::set<std::string> confirmed_;         // the addresses that were contacted since
 
   // The current connection.

@@ -151,7 +151,7 @@ void RendezvousState::record_rejection(std::optional<PeerId> rank, const std::st
   const std::string text = process + ": " + reason;
   std::size_t others = 0;
   for (Rejected& rejected : rejected_) {
-    others += rejected.rank ? 0 : 1;
+    if (!rejected.rank) ++others;
     if (rejected.rank != rank || (!rank && rejected.text != text)) continue;
     rejected = {rank, text};
     return;
@@ -192,8 +192,9 @@ std::string RendezvousState::status() const {
   std::string text = missing_ranks.empty() ? "" : "missing: " + missing_ranks;
   for (std::size_t i = 0; i < std::min(rejected_.size(), kMaxRejections); ++i) {
     const bool same = i > 0 && rejected_[i - 1].disconnected == rejected_[i].disconnected;
-    text += text.empty() ? "" : "; ";
-    text += (same ? "" : rejected_[i].disconnected ? "disconnected: " : "rejected: ") + rejected_[i].text;
+    if (!text.empty()) text += "; ";
+    if (!same) text += rejected_[i].disconnected ? "disconnected: " : "rejected: ";
+    text += rejected_[i].text;
   }
   if (rejected_.size() > kMaxRejections)
     text += "; and " + std::to_string(rejected_.size() - kMaxRejections) + " more";
@@ -250,10 +251,9 @@ Result<wire::Roster> RendezvousState::roster(std::uint64_t run) const {
                           place.port() == own_.place().port();
     if (inherits) address = own_.address();
     if (address.empty() && !own) address = unmap_v4(entry.endpoints.from).to_string();
-    if (address.empty())
-      address = local.empty()
-                    ? (entries_.size() > 1 ? unmap_v4(entries_[1].endpoints.to).to_string() : "127.0.0.1")
-                    : local;
+    if (address.empty()) address = local;
+    if (address.empty() && entries_.size() > 1) address = unmap_v4(entries_[1].endpoints.to).to_string();
+    if (address.empty()) address = "127.0.0.1";
     if (remote != nullptr && is_loopback_literal(address)) {
       if (entry.join.loopback_only())
         return loopback_unreachable(describe(entry.join), address, describe(remote->join));

@@ -2,7 +2,7 @@
 //
 // Launchers give all peers the same rendezvous address. If the peer at that address is restarted, it knows no
 // other member and would wait for a new rendezvous. While no live member owns the address, the leader
-// therefore connects to it periodically and sends a RunAnnouncement to the run in progress.
+// therefore connects to it periodically and sends a RunAnnouncement, which says where the run is.
 #pragma once
 
 #include "runtime/control/mesh/member_table.h"

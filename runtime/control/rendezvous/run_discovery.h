@@ -27,7 +27,8 @@ class RunDiscovery final : private ControlLink::Handler {
     std::optional<Instant> asked_at = {};  // set during an attempt
     std::shared_ptr<Connector> connector = {};
     LinkPtr link = {};
-    bool tried = false, replied = false;
+    bool tried = false;
+    bool replied = false;
   };
 
   void on_frame(ControlLink& link, wire::Frame& frame, std::string& payload) override;

@@ -23,6 +23,7 @@
 #include "simulator/network.h"
 #include "simulator/network_options.h"
 #include "simulator/observer.h"
+#include "trainer/data.h"
 
 namespace gossamer::sim {
 

@@ -1,4 +1,6 @@
 # The lifecycle of a training process.
+worker_proto = custom_target(input: 'worker.proto', kwargs: compile_proto)
+
 worker_lib = static_library('gossamer_worker',
   'checkpointer.cc',
   'combine_models.cc',
@@ -8,6 +10,7 @@ worker_lib = static_library('gossamer_worker',
   'framework_job.cc',
   'host_discovery.cc',
   'job_progress.cc',
+  'messages.cc',
   'model_export.cc',
   'node_membership.cc',
   'pruned_weights.cc',
@@ -21,6 +24,7 @@ worker_lib = static_library('gossamer_worker',
   'storage_check.cc',
   'update_rule.cc',
   'worker.cc',
+  worker_proto,
   statistics_files,
   statistics_proto,
   include_directories: root_inc, dependencies: [collector_dep, dashboard_dep, json_dep, xxhash_dep],

@@ -6,26 +6,22 @@
 #include <filesystem>
 
 #include "base/file.h"
-#include "base/serial.h"
 #include "runtime/monitoring/collector/output_dir.h"
+#include "runtime/worker/messages.h"
 
 namespace gossamer {
 namespace {
 
-// A peer's progress with the final model. Any other text is the reason why it has failed.
-constexpr std::string_view kUntried = "untried", kSaved = "saved";
+using ExportProgress = wire::ModelExportProgress;
 
 constexpr const char* kOriginFile = ".model-origin";
 
-// Local rank 0's requests to the other processes.
-enum class ExportRequest : std::uint8_t { read_tensor, end };
-
-std::string export_request(ExportRequest request, std::uint64_t number, std::string_view text = {}) {
-  Writer writer;
-  writer.put(request);
-  writer.put(number);
-  writer.text(text);
-  return writer.string();
+// Returns the lowest rank that has reported `state`.
+std::optional<PeerId> first_exporter_in(const std::vector<worker_messages::Received>& reports,
+                                        ExportProgress::State state) {
+  for (const auto& [peer, message] : reports)
+    if (message.export_progress().state() == state) return peer;
+  return std::nullopt;
 }
 
 }  // namespace
@@ -36,32 +32,44 @@ ModelExport::ModelExport(const RunConfig& config, Group& peers, const LocalGroup
   model_.metadata.insert({{"algorithm", config.algorithm}, {"run", config.name}});
   if (!group.sharded || !group.is_leader()) return;
   model_.read = [&group, read = std::move(model_.read)](std::size_t index) {
-    return group.all_gather(export_request(ExportRequest::read_tensor, index)).and_then([&](const auto&) {
-      return read(index);
-    });
+    wire::WorkerMessage request;
+    request.mutable_export_request()->set_tensor(index);
+    return worker_messages::from_leader(group, request).and_then([&](const auto&) { return read(index); });
   };
 }
 
-// Runs `work` on local rank 0, while the other processes serve its requests.
+// Runs `work` on local rank 0, and returns its result in all processes.
 Result<> ModelExport::on_leader(const std::function<Result<>()>& work) {
-  if (group_.is_leader()) {
-    const Result<> status = directory_.empty() ? Result<>() : work();
-    const Error error = status ? Error{Errc::ok} : status.error();
-    GOSSAMER_TRY(group_.all_gather(
-        export_request(ExportRequest::end, static_cast<std::uint64_t>(error.code), error.message)));
-    return status;
+  if (!group_.is_leader()) return serve_leader();
+  Result<> status;
+  if (!directory_.empty()) status = work();
+  wire::WorkerMessage message;
+  wire::ModelExportRequest& request = *message.mutable_export_request();
+  request.set_done(true);
+  if (!status) {
+    request.set_error_code(static_cast<std::uint32_t>(status.error().code));
+    request.set_error_message(status.error().message);
   }
+  GOSSAMER_TRY(worker_messages::from_leader(group_, message));
+  return status;
+}
+
+// Reads the tensors that local rank 0 asks for, until it is done.
+Result<> ModelExport::serve_leader() {
+  const Error mismatch{Errc::invalid_argument,
+                       "the processes of this node must finish together, with the same model"};
   for (;;) {
-    GOSSAMER_TRY_ASSIGN(const std::string message, group_.from_leader(""));
-    Reader reader(message);
-    const auto request = reader.get<ExportRequest>();
-    const auto number = reader.get<std::uint64_t>();
-    if (!reader.ok() || (request == ExportRequest::read_tensor && number >= model_.tensors.size()))
-      return fail(Errc::invalid_argument,
-                  "the processes of this node must finish together, with the same model");
-    if (request == ExportRequest::end)
-      return number == 0 ? Result<>() : fail(static_cast<Errc>(number), reader.text());
-    GOSSAMER_TRY(model_.read(number));
+    GOSSAMER_TRY_ASSIGN(const std::string bytes, group_.from_leader(""));
+    const auto message = worker_messages::parse(bytes, wire::WorkerMessage::kExportRequest);
+    if (!message) return Failure(mismatch);
+    const wire::ModelExportRequest& request = message->export_request();
+    if (request.done()) {
+      const auto code = static_cast<Errc>(request.error_code());
+      if (code == Errc::ok) return {};
+      return fail(code, request.error_message());
+    }
+    if (request.tensor() >= model_.tensors.size()) return Failure(mismatch);
+    GOSSAMER_TRY(model_.read(request.tensor()));
   }
 }
 
@@ -85,14 +93,15 @@ Result<> ModelExport::write_final() {
   bool removed = false;
   std::error_code ignored;
   for (PeerId peer = 0; peer < peers_.size(); ++peer)
-    removed |= std::filesystem::remove(directory_ + "/" + model_file_name(peer), ignored);
+    if (std::filesystem::remove(directory_ + "/" + model_file_name(peer), ignored)) removed = true;
   if (!removed) return saved;
   log_.warn("{}; removed the local models to make room", saved.error().message);
   return write(kModelFile);
 }
 
 Result<> ModelExport::keep_or_write_final() {
-  const std::string model = directory_ + "/" + kModelFile, record = directory_ + "/" + kOriginFile;
+  const std::string model = directory_ + "/" + kModelFile;
+  const std::string record = directory_ + "/" + kOriginFile;
   std::error_code ignored;
   if (is_rerun_ && !origin_.empty() && read_file(record).value_or("") == origin_ &&
       std::filesystem::exists(model, ignored)) {
@@ -106,35 +115,42 @@ Result<> ModelExport::keep_or_write_final() {
   return {};
 }
 
+// In each round, one peer tries to write the final model, and then all report their progress.
 Result<> ModelExport::find_writer() {
-  std::string progress(kUntried);
+  ExportProgress::State state = ExportProgress::UNTRIED;
+  std::string problem;  // why this peer has failed
   const auto try_to_write = [&] {
     const Result<> saved = keep_or_write_final();
-    progress = saved ? std::string(kSaved) : fmt::format("peer {}: {}", peers_.rank(), saved.error().message);
+    state = saved ? ExportProgress::SAVED : ExportProgress::FAILED;
+    if (!saved) problem = fmt::format("peer {}: {}", peers_.rank(), saved.error().message);
   };
-  const auto not_saved = [](const std::string& reason) {
-    return fail(Errc::io, "the final model could not be saved: " + reason);
-  };
+
   // Nobody writes in the first round. A peer that dies while it writes, for example for lack of memory, must
   // not interrupt the others while they still receive the final model.
-  for (std::optional<PeerId> writer;;) {
+  std::optional<PeerId> writer;
+  do {
     if (writer == peers_.rank()) try_to_write();
-    const auto peers = peers_.all_gather(progress);
-    if (!peers) {
-      connection_ = Failure(peers.error());
-      if (progress == kUntried) try_to_write();
-      return progress == kSaved ? Result<>() : not_saved(progress);
+    wire::WorkerMessage own;
+    own.mutable_export_progress()->set_state(state);
+    const auto reports = worker_messages::gather_from_peers(peers_, own);
+    if (!reports) {
+      connection_ = Failure(reports.error());
+      if (state == ExportProgress::UNTRIED) try_to_write();
+      if (state == ExportProgress::SAVED) return {};
+      break;
     }
-    if (std::ranges::count(*peers, kSaved) > 0) {
-      if (progress != kUntried && progress != kSaved) log_.warn("{}", progress);
-      if (progress == kSaved && peers_.aggregator() != peers_.rank())
+    if (first_exporter_in(*reports, ExportProgress::SAVED).has_value()) {
+      if (state == ExportProgress::FAILED) log_.warn("{}", problem);
+      if (state == ExportProgress::SAVED && peers_.aggregator() != peers_.rank())
         log_.warn("the final model is in {} on {}", directory_, peers_.host(peers_.rank()));
       return {};
     }
-    writer = writer ? static_cast<PeerId>(std::ranges::find(*peers, kUntried) - peers->begin())
-                    : peers_.aggregator().value_or(0);
-    if (writer == peers->size()) return not_saved(progress);
-  }
+    if (writer.has_value())
+      writer = first_exporter_in(*reports, ExportProgress::UNTRIED);
+    else
+      writer = peers_.aggregator().value_or(0);
+  } while (writer.has_value());
+  return fail(Errc::io, "the final model could not be saved: " + problem);
 }
 
 Result<> ModelExport::save_final(std::string origin, bool is_rerun) {

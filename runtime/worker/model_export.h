@@ -7,6 +7,8 @@
 //
 // All processes of a peer make the same calls and get the same result, but only local rank 0 writes. If the
 // model is sharded, the others read the same tensors in the same order, so that reading can gather them.
+//
+// Create one object for each model. Not thread-safe.
 #pragma once
 
 #include <string>
@@ -38,6 +40,7 @@ class ModelExport {
 
  private:
   Result<> on_leader(const std::function<Result<>()>& work);
+  Result<> serve_leader();
   Result<> write(const std::string& file);
   Result<> write_final();
   Result<> keep_or_write_final();

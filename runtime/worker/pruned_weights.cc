@@ -3,6 +3,7 @@
 #include <algorithm>
 
 #include "kernels/convert.h"
+#include "runtime/worker/messages.h"
 
 namespace gossamer {
 namespace {
@@ -20,8 +21,13 @@ PrunedWeights::PrunedWeights(Stream* device, Vector model) : device_(device), is
 }
 
 Result<> PrunedWeights::restore(ExchangeSession& session, Vector mean) const {
-  GOSSAMER_TRY_ASSIGN(const auto answers, session.group().all_gather(has_lost_zero(mean) ? "lost" : "kept"));
-  if (std::ranges::count(answers, "kept") > 0) return {};
+  // A weight that needs to be restored is zero on all members, so all of them must have lost one.
+  wire::WorkerMessage own;
+  own.set_lost_pruned_weight(has_lost_zero(mean));
+  GOSSAMER_TRY_ASSIGN(const auto all, worker_messages::gather_from_peers(session.group(), own));
+  for (const auto& [peer, message] : all)
+    if (!message.lost_pruned_weight()) return {};
+
   for (std::size_t offset = 0; offset < mean.size; offset += kPruningBlock) {
     GOSSAMER_TRY_ASSIGN(const std::vector<float> in_use, shares_in_use(session, mean, offset));
     std::vector<float> weights = read_block(mean, offset);

@@ -14,8 +14,6 @@ namespace {
 constexpr std::string_view kStepCountsTopic = "step-counts";
 // Bounds the messages that queue up for a frozen partner.
 constexpr std::uint32_t kMaxBacklog = 64;
-constexpr float kMaxStepTime = 1e6;  // seconds; keeps multiples of it within a Duration
-constexpr float kStoppedStepTime = std::numeric_limits<float>::infinity();
 
 // The members n/2, n/4, ..., 1 ranks ahead, and then those as far behind. The next member stands in for an
 // absent rank.

@@ -9,6 +9,7 @@
 #pragma once
 
 #include <cstdint>
+#include <limits>
 #include <map>
 #include <vector>
 
@@ -20,6 +21,9 @@ namespace gossamer {
 
 class StepCounts {
  public:
+  static constexpr float kMaxStepTime = 1e6;  // seconds; keeps multiples of it within a Duration
+  static constexpr float kStoppedStepTime = std::numeric_limits<float>::infinity();
+
   // `clock` must outlive this object.
   explicit StepCounts(const Clock& clock) : clock_(clock) {}
 

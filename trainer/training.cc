@@ -118,7 +118,7 @@ Result<> TrainingPeer::run(SessionOptions options, const Join& join) {
                        .synchronous_checkpoints = setup_.synchronous_checkpoints,
                        .data_fingerprint = data,
                        .caller_rejoins = true};
-  worker_ = std::make_unique<Worker>(run_, std::move(worker), clock_, log_);
+  GOSSAMER_TRY_ASSIGN(worker_, Worker::create(run_, std::move(worker), clock_, log_));
 
   Result<> status = worker_->join();
   if (status) status = begin();

@@ -38,6 +38,12 @@ struct LocalGroup {
     return elastic ? vote(Errc::ok, message) : collective(message);
   }
 
+  // Collective. Returns once all processes have called it.
+  Result<> barrier() const {
+    GOSSAMER_TRY(all_gather(""));
+    return {};
+  }
+
   // Collective. Returns the message of local rank 0.
   Result<std::string> from_leader(const std::string& message) const {
     GOSSAMER_TRY_ASSIGN(auto messages, all_gather(is_leader() ? message : ""));

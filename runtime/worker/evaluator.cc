@@ -1,11 +1,11 @@
 #include "runtime/worker/evaluator.h"
 
 #include <algorithm>
-#include <cstdlib>
-#include <utility>
 
-#include "runtime/worker/checkpointer.h"
-#include "runtime/worker/context.h"
+#include "runtime/monitoring/collector/reporter.h"
+#include "runtime/worker/checkpoint_saver.h"
+#include "runtime/worker/local_model.h"
+#include "runtime/worker/messages.h"
 
 namespace gossamer {
 namespace {
@@ -13,90 +13,129 @@ namespace {
 constexpr std::string_view kEvaluationTopic = "evaluation";
 
 // An evicted peer evaluates alone, and learns of the eviction in its next step.
-Result<> unless_evicted(const Result<>& status) {
-  return !status && status.error().code == Errc::evicted ? Result<>() : status;
+Result<> ignore_eviction(const Result<>& status) {
+  if (!status && status.error().code == Errc::evicted) return {};
+  return status;
 }
 
 }  // namespace
 
+Evaluator::Evaluator(WorkerEnv env, EvaluationObserver* observer, const LifeCycle& life,
+                     const RunConnection& connection, const LocalModel& model, Reporter& reporter,
+                     const CheckpointSaver& saver)
+    : env_(env),
+      observer_(observer),
+      life_(life),
+      connection_(connection),
+      model_(model),
+      reporter_(reporter),
+      saver_(saver) {}
+
 Result<bool> Evaluator::begin(Attendance attendance) {
-  peer_.reporter->begin_evaluation();
-  if (peer_.options.evaluation_observer) peer_.options.evaluation_observer->evaluation_began();
+  reporter_.begin_evaluation();
+  if (observer_) observer_->evaluation_began();
   joint_ = false;
-  awaited_.clear();
-  const SynchronizationOptions& schedule = peer_.config.synchronization;
+  participants_.clear();
+
+  const SynchronizationOptions& schedule = env_.config.synchronization;
   const bool synchronous = schedule.mode == Synchronization::sync;
   const bool in_lockstep = synchronous && schedule.backup_workers == 0;
-  if (attendance == Attendance::alone || (attendance == Attendance::optional && !in_lockstep)) return false;
-  if (synchronous && !peer_.finished())
-    GOSSAMER_TRY(unless_evicted(peer_.session->algorithm_state().flush(peer_.model(), 0)));
-  if (peer_.options.evaluation_observer) peer_.options.evaluation_observer->rounds_completed();
-  if (attendance == Attendance::optional && !peer_.elastic()) {
+  if (attendance == Attendance::alone) return false;
+  if (attendance == Attendance::optional && !in_lockstep) return false;
+
+  if (synchronous && !life_.finished())
+    GOSSAMER_TRY(ignore_eviction(connection_.session().algorithm_state().flush(model_.slice(), /*lr=*/0)));
+  if (observer_) observer_->rounds_completed();
+  if (attendance == Attendance::optional && !env_.elastic()) {
     // A collective would not do, because a peer that has finished must keep serving the rounds of the others.
     if (!all_attend_) return false;
-    GOSSAMER_TRY_ASSIGN(all_attend_, checkpoints_.coordinator().all_evaluate());
+    GOSSAMER_TRY_ASSIGN(all_attend_, saver_.coordinator().all_evaluate());
     if (!all_attend_) return false;
   }
-  GOSSAMER_TRY(assemble());
+
+  GOSSAMER_TRY(gather_participants());
   // The collectives of a peer that has only just joined, or has been evicted, cover only itself.
-  joint_ = !awaited_.empty() || peer_.member_count() == 1;
-  if (!peer_.node_membership) return joint_;
-  GOSSAMER_TRY_ASSIGN(const auto findings, peer_.options.local_group.all_gather(joint_ ? "joint" : ""));
-  return !std::ranges::max(findings).empty();
+  joint_ = !participants_.empty() || connection_.member_count() == 1;
+  if (!env_.node.elastic) return joint_;
+  wire::WorkerMessage own;
+  own.set_evaluates_jointly(joint_);
+  GOSSAMER_TRY_ASSIGN(const auto all, worker_messages::gather_in_node(env_.node, own));
+  return std::ranges::any_of(all, &wire::WorkerMessage::evaluates_jointly);
 }
 
-// Once all peers are here, nobody needs this one's payloads any more, so later traffic is the evaluation's.
-Result<> Evaluator::assemble() {
-  Group& group = peer_.session->group();
+Result<> Evaluator::gather_participants() {
+  Group& group = connection_.group();
   view_ = group.view();
-  GOSSAMER_TRY_ASSIGN(const auto counts, group.all_gather(std::to_string(own_ended_)));
-  for (PeerId other = 0; other < counts.size(); ++other)
-    if (other != group.rank() && !counts[other].empty())
-      awaited_[other] = std::strtoull(counts[other].c_str(), nullptr, 10);
-  is_awaited_ = !awaited_.empty();
-  if (is_awaited_) peer_.reporter->begin_evaluation_traffic();
+  wire::WorkerMessage own;
+  own.set_evaluations_ended(own_ended_);
+  GOSSAMER_TRY_ASSIGN(const auto all, worker_messages::gather_from_peers(group, own));
+  for (const auto& [peer, message] : all)
+    if (peer != group.rank()) participants_[peer] = message.evaluations_ended();
+  is_awaited_ = !participants_.empty();
+  // Once all peers are here, nobody needs this one's payloads any more, so later traffic is the evaluation's.
+  if (is_awaited_) reporter_.begin_evaluation_traffic();
   return {};
 }
 
 Result<> Evaluator::end(bool wait) {
-  Group& group = peer_.session->group();
-  wait = wait && joint_ && peer_.reporter->evaluating();  // rejoining ends the evaluation
+  const bool jointly = wait && joint_ && reporter_.evaluating();  // rejoining ends the evaluation
   GOSSAMER_TRY(announce_end());
-  const auto is_done = [&](const auto& other) {
-    return has_ended(other.first) || !group.member(other.first) || !group.alive(other.first);
-  };
-  if (wait)
-    GOSSAMER_TRY(unless_evicted(
-        group.wait([&] { return group.view() != view_ || std::ranges::all_of(awaited_, is_done); })));
-  peer_.reporter->end_evaluation();
-  if (!peer_.options.evaluation_observer) return {};
+  if (jointly) GOSSAMER_TRY(wait_for_participants());
+  reporter_.end_evaluation();
+  if (!observer_) return {};
   // The clock stays stopped while the observer blocks, but payloads that arrive belong to training.
-  peer_.reporter->begin_evaluation();
-  const Result<> status = unless_evicted(peer_.options.evaluation_observer->evaluation_ended(group, wait));
-  peer_.reporter->end_evaluation();
+  reporter_.begin_evaluation();
+  const Result<> status = ignore_eviction(observer_->evaluation_ended(connection_.group(), jointly));
+  reporter_.end_evaluation();
   return status;
 }
 
-Result<> Evaluator::retire() { return checkpoints_.coordinator().retire(); }
+// Any change of the membership also ends the wait.
+Result<> Evaluator::wait_for_participants() {
+  Group& group = connection_.group();
+  Result<> received;
+  const auto is_over = [&] {
+    if (received) received = receive_announcements();
+    if (!received || group.view() != view_) return true;
+    for (const auto& [peer, count] : participants_)
+      if (!has_ended(peer) && group.member(peer) && group.alive(peer)) return false;
+    return true;
+  };
+  GOSSAMER_TRY(ignore_eviction(group.wait(is_over)));
+  return received;
+}
 
-// A collective that another peer has skipped cannot complete. Once that peer moves on, the session reports
-// it.
+Result<> Evaluator::retire() { return saver_.coordinator().retire(); }
+
+// If this peer is stuck while another one has ended the evaluation, that one may have skipped a collective.
+// Announcing the end lets it move on, so that the session can report the mismatch instead of deadlocking.
 Result<> Evaluator::waiting() {
-  if (!is_awaited_ || peer_.session->stats().waiting < peer_.config.timeouts.stall) return {};
-  for (const auto& [other, count] : awaited_)
-    if (has_ended(other)) return announce_end();
+  if (!is_awaited_ || connection_.session().stats().waiting < env_.config.timeouts.stall) return {};
+  GOSSAMER_TRY(receive_announcements());
+  for (const auto& [peer, count] : participants_)
+    if (has_ended(peer)) return announce_end();
   return {};
 }
 
 Result<> Evaluator::announce_end() {
-  if (!std::exchange(is_awaited_, false)) return {};
-  return peer_.session->group().send(kAllPeers, kEvaluationTopic, std::to_string(++own_ended_));
+  if (!is_awaited_) return {};
+  is_awaited_ = false;
+  ++own_ended_;
+  wire::WorkerMessage message;
+  message.set_evaluations_ended(own_ended_);
+  return connection_.group().send(kAllPeers, kEvaluationTopic, message.SerializeAsString());
 }
 
-bool Evaluator::has_ended(PeerId other) {
-  for (const auto& [sender, count] : peer_.session->group().receive(kEvaluationTopic))
-    ended_[sender] = std::strtoull(count.c_str(), nullptr, 10);
-  return ended_[other] > awaited_.at(other);
+Result<> Evaluator::receive_announcements() {
+  GOSSAMER_TRY_ASSIGN(const auto received, worker_messages::receive(connection_.group(), kEvaluationTopic,
+                                                                    wire::WorkerMessage::kEvaluationsEnded));
+  for (const auto& [sender, message] : received) ended_[sender] = message.evaluations_ended();
+  return {};
+}
+
+bool Evaluator::has_ended(PeerId participant) const {
+  const auto announced = ended_.find(participant);
+  return announced != ended_.end() && announced->second > participants_.at(participant);
 }
 
 }  // namespace gossamer

@@ -8,309 +8,391 @@
 #include "gossip/algorithms.h"
 #include "runtime/launcher/exit_code.h"
 #include "runtime/launcher/restart_policy.h"
+#include "runtime/statistics/sample_exchange.h"
+#include "runtime/worker/checkpoint_saver.h"
+#include "runtime/worker/checkpointer.h"
 #include "runtime/worker/combine_models.h"
+#include "runtime/worker/job_progress.h"
+#include "runtime/worker/local_model.h"
+#include "runtime/worker/messages.h"
+#include "runtime/worker/metrics_recorder.h"
 #include "runtime/worker/model_export.h"
+#include "runtime/worker/recovery.h"
+#include "runtime/worker/run_identity.h"
 
 namespace gossamer {
 
+Finalizer::Finalizer(WorkerEnv env, Options options, LifeCycle& life, RunConnection& connection,
+                     LocalModel& model, JobProgress& progress, Reporter& reporter, MetricsRecorder& metrics,
+                     RunIdentity& identity, CheckpointSaver& saver, Recovery& recovery,
+                     Checkpointer& checkpoints)
+    : env_(env),
+      options_(options),
+      life_(life),
+      connection_(connection),
+      model_(model),
+      progress_(progress),
+      reporter_(reporter),
+      metrics_(metrics),
+      identity_(identity),
+      saver_(saver),
+      recovery_(recovery),
+      checkpoints_(checkpoints) {}
+
 Result<FinalModel> Finalizer::finish(const FinishOptions& options) {
-  peer_.progress.end_iteration();
-  if (peer_.node_membership) peer_.node_membership->offer_state(false);  // no step boundary follows
-  GOSSAMER_TRY(checkpoints_.check_job());
+  progress_.end_iteration();
+  connection_.withdraw_state_offer();  // the state is sent at a step boundary, and none follows
+  GOSSAMER_TRY(identity_.check_job());
   GOSSAMER_TRY(recovery_.end_dry_run());
-  GOSSAMER_TRY_ASSIGN(const std::string directory, peer_.options.local_group.from_leader(peer_.output_dir()));
-  has_output_ = !directory.empty();
+  GOSSAMER_TRY_ASSIGN(has_output_, leader_has_output());
+
   Evaluation local{kUnknown, kUnknown};
-  const LocalGroup& group = peer_.options.local_group;
-  Result<FinalModel> model = group.agree(reach_final_model(options, local));
-  while (!model && !peer_.options.caller_rejoins && recovery_.can_rejoin(model.error())) {
+  Result<FinalModel> model = env_.node.agree(reach_final_model(options, local));
+  while (!model && !options_.caller_rejoins && recovery_.can_rejoin(model.error())) {
     GOSSAMER_TRY(recovery_.rejoin(model.error()));
-    model = group.agree(reach_final_model(options, local));
+    model = env_.node.agree(reach_final_model(options, local));
   }
-  if (model && !options.combines) checkpoints_.save_uneven_end();
-  if (!model || !options.combines) return model;
-  if (options.combine_buffers) GOSSAMER_TRY(options.combine_buffers(model->source));
-  checkpoints_.save_uneven_end();
+  if (!model) return model;
+  if (options.combines && options.combine_buffers) GOSSAMER_TRY(options.combine_buffers(model->source));
+  checkpoints_.save_end_of_run();
+  if (!options.combines) return model;
+
   GOSSAMER_TRY(save_final_model(options));
-  GOSSAMER_TRY(evaluation_);
+  GOSSAMER_TRY(evaluation_status_);
   GOSSAMER_TRY(write_results(options, *model, local));
   return model;
 }
 
-// The part of finish() that a peer repeats after rejoining.
+Result<bool> Finalizer::leader_has_output() const {
+  wire::WorkerMessage own;
+  own.set_has_output(!reporter_.directory().empty());
+  GOSSAMER_TRY_ASSIGN(const auto leader, worker_messages::from_leader(env_.node, own));
+  return leader.has_output();
+}
+
+// The part of finish() that a peer repeats after rejoining. Sets `local` to the evaluation of its own model.
 Result<FinalModel> Finalizer::reach_final_model(const FinishOptions& options, Evaluation& local) {
   GOSSAMER_TRY(last_rounds(options));
   if (!options.combines) return FinalModel();
   local = evaluate(options, ModelKind::local);
   GOSSAMER_TRY(save_local_model(options));
-  if (!peer_.output_dir().empty()) report_to_launcher(PeerState::exporting);
-  return combine(options.result ? *options.result : peer_.state->model());
+  if (!reporter_.directory().empty()) report_to_launcher(PeerState::exporting);
+  return combine(options.result ? *options.result : model_.state().model());
 }
 
-// Only the last process of a node to write its file sees the complete checkpoint, so it tells the others.
-Result<> Finalizer::save_finished_peer() {
-  checkpoints_.save_emergency();
-  const std::string own = checkpoints_.saved_for_exit_ ? "saved" : "";
-  GOSSAMER_TRY_ASSIGN(const auto outcomes, peer_.options.local_group.all_gather(own));
-  checkpoints_.saved_for_exit_ = std::ranges::count(outcomes, "saved") > 0;
+// Tells every protocol that this peer has taken its last step, so that no other peer waits for a further one.
+Result<> Finalizer::end_training(double lr) {
+  if (env_.node.elastic) GOSSAMER_TRY(connection_.poll());
+  SampleExchange& samples = connection_.samples();
+  GOSSAMER_TRY(samples.norms().finish());
+  GOSSAMER_TRY(progress_.finish());
+  GOSSAMER_TRY(checkpoints_.begin_finish());
+  if (const auto* const estimator = model_.state().lr_scale_estimator())
+    GOSSAMER_TRY(samples.finish(*estimator, life_.steps()));
+  if (const auto* const statistics = model_.state().batch_statistics())
+    GOSSAMER_TRY(samples.sums().finish(*statistics, life_.steps()));
+  // A script's last record describes its last step, and not the rounds that slower peers may still need. It
+  // has that step's learning rate, because a scheduler may already have changed `lr`.
+  if (metrics_.defers_records()) GOSSAMER_TRY(metrics_.record(life_.last_lr().value_or(lr)));
+  GOSSAMER_TRY(metrics_.report_all_sketches());
+  reporter_.stop_clock();
   return {};
 }
 
 Result<> Finalizer::last_rounds(const FinishOptions& options) {
-  GOSSAMER_TRY(recovery_.load_received_state());
-  // ExchangeSession::finish() checks the weights, whose fault would be the cause of one in the state.
-  if (const Result<> healthy = peer_.check_state(); !healthy) return peer_.check_weights_and_state();
-  if (peer_.node_membership) GOSSAMER_TRY(peer_.node_membership->poll());
-  GOSSAMER_TRY(peer_.samples->norms().finish());
-  GOSSAMER_TRY(peer_.progress.finish());
-  GOSSAMER_TRY(checkpoints_.begin_finish());
-  if (const auto* const estimator = peer_.state->lr_scale_estimator())
-    GOSSAMER_TRY(peer_.samples->finish(*estimator, peer_.steps));
-  if (const auto* const statistics = peer_.state->batch_statistics())
-    GOSSAMER_TRY(peer_.samples->sums().finish(*statistics, peer_.steps));
-  // A script's last record describes its last step, and not the rounds that slower peers may still need. It
-  // has that step's learning rate, because a scheduler may already have changed `lr`.
-  const bool deferred = peer_.options.reporter.defer_records;
-  if (deferred) GOSSAMER_TRY(peer_.record(peer_.last_lr.value_or(options.lr)));
-  GOSSAMER_TRY(peer_.combine_sketch());
-  GOSSAMER_TRY(peer_.report_sketches(true));
-  peer_.reporter->stop_clock();
-  if (options.combines && peer_.config.tuned && !peer_.session->exchanges_gradients())
-    pruned_.emplace(peer_.device.get(), peer_.model());
-  bool stopped = false;
-  GOSSAMER_TRY(peer_.session->finish(peer_.model(), options.lr, &stopped));
-  if (stopped) {  // the peers that were still training have saved, and there is no final model
-    checkpoints_.saved_for_exit_ = true;
-    // An asynchronous peer resumes at its own step, which the others' checkpoints do not tell.
-    if (find_algorithm(peer_.config.algorithm)->asynchronous) GOSSAMER_TRY(save_finished_peer());
-    peer_.stage = PeerStage::left;
-    peer_.reporter->send_row();
-    GOSSAMER_TRY(leave_session());
-    peer_.reporter->write_last_records();
-    report_saved_stop();
+  GOSSAMER_TRY(model_.load_pending_state());
+  // The session checks the weights below. If the other state is bad, check them now, because bad weights
+  // would be the cause, and make the better error message.
+  if (!model_.check_state()) return model_.check_weights_and_state();
+  GOSSAMER_TRY(end_training(options.lr));
+
+  ExchangeSession& session = connection_.session();
+  if (options.combines && env_.config.tuned && !session.exchanges_gradients())
+    pruned_.emplace(model_.device(), model_.slice());
+  bool others_stopped = false;
+  GOSSAMER_TRY(session.finish(model_.slice(), options.lr, &others_stopped));
+  if (others_stopped) {
+    GOSSAMER_TRY(leave_with_stopped_peers());
     return fail(Errc::interrupted, "asked to stop");
   }
-  peer_.reporter->stop_counters();
-  GOSSAMER_TRY(peer_.options.local_group.agree(Result<>()));  // the callbacks have collectives of their own
-  GOSSAMER_TRY(peer_.gather_model());
-  peer_.stage = PeerStage::finished;
+  reporter_.stop_counters();
+  // The callbacks have collectives of their own, so first find out whether another process has failed.
+  GOSSAMER_TRY(env_.node.agree(Result<>()));
+  GOSSAMER_TRY(model_.gather());
+  life_.mark_finished();
+
   if (options.after_rounds) GOSSAMER_TRY(options.after_rounds());
-  GOSSAMER_TRY(deferred ? peer_.count_node_traffic() : peer_.record(options.lr));
+  if (metrics_.defers_records())
+    GOSSAMER_TRY(metrics_.count_node_traffic());
+  else
+    GOSSAMER_TRY(metrics_.record(options.lr));
   GOSSAMER_TRY(checkpoints_.wait());
   return {};
 }
 
 // A fault in the program's evaluation must not lose the model, so it is reported later.
 Evaluation Finalizer::evaluate(const FinishOptions& options, ModelKind kind) {
-  if (options.evaluate && evaluation_ && (has_output_ || peer_.options.reporter.show_progress)) {
+  if (options.evaluate && evaluation_status_ && needs_results()) {
     const Result<Evaluation> result = options.evaluate(kind);
     if (result) return *result;
-    evaluation_ = Failure(result.error());
+    evaluation_status_ = Failure(result.error());
   }
   return {kUnknown, kUnknown};
 }
 
-// As with DDP's join(), the replica that had the most data has applied every update.
+Result<> Finalizer::save_local_model(const FinishOptions& options) {
+  if (!has_output_ || !options.tensors || !env_.config.report.save_models) return {};
+  if (connection_.session().exchanges_gradients() && !options.saves_replicas) return {};
+  // This peer may fail while it writes. The others can then save alone only if they have left the last
+  // rounds.
+  if (!env_.elastic() && env_.config.checkpoint.enabled()) GOSSAMER_TRY(connection_.group().barrier());
+  GOSSAMER_TRY_ASSIGN(TensorSource tensors, options.tensors(ModelKind::local));
+  ModelExport files(env_.config, connection_.group(), env_.node, reporter_.directory(), std::move(tensors),
+                    env_.log);
+  return files.save_local();
+}
+
+// Returns the peer that has applied every update, or nullopt if the final model is the average.
 Result<std::optional<PeerId>> Finalizer::final_source() {
-  if (peer_.session->group().server() || !peer_.session->exchanges_gradients())
-    return peer_.session->group().server();
-  GOSSAMER_TRY_ASSIGN(const auto texts,
-                      peer_.session->group().all_gather(std::to_string(peer_.steps + 1)));  // absent: 0
-  const auto steps_of = [](const std::string& text) { return std::strtoull(text.c_str(), nullptr, 10); };
-  return std::optional(static_cast<PeerId>(std::ranges::max_element(texts, {}, steps_of) - texts.begin()));
+  Group& group = connection_.group();
+  if (group.server()) return group.server();
+  if (!connection_.session().exchanges_gradients()) return std::optional<PeerId>();
+  // As with DDP's join(), that is the replica that had the most data.
+  wire::WorkerMessage own;
+  own.set_own_steps(life_.steps());
+  GOSSAMER_TRY_ASSIGN(const auto all, worker_messages::gather_from_peers(group, own));
+  std::optional<PeerId> source;
+  std::uint64_t most_steps = 0;
+  for (const auto& [peer, message] : all) {
+    if (source && message.own_steps() <= most_steps) continue;
+    source = peer;
+    most_steps = message.own_steps();
+  }
+  return source;
 }
 
 Result<FinalModel> Finalizer::combine(Vector result) {
-  GOSSAMER_TRY_ASSIGN(auto source, final_source());
-  const auto combined =
-      combine_models(*peer_.session, peer_.device.get(), peer_.model(), peer_.slice(result), source);
-  // The replica with the most steps has failed, so the next one takes its place.
-  if (!combined && combined.error().code == Errc::not_found && !peer_.session->group().server())
-    return combine(result);
-  GOSSAMER_TRY_ASSIGN(double squared, combined);
-  if (pruned_ && !source) GOSSAMER_TRY(pruned_->restore(*peer_.session, peer_.slice(result)));
-  GOSSAMER_TRY(peer_.gather(result));
-  if (peer_.options.full_size > 0) {
-    GOSSAMER_TRY_ASSIGN(const auto slices, peer_.options.local_group.all_gather(fmt::format("{}", squared)));
-    squared = 0;
-    for (const std::string& slice : slices) squared += std::strtod(slice.c_str(), nullptr);
+  ExchangeSession& session = connection_.session();
+  GOSSAMER_TRY_ASSIGN(const std::optional<PeerId> source, final_source());
+  const Result<double> squared_distance =
+      combine_models(session, model_.device(), model_.slice(), model_.slice_of(result), source);
+  if (!squared_distance) {
+    // If the replica with the most steps has failed, the next one takes its place.
+    const bool lost_source = squared_distance.error().code == Errc::not_found;
+    if (lost_source && !session.group().server()) return combine(result);
+    return Failure(squared_distance.error());
   }
-  if (source && peer_.node_membership) {  // it may have failed after sending only some of the slices
-    GOSSAMER_TRY_ASSIGN(const std::string decided,
-                        peer_.options.local_group.from_leader(std::to_string(*source)));
-    source = static_cast<PeerId>(std::stoul(decided));
-  }
-  return FinalModel{std::sqrt(squared), source};
+  if (pruned_ && !source) GOSSAMER_TRY(pruned_->restore(session, model_.slice_of(result)));
+  GOSSAMER_TRY(model_.gather(result));
+  return describe_final_model(*squared_distance, source);
 }
 
-Result<> Finalizer::save_local_model(const FinishOptions& options) {
-  if (!has_output_ || !options.tensors || !peer_.config.report.save_models) return {};
-  if (peer_.session->exchanges_gradients() && !options.saves_replicas) return {};
-  // If this peer fails while it writes, the others must have left the last rounds, or they could not save
-  // alone.
-  if (!peer_.elastic() && peer_.config.checkpoint.enabled()) GOSSAMER_TRY(peer_.session->group().barrier());
-  GOSSAMER_TRY_ASSIGN(TensorSource model, options.tensors(ModelKind::local));
-  return ModelExport(peer_.config, peer_.session->group(), peer_.options.local_group, peer_.output_dir(),
-                     std::move(model), peer_.log)
-      .save_local();
+// Turns the findings for this process's slice into those of the whole node.
+Result<FinalModel> Finalizer::describe_final_model(double squared_distance,
+                                                   std::optional<PeerId> source) const {
+  if (model_.is_sliced()) {
+    wire::WorkerMessage own;
+    own.set_squared_distance(squared_distance);
+    GOSSAMER_TRY_ASSIGN(const auto slices, worker_messages::gather_in_node(env_.node, own));
+    squared_distance = 0;
+    for (const wire::WorkerMessage& slice : slices) squared_distance += slice.squared_distance();
+  }
+  // The processes may disagree if the source has failed after sending only some of the slices.
+  if (source && env_.node.elastic) {
+    wire::WorkerMessage own;
+    own.set_final_source(*source);
+    GOSSAMER_TRY_ASSIGN(const auto leader, worker_messages::from_leader(env_.node, own));
+    source = leader.final_source();
+  }
+  return FinalModel{std::sqrt(squared_distance), source};
 }
 
 Result<> Finalizer::save_final_model(const FinishOptions& options) {
   if (has_output_ && options.tensors) {
-    GOSSAMER_TRY_ASSIGN(TensorSource model, options.tensors(ModelKind::final));
-    ModelExport files(peer_.config, peer_.session->group(), peer_.options.local_group, peer_.output_dir(),
-                      std::move(model), peer_.log);
-    const bool may_be_rerun = peer_.config.external_loop && checkpoints_.enabled();
-    GOSSAMER_TRY(
-        files.save_final(may_be_rerun ? fmt::format("{} {}\n", checkpoints_.run_, peer_.progress.step()) : "",
-                         checkpoints_.resumed_step_ == peer_.steps));
-    connection_ = files.connection();
+    GOSSAMER_TRY_ASSIGN(TensorSource tensors, options.tensors(ModelKind::final));
+    ModelExport files(env_.config, connection_.group(), env_.node, reporter_.directory(), std::move(tensors),
+                      env_.log);
+    const bool may_be_rerun = env_.config.external_loop && checkpoints_.enabled();
+    std::string origin;
+    if (may_be_rerun) origin = fmt::format("{} {}\n", identity_.run_id(), progress_.step());
+    GOSSAMER_TRY(files.save_final(origin, /*is_rerun=*/checkpoints_.is_at_resumed_step()));
+    session_status_ = files.connection();
   }
-  peer_.stage = PeerStage::saved;
-  return check_connection();
+  life_.mark_saved();
+  return check_session();
 }
 
 Result<> Finalizer::write_results(const FinishOptions& options, const FinalModel& model,
                                   const Evaluation& local) {
-  if (!has_output_ && !peer_.options.reporter.show_progress) return {};
+  if (!needs_results()) return {};
   FinalResults results{.distance = model.distance, .local = local};
   if (options.evaluates_everywhere) {
     const Evaluation result = evaluate(options, ModelKind::final);
     results.evaluate_averaged = [result] { return result; };
-    if (peer_.options.reporter.defer_records) {  // the aggregator averages these over the peers
-      peer_.reporter->log("averaged_test_loss", result.loss);
-      peer_.reporter->log("averaged_accuracy", result.accuracy);
+    if (metrics_.defers_records()) {  // the aggregator averages these over the peers
+      reporter_.log("averaged_test_loss", result.loss);
+      reporter_.log("averaged_accuracy", result.accuracy);
     }
   } else {
     results.evaluate_averaged = [&] { return evaluate(options, ModelKind::final); };
   }
-  GOSSAMER_TRY(evaluation_);
-  if (connection_ && peer_.options.local_group.is_leader())
-    connection_ = peer_.reporter->write_results(results);
-  GOSSAMER_TRY(evaluation_);
-  return check_connection();
+  GOSSAMER_TRY(evaluation_status_);
+  if (session_status_ && env_.node.is_leader()) session_status_ = reporter_.write_results(results);
+  GOSSAMER_TRY(evaluation_status_);  // the reporter may have evaluated only now
+  return check_session();
 }
 
 // A run that has its final model has succeeded, whatever happens to its peers.
-Result<> Finalizer::check_connection() const {
-  if (connection_ || (peer_.stage != PeerStage::saved && has_output_)) return connection_;
-  const Errc code = connection_.error().code;
-  return code == Errc::peer_gone || code == Errc::evicted || code == Errc::timed_out ? Result<>()
-                                                                                     : connection_;
+Result<> Finalizer::check_session() const {
+  if (session_status_) return {};
+  const bool model_is_safe = life_.stage() == PeerStage::saved || !has_output_;
+  const Errc code = session_status_.error().code;
+  const bool lost_peers = code == Errc::peer_gone || code == Errc::evicted || code == Errc::timed_out;
+  if (model_is_safe && lost_peers) return {};
+  return session_status_;
 }
 
 Result<> Finalizer::leave() {
-  GOSSAMER_TRY(peer_.finished() ? leave_finished() : leave_stopped());
-  peer_.stage = PeerStage::left;
-  return {};
-}
-
-// The processes of a node leave together, because an early exit would abort the collectives of the others.
-Result<> Finalizer::leave_session() {
-  GOSSAMER_TRY(peer_.session->leave());
-  if (!peer_.options.node) return {};
-  if (Stream* const device = peer_.device_stream()) GOSSAMER_TRY(device->finish());
-  GOSSAMER_TRY(peer_.options.local_group.all_gather(""));
+  GOSSAMER_TRY(life_.finished() ? leave_finished() : leave_stopped());
+  life_.mark_left();
   return {};
 }
 
 Result<> Finalizer::leave_finished() {
-  if (connection_) connection_ = leave_session();
-  GOSSAMER_TRY(check_connection());
-  if (!connection_) {
-    peer_.log.warn("{}; the run is complete, but its report may be missing", connection_.error().message);
-    peer_.session->abort(connection_.error());
+  if (session_status_) session_status_ = leave_session();
+  GOSSAMER_TRY(check_session());
+  if (!session_status_) {
+    env_.log.warn("{}; the run is complete, but its report may be missing", session_status_.error().message);
+    connection_.session().abort(session_status_.error());
   }
   checkpoints_.record_finished();
   return {};
 }
 
-// The values that a script has logged since its last record are not part of the checkpoint.
-Result<> Finalizer::send_last_record() {
-  if (!peer_.options.reporter.defer_records || !peer_.has_stepped()) return {};
-  if (peer_.reporter->last_row() < peer_.progress.step())
-    GOSSAMER_TRY(peer_.record(peer_.last_lr.value_or(0)));
-  GOSSAMER_TRY(peer_.combine_sketch());
-  GOSSAMER_TRY(peer_.report_sketches(true));
-  peer_.reporter->send_row();
-  return {};
-}
-
 Result<> Finalizer::leave_stopped() {
-  ExchangeSession& session = *peer_.session;
+  ExchangeSession& session = connection_.session();
+  CheckpointCoordinator& coordinator = saver_.coordinator();
   const bool stopping = checkpoints_.stopping();
-  const bool logs = stopping && checkpoints_.enabled() && peer_.options.local_group.is_leader() &&
-                    session.group().aggregator() == session.group().rank();
+  const bool logs =
+      stopping && checkpoints_.enabled() && env_.node.is_leader() && connection_.is_aggregator();
   const Error reason{Errc::interrupted, "asked to stop"};
-  // The other members of an elastic run must not wait for this peer's disk.
-  const bool leaves_first = stopping && peer_.elastic();
-  if (leaves_first) {
-    peer_.reporter->failed(reason);
+
+  // The other members of an elastic run must not wait for this peer's disk, so it leaves first.
+  if (stopping && env_.elastic()) {
+    reporter_.failed(reason);
     session.abort(reason);
   }
+
   GOSSAMER_TRY_ASSIGN(const CheckpointStatus last, checkpoints_.wait());
-  checkpoints_.saved_for_exit_ = stopping && last.error.empty();
+  saver_.set_saved_for_exit(stopping && last.error.empty());
   Result<> saved;
   if (stopping && !last.error.empty())
     saved = fail(Errc::io, fmt::format("stopped, but step {} was not saved: {}", last.step, last.error));
-  if (logs && last.error.empty())
-    peer_.log.info(
+  if (logs && saved)
+    env_.log.info(
         "stopped after saving a checkpoint at step {} in {}; a job that saves there continues from it",
         last.step, checkpoints_.directory());
-  if (stopping && !leaves_first) {
+
+  if (stopping && !env_.elastic()) {
     GOSSAMER_TRY(send_last_record());
-    peer_.reporter->failed(reason);
+    reporter_.failed(reason);
   }
-  if (CheckpointCoordinator& coordinator = checkpoints_.coordinator(); coordinator.saves_alone()) {
+  if (coordinator.saves_alone()) {
     // Tells the peers that have finished, which are waiting for this one, that the job is saved.
     GOSSAMER_TRY(saved);
     bool stopped = true;
     GOSSAMER_TRY(coordinator.finish());
-    GOSSAMER_TRY(session.finish(peer_.model(), peer_.last_lr.value_or(0), &stopped));
+    GOSSAMER_TRY(session.finish(model_.slice(), life_.last_lr().value_or(0), &stopped));
   }
-  if (peer_.elastic()) {
+  if (env_.elastic()) {
     session.abort(reason);
-    checkpoints_.coordinator().record_exit(false);
+    coordinator.record_exit(/*run_finished=*/false);
   } else {
     GOSSAMER_TRY(leave_session());
-    peer_.reporter->write_last_records();
+    reporter_.write_last_records();
   }
   report_saved_stop();
   return saved;
 }
 
-// A wrapper such as torchrun hides the exit code from the launcher.
+// This peer has taken its last step, but those that were still training have saved and stopped. There is
+// therefore no final model.
+Result<> Finalizer::leave_with_stopped_peers() {
+  saver_.set_saved_for_exit(true);
+  // An asynchronous peer resumes at its own step, which is not in the checkpoints of the others.
+  if (find_algorithm(env_.config.algorithm)->asynchronous) {
+    saver_.save_emergency();
+    // Only the last process of a node to write its file sees the complete checkpoint, so it tells the others.
+    wire::WorkerMessage own;
+    own.set_checkpoint_saved(saver_.saved_for_exit());
+    GOSSAMER_TRY_ASSIGN(const auto all, worker_messages::gather_in_node(env_.node, own));
+    saver_.set_saved_for_exit(std::ranges::any_of(all, &wire::WorkerMessage::checkpoint_saved));
+  }
+  life_.mark_left();
+  reporter_.send_row();
+  GOSSAMER_TRY(leave_session());
+  reporter_.write_last_records();
+  report_saved_stop();
+  return {};
+}
+
+Result<> Finalizer::leave_session() {
+  GOSSAMER_TRY(connection_.session().leave());
+  if (!model_.uses_node()) return {};
+  // The processes of a node leave together, because an early exit would abort the collectives of the others.
+  if (Stream* const device = model_.synchronized_device()) GOSSAMER_TRY(device->finish());
+  return env_.node.barrier();
+}
+
+// The values that a script has logged since its last record are not part of the checkpoint.
+Result<> Finalizer::send_last_record() {
+  if (!metrics_.defers_records() || !life_.has_stepped()) return {};
+  if (reporter_.last_row() < progress_.step()) GOSSAMER_TRY(metrics_.record(life_.last_lr().value_or(0)));
+  GOSSAMER_TRY(metrics_.report_all_sketches());
+  reporter_.send_row();
+  return {};
+}
+
+// The exit code says the same, but a wrapper such as torchrun hides it from the launcher.
 void Finalizer::report_saved_stop() const {
-  if (checkpoints_.saved_for_exit_ && checkpoints_.enabled() && peer_.options.local_group.is_leader())
+  if (saver_.saved_for_exit() && checkpoints_.enabled() && env_.node.is_leader())
     report_to_launcher(PeerState::saved);
+}
+
+// Whether a process that fails with `error` should try to save an emergency checkpoint.
+bool Finalizer::saves_after(const Error& error) const {
+  // An elastic node gets this error when it has lost a process. The other members would then wait for a
+  // checkpoint that lacks the shard of that process.
+  if (env_.node.elastic && error.code == Errc::peer_gone) return false;
+  if (life_.finished()) return true;
+  // An asynchronous peer has not saved at the end of its loop.
+  if (find_algorithm(env_.config.algorithm)->asynchronous && checkpoints_.is_after_loop()) return true;
+  // If the cause lies with other peers, the state of this one is intact.
+  if (is_secondary_failure(error.code) || error.code == Errc::evicted) return true;
+  // A stop request has interrupted a call before the final checkpoint was saved.
+  return error.code == Errc::interrupted && life_.stop_requested() && !saver_.coordinator().should_stop();
 }
 
 void Finalizer::abort(const Error& error) {
   if (error.code == Errc::finished) report_to_launcher(PeerState::missed_run);
-  // The session still works after an application error, so a checkpoint in progress can be committed.
-  // A local group would need a blocking collective.
-  if (checkpoints_.attached() && error.code == Errc::internal && peer_.options.local_group.size == 1)
-    checkpoints_.drain();
-  if (peer_.reporter) peer_.reporter->failed(error);
-  if (!peer_.session) return;
-  CheckpointCoordinator& coordinator = checkpoints_.coordinator();
-  // An asynchronous peer has not saved at the end of its loop.
-  const bool after_loop =
-      find_algorithm(peer_.config.algorithm)->asynchronous && checkpoints_.loop_end_ == peer_.steps;
-  // The other members would wait for a checkpoint that lacks the shard of the lost process.
-  const bool lost_sibling = peer_.node_membership && error.code == Errc::peer_gone;
-  if (!lost_sibling &&
-      (peer_.finished() || after_loop || is_secondary_failure(error.code) || error.code == Errc::evicted ||
-       (error.code == Errc::interrupted && peer_.stop_requested && !coordinator.should_stop())))
-    checkpoints_.save_emergency();
+  const bool is_program_error = error.code == Errc::internal;
+  const bool is_single_process = env_.node.size == 1;
+  // The session still works after an error of the program, so a checkpoint in progress can be committed. In a
+  // node, that would need a collective which the other processes may never enter.
+  if (saver_.attached() && is_program_error && is_single_process) checkpoints_.drain();
+  reporter_.failed(error);
+  if (!connection_.is_open()) return;
+
+  if (saves_after(error)) saver_.save_emergency();
   // A process of a node does not know whether the others have saved too.
-  if (error.code == Errc::interrupted && checkpoints_.saved_for_exit_ && peer_.options.local_group.size == 1)
-    report_to_launcher(PeerState::saved);
-  // The members count the failures of their program, which those of another job's must not add to.
-  const bool foreign = error.code == Errc::internal && checkpoints_.may_be_foreign();
-  peer_.session->abort(foreign ? Error{Errc::version, error.message} : error);
-  coordinator.record_exit(false);
-  peer_.stage = PeerStage::left;
+  if (error.code == Errc::interrupted && is_single_process) report_saved_stop();
+
+  // The members count the failures of their program. Those of another job's program must not add to that.
+  Error reported = error;
+  if (is_program_error && identity_.may_be_foreign()) reported.code = Errc::version;
+  connection_.session().abort(reported);
+  saver_.coordinator().record_exit(/*run_finished=*/false);
+  life_.mark_left();
 }
 
 }  // namespace gossamer

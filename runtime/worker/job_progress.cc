@@ -4,149 +4,182 @@
 
 #include <algorithm>
 #include <cmath>
-#include <cstdlib>
 #include <utility>
 
-#include "runtime/worker/context.h"
+#include "runtime/monitoring/collector/reporter.h"
+#include "runtime/worker/messages.h"
+#include "runtime/worker/run_connection.h"
 
 namespace gossamer {
 namespace {
 
-constexpr std::string_view kFirstCallTopic = "loop-call";  // carries the step of a collective call
-constexpr std::string_view kLoopTopic = "loop-range";      // carries a Loop to the next member
+constexpr std::string_view kFirstCollectiveTopic = "loop-call";
+constexpr std::string_view kLoopTopic = "loop-range";
 constexpr std::string_view kLoopsDifferTopic = "loops-differ";
-// About the error of the estimated mean, which equally fast peers must not mistake for a difference in speed.
+
+// How many steps a peer's own count may differ from the mean before it follows the mean. This is about the
+// error of the estimated mean, which equally fast peers must not mistake for a difference in speed.
 constexpr double kToleratedLead = 4;
 
-std::uint64_t parse_step(const std::string& text) { return std::strtoull(text.c_str(), nullptr, 10); }
-
+// Returns this peer's own rank if it is the only member.
 PeerId member_after_self(const Group& group) {
-  PeerId peer = group.rank();
-  do peer = static_cast<PeerId>((peer + 1) % group.size());
-  while (peer != group.rank() && !group.member(peer));
-  return peer;
+  for (std::size_t distance = 1; distance < group.size(); ++distance) {
+    const auto peer = static_cast<PeerId>((group.rank() + distance) % group.size());
+    if (group.member(peer)) return peer;
+  }
+  return group.rank();
 }
 
 }  // namespace
 
 bool JobProgress::Loop::conflicts_with(const Loop& other) const {
-  return end != other.end && std::max(begin, other.begin) < std::min(end, other.end);
+  const bool overlaps = std::max(begin, other.begin) < std::min(end, other.end);
+  return overlaps && end != other.end;
 }
 
-std::uint64_t JobProgress::step() const { return peer_.steps + static_cast<std::uint64_t>(offset_); }
+JobProgress::JobProgress(WorkerEnv env, std::size_t peers, const LifeCycle& life,
+                         const RunConnection& connection, Reporter& reporter)
+    : env_(env), life_(life), connection_(connection), reporter_(reporter), counts_(env.clock) {
+  counts_.reset(std::vector<std::uint64_t>(peers));
+}
+
+std::uint64_t JobProgress::step() const { return life_.steps() + static_cast<std::uint64_t>(offset_); }
 
 std::uint64_t JobProgress::steps_taken() const {
-  return is_shared() ? counts_.steps_of(peer_.session->group().rank()) : peer_.steps;
+  if (!shares_work()) return life_.steps();
+  return counts_.steps_of(connection_.group().rank());
 }
 
-bool JobProgress::is_shared() const { return peer_.config.synchronization.mode == Synchronization::async; }
+bool JobProgress::shares_work() const { return env_.config.synchronization.mode == Synchronization::async; }
 
 // The peers take the steps of the exact start together, and local rank 0 speaks for its node.
-bool JobProgress::communicates() const {
-  return is_shared() && peer_.options.local_group.is_leader() && !peer_.finished() &&
-         peer_.steps >= peer_.config.synchronization.exact_steps;
+bool JobProgress::exchanges_counts() const {
+  return shares_work() && env_.node.is_leader() && !life_.finished() &&
+         life_.steps() >= env_.config.synchronization.exact_steps;
 }
 
-// These settings make collective calls after a number of the peer's own steps.
-bool JobProgress::has_own_collectives() const {
-  return peer_.config.mixing.optimizer_state_every > 0 || peer_.config.trainer.adapt_every > 0;
+// These settings make collective calls after a fixed number of the peer's own steps.
+bool JobProgress::has_periodic_collectives() const {
+  return env_.config.mixing.optimizer_state_every > 0 || env_.config.trainer.adapt_every > 0;
 }
 
 void JobProgress::set_total(std::optional<std::uint64_t> total) {
-  if (total >= std::uint64_t{INT64_MAX} || has_own_collectives()) total.reset();
-  if (std::exchange(total_, total) != total) has_stepped_ = false;
+  const bool is_unlimited = total && *total >= std::uint64_t{INT64_MAX};
+  if (is_unlimited || has_periodic_collectives()) total.reset();
+  if (total != total_) needs_update_ = false;
+  total_ = total;
   if (total) begin_loop(*total);
 }
 
-// If the program has left the previous loop early, other peers may still be in it.
 void JobProgress::begin_loop(std::uint64_t end) {
   if (loop_ && end == loop_->end) return;
-  loop_ = Loop{loop_ ? std::max({step(), loop_->begin, loop_->end}) : step(), end};
+  std::uint64_t begin = step();
+  // If the program has left the previous loop early, other peers may still be in it. The two loops must not
+  // overlap, or they would look like a conflict.
+  if (loop_) begin = std::max({begin, loop_->begin, loop_->end});
+  loop_ = Loop{begin, end};
   has_new_loop_ = true;
 }
 
-// The built-in trainer derives its total from settings that all peers have in common.
+Result<> JobProgress::send_new_loop() {
+  if (!has_new_loop_) return {};
+  Group& group = connection_.group();
+  const PeerId next = member_after_self(group);
+  if (next == group.rank()) return {};
+  has_new_loop_ = false;
+  wire::WorkerMessage message;
+  message.mutable_loop_range()->set_begin(loop_->begin);
+  message.mutable_loop_range()->set_end(loop_->end);
+  return group.send(next, kLoopTopic, message.SerializeAsString());
+}
+
+// Each member compares its loop with that of the member before it, and tells all peers if they conflict.
 Result<> JobProgress::compare_loops() {
-  if (!is_shared() || !peer_.config.external_loop || !peer_.options.local_group.is_leader() ||
-      peer_.finished())
-    return {};
-  Group& group = peer_.session->group();
+  if (!shares_work() || !env_.node.is_leader() || life_.finished()) return {};
+  // The built-in trainer derives its total from settings that all peers have in common.
+  if (!env_.config.external_loop) return {};
+  GOSSAMER_TRY(send_new_loop());
+
+  Group& group = connection_.group();
   const Loop own = loop_.value_or(Loop());
-  if (member_after_self(group) != group.rank() && std::exchange(has_new_loop_, false)) {
-    Writer message;
-    message.put(own.begin);
-    message.put(own.end);
-    GOSSAMER_TRY(group.send(member_after_self(group), kLoopTopic, message.string()));
-  }
   bool conflicts = neighbours_loop_.conflicts_with(own);
-  for (const auto& [sender, message] : group.receive(kLoopTopic)) {
-    Reader reader(message);
-    neighbours_loop_ = {reader.get<std::uint64_t>(), reader.get<std::uint64_t>()};
-    if (!reader.ok()) return fail(Errc::corrupt, fmt::format("peer {} sent a malformed loop", sender));
-    conflicts |= neighbours_loop_.conflicts_with(own);
+  GOSSAMER_TRY_ASSIGN(const auto loops,
+                      worker_messages::receive(group, kLoopTopic, wire::WorkerMessage::kLoopRange));
+  for (const auto& [sender, message] : loops) {
+    neighbours_loop_ = {message.loop_range().begin(), message.loop_range().end()};
+    if (neighbours_loop_.conflicts_with(own)) conflicts = true;
   }
-  loops_differ_ |= !group.receive(kLoopsDifferTopic).empty();
-  if (conflicts && !std::exchange(loops_differ_, true))
-    GOSSAMER_TRY(group.send(kAllPeers, kLoopsDifferTopic, ""));
+
+  GOSSAMER_TRY_ASSIGN(const auto notices,
+                      worker_messages::receive(group, kLoopsDifferTopic, wire::WorkerMessage::kLoopsDiffer));
+  if (!notices.empty()) loops_differ_ = true;
+  if (conflicts && !loops_differ_) {
+    loops_differ_ = true;
+    wire::WorkerMessage notice;
+    notice.set_loops_differ(true);
+    GOSSAMER_TRY(group.send(kAllPeers, kLoopsDifferTopic, notice.SerializeAsString()));
+  }
   if (loops_differ_)
-    warn("the peers' loops have different lengths, so each peer counts its own steps",
-         "to let fast peers take over, give all peers the same total and equally many batches per epoch");
+    warn_not_shared(
+        "the peers' loops have different lengths, so each peer counts its own steps",
+        "to let fast peers take over, give all peers the same total and equally many batches per epoch");
   return {};
 }
 
-void JobProgress::create(std::size_t peers) { counts_.reset(std::vector<std::uint64_t>(peers)); }
-
 void JobProgress::session_started() {
-  if (is_shared()) peer_.session->group().set_step_offset(offset_);
+  if (shares_work()) connection_.group().set_step_offset(offset_);
 }
 
 void JobProgress::set_step(std::uint64_t step) {
-  offset_ = static_cast<std::int64_t>(step - peer_.steps);
-  if (!is_shared()) return;  // synchronous peers have their own count in common
-  follows_ |= offset_ != 0 && !first_call_;
-  peer_.session->group().set_step_offset(offset_);
+  offset_ = static_cast<std::int64_t>(step - life_.steps());
+  if (!shares_work()) return;  // synchronous peers can compare their own counts
+  if (offset_ != 0 && !first_collective_) follows_mean_ = true;
+  connection_.group().set_step_offset(offset_);
 }
 
-// The members of an elastic run resume at a common step, which also stands for the absent ranks.
 Result<> JobProgress::resume() {
-  if (!is_shared() || peer_.has_stepped()) return {};
-  Group& group = peer_.session->group();
+  if (!shares_work() || life_.has_stepped()) return {};
+  Group& group = connection_.group();
+  // The members of an elastic run resume at a common step, which also stands for the absent ranks.
   std::vector<std::uint64_t> steps(group.size(), step());
-  if (!peer_.elastic()) {
-    GOSSAMER_TRY_ASSIGN(const auto texts, group.all_gather(std::to_string(peer_.steps)));
-    std::ranges::transform(texts, steps.begin(), parse_step);
+  if (!env_.elastic()) {
+    wire::WorkerMessage own;
+    own.set_own_steps(life_.steps());
+    GOSSAMER_TRY_ASSIGN(const auto all, worker_messages::gather_from_peers(group, own));
+    for (const auto& [peer, message] : all) steps[peer] = message.own_steps();
   }
   counts_.reset(steps);
   return {};
 }
 
-// The size is a multiple of 8, which keeps the state that follows aligned.
-void JobProgress::save(Writer& to) const {
-  if (!is_shared()) return;
-  to.put(offset_);
-  to.put<std::uint64_t>(follows_);
-  to.put<std::uint64_t>(loops_differ_);
-  for (const auto& call : {own_first_call_, first_call_}) to.put<std::uint64_t>(call ? *call + 1 : 0);
-  counts_.save(to);
+void JobProgress::save(wire::TrainingStateHeader& header) const {
+  if (!shares_work()) return;
+  counts_.save(*header.mutable_counts());
+  header.set_offset(offset_);
+  header.set_follows_mean(follows_mean_);
+  header.set_loops_differ(loops_differ_);
+  if (own_first_collective_) header.set_own_first_collective(*own_first_collective_);
+  if (first_collective_) header.set_first_collective(*first_collective_);
 }
 
-Result<> JobProgress::load(Reader& from) {
-  if (!is_shared()) return {};
-  offset_ = from.get<std::int64_t>();
-  follows_ = from.get<std::uint64_t>() != 0;
-  loops_differ_ = from.get<std::uint64_t>() != 0;
-  for (auto* const call : {&own_first_call_, &first_call_}) {
-    call->reset();
-    if (const auto saved = from.get<std::uint64_t>(); saved > 0) *call = saved - 1;
-  }
-  counts_.load(from);
-  has_stepped_ = false;
+Result<> JobProgress::load(const wire::TrainingStateHeader& header) {
+  if (!shares_work()) return {};
+  if (!header.has_counts()) return fail(Errc::corrupt, "received a training state without step counts");
+  counts_.load(header.counts());
+  offset_ = header.offset();
+  follows_mean_ = header.follows_mean();
+  loops_differ_ = header.loops_differ();
+  own_first_collective_.reset();
+  if (header.has_own_first_collective()) own_first_collective_ = header.own_first_collective();
+  first_collective_.reset();
+  if (header.has_first_collective()) first_collective_ = header.first_collective();
+  needs_update_ = false;
   iteration_.reset();
-  return from.ok() ? Result<>() : fail(Errc::corrupt, "received malformed step counts with the state");
+  return {};
 }
 
 void JobProgress::begin_iteration() {
-  if (total_ && communicates()) iteration_ = Iteration{step(), peer_.session->group().collectives_begun()};
+  if (total_ && exchanges_counts()) iteration_ = Iteration{step(), connection_.group().collectives_begun()};
 }
 
 void JobProgress::end_iteration() {
@@ -155,109 +188,139 @@ void JobProgress::end_iteration() {
 }
 
 void JobProgress::check_for_collective() {
-  if (iteration_ && !own_first_call_ && peer_.session &&
-      peer_.session->group().collectives_begun() > iteration_->collectives)
-    own_first_call_ = iteration_->step;
+  if (!iteration_ || own_first_collective_ || !connection_.is_open()) return;
+  if (connection_.group().collectives_begun() > iteration_->collectives_before)
+    own_first_collective_ = iteration_->step;
 }
 
 Result<> JobProgress::count_step(Duration compute_time, bool in_loop) {
-  if (!is_shared()) return {};
-  Group& group = peer_.session->group();
-  if (peer_.steps <= peer_.config.synchronization.exact_steps) {
-    std::vector<std::uint64_t> steps;  // all members have taken this step
-    for (PeerId peer = 0; peer < group.size(); ++peer)
-      steps.push_back(counts_.steps_of(peer) + (group.member(peer) ? 1 : 0));
-    counts_.reset(steps);
+  if (!shares_work()) return {};
+  if (life_.steps() <= env_.config.synchronization.exact_steps) {
+    count_exact_step();
     return {};
   }
-  has_stepped_ = true;
+  Group& group = connection_.group();
+  needs_update_ = true;
   counts_.count_step(group, compute_time);
-  if (has_own_collectives())
-    warn("the settings average over all peers at fixed steps",
-         "remove mixing.optimizer_state_every and trainer.adapt_every");
-  else if ((!total_ || !in_loop) && peer_.config.external_loop)
-    warn("this loop gives each peer a fixed number of steps",
-         "to let fast peers take over, iterate with steps(N), or with epochs() and a shuffling "
-         "DistributedSampler");
-  if (!communicates()) return {};
+  if (has_periodic_collectives())
+    warn_not_shared("the settings average over all peers at fixed steps",
+                    "remove mixing.optimizer_state_every and trainer.adapt_every");
+  else if ((!total_ || !in_loop) && env_.config.external_loop)
+    warn_not_shared("this loop gives each peer a fixed number of steps",
+                    "to let fast peers take over, iterate with steps(N), or with epochs() and a shuffling "
+                    "DistributedSampler");
+  if (!exchanges_counts()) return {};
   GOSSAMER_TRY(exchange_messages());
   return counts_.send(group);
 }
 
-Result<> JobProgress::exchange_messages() {
-  Group& group = peer_.session->group();
-  for (const auto& [sender, text] : group.receive(kFirstCallTopic))
-    first_call_ = std::min(first_call_.value_or(UINT64_MAX), parse_step(text));
-  if (own_first_call_ && (!first_call_ || *own_first_call_ < *first_call_)) {
-    first_call_ = own_first_call_;
-    GOSSAMER_TRY(group.send(kAllPeers, kFirstCallTopic, std::to_string(*first_call_)));
+// A step of the exact start is an all-reduce, so all members have taken it.
+void JobProgress::count_exact_step() {
+  const Group& group = connection_.group();
+  std::vector<std::uint64_t> steps(group.size());
+  for (PeerId peer = 0; peer < group.size(); ++peer) {
+    steps[peer] = counts_.steps_of(peer);
+    if (group.member(peer)) ++steps[peer];
   }
-  if (first_call_)
-    warn(fmt::format("the loop makes a collective call in step {}, so all peers take every later step",
-                     *first_call_),
-         "to let fast peers take over, make such calls between loops, as in steps(100), steps(200), ...");
+  counts_.reset(steps);
+}
+
+Result<> JobProgress::exchange_messages() {
+  Group& group = connection_.group();
+  const auto is_earliest = [this](std::uint64_t call) {
+    return !first_collective_ || call < *first_collective_;
+  };
+  GOSSAMER_TRY_ASSIGN(const auto calls, worker_messages::receive(group, kFirstCollectiveTopic,
+                                                                 wire::WorkerMessage::kFirstCollectiveStep));
+  for (const auto& [sender, message] : calls)
+    if (is_earliest(message.first_collective_step())) first_collective_ = message.first_collective_step();
+  if (own_first_collective_ && is_earliest(*own_first_collective_)) {
+    first_collective_ = own_first_collective_;
+    wire::WorkerMessage message;
+    message.set_first_collective_step(*first_collective_);
+    GOSSAMER_TRY(group.send(kAllPeers, kFirstCollectiveTopic, message.SerializeAsString()));
+  }
+  if (first_collective_)
+    warn_not_shared(
+        fmt::format("the loop makes a collective call in step {}, so all peers take every later step",
+                    *first_collective_),
+        "to let fast peers take over, make such calls between loops, as in steps(100), steps(200), ...");
   return counts_.receive(group);
 }
 
-Result<> JobProgress::wait_for_news() {
+Result<> JobProgress::wait_for_recent_counts() {
   GOSSAMER_TRY(compare_loops());
-  if (!has_stepped_ || !total_ || step() >= *total_ || first_call_ || loops_differ_ || !communicates())
-    return {};
+  const bool has_steps_left = total_ && step() < *total_;
+  const bool counts_own_steps = first_collective_ || loops_differ_;
+  if (!needs_update_ || !has_steps_left || counts_own_steps || !exchanges_counts()) return {};
   GOSSAMER_TRY(exchange_messages());
-  return counts_.wait_for_news(peer_.session->group(), *total_);
+  return counts_.wait_until_recent(connection_.group(), *total_);
 }
 
 Result<> JobProgress::update() {
-  if (!std::exchange(has_stepped_, false) || !total_) return {};
-  std::uint64_t next = step();
-  if (communicates()) {
+  if (!needs_update_) return {};
+  needs_update_ = false;
+  if (!total_) return {};
+
+  wire::WorkerMessage own;
+  own.set_job_step(step());
+  if (exchanges_counts()) {
     GOSSAMER_TRY(exchange_messages());
-    next = first_call_ ? step_in_lockstep() : step_of_job();
+    own.set_job_step(first_collective_ ? step_in_lockstep() : step_from_mean());
   }
-  GOSSAMER_TRY_ASSIGN(const std::string decided, peer_.options.local_group.from_leader(std::to_string(next)));
-  set_step(parse_step(decided));
-  peer_.reporter->advance_to(step());
-  if (!communicates() || step() < *total_) return {};
-  Group& group = peer_.session->group();
-  return counts_.stop(group, std::min(static_cast<std::uint64_t>(counts_.mean(group)), *total_));
+  GOSSAMER_TRY_ASSIGN(const auto leader, worker_messages::from_leader(env_.node, own));
+  set_step(leader.job_step());
+  reporter_.advance_to(step());
+
+  if (!exchanges_counts() || step() < *total_) return {};
+  Group& group = connection_.group();
+  const auto mean = static_cast<std::uint64_t>(counts_.mean(group));
+  return counts_.stop(group, std::min(mean, *total_));
 }
 
-// step() is one more than the number of the last iteration.
-std::uint64_t JobProgress::step_of_job() {
+std::uint64_t JobProgress::step_from_mean() {
   if (step() >= *total_ || loops_differ_) return step();
-  const double mean = counts_.mean(peer_.session->group());
-  follows_ |= std::abs(mean - static_cast<double>(step())) > kToleratedLead;
-  return follows_ ? std::clamp(static_cast<std::uint64_t>(mean), step() - 1, *total_ - 1) : step();
+  const double mean = counts_.mean(connection_.group());
+  if (std::abs(mean - static_cast<double>(step())) > kToleratedLead) follows_mean_ = true;
+  if (!follows_mean_) return step();
+  // The next iteration may repeat the number of the previous one, and must not skip that of the final one.
+  const std::uint64_t previous_iteration = step() - 1;
+  const std::uint64_t final_iteration = *total_ - 1;
+  return std::clamp(static_cast<std::uint64_t>(mean), previous_iteration, final_iteration);
 }
 
-// A peer that has followed the mean may have skipped the iteration of the call, or have made the call in a
-// later one.
+// Aligns this peer with the first collective call of any peer.
 std::uint64_t JobProgress::step_in_lockstep() {
-  const bool may_have_skipped = std::exchange(follows_, false);
-  if (!own_first_call_) return may_have_skipped ? *first_call_ : step();
-  const std::uint64_t lead = *std::exchange(own_first_call_, first_call_) - *first_call_;
+  const bool may_have_skipped_call = follows_mean_;
+  follows_mean_ = false;
+  if (!own_first_collective_) return may_have_skipped_call ? *first_collective_ : step();
+  // This peer has made the matching call, but maybe in an iteration with a higher number.
+  const std::uint64_t lead = *own_first_collective_ - *first_collective_;
+  own_first_collective_ = first_collective_;
   return step() - lead;
 }
 
 Result<> JobProgress::waiting() {
   GOSSAMER_TRY(compare_loops());
-  if (!communicates()) return {};
+  if (!exchanges_counts()) return {};
   check_for_collective();
   return exchange_messages();
 }
 
 Result<> JobProgress::finish() {
   iteration_.reset();
-  // This peer takes no part in any later loop of the others.
+  // This peer takes no part in any later loop of the others. An endless loop conflicts with all of those.
   if (loop_) begin_loop(UINT64_MAX);
   GOSSAMER_TRY(compare_loops());
-  return communicates() ? counts_.stop(peer_.session->group(), 0) : Result<>();
+  if (!exchanges_counts()) return {};
+  return counts_.stop(connection_.group(), /*reached=*/0);
 }
 
-void JobProgress::warn(std::string_view cause, std::string_view remedy) {
-  if (peer_.is_root() && peer_.session->group().size() > 1 && !std::exchange(has_warned_, true))
-    peer_.log.warn("{}, and the slowest peer will decide the duration of the job and dominate the model; {}",
-                   cause, remedy);
+void JobProgress::warn_not_shared(std::string_view cause, std::string_view remedy) {
+  if (has_warned_ || !connection_.is_root() || connection_.group().size() == 1) return;
+  has_warned_ = true;
+  env_.log.warn("{}, and the slowest peer will decide the duration of the job and dominate the model; {}",
+                cause, remedy);
 }
 
 }  // namespace gossamer

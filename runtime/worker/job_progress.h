@@ -1,18 +1,23 @@
-// The step of the job, which loops, schedules, checkpoints and metrics go by.
+// Tracks the "step of the job": the step number that training loops, learning-rate schedules, checkpoints and
+// metrics go by.
 //
-// Unless the run is asynchronous, that is the peer's own count. Asynchronous peers share the work instead: a
-// loop of N steps ends when they have taken N steps each on average (step_counts.h). A peer counts its own
-// steps for as long as it stays within a few steps of that mean. From then on it follows the mean, so a fast
-// peer repeats a step number now and then, and a slow one skips some. Every peer has exactly one iteration
-// with the number N - 1, and ends at N.
+// Unless the run is asynchronous, that is simply the number of steps that this peer has taken, its "own
+// count". Asynchronous peers share the work instead, so that fast peers take over from slow ones: a loop of N
+// steps ends when the peers have taken N steps each on average. A peer uses its own count for as long as that
+// is within a few steps of the mean count of all peers. From then on it follows the mean, so a fast peer
+// repeats a step number now and then, and a slow one skips some. Every peer runs exactly one iteration with
+// the number N - 1, and ends at N.
 //
-// A loop that makes a collective call in an iteration needs all peers to see the same step numbers. The first
-// such call therefore calls the others to that iteration, and all count their own steps from there on.
+// In two cases, the peers cannot share the work. They then log a warning, and count their own steps:
 //
-// Peers whose loops have different totals, as with uneven data, also count their own steps. The mean would
-// reach the larger total only after that peer had taken the steps that all others lack.
+//   - The loop makes a collective call, as in `if (step % 100 == 0) barrier()`, which needs all peers to see
+//     the same step numbers. The first peer to make such a call announces its step, and any peer that may
+//     have skipped that number goes back to it.
+//   - The peers' loops have different totals, as with uneven data. The mean would reach the largest total
+//     only after one peer had made up for the steps that all others lack.
 //
-// Worker::progress() returns it. Not thread-safe.
+// A training loop gets this object from Worker::progress(), calls set_total(), and reads step(). The Worker
+// makes the other calls. Not thread-safe.
 #pragma once
 
 #include <cstdint>
@@ -20,41 +25,76 @@
 #include <string_view>
 
 #include "runtime/worker/step_counts.h"
+#include "runtime/worker/worker_env.h"
 
 namespace gossamer {
 
-class PeerContext;
+class LifeCycle;
+class Reporter;
+class RunConnection;
+
+namespace wire {
+class TrainingStateHeader;
+}
 
 class JobProgress {
  public:
-  JobProgress(PeerContext& peer, const Clock& clock) : peer_(peer), counts_(clock) {}
+  // `peers` is the number of ranks, including absent ones. The references must outlive this object.
+  JobProgress(WorkerEnv env, std::size_t peers, const LifeCycle& life, const RunConnection& connection,
+              Reporter& reporter);
 
-  // The number of completed steps. Worker::step() adds one, and only the end of the iteration corrects it.
+  // For the training loop.
+
+  // The number of completed steps of the job. Worker::step() adds one. In an asynchronous run, the following
+  // Worker::between_steps() may move it to the mean.
   std::uint64_t step() const;
-  // This rank's part of the work, including that of earlier incarnations in an asynchronous run.
+  // The steps that this rank has taken. In an asynchronous run, that includes those of earlier processes with
+  // this rank.
   std::uint64_t steps_taken() const;
-
   // Call before the first Worker::between_steps() of a loop that runs until step() reaches `total`, whichever
   // batches it gets. Pass no value for a loop that decides by itself when to end. A total of INT64_MAX or
   // more means the same.
   void set_total(std::optional<std::uint64_t> total);
-  // Optional. Call when the program has left the iteration that Worker::begin_step() began, as by `break`.
+  // Optional. Call when the program has left the body of its loop, as by `break`. Later collective calls then
+  // do not count as calls of the loop.
   void end_iteration();
 
- private:
-  friend class Checkpointer;
-  friend class Finalizer;
-  friend class Recovery;
-  friend class Worker;
+  // For starting and resuming.
 
+  // Call after every ExchangeSession::start().
+  void session_started();
+  // Sets step(). Call it after this peer's own count has been restored.
+  void set_step(std::uint64_t step);
+  // Collective. Continues from the counts that the peers have restored.
+  Result<> resume();
+  // These transfer the progress from a member to a joining peer. Errors: corrupt.
+  void save(wire::TrainingStateHeader& header) const;
+  Result<> load(const wire::TrainingStateHeader& header);
+
+  // For each iteration, in this order. Errors: corrupt for a malformed message; those of the session.
+
+  void begin_iteration();
+  // Call after the step. `in_loop` is false if no Worker::between_steps() has preceded it.
+  Result<> count_step(Duration compute_time, bool in_loop);
+  // Blocks while the known counts of the other peers are too old to tell whether the loop has ended.
+  Result<> wait_for_recent_counts();
+  // Decides on step() for the next iteration. All processes of a node must call it.
+  Result<> update();
+
+  // Answers the other peers. Call it periodically while the session blocks.
+  Result<> waiting();
+  // Tells the other peers that this one has taken its last step.
+  Result<> finish();
+
+ private:
   // The iteration in progress.
   struct Iteration {
     std::uint64_t step = 0;
-    std::uint64_t collectives = 0;  // that had begun before it
+    std::uint64_t collectives_before = 0;  // Group::collectives_begun() at its start
   };
 
-  // The steps of the job that a loop covers. If all peers run the same loops, any two are equal in their ends
-  // or disjoint, however far apart the peers are.
+  // The steps of the job that a loop covers. If all peers run the same loops, any two of those either have
+  // the same end or are disjoint, however far apart the peers are.
   struct Loop {
     std::uint64_t begin = 0;
     std::uint64_t end = 0;
@@ -62,52 +102,37 @@ class JobProgress {
     bool conflicts_with(const Loop& other) const;
   };
 
-  // Call once the number of ranks is known, and after every ExchangeSession::start().
-  void create(std::size_t peers);
-  void session_started();
-  // Sets step() after a checkpoint has restored this peer's own count.
-  void set_step(std::uint64_t step);
-  // Collective. Continues from the counts that the peers have restored.
-  Result<> resume();
-  // Transfer the progress to a peer that joins.
-  void save(Writer& to) const;
-  Result<> load(Reader& from);
-
-  void begin_iteration();
-  // Call after each step. `in_loop` is false if no Worker::between_steps() has preceded it.
-  Result<> count_step(Duration compute_time, bool in_loop);
-  // Call before update(). Blocks while this peer knows too little about the others to take another step.
-  Result<> wait_for_news();
-  // Corrects step() at a step boundary. Collective within a node.
-  Result<> update();
-  // Call while the session waits.
-  Result<> waiting();
-  // Call after the last step.
-  Result<> finish();
-
-  bool is_shared() const;
-  bool communicates() const;
-  bool has_own_collectives() const;
+  bool shares_work() const;
+  bool exchanges_counts() const;
+  bool has_periodic_collectives() const;
   void check_for_collective();
   void begin_loop(std::uint64_t end);
+  Result<> send_new_loop();
   Result<> compare_loops();
+  void count_exact_step();
   Result<> exchange_messages();
-  std::uint64_t step_of_job();
+  std::uint64_t step_from_mean();
   std::uint64_t step_in_lockstep();
-  void warn(std::string_view cause, std::string_view remedy);
+  void warn_not_shared(std::string_view cause, std::string_view remedy);
 
-  PeerContext& peer_;
+  const WorkerEnv env_;
+  const LifeCycle& life_;
+  const RunConnection& connection_;
+  Reporter& reporter_;
+
   StepCounts counts_;
   std::optional<std::uint64_t> total_;
-  std::int64_t offset_ = 0;   // step() minus this peer's own count
-  bool follows_ = false;      // step() has left the own count for the mean
-  bool has_stepped_ = false;  // since the last update()
+  std::int64_t offset_ = 0;    // step() minus this peer's own count
+  bool follows_mean_ = false;  // step() no longer goes by the own count
+  bool needs_update_ = false;  // a step has been counted since the last update()
+
   std::optional<Iteration> iteration_;
-  // The iteration of the first collective call: on this peer, and the earliest on any peer.
-  std::optional<std::uint64_t> own_first_call_, first_call_;
+  std::optional<std::uint64_t> own_first_collective_;  // the step of this peer's first call within the loop
+  std::optional<std::uint64_t> first_collective_;      // the earliest such step of any peer
+
   std::optional<Loop> loop_;   // the latest one that had a total
   Loop neighbours_loop_;       // likewise, of the member before this one
-  bool has_new_loop_ = false;  // since the last compare_loops()
+  bool has_new_loop_ = false;  // `loop_` has yet to be sent to the next member
   bool loops_differ_ = false;  // between any two peers
   bool has_warned_ = false;
 };

@@ -9,30 +9,15 @@
 
 #include "base/reserved_port.h"
 #include "gossip/membership.h"
-#include "runtime/worker/context.h"
+#include "runtime/worker/messages.h"
 
 namespace gossamer {
 namespace {
 
-// Messages between leaders. They carry one address for each local rank.
+using BoundaryReport = wire::NodeBoundaryReport;
+
 constexpr std::string_view kDonorTopic = "donor";
 constexpr std::string_view kNodeRendezvousTopic = "node-rendezvous";
-
-constexpr const char* kNoAddress = "none";
-
-std::string pack_addresses(const std::vector<std::string>& addresses) {
-  Writer writer;
-  for (const std::string& address : addresses) writer.text(address);
-  return writer.string();
-}
-
-Result<std::vector<std::string>> unpack_addresses(std::string_view bytes, std::size_t count) {
-  Reader reader(bytes);
-  std::vector<std::string> addresses(count);
-  for (std::string& address : addresses) address = reader.text();
-  if (!reader.ok()) return fail(Errc::corrupt, "another node sent a malformed list of addresses");
-  return addresses;
-}
 
 std::string own_host_name() {
   std::array<char, 256> name{};
@@ -42,299 +27,345 @@ std::string own_host_name() {
 
 std::string host_part(const std::string& address) { return address.substr(0, address.rfind(':')); }
 
-std::string pack_start(const ViewStart& start) {
-  Writer writer;
-  writer.put(start.round);
-  writer.put(start.step);
-  return writer.string();
+// Blocks until other leaders have sent the addresses of their `processes`, or `gives_up` returns true.
+Result<std::vector<worker_messages::Received>> wait_for_addresses(Group& group, std::string_view topic,
+                                                                  std::size_t processes,
+                                                                  const std::function<bool()>& gives_up) {
+  Result<std::vector<worker_messages::Received>> received;
+  const auto has_answer = [&] { return !received || !received->empty(); };
+  GOSSAMER_TRY(group.wait([&] {
+    if (!has_answer())
+      received = worker_messages::receive(group, topic, wire::WorkerMessage::kNodeAddresses, processes);
+    return has_answer() || gives_up();
+  }));
+  return received;
 }
 
-bool are_equal(const std::vector<std::string>& messages) {
-  return std::ranges::all_of(messages, [&](const std::string& each) { return each == messages.front(); });
+// Runs on the leaders when a run starts. Each process of node 0 hosts the rendezvous of its local rank, so
+// that node sends its `listeners` to the others.
+Result<wire::NodeRoute> share_rendezvous(Group& group, const std::vector<std::string>& listeners) {
+  wire::NodeRoute route;
+  route.set_kind(wire::NodeRoute::STARTS);
+  route.set_members(group.member_count());
+  if (group.rank() != 0) {
+    GOSSAMER_TRY_ASSIGN(const auto received, wait_for_addresses(group, kNodeRendezvousTopic, listeners.size(),
+                                                                [] { return false; }));
+    *route.mutable_addresses() = received.back().message.node_addresses().addresses();
+    return route;
+  }
+
+  // The leader's address is known to be reachable, whereas its host name may not resolve.
+  const std::string leader_host = host_part(listeners.front());
+  for (std::string address : listeners) {
+    if (host_part(address) == leader_host)
+      address = sibling_address(group.address(0), address.substr(leader_host.size() + 1));
+    route.add_addresses(std::move(address));
+  }
+  wire::WorkerMessage message;
+  *message.mutable_node_addresses()->mutable_addresses() = route.addresses();
+  for (PeerId peer = 1; peer < group.size(); ++peer)
+    if (group.member(peer)) GOSSAMER_TRY(group.send(peer, kNodeRendezvousTopic, message.SerializeAsString()));
+  return route;
+}
+
+wire::WorkerMessage admission_message(const ViewStart& start) {
+  wire::WorkerMessage message;
+  message.mutable_admission()->set_round(start.round);
+  message.mutable_admission()->set_step(start.step);
+  return message;
+}
+
+BoundaryReport::RankStatus rank_status(const Group& group, PeerId peer) {
+  if (group.member(peer)) return BoundaryReport::MEMBER;
+  if (group.alive(peer)) return BoundaryReport::JOINING;
+  return BoundaryReport::ABSENT;
+}
+
+// What a node does at a step boundary. All of its processes derive it from the same reports.
+struct NodeDecision {
+  std::size_t member_count = 0;
+  bool stops = false;
+  bool waits = false;             // the node stays at the boundary, and reports again
+  std::vector<PeerId> receivers;  // the joining nodes that get the training state now
+};
+
+NodeDecision decide_at_boundary(const std::vector<wire::WorkerMessage>& reports) {
+  NodeDecision decision;
+  for (const wire::WorkerMessage& message : reports) {
+    if (message.boundary_report().stop_requested()) decision.stops = true;
+    if (message.boundary_report().must_wait()) decision.waits = true;
+  }
+  const BoundaryReport& leader = reports.front().boundary_report();
+  for (int peer = 0; peer < leader.ranks_size(); ++peer) {
+    std::size_t requests = 0;
+    bool is_joining = false;
+    for (const wire::WorkerMessage& message : reports) {
+      const BoundaryReport::RankStatus status = message.boundary_report().ranks(peer);
+      if (status == BoundaryReport::REQUESTING) ++requests;
+      if (status == BoundaryReport::REQUESTING || status == BoundaryReport::JOINING) is_joining = true;
+    }
+    if (requests == reports.size()) decision.receivers.push_back(static_cast<PeerId>(peer));
+    if (leader.ranks(peer) == BoundaryReport::MEMBER) {
+      ++decision.member_count;
+      if (is_joining) decision.waits = true;  // the leaders' session has admitted it, but another has not yet
+    }
+  }
+  return decision;
 }
 
 }  // namespace
 
-// How the leader has entered the run, which the other processes repeat.
-struct NodeMembership::Route {
-  enum class Kind : std::uint8_t { starts, joins, forms_again };
-
-  Kind kind = Kind::starts;
-  PeerId donor = 0;
-  std::uint64_t members = 0;   // with which the run starts
-  std::string addresses = {};  // of the donor, or of the rendezvous
-
-  std::string pack() const {
-    Writer writer;
-    writer.put(kind);
-    writer.put(donor);
-    writer.put(members);
-    writer.text(addresses);
-    return writer.string();
-  }
-  static Route unpack(std::string_view bytes) {
-    Reader reader(bytes);
-    return {reader.get<Kind>(), reader.get<PeerId>(), reader.get<std::uint64_t>(), reader.text()};
-  }
-};
-
-// What one process knows at a step boundary.
-struct NodeMembership::Report {
-  // A rank that is requesting is also joining.
-  static constexpr char kAbsent = 'a', kJoining = 'j', kRequesting = 'r', kMember = 'm';
-
-  bool stops = false;
-  bool waits = false;          // it cannot leave the boundary yet, whatever the others report
-  std::string standings = {};  // by rank
-
-  std::string pack() const {
-    return std::string{static_cast<char>(stops), static_cast<char>(waits)} + standings;
-  }
-  static Report unpack(const std::string& bytes) { return {bytes[0] != 0, bytes[1] != 0, bytes.substr(2)}; }
-  bool is_joining(PeerId peer) const { return standings[peer] == kJoining || standings[peer] == kRequesting; }
-};
-
-Result<> NodeMembership::connect(SessionOptions options,
-                                 const std::function<Result<>(SessionOptions)>& join) {
-  const LocalGroup& group = peer_.options.local_group;
-  group.forget_failure();
+Result<> NodeMembership::connect(SessionOptions options, const Join& join) {
+  const LocalGroup& node = env_.node;
+  node.forget_failure();
   former_members_.reset();
   if (options.former_run) GOSSAMER_TRY(combine_former_runs(*options.former_run));
-  GOSSAMER_TRY_ASSIGN(const ReservedPort port, group.agree(reserve_port()));
+  GOSSAMER_TRY_ASSIGN(const ReservedPort port, node.agree(reserve_port()));
   GOSSAMER_TRY_ASSIGN(const auto listeners,
-                      group.all_gather(fmt::format("{}:{}", own_host_name(), port.number)));
-  // After a restart, the address of one process may lead to another.
-  options.config_fields.push_back({"local rank", std::to_string(group.rank)});
-  options.slice = SliceOptions{.leads = group.is_leader(),
+                      gather_addresses(fmt::format("{}:{}", own_host_name(), port.number)));
+  // After a restart, the address of one process may lead to another, so the sessions compare their local
+  // rank.
+  options.config_fields.push_back({"local rank", std::to_string(node.rank)});
+  options.slice = SliceOptions{.leads = node.is_leader(),
                                .donor = [this] { return donor_; },
                                .agree_on_start = [this](std::uint64_t step) { return agree_on_start(step); }};
 
-  Result<Route> own = Route();
-  if (group.is_leader()) own = join(options).and_then([&] { return find_route(listeners); });
-  GOSSAMER_TRY_ASSIGN(const Route decided, group.agree(std::move(own)));
-  GOSSAMER_TRY_ASSIGN(const std::string packed, group.from_leader(decided.pack()));
-  const Route route = Route::unpack(packed);
-  donor_ = route.donor;
+  // The leader connects first, and tells the others how it has entered the run.
+  ExchangeSession* leader_session = nullptr;
+  const auto connect_leader = [&]() -> Result<wire::NodeRoute> {
+    if (!node.is_leader()) return wire::NodeRoute();
+    GOSSAMER_TRY_ASSIGN(leader_session, join(options));
+    return find_route(*leader_session, options.former_run.has_value(), listeners);
+  };
+  wire::WorkerMessage message;
+  GOSSAMER_TRY_ASSIGN(*message.mutable_route(), node.agree(connect_leader()));
+  GOSSAMER_TRY_ASSIGN(message, worker_messages::from_leader(node, message, node.size));
+  const wire::NodeRoute& route = message.route();
+  donor_ = route.donor();
 
   Result<> joined;
-  if (!group.is_leader()) {
-    follow(route, options);
-    joined = join(options);
-    if (!joined && route.kind == Route::Kind::joins && joined.error().code == Errc::peer_gone)
-      joined = fail(Errc::evicted, fmt::format("node {} failed before it could send the state", donor_));
-    // The others would wait for the leader in their first step, and so never admit this process.
-    if (joined && route.kind != Route::Kind::joins && peer_.session->group().joining())
-      joined =
-          fail(Errc::timed_out,
-               fmt::format("the run has started without local rank {} of this node; restart the node, or "
-                           "increase {}",
-                           group.rank,
-                           peer_.config.membership.min_peers > 0 ? "membership.last_call" : "timeouts.join"));
-  }
-  if (route.kind == Route::Kind::joins) {
+  if (!node.is_leader()) joined = follow_route(route, options, join);
+  if (route.kind() == wire::NodeRoute::JOINS) {
     // To the other processes, a donor that has finished looks like one that has failed. The leader was
     // connected during their attempts, so its session knows whether the run has ended.
-    GOSSAMER_TRY(group.all_gather(""));
-    if (group.is_leader()) joined = peer_.session->group().leave_if_run_missed();
+    GOSSAMER_TRY(node.barrier());
+    if (leader_session) joined = leader_session->group().leave_if_run_missed();
   }
-  GOSSAMER_TRY(group.agree(std::move(joined)));
-  if (route.kind == Route::Kind::forms_again && group.is_leader())
+  GOSSAMER_TRY(node.agree(std::move(joined)));
+  if (route.kind() == wire::NodeRoute::FORMS_AGAIN && node.is_leader())
     former_members_ = options.former_run->members;
   last_progress_.reset();
   return {};
 }
 
 // The node can continue the run only if all of its processes can. Only some may have lost their quorum,
-// because the survivors of a failed node announce their departure.
+// because the surviving processes of a failed node announce their departure.
 Result<> NodeMembership::combine_former_runs(FormerRun& own) const {
-  const std::string flags{static_cast<char>(own.progress > 0), static_cast<char>(own.lost_quorum)};
-  GOSSAMER_TRY_ASSIGN(const auto all, peer_.options.local_group.all_gather(flags));
-  for (const std::string& theirs : all) {
-    if (theirs[0] == 0) own.progress = 0;
-    own.lost_quorum |= theirs[1] != 0;
+  wire::WorkerMessage message;
+  message.mutable_former_run()->set_can_continue(own.progress > 0);
+  message.mutable_former_run()->set_lost_quorum(own.lost_quorum);
+  GOSSAMER_TRY_ASSIGN(const auto all, worker_messages::gather_in_node(env_.node, message));
+  for (const wire::WorkerMessage& other : all) {
+    if (!other.former_run().can_continue()) own.progress = 0;
+    if (other.former_run().lost_quorum()) own.lost_quorum = true;
   }
   return {};
 }
 
-// Runs on the leader, which has a session. `listeners` has a free port of each process.
-Result<NodeMembership::Route> NodeMembership::find_route(const std::vector<std::string>& listeners) {
-  if (peer_.session->group().joining()) return find_donor();
-  if (peer_.options.session.former_run) return Route{Route::Kind::forms_again};
-  return share_rendezvous(listeners);
+Result<std::vector<std::string>> NodeMembership::gather_addresses(const std::string& own) const {
+  wire::WorkerMessage message;
+  message.set_listen_address(own);
+  GOSSAMER_TRY_ASSIGN(const auto all, worker_messages::gather_in_node(env_.node, message));
+  std::vector<std::string> addresses;
+  for (const wire::WorkerMessage& other : all) addresses.push_back(other.listen_address());
+  return addresses;
 }
 
-// The processes of node 0 coordinate the start of their sessions.
-Result<NodeMembership::Route> NodeMembership::share_rendezvous(const std::vector<std::string>& listeners) {
-  Group& group = peer_.session->group();
-  Route route{.members = group.member_count()};
-  if (group.rank() == 0) {
-    // The leader's address is known to be reachable, whereas a host name may not resolve.
-    const std::string name = host_part(listeners.front());
-    std::vector<std::string> addresses = listeners;
-    for (std::string& address : addresses)
-      if (host_part(address) == name)
-        address = sibling_address(group.address(0), address.substr(name.size() + 1));
-    route.addresses = pack_addresses(addresses);
-    for (PeerId peer = 1; peer < group.size(); ++peer)
-      if (group.member(peer)) GOSSAMER_TRY(group.send(peer, kNodeRendezvousTopic, route.addresses));
-    return route;
-  }
-  GOSSAMER_TRY(group.wait([&] {
-    for (auto& [sender, addresses] : group.receive(kNodeRendezvousTopic))
-      route.addresses = std::move(addresses);
-    return !route.addresses.empty();
-  }));
-  GOSSAMER_TRY(unpack_addresses(route.addresses, listeners.size()));
+// `listeners` has the host and a free port of each process.
+Result<wire::NodeRoute> NodeMembership::find_route(ExchangeSession& session, bool is_rejoining,
+                                                   const std::vector<std::string>& listeners) const {
+  if (session.group().joining()) return find_donor(session.group(), is_rejoining);
+  if (!is_rejoining) return share_rendezvous(session.group(), listeners);
+  wire::NodeRoute route;
+  route.set_kind(wire::NodeRoute::FORMS_AGAIN);
   return route;
 }
 
-Result<NodeMembership::Route> NodeMembership::find_donor() {
-  Group& group = peer_.session->group();
-  const TimeoutOptions& timeouts = peer_.config.timeouts;
-  const Duration limit =
-      peer_.options.session.former_run ? std::max(timeouts.join, timeouts.rejoin) : timeouts.join;
-  const Time deadline = peer_.clock.now() + limit;
-  std::vector<std::pair<PeerId, std::string>> offers;
-  GOSSAMER_TRY(group.wait([&] {
-    offers = group.receive(kDonorTopic);
-    return !offers.empty() || peer_.clock.now() > deadline;
-  }));
+Result<wire::NodeRoute> NodeMembership::find_donor(Group& group, bool is_rejoining) const {
+  Duration limit = env_.config.timeouts.join;
+  if (is_rejoining) limit = std::max(limit, env_.config.timeouts.rejoin);
+  const Time deadline = env_.clock.now() + limit;
+  const auto is_overdue = [&] { return env_.clock.now() > deadline; };
+  GOSSAMER_TRY_ASSIGN(const auto offers, wait_for_addresses(group, kDonorTopic, env_.node.size, is_overdue));
   if (offers.empty())
     return fail(Errc::timed_out,
                 fmt::format("no running node offered its state within {:g} s; check that they are making "
                             "progress, or increase timeouts.join",
                             seconds(limit)));
-  const PeerId donor = offers.front().first;
-  GOSSAMER_TRY_ASSIGN(auto addresses,
-                      unpack_addresses(offers.front().second, peer_.options.local_group.size));
-  // The donor does not know if its address has changed.
-  const std::string offered = host_part(addresses.front());
-  for (std::string& address : addresses)
-    if (host_part(address) == offered) address.replace(0, offered.size(), host_part(group.address(donor)));
-  return Route{.kind = Route::Kind::joins, .donor = donor, .addresses = pack_addresses(addresses)};
+
+  const auto& [donor, offer] = offers.front();
+  wire::NodeRoute route;
+  route.set_kind(wire::NodeRoute::JOINS);
+  route.set_donor(donor);
+  // The donor would not know if its address had changed, so use the one at which this process has reached it.
+  const std::string offered_host = host_part(offer.node_addresses().addresses(0));
+  for (std::string address : offer.node_addresses().addresses()) {
+    if (host_part(address) == offered_host)
+      address.replace(0, offered_host.size(), host_part(group.address(donor)));
+    route.add_addresses(std::move(address));
+  }
+  return route;
 }
 
-// The job's addresses belong to the leaders. The other processes contact only the one that the route names.
-void NodeMembership::follow(const Route& route, SessionOptions& options) const {
-  const LocalGroup& group = peer_.options.local_group;
+Result<> NodeMembership::follow_route(const wire::NodeRoute& route, SessionOptions options,
+                                      const Join& join) const {
+  // The job's addresses belong to the leaders. This process contacts only the one that the route names.
   options.fallback_addresses.clear();
   options.first_on_host = false;
-  if (route.kind == Route::Kind::forms_again) {  // at once, because the leader waits for the quorum
+  const bool joins = route.kind() == wire::NodeRoute::JOINS;
+  const int local_rank = static_cast<int>(env_.node.rank);
+  if (route.kind() == wire::NodeRoute::FORMS_AGAIN) {
+    // The leader waits for a quorum, so this process can form its session alone and at once.
     options.former_run->members = {*options.rank};
     options.rendezvous = options.former_run->address;
-    options.slice->contacts = FormerRun{{}, options.rendezvous, {}, /*progress=*/1, /*lost_quorum=*/true};
+    options.slice->contacts = FormerRun{.address = options.rendezvous, .progress = 1, .lost_quorum = true};
+  } else if (joins) {
+    options.rendezvous = route.addresses(local_rank);
+    // With a progress of 0, this process never forms a run of its own.
+    options.slice->contacts = FormerRun{.addresses = {options.rendezvous}, .progress = 0};
+  } else {
+    options.rendezvous = route.addresses(local_rank);
+    options.slice->initial_peers = route.members();
+  }
+
+  const Result<ExchangeSession*> session = join(std::move(options));
+  if (!session && joins && session.error().code == Errc::peer_gone)
+    return fail(Errc::evicted, fmt::format("node {} failed before it could send the state", donor_));
+  if (!session) return Failure(session.error());
+  // The other nodes would wait for this one's leader in their first step, and so never admit this process.
+  if (!joins && (*session)->group().joining()) {
+    const char* const timeout =
+        env_.config.membership.min_peers > 0 ? "membership.last_call" : "timeouts.join";
+    return fail(Errc::timed_out,
+                fmt::format("the run has started without local rank {} of this node; restart the node, or "
+                            "increase {}",
+                            local_rank, timeout));
+  }
+  return {};
+}
+
+// The session calls this when it has received the state of `state_step`, and then applies for membership from
+// the returned point on. The leader accepts any point. The others wait until it has been admitted.
+Result<ViewStart> NodeMembership::agree_on_start(std::uint64_t state_step) const {
+  wire::WorkerMessage own;
+  own.set_received_step(state_step);
+  GOSSAMER_TRY_ASSIGN(const auto all, worker_messages::gather_in_node(env_.node, own));
+  for (const wire::WorkerMessage& other : all)
+    if (other.received_step() != state_step)
+      return fail(Errc::evicted, "the processes of this node received different steps");
+  if (env_.node.is_leader()) return ViewStart();
+  // The leader sends this from compare_admissions().
+  GOSSAMER_TRY_ASSIGN(const auto leader, worker_messages::from_leader(env_.node, admission_message({})));
+  return ViewStart{static_cast<Round>(leader.admission().round()), leader.admission().step()};
+}
+
+Result<> NodeMembership::compare_admissions(const ViewStart& own) const {
+  const wire::WorkerMessage message = admission_message(own);
+  // The other processes are waiting for this in agree_on_start().
+  if (env_.node.is_leader()) GOSSAMER_TRY(worker_messages::from_leader(env_.node, message));
+  GOSSAMER_TRY_ASSIGN(const auto all, worker_messages::gather_in_node(env_.node, message));
+  for (const wire::WorkerMessage& other : all)
+    if (other.admission().round() != own.round || other.admission().step() != own.step)
+      return fail(Errc::evicted, "the processes of this node were admitted at different steps");
+  return {};
+}
+
+Result<> NodeMembership::confirm_start(const ExchangeSession& session) {
+  if (session.group().joining()) GOSSAMER_TRY(compare_admissions(session.admission().view_start()));
+
+  const FormerRun self = session.group().former_run();
+  GOSSAMER_TRY_ASSIGN(addresses_, gather_addresses(self.outbound_only ? "" : self.address));
+  // A node can be a donor only if all of its processes accept connections.
+  if (std::ranges::count(addresses_, "") > 0) addresses_.clear();
+
+  wire::WorkerMessage own;
+  own.set_member_count(session.group().member_count());
+  GOSSAMER_TRY_ASSIGN(const auto leader, worker_messages::from_leader(env_.node, own));
+  member_count_ = leader.member_count();
+  return {};
+}
+
+// The session sends the offer in the background. A joining node that had to wait for a step boundary to learn
+// of its donor would miss one more step.
+void NodeMembership::set_state_offer(Group& group, bool offers) const {
+  if (!env_.node.is_leader()) return;
+  group.receive(kDonorTopic);  // discards late offers from when this node joined
+  if (!offers || addresses_.empty()) {
+    group.greet_joiners(kDonorTopic, "");
     return;
   }
-  options.rendezvous = (*unpack_addresses(route.addresses, group.size))[group.rank];
-  if (route.kind == Route::Kind::joins)  // without progress, it never forms a run
-    options.slice->contacts = FormerRun{{}, "", {options.rendezvous}};
-  else
-    options.slice->initial_peers = route.members;
+  wire::WorkerMessage offer;
+  for (const std::string& address : addresses_) offer.mutable_node_addresses()->add_addresses(address);
+  group.greet_joiners(kDonorTopic, offer.SerializeAsString());
 }
 
-// The session calls this when it has received the state of `state_step`.
-Result<ViewStart> NodeMembership::agree_on_start(std::uint64_t state_step) {
-  const LocalGroup& group = peer_.options.local_group;
-  GOSSAMER_TRY_ASSIGN(const auto steps, group.all_gather(std::to_string(state_step)));
-  if (!are_equal(steps)) return fail(Errc::evicted, "the processes of this node received different steps");
-  if (group.is_leader()) return ViewStart();
-  GOSSAMER_TRY_ASSIGN(const std::string start, group.from_leader(""));  // the leader is in started()
-  Reader reader(start);
-  return ViewStart{reader.get<Round>(), reader.get<std::uint64_t>()};
-}
-
-Result<> NodeMembership::started() {
-  const LocalGroup& group = peer_.options.local_group;
-  const ExchangeSession& session = *peer_.session;
-  if (session.group().joining()) {
-    const std::string own = pack_start(session.admission().view_start());
-    if (group.is_leader()) GOSSAMER_TRY(group.all_gather(own));
-    GOSSAMER_TRY_ASSIGN(const auto starts, group.all_gather(own));
-    if (!are_equal(starts))
-      return fail(Errc::evicted, "the processes of this node were admitted at different steps");
-  }
-  const FormerRun self = session.group().former_run();
-  GOSSAMER_TRY_ASSIGN(addresses_, group.all_gather(self.outbound_only ? kNoAddress : self.address));
-  // The processes of a joining node must connect to the donor.
-  if (std::ranges::count(addresses_, kNoAddress) > 0) addresses_.clear();
-  GOSSAMER_TRY_ASSIGN(const std::string count,
-                      group.from_leader(std::to_string(session.group().member_count())));
-  member_count_ = std::stoull(count);
+Result<> NodeMembership::share_eviction(Group& group) {
+  wire::WorkerMessage own;
+  own.set_eviction("");
+  if (group.isolation())
+    own.set_eviction("a process of this node was evicted: " + group.isolation()->message);
+  GOSSAMER_TRY_ASSIGN(const auto all, worker_messages::gather_in_node(env_.node, own));
+  std::string reason;
+  for (const wire::WorkerMessage& other : all) reason = std::max(reason, other.eviction());
+  if (!reason.empty()) group.isolate(reason);
   return {};
 }
 
-// A joining node that had to wait for a step boundary to learn of its donor would miss one more step.
-void NodeMembership::offer_state(bool offers) {
-  if (!peer_.options.local_group.is_leader()) return;
-  Group& group = peer_.session->group();
-  group.receive(kDonorTopic);  // late offers from when this node joined
-  group.greet_joiners(kDonorTopic, offers ? pack_addresses(addresses_) : "");
-}
-
-Result<> NodeMembership::share_eviction() {
-  Group& group = peer_.session->group();
-  const std::string own =
-      group.isolation() ? "a process of this node was evicted: " + group.isolation()->message : "";
-  GOSSAMER_TRY_ASSIGN(const auto reasons, peer_.options.local_group.all_gather(own));
-  if (const std::string reason = std::ranges::max(reasons); !reason.empty()) group.isolate(reason);
-  return {};
-}
-
-// It stops waiting once it sends nothing, because a late node may have asked a member that this one blocks.
-bool NodeMembership::awaits_quorum() {
+// The leader gives up once it has sent nothing for timeouts.stall. A late node may have asked another member
+// for the state, and that member cannot reach its step boundary while this one waits.
+bool NodeMembership::awaits_quorum(ExchangeSession& session) {
   if (!former_members_) return false;
-  const std::uint64_t sent = peer_.session->stats().bytes_sent;
-  if (std::exchange(bytes_sent_, sent) != sent || !last_progress_) last_progress_ = peer_.clock.now();
-  if (has_quorum(*former_members_, [this](PeerId peer) { return peer_.session->group().member(peer); }) ||
-      peer_.clock.now() - *last_progress_ > peer_.config.timeouts.stall)
-    former_members_.reset();
+  const std::uint64_t sent = session.stats().bytes_sent;
+  if (sent != bytes_sent_ || !last_progress_) last_progress_ = env_.clock.now();
+  bytes_sent_ = sent;
+  const auto is_member = [&](PeerId peer) { return session.group().member(peer); };
+  const bool has_stalled = env_.clock.now() - *last_progress_ > env_.config.timeouts.stall;
+  if (has_quorum(*former_members_, is_member) || has_stalled) former_members_.reset();
   return former_members_.has_value();
 }
 
-Result<NodeMembership::Report> NodeMembership::make_report() {
-  ExchangeSession& session = *peer_.session;
-  const Group& group = session.group();
-  const auto turn = group.exclude_background();  // no view may arrive between the following questions
+Result<wire::NodeBoundaryReport> NodeMembership::make_report(ExchangeSession& session) {
+  Group& group = session.group();
+  const auto lock = group.exclude_background();  // the membership must not change while the report is made
   GOSSAMER_TRY(session.poll());
-  Report report{.stops = peer_.stop_requested, .waits = awaits_quorum()};
-  for (PeerId peer = 0; peer < group.size(); ++peer)
-    report.standings += group.member(peer)  ? Report::kMember
-                        : group.alive(peer) ? Report::kJoining
-                                            : Report::kAbsent;
-  offer_state(!peer_.stop_requested);
-  if (peer_.options.local_group.is_leader())
-    report.waits |= session.admission().view_is_changing() &&
-                    report.standings.find(Report::kJoining) != std::string::npos;
-  for (const PeerId peer : session.admission().state_requests()) report.standings[peer] = Report::kRequesting;
+  BoundaryReport report;
+  report.set_stop_requested(life_.stop_requested());
+  report.set_must_wait(awaits_quorum(session));
+  for (PeerId peer = 0; peer < group.size(); ++peer) report.add_ranks(rank_status(group, peer));
+  set_state_offer(group, !life_.stop_requested());
+  const bool has_joiner = std::ranges::count(report.ranks(), BoundaryReport::JOINING) > 0;
+  if (env_.node.is_leader() && has_joiner && session.admission().view_is_changing())
+    report.set_must_wait(true);
+  for (const PeerId peer : session.admission().state_requests())
+    report.set_ranks(static_cast<int>(peer), BoundaryReport::REQUESTING);
   return report;
 }
 
-Result<> NodeMembership::poll() {
+Result<> NodeMembership::poll(ExchangeSession& session) {
   constexpr Duration kPause = std::chrono::milliseconds(2);
+  Group& group = session.group();
   for (;;) {
-    GOSSAMER_TRY_ASSIGN(const Report own, make_report());
-    GOSSAMER_TRY_ASSIGN(const auto messages, peer_.options.local_group.all_gather(own.pack()));
-    std::vector<Report> reports;
-    for (const std::string& message : messages) reports.push_back(Report::unpack(message));
-    const std::string& decided = reports.front().standings;
-    member_count_ = static_cast<std::size_t>(std::ranges::count(decided, Report::kMember));
-    stops_ = std::ranges::any_of(reports, &Report::stops);
-    if (stops_) peer_.stop_requested = true;
-
-    bool waits = std::ranges::any_of(reports, &Report::waits);
-    std::vector<PeerId> receivers;
-    for (PeerId peer = 0; peer < decided.size(); ++peer) {
-      const auto has_request = [&](const Report& each) {
-        return each.standings[peer] == Report::kRequesting;
-      };
-      const auto lacks_view = [&](const Report& each) { return each.is_joining(peer); };
-      if (std::ranges::all_of(reports, has_request)) receivers.push_back(peer);
-      waits |= decided[peer] == Report::kMember && std::ranges::any_of(reports, lacks_view);
-    }
-    if (!receivers.empty()) GOSSAMER_TRY(peer_.session->admission().send_state(receivers));
-    if (!waits) return {};
-    const Time until = peer_.clock.now() + kPause;
-    GOSSAMER_TRY(peer_.session->group().wait([&] { return peer_.clock.now() >= until; }));
+    wire::WorkerMessage own;
+    GOSSAMER_TRY_ASSIGN(*own.mutable_boundary_report(), make_report(session));
+    GOSSAMER_TRY_ASSIGN(const auto reports, worker_messages::gather_in_node(env_.node, own, group.size()));
+    const NodeDecision decision = decide_at_boundary(reports);
+    member_count_ = decision.member_count;
+    stop_agreed_ = decision.stops;
+    if (decision.stops) life_.request_stop();
+    if (!decision.receivers.empty()) GOSSAMER_TRY(session.admission().send_state(decision.receivers));
+    if (!decision.waits) return {};
+    const Time until = env_.clock.now() + kPause;
+    GOSSAMER_TRY(group.wait([&] { return env_.clock.now() >= until; }));
   }
 }
 

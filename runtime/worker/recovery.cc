@@ -5,198 +5,65 @@
 #include <algorithm>
 #include <utility>
 
-#include "runtime/checkpoint/resume.h"
 #include "runtime/launcher/restart_policy.h"
-#include "runtime/worker/context.h"
+#include "runtime/worker/checkpoint_loader.h"
+#include "runtime/worker/checkpoint_saver.h"
+#include "runtime/worker/job_progress.h"
+#include "runtime/worker/local_model.h"
+#include "runtime/worker/messages.h"
+#include "runtime/worker/run_identity.h"
 
 namespace gossamer {
 namespace {
 
-constexpr Duration kMembersInterval = std::chrono::milliseconds(100);
+// The number of zero bytes that follow the header of a transferred state, so that its tensors are aligned.
+std::size_t state_header_padding(std::size_t header_size) {
+  constexpr std::size_t kAlignment = 8;
+  return (kAlignment - header_size % kAlignment) % kAlignment;
+}
+
+bool has_joining_peer(const Group& group) {
+  for (PeerId peer = 0; peer < group.size(); ++peer)
+    if (group.alive(peer) && !group.member(peer)) return true;
+  return false;
+}
+
+// The error of a process that had to rejoin because of `cause`, and whose last attempt ended with `failure`.
+Failure rejoin_failure(const Error& cause, Error failure) {
+  // Whether that attempt was rejected or unanswered depends only on when the other peers gave up.
+  if (failure.code == Errc::evicted || failure.code == Errc::timed_out) failure.code = Errc::peer_gone;
+  if (cause.code == Errc::diverged) failure.code = Errc::diverged;
+  return fail(cause.message + "; cannot rejoin", failure);
+}
 
 }  // namespace
 
-void Recovery::disconnect(const Error& cause) {
-  if (!peer_.session) return;  // only the leader of its node had connected
-  if (peer_.in_dry_run()) report_to_launcher(PeerState::joining);
-  peer_.session->abort(cause);
-  peer_.reporter->detach();
-  checkpoints_.detach();
-  peer_.session.reset();
-  peer_.samples.reset();
-  peer_.training_members = 0;
-  is_training_ = false;
-}
+Recovery::Recovery(WorkerEnv env, Options options, LifeCycle& life, RunConnection& connection,
+                   LocalModel& model, JobProgress& progress, Reporter& reporter, RunIdentity& identity,
+                   CheckpointSaver& saver, CheckpointLoader& loader)
+    : env_(env),
+      options_(std::move(options)),
+      life_(life),
+      connection_(connection),
+      model_(model),
+      progress_(progress),
+      reporter_(reporter),
+      identity_(identity),
+      saver_(saver),
+      loader_(loader),
+      needs_dry_run_(options_.starts_with_dry_run) {}
 
 bool Recovery::can_rejoin(const Error& error) const {
-  return error.code == Errc::evicted ||
-         (error.code == Errc::diverged && peer_.elastic() && peer_.session && peer_.member_count() > 1);
-}
-
-// Fails if recovering does not help, as with faulty hardware or a learning rate that is too high.
-Result<> Recovery::report_bad_update(const Error& cause) {
-  constexpr std::uint32_t kMaxRecoveries = 3, kHealthySteps = 100;
-  if (std::exchange(steps_since_recovery_, 0) >= kHealthySteps) recoveries_ = 0;
-  if (++recoveries_ > kMaxRecoveries)
-    return fail(fmt::format("giving up after {} recoveries", kMaxRecoveries), cause);
-  peer_.reporter->event({Event::Kind::bad_update, peer_.session->group().rank(),
-                         fmt::format("rejected the update of step {}: {}", peer_.steps + 1, cause.message)});
-  return {};
-}
-
-Result<> Recovery::rejoin(Error cause) {
-  peer_.progress.end_iteration();  // the collectives of rejoining are not the loop's
-  ++peer_.rejoins;
-  const bool bad_update = cause.code == Errc::diverged;
-  if (bad_update)
-    GOSSAMER_TRY(report_bad_update(cause));
-  else
-    checkpoints_.save_emergency();
-  peer_.log.warn("{}; rejoining the run", bad_update ? "discarding the local model" : cause.message);
-  peer_.options.session.rank = peer_.session->group().rank();
-  FormerRun& former = peer_.options.session.former_run.emplace(peer_.session->group().former_run());
-  const bool is_newcomer =
-      former.progress == 0 && !peer_.session->group().member(*peer_.options.session.rank);
-  const bool needs_restart = is_newcomer || (former.outbound_only && former.lost_quorum);
-  former.delay = bad_update ? Duration() : next_rejoin_delay();
-  peer_.steps += std::exchange(exchange_failed_, false);
-  Writer algorithm;  // needed if this peer forms the run again
-  if (bad_update || (former.progress > 0 &&
-                     !(peer_.check_weights_and_state() && checkpoints_.save_algorithm_state(algorithm))))
-    former.progress = 0;
-  const MemberList members = checkpoints_.coordinator().list_members(checkpoints_.attempt_);
-  peer_.stage = std::min(peer_.stage, PeerStage::training);
-  disconnect(bad_update ? Error{Errc::interrupted, "recovering from a bad update"} : cause);
-  const Time deadline = peer_.clock.now() + peer_.config.timeouts.rejoin;
-  Result<> status;
-  while (!(status = peer_.options.local_group.agree(reconnect(Reader(algorithm.view()), members)))) {
-    if (peer_.session) {
-      former = peer_.session->group().former_run();
-      disconnect(status.error());
-    }
-    // The contacted peer may have lost its quorum too, or too few peers may have joined this one.
-    if (status.error().code != Errc::evicted || peer_.clock.now() > deadline) break;
-    // Without a pause, rejoining peers would keep accepting each other after the last member has gone.
-    const Duration interval = peer_.config.timeouts.heartbeat_interval;
-    former.delay = std::clamp(2 * former.delay, interval, 8 * interval);
-  }
-  peer_.options.session.former_run.reset();
-  if (!bad_update) rejoined_at_ = peer_.clock.now();
-  if (status) return {};
-  if (needs_restart && status.error().code == Errc::peer_gone) report_to_launcher(PeerState::stranded);
-  // Whether the last attempt was rejected or unanswered depends only on when the other peers gave up.
-  const bool lost = status.error().code == Errc::evicted || status.error().code == Errc::timed_out;
-  const Errc code = lost ? Errc::peer_gone : status.error().code;
-  return fail(cause.message + "; cannot rejoin",
-              Error{bad_update ? cause.code : code, status.error().message});
-}
-
-// Every eviction stalls the other peers, so a peer that is evicted soon after each return stays away longer.
-Duration Recovery::next_rejoin_delay() {
-  const TimeoutOptions& timeouts = peer_.config.timeouts;
-  if (!rejoined_at_ || peer_.clock.now() - *rejoined_at_ > std::chrono::seconds(30) + 3 * timeouts.heartbeat)
-    return rejoin_delay_ = {};
-  rejoin_delay_ = std::min(std::max(2 * rejoin_delay_, timeouts.heartbeat), timeouts.rejoin / 2);
-  peer_.log.info("evicted again; waiting {:g} s before rejoining", seconds(rejoin_delay_));
-  return rejoin_delay_;
-}
-
-// `algorithm` and `members` are those of the session that has failed.
-Result<> Recovery::reconnect(Reader algorithm, const MemberList& members) {
-  const Result<> connected = hooks_.connect();
-  const bool no_member_left =
-      connected ? !peer_.session->group().joining() : connected.error().code == Errc::peer_gone;
-  if (no_member_left) checkpoints_.record_no_members(members);
-  GOSSAMER_TRY(connected);
-  if (peer_.session->group().joining()) return hooks_.start();
-
-  peer_.log.warn("no member is left; waiting for the former members, to continue from step {}",
-                 peer_.progress.step());
-  GOSSAMER_TRY(peer_.session->start(*this));
-  peer_.progress.session_started();
-  if (peer_.node_membership) GOSSAMER_TRY(peer_.node_membership->started());
-  checkpoints_.next_attempt();  // the view numbers start again
-  GOSSAMER_TRY(peer_.reporter->begin(*peer_.session));
-  GOSSAMER_TRY(checkpoints_.load_algorithm_state(algorithm));
-  return peer_.reporter->waiting();
-}
-
-// All members pause after the first round of the view. None is then blocked in the middle of a step, where it
-// could not send its state to a joining peer. The exact start has no rounds, and its first step in a view may
-// end before all members know of that view.
-bool Recovery::below_min_peers() const {
-  if (peer_.config.membership.min_peers == 0 || peer_.member_count() >= peer_.config.membership.min_peers)
-    return false;
-  const SessionStats stats = peer_.session->stats();
-  const bool exact = stats.next_round == 0 && peer_.steps <= peer_.config.synchronization.exact_steps;
-  return (exact ? peer_.steps > stats.view_step + 1 : stats.next_round > stats.view_start) &&
-         !peer_.stop_requested;
-}
-
-Result<> Recovery::wait_for_min_peers() {
-  const std::string problem =
-      fmt::format("the run has {} of the {} members that membership.min_peers requires", peer_.member_count(),
-                  peer_.config.membership.min_peers);
-  checkpoints_.save_emergency();
-  if (peer_.session->group().aggregator() == peer_.session->group().rank())
-    peer_.reporter->event(
-        {Event::Kind::quorum_lost, peer_.session->group().rank(), problem + "; waiting for more"});
-  if (!pause_deadline_) pause_deadline_ = peer_.clock.now() + peer_.config.timeouts.rejoin;
-  peer_.session->group().greet_joiners(kPausedTopic, "paused");
-  for (;;) {
-    GOSSAMER_TRY(poll());
-    // The transfer to a joining peer has its own timeout.
-    for (PeerId peer = 0; peer < peer_.session->group().size(); ++peer)
-      if (peer_.session->group().alive(peer) && !peer_.session->group().member(peer))
-        pause_deadline_ = peer_.clock.now() + peer_.config.timeouts.rejoin;
-    GOSSAMER_TRY_ASSIGN(const bool pauses, decide_for_node(below_min_peers()));
-    if (!pauses) return {};
-    if (peer_.options.local_group.is_leader() && peer_.clock.now() > *pause_deadline_)
-      return fail(Errc::peer_gone, problem + "; start more peers within timeouts.rejoin");
-    // The processes of a node wait for the same time, or one that is sending its state would make progress
-    // only as often as the others wake up.
-    GOSSAMER_TRY(peer_.session->group().wait([] { return false; }, peer_.clock.now() + kMembersInterval));
-  }
-}
-
-Result<bool> Recovery::decide_for_node(bool own) const {
-  if (!peer_.node_membership) return own;
-  GOSSAMER_TRY_ASSIGN(const std::string decision, peer_.options.local_group.from_leader(own ? "yes" : ""));
-  return !decision.empty();
-}
-
-Result<> Recovery::poll() {
-  return peer_.node_membership ? peer_.node_membership->poll() : peer_.session->poll();
-}
-
-Result<> Recovery::load_received_state() {
-  const auto received = std::exchange(peer_.received_state, std::nullopt);
-  if (!received) return {};
-  GOSSAMER_TRY_ASSIGN(const StateFile file, StateFile::parse(received->bytes));
-  StateDict state = file.state();
-  state.release = [&](std::span<const std::byte> range) { received->buffer.release(range); };
-  state.reset_momentum = received->has_local_momentum;
-  return peer_.state->load(state, StateSource::peer);
-}
-
-// Members that are not training yet, or have paused, lose nothing by waiting for this peer.
-bool Recovery::wants_dry_run() const {
-  return peer_.options.starts_with_dry_run && peer_.training_members > 0;
-}
-
-Result<> Recovery::end_dry_run() {
-  peer_.options.starts_with_dry_run = is_training_ = false;
-  if (!peer_.in_dry_run()) return {};
-  const Result<> goes_on = peer_.stop_requested ? fail(Errc::interrupted, "asked to stop") : Result<>();
-  GOSSAMER_TRY(peer_.options.local_group.agree(goes_on));
-  report_to_launcher(PeerState::joining);
-  ++peer_.rejoins;
-  return hooks_.start();
+  if (error.code == Errc::evicted) return true;
+  // A diverged model can be replaced only if another member has one.
+  return error.code == Errc::diverged && env_.elastic() && connection_.is_open() &&
+         connection_.member_count() > 1;
 }
 
 Result<> Recovery::repair(Result<> status) {
-  status = peer_.options.local_group.agree(std::move(status));
-  return !status && can_rejoin(status.error()) ? rejoin(status.error()) : status;
+  status = env_.node.agree(std::move(status));
+  if (status || !can_rejoin(status.error())) return status;
+  return rejoin(status.error());
 }
 
 // The rest of the caller's step, such as a scheduler's update, must not be applied to the received state.
@@ -207,51 +74,260 @@ Result<> Recovery::repair_during_step(Result<> status) {
   return status;
 }
 
+Result<> Recovery::rejoin(Error cause) {
+  progress_.end_iteration();  // the collectives of rejoining are not the loop's
+  ++rejoins_;
+  const bool bad_update = cause.code == Errc::diverged;
+  if (bad_update) {
+    GOSSAMER_TRY(report_bad_update(cause));
+    env_.log.warn("discarding the local model; rejoining the run");
+  } else {
+    saver_.save_emergency();
+    env_.log.warn("{}; rejoining the run", cause.message);
+  }
+
+  FormerRun run = connection_.group().former_run();
+  run.delay = bad_update ? Duration() : next_rejoin_delay();
+  // These processes cannot form the run again, so their launcher must restart them if no member is left.
+  const bool is_newcomer = run.progress == 0 && !connection_.group().member(connection_.group().rank());
+  const bool needs_restart = is_newcomer || (run.outbound_only && run.lost_quorum);
+
+  connection_.set_former_run(run);
+  const Result<> status = reconnect_until_timeout(leave_failed_session(cause, std::move(run)));
+  connection_.set_former_run(std::nullopt);
+  if (!bad_update) rejoined_at_ = env_.clock.now();
+  if (status) return {};
+  if (needs_restart && status.error().code == Errc::peer_gone) report_to_launcher(PeerState::stranded);
+  return rejoin_failure(cause, status.error());
+}
+
+// Fails if recovering does not help, as with faulty hardware or a learning rate that is too high.
+Result<> Recovery::report_bad_update(const Error& cause) {
+  constexpr std::uint32_t kMaxRecoveries = 3;
+  constexpr std::uint32_t kHealthySteps = 100;  // after which earlier recoveries are forgotten
+  if (steps_since_recovery_ >= kHealthySteps) recoveries_ = 0;
+  steps_since_recovery_ = 0;
+  ++recoveries_;
+  if (recoveries_ > kMaxRecoveries)
+    return fail(fmt::format("giving up after {} recoveries", kMaxRecoveries), cause);
+  reporter_.event({Event::Kind::bad_update, connection_.group().rank(),
+                   fmt::format("rejected the update of step {}: {}", life_.steps() + 1, cause.message)});
+  return {};
+}
+
+// Every eviction stalls the other peers, so a peer that is evicted soon after each return stays away longer.
+Duration Recovery::next_rejoin_delay() {
+  const TimeoutOptions& timeouts = env_.config.timeouts;
+  const Duration stable_after = std::chrono::seconds(30) + 3 * timeouts.heartbeat;
+  if (!rejoined_at_ || env_.clock.now() - *rejoined_at_ > stable_after) {
+    rejoin_delay_ = Duration::zero();
+  } else {
+    const Duration doubled = std::max(2 * rejoin_delay_, timeouts.heartbeat);
+    rejoin_delay_ = std::min(doubled, timeouts.rejoin / 2);
+    env_.log.info("evicted again; waiting {:g} s before rejoining", seconds(rejoin_delay_));
+  }
+  return rejoin_delay_;
+}
+
+Recovery::FormerSession Recovery::leave_failed_session(const Error& cause, FormerRun run) {
+  if (exchange_failed_) life_.count_step();  // the optimizer has applied that step all the same
+  exchange_failed_ = false;
+
+  FormerSession former;
+  former.rank = connection_.group().rank();
+  former.run = std::move(run);
+  const bool bad_update = cause.code == Errc::diverged;
+  bool can_continue_run = !bad_update && former.run.progress > 0;
+  if (can_continue_run) can_continue_run = model_.check_weights_and_state().has_value();
+  if (can_continue_run) can_continue_run = saver_.save_algorithm_state(former.algorithm_state).has_value();
+  if (!can_continue_run) former.run.progress = 0;
+  former.members = saver_.coordinator().list_members(identity_.attempt());
+
+  life_.mark_rejoining();
+  if (bad_update)
+    disconnect({Errc::interrupted, "recovering from a bad update"});
+  else
+    disconnect(cause);
+  return former;
+}
+
+void Recovery::disconnect(const Error& cause) {
+  if (!connection_.is_open()) return;  // only the leader of its node had connected
+  if (connection_.in_dry_run()) report_to_launcher(PeerState::joining);
+  connection_.session().abort(cause);
+  reporter_.detach();
+  saver_.detach();
+  connection_.close();
+  is_training_ = false;
+}
+
+Result<> Recovery::reconnect_until_timeout(FormerSession former) {
+  const Time deadline = env_.clock.now() + env_.config.timeouts.rejoin;
+  for (;;) {
+    connection_.set_former_run(former.run);
+    const Result<> status = env_.node.agree(reconnect(former));
+    if (status) return {};
+    if (connection_.is_open()) {
+      former.run = connection_.group().former_run();
+      disconnect(status.error());
+    }
+    // Another eviction is worth a retry: the contacted peer may have lost its quorum too, or too few peers
+    // may have joined this one so far.
+    if (status.error().code != Errc::evicted || env_.clock.now() > deadline) return status;
+    // Without a pause, rejoining peers would keep accepting each other after the last member has gone.
+    const Duration interval = env_.config.timeouts.heartbeat_interval;
+    former.run.delay = std::clamp(2 * former.run.delay, interval, 8 * interval);
+  }
+}
+
+Result<> Recovery::reconnect(const FormerSession& former) {
+  if (const Result<> connected = options_.connect(); !connected) {
+    if (connected.error().code == Errc::peer_gone) saver_.record_no_members(former.rank, former.members);
+    return connected;
+  }
+  if (connection_.group().joining()) return options_.start();
+  saver_.record_no_members(former.rank, former.members);
+  return form_run_again(Reader(former.algorithm_state.view()));
+}
+
+Result<> Recovery::form_run_again(Reader algorithm_state) {
+  env_.log.warn("no member is left; waiting for the former members, to continue from step {}",
+                progress_.step());
+  GOSSAMER_TRY(connection_.session().start(*this));
+  progress_.session_started();
+  GOSSAMER_TRY(connection_.confirm_start());
+  identity_.next_attempt();  // the numbers of the membership views start again
+  GOSSAMER_TRY(reporter_.begin(connection_.session()));
+  GOSSAMER_TRY(loader_.load_algorithm_state(algorithm_state));
+  return reporter_.waiting();
+}
+
+// Members that are not training yet, or have paused, lose nothing by waiting for this peer.
+bool Recovery::wants_dry_run() const { return needs_dry_run_ && connection_.training_members() > 0; }
+
+Result<> Recovery::end_dry_run() {
+  needs_dry_run_ = false;
+  is_training_ = false;
+  if (!connection_.in_dry_run()) return {};
+  Result<> status;
+  if (life_.stop_requested()) status = fail(Errc::interrupted, "asked to stop");
+  GOSSAMER_TRY(env_.node.agree(status));
+  report_to_launcher(PeerState::joining);
+  ++rejoins_;
+  return options_.start();
+}
+
 void Recovery::exchanged(const Result<>& status) {
   exchange_failed_ = !status && status.error().code == Errc::evicted;
   if (status) ++steps_since_recovery_;
   is_training_ = true;
-  peer_.options.starts_with_dry_run = false;
+  needs_dry_run_ = false;
+}
+
+bool Recovery::has_min_peers() const {
+  return connection_.member_count() >= env_.config.membership.min_peers;
+}
+
+// All members pause at the same point: after their first gossip round with the reduced membership. None is
+// then blocked in the middle of a step, where it could not send its state to a joining peer.
+bool Recovery::has_reached_pause() const {
+  const SessionStats stats = connection_.session().stats();
+  const bool in_exact_start =
+      stats.next_round == 0 && life_.steps() <= env_.config.synchronization.exact_steps;
+  // The exact start has no rounds, and its first step after a change may end before all members know of it.
+  if (in_exact_start) return life_.steps() > stats.view_step + 1;
+  return stats.next_round > stats.view_start;
+}
+
+// In an elastic node, the leader decides for all processes.
+Result<bool> Recovery::node_pauses() const {
+  const bool pauses = !has_min_peers() && has_reached_pause() && !life_.stop_requested();
+  if (!env_.node.elastic) return pauses;
+  wire::WorkerMessage own;
+  own.set_waits_for_members(pauses);
+  GOSSAMER_TRY_ASSIGN(const auto leader, worker_messages::from_leader(env_.node, own));
+  return leader.waits_for_members();
 }
 
 Result<> Recovery::require_min_peers() {
-  if (peer_.member_count() < peer_.config.membership.min_peers) {
-    GOSSAMER_TRY_ASSIGN(const bool pauses, decide_for_node(below_min_peers()));
+  if (!has_min_peers()) {
+    GOSSAMER_TRY_ASSIGN(const bool pauses, node_pauses());
     if (pauses) GOSSAMER_TRY(wait_for_min_peers());
-    peer_.session->group().greet_joiners(kPausedTopic, "");
+    connection_.group().greet_joiners(kPausedTopic, "");  // withdraws the notice
   }
-  if (pause_deadline_ && peer_.member_count() >= peer_.config.membership.min_peers) pause_deadline_.reset();
+  if (pause_deadline_ && has_min_peers()) pause_deadline_.reset();
   return {};
 }
 
-Vector Recovery::model() { return peer_.model(); }
+Result<> Recovery::wait_for_min_peers() {
+  constexpr Duration kPollInterval = std::chrono::milliseconds(100);
+  Group& group = connection_.group();
+  const std::string problem =
+      fmt::format("the run has {} of the {} members that membership.min_peers requires",
+                  connection_.member_count(), env_.config.membership.min_peers);
+  saver_.save_emergency();
+  if (connection_.is_aggregator())
+    reporter_.event({Event::Kind::quorum_lost, group.rank(), problem + "; waiting for more"});
+  if (!pause_deadline_) pause_deadline_ = env_.clock.now() + env_.config.timeouts.rejoin;
+  wire::WorkerMessage notice;
+  notice.set_paused(true);
+  group.greet_joiners(kPausedTopic, notice.SerializeAsString());
 
-std::uint64_t Recovery::step() const { return peer_.steps; }
+  for (;;) {
+    GOSSAMER_TRY(connection_.poll());
+    // The transfer to a joining peer has its own timeout.
+    if (has_joining_peer(group)) pause_deadline_ = env_.clock.now() + env_.config.timeouts.rejoin;
+    GOSSAMER_TRY_ASSIGN(const bool pauses, node_pauses());
+    if (!pauses) return {};
+    if (env_.node.is_leader() && env_.clock.now() > *pause_deadline_)
+      return fail(Errc::peer_gone, problem + "; start more peers within timeouts.rejoin");
+    // The processes of a node wait for the same time, or one that is sending its state would make progress
+    // only as often as the others wake up.
+    GOSSAMER_TRY(group.wait([] { return false; }, env_.clock.now() + kPollInterval));
+  }
+}
 
-void Recovery::set_step(std::uint64_t step) { peer_.set_step(step); }
+Vector Recovery::model() { return model_.slice(); }
 
+std::uint64_t Recovery::step() const { return life_.steps(); }
+
+void Recovery::set_step(std::uint64_t step) { model_.restore_step(step); }
+
+// Writes the length of a TrainingStateHeader, the header, padding, and the streamed tensors.
 Result<> Recovery::save(Writer& to) {
-  GOSSAMER_TRY(peer_.check_state());
-  checkpoints_.save_identity(to);
-  to.put(peer_.reporter->counted_from());
-  peer_.progress.save(to);
-  to.put<std::uint64_t>(has_local_momentum(*peer_.session, peer_.steps));
-  const bool trains = is_training_ && peer_.member_count() >= peer_.config.membership.min_peers;
-  to.put<std::uint64_t>(trains ? peer_.member_count() : 0);
-  GOSSAMER_TRY_ASSIGN(const StateDict state, peer_.state->save(false));
-  const Result<> status = serialize_state(state, peer_.device_stream(), to);
-  peer_.state->release();
+  GOSSAMER_TRY(model_.check_state());
+  wire::WorkerMessage message;
+  wire::TrainingStateHeader& header = *message.mutable_state_header();
+  identity_.save(header);
+  progress_.save(header);
+  header.set_counted_from(reporter_.counted_from());
+  header.set_has_local_momentum(has_local_momentum(connection_.session(), life_.steps()));
+  if (is_training_ && has_min_peers()) header.set_training_members(connection_.member_count());
+  const std::string bytes = message.SerializeAsString();
+  to.text(bytes);
+  for (std::size_t i = 0; i < state_header_padding(bytes.size()); ++i) to.put<std::uint8_t>(0);
+
+  GOSSAMER_TRY_ASSIGN(const StateDict state, model_.state().save(/*with_parameters=*/false));
+  const Result<> status = serialize_state(state, model_.synchronized_device(), to);
+  model_.state().release();
   return status;
 }
 
 Result<> Recovery::adopt(Reader& from, const SpillBuffer& buffer) {
-  GOSSAMER_TRY(checkpoints_.load_identity(from));
-  peer_.reporter->set_counted_from(from.get<std::uint64_t>());
-  GOSSAMER_TRY(peer_.progress.load(from));
-  const bool is_local = from.get<std::uint64_t>() != 0;
-  peer_.training_members = from.get<std::uint64_t>();
-  peer_.received_state = ReceivedState{from.bytes(from.left()), buffer, is_local};
-  return defers_state_ ? Result<>() : load_received_state();
+  const std::string bytes = from.text();
+  from.bytes(state_header_padding(bytes.size()));
+  const auto message =
+      worker_messages::parse(bytes, wire::WorkerMessage::kStateHeader, connection_.group().size());
+  if (!from.ok() || !message) return fail(Errc::corrupt, "received a training state with a malformed header");
+  const wire::TrainingStateHeader& header = message->state_header();
+  GOSSAMER_TRY(identity_.load(header));
+  GOSSAMER_TRY(progress_.load(header));
+  reporter_.set_counted_from(header.counted_from());
+  connection_.set_training_members(header.training_members());
+
+  model_.set_pending_state({from.bytes(from.left()), buffer, header.has_local_momentum()});
+  if (defers_state_) return {};
+  return model_.load_pending_state();
 }
 
 }  // namespace gossamer

@@ -1,51 +1,74 @@
-// Keeps a process in an elastic run: rejoins after an eviction or a bad update, transfers the state to
-// joining peers, and pauses while the run has too few members.
+// Keeps a process in an elastic run, in which peers may fail and join while the others train.
 //
-// A new process may need minutes to compile its model and find its data. It therefore does a dry run:
-// it runs its setup and one iteration on a member's state, but alone. Then it fetches the state again, and is
-// admitted.
+//   - Rejoining. A process that the others have evicted, or whose model has diverged (a "bad update"), closes
+//     its session, opens a new one, and receives the training state of a member. If no member is left, the
+//     waiting processes form the run again from the state of the most advanced one.
+//   - State transfer. The session sends and receives that state through this class, which is its ModelState.
+//   - The dry run. A new process may need minutes to compile its model and find its data, and the members
+//     should not wait for that. It therefore first runs its setup and one iteration alone, on a copy of a
+//     member's state. Then it discards the result, fetches the state again, and is admitted.
+//   - Pausing while the run has fewer than membership.min_peers members.
 //
-// Not thread-safe.
+// The Worker passes the results of its operations through repair(). If several processes form a member, all
+// of them make the same calls, and they recover together. Not thread-safe.
 #pragma once
 
+#include <cstdint>
 #include <functional>
 #include <optional>
 
-#include "runtime/worker/checkpointer.h"
+#include "runtime/checkpoint/member_list.h"
+#include "runtime/session/session.h"
+#include "runtime/worker/worker_env.h"
 
 namespace gossamer {
 
+class CheckpointLoader;
+class CheckpointSaver;
+class JobProgress;
+class LifeCycle;
+class LocalModel;
+class Reporter;
+class RunConnection;
+class RunIdentity;
+
 class Recovery final : public ModelState {
  public:
-  // The stages of the Worker's start-up, which rejoining repeats.
-  struct Hooks {
-    std::function<Result<>()> connect;
-    std::function<Result<>()> start;
+  struct Options {
+    bool starts_with_dry_run = false;
+    // The two stages of the process's start-up, which rejoining repeats.
+    std::function<Result<>()> connect;  // opens a session
+    std::function<Result<>()> start;    // starts it, which fetches a member's state
   };
 
   // The references must outlive this object.
-  Recovery(PeerContext& peer, Checkpointer& checkpoints, Hooks hooks)
-      : peer_(peer), checkpoints_(checkpoints), hooks_(std::move(hooks)) {}
+  Recovery(WorkerEnv env, Options options, LifeCycle& life, RunConnection& connection, LocalModel& model,
+           JobProgress& progress, Reporter& reporter, RunIdentity& identity, CheckpointSaver& saver,
+           CheckpointLoader& loader);
 
-  // See the Worker methods of the same names.
+  // Whether rejoin() can repair `error`.
   bool can_rejoin(const Error& error) const;
+  // Blocks for up to timeouts.rejoin until this process is a member again. Errors: peer_gone if too few peers
+  // return; finished if the run has ended meanwhile; diverged if a bad update cannot be repaired.
   Result<> rejoin(Error cause);
-  // Returns `status`, or the result of rejoining if that can repair it. Collective within an elastic node.
+  // Returns `status`, or the result of rejoining if that can repair it.
   Result<> repair(Result<> status);
-  // Like repair(), but the received state waits for load_received_state().
+  // Like repair(), but only the model is replaced at once. The rest of the received state waits for
+  // LocalModel::load_pending_state().
   Result<> repair_during_step(Result<> status);
-  Result<> load_received_state();
-  // Call after a dry run, and before finishing. Makes the process a member. Collective within a node.
-  Result<> end_dry_run();
+  // How often this process has rejoined or ended a dry run. Both replace its model.
+  std::uint64_t rejoins() const { return rejoins_; }
 
-  // Handles membership events between steps, and sends the state to joining peers.
-  Result<> poll();
-  // Call with the result of each step's exchange.
+  // Leaves the run because of `cause`, and closes the session, if there is one.
+  void disconnect(const Error& cause);
+  // Makes a process that is in its dry run a member. Call it after that iteration, and before finishing.
+  Result<> end_dry_run();
+  // Call with the result of each step's exchange of the model.
   void exchanged(const Result<>& status);
-  // Blocks while the run has fewer than membership.min_peers members.
+  // Call between steps. Blocks while the run has too few members. Errors: peer_gone after timeouts.rejoin.
   Result<> require_min_peers();
 
-  // ModelState, through which the session transfers state to joining peers.
+  // ModelState.
   Vector model() override;
   std::uint64_t step() const override;
   void set_step(std::uint64_t step) override;
@@ -53,25 +76,45 @@ class Recovery final : public ModelState {
   Result<> adopt(Reader& from, const SpillBuffer& buffer) override;
   bool wants_dry_run() const override;
 
-  // Leaves the run, and frees the port and buffers that the next session needs.
-  void disconnect(const Error& cause);
-
  private:
-  Result<> reconnect(Reader algorithm, const MemberList& members);
+  // What this process keeps of a failed session, in case it has to form the run again.
+  struct FormerSession {
+    PeerId rank = 0;
+    FormerRun run;
+    MemberList members;
+    Writer algorithm_state;
+  };
+
   Result<> report_bad_update(const Error& cause);
   Duration next_rejoin_delay();
-  Result<bool> decide_for_node(bool own) const;
-  bool below_min_peers() const;
+  FormerSession leave_failed_session(const Error& cause, FormerRun run);
+  Result<> reconnect_until_timeout(FormerSession former);
+  Result<> reconnect(const FormerSession& former);
+  Result<> form_run_again(Reader algorithm_state);
+
+  bool has_min_peers() const;
+  bool has_reached_pause() const;
+  Result<bool> node_pauses() const;
   Result<> wait_for_min_peers();
 
-  PeerContext& peer_;
-  Checkpointer& checkpoints_;
-  const Hooks hooks_;
-  bool is_training_ = false;            // from the first step of this session to finish()
+  const WorkerEnv env_;
+  const Options options_;
+  LifeCycle& life_;
+  RunConnection& connection_;
+  LocalModel& model_;
+  JobProgress& progress_;
+  Reporter& reporter_;
+  RunIdentity& identity_;
+  CheckpointSaver& saver_;
+  CheckpointLoader& loader_;
+
+  bool needs_dry_run_;                  // until this process has run its first iteration
+  bool is_training_ = false;            // from the first step of this session to Worker::finish()
   bool defers_state_ = false;           // set during repair_during_step()
   bool exchange_failed_ = false;        // in the current step, which has therefore not been counted
   std::optional<Time> pause_deadline_;  // set while the run is below membership.min_peers
-  std::optional<Time> rejoined_at_;     // after the last eviction
+  std::uint64_t rejoins_ = 0;
+  std::optional<Time> rejoined_at_;  // after the last eviction
   Duration rejoin_delay_{};
   std::uint32_t recoveries_ = 0;  // from bad updates in close succession
   std::uint32_t steps_since_recovery_ = 0;

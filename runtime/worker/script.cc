@@ -267,7 +267,7 @@ Result<> join_script(ScriptWorker& script, const ScriptOptions& options, Layout 
   if (script.host) {
     GOSSAMER_TRY_ASSIGN(clock, script.host->connect(config, worker));
   }
-  script.worker = std::make_unique<Worker>(config, std::move(worker), *clock, *script.log);
+  GOSSAMER_TRY_ASSIGN(script.worker, Worker::create(config, std::move(worker), *clock, *script.log));
   Result<> status = script.worker->join();
   // After a restart, any host may have rank 0, and must then find the default directory on its own disk.
   const std::string chosen = status && output_dir == "" ? script.worker->output_dir() : "";

@@ -1,12 +1,10 @@
 #include "runtime/worker/step_counts.h"
 
-#include <fmt/format.h>
-
 #include <algorithm>
 #include <bit>
 #include <cmath>
-#include <limits>
-#include <utility>
+
+#include "runtime/worker/messages.h"
 
 namespace gossamer {
 namespace {
@@ -15,29 +13,29 @@ constexpr std::string_view kStepCountsTopic = "step-counts";
 // Bounds the messages that queue up for a frozen partner.
 constexpr std::uint32_t kMaxBacklog = 64;
 
-// The members n/2, n/4, ..., 1 ranks ahead, and then those as far behind. The next member stands in for an
-// absent rank.
+// The members n/2, n/4, ..., 1 ranks ahead, and then those as far behind.
 std::vector<PeerId> counting_partners(const Group& group) {
   const std::size_t size = group.size();
   std::vector<PeerId> partners;
-  for (const bool ahead : {true, false})
-    for (std::size_t distance = size / 2; distance > 0; distance /= 2) {
-      auto peer = static_cast<PeerId>((group.rank() + (ahead ? distance : size - distance)) % size);
-      while (peer != group.rank() && !group.member(peer))
-        peer = static_cast<PeerId>((peer + (ahead ? 1 : size - 1)) % size);
-      if (peer != group.rank() && std::ranges::count(partners, peer) == 0) partners.push_back(peer);
-    }
+  // An absent rank is replaced by the next member in the same direction. A stride of size - 1 goes backwards.
+  const auto add_partner = [&](std::size_t offset, std::size_t stride) {
+    auto peer = static_cast<PeerId>((group.rank() + offset) % size);
+    while (peer != group.rank() && !group.member(peer)) peer = static_cast<PeerId>((peer + stride) % size);
+    if (peer != group.rank() && std::ranges::count(partners, peer) == 0) partners.push_back(peer);
+  };
+  for (std::size_t distance = size / 2; distance > 0; distance /= 2) add_partner(distance, 1);
+  for (std::size_t distance = size / 2; distance > 0; distance /= 2) add_partner(size - distance, size - 1);
   return partners;
 }
 
-// The most messages that news needs to reach any peer.
+// The largest number of messages that a count needs to reach any peer.
 std::size_t counting_hops(std::size_t peers) { return std::bit_width(peers / 2); }
 
 }  // namespace
 
 bool StepCounts::Entry::is_newer_than(const Entry& other) const {
   if (steps != other.steps) return steps > other.steps;
-  return step_time == kStoppedStepTime && other.step_time != kStoppedStepTime;
+  return has_stopped() && !other.has_stopped();
 }
 
 void StepCounts::reset(const std::vector<std::uint64_t>& steps) {
@@ -48,7 +46,8 @@ void StepCounts::reset(const std::vector<std::uint64_t>& steps) {
   window_ = {};
 }
 
-// News that is older than the time in which it spreads means that its peer is not taking steps.
+// Adds the steps that each member has probably taken since its entry was made, but at most `horizon`. An
+// entry that is older than counts need to spread means that its peer is not taking steps.
 double StepCounts::mean(const Group& group) const {
   const auto horizon = static_cast<float>(2 * counting_hops(entries_.size()));
   double sum = 0;
@@ -63,7 +62,8 @@ double StepCounts::mean(const Group& group) const {
 }
 
 void StepCounts::count_step(const Group& group, Duration compute_time) {
-  // The other peers may have spent a long step in the same way, as in a collective of another library.
+  // The estimate at most doubles. The other peers may have been blocked during one long step too, as in a
+  // collective of another library, and must not be assumed to have taken many steps meanwhile.
   const float measured = std::clamp(static_cast<float>(seconds(compute_time)), 0.0f, kMaxStepTime);
   step_time_ = step_time_ > 0 ? std::min(measured, 2 * step_time_) : measured;
   for (Entry& entry : entries_) entry.age += step_time_;
@@ -78,8 +78,8 @@ Result<> StepCounts::send(Group& group) {
     const PeerId partner = partners[turn_++ % partners.size()];
     Backlog& backlog = backlogs_[partner];
     if (backlog.steps != steps_of(partner)) backlog = {.steps = steps_of(partner)};
-    // A peer that has stopped takes its messages, and may be the only link to others.
-    if (backlog.tables >= kMaxBacklog && entries_[partner].step_time != kStoppedStepTime) continue;
+    // A peer that has stopped still reads its messages, and may be the only link to others.
+    if (backlog.tables >= kMaxBacklog && !entries_[partner].has_stopped()) continue;
     ++backlog.tables;
     return send_to(group, partner);
   }
@@ -94,10 +94,13 @@ Duration StepCounts::time_to_wait(const Group& group, std::uint64_t total) {
   return longest;
 }
 
-Result<> StepCounts::wait_for_news(Group& group, std::uint64_t total) {
-  // A wait that lasts longer than intended means that this peer did not run either.
+Result<> StepCounts::wait_until_recent(Group& group, std::uint64_t total) {
+  // Waits in short intervals, each of which counts for no more than its intended length. If it lasts longer,
+  // this peer was not running either, which must not be held against its partners.
   constexpr Duration kLongestWait = std::chrono::milliseconds(50);
-  for (Duration left; (left = time_to_wait(group, total)) > Duration::zero();) {
+  for (;;) {
+    const Duration left = time_to_wait(group, total);
+    if (left <= Duration::zero()) break;
     const Duration limit = std::min(left, kLongestWait);
     const Time start = clock_.now();
     Result<> status;
@@ -110,63 +113,72 @@ Result<> StepCounts::wait_for_news(Group& group, std::uint64_t total) {
     window_.count_wait(std::min(clock_.now() - start, limit));
   }
   for (const PeerId partner : counting_partners(group))
-    if (window_.asks(partner, clock_.now())) GOSSAMER_TRY(send_to(group, partner, true));
+    if (window_.asks(partner, clock_.now())) GOSSAMER_TRY(send_to(group, partner, /*is_query=*/true));
   return {};
 }
 
 Result<> StepCounts::stop(Group& group, std::uint64_t reached) {
   reached_ = std::max(reached_, reached);
-  const float before = std::exchange(entries_.at(group.rank()).step_time, kStoppedStepTime);
-  return before == kStoppedStepTime ? Result<>() : send_to_all_partners(group);
+  Entry& own = entries_.at(group.rank());
+  if (own.has_stopped()) return {};
+  own.step_time = kStoppedStepTime;
+  return send_to_all_partners(group);
 }
 
-// Returns whether `other` has any newer entry.
-bool StepCounts::merge(const StepCounts& other, bool stopped) {
-  bool has_news = false;
-  reached_ = std::max(reached_, other.reached_);
-  for (std::size_t peer = 0; peer < entries_.size(); ++peer) {
-    if (!other.entries_[peer].is_newer_than(entries_[peer])) continue;
-    entries_[peer] = other.entries_[peer];
-    if (!stopped) entries_[peer].age += step_time_ / 2;  // it has arrived at some point of the last step
-    has_news = true;
+StepCounts::Entry StepCounts::entry_of(const wire::StepCountTable& table, PeerId peer) {
+  const int index = static_cast<int>(peer);
+  return {.steps = table.steps(index), .age = table.ages(index), .step_time = table.step_times(index)};
+}
+
+// Returns whether `table` has any newer entry. `stopped` refers to this peer.
+bool StepCounts::merge(const wire::StepCountTable& table, bool stopped) {
+  bool has_changed = false;
+  reached_ = std::max(reached_, table.reached());
+  for (PeerId peer = 0; peer < entries_.size(); ++peer) {
+    Entry entry = entry_of(table, peer);
+    if (!entry.is_newer_than(entries_[peer])) continue;
+    if (!stopped) entry.age += step_time_ / 2;  // it has arrived at some point of the last step
+    entries_[peer] = entry;
+    has_changed = true;
   }
-  return has_news;
+  return has_changed;
 }
 
 Result<> StepCounts::receive(Group& group) {
-  const bool stopped = entries_.at(group.rank()).step_time == kStoppedStepTime;
-  const std::uint64_t reached = reached_;
-  bool has_news = false;
-  std::vector<PeerId> askers;
-  for (const auto& [sender, message] : group.receive(kStepCountsTopic)) {
-    StepCounts other(clock_);
-    other.entries_.resize(entries_.size());
-    Reader reader(message);
-    other.load(reader);
-    if (reader.get<std::uint8_t>() != 0) askers.push_back(sender);
-    if (!reader.ok()) return fail(Errc::corrupt, fmt::format("peer {} sent malformed step counts", sender));
-    has_news |= merge(other, stopped);
-    const float step_time = other.entries_[sender].step_time;
-    window_.receive(sender, other.steps_of(group.rank()),
-                    from_seconds(step_time == kStoppedStepTime ? 0 : step_time), clock_.now());
+  GOSSAMER_TRY_ASSIGN(
+      const auto received,
+      worker_messages::receive(group, kStepCountsTopic, wire::WorkerMessage::kStepCounts, entries_.size()));
+  const bool stopped = entries_.at(group.rank()).has_stopped();
+  const std::uint64_t reached_before = reached_;
+  bool has_changed = false;
+  for (const auto& [sender, message] : received) {
+    const wire::StepCountTable& table = message.step_counts();
+    if (merge(table, stopped)) has_changed = true;
+    const Entry of_sender = entry_of(table, sender);
+    const float step_time = of_sender.has_stopped() ? 0 : of_sender.step_time;
+    window_.receive(sender, entry_of(table, group.rank()).steps, from_seconds(step_time), clock_.now());
   }
-  for (const PeerId asker : askers) GOSSAMER_TRY(send_to(group, asker));
-  if (stopped && reached_ > reached) return send_to_all_partners(group);
-  return stopped && has_news ? send(group) : Result<>();
+  for (const auto& [sender, message] : received)
+    if (message.step_counts().is_query()) GOSSAMER_TRY(send_to(group, sender));
+
+  if (!stopped) return {};  // the next step passes the changes on
+  if (reached_ > reached_before) return send_to_all_partners(group);
+  if (has_changed) return send(group);
+  return {};
 }
 
-void StepCounts::save(Writer& to) const {
-  to.put(reached_);
-  to.array(std::span<const Entry>(entries_));
-}
-
-void StepCounts::load(Reader& from) {
-  reached_ = from.get<std::uint64_t>();
-  from.array(std::span(entries_));
+void StepCounts::save(wire::StepCountTable& table) const {
+  table.set_reached(reached_);
   for (const Entry& entry : entries_) {
-    const bool is_duration = entry.step_time >= 0 && entry.step_time <= kMaxStepTime;
-    if (!(entry.age >= 0) || !(is_duration || entry.step_time == kStoppedStepTime)) from.fail();
+    table.add_steps(entry.steps);
+    table.add_ages(entry.age);
+    table.add_step_times(entry.step_time);
   }
+}
+
+void StepCounts::load(const wire::StepCountTable& table) {
+  reached_ = table.reached();
+  for (PeerId peer = 0; peer < entries_.size(); ++peer) entries_[peer] = entry_of(table, peer);
   window_ = {};
 }
 
@@ -176,10 +188,10 @@ Result<> StepCounts::send_to_all_partners(Group& group) const {
 }
 
 Result<> StepCounts::send_to(Group& group, PeerId partner, bool is_query) const {
-  Writer message;
-  save(message);
-  message.put<std::uint8_t>(is_query);
-  return group.send(partner, kStepCountsTopic, message.string());
+  wire::WorkerMessage message;
+  save(*message.mutable_step_counts());
+  message.mutable_step_counts()->set_is_query(is_query);
+  return group.send(partner, kStepCountsTopic, message.SerializeAsString());
 }
 
 }  // namespace gossamer

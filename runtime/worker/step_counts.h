@@ -1,11 +1,16 @@
-// How many steps each peer of an asynchronous run has taken, as far as one peer knows.
+// Estimates how many steps the peers of an asynchronous run have taken, so that they can share a loop's work.
 //
-// After each step, a peer sends its whole table over the control plane to one of O(log n) partners, which
-// keeps the newer entries. Nobody waits, and no peer is needed to pass on the count of another. News takes a
-// few steps to spread, so an entry also has its age and its peer's speed, from which mean() extrapolates.
+// Each peer keeps a table with the count of every rank. After each step, it sends the whole table over the
+// control plane to one of its O(log n) "partners", which keeps the newer entries. Counts therefore spread
+// along many paths, and no single peer is needed to pass them on. Spreading takes a few steps, so an entry
+// also has its age and its peer's time per step, from which mean() extrapolates. Ages count only the time in
+// which the peers compute, so a pause of the whole job does not look like progress.
 //
-// Ages count only the time in which the peers compute, so a pause of the whole job does not look like
-// progress. If steps are faster than messages, a StepWindow keeps the table recent. Not thread-safe.
+// Normally nobody waits. Only if steps are faster than messages does a peer wait for recent counts near the
+// end of a loop; see step_window.h.
+//
+// Call reset() first. After each step, call count_step(), receive(), send() and wait_until_recent(). Not
+// thread-safe.
 #pragma once
 
 #include <cstdint>
@@ -13,11 +18,14 @@
 #include <map>
 #include <vector>
 
-#include "base/serial.h"
 #include "runtime/session/group/group.h"
 #include "runtime/worker/step_window.h"
 
 namespace gossamer {
+
+namespace wire {
+class StepCountTable;
+}
 
 class StepCounts {
  public:
@@ -39,15 +47,17 @@ class StepCounts {
   // Sends the table to the next partner.
   Result<> send(Group& group);
   // Blocks until the table is recent enough for another step of a loop that ends at the mean `total`.
-  Result<> wait_for_news(Group& group, std::uint64_t total);
+  Result<> wait_until_recent(Group& group, std::uint64_t total);
   // Tells all partners that this peer takes no steps for now. `reached` is a lower bound of the mean.
   Result<> stop(Group& group, std::uint64_t reached);
-  // Merges the tables that have arrived, and answers queries. A peer that has stopped passes on their news.
+  // Merges the tables that have arrived, and answers queries. A peer that has stopped passes new entries on.
+  // Errors: corrupt.
   Result<> receive(Group& group);
 
-  // For a peer that joins an elastic run. load() fails `from` if it is malformed.
-  void save(Writer& to) const;
-  void load(Reader& from);
+  // These copy the table to a peer that joins an elastic run. worker_messages::parse() must have accepted the
+  // argument of load() for this number of ranks.
+  void save(wire::StepCountTable& table) const;
+  void load(const wire::StepCountTable& table);
 
  private:
   struct Entry {
@@ -55,15 +65,17 @@ class StepCounts {
     float age = 0;        // seconds since the last of those steps
     float step_time = 0;  // seconds; 0 if unknown, and infinite if the peer has stopped
 
+    bool has_stopped() const { return step_time == kStoppedStepTime; }
     bool is_newer_than(const Entry& other) const;
   };
-  // The tables that a partner has been sent since its count was `steps`.
+  // How many tables a partner has been sent since its count last changed, to `steps`.
   struct Backlog {
     std::uint64_t steps = 0;
     std::uint32_t tables = 0;
   };
 
-  bool merge(const StepCounts& other, bool stopped);
+  static Entry entry_of(const wire::StepCountTable& table, PeerId peer);
+  bool merge(const wire::StepCountTable& table, bool stopped);
   Duration time_to_wait(const Group& group, std::uint64_t total);
   Result<> send_to_all_partners(Group& group) const;
   // The partner answers a query with its own table at once.

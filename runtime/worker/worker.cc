@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 #include <fmt/ranges.h>
 
+#include <algorithm>
 #include <thread>
 #include <utility>
 
@@ -12,12 +13,21 @@
 #include "runtime/launcher/restart_policy.h"
 #include "runtime/node/node.h"
 #include "runtime/session/data_plane/update_guard.h"
+#include "runtime/statistics/sample_exchange.h"
+#include "runtime/worker/checkpoint_directory.h"
+#include "runtime/worker/checkpoint_loader.h"
+#include "runtime/worker/checkpoint_saver.h"
 #include "runtime/worker/checkpointer.h"
 #include "runtime/worker/combine_models.h"
-#include "runtime/worker/context.h"
 #include "runtime/worker/evaluator.h"
 #include "runtime/worker/finalizer.h"
+#include "runtime/worker/job_progress.h"
+#include "runtime/worker/local_model.h"
+#include "runtime/worker/loop_totals.h"
+#include "runtime/worker/messages.h"
+#include "runtime/worker/metrics_recorder.h"
 #include "runtime/worker/recovery.h"
+#include "runtime/worker/run_identity.h"
 #include "topologies/topology_spec.h"
 
 namespace gossamer {
@@ -39,15 +49,6 @@ std::vector<MomentumRange> slice_ranges(std::span<const MomentumRange> ranges, s
   return sliced;
 }
 
-// It also shares stop requests, because the leader has to know of one before it reaches the step boundary.
-Result<> confirm_step_in_node(PeerContext& peer) {
-  const std::string own = peer.stop_requested ? "stop" : "";
-  GOSSAMER_TRY_ASSIGN(const auto requests, peer.options.local_group.all_gather(own));
-  for (const std::string& request : requests)
-    if (!request.empty()) peer.stop_requested = true;
-  return {};
-}
-
 }  // namespace
 
 Result<> use_node(Node& node, WorkerOptions& options) {
@@ -61,253 +62,303 @@ Result<> use_node(Node& node, WorkerOptions& options) {
   return {};
 }
 
-Worker::Worker(const RunConfig& config, WorkerOptions options, const Clock& clock, Log& log)
-    : peer_(std::make_unique<PeerContext>(config, std::move(options), clock, log)),
-      checkpoints_(
-          std::make_unique<Checkpointer>(*peer_, [this](Error cause) { return rejoin(std::move(cause)); })),
-      recovery_(std::make_unique<Recovery>(
-          *peer_, *checkpoints_,
-          Recovery::Hooks{[this] { return connect(); }, [this] { return start(*peer_->state); }})),
-      finalizer_(std::make_unique<Finalizer>(*peer_, *checkpoints_, *recovery_)),
-      evaluator_(std::make_unique<Evaluator>(*peer_, *checkpoints_)) {}
+Result<std::unique_ptr<Worker>> Worker::create(const RunConfig& config, WorkerOptions options,
+                                               const Clock& clock, Log& log) {
+  GOSSAMER_TRY_ASSIGN(std::unique_ptr<Topology> topology, make_topology(config.topology));
+  return std::unique_ptr<Worker>(new Worker(config, std::move(options), std::move(topology), clock, log));
+}
 
-// The session refers to the Recovery, and other runs must not get the directory while a checkpoint is
-// written.
+Worker::Worker(const RunConfig& config, WorkerOptions options, std::unique_ptr<Topology> topology,
+               const Clock& clock, Log& log)
+    : options_(std::move(options)),
+      env_{config, options_.local_group, clock, log},
+      full_layout_(options_.full_size > 0 ? Layout::flat(options_.full_size) : options_.layout),
+      topology_(std::move(topology)) {
+  options_.local_group.elastic = env_.elastic() && options_.local_group.size > 1;
+
+  life_ = std::make_unique<LifeCycle>();
+  reporter_ = std::make_unique<Reporter>(config, *topology_, full_layout_, reporter_setup(), clock, log);
+
+  const RunConnection::Options joining{
+      .session = options_.session, .layout = options_.layout, .join = options_.join};
+  connection_ = std::make_unique<RunConnection>(env_, joining, *life_, *reporter_);
+
+  const LocalModel::Options slicing{.is_sliced = options_.full_size > 0, .node = options_.node};
+  model_ = std::make_unique<LocalModel>(config, slicing, *life_, *connection_);
+  progress_ = std::make_unique<JobProgress>(env_, topology_->peer_count(), *life_, *connection_, *reporter_);
+  metrics_ = std::make_unique<MetricsRecorder>(env_, options_.reporter.defer_records, *life_, *model_,
+                                               *progress_, *reporter_);
+
+  directory_ = std::make_unique<CheckpointDirectory>(config, *connection_, *reporter_);
+  identity_ = std::make_unique<RunIdentity>(env_, *life_, *connection_, *directory_);
+  loops_ = std::make_unique<LoopTotals>();
+  const CheckpointSaver::Options saving{.full_layout = full_layout_,
+                                        .data_fingerprint = options_.data_fingerprint,
+                                        .synchronous = options_.synchronous_checkpoints};
+  saver_ = std::make_unique<CheckpointSaver>(env_, saving, *life_, *connection_, *model_, *progress_,
+                                             *reporter_, *metrics_, *directory_, *identity_);
+  loader_ = std::make_unique<CheckpointLoader>(env_, options_.reporter.length, *life_, *connection_, *model_,
+                                               *progress_, *reporter_, *identity_, *loops_, *saver_);
+
+  const Recovery::Options rejoining{.starts_with_dry_run = options_.starts_with_dry_run,
+                                    .connect = [this] { return connect(); },
+                                    .start = [this] { return start(model_->state()); }};
+  recovery_ = std::make_unique<Recovery>(env_, rejoining, *life_, *connection_, *model_, *progress_,
+                                         *reporter_, *identity_, *saver_, *loader_);
+  checkpoints_ = std::make_unique<Checkpointer>(env_, options_.overwrite, *life_, *connection_, *model_,
+                                                *progress_, *reporter_, *directory_, *identity_, *loops_,
+                                                *saver_, *loader_, *recovery_);
+
+  const Finalizer::Options finishing{.caller_rejoins = options_.caller_rejoins,
+                                     .prints_results = options_.reporter.show_progress};
+  finalizer_ =
+      std::make_unique<Finalizer>(env_, finishing, *life_, *connection_, *model_, *progress_, *reporter_,
+                                  *metrics_, *identity_, *saver_, *recovery_, *checkpoints_);
+  evaluator_ = std::make_unique<Evaluator>(env_, options_.evaluation_observer, *life_, *connection_, *model_,
+                                           *reporter_, *saver_);
+}
+
 Worker::~Worker() {
-  checkpoints_->detach();
-  peer_->session.reset();
-  peer_->samples.reset();
+  saver_->detach();      // completes the writes before the directory is unlocked
+  connection_->close();  // the session refers to the Recovery
+}
+
+// The reporter observes the session, and passes these calls on.
+ReporterSetup Worker::reporter_setup() {
+  ReporterSetup setup = options_.reporter;
+  setup.on_wait = [this] { return waiting(); };
+  setup.interrupted = [this] {
+    const auto& by_caller = options_.reporter.interrupted;
+    return (by_caller && by_caller()) || stop_interrupts_wait();
+  };
+  return setup;
+}
+
+// Keeps answering the other peers, which may in turn be waiting for this one.
+Result<> Worker::waiting() {
+  if (!saver_->attached()) return {};
+  saver_->forward_stop_request();
+  connection_->samples().norms().count_collectives();
+  GOSSAMER_TRY(connection_->samples().poll());
+  GOSSAMER_TRY(progress_->waiting());
+  GOSSAMER_TRY(evaluator_->waiting());
+  return saver_->waiting();
+}
+
+// An elastic peer can save alone, so it does not let other peers hold up its stop.
+bool Worker::stop_interrupts_wait() const {
+  if (!life_->stop_requested() || !env_.elastic()) return false;
+  if (connection_->is_rejoining()) return true;
+  return in_step_since_ && env_.clock.now() - *in_step_since_ > env_.config.timeouts.stall;
 }
 
 Result<> Worker::join() {
-  PeerContext& peer = *peer_;
-  WorkerOptions& options = peer.options;
-  GOSSAMER_TRY_ASSIGN(peer.topology, make_topology(peer.config.topology));
-  peer.progress.create(peer.topology->peer_count());
-  options.reporter.on_wait = [this]() -> Result<> {
-    if (!checkpoints_->attached()) return {};
-    checkpoints_->forward_stop_request();
-    peer_->samples->norms().count_collectives();
-    GOSSAMER_TRY(peer_->samples->poll());
-    GOSSAMER_TRY(peer_->progress.waiting());
-    GOSSAMER_TRY(evaluator_->waiting());
-    return checkpoints_->waiting();
-  };
-  options.reporter.interrupted = [this, caller = options.reporter.interrupted] {
-    return (caller && caller()) || blocks_stop();
-  };
-  peer.reporter = std::make_unique<Reporter>(peer.config, *peer.topology, peer.full_layout, options.reporter,
-                                             peer.clock, peer.log);
-  // A restarted process may have reached members that had lost their quorum, and are about to form the run
-  // again. The donor of a node may have failed.
-  for (const Time deadline = peer.clock.now() + peer.config.timeouts.rejoin;;) {
-    const Result<> entered = options.local_group.agree(enter_run());
+  // An eviction is worth a retry. A restarted process may have reached members that had lost their quorum and
+  // are about to form the run again, or the member that was to send its state may have failed.
+  const Time deadline = env_.clock.now() + env_.config.timeouts.rejoin;
+  for (;;) {
+    const Result<> entered = env_.node.agree(enter_run());
     if (entered) break;
-    if (entered.error().code != Errc::evicted || peer.clock.now() > deadline) return entered;
-    peer.log.warn("{}; joining again", entered.error().message);
-    if (peer.session) options.session.rank = session().group().rank();
+    if (entered.error().code != Errc::evicted || env_.clock.now() > deadline) return entered;
+    env_.log.warn("{}; joining again", entered.error().message);
     recovery_->disconnect(entered.error());
     // Without a pause, restarted processes would keep accepting each other.
-    std::this_thread::sleep_for(peer.config.timeouts.heartbeat_interval);
+    std::this_thread::sleep_for(env_.config.timeouts.heartbeat_interval);
   }
-  if (const auto choice = peer.is_root() ? describe_default(peer.config) : std::nullopt)
-    peer.log.info("{}", *choice);
-  if (options.session.device) {
-    GOSSAMER_TRY_ASSIGN(peer.device, make_cuda_stream(*options.session.device, {options.session.allocator}));
+  if (connection_->is_root()) {
+    if (const auto choice = describe_default(env_.config)) env_.log.info("{}", *choice);
   }
-  peer.sketches = std::make_unique<SketchQueue>(peer.device.get());
+  if (options_.session.device) {
+    GOSSAMER_TRY_ASSIGN(auto stream,
+                        make_cuda_stream(*options_.session.device, {options_.session.allocator}));
+    model_->set_device(std::move(stream));
+  }
+  metrics_->start();
   return {};
 }
 
 Result<> Worker::enter_run() {
   GOSSAMER_TRY(connect());
-  GOSSAMER_TRY(checkpoints_->create_run_id());
-  const auto& choose = peer_->options.choose_output_dir;
-  return choose ? peer_->reporter->share_directory(session(), choose) : Result<>();
+  GOSSAMER_TRY(identity_->create());
+  if (!options_.choose_output_dir) return {};
+  return reporter_->share_directory(session(), options_.choose_output_dir);
 }
 
 Result<> Worker::connect() {
-  PeerContext& peer = *peer_;
-  SessionOptions options = peer.options.session;
-  options.exchange = peer.config;
-  options.name = peer.config.name;
-  options.observer = peer.reporter.get();
-  options.log = &peer.log;
-  options.local_world_size = peer.options.local_group.size;
-  options.watchdog.extension = [&peer] { return peer.hang_extension.load(); };
-  if (!peer.node_membership) return open_session(std::move(options));
-  return peer.node_membership->connect(std::move(options),
-                                       [this](SessionOptions own) { return open_session(std::move(own)); });
-}
-
-Result<> Worker::open_session(SessionOptions options) {
-  PeerContext& peer = *peer_;
-  // Members that have finished and exited look the same as ones that have crashed, except for their results.
-  const Error finished{Errc::finished, "the run has finished without this peer"};
-  if (peer.reporter->run_finished()) return Failure(finished);
-  auto joined = peer.options.join ? peer.options.join(std::move(options), peer.options.layout)
-                                  : ExchangeSession::join(std::move(options), peer.options.layout);
-  if (!joined) return Failure(peer.reporter->run_finished() ? finished : joined.error());
-  peer.session = std::move(*joined);
-  began_update_ = {};
-  peer.samples = std::make_unique<SampleExchange>(session(), peer.options.local_group, peer.elastic());
-  checkpoints_->attach();
-  return {};
+  return connection_->open([this] {
+    began_update_ = {};
+    saver_->attach();
+    identity_->session_opened();
+  });
 }
 
 Result<> Worker::start(TrainingState& state, const std::string& resume_from) {
-  PeerContext& peer = *peer_;
-  peer.state = &state;
-  const bool joining = session().group().joining();
-  const auto repair = [&](const Error& error) -> Result<> {
-    const bool rejoining = peer.options.session.former_run.has_value();  // rejoin() retries by itself
-    if (error.code != Errc::evicted || rejoining) return Failure(error);
-    GOSSAMER_TRY(rejoin(error));
-    return resume_from.empty() ? Result<>() : checkpoints_->check_joiner_directory(resume_from);
-  };
+  model_->attach(state);
+  const bool resumes = !resume_from.empty();
+
   // Load first, so that an incompatible checkpoint leaves the output directory unchanged.
   std::optional<ResumePoint> point;
-  if (!resume_from.empty() && !joining) {
-    auto loaded = checkpoints_->load_checkpoint(resume_from, StartMode::continues);
-    if (!loaded) return repair(loaded.error());
+  if (resumes && !session().group().joining()) {
+    auto loaded = loader_->load(resume_from, StartMode::continues);
+    if (!loaded) return rejoin_during_start(loaded.error(), resume_from);
     point = std::move(*loaded);
   }
   const bool continues_metrics = point && point->same_config;
-  GOSSAMER_TRY(peer.reporter->begin(session(),
-                                    continues_metrics ? std::optional(point->manifest.step) : std::nullopt));
-  if (peer.options.node) GOSSAMER_TRY(peer.options.node->share(state.model()));
-  Result<> started = session().start(*recovery_);
-  peer.progress.session_started();
-  if (started && peer.node_membership && !peer.in_dry_run()) started = peer.node_membership->started();
-  if (started) started = peer.gather_model();
-  if (started && peer.elastic() && resume_from.empty() && !session().group().joining())
-    started = checkpoints_->begin_attempt();
-  started = peer.options.local_group.agree(std::move(started));
-  if (!started) return repair(started.error());
-  if (peer.in_dry_run()) report_to_launcher(PeerState::dry_run);
-  if (!resume_from.empty() && session().group().joining())
-    GOSSAMER_TRY(checkpoints_->check_joiner_directory(resume_from));
+  std::optional<std::uint64_t> last_kept_record;
+  if (continues_metrics) last_kept_record = point->manifest.step;
+  GOSSAMER_TRY(reporter_->begin(session(), last_kept_record));
+
+  if (options_.node) GOSSAMER_TRY(options_.node->share(state.model()));
+  if (const Result<> started = env_.node.agree(start_session(resumes)); !started)
+    return rejoin_during_start(started.error(), resume_from);
+  if (connection_->in_dry_run()) report_to_launcher(PeerState::dry_run);
+  if (resumes && session().group().joining())
+    GOSSAMER_TRY(identity_->check_joiner_directory(resume_from, progress_->step()));
+
   if (point) {
-    // ExchangeSession::start() has replaced this peer's model with that of rank 0.
+    // Starting the session has replaced this peer's model with that of rank 0.
     if (point->exact) GOSSAMER_TRY(state.load(point->state, StateSource::exact));
-    if (const auto restored = checkpoints_->restore_algorithm(*point); !restored)
-      return repair(restored.error());
+    if (const Result<> restored = loader_->restore_algorithm(*point); !restored)
+      return rejoin_during_start(restored.error(), resume_from);
     if (!continues_metrics && !output_dir().empty())
       remove_stale_peer_files(output_dir(), session().group().size());
   }
-  GOSSAMER_TRY(checkpoints_->start_clocks());
+  GOSSAMER_TRY(saver_->start_clocks());
   if (!continues_metrics) return {};
   Reader counters(point->file.counters());
-  return peer.reporter->load(counters);
+  return reporter_->load(counters);
 }
 
-bool Worker::joined() const { return peer_->session != nullptr; }
+Result<> Worker::start_session(bool resumes) {
+  const Result<> started = session().start(*recovery_);
+  progress_->session_started();
+  GOSSAMER_TRY(started);
+  if (!connection_->in_dry_run()) GOSSAMER_TRY(connection_->confirm_start());
+  GOSSAMER_TRY(model_->gather());
+  // A process that resumes or joins has already been given the number of the attempt.
+  if (env_.elastic() && !resumes && !session().group().joining()) return identity_->begin_attempt();
+  return {};
+}
 
-ExchangeSession& Worker::session() const { return *peer_->session; }
+Result<> Worker::rejoin_during_start(const Error& error, const std::string& resume_from) {
+  // If this start is itself a part of rejoin(), that call retries.
+  if (error.code != Errc::evicted || connection_->is_rejoining()) return Failure(error);
+  GOSSAMER_TRY(rejoin(error));
+  if (resume_from.empty()) return {};
+  return identity_->check_joiner_directory(resume_from, progress_->step());
+}
 
-JobProgress& Worker::progress() const { return peer_->progress; }
+bool Worker::joined() const { return connection_->is_open(); }
 
-const Reporter& Worker::reporter() const { return *peer_->reporter; }
+ExchangeSession& Worker::session() const { return connection_->session(); }
 
-Stream* Worker::device() const { return peer_->device.get(); }
+Stream* Worker::device() const { return model_->device(); }
 
-std::uint64_t Worker::steps() const { return peer_->steps; }
+std::uint64_t Worker::steps() const { return life_->steps(); }
 
-std::size_t Worker::member_count() const { return peer_->member_count(); }
+std::size_t Worker::member_count() const { return connection_->member_count(); }
 
-double Worker::max_lr_scale() const { return gossamer::max_lr_scale(peer_->config, member_count()); }
+double Worker::max_lr_scale() const { return gossamer::max_lr_scale(env_.config, member_count()); }
 
-bool Worker::optimizer_average_due() const { return averages_optimizer_after(peer_->config, steps()); }
+bool Worker::optimizer_average_due() const { return averages_optimizer_after(env_.config, steps()); }
 
 std::string_view Worker::loop_requirement() const {
-  if (peer_->elastic()) return "membership.mode: elastic";
+  if (env_.elastic()) return "membership.mode: elastic";
   if (checkpoints_->requested()) return "checkpoint.every";
-  return peer_->stop_requested && !checkpoints_->coordinator().stops_only() ? "request_stop()" : "";
+  // A framework handles stop requests through Checkpointer::agree_to_stop().
+  if (life_->stop_requested() && !saver_->coordinator().stops_only()) return "request_stop()";
+  return "";
 }
 
 Result<bool> Worker::between_steps() {
-  PeerContext& peer = *peer_;
-  const Time entered = peer.clock.now(), step_started = peer.step_started;
+  const Time entered = env_.clock.now();
+  const Time step_started = life_->step_started();
   passed_boundary_ = true;
-  peer.progress.end_iteration();
-  GOSSAMER_TRY(checkpoints_->check_job());
-  checkpoints_->forward_stop_request();
-  GOSSAMER_TRY(recovery_->load_received_state());
-  if (peer.in_dry_run() && !peer.has_stepped()) return true;
-  in_step_since_ = peer.clock.now();
-  if (peer.in_dry_run()) GOSSAMER_TRY(recovery_->end_dry_run());
+  progress_->end_iteration();
+  GOSSAMER_TRY(identity_->check_job());
+  saver_->forward_stop_request();
+  GOSSAMER_TRY(model_->load_pending_state());
+  if (connection_->in_dry_run() && !life_->has_stepped()) return true;
+
+  // Bring the membership and the step of the job up to date.
+  in_step_since_ = env_.clock.now();
+  if (connection_->in_dry_run()) GOSSAMER_TRY(recovery_->end_dry_run());
   Result<> status = poll();
-  if (status) status = peer.progress.wait_for_news();
+  if (status) status = progress_->wait_for_recent_counts();
   status = recovery_->repair(std::move(status));
   in_step_since_.reset();
   GOSSAMER_TRY(status);
-  GOSSAMER_TRY(peer.progress.update());
-  GOSSAMER_TRY(recovery_->repair(checkpoints_->save_if_due()));
-  // A resumed script may enter a collective before its next step, while others still need this peer.
-  if (!peer.elastic() && peer.steps > 0 && !checkpoints_->stopping())
-    GOSSAMER_TRY(session().algorithm_state().offer(peer.model()));
-  peer.step_started = step_started + (peer.clock.now() - entered);  // this call is not compute time
-  return !checkpoints_->coordinator().should_stop();
+  GOSSAMER_TRY(progress_->update());
+
+  GOSSAMER_TRY(recovery_->repair(saver_->save_if_due()));
+  // A resumed script may enter a collective before its next step, while others still need this peer's model.
+  if (!env_.elastic() && steps() > 0 && !checkpoints_->stopping())
+    GOSSAMER_TRY(session().algorithm_state().offer(model_->slice()));
+  life_->set_step_started(step_started + (env_.clock.now() - entered));  // this call is not compute time
+  return !saver_->coordinator().should_stop();
 }
 
 void Worker::begin_step() {
-  checkpoints_->begin_step();
-  peer_->progress.begin_iteration();
+  saver_->begin_step();
+  progress_->begin_iteration();
 }
 
+// Handles the events and messages that have arrived during the last step.
 Result<> Worker::poll() {
-  GOSSAMER_TRY(peer_->report_sketches(false));
-  GOSSAMER_TRY(recovery_->poll());
-  checkpoints_->record_membership();
+  GOSSAMER_TRY(metrics_->report_own_sketches(/*wait=*/false));
+  GOSSAMER_TRY(connection_->poll());
+  identity_->poll();
+  saver_->record_members();
   GOSSAMER_TRY(recovery_->require_min_peers());
-  GOSSAMER_TRY(peer_->reporter->waiting());
-  return peer_->options.local_group.size > 1 ? checkpoints_->coordinator().poll_group() : Result<>();
+  GOSSAMER_TRY(reporter_->waiting());
+  if (env_.node.size > 1) GOSSAMER_TRY(saver_->coordinator().poll_group());
+  return {};
 }
 
 Result<> Worker::offer_gradient(const std::string& name, double squared_norm, std::span<const float> sketch) {
-  if (peer_->in_dry_run()) return {};
-  return peer_->samples->norms().offer(steps() + 1, name, BatchStatistics::summarize(squared_norm, sketch));
+  if (connection_->in_dry_run()) return {};
+  return connection_->samples().norms().offer(steps() + 1, name,
+                                              BatchStatistics::summarize(squared_norm, sketch));
 }
 
 Result<std::optional<double>> Worker::wait_for_squared_norm() {
   constexpr int kStallsPerTimeout = 12;  // a minute by default, well below the timeouts of NCCL and Gloo
-  PeerContext& peer = *peer_;
-  if (peer.in_dry_run()) return std::optional<double>();
+  if (connection_->in_dry_run()) return std::optional<double>();
   // With too few members, the others may have stopped before this step.
-  if (!began_update_ || member_count() < peer.config.membership.min_peers) return std::optional<double>();
-  const Time entered = peer.clock.now();
+  if (!began_update_ || member_count() < env_.config.membership.min_peers) return std::optional<double>();
+  const Time entered = env_.clock.now();
   in_step_since_ = entered;
-  const auto outcome = peer.samples->norms().wait(peer.clock, kStallsPerTimeout * peer.config.timeouts.stall);
+  const auto outcome =
+      connection_->samples().norms().wait(env_.clock, kStallsPerTimeout * env_.config.timeouts.stall);
   in_step_since_.reset();
-  update_wait_ += peer.clock.now() - entered;
+  update_wait_ += env_.clock.now() - entered;
   if (!outcome) {
     if (outcome.error().code == Errc::invalid_argument) return Failure(outcome.error());
     began_update_ = Failure(outcome.error());
     return std::optional<double>();
   }
   if (!outcome->timed_out.empty())
-    peer.log.warn(
+    env_.log.warn(
         "step {}: clipping without the gradient of peer {}, so this run may not be reproducible; clip on all "
         "peers before any collective of the script, or raise timeouts.stall if a peer is only slow",
         steps() + 1, fmt::join(outcome->timed_out, ", "));
   return outcome->squared_norm;
 }
 
-Result<> Worker::enter_barrier() { return peer_->samples->norms().enter_barrier(); }
+Result<> Worker::enter_barrier() { return connection_->samples().norms().enter_barrier(); }
 
 Result<> Worker::begin_update(std::span<const MomentumRange> momentum) {
-  PeerContext& peer = *peer_;
   if (!began_update_ || !session().sees_update()) return {};
-  const Vector slice = peer.model();
+  const Vector slice = model_->slice();
   std::vector<MomentumRange> ranges(momentum.begin(), momentum.end());
-  if (peer.options.node)
-    ranges =
-        slice_ranges(momentum, static_cast<std::size_t>(slice.data - peer.state->model().data), slice.size);
-  const Time entered = peer.clock.now();
+  if (options_.node)
+    ranges = slice_ranges(momentum, static_cast<std::size_t>(slice.data - model_->state().model().data),
+                          slice.size);
+  const Time entered = env_.clock.now();
   in_step_since_ = entered;
   const Result<> status = session().begin_update(slice, ranges);
   in_step_since_.reset();
-  update_wait_ += peer.clock.now() - entered;
+  update_wait_ += env_.clock.now() - entered;
   if (!status && status.error().code == Errc::invalid_argument) return status;
   began_update_ = status;
   return {};
@@ -315,144 +366,173 @@ Result<> Worker::begin_update(std::span<const MomentumRange> momentum) {
 
 Result<> Worker::end_update(std::span<const TensorUpdate> updates) {
   if (!began_update_ || !session().sees_update()) return {};
-  const Vector slice = peer_->model();
-  if (!peer_->options.node) return session().end_update(slice, updates);
-  const auto first = static_cast<std::size_t>(slice.data - peer_->state->model().data);
+  const Vector slice = model_->slice();
+  if (!options_.node) return session().end_update(slice, updates);
+  const auto first = static_cast<std::size_t>(slice.data - model_->state().model().data);
   return session().end_update(slice, slice_updates(updates, first, slice.size));
 }
 
 Result<> Worker::step(double lr, double loss, const StepOptions& options) {
-  PeerContext& peer = *peer_;
-  const bool plain_loop = !std::exchange(passed_boundary_, false);
-  if (plain_loop && !loop_requirement().empty())
+  const bool in_loop = std::exchange(passed_boundary_, false);
+  if (!in_loop && !loop_requirement().empty())
     return fail(Errc::invalid_argument,
                 fmt::format("{} takes effect between steps; call between_steps() before every step",
                             loop_requirement()));
-  if (peer.in_dry_run()) {  // the next boundary discards the update
-    peer.stage = PeerStage::training;
-    peer.step_started = peer.clock.now();
-    ++peer.steps;
+  if (connection_->in_dry_run()) {  // the next step boundary discards the update
+    life_->mark_training();
+    life_->count_step();
+    life_->set_step_started(env_.clock.now());
     return {};
   }
-  in_step_since_ = peer.clock.now();
+  in_step_since_ = env_.clock.now();
   const Duration waited = std::exchange(update_wait_, {});
-  const Duration compute_time = options.compute_time.value_or(peer.clock.now() - peer.step_started - waited);
+  const Duration compute_time =
+      options.compute_time.value_or(env_.clock.now() - life_->step_started() - waited);
+
+  // Exchange the model. From here on, an error skips the remaining stages, and is repaired at the end.
   Result<> status = std::exchange(began_update_, {});
-  // An evicted process has kept its own gradient, so no process of its node may compare the update.
-  if (peer.node_membership && session().exact_steps().in_exact_start())
-    status = peer.options.local_group.agree(session().poll());
-  if (status) status = peer.samples->norms().end_step(peer.steps + 1, compute_time);
+  // An evicted process has kept its own gradient, so no process of its node may compare the update with those
+  // of the other peers.
+  if (env_.node.elastic && session().exact_steps().in_exact_start())
+    status = env_.node.agree(session().poll());
+  if (status) status = connection_->samples().norms().end_step(steps() + 1, compute_time);
   if (status) status = exchange(lr);
-  status = peer.options.local_group.agree(std::move(status));
-  // The files that a node saves after a failure form a checkpoint only if they have the same step, so a
-  // process must not count one whose exchange has failed in another. An elastic node has just agreed on that.
-  const bool confirms = status && !peer.elastic() && checkpoints_->saves_between_steps_;
-  if (confirms) status = confirm_step_in_node(peer);
+  status = env_.node.agree(std::move(status));
+
+  // Count the step. The files that a node saves after a failure form a checkpoint only if they have the same
+  // step, so a process must not count one whose exchange has failed in another. An elastic node has just
+  // agreed on that.
+  const bool confirms = status && !env_.elastic() && saver_->saves_between_steps();
+  if (confirms) status = confirm_step_in_node();
   recovery_->exchanged(status);
-  if (status) {
-    ++peer.steps;
-    status = peer.progress.count_step(compute_time, !plain_loop);
-    peer.reporter->count_step(peer.progress.step(), peer.progress.steps_taken(), loss, compute_time);
-    if (peer.steps == peer.config.synchronization.exact_steps && peer.is_root())
-      peer.log.info("step {}: the exact start has ended; gossip begins", peer.steps);
-    if (peer.options.local_group.is_leader()) peer.reporter->time_step(member_count());
-  }
-  // The checks, the record and the polling below may fail in only some processes.
-  const bool checks = optimizer_average_due() || peer.steps % StateGuard::kInterval == 0;
-  node_confirmed_step_ = confirms && !checks && !peer.reporter->due(peer.progress.step()) && !plain_loop;
+  if (status) status = count_step(loss, compute_time, in_loop);
+
+  // Do the periodic work. It may fail in only some processes of a node, which voids the confirmation.
+  const bool checks = optimizer_average_due() || steps() % StateGuard::kInterval == 0;
+  node_confirmed_step_ = confirms && in_loop && !checks && !reporter_->due(progress_->step());
   if (status && options.after_exchange) status = options.after_exchange();
-  if (status && optimizer_average_due())
-    status = peer.check_weights_and_state();  // a bad update also corrupts the optimizer's state
-  else if (status && peer.steps % StateGuard::kInterval == 0)
-    status = peer.check_recent_state();
-  if (status && peer.reporter->due(peer.progress.step()))
-    status = options.record ? options.record() : record(lr);
-  if (status && plain_loop) status = poll();
-  if (!peer.options.caller_rejoins) status = recovery_->repair_during_step(std::move(status));
-  peer.step_started = peer.clock.now();
+  if (status) status = check_and_record(lr, options);
+  if (status && !in_loop) status = poll();
+
+  if (!options_.caller_rejoins) status = recovery_->repair_during_step(std::move(status));
+  life_->set_step_started(env_.clock.now());
   in_step_since_.reset();
   return status;
 }
 
 Result<> Worker::exchange(double lr) {
-  PeerContext& peer = *peer_;
-  peer.stage = std::max(peer.stage, PeerStage::training);
-  peer.last_lr = lr;
-  GOSSAMER_TRY(peer.combine_sketch());
+  life_->mark_training();
+  life_->set_last_lr(lr);
+  GOSSAMER_TRY(metrics_->report_node_sketches());
   const SynchronizationOptions& schedule = session().schedule();
-  const std::uint64_t step = peer.steps + 1;
+  const std::uint64_t step = steps() + 1;
   const bool exchanges = schedule.exchanges_after(step);
   auto* const statistics =
-      exchanges || session().exact_steps().in_exact_start() ? peer.state->batch_statistics() : nullptr;
-  auto* const estimator = exchanges ? peer.state->lr_scale_estimator() : nullptr;
-  GOSSAMER_TRY(peer.samples->begin(statistics, estimator, step));
-  if (estimator) GOSSAMER_TRY(peer.samples->update(*estimator, step));
-  GOSSAMER_TRY(session().exchange(peer.model(), lr));
-  if (session().exchanged()) GOSSAMER_TRY(peer.gather_model());
-  return statistics ? peer.samples->sums().end(*statistics, step) : Result<>();
+      exchanges || session().exact_steps().in_exact_start() ? model_->state().batch_statistics() : nullptr;
+  auto* const estimator = exchanges ? model_->state().lr_scale_estimator() : nullptr;
+  GOSSAMER_TRY(connection_->samples().begin(statistics, estimator, step));
+  if (estimator) GOSSAMER_TRY(connection_->samples().update(*estimator, step));
+  GOSSAMER_TRY(session().exchange(model_->slice(), lr));
+  if (session().exchanged()) GOSSAMER_TRY(model_->gather());
+  return statistics ? connection_->samples().sums().end(*statistics, step) : Result<>();
 }
 
-bool Worker::blocks_stop() const {
-  const PeerContext& peer = *peer_;
-  return peer.stop_requested && peer.elastic() &&
-         (peer.options.session.former_run ||
-          (in_step_since_ && peer.clock.now() - *in_step_since_ > peer.config.timeouts.stall));
+// Fails unless all processes of the node have got here. It also shares their stop requests, because the
+// leader has to know of one before it reaches the step boundary.
+Result<> Worker::confirm_step_in_node() {
+  if (env_.node.size == 1) return {};
+  wire::WorkerMessage own;
+  own.set_stop_requested(life_->stop_requested());
+  GOSSAMER_TRY_ASSIGN(const auto all, worker_messages::gather_in_node(env_.node, own));
+  if (std::ranges::any_of(all, &wire::WorkerMessage::stop_requested)) life_->request_stop();
+  return {};
 }
 
-bool Worker::has_pending_state() const { return peer_->received_state.has_value(); }
+Result<> Worker::count_step(double loss, Duration compute_time, bool in_loop) {
+  life_->count_step();
+  const Result<> status = progress_->count_step(compute_time, in_loop);
+  reporter_->count_step(progress_->step(), progress_->steps_taken(), loss, compute_time);
+  if (steps() == env_.config.synchronization.exact_steps && connection_->is_root())
+    env_.log.info("step {}: the exact start has ended; gossip begins", steps());
+  if (env_.node.is_leader()) reporter_->time_step(member_count());
+  return status;
+}
 
-std::uint64_t Worker::rejoins() const { return peer_->rejoins; }
+Result<> Worker::check_and_record(double lr, const StepOptions& options) {
+  // A bad update also corrupts the optimizer's state, which must not then spread to the other peers.
+  if (optimizer_average_due())
+    GOSSAMER_TRY(model_->check_weights_and_state());
+  else if (steps() % StateGuard::kInterval == 0)
+    GOSSAMER_TRY(model_->check_recent_state());
+  if (!reporter_->due(progress_->step())) return {};
+  return options.record ? options.record() : record(lr);
+}
+
+bool Worker::has_pending_state() const { return model_->has_pending_state(); }
+
+std::uint64_t Worker::rejoins() const { return recovery_->rejoins(); }
 
 bool Worker::next_step_reads_model() const {
-  return session().next_step_exchanges() || reporter().due(progress().step() + 1) || peer_->elastic() ||
-         averages_optimizer_after(peer_->config, steps() + 1) || steps() < UpdateGuard::kCalibrationStepsMax;
+  if (session().next_step_exchanges() || env_.elastic()) return true;
+  const bool records = reporter_->due(progress_->step() + 1);
+  const bool checks_weights =
+      averages_optimizer_after(env_.config, steps() + 1) || steps() < UpdateGuard::kCalibrationStepsMax;
+  return records || checks_weights;
 }
 
-Result<> Worker::record(double lr) { return peer_->record(lr); }
+Result<> Worker::record(double lr) { return metrics_->record(lr); }
 
 void Worker::log(std::string_view name, double value) {
-  if (!peer_->in_dry_run()) peer_->reporter->log(name, value);
+  if (!connection_->in_dry_run()) reporter_->log(name, value);
 }
 
 Result<> Worker::check_model() {
-  Result<> status = peer_->check_weights_and_state();
-  return peer_->options.caller_rejoins ? status : recovery_->repair_during_step(std::move(status));
+  Result<> status = model_->check_weights_and_state();
+  if (options_.caller_rejoins) return status;
+  return recovery_->repair_during_step(std::move(status));
 }
 
-Result<> Worker::accept_model() { return peer_->accept_model(); }
+Result<> Worker::accept_model() { return model_->accept_weights_and_state(); }
 
-Result<> Worker::flush(double lr) { return peer_->flush(lr); }
+Result<> Worker::flush(double lr) { return model_->flush(lr); }
 
 Result<> Worker::reset_algorithm() {
-  GOSSAMER_TRY(session().algorithm_state().reset(peer_->model()));
-  return peer_->accept_state();
+  GOSSAMER_TRY(session().algorithm_state().reset(model_->slice()));
+  return model_->accept_state();
 }
 
 Result<> Worker::average_model() {
-  GOSSAMER_TRY(combine_models(session(), peer_->device.get(), peer_->model(), peer_->model(),
-                              session().group().server()));
-  return peer_->gather_model();
+  const Vector slice = model_->slice();
+  GOSSAMER_TRY(combine_models(session(), device(), slice, slice, session().group().server()));
+  return model_->gather();
 }
 
-Result<> Worker::share_eviction() {
-  return peer_->node_membership ? peer_->node_membership->share_eviction() : Result<>();
-}
+Result<> Worker::share_eviction() { return connection_->share_eviction(); }
 
 bool Worker::can_rejoin(const Error& error) const { return recovery_->can_rejoin(error); }
 
 Result<> Worker::rejoin(Error cause) { return recovery_->rejoin(std::move(cause)); }
 
-Duration Worker::extend_hang_timeout(Duration extension) { return peer_->hang_extension.exchange(extension); }
-
-Result<> Worker::save_checkpoint(const std::string& directory, std::uint32_t keep) {
-  GOSSAMER_TRY(checkpoints_->prepare_save(directory, keep));
-  GOSSAMER_TRY(check_model());
-  if (!has_pending_state() && !peer_->in_dry_run()) return checkpoints_->write_checkpoint(directory, keep);
-  peer_->log.warn("this peer is rejoining, so only the other members save to {}", directory);
-  return {};
+Duration Worker::extend_hang_timeout(Duration extension) {
+  return connection_->extend_hang_timeout(extension);
 }
 
-void Worker::request_stop() { peer_->stop_requested = true; }
+Result<> Worker::save_checkpoint(const std::string& directory, std::uint32_t keep) {
+  GOSSAMER_TRY_ASSIGN(const bool is_new, directory_->prepare_manual_save(directory, keep));
+  if (is_new && connection_->is_root() && identity_->has_other_run(directory))
+    env_.log.warn(
+        "this run replaces the checkpoints of another one in {}; to continue that run, resume from "
+        "the directory before the first step",
+        directory);
+  GOSSAMER_TRY(check_model());
+  if (has_pending_state() || connection_->in_dry_run()) {
+    env_.log.warn("this peer is rejoining, so only the other members save to {}", directory);
+    return {};
+  }
+  return saver_->save(directory, keep);
+}
+
+void Worker::request_stop() { life_->request_stop(); }
 
 Result<FinalModel> Worker::finish(const FinishOptions& options) { return finalizer_->finish(options); }
 

@@ -1,4 +1,6 @@
-// The life cycle of one training process, which all front ends share. docs/checkpoints.md describes it.
+// Runs one training process from joining a run to leaving it. The built-in trainer, the C++ library and the
+// Python package all use it; they compute gradients, and the Worker exchanges the model, records metrics,
+// saves checkpoints and recovers from failures. Without error handling, a training loop looks like this:
 //
 //   worker.join();
 //   worker.start(state);
@@ -15,10 +17,17 @@
 //   worker.finish(options);
 //   worker.leave();
 //
-// The worker runs the steps, and delegates the rest to a JobProgress, a Checkpointer, a Recovery and a
-// Finalizer.
+// Call abort() after an error. The comments below use these terms:
 //
-// Call abort() after an error. All processes of a multi-process peer make the same calls. Not thread-safe.
+//   - A "peer" is one participant of the gossip, with one rank and one copy of the model. A "node" is a peer
+//     that consists of several processes. Each has its own Worker and exchanges one slice of the model, and
+//     all make the same calls.
+//   - In an "elastic" run, peers may fail and join. The "members" are those that currently take part. They
+//     "evict" a peer that does not respond, which may then "rejoin" with a copy of a member's state. So may a
+//     peer with a "bad update", which has made its weights non-finite or implausibly large.
+//   - A "collective" method must be called by all members.
+//
+// docs/checkpoints.md describes the life cycle. Not thread-safe, except for request_stop().
 #pragma once
 
 #include <functional>
@@ -26,31 +35,40 @@
 #include <optional>
 #include <string>
 
-#include "runtime/checkpoint/safetensors.h"
 #include "runtime/config/run_config.h"
 #include "runtime/monitoring/collector/reporter.h"
 #include "runtime/node/local_group.h"
 #include "runtime/session/session.h"
+#include "runtime/worker/finish_options.h"
 #include "runtime/worker/training_state.h"
+#include "runtime/worker/worker_env.h"
 
 namespace gossamer {
 
+class CheckpointDirectory;
 class Checkpointer;
+class CheckpointLoader;
+class CheckpointSaver;
 class EvaluationObserver;
 class Evaluator;
 class Finalizer;
 class JobProgress;
+class LifeCycle;
+class LocalModel;
+class LoopTotals;
+class MetricsRecorder;
 class Node;
-class PeerContext;
 class Recovery;
+class RunConnection;
+class RunIdentity;
 
 struct WorkerOptions {
   using Join = std::function<Result<std::unique_ptr<ExchangeSession>>(SessionOptions, Layout)>;
 
-  SessionOptions session;  // the worker fills in `exchange`, `observer` and `log`
-  Layout layout;           // tensor names and shapes of TrainingState::model()
-  Join join = {};          // default: ExchangeSession::join()
-  LocalGroup local_group = {};
+  SessionOptions session;       // the worker fills in `exchange`, `observer` and `log`
+  Layout layout;                // tensor names and shapes of TrainingState::model()
+  Join join = {};               // default: ExchangeSession::join()
+  LocalGroup local_group = {};  // the processes of this peer; default: only this one
   // If model() is this process's slice of the peer's vector: the size of the full vector. Otherwise 0.
   std::size_t full_size = 0;
   // If set, model() is the full vector, and the worker slices and gathers it. See use_node().
@@ -60,8 +78,8 @@ struct WorkerOptions {
   std::function<Result<std::string>()> choose_output_dir = {};
   bool synchronous_checkpoints = false;  // see CheckpointCommitter::make_synchronous()
   std::string data_fingerprint = {};     // identifies the dataset; must match when resuming
-  // If set, step(), check_model() and finish() return the errors that rejoin() can repair, instead of calling
-  // it.
+  // By default, step(), check_model() and finish() rejoin by themselves. If this is set, they return the
+  // error instead, and the caller calls rejoin().
   bool caller_rejoins = false;
   EvaluationObserver* evaluation_observer = nullptr;  // optional; outlives the worker
   bool overwrite = false;                             // the user has asked to replace a finished run
@@ -77,58 +95,34 @@ struct StepOptions {
   std::optional<Duration> compute_time = {};  // default: the time since the last step
   // Called once the exchange has succeeded and the step is counted, before the state is checked.
   std::function<Result<>()> after_exchange = {};
-  // Called when a record is due. It may log() first, and calls Worker::record() then or later.
+  // Replaces the call of Worker::record() when a metrics record is due. It may log() further values first,
+  // and must call Worker::record() then or later.
   std::function<Result<>()> record = {};
-};
-
-enum class ModelKind : std::uint8_t { local, final };
-
-// How finish() reaches the parts of the model that only the front end knows. The callbacks are optional, run
-// in this order, and may use the session's collectives. Up to the local model's `tensors`, they run again if
-// the peer has to rejoin.
-struct FinishOptions {
-  double lr = 0;  // for the rounds that slower peers still need
-  // Called when all peers have taken their last step.
-  std::function<Result<>()> after_rounds = {};
-  // Tests the model for the report. If it fails, the final model is saved before finish() returns the error.
-  std::function<Result<Evaluation>(ModelKind)> evaluate = {};
-  // Returns the contents of a model file.
-  std::function<Result<TensorSource>(ModelKind)> tensors = {};
-  // Called once the vector is final, to treat all other tensors likewise: they are copied from `source` if it
-  // is set, and otherwise averaged.
-  std::function<Result<>(std::optional<PeerId> source)> combine_buffers = {};
-
-  std::optional<Vector> result = {};  // receives the final vector; default: TrainingState::model()
-  bool combines = true;               // if false, finish() ends after the last rounds
-  bool evaluates_everywhere = true;   // if false, only the metrics aggregator evaluates the final model
-  bool saves_replicas = false;        // saves local models even if the algorithm keeps them identical
-};
-
-// What finish() found.
-struct FinalModel {
-  double distance = 0;           // 2-norm of the local model minus the final model
-  std::optional<PeerId> source;  // the peer whose model was copied; empty for an average
 };
 
 class Worker {
  public:
-  // The references must outlive the worker.
-  Worker(const RunConfig& config, WorkerOptions options, const Clock& clock, Log& log);
+  // Does not communicate yet. The references must outlive the worker. Fails if the topology cannot be built.
+  static Result<std::unique_ptr<Worker>> create(const RunConfig& config, WorkerOptions options,
+                                                const Clock& clock, Log& log);
   ~Worker();
 
-  // Blocks until all peers have joined.
+  // Blocks until the peers have met, or until this one has reached a run in progress. Errors: finished if
+  // that run has ended without it; those of ExchangeSession::join().
   Result<> join();
   // Broadcasts rank 0's model. A rejoining peer receives a member's state instead. `state` must outlive the
   // worker. With `resume_from`, also resumes and appends to the metrics in the output directory.
   Result<> start(TrainingState& state, const std::string& resume_from = {});
 
+  const WorkerEnv& environment() const { return env_; }
+  // Whether session() exists. It does not before join(), nor while this process is rejoining.
   bool joined() const;
   // For gradients and collectives. Do not keep the reference: rejoining replaces the session.
   ExchangeSession& session() const;
   Checkpointer& checkpoints() const { return *checkpoints_; }
   Evaluator& evaluator() const { return *evaluator_; }
-  JobProgress& progress() const;
-  const Reporter& reporter() const;
+  JobProgress& progress() const { return *progress_; }
+  const Reporter& reporter() const { return *reporter_; }
   // A stream on the model's GPU, or null on the host.
   Stream* device() const;
   const std::string& output_dir() const { return reporter().directory(); }
@@ -150,7 +144,8 @@ class Worker {
   Result<bool> between_steps();
   // Call when the loop goes on to another step after between_steps().
   void begin_step();
-  // The setting or request that only between_steps() can fulfil, or an empty string if the call is optional.
+  // A simple loop may leave out between_steps() and begin_step(). This names the setting or request that
+  // forbids that, such as "checkpoint.every", or is empty if there is none.
   std::string_view loop_requirement() const;
 
   // For clipping; see runtime/statistics/norm_exchange.h. The arguments are those of
@@ -172,7 +167,7 @@ class Worker {
   // `loss` may be NaN if it is unknown. A peer that is evicted or has a bad update rejoins. It has a member's
   // model and step count at once, and the rest of that member's state after between_steps().
   Result<> step(double lr, double loss, const StepOptions& options = {});
-  // Whether that has happened, and the state is waiting for between_steps().
+  // Whether this peer has rejoined during a step, and the rest of the state is waiting for between_steps().
   bool has_pending_state() const;
   // Whether the last step() is known to have succeeded in all processes of the node.
   bool node_confirmed_step() const { return node_confirmed_step_; }
@@ -180,20 +175,21 @@ class Worker {
   std::uint64_t rejoins() const;
   // Whether the next step() reads model(). If not, the caller need not bring the vector up to date.
   bool next_step_reads_model() const;
-  // See StepOptions::record.
+  // Creates the metrics record of the last step. Needed only with StepOptions::record.
   Result<> record(double lr);
-  // Records a scalar at the last step. "loss", and a name that is logged in all or at least 32 steps of a
-  // longer interval, are averaged over it; "test_loss" and "accuracy" then keep their last value. NaN is
-  // ignored.
+  // Adds a value of the last step to the metrics. NaN is ignored. Records cover intervals of several steps,
+  // so frequent values are averaged: "loss" always, and other names if they were logged in every step of the
+  // interval, or in at least 32. "test_loss" and "accuracy" keep their last value instead of the average.
   void log(std::string_view name, double value);
 
-  // Like ModelGuard::check() and ModelGuard::accept(), but these also cover
-  // TrainingState::measure(). In an elastic run, a rejected model is replaced with a neighbour's, as in
-  // step().
+  // Checks the weights, the buffers and the optimizer's state for a bad update. An elastic peer then rejoins,
+  // as in step(). Errors: diverged.
   Result<> check_model();
+  // Declares that the program has loaded them, so that the change is not mistaken for a bad update.
   Result<> accept_model();
-  // Collective. See AlgorithmState::flush() and AlgorithmState::reset().
+  // Collective. Completes the exchanges that are in flight, unless the run is synchronous.
   Result<> flush(double lr);
+  // Collective. Restarts the gossip algorithm from the current model, after the program has replaced that.
   Result<> reset_algorithm();
   // Collective, during training. Overwrites model() with the average, or with the parameter server's model.
   Result<> average_model();
@@ -215,10 +211,13 @@ class Worker {
   // Collective. Locks `directory`, writes `directory`/STEP/ and keeps the newest `keep` checkpoints there.
   // The checkpoint is committed in the background. A failed write is logged, and training can continue.
   Result<> save_checkpoint(const std::string& directory, std::uint32_t keep);
-  // Requests a final checkpoint. With fixed membership all peers then stop, otherwise only this one. Safe in
-  // signal handlers, on any thread and during any call. A call that is rejoining, or that other peers block
-  // for timeouts.stall (elastic) or half of timeouts.stop (fixed), fails with Errc::interrupted, and abort()
-  // saves the state.
+  // Requests a final checkpoint, after which between_steps() returns false. With fixed membership all peers
+  // then stop, and in an elastic run only this one. Safe in signal handlers, on any thread and during any
+  // call.
+  //
+  // If the process cannot reach that checkpoint, its current call fails with Errc::interrupted, and abort()
+  // saves the state. That happens if it is rejoining, or if other peers block it for timeouts.stall (elastic)
+  // or for half of timeouts.stop (fixed).
   void request_stop();
 
   // Call after the last step. Keeps exchanging until all peers have finished, computes the final model, and
@@ -236,18 +235,49 @@ class Worker {
   void abort(const Error& error);
 
  private:
-  Result<> connect();
-  Result<> open_session(SessionOptions options);
-  Result<> enter_run();
-  Result<> exchange(double lr);
-  Result<> poll();
-  bool blocks_stop() const;
+  Worker(const RunConfig& config, WorkerOptions options, std::unique_ptr<Topology> topology,
+         const Clock& clock, Log& log);
+  ReporterSetup reporter_setup();
 
-  const std::unique_ptr<PeerContext> peer_;
-  const std::unique_ptr<Checkpointer> checkpoints_;
-  const std::unique_ptr<Recovery> recovery_;
-  const std::unique_ptr<Finalizer> finalizer_;
-  const std::unique_ptr<Evaluator> evaluator_;
+  // The session calls these periodically while it blocks.
+  Result<> waiting();
+  bool stop_interrupts_wait() const;
+
+  // The stages of join() and start().
+  Result<> enter_run();
+  Result<> connect();
+  Result<> start_session(bool resumes);
+  Result<> rejoin_during_start(const Error& error, const std::string& resume_from);
+
+  // The stages of step().
+  Result<> exchange(double lr);
+  Result<> confirm_step_in_node();
+  Result<> count_step(double loss, Duration compute_time, bool in_loop);
+  Result<> check_and_record(double lr, const StepOptions& options);
+  Result<> poll();
+
+  WorkerOptions options_;
+  const WorkerEnv env_;
+  const Layout full_layout_;  // of the whole model, even if this process exchanges only a slice
+  const std::unique_ptr<Topology> topology_;
+
+  // The parts are never null. Each holds references only to parts above it.
+  std::unique_ptr<LifeCycle> life_;
+  std::unique_ptr<Reporter> reporter_;
+  std::unique_ptr<RunConnection> connection_;
+  std::unique_ptr<LocalModel> model_;
+  std::unique_ptr<JobProgress> progress_;
+  std::unique_ptr<MetricsRecorder> metrics_;
+  std::unique_ptr<CheckpointDirectory> directory_;
+  std::unique_ptr<RunIdentity> identity_;
+  std::unique_ptr<LoopTotals> loops_;
+  std::unique_ptr<CheckpointSaver> saver_;
+  std::unique_ptr<CheckpointLoader> loader_;
+  std::unique_ptr<Recovery> recovery_;
+  std::unique_ptr<Checkpointer> checkpoints_;
+  std::unique_ptr<Finalizer> finalizer_;
+  std::unique_ptr<Evaluator> evaluator_;
+
   std::optional<Time> in_step_since_;  // set while a stop request may interrupt a wait
   Result<> began_update_;              // the outcome of the waits before this step's update
   Duration update_wait_{};             // the time that they have taken

@@ -8,7 +8,7 @@ fuzz_deps = {
   'inventory': [checkpoint_dep],
   'membership': [gossip_dep],
   'notification': [transports_dep],
-  'progress': [checkpoint_dep],
+  'progress': [runtime_dep],
   'ring': [transports_dep],
   'statistics': [gossip_dep],
   'tcp': [transports_dep],
@@ -18,7 +18,7 @@ fuzz_deps = {
 }
 fuzz_sources = {'agent': control_proto[1],
   'checkpoint': files('../../runtime/checkpoint/safetensors.cc'),
-  'progress': files('../../runtime/worker/step_counts.cc', '../../runtime/worker/step_window.cc'),
+  'progress': worker_proto[1],
   'control': [control_proto[1], exchange_proto[1]]}
 fuzz_replay = static_library('fuzz_replay', 'replay.cc', override_options: unoptimized,
   dependencies: base_dep)

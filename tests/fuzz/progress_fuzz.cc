@@ -1,10 +1,13 @@
-// Parses the messages with which peers report their steps and commit their checkpoints.
+// Parses the messages of runtime/worker/worker.proto, and those with which peers commit their checkpoints.
 //
-// Input: pairs of a position and a byte, which overwrite a valid message of each kind. The whole input is
-// also used as a message. Whatever a peer accepts, it must be able to pass on.
+// Input: pairs of a position and a byte, which overwrite valid step counts and a valid commit report. The
+// whole input is also used as a message. Whatever a peer accepts, it must be able to pass on.
+#include <algorithm>
 #include <cstdlib>
 
+#include "base/message.h"
 #include "runtime/checkpoint/committer.h"
+#include "runtime/worker/messages.h"
 #include "runtime/worker/step_counts.h"
 
 using namespace gossamer;
@@ -19,21 +22,47 @@ std::string overwrite(std::string message, std::string_view input) {
   return message;
 }
 
-std::string pack_counts(const StepCounts& counts) {
-  Writer message;
-  counts.save(message);
-  return message.string();
-}
+constexpr int kLength = 3;  // the number of ranks, of processes per node, and of buckets per sketch
 
-void fuzz_counts(std::string_view input) {
+wire::WorkerMessage copy_through_counts(const wire::StepCountTable* table) {
   const SteadyClock clock;
   StepCounts counts(clock);
   counts.reset({3, 4, 5});
-  for (const std::string& message : {overwrite(pack_counts(counts), input), std::string(input)}) {
-    Reader reader(message);
-    counts.load(reader);
-    if (reader.ok() && !message.starts_with(pack_counts(counts))) std::abort();
-  }
+  if (table) counts.load(*table);
+  wire::WorkerMessage message;
+  counts.save(*message.mutable_step_counts());
+  return message;
+}
+
+void check_table(const wire::StepCountTable& table) {
+  const wire::StepCountTable copy = copy_through_counts(&table).step_counts();
+  const bool is_equal = copy.reached() == table.reached() &&
+                        std::ranges::equal(copy.steps(), table.steps()) &&
+                        std::ranges::equal(copy.ages(), table.ages()) &&
+                        std::ranges::equal(copy.step_times(), table.step_times());
+  if (!is_equal) std::abort();
+}
+
+// Receivers index these lists without further checks.
+bool has_complete_lists(const wire::WorkerMessage& message) {
+  if (message.has_node_addresses()) return message.node_addresses().addresses_size() == kLength;
+  if (message.has_boundary_report()) return message.boundary_report().ranks_size() == kLength;
+  if (message.has_slice_metrics()) return message.slice_metrics().sketch_size() == kLength;
+  if (message.has_route() && message.route().kind() != wire::NodeRoute::FORMS_AGAIN)
+    return message.route().addresses_size() == kLength;
+  return true;
+}
+
+void fuzz_worker_message(std::string_view bytes) {
+  const auto unchecked = parse_message<wire::WorkerMessage>(bytes);
+  if (!unchecked) return;
+  const worker_messages::Kind kind = unchecked->body_case();
+  const auto message = worker_messages::parse(bytes, kind, kLength);
+  if (!message) return;
+  if (!has_complete_lists(*message)) std::abort();
+  if (!worker_messages::parse(message->SerializeAsString(), kind, kLength)) std::abort();
+  if (message->has_step_counts()) check_table(message->step_counts());
+  if (message->state_header().has_counts()) check_table(message->state_header().counts());
 }
 
 void fuzz_commit(std::string_view input) {
@@ -52,7 +81,8 @@ void fuzz_commit(std::string_view input) {
 
 extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size) {
   const std::string_view input(reinterpret_cast<const char*>(data), size);
-  fuzz_counts(input);
+  fuzz_worker_message(input);
+  fuzz_worker_message(overwrite(copy_through_counts(nullptr).SerializeAsString(), input));
   fuzz_commit(input);
   return 0;
 }

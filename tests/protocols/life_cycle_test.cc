@@ -158,7 +158,7 @@ class Job final : private sim::Simulation {
     build_host(peer);
     Record& record = records.emplace_back(Record{.rank = peer.id});
     Script& script = scripts_.emplace_back(record.weights, [this, &peer, &record, index = workers_.size()] {
-      record.saves.push_back(workers_[index].steps());
+      record.saves.push_back(workers_[index]->steps());
       pass_point();
       compute(peer, queue_.now() + milliseconds(1));
     });
@@ -169,7 +169,8 @@ class Job final : private sim::Simulation {
       peer.outcome.evicted = false;  // like a real process, it may return
       return join(peer, std::move(session), std::move(layout));
     };
-    Worker& worker = workers_.emplace_back(run_, std::move(options), *peer.clock, log_);
+    GOSSAMER_TRY_ASSIGN(auto created, Worker::create(run_, std::move(options), *peer.clock, log_));
+    Worker& worker = *workers_.emplace_back(std::move(created));
     peer.fiber = std::make_unique<sim::Fiber>([this, &peer, &worker, &script, &record] {
       Result<> status = worker.join();
       if (status) status = worker.start(script);
@@ -232,7 +233,7 @@ class Job final : private sim::Simulation {
   const std::optional<Fault> fault_;
   bool is_stopping_ = false;
   std::deque<Script> scripts_;
-  std::deque<Worker> workers_;
+  std::vector<std::unique_ptr<Worker>> workers_;
 };
 
 class LifeCycle : public testing::TestWithParam<Scenario> {

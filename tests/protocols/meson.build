@@ -5,7 +5,7 @@ protocols_test = executable('protocols_test',
   'cut_test.cc',
   'norm_exchange_test.cc',
   'safepoint_coordinator_test.cc',
-  'step_counts_test.cc',
+  'step_counts_test.cc', worker_proto[1],
   statistics_proto[1],
   override_options: unoptimized, dependencies: [simulator_dep, gtest_dep])
 in_memory = {'TMPDIR': '/dev/shm'}  # the tests flush thousands of checkpoint files

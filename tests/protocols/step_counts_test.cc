@@ -2,6 +2,7 @@
 
 #include <cmath>
 
+#include "runtime/worker/messages.h"
 #include "tests/protocols/cluster.h"
 
 namespace gossamer::protocol_test::step_counts_test {
@@ -9,13 +10,17 @@ namespace {
 
 // A table of one peer.
 std::string table(float age, float step_time) {
-  Writer writer;
-  writer.put<std::uint64_t>(0);  // the announced lower bound
-  writer.put<std::uint64_t>(1);  // entries
-  writer.put<std::uint64_t>(7);  // steps
-  writer.put(age);
-  writer.put(step_time);
-  return writer.string();
+  wire::WorkerMessage message;
+  message.mutable_step_counts()->add_steps(7);
+  message.mutable_step_counts()->add_ages(age);
+  message.mutable_step_counts()->add_step_times(step_time);
+  return message.SerializeAsString();
+}
+
+bool load_table(StepCounts& counts, const std::string& bytes) {
+  const auto message = worker_messages::parse(bytes, wire::WorkerMessage::kStepCounts, /*length=*/1);
+  if (message) counts.load(message->step_counts());
+  return message.has_value();
 }
 
 TEST(StepCounts, RejectsTimesThatAreNotDurations) {
@@ -23,10 +28,7 @@ TEST(StepCounts, RejectsTimesThatAreNotDurations) {
     const auto loads = [&](float age, float step_time) {
       StepCounts counts(self.clock());
       counts.reset({0});
-      const std::string bytes = table(age, step_time);
-      Reader reader(bytes);
-      counts.load(reader);
-      return reader.ok() && counts.steps_of(0) == 7;
+      return load_table(counts, table(age, step_time)) && counts.steps_of(0) == 7;
     };
     for (const float step_time : {0.0f, 0.1f, 3600.0f, INFINITY}) EXPECT_TRUE(loads(1, step_time));
     for (const float step_time : {-1.0f, 1e30f, -INFINITY, NAN}) EXPECT_FALSE(loads(1, step_time));
@@ -41,11 +43,9 @@ TEST(StepCounts, AcceptsItsOwnTableAfterAnyStep) {
       StepCounts counts(self.clock());
       counts.reset({0});
       counts.count_step(self.session().group(), step_time);
-      Writer saved;
-      counts.save(saved);
-      Reader reader(saved.view());
-      counts.load(reader);
-      EXPECT_TRUE(reader.ok());
+      wire::WorkerMessage saved;
+      counts.save(*saved.mutable_step_counts());
+      EXPECT_TRUE(load_table(counts, saved.SerializeAsString()));
     }
     return self.finish();
   });

@@ -61,10 +61,12 @@ double run(const std::function<Result<>(Worker&, PeriodicModel&, float rank)>& b
     const SteadyClock clock;
     Log log = Log::silent();
     PeriodicModel model;
-    Worker worker(config,
-                  {.session = {.rank = rank, .rendezvous = fmt::format("127.0.0.1:{}", port.number)},
-                   .layout = Layout::flat(kSize)},
-                  clock, log);
+    const auto created =
+        Worker::create(config,
+                       {.session = {.rank = rank, .rendezvous = fmt::format("127.0.0.1:{}", port.number)},
+                        .layout = Layout::flat(kSize)},
+                       clock, log);
+    Worker& worker = *created.value();
     Result<> status = worker.join();
     if (status) status = body(worker, model, static_cast<float>(rank));
     if (status) status = worker.finish({.combines = false}).map([](FinalModel) {});

@@ -86,12 +86,13 @@ class WorkerTest : public testing::Test {
       Script script;
       script.rank = rank;
       script.weights.resize(size_);
-      Worker worker(
+      const auto created = Worker::create(
           *config,
           {.session = {.rank = rank, .rendezvous = fmt::format("127.0.0.1:{}", port.number), .hub = hub},
            .layout = Layout::flat(size_),
            .reporter = {.out = output_dir_}},
           clock, log);
+      Worker& worker = *created.value();
       Result<> status = worker.join();
       if (status) status = worker.start(script);
       if (status) status = body(worker, script);

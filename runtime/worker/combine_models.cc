@@ -27,16 +27,18 @@ Result<> broadcast_floats(ExchangeSession& session, Stream& stream, std::span<co
 
 Result<double> combine_models(ExchangeSession& session, Stream* device, Vector model, Vector result,
                               std::optional<PeerId> source) {
-  constexpr std::size_t kMinChunk = 1 << 18, kMaxChunk = 1 << 22;  // elements
+  constexpr std::size_t kMinChunk = 1 << 18;  // elements
+  constexpr std::size_t kMaxChunk = 1 << 22;
   Stream host;
   Stream& stream = device ? *device : host;
   const auto wait_for_caller = [&] {
     if (device) static_cast<DeviceStream&>(*device).wait_for_stream(model.stream);
   };
   const std::size_t chunk = std::min(model.size, std::clamp(model.size / 32, kMinChunk, kMaxChunk));
-  // These buffers add to the peak of the whole run, so an fp32 array on the host is read where it is.
+  // These buffers add to the peak memory of the whole run, so an fp32 array on the host is read where it is.
   const bool copies = device != nullptr || !model.view().is_flat();
-  Buffer<float> own_buffer(device, copies ? chunk : 0), common_buffer(device, chunk);
+  Buffer<float> own_buffer(device, copies ? chunk : 0);
+  Buffer<float> common_buffer(device, chunk);
   double squared = 0;
   wait_for_caller();
   for (std::size_t offset = 0; offset < model.size; offset += chunk) {

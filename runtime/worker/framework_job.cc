@@ -74,7 +74,8 @@ Result<FrameworkJob::Start> FrameworkJob::begin(std::string requested, bool late
   bool repeatable = journal_.number == 0;
   const auto start_over = [&](std::string warning) -> Result<Start> {
     GOSSAMER_TRY(check_storage(directory_));
-    return write(journal_).map([&] { return Start{requested, false, std::move(warning), repeatable}; });
+    GOSSAMER_TRY(write(journal_));
+    return Start{.checkpoint = requested, .warning = std::move(warning), .repeatable = repeatable};
   };
   const bool known = path_exists(journal_path());
   GOSSAMER_TRY_ASSIGN(const Journal saved, known ? read() : Journal());
@@ -84,15 +85,15 @@ Result<FrameworkJob::Start> FrameworkJob::begin(std::string requested, bool late
   }
 
   // The script may go back to one of the job's checkpoints. Otherwise, they take precedence over its choice.
-  if (const std::string chosen = requested.empty() ? "" : resolved_path(requested);
-      chosen.starts_with(directory_ + "/")) {
-    repeatable &= latest;
-    for (const Entry& entry : saved.entries)
-      if (resolved_path(path_of(entry)) == chosen)
-        return resume(saved, entry).map([](Start start) {
-          start.repeatable = false;
-          return start;
-        });
+  const std::string chosen = requested.empty() ? "" : resolved_path(requested);
+  if (chosen.starts_with(directory_ + "/")) {
+    if (!latest) repeatable = false;
+    for (const Entry& entry : saved.entries) {
+      if (resolved_path(path_of(entry)) != chosen) continue;
+      GOSSAMER_TRY_ASSIGN(Start start, resume(saved, entry));
+      start.repeatable = false;
+      return start;
+    }
     return start_over("");
   }
   if (journal_.number > 0)
@@ -100,18 +101,12 @@ Result<FrameworkJob::Start> FrameworkJob::begin(std::string requested, bool late
         "this loop replaces the checkpoints of the previous one in {}, so running the script again cannot "
         "continue it; give each loop its own trainer and directory",
         directory_));
-  const bool foreign = !known && !existing.empty(), several = saved.number > 0;
+  const bool foreign = !known && !existing.empty();  // another program has saved here
+  const bool several = saved.number > 0;             // the previous job ran several loops here
   const bool replaceable = foreign || saved.finished || (several && saved.entries.empty());
-  overwrite |= !value_of(process_environment(), "GOSSAMER_FORCE").empty();
+  if (!value_of(process_environment(), "GOSSAMER_FORCE").empty()) overwrite = true;
   if (overwrite && replaceable) {
-    std::vector<std::string> paths = existing;
-    for (const Entry& entry : saved.entries) paths.push_back(path_of(entry));
-    for (const std::string& path : paths) {
-      std::error_code error;
-      std::filesystem::remove_all(path, error);
-      if (!error) std::filesystem::remove_all(path + ".gossamer", error);
-      if (error) return system_failure("cannot remove", path, error.value());
-    }
+    GOSSAMER_TRY(remove_earlier_run(saved, existing));
     return start_over(fmt::format(
         "starting over as requested; removing the checkpoints of the earlier run in {}", directory_));
   }
@@ -120,25 +115,41 @@ Result<FrameworkJob::Start> FrameworkJob::begin(std::string requested, bool late
                 fmt::format("{} has checkpoints of another program; name the one to resume from, choose "
                             "another directory, or start over with the setting force=True",
                             directory_));
-  if (several)
-    return fail(
-        Errc::invalid_argument,
-        fmt::format(
-            "{} has checkpoints of several training loops, so this one cannot continue; {}{}give each "
-            "loop its own trainer and a new directory",
-            directory_,
-            saved.entries.empty() ? ""
-                                  : fmt::format("run only loop {} and resume it from {}, or ",
-                                                saved.number + 1, path_of(saved.entries.back())),
-            replaceable ? "start over with the setting force=True, or " : ""));
-  return saved.entries.empty() ? start_over("") : resume(saved, saved.entries.back());
+  if (several) return several_loops_error(saved, replaceable);
+  if (saved.entries.empty()) return start_over("");
+  return resume(saved, saved.entries.back());
+}
+
+// Removes the checkpoints at `paths`, and those that the journal lists.
+Result<> FrameworkJob::remove_earlier_run(const Journal& saved, std::vector<std::string> paths) const {
+  for (const Entry& entry : saved.entries) paths.push_back(path_of(entry));
+  for (const std::string& path : paths) {
+    std::error_code error;
+    std::filesystem::remove_all(path, error);
+    if (!error) std::filesystem::remove_all(path + ".gossamer", error);
+    if (error) return system_failure("cannot remove", path, error.value());
+  }
+  return {};
+}
+
+Failure FrameworkJob::several_loops_error(const Journal& saved, bool replaceable) const {
+  std::string message =
+      fmt::format("{} has checkpoints of several training loops, so this one cannot continue; ", directory_);
+  if (!saved.entries.empty())
+    message += fmt::format("run only loop {} and resume it from {}, or ", saved.number + 1,
+                           path_of(saved.entries.back()));
+  if (replaceable) message += "start over with the setting force=True, or ";
+  message += "give each loop its own trainer and a new directory";
+  return fail(Errc::invalid_argument, std::move(message));
 }
 
 Result<FrameworkJob::Start> FrameworkJob::resume(const Journal& saved, const Entry& entry) {
   const std::uint64_t steps = journal_.steps;
   const double epochs = journal_.epochs;
-  // The last step of a loop may pass a fractional number of epochs.
-  if ((steps > 0 && entry.step > steps) || (epochs > 0 && epochs != saved.epochs && entry.epoch > epochs))
+  const bool exceeds_steps = steps > 0 && entry.step > steps;
+  // The last step of a loop may pass a fractional number of epochs, so that counts only if the total is new.
+  const bool exceeds_epochs = epochs > 0 && epochs != saved.epochs && entry.epoch > epochs;
+  if (exceeds_steps || exceeds_epochs)
     return fail(Errc::invalid_argument,
                 fmt::format("the checkpoint {} is at step {} and epoch {:g}, which is beyond the end of the "
                             "loop; raise the total to continue that run, or load its weights and use another "
@@ -146,13 +157,16 @@ Result<FrameworkJob::Start> FrameworkJob::resume(const Journal& saved, const Ent
                             path_of(entry), entry.step, entry.epoch));
   const bool extends = raises_limit(steps, saved.steps) || raises_limit(epochs, saved.epochs);
   Start start{.checkpoint = path_of(entry), .repeatable = journal_.number == 0, .resumes = true};
-  start.complete = (saved.finished && !saved.lacks_last && !extends && &entry == &saved.entries.back()) ||
-                   (steps > 0 && entry.step == steps) || (epochs > 0 && entry.epoch >= epochs);
-  start.warning = start.complete ? fmt::format(
-                                       "the run in {} was already complete at step {}, so this job has "
-                                       "trained nothing; raise the total to extend it",
-                                       directory_, entry.step)
-                                 : fmt::format("resuming from step {} in {}", entry.step, start.checkpoint);
+  const bool is_final_checkpoint = saved.finished && !saved.lacks_last && &entry == &saved.entries.back();
+  const bool reaches_total = (steps > 0 && entry.step == steps) || (epochs > 0 && entry.epoch >= epochs);
+  start.complete = (is_final_checkpoint && !extends) || reaches_total;
+  if (start.complete)
+    start.warning = fmt::format(
+        "the run in {} was already complete at step {}, so this job has trained nothing; raise the total to "
+        "extend it",
+        directory_, entry.step);
+  else
+    start.warning = fmt::format("resuming from step {} in {}", entry.step, start.checkpoint);
   if (entry.path.starts_with(kSurvivorsDirectory))
     start.warning +=
         "; a peer saved that checkpoint alone after another one had failed, so all peers get its model and "
@@ -196,7 +210,8 @@ Result<std::string> FrameworkJob::begin_alone(std::uint64_t step, double epoch, 
   const auto is_new = [&]() -> Result<bool> {
     if (!path_exists(journal_path())) return false;  // rank 0 would not see this host's disk
     GOSSAMER_TRY_ASSIGN(const Journal saved, read());
-    return step > (saved.entries.empty() ? 0 : saved.entries.back().step);
+    const std::uint64_t newest = saved.entries.empty() ? 0 : saved.entries.back().step;
+    return step > newest;
   };
   GOSSAMER_TRY_ASSIGN(const bool was_new, is_new());
   if (!was_new) return std::string();
@@ -224,8 +239,12 @@ Result<> FrameworkJob::commit_alone() const {
   GOSSAMER_TRY_ASSIGN(const Journal saved, read());
   Journal journal{.steps = journal_.steps, .epochs = journal_.epochs, .number = saved.number};
   std::vector<Entry> replaced;
-  for (const Entry& entry : saved.entries)
-    (entry.path.starts_with(kSurvivorsDirectory) ? replaced : journal.entries).push_back(entry);
+  for (const Entry& entry : saved.entries) {
+    if (entry.path.starts_with(kSurvivorsDirectory))
+      replaced.push_back(entry);
+    else
+      journal.entries.push_back(entry);
+  }
   // Rank 0 may have completed a common checkpoint meanwhile. Without locks, so may another survivor.
   if (!saved.entries.empty() && saved.entries.back().step >= alone_.step) {
     replaced = {alone_};

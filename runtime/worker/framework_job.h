@@ -1,7 +1,18 @@
-// The life cycle of a job whose loop and checkpoint format belong to a framework, such as Lightning.
+// Decides where a job starts if its training loop and its checkpoint format belong to a framework, such as
+// Lightning. Running the same script again then continues the job, or does nothing if it was complete.
 //
-// A journal in the job's directory lists the checkpoints that the framework has completed, and whether the
-// loop has ended. Other ranks than 0 use this class only to save alone. Not thread-safe.
+// A journal file in the job's directory lists the checkpoints that the framework has completed, and says
+// whether the loop has ended. Rank 0 keeps it:
+//
+//   FrameworkJob job(directory, steps, epochs);
+//   auto start = job.begin(...);  // the checkpoint to resume from
+//   job.record(...);              // after each checkpoint
+//   job.finish();
+//
+// A framework needs all ranks to save, so it cannot once a peer has failed. Any surviving rank may then save
+// its own state, between begin_alone() and end_alone().
+//
+// This class uses only the file system, and sends no messages. Not thread-safe.
 #pragma once
 
 #include <cstdint>
@@ -21,7 +32,7 @@ class FrameworkJob {
   struct Start {
     std::string checkpoint;  // to resume from; empty to begin at step 0
     bool complete = false;   // the loop must take no step
-    std::string warning;
+    std::string warning;     // for the user, unless it is empty
     bool repeatable = true;  // running the script again continues this loop
     bool resumes = false;    // the checkpoint is one of this job's own
   };
@@ -40,10 +51,12 @@ class FrameworkJob {
   // Errors: invalid_argument if the job would replace checkpoints, or the newest is beyond the total.
   Result<Start> begin(std::string requested, bool latest, const std::vector<std::string>& existing,
                       bool overwrite);
-  // `division` describes what the data position depends on. Errors: invalid_argument if the resumed
-  // checkpoint has another.
+  // `division` is a text that says how the data is divided into batches. A position within an epoch is valid
+  // only for the same division. Errors: invalid_argument, with `remedy`, if the resumed checkpoint has
+  // another.
   Result<> check_division(const std::string& division, const std::string& remedy) const;
-  // Call when a checkpoint is complete. `division` is empty if any may follow, as between two epochs.
+  // Call when a checkpoint is complete. `division` is empty if it can be resumed with any, as between two
+  // epochs.
   Result<> record(const std::string& path, std::uint64_t step, double epoch, const std::string& division);
   // Call when the loop has ended and its last step is recorded.
   Result<> finish();
@@ -76,6 +89,8 @@ class FrameworkJob {
   Result<> commit_alone() const;
   std::string journal_path() const { return directory_ + "/" + kJournalName; }
   std::string path_of(const Entry& entry) const { return directory_ + "/" + entry.path; }
+  Result<> remove_earlier_run(const Journal& saved, std::vector<std::string> paths) const;
+  Failure several_loops_error(const Journal& saved, bool replaceable) const;
   Result<Start> resume(const Journal& saved, const Entry& entry);
 
   std::string directory_;

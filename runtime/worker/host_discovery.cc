@@ -65,9 +65,12 @@ std::string obstacle_to_groups(const RunConfig& config) {
 bool shares_rank_with_siblings(const LaunchInfo& launch, const Environment& environment) {
   const std::string_view run = value_of(environment, "TORCHELASTIC_RUN_ID");
   const std::string_view agents = value_of(environment, "GROUP_WORLD_SIZE");
-  return launch.source == "environment" && environment.contains("GOSSAMER_LOCAL_RANK") && !run.empty() &&
-         !run.starts_with("gossamer-") && !agents.empty() && agents != std::to_string(launch.peers) &&
-         value_of(environment, "WORLD_SIZE") != "1";
+  const bool has_gossamer_rank =
+      launch.source == "environment" && environment.contains("GOSSAMER_LOCAL_RANK");
+  const bool runs_under_torchrun = !run.empty() && !run.starts_with("gossamer-");
+  const bool has_separate_world = !agents.empty() && agents != std::to_string(launch.peers);
+  const bool has_siblings = value_of(environment, "WORLD_SIZE") != "1";
+  return has_gossamer_rank && runs_under_torchrun && has_separate_world && has_siblings;
 }
 
 // Collective: fills in the messages and the root prefix of `discovery`.

@@ -1,7 +1,11 @@
 // Decides whether the processes of each host should act as one peer, and finds out where they run.
 //
-// The default's graph and the collectives of large runs choose partners by rank, so most of their edges would
-// leave the host. See "Nodes as peers" in docs/gpu.md.
+// The default topology, and the all-reduce of large runs, choose partners by rank. With one peer per process,
+// most of their traffic would therefore leave the host. Before joining, a script can use these functions to
+// learn which processes share a host, and group those into "nodes". See "Nodes as peers" in docs/gpu.md.
+//
+// The messages belong to the caller, and are passed on unchanged. The functions block until all processes
+// have called them.
 #pragma once
 
 #include <string>
@@ -16,7 +20,7 @@ struct HostDiscovery {
   std::size_t local_world_size = 1;        // according to the launcher
   std::string obstacle = {};               // why the settings rule out groups that would have helped
   std::vector<std::string> messages = {};  // by rank; empty unless the hosts should be grouped
-  std::string root_prefix = {};            // followed by a port reserved on rank 0's host, it is an address
+  std::string root_prefix = {};            // append a port on rank 0's host to get its address
 };
 
 // Collective. Exchanges `message` between all processes if a launcher has started them on several hosts, and

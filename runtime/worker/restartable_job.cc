@@ -18,13 +18,16 @@ constexpr const char* kJobFile = "/.job";  // has the key of the job that create
 RestartableJob::RestartableJob(const Environment& environment, int number) {
   const auto value = [&](const char* name) { return std::string(value_of(environment, name)); };
   const auto is_positive = [&](const char* name) { return std::atoi(value(name).c_str()) > 0; };
+  const std::string slurm_job = value("SLURM_JOB_ID");
+  const std::string torchrun_id = value("TORCHELASTIC_RUN_ID");
+  if (slurm_job.empty() && torchrun_id.empty()) return;
   std::string launch;
-  if (const std::string job = value("SLURM_JOB_ID"); !job.empty())
-    launch = fmt::format("Slurm {}.{}", job, value("SLURM_STEP_ID"));
-  else if (const std::string run = value("TORCHELASTIC_RUN_ID"); !run.empty())
-    launch = run == "none" ? fmt::format("agent {}", ::getppid()) : "torchrun " + run;
+  if (!slurm_job.empty())
+    launch = fmt::format("Slurm {}.{}", slurm_job, value("SLURM_STEP_ID"));
+  else if (torchrun_id == "none")  // the default, so only the process of the agent identifies the job
+    launch = fmt::format("agent {}", ::getppid());
   else
-    return;
+    launch = "torchrun " + torchrun_id;
   const std::string command = read_file("/proc/self/cmdline").value_or("");
   key_ = fmt::format("{} run {} command {:x}\n", launch, number, XXH3_64bits(command.data(), command.size()));
   restarted_ = is_positive("SLURM_RESTART_COUNT") || is_positive("TORCHELASTIC_RESTART_COUNT");
@@ -34,7 +37,8 @@ Result<std::string> RestartableJob::find_directory(const std::vector<std::string
   std::vector<std::string> found;
   for (const std::string& directory : candidates)
     if (restarted_ && read_file(directory + kJobFile).value_or("") == key_) found.push_back(directory);
-  if (found.size() <= 1) return found.empty() ? "" : found.front();
+  if (found.empty()) return std::string();
+  if (found.size() == 1) return found.front();
   return fail(
       Errc::invalid_argument,
       fmt::format("the job has restarted, but it ran this command several times, in {}; give each run "

@@ -115,19 +115,31 @@ Result<std::string> create_script_output(const ScriptWorker& script, std::string
   if (is_default) {
     GOSSAMER_TRY_ASSIGN(directory, job.find_directory(default_directories()));
   }
-  const bool own = is_default && !directory.empty();
+  const bool is_restart = is_default && !directory.empty();
   if (directory.empty()) {
     GOSSAMER_TRY_ASSIGN(directory, make_new_directory(script.config.name, script.launch.job));
   }
   GOSSAMER_TRY_ASSIGN(const DirectoryLock lock, DirectoryLock::take(directory));
   // A simulation that is repeated in a directory is another experiment, not a restart.
-  const bool continues = own || has_unfinished_run(directory) || (!script.host && is_continuable(directory));
+  const bool continues =
+      is_restart || has_unfinished_run(directory) || (!script.host && is_continuable(directory));
   const bool keeps_metrics = is_resumed || (continues && !force);
-  GOSSAMER_TRY(keeps_metrics ? archive_attempt(directory, *script.log)
-                             : clear_results(lock, force, "force=True"));
+  if (keeps_metrics)
+    GOSSAMER_TRY(archive_attempt(directory, *script.log));
+  else
+    GOSSAMER_TRY(clear_results(lock, force, "force=True"));
   GOSSAMER_TRY(write_file_atomically(directory + "/" + kRunConfig, std::string_view(to_yaml(script.config))));
   if (is_default) GOSSAMER_TRY(job.mark_directory(directory));
   return directory;
+}
+
+// After a restart, any host may have rank 0, and must then find the default directory on its own disk.
+Result<> mark_default_directory(const std::string& directory, const RestartableJob& job) {
+  if (directory.empty()) return {};
+  std::error_code ignored;
+  const bool shares_disk_with_root = fs::exists(fs::path(directory) / kRunConfig, ignored);
+  if (shares_disk_with_root) return {};
+  return job.mark_directory(directory);
 }
 
 // Without an invitation, only the place of their results tells apart two jobs that run the same program. A
@@ -161,7 +173,8 @@ std::pair<std::string, Overrides> config_sources(const ScriptOptions& options) {
 Result<RunConfig> load_script_config(const ScriptOptions& options, std::size_t peers) {
   auto [file, overrides] = config_sources(options);
   overrides.peers = peers;
-  return file.empty() ? parse_run_config("", options.name, overrides) : load_run_config(file, overrides);
+  if (file.empty()) return parse_run_config("", options.name, overrides);
+  return load_run_config(file, overrides);
 }
 
 Result<RunConfig> load_launch_settings(const ScriptOptions& options) {
@@ -194,9 +207,12 @@ Result<std::unique_ptr<ScriptWorker>> configure_script(const ScriptOptions& opti
   GOSSAMER_TRY_ASSIGN(LogLevel level, log_level(environment));
   if (options.host && level == LogLevel::info) level = LogLevel::warn;  // all peers share one terminal
   const PeerId rank = script->launch.rank;
-  const std::string name =
-      options.node ? fmt::format("node {}.{}", rank, options.node->group.rank) : fmt::format("peer {}", rank);
-  script->log = options.make_log ? options.make_log(name, level) : std::make_unique<Log>(name, level);
+  std::string name = fmt::format("peer {}", rank);
+  if (options.node) name = fmt::format("node {}.{}", rank, options.node->group.rank);
+  if (options.make_log)
+    script->log = options.make_log(name, level);
+  else
+    script->log = std::make_unique<Log>(name, level);
   if (rank == 0 && !config.unused_warning.empty()) script->log->warn("{}", config.unused_warning);
   if (const auto& node = options.node; node && rank == 0 && node->group.is_leader() && !node->group.sharded)
     script->log->info(
@@ -269,10 +285,8 @@ Result<> join_script(ScriptWorker& script, const ScriptOptions& options, Layout 
   }
   GOSSAMER_TRY_ASSIGN(script.worker, Worker::create(config, std::move(worker), *clock, *script.log));
   Result<> status = script.worker->join();
-  // After a restart, any host may have rank 0, and must then find the default directory on its own disk.
-  const std::string chosen = status && output_dir == "" ? script.worker->output_dir() : "";
-  if (std::error_code ignored; !chosen.empty() && !fs::exists(fs::path(chosen) / kRunConfig, ignored))
-    status = RestartableJob(environment, number).mark_directory(chosen);
+  if (status && output_dir == "")
+    status = mark_default_directory(script.worker->output_dir(), RestartableJob(environment, number));
   if (!status) script.worker->abort(status.error());
   return status;
 }

@@ -1,4 +1,12 @@
-// Creates the Worker of a user's training script from its arguments and the launcher's environment.
+// Creates the Worker of a user's training script from its arguments and the launcher's environment. The
+// Python package and the C++ library both start this way:
+//
+//   auto script = *configure_script(options);  // reads and validates the settings
+//   join_script(*script, options, layout);     // creates the output directory, and meets the other peers
+//   script->worker->start(state);
+//
+// In between, the caller can use `script->config` to decide on the layout of its model. A ScriptWorker is not
+// thread-safe.
 #pragma once
 
 #include "runtime/config/launch_info.h"

@@ -32,7 +32,10 @@ Result<> SketchQueue::add(VectorView model, std::uint64_t seed, std::span<double
     for (std::size_t i = 0; i < sum.size(); ++i) sum[i] += output_.span()[i];
     return {};
   }
-  constexpr std::size_t kBlocks = 64, kMinBlockSize = 1 << 16, kMaxBlockSize = 1 << 22;
+  // Other models are converted to fp32 block by block. A block is a multiple of the size of the sketch.
+  constexpr std::size_t kBlocks = 64;
+  constexpr std::size_t kMinBlockSize = 1 << 16;
+  constexpr std::size_t kMaxBlockSize = 1 << 22;
   const std::size_t whole_rows = model.size() / kBlocks / sum.size() * sum.size();
   if (block_.size() == 0)
     block_ = Buffer<float>(device_, std::clamp(whole_rows, kMinBlockSize, kMaxBlockSize));

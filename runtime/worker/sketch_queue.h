@@ -1,5 +1,8 @@
-// Computes count sketches of the model for the metrics. On a GPU, this neither downloads the model nor
-// blocks.
+// Computes count sketches of the model: short random projections, from which the metrics estimate the
+// distance between the peers' models.
+//
+// push() starts a sketch, and take() returns it later. On a GPU, that neither downloads the model nor blocks
+// the training step. Not thread-safe.
 #pragma once
 
 #include <cstdint>

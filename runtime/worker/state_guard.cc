@@ -22,7 +22,8 @@ Result<> StateGuard::check(std::span<const StateMagnitude> state, std::uint64_t 
                   fmt::format("{} became NaN or infinite; lower the learning rate, check this peer's data "
                               "and hardware, or set max_weight_growth to 0 if this is intended",
                               name));
-    const double limit = std::max(scale, 1.0) * std::pow(max_growth_, is_buffer ? 3 : 6);
+    const int exponent = is_buffer ? 3 : 6;
+    const double limit = std::max(scale, 1.0) * std::pow(max_growth_, exponent);
     if (magnitude > limit && scale > 0 && step > calibration_end_)
       return fail(Errc::diverged,
                   fmt::format("{} jumped from at most {:.3g} to {:.3g}; lower the learning rate, check this "

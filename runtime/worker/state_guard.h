@@ -1,12 +1,14 @@
 // Rejects buffers and optimizer state that are non-finite or implausibly large. UpdateGuard does the same for
 // the weights.
 //
-// Mixing does not spread this state, and a fault stays in it for many steps. It is therefore checked only
-// every kInterval steps, and whenever it is about to leave the peer.
+// Gossip does not spread this state to other peers, and a fault stays in it for many steps. It is therefore
+// checked only every kInterval steps, and whenever it is about to leave the peer.
 //
-// Statistics vary far more than weights, and some are squares, so the limits are powers of `max_growth`: a
-// buffer may exceed its scale by the third, and optimizer state by the sixth. The scale is the largest
-// magnitude so far. It counts as at least 1, because gradients and their moments may stay tiny for any time.
+// The "scale" of a tensor is its largest magnitude so far. It counts as at least 1, because gradients and
+// their moments may stay tiny for any time. Statistics vary far more than weights, and some are squares, so a
+// buffer may grow to max_growth^3 times its scale, and optimizer state to max_growth^6 times.
+//
+// Not thread-safe.
 #pragma once
 
 #include <cstdint>

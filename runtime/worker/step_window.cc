@@ -4,13 +4,15 @@
 
 namespace gossamer {
 
-// The minimum covers the stalls of a busy host.
+// How long to wait for an answer before the partner counts as frozen. The minimum covers the stalls of a busy
+// host.
 Duration StepWindow::patience(const Partner& partner) const {
   return std::max<Duration>(std::chrono::milliseconds(200),
                             4 * partner.round_trip.value_or(last_round_trip_));
 }
 
-// However fast the network is, a message may wait for a time slice of the scheduler.
+// Whether several steps of `step_time` pass while a message travels. However fast the network is, a message
+// may wait for a time slice of the scheduler.
 bool StepWindow::outruns_messages(Duration step_time, const Partner& partner) const {
   constexpr Duration kTimeSlice = std::chrono::milliseconds(3);
   return step_time < std::max(partner.round_trip.value_or(Duration()) / 3, kTimeSlice);
@@ -32,7 +34,7 @@ void StepWindow::count_wait(Duration time) {
     if (partner.query) partner.query->unanswered += time;
 }
 
-// News ages by about one window per hop, so less than half of the remaining steps can be unknown.
+// A count ages by about one window per hop, so less than half of the remaining steps can be unknown.
 void StepWindow::resize(double remaining, std::size_t hops) {
   const double share = remaining / static_cast<double>(2 * std::max<std::size_t>(hops, 1));
   size_ = static_cast<std::uint64_t>(std::max(share, static_cast<double>(kSmallest)));
@@ -61,7 +63,8 @@ void StepWindow::receive(PeerId rank, std::uint64_t known_steps, Duration step_t
   if (!partner.query || known_steps < partner.asked_at) return;
   // Both peers read their messages only between steps. The late answer of a frozen partner says little.
   const Duration in_transit = now - partner.query->sent - step_time - step_time_;
-  partner.round_trip = last_round_trip_ = std::clamp(in_transit, Duration(), patience(partner));
+  last_round_trip_ = std::clamp(in_transit, Duration(), patience(partner));
+  partner.round_trip = last_round_trip_;
   partner.answered_at = partner.asked_at;
   partner.query.reset();
 }

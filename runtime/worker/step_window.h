@@ -30,7 +30,7 @@ class StepWindow {
   // Call after waiting for answers.
   void count_wait(Duration time);
   // `remaining` is the number of steps that each peer has left on average, and `hops` the number of messages
-  // that news may need to reach a peer.
+  // that a count may need to reach a peer.
   void resize(double remaining, std::size_t hops);
 
   // Returns whether to send a query to `partner` now. If so, it counts as sent.
@@ -48,10 +48,12 @@ class StepWindow {
     Duration unanswered{};
   };
   struct Partner {
-    // This peer's counts at the last query, at the last one that was answered, and after its last pause.
-    std::uint64_t asked_at = 0, answered_at = 0, paused_at = 0;
+    std::uint64_t asked_at = 0;     // this peer's count of steps at the last query
+    std::uint64_t answered_at = 0;  // likewise, at the last query that was answered
+    std::uint64_t paused_at = 0;    // likewise, after this peer was last suspended or blocked
     std::optional<Query> query;
-    std::optional<Duration> round_trip, step_time;
+    std::optional<Duration> round_trip;
+    std::optional<Duration> step_time;  // of the partner
 
     // While this peer has paused, the others may have given up on it and have finished the job.
     bool is_outdated() const { return answered_at < paused_at; }

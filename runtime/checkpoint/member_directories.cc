@@ -70,20 +70,8 @@ void MemberDirectories::poll(Group& group, Log& log) {
   }
 }
 
-void MemberDirectories::save(Writer& to) const {
-  to.put<std::uint32_t>(paths_.size());
-  for (const auto& [peer, path] : paths_) {
-    to.put(peer);
-    to.text(path);
-  }
-}
-
-void MemberDirectories::load(Reader& from) {
-  paths_.clear();
-  for (auto count = from.get<std::uint32_t>(); count > 0 && from.ok(); --count) {
-    const auto peer = from.get<PeerId>();
-    paths_[peer] = from.text();
-  }
+void MemberDirectories::load(std::map<PeerId, std::string> paths) {
+  paths_ = std::move(paths);
   checked_ = paths_.empty();
 }
 

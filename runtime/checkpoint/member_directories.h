@@ -12,7 +12,6 @@
 #include <string>
 
 #include "base/log.h"
-#include "base/serial.h"
 #include "runtime/session/group/group.h"
 
 namespace gossamer {
@@ -28,9 +27,9 @@ class MemberDirectories {
   // Skips malformed messages with a warning.
   void poll(Group& group, Log& log);
 
-  // Write and read the list in the training state that a member streams to a joining process.
-  void save(Writer& to) const;
-  void load(Reader& from);
+  // The directories by rank. A member sends them to a joining process, which passes them to load().
+  const std::map<PeerId, std::string>& paths() const { return paths_; }
+  void load(std::map<PeerId, std::string> paths);
   // Call after load(), before the process takes a step. Further calls do nothing. Errors: version unless the
   // directory is that of the previous process with this rank. A new rank needs the directory of the others if
   // they have only one, or else checkpoints of `run`.

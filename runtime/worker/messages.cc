@@ -36,6 +36,9 @@ bool is_valid(const wire::StepCountTable& table, std::size_t peers) {
 
 bool is_valid(const wire::TrainingStateHeader& header, std::size_t peers) {
   if (header.training_members() > peers) return false;
+  if (header.directory_ranks_size() != header.directories_size()) return false;
+  for (const PeerId rank : header.directory_ranks())
+    if (rank >= peers) return false;
   return !header.has_counts() || is_valid(header.counts(), peers);
 }
 

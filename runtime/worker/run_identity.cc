@@ -61,9 +61,10 @@ void RunIdentity::save(wire::TrainingStateHeader& header) const {
   header.set_run_id(std::strtoull(run_id_.c_str(), nullptr, 16));
   header.set_sequence(sequence_);
   header.set_attempt(attempt_);
-  Writer directories;
-  member_directories_.save(directories);
-  header.set_member_directories(directories.string());
+  for (const auto& [rank, path] : member_directories_.paths()) {
+    header.add_directory_ranks(rank);
+    header.add_directories(path);
+  }
 }
 
 Result<> RunIdentity::load(const wire::TrainingStateHeader& header) {
@@ -77,10 +78,10 @@ Result<> RunIdentity::load(const wire::TrainingStateHeader& header) {
   run_id_ = run_id;
   sequence_ = header.sequence();
   attempt_ = header.attempt();
-  Reader directories(header.member_directories());
-  member_directories_.load(directories);
-  if (!directories.ok())
-    return fail(Errc::corrupt, "received a training state with malformed checkpoint directories");
+  std::map<PeerId, std::string> directories;
+  for (int i = 0; i < header.directories_size(); ++i)
+    directories[header.directory_ranks(i)] = header.directories(i);
+  member_directories_.load(std::move(directories));
   return {};
 }
 

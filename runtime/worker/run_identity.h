@@ -59,7 +59,7 @@ class RunIdentity {
   // Takes over the run that `plan` has found on the disks, if any. Call it once the step has been restored.
   void continue_run(const StartPlan& plan);
   // These transfer the identity from a member to a joining peer. Errors: version if this process has already
-  // trained in another run; corrupt.
+  // trained in another run.
   void save(wire::TrainingStateHeader& header) const;
   Result<> load(const wire::TrainingStateHeader& header);
 

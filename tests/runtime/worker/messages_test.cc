@@ -58,13 +58,16 @@ TEST(WorkerMessages, RejectsOtherKindsAndTruncatedMessages) {
 }
 
 TEST(WorkerMessages, RejectsValuesOutOfRange) {
-  std::vector<Message> messages(5);
+  std::vector<Message> messages(7);
   messages[0].mutable_route()->set_kind(static_cast<wire::NodeRoute::Kind>(3));
   messages[0].mutable_route()->add_addresses("host:1");
   messages[1].mutable_boundary_report()->mutable_ranks()->Add(4);
   messages[2].mutable_export_progress()->set_state(static_cast<wire::ModelExportProgress::State>(3));
   messages[3].mutable_export_request()->set_error_code(1000);
   messages[4].mutable_state_header()->set_training_members(2);
+  messages[5].mutable_state_header()->add_directories("/without/a/rank");
+  messages[6].mutable_state_header()->add_directories("/of/rank/1");
+  messages[6].mutable_state_header()->add_directory_ranks(1);
   for (const Message& message : messages) EXPECT_FALSE(is_accepted(message, 1)) << message.body_case();
 }
 

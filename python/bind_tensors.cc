@@ -3,37 +3,11 @@
 #include <bit>
 
 #include "kernels/convert.h"
-#include "kernels/device/stream.h"
-#include "kernels/gradient_sketch.h"
-#include "python/python_worker.h"
+#include "kernels/device/convert_kernels.h"
+#include "python/binding.h"
 
 namespace gossamer {
 namespace {
-
-static_assert(device::kGradientBuckets == BatchStatistics::kSketchSize);
-
-using AddressRange = std::pair<std::uintptr_t, std::size_t>;  // the address and the number of elements
-
-template <class T>
-std::span<T> span_at(const AddressRange& range) {
-  return {reinterpret_cast<T*>(range.first), range.second};
-}
-
-void sketch_tensors(PythonWorker& self, const AddressRange& parts, std::uint64_t size, std::uint32_t seed,
-                    const AddressRange& sums) {
-  const auto run = [&](Stream& stream) {
-    sketch_gradient(stream, span_at<const device::GradientPart>(parts), size, seed, span_at<float>(sums));
-  };
-  self.call([&](Worker& worker) -> Result<> {
-    if (auto* const gpu = static_cast<DeviceStream*>(worker.device())) {
-      gpu->divert(self.state().model().stream, [&] { run(*gpu); });
-      return gpu->reached(0).map([](bool) {});  // reports a failed launch without waiting
-    }
-    Stream host;
-    run(host);
-    return {};
-  });
-}
 
 float max_magnitude_at(std::uintptr_t address, std::size_t count, std::uint8_t type) {
   const VectorSegment segment{reinterpret_cast<void*>(address), 0, count, FloatType{type}};
@@ -61,13 +35,11 @@ nb::bytearray read_strided(const std::vector<StridedSample>& samples) {
 
 }  // namespace
 
-void bind_tensors(nb::module_& module, nb::class_<PythonWorker>& type) {
+void bind_tensors(nb::module_& module) {
   module.def("max_magnitude", &max_magnitude_at, "address"_a, "count"_a, "float_type"_a,
              "Returns the largest magnitude, or NaN, in an array in host memory.");
   module.def("read_strided", &read_strided, "samples"_a,
-             "Takes the address, float type and ``choose_sample()`` of host arrays. Returns float32 values.");
-  type.def("sketch_gradient", &sketch_tensors, "parts"_a, "size"_a, "seed"_a, "sums"_a,
-           "See kernels/gradient_sketch.h. The arrays are given by address and length.");
+             "Takes the address, float type and sample positions of host arrays. Returns float32 values.");
 }
 
 }  // namespace gossamer

@@ -1,194 +1,351 @@
-// Binds the learning-rate multiplier, damping, lookahead and the statistics for clipping.
+// Binds _core.UpdateRule and _core.UpdateStatistics, with the values that they take and return.
+#include "kernels/device/stream.h"
+#include "kernels/gradient_sketch.h"
 #include "python/python_worker.h"
-#include "runtime/statistics/async_all_reduce.h"
+#include "runtime/worker/update_rule.h"
 
 namespace gossamer {
 namespace {
 
-using Self = PythonWorker&;
-using NormalizationFields = std::tuple<double, double, double, bool, bool>;
-// The key, the size, whether it is a matrix, the number of sampled elements, and whether it is used.
-using SampledTensors = std::vector<std::tuple<std::uint32_t, std::uint64_t, bool, std::size_t, bool>>;
+using HostFloats = nb::ndarray<nb::array_api, const float, nb::ndim<1>, nb::c_contig, nb::device::cpu>;
+using TensorIndices = std::vector<std::uint32_t>;
+using ParameterGroups = std::vector<ParameterGroup>;
+using AddressRange = std::pair<std::uintptr_t, std::size_t>;  // the address and the number of elements
 
-// `values` has the sampled gradients of all tensors. If there are `steps`, their second moments follow.
-std::vector<TensorSample> split_samples(const SampledTensors& tensors, std::span<const float> values,
-                                        const std::vector<double>& steps) {
-  const auto take = [&values](std::size_t count) {
-    if (count > values.size()) throw nb::value_error("the sample has too few values");
-    return std::exchange(values, values.subspan(count)).first(count);
-  };
-  std::vector<TensorSample> samples;
-  for (const auto& [key, size, is_matrix, count, is_used] : tensors)
-    samples.push_back({key, size, is_matrix, take(count), is_used});
-  for (std::size_t i = 0; i < steps.size(); ++i) {
-    samples.at(i).steps = static_cast<std::uint64_t>(steps[i]);
-    samples[i].squares = take(samples[i].gradient.size());
+// Does not copy the array, because a GPU may still be writing it. Releasing it takes the GIL if necessary.
+HostValues share_values(const HostFloats& array) {
+  return {{array.data(), array.size()}, std::make_shared<const HostFloats>(array)};
+}
+
+HostValues share_statistic(const HostFloats& array) {
+  if (array.size() == 0) throw nb::value_error("expected a value, followed by its sketch");
+  return share_values(array);
+}
+
+template <class T>
+std::span<T> span_at(const AddressRange& range) {
+  return {reinterpret_cast<T*>(range.first), range.second};
+}
+
+ClippingOptions clipping_options_for(ScriptHost* host) {
+  if (!host) return {};
+  return {.before_wait = [host] { host->before_part(0); }};
+}
+
+// The rule refers to the Worker, which close() destroys, so each access first checks with the owner.
+class PythonUpdateRule {
+ public:
+  PythonUpdateRule(PythonWorker& owner, std::vector<ParameterTensor> tensors)
+      : owner_(owner),
+        rule_(owner.worker(), *owner.state().update_statistics(), std::move(tensors),
+              clipping_options_for(owner.simulated_host())) {}
+
+  UpdateRule& rule() {
+    owner_.worker();
+    return rule_;
   }
-  return samples;
+
+  void sketch(const AddressRange& parts, std::uint64_t size, std::uint32_t seed, const AddressRange& sums) {
+    const auto run = [&](Stream& stream) {
+      sketch_gradient(stream, span_at<const device::GradientPart>(parts), size, seed, span_at<float>(sums));
+    };
+    owner_.call([&](Worker& worker) -> Result<> {
+      if (auto* const gpu = static_cast<DeviceStream*>(worker.device())) {
+        gpu->divert(owner_.state().model().stream, [&] { run(*gpu); });
+        return gpu->reached(0).map([](bool) {});  // reports a failed launch without waiting
+      }
+      Stream host;
+      run(host);
+      return {};
+    });
+  }
+
+  Clipping clip(const ClippingCall& call, const TensorIndices& tensors, const HostFloats& measured) {
+    const HostValues values = share_statistic(measured);
+    return owner_.call([&](Worker&) { return rule_.batch().clip(call, tensors, values); });
+  }
+
+  void observe_update(const ScaledUpdate& update, const HostFloats& values,
+                      const std::optional<HostFloats>& steps, TensorIndices unused_keys) {
+    UpdateSamples samples{.values = share_values(values), .unused_keys = std::move(unused_keys)};
+    if (steps) samples.steps = share_values(*steps);
+    value_or_raise(rule().observe(update, std::move(samples)));
+  }
+
+  void begin_update(const ParameterGroups& groups) {
+    ScriptHost* const host = owner_.simulated_host();
+    owner_.call([&](Worker& worker) {
+      if (host && worker.session().looks_ahead()) host->before_update();
+      return rule_.begin_update(groups);
+    });
+  }
+
+  void end_update(const ParameterGroups& groups, const std::vector<ScaledUpdate>& scaled) {
+    owner_.call([&](Worker&) { return rule_.end_update(groups, scaled); });
+  }
+
+ private:
+  PythonWorker& owner_;
+  UpdateRule rule_;
+};
+
+struct PythonUpdateStatistics {
+  PythonWorker& owner;
+
+  UpdateStatistics& checked() const {
+    owner.script();  // a call in progress may be using them
+    return unchecked();
+  }
+  // For saving and loading, which the worker requests in the middle of its own calls.
+  UpdateStatistics& unchecked() const { return *owner.state().update_statistics(); }
+  ParameterUsage& usage() const { return checked().lr_scale().usage(); }
+};
+
+void bind_optimizer_descriptions(nb::module_& module) {
+  nb::class_<ParameterTensor>(module, "ParameterTensor", "A parameter. See gossip/update/parameter_groups.h.")
+      .def(nb::init<std::size_t, std::vector<std::size_t>, std::size_t>(), "offset"_a, "shape"_a,
+           "full_size"_a);
+  nb::class_<ParameterGroup>(
+      module, "ParameterGroup",
+      "Parameters with the same hyperparameters. See gossip/update/parameter_groups.h.")
+      .def(nb::init<TensorIndices, float, bool, bool, bool, bool, std::optional<float>>(), "tensors"_a,
+           "momentum"_a, "nesterov"_a = false, "adaptive"_a = false, "normalizes_momentum"_a = false,
+           "persistent"_a = true, "decay"_a = nb::none());
+  nb::class_<Normalization>(module, "Normalization",
+                            "How an optimizer normalizes its updates. See gossip/update/shadow_optimizer.h.")
+      .def(nb::init<double, double, double, bool, bool>(), "momentum"_a, "second_moment"_a, "epsilon"_a,
+           "factored"_a, "adam"_a);
 }
 
-Normalization to_normalization(const NormalizationFields& fields) {
-  return std::apply([](auto... field) { return Normalization{field...}; }, fields);
+void bind_rule_results(nb::module_& module) {
+  nb::class_<ScaledUpdate>(module, "ScaledUpdate", "The settings for one update of an adaptive optimizer.")
+      .def_ro("tensors", &ScaledUpdate::tensors, "The indices of the parameters.")
+      .def_ro("needs_samples", &ScaledUpdate::needs_samples, "Whether ``observe_update()`` must follow.")
+      .def_prop_ro(
+          "lr_scale", [](const ScaledUpdate& update) { return update.multipliers.lr_scale; },
+          "Multiplies the learning rate and epsilon, but not the weight decay.")
+      .def_prop_ro(
+          "beta2",
+          [](const ScaledUpdate& update) -> std::optional<double> {
+            if (!update.replaces_beta2()) return std::nullopt;
+            return update.multipliers.second_moment;
+          },
+          "Replaces Adam's beta2, unless it is None.");
+  nb::class_<UpdateReport>(module, "UpdateReport", "Describes a step in which an adaptive optimizer has run.")
+      .def_ro("lr_scale", &UpdateReport::lr_scale, "The largest multiplier of any group.")
+      .def_ro("agreement", &UpdateReport::agreement, "The cosine between the peers' mean update and DDP's.")
+      .def_ro("warning", &UpdateReport::warning, "A message for the user, which appears only once.");
+
+  nb::class_<StatisticCall>(module, "StatisticCall",
+                            "A request for a statistic. See runtime/worker/combined_batch.h.")
+      .def_ro("is_exact", &StatisticCall::is_exact, "Whether the result needs no estimate.")
+      .def_ro("needs_value", &StatisticCall::needs_value, "Whether ``observe_statistic()`` records anything.")
+      .def_prop_ro(
+          "name", [](const StatisticCall& call) { return call.observation.name; },
+          "Identifies the call within its step.")
+      .def_prop_ro(
+          "pieces",
+          [](const StatisticCall& call) {
+            std::vector<std::tuple<double, double, double>> pieces;
+            for (const auto& [start, weight, offset] : call.estimate.pieces)
+              pieces.emplace_back(start, weight, offset);
+            return pieces;
+          },
+          "The estimate as a piecewise linear function of this peer's value: starts, weights and offsets.");
+  nb::class_<ClippingCall, StatisticCall>(module, "ClippingCall", "A request for a gradient's squared norm.")
+      .def_rw("spike_limit", &ClippingCall::spike_limit, "A larger squared norm is a spike.")
+      .def_rw("node_estimate", &ClippingCall::node_estimate, "In a sharded node, local rank 0's estimate.");
+  nb::class_<Clipping>(module, "Clipping", "The result of ``UpdateRule.clip()``.")
+      .def_ro("norm", &Clipping::norm, "That of the peers' mean gradient.")
+      .def_ro("factor", &Clipping::factor, "Multiplies this peer's gradient.")
+      .def_ro("is_spike", &Clipping::is_spike, "Whether the call has asked for the other peers' gradients.");
 }
 
-// The state provider calls save_lr_scale() and load_lr_scale() while another call is in progress.
-void bind_lr_scale(nb::class_<PythonWorker>& type) {
-  using Sample = nb::ndarray<const float, nb::ndim<1>, nb::c_contig, nb::device::cpu>;
-  static constexpr auto estimator = [](Self self) -> auto& { return *self.state().lr_scale_estimator(); };
-  type.def_prop_ro("fixed_lr_scale", [](Self self) {
-    const double scale = self.config().trainer.optimizer.lr_scale;
-    return scale > 0 ? std::optional(scale) : std::nullopt;
-  });
-  type.def_prop_ro("max_lr_scale", [](Self self) { return self.worker().max_lr_scale(); });
-  type.def("multipliers", [](Self self, const std::vector<std::uint32_t>& keys,
-                             const NormalizationFields& fields, double spike_share) {
-    // The samples of the previous step are still on their way to the host.
-    const Multipliers result = estimator(self).shadow().multipliers(
-        keys, to_normalization(fields), self.worker().member_count(), 1, spike_share);
-    return std::tuple(result.lr_scale, result.second_moment, result.residuals);
-  });
-  type.def("observe_update", [](Self self, const SampledTensors& tensors, const Sample& values,
-                                const std::vector<double>& steps, const NormalizationFields& fields,
-                                double lr_scale, double second_moment, bool averaged) {
-    self.script();  // a call in progress may be using the estimator
-    estimator(self).observe(split_samples(tensors, {values.data(), values.size()}, steps),
-                            to_normalization(fields), {lr_scale, second_moment}, averaged);
-  });
-  type.def_prop_ro("agreement", [](Self self) { return estimator(self).shadow().agreement(); });
-  type.def("take_agreement_warning", [](Self self) { return estimator(self).shadow().take_warning(); });
-  type.def_prop_ro("usage", [](Self self) {
-    nb::dict usage;
-    for (const auto& [parameter, estimate] : estimator(self).usage().estimates())
-      usage[nb::int_(parameter)] = nb::make_tuple(estimate.overlap, estimate.updates, estimate.due());
-    return usage;
-  });
-  type.def("observe_usage", [](Self self, std::uint64_t step, const std::vector<std::uint32_t>& unused,
-                               const std::vector<std::uint32_t>& updated) {
-    self.script();
-    const double limit = self.worker().max_lr_scale();
-    estimator(self).usage().observe(step, unused, updated, limit * limit);
-  });
-  type.def_prop_ro("row_sample_size", [](Self) { return RowOverlap::kSampleSize; });
-  type.def("observe_rows",
-           [](Self self, std::uint32_t table, std::uint64_t step, const RowOverlap::Sample& rows) {
-             self.script();
-             estimator(self).usage().rows().observe(table, step, rows);
-           });
-  type.def_prop_ro("row_overlaps", [](Self self) {
-    nb::dict overlaps;
-    for (const auto& [table, estimate] : estimator(self).usage().rows().estimates())
-      overlaps[nb::int_(table)] = nb::make_tuple(estimate.shared, estimate.correlation);
-    return overlaps;
-  });
-  type.def("forget_lr_scale", [](Self self, std::uint32_t key) { estimator(self).shadow().forget(key); });
-  type.def("save_lr_scale", [](Self self) {
-    Writer writer;
-    estimator(self).save(writer);
-    return nb::bytes(writer.view().data(), writer.view().size());
-  });
-  type.def("load_lr_scale", [](Self self, const nb::bytes& state, bool own, bool keeps_shadow) {
-    Reader reader(std::string_view(state.c_str(), state.size()));
-    LrScaleEstimator loaded = LrScaleEstimator::load(reader, own);
-    if (!reader.ok())
-      raise_error(
-          {Errc::corrupt, "the saved learning-rate multiplier is corrupt; resume from another checkpoint"});
-    if (keeps_shadow) loaded.shadow() = std::move(estimator(self).shadow());
-    estimator(self) = std::move(loaded);
-  });
-}
-
-auto pieces_of(const BatchStatistics::Estimate& estimate) {
-  std::vector<std::tuple<double, double, double>> pieces;
-  for (const auto& [start, weight, offset] : estimate.pieces) pieces.emplace_back(start, weight, offset);
-  return pieces;
-}
-
-// The state provider calls save_statistics() and load_statistics() while another call is in progress.
-void bind_statistics(nb::class_<PythonWorker>& type) {
-  using Values = nb::ndarray<const float, nb::ndim<1>, nb::c_contig, nb::device::cpu>;
+void bind_combined_batch(nb::class_<PythonUpdateRule>& type) {
+  using Rule = PythonUpdateRule;
   type.attr("SKETCH_SIZE") = BatchStatistics::kSketchSize;
   type.attr("MAX_PIECES") = BatchStatistics::kHistory;
-  type.def("estimate_mean", [](Self self, const std::string& name) {
-    return pieces_of(self.state().batch_statistics()->mean(name, sampling_members(self.session()).size()));
-  });
-  type.def("estimate_squared_norm", [](Self self, const std::string& name, std::uint32_t subset) {
-    const std::size_t peers = sampling_members(self.session()).size();
-    return pieces_of(self.state().batch_statistics()->squared_norm(name, peers, subset));
-  });
-  type.def("squared_norm_at", [](Self self, const std::string& name, std::uint32_t subset, double own) {
-    const std::size_t peers = sampling_members(self.session()).size();
-    return self.state().batch_statistics()->squared_norm(name, peers, subset).at(own);
-  });
-  type.def("observe_statistic", [](Self self, const std::string& name, const Values& values, bool averaged,
-                                   std::uint32_t subset) {
-    self.script();  // a call in progress may be using the statistics
-    if (values.size() == 0) throw nb::value_error("expected a value, followed by its sketch");
-    BatchStatistics& statistics = *self.state().batch_statistics();
-    averaged ? statistics.observe_averaged(name, *values.data())
-             : statistics.observe(name, *values.data(), {values.data() + 1, values.size() - 1}, subset);
-  });
-  type.def("spike_limit", [](Self self, const std::string& name, double max_norm, std::uint32_t subset) {
-    return self.state().batch_statistics()->spike_limit(name, max_norm, subset);
-  });
-  type.def("offer_gradient", [](Self self, const std::string& name, const Values& values) {
-    if (values.size() == 0) throw nb::value_error("expected a value, followed by its sketch");
-    value_or_raise(
-        self.worker().offer_gradient(name, *values.data(), {values.data() + 1, values.size() - 1}));
-  });
-  type.def("wait_for_squared_norm", [](Self self) {
-    return self.call([host = self.script().host.get()](Worker& worker) {
-      if (host) host->before_part(0);
-      return worker.wait_for_squared_norm();
-    });
-  });
-  type.def("enter_barrier", [](Self self) { value_or_raise(self.worker().enter_barrier()); });
-  type.def("save_statistics", [](Self self) {
-    Writer writer;
-    self.state().batch_statistics()->save(writer);
-    return nb::bytes(writer.view().data(), writer.view().size());
-  });
-  type.def("load_statistics", [](Self self, const nb::bytes& state, bool own) {
-    Reader reader(std::string_view(state.c_str(), state.size()));
-    BatchStatistics loaded = BatchStatistics::load(reader, own);
-    if (!reader.ok())
-      raise_error({Errc::corrupt, "the saved batch statistics are corrupt; resume from another checkpoint"});
-    *self.state().batch_statistics() = std::move(loaded);
-  });
+  type.def_prop_ro(
+      "has_exact_gradients", [](Rule& self) { return self.rule().batch().is_exact(); },
+      "Whether the gradients of this step cover the batches of all peers.");
+  type.def(
+      "begin_clipping",
+      [](Rule& self, const TensorIndices& tensors, double max_norm, bool evaluating) {
+        return self.rule().batch().begin_clipping(tensors, max_norm, evaluating);
+      },
+      "tensors"_a, "max_norm"_a, "evaluating"_a,
+      "Begins to clip the gradients of these trainable parameters.");
+  type.def("sketch_gradient", &Rule::sketch, "parts"_a, "size"_a, "seed"_a, "sums"_a,
+           "See kernels/gradient_sketch.h. The arrays are given by address and length.");
+  type.def(
+      "clip", &Rule::clip, "call"_a, "tensors"_a, "sketch"_a.noconvert(),
+      "Takes the squared norm and the sketch of these parameters' gradients. Waits if they are a spike.");
+  type.def(
+      "begin_mean",
+      [](Rule& self, const std::string& name, bool evaluating) {
+        return self.rule().batch().begin_mean(name, evaluating);
+      },
+      "name"_a, "evaluating"_a, "Begins to average a number over the peers.");
+  type.def(
+      "observe_statistic",
+      [](Rule& self, const StatisticCall& call, const HostFloats& values) {
+        self.rule().batch().observe(call, share_statistic(values));
+      },
+      "call"_a, "values"_a.noconvert(),
+      "Completes a call without ``clip()``. The array is read at the end of the next step.");
+  type.def(
+      "enter_barrier", [](Rule& self) { value_or_raise(self.rule().batch().enter_barrier()); },
+      "Call it before anything within a step that all peers do, and that may wait for another process.");
+}
+
+void bind_multipliers(nb::class_<PythonUpdateRule>& type) {
+  using Rule = PythonUpdateRule;
+  type.def_prop_ro(
+      "fixed_lr_scale", [](Rule& self) { return self.rule().fixed_lr_scale(); },
+      "The setting ``lr_scale``, or None for ``auto``.");
+  type.def_prop_ro(
+      "nominal_lr_scale", [](Rule& self) { return self.rule().nominal_lr_scale(); },
+      "That setting, or else the multiplier that pure noise needs. If it is 1, ``scale()`` changes nothing.");
+  type.def_prop_ro(
+      "measures_local_gradients", [](Rule& self) { return self.rule().measures_local_gradients(); },
+      "Whether this step's multipliers are measured from gradients that differ between the peers.");
+  type.def_prop_ro(
+      "sample_positions",
+      [](Rule& self) {
+        std::vector<std::tuple<std::size_t, std::size_t, std::size_t>> positions;
+        for (const auto& [first, stride, count] : self.rule().parameters().sample_positions())
+          positions.emplace_back(first, stride, count);
+        return positions;
+      },
+      "For each parameter, the first element, the stride and the size of its sample.");
+  type.def(
+      "scale",
+      [](Rule& self, TensorIndices tensors, TensorIndices keys, const Normalization& normalization) {
+        return self.rule().scale(std::move(tensors), std::move(keys), normalization);
+      },
+      "tensors"_a, "keys"_a, "normalization"_a, "Returns the settings for an update of these parameters.");
+  type.def("observe_update", &Rule::observe_update, "update"_a, "values"_a.noconvert(),
+           "steps"_a.noconvert().none(), "unused_keys"_a,
+           "Takes the samples of an update. The arrays are read at the end of the next step.");
+  type.def(
+      "report", [](Rule& self) { return self.rule().report(); },
+      "Call it after each step. If that has called ``scale()``, adds to the metrics and returns the values.");
+}
+
+void bind_damping(nb::class_<PythonUpdateRule>& type) {
+  using Rule = PythonUpdateRule;
+  type.def_prop_ro(
+      "sees_update", [](Rule& self) { return self.rule().sees_update(); },
+      "Whether the algorithm uses ``begin_update()`` and ``end_update()`` in this step.");
+  type.def(
+      "has_effect_on",
+      [](Rule& self, const ParameterGroups& groups) {
+        return self.rule().parameters().has_effect_on(groups);
+      },
+      "groups"_a, "Returns whether updates by these groups would be predicted, damped or scaled at all.");
+  type.def("begin_update", &Rule::begin_update, "groups"_a,
+           "Copies the model before its update. With lookahead, it first applies the previous exchange.");
+  type.def("end_update", &Rule::end_update, "groups"_a, "scaled"_a,
+           "Damps one optimizer's update in place, and gives each tensor its own multiplier.");
+}
+
+void bind_statistics_state(nb::class_<PythonUpdateStatistics>& type) {
+  using Statistics = PythonUpdateStatistics;
+  type.def(
+      "end_updates", [](Statistics& self) { self.checked().end_updates(); },
+      "Reads the previous step's arrays of ``UpdateRule.observe_update()``.");
+  type.def(
+      "end_step", [](Statistics& self) { self.checked().end_step(); },
+      "Reads the previous step's arrays of ``UpdateRule.observe_statistic()``.");
+  type.def(
+      "forget", [](Statistics& self, std::uint32_t key) { self.checked().lr_scale().shadow().forget(key); },
+      "key"_a, "Discards the multiplier of a parameter.");
+  type.def(
+      "save",
+      [](Statistics& self) {
+        Writer writer;
+        self.unchecked().save(writer);
+        return to_bytes(writer.string());
+      },
+      "Returns the whole state. All arrays must be complete.");
+  type.def(
+      "load",
+      [](Statistics& self, const nb::bytes& state, bool own) {
+        Reader reader(std::string_view(state.c_str(), state.size()));
+        value_or_raise(self.unchecked().load(reader, own));
+      },
+      "state"_a, "own"_a, "Restores ``save()``. Unless ``own`` is set, the state is another peer's.");
+  type.def(
+      "save_for_node",
+      [](Statistics& self) {
+        Writer writer;
+        self.checked().save_for_node(writer);
+        return to_bytes(writer.string());
+      },
+      "Returns what a process of the same node needs if it has missed this step's update.");
+  type.def(
+      "load_from_node",
+      [](Statistics& self, const nb::bytes& state) {
+        Reader reader(std::string_view(state.c_str(), state.size()));
+        value_or_raise(self.checked().load_from_node(reader));
+      },
+      "state"_a, "Takes another process's ``save_for_node()``.");
+}
+
+void bind_parameter_usage(nb::class_<PythonUpdateStatistics>& type) {
+  using Statistics = PythonUpdateStatistics;
+  type.attr("ROW_SAMPLE_SIZE") = RowOverlap::kSampleSize;
+  type.def_prop_ro(
+      "usage",
+      [](Statistics& self) {
+        std::map<std::uint32_t, std::tuple<double, double, bool>> usage;
+        for (const auto& [key, estimate] : self.usage().estimates())
+          usage[key] = {estimate.overlap, estimate.updates, estimate.due()};
+        return usage;
+      },
+      "By key: the overlap, DDP's updates and whether one is due. See gossip/update/parameter_usage.h.");
+  type.def(
+      "observe_usage",
+      [](Statistics& self, std::uint64_t step, const TensorIndices& unused, const TensorIndices& updated,
+         double peers) { self.usage().observe(step, unused, updated, peers); },
+      "step"_a, "unused"_a, "updated"_a, "peers"_a,
+      "Records the keys without a gradient in a step, and those among them that got a due update.");
+  type.def_prop_ro(
+      "row_overlaps",
+      [](Statistics& self) {
+        std::map<std::uint32_t, std::pair<double, double>> overlaps;
+        for (const auto& [key, estimate] : self.usage().rows().estimates())
+          overlaps[key] = {estimate.shared, estimate.correlation};
+        return overlaps;
+      },
+      "By key: how often the peers share a row, and their correlation. See gossip/update/row_overlap.h.");
+  type.def(
+      "observe_rows",
+      [](Statistics& self, std::uint32_t key, std::uint64_t step, const RowOverlap::Sample& rows) {
+        self.usage().rows().observe(key, step, rows);
+      },
+      "key"_a, "step"_a, "rows"_a, "Records a sample of the rows in a sparse gradient.");
 }
 
 }  // namespace
 
-void bind_update_rule(nb::module_& module, nb::class_<PythonWorker>& type) {
-  module.def(
-      "choose_sample",
-      [](std::size_t size, std::size_t tensors, std::size_t model_size, std::size_t process,
-         std::size_t processes) {
-        const SamplePositions positions = choose_sample(size, tensors, model_size, process, processes);
-        return std::tuple(positions.first, positions.stride, positions.count);
-      },
-      "size"_a, "tensors"_a, "model_size"_a, "process"_a, "processes"_a,
-      "Returns the first element, the stride and the count.");
-  module.def("damped_columns", &damped_columns);
-  bind_lr_scale(type);
-  bind_statistics(type);
-  type.def_prop_ro("sees_update", [](Self self) { return self.session().sees_update(); });
-  type.def("begin_update",
-           [](Self self, const std::vector<std::tuple<std::size_t, std::size_t, float>>& ranges) {
-             std::vector<MomentumRange> momentum;
-             for (const auto& [offset, count, value] : ranges) momentum.push_back({offset, count, value});
-             self.call([&, host = self.script().host.get()](Worker& worker) {
-               if (host && worker.session().looks_ahead()) host->before_update();
-               return worker.begin_update(momentum);
-             });
-           });
-  using UpdateFields = std::tuple<std::size_t, std::size_t, std::size_t, float, bool, float, float>;
-  type.def("end_update", [](Self self, const std::vector<UpdateFields>& tensors, std::size_t first,
-                            std::size_t size) {
-    std::vector<TensorUpdate> updates;
-    for (const UpdateFields& fields : tensors)
-      updates.push_back(std::apply([](auto... field) { return TensorUpdate{field...}; }, fields));
-    self.call([&](Worker& worker) { return worker.end_update(slice_updates(updates, first, size)); });
-  });
+void bind_update_rule(nb::module_& module) {
+  bind_optimizer_descriptions(module);
+  bind_rule_results(module);
+
+  nb::class_<PythonUpdateRule> rule(
+      module, "UpdateRule",
+      "Clipping, multipliers, damping and lookahead. See runtime/worker/update_rule.h.");
+  rule.def(nb::init<PythonWorker&, std::vector<ParameterTensor>>(), "worker"_a, "tensors"_a,
+           nb::keep_alive<1, 2>());
+  bind_combined_batch(rule);
+  bind_multipliers(rule);
+  bind_damping(rule);
+
+  auto statistics = bind_worker_part<PythonUpdateStatistics>(
+      module, "UpdateStatistics", "What the rule remembers. See gossip/update/update_statistics.h.");
+  bind_statistics_state(statistics);
+  bind_parameter_usage(statistics);
 }
 
 }  // namespace gossamer

@@ -142,8 +142,6 @@ void bind_worker(nb::module_& module) {
   bind_start(type);
   bind_steps(type);
   bind_end(type);
-  bind_update_rule(module, type);
-  bind_tensors(module, type);
 }
 
 }  // namespace gossamer

@@ -100,6 +100,8 @@ NB_MODULE(_core, module) {
   bind_run_settings(module);
   bind_simulation(module);
   bind_sweep(module);
+  bind_tensors(module);
   bind_topology(module);
+  bind_update_rule(module);
   bind_worker(module);
 }

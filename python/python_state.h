@@ -3,8 +3,7 @@
 
 #include <algorithm>
 
-#include "gossip/update/batch_statistics.h"
-#include "gossip/update/lr_scale.h"
+#include "gossip/update/update_statistics.h"
 #include "kernels/buffer.h"
 #include "python/binding.h"
 #include "runtime/worker/training_state.h"
@@ -70,8 +69,7 @@ class PythonState final : public TrainingState {
 
   Vector model() override { return vector(model_); }
 
-  LrScaleEstimator* lr_scale_estimator() override { return &lr_scale_; }
-  BatchStatistics* batch_statistics() override { return &statistics_; }
+  UpdateStatistics* update_statistics() override { return &statistics_; }
 
   Result<> update_model() override {
     return call_python([&] { provider_.attr("update_model")(); });
@@ -141,8 +139,7 @@ class PythonState final : public TrainingState {
   Arrays model_arrays_;  // own the memory of model_
   MemoryKind memory_ = MemoryKind::host;
   void* stream_ = nullptr;
-  LrScaleEstimator lr_scale_;
-  BatchStatistics statistics_;
+  UpdateStatistics statistics_{UpdateStatistics::SampleArrival::next_step};
   std::string metadata_;
   std::vector<ByteArray> exported_;  // keeps the views returned by save() alive
   std::map<std::string, std::span<const std::byte>> loading_;

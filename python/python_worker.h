@@ -172,7 +172,4 @@ nb::class_<Part> bind_worker_part(nb::module_& module, const char* name, const c
   return type;
 }
 
-void bind_tensors(nb::module_& module, nb::class_<PythonWorker>& type);
-void bind_update_rule(nb::module_& module, nb::class_<PythonWorker>& type);
-
 }  // namespace gossamer

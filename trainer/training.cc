@@ -2,15 +2,12 @@
 
 #include <fmt/format.h>
 #include <algorithm>
-#include <array>
 #include <cmath>
 #include <utility>
 
 #include "kernels/vector.h"
-#include "runtime/config/composition.h"
 #include "runtime/session/data_plane/config_fields.h"
 #include "runtime/session/data_plane/update_guard.h"
-#include "runtime/statistics/async_all_reduce.h"
 #include "runtime/worker/checkpointer.h"
 #include "runtime/worker/job_progress.h"
 #include "topologies/topology_spec.h"
@@ -19,9 +16,6 @@ namespace gossamer {
 namespace {
 
 constexpr std::uint64_t kLiveSamples = 2000;  // test samples per evaluation during training
-constexpr const char* kOnlyGroup = "model";   // all parameters are clipped together
-// Peers compare their gradients for clipping by a sketch of a sample, which spares a GPU a full download.
-constexpr std::size_t kClippingSample = 4096;
 
 // The fraction of a step that has elapsed at a point of the forward or backward pass. Assumes equal cost per
 // element, and a backward pass that takes twice as long as the forward pass.
@@ -154,8 +148,6 @@ Result<> TrainingPeer::build_trainer() {
   task.initialize(run_.seeds.model, initial.span());
   from_host<float>(&stream_, initial.span(), initial_model_.span());
   GOSSAMER_TRY_ASSIGN(optimizer_, make_optimizer(training.optimizer, task.layout().size(), &stream_));
-  if (training.optimizer.clip > 0)
-    clipping_sample_ = Buffer<float>(&stream_, std::min(initial.size(), kClippingSample));
   if (setup_.wrap_optimizer) optimizer_ = setup_.wrap_optimizer(std::move(optimizer_));
   trainer_ =
       std::make_unique<Trainer>(task, *optimizer_, training.optimizer, training.schedule, length_.epochs,
@@ -200,10 +192,9 @@ Result<std::vector<StateMagnitude>> TrainingPeer::measure() {
 
 Result<StateDict> TrainingPeer::save(bool with_parameters) {
   trainer_->save(saved_);
-  lr_scale_.save(saved_);
+  statistics_.save(saved_);
   saved_.put(first_loss_);
   saved_.put(losses_);
-  statistics_.save(saved_);
   StateDict state{.metadata = saved_.view()};
   if (!with_parameters) return state;
   for (const Tensor& tensor : task().layout().tensors())
@@ -232,15 +223,15 @@ Result<> TrainingPeer::load(const StateDict& state, StateSource source) {
   GOSSAMER_TRY(trainer_->load(reader));
   if (const auto moments = optimizer_->moments(); state.reset_momentum && !moments.empty())
     clear(stream_, moments.front());  // the second moment only scales the updates
-  LrScaleEstimator estimator = LrScaleEstimator::load(reader, source == StateSource::exact);
+  GOSSAMER_TRY(statistics_.load(reader, source == StateSource::exact));
+  const auto first_loss = reader.get<double>();
+  const auto losses = reader.get<double>();
   if (!reader.ok())
     return fail(Errc::corrupt, "the trainer state is truncated; the checkpoint is incomplete");
-  lr_scale_ = std::move(estimator);
-  for (double* const loss : {&first_loss_, &losses_})
-    if (const auto saved = reader.get<double>(); source == StateSource::exact) *loss = saved;
-  statistics_ = BatchStatistics::load(reader, source == StateSource::exact);
-  if (!reader.ok())
-    return fail(Errc::corrupt, "the batch statistics are truncated; the checkpoint is incomplete");
+  if (source == StateSource::exact) {
+    first_loss_ = first_loss;
+    losses_ = losses;
+  }
   return {};
 }
 
@@ -254,7 +245,8 @@ Result<> TrainingPeer::between_steps() {
 }
 
 Result<> TrainingPeer::train() {
-  rule_.emplace(*worker_, lr_scale_, task().layout(), LocalGroup(), run_.trainer.optimizer.lr_scale, log_);
+  update_.emplace(*worker_, statistics_, task().layout(),
+                  ClippingOptions{.clips_sent_gradients_locally = true});
   if (length_.steps > 0) worker_->progress().set_total(length_.steps);
   GOSSAMER_TRY(between_steps());
   while (!is_done()) {
@@ -262,7 +254,6 @@ Result<> TrainingPeer::train() {
     const Time start = clock_.now();
     if (setup_.throttle) setup_.throttle->begin();
     bucket_wait_ = {};
-    scale_optimizer();
     if (!worker_->session().layerwise().active()) GOSSAMER_TRY(wait_pending_buckets());
     if (setup_.throttle && pending_buckets_ == 0) setup_.throttle->model_ready();
     if (worker_->session().layerwise().active())
@@ -391,58 +382,38 @@ const std::string& TrainingPeer::speedup_estimate() const {
   return worker_->reporter().final_speedup_estimate();
 }
 
-void TrainingPeer::scale_optimizer(double spike_share) {
+void TrainingPeer::scale_optimizer() {
   if (run_.trainer.optimizer.name != "adamw") return;
-  const Multipliers& used =
-      rule_->multipliers({.second_moment = kAdamBeta2, .epsilon = kAdamEpsilon, .adam = true}, spike_share);
+  const Multipliers used =
+      update_->scale({.second_moment = kAdamBeta2, .epsilon = kAdamEpsilon, .adam = true});
   optimizer_->set_lr_scale(used.lr_scale, used.second_moment);
 }
 
-TensorUpdate TrainingPeer::describe_update(double lr) const {
+ParameterGroup TrainingPeer::describe_optimizer(double lr) const {
   const OptimizerOptions& options = run_.trainer.optimizer;
   if (options.name != "adamw")
     return {.momentum = static_cast<float>(options.momentum), .nesterov = options.nesterov};
   return {.momentum = static_cast<float>(kAdamBeta1), .decay = static_cast<float>(lr * options.weight_decay)};
 }
 
-// An algorithm that keeps state about gradients must see the clipped ones.
-bool TrainingPeer::clips_before_reduction() const {
-  const ExchangeSession& session = worker_->session();
-  return session.needs_gradients() && !session.exact_steps().in_exact_start() && !averages_gradients(run_);
-}
-
-// Takes the squared norm of this peer's gradient, and returns that of the mean over all peers.
-Result<double> TrainingPeer::combined_squared_norm(double own) {
-  const ExchangeSession& session = worker_->session();
-  if (averages_gradients(run_)) return own;
-  // The rule of Deep Gradient Compression (Lin et al., ICLR 2018).
-  if (session.exchanges_gradients()) return own * static_cast<double>(session.group().size());
-  if (session.exact_steps().in_exact_start()) {
-    statistics_.observe_averaged(kOnlyGroup, own);
-    return own;
-  }
-  const auto estimate = statistics_.squared_norm(kOnlyGroup, sampling_members(session).size());
-  gossamer::sample_gradient(stream_, trainer_->gradient(), clipping_sample_.span());
-  std::array<double, BatchStatistics::kSketchSize> sums{};
-  sketch(OnHost<float>(&stream_, clipping_sample_.span()).span(), 0, sums);
-  const std::vector<float> projection(sums.begin(), sums.end());
-  const double limit = statistics_.spike_limit(kOnlyGroup, run_.trainer.optimizer.clip);
-  statistics_.observe(kOnlyGroup, own, projection);
-  GOSSAMER_TRY(worker_->offer_gradient(kOnlyGroup, own, projection));
-  if (own <= limit) return estimate.at(own);
-  GOSSAMER_TRY_ASSIGN(const auto measured, worker_->wait_for_squared_norm());
-  const double combined = measured.value_or(estimate.at(own));
-  scale_optimizer(combined / own);
-  return combined;
-}
-
 Result<> TrainingPeer::clip_gradient() {
   const double max_norm = run_.trainer.optimizer.clip;
-  if (max_norm == 0) return {};
-  GOSSAMER_TRY_ASSIGN(const double squared,
-                      combined_squared_norm(squared_norm(stream_, trainer_->gradient())));
-  const double norm = std::sqrt(squared);
-  if (norm > max_norm) scale(stream_, static_cast<float>(max_norm / norm), trainer_->gradient());
+  if (max_norm > 0) GOSSAMER_TRY(update_->clip(stream_, trainer_->gradient(), max_norm));
+  return {};
+}
+
+Result<> TrainingPeer::reduce_and_apply_gradient(double lr) {
+  const bool clips_after_reduction = update_->rule().batch().clips_after_reduction();
+  if (!clips_after_reduction) GOSSAMER_TRY(clip_gradient());
+  GOSSAMER_TRY(worker_->session().gradient(vector(trainer_->gradient()), lr));
+  if (clips_after_reduction) GOSSAMER_TRY(clip_gradient());
+
+  scale_optimizer();
+  GOSSAMER_TRY(update_->begin(describe_optimizer(lr)));
+  if (pending_buckets_ > 0)
+    trainer_->defer_update();
+  else
+    trainer_->apply_gradient();
   return {};
 }
 
@@ -472,6 +443,8 @@ Result<> TrainingPeer::wait_pending_buckets() {
 
 // Sends each bucket as soon as its gradient is ready.
 Result<> TrainingPeer::compute_bucketed() {
+  // An algorithm that exchanges models has the optimizer run during the backward pass.
+  if (!worker_->session().exchanges_gradients()) scale_optimizer();
   const double lr = trainer_->learning_rate();
   const std::span<const Bucket> buckets = worker_->session().layerwise().buckets();
   std::size_t ready = 0;
@@ -505,23 +478,16 @@ Result<> TrainingPeer::update_and_exchange(Duration compute_time) {
   const bool moved = bucketed && !worker_->session().exchanges_gradients();
   if (bucketed && run_.priority_scheduling)
     pending_buckets_ = worker_->session().layerwise().buckets().size();
-  if (!moved) {
-    const bool clips_first = clips_before_reduction();
-    if (clips_first) GOSSAMER_TRY(clip_gradient());
-    GOSSAMER_TRY(worker_->session().gradient(vector(trainer_->gradient()), lr));
-    if (!clips_first) GOSSAMER_TRY(clip_gradient());
-    GOSSAMER_TRY(rule_->begin(describe_update(lr)));
-    pending_buckets_ > 0 ? trainer_->defer_update() : trainer_->apply_gradient();
-    GOSSAMER_TRY(rule_->end());
-  }
-  if (run_.trainer.optimizer.name == "adamw") rule_->observe(stream_, trainer_->gradient());
+  if (!moved) GOSSAMER_TRY(reduce_and_apply_gradient(lr));
+  GOSSAMER_TRY(update_->observe(stream_, trainer_->gradient()));
+  GOSSAMER_TRY(update_->end());
   StepOptions options{.compute_time = compute_time, .record = [this] { return record_or_defer(); }};
   options.after_exchange = [&]() -> Result<> {
     if (trainer_->model().data() != initial_model_.span().data())
       initial_model_ = {};  // free the buffer if the trainer no longer uses it
     if (moved) trainer_->finish_step();
     GOSSAMER_TRY(adapt_local_steps());
-    rule_->log();
+    update_->report();
     return worker_->optimizer_average_due() ? average_optimizer_state() : Result<>();
   };
   return worker_->step(lr, last_loss_, options);

@@ -10,11 +10,10 @@
 #include <string>
 
 #include "base/log.h"
-#include "gossip/update/batch_statistics.h"
-#include "gossip/update/lr_scale.h"
+#include "gossip/update/update_statistics.h"
 #include "kernels/buffer.h"
 #include "runtime/config/run_config.h"
-#include "runtime/worker/update_rule.h"
+#include "runtime/worker/vector_update.h"
 #include "runtime/worker/worker.h"
 #include "trainer/tasks.h"
 #include "trainer/trainer.h"
@@ -96,8 +95,7 @@ class TrainingPeer final : private TrainingState {
   void step_restored(std::uint64_t step) override { trainer_->set_step(step); }
   Result<> update_model() override { return wait_pending_buckets(); }
   Result<std::vector<StateMagnitude>> measure() override;
-  LrScaleEstimator* lr_scale_estimator() override { return &lr_scale_; }
-  BatchStatistics* batch_statistics() override { return &statistics_; }
+  UpdateStatistics* update_statistics() override { return &statistics_; }
   Result<StateDict> save(bool with_parameters) override;
   void release() override { saved_ = {}; }
   bool can_save() const override { return trainer_->can_save() && pending_buckets_ == 0; }
@@ -114,11 +112,10 @@ class TrainingPeer final : private TrainingState {
   bool is_done();
   Result<> between_steps();
   bool interrupted();
-  void scale_optimizer(double spike_share = 0);
-  TensorUpdate describe_update(double lr) const;
-  bool clips_before_reduction() const;
+  void scale_optimizer();
+  ParameterGroup describe_optimizer(double lr) const;
   Result<> clip_gradient();
-  Result<double> combined_squared_norm(double own);
+  Result<> reduce_and_apply_gradient(double lr);
   Result<> compute_bucketed();
   Result<> wait_next_bucket();
   Result<> wait_pending_buckets();
@@ -145,10 +142,8 @@ class TrainingPeer final : private TrainingState {
   RunLength length_;
   Buffer<float> initial_model_;
   std::unique_ptr<Optimizer> optimizer_;
-  LrScaleEstimator lr_scale_;
-  std::optional<UpdateRule> rule_;  // set while training
-  BatchStatistics statistics_;
-  Buffer<float> clipping_sample_;  // empty without clipping
+  UpdateStatistics statistics_{UpdateStatistics::SampleArrival::at_once};
+  std::optional<VectorUpdate> update_;  // set while training
   std::unique_ptr<Trainer> trainer_;
   std::unique_ptr<Worker> worker_;
   Writer saved_;  // backs the result of save()

@@ -9,7 +9,7 @@
 #include <torch/nn/modules/batchnorm.h>
 #include <torch/nn/modules/conv.h>
 #include <torch/nn/modules/linear.h>
-#include <torch/optim/sgd.h>
+#include <torch/optim/adamw.h>
 #include <torch/serialize.h>
 #include <torch/utils.h>
 #include <zlib.h>
@@ -20,12 +20,18 @@
 #include <sstream>
 #include <stdexcept>
 #include <string>
+#include <tuple>
 #include <vector>
 
 namespace {
 
 constexpr std::int64_t kBatchSize = 32;
-constexpr double kLearningRate = 0.02;
+constexpr double kLearningRate = 0.003;
+constexpr double kBeta1 = 0.9;
+constexpr double kBeta2 = 0.99;
+constexpr double kEpsilon = 1e-8;
+constexpr double kWeightDecay = 0.01;
+constexpr double kMaxGradientNorm = 1;
 
 struct Network : torch::nn::Module {
   torch::Tensor forward(torch::Tensor x) {
@@ -89,6 +95,27 @@ std::vector<gossamer::TensorView> views_of(const torch::OrderedDict<std::string,
   return views;
 }
 
+// Runs the optimizer under Gossamer's update rule, with which the hyperparameters of all-reduce suit gossip.
+void update(gossamer::Peer& peer, const Network& network, torch::optim::AdamW& optimizer) {
+  // Clips by the norm of all peers' mean gradient. LibTorch's own function would see only this peer's.
+  std::vector<void*> gradients;
+  for (const torch::Tensor& parameter : network.parameters())
+    gradients.push_back(parameter.grad().data_ptr());
+  peer.clip_grad_norm(gradients, kLearningRate, kMaxGradientNorm);
+
+  // AdamW multiplies the weight decay by the learning rate, so the division keeps the decay unscaled.
+  const gossamer::AdamSettings settings = peer.adam_settings(kBeta2, kEpsilon);
+  auto& options = static_cast<torch::optim::AdamWOptions&>(optimizer.param_groups().front().options());
+  options.lr(kLearningRate * settings.lr_scale);
+  options.eps(kEpsilon * settings.lr_scale);
+  options.weight_decay(kWeightDecay / settings.lr_scale);
+  options.betas(std::make_tuple(kBeta1, settings.beta2));
+
+  // Lets end_step() damp the update, and send the weights that the momentum predicts.
+  peer.begin_update(kBeta1, kLearningRate * kWeightDecay);
+  optimizer.step();
+}
+
 void train(const std::string& images_path, const std::string& labels_path, const std::string& checkpoint_dir,
            std::uint64_t total_steps) {
   torch::Tensor images = read_idx(images_path, 3).unsqueeze(1).to(torch::kFloat32);
@@ -99,7 +126,7 @@ void train(const std::string& images_path, const std::string& labels_path, const
 
   torch::manual_seed(1);
   Network network;
-  torch::optim::SGD optimizer(network.parameters(), torch::optim::SGDOptions(kLearningRate).momentum(0.9));
+  torch::optim::AdamW optimizer(network.parameters());  // update() sets the hyperparameters
 
   gossamer::Model model;
   model.parameters = views_of(network.named_parameters());
@@ -114,7 +141,6 @@ void train(const std::string& images_path, const std::string& labels_path, const
   };
 
   gossamer::PeerOptions options;
-  options.settings = {{"algorithm", "d-psgd"}};
   options.checkpoint_dir = checkpoint_dir;
   gossamer::Peer peer(options);
   peer.join(model);
@@ -125,12 +151,7 @@ void train(const std::string& images_path, const std::string& labels_path, const
                                                          labels.index_select(0, batch));
     optimizer.zero_grad();
     loss.backward();
-
-    std::vector<void*> gradients;
-    for (const torch::Tensor& parameter : network.parameters())
-      gradients.push_back(parameter.grad().data_ptr());
-    peer.reduce_gradients(gradients, kLearningRate);
-    optimizer.step();
+    update(peer, network, optimizer);
     peer.end_step(kLearningRate, loss.item<double>());
 
     if (peer.rank() == 0 && peer.steps() % 50 == 0)

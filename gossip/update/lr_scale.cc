@@ -5,21 +5,8 @@
 
 #include "base/message.h"
 #include "gossip/update/update.pb.h"
-#include "kernels/convert.h"
 
 namespace gossamer {
-
-// Takes evenly spaced blocks, because each copy is a kernel launch on a GPU.
-void sample_gradient(Stream& stream, VectorView gradient, std::span<float> sample) {
-  constexpr std::size_t kBlocks = 64;
-  for (std::size_t block = 0; block < kBlocks; ++block) {
-    const std::size_t begin = sample.size() * block / kBlocks;
-    const std::size_t count = sample.size() * (block + 1) / kBlocks - begin;
-    if (count > 0)
-      read_view(stream, gradient.subspan(begin * gradient.size() / sample.size(), count),
-                sample.subspan(begin, count));
-  }
-}
 
 void LrScaleEstimator::observe(std::span<const TensorSample> samples, const Normalization& normalization,
                                const Multipliers& used, bool averaged) {

@@ -12,16 +12,11 @@
 #include <string>
 #include <string_view>
 
-#include "base/memory.h"
 #include "base/serial.h"
-#include "base/vector_view.h"
 #include "gossip/update/parameter_usage.h"
 #include "gossip/update/shadow_optimizer.h"
 
 namespace gossamer {
-
-// Copies a fixed sample of `gradient` to `sample`. Both are in the stream's memory.
-void sample_gradient(Stream& stream, VectorView gradient, std::span<float> sample);
 
 class LrScaleEstimator {
  public:

@@ -59,7 +59,7 @@ struct AdamSettings {
 ///     peer.join(model);
 ///     while (peer.next_step(1000)) {
 ///       ...  // compute the gradients for step peer.steps()
-///       peer.reduce_gradients(gradients, lr);
+///       peer.reduce_gradients(gradients, lr);  // or peer.clip_grad_norm(gradients, lr, max_norm)
 ///       peer.begin_update(beta1, lr * weight_decay);
 ///       ...  // update the parameters; with Adam, use peer.adam_settings(beta2, epsilon)
 ///       peer.end_step(lr, loss);
@@ -132,13 +132,28 @@ class GOSSAMER_EXPORT Peer {
   bool next_step(std::uint64_t total_steps);
 
   /// Averages or corrects the gradients in place, if the algorithm does so. Call it once per step, before
-  /// clipping and the optimizer. Gossip algorithms average them during the first `exact_steps`, and
+  /// the optimizer. Gossip algorithms average them during the first `exact_steps`, and
   /// a node (PeerOptions::node_size) always averages those of its processes.
   ///
   /// @param gradients One contiguous array for each of Model::parameters, with its shape and type. The
   ///     addresses may change between steps. Pass zeros for an unused parameter.
   /// @param lr The learning rate of this step. Gradient tracking and similar algorithms depend on it.
   void reduce_gradients(const std::vector<void*>& gradients, double lr);
+
+  /// Does what reduce_gradients() does, and also clips the gradients by the 2-norm of their mean over all
+  /// peers. Call it in place of that method, in all processes. The two are one call because the algorithm
+  /// decides whether clipping comes before or after the reduction.
+  ///
+  /// Do not clip with the tensor library instead: it would use the norm of this peer's gradient, which
+  /// suppresses the batches with rare examples. Under gossip, the norm of the mean is estimated from recent
+  /// steps, so it differs a little between peers, and the local gradient may stay above `max_norm`. Only an
+  /// unusually large gradient waits for the other peers. The call always waits for the GPU.
+  ///
+  /// @param gradients As for reduce_gradients().
+  /// @param lr The learning rate of this step.
+  /// @param max_norm The largest norm of the mean gradient; positive. With infinity, it is only measured.
+  /// @return The norm of the mean gradient before clipping. If it is not finite, skip the update.
+  double clip_grad_norm(const std::vector<void*>& gradients, double lr, double max_norm);
 
   /// Announces during the backward pass that a gradient is final, so that it is sent while others are being
   /// computed. The setting `overlap: layerwise` requires these calls. They are optional for the exact start
@@ -152,8 +167,8 @@ class GOSSAMER_EXPORT Peer {
   /// Returns the settings with which the peers' Adam updates add up to that of averaged gradients. Without
   /// them, gossip moves the model up to sqrt(world_size()) times less, and underweights rare gradients.
   ///
-  /// Call it once per update from the optimizer's first on, after reduce_gradients() and clipping, and on all
-  /// peers or none. It reads a sample of the arrays that reduce_gradients() received, for which it waits for
+  /// Call it once per update from the optimizer's first on, after reduce_gradients() or clip_grad_norm(), and
+  /// on all peers or none. It reads a sample of the arrays that those have received, for which it waits for
   /// the GPU. While gradients are averaged, the result changes nothing.
   ///
   /// @param beta2 The decay rate of the second moment, at least 0 and below 1.

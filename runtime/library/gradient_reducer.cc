@@ -57,21 +57,26 @@ void GradientReducer::reset() {
 }
 
 Result<> GradientReducer::reduce(ExchangeSession& session, Node* node, std::span<void* const> gradients,
-                                 double lr) {
+                                 double lr, const Hook& before_algorithm) {
   for (std::size_t i = 0; i < gradients.size(); ++i) gradients_.set_data(i, gradients[i]);
   if (!session.layerwise().active()) reset();
-  if (!node && !session.needs_gradients() && !session.exact_steps().in_exact_start()) return {};
-  const auto pass = [&](Vector vector) {
-    return node ? node->gradient(session, vector, lr) : session.gradient(vector, lr);
+  const Vector in_place = gradients_.in_place();
+  const bool in_exact_start = session.exact_steps().in_exact_start();
+  if (!node && !session.needs_gradients() && !in_exact_start) return before_algorithm(in_place.view());
+
+  const auto pass = [&](Vector vector) -> Result<> {
+    if (node) return node->gradient(session, vector, lr, [&] { return before_algorithm(vector.view()); });
+    GOSSAMER_TRY(before_algorithm(vector.view()));
+    return session.gradient(vector, lr);
   };
+  const bool accepts_segments = !node && (supports_segments_ || in_exact_start);
   if (session.layerwise().active()) {
-    for (std::size_t i = gradients.size(); i-- > 0;)
+    for (std::size_t i = gradients.size(); i-- > 0;) {
       if (!added_[i]) GOSSAMER_TRY(add(session, i, gradients[i], lr));
+    }
     reset();
-  } else if (const Vector vector = gradients_.in_place();
-             vector.segments.empty() ||
-             (!node && (supports_segments_ || session.exact_steps().in_exact_start()))) {
-    return pass(vector);
+  } else if (in_place.segments.empty() || accepts_segments) {
+    return pass(in_place);
   } else {
     gradients_.read();
   }

@@ -1,6 +1,8 @@
 // Passes the gradients of a step to the ExchangeSession, after the backward pass or in buckets during it.
 #pragma once
 
+#include <functional>
+
 #include "runtime/library/tensor_list.h"
 
 namespace gossamer {
@@ -9,6 +11,9 @@ class Node;
 
 class GradientReducer {
  public:
+  // Receives this peer's gradient, which it may change.
+  using Hook = std::function<Result<>(VectorView gradient)>;
+
   // `memory` must outlive this object.
   GradientReducer(const TensorMemory& memory, std::span<const TensorView> parameters,
                   const ExchangeOptions& options);
@@ -20,7 +25,9 @@ class GradientReducer {
   // Takes a gradient, and sends what the session can use before the others exist.
   Result<> add(ExchangeSession& session, std::size_t index, void* gradient, double lr);
   // Overwrites the gradients with the result of the algorithm, if it uses them. `node` may be null.
-  Result<> reduce(ExchangeSession& session, Node* node, std::span<void* const> gradients, double lr);
+  // `before_algorithm` runs after a node has averaged its gradients, and before the session gets them.
+  Result<> reduce(ExchangeSession& session, Node* node, std::span<void* const> gradients, double lr,
+                  const Hook& before_algorithm);
   // Forgets the calls of add().
   void reset();
   // The gradients of the last reduce().

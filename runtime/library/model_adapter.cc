@@ -192,9 +192,9 @@ Result<std::vector<StateMagnitude>> ModelAdapter::measure() {
 
 Result<StateDict> ModelAdapter::save(bool with_parameters) {
   if (copy_is_current_) parameters_.write();
-  Writer estimator;
-  lr_scale_.save(estimator);
-  saved_ = estimator.string();
+  Writer statistics;
+  statistics_.save(statistics);
+  saved_ = statistics.string();
   if (model_.save_state) GOSSAMER_TRY(call_program([&] { saved_ += model_.save_state(); }));
   StateDict state{.metadata = std::as_bytes(std::span(saved_))};
   copied_names_.clear();
@@ -239,14 +239,15 @@ Result<> ModelAdapter::load(const StateDict& state, StateSource source) {
   };
   if (only_model) return copy_tensors();
   Reader metadata(state.metadata);
-  LrScaleEstimator estimator = LrScaleEstimator::load(metadata, source == StateSource::exact);
-  if (!metadata.ok()) return invalid_model("the state was not saved by the C++ library; {}", kRemedy);
+  UpdateStatistics statistics = statistics_;  // nothing may change before the whole state is known to fit
+  if (!statistics.load(metadata, source == StateSource::exact))
+    return invalid_model("the state was not saved by the C++ library of this version; {}", kRemedy);
   const std::span<const std::byte> own = metadata.bytes(metadata.left());
   if (!own.empty() && !model_.load_state)
     return invalid_model("the state was saved with Model::save_state; set Model::load_state");
 
   GOSSAMER_TRY(copy_tensors());
-  lr_scale_ = std::move(estimator);
+  statistics_ = std::move(statistics);
   if (!model_.load_state) return {};
   const std::string_view bytes(reinterpret_cast<const char*>(own.data()), own.size());
   return call_program([&] { model_.load_state(bytes, source == StateSource::exact); });

@@ -3,7 +3,7 @@
 
 #include <exception>
 
-#include "gossip/update/lr_scale.h"
+#include "gossip/update/update_statistics.h"
 #include "runtime/library/tensor_list.h"
 #include "runtime/worker/worker.h"
 
@@ -27,7 +27,7 @@ class ModelAdapter final : public TrainingState {
   // returns it to the tensors. Call write_back() before the program regains control.
   Vector model() override;
   void write_back();
-  LrScaleEstimator* lr_scale_estimator() override { return &lr_scale_; }
+  UpdateStatistics* update_statistics() override { return &statistics_; }
 
   Result<std::vector<StateMagnitude>> measure() override;
   Result<StateDict> save(bool with_parameters) override;
@@ -57,8 +57,8 @@ class ModelAdapter final : public TrainingState {
   TensorList parameters_{memory_, model_.parameters};
   const bool uses_copy_;
   bool copy_is_current_ = false;
-  LrScaleEstimator lr_scale_;
-  std::string saved_;         // the estimator, followed by the program's state
+  UpdateStatistics statistics_{UpdateStatistics::SampleArrival::at_once};
+  std::string saved_;         // the statistics, followed by the program's state
   std::string copied_names_;  // of the buffers that a resume must not average, one per line
   std::exception_ptr exception_;
 };

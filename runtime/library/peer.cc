@@ -14,7 +14,7 @@
 #include "runtime/worker/checkpointer.h"
 #include "runtime/worker/job_progress.h"
 #include "runtime/worker/script.h"
-#include "runtime/worker/update_rule.h"
+#include "runtime/worker/vector_update.h"
 
 namespace gossamer {
 namespace {
@@ -94,9 +94,7 @@ class __attribute__((visibility("hidden"))) Peer::Impl {
       return fail(Errc::invalid_argument,
                   "the checkpoint settings need a directory; set PeerOptions::checkpoint_dir");
     GOSSAMER_TRY(worker.start(*model));
-    rule.emplace(worker, *model->lr_scale_estimator(), model->layout(),
-                 node() ? node()->local_group() : LocalGroup(), config().trainer.optimizer.lr_scale,
-                 *script->log);
+    update.emplace(worker, *model->update_statistics(), model->layout());
     if (!worker.session().group().joining())
       GOSSAMER_TRY(model->combine_buffers(worker.session(), node(), 0));
     GOSSAMER_TRY(worker.accept_model());
@@ -109,14 +107,57 @@ class __attribute__((visibility("hidden"))) Peer::Impl {
     return {};
   }
 
+  void check_gradients(const std::vector<void*>& gradients) const {
+    worker();
+    const std::vector<TensorView>& parameters = model->description().parameters;
+    require(
+        stage == Stage::in_step,
+        "call reduce_gradients() once between next_step() and end_step(), or clip_grad_norm() in its place");
+    require(gradients.size() == parameters.size(), "got {} gradients for {} parameters; pass one for each",
+            gradients.size(), parameters.size());
+    for (std::size_t i = 0; i < parameters.size(); ++i) {
+      require(gradients[i] || element_count(parameters[i]) == 0,
+              "the gradient of {} is null; pass zeros for an unused parameter", parameters[i].name);
+    }
+    require(!layerwise() || reducer->has_any(),
+            "overlap: layerwise has no effect; call gradient_ready() during the backward pass, or use "
+            "overlap: none");
+  }
+
+  // Passes the gradients to the algorithm. With `max_norm`, also clips them and returns their norm.
+  Result<double> reduce(const std::vector<void*>& gradients, double lr, std::optional<double> max_norm) {
+    ExchangeSession& session = script->worker->session();
+    CombinedBatch& batch = update->rule().batch();
+    const bool clips_after_reduction = batch.clips_after_reduction();
+    Result<double> norm = 0.0;
+    const auto clip = [&](VectorView gradient) {
+      if (!max_norm) return;
+      model->memory().enqueue([&](Stream& stream) { norm = update->clip(stream, gradient, *max_norm); });
+    };
+    const auto before_algorithm = [&](VectorView gradient) -> Result<> {
+      if (clips_after_reduction) return {};
+      clip(gradient);
+      if (!norm) return Failure(norm.error());
+      if (session.needs_gradients()) return batch.enter_barrier();
+      return {};
+    };
+    GOSSAMER_TRY(reducer->reduce(session, node(), gradients, lr, before_algorithm));
+    if (clips_after_reduction) clip(reducer->gradients());
+    stage = Stage::reduced;
+    return norm;
+  }
+
   Multipliers scale(const Normalization& normalization) {
     worker();
     require(stage == Stage::reduced,
             "call adam_settings() or lr_scale() once between reduce_gradients() and end_step()");
     stage = Stage::scaled;
     return call([&]() -> Result<Multipliers> {
-      const Multipliers& used = rule->multipliers(normalization);
-      model->memory().enqueue([&](Stream& stream) { rule->observe(stream, reducer->gradients()); });
+      Multipliers used = update->scale(normalization);
+      Result<> observed;
+      model->memory().enqueue(
+          [&](Stream& stream) { observed = update->observe(stream, reducer->gradients()); });
+      GOSSAMER_TRY(observed);
       return used;
     });
   }
@@ -183,7 +224,7 @@ class __attribute__((visibility("hidden"))) Peer::Impl {
 
   void close() {
     stage = Stage::left;
-    rule.reset();
+    update.reset();
     script->worker.reset();
     script->node.reset();
     reducer.reset();
@@ -195,7 +236,7 @@ class __attribute__((visibility("hidden"))) Peer::Impl {
   ScriptOptions script_options;
   std::optional<ModelAdapter> model;
   std::optional<GradientReducer> reducer;
-  std::optional<UpdateRule> rule;
+  std::optional<VectorUpdate> update;
   std::optional<SignalHandler> signals;
   std::unique_ptr<ScriptWorker> script;
   std::atomic<bool> stop_requested = false;
@@ -267,20 +308,15 @@ bool Peer::next_step(std::uint64_t total_steps) {
 }
 
 void Peer::reduce_gradients(const std::vector<void*>& gradients, double lr) {
-  ExchangeSession& session = impl_->worker().session();
-  const std::vector<TensorView>& parameters = impl_->model->description().parameters;
-  require(impl_->stage == Impl::Stage::in_step,
-          "call reduce_gradients() once between next_step() and end_step()");
-  require(gradients.size() == parameters.size(), "got {} gradients for {} parameters; pass one for each",
-          gradients.size(), parameters.size());
-  for (std::size_t i = 0; i < parameters.size(); ++i)
-    require(gradients[i] || element_count(parameters[i]) == 0,
-            "the gradient of {} is null; pass zeros for an unused parameter", parameters[i].name);
-  require(!impl_->layerwise() || impl_->reducer->has_any(),
-          "overlap: layerwise has no effect; call gradient_ready() during the backward pass, or use overlap: "
-          "none");
-  impl_->call([&] { return impl_->reducer->reduce(session, impl_->node(), gradients, lr); });
-  impl_->stage = Impl::Stage::reduced;
+  impl_->check_gradients(gradients);
+  impl_->call([&] { return impl_->reduce(gradients, lr, std::nullopt); });
+}
+
+double Peer::clip_grad_norm(const std::vector<void*>& gradients, double lr, double max_norm) {
+  impl_->check_gradients(gradients);
+  require(max_norm > 0, "max_norm must be positive, got {}; pass infinity to only measure the norm",
+          max_norm);
+  return impl_->call([&] { return impl_->reduce(gradients, lr, max_norm); });
 }
 
 void Peer::gradient_ready(std::size_t index, void* gradient, double lr) {
@@ -317,7 +353,7 @@ void Peer::begin_update(double momentum, double decay, bool nesterov) {
   require(momentum >= 0 && momentum <= 1 && decay >= 0 && decay <= 1,
           "the momentum and the decay must be from 0 to 1, got {} and {}", momentum, decay);
   impl_->call([&] {
-    return impl_->rule->begin(
+    return impl_->update->begin(
         {.momentum = static_cast<float>(momentum), .nesterov = nesterov, .decay = static_cast<float>(decay)});
   });
 }
@@ -333,9 +369,9 @@ void Peer::end_step(double lr, double loss) {
   impl_->last_lr = lr;
   impl_->reducer->reset();  // the step may have been skipped after some gradients were announced
   impl_->call([&]() -> Result<> {
-    GOSSAMER_TRY(impl_->rule->end());
+    GOSSAMER_TRY(impl_->update->end());
     GOSSAMER_TRY(worker.step(lr, loss));
-    impl_->rule->log();
+    impl_->update->report();
     return worker.optimizer_average_due() ? impl_->model->average_moments(worker.session(), impl_->node())
                                           : Result<>();
   });

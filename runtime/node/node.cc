@@ -127,8 +127,10 @@ Result<> Node::gather(Vector whole) {
   return collectives_->check();
 }
 
-Result<> Node::gradient(ExchangeSession& session, Vector whole, double lr) {
+Result<> Node::gradient(ExchangeSession& session, Vector whole, double lr,
+                        const std::function<Result<>()>& before_session) {
   GOSSAMER_TRY(collectives_->average(whole.span(), whole.stream));
+  if (before_session) GOSSAMER_TRY(before_session());
   if (!session.needs_gradients() && !session.exact_steps().in_exact_start()) return {};
   GOSSAMER_TRY(session.gradient(slice(whole), lr));
   return gather(whole);

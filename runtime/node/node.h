@@ -49,7 +49,9 @@ class Node {
 
   // Like the methods of ExchangeSession and Group, but over all processes of all nodes. They work in place,
   // and `root` counts processes.
-  Result<> gradient(ExchangeSession& session, Vector whole, double lr);
+  // gradient() calls `before_session`, if it is set, when `whole` holds the mean over this node's processes.
+  Result<> gradient(ExchangeSession& session, Vector whole, double lr,
+                    const std::function<Result<>()>& before_session = {});
   Result<> average(ExchangeSession& session, Vector whole);
   Result<> broadcast(ExchangeSession& session, std::span<std::byte> bytes, std::size_t root);
 

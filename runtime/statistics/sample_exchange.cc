@@ -177,19 +177,36 @@ Result<std::string> SampleExchange::take(std::uint64_t number, PeerId from) {
   return bytes;
 }
 
-Result<> SampleExchange::begin(BatchStatistics* statistics, LrScaleEstimator* estimator, std::uint64_t step) {
+Result<> SampleExchange::before_exchange(UpdateStatistics& statistics, std::uint64_t step) {
+  // Local steps send nothing, except in the exact start, whose sums prepare the first estimates.
+  const bool exchanges = session_.schedule().exchanges_after(step);
+  step_has_sums_ = exchanges || session_.exact_steps().in_exact_start();
+  // With lookahead, the peers stay close enough to send the messages of two steps together.
   const bool in_pairs = session_.looks_ahead();
-  return bundle([&]() -> Result<> {
-    if (statistics) GOSSAMER_TRY(sums_.begin(*statistics, step, in_pairs));
-    if (!estimator) return {};
-    GOSSAMER_TRY(shadow_sums_.begin(estimator->shadow(), step, in_pairs));
-    const std::uint64_t number = session_.schedule().exchanges_in(step);
-    estimator->publish(number);
-    return send_pending(*estimator, number, shadow_sums_.sends_in_pairs() && step % 2 == 1);
-  });
+  const auto send_all = [&]() -> Result<> {
+    if (step_has_sums_) GOSSAMER_TRY(sums_.begin(statistics.batch(), step, in_pairs));
+    if (exchanges) GOSSAMER_TRY(send_samples(statistics.lr_scale(), step, in_pairs));
+    return {};
+  };
+  GOSSAMER_TRY(bundle(send_all));
+  if (!exchanges) return {};
+  return update_multipliers(statistics.lr_scale(), step);
 }
 
-Result<> SampleExchange::update(LrScaleEstimator& estimator, std::uint64_t step) {
+Result<> SampleExchange::after_exchange(UpdateStatistics& statistics, std::uint64_t step) {
+  if (!step_has_sums_) return {};
+  return sums_.end(statistics.batch(), step);
+}
+
+Result<> SampleExchange::send_samples(LrScaleEstimator& estimator, std::uint64_t step, bool in_pairs) {
+  GOSSAMER_TRY(shadow_sums_.begin(estimator.shadow(), step, in_pairs));
+  const std::uint64_t number = session_.schedule().exchanges_in(step);
+  estimator.publish(number);
+  const bool holds_last = shadow_sums_.sends_in_pairs() && step % 2 == 1;
+  return send_pending(estimator, number, holds_last);
+}
+
+Result<> SampleExchange::update_multipliers(LrScaleEstimator& estimator, std::uint64_t step) {
   const std::uint64_t number = session_.schedule().exchanges_in(step);
   auto turn = session_.group().exclude_background();
   while (!estimator.pending().empty() && estimator.pending().begin()->first + kSampleLag <= number) {
@@ -211,9 +228,10 @@ Result<> SampleExchange::update(LrScaleEstimator& estimator, std::uint64_t step)
   return {};
 }
 
-Result<> SampleExchange::finish(const LrScaleEstimator& estimator, std::uint64_t steps) {
-  GOSSAMER_TRY(shadow_sums_.finish(estimator.shadow(), steps));
-  return send_pending(estimator, kNoMoreSamples);
+Result<> SampleExchange::finish(UpdateStatistics& statistics, std::uint64_t steps) {
+  GOSSAMER_TRY(shadow_sums_.finish(statistics.lr_scale().shadow(), steps));
+  GOSSAMER_TRY(send_pending(statistics.lr_scale(), kNoMoreSamples));
+  return sums_.finish(statistics.batch(), steps);
 }
 
 }  // namespace gossamer

@@ -27,8 +27,7 @@
 #include <string>
 #include <vector>
 
-#include "gossip/update/batch_statistics.h"
-#include "gossip/update/lr_scale.h"
+#include "gossip/update/update_statistics.h"
 #include "runtime/node/local_group.h"
 #include "runtime/session/session.h"
 #include "runtime/statistics/async_all_reduce.h"
@@ -42,16 +41,15 @@ class SampleExchange {
   // its background thread calls poll().
   SampleExchange(ExchangeSession& session, const LocalGroup& group, bool elastic);
 
-  // The messages of the batch statistics have the same topic, so poll() also serves those.
-  AsyncAllReduce& sums() { return sums_; }
   NormExchange& norms() { return norms_; }
 
-  // Call before the exchange of the model that ends `step`. Sends the new values of those that are not null.
-  Result<> begin(BatchStatistics* statistics, LrScaleEstimator* estimator, std::uint64_t step);
-  // Call after begin(). Updates the multipliers.
-  Result<> update(LrScaleEstimator& estimator, std::uint64_t step);
-  // Call after the last step.
-  Result<> finish(const LrScaleEstimator& estimator, std::uint64_t steps);
+  // Call before the exchange of the model that ends `step`. Sends the new statistics, and updates the
+  // multipliers from those of earlier steps. It may wait for these, and is collective within a node.
+  Result<> before_exchange(UpdateStatistics& statistics, std::uint64_t step);
+  // Call after that exchange. Completes the sums of batch statistics that are due, and may wait for them.
+  Result<> after_exchange(UpdateStatistics& statistics, std::uint64_t step);
+  // Call after the last of this peer's `steps`, so that the others no longer wait for its statistics.
+  Result<> finish(UpdateStatistics& statistics, std::uint64_t steps);
   // Receives samples and answers requests. Call it from SessionObserver::waiting().
   Result<> poll();
 
@@ -62,6 +60,8 @@ class SampleExchange {
   };
 
   bool waits() const { return samples_are_aligned(session_); }
+  Result<> send_samples(LrScaleEstimator& estimator, std::uint64_t step, bool in_pairs);
+  Result<> update_multipliers(LrScaleEstimator& estimator, std::uint64_t step);
   // Calls `work`, which must not wait for others, and then sends what it has passed to post().
   Result<> bundle(const std::function<Result<>()>& work);
   Result<> post(PeerId to, std::string message);
@@ -80,6 +80,7 @@ class SampleExchange {
   NormExchange norms_;
   AsyncAllReduce sums_;                       // of the batch statistics
   AsyncAllReduce shadow_sums_;                // of the gradient samples
+  bool step_has_sums_ = false;                // before_exchange() has sent batch statistics
   Result<> background_status_;                // returned by the next poll()
   std::uint64_t sent_through_ = 0;            // the number of the latest exchange that has sent its sample
   std::optional<Sample> held_;                // waits to travel with the next step's messages

@@ -87,10 +87,8 @@ Result<> Finalizer::end_training(double lr) {
   GOSSAMER_TRY(samples.norms().finish());
   GOSSAMER_TRY(progress_.finish());
   GOSSAMER_TRY(checkpoints_.begin_finish());
-  if (const auto* const estimator = model_.state().lr_scale_estimator())
-    GOSSAMER_TRY(samples.finish(*estimator, life_.steps()));
-  if (const auto* const statistics = model_.state().batch_statistics())
-    GOSSAMER_TRY(samples.sums().finish(*statistics, life_.steps()));
+  if (UpdateStatistics* const statistics = model_.state().update_statistics())
+    GOSSAMER_TRY(samples.finish(*statistics, life_.steps()));
   // A script's last record describes its last step, and not the rounds that slower peers may still need. It
   // has that step's learning rate, because a scheduler may already have changed `lr`.
   if (metrics_.defers_records()) GOSSAMER_TRY(metrics_.record(life_.last_lr().value_or(lr)));

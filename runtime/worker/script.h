@@ -36,8 +36,8 @@ class ScriptHost {
   // Called before the worker is destroyed.
   virtual void disconnect() = 0;
 
-  // Call these before ExchangeSession::gradient(), Worker::begin_update() and Worker::step(). They block for
-  // the time that the computation takes on this host.
+  // Call these before ExchangeSession::gradient(), UpdateRule::begin_update() and Worker::step(). They block
+  // for the time that the computation takes on this host.
   virtual void before_gradient(const ExchangeSession& session, std::optional<std::size_t> bucket) = 0;
   virtual void before_update() = 0;
   virtual void before_step() = 0;

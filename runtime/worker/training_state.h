@@ -10,8 +10,7 @@
 
 namespace gossamer {
 
-class BatchStatistics;
-class LrScaleEstimator;
+class UpdateStatistics;
 
 // Where the training state came from.
 enum class StateSource : std::uint8_t {
@@ -40,11 +39,9 @@ class TrainingState {
   // The same for the check in every StateGuard::kInterval-th step. So as not to wait for a GPU, it may
   // describe the state before that step.
   virtual Result<std::vector<StateMagnitude>> measure_recent() { return measure(); }
-  // The estimator in which the loop records its gradients, if any. It is part of the state that save()
-  // returns.
-  virtual LrScaleEstimator* lr_scale_estimator() { return nullptr; }
-  // The same for statistics of the combined batch.
-  virtual BatchStatistics* batch_statistics() { return nullptr; }
+  // The statistics of the loop's UpdateRule, if it has one. The worker exchanges them with the other peers.
+  // They are part of the state that save() returns.
+  virtual UpdateStatistics* update_statistics() { return nullptr; }
 
   // Returns views that stay valid until release(). `with_parameters` is true for a checkpoint. It is false
   // for a rejoining peer, which receives model() separately. Device tensors require SessionOptions::device.

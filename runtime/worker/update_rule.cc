@@ -1,100 +1,125 @@
 #include "runtime/worker/update_rule.h"
 
-#include "kernels/convert.h"
+#include <algorithm>
+#include <utility>
+
+#include "runtime/config/composition.h"
+#include "runtime/node/node_group.h"
+#include "runtime/worker/worker.h"
 
 namespace gossamer {
+namespace {
 
-UpdateRule::UpdateRule(Worker& worker, LrScaleEstimator& estimator, Layout layout, const LocalGroup& group,
-                       double fixed_scale, Log& log)
+// A process with shards exchanges all that it holds. Otherwise, the processes divide the model into slices.
+ParameterTable make_parameter_table(std::vector<ParameterTensor> tensors, const LocalGroup& node) {
+  GOSSAMER_CHECK(!tensors.empty(), "the update rule needs parameters");
+  const std::size_t vector_size = tensors.back().offset + tensors.back().size();
+  ProcessShare share{.rank = node.rank, .processes = node.size, .slice_size = vector_size};
+  if (!node.sharded) {
+    share.slice_size = slice_size(vector_size, node.size);
+    share.slice_offset = node.rank * share.slice_size;
+  }
+  return {std::move(tensors), share};
+}
+
+}  // namespace
+
+UpdateRule::UpdateRule(Worker& worker, UpdateStatistics& statistics, std::vector<ParameterTensor> tensors,
+                       ClippingOptions clipping)
     : worker_(worker),
-      estimator_(estimator),
-      layout_(std::move(layout)),
-      fixed_scale_(fixed_scale),
-      is_leader_(group.is_leader()),
-      log_(log) {
-  std::vector<std::vector<std::size_t>> shapes;
-  for (const Tensor& tensor : layout_.tensors()) {
-    shapes.push_back(tensor.shape);
-    keys_.push_back(static_cast<std::uint32_t>(keys_.size()));
-    positions_.push_back(
-        choose_sample(tensor.count, layout_.tensors().size(), layout_.size(), group.rank, group.size));
+      statistics_(statistics),
+      parameters_(make_parameter_table(std::move(tensors), worker.environment().node)),
+      batch_(worker, statistics, std::move(clipping)) {}
+
+bool UpdateRule::in_exact_start() const { return worker_.session().exact_steps().in_exact_start(); }
+
+std::optional<double> UpdateRule::fixed_lr_scale() const {
+  const double setting = worker_.environment().config.trainer.optimizer.lr_scale;
+  if (setting > 0) return setting;
+  return std::nullopt;
+}
+
+double UpdateRule::nominal_lr_scale() const {
+  if (const std::optional<double> fixed = fixed_lr_scale()) return *fixed;
+  return max_lr_scale(worker_.environment().config, worker_.member_count());
+}
+
+bool UpdateRule::measures_multipliers() const { return !fixed_lr_scale() && nominal_lr_scale() > 1; }
+
+bool UpdateRule::measures_local_gradients() const { return measures_multipliers() && !in_exact_start(); }
+
+ScaledUpdate UpdateRule::scale(std::vector<std::uint32_t> tensors, std::vector<std::uint32_t> keys,
+                               const Normalization& normalization) {
+  GOSSAMER_CHECK(tensors.size() == keys.size(), "expected one key per tensor");
+  ScaledUpdate update{.tensors = std::move(tensors),
+                      .keys = std::move(keys),
+                      .normalization = normalization,
+                      .multipliers = {.second_moment = normalization.second_moment},
+                      .needs_samples = measures_multipliers(),
+                      .is_averaged = in_exact_start()};
+  // An averaged gradient needs no multiplier. Its samples only give the shadow the optimizer's history.
+  if (!update.is_averaged) {
+    if (update.needs_samples) {
+      const ShadowOptimizer& shadow = statistics_.lr_scale().shadow();
+      update.multipliers =
+          shadow.multipliers(update.keys, normalization, worker_.member_count(), statistics_.update_delay(),
+                             statistics_.spike_share(update.tensors));
+    } else {
+      update.multipliers.lr_scale = fixed_lr_scale().value_or(1);
+    }
   }
-  columns_ = damped_columns(shapes);
+  largest_lr_scale_ = std::max(largest_lr_scale_.value_or(0), update.multipliers.lr_scale);
+  return update;
 }
 
-const Multipliers& UpdateRule::multipliers(const Normalization& normalization, double spike_share) {
-  normalization_ = normalization;
-  multipliers_ = {.second_moment = normalization.second_moment};
-  if (worker_.session().exact_steps().in_exact_start()) return *multipliers_;
-  if (measures())
-    multipliers_ =
-        estimator_.shadow().multipliers(keys_, normalization, worker_.member_count(), 0, spike_share);
-  else if (fixed_scale_ > 0)
-    multipliers_->lr_scale = fixed_scale_;
-  return *multipliers_;
-}
-
-void UpdateRule::observe(Stream& stream, VectorView gradient) {
-  if (!measures()) return;
-  std::vector<VectorSegment> elements;
-  for (const std::uint32_t key : keys_) {
-    const auto [first, stride, count] = positions_[key];
-    for (std::size_t i = 0; i < count; ++i)
-      gradient.subspan(layout_.tensors()[key].offset + first + i * stride, 1)
-          .for_each_segment([&](VectorSegment element) {
-            element.offset = elements.size();
-            elements.push_back(element);
-          });
+Result<> UpdateRule::observe(const ScaledUpdate& update, UpdateSamples samples) {
+  UpdateObservation observation{.samples = std::move(samples.values),
+                                .steps = std::move(samples.steps),
+                                .normalization = update.normalization,
+                                .used = update.multipliers,
+                                .is_averaged = update.is_averaged};
+  for (std::size_t i = 0; i < update.tensors.size(); ++i) {
+    const ParameterTensor& tensor = parameters_.tensors().at(update.tensors[i]);
+    const SamplePositions& positions = parameters_.sample_positions()[update.tensors[i]];
+    observation.tensors.push_back({.key = update.keys[i],
+                                   .size = tensor.full_size,
+                                   .sample_size = static_cast<std::uint32_t>(positions.count),
+                                   .is_matrix = tensor.shape.size() > 1,
+                                   .is_used = std::ranges::count(samples.unused_keys, update.keys[i]) == 0});
   }
-  if (sample_.size() != elements.size()) sample_ = Buffer<float>(&stream, elements.size());
-  if (!elements.empty()) read_view(stream, VectorView(elements), sample_.span());
-
-  const OnHost<float> values(&stream, sample_.span());
-  std::span<const float> rest = values.span();
-  std::vector<TensorSample> samples;
-  for (const std::uint32_t key : keys_) {
-    const Tensor& tensor = layout_.tensors()[key];
-    samples.push_back({key, tensor.count, tensor.shape.size() > 1, rest.first(positions_[key].count)});
-    rest = rest.subspan(positions_[key].count);
-  }
-  estimator_.observe(samples, normalization_, multipliers_.value(),
-                     worker_.session().exact_steps().in_exact_start());
+  if (!observation.has_consistent_sizes())
+    return fail(Errc::invalid_argument, "the samples do not match the tensors of the update");
+  statistics_.add_update(std::move(observation));
+  return {};
 }
 
-Result<> UpdateRule::begin(const TensorUpdate& all) {
-  if (!worker_.session().sees_update()) return {};
-  update_ = all;
-  const MomentumRange range{0, layout_.size(), all.momentum};
-  return worker_.begin_update({&range, 1});
+bool UpdateRule::sees_update() const { return worker_.session().sees_update(); }
+
+Result<> UpdateRule::begin_update(std::span<const ParameterGroup> groups) {
+  if (!sees_update()) return {};
+  const Vector slice = worker_.model_slice();
+  const std::vector<MomentumRange> lookahead = parameters_.momentum_ranges(groups);
+  return worker_.wait_within_step([&] { return worker_.session().begin_update(slice, lookahead); });
 }
 
-Result<> UpdateRule::end() {
-  if (!update_) return {};
-  // The updates of Lion and Muon have the same size in all directions, so none overshoots.
-  const bool damps = !multipliers_ || normalization_.momentum == 0;
-  std::vector<TensorUpdate> updates;
-  for (const std::uint32_t key : keys_) {
-    const Tensor& tensor = layout_.tensors()[key];
-    TensorUpdate& update = updates.emplace_back(*update_);
-    update.offset = tensor.offset;
-    update.count = tensor.count;
-    if (damps) update.columns = columns_[key];
-    if (multipliers_ && !multipliers_->residuals.empty())
-      update.scale = static_cast<float>(multipliers_->residuals[key]);
-  }
-  update_.reset();
-  return worker_.end_update(updates);
+Result<> UpdateRule::end_update(std::span<const ParameterGroup> groups,
+                                std::span<const ScaledUpdate> scaled) {
+  if (worker_.step_has_failed() || !sees_update()) return {};
+  return worker_.session().end_update(worker_.model_slice(), parameters_.tensor_updates(groups, scaled));
 }
 
-void UpdateRule::log() {
-  if (!multipliers_) return;
-  worker_.log("lr_scale", multipliers_->lr_scale);
-  multipliers_.reset();
-  ShadowOptimizer& shadow = estimator_.shadow();
-  if (shadow.agreement()) worker_.log("agreement", *shadow.agreement());
+std::optional<UpdateReport> UpdateRule::report() {
+  if (!largest_lr_scale_) return std::nullopt;
+  ShadowOptimizer& shadow = statistics_.lr_scale().shadow();
+  UpdateReport result{.lr_scale = *largest_lr_scale_, .agreement = shadow.agreement()};
+  largest_lr_scale_.reset();
+
+  worker_.log("lr_scale", result.lr_scale);
+  if (result.agreement) worker_.log("agreement", *result.agreement);
   const Group& group = worker_.session().group();
-  if (!is_leader_ || group.rank() != group.aggregator()) return;
-  if (const auto warning = shadow.take_warning()) log_.warn("{}", *warning);
+  if (worker_.environment().node.is_leader() && group.rank() == group.aggregator())
+    result.warning = shadow.take_warning();
+  return result;
 }
 
 }  // namespace gossamer

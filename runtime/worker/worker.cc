@@ -1,7 +1,6 @@
 #include "runtime/worker/worker.h"
 
 #include <fmt/format.h>
-#include <fmt/ranges.h>
 
 #include <algorithm>
 #include <thread>
@@ -35,18 +34,6 @@ namespace {
 
 bool averages_optimizer_after(const ExchangeOptions& options, std::uint64_t step) {
   return options.mixing.optimizer_state_every > 0 && step % options.mixing.optimizer_state_every == 0;
-}
-
-// Returns the parts of `ranges` within the `size` elements from `first` on, relative to `first`.
-std::vector<MomentumRange> slice_ranges(std::span<const MomentumRange> ranges, std::size_t first,
-                                        std::size_t size) {
-  std::vector<MomentumRange> sliced;
-  for (const MomentumRange& range : ranges) {
-    const std::size_t begin = std::max(range.offset, first);
-    const std::size_t end = std::min(range.offset + range.count, first + size);
-    if (begin < end) sliced.push_back({begin - first, end - begin, range.momentum});
-  }
-  return sliced;
 }
 
 }  // namespace
@@ -186,7 +173,7 @@ Result<> Worker::enter_run() {
 
 Result<> Worker::connect() {
   return connection_->open([this] {
-    began_update_ = {};
+    update_status_ = {};
     saver_->attach();
     identity_->session_opened();
   });
@@ -258,8 +245,6 @@ std::uint64_t Worker::steps() const { return life_->steps(); }
 
 std::size_t Worker::member_count() const { return connection_->member_count(); }
 
-double Worker::max_lr_scale() const { return gossamer::max_lr_scale(env_.config, member_count()); }
-
 bool Worker::optimizer_average_due() const { return averages_optimizer_after(env_.config, steps()); }
 
 std::string_view Worker::loop_requirement() const {
@@ -315,61 +300,20 @@ Result<> Worker::poll() {
   return {};
 }
 
-Result<> Worker::offer_gradient(const std::string& name, double squared_norm, std::span<const float> sketch) {
-  if (connection_->in_dry_run()) return {};
-  return connection_->samples().norms().offer(steps() + 1, name,
-                                              BatchStatistics::summarize(squared_norm, sketch));
-}
+Vector Worker::model_slice() const { return model_->slice(); }
 
-Result<std::optional<double>> Worker::wait_for_squared_norm() {
-  constexpr int kStallsPerTimeout = 12;  // a minute by default, well below the timeouts of NCCL and Gloo
-  if (connection_->in_dry_run()) return std::optional<double>();
-  // With too few members, the others may have stopped before this step.
-  if (!began_update_ || member_count() < env_.config.membership.min_peers) return std::optional<double>();
+NormExchange& Worker::norm_exchange() const { return connection_->samples().norms(); }
+
+Result<> Worker::wait_within_step(const std::function<Result<>()>& wait) {
+  if (step_has_failed()) return {};
   const Time entered = env_.clock.now();
   in_step_since_ = entered;
-  const auto outcome =
-      connection_->samples().norms().wait(env_.clock, kStallsPerTimeout * env_.config.timeouts.stall);
-  in_step_since_.reset();
-  update_wait_ += env_.clock.now() - entered;
-  if (!outcome) {
-    if (outcome.error().code == Errc::invalid_argument) return Failure(outcome.error());
-    began_update_ = Failure(outcome.error());
-    return std::optional<double>();
-  }
-  if (!outcome->timed_out.empty())
-    env_.log.warn(
-        "step {}: clipping without the gradient of peer {}, so this run may not be reproducible; clip on all "
-        "peers before any collective of the script, or raise timeouts.stall if a peer is only slow",
-        steps() + 1, fmt::join(outcome->timed_out, ", "));
-  return outcome->squared_norm;
-}
-
-Result<> Worker::enter_barrier() { return connection_->samples().norms().enter_barrier(); }
-
-Result<> Worker::begin_update(std::span<const MomentumRange> momentum) {
-  if (!began_update_ || !session().sees_update()) return {};
-  const Vector slice = model_->slice();
-  std::vector<MomentumRange> ranges(momentum.begin(), momentum.end());
-  if (options_.node)
-    ranges = slice_ranges(momentum, static_cast<std::size_t>(slice.data - model_->state().model().data),
-                          slice.size);
-  const Time entered = env_.clock.now();
-  in_step_since_ = entered;
-  const Result<> status = session().begin_update(slice, ranges);
+  const Result<> status = wait();
   in_step_since_.reset();
   update_wait_ += env_.clock.now() - entered;
   if (!status && status.error().code == Errc::invalid_argument) return status;
-  began_update_ = status;
+  update_status_ = status;
   return {};
-}
-
-Result<> Worker::end_update(std::span<const TensorUpdate> updates) {
-  if (!began_update_ || !session().sees_update()) return {};
-  const Vector slice = model_->slice();
-  if (!options_.node) return session().end_update(slice, updates);
-  const auto first = static_cast<std::size_t>(slice.data - model_->state().model().data);
-  return session().end_update(slice, slice_updates(updates, first, slice.size));
 }
 
 Result<> Worker::step(double lr, double loss, const StepOptions& options) {
@@ -390,7 +334,7 @@ Result<> Worker::step(double lr, double loss, const StepOptions& options) {
       options.compute_time.value_or(env_.clock.now() - life_->step_started() - waited);
 
   // Exchange the model. From here on, an error skips the remaining stages, and is repaired at the end.
-  Result<> status = std::exchange(began_update_, {});
+  Result<> status = std::exchange(update_status_, {});
   // An evicted process has kept its own gradient, so no process of its node may compare the update with those
   // of the other peers.
   if (env_.node.elastic && session().exact_steps().in_exact_start())
@@ -424,17 +368,13 @@ Result<> Worker::exchange(double lr) {
   life_->mark_training();
   life_->set_last_lr(lr);
   GOSSAMER_TRY(metrics_->report_node_sketches());
-  const SynchronizationOptions& schedule = session().schedule();
   const std::uint64_t step = steps() + 1;
-  const bool exchanges = schedule.exchanges_after(step);
-  auto* const statistics =
-      exchanges || session().exact_steps().in_exact_start() ? model_->state().batch_statistics() : nullptr;
-  auto* const estimator = exchanges ? model_->state().lr_scale_estimator() : nullptr;
-  GOSSAMER_TRY(connection_->samples().begin(statistics, estimator, step));
-  if (estimator) GOSSAMER_TRY(connection_->samples().update(*estimator, step));
+  UpdateStatistics* const statistics = model_->state().update_statistics();
+  if (statistics) GOSSAMER_TRY(connection_->samples().before_exchange(*statistics, step));
   GOSSAMER_TRY(session().exchange(model_->slice(), lr));
   if (session().exchanged()) GOSSAMER_TRY(model_->gather());
-  return statistics ? connection_->samples().sums().end(*statistics, step) : Result<>();
+  if (statistics) GOSSAMER_TRY(connection_->samples().after_exchange(*statistics, step));
+  return {};
 }
 
 // Fails unless all processes of the node have got here. It also shares their stop requests, because the

@@ -58,6 +58,7 @@ class LocalModel;
 class LoopTotals;
 class MetricsRecorder;
 class Node;
+class NormExchange;
 class Recovery;
 class RunConnection;
 class RunIdentity;
@@ -129,8 +130,6 @@ class Worker {
   // This peer's own count of steps. Loops and schedules go by progress() instead.
   std::uint64_t steps() const;
   std::size_t member_count() const;
-  // The learning-rate multiplier that gradients of pure noise need, for the current members.
-  double max_lr_scale() const;
   // Whether the caller must now average its optimizer state, after step().
   bool optimizer_average_due() const;
 
@@ -148,21 +147,19 @@ class Worker {
   // forbids that, such as "checkpoint.every", or is empty if there is none.
   std::string_view loop_requirement() const;
 
-  // For clipping; see runtime/statistics/norm_exchange.h. The arguments are those of
-  // BatchStatistics::observe().
-  Result<> offer_gradient(const std::string& name, double squared_norm, std::span<const float> sketch);
-  // Returns the squared norm of the mean of the gradient just offered and the others', if they have any. If
-  // the run fails meanwhile, step() returns the error or recovers from it.
-  Result<std::optional<double>> wait_for_squared_norm();
-  // See NormExchange::enter_barrier().
-  Result<> enter_barrier();
+  // The next four are for the UpdateRule (update_rule.h), which acts between begin_step() and step().
+  //
+  // The part of TrainingState::model() that this process exchanges.
+  Vector model_slice() const;
+  // Do not keep the reference: rejoining replaces it along with the session.
+  NormExchange& norm_exchange() const;
+  // Runs `wait`, which may block on other peers, and does not count its duration as compute time. Only an
+  // invalid_argument error is returned. The loop cannot recover in the middle of an update, so any other
+  // error is left to step(), and further waits of this step are skipped.
+  Result<> wait_within_step(const std::function<Result<>()>& wait);
+  // Whether such an error is waiting for step().
+  bool step_has_failed() const { return !update_status_; }
 
-  // Optional, just before the optimizer runs; see ExchangeSession::begin_update(). The ranges refer to
-  // TrainingState::model(). It changes only this process's slice, which step() gathers, so the processes of a
-  // node may call it independently. If the run fails meanwhile, step() returns the error or recovers from it.
-  Result<> begin_update(std::span<const MomentumRange> momentum);
-  // Likewise after each optimizer; see ExchangeSession::end_update().
-  Result<> end_update(std::span<const TensorUpdate> updates);
   // Ends a step after the optimizer has run: exchanges the model, and records the metrics if they are due.
   // `loss` may be NaN if it is unknown. A peer that is evicted or has a bad update rejoins. It has a member's
   // model and step count at once, and the rest of that member's state after between_steps().
@@ -279,7 +276,7 @@ class Worker {
   std::unique_ptr<Evaluator> evaluator_;
 
   std::optional<Time> in_step_since_;  // set while a stop request may interrupt a wait
-  Result<> began_update_;              // the outcome of the waits before this step's update
+  Result<> update_status_;             // the outcome of the waits before this step's update
   Duration update_wait_{};             // the time that they have taken
   bool passed_boundary_ = false;       // between_steps() has been called since the last step
   bool node_confirmed_step_ = false;

@@ -10,8 +10,10 @@ engine_test = executable('engine_test',
   'collectives/pipelined_all_reduce_test.cc',
   'collectives/transfers_test.cc',
   'update/damping_test.cc',
+  'update/parameter_groups_test.cc',
   'update/parameter_usage_test.cc',
   'update/shadow_optimizer_test.cc',
+  'update/update_statistics_test.cc',
   cuda_found ? 'device_test.cc' : [],
   link_with: fabric_backends, override_options: unoptimized, dependencies: [cuda_dep, gossip_dep, gtest_dep])
 # In device memory, on the fake CUDA driver and on a GPU if there is one.

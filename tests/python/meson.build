@@ -15,7 +15,7 @@ python_directories = {
   'jobs': with_quick_cases + {'needs': gossamer_bench_exe},
   'nodes': with_quick_cases,
   'step': with_quick_cases,
-  'update': with_quick_cases,
+  'update': with_quick_cases + {'needs': noisy_line},
 }
 foreach directory, options : python_directories
   entry = {'args': ['python' / directory], 'suite': 'python', 'long': true}

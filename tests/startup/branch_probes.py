@@ -30,7 +30,7 @@ MAPPING = "__branch_probes__"
 
 @functools.cache
 def probe_name(offset: int) -> str:
-    """Returns a name such as `_optim/damping.py:12:true`."""
+    """Returns a name such as `_optim/groups.py:12:true`."""
     position, kind = divmod(offset, len(KINDS))
     source, line = divmod(position, MAX_LINES)
     return f"{SOURCES[source].relative_to(PACKAGE)}:{line}:{KINDS[kind]}"

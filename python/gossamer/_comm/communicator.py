@@ -5,14 +5,14 @@ import functools
 import math
 import os
 import warnings
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from .._core import ErrorCode, Options, Worker, check_device
+from .._core import ErrorCode, Options, UpdateRule, UpdateStatistics, Worker, check_device
 from .._runtime.errors import ConfigError, Error, SourceLostError
 from .._runtime.launch import reserve_port
 from .._runtime.peer import Guard, WorkerHandle, logger
@@ -45,6 +45,8 @@ class Communicator:
         group: The peers. Unlike those of this class, its ranks count a node once.
         exchange: What the algorithm does with gradients and models.
         progress: The step counts.
+        rule: Decides how to clip, scale, damp and predict the updates.
+        statistics: What the rule remembers.
         node: The processes that form this peer, or None if it is a single process.
         flat: The trainable parameters as one vector.
         header: The metadata in front of the gradients, if the algorithm averages them without compression.
@@ -107,6 +109,8 @@ class Communicator:
         self.group = self.peer.group
         self.exchange = self.peer.exchange
         self.progress = self.peer.progress
+        self.rule = UpdateRule(self.peer.worker, flat.describe())
+        self.statistics = UpdateStatistics(self.peer.worker)
         if node:
             self.peer.cleanup.callback(lambda: node.close(self.peer.aborting))
         elif hosts:
@@ -127,8 +131,6 @@ class Communicator:
             self._runtime_device = torch.device("cpu")
         self.stages_on_host = self._runtime_device != flat.device
         self._host_gradient: Tensor | None = None
-        first, end = self._slice_bounds()
-        self._offsets_in_slice = [min(max(offset, first), end) - first for offset in flat.offsets]
         self._bind_model()
 
     @property
@@ -205,40 +207,12 @@ class Communicator:
             self.node.gather_slices(self.flat.segments, after_barrier)
         self.flat.write()
 
-    def begin_update(self, momenta: Mapping[int, float]) -> None:
-        """Copies the model before its update. With lookahead, it first applies the previous exchange.
-
-        Only this process's slice changes, and ``step()`` gathers it, so this is not a collective.
-
-        Args:
-            momenta: The momentum of each parameter's optimizer, by the parameter's index.
-        """
-        offsets = self._offsets_in_slice
-        ranges = [
-            (offsets[index], offsets[index + 1] - offsets[index], momentum)
-            for index, momentum in sorted(momenta.items())
-            if offsets[index] < offsets[index + 1]
-        ]
-        with self._updating_slice() as worker:
-            worker.begin_update(ranges)
-
-    def end_update(self, tensors: Sequence[tuple[int, int, int, float, bool, float, float]]) -> None:
-        """Damps and scales the updates of these tensors, likewise only in this process's slice."""
-        first, end = self._slice_bounds()
-        with self._updating_slice() as worker:
-            worker.end_update(tensors, first, end - first)
-
-    def _slice_bounds(self) -> tuple[int, int]:
-        size = self.flat.offsets[-1]
-        if self.node:
-            return self.node.slice_bounds(size)
-        return 0, size
-
     @contextlib.contextmanager
-    def _updating_slice(self) -> Iterator[Worker]:
-        with self.guard() as worker:
+    def updating_slice(self) -> Iterator[None]:
+        """Lets the rule change this process's slice. ``step()`` gathers it, so this is not a collective."""
+        with self.guard():
             self.push_model()
-            yield worker
+            yield
             if self.stages_on_host:
                 _copy_segments(self._model, self._slice)
             self.flat.write()
@@ -274,8 +248,8 @@ class Communicator:
 
     def exchange_gradient(self, gradient: list[Tensor], lr: float, buckets_sent: bool) -> None:
         """Lets the algorithm average or correct the gradient's segments in place."""
-        with self.guard() as worker:
-            worker.enter_barrier()
+        with self.guard():
+            self.rule.enter_barrier()
             part = self._local_slice(gradient)
             if not buckets_sent:
                 self._stage_gradient(part, 0)

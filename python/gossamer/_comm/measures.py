@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from .._core import Worker, max_magnitude, read_strided
+from .._core import UpdateRule, max_magnitude, read_strided
 from .communicator import Communicator
 from .tensors import in_order_of, is_dense, local, start_download, stored_values
 
@@ -46,14 +46,14 @@ def sketch_gradients(comm: Communicator, gradients: Mapping[int, Tensor], seed: 
 
     size, (address, _) = flat.offsets[-1], fields.buffer_info()
     if comm.cuda_device is None:
-        sums = torch.empty(1 + Worker.SKETCH_SIZE, dtype=torch.float32, device="cpu")
+        sums = torch.empty(1 + UpdateRule.SKETCH_SIZE, dtype=torch.float32, device="cpu")
     else:
         table = torch.frombuffer(fields, dtype=torch.int64).pin_memory().to(flat.device, non_blocking=True)
         address, warps = table.data_ptr(), min(size // _ELEMENTS_PER_WARP + 1, _MAX_WARPS)
-        sums = table.new_empty(warps, 1 + Worker.SKETCH_SIZE, dtype=torch.float32)
+        sums = table.new_empty(warps, 1 + UpdateRule.SKETCH_SIZE, dtype=torch.float32)
     comm.follow_current_stream()
     parts = address, len(fields) // _PART_FIELDS
-    comm.peer.worker.sketch_gradient(parts, size, seed, (sums.data_ptr(), sums.numel()))
+    comm.rule.sketch_gradient(parts, size, seed, (sums.data_ptr(), sums.numel()))
     if comm.cuda_device is not None:
         return sums.sum(0)
     return sums.to(flat.device) if comm.stages_on_host else sums

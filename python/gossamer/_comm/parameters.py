@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from .._core import ParameterTensor
 from .._runtime.classes import is_instance
 from .._runtime.errors import ConfigError
 from .tensors import (
@@ -120,6 +121,13 @@ class FlatParameters:
     def positions(self, parameters: Iterable[Tensor]) -> list[int]:
         """Returns the indices of those parameters that are part of the vector."""
         return [index for index in map(self.index.get, map(id, parameters)) if index is not None]
+
+    def describe(self) -> list[ParameterTensor]:
+        """Describes the parameters to the update rule."""
+        return [
+            ParameterTensor(offset, _shape_in_memory(view), parameter.numel())
+            for offset, view, parameter in zip(self.offsets[:-1], self.views, self.parameters, strict=True)
+        ]
 
     def new_header(self) -> Tensor:
         """Allocates the first segment of a segmented vector."""
@@ -292,3 +300,9 @@ def reshard(model: nn.Module) -> None:
     for module in model.modules():
         if is_instance(module, "torch.distributed.fsdp.FSDPModule"):
             module.reshard()  # type: ignore[operator]
+
+
+def _shape_in_memory(tensor: Tensor) -> list[int]:
+    """Returns the sizes of the dimensions, from the one with the largest stride to that with the smallest."""
+    dimensions = sorted(range(tensor.ndim), key=tensor.stride, reverse=True)
+    return [tensor.shape[dimension] for dimension in dimensions]

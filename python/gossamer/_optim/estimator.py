@@ -7,6 +7,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from .._core import ScaledUpdate
 from .optimizers import Traits
 
 _Value = TypeVar("_Value")
@@ -44,9 +45,8 @@ class Update:
         dense: The dense gradients by the parameter's index, during ``before_update()`` with multipliers.
         sparse: Likewise, the sparse ones.
         scaled_groups: The parameter groups with their multipliers.
-        residuals: The further factor of each parameter's update, by the parameter's index.
+        scaled: The results of ``UpdateRule.scale()``.
         peers: The number of members that the multiplier assumes.
-        spike_shares: See ``BatchStatistics``.
         tables: For the checks.
         parameters: Those that the peers use in different steps.
     """
@@ -57,9 +57,8 @@ class Update:
     dense: dict[int, Tensor] = dataclasses.field(default_factory=dict)
     sparse: dict[int, Tensor] = dataclasses.field(default_factory=dict)
     scaled_groups: list[tuple[dict[str, Any], float]] = dataclasses.field(default_factory=list)
-    residuals: dict[int, float] = dataclasses.field(default_factory=dict)
+    scaled: list[ScaledUpdate] = dataclasses.field(default_factory=list)
     peers: float = 1.0
-    spike_shares: dict[int, float] = dataclasses.field(default_factory=dict)
     tables: list[TableUse] = dataclasses.field(default_factory=list)
     parameters: list[ParameterUse] = dataclasses.field(default_factory=list)
 
@@ -92,35 +91,60 @@ class Estimator:
         """Loads the state, which is another peer's unless it is this process's ``own``."""
 
 
+class HostCopies:
+    """Copies tensors to the host without waiting for a GPU. A copy is complete when the next step ends."""
+
+    def __init__(self, device: torch.device) -> None:
+        self._device = device
+        self._has_started = False  # in the current step
+        self._previous: torch.cuda.Event | None = None  # marks when those of the previous step are complete
+
+    def start(self, tensor: Tensor) -> Tensor:
+        """Returns the destination of the copy. A tensor on the host is returned itself."""
+        if tensor.is_cpu:
+            return tensor
+        self._has_started = True
+        return tensor.to("cpu", non_blocking=tensor.is_cuda)
+
+    def end_step(self) -> None:
+        """Waits for the copies of the previous step."""
+        if self._previous:
+            self._previous.synchronize()
+        self._previous = None
+        if self._has_started and self._device.type == "cuda":
+            self._previous = torch.cuda.current_stream(self._device).record_event()
+        self._has_started = False
+
+    def wait(self) -> None:
+        """Waits for all copies."""
+        if self._device.type == "cuda":
+            torch.cuda.current_stream(self._device).synchronize()
+
+
 class DelayedValues(Generic[_Value]):
     """Holds values whose tensors are on their way to the host for one step, so that nothing waits for a GPU.
 
     Attributes:
         current: Those of the current step.
+        copies: Makes their tensors.
     """
 
     def __init__(self, device: torch.device) -> None:
-        self._device = device
+        self.copies = HostCopies(device)
         self._previous: list[_Value] = []
         self.current: list[_Value] = []
-        self._copied: torch.cuda.Event | None = None  # marks when those of the previous step are complete
 
     def end_step(self) -> list[_Value]:
         """Returns the values of the previous step."""
-        if self._copied:
-            self._copied.synchronize()
+        self.copies.end_step()
         complete = self._previous
         self._previous = self.current
         self.current = []
-        self._copied = None
-        if self._previous and self._device.type == "cuda":
-            self._copied = torch.cuda.current_stream(self._device).record_event()
         return complete
 
     def steps(self) -> list[list[_Value]]:
         """Waits for all copies, and returns the lists of the previous and the current step."""
-        if self._device.type == "cuda":
-            torch.cuda.current_stream(self._device).synchronize()
+        self.copies.wait()
         return [self._previous, self.current]
 
     def load(self, steps: list[list[Any]], *, own: bool) -> None:

@@ -8,6 +8,7 @@ from .estimator import Estimator, Update
 from .lr_scale import AdagradSums, LrScale
 from .optimizer_set import OptimizerSet
 from .rare_rows import SparseRowScale, UnusedParameters
+from .rule_statistics import RuleStatistics
 
 
 class Estimators(Estimator):
@@ -19,20 +20,20 @@ class Estimators(Estimator):
     """
 
     def __init__(self, comm: Communicator, optimizers: OptimizerSet) -> None:
-        self.lr_scale = LrScale(comm, optimizers)
-        self.statistics = BatchStatistics(comm)
+        remembered = RuleStatistics(comm)
+        self.lr_scale = LrScale(comm, optimizers, remembered.update_copies)
+        self.statistics = BatchStatistics(comm, remembered.statistic_copies)
         rows = SparseRowScale(comm)
         self._all: dict[str, Estimator] = {
             "unused": UnusedParameters(comm, optimizers, rows),  # the others see the gradients that it adds
             "lr_scale": self.lr_scale,
             "rows": rows,
             "adagrad": AdagradSums(comm),
-            "statistics": self.statistics,
+            "statistics": remembered,
         }
 
     def before_update(self, update: Update) -> None:
         self.lr_scale.classify(update)
-        update.spike_shares = self.statistics.spike_shares
         for estimator in self._all.values():
             estimator.before_update(update)
         # The optimizer may free its gradients, and so may the script if it runs out of memory.

@@ -1,7 +1,7 @@
 """Learning-rate scaling for optimizers that normalize their updates.
 
-The C++ ``ShadowOptimizer`` determines the multipliers. This module samples the updates for it and applies the
-result. See docs/update-rule.md.
+The C++ ``UpdateRule`` determines the multipliers. This module samples the updates for it, and applies its
+settings to the optimizers. See docs/update-rule.md.
 """
 
 import dataclasses
@@ -16,42 +16,19 @@ from torch.optim import Optimizer
 from .._comm.communicator import Communicator
 from .._comm.measures import read_samples
 from .._comm.tensors import in_order_of, local
-from .._core import choose_sample
+from .._core import ScaledUpdate
 from .._runtime.errors import ConfigError
-from .estimator import DelayedValues, Estimator, Update
+from .estimator import Estimator, HostCopies, Update
 from .optimizer_set import OptimizerSet
-from .optimizers import LR_POWERS, Normalization, Traits, has_no_known_correction, traits_of
-
-# The arguments of Worker.observe_update(), with the step counts in a tensor.
-_Observation = tuple[
-    list[tuple[int, int, bool, int, bool]], Tensor, Tensor, Normalization, float, float, bool
-]
-
-
-def measures_local_gradients(comm: Communicator) -> bool:
-    """Returns whether the current step has a multiplier that follows this peer's own gradients."""
-    worker = comm.peer.worker
-    return not worker.fixed_lr_scale and worker.max_lr_scale > 1 and not comm.exchange.in_exact_start
+from .optimizers import LR_POWERS, Traits, has_no_known_correction, traits_of
 
 
 class _Sampler:
-    """Reads a fixed sample of each parameter's elements, which is the same on all peers.
-
-    Attributes:
-        descriptions: Each parameter's size, whether it is a matrix, and the size of its sample.
-    """
+    """Reads the elements of each parameter that the rule has chosen."""
 
     def __init__(self, comm: Communicator) -> None:
-        self._flat = flat = comm.flat
-        share = 0, 1
-        if comm.node:
-            share = comm.node.local_rank, comm.node.size
-        size = sum(parameter.numel() for parameter in flat.parameters)
-        self._positions = [choose_sample(view.numel(), len(flat.views), size, *share) for view in flat.views]
-        self.descriptions = [
-            (parameter.numel(), parameter.ndim > 1, count)
-            for parameter, (_, _, count) in zip(flat.parameters, self._positions, strict=True)
-        ]
+        self._flat = comm.flat
+        self._positions = comm.rule.sample_positions
 
     def read(self, indices: list[int], tensors: list[Any]) -> Tensor:
         """Concatenates float32 samples of dense tensors that have the shapes of these parameters."""
@@ -63,10 +40,6 @@ class _Sampler:
             for index, tensor in zip(indices, tensors, strict=True)
         ]
         return read_samples(stored, [self._positions[index] for index in indices])
-
-
-def _to_host(tensor: Tensor) -> Tensor:
-    return tensor if tensor.is_cpu else tensor.to("cpu", non_blocking=tensor.is_cuda)
 
 
 class _Override:
@@ -89,20 +62,14 @@ class _Override:
 class _Measurement(NamedTuple):
     """One update of the parameter groups that share their settings."""
 
-    keys: dict[int, int]  # of the parameters with a dense gradient, by their index
-    states: list[Any]  # the optimizer's for each of them, unless the update has yet to create it
+    scaled: ScaledUpdate
+    states: list[Any]  # the optimizer's for each of its parameters, unless the update has yet to create it
     gradients: Tensor  # sampled before the update, which may overwrite them
-    normalization: Normalization
-    scale: float
-    second_moment: float
-
-    @property
-    def is_adam(self) -> bool:
-        return self.normalization[-1]
+    is_adam: bool
 
 
 @dataclasses.dataclass
-class _ScaledUpdate:
+class _RunningUpdate:
     """What ``LrScale.before_update()`` leaves for ``after_update()``."""
 
     overrides: list[_Override] = dataclasses.field(default_factory=list)
@@ -117,17 +84,16 @@ class LrScale(Estimator):
         agreement: The cosine between the peers' mean update and DDP's, once it has been measured.
     """
 
-    def __init__(self, comm: Communicator, optimizers: OptimizerSet) -> None:
+    def __init__(self, comm: Communicator, optimizers: OptimizerSet, copies: HostCopies) -> None:
         self.value = 1.0
         self.agreement: float | None = None
         self._comm = comm
         self._optimizers = optimizers
-        self._fixed = comm.peer.worker.fixed_lr_scale  # None if the multiplier is measured
+        self._fixed = comm.rule.fixed_lr_scale  # None if the multiplier is measured
         self._sampler = _Sampler(comm)
-        self._samples: DelayedValues[_Observation] = DelayedValues(comm.flat.device)
-        self._running: dict[Update, _ScaledUpdate] = {}
+        self._copies = copies
+        self._running: dict[Update, _RunningUpdate] = {}
         self._with_state: set[int] = set()  # the keys for which the optimizer has had a state
-        self._step_scales: list[float] = []
         self._disabled: weakref.WeakSet[Optimizer] = weakref.WeakSet()
 
     def validate(self) -> None:
@@ -148,15 +114,14 @@ class LrScale(Estimator):
 
     def classify(self, update: Update) -> None:
         """Fills in what all estimators need to know: the update's keys, traits, peers and gradients."""
-        worker = self._comm.peer.worker
-        limit = self._fixed or worker.max_lr_scale
-        if limit == 1:
+        nominal = self._comm.rule.nominal_lr_scale
+        if nominal == 1:
             self.value = 1.0
             return
-        if measures_local_gradients(self._comm):
+        if self._comm.rule.measures_local_gradients:
             update.keys = self._optimizers.usage_keys(update.optimizer)
         update.traits = self._adaptive_traits(update.optimizer)
-        update.peers = limit**2
+        update.peers = nominal**2
         parameters = self._comm.flat.parameters
         for index in update.keys or self._optimizers.indices(update.optimizer):
             gradient = parameters[index].grad
@@ -168,25 +133,24 @@ class LrScale(Estimator):
                 update.dense[index] = gradient
 
     def before_update(self, update: Update) -> None:
-        """Scales the update, but not the weight decay."""
-        comm, optimizer, traits = self._comm, update.optimizer, update.traits
+        """Gives the optimizer the rule's settings, and samples its gradients."""
+        traits = update.traits
         if traits is None:
             return
-        running = self._running[update] = _ScaledUpdate()
-        for unit in _scaling_units(optimizer, traits):
-            scale = 1.0
-            if not self._fixed:
-                measurement = self._measure(update, traits, unit)
-                running.measurements.append(measurement)
-                scale = measurement.scale
-                if measurement.is_adam and not comm.exchange.in_exact_start:
-                    running.overrides += [_replace_beta2(group, measurement) for group in unit]
-            elif not comm.exchange.in_exact_start:
-                scale = self._fixed
-            self._step_scales.append(scale)
+        running = self._running[update] = _RunningUpdate()
+        for unit in _scaling_units(update.optimizer, traits):
+            keys = self._sampled_keys(update, unit)
+            states = self._states(update.optimizer, keys)
+            scaled = self._comm.rule.scale(list(keys), list(keys.values()), traits.normalization_of(unit[0]))
+            update.scaled.append(scaled)
+            if scaled.needs_samples:
+                gradients = self._sample_gradients(update, traits, unit[0], list(keys))
+                running.measurements.append(_Measurement(scaled, states, gradients, traits.is_adam(unit[0])))
             for group in unit:
-                running.overrides += _scale_group(group, traits, scale)
-                update.scaled_groups.append((group, scale))
+                if scaled.beta2 is not None:
+                    running.overrides.append(_replace_beta2(group, scaled.beta2, scaled.lr_scale))
+                running.overrides += _scale_group(group, traits, scaled.lr_scale)
+                update.scaled_groups.append((group, scaled.lr_scale))
 
     def _adaptive_traits(self, optimizer: Optimizer) -> Traits | None:
         """Returns the traits of an optimizer that needs a multiplier, and can be given one."""
@@ -201,54 +165,53 @@ class LrScale(Estimator):
             return traits
         return None
 
-    def _measure(self, update: Update, traits: Traits, unit: list[dict[str, Any]]) -> _Measurement:
-        """Samples the gradients that the optimizer sees, and looks up the multipliers."""
-        flat, worker = self._comm.flat, self._comm.peer.worker
+    def _sampled_keys(self, update: Update, unit: list[dict[str, Any]]) -> dict[int, int]:
+        """Returns the keys of the parameters whose multipliers are measured, by their index."""
+        if self._fixed:
+            return {}
         all_keys = update.keys or self._optimizers.usage_keys(update.optimizer)
-        indices = flat.positions([parameter for group in unit for parameter in group["params"]])
-        keys = {index: all_keys[index] for index in indices if index in update.dense}  # see SparseRowScale
-        dense = [update.dense[index] for index in keys]
+        indices = self._comm.flat.positions([parameter for group in unit for parameter in group["params"]])
+        return {index: all_keys[index] for index in indices if index in update.dense}  # see SparseRowScale
 
-        parameters = [flat.parameters[index] for index in keys]
-        states = list(map(update.optimizer.state.get, parameters))
+    def _states(self, optimizer: Optimizer, keys: dict[int, int]) -> list[Any]:
+        """Returns the optimizer's state of each parameter, and tells the rule if one has disappeared."""
+        parameters = self._comm.flat.parameters
+        states = list(map(optimizer.state.get, [parameters[index] for index in keys]))
         for key, state in zip(keys.values(), states, strict=True):
             if state:
                 self._with_state.add(key)
             elif key in self._with_state:  # the script has cleared the state, or replaced the optimizer
                 self._with_state.remove(key)
-                worker.forget_lr_scale(key)
-        gradients = self._sampler.read(list(keys), dense)
+                self._comm.statistics.forget(key)
+        return states
+
+    def _sample_gradients(
+        self, update: Update, traits: Traits, group: dict[str, Any], indices: list[int]
+    ) -> Tensor:
+        """Samples the gradients as the optimizer will see them."""
+        gradients = self._sampler.read(indices, [update.dense[index] for index in indices])
         loss_scale = getattr(update.optimizer, "grad_scale", None)
-        if loss_scale is not None and keys:
+        if loss_scale is not None and indices:
             gradients /= loss_scale.to(gradients.device)
-        if traits.decay_of(unit[0]) == "coupled":
-            gradients.add_(self._sampler.read(list(keys), parameters), alpha=float(unit[0]["weight_decay"]))
+        if traits.decay_of(group) == "coupled":
+            weights = self._sampler.read(indices, [self._comm.flat.parameters[index] for index in indices])
+            gradients.add_(weights, alpha=float(group["weight_decay"]))
+        return gradients
 
-        normalization = traits.normalization_of(unit[0])
-        scale, second_moment = 1.0, normalization[1]
-        if not self._comm.exchange.in_exact_start:  # whose samples only prepare the shadow
-            spike = max((share for index, share in update.spike_shares.items() if index in keys), default=0)
-            scale, second_moment, residuals = worker.multipliers(list(keys.values()), normalization, spike)
-            update.residuals.update(zip(keys, residuals, strict=True))
-        return _Measurement(keys, states, gradients, normalization, scale, second_moment)
-
-    def _observe(self, update: Update, measurement: _Measurement) -> _Observation:
-        """Starts copying the samples of a completed update to the host."""
-        keys, states, values, normalization, scale, second_moment = measurement
-        if keys and measurement.is_adam:
+    def _observe(self, update: Update, measurement: _Measurement) -> None:
+        """Passes the samples of a completed update to the rule, along with Adam's state."""
+        scaled, states, values, is_adam = measurement
+        indices = scaled.tensors
+        steps = None
+        if indices and is_adam:
             if not all(states):
-                states = [update.optimizer.state[self._comm.flat.parameters[index]] for index in keys]
-            squares = self._sampler.read(list(keys), [state["exp_avg_sq"] for state in states])
+                states = [update.optimizer.state[self._comm.flat.parameters[index]] for index in indices]
+            squares = self._sampler.read(indices, [state["exp_avg_sq"] for state in states])
             values = torch.cat([values, squares])
-            steps = read_samples([state["step"] for state in states], [(0, 1, 1)] * len(states))
-        else:
-            steps = torch.empty(0, device="cpu")
-        unused = {use.key for use in update.parameters if not use.has_own_gradient}
-        tensors = [
-            (key, *self._sampler.descriptions[index], key not in unused) for index, key in keys.items()
-        ]
-        averaged = self._comm.exchange.in_exact_start
-        return tensors, _to_host(values), _to_host(steps), normalization, scale, second_moment, averaged
+            counts = read_samples([state["step"] for state in states], [(0, 1, 1)] * len(states))
+            steps = self._copies.start(counts).numpy()
+        unused = [use.key for use in update.parameters if not use.has_own_gradient]
+        self._comm.rule.observe_update(scaled, self._copies.start(values).numpy(), steps, unused)
 
     def after_update(self, update: Update) -> None:
         """Restores the hyperparameters. Raises ConfigError if the update changed one while it was scaled."""
@@ -260,7 +223,8 @@ class LrScale(Estimator):
             if override not in modified or override.scale != 1:
                 override.undo()
         if not modified:
-            self._samples.current += [self._observe(update, each) for each in running.measurements]
+            for measurement in running.measurements:
+                self._observe(update, measurement)
             return
         cause = f"{type(update.optimizer).__name__}.step() sets '{modified[0].key}'"
         remedy = "use a scheduler outside step(), or pass lr_scale=1"
@@ -270,75 +234,42 @@ class LrScale(Estimator):
         self._disable(update.optimizer, cause, remedy)
 
     def cancel_update(self, update: Update) -> None:
-        for override in self._running.pop(update, _ScaledUpdate()).overrides:
+        for override in self._running.pop(update, _RunningUpdate()).overrides:
             override.undo()
 
     def _disable(self, optimizer: Optimizer, cause: str, remedy: str) -> None:
         self._disabled.add(optimizer)
         # A checkpoint would otherwise resume with a multiplier that this optimizer cannot use.
         for key in self._optimizers.usage_keys(optimizer).values():
-            self._comm.peer.worker.forget_lr_scale(key)
+            self._comm.statistics.forget(key)
         warnings.warn(
             f"{cause}, so the learning-rate multiplier is disabled and training may be slower than with DDP; "
             f"{remedy}",
             stacklevel=1,
         )
 
-    def end_updates(self) -> None:
-        """Passes the previous step's samples to the runtime."""
-        worker = self._comm.peer.worker
-        for tensors, values, steps, normalization, scale, beta2, averaged in self._samples.end_step():
-            worker.observe_update(
-                tensors, values.numpy(), steps.tolist(), normalization, scale, beta2, averaged
-            )
-
-    def copy_within_node(self, source: int, is_behind: bool) -> None:
-        # The processes combine their statistics, and expect each other to have some. Each has its own
-        # part of the shadow.
-        assert self._comm.node
-        worker = self._comm.peer.worker
-        current, _ = self._samples.steps()  # end_updates() has run
-        # This step's updates reach the runtime only in the next one.
-        updates = [([], values[:0], steps[:0], *settings) for _, values, steps, *settings in current]
-        theirs, their_updates = self._comm.node.all_gather((worker.save_lr_scale(), updates))[source]
-        if is_behind:
-            worker.load_lr_scale(theirs, True, True)
-            current += their_updates
-
     def log(self) -> None:
         """Adds the multiplier and the agreement of the step that has just ended to the metrics."""
-        if not self._step_scales:
+        report = self._comm.rule.report()
+        if report is None:
             return
-        worker = self._comm.peer.worker
-        self.value = max(self._step_scales)
-        self._step_scales.clear()
-        self._comm.peer.reporter.log("lr_scale", self.value)
-        self.agreement = worker.agreement
-        if self.agreement is None:
-            return
-        self._comm.peer.reporter.log("agreement", self.agreement)
-        reports = self._comm.is_node_leader and self._comm.group.rank == self._comm.group.aggregator
-        if reports and (message := worker.take_agreement_warning()):
-            warnings.warn(message, stacklevel=1)
+        self.value = report.lr_scale
+        self.agreement = report.agreement
+        if report.warning:
+            warnings.warn(report.warning, stacklevel=1)
 
     def state_dict(self) -> dict[str, Any]:
-        return {
-            "estimator": self._comm.peer.worker.save_lr_scale(),
-            "with_state": sorted(self._with_state),
-            "samples": self._samples.steps(),
-        }
+        return {"with_state": sorted(self._with_state)}
 
     def load_state_dict(self, state: dict[str, Any], *, own: bool) -> None:
-        self._comm.peer.worker.load_lr_scale(state["estimator"], own, False)
         self._with_state = set(state["with_state"])
-        self._samples.load(state["samples"], own=own)
 
 
 class AdagradSums(Estimator):
     """Adagrad's initial sum of squares acts as epsilon does, so it has to grow with the multiplier too."""
 
     def __init__(self, comm: Communicator) -> None:
-        self._scales_rows = not comm.peer.worker.fixed_lr_scale  # see SparseRowScale
+        self._scales_rows = not comm.rule.fixed_lr_scale  # see SparseRowScale
         self._added: dict[Update, list[tuple[Tensor, float]]] = {}  # each sum, and what it has gained
 
     def before_update(self, update: Update) -> None:
@@ -374,12 +305,12 @@ def _scale_group(group: dict[str, Any], traits: Traits, scale: float) -> list[_O
     return [_Override(group, key, value, scale) for key, value in scaled.items()]
 
 
-def _replace_beta2(group: dict[str, Any], measurement: _Measurement) -> _Override:
+def _replace_beta2(group: dict[str, Any], value: float, scale: float) -> _Override:
     beta1, beta2 = group["betas"]
-    slow: float | Tensor = measurement.second_moment
+    slow: float | Tensor = value
     if isinstance(beta2, Tensor):
-        slow = torch.full_like(beta2, measurement.second_moment)
-    return _Override(group, "betas", (beta1, slow), measurement.scale)
+        slow = torch.full_like(beta2, value)
+    return _Override(group, "betas", (beta1, slow), scale)
 
 
 def _scaling_units(optimizer: Optimizer, traits: Traits) -> list[list[dict[str, Any]]]:

@@ -11,7 +11,7 @@ from torch.optim import Optimizer
 from .._comm.communicator import Communicator
 from .._runtime.errors import ConfigError
 from .hyperparameters import hyperparameters
-from .optimizers import is_built_in, parameters_of, parts_of, traits_of
+from .optimizers import is_built_in, parameters_of, parts_of
 from .turns import OptimizerTurns
 
 
@@ -212,18 +212,6 @@ class OptimizerSet:
     def are_built_in(self) -> bool:
         """Returns whether Gossamer describes all optimizers itself, which implies that none communicates."""
         return all(map(is_built_in, [*self.attached, *self.updaters]))
-
-    def momenta(self) -> dict[int, float]:
-        """Returns the momentum with which each parameter is updated, by its index, if that is known."""
-        momenta: dict[int, float] = {}
-        for optimizer in self.updaters:
-            traits = traits_of(optimizer)
-            if traits is None or not traits.persistent:
-                continue
-            for group in optimizer.param_groups:
-                indices = self._comm.flat.positions(group["params"])
-                momenta |= dict.fromkeys(indices, traits.lookahead_of(group))
-        return momenta
 
 
 def _is_plain_sgd(optimizer: Optimizer) -> bool:

@@ -11,13 +11,12 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from .._comm.tensors import local
+from .._core import Normalization
 from .._runtime.classes import is_instance, loaded_class
 from .._runtime.errors import ConfigError
 
 Group = Mapping[str, Any]
 WeightDecay = Literal["decoupled", "proportional", "corrected", "independent", "coupled"]
-# The fields of the C++ struct in gossip/update/shadow_optimizer.h.
-Normalization = tuple[float, float, float, bool, bool]
 
 # The decay per step is proportional to this power of the learning rate.
 LR_POWERS: dict[WeightDecay, int] = {
@@ -88,12 +87,12 @@ class Traits:
         epsilon = 0.0
         if self.epsilon:
             epsilon = float(group.get(self.epsilon, 0))
-        return (
-            self.momentum_of(group),
-            self.second_moment_of(group),
-            epsilon,
-            self.factored,
-            self.is_adam(group),
+        return Normalization(
+            momentum=self.momentum_of(group),
+            second_moment=self.second_moment_of(group),
+            epsilon=epsilon,
+            factored=bool(self.factored),
+            adam=self.is_adam(group),
         )
 
     def is_adam(self, group: Group) -> bool:

@@ -11,7 +11,6 @@ from torch import Tensor
 from .._comm.communicator import Communicator
 from .._comm.tensors import local
 from .estimator import DelayedValues, Estimator, ParameterUse, TableUse, Update
-from .lr_scale import measures_local_gradients
 from .optimizer_set import OptimizerSet
 
 
@@ -34,13 +33,13 @@ class _Table:
 
 
 def _sample_rows(numbers: Tensor, values: Tensor, size: int) -> Tensor:
-    """Starts copying a ``RowOverlap::Sample`` (row_overlap.h) of a coalesced gradient to the host."""
+    """Returns a ``RowOverlap::Sample`` (row_overlap.h) of a coalesced gradient, on its device."""
     hashes = numbers * 1327217885 % 2**31  # Fibonacci hashing
     hashes, chosen = hashes.topk(min(size, len(numbers)), largest=False)
     rows = values[chosen].unsqueeze(-1).flatten(1)
     bits = torch.arange(32, device=numbers.device)
     signs = (rows[:, bits * rows.shape[1] // 32] < 0).long() << bits
-    return (hashes << 32 | signs.sum(1)).to("cpu", non_blocking=numbers.is_cuda)
+    return hashes << 32 | signs.sum(1)
 
 
 @dataclasses.dataclass
@@ -78,7 +77,7 @@ class SparseRowScale(Estimator):
     def __init__(self, comm: Communicator) -> None:
         self._comm = comm
         self._tables: dict[int, _Table] = {}  # by key
-        # The arguments of Worker.observe_rows().
+        # The arguments of UpdateStatistics.observe_rows().
         self._samples: DelayedValues[tuple[int, int, Tensor]] = DelayedValues(comm.flat.device)
         self._running: dict[Update, list[_RowUpdate]] = {}
 
@@ -100,7 +99,7 @@ class SparseRowScale(Estimator):
     ) -> None:
         """``scale`` is the multiplier of the group's learning rate and epsilon, which rows do not use."""
         assert update.keys is not None and update.traits is not None
-        flat, worker = self._comm.flat, self._comm.peer.worker
+        flat, statistics = self._comm.flat, self._comm.statistics
         parameter, key = flat.parameters[index], update.keys[index]
         traits, peers = update.traits, update.peers
         weights, gradient = local(parameter), original.coalesce()
@@ -115,13 +114,12 @@ class SparseRowScale(Estimator):
             self._tables[key] = _Table(numbers.new_zeros(shape.numel(), dtype=torch.int32))
         table = self._tables[key]
         table.clock += 1
-        self._samples.current.append(
-            (key, self._comm.progress.steps, _sample_rows(numbers, values, worker.row_sample_size))
-        )
+        sample = self._samples.copies.start(_sample_rows(numbers, values, statistics.ROW_SAMPLE_SIZE))
+        self._samples.current.append((key, self._comm.progress.steps, sample))
 
         # Other peers may use the table in steps that its clock does not count.
-        overlap, table_updates, _ = worker.usage.get(key, (1.0, 1.0, False))
-        shared, correlation = worker.row_overlaps.get(key, (1.0, 1.0))
+        overlap, table_updates, _ = statistics.usage.get(key, (1.0, 1.0, False))
+        shared, correlation = statistics.row_overlaps.get(key, (1.0, 1.0))
         limit = max(peers / (1 + (peers - 1) * overlap * shared), table_updates)
         use = TableUse(
             flat.names[index], table.clock, table.last_use, shared, limit / table_updates, key == index
@@ -196,7 +194,7 @@ class SparseRowScale(Estimator):
 
     def end_updates(self) -> None:
         for key, step, sample in self._samples.end_step():
-            self._comm.peer.worker.observe_rows(key, step, sample.tolist())
+            self._comm.statistics.observe_rows(key, step, sample.tolist())
 
     def state_dict(self) -> dict[str, Any]:
         tables = [(key, table.last_use, table.clock) for key, table in self._tables.items()]
@@ -229,7 +227,7 @@ class UnusedParameters(Estimator):
     def before_update(self, update: Update) -> None:
         if update.keys is None:
             return
-        usage = self._comm.peer.worker.usage
+        usage = self._comm.statistics.usage
         # Other peers need to know this even if the optimizer has no multiplier.
         self._used.update([update.keys[index] for index in (*update.dense, *update.sparse)])
         if not usage or update.traits is None:
@@ -259,13 +257,14 @@ class UnusedParameters(Estimator):
             parameter.grad = None
 
     def end_updates(self) -> None:
-        worker = self._comm.peer.worker
-        if not measures_local_gradients(self._comm):
+        if not self._comm.rule.measures_local_gradients:
             return
         # Another peer may know an optimizer that has not stepped here yet.
         known = set(range(len(self._comm.flat.parameters)))
         for updater in self._optimizers.updaters[1:]:
             known.update(self._optimizers.usage_keys(updater).values())
-        worker.observe_usage(self._comm.progress.steps, sorted(known - self._used), sorted(self._updated))
+        unused = sorted(known - self._used)
+        peers = self._comm.rule.nominal_lr_scale**2
+        self._comm.statistics.observe_usage(self._comm.progress.steps, unused, sorted(self._updated), peers)
         self._used.clear()
         self._updated.clear()

@@ -13,7 +13,7 @@ from typing import Any, SupportsFloat
 import numpy
 from numpy.typing import NDArray
 
-from .._core import Attendance, ScriptApi, StateSource, damped_columns
+from .._core import Attendance, ParameterGroup, ParameterTensor, ScriptApi, StateSource, UpdateRule
 from . import rng
 from .errors import ConfigError
 from .loop import ExplicitLoop, check_count
@@ -67,7 +67,7 @@ class Session:
     ) -> None:
         self._shape = _check_array(model).shape
         self._lr = 0.0
-        self._momentum: float | None = None  # of the update that has begun
+        self._groups: list[ParameterGroup] = []  # of the update that has begun
         self._is_averaged = False
         options = make_options(
             ScriptApi.NUMPY,
@@ -83,6 +83,7 @@ class Session:
             WorkerHandle.simulated.claim([model])
         options.add_tensor("model", model.shape)
         self._peer = WorkerHandle(options)
+        self._rule = UpdateRule(self._peer.worker, [ParameterTensor(0, model.shape, model.size)])
         with self._peer.guard(recoverable=False) as worker:
             self._state = _State(self._peer, model, state or {})
             worker.set_model([model])
@@ -181,8 +182,9 @@ class Session:
         with self._peer.guard() as worker:
             self._state.model = _check_array(model, self._shape)
             worker.set_model([model])
-            worker.begin_update([(0, model.size, momentum)])
-            self._momentum = momentum
+            groups = [ParameterGroup([0], momentum)]
+            self._rule.begin_update(groups)
+            self._groups = groups
 
     def exchange(self, model: Array, lr: float, loss: SupportsFloat | None = None) -> None:
         """Ends a step by mixing the model with its neighbours' models in place.
@@ -196,11 +198,9 @@ class Session:
             self._state.model, self._lr = _check_array(model, self._shape), lr
             self._loop.count_step()
             worker.set_model([model])
-            if self._momentum is not None:
-                (columns,) = damped_columns([model.shape])
-                update = 0, model.size, columns, self._momentum, False, 1.0, 0.0
-                worker.end_update([update], 0, model.size)
-                self._momentum = None
+            if self._groups:
+                self._rule.end_update(self._groups, [])
+                self._groups = []
             worker.step(lr, math.nan if loss is None else float(loss))
 
     def log(self, **scalars: SupportsFloat) -> None:

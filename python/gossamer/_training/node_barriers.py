@@ -220,7 +220,7 @@ class NodeBarriers:
         """Takes part in others' reductions. Returns the next call and the status of each process."""
         with self._comm.peer.guard(recoverable=False):
             # Another node must not wait for this process to clip, because this one may be waiting for it.
-            self._comm.peer.worker.enter_barrier()
+            self._comm.rule.enter_barrier()
             if self._reducer.started:  # an exception has ended the backward pass
                 self._early.discard()
                 self._reduce_for_others()

@@ -14,9 +14,9 @@ from .._comm.communicator import Communicator
 from .._comm.measures import are_finite
 from .._comm.tensors import stored_values
 from .._core import Reporter
-from .._optim.damping import TensorUpdates
 from .._optim.estimator import Update
 from .._optim.estimators import Estimators
+from .._optim.groups import known_groups, updated_groups
 from .._optim.moments import average_moments
 from .._optim.optimizer_set import OptimizerSet
 from .._optim.optimizers import parameters_of
@@ -95,7 +95,6 @@ class TrainingStep:
         self.updated_in_iteration = False
         self._script_mixed = False  # it has exchanged values with its neighbours after the last step
         self._last_lr = math.nan
-        self._tensor_updates = TensorUpdates(comm.flat)
 
     # The backward pass
 
@@ -284,7 +283,7 @@ class TrainingStep:
     def _begin_updates(self, is_last: bool) -> bool:
         """Shows the runtime the model before the step's first update, if possible. Returns whether it has."""
         comm = self._comm
-        if not comm.peer.worker.sees_update:
+        if not comm.rule.sees_update:
             return False
         if torch._C._current_graph_task_id() != -1:  # the backward pass is still using the weights
             return False
@@ -292,13 +291,13 @@ class TrainingStep:
         # weights between the processes of the node, as ZeRO does, would erase it.
         if comm.node and not comm.node.sharded and not self._optimizers.are_built_in():
             return False
-        momenta = self._optimizers.momenta()
-        if not (any(momenta.values()) or self._tensor_updates.may_change(self._optimizers.updaters)):
+        groups = known_groups(comm.flat, self._optimizers.updaters)
+        if not comm.rule.has_effect_on(groups):
             return False
-        if not (momenta and self.sync.node.all_update(self._share_corrections, is_last)):
+        if not self.sync.node.all_update(self._share_corrections, is_last):
             return False
-        with self._replica.copies.following():
-            comm.begin_update(momenta)
+        with self._replica.copies.following(), comm.updating_slice():
+            comm.rule.begin_update(groups)
         return True
 
     def _share_corrections(self) -> None:
@@ -323,8 +322,9 @@ class TrainingStep:
             for check in self._checks:
                 check.optimizer_finished(optimizer)
         if update and self.state.shows_updates:
-            with self._replica.copies.following():
-                self._comm.end_update(self._tensor_updates.of(update))
+            groups = updated_groups(self._comm.flat, update)
+            with self._replica.copies.following(), self._comm.updating_slice():
+                self._comm.rule.end_update(groups, update.scaled)
 
     def end_optimizer(self, optimizers: list[Optimizer]) -> None:
         """The script's call of ``step()`` returns. It has stepped its optimizer, and maybe some others."""

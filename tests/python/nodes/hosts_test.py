@@ -63,7 +63,7 @@ def test_machines_may_have_the_same_name(tmp_path, monkeypatch):
 @pytest.mark.parametrize("hosts", ["abab", *long("aaabbb", "abcabc")])
 def test_equals_ddp_and_then_one_peer_per_host(hosts, monkeypatch):
     # The processes of a host would damp the parts of a matrix separately.
-    monkeypatch.setattr("gossamer._optim.damping.damped_columns", lambda shapes: [0] * len(shapes))
+    monkeypatch.setattr("gossamer._comm.parameters._shape_in_memory", lambda tensor: [tensor.numel()])
     names = sorted(set(hosts))
 
     def fit(model, shards, steps):

@@ -30,7 +30,7 @@ class Recorder:
         self.target, self.calls = target, calls
 
     def __getattr__(self, name):
-        if name in ("gradient", "step", "average_statistic", "observe_update", "observe_statistic"):
+        if name in ("gradient", "step", "average_statistic", "observe_update", "observe_statistic", "clip"):
             self.calls.append(name)
         return getattr(self.target, name)
 
@@ -89,6 +89,7 @@ def record(loop, name):
         with gossamer.join(model, optimizers) as gossip:
             calls, comm = [], gossip._comm
             comm.peer._worker = Recorder(comm.peer.worker, calls)
+            comm.rule = Recorder(comm.rule, calls)
             comm.group = Recorder(comm.group, calls)
             comm.exchange = Recorder(comm.exchange, calls)
             for step in gossip.steps(STEPS):

@@ -9,6 +9,7 @@ import warnings
 import numpy
 import pytest
 import torch
+from gossamer._core import UpdateRule
 from helpers.nodes import needs_fsdp, on_nodes, replicate, shard, unwrapped
 from helpers.training import (
     assert_close,
@@ -25,7 +26,6 @@ from safetensors.torch import load_file
 from torch import nn
 
 import gossamer
-from gossamer._optim.batch_statistics import BatchStatistics
 
 SETTINGS = {
     "default": {"exact_steps": 5},
@@ -456,14 +456,16 @@ def test_asynchronous_peers_tell_shared_spikes_from_their_own(peers):
 @pytest.mark.parametrize("noise", [0.2, 0.6])
 def test_calm_run_rarely_waits(noise, monkeypatch, tmp_path):
     scales = numpy.random.default_rng(0).lognormal(0, noise, (300, 2, 1)).astype("float32")
-    wait = BatchStatistics._wait_for_squared_norm
+    original = UpdateRule.clip
 
     def counted(*arguments):
-        with open(tmp_path / "waits", "a") as file:
-            file.write(".")
-        return wait(*arguments)
+        clipping = original(*arguments)
+        if clipping.is_spike:
+            with open(tmp_path / "waits", "a") as file:
+                file.write(".")
+        return clipping
 
-    monkeypatch.setattr(BatchStatistics, "_wait_for_squared_norm", counted)
+    monkeypatch.setattr(UpdateRule, "clip", counted)
     result = gossamer.simulate(
         lambda: clip(lambda step: gradients_of(step, 2, 0.5) * scales[step], 300),
         2,

@@ -56,7 +56,7 @@ def assert_moves_as_one_process(distances, dtype=torch.float32):
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
 def test_each_tensor_moves_as_far_as_with_ddp(settings, dtype, monkeypatch):
     # This is about the multipliers. The damping of the first local updates costs two of these few steps.
-    monkeypatch.setattr("gossamer._optim.damping.damped_columns", lambda shapes: [0] * len(shapes))
+    monkeypatch.setattr("gossamer._comm.parameters._shape_in_memory", lambda tensor: [tensor.numel()])
     assert_moves_as_one_process(simulate(lambda: distances_by_tensor(settings, dtype), 4).values[0], dtype)
 
 
@@ -381,11 +381,11 @@ def test_tensor_whose_sample_has_no_gradients_gets_the_others_multiplier():
         model = nn.ParameterList([torch.zeros(2**15), torch.zeros(256)])
         optimizer = torch.optim.Adam(model.parameters())
         with gossamer.join(model, optimizer, exact_steps=5) as gossip:
+            assert gossip._comm.rule.sample_positions[0][0] >= 32
             for step in range(40):
                 model[1].grad = 0.2 + noise(4 * step + gossip.rank, 256)
                 model[0].grad = nn.functional.pad(model[1].grad[:32], (0, 2**15 - 32))
                 optimizer.step()
         return (model[0][:32].mean() / model[1][:32].mean()).item()
 
-    assert gossamer._core.choose_sample(2**15, 2, 2**15 + 256, 0, 1)[0] >= 32
     assert simulate(run, 4).values[0] == pytest.approx(1, abs=0.02)

@@ -9,6 +9,6 @@ gtests += {'program': peer_test, 'except': cuda_found ? [] : [on_a_gpu], 'tests'
   'library': ['*', {'env': library_test_env, 'depends': [libcuda, fake_nccl]}],
 }}
 
-# For tests/python/checkpoints/native_restart_test.py.
-noisy_line = executable('noisy_line', 'noisy_line.cc', override_options: unoptimized,
-  dependencies: gossamer_dep)
+# The C++ peer of the tests in tests/python.
+noisy_line = executable('noisy_line', 'noisy_line.cc', 'replay.cc', override_options: unoptimized,
+  include_directories: root_inc, dependencies: gossamer_dep)

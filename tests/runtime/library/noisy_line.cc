@@ -1,6 +1,7 @@
 // Fits a line with the C++ library, for tests/python/checkpoints/native_restart_test.py.
 //
 // Usage: noisy_line STEPS OUT [STEP SIGNAL]. After STEP steps, it raises SIGNAL, or throws if that is 0.
+//        noisy_line --replay DIRECTORY OPTIMIZER. Applies given gradients instead; see replay.h.
 #include <gossamer/peer.h>
 
 #include <cmath>
@@ -9,7 +10,13 @@
 #include <stdexcept>
 #include <string>
 
+#include "tests/runtime/library/replay.h"
+
 int main(int count, char** arguments) try {
+  if (arguments[1] == std::string("--replay")) {
+    replay(arguments[2], arguments[3]);
+    return 0;
+  }
   float slope = 0;
   gossamer::Model model;
   model.parameters = {{"slope", &slope, {1}}};

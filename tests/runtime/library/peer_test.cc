@@ -63,7 +63,10 @@ class Program {
     for (std::size_t i = 0; i < kSize; ++i) gradient[i] = x[i] - target(peer.rank(), i);
     write(gradient_, gradient);
     for (const std::size_t index : {0, 1}) peer.gradient_ready(index, pointers(gradient_)[index], kLr);
-    peer.reduce_gradients(pointers(gradient_), kLr);
+    if (max_norm)
+      norms.push_back(peer.clip_grad_norm(pointers(gradient_), kLr, *max_norm));
+    else
+      peer.reduce_gradients(pointers(gradient_), kLr);
     gradient = read(gradient_);
     if (scales) scales->push_back(peer.lr_scale(0.9));
     for (std::size_t i = 0; i < kSize; ++i) x[i] -= kLr * (m[i] = momentum * m[i] + gradient[i]);
@@ -117,6 +120,8 @@ class Program {
   Model model;
   Peer peer;
   float momentum = 0;
+  std::optional<double> max_norm;
+  std::vector<double> norms;                  // of each step that has clipped
   std::optional<std::vector<double>> scales;  // if set, receives the multiplier of each step
   std::uint64_t counter = 0;
   std::optional<bool> loaded_own;
@@ -220,6 +225,30 @@ TEST_P(PeerInANode, FollowsGradientDescentOverAllProcesses) {
       EXPECT_THAT(program.train(8), is_gradient_descent(4, 8)) << algorithm;
       EXPECT_EQ(program.statistic(), algorithm == std::string("all-reduce") ? 0 : 1.5f) << algorithm;
     });
+}
+
+// The mean gradient points away from the mean target, so each clipped step covers the same distance. The
+// nodes' own gradients are about a third shorter and longer than that mean.
+TEST_P(PeerInANode, ClipsByTheNormOfTheMeanGradient) {
+  constexpr int kSteps = 12;
+  double distance = 0;
+  for (std::size_t i = 0; i < kSize; ++i)
+    distance = std::hypot(distance, (target(0, i) + target(3, i)) / 2 - 1);
+  const std::pair<Settings, double> cases[] = {
+      {{{"algorithm", "all-reduce"}}, 1e-5},
+      {{{"algorithm", "d-psgd"}, {"exact_steps", "3"}}, 0.03},
+      {{{"algorithm", "gradient-tracking"}, {"exact_steps", "3"}}, 0.03},
+  };
+  for (const auto& [settings, tolerance] : cases) {
+    run_nodes(settings, [distance, relative = tolerance](Program& program) {
+      program.max_norm = 1;
+      double moved = 0;
+      for (const float weight : program.train(kSteps)) moved = std::hypot(moved, weight - 1);
+      EXPECT_NEAR(moved / (kSteps * kLr), 1, relative);
+      for (int step = 0; step < kSteps; ++step)
+        EXPECT_NEAR(program.norms.at(step) / (distance - step * kLr), 1, relative) << "step " << step;
+    });
+  }
 }
 
 // Between exchanges, a node descends on the mean of its own two losses.
@@ -432,6 +461,44 @@ TEST_F(PeerTest, AdamMovesEachTensorAsFarAsWithAveragedGradients) {
     EXPECT_NEAR(clean / expected.first, 1, 0.01);
     EXPECT_NEAR(noisy / expected.second, 1, 0.05);
   });
+}
+
+TEST_F(PeerTest, ClipsSixteenBitGradientsAndRejectsBadLimits) {
+  run_peers(1, {{"algorithm", "d-psgd"}}, [](PeerOptions options) {
+    using Codes = std::array<std::uint16_t, 2>;
+    Codes weights{};
+    Codes gradient = {0x4040, 0x4080};  // 3 and 4
+    Peer peer(options);
+    peer.join({.parameters = {{"x", weights.data(), {2}, DataType::bfloat16}}});
+    const auto clip = [&](double max_norm) { return peer.clip_grad_norm({gradient.data()}, kLr, max_norm); };
+    for (const double max_norm : {HUGE_VAL, 6., 2.5}) {
+      ASSERT_TRUE(peer.next_step(3));
+      for (const double bad : {0., -1., std::nan("")})
+        expect_error(ErrorCode::invalid_argument, "max_norm must be positive", [&] { clip(bad); });
+      EXPECT_EQ(clip(max_norm), 5);
+      expect_error(ErrorCode::invalid_argument, "clip_grad_norm() in its place", [&] { clip(1); });
+      peer.end_step(kLr);
+    }
+    EXPECT_EQ(gradient, (Codes{0x3fc0, 0x4000}));  // 1.5 and 2
+    peer.finish();
+  });
+}
+
+TEST_F(PeerTest, ResumesClippingBitwise) {
+  const auto norms_until = [&](std::uint64_t stop, const std::string& name) {
+    std::vector<double> norms;
+    run_peers(2, {{"algorithm", "auto"}, {"exact_steps", "3"}}, [&](PeerOptions options) {
+      options.checkpoint_dir = directory_ + name;
+      Program program(options);
+      program.max_norm = 1;
+      program.train(stop);
+      if (options.rank == 0u) norms = program.norms;
+    });
+    return norms;
+  };
+  std::vector<double> resumed = norms_until(11, "/resumed");
+  for (const double norm : norms_until(20, "/resumed")) resumed.push_back(norm);
+  EXPECT_EQ(resumed, norms_until(20, "/straight"));
 }
 
 TEST_F(PeerTest, MeasuresAndResumesTheMultiplier) {

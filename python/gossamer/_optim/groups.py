@@ -1,0 +1,60 @@
+"""Describes the parameter groups of PyTorch's optimizers to the C++ ``UpdateRule``."""
+
+from collections.abc import Iterable
+
+from torch.optim import Optimizer
+
+from .._comm.parameters import FlatParameters
+from .._core import ParameterGroup
+from .estimator import Update
+from .optimizers import Group, Traits, traits_of
+
+
+def known_groups(flat: FlatParameters, optimizers: Iterable[Optimizer]) -> list[ParameterGroup]:
+    """Returns the groups of those optimizers whose class is registered, without their weight decay."""
+    groups = []
+    for optimizer in optimizers:
+        traits = traits_of(optimizer)
+        if traits is None:
+            continue
+        for group in optimizer.param_groups:
+            groups.append(_describe(group, traits, flat.positions(group["params"]), decay=None))
+    return groups
+
+
+def updated_groups(flat: FlatParameters, update: Update) -> list[ParameterGroup]:
+    """Returns the groups of a completed update, each with the parameters that had a dense gradient.
+
+    Call it once the optimizer has the script's settings again.
+    """
+    traits = traits_of(update.optimizer)
+    if traits is None:
+        return []
+    # The gradients of these may be gone by now.
+    sampled = {index for scaled in update.scaled for index in scaled.tensors}
+    groups = []
+    for group in update.optimizer.param_groups:
+        indices = []
+        for index in flat.positions(group["params"]):
+            if index not in sampled:
+                gradient = flat.parameters[index].grad
+                if gradient is None or gradient.is_sparse:
+                    continue
+            indices.append(index)
+        decay = None
+        if traits.adaptive and group.get("lr") is not None:
+            decay = traits.shrinkage_of(group)
+        groups.append(_describe(group, traits, indices, decay))
+    return groups
+
+
+def _describe(group: Group, traits: Traits, indices: list[int], decay: float | None) -> ParameterGroup:
+    return ParameterGroup(
+        indices,
+        momentum=traits.lookahead_of(group),
+        nesterov=traits.nesterov or bool(group.get("nesterov")),
+        adaptive=bool(traits.adaptive),
+        normalizes_momentum=bool(traits.adaptive and traits.momentum),
+        persistent=traits.persistent,
+        decay=decay,
+    )

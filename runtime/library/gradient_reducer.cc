@@ -18,30 +18,47 @@ bool GradientReducer::has_any() const {
   return std::find(added_.begin(), added_.end(), true) != added_.end();
 }
 
-// All peers send the buckets in the same order, whatever the order of their backward passes.
 Result<> GradientReducer::add(ExchangeSession& session, std::size_t index, void* gradient, double lr) {
   gradients_.set_data(index, gradient);
   if (!has_any() && session.exact_steps().overlaps_gradient(gradients_.size()))
     GOSSAMER_TRY(session.exact_steps().begin_gradient(VectorView(gradients_.segments())));
   added_[index] = true;
-  if (!session.layerwise().active())
-    return session.exact_steps().averages_exactly() ? add_parts(session) : Result<>();
-  gradients_.read(index);
+  if (session.layerwise().active()) {
+    gradients_.read(index);
+    return send_complete_buckets(session, lr);
+  }
+  if (session.exact_steps().averages_exactly()) return add_parts(session);
+  return {};
+}
+
+const VectorSegment* GradientReducer::take_next_tensor() {
+  if (complete_tensors_ == added_.size()) return nullptr;
+  const std::size_t index = added_.size() - 1 - complete_tensors_;
+  if (!added_[index]) return nullptr;
+  ++complete_tensors_;
+  return &gradients_[index];
+}
+
+// All peers send the buckets in the same order, whatever the order of their backward passes.
+Result<> GradientReducer::send_complete_buckets(ExchangeSession& session, double lr) {
   const std::span<const Bucket> buckets = session.layerwise().buckets();
-  while (complete_tensors_ < added_.size() && added_.rbegin()[complete_tensors_]) {
-    const std::size_t complete_from = gradients_[added_.size() - ++complete_tensors_].offset;
-    while (sent_buckets_ < buckets.size() && buckets.rbegin()[sent_buckets_].offset >= complete_from) {
-      const std::size_t bucket = buckets.size() - ++sent_buckets_;
-      const auto range = gradients_.copy().subspan(buckets[bucket].offset, buckets[bucket].layout.size());
-      GOSSAMER_TRY(session.layerwise().gradient(bucket, memory_.vector(range), lr));
+  while (const VectorSegment* const tensor = take_next_tensor()) {
+    while (sent_buckets_ < buckets.size()) {
+      const std::size_t index = buckets.size() - 1 - sent_buckets_;
+      const Bucket& bucket = buckets[index];
+      if (bucket.offset < tensor->offset) break;
+      ++sent_buckets_;
+      const std::span<float> range = gradients_.copy().subspan(bucket.offset, bucket.layout.size());
+      GOSSAMER_TRY(session.layerwise().gradient(index, memory_.vector(range), lr));
     }
   }
   return {};
 }
 
+// Feeds an exact average that runs during the backward pass.
 Result<> GradientReducer::add_parts(ExchangeSession& session) {
-  while (complete_tensors_ < added_.size() && added_.rbegin()[complete_tensors_]) {
-    VectorSegment tensor = gradients_[added_.size() - ++complete_tensors_];
+  while (const VectorSegment* const next = take_next_tensor()) {
+    VectorSegment tensor = *next;
     tensor.offset = 0;
     Vector part = memory_.vector({});
     part.size = tensor.count;
@@ -53,7 +70,8 @@ Result<> GradientReducer::add_parts(ExchangeSession& session) {
 
 void GradientReducer::reset() {
   added_.assign(added_.size(), false);
-  complete_tensors_ = sent_buckets_ = 0;
+  complete_tensors_ = 0;
+  sent_buckets_ = 0;
 }
 
 Result<> GradientReducer::reduce(ExchangeSession& session, Node* node, std::span<void* const> gradients,

@@ -1,4 +1,8 @@
-// Passes the gradients of a step to the ExchangeSession, after the backward pass or in buckets during it.
+// Passes the gradients of a C++ program to the ExchangeSession, which averages or corrects them.
+//
+// In each step, the program may add() gradients during its backward pass, so that they are sent while it
+// computes the others. reduce() then sends the rest, and writes the result to the program's arrays. If the
+// algorithm needs one float32 array, this class works on a copy. Errors are the session's. Not thread-safe.
 #pragma once
 
 #include <functional>
@@ -34,13 +38,18 @@ class GradientReducer {
   VectorView gradients() { return gradients_.in_place().view(); }
 
  private:
+  // Returns the last tensor that has not been sent and counts it as complete, or null if it is still missing.
+  const VectorSegment* take_next_tensor();
+  Result<> send_complete_buckets(ExchangeSession& session, double lr);
   Result<> add_parts(ExchangeSession& session);
 
   const TensorMemory& memory_;
   TensorList gradients_;
   const bool supports_segments_;
   std::vector<bool> added_;
-  std::size_t complete_tensors_ = 0, sent_buckets_ = 0;  // both are counted from the last
+  // A backward pass begins with the last tensor, so both of these count from the end.
+  std::size_t complete_tensors_ = 0;
+  std::size_t sent_buckets_ = 0;
 };
 
 }  // namespace gossamer

@@ -47,7 +47,8 @@ Result<bool> is_copied(const TensorMemory& memory, const TensorView& buffer) {
   list.read();
   std::vector<float> values(list.size());
   GOSSAMER_TRY(memory.download(std::as_bytes(list.copy()), values.data()));
-  const auto zeros = std::ranges::count(values, 0.f), ones = std::ranges::count(values, 1.f);
+  const auto zeros = std::ranges::count(values, 0.f);
+  const auto ones = std::ranges::count(values, 1.f);
   return zeros > 0 && ones > 0 && zeros + ones == std::ssize(values);
 }
 
@@ -58,8 +59,10 @@ Result<> broadcast_from_member(ExchangeSession& session, Node* node, std::vector
   for (std::size_t i = 0; i < session.group().size(); ++i) {
     std::vector<std::byte> received = bytes;  // a failed broadcast may have overwritten a part
     const auto source = static_cast<PeerId>((root + i) % session.group().size());
-    status = node ? node->broadcast(session, received, source * node->size())
-                  : session.group().broadcast(received, source);
+    if (node)
+      status = node->broadcast(session, received, source * node->size());
+    else
+      status = session.group().broadcast(received, source);
     if (status) bytes = std::move(received);
     if (status || status.error().code != Errc::not_found) break;
   }
@@ -151,9 +154,11 @@ void ModelAdapter::write_back() {
 
 std::vector<std::pair<const TensorView*, bool>> ModelAdapter::saved_tensors(bool with_parameters) const {
   std::vector<std::pair<const TensorView*, bool>> tensors;
-  for (const auto* list : {&model_.parameters, &model_.buffers, &model_.moments})
-    if (with_parameters || list != &model_.parameters)
-      for (const TensorView& tensor : *list) tensors.emplace_back(&tensor, list != &model_.moments);
+  if (with_parameters) {
+    for (const TensorView& tensor : model_.parameters) tensors.emplace_back(&tensor, true);
+  }
+  for (const TensorView& tensor : model_.buffers) tensors.emplace_back(&tensor, true);
+  for (const TensorView& tensor : model_.moments) tensors.emplace_back(&tensor, false);
   return tensors;
 }
 
@@ -224,8 +229,8 @@ Result<> ModelAdapter::load(const StateDict& state, StateSource source) {
     if (only_model && !is_model) continue;
     const auto found = unused.extract(tensor->name);
     const std::string expected = describe_tensor(dtype_of(*tensor), tensor->shape);
-    const std::string saved =
-        found ? describe_tensor(found.mapped()->dtype, found.mapped()->shape) : "missing";
+    std::string saved = "missing";
+    if (found) saved = describe_tensor(found.mapped()->dtype, found.mapped()->shape);
     if (saved != expected)
       return invalid_model("tensor {} is {} in the model, but {} in the saved state; {}", tensor->name,
                            expected, saved, kRemedy);
@@ -234,7 +239,12 @@ Result<> ModelAdapter::load(const StateDict& state, StateSource source) {
   if (!unused.empty()) return invalid_model("the model has no tensor {}; {}", unused.begin()->first, kRemedy);
   const auto copy_tensors = [&]() -> Result<> {
     for (const auto& [from, to] : copies) GOSSAMER_TRY(memory_.upload(from->bytes.data(), bytes_of(*to)));
-    if (copy_is_current_) with_parameters ? parameters_.read() : parameters_.write();
+    if (!copy_is_current_) return {};
+    // A checkpoint's parameters have arrived in the tensors, and another peer's in the copy.
+    if (with_parameters)
+      parameters_.read();
+    else
+      parameters_.write();
     return {};
   };
   if (only_model) return copy_tensors();

@@ -1,4 +1,8 @@
-// Adapts a public Model to the TrainingState of a Worker.
+// Adapts the Model that a C++ program has passed to Peer::join() to the TrainingState of a Worker.
+//
+// Through it, the worker reads and writes the parameters as one vector, checks the buffers and moments for
+// bad values, and saves and restores all of them along with the program's own state. The tensors stay in the
+// program's memory. Not thread-safe.
 #pragma once
 
 #include <exception>
@@ -9,7 +13,7 @@
 
 namespace gossamer {
 
-// Checks what a peer can check alone.
+// Checks the model against the settings, without communicating. Errors: invalid_argument.
 Result<> validate_model(const Model& model, const RunConfig& config, bool in_node);
 
 class ModelAdapter final : public TrainingState {

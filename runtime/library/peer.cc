@@ -35,7 +35,16 @@ void require(bool condition, fmt::format_string<Args...> format, Args&&... args)
 
 class __attribute__((visibility("hidden"))) Peer::Impl {
  public:
-  enum class Stage { configured, between_steps, in_step, reduced, scaled, evaluating, left };
+  // Where the program is in its sequence of calls. Each method rejects the stages in which it makes no sense.
+  enum class Stage {
+    configured,     // before join()
+    between_steps,  // after join() or end_step()
+    in_step,        // after next_step()
+    reduced,        // after reduce_gradients() or clip_grad_norm()
+    scaled,         // after adam_settings() or lr_scale()
+    evaluating,     // inside the callback of finish()
+    left,           // the peer has finished, stopped or failed
+  };
 
   explicit Impl(const PeerOptions& options)
       : checkpoint_dir(options.checkpoint_dir),
@@ -76,8 +85,10 @@ class __attribute__((visibility("hidden"))) Peer::Impl {
     auto result = catch_out_of_memory(operation);
     model->write_back();
     const std::exception_ptr exception = model->take_exception();
-    if (!result || exception)
-      abort(result ? Error{Errc::internal, "a callback of the model threw an exception"} : result.error());
+    if (!result)
+      abort(result.error());
+    else if (exception)
+      abort({Errc::internal, "a callback of the model threw an exception"});
     if (exception) std::rethrow_exception(exception);
     if (!result && result.error().code == Errc::interrupted)
       throw Exception(ErrorCode::interrupted, result.error().message, saved_for_exit);
@@ -198,7 +209,8 @@ class __attribute__((visibility("hidden"))) Peer::Impl {
                .bytes_received = stats.bytes_received,
                .wait_seconds = seconds(stats.waited),
                .members = worker->member_count(),
-               .consensus_distance = std::isfinite(distance) ? std::optional(distance) : std::nullopt};
+               .consensus_distance = std::nullopt};
+    if (std::isfinite(distance)) metrics.consensus_distance = distance;
     steps = worker->progress().step();
     rejoined = worker->session().group().joining();
     output_dir = worker->output_dir();
@@ -231,7 +243,8 @@ class __attribute__((visibility("hidden"))) Peer::Impl {
     signals.reset();
   }
 
-  const std::string checkpoint_dir, start_from;
+  const std::string checkpoint_dir;
+  const std::string start_from;
   const bool handle_signals;
   ScriptOptions script_options;
   std::optional<ModelAdapter> model;
@@ -372,13 +385,14 @@ void Peer::end_step(double lr, double loss) {
     GOSSAMER_TRY(impl_->update->end());
     GOSSAMER_TRY(worker.step(lr, loss));
     impl_->update->report();
-    return worker.optimizer_average_due() ? impl_->model->average_moments(worker.session(), impl_->node())
-                                          : Result<>();
+    if (!worker.optimizer_average_due()) return {};
+    return impl_->model->average_moments(worker.session(), impl_->node());
   });
 }
 
 std::uint64_t Peer::steps() const {
-  return impl_->in_run() ? impl_->worker().progress().step() : impl_->steps;
+  if (impl_->in_run()) return impl_->worker().progress().step();
+  return impl_->steps;
 }
 
 bool Peer::rejoined() const {
@@ -424,7 +438,8 @@ void Peer::average(float* values, std::size_t count) {
   if (count == 0) return;
   const TensorMemory& memory = impl_->model->memory();
   const auto average = [&](Vector vector) {
-    return impl_->node() ? impl_->node()->average(session, vector) : session.average(vector, vector);
+    if (impl_->node()) return impl_->node()->average(session, vector);
+    return session.average(vector, vector);
   };
   impl_->call([&]() -> Result<> {
     if (!memory.device()) return average(std::span(values, count));

@@ -8,16 +8,28 @@
 #include "kernels/cuda/cuda.h"
 
 namespace gossamer {
+namespace {
+
+std::size_t bytes_per_element(DataType type) {
+  if (type == DataType::int64) return 8;
+  if (type == DataType::float32) return 4;
+  return 2;
+}
+
+FloatType to_float_type(DataType type) {
+  if (type == DataType::bfloat16) return FloatType::bf16;
+  if (type == DataType::float16) return FloatType::fp16;
+  return FloatType::fp32;
+}
+
+}  // namespace
 
 std::size_t element_count(const TensorView& tensor) {
   return std::accumulate(tensor.shape.begin(), tensor.shape.end(), std::size_t{1}, std::multiplies());
 }
 
 std::span<std::byte> bytes_of(const TensorView& tensor) {
-  const std::size_t element_size = tensor.type == DataType::int64     ? 8
-                                   : tensor.type == DataType::float32 ? 4
-                                                                      : 2;
-  return {static_cast<std::byte*>(tensor.data), element_count(tensor) * element_size};
+  return {static_cast<std::byte*>(tensor.data), element_count(tensor) * bytes_per_element(tensor.type)};
 }
 
 Result<TensorMemory> TensorMemory::open(const Model& model) {
@@ -52,15 +64,13 @@ Result<> TensorMemory::upload(const void* host, std::span<std::byte> to) const {
 
 TensorList::TensorList(const TensorMemory& memory, std::span<const TensorView> tensors) : memory_(memory) {
   for (const TensorView& tensor : tensors) {
-    const FloatType type = tensor.type == DataType::bfloat16  ? FloatType::bf16
-                           : tensor.type == DataType::float16 ? FloatType::fp16
-                                                              : FloatType::fp32;
-    segments_.push_back({tensor.data, size(), element_count(tensor), type});
+    segments_.push_back({tensor.data, size(), element_count(tensor), to_float_type(tensor.type)});
   }
 }
 
 Vector TensorList::in_place() const {
-  auto* const first = segments_.empty() ? nullptr : static_cast<float*>(segments_.front().data);
+  if (segments_.empty()) return memory_.vector({});
+  auto* const first = static_cast<float*>(segments_.front().data);
   const auto is_consecutive = [first](const VectorSegment& segment) {
     return segment.type == FloatType::fp32 && first && segment.data == first + segment.offset;
   };

@@ -1,4 +1,7 @@
 // Presents a program's separate tensors as the single vector that an ExchangeSession exchanges.
+//
+// TensorMemory hides whether the tensors are on the host or on a GPU, and TensorList whether they are
+// adjacent and float32. Neither owns the tensors, and neither is thread-safe.
 #pragma once
 
 #include <gossamer/model.h>
@@ -21,6 +24,7 @@ class TensorMemory {
   static Result<TensorMemory> open(const Model& model);
 
   MemoryKind kind() const { return stream_->kind(); }
+  // Null on the host.
   Stream* device() const { return kind() == MemoryKind::host ? nullptr : stream_.get(); }
   Vector vector(std::span<float> values) const {
     return {values.data(), values.size(), kind(), program_stream_};
@@ -43,6 +47,7 @@ class TensorMemory {
   void* program_stream_ = nullptr;
 };
 
+// Tensors in the order in which they form a vector.
 class TensorList {
  public:
   // `memory` must outlive this object. REQUIRES: the tensors are floating-point.

@@ -42,7 +42,7 @@ commands_lib = static_library('gossamer_commands',
   include_directories: root_inc, cpp_args: cli_args,
   dependencies: [runtime_dep, simulator_dep, doctor_deps, cli11_dep.as_system(), json_dep.as_system(),
     fmt_dep, threads_dep],
-  override_options: unity + ['optimization=1'])
+  override_options: control_code)
 commands_dep = declare_dependency(link_with: commands_lib, include_directories: root_inc,
   dependencies: [runtime_dep, simulator_dep, fmt_dep])
 

@@ -42,6 +42,6 @@ gossip_lib = static_library('gossamer_gossip',
   gossip_proto,
   include_directories: root_inc,
   dependencies: [base_dep, topologies_dep, kernels_dep, transports_dep, xxhash_dep],
-  override_options: unity)
+  override_options: control_code)
 gossip_dep = declare_dependency(link_with: gossip_lib, include_directories: root_inc,
   dependencies: [transports_dep, kernels_dep, topologies_dep, base_dep])

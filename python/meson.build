@@ -8,7 +8,8 @@ nanobind_headers = declare_dependency(dependencies: python.dependency().as_syste
   compile_args: ['-isystem', nanobind_dir / 'include', '-isystem', nanobind_dir / 'ext/robin_map/include'])
 nanobind_lib = static_library('nanobind', nanobind_dir / 'src/nb_combined.cpp',
   dependencies: nanobind_headers,
-  cpp_args: ['-fno-strict-aliasing', '-w'], gnu_symbol_visibility: 'hidden')
+  cpp_args: ['-fno-strict-aliasing', '-w'], gnu_symbol_visibility: 'hidden',
+  override_options: 'optimization=s')  # as in nanobind's own build
 
 binding_proto = custom_target(input: 'messages.proto', kwargs: compile_proto)
 binding_lib = static_library('gossamer_binding',
@@ -16,8 +17,8 @@ binding_lib = static_library('gossamer_binding',
   'bind_options.cc', 'bind_partition.cc', 'bind_progress.cc', 'bind_reporter.cc', 'bind_run_settings.cc',
   'bind_simulation.cc', 'bind_sweep.cc', 'bind_tensors.cc', 'bind_topology.cc', 'bind_update_rule.cc',
   'bind_worker.cc', 'bind_messages.cc', binding_proto,
-  dependencies: [nanobind_headers, runtime_dep, network_options_dep, boost_dep, json_dep.as_system()],
-  gnu_symbol_visibility: 'hidden', override_options: unity + ['optimization=1'])
+  dependencies: [nanobind_headers, runtime_dep, simulator_dep, boost_dep, json_dep.as_system()],
+  gnu_symbol_visibility: 'hidden', override_options: control_code)
 # --exclude-libs hides the symbols of static libraries, because the process may hold other versions of them.
 binding_dep = declare_dependency(link_with: nanobind_lib, dependencies: [runtime_dep, simulator_dep],
   link_args: '-Wl,--exclude-libs,ALL')

@@ -1,20 +1,23 @@
 # The built-in trainer, which is a client of the runtime.
+
+# The forward pass, the backward pass and the optimizers are fully optimized.
+trainer_loops_lib = static_library('gossamer_trainer_loops',
+  'losses.cc',
+  'multiply.cc',
+  'network.cc',
+  'optimizer.cc',
+  'quadratic.cc',
+  dependencies: [kernels_dep, hwy_dep], override_options: unity)
 trainer_lib = static_library('gossamer_trainer',
   'batches.cc',
   'cublas.cc',
   'data.cc',
   'data_files.cc',
   'device_network.cc',
-  'losses.cc',
-  'multiply.cc',
-  'network.cc',
-  'optimizer.cc',
   'partition.cc',
-  'quadratic.cc',
   'tasks.cc',
   'trainer.cc',
   'training.cc',
-  include_directories: root_inc, dependencies: [worker_dep, kernels_dep, zlib_dep, xxhash_dep, hwy_dep],
-  override_options: unity)
-trainer_dep = declare_dependency(
-  link_with: trainer_lib, include_directories: root_inc, dependencies: [worker_dep, kernels_dep])
+  link_whole: trainer_loops_lib, dependencies: [runtime_dep, zlib_dep, xxhash_dep],
+  override_options: control_code)
+trainer_dep = declare_dependency(link_with: trainer_lib, dependencies: runtime_dep)

@@ -1,7 +1,6 @@
 # Checkpoint files, commit protocol and resume.
 checkpoint_proto = custom_target(input: 'checkpoint.proto', kwargs: compile_proto)
-checkpoint_lib = static_library('gossamer_checkpoint',
-  checkpoint_proto,
+checkpoint_sources = files(
   'committer.cc',
   'coordinator.cc',
   'identity.cc',
@@ -15,6 +14,5 @@ checkpoint_lib = static_library('gossamer_checkpoint',
   'safetensors.cc',
   'start_plan.cc',
   'state_file.cc',
-  include_directories: root_inc, dependencies: [node_dep, json_dep, xxhash_dep],
-  override_options: unity + ['optimization=1'])
-checkpoint_dep = declare_dependency(link_with: checkpoint_lib, dependencies: [node_dep])
+)
+checkpoint_sources += checkpoint_proto

@@ -1,5 +1,5 @@
 # Configuration structs, and their YAML parser and validation.
-config_lib = static_library('gossamer_config',
+config_sources = files(
   'buffer_plan.cc',
   'check_graph.cc',
   'check_run.cc',
@@ -15,8 +15,4 @@ config_lib = static_library('gossamer_config',
   'run_config.cc',
   'shorthands.cc',
   'trainer_options.cc',
-  include_directories: root_inc,
-  dependencies: [control_dep, gossip_dep, topologies_dep, kernels_dep, base_dep, fmt_dep],
-  override_options: unity + ['optimization=1'])
-config_dep = declare_dependency(link_with: config_lib, include_directories: root_inc,
-  dependencies: [control_dep, gossip_dep])
+)

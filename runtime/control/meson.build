@@ -1,11 +1,6 @@
 # The control plane: rendezvous, messages and failure detection. control.h exposes neither protobuf nor Asio.
 control_proto = custom_target(input: 'control.proto', kwargs: compile_proto)
 
-# Warnings are disabled for generated code.
-control_proto_lib = static_library('gossamer_control_proto', control_proto,
-  cpp_args: cpp.get_supported_arguments('-w'), override_options: ['werror=false', 'optimization=1'],
-  dependencies: [protobuf_dep])
-
 control_lib = static_library('gossamer_control',
   'agent.cc',
   'control.cc',
@@ -42,11 +37,11 @@ control_lib = static_library('gossamer_control',
   'rendezvous/rendezvous_state.cc',
   'rendezvous/run_announcer.cc',
   'rendezvous/run_discovery.cc',
-  control_proto[1],
+  control_proto,
   cpp_args: asio_args,
-  include_directories: root_inc, link_with: [control_proto_lib, tcp_lib],
+  include_directories: root_inc, link_with: [tcp_lib],
   dependencies: [base_dep, protobuf_dep, boost_dep, openssl_dep, threads_dep],
-  override_options: ['unity=on', 'unity_size=64', 'optimization=1'])
-control_dep = declare_dependency(link_with: [control_lib, control_proto_lib, tcp_lib],
+  override_options: control_code)
+control_dep = declare_dependency(link_with: [control_lib, tcp_lib],
   include_directories: root_inc,
   dependencies: [base_dep, protobuf_dep, openssl_dep])

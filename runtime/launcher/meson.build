@@ -1,6 +1,6 @@
 # Starts and supervises peer processes.
 launcher_proto = custom_target(input: 'launcher.proto', kwargs: compile_proto)
-launcher_lib = static_library('gossamer_launcher',
+launcher_sources = files(
   'encoding.cc',
   'launch.cc',
   'launch_request.cc',
@@ -8,7 +8,5 @@ launcher_lib = static_library('gossamer_launcher',
   'processes.cc',
   'restart_policy.cc',
   'stop_signals.cc',
-  launcher_proto,
-  include_directories: root_inc, dependencies: [checkpoint_dep, xxhash_dep],
-  override_options: unity + ['optimization=1'])
-launcher_dep = declare_dependency(link_with: launcher_lib, dependencies: [checkpoint_dep])
+)
+launcher_sources += launcher_proto

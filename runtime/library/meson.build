@@ -12,9 +12,9 @@ gossamer_lib = shared_library('gossamer',
   'signal_handler.cc',
   'tensor_list.cc',
   version: meson.project_version(), soversion: abi_version,
-  include_directories: public_inc, dependencies: worker_dep, gnu_symbol_visibility: 'inlineshidden',
+  include_directories: public_inc, dependencies: runtime_dep, gnu_symbol_visibility: 'inlineshidden',
   link_args: '-Wl,--version-script=' + version_script, link_depends: version_script,
-  override_options: unity + ['optimization=1'], install: not wheel, build_by_default: not wheel)
+  override_options: control_code, install: not wheel, build_by_default: not wheel)
 gossamer_dep = declare_dependency(link_with: gossamer_lib, include_directories: public_inc)
 
 # Given the target, Meson would list its private dependencies, which pkg-config then requires to be installed.

@@ -3,3 +3,5 @@ subdir('metrics')
 subdir('report')
 subdir('collector')
 subdir('dashboard')
+
+monitoring_sources = [metrics_sources, report_sources, collector_sources, dashboard_sources]

@@ -3,10 +3,7 @@ subdir('data_plane')
 subdir('group')
 subdir('exchange')
 
-session_lib = static_library('gossamer_session',
-  data_plane_proto,
-  group_proto,
-  exchange_proto,
+session_sources = files(
   'session.cc',
   'session_join.cc',
   'data_plane/bucket_mixers.cc',
@@ -44,9 +41,5 @@ session_lib = static_library('gossamer_session',
   'group/state_transfer.cc',
   'group/wait_loop.cc',
   'group/watchdog.cc',
-  include_directories: root_inc,
-  dependencies: [control_dep, config_dep, gossip_dep, transports_dep, kernels_dep, cuda_dep, topologies_dep,
-    base_dep, fmt_dep, xxhash_dep, threads_dep],
-  override_options: unity)
-session_dep = declare_dependency(link_with: session_lib, include_directories: root_inc,
-  dependencies: [control_dep, config_dep, gossip_dep, transports_dep, cuda_dep])
+)
+session_sources += [data_plane_proto, group_proto, exchange_proto]

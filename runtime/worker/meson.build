@@ -1,7 +1,7 @@
 # The lifecycle of a training process.
 worker_proto = custom_target(input: 'worker.proto', kwargs: compile_proto)
 
-worker_lib = static_library('gossamer_worker',
+worker_sources = files(
   'checkpoint_directory.cc',
   'checkpoint_loader.cc',
   'checkpoint_saver.cc',
@@ -33,12 +33,5 @@ worker_lib = static_library('gossamer_worker',
   'update_rule.cc',
   'vector_update.cc',
   'worker.cc',
-  worker_proto,
-  statistics_files,
-  statistics_proto,
-  include_directories: root_inc, dependencies: [collector_dep, dashboard_dep, json_dep, xxhash_dep],
-  override_options: unity + ['optimization=1'])
-worker_dep = declare_dependency(link_with: worker_lib,
-  dependencies: [launcher_dep, collector_dep, dashboard_dep])
-
-runtime_dep = declare_dependency(dependencies: worker_dep)
+)
+worker_sources += worker_proto

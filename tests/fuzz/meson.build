@@ -1,18 +1,18 @@
 # Each target replays its corpus as a test. tests/fuzz/run builds the libFuzzer programs with clang.
 fuzz_deps = {
   'agent': [control_dep, boost_dep, protobuf_dep],
-  'safepoint': [checkpoint_dep],
+  'safepoint': [runtime_dep],
   'checkpoint': [json_dep],
-  'control': [metrics_dep, session_dep, control_dep, boost_dep, protobuf_dep],
+  'control': [runtime_dep, session_dep, control_dep, boost_dep, protobuf_dep],
   'decode': [kernels_dep],
-  'inventory': [checkpoint_dep],
+  'inventory': [runtime_dep],
   'membership': [gossip_dep],
   'notification': [transports_dep],
   'progress': [runtime_dep],
   'ring': [transports_dep],
   'statistics': [gossip_dep],
   'tcp': [transports_dep],
-  'config': [config_dep],
+  'config': [session_dep],
   'topology': [topologies_dep],
   'wire': [transports_dep, xxhash_dep],
 }

@@ -1,5 +1,5 @@
 # Collects metrics from all peers and writes the output directory.
-collector_lib = static_library('gossamer_collector',
+collector_sources = files(
   'aggregator.cc',
   'aggregator_role.cc',
   'interval_metrics.cc',
@@ -8,6 +8,4 @@ collector_lib = static_library('gossamer_collector',
   'reporter.cc',
   'status_reports.cc',
   'training_counters.cc',
-  include_directories: root_inc, dependencies: [checkpoint_dep, report_dep, json_dep, xxhash_dep],
-  override_options: unity + ['optimization=1'])
-collector_dep = declare_dependency(link_with: collector_lib, dependencies: [checkpoint_dep, report_dep])
+)

@@ -16,7 +16,7 @@ monitoring_test = executable('monitoring_test',
   'report/status_line_test.cc',
   'report/table_test.cc',
   cpp_args: asio_args, override_options: unoptimized,
-  dependencies: [worker_dep, boost_dep, json_dep.as_system(), gtest_dep, gmock_dep])
+  dependencies: [runtime_dep, boost_dep, json_dep.as_system(), gtest_dep, gmock_dep])
 gtests += {'program': monitoring_test, 'tests': {
   'dashboard': ['HttpServer*:LiveRun*'],
   'report': ['*'],
@@ -24,4 +24,4 @@ gtests += {'program': monitoring_test, 'tests': {
 
 # A preview server for work on the dashboard; see showcase.cc.
 executable('showcase', 'dashboard/showcase.cc', build_by_default: false, override_options: unoptimized,
-  dependencies: [dashboard_dep, topologies_dep, fmt_dep])
+  dependencies: [runtime_dep, topologies_dep, fmt_dep])

@@ -27,6 +27,7 @@
 #include <vector>
 
 #include "base/result.h"
+#include "gossip/collectives/transfers.h"
 #include "gossip/engine.h"
 #include "gossip/membership.h"
 #include "runtime/session/data_plane/data_plane.h"

@@ -69,10 +69,25 @@ void bind_saving(nb::class_<PythonCheckpointer>& type) {
 void bind_resuming(nb::class_<PythonCheckpointer>& type) {
   type.def("resume", blocking(&Checkpointer::resume), "directory"_a,
            "Collective: loads the newest usable checkpoint, without modifying the directory.");
+  type.def("resume_read_only", blocking(&Checkpointer::resume_read_only), "path"_a,
+           "Collective: loads a checkpoint of another run, and fails if there is none.");
+  type.def("names_step", blocking(&Checkpointer::names_step), "path"_a,
+           "Collective: whether the path is a numbered step on any host.");
+  type.def(
+      "check_source",
+      [](PythonCheckpointer& self, const std::string& path, const std::string& default_directory) {
+        return self.call(
+            [&](Checkpointer& checkpoints) { return checkpoints.check_source(path, default_directory); });
+      },
+      "path"_a, "default_directory"_a,
+      "Fails if continuing this job's own run would ignore or remove the path.");
   type.def("continue_in", blocking(&Checkpointer::continue_in), "directory"_a,
            "Collective: claims a directory and resumes from it, unless another one is claimed.");
   type.def("start_from", blocking(&Checkpointer::start_from), "directory"_a,
            "Collective: loads the model of another run. Returns False if this job continues its own.");
+  type.def_prop_ro(
+      "is_at_resumed_step", [](PythonCheckpointer& self) { return self.checkpoints().is_at_resumed_step(); },
+      "Whether this job has resumed, and has taken no step since.");
   type.def("start_at", blocking(&Checkpointer::start_at), "step"_a,
            "Collective: sets the step count. Returns False if this job continues its own run.");
   type.def(

@@ -38,9 +38,9 @@ struct PeerOptions {
   /// Peer::join() resumes from it, and Peer::next_step() saves to it as the `checkpoint` settings specify.
   std::string checkpoint_dir;
 
-  /// The checkpoint directory of another run, which is not modified. Unless `checkpoint_dir` has a
-  /// checkpoint, Peer::join() begins a new run at step 0 with the parameters and buffers of the latest
-  /// checkpoint there.
+  /// The output directory of another run, its checkpoint directory, or one step in that. It is not modified.
+  /// Unless `checkpoint_dir` has a checkpoint, Peer::join() begins a new run at step 0 with the parameters
+  /// and buffers of the latest checkpoint there.
   std::string start_from;
 
   /// Whether SIGTERM, SIGUSR1 and SIGHUP call Peer::request_stop() while a run has a `checkpoint_dir`.

@@ -57,8 +57,10 @@ SavedPosition SavedPosition::load(Reader& from) {
   return {from.get<std::uint64_t>(), from.get<std::uint64_t>(), from.get<std::uint64_t>()};
 }
 
-Inventory read_inventory(const std::string& root, Log& log) {
-  const CheckpointListing listing = list_checkpoints(root);
+Inventory read_inventory(const CheckpointSource& source, Log& log) {
+  // The directory of a step has no run ID and no member lists, so it counts as a finished run.
+  const std::string& root = source.path;
+  const CheckpointListing listing = source.list();
   Inventory inventory{.unfinished_run = read_run_id(root),
                       .manifests = listing.manifests,
                       .error = listing.errors.empty() ? "" : listing.errors.front(),
@@ -67,7 +69,7 @@ Inventory read_inventory(const std::string& root, Log& log) {
                       .processes = read_process_files(root)};
   for (const Manifest& saved : listing.manifests) {
     inventory.saved_steps.emplace(saved.run, saved.step);
-    if (const auto record = read_file(checkpoint_path(root, saved.step, kEarlyEndFile)))
+    if (const auto record = read_file(source.directory_of(saved.step) + kEarlyEndFile))
       inventory.early_ends[saved.step] = *record;
   }
   for (const Manifest& saved : listing.partial)

@@ -43,8 +43,8 @@ struct Inventory {
   std::map<std::uint64_t, std::string> unreadable;  // the error, which is empty if a file is merely absent
 };
 
-// Lists `root`, which need not exist, without opening any state file. Does not set the time.
-Inventory read_inventory(const std::string& root, Log& log);
+// Lists `source`, which need not exist, without opening any state file. Does not set the time.
+Inventory read_inventory(const CheckpointSource& source, Log& log);
 
 // Returns a CheckpointInventory of checkpoint.proto. It is never empty, so it differs from what a collective
 // returns for a dead peer.

@@ -12,6 +12,7 @@
 
 #include "base/file.h"
 #include "base/json.h"
+#include "runtime/checkpoint/identity.h"
 #include "runtime/checkpoint/order.h"
 
 namespace gossamer {
@@ -45,11 +46,12 @@ bool is_state_file(const std::string& name) {
 }
 bool is_marker(const std::string& name) { return name.starts_with("peer-") && name.ends_with(".incomplete"); }
 
-void list_step(const std::string& root, std::uint64_t step, CheckpointListing& listing) {
-  const std::set<std::string> names = list_names(checkpoint_path(root, step), &listing.errors);
+// Adds the checkpoints in `directory`, which ends with a slash. If `step` is set, they must be of that step.
+void list_step(const std::string& directory, std::optional<std::uint64_t> step, CheckpointListing& listing) {
+  const std::set<std::string> names = list_names(directory, &listing.errors);
   if (std::ranges::any_of(names, is_state_file) && std::ranges::none_of(names, is_manifest) &&
       std::ranges::none_of(names, is_marker))
-    listing.errors.push_back(fmt::format("the manifest of {} is missing", checkpoint_path(root, step)));
+    listing.errors.push_back(fmt::format("the manifest of {} is missing", directory));
   // The processes of a peer that saves independently each commit their own file. All of them are needed.
   std::map<std::tuple<std::string, std::string, std::uint64_t, PeerId>, Manifest> parts;
   const auto add = [&](Manifest manifest) {
@@ -63,16 +65,28 @@ void list_step(const std::string& root, std::uint64_t step, CheckpointListing& l
   };
   for (const std::string& name : names) {
     if (!is_manifest(name)) continue;
-    const std::string path = checkpoint_path(root, step, name);
+    const std::string path = directory + name;
     const auto text = read_file(path, kManifestSizeMax);
     auto manifest = text ? parse_manifest(*text) : Failure(text.error());
-    if (manifest && manifest->step == step && !manifest->files.empty())
+    if (manifest && (!step || manifest->step == *step) && !manifest->files.empty())
       add(std::move(*manifest));
     else
       listing.errors.push_back(text ? fmt::format("{} is damaged", path) : text.error().message);
   }
   for (auto& [key, part] : parts)
     if (part.files.size() < part.local_world_size) listing.partial.push_back(std::move(part));
+}
+
+void sort_newest_first(std::vector<Manifest>& manifests) {
+  for (const CheckpointGroup& group : order_checkpoints(std::exchange(manifests, {})))
+    manifests.insert(manifests.end(), group.begin(), group.end());
+}
+
+// Whether a run has saved to `root`, or has begun to.
+bool is_used_root(const std::string& root) { return has_run_id(root) || !list_checkpoints(root).empty(); }
+
+fs::path without_trailing_slash(const fs::path& path) {
+  return path.has_filename() ? path : path.parent_path();
 }
 
 bool is_listed(const CheckpointListing& listing, std::uint64_t step, const std::string& name) {
@@ -202,14 +216,52 @@ CheckpointListing list_checkpoints(const std::string& root) {
     const std::optional<std::uint64_t> step = parse_step(name);
     if (!step) continue;
     const std::size_t known_errors = listing.errors.size();
-    list_step(root, *step, listing);
+    list_step(checkpoint_path(root, *step), step, listing);
     if (listing.errors.size() == known_errors || *step <= listing.error_step) continue;
     listing.error_step = *step;
     std::swap(listing.errors.front(), listing.errors.back());
   }
-  for (const CheckpointGroup& group : order_checkpoints(std::exchange(listing.manifests, {})))
-    listing.manifests.insert(listing.manifests.end(), group.begin(), group.end());
+  sort_newest_first(listing.manifests);
   return listing;
+}
+
+bool has_step_name(const std::string& path) {
+  return parse_step(without_trailing_slash(path).filename()).has_value();
+}
+
+CheckpointSource CheckpointSource::locate(const std::string& path) {
+  if (path.empty() || is_used_root(path)) return {path};
+  if (is_used_root(checkpoint_root(path))) return {checkpoint_root(path)};
+
+  const CheckpointSource step{.path = path, .is_step = true};
+  const std::set<std::string> names = list_names(path);
+  const bool has_manifest = std::ranges::any_of(names, is_manifest);
+  const bool has_state = std::ranges::any_of(names, is_state_file);
+  if (has_manifest && has_state) return step;
+  // A step that is damaged, pruned or mistyped must not be taken for the empty root of a new run.
+  if (has_step_name(path) && (has_manifest || has_state || !list_checkpoints(step.root()).manifests.empty()))
+    return step;
+  return {path};
+}
+
+CheckpointListing CheckpointSource::list() const {
+  if (!is_step) return list_checkpoints(path);
+  CheckpointListing listing;
+  list_step(path + "/", std::nullopt, listing);
+  sort_newest_first(listing.manifests);
+  return listing;
+}
+
+std::string CheckpointSource::directory_of(std::uint64_t step) const {
+  return is_step ? path + "/" : checkpoint_path(path, step);
+}
+
+std::string CheckpointSource::root() const {
+  if (!is_step) return path;
+  // The step may be named through a link. One that is missing can only be resolved in part.
+  std::error_code ignored;
+  const fs::path resolved = fs::weakly_canonical(fs::absolute(path, ignored), ignored);
+  return without_trailing_slash(resolved).parent_path();
 }
 
 Result<> write_manifest(const std::string& root, const Manifest& manifest) {
@@ -280,7 +332,7 @@ void prune_checkpoints(const std::string& root, std::size_t keep, std::uint64_t 
 
 void remove_uncommitted_files(const std::string& root, std::uint64_t step, PeerId peer) {
   CheckpointListing listing;
-  list_step(root, step, listing);
+  list_step(checkpoint_path(root, step), step, listing);
   if (!listing.errors.empty()) return;  // an unreadable manifest may list them
   remove_files_if(root, step, [&](const std::string& name) {
     return name.starts_with(fmt::format("peer-{}.", peer)) && is_state_file(name) &&

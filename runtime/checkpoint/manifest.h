@@ -81,6 +81,27 @@ struct CheckpointListing {
 // Reads the manifests in `root`, which need not exist. Does not verify the state files.
 CheckpointListing list_checkpoints(const std::string& root);
 
+// Where a job looks for checkpoints: in all steps of a checkpoint root, or in the directory of one step.
+struct CheckpointSource {
+  std::string path;
+  bool is_step = false;
+
+  // Interprets a path that the user has named, according to this host's disk. It may be a checkpoint root,
+  // the output directory of a run, or one step, which may have been copied or renamed. A number next to
+  // existing steps also counts as a step, although it is missing. Anything else is a root without
+  // checkpoints.
+  static CheckpointSource locate(const std::string& path);
+
+  CheckpointListing list() const;
+  // The directory with the files of `step`, with a trailing slash.
+  std::string directory_of(std::uint64_t step) const;
+  // The checkpoint root: `path` itself or, for a step, the directory that contains it.
+  std::string root() const;
+};
+
+// Whether the last component of `path` is a number, like the name of a step. Does not access the disk.
+bool has_step_name(const std::string& path);
+
 // Commits a checkpoint whose files are on disk.
 Result<> write_manifest(const std::string& root, const Manifest& manifest);
 

@@ -99,7 +99,7 @@ class StartReader {
  private:
   // Rank 0 sends its inventory first. The others then omit its manifests, which on a shared disk are all.
   Result<> take_inventory(const Clock& clock) {
-    if (node_.is_leader()) own_ = read_inventory(request_.root, log_);
+    if (node_.is_leader()) own_ = read_inventory(request_.source, log_);
     own_.time = Duration(clock.calendar().ns) / std::chrono::milliseconds(1);
     GOSSAMER_TRY_ASSIGN(const std::string packed, node_.from_leader(pack_inventory(own_)));
     if (!node_.is_leader()) {
@@ -140,7 +140,7 @@ class StartReader {
   Result<> verify(const std::map<std::uint64_t, SavedReplica>& replicas) {
     Inventory found;
     for (const auto& [id, replica] : replicas) {
-      if (const auto file = StateFile::open(request_.root, replica.step, entry_of(replica))) {
+      if (const auto file = StateFile::open(request_.source.directory_of(replica.step), entry_of(replica))) {
         Reader algorithm(file->algorithm());
         found.intact[id] = SavedPosition::load(algorithm);
         files_[id] = *file;
@@ -280,7 +280,7 @@ class StartReader {
         return fail(
             Errc::corrupt,
             fmt::format("cannot average the models in {}: the shape or dtype of '{}' differs between peers",
-                        request_.root, tensor.name));
+                        request_.source.path, tensor.name));
       inputs.emplace_back(&file, found->bytes.data());
     }
     const std::size_t count = mean.size() / format.size;

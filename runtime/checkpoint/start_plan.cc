@@ -50,7 +50,7 @@ std::string name_ranks(std::string_view noun, const std::vector<PeerId>& ranks) 
 class StartPlanner {
  public:
   StartPlanner(const StartRequest& request, const StartAnswers& answers)
-      : request_(request), job_(request.job), root_(request.root), answers_(answers) {
+      : request_(request), job_(request.job), root_(request.source.path), answers_(answers) {
     for (const auto& [rank, answer] : answers) {
       if (answer.inventory) disks_.emplace(rank, *answer.inventory);
       if (answer.alive) living_.push_back(rank);
@@ -85,10 +85,14 @@ class StartPlanner {
     GOSSAMER_TRY(check_lost_disks(lost_disks(misses_newest(groups))));
     if (request_.continues()) GOSSAMER_TRY(check_former_disks());
     if (groups.empty() && !damage_) return {};
-    if (!plan_.resume)
-      return fail(Errc::corrupt, fmt::format("{} contains checkpoints, but none is usable ({}); restore the "
-                                             "files, or remove the directory to start from step 0",
-                                             root_, damage_ ? damage_->error : "files are missing"));
+    if (!plan_.resume) {
+      const std::string cause = damage_ ? damage_->error : "files are missing";
+      std::string remedy = "name another checkpoint";
+      if (request_.continues()) remedy = "remove the directory to start from step 0";
+      return fail(Errc::corrupt,
+                  fmt::format("{} contains checkpoints, but none is usable ({}); restore the files, or {}",
+                              root_, cause, remedy));
+    }
     GOSSAMER_TRY(check_damage());
     plan_.newest_sequence = groups[0][0].sequence;
     collect_early_ends(plan_.resume->manifest.step);
@@ -557,7 +561,7 @@ class StartPlanner {
   }
 
   void report_unreadable(const SavedReplica& replica) {
-    const std::string path = checkpoint_path(root_, replica.step, replica.files.front().name);
+    const std::string path = request_.source.directory_of(replica.step) + replica.files.front().name;
     std::string error = damage_of(replica);
     if (error.empty()) error = system_failure("cannot read", path, ENOENT).value().message;
     report({replica.peer, replica.step, error});

@@ -30,7 +30,7 @@ enum class StartMode : std::uint8_t {
 };
 
 struct StartRequest {
-  std::string root;  // the checkpoint directory
+  CheckpointSource source;  // only a job that does not save there may name a single step
   StartMode mode = StartMode::continues;
   Manifest job;                      // the configuration of this job, as it would appear in a manifest
   bool exchanges_gradients = false;  // the algorithm averages gradients, so all replicas must be identical

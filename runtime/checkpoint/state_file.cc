@@ -144,7 +144,11 @@ Result<CheckpointFile> StateFileWriter::finish() {
 }
 
 Result<StateFile> StateFile::open(const std::string& root, std::uint64_t step, const CheckpointFile& entry) {
-  const std::string path = checkpoint_path(root, step, entry.name);
+  return open(checkpoint_path(root, step), entry);
+}
+
+Result<StateFile> StateFile::open(const std::string& directory, const CheckpointFile& entry) {
+  const std::string path = directory + entry.name;
   const FileDescriptor descriptor(::open(path.c_str(), O_RDONLY | O_CLOEXEC));
   if (!descriptor) return system_failure("cannot read", path, errno);
   GOSSAMER_TRY_ASSIGN(const CheckpointFile actual, with_checksum(entry, descriptor, path));

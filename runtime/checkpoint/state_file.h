@@ -48,6 +48,8 @@ class StateFile {
  public:
   // Maps a file and verifies its checksum. Errors: not_found, io, corrupt.
   static Result<StateFile> open(const std::string& root, std::uint64_t step, const CheckpointFile& entry);
+  // The same for the directory of a step, which ends with a slash.
+  static Result<StateFile> open(const std::string& directory, const CheckpointFile& entry);
   // Parses `bytes` without copying them. The result holds `owner`, if given, to keep that memory alive.
   static Result<StateFile> parse(std::span<const std::byte> bytes, std::shared_ptr<const void> owner = {});
 

@@ -1,8 +1,11 @@
 #include "runtime/worker/checkpoint_directory.h"
 
+#include <fmt/format.h>
+
 #include <filesystem>
 #include <utility>
 
+#include "runtime/checkpoint/manifest.h"
 #include "runtime/monitoring/collector/reporter.h"
 #include "runtime/worker/run_connection.h"
 #include "runtime/worker/storage_check.h"
@@ -10,14 +13,33 @@
 namespace gossamer {
 
 Result<> CheckpointDirectory::claim(const std::string& directory) {
+  const CheckpointSource source = CheckpointSource::locate(directory);
+  if (source.is_step)
+    return fail(Errc::invalid_argument,
+                fmt::format("{} is a single checkpoint, so this job cannot save there; name a run or its "
+                            "checkpoint directory, or in Python call resume() with read_only=True",
+                            directory));
   lock_.reset();
+  run_lock_.reset();
+  run_path_.clear();
   manual_lock_.reset();
   manual_path_.clear();
-  GOSSAMER_TRY(take_lock(directory, lock_));
+  if (source.path != directory) {
+    // A job that is still running there has locked only its output directory.
+    GOSSAMER_TRY(take_lock(directory, run_lock_));
+    run_path_ = directory;
+  }
+  GOSSAMER_TRY(take_lock(source.path, lock_));
   if (!directory.empty() && config_.checkpoint.enabled() && !config_.simulated)
-    GOSSAMER_TRY(check_storage(directory));
-  path_ = directory;
+    GOSSAMER_TRY(check_storage(source.path));
+  path_ = source.path;
   return {};
+}
+
+std::string CheckpointDirectory::resolve(const std::string& directory) const {
+  std::error_code ignored;
+  if (!run_path_.empty() && std::filesystem::equivalent(directory, run_path_, ignored)) return path_;
+  return directory;
 }
 
 Result<bool> CheckpointDirectory::prepare_manual_save(const std::string& directory, std::uint32_t keep) {

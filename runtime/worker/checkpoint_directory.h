@@ -24,9 +24,12 @@ class CheckpointDirectory {
   CheckpointDirectory(const RunConfig& config, const RunConnection& connection, const Reporter& reporter)
       : config_(config), connection_(connection), reporter_(reporter) {}
 
-  // Releases all locks, and claims `directory`. An empty one disables automatic checkpoints. Fails if another
-  // run uses it, or if a trial checkpoint cannot be saved there.
+  // Releases all locks, and claims `directory`. An empty one disables automatic checkpoints. The output
+  // directory of a run stands for the checkpoint directory inside it. Fails if another run uses it, if it is
+  // a single step, or if a trial checkpoint cannot be saved there.
   Result<> claim(const std::string& directory);
+  // Returns path() if `directory` is the one that was passed to claim(), and otherwise `directory`.
+  std::string resolve(const std::string& directory) const;
   // Call before the program saves to `directory` and keeps the newest `keep` checkpoints there. Returns true
   // if that is neither the claimed directory nor the one that it has last saved to. Fails if another run uses
   // it.
@@ -48,6 +51,8 @@ class CheckpointDirectory {
   const Reporter& reporter_;
   std::string path_;
   std::optional<DirectoryLock> lock_;
+  std::string run_path_;  // the output directory through which `path_` was named, if any
+  std::optional<DirectoryLock> run_lock_;
   std::optional<std::uint32_t> manual_keep_;  // of the program's last save to `path_`
   std::string manual_path_;                   // where the program has last saved, other than `path_`
   std::optional<DirectoryLock> manual_lock_;

@@ -1,6 +1,7 @@
 #include "runtime/worker/checkpoint_loader.h"
 
 #include <fmt/format.h>
+#include <fmt/ranges.h>
 
 #include <algorithm>
 #include <cmath>
@@ -15,6 +16,18 @@
 #include "runtime/worker/run_identity.h"
 
 namespace gossamer {
+
+Failure missing_checkpoint(const std::string& path) {
+  std::set<std::uint64_t> steps;
+  for (const Manifest& saved : list_checkpoints(CheckpointSource::locate(path).root()).manifests)
+    steps.insert(saved.step);
+  std::string remedy =
+      "name the output directory of a run, its checkpoint directory, or one step, such as "
+      "out/run/checkpoints/500";
+  if (!steps.empty())
+    remedy = fmt::format("name one of the steps that the run has kept: {}", fmt::join(steps, ", "));
+  return fail(Errc::not_found, fmt::format("{} has no checkpoint to start from; {}", path, remedy));
+}
 
 CheckpointLoader::CheckpointLoader(WorkerEnv env, RunLength length, const LifeCycle& life,
                                    const RunConnection& connection, LocalModel& model, JobProgress& progress,
@@ -32,18 +45,21 @@ CheckpointLoader::CheckpointLoader(WorkerEnv env, RunLength length, const LifeCy
       saver_(saver) {}
 
 Result<std::optional<ResumePoint>> CheckpointLoader::load(const std::string& directory, StartMode mode) {
-  GOSSAMER_TRY_ASSIGN(PreparedStart start, prepare(directory, mode));
-  if (start.point) GOSSAMER_TRY(load_training_state(directory, *start.point));
+  CheckpointSource from{directory};
+  if (mode == StartMode::reads) from = CheckpointSource::locate(directory);
+  GOSSAMER_TRY_ASSIGN(PreparedStart start, prepare(from, mode));
+  if (start.point) GOSSAMER_TRY(load_training_state(from, *start.point));
+  if (mode == StartMode::reads) return std::move(start.point);
   // Up to here, neither the identity nor any checkpoint has changed, so a failed start does no harm.
-  if (mode != StartMode::reads) GOSSAMER_TRY(take_over_run(directory, start.plan));
+  GOSSAMER_TRY(take_over_run(directory, start.plan));
   if (!start.point && connection_.is_root())
     env_.log.info("no checkpoint in {}; starting from step 0", directory);
   return std::move(start.point);
 }
 
-Result<PreparedStart> CheckpointLoader::prepare(const std::string& directory, StartMode mode) {
+Result<PreparedStart> CheckpointLoader::prepare(const CheckpointSource& from, StartMode mode) {
   ExchangeSession& session = connection_.session();
-  const StartRequest request{.root = directory,
+  const StartRequest request{.source = from,
                              .mode = mode,
                              .job = saver_.describe_run(),
                              .exchanges_gradients = session.exchanges_gradients(),
@@ -62,28 +78,28 @@ std::uint64_t CheckpointLoader::step_to_resume_at(const ResumePoint& point) cons
 
 // Whether this rank is known to have reached the step of `newest`. Peers that have saved alone may have had
 // loops of different lengths.
-bool CheckpointLoader::has_reached(const std::string& directory, const Manifest& newest) const {
+bool CheckpointLoader::has_reached(const CheckpointSource& from, const Manifest& newest) const {
   if (!newest.independent_since) return true;
   const Group& group = connection_.group();
   const auto is_own = [&](const Manifest& saved) {
     return saved.step == newest.step && saved.files.front().peer % group.size() == group.rank();
   };
-  return is_own(newest) || std::ranges::any_of(list_checkpoints(directory).manifests, is_own);
+  return is_own(newest) || std::ranges::any_of(from.list().manifests, is_own);
 }
 
-Result<> CheckpointLoader::load_training_state(const std::string& directory, const ResumePoint& point) {
+Result<> CheckpointLoader::load_training_state(const CheckpointSource& from, const ResumePoint& point) {
   const std::uint64_t step = step_to_resume_at(point);
   if (length_.steps > 0 && step > length_.steps)
     return fail(Errc::invalid_argument, fmt::format("the checkpoint in {} is at step {}, but the run ends at "
                                                     "step {}; increase trainer.epochs or trainer.steps",
-                                                    directory, step, length_.steps));
+                                                    from.path, step, length_.steps));
   StateSource source = point.exact ? StateSource::exact : StateSource::averaged;
   if (point.own.step == 0 && point.manifest.step > 0) source = StateSource::weights;
   resumed_unevenly_ = point.uneven;
   if (const auto loaded = model_.state().load(point.state, source); !loaded)
-    return fail(checkpoint_path(directory, point.manifest.step), loaded.error());
+    return fail(from.directory_of(point.manifest.step), loaded.error());
   point.file.release_pages();
-  loops_.set_checks_total(has_reached(directory, point.manifest));
+  loops_.set_checks_total(has_reached(from, point.manifest));
   model_.restore_step(step);
   return {};
 }
@@ -162,14 +178,12 @@ Result<> CheckpointLoader::restart_algorithm(const ResumePoint& point, Reader& f
 }
 
 Result<> CheckpointLoader::load_weights(const std::string& directory) {
-  GOSSAMER_TRY_ASSIGN(const PreparedStart start, prepare(directory, StartMode::weights));
-  if (!start.point)
-    return fail(Errc::not_found, fmt::format("{} has no checkpoint to start from; pass the directory that "
-                                             "contains the numbered steps, such as out/run/checkpoints",
-                                             directory));
+  const CheckpointSource from = CheckpointSource::locate(directory);
+  GOSSAMER_TRY_ASSIGN(const PreparedStart start, prepare(from, StartMode::weights));
+  if (!start.point) return missing_checkpoint(directory);
   const std::uint64_t saved_step = start.point->manifest.step;
   if (const auto loaded = model_.state().load(start.point->state, StateSource::weights); !loaded)
-    return fail(checkpoint_path(directory, saved_step), loaded.error());
+    return fail(from.directory_of(saved_step), loaded.error());
   GOSSAMER_TRY(connection_.session().algorithm_state().reset(model_.slice()));
   GOSSAMER_TRY(model_.accept_weights_and_state());
   if (connection_.is_root())

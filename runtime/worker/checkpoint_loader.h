@@ -27,6 +27,9 @@ class LoopTotals;
 class RunConnection;
 class RunIdentity;
 
+// The error for a `path` that was named for reading, but has no checkpoint on any host.
+Failure missing_checkpoint(const std::string& path);
+
 class CheckpointLoader {
  public:
   // `length` is that of this job, if it is known. The references must outlive this object.
@@ -59,10 +62,10 @@ class CheckpointLoader {
   bool resumed_unevenly() const { return resumed_unevenly_; }
 
  private:
-  Result<PreparedStart> prepare(const std::string& directory, StartMode mode);
+  Result<PreparedStart> prepare(const CheckpointSource& from, StartMode mode);
   std::uint64_t step_to_resume_at(const ResumePoint& point) const;
-  bool has_reached(const std::string& directory, const Manifest& newest) const;
-  Result<> load_training_state(const std::string& directory, const ResumePoint& point);
+  bool has_reached(const CheckpointSource& from, const Manifest& newest) const;
+  Result<> load_training_state(const CheckpointSource& from, const ResumePoint& point);
   Result<> take_over_run(const std::string& directory, const StartPlan& plan);
   Result<> remove_finished_run(const std::string& directory);
   SavedPosition read_history(Reader& from);

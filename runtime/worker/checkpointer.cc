@@ -2,6 +2,9 @@
 
 #include <fmt/format.h>
 
+#include <algorithm>
+#include <filesystem>
+
 #include "base/file.h"
 #include "gossip/algorithms.h"
 #include "runtime/worker/checkpoint_directory.h"
@@ -36,7 +39,7 @@ Checkpointer::Checkpointer(WorkerEnv env, bool overwrite, const LifeCycle& life,
       recovery_(recovery) {}
 
 Result<> Checkpointer::claim(const std::string& directory) {
-  if (directory == directory_.path()) return {};
+  if (directory_.resolve(directory) == directory_.path()) return {};
   GOSSAMER_TRY(directory_.claim(directory));
   return identity_.share_directory();
 }
@@ -65,8 +68,52 @@ Result<bool> Checkpointer::start_or_join(const std::function<Result<>()>& start)
 }
 
 Result<StateSource> Checkpointer::resume(const std::string& directory) {
-  const bool is_claimed = directory == directory_.path();
-  return resume_as(directory, is_claimed ? StartMode::continues : StartMode::reads);
+  if (directory_.resolve(directory) == directory_.path())
+    return resume_as(directory_.path(), StartMode::continues);
+  return resume_as(directory, StartMode::reads);
+}
+
+Result<StateSource> Checkpointer::resume_read_only(const std::string& path) {
+  GOSSAMER_TRY_ASSIGN(const StateSource source, resume_as(path, StartMode::reads));
+  if (source == StateSource::none) return missing_checkpoint(path);
+  return source;
+}
+
+// A host that lacks the files cannot tell a step from a new directory, so it asks the others.
+Result<bool> Checkpointer::names_step(const std::string& path) {
+  if (!has_step_name(path)) return false;
+  const bool is_step_here = CheckpointSource::locate(path).is_step;
+  if (connection_.group().joining()) return is_step_here;
+  wire::WorkerMessage own;
+  own.set_source_is_step(is_step_here);
+  GOSSAMER_TRY_ASSIGN(const auto all, worker_messages::gather_from_peers(connection_.group(), own));
+  return std::ranges::any_of(all, [](const auto& each) { return each.message.source_is_step(); });
+}
+
+Result<> Checkpointer::check_source(const std::string& path, const std::string& default_directory) const {
+  if (connection_.group().joining()) return {};
+  const bool uses_default = directory_.path().empty();
+  const std::string& own = uses_default ? default_directory : directory_.path();
+  const CheckpointSource source = CheckpointSource::locate(path);
+  std::error_code ignored;
+  if (!std::filesystem::equivalent(source.root(), own, ignored)) return {};
+
+  if (uses_default && overwrite_)
+    return fail(Errc::invalid_argument, fmt::format("this job reads {}, but `force` would replace the "
+                                                    "checkpoints there; use another output directory",
+                                                    path));
+  if (!source.is_step) return {};
+  // A job always continues from its own newest checkpoint, because it could not be restarted otherwise.
+  const std::vector<Manifest> saved = list_checkpoints(own).manifests;
+  const std::vector<Manifest> named = source.list().manifests;
+  if (saved.empty()) return {};
+  if (named.empty()) return missing_checkpoint(path);
+  if (named.front().step == saved.front().step) return {};
+  return fail(Errc::invalid_argument,
+              fmt::format("cannot go back to step {0}, because this job saves to {1}, whose newest "
+                          "checkpoint is at step {2}; to roll back, use another output directory, and to "
+                          "continue from step {2}, do not name a step",
+                          named.front().step, own, saved.front().step));
 }
 
 Result<StateSource> Checkpointer::resume_as(const std::string& directory, StartMode mode) {
@@ -118,6 +165,7 @@ bool Checkpointer::continues_own_run() const {
 }
 
 Result<bool> Checkpointer::start_from(const std::string& directory) {
+  GOSSAMER_TRY(check_source(directory, /*default_directory=*/""));
   if (continues_own_run()) return false;
   if (!life_.is_at_start())
     return fail(Errc::invalid_argument, "start_from() must be called before the first step");

@@ -68,6 +68,8 @@ class Checkpointer {
   bool enabled() const;
 
   // What to start from. These are collective, and belong between Worker::start() and the first step.
+  // A path may name the output directory of a run or its checkpoint directory. One that is only read may also
+  // name a single step.
 
   // Loads the newest usable checkpoint in `directory`, and returns where the state came from: `none` if there
   // is no checkpoint, and `peer` if this process has joined a run in progress. If `directory` is the claimed
@@ -79,6 +81,14 @@ class Checkpointer {
   //   peer_gone         an elastic run might lose progress, because a peer or a disk is missing that may have
   //                     the newest checkpoint, or because the previous job may still be running.
   Result<StateSource> resume(const std::string& directory);
+  // Like resume(), for a path that the user has named for reading. Errors: also not_found if no host has a
+  // checkpoint there.
+  Result<StateSource> resume_read_only(const std::string& path);
+  // Whether `path` is a numbered step on any host. It can then be read, but not claimed.
+  Result<bool> names_step(const std::string& path);
+  // Call before continue_in(`default_directory`) if the job is to read `path`. Not collective. Fails with
+  // invalid_argument if `path` lies in this job's own directory, and would be ignored or removed there.
+  Result<> check_source(const std::string& path, const std::string& default_directory) const;
   // For a default directory: calls claim() and resume(), unless a directory is claimed already. With
   // `overwrite`, it removes the checkpoints of a finished run instead of loading them. After the first step
   // it only claims, and fails with invalid_argument if this job would replace another run's checkpoints.

@@ -457,7 +457,8 @@ Duration Worker::extend_hang_timeout(Duration extension) {
   return connection_->extend_hang_timeout(extension);
 }
 
-Result<> Worker::save_checkpoint(const std::string& directory, std::uint32_t keep) {
+Result<> Worker::save_checkpoint(const std::string& path, std::uint32_t keep) {
+  const std::string directory = directory_->resolve(path);
   GOSSAMER_TRY_ASSIGN(const bool is_new, directory_->prepare_manual_save(directory, keep));
   if (is_new && connection_->is_root() && identity_->has_other_run(directory))
     env_.log.warn(

@@ -56,6 +56,7 @@ class ExplicitLoop:
         self._iteration: object = None
         self._stepped: bool | None = None  # None outside of an iteration
         self._stopped = self._has_read_other_run = self._has_framework_loop = False
+        self._own_source = StateSource.NONE  # what resume() has found in the job's own directory
         self._completed = 0  # the largest total that steps() has run to
         self.open_total = 0  # of the steps() loop that is running
         self.request_stop = peer.worker.request_stop
@@ -98,20 +99,37 @@ class ExplicitLoop:
         self._completed = max(self._completed, total)
         self.end(self.step, total, "steps")
 
+    def names_step(self, directory: StrPath) -> bool:
+        """Collective: whether ``directory`` is one step of a run, which ``resume()`` can only read."""
+        with self._peer.guard(recoverable=False):
+            return self._checkpointer.names_step(os.fspath(directory))
+
     def resume(self, directory: StrPath, read_only: bool) -> StateSource:
         """Implements ``resume()``.
 
         The job's own checkpoints take precedence over those that it only reads.
         """
-        self._continues |= not read_only
-        if read_only and (source := self._continue_run()) != StateSource.NONE:
+        if not read_only:
+            self._continues = True
+            self._own_source = self._load(lambda: self._peer.resume(directory))
+            return self._own_source
+        self._check_source(directory)
+        if (source := self._continue_run()) != StateSource.NONE:
             return source
-        source = self._load(lambda: self._peer.resume(directory, read_only))
-        self._has_read_other_run |= read_only and source != StateSource.NONE
+        if self._own_source != StateSource.NONE and self._checkpointer.is_at_resumed_step:
+            return self._own_source
+        source = self._load(lambda: self._peer.resume(directory, read_only=True))
+        self._has_read_other_run = True
         return source
+
+    def _check_source(self, directory: StrPath) -> None:
+        default = f"{self._output_dir}/checkpoints" if self._output_dir else ""
+        with self._peer.guard(recoverable=False):
+            self._checkpointer.check_source(os.fspath(directory), default)
 
     def start_from(self, directory: StrPath) -> bool:
         """Implements ``start_from()``."""
+        self._check_source(directory)
         self._continue_run()
         path = os.fspath(directory)
         source = self._load(

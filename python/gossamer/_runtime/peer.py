@@ -404,7 +404,7 @@ class WorkerHandle:
     def resume(self, directory: StrPath, read_only: bool = False) -> StateSource:
         """Loads the newest checkpoint. Unless ``read_only``, the directory also receives the next ones."""
         if read_only:
-            return self.checkpointer.resume(os.fspath(directory))
+            return self.checkpointer.resume_read_only(os.fspath(directory))
         path = self.checkpoint_path(directory)
         self.checkpointer.claim(path)
         source = self.checkpointer.resume(path)

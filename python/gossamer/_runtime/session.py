@@ -138,6 +138,7 @@ class Session:
         Returns:
             Whether there was a checkpoint or a member to continue from.
         """
+        read_only = read_only or self._loop.names_step(directory)
         return self._loop.resume(directory, read_only) != StateSource.NONE
 
     def start_from(self, directory: StrPath) -> bool:

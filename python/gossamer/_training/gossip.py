@@ -916,10 +916,12 @@ class Gossip:
         ``epochs()`` resume from the output directory.
 
         Args:
-            directory: The checkpoint directory. ``steps()`` and ``epochs()`` save there from now on.
+            directory: A checkpoint directory, or the output directory of a run. ``steps()`` and ``epochs()``
+                save there from now on. A single step, such as ``out/run/checkpoints/500``, is only read.
             read_only: Continues from the checkpoint with its step and optimizer state, but saves elsewhere
-                and leaves the directory alone. For only the weights, use ``start_from()``. By default, the
-                directory is created and locked now.
+                and leaves the directory alone. Once this job has checkpoints of its own, a restart continues
+                from those instead. For only the weights, use ``start_from()``. By default, the directory is
+                created and locked now.
 
         Returns:
             The values passed to ``save()``, or an empty dict if there is no checkpoint.
@@ -927,9 +929,11 @@ class Gossip:
         Raises:
             ConfigError: The checkpoint is for a different model, the hosts have checkpoints of different
                 runs, or another run is using the directory. Also if this process has joined an elastic job
-                that saves elsewhere.
-            Error: Checkpoints exist but none is usable, or the directory is not writable.
+                that saves elsewhere, or names an earlier step of the directory that it saves to.
+            Error: Checkpoints exist but none is usable, the directory is not writable, or it is only read and
+                has no checkpoint.
         """
+        read_only = read_only or self._loop.names_step(directory)
         self._steps.resumes |= not read_only
         source = self._loop.resume(directory, read_only)
         if source == StateSource.NONE:
@@ -945,7 +949,8 @@ class Gossip:
         job that is restarted continues from its own checkpoints instead.
 
         Args:
-            directory: The other run's checkpoint directory, which is not modified.
+            directory: The other run's output directory, its checkpoint directory, or one step in that. It is
+                not modified.
 
         Returns:
             Whether the weights were loaded. False if this job continues its own run.

@@ -135,7 +135,7 @@ class FrameworkGossip(DdpGossip):
         if self._omits_peer_state:
             raise ConfigError("this run does not use the framework's checkpoints; remove save_peer_state")
         if checkpoint_dir:
-            self.resume(checkpoint_dir)
+            self._resume_in(checkpoint_dir)
         elif self.elastic or self.output_dir or self._checkpointer.requested:
             raise ConfigError("this run saves its own checkpoints; add the setting checkpoint_dir")
         if self.step and not self.rejoined:  # the script did not ask to resume, so its setup assumes step 0
@@ -152,7 +152,15 @@ class FrameworkGossip(DdpGossip):
         self.has_begun_loop = True
         self.on_loop()
         if self.checkpoint_dir and not self._checkpointer.directory:
-            self.resume(self.checkpoint_dir)
+            self._resume_in(self.checkpoint_dir)
+
+    def _resume_in(self, checkpoint_dir: str) -> None:
+        if self._loop.names_step(checkpoint_dir):
+            raise ConfigError(
+                f"{checkpoint_dir} is a single checkpoint, so this job cannot save there; set checkpoint_dir "
+                "to the directory that contains it"
+            )
+        self.resume(checkpoint_dir)
 
     @property
     def has_resumed(self) -> bool:

@@ -285,7 +285,8 @@ def test_gossip_follows_and_resumes_bitwise(algorithm, tmp_path):
     def run(**settings):
         model = Chain()
         with join(model, optimizer := sgd(model), algorithm, exact_steps=3, **settings) as gossip:
-            gossip.resume(tmp_path, read_only=True)
+            if any(tmp_path.glob("*/manifest.json")):
+                gossip.resume(tmp_path, read_only=True)
             for step in gossip.steps(5):
                 optimizer.zero_grad()
                 model(sample(step, rank()), "unused" if step < 2 else None).backward()

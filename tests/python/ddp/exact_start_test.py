@@ -53,7 +53,8 @@ def test_resumes_bitwise_before_at_and_after_the_switch(algorithm, tmp_path):
         model = mlp()
         optimizer = adamw(model)
         with join(model, optimizer, algorithm, exact_steps=4) as gossip:
-            gossip.resume(tmp_path / str(resume_from), read_only=True)
+            if resume_from:
+                gossip.resume(tmp_path / str(resume_from), read_only=True)
             assert gossip.step == resume_from
             for step in gossip.steps(20):
                 train(model, optimizer, 1, step)

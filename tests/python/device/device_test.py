@@ -84,7 +84,8 @@ def train_peer(device, path, dtype=torch.float32, amp=None, fused=False, wrap=""
         gossip = gossamer.join(model, optimizer, **settings)
     scaler = torch.amp.GradScaler(device, 256, enabled=amp == torch.float16)
     gossip.register_state(scaler=scaler)
-    gossip.resume(path / "saved", read_only=True)
+    if any(path.glob("saved/*/manifest.json")):
+        gossip.resume(path / "saved", read_only=True)
     for step in gossip.steps(9):
         x, _ = batch(rank(), step, device="cpu")
         x = (x.pin_memory() if device == "cuda" else x).to(device, non_blocking=True).to(dtype)
@@ -157,7 +158,8 @@ def test_offloaded_shards_need_only_nccl(tmp_path):
         fully_shard(model, mesh=dist.DeviceMesh.from_group(group, "cuda"), **policy)
         optimizer = adamw(model, foreach=False)
         with gossamer.join(model, optimizer, exact_steps=2, node_group=group, out=directory) as gossip:
-            gossip.resume(tmp_path / "saved", read_only=True)
+            if any(tmp_path.glob("saved/*/manifest.json")):
+                gossip.resume(tmp_path / "saved", read_only=True)
             for step in gossip.steps(5):
                 x, y = batch(rank(), step)
                 optimizer.zero_grad()
@@ -325,7 +327,8 @@ def test_model_need_not_be_on_current_device(tmp_path):
         module = nn.Sequential(nn.Linear(8, 64), nn.Dropout(0.3), nn.Linear(64, 1)).to(rank())
         model = gossamer.GossipDataParallel(module, device_ids=[rank()], exact_steps=2, out=None)
         model.gossip.attach(optimizer := adamw(model))
-        model.gossip.resume(tmp_path / "saved", read_only=True)
+        if any(tmp_path.glob("saved/*/manifest.json")):
+            model.gossip.resume(tmp_path / "saved", read_only=True)
         for step in model.gossip.steps(8):
             optimizer.zero_grad()
             model(torch.randn(4, 8)).square().mean().backward()

@@ -54,7 +54,7 @@ def clip(gradient_of, steps, directory=None, save_at=None):
     model = nn.ParameterList([torch.zeros(24, 32), torch.zeros(256)])
     optimizer, history = sgd(model, lr=1e-3), []
     with gossamer.join(model, optimizer) as gossip:
-        if directory:
+        if directory and any(directory.glob("*/manifest.json")):
             gossip.resume(directory, read_only=True)
         for step in gossip.steps(steps):
             weight, bias = torch.tensor(gradient_of(step)[gossip.rank]).split(768)
@@ -355,7 +355,8 @@ def test_call_between_steps_leaves_the_next_step_alone_and_resumes(in_block, tmp
         model = nn.ParameterList([torch.zeros(8)])
         optimizer, means = sgd(model), []
         with gossamer.join(model, optimizer, exact_steps=3) as gossip:
-            gossip.resume(tmp_path, read_only=True)
+            if any(tmp_path.glob("*/manifest.json")):
+                gossip.resume(tmp_path, read_only=True)
             for step in gossip.steps(24):
                 values = [[2, 30][gossip.rank], [1 + step % 3, 7][gossip.rank]]
                 means.append([gossip.estimate_mean(value).item() for value in values[: 1 + in_block]])

@@ -303,7 +303,8 @@ def test_resumes_bitwise(name, tmp_path):
         model = nn.Embedding.from_pretrained(torch.zeros(32, 2), freeze=False, sparse=name != "Adam")
         optimizer = OPTIMIZERS[name](model.parameters())
         with gossamer.join(model, optimizer, exact_steps=5) as gossip:
-            gossip.resume(tmp_path / "saved", read_only=True)
+            if any(tmp_path.glob("saved/*/manifest.json")):
+                gossip.resume(tmp_path / "saved", read_only=True)
             for step in range(first := gossip.step, 30):
                 if step == 20 and not first:
                     gossip.save(tmp_path / "saved")

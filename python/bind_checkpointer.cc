@@ -135,6 +135,10 @@ void bind_custom_formats(nb::class_<PythonCheckpointer>& type) {
 }  // namespace
 
 void bind_checkpointer(nb::module_& module) {
+  nb::enum_<TensorRole>(module, "TensorRole", "What a peer that joins an elastic run needs of a tensor.")
+      .value("ESSENTIAL", TensorRole::essential, "The script's setup may depend on it.")
+      .value("TRAINED", TensorRole::trained, "A dry run can do without it.")
+      .value("MOMENT", TensorRole::moment, "Likewise, and it may be rounded on a slow link.");
   nb::enum_<StateSource>(module, "StateSource", "Where a loaded state comes from.")
       .value("NONE", StateSource::none)
       .value("EXACT", StateSource::exact)

@@ -100,11 +100,11 @@ class PythonState final : public TrainingState {
       metadata_ = to_string(nb::cast<nb::bytes>(saved[0]));
       state.metadata = std::as_bytes(std::span(metadata_));
       for (const nb::handle entry : nb::object(saved[1])) {
-        auto [name, dtype, shape, data, is_model] =
-            nb::cast<std::tuple<std::string, std::string, TensorShape, ByteArray, bool>>(entry);
+        auto [name, dtype, shape, data, is_model, role] =
+            nb::cast<std::tuple<std::string, std::string, TensorShape, ByteArray, bool, TensorRole>>(entry);
         const bool on_host = data.device_type() == nb::device::cpu::value;
         state.tensors.push_back({name, dtype, shape, std::as_bytes(std::span(data.data(), data.size())),
-                                 on_host ? MemoryKind::host : MemoryKind::cuda, is_model});
+                                 on_host ? MemoryKind::host : MemoryKind::cuda, is_model, role});
         exported_.push_back(std::move(data));
       }
     }));
@@ -121,7 +121,7 @@ class PythonState final : public TrainingState {
     release_loaded_ = state.release;
     auto result = call_python([&] {
       provider_.attr("import_state")(nb::bytes(state.metadata.data(), state.metadata.size()), source,
-                                     state.reset_momentum);
+                                     state.reset_momentum, state.omitted);
     });
     loading_.clear();
     release_loaded_ = {};

@@ -2,6 +2,7 @@
 #pragma once
 
 #include <cstddef>
+#include <cstdint>
 #include <functional>
 #include <span>
 #include <string>
@@ -10,6 +11,13 @@
 #include "base/memory.h"
 
 namespace gossamer {
+
+// What a peer that joins an elastic run needs of a tensor. Checkpoints always store all tensors exactly.
+enum class TensorRole : std::uint8_t {
+  essential,  // the program's setup may depend on it, so it arrives before the dry run
+  trained,    // it only affects the result of a step, so the dry run can do without it
+  moment,     // likewise, and as a moving average of noisy gradients, it may be rounded on a slow link
+};
 
 // A view of a contiguous, row-major tensor.
 struct StateTensor {
@@ -21,6 +29,7 @@ struct StateTensor {
   // True for parameters and buffers, which a resume from the averaged model combines: integers and those that
   // the state tensor "copied_tensors" names, one per line, come from the first peer; the rest is averaged.
   bool is_model = false;
+  TensorRole role = TensorRole::essential;
 };
 
 // Does not own the memory that it refers to.
@@ -32,6 +41,9 @@ struct StateDict {
   // Whether the loader should set the optimizer's momentum to zero, because it holds the gradients of another
   // peer's batches. Each copy would apply those again, so their noise would not average out over the peers.
   bool reset_momentum = false;
+  // The names of the tensors that were left out, because this state is only for a dry run. The loader keeps
+  // its own values, or uses zeros if it has none. The complete state follows after the dry run.
+  std::vector<std::string> omitted = {};
 };
 
 }  // namespace gossamer

@@ -210,9 +210,11 @@ Result<StateDict> ModelAdapter::save(bool with_parameters) {
   if (!copied_names_.empty())
     state.tensors.push_back(
         {kCopiedTensors, "U8", {copied_names_.size()}, std::as_bytes(std::span(copied_names_))});
-  for (const auto& [tensor, is_model] : saved_tensors(with_parameters))
+  for (const auto& [tensor, is_model] : saved_tensors(with_parameters)) {
+    const TensorRole role = is_model ? TensorRole::trained : TensorRole::moment;
     state.tensors.push_back(
-        {tensor->name, dtype_of(*tensor), tensor->shape, bytes_of(*tensor), memory_.kind(), is_model});
+        {tensor->name, dtype_of(*tensor), tensor->shape, bytes_of(*tensor), memory_.kind(), is_model, role});
+  }
   return state;
 }
 
@@ -227,6 +229,7 @@ Result<> ModelAdapter::load(const StateDict& state, StateSource source) {
   std::vector<std::pair<const StateTensor*, const TensorView*>> copies;
   for (const auto& [tensor, is_model] : saved_tensors(with_parameters)) {
     if (only_model && !is_model) continue;
+    if (std::ranges::count(state.omitted, tensor->name) > 0) continue;
     const auto found = unused.extract(tensor->name);
     const std::string expected = describe_tensor(dtype_of(*tensor), tensor->shape);
     std::string saved = "missing";

@@ -55,6 +55,8 @@ class JobProgress {
   // batches it gets. Pass no value for a loop that decides by itself when to end. A total of INT64_MAX or
   // more means the same.
   void set_total(std::optional<std::uint64_t> total);
+  // Whether the loop has such a total, and step() has reached it.
+  bool has_reached_total() const { return total_ && step() >= *total_; }
   // Optional. Call when the program has left the body of its loop, as by `break`. Later collective calls then
   // do not count as calls of the loop.
   void end_iteration();

@@ -5,6 +5,7 @@
 #include "kernels/cuda/cuda.h"
 #include "runtime/checkpoint/state_file.h"
 #include "runtime/node/node.h"
+#include "runtime/worker/transferred_state.h"
 
 namespace gossamer {
 
@@ -78,7 +79,13 @@ Result<> LocalModel::load_pending_state() {
   if (!received) return {};
   GOSSAMER_TRY_ASSIGN(const StateFile file, StateFile::parse(received->bytes));
   StateDict state = file.state();
-  state.release = [&](std::span<const std::byte> range) { received->buffer.release(range); };
+  SpillBuffer widened;
+  state.release = [&](std::span<const std::byte> range) {
+    received->buffer.release(range);
+    widened.release(range);
+  };
+  GOSSAMER_TRY_ASSIGN(widened, widen_moments(state, received->rounded_tensors));
+  state.omitted = received->omitted_tensors;
   state.reset_momentum = received->has_local_momentum;
   return state_->load(state, StateSource::peer);
 }

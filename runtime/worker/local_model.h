@@ -25,8 +25,10 @@ class Node;
 // A serialized TrainingState that this process has received from a member of an elastic run.
 struct ReceivedState {
   std::span<const std::byte> bytes;
-  SpillBuffer buffer;               // contains `bytes`
-  bool has_local_momentum = false;  // the optimizer's momentum reflects only the sender's data
+  SpillBuffer buffer;                             // contains `bytes`
+  bool has_local_momentum = false;                // the optimizer's momentum reflects only the sender's data
+  std::vector<std::string> omitted_tensors = {};  // see transferred_state.h
+  std::vector<std::string> rounded_tensors = {};
 };
 
 class LocalModel {

@@ -30,6 +30,7 @@ worker_sources = files(
   'step_counts.cc',
   'step_window.cc',
   'storage_check.cc',
+  'transferred_state.cc',
   'update_rule.cc',
   'vector_update.cc',
   'worker.cc',

@@ -12,6 +12,7 @@
 #include "runtime/worker/local_model.h"
 #include "runtime/worker/messages.h"
 #include "runtime/worker/run_identity.h"
+#include "runtime/worker/transferred_state.h"
 
 namespace gossamer {
 namespace {
@@ -205,6 +206,11 @@ Result<> Recovery::form_run_again(Reader algorithm_state) {
 // Members that are not training yet, or have paused, lose nothing by waiting for this peer.
 bool Recovery::wants_dry_run() const { return needs_dry_run_ && connection_.training_members() > 0; }
 
+// At the end of a loop, the joining script would run no iteration, and might go on to export its weights.
+bool Recovery::expects_dry_run() const {
+  return is_training_ && has_min_peers() && !progress_.has_reached_total();
+}
+
 Result<> Recovery::end_dry_run() {
   needs_dry_run_ = false;
   is_training_ = false;
@@ -293,9 +299,21 @@ std::uint64_t Recovery::step() const { return life_.steps(); }
 
 void Recovery::set_step(std::uint64_t step) { model_.restore_step(step); }
 
-// Writes the length of a TrainingStateHeader, the header, padding, and the streamed tensors.
-Result<> Recovery::save(Writer& to) {
+Result<> Recovery::save(Writer& to) { return save_state(to, /*for_dry_run=*/false); }
+
+Result<> Recovery::save_for_dry_run(Writer& to) { return save_state(to, /*for_dry_run=*/true); }
+
+Result<> Recovery::save_state(Writer& to, bool for_dry_run) {
   GOSSAMER_TRY(model_.check_state());
+  GOSSAMER_TRY_ASSIGN(StateDict state, model_.state().save(/*with_parameters=*/false));
+  if (for_dry_run) omit_for_dry_run(state);
+  const Result<> status = write_state(std::move(state), to);
+  model_.state().release();
+  return status;
+}
+
+// Writes the length of a TrainingStateHeader, the header, padding, and the streamed tensors.
+Result<> Recovery::write_state(StateDict state, Writer& to) {
   wire::WorkerMessage message;
   wire::TrainingStateHeader& header = *message.mutable_state_header();
   identity_.save(header);
@@ -303,14 +321,13 @@ Result<> Recovery::save(Writer& to) {
   header.set_counted_from(reporter_.counted_from());
   header.set_has_local_momentum(has_local_momentum(connection_.session(), life_.steps()));
   if (is_training_ && has_min_peers()) header.set_training_members(connection_.member_count());
+  for (const std::string& name : state.omitted) header.add_omitted_tensors(name);
+
   const std::string bytes = message.SerializeAsString();
   to.text(bytes);
   for (std::size_t i = 0; i < state_header_padding(bytes.size()); ++i) to.put<std::uint8_t>(0);
 
-  GOSSAMER_TRY_ASSIGN(const StateDict state, model_.state().save(/*with_parameters=*/false));
-  const Result<> status = serialize_state(state, model_.synchronized_device(), to);
-  model_.state().release();
-  return status;
+  return serialize_state(state, model_.synchronized_device(), to);
 }
 
 Result<> Recovery::adopt(Reader& from, const SpillBuffer& buffer) {
@@ -325,7 +342,12 @@ Result<> Recovery::adopt(Reader& from, const SpillBuffer& buffer) {
   reporter_.set_counted_from(header.counted_from());
   connection_.set_training_members(header.training_members());
 
-  model_.set_pending_state({from.bytes(from.left()), buffer, header.has_local_momentum()});
+  if (!header.omitted_tensors().empty() && !wants_dry_run())
+    return fail(Errc::corrupt, "received an incomplete training state outside a dry run");
+  ReceivedState received{from.bytes(from.left()), buffer, header.has_local_momentum()};
+  received.omitted_tensors.assign(header.omitted_tensors().begin(), header.omitted_tensors().end());
+  received.rounded_tensors.assign(header.rounded_tensors().begin(), header.rounded_tensors().end());
+  model_.set_pending_state(std::move(received));
   if (defers_state_) return {};
   return model_.load_pending_state();
 }

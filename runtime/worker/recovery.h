@@ -5,8 +5,9 @@
 //     waiting processes form the run again from the state of the most advanced one.
 //   - State transfer. The session sends and receives that state through this class, which is its ModelState.
 //   - The dry run. A new process may need minutes to compile its model and find its data, and the members
-//     should not wait for that. It therefore first runs its setup and one iteration alone, on a copy of a
-//     member's state. Then it discards the result, fetches the state again, and is admitted.
+//     should not wait for that. It therefore first runs its setup and one iteration alone, with a member's
+//     step and small state, but its own weights. Then it discards the result, fetches the complete state, and
+//     is admitted.
 //   - Pausing while the run has fewer than membership.min_peers members.
 //
 // The Worker passes the results of its operations through repair(). If several processes form a member, all
@@ -75,6 +76,9 @@ class Recovery final : public ModelState {
   Result<> save(Writer& to) override;
   Result<> adopt(Reader& from, const SpillBuffer& buffer) override;
   bool wants_dry_run() const override;
+  bool may_want_dry_run() const override { return needs_dry_run_; }
+  bool expects_dry_run() const override;
+  Result<> save_for_dry_run(Writer& to) override;
 
  private:
   // What this process keeps of a failed session, in case it has to form the run again.
@@ -91,6 +95,9 @@ class Recovery final : public ModelState {
   Result<> reconnect_until_timeout(FormerSession former);
   Result<> reconnect(const FormerSession& former);
   Result<> form_run_again(Reader algorithm_state);
+
+  Result<> save_state(Writer& to, bool for_dry_run);
+  Result<> write_state(StateDict state, Writer& to);
 
   bool has_min_peers() const;
   bool has_reached_pause() const;

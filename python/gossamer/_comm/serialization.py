@@ -87,12 +87,12 @@ def encode(value: Any, path: str, tensors: dict[str, Tensor]) -> Any:
     )
 
 
-def decode(node: Any, read: Callable[[str], Tensor], devices: Mapping[str, torch.device]) -> Any:
+def decode(node: Any, read: Callable[[str], Tensor | None], devices: Mapping[str, torch.device]) -> Any:
     """Reverses ``encode()``.
 
     Args:
         node: The encoded value.
-        read: Returns the bytes of a named tensor, on the CPU.
+        read: Returns the bytes of a named tensor, on the CPU, or None for a tensor of zeros.
         devices: Where tensors go, by the type of their original device. All others stay on the CPU.
     """
     match node:
@@ -102,7 +102,10 @@ def decode(node: Any, read: Callable[[str], Tensor], devices: Mapping[str, torch
             device = devices.get(origin, "cpu")
             if 0 in shape:
                 return torch.empty(shape, dtype=_DTYPES[dtype], device=device)
-            return read(name).view(_DTYPES[dtype]).view(shape).to(device)
+            data = read(name)
+            if data is None:
+                return torch.zeros(shape, dtype=_DTYPES[dtype], device=device)
+            return data.view(_DTYPES[dtype]).view(shape).to(device)
         case ["sparse", layout, parts] if layout in _SPARSE_LAYOUTS:
             indices, values, shape = decode(parts, read, devices)
             coo = torch.sparse_coo_tensor(indices, values, shape, check_invariants=True).coalesce()

@@ -25,6 +25,21 @@ _MOMENTS = (
 _MOMENTUM = ("exp_avg", "exp_avg_diff", "momentum", "momentum_buffer")
 
 
+def known_moments(optimizer: Optimizer) -> list[Tensor]:
+    """Returns the state that is known to be a moving average of the gradient or its square."""
+    moments = []
+    for part in nested_optimizers(optimizer):
+        for parameter in parameters_of(part):
+            state = getattr(part, "state", {}).get(parameter)
+            if not isinstance(state, dict):
+                continue
+            for key, value in state.items():
+                is_plain = isinstance(value, Tensor) and not is_opaque(value) and is_dense(local(value))
+                if is_plain and str(key).startswith(_MOMENTS):
+                    moments.append(value)
+    return moments
+
+
 @torch.no_grad()
 def reset_momentum(optimizer: Optimizer) -> None:
     """Sets the momentum to zero, as before the first step, unless it is quantized."""

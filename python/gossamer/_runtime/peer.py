@@ -30,6 +30,7 @@ from .._core import (
     RunSettings,
     ScriptApi,
     StateSource,
+    TensorRole,
     Terminated,
     Worker,
     exit_code,
@@ -116,13 +117,16 @@ class StateProvider(Protocol):
 
     def export_state(
         self, with_parameters: bool
-    ) -> tuple[bytes, list[tuple[str, str, list[int], Any, bool]]]:
-        """Returns metadata and, for each tensor, (name, safetensors dtype, shape, bytes, is_model)."""
+    ) -> tuple[bytes, list[tuple[str, str, list[int], Any, bool, TensorRole]]]:
+        """Returns metadata and, for each tensor, (name, safetensors dtype, shape, bytes, is_model, role)."""
 
-    def import_state(self, metadata: bytes, source: StateSource, reset_momentum: bool) -> None:
+    def import_state(
+        self, metadata: bytes, source: StateSource, reset_momentum: bool, omitted: list[str]
+    ) -> None:
         """Loads saved state, whose tensors ``Checkpointer.read_tensor()`` returns.
 
         ``reset_momentum`` says that the optimizers' momentum is another peer's, and should start from zero.
+        ``omitted`` names the tensors that were left out, because the state is only for a dry run.
         """
 
 

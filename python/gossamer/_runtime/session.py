@@ -13,7 +13,15 @@ from typing import Any, SupportsFloat
 import numpy
 from numpy.typing import NDArray
 
-from .._core import Attendance, ParameterGroup, ParameterTensor, ScriptApi, StateSource, UpdateRule
+from .._core import (
+    Attendance,
+    ParameterGroup,
+    ParameterTensor,
+    ScriptApi,
+    StateSource,
+    TensorRole,
+    UpdateRule,
+)
 from . import rng
 from .errors import ConfigError
 from .loop import ExplicitLoop, check_count
@@ -319,17 +327,23 @@ class _State:
 
     def export_state(
         self, with_parameters: bool
-    ) -> tuple[bytes, list[tuple[str, str, list[int], Any, bool]]]:
+    ) -> tuple[bytes, list[tuple[str, str, list[int], Any, bool, TensorRole]]]:
         entries = [
-            (name, "U8", [a.nbytes], _bytes_of(a), False) for name, a in self._arrays.items() if a.size
+            (name, "U8", [a.nbytes], _bytes_of(a), False, TensorRole.TRAINED)
+            for name, a in self._arrays.items()
+            if a.size
         ]
         if with_parameters:
-            entries.append(("model", "F32", list(self.model.shape), _bytes_of(self.model), True))
+            entries.append(
+                ("model", "F32", list(self.model.shape), _bytes_of(self.model), True, TensorRole.TRAINED)
+            )
         kind, keys, *rest = numpy.random.get_state()
         generators = random.getstate(), (kind, numpy.asarray(keys).tolist(), *rest)
         return json.dumps({"arrays": self._describe(), "generators": generators}).encode(), entries
 
-    def import_state(self, metadata: bytes, source: StateSource, reset_momentum: bool) -> None:
+    def import_state(
+        self, metadata: bytes, source: StateSource, reset_momentum: bool, omitted: list[str]
+    ) -> None:
         """Restores all arrays, because only the program knows which of them is a momentum."""
         saved = json.loads(metadata) if metadata.startswith(b"{") else {}
         found = saved.get("arrays", {})
@@ -348,7 +362,7 @@ class _State:
         if source == StateSource.PEER:
             del targets["model"]
         for name, array in targets.items():
-            if array.size:
+            if array.size and name not in omitted:
                 _bytes_of(array)[:] = numpy.frombuffer(self._peer.checkpointer.read_tensor(name), numpy.uint8)
         if source == StateSource.EXACT:
             (version, words, gauss), numpy_state = saved["generators"]

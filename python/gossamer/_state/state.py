@@ -25,8 +25,9 @@ from .._comm.tensors import (
     local,
     unshard,
 )
-from .._core import STATE_CHECK_INTERVAL, Checkpointer, StateSource
+from .._core import STATE_CHECK_INTERVAL, Checkpointer, StateSource, TensorRole
 from .._optim.hyperparameters import reporting_replaced
+from .._optim.moments import known_moments
 from .._optim.optimizer_set import OptimizerSet
 from .._optim.schedulers import SchedulerSync
 from .._runtime import rng
@@ -62,8 +63,8 @@ _MODEL_FILE_DTYPES = _SAFETENSORS_DTYPES | {
 _EPOCHS = "epochs()"  # the entry of a rank's file for the loader of that loop
 _EARLIER = "one step earlier"  # its entry for the states from which a dry run begins
 
-# A tensor for the worker: its name, safetensors type, shape and bytes, and whether it belongs to the model.
-_Entry = tuple[str, str, list[int], Tensor, bool]
+# A tensor for the worker: its name, safetensors type, shape, bytes, whether it is the model's, and its role.
+_Entry = tuple[str, str, list[int], Tensor, bool, TensorRole]
 
 
 class Stateful(Protocol):
@@ -431,6 +432,7 @@ class TrainingState:
 
     def _warn_about_missing(self, state: Mapping[str, Any]) -> None:
         missing = self._objects.keys() - state["objects"].keys() - {*state["loaders"], *state["of_rank"]}
+        missing -= set(state.get("deferred_objects", []))
         if state["optimizers"]:
             missing |= self._optimizers.by_name().keys() - state["optimizers"].keys()
         if missing:
@@ -506,7 +508,7 @@ class TrainingState:
         state = self.collect(with_parameters)
         model = state.pop("model")
         tensors: dict[str, Tensor] = {}
-        saved = {
+        saved: dict[str, Any] = {
             "model": {name: encode(value, name, tensors) for name, value in model.items()},
             "device": self._flat.device.type,
             "state": encode(state, "state", tensors),
@@ -522,24 +524,56 @@ class TrainingState:
             names = bytearray("\n".join(copied).encode())
             tensors["copied_tensors"] = torch.frombuffer(names, dtype=torch.uint8)
 
+        roles = {}
+        if not with_parameters:
+            modules = [name for name, value in self._objects.items() if isinstance(value, nn.Module)]
+            saved["registered_modules"] = modules
+            roles = self._roles(tensors, model, modules)
         entries = []
         for name, tensor in tensors.items():
             if tensor.numel():
-                entries.append(self._entry(name, tensor, name in in_model))
+                entries.append(
+                    self._entry(name, tensor, name in in_model, roles.get(name, TensorRole.ESSENTIAL))
+                )
         return json.dumps(saved).encode(), entries
 
-    def _entry(self, name: str, tensor: Tensor, in_model: bool) -> _Entry:
+    def _roles(
+        self, tensors: Mapping[str, Tensor], model: Mapping[str, Tensor], modules: list[str]
+    ) -> dict[str, TensorRole]:
+        """Finds the tensors that a dry run can do without: those of the model, optimizers and ``modules``.
+
+        Other registered objects and saved values may decide what the script's setup does.
+        """
+        moments: set[int] = set()
+        for optimizer in self._optimizers.by_name().values():
+            moments.update(local(moment).data_ptr() for moment in known_moments(optimizer))
+        module_paths = tuple(map(_object_path, modules))
+        roles = {}
+        for name, tensor in tensors.items():
+            in_optimizer = name.startswith("state/optimizers/")
+            if in_optimizer and tensor.data_ptr() in moments:
+                roles[name] = TensorRole.MOMENT
+            elif in_optimizer or name in model or name.startswith(module_paths):
+                roles[name] = TensorRole.TRAINED
+        return roles
+
+    def _entry(self, name: str, tensor: Tensor, in_model: bool, role: TensorRole) -> _Entry:
         data = as_bytes(tensor)
         if self._comm.cuda_device is None or data.device != self._flat.device:  # the worker cannot read it
             data = data.cpu()
         if tensor.dtype not in _SAFETENSORS_DTYPES:
-            return name, "U8", list(data.shape), data, in_model
-        return name, _SAFETENSORS_DTYPES[tensor.dtype], list(tensor.shape), data, in_model
+            return name, "U8", list(data.shape), data, in_model, role
+        return name, _SAFETENSORS_DTYPES[tensor.dtype], list(tensor.shape), data, in_model, role
 
-    def import_state(self, metadata: bytes, source: StateSource, reset_momentum: bool) -> None:
+    def import_state(
+        self, metadata: bytes, source: StateSource, reset_momentum: bool, omitted: list[str]
+    ) -> None:
         """Called by the worker with the result of ``export_state()``."""
+        absent = set(omitted)
 
-        def read_bytes(name: str) -> Tensor:
+        def read_bytes(name: str) -> Tensor | None:
+            if name in absent:
+                return None
             return torch.frombuffer(self._checkpointer.read_tensor(name), dtype=torch.uint8).clone()
 
         if source == StateSource.PEER:
@@ -553,11 +587,23 @@ class TrainingState:
                 "the checkpoint was not written by Gossip.save(); use another directory"
             ) from error
         self.validate(state)
+        if absent:
+            self._keep_own_weights(state, absent, saved["registered_modules"])
         if reset_momentum:  # the mark stays with an entry that has to wait for its optimizer
             for entry in state["optimizers"].values():
                 entry["reset_momentum"] = True
         # Model tensors are read one at a time, so there is never a second copy of the model.
         self.restore(state, source, lambda entry: decode(entry, read_bytes, {}))
+
+    def _keep_own_weights(self, state: dict[str, Any], absent: set[str], modules: list[str]) -> None:
+        """Removes the weights that were not sent from a state for a dry run, which would load as zeros."""
+        for name in absent & self._model_tensors(with_parameters=False).keys():
+            del state["model"][name]
+        state["deferred_objects"] = []
+        for module in modules:
+            if any(name.startswith(_object_path(module)) for name in absent):
+                del state["objects"][module]
+                state["deferred_objects"].append(module)
 
     def _devices_for(self, saved_with: str) -> dict[str, torch.device]:
         """Tensors that were on the model's accelerator follow the model, whose device may have changed."""
@@ -690,3 +736,8 @@ class TrainingState:
 def _is_scheduler(value: Any) -> bool:
     """Also recognizes the schedulers and wrappers of other libraries, which have no common base class."""
     return hasattr(value, "optimizer") or hasattr(value, "scheduler")
+
+
+def _object_path(name: str) -> str:
+    """Returns how the names of a registered object's tensors begin in an exported state."""
+    return f"state/objects/{name}/"

@@ -30,6 +30,9 @@ class SpillBuffer;
 // The caller's training state, which an elastic run transfers to joining peers.
 class ModelState {
  public:
+  // A dry run gets the tensors up to this size. It gets the model vector only if that is as small.
+  static constexpr std::size_t kSmallTensorBytes = 4096;
+
   virtual ~ModelState() = default;
   virtual Vector model() = 0;
   virtual std::uint64_t step() const = 0;
@@ -43,6 +46,13 @@ class ModelState {
   // can do slow first-time work, such as compiling kernels, while nobody waits for it. During this dry run,
   // its collectives cover only itself. It must call start() again before exchange() or finish().
   virtual bool wants_dry_run() const { return false; }
+
+  // The result of a dry run is discarded, so it needs no large tensors. If the joining peer
+  // may_want_dry_run() and the member expects_dry_run(), the member calls save_for_dry_run() instead of
+  // save(), and the joining peer keeps its own model. After loading that state, wants_dry_run() must be true.
+  virtual bool may_want_dry_run() const { return false; }
+  virtual bool expects_dry_run() const { return false; }
+  virtual Result<> save_for_dry_run(Writer& to) { return save(to); }
 };
 
 // A membership change, a stall or a fault.

@@ -102,6 +102,7 @@ void Elastic::request_state(std::optional<PeerId> suggested) {
   last_asked_ = *found;
   wire::StateRequest request;
   request.set_incarnation(roster_.peers[self_].incarnation);
+  request.set_for_dry_run(state_.may_want_dry_run());
   messages_.push_back({*found, kStateRequest, request.SerializeAsString()});
 }
 
@@ -124,7 +125,7 @@ Result<> Elastic::handle_request(PeerId from, std::string_view bytes) {
   // The sender may have failed since.
   if (!membership_.alive(from) || request->incarnation() != roster_.peers[from].incarnation) return {};
   if (member_) {
-    requesters_.insert(from);
+    requesters_[from] = request->for_dry_run();
   } else {
     wire::StateOffer offer;
     offer.set_suggested_peer(last_asked_);
@@ -156,13 +157,17 @@ Result<> Elastic::accept_offer(std::string_view bytes) {
   const wire::StateOffer::Transfer& transfer = offer->transfer();
   if (transfer.tag() == 0 || source_->offered) return malformed_state(sender.rank);
   source_->offered = true;
+  source_->omits_model = transfer.omits_model();
   source_->step = transfer.step();
   source_->base_step = transfer.base_step();
   const std::vector<double> scales(transfer.weight_scales().begin(), transfer.weight_scales().end());
   data_.update_guard().raise_scales(scales);
   GOSSAMER_TRY(data_.add_peer(sender, sender.incarnation));
   overwrote_model_ = true;
-  receive_snapshot(engine_.transfers(), sender.rank, transfer.tag(), state_.model(), source_->saved);
+  const Vector model = state_.model();
+  Transfers::Buffers buffers;
+  if (!transfer.omits_model()) buffers = buffers_of(model.view(), model.kind);
+  receive_snapshot(engine_.transfers(), sender.rank, transfer.tag(), std::move(buffers), source_->saved);
   return {};
 }
 
@@ -173,6 +178,8 @@ Result<> Elastic::load_state() {
   Reader reader(source_->saved.bytes());
   GOSSAMER_TRY(state_.adopt(reader, source_->saved));
   if (!reader.ok()) return malformed_state(source_->peer);
+  // This peer must never become a member with its own model.
+  if (source_->omits_model && !state_.wants_dry_run()) return malformed_state(source_->peer);
   state_.set_step(source_->step);
   base_step_ = source_->base_step;
   has_state_ = true;
@@ -195,24 +202,30 @@ void Elastic::stop_receiving() {
 // Rounds would use the new channel until a view has removed the previous incarnation.
 std::vector<PeerId> Elastic::state_requests() const {
   std::vector<PeerId> peers;
-  for (const PeerId rank : requesters_)
+  for (const auto& [rank, for_dry_run] : requesters_)
     if (!engine_.view().has(rank)) peers.push_back(rank);
   return peers;
 }
 
 void Elastic::decline_requests() {
-  for (const PeerId rank : std::exchange(requesters_, {})) decline_request(rank);
+  for (const auto& [rank, for_dry_run] : std::exchange(requesters_, {})) decline_request(rank);
 }
 
 Result<> Elastic::serve_state(std::span<const PeerId> peers) {
   if (error()) return {};
-  std::optional<SpillBuffer> snapshot;
+  std::optional<SpillBuffer> full_snapshot;
+  std::optional<SpillBuffer> dry_run_snapshot;
   for (const PeerId rank : state_requests()) {
     if (std::ranges::count(peers, rank) == 0) continue;
+    const bool for_dry_run = requesters_.at(rank) && state_.expects_dry_run();
+    const bool omits_model =
+        for_dry_run && data_.model().size() * sizeof(float) > ModelState::kSmallTensorBytes;
     requesters_.erase(rank);
     const Roster::Entry& peer = roster_.peers[rank];
+    std::optional<SpillBuffer>& snapshot = for_dry_run ? dry_run_snapshot : full_snapshot;
     if (!snapshot) {
-      GOSSAMER_TRY_ASSIGN(snapshot, snapshot_state(state_, data_.model(), data_.stream()));
+      const VectorView model = omits_model ? VectorView() : data_.model();
+      GOSSAMER_TRY_ASSIGN(snapshot, snapshot_state(state_, model, data_.stream(), for_dry_run));
       GOSSAMER_TRY(data_.check_model());  // a GPU may not have checked the last step yet
     }
     GOSSAMER_TRY(data_.add_peer(peer, peer.incarnation));
@@ -220,6 +233,7 @@ Result<> Elastic::serve_state(std::span<const PeerId> peers) {
     wire::StateOffer offer;
     wire::StateOffer::Transfer& transfer = *offer.mutable_transfer();
     transfer.set_tag(offers_);
+    transfer.set_omits_model(omits_model);
     transfer.set_step(state_.step());
     transfer.set_base_step(base_step_);
     for (const double scale : data_.update_guard().scales()) transfer.add_weight_scales(scale);

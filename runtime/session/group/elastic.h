@@ -10,6 +10,9 @@
 // 3. The joining peer loads it in load_state(), and asks to become a member.
 // 4. A view admits it. It starts at the first round and step of that view, with a slightly older model.
 //
+// A new process goes through steps 1 and 2 twice. The first state is for its dry run (see ModelState), and
+// has no large tensors.
+//
 // If a peer is a node of several processes, each exchanges one slice of the model (SliceOptions). The node
 // then chooses the peer to ask, and decides when to call serve_state() and apply().
 //
@@ -120,6 +123,7 @@ class Elastic {
   struct Source {
     PeerId peer = 0;
     bool offered = false;
+    bool omits_model = false;
     std::uint64_t step = 0;
     std::uint64_t base_step = 0;
     SpillBuffer saved = {};
@@ -156,8 +160,9 @@ class Elastic {
   ViewStart admission_;
   std::optional<Source> source_;
   PeerId last_asked_ = self_;
-  std::set<PeerId> skipped_;     // peers that are joining themselves, or are unreachable
-  std::set<PeerId> requesters_;  // joining peers that wait for this peer's state
+  std::set<PeerId> skipped_;  // peers that are joining themselves, or are unreachable
+  // The joining peers that wait for this peer's state, and whether they may want it only for a dry run.
+  std::map<PeerId, bool> requesters_;
   std::vector<Message> messages_;
   std::vector<JoiningPeer> joining_peers_;
   std::optional<Error> error_;

@@ -19,7 +19,7 @@ Transfers::Buffers buffers_of(VectorView model, MemoryKind kind) {
   return buffers;
 }
 
-Result<SpillBuffer> snapshot_state(ModelState& state, VectorView model, Stream& stream) {
+Result<SpillBuffer> snapshot_state(ModelState& state, VectorView model, Stream& stream, bool for_dry_run) {
   if (auto* const device = dynamic_cast<DeviceStream*>(&stream))
     device->wait_for_stream(state.model().stream);
   SpillWriter snapshot;
@@ -29,7 +29,7 @@ Result<SpillBuffer> snapshot_state(ModelState& state, VectorView model, Stream& 
       snapshot.append(OnHost<std::byte>(&stream, chunk).span());
     }
   Writer saved(snapshot);
-  GOSSAMER_TRY(state.save(saved));
+  GOSSAMER_TRY(for_dry_run ? state.save_for_dry_run(saved) : state.save(saved));
   return snapshot.finish();
 }
 
@@ -40,9 +40,9 @@ void send_snapshot(Transfers& transfers, PeerId to, Transfers::Tag tag, const Sp
                           });
 }
 
-void receive_snapshot(Transfers& transfers, PeerId from, Transfers::Tag tag, const Vector& model,
+void receive_snapshot(Transfers& transfers, PeerId from, Transfers::Tag tag, Transfers::Buffers model,
                       SpillBuffer& saved) {
-  auto allocate = [buffers = buffers_of(model.view(), model.kind), &saved](std::size_t size) mutable {
+  auto allocate = [buffers = std::move(model), &saved](std::size_t size) mutable {
     for (const MemoryView& buffer : buffers) size -= std::min(size, buffer.size);
     saved = SpillBuffer(size);
     buffers.push_back({saved.bytes().data(), size});

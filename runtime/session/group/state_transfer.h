@@ -14,15 +14,15 @@ namespace gossamer {
 // The memory of the model's segments, which are of the given kind.
 Transfers::Buffers buffers_of(VectorView model, MemoryKind kind);
 
-// `stream` reads the model.
-Result<SpillBuffer> snapshot_state(ModelState& state, VectorView model, Stream& stream);
+// `stream` reads the model, which is empty if the receiver keeps its own.
+Result<SpillBuffer> snapshot_state(ModelState& state, VectorView model, Stream& stream, bool for_dry_run);
 
 // Starts sending a snapshot, which the caller need not keep.
 void send_snapshot(Transfers& transfers, PeerId to, Transfers::Tag tag, const SpillBuffer& snapshot);
 
 // Starts receiving a snapshot. `saved` receives the input of ModelState::load(), and must outlive the
 // transfer.
-void receive_snapshot(Transfers& transfers, PeerId from, Transfers::Tag tag, const Vector& model,
+void receive_snapshot(Transfers& transfers, PeerId from, Transfers::Tag tag, Transfers::Buffers model,
                       SpillBuffer& saved);
 
 }  // namespace gossamer

@@ -134,6 +134,9 @@ struct Seeds {
 struct NetworkFacts {
   bool shares_hosts = false;       // see Roster
   std::uint32_t window_scale = 1;  // see window_scale() in buffer_plan.h
+  // These are equal on all members once the session has started.
+  bool slow_link = false;            // rare bulk transfers give up some precision to save time
+  std::vector<double> uplinks = {};  // measured bytes per second, by rank; 0 or missing if unknown
 };
 
 struct ExchangeOptions {

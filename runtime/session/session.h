@@ -158,6 +158,9 @@ class ExchangeSession {
   // says whether any peer does.
   Result<> finish(Vector model, double lr, bool* stopped = nullptr);
 
+  // See NetworkFacts.
+  bool has_slow_link() const { return options_.exchange.network.slow_link; }
+
   // Collective. Computes the mean of equally sized vectors, bitwise identical on all members. `mean` may
   // alias `own`. Call it between steps.
   Result<> average(Vector own, Vector mean);

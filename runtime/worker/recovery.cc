@@ -322,6 +322,13 @@ Result<> Recovery::write_state(StateDict state, Writer& to) {
   header.set_has_local_momentum(has_local_momentum(connection_.session(), life_.steps()));
   if (is_training_ && has_min_peers()) header.set_training_members(connection_.member_count());
   for (const std::string& name : state.omitted) header.add_omitted_tensors(name);
+  // While the peers average their gradients, their optimizers must stay bitwise equal. After that, they
+  // differ by far more than a rounding error.
+  RoundedMoments rounded;
+  if (connection_.session().has_slow_link() && header.has_local_momentum()) {
+    GOSSAMER_TRY_ASSIGN(rounded, round_moments(state, model_.synchronized_device()));
+  }
+  for (const std::string& name : rounded.names) header.add_rounded_tensors(name);
 
   const std::string bytes = message.SerializeAsString();
   to.text(bytes);

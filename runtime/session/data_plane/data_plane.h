@@ -81,6 +81,7 @@ class DataPlane {
   const MixerTraits& traits() const { return engine_->traits(); }
   // The sorted pairs of initial peers that cannot connect, because neither accepts incoming connections.
   const std::vector<std::pair<PeerId, PeerId>>& separated() const { return separated_; }
+  const NetworkFacts& network() const { return options_.exchange.network; }
   bool shares_hosts() const { return options_.exchange.network.shares_hosts; }
   bool exchanges_gradients() const { return traits().exchanges == Exchanges::gradient; }
 

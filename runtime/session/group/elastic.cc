@@ -76,7 +76,9 @@ void Elastic::skip_source(std::optional<PeerId> suggested) {
   request_state(suggested);
 }
 
-// Asks one live peer at a time, preferring neighbours, and then the peers that have restarted least often.
+// Asks one live peer at a time, preferring recommended donors, then neighbours, and then the peers that
+// have restarted least often.
+//
 // If most peers are joining, each would try all others. It therefore follows their suggestions, which lead to
 // peers that have connected earlier, and so to a member.
 void Elastic::request_state(std::optional<PeerId> suggested) {
@@ -85,6 +87,7 @@ void Elastic::request_state(std::optional<PeerId> suggested) {
   for (PeerId peer = 0; peer < peers_; ++peer) peers.push_back(peer);
   std::ranges::stable_sort(std::span(peers).last(peers_), {},
                            [this](PeerId peer) { return roster_.peers[peer].incarnation; });
+  peers.insert(peers.begin(), donors_.begin(), donors_.end());
   if (suggested && *suggested < peers_) peers.insert(peers.begin(), *suggested);
   if (slice_) peers = {slice_->donor()};
   const auto is_candidate = [&](PeerId peer) {
@@ -102,6 +105,7 @@ void Elastic::request_state(std::optional<PeerId> suggested) {
   last_asked_ = *found;
   wire::StateRequest request;
   request.set_incarnation(roster_.peers[self_].incarnation);
+  request.set_may_choose(!slice_ && donors_.empty());
   request.set_for_dry_run(state_.may_want_dry_run());
   messages_.push_back({*found, kStateRequest, request.SerializeAsString()});
 }
@@ -124,7 +128,9 @@ Result<> Elastic::handle_request(PeerId from, std::string_view bytes) {
   if (!request) return malformed_topic(from, kStateRequest);
   // The sender may have failed since.
   if (!membership_.alive(from) || request->incarnation() != roster_.peers[from].incarnation) return {};
-  if (member_) {
+  if (member_ && request->may_choose() && data_.network().slow_link) {
+    recommend_donors(from);
+  } else if (member_) {
     requesters_[from] = request->for_dry_run();
   } else {
     wire::StateOffer offer;
@@ -132,6 +138,18 @@ Result<> Elastic::handle_request(PeerId from, std::string_view bytes) {
     messages_.push_back({from, kStateOffer, offer.SerializeAsString()});
   }
   return {};
+}
+
+void Elastic::recommend_donors(PeerId requester) {
+  std::vector<double> uplinks = data_.network().uplinks;
+  uplinks.resize(peers_);
+  std::vector<PeerId> members = {self_};  // the requester's own choice wins a tie
+  for (PeerId peer = 0; peer < peers_; ++peer)
+    if (peer != self_ && peer != requester && view().has(peer)) members.push_back(peer);
+  std::ranges::stable_sort(members, std::greater(), [&](PeerId peer) { return uplinks[peer]; });
+  wire::StateOffer offer;
+  for (const PeerId peer : members) offer.mutable_donors()->add_ranks(peer);
+  messages_.push_back({requester, kStateOffer, offer.SerializeAsString()});
 }
 
 void Elastic::decline_request(PeerId requester) {
@@ -148,6 +166,15 @@ Result<> Elastic::accept_offer(std::string_view bytes) {
   const Roster::Entry& sender = roster_.peers[source_->peer];
   const auto offer = parse_message<wire::StateOffer>(bytes);
   if (!offer) return malformed_state(sender.rank);
+  if (offer->has_donors()) {
+    const auto& ranks = offer->donors().ranks();
+    if (source_->offered || ranks.empty() || std::ranges::max(ranks) >= peers_)
+      return malformed_state(sender.rank);
+    donors_.assign(ranks.begin(), ranks.end());
+    source_.reset();
+    request_state();
+    return {};
+  }
   if (!offer->has_transfer()) {
     std::optional<PeerId> suggested;
     if (offer->has_suggested_peer()) suggested = offer->suggested_peer();

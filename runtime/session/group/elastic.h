@@ -5,7 +5,8 @@
 // PeerTracker, reports events and incoming messages, and then sends take_messages() and checks error().
 //
 // A joining peer goes through these steps:
-// 1. It asks one live peer, preferably a neighbour, for the training state.
+// 1. It asks one live peer, preferably a neighbour, for the training state. On slow links, that
+//    peer first refers it to the member with the fastest uplink.
 // 2. That peer calls serve_state() between two steps, and sends the state over the data transport.
 // 3. The joining peer loads it in load_state(), and asks to become a member.
 // 4. A view admits it. It starts at the first round and step of that view, with a slightly older model.
@@ -132,6 +133,7 @@ class Elastic {
   void request_state(std::optional<PeerId> suggested = {});
   void skip_source(std::optional<PeerId> suggested = {});
   Result<> handle_request(PeerId from, std::string_view bytes);
+  void recommend_donors(PeerId requester);
   void decline_request(PeerId requester);
   Result<> accept_offer(std::string_view bytes);
   std::uint64_t completed_steps() const;
@@ -160,7 +162,8 @@ class Elastic {
   ViewStart admission_;
   std::optional<Source> source_;
   PeerId last_asked_ = self_;
-  std::set<PeerId> skipped_;  // peers that are joining themselves, or are unreachable
+  std::vector<PeerId> donors_;  // whom to ask first, as a member has recommended
+  std::set<PeerId> skipped_;    // peers that are joining themselves, or are unreachable
   // The joining peers that wait for this peer's state, and whether they may want it only for a dry run.
   std::map<PeerId, bool> requesters_;
   std::vector<Message> messages_;

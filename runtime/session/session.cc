@@ -301,7 +301,7 @@ Result<> ExchangeSession::finish(Vector model, double lr, bool* stopped) {
   return {};
 }
 
-Result<> ExchangeSession::average(Vector own, Vector mean) {
+Result<> ExchangeSession::average(Vector own, Vector mean, AveragePrecision precision) {
   const auto turn = peers_->exclude_background();
   if (position_.stage != SessionStage::finished)
     GOSSAMER_TRY(position_.require(SessionStage::training, "average()"));
@@ -312,9 +312,15 @@ Result<> ExchangeSession::average(Vector own, Vector mean) {
   GOSSAMER_TRY(data_->check_vector(mean, own.size));
   GOSSAMER_TRY(layerwise_->require_none_pending());
   const StreamGuard stream(*data_, own);
-  const CallChecker::Scope call(*calls_, fmt::format("average() of {} elements", own.size));
+  const bool in_bf16 = precision == AveragePrecision::bf16;
+  const char* const elements = in_bf16 ? "bf16 elements" : "elements";
+  const CallChecker::Scope call(*calls_, fmt::format("average() of {} {}", own.size, elements));
   if (!admission_->in_dry_run()) {
-    const Result<> status = collectives_->average(own.span(), mean.span());
+    Result<> status;
+    if (in_bf16)
+      status = collectives_->average_in_bf16(own.span(), mean.span());
+    else
+      status = collectives_->average(own.span(), mean.span());
     if (!group_->is_isolated(status)) return status;
   }
   const auto guard = data_->lock();

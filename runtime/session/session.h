@@ -71,6 +71,11 @@ namespace gossamer {
 class VectorExchange;
 struct SessionWorld;  // runtime/session/data_plane/world.h
 
+enum class AveragePrecision : std::uint8_t {
+  full,  // sums in fp64, and the mean in fp32
+  bf16,  // inputs, partial sums and the mean are rounded to bf16, which takes a third of the bytes
+};
+
 class ExchangeSession {
  public:
   // Blocks until all peers have joined, or until a running elastic job accepts this peer.
@@ -163,7 +168,7 @@ class ExchangeSession {
 
   // Collective. Computes the mean of equally sized vectors, bitwise identical on all members. `mean` may
   // alias `own`. Call it between steps.
-  Result<> average(Vector own, Vector mean);
+  Result<> average(Vector own, Vector mean, AveragePrecision precision = AveragePrecision::full);
   // The same for one number that describes the current batch, such as its size. If
   // ExactSteps::averages_exactly() and the membership is fixed, peers that have finished contribute zero, as
   // they do to the gradient.

@@ -26,7 +26,7 @@ Result<> broadcast_floats(ExchangeSession& session, Stream& stream, std::span<co
 }  // namespace
 
 Result<double> combine_models(ExchangeSession& session, Stream* device, Vector model, Vector result,
-                              std::optional<PeerId> source) {
+                              std::optional<PeerId> source, AveragePrecision precision) {
   constexpr std::size_t kMinChunk = 1 << 18;  // elements
   constexpr std::size_t kMaxChunk = 1 << 22;
   Stream host;
@@ -52,7 +52,7 @@ Result<double> combine_models(ExchangeSession& session, Stream* device, Vector m
       GOSSAMER_TRY(broadcast_floats(session, stream, own, common, *source));
     } else {
       GOSSAMER_TRY(session.average({own.data(), count, model.kind, model.stream},
-                                   {common.data(), count, model.kind, model.stream}));
+                                   {common.data(), count, model.kind, model.stream}, precision));
       wait_for_caller();
     }
     squared += squared_distance(stream, own, common);

@@ -12,6 +12,7 @@ namespace gossamer {
 // `result` may be `model`. `device` is required for vectors in device memory, and null otherwise.
 // Returns the squared 2-norm of `model` minus the result.
 Result<double> combine_models(ExchangeSession& session, Stream* device, Vector model, Vector result,
-                              std::optional<PeerId> source);
+                              std::optional<PeerId> source,
+                              AveragePrecision precision = AveragePrecision::full);
 
 }  // namespace gossamer

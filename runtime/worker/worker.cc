@@ -443,7 +443,9 @@ Result<> Worker::reset_algorithm() {
 
 Result<> Worker::average_model() {
   const Vector slice = model_->slice();
-  GOSSAMER_TRY(combine_models(session(), device(), slice, slice, session().group().server()));
+  const AveragePrecision precision =
+      session().has_slow_link() ? AveragePrecision::bf16 : AveragePrecision::full;
+  GOSSAMER_TRY(combine_models(session(), device(), slice, slice, session().group().server(), precision));
   return model_->gather();
 }
 

@@ -189,6 +189,7 @@ class Worker {
   // Collective. Restarts the gossip algorithm from the current model, after the program has replaced that.
   Result<> reset_algorithm();
   // Collective, during training. Overwrites model() with the average, or with the parameter server's model.
+  // On a slow link, the average has the precision of bf16. That of finish() always has full precision.
   Result<> average_model();
   // Collective within an elastic node, and otherwise does nothing. Call it after each collective of session()
   // whose results the node's processes combine. If one of them has been evicted, all then are.

@@ -608,7 +608,8 @@ class Gossip:
         blocks and blocks after ``finish()`` do nothing.
 
         The peers leave the block together. Its time and traffic count as evaluation, and not as training.
-        Values that it logs get the prefix ``averaged_``.
+        Values that it logs get the prefix ``averaged_``. If the run has found its links to be slow, the
+        parameters are averaged in bfloat16. ``finish()`` always averages them in full precision.
 
         The average overwrites the parameters in place. Meanwhile, the local model of a GPU is kept in host
         memory, and that of a CPU in a temporary file.

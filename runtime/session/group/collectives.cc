@@ -375,6 +375,20 @@ Result<> Collectives::average(std::span<const float> input, std::span<float> mea
   return run_average({std::span(const_cast<float*>(input.data()), input.size()), mean});
 }
 
+Result<> Collectives::average_in_bf16(std::span<const float> input, std::span<float> mean) {
+  Buffer<std::uint16_t> rounded(&data_.stream(), input.size());
+  const VectorSegment segment[] = {{rounded.span().data(), 0, input.size(), FloatType::bf16}};
+  const VectorView values(segment);
+  {
+    const auto guard = data_.lock();
+    write_view(data_.stream(), input, values);
+  }
+  GOSSAMER_TRY(average_in_place(values, GradientFormat(values), /*contributes=*/true));
+  const auto guard = data_.lock();
+  read_view(data_.stream(), values, mean);
+  return data_.stream().finish();
+}
+
 Result<> Collectives::average_gradient(VectorView gradient, const GradientFormat& format, bool contributes) {
   return average_in_place(gradient, format, contributes);
 }

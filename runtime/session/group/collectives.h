@@ -33,6 +33,8 @@ class Collectives {
   Result<> broadcast(const Transfers::Buffers& buffers, PeerId root);
   Result<std::vector<std::string>> all_gather(std::string_view bytes);
   Result<> average(std::span<const float> input, std::span<float> mean);
+  // Like average(), with AveragePrecision::bf16. Needs a bf16 copy of the input.
+  Result<> average_in_bf16(std::span<const float> input, std::span<float> mean);
 
   // Replaces `gradient` with the mean. Unless `contributes` is set, which only an elastic run may omit, this
   // peer's gradient counts as zero. All peers must pass the same format.

@@ -26,7 +26,7 @@ BucketEngine::BucketEngine(const EngineSetup& setup, std::uint32_t bucket, std::
     : setup_(setup),
       bucket_(bucket),
       clock_(clock),
-      mixer_(mixer),
+      mixer_(&mixer),
       traits_(mixer.traits()),
       channels_(channels),
       stream_(stream),
@@ -63,11 +63,10 @@ void BucketEngine::enter(const View& view, Round first_round) {
   GOSSAMER_CHECK(next_round_ == 0, "enter() must be called once, before the first round");
   next_round_ = first_round;
   views_.start_with(view);
-  std::vector<PeerId> ranks(setup_.peers);
-  std::iota(ranks.begin(), ranks.end(), PeerId{0});
-  mixer_.view(view, views_.current_graph(), ranks);
+  entered_ = true;
+  start_mixer_without_edges();
   // The channel that carried the training state stays open only if its sender is still a member.
-  for (const PeerId peer : ranks) {
+  for (PeerId peer = 0; peer < setup_.peers; ++peer) {
     if (!view.has(peer, channels_.incarnation(peer))) {
       channels_.drop_peer(peer);
       inbox_.release_all(peer);
@@ -79,6 +78,23 @@ void BucketEngine::enter(const View& view, Round first_round) {
     }
   }
   if (async_) async_->reset_requesters();
+}
+
+// A joining peer shares no state with any rank.
+void BucketEngine::start_mixer_without_edges() {
+  std::vector<PeerId> ranks(setup_.peers);
+  std::iota(ranks.begin(), ranks.end(), PeerId{0});
+  mixer_->view(views_.current(), views_.current_graph(), ranks);
+}
+
+// Views that have been installed are still queued, so the new mixer learns of them in the first round.
+void BucketEngine::set_fragments(const FragmentSchedule& fragments, Mixer& mixer) {
+  GOSSAMER_CHECK(!published_ && !async_, "set_fragments() must precede the first synchronous round");
+  setup_.fragments = fragments;
+  mixer_ = &mixer;
+  snapshots_.set_chunks(mixer.chunks());
+  norms_.resize(snapshots_.chunk_count());
+  if (entered_) start_mixer_without_edges();
 }
 
 void BucketEngine::install(const View& next) {
@@ -116,7 +132,7 @@ void BucketEngine::install(const View& next) {
 void BucketEngine::next_view() {
   stats_.last_from.clear();  // the neighbours may change
   const std::vector<PeerId> ranks = views_.pop();
-  mixer_.view(views_.current(), views_.current_graph(), ranks);
+  mixer_->view(views_.current(), views_.current_graph(), ranks);
 }
 
 // Removes a peer that left or is unreachable from all open rounds. Finished chunks keep its contribution, and
@@ -247,7 +263,7 @@ void BucketEngine::begin_exchange(OpenRound& round, std::uint32_t chunk) {
   const std::span<const float> values = snapshots_.initial_values(exchange, placeholder);
   if (setup_.lends_snapshots) exchange.info.lent_snapshot = snapshots_.stored_snapshot(exchange);
 
-  Plan plan = mixer_.begin(stream_, exchange.info, values);
+  Plan plan = mixer_->begin(stream_, exchange.info, values);
   backup_workers_.rotate_receivers(plan, round.info.round);
   const bool only_receives = plan.send.empty() && !plan.continues;
   exchange.state = only_receives ? State::passive : State::deferred;
@@ -266,7 +282,7 @@ std::vector<VectorSegment> BucketEngine::prepare_lookahead(VectorView vector,
                                                            std::span<const MomentumRange> momentum) {
   GOSSAMER_CHECK(open_.empty(), "prepare_lookahead() while a round is open");
   if (snapshots_.correction_ready()) norms_.corrections_applied();
-  return snapshots_.prepare_lookahead(vector, momentum, vectors_published());
+  return snapshots_.prepare_lookahead(vector, momentum, next_round_);
 }
 
 void BucketEngine::cancel() {
@@ -290,7 +306,7 @@ void BucketEngine::offer(VectorView vector) {
                      .edges = &no_edges,
                      .view = views_.latest().number,
                      .chunk = index};
-    mixer_.begin(stream_, exchange.info, snapshots_.permanent_snapshot(index));
+    mixer_->begin(stream_, exchange.info, snapshots_.permanent_snapshot(index));
     collect_result(exchange);
   }
   serve_early_requests();
@@ -513,7 +529,7 @@ Result<> BucketEngine::advance_exchange(OpenRound& round, ChunkExchange& exchang
 
 // Call before the mixer reads the chunk's values. They may only now be converted to fp32.
 void BucketEngine::stage(ChunkExchange& exchange) {
-  if (const auto values = snapshots_.stage(exchange)) mixer_.begin(stream_, exchange.info, *values);
+  if (const auto values = snapshots_.stage(exchange)) mixer_->begin(stream_, exchange.info, *values);
 }
 
 // Encodes the payload into its buffer and fills in its header.
@@ -521,7 +537,7 @@ Result<> BucketEngine::encode(ChunkExchange& exchange, UnsentPayload& payload) {
   stage(exchange);
   const RoundInfo& info = exchange.info;
   GOSSAMER_TRY_ASSIGN(const Encoded encoded,
-                      mixer_.encode(stream_, info, payload.what, payload.buffer->bytes.range()));
+                      mixer_->encode(stream_, info, payload.what, payload.buffer->bytes.range()));
   // A payload that waits for the device may lose its credit to another, and then holds its buffer. Such
   // payloads must not exhaust the pool, so the last buffers are filled at once.
   if (payload.buffer->index >= ChannelsSetup{}.send_buffers_max / 2) GOSSAMER_TRY(stream_.finish());
@@ -607,7 +623,7 @@ Result<> BucketEngine::mix(ChunkExchange& exchange, std::span<const Arrival> arr
   stage(exchange);
   if (exchange.in_place && traits_.mixes_in_one_pass) {
     GOSSAMER_TRY_ASSIGN(Plan plan,
-                        mixer_.mix(stream_, exchange.info, arrivals, snapshots_.in_place_values(exchange)));
+                        mixer_->mix(stream_, exchange.info, arrivals, snapshots_.in_place_values(exchange)));
     exchange.set_plan(std::move(plan));
     if (!exchange.sends.empty() || !exchange.awaits.empty() || exchange.continues) return {};
     norms_.mark_accumulated(exchange.info.chunk);
@@ -615,7 +631,7 @@ Result<> BucketEngine::mix(ChunkExchange& exchange, std::span<const Arrival> arr
     exchange.state = ChunkExchange::State::done;
     return {};
   }
-  GOSSAMER_TRY_ASSIGN(Plan plan, mixer_.arrived(stream_, exchange.info, arrivals));
+  GOSSAMER_TRY_ASSIGN(Plan plan, mixer_->arrived(stream_, exchange.info, arrivals));
   exchange.set_plan(std::move(plan));
   if (async_) collect_result(exchange);
   return {};
@@ -627,7 +643,7 @@ void BucketEngine::collect_result(ChunkExchange& exchange) {
   const std::uint32_t chunk = exchange.info.chunk;
   stage(exchange);
   Scratch add = snapshots_.temporary(chunk);
-  const std::optional<Affine> affine = mixer_.result(stream_, exchange.info, add.span());
+  const std::optional<Affine> affine = mixer_->result(stream_, exchange.info, add.span());
   snapshots_.release(exchange);
   if (!affine) return;
 
@@ -654,7 +670,7 @@ void BucketEngine::collect_result(ChunkExchange& exchange) {
 }
 
 void BucketEngine::collect_lent_snapshot(ChunkExchange& exchange) {
-  const auto affine = mixer_.result(stream_, exchange.info, snapshots_.flat_snapshot(exchange));
+  const auto affine = mixer_->result(stream_, exchange.info, snapshots_.flat_snapshot(exchange));
   GOSSAMER_CHECK(affine && affine->norm_accumulated,
                  "a mixer that borrows the snapshot must measure its result");
   snapshots_.store_snapshot_as_correction(exchange, affine->a);

@@ -66,6 +66,8 @@ class BucketEngine {
   void enter(const View& view, Round first_round);
   // Applies a membership change. Open rounds finish without the peers that it disconnects.
   void install(const View& view);
+  // Switches to other fragments before the first round, with a new mixer whose chunks respect them.
+  void set_fragments(const FragmentSchedule& fragments, Mixer& mixer);
 
   // Whether publish() may be called. If not, earlier rounds have to make progress first.
   bool can_publish() const;
@@ -138,6 +140,7 @@ class BucketEngine {
   };
 
   // Membership.
+  void start_mixer_without_edges();
   void next_view();
   void forget(PeerId peer);
   bool drop_receiver(ChunkExchange& exchange, PeerId peer);
@@ -177,10 +180,10 @@ class BucketEngine {
   Failure stream_error(const Error& error) const;
   Failure unexpected_payload(const Arrival& arrival) const;
 
-  const EngineSetup setup_;
+  EngineSetup setup_;
   const std::uint32_t bucket_;
   const Clock& clock_;
-  Mixer& mixer_;
+  Mixer* mixer_;
   const MixerTraits traits_;
   Channels& channels_;
   Stream& stream_;
@@ -192,6 +195,7 @@ class BucketEngine {
   BackupWorkers backup_workers_;
   Inbox inbox_;
 
+  bool entered_ = false;    // enter() has been called
   bool published_ = false;  // publish() or offer() has been called
   Round next_round_ = 0;
   OpenRounds open_;

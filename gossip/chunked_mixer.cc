@@ -8,7 +8,7 @@ namespace {
 
 class ChunkedMixer final : public Mixer {
  public:
-  ChunkedMixer(std::vector<Bucket> chunks, std::size_t fragments)
+  ChunkedMixer(std::vector<Bucket> chunks, FragmentSchedule fragments)
       : chunks_(std::move(chunks)), fragments_(fragments) {}
 
   Result<> make_mixers(const MakeChunkMixer& make) {
@@ -63,7 +63,7 @@ class ChunkedMixer final : public Mixer {
 
  private:
   RoundInfo renumbered(RoundInfo info) const {
-    info.round /= fragments_;
+    info.round = fragments_.sweep_of(info.round);
     return info;
   }
 
@@ -73,7 +73,7 @@ class ChunkedMixer final : public Mixer {
   }
 
   const std::vector<Bucket> chunks_;
-  const std::size_t fragments_;
+  const FragmentSchedule fragments_;
   std::vector<std::unique_ptr<Mixer>> mixers_;
   std::size_t capacity_ = 0;
 };
@@ -81,7 +81,7 @@ class ChunkedMixer final : public Mixer {
 }  // namespace
 
 Result<std::unique_ptr<Mixer>> make_chunked_mixer(std::vector<Bucket> chunks, const MakeChunkMixer& make,
-                                                  std::size_t fragments) {
+                                                  FragmentSchedule fragments) {
   auto mixer = std::make_unique<ChunkedMixer>(std::move(chunks), fragments);
   GOSSAMER_TRY(mixer->make_mixers(make));
   return mixer;

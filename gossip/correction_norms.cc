@@ -6,6 +6,11 @@
 
 namespace gossamer {
 
+void CorrectionNorms::resize(std::size_t chunks) {
+  accumulators_ = Buffer<double>(&stream_, chunks);
+  chunks_.assign(chunks, Chunk());
+}
+
 void CorrectionNorms::set(std::size_t chunk, double squared_norm) {
   chunks_[chunk].unread = false;
   chunks_[chunk].squared_norm = squared_norm;

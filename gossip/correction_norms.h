@@ -25,6 +25,9 @@ class CorrectionNorms {
   CorrectionNorms(Stream& stream, std::size_t chunks)
       : stream_(stream), accumulators_(&stream, chunks), chunks_(chunks) {}
 
+  // Changes the number of chunks, and forgets their norms.
+  void resize(std::size_t chunks);
+
   // Points into the stream's memory.
   double* accumulator(std::size_t chunk) { return &accumulators_.span()[chunk]; }
   // Declares that the accumulator will hold the squared norm of a complete correction at the next read().

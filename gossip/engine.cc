@@ -56,6 +56,13 @@ void Engine::set_buckets(std::span<const EngineBucket> buckets, Round next_round
   resume(next_round);
 }
 
+void Engine::set_fragments(const FragmentSchedule& fragments, Mixer& mixer) {
+  GOSSAMER_CHECK(engines_.size() == 1, "set_fragments() requires a single bucket");
+  setup_.fragments = fragments;
+  buckets_.front().mixer = &mixer;
+  engines_.front()->set_fragments(fragments, mixer);
+}
+
 Engine::~Engine() = default;
 
 const MixerTraits& Engine::traits() const { return engines_.front()->traits(); }

@@ -107,6 +107,10 @@ class Engine {
   // after the same round and synchronize, for example with average(), before publishing again. Pending
   // corrections are discarded. REQUIRES: no open round and fixed membership.
   void set_buckets(std::span<const EngineBucket> buckets, Round next_round, const EngineStats& before);
+  // Changes EngineSetup::fragments, and replaces the mixer with one whose chunks respect them. The old mixer
+  // may already be destroyed. Throws std::bad_alloc. REQUIRES: a single bucket, no publish() so far, and no
+  // neighbour has opened a round with this peer.
+  void set_fragments(const FragmentSchedule& fragments, Mixer& mixer);
   // Sets the first view and round of a joining peer. Call before the first publish().
   void enter(const View& view, Round first_round);
   // Applies a membership change and closes the channels to members that left. Call Channels::set_peer() for
@@ -132,8 +136,8 @@ class Engine {
 
   // Like apply(), and also copies `vector` before the optimizer changes it, so that the next publish() can
   // send the vector that `momentum` predicts (lookahead.h). REQUIRES: a single bucket, synchronous rounds
-  // without blocking hops or fragments, no open round, and ranges that are sorted and within the vector.
-  // Returns the copy, which is valid until that publish() or predict().
+  // without blocking hops, fragments only if they are gradual, no open round, and ranges that are sorted and
+  // within the vector. Returns the copy, which is valid until that publish() or predict().
   std::vector<VectorSegment> prepare_lookahead(VectorView vector, std::span<const MomentumRange> momentum);
   // Whether such a copy exists.
   bool can_predict() const;
@@ -188,7 +192,7 @@ class Engine {
   // For an average whose vector is still being written; see AverageTask::speculative.
   PipelinedAllReduce& current_average() const { return *average_; }
   // The memory of the snapshots, which the caller may use until the next publish() or set_buckets().
-  // REQUIRES: EngineSetup::fragments is 1.
+  // REQUIRES: there is one fragment, or the fragments are gradual. set_fragments() also frees the memory.
   std::vector<std::span<float>> idle_memory() const;
 
   // Bulk transfers between peers (transfers.h), which step() drives.

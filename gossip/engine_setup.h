@@ -10,6 +10,7 @@
 #include "base/clock.h"
 #include "base/ids.h"
 #include "base/result.h"
+#include "gossip/fragment_schedule.h"
 
 namespace gossamer {
 
@@ -37,10 +38,9 @@ struct EngineSetup {
   // The mixers overwrite each snapshot with its correction (RoundInfo::lent_snapshot), so a chunk needs no
   // fp32 temporary. Requires synchronous rounds in which no hop mixes in place, and `max_open_rounds` of 1.
   bool lends_snapshots = false;
-  // Divides each bucket into this many equal fragments, which take turns, as in Streaming DiLoCo. Round r
-  // exchanges only the chunks that start in fragment r % fragments, on the graph of round r / fragments.
-  // Values above 1 require synchronous rounds, and `max_open_rounds` of 1.
-  std::size_t fragments = 1;
+  // A round exchanges only the chunks that start in its fragment of their bucket, and all rounds of a sweep
+  // use the same graphs. Several fragments require synchronous rounds, and `max_open_rounds` of 1.
+  FragmentSchedule fragments = {};
   // Priority scheduling: submit only enough payloads to keep the network busy, and always send the waiting
   // bucket with the lowest index next, which the forward pass needs first.
   bool prioritize_first_buckets = false;

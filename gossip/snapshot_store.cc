@@ -53,29 +53,39 @@ SnapshotStore::SnapshotStore(const EngineSetup& setup, const MixerTraits& traits
     : setup_(setup),
       traits_(traits),
       bucket_(bucket),
+      size_(size),
       always_in_place_(setup.trainer_waits && setup.max_open_rounds == 1 && !traits.asynchronous),
       stream_(stream),
       scratch_(std::move(scratch)) {
   const bool wholly_delayed = !always_in_place_ && !traits.asynchronous && setup.blocking_hops == 0;
   GOSSAMER_CHECK(!setup.lends_snapshots || (wholly_delayed && setup.max_open_rounds == 1),
                  "only wholly delayed rounds can lend their snapshots");
+  set_chunks(chunks);
+}
+
+void SnapshotStore::set_chunks(std::span<const Bucket> chunks) {
+  chunks_.clear();
+  outer_.reset();
+  momentum_.reset();
+  correction_ready_ = false;
   for (const auto& [offset, layout] : chunks) {
     // An asynchronous peer adds up many corrections, which needs fp32.
-    const Layout stored = traits.asynchronous ? Layout::flat(layout.size()) : layout;
-    chunks_.push_back({offset, layout.size(), {stream, stored, scratch_}});
+    const Layout stored = traits_.asynchronous ? Layout::flat(layout.size()) : layout;
+    chunks_.push_back({offset, layout.size(), {stream_, stored, scratch_}});
   }
-  if (chunks_.empty()) chunks_.push_back({0, size, {stream, Layout::flat(size), scratch_}});
-  if (setup.fragments > 1) assign_fragments(size);
+  if (chunks_.empty()) chunks_.push_back({0, size_, {stream_, Layout::flat(size_), scratch_}});
+  if (setup_.fragments.count_in(0) > 1) share_memory_between_fragments();
+  if (setup_.fragments.gradual && !always_in_place_) outer_.emplace(stream_, size_);
   reserve();
 }
 
 // Only one fragment is in flight at a time, so the k-th chunks of all fragments share their snapshot memory.
-void SnapshotStore::assign_fragments(std::size_t size) {
+void SnapshotStore::share_memory_between_fragments() {
   std::vector<ChunkStore*> stores;
-  std::vector<std::size_t> counts(setup_.fragments);
+  std::vector<std::size_t> counts(setup_.fragments.count);
   for (Chunk& chunk : chunks_) {
-    chunk.fragment = chunk.offset * setup_.fragments / size;
-    const std::size_t k = counts[chunk.fragment]++;
+    const std::size_t fragment = chunk.offset * setup_.fragments.count / size_;
+    const std::size_t k = counts[fragment]++;
     if (k < stores.size())
       chunk.store.share_memory(*stores[k]);
     else
@@ -115,6 +125,10 @@ void SnapshotStore::take_predictions(OpenRound& round, VectorView vector) {
   std::vector<VectorSegment> staged;
   for (std::size_t index = 0; index < chunks_.size(); ++index) {
     Chunk& chunk = chunks_[index];
+    if (!takes_part(index, round.info.round)) {
+      chunk.store.recycle(std::move(chunk.before_update));
+      continue;
+    }
     ChunkExchange& exchange = round.exchanges[index];
     exchange.snapshot = std::exchange(chunk.before_update, {});
     if (!converts_on_device(vector) || !stages_at_once() || !chunk.store.packed()) continue;
@@ -148,7 +162,7 @@ void SnapshotStore::refresh(VectorView vector) {
 
 // Whether one kernel launch should convert all chunks of `vector`, instead of one launch for each.
 bool SnapshotStore::converts_on_device(VectorView vector) const {
-  return stream_.kind() != MemoryKind::host && !vector.is_flat() && setup_.fragments == 1;
+  return stream_.kind() != MemoryKind::host && !vector.is_flat() && setup_.fragments.count == 1;
 }
 
 // Whether all chunks of a round are in flight at once, so that staging them together needs no more memory.
@@ -249,6 +263,10 @@ void SnapshotStore::apply(VectorView vector, std::uint64_t published) {
   if (!correction_ready_) return;
   correction_ready_ = false;
   GOSSAMER_CHECK(!always_in_place_ || vector == borrowed_, "apply() requires the published vector");
+  if (has_outer_momentum()) {
+    for (Chunk& chunk : chunks_)
+      if (chunk.store.pending()) outer_->add_correction(chunk.offset, chunk.store.correction());
+  }
   if (converts_on_device(vector)) apply_in_one_launch(vector, published);
   for (Chunk& chunk : chunks_)
     chunk.store.apply(chunk.range_of(vector), rounding_seed(chunk, setup_.self, published));
@@ -269,26 +287,35 @@ void SnapshotStore::apply_in_one_launch(VectorView vector, std::uint64_t publish
 
 void SnapshotStore::save_corrections(Writer& to) const {
   for (const Chunk& chunk : chunks_) chunk.store.save(to);
+  if (outer_) outer_->save(to);
 }
 
 void SnapshotStore::load_corrections(Reader& from) {
   for (Chunk& chunk : chunks_) chunk.store.load(from);
+  if (outer_) outer_->load(from);
   correction_ready_ = std::ranges::any_of(chunks_, [](const Chunk& chunk) { return chunk.store.pending(); });
 }
 
 std::vector<VectorSegment> SnapshotStore::prepare_lookahead(VectorView vector,
                                                             std::span<const MomentumRange> momentum,
-                                                            std::uint64_t published) {
-  GOSSAMER_CHECK(
-      !always_in_place_ && !traits_.asynchronous && setup_.blocking_hops == 0 && setup_.fragments == 1,
-      "lookahead requires rounds that are wholly delayed");
+                                                            Round round) {
+  GOSSAMER_CHECK(!always_in_place_ && !traits_.asynchronous && setup_.blocking_hops == 0,
+                 "lookahead requires rounds that are wholly delayed");
+  GOSSAMER_CHECK(setup_.fragments.count_in(0) == 1, "lookahead requires memory for a copy of all fragments");
+  const std::uint64_t published = round;  // synchronous rounds are never skipped
+  predicted_round_ = round;
   // Usually every chunk has an additive correction. A single pass then adds it to the vector and overwrites
   // it with the copy, and apply() finds nothing left to add.
-  const bool in_one_pass = std::ranges::all_of(
-      chunks_, [](const Chunk& chunk) { return chunk.store.pending() && chunk.store.factor() == 1; });
+  const bool in_one_pass = !has_outer_momentum() && std::ranges::all_of(chunks_, [](const Chunk& chunk) {
+    return chunk.store.pending() && chunk.store.factor() == 1;
+  });
   if (in_one_pass)
     for (Chunk& chunk : chunks_) chunk.before_update = chunk.store.take_correction();
   apply(vector, published);
+  if (outer_) {
+    // All peers use the same random bits, so that rounding does not separate weights that are equal.
+    outer_->step(vector, momentum, *rounding_seed(chunks_.front(), setup_.peers, published));
+  }
 
   for (Chunk& chunk : chunks_)
     if (chunk.before_update.size() == 0) chunk.before_update = chunk.store.allocate();
@@ -304,8 +331,29 @@ std::vector<VectorSegment> SnapshotStore::prepare_lookahead(VectorView vector,
 void SnapshotStore::predict(VectorView vector, const Layout& layout, std::uint32_t* max_bits) {
   GOSSAMER_CHECK(can_predict(), "predict() must follow prepare_lookahead()");
   const std::vector<VectorSegment> segments = segments_before_update();
-  extrapolate(stream_, ranges_to_predict(layout, *momentum_, max_bits), vector, VectorView(segments));
+  if (has_outer_momentum()) {
+    std::vector<VectorView> tensors;
+    for (const Tensor& tensor : layout.tensors())
+      tensors.push_back(vector.subspan(tensor.offset, tensor.count));
+    if (max_bits) update_max_magnitudes(stream_, tensors, max_bits);
+    predict_with_outer_momentum(vector, VectorView(segments));
+  } else {
+    extrapolate(stream_, ranges_to_predict(layout, *momentum_, max_bits), vector, VectorView(segments));
+  }
   momentum_.reset();
+}
+
+// The outer momentum needs the update of the whole vector, but only the next fragment needs a prediction.
+void SnapshotStore::predict_with_outer_momentum(VectorView vector, VectorView copy) {
+  update_view(stream_, -1, vector, copy);  // the copy becomes the update
+  outer_->add_update(copy);
+  for (std::size_t index = 0; index < chunks_.size(); ++index) {
+    if (!takes_part(index, predicted_round_)) continue;
+    const Chunk& chunk = chunks_[index];
+    for (const MomentumRange& range : cover_with_ranges(*momentum_, chunk.offset, chunk.size))
+      update_view(stream_, range.momentum, vector.subspan(range.offset, range.count),
+                  copy.subspan(range.offset, range.count));
+  }
 }
 
 std::vector<VectorSegment> SnapshotStore::segments_before_update() {

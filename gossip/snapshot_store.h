@@ -31,6 +31,7 @@
 #include "base/vector_view.h"
 #include "gossip/chunk_store.h"
 #include "gossip/engine_setup.h"
+#include "gossip/fragment_momentum.h"
 #include "gossip/open_round.h"
 #include "gossip/scratch.h"
 #include "gossip/update/lookahead.h"
@@ -45,10 +46,13 @@ class SnapshotStore {
   SnapshotStore(const EngineSetup& setup, const MixerTraits& traits, std::uint32_t bucket, std::size_t size,
                 std::span<const Bucket> chunks, Stream& stream, std::shared_ptr<ScratchPool> scratch);
 
+  // Replaces the chunks, after EngineSetup::fragments has changed. Discards all snapshots and corrections.
+  void set_chunks(std::span<const Bucket> chunks);
+
   std::size_t chunk_count() const { return chunks_.size(); }
-  // Whether `round` exchanges this chunk. It always does unless EngineSetup::fragments is above 1.
+  // Whether `round` exchanges this chunk. It always does unless there are several fragments.
   bool takes_part(std::size_t chunk, Round round) const {
-    return chunks_[chunk].fragment == round % setup_.fragments;
+    return setup_.fragments.includes(round, chunks_[chunk].offset, size_);
   }
   // Whether all hops of all rounds mix in place, so that there are no snapshots.
   bool always_in_place() const { return always_in_place_; }
@@ -113,9 +117,10 @@ class SnapshotStore {
 
   // --- Lookahead: a delayed round mixes the vector that the optimizer's momentum predicts ---
 
-  // Like apply(), and then copies `vector` before the optimizer changes it. Returns the copy.
+  // Like apply(), and then copies `vector` before the optimizer changes it. Returns the copy. In between, a
+  // fragment that has been mixed takes the step of its outer momentum. `round` is the next round.
   std::vector<VectorSegment> prepare_lookahead(VectorView vector, std::span<const MomentumRange> momentum,
-                                               std::uint64_t published);
+                                               Round round);
   // Whether that copy exists and has not been turned into a prediction.
   bool can_predict() const { return momentum_.has_value(); }
   // Overwrites the copy with the prediction from the updated `vector`. take() does so if the caller has not.
@@ -131,10 +136,9 @@ class SnapshotStore {
     ChunkStore store;
     Buffer<float> permanent = {};      // the snapshot of an asynchronous peer
     Buffer<float> before_update = {};  // the copy of prepare_lookahead(), until take()
-    std::size_t fragment = 0;
   };
 
-  void assign_fragments(std::size_t size);
+  void share_memory_between_fragments();
   void reserve();
 
   bool needs_staging(const ChunkExchange& exchange) const;
@@ -143,6 +147,8 @@ class SnapshotStore {
   void take_predictions(OpenRound& round, VectorView vector);
   void take_in_one_launch(OpenRound& round, VectorView vector);
   void apply_in_one_launch(VectorView vector, std::uint64_t published);
+  bool has_outer_momentum() const { return outer_ && outer_->started(); }
+  void predict_with_outer_momentum(VectorView vector, VectorView copy);
   std::vector<VectorSegment> segments_before_update();
   std::optional<std::uint64_t> rounding_seed(const Chunk& chunk, std::uint64_t source,
                                              std::uint64_t published) const;
@@ -150,6 +156,7 @@ class SnapshotStore {
   const EngineSetup& setup_;
   const MixerTraits traits_;
   const std::uint32_t bucket_;
+  const std::size_t size_;
   const bool always_in_place_;
   Stream& stream_;
   std::shared_ptr<ScratchPool> scratch_;
@@ -158,6 +165,8 @@ class SnapshotStore {
   VectorView borrowed_;
   bool correction_ready_ = false;
   std::optional<std::vector<MomentumRange>> momentum_;  // from prepare_lookahead() to predict()
+  Round predicted_round_ = 0;                           // the round that will mix that prediction
+  std::optional<FragmentMomentum> outer_;               // for gradual fragments
 };
 
 }  // namespace gossamer

@@ -82,7 +82,7 @@ const Topology& ViewSchedule::graph(const Entry& entry) const {
 
 // Each hop uses the next graph of the topology. All fragments of the vector use the same graphs.
 Neighbourhood ViewSchedule::edges(const Entry& entry, Round round, std::uint32_t hop) const {
-  return graph(entry).at(round / fragments_ * traits_.hops + hop, self_);
+  return graph(entry).at(fragments_.sweep_of(round) * traits_.hops + hop, self_);
 }
 
 }  // namespace gossamer

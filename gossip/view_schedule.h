@@ -27,7 +27,7 @@ namespace gossamer {
 
 class ViewSchedule {
  public:
-  // Starts with the view that contains all ranks. `topology` must outlive this object.
+  // Starts with the view that contains all ranks. `setup` and `topology` must outlive this object.
   ViewSchedule(const EngineSetup& setup, const MixerTraits& traits, const Topology& topology);
 
   // Replaces the initial view, for a peer that joins a run. REQUIRES: no other view is queued.
@@ -70,7 +70,7 @@ class ViewSchedule {
   Neighbourhood edges(const Entry& entry, Round round, std::uint32_t hop) const;
 
   const PeerId self_;
-  const std::size_t fragments_;
+  const FragmentSchedule& fragments_;
   const MixerTraits traits_;
   const Topology& topology_;
   std::deque<Entry> views_;  // never empty

@@ -123,6 +123,8 @@ Result<double> chunk_overhead(const ExchangeOptions& options, const Topology& to
   GOSSAMER_TRY_ASSIGN(const auto codec, compose_codec(options));
   const BufferPlan plan(options, topology, layout);
   const auto capacity = [&](const Layout& range) {
+    // The mixers of fragments also have room for the references of new edges, which are rarely sent.
+    if (has_gossip_fragments(options)) return static_cast<double>(codec->capacity(range));
     const auto mixer = compose_mixer(options, mixer_setup(options, 0, topology, *codec, range));
     // The payloads of a ring all-reduce cover only a part of the range.
     const bool whole = mixer && (*mixer)->traits().uses_graph && options.synchronization.average_every == 0;

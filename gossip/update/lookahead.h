@@ -16,11 +16,18 @@
 
 namespace gossamer {
 
+inline constexpr float kMaxLookahead = 2;
+
 // The momentum of the optimizer that updates a range of the vector. Elements outside all ranges have none.
 struct MomentumRange {
   std::size_t offset = 0;  // of the first element
   std::size_t count = 0;   // of elements
-  float momentum = 0;      // from 0 to 1
+  // The multiple of the last update that the prediction adds, from 0 to kMaxLookahead. Unless the model is
+  // exchanged in fragments, it is the optimizer's momentum.
+  float momentum = 0;
+  // With fragments: the outer momentum (gossip/fragment_momentum.h), from 0 to below 1. The caller must
+  // multiply the range's updates by 1 - outer.
+  float outer = 0;
 };
 
 }  // namespace gossamer

@@ -137,8 +137,29 @@ BufferPlan::BufferPlan(const ExchangeOptions& options, const Topology& topology,
     }
   }
   large_chunks_ = plan_large_chunks(ranks);
-  for (const Bucket& bucket : split_into_buckets(options, model))
-    chunk_count_ += chunks_.emplace_back(split(bucket.layout)).size();
+  split_model(model);
+}
+
+std::size_t BufferPlan::largest_fragment_payload(const Layout& model, const Compressor& codec) const {
+  if (!supports_gossip_fragments(options_)) return 0;
+  // More fragments mean shorter chunks, but one of them may contain more small tensors, and so more scales.
+  std::size_t largest = 0;
+  for (std::size_t fragments = std::max(options_.synchronization.fragments, 2u);
+       fragments <= FragmentSchedule::kMaxGradualCount; fragments *= 2) {
+    for (const Bucket& chunk : split(model, fragments)) {
+      largest = std::max(largest, codec.capacity(chunk.layout));
+      if (traffic_.largest_payload) largest = std::max(largest, traffic_.largest_payload(chunk.layout));
+    }
+  }
+  return largest;
+}
+
+void BufferPlan::split_model(const Layout& model) {
+  chunks_.clear();
+  chunk_count_ = 0;
+  largest_chunk_ = 0;
+  for (const Bucket& bucket : split_into_buckets(options_, model))
+    chunk_count_ += chunks_.emplace_back(split(bucket.layout, options_.synchronization.fragments)).size();
   for (const std::vector<Bucket>& bucket : chunks_)
     for (const Bucket& chunk : bucket) largest_chunk_ = std::max(largest_chunk_, chunk.layout.size());
 }
@@ -147,7 +168,7 @@ BufferPlan::BufferPlan(const ExchangeOptions& options, const Topology& topology,
 std::optional<BufferPlan::LargeChunks> BufferPlan::plan_large_chunks(std::size_t sampled_ranks) const {
   const std::size_t peers = topology_.peer_count();
   const bool wholly_delayed = options_.overlap == Overlap::delayed && options_.mixing.blocking_hops == 0 &&
-                              max_open_rounds(options_) == 1 && options_.synchronization.fragments == 1;
+                              max_open_rounds(options_) == 1;
   const bool wraps_mixer =
       options_.outer.active() || options_.synchronization.average_every > 0 || options_.ratio_warmup > 0;
   if (!traffic_.borrows_snapshot || !streams_ || !wholly_delayed || wraps_mixer || options_.buffer_mib > 0 ||
@@ -195,7 +216,7 @@ std::size_t BufferPlan::mailboxes_needed() const {
   return std::min(senders_ * traffic_.hops * (max_open_rounds(options_) + 3), topology_.peer_count() - 1);
 }
 
-std::vector<Bucket> BufferPlan::split(const Layout& bucket) const {
+std::vector<Bucket> BufferPlan::split(const Layout& bucket, std::size_t fragments) const {
   const std::size_t peers = topology_.peer_count();
   const std::size_t size = bucket.size();
   std::size_t slots = kMinSlots;
@@ -208,7 +229,6 @@ std::vector<Bucket> BufferPlan::split(const Layout& bucket) const {
     const std::size_t count = count_large_chunks(size);
     target = (size + count - 1) / count;
   }
-  const std::size_t fragments = options_.synchronization.fragments;
   const std::size_t largest_unsplit = only_ring_ ? target * peers : target;
   if (!streams_ || (fragments == 1 && size <= largest_unsplit)) return {{0, bucket}};
 
@@ -437,6 +457,7 @@ Result<MemoryEstimate> BufferPlan::estimate(std::optional<PeerId> rank) const {
       (late && options_.synchronization.average_every > 0))
     outer = options_.outer.momentum != 0 ? 2 : 1;
   if (!options_.outer.offload) state += static_cast<double>(outer);
+  if (has_gossip_fragments(options_)) state += 1;  // FragmentMomentum
 
   std::size_t snapshots = 0;
   if (asynchronous_)
@@ -470,7 +491,7 @@ Result<MemoryEstimate> BufferPlan::estimate(std::optional<PeerId> rank) const {
     if (has_bf16(chunks_)) elements += std::min(in_flight, chunk_count_) * largest;
   }
   return MemoryEstimate{.state = static_cast<std::size_t>(state * static_cast<double>(model_bytes_)),
-                        .snapshots = snapshots * snapshot_bytes / options_.synchronization.fragments,
+                        .snapshots = snapshots * snapshot_bytes / fragment_schedule(options_).count_in(0),
                         .buffers = payloads * limit.payload_size + elements * sizeof(float),
                         .host_state = options_.outer.offload ? outer * model_bytes_ : 0};
 }

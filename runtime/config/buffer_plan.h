@@ -65,6 +65,10 @@ class BufferPlan {
 
   // The chunks of one of the buckets of split_into_buckets(), with offsets relative to the bucket.
   const std::vector<Bucket>& chunks(std::size_t bucket) const { return chunks_[bucket]; }
+  // Computes the chunks again, after the number of gossip fragments in the options has been raised.
+  void split_model(const Layout& model);
+  // The size in bytes of the largest payload after any such change, or 0 if the run does not support one.
+  std::size_t largest_fragment_payload(const Layout& model, const Compressor& codec) const;
 
   // `payload_bytes` is the largest payload capacity of any mixer. See SessionWorld::min_window_bytes.
   BufferLimits limits(std::size_t payload_bytes, std::size_t min_window_bytes = 0) const;
@@ -106,7 +110,7 @@ class BufferPlan {
   std::size_t average_window(std::size_t scale) const;
   std::size_t payload_size(const Algorithm& algorithm, const Compressor& codec) const;
   bool mixes_in_one_pass(const Compressor& codec) const;
-  std::vector<Bucket> split(const Layout& bucket) const;
+  std::vector<Bucket> split(const Layout& bucket, std::size_t fragments) const;
 
   const ExchangeOptions& options_;
   const Topology& topology_;

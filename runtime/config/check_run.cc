@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <bit>
 #include <string>
 #include <utility>
 #include <vector>
@@ -11,6 +12,7 @@
 #include "gossip/requirements.h"
 #include "runtime/config/check_graph.h"
 #include "runtime/config/composition.h"
+#include "runtime/config/presets.h"
 #include "runtime/config/remedies.h"
 #include "topologies/family.h"
 #include "topologies/topology_spec.h"
@@ -93,12 +95,32 @@ std::optional<Conflict> topology_function_conflict(const ExchangeOptions& run) {
   return std::nullopt;
 }
 
+std::optional<Conflict> gossip_fragments_conflict(const ExchangeOptions& run) {
+  constexpr std::string_view kKey = "synchronization.fragments";
+  constexpr std::uint32_t kMax = FragmentSchedule::kMaxGradualCount;
+  // A single peer exchanges nothing, so it does not look ahead. It may still run the script of a larger job.
+  const bool is_alone =
+      run.topology.peers == 1 && run.synchronization.local_steps == 1 && run.overlap == Overlap::none;
+  if (!supports_gossip_fragments(run) && !is_alone)
+    return Conflict{fmt::format("{} supports {} only with mixing.lookahead, which requires overlap: delayed, "
+                                "and no blocking hops, local steps, outer optimizer or periodic average",
+                                run.algorithm, kKey),
+                    {remove_key(kKey)}};
+  const std::uint32_t fragments = run.synchronization.fragments;
+  const std::uint32_t supported = std::bit_floor(std::min(fragments, kMax));
+  if (fragments == supported) return std::nullopt;
+  return Conflict{fmt::format("with {}, {} must be a power of two up to {}, got {}", run.algorithm, kKey,
+                              kMax, fragments),
+                  {set_key(kKey, std::to_string(supported))}};
+}
+
 std::optional<Conflict> fragments_conflict(const ExchangeOptions& run, const Algorithm& algorithm) {
   constexpr std::string_view kKey = "synchronization.fragments";
   const std::uint32_t fragments = run.synchronization.fragments;
   const std::uint32_t local_steps = run.synchronization.local_steps;
   if (fragments == 1) return std::nullopt;
   if (fragments == 0) return Conflict{"synchronization.fragments must be at least 1", {remove_key(kKey)}};
+  if (algorithm.name == kDefaultAlgorithm) return gossip_fragments_conflict(run);
   if (!algorithm.own_outer_optimizer)
     return Conflict{fmt::format("{} does not support {}", run.algorithm, kKey),
                     {use_algorithm("diloco"), remove_key(kKey)}};

@@ -9,6 +9,7 @@
 #include "gossip/periodic_average.h"
 #include "gossip/ratio_warmup.h"
 #include "kernels/device/codecs.h"
+#include "runtime/config/presets.h"
 
 namespace gossamer {
 
@@ -41,6 +42,18 @@ bool supports_lookahead(const ExchangeOptions& options) {
   return algorithm && algorithm->looks_ahead && options.overlap == Overlap::delayed &&
          options.mixing.blocking_hops == 0 && options.synchronization.local_steps == 1 &&
          supports_blocking_hops(options);
+}
+
+bool supports_gossip_fragments(const ExchangeOptions& options) {
+  return options.algorithm == kDefaultAlgorithm && options.mixing.lookahead && supports_lookahead(options);
+}
+
+bool has_gossip_fragments(const ExchangeOptions& options) {
+  return options.synchronization.fragments > 1 && supports_gossip_fragments(options);
+}
+
+FragmentSchedule fragment_schedule(const ExchangeOptions& options) {
+  return {.count = options.synchronization.fragments, .gradual = has_gossip_fragments(options)};
 }
 
 bool damps_updates(const ExchangeOptions& options) {

@@ -18,6 +18,7 @@
 
 #include "base/layout.h"
 #include "gossip/algorithms.h"
+#include "gossip/fragment_schedule.h"
 #include "runtime/config/options.h"
 
 namespace gossamer {
@@ -35,6 +36,12 @@ bool supports_blocking_hops(const ExchangeOptions& options);
 
 // Whether `mixing.lookahead` can have an effect: every step starts a round, which is wholly delayed.
 bool supports_lookahead(const ExchangeOptions& options);
+// Whether each step could exchange one fragment of the model: the run uses one-bit gossip, and looks ahead.
+bool supports_gossip_fragments(const ExchangeOptions& options);
+// Whether it does so. DiLoCo's fragments do not count.
+bool has_gossip_fragments(const ExchangeOptions& options);
+// The fragments that the rounds exchange, for any algorithm.
+FragmentSchedule fragment_schedule(const ExchangeOptions& options);
 // Whether the optimizer's updates are damped (gossip/update/damping.h). That needs the model from before each
 // update, which takes a further copy unless the run looks ahead.
 bool damps_updates(const ExchangeOptions& options);

@@ -9,6 +9,7 @@
 #include "kernels/quantizer.h"
 #include "runtime/config/composition.h"
 #include "runtime/config/option_values.h"
+#include "runtime/config/presets.h"
 #include "topologies/family.h"
 #include "topologies/topology_file.h"
 
@@ -242,10 +243,12 @@ void add_exchange(RunConfig& run, Options& options) {
         }}});
   options.add("synchronization.local_steps", count(synchronization.local_steps, kUpToMillion),
               "optimizer steps per gossip round; larger values reduce traffic and increase drift");
-  options.add("synchronization.fragments", count(synchronization.fragments, kUpToMillion),
-              "split the model into this many parts and exchange one every `local_steps` / "
-              "`fragments` steps, as in Streaming DiLoCo",
-              {when_algorithm(&Algorithm::own_outer_optimizer)});
+  options.add(
+      "synchronization.fragments", count(synchronization.fragments, kUpToMillion),
+      "split the model into this many [parts](update-rule.md#fragments), which take turns. One-bit gossip "
+      "exchanges one of 2, 4, 8 or 16 per step, and DiLoCo one every `local_steps` / `fragments` steps",
+      {when_algorithm(
+          [](const Algorithm& each) { return each.own_outer_optimizer || each.name == kDefaultAlgorithm; })});
   options.add("synchronization.mixing_steps", count(synchronization.mixing_steps, kUpToMillion),
               "number of consecutive steps with an exchange after `local_steps` - 1 steps without one (I2 "
               "and I1 in PD-SGD and LD-SGD)");

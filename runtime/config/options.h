@@ -39,7 +39,8 @@ struct SynchronizationOptions {
   std::uint32_t mixing_steps = 1;
   std::uint64_t local_sgd_start_step = 0;
   std::uint32_t average_every = 0;  // every Nth exchange is an exact global average; 0 disables it
-  // Parts of the model that are exchanged in turn, one every `local_steps` / `fragments` steps.
+  // Parts of the model that are exchanged in turn, one every `local_steps` / `fragments` steps. Without
+  // local steps, every step exchanges one.
   std::uint32_t fragments = 1;
 
   // Steps and exchanges are numbered from 1.
@@ -47,7 +48,10 @@ struct SynchronizationOptions {
   std::uint64_t exchanges_in(std::uint64_t steps) const;  // number of exchanges in the first `steps` steps
   std::uint64_t step_of(std::uint64_t exchange) const;    // the step that ends with `exchange`; 0 maps to 0
   // The number of steps after which the pattern of local steps and exchanges repeats.
-  std::uint64_t cycle() const { return std::uint64_t{local_steps} / fragments - 1 + mixing_steps; }
+  std::uint64_t cycle() const {
+    if (local_steps == 1) return mixing_steps;
+    return std::uint64_t{local_steps} / fragments - 1 + mixing_steps;
+  }
 };
 
 enum class MixingOrder : std::uint8_t { adapt_then_combine, combine_then_adapt };

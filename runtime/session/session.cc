@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <bit>
 
 #include "base/random.h"
 #include "kernels/buffer.h"
@@ -20,15 +21,20 @@
 namespace gossamer {
 namespace {
 
-Result<> check_momentum(std::span<const MomentumRange> ranges, std::size_t size) {
+Result<> check_momentum(std::span<const MomentumRange> ranges, std::size_t size, bool has_fragments) {
+  const float max_momentum = has_fragments ? kMaxLookahead : 1;
   std::size_t end = 0;
   for (const MomentumRange& range : ranges) {
     if (range.offset < end || range.offset > size || range.count > size - range.offset)
       return fail(Errc::invalid_argument,
                   "the momentum's ranges must be sorted, disjoint and within the model");
-    if (!(range.momentum >= 0 && range.momentum <= 1))
+    if (!(range.momentum >= 0 && range.momentum <= max_momentum))
       return fail(Errc::invalid_argument,
-                  fmt::format("the momentum must be from 0 to 1, got {}", range.momentum));
+                  fmt::format("the momentum must be from 0 to {}, got {}", max_momentum, range.momentum));
+    if (range.outer != 0 && !(has_fragments && range.outer > 0 && range.outer < 1))
+      return fail(Errc::invalid_argument,
+                  fmt::format("an outer momentum requires fragments and must be between 0 and 1, got {}",
+                              range.outer));
     end = range.offset + range.count;
   }
   return {};
@@ -150,10 +156,38 @@ bool ExchangeSession::sees_update() const {
 
 bool ExchangeSession::looks_ahead() const { return options_.exchange.mixing.lookahead && sees_update(); }
 
+std::uint32_t ExchangeSession::fragments_in_step() const {
+  if (!has_gossip_fragments(options_.exchange) || !looks_ahead()) return 1;
+  return fragment_schedule(options_.exchange).count_in(data_->lock()->next_round());
+}
+
+Result<> ExchangeSession::set_fragments(Vector model, std::uint32_t fragments) {
+  if (fragments == schedule_.fragments) return {};
+  const auto turn = peers_->exclude_background();
+  GOSSAMER_TRY(data_->check_vector(model, layout_.size()));
+  const bool is_supported = supports_gossip_fragments(options_.exchange) && schedule_.local_steps == 1 &&
+                            std::has_single_bit(fragments) && fragments <= FragmentSchedule::kMaxGradualCount;
+  if (!is_supported || fragments < schedule_.fragments)
+    return fail(Errc::invalid_argument,
+                fmt::format("this run cannot change from {} to {} fragments; set synchronization.fragments",
+                            schedule_.fragments, fragments));
+  const StreamGuard stream(*data_, model);
+  data_->set_model(model.view());
+  const bool has_common_model = !group_->joining();
+  const LockedEngine engine = data_->lock();
+  if (engine->rounds_closed() > 0 || engine->open_rounds() > 0)
+    return fail(Errc::invalid_argument, "the number of fragments cannot change after the first round");
+  options_.exchange.synchronization.fragments = fragments;
+  schedule_.fragments = fragments;
+  GOSSAMER_TRY(data_->apply_fragments());
+  if (has_common_model) data_->start_mixers();
+  return {};
+}
+
 Result<> ExchangeSession::begin_update(Vector model, std::span<const MomentumRange> momentum) {
   const auto turn = peers_->exclude_background();
   GOSSAMER_TRY(check_step_call("begin_update()", model));
-  GOSSAMER_TRY(check_momentum(momentum, layout_.size()));
+  GOSSAMER_TRY(check_momentum(momentum, layout_.size(), has_gossip_fragments(options_.exchange)));
   if (!sees_update()) return {};
   data_->set_model(model.view());
   // These precede the guard; see overlaps_on_device().
@@ -243,11 +277,15 @@ Result<> ExchangeSession::set_local_steps(std::uint32_t steps) {
   if (exchanges_gradients())
     return fail(Errc::invalid_argument,
                 "this algorithm exchanges gradients in every step and has no local steps");
+  if (steps == schedule_.local_steps) return {};
+  if (has_gossip_fragments(options_.exchange))
+    return fail(
+        Errc::invalid_argument,
+        "a run that exchanges one fragment per step has no local steps; set synchronization.fragments: 1");
   if (steps % schedule_.fragments != 0)
     return fail(Errc::invalid_argument,
                 "the number of local steps must be a multiple of synchronization.fragments");
-  if (steps != schedule_.local_steps)
-    schedule_.local_sgd_start_step = std::max(schedule_.local_sgd_start_step, position_.step);
+  schedule_.local_sgd_start_step = std::max(schedule_.local_sgd_start_step, position_.step);
   schedule_.local_steps = steps;
   return {};
 }

@@ -121,6 +121,13 @@ class ExchangeSession {
   // Whether begin_update() also waits for the previous round and applies its result to the model, so that
   // exchange() can send the model that the momentum predicts (gossip/update/lookahead.h).
   bool looks_ahead() const;
+  // The number of gossip fragments of which the current step exchanges one. It is 1 unless looks_ahead().
+  std::uint32_t fragments_in_step() const;
+  // Raises `synchronization.fragments`, after which the session behaves as if it had begun with that value.
+  // Every peer calls it between two steps, before any of its neighbours can start a round with it. Unless
+  // this peer is joining, the algorithm restarts from `model`. That must be equal on all members, or the
+  // algorithm state must be loaded or reset next. Errors: invalid_argument; unsupported if memory runs out.
+  Result<> set_fragments(Vector model, std::uint32_t fragments);
   // Optional, just before the optimizer step. Errors: invalid_argument unless the ranges are sorted, disjoint
   // and within the model.
   Result<> begin_update(Vector model, std::span<const MomentumRange> momentum);

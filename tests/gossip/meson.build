@@ -2,6 +2,7 @@
 engine_test = executable('engine_test',
   'engine_alone_test.cc',
   'engine_test.cc',
+  'fragments_test.cc',
   'fusion_test.cc',
   'last_steps_test.cc',
   'membership_test.cc',

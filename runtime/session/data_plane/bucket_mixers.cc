@@ -53,8 +53,8 @@ Result<> BucketMixers::reset() {
       chunks_.push_back({bucket.offset + chunk.offset, chunk.layout.size(), mixer->get()});
       return mixer;
     };
-    GOSSAMER_TRY_ASSIGN(auto mixer, make_chunked_mixer(buffers_.chunks(mixers_.size()), make,
-                                                       options_.synchronization.fragments));
+    GOSSAMER_TRY_ASSIGN(
+        auto mixer, make_chunked_mixer(buffers_.chunks(mixers_.size()), make, fragment_schedule(options_)));
     mixers_.push_back(std::move(mixer));
   }
   if (!auto_tuned()) {
@@ -65,6 +65,12 @@ Result<> BucketMixers::reset() {
   }
   regroup(firsts_);
   return {};
+}
+
+Result<> BucketMixers::split_again() {
+  GOSSAMER_CHECK(buckets_.size() == 1, "gossip fragments require a single bucket");
+  buffers_.split_model(buckets_.front().layout);
+  return reset();
 }
 
 void BucketMixers::regroup(std::vector<std::size_t> firsts) {

@@ -32,6 +32,8 @@ class BucketMixers {
   // Creates fresh mixers. Must be called before all other methods, and again to discard the algorithm state.
   // Frees the previous mixers first, so pass groups() to the engine before it runs again.
   Result<> reset();
+  // Likewise with new chunks, after the number of gossip fragments in the options has changed.
+  Result<> split_again();
   // Starts a group at each of the bucket indices in `firsts`.
   void regroup(std::vector<std::size_t> firsts);
   // Frees the mixers that regroup() replaced. Call it once the engine uses the new groups().

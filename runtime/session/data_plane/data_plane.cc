@@ -93,6 +93,7 @@ Result<> DataPlane::open(const Layout& layout, const Roster& roster) {
   mixers_ = std::make_unique<BucketMixers>(exchange, world_, roster.self, *topology_, *compressor_, layout);
   GOSSAMER_TRY(mixers_->reset());
   std::size_t payload_size = std::max(Engine::kPayloadSizeMin, mixers_->payload_size_max());
+  payload_size = std::max(payload_size, mixers_->buffers().largest_fragment_payload(layout, *compressor_));
   if (mixers_->auto_tuned()) {
     const Layout probe = Layout::flat(std::min(layout.size(), kProbeSizeMax));
     GOSSAMER_TRY_ASSIGN(const auto mixer, mixers_->make_mixer(probe, 0));
@@ -132,7 +133,7 @@ Result<> DataPlane::open(const Layout& layout, const Roster& roster) {
                   .blocking_hops = exchange.mixing.blocking_hops,
                   .max_active_chunks = limits.active_chunks,
                   .lends_snapshots = mixers_->buffers().has_large_chunks(),
-                  .fragments = exchange.synchronization.fragments,
+                  .fragments = fragment_schedule(exchange),
                   .prioritize_first_buckets = exchange.priority_scheduling,
                   .round_timeout = std::chrono::hours(100'000),  // only a peer failure ends a wait
                   .elastic = elastic,
@@ -225,6 +226,16 @@ Result<> DataPlane::check_vector(Vector vector, std::size_t size) const {
   if (given != size)
     return fail(Errc::invalid_argument, fmt::format("expected a vector of {} elements, got {}", size, given));
   return {};
+}
+
+// The channels and the limit on chunks in flight stay as they are. They do not affect the results.
+Result<> DataPlane::apply_fragments() {
+  GOSSAMER_TRY(stream().finish());  // kernels may still use the old mixers' memory
+  return catch_out_of_memory([this]() -> Result<> {
+    GOSSAMER_TRY(mixers_->split_again());
+    engine_->set_fragments(fragment_schedule(options_.exchange), *mixers_->groups().front().mixer);
+    return {};
+  });
 }
 
 void DataPlane::start_mixers() {

@@ -12,6 +12,7 @@
 #include "kernels/buffer.h"
 #include "kernels/convert.h"
 #include "kernels/vector.h"
+#include "runtime/config/composition.h"
 #include "runtime/session/exchange/exact_step_status.h"
 #include "runtime/session/exchange/gradient_copy.h"
 #include "runtime/session/exchange/replica_check.h"
@@ -46,7 +47,7 @@ ExactSteps::ExactSteps(const ExchangeOptions& options, const Layout& layout, Ses
       all_reduces_(options.overlap == Overlap::backward),
       // The copy needs a thread that drives the engine, and the snapshots of the whole model, if any.
       may_copy_((options.overlap != Overlap::none || is_free_running(options)) &&
-                options.synchronization.fragments == 1),
+                fragment_schedule(options).count_in(0) == 1),
       position_(position),
       data_(data),
       peers_(peers),

@@ -7,6 +7,7 @@
 
 #include "base/random.h"
 #include "runtime/config/check_run.h"
+#include "runtime/config/composition.h"
 #include "runtime/session/data_plane/config_fields.h"
 #include "runtime/session/exchange/exchange.pb.h"
 #include "topologies/family.h"
@@ -96,7 +97,7 @@ Result<std::shared_ptr<const Topology>> TopologyUpdater::evaluate(Round round) {
 Result<> TopologyUpdater::prepare_round() {
   if (!uses_function_) return {};
   const std::uint32_t hops = data_.traits().hops;
-  const Round first = data_.lock()->next_round() / options_.exchange.synchronization.fragments * hops;
+  const Round first = fragment_schedule(options_.exchange).sweep_of(data_.lock()->next_round()) * hops;
   if (first < next_unprepared_) return {};
 
   DynamicTopology::Graphs graphs;

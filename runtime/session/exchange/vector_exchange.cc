@@ -37,7 +37,8 @@ bool is_far_from_neighbours(DataPlane& data) {
 }  // namespace
 
 VectorExchange::VectorExchange(const ExchangeOptions& options, DataPlane& data, WaitLoop& wait, Log* log)
-    : data_(data),
+    : options_(options),
+      data_(data),
       wait_(wait),
       log_(log),
       free_running_(is_free_running(options)),
@@ -144,7 +145,7 @@ void VectorExchange::begin_update(std::span<const MomentumRange> momentum) {
     return;
   }
   watch_distances();
-  if (unstable_) momentum = {};  // a round that is not delayed needs no prediction
+  if (blocks_for_stability()) momentum = {};  // a round that is not delayed needs no prediction
   const LockedEngine engine = data_.lock();
   outstanding_ = false;
   before_update_ = engine->prepare_lookahead(data_.model(), momentum);
@@ -156,13 +157,20 @@ void VectorExchange::end_update(std::span<const TensorUpdate> updates, std::uint
   adjuster_.adjust(data_.stream(), updates, VectorView(before_update_), data_.model(), rounding);
 }
 
+// A fragment waits for its turn much longer than for its round, so blocking would not help it.
+bool VectorExchange::blocks_for_stability() const { return unstable_ && !has_gossip_fragments(options_); }
+
 // A synchronous run calls this only while no round is open, so the result does not depend on timing. Each
 // peer decides for itself, because its neighbours receive the same messages whether it waits or not.
 void VectorExchange::watch_distances() {
   if (!unwatched_lr_) return;
   distances_.observe(data_.lock()->stats().correction_norm, *std::exchange(unwatched_lr_, std::nullopt));
   if (distances_.doublings() < kUnstableDoublings || std::exchange(unstable_, true) || !log_) return;
-  if (late_ && !free_running_)
+  if (has_gossip_fragments(options_))
+    log_->warn(
+        "the distances between the peers' models keep growing, so training may diverge; lower the learning "
+        "rate, or set `synchronization.fragments: 1`");
+  else if (late_ && !free_running_)
     log_->warn(
         "the distances between the peers' models keep growing, so each step now waits for its exchange; a "
         "lower learning rate or normalized inputs would let it overlap with the computation");
@@ -183,7 +191,13 @@ Result<> VectorExchange::mix_model(double lr) {
                     "times; lower the learning rate, or use `algorithm: auto` with synchronous rounds",
                     distances_.doublings()));
   if (watches_) unwatched_lr_ = lr;
-  if (!free_running_ && (!late_ || unstable_)) return blocking_round(data_.model(), lr);
+  if (watches_ && has_gossip_fragments(options_)) {
+    // The distances may grow with the number of steps between the exchanges of a fragment.
+    const std::uint32_t steps = fragment_schedule(options_).count_in(data_.lock()->next_round());
+    const double known_lr = std::isnan(lr) ? 1 : lr;
+    unwatched_lr_ = known_lr * steps;
+  }
+  if (!free_running_ && (!late_ || blocks_for_stability())) return blocking_round(data_.model(), lr);
   GOSSAMER_TRY(start_round(data_.model(), lr));
   if (free_running_ || delayed_) return {};
   return wait_.for_rounds();

@@ -90,7 +90,9 @@ class VectorExchange {
   Result<> publish(VectorView vector, double lr);
   Result<> start_round(VectorView vector, double lr);
   void watch_distances();
+  bool blocks_for_stability() const;
 
+  const ExchangeOptions& options_;
   DataPlane& data_;
   WaitLoop& wait_;
   Log* const log_;

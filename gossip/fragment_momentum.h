@@ -1,0 +1,64 @@
+// The outer momentum of gossip that exchanges one fragment of the model per step.
+//
+// Peers drift apart while a fragment waits for its turn. They therefore shorten their updates by the factor
+// 1 - outer, and this momentum restores the length after the fragment has been mixed, as in GASLoC:
+//
+//     x = mixed + outer (mixed - anchor);      anchor = mixed
+//
+// Instead of the anchor, the class stores the *displacement* x - anchor, which is the sum of its own last
+// step, the optimizer's updates and the correction from mixing. Anything else that changes the weights, such
+// as pruning between two steps, is thus not amplified, and weights that nobody updates never move.
+//
+//   momentum.add_update(update);                    // in every step
+//   momentum.add_correction(offset, correction);    // when a chunk has been mixed
+//   momentum.step(model, ranges, seed);             // before the next update
+//
+// It holds one fp32 vector in the stream's memory, and never waits for a device. Not thread-safe.
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+#include <map>
+#include <span>
+#include <vector>
+
+#include "base/serial.h"
+#include "base/vector_view.h"
+#include "gossip/update/lookahead.h"
+#include "kernels/buffer.h"
+
+namespace gossamer {
+
+class FragmentMomentum {
+ public:
+  // For a vector of `size` elements. `stream` must outlive this object. Throws std::bad_alloc.
+  FragmentMomentum(Stream& stream, std::size_t size) : stream_(stream), displacement_(&stream, size) {}
+
+  // Whether any step() has had a range with an outer momentum. Until then, nothing needs to be added.
+  bool started() const { return started_; }
+
+  // Records the optimizer's update of the whole vector.
+  void add_update(VectorView update);
+  // Records what mixing adds to the chunk that begins at `offset`.
+  void add_correction(std::size_t offset, VectorView correction);
+  // Moves the chunks of `model` that have been mixed since the last call. `ranges` are sorted and disjoint,
+  // and elements outside them stay as they are. `rounding` seeds the rounding of 16-bit weights.
+  void step(VectorView model, std::span<const MomentumRange> ranges, std::uint64_t rounding);
+
+  // Malformed input makes the reader fail.
+  void save(Writer& to) const;
+  void load(Reader& from);
+
+ private:
+  Stream& stream_;
+  Buffer<float> displacement_;
+  std::map<std::size_t, std::size_t> mixed_;  // the sizes of the chunks that await step(), by offset
+  bool started_ = false;
+};
+
+// Returns ranges that cover `count` elements from `offset` on. Gaps between the sorted `ranges` get no
+// momentum, and neighbours with equal values are merged, which saves kernel launches.
+std::vector<MomentumRange> cover_with_ranges(std::span<const MomentumRange> ranges, std::size_t offset,
+                                             std::size_t count);
+
+}  // namespace gossamer

@@ -27,7 +27,7 @@ namespace http = beast::http;
 using Tcp = asio::ip::tcp;
 using boost::system::error_code;
 
-constexpr std::size_t kMaxHeaderBytes = 8192;
+constexpr std::size_t kMaxHttpHeaderBytes = 8192;
 constexpr std::size_t kMaxConnections = 64;
 constexpr auto kRequestTimeout = std::chrono::seconds(10);  // also the keep-alive timeout
 constexpr auto kWriteTimeout = std::chrono::seconds(30);    // per event or response
@@ -111,7 +111,7 @@ class HttpServer::Connection : public std::enable_shared_from_this<Connection> {
   void read() {
     idle_since_ = std::chrono::steady_clock::now();
     parser_.emplace();
-    parser_->header_limit(kMaxHeaderBytes);
+    parser_->header_limit(kMaxHttpHeaderBytes);
     stream_.expires_after(kRequestTimeout);
     http::async_read_header(stream_, buffer_, *parser_,
                             [self = shared_from_this()](error_code error, std::size_t) {
@@ -238,7 +238,7 @@ class HttpServer::Connection : public std::enable_shared_from_this<Connection> {
 
   Impl& server_;
   beast::tcp_stream stream_;
-  beast::flat_buffer buffer_{2 * kMaxHeaderBytes};
+  beast::flat_buffer buffer_{2 * kMaxHttpHeaderBytes};
   std::optional<http::request_parser<http::empty_body>> parser_;
   http::response<http::string_body> response_;
   bool streams_ = false;

@@ -21,7 +21,8 @@ ParameterTable::ParameterTable(std::vector<ParameterTensor> tensors, const Proce
   }
   columns_ = damped_columns(shapes);
   for (const ParameterTensor& tensor : tensors_) {
-    sample_positions_.push_back(choose_sample(tensor.size(), tensors_.size(), model_size, share.rank, share.processes));
+    sample_positions_.push_back(
+        choose_sample(tensor.size(), tensors_.size(), model_size, share.rank, share.processes));
   }
 }
 
@@ -56,7 +57,8 @@ std::vector<MomentumRange> ParameterTable::momentum_ranges(std::span<const Param
   return ranges;
 }
 
-std::vector<TensorUpdate> ParameterTable::tensor_updates(std::span<const ParameterGroup> groups, std::span<const ScaledUpdate> scaled) const {
+std::vector<TensorUpdate> ParameterTable::tensor_updates(std::span<const ParameterGroup> groups,
+                                                         std::span<const ScaledUpdate> scaled) const {
   // The optimizer has applied the mean multiplier of its tensors. These factors give each tensor its own.
   std::vector<float> residuals(tensors_.size(), 1);
   for (const ScaledUpdate& update : scaled) {
@@ -69,7 +71,10 @@ std::vector<TensorUpdate> ParameterTable::tensor_updates(std::span<const Paramet
     if (!group.persistent) continue;
     for (const std::uint32_t index : group.tensors) {
       const ParameterTensor& tensor = tensors_.at(index);
-      TensorUpdate update{.offset = tensor.offset, .count = tensor.size(), .momentum = group.momentum, .nesterov = group.nesterov};
+      TensorUpdate update{.offset = tensor.offset,
+                          .count = tensor.size(),
+                          .momentum = group.momentum,
+                          .nesterov = group.nesterov};
       // The updates of Lion and Muon have the same size in all directions, so none overshoots.
       if (!group.normalizes_momentum) update.columns = columns_[index];
       // An unknown decay would be scaled along with the update.

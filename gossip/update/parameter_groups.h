@@ -81,7 +81,8 @@ class ParameterTable {
   // Returns the factors of the lookahead. A tensor in several groups gets the momentum of the last one.
   std::vector<MomentumRange> momentum_ranges(std::span<const ParameterGroup> groups) const;
   // Returns how to damp and scale the updates that `groups` have made with the settings `scaled`.
-  std::vector<TensorUpdate> tensor_updates(std::span<const ParameterGroup> groups, std::span<const ScaledUpdate> scaled) const;
+  std::vector<TensorUpdate> tensor_updates(std::span<const ParameterGroup> groups,
+                                           std::span<const ScaledUpdate> scaled) const;
 
  private:
   // By tensor. An entry is empty if no persistent group has the tensor.

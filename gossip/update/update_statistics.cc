@@ -111,7 +111,11 @@ void UpdateStatistics::apply(const UpdateObservation& update) {
   std::vector<TensorSample> samples;
   std::size_t offset = 0;
   for (const UpdateObservation::Entry& tensor : update.tensors) {
-    samples.push_back({.key = tensor.key, .size = tensor.size, .is_matrix = tensor.is_matrix, .gradient = values.subspan(offset, tensor.sample_size), .is_used = tensor.is_used});
+    samples.push_back({.key = tensor.key,
+                       .size = tensor.size,
+                       .is_matrix = tensor.is_matrix,
+                       .gradient = values.subspan(offset, tensor.sample_size),
+                       .is_used = tensor.is_used});
     offset += tensor.sample_size;
   }
   for (std::size_t i = 0; i < update.steps.span.size(); ++i) {
@@ -127,7 +131,9 @@ void UpdateStatistics::end_updates() {
   previous_updates_ = std::exchange(updates_, {});
 }
 
-void UpdateStatistics::add_statistic(BatchObservation observation) { statistics_.push_back(std::move(observation)); }
+void UpdateStatistics::add_statistic(BatchObservation observation) {
+  statistics_.push_back(std::move(observation));
+}
 
 void UpdateStatistics::add_spike(std::span<const std::uint32_t> tensors, double share) {
   for (const std::uint32_t tensor : tensors) spike_shares_[tensor] = share;
@@ -171,7 +177,8 @@ Result<> UpdateStatistics::load_from_node(Reader& from) {
   // because the processes gather their statistics only once there has been one.
   estimator.shadow() = std::move(lr_scale_.shadow());
   lr_scale_ = std::move(estimator);
-  for (const UpdateObservation& update : updates) previous_updates_.push_back({.is_averaged = update.is_averaged});
+  for (const UpdateObservation& update : updates)
+    previous_updates_.push_back({.is_averaged = update.is_averaged});
 
   // Each process reports the node's gradient norms to the processes with its local rank on the other nodes.
   std::erase_if(statistics_, [](const BatchObservation& own) { return own.is_replicated; });
@@ -210,7 +217,9 @@ Result<> UpdateStatistics::load(Reader& from, bool own) {
     loaded.calls_[series] = from.get<std::uint32_t>();
   }
   if (!from.ok()) {
-    return fail(Errc::corrupt, "the saved state of the update rule is truncated, or from another version of Gossamer; resume from another checkpoint, or take only its weights with start_from");
+    return fail(Errc::corrupt,
+                "the saved state of the update rule is truncated, or from another version of Gossamer; "
+                "resume from another checkpoint, or take only its weights with start_from");
   }
   if (!own) {
     loaded.previous_updates_.clear();

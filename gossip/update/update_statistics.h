@@ -43,8 +43,9 @@ struct UpdateObservation {
   };
 
   std::vector<Entry> tensors = {};
-  HostValues samples = {};  // the gradients of all tensors and then, if there are `steps`, their second moments
-  HostValues steps = {};    // Adam's count of updates for each tensor, or nothing
+  HostValues samples =
+      {};                 // the gradients of all tensors and then, if there are `steps`, their second moments
+  HostValues steps = {};  // Adam's count of updates for each tensor, or nothing
   Normalization normalization = {};
   Multipliers used = {};
   bool is_averaged = false;
@@ -63,7 +64,8 @@ struct BatchObservation {
 
 class UpdateStatistics {
  public:
-  // When the samples of an update are complete. A front end that waits for them anyway need not have them held.
+  // When the samples of an update are complete. A front end that waits for them anyway need not have them
+  // held.
   enum class SampleArrival : std::uint8_t { at_once, next_step };
 
   explicit UpdateStatistics(SampleArrival arrival) : arrival_(arrival) {}
@@ -114,7 +116,7 @@ class UpdateStatistics {
   // The current step.
   std::vector<UpdateObservation> updates_;
   std::vector<BatchObservation> statistics_;
-  std::map<std::string, std::uint32_t> calls_;     // by series
+  std::map<std::string, std::uint32_t> calls_;    // by series
   std::map<std::uint32_t, double> spike_shares_;  // by tensor
 };
 

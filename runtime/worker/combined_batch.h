@@ -3,7 +3,8 @@
 //
 // Under gossip no peer has the mean gradient, so its norm is estimated from earlier steps
 // (gossip/update/batch_statistics.h). Only a peer with a spike, which is an unusually large gradient, waits
-// for the others' current values (runtime/statistics/norm_exchange.h). The front end does all work on tensors:
+// for the others' current values (runtime/statistics/norm_exchange.h). The front end does all work on
+// tensors:
 //
 //   const ClippingCall call = batch.begin_clipping(tensors, max_norm);
 //   HostValues sketch = ...;  // from sketch_gradient() in kernels/gradient_sketch.h
@@ -76,10 +77,12 @@ class CombinedBatch {
 
   // Begins to clip the gradients of the trainable `tensors`. An infinite `max_norm` only measures them. Calls
   // made while `evaluating` the model are counted separately, and never wait.
-  ClippingCall begin_clipping(std::span<const std::uint32_t> tensors, double max_norm, bool evaluating = false);
+  ClippingCall begin_clipping(std::span<const std::uint32_t> tensors, double max_norm,
+                              bool evaluating = false);
   // Completes the call. `tensors` are those that have a gradient. `sketch` is their squared norm followed by
   // their sketch, and must be complete. If the run fails during a wait, Worker::step() handles the error.
-  Result<Clipping> clip(const ClippingCall& call, std::span<const std::uint32_t> tensors, const HostValues& sketch);
+  Result<Clipping> clip(const ClippingCall& call, std::span<const std::uint32_t> tensors,
+                        const HostValues& sketch);
 
   // Begins to average the number `name` over the peers. In a node, only local rank 0 gets an estimate.
   StatisticCall begin_mean(const std::string& name, bool evaluating = false);

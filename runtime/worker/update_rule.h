@@ -45,7 +45,8 @@ class Worker;
 
 // What a front end has read from one update, at ParameterTable::sample_positions().
 struct UpdateSamples {
-  // The gradients of ScaledUpdate::tensors in turn. With `steps`, Adam's second moments after the update follow.
+  // The gradients of ScaledUpdate::tensors in turn. With `steps`, Adam's second moments after the update
+  // follow.
   HostValues values;
   // Optional: Adam's count of updates for each tensor. Otherwise, the rule derives the optimizer's state from
   // the gradients, and so must see every update.
@@ -56,16 +57,18 @@ struct UpdateSamples {
 
 // Describes a step in which an adaptive optimizer has run.
 struct UpdateReport {
-  double lr_scale = 1;                      // the largest multiplier of any group
-  std::optional<double> agreement = {};     // the cosine between the peers' mean update and DDP's, once known
-  std::optional<std::string> warning = {};  // for the user; only one process of the run gets it, and only once
+  double lr_scale = 1;                   // the largest multiplier of any group
+  std::optional<double> agreement = {};  // the cosine between the peers' mean update and DDP's, once known
+  std::optional<std::string> warning =
+      {};  // for the user; only one process of the run gets it, and only once
 };
 
 class UpdateRule {
  public:
   // `statistics` must be the worker's TrainingState::update_statistics(). Both must outlive this object.
   // `tensors` describes all parameters that this process holds, and must not be empty.
-  UpdateRule(Worker& worker, UpdateStatistics& statistics, std::vector<ParameterTensor> tensors, ClippingOptions clipping = {});
+  UpdateRule(Worker& worker, UpdateStatistics& statistics, std::vector<ParameterTensor> tensors,
+             ClippingOptions clipping = {});
 
   const ParameterTable& parameters() const { return parameters_; }
 
@@ -83,7 +86,8 @@ class UpdateRule {
   // Returns the settings for one update of an adaptive optimizer. Call it after clipping. `tensors` are those
   // with a dense gradient. `keys` has a number for each, which identifies the pair of the tensor and this
   // optimizer on all peers; with one optimizer per tensor, that can be the tensor's index.
-  ScaledUpdate scale(std::vector<std::uint32_t> tensors, std::vector<std::uint32_t> keys, const Normalization& normalization);
+  ScaledUpdate scale(std::vector<std::uint32_t> tensors, std::vector<std::uint32_t> keys,
+                     const Normalization& normalization);
   // Records an update that `needs_samples`, for later multipliers. Errors: invalid_argument for wrong sizes.
   Result<> observe(const ScaledUpdate& update, UpdateSamples samples);
 
@@ -94,8 +98,8 @@ class UpdateRule {
   // change only this process's slice, so the processes of a node may call them independently.
   // Errors: invalid_argument unless each momentum is from 0 to 1.
   Result<> begin_update(std::span<const ParameterGroup> groups);
-  // Damps one optimizer's update in place, and gives each tensor its own multiplier. `groups` list the tensors
-  // that it has updated with a dense gradient, and `scaled` are its results of scale().
+  // Damps one optimizer's update in place, and gives each tensor its own multiplier. `groups` list the
+  // tensors that it has updated with a dense gradient, and `scaled` are its results of scale().
   Result<> end_update(std::span<const ParameterGroup> groups, std::span<const ScaledUpdate> scaled);
 
   // Call once the step is counted. If it has called scale(), adds the result to the metrics and returns it.

@@ -16,7 +16,8 @@ static_assert(device::kGradientBuckets == BatchStatistics::kSketchSize);
 
 std::vector<ParameterTensor> parameters_of_layout(const Layout& layout) {
   std::vector<ParameterTensor> tensors;
-  for (const Tensor& tensor : layout.tensors()) tensors.push_back({tensor.offset, tensor.shape, tensor.count});
+  for (const Tensor& tensor : layout.tensors())
+    tensors.push_back({tensor.offset, tensor.shape, tensor.count});
   return tensors;
 }
 
@@ -38,8 +39,10 @@ void multiply_gradient(Stream& stream, float factor, VectorView gradient) {
 
 }  // namespace
 
-VectorUpdate::VectorUpdate(Worker& worker, UpdateStatistics& statistics, const Layout& layout, ClippingOptions clipping)
-    : statistics_(statistics), log_(worker.environment().log),
+VectorUpdate::VectorUpdate(Worker& worker, UpdateStatistics& statistics, const Layout& layout,
+                           ClippingOptions clipping)
+    : statistics_(statistics),
+      log_(worker.environment().log),
       rule_(worker, statistics, parameters_of_layout(layout), std::move(clipping)),
       all_tensors_(layout.tensors().size()) {
   std::iota(all_tensors_.begin(), all_tensors_.end(), 0u);
@@ -59,7 +62,8 @@ Result<HostValues> VectorUpdate::sketch(Stream& stream, VectorView gradient) {
   std::vector<device::GradientPart> parts;
   for (const ParameterTensor& tensor : rule_.parameters().tensors()) {
     gradient.subspan(tensor.offset, tensor.size()).for_each_segment([&](const VectorSegment& segment) {
-      parts.push_back({segment.data, tensor.offset + segment.offset, segment.count, static_cast<std::uint64_t>(segment.type)});
+      parts.push_back({segment.data, tensor.offset + segment.offset, segment.count,
+                       static_cast<std::uint64_t>(segment.type)});
     });
   }
   if (parts_.size() != parts.size()) parts_ = Buffer<device::GradientPart>(&stream, parts.size());
@@ -73,7 +77,8 @@ Result<HostValues> VectorUpdate::sketch(Stream& stream, VectorView gradient) {
 
   std::vector<float> sums(kGradientSketchWidth);
   for (std::size_t row = 0; row < rows; ++row) {
-    for (std::size_t i = 0; i < kGradientSketchWidth; ++i) sums[i] += partials.span()[row * kGradientSketchWidth + i];
+    for (std::size_t i = 0; i < kGradientSketchWidth; ++i)
+      sums[i] += partials.span()[row * kGradientSketchWidth + i];
   }
   return HostValues::of(std::move(sums));
 }
@@ -94,7 +99,8 @@ Result<> VectorUpdate::observe(Stream& stream, VectorView gradient) {
   for (const std::uint32_t index : all_tensors_) {
     const SamplePositions& positions = rule_.parameters().sample_positions()[index];
     const std::size_t first = rule_.parameters().tensors()[index].offset + positions.first;
-    for (std::size_t i = 0; i < positions.count; ++i) gradient.subspan(first + i * positions.stride, 1).for_each_segment(append);
+    for (std::size_t i = 0; i < positions.count; ++i)
+      gradient.subspan(first + i * positions.stride, 1).for_each_segment(append);
   }
   if (sample_.size() != elements.size()) sample_ = Buffer<float>(&stream, elements.size());
   if (!elements.empty()) read_view(stream, VectorView(elements), sample_.span());

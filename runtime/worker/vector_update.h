@@ -31,7 +31,8 @@ namespace gossamer {
 class VectorUpdate {
  public:
   // `layout` is that of the whole model. See UpdateRule for the other arguments.
-  VectorUpdate(Worker& worker, UpdateStatistics& statistics, const Layout& layout, ClippingOptions clipping = {});
+  VectorUpdate(Worker& worker, UpdateStatistics& statistics, const Layout& layout,
+               ClippingOptions clipping = {});
 
   UpdateRule& rule() { return rule_; }
 

@@ -5,6 +5,7 @@
 // peers, one rests in each round.
 #include <algorithm>
 #include <bit>
+#include <numeric>
 
 #include "base/check.h"
 #include "topologies/family_list.h"
@@ -106,10 +107,49 @@ class Matchings final : public Topology {
   std::vector<RandomPermutation> orders_;  // neighbours in each order form a matching
 };
 
+// The same graph, with the rank order[i] in the place of rank i.
+class OrderedMatchings final : public Topology {
+ public:
+  explicit OrderedMatchings(std::vector<PeerId> order)
+      : graph_(Matchings::best(order.size())), order_(std::move(order)), places_(order_.size()) {
+    for (PeerId place = 0; place < order_.size(); ++place) places_[order_[place]] = place;
+  }
+
+  std::string_view name() const override { return graph_->name(); }
+  std::size_t peer_count() const override { return order_.size(); }
+  std::size_t period() const override { return graph_->period(); }
+  TopologyProperties properties() const override { return graph_->properties(); }
+  std::unique_ptr<Topology> resized(std::size_t peers) const override {
+    if (peers == order_.size()) return std::make_unique<OrderedMatchings>(order_);
+    return graph_->resized(peers);
+  }
+
+  Neighbourhood at(Round round, PeerId self) const override {
+    GOSSAMER_CHECK(self < order_.size(), "peer rank is out of range for the topology");
+    Neighbourhood edges = graph_->at(round, places_[self]);
+    for (Edge& edge : edges.in) edge.peer = order_[edge.peer];
+    for (Edge& edge : edges.out) edge.peer = order_[edge.peer];
+    return edges;
+  }
+
+ private:
+  std::unique_ptr<Matchings> graph_;
+  std::vector<PeerId> order_;
+  std::vector<PeerId> places_;  // the inverse of `order_`
+};
+
 Result<std::unique_ptr<Topology>> make_matchings(const FamilyRequest& request) {
   const WeightRule rule = request.weights == WeightRule::uniform ? WeightRule::standard : request.weights;
   GOSSAMER_TRY(reject_weight_rule("matchings", rule, "1/2 each for the local and the received model"));
-  return Matchings::best(request.peers);
+  if (!request.options || !request.options->contains("order")) return Matchings::best(request.peers);
+  std::vector<PeerId> order;
+  for (const double rank : request.options->at("order")) order.push_back(static_cast<PeerId>(rank));
+  std::vector<PeerId> ranks(request.peers);
+  std::iota(ranks.begin(), ranks.end(), PeerId{0});
+  if (!std::ranges::is_permutation(order, ranks))
+    return fail(Errc::invalid_argument, "matchings: order must list each rank from 0 to " +
+                                            std::to_string(request.peers - 1) + " once");
+  return std::make_unique<OrderedMatchings>(std::move(order));
 }
 
 }  // namespace
@@ -117,7 +157,8 @@ Result<std::unique_ptr<Topology>> make_matchings(const FamilyRequest& request) {
 Family matchings_family() {
   return {"matchings",
           "at most four fixed pairings in turn, for any n; symmetric; the hypercube for n = 2, 4, 8 and 16",
-          {},
+          {{"order", FamilyOption::Kind::counts, 0, 1e6,
+            "the ranks that take the places 0, 1, ... of the graph (default: ascending)"}},
           make_matchings,
           true};
 }

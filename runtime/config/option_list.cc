@@ -95,6 +95,12 @@ void add_run(RunConfig& run, Options& options) {
                   const Algorithm* algorithm = find_algorithm(run.algorithm);
                   return !algorithm || algorithm->exchanges == Exchanges::model;
                 }}});
+  options.add("exact_dtype", choice(run.exact_dtype, {"fp32", "bf16"}),
+              "the type in which the exact start sends gradients; those in bf16 always travel as they are",
+              {{{"exact_steps", "algorithm", "preset"},
+                "with an exact start",
+                [&run] { return run.synchronization.exact_steps > 0 || run.topology.peers == 1; }}},
+              "`fp32`");
   options.add("lr_scale", number_or_auto(run.trainer.optimizer.lr_scale, kPositive),
               "[learning-rate multiplier](optimizers.md#the-learning-rate-multiplier) that compensates for "
               "the small per-peer batch; `auto` measures it for each tensor",

@@ -148,6 +148,8 @@ struct ExchangeOptions {
   bool tuned = false;                // the other options started from Algorithm::tuned
   TopologySpec topology;
   SynchronizationOptions synchronization;
+  std::string
+      exact_dtype;  // "bf16" rounds the gradients that the exact start sends; otherwise "fp32" or empty
   CompressionOptions compression;
   std::uint32_t ratio_warmup = 0;  // top-k, random-k: rounds over which the ratio decays to compression.ratio
   MixingOptions mixing;

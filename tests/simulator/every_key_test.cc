@@ -31,6 +31,7 @@ const std::map<std::string, std::vector<std::string>> kValues = {
     {"algorithm", {"d-psgd", "sgp", "choco-sgd"}},
     {"preset", {"tuned"}},
     {"exact_steps", {"3"}},
+    {"exact_dtype", {"bf16"}},
     {"seed", {"2"}},
     {"overlap", {"delayed", "layerwise"}},
     {"bucket_mib", {"1e-6"}},
@@ -245,6 +246,7 @@ class EveryKey : public testing::Test {
     add({"synchronization.max_lag", "trainer.straggler."}, {{"algorithm", "d-psgd"},
                                                             {"synchronization.backup_workers", "1"},
                                                             {"trainer.straggler", "{peer: 1, factor: 20}"}});
+    add({"exact_dtype"}, {{"algorithm", "d-psgd"}, {"exact_steps", "3"}});
     add({"mixing.blocking_hops"}, {{"overlap", "delayed"}});
     add({"mixing.lookahead"}, {{"trainer.optimizer.momentum", "0.5"}});
     add({"trainer.time"}, {{"algorithm", "ad-psgd"}});

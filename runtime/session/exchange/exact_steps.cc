@@ -38,12 +38,18 @@ constexpr std::uint64_t kRetryPeriod = 64;
 // Up to this many elements, a copy costs less than waiting for the reduction on the control plane.
 constexpr std::size_t kSmallGradient = std::size_t{1} << 20;
 
+GradientFormat format_to_send(const ExchangeOptions& options, VectorView gradient) {
+  if (options.exact_dtype != "bf16" || gradient.size() == 0) return GradientFormat(gradient);
+  const std::uint64_t all_elements[] = {0, gradient.size()};
+  return *GradientFormat::from_bf16_bounds(all_elements, gradient.size());
+}
+
 }  // namespace
 
 ExactSteps::ExactSteps(const ExchangeOptions& options, const Layout& layout, SessionPosition& position,
                        DataPlane& data, PeerTracker& peers, CallChecker& calls, WaitLoop& wait,
                        Collectives& collectives)
-    : steps_(options.synchronization.exact_steps),
+    : options_(options),
       all_reduces_(options.overlap == Overlap::backward),
       // The copy needs a thread that drives the engine, and the snapshots of the whole model, if any.
       may_copy_((options.overlap != Overlap::none || is_free_running(options)) &&
@@ -72,7 +78,8 @@ Result<ExactSteps::Status> ExactSteps::agree(const Flags& own, VectorView gradie
   flags.set_other_step(!ends_alone_);
   report.set_gradient_size(gradient.size());
   report.set_largest_magnitude(magnitude);
-  for (const std::uint64_t bound : GradientFormat(gradient).bf16_bounds()) report.add_bf16_bounds(bound);
+  for (const std::uint64_t bound : format_to_send(options_, gradient).bf16_bounds())
+    report.add_bf16_bounds(bound);
   const ReplicaCheck::Digest& digest = replicas_->digest();
   report.mutable_weight_magnitudes()->Add(digest.weights.begin(), digest.weights.end());
   // The gradients are complete, and comparable, only at the end of a step that has averaged them.
@@ -113,7 +120,7 @@ Result<> ExactSteps::check_calls_match(const Flags& any) const {
               fmt::format("the peers ran different numbers of backward passes in step {}, but the first {} "
                           "steps average each one, as DDP does; run the others under no_sync(), or set "
                           "exact_steps to 0",
-                          step, steps_));
+                          step, length()));
 }
 
 Failure ExactSteps::diverged(std::uint64_t step, std::string_view difference) const {
@@ -122,7 +129,7 @@ Failure ExactSteps::diverged(std::uint64_t step, std::string_view difference) co
                           "gradients and require identical models, as DDP does; the peers use different "
                           "optimizer settings, or modify their weights or reduced gradients on their own, as "
                           "Opacus does; if that is intended, pass exact_steps=0",
-                          step, difference, steps_));
+                          step, difference, length()));
 }
 
 // With fixed membership, gradients are averaged unchecked, as with DDP.
@@ -181,7 +188,7 @@ void ExactSteps::discard_gradient() { wait_.abort_incomplete_average(); }
 Result<> ExactSteps::begin_copy(VectorView layout) {
   GOSSAMER_TRY(copy_->prepare(layout));
   began_copy_ = true;
-  return collectives_.speculate(copy_->view());
+  return collectives_.speculate(copy_->view(), format_to_send(options_, layout));
 }
 
 Result<> ExactSteps::add_gradient(Vector part) {
@@ -263,7 +270,7 @@ Result<> ExactSteps::contribute_zero_statistic() {
 bool ExactSteps::compares_models() const {
   const std::uint64_t number = position_.step + 1;
   const bool is_power_of_four = std::has_single_bit(number) && std::countr_zero(number) % 2 == 0;
-  return number == steps_ || is_power_of_four;
+  return number == length() || is_power_of_four;
 }
 
 Result<> ExactSteps::end_step() {
@@ -371,7 +378,8 @@ Result<> ExactSteps::reconcile_models(const Status& status, const Flags& own) {
     if (copies) {
       GOSSAMER_TRY(collectives_.broadcast(model, status.source));
       if (peers_.roster().started) GOSSAMER_TRY(data_.accept_model(data_.model(), true));
-    } else if (!agreed || position_.step + 1 == steps_) {  // gossip must start from bitwise identical models
+    } else if (!agreed ||
+               position_.step + 1 == length()) {  // gossip must start from bitwise identical models
       GOSSAMER_TRY_ASSIGN(const bool equal, collectives_.all_equal(model));
       if (!equal) GOSSAMER_TRY(average_models());
     }

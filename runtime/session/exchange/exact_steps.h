@@ -78,7 +78,7 @@ class ExactSteps {
   // Whether the current step is one of the first `exact_steps`. ExchangeSession::gradient() then averages,
   // and may be called any number of times, with segments, and with any size that is equal on all peers. A
   // step without that call ends with the exact average of the models.
-  bool in_exact_start() const { return position_.step < steps_; }
+  bool in_exact_start() const { return position_.step < length(); }
   // Whether gradient() works like that in the current step: in the exact start, or with `overlap: backward`.
   bool averages_exactly() const { return all_reduces_ || in_exact_start(); }
 
@@ -128,6 +128,7 @@ class ExactSteps {
   using Flags = wire::ExactStepFlags;
   using Status = ExactStepStatus;
 
+  std::uint64_t length() const { return options_.synchronization.exact_steps; }
   Result<Status> agree(const Flags& own, VectorView gradient = {}, float magnitude = 0);
   Result<> check_calls_match(const Flags& any) const;
   Result<Status> agree_on_gradient(VectorView gradient, float magnitude, bool has_copy);
@@ -147,9 +148,9 @@ class ExactSteps {
   Result<> average_models();
   Result<> start_gossip();
 
-  const std::uint64_t steps_;  // the length of the exact start
-  const bool all_reduces_;     // all steps are exact (overlap: backward)
-  const bool may_copy_;        // the settings allow overlap
+  const ExchangeOptions& options_;
+  const bool all_reduces_;  // all steps are exact (overlap: backward)
+  const bool may_copy_;     // the settings allow overlap
   SessionPosition& position_;
   DataPlane& data_;
   PeerTracker& peers_;

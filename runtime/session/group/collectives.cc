@@ -393,14 +393,11 @@ Result<> Collectives::average_gradient(VectorView gradient, const GradientFormat
   return average_in_place(gradient, format, contributes);
 }
 
-Result<> Collectives::speculate(VectorView gradient) {
+Result<> Collectives::speculate(VectorView gradient, const GradientFormat& format) {
   speculated_ = ring_calls_ + 1;
-  return begin_average({.vector = gradient,
-                        .mean = gradient,
-                        .gradient = GradientFormat(gradient),
-                        .in_blocks = true,
-                        .speculative = true},
-                       speculated_);
+  return begin_average(
+      {.vector = gradient, .mean = gradient, .gradient = format, .in_blocks = true, .speculative = true},
+      speculated_);
 }
 
 Result<> Collectives::end_speculation() {

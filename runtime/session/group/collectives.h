@@ -43,7 +43,7 @@ class Collectives {
   // passes on each finished part with PipelinedAllReduce::provide(). speculate() does not wait for the other
   // peers, which may not call it at all. If they later agree that all have completed their vectors, all call
   // end_speculation(). Otherwise they abort the average. REQUIRES: can_speculate().
-  Result<> speculate(VectorView gradient);
+  Result<> speculate(VectorView gradient, const GradientFormat& format);
   Result<> end_speculation();
   // False after speculate() until the next average has ended.
   bool can_speculate() const { return speculated_ <= ring_calls_; }

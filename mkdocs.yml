@@ -27,6 +27,7 @@ nav:
       - differences-from-ddp.md
       - optimizers.md
       - update-rule.md
+      - slow-links.md
       - integrations.md
       - sharding.md
       - checkpoints.md

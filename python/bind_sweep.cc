@@ -180,6 +180,9 @@ void bind_trial_config(nb::module_& module) {
       },
       "base"_a, "layers"_a, "external_loop"_a, "simulated"_a);
   type.def("check", [](const Config& self) { value_or_raise(check_compatibility(self.run)); });
+  type.def_prop_ro(
+      "exact_steps", [](const Config& self) { return self.run.synchronization.exact_steps; },
+      "The length of the exact start, unless the run shortens it on a slow link.");
   type.def("to_yaml", [](const Config& self) { return to_yaml(self.run); });
   type.def("set_seed", &set_seed, "stream"_a, "seed"_a);
   type.def("make_probe", &make_probe, "Keeps the communication, and minimizes the computation.");

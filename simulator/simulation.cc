@@ -15,6 +15,7 @@
 #include "runtime/monitoring/metrics/summary.h"
 #include "runtime/session/data_plane/driver.h"
 #include "runtime/session/data_plane/world.h"
+#include "runtime/session/exchange/run_plan.h"
 #include "simulator/event_loop.h"
 #include "topologies/topology_spec.h"
 #include "trainer/partition.h"
@@ -139,6 +140,16 @@ Result<double> chunk_overhead(const ExchangeOptions& options, const Topology& to
   return chunked / unsplit;
 }
 
+// Whether the probes of a run could find a slow link. The peers of a rack may all probe its uplink at once.
+bool has_low_bandwidth(const NetworkOptions& network) {
+  std::vector<double> limits = {network.bandwidth, network.nic_bandwidth};
+  for (const LinkOptions& link : network.links) limits.push_back(link.bandwidth.value_or(0));
+  for (const auto* switches : {&network.racks, &network.pods})
+    for (const RackOptions& rack : *switches)
+      limits.push_back(rack.uplink / static_cast<double>(rack.peers.size()));
+  return std::ranges::any_of(limits, [](double limit) { return limit > 0 && limit < kSlowLinkThroughput; });
+}
+
 }  // namespace
 
 std::size_t min_window_bytes(const ExchangeOptions& run, const Topology& topology, const Layout& model,
@@ -256,7 +267,8 @@ Result<std::unique_ptr<ExchangeSession>> Simulation::join(Peer& peer, SessionOpt
                      .resend_after = setup_.network.resend_after,
                      .min_window_bytes = min_window_bytes(run_, *topology_, layout, enlarged_),
                      .size_multiplier = enlarged_,
-                     .verify_replicas = setup_.verify_replicas};
+                     .verify_replicas = setup_.verify_replicas,
+                     .may_have_slow_links = has_low_bandwidth(setup_.network)};
   peer.fabric = world.fabric.get();
   for (const LateStart& late : setup_.faults.late_starts)
     if (const Time start = EventQueue::kStart + late.at; late.peer == peer.id && queue_.now() < start)

@@ -69,6 +69,12 @@ Condition on_gpu(const RunConfig& run) {
 
 bool has_test_file(const DataOptions& data) { return !data.test_file.empty() || !data.test_images.empty(); }
 
+// A resolved config omits what the run chooses for itself. It would be an explicit setting when read again.
+OptionValue omitted_if_open(OptionValue value, const bool& is_open) {
+  value.text = [&is_open, text = value.text] { return is_open ? std::string() : text(); };
+  return value;
+}
+
 void add_run(RunConfig& run, Options& options) {
   Seeds& seeds = run.seeds;
   // Handled by add_bases() before any other key is read.
@@ -88,9 +94,11 @@ void add_run(RunConfig& run, Options& options) {
       "`paper` is the algorithm as published; `tuned` selects [settings](algorithms.md#tuned-presets) "
       "that come close to DDP's quality with little traffic",
       {when_algorithm([](const Algorithm& each) { return each.tuned.has_value(); })});
-  options.add("exact_steps", count(run.synchronization.exact_steps, {.min = 0, .max = kStepsMax}),
+  options.add("exact_steps",
+              omitted_if_open(count(run.synchronization.exact_steps, {.min = 0, .max = kStepsMax}),
+                              run.open.exact_steps),
               "number of initial steps that [average gradients](algorithms.md#the-exact-start), as DDP does; "
-              "25 with `algorithm: auto` or `preset: tuned`",
+              "25 with `algorithm: auto` or `preset: tuned`, unless the [link is slow](slow-links.md)",
               {{{"algorithm"}, "if the algorithm mixes models", [&run] {
                   const Algorithm* algorithm = find_algorithm(run.algorithm);
                   return !algorithm || algorithm->exchanges == Exchanges::model;
@@ -250,7 +258,8 @@ void add_exchange(RunConfig& run, Options& options) {
   options.add("synchronization.local_steps", count(synchronization.local_steps, kUpToMillion),
               "optimizer steps per gossip round; larger values reduce traffic and increase drift");
   options.add(
-      "synchronization.fragments", count(synchronization.fragments, kUpToMillion),
+      "synchronization.fragments",
+      omitted_if_open(count(synchronization.fragments, kUpToMillion), run.open.fragments),
       "split the model into this many [parts](update-rule.md#fragments), which take turns. One-bit gossip "
       "exchanges one of 2, 4, 8 or 16 per step, and DiLoCo one every `local_steps` / `fragments` steps",
       {when_algorithm(

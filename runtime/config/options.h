@@ -143,6 +143,16 @@ struct NetworkFacts {
   std::vector<double> uplinks = {};  // measured bytes per second, by rank; 0 or missing if unknown
 };
 
+// What a run may choose for itself on a slow link, because its config leaves it open. The config loader sets
+// these; see runtime/session/exchange/run_plan.h.
+struct OpenChoices {
+  bool measures_links = false;  // a program trains with the default algorithm; the others require this
+  bool exact_steps = false;
+  bool exact_dtype = false;
+  bool fragments = false;
+  bool peer_order = false;
+};
+
 struct ExchangeOptions {
   std::string algorithm = "d-psgd";  // see gossip/algorithms.h
   bool tuned = false;                // the other options started from Algorithm::tuned
@@ -170,6 +180,7 @@ struct ExchangeOptions {
   std::uint32_t max_weight_growth = 20;  // see update_guard.h and runtime/worker/state_guard.h
   Seeds seeds;
   NetworkFacts network;
+  OpenChoices open;
 
   // The number of peers that a launcher starts.
   std::size_t initial_peers() const {

@@ -135,7 +135,7 @@ std::optional<std::string> unused_gossip_warning(const ExchangeOptions& options,
   if (is_empty && !had_neighbours) {
     chose_graph = false;
     cause = "the graph has no edges and exchange() does not compress; remove it";
-  } else if (steps <= exact_steps) {
+  } else if (steps <= exact_steps && !(options.open.exact_steps && rounds > 0)) {  // a plan may shorten it
     cause = fmt::format(
         "all {} steps were part of the exact start; train for more than {} steps, or set "
         "exact_steps=0",

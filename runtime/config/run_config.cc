@@ -400,6 +400,18 @@ void read_other_options(const YamlMap& top, const Paths& paths, const std::vecto
   read_range({transport, options.end()});
 }
 
+OpenChoices open_choices_of(const YamlMap& top, const RunConfig& run, bool has_own_graph) {
+  if (!run.external_loop || !run.tuned || run.algorithm != kDefaultAlgorithm || run.topology.peers == 1)
+    return {};
+  return {
+      .measures_links = true,
+      .exact_steps = !top.has("exact_steps"),
+      .exact_dtype = !top.has("exact_steps") && !top.has("exact_dtype"),
+      .fragments = !top.map("synchronization").has("fragments") && supports_gossip_fragments(run),
+      // An elastic run builds its graph again whenever the members change.
+      .peer_order = !has_own_graph && !run.outer.active() && run.membership.mode == MembershipMode::fixed};
+}
+
 void apply_default_timeouts(const YamlMap& top, const Overrides& overrides, RunConfig& run) {
   // Nobody can take the place of a fixed member, so training waits for it as long as NCCL does. Tools that
   // only inspect a config do not train.
@@ -426,6 +438,7 @@ RunConfig read(YamlDocument& document, const Paths& paths, const Overrides& over
 
   let_epochs_override_length(document);
   const std::size_t initial_peers = reserve_ranks(document);
+  const bool has_own_graph = describes_graph(document.root());
   read_algorithm_and_graph(document, paths, options, run);
 
   const YamlMap top = document.root();
@@ -438,6 +451,7 @@ RunConfig read(YamlDocument& document, const Paths& paths, const Overrides& over
   if (algorithm.weights == Weights::any) drop_unused_weights(run.topology, ineffective);
 
   read_other_options(top, paths, options, run, ineffective);
+  run.open = open_choices_of(top, run, has_own_graph);
   run.membership.initial_peers = initial_peers;
   apply_default_timeouts(top, overrides, run);
   check_constraints(top, run);

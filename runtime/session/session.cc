@@ -3,7 +3,6 @@
 #include <fmt/format.h>
 
 #include <algorithm>
-#include <bit>
 
 #include "base/random.h"
 #include "kernels/buffer.h"
@@ -15,6 +14,7 @@
 #include "runtime/session/data_plane/transport_log.h"
 #include "runtime/session/exchange/bucket_tuner.h"
 #include "runtime/session/exchange/momentum_checkpoint.h"
+#include "runtime/session/exchange/planner.h"
 #include "runtime/session/exchange/topology_updater.h"
 #include "runtime/session/group/watchdog.h"
 
@@ -54,10 +54,12 @@ ExchangeSession::ExchangeSession(SessionOptions options, Layout layout, SessionW
                                            peers_->is_elastic())),
       wait_(std::make_unique<WaitLoop>(options_, *world_->clock, *data_, *peers_, *calls_)),
       collectives_(std::make_unique<Collectives>(position_, *data_, *peers_, *wait_, *calls_)),
-      exact_(std::make_unique<ExactSteps>(options_.exchange, layout_, position_, *data_, *peers_, *calls_,
-                                          *wait_, *collectives_)),
-      exchange_(std::make_unique<VectorExchange>(options_.exchange, *data_, *wait_, options_.log)),
       topology_(std::make_unique<TopologyUpdater>(options_, *data_, *peers_, *collectives_, *calls_)),
+      planner_(std::make_unique<Planner>(options_, schedule_, *world_, layout_, position_, *data_, *peers_,
+                                         *calls_, *wait_, *collectives_, *topology_)),
+      exact_(std::make_unique<ExactSteps>(options_.exchange, layout_, position_, *data_, *peers_, *calls_,
+                                          *wait_, *collectives_, *planner_)),
+      exchange_(std::make_unique<VectorExchange>(options_.exchange, *data_, *wait_, options_.log)),
       layerwise_(std::make_unique<BucketExchange>(options_.exchange, schedule_, position_, *data_, *peers_,
                                                   *wait_, *topology_)),
       group_(std::make_unique<Group>(*world_, position_, *messenger_, *data_, *peers_, *calls_, *wait_,
@@ -93,6 +95,7 @@ Result<> ExchangeSession::connect() {
   auto status = select_fabric(*world_, peers_->roster(), options_.log, messenger_.get());
   if (status) status = check_connectivity(*world_, peers_->roster(), options_.log);
   if (status) status = allocate();
+  if (status) status = planner_->connected();
   if (!status) abort(status.error());  // the other peers are already waiting for this one
   GOSSAMER_TRY(status);
   if (data_->mixers().auto_tuned())
@@ -159,29 +162,6 @@ bool ExchangeSession::looks_ahead() const { return options_.exchange.mixing.look
 std::uint32_t ExchangeSession::fragments_in_step() const {
   if (!has_gossip_fragments(options_.exchange) || !looks_ahead()) return 1;
   return fragment_schedule(options_.exchange).count_in(data_->lock()->next_round());
-}
-
-Result<> ExchangeSession::set_fragments(Vector model, std::uint32_t fragments) {
-  if (fragments == schedule_.fragments) return {};
-  const auto turn = peers_->exclude_background();
-  GOSSAMER_TRY(data_->check_vector(model, layout_.size()));
-  const bool is_supported = supports_gossip_fragments(options_.exchange) && schedule_.local_steps == 1 &&
-                            std::has_single_bit(fragments) && fragments <= FragmentSchedule::kMaxGradualCount;
-  if (!is_supported || fragments < schedule_.fragments)
-    return fail(Errc::invalid_argument,
-                fmt::format("this run cannot change from {} to {} fragments; set synchronization.fragments",
-                            schedule_.fragments, fragments));
-  const StreamGuard stream(*data_, model);
-  data_->set_model(model.view());
-  const bool has_common_model = !group_->joining();
-  const LockedEngine engine = data_->lock();
-  if (engine->rounds_closed() > 0 || engine->open_rounds() > 0)
-    return fail(Errc::invalid_argument, "the number of fragments cannot change after the first round");
-  options_.exchange.synchronization.fragments = fragments;
-  schedule_.fragments = fragments;
-  GOSSAMER_TRY(data_->apply_fragments());
-  if (has_common_model) data_->start_mixers();
-  return {};
 }
 
 Result<> ExchangeSession::begin_update(Vector model, std::span<const MomentumRange> momentum) {
@@ -441,11 +421,20 @@ Result<> ExchangeSession::start(Vector model, ModelState* state) {
   const StreamGuard stream(*data_, model);
   const CallChecker::Scope call(*calls_, "start()");
   data_->set_model(model.view());
-  if (peers_->is_elastic()) peers_->start_elastic(*state);
+  if (peers_->is_elastic()) {
+    const auto encode = [this] { return planner_->encoded(); };
+    const auto adopt = [this](std::string_view plan, std::uint64_t step) {
+      return planner_->receive(plan, step);
+    };
+    peers_->start_elastic(*state, {encode, adopt});
+  }
   if (group_->joining()) {
     GOSSAMER_TRY(admission_->wait_for_admission());
     const Elastic& elastic = *peers_->elastic();
-    if (elastic.member()) continue_momentum_warmup(options_.exchange, *data_, elastic.base_step());
+    if (elastic.member()) {
+      GOSSAMER_TRY(planner_->check_admission(state->step()));
+      continue_momentum_warmup(options_.exchange, *data_, elastic.base_step());
+    }
   } else {
     GOSSAMER_TRY(state_->broadcast_initial_model(peers_->root()));
     if (options_.former_run) GOSSAMER_TRY(admission_->wait_for_former_members());

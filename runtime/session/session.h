@@ -68,6 +68,7 @@
 
 namespace gossamer {
 
+class Planner;  // runtime/session/exchange/planner.h
 class VectorExchange;
 struct SessionWorld;  // runtime/session/data_plane/world.h
 
@@ -104,6 +105,8 @@ class ExchangeSession {
   BucketExchange& layerwise() const { return *layerwise_; }
   // Saves, loads and resets what the algorithm keeps between rounds.
   AlgorithmState& algorithm_state() const { return *state_; }
+  // Fits the default algorithm to a slow link.
+  Planner& planner() const { return *planner_; }
   // Detects weights that are non-finite or have exploded.
   ModelGuard& model_guard() const { return *model_guard_; }
 
@@ -123,11 +126,6 @@ class ExchangeSession {
   bool looks_ahead() const;
   // The number of gossip fragments of which the current step exchanges one. It is 1 unless looks_ahead().
   std::uint32_t fragments_in_step() const;
-  // Raises `synchronization.fragments`, after which the session behaves as if it had begun with that value.
-  // Every peer calls it between two steps, before any of its neighbours can start a round with it. Unless
-  // this peer is joining, the algorithm restarts from `model`. That must be equal on all members, or the
-  // algorithm state must be loaded or reset next. Errors: invalid_argument; unsupported if memory runs out.
-  Result<> set_fragments(Vector model, std::uint32_t fragments);
   // Optional, just before the optimizer step. Errors: invalid_argument unless the ranges are sorted, disjoint
   // and within the model.
   Result<> begin_update(Vector model, std::span<const MomentumRange> momentum);
@@ -146,7 +144,7 @@ class ExchangeSession {
   // Overrides synchronization.local_steps. All peers must call it at the same step. Requires fixed
   // membership.
   Result<> set_local_steps(std::uint32_t steps);
-  // The synchronization options, including the effect of set_local_steps().
+  // The synchronization options, including the effects of the plan and of set_local_steps().
   const SynchronizationOptions& schedule() const;
 
   // Collective, between steps. Replaces the graph, or the topology function, from the next round on. A
@@ -204,7 +202,7 @@ class ExchangeSession {
   Result<> serve_remaining_rounds(double lr);
   void log_transport();
 
-  SessionOptions options_;  // constant after the rendezvous
+  SessionOptions options_;  // after the rendezvous, only the planner changes them
   const Layout layout_;
   SessionPosition position_;
   SynchronizationOptions schedule_ = options_.exchange.synchronization;
@@ -220,9 +218,10 @@ class ExchangeSession {
   const std::unique_ptr<CallChecker> calls_;
   const std::unique_ptr<WaitLoop> wait_;
   const std::unique_ptr<Collectives> collectives_;
+  const std::unique_ptr<TopologyUpdater> topology_;
+  const std::unique_ptr<Planner> planner_;
   const std::unique_ptr<ExactSteps> exact_;
   const std::unique_ptr<VectorExchange> exchange_;
-  const std::unique_ptr<TopologyUpdater> topology_;
   const std::unique_ptr<BucketExchange> layerwise_;
   const std::unique_ptr<Group> group_;
   const std::unique_ptr<Admission> admission_;

@@ -8,6 +8,7 @@
 #include <utility>
 
 #include "runtime/checkpoint/order.h"
+#include "runtime/session/exchange/planner.h"
 #include "runtime/worker/checkpoint_saver.h"
 #include "runtime/worker/job_progress.h"
 #include "runtime/worker/local_model.h"
@@ -145,15 +146,16 @@ Result<> CheckpointLoader::restore_algorithm(const ResumePoint& point) {
   return {};
 }
 
-// Restores the scales of the weights. The caller decides whether the position applies.
-SavedPosition CheckpointLoader::read_history(Reader& from) {
+// Restores the scales of the weights, and the plan. The caller decides whether the position applies.
+Result<SavedPosition> CheckpointLoader::read_history(Reader& from) {
   const SavedPosition position = SavedPosition::load(from);
   connection_.session().model_guard().load_scales(from);
+  GOSSAMER_TRY(connection_.session().planner().restore(from));
   return position;
 }
 
 Result<> CheckpointLoader::read_algorithm_state(Reader& from) {
-  const SavedPosition saved = read_history(from);
+  GOSSAMER_TRY_ASSIGN(const SavedPosition saved, read_history(from));
   if (env_.elastic())
     GOSSAMER_TRY(connection_.session().algorithm_state().reset(model_.slice(), saved.own_step));
   GOSSAMER_TRY(connection_.session().algorithm_state().load(from));
@@ -166,7 +168,7 @@ Result<> CheckpointLoader::read_algorithm_state(Reader& from) {
 
 // Reads only the history, and starts the algorithm afresh from the loaded model.
 Result<> CheckpointLoader::restart_algorithm(const ResumePoint& point, Reader& from) {
-  const SavedPosition saved = read_history(from);
+  GOSSAMER_TRY_ASSIGN(const SavedPosition saved, read_history(from));
   saver_.restore_collectives(life_.steps() > 0 ? saved.collectives : 0);
   SavedPosition position{.job_step = life_.steps(), .own_step = life_.steps()};
   // Asynchronous peers share the work by the steps that each has really taken.

@@ -7,6 +7,7 @@
 #include "runtime/checkpoint/inventory.h"
 #include "runtime/monitoring/collector/reporter.h"
 #include "runtime/session/data_plane/config_fields.h"
+#include "runtime/session/exchange/planner.h"
 #include "runtime/worker/checkpoint_directory.h"
 #include "runtime/worker/job_progress.h"
 #include "runtime/worker/local_model.h"
@@ -209,6 +210,7 @@ void CheckpointSaver::write_history(Writer& to) const {
       .job_step = progress_.step(), .own_step = life_.steps(), .collectives = collectives_};
   position.save(to);
   connection_.session().model_guard().save_scales(to);
+  connection_.session().planner().save(to);
 }
 
 // The calls before the first step boundary do not count, because every job repeats them.

@@ -19,6 +19,7 @@ worker_sources = files(
   'metrics_recorder.cc',
   'model_export.cc',
   'node_membership.cc',
+  'node_planning.cc',
   'pruned_weights.cc',
   'recovery.cc',
   'restartable_job.cc',

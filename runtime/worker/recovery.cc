@@ -239,7 +239,7 @@ bool Recovery::has_min_peers() const {
 bool Recovery::has_reached_pause() const {
   const SessionStats stats = connection_.session().stats();
   const bool in_exact_start =
-      stats.next_round == 0 && life_.steps() <= env_.config.synchronization.exact_steps;
+      stats.next_round == 0 && life_.steps() <= connection_.session().schedule().exact_steps;
   // The exact start has no rounds, and its first step after a change may end before all members know of it.
   if (in_exact_start) return life_.steps() > stats.view_step + 1;
   return stats.next_round > stats.view_start;

@@ -3,6 +3,7 @@
 #include <utility>
 
 #include "runtime/monitoring/collector/reporter.h"
+#include "runtime/session/exchange/planner.h"
 #include "runtime/statistics/sample_exchange.h"
 
 namespace gossamer {
@@ -50,6 +51,9 @@ Result<> RunConnection::open_session(SessionOptions options) {
 }
 
 void RunConnection::close() {
+  // A session that has failed to join has no plan, so the earlier one is kept.
+  if (session_ && !session_->planner().encoded().empty())
+    options_.session.former_plan = session_->planner().encoded();
   session_.reset();
   samples_.reset();
   training_members_ = 0;

@@ -12,6 +12,7 @@
 #include "runtime/launcher/restart_policy.h"
 #include "runtime/node/node.h"
 #include "runtime/session/data_plane/update_guard.h"
+#include "runtime/session/exchange/planner.h"
 #include "runtime/statistics/sample_exchange.h"
 #include "runtime/worker/checkpoint_directory.h"
 #include "runtime/worker/checkpoint_loader.h"
@@ -25,6 +26,7 @@
 #include "runtime/worker/loop_totals.h"
 #include "runtime/worker/messages.h"
 #include "runtime/worker/metrics_recorder.h"
+#include "runtime/worker/node_planning.h"
 #include "runtime/worker/recovery.h"
 #include "runtime/worker/run_identity.h"
 #include "topologies/topology_spec.h"
@@ -62,6 +64,8 @@ Worker::Worker(const RunConfig& config, WorkerOptions options, std::unique_ptr<T
       full_layout_(options_.full_size > 0 ? Layout::flat(options_.full_size) : options_.layout),
       topology_(std::move(topology)) {
   options_.local_group.elastic = env_.elastic() && options_.local_group.size > 1;
+
+  options_.session.model_size = full_layout_.size();
 
   life_ = std::make_unique<LifeCycle>();
   reporter_ = std::make_unique<Reporter>(config, *topology_, full_layout_, reporter_setup(), clock, log);
@@ -222,6 +226,7 @@ Result<> Worker::start_session(bool resumes) {
   GOSSAMER_TRY(started);
   if (!connection_->in_dry_run()) GOSSAMER_TRY(connection_->confirm_start());
   GOSSAMER_TRY(model_->gather());
+  GOSSAMER_TRY(begin_plan(env_.node, session()));
   // A process that resumes or joins has already been given the number of the attempt.
   if (env_.elastic() && !resumes && !session().group().joining()) return identity_->begin_attempt();
   return {};
@@ -371,7 +376,10 @@ Result<> Worker::exchange(double lr) {
   const std::uint64_t step = steps() + 1;
   UpdateStatistics* const statistics = model_->state().update_statistics();
   if (statistics) GOSSAMER_TRY(connection_->samples().before_exchange(*statistics, step));
+  const bool is_planning = session().planner().times_steps();
+  if (is_planning) GOSSAMER_TRY(time_step_for_plan(env_.node, session()));
   GOSSAMER_TRY(session().exchange(model_->slice(), lr));
+  if (is_planning) GOSSAMER_TRY(confirm_plan(env_.node, session()));
   if (session().exchanged()) GOSSAMER_TRY(model_->gather());
   if (statistics) GOSSAMER_TRY(connection_->samples().after_exchange(*statistics, step));
   return {};
@@ -392,7 +400,13 @@ Result<> Worker::count_step(double loss, Duration compute_time, bool in_loop) {
   life_->count_step();
   const Result<> status = progress_->count_step(compute_time, in_loop);
   reporter_->count_step(progress_->step(), progress_->steps_taken(), loss, compute_time);
-  if (steps() == env_.config.synchronization.exact_steps && connection_->is_root())
+  const std::uint64_t exact_steps = session().schedule().exact_steps;
+  if (!has_logged_plan_ && steps() >= exact_steps) {
+    has_logged_plan_ = true;
+    const std::string plan = session().planner().describe();
+    if (!plan.empty() && connection_->is_root()) env_.log.info("{}", plan);
+  }
+  if (steps() == exact_steps && connection_->is_root())
     env_.log.info("step {}: the exact start has ended; gossip begins", steps());
   if (env_.node.is_leader()) reporter_->time_step(member_count());
   return status;

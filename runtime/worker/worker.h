@@ -279,7 +279,8 @@ class Worker {
   std::optional<Time> in_step_since_;  // set while a stop request may interrupt a wait
   Result<> update_status_;             // the outcome of the waits before this step's update
   Duration update_wait_{};             // the time that they have taken
-  bool passed_boundary_ = false;       // between_steps() has been called since the last step
+  bool has_logged_plan_ = false;
+  bool passed_boundary_ = false;  // between_steps() has been called since the last step
   bool node_confirmed_step_ = false;
 };
 

@@ -19,6 +19,7 @@
 #include "runtime/monitoring/metrics/messages.h"
 #include "runtime/session/data_plane/handshake.h"
 #include "runtime/session/exchange/exact_step_status.h"
+#include "runtime/session/exchange/run_plan.h"
 #include "runtime/session/group/failure_report.h"
 
 using namespace gossamer;
@@ -87,6 +88,7 @@ void session_message(const std::string& bytes) {
 
   if (const auto handshake = parse_session_handshake({.transport_address = bytes}))
     require(!handshake->backend.empty());
+  if (const auto plan = decode_plan(bytes)) require(decode_plan(encode_plan(*plan)).has_value());
   require(decode_failure_report(bytes).find('\x1b') == std::string::npos);
 }
 

@@ -177,6 +177,7 @@ void Reporter::count_step(std::uint64_t step, std::uint64_t taken, double loss, 
 
 void Reporter::time_step(std::size_t members) {
   if (!speedup_estimate_) return;
+  speedup_estimate_->set_exact_steps(session_->schedule().exact_steps);
   speedup_estimate_->count_step(intervals_.step(), elapsed(), seconds(counters_.last_compute_time()), members,
                                 timing_period(session_->schedule()));
   if (speedup_estimate_->take_due()) log_speedup_estimate(speedup_estimate_->text());

@@ -38,6 +38,8 @@ class SpeedupEstimate {
   // `computed_s` is the compute time of this process's last step.
   void count_step(std::uint64_t step, double seconds, double computed_s, std::size_t members,
                   std::uint64_t period);
+  // Call before count_step() if the run's plan may have shortened the exact start.
+  void set_exact_steps(std::uint64_t steps) { exact_steps_ = steps; }
   // Call when the next step does not continue the last one, as after loading a checkpoint.
   void interrupt();
   // Sets the similarity of the update's direction to that of DDP (1 is the same), which text() mentions.
@@ -75,7 +77,7 @@ class SpeedupEstimate {
   // REQUIRES: there is no obstacle.
   std::string conclusion() const;
 
-  const std::uint64_t exact_steps_;
+  std::uint64_t exact_steps_;
   const std::function<Counters()> read_;
   Moment now_;
   std::optional<std::uint64_t> first_step_;  // since the last interruption

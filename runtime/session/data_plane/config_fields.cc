@@ -51,6 +51,7 @@ std::vector<ConfigField> algorithm_fields(const ExchangeOptions& options, const 
       "priority_scheduling", "bucket_mib", "buffer_mib", "exact_steps"};
   RunConfig config;
   static_cast<ExchangeOptions&>(config) = options;
+  config.open = {};  // only the values matter, and not who has chosen them
   std::vector<ConfigField> fields = settings_of(config);
   std::erase_if(fields, [&](const ConfigField& field) {
     return field.name == "topology.peers" || field.name == "outer.offload" ||

@@ -149,6 +149,9 @@ struct SessionOptions {
   Log* log = nullptr;                   // optional; outlives the session
   std::size_t local_world_size = 1;     // processes per peer that have a session; for the memory check
   std::optional<SliceOptions> slice = {};
+  std::size_t model_size = 0;  // elements of the whole model, if the session exchanges only a slice of it
+  // Planner::encoded() of the previous session. A peer that forms the run again continues with that plan.
+  std::string former_plan = {};
 };
 
 struct LaunchInfo;
@@ -178,6 +181,14 @@ struct SessionStats {
 inline constexpr std::string_view kTrainingTopic = "training";
 // Tells joining peers that the sender does not train until one of them is a member.
 inline constexpr std::string_view kPausedTopic = "paused";
+
+// One direction of the link between two peers.
+struct ProbedLink {
+  PeerId from = 0;
+  PeerId to = 0;
+  double latency = 0;     // seconds; half of the round-trip time
+  double throughput = 0;  // bytes per second; may be infinite
+};
 
 struct LinkEstimate {
   double latency = 0;                                           // seconds; half of the round-trip time

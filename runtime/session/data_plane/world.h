@@ -40,6 +40,8 @@ struct SessionWorld {
   std::size_t min_window_bytes = std::size_t{1} << 20;
   double size_multiplier = 1;    // simulated elements per real model element
   bool verify_replicas = false;  // see MixerSetup
+  // A simulation has no hosts, so it says whether any link is worth measuring; see Planner::propose().
+  bool may_have_slow_links = false;
   // Optional hooks that decorate each chunk's mixer and observe each membership view that this peer enters.
   std::function<std::unique_ptr<Mixer>(std::unique_ptr<Mixer>, const Bucket&, std::size_t chunk)> wrap_mixer;
   std::function<void(const View&)> on_view;

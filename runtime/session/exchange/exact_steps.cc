@@ -15,6 +15,7 @@
 #include "runtime/config/composition.h"
 #include "runtime/session/exchange/exact_step_status.h"
 #include "runtime/session/exchange/gradient_copy.h"
+#include "runtime/session/exchange/planner.h"
 #include "runtime/session/exchange/replica_check.h"
 #include "runtime/session/group/collectives.h"
 #include "runtime/session/group/state_transfer.h"
@@ -48,7 +49,7 @@ GradientFormat format_to_send(const ExchangeOptions& options, VectorView gradien
 
 ExactSteps::ExactSteps(const ExchangeOptions& options, const Layout& layout, SessionPosition& position,
                        DataPlane& data, PeerTracker& peers, CallChecker& calls, WaitLoop& wait,
-                       Collectives& collectives)
+                       Collectives& collectives, Planner& planner)
     : options_(options),
       all_reduces_(options.overlap == Overlap::backward),
       // The copy needs a thread that drives the engine, and the snapshots of the whole model, if any.
@@ -60,6 +61,7 @@ ExactSteps::ExactSteps(const ExchangeOptions& options, const Layout& layout, Ses
       calls_(calls),
       wait_(wait),
       collectives_(collectives),
+      planner_(planner),
       replicas_(std::make_unique<ReplicaCheck>(layout, data, peers, collectives)),
       copy_(std::make_unique<GradientCopy>(data)) {}
 
@@ -218,6 +220,11 @@ bool ExactSteps::complete_copy(VectorView gradient) {
 }
 
 Result<> ExactSteps::average_gradient(VectorView gradient) {
+  if (planner_
+          .times_steps()) {  // the rest of a GPU's backward pass must not count as waiting for the network
+    const auto guard = data_.lock();
+    GOSSAMER_TRY(data_.stream().finish());
+  }
   if (gradient.size() > 0 && gradient.size() <= kSmallGradient && may_copy())
     GOSSAMER_TRY(begin_copy(gradient));
   const bool has_copy = complete_copy(gradient);
@@ -425,6 +432,7 @@ Result<> ExactSteps::average_models() {
 // Initializes the mixers with the common model. A peer that joined late does not, because the other members
 // assume that it shares no state with them.
 Result<> ExactSteps::start_gossip() {
+  if (!in_exact_start()) GOSSAMER_TRY(planner_.end_exact_start());  // otherwise all peers have finished
   const auto guard = data_.lock();
   copy_->release();
   if (!peers_.roster().started) data_.start_mixers();

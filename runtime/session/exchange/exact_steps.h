@@ -60,6 +60,7 @@ class Collectives;
 class DataPlane;
 class GradientCopy;
 class PeerTracker;
+class Planner;
 class ReplicaCheck;
 class WaitLoop;
 struct ExactStepStatus;
@@ -72,7 +73,8 @@ class ExactSteps {
  public:
   // The references must outlive this object.
   ExactSteps(const ExchangeOptions& options, const Layout& layout, SessionPosition& position, DataPlane& data,
-             PeerTracker& peers, CallChecker& calls, WaitLoop& wait, Collectives& collectives);
+             PeerTracker& peers, CallChecker& calls, WaitLoop& wait, Collectives& collectives,
+             Planner& planner);
   ~ExactSteps();
 
   // Whether the current step is one of the first `exact_steps`. ExchangeSession::gradient() then averages,
@@ -157,6 +159,7 @@ class ExactSteps {
   CallChecker& calls_;
   WaitLoop& wait_;
   Collectives& collectives_;
+  Planner& planner_;
   const std::unique_ptr<ReplicaCheck> replicas_;
   const std::unique_ptr<GradientCopy> copy_;
   bool began_copy_ = false;          // since the last reduction

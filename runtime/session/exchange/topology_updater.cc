@@ -187,6 +187,14 @@ Result<> TopologyUpdater::set(const TopologySpec& spec) {
   return {};
 }
 
+Result<> TopologyUpdater::set_initial_order(std::span<const PeerId> order) {
+  TopologySpec spec = options_.exchange.topology;
+  if (!order.empty()) spec.schedule.front().options["order"].assign(order.begin(), order.end());
+  GOSSAMER_TRY_ASSIGN(auto graph, connect(spec));
+  install(std::move(graph), "");
+  return {};
+}
+
 Result<> TopologyUpdater::restore(const std::string& saved) {
   if (saved.empty() && !saved_.empty() && restarts_mixers())
     return fail(Errc::invalid_argument,

@@ -31,6 +31,9 @@ class TopologyUpdater {
   bool restarts_mixers() const;
   // Collective. See ExchangeSession::set_topology(). The caller restarts the mixers.
   Result<> set(const TopologySpec& spec);
+  // Before the first round, continues as if the configured matchings had had this `order`, which may be
+  // empty. The caller rebuilds the mixers.
+  Result<> set_initial_order(std::span<const PeerId> order);
   // For checkpoints: the last argument of set() as a topology file, or an empty string.
   const std::string& saved() const { return saved_; }
   Result<> restore(const std::string& saved);

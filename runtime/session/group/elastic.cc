@@ -22,7 +22,7 @@ Failure malformed_state(PeerId sender) {
 
 Elastic::Elastic(MembershipSetup setup, const SynchronizationOptions& synchronization,
                  const SessionPosition& position, const Roster& roster, DataPlane& data, Engine& engine,
-                 ModelState& state, const std::optional<SliceOptions>& slice)
+                 ModelState& state, const std::optional<SliceOptions>& slice, PlanTransfer plan)
     : self_(setup.self),
       peers_(setup.alive.size()),
       synchronization_(synchronization),
@@ -32,6 +32,7 @@ Elastic::Elastic(MembershipSetup setup, const SynchronizationOptions& synchroniz
       engine_(engine),
       state_(state),
       slice_(slice),
+      plan_(std::move(plan)),
       membership_(std::move(setup)),
       member_(membership_.view().has(self_)) {
   request_state();
@@ -183,6 +184,7 @@ Result<> Elastic::accept_offer(std::string_view bytes) {
   }
   const wire::StateOffer::Transfer& transfer = offer->transfer();
   if (transfer.tag() == 0 || source_->offered) return malformed_state(sender.rank);
+  GOSSAMER_TRY(plan_.adopt(transfer.plan(), transfer.step()));
   source_->offered = true;
   source_->omits_model = transfer.omits_model();
   source_->step = transfer.step();
@@ -260,6 +262,7 @@ Result<> Elastic::serve_state(std::span<const PeerId> peers) {
     wire::StateOffer offer;
     wire::StateOffer::Transfer& transfer = *offer.mutable_transfer();
     transfer.set_tag(offers_);
+    transfer.set_plan(plan_.encode());
     transfer.set_omits_model(omits_model);
     transfer.set_step(state_.step());
     transfer.set_base_step(base_step_);

@@ -23,6 +23,7 @@
 // All methods require the engine's lock.
 #pragma once
 
+#include <functional>
 #include <map>
 #include <optional>
 #include <set>
@@ -41,6 +42,13 @@
 
 namespace gossamer {
 
+// Carries the run's plan (exchange/planner.h) to a joining peer. Both are called with the engine's lock held.
+struct PlanTransfer {
+  std::function<std::string()> encode;
+  // `step` is that of the state which the plan accompanies.
+  std::function<Result<>(std::string_view plan, std::uint64_t step)> adopt;
+};
+
 class Elastic {
  public:
   // Message topics; see group.proto.
@@ -48,10 +56,10 @@ class Elastic {
   static constexpr std::string_view kStateRequest = "state-request";
   static constexpr std::string_view kStateOffer = "state-offer";
 
-  // The references, except `synchronization`, must outlive this object.
+  // The references must outlive this object.
   Elastic(MembershipSetup setup, const SynchronizationOptions& synchronization,
           const SessionPosition& position, const Roster& roster, DataPlane& data, Engine& engine,
-          ModelState& state, const std::optional<SliceOptions>& slice);
+          ModelState& state, const std::optional<SliceOptions>& slice, PlanTransfer plan);
 
   // Events of the control plane. An incarnation is one of the successive processes that have had a rank. A
   // peer that leaves on purpose is reported with left() and then died().
@@ -144,13 +152,14 @@ class Elastic {
 
   const PeerId self_;
   const std::size_t peers_;
-  const SynchronizationOptions synchronization_;
+  const SynchronizationOptions& synchronization_;
   const SessionPosition& position_;
   const Roster& roster_;
   DataPlane& data_;
   Engine& engine_;
   ModelState& state_;
   const std::optional<SliceOptions>& slice_;
+  const PlanTransfer plan_;
   Membership membership_;
   bool member_;
   std::uint64_t base_step_ = state_.step();

@@ -71,7 +71,7 @@ Result<> PeerTracker::rendezvous() {
   return {};
 }
 
-void PeerTracker::start_elastic(ModelState& state) {
+void PeerTracker::start_elastic(ModelState& state, PlanTransfer plan) {
   const LockedEngine engine = data_.lock();
   if (elastic_) return elastic_->request_newer_state();
   MembershipSetup setup{.self = rank(),
@@ -89,7 +89,7 @@ void PeerTracker::start_elastic(ModelState& state) {
   for (PeerId peer = 0; peer < size() && !roster_.started; ++peer)
     if (initial_[peer] == 0) setup.absent.push_back(peer);
   elastic_ = std::make_unique<Elastic>(std::move(setup), options_.exchange.synchronization, position_,
-                                       roster_, data_, *engine, state, options_.slice);
+                                       roster_, data_, *engine, state, options_.slice, std::move(plan));
   // Replay the absences, and the failures since the rendezvous. Such a rank may be back already.
   for (const Roster::Entry& peer : roster_.peers) {
     if (!is_alive(peer.rank))

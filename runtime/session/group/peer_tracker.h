@@ -42,7 +42,7 @@ class PeerTracker {
   // Blocks until all peers have joined.
   Result<> rendezvous();
   // Starts the membership protocol of an elastic run, or continues it after a dry run.
-  void start_elastic(ModelState& state);
+  void start_elastic(ModelState& state, PlanTransfer plan);
 
   // Start and stop the background thread, which runs only during training and not in simulations. Call them
   // without exclude_background(). The thread must be stopped before the session is destroyed.

@@ -179,7 +179,7 @@ class SimulatedTrainer(Workload):
         if probe and probe.error:
             return Trial(_label(cell), fingerprint(probe.error), lambda out: probe)
         if probe:
-            config.steps = _steps_within(budget, probe.rows[:-1], config.local_steps, _exact_steps(config))
+            config.steps = _steps_within(budget, probe.rows[:-1], config.local_steps, config.exact_steps)
         if not shortening:
             return self._simulation(_label(cell), config, settings, self._points, keep=True)
         _shorten(config, shortening)
@@ -201,7 +201,7 @@ class SimulatedTrainer(Workload):
         config.steps = 3 * _PROBE_ROUNDS * config.local_steps
         if varies:
             config.steps = max(config.steps, _VARIABLE_PROBE_STEPS)
-        exact_steps = _exact_steps(config)
+        exact_steps = config.exact_steps
         config.steps += exact_steps
         points = config.steps if varies or exact_steps else 3
         return self._simulation(f"timing {cell}", config, settings, points, evaluate=False)
@@ -447,10 +447,6 @@ def _shorten(config: TrialConfig, shortening: Shortening) -> None:
         config.seconds = 0
     else:
         config.seconds /= shortening.divisor
-
-
-def _exact_steps(config: TrialConfig) -> int:
-    return int(parse_yaml(config.to_yaml(), "config").get("exact_steps", 0))
 
 
 def _steps_within(budget: Budget, probe: list[dict[str, float]], local_steps: int, exact_steps: int) -> int:

@@ -1,0 +1,75 @@
+// Tests the choices of a plan on given measurements, without peers.
+#include "runtime/session/exchange/run_plan.h"
+
+#include <gtest/gtest.h>
+
+#include <algorithm>
+
+namespace gossamer::run_plan_test {
+namespace {
+
+constexpr OpenChoices kAllOpen{true, true, true, true, true};
+
+// All pairs, with the throughput of their sender.
+std::vector<ProbedLink> links_of(const std::vector<double>& uplinks) {
+  std::vector<ProbedLink> links;
+  for (PeerId from = 0; from < uplinks.size(); ++from)
+    for (PeerId to = 0; to < uplinks.size(); ++to)
+      if (from != to) links.push_back({from, to, 0.01, uplinks[from]});
+  return links;
+}
+
+std::unique_ptr<Topology> matchings(std::size_t peers, const std::vector<PeerId>& order = {}) {
+  FamilyOptions options;
+  if (!order.empty()) options["order"].assign(order.begin(), order.end());
+  return make_topology(family_spec("matchings", peers, options)).value();
+}
+
+RunPlan plan_for(const std::vector<double>& uplinks, const OpenChoices& open = kAllOpen) {
+  const auto graph = matchings(uplinks.size());
+  return plan_from_links(open, *graph, static_cast<std::uint32_t>(graph->period()), links_of(uplinks), 1e6);
+}
+
+TEST(RunPlan, SlowestPeerSendsLeast) {
+  for (const std::size_t peers : {3, 4, 5})
+    for (PeerId slow = 0; slow < peers; ++slow) {
+      std::vector<double> uplinks(peers, 2e7);
+      uplinks[slow] = 1e6;
+      const auto graph = matchings(peers, plan_for(uplinks).order);
+      std::vector<std::size_t> payloads(peers);
+      for (Round round = 0; round < graph->period(); ++round)
+        for (PeerId peer = 0; peer < peers; ++peer) payloads[peer] += graph->at(round, peer).out.size();
+      EXPECT_EQ(payloads[slow], std::ranges::min(payloads)) << slow << " of " << peers;
+    }
+}
+
+TEST(RunPlan, ChangesNothingWithoutNeedOrPermission) {
+  EXPECT_EQ(encode_plan(plan_for({1e9, 1e8, 1e9})), "");
+  EXPECT_TRUE(plan_for({1e6, 0.9e6, 1.1e6}).order.empty());
+  const RunPlan explicit_settings = plan_for({2e7, 1e6, 2e7}, {.measures_links = true});
+  EXPECT_TRUE(explicit_settings.is_slow());
+  EXPECT_FALSE(explicit_settings.short_start);
+  EXPECT_TRUE(explicit_settings.order.empty());
+}
+
+TEST(RunPlan, ChoosesFewestFragmentsThatHideTheExchange) {
+  for (double uplink = 1e4; uplink < 5e7; uplink *= 1.7) {
+    const RunPlan plan = plan_for(std::vector(4, uplink));
+    const std::uint32_t chosen = choose_fragments(estimate_exchange(plan, *matchings(4), 2), 1);
+    const auto is_hidden = [&](double fragments) { return 2 * (1e6 / fragments / uplink + 0.01) <= 1; };
+    EXPECT_TRUE(is_hidden(chosen) || chosen == 16) << uplink;
+    EXPECT_TRUE(chosen == 1 || !is_hidden(chosen / 2)) << uplink;
+  }
+  EXPECT_EQ(choose_fragments({.transfer = 0.01, .latency = 0.2}, 0.1), 1u);
+}
+
+TEST(RunPlan, RejectsInvalidMessagesAndOrders) {
+  EXPECT_TRUE(decode_plan(encode_plan({.order = {1, 0, 2}, .fragments = 16})));
+  for (const RunPlan& plan : {RunPlan{.order = {1, 1, 2}}, RunPlan{.fragments = 3}, RunPlan{.fragments = 32},
+                              RunPlan{.compute_seconds = -1}, RunPlan{.links = links_of({0, 0})}})
+    EXPECT_FALSE(decode_plan(encode_plan(plan)));
+  EXPECT_FALSE(make_topology(family_spec("matchings", 3, {{"order", {0, 1, 3}}})));
+}
+
+}  // namespace
+}  // namespace gossamer::run_plan_test

@@ -32,6 +32,7 @@ const std::map<std::string, std::vector<std::string>> kValues = {
     {"preset", {"tuned"}},
     {"exact_steps", {"3"}},
     {"exact_dtype", {"bf16"}},
+    {"topology.order", {"[1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 0]"}},
     {"seed", {"2"}},
     {"overlap", {"delayed", "layerwise"}},
     {"bucket_mib", {"1e-6"}},

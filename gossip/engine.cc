@@ -126,6 +126,10 @@ std::vector<VectorSegment> Engine::prepare_lookahead(VectorView vector,
   return engines_.front()->prepare_lookahead(vector, momentum);
 }
 
+void Engine::shorten_updates(VectorView vector, std::span<const TensorUpdate> updates) {
+  engines_.front()->snapshots().shorten_updates(vector, updates);
+}
+
 bool Engine::can_predict() const { return engines_.front()->snapshots().can_predict(); }
 
 void Engine::predict(VectorView vector, const Layout& layout, std::uint32_t* max_bits) {

@@ -55,6 +55,7 @@
 #include "gossip/engine_setup.h"
 #include "gossip/mixer.h"
 #include "gossip/update/lookahead.h"
+#include "gossip/update/tensor_update.h"
 #include "gossip/view.h"
 #include "topologies/topology.h"
 #include "transports/channel.h"
@@ -139,6 +140,9 @@ class Engine {
   // without blocking hops, fragments only if they are gradual, no open round, and ranges that are sorted and
   // within the vector. Returns the copy, which is valid until that publish() or predict().
   std::vector<VectorSegment> prepare_lookahead(VectorView vector, std::span<const MomentumRange> momentum);
+  // Call after each optimizer. Shortens its `updates` where MomentumRange::outer is set
+  // (fragment_momentum.h). The caller must not read the copy of those tensors afterwards.
+  void shorten_updates(VectorView vector, std::span<const TensorUpdate> updates);
   // Whether such a copy exists.
   bool can_predict() const;
   // Computes the prediction from the updated `vector`, which publish() would otherwise do. Calling it first

@@ -7,32 +7,67 @@
 #include "kernels/vector.h"
 
 namespace gossamer {
+namespace {
 
-std::vector<MomentumRange> cover_with_ranges(std::span<const MomentumRange> ranges, std::size_t offset,
-                                             std::size_t count) {
-  const std::size_t end = offset + count;
-  std::vector<MomentumRange> cover;
-  std::size_t covered = offset;
-  const auto extend_to = [&](std::size_t position, MomentumRange values) {
-    position = std::min(position, end);
-    if (position <= covered) return;
-    if (cover.empty() || cover.back().momentum != values.momentum || cover.back().outer != values.outer) {
-      values.offset = covered;
-      cover.push_back(values);
-    }
-    cover.back().count = position - cover.back().offset;
-    covered = position;
-  };
-  for (const MomentumRange& range : ranges) {
-    extend_to(range.offset, {});
-    extend_to(range.offset + range.count, range);
-  }
-  extend_to(end, {});
-  return cover;
+// Merges adjacent ranges with the same outer momentum, which saves kernel launches.
+void append_range(const MomentumRange& range, std::vector<MomentumRange>& ranges) {
+  const bool is_adjacent = !ranges.empty() && ranges.back().offset + ranges.back().count == range.offset;
+  if (is_adjacent && ranges.back().outer == range.outer)
+    ranges.back().count += range.count;
+  else
+    ranges.push_back(range);
 }
 
-void FragmentMomentum::add_update(VectorView update) {
-  update_view(stream_, 1, update, displacement_.span());
+// Returns the outer momenta of `count` elements from `offset` on. Gaps between the sorted `ranges` get 0.
+std::vector<MomentumRange> outer_momenta(std::span<const MomentumRange> ranges, std::size_t offset,
+                                         std::size_t count) {
+  const std::size_t end = offset + count;
+  std::vector<MomentumRange> result;
+  std::size_t covered = offset;
+  const auto extend_to = [&](std::size_t position, float outer) {
+    position = std::min(position, end);
+    if (position <= covered) return;
+    append_range({.offset = covered, .count = position - covered, .outer = outer}, result);
+    covered = position;
+  };
+  const auto is_earlier = [offset](const MomentumRange& range) {
+    return range.offset + range.count <= offset;
+  };
+  for (auto range = std::ranges::partition_point(ranges, is_earlier); range != ranges.end() && covered < end;
+       ++range) {
+    extend_to(range->offset, 0);
+    extend_to(range->offset + range->count, range->outer);
+  }
+  extend_to(end, 0);
+  return result;
+}
+
+}  // namespace
+
+std::vector<MomentumRange> FragmentMomentum::shorten(std::span<const TensorUpdate> updates,
+                                                     std::span<const MomentumRange> ranges, VectorView before,
+                                                     VectorView model, std::uint64_t rounding) {
+  std::vector<DampedMatrix> parts;
+  for (const TensorUpdate& update : updates) {
+    if (update.count == 0 || !updated_.insert(update.offset).second) continue;
+    for (const MomentumRange& range : outer_momenta(ranges, update.offset, update.count)) {
+      if (range.outer == 0) continue;
+      parts.push_back(
+          {.offset = range.offset, .rows = 1, .columns = range.count, .scale = 1 - range.outer, .kept = 1});
+    }
+  }
+  std::ranges::sort(parts, {}, &DampedMatrix::offset);
+  adjust_matrices(stream_, parts, before, model, rounding, workspace_);
+
+  std::vector<MomentumRange> shortened;
+  for (const DampedMatrix& part : parts)
+    append_range({.offset = part.offset, .count = part.columns}, shortened);
+  for (const MomentumRange& range : shortened) {
+    const VectorView update = before.subspan(range.offset, range.count);
+    update_view(stream_, -1, model.subspan(range.offset, range.count), update);
+    update_view(stream_, 1, update, displacement_.span().subspan(range.offset, range.count));
+  }
+  return shortened;
 }
 
 void FragmentMomentum::add_correction(std::size_t offset, VectorView correction) {
@@ -42,7 +77,7 @@ void FragmentMomentum::add_correction(std::size_t offset, VectorView correction)
 
 void FragmentMomentum::step(VectorView model, std::span<const MomentumRange> ranges, std::uint64_t rounding) {
   for (const auto& [offset, size] : mixed_) {
-    for (const MomentumRange& range : cover_with_ranges(ranges, offset, size)) {
+    for (const MomentumRange& range : outer_momenta(ranges, offset, size)) {
       // The mixed weights are the new anchor, so this step is also the new displacement.
       const std::span<float> displacement = displacement_.span().subspan(range.offset, range.count);
       if (range.outer == 0) {
@@ -55,6 +90,7 @@ void FragmentMomentum::step(VectorView model, std::span<const MomentumRange> ran
     }
   }
   mixed_.clear();
+  updated_.clear();
   if (std::ranges::any_of(ranges, [](const MomentumRange& range) { return range.outer > 0; }))
     started_ = true;
 }

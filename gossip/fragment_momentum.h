@@ -1,31 +1,35 @@
 // The outer momentum of gossip that exchanges one fragment of the model per step.
 //
-// Peers drift apart while a fragment waits for its turn. They therefore shorten their updates by the factor
-// 1 - outer, and this momentum restores the length after the fragment has been mixed, as in GASLoC:
+// Peers drift apart while a fragment waits for its turn. This class therefore shortens their updates by the
+// factor 1 - outer, and restores the length after the fragment has been mixed, as in GASLoC:
 //
 //     x = mixed + outer (mixed - anchor);      anchor = mixed
 //
 // Instead of the anchor, the class stores the *displacement* x - anchor, which is the sum of its own last
-// step, the optimizer's updates and the correction from mixing. Anything else that changes the weights, such
-// as pruning between two steps, is thus not amplified, and weights that nobody updates never move.
+// step, the shortened updates and the correction from mixing. Anything else that changes the weights, such as
+// pruning or a hand-written update, is neither shortened nor amplified. Weights that nobody updates never
+// move.
 //
-//   momentum.add_update(update);                    // in every step
-//   momentum.add_correction(offset, correction);    // when a chunk has been mixed
-//   momentum.step(model, ranges, seed);             // before the next update
+//   momentum.step(model, ranges, seed);           // before the optimizers of every step
+//   momentum.shorten(updates, ranges, ...);       // after each of them
+//   momentum.add_correction(offset, correction);  // when a chunk has been mixed
 //
-// It holds one fp32 vector in the stream's memory, and never waits for a device. Not thread-safe.
+// It holds one fp32 vector in the stream's memory. Not thread-safe.
 #pragma once
 
 #include <cstddef>
 #include <cstdint>
 #include <map>
+#include <set>
 #include <span>
 #include <vector>
 
 #include "base/serial.h"
 #include "base/vector_view.h"
 #include "gossip/update/lookahead.h"
+#include "gossip/update/tensor_update.h"
 #include "kernels/buffer.h"
+#include "kernels/damping.h"
 
 namespace gossamer {
 
@@ -37,8 +41,12 @@ class FragmentMomentum {
   // Whether any step() has had a range with an outer momentum. Until then, nothing needs to be added.
   bool started() const { return started_; }
 
-  // Records the optimizer's update of the whole vector.
-  void add_update(VectorView update);
+  // Shortens and records the `updates` that have led from `before` to `model`, where `ranges` has an outer
+  // momentum. Only a tensor's first update since step() counts. Returns the ranges that it has shortened, in
+  // which it has overwritten `before` with the shortened update.
+  std::vector<MomentumRange> shorten(std::span<const TensorUpdate> updates,
+                                     std::span<const MomentumRange> ranges, VectorView before,
+                                     VectorView model, std::uint64_t rounding);
   // Records what mixing adds to the chunk that begins at `offset`.
   void add_correction(std::size_t offset, VectorView correction);
   // Moves the chunks of `model` that have been mixed since the last call. `ranges` are sorted and disjoint,
@@ -53,12 +61,9 @@ class FragmentMomentum {
   Stream& stream_;
   Buffer<float> displacement_;
   std::map<std::size_t, std::size_t> mixed_;  // the sizes of the chunks that await step(), by offset
+  std::set<std::size_t> updated_;             // the offsets of the updates since step()
+  DampingWorkspace workspace_;
   bool started_ = false;
 };
-
-// Returns ranges that cover `count` elements from `offset` on. Gaps between the sorted `ranges` get no
-// momentum, and neighbours with equal values are merged, which saves kernel launches.
-std::vector<MomentumRange> cover_with_ranges(std::span<const MomentumRange> ranges, std::size_t offset,
-                                             std::size_t count);
 
 }  // namespace gossamer

@@ -331,28 +331,29 @@ std::vector<VectorSegment> SnapshotStore::prepare_lookahead(VectorView vector,
 void SnapshotStore::predict(VectorView vector, const Layout& layout, std::uint32_t* max_bits) {
   GOSSAMER_CHECK(can_predict(), "predict() must follow prepare_lookahead()");
   const std::vector<VectorSegment> segments = segments_before_update();
-  if (has_outer_momentum()) {
-    std::vector<VectorView> tensors;
-    for (const Tensor& tensor : layout.tensors())
-      tensors.push_back(vector.subspan(tensor.offset, tensor.count));
-    if (max_bits) update_max_magnitudes(stream_, tensors, max_bits);
-    predict_with_outer_momentum(vector, VectorView(segments));
-  } else {
-    extrapolate(stream_, ranges_to_predict(layout, *momentum_, max_bits), vector, VectorView(segments));
-  }
+  extrapolate(stream_, ranges_to_predict(layout, *momentum_, max_bits), vector, VectorView(segments));
   momentum_.reset();
 }
 
-// The outer momentum needs the update of the whole vector, but only the next fragment needs a prediction.
-void SnapshotStore::predict_with_outer_momentum(VectorView vector, VectorView copy) {
-  update_view(stream_, -1, vector, copy);  // the copy becomes the update
-  outer_->add_update(copy);
+void SnapshotStore::shorten_updates(VectorView vector, std::span<const TensorUpdate> updates) {
+  if (!has_outer_momentum() || !can_predict()) return;
+  const std::vector<VectorSegment> segments = segments_before_update();
+  const VectorView copy(segments);
+  // These random bits are otherwise used by blocking hops, which a run with lookahead does not have.
+  const std::uint64_t seed =
+      *rounding_seed(chunks_.front(), setup_.peers + 1 + setup_.self, predicted_round_);
+  const std::vector<MomentumRange> shortened = outer_->shorten(updates, *momentum_, copy, vector, seed);
+
+  // The copy now holds the update. Only the next fragment needs the old weights back, for its prediction.
   for (std::size_t index = 0; index < chunks_.size(); ++index) {
     if (!takes_part(index, predicted_round_)) continue;
     const Chunk& chunk = chunks_[index];
-    for (const MomentumRange& range : cover_with_ranges(*momentum_, chunk.offset, chunk.size))
-      update_view(stream_, range.momentum, vector.subspan(range.offset, range.count),
-                  copy.subspan(range.offset, range.count));
+    for (const MomentumRange& range : shortened) {
+      const std::size_t begin = std::max(range.offset, chunk.offset);
+      const std::size_t end = std::min(range.offset + range.count, chunk.offset + chunk.size);
+      if (begin < end)
+        update_view(stream_, -1, vector.subspan(begin, end - begin), copy.subspan(begin, end - begin));
+    }
   }
 }
 

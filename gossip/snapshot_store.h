@@ -121,6 +121,9 @@ class SnapshotStore {
   // fragment that has been mixed takes the step of its outer momentum. `round` is the next round.
   std::vector<VectorSegment> prepare_lookahead(VectorView vector, std::span<const MomentumRange> momentum,
                                                Round round);
+  // Shortens an optimizer's `updates` of `vector` where they have an outer momentum. The copy of those
+  // tensors then remains valid only for predict(). Does nothing unless can_predict().
+  void shorten_updates(VectorView vector, std::span<const TensorUpdate> updates);
   // Whether that copy exists and has not been turned into a prediction.
   bool can_predict() const { return momentum_.has_value(); }
   // Overwrites the copy with the prediction from the updated `vector`. take() does so if the caller has not.
@@ -148,7 +151,6 @@ class SnapshotStore {
   void take_in_one_launch(OpenRound& round, VectorView vector);
   void apply_in_one_launch(VectorView vector, std::uint64_t published);
   bool has_outer_momentum() const { return outer_ && outer_->started(); }
-  void predict_with_outer_momentum(VectorView vector, VectorView copy);
   std::vector<VectorSegment> segments_before_update();
   std::optional<std::uint64_t> rounding_seed(const Chunk& chunk, std::uint64_t source,
                                              std::uint64_t published) const;

@@ -108,9 +108,9 @@ void bind_optimizer_descriptions(nb::module_& module) {
   nb::class_<ParameterGroup>(
       module, "ParameterGroup",
       "Parameters with the same hyperparameters. See gossip/update/parameter_groups.h.")
-      .def(nb::init<TensorIndices, float, bool, bool, bool, bool, std::optional<float>>(), "tensors"_a,
+      .def(nb::init<TensorIndices, float, bool, bool, bool, bool, std::optional<float>, bool>(), "tensors"_a,
            "momentum"_a, "nesterov"_a = false, "adaptive"_a = false, "normalizes_momentum"_a = false,
-           "persistent"_a = true, "decay"_a = nb::none());
+           "persistent"_a = true, "decay"_a = nb::none(), "accepts_split"_a = false);
   nb::class_<Normalization>(module, "Normalization",
                             "How an optimizer normalizes its updates. See gossip/update/shadow_optimizer.h.")
       .def(nb::init<double, double, double, bool, bool>(), "momentum"_a, "second_moment"_a, "epsilon"_a,
@@ -131,6 +131,10 @@ void bind_rule_results(nb::module_& module) {
             return update.multipliers.second_moment;
           },
           "Replaces Adam's beta2, unless it is None.");
+  nb::class_<MomentumSplit>(module, "MomentumSplit",
+                            "An optimizer's settings. See gossip/update/fragment_rule.h.")
+      .def_ro("inner", &MomentumSplit::inner, "Replaces SGD's momentum or Adam's beta1.")
+      .def_ro("gradient_weight", &MomentumSplit::gradient_weight, "Of the gradient in SGD's buffer.");
   nb::class_<UpdateReport>(module, "UpdateReport", "Describes a step in which an adaptive optimizer has run.")
       .def_ro("lr_scale", &UpdateReport::lr_scale, "The largest multiplier of any group.")
       .def_ro("agreement", &UpdateReport::agreement, "The cosine between the peers' mean update and DDP's.")
@@ -243,6 +247,12 @@ void bind_damping(nb::class_<PythonUpdateRule>& type) {
         return self.rule().parameters().has_effect_on(groups);
       },
       "groups"_a, "Returns whether updates by these groups would be predicted, damped or scaled at all.");
+  type.def_prop_ro(
+      "fragments", [](Rule& self) { return self.rule().fragments(); },
+      "The number of fragments of which this step exchanges one.");
+  type.def(
+      "momentum_split", [](Rule& self, float momentum) { return self.rule().momentum_split(momentum); },
+      "momentum"_a, "Returns what replaces the script's momentum in this step, or None.");
   type.def("begin_update", &Rule::begin_update, "groups"_a,
            "Copies the model before its update. With lookahead, it first applies the previous exchange.");
   type.def("end_update", &Rule::end_update, "groups"_a, "scaled"_a,

@@ -111,11 +111,23 @@ class Sgd final : public OptimizerBase {
     step.g = gradient.data();
     step.x = model.data();
     step.v = step.momentum > 0 ? buffers_[0].span().data() + offset : nullptr;
+    if (!split_) return each(stream, offset, gradient, model, step);
+
+    // The kernel adds the gradient with a weight of 1, so the buffer is divided by the weight meanwhile.
+    const auto weight = static_cast<float>(split_->gradient_weight);
+    const std::span<float> buffer(step.v, model.size());
+    step.momentum = static_cast<float>(split_->inner) / weight;
+    step.lr *= weight;
+    step.nesterov = false;
     each(stream, offset, gradient, model, step);
+    scale(stream, weight, buffer);
   }
+
+  void set_momentum_split(const std::optional<MomentumSplit>& split) override { split_ = split; }
 
  private:
   device::SgdStep step_;
+  std::optional<MomentumSplit> split_;
 };
 
 // Adam (Kingma and Ba 2015) with decoupled weight decay (Loshchilov and Hutter 2019).
@@ -134,7 +146,7 @@ class AdamW final : public OptimizerBase {
     const double t = static_cast<double>(steps_);
     step_.decay_factor = static_cast<float>(1 - learning_rate * options_.weight_decay);
     step_.epsilon = static_cast<float>(lr_scale_ * kAdamEpsilon);
-    step_.lr = static_cast<float>(lr_scale_ * learning_rate / (1 - std::pow(kAdamBeta1, t)));
+    step_.lr = static_cast<float>(lr_scale_ * learning_rate / (1 - std::pow(beta1_, t)));
     step_.bias_correction = static_cast<float>(1 / std::sqrt(1 - std::pow(beta2_, t)));
   }
 
@@ -148,6 +160,11 @@ class AdamW final : public OptimizerBase {
     each(stream, offset, gradient, model, step);
   }
 
+  void set_momentum_split(const std::optional<MomentumSplit>& split) override {
+    beta1_ = split ? split->inner : kAdamBeta1;
+    step_.beta1 = static_cast<float>(beta1_);
+  }
+
   void set_lr_scale(double scale, double beta2) override {
     lr_scale_ = scale;
     beta2_ = beta2;
@@ -158,6 +175,7 @@ class AdamW final : public OptimizerBase {
   OptimizerOptions options_;
   device::AdamwStep step_;
   double lr_scale_ = 1;
+  double beta1_ = kAdamBeta1;
   double beta2_ = kAdamBeta2;
 };
 

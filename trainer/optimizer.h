@@ -5,6 +5,7 @@
 
 #include <cstdint>
 #include <memory>
+#include <optional>
 #include <span>
 #include <string>
 #include <vector>
@@ -12,6 +13,7 @@
 #include "base/memory.h"
 #include "base/result.h"
 #include "base/serial.h"
+#include "gossip/update/fragment_rule.h"
 #include "runtime/config/trainer_options.h"
 
 namespace gossamer {
@@ -29,6 +31,8 @@ class Optimizer {
 
   // Sets the learning-rate multiplier and beta2 (shadow_optimizer.h) for the next steps. SGD has neither.
   virtual void set_lr_scale(double /*scale*/, double /*beta2*/) {}
+  // Replaces the momentum or beta1 in the next steps, or restores it if `split` is empty.
+  virtual void set_momentum_split(const std::optional<MomentumSplit>& /*split*/) {}
   // The momentum buffers, which the caller may average across peers between steps.
   virtual std::vector<std::span<float>> moments() = 0;
 

@@ -409,7 +409,9 @@ Result<> TrainingPeer::reduce_and_apply_gradient(double lr) {
   if (clips_after_reduction) GOSSAMER_TRY(clip_gradient());
 
   scale_optimizer();
-  GOSSAMER_TRY(update_->begin(describe_optimizer(lr)));
+  const ParameterGroup group = describe_optimizer(lr);
+  optimizer_->set_momentum_split(update_->momentum_split(group.momentum));
+  GOSSAMER_TRY(update_->begin(group));
   if (pending_buckets_ > 0)
     trainer_->defer_update();
   else

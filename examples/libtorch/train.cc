@@ -109,7 +109,7 @@ void update(gossamer::Peer& peer, const Network& network, torch::optim::AdamW& o
   options.lr(kLearningRate * settings.lr_scale);
   options.eps(kEpsilon * settings.lr_scale);
   options.weight_decay(kWeightDecay / settings.lr_scale);
-  options.betas(std::make_tuple(kBeta1, settings.beta2));
+  options.betas(std::make_tuple(peer.momentum_settings(kBeta1).momentum, settings.beta2));
 
   // Lets end_step() damp the update, and send the weights that the momentum predicts.
   peer.begin_update(kBeta1, kLearningRate * kWeightDecay);

@@ -25,8 +25,8 @@ struct MomentumRange {
   // The multiple of the last update that the prediction adds, from 0 to kMaxLookahead. Unless the model is
   // exchanged in fragments, it is the optimizer's momentum.
   float momentum = 0;
-  // With fragments: the outer momentum (gossip/fragment_momentum.h), from 0 to below 1. The caller must
-  // multiply the range's updates by 1 - outer.
+  // With fragments: the outer momentum (gossip/fragment_momentum.h), from 0 to below 1. The range's
+  // updates are multiplied by 1 - outer.
   float outer = 0;
 };
 

@@ -3,7 +3,17 @@
 #include <algorithm>
 #include <utility>
 
+#include "gossip/update/fragment_rule.h"
+
 namespace gossamer {
+namespace {
+
+std::optional<MomentumSplit> split_of(const ParameterGroup& group, std::uint32_t fragments) {
+  if (!group.accepts_split) return std::nullopt;
+  return split_momentum(fragments, group.momentum);
+}
+
+}  // namespace
 
 std::size_t ParameterTensor::size() const {
   std::size_t elements = 1;
@@ -26,11 +36,12 @@ ParameterTable::ParameterTable(std::vector<ParameterTensor> tensors, const Proce
   }
 }
 
-std::vector<std::optional<float>> ParameterTable::momenta(std::span<const ParameterGroup> groups) const {
-  std::vector<std::optional<float>> result(tensors_.size());
+std::vector<const ParameterGroup*> ParameterTable::groups_by_tensor(
+    std::span<const ParameterGroup> groups) const {
+  std::vector<const ParameterGroup*> result(tensors_.size());
   for (const ParameterGroup& group : groups) {
     if (!group.persistent) continue;
-    for (const std::uint32_t index : group.tensors) result.at(index) = group.momentum;
+    for (const std::uint32_t index : group.tensors) result.at(index) = &group;
   }
   return result;
 }
@@ -38,27 +49,35 @@ std::vector<std::optional<float>> ParameterTable::momenta(std::span<const Parame
 bool ParameterTable::has_effect_on(std::span<const ParameterGroup> groups) const {
   const bool damps = std::ranges::any_of(columns_, [](std::size_t columns) { return columns > 0; });
   const bool scales = std::ranges::any_of(groups, &ParameterGroup::adaptive);
-  for (const std::optional<float> momentum : momenta(groups)) {
-    if (momentum && (*momentum > 0 || damps || scales)) return true;
+  for (const ParameterGroup* const group : groups_by_tensor(groups)) {
+    if (group && (group->momentum > 0 || damps || scales)) return true;
   }
   return false;
 }
 
-std::vector<MomentumRange> ParameterTable::momentum_ranges(std::span<const ParameterGroup> groups) const {
-  const std::vector<std::optional<float>> by_tensor = momenta(groups);
+std::vector<MomentumRange> ParameterTable::momentum_ranges(std::span<const ParameterGroup> groups,
+                                                           std::uint32_t fragments) const {
+  const std::vector<const ParameterGroup*> by_tensor = groups_by_tensor(groups);
   std::vector<MomentumRange> ranges;
   for (std::size_t index = 0; index < tensors_.size(); ++index) {
     if (!by_tensor[index]) continue;
     const ParameterTensor& tensor = tensors_[index];
     const std::size_t begin = std::max(tensor.offset, share_.slice_offset);
     const std::size_t end = std::min(tensor.offset + tensor.size(), share_.slice_offset + share_.slice_size);
-    if (begin < end) ranges.push_back({begin - share_.slice_offset, end - begin, *by_tensor[index]});
+    if (begin >= end) continue;
+    MomentumRange range{begin - share_.slice_offset, end - begin, by_tensor[index]->momentum};
+    if (const auto split = split_of(*by_tensor[index], fragments)) {
+      range.momentum = static_cast<float>(split->lookahead);
+      range.outer = static_cast<float>(split->outer);
+    }
+    ranges.push_back(range);
   }
   return ranges;
 }
 
 std::vector<TensorUpdate> ParameterTable::tensor_updates(std::span<const ParameterGroup> groups,
-                                                         std::span<const ScaledUpdate> scaled) const {
+                                                         std::span<const ScaledUpdate> scaled,
+                                                         std::uint32_t fragments) const {
   // The optimizer has applied the mean multiplier of its tensors. These factors give each tensor its own.
   std::vector<float> residuals(tensors_.size(), 1);
   for (const ScaledUpdate& update : scaled) {
@@ -75,6 +94,10 @@ std::vector<TensorUpdate> ParameterTable::tensor_updates(std::span<const Paramet
                           .count = tensor.size(),
                           .momentum = group.momentum,
                           .nesterov = group.nesterov};
+      if (const auto split = split_of(group, fragments)) {
+        update.momentum = static_cast<float>(split->inner);
+        update.nesterov = false;
+      }
       // The updates of Lion and Muon have the same size in all directions, so none overshoots.
       if (!group.normalizes_momentum) update.columns = columns_[index];
       // An unknown decay would be scaled along with the update.

@@ -39,6 +39,8 @@ struct ParameterGroup {
   // The share of each weight that decoupled weight decay removes in this step. It is empty if the decay has
   // another form, which cannot be told apart from the update. The tensors then share one multiplier.
   std::optional<float> decay = 0;
+  // The front end runs the optimizer with the result of UpdateRule::momentum_split(), if there is one.
+  bool accepts_split = false;
 };
 
 // The settings that the update rule has chosen for one update of an adaptive optimizer.
@@ -76,17 +78,20 @@ class ParameterTable {
   // Whether updates by these groups would be predicted, damped or scaled at all.
   bool has_effect_on(std::span<const ParameterGroup> groups) const;
 
-  // The next two cover only this process's slice, and their offsets are relative to it.
+  // The next two cover only this process's slice, and their offsets are relative to it. `fragments` is
+  // the number of fragments in this step (fragment_rule.h).
 
   // Returns the factors of the lookahead. A tensor in several groups gets the momentum of the last one.
-  std::vector<MomentumRange> momentum_ranges(std::span<const ParameterGroup> groups) const;
+  std::vector<MomentumRange> momentum_ranges(std::span<const ParameterGroup> groups,
+                                             std::uint32_t fragments = 1) const;
   // Returns how to damp and scale the updates that `groups` have made with the settings `scaled`.
   std::vector<TensorUpdate> tensor_updates(std::span<const ParameterGroup> groups,
-                                           std::span<const ScaledUpdate> scaled) const;
+                                           std::span<const ScaledUpdate> scaled,
+                                           std::uint32_t fragments = 1) const;
 
  private:
-  // By tensor. An entry is empty if no persistent group has the tensor.
-  std::vector<std::optional<float>> momenta(std::span<const ParameterGroup> groups) const;
+  // The last persistent group of each tensor, or null.
+  std::vector<const ParameterGroup*> groups_by_tensor(std::span<const ParameterGroup> groups) const;
 
   std::vector<ParameterTensor> tensors_;
   ProcessShare share_;

@@ -53,6 +53,16 @@ struct AdamSettings {
   double beta2 = 0;
 };
 
+/// What SGD or Adam must use in one step; see Peer::momentum_settings().
+struct MomentumSettings {
+  /// Replaces SGD's momentum or Adam's beta1.
+  double momentum = 0;
+  /// SGD only: `buffer = momentum * buffer + gradient_weight * gradient`. In LibTorch, it is 1 - dampening.
+  double gradient_weight = 1;
+  /// SGD only: whether the momentum is Nesterov's.
+  bool nesterov = false;
+};
+
 /// One participant of a training run. The program owns the model, the optimizer and the loop:
 ///
 ///     gossamer::Peer peer(options);
@@ -182,6 +192,12 @@ class GOSSAMER_EXPORT Peer {
   /// @param momentum The decay rate of the momentum if the optimizer normalizes that, as Lion and Muon do.
   /// @return See AdamSettings::lr_scale.
   double lr_scale(double second_moment, double momentum = 0);
+
+  /// Returns the momentum that SGD or Adam must use in this step. It differs from the arguments only if the
+  /// run exchanges the model in fragments, and then applies the rest of the momentum after mixing. Without
+  /// this call, such a run ends with a higher loss. Call it before begin_update(), and pass the program's own
+  /// values to both.
+  MomentumSettings momentum_settings(double momentum, bool nesterov = false);
 
   /// Lets end_step() see the optimizer's update, to damp it where it overshoots, to give each tensor its own
   /// multiplier, and to send the parameters that the momentum predicts. Without it, gossip needs a smaller

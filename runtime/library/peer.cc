@@ -359,6 +359,16 @@ double Peer::lr_scale(double second_moment, double momentum) {
   return impl_->scale({.momentum = momentum, .second_moment = second_moment}).lr_scale;
 }
 
+MomentumSettings Peer::momentum_settings(double momentum, bool nesterov) {
+  impl_->worker();
+  require(impl_->stage != Impl::Stage::between_steps,
+          "call momentum_settings() between next_step() and end_step()");
+  require(momentum >= 0 && momentum <= 1, "the momentum must be from 0 to 1, got {}", momentum);
+  const std::optional<MomentumSplit> split = impl_->update->momentum_split(momentum);
+  if (!split) return {.momentum = momentum, .nesterov = nesterov};
+  return {.momentum = split->inner, .gradient_weight = split->gradient_weight};
+}
+
 void Peer::begin_update(double momentum, double decay, bool nesterov) {
   impl_->worker();
   require(impl_->stage != Impl::Stage::between_steps,

@@ -95,17 +95,20 @@ Result<> UpdateRule::observe(const ScaledUpdate& update, UpdateSamples samples) 
 
 bool UpdateRule::sees_update() const { return worker_.session().sees_update(); }
 
+std::uint32_t UpdateRule::fragments() const { return worker_.session().fragments_in_step(); }
+
 Result<> UpdateRule::begin_update(std::span<const ParameterGroup> groups) {
   if (!sees_update()) return {};
   const Vector slice = worker_.model_slice();
-  const std::vector<MomentumRange> lookahead = parameters_.momentum_ranges(groups);
+  const std::vector<MomentumRange> lookahead = parameters_.momentum_ranges(groups, fragments());
   return worker_.wait_within_step([&] { return worker_.session().begin_update(slice, lookahead); });
 }
 
 Result<> UpdateRule::end_update(std::span<const ParameterGroup> groups,
                                 std::span<const ScaledUpdate> scaled) {
   if (worker_.step_has_failed() || !sees_update()) return {};
-  return worker_.session().end_update(worker_.model_slice(), parameters_.tensor_updates(groups, scaled));
+  return worker_.session().end_update(worker_.model_slice(),
+                                      parameters_.tensor_updates(groups, scaled, fragments()));
 }
 
 std::optional<UpdateReport> UpdateRule::report() {

@@ -5,6 +5,7 @@
 //   Multiplier   enlarges the updates of an adaptive optimizer such as Adam, which averaging shortens.
 //   Damping      shortens an update in the direction in which a delayed exchange makes it overshoot.
 //   Lookahead    sends the model that the momentum predicts for the time when the exchange is applied.
+//   Momentum     is partly applied after the mixing, if each step exchanges only a fragment of the model.
 //
 // All front ends use this class: the built-in trainer and the C++ library through VectorUpdate, and PyTorch
 // and NumPy through the binding. They describe their optimizers, read tensors and apply the settings that it
@@ -35,6 +36,7 @@
 #include <string>
 #include <vector>
 
+#include "gossip/update/fragment_rule.h"
 #include "gossip/update/parameter_groups.h"
 #include "gossip/update/update_statistics.h"
 #include "runtime/worker/combined_batch.h"
@@ -93,6 +95,13 @@ class UpdateRule {
 
   // Whether the algorithm uses begin_update() and end_update() in this step. If not, they do nothing.
   bool sees_update() const;
+  // The number of fragments of which this step exchanges one.
+  std::uint32_t fragments() const;
+  // Returns what SGD or Adam should use in this step instead of the script's `momentum`, if anything. A front
+  // end that follows it must set ParameterGroup::accepts_split.
+  std::optional<MomentumSplit> momentum_split(float momentum) const {
+    return split_momentum(fragments(), momentum);
+  }
   // Copies the model, so that the update can be told from it. With lookahead, it first waits for the previous
   // exchange and applies its result to the model. `groups` are those of all optimizers. This and end_update()
   // change only this process's slice, so the processes of a node may call them independently.

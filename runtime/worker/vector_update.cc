@@ -109,9 +109,15 @@ Result<> VectorUpdate::observe(Stream& stream, VectorView gradient) {
   return rule_.observe(*scaled_, {.values = HostValues::of({values.span().begin(), values.span().end()})});
 }
 
+std::optional<MomentumSplit> VectorUpdate::momentum_split(double momentum) {
+  accepts_split_ = true;
+  return rule_.momentum_split(static_cast<float>(momentum));
+}
+
 Result<> VectorUpdate::begin(ParameterGroup optimizer) {
   group_ = std::move(optimizer);
   group_->tensors = all_tensors_;
+  group_->accepts_split = accepts_split_;
   return rule_.begin_update({&*group_, 1});
 }
 
@@ -126,6 +132,7 @@ Result<> VectorUpdate::end() {
     GOSSAMER_TRY(rule_.end_update({&*group_, 1}, scaled));
   }
   group_.reset();
+  accepts_split_ = false;
   scaled_.reset();
   statistics_.end_updates();
   statistics_.end_step();

@@ -45,6 +45,8 @@ class VectorUpdate {
   // Samples the final gradient for later multipliers. Does nothing without scale().
   Result<> observe(Stream& stream, VectorView gradient);
 
+  // Optional, before begin(). If it returns a split, the optimizer must use it in this step.
+  std::optional<MomentumSplit> momentum_split(double momentum);
   // Call just before the optimizer, and describe it by its `momentum`, `nesterov` and `decay`.
   Result<> begin(ParameterGroup optimizer);
   // Call in every step, just before Worker::step(). After begin(), it adjusts the optimizer's update.
@@ -68,6 +70,7 @@ class VectorUpdate {
   // The current step.
   std::optional<ScaledUpdate> scaled_;
   std::optional<ParameterGroup> group_;
+  bool accepts_split_ = false;
 };
 
 }  // namespace gossamer

@@ -52,8 +52,9 @@ TEST(Fragments, FollowTheEquationsAcrossCheckpointsAndOutsideChanges) {
       const std::size_t fragments = std::min(count, 1u << (number / 16));
       for (std::size_t i = 0; i < kSize; ++i) {
         ASSERT_NEAR(model[i], x[i], 1e-4) << count << " fragments, round " << number << ", element " << i;
-        const auto update = static_cast<float>(random.normal());
-        model[i] += update;
+        const auto full_update = static_cast<float>(random.normal());
+        model[i] += full_update;
+        const double update = (1 - by_element[i].outer) * full_update;
         x[i] += update;
         if (i / (kSize / fragments) != number % fragments) continue;
         const double ahead = by_element[i].momentum * update;
@@ -62,6 +63,9 @@ TEST(Fragments, FollowTheEquationsAcrossCheckpointsAndOutsideChanges) {
         anchor[i] = mixed;
       }
 
+      const TensorUpdate updates[] = {{.offset = 40, .count = 24}, {.offset = 0, .count = 40}};
+      store.shorten_updates(model, updates);
+      store.shorten_updates(model, updates);  // a second optimizer must not shorten them again
       OpenRound round;
       round.info.round = number;
       round.exchanges.resize(chunks.size());

@@ -49,6 +49,7 @@ class Update:
         peers: The number of members that the multiplier assumes.
         tables: For the checks.
         parameters: Those that the peers use in different steps.
+        has_fragments: Whether the rule sees this update, and its step exchanges only a part of the model.
     """
 
     optimizer: Optimizer
@@ -61,6 +62,7 @@ class Update:
     peers: float = 1.0
     tables: list[TableUse] = dataclasses.field(default_factory=list)
     parameters: list[ParameterUse] = dataclasses.field(default_factory=list)
+    has_fragments: bool = False
 
 
 class Estimator:

@@ -5,6 +5,7 @@ from typing import Any
 from .._comm.communicator import Communicator
 from .batch_statistics import BatchStatistics
 from .estimator import Estimator, Update
+from .inner_momentum import InnerMomentum
 from .lr_scale import AdagradSums, LrScale
 from .optimizer_set import OptimizerSet
 from .rare_rows import SparseRowScale, UnusedParameters
@@ -25,6 +26,7 @@ class Estimators(Estimator):
         self.statistics = BatchStatistics(comm, remembered.statistic_copies)
         rows = SparseRowScale(comm)
         self._all: dict[str, Estimator] = {
+            "momentum": InnerMomentum(comm),  # the others see the momentum that it sets
             "unused": UnusedParameters(comm, optimizers, rows),  # the others see the gradients that it adds
             "lr_scale": self.lr_scale,
             "rows": rows,

@@ -10,7 +10,9 @@ from .estimator import Update
 from .optimizers import Group, Traits, traits_of
 
 
-def known_groups(flat: FlatParameters, optimizers: Iterable[Optimizer]) -> list[ParameterGroup]:
+def known_groups(
+    flat: FlatParameters, optimizers: Iterable[Optimizer], has_fragments: bool
+) -> list[ParameterGroup]:
     """Returns the groups of those optimizers whose class is registered, without their weight decay."""
     groups = []
     for optimizer in optimizers:
@@ -18,7 +20,7 @@ def known_groups(flat: FlatParameters, optimizers: Iterable[Optimizer]) -> list[
         if traits is None:
             continue
         for group in optimizer.param_groups:
-            groups.append(_describe(group, traits, flat.positions(group["params"]), decay=None))
+            groups.append(_describe(group, traits, flat.positions(group["params"]), None, has_fragments))
     return groups
 
 
@@ -44,11 +46,13 @@ def updated_groups(flat: FlatParameters, update: Update) -> list[ParameterGroup]
         decay = None
         if traits.adaptive and group.get("lr") is not None:
             decay = traits.shrinkage_of(group)
-        groups.append(_describe(group, traits, indices, decay))
+        groups.append(_describe(group, traits, indices, decay, update.has_fragments))
     return groups
 
 
-def _describe(group: Group, traits: Traits, indices: list[int], decay: float | None) -> ParameterGroup:
+def _describe(
+    group: Group, traits: Traits, indices: list[int], decay: float | None, has_fragments: bool
+) -> ParameterGroup:
     return ParameterGroup(
         indices,
         momentum=traits.lookahead_of(group),
@@ -57,4 +61,5 @@ def _describe(group: Group, traits: Traits, indices: list[int], decay: float | N
         normalizes_momentum=bool(traits.adaptive and traits.momentum),
         persistent=traits.persistent,
         decay=decay,
+        accepts_split=has_fragments and traits.accepts_momentum(group),
     )

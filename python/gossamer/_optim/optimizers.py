@@ -50,6 +50,7 @@ class Traits:
     persistent: bool = True  # whether the momentum carries an update over into the next step
     adam: bool = False  # whether it has the betas, the bias correction and the state of torch.optim.Adam
     nesterov: bool = False  # whether its momentum is Nesterov's even if a group does not say so
+    sgd: bool = False  # whether it has the momentum, the dampening and the buffer of torch.optim.SGD
 
     def decay_of(self, group: Group) -> WeightDecay | None:
         """Returns the form of a parameter group's weight decay, or None if it has none."""
@@ -77,6 +78,12 @@ class Traits:
     def lookahead_of(self, group: Group) -> float:
         """Returns the share of an update that the next one is expected to repeat."""
         return min(max(self.momentum_of(group), self.first_moment_of(group), 0.0), 1.0)
+
+    def accepts_momentum(self, group: Group) -> bool:
+        """Returns whether a group can take another momentum for one step, and has only dense gradients."""
+        if self.sgd:
+            return not any(weight.grad is not None and weight.grad.is_sparse for weight in group["params"])
+        return self.adam and not self.nesterov
 
     def second_moment_of(self, group: Group) -> float:
         """Returns the decay rate of the average of squares that the optimizer divides by, or 0."""
@@ -374,7 +381,7 @@ _BUILT_IN: dict[str, Traits] = {
     "torch.optim.NAdam": _adam(_decoupled_if("decoupled_weight_decay"), adam=True, nesterov=True),
     "torch.optim.RAdam": _adam(_decoupled_if("decoupled_weight_decay")),
     "torch.optim.RMSprop": _adam("coupled", second_moment="alpha"),
-    "torch.optim.SGD": _HEAVY_BALL,
+    "torch.optim.SGD": dataclasses.replace(_HEAVY_BALL, sgd=True),
     "torch.optim.SparseAdam": _adam("coupled", persistent=False),  # a row moves only when it is used
     "schedulefree.AdamWScheduleFree": _SCHEDULE_FREE,
     "schedulefree.AdamWScheduleFreeClosure": _SCHEDULE_FREE,

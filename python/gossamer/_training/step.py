@@ -270,7 +270,7 @@ class TrainingStep:
                 check.optimizer_starts(optimizer)
         if self._optimizers.parts(optimizer):
             return None
-        update = Update(optimizer)
+        update = Update(optimizer, has_fragments=self.state.shows_updates and self._comm.rule.fragments > 1)
         try:
             self._estimators.before_update(update)
             for check in self._checks.everyone if update.tables or update.parameters else self._checks:
@@ -291,7 +291,7 @@ class TrainingStep:
         # weights between the processes of the node, as ZeRO does, would erase it.
         if comm.node and not comm.node.sharded and not self._optimizers.are_built_in():
             return False
-        groups = known_groups(comm.flat, self._optimizers.updaters)
+        groups = known_groups(comm.flat, self._optimizers.updaters, comm.rule.fragments > 1)
         if not comm.rule.has_effect_on(groups):
             return False
         if not self.sync.node.all_update(self._share_corrections, is_last):

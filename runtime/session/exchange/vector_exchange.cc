@@ -153,8 +153,9 @@ void VectorExchange::begin_update(std::span<const MomentumRange> momentum) {
 
 void VectorExchange::end_update(std::span<const TensorUpdate> updates, std::uint64_t rounding) {
   if (before_update_.empty()) return;
-  const auto guard = data_.lock();
+  const LockedEngine engine = data_.lock();
   adjuster_.adjust(data_.stream(), updates, VectorView(before_update_), data_.model(), rounding);
+  engine->shorten_updates(data_.model(), updates);
 }
 
 // A fragment waits for its turn much longer than for its round, so blocking would not help it.

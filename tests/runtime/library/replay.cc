@@ -29,22 +29,25 @@ struct State {
 };
 
 void step_sgd(gossamer::Peer& peer, const Values& gradient, State& state) {
+  const auto [momentum, gradient_weight, nesterov] = peer.momentum_settings(kMomentum, /*nesterov=*/true);
   peer.begin_update(kMomentum, 0, /*nesterov=*/true);
   for (std::size_t i = 0; i < gradient.size(); ++i) {
-    state.momentum[i] = static_cast<float>(kMomentum * state.momentum[i] + gradient[i]);
-    state.weights[i] -= static_cast<float>(kLr * (gradient[i] + kMomentum * state.momentum[i]));
+    state.momentum[i] = static_cast<float>(momentum * state.momentum[i] + gradient_weight * gradient[i]);
+    const double direction = nesterov ? gradient[i] + momentum * state.momentum[i] : state.momentum[i];
+    state.weights[i] -= static_cast<float>(kLr * direction);
   }
 }
 
 // Returns the multiplier.
 double step_adamw(gossamer::Peer& peer, const Values& gradient, State& state) {
   const auto [scale, beta2] = peer.adam_settings(kBeta2, kEpsilon);
+  const double beta1 = peer.momentum_settings(kMomentum).momentum;
   peer.begin_update(kMomentum, kLr * kWeightDecay);
   const auto step = static_cast<double>(peer.steps() + 1);
   for (std::size_t i = 0; i < gradient.size(); ++i) {
-    state.momentum[i] += static_cast<float>(1 - kMomentum) * (gradient[i] - state.momentum[i]);
+    state.momentum[i] += static_cast<float>(1 - beta1) * (gradient[i] - state.momentum[i]);
     state.squares[i] += static_cast<float>(1 - beta2) * (gradient[i] * gradient[i] - state.squares[i]);
-    const double mean = state.momentum[i] / (1 - std::pow(kMomentum, step));
+    const double mean = state.momentum[i] / (1 - std::pow(beta1, step));
     const double divisor = std::sqrt(state.squares[i] / (1 - std::pow(beta2, step))) + scale * kEpsilon;
     state.weights[i] -= static_cast<float>(kLr * (kWeightDecay * state.weights[i] + scale * mean / divisor));
   }

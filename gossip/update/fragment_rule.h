@@ -1,0 +1,24 @@
+// Divides a script's momentum between its optimizer and the outer momentum (gossip/fragment_momentum.h), when
+// each step exchanges one fragment of the model. A steady gradient moves the model as far as before, so the
+// script's learning rate still applies. See docs/update-rule.md.
+#pragma once
+
+#include <cstdint>
+#include <optional>
+
+namespace gossamer {
+
+struct MomentumSplit {
+  // Replaces SGD's momentum or Adam's beta1. It is never Nesterov's.
+  double inner = 0;
+  // SGD's buffer is a sum, whose size depends on the momentum. Adding the gradient with this weight keeps the
+  // size that the script's momentum gives it. Adam's is an average, and needs no weight.
+  double gradient_weight = 1;
+  double outer = 0;      // see MomentumRange::outer
+  double lookahead = 0;  // see MomentumRange::momentum
+};
+
+// Returns the split for a step with that many fragments, or nullopt if the optimizer keeps its `momentum`.
+std::optional<MomentumSplit> split_momentum(std::uint32_t fragments, float momentum);
+
+}  // namespace gossamer

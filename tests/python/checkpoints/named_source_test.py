@@ -32,6 +32,7 @@ def run(prepare=lambda session: None, out="branch", total=12, peers=2, **setting
                 history[step] = model.tolist()
                 model += numpy.sin(step + session.rank + model)
                 session.exchange(model, 0.1)
+            session.finish(model)
         return history
 
     return gossamer.launch(train, peers)

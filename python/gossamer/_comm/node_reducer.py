@@ -172,6 +172,7 @@ class NodeReducer:
 
     def _send(self, bucket: list[int], flags: Sequence[bool] = ()) -> _Sent:
         """Copies the gradients and the flags into one buffer, and starts its all-reduce."""
+        self._ready.wait_for_writes()
         parameters = [self._parameters[index] for index in bucket]
         sizes = [parameter.numel() for parameter in parameters]
         dtype, device = gradient_dtype(parameters[0]), parameters[0].device

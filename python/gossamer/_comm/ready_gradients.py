@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 import torch
 from torch import Tensor
 
-from .tensors import current_stream, stored_values
+from .tensors import current_stream, stored_values, wait_for_stream
 
 
 class GradientStamp:
@@ -68,6 +68,7 @@ class ReadyGradients:
         self._parameters = parameters
         self._device = parameters[0].device
         self._streams: dict[int, torch.cuda.Stream | None] = {}  # of the gradients that have arrived
+        self._distinct_streams: set[torch.cuda.Stream] = set()
         self._taken: dict[int, GradientStamp] = {}
         self._accumulated_again: set[int] = set()  # after they were taken
         self._never_used: set[int] | None = None  # unknown until the first reduction
@@ -77,7 +78,10 @@ class ReadyGradients:
         """Records that autograd has accumulated the gradient of a parameter."""
         if index in self._taken:  # reentrant checkpointing may accumulate several times in one pass
             self._accumulated_again.add(index)
-        self._streams[index] = current_stream(self._device)
+        stream = current_stream(self._device)
+        self._streams[index] = stream
+        if stream is not None:
+            self._distinct_streams.add(stream)
         self.latest = index
 
     def has_arrived(self, index: int) -> bool:
@@ -96,6 +100,14 @@ class ReadyGradients:
     def stream_of(self, index: int) -> torch.cuda.Stream | None:
         """Returns the CUDA stream that has written a gradient, or None on other devices."""
         return self._streams.get(index) or current_stream(self._device)
+
+    def wait_for_writes(self) -> None:
+        """Lets the current CUDA stream read all gradients that have arrived.
+
+        Autograd writes each one on the stream of its forward pass, and joins the streams only at the end.
+        """
+        for stream in self._distinct_streams:
+            wait_for_stream(stream)
 
     def take(self, index: int) -> Tensor | None:
         """Returns a gradient that the caller is about to copy. See ``any_outdated()``."""
@@ -117,6 +129,7 @@ class ReadyGradients:
     def clear(self) -> None:
         """Forgets the gradients. Call it after each reduction, and at the end of a step."""
         self._streams.clear()
+        self._distinct_streams.clear()
         self._taken.clear()
         self._accumulated_again.clear()
         self.latest = None

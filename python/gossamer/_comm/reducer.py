@@ -12,6 +12,7 @@ from .header import BufferPacking, GradientHeader
 from .large_buffers import header_buffers
 from .ready_gradients import ReadyGradients
 from .tensors import (
+    current_stream,
     find_overlapping,
     flatten,
     has_strides_of,
@@ -19,6 +20,7 @@ from .tensors import (
     reduced_dtype,
     shard_like,
     storage_users,
+    wait_for_stream,
 )
 
 # Stands in for zeros in a sparse gradient, so that their rows survive the reduction in dense form. SparseAdam
@@ -55,6 +57,7 @@ class Reducer:
         if comm.exchange.needs_gradients:
             self._allocate()
         self._collecting = False  # the running backward pass has already written to the vector
+        self._allocated_on: torch.cuda.Stream | None = None  # set if that pass has replaced the vector
         # Buckets are sent from the last to the first, which is roughly the order of the backward pass.
         self._next_bucket = len(self._buckets) - 1
         self._arrived_from = len(self._flat.parameters)  # the gradients from this index on have arrived
@@ -99,6 +102,7 @@ class Reducer:
 
     def end_backward(self) -> None:
         self._collecting = False
+        self._allocated_on = None
 
     def reduce(self, is_first: bool | None) -> Tensor | None:
         """Replaces the gradients with their mean over all peers.
@@ -151,6 +155,7 @@ class Reducer:
 
     def _send_bucket(self) -> None:
         start, end = self._buckets[self._next_bucket]
+        self._ready.wait_for_writes()
         self._comm.send_bucket(self._segments(start, end), self._next_bucket, start)
         self._next_bucket -= 1
 
@@ -181,6 +186,9 @@ class Reducer:
             self._views[index] = self._segment_for(index)
         elif not self._collecting and self._holds_discarded_gradient():
             self._allocate()
+            self._allocated_on = current_stream(self._flat.device)
+        elif self._allocated_on is not None:  # its earlier kernels may still be using the vector's memory
+            wait_for_stream(self._allocated_on)
         self._collecting = True
         parameter, view = self._flat.parameters[index], self._views[index]
         gradient = parameter.grad
@@ -217,6 +225,7 @@ class Reducer:
             else:
                 usage.append((not gradient.is_sparse, gradient.is_sparse))
         self._collecting = False
+        self._allocated_on = None
         return self._vector.new_tensor(usage)
 
     def _exchange(self, usage: Tensor, lr: float, is_first: bool | None) -> Tensor:

@@ -168,6 +168,13 @@ def current_stream(device: torch.device) -> torch.cuda.Stream | None:
     return torch.cuda.current_stream(device)
 
 
+def wait_for_stream(stream: torch.cuda.Stream) -> None:
+    """Orders the current stream after the work that ``stream`` has so far. The host does not wait."""
+    current = torch.cuda.current_stream(stream.device)
+    if current != stream:
+        current.wait_stream(stream)
+
+
 def on_stream(stream: torch.cuda.Stream | None) -> contextlib.AbstractContextManager[None]:
     """Like ``torch.cuda.stream()``, but does not initialize CUDA if ``stream`` is None."""
     if stream is None:

@@ -39,6 +39,7 @@ from torch.distributed.fsdp import CPUOffloadPolicy, fully_shard
 
 import gossamer
 from gossamer import launch
+from gossamer._comm import node_reducer
 from gossamer._runtime import launch as launcher
 
 sys.path.append(str(Path(__file__).parents[2] / "network"))
@@ -55,6 +56,12 @@ TOLERANCE = 0 if FAKE_GPUS else 0.05
 
 fake_gpus = sys.modules.get("fake_gpus")
 needs_fake_gpus = pytest.mark.skipif(not FAKE_GPUS, reason="needs the fake GPUs")
+
+
+def keep_stream_busy(seconds):
+    """Delays the current stream. The fake driver finds only races with work that has not completed."""
+    if FAKE_GPUS:
+        fake_gpus.occupy(seconds)
 
 
 def train_peer(device, path, dtype=torch.float32, amp=None, fused=False, wrap="", side=False, **settings):
@@ -93,6 +100,8 @@ def train_peer(device, path, dtype=torch.float32, amp=None, fused=False, wrap=""
         loss = (y.float() - x[:, :3]).square().mean()
         overflows = scaler.is_enabled() and rank() == 1 and step in (1, 6)
         optimizer.zero_grad()
+        if side and device == "cuda":
+            keep_stream_busy(0.05)
         scaler.scale(loss * (1e30 if overflows else 1)).backward()
         scaler.step(optimizer)
         scaler.update()
@@ -146,6 +155,57 @@ def test_matches_cpu_and_resumes(tmp_path, peers, settings):
     on_gpu = launch(train_peer, peers, "cuda", tmp_path / "gpu", **settings)
     assert_close(on_gpu, launch(train_peer, peers, "cpu", tmp_path / "cpu", **settings), TOLERANCE)
     assert_identical(launch(train_peer, peers, "cuda", tmp_path / "gpu", **settings), on_gpu)
+
+
+class Towers(nn.Module):
+    """Runs one of its two towers on the stream ``side``."""
+
+    def __init__(self, side):
+        super().__init__()
+        self.stem, self.left, self.right = (nn.Linear(4, 4, bias=False, device="cuda") for _ in range(3))
+        self.side = side
+
+    def forward(self, x):
+        main = torch.cuda.current_stream()
+        self.side.wait_stream(main)
+        left = self.left(self.stem(x))
+        with torch.cuda.stream(self.side):
+            right = self.right(x)
+        if self.side != main:
+            right.register_hook(lambda _: keep_stream_busy(0.5))
+        main.wait_stream(self.side)
+        right.record_stream(main)
+        return (left - right).square().mean()
+
+
+TOWERS_BYTES = 2 * 4 * 4 * 4  # a bucket of this size holds the gradients of both
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [{"node_group": True}, {**LAYERWISE, "bucket_mib": TOWERS_BYTES / 2**20}],
+    ids=["node", "layerwise"],
+)
+def test_bucket_waits_for_gradients_of_other_streams(settings):
+    needs_gpus(2)
+
+    def fit(side):
+        torch.manual_seed(0)
+        model = Towers(side)
+        x = torch.full((2, 4), 1.0 + rank(), device="cuda")
+        with gossamer.join(model, optimizer := sgd(model), out=None, **settings):
+            for _ in range(3):
+                optimizer.zero_grad()
+                model(x).backward()
+                optimizer.step()
+        return flat(model)
+
+    def run():
+        node_reducer.BUCKET_BYTES = TOWERS_BYTES
+        dist.init_process_group("nccl")
+        assert_identical(fit(torch.cuda.current_stream()), fit(torch.cuda.Stream()))
+
+    launch(run, 2)
 
 
 def test_offloaded_shards_need_only_nccl(tmp_path):

@@ -216,9 +216,8 @@ class Session:
         """
         with self._peer.evaluation(Attendance.REQUIRED):
             with self._peer.guard() as worker:
-                if (
-                    self._peer.run.asynchronous
-                ):  # an exchange that only one side has applied would bias the mean
+                # An exchange that only one side has applied would bias the mean.
+                if self._peer.run.asynchronous:
                     self._peer.exchange.flush(self._lr)
                 mean = self._state.model.copy()
                 worker.set_model([mean])

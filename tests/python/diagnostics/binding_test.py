@@ -14,15 +14,16 @@ pytestmark = pytest.mark.quick
 
 @pytest.mark.parametrize("name", ["run", "group", "exchange", "progress", "checkpointer", "reporter"])
 def test_parts_raise_an_error_after_their_peer_has_left(name):
-    session = gossamer.Session(numpy.zeros(4, numpy.float32))
+    model = numpy.zeros(4, numpy.float32)
+    session = gossamer.Session(model, out=None)
     part = getattr(session._peer, name)
     properties = [key for key, value in vars(type(part)).items() if isinstance(value, property)]
     assert [getattr(part, key) for key in properties]
-    session._peer.leave("the test has ended the run")
+    session.finish(model)
     del session
     gc.collect()
     for key in properties:
-        with pytest.raises(gossamer.Error, match="the test has ended the run"):
+        with pytest.raises(gossamer.Error, match="has left the run"):
             getattr(part, key)
 
 

@@ -297,9 +297,7 @@ def test_failed_step_leaves_the_hyperparameters_alone():
     assert_close([model.weight.item(), optimizer.param_groups[0]["lr"]], [-0.2, 0.1])
 
 
-@pytest.mark.parametrize("place", ["pre-step hook", "closure", "update"])
-@pytest.mark.parametrize("route", ["method", "scheduler", "class", "compiled"])
-def test_failed_step_is_undone_before_the_script_sees_its_exception(route, place):
+def fail_and_retry(route, place):
     """The script takes its reference to step() before joining, and retries while it handles the error."""
     model = scalar_model()
     optimizer = adamw(model, lr=0.1, weight_decay=0)
@@ -334,16 +332,28 @@ def test_failed_step_is_undone_before_the_script_sees_its_exception(route, place
         assert_close(model.weight.item() - before, -0.2)
 
 
-def test_profiler_scopes_work_during_a_run():
+FAILING_PLACES = ["pre-step hook", "closure", "update"]
+
+
+@pytest.mark.parametrize("place", FAILING_PLACES)
+@pytest.mark.parametrize("route", ["method", "scheduler", "class"])
+def test_failed_step_is_undone_before_the_script_sees_its_exception(route, place):
+    fail_and_retry(route, place)
+
+
+def test_failed_steps_and_profiler_scopes_under_torch_compile():
     def double(values):
         with torch.autograd.profiler.record_function("double"):
             return 2 * values
 
-    model = scalar_model()
-    with join(model, sgd(model)):
-        compiled = torch.compile(double, backend="eager", fullgraph=True)
-        for function in double, compiled:
-            assert function(torch.ones(1)).item() == 2
+    def run():
+        for place in FAILING_PLACES:
+            fail_and_retry("compiled", place)
+        model = scalar_model()
+        with join(model, sgd(model)):
+            assert torch.compile(double, backend="eager", fullgraph=True)(torch.ones(1)).item() == 2
+
+    gossamer.launch(run, 1)  # compiling in this process would break autograd in the forks of later tests
 
 
 @pytest.mark.parametrize("settings", [{"algorithm": "all-reduce"}, {"exact_steps": 9}], ids=str)

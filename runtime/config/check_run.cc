@@ -70,7 +70,8 @@ std::optional<Conflict> peer_count_conflict(const ExchangeOptions& run) {
     return Conflict{fmt::format("membership.min_peers is {}, but the run has at most {} peers",
                                 membership.min_peers, capacity),
                     {set_key("membership.min_peers", std::to_string(capacity)),
-                     set_key("membership.max_peers", std::to_string(membership.min_peers))}};
+                     set_key("membership.max_peers", std::to_string(membership.min_peers)),
+                     remove_key("membership.min_peers")}};
   return std::nullopt;
 }
 
@@ -461,7 +462,7 @@ std::optional<Conflict> slices_conflict(const RunConfig& run, const Algorithm& a
                       {use_algorithm("d-psgd")});
   if (algorithm.needs_full_tensors)
     return cannot_use(run.algorithm, kNodes, "it compresses whole matrices, which slicing would split",
-                      {use_algorithm("choco-sgd")});
+                      {use_algorithm("choco-sgd"), use_algorithm("d-psgd")});
   if (run.overlap == Overlap::layerwise)
     return cannot_use("overlap: layerwise", kNodes,
                       "gradient slices are only available after the whole backward pass",

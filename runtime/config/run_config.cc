@@ -15,7 +15,9 @@
 #include "base/nearest.h"
 #include "base/yaml.h"
 #include "gossip/algorithms.h"
+#include "gossip/collectives/pipelined_all_reduce.h"
 #include "runtime/config/check_run.h"
+#include "runtime/config/composition.h"
 #include "runtime/config/option_list.h"
 #include "runtime/config/placement.h"
 #include "runtime/config/presets.h"
@@ -641,7 +643,13 @@ Result<RunConfig> load_from(ConfigSources sources) {
 Result<ChangedConfig> load_changed(const ConfigSources& sources, const Remedy& changes) {
   IneffectiveKeys ineffective(sources, IneffectiveKeys::Action::collect);
   GOSSAMER_TRY_ASSIGN(RunConfig run, parse(sources, changes, ineffective));
-  return ChangedConfig{std::move(run), ineffective.rejected()};
+  std::vector<std::string> keys = ineffective.rejected();
+  // A new key has the lowest precedence here, so it is only dropped. The user may set it where it is an
+  // error.
+  for (const KeyChange& change : changes) {
+    if (ineffective.dropped().contains(change.key)) keys.push_back(change.key);
+  }
+  return ChangedConfig{std::move(run), std::move(keys)};
 }
 
 // Marks all nested keys as known.

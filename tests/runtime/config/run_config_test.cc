@@ -389,7 +389,7 @@ INSTANTIATE_TEST_SUITE_P(
             "run.yaml:2:37: transport.provider: does not apply to backend: ucx; remove it, or set backend: "
             "libfabric or auto"},
         Bad{QUADRATIC "transport: {backend: tcp, ucx_tls: tcp}",
-            "run.yaml:2:41: transport.ucx_tls: does not apply to backend: tcp; remove it, or set "
+            "run.yaml:2:36: transport.ucx_tls: does not apply to backend: tcp; remove it, or set "
             "backend: ucx or auto"},
         Bad{"trainer: {task: mlp}", "run.yaml:1:10: trainer.data.format: required key is missing"},
         Bad{"trainer: {task: mlp, data: {format: idx, images: a}}",

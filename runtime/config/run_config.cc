@@ -15,7 +15,7 @@
 #include "base/nearest.h"
 #include "base/yaml.h"
 #include "gossip/algorithms.h"
-#include "gossip/collectives/pipelined_all_reduce.h"
+#include "gossip/view.h"
 #include "runtime/config/check_run.h"
 #include "runtime/config/composition.h"
 #include "runtime/config/option_list.h"

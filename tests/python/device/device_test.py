@@ -120,6 +120,22 @@ def train_peer(device, path, dtype=torch.float32, amp=None, fused=False, wrap=""
     return local, flat(model)
 
 
+@pytest.mark.parametrize("dtype", [torch.bfloat16, *long(torch.float32)], ids=str)
+def test_fragments_match_the_cpu(dtype):
+    def run(device):
+        torch.manual_seed(rank())
+        model = nn.Linear(40, 30).to(device, dtype)
+        optimizer = sgd(model, 0.01, momentum=0.9, foreach=True)
+        with join(model, optimizer, synchronization={"fragments": 4}) as gossip:
+            for _ in gossip.steps(42):
+                for parameter in model.parameters():
+                    parameter.grad = torch.randn(parameter.shape).to(device, dtype)
+                optimizer.step()
+        return flat(model)
+
+    assert_close(launch(run, 2, "cuda"), launch(run, 2, "cpu"), TOLERANCE)
+
+
 def scenario(name, peers, long=False, **settings):
     return pytest.param(peers, settings, id=name, marks=[pytest.mark.long] * long)
 

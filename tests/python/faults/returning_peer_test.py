@@ -1,4 +1,4 @@
-"""What a peer downloads when it starts, and when it returns to an elastic run."""
+"""What a peer downloads when it starts, returns to an elastic run, or averages the model."""
 
 import multiprocessing
 import signal
@@ -22,7 +22,9 @@ ELASTIC = {"mode": "elastic"}
 
 def layer():
     torch.manual_seed(0)
-    return nn.Linear(WIDTH, WIDTH, bias=False)
+    module = nn.Linear(WIDTH, WIDTH, bias=False)
+    torch.manual_seed(1 + rank())  # for the batches
+    return module
 
 
 def take_step(model, optimizer):
@@ -98,10 +100,61 @@ def test_initial_weights_are_sent_only_where_they_differ(differing_peers):
         if 0 < rank() <= differing_peers:
             model[-1] = 2
         session = gossamer.Session(model, algorithm="d-psgd")
-        sent = session.stats()["bytes_sent"]
+        waited = session.stats()["waited_s"]  # the counters of bytes begin with the training
         assert (model == 1).all()
         session.finish(model)
-        return sent
+        return waited
 
-    copies = sum(gossamer.simulate(run, 3).values) / (4 * PARAMETERS)
+    seconds_per_copy = 32 * PARAMETERS / 1e6
+    copies = max(gossamer.simulate(run, 3, network={"bandwidth": "1 Mbit/s"}).values) / seconds_per_copy
     assert copies == pytest.approx(differing_peers, abs=0.05)
+
+
+@pytest.mark.parametrize(
+    ("unit", "fastest", "bytes_per_parameter"), [("Mbit/s", 0, 8), ("Mbit/s", 1, 8), ("Gbit/s", None, 12)]
+)
+def test_state_is_compressed_and_from_the_fastest_member_on_slow_links(unit, fastest, bytes_per_parameter):
+    def run():
+        model, surplus = layer(), []
+        optimizer = torch.optim.Adam(model.parameters())
+        gossip = join(model, optimizer, membership=ELASTIC, exact_steps=2)
+        for _ in gossip.steps(24):
+            if gossip.rejoined:
+                assert optimizer.state[model.weight]["exp_avg_sq"].all()
+            take_step(model, optimizer)
+            stats = gossip.stats()  # gossip is symmetric, so the difference is the state
+            surplus.append((stats["bytes_sent"] - stats["bytes_received"]) / PARAMETERS)
+        gossip.finish()
+        return surplus[-1] - surplus[3]
+
+    network = {"compute": "10 s", "bandwidth": f"40 {unit}"}
+    if fastest is not None:
+        link = {"from": fastest, "bandwidth": f"200 {unit}", "both_ways": False}
+        network["links"] = [{**link, "to": other} for other in range(3) if other != fastest]
+    faults = {"crashes": [{"peer": 2, "at": "85 s", "restart_after": "20 s"}]}
+    *sent, _ = gossamer.simulate(run, 3, network=network, faults=faults).values
+    assert sum(sent) == pytest.approx(bytes_per_parameter, abs=1)
+    assert fastest in (None, numpy.argmax(sent))
+
+
+@pytest.mark.parametrize(("peers", "membership"), [(2, "fixed"), (3, "elastic"), (5, "fixed")])
+def test_averaged_model_takes_at_most_half_the_bytes_on_slow_links(peers, membership):
+    def run():
+        model = numpy.zeros(PARAMETERS + 1, "float32")
+        session = gossamer.Session(model, membership={"mode": membership}, exact_steps=0)
+        for _ in session.steps(1):
+            model += numpy.random.default_rng(session.rank).random(model.size, "float32")
+            session.exchange(model, 0.1)
+            with session.averaged_model() as mean:
+                own = model.copy()
+        session.finish(model)
+        return own, mean
+
+    traffic = []
+    for bandwidth, tolerance in (("40 Gbit/s", 2**-22), ("40 Mbit/s", peers * 2**-8)):
+        results = gossamer.simulate(run, peers, network={"bandwidth": bandwidth})
+        models, means = zip(*results.values, strict=True)
+        assert all((mean == means[0]).all() for mean in means)
+        numpy.testing.assert_allclose(means[0], numpy.mean(models, 0, "float64"), rtol=tolerance)
+        traffic.append(results.metrics.evaluation_bytes.sum())
+    assert 0 < traffic[1] <= traffic[0] / 2

@@ -327,6 +327,9 @@ EngineStats Engine::stats() const {
   all.correction_norm = std::sqrt(square);
   if (all.rounds == 0 && before_.rounds > 0) all.correction_norm = before_.correction_norm;
   all.rounds += before_.rounds;
+  all.cut_short += before_.cut_short;
+  all.skipped += before_.skipped;
+  all.dropped += before_.dropped;
   all.payloads_sent += before_.payloads_sent;
   all.payloads_received += before_.payloads_received;
   return all;

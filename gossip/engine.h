@@ -1,41 +1,60 @@
-// Runs the gossip rounds of one peer.
+// An Engine runs one peer's side of *gossip*: each training process (a *peer*) repeatedly combines its values
+// with those of its neighbours in a Topology.
 //
-// The trainer *publishes* a vector, which is its model or its gradient. That opens a *round*, in which the
-// peer exchanges payloads with its neighbours in the Topology. The algorithm's Mixer turns them into a
-// *correction*, which the trainer then applies to its vector:
+// The training loop (the *trainer*) *publishes* a vector, which is its model or its gradient. That opens a
+// *round*, in which the peer exchanges encoded messages, called *payloads*, with its neighbours over
+// Channels. A Mixer, which implements the algorithm, turns them into a *correction*, which the trainer then
+// applies to its vector:
 //
+//   engine.start(model);  // once; see also resume() and enter()
+//
+//   // For each round of a synchronous algorithm:
+//   while (!engine.can_publish()) GOSSAMER_TRY(engine.step());
 //   engine.publish(model, learning_rate);
 //   while (engine.open_rounds() > 0) GOSSAMER_TRY(engine.step());
 //   engine.apply(model);
 //
-// If the trainer waits like this (EngineSetup::trainer_waits), the round mixes its vector *in place*.
-// Otherwise the round is *delayed*: it works on a copy, the *snapshot*, while training continues.
+// If EngineSetup::trainer_waits is set, EngineSetup::max_open_rounds is 1 and the algorithm is synchronous,
+// the round mixes *in place*: step() changes the published vector, which the trainer must not access until
+// apply(). Otherwise the round is *delayed*: it works on a copy, the *snapshot*, while training continues,
+// and its correction is *pending* until apply().
 //
 // The work is divided as follows, in the same way on all peers:
 //
 //   - A *bucket* is a range of the vector with its own mixer. It can be published as soon as the backward
 //     pass has produced it. A round is closed when it is closed for every bucket.
-//   - A *chunk* is the part of a bucket that travels in one payload. Only EngineSetup::max_active_chunks are
-//     in flight, oldest round first, so buffers do not grow with the vector. A chunk is mixed either
-//     completely or not at all.
-//   - A *hop* is one exchange on one graph of the topology. A round has MixerTraits::hops of them. The first
-//     EngineSetup::blocking_hops mix in place, and the others start from a snapshot of that result.
+//   - A *chunk* is the part of a bucket that travels in one payload. EngineSetup::max_active_chunks limits
+//     the chunks in flight over all buckets, and older rounds go first. A chunk is mixed either completely or
+//     not at all.
+//   - A *fragment* is the part of each bucket that one round exchanges; by default, all of it. Several
+//     fragments take turns. A *gradual* schedule starts with one fragment and doubles their number at
+//     intervals (fragment_schedule.h).
+//   - A *hop* is one exchange on one graph of the topology, which is a sequence of graphs. A round has
+//     MixerTraits::hops of them. In a delayed round, the first EngineSetup::blocking_hops still mix in place,
+//     and the trainer must wait until mixes_in_place() is false. The other hops start from a snapshot of that
+//     result.
 //
-// Synchronization. A round closes when all payloads that the mixer expects have arrived, or all but the
-// slowest few (backup_workers.h). Up to EngineSetup::max_open_rounds may be open at once. Peers of an
-// asynchronous algorithm do not share rounds (async_rounds.h). They reply to their neighbours at any time,
-// with the last published vector plus all pending corrections.
+// Synchronization. With a *synchronous* algorithm, all peers run the same numbered rounds, of which up to
+// EngineSetup::max_open_rounds may be open at once. A round closes when this peer has sent its payloads and
+// mixed those that it expects, except for up to EngineSetup::backup_workers late ones. With an *asynchronous*
+// algorithm, each peer numbers its own rounds (async_rounds.h). It replies to its neighbours at any time,
+// using the last published vector plus all pending corrections.
 //
-// Membership. A *view* lists the members and their broken links from some round on, and install() applies a
-// new one. Earlier rounds finish without the members that left and without the links that broke, and the
-// view's first round starts after they have closed.
+// Membership. A *view* lists the peers that take part (the *members*) and the broken links between them.
+// Initially all peers are members, and install() applies a new view. Earlier rounds finish without the
+// members that left and without the links that broke. With a synchronous algorithm, the view's first round
+// starts after they have closed. With an asynchronous one, the view takes effect immediately.
 //
-// Memory. Vectors are in the memory of the Stream. The engine polls a GPU for encoded payloads and for free
-// receive buffers, and waits for it once per round to read the norms of the corrections. A vector that is
-// not one fp32 array is converted chunk by chunk (snapshot_store.h). This requires an asynchronous mixer, or
-// one whose begin() only records the snapshot and can be repeated.
+// Memory. Vectors are in the memory of the Stream, which runs the computations on the host or on a GPU.
+// step() mostly polls a GPU, but sometimes blocks on it, for example whenever a bucket closes a round. A
+// vector that is not one fp32 array is converted chunk by chunk (snapshot_store.h). This requires an
+// asynchronous mixer, or one whose begin() only records the snapshot and can be repeated.
 //
-// The engine also drives exact averages and bulk transfers, because they share its Channels.
+// The engine also drives two *collectives*, operations that run outside rounds but share the Channels: see
+// average() and transfers().
+//
+// Errors. step() returns the errors of rounds, and average_status() the outcome of an average. Other methods
+// that allocate memory, including the constructors, may throw std::bad_alloc.
 //
 // Threading. The engine owns no thread and never waits for the network: step() does a bounded amount of work.
 // It is not thread-safe. In production, EngineDriver (runtime/session/data_plane/engine_driver.h) calls
@@ -74,7 +93,7 @@ struct EngineBucket {
 
 class Engine {
  public:
-  // Lower bound on ChannelsSetup::payload_size_max, in bytes.
+  // Lower bound on ChannelsSetup::payload_size_max, in bytes. average() needs room for one double.
   static constexpr std::size_t kPayloadSizeMin = 8;
 
   // All references must outlive the engine. The first overload uses a single bucket. REQUIRES: the buckets
@@ -90,13 +109,22 @@ class Engine {
   const MixerTraits& traits() const;
   std::span<const EngineBucket> buckets() const { return buckets_; }
 
-  // Passes the initial vector, which is identical on all peers, to the mixers.
+  // Passes the initial vector, which must be identical on all peers, to the mixers. Call before the first
+  // publish(). A peer that joins a run in progress calls enter() instead.
   void start(std::span<const float> common);
+
   // Lets the mixers change a gradient before the optimizer uses it.
   void gradient(std::span<float> gradient, double learning_rate);
 
-  // Whether publish() may be called without exceeding `max_open_rounds`, `max_lag` or `max_skips`.
+  // Whether the engine can accept another vector. Does not check for pending corrections. Returns false while
+  // held(), and while step() has to make progress first:
+  //   - Synchronous: the oldest open round is EngineSetup::max_open_rounds behind next_round(), a payload
+  //     that a round did not wait for is still missing and more than EngineSetup::max_lag rounds old, or the
+  //     next round starts a new view and earlier rounds are open.
+  //   - Asynchronous: EngineSetup::max_skips consecutive calls of publish() have skipped their exchange, and
+  //     no new round can open yet (async_rounds.h).
   bool can_publish() const;
+
   // While the engine is held, can_publish() is false. This keeps the next round fixed during a view change.
   void hold(bool held) { held_ = held; }
   bool held() const { return held_; }
@@ -104,78 +132,124 @@ class Engine {
   // Sets the next round after the mixers' state was restored from a checkpoint. Call before the first
   // publish().
   void resume(Round next_round);
-  // Replaces the buckets, starting at `next_round`. stats() continues from `before`. All peers must call this
-  // after the same round and synchronize, for example with average(), before publishing again. Pending
-  // corrections are discarded. REQUIRES: no open round and fixed membership.
+
+  // Replaces the buckets, starting at `next_round`, and discards pending corrections. Pass the current
+  // stats() as `before`, so that the counters continue from it. All peers must call this after the same
+  // round and synchronize, for example with average(), before publishing again.
+  //
+  // REQUIRES: no round is open, and EngineSetup::elastic is false.
   void set_buckets(std::span<const EngineBucket> buckets, Round next_round, const EngineStats& before);
-  // Changes EngineSetup::fragments, and replaces the mixer with one whose chunks respect them. The old mixer
-  // may already be destroyed. Throws std::bad_alloc. REQUIRES: a single bucket, no publish() so far, and no
-  // neighbour has opened a round with this peer.
+
+  // Changes EngineSetup::fragments, and replaces the mixer with one whose chunks respect the fragments'
+  // boundaries. The old mixer may already be destroyed.
+  //
+  // REQUIRES: a synchronous algorithm, a single bucket, no publish() so far, and no neighbour has opened a
+  // round with this peer.
   void set_fragments(const FragmentSchedule& fragments, Mixer& mixer);
-  // Sets the first view and round of a joining peer. Call before the first publish().
+
+  // Sets the first view and round of a peer that joins a run in progress. Call once, before any publish() or
+  // install().
   void enter(const View& view, Round first_round);
-  // Applies a membership change and closes the channels to members that left. Call Channels::set_peer() for
-  // new members before the next step(). REQUIRES: view numbers increase, view.first_round >= next_round(),
-  // and no round is partially published.
+
+  // Applies a membership change. Closes the channels to members that left, aborts an average in progress, and
+  // cancels transfers over broken links. Call Channels::set_peer() for new members before the next step().
+  //
+  // REQUIRES: view.number exceeds that of view(), and no round has been published for only some buckets. With
+  // a synchronous algorithm, view.first_round >= next_round().
   void install(const View& view);
+
   // The latest installed view, whose first round may not have started yet.
   const View& view() const;
+
   // Whether the algorithm and the collectives can do without the broken links of view(). If not, rounds just
   // omit those edges, and a member has to leave.
   bool routable() const;
+
   // All peers that this peer may exchange payloads with in the latest view.
   std::vector<PeerId> neighbours() const;
 
-  // Async: whether this peer cannot reply to requests yet, because it has no snapshot.
+  // Whether the algorithm is asynchronous and this peer cannot reply to its neighbours yet, because neither
+  // publish() nor offer() has given it a snapshot.
   bool needs_snapshot() const;
-  // Async: takes the first snapshot without opening a round, so that this peer replies but waits for nobody.
+
+  // Takes the first snapshot without opening a round, so that this peer can reply to its neighbours.
   // REQUIRES: needs_snapshot().
   void offer(VectorView vector);
-  // Async parameter server: whether the last publish() was skipped, so that the server lacks this peer's
-  // latest steps, and a new exchange can now start.
+
+  // Whether the last publish() skipped its exchange with an asynchronous parameter server, and no round is
+  // open now. The server then lacks this peer's latest steps until it publishes again. Always false for other
+  // algorithms.
   bool needs_exchange() const;
 
-  // Like apply(), and also copies `vector` before the optimizer changes it, so that the next publish() can
-  // send the vector that `momentum` predicts (lookahead.h). REQUIRES: a single bucket, synchronous rounds
-  // without blocking hops, fragments only if they are gradual, no open round, and ranges that are sorted and
-  // within the vector. Returns the copy, which is valid until that publish() or predict().
+  // *Lookahead* is optional. It makes up for the delay of a round by sending a *prediction* of the next
+  // step's vector: vector + MomentumRange::momentum * (the optimizer's last update). In each training step,
+  // call prepare_lookahead(), the optimizer, shorten_updates(), optionally predict(), and then publish().
+
+  // Applies pending corrections like apply(), and then copies `vector`. Returns the copy, from which the
+  // caller can tell what the optimizer changes. The engine owns it, and overwrites it with the prediction in
+  // the next predict() or publish().
+  //
+  // REQUIRES: a single bucket, delayed synchronous rounds without blocking hops, one fragment or a gradual
+  // schedule, and no open round. The ranges of `momentum` are sorted, disjoint and within the vector.
   std::vector<VectorSegment> prepare_lookahead(VectorView vector, std::span<const MomentumRange> momentum);
-  // Call after each optimizer. Shortens its `updates` where MomentumRange::outer is set
-  // (fragment_momentum.h). The caller must not read the copy of those tensors afterwards.
+
+  // Scales the changes that an optimizer has made to `vector` by 1 - MomentumRange::outer, for the tensors in
+  // `updates`. This limits how far peers drift apart while a fragment awaits its turn. prepare_lookahead()
+  // makes up for it once the fragment has been mixed (fragment_momentum.h). Does nothing unless the fragment
+  // schedule is gradual and can_predict().
+  //
+  // If a training step runs several optimizers, call this after each. The caller must not read the copy of
+  // the scaled tensors afterwards.
   void shorten_updates(VectorView vector, std::span<const TensorUpdate> updates);
-  // Whether such a copy exists.
+
+  // Whether prepare_lookahead() has made a copy that predict() or publish() has not yet overwritten.
   bool can_predict() const;
+
   // Computes the prediction from the updated `vector`, which publish() would otherwise do. Calling it first
   // saves the caller a pass over the weights: it also raises max_bits[i] to the bit pattern of the largest
   // magnitude in tensor i of `layout`, as update_max_magnitudes() does. REQUIRES: can_predict().
   void predict(VectorView vector, const Layout& layout, std::uint32_t* max_bits);
 
-  // Opens the next round with a snapshot of `vector`. If an asynchronous exchange is still open, only updates
-  // the snapshot. REQUIRES: can_publish() and no pending correction.
+  // Opens the next round for all buckets. If the round mixes in place, `vector` must stay valid while it
+  // does; otherwise it is copied. `learning_rate` is that of the preceding optimizer step, and is passed to
+  // the mixers. While an asynchronous round is still open, the call may *skip* its exchange: it updates the
+  // snapshot but opens no round.
+  //
+  // REQUIRES: can_publish() and !correction_ready().
   void publish(VectorView vector, double learning_rate);
-  // Publishes one bucket. Each round publishes every bucket once, in any order.
+
+  // Publishes buckets()[bucket]. `range` holds only that bucket's elements. Each round publishes every bucket
+  // once, in any order. The requirements above apply only to this bucket.
   void publish(std::size_t bucket, VectorView range, double learning_rate);
 
-  // Number of rounds that are open for at least one bucket.
+  // The largest number of open rounds of any bucket, or the number for the given bucket.
   std::size_t open_rounds() const;
   std::size_t open_rounds(std::size_t bucket) const;
 
   // Whether an open round still reads and writes the published vector.
   bool mixes_in_place() const;
 
-  // Whether a closed round is waiting for apply().
+  // Whether apply() must be called before the next publish(). This does not imply that a round has closed: a
+  // delayed round yields corrections chunk by chunk, and an asynchronous peer can also get one from an
+  // exchange that a neighbour started.
   bool correction_ready() const;
-  // Applies all pending corrections: vector = a * vector + add. If the engine mixes in place, this only
-  // acknowledges the round, and `vector` must be the published one.
+
+  // Applies the pending corrections, if any, including those of rounds that are still open. Each sets a chunk
+  // x of `vector` to a * x + add, where the mixer chooses the scalar `a` and the vector `add`. If all hops
+  // mix in place, the call is still required but only acknowledges the round, and `vector` must be the
+  // published one.
   void apply(VectorView vector);
-  // Applies the corrections of one bucket whose rounds have closed.
+
+  // Likewise for one bucket. `range` holds only that bucket's elements.
   void apply(std::size_t bucket, VectorView range);
+
   // Save and restore the pending corrections. Malformed input makes the reader fail.
   void save_corrections(Writer& to) const;
   void load_corrections(Reader& from);
 
-  // Stops accessing a vector that is being mixed in place, after the trainer has stopped waiting for the
-  // round. If there is such a round, step() fails from then on. Also aborts an average().
+  // Call when the trainer gives up waiting for a round or an average. If mixes_in_place(), the round stops
+  // accessing the vector, and step() fails with `interrupted` from then on. Other rounds are not cancelled.
+  // An average in progress ends with peer_gone.
   void cancel();
 
   // Starts averaging a vector over all members of view(); step() makes progress. The members' tasks may
@@ -186,27 +260,42 @@ class Engine {
   // REQUIRES: Channels::set_peer() was called for all members, no other average is in progress, and no
   // synchronous round is open.
   void average(AverageTask task);
+
   // Averages over `members`, a subset of view(). They may have taken part in different
   // earlier calls, so they must agree on a `number` for this one that exceeds all previous numbers.
   void average(AverageTask task, const View& members, Round number);
-  // Status of the last average(): nullopt while in progress, ok when the mean is complete, or peer_gone if a
-  // member was lost or the view changed (retry in the next view). A failure may affect only some members, so
-  // they must agree on the status before using the result.
+
+  // Status of the last average(): nullopt while it is in progress, and ok when the mean is complete or no
+  // average was ever started. It is peer_gone if a member was lost (retry in the next view) or the average
+  // was aborted, for example by install() or cancel(). A failure may affect only some members, so they must
+  // agree on the status before using the result.
   std::optional<Errc> average_status() const;
-  // For an average whose vector is still being written; see AverageTask::speculative.
+
+  // The object that runs average(). With AverageTask::speculative, an average starts before its input has
+  // been written, and the caller reports the finished parts to PipelinedAllReduce::provide().
   PipelinedAllReduce& current_average() const { return *average_; }
-  // The memory of the snapshots, which the caller may use until the next publish() or set_buckets().
-  // REQUIRES: there is one fragment, or the fragments are gradual. set_fragments() also frees the memory.
+
+  // Returns the snapshot buffers that are not in use; there may be none. The caller may use them as scratch
+  // memory until the engine next stores a snapshot or a correction. That can happen in publish(), offer(),
+  // prepare_lookahead() and load_corrections(), and in step() if a round is open or the algorithm is
+  // asynchronous. set_buckets() and set_fragments() free the buffers.
+  //
+  // REQUIRES: one fragment or a gradual schedule. Otherwise a buffer may be listed more than once.
   std::vector<std::span<float>> idle_memory() const;
 
   // Bulk transfers between peers (transfers.h), which step() drives.
   Transfers& transfers() const { return *transfers_; }
-  // Whether the caller is waiting for an average or a transfer.
+
+  // Whether an average or a transfer is in progress, not counting Transfers::send_detached().
   bool in_collective() const;
 
-  // Makes progress on the channels, rounds, average and transfers. All errors are fatal: a lost neighbour
-  // (peer_gone), a round that takes too long (timed_out), a protocol violation (corrupt or version), a
-  // failure of the codec or the device, or a lack of memory.
+  // Makes progress on the channels, rounds, average and transfers. The run cannot continue after an error:
+  // the loss of a peer that a round needs (peer_gone), a round that exceeds EngineSetup::round_timeout
+  // (timed_out), a protocol violation (corrupt or version), a failure of the codec or the device, or a lack
+  // of memory. Errors from EngineSetup::before_step are returned too.
+  //
+  // With EngineSetup::elastic, a lost peer is not an error. Its rounds wait, until they time out, for
+  // install() to remove it.
   Result<> step();
 
   // The time at which step() must be called even if nothing arrives.
@@ -215,23 +304,28 @@ class Engine {
   // Whether step() should be called again soon, because it is waiting for a GPU, which has to be polled.
   bool waits_for_device() const;
 
-  // Whether all outgoing payloads have been delivered.
+  // Whether all asynchronous replies have been sent, and all sent payloads have been acknowledged (see
+  // Channels::drained()). Open rounds and collectives may still have payloads to send.
   bool drained() const;
 
-  // The peers that open rounds and the average are waiting for.
+  // The peers that open rounds and collectives are waiting for, and a peer that blocks publish() by exceeding
+  // EngineSetup::max_lag. Sorted, without duplicates.
   std::vector<PeerId> waiting_for() const;
 
   EngineStats stats() const;
-  // An upper bound on how far any apply() has moved a single element.
+
+  // An upper bound on how far any apply() has moved a single element since construction or set_buckets(). It
+  // is computed from the norm of `add` (see apply()), so it does not account for a factor `a` other than 1.
   double largest_correction() const;
   Round rounds_closed() const;  // stats().rounds
   Round next_round() const;     // the first round that some bucket has not opened
   // The latest round that a neighbour needs and this peer has not opened; always nullopt for asynchronous
   // algorithms.
   //
-  // This supports uneven inputs. A peer that has finished training keeps publishing its final vector while
-  // requested_round() has a value. Once all have finished, each publishes up to the largest next_round() of
-  // any peer, so the result does not depend on timing.
+
+  // This lets peers train for different numbers of steps. A peer that has finished training keeps publishing
+  // its final vector while requested_round() has a value. Once all have finished, each publishes up to the
+  // largest next_round() of any peer, so the result does not depend on timing.
   std::optional<Round> requested_round() const;
 
  private:

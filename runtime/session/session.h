@@ -1,37 +1,58 @@
-// The communication API of one peer, for programs that have their own training loop. A peer is one replica of
-// the model. Under a gossip algorithm, it trains on its own data, and after each step "mixes" its model with
-// those of its neighbours in the topology: it takes a weighted average. One such exchange is a round.
+// ExchangeSession is the communication API of one peer, for programs that have their own training loop. A
+// peer is one replica of the model, and is identified by a number, its rank. Under a gossip algorithm, each
+// peer trains on its own data and "mixes" its model with those of its neighbours: it takes a weighted
+// average. One such exchange is a round. The topology is the graph that defines the neighbours.
+//
+// Typical use, without error handling:
 //
 //   SessionOptions options{.exchange = exchange, .rank = 2, .rendezvous = "host:port"};
 //   auto session = ExchangeSession::join(options, layout);
-//   (*session)->start(state);              // broadcasts rank 0's model
-//   for (...) {
-//     ...                                  // compute the local gradient
-//     (*session)->gradient(gradient, lr);  // averages or corrects it, if the algorithm does
-//     (*session)->begin_update(model, m);  // optional: enables lookahead
-//     ...                                  // optimizer step
-//     (*session)->exchange(model, lr);     // mixes with the neighbours' models
+//   (*session)->start(state);                     // broadcasts rank 0's model
+//   for (...) {                                   // each iteration is a step
+//     ...                                         // compute the local gradient
+//     (*session)->gradient(gradient, lr);
+//     (*session)->begin_update(model, momentum);  // optional
+//     ...                                         // run the optimizer
+//     (*session)->end_update(model, updates);     // optional
+//     (*session)->exchange(model, lr);            // mixes with the neighbours' models
+//     (*session)->poll();                         // lets new peers join
 //   }
-//   (*session)->finish(model, lr);         // serves the peers that are still training
+//   (*session)->finish(model, lr);                // waits for the peers that are still training
 //   (*session)->leave();
 //
-// The caller owns the loop, the optimizer and the vectors. `model` and `gradient` are flat vectors with the
-// size of the layout, and `lr` is the learning rate of the step. Peers may take different numbers of steps.
-// For a skipped update, call exchange() with the unchanged model. A method marked "collective" must be called
-// by all peers, in the same order.
+// `layout` gives the position of each parameter tensor in a flat vector. `model` and `gradient` are views of
+// such vectors in host or GPU memory, and `lr` is the learning rate of the step. The caller owns the vectors.
+// The session keeps the most recent view of the model, which poll() may read and set_topology() may modify,
+// so that memory must remain valid between calls.
 //
-// If a peer pauses between calls, the others wait and report a stall. After timeouts.hang, the paused process
-// exits. With fixed membership, the failure of a peer ends the wait with an error. In an elastic run, the
-// others continue with a new view, which is a numbered list of the current members.
+// Peers may take different numbers of steps. To skip an update, call exchange() with the unchanged model;
+// gradient() is still required if needs_gradients(). A method marked "collective" must be called by all
+// peers, in the same order. Settings such as timeouts.hang are fields of SessionOptions::exchange.
 //
-// A session writes no files and prints nothing. See runtime/worker/worker.h for metrics and checkpoints.
+// Not every step has a round. The first synchronization.exact_steps steps, called the exact start, average
+// the gradients of all peers instead. Later, synchronization.local_steps > 1 inserts "local steps", which do
+// not mix, between the rounds.
 //
-// A call in the wrong order returns Errc::invalid_argument and has no effect. After any other error the
-// session is unusable; call abort() to notify the other peers. After Errc::evicted the process may join
-// again. When memory runs out, join() returns an error and later calls throw std::bad_alloc.
+// Membership: with fixed membership, the failure of one peer ends the run with an error. In an elastic run,
+// the others continue, and peers may join while it is in progress. The members are the peers that currently
+// take part. A peer that has lost its membership gets Errc::evicted, and may join again with a new session
+// (see SessionOptions::former_run).
 //
-// Not thread-safe: use a session and its components from one thread at a time. With overlap, the session runs
-// rounds on a background thread, which works on copies of the caller's vectors.
+// Timeouts: a peer that is blocked for timeouts.stall reports that to SessionOptions::observer. If a peer
+// stops calling its session for timeouts.hang while others keep using theirs, a background thread terminates
+// its process. All peers may pause together for any length of time.
+//
+// Errors: a call in the wrong order, or with a vector of the wrong size, returns Errc::invalid_argument and
+// leaves the session usable. That code is also used for fatal errors, such as collective calls that do not
+// match. After any other failure, unless the method says otherwise, call abort() and stop using the session.
+// If the session's buffers do not fit in memory, join() returns an error. Later calls may throw
+// std::bad_alloc.
+//
+// A session logs to SessionOptions::log, if that is set. It writes no metrics or checkpoints; see
+// runtime/worker/worker.h for those.
+//
+// Not thread-safe: use a session and its components from one thread at a time. Rounds that overlap with the
+// caller's computation run on a background thread, which works on copies of the caller's vectors.
 #pragma once
 
 #include <cstdint>
@@ -79,10 +100,13 @@ enum class AveragePrecision : std::uint8_t {
 
 class ExchangeSession {
  public:
-  // Blocks until all peers have joined, or until a running elastic job accepts this peer.
+  // Connects to the other peers through the address options.rendezvous. Blocks until the initial peers have
+  // joined, or until an elastic run that is in progress accepts this peer. May create the file that holds the
+  // authentication key, if it is missing.
   static Result<std::unique_ptr<ExchangeSession>> join(SessionOptions options, Layout layout);
-  // Call instead of join() after a start-up failure, so that the other peers fail immediately with the
-  // reason. Blocks for a few seconds at most. join() reports its own errors in the same way.
+  // Call instead of join() after a start-up failure, so that the other peers fail with the message of `error`
+  // instead of timing out. Waits up to about 15 seconds for them, or until `interrupted` returns true. It is
+  // not needed after a failed join().
   static void decline(const SessionOptions& options, const Error& error,
                       const std::function<bool()>& interrupted = {});
   // Joins with injected dependencies, for the simulator and tests.
@@ -95,97 +119,144 @@ class ExchangeSession {
 
   // The components below live as long as the session, and follow its rules for errors and threads.
 
-  // The ranks, messages and byte collectives of the run.
+  // Provides the ranks of the peers, messages between them, and collective operations on byte strings.
   Group& group() const { return *group_; }
   // Lets peers enter an elastic run that is in progress.
   Admission& admission() const { return *admission_; }
-  // The steps that average the gradients of all peers, as DistributedDataParallel does.
+  // Runs the steps that average the gradients of all peers, as PyTorch's DistributedDataParallel does: the
+  // exact start, and all steps with `overlap: backward`.
   ExactSteps& exact_steps() const { return *exact_; }
-  // Sends buckets during the backward pass (overlap: layerwise).
+  // Sends buckets, which are ranges of consecutive tensors, during the backward pass (`overlap: layerwise`).
   BucketExchange& layerwise() const { return *layerwise_; }
   // Saves, loads and resets what the algorithm keeps between rounds.
   AlgorithmState& algorithm_state() const { return *state_; }
-  // Fits the default algorithm to a slow link.
+  // Measures the network and the computation, and adapts the default algorithm to a slow link. Its choices
+  // are called the plan. There is no plan unless the caller requests one from the planner.
   Planner& planner() const { return *planner_; }
   // Detects weights that are non-finite or have exploded.
   ModelGuard& model_guard() const { return *model_guard_; }
 
-  // Broadcasts rank 0's model. A joining peer receives a neighbour's model and state instead. `state` must
-  // outlive the session.
+  // Call before the first step. `state` gives access to the caller's model, step count and other training
+  // state, and must outlive the session.
+  //
+  // At the beginning of a run, this call is collective and copies rank 0's model, but no other state, to all
+  // peers. A peer that joins a run in progress instead receives the whole state from a member, and blocks
+  // until it is a member itself. See ModelState::wants_dry_run() and SessionOptions::former_run for the
+  // exceptions.
   Result<> start(ModelState& state);
-  // Convenience overload for fixed membership.
+  // Like the above, for a model in host memory and a step count of 0. Errors: invalid_argument in an elastic
+  // run.
   Result<> start(std::span<float> model);
 
-  // Averages or corrects the gradient in place, before the optimizer step. Required if needs_gradients(), and
-  // useful whenever ExactSteps::averages_exactly().
+  // Call before the optimizer runs. If exchanges_gradients() or during the exact start, replaces `gradient`
+  // with the mean over the peers. With `overlap: delayed`, an algorithm that exchanges gradients yields the
+  // mean of the previous step. Other algorithms may adjust the gradient in place, or leave it unchanged.
+  //
+  // Required in every step if needs_gradients(). If a peer omits it during the exact start, no gradient is
+  // averaged in that step, and exchange() averages the models instead.
   Result<> gradient(Vector gradient, double lr);
-  // Whether begin_update() and end_update() have an effect in the current step.
+  // Whether begin_update() and end_update() have an effect in the current step. That requires a run with
+  // lookahead or damping (see below) and without local steps. False during the exact start.
   bool sees_update() const;
-  // Whether begin_update() also waits for the previous round and applies its result to the model, so that
-  // exchange() can send the model that the momentum predicts (gossip/update/lookahead.h).
+  // Whether the current step uses lookahead: to compensate for results that arrive one step late, exchange()
+  // sends a prediction of the model, which adds a multiple of the optimizer's last update to it
+  // (gossip/update/lookahead.h).
   bool looks_ahead() const;
-  // The number of gossip fragments of which the current step exchanges one. It is 1 unless looks_ahead().
+  // The model may be divided into parts, called fragments, that are exchanged in turn, one per step. Returns
+  // their number in the current step, which may change during a run. Returns 1 unless looks_ahead().
   std::uint32_t fragments_in_step() const;
-  // Optional, just before the optimizer step. Errors: invalid_argument unless the ranges are sorted, disjoint
-  // and within the model.
+  // Optional; call just before the optimizer runs. If sees_update(), copies the model, so that the session
+  // can determine the update, which is the change that the optimizer makes. If looks_ahead(), it first waits
+  // for the previous round and applies its result to `model`. `momentum` gives the coefficients of the
+  // prediction for ranges of the model.
+  //
+  // Errors: invalid_argument, without any change, unless the ranges are sorted, disjoint and within the
+  // model, and their coefficients are within the limits of MomentumRange. Without fragments, `momentum` must
+  // be at most 1 and `outer` must be 0 in each range.
   Result<> begin_update(Vector model, std::span<const MomentumRange> momentum);
-  // Optional, after each optimizer of a step that has called begin_update(). Damps and scales its updates in
-  // place (gossip/update/damping.h). Errors: invalid_argument unless they are whole rows within the model.
+  // Optional; call after each optimizer has run, in a step that has called begin_update(). `updates`
+  // describes the tensors that this optimizer has changed. Modifies `model` so that each update is multiplied
+  // by TensorUpdate::scale and, if the run uses damping, shortened along the direction in which it overshoots
+  // (gossip/update/damping.h).
+  //
+  // Errors: invalid_argument, without any change, unless each tensor lies within the model and its `count` is
+  // a multiple of its `columns`, if that is not 0.
   Result<> end_update(Vector model, std::span<const TensorUpdate> updates);
-  // Mixes the model in place after the optimizer step. If the exchange fails, some chunks of
-  // the model may already be mixed.
+  // Ends the step. Call it after the optimizer in every step, including those that do not mix. If the step
+  // has a round, mixes `model` in place. Depending on the settings, such as `overlap: delayed`, it may only
+  // start the round, whose result a later call applies. After a failure, a part of the model may already be
+  // mixed.
+  //
+  // Errors include diverged if the weights are non-finite or implausibly large.
   Result<> exchange(Vector model, double lr);
 
-  // Whether the last exchange() communicated. With synchronization.local_steps = n, only every n-th step
-  // does, and the others are "local steps".
+  // Whether the last exchange() started a round or ended a step of the exact start. False after a local step,
+  // and for the rounds of an algorithm that exchanges gradients, which gradient() runs.
   bool exchanged() const;
-  // Whether the next exchange() will read and mix the model.
+  // Whether exchanged() will be true after the next exchange(). Even if not, that call may read the model.
   bool next_step_exchanges() const;
-  // Overrides synchronization.local_steps. All peers must call it at the same step. Requires fixed
-  // membership.
+  // Overrides synchronization.local_steps. All peers must pass the same value at the same step. This call
+  // does not communicate, so it does not verify that.
+  //
+  // Errors: invalid_argument, without any change, if `steps` is 0, the run is elastic, or
+  // exchanges_gradients(). A new value is also rejected if it is not a multiple of synchronization.fragments,
+  // or if the run exchanges one fragment per step.
   Result<> set_local_steps(std::uint32_t steps);
   // The synchronization options, including the effects of the plan and of set_local_steps().
   const SynchronizationOptions& schedule() const;
 
-  // Collective, between steps. Replaces the graph, or the topology function, from the next round on. A
-  // schedule of graphs is indexed by the round of the run, so it does not restart. An algorithm that keeps
-  // state per edge applies its last round to the model that was most recently passed to the session, and
-  // rebuilds that state from the mean of the models. Errors: invalid_argument, without any change, if the
-  // peers' graphs differ or the run cannot use the graph.
+  // Collective; call between steps. Uses `topology` from the next round on, instead of the current graph or
+  // SessionOptions::topology_function. If `topology` is a sequence of graphs, it is indexed by the number of
+  // rounds since the start of the run, not since this call.
+  //
+  // An algorithm that keeps state for each edge of the graph may have to restart. It then applies its last
+  // round to the model that was most recently passed to the session, and rebuilds that state from the mean of
+  // the peers' models.
+  //
+  // Errors: invalid_argument, without any change, if the run is elastic or asynchronous, the peers pass
+  // different graphs or are in different rounds, or the algorithm cannot switch to this graph.
   Result<> set_topology(const TopologySpec& topology);
 
-  // Handles membership events and sends the state to joining peers. Call it between steps; otherwise joining
-  // peers wait until this peer finishes.
+  // Handles failures, departures and arrivals of peers, and sends the training state to peers that are
+  // joining. In an elastic run, call it between steps; otherwise they wait until this peer calls finish().
+  // May block after a run has lost all members; see Admission::admit_former_members().
   Result<> poll();
 
   // Whether the algorithm sends gradients instead of models, as all-reduce does.
   bool exchanges_gradients() const;
-  // Whether the algorithm exchanges or corrects gradients, so that every step must call gradient().
+  // Whether the algorithm exchanges or adjusts gradients, so that every step must call gradient().
   bool needs_gradients() const;
 
-  // Call after the last step. Completes pending rounds and keeps exchanging until all peers have finished,
-  // which may change the model. If `stopped` is given, set it to whether this peer stops early; on return it
-  // says whether any peer does.
+  // Call after the last step. Completes pending rounds, and contributes `model`, or zero gradients, to the
+  // rounds of the other peers until all have called finish(). That may change `model`. The peers' models may
+  // still differ afterwards; use average() to combine them.
+  //
+  // If `stopped` is not null, set *stopped to whether this peer is ending its training early. On return, it
+  // says whether any peer is. It does not make the others stop.
   Result<> finish(Vector model, double lr, bool* stopped = nullptr);
 
-  // See NetworkFacts.
+  // Whether the planner has classified the network as slow. Equal on all members after start().
   bool has_slow_link() const { return options_.exchange.network.slow_link; }
 
-  // Collective. Computes the mean of equally sized vectors, bitwise identical on all members. `mean` may
-  // alias `own`. Call it between steps.
+  // Collective; call between steps or after finish(). Stores the element-wise mean of the members' `own`
+  // vectors in `mean`, bitwise identical on all members. The vectors may have any size that is the same on
+  // all peers, and must be contiguous fp32 arrays. `mean` may be the same array as `own`.
+  //
+  // On a peer that has been evicted or is not yet a member, it may succeed with a copy of `own`.
   Result<> average(Vector own, Vector mean, AveragePrecision precision = AveragePrecision::full);
-  // The same for one number that describes the current batch, such as its size. If
-  // ExactSteps::averages_exactly() and the membership is fixed, peers that have finished contribute zero, as
-  // they do to the gradient.
+  // Like average(), for vectors of one element that describes the current batch, such as its size. If
+  // ExactSteps::averages_exactly() and the membership is fixed, peers that are waiting in finish() contribute
+  // zero, as they do to the gradient.
   Result<> average_statistic(Vector own, Vector mean);
 
   // The rounds, traffic and waiting time of this peer so far.
   SessionStats stats() const;
 
-  // Call after finish(), or directly after a final AlgorithmState::save(). Blocks until all members are
-  // leaving.
+  // Ends this peer's part in the run. Call after finish(), or directly after a final AlgorithmState::save().
+  // Blocks until all members are leaving.
   Result<> leave();
-  // Leaves the run early and sends the reason to the other peers.
+  // Leaves the run early and sends `error` to the other peers, unless they already know the cause. May block
+  // for about two seconds. Does nothing after a successful leave() or another abort().
   void abort(const Error& error);
 
  private:
@@ -209,7 +280,9 @@ class ExchangeSession {
   bool exchanged_ = false;
   bool logs_transport_ = false;
 
-  // Each component refers to those above it. The tuner is the exception: the engine may use its mixers.
+  // Each component may refer to those declared before it, which outlive it. The exception is tuner_, which
+  // chooses the bucket size. It refers to later components, but must outlive data_, which may use its
+  // objects.
   const std::unique_ptr<SessionWorld> world_;
   std::unique_ptr<BucketTuner> tuner_;  // null unless bucket_mib is `auto`
   const std::unique_ptr<Messenger> messenger_;

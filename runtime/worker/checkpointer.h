@@ -1,23 +1,45 @@
-// A training loop's interface to checkpoints: where to save, what to start from, and when a loop has ended.
+// A Checkpointer lets a training loop be stopped and launched again. It selects the directory for
+// checkpoints, restores the state at startup, and decides whether the loop has work left. Each process
+// obtains its own from Worker::checkpoints().
 //
-// A "job" is one launch of the processes, and a "run" is the whole training, which later jobs continue from
-// its checkpoints. A loop that can be stopped and launched again looks like this, without error handling:
+// Typical use after Worker::start(), without error handling:
 //
 //   Checkpointer& checkpoints = worker.checkpoints();
 //   checkpoints.claim(directory);
-//   checkpoints.resume(directory);
+//   checkpoints.resume(directory);  // also restores the step count
 //   for (;;) {
-//     if (!*worker.between_steps()) return worker.leave();  // this call saves the checkpoints that are due
-//     if (!checkpoints.continues_loop(step, total, "steps")) break;
-//     ...
+//     if (!*worker.between_steps()) return worker.leave();  // saves if due; false if stopped on request
+//     if (!checkpoints.continues_loop(worker.progress().step(), total, "steps")) break;
+//     ...  // one training step; see worker.h
 //   }
-//   checkpoints.end_loop(step, total, "steps");
+//   checkpoints.end_loop(worker.progress().step(), total, "steps");
+//   worker.finish(options);
+//   worker.leave();
 //
-// A process that joins an elastic run in progress makes the same calls. It already has a member's state, so
-// it loads nothing. A process that is evicted while it loads rejoins by itself.
+// The comments below use these terms:
 //
-// Methods that are marked "collective" must be called by every process of every peer. This class only decides
-// what to do; CheckpointLoader and CheckpointSaver read and write the files. Not thread-safe.
+//   - A "job" is one launch of the processes. A "run" is the whole training, which may take several jobs.
+//   - A "peer" trains one copy of the model and is identified by a number, its "rank". It consists of one or
+//     more processes. Peers on different machines ("hosts") may see different files under the same path.
+//   - The "members" are the peers that currently take part. With "fixed membership", the failure of one ends
+//     the job. In an "elastic" run, the others continue, and peers may join while it is in progress.
+//   - A "joining" process enters an elastic run in progress. It makes the same calls as above, but receives
+//     its state from a member and loads no checkpoint.
+//   - A peer is "evicted" when it loses its membership, for example because it does not respond. It may then
+//     "rejoin" the run.
+//   - The "gossip algorithm" averages the models of the peers. If it is "asynchronous", each peer takes
+//     steps at its own pace.
+//   - A "checkpoint directory", such as out/checkpoints, has a "step directory" for each saved step, such as
+//     out/checkpoints/500. In this example, out is the run's "output directory".
+//   - A checkpoint is "committed" once its files and the list of their checksums are on disk. This normally
+//     completes in the background. Only a committed checkpoint can be loaded.
+//   - A "collective" method must be called by every process of every member, in the same order, and may
+//     block until they have done so. The members do not repeat their startup calls for a joining process.
+//
+// Names such as checkpoint.every are settings in RunConfig. The names after "Errors:" are values of Errc; the
+// lists are not exhaustive. worker.h describes how to handle errors.
+//
+// This class is not thread-safe.
 #pragma once
 
 #include <cstdint>
@@ -46,104 +68,165 @@ class RunIdentity;
 
 class Checkpointer {
  public:
-  // `overwrite` means that the user has asked to replace a finished run. The references must outlive this
-  // object.
+  // `overwrite` means that the user has asked to replace a finished run; see continue_in(). The references
+  // must outlive this object.
   Checkpointer(WorkerEnv env, bool overwrite, const LifeCycle& life, const RunConnection& connection,
                const LocalModel& model, const JobProgress& progress, Reporter& reporter,
                CheckpointDirectory& directory, RunIdentity& identity, LoopTotals& loops,
                CheckpointSaver& saver, CheckpointLoader& loader, Recovery& recovery);
 
-  // Where to save.
+  // Choosing where to save.
 
-  // Collective. Locks `directory` against other runs, and uses it for automatic checkpoints and for those
-  // that are saved after a failure. Fails if it is in use or cannot be written.
+  // Collective. Makes `directory` the "claimed" directory: locks it against other runs, and uses it for the
+  // checkpoints that are saved automatically (periodically, on a stop request, at the end of a loop and after
+  // a failure). Replaces any earlier claim. An empty string disables those checkpoints. If `directory` is an
+  // output directory whose checkpoint directory a run has already used, the latter is claimed.
+  //
+  // Fails if another run has locked the directory, if it is a step directory, or if a trial write fails.
   Result<> claim(const std::string& directory);
-  // The claimed directory, or an empty string.
+  // Returns the claimed directory, or an empty string if there is none.
   const std::string& directory() const;
-  // A random ID that all jobs of this run share.
+  // Returns the random ID that all jobs of this run share. A job begins with a new ID, which is replaced when
+  // it continues or joins an existing run.
   const std::string& run_id() const;
-  // Whether the user has asked for automatic checkpoints, as opposed to leaving the default in place.
+  // Returns true if the user has set checkpoint.every to an interval, and not to `auto` (the default) or
+  // `never`.
   bool requested() const;
-  // Whether a directory is claimed, and checkpoint.every is not `never`.
+  // Returns true if checkpoints are saved automatically: a directory is claimed, and checkpoint.every is not
+  // `never`.
   bool enabled() const;
 
-  // What to start from. These are collective, and belong between Worker::start() and the first step.
-  // A path may name the output directory of a run or its checkpoint directory. One that is only read may also
-  // name a single step.
+  // Choosing the initial state. Unless stated otherwise, call these methods after Worker::start() and before
+  // the first step. Once one of them has restored a nonzero step, resuming again fails with invalid_argument.
+  // A process that is evicted while it loads rejoins within the call.
 
-  // Loads the newest usable checkpoint in `directory`, and returns where the state came from: `none` if there
-  // is no checkpoint, and `peer` if this process has joined a run in progress. If `directory` is the claimed
-  // one, this job continues the run that has saved there. Otherwise it remains a new run.
+  // Collective. Restores the model, the optimizer and the step count from the newest usable checkpoint in
+  // `directory`. start_plan.h describes how that is chosen. Returns where the state came from:
+  //   none      There is no checkpoint, and nothing was loaded.
+  //   exact     This process's own saved state, including that of the gossip algorithm.
+  //   averaged  An exact resume was not possible, for example because the number of peers has changed. The
+  //             model is normally the average of the saved models.
+  //   peer      This process is joining, and has the state of a member.
   //
-  // Fails if checkpoints exist but none is usable. Other errors:
-  //   invalid_argument  the hosts have checkpoints of different runs.
-  //   version           this process has joined a running job in which its rank saves to another directory.
-  //   peer_gone         an elastic run might lose progress, because a peer or a disk is missing that may have
+  // If `directory` is the claimed one, this job continues the run that has saved there, and takes its ID.
+  // Pass the same string as to claim(), because another spelling may count as another directory. Any other
+  // directory is only read: the state is restored, but this job remains a new run with its own ID.
+  //
+  // Errors:
+  //   corrupt           Checkpoints exist but none is usable, or a newer one is damaged.
+  //   invalid_argument  The checkpoints belong to different runs, or do not fit this job.
+  //   version           This process has joined a running job in which its rank saves to another directory.
+  //   peer_gone         An elastic run might lose progress, because a peer or a disk is missing that may have
   //                     the newest checkpoint, or because the previous job may still be running.
   Result<StateSource> resume(const std::string& directory);
-  // Like resume(), for a path that the user has named for reading. Errors: also not_found if no host has a
-  // checkpoint there.
+  // Collective. Like resume(), but only reads `path`, even if it is claimed. `path` may be an output,
+  // checkpoint or step directory. Errors: also not_found if no host has a checkpoint there.
   Result<StateSource> resume_read_only(const std::string& path);
-  // Whether `path` is a numbered step on any host. It can then be read, but not claimed.
+  // Collective. Returns true if the last component of `path` is a step number, and `path` is a step directory
+  // on any host. It can then be read, but not claimed. A joining process checks only its own host.
   Result<bool> names_step(const std::string& path);
-  // Call before continue_in(`default_directory`) if the job is to read `path`. Not collective. Fails with
-  // invalid_argument if `path` lies in this job's own directory, and would be ignored or removed there.
+  // Checks that reading `path` does not conflict with this job's own checkpoint directory, which is the
+  // claimed one, or `default_directory` if none is claimed. Call it before continue_in(default_directory),
+  // which may remove checkpoints. Not collective. Succeeds if `path` refers to another directory, or if this
+  // process is joining.
+  //
+  // Errors:
+  //   invalid_argument  `overwrite` is set and no directory is claimed, so `path` might be removed; or `path`
+  //                     names a step other than the newest, from which the job would continue instead.
+  //   not_found         The directory has checkpoints, but not the step that `path` names.
   Result<> check_source(const std::string& path, const std::string& default_directory) const;
-  // For a default directory: calls claim() and resume(), unless a directory is claimed already. With
-  // `overwrite`, it removes the checkpoints of a finished run instead of loading them. After the first step
-  // it only claims, and fails with invalid_argument if this job would replace another run's checkpoints.
+  // Collective. Provides a default for a program that has not chosen where to save. If a directory is already
+  // claimed, does nothing and returns `none`. Otherwise, claims `directory` and resumes from it like
+  // resume(). With `overwrite`, the checkpoints of a finished run are removed instead, but an unfinished run
+  // is still resumed. `directory` must be a checkpoint directory, not an output directory.
+  //
+  // If steps have already been taken or restored, this only claims the directory, and later checkpoints
+  // replace those in it. Errors: invalid_argument if that would replace another run's checkpoints, this
+  // process has taken a step, and `overwrite` is not set.
   Result<StateSource> continue_in(const std::string& directory);
-  // Begins a new run with only the model of another run's newest checkpoint. Returns false, and does nothing,
-  // if this job has resumed or joined its own run. Errors: not_found if there is no checkpoint.
+  // Collective. Loads only the model of the newest checkpoint in `directory`, which may be an output,
+  // checkpoint or step directory, and returns true. Training begins at step 0. Returns false, and loads
+  // nothing, if this process has already resumed or is joining. Call it after resume(), so that a restarted
+  // job keeps its own progress. Errors: not_found if there is no checkpoint; those of check_source().
   Result<bool> start_from(const std::string& directory);
-  // Continues at `step` with the state that the program has loaded by itself. Call it after resume(). Returns
-  // false like start_from(). Errors: invalid_argument if the processes pass different steps.
+  // Collective. For a program that has loaded its model and optimizer by itself. Sets the step count to
+  // `step`, restarts the gossip algorithm from the current model, and returns true. A `step` of 0 changes
+  // nothing. As with start_from(), call it after resume(); it returns false in the same cases. Errors:
+  // invalid_argument if the processes pass different steps.
   Result<bool> start_at(std::uint64_t step);
 
-  // Loops. `completed` and `total` count `unit`s, such as "steps" or "epochs".
+  // Training loops. A program may have several. `completed` is the progress so far, including that of earlier
+  // jobs, and `total` is the value at which the loop ends. `unit` names what both count, such as "steps" or
+  // "epochs", and must be a single word.
+  //
+  // A loop is "left early" if the program leaves it before its total, as with early stopping, and goes on to
+  // Worker::finish(). This does not apply to a total of INT64_MAX or more, which means no limit.
 
-  // Whether the loop runs another iteration. It does not if it has reached its total. Nor does it if the
-  // resumed job had finished after leaving a loop of at least that total early, as with early stopping.
+  // Call before each iteration. Returns true if the iteration should run, and records that a loop is in
+  // progress. Returns false if completed >= total. Not collective.
+  //
+  // Until this process takes a step, it also returns false if the job that it continues had left a loop early
+  // that had the same unit and at least this total. Launching a finished program again therefore does not
+  // undo early stopping, unless the total is raised.
   bool continues_loop(std::uint64_t completed, std::uint64_t total, std::string_view unit);
-  // Call when continues_loop() has returned false. Saves a checkpoint and waits for it. If the peers have no
-  // common last step, Worker::finish() saves it instead.
+  // Collective. Call when continues_loop() has returned false. Records the end of the loop. If enabled(),
+  // saves any unsaved steps and waits for the commit. A disk error does not fail this call; see wait().
+  // Saving is left to Worker::finish() if the algorithm is asynchronous, or if the membership is fixed and
+  // the peers' loops end at different steps.
   Result<> end_loop(std::uint64_t completed, std::uint64_t total, std::string_view unit);
-  // Declares that the loop was left because of an error, and not on purpose, so the next job continues it.
+  // Call before Worker::finish() if an error has ended the loop. None of this job's loops so far then counts
+  // as left early, so the next job continues them.
   void interrupt_loop();
 
   // For programs and frameworks that have their own checkpoint format.
 
-  // Call between the steps of a run with fixed membership. After any peer has been asked to stop, it returns
-  // true on all peers at the same step. They must then save, and call Worker::leave().
+  // Collective. Call between steps, in place of Worker::between_steps(). Requires fixed membership. After
+  // Worker::request_stop() on any peer, returns true on all peers at the same step. They must then save their
+  // state, and call Worker::leave(). Returns false despite a request if a peer has already finished.
   Result<bool> agree_to_stop();
-  // Collective. These save and restore the step count and the state of the gossip algorithm. Loading fails
-  // with invalid_argument if the peers' states come from different runs.
+  // Collective. These save and restore the step count and the state of the gossip algorithm, which differs
+  // for each process. The caller stores the model and the optimizer.
+  //
+  // Save between steps, and store the model afterwards, because saving completes pending exchanges, which may
+  // change it. Load after Worker::start() and before the first step, unless this process is joining. In an
+  // elastic run, restore the model first. Errors: invalid_argument if the peers load states of different
+  // runs, or if a state does not fit this rank or configuration.
   Result<> save_algorithm_state(Writer& to);
   Result<> load_algorithm_state(Reader& from);
 
-  // The outcome. A checkpoint is committed in the background, and can be resumed only after that.
+  // The outcome of saving.
 
-  // Blocks until the last checkpoint is committed or has failed.
+  // Blocks until the latest checkpoint is committed or has failed. A failed checkpoint is reported in
+  // CheckpointStatus::error; a failed Result means that communication has failed. All processes of this peer
+  // must call it.
   Result<CheckpointStatus> wait();
-  // Like wait(), but waits at most timeouts.stop for other peers. Use it before an early exit.
+  // Like wait(), but only logs failures, and waits at most timeouts.stop for other peers once this process's
+  // file is on disk. Call it before an early exit, so that a checkpoint in progress can be committed.
   void drain();
-  // Whether the final checkpoint of a stop request has been started. Later steps will not be saved.
+  // Returns true once this process has begun to commit the final checkpoint that Worker::request_stop()
+  // causes. Later steps will not be saved.
   bool stopping() const;
-  // After Worker::leave() or abort(): whether a checkpoint was committed for this peer's early exit.
+  // Returns true if a checkpoint was committed for this peer's exit on a stop request or after a failure.
+  // Call it after Worker::leave() or Worker::abort().
   bool saved_for_exit() const;
 
-  // The end of the run. Worker::finish() and Worker::leave() make these calls.
+  // The end of the run. Worker makes these calls; a training loop does not need to.
 
-  // Tells the other peers to save without this one from now on. Errors: invalid_argument if the job has
-  // resumed beyond the total of its last loop.
+  // Called by Worker::finish() before the last model exchanges. Tells the other peers to save without this
+  // one from now on. Errors: invalid_argument if this job has resumed and taken no step, and the last
+  // end_loop() had completed > total, as when the user has lowered the total.
   Result<> begin_finish();
-  // Saves the last step of the loop unless end_loop() has, and records the loops that were left early.
+  // Called by Worker::finish() after the last model exchanges. Saves any unsaved steps without the other
+  // peers, and records on disk which loops were left early. Does nothing unless enabled() and the last step
+  // belonged to a loop. Failures are only logged.
   void save_end_of_run();
-  // Records on disk that the run has finished.
+  // Called by Worker::leave() after Worker::finish(). Records in the claimed directory that the run has
+  // finished, which allows a job with `overwrite` to remove its checkpoints.
   void record_finished();
-  // Whether end_loop() has been called at the current step.
+  // Returns true if end_loop() has been called at the current step.
   bool is_after_loop() const;
-  // Whether this job has resumed at the current step, and so has trained nothing.
+  // Returns true if this process has resumed, from a checkpoint or with a nonzero start_at(), and is still at
+  // that step.
   bool is_at_resumed_step() const;
 
  private:

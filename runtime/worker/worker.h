@@ -1,11 +1,13 @@
-// Runs one training process from joining a run to leaving it. The built-in trainer, the C++ library and the
-// Python package all use it; they compute gradients, and the Worker exchanges the model, records metrics,
-// saves checkpoints and recovers from failures. Without error handling, a training loop looks like this:
+// A Worker manages one process of a distributed training run. The caller computes gradients and runs the
+// optimizer. The Worker exchanges the model with the other processes, records metrics, saves checkpoints and
+// recovers from failures. The built-in trainer, the C++ library and the Python package all use it.
+//
+// Typical use after Worker::create(), without error handling:
 //
 //   worker.join();
 //   worker.start(state);
-//   worker.checkpoints().claim(directory);
-//   worker.checkpoints().resume(directory);
+//   worker.checkpoints().claim(directory);   // locks the directory and selects it for checkpoints
+//   worker.checkpoints().resume(directory);  // loads the newest usable checkpoint, if there is one
 //   worker.progress().set_total(total);
 //   for (;;) {
 //     if (!*worker.between_steps()) return worker.leave();  // stopped on request
@@ -17,17 +19,33 @@
 //   worker.finish(options);
 //   worker.leave();
 //
-// Call abort() after an error. The comments below use these terms:
+// The comments below use these terms:
 //
-//   - A "peer" is one participant of the gossip, with one rank and one copy of the model. A "node" is a peer
-//     that consists of several processes. Each has its own Worker and exchanges one slice of the model, and
-//     all make the same calls.
-//   - In an "elastic" run, peers may fail and join. The "members" are those that currently take part. They
-//     "evict" a peer that does not respond, which may then "rejoin" with a copy of a member's state. So may a
-//     peer with a "bad update", which has made its weights non-finite or implausibly large.
-//   - A "collective" method must be called by all members.
+//   - A "peer" trains one copy of the model and is identified by a number, its "rank". In gossip training,
+//     each peer repeatedly averages its model with those of some other peers.
+//   - The "state" is the caller's TrainingState. It includes the weights, the optimizer's state and the
+//     "buffers", which are tensors such as batch-norm statistics. model() means TrainingState::model(), the
+//     weights as one flat vector.
+//   - A "node" is a peer that consists of several processes. Each has its own Worker and exchanges one part
+//     of the model, its "slice". All processes of a node must make the same calls.
+//   - The "session" is the ExchangeSession through which this process communicates with other peers.
+//   - The "members" are the peers that currently take part. With "fixed membership", the failure of one ends
+//     the run. In an "elastic" run, the others continue, and peers may join while it is in progress.
+//   - A peer of an elastic run is "evicted" (Errc::evicted) if the others remove it because it does not
+//     respond, or if it cannot reach a "quorum": more than half of the members, or exactly half including the
+//     lowest rank. It may then "rejoin": open a new session and copy the state of a member.
+//   - A "bad update" (Errc::diverged) has made values in the state non-finite or implausibly large. In an
+//     elastic run, rejoining can repair this too.
+//   - An "emergency checkpoint" is one that a peer saves on its own, typically after a failure. It is skipped
+//     unless checkpoints().enabled() and the state is valid; see CheckpointSaver::can_save_emergency().
+//   - A "collective" method must be called by all members, in the same order.
 //
-// docs/checkpoints.md describes the life cycle. Not thread-safe, except for request_stop().
+// Names such as timeouts.rejoin are settings in RunConfig. docs/checkpoints.md describes the life cycle.
+//
+// Errors: if a call fails, pass the error to abort() and stop training, or pass it to rejoin() if
+// can_rejoin() is true. The names after "Errors:" below are values of Errc; the lists are not exhaustive.
+//
+// This class is not thread-safe, except for request_stop().
 #pragma once
 
 #include <functional>
@@ -66,35 +84,56 @@ class RunIdentity;
 struct WorkerOptions {
   using Join = std::function<Result<std::unique_ptr<ExchangeSession>>(SessionOptions, Layout)>;
 
-  SessionOptions session;       // the worker fills in `exchange`, `observer` and `log`
-  Layout layout;                // tensor names and shapes of TrainingState::model()
-  Join join = {};               // default: ExchangeSession::join()
+  // The worker overwrites `exchange`, `name`, `observer`, `log`, `model_size`, `local_world_size` and
+  // `watchdog.extension`.
+  SessionOptions session;
+  // The names and shapes of the tensors that this process exchanges: the whole model, or its slice.
+  Layout layout;
+  // Opens a session, both in Worker::join() and when rejoining. Default: ExchangeSession::join().
+  Join join = {};
   LocalGroup local_group = {};  // the processes of this peer; default: only this one
-  // If model() is this process's slice of the peer's vector: the size of the full vector. Otherwise 0.
+  // The number of elements in the whole model if this process exchanges only a slice, and otherwise 0.
   std::size_t full_size = 0;
-  // If set, model() is the full vector, and the worker slices and gathers it. See use_node().
+  // Set by use_node(). If not null, model() is the whole model, and the worker copies the slices between the
+  // processes after an exchange. If null while `full_size` is set, model() is only the slice.
   Node* node = nullptr;
+  // Settings for the metrics and the final report.
   ReporterSetup reporter = {};
-  // Called on rank 0 after the rendezvous to create the output directory. Default: use `reporter.out`.
+  // Creates the output directory and returns its path, which is sent to the other peers. Worker::join() calls
+  // it on rank 0, unless that peer joins a run in progress. Set it on all peers or on none. Default: use
+  // `reporter.out`.
   std::function<Result<std::string>()> choose_output_dir = {};
-  bool synchronous_checkpoints = false;  // see CheckpointCommitter::make_synchronous()
-  std::string data_fingerprint = {};     // identifies the dataset; must match when resuming
-  // By default, step(), check_model() and finish() rejoin by themselves. If this is set, they return the
-  // error instead, and the caller calls rejoin().
+  // If true, checkpoint calls wait for the disk activity that they start, so that simulations are
+  // deterministic.
+  bool synchronous_checkpoints = false;
+  // Identifies the dataset. Resuming fails if the checkpoint has a different, non-empty fingerprint.
+  std::string data_fingerprint = {};
+  // By default, step(), check_model(), save_checkpoint() and finish() rejoin as described below. If true,
+  // they return the error instead, and the caller calls rejoin(). start() and between_steps() rejoin
+  // regardless of this option.
   bool caller_rejoins = false;
   EvaluationObserver* evaluation_observer = nullptr;  // optional; outlives the worker
-  bool overwrite = false;                             // the user has asked to replace a finished run
-  bool starts_with_dry_run = false;  // the program may be slow until its first step ends; see recovery.h
+  // If true, Checkpointer::continue_in() removes the checkpoints of a finished run instead of loading them.
+  bool overwrite = false;
+  // If true, a process that joins while the members are training first runs one iteration alone, the "dry
+  // run", so that they need not wait for slow setup such as compiling the model. The following
+  // between_steps() discards the result, fetches the state of a member, and makes this peer a member.
+  bool starts_with_dry_run = false;
 };
 
-// Makes the worker one process of `node`, which must outlive it. `options` must have the full layout and the
-// node's rank. The caller passes gradients and averages through the node. Errors: see Node::slice().
+// Modifies `options` for a worker that is one process of `node`. Call it before Worker::create(). On entry,
+// `options.layout` must describe the whole model, and `options.session.rank` must be the rank of the node as
+// a peer. `node` must outlive the worker. The training loop must then call Node::gradient() and
+// Node::average() instead of the session's methods. Errors: invalid_argument if a slice would be empty.
 Result<> use_node(Node& node, WorkerOptions& options);
 
 // For loops that have work of their own in the middle of step().
 struct StepOptions {
-  std::optional<Duration> compute_time = {};  // default: the time since the last step
-  // Called once the exchange has succeeded and the step is counted, before the state is checked.
+  // The time spent computing this step. Default: the time since the last step, excluding between_steps() and
+  // wait_within_step().
+  std::optional<Duration> compute_time = {};
+  // Called once the exchange has succeeded and steps() has been incremented, before any periodic check for a
+  // bad update and before the metrics are recorded.
   std::function<Result<>()> after_exchange = {};
   // Replaces the call of Worker::record() when a metrics record is due. It may log() further values first,
   // and must call Worker::record() then or later.
@@ -103,133 +142,189 @@ struct StepOptions {
 
 class Worker {
  public:
-  // Does not communicate yet. The references must outlive the worker. Fails if the topology cannot be built.
+  // Creates a worker without communicating. `config`, `clock` and `log` must outlive it. Fails if
+  // `config.topology`, the graph of which peers exchange models, cannot be built.
   static Result<std::unique_ptr<Worker>> create(const RunConfig& config, WorkerOptions options,
                                                 const Clock& clock, Log& log);
   ~Worker();
 
-  // Blocks until the peers have met, or until this one has reached a run in progress. Errors: finished if
-  // that run has ended without it; those of ExchangeSession::join().
+  // Opens the session. Blocks until the initial peers have connected, or until this one has reached a run in
+  // progress. Errors: finished if that run has ended without this peer; those of ExchangeSession::join().
   Result<> join();
-  // Broadcasts rank 0's model. A rejoining peer receives a member's state instead. `state` must outlive the
-  // worker. With `resume_from`, also resumes and appends to the metrics in the output directory.
+  // Copies the model of rank 0 to all peers. A peer that joins a run in progress receives the state of a
+  // member instead, and loads no checkpoint. Call it after join(). `state` must outlive the worker.
+  //
+  // If `resume_from` is not empty, also loads the newest usable checkpoint in that directory, if there is
+  // one. This replaces Checkpointer::resume(). If the configuration is unchanged, the metrics in the output
+  // directory are continued as well.
   Result<> start(TrainingState& state, const std::string& resume_from = {});
 
   const WorkerEnv& environment() const { return env_; }
-  // Whether session() exists. It does not before join(), nor while this process is rejoining.
+  // Returns whether session() exists. It does not before join(), and may not during or after a failed attempt
+  // to rejoin.
   bool joined() const;
-  // For gradients and collectives. Do not keep the reference: rejoining replaces the session.
+  // Returns the session, for passing gradients and making collective calls. Do not keep the reference:
+  // rejoining replaces the session. REQUIRES: joined().
   ExchangeSession& session() const;
   Checkpointer& checkpoints() const { return *checkpoints_; }
+  // Returns the object that excludes the caller's evaluations from the reported training time and traffic.
   Evaluator& evaluator() const { return *evaluator_; }
   JobProgress& progress() const { return *progress_; }
   const Reporter& reporter() const { return *reporter_; }
-  // A stream on the model's GPU, or null on the host.
+  // Returns a stream on the model's GPU. Null before join(), or if SessionOptions::device is not set.
   Stream* device() const;
   const std::string& output_dir() const { return reporter().directory(); }
-  // This peer's own count of steps. Loops and schedules go by progress() instead.
+  // Returns this peer's own count of steps, which resuming and rejoining replace. Loops and learning-rate
+  // schedules should use progress().step(). That is the same number, except in an asynchronous run, where
+  // peers train at their own speed and it may follow the mean of their counts.
   std::uint64_t steps() const;
   std::size_t member_count() const;
-  // Whether the caller must now average its optimizer state, after step().
+  // Returns whether the caller must average its optimizer's state over the peers after the last step(). That
+  // is due every mixing.optimizer_state_every steps.
   bool optimizer_average_due() const;
 
-  // The step boundary. Call it before every step and after the last one, when the TrainingState is
-  // consistent. Only this call sends the state to joining peers, loads the state that was received by
-  // rejoining, and saves automatic checkpoints, so steps() may jump. It blocks while the run has fewer than
-  // membership.min_peers members.
+  // Sends the state to joining peers, loads any pending state (see step()), and saves an automatic checkpoint
+  // if one is due. Call it before every step and after the last one, when no part of the state is partially
+  // updated. It may rejoin, so read the step count and the state again afterwards. It pauses while the run
+  // has fewer than membership.min_peers members, and fails with peer_gone if that lasts for timeouts.rejoin
+  // without a peer joining.
   //
-  // Returns false once the final checkpoint of a request_stop() is complete; call leave() then. Without
-  // Checkpointer::enabled(), a stop request fails with Errc::interrupted instead.
+  // Returns true if training may continue; the caller decides whether the loop has reached its end. Returns
+  // false if this peer is stopping after request_stop(). Then call leave(), which waits for the final
+  // checkpoint and reports whether it was saved. Unless checkpoints().enabled(), a stop request makes this
+  // call fail with Errc::interrupted instead.
   Result<bool> between_steps();
-  // Call when the loop goes on to another step after between_steps().
+  // Declares that the loop will take another step. Call it after between_steps(), before computing the step.
   void begin_step();
-  // A simple loop may leave out between_steps() and begin_step(). This names the setting or request that
-  // forbids that, such as "checkpoint.every", or is empty if there is none.
+  // A loop may omit between_steps() and begin_step() while this returns an empty string. Otherwise it returns
+  // the setting or request that needs them, such as "checkpoint.every", and step() fails with
+  // invalid_argument unless between_steps() has preceded it.
   std::string_view loop_requirement() const;
 
-  // The next four are for the UpdateRule (update_rule.h), which acts between begin_step() and step().
+  // The next four methods are for UpdateRule (update_rule.h), which adjusts the optimizer's updates between
+  // begin_step() and step().
   //
   // The part of TrainingState::model() that this process exchanges.
   Vector model_slice() const;
-  // Do not keep the reference: rejoining replaces it along with the session.
+  // Returns the object that measures the norm of the peers' mean gradient, for clipping. Do not keep the
+  // reference: rejoining replaces it along with the session.
   NormExchange& norm_exchange() const;
-  // Runs `wait`, which may block on other peers, and does not count its duration as compute time. Only an
-  // invalid_argument error is returned. The loop cannot recover in the middle of an update, so any other
-  // error is left to step(), and further waits of this step are skipped.
+  // Runs `wait`, which may block on other peers, and does not count its duration as compute time. If `wait`
+  // fails with invalid_argument, returns that error. After any other error it returns success and stores the
+  // error for step(), because the loop cannot recover in the middle of an update. Further calls in the same
+  // step then do not run `wait`.
   Result<> wait_within_step(const std::function<Result<>()>& wait);
-  // Whether such an error is waiting for step().
+  // Returns whether wait_within_step() has stored an error for step().
   bool step_has_failed() const { return !update_status_; }
 
-  // Ends a step after the optimizer has run: exchanges the model, and records the metrics if they are due.
-  // `loss` may be NaN if it is unknown. A peer that is evicted or has a bad update rejoins. It has a member's
-  // model and step count at once, and the rest of that member's state after between_steps().
+  // Ends a step after the optimizer has run: exchanges the model and records the metrics, each if it is due.
+  // `lr` is the learning rate of this step. `loss` may be NaN if it is unknown.
+  //
+  // After an error for which can_rejoin() is true, rejoins and returns the result of that. model() and
+  // steps() are replaced at once. The rest of the received state is "pending" until between_steps() or
+  // finish() loads it, so that the remainder of the caller's iteration, such as a scheduler update, does not
+  // modify it.
   Result<> step(double lr, double loss, const StepOptions& options = {});
-  // Whether this peer has rejoined during a step, and the rest of the state is waiting for between_steps().
+  // Returns whether this peer has received state that is still pending; see step().
   bool has_pending_state() const;
-  // Whether the last step() is known to have succeeded in all processes of the node.
+  // Returns true if the processes of the node have confirmed to each other that the last step() succeeded.
+  // False does not imply a failure: only some steps are confirmed, and none in an elastic run.
   bool node_confirmed_step() const { return node_confirmed_step_; }
-  // How often this process has rejoined the run, which replaces model().
+  // Returns how often this process has begun to rejoin or has ended a dry run. If the count changes during a
+  // call, the contents of model() may have been replaced.
   std::uint64_t rejoins() const;
-  // Whether the next step() reads model(). If not, the caller need not bring the vector up to date.
+  // Returns whether the next step() may read model(). If not, a caller that keeps its weights elsewhere need
+  // not copy them to model() first.
   bool next_step_reads_model() const;
   // Creates the metrics record of the last step. Needed only with StepOptions::record.
   Result<> record(double lr);
-  // Adds a value of the last step to the metrics. NaN is ignored. Records cover intervals of several steps,
-  // so frequent values are averaged: "loss" always, and other names if they were logged in every step of the
-  // interval, or in at least 32. "test_loss" and "accuracy" keep their last value instead of the average.
+  // Adds a value of the last step to the metrics. Ignores NaN, and does nothing in a dry run.
+  //
+  // A metrics record covers an interval of steps, and holds the mean of the values logged under each name.
+  // For "test_loss" and "accuracy" it holds the last value. With ReporterSetup::defer_records, values other
+  // than "loss" are combined in this way only if they were logged in every step of the interval, or in at
+  // least 32 steps. Otherwise they are recorded at their own steps, as are those logged during an evaluation.
   void log(std::string_view name, double value);
 
   // Checks the weights, the buffers and the optimizer's state for a bad update. An elastic peer then rejoins,
   // as in step(). Errors: diverged.
   Result<> check_model();
-  // Declares that the program has loaded them, so that the change is not mistaken for a bad update.
+  // Call after the program itself has loaded weights, buffers or optimizer state, so that the change is not
+  // mistaken for a bad update.
   Result<> accept_model();
-  // Collective. Completes the exchanges that are in flight, unless the run is synchronous.
+  // Collective. Completes the exchanges that are in progress and applies them to model(). Does nothing if
+  // synchronization.mode is `sync`.
   Result<> flush(double lr);
-  // Collective. Restarts the gossip algorithm from the current model, after the program has replaced that.
+  // Collective. Call it after the program has replaced the weights. Discards unapplied exchanges and
+  // initializes the gossip algorithm's state from model(). Errors: unsupported in an elastic run after the
+  // first step.
   Result<> reset_algorithm();
-  // Collective, during training. Overwrites model() with the average, or with the parameter server's model.
-  // On a slow link, the average has the precision of bf16. That of finish() always has full precision.
+  // Collective; call it during training. Overwrites model() with the average of the members' models. If the
+  // algorithm has a "parameter server", a peer that applies the updates of all others, copies its model
+  // instead. If session().has_slow_link(), the average has only bfloat16 precision, unlike that of finish().
   Result<> average_model();
-  // Collective within an elastic node, and otherwise does nothing. Call it after each collective of session()
-  // whose results the node's processes combine. If one of them has been evicted, all then are.
+  // If one process of this node has been evicted, marks all of them as evicted, so that they continue to make
+  // the same calls. The eviction is not returned as an error here. All processes of the node must call this
+  // after each collective call on session() whose results they combine. Does nothing unless the run is
+  // elastic and this peer is a node.
   Result<> share_eviction();
 
-  // Whether rejoin() can repair the error: an eviction, which includes the loss of the quorum, or a bad
-  // update.
+  // Returns whether rejoin() applies to `error`: an eviction, or a bad update in an elastic run that has
+  // another member.
   bool can_rejoin(const Error& error) const;
-  // Saves an emergency checkpoint unless the model is bad, waits for up to timeouts.rejoin until a member is
-  // reachable, and loads that member's state. If no member is left, the waiting peers form the run again from
-  // the state of the most advanced one. Repeated evictions delay the attempt. Errors: peer_gone if too few
-  // peers return; timed_out; finished.
+  // Replaces the session and loads the complete state of a member, retrying for up to timeouts.rejoin. If no
+  // member is left, the waiting peers form the run again from the state of the one that has made the most
+  // progress. After an eviction, first saves an emergency checkpoint. Repeated evictions delay the attempt.
+  //
+  // REQUIRES: joined() and can_rejoin(cause).
+  //
+  // Errors: peer_gone if too few peers return or the attempt times out; finished if the run has ended. If
+  // `cause` is a bad update, every failure is reported as diverged, and the fourth bad update in close
+  // succession is not repaired.
   Result<> rejoin(Error cause);
-  // Adds `extension` to timeouts.hang for this process, and returns the previous extension.
+  // A process that keeps other peers waiting for timeouts.hang without using its session is terminated. This
+  // sets the limit for this process to timeouts.hang + `extension`. Extensions do not accumulate. Returns the
+  // previous extension, so that the caller can restore it.
   Duration extend_hang_timeout(Duration extension);
 
-  // Collective. Locks `directory`, writes `directory`/STEP/ and keeps the newest `keep` checkpoints there.
-  // The checkpoint is committed in the background. A failed write is logged, and training can continue.
+  // Collective. Locks `directory` against other runs, writes a checkpoint to a subdirectory named after the
+  // step, and keeps the newest `keep` checkpoints there (at least one). The checkpoint is completed in the
+  // background; checkpoints().wait() returns the outcome. A failed write is logged, and training can
+  // continue.
+  //
+  // Calls check_model() first, and so may rejoin. A peer that has pending state or is in a dry run returns
+  // success without saving.
   Result<> save_checkpoint(const std::string& directory, std::uint32_t keep);
   // Requests a final checkpoint, after which between_steps() returns false. With fixed membership all peers
   // then stop, and in an elastic run only this one. Safe in signal handlers, on any thread and during any
   // call.
   //
-  // If the process cannot reach that checkpoint, its current call fails with Errc::interrupted, and abort()
-  // saves the state. That happens if it is rejoining, or if other peers block it for timeouts.stall (elastic)
-  // or for half of timeouts.stop (fixed).
+  // If the process cannot reach that checkpoint, its current call fails with Errc::interrupted, and the
+  // caller should call abort() to save an emergency checkpoint. That happens if it is rejoining, or if other
+  // peers block it for timeouts.stall in an elastic run, or for half of timeouts.stop with fixed membership.
   void request_stop();
 
-  // Call after the last step. Keeps exchanging until all peers have finished, computes the final model, and
-  // writes the models and the report. The final model is the average of the members' models, unless one peer
-  // has applied every update: a parameter server, or the replica that took the most steps.
+  // Collective; call it after the last step. Keeps exchanging until all peers have finished, computes the
+  // final model, and writes the report. The final model is normally the average of the members' models. With
+  // a parameter server, it is the server's model. If the algorithm exchanges gradients instead of models, it
+  // is the model of the peer that took the most steps. It is stored in `options.result`, or by default in
+  // model(). If `options.combines` is false, no final model is computed.
   //
-  // Succeeds only if that model is on disk, or there is no output directory. From then on, the loss of other
-  // peers is not an error. Errors: finished if the other members have completed the run while this one was
-  // evicted.
+  // Model files are written only if there is an output directory and `options.tensors` is set. In that case,
+  // success means that the final model is on disk. From then on, the loss of other peers is not an error.
+  //
+  // Rejoins if necessary while computing the final model. Errors: finished if the other members have
+  // completed the run while this one was evicted; interrupted if the peers that were still training stopped
+  // on request.
   Result<FinalModel> finish(const FinishOptions& options);
-  // Call after finish(), or after between_steps() has returned false.
+  // Leaves the run. Call it after finish() has succeeded, or after between_steps() has returned false. In the
+  // latter case, it waits for the final checkpoint, and fails with Errc::io if that was not saved.
   Result<> leave();
-  // Reports `error` to the other peers. Saves a checkpoint first if another peer is the cause, if a stop
-  // request is pending, or if training has finished but the final model is not on disk.
+  // Leaves the run after a failure, in place of leave(), and reports `error` to the other peers. May be
+  // called even if join() has failed. First tries to save an emergency checkpoint if another peer caused the
+  // error, if a stop request interrupted a call, or if training has finished but the final model is not on
+  // disk. A node in an elastic run does not save after peer_gone, because it may have lost one of its
+  // processes.
   void abort(const Error& error);
 
  private:
@@ -277,8 +372,8 @@ class Worker {
   std::unique_ptr<Evaluator> evaluator_;
 
   std::optional<Time> in_step_since_;  // set while a stop request may interrupt a wait
-  Result<> update_status_;             // the outcome of the waits before this step's update
-  Duration update_wait_{};             // the time that they have taken
+  Result<> update_status_;             // the error that wait_within_step() has stored, if any
+  Duration update_wait_{};             // the time spent in wait_within_step() during this step
   bool has_logged_plan_ = false;
   bool passed_boundary_ = false;  // between_steps() has been called since the last step
   bool node_confirmed_step_ = false;

@@ -1,29 +1,47 @@
-// Collects the metrics of one peer, and gets them into the run's output directory.
+// Reporter collects the metrics of one peer and delivers them to the run's output directory. A peer is one
+// replica of the model in a distributed training run, and is identified by a number, its rank. It
+// communicates through an ExchangeSession. The members are the peers that currently take part. In an elastic
+// run, peers may fail and join while the others continue.
 //
-// Every peer has a Reporter. It sends a *record* (loss, throughput, traffic and logged scalars) for each
-// interval of steps, an *incident* for each fault or recovery, and a *summary* at the end. The receiver is
-// the *aggregator*: rank 0, or its successor after a failure, whose Reporter also writes the files. No
-// training step waits for the aggregator.
+// A Reporter produces three kinds of data:
+//   - A record, also called a row, holds the loss, throughput, traffic and logged values of an interval of
+//     steps.
+//   - An incident describes a notable event, such as a failure, a join or a checkpoint.
+//   - The summary holds the peer's totals at the end of the run.
 //
-// This class connects the training loop and the peer's ExchangeSession to the parts that do the work:
-//   TrainingCounters   time and traffic, across sessions and without evaluations
-//   IntervalMetrics    when a record is due, and what it contains
-//   MetricsDelivery    sending, and resending when the aggregator changes
-//   StatusReports      a report per second, to identify stragglers and deadlocks
-//   AggregatorRole     receiving, writing and displaying, on the aggregator
+// It sends them to the aggregator, the peer whose Reporter writes the files. That is initially rank 0. If an
+// elastic run loses its aggregator, the member with the lowest rank takes over. Sending a record does not
+// wait for the aggregator to handle it.
 //
-// Register it as the session's observer, and call it in this order:
+// Set SessionOptions::observer to the Reporter, and call ExchangeSession::join(). Typical use after that,
+// without error handling:
 //
-//   begin(session); started(step, taken);
-//   for each step:
-//     count_step(...); log(...); waiting();
-//     if (due(step)) { record(step, learning_rate); add_sketch(...); }
-//   stop_clock(); stop_counters(); write_results(...);
+//   reporter.share_directory(session, choose);  // optional
+//   reporter.begin(session);
+//   session.start(...);
+//   reporter.started(step, taken);
+//   for (...) {
+//     ...                                       // train for one step
+//     reporter.count_step(step, taken, loss, computed);
+//     reporter.time_step(members);
+//     reporter.log(name, value);                // optional
+//     if (reporter.due(step)) {
+//       reporter.record(step, learning_rate);
+//       reporter.add_sketch(sketch);            // now or in a later step
+//     }
+//     reporter.waiting();
+//   }
+//   reporter.stop_clock();
+//   session.finish(...);
+//   reporter.stop_counters();
+//   reporter.write_results(results);
+//   session.leave();
 //
-// In all methods, `step` is the step of the job, and `taken` is the number of steps that this peer has
-// computed. They differ if asynchronous peers share the job's steps.
+// `taken` is the number of steps that this peer has completed, and `step` is the progress of the whole run.
+// They are equal unless the run is asynchronous. There, `step` may follow the mean count of all peers, so
+// that a fast peer repeats some values and a slow peer skips some. See runtime/worker/job_progress.h.
 //
-// Not thread-safe. The session calls its observer on the thread that has called the session.
+// Not thread-safe. The session calls waiting() and event() on the thread that is inside a session call.
 #pragma once
 
 #include <functional>
@@ -47,124 +65,215 @@
 
 namespace gossamer {
 
-// If several processes of a node form one peer: the totals of all but this one.
+// A node is a group of processes that act as one peer, each of which exchanges one slice of the model.
+// NodeCounts holds the combined counters of the node's other processes.
 struct NodeCounts {
   std::uint64_t bytes_sent = 0;
   std::uint64_t bytes_received = 0;
-  double correction_norm = 0;  // 2-norm of their last mixing corrections
+  double correction_norm = 0;  // 2-norm of the last change to their slices by averaging with other peers
 };
 
 class Reporter final : public SessionObserver {
  public:
-  // The references must outlive this object.
+  // `run`, `topology`, `clock` and `log` must outlive this object.
   Reporter(const RunConfig& run, const Topology& topology, const Layout& layout, ReporterSetup setup,
            const Clock& clock, Log& log);
 
   // ---- Starting and rejoining.
 
-  // Calls `choose` on rank 0 to create the output directory. The other peers block until they have its path.
-  // Call it before begin(), on all initial peers or on none. A rejoining peer can always call it, and fails
-  // with timed_out if no member sends the path within timeouts.join.
+  // Sets directory(). Rank 0 calls `choose`, which must create the directory and return its path, and sends
+  // the path to the other peers. They block until it arrives, unless they already have a directory, and
+  // create the directory on their own hosts (but see ReporterSetup::own_out). Call it before begin(), on all
+  // initial peers or on none.
+  //
+  // A peer that joins a run in progress may call it in either case, and never calls `choose`. It fails with
+  // Errc::timed_out if it has no path after RunConfig::timeouts.join. Errors of `choose`, the session and the
+  // file system are returned on the peer where they occur.
   Result<> share_directory(ExchangeSession& session, const std::function<Result<std::string>()>& choose);
-  // The output directory. Empty if no files are written.
+
+  // Returns the output directory, which is initially ReporterSetup::out. Empty if no files are written.
   const std::string& directory() const { return setup_.out; }
 
-  // Call between ExchangeSession::join() and ExchangeSession::start(). `resumed` is the step of the loaded
-  // checkpoint, up to which existing records are kept. Fails on rank 0 if it cannot use the directory.
+  // Attaches `session`, which must remain valid until detach() or the last use of this object. Call it
+  // between ExchangeSession::join() and ExchangeSession::start().
+  //
+  // At the start of a run, rank 0 locks the output directory and opens its files, and returns an error if it
+  // cannot. To keep the existing records up to a loaded checkpoint, pass the checkpoint's step as `resumed`.
+  // Otherwise, they are discarded.
   Result<> begin(ExchangeSession& session, std::optional<std::uint64_t> resumed = {});
-  // Starts the clock. Call after ExchangeSession::start().
+
+  // Starts measuring this session's training time, and begins an interval at `step`. Call it after begin()
+  // and ExchangeSession::start().
   void started(std::uint64_t step, std::uint64_t taken);
-  // Releases the session and the role of the aggregator. Call begin() to continue with a new session.
+
+  // Stops using the session, which must still exist. Ends any evaluation, and stops acting as the aggregator.
+  // To rejoin, call begin() and started() with a new session. The time and traffic so far are carried over.
   void detach();
 
-  // Write and read the counters in a checkpoint. Call load() after started(). Errors: corrupt.
+  // Write and read this object's part of a checkpoint: the total time and traffic, and the start and the
+  // accumulated loss of the current interval. Other logged values and unsent records are not saved. Call
+  // load() after started(). It returns Errc::corrupt if the data is truncated.
   void save(Writer& to) const;
   Result<> load(Reader& from);
 
   // ---- Steps and records.
 
-  // Counts a completed step. `loss` may be NaN. `computed` is its compute time, without session calls.
+  // Counts a completed step, which `step` and `taken` already include. Calls advance_to(step), and adds
+  // `loss` to the interval's mean unless it is NaN. `computed` is the step's compute time, without session
+  // calls. This method subtracts from it the time of any evaluations since the previous step.
   void count_step(std::uint64_t step, std::uint64_t taken, double loss, Duration computed);
-  // Adds that step to the estimate of gossip's speedup over all-reduce, which the aggregator logs. `members`
-  // is the current number of peers. Call it in one process of each peer.
+
+  // Adds the step of the last count_step() to the speedup estimate, which the aggregator logs. The estimate
+  // compares the speed of gossip (averaging models with neighbouring peers) with that of all-reduce
+  // (averaging the gradients of all peers). `members` is the current number of members. Call it in one
+  // process of each peer. Does nothing if the run has one peer or does not exchange models.
   void time_step(std::size_t members);
-  // Moves on to a later step of an asynchronous job, which other peers have reached. Ignores earlier ones.
+
+  // Closes the open record (see record()) and makes `step` the current step, without counting any work by
+  // this peer. Does nothing unless `step` is later than the current step.
   void advance_to(std::uint64_t step);
-  // Records a scalar at the current step. Ignores NaN. The name "loss" adds to the mean training loss.
+
+  // Logs a value at the current step. Ignores NaN. Values of the same name are normally averaged over the
+  // interval; see interval_metrics.h and ReporterSetup::defer_records for the exceptions. A value that is
+  // logged during an evaluation is never averaged with those of other steps.
+  //
+  // Some names are special. "loss" adds to the mean training loss. "test_loss" and "accuracy" keep their last
+  // value instead of the mean. "agreement" is also passed to SpeedupEstimate::set_agreement().
   void log(std::string_view name, double value);
 
-  // Whether a record is due after `step` steps. Equal on all peers, unless they are asynchronous.
+  // Returns true if an interval ends at `step`, so that the caller should call record(). The result is the
+  // same on all peers, unless the run is asynchronous.
   bool due(std::uint64_t step) const { return intervals_.due(step); }
-  // Ends the interval with a record, which is sent once it is closed and has its sketch.
+
+  // Ends the interval and creates its record, even if none is due. The record is open, which means that it
+  // still accepts logged values. By default, this call then closes it. With ReporterSetup::defer_records, it
+  // stays open until the step advances or send_row() is called, and another record() in that time replaces
+  // it. A record is sent once it is closed and add_sketch() has been called for it.
+  // REQUIRES: a session is attached.
   void record(std::uint64_t step, double learning_rate);
-  // Completes the oldest record that has no sketch. A count sketch is a small random projection of the
-  // model, from which the aggregator estimates the distance between the peers' models.
+
+  // Adds `sketch` to the oldest record that has none. A sketch is a small random projection of the model,
+  // from which the aggregator estimates the distance between the peers' models. Call it once for each
+  // record(), because a record without a sketch also holds back all later records.
+  // REQUIRES: there is such a record, and `sketch` is not empty.
   void add_sketch(std::vector<double> sketch);
-  // Closes the open record now. With ReporterSetup::defer_records, the next step would otherwise do so.
+
+  // Closes the open record, if there is one, and sends it unless it is still waiting for its sketch.
   void send_row();
-  // The step of the last record.
+
+  // Returns the step at which the current interval began, as set by record(), started() or load().
   std::uint64_t last_row() const { return intervals_.last_record_step(); }
-  // Sets totals that are added to later records and to the summary.
+
+  // Replaces the counters of the node's other processes. Later records and the summary combine them with
+  // those of this process. They do not affect stats().
   void set_node_counts(const NodeCounts& others) { node_counts_ = others; }
 
   // ---- Time and traffic.
 
-  // Training time in seconds, including the time before a checkpoint, but not that of evaluations.
+  // Returns the training time in seconds. It includes earlier sessions and the time that load() has restored,
+  // and excludes evaluations and untimed() work.
   double elapsed() const { return counters_.elapsed(); }
-  // The number of epochs after `step` steps, or 0 if the length of an epoch is unknown.
+
+  // Returns the number of epochs after `step` steps, or 0 if the length of an epoch is unknown.
   double epoch(std::uint64_t step) const { return setup_.length.epoch_at(step); }
-  // The current session's counters without those of evaluations.
+
+  // Returns the current session's counters, without the traffic and waiting time of evaluations. They are all
+  // zero if no session is attached.
   SessionStats training_stats() const { return counters_.session_stats(); }
-  // The same, plus those of this process's earlier sessions and of the run before a checkpoint.
+
+  // Returns training_stats() plus the totals of earlier sessions and those that load() has restored.
   SessionStats stats() const { return counters_.total_stats(); }
-  // The step from which the run's time and traffic count. A joining peer learns it from a member.
+
+  // The step since which the run's time and traffic have been measured. It is 0 unless the run has resumed
+  // from a checkpoint without load(). On a peer that joins a run in progress, the caller must obtain the
+  // value from a member and set it.
   std::uint64_t counted_from() const { return counters_.counted_from(); }
   void set_counted_from(std::uint64_t step) { counters_.set_counted_from(step); }
-  // The root mean square distance of the models from their average. NaN except on the aggregator.
+
+  // Returns the estimated root mean square distance of the peers' models from their average, for the last
+  // interval that this peer has aggregated. Returns NaN if that is unknown, as on a peer that has never been
+  // the aggregator.
   double consensus_distance() const { return aggregator_.consensus_distance(); }
 
-  // The cost of an evaluation is recorded apart from that of training. Its time counts from the first call,
-  // and its traffic from the second, which comes once the exchanges of earlier steps are complete.
+  // An evaluation is a pause in training to test the model. Its cost is excluded from that of training, and
+  // is logged as "evaluation_seconds" and "evaluation_bytes". Evaluations cannot be nested.
+  //
+  // begin_evaluation() pauses elapsed(). Traffic still counts as training, because data of earlier steps may
+  // be in transit. Once those transfers are complete, the caller may call begin_evaluation_traffic(), which
+  // requires evaluating(), to attribute further traffic to the evaluation. end_evaluation() resumes normal
+  // counting, and does nothing unless evaluating().
   void begin_evaluation() { counters_.begin_evaluation(); }
   void begin_evaluation_traffic() { counters_.begin_evaluation_traffic(); }
   void end_evaluation();
   bool evaluating() const { return counters_.evaluating(); }
-  // Calls `work`, whose duration counts neither as training nor as waiting.
+
+  // Calls `work` and returns its result. Its duration is excluded from elapsed() and from stats().waited, but
+  // its traffic still counts.
   Result<> untimed(const std::function<Result<>()>& work) { return counters_.untimed(work); }
 
   // ---- Messages and incidents.
 
-  // Handles pending messages and changes of the aggregator, without blocking. Call it between steps; the
-  // session calls it while blocked. Errors: corrupt; on the aggregator also timed_out if all peers are
-  // deadlocked, and diverged if models that must be identical differ.
+  // Calls ReporterSetup::on_wait, sends and handles pending messages, and follows changes of the aggregator.
+  // Does not wait for other peers. Call it between steps; the session also calls it while blocked. Does
+  // nothing if no session is attached.
+  //
+  // Returns Errc::corrupt for an invalid message, and passes on the errors of on_wait, of sending, and of
+  // opening the files as the new aggregator. The aggregator also returns Errc::timed_out if all peers have
+  // waited for each other for RunConfig::timeouts.hang, and Errc::diverged if the algorithm requires
+  // identical models but their sketches differ.
   Result<> waiting() override;
-  // Logs an event of the session, and records it as an incident.
+
+  // Logs `event` and reports it as an incident. The kinds `returned`, `joined` and `stalled` do not become
+  // incidents, and the kind `aggregator` is ignored. The caller may also pass events of its own.
   void event(const Event& event) override;
-  // Records the outcome of a checkpoint. `error` is empty on success.
+
+  // Reports the outcome of saving a checkpoint as an incident. `error` is empty on success. Has an effect
+  // only on the aggregator, except that every peer of an elastic run reports its failures.
   void checkpoint_completed(std::uint64_t step, const std::string& error);
-  // Records that training has resumed from the checkpoint at `step`.
+
+  // Reports as an incident that training has resumed from the checkpoint at `step`. Has an effect only on the
+  // aggregator.
   void resumed(std::uint64_t step);
-  // Records why this peer exits early, and clears the status line so that the error can be printed.
+
+  // Call it when this peer exits early. It sends nothing to other peers. The aggregator writes `reason` as an
+  // incident, and clears the progress line on the terminal so that the error can be printed. Other peers do
+  // nothing, except that rank 1 writes the incident itself for Errc::peer_gone and Errc::timed_out, since the
+  // aggregator may be gone.
   void failed(const Error& reason);
 
   // ---- Finishing.
 
-  // Fixes the times of the summary. Call it before ExchangeSession::finish().
+  // Captures the training time and the waiting time for the summary, and the final speedup estimate.
+  // elapsed() keeps advancing. Call it before ExchangeSession::finish(), which waits for slower peers.
+  // REQUIRES: a session is attached.
   void stop_clock();
-  // Fixes the traffic of the summary. Call it after ExchangeSession::finish().
+
+  // Captures the traffic for the summary. Call it after stop_clock() and ExchangeSession::finish().
   void stop_counters() { final_stats_ = stats(); }
-  // A sentence on whether gossip was faster than all-reduce, as of stop_clock(). May be empty.
+
+  // Returns the speedup estimate (see time_step()) as one line of text. Empty before stop_clock(), or if too
+  // few steps of gossip were timed.
   const std::string& final_speedup_estimate() const { return final_speedup_estimate_; }
-  // This peer's totals up to its last step.
+
+  // Returns this peer's totals: the current values before stop_counters(), and the captured ones afterwards.
+  // Returns a default-constructed summary if no session is attached.
   PeerSummary summary() const;
-  // Sends this peer's summary, and blocks until the aggregator has written the results. Call it once the
-  // final model is on disk. Fails if the session does.
+
+  // Calls send_row(), sends this peer's summary, and blocks until the aggregator has received the summaries
+  // of all members and written the results. Every member must call it, in one process, once the final model
+  // is on disk. It creates no record for an unfinished interval.
+  //
+  // Returns the errors of the session and of waiting(). A failure to write the results is only logged.
   Result<> write_results(const FinalResults& results);
-  // For a run that is stopped early: makes the aggregator write the remaining records. Call it after
-  // ExchangeSession::leave(), which waits for the messages of all peers. Errors are only logged.
+
+  // Takes the place of write_results() in a run that is stopped early. On the aggregator, writes the records
+  // that have arrived; on other peers, does nothing. Call it after ExchangeSession::leave(), which waits for
+  // the messages of all peers. Errors are only logged.
   void write_last_records();
-  // Whether the output directory has received a summary since the first begin(). It tells a peer that cannot
-  // rejoin that the others have finished without it.
+
+  // Returns true if summary.json in directory() has been written since the first begin(). This tells a peer
+  // that is trying to rejoin that the others have finished without it, provided that it shares the directory
+  // with the aggregator.
   bool run_finished() const;
 
  private:
@@ -190,11 +299,11 @@ class Reporter final : public SessionObserver {
   const Clock& clock_;
   Log& log_;
 
-  TrainingCounters counters_;
-  IntervalMetrics intervals_;
-  MetricsDelivery delivery_;
-  AggregatorRole aggregator_;
-  std::optional<StatusReports> status_reports_;      // set while there is a session
+  TrainingCounters counters_;                        // measures time and traffic
+  IntervalMetrics intervals_;                        // builds the records
+  MetricsDelivery delivery_;                         // sends, and resends to a new aggregator
+  AggregatorRole aggregator_;                        // active while this peer is the aggregator
+  std::optional<StatusReports> status_reports_;      // detects stalls; set while there is a session
   std::optional<SpeedupEstimate> speedup_estimate_;  // set if the run gossips
 
   ExchangeSession* session_ = nullptr;  // null before begin() and after detach()
@@ -208,9 +317,10 @@ class Reporter final : public SessionObserver {
   Duration final_waited_{};
   std::string final_speedup_estimate_;
   std::optional<SessionStats> final_stats_;      // set by stop_counters()
-  std::map<std::string, double> final_scalars_;  // logged after that
+  std::map<std::string, double> final_scalars_;  // logged after stop_counters(), with defer_records
   bool results_written_ = false;
-  std::optional<std::int64_t> initial_summary_time_;  // of summary.json at the first begin(); 0 if absent
+  // The modification time of summary.json at the first begin(), or 0 if it did not exist.
+  std::optional<std::int64_t> initial_summary_time_;
 };
 
 }  // namespace gossamer

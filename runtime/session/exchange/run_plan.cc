@@ -160,8 +160,7 @@ std::string describe_plan(const RunPlan& plan, const ExchangeOptions& options, c
       text += fmt::format("an exchange should take {:.3g} s",
                           exchange.transfer / options.synchronization.fragments + exchange.latency);
       if (options.open.fragments)
-        text +=
-            "; no exact start has timed the computation, so set synchronization.fragments if that is faster";
+        text += "; the computation was not timed, so set synchronization.fragments if a step is shorter";
     }
   }
   if (const std::uint32_t fragments = options.synchronization.fragments; fragments > 1)

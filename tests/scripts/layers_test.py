@@ -18,6 +18,7 @@ INTERFACE_HEADERS = {
     "gossip/vector_io.h": "gossip/update",
     "gossip/algorithm_option.h": "gossip/collectives",
     "gossip/algorithms.h": "gossip/collectives",
+    "gossip/conflict.h": "gossip/collectives",
     "gossip/mixer.h": "gossip/collectives",
     "gossip/mixers/mixers.h": "gossip/collectives",
     "gossip/outer_options.h": "gossip/collectives",

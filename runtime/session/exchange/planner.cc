@@ -27,7 +27,7 @@ Result<std::vector<PeerId>> first_probe_partners(PeerId self, std::size_t peers)
   return partners;
 }
 
-// The turns of a round-robin tournament, in which `self` rests instead of meeting a `probed` peer again.
+// The turns of a round-robin tournament, in which `self` rests instead of measuring a `probed` peer again.
 std::vector<PeerId> remaining_probe_partners(PeerId self, std::size_t peers,
                                              const std::vector<PeerId>& probed) {
   std::vector<PeerId> partners;

@@ -17,7 +17,7 @@ dependencies:
   - ccache
   - cxx-compiler
   - meson-python>=0.18
-  - nanobind>=3.1
+  - nanobind  # tools/build upgrades it with pip if it is too old
   - ninja
   - pip
   - pkg-config

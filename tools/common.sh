@@ -36,10 +36,9 @@ use_environment() {
   if ! "$python" -c 'import pip' 2>/dev/null; then  # uv omits it
     logged "$root/build/tools.log" "installing pip" "$python" -m ensurepip
   fi
-  if ! "$python" -c 'import mesonpy, nanobind' 2>/dev/null; then
-    logged "$root/build/tools.log" "installing the build tools" \
-      "$python" -m pip install --no-input 'meson-python>=0.18' 'nanobind>=3.1' 'pip>=24'
-  fi
+  # This also upgrades older versions, and needs no network if they are recent enough.
+  logged "$root/build/tools.log" "installing the build tools" \
+    "$python" -m pip install --no-input 'meson-python>=0.18' 'nanobind>=3.1' 'pip>=24'
   PATH=$environment/bin:$PATH
 }
 

@@ -94,6 +94,15 @@ def test_checkpoint_keeps_the_plan(first, second, step):
     assert resumed["weights"] == whole["weights"]
 
 
+def test_default_values_override_the_plan_of_a_checkpoint():
+    def resume(gossip):
+        gossip.resume("first/10", read_only=True)
+
+    run(SLOW, steps=11, prepare=lambda gossip: gossip.resume("first"), checkpoint={"every": "10 steps"})
+    assert run(FAST, steps=20, prepare=resume, synchronization={"fragments": 1})["exact_steps"] == [0] * 3
+    assert run(FAST, steps=20, prepare=resume, exact_steps=25)["exact_steps"] == [10] * 3
+
+
 @pytest.mark.parametrize("crash_at", ["1 s", "60 s", "140 s"], ids=["probes", "exact start", "gossip"])
 def test_returning_peer_gets_the_plan(crash_at):
     faults = {"crashes": [{"peer": 2, "at": crash_at, "restart_after": "2 s"}]}

@@ -3,6 +3,7 @@
 from typing import Any
 
 from .._comm.communicator import Communicator
+from .._runtime.errors import ConfigError
 from .batch_statistics import BatchStatistics
 from .estimator import Estimator, Update
 from .inner_momentum import InnerMomentum
@@ -65,5 +66,10 @@ class Estimators(Estimator):
         return {name: estimator.state_dict() for name, estimator in self._all.items()}
 
     def load_state_dict(self, state: dict[str, Any], *, own: bool) -> None:
+        if state.keys() != self._all.keys():
+            raise ConfigError(
+                "the state was saved by another version of Gossamer; resume with that version, or take only "
+                "the checkpoint's weights with start_from()"
+            )
         for name, estimator in self._all.items():
             estimator.load_state_dict(state[name], own=own)

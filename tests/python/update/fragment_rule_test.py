@@ -132,3 +132,15 @@ def test_changes_by_the_script_are_not_amplified(in_hook):
         return flat(model)
 
     assert (simulate(run, 4)[0] == 2).all()
+
+
+def test_state_with_other_estimators_names_a_remedy():
+    def train():
+        model = torch.nn.Linear(2, 2)
+        with gossamer.join(model, torch.optim.SGD(model.parameters(), lr=0.1), out=None) as gossip:
+            state = gossip.state_dict()
+            del state["parts"]["estimators"]["momentum"]
+            gossip.load_state_dict(state)
+
+    with pytest.raises(gossamer.ConfigError, match=r"another version.*start_from"):
+        gossamer.simulate(train, 2)

@@ -47,16 +47,31 @@ def factor_values(item):
     return tuple(values)
 
 
-def mark_unsampled_cases_long(items):
+def cases_by_test(items, marker):
+    """Returns a list of cases for each test that has the marker, without those that are already long."""
     tests = {}
     for item in items:
-        if item.get_closest_marker("sampled") and not item.get_closest_marker("long"):
+        if item.get_closest_marker(marker) and not item.get_closest_marker("long"):
             tests.setdefault(item.function, []).append(item)
-    for cases in tests.values():
-        sample = each_value([factor_values(case) for case in cases])
-        for index, case in enumerate(cases):
-            if index not in sample:
-                case.add_marker("long")
+    return tests.values()
+
+
+def apply_sampled(cases):
+    sample = each_value([factor_values(case) for case in cases])
+    for index, case in enumerate(cases):
+        if index not in sample:
+            case.add_marker("long")
+
+
+def apply_long_except(cases):
+    """If a named case is missing, all cases stay, so that renaming a parameter cannot drop a test from CI."""
+    named = set(cases[0].get_closest_marker("long_except").args)
+    if missing := named - {case.callspec.id for case in cases}:
+        cases[0].warn(pytest.PytestWarning(f"long_except names cases that were not collected: {missing}"))
+        return
+    for case in cases:
+        if case.callspec.id not in named:
+            case.add_marker("long")
 
 
 def suits_device(item):
@@ -69,7 +84,10 @@ def suits_device(item):
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config, items):
     """Runs before `-m` selects cases."""
-    mark_unsampled_cases_long(items)
+    for cases in cases_by_test(items, "sampled"):
+        apply_sampled(cases)
+    for cases in cases_by_test(items, "long_except"):
+        apply_long_except(cases)
     config.hook.pytest_deselected(items=[item for item in items if not suits_device(item)])
     items[:] = filter(suits_device, items)
 

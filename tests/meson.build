@@ -82,8 +82,9 @@ endforeach
 pytest_suites = {
   'scripts': {'args': ['scripts'], 'suite': ['scripts', 'quick']},
   'cli-edge-cases': {'args': ['cli'], 'suite': ['cli-edge-cases', 'quick'], 'long': true},
-  'dashboard-e2e': {'args': ['runtime/monitoring/dashboard'], 'suite': ['dashboard-e2e', 'quick']},
-  'torchrun-environment': {'args': ['e2e'], 'suite': ['e2e', 'full']},
+  'dashboard-e2e': {'args': ['runtime/monitoring/dashboard'], 'suite': ['dashboard-e2e', 'quick'],
+    'long': true},
+  'torchrun-environment': {'args': ['e2e'], 'suite': ['e2e', 'full'], 'long': true},
 }
 if ucx_dep.found() and cuda_found and not sanitized
   pytest_suites += {'cuda-releases': {'args': ['cuda'], 'suite': 'full', 'long': true,
@@ -103,8 +104,8 @@ if build_binding
     'network': {'args': ['network'], 'suite': ['full', 'network'], 'long': true},
     'cluster': {'args': ['cluster'], 'suite': ['full', 'cluster'], 'long': true,
       'needs': [libcuda, libnvml, libcublas, fake_nccl]},
-    'docs': {'args': ['docs'], 'suite': ['full', 'docs']},
-    'packaging': {'args': ['packaging'], 'suite': ['full', 'packaging'], 'needs': gossamer_lib},
+    'docs': {'args': ['docs'], 'suite': ['full', 'docs'], 'long': true},
+    'packaging': {'args': ['packaging'], 'suite': ['full', 'packaging'], 'long': true, 'needs': gossamer_lib},
   }
   if has_fake_gpus
     pytest_suites += {'cluster-device': on_fake_gpus + {'args': ['cluster', '-m', 'gpu'], 'suite': 'long'}}

@@ -87,6 +87,7 @@ def test_healthy_rails_under_srun():
     assert "hush" not in text and Path.home().joinpath(".config/gossamer/key").read_text().strip() not in text
 
 
+@pytest.mark.long
 def test_topology_file_with_ports():
     (cluster().directory / "placed.yaml").write_text(
         "peers: [{name: a, host: n2, port: 7001}, {name: b, host: n1, port: 7002}]\nedges: [[a, b]]\n"
@@ -96,6 +97,7 @@ def test_topology_file_with_ports():
     assert re.findall(r"^(n\d) +(\d) +0 +none", output, re.M) == [("n2", "0"), ("n1", "1")], output
 
 
+@pytest.mark.long
 def test_required_bandwidth():
     with cluster().throttled(40):
         output = doctor("--hosts", "n1,n2", "--min-bandwidth", "1 Gbit/s", status=7)
@@ -105,6 +107,7 @@ def test_required_bandwidth():
     assert "is not a rate" in doctor("--min-bandwidth", "fast", status=2)
 
 
+@pytest.mark.long
 def test_names_hosts_that_cannot_start():
     assert "cannot reach n9 (" in doctor("--hosts", "n1,n9", status=7)
     cluster().hosts[1].run("ip", "link", "set", "eth1", "down")
@@ -141,6 +144,7 @@ def test_names_frozen_rank():
     assert "broken node: rank 1 on n2 did not reply within 12 s" in output, output
 
 
+@pytest.mark.long
 def test_one_rank_per_gpu():
     """Uses the fake CUDA driver and the fake NCCL."""
     libraries = f"{BUILD}/tests/cuda:{BUILD}/tests/runtime/node"

@@ -88,6 +88,7 @@ def test_control_and_data_on_different_networks():
     assert tx_bytes("eth0") - before < 1000, "a few bytes of ARP at most"
 
 
+@pytest.mark.long
 def test_late_dns_resolution():
     """A Kubernetes pod's name may not resolve at start-up, even inside that pod."""
     names = cluster().directory / "hosts"
@@ -103,6 +104,7 @@ def test_late_dns_resolution():
     assert_reference_model("late")
 
 
+@pytest.mark.long
 def test_concurrent_srun_steps():
     """Two steps of one job must get separate rendezvous ports and output directories."""
     step = f"srun --overlap -n 4 {GOSSAMER} peer run.yaml --quiet & "
@@ -124,6 +126,7 @@ def test_concurrent_srun_steps():
     assert_reference_model(f"out/run-{job}.1")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("outer", ["srun -N 2 -n 2", "mpirun --allow-run-as-root -n 1"])
 def test_torchrun_inside_another_launcher(outer):
     require(("mpirun", "openmpi-bin"))
@@ -137,6 +140,7 @@ def test_torchrun_inside_another_launcher(outer):
     assert_reference_model(f"inside-{name}")
 
 
+@pytest.mark.long
 def test_interactive_slurm_shell():
     """A command in the shell runs alone, but the tasks of a step that it starts form one run."""
     require(("script", "bsdutils"))
@@ -251,6 +255,7 @@ def test_requeued_job_resumes():
     job.wait_for_resume()
 
 
+@pytest.mark.long
 def test_job_resumes_after_time_limit():
     """Emulates `sbatch --signal=USR1@60`, which signals the job before its time limit."""
     job = Job("timely")
@@ -364,6 +369,7 @@ def test_srun_with_task_0_on_any_host():
     assert_reference_model("mixed")
 
 
+@pytest.mark.long
 def test_mpirun_on_one_host_and_on_two():
     require(("mpirun", "openmpi-bin"))
     args = [
@@ -474,6 +480,7 @@ def test_torchrun_on_two_nodes():
     assert_reference_model("torchrun-2")
 
 
+@pytest.mark.long
 def test_torchrun_restart():
     """The restart must ignore the stale rendezvous that the failed first attempt left in the store."""
     script = '''

@@ -95,15 +95,18 @@ def run(title, **env):
     return output
 
 
+@pytest.mark.long
 def test_cluster_check():
     with cluster().throttled(40):
         run("Check the cluster", **slurm().env)
 
 
+@pytest.mark.long
 def test_topology_file():
     run("Place the peers on hosts", **slurm().env)
 
 
+@pytest.mark.long
 def test_measure_design_and_run(build_dir):
     """Each host has two stand-in GPUs."""
     with cluster().throttled(40):
@@ -168,6 +171,7 @@ def test_slurm():
     assert "resuming from step" in output, output
 
 
+@pytest.mark.long
 def test_requeue_exit_codes():
     """Runs the job script with a fake srun that exits with a given status, and a fake scontrol."""
     [script] = [text for _, text, _ in blocks("Slurm") if text.startswith("#!")]
@@ -196,6 +200,7 @@ def test_requeue_exit_codes():
         assert run_script(137) == (0, ""), "an elastic run finished despite a killed peer"
 
 
+@pytest.mark.long
 def test_scancel_does_not_requeue():
     [script] = [text for _, text, _ in blocks("Slurm") if text.startswith("#!")]
     (cluster().directory / "job.sh").write_text(script)
@@ -228,6 +233,7 @@ def assert_requires_rdma(command):
         assert "JobState=FAILED" in log and "Restarts=0" in log and "ucx_tls" in log, log
 
 
+@pytest.mark.long
 def test_infiniband_example():
     [[_, command, _]] = blocks("Submit a job")
     command = command.replace("'n[1-8]'", "'n[1-2]' --nodes=2 --ntasks-per-node=4 --parsable")
@@ -239,6 +245,7 @@ def test_infiniband_example():
     assert_requires_rdma(command)
 
 
+@pytest.mark.long
 def test_readme_cluster():
     """Runs the README's commands on two nodes of two processes each, without GPUs."""
     [block] = re.findall(r"^```sh\n(export .*?)^```", (ROOT / "README.md").read_text(), re.M | re.S)
@@ -251,6 +258,7 @@ def test_readme_cluster():
     assert "JobState=COMPLETED" in log, log
 
 
+@pytest.mark.long
 def test_containers():
     """The stand-ins run the command on the host, and check only that the peers need no other options."""
     stand_ins = cluster().directory / "containers"
@@ -266,6 +274,7 @@ def test_containers():
     run("Apptainer and Pyxis", **slurm().env, PATH=f"{stand_ins}:{prepare()['PATH']}")
 
 
+@pytest.mark.long
 def test_fsdp_example():
     """Runs two nodes of two processes each, without GPUs."""
     directory = cluster().directory
@@ -284,6 +293,7 @@ def test_fsdp_example():
     assert float(re.search(r"2 nodes, 4 processes: loss (\S+)", log)[1]) < 1, "guessing gives ln 64 = 4.2"
 
 
+@pytest.mark.long
 def test_elastic_example():
     """Kills one process of the second of two nodes, and cancels the job once that node has returned."""
     directory = cluster().directory
@@ -314,6 +324,7 @@ def test_elastic_example():
         wait_until(lambda: not slurm().run("squeue", "--noheader", "-j", job), "the job to exit", 200)
 
 
+@pytest.mark.long
 def test_sweep_job_array(console_script):
     directory = cluster().directory
     (directory / "sweep.yaml").write_text(
@@ -334,6 +345,7 @@ def test_mpi():
     run("MPI")
 
 
+@pytest.mark.long
 def test_torchrun():
     if not shutil.which("torchrun", path=prepare()["PATH"]):
         pytest.skip("PyTorch is not installed")
@@ -344,6 +356,7 @@ def test_manual_launch():
     run("Manual launch")
 
 
+@pytest.mark.long
 def test_kubernetes():
     """Emulates each pod with the command, DNS name and environment that the Job specifies."""
     [[_, text, _]] = blocks("Kubernetes")
@@ -363,6 +376,7 @@ def test_kubernetes():
     assert (cluster().directory / "out/train/model.safetensors").exists()
 
 
+@pytest.mark.long
 def test_nodes_as_peers():
     if not shutil.which("torchrun", path=prepare()["PATH"]):
         pytest.skip("PyTorch is not installed")
@@ -382,6 +396,7 @@ def test_nodes_as_peers():
     assert "peer 3 (n2) was killed by signal 9" in output.splitlines()[-1], output
 
 
+@pytest.mark.long
 def test_several_networks():
     run("Several networks")
 

@@ -88,6 +88,7 @@ $OMP_NUM_THREADS threads, key $key" > report-$GOSSAMER_RANK
     assert lines[-1] == "gossamer: peer 3 (n3) exited with code 77; last output: the batch is empty", output
 
 
+@pytest.mark.long
 def test_ipv6_only_network():
     names = cluster().directory / "hosts"
     before = names.read_text()
@@ -188,6 +189,7 @@ def test_resume_after_sigint():
     assert_reference_model("asked")
 
 
+@pytest.mark.long
 def test_signal_during_startup():
     slow, probing, signalled = (cluster().directory / name for name in ("slow-ssh", "probing", "signalled"))
     wait = f"touch {probing}; until [ -e {signalled} ]; do sleep .1; done"
@@ -221,6 +223,7 @@ def test_peers_exit_with_launcher():
     wait_until(lambda: not processes("gossamer peer .*--out killed"), "the peers to exit", 15)
 
 
+@pytest.mark.long
 def test_reports_killed_peer():
     process = start_slow_run("victim", "--set", "checkpoint.every=5 steps")
     wait_until(lambda: list(cluster().directory.glob("victim/checkpoints/*/manifest.json")), "a checkpoint")
@@ -236,6 +239,7 @@ def test_reports_killed_peer():
     assert not processes("gossamer peer .*--out victim")
 
 
+@pytest.mark.long
 def test_libfabric_with_missing_network():
     cluster().hosts[2].run("ip", "link", "set", "eth1", "down")
     libfabric = (
@@ -275,6 +279,7 @@ def test_frozen_host():
     wait_until(lambda: not processes("gossamer peer .*--out frozen"), "its processes to exit")
 
 
+@pytest.mark.long
 def test_elastic_run_restarts_peer():
     process = start_slow_run("elastic", "--set", "membership={mode: elastic, restarts: 1}", steps=250)
     victim = cluster().hosts[2].processes("gossamer peer .*--out elastic")[0].split()[0]
@@ -313,6 +318,7 @@ def test_elastic_run_survives_host_loss():
     ), output
 
 
+@pytest.mark.long
 def test_lost_ssh_connection():
     """Processes must stop on all hosts, including the disconnected one."""
     process = start(
@@ -435,6 +441,7 @@ def mounted(source, target):
     host.run("umount", target)
 
 
+@pytest.mark.long
 def test_rejects_unusable_host():
     def assert_rejected(hosts, *args, status=7, **env):
         output = wait_for(run("never", hosts, **env), status)
@@ -461,6 +468,7 @@ def test_rejects_unusable_host():
         assert_rejected("n1:1,n3:1", "n3: ", "install the same version on all hosts", status=9)
 
 
+@pytest.mark.long
 def test_warns_about_an_outdated_script():
     script, old = cluster().directory / "script.sh", cluster().directory / "old.sh"
     script.write_text("LR=0.1")

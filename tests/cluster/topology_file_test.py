@@ -95,6 +95,7 @@ def test_same_weights(way, program):
     assert weights(way, program) == expected
 
 
+@pytest.mark.long
 def test_example_file():
     example = ROOT / "examples/topologies/cluster.yaml"
     output = wait_for(
@@ -106,6 +107,7 @@ def test_example_file():
     assert_reference_model("example")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("launcher", ["ssh", "srun", "mpirun"])
 def test_several_peers_per_host(launcher):
     (cluster().directory / "shared.yaml").write_text(
@@ -128,6 +130,7 @@ def test_several_peers_per_host(launcher):
     assert_reference_model(f"shared-{launcher}")
 
 
+@pytest.mark.long
 def test_resume_on_other_hosts():
     moved = TOPOLOGY.replace("host: n4", "host: n1")
     (cluster().directory / "moved.yaml").write_text(moved)

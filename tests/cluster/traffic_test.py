@@ -14,14 +14,8 @@ pytestmark = pytest.mark.full
 SCRIPT = Path(__file__).with_name("traffic_script.py")
 
 
-@pytest.mark.parametrize(
-    ("hosts", "ranks"),
-    [
-        pytest.param(2, 4, marks=pytest.mark.long),
-        (4, 1),
-        *(pytest.param(*size, marks=pytest.mark.long) for size in [(8, 1), (16, 1), (2, 8), (4, 8), (8, 8)]),
-    ],
-)
+@pytest.mark.long
+@pytest.mark.parametrize(("hosts", "ranks"), [(2, 4), (4, 1), (8, 1), (16, 1), (2, 8), (4, 8), (8, 8)])
 def test_default_sends_about_one_bit_per_hop(tmp_path, hosts, ranks):
     with Cluster(hosts, tmp_path) as cluster:
         processes = [

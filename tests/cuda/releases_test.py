@@ -23,6 +23,7 @@ def install(name: str, version: str) -> Path:
     return directory
 
 
+@pytest.mark.long_except("1.22.0")
 @pytest.mark.parametrize("version", ["1.18.1", "1.22.0"])
 def test_ucx_cuda_modules(build_dir, version):
     programs = build_dir / "tests" / "cuda"
@@ -50,6 +51,7 @@ def test_ucx_over_tcp(build_dir, version, program, cases):
     assert result.returncode == 0 and " OK ] " in result.stdout, result.stdout + result.stderr
 
 
+@pytest.mark.long
 def test_cuda_12_compiles_kernels(build_dir, tmp_path):
     ptx = build_dir / "kernels" / "cuda" / "kernels.ptx"
     if not ptx.exists():

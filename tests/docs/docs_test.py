@@ -14,12 +14,26 @@ NOT_COPIED = shutil.ignore_patterns(".*", "__pycache__", "build*", "corpus", "ou
 PICTURES = {"topologies": {"design.svg": "two-racks.svg", "one-peer-hypercube.svg": "one-peer-hypercube.svg"}}
 # The commands that print the tables of a page.
 TABLES = {"when-to-use": "python benchmarks/projections.py --nodes 8"}
+# Each peer of these pages spends seconds on importing PyTorch, so they run only in the suite `long`.
+LONG_PAGES = {
+    "experiments",
+    "extending",
+    "frameworks",
+    "large-models",
+    "optimizers",
+    "python",
+    "sweep",
+    "tutorial-pytorch",
+    "unreliable-machines",
+    "when-to-use",
+}
 
 
 def pages():
     """Yields one case per page, and one skipped case per block that is marked as not runnable."""
     for page in [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]:
-        yield pytest.param(page, id=page.stem)
+        marks = [pytest.mark.long] if page.stem in LONG_PAGES else []
+        yield pytest.param(page, id=page.stem, marks=marks)
         for index, reason in enumerate(skip_reasons(page.read_text())):
             skip = pytest.mark.skip(reason=f"not run: {reason}")
             yield pytest.param(page, id=f"{page.stem}-skip{index}", marks=skip)

@@ -108,6 +108,7 @@ def test_multiple_hosts(gossamer_cli, tmp_path):
     assert master != peers[0]["GOSSAMER_RENDEZVOUS"]
 
 
+@pytest.mark.long
 def test_init_process_group(gossamer_cli, tmp_path):
     script = """
 import torch, torch.distributed as dist
@@ -132,7 +133,7 @@ dist.destroy_process_group()
     assert output.splitlines()[-1] == "3 True"
 
 
-@pytest.mark.full
+@pytest.mark.long
 def test_accelerate_and_lightning_detect_the_job(gossamer_cli, tmp_path):
     script = """
 import accelerate, lightning, torch

@@ -11,6 +11,7 @@ from gossamer.integrations.accelerate import GossipAccelerator
 from gossamer.integrations.transformers import GossipTrainer
 
 
+@pytest.mark.long_except("accelerate")
 @pytest.mark.parametrize("entry_point", FRAMEWORKS)
 def test_clipping_scales_all_peers_alike(tmp_path, entry_point):
     """Rank 1 has much larger gradients. Local clipping would give both peers the norm 1."""
@@ -68,6 +69,7 @@ class VaryingLoss(torch.nn.Linear):
         return {"loss": loss}
 
 
+@pytest.mark.long_except("False-False")
 @pytest.mark.parametrize("divides, loss_scaling", [(True, False), (True, True), (False, False)])
 def test_trainer_logs_the_loss_of_ddp(tmp_path, divides, loss_scaling):
     def fit(trainer_class, **settings):

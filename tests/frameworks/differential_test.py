@@ -61,6 +61,7 @@ def test_cases_cover_all_pairs():
     assert list(map(set, zip(*SAMPLE))) == list(map(set, FACTORS))
 
 
+@pytest.mark.long_except("llama-fused-adam-accelerate-True-1", "mixtral-sgd-trainer-False-2")
 @pytest.mark.full
 @pytest.mark.parametrize(
     "architecture, optimizer, entry_point, loss_scaling, accumulation",
@@ -71,11 +72,13 @@ def test_architecture(tmp_path, architecture, optimizer, entry_point, loss_scali
     compare_with_ddp(replace(job, loss_scaling=True, on_batch=overflow_on_one_rank) if loss_scaling else job)
 
 
+@pytest.mark.long_except("join")
 @pytest.mark.parametrize("entry_point", ENTRY_POINTS)
 def test_three_ranks(tmp_path, entry_point):
     compare_with_ddp(Job(entry_point, tmp_path, ALL_REDUCE, optimizer="sgd", accumulation=2), peers=3)
 
 
+@pytest.mark.long_except("trainer", "accelerate", "lightning")
 @pytest.mark.quick
 @pytest.mark.parametrize("entry_point", ENTRY_POINTS)
 def test_exact_start(tmp_path, entry_point):
@@ -83,7 +86,7 @@ def test_exact_start(tmp_path, entry_point):
     compare_with_ddp(replace(job, on_batch=overflow_on_one_rank))
 
 
-@pytest.mark.sampled
+@pytest.mark.long_except("torch.float16-accelerate")
 @pytest.mark.full
 @pytest.mark.parametrize("entry_point", FRAMEWORKS)
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16], ids=str)
@@ -92,7 +95,7 @@ def test_low_precision(tmp_path, entry_point, dtype):
     compare_with_ddp(job, tolerance=torch.finfo(dtype).eps / 4)
 
 
-@pytest.mark.full
+@pytest.mark.long
 def test_pretrained_resnet(tmp_path):
     compare_with_ddp(Job("lightning", tmp_path, ALL_REDUCE, "pretrained", "sgd", accumulation=3))
 

@@ -152,6 +152,7 @@ def test_survives_crash_and_preemption(train, tmp_path, monkeypatch):
         assert first == second
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "algorithm", ["auto", *(pytest.param(name, marks=pytest.mark.long) for name in ["ad-psgd", "choco-sgd"])]
 )
@@ -193,6 +194,7 @@ def test_requires_max_steps(train, tmp_path, monkeypatch):
         gossamer.launch(run_member, 2, train, {}, max_steps=-1)
 
 
+@pytest.mark.long_except("with_trainer")
 @pytest.mark.parametrize("train", [with_trainer, with_lightning])
 def test_resuming_at_max_steps_does_not_train(train, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
@@ -202,6 +204,7 @@ def test_resuming_at_max_steps_does_not_train(train, tmp_path, monkeypatch):
         assert Path("log.jsonl").read_text().count('"lr"') == 2 * 3
 
 
+@pytest.mark.long_except("with_accelerate-options4-False")
 @pytest.mark.parametrize(
     ("train", "options", "warns"),
     [
@@ -240,6 +243,7 @@ def test_rejects_schedules_that_members_could_disagree_on(kind, tmp_path, monkey
         gossamer.launch(run_member, 2, train, {})
 
 
+@pytest.mark.long
 def test_trainer_continues_epoch_after_resuming(tmp_path, monkeypatch):
     def train(model, steps):
         with_trainer(model, max_steps=steps, per_device_train_batch_size=BATCH_SIZE)
@@ -271,6 +275,7 @@ def batches_by_member():
 SEQUENTIAL = {"shuffle": False, "use_distributed_sampler": False}
 
 
+@pytest.mark.long_except("with_trainer-options1", "with_lightning-options8")
 @pytest.mark.parametrize(
     ("train", "options"),
     [
@@ -317,6 +322,7 @@ def test_rejoining_member_does_not_replay_ordered_data(tmp_path, monkeypatch):
     assert len(second) > 3 and len({*first, *second}) == len(first) + len(second)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("train", [with_trainer, with_accelerate, with_lightning])
 def test_member_trains_while_a_replacement_reads_its_stream(train, tmp_path, monkeypatch):
     fork = multiprocessing.get_context("fork")
@@ -368,6 +374,7 @@ def test_member_trains_while_a_replacement_reads_its_stream(train, tmp_path, mon
     gossamer.launch(supervise, 2)
 
 
+@pytest.mark.long_except("distributed", "unsharded")
 @pytest.mark.parametrize("kind", ["generator", "distributed", "workers", "unsharded"])
 def test_custom_samplers(kind, tmp_path, monkeypatch):
     def loader_of(member):
@@ -434,6 +441,7 @@ def prepare(model, *loaders):
     return accelerator, *map(accelerator.prepare_training_data, loaders)
 
 
+@pytest.mark.long_except("4-False-True")
 @pytest.mark.parametrize(
     ("max_peers", "shuffle", "warns"), [(4, False, True), (2, False, False), (4, True, False)]
 )
@@ -503,7 +511,7 @@ class LightningStopper(lightning.Callback):
         trainer.should_stop |= trainer.global_step == 8
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("algorithm", ["auto", "ad-psgd", "choco-sgd"])
 @pytest.mark.parametrize("membership", ["elastic", "fixed"])
 @pytest.mark.parametrize(
@@ -528,6 +536,7 @@ def test_job_that_stopped_early_is_finished(train, options, membership, algorith
     assert trained_steps(12) == set(range(8, 12))
 
 
+@pytest.mark.long
 def test_finished_trainer_job_keeps_its_results(tmp_path, monkeypatch):
     def train(model, total, saves):
         result = with_trainer(model, max_steps=total)

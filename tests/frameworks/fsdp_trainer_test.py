@@ -157,6 +157,7 @@ def test_trains_like_hsdp_then_gossips_and_resumes(algorithm, has_mesh, state_di
         assert_close({name: entry["exp_avg_sq"] for name, entry in state.items()}, variances, atol=0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "state_dict_type", ["SHARDED_STATE_DICT", pytest.param("FULL_STATE_DICT", marks=pytest.mark.long)]
 )

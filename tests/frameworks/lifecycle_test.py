@@ -74,6 +74,7 @@ def tensorboard_values(directory, name):
     return [e.value for log in logs for tag in log.Tags()["scalars"] if name in tag for e in log.Scalars(tag)]
 
 
+@pytest.mark.long_except("choco-sgd-trainer", "ad-psgd-accelerate", "diloco-lightning")
 @pytest.mark.parametrize("entry_point", ["wrapper", *FRAMEWORKS])
 @pytest.mark.parametrize(
     "algorithm", [pytest.param(a, marks=() if a == "choco-sgd" else full) for a in ALGORITHMS]
@@ -100,6 +101,7 @@ def test_learn_save_reload_resume(tmp_path, entry_point, algorithm):
             assert_equal(actual.weights, expected.weights)
 
 
+@pytest.mark.long
 @full
 @pytest.mark.parametrize("entry_point", FRAMEWORKS)
 @pytest.mark.parametrize(
@@ -120,6 +122,7 @@ def test_resume_with_other_settings(tmp_path, entry_point, before, peers_before,
     assert max(result.validation_losses[-2:]) < original.validation_losses[2] + 0.02
 
 
+@pytest.mark.long
 @full
 @pytest.mark.parametrize("entry_point", FRAMEWORKS)
 def test_checkpoint_without_peer_state(tmp_path, entry_point):
@@ -154,6 +157,7 @@ def test_libraries_unwrap_the_wrapper():
     launch(peer, 1)
 
 
+@pytest.mark.long
 @full
 @pytest.mark.parametrize("entry_point", FRAMEWORKS)
 def test_resume_after_one_peer_skipped_a_step(tmp_path, entry_point):
@@ -176,6 +180,7 @@ def test_trainer_loads_best_model(tmp_path):
     assert len(list(tmp_path.glob("checkpoint-*"))) == 2  # a rerun needs the last one too
 
 
+@pytest.mark.long
 @full
 def test_lightning_keeps_best_and_last(tmp_path):
     savers = [
@@ -220,11 +225,13 @@ def hold_back(slow_rank):
     return on_batch
 
 
+@pytest.mark.long_except("accelerate")
 @pytest.mark.parametrize("entry_point", FRAMEWORKS)
 def test_no_barrier_per_step(tmp_path, entry_point):
     run(Job(entry_point, tmp_path, LOCAL_ONLY, on_batch=hold_back(0)))
 
 
+@pytest.mark.long_except("1")
 @full
 @pytest.mark.parametrize("slow_rank", [0, 1])
 def test_async_straggler_reaches_framework_collective(tmp_path, slow_rank):
@@ -246,7 +253,7 @@ def test_token_counting_is_no_barrier(tmp_path):
     launch(peer)
 
 
-@pytest.mark.sampled
+@pytest.mark.long_except("all-reduce-accelerate")
 @pytest.mark.parametrize("entry_point", FRAMEWORKS)
 @pytest.mark.parametrize("algorithm", ["d-psgd", "all-reduce"])
 def test_resume_reports_a_replaced_learning_rate(tmp_path, monkeypatch, entry_point, algorithm):
@@ -296,6 +303,7 @@ def test_warning_about_collectives_recommends_only_what_is_not_set(tmp_path):
     assert "local_metrics" not in both
 
 
+@pytest.mark.long_except("gather-gather")
 @full
 @pytest.mark.parametrize("local_metrics, method", [(True, "gather_for_metrics"), ("gather", "gather")])
 def test_local_metrics_are_no_barrier(tmp_path, local_metrics, method):
@@ -323,6 +331,7 @@ def test_local_metrics_are_no_barrier(tmp_path, local_metrics, method):
     launch(peer)
 
 
+@pytest.mark.long_except("accelerate")
 @full
 @pytest.mark.parametrize("entry_point", FRAMEWORKS)
 def test_report_has_training_loss(tmp_path, entry_point):
@@ -331,6 +340,7 @@ def test_report_has_training_loss(tmp_path, entry_point):
     assert min(losses) - 1e-4 <= recorded.mean() <= max(losses)
 
 
+@pytest.mark.long_except("evaluating")
 @full
 @pytest.mark.parametrize("action", ["state_dict", "evaluating", None])
 def test_accelerate_warns_about_local_model(tmp_path, action):
@@ -369,6 +379,7 @@ def test_accelerate_rejects_saving_on_one_rank(tmp_path):
     assert "all processes call save_state()" in launch(peer)[0]
 
 
+@pytest.mark.long
 @full
 def test_trainer_subclass_trains_twice(tmp_path):
     class Translator(GossipTrainer, Seq2SeqTrainer):
@@ -390,6 +401,7 @@ def test_trainer_subclass_trains_twice(tmp_path):
     torch.testing.assert_close(reloaded.state_dict(), first)
 
 
+@pytest.mark.long
 @pytest.mark.skipif(lightning.__version__.startswith("2.5."), reason="needs Lightning 2.6")
 def test_lightning_weight_averaging(tmp_path):
     saver = ModelCheckpoint(tmp_path, "checkpoint-{epoch}", save_top_k=-1, auto_insert_metric_name=False)
@@ -412,6 +424,13 @@ def test_lightning_stochastic_weight_averaging(tmp_path):
 FP16_HOOK = DistributedDataParallelKwargs(comm_hook=DDPCommunicationHookType.FP16)
 
 
+@pytest.mark.long_except(
+    "trainer-settings1-options1-set per_device_train_batch_size",
+    "trainer-settings2-options2-set gradient accumulation in the framework",
+    "accelerate-settings4-options4-'compression' setting",
+    "lightning-settings5-options5-requires DDP",
+    "lightning-settings6-options6-restart from a checkpoint",
+)
 @full
 @pytest.mark.parametrize(
     "entry_point, settings, options, remedy",
@@ -433,7 +452,7 @@ def test_rejects_unsupported_setup(tmp_path, monkeypatch, entry_point, settings,
         run(Job(entry_point, tmp_path, {"algorithm": "d-psgd", **settings}, options=options))
 
 
-@pytest.mark.sampled
+@pytest.mark.long_except("False-lightning")
 @full
 @pytest.mark.parametrize("entry_point", FRAMEWORKS)
 @pytest.mark.parametrize("distributed", [False, True])

@@ -283,6 +283,7 @@ def test_finished_job_keeps_its_results(front_end, from_launcher, monkeypatch):
     assert Path("report/attempt-1/peer-0.jsonl").read_bytes() == first[Path("report/peer-0.jsonl")]
 
 
+@pytest.mark.long_except("with_lightning")
 @pytest.mark.parametrize("front_end", FRONT_ENDS)
 def test_survivors_keep_the_work_of_an_exact_run(front_end):
     """With all-reduce, one survivor has the whole state, so no failure changes the result."""
@@ -314,7 +315,7 @@ def test_incomplete_checkpoint_of_a_survivor_is_ignored(front_end, monkeypatch):
     assert not Path("job/gossamer-survivors").exists()
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("spell", [os.path.abspath, os.path.relpath])
 @pytest.mark.parametrize("step", [EPOCH_STEPS, SAVE_EVERY])
 def test_job_that_names_its_checkpoint_keeps_the_earlier_metrics(spell, step):
@@ -387,6 +388,7 @@ def test_force_does_not_discard_an_unfinished_job():
     assert len(run(with_trainer, Script(settings={"force": True}))[0][0]) < 3 * EPOCH_STEPS - 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "stop", [pytest.param(None, id="total", marks=pytest.mark.long), pytest.param(5, id="early")]
 )
@@ -472,6 +474,7 @@ def fit(trainer, stop=None, ckpt_path=None):
     return len(model.batches), model.weight.tolist(), " ".join(item.getMessage() for item in log.buffer)
 
 
+@pytest.mark.long
 def test_lightning_continues_with_its_callbacks_and_random_numbers():
     def best(name, stop=None):
         callbacks = [ModelCheckpoint(monitor="error"), Halver()]
@@ -575,6 +578,7 @@ def test_local_path_saves_the_state_of_lightning_peers():
     assert list(Path("job").glob("*.ckpt.gossamer/*"))
 
 
+@pytest.mark.long
 def test_remedies_continue_a_lightning_job_with_logger_versions():
     def attempt(epochs):
         def with_logger(name, ckpt_path=None, **options):
@@ -603,6 +607,7 @@ def test_each_lightning_loop_continues_in_its_own_directory():
     assert launch(lambda: attempt("own"))[0] == [(0, False)]
 
 
+@pytest.mark.long
 def test_removing_the_checkpoint_of_a_survivor_resumes_from_the_common_one():
     with pytest.raises(gossamer.Error):
         run(with_trainer, Script(event=("exception", 5)))

@@ -116,6 +116,7 @@ def expected_events(first, last, epoch):
     return events
 
 
+@pytest.mark.long_except("stream")
 @pytest.mark.parametrize("kind", ["epochs", "stream", "nodes"])
 def test_fast_peer_takes_over(kind, tmp_path, capfd):
     stream = {"data": Stream(300), "max_steps": 100, "accelerator_config": {"dispatch_batches": False}}
@@ -132,6 +133,7 @@ def test_fast_peer_takes_over(kind, tmp_path, capfd):
     assert SLOWEST_DECIDES not in "".join(capfd.readouterr())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("save_peer_state", [True, False])
 def test_stopped_job_continues_at_its_step(save_peer_state, tmp_path):
     gossip = {"save_peer_state": save_peer_state}
@@ -144,6 +146,7 @@ def test_stopped_job_continues_at_its_step(save_peer_state, tmp_path):
     assert max(abs(lag) for own in lags for lag in own) < 4
 
 
+@pytest.mark.long_except("{'include_num_input_tokens_seen': 'all'}")
 @pytest.mark.parametrize(
     "arguments",
     [{"train_sampling_strategy": "sequential"}, {"include_num_input_tokens_seen": "all"}],
@@ -156,6 +159,7 @@ def test_every_peer_takes_every_step_of_a_loop_that_cannot_share_them(arguments,
     assert "".join(capfd.readouterr()).count(SLOWEST_DECIDES) == 1
 
 
+@pytest.mark.long_except("accelerate")
 @pytest.mark.parametrize("entry_point", ["lightning", "accelerate"])
 def test_other_frameworks_warn_that_they_do_not_share_steps(entry_point, tmp_path, capfd):
     first, second = launch(

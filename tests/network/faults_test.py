@@ -157,6 +157,7 @@ def test_corrupted_packet(expected, tmp_path):
     assert "restored the data connection" in incidents(tmp_path)
 
 
+@pytest.mark.long_except("auto-fixed", "auto-elastic")
 @pytest.mark.parametrize("membership", ["fixed", "elastic"])
 @pytest.mark.parametrize("backend", ["auto", "ucx", "libfabric"])
 def test_connection_resets(expected, tmp_path, capfd, backend, membership):

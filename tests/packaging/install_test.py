@@ -127,6 +127,7 @@ def documented_output(workspace, environment):
     return run("bash", "-euc", documented_block("cmake --build"), cwd=workspace, env=environment)
 
 
+@pytest.mark.long
 class TestLibTorchExample:
     @pytest.fixture
     def start(self, documented_output, workspace, environment, tmp_path):

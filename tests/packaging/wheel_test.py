@@ -154,6 +154,7 @@ def test_trains_torch_model(installed, tmp_path):
     run(installed / "python", "-c", TRAINING, cwd=tmp_path)
 
 
+@pytest.mark.long
 def test_editable_install(sdist, built, tmp_path):
     """Runs last, because it replaces the package that tools/build has installed."""
     flags = "--no-build-isolation", "--no-deps", "--config-settings=build-dir=build/release"

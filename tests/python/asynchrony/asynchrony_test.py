@@ -47,6 +47,7 @@ def simulate_counting(total, peers, **settings):
     return gossamer.simulate(lambda: count_up(total), peers, **{**AD_PSGD, **settings})
 
 
+@pytest.mark.long
 def test_fast_peers_take_over_from_a_straggler(capfd):
     results = simulate_counting(500, 8, network=with_straggler(7))
     assert results.runs.seconds.item() <= 0.62 * 500 * 0.2  # all-reduce takes every step of the straggler
@@ -71,7 +72,7 @@ def test_equally_fast_peers_take_every_step(peers, capfd):
     assert "of all steps" not in capfd.readouterr().err
 
 
-@pytest.mark.sampled
+@pytest.mark.long_except("2-{'latency': '50 ms'}-ad-psgd")
 @pytest.mark.parametrize("algorithm", ["ad-psgd", "gosgd"])
 @pytest.mark.parametrize(
     ("peers", "network"),
@@ -90,6 +91,7 @@ def test_total_is_accurate_if_steps_are_faster_than_messages(algorithm, peers, n
     assert results.peers.steps.mean() == pytest.approx(500, rel=0.01)
 
 
+@pytest.mark.long_except("100 ms-2")
 @pytest.mark.parametrize("peers", [2, 4])
 @pytest.mark.parametrize("frozen_at", ["100 ms", "450 ms"])
 def test_fast_steps_end_without_a_frozen_peer_which_then_adds_few(peers, frozen_at):
@@ -120,6 +122,7 @@ def test_total_is_accurate_with_processes_that_hardly_compute():
     assert sum(gossamer.launch(run, 4)) == pytest.approx(4 * 1000, rel=0.01)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("peers", [32, *long(64, 256)])
 def test_random_pauses_delay_only_their_peer(peers):
     def run():
@@ -135,6 +138,7 @@ def test_random_pauses_delay_only_their_peer(peers):
     assert results.peers.steps.mean() == pytest.approx(steps, rel=0.01)
 
 
+@pytest.mark.long
 def test_straggler_does_not_decide_the_model():
     """Each peer pulls the model toward its own unit vector, so a coordinate is one peer's weight."""
 
@@ -162,6 +166,7 @@ SCHEDULERS = {
 }
 
 
+@pytest.mark.long_except("sequence")
 @pytest.mark.parametrize("name", SCHEDULERS)
 def test_schedulers_checkpoints_and_evaluations_follow_the_job(name, tmp_path, capfd):
     def setup():
@@ -207,6 +212,7 @@ def test_schedulers_checkpoints_and_evaluations_follow_the_job(name, tmp_path, c
     assert SLOWEST_DECIDES not in capfd.readouterr().err
 
 
+@pytest.mark.long_except("24")
 @pytest.mark.parametrize("stop", [16, 20, 24])
 def test_scheduler_resumes_from_a_checkpoint_whose_step_is_repeated(stop, tmp_path):
     def run():
@@ -264,7 +270,7 @@ def test_collectives_between_loops_meet_at_the_step_of_the_job(mode, capfd):
     assert SLOWEST_DECIDES not in capfd.readouterr().err
 
 
-@pytest.mark.sampled
+@pytest.mark.long_except("[59]-fixed")
 @pytest.mark.parametrize("mode", ["fixed", "elastic"])
 @pytest.mark.parametrize("calls", [[0, 20, 40], [30, 45], [31], [32, 33], [59]], ids=str)
 def test_collectives_inside_a_loop_reach_every_peer(calls, mode, capfd):
@@ -282,6 +288,7 @@ def test_collectives_inside_a_loop_reach_every_peer(calls, mode, capfd):
     assert capfd.readouterr().err.count(SLOWEST_DECIDES) == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("factor", "mode"), [(1, "fixed"), (3, "fixed"), (3, "elastic")])
 def test_epochs_count_the_samples_of_all_peers(factor, mode, tmp_path, capfd):
     def run(total):
@@ -401,6 +408,7 @@ def test_peers_in_different_loops_of_one_script_keep_sharing(mode, capfd):
     assert SLOWEST_DECIDES not in capfd.readouterr().err
 
 
+@pytest.mark.long_except("3-3 s")
 @pytest.mark.parametrize(("peers", "frozen_at"), [(4, "3 s"), (3, "3 s"), (4, "1 s")])
 def test_work_is_counted_across_checkpoints_that_lack_a_frozen_peer(peers, frozen_at, tmp_path):
     """A peer that freezes after 1 s has never saved."""
@@ -427,6 +435,7 @@ def test_work_is_counted_across_checkpoints_that_lack_a_frozen_peer(peers, froze
     assert saved > 120 and sum(work) / peers == pytest.approx(300 - saved, abs=4)
 
 
+@pytest.mark.long_except("3900 ms-100")
 @pytest.mark.parametrize("total", [100, sys.maxsize])
 @pytest.mark.parametrize("frozen_at", ["3900 ms", "5 s"])
 def test_resume_does_not_split_a_collective(total, frozen_at, tmp_path):
@@ -450,6 +459,7 @@ def test_resume_does_not_split_a_collective(total, frozen_at, tmp_path):
     gossamer.simulate(run, 3, **settings)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("frozen", "settings"),
     [
@@ -479,6 +489,7 @@ def test_others_keep_their_pace_while_a_peer_is_frozen(frozen, settings):
     assert results.peers.steps.mean() == pytest.approx(200, rel=0.01)
 
 
+@pytest.mark.long_except("3")
 @pytest.mark.parametrize("frozen", range(4))
 def test_exact_start_outlasts_a_frozen_peer(frozen):
     def run():
@@ -496,6 +507,7 @@ def test_exact_start_outlasts_a_frozen_peer(frozen):
         assert results.values[0] == pytest.approx((results.peers.steps * numpy.arange(4)).mean(), rel=1e-4)
 
 
+@pytest.mark.long_except("range(0, 600, 60)-0")
 @pytest.mark.parametrize("frozen", [0, 2])
 @pytest.mark.parametrize("moments", [range(0, 600, 60), *long(range(5, 600, 7))], ids=str)
 def test_peer_that_freezes_during_a_checkpoint_stalls_nobody(frozen, moments, tmp_path):
@@ -531,6 +543,7 @@ def test_peer_that_freezes_during_a_checkpoint_stalls_nobody(frozen, moments, tm
     assert 0.5 < max(longest) < 2
 
 
+@pytest.mark.long_except("True-2")
 @pytest.mark.parametrize("frozen", [0, 2])
 @pytest.mark.parametrize("stops", [False, True])
 def test_others_save_if_a_peer_freezes_before_the_commit(frozen, stops, tmp_path, capfd):
@@ -560,6 +573,7 @@ def test_others_save_if_a_peer_freezes_before_the_commit(frozen, stops, tmp_path
     assert stops or f"peer {frozen} has not confirmed it in time" in capfd.readouterr().err
 
 
+@pytest.mark.long_except("10")
 @pytest.mark.parametrize("frozen", [[1, 2, 4], list(range(1, 11))], ids=len)
 def test_requests_that_are_set_aside_are_limited(frozen):
     faults = {"pauses": [{"peer": peer, "at": "1 s", "length": "60 s"} for peer in frozen]}
@@ -597,6 +611,7 @@ def test_processes_finish_the_job_of_a_stopped_one(tmp_path):
     assert weights == pytest.approx([sum(taken) / 4] * 4, rel=1e-4)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mode", ["fixed", "elastic"])
 def test_processes_of_a_node_follow_the_job_together(mode):
     def run():
@@ -645,6 +660,7 @@ def test_checkpoint_that_is_given_up_loses_no_update(tmp_path):
         numpy.testing.assert_allclose(results.values, results.peers.steps[1] / 2, atol=1e-4)
 
 
+@pytest.mark.long
 def test_nodes_give_up_a_checkpoint_if_one_process_blocks(tmp_path, monkeypatch):
     """One process stops responding inside a checkpoint, until the other node has taken ten steps."""
     update_model = TrainingState.update_model
@@ -735,6 +751,7 @@ def draw_job(seed):
     return peers, settings, dies
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seeds", [range(12), *long(range(12, 200))], ids=str)
 def test_generated_jobs_count_their_work_and_keep_the_mean(seeds, tmp_path):
     def run():

@@ -45,6 +45,7 @@ def test_finish_with_a_chain_of_peers_that_have_never_exchanged(seed):
     numpy.testing.assert_allclose(simulate([6] + [2] * 9, seed=seed, **settings)[0], 2.4, rtol=1e-5)
 
 
+@pytest.mark.long_except("barrier-ad-psgd")
 @pytest.mark.parametrize("algorithm", ASYNCHRONOUS)
 @pytest.mark.parametrize("call", [None, *COLLECTIVES])
 def test_asynchronous_peers_take_any_number_of_steps(algorithm, call):
@@ -81,6 +82,7 @@ def test_collective_before_the_first_step_with_a_request_that_is_set_aside():
         numpy.testing.assert_allclose(models, mean_steps, rtol=1e-4)
 
 
+@pytest.mark.long_except("1-barrier")
 @pytest.mark.parametrize("call", COLLECTIVES)
 @pytest.mark.parametrize("stale", [1, 4])
 def test_stale_peers_must_call_collectives_at_the_same_step(stale, call):

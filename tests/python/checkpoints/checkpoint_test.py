@@ -64,6 +64,7 @@ def steps_in(directory):
     return sorted(int(path.name) for path in directory.iterdir() if path.name.isdigit())
 
 
+@pytest.mark.long_except("settings0")
 @pytest.mark.quick
 @pytest.mark.parametrize(
     "settings",
@@ -156,6 +157,7 @@ def save_and_fail(directory, algorithm, saves_at=None, fails_at=None):
     return first
 
 
+@pytest.mark.long_except("choco-sgd-3")
 @pytest.mark.parametrize("failing_peers", [3, 4])
 @pytest.mark.parametrize("algorithm", ["auto", "ad-psgd", "choco-sgd"])
 def test_resume_is_exact_after_an_unusable_emergency_checkpoint(algorithm, failing_peers, tmp_path):
@@ -196,6 +198,7 @@ def test_damaged_file_does_not_take_an_asynchronous_job_back(tmp_path, capfd):
     assert f"{last}/peer-1.safetensors" in "".join(capfd.readouterr())
 
 
+@pytest.mark.long
 def test_resume_with_another_topology_reaches_consensus(tmp_path):
     def run(topology):
         model = mlp()
@@ -447,6 +450,7 @@ def double_input(module, args):
     return 2 * args[0]
 
 
+@pytest.mark.long_except("choco-sgd")
 @pytest.mark.parametrize("algorithm", ["auto", "ad-psgd", "choco-sgd", "all-reduce"])
 def test_pickled_model_has_only_the_hooks_of_the_script(algorithm, tmp_path):
     def run():
@@ -614,7 +618,7 @@ def test_run_is_recognized_without_the_files_of_rank_0(tmp_path):
     assert launch(run, 2) == [2, 2]
 
 
-@pytest.mark.sampled
+@pytest.mark.long_except("1-1-1-choco-sgd")
 @pytest.mark.any_device
 @pytest.mark.parametrize("algorithm", [None, "ad-psgd", "choco-sgd", "all-reduce"])
 @pytest.mark.parametrize("node_size", [1, 2])
@@ -644,7 +648,7 @@ def test_stop_keeps_the_metrics_of_the_last_steps(tmp_path, algorithm, node_size
         assert max((row.get("test_loss") or 0 for row in rows), default=0) == taken
 
 
-@pytest.mark.sampled
+@pytest.mark.long_except("0-choco-sgd")
 @pytest.mark.parametrize("algorithm", [None, "ad-psgd", "choco-sgd"])
 @pytest.mark.parametrize("finished_peer", [0, 1])
 def test_finished_node_tells_its_launcher_of_a_stop(tmp_path, algorithm, finished_peer):
@@ -787,6 +791,7 @@ def test_resume_requires_attached_optimizer(tmp_path):
         assert_identical(flat(model), before)
 
 
+@pytest.mark.long_except("3")
 @pytest.mark.parametrize("period", [1, 3])
 def test_resume_with_two_optimizers(tmp_path, period):
     def run(directory, until):

@@ -95,6 +95,7 @@ def each_once(epochs=EPOCHS):
     return {(epoch, sample): 1 for epoch in range(epochs) for sample in range(SAMPLES)}
 
 
+@pytest.mark.long_except("4-shuffled")
 @pytest.mark.parametrize("kind", ["sampler", "shuffled", "global"])
 @pytest.mark.parametrize("group", [None, 4])
 def test_job_that_stops_repeatedly_uses_each_sample_once(kind, group):
@@ -119,6 +120,7 @@ def test_stateful_sampler_repeats_a_step_that_failed_in_a_later_epoch():
     assert uses() == each_once()
 
 
+@pytest.mark.long_except("global-changes2")
 @pytest.mark.parametrize(
     ("kind", "changes"),
     [("own", {}), ("buffer", {}), ("global", {"batch_size": 4}), ("global", {"group": 2})],

@@ -55,6 +55,7 @@ def saved_steps(directory):
     return sorted(int(name) for name in os.listdir(directory) if name.isdigit())
 
 
+@pytest.mark.long_except("settings1-dtype1")
 @pytest.mark.quick
 @pytest.mark.parametrize(
     ("settings", "dtype"),
@@ -123,6 +124,7 @@ LOADERS = {
 }
 
 
+@pytest.mark.long_except("shuffle-2")
 @pytest.mark.quick
 @pytest.mark.parametrize(
     ("kind", "group"), [*((kind, None) for kind in LOADERS), ("shuffle", 2), ("stream", 2)]
@@ -173,6 +175,7 @@ def test_epochs_resumes_bitwise(kind, group):
         assert_identical(actual[3], reference[3])
 
 
+@pytest.mark.long_except("epochs-elastic")
 @both_modes
 @pytest.mark.parametrize("loop", ["steps", "epochs"])
 def test_stop_saves_after_the_scheduler_and_the_restart_ends_on_time(mode, loop):

@@ -64,6 +64,7 @@ def repeats_without_gaps(uses):
     return uses.total() - len(uses)
 
 
+@pytest.mark.long_except("restart-auto")
 @pytest.mark.parametrize("algorithm", ["auto", "ad-psgd", "choco-sgd"])
 @pytest.mark.parametrize(
     ("event", "most_repeats"),
@@ -79,6 +80,7 @@ def test_returning_peer_continues_its_own_data(algorithm, event, most_repeats, t
     assert repeats_without_gaps(uses) <= most_repeats
 
 
+@pytest.mark.long_except("restart")
 @pytest.mark.parametrize("event", ["restart", "rejoin"])
 def test_returning_peer_continues_its_shuffled_epoch_and_its_own_module(event, tmp_path):
     def run():
@@ -143,6 +145,7 @@ def test_rank_whose_state_is_from_another_step_says_so(tmp_path):
         read_stream(lambda _: tmp_path, 10, **ELASTIC)
 
 
+@pytest.mark.long_except("fixed")
 @pytest.mark.parametrize("settings", [{}, ELASTIC], ids=["fixed", "elastic"])
 def test_state_follows_its_rank_to_another_host(settings, tmp_path):
     uses = read_stream(lambda rank: tmp_path / str(rank), 5, **settings)
@@ -188,6 +191,7 @@ class OwnSchedule(Values):
         self.target.param_groups[0]["lr"] *= 0.81
 
 
+@pytest.mark.long_except("9-one loop")
 @pytest.mark.parametrize("totals", [[12], [6, 12]], ids=["one loop", "two loops"])
 @pytest.mark.parametrize("stop", [5, 6, 9])
 def test_draws_before_a_loop_do_not_change_a_resumed_run(totals, stop, tmp_path):

@@ -297,6 +297,7 @@ def run_steps(total, out="out", lr=0.01, start_from=None, stop_at=None, **settin
     return taken, initial, optimizer.param_groups[0]["lr"], flat(model)
 
 
+@pytest.mark.long_except("settings3-False")
 @pytest.mark.parametrize(
     ("settings", "warns"),
     [
@@ -314,6 +315,7 @@ def test_resumed_job_warns_only_of_a_topology_that_was_never_used(settings, warn
     assert [has_warned(total) for total in (5, 6, 6)] == [warns, warns, False]
 
 
+@pytest.mark.long_except("auto")
 @pytest.mark.quick
 @pytest.mark.parametrize("algorithm", ["auto", "ad-psgd"])
 def test_finished_job_is_repeated_extended_or_replaced(algorithm, capsys):
@@ -335,6 +337,7 @@ def test_finished_job_is_repeated_extended_or_replaced(algorithm, capsys):
         assert_identical(extended[3], whole[3])
 
 
+@pytest.mark.long_except("epochs-stops4-settings4")
 @pytest.mark.parametrize(
     ("unit", "stops", "settings"),
     [
@@ -417,6 +420,7 @@ def test_overridden_learning_rate_is_reported():
     assert launch(run, 1) == [0.01]
 
 
+@pytest.mark.long
 def test_fine_tuning_takes_only_the_weights_and_resumes_itself():
     pretrained = launch(run_steps, 2, 9, "first", algorithm="d-psgd")[0][3]
     settings = {"lr": 1e-5, "start_from": "first/checkpoints", "force": True}
@@ -446,6 +450,7 @@ def test_restart_finds_its_default_output_directory(job, counter):
     assert len(os.listdir("out")) == 2
 
 
+@pytest.mark.long_except("totals1")
 @pytest.mark.parametrize("totals", [(5, 5, 5, 5), (3, 5, 5, 4), (3, 2, 4, 5)])
 def test_nodes_with_uneven_loops_save_their_end(totals):
     def run():
@@ -526,6 +531,7 @@ class OwnGenerator:
         return 10
 
 
+@pytest.mark.long_except("6-options1")
 @pytest.mark.parametrize("options", [{}, {"num_workers": 1, "persistent_workers": True}])
 @pytest.mark.parametrize("stop", [1, 6])
 def test_sampler_that_does_not_repeat_its_order_is_rejected(stop, options):
@@ -542,6 +548,7 @@ def test_sampler_that_does_not_repeat_its_order_is_rejected(stop, options):
     assert sorted(map(int, samples)) == sorted(2 * list(range(10))) if stop < 5 else len(samples) == 14
 
 
+@pytest.mark.long_except("settings1")
 @pytest.mark.parametrize("settings", [{"exact_steps": 100}, {"exact_steps": 2}, {"algorithm": "d-psgd"}])
 def test_stopping_elastic_peers_take_no_further_step(settings, capsys):
     def run(stop_at):
@@ -571,6 +578,7 @@ def test_elastic_run_that_its_aggregator_has_left_can_be_repeated(capsys):
     assert launch(run, 2, None) == [[], []] and "trained nothing" in capsys.readouterr().out
 
 
+@pytest.mark.long_except("step", "epoch")
 @pytest.mark.parametrize("moment", ["step", "epoch", "scheduled"])
 def test_failure_of_a_peer_keeps_the_schedule_and_is_reported(moment, capsys):
     """Rank 1 fails while rank 0 waits for it, before or after the schedulers' step()."""
@@ -651,6 +659,7 @@ def test_second_owner_of_the_data_position_is_rejected():
         next(gossip.epochs(DataLoader(range(4), sampler=loader), 1))
 
 
+@pytest.mark.long_except("True-elastic")
 @pytest.mark.parametrize("mode", ["fixed", "elastic"])
 @pytest.mark.parametrize("leaves_early", [False, True])
 def test_best_weights_become_the_final_model(mode, leaves_early):
@@ -735,6 +744,7 @@ def test_module_that_merges_weights_in_eval_keeps_its_base():
     launch(run, 2)
 
 
+@pytest.mark.long_except("d-psgd-True")
 @pytest.mark.parametrize(("algorithm", "starts_training"), [("d-psgd", True), ("all-reduce", False)])
 def test_checkpoint_in_eval_mode_has_no_merged_weights(algorithm, starts_training):
     def run(total, out):

@@ -130,6 +130,7 @@ class Chained(torch.optim.Optimizer):
         self.param_groups = [group for part in self.parts for group in part.param_groups]
 
 
+@pytest.mark.long_except("list")
 @pytest.mark.parametrize(
     "pack, unpack",
     [
@@ -168,6 +169,7 @@ def test_refuses_to_save_what_it_could_not_resume(pack, cause):
         launch(run, 1)
 
 
+@pytest.mark.long_except("changes3-which has T_max=10, so the script's T_max=20 has no effect")
 @pytest.mark.parametrize(
     "changes, message",
     [

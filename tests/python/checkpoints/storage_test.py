@@ -17,6 +17,7 @@ with gossamer.Session(numpy.zeros(4, "float32"), out=None) as session:
 """
 
 
+@pytest.mark.long_except("fsync")
 @pytest.mark.parametrize("call", ["rename", "fsync"])
 def test_mount_of_one_peer_lacks_a_call(tmp_path, call):
     (tmp_path / "train.py").write_text(SCRIPT)

@@ -41,6 +41,7 @@ overlaps = pytest.mark.parametrize(
 )
 
 
+@pytest.mark.long_except("Adafactor")
 @pytest.mark.quick
 @pytest.mark.parametrize("name", ["SGD", "AdamW", "Adagrad", "RMSprop", "Adafactor", "NAdam"])
 @pytest.mark.any_device
@@ -58,6 +59,7 @@ def test_optimizers(name):
     compare_with_ddp(script)
 
 
+@pytest.mark.long_except("True-True-layerwise", "True-True-exact start")
 @pytest.mark.parametrize(
     "settings",
     [{}, LAYERWISE, {"compression": "fp16", "atol": 1e-3}, EXACT_START],
@@ -133,6 +135,7 @@ def test_unused_parameters(settings):
     compare_with_ddp(script, ddp={"find_unused_parameters": True}, **settings)
 
 
+@pytest.mark.long_except("auto-SGD")
 @pytest.mark.parametrize("name", ["SGD", "SparseAdam"])
 @pytest.mark.parametrize("algorithm", ["all-reduce", "auto"])
 def test_sparse_gradients(name, algorithm):
@@ -149,6 +152,7 @@ def test_sparse_gradients(name, algorithm):
     compare_with_ddp(script, algorithm=algorithm)
 
 
+@pytest.mark.long_except("exact start")
 @pytest.mark.quick
 @overlaps
 def test_buffers_and_frozen_parameters(settings):
@@ -168,6 +172,7 @@ def test_buffers_and_frozen_parameters(settings):
     compare_with_ddp(script, peers=3, **settings)
 
 
+@pytest.mark.long_except("all-reduce-torch.float16")
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16], ids=str)
 @pytest.mark.parametrize("algorithm", ["all-reduce", "auto"])
 def test_mixed_dtypes(dtype, algorithm):
@@ -188,6 +193,7 @@ class Checkpointed(nn.Sequential):
         return x
 
 
+@pytest.mark.long_except("exact start")
 @overlaps
 def test_reentrant_checkpointing(settings):
     def script(wrap):
@@ -259,6 +265,7 @@ def train_with_buffers(model):
     return model, seen
 
 
+@pytest.mark.long_except("exact start")
 @overlaps
 @pytest.mark.any_device
 def test_buffers_between_steps(settings):
@@ -280,6 +287,7 @@ def test_one_rank_evaluates_inside_averaged_model():
     assert_identical(*launch(run, 2))
 
 
+@pytest.mark.long
 def test_all_arguments():
     """Fails when a new release of PyTorch adds an argument."""
     names = list(inspect.signature(DistributedDataParallel).parameters)[1:]
@@ -392,7 +400,7 @@ def test_warm_up_from_zero_counts_as_step():
         assert gossip.step == 2
 
 
-@pytest.mark.full
+@pytest.mark.long
 @pytest.mark.parametrize("modes", [("module", "wrapper", "fullgraph", "step"), ("autograd",)], ids=str)
 @pytest.mark.without_probes
 def test_compile(modes):
@@ -505,6 +513,7 @@ def test_joins_through_process_group(tmp_path):
     assert launch(run, 2) == [(0, 2), (1, 2)]
 
 
+@pytest.mark.long_except("False-d-psgd-True")
 @pytest.mark.parametrize("wrap_first", [False, True])
 @pytest.mark.parametrize("algorithm", ["d-psgd", "all-reduce"])
 @pytest.mark.parametrize("as_view", [False, True])

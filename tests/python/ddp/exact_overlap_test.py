@@ -72,6 +72,7 @@ def wait_until(condition):
         time.sleep(0.005)
 
 
+@pytest.mark.long_except("auto")
 @pytest.mark.quick
 @pytest.mark.parametrize("algorithm", ["auto", "all-reduce"])
 @pytest.mark.any_device
@@ -91,6 +92,7 @@ def test_equals_ddp_with_accumulation_and_clipping(algorithm):
     compare_with_ddp(script, 3, atol=1e-3, algorithm=algorithm)
 
 
+@pytest.mark.long_except("ab-all-reduce")
 @EXACT
 @pytest.mark.parametrize("hosts", ["ab", "aabb"])
 @pytest.mark.any_device
@@ -119,6 +121,7 @@ def test_sends_before_the_backward_pass_ends(hosts, settings):
     assert on_hosts(hosts, run) == pytest.approx([8 / len(hosts)] * len(hosts), rel=0.02)
 
 
+@pytest.mark.long_except("all-reduce")
 @EXACT
 def test_hides_the_transfer_in_simulated_time(settings):
     def seconds(**overlap):
@@ -178,6 +181,7 @@ def fit(quirks, dtype, settings):
     return [*history, flat(model)[::97]], sent
 
 
+@pytest.mark.long_except("['reentrant', 'modified', 'skipped']-torch.float32")
 @pytest.mark.parametrize(
     ("quirks", "dtype"),
     [
@@ -203,6 +207,7 @@ def test_overlap_never_changes_the_result(quirks, dtype):
         assert_identical(overlapped, expected)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "quirks", [["unused", "skipped", "sparse", "reentrant"], *long(["retried", "assigned", None])], ids=str
 )
@@ -232,6 +237,7 @@ def test_nodes_overlap_while_different_processes_have_finished():
     assert_close(on_hosts("aabb", run), [flat(reference)] * 4)
 
 
+@pytest.mark.long
 def test_all_reduce_equals_the_exact_start():
     quirks = [None, "unused", "sparse", "reentrant", None, "assigned", "retried", "collective", None]
 
@@ -242,6 +248,7 @@ def test_all_reduce_equals_the_exact_start():
         assert_identical(all_reduce, exact_start)
 
 
+@pytest.mark.long_except("ab-all-reduce")
 @EXACT
 @pytest.mark.parametrize("hosts", ["ab", "aabb"])
 def test_the_backward_pass_may_block_in_a_collective(hosts, settings):
@@ -278,6 +285,7 @@ def test_stops_overlapping_if_gradients_keep_changing():
     assert launch(run, 2) == [[True] * 3 + [False] * 3] * 2
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("algorithm", ["auto", *long("ad-psgd")])
 def test_gossip_follows_and_resumes_bitwise(algorithm, tmp_path):
     """The average has used the memory of the snapshots."""
@@ -306,7 +314,7 @@ AVERAGING = [
 ]
 
 
-@pytest.mark.sampled
+@pytest.mark.long_except("torch.bfloat16-{'algorithm': 'all-reduce', 'overlap': 'none'}")
 @pytest.mark.parametrize("settings", AVERAGING, ids=str)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
 def test_gradients_that_share_memory(settings, dtype):
@@ -329,6 +337,9 @@ def test_gradients_that_share_memory(settings, dtype):
     gossamer.simulate(run, 4)
 
 
+@pytest.mark.long_except(
+    "{'algorithm': 'choco-sgd', 'exact_steps': 9}-1", "{'algorithm': 'all-reduce', 'overlap': 'none'}-2"
+)
 @pytest.mark.parametrize(
     ("settings", "node_size"), [*itertools.product(AVERAGING[:-1], [1, 2]), (AVERAGING[-1], 1)], ids=str
 )

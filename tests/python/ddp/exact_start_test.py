@@ -45,6 +45,7 @@ def test_default_switches_to_gossip_after_25_steps():
     assert not torch.equal(local, other_local)
 
 
+@pytest.mark.long_except("diloco")
 @pytest.mark.quick
 @pytest.mark.parametrize("algorithm", ["auto", "choco-sgd", "diloco"])
 @pytest.mark.any_device
@@ -82,6 +83,7 @@ def test_asynchronous_peers_save_before_at_and_after_the_switch(exact_steps, see
     assert list(tmp_path.glob("*/*.safetensors"))
 
 
+@pytest.mark.long_except("all finish early-elastic")
 @pytest.mark.parametrize("mode", ["fixed", "elastic"])
 @pytest.mark.parametrize("steps", [(0, 2, 3), (1, 6, 6)], ids=["all finish early", "others reach gossip"])
 @pytest.mark.any_device
@@ -138,6 +140,7 @@ def test_models_stay_equal_when_optimizer_states_differ(tmp_path):
     assert_identical([uninterrupted[1], *resumed], uninterrupted[:1] * 3)
 
 
+@pytest.mark.long_except("2-1")
 @pytest.mark.parametrize("remaining", [1, 2])
 @pytest.mark.parametrize("step", range(4))
 def test_backward_pass_on_one_peer_is_an_error(step, remaining):
@@ -205,6 +208,7 @@ def test_numpy_session_equals_gradient_descent_on_the_mean(passes_gradients):
     assert launch(run, 3) == pytest.approx([875] * 3)
 
 
+@pytest.mark.long_except("ad-psgd")
 @pytest.mark.parametrize("algorithm", ["auto", "choco-sgd", "ad-psgd"])
 def test_peer_that_rejoins_during_the_start_gets_the_common_model(algorithm):
     def run():

@@ -89,6 +89,7 @@ def inject(fault, model, optimizer):
         weights[weights.abs().argsort()[len(weights) // 2]] *= 0.5
 
 
+@pytest.mark.long_except("all skip")
 @pytest.mark.parametrize("event", EVENTS)
 def test_healthy_runs_pass(event, tmp_path):
     for index, case in enumerate(itertools.islice(scenario(None, event), 3)):
@@ -96,6 +97,7 @@ def test_healthy_runs_pass(event, tmp_path):
         assert_identical(models[1:], models[:-1])
 
 
+@pytest.mark.long_except("all skip-local gradient")
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize("event", EVENTS)
 def test_diverged_replicas_are_an_error(event, fault, tmp_path):
@@ -112,7 +114,7 @@ def test_diverged_replicas_are_an_error(event, fault, tmp_path):
             simulate(tmp_path / str(index), **case)
 
 
-@pytest.mark.sampled
+@pytest.mark.long_except("1-fixed")
 @pytest.mark.filterwarnings("ignore:all peers appear to train on identical batches")
 @pytest.mark.parametrize("mode", ["fixed", "elastic"])
 @pytest.mark.parametrize("first_local_step", [1, 2, 17, 20])

@@ -46,6 +46,7 @@ def train_peer(steps=10, make_optimizer=sgd, **settings):
     return local, flat(model)
 
 
+@pytest.mark.long_except("all-gather-2")
 @pytest.mark.quick
 @pytest.mark.parametrize(
     ("algorithm", "peers"),
@@ -100,6 +101,7 @@ def test_algorithm_trains(algorithm, peers):
     assert 1e-2 < (results[0] - flat(mlp(seed=0))).norm() < math.inf
 
 
+@pytest.mark.long_except("settings0-sgd")
 @pytest.mark.parametrize(
     "make_optimizer", [lambda model: sgd(model, momentum=0.9), adamw], ids=["sgd", "adamw"]
 )
@@ -257,6 +259,7 @@ def test_buffer_types(tmp_path):
     assert (tmp_path / "out/model.safetensors").exists()
 
 
+@pytest.mark.long_except("True-d-psgd")
 @pytest.mark.parametrize("algorithm", ["all-reduce", "d-psgd"])
 @pytest.mark.parametrize("parametrized", [False, True])
 def test_spectral_norm_survives_averaging(algorithm, parametrized):
@@ -356,6 +359,7 @@ def test_logged_values_belong_to_their_step(tmp_path, before_step):
     assert list(rows.accuracy) == [-1, 0.2, -1, -1, 0.5]
 
 
+@pytest.mark.long_except("d-psgd")
 @pytest.mark.parametrize("algorithm", ["d-psgd", "ad-psgd"])
 def test_values_between_records_keep_their_steps(tmp_path, algorithm):
     def run():
@@ -596,6 +600,7 @@ def test_reassigned_data_is_exchanged():
     assert_close(*launch(run, 2))
 
 
+@pytest.mark.long_except("False-gradient-tracking")
 @pytest.mark.parametrize("algorithm", ["d-psgd", "all-reduce", "gradient-tracking"])
 @pytest.mark.parametrize("attach", [True, False])
 @pytest.mark.any_device
@@ -622,6 +627,7 @@ def test_overflow_on_one_peer(algorithm, attach):
     assert launch(run, 2) == ([(2, 64), (2, 64)] if algorithm == "all-reduce" else [(6, 1024), (6, 64)])
 
 
+@pytest.mark.long_except("d-psgd")
 @both_kinds
 def test_autocast_workers_and_channels_last(algorithm):
     def run():
@@ -642,6 +648,7 @@ def test_autocast_workers_and_channels_last(algorithm):
     assert_identical(*launch(run, 2))
 
 
+@pytest.mark.long_except("d-psgd")
 @pytest.mark.full
 @both_kinds
 @pytest.mark.without_probes
@@ -655,6 +662,7 @@ def test_torch_compile(algorithm):
     assert_close(launch(run, 2)[0], launch(train_peer, 2, algorithm=algorithm)[0][1])
 
 
+@pytest.mark.long_except("ad-psgd")
 @pytest.mark.parametrize("algorithm", ["d-psgd", "choco-sgd", "all-reduce", "ad-psgd"])
 @pytest.mark.any_device
 def test_uneven_steps(algorithm):

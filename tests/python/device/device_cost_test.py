@@ -44,6 +44,7 @@ def cost_of_a_step(size, tensors, dtype, runs_kernels):
     return gossamer.launch(run, 8)[0]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "dtype, passes", [pytest.param(torch.float32, 92, marks=pytest.mark.long), (torch.bfloat16, 58)], ids=str
 )
@@ -52,6 +53,7 @@ def test_memory_traffic_is_that_of_the_documented_passes(dtype, passes):
     assert passes < traffic < passes + 5.5  # the payloads and tables
 
 
+@pytest.mark.long
 def test_launches_and_copies_are_few_for_any_number_of_tensors():
     size = 3 * 2**20  # has as many chunks as 25M parameters
     few, many = (cost_of_a_step(size, tensors, torch.bfloat16, runs_kernels=False)[0] for tensors in (3, 384))

@@ -123,6 +123,7 @@ def scenario(name, peers, long=False, **settings):
     return pytest.param(peers, settings, id=name, marks=[pytest.mark.long] * long)
 
 
+@pytest.mark.long_except("default", "side-stream")
 @pytest.mark.parametrize(
     ("peers", "settings"),
     [
@@ -208,6 +209,7 @@ def test_bucket_waits_for_gradients_of_other_streams(settings):
     launch(run, 2)
 
 
+@pytest.mark.long
 def test_offloaded_shards_need_only_nccl(tmp_path):
     needs_gpus(4)
 
@@ -256,6 +258,7 @@ def test_algorithm_state_uses_torch_allocator():
     assert launch(model_sizes_allocated, 2)[0] >= 3  # CHOCO-SGD keeps a replica and an fp64 sum
 
 
+@pytest.mark.long_except("d-psgd-none-8-torch.float32")
 @pytest.mark.parametrize(
     ("algorithm", "overlap", "local_steps", "dtype"),
     [
@@ -296,6 +299,7 @@ def corrupt_step(model, optimizer):
     optimizer.zero_grad()
 
 
+@pytest.mark.long_except("reset_algorithm")
 @pytest.mark.parametrize("event", ["reset_algorithm", "load", "optimizer_state"])
 def test_bad_local_step_does_not_escape(event):
     def run():
@@ -318,6 +322,7 @@ def test_bad_local_step_does_not_escape(event):
     assert launch(run, 2) == [True, False]
 
 
+@pytest.mark.long_except("diloco-cpu")
 @pytest.mark.parametrize("device", ["cpu", "cuda"])
 @pytest.mark.parametrize("algorithm", ["diloco", "choco-sgd"])
 def test_jump_in_16_bit_model_before_first_exchange(device, algorithm):
@@ -334,6 +339,7 @@ def test_jump_in_16_bit_model_before_first_exchange(device, algorithm):
     assert launch(run, 2) == [True, False]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("overlap", ["none", "delayed"])
 def test_steady_growth_between_rare_exchanges_matches_host(overlap):
     def run(device):
@@ -349,6 +355,7 @@ def test_steady_growth_between_rare_exchanges_matches_host(overlap):
     assert_close(launch(run, 2, "cuda"), launch(run, 2, "cpu"), TOLERANCE)
 
 
+@pytest.mark.long_except("False")
 @pytest.mark.parametrize("before_step", [True, False])
 def test_logged_tensors_belong_to_their_steps(tmp_path, before_step):
     def run(device):
@@ -375,6 +382,7 @@ def test_logged_tensors_belong_to_their_steps(tmp_path, before_step):
     assert {(step, loss) for step, loss, _ in on_gpu} >= {(1, 1), (2, 2), (3, 3), (4, 4)}
 
 
+@pytest.mark.long
 def test_model_need_not_be_on_current_device(tmp_path):
     """As with DDP, `model.to(rank)` suffices. Dropout resumes with the generator of that GPU."""
     needs_gpus(2)
@@ -551,6 +559,7 @@ def test_loop_may_skip_step_without_scaler(check_overflow):
     assert launch(run, 2) == [4, 4 if check_overflow else 3]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("algorithm", ["auto", "ad-psgd", "choco-sgd"])
 def test_added_peer_starts_without_momentum(algorithm, tmp_path):
     def run(steps):
@@ -592,6 +601,7 @@ def test_bad_optimizer_state_is_found():
     launch(run, 1)
 
 
+@pytest.mark.long_except("auto")
 @pytest.mark.parametrize("algorithm", ["auto", "choco-sgd", *long("all-reduce", "gradient-tracking")])
 def test_parameters_stay_aligned(algorithm):
     """The results equal those of the CPU, whose parameters are packed, and such peers can be neighbours."""

@@ -38,6 +38,7 @@ def settings_entry(**variables):
     return entry
 
 
+@pytest.mark.long_except("{'RUN': 'valid.yaml', 'COMPRESSION_RATIO': '0.1'}-None")
 @pytest.mark.parametrize(
     ("variables", "cause"),
     [
@@ -107,6 +108,7 @@ def test_ranks_use_the_config_file_of_the_environment():
     assert result.returncode == 7 and "absent0" in result.stdout, result.stdout + result.stderr
 
 
+@pytest.mark.long_except("flags0")
 @pytest.mark.parametrize(
     "flags", [[ANY_SPEED], [UNREACHABLE_SPEED], [ANY_SPEED, "--collect=absent/all.json"]]
 )

@@ -68,6 +68,7 @@ CONTEXT = {
 SHORTHANDS = {"topology": "topology.graph.family", "compression": "compression.codec"}
 
 
+@pytest.mark.long_except('lr_scale="auto"')
 @pytest.mark.parametrize(("key", "value"), list(join_arguments()))
 def test_arguments_of_join(key, value, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
@@ -98,6 +99,7 @@ def test_arguments_of_join(key, value, tmp_path, monkeypatch):
     assert {name: results.runs.config[0].get(name) for name in expected} == expected
 
 
+@pytest.mark.long_except("NoLoCo")
 @pytest.mark.parametrize(
     "cell",
     [
@@ -145,6 +147,7 @@ WEIGHTS = {
 }
 
 
+@pytest.mark.long_except("max-degree")
 @pytest.mark.parametrize("rule", [code(row[0])[0] for row in table("topologies.md", "`weights`")])
 def test_weight_rules(rule, gossamer_cli, tmp_path):
     graph = networkx.lollipop_graph(4, PEERS - 4)
@@ -179,6 +182,7 @@ def test_defaults_of_the_network_file():
     assert seconds({"emulated_model": emulated}) == pytest.approx(0.3, abs=0.02)
 
 
+@pytest.mark.long_except("method: {SlowMo: examples/survey/slowmo.yaml}")
 @pytest.mark.parametrize(
     "axis", [code(cell)[0] for _, cell in table("sweep.md", "Form", "Example") if ": " in cell]
 )

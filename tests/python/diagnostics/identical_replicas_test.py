@@ -58,6 +58,7 @@ def zero_redundancy(params):
     return ZeroRedundancyOptimizer(list(params), torch.optim.SGD, lr=0.1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("make_optimizer", [Sharded, zero_redundancy])
 def test_optimizer_that_communicates_needs_all_reduce(make_optimizer):
     def fit(algorithm, steps):
@@ -79,6 +80,7 @@ def test_optimizer_that_communicates_needs_all_reduce(make_optimizer):
         launch(run, 2)
 
 
+@pytest.mark.long
 def test_groups_across_nodes_count_whatever_their_size():
     def run():
         dist.init_process_group("gloo")
@@ -102,6 +104,7 @@ def test_groups_across_nodes_count_whatever_their_size():
     launch(run, 4)
 
 
+@pytest.mark.long_except("2-5-0")
 @pytest.mark.parametrize(("every", "exact_steps", "count"), [(1, 5, 1), (2, 5, 0), (1, 40, 0)])
 def test_warns_about_collectives_in_every_step(every, exact_steps, count):
     """The collectives are in a closure, which is not the optimizer's code."""
@@ -160,6 +163,7 @@ def fit_own_rank(kind, dtype=torch.float32, closure=False):
         return model.weight.item()
 
 
+@pytest.mark.long_except("True")
 @pytest.mark.parametrize("registered", [False, True])
 def test_rejects_optimizer_that_discards_mixing(registered):
     def run():
@@ -205,6 +209,7 @@ def test_accepts_optimizers_that_erase_most_of_a_probe():
     launch(run, 2)
 
 
+@pytest.mark.long
 def test_master_weights_and_unknown_optimizers_match_sgd():
     def run():
         register_optimizer(MasterSgd, adaptive=False, weight_copy="master")
@@ -233,6 +238,7 @@ def test_master_weights_resume_from_the_average(tmp_path):
     assert launch(run, 1) == [1]
 
 
+@pytest.mark.long
 def test_schedule_free_optimizer(tmp_path):
     schedulefree = pytest.importorskip("schedulefree")
 
@@ -338,6 +344,7 @@ def evaluate(model):
     model.train()
 
 
+@pytest.mark.long_except("state_dict")
 @pytest.mark.parametrize("use", [evaluate, nn.Module.state_dict, pickle.dumps])
 def test_warns_once_about_local_model(use):
     def count(averages=False, **settings):

@@ -422,6 +422,13 @@ def check_remedies(script, fragment, remedies, prepare):
         )
 
 
+@pytest.mark.long_except(
+    "optimizer_with_a_schedule",
+    "optimizer_without_a_correction",
+    "optimizer_without_a_rate",
+    "dense_table",
+    "rows_of_one_peer",
+)
 @pytest.mark.parametrize(("script", "fragment", "remedies"), CASES)
 def test_remedy_ends_the_warning(script, fragment, remedies, tmp_path):
     check_remedies(script, fragment, remedies, tmp_path.joinpath)
@@ -436,6 +443,7 @@ def save_run(directory, has_scheduler):
         list(train(gossip, optimizer, 2))
 
 
+@pytest.mark.long_except("False")
 @pytest.mark.parametrize("has_scheduler", [False, True])
 def test_remedies_apply_a_new_learning_rate(has_scheduler, tmp_path):
     def script(remedy, directory):
@@ -540,6 +548,7 @@ def interrupt_and_resume(directory, create_loader, algorithms=("d-psgd", "d-psgd
     return used
 
 
+@pytest.mark.long_except("repeat_epoch=True")
 @pytest.mark.parametrize("remedy", [None, "set_epoch()", "StatefulDataLoader", "repeat_epoch=True"])
 def test_remedies_make_a_resumed_epoch_use_every_sample(remedy, tmp_path, caplog):
     def create_loader(_, job):
@@ -566,6 +575,7 @@ def test_distributed_sampler_needs_no_saved_data_position(has_sampler, tmp_path,
     assert set(first + second) == set(range(28))
 
 
+@pytest.mark.long_except("steps(N)")
 @pytest.mark.parametrize("remedy", [None, "steps(N)", "between loops", "inside the loop"])
 def test_remedies_let_fast_peers_take_over(remedy, capfd):
     """The runtime writes these warnings. A collective inside the loop is another cause of them."""

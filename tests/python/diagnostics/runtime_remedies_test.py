@@ -228,6 +228,7 @@ trainer_warns(
 )
 
 
+@pytest.mark.long_except("codec_without_edges")
 @pytest.mark.parametrize(("job", "fragment", "remedies"), CASES)
 def test_remedy_ends_the_warning(job, fragment, remedies, tmp_path_factory, monkeypatch, capfd):
     def messages(remedy):

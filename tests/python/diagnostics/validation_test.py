@@ -197,6 +197,7 @@ ONE_SIDED_CALLS = {
 }
 
 
+@pytest.mark.long_except("averaged_model()")
 @pytest.mark.parametrize("name", ONE_SIDED_CALLS)
 def test_collective_on_one_peer_fails(name, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

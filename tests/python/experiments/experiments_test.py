@@ -117,6 +117,7 @@ def assert_same_training(measured, plain):
         assert list(measured.peers[name]) == pytest.approx(list(plain.peers[name]), 0.02, once), name
 
 
+@pytest.mark.long
 @pytest.mark.filterwarnings("error:the simulated times are approximate")
 @for_all(
     14,
@@ -140,6 +141,7 @@ def test_evaluation_is_free_in_simulations(settings, network, peers, every):
     assert list(measured.curves.dropna(subset="averaged_one").step) == sorted({*steps, 8})
 
 
+@pytest.mark.long
 @for_all(4, settings=st.sampled_from(RUNS), network=st.sampled_from(NETWORKS), peers=st.integers(2, 5))
 def test_blocks_do_not_count_as_training(settings, network, peers):
     simulate = functools.partial(gossamer.simulate, train_and_measure, peers, network=network, **settings)
@@ -153,6 +155,7 @@ def test_blocks_do_not_count_as_training(settings, network, peers):
     )
 
 
+@pytest.mark.long_except("True")
 @pytest.mark.parametrize("communicates", [False, True])
 def test_simulated_evaluations_equal_real_ones(communicates, tmp_path):
     """The function depends on the rank, the step, BatchNorm statistics and a head that trains on."""
@@ -203,6 +206,7 @@ def train_with_head(how, every=None, registers=True):
     return [tensor.clone() for tensor in model.state_dict().values()]
 
 
+@pytest.mark.long_except("eval-2")
 @pytest.mark.filterwarnings("error:.*outside the joined model")
 @pytest.mark.parametrize("every", [None, 2])
 @pytest.mark.parametrize("how", ["eval", "forward", "tensors"])
@@ -411,6 +415,7 @@ def test_python_rule_equals_the_built_in_one(family, peers, optimizer, settings,
     numpy.testing.assert_allclose(ours.curves[columns], built_in.curves[columns], atol=1e-4)
 
 
+@pytest.mark.long
 @for_all(4, settings=st.sampled_from(RUNS), peers=st.integers(2, 4))
 def test_hand_written_update_equals_the_optimizer(settings, peers):
     if settings.get("algorithm") == "auto":  # only an optimizer's update is damped, so compare the mixing
@@ -500,6 +505,7 @@ def test_reports_settings_that_no_round_has_used(capfd, settings, warning):
     assert ((warning or "no effect") in capfd.readouterr().err) == bool(warning)
 
 
+@pytest.mark.long_except("compression-values0-ratio-0.25")
 @pytest.mark.parametrize(
     ("section", "values", "key", "value"),
     [
@@ -644,6 +650,7 @@ def test_settings_accept_any_mapping_and_sequence(mapping, sequence, topology):
 # Every logged value is kept
 
 
+@pytest.mark.long
 @for_all(
     30,
     counts=st.lists(st.integers(0, 3), min_size=2, max_size=5).filter(any),
@@ -692,6 +699,7 @@ def test_keeps_all_values_of_a_step(values, step):
     assert logged[["peer", "step", "norm", "test_loss"]].values.tolist() == expected
 
 
+@pytest.mark.long
 @for_all(
     12,
     epochs=st.lists(st.integers(1, 12), min_size=2, max_size=5),

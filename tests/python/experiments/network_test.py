@@ -16,6 +16,7 @@ def gradients_of(peer):
     return [(1 + torch.rand(size, generator=generator)).to(dtype) for size, dtype in SHAPES]
 
 
+@pytest.mark.long_except("{'algorithm': 'all-reduce-halving-doubling'}")
 @pytest.mark.parametrize(
     "settings",
     [
@@ -69,6 +70,7 @@ def test_exact_start_accepts_different_gradient_dtypes():
     assert gossamer.simulate(run, 2).values == [1, 1 + 2**-11]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("size", [8_000_000, *long(25_000_000)])
 @pytest.mark.parametrize(
     ("settings", "bytes_per_parameter", "hops"),

@@ -87,6 +87,7 @@ def use_everything(**settings):
     return torch.cat([*observed, local, flat(model), torch.tensor([rank()])])
 
 
+@pytest.mark.long_except("default")
 @pytest.mark.quick
 @pytest.mark.parametrize(
     "settings",
@@ -342,6 +343,7 @@ def long_loop():
     session.finish(model)
 
 
+@pytest.mark.long_except("fixed-peer 0-auto")
 @pytest.mark.parametrize("algorithm", ["auto", "ad-psgd", "choco-sgd"])
 @pytest.mark.parametrize(("mode", "cause"), [("elastic", "cannot rejoin"), ("fixed", "peer 0")])
 def test_waiting_for_failed_peers_is_not_a_deadlock(algorithm, mode, cause):

@@ -188,6 +188,7 @@ def test_reports_mistake_before_running(cli, text, message):
     assert not Path("out").exists()
 
 
+@pytest.mark.long_except("skewed")
 @pytest.mark.parametrize("name", ["all", "skewed"])
 def test_survey_accepts_all_cells(name, monkeypatch):
     monkeypatch.chdir(ROOT / "examples/survey")
@@ -203,7 +204,7 @@ def test_survey_accepts_all_cells(name, monkeypatch):
     )
 
 
-@pytest.mark.full
+@pytest.mark.long
 @pytest.mark.parametrize(("name", "columns"), [("all", 2), ("skewed", 3)])
 def test_survey_writes_its_tables(name, columns, tmp_path, monkeypatch):
     """Shortens the sweep, and keeps three methods. tests/simulator/survey_test.cc trains all of them."""
@@ -236,6 +237,7 @@ def test_writes_results_and_lists_rejections(cli):
     assert list(runs.test_loss) == pytest.approx(list(finals(rows).test_loss.dropna()))
 
 
+@pytest.mark.long
 def test_command_writes_figures_or_a_remedy(console_script):
     Path("small.yaml").write_text(
         "base: base.yaml\nseeds: 2\ngrid: {topology: [ring, star]}\nfigures: [{x: step}]"
@@ -331,6 +333,7 @@ def test_changed_input_files_invalidate_the_cache():
     assert run("BlockName=a Nodes=n[1-4]\n", -1).test_loss != first.test_loss
 
 
+@pytest.mark.long
 def test_networks_change_only_the_time_of_synchronous_runs():
     def run(dimension, **extra):
         networks = {
@@ -347,6 +350,7 @@ def test_networks_change_only_the_time_of_synchronous_runs():
     assert list(emulated.seconds) == pytest.approx(list(large.seconds), rel=0.05)
 
 
+@pytest.mark.long
 def test_emulated_model_hides_the_actual_size():
     network = {"nic_bandwidth": "100 Mbit/s", "emulated_model": {"parameters": "10 M", "compute": "1 ms"}}
     grid = {"dimension": [2000, 100_000]}
@@ -376,6 +380,7 @@ def test_time_budget_lets_asynchronous_peers_run_ahead():
     assert rows.step[2] < 0.8 * rows.step[5]  # pauses also block synchronous neighbours
 
 
+@pytest.mark.long
 def test_byte_budget_gives_compressed_runs_more_steps():
     methods = {"plain": {}, "compressed": {"algorithm": "choco-sgd", "compression": "sign"}}
     rows = finals(built_in(grid={"method": methods}, budget={"bytes": "1 MB"}, dimension=2000))
@@ -396,6 +401,7 @@ def tuning(**keys):
     return finals(rows), pandas.read_csv("out/tuning.csv").rename(columns=lambda name: name.split(".")[-1])
 
 
+@pytest.mark.long
 def test_gives_methods_equal_trials(capsys):
     methods = {
         "plain": {},
@@ -453,6 +459,7 @@ def test_tunes_on_each_network_only_if_it_matters(cli):
 # Functions
 
 
+@pytest.mark.long
 def test_function_matches_numpy():
     graphs = {"ring": "ring", "star": gossamer.Topology("star"), "matrix": numpy.full((4, 4), 0.25)}
     rows = gossamer.sweep(descend, peers=4, grid={"topology": graphs, "rate": [0.1, 0.5]}, seeds=2, jobs=2)
@@ -467,6 +474,7 @@ def test_function_matches_numpy():
         assert run.error_of_mean.iloc[-1] == pytest.approx(1.5 * (1 - rate) ** 8, abs=1e-5)
 
 
+@pytest.mark.long
 def test_function_runs_on_networks_and_random_graphs_vary_with_the_seed():
     grid = {"network": {"near": {"latency": "1 ms"}, "far": {"latency": "100 ms"}}}
     rows = finals(gossamer.sweep(descend, peers=8, topology="random-regular", grid=grid, seeds=2, jobs=2))

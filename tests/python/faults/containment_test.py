@@ -56,6 +56,7 @@ def faulty_iteration(gossip, optimizer, fault):
     list(gossip.steps(0))
 
 
+@pytest.mark.long_except("batch-ad-psgd-torch.float32")
 @pytest.mark.full
 @pytest.mark.parametrize(
     ("fault", "algorithm", "dtype"),
@@ -192,6 +193,7 @@ def test_final_average_excludes_bad_peer():
     assert launch(run, 3) == [True, True, False]
 
 
+@pytest.mark.long_except("batch-all-reduce")
 @pytest.mark.full
 @both_kinds
 @pytest.mark.parametrize("fault", ["huge", "batch", "before save"])
@@ -242,6 +244,7 @@ def test_accepts_loaded_weights(tmp_path, algorithm):
     assert launch(run, 2) == [11, 11]
 
 
+@pytest.mark.long_except("rejoin-choco-sgd")
 @pytest.mark.parametrize("algorithm", ["auto", "d-psgd", "ad-psgd", "choco-sgd"])
 @pytest.mark.parametrize("event", ["resume", "resume elastic", "resume with fewer peers", "rejoin"])
 def test_scales_outlast_a_restart(tmp_path, algorithm, event):
@@ -366,11 +369,13 @@ def recover_from(fault, out, **settings):
     return (out / "incidents.jsonl").read_text().count("bad_update")
 
 
+@pytest.mark.long_except("statistics")
 @pytest.mark.parametrize("fault", ["statistics", "moments", "jump"])
 def test_elastic_peer_recovers_all_state(tmp_path, fault):
     assert recover_from(fault, tmp_path) == 1
 
 
+@pytest.mark.long_except("nan")
 @pytest.mark.parametrize("fault", ["nan", "moments", "statistics"])
 def test_elastic_job_survives_bad_batch_in_exact_start(tmp_path, fault):
     assert recover_from(fault, tmp_path, exact_steps=1000) == 1
@@ -391,6 +396,7 @@ def test_scalers_stay_equal_in_elastic_exact_start(overflows, weight, scale):
     assert launch(run, 3) == [pytest.approx((weight, scale))] * 3
 
 
+@pytest.mark.long_except("finish")
 @pytest.mark.parametrize("call", ["save", "state_dict", "averaged_model", "finish"])
 def test_bad_statistics_do_not_leave_fixed_peer(tmp_path, call):
     def run():

@@ -49,6 +49,7 @@ def draw_faults(seed):
     return faults
 
 
+@pytest.mark.long_except("choco-sgd-0")
 @pytest.mark.parametrize("seed", [*range(3), *long(*range(3, 20))])
 @pytest.mark.parametrize("algorithm", ["auto", "ad-psgd", "choco-sgd"])
 def test_records_continue_after_any_failure(algorithm, seed, tmp_path):
@@ -88,6 +89,7 @@ def test_records_continue_after_any_failure(algorithm, seed, tmp_path):
         assert least <= column(peer, "bytes_sent")[-1] <= most, peer
 
 
+@pytest.mark.long_except("choco-sgd")
 @pytest.mark.parametrize("algorithm", ["auto", "ad-psgd", "choco-sgd"])
 def test_summary_covers_a_run_that_outlives_all_processes(algorithm, tmp_path):
     def run():
@@ -103,6 +105,7 @@ def test_summary_covers_a_run_that_outlives_all_processes(algorithm, tmp_path):
     assert summary["wall_s"] == pytest.approx(last_record["seconds"], abs=2 * INTERVAL * STEP_SECONDS)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("algorithm", ["auto", "ad-psgd", "choco-sgd"])
 def test_replaced_peers_count_from_the_resumed_step(algorithm, tmp_path):
     def run(total):
@@ -147,6 +150,7 @@ def train_mlp(directory, total, first_steps, algorithm):
     return run
 
 
+@pytest.mark.long_except("auto-one")
 @pytest.mark.parametrize("victims", [[3], [1, 2, 3]], ids=["one", "quorum"])
 @pytest.mark.parametrize("algorithm", ["auto", *long("ad-psgd", "choco-sgd")])
 def test_resume_never_misses_a_checkpoint_silently(algorithm, victims, tmp_path, capfd):
@@ -246,6 +250,7 @@ def test_stopped_job_does_not_return_to_the_checkpoint_of_an_outdated_disk(resta
     assert first_step("abd", 40) > 10
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("min_peers", [*long(2), 3])
 def test_restart_with_all_disks_is_never_refused(min_peers, tmp_path):
     """The job is killed at each stage of a replacement's admission."""

@@ -94,6 +94,7 @@ def resumed_steps(directory, peers, **settings):
     return launch(run, peers)
 
 
+@pytest.mark.long_except("diloco")
 @pytest.mark.parametrize("recipe", RECIPES)
 def test_collectives_follow_failure_and_rejoin(recipe):
     def run():
@@ -134,6 +135,7 @@ def test_collectives_follow_failure_and_rejoin(recipe):
     assert_identical(models[1], models[0])
 
 
+@pytest.mark.long_except("once")
 @pytest.mark.parametrize("kills", [[10], [10, 0, 1]], ids=["once", "also in and after a dry run"])
 def test_dry_run_leaves_no_trace_in_the_state_of_its_rank(kills):
     """``kills`` has the iteration in which each process of rank 1 dies."""
@@ -218,6 +220,7 @@ def reinitialize_and_reset_algorithm(job):
     job.gossip.reset_algorithm()
 
 
+@pytest.mark.long_except("reinitialize_and_reset_algorithm")
 @pytest.mark.parametrize(
     "setup", [reinitialize, load_initial_weights, reset_optimizer, reinitialize_and_reset_algorithm]
 )
@@ -245,6 +248,7 @@ def test_setup_code_does_not_overwrite_progress(setup):
     launch(supervise, 2)
 
 
+@pytest.mark.long_except("in place")
 @pytest.mark.parametrize("how", ["in place", "load_state_dict", "reset_algorithm"])
 def test_changes_after_resume_take_effect(how):
     def save():
@@ -270,6 +274,7 @@ def test_changes_after_resume_take_effect(how):
     launch(run, 2)
 
 
+@pytest.mark.long_except("ad-psgd-restart")
 @pytest.mark.parametrize("fault", ["restart", "bad update"])
 @pytest.mark.parametrize("algorithm", ["d-psgd", "ad-psgd"])
 def test_epoch_schedule_survives_rejoin(algorithm, fault):
@@ -377,6 +382,7 @@ def test_averaging_survives_loss_of_buffer_source():
     assert launch(exit_code_of, 3, run) == [-signal.SIGKILL, 0, 0]
 
 
+@pytest.mark.long_except("survivors0")
 @pytest.mark.parametrize("survivors", [[0], [2, 3]])
 def test_quorum_loss_saves_progress(survivors):
     trained, completed = FORK.Barrier(4), FORK.Array("i", 4)
@@ -409,6 +415,7 @@ def test_quorum_loss_saves_progress(survivors):
     assert step - max(completed) in (0, 1)  # the failure may be detected after the last exchange
 
 
+@pytest.mark.long_except("diloco")
 @pytest.mark.parametrize("recipe", RECIPES)
 def test_sigterm_saves_progress_on_every_disk(recipe):
     def run():
@@ -447,6 +454,7 @@ def test_last_peer_continues_after_rank_0_is_preempted():
     assert Path("out/model.safetensors").exists()
 
 
+@pytest.mark.long_except("1")
 @pytest.mark.parametrize("blocked", [{1}, {0, 1, 2}], ids=len)
 def test_peer_that_blocks_in_a_checkpoint_leaves_only_if_others_wait(blocked, capsys):
     released = FORK.Event()
@@ -488,6 +496,7 @@ def test_sigterm_saves_while_neighbour_hangs():
     assert resumed_steps("out/checkpoints", 2) == [5, 5]
 
 
+@pytest.mark.long
 def test_checkpoint_setting_saves_without_calls():
     def run():
         job = Job(out="out", checkpoint={"every": "10 steps"})
@@ -528,6 +537,7 @@ def test_stale_disk_does_not_hide_newer_checkpoint():
     assert resumed_steps("disk-{}", 2) == [90, 90]
 
 
+@pytest.mark.long_except("diloco")
 @pytest.mark.parametrize("recipe", RECIPES)
 def test_state_dict_round_trip(recipe):
     def run(saved):
@@ -552,6 +562,7 @@ OUTER_RECIPES = {
 }
 
 
+@pytest.mark.long_except("all-reduce-state_dict")
 @pytest.mark.parametrize(
     ("recipe", "restart"),
     [
@@ -626,6 +637,7 @@ with gossamer.join(model, optimizer, exact_steps=0, membership={"mode": "elastic
 """
 
 
+@pytest.mark.long
 def test_torchrun_restart_resumes():
     Path("train.py").write_text(RESTARTED)
     options = ["--standalone", "--nproc-per-node=2", "--max-restarts=1"]

@@ -80,6 +80,7 @@ def raise_error():
     raise LookupError
 
 
+@pytest.mark.long_except("2-choco-sgd-3-kill-codes0")
 @pytest.mark.parametrize(("fail", "codes"), [(kill, (-signal.SIGKILL, LOST)), (raise_error, (1, ABORTED))])
 @pytest.mark.parametrize(("algorithm", "exact_steps"), [case for case in ALGORITHMS if case[0] != "ad-psgd"])
 @pytest.mark.parametrize("victim", [0, 2])
@@ -120,6 +121,7 @@ def test_launch_lets_survivors_save():
     assert set(saved_alone()) == {0, 2}
 
 
+@pytest.mark.long_except("2-2-d-psgd-0")
 @pytest.mark.parametrize(("algorithm", "exact_steps"), ALGORITHMS)
 @pytest.mark.parametrize(("finished", "signalled"), [(0, 0), (0, 1), (2, 0), (2, 2)])
 def test_stop_after_a_peer_has_finished(finished, signalled, algorithm, exact_steps):
@@ -149,6 +151,7 @@ def test_stop_after_a_peer_has_finished(finished, signalled, algorithm, exact_st
         assert resumed(3, algorithm, exact_steps)[0] == steps[running[0]][0] > 30
 
 
+@pytest.mark.long_except("0-d-psgd-10 steps")
 @pytest.mark.parametrize("every", ["10 steps", "50 ms"])
 @pytest.mark.parametrize("algorithm", ["d-psgd", "ad-psgd"])
 @pytest.mark.parametrize("finished", [0, 1])
@@ -243,6 +246,7 @@ def script_collective(library, peers):
     return lambda session: session.average(numpy.ones(1, "float32")), timeouts
 
 
+@pytest.mark.long_except("stop-0-other")
 @pytest.mark.parametrize("library", ["gossamer", "other"])
 @pytest.mark.parametrize(("event", "ahead"), [("stop", 0), ("stop", 2), ("interval", 2)])
 def test_asynchronous_checkpoint_lets_peers_reach_a_collective(event, ahead, library):
@@ -317,6 +321,7 @@ def test_asynchronous_peer_that_resumes_at_its_end_serves_the_others():
         assert run_peers(lambda _, totals=totals: run(totals), 2) == [0, 0]
 
 
+@pytest.mark.long_except("kill-first4-second4-1")
 @pytest.mark.parametrize("fast", [0, 1])
 @pytest.mark.parametrize(
     ("event", "first", "second"),
@@ -460,6 +465,7 @@ def test_waiting_newcomer_does_not_make_busy_members_count_as_hung():
     assert run_with_newcomer(before_step, busy, timeouts=timeouts) == [STOPPED] * 2
 
 
+@pytest.mark.long_except("choco-sgd-1000000")
 @pytest.mark.parametrize("exact_steps", [2, 10**6])
 @pytest.mark.parametrize("algorithm", ["auto", "ad-psgd", "choco-sgd"])
 def test_members_train_while_a_newcomer_does_its_dry_run(algorithm, exact_steps, capfd):
@@ -571,6 +577,7 @@ def test_process_of_another_job_is_not_admitted(difference, capfd):
     ) in capfd.readouterr().err
 
 
+@pytest.mark.long_except("a--1-d-psgd")
 @pytest.mark.parametrize(
     ("own", "other", "rank", "algorithm"),
     [

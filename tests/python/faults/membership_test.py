@@ -75,6 +75,7 @@ def test_grows_to_max_peers(job):
     assert history(4)[0][0] > 1
 
 
+@pytest.mark.long_except("0")
 @pytest.mark.parametrize("exact_steps", [0, 10**6])
 def test_starts_with_min_peers_and_pauses_below(job, exact_steps):
     job.function = lambda: train_until_done(exact_steps=exact_steps, min_peers=3, last_call="0 s")
@@ -107,6 +108,7 @@ def recorded_members(peer):
     return json.loads(read(f"disk-{peer}/members/{peer}.json") or "{}").get("ranks")
 
 
+@pytest.mark.long
 def test_restart_refuses_to_train_next_to_former_members(job):
     def start(*ranks, **membership):
         job.function = lambda: train_until_done(disk=f"disk-{rank()}", min_peers=2, max_peers=4, **membership)
@@ -286,6 +288,7 @@ def test_run_forms_again_after_outage(job):
     assert steps == sorted(set(steps)), "steps were lost"
 
 
+@pytest.mark.long_except("waiting")
 @pytest.mark.parametrize("in_step", [False, True], ids=["waiting", "still-in-its-step"])
 def test_survivor_waits_for_restarted_majority(job, capfd, in_step):
     job.function = lambda: train_until_done(timeouts={"heartbeat": "4 s"})
@@ -333,6 +336,7 @@ def is_stopped(process):
     return read(f"/proc/{process.pid}/stat").rpartition(") ")[2].startswith("T")
 
 
+@pytest.mark.long_except("averaging")
 @pytest.mark.parametrize("moment", ["others training", "others finished", "averaging"])
 def test_eviction_during_finish(job, moment):
     """Peer 0, which would write the results, is suspended until the others have evicted it."""
@@ -411,6 +415,7 @@ def exported_model():
     return flat(model)
 
 
+@pytest.mark.long_except("process-fixed")
 @pytest.mark.parametrize("mode", ["fixed", "elastic"])
 @pytest.mark.parametrize("lost", ["process", "disk"])
 def test_another_peer_saves_the_final_model(job, mode, lost):
@@ -554,6 +559,7 @@ def test_node_is_replaced_as_one_member(job):
         assert_identical(results[2][name], results[3][name])
 
 
+@pytest.mark.long
 def test_elastic_nodes_match_fixed_nodes_and_resume():
     def run(mode, steps):
         node = gossamer.node_group(2)
@@ -595,6 +601,7 @@ def hang_on_a_full_stderr():
         os.write(2, bytes(4096))
 
 
+@pytest.mark.long_except("fixed-d-psgd-codes0-hang_holding_the_gil")
 @pytest.mark.parametrize("hang", [hang_holding_the_gil, hang_beside_changing_stacks, hang_on_a_full_stderr])
 @pytest.mark.parametrize(
     ("mode", "algorithm", "codes"),
@@ -666,6 +673,7 @@ def test_launcher_starts_fewer_than_max_peers():
     assert sorted(path.stem for path in Path("out").glob("model-*")) == ["model-0", "model-1"]
 
 
+@pytest.mark.long_except("choco-sgd-fails")
 @pytest.mark.parametrize("fate", ["fails", "restarts", "is late"])
 @pytest.mark.parametrize("algorithm", ["auto", "ad-psgd", "choco-sgd"])
 def test_membership_changes_between_rendezvous_and_training(algorithm, fate, tmp_path):

@@ -69,6 +69,7 @@ class TestFunction:
         ring, exponential = (Topology(name, PEERS).matrices(4) for name in ("ring", "one-peer-exponential"))
         assert_close(simulate(run), product([*ring[:2], *exponential[2:]]))
 
+    @pytest.mark.long_except("d-psgd-{'mode': 'stale'}")
     @pytest.mark.parametrize(
         "settings",
         [
@@ -142,6 +143,7 @@ class TestSetTopology:
         expected = product([ring[0], exponential[1], exponential[2], star[3]])
         assert_close(start(lambda: mix(4, switch, topology="ring"), PEERS), expected)
 
+    @pytest.mark.long_except("qg-dsgdm")
     @pytest.mark.parametrize(
         "settings",
         [
@@ -172,6 +174,7 @@ class TestSetTopology:
         simulate(lambda: run(3))
         assert_identical(simulate(lambda: run(5)), expected)
 
+    @pytest.mark.long_except("default-first")
     @pytest.mark.parametrize("switch_at", [0, 1, 4], ids=["first", "exact start", "gossip"])
     @pytest.mark.parametrize(
         ("settings", "dtype"),
@@ -267,6 +270,7 @@ class TestExchange:
         values = torch.randn(rank, 100 * call, generator=generator)
         return {"values": values.bfloat16().T, "mask": values > 0, "more": (torch.tensor(rank), call)}
 
+    @pytest.mark.long_except("simulate")
     @pytest.mark.parametrize("start", [gossamer.launch, simulate])
     def test_any_tensors_between_any_peers_during_training(self, start):
         def run(exchanges):

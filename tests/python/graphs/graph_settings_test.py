@@ -228,6 +228,7 @@ def test_covers_the_documented_families():
     assert len(FAMILIES) >= 25 and {"ring", "torus", "equidyn"} <= set(FAMILIES)
 
 
+@pytest.mark.long_except("one-peer-exponential")
 @pytest.mark.parametrize("family", FAMILIES)
 def test_simulated_front_ends(family):
     check([in_join, in_simulate, in_command], family, examples=2 if options_of(family, 8) else 1)
@@ -240,6 +241,7 @@ def test_front_ends_with_processes(family):
     check([in_launch, in_sweep, under_launcher], family, examples=1 if family == "torus" else 3)
 
 
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore:from step 4 on")
 @pytest.mark.parametrize(
     "family", [pytest.param(name, marks=[] if name == "epidemic" else pytest.mark.long) for name in FAMILIES]
@@ -254,6 +256,7 @@ def test_edge_list_needs_no_peer_count():
         front_end(7, section, Topology(section, 7), None)
 
 
+@pytest.mark.long_except("compression1")
 @pytest.mark.parametrize(
     "compression", [{"codec": "top-k", "ratio": 0.01}, {"codec": "sign"}, {"codec": "qsgd"}]
 )

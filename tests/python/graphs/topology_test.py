@@ -57,6 +57,7 @@ def assert_close(actual, expected, tolerance=1e-13):
 
 @pytest.mark.parametrize("suffix", ["yaml", *WRITERS])
 class TestGraph:
+    @pytest.mark.long_except("yaml")
     def test_ignores_other_attributes(self, tmp_path, suffix):
         graph = nx.Graph()
         graph.add_edges_from(
@@ -64,6 +65,7 @@ class TestGraph:
         )
         assert_close(load(write(graph, tmp_path, suffix))[0], metropolis(graph, range(4)))
 
+    @pytest.mark.long_except("names0-yaml")
     @pytest.mark.parametrize("names", [["Köln", "O'Hare", "Bonn"], [(0, 1), (0, 0), (1, 0)]])
     def test_named_nodes(self, tmp_path, suffix, names):
         graph = nx.star_graph(names)
@@ -80,6 +82,7 @@ class TestGraph:
         assert_close(actual.sum(axis=0), 1)
         assert (actual == actual.T).all()
 
+    @pytest.mark.long_except("yaml")
     def test_rejects_distances_as_weights(self, tmp_path, suffix):
         path = write(nx.Graph([(0, 1, {"weight": 170.5})]), tmp_path, suffix)
         assert "more than 1" in cli("check", path, status=2)
@@ -92,6 +95,7 @@ def test_edges_point_from_sender_to_receiver(tmp_path, suffix):
     assert_close(load(write(graph, tmp_path, suffix))[0, 1], [0.5, 0.5, 0])
 
 
+@pytest.mark.long_except("npy")
 @pytest.mark.parametrize("suffix", [*WRITERS, "npy", "graph"])
 def test_weight_rule_applies_before_the_graph_is_validated(tmp_path, suffix):
     graph = nx.Graph([(0, 1, {"weight": 7}), (1, 2, {"weight": -2}), (2, 2, {"weight": 3}), (2, 3)])
@@ -113,6 +117,7 @@ def test_command_applies_the_weight_rule_to_its_file(tmp_path):
     subprocess.run(command, cwd=tmp_path, check=True)
 
 
+@pytest.mark.long_except("push")
 @pytest.mark.parametrize(
     "source", ["ring", "one-peer-exponential", PUSH_SUM], ids=["static", "schedule", "push"]
 )
@@ -140,6 +145,7 @@ def test_gml_with_parallel_links_and_repeated_labels(tmp_path):
     assert_close(load(tmp_path / "map.gml")[0], metropolis(nx.path_graph(3)))
 
 
+@pytest.mark.long_except("GML")
 @pytest.mark.parametrize("name", ["GML", "GraphML"])
 def test_reports_conversion_errors(tmp_path, monkeypatch, name):
     path = tmp_path / f"graph.{name}"
@@ -281,6 +287,7 @@ class TestTopology:
         replaced = Topology({"file": str(file), "weights": rule})
         assert_close(replaced.matrices(), Topology(nx.path_graph(4), weights=rule).matrices())
 
+    @pytest.mark.long_except("n{}.example.org-None")
     @pytest.mark.parametrize("suffix", ["edges", "json", "graphml", None])
     @pytest.mark.parametrize("address", ["10.0.0.{}:7000", "n{}.example.org", "me@n{}"])
     def test_addresses_do_not_become_names(self, suffix, address, tmp_path):
@@ -366,6 +373,7 @@ class TestTopology:
         assert_close(gossamer.launch(run, 3), expected, 1e-6)
 
 
+@pytest.mark.long_except("json")
 @pytest.mark.parametrize("suffix", WRITERS)
 def test_trains_on_file_given_by_path(tmp_path, suffix):
     graph = nx.path_graph(3)
@@ -396,6 +404,7 @@ EVEN_RING = nx.to_numpy_array(nx.cycle_graph(4)) / 2
 ONE_WAY_PATH = nx.path_graph(4, nx.DiGraph)
 
 
+@pytest.mark.long_except("sgp-topology5-no path from peer 1 to peer 0")
 @pytest.mark.quick
 @pytest.mark.parametrize(
     ("algorithm", "topology", "message"),
@@ -418,6 +427,7 @@ def test_rejects_graph_without_consensus(algorithm, topology, message):
     gossamer.launch(run, 4)
 
 
+@pytest.mark.long_except("matrix1-settings1")
 @pytest.mark.parametrize(
     ("matrix", "settings"),
     [

@@ -134,6 +134,7 @@ def test_quality_table():
     assert table.endswith("| 3.000 | 1.500 | +0.500 (+0.500 to +0.500) | 75.0% | 12.50% | - |\n")
 
 
+@pytest.mark.long
 def test_settings_reach_the_run():
     def loss(method, **settings):
         case = dataclasses.replace(CASES["recommender"], peers=2, steps=40)
@@ -150,6 +151,7 @@ def test_ranks_draw_the_samples_of_one_process():
         assert torch.equal(next(alone)[0], torch.cat([next(rank)[0] for rank in ranks]))
 
 
+@pytest.mark.long
 def test_skewed_shards_have_their_own_classes():
     case = CASES["skewed-sgd"]
     labels = [next(batches(case, 1, rank, 5))[1] for rank in range(5)]
@@ -157,6 +159,7 @@ def test_skewed_shards_have_their_own_classes():
     assert torch.equal(next(batches(case, 1, 0, 1))[1], torch.cat(labels))
 
 
+@pytest.mark.long_except("powersgd")
 @pytest.mark.full
 @pytest.mark.parametrize("method", ["ddp", "powersgd"])
 def test_linear_methods_equal_one_process(method, monkeypatch):
@@ -166,7 +169,7 @@ def test_linear_methods_equal_one_process(method, monkeypatch):
     assert train(method, case, case.lr, 1, {}).loss == pytest.approx(alone.loss, abs=2e-4)
 
 
-@pytest.mark.full
+@pytest.mark.long
 def test_stopwatch(tmp_path):
     arguments = "--networks slow straggler --methods default ddp --peers 2 --steps 6".split()
     _, tables = benchmark("stopwatch", tmp_path, *arguments, "--settings", '{"exact_steps": 6}')
@@ -179,7 +182,7 @@ def test_stopwatch(tmp_path):
         assert "Gossamer default" in (tmp_path / f"{figure}.svg").read_text()
 
 
-@pytest.mark.full
+@pytest.mark.long
 def test_quality_compares_settings(tmp_path):
     exact, gossip = '{"exact_steps": 20}', '{"exact_steps": 0}'
     arguments = "--cases transformer-8 --peers 2 --steps 20 --seeds 1".split()
@@ -191,7 +194,7 @@ def test_quality_compares_settings(tmp_path):
     assert log.count("running ddp") == 1
 
 
-@pytest.mark.full
+@pytest.mark.long
 def test_step_time(tmp_path):
     arguments = "--peers 2 --compute-ms 1 --parameters 200000 --timed-steps 8".split()
     rows = benchmark("step-time", tmp_path, *arguments)[1]["Milliseconds"]
@@ -309,7 +312,7 @@ def test_cpu_cost_prints_every_row():
     assert len(re.findall(r"(\| -?[\d.]+ ){3}\|", result.stdout)) == 4, result.stdout + result.stderr
 
 
-@pytest.mark.full
+@pytest.mark.long
 def test_link_utilization():
     if reason := missing():
         pytest.skip(reason)

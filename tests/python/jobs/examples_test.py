@@ -47,6 +47,7 @@ def test_first_single_peer():
     assert first > 5 and last < 2.5, (first, last)
 
 
+@pytest.mark.long
 def test_fashion():
     """Uses synthetic images in which each class has two different bright rows."""
     with tempfile.TemporaryDirectory() as directory:
@@ -64,6 +65,7 @@ def test_fashion():
     assert "apt install dataset-fashion-mnist" in run("fashion.py", "/nowhere", status=1)
 
 
+@pytest.mark.long
 def test_gpt(tmp_path):
     """Uses the start of the default text, because evaluating all of it takes far longer than training."""
     text = tmp_path / "text.txt"

@@ -41,6 +41,7 @@ def read_until(process, pattern):
     pytest.fail(output)
 
 
+@pytest.mark.long
 def test_newcomer_outlives_the_members_and_joins_their_restart(start):
     Path("train.py").write_text("""
 import os, time, numpy, gossamer
@@ -95,6 +96,7 @@ def test_rank_is_reserved_while_its_launcher_lives(start):
     assert "GOSSAMER_RANK=1\n" in variables and invitation[:64] not in variables
 
 
+@pytest.mark.long
 def test_machines_that_return_in_another_order_resume_exactly(start):
     Path("train.py").write_text("""
 import os, signal, numpy, gossamer

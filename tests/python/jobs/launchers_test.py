@@ -115,6 +115,7 @@ def test_without_launcher():
     assert "gossamer run --peers 4" in output
 
 
+@pytest.mark.long_except("out--1")
 @pytest.mark.parametrize(
     ("out", "end", "status"),
     [(None, "", 0), ("out", "", 1), ("out", "with session: sys.exit()", 1), ("out", "sys.exit(7)", 7)],
@@ -135,6 +136,7 @@ def test_all_reduce_without_output_needs_no_finish():
     assert "without finish()" not in run(sys.executable, "-c", script)
 
 
+@pytest.mark.long_except("os.kill(os.getpid(), 9)-0")
 @pytest.mark.parametrize(("end", "status"), [("os.kill(os.getpid(), 9)", 0), ("raise LookupError", 1)])
 def test_fixed_job_with_its_model_survives_a_killed_peer(end, status):
     """Rank 0 fails while it writes the final model. An error in the script still fails the job."""
@@ -155,6 +157,7 @@ session.finish(model)
         assert safetensors.numpy.load_file("out/model.safetensors")["model"].tolist() == [1] * 4
 
 
+@pytest.mark.long_except("d-psgd-ring-2")
 @pytest.mark.parametrize(
     ("algorithm", "topology", "peers"),
     [("d-psgd", "ring", 2), ("all-reduce", "complete", 3), ("d-psgd", "hypercube", 8)],
@@ -163,6 +166,7 @@ def test_gossamer_run(algorithm, topology, peers):
     assert_converged(run(*gossamer_run(peers), sys.executable, "train.py", algorithm, topology, "60"), peers)
 
 
+@pytest.mark.long
 def test_config_error_is_reported_once():
     assert "did you mean" in run(*gossamer_run(3, "algorithm=d-psdg"), *SHORT, status=1)
     assert (
@@ -178,6 +182,7 @@ def test_torchrun(port):
     assert_converged("".join(map(output_of, agents)), 4)
 
 
+@pytest.mark.long
 def test_forged_address_in_torchrun_store(port):
     """Any client can list and overwrite the store's keys, so the only defence is to bypass it."""
     store = torch.distributed.TCPStore("127.0.0.1", 0, is_master=True)
@@ -306,6 +311,7 @@ def test_evicted_peer_rejoins():
     assert_only_the_transfer_is_lost(output, 39)  # the sender may be one step behind rank 0
 
 
+@pytest.mark.long
 def test_preempted_job_resumes_bitwise():
     Path("job.py").write_text("""
 import os, sys, torch, gossamer
@@ -336,6 +342,7 @@ gossip.finish()
         assert Path(f"resumed-{peer}").read_text() == Path(f"uninterrupted-{peer}").read_text()
 
 
+@pytest.mark.long
 def test_root_cause_is_printed_last():
     output = run(*gossamer_run(4), *ENDLESS, "no such sample", status=1)
     last = output.strip().splitlines()[-1]
@@ -343,6 +350,7 @@ def test_root_cause_is_printed_last():
     assert output.count("Traceback") == 1
 
 
+@pytest.mark.long_except("error1-expected1")
 @pytest.mark.parametrize(
     ("error", "expected"), [(["no such sample"], [11, 1, 11]), ([], [5, -signal.SIGKILL, 5])]
 )

@@ -18,6 +18,7 @@ BENCHMARK = Path(__file__).parents[3] / "benchmarks/torch_memory.py"
 half_dtypes = pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16], ids=str)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "arguments",
     [
@@ -36,6 +37,7 @@ def test_peak_is_close_to_pytorch(arguments):
     subprocess.run([sys.executable, BENCHMARK, *arguments.split()], check=True)
 
 
+@pytest.mark.long_except("torch.float16-1-0.0009765625-none")
 @pytest.mark.parametrize(
     ("dtype", "start", "spacing", "overlap"),
     [
@@ -80,7 +82,7 @@ def test_gradients_round_like_pytorch(dtype):
     torch.testing.assert_close(launch(run, 2), [expected] * 2, rtol=0, atol=0, equal_nan=True)
 
 
-@pytest.mark.full
+@pytest.mark.long
 @pytest.mark.parametrize("overlap", ["none", "delayed"])
 def test_rounding_is_reproducible(tmp_path, overlap):
     def run(directory, until, buffer_mib):
@@ -97,6 +99,7 @@ def test_rounding_is_reproducible(tmp_path, overlap):
     assert_identical(launch(run, 3, "chunked", 8, 0.001), launch(run, 3, "whole", 8, 16))
 
 
+@pytest.mark.long_except("d-psgd-torch.float32")
 @pytest.mark.parametrize(
     ("algorithm", "dtype"),
     [("d-psgd", torch.float32), ("d-psgd", torch.bfloat16), ("choco-sgd", torch.bfloat16)],

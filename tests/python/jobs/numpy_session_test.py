@@ -31,6 +31,7 @@ def test_converges_to_mean_of_optima(tmp_path):
     )
 
 
+@pytest.mark.long_except("tcp-star")
 @pytest.mark.parametrize("topology", ["star", "random-matching", *long("ring", "one-peer-exponential")])
 @pytest.mark.parametrize("backend", ["tcp", "ucx", "libfabric"])
 def test_chunking_does_not_change_results(topology, backend):

@@ -44,6 +44,7 @@ def train_around(disturb, peers, **settings):
     assert max(sockets[2:]) <= 4 * math.log2(peers) + 10, sockets
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("peers", "delay", "settings"),
     [(32, 2, {"timeouts": {"stall": "200 ms"}}), pytest.param(256, 7, {}, marks=pytest.mark.long)],
@@ -63,6 +64,7 @@ def remote_ports():
     return {connection.raddr.port for connection in psutil.Process().net_connections() if connection.raddr}
 
 
+@pytest.mark.long
 def test_outage_below_heartbeat_timeout(tmp_path):
     def suspend_successors(session):
         (tmp_path / str(session.rank)).write_text(str(os.getpid()))

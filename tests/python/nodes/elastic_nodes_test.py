@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 import torch
 import torch.distributed as dist
+from gossamer._core import Worker
 from helpers.devices import DEVICE, init_node_world, needs_gpus
 from helpers.elastic_job import Job, history, read, wait_until
 from helpers.elastic_job import train_until_done as train_without_a_wrapper
@@ -22,7 +23,6 @@ from torch.distributed.fsdp import fully_shard
 
 import gossamer
 from gossamer._comm.tensors import checksum
-from gossamer._core import Worker
 
 pytestmark = [needs_fsdp, pytest.mark.full]
 
@@ -188,6 +188,7 @@ def assert_never_restarted(nodes, node):
         assert steps == list(range(1, len(steps) + 1)) and not origins(process)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("algorithm", ["auto", *long("ad-psgd", "choco-sgd")])
 def test_sharded_node_returns_after_a_kill_in_a_round(nodes, algorithm):
     nodes.launch(3, algorithm)
@@ -204,6 +205,7 @@ def test_sharded_node_returns_after_a_kill_in_a_round(nodes, algorithm):
     assert Path("out/model.safetensors").exists()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("sharded", [True, *long(False)])
 def test_node_returns_during_the_exact_start(nodes, sharded):
     nodes.launch(3, sharded=sharded, exact_steps=10**6)
@@ -228,6 +230,7 @@ def test_kill_during_a_checkpoint_and_restart_of_the_job(nodes):
     assert reached - 6 <= resumed and resumed % 3 == 0
 
 
+@pytest.mark.long
 def test_node_learns_of_its_donor_while_that_computes(nodes):
     """Each further step boundary that it had to wait for would cost it a step."""
     nodes.launch(3, log="log")
@@ -242,6 +245,7 @@ def test_node_learns_of_its_donor_while_that_computes(nodes):
     nodes.finish()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("loses_donor", [False, *long(True)])
 def test_nodes_train_while_a_process_of_a_new_one_compiles(nodes, loses_donor):
     nodes.launch(3, evaluates=True)
@@ -261,6 +265,7 @@ def test_nodes_train_while_a_process_of_a_new_one_compiles(nodes, loses_donor):
     nodes.finish()
 
 
+@pytest.mark.long
 def test_kill_during_a_recovery(nodes):
     """First the joining node loses a process, and then its donor does."""
     nodes.launch(3)
@@ -301,6 +306,7 @@ def test_kills_on_gpus(fork_server, tmp_path, monkeypatch, test, args):
     fork_server.call(run)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("local_rank", [1, *long(0)])
 @pytest.mark.parametrize("collective", [3, *long(*range(4, 10))])
 def test_run_finishes_while_a_node_connects(nodes, collective, local_rank, monkeypatch):
@@ -410,6 +416,7 @@ def test_node_fails_while_the_others_leave(nodes):
     assert Path("out/model.safetensors").exists()
 
 
+@pytest.mark.long
 def test_bad_update_of_one_shard_replaces_the_state_of_its_node(nodes):
     nodes.launch(2)
     wait_until(lambda: len(history(0)) > 3)
@@ -420,6 +427,7 @@ def test_bad_update_of_one_shard_replaces_the_state_of_its_node(nodes):
     assert_never_restarted(nodes, 0)
 
 
+@pytest.mark.long
 def test_eviction_of_one_process_during_an_evaluation(nodes):
     """Its sibling is still a member, but must not go on to other collectives than the remaining nodes."""
     nodes.launch(3, log="log", evaluates=True, timeouts={"heartbeat_interval": "200 ms", "heartbeat": "5 s"})
@@ -458,6 +466,7 @@ def test_node_that_freezes_before_its_first_step_rejoins(nodes, call, monkeypatc
     nodes.finish()
 
 
+@pytest.mark.long
 def test_node_without_a_quorum_forms_the_run_again(nodes):
     nodes.launch(2, log="log", timeouts={"heartbeat_interval": "200 ms", "heartbeat": "5 s"})
     wait_until(lambda: len(history(2)) > 3)
@@ -469,6 +478,7 @@ def test_node_without_a_quorum_forms_the_run_again(nodes):
     assert origins(0)[0][0] == "1" and not origins(2)
 
 
+@pytest.mark.long
 def test_stop_request_of_one_process_saves_its_node_and_pauses_the_others(nodes):
     nodes.launch(2, membership={"mode": "elastic", "min_peers": 2})
     os.kill(nodes.processes[3].pid, signal.SIGTERM)
@@ -541,6 +551,7 @@ def test_process_that_is_blocked_exits_with_its_sibling(nodes):
     assert nodes.exit_codes() == [5]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("limits", "join"),
     [({"min_peers": 2, "last_call": "5 s"}, "1 h"), ({}, "30 s")],

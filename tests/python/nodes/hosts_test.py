@@ -95,6 +95,7 @@ def test_equals_ddp_and_then_one_peer_per_host(hosts, monkeypatch):
     assert_close(on_hosts(hosts, run), [expected[names.index(host)] for host in hosts])
 
 
+@pytest.mark.long
 def test_which_runs_are_grouped(tmp_path):
     (tmp_path / "plain.yaml").write_text("exact_steps: 5\n")
     (tmp_path / "graph.yaml").write_text("algorithm: auto\ntopology: {family: one-peer-exponential}\n")
@@ -264,6 +265,7 @@ def test_reduces_during_the_backward_pass():
     assert on_hosts("aabb", run) == [(5, 6)] * 4
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("exact_steps", [6, *long(0)])
 @pytest.mark.parametrize("lengths", [(0, 9, 8, 4), *long((9, 5, 9, 9))])
 def test_processes_may_skip_steps_and_finish_early(lengths, exact_steps):
@@ -284,6 +286,7 @@ def test_processes_may_skip_steps_and_finish_early(lengths, exact_steps):
     assert_close(on_hosts("aabb", lambda: fit([rank()], 1)), [expected] * 4)
 
 
+@pytest.mark.long
 def test_uneven_epochs_with_adam_and_checkpoints(tmp_path):
     def run():
         model = mlp().bfloat16()
@@ -390,6 +393,7 @@ class StalledSibling:
         return caught.type
 
 
+@pytest.mark.long_except("False-backward")
 @pytest.mark.parametrize("place", ["backward", "gather"])
 @pytest.mark.parametrize("own_group", [False, *long(True)])
 def test_ctrl_c_does_not_wait_for_stalled_process(tmp_path, place, own_group):

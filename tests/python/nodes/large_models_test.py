@@ -144,6 +144,7 @@ def train_one_process(max_norms, create_optimizer=sgd):
     return flat(model), norms
 
 
+@pytest.mark.long_except("fixed-job-2")
 @pytest.mark.parametrize(
     ("mode", "layout", "size"),
     [
@@ -187,6 +188,7 @@ def test_nodes_equal_one_process(mode, layout, size):
         assert_close(flat(saved), weights)
 
 
+@pytest.mark.long
 @pytest.mark.any_device
 @pytest.mark.parametrize(("nodes", "kind"), [(3, "fsdp"), pytest.param(2, "fsdp+tp", marks=pytest.mark.long)])
 def test_elastic_nodes_start_like_one_process_and_then_gossip(nodes, kind):
@@ -223,6 +225,7 @@ def test_elastic_nodes_start_like_one_process_and_then_gossip(nodes, kind):
     assert (final_models[0] - last_model).norm() < 0.5 * (exact_model - last_model).norm()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("algorithm", ["auto", *long("choco-sgd", "ad-psgd")])
 @pytest.mark.parametrize(("size", "kinds"), [(2, ["tp", "sequence"]), (4, ["fsdp+tp"])], ids=str)
 def test_copies_of_a_shard_count_once_and_stay_identical(size, kinds, algorithm):
@@ -251,6 +254,7 @@ def test_copies_of_a_shard_count_once_and_stay_identical(size, kinds, algorithm)
     assert_identical(final_models, final_models[:1] * NODES * size)
 
 
+@pytest.mark.long
 def test_peer_may_span_hosts():
     def train(mode):
         host = f"127.0.{os.environ['GOSSAMER_RANK']}.{rank() + 1}"
@@ -268,6 +272,7 @@ def test_peer_may_span_hosts():
     assert_close(on_nodes("peer", 2, lambda: [train("fixed"), train("elastic")]), [[weights] * 2] * 4)
 
 
+@pytest.mark.long
 def test_tensor_parallel_checkpoint_resumes_in_the_other_layout():
     def train(directory, total):
         job = Job("tp")
@@ -287,6 +292,7 @@ def test_tensor_parallel_checkpoint_resumes_in_the_other_layout():
     assert_identical(resumed, [(4, weights) for _, weights in whole])
 
 
+@pytest.mark.long
 def test_no_process_of_an_elastic_node_sends_more_than_its_share():
     def train(sharded):
         torch.manual_seed(0)
@@ -305,6 +311,7 @@ def test_no_process_of_an_elastic_node_sends_more_than_its_share():
         assert 0 < max(sent) <= 1.2 * sum(sent) / len(sent)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("layout", "mode"), [("peer", "elastic"), ("job", "fixed")])
 def test_distributed_checkpoint_resumes_with_another_number_of_processes(layout, mode):
     def train(size, total):

@@ -49,6 +49,7 @@ from gossamer._runtime.launch import reserve_port
 STEPS = 10
 
 
+@pytest.mark.long_except("unwrapped")
 @pytest.mark.quick
 @pytest.mark.parametrize("wrap", [unwrapped, replicate])
 @pytest.mark.any_device
@@ -69,6 +70,7 @@ def test_equals_gossip_with_kronecker_matrix(wrap):
     assert_close(models, expected)
 
 
+@pytest.mark.long
 def test_each_process_sends_only_its_slice():
     def run(node):
         torch.manual_seed(1)
@@ -153,6 +155,7 @@ def test_gathers_mixed_segments_in_their_own_types(monkeypatch):
     launch(run, 3)
 
 
+@pytest.mark.long_except("unwrapped")
 @pytest.mark.parametrize("wrap", [unwrapped, shard])
 def test_averages_combine_small_tensors(wrap):
     def run(node):
@@ -171,6 +174,7 @@ def test_averages_combine_small_tensors(wrap):
     on_nodes(run)
 
 
+@pytest.mark.long_except("auto-0-replicate")
 @pytest.mark.parametrize("wrap", [unwrapped, replicate, pytest.param(shard, marks=needs_fsdp)])
 @pytest.mark.parametrize(("algorithm", "rounds"), [("all-reduce", 4), ("auto", 0)])
 @pytest.mark.any_device
@@ -195,6 +199,7 @@ def test_averaged_gradients_with_clipping_equal_ddp(wrap, algorithm, rounds):
     on_nodes(run)
 
 
+@pytest.mark.long_except("replicate-fixed")
 @pytest.mark.parametrize(
     ("wrap", "mode"),
     [pytest.param(shard, "fixed", marks=needs_fsdp), (replicate, "fixed"), (replicate, "elastic")],
@@ -212,6 +217,7 @@ def test_processes_of_a_node_share_the_multiplier(wrap, mode):
     assert scales[::2] == scales[1::2] and 1.05 < min(scales) <= max(scales) <= 2**0.5
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("wrap", "mode"), [pytest.param(shard, "fixed", marks=needs_fsdp), (replicate, "elastic")]
 )
@@ -232,6 +238,7 @@ def test_processes_of_a_node_update_unused_parameters_together(wrap, mode):
     assert updates[::2] == updates[1::2] and 20 < min(updates) <= max(updates) <= 30  # DDP makes 30
 
 
+@pytest.mark.long_except("False-replicate")
 @pytest.mark.parametrize("wrap", [pytest.param(shard, marks=needs_fsdp), replicate])
 @pytest.mark.parametrize("skips", [False, True])
 def test_exact_start_compares_the_nodes(wrap, skips):
@@ -252,6 +259,7 @@ def test_exact_start_compares_the_nodes(wrap, skips):
         on_nodes(run)
 
 
+@pytest.mark.long
 def test_algorithms():
     cases = [
         ("all-reduce", {}),
@@ -288,6 +296,7 @@ def test_algorithms():
     assert_identical(final, final[:1] * 4)
 
 
+@pytest.mark.long
 def test_collectives_and_results(tmp_path):
     def run(node):
         model = replicate(mlp(norm=True), node)
@@ -317,6 +326,7 @@ def test_collectives_and_results(tmp_path):
         assert sent[2 * node] < total <= sent[2 * node] + sent[2 * node + 1]
 
 
+@pytest.mark.long_except("replicate")
 @pytest.mark.parametrize("wrap", [replicate, pytest.param(shard, marks=needs_fsdp)])
 @pytest.mark.any_device
 def test_stop_and_resume_is_bitwise(tmp_path, wrap):
@@ -340,6 +350,7 @@ def test_stop_and_resume_is_bitwise(tmp_path, wrap):
             launch(lambda: run(gossamer.node_group(3), "resumed", stop), 3)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("wrap", "fault"),
     [(replicate, "disk"), pytest.param(shard, "disk", marks=needs_fsdp), (replicate, "process")],
@@ -378,7 +389,7 @@ def steps_saved(directory):
     return [int(path.name) for path in directory.iterdir() if path.is_dir()]
 
 
-@pytest.mark.full
+@pytest.mark.long
 @pytest.mark.parametrize(
     "wrap",
     [pytest.param(shard, marks=needs_fsdp), replicate, lambda model, node: model],
@@ -401,6 +412,7 @@ def test_bfloat16_follows_float32(wrap):
     on_nodes(run)
 
 
+@pytest.mark.long
 @needs_fsdp
 @pytest.mark.any_device
 def test_sharded_equals_replicated():
@@ -429,6 +441,7 @@ def test_sharded_equals_replicated():
     assert_close(on_nodes(run, shard), on_nodes(run, replicate))
 
 
+@pytest.mark.long
 @needs_fsdp
 def test_sharded_results(tmp_path):
     def run(node):
@@ -445,7 +458,7 @@ def test_sharded_results(tmp_path):
     assert_identical(flat(model), expected)
 
 
-@pytest.mark.full
+@pytest.mark.long
 def test_killed_process_ends_both_torchrun_agents(tmp_path):
     (tmp_path / "train.py").write_text("""
 import os, torch, gossamer
@@ -510,6 +523,7 @@ def test_rejects_partial_process_group():
     launch(run, 2)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("algorithm", "failing_rank", "sharded"),
     [("auto", 2, False), ("choco-sgd", 3, False), pytest.param("auto", 3, True, marks=needs_fsdp)],
@@ -565,6 +579,7 @@ def fail_at_step_6(node, algorithm, directory):
     return steps[0]
 
 
+@pytest.mark.long_except("choco-sgd")
 @pytest.mark.parametrize("algorithm", ["auto", "ad-psgd", "choco-sgd"])
 def test_partial_checkpoints_are_reported_and_never_combined(algorithm, tmp_path, capfd):
     on_nodes(fail_at_step_6, algorithm, tmp_path)
@@ -585,6 +600,7 @@ def test_partial_checkpoints_are_reported_and_never_combined(algorithm, tmp_path
     assert set(on_nodes(fail_at_step_6, algorithm, tmp_path)) == {0}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("algorithm", ["auto", "ad-psgd", "choco-sgd"])
 def test_processes_of_a_node_resume_the_optimizer_of_one_peer(algorithm, tmp_path):
     def run(node, disks):
@@ -607,6 +623,7 @@ def test_processes_of_a_node_resume_the_optimizer_of_one_peer(algorithm, tmp_pat
     assert on_nodes(run, "ab") == saved  # the other host sends the missing file
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("algorithm", ["auto", "ad-psgd", "choco-sgd"])
 def test_resume_names_the_damaged_file_of_any_process(algorithm, tmp_path, capfd):
     on_nodes(fail_at_step_6, algorithm, tmp_path)

@@ -515,6 +515,7 @@ def describe(function, dtype, explicit, *_):
 SELECTIONS = {"sample": SAMPLE, "all": LOOPS}
 
 
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("hosts", ["aa", *long("aabb")])
 @pytest.mark.parametrize("selection", ["sample", *long("all")])
@@ -548,6 +549,7 @@ GOSSIP = [{"exact_steps": 1}, {"algorithm": "choco-sgd"}, {"algorithm": "ad-psgd
 ONLY_FOR_SINGLE_PROCESSES = (failed_step_that_is_repeated_with_another_batch,)
 
 
+@pytest.mark.long_except("sample-{'algorithm': 'choco-sgd'}")
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("settings", GOSSIP, ids=str)
 @pytest.mark.parametrize("selection", ["sample", *long("all")])
@@ -557,6 +559,7 @@ def test_gossiping_peers_count_every_step(settings, selection):
         assert [steps for *_, steps in results] == [STEPS] * 2, describe(*case)
 
 
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("selection", ["sample", *long("all")])
 def test_gossiping_nodes_count_every_step(selection):

@@ -269,6 +269,7 @@ def expected_error(loop, settings):
     return None
 
 
+@pytest.mark.long_except("0-aa")
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("hosts", ["aa", "aabb"])
 @pytest.mark.parametrize("seed", [0, *long(1, 2)])
@@ -314,6 +315,7 @@ def count_steps(loop, settings):
         return gossip.stats()["steps_taken"]
 
 
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("seed", [0, *long(1, 2)])
 def test_gossiping_peers_count_every_step_although_one_skips(seed):
@@ -322,6 +324,7 @@ def test_gossiping_peers_count_every_step_although_one_skips(seed):
         assert counts == [len(WINDOWS)] * 3, (loop, settings)
 
 
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("seed", [0, *long(1)])
 def test_gossiping_nodes_count_every_step_although_one_process_skips(seed):
@@ -334,6 +337,7 @@ def test_gossiping_nodes_count_every_step_although_one_process_skips(seed):
     launch(run, 4)
 
 
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore")
 def test_checks_do_not_change_the_weights(monkeypatch):
     def train(loop):

@@ -46,6 +46,7 @@ def noisy_loss(model):
     return (torch.stack(list(model)) * torch.rand(16, 16)).square().sum()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("algorithm", ["auto", "ad-psgd", "choco-sgd"])
 def test_operator_calls_do_not_depend_on_the_number_of_tensors(algorithm):
     """The counted steps include those of all checks."""
@@ -110,6 +111,7 @@ def test_each_tensor_adds_only_the_call_of_its_hook():
     assert {name for name, added in (many - few).items() if added >= 40} == {"_accumulated"}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("totals", [(30, 31, 34), (34, 31, 34, 30)], ids=str)
 def test_messages_that_wait_for_the_next_step_do_not_change_the_result(totals):
     """The peers finish after odd and even steps. On a ring, one can also be several steps ahead."""
@@ -227,6 +229,7 @@ def test_magnitudes(dtype):
     assert are_finite(gradients) == [False, True, False, True, True]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("algorithm", ["auto", "ad-psgd", "choco-sgd"])
 def test_barriers_of_a_node(algorithm, tmp_path):
     """The counts leave out the steps that share their multipliers or have a metrics record."""
@@ -288,6 +291,7 @@ def test_new_gradients_of_a_node_are_views_and_older_ones_keep_their_memory():
     on_hosts("aabb", run)
 
 
+@pytest.mark.long_except("another batch")
 @pytest.mark.parametrize("reaction", ["retry", "skip", "another batch"])
 def test_update_may_fail_after_the_last_barrier_of_a_node(reaction):
     def run():
@@ -332,6 +336,7 @@ def test_plain_loop_must_announce_a_skipped_spike(sequel):
                 break
 
 
+@pytest.mark.long_except("0-auto")
 @pytest.mark.parametrize("algorithm", ["auto", "ad-psgd", "choco-sgd"])
 @pytest.mark.parametrize("latency_ms", [0, 4])
 def test_speedup_estimate_has_the_simulated_times(algorithm, latency_ms, tmp_path):
@@ -372,6 +377,7 @@ def test_summary_counts_only_the_parameters(algorithm, tmp_path):
     assert (summary["parameters"], summary["all_reduce_bytes_per_peer"]) == (44, 3 * 4 * 44)
 
 
+@pytest.mark.long
 def test_one_process_logs_the_speedup_estimate_twice(capsys, monkeypatch):
     monkeypatch.setenv("GOSSAMER_LOG", "info")
 

@@ -31,6 +31,7 @@ def gossip_steps(size):
     return train
 
 
+@pytest.mark.long_except("2-1-1000")
 @pytest.mark.parametrize("size", [1000, THREE_CHUNKS])
 @pytest.mark.parametrize("peers, hops", [(2, 1), (4, 2), (8, 3)])
 def test_step_takes_one_trip_per_hop(peers, hops, size):
@@ -38,6 +39,7 @@ def test_step_takes_one_trip_per_hop(peers, hops, size):
     assert seconds == pytest.approx(hops * 0.05, rel=0.05)
 
 
+@pytest.mark.long
 def test_elastic_step_takes_one_trip_per_hop_also_on_new_edges():
     def train():
         model = numpy.zeros(THREE_CHUNKS, numpy.float32)
@@ -57,6 +59,7 @@ def test_elastic_step_takes_one_trip_per_hop_also_on_new_edges():
     assert (seconds[21] - seconds[17]) / 4 <= 1.05 * 3 * 0.05
 
 
+@pytest.mark.long
 def test_round_trip_of_100_ms_hides_behind_the_step_of_a_large_model():
     network = {
         "latency": "50 ms",
@@ -67,6 +70,7 @@ def test_round_trip_of_100_ms_hides_behind_the_step_of_a_large_model():
     assert seconds_per_step(gossip_steps(THREE_CHUNKS), 8, network) <= 1.05 * 0.25
 
 
+@pytest.mark.long_except("auto-3-5000")
 @pytest.mark.parametrize(
     "algorithm, peers, size",
     [
@@ -119,7 +123,7 @@ NEW_EDGES = {"algorithm": "one-bit-gossip", "overlap": "delayed", "mixing": {"ho
 ALL_TYPES = [torch.bfloat16, torch.float32, torch.float16]
 
 
-@pytest.mark.sampled
+@pytest.mark.long_except("2-20-{'mixing': {'hops': 3}}-mixed")
 @pytest.mark.parametrize("dtypes", [[torch.float32], ALL_TYPES], ids=["fp32", "mixed"])
 @pytest.mark.parametrize(
     "peers, rows, settings",
@@ -143,6 +147,7 @@ def test_large_chunks_give_bitwise_the_weights_of_small_ones(peers, rows, settin
     assert_identical(mixed_weights(peers, dtypes, rows, **settings), expected)
 
 
+@pytest.mark.long_except("0")
 @pytest.mark.parametrize("latency_ms", [0, 1])
 def test_simulated_peers_do_not_sleep_through_requests_for_their_norms(latency_ms):
     def train():

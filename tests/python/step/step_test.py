@@ -45,6 +45,7 @@ def saliency_map(model):
     model(torch.full((16,), 100.0, requires_grad=True)).sum().backward()
 
 
+@pytest.mark.long_except("aa-{'algorithm': 'all-reduce'}")
 @pytest.mark.parametrize(
     ("hosts", "settings"),
     [("aabb", {"exact_steps": 2}), ("aabb", {"exact_steps": 20}), ("aa", {"algorithm": "all-reduce"})],
@@ -86,6 +87,7 @@ def test_processes_of_a_node_may_accumulate_different_numbers_of_passes():
     assert on_hosts("aabb", run) == pytest.approx([-1.5] * 4)
 
 
+@pytest.mark.long_except("7-True-{'exact_steps': 2}")
 @pytest.mark.parametrize("settings", ALGORITHMS, ids=str)
 @pytest.mark.parametrize("explicit", [False, True])
 @pytest.mark.parametrize("spike_at", [7, 9, 19])
@@ -254,6 +256,7 @@ def train_on_noise(model, gossip, optimizer, total):
         optimizer.step()
 
 
+@pytest.mark.long_except("hook")
 @pytest.mark.filterwarnings("error:.*multiplier")
 @pytest.mark.parametrize("kind", ["container", "nested", "parts", "unnamed", "hook", "sets its rate"])
 def test_inner_optimizers_train_as_they_do_alone(kind, tmp_path):
@@ -406,6 +409,7 @@ def train_with_tables(settings, lengths, skips):
     return seen, sizes
 
 
+@pytest.mark.long_except("abc-{'algorithm': 'all-reduce'}")
 @pytest.mark.parametrize(
     ("hosts", "settings"),
     [("abc", {"algorithm": "all-reduce"}), ("abc", {"exact_steps": 9}), ("aabb", {"exact_steps": 9})],
@@ -466,6 +470,7 @@ def test_buffer_that_changes_on_one_rank_is_an_error():
     gossamer.simulate(lambda: run(broadcast_buffers=False), 2)
 
 
+@pytest.mark.long_except("common metric-{'algorithm': 'choco-sgd'}", "overflow-{'exact_steps': 2}")
 @pytest.mark.parametrize("settings", ALGORITHMS[:2], ids=str)
 @pytest.mark.parametrize("cause", ["local metric", "common metric", "overflow"])
 def test_different_learning_rates_are_reported_at_once(settings, cause):
@@ -488,6 +493,7 @@ def test_different_learning_rates_are_reported_at_once(settings, cause):
     assert all("step 6 is 0.05 on rank 2, but 0.1 on rank 0" in message for message in found)
 
 
+@pytest.mark.long_except("{'exact_steps': 2}-False")
 @pytest.mark.parametrize("together", [False, True])
 @pytest.mark.parametrize("settings", [{"exact_steps": 2}, {"algorithm": "all-reduce"}], ids=str)
 def test_stopping_alone_is_reported(together, settings):
@@ -510,6 +516,7 @@ def test_stopping_alone_is_reported(together, settings):
     assert all("rank 1 left its training loop at step 5" in message for message in found)
 
 
+@pytest.mark.long_except("{'exact_steps': 1}")
 @pytest.mark.parametrize(
     "settings", [{"exact_steps": 1}, {"exact_steps": 20}, {"algorithm": "choco-sgd"}], ids=str
 )
@@ -562,6 +569,7 @@ def descend(gossip, optimizer, total):
         yield step
 
 
+@pytest.mark.long_except("0-both")
 @pytest.mark.parametrize("kind", NOT_IN_LOCKSTEP)
 @pytest.mark.parametrize("odd_rank", [None, 0, 1])
 def test_peers_that_are_not_in_lockstep_report_different_learning_rates(kind, odd_rank):
@@ -585,6 +593,7 @@ def test_peers_that_are_not_in_lockstep_report_different_learning_rates(kind, od
     assert all(f"is 0.05 on rank {odd_rank}, but 0.1 on" in message for message in found)
 
 
+@pytest.mark.long_except("rank 1-elastic")
 @pytest.mark.parametrize("kind", NOT_IN_LOCKSTEP)
 @pytest.mark.parametrize("rule", ["rank 0", "rank 1", ">=", "all_reduce()", "averaged_model()"])
 def test_peers_that_are_not_in_lockstep_report_stopping_alone(kind, rule):

@@ -73,6 +73,7 @@ def simulate_clipping(gradient_of, steps, peers, **settings):
     return results[..., 0], results[..., 1:]
 
 
+@pytest.mark.long_except("compressed gradients")
 @pytest.mark.parametrize("name", SETTINGS)
 def test_mean_of_skewed_counts(name):
     counts = [1, 1, 2, 1, 40, 3]
@@ -95,6 +96,7 @@ def test_mean_of_skewed_counts(name):
         assert means[:, :35] == pytest.approx(8)
 
 
+@pytest.mark.long_except("2-0-3")
 @pytest.mark.parametrize(
     ("peers", "signal", "skew"), [(2, 0, 3), (5, 0.5, 0), (6, 10, 0), (8, 0, 0), (8, 2, 1)]
 )
@@ -130,6 +132,7 @@ def simulate_means(counts, **settings):
     return numpy.array(gossamer.simulate(run, counts.shape[1], **settings).values).T
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("correlation", [0, pytest.param(0.7, marks=pytest.mark.long), 1])
 def test_short_batches_keep_their_weight(correlation):
     """A sampler that groups by length gives all peers short batches in the same step."""
@@ -142,6 +145,7 @@ def test_short_batches_keep_their_weight(correlation):
         assert actual[kind].mean() == pytest.approx(expected[kind].mean(), rel=0.1)
 
 
+@pytest.mark.long_except("4")
 @pytest.mark.parametrize("peers", [4, 7])
 def test_large_norms_of_a_short_exact_start_are_forgotten(peers):
     def gradient_of(step):
@@ -177,6 +181,7 @@ def test_norm_of_a_network_after_a_short_exact_start(peers, batch):
     assert abs(errors[:, 25:].mean()) < 0.2
 
 
+@pytest.mark.long_except("directed-12")
 @pytest.mark.parametrize(
     ("name", "last"), [("default", 5), ("default", 12), ("directed", 12), ("asynchronous", 12)]
 )
@@ -212,6 +217,7 @@ def true_means(last):
     return [sum(1 + 10 * r for r, end in enumerate(last) if s < end) / len(last) for s in range(max(last))]
 
 
+@pytest.mark.long_except("[5, 1, 3]-{'exact_steps': 8}")
 @pytest.mark.parametrize("settings", [{"exact_steps": 8}, SETTINGS["all-reduce"]], ids=str)
 @pytest.mark.parametrize("last", [[20, 4, 20], [1, 20, 7], [5, 1, 3]], ids=str)
 def test_peers_that_finish_while_means_are_exact_count_as_zero(settings, last):
@@ -240,6 +246,7 @@ def test_exact_mean_on_only_some_peers_is_an_error():
         gossamer.simulate(run, 2)
 
 
+@pytest.mark.long_except("[2, 3, 20, 20]")
 @pytest.mark.parametrize("last", [[2, 20, 20, 8], [2, 3, 20, 20]], ids=str)
 def test_finished_processes_of_a_node_count_as_zero_in_means(last):
     def run(node):
@@ -252,6 +259,7 @@ def test_finished_processes_of_a_node_count_as_zero_in_means(last):
     assert means[:5] + means[-1:] == pytest.approx(expected[:5] + expected[-1:])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("follower", [0, 1])
 def test_process_that_follows_its_node_does_not_count(follower):
     def run(node):
@@ -298,6 +306,7 @@ def test_sparse_gradients_equal_dense_ones(rows):
     assert numpy.array(sparse) == pytest.approx(numpy.array(dense), rel=0.01)
 
 
+@pytest.mark.long_except("alternating")
 @pytest.mark.parametrize("pattern", ["random", "alternating"])
 def test_subset_that_varies_between_steps(pattern):
     """Layer dropout selects at random. In a GAN, gradients of equal size may agree to different degrees."""
@@ -332,6 +341,7 @@ def test_subset_that_varies_between_steps(pattern):
     assert (numpy.array(gossamer.simulate(run, 4).values) / expected)[:, 10:] == pytest.approx(1, rel=0.2)
 
 
+@pytest.mark.long_except("4-2")
 @pytest.mark.parametrize(("peers", "period"), [(4, 2), (8, 3), (5, 4)])
 def test_periodic_and_unnamed_calls(peers, period):
     def run():
@@ -413,6 +423,7 @@ def test_spike_is_clipped_and_forgotten():
     assert norms[:, -1] / 16 == pytest.approx(1, rel=0.1)
 
 
+@pytest.mark.long_except("2-[12]")
 @pytest.mark.parametrize(
     ("peers", "steps"), [(8, [5]), (3, [6]), (2, [12]), (4, [24, 30, 36]), (8, range(24, 44))], ids=str
 )
@@ -427,6 +438,7 @@ def test_spike_on_all_peers_is_clipped(peers, steps):
     assert sizes[steps].max() < 2
 
 
+@pytest.mark.long_except("default")
 @pytest.mark.parametrize("name", ["default", "directed", "local steps", "compressed gradients"])
 def test_spikes_get_the_norm_of_their_step(name):
     spikes = {12: [0, 1, 2, 3, 4], 15: [2], 16: [0, 3], 21: [0, 1, 2, 3, 4]}
@@ -453,6 +465,7 @@ def test_asynchronous_peers_tell_shared_spikes_from_their_own(peers):
     assert numpy.linalg.norm(clipped[peers, 20].sum(0)) / 4 == pytest.approx(1, rel=0.05)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("noise", [0.2, 0.6])
 def test_calm_run_rarely_waits(noise, monkeypatch, tmp_path):
     scales = numpy.random.default_rng(0).lognormal(0, noise, (300, 2, 1)).astype("float32")
@@ -492,6 +505,7 @@ def test_spikes_are_independent_of_timing_and_resume_bitwise(tmp_path):
     assert numpy.array_equal(run(network=slow), expected[:, 12:])
 
 
+@pytest.mark.long_except("gossamer")
 @pytest.mark.parametrize("barrier", ["none", "gossamer", "torch"])
 def test_spike_while_another_peer_does_not_clip(barrier, capfd):
     def run():
@@ -514,6 +528,7 @@ def test_spike_while_another_peer_does_not_clip(barrier, capfd):
     assert ("clipping without the gradient of peer 2" in capfd.readouterr().out) == (barrier == "torch")
 
 
+@pytest.mark.long_except("unwrapped-dtype1")
 @pytest.mark.parametrize(
     ("wrap", "dtype"), [pytest.param(shard, torch.float32, marks=needs_fsdp), (unwrapped, torch.bfloat16)]
 )
@@ -536,6 +551,7 @@ def test_spike_on_all_nodes(wrap, dtype):
     assert norms == pytest.approx([nn.utils.clip_grad_norm_(reference.parameters(), 1).item()] * 4, rel=0.02)
 
 
+@pytest.mark.long
 def test_spike_does_not_wait_for_processes_that_follow_their_nodes(capfd):
     """Each remaining process asks one that is waiting for the other remaining process."""
 
@@ -565,6 +581,7 @@ def test_spikes_while_a_member_fails_and_returns(capfd):
     assert "clipping without" not in "".join(capfd.readouterr())
 
 
+@pytest.mark.long
 def test_large_gradient_that_recurs_gets_the_weight_it_has_under_ddp():
     def gradient_of(step):
         gradients = gradients_of(step, 4, 0)
@@ -605,6 +622,7 @@ def test_peer_without_a_value_passes_on_those_of_the_others():
     assert gossamer.launch(run, 4)[1:] == [2, 2, 2]
 
 
+@pytest.mark.long_except("2-0")
 @pytest.mark.parametrize(("peers", "first"), [(2, 0), (4, 0), (3, 20)])
 def test_one_peer_measures_while_the_others_wait_in_a_collective_of_the_script(peers, first):
     def run():
@@ -624,6 +642,7 @@ def test_one_peer_measures_while_the_others_wait_in_a_collective_of_the_script(p
     assert gossamer.launch(run, peers)[0] == pytest.approx(3)
 
 
+@pytest.mark.long
 def test_new_member_does_not_count_as_zero_before_its_first_step():
     def run():
         model = nn.ParameterList([torch.zeros(8)])
@@ -664,6 +683,7 @@ def test_elastic_run_counts_its_current_members():
     assert list(restarted.values()) == pytest.approx([11] * len(restarted), rel=0.05)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("peers", "settings"), [(4, {}), (6, {}), (4, {"algorithm": "ad-psgd"})], ids=str)
 def test_restarted_peer_estimates_from_its_first_step(peers, settings):
     def run():
@@ -685,6 +705,7 @@ def test_restarted_peer_estimates_from_its_first_step(peers, settings):
     assert norms == pytest.approx(peers**-0.5, rel=0.15)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("wrap", "mode"),
     [pytest.param(shard, "fixed", marks=needs_fsdp), (unwrapped, "fixed"), (replicate, "elastic")],
@@ -716,6 +737,7 @@ def test_node_groups(wrap, mode):
     assert results[:, -1, 1] == pytest.approx(3.5)
 
 
+@pytest.mark.long
 def test_clipping_keeps_the_rate_of_a_rare_class():
     labels = torch.rand(150, 8, 4, generator=torch.Generator().manual_seed(0)).lt(0.1).float()
 
@@ -785,6 +807,7 @@ RESCALING = {
 }
 
 
+@pytest.mark.long_except("estimated count")
 @pytest.mark.parametrize(
     ("rescale", "count", "settings"),
     [
@@ -906,7 +929,7 @@ def test_rejects_bad_arguments():
     gossamer.simulate(run, 2)
 
 
-@pytest.mark.sampled
+@pytest.mark.long
 @pytest.mark.parametrize("jump", [30, 33])
 @pytest.mark.parametrize("factor", [10, 1000])
 def test_lasting_rise_of_all_gradients_is_counted_once(jump, factor):

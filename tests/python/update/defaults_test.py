@@ -73,8 +73,7 @@ def distance_moved(kind, signal, noise, lr, distributed):
     return moved.norm().item()
 
 
-@pytest.mark.sampled
-@pytest.mark.full
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["AdamW", "Muon", *long("Adafactor", "Adagrad", "RMSprop", "Lion")])
 @pytest.mark.parametrize("signal, noise, lr", [(0, 1, 3e-3), (1, 0.01, 2e-5)], ids=["noisy", "fine-tuning"])
 def test_moves_as_far_as_ddp(name, signal, noise, lr):
@@ -85,8 +84,7 @@ def test_moves_as_far_as_ddp(name, signal, noise, lr):
     assert 0.85 < ratio < 1.1
 
 
-@pytest.mark.sampled
-@pytest.mark.full
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["Adafactor", "Lion", *long("AdamW", "Muon", "RMSprop")])
 @pytest.mark.parametrize("signal", [0.3, 3])
 def test_does_not_overshoot_with_signal_and_noise(name, signal):
@@ -129,7 +127,7 @@ def distance_along_weak_gradient(distributed):
     return moved
 
 
-@pytest.mark.full
+@pytest.mark.long
 def test_follows_a_weak_persistent_gradient_as_far_as_ddp():
     ratio = launch(distance_along_weak_gradient, 6, True)[0] / distance_along_weak_gradient(False)
     print(f"{ratio:.2f} times DDP's distance")
@@ -181,6 +179,7 @@ def true_multiplier(steps, peers, exact_steps):
     return (mean / (1 - 0.99**steps) / (local / (1 - beta2**steps))).mean() ** -0.5
 
 
+@pytest.mark.long_except("local steps")
 @pytest.mark.parametrize(
     "settings",
     [
@@ -206,6 +205,7 @@ def test_multiplier_matches_the_true_mean_gradient(settings):
     assert gossamer.simulate(run, 6, **settings).values == pytest.approx([expected] * 6, rel=0.06)
 
 
+@pytest.mark.long_except("AdamW")
 @pytest.mark.parametrize("name", ["AdamW", "Muon"])
 def test_multiplier_does_not_depend_on_timing(name):
     create = optimizer_class(name)
@@ -256,7 +256,7 @@ def test_keeps_weight_decay(name):
     assert_keeps_weight_decay(optimizer_class(name))
 
 
-@pytest.mark.full
+@pytest.mark.long
 def test_keeps_weight_decay_of_transformers_adafactor():
     kind = pytest.importorskip("transformers.optimization").Adafactor
     assert_keeps_weight_decay(kind, relative_step=False, scale_parameter=False)
@@ -277,6 +277,7 @@ def shrinkage(make_optimizer, lr_scale):
     return means[0] - means[1]
 
 
+@pytest.mark.long_except("adafactor", "adafactorbv", "rmsproptfc")
 @pytest.mark.full
 @pytest.mark.parametrize(
     "name",
@@ -389,6 +390,7 @@ class Unknown(torch.optim.AdamW):
         super().step()
 
 
+@pytest.mark.long
 def test_unknown_optimizer_trains_without_the_multiplier():
     def run(kind, lr_scale, **settings):
         model = mlp()
@@ -449,7 +451,7 @@ def test_multiplier_is_reported_and_resumed(tmp_path):
     assert 1 == scales[0] < scales[-1] <= 2**0.5
 
 
-@pytest.mark.full
+@pytest.mark.long
 def test_resumes_after_adding_parameter_groups(tmp_path):
     def run(resumed):
         model = nn.ParameterList([torch.zeros(2**14) for _ in range(6)])
@@ -527,7 +529,7 @@ class SelfScheduling(torch.optim.AdamW):
 register_optimizer(SelfScheduling, adaptive=True, weight_decay="decoupled")
 
 
-@pytest.mark.full
+@pytest.mark.long
 def test_optimizer_that_sets_its_own_rate_is_not_scaled(tmp_path):
     def run():
         torch.manual_seed(rank())
@@ -553,7 +555,7 @@ def test_rejects_changing_a_scaled_rate(lr):
         train(model, optimizer, 1)
 
 
-@pytest.mark.full
+@pytest.mark.long
 def test_groups_with_one_step_size_share_the_multiplier():
     """Prodigy and D-Adaptation reject groups with different rates."""
 
@@ -578,7 +580,7 @@ def test_groups_with_one_step_size_share_the_multiplier():
     assert shared[0] == shared[1] > 1.1e-3
 
 
-@pytest.mark.full
+@pytest.mark.long
 def test_more_local_steps_are_not_reported_as_drift(capfd):
     def run():
         torch.manual_seed(rank())
@@ -627,6 +629,7 @@ def test_default_rejects_outliers_that_it_cannot_resolve(outlier):
         gossamer.simulate(run, 4)
 
 
+@pytest.mark.long_except("2-settings2")
 @pytest.mark.parametrize(
     ("outlier", "settings"),
     [(2, {}), (-120, {})] + [(outlier, {"compression": "dither8"}) for outlier in (2, -1e4, -1e9)],
@@ -652,6 +655,7 @@ def test_outliers_do_not_turn_other_weights_into_noise(outlier, settings):
     assert local.var(0).mean().sqrt() < 2e-3  # about one gradient step, as without compression
 
 
+@pytest.mark.long_except("dtype1")
 @pytest.mark.full
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_two_hops_with_uneven_inputs(dtype):

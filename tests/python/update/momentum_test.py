@@ -49,7 +49,7 @@ def assert_copied(state, key, is_shared):
         assert state["exp_avg_sq"].any() and state["step"] > 0
 
 
-@pytest.mark.sampled
+@pytest.mark.long_except("{'algorithm': 'choco-sgd', 'exact_steps': 2}-False-momentum_buffer-True-dtype1")
 @pytest.mark.parametrize("attaches_late, dtype", [(False, torch.float32), (True, torch.bfloat16)])
 @pytest.mark.parametrize("key", OPTIMIZERS)
 @pytest.mark.parametrize("settings, is_shared", SETTINGS, ids=str)
@@ -67,7 +67,7 @@ def test_restarted_peers(settings, is_shared, key, attaches_late, dtype):
         assert_copied(states[0], key, is_shared)
 
 
-@pytest.mark.sampled
+@pytest.mark.long_except("{'algorithm': 'auto', 'exact_steps': 2}-False-momentum_buffer-elastic")
 @pytest.mark.parametrize("mode", ["fixed", "elastic"])
 @pytest.mark.parametrize("key", OPTIMIZERS)
 @pytest.mark.parametrize("settings, is_shared", SETTINGS, ids=str)
@@ -84,6 +84,7 @@ def test_resume_with_more_peers(settings, is_shared, key, mode, tmp_path):
         assert_copied(state, key, is_shared)
 
 
+@pytest.mark.long_except("choco-sgd")
 @pytest.mark.parametrize("algorithm", GOSSIP)
 def test_all_peers_keep_the_momentum_of_an_all_reduce_checkpoint(algorithm, tmp_path):
     gossamer.simulate(lambda: train("exp_avg", 10, tmp_path), 2, algorithm="all-reduce")
@@ -175,6 +176,7 @@ def test_optimizers_inside_another(kind, tmp_path):
     assert have_momentum_after_growth(kind, "exp_avg", tmp_path) == [True, True, False]
 
 
+@pytest.mark.long_except("Lion-exp_avg")
 @pytest.mark.parametrize("name, key", [("SGDP", "momentum"), ("Adan", "exp_avg_diff"), ("Lion", "exp_avg")])
 def test_optimizers_of_timm(name, key, tmp_path):
     kind = getattr(pytest.importorskip("timm.optim"), name)

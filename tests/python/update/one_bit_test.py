@@ -98,6 +98,7 @@ def models_by_the_equations(matrices, hops, momentum, steps, switches=(), has_ne
     return models
 
 
+@pytest.mark.long_except("matchings-2-1-0.9")
 @pytest.mark.parametrize("momentum", [0, 0.9])
 @pytest.mark.parametrize(
     "graph, peers, hops", [("matchings", 2, 1), ("matchings", 5, 3), ("matchings", 8, 3), ("ring", 6, 2)]
@@ -137,6 +138,7 @@ def test_new_edges_start_from_the_mean_of_their_ends(peers, hops):
     assert numpy.quantile(numpy.abs(gossamer.simulate(run, peers).values - expected), 0.95) < 1e-4
 
 
+@pytest.mark.long_except("{2: 'ring'}-16")
 @pytest.mark.parametrize("buffer_mib", [0.01, 16])
 @pytest.mark.parametrize(
     "graphs", [{2: "ring"}, {0: "path", 3: "matchings"}, {1: "star", 2: "complete"}], ids=str
@@ -161,6 +163,7 @@ def test_set_topology_starts_the_edges_from_the_mean(graphs, buffer_mib):
     assert numpy.quantile(numpy.abs(gossamer.simulate(run, peers).values - expected), 0.95) < 1e-4
 
 
+@pytest.mark.long
 @pytest.mark.any_device
 def test_set_topology_on_nodes_loses_no_correction():
     def run(switches):
@@ -180,6 +183,7 @@ def test_set_topology_on_nodes_loses_no_correction():
     assert_close(gossamer.launch(run, 4, True), gossamer.launch(run, 4, False))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("peers, limit", [(4, 0.32), (8, 0.48), (12, 0.64)])
 def test_traffic_is_bounded_despite_sparse_gradients_and_spikes(peers, limit):
     size, steps = 2**20, 6
@@ -207,6 +211,7 @@ def spread_of(weights):
     return torch.stack(list(weights)).var(0, correction=0).mean().sqrt().item()
 
 
+@pytest.mark.long
 def test_keeps_peers_together_at_a_fine_tuning_rate():
     """The weights are 10,000 times as large as an update, which 8-bit models cannot resolve."""
 
@@ -225,6 +230,7 @@ def test_keeps_peers_together_at_a_fine_tuning_rate():
     assert spread_of(gossamer.simulate(run, 4).values) < alone / 4
 
 
+@pytest.mark.long_except("3")
 @pytest.mark.parametrize("peers", [3, 4])
 def test_bf16_models_come_to_rest_without_updates(peers):
     """Rounded corrections must not cause further corrections, which would move the mean at random."""
@@ -262,7 +268,7 @@ def spread_with_persistent_gradients(create, **settings):
     return spread_of(gossamer.simulate(run, 4, **settings).values)
 
 
-@pytest.mark.sampled
+@pytest.mark.long_except("sgd-whole models")
 @pytest.mark.parametrize(
     "settings",
     [{}, {"compression": "bf16"}, {"algorithm": "choco-sgd", "preset": "tuned", "overlap": "delayed"}],
@@ -276,6 +282,7 @@ def test_lookahead_cancels_the_delay(create, settings):
     assert spread_with_persistent_gradients(create, **settings) < 0.95 * delayed
 
 
+@pytest.mark.long
 def test_payloads_keep_the_stability_limit_of_the_delay():
     """Without compression, the peers stay together up to a learning rate of 1 / curvature."""
 
@@ -292,6 +299,7 @@ def test_payloads_keep_the_stability_limit_of_the_delay():
     assert spread_of(gossamer.simulate(run, 8).values) < 0.05  # five times the noise
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("where", ["inside", "after"])
 def test_lookahead_is_stable_with_pruning(where):
     """Pruning undoes the corrections of the pruned weights, which must not count as an update."""
@@ -318,6 +326,7 @@ def test_lookahead_is_stable_with_pruning(where):
     assert spread_of(gossamer.simulate(run, 8).values) < 0.02  # two updates
 
 
+@pytest.mark.long_except("dtype0-3")
 @pytest.mark.parametrize("peers", [3, 4])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_pruned_and_frozen_weights_stay_as_they_are(dtype, peers):
@@ -341,7 +350,7 @@ def test_pruned_and_frozen_weights_stay_as_they_are(dtype, peers):
         assert not torch.equal(weights, start)
 
 
-@pytest.mark.full
+@pytest.mark.long
 @pytest.mark.parametrize("peers", [pytest.param(4, marks=pytest.mark.long), 8])
 def test_mixes_peers_that_have_their_own_classes(peers):
     steps, classes, features = 300, 8, 128
@@ -397,6 +406,7 @@ def test_equal_updates_keep_the_weights_of_one_process(dtype):
     assert_identical(gossamer.simulate(run, 5).values, [run(distributed=False)] * 5)
 
 
+@pytest.mark.long_except("dtype1")
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_resumes_bitwise(tmp_path, dtype):
     def run(directory, steps):
@@ -416,7 +426,7 @@ def test_resumes_bitwise(tmp_path, dtype):
     assert_identical(gossamer.launch(run, 3, tmp_path / "parts", 12), expected)
 
 
-@pytest.mark.full
+@pytest.mark.long
 def test_sharded_optimizer_within_a_node_keeps_the_corrections():
     def run(sharded):
         node, model = gossamer.node_group(2), mlp()
@@ -436,6 +446,7 @@ def test_sharded_optimizer_within_a_node_keeps_the_corrections():
     assert_identical(gossamer.launch(run, 4, True), gossamer.launch(run, 4, False))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("leaving", [0, 2])
 def test_process_that_runs_out_of_data_loses_no_correction(leaving):
     def run(lookahead):

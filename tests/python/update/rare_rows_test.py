@@ -32,6 +32,7 @@ def train(name, distributed, steps=80):
     return (start - model.weight.detach()).mean(1)
 
 
+@pytest.mark.long_except("SparseAdam")
 @pytest.mark.parametrize("name", ["SparseAdam", "Adagrad"])
 def test_rare_rows_move_as_under_ddp(name):
     expected, actual = train(name, False), gossamer.simulate(lambda: train(name, True), PEERS).values[0]
@@ -108,6 +109,7 @@ def assert_like_ddp(names, actual, expected):
     assert ratios == {name: pytest.approx([1] * actual.shape[1], abs=0.25) for name in names}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("peers", "noise", "names"),
     [
@@ -122,6 +124,7 @@ def test_rows_of_any_frequency_move_as_under_ddp(peers, noise, names):
     )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("together", [False, True])
 @pytest.mark.parametrize(("peers", "probability"), [(4, 0.15), *long_cases((8, 0.1), (8, 0.5))])
 def test_rarely_used_table_moves_as_under_ddp(peers, probability, together):
@@ -131,6 +134,7 @@ def test_rarely_used_table_moves_as_under_ddp(peers, probability, together):
     assert_like_ddp(names, *displacements([SETTINGS[name] for name in names], gradients, present))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("peers", "noise"), [(4, 2), *long_cases((8, 0), (8, 2))])
 def test_rows_that_all_peers_use_together_move_as_under_ddp(peers, noise, recwarn):
     names = ["SparseAdam", "Adagrad"]
@@ -141,6 +145,7 @@ def test_rows_that_all_peers_use_together_move_as_under_ddp(peers, noise, recwar
     assert not any("rows" in str(warning.message) for warning in recwarn)
 
 
+@pytest.mark.long
 def test_rows_that_peers_sometimes_use_together(recwarn):
     names = ["SparseAdam", "Adagrad"]
     own = random_gradients([(0.1, 0.1)] * 2, 4, noise=0, steps=100)
@@ -182,6 +187,7 @@ def train_head(style, distributed, steps=100):
     return torch.stack([trunk.mean(), head.mean()]).detach()
 
 
+@pytest.mark.long_except("shared parameters")
 @pytest.mark.parametrize("style", ["toggled", "frozen if unused", "frozen later", "shared parameters"])
 def test_rarely_used_head_moves_as_under_ddp(style):
     ratios = gossamer.simulate(lambda: train_head(style, True), 4).values[0] / train_head(style, False)
@@ -202,6 +208,7 @@ def test_dense_gradients_with_large_constants():
     assert_like_ddp(settings, *displacements(settings.values(), gradients, present, sparse=0))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("peers", "probability", "together", "noise"),
     [
@@ -223,6 +230,7 @@ def test_rarely_used_dense_parameter_moves_as_under_ddp(peers, probability, toge
     assert not any("in different steps" in str(warning.message) for warning in recwarn)
 
 
+@pytest.mark.long_except("True")
 @pytest.mark.parametrize("on_one_peer", [True, False])
 def test_rare_parameter_in_a_group_with_clean_gradients_moves_as_under_ddp(on_one_peer, recwarn):
     present = (torch.arange(4) == 1).expand(100, 4) if on_one_peer else random_steps(0.1, 4, steps=200)
@@ -251,6 +259,7 @@ def test_gradient_with_two_sparse_dimensions():
     assert_like_ddp(names, *displacements([SETTINGS[name] for name in names], gradients, present, sparse=2))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("sharded", [False, True])
 def test_warns_if_peers_use_different_rows(sharded, recwarn):
     gradients = random_gradients([(0.5, 0.5), (0.02, 0.02)] * 8, 4, noise=0, steps=70)
@@ -277,6 +286,7 @@ def test_leaves_the_gradient_as_it_was():
     gossamer.simulate(fit, 2)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("maximize", [False, True])
 def test_momentum_of_a_rare_row_lags_no_more_than_under_ddp(maximize):
     def fit(distributed):

@@ -74,7 +74,7 @@ problems = pytest.mark.parametrize(
 )
 
 
-@pytest.mark.sampled
+@pytest.mark.long_except("choco-sgd-sgd-0.2-1-2")
 @pytest.mark.full
 @problems
 @pytest.mark.parametrize("algorithm", ["choco-sgd", "auto"])
@@ -82,7 +82,7 @@ def test_converges_where_ddp_does(problem, algorithm):
     assert excess_loss(problem, algorithm=algorithm, preset="tuned") < 2
 
 
-@pytest.mark.full
+@pytest.mark.long
 @pytest.mark.parametrize(
     "problem",
     [
@@ -98,13 +98,14 @@ def test_ad_psgd_converges_or_fails(problem):
         assert problem.share > 0.2 and "diverged" in str(error), error
 
 
+@pytest.mark.long_except("1-False")
 @pytest.mark.parametrize(("sharp", "waits"), [(1, False), (16, True)])
 def test_waits_only_if_damping_is_not_enough(sharp, waits, capfd):
     excess_loss(Problem("momentum", 0.8, sharp, 2))
     assert "".join(capfd.readouterr()).count(WAITS) == 2 * waits
 
 
-@pytest.mark.full
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("settings", "share"),
     [
@@ -119,6 +120,7 @@ def test_default_converges_where_it_does_not_damp(settings, share):
     assert excess_loss(Problem("momentum", share, 2, 8), **settings) < 2
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("algorithm", ["auto", "choco-sgd", "ad-psgd"])
 def test_sharp_bias_converges_without_waiting(algorithm, capfd):
     """The bias has twice the curvature that delayed gossip can bear, and the weights have almost none."""
@@ -139,7 +141,7 @@ def test_sharp_bias_converges_without_waiting(algorithm, capfd):
     assert "keep growing" not in "".join(capfd.readouterr())
 
 
-@pytest.mark.full
+@pytest.mark.long
 def test_waiting_depends_neither_on_timing_nor_on_restarts(tmp_path, capfd):
     problem, settings = Problem("momentum", 0.8, 16, 3), {"exact_steps": 2}
     slow = {"latency": "300 ms", "stragglers": [{"peer": 1, "factor": 20}]}

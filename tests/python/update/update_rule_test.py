@@ -52,6 +52,7 @@ def assert_moves_as_one_process(distances, dtype=torch.float32):
     assert_close(distances / distances_by_tensor(None, dtype), torch.ones(2), 0.07)
 
 
+@pytest.mark.long_except("torch.float32-ad-psgd")
 @tuned
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
 def test_each_tensor_moves_as_far_as_with_ddp(settings, dtype, monkeypatch):
@@ -60,6 +61,7 @@ def test_each_tensor_moves_as_far_as_with_ddp(settings, dtype, monkeypatch):
     assert_moves_as_one_process(simulate(lambda: distances_by_tensor(settings, dtype), 4).values[0], dtype)
 
 
+@pytest.mark.long_except("elastic-")
 @pytest.mark.full
 @pytest.mark.any_device
 @pytest.mark.parametrize("layout", ["", "replicated", pytest.param("sharded", marks=needs_fsdp)])
@@ -94,8 +96,7 @@ def least_squares(layout, dtype):
     return flat(model).float().norm().item()
 
 
-@pytest.mark.sampled
-@pytest.mark.full
+@pytest.mark.long
 @pytest.mark.any_device
 @pytest.mark.parametrize("layout", ["replicated", pytest.param("sharded", marks=needs_fsdp)])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
@@ -121,6 +122,7 @@ def test_only_tuned_presets_damp(algorithm, is_tuned):
     assert (simulate(run, 2).values[0] != pytest.approx(3.5, abs=1e-4)) == is_tuned
 
 
+@pytest.mark.long_except("torch.bfloat16")
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
 def test_weights_without_gradients_stay_as_they_are(dtype):
     initial, trained = noise(0, 16, 48).to(dtype), noise(1, 16, 48) > 0
@@ -192,14 +194,14 @@ def fit_unequal_shards(is_shuffled, settings):
     return model[0].mean().item(), agreement, sum("agreement" in str(each.message) for each in caught)
 
 
-@pytest.mark.full
+@pytest.mark.long
 def test_warns_once_if_adam_undoes_loss_weights():
     results = launch(fit_unequal_shards, 4, False, {})
     assert results[0][1] < 0.5
     assert [count for _, _, count in results] == [1, 0, 0, 0]
 
 
-@pytest.mark.full
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("is_shuffled", "settings"), [(True, {}), (False, {"mixing": {"optimizer_state_every": 10}})]
 )
@@ -238,6 +240,7 @@ def late_movement(event, distributed):
     return moved
 
 
+@pytest.mark.long_except("replaced")
 @pytest.mark.parametrize(
     "event", ["loaded", "cleared", "cleared RMSprop", "replaced", "amsgrad", "short memory"]
 )
@@ -261,6 +264,7 @@ def test_damping_hardly_moves_weights_that_only_decay():
     assert_close(simulate(run, 2).values[0][~trained], noise(0, 16, 48)[~trained], 0.003)
 
 
+@pytest.mark.long
 def test_ad_psgd_may_leave_a_plateau():
     def run():
         model = nn.ParameterList([torch.full((64,), 1e-7)])
@@ -275,6 +279,7 @@ def test_ad_psgd_may_leave_a_plateau():
     assert_close(simulate(run, 2).values[0], torch.ones(64), 0.01)
 
 
+@pytest.mark.long_except("2")
 @pytest.mark.full
 @pytest.mark.parametrize("exact_steps", [0, 2])
 def test_process_of_a_node_may_skip_the_first_local_update(exact_steps):
@@ -318,6 +323,7 @@ def movement_after_spike(spiking_peers, settings, max_norm):
     return moved
 
 
+@pytest.mark.long_except("1-1-default")
 @pytest.mark.parametrize("settings", TUNED[:2], ids=["default", "choco-sgd"])
 @pytest.mark.parametrize("spiking_peers", [1, 2, 4])
 @pytest.mark.parametrize("max_norm", [1, 100])
@@ -327,7 +333,7 @@ def test_measured_spike_moves_the_model_as_far_as_with_ddp(max_norm, spiking_pee
     assert moved.norm() / expected.norm() == pytest.approx(1, abs=0.25)
 
 
-@pytest.mark.full
+@pytest.mark.long
 @pytest.mark.parametrize("spiking_peers, max_norm, expected", [(4, None, 1), (1, None, 0), (4, 100, 0)])
 def test_warns_once_if_a_shared_spike_was_not_measured(spiking_peers, max_norm, expected):
     def run():
@@ -364,13 +370,14 @@ def assert_pruned(models):
     assert not models[0][:, :8].any() and models[0][:, 8:].any(0).all()
 
 
+@pytest.mark.long_except("torch.bfloat16-default")
 @tuned
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
 def test_weights_pruned_after_the_update_end_at_zero(settings, dtype):
     assert_pruned(list(simulate(lambda: prune_after_each_step(settings, dtype), 4).values))
 
 
-@pytest.mark.full
+@pytest.mark.long
 @pytest.mark.any_device
 def test_weights_pruned_after_the_update_end_at_zero_in_nodes():
     assert_pruned(launch(prune_after_each_step, 4, {}, torch.bfloat16, "replicated"))

@@ -127,7 +127,7 @@ STATE = "document.getElementById('state').textContent"
 BANNER = "document.getElementById('banner').textContent"
 
 
-@pytest.mark.full
+@pytest.mark.long
 def test_screenshot_for_documentation(tmp_path):
     if not browser.find():
         pytest.skip("chromium-headless-shell is not installed")
@@ -188,7 +188,7 @@ def test_page_shows_failure():
         )
 
 
-@pytest.mark.full
+@pytest.mark.long
 def test_page_reconnects_to_new_aggregator():
     with watched("membership.mode=elastic", "membership.restarts=1", width=390, height=844) as (run, tab):
         expect_page(tab, f"{STATE} === 'training'", "training state")

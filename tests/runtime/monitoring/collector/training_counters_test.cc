@@ -55,10 +55,10 @@ TEST(TrainingCounters, CountOnlyTrainingInAnySequenceOfEvents) {
       counters->load(reader);
     }
     const SessionStats totals = counters->total_stats();
-    ASSERT_EQ(counters->elapsed(), 2.0 * static_cast<double>(steps));
+    ASSERT_NEAR(counters->elapsed(), 2.0 * static_cast<double>(steps), 1e-9);
     ASSERT_EQ(totals.bytes_sent, 10 * steps);
     ASSERT_EQ(totals.bytes_received, 20 * steps);
-    ASSERT_EQ(seconds(totals.waited), static_cast<double>(steps));
+    ASSERT_EQ(totals.waited, std::chrono::seconds(steps));
   }
 }
 

@@ -39,6 +39,7 @@ Result<> CheckpointDirectory::claim(const std::string& directory) {
 std::string CheckpointDirectory::resolve(const std::string& directory) const {
   std::error_code ignored;
   if (!run_path_.empty() && std::filesystem::equivalent(directory, run_path_, ignored)) return path_;
+  if (!path_.empty() && std::filesystem::equivalent(directory, path_, ignored)) return path_;
   return directory;
 }
 

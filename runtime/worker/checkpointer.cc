@@ -137,9 +137,10 @@ Result<StateSource> Checkpointer::resume_as(const std::string& directory, StartM
   return StateSource::peer;
 }
 
-Result<StateSource> Checkpointer::continue_in(const std::string& directory) {
+Result<StateSource> Checkpointer::continue_in(const std::string& run_or_directory) {
   if (!directory_.path().empty()) return StateSource::none;
-  GOSSAMER_TRY(claim(directory));
+  GOSSAMER_TRY(claim(run_or_directory));
+  const std::string directory = directory_.path();
   if (connection_.group().joining()) {
     // The script may still choose another directory, so RunIdentity::check_job() waits for the step boundary.
     GOSSAMER_TRY(identity_.check_joiner_directory(directory, progress_.step()));

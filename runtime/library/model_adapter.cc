@@ -211,7 +211,7 @@ Result<StateDict> ModelAdapter::save(bool with_parameters) {
     state.tensors.push_back(
         {kCopiedTensors, "U8", {copied_names_.size()}, std::as_bytes(std::span(copied_names_))});
   for (const auto& [tensor, is_model] : saved_tensors(with_parameters)) {
-    const TensorRole role = is_model ? TensorRole::trained : TensorRole::moment;
+    const TensorRole role = is_model ? TensorRole::essential : TensorRole::moment;
     state.tensors.push_back(
         {tensor->name, dtype_of(*tensor), tensor->shape, bytes_of(*tensor), memory_.kind(), is_model, role});
   }

@@ -5,6 +5,8 @@
 #include <algorithm>
 #include <utility>
 
+#include "kernels/buffer.h"
+#include "kernels/convert.h"
 #include "runtime/launcher/restart_policy.h"
 #include "runtime/worker/checkpoint_loader.h"
 #include "runtime/worker/checkpoint_saver.h"
@@ -17,10 +19,50 @@
 namespace gossamer {
 namespace {
 
-// The number of zero bytes that follow the header of a transferred state, so that its tensors are aligned.
-std::size_t state_header_padding(std::size_t header_size) {
+// The number of zero bytes that follow each part of a transferred state, so that its tensors are aligned.
+std::size_t padding_after(std::size_t size) {
   constexpr std::size_t kAlignment = 8;
-  return (kAlignment - header_size % kAlignment) % kAlignment;
+  return (kAlignment - size % kAlignment) % kAlignment;
+}
+
+constexpr std::size_t kRoundedModelChunk = 1 << 18;  // elements
+
+// Writes `model` in bf16, as one padded array per chunk. `device` is null for a model on the host.
+void write_rounded_model(VectorView model, Stream* device, Writer& to) {
+  Stream host;
+  Stream& stream = device ? *device : host;
+  Buffer<float> buffer(device, std::min(kRoundedModelChunk, model.size()));
+  for (std::size_t offset = 0; offset < model.size(); offset += kRoundedModelChunk) {
+    const std::size_t count = std::min(kRoundedModelChunk, model.size() - offset);
+    const std::span<float> chunk = buffer.span().first(count);
+    read_view(stream, model.subspan(offset, count), chunk);
+    std::vector<std::uint16_t> rounded(count);
+    const VectorSegment segment[] = {{rounded.data(), 0, count, FloatType::bf16}};
+    write_view(host, OnHost<float>(device, chunk).span(), VectorView(segment));
+    to.array(std::span<const std::uint16_t>(rounded));
+    for (std::size_t i = 0; i < padding_after(2 * count); ++i) to.put<std::uint8_t>(0);
+  }
+}
+
+Result<> read_rounded_model(Reader& from, Stream* device, VectorView model) {
+  Stream host;
+  Stream& stream = device ? *device : host;
+  Buffer<float> buffer(device, std::min(kRoundedModelChunk, model.size()));
+  for (std::size_t offset = 0; offset < model.size(); offset += kRoundedModelChunk) {
+    const std::size_t count = std::min(kRoundedModelChunk, model.size() - offset);
+    std::vector<std::uint16_t> rounded(count);
+    from.array(std::span(rounded));
+    from.bytes(padding_after(2 * count));
+    if (!from.ok()) return fail(Errc::corrupt, "received a training state with a malformed model");
+    const VectorSegment segment[] = {{rounded.data(), 0, count, FloatType::bf16}};
+    std::vector<float> values(count);
+    read_view(host, VectorView(segment), values);
+    const std::span<float> chunk = buffer.span().first(count);
+    from_host<float>(&stream, values, chunk);
+    write_view(stream, chunk, model.subspan(offset, count));
+    GOSSAMER_TRY(stream.finish());
+  }
+  return {};
 }
 
 bool has_joining_peer(const Group& group) {
@@ -305,6 +347,11 @@ Result<> Recovery::save_for_dry_run(Writer& to) { return save_state(to, /*for_dr
 
 Result<> Recovery::save_state(Writer& to, bool for_dry_run) {
   GOSSAMER_TRY(model_.check_state());
+  // A dry run needs the weights, because the script may copy or export them. On a slow link, the session
+  // leaves them out, and they precede the rest of the state in bf16.
+  const bool rounds_model = for_dry_run && connection_.session().has_slow_link();
+  to.put<std::uint64_t>(rounds_model ? 1 : 0);
+  if (rounds_model) write_rounded_model(model_.slice().view(), model_.synchronized_device(), to);
   GOSSAMER_TRY_ASSIGN(StateDict state, model_.state().save(/*with_parameters=*/false));
   if (for_dry_run) omit_for_dry_run(state);
   const Result<> status = write_state(std::move(state), to);
@@ -332,14 +379,17 @@ Result<> Recovery::write_state(StateDict state, Writer& to) {
 
   const std::string bytes = message.SerializeAsString();
   to.text(bytes);
-  for (std::size_t i = 0; i < state_header_padding(bytes.size()); ++i) to.put<std::uint8_t>(0);
+  for (std::size_t i = 0; i < padding_after(bytes.size()); ++i) to.put<std::uint8_t>(0);
 
   return serialize_state(state, model_.synchronized_device(), to);
 }
 
 Result<> Recovery::adopt(Reader& from, const SpillBuffer& buffer) {
+  const bool has_rounded_model = from.get<std::uint64_t>() != 0;
+  if (has_rounded_model)
+    GOSSAMER_TRY(read_rounded_model(from, model_.synchronized_device(), model_.slice().view()));
   const std::string bytes = from.text();
-  from.bytes(state_header_padding(bytes.size()));
+  from.bytes(padding_after(bytes.size()));
   const auto message =
       worker_messages::parse(bytes, wire::WorkerMessage::kStateHeader, connection_.group().size());
   if (!from.ok() || !message) return fail(Errc::corrupt, "received a training state with a malformed header");

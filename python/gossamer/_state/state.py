@@ -432,7 +432,6 @@ class TrainingState:
 
     def _warn_about_missing(self, state: Mapping[str, Any]) -> None:
         missing = self._objects.keys() - state["objects"].keys() - {*state["loaders"], *state["of_rank"]}
-        missing -= set(state.get("deferred_objects", []))
         if state["optimizers"]:
             missing |= self._optimizers.by_name().keys() - state["optimizers"].keys()
         if missing:
@@ -508,7 +507,7 @@ class TrainingState:
         state = self.collect(with_parameters)
         model = state.pop("model")
         tensors: dict[str, Tensor] = {}
-        saved: dict[str, Any] = {
+        saved = {
             "model": {name: encode(value, name, tensors) for name, value in model.items()},
             "device": self._flat.device.type,
             "state": encode(state, "state", tensors),
@@ -524,38 +523,18 @@ class TrainingState:
             names = bytearray("\n".join(copied).encode())
             tensors["copied_tensors"] = torch.frombuffer(names, dtype=torch.uint8)
 
-        roles = {}
-        if not with_parameters:
-            modules = [name for name, value in self._objects.items() if isinstance(value, nn.Module)]
-            saved["registered_modules"] = modules
-            roles = self._roles(tensors, model, modules)
-        entries = []
-        for name, tensor in tensors.items():
-            if tensor.numel():
-                entries.append(
-                    self._entry(name, tensor, name in in_model, roles.get(name, TensorRole.ESSENTIAL))
-                )
-        return json.dumps(saved).encode(), entries
-
-    def _roles(
-        self, tensors: Mapping[str, Tensor], model: Mapping[str, Tensor], modules: list[str]
-    ) -> dict[str, TensorRole]:
-        """Finds the tensors that a dry run can do without: those of the model, optimizers and ``modules``.
-
-        Other registered objects and saved values may decide what the script's setup does.
-        """
+        # A dry run gets everything but the moments, because the script may copy or export any weights.
         moments: set[int] = set()
         for optimizer in self._optimizers.by_name().values():
             moments.update(local(moment).data_ptr() for moment in known_moments(optimizer))
-        module_paths = tuple(map(_object_path, modules))
-        roles = {}
+        entries = []
         for name, tensor in tensors.items():
-            in_optimizer = name.startswith("state/optimizers/")
-            if in_optimizer and tensor.data_ptr() in moments:
-                roles[name] = TensorRole.MOMENT
-            elif in_optimizer or name in model or name.startswith(module_paths):
-                roles[name] = TensorRole.TRAINED
-        return roles
+            role = TensorRole.ESSENTIAL
+            if name.startswith("state/optimizers/") and tensor.data_ptr() in moments:
+                role = TensorRole.MOMENT
+            if tensor.numel():
+                entries.append(self._entry(name, tensor, name in in_model, role))
+        return json.dumps(saved).encode(), entries
 
     def _entry(self, name: str, tensor: Tensor, in_model: bool, role: TensorRole) -> _Entry:
         data = as_bytes(tensor)
@@ -587,23 +566,11 @@ class TrainingState:
                 "the checkpoint was not written by Gossip.save(); use another directory"
             ) from error
         self.validate(state)
-        if absent:
-            self._keep_own_weights(state, absent, saved["registered_modules"])
         if reset_momentum:  # the mark stays with an entry that has to wait for its optimizer
             for entry in state["optimizers"].values():
                 entry["reset_momentum"] = True
         # Model tensors are read one at a time, so there is never a second copy of the model.
         self.restore(state, source, lambda entry: decode(entry, read_bytes, {}))
-
-    def _keep_own_weights(self, state: dict[str, Any], absent: set[str], modules: list[str]) -> None:
-        """Removes the weights that were not sent from a state for a dry run, which would load as zeros."""
-        for name in absent & self._model_tensors(with_parameters=False).keys():
-            del state["model"][name]
-        state["deferred_objects"] = []
-        for module in modules:
-            if any(name.startswith(_object_path(module)) for name in absent):
-                del state["objects"][module]
-                state["deferred_objects"].append(module)
 
     def _devices_for(self, saved_with: str) -> dict[str, torch.device]:
         """Tensors that were on the model's accelerator follow the model, whose device may have changed."""
@@ -736,8 +703,3 @@ class TrainingState:
 def _is_scheduler(value: Any) -> bool:
     """Also recognizes the schedulers and wrappers of other libraries, which have no common base class."""
     return hasattr(value, "optimizer") or hasattr(value, "scheduler")
-
-
-def _object_path(name: str) -> str:
-    """Returns how the names of a registered object's tensors begin in an exported state."""
-    return f"state/objects/{name}/"

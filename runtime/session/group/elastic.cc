@@ -207,7 +207,7 @@ Result<> Elastic::load_state() {
   Reader reader(source_->saved.bytes());
   GOSSAMER_TRY(state_.adopt(reader, source_->saved));
   if (!reader.ok()) return malformed_state(source_->peer);
-  // This peer must never become a member with its own model.
+  // This peer must never become a member without the exact model.
   if (source_->omits_model && !state_.wants_dry_run()) return malformed_state(source_->peer);
   state_.set_step(source_->step);
   base_step_ = source_->base_step;
@@ -247,8 +247,8 @@ Result<> Elastic::serve_state(std::span<const PeerId> peers) {
   for (const PeerId rank : state_requests()) {
     if (std::ranges::count(peers, rank) == 0) continue;
     const bool for_dry_run = requesters_.at(rank) && state_.expects_dry_run();
-    const bool omits_model =
-        for_dry_run && data_.model().size() * sizeof(float) > ModelState::kSmallTensorBytes;
+    // On a slow link, ModelState::save_for_dry_run() includes a smaller copy of the model.
+    const bool omits_model = for_dry_run && data_.network().slow_link;
     requesters_.erase(rank);
     const Roster::Entry& peer = roster_.peers[rank];
     std::optional<SpillBuffer>& snapshot = for_dry_run ? dry_run_snapshot : full_snapshot;

@@ -46,7 +46,7 @@ class Table:
         self.values = state["values"]
 
 
-def test_weights_and_moments_arrive_only_after_the_dry_run(tmp_path, monkeypatch):
+def test_only_the_moments_arrive_after_the_dry_run(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
     def run():
@@ -89,7 +89,7 @@ def test_weights_and_moments_arrive_only_after_the_dry_run(tmp_path, monkeypatch
         return run()
 
     dry_run, as_member, _ = gossamer.launch(supervise, 2)[1]
-    assert dry_run == (True, {"counter", "object"})
+    assert dry_run == (True, {"weights", "buffer", "module", "counter", "object"})
     assert as_member == (False, {"weights", "buffer", "module", "moment", "counter", "object"})
 
 

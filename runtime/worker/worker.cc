@@ -342,8 +342,10 @@ Result<> Worker::step(double lr, double loss, const StepOptions& options) {
   Result<> status = std::exchange(update_status_, {});
   // An evicted process has kept its own gradient, so no process of its node may compare the update with those
   // of the other peers.
-  if (env_.node.elastic && session().exact_steps().in_exact_start())
-    status = env_.node.agree(session().poll());
+  if (env_.node.elastic && session().exact_steps().in_exact_start()) {
+    if (status) status = session().poll();
+    status = env_.node.agree(std::move(status));
+  }
   if (status) status = connection_->samples().norms().end_step(steps() + 1, compute_time);
   if (status) status = exchange(lr);
   status = env_.node.agree(std::move(status));

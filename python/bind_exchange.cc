@@ -1,5 +1,6 @@
 // Binds _core.Exchange: what the algorithm does with gradients and models. See runtime/session/session.h.
 #include "python/python_worker.h"
+#include "runtime/worker/combine_models.h"
 
 namespace gossamer {
 namespace {
@@ -113,7 +114,16 @@ void bind_model_exchange(nb::class_<PythonExchange>& type) {
       "lr"_a, "Collective: completes the exchanges in flight, so that the models are consistent.");
   type.def(
       "average_model",
-      [](PythonExchange& self) { self.owner.call([](Worker& worker) { return worker.average_model(); }); },
+      [](PythonExchange& self, bool full_precision) {
+        self.owner.call([&](Worker& worker) -> Result<> {
+          if (!full_precision) return worker.average_model();
+          ExchangeSession& session = worker.session();
+          const Vector slice = worker.model_slice();  // Python gathers the slices of a node
+          GOSSAMER_TRY(combine_models(session, worker.device(), slice, slice, session.group().server()));
+          return {};
+        });
+      },
+      "full_precision"_a = false,
       "Collective: overwrites the model with the average, or with the parameter server's model.");
   type.def(
       "reset_algorithm",

@@ -43,6 +43,7 @@ class ModelReplica:
     def __init__(self, comm: Communicator, copies: WeightCopies) -> None:
         self._comm, self._flat, self._model = comm, comm.flat, comm.flat.model
         self.copies = copies
+        self.averages_in_full_precision = False  # even on slow links
         self.unique_frozen: set[str] = set()
         self.frozen_checksums: dict[str, int] = {}
         self._combiner = TensorCombiner(comm)
@@ -211,7 +212,7 @@ class ModelReplica:
         try:
             if self._comm.has_local_model:
                 with self._comm.updating_model():
-                    self._comm.exchange.average_model()
+                    self._comm.exchange.average_model(self.averages_in_full_precision)
             originals = [_fingerprint(local(parameter)) for parameter in flat.parameters]
             yield modified
             for index, parameter in enumerate(flat.parameters):

@@ -344,6 +344,12 @@ BufferLimits BufferPlan::limits(std::size_t payload_bytes, std::size_t min_windo
   BufferLimits limits = round_limits(payload_bytes, scale);
   limits.payload_size = std::max<std::size_t>(payload_bytes, 1);
   widen_for_averages(limits);
+  // A plan may later cut the model into more chunks, which should not wait for each other's round trips. If
+  // the whole model may be in flight already, letting them fill the window takes no more memory.
+  if (large_chunks_ && options_.open.fragments && limits.active_chunks >= chunk_count_) {
+    const std::size_t slots_per_chunk = large_chunks_->repeats_edges ? 2 : 1;
+    limits.active_chunks = std::max(limits.active_chunks, limits.window / slots_per_chunk);
+  }
   // Exact averages and broadcasts are not compressed, so the small payloads of a codec must not limit them.
   const std::size_t window = limits.window;
   const std::size_t slot =
@@ -407,7 +413,7 @@ std::vector<std::size_t> BufferPlan::temporaries() const {
   if (!algorithm || !codec) return {};
   if (large_chunks_) {
     const std::size_t payload = payload_size(*algorithm, **codec);
-    return std::vector(limits(payload).active_chunks * large_chunks_->held_payloads,
+    return std::vector(std::min(limits(payload).active_chunks, chunk_count_) * large_chunks_->held_payloads,
                        aligned(payload) / sizeof(float));
   }
   std::vector<std::size_t> sizes;

@@ -264,7 +264,14 @@ Result<> Planner::restore(Reader& from) {
 
   plan.links = plan_.links;
   plan.payload_bytes = plan_.payload_bytes;
-  GOSSAMER_TRY_ASSIGN(const bool may_place, agree_to_place());
+  // The saved state belongs to the edges of the saved order. That order therefore also stays if the config
+  // names the default graph, as a resolved config does.
+  const ExchangeOptions& exchange = options_.exchange;
+  const bool has_default_graph =
+      exchange.topology.schedule == family_spec("matchings", peers_.size()).schedule &&
+      topology_.saved().empty();
+  const bool may_place =
+      has_default_graph && !peers_.is_elastic() && !exchange.outer.active() && data_.separated().empty();
   const bool has_other_peers = !plan.order.empty() && plan.order.size() != peers_.size();
   if (!may_place || has_other_peers) plan.order = plan_.order;
   return install(std::move(plan));

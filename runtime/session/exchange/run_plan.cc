@@ -95,7 +95,7 @@ std::string settings_of_plan(const RunPlan& plan, const ExchangeOptions& options
   std::string text = fmt::format("exact_steps: {}", schedule.exact_steps);
   if (options.exact_dtype == "bf16") text += ", exact_dtype: bf16";
   text += fmt::format(", synchronization: {{fragments: {}}}", schedule.fragments);
-  if (!options.open.peer_order) return text;
+  if (!options.open.peer_order && plan.order.empty()) return text;
   // Without the preset, a config that names a graph would select another algorithm.
   text += ", preset: tuned, topology: {family: matchings";
   if (!plan.order.empty()) text += fmt::format(", order: [{}]", fmt::join(plan.order, ", "));

@@ -94,6 +94,16 @@ def test_checkpoint_keeps_the_plan(first, second, step):
     assert resumed["weights"] == whole["weights"]
 
 
+def test_checkpoint_keeps_its_order_if_the_config_names_the_default_graph():
+    def resume(gossip):
+        gossip.resume("first/6", read_only=True)
+
+    checkpoint = {"every": "6 steps", "keep": 100}
+    whole = run(SLOW_HUB, steps=16, prepare=lambda gossip: gossip.resume("first"), checkpoint=checkpoint)
+    resumed = run(FAST, steps=16, prepare=resume, topology="matchings", preset="tuned")
+    assert resumed["weights"] == whole["weights"]
+
+
 def test_default_values_override_the_plan_of_a_checkpoint():
     def resume(gossip):
         gossip.resume("first/10", read_only=True)

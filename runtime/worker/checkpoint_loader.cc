@@ -64,7 +64,8 @@ Result<PreparedStart> CheckpointLoader::prepare(const CheckpointSource& from, St
                              .mode = mode,
                              .job = saver_.describe_run(),
                              .exchanges_gradients = session.exchanges_gradients(),
-                             .exact_steps = session.schedule().exact_steps,
+                             // The saved plan is not known yet, but it can only have shortened the start.
+                             .exact_steps = env_.config.synchronization.exact_steps,
                              .min_peers = env_.config.membership.min_peers,
                              .force_restart = env_.config.membership.force_restart};
   return prepare_start(session, env_.node, request, identity_.launched_ranks(), env_.clock, env_.log);

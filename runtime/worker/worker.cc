@@ -406,7 +406,12 @@ Result<> Worker::count_step(double loss, Duration compute_time, bool in_loop) {
   if (!has_logged_plan_ && steps() >= exact_steps) {
     has_logged_plan_ = true;
     const std::string plan = session().planner().describe();
-    if (!plan.empty() && connection_->is_root()) env_.log.info("{}", plan);
+    if (!plan.empty() && connection_->is_root()) {
+      if (env_.config.simulated)  // which shows only warnings, but must not change its settings unnoticed
+        env_.log.warn("{}", plan);
+      else
+        env_.log.info("{}", plan);
+    }
   }
   if (steps() == exact_steps && connection_->is_root())
     env_.log.info("step {}: the exact start has ended; gossip begins", steps());

@@ -62,7 +62,6 @@ def logged_plan(capfd):
 @pytest.fixture(autouse=True)
 def isolated(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("GOSSAMER_LOG", "debug")  # a simulation otherwise logs only warnings
 
 
 @pytest.mark.parametrize("network, peers, fragments", [(SLOW, 4, 4), (SLOW_HUB, 3, 2)])

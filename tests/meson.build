@@ -51,7 +51,7 @@ subdir('vm')
 # The longest tests start first, so that none of them runs alone at the end.
 priorities = {'cluster': 3, 'docs': 3, 'frameworks': 3, 'packaging': 2,
   'combinations': 1, 'cuda-releases': 1, 'dashboard-e2e': 1, 'life-cycle': 1, 'network': 1,
-  'scripts': 1, 'simulator': 1, 'swarm': 1, 'torchrun-environment': 1, 'torchtitan': 1}
+  'scripts': 1, 'simulator': 1, 'torchrun-environment': 1, 'torchtitan': 1}
 
 foreach entry : gtests
   taken = entry.get('except', [])

@@ -12,4 +12,6 @@ gtests += {'program': cli_test, 'common': cli_options, 'tests': {
   'report-command': ['ReportCommand.*'],
   'topology-command': ['TopologyCommand.*'],
   'command': ['*'],
+}, 'samples': {
+  'algorithms': '-*.TextListsAlgorithmsAndReasons',
 }}

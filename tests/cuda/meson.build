@@ -38,7 +38,9 @@ gtests += {'program': cuda_test, 'common': {'env': cuda_test_env, 'depends': [li
     'cuda': ['Cuda*'],
     'cuda-workers-long': ['Long*', {'suite': 'long', 'timeout': 1800, 'is_parallel': false}],
     'cuda-workers': ['*', {'suite': 'full'}],
-  }}
+  }, 'samples': {
+  'cuda-workers': '-*.SynchronizesAndLaunchesAsDocumented:*.DoesNotWaitBetweenAverages',
+}}
 
 subdir('pytorch')
 

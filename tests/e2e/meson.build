@@ -50,6 +50,16 @@ gtests += {'program': e2e_test, 'common': e2e_options, 'except': device_training
   'e2e-termination': ['Termination.*'],
   'e2e-waiting': ['Straggler.*:Waiting.*', e2e_full],
   'e2e-validation': ['*'],
+}, 'samples': {
+  'e2e-accuracy': '*.WarnsAboutDriftingModels',
+  'e2e-aggregator-failover': '-*.SurvivesKillAtEndOfRun:*.SuccessorWritesResults',
+  'e2e-elastic': '-*.SurvivesKillDuringZeroCopy:*.LateKill*:*.DoNotWaitForEarlierIncarnation:' +
+    '*.PeerRejoinsTwice:*.TwoKilledNeighboursRejoin',
+  'e2e-elastic-kinds': '*/choco_sgd',
+  'e2e-listening': '-*/3:*/4:*/5',
+  'e2e-modes': '*Modes.*/layerwise:*Tasks.*',
+  'e2e-reproducibility': '*/Reproducibility.*/choco_qsgd_hypercube',
+  'e2e-resume-every-algorithm': '*/exact_start:*/all_reduce*:*/one_bit*:*/ad_psgd',
 }}
 
 many_kills = e2e_env
@@ -67,6 +77,7 @@ if cuda_found
       'e2e-training-gpu': {},
     }
     gtests += {'program': e2e_test, 'common': e2e_options + e2e_full,
-      'tests': {name: [':'.join(device_training), options]}}
+      'tests': {name: [':'.join(device_training), options]},
+      'samples': {'e2e-training-device': '*/mlp_adamw:*/mlp_layerwise:DeviceTraining.*'}}
   endforeach
 endif

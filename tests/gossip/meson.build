@@ -22,6 +22,9 @@ gossip_device = cuda_found ? {'gossip-device': ['*GossipOnDevice.*', {'depends':
 gtests += {'program': engine_test, 'tests': gossip_device + {
   'membership': ['*Membership.*'],
   'engine': ['*'],
+}, 'samples': {
+  'gossip-device': '-*.MemoryMatchesDocumentation',
+  'engine': '-*/AverageOf.*/6:*/AverageOf.*/7:*/AverageOf.*/9:EngineMean.IsPreservedForLargeVectors',
 }}
 
 # Every elastic algorithm under crashes, departures, broken links and rejoins.
@@ -50,4 +53,7 @@ gtests += {'program': mixers_test, 'tests': {
   'consensus-over-ucx': ['*/ConsensusOverUcx.*', {'env': through_fabrics}],
   'consensus': ['*Consensus.*:*ConsensusDivergence.*'],
   'mixers': ['*'],
+}, 'samples': {
+  'consensus-over-ucx': '*/shared_memory_sign:*/tcp_identity',
+  'consensus': '-*/top1percent',
 }}

@@ -2,7 +2,9 @@ kernels_test = executable('kernels_test',
   'codecs_test.cc', 'conformance_test.cc', 'damping_test.cc', 'dense_codecs_test.cc',
   'edge_reference_test.cc', 'implementations_test.cc', 'low_rank_test.cc', 'vector_test.cc',
   override_options: optimized, dependencies: [kernels_dep, gtest_dep])
-gtests += {'program': kernels_test, 'tests': {'kernels': ['*']}}
+gtests += {'program': kernels_test, 'tests': {'kernels': ['*']}, 'samples': {
+  'kernels': '-*/EachCode.*/stochastic*_two:*.SatisfyContractionBound/*_model',
+}}
 if host_machine.cpu_family() == 'x86_64'
   selection_test = executable('selection_test', 'selection_test.cc', override_options: unoptimized,
     dependencies: [kernels_dep, gtest_dep])
@@ -17,4 +19,6 @@ gtests += {'program': device_test, 'tests': {
   # Must not find the fake driver, neither in its process nor on the library path, where `depends` puts it.
   'device-gpu': ['*.CudaMatchesHost/*'],
   'device': ['*', {'depends': libcuda}],
+}, 'samples': {
+  'device': '-*/low_rank_3_*:*/low_rank_4_*:*/low_rank_*_by_tensor__rejects',
 }}

@@ -20,6 +20,8 @@ gtests += {'program': runtime_test, 'tests': {
   'checkpoint': ['Checkpoint*:Safetensors.*:StopPolicy.*'],
   'launch': ['Launch.*:LaunchProcess.*:StopSignals.*'],
   'config': ['*'],
+}, 'samples': {
+  'config': '-Validator.*/simulated_*:Validator.*/cpp_nodes:Validator.*/pytorch',
 }}
 
 session_test = executable('session_test',
@@ -48,6 +50,9 @@ gtests += {'program': session_test, 'except': ['*SessionOnADevice.*', '*OnAGpu.*
   'jitter': ['Jitter*'],
   'jitter-long': ['LongJitter.*', {'suite': 'long', 'timeout': 900}],
   'session': ['*'],
+}, 'samples': {
+  'session': '-SavedState.ResumesBitwise/*:ResetAlgorithm.ForgetsHistory/*',
+  'jitter': 'Jitter.*/ad_psgd_on_an_odd_ring:Jitter.*/*push_sum',
 }}
 if cuda_found
   gtests += {'program': session_test, 'tests': {

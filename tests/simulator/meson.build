@@ -15,6 +15,13 @@ gtests += {'program': simulator_test, 'common': simulator_options, 'tests': {
   'survey': ['*Survey.*'],
   'simulator-streaming': ['LongStreaming.*', {'suite': 'long'}],
   'simulator': ['*', {'timeout': 600}],
+}, 'samples': {
+  'combinations': '*/one_bit_gossip:*/all_reduce:*/ad_psgd:*.ElasticCombinationsSurviveRestart/*',
+  'simulator': '-ElasticSimulation.EveryAlgorithmSurvives*:*.ScalesToThousandPeers:' +
+    '*.SurvivesFailuresAroundTheSwitch:*.ExactStepsLoadHostsLikeARing:*.ConvergesAtMaximumStaleness:' +
+    '*.OnlyBlockingOnesCostTime:*.SendsOldestRoundFirst:*.LargerWindowsAreFaster*:*.HopDropsNothing*:' +
+    '*.ModelsRandomPauses:*.TrafficIsBoundedForAnyPeerCount:*.KeepsThroughputWithABrokenLink:' +
+    '*.OverlapsForwardPass:*.MatchesLatencyBoundRuns:*.BeatsBothExtremes:*.ViewMayPrecede*',
 }}
 gtests += {'program': simulator_test, 'tests': {
   'all-combinations': ['Combinations.*',

@@ -7,4 +7,6 @@ topologies_test = executable('topologies_test',
 gtests += {'program': topologies_test, 'tests': {
   'topologies-large': ['*HugeTopology.*:*LargeTopology.*', {'suite': 'long'}],
   'topologies': ['*'],
+}, 'samples': {
+  'topologies': '-*.MatchPublishedConsensusFactors:*.ClosedFormMatchesComputation/1?',
 }}

@@ -17,6 +17,11 @@ gtests += {'program': fabric_test, 'common': fabric_options, 'tests': {
   'fabric-peers': ['*/FabricPeers.*'],
   'fabric-processes': ['*/FabricProcesses.*'],
   'fabrics': ['*'],
+}, 'samples': {
+  'fabrics-device': '-*64MiB*:*/FabricPeers.*:*/libfabric_tcp_staged',
+  'fabric-peers': '-*/libfabric_tcp_*',
+  'fabric-processes': '-*/libfabric_default:*/libfabric_shm_not_mapped',
+  'fabrics': '-*/FabricConformance.*/libfabric_tcp_*',
 }}
 
 channel_test = executable('channel_test',
@@ -30,6 +35,9 @@ gtests += {'program': channel_test, 'common': fabric_options, 'tests': {
   'channel-stress': ['Every/ChannelLong.*', {'suite': 'long', 'timeout': 600}],
   'channel-device': ['OnDevice/*'],
   'channel': ['*'],
+}, 'samples': {
+  'channel-backends': '-*/libfabric_tcp_*',
+  'channel': '-*Among200Peers:*/ChannelStream.*_in_device',
 }}
 
 # Single backends. These tests control how UCX, libfabric and CUDA are loaded, which the programs above do
@@ -64,4 +72,6 @@ gtests += {'program': transports_test, 'common': backend_options, 'tests': backe
   'fabric-wire-up-stress': ['*/FabricWireUpChaos.*', {'suite': 'chaos', 'timeout': 900}],
   'ring': ['Ring.*:ShmTransport.*'],
   'transports': ['*'],
+}, 'samples': {
+  'fabric-wire-up': '-*/libfabric_*',
 }}

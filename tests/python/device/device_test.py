@@ -670,6 +670,7 @@ def test_equal_models_on_gpu_and_cpu_have_no_consensus_distance(tmp_path):
     assert record["consensus_distance"] < 1e-3
 
 
+@pytest.mark.long_except("whole")
 @needs_fake_gpus
 @pytest.mark.parametrize(
     ("size", "settings", "chunks"),

@@ -30,4 +30,6 @@ gtests += {'program': control_test, 'tests': {
   'control-rejoin': ['*Rejoin*.*'],
   'control-unauthenticated': ['InvalidInput.*'],
   'control': ['*'],
+}, 'samples': {
+  'control': '-Messages.SlowReceiverAppliesBackpressure',
 }}

@@ -20,6 +20,8 @@ monitoring_test = executable('monitoring_test',
 gtests += {'program': monitoring_test, 'tests': {
   'dashboard': ['HttpServer*:LiveRun*'],
   'report': ['*'],
+}, 'samples': {
+  'report': '-Report.RespectsSizeLimit',
 }}
 
 # A preview server for work on the dashboard; see showcase.cc.

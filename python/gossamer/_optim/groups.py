@@ -20,7 +20,12 @@ def known_groups(
         if traits is None:
             continue
         for group in optimizer.param_groups:
-            groups.append(_describe(group, traits, flat.positions(group["params"]), None, has_fragments))
+            indices = flat.positions(group["params"])
+            # The outer momentum of fragments would keep moving the weights that the script has frozen.
+            if has_fragments and (frozen := _frozen(flat, group, indices)):
+                groups.append(_describe(group, traits, sorted(frozen), None, has_fragments=False))
+                indices = [index for index in indices if index not in frozen]
+            groups.append(_describe(group, traits, indices, None, has_fragments))
     return groups
 
 
@@ -48,6 +53,19 @@ def updated_groups(flat: FlatParameters, update: Update) -> list[ParameterGroup]
             decay = traits.shrinkage_of(group)
         groups.append(_describe(group, traits, indices, decay, update.has_fragments))
     return groups
+
+
+def _frozen(flat: FlatParameters, group: Group, indices: list[int]) -> set[int]:
+    """Returns those of a group's parameters that its next update cannot change."""
+    lr = group.get("lr")
+    if isinstance(lr, int | float) and lr == 0:  # reading a tensor would wait for its device
+        return set(indices)
+    frozen = set()
+    for index in indices:
+        parameter = flat.parameters[index]
+        if not parameter.requires_grad and parameter.grad is None:
+            frozen.add(index)
+    return frozen
 
 
 def _describe(

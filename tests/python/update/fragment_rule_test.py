@@ -112,6 +112,29 @@ def test_quadratics_converge_up_to_the_limit_of_one_fragment(fragments, momentum
         assert max(errors[-50:]) < max(errors[50:100]) / 5
 
 
+@pytest.mark.parametrize("by_rate", [False, True])
+@pytest.mark.parametrize("fragments", [4, 16])
+def test_weights_that_are_frozen_later_stop_moving(fragments, by_rate):
+    def run():
+        model = nn.ParameterList([torch.zeros(SIZE), torch.zeros(SIZE)])
+        optimizer = torch.optim.SGD([{"params": [weight]} for weight in model], lr=0.01, momentum=0.9)
+        with gossamer.join(model, optimizer) as gossip:
+            for step in gossip.steps(110):
+                if step == 70 and by_rate:
+                    optimizer.param_groups[0]["lr"] = 0.0
+                elif step == 70:
+                    model[0].requires_grad_(False)
+                optimizer.zero_grad()
+                (model[0] + model[1]).sum().backward()
+                optimizer.step()
+                if step == 70:  # which has applied the exchange of the last update
+                    frozen = model[0].detach().clone()
+        return frozen, model[0].detach()
+
+    for frozen, final in simulate(run, fragments):
+        assert_close(final, frozen, 1e-6)
+
+
 @pytest.mark.parametrize("in_hook", [False, True])
 def test_changes_by_the_script_are_not_amplified(in_hook):
     def run():

@@ -6,7 +6,7 @@
 //   - State transfer. The session sends and receives that state through this class, which is its ModelState.
 //   - The dry run. A new process may need minutes to compile its model and find its data, and the members
 //     should not wait for that. It therefore first runs its setup and one iteration alone, with a member's
-//     step and small state, but its own weights. Then it discards the result, fetches the complete state, and
+//     state except for the optimizer's moments. Then it discards the result, fetches the complete state, and
 //     is admitted.
 //   - Pausing while the run has fewer than membership.min_peers members.
 //

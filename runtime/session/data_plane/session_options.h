@@ -30,7 +30,7 @@ class SpillBuffer;
 // The caller's training state, which an elastic run transfers to joining peers.
 class ModelState {
  public:
-  // A dry run gets the tensors up to this size. It gets the model vector only if that is as small.
+  // Tensors up to this size are never left out or rounded.
   static constexpr std::size_t kSmallTensorBytes = 4096;
 
   virtual ~ModelState() = default;
@@ -47,9 +47,9 @@ class ModelState {
   // its collectives cover only itself. It must call start() again before exchange() or finish().
   virtual bool wants_dry_run() const { return false; }
 
-  // The result of a dry run is discarded, so it needs no large tensors. If the joining peer
+  // The update of a dry run is discarded, so it needs no optimizer moments. If the joining peer
   // may_want_dry_run() and the member expects_dry_run(), the member calls save_for_dry_run() instead of
-  // save(), and the joining peer keeps its own model. After loading that state, wants_dry_run() must be true.
+  // save(), and on a slow link must include a compressed model. After loading, wants_dry_run() must be true.
   virtual bool may_want_dry_run() const { return false; }
   virtual bool expects_dry_run() const { return false; }
   virtual Result<> save_for_dry_run(Writer& to) { return save(to); }

@@ -12,7 +12,7 @@
 // 4. A view admits it. It starts at the first round and step of that view, with a slightly older model.
 //
 // A new process goes through steps 1 and 2 twice. The first state is for its dry run (see ModelState), and
-// has no large tensors.
+// is smaller.
 //
 // If a peer is a node of several processes, each exchanges one slice of the model (SliceOptions). The node
 // then chooses the peer to ask, and decides when to call serve_state() and apply().

@@ -125,8 +125,10 @@ TEST_F(Command, PeerRequiresLaunchInfo) {
   expect("peer small.yaml", 2, "use --rank, set GOSSAMER_RANK");
   expect("peer small.yaml --rank 0 --peers 3 --rendezvous nowhere", 2, "invalid rendezvous address");
   // The peer tries to report its error to the others until the join timeout.
-  expect("peer small.yaml --rank 0 --peers 3 --rendezvous 127.0.0.1:7 --set timeouts.join=0.1s", 2,
-         "only works within one process");
+  expect(
+      "peer small.yaml --rank 0 --peers 3 --rendezvous 127.0.0.1:7 --set timeouts.join=0.1s "
+      "--set transport.backend=loopback",
+      2, "unknown value `loopback`");
 }
 
 TEST_F(Command, RejectsNonEmptyOutputDirectory) {

@@ -458,7 +458,9 @@ TEST_F(Resuming, RejectedRunKeepsCheckpointInProgress) {
 }
 
 TEST_F(Resuming, FailedCheckpointIsNotFatal) {
-  const Args sets = {"trainer.dimension=50000", "trainer.optimizer.momentum=0.9", "transport={backend: tcp}"};
+  // This transport uses no shared memory, to which the limit below would apply too.
+  const Args sets = {"trainer.dimension=50000", "trainer.optimizer.momentum=0.9",
+                     "transport={backend: ucx, ucx_tls: 'tcp,self'}"};
   // The peers inherit this limit, which fits a model but not a model plus its momentum.
   const test::FileSizeLimit limit(300'000);
   const ProcessResult result = run("out", sets);

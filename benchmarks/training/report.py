@@ -109,7 +109,8 @@ def _link_tables(watch: Stopwatch) -> list[str]:
             times = [_reached(watch.runs.get((name, method)), target, 1, 1) for name in links]
             lr, loss = f"{watch.learning_rates['fast', method]:g}", f"{run.final.loss:.3f}"
             rows.append([METHODS[method].label, lr, loss, _reached(run, target, 0, 0), *times])
-        title = f"Seconds to a loss of {target:.3f} (DDP's final loss + {margin:g}):"
+        title = f"Seconds to a loss of {target:.3f} (DDP's final loss + {margin:g})."
+        title += " The final loss and the steps are those on the fast link:"
         tables.append(_table(title, ["Method", "Learning rate", "Final loss", "Steps", *titles], rows))
 
     def step_seconds(name: str, method: str) -> float:
@@ -124,7 +125,7 @@ def _link_tables(watch: Stopwatch) -> list[str]:
             for name in links
         ]
         rows.append([METHODS[method].label, *traffic, *times])
-    title = "Bytes per parameter and step, and mean milliseconds per step."
+    title = "Bytes per parameter and step on the fast link, and mean milliseconds per step."
     if ("slow", "ddp-bf16") in watch.runs:
         compute = watch.compute_seconds(watch.scenarios["slow"].case)
         title += (

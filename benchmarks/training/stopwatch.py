@@ -296,7 +296,7 @@ class Stopwatch:
         return round(PACE * self.compute_seconds(scenario.case), 3) if scenario.paced else 0
 
     def _last_step(self, name: str, method: str) -> int:
-        """The losses do not depend on the link, so the run on the fast one tells when the others can stop."""
+        """Returns the step at which the run on the fast link has reached the target, or else the last one."""
         scenario = self.scenarios[name]
         if name != "fast" and not scenario.paced:
             target, whole = self.target(), self.run("fast", method)
@@ -335,7 +335,12 @@ class Stopwatch:
     def _add_run(self, name: str, method: str) -> None:
         scenario, stop = self.scenarios[name], self._last_step(name, method)
         lr = self._best_lr(method) if method in OWN_LEARNING_RATE else scenario.case.lr
-        run = self.runs[name, method] = self._cached_run(name, method, lr, stop)
+        run = self._cached_run(name, method, lr, stop)
+        # The default fits itself to a slow link, where it may need more steps than on the fast one.
+        if stop < scenario.case.steps and (target := self.target()) and not run.reach(target):
+            stop = scenario.case.steps
+            run = self._cached_run(name, method, lr, stop)
+        self.runs[name, method] = run
         self.learning_rates[name, method] = lr
         summary = f"loss {run.final.loss:.3f} after {stop} steps and {run.final.seconds:.1f} s"
         if not scenario.paced and (target := self.target()):

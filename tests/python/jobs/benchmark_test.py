@@ -107,6 +107,20 @@ def test_stopwatch_stops_at_the_target_and_survives_a_failure(tmp_path, monkeypa
     assert late.run("slow", "default") == runs[1] and not late.run("latency", "default") and not measured
 
 
+def test_stopwatch_goes_on_if_the_slow_link_needs_more_steps(tmp_path, monkeypatch):
+    def measure(self, job):
+        is_fast = job.scenario.megabits == SCENARIOS["fast"].megabits
+        losses = [4, 3, 2, 2] if is_fast else [4, 3, 2.5, 2]
+        return make_run(losses[: len(job.marks)])
+
+    monkeypatch.setattr(Stopwatch, "_measure", measure)
+    monkeypatch.setattr(Stopwatch, "compute_seconds", lambda self, case: 0.001)
+    case = dataclasses.replace(CASES["tiny-gpt"], peers=4, steps=36)
+    scenarios = {name: dataclasses.replace(scenario, case=case) for name, scenario in SCENARIOS.items()}
+    run = Stopwatch(Cache(tmp_path), scenarios).run("slow", "default")
+    assert run.final.step == 36 and run.reach(2 + MARGIN)
+
+
 def test_stopwatch_gives_diloco_the_rate_that_reaches_the_target_first(tmp_path, monkeypatch):
     losses = {8: [4, *[math.nan] * 3], 4: [4, 3, 3, 3], 2: [4, 3, 2, 2], 1: [4, 3, 3, 1]}
     measured = []

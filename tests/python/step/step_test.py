@@ -344,6 +344,7 @@ def test_failed_step_is_undone_before_the_script_sees_its_exception(route, place
     fail_and_retry(route, place)
 
 
+@pytest.mark.without_probes
 def test_failed_steps_and_profiler_scopes_under_torch_compile():
     def double(values):
         with torch.autograd.profiler.record_function("double"):

@@ -88,7 +88,10 @@ def test_arguments_of_join(key, value, tmp_path, monkeypatch):
     if key == "node_group":  # not a config key
         return
     expected = {
-        "'auto'": {"exact_steps": 25} if key == "algorithm" else {key: value},
+        # The default leaves the length of its exact start to the run's plan.
+        "'auto'": {"algorithm": "one-bit-gossip", "exact_steps": None}
+        if key == "algorithm"
+        else {key: value},
         "'config.yaml'": {"algorithm": "sgp"},
         "'topology.yaml'": {SHORTHANDS["topology"]: "star"},
         "None": {SHORTHANDS["compression"]: "none"},

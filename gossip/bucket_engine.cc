@@ -285,6 +285,12 @@ std::vector<VectorSegment> BucketEngine::prepare_lookahead(VectorView vector,
   return snapshots_.prepare_lookahead(vector, momentum, next_round_);
 }
 
+Result<> BucketEngine::measure_applied_corrections() {
+  if (!norms_.has_applied_unread()) return {};
+  if (const auto read = norms_.read(); !read) return stream_error(read.error());
+  return {};
+}
+
 void BucketEngine::cancel() {
   if (mixes_in_place() && !failed_)
     failed_ = Error{Errc::interrupted, "an earlier exchange did not complete; start a new session"};
@@ -327,22 +333,25 @@ void BucketEngine::listen() {
 
 // Handles a payload with which a neighbour starts an exchange.
 Result<> BucketEngine::take_unsolicited(const Arrival& arrival) {
+  if (!inbox_.insert(arrival)) return unexpected_payload(arrival);
   if (!published_) {
     // Engine::average() can open mailboxes before there is a model to reply with. The request then has to
     // wait outside the mailbox, where it does not block the payloads of that average.
-    if (!inbox_.insert(arrival)) return unexpected_payload(arrival);
     return inbox_.spill(arrival.from);
   }
   const auto served = serve_request(arrival);
-  channels_.release(arrival);
+  consumed_.push_back({Inbox::key_of(arrival), stream_.mark()});
   return served;
 }
 
 // Serves the requests that arrived before this peer had a model.
 void BucketEngine::serve_early_requests() {
   while (const Arrival* const early = inbox_.first_from_round(0)) {
-    if (!gone_.contains(early->from))
-      if (const auto served = serve_request(*early); !served) failed_ = served.error();
+    if (!gone_.contains(early->from)) {
+      Result<> served = serve_request(*early);
+      if (served) served = stream_.finish();  // the payload is released next
+      if (!served) failed_ = served.error();
+    }
     inbox_.release(Inbox::key_of(*early));
   }
 }
@@ -355,8 +364,8 @@ Result<> BucketEngine::serve_request(const Arrival& arrival) {
                 .peers = setup_.peers,
                 .view = views_.latest().number,
                 .chunk = chunk_of(arrival.header)};
+  reply.info.squared_norm = norms_.accumulator(reply.info.chunk);
   const auto mixed = mix(reply, {&arrival, 1});
-  GOSSAMER_TRY(stream_.finish());  // the buffer is released next
   if (!mixed) return fail(fmt::format("payload from peer {}", arrival.from), mixed.error());
   if (!reply.sends.empty()) replies_.push_back(std::move(reply));
   return {};
@@ -446,7 +455,7 @@ Result<> BucketEngine::advance(std::size_t& window) {
 }
 
 Result<> BucketEngine::close_round(const OpenRound& round) {
-  if (const auto read = norms_.read(0, snapshots_.chunk_count()); !read) return stream_error(read.error());
+  if (const auto read = norms_.read(); !read) return stream_error(read.error());
   release_all_consumed();
   // Any remaining payload has an unknown phase, or a sender that is not a neighbour in this round.
   const Arrival* const unused = inbox_.first_from_round(round.info.round);
@@ -621,6 +630,14 @@ Result<bool> BucketEngine::receive(OpenRound& round, ChunkExchange& exchange) {
 // Passes the payloads of a phase to the mixer, and starts the next phase.
 Result<> BucketEngine::mix(ChunkExchange& exchange, std::span<const Arrival> arrivals) {
   stage(exchange);
+  if (snapshots_.mixes_permanent_snapshot()) {
+    const std::uint32_t chunk = exchange.info.chunk;
+    GOSSAMER_TRY_ASSIGN(Plan plan,
+                        mixer_->mix(stream_, exchange.info, arrivals, snapshots_.snapshot_to_change(chunk)));
+    exchange.set_plan(std::move(plan));
+    norms_.add_overlapping(chunk);
+    return {};
+  }
   if (exchange.in_place && traits_.mixes_in_one_pass) {
     GOSSAMER_TRY_ASSIGN(Plan plan,
                         mixer_->mix(stream_, exchange.info, arrivals, snapshots_.in_place_values(exchange)));
@@ -639,6 +656,7 @@ Result<> BucketEngine::mix(ChunkExchange& exchange, std::span<const Arrival> arr
 
 // Applies the mixer's result to the trainer's vector, or stores it for apply().
 void BucketEngine::collect_result(ChunkExchange& exchange) {
+  if (snapshots_.mixes_permanent_snapshot()) return;  // mix() has left the result there
   if (setup_.lends_snapshots) return collect_lent_snapshot(exchange);
   const std::uint32_t chunk = exchange.info.chunk;
   stage(exchange);
@@ -657,10 +675,10 @@ void BucketEngine::collect_result(ChunkExchange& exchange) {
   }
   if (affine->squared_norm) {
     norms_.set(chunk, *affine->squared_norm);
+  } else if (async_ || setup_.max_open_rounds > 1) {
+    norms_.add_overlapping(chunk);
   } else {
     norms_.mark_accumulated(chunk);
-    // Here apply() may come before the round closes, so the norm is needed now. The stream keeps any error.
-    if (async_ || setup_.max_open_rounds > 1) (void)norms_.read(chunk, 1).has_value();
   }
 
   if (!exchange.in_place) return snapshots_.store_correction(exchange, affine->a, add.span());

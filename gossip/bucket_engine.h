@@ -128,6 +128,10 @@ class BucketEngine {
   // REQUIRES: no round is open.
   std::vector<VectorSegment> prepare_lookahead(VectorView vector, std::span<const MomentumRange> momentum);
 
+  // Brings norms().largest() up to date with all calls of apply(). May wait for a device, and fails with its
+  // error.
+  Result<> measure_applied_corrections();
+
   // If mixes_in_place(), makes every later advance() fail without accessing the vector. The round still
   // counts as open. Otherwise does nothing.
   void cancel();
@@ -208,9 +212,9 @@ class BucketEngine {
   // Whether the last advance() stopped at a kernel that had not finished.
   bool waits_for_device() const { return unreached_ != kNoMark; }
 
-  // Whether all replies to asynchronous neighbours have been passed to Channels. They may not have been
-  // delivered yet.
-  bool replies_sent() const { return replies_.empty(); }
+  // Whether all replies to asynchronous neighbours have been passed to Channels, and all mixed payloads have
+  // been released. The replies may not have been delivered yet.
+  bool requests_served() const { return replies_.empty() && consumed_.empty(); }
 
   // The peers that keep a round from closing, or the next one from opening.
   std::vector<PeerId> waiting_for() const;

@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <cmath>
 #include <numeric>
+#include <utility>
 
 namespace gossamer {
 
@@ -12,14 +13,20 @@ void CorrectionNorms::resize(std::size_t chunks) {
 }
 
 void CorrectionNorms::set(std::size_t chunk, double squared_norm) {
-  chunks_[chunk].unread = false;
+  chunks_[chunk].unread = 0;
   chunks_[chunk].squared_norm = squared_norm;
   chunks_[chunk].unapplied_norm += std::sqrt(squared_norm);
 }
 
-Result<> CorrectionNorms::read(std::size_t first, std::size_t count) {
-  const std::span<double> accumulators = accumulators_.span().subspan(first, count);
-  std::vector<double> values(count);
+void CorrectionNorms::add_overlapping(std::size_t chunk) {
+  if (stream_.kind() == MemoryKind::host) return set(chunk, std::exchange(*accumulator(chunk), 0.0));
+  ++chunks_[chunk].unread;
+  overlapping_unread_ = true;
+}
+
+Result<> CorrectionNorms::read() {
+  const std::span<double> accumulators = accumulators_.span();
+  std::vector<double> values(accumulators.size());
   if (stream_.kind() == MemoryKind::host) {
     std::ranges::swap_ranges(accumulators, values);
   } else {
@@ -28,12 +35,24 @@ Result<> CorrectionNorms::read(std::size_t first, std::size_t count) {
     device.clear(accumulators.data(), accumulators.size_bytes());
   }
   GOSSAMER_TRY(stream_.finish());
-  for (std::size_t i = 0; i < count; ++i)
-    if (chunks_[first + i].unread) set(first + i, values[i]);
+  for (std::size_t index = 0; index < chunks_.size(); ++index) {
+    Chunk& chunk = chunks_[index];
+    const double corrections = std::exchange(chunk.unread, 0u);
+    if (corrections == 0) continue;
+    chunk.squared_norm = values[index] / corrections;
+    // By the Cauchy-Schwarz inequality, this is at least the sum of their norms.
+    chunk.unapplied_norm += std::sqrt(corrections * values[index]);
+  }
+  overlapping_unread_ = false;
+  if (std::exchange(applied_unread_, false)) corrections_applied();
   return {};
 }
 
 void CorrectionNorms::corrections_applied() {
+  if (overlapping_unread_) {
+    applied_unread_ = true;
+    return;
+  }
   largest_ = std::max(largest_, std::sqrt(squared_norm()));
   for (Chunk& chunk : chunks_) {
     largest_ = std::max(largest_, chunk.unapplied_norm);

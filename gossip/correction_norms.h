@@ -5,7 +5,7 @@
 //
 //   kernel(..., norms.accumulator(chunk));
 //   norms.mark_accumulated(chunk);            // or set(), if the host already has the value
-//   norms.read(0, chunks);                    // when the round closes
+//   norms.read();                             // when the round closes
 //   norms.corrections_applied();              // when the trainer applies the corrections
 //
 // Not thread-safe.
@@ -31,15 +31,20 @@ class CorrectionNorms {
   // Points into the stream's memory.
   double* accumulator(std::size_t chunk) { return &accumulators_.span()[chunk]; }
   // Declares that the accumulator will hold the squared norm of a complete correction at the next read().
-  void mark_accumulated(std::size_t chunk) { chunks_[chunk].unread = true; }
+  void mark_accumulated(std::size_t chunk) { chunks_[chunk].unread = 1; }
+  // Likewise if rounds overlap or are asynchronous. The accumulator may then receive several corrections, and
+  // the trainer may apply them before a round closes.
+  void add_overlapping(std::size_t chunk);
   // Records a correction whose squared norm the host knows.
   void set(std::size_t chunk, double squared_norm);
-  // Waits for the stream, and collects and clears the accumulators of `count` chunks. Fails with the stream's
+  // Waits for the stream, and collects and clears the accumulators of all chunks. Fails with the stream's
   // error.
-  Result<> read(std::size_t first, std::size_t count);
+  Result<> read();
 
   // Raises largest() for the corrections that were recorded since the last call.
   void corrections_applied();
+  // Whether largest() lacks corrections that have been applied, until the next read().
+  bool has_applied_unread() const { return applied_unread_; }
   // Raises largest() for what the blocking hops of an open round have added to the model. Does nothing on a
   // device, where that would mean waiting.
   void blocking_hops_applied();
@@ -51,15 +56,17 @@ class CorrectionNorms {
 
  private:
   struct Chunk {
-    double squared_norm = 0;    // of the last correction
+    double squared_norm = 0;    // of the last correction, or the mean over those of the last read()
     double unapplied_norm = 0;  // bounds the norm of the corrections that have not been applied
-    bool unread = false;        // the next value of `squared_norm` is in the accumulator
+    unsigned unread = 0;        // the number of corrections in the accumulator
   };
 
   Stream& stream_;
   Buffer<double> accumulators_;  // by chunk
   std::vector<Chunk> chunks_;
   double largest_ = 0;
+  bool overlapping_unread_ = false;  // add_overlapping() has left a value on a device since the last read()
+  bool applied_unread_ = false;      // corrections_applied() has been called after that
 };
 
 }  // namespace gossamer

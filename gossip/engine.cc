@@ -292,7 +292,7 @@ Time Engine::next_deadline() const {
 
 bool Engine::drained() const {
   return channels_.drained() && std::all_of(engines_.begin(), engines_.end(),
-                                            [](const auto& engine) { return engine->replies_sent(); });
+                                            [](const auto& engine) { return engine->requests_served(); });
 }
 
 std::vector<PeerId> Engine::waiting_for() const {
@@ -333,6 +333,11 @@ EngineStats Engine::stats() const {
   all.payloads_sent += before_.payloads_sent;
   all.payloads_received += before_.payloads_received;
   return all;
+}
+
+Result<> Engine::measure_applied_corrections() {
+  for (const auto& engine : engines_) GOSSAMER_TRY(engine->measure_applied_corrections());
+  return {};
 }
 
 double Engine::largest_correction() const {

@@ -314,6 +314,10 @@ class Engine {
 
   EngineStats stats() const;
 
+  // Call before largest_correction(). A GPU reports the sizes of corrections when a round closes. If apply()
+  // has used some before that, this waits for them, and fails with the GPU's error.
+  Result<> measure_applied_corrections();
+
   // An upper bound on how far any apply() has moved a single element since construction or set_buckets(). It
   // is computed from the norm of `add` (see apply()), so it does not account for a factor `a` other than 1.
   double largest_correction() const;

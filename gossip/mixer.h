@@ -32,6 +32,7 @@
 //   - A payload that no plan awaits is a *request*. It is passed to arrived() on its own, even if no round
 //     is open. The returned Plan::send lists the replies; the rest of that plan is ignored.
 //   - result() is called after every begin(), and after every successful encode() and arrived().
+//   - With MixerTraits::mixes_in_one_pass, mix() on the snapshot replaces both arrived() and result().
 //   - A round may begin while earlier ones still wait for slow peers. Its outgoing edges omit those peers.
 //
 // Membership. A peer is identified by its *rank*, a PeerId. A *view* (view.h) lists the ranks that take part
@@ -70,7 +71,7 @@
 namespace gossamer {
 
 // Describes the round that a call belongs to. For a request and its replies, only `round`, `self`, `peers`,
-// `view` and `chunk` are set, and `round` is the requester's. See also Mixer::gradient().
+// `view`, `chunk` and `squared_norm` are set, and `round` is the requester's. See also Mixer::gradient().
 struct RoundInfo {
   Round round = 0;
   PeerId self = 0;

@@ -95,7 +95,8 @@ void SnapshotStore::share_memory_between_fragments() {
 
 // Allocates the snapshots, and the temporary that receives a mixer's result, so that rounds need not.
 void SnapshotStore::reserve() {
-  const bool needs_temporary = !setup_.lends_snapshots && !(always_in_place_ && traits_.mixes_in_one_pass);
+  const bool only_mixes = (always_in_place_ && traits_.mixes_in_one_pass) || mixes_permanent_snapshot();
+  const bool needs_temporary = !setup_.lends_snapshots && !only_mixes;
   for (Chunk& chunk : chunks_) {
     if (traits_.asynchronous) chunk.permanent = Buffer<float>(&stream_, chunk.size);
     if (!always_in_place_) chunk.store.reserve(setup_.max_open_rounds);
@@ -157,7 +158,14 @@ void SnapshotStore::take_in_one_launch(OpenRound& round, VectorView vector) {
 }
 
 void SnapshotStore::refresh(VectorView vector) {
-  for (Chunk& chunk : chunks_) read_view(stream_, chunk.range_of(vector), chunk.permanent.span());
+  if (stream_.kind() == MemoryKind::host) {
+    for (Chunk& chunk : chunks_) read_view(stream_, chunk.range_of(vector), chunk.permanent.span());
+    return;
+  }
+  // One kernel launch copies many chunks.
+  std::vector<VectorSegment> snapshot;
+  for (Chunk& chunk : chunks_) append_segments(chunk.permanent.span(), snapshot);
+  copy_view(stream_, vector, VectorView(snapshot));
 }
 
 // Whether one kernel launch should convert all chunks of `vector`, instead of one launch for each.
@@ -255,6 +263,26 @@ void SnapshotStore::store_snapshot_as_correction(ChunkExchange& exchange, double
   correction_ready_ = true;
 }
 
+std::span<float> SnapshotStore::snapshot_to_change(std::size_t index) {
+  Chunk& chunk = chunks_[index];
+  if (chunk.unmixed.size() == 0) chunk.unmixed = chunk.store.snapshot(chunk.permanent.span());
+  correction_ready_ = true;
+  return chunk.permanent.span();
+}
+
+// Turns the copies that snapshot_to_change() has made into pending corrections.
+void SnapshotStore::store_snapshot_changes() {
+  std::vector<VectorSegment> mixed;
+  std::vector<VectorSegment> unmixed;
+  for (Chunk& chunk : chunks_) {
+    if (chunk.unmixed.size() == 0) continue;
+    chunk.store.set_correction(1, std::exchange(chunk.unmixed, {}));
+    append_segments(chunk.permanent.span(), mixed);
+    append_segments(chunk.store.correction(), unmixed);
+  }
+  if (!mixed.empty()) update_view(stream_, -1, VectorView(mixed), VectorView(unmixed));
+}
+
 void SnapshotStore::round_closed() {
   if (always_in_place_) correction_ready_ = true;
 }
@@ -263,26 +291,33 @@ void SnapshotStore::apply(VectorView vector, std::uint64_t published) {
   if (!correction_ready_) return;
   correction_ready_ = false;
   GOSSAMER_CHECK(!always_in_place_ || vector == borrowed_, "apply() requires the published vector");
+  store_snapshot_changes();
   if (has_outer_momentum()) {
     for (Chunk& chunk : chunks_)
       if (chunk.store.pending()) outer_->add_correction(chunk.offset, chunk.store.correction());
   }
-  if (converts_on_device(vector)) apply_in_one_launch(vector, published);
+  if (stream_.kind() != MemoryKind::host) apply_adjacent_together(vector, published);
   for (Chunk& chunk : chunks_)
     chunk.store.apply(chunk.range_of(vector), rounding_seed(chunk, setup_.self, published));
 }
 
-// Does nothing unless all chunks have a pending correction with the same factor.
-void SnapshotStore::apply_in_one_launch(VectorView vector, std::uint64_t published) {
-  const double factor = chunks_.front().store.factor();
-  std::vector<VectorSegment> corrections;
-  for (Chunk& chunk : chunks_) {
-    if (!chunk.store.pending() || chunk.store.factor() != factor) return;
-    append_segments(chunk.store.correction(), corrections);
+// Applies all pending corrections. Those of adjacent chunks share a kernel launch if they have the same
+// factor.
+void SnapshotStore::apply_adjacent_together(VectorView vector, std::uint64_t published) {
+  for (std::size_t first = 0; first < chunks_.size(); ++first) {
+    if (!chunks_[first].store.pending()) continue;
+    const double factor = chunks_[first].store.factor();
+    std::vector<VectorSegment> segments;
+    for (Chunk& chunk : std::span(chunks_).subspan(first)) {
+      if (!chunk.store.pending() || chunk.store.factor() != factor) break;
+      append_segments(chunk.store.correction(), segments);
+      chunk.store.recycle(chunk.store.take_correction());  // nothing reuses it before the launch
+    }
+    const VectorView corrections(segments);
+    update_view(stream_, static_cast<float>(factor), corrections,
+                vector.subspan(chunks_[first].offset, corrections.size()),
+                rounding_seed(chunks_[first], setup_.self, published));
   }
-  update_view(stream_, static_cast<float>(factor), VectorView(corrections), vector,
-              rounding_seed(chunks_.front(), setup_.self, published));
-  for (Chunk& chunk : chunks_) chunk.store.recycle(chunk.store.take_correction());
 }
 
 void SnapshotStore::save_corrections(Writer& to) const {

@@ -9,7 +9,7 @@
 //       take() -> store_correction() -> apply()
 //   - Asynchronous: One permanent snapshot serves all rounds and replies. It follows every published vector
 //     and every correction.
-//       refresh() -> store_correction() -> apply()
+//       refresh() -> store_correction() or snapshot_to_change() -> apply()
 //
 // Mixers need fp32 arrays, but the vector may consist of separate or 16-bit tensors, and snapshots of bf16
 // tensors are bf16. *Staging* converts such a chunk into an fp32 temporary when the mixer first needs it, so
@@ -56,6 +56,8 @@ class SnapshotStore {
   }
   // Whether all hops of all rounds mix in place, so that there are no snapshots.
   bool always_in_place() const { return always_in_place_; }
+  // Whether an asynchronous mixer adds its corrections to the permanent snapshot by itself.
+  bool mixes_permanent_snapshot() const { return traits_.asynchronous && traits_.mixes_in_one_pass; }
   // Returns an fp32 temporary of the chunk's size, which takes memory only once it is used.
   Scratch temporary(std::size_t chunk) const { return {scratch_, &stream_, chunks_[chunk].size}; }
   // Appends the memory for snapshots that is not in use.
@@ -102,6 +104,9 @@ class SnapshotStore {
   // Likewise if the mixer has overwritten stored_snapshot() with `add`. REQUIRES: the chunk has no pending
   // correction.
   void store_snapshot_as_correction(ChunkExchange& exchange, double a);
+  // Returns the permanent snapshot, whose changes until apply() become the chunk's correction. However many
+  // exchanges there are, each then takes a single pass. REQUIRES: mixes_permanent_snapshot().
+  std::span<float> snapshot_to_change(std::size_t chunk);
   // Call when a round closes. The trainer acknowledges even an in-place round with apply().
   void round_closed();
 
@@ -138,6 +143,7 @@ class SnapshotStore {
     std::size_t size;
     ChunkStore store;
     Buffer<float> permanent = {};      // the snapshot of an asynchronous peer
+    Buffer<float> unmixed = {};        // its values before snapshot_to_change(), until apply()
     Buffer<float> before_update = {};  // the copy of prepare_lookahead(), until take()
   };
 
@@ -149,7 +155,8 @@ class SnapshotStore {
   bool stages_at_once() const;
   void take_predictions(OpenRound& round, VectorView vector);
   void take_in_one_launch(OpenRound& round, VectorView vector);
-  void apply_in_one_launch(VectorView vector, std::uint64_t published);
+  void store_snapshot_changes();
+  void apply_adjacent_together(VectorView vector, std::uint64_t published);
   bool has_outer_momentum() const { return outer_ && outer_->started(); }
   std::vector<VectorSegment> segments_before_update();
   std::optional<std::uint64_t> rounding_seed(const Chunk& chunk, std::uint64_t source,

@@ -36,10 +36,10 @@ constexpr std::uint16_t kThird = 2;
 
 class AdPsgd final : public Mixer {
  public:
-  explicit AdPsgd(const MixerSetup& setup) : setup_(setup), delta_(setup.scratch()) {}
+  explicit AdPsgd(const MixerSetup& setup) : setup_(setup), correction_(setup.scratch()) {}
 
   std::string_view name() const override { return "ad-psgd"; }
-  MixerTraits traits() const override { return {.asynchronous = true}; }
+  MixerTraits traits() const override { return {.asynchronous = true, .mixes_in_one_pass = true}; }
   std::size_t payload_capacity() const override { return setup_.compressor->capacity(*setup_.layout); }
 
   Plan begin(Stream&, const RoundInfo& info, std::span<const float> snapshot) override {
@@ -57,67 +57,96 @@ class AdPsgd final : public Mixer {
 
   Result<Encoded> encode(Stream& stream, const RoundInfo& info, const Outgoing& what,
                          std::span<std::byte> out) override {
-    Scratch decoded = setup_.scratch();
-    // A reply has the round of its request, so both models get the same dither.
-    const PeerId requester = what.kind == kRequest ? info.self : what.to.front();
-    const std::uint64_t dither = mix_seed(mix_seed(setup_.seed, info.round), requester);
+    const PeerId receiver = what.to.front();
+    const std::span<float> words(reinterpret_cast<float*>(out.data()), payload_capacity() / sizeof(float));
     if (what.kind == kRequest) {
-      Scratch& sent = sent_.emplace(what.to.front(), setup_.scratch()).first->second;
-      return encode_vector(stream, setup_, snapshot_, dither, out, sent.span());
+      GOSSAMER_TRY_ASSIGN(Scratch request, encode_model(stream, snapshot_, info.round, info.self));
+      copy(stream, request.span(), words);
+      requests_.emplace(receiver, std::move(request));
+    } else {
+      copy(stream, replies_.at(receiver).span(), words);
+      replies_.erase(receiver);
     }
-    const auto asked = requests_.find(what.to.front());
-    GOSSAMER_TRY_ASSIGN(const Encoded encoded,
-                        encode_vector(stream, setup_, snapshot_, dither, out, decoded.span()));
-    move(stream, what.kind, asked->second.span(), decoded.span());
-    requests_.erase(asked);
-    return encoded;
+    return Encoded{payload_capacity(), setup_.compressor->codec(), setup_.layout->size()};
   }
 
-  Result<Plan> arrived(Stream& stream, const RoundInfo&, std::span<const Arrival> arrivals) override {
-    Scratch received = setup_.scratch();
-    const Arrival& arrival = arrivals.front();
-    const auto sent = sent_.find(arrival.from);
-    if (sent != sent_.end() && (arrival.header.kind == kHalf || arrival.header.kind == kThird)) {
-      GOSSAMER_TRY(decode_vector(stream, setup_, arrival, received.span()));
-      move(stream, arrival.header.kind, received.span(), sent->second.span());
-      sent_.erase(sent);
-      if (partner_ == arrival.from) partner_.reset();
-      return Plan{};
-    }
-    if (arrival.header.kind != kRequest || requests_.contains(arrival.from))
-      return fail(Errc::corrupt,
-                  fmt::format("peer {} sent a duplicate request or a payload of unknown kind {}",
-                              arrival.from, arrival.header.kind));
-    GOSSAMER_TRY(decode_vector(stream, setup_, arrival, received.span()));
-    requests_.emplace(arrival.from, std::move(received));
-    Plan plan;
-    plan.send.push_back({.id = 0, .phase = kReply, .kind = partner_ ? kThird : kHalf, .to = {arrival.from}});
-    return plan;
+  Result<Plan> mix(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals,
+                   std::span<float> vector) override {
+    return receive(stream, info, arrivals.front(), vector,
+                   {.x = vector, .out = vector, .squared_norm = info.squared_norm});
+  }
+
+  Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
+    return receive(stream, info, arrivals.front(), snapshot_, {.out = correction_.span()});
   }
 
   std::optional<Affine> result(Stream& stream, const RoundInfo&, std::span<float> add) override {
-    return take_correction(stream, delta_, add);
+    return take_correction(stream, correction_, add);
   }
 
-  // Discards the requests from and to peers that left.
+  // Discards the exchanges with peers that left.
   void view(const View&, const Topology&, std::span<const PeerId> changed) override {
     for (const PeerId peer : changed) {
-      requests_.erase(peer);
-      sent_.erase(peer);
+      replies_.erase(peer);
+      close_request(peer);
     }
   }
 
  private:
-  void move(Stream& stream, std::uint16_t kind, std::span<const float> theirs, std::span<const float> own) {
-    add_difference(stream, 0, kind == kThird ? 1 / 3.f : 0.5f, theirs, own, delta_.span());
+  // A reply has the round of its request, so both models get the same dither. The supported codecs always
+  // fill their capacity.
+  Result<Scratch> encode_model(Stream& stream, std::span<const float> model, Round round, PeerId requester) {
+    Scratch payload(setup_.pool, setup_.stream, payload_capacity() / sizeof(float));
+    const std::uint64_t dither = mix_seed(mix_seed(setup_.seed, round), requester);
+    GOSSAMER_TRY(setup_.compressor->encode_from(stream, {.x = model, .deferred = true}, *setup_.layout,
+                                                dither, std::as_writable_bytes(payload.span())));
+    return payload;
+  }
+
+  // Handles a reply or a request. `model` is this peer's, and `into` says where the correction goes.
+  Result<Plan> receive(Stream& stream, const RoundInfo& info, const Arrival& arrival,
+                       std::span<const float> model, const MixInto& into) {
+    GOSSAMER_TRY(check_payload(arrival, setup_.compressor->codec(), setup_.layout->size()));
+    const bool is_reply = arrival.header.kind == kHalf || arrival.header.kind == kThird;
+    if (is_reply && requests_.contains(arrival.from)) {
+      GOSSAMER_TRY(move_towards(stream, arrival, arrival.header.kind, requests_.at(arrival.from), into));
+      close_request(arrival.from);
+      return Plan{};
+    }
+    if (arrival.header.kind != kRequest || replies_.contains(arrival.from))
+      return fail(Errc::corrupt,
+                  fmt::format("peer {} sent a duplicate request or a payload of unknown kind {}",
+                              arrival.from, arrival.header.kind));
+
+    // The reply is encoded at once, so the request can be mixed straight from its mailbox.
+    const std::uint16_t kind = partner_ ? kThird : kHalf;
+    GOSSAMER_TRY_ASSIGN(Scratch reply, encode_model(stream, model, info.round, arrival.from));
+    GOSSAMER_TRY(move_towards(stream, arrival, kind, reply, into));
+    replies_.emplace(arrival.from, std::move(reply));
+    Plan plan;
+    plan.send.push_back({.id = 0, .phase = kReply, .kind = kind, .to = {arrival.from}});
+    return plan;
+  }
+
+  // Both ends take the difference between the same two payloads, so rounding does not change the mean.
+  Result<> move_towards(Stream& stream, const Arrival& theirs, std::uint16_t kind, Scratch& own,
+                        MixInto into) {
+    const MixedPayload payload{theirs.bytes.range(), kind == kThird ? 1.0 / 3 : 0.5};
+    into.own = std::as_bytes(own.span());
+    return setup_.compressor->mix(stream, {&payload, 1}, *setup_.layout, into);
+  }
+
+  void close_request(PeerId partner) {
+    requests_.erase(partner);
+    if (partner_ == partner) partner_.reset();
   }
 
   MixerSetup setup_;
   std::span<const float> snapshot_;     // changes with every correction
-  std::map<PeerId, Scratch> sent_;      // the vectors of the open requests, by partner
-  Scratch delta_;                       // the correction, until result()
-  std::map<PeerId, Scratch> requests_;  // requests waiting for a reply
-  std::optional<PeerId> partner_;       // of the latest request, until it replies
+  std::map<PeerId, Scratch> requests_;  // the payloads of this peer's open requests, by partner
+  std::map<PeerId, Scratch> replies_;   // the payloads of its unsent replies, by requester
+  Scratch correction_;                  // from arrived() to result()
+  std::optional<PeerId> partner_;       // of the latest request, until it replies or leaves
 };
 
 Result<std::unique_ptr<Mixer>> make_ad_psgd(const MixerSetup& setup) {

@@ -2,7 +2,6 @@
 #include <gtest/gtest.h>
 
 #include <cstring>
-#include <map>
 
 #include "tests/gossip/free_running.h"
 #include "tests/gossip/training.h"
@@ -145,26 +144,42 @@ TEST(AdPsgdTiming, LargestCorrectionCoversAllRepliesSinceLastApply) {
   EXPECT_GE(network.engine(0).largest_correction(), 499.9);
 }
 
+// A peer with an open request replies with the weight 1/3 instead of 1/2.
+TEST(AdPsgdTiming, RequestToDepartedPeerDoesNotStayOpen) {
+  const auto topology = graph("path", 3);
+  Network network(*topology, {.algorithm = "ad-psgd", .dimension = 1});
+  network.model(2) = {6};
+  network.engine(0).publish(network.model(0), 0);
+  View view = View::first(3);
+  ++view.number;
+  view.incarnations[1] = 0;
+  network.engine(0).install(view);
+  network.engine(2).install(view);
+  network.engine(2).publish(network.model(2), 0);
+  ASSERT_TRUE(network.finish());
+  EXPECT_EQ(network.model(0)[0], 3.f);
+  EXPECT_EQ(network.model(2)[0], 3.f);
+}
+
 // A common implementation bug: the reply overwrites the model with the average.
 class Overwriting final : public Mixer {
  public:
   explicit Overwriting(const MixerSetup& setup)
       : inner_(make_mixer("ad-psgd", setup).value()), d_(setup.layout->size()) {}
   std::string_view name() const override { return "overwriting"; }
-  MixerTraits traits() const override { return inner_->traits(); }
+  MixerTraits traits() const override { return {.asynchronous = true}; }
   std::size_t payload_capacity() const override { return inner_->payload_capacity(); }
   Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> snapshot) override {
     return inner_->begin(stream, info, snapshot);
   }
   Result<Encoded> encode(Stream& stream, const RoundInfo& info, const Outgoing& what,
                          std::span<std::byte> out) override {
-    if (what.kind != 0) received_ = requests_[what.to.front()];
     return inner_->encode(stream, info, what, out);
   }
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
     std::vector<float> arrived(d_);
     std::memcpy(arrived.data(), arrivals[0].bytes.data(), d_ * sizeof(float));
-    (arrivals[0].header.kind != 0 ? received_ : requests_[arrivals[0].from]) = arrived;
+    received_ = arrived;
     return inner_->arrived(stream, info, arrivals);
   }
   std::optional<Affine> result(Stream& stream, const RoundInfo& info, std::span<float> add) override {
@@ -177,7 +192,6 @@ class Overwriting final : public Mixer {
   std::unique_ptr<Mixer> inner_;
   std::size_t d_;
   std::vector<float> received_;
-  std::map<PeerId, std::vector<float>> requests_;
 };
 
 // Negative control for PreservesMeanWithoutDeadlock.

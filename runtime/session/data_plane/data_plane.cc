@@ -296,6 +296,7 @@ Result<> DataPlane::complete_all_checks() {
 
 Result<> DataPlane::complete_update_check() {
   if (exchanges_gradients()) return update_guard_->check(0);  // no round moves the weights
+  GOSSAMER_TRY(engine_->measure_applied_corrections());
   return update_guard_->check(std::max(largest_correction_, engine_->largest_correction()));
 }
 

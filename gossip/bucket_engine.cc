@@ -150,7 +150,7 @@ void BucketEngine::forget(PeerId peer) {
       round.enqueue(exchange);
     }
     round.drop_edges(peer);
-    if (cut_short) ++stats_.cut_short;
+    if (cut_short && !std::exchange(round.cut_short, true)) ++stats_.cut_short;
   }
   for (ChunkExchange& reply : replies_) drop_receiver(reply, peer);
 }

@@ -79,6 +79,7 @@ struct OpenRound {
   RoundInfo info;
   std::vector<Neighbourhood> hops;  // this peer's edges in each hop
   bool in_place = false;            // the current hops mix the trainer's vector
+  bool cut_short = false;           // it has lost a neighbour that it still needed
   Time opened;
 
   std::vector<ChunkExchange> exchanges;  // by chunk

@@ -161,6 +161,18 @@ TEST(AdPsgdTiming, RequestToDepartedPeerDoesNotStayOpen) {
   EXPECT_EQ(network.model(2)[0], 3.f);
 }
 
+TEST(DepartedPeers, CutARoundShortOnlyOnce) {
+  const auto topology = graph("complete", 3);
+  Network network(*topology, {.dimension = 1});
+  network.engine(0).publish(network.model(0), 0);
+  View view = View::first(3);
+  ++view.number;
+  view.first_round = 1;
+  view.incarnations = {1, 0, 0};
+  network.engine(0).install(view);
+  EXPECT_EQ(network.engine(0).stats().cut_short, 1u);
+}
+
 // A common implementation bug: the reply overwrites the model with the average.
 class Overwriting final : public Mixer {
  public:

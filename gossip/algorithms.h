@@ -99,6 +99,8 @@ struct TrafficPlan {
   bool converts_state = false;     // the state is not stored in fp32, so a round needs temporaries for it
   bool keeps_own_payload = false;  // a chunk holds what it has sent until its neighbours' payloads arrive
   bool borrows_snapshot = false;   // supports EngineSetup::lends_snapshots, and then holds only payloads
+  // A chunk that waits for the network holds no fp32 temporary, so its size can follow that of its payloads.
+  bool holds_only_payloads = false;
   // If set, returns the size in bytes of the payloads that are not the codec's.
   std::size_t (*largest_payload)(const Layout&) = nullptr;
   // For an algorithm that compresses by itself: a codec whose payloads have the same size.

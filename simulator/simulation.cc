@@ -236,7 +236,7 @@ Result<> Simulation::begin(Peer& peer) {
   GOSSAMER_TRY_ASSIGN(setup.task, make_task(training.task, data_, shards_[peer.id], training.batch_size,
                                             peer.id, topology_->peer_count(), run_.seeds.batches));
   if (peers_.size() == 1 && setup_.network.parameters > 0) GOSSAMER_TRY(enlarge(setup.task->layout()));
-  run_.network.window_scale = window_scale(run_, setup.task->layout().size() * sizeof(float), round_trip_);
+  run_.network.bandwidth_delay = bandwidth_delay(run_, round_trip_);
   if (peers_.size() == 1 && past_.empty())
     GOSSAMER_TRY(
         observer_.composed({run_, *topology_, queue_, *network_, progress_bound()}, setup.task->layout()));
@@ -354,10 +354,10 @@ Result<> Simulation::enlarge(const Layout& layout) {
   const bool rounds_compete =
       max_open_rounds(run_) > 1 ||
       (topology_->period() != 1 && run_.synchronization.mode == Synchronization::sync);
-  run_.network.window_scale = window_scale(run_, large.size() * sizeof(float), round_trip_);
   if (rounds_compete && !BufferPlan(run_, *topology_, large).has_large_chunks())
     run_.buffer_mib = static_cast<double>(buffer_budget(run_, large.size() * sizeof(float))) / (1 << 20);
   run_.buffer_mib /= size;  // match the large model's chunk count; 0 stays automatic
+  if (run_.buffer_mib > 0) run_.network.bandwidth_delay /= size;
   GOSSAMER_TRY_ASSIGN(const double overhead, chunk_overhead(run_, *topology_, layout));
   const double encoded = size * large_bytes / bytes_of(layout);
   // With a codec, the plain payloads are those of exact averages, which have no headers.

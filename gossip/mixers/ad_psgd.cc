@@ -166,6 +166,10 @@ Algorithm ad_psgd_algorithm() {
           .tuned = Preset{.family = "one-peer-exponential",
                           .compression = {.codec = CodecId::dither8},
                           .exact_steps = kTunedExactSteps},
+          .traffic =
+              [](const MixerSetup&) {
+                return TrafficPlan{.keeps_own_payload = true, .holds_only_payloads = true};
+              },
           .make = make_ad_psgd};
 }
 

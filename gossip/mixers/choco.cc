@@ -402,7 +402,9 @@ Algorithm choco_algorithm() {
                           .compression = kChocoCodec,
                           .exact_steps = kTunedExactSteps},
           .traffic =
-              [](const MixerSetup& setup) { return TrafficPlan{.converts_state = has_bf16_replicas(setup)}; },
+              [](const MixerSetup& setup) {
+                return TrafficPlan{.converts_state = has_bf16_replicas(setup), .holds_only_payloads = true};
+              },
           .graph_state_vectors = choco_state_vectors,
           .make = make_choco};
 }

@@ -170,7 +170,10 @@ Algorithm dpsgd_algorithm() {
                           .compression = {.codec = CodecId::dither8},
                           .exact_steps = kTunedExactSteps,
                           .adapts_to_peers = true},
-          .traffic = [](const MixerSetup& setup) { return TrafficPlan{.hops = hops_of(setup)}; },
+          .traffic =
+              [](const MixerSetup& setup) {
+                return TrafficPlan{.hops = hops_of(setup), .holds_only_payloads = hops_of(setup) == 1};
+              },
           .make = make_dpsgd};
 }
 

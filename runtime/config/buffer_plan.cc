@@ -48,6 +48,11 @@ bool can_stream(const ExchangeOptions& options, const Algorithm& algorithm) {
   return !algorithm.needs_full_vector && !algorithm.needs_full_tensors;
 }
 
+// Whether compose_mixer() adds to the algorithm, so that its TrafficPlan does not cover all temporaries.
+bool wraps_mixer(const ExchangeOptions& options) {
+  return options.outer.active() || options.synchronization.average_every > 0 || options.ratio_warmup > 0;
+}
+
 // Most algorithms for lossy codecs keep what they have sent in their state.
 bool keeps_own_payload(const ExchangeOptions& options, const Algorithm& algorithm,
                        const TrafficPlan& traffic) {
@@ -93,14 +98,18 @@ std::size_t buffer_budget(const ExchangeOptions& options, std::size_t model_byte
   return std::clamp(model_bytes / 4, 16 * kBytesPerMib, 256 * kBytesPerMib);
 }
 
-std::uint32_t window_scale(const ExchangeOptions& options, std::size_t model_bytes, Duration round_trip) {
+double bandwidth_delay(const ExchangeOptions& options, Duration round_trip) {
   constexpr double kBytesPerSecond = 1.25e9;
+  if (options.buffer_mib > 0) return options.network.bandwidth_delay;
+  return kBytesPerSecond * seconds(round_trip);
+}
+
+std::size_t window_scale(const ExchangeOptions& options, std::size_t model_bytes) {
   constexpr double kMaxScale = 4;
-  if (options.buffer_mib > 0) return options.network.window_scale;
-  // D-PSGD with 8-bit models has 8 chunks in flight, with one byte per element.
-  const double in_flight = static_cast<double>(buffer_budget(options, model_bytes)) / 16;
-  return static_cast<std::uint32_t>(
-      std::clamp(std::ceil(seconds(round_trip) * kBytesPerSecond / in_flight), 1.0, kMaxScale));
+  // D-PSGD with 8-bit models and two hops has 8 chunks in flight, with one byte per element.
+  const double in_flight = std::max(static_cast<double>(buffer_budget(options, model_bytes)) / 16, 1.0);
+  return static_cast<std::size_t>(
+      std::clamp(std::ceil(options.network.bandwidth_delay / in_flight), 1.0, kMaxScale));
 }
 
 BufferPlan::BufferPlan(const ExchangeOptions& options, const Topology& topology, const Layout& model)
@@ -137,7 +146,29 @@ BufferPlan::BufferPlan(const ExchangeOptions& options, const Topology& topology,
     }
   }
   large_chunks_ = plan_large_chunks(ranks);
+  only_payloads_ = holds_only_payloads(model);
   split_model(model);
+}
+
+bool BufferPlan::holds_only_payloads(const Layout& model) const {
+  if (!traffic_.holds_only_payloads || wraps_mixer(options_)) return false;
+  if (find_algorithm(options_.algorithm)->own_outer_optimizer) return false;
+  // A synchronous round converts each bf16 chunk in flight to fp32.
+  return asynchronous_ || std::ranges::none_of(model.tensors(), &Tensor::bf16);
+}
+
+// The factor by which a chunk may be longer than one that waits in fp32. The one chunk that is being mixed
+// still needs fp32 temporaries, which limits the factor.
+std::size_t BufferPlan::chunk_growth() const {
+  constexpr double kMaxGrowth = 8;
+  if (!only_payloads_) return 1;
+  const auto codec = compose_codec(options_);
+  if (!codec) return 1;
+  const Layout sample = Layout::flat(1 << 20);
+  std::size_t bytes = (*codec)->capacity(sample);
+  if (keeps_own_payload(options_, *find_algorithm(options_.algorithm), traffic_)) bytes *= 2;
+  const double ratio = static_cast<double>(sample.size() * sizeof(float)) / static_cast<double>(bytes);
+  return static_cast<std::size_t>(std::clamp(std::round(ratio), 1.0, kMaxGrowth));
 }
 
 std::size_t BufferPlan::largest_fragment_payload(const Layout& model, const Compressor& codec) const {
@@ -169,10 +200,8 @@ std::optional<BufferPlan::LargeChunks> BufferPlan::plan_large_chunks(std::size_t
   const std::size_t peers = topology_.peer_count();
   const bool wholly_delayed = options_.overlap == Overlap::delayed && options_.mixing.blocking_hops == 0 &&
                               max_open_rounds(options_) == 1;
-  const bool wraps_mixer =
-      options_.outer.active() || options_.synchronization.average_every > 0 || options_.ratio_warmup > 0;
-  if (!traffic_.borrows_snapshot || !streams_ || !wholly_delayed || wraps_mixer || options_.buffer_mib > 0 ||
-      peers == 1)
+  if (!traffic_.borrows_snapshot || !streams_ || !wholly_delayed || wraps_mixer(options_) ||
+      options_.buffer_mib > 0 || peers == 1)
     return std::nullopt;
   LargeChunks large_chunks;
   std::size_t degree = 1;
@@ -224,7 +253,7 @@ std::vector<Bucket> BufferPlan::split(const Layout& bucket, std::size_t fragment
   if (uses_ring_) slots = std::max(slots, 4 * peers);
   const std::size_t bytes = std::max({budget_ / slots, std::min(budget_ / kMinSlots, kMinChunkBytes),
                                       model_bytes_ / kMaxChunks, sizeof(float)});
-  std::size_t target = bytes / sizeof(float);  // elements per chunk
+  std::size_t target = bytes / sizeof(float) * chunk_growth();  // elements per chunk
   if (large_chunks_) {
     const std::size_t count = count_large_chunks(size);
     target = (size + count - 1) / count;
@@ -284,7 +313,7 @@ BufferLimits BufferPlan::round_limits(std::size_t payload_bytes, std::size_t sca
   } else if (streams_) {
     // One sender gets at most a quarter of the budget, because its send buffers mirror the window. So do
     // the fp32 copies of bf16 chunks, except on a ring, where fewer chunks are active.
-    const std::size_t shares = has_bf16(chunks_) && !uses_ring_ ? 5 : 4;
+    const std::size_t shares = has_bf16(chunks_) && !only_payloads_ && !uses_ring_ ? 5 : 4;
     window = std::clamp<std::size_t>(slots / std::max(mailboxes_needed() + partners_, shares), 2, window);
     if (window < 2 * per_round) limits.active_chunks = window;
     // Each active chunk circles the ring twice, and all of them can pile up at one slow peer.
@@ -295,7 +324,7 @@ BufferLimits BufferPlan::round_limits(std::size_t payload_bytes, std::size_t sca
   // Temporaries are fp32, so compressed payloads would admit more chunks than fit into the budget.
   const bool is_split = chunk_count_ > chunks_.size();
   std::size_t held = temporaries_per_chunk(options_, traffic_);
-  if (has_bf16(chunks_)) ++held;
+  if (has_bf16(chunks_) && !only_payloads_) ++held;
   if (held > 0 && model_bytes_ > budget_ && is_split) {
     // A chunk's send buffers count as one more temporary.
     std::size_t fit = fp32_slots * 3 / 4 / (held + 1);
@@ -311,7 +340,10 @@ BufferLimits BufferPlan::round_limits(std::size_t payload_bytes, std::size_t sca
 std::size_t BufferPlan::average_budget(std::size_t scale) const {
   // A direct all-reduce also has a window of send buffers for each peer, and holds more temporaries.
   const std::size_t shares = direct_ ? 6 * senders_ : mailboxes_needed() + partners_;
-  return scale * budget_ / std::max<std::size_t>(shares, 8);
+  // Averages are rare, so they get as large a share as uncompressed rounds only if the link needs it.
+  const std::size_t least = scale * budget_ / std::max<std::size_t>(shares, 8);
+  const std::size_t most = scale * budget_ / std::max<std::size_t>(shares, 4);
+  return std::clamp(static_cast<std::size_t>(options_.network.bandwidth_delay), least, most);
 }
 
 std::size_t BufferPlan::average_window(std::size_t scale) const {
@@ -322,7 +354,7 @@ std::size_t BufferPlan::average_window(std::size_t scale) const {
 // for a free slot.
 void BufferPlan::widen_for_averages(BufferLimits& limits) const {
   const std::size_t peers = topology_.peer_count();
-  const std::size_t scale = options_.network.window_scale;
+  const std::size_t scale = window_scale(options_, model_bytes_);
   const auto ring = PipelinedAllReduce::ring_window(model_bytes_ / sizeof(float), peers);
   const std::size_t slots = std::max<std::size_t>(limits.window, ring.slots);
   const std::size_t slot = std::max(limits.payload_size, ring.slot_bytes);
@@ -340,7 +372,7 @@ void BufferPlan::widen_for_averages(BufferLimits& limits) const {
 }
 
 BufferLimits BufferPlan::limits(std::size_t payload_bytes, std::size_t min_window_bytes) const {
-  const std::size_t scale = options_.network.window_scale;
+  const std::size_t scale = window_scale(options_, model_bytes_);
   BufferLimits limits = round_limits(payload_bytes, scale);
   limits.payload_size = std::max<std::size_t>(payload_bytes, 1);
   widen_for_averages(limits);
@@ -428,6 +460,14 @@ std::vector<std::size_t> BufferPlan::temporaries() const {
     return {is_split ? largest : std::min(largest, ScratchPool::kBlockSize)};
 
   const std::size_t active = std::min(limits(payload_size(*algorithm, **codec)).active_chunks, sizes.size());
+  if (only_payloads_) {
+    const std::size_t payload = aligned(payload_size(*algorithm, **codec)) / sizeof(float);
+    // An asynchronous peer holds its own requests and its replies, and mixes without a temporary.
+    if (asynchronous_) return std::vector(2 * active + 2, payload);
+    std::vector<std::size_t> all(traffic_.converts_state ? 3 : 1, largest);
+    all.insert(all.end(), active * temporaries_per_chunk(options_, traffic_), payload);
+    return all;
+  }
   const std::size_t in_flight = uses_ring_ ? active * 2 * topology_.peer_count() : active;
   sizes.resize(std::min(in_flight, sizes.size()));
   // The chunk being mixed needs up to three more. Those of a whole bucket are too large to round up.
@@ -494,7 +534,7 @@ Result<MemoryEstimate> BufferPlan::estimate(std::optional<PeerId> rank) const {
     std::size_t in_flight = std::min(limit.active_chunks, chunk_count_);
     if (uses_ring_) in_flight *= 2 * topology_.peer_count();
     elements += largest;
-    if (has_bf16(chunks_)) elements += std::min(in_flight, chunk_count_) * largest;
+    if (has_bf16(chunks_) && !only_payloads_) elements += std::min(in_flight, chunk_count_) * largest;
   }
   return MemoryEstimate{.state = static_cast<std::size_t>(state * static_cast<double>(model_bytes_)),
                         .snapshots = snapshots * snapshot_bytes / fragment_schedule(options_).count_in(0),

@@ -10,6 +10,9 @@
 //   window     the number of slots in a mailbox, and so of the payloads that a sender may have in flight
 //   temporary  an fp32 scratch vector of a mixer
 //
+// The budget is divided into at least 32 shares, and a chunk in flight takes one. If it waits in fp32, that
+// decides its length. If it waits only as payloads, it is longer by their compression ratio.
+//
 // Construct a BufferPlan, create one mixer for each of its chunks(), and then size the channels with
 // limits(). estimate() predicts the memory use without allocating the buffers.
 //
@@ -53,10 +56,14 @@ struct MemoryEstimate {
 // The size of the receive pool in bytes.
 std::size_t buffer_budget(const ExchangeOptions& options, std::size_t model_bytes);
 
-// The factor, from 1 to 4, by which the windows and the pool grow to cover the bandwidth-delay product of a
-// 10 Gbit/s link. The chunks, and so the results, stay the same. With an explicit `buffer_mib`, it returns
-// options.network.window_scale, which only a simulation of a larger model raises.
-std::uint32_t window_scale(const ExchangeOptions& options, std::size_t model_bytes, Duration round_trip);
+// The bytes that must be in flight to fill a link with this round trip, for NetworkFacts::bandwidth_delay.
+// Buffers are allocated before a link can be measured, so it assumes 10 Gbit/s. An explicit `buffer_mib` does
+// not grow, so the function then returns options.network.bandwidth_delay unchanged.
+double bandwidth_delay(const ExchangeOptions& options, Duration round_trip);
+
+// The factor, from 1 to 4, by which the windows and the pool grow to cover NetworkFacts::bandwidth_delay. The
+// chunks, and so the results, stay the same.
+std::size_t window_scale(const ExchangeOptions& options, std::size_t model_bytes);
 
 class BufferPlan {
  public:
@@ -101,6 +108,8 @@ class BufferPlan {
   };
 
   std::optional<LargeChunks> plan_large_chunks(std::size_t sampled_ranks) const;
+  bool holds_only_payloads(const Layout& model) const;
+  std::size_t chunk_growth() const;
   std::size_t average_budget(std::size_t scale) const;
   void widen_for_averages(BufferLimits& limits) const;
   std::size_t count_senders(PeerId rank) const;
@@ -124,6 +133,7 @@ class BufferPlan {
   bool asynchronous_ = false;
   bool senders_vary_ = false;   // the set of senders changes from round to round
   bool streams_ = false;        // buckets may be split, and windows may be shorter than a round
+  bool only_payloads_ = false;  // neither the mixers nor the engine keep a chunk in flight in fp32
   PeerId busiest_ = 0;          // the sampled peer with the most senders
   std::uint32_t partners_ = 0;  // the senders of a halving-doubling all-reduce, which senders_ omits
   std::size_t senders_ = 1;     // number of peers that send to busiest_ concurrently

@@ -136,8 +136,8 @@ struct Seeds {
 
 // These are not settings. ExchangeSession derives them from the roster, so they are equal on all peers.
 struct NetworkFacts {
-  bool shares_hosts = false;       // see Roster
-  std::uint32_t window_scale = 1;  // see window_scale() in buffer_plan.h
+  bool shares_hosts = false;   // see Roster
+  double bandwidth_delay = 0;  // bytes; see bandwidth_delay() in buffer_plan.h
   // These are equal on all members once the session has started.
   bool slow_link = false;            // rare bulk transfers give up some precision to save time
   std::vector<double> uplinks = {};  // measured bytes per second, by rank; 0 or missing if unknown

@@ -90,8 +90,7 @@ Result<> ExchangeSession::connect() {
   calls_->set_rank(group_->rank(), group_->size());
   NetworkFacts& network = options_.exchange.network;
   if (peers_->roster().shares_hosts) network.shares_hosts = true;
-  network.window_scale =
-      window_scale(options_.exchange, layout_.size() * sizeof(float), peers_->roster().round_trip);
+  network.bandwidth_delay = bandwidth_delay(options_.exchange, peers_->roster().round_trip);
   auto status = select_fabric(*world_, peers_->roster(), options_.log, messenger_.get());
   if (status) status = check_connectivity(*world_, peers_->roster(), options_.log);
   if (status) status = allocate();

@@ -270,7 +270,7 @@ TEST(Defaults, SendFewLargeChunksThatAreAllInFlightOnSlowNetworks) {
       SCOPED_TRACE(fmt::format("{} peers, {} parameters", peers, size));
       RunConfig run = default_run(peers, "");
       if (size > 25'000'000)
-        run.network.window_scale = window_scale(run, 4 * size, std::chrono::milliseconds(20));
+        run.network.bandwidth_delay = bandwidth_delay(run, std::chrono::milliseconds(20));
       const auto topology = make_topology(run.topology).value();
       const BufferPlan plan(run, *topology, Layout::flat(size));
       const std::size_t chunks = plan.chunks(0).size();

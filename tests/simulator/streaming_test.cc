@@ -20,7 +20,7 @@ using testing_support::small_run;
 
 constexpr double kMibPerFloat = 4. / (1 << 20);
 
-// Compares a run in chunks of at most `chunk` elements with the same run in one chunk.
+// Compares a run whose chunks take the bytes of `chunk` fp32 elements with the same run in one chunk.
 void expect_independent_of_chunks(RunConfig run, double chunk) {
   const auto whole = must_simulate({.run = run});
   run.buffer_mib = 32 * chunk * kMibPerFloat;
@@ -52,7 +52,7 @@ TEST(Streaming, BlockCodecsAreBitwiseIdentical) {
       run.trainer.task.dimension = 2500;
       run.trainer.task.tensors = 3;
       run.compression = {.codec = codec, .scope = scope};
-      expect_independent_of_chunks(run, 300);
+      expect_independent_of_chunks(run, 40);
     }
 }
 
@@ -97,7 +97,7 @@ TEST(Streaming, LargerWindowsAreFasterAndBitwiseIdentical) {
     if (setup.run.algorithm != "all-reduce") setup.run.synchronization.exact_steps = 2;
     setup.network.latency = {.base = milliseconds(15)};
     const auto narrow = must_simulate(setup, sim::Checks::off);
-    setup.run.network.window_scale = 4;
+    setup.run.network.bandwidth_delay = 1 << 14;
     const auto wide = must_simulate(setup, sim::Checks::off);
     EXPECT_TRUE(wide.good()) << describe(wide);
     EXPECT_TRUE(wide.models == narrow.models);
@@ -113,19 +113,24 @@ TEST(Streaming, WindowsGrowWithinTheMemoryBound) {
         run.compression.codec = codec;
         const std::size_t bytes = size * sizeof(float), pool = buffer_budget(run, bytes);
         const auto topology = make_topology(run.topology).value();
-        EXPECT_EQ(window_scale(run, bytes, std::chrono::microseconds(500)), 1u);
+        run.network.bandwidth_delay = bandwidth_delay(run, std::chrono::microseconds(500));
+        EXPECT_EQ(window_scale(run, bytes), 1u);
         for (const int ms : {0, 2, 30, 1000}) {
-          run.network.window_scale = window_scale(run, bytes, milliseconds(ms));
+          run.network.bandwidth_delay = bandwidth_delay(run, milliseconds(ms));
           const BufferPlan plan(run, *topology, Layout::flat(size));
           EXPECT_LE(plan.estimate().value().buffers, (ms == 0 ? 2 : 8) * pool);
           // No codec leaves less for an exact average.
           const auto chunk = compose_codec(run).value()->capacity(plan.chunks(0).front().layout);
           const BufferLimits limits = plan.limits(chunk);
-          EXPECT_GE(limits.window * limits.payload_size, run.network.window_scale * pool / 9);
+          EXPECT_GE(limits.window * limits.payload_size, window_scale(run, bytes) * pool / 9);
+          if (peers == 4) {
+            EXPECT_GE(static_cast<double>(limits.window * limits.payload_size),
+                      0.95 * std::min(1.25e6 * ms, static_cast<double>(pool)));
+          }
         }
         run.buffer_mib = 16;
         run.network = {};
-        EXPECT_EQ(window_scale(run, bytes, milliseconds(30)), 1u);
+        EXPECT_EQ(bandwidth_delay(run, milliseconds(30)), 0);
       }
 }
 
@@ -173,6 +178,23 @@ TEST(Streaming, AveragesDoNotShrinkChunks) {
       EXPECT_LE(plan.estimate().value().total(), model.size() * sizeof(float) / 2);
     }
   }
+}
+
+TEST(Streaming, ChunksFollowTheSizeOfTheirPayloads) {
+  const Layout model = Layout::flat(1'000'000'000);
+  for (const char* family : {"ring", "one-peer-exponential"})
+    for (const std::size_t peers : {4, 64}) {
+      const auto chunks_of = [&](const char* algorithm, CodecId codec) {
+        RunConfig run = small_run(algorithm, family, peers);
+        run.compression.codec = codec;
+        const auto topology = make_topology(run.topology).value();
+        return BufferPlan(run, *topology, model).chunks(0).size();
+      };
+      EXPECT_LE(chunks_of("choco-sgd", CodecId::qsgd), 64u);
+      EXPECT_LE(chunks_of("choco-sgd", CodecId::sign), 64u);
+      for (const char* algorithm : {"d-psgd", "ad-psgd"})
+        EXPECT_LE(chunks_of(algorithm, CodecId::dither8), chunks_of(algorithm, CodecId::none) / 2 + 1);
+    }
 }
 
 TEST(Streaming, RegisteredMemoryIsIndependentOfPeerCount) {
@@ -276,6 +298,7 @@ TEST(Streaming, SurvivesCrashInTheMiddleOfAModel) {
       sim::SimulationSetup setup{.run = small_run(algorithm, "ring", 5, 10)};
       setup.run.trainer.task.dimension = 2 * kChunks;
       setup.run.buffer_mib = 64 * kMibPerFloat;
+      if (setup.run.algorithm == "choco-sgd") setup.run.buffer_mib /= 2;  // its chunks wait in bf16
       setup.run.compression.codec = CodecId::bf16;
       setup.run.membership.mode = MembershipMode::elastic;
       setup.network.compute = {.base = milliseconds(1)};

@@ -109,10 +109,9 @@ Result<> DataPlane::open(const Layout& layout, const Roster& roster) {
   if (mixers_->buffers().has_static_rounds()) {
     constexpr std::size_t kMailboxesPerSender = 4;  // as for a time-varying graph
     const std::size_t senders = std::max<std::size_t>(mixers_->buffers().mailboxes(limits, roster.self), 1);
-    limits.mailboxes =
-        std::max(kMailboxesPerSender * senders, exchange.network.window_scale *
-                                                    buffer_budget(exchange, layout.size() * sizeof(float)) /
-                                                    (limits.window * limits.payload_size));
+    const std::size_t model_bytes = layout.size() * sizeof(float);
+    const std::size_t pool = window_scale(exchange, model_bytes) * buffer_budget(exchange, model_bytes);
+    limits.mailboxes = std::max(kMailboxesPerSender * senders, pool / (limits.window * limits.payload_size));
   }
   create_channels(layout, roster, limits);
   update_guard_ = std::make_unique<UpdateGuard>(layout, stream(), exchange.max_weight_growth);

@@ -26,7 +26,7 @@ std::vector<std::pair<std::string_view, ExchangeOptions>> memory_alternatives(
     const ExchangeOptions& options) {
   std::vector<std::pair<std::string_view, ExchangeOptions>> all;
   all.emplace_back("buffer_mib: 16", options).second.buffer_mib = 16;
-  all.back().second.network.window_scale = 1;
+  all.back().second.network.bandwidth_delay = 0;
   all.emplace_back("overlap: none", options).second.overlap = Overlap::none;
   all.emplace_back("mixing.replica_dtype: bf16", options).second.mixing.options["replica_dtype"] = "bf16";
   if (options.algorithm == kDefaultAlgorithm) {

@@ -21,7 +21,7 @@
 namespace gossamer {
 namespace {
 
-constexpr std::string_view kStateFormat = "gossamer algorithm state 5";
+constexpr std::string_view kStateFormat = "gossamer algorithm state 6";
 
 Failure truncated_state() { return fail(Errc::corrupt, "the saved algorithm state is truncated or corrupt"); }
 
@@ -310,7 +310,11 @@ Result<> AlgorithmState::restart_mixers(bool rebuild) {
 // Initializes the mixers with the mean of all models. Averages a few chunks at a time to bound the memory.
 Result<> AlgorithmState::start_from_mean() {
   const bool has_large_chunks = data_.mixers().buffers().has_large_chunks();
-  const std::size_t chunks_per_average = has_large_chunks ? 1 : 8;
+  const std::size_t bytes_per_average = buffer_budget(options_, layout_.size() * sizeof(float)) / 4;
+  const std::size_t chunk_bytes =
+      std::ranges::max(data_.mixers().chunks(), {}, &EngineBucket::count).count * sizeof(float);
+  const std::size_t chunks_that_fit = std::clamp<std::size_t>(bytes_per_average / chunk_bytes, 1, 8);
+  const std::size_t chunks_per_average = has_large_chunks ? 1 : chunks_that_fit;
   GOSSAMER_TRY_ASSIGN(const MemoryEstimate memory, data_.mixers().buffers().estimate());
   if (memory.state + memory.host_state == 0) return {};
   for (std::span<const EngineBucket> rest = data_.mixers().chunks(); !rest.empty();) {

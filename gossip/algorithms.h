@@ -128,6 +128,7 @@ struct Algorithm {
   bool needs_full_tensors = false;   // cannot be split into chunks
   bool own_momentum = false;         // requires optimizer: sgd without momentum
   bool uses_graph = true;            // false if it never reads the topology
+  bool two_way_edges = false;        // see MixerTraits
   bool unbiased_codec = false;       // always uses the unbiased variant of a codec
   bool propagates_overflow = false;  // a non-finite input makes the result non-finite, with every codec
   bool memory_bound = false;         // without a codec, a round is one pass over the neighbours' payloads

@@ -166,6 +166,8 @@ struct MixerTraits {
   // False if the mixer may exchange with peers that are not its neighbours in the topology, as all-reduce
   // does.
   bool uses_graph = true;
+  // Models travel both ways along every edge, whose direction only says who starts the exchange.
+  bool two_way_edges = false;
   // If set, the rank of a central peer (a parameter server) whose model is the result of the run.
   std::optional<PeerId> server = {};
   std::uint32_t hops = 1;  // the number of hops per round

@@ -11,6 +11,10 @@ namespace gossamer {
 
 ViewSchedule::ViewSchedule(const EngineSetup& setup, const MixerTraits& traits, const Topology& topology)
     : self_(setup.self), fragments_(setup.fragments), traits_(traits), topology_(topology) {
+  // A repair connects the senders of an absent peer to its receivers. If it has only one of the two, as in a
+  // graph from active to passive peers, the graph could fall apart.
+  if (traits.two_way_edges && topology.properties().doubly_stochastic != true)
+    undirected_ = without_directions(topology);
   push(View::first(setup.peers));
 }
 
@@ -62,7 +66,11 @@ ViewSchedule::Entry ViewSchedule::make_entry(const View& view) const {
     members.push_back(peer);
     absent[peer] = false;
   }
-  if (members.size() < absent.size()) entry.reduced = repair_topology(topology_, absent);
+  const bool lacks_members = members.size() < absent.size();
+  if (undirected_ && (lacks_members || !view.broken.empty()))
+    entry.reduced = repair_topology(*undirected_, absent);
+  else if (lacks_members)
+    entry.reduced = repair_topology(topology_, absent);
   if (view.broken.empty()) return entry;
 
   if (traits_.server) {

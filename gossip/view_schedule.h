@@ -73,7 +73,8 @@ class ViewSchedule {
   const FragmentSchedule& fragments_;
   const MixerTraits traits_;
   const Topology& topology_;
-  std::deque<Entry> views_;  // never empty
+  std::unique_ptr<Topology> undirected_;  // if set, it replaces topology_ while peers or links are missing
+  std::deque<Entry> views_;               // never empty
 };
 
 }  // namespace gossamer

@@ -302,7 +302,33 @@ class RepairedTopology final : public Topology {
   std::unique_ptr<Topology> resized_;  // the graph of the live peers, if `base` provides one
 };
 
+class UndirectedTopology final : public Topology {
+ public:
+  explicit UndirectedTopology(const Topology& base) : base_(base) {}
+
+  std::string_view name() const override { return base_.name(); }
+  std::size_t peer_count() const override { return base_.peer_count(); }
+  std::size_t period() const override { return base_.period(); }
+
+  Neighbourhood at(Round round, PeerId self) const override {
+    Neighbourhood local = base_.at(round, self);
+    local.in.insert(local.in.end(), local.out.begin(), local.out.end());
+    merge(&local.in);
+    for (Edge& edge : local.in) edge.weight = 1 / static_cast<double>(peer_count());
+    local.out = local.in;
+    local.self_weight = 1 - total(local.in);
+    return local;
+  }
+
+ private:
+  const Topology& base_;
+};
+
 }  // namespace
+
+std::unique_ptr<Topology> without_directions(const Topology& base) {
+  return std::make_unique<UndirectedTopology>(base);
+}
 
 std::unique_ptr<Topology> repair_topology(const Topology& base, std::vector<bool> absent) {
   GOSSAMER_CHECK(absent.size() == base.peer_count(), "`absent` must have one entry per peer");

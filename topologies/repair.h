@@ -37,4 +37,8 @@ namespace gossamer {
 // REQUIRES: absent.size() == base.peer_count(), and `base` outlives the result.
 std::unique_ptr<Topology> repair_topology(const Topology& base, std::vector<bool> absent);
 
+// Returns a view of `base` in which every edge has both directions, and all edges have the same weight. It is
+// for algorithms that use only the edges. REQUIRES: `base` outlives the result.
+std::unique_ptr<Topology> without_directions(const Topology& base);
+
 }  // namespace gossamer

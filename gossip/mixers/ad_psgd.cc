@@ -13,7 +13,8 @@
 //
 // Unlike in the paper, a peer serves requests while waiting for its own reply, so the graph need not be
 // bipartite. Such exchanges use weight 1/3: with 1/2, two peers that send each other requests simultaneously
-// would merely swap models. The partner is sampled from this round's out-neighbours.
+// would merely swap models. The partner is sampled from this round's out-neighbours, so the paper's
+// *passive* peers, which only reply, are those without outgoing edges.
 //
 // Since the updates cancel whenever they are applied, a peer may leave a request open and send the next one
 // to another neighbour. It keeps what it has sent to each partner until the reply arrives.
@@ -39,7 +40,9 @@ class AdPsgd final : public Mixer {
   explicit AdPsgd(const MixerSetup& setup) : setup_(setup), correction_(setup.scratch()) {}
 
   std::string_view name() const override { return "ad-psgd"; }
-  MixerTraits traits() const override { return {.asynchronous = true, .mixes_in_one_pass = true}; }
+  MixerTraits traits() const override {
+    return {.asynchronous = true, .mixes_in_one_pass = true, .two_way_edges = true};
+  }
   std::size_t payload_capacity() const override { return setup_.compressor->capacity(*setup_.layout); }
 
   Plan begin(Stream&, const RoundInfo& info, std::span<const float> snapshot) override {
@@ -163,6 +166,7 @@ Algorithm ad_psgd_algorithm() {
           .asynchronous = true,
           .codecs = kModelCodecs,
           .elastic = true,
+          .two_way_edges = true,
           .tuned = Preset{.family = "one-peer-exponential",
                           .compression = {.codec = CodecId::dither8},
                           .exact_steps = kTunedExactSteps},

@@ -9,6 +9,7 @@
 #include "gossip/algorithms.h"
 #include "gossip/requirements.h"
 #include "topologies/analysis/check.h"
+#include "topologies/repair.h"
 
 namespace gossamer {
 namespace {
@@ -149,9 +150,10 @@ std::optional<Conflict> mixing_weights_conflict(const ExchangeOptions& run, cons
 
 std::optional<Conflict> connectivity_conflict(const ExchangeOptions& run, const Topology& topology) {
   if (topology.properties().degree == 0u) return {};  // the family has no edges by definition
-  const auto missing = find_missing_path(topology, false);
-  if (!missing) return {};
   const Algorithm& algorithm = *find_algorithm(run.algorithm);
+  auto missing = find_missing_path(topology, false);
+  if (missing && algorithm.two_way_edges) missing = find_missing_path(*without_directions(topology), false);
+  if (!missing) return {};
   if (drains_weight(algorithm, topology)) {
     const MissingPath back = *find_missing_path(topology, true);
     return Conflict{

@@ -88,11 +88,6 @@ std::optional<Conflict> topology_function_conflict(const ExchangeOptions& run) {
     return std::nullopt;
   if (has_elastic_membership(run))
     return Conflict{"a topology function is not supported in an elastic run", {use_fixed_membership()}};
-  if (run.synchronization.mode == Synchronization::async)
-    return Conflict{
-        fmt::format("a topology function needs rounds that all peers share, but {} is asynchronous",
-                    run.algorithm),
-        {use_algorithm("d-psgd"), use_mode(Synchronization::sync)}};
   return std::nullopt;
 }
 

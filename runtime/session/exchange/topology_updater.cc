@@ -69,7 +69,7 @@ Result<> TopologyUpdater::check_mode(std::string_view feature) const {
   if (options_.exchange.synchronization.mode == Synchronization::async)
     return fail(Errc::invalid_argument,
                 fmt::format("{} needs rounds that all peers share, but {} is asynchronous; use a synchronous "
-                            "algorithm such as d-psgd",
+                            "algorithm such as d-psgd, or join with a topology function",
                             feature, options_.exchange.algorithm));
   return {};
 }
@@ -106,8 +106,11 @@ Result<> TopologyUpdater::prepare_round() {
     if (!graph) return fail(fmt::format("round {} of the topology function", round), graph.error());
     graphs.push_back(std::move(*graph));
   }
-  for (std::uint32_t hop = 0; hop < hops; ++hop)
-    calls_.record_graph(first + hop, hash_of_matrix(*graphs[hop], first + hop));
+  // An asynchronous peer counts its own rounds and serves any other, so the graphs need not agree.
+  if (!data_.traits().asynchronous) {
+    for (std::uint32_t hop = 0; hop < hops; ++hop)
+      calls_.record_graph(first + hop, hash_of_matrix(*graphs[hop], first + hop));
+  }
   next_unprepared_ = first + hops;
   auto guard = data_.lock();
   data_.topology().replace(std::move(graphs), first);

@@ -2,8 +2,8 @@
 // (ExchangeSession::set_topology()).
 //
 // It validates each new graph, installs it in the DataPlane, and has it compared with the other peers'
-// graphs. Both features need fixed membership and rounds that all peers share, and fail with invalid_argument
-// otherwise.
+// graphs. Both features need fixed membership, and set_topology() also rounds that all peers share. They fail
+// with invalid_argument otherwise.
 //
 // Not thread-safe. Call it without the engine's lock.
 #pragma once

@@ -157,9 +157,10 @@ std::optional<Conflict> synchronization_conflict(const ExchangeOptions& run, con
     return cannot_use(setting, run.algorithm, "the algorithm is asynchronous and has no common rounds",
                       {use_mode(Synchronization::async), use_algorithm("d-psgd")});
   if (!traits.asynchronous && mode == Synchronization::async)
-    return cannot_use(
-        setting, run.algorithm, "the algorithm needs all neighbours' updates in each round",
-        {use_mode(Synchronization::sync), use_algorithm("ad-psgd"), use_algorithm("parameter-server-async")});
+    // The user may not have named the algorithm, so the message does not either.
+    return Conflict{
+        setting + " requires an asynchronous algorithm",
+        {use_algorithm("ad-psgd"), use_algorithm("parameter-server-async"), use_mode(Synchronization::sync)}};
   if (traits.exchanges != Exchanges::gradient) return std::nullopt;
 
   if (mode == Synchronization::stale)

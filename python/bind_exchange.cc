@@ -132,7 +132,9 @@ void bind_model_exchange(nb::class_<PythonExchange>& type) {
   type.def(
       "set_topology",
       [](PythonExchange& self, const PythonTopology& topology) {
-        self.owner.call([&](Worker& worker) { return worker.session().set_topology(topology.spec); });
+        self.owner.call([&](Worker& worker) {
+          return worker.session().set_topology(topology.spec, worker.model_slice());
+        });
       },
       "topology"_a, "Collective: replaces the graph from the next round on.");
 }

@@ -269,13 +269,16 @@ Result<> ExchangeSession::set_local_steps(std::uint32_t steps) {
   return {};
 }
 
-Result<> ExchangeSession::set_topology(const TopologySpec& topology) {
+Result<> ExchangeSession::set_topology(const TopologySpec& topology, Vector model) {
   const auto turn = peers_->exclude_background();
   GOSSAMER_TRY(position_.require(SessionStage::training, "set_topology()"));
   if (layerwise_->in_step())
     return fail(Errc::invalid_argument,
                 "the topology cannot change during a layerwise exchange; finish the step first");
+  GOSSAMER_TRY(data_->check_vector(model, layout_.size()));
+  const StreamGuard stream(*data_, model);
   const CallChecker::Scope call(*calls_, "set_topology()");
+  data_->set_model(model.view());
   GOSSAMER_TRY(topology_->set(topology));
   if (topology_->restarts_mixers()) return state_->restart_on_new_graph();
   return {};

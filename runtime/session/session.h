@@ -22,7 +22,7 @@
 //
 // `layout` gives the position of each parameter tensor in a flat vector. `model` and `gradient` are views of
 // such vectors in host or GPU memory, and `lr` is the learning rate of the step. The caller owns the vectors.
-// The session keeps the most recent view of the model, which poll() may read and set_topology() may modify,
+// The session keeps the most recent view of the model, which poll() may read,
 // so that memory must remain valid between calls.
 //
 // Peers may take different numbers of steps. To skip an update, call exchange() with the unchanged model;
@@ -210,12 +210,12 @@ class ExchangeSession {
   // rounds since the start of the run, not since this call.
   //
   // An algorithm that keeps state for each edge of the graph may have to restart. It then applies its last
-  // round to the model that was most recently passed to the session, and rebuilds that state from the mean of
+  // round to `model`, and rebuilds that state from the mean of
   // the peers' models.
   //
   // Errors: invalid_argument, without any change, if the run is elastic or asynchronous, the peers pass
   // different graphs or are in different rounds, or the algorithm cannot switch to this graph.
-  Result<> set_topology(const TopologySpec& topology);
+  Result<> set_topology(const TopologySpec& topology, Vector model);
 
   // Handles failures, departures and arrivals of peers, and sends the training state to peers that are
   // joining. In an elastic run, call it between steps; otherwise they wait until this peer calls finish().

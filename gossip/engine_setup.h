@@ -39,8 +39,10 @@ struct EngineSetup {
   // fp32 temporary. Requires synchronous rounds in which no hop mixes in place, and `max_open_rounds` of 1.
   bool lends_snapshots = false;
   // A round exchanges only the chunks that start in its fragment of their bucket, and all rounds of a sweep
-  // use the same graphs. Several fragments require synchronous rounds, and `max_open_rounds` of 1.
+  // use the same graphs. Several fragments require `max_open_rounds` of 1, and a gradual schedule if the
+  // algorithm is asynchronous.
   FragmentSchedule fragments = {};
+  bool fragment_momentum = true;  // delayed rounds on a gradual schedule keep a FragmentMomentum
   // Priority scheduling: submit only enough payloads to keep the network busy, and always send the waiting
   // bucket with the lowest index next, which the forward pass needs first.
   bool prioritize_first_buckets = false;

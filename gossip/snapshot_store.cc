@@ -75,7 +75,8 @@ void SnapshotStore::set_chunks(std::span<const Bucket> chunks) {
   }
   if (chunks_.empty()) chunks_.push_back({0, size_, {stream_, Layout::flat(size_), scratch_}});
   if (setup_.fragments.count_in(0) > 1) share_memory_between_fragments();
-  if (setup_.fragments.gradual && !always_in_place_) outer_.emplace(stream_, size_);
+  if (setup_.fragments.gradual && setup_.fragment_momentum && !always_in_place_)
+    outer_.emplace(stream_, size_);
   reserve();
 }
 

@@ -10,6 +10,7 @@
 #include "gossip/collectives/direct_all_reduce.h"
 #include "gossip/collectives/pipelined_all_reduce.h"
 #include "runtime/config/composition.h"
+#include "runtime/config/presets.h"
 #include "topologies/topology_spec.h"
 
 namespace gossamer {
@@ -172,7 +173,7 @@ std::size_t BufferPlan::chunk_growth() const {
 }
 
 std::size_t BufferPlan::largest_fragment_payload(const Layout& model, const Compressor& codec) const {
-  if (!supports_gossip_fragments(options_)) return 0;
+  if (options_.algorithm != kDefaultAlgorithm || !supports_gossip_fragments(options_)) return 0;
   // More fragments mean shorter chunks, but one of them may contain more small tensors, and so more scales.
   std::size_t largest = 0;
   for (std::size_t fragments = std::max(options_.synchronization.fragments, 2u);
@@ -503,7 +504,7 @@ Result<MemoryEstimate> BufferPlan::estimate(std::optional<PeerId> rank) const {
       (late && options_.synchronization.average_every > 0))
     outer = options_.outer.momentum != 0 ? 2 : 1;
   if (!options_.outer.offload) state += static_cast<double>(outer);
-  if (has_gossip_fragments(options_)) state += 1;  // FragmentMomentum
+  if (has_fragment_momentum(options_)) state += 1;  // FragmentMomentum
 
   std::size_t snapshots = 0;
   if (asynchronous_)

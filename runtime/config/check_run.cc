@@ -97,11 +97,8 @@ std::optional<Conflict> gossip_fragments_conflict(const ExchangeOptions& run) {
   // A single peer exchanges nothing, so it does not look ahead. It may still run the script of a larger job.
   const bool is_alone =
       run.topology.peers == 1 && run.synchronization.local_steps == 1 && run.overlap == Overlap::none;
-  if (!supports_gossip_fragments(run) && !is_alone)
-    return Conflict{fmt::format("{} supports {} only with mixing.lookahead, which requires overlap: delayed, "
-                                "and no blocking hops, local steps, outer optimizer or periodic average",
-                                run.algorithm, kKey),
-                    {remove_key(kKey)}};
+  if (const std::string_view obstacle = obstacle_to_gossip_fragments(run); !obstacle.empty() && !is_alone)
+    return Conflict{fmt::format("{} supports {} only {}", run.algorithm, kKey, obstacle), {remove_key(kKey)}};
   const std::uint32_t fragments = run.synchronization.fragments;
   const std::uint32_t supported = std::bit_floor(std::min(fragments, kMax));
   if (fragments == supported) return std::nullopt;
@@ -116,7 +113,7 @@ std::optional<Conflict> fragments_conflict(const ExchangeOptions& run, const Alg
   const std::uint32_t local_steps = run.synchronization.local_steps;
   if (fragments == 1) return std::nullopt;
   if (fragments == 0) return Conflict{"synchronization.fragments must be at least 1", {remove_key(kKey)}};
-  if (algorithm.name == kDefaultAlgorithm) return gossip_fragments_conflict(run);
+  if (algorithm.tuned) return gossip_fragments_conflict(run);
   if (!algorithm.own_outer_optimizer)
     return Conflict{fmt::format("{} does not support {}", run.algorithm, kKey),
                     {use_algorithm("diloco"), remove_key(kKey)}};

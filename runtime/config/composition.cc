@@ -44,8 +44,37 @@ bool supports_lookahead(const ExchangeOptions& options) {
          supports_blocking_hops(options);
 }
 
+std::string_view obstacle_to_gossip_fragments(const ExchangeOptions& options) {
+  const SynchronizationOptions& schedule = options.synchronization;
+  if (supports_fragment_momentum(options)) {
+    if (!options.mixing.lookahead || !supports_lookahead(options))
+      return "with mixing.lookahead, which requires overlap: delayed, and no blocking hops, local steps, "
+             "outer optimizer or periodic average";
+  } else if (!options.tuned) {
+    return "with preset: tuned";
+  }
+  if (schedule.local_steps > 1 || options.outer.active() || schedule.average_every > 0)
+    return "without local steps, an outer optimizer or a periodic average";
+  if (schedule.mode == Synchronization::stale || schedule.backup_workers > 0 ||
+      options.overlap == Overlap::layerwise)
+    return "without stale rounds, backup workers or overlap: layerwise";
+  const Layout sample = Layout::flat(1 << 16);
+  if (next_split_point(options.compression, sample, 1) == sample.size())
+    return "with a codec that encodes blocks independently, unlike one that selects or scales across a "
+           "tensor";
+  return {};
+}
+
 bool supports_gossip_fragments(const ExchangeOptions& options) {
-  return options.algorithm == kDefaultAlgorithm && options.mixing.lookahead && supports_lookahead(options);
+  return obstacle_to_gossip_fragments(options).empty();
+}
+
+bool supports_fragment_momentum(const ExchangeOptions& options) {
+  return options.algorithm == kDefaultAlgorithm;
+}
+
+bool has_fragment_momentum(const ExchangeOptions& options) {
+  return supports_fragment_momentum(options) && has_gossip_fragments(options);
 }
 
 bool has_gossip_fragments(const ExchangeOptions& options) {

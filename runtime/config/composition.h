@@ -36,10 +36,19 @@ bool supports_blocking_hops(const ExchangeOptions& options);
 
 // Whether `mixing.lookahead` can have an effect: every step starts a round, which is wholly delayed.
 bool supports_lookahead(const ExchangeOptions& options);
-// Whether each step could exchange one fragment of the model: the run uses one-bit gossip, and looks ahead.
+// Returns a condition for gossip fragments that the run does not meet, as words that can follow "only".
+// Returns an empty string if there is none.
+std::string_view obstacle_to_gossip_fragments(const ExchangeOptions& options);
+// Whether each step could exchange one fragment of the model.
 bool supports_gossip_fragments(const ExchangeOptions& options);
 // Whether it does so. DiLoCo's fragments do not count.
 bool has_gossip_fragments(const ExchangeOptions& options);
+// Whether the algorithm's fragments get an outer momentum (gossip/fragment_momentum.h). Only the default's
+// do. On the directed graphs of the other tuned presets, it would make the differences between the peers
+// grow.
+bool supports_fragment_momentum(const ExchangeOptions& options);
+// Whether the run has such fragments.
+bool has_fragment_momentum(const ExchangeOptions& options);
 // The fragments that the rounds exchange, for any algorithm.
 FragmentSchedule fragment_schedule(const ExchangeOptions& options);
 // Whether the optimizer's updates are damped (gossip/update/damping.h). That needs the model from before each

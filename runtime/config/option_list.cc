@@ -260,10 +260,14 @@ void add_exchange(RunConfig& run, Options& options) {
   options.add(
       "synchronization.fragments",
       omitted_if_open(count(synchronization.fragments, kUpToMillion), run.open.fragments),
-      "split the model into this many [parts](update-rule.md#fragments), which take turns. One-bit gossip "
+      "split the model into this many [parts](update-rule.md#fragments), which take turns. The default or a "
+      "tuned preset "
       "exchanges one of 2, 4, 8 or 16 per step, and DiLoCo one every `local_steps` / `fragments` steps",
-      {when_algorithm(
-          [](const Algorithm& each) { return each.own_outer_optimizer || each.name == kDefaultAlgorithm; })});
+      {when_algorithm([](const Algorithm& each) { return each.own_outer_optimizer || each.tuned; }),
+       {{"preset"}, "with DiLoCo, one-bit gossip or `preset: tuned`", [&run] {
+          return run.tuned || run.algorithm == kDefaultAlgorithm ||
+                 find_algorithm(run.algorithm)->own_outer_optimizer;
+        }}});
   options.add("synchronization.mixing_steps", count(synchronization.mixing_steps, kUpToMillion),
               "number of consecutive steps with an exchange after `local_steps` - 1 steps without one (I2 "
               "and I1 in PD-SGD and LD-SGD)");

@@ -159,14 +159,14 @@ bool ExchangeSession::sees_update() const {
 bool ExchangeSession::looks_ahead() const { return options_.exchange.mixing.lookahead && sees_update(); }
 
 std::uint32_t ExchangeSession::fragments_in_step() const {
-  if (!has_gossip_fragments(options_.exchange) || !looks_ahead()) return 1;
+  if (!has_fragment_momentum(options_.exchange) || !looks_ahead()) return 1;
   return fragment_schedule(options_.exchange).count_in(data_->lock()->next_round());
 }
 
 Result<> ExchangeSession::begin_update(Vector model, std::span<const MomentumRange> momentum) {
   const auto turn = peers_->exclude_background();
   GOSSAMER_TRY(check_step_call("begin_update()", model));
-  GOSSAMER_TRY(check_momentum(momentum, layout_.size(), has_gossip_fragments(options_.exchange)));
+  GOSSAMER_TRY(check_momentum(momentum, layout_.size(), has_fragment_momentum(options_.exchange)));
   if (!sees_update()) return {};
   data_->set_model(model.view());
   // These precede the guard; see overlaps_on_device().

@@ -163,7 +163,8 @@ class ExchangeSession {
   // (gossip/update/lookahead.h).
   bool looks_ahead() const;
   // The model may be divided into parts, called fragments, that are exchanged in turn, one per step. Returns
-  // their number in the current step, which may change during a run. Returns 1 unless looks_ahead().
+  // their number in the current step, which may change during a run. Returns 1 unless looks_ahead() and the
+  // fragments have an outer momentum.
   std::uint32_t fragments_in_step() const;
   // Optional; call just before the optimizer runs. If sees_update(), copies the model, so that the session
   // can determine the update, which is the change that the optimizer makes. If looks_ahead(), it first waits

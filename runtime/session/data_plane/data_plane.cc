@@ -133,6 +133,7 @@ Result<> DataPlane::open(const Layout& layout, const Roster& roster) {
                   .max_active_chunks = limits.active_chunks,
                   .lends_snapshots = mixers_->buffers().has_large_chunks(),
                   .fragments = fragment_schedule(exchange),
+                  .fragment_momentum = supports_fragment_momentum(exchange),
                   .prioritize_first_buckets = exchange.priority_scheduling,
                   .round_timeout = std::chrono::hours(100'000),  // only a peer failure ends a wait
                   .elastic = elastic,

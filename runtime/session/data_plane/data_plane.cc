@@ -321,6 +321,7 @@ SessionStats DataPlane::stats() const {
                      .view_start = engine_->view().first_round,
                      .view_step = engine_->view().first_step,
                      .cut_short = engine.cut_short,
+                     .skipped = engine.skipped,
                      .dropped = engine.dropped,
                      .bytes_sent = traffic.bytes_sent,
                      .bytes_received = traffic.bytes_received,

@@ -165,6 +165,7 @@ struct SessionStats {
   Round view_start = 0;         // first round of the latest view
   std::uint64_t view_step = 0;  // steps that were complete when the latest view was decided
   Round cut_short = 0;          // rounds that lost a required peer
+  Round skipped = 0;            // asynchronous exchanges skipped because the previous one was still open
   // Payloads that arrived after their round had completed (backup workers).
   std::uint64_t dropped = 0;
   std::uint64_t bytes_sent = 0;

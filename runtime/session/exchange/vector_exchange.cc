@@ -181,6 +181,33 @@ void VectorExchange::watch_distances() {
         "rate, or use `algorithm: auto`");
 }
 
+// Warns once if an asynchronous peer mixes far less often than it steps. The windows grow, so that a slow
+// network is reported early, and a short stall in a long run is not.
+void VectorExchange::watch_skipped_exchanges() {
+  constexpr Round kLongestWindow = 640;
+  constexpr double kShareToReport = 0.45;  // an exchange that outlasts one step skips every second one
+  if (reported_skips_ || !log_ || ++skip_window_.steps < skip_window_.length) return;
+  const SessionStats stats = data_.stats();
+  const Round steps = skip_window_.steps;
+  const Round skipped = stats.skipped - skip_window_.skipped_before;
+  skip_window_ = {.length = std::min(2 * steps, kLongestWindow), .skipped_before = stats.skipped};
+  if (static_cast<double>(skipped) < kShareToReport * static_cast<double>(steps)) return;
+  const FragmentSchedule fragments = fragment_schedule(options_);
+  const Round first_round = stats.next_round - std::min(stats.next_round, steps - skipped);
+  if (fragments.count_in(first_round) < fragments.count) return;  // the exchanges were still getting smaller
+
+  std::string_view remedy = "use larger batches";
+  if (!options_.tuned && find_algorithm(options_.algorithm)->tuned)
+    remedy = "send less with `preset: tuned`, or use larger batches";
+  else if (supports_gossip_fragments(options_) && fragments.count < FragmentSchedule::kMaxGradualCount)
+    remedy = "send less per step with more `synchronization.fragments`, or use larger batches";
+  reported_skips_ = true;
+  log_->warn(
+      "this peer skipped {} of its last {} exchanges, because the network or a neighbour needs more than a "
+      "step for one; the models drift further apart, which may raise the loss; {}",
+      skipped, steps, remedy);
+}
+
 Result<> VectorExchange::mix_model(double lr) {
   GOSSAMER_TRY(wait_until_ready());
   const unsigned checked = std::max(distances_.doublings(), kDivergedDoublings - 1);
@@ -200,6 +227,7 @@ Result<> VectorExchange::mix_model(double lr) {
   }
   if (!free_running_ && (!late_ || blocks_for_stability())) return blocking_round(data_.model(), lr);
   GOSSAMER_TRY(start_round(data_.model(), lr));
+  if (data_.traits().asynchronous) watch_skipped_exchanges();
   if (free_running_ || delayed_) return {};
   return wait_.for_rounds();
 }

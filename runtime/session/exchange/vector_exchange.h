@@ -90,6 +90,7 @@ class VectorExchange {
   Result<> publish(VectorView vector, double lr);
   Result<> start_round(VectorView vector, double lr);
   void watch_distances();
+  void watch_skipped_exchanges();
   bool blocks_for_stability() const;
 
   const ExchangeOptions& options_;
@@ -114,6 +115,15 @@ class VectorExchange {
   DistanceWatch distances_;
   std::optional<double> unwatched_lr_;  // of the last round, until `distances_` has seen it
   bool unstable_ = false;               // the distances have kept growing
+
+  // The steps in which watch_skipped_exchanges() is counting.
+  struct SkipWindow {
+    Round length = 20;
+    Round steps = 0;
+    Round skipped_before = 0;  // EngineStats::skipped at its start
+  };
+  SkipWindow skip_window_;
+  bool reported_skips_ = false;
 };
 
 }  // namespace gossamer

@@ -28,6 +28,7 @@ struct PythonReporter {
     result["step"] = worker.progress().step();
     result["steps_taken"] = worker.progress().steps_taken();
     result["rounds"] = training.rounds;
+    result["skipped"] = training.skipped;
     result["bytes_sent"] = training.bytes_sent;
     result["bytes_received"] = training.bytes_received;
     result["waited_s"] = seconds(training.waited);

@@ -828,6 +828,7 @@ class Gossip:
 
         Returns:
             ``step``, ``steps_taken`` (by this peer, which differs in asynchronous runs), ``rounds``,
+            ``skipped`` (asynchronous exchanges that did not start, because the last one was still open),
             ``bytes_sent``, ``bytes_received``, ``waited_s`` (seconds spent waiting for neighbours),
             ``staleness`` (rounds since the last payload, by neighbour), ``correction_norm`` (norm of the last
             mixing update) and ``consensus_distance`` (known only to the peer that aggregates metrics,

@@ -53,8 +53,9 @@ Result<std::optional<ResumePoint>> CheckpointLoader::load(const std::string& dir
   if (mode == StartMode::reads) return std::move(start.point);
   // Up to here, neither the identity nor any checkpoint has changed, so a failed start does no harm.
   GOSSAMER_TRY(take_over_run(directory, start.plan));
+  // The first step is not known yet, because the program may still read the checkpoint of another run.
   if (!start.point && connection_.is_root())
-    env_.log.info("no checkpoint in {}; starting from step 0", directory);
+    env_.log.info("no checkpoint in {}, so this is a new run", directory);
   return std::move(start.point);
 }
 

@@ -355,7 +355,7 @@ void SafepointCoordinator::announce(std::uint8_t wants) {
 void SafepointCoordinator::handle_announcement(PeerId from, PeerStatus status) {
   if (status.wants != 0) requests_.push_back(status.next_boundary);
   const bool needs_reply = (status.wants & PeerStatus::kStop) != 0 || status.place == Place::saving;
-  if (needs_reply && from != self_ && !status.asynchronous) unanswered_[from] = status;
+  if (needs_reply && from != self_ && !status.asynchronous) unanswered_[{from, status.wants}] = status;
   // A broadcast may overtake an earlier reply of its sender, which must not erase the request.
   status.wants |= heard_[from].wants;
   heard_[from] = status;
@@ -370,7 +370,8 @@ bool SafepointCoordinator::is_reply_due(const PeerStatus& announcement) const {
 void SafepointCoordinator::reply_to_announcements() {
   for (auto entry = unanswered_.begin(); entry != unanswered_.end();) {
     if (is_reply_due(entry->second)) {
-      outbox_.emplace_back(entry->first, pack_announcement(own_));
+      const PeerId sender = entry->first.first;
+      outbox_.emplace_back(sender, pack_announcement(own_));
       entry = unanswered_.erase(entry);
     } else {
       ++entry;

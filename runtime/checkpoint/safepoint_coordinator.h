@@ -266,7 +266,7 @@ class SafepointCoordinator {
   //     finished.
   //   - If `wants` is 0 and this peer is at Place::saving, it replies once it is stalled at Place::training.
   //     This tells the owner that its slow save is blocking others.
-  // A later announcement of either kind replaces one that the receiver has not yet answered.
+  // A later announcement replaces an unanswered one only if it has the same `wants`.
   void announce(std::uint8_t wants);
 
   // The last announcement or reply received from each peer, except that `wants` accumulates all of that
@@ -323,7 +323,8 @@ class SafepointCoordinator {
 
   // Announcements.
   std::map<PeerId, PeerStatus> heard_;
-  std::map<PeerId, PeerStatus> unanswered_;  // those that still need a reply
+  // Those that still need a reply, by their sender and their `wants`.
+  std::map<std::pair<PeerId, std::uint8_t>, PeerStatus> unanswered_;
   std::vector<std::uint64_t> requests_;
 
   // Used only on rank 0.

@@ -143,5 +143,22 @@ TEST(SafepointCoordinator, SilentPeerIsNotPresentAndStalledOneIsNotWaitedFor) {
   EXPECT_FALSE(plan({ended, in_collective}).decision.value().common);
 }
 
+TEST(SafepointCoordinator, SlowFinalSaveKeepsTheRequestForAReply) {
+  SafepointCoordinator stopping(0, 2);
+  SafepointCoordinator other(1, 2);
+  stopping.own().next_boundary = 5;
+  other.own().next_boundary = 4;
+  stopping.announce(PeerStatus::kStop);
+  stopping.own().place = PeerStatus::Place::saving;
+  stopping.announce(0);
+  for (const auto& [receiver, bytes] : stopping.take_messages()) ASSERT_TRUE(other.receive(0, bytes));
+  EXPECT_TRUE(other.take_messages().empty());
+
+  other.own().next_boundary = 5;
+  EXPECT_EQ(other.take_messages().size(), 1u) << "it has completed the last step of the stopping peer";
+  other.own().stalled = true;
+  EXPECT_EQ(other.take_messages().size(), 1u) << "it is waiting for the save";
+}
+
 }  // namespace
 }  // namespace gossamer::protocol_test::safepoint_coordinator_test

@@ -39,6 +39,8 @@ constexpr Duration kDrainTimeout = std::chrono::seconds(2);
 constexpr Duration kExitGracePeriod = std::chrono::seconds(2);
 // After a secondary failure: how long the peer with the root cause has to print its error and exit.
 constexpr Duration kRootCauseGracePeriod = std::chrono::seconds(5);
+// How often to check whether the peers behind a wrapper have exited. They are not children of the launcher.
+constexpr Duration kWrappedPeerInterval = std::chrono::milliseconds(50);
 // Heartbeats from the main launcher to remote launchers.
 constexpr Duration kHeartbeatInterval = std::chrono::seconds(5);
 constexpr Duration kHeartbeatTimeout = std::chrono::seconds(20);
@@ -95,9 +97,28 @@ struct Child {
   Time last_ack;           // last acknowledgement from a remote launcher
   bool abandoned = false;  // an unresponsive remote launcher
   PeerState state = PeerState::starting;
+  std::set<pid_t> peers;    // the processes that have sent its reports
+  int deferred_signal = 0;  // for a wrapper, once its peers have exited
   std::optional<Time> restart_at;
   ExitStatus status;
 };
+
+// Returns the running peers of a child that is only their wrapper, such as a shell script. A wrapper that
+// gives them process groups of their own, such as torchrun, forwards signals itself, and does not count.
+std::vector<pid_t> wrapped_peers(const Child& child) {
+  std::vector<pid_t> running;
+  if (child.peers.contains(child.pid)) return running;
+  for (const pid_t peer : child.peers)
+    if (::getpgid(peer) == child.pid) running.push_back(peer);
+  return running;
+}
+
+// Returns false if the child has no such peers.
+bool signal_wrapped_peers(const Child& child, int signal) {
+  const std::vector<pid_t> peers = wrapped_peers(child);
+  for (const pid_t peer : peers) ::kill(peer, signal);
+  return !peers.empty();
+}
 
 // Whether this exit ends an elastic run. peer_gone means that too few peers remain, and the other errors
 // would recur after a restart. A killed or evicted peer may rejoin.
@@ -204,7 +225,10 @@ class Launcher {
   void restart_due();
   void cut_dry_runs_short();
   void stop_all(int signal = SIGTERM);
+  void send_deferred_signals();
+  bool has_completed() const;
   void kill_all();
+  static void request_stop(Child& child, int signal);
   static void signal(Child& child, int signal);
   static void kill(Child& child);
   bool any_active() const {
@@ -262,7 +286,11 @@ void Launcher::read_reports() {
   const RestartPolicy before = policy_;
   const bool was_exporting = exporting_;
   while (const std::optional<PeerReport> report = read_peer_report(policies_.number())) {
-    if (report->child < children_.size()) children_[report->child].state = report->state;
+    if (report->child < children_.size()) {
+      Child& child = children_[report->child];
+      child.state = report->state;
+      if (report->pid > 0) child.peers.insert(report->pid);
+    }
     if (report->state == PeerState::exporting) exporting_ = true;
     if (report->state != PeerState::starting) continue;
     policy_ = report->policy;
@@ -387,8 +415,11 @@ void Launcher::wait() {
       next = *kill_at_;
     else if (stop_at_)
       next = *stop_at_;
-    for (const Child& child : children_)
+    for (const Child& child : children_) {
       if (child.restart_at) next = std::min(next, *child.restart_at);
+      if (child.alive && child.deferred_signal != 0)
+        next = std::min(next, clock_.now() + kWrappedPeerInterval);
+    }
     if (!options_.hosts.empty() || has_parent_) {
       send_heartbeats();
       abandon_unresponsive_hosts();
@@ -396,6 +427,7 @@ void Launcher::wait() {
       next = std::min(next, clock_.now() + interval);
     }
     poll_once(next - clock_.now());
+    send_deferred_signals();
     restart_due();
     cut_dry_runs_short();
   }
@@ -442,7 +474,7 @@ void Launcher::handle_signal(int signal) {
   // User programs define the meaning of SIGUSR1, so forward it without stopping them.
   if (options_.user_program && signal == SIGUSR1 && !interrupted_at_) {
     for (Child& child : children_)
-      if (child.alive) Launcher::signal(child, SIGUSR1);
+      if (child.alive && !signal_wrapped_peers(child, SIGUSR1)) Launcher::signal(child, SIGUSR1);
     return;
   }
   // timeout(1) and some schedulers send a signal to this process and again to its group.
@@ -452,6 +484,11 @@ void Launcher::handle_signal(int signal) {
     kill_all();
     if (!options_.hosts.empty()) kill_at_ = clock_.now() + kDrainTimeout;  // lets remote launchers exit
   }
+  const bool has_user = options_.parent_fd < 0 && !options_.independent;
+  if (!interrupted_at_ && has_user)
+    print(fmt::format("gossamer: stopping; the peers have {:g} s to save their work; {} to abort\n",
+                      seconds(policy_.stop_timeout),
+                      signal == SIGINT ? "press Ctrl-C again" : "repeat the signal"));
   if (!interrupted_at_) interrupted_at_ = clock_.now();
   stop_all(options_.user_program ? signal : SIGTERM);
 }
@@ -689,17 +726,30 @@ void Launcher::stop_all(int signal) {
   if (kill_at_) return;
   stop_requested_at_ = clock_.now();
   kill_at_ = stop_requested_at_ + policy_.stop_timeout;
-  for (Child& child : children_) {
-    if (!child.alive) continue;
-    child.stop_requested = true;
-    Launcher::signal(child, signal);
-  }
+  for (Child& child : children_)
+    if (child.alive) request_stop(child, signal);
   // A suspended child cannot handle the signal, and would continue training if it were resumed.
   for (Child& child : children_) {
     if (!child.alive || !is_paused(child.pid)) continue;
     child.paused = true;
     kill(child);
   }
+}
+
+void Launcher::request_stop(Child& child, int signal) {
+  child.stop_requested = true;
+  // SIGINT would end a peer wherever it is, and its data loaders too.
+  if (signal == SIGINT && !child.peers.empty()) signal = SIGTERM;
+  if (signal_wrapped_peers(child, signal))
+    child.deferred_signal = signal;
+  else
+    Launcher::signal(child, signal);
+}
+
+void Launcher::send_deferred_signals() {
+  for (Child& child : children_)
+    if (child.alive && child.deferred_signal != 0 && wrapped_peers(child).empty())
+      signal(child, std::exchange(child.deferred_signal, 0));
 }
 
 void Launcher::kill_all() {
@@ -769,8 +819,17 @@ std::optional<std::size_t> Launcher::find_failed_child(const std::vector<ExitSta
   return cause;
 }
 
+// Whether the run has finished in spite of a signal. A program that only exits with 0 may have handled it.
+bool Launcher::has_completed() const {
+  const auto succeeded = [](const Child& child) { return child.status.succeeded(); };
+  if (options_.independent || !std::ranges::all_of(children_, succeeded)) return false;
+  if (!options_.hosts.empty()) return true;  // each remote launcher has made this decision
+  return std::ranges::count(children_, PeerState::completed, &Child::state) > 0;
+}
+
 // Sets the outcome of a job that a signal has stopped.
 void Launcher::report_interruption(LaunchReport& report) const {
+  if (has_completed()) return;
   // A member of an elastic run may have saved and left long ago.
   const bool saved = std::ranges::any_of(children_, [this](const Child& child) {
     return (child.status.code == kSavedExitCode || child.state == PeerState::saved) &&

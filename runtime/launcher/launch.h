@@ -1,8 +1,10 @@
 // Starts the peers of a run as child processes and supervises them until all have exited.
 //
 // - If the launcher dies, the kernel kills its children, and the process groups of user programs.
-// - SIGINT, SIGTERM and SIGHUP are forwarded: unchanged to user programs, otherwise as SIGTERM. Children are
+// - SIGINT, SIGTERM and SIGHUP stop the job. Built-in peers get SIGTERM. User programs get the same signal,
+//   except that SIGINT becomes SIGTERM once they have begun to join a run, so that they save. Children are
 //   killed after `stop_timeout`, or immediately on a second signal.
+// - A shell script would die of the signal, and take its peers with it. It gets the signal after they exit.
 // - If a child fails, the others are stopped in the same way. If that child only reacted to another's
 //   failure, the stop is delayed by a few seconds, so that the root cause can still be reported.
 // - A child that is killed after the last step does not fail the job if all others succeed, because they then

@@ -16,6 +16,7 @@ std::string pack(const PeerReport& report) {
   wire::LauncherReport message;
   message.set_state(static_cast<std::uint32_t>(report.state));
   message.set_child(report.child);
+  message.set_pid(report.pid);
   *message.mutable_policy() = encode_policy(report.policy);
   const std::string bytes = message.SerializeAsString();  // a few numbers, so its length fits into a byte
   return static_cast<char>(bytes.size()) + bytes;
@@ -31,11 +32,11 @@ std::optional<PeerReport> read_peer_report(int descriptor) {
   if (!message || !message->has_state() || message->state() > static_cast<std::uint32_t>(kLastPeerState))
     return std::nullopt;
   return PeerReport{static_cast<PeerState>(message->state()), decode_policy(message->policy()),
-                    message->child()};
+                    message->child(), message->pid()};
 }
 
 void report_to_launcher(PeerState state, const RestartPolicy& policy, const Environment& environment) {
-  PeerReport report{state, policy};
+  PeerReport report{.state = state, .policy = policy, .pid = ::getpid()};
   std::string path;
   ino_t inode = 0;
   std::istringstream variable{std::string(value_of(environment, kLauncherPipeVariable))};

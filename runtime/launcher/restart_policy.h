@@ -5,6 +5,8 @@
 // writes its resolved settings to a pipe, and later each change of its state.
 #pragma once
 
+#include <sys/types.h>
+
 #include <cstdint>
 #include <optional>
 #include <string>
@@ -31,14 +33,16 @@ enum class PeerState : std::uint8_t {
   missed_run,  // the run has finished without it, so an error of the process that it replaces still counts
   saved,       // it has stopped on request, and its checkpoint is committed
   stranded,    // no member is left, and it cannot form the run again, but a restarted job will need it
+  completed,   // it has been asked to stop, but has finished the run in the meantime
 };
 
-inline constexpr PeerState kLastPeerState = PeerState::stranded;
+inline constexpr PeerState kLastPeerState = PeerState::completed;
 
 struct PeerReport {
   PeerState state = PeerState::starting;
   RestartPolicy policy = {};
   std::uint32_t child = 0;  // the peer's index among the launcher's children
+  pid_t pid = 0;            // of the peer, which differs from that of the child behind a wrapper
 };
 
 // Returns the bytes that a peer writes to the pipe.

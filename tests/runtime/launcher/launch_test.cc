@@ -564,6 +564,14 @@ TEST_F(Launch, KilledPeerFailsAStopOnlyIfItHadSomethingToSave) {
   }
 }
 
+TEST_F(Launch, SignalFailsAJobOnlyIfItsRunIsIncomplete) {
+  for (const auto& [state, code] : {std::pair(PeerState::completed, 0), {PeerState::exporting, 143}}) {
+    const auto script =
+        "trap 'exit 0' TERM; " + reports(state, 0) + "kill $PPID; while :; do sleep 0.02; done";
+    EXPECT_EQ(run({script}, std::chrono::minutes(1)).exit_code, code);
+  }
+}
+
 TEST_F(Launch, SiteReportsCheckpointDespiteTheExitCodeOfAWrapper) {
   LaunchOptions options = shells({reports(PeerState::saved, 0) + "exit 1"});
   options.whole_machine = options.user_program = true;

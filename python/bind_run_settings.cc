@@ -36,6 +36,9 @@ void bind_run_settings(nb::module_& module) {
       "elastic", [](RunSettings& self) { return self.config().membership.mode == MembershipMode::elastic; },
       "Whether peers may leave and join during the run.");
   type.def_prop_ro(
+      "stop_timeout_s", [](RunSettings& self) { return seconds(self.config().timeouts.stop); },
+      "The seconds that a process has to save and exit after a stop request.");
+  type.def_prop_ro(
       "asynchronous", [](RunSettings& self) { return self.algorithm().asynchronous; },
       "Whether each peer steps at its own pace.");
   type.def_prop_ro(

@@ -13,10 +13,14 @@ auto blocking(Result<T> (Worker::*method)()) {
       [method](PythonWorker& self) { return self.call([&](Worker& worker) { return (worker.*method)(); }); };
 }
 
+Result<TensorSource> model_file(PythonWorker& self) {
+  TensorSource source;
+  GOSSAMER_TRY(self.call_back([&] { source = self.state().model_file(); }));
+  return source;
+}
+
 // Calls Worker::finish() with the methods of `ending`, which is an Ending (gossamer/_runtime/peer.py).
 void finish(PythonWorker& self, double lr, const nb::object& ending, bool saves_replicas) {
-  nb::object read;
-  nb::ndarray<const std::uint8_t, nb::c_contig, nb::device::cpu> data;
   FinishOptions options{.lr = lr, .saves_replicas = saves_replicas};
   options.after_rounds = [&] { return self.call_back([&] { ending.attr("after_rounds")(); }); };
   options.evaluate = [&](ModelKind) -> Result<Evaluation> {
@@ -28,25 +32,7 @@ void finish(PythonWorker& self, double lr, const nb::object& ending, bool saves_
   options.combine_buffers = [&](std::optional<PeerId> source) {
     return self.call_back([&] { ending.attr("combine_buffers")(source); });
   };
-  options.tensors = [&](ModelKind) -> Result<TensorSource> {
-    TensorSource source;
-    GOSSAMER_TRY(self.call_back([&] {
-      const nb::object file = ending.attr("model_file")();
-      using Headers = std::vector<std::tuple<std::string, std::string, TensorShape>>;
-      for (const auto& [name, dtype, shape] : nb::cast<Headers>(file[0]))
-        source.tensors.push_back({name, dtype, shape});
-      read = file[1];
-      source.metadata = nb::cast<Metadata>(file[2]);
-    }));
-    source.read = [&](std::size_t index) {
-      return call_python([&] {
-               data = {};  // frees the previous tensor first
-               data = nb::cast<decltype(data)>(read(index));
-             })
-          .map([&] { return std::as_bytes(std::span(data.data(), data.size())); });
-    };
-    return source;
-  };
+  options.tensors = [&](ModelKind) { return model_file(self); };
   self.call([&](Worker& worker) { return worker.finish(options); });
 }
 
@@ -114,6 +100,18 @@ void bind_steps(nb::class_<PythonWorker>& type) {
 void bind_end(nb::class_<PythonWorker>& type) {
   type.def("request_stop", &PythonWorker::request_stop,
            "Requests a final checkpoint. Safe in signal handlers.");
+  type.def(
+      "keep_weights_on_stop",
+      [](PythonWorker& self, const std::string& directory, const std::string& usage,
+         const std::string& remedy) {
+        self.worker().keep_weights_on_stop({directory, [&self] { return model_file(self); }, usage, remedy});
+      },
+      "directory"_a, "usage"_a, "remedy"_a,
+      "Makes a stop without a checkpoint write the weights, and log how to load them and to get "
+      "checkpoints.");
+  type.def_prop_ro(
+      "stops_alone", [](PythonWorker& self) { return self.script().worker->stops_alone(); },
+      "Whether a stop has interrupted this process at a point that the others of its node do not know.");
   type.def("finish", &finish, "lr"_a, "ending"_a, "saves_replicas"_a,
            nb::sig("def finish(self, lr: float, ending: gossamer._runtime.peer.Ending, "
                    "saves_replicas: bool) -> None"),
@@ -123,13 +121,15 @@ void bind_end(nb::class_<PythonWorker>& type) {
       "abort",
       [](PythonWorker& self, Errc code, const nb::bytes& message) {
         const Error error{code, to_string(message)};
-        return self.call_unchecked([&](Worker& worker) -> Result<bool> {
-          worker.abort(error);
-          return worker.checkpoints().saved_for_exit();
+        return self.call_unchecked([&](Worker& worker) -> Result<std::pair<Errc, bool>> {
+          const Errc reason = worker.abort(error).code;
+          if (reason == Errc::interrupted) worker.wait_for_node_checkpoint();
+          return std::pair(reason, worker.checkpoints().saved_for_exit());
         });
       },
       "code"_a, "message"_a,
-      "Reports an error to the other peers. Returns whether a checkpoint was committed for this exit.");
+      "Reports an error to the other peers. Returns the reason for this exit, and whether it has a "
+      "checkpoint.");
   type.def("close", &PythonWorker::close, "reason"_a,
            "Frees the worker. Later calls, also those of its parts, raise an error with ``reason``.");
 }

@@ -72,7 +72,12 @@ void bind_functions(nb::module_& module) {
       "Returns the rank, world size and rendezvous address that the launcher provides.");
   module.def("accept_signal_only_from", &accept_signal_only_from, "owner"_a, "signal"_a);
   nb::class_<StopPolicy>(module, "StopPolicy")
-      .def(nb::init<>())
+      .def(
+          "__init__",
+          [](StopPolicy* self, double grace_period_s) {
+            new (self) StopPolicy(from_seconds(grace_period_s));
+          },
+          "grace_period_s"_a)
       .def(
           "should_exit_now",
           [](StopPolicy& policy, int signal) { return policy.should_exit_now(signal, SteadyClock().now()); },

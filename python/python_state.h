@@ -6,6 +6,7 @@
 #include "gossip/update/update_statistics.h"
 #include "kernels/buffer.h"
 #include "python/binding.h"
+#include "runtime/checkpoint/safetensors.h"
 #include "runtime/worker/training_state.h"
 
 namespace gossamer {
@@ -116,6 +117,25 @@ class PythonState final : public TrainingState {
     exported_.clear();
   }
 
+  // Returns the contents of a model file, which stay readable until the next call. Requires the GIL.
+  TensorSource model_file() {
+    TensorSource source;
+    const nb::object file = provider_.attr("model_file")();
+    using Headers = std::vector<std::tuple<std::string, std::string, TensorShape>>;
+    for (const auto& [name, dtype, shape] : nb::cast<Headers>(file[0]))
+      source.tensors.push_back({name, dtype, shape});
+    read_file_tensor_ = file[1];
+    source.metadata = nb::cast<Metadata>(file[2]);
+    source.read = [this](std::size_t index) -> Result<std::span<const std::byte>> {
+      GOSSAMER_TRY(call_python([&] {
+        file_tensor_ = {};  // frees the previous tensor first
+        file_tensor_ = nb::cast<decltype(file_tensor_)>(read_file_tensor_(index));
+      }));
+      return std::as_bytes(std::span(file_tensor_.data(), file_tensor_.size()));
+    };
+    return source;
+  }
+
   Result<> load(const StateDict& state, StateSource source) override {
     for (const StateTensor& tensor : state.tensors) loading_[tensor.name] = tensor.bytes;
     release_loaded_ = state.release;
@@ -144,6 +164,8 @@ class PythonState final : public TrainingState {
   std::vector<ByteArray> exported_;  // keeps the views returned by save() alive
   std::map<std::string, std::span<const std::byte>> loading_;
   decltype(StateDict::release) release_loaded_;
+  nb::object read_file_tensor_;                                                 // of the last model_file()
+  nb::ndarray<const std::uint8_t, nb::c_contig, nb::device::cpu> file_tensor_;  // its last result
 };
 
 }  // namespace gossamer

@@ -127,7 +127,7 @@ Result<> TrainingPeer::run(SessionOptions options, const Join& join) {
     log_.info("{}", status.error().message);
     return {};
   }
-  worker_->abort(status.error());
+  status = Failure(worker_->abort(status.error()));
   // Stopping all peers of an elastic run makes the last ones lose their quorum, which is not a failure.
   if (status.error().code == Errc::peer_gone && run_.membership.mode == MembershipMode::elastic &&
       setup_.interrupted && setup_.interrupted())

@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <thread>
 
 #include "base/message.h"
 #include "gossip/algorithms.h"
@@ -16,6 +17,7 @@ namespace {
 
 constexpr std::string_view kSafepointTopic = "safepoint";
 constexpr std::string_view kProcessTopic = "process-file";
+constexpr std::string_view kStopNoticeTopic = "stop-notice";
 constexpr std::uint8_t kSave = PeerStatus::kSave;
 constexpr std::uint8_t kStop = PeerStatus::kStop;
 
@@ -182,7 +184,7 @@ void CheckpointCoordinator::forget_former_members() {
 
 void CheckpointCoordinator::request_stop() {
   if (std::exchange(stop_requested_, true)) return;
-  stop_requested_at_ = clock_.now();
+  begin_grace_period(clock_.now());
   if (!elastic_ && node_.is_leader()) request(kSave | kStop);
 }
 
@@ -195,31 +197,84 @@ void CheckpointCoordinator::request(std::uint8_t reasons) {
   safepoints_.own().wants |= reasons;
 }
 
-// The peers get half of timeouts.stop to agree on a stop. The other half is left for saving alone.
-bool CheckpointCoordinator::is_stop_overdue() const {
-  return !elastic_ && stop_requested_ && !writing_ && !stopping_ &&
-         clock_.now() - stop_requested_at_ >= stop_timeout_ / 2;
+void CheckpointCoordinator::begin_grace_period(Time requested_at) {
+  if (grace_period_start_) return;
+  grace_period_start_ = requested_at;
+  counted_wait_ = session_.stats().waited;
 }
 
-Result<> CheckpointCoordinator::check_stop_deadline() const {
-  if (elastic_ || !stop_requested_) return {};
+// The peers get half of timeouts.stop to stop together. The other half is left for saving alone.
+bool CheckpointCoordinator::is_stop_overdue() const {
+  return grace_period_start_ && clock_.now() - *grace_period_start_ >= stop_timeout_ / 2;
+}
+
+bool CheckpointCoordinator::is_agreement_overdue() const {
+  return !elastic_ && stop_requested_ && !writing_ && !stopping_ && is_stop_overdue();
+}
+
+// Peers that save together also wait for each other's disks. Starting over alone would not be faster, so only
+// a wait for tensors counts then.
+bool CheckpointCoordinator::is_delayed_by_peers(const SessionStats& stats) const {
+  const bool is_saving = writing_ || stopping_ || (stops_only_ && stop_agreed_);
+  return !is_saving || !stats.waiting_for.empty();
+}
+
+Result<> CheckpointCoordinator::check_stop_deadline() {
+  if (stops_alone()) return fail(Errc::interrupted, "asked to stop");
+  if (!grace_period_start_) return {};
+
+  // A transfer on a slow link consists of many short waits, so they are added up. The time for computing is
+  // not, because a long step is no reason to give up a checkpoint from which the job resumes exactly.
+  const SessionStats stats = session_.stats();
+  const Duration waited = stats.waited - std::exchange(counted_wait_, stats.waited);
+  if (is_delayed_by_peers(stats)) {
+    stop_delay_ += waited;
+    const bool is_blocked = stats.waiting > Duration::zero();
+    if (is_blocked && is_stop_overdue() && stop_delay_ >= stop_timeout_ / 4) return stop_alone();
+  }
+  if (elastic_) return {};
+
   // An asynchronous peer does not rely on the others even after they have arrived at the checkpoint.
   const bool awaits_commit = stopping_ && committer_.unconfirmed() && !committer_.flushing();
   const bool saves_together = asynchronous_ && (writing_ || awaits_commit);
-  const bool waited_too_long = session_.stats().waiting >= stop_timeout_ / 2;
-  if (saves_together && waited_too_long) return stop_alone();
+  if (saves_together && stats.waiting >= stop_timeout_ / 2) return stop_alone();
 
   const auto lock = session_.group().exclude_background();
-  if (is_stop_overdue() && (waited_too_long || safepoints_.postponed())) return stop_alone();
+  if (is_agreement_overdue() && safepoints_.postponed()) return stop_alone();
   return {};
 }
 
-Result<> CheckpointCoordinator::stop_alone() const {
+Result<> CheckpointCoordinator::stop_alone() {
+  stops_alone_ = true;
   log_.warn(
-      "saving alone, because other peers have not completed the final checkpoint within {:g} s, which is "
-      "half of timeouts.stop",
+      "saving alone, because waiting for the other peers takes more than {:g} s, which is half of "
+      "timeouts.stop",
       seconds(stop_timeout_ / 2));
   return fail(Errc::interrupted, "asked to stop");
+}
+
+bool CheckpointCoordinator::stops_alone() {
+  if (elastic_) return stops_alone_;
+  const auto lock = session_.group().exclude_background();
+  for (const auto& [peer, bytes] : session_.group().receive(kStopNoticeTopic)) {
+    if (!parse_message<wire::StopNotice>(bytes)) {
+      message_status_ = fail(Errc::corrupt, fmt::format("peer {} sent a malformed stop notice", peer));
+      continue;
+    }
+    if (!grace_period_start_ && !stop_announced_ && node_.is_leader())
+      log_.info("stopping, because peer {} was asked to stop", peer);
+    stops_alone_ = true;
+    stop_announced_ = true;
+  }
+  return stops_alone_;
+}
+
+void CheckpointCoordinator::announce_stop_alone() {
+  if (elastic_ || std::exchange(stop_announced_, true)) return;
+  // If it is lost, the others save when they notice that this peer is gone.
+  (void)session_.group()
+      .send(kAllPeers, kStopNoticeTopic, wire::StopNotice().SerializeAsString())
+      .has_value();
 }
 
 Result<> CheckpointCoordinator::poll() {
@@ -487,7 +542,7 @@ Result<BoundaryDecision> CheckpointCoordinator::negotiate(std::uint64_t step) {
   cut_timeout_ = safepoints_.timeout();
   // The others may be in a collective that this peer will not reach in time. It is not blocked then, so
   // check_stop_deadline() would never be called.
-  if (decision.reasons == 0 && is_stop_overdue()) GOSSAMER_TRY(stop_alone());
+  if (decision.reasons == 0 && is_agreement_overdue()) GOSSAMER_TRY(stop_alone());
   if (any_peer_finished()) {  // no further cut is possible
     if (due_by_step) decision.reasons |= kSave;
   } else if (!committer_.busy() && is_save_overdue(step)) {
@@ -514,7 +569,10 @@ Result<bool> CheckpointCoordinator::decide_fixed(std::uint64_t step) {
     if (all[rank].stop()) request_stop();
 
   const wire::CheckpointDecision& decision = all.front();
-  if (decision.stop()) stop_agreed_ = true;
+  if (decision.stop()) {
+    stop_agreed_ = true;
+    begin_grace_period(clock_.now());  // the peer that has the request may be waiting for this one's link
+  }
   alone_ = decision.alone();
   needs_cut_ = uses_cuts() && decision.save() && !decision.stop() && !decision.alone();
   return stop_agreed_ || decision.save();
@@ -683,14 +741,7 @@ bool CheckpointCoordinator::save_emergency(const std::string& root, std::uint32_
   list_training_members(manifest);
   // A common checkpoint of the same step takes precedence, because it has the algorithm state.
   place_manifest(root, manifest, sequence_);
-  const auto is_committed = [&] {
-    return std::ranges::any_of(list_checkpoints(root).manifests, [&](const Manifest& saved) {
-      return saved.run == manifest.run && (saved.sequence == manifest.sequence || !elastic_) &&
-             saved.attempt == manifest.attempt && saved.step == manifest.step &&
-             saved.find(session_.group().rank(), 0);
-    });
-  };
-  if (is_committed()) return true;
+  if (is_committed(root, manifest)) return true;
   const auto save = [&]() -> Result<> {
     // Another host may have committed the common checkpoint of this step, so its file must not change.
     if (const auto flushed = committer_.flushed_file(root, manifest.step)) {
@@ -704,14 +755,37 @@ bool CheckpointCoordinator::save_emergency(const std::string& root, std::uint32_
   };
   const std::optional<std::uint64_t> undecided = committer_.undecided_step();
   if (const auto saved = save()) {
-    if (!is_committed()) return false;  // the last process of this peer completes the checkpoint
+    if (!is_committed(root, manifest)) {  // the last process of this peer completes the checkpoint
+      incomplete_.emplace(root, manifest);
+      return false;
+    }
     log_.info("saved {} checkpoint at step {} in {}", kind, manifest.step, root);
     prune_checkpoints(root, std::max(keep, 1u), manifest.step, session_.group().rank(), {.step = undecided});
   } else {
     log_.warn("cannot save {} checkpoint: {}", kind, saved.error().message);
   }
   if (manifest.step != undecided) remove_uncommitted_files(root, manifest.step, session_.group().rank());
-  return is_committed();
+  return is_committed(root, manifest);
+}
+
+bool CheckpointCoordinator::is_committed(const std::string& root, const Manifest& manifest) const {
+  return std::ranges::any_of(list_checkpoints(root).manifests, [&](const Manifest& saved) {
+    return saved.run == manifest.run && (saved.sequence == manifest.sequence || !elastic_) &&
+           saved.attempt == manifest.attempt && saved.step == manifest.step &&
+           saved.find(session_.group().rank(), 0);
+  });
+}
+
+bool CheckpointCoordinator::wait_for_emergency_files() const {
+  constexpr Duration kPollInterval = std::chrono::milliseconds(100);
+  if (!incomplete_ || node_.size == 1) return false;
+  const auto& [root, manifest] = *incomplete_;
+  const Time deadline = clock_.now() + stop_timeout_ / 4;
+  while (!is_committed(root, manifest)) {
+    if (clock_.now() >= deadline) return false;
+    std::this_thread::sleep_for(kPollInterval);
+  }
+  return true;
 }
 
 }  // namespace gossamer

@@ -95,6 +95,10 @@ class CheckpointCoordinator {
   // log. Returns whether a checkpoint of that state is committed.
   bool save_emergency(const std::string& root, std::uint32_t keep, Manifest manifest, const WriteState& write,
                       std::string_view kind = "an emergency");
+  // Call if save_emergency() has returned false. Waits for a quarter of timeouts.stop at most until the other
+  // processes of the node have written their files too, and returns whether that has completed the
+  // checkpoint.
+  bool wait_for_emergency_files() const;
 
   // Blocks until the last checkpoint is committed or has failed. Node-collective. A stopping peer of an
   // elastic run may call this after it has left the session.
@@ -116,9 +120,19 @@ class CheckpointCoordinator {
   bool stopping() const { return stopping_; }
   // Whether the training loop should end now.
   bool should_stop() const { return stopping_ && (elastic_ || !committer_.busy()); }
-  // Call while the session waits during training. Fails with Errc::interrupted if other fixed members have
-  // delayed this peer's stop by half of timeouts.stop. The owner must then use save_emergency().
-  Result<> check_stop_deadline() const;
+  // Begins the grace period, timeouts.stop, at `requested_at`, unless it has begun. It applies even if there
+  // is no final checkpoint.
+  void begin_grace_period(Time requested_at);
+  // Call while the session waits. Fails with Errc::interrupted once half of the grace period has passed, and
+  // a quarter of it was spent waiting for other peers, or once one of them has called announce_stop_alone().
+  // The owner must then save without communication.
+  Result<> check_stop_deadline();
+  // Whether check_stop_deadline() has failed or, for that announcement, is going to.
+  bool stops_alone();
+  // Whether half of the grace period has passed.
+  bool is_stop_overdue() const;
+  // Tells the other peers of a fixed run that this one is about to leave because of a stop request.
+  void announce_stop_alone();
   // Replaces should_checkpoint() if the membership is fixed and a framework writes the checkpoints. After any
   // peer has passed `requested`, it returns true on all peers at the same step. Node-collective.
   Result<bool> agree_to_stop(bool requested);
@@ -153,8 +167,12 @@ class CheckpointCoordinator {
   bool take_interval();
   bool ends_step_interval(std::uint64_t step);
   bool is_save_overdue(std::uint64_t step) const;
-  bool is_stop_overdue() const;
-  Result<> stop_alone() const;
+
+  // Stopping.
+  bool is_agreement_overdue() const;
+  bool is_delayed_by_peers(const SessionStats& stats) const;
+  Result<> stop_alone();
+  bool is_committed(const std::string& root, const Manifest& manifest) const;
 
   // Access to `safepoints_`.
   void request(std::uint8_t reasons);
@@ -231,7 +249,13 @@ class CheckpointCoordinator {
 
   // Stopping.
   bool stop_requested_ = false;
-  Time stop_requested_at_;
+  std::optional<Time> grace_period_start_;
+  Duration stop_delay_{};    // for how long other peers have delayed this one since then
+  Duration counted_wait_{};  // SessionStats::waited when that was last updated
+  bool stops_alone_ = false;
+  bool stop_announced_ = false;  // by this peer or another
+  // The root and the manifest of an emergency checkpoint that lacks the files of other processes.
+  std::optional<std::pair<std::string, Manifest>> incomplete_;
   bool stop_agreed_ = false;  // the next checkpoint is the final one
   bool stopping_ = false;
   bool stops_only_ = false;

@@ -13,15 +13,20 @@ class StopPolicy {
   // A scheduler and a launcher often both deliver the same request, a few seconds apart.
   static constexpr Duration kDuplicateWindow = std::chrono::seconds(10);
 
+  // `grace_period` is the time for saving (timeouts.stop), by which the window grows. A launcher signals the
+  // remaining processes again as soon as the first one has saved and exited.
+  explicit StopPolicy(Duration grace_period = {}) : window_(kDuplicateWindow + grace_period) {}
+
   // Records a signal. Returns true if the process should exit without waiting for a checkpoint: after a
   // repeated Ctrl-C, or after any signal that is too late to be a duplicate of the first.
   bool should_exit_now(int signal, Time now) {
-    if (first_) return signal == SIGINT || now - *first_ > kDuplicateWindow;
+    if (first_) return signal == SIGINT || now - *first_ > window_;
     first_ = now;
     return false;
   }
 
  private:
+  Duration window_;
   std::optional<Time> first_;
 };
 

@@ -86,7 +86,7 @@ class __attribute__((visibility("hidden"))) Peer::Impl {
     model->write_back();
     const std::exception_ptr exception = model->take_exception();
     if (!result)
-      abort(result.error());
+      result = Failure(abort(result.error()));
     else if (exception)
       abort({Errc::internal, "a callback of the model threw an exception"});
     if (exception) std::rethrow_exception(exception);
@@ -114,7 +114,7 @@ class __attribute__((visibility("hidden"))) Peer::Impl {
       GOSSAMER_TRY(worker.checkpoints().resume(checkpoint_dir));
     }
     if (!start_from.empty()) GOSSAMER_TRY(worker.checkpoints().start_from(start_from));
-    if (handle_signals && worker.checkpoints().enabled()) signals.emplace();
+    if (handle_signals && worker.checkpoints().enabled()) signals.emplace(config().timeouts.stop);
     return {};
   }
 
@@ -222,16 +222,18 @@ class __attribute__((visibility("hidden"))) Peer::Impl {
     close();
   }
 
-  void abort(const Error& error) {
-    if (!script->worker) return;
+  // Returns the reason for the exit; see Worker::abort().
+  Error abort(const Error& error) {
+    if (!script->worker) return error;
     if (stage == Stage::evaluating) {  // the worker is still on the stack
       deferred_abort = error;
-      return;
+      return error;
     }
     update_status();
-    script->worker->abort(error);
+    Error reason = script->worker->abort(error);
     saved_for_exit = script->worker->checkpoints().saved_for_exit();
     close();
+    return reason;
   }
 
   void close() {

@@ -38,11 +38,11 @@ void replace_handlers(void (*from)(int), void (*to)(int)) {
 
 }  // namespace
 
-SignalHandler::SignalHandler() {
+SignalHandler::SignalHandler(Duration grace_period) {
   const std::lock_guard lock(instances_mutex);
   if (instances++ > 0) return;
   signal_received = false;
-  stop_policy = {};
+  stop_policy = StopPolicy(grace_period);
   replace_handlers(SIG_DFL, on_stop_signal);
 }
 

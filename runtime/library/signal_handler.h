@@ -3,12 +3,15 @@
 // Unlike StopSignals, this changes no signal masks and leaves the program's own handlers in place.
 #pragma once
 
+#include "base/clock.h"
+
 namespace gossamer {
 
 // Handles SIGTERM, SIGUSR1 and SIGHUP while any instance exists, if they have their default action.
 class SignalHandler {
  public:
-  SignalHandler();
+  // `grace_period` is timeouts.stop; see StopPolicy.
+  explicit SignalHandler(Duration grace_period);
   SignalHandler(const SignalHandler&) = delete;
   SignalHandler& operator=(const SignalHandler&) = delete;
   // After a signal, the handlers stay, so that a duplicate cannot kill a process that is about to exit.

@@ -97,11 +97,12 @@ void CheckpointSaver::begin_step() {
 
 Result<> CheckpointSaver::waiting() {
   coordinator_->advance_to(life_.steps());
-  if (!life_.finished()) GOSSAMER_TRY(coordinator_->check_stop_deadline());
+  if (life_.stage() < PeerStage::saved) GOSSAMER_TRY(coordinator_->check_stop_deadline());
   return coordinator_->poll();
 }
 
 void CheckpointSaver::forward_stop_request() {
+  if (life_.stop_requested()) coordinator_->begin_grace_period(life_.stop_requested_at());
   if (connection_.acts_on_stop() && directory_.enabled()) coordinator_->request_stop();
 }
 
@@ -172,7 +173,10 @@ bool CheckpointSaver::can_save_emergency() {
   if (!directory_.enabled() || life_.stage() >= PeerStage::saved) return false;
   // A loop that saves only by hand can resume only at the places where it has saved.
   const bool can_resume_here = env_.elastic() || life_.finished() || saves_between_steps_;
-  if (!can_resume_here) return false;
+  return can_resume_here && has_valid_state();
+}
+
+bool CheckpointSaver::has_valid_state() {
   if (!model_.is_attached() || !model_.state().can_save() || model_.has_pending_state()) return false;
   // A peer that has not been admitted yet may hold a partially received state.
   const Group& group = connection_.group();
@@ -181,17 +185,21 @@ bool CheckpointSaver::can_save_emergency() {
 }
 
 void CheckpointSaver::save_emergency() {
-  if (can_save_emergency()) saved_for_exit_ = submit_alone("an emergency");
+  if (can_save_emergency()) saved_for_exit_ = submit_alone(directory_.path(), "an emergency");
 }
 
-void CheckpointSaver::save_last_step_alone() { submit_alone("the last"); }
+void CheckpointSaver::save_last_step_alone() { submit_alone(directory_.path(), "the last"); }
+
+bool CheckpointSaver::save_shards(const std::string& directory) {
+  return submit_alone(directory, "the shards as a");
+}
 
 // `kind` describes the checkpoint in the log. Returns whether it is committed.
-bool CheckpointSaver::submit_alone(std::string_view kind) {
+bool CheckpointSaver::submit_alone(const std::string& directory, std::string_view kind) {
   const auto write = [this](StateFileWriter& file) {
     return write_state(file, /*with_algorithm=*/env_.elastic());
   };
-  return coordinator_->save_emergency(directory_.path(), directory_.keep(), describe_run(), write, kind);
+  return coordinator_->save_emergency(directory, directory_.keep(), describe_run(), write, kind);
 }
 
 Result<> CheckpointSaver::save_algorithm_state(Writer& to) {

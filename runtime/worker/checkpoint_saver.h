@@ -61,7 +61,7 @@ class CheckpointSaver {
   void begin_step();
   // Answers the other peers. Call it periodically while the session blocks.
   Result<> waiting();
-  // If this process has been asked to stop, asks the other peers for a final checkpoint.
+  // If this process has been asked to stop, begins its grace period, and asks for a final checkpoint.
   void forward_stop_request();
 
   // Call at every step boundary. Saves if the peers agree that an automatic or final checkpoint is due.
@@ -76,6 +76,11 @@ class CheckpointSaver {
   void save_emergency();
   // Saves without the other peers, whose loops have ended at other steps.
   void save_last_step_alone();
+  // Saves this process's part of a sharded model to `directory` without communication, in the form of a
+  // checkpoint. Returns true if that has completed it. REQUIRES: has_valid_state().
+  bool save_shards(const std::string& directory);
+  // Whether the state of this process is complete and has no bad values. Does not communicate.
+  bool has_valid_state();
   // Collective. Writes the run's ID, the history and the algorithm state to `to` instead of a file.
   Result<> save_algorithm_state(Writer& to);
 
@@ -100,7 +105,7 @@ class CheckpointSaver {
   Result<> try_to_save_cut();
   Result<> submit(const std::string& directory, std::uint32_t keep,
                   const CheckpointCoordinator::WriteState& write);
-  bool submit_alone(std::string_view kind);
+  bool submit_alone(const std::string& directory, std::string_view kind);
   Result<> write_state(StateFileWriter& file, bool with_algorithm);
   Result<> write_training_state(StateFileWriter& file);
   void write_history(Writer& to) const;

@@ -8,6 +8,7 @@
 #include "gossip/algorithms.h"
 #include "runtime/launcher/exit_code.h"
 #include "runtime/launcher/restart_policy.h"
+#include "runtime/monitoring/collector/output_dir.h"
 #include "runtime/statistics/sample_exchange.h"
 #include "runtime/worker/checkpoint_saver.h"
 #include "runtime/worker/checkpointer.h"
@@ -246,7 +247,7 @@ Result<> Finalizer::check_session() const {
   const bool model_is_safe = life_.stage() == PeerStage::saved || !has_output_;
   const Errc code = session_status_.error().code;
   const bool lost_peers = code == Errc::peer_gone || code == Errc::evicted || code == Errc::timed_out;
-  if (model_is_safe && lost_peers) return {};
+  if (model_is_safe && (lost_peers || is_caused_by_stop(session_status_.error()))) return {};
   return session_status_;
 }
 
@@ -264,6 +265,7 @@ Result<> Finalizer::leave_finished() {
     connection_.session().abort(session_status_.error());
   }
   checkpoints_.record_finished();
+  if (life_.stop_requested()) report_to_launcher(PeerState::completed);
   return {};
 }
 
@@ -353,7 +355,8 @@ Result<> Finalizer::send_last_record() {
 
 // The exit code says the same, but a wrapper such as torchrun hides it from the launcher.
 void Finalizer::report_saved_stop() const {
-  if (saver_.saved_for_exit() && checkpoints_.enabled() && env_.node.is_leader())
+  const bool has_checkpoints = checkpoints_.enabled() || saver_.coordinator().stops_only();
+  if (saver_.saved_for_exit() && has_checkpoints && env_.node.is_leader())
     report_to_launcher(PeerState::saved);
 }
 
@@ -371,7 +374,57 @@ bool Finalizer::saves_after(const Error& error) const {
   return error.code == Errc::interrupted && life_.stop_requested() && !saver_.coordinator().should_stop();
 }
 
-void Finalizer::abort(const Error& error) {
+// Whether `error` only means that this process or another one has stopped on request.
+bool Finalizer::is_caused_by_stop(const Error& error) const {
+  if (!saver_.attached()) return false;
+  CheckpointCoordinator& coordinator = saver_.coordinator();
+  if (error.code == Errc::interrupted) return coordinator.stops_alone() || life_.stop_requested();
+  // A request alone says nothing about a lost peer, because launchers also answer a crash with SIGTERM.
+  return error.code == Errc::peer_gone && (coordinator.stops_alone() || coordinator.is_stop_overdue());
+}
+
+Result<> Finalizer::write_weights(const std::string& path) const {
+  GOSSAMER_TRY(make_output_directory(weights_on_stop_->directory));
+  GOSSAMER_TRY_ASSIGN(const TensorSource tensors, weights_on_stop_->tensors());
+  return write_safetensors(path, tensors);
+}
+
+// The names are unique, because the next job starts over, and may be stopped with worse weights.
+void Finalizer::save_weights() {
+  const bool has_checkpoints = checkpoints_.enabled() && saver_.saves_between_steps();
+  const bool is_unsaved = life_.has_stepped() && life_.stage() < PeerStage::saved && !saver_.saved_for_exit();
+  const bool writes = env_.node.is_leader() || env_.node.sharded;
+  if (!weights_on_stop_ || has_checkpoints || !is_unsaved || !writes || !saver_.has_valid_state()) return;
+
+  const WeightsOnStop& weights = *weights_on_stop_;
+  std::string path;
+  std::string usage;
+  if (env_.node.sharded) {  // gathering the shards could hang, because other processes may have left
+    path = fmt::format("{}/stopped-{}", weights.directory, identity_.run_id());
+    usage = "pass that directory to start_from() in a job with the same sharding";
+    if (!saver_.save_shards(path)) return;
+  } else {
+    path = fmt::format("{}/model-{}-step-{}.safetensors", weights.directory, connection_.group().rank(),
+                       progress_.step());
+    usage = weights.usage;
+    if (const Result<> written = write_weights(path); !written)
+      return env_.log.warn("cannot save the weights: {}", written.error().message);
+  }
+  env_.log.warn(
+      "stopped at step {}, and saved this peer's weights in {}; to use them, {}; for full checkpoints, from "
+      "which a job resumes, {}",
+      progress_.step(), path, usage, weights.remedy);
+}
+
+Error Finalizer::abort(const Error& cause) {
+  Error error = cause;
+  if (saver_.attached() && life_.stop_requested())
+    saver_.coordinator().begin_grace_period(life_.stop_requested_at());
+  if (life_.stage() != PeerStage::left && is_caused_by_stop(cause)) {
+    error = {Errc::interrupted, "asked to stop"};
+    life_.request_stop(env_.clock.now());
+    saver_.coordinator().announce_stop_alone();  // first, so that all peers write at the same time
+  }
   if (error.code == Errc::finished) report_to_launcher(PeerState::missed_run);
   const bool is_program_error = error.code == Errc::internal;
   const bool is_single_process = env_.node.size == 1;
@@ -379,11 +432,13 @@ void Finalizer::abort(const Error& error) {
   // node, that would need a collective which the other processes may never enter.
   if (saver_.attached() && is_program_error && is_single_process) checkpoints_.drain();
   reporter_.failed(error);
-  if (!connection_.is_open()) return;
+  if (!connection_.is_open()) return error;
 
   if (saves_after(error)) saver_.save_emergency();
-  // A process of a node does not know whether the others have saved too.
-  if (error.code == Errc::interrupted && is_single_process) report_saved_stop();
+  // Whatever has failed during a stop, such as a collective of another library, the weights are worth
+  // keeping.
+  if (life_.stop_requested() || saver_.coordinator().stops_alone()) save_weights();
+  if (error.code == Errc::interrupted && life_.stage() != PeerStage::left) report_saved_stop();
 
   // The members count the failures of their program. Those of another job's program must not add to that.
   Error reported = error;
@@ -391,6 +446,14 @@ void Finalizer::abort(const Error& error) {
   connection_.session().abort(reported);
   saver_.coordinator().record_exit(/*run_finished=*/false);
   life_.mark_left();
+  return error;
+}
+
+void Finalizer::wait_for_node_checkpoint() {
+  if (!saver_.attached() || !checkpoints_.enabled() || !saver_.saves_between_steps()) return;
+  if (saver_.saved_for_exit()) return;
+  saver_.set_saved_for_exit(saver_.coordinator().wait_for_emergency_files());
+  report_saved_stop();
 }
 
 }  // namespace gossamer

@@ -4,7 +4,8 @@
 //     still need (the "last rounds"). The peers then combine their models into the final one, save it,
 //     evaluate it, and write the report.
 //   - leave() alone: the process was asked to stop, and has begun its final checkpoint.
-//   - abort(): something has failed. The process saves what it can, and tells the other peers.
+//   - abort(): something has failed, or the process has to stop without a common checkpoint. It saves what
+//     it can, and tells the other peers.
 //
 // The final model takes priority over everything else. An error of the evaluation is reported only after
 // that model is on disk, and from then on the loss of other peers is no longer an error.
@@ -45,7 +46,10 @@ class Finalizer {
   // These implement the Worker methods of the same names, which list their errors.
   Result<FinalModel> finish(const FinishOptions& options);
   Result<> leave();
-  void abort(const Error& error);
+  Error abort(const Error& cause);
+  void wait_for_node_checkpoint();
+  void keep_weights_on_stop(WeightsOnStop weights) { weights_on_stop_ = std::move(weights); }
+  bool keeps_weights_on_stop() const { return weights_on_stop_.has_value(); }
 
  private:
   // The stages of finish().
@@ -71,6 +75,9 @@ class Finalizer {
   Result<> send_last_record();
   void report_saved_stop() const;
   bool saves_after(const Error& error) const;
+  bool is_caused_by_stop(const Error& error) const;
+  void save_weights();
+  Result<> write_weights(const std::string& path) const;
 
   const WorkerEnv env_;
   const Options options_;
@@ -85,6 +92,7 @@ class Finalizer {
   Recovery& recovery_;
   Checkpointer& checkpoints_;
 
+  std::optional<WeightsOnStop> weights_on_stop_;
   std::optional<PrunedWeights> pruned_;  // from the last rounds on, in a run with a tuned preset
   bool has_output_ = false;              // local rank 0 has an output directory
   Result<> evaluation_status_;           // the first failure of FinishOptions::evaluate

@@ -1,9 +1,10 @@
-// The argument and the result of Worker::finish().
+// The argument and the result of Worker::finish(), and what takes its place after a stop request.
 #pragma once
 
 #include <cstdint>
 #include <functional>
 #include <optional>
+#include <string>
 
 #include "runtime/checkpoint/safetensors.h"
 #include "runtime/monitoring/collector/reporter.h"
@@ -37,6 +38,16 @@ struct FinishOptions {
   bool combines = true;               // if false, there is no final model, and only after_rounds() is called
   bool evaluates_everywhere = true;   // if false, only the metrics aggregator evaluates the final model
   bool saves_replicas = false;        // saves local models even if the algorithm keeps them identical
+};
+
+// How to keep the weights of a loop that stops on request without a checkpoint.
+struct WeightsOnStop {
+  std::string directory;
+  // Returns the contents of a model file without communicating. It is not called for a sharded model.
+  std::function<Result<TensorSource>()> tensors;
+  // For the log: how to load that file, and how to get checkpoints, in the words of the front end.
+  std::string usage;
+  std::string remedy;
 };
 
 struct FinalModel {

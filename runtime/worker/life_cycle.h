@@ -56,7 +56,13 @@ class LifeCycle {
   Time step_started() const { return step_started_; }
   void set_step_started(Time time) { step_started_ = time; }
 
-  void request_stop() { stop_requested_ = true; }
+  void request_stop(Time now) {
+    if (stop_requested_) return;
+    stop_requested_at_ = now;
+    stop_requested_ = true;
+  }
+  // The time of the first request. REQUIRES: stop_requested().
+  Time stop_requested_at() const { return stop_requested_at_; }
   bool stop_requested() const { return stop_requested_; }
   // The same flag, for a background thread to watch.
   const std::atomic<bool>& stop_flag() const { return stop_requested_; }
@@ -67,6 +73,7 @@ class LifeCycle {
   std::optional<double> last_lr_;
   Time step_started_;
   std::atomic<bool> stop_requested_ = false;
+  std::atomic<Time> stop_requested_at_;
 };
 
 }  // namespace gossamer

@@ -361,7 +361,7 @@ Result<> NodeMembership::poll(ExchangeSession& session) {
     const NodeDecision decision = decide_at_boundary(reports);
     member_count_ = decision.member_count;
     stop_agreed_ = decision.stops;
-    if (decision.stops) life_.request_stop();
+    if (decision.stops) life_.request_stop(env_.clock.now());
     if (!decision.receivers.empty()) GOSSAMER_TRY(session.admission().send_state(decision.receivers));
     if (!decision.waits) return {};
     const Time until = env_.clock.now() + kPause;

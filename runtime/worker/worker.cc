@@ -256,7 +256,8 @@ std::string_view Worker::loop_requirement() const {
   if (env_.elastic()) return "membership.mode: elastic";
   if (checkpoints_->requested()) return "checkpoint.every";
   // A framework handles stop requests through Checkpointer::agree_to_stop().
-  if (life_->stop_requested() && !saver_->coordinator().stops_only()) return "request_stop()";
+  const bool can_stop = saver_->coordinator().stops_only() || finalizer_->keeps_weights_on_stop();
+  if (life_->stop_requested() && !can_stop) return "request_stop()";
   return "";
 }
 
@@ -353,8 +354,10 @@ Result<> Worker::step(double lr, double loss, const StepOptions& options) {
   // Count the step. The files that a node saves after a failure form a checkpoint only if they have the same
   // step, so a process must not count one whose exchange has failed in another. An elastic node has just
   // agreed on that.
-  const bool confirms = status && !env_.elastic() && saver_->saves_between_steps();
-  if (confirms) status = confirm_step_in_node();
+  const bool saves = saver_->saves_between_steps() || finalizer_->keeps_weights_on_stop();
+  const bool confirms = status && !env_.elastic() && saves;
+  bool stop_requested = false;
+  if (confirms) status = confirm_step_in_node(stop_requested);
   recovery_->exchanged(status);
   if (status) status = count_step(loss, compute_time, in_loop);
 
@@ -364,6 +367,9 @@ Result<> Worker::step(double lr, double loss, const StepOptions& options) {
   if (status && options.after_exchange) status = options.after_exchange();
   if (status) status = check_and_record(lr, options);
   if (status && !in_loop) status = poll();
+  // A plain loop has no step boundary at which it could stop.
+  if (status && stop_requested && !in_loop && !saver_->coordinator().stops_only())
+    status = fail(Errc::interrupted, "asked to stop");
 
   if (!options_.caller_rejoins) status = recovery_->repair_during_step(std::move(status));
   life_->set_step_started(env_.clock.now());
@@ -388,13 +394,15 @@ Result<> Worker::exchange(double lr) {
 }
 
 // Fails unless all processes of the node have got here. It also shares their stop requests, because the
-// leader has to know of one before it reaches the step boundary.
-Result<> Worker::confirm_step_in_node() {
+// leader has to know of one before it reaches the step boundary. All get the same `stop_requested`.
+Result<> Worker::confirm_step_in_node(bool& stop_requested) {
+  stop_requested = life_->stop_requested();
   if (env_.node.size == 1) return {};
   wire::WorkerMessage own;
-  own.set_stop_requested(life_->stop_requested());
+  own.set_stop_requested(stop_requested);
   GOSSAMER_TRY_ASSIGN(const auto all, worker_messages::gather_in_node(env_.node, own));
-  if (std::ranges::any_of(all, &wire::WorkerMessage::stop_requested)) life_->request_stop();
+  stop_requested = std::ranges::any_of(all, &wire::WorkerMessage::stop_requested);
+  if (stop_requested) request_stop();
   return {};
 }
 
@@ -496,12 +504,20 @@ Result<> Worker::save_checkpoint(const std::string& path, std::uint32_t keep) {
   return saver_->save(directory, keep);
 }
 
-void Worker::request_stop() { life_->request_stop(); }
+void Worker::request_stop() { life_->request_stop(env_.clock.now()); }
+
+void Worker::keep_weights_on_stop(WeightsOnStop weights) {
+  finalizer_->keep_weights_on_stop(std::move(weights));
+}
+
+bool Worker::stops_alone() const { return saver_->attached() && saver_->coordinator().stops_alone(); }
 
 Result<FinalModel> Worker::finish(const FinishOptions& options) { return finalizer_->finish(options); }
 
 Result<> Worker::leave() { return finalizer_->leave(); }
 
-void Worker::abort(const Error& error) { finalizer_->abort(error); }
+Error Worker::abort(const Error& error) { return finalizer_->abort(error); }
+
+void Worker::wait_for_node_checkpoint() { finalizer_->wait_for_node_checkpoint(); }
 
 }  // namespace gossamer

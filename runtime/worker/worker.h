@@ -300,9 +300,16 @@ class Worker {
   // call.
   //
   // If the process cannot reach that checkpoint, its current call fails with Errc::interrupted, and the
-  // caller should call abort() to save an emergency checkpoint. That happens if it is rejoining, or if other
-  // peers block it for timeouts.stall in an elastic run, or for half of timeouts.stop with fixed membership.
+  // caller should call abort() to save an emergency checkpoint. That happens if it is rejoining, if an
+  // elastic step takes longer than timeouts.stall, or if other peers or their links hold it up until half of
+  // timeouts.stop has passed. With fixed membership, the calls of the other peers then fail in the same way.
+  // finish() goes on within that limit.
   void request_stop();
+  // Lets a loop without checkpoints stop on request: step() or between_steps() then fails with
+  // Errc::interrupted, and abort() writes this peer's weights. All processes of a node must call it, or none.
+  void keep_weights_on_stop(WeightsOnStop weights);
+  // Returns whether a stop has interrupted this process at a point that the others of its node do not know.
+  bool stops_alone() const;
 
   // Collective; call it after the last step. Keeps exchanging until all peers have finished, computes the
   // final model, and writes the report. The final model is normally the average of the members' models. With
@@ -325,7 +332,12 @@ class Worker {
   // error, if a stop request interrupted a call, or if training has finished but the final model is not on
   // disk. A node in an elastic run does not save after peer_gone, because it may have lost one of its
   // processes.
-  void abort(const Error& error);
+  //
+  // Returns the reason for the exit: `error`, or Errc::interrupted if a lost peer has stopped on request.
+  Error abort(const Error& error);
+  // Call after abort(), provided that the other processes of the node do not wait for this one. Waits briefly
+  // for their parts of the emergency checkpoint, so that checkpoints().saved_for_exit() is the same in all.
+  void wait_for_node_checkpoint();
 
  private:
   Worker(const RunConfig& config, WorkerOptions options, std::unique_ptr<Topology> topology,
@@ -344,7 +356,7 @@ class Worker {
 
   // The stages of step().
   Result<> exchange(double lr);
-  Result<> confirm_step_in_node();
+  Result<> confirm_step_in_node(bool& stop_requested);
   Result<> count_step(double loss, Duration compute_time, bool in_loop);
   Result<> check_and_record(double lr, const StepOptions& options);
   Result<> poll();

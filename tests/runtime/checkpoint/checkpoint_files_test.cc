@@ -266,6 +266,14 @@ TEST_F(CheckpointFiles, FullDiskKeepsCommittedCheckpoint) {
   EXPECT_FALSE(std::filesystem::exists(dir_ / "2"));
 }
 
+TEST(StopPolicy, RepeatedSignalDoesNotCutTheGracePeriodShort) {
+  StopPolicy policy(std::chrono::seconds(30));
+  const Time start;
+  EXPECT_FALSE(policy.should_exit_now(SIGUSR1, start));
+  EXPECT_FALSE(policy.should_exit_now(SIGTERM, start + std::chrono::seconds(29)));
+  EXPECT_TRUE(policy.should_exit_now(SIGTERM, start + std::chrono::seconds(41)));
+}
+
 TEST(StopPolicy, ToleratesDuplicateSignals) {
   StopPolicy policy;
   const Time start{1};

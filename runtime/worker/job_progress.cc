@@ -207,8 +207,8 @@ Result<> JobProgress::count_step(Duration compute_time, bool in_loop) {
                     "remove mixing.optimizer_state_every and trainer.adapt_every");
   else if ((!total_ || !in_loop) && env_.config.external_loop)
     warn_not_shared("this loop gives each peer a fixed number of steps",
-                    "to let fast peers take over, iterate with steps(N), or with epochs() and a shuffling "
-                    "DistributedSampler");
+                    "to let fast peers take over, iterate with steps(N), or give epochs() or Trainer a data "
+                    "loader that shuffles in every epoch");
   if (!exchanges_counts()) return {};
   GOSSAMER_TRY(exchange_messages());
   return counts_.send(group);

@@ -5,13 +5,14 @@ import contextlib
 import copy
 import itertools
 import math
+import pickle
 import zlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any
 
 import numpy as np
 import torch
-from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
+from torch.utils.data import BatchSampler, DataLoader, Dataset, DistributedSampler, IterableDataset
 
 from .._comm.serialization import encode
 from .._runtime import rng
@@ -23,6 +24,7 @@ _END = object()
 # Checksums of the discrete values of batches, such as labels and tokens, and of the floating-point values.
 _Digest = tuple[int, int]
 _DIGEST_ELEMENTS = 256  # per tensor; hashing whole images would slow down the steps
+_COMPARED_BATCHES = 64  # per epoch, to find out whether a loader shuffles
 
 
 class EpochBatches:
@@ -118,6 +120,7 @@ class Epochs:
         self._open: int | None = None  # the epoch whose batches the script is reading
         self._in_batch = False
         self._loader: Any = None
+        self._shares_steps = False  # whether fast peers may take over the steps of slow ones with this loader
         self._completed = 0  # the largest total that run() has reached
 
     @property
@@ -193,6 +196,7 @@ class Epochs:
             self._first_step = loop.step
         if loader is not self._loader:
             self._loader, self._served = loader, None
+            self._shares_steps = loop.asynchronous and not _communicates(loader) and reshuffles(loader)
         while True:
             self._open = self.ending = None
             loop.between_steps()
@@ -248,9 +252,7 @@ class Epochs:
         remaining = None
         if length:
             remaining = max(length - self._position(loop), 0)
-        # Only then are the peers' batches equally many, and as good as each other.
-        sampler = _distributed_sampler(loader)
-        if loop.asynchronous and length and sampler is not None and sampler.shuffle:
+        if length and self._shares_steps:
             return EpochBatches(lambda: self._iterate_shared(loop, epoch, length, group), remaining)
         loop.set_total(None)
         return EpochBatches(lambda: self._iterate(loop, epoch, length, group, repeat), remaining)
@@ -329,19 +331,32 @@ class Epochs:
                 if self._epoch != epoch:
                     return
             if loop.step >= end:
+                self._leave_shared_pass()
                 self._end(end)
                 self.ending = epoch
                 return
             if items is None:
                 items = self._items_from(max(self._position(loop), 0), group)[0]
             if (item := next(items, _END)) is _END:
+                at_start = self._random
                 items = self._items_from(0, group)[0]
+                self._random = at_start
                 item = next(items)
             self._in_batch = True
             try:
                 yield from loop.iteration(item)
             finally:
                 self._in_batch = False
+
+    def _leave_shared_pass(self) -> None:
+        """Makes the next epoch's order independent of how many batches this peer has read.
+
+        Peers that divide one permutation among them, as Accelerate's do, must keep equal generators.
+        """
+        self._served = None  # the loader's state would continue an unfinished pass
+        _set_generator_states(self._loader, self._random.get("own", []))
+        for generator in _generators(self._loader):
+            generator.manual_seed(int(torch.randint(2**62, (), generator=generator, device=generator.device)))
 
     def _iterate(
         self, loop: ExplicitLoop, epoch: int, length: int, group: int | None, repeat: bool
@@ -534,6 +549,46 @@ def samplers_of(loader: Any) -> list[Any]:
         if (inner := next((value for value in nested if value is not None), None)) is None:
             return samplers[1:]
         samplers.append(inner)
+
+
+def reshuffles(loader: Any) -> bool:
+    """Returns whether a data loader serves its samples in another order in each epoch.
+
+    Only then may a slow peer leave out its last batches, which would otherwise always be the same ones. The
+    function draws indices from a copy of the sampler. It loads no data, and keeps all random states.
+    """
+    samplers = samplers_of(loader)
+    length = _exact_length(loader)
+    if not samplers or not length:
+        return False
+    too_large = [loader, loader.dataset]
+    for sampler in samplers:
+        attributes = getattr(sampler, "__dict__", {}).values()
+        too_large += [value for value in attributes if isinstance(value, Dataset | torch.nn.Module)]
+    try:
+        copies = copy.deepcopy(samplers, {id(value): value for value in too_large})
+    except (TypeError, RuntimeError, pickle.PickleError) as error:
+        logger.warning("cannot tell whether the sampler shuffles, because it cannot be copied: %s", error)
+        return False
+
+    orders = set()
+    with rng.preserved():
+        for epoch in range(2 + _COMPARED_BATCHES // length):  # a short epoch may repeat by chance
+            for sampler in copies:
+                if hasattr(sampler, "set_epoch"):
+                    sampler.set_epoch(epoch)
+            indices = iter(copies[0])
+            orders.add(_digest(list(itertools.islice(indices, _COMPARED_BATCHES)), (0, 0)))
+            if len(orders) > 1:
+                return True
+            if not any(hasattr(sampler, "set_epoch") for sampler in copies):
+                _drop(indices, length + 1)  # it may count its epochs by itself, at their ends
+    return False
+
+
+def _communicates(loader: Any) -> bool:
+    """Whether all processes must read the loader together. Accelerate's may broadcast seeds or batches."""
+    return bool(getattr(loader, "rng_types", None)) or hasattr(loader, "_fetch_batches")
 
 
 def _is_stateful(loader: Any) -> bool:

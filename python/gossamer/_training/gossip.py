@@ -403,7 +403,7 @@ class Gossip:
         position. With a ``DistributedSampler``, the rest of an epoch is divided anew if the number of
         processes or the batch size has changed.
 
-        If that sampler shuffles, the peers of an asynchronous algorithm share the work: an epoch ends when
+        If the loader shuffles, the peers of an asynchronous algorithm share the work: an epoch ends when
         they have used as many batches as all of their loaders have. A slow peer leaves some of its samples
         out, and a fast one uses some again, so ``len(batches)`` is only the mean over the peers.
 

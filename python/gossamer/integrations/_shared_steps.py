@@ -12,12 +12,11 @@ from typing import Any
 from accelerate.utils import synchronize_rng_states
 from torch import Tensor
 from torch.optim.lr_scheduler import LRScheduler
-from torch.utils.data import RandomSampler
 from transformers import Trainer
 from transformers.trainer_utils import has_length
 
 from .._runtime.errors import ConfigError
-from .._state.epochs import samplers_of
+from .._state.epochs import reshuffles
 from ._common import FrameworkGossip
 
 
@@ -26,7 +25,7 @@ def can_share_steps(trainer: Trainer, gossip: FrameworkGossip, loader: Any) -> b
     if not gossip.asynchronous or gossip.standalone or not isinstance(trainer.lr_scheduler, LRScheduler):
         return False
     if has_length(loader):
-        return any(isinstance(sampler, RandomSampler) for sampler in samplers_of(loader))
+        return reshuffles(loader)
     args = trainer.args  # the peers reach the ends of their streams at different steps
     return "epoch" not in (args.logging_strategy, args.eval_strategy, args.save_strategy)
 

@@ -19,6 +19,8 @@ constexpr Duration kDetachedTurn = std::chrono::seconds(1);
 constexpr Duration kDetachedPeriod = 4 * kDetachedTurn;
 // A smaller message is limited by its round trips, and takes no noticeable share of the link.
 constexpr std::size_t kYieldingSizeMin = std::size_t{256} << 10;
+// The PayloadHeader::kind of a slice that may arrive before its receive().
+constexpr std::uint16_t kEagerSlice = 1;
 
 std::size_t total_size(const Transfers::Buffers& buffers) {
   std::size_t size = 0;
@@ -50,6 +52,13 @@ void Transfers::send(PeerId to, Tag tag, Buffers data, std::optional<PeerId> sou
                 .buffers = std::move(data),
                 .size = size,
                 .source = source};
+}
+
+void Transfers::send_eagerly(PeerId to, Tag tag, Buffers data) {
+  std::optional<Tag> previous;
+  if (const auto last = sends_.find(to); last != sends_.end()) previous = last->second.tag;
+  send(to, tag, std::move(data));
+  sends_[to].previous = previous;
 }
 
 void Transfers::send_detached(PeerId to, Tag tag, Buffers data, Release release) {
@@ -87,27 +96,63 @@ std::vector<PeerId> Transfers::waiting_for() const {
 }
 
 Result<> Transfers::take(const Arrival& arrival) {
-  const auto found = receives_.find(arrival.from);
-  // Other slices belong to a message that was cancelled.
-  const bool expected =
-      found != receives_.end() && !found->second.status && found->second.tag == arrival.header.round;
-  const Result<> stored = expected ? store(found->second, arrival) : Result<>();
+  const Result<> delivered = deliver(arrival);
   channels_.release(arrival);
-  return stored;
+  return delivered;
 }
 
-Result<> Transfers::store(Message& message, const Arrival& arrival) {
-  if (message.allocate) {
-    message.buffers = std::exchange(message.allocate, nullptr)(arrival.header.count);
-    message.size = total_size(message.buffers);
-  }
-  if (arrival.header.count != message.size || arrival.bytes.size() > message.size - message.done)
-    return fail(Errc::corrupt, fmt::format("peer {} is sending {} bytes, but this peer expects {}; all peers "
-                                           "must use the same model",
-                                           arrival.from, arrival.header.count, message.size));
-  bytes_received_ += arrival.bytes.size();
+// Drops the slices of a message that was cancelled.
+Result<> Transfers::deliver(const Arrival& arrival) {
   const MemoryView slice{const_cast<std::byte*>(arrival.bytes.address()), arrival.bytes.size(),
                          stream_.kind()};
+  if (const auto found = receives_.find(arrival.from); found != receives_.end()) {
+    Message& message = found->second;
+    GOSSAMER_TRY(take_early(arrival.from, message));
+    if (message.tag == arrival.header.round) {
+      if (message.status) return {};
+      return store(arrival.from, message, arrival.header.count, slice);
+    }
+  }
+  if (arrival.header.kind == kEagerSlice) return keep_early(arrival, slice);
+  return {};
+}
+
+Result<> Transfers::keep_early(const Arrival& arrival, MemoryView slice) {
+  EarlyMessage& early = early_[arrival.from];
+  const Incarnation incarnation = channels_.incarnation(arrival.from);
+  if (early.tag != arrival.header.round || early.incarnation != incarnation)
+    early = {.tag = arrival.header.round, .incarnation = incarnation, .size = arrival.header.count};
+  const std::size_t kept = early.bytes.size();
+  if (slice.size > early.size - kept)
+    return fail(Errc::corrupt,
+                fmt::format("peer {} sent more than the {} bytes of its message", arrival.from, early.size));
+  if (slice.size == 0) return {};
+  early.bytes.resize(kept + slice.size);
+  copy_between(stream_, slice, {early.bytes.data() + kept, slice.size});
+  return stream_.finish();
+}
+
+// Passes on the slices that have arrived before the receive() of `message`.
+Result<> Transfers::take_early(PeerId from, Message& message) {
+  const auto found = early_.find(from);
+  if (found == early_.end() || found->second.tag != message.tag) return {};
+  EarlyMessage early = std::move(found->second);
+  early_.erase(found);
+  if (message.status || early.incarnation != message.incarnation) return {};
+  return store(from, message, early.size, {early.bytes.data(), early.bytes.size()});
+}
+
+// `size` is that of the whole message, according to its sender.
+Result<> Transfers::store(PeerId from, Message& message, std::size_t size, MemoryView slice) {
+  if (message.allocate) {
+    message.buffers = std::exchange(message.allocate, nullptr)(size);
+    message.size = total_size(message.buffers);
+  }
+  if (size != message.size || slice.size > message.size - message.done)
+    return fail(Errc::corrupt, fmt::format("peer {} is sending {} bytes, but this peer expects {}; all peers "
+                                           "must use the same model",
+                                           from, size, message.size));
+  bytes_received_ += slice.size;
   return copy_slice(message, slice, false);
 }
 
@@ -151,13 +196,31 @@ Result<> Transfers::open(PeerId peer, Message& message, bool receive) {
   return {};
 }
 
+// A message that has already arrived is still requested once, because that lets its sender start the next
+// one.
+void Transfers::request_if_due(PeerId from, Message& message) {
+  if (message.status == Errc::peer_gone) return;
+  const bool is_overdue = message.allocate && clock_.now() >= message.request_due;
+  if (message.was_requested && !is_overdue) return;
+  channels_.request({.peer = from, .bucket = bucket_, .round = message.tag});
+  message.was_requested = true;
+  message.request_due = clock_.now() + message.request_interval;
+  message.request_interval = std::min(2 * message.request_interval, kLastRequestInterval);
+}
+
+bool Transfers::may_send(PeerId to, const Message& message) const {
+  // The receiver stops repeating its request at the first slice, and an older request may still arrive.
+  if (message.previous && message.done > 0) return true;
+  const auto request = requested_.find(to);
+  if (request == requested_.end()) return false;
+  return request->second == message.tag || request->second == message.previous;
+}
+
 Result<> Transfers::advance() {
   for (auto& [from, message] : receives_) {
+    GOSSAMER_TRY(take_early(from, message));
     GOSSAMER_TRY(open(from, message, true));
-    if (message.status || !message.allocate || clock_.now() < message.request_due) continue;
-    channels_.request({.peer = from, .bucket = bucket_, .round = message.tag});
-    message.request_due = clock_.now() + message.request_interval;
-    message.request_interval = std::min(2 * message.request_interval, kLastRequestInterval);
+    request_if_due(from, message);
   }
   for (auto& [to, message] : sends_) {
     GOSSAMER_TRY(open(to, message, false));
@@ -167,9 +230,7 @@ Result<> Transfers::advance() {
       message.yields = turn > clock_.now();
     }
     if (message.yields) continue;
-    if (const auto request = requested_.find(to);
-        request != requested_.end() && request->second == message.tag)
-      GOSSAMER_TRY(send_slices(to, message));
+    if (may_send(to, message)) GOSSAMER_TRY(send_slices(to, message));
   }
   std::erase_if(sends_, [this](const auto& entry) {
     const Message& message = entry.second;
@@ -211,8 +272,9 @@ Result<> Transfers::send_slices(PeerId to, Message& message) {
     if (!buffer && buffer.error().code == Errc::would_block) break;
     if (!buffer) return Failure(buffer.error());
     GOSSAMER_TRY(copy_slice(message, {buffer->bytes.address(), size, stream_.kind()}, true));
-    channels_.send(*buffer, {.round = message.tag, .count = message.size, .used = size, .bucket = bucket_},
-                   {&to, 1}, true);
+    PayloadHeader header{.round = message.tag, .count = message.size, .used = size, .bucket = bucket_};
+    if (message.previous) header.kind = kEagerSlice;
+    channels_.send(*buffer, header, {&to, 1}, true);
   }
   return {};
 }

@@ -5,6 +5,9 @@
 // transport's, so it needs no further memory. The sender starts only after the receiver has requested the
 // message by its tag. Slices are therefore consumed on arrival, and may share a channel with open rounds.
 //
+// That request costs a network trip, which send_eagerly() avoids, as MPI's eager protocol does. If such a
+// message arrives before its receive(), it waits in host memory.
+//
 // One side calls send() and the other receive(), with the same tag. Both return at once, and Engine::step()
 // moves the data until waiting_for() is empty. The receiver then checks receive_status().
 //
@@ -42,6 +45,9 @@ class Transfers {
   // each slice is forwarded as soon as it has arrived.
   void send(PeerId to, Tag tag, Buffers data, std::optional<PeerId> source = {});
   void receive(PeerId from, Tag tag, Allocate allocate, Release release = {});
+  // Like send(), but starts as soon as the receiver has requested the previous message. A receiver thus holds
+  // at most one early message per sender.
+  void send_eagerly(PeerId to, Tag tag, Buffers data);
   // Sends a message in the background. The `release` callback must keep the buffers alive. A large message
   // pauses while training uses the link, except for one second in four, so that it eventually completes.
   void send_detached(PeerId to, Tag tag, Buffers data, Release release);
@@ -81,18 +87,33 @@ class Transfers {
     Release release = {};
     // Sends only.
     std::optional<PeerId> source = {};
+    std::optional<Tag> previous = {};  // of an eager message: a request for this tag also starts it
     bool detached = false;
     bool yields = false;  // it is paused in favour of training
     Time began = {};
     // Receives only.
     Allocate allocate = {};  // cleared by the first slice
+    bool was_requested = false;
     Time request_due = {};
     Duration request_interval = {};
   };
   using Messages = std::map<PeerId, Message>;
 
+  // The slices of an eager message that have arrived before its receive().
+  struct EarlyMessage {
+    Tag tag = 0;
+    Incarnation incarnation = 0;
+    std::size_t size = 0;  // of the whole message, in bytes
+    std::vector<std::byte> bytes = {};
+  };
+
   Result<> open(PeerId peer, Message& message, bool receive);
-  Result<> store(Message& message, const Arrival& arrival);
+  Result<> deliver(const Arrival& arrival);
+  Result<> keep_early(const Arrival& arrival, MemoryView slice);
+  Result<> take_early(PeerId from, Message& message);
+  Result<> store(PeerId from, Message& message, std::size_t size, MemoryView slice);
+  void request_if_due(PeerId from, Message& message);
+  bool may_send(PeerId to, const Message& message) const;
   Time next_turn(const Message& detached) const;
   Result<> send_slices(PeerId to, Message& message);
   Result<> copy_slice(Message& message, MemoryView slice, bool to_slice);
@@ -103,6 +124,7 @@ class Transfers {
   Stream& stream_;
   Messages sends_;
   Messages receives_;
+  std::map<PeerId, EarlyMessage> early_;
   std::map<PeerId, Tag> requested_;  // the latest request of each peer
   std::optional<Time> exchange_began_;
   Time link_idle_at_ = {};

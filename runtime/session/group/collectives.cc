@@ -294,7 +294,7 @@ Result<std::map<PeerId, std::string>> Collectives::send_receive(std::string_view
   for (const PeerId peer : neighbours) GOSSAMER_TRY(connect(peer));
   std::map<PeerId, std::string> received;
   for (const PeerId peer : send_to)
-    if (is_present(participants, peer)) transfers.send(peer, tag, {view_of(bytes)});
+    if (is_present(participants, peer)) transfers.send_eagerly(peer, tag, {view_of(bytes)});
   for (const PeerId peer : receive_from)
     if (is_present(participants, peer))
       transfers.receive(peer, tag, [&to = received[peer]](std::size_t size) {

@@ -105,6 +105,38 @@ TEST_F(TransfersTest, DetachedMessageYieldsToRoundsButEnds) {
   EXPECT_TRUE(advances_after(2000));
 }
 
+// The receive() comes before the first slice, between two slices, and after the last.
+TEST_F(TransfersTest, EagerMessageArrivesWheneverItIsReceived) {
+  Transfers::Tag tag = 0;
+  for (const std::size_t size : {1001, 0, 64})
+    for (const int head_start : {0, 1, 2, 5, 100}) {
+      std::string received = "x";
+      at(0).send_eagerly(1, ++tag, {view(data_, 0, size)});
+      ASSERT_TRUE(step_all(head_start));
+      at(1).receive(0, tag, into(received));
+      ASSERT_TRUE(step_all(100));
+      EXPECT_EQ(received, data_.substr(0, size)) << head_start;
+    }
+}
+
+TEST_F(TransfersTest, EagerSenderIsAtMostOneMessageAhead) {
+  std::string received;
+  at(0).send_eagerly(1, 1, {view(data_, 1)});
+  at(1).receive(0, 1, into(received));
+  ASSERT_TRUE(step_all(100));
+  at(0).send_eagerly(1, 2, {view(data_, 2)});
+  ASSERT_TRUE(step_all(100));
+  for (Transfers::Tag tag = 3; tag < 6; ++tag) {
+    ASSERT_TRUE(at(0).waiting_for().empty());
+    at(0).send_eagerly(1, tag, {view(data_, tag)});
+    ASSERT_TRUE(step_all(100));
+    EXPECT_FALSE(at(0).waiting_for().empty());
+    at(1).receive(0, tag - 1, into(received));
+    ASSERT_TRUE(step_all(100));
+    EXPECT_EQ(received, data_.substr(tag - 1));
+  }
+}
+
 TEST_F(TransfersTest, RejectsUnexpectedSize) {
   std::string small(10, 'x');
   at(0).send(1, 7, {view(data_)});

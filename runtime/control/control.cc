@@ -252,16 +252,22 @@ void Control::decline(std::string reason, const std::function<bool()>& interrupt
   if (!result) impl_->log_.debug("control: {}", result.error().message);
 }
 
-Result<> Control::send(PeerId to, std::string_view topic, std::string&& bytes) {
+Result<> check_message_size(PeerId to, std::string_view topic, std::size_t bytes) {
   if (topic.size() > control::kTopicLimit)
     return fail(Errc::invalid_argument, "the message topic exceeds the limit of 255 bytes");
-  if (bytes.size() > control::kMessageLimit)
+  if (bytes > control::kMessageLimit)
     return fail(Errc::invalid_argument, "the control message exceeds the limit of 4 GiB");
+  if (to == kAllPeers && bytes > kBroadcastLimit)
+    return fail(Errc::invalid_argument,
+                "a message to all peers exceeds the limit of 64 KiB; send it to each peer");
+  return {};
+}
+
+Result<> Control::send(PeerId to, std::string_view topic, std::string&& bytes) {
+  GOSSAMER_TRY(check_message_size(to, topic, bytes.size()));
   const std::size_t cost = control::cost_of(bytes.size());
   const std::lock_guard lock(impl_->send_mutex_);
   if (to == kAllPeers) {
-    if (bytes.size() > kBroadcastLimit)
-      return fail(Errc::invalid_argument, "a message to all peers exceeds the limit of 64 KiB");
     GOSSAMER_TRY(impl_->send_window_.acquire(static_cast<PeerId>(impl_->self_), 0));  // fails outside a run
     boost::asio::post(impl_->io_, [&agent = impl_->agent_, topic = std::string(topic),
                                    bytes = std::move(bytes)] { agent.broadcast(topic, bytes); });

@@ -223,6 +223,9 @@ inline constexpr std::string_view kReconnectedTopic = "reconnected";
 // The maximum size of a message to kAllPeers, in bytes.
 inline constexpr std::size_t kBroadcastLimit = std::size_t{64} << 10;
 
+// Fails with invalid_argument if the topic or the message is too long for Control::send().
+Result<> check_message_size(PeerId to, std::string_view topic, std::size_t bytes);
+
 struct Message {
   PeerId from = 0;
   // A label that the sender chooses, by which receive() can filter.

@@ -139,6 +139,7 @@ Result<std::vector<LinkEstimate>> Group::measure_links() {
 Result<> Group::send(PeerId to, std::string_view topic, std::string bytes) {
   const auto turn = peers_.exclude_background();
   if (to != kAllPeers) GOSSAMER_TRY(check_rank(to));
+  GOSSAMER_TRY(check_message_size(to, application_topic(topic), bytes.size()));
   // The message is for an incarnation that the caller does not know to have ended.
   if (to != kAllPeers && peers_.restarted_unnoticed(to)) return {};
   messenger_.send(to, application_topic(topic), std::move(bytes));

@@ -158,8 +158,8 @@ class Group {
   // `to` may be kAllPeers. Such a message is not ordered with direct ones, and a later one with the same
   // sender and topic may replace it; see Control::send().
   //
-  // Fails only if `to` is out of range. The message is silently dropped if the recipient has failed or left,
-  // if `topic` exceeds 254 bytes, or if `bytes` exceeds 4 GiB (64 KiB for kAllPeers).
+  // Fails with invalid_argument if `to` is out of range, `topic` exceeds 254 bytes, or `bytes` exceeds 4 GiB
+  // (64 KiB for kAllPeers). The message is dropped if the recipient has failed or left.
   Result<> send(PeerId to, std::string_view topic, std::string bytes);
   // Removes and returns the messages of `topic` that the session has already fetched, with their senders.
   // Does not fetch or wait for new ones. To wait for a message, call this from the condition of wait().

@@ -1,6 +1,5 @@
 // Binds _core.Exchange: what the algorithm does with gradients and models. See runtime/session/session.h.
 #include "python/python_worker.h"
-#include "runtime/worker/combine_models.h"
 
 namespace gossamer {
 namespace {
@@ -115,13 +114,7 @@ void bind_model_exchange(nb::class_<PythonExchange>& type) {
   type.def(
       "average_model",
       [](PythonExchange& self, bool full_precision) {
-        self.owner.call([&](Worker& worker) -> Result<> {
-          if (!full_precision) return worker.average_model();
-          ExchangeSession& session = worker.session();
-          const Vector slice = worker.model_slice();  // Python gathers the slices of a node
-          GOSSAMER_TRY(combine_models(session, worker.device(), slice, slice, session.group().server()));
-          return {};
-        });
+        self.owner.call([&](Worker& worker) { return worker.average_model(full_precision); });
       },
       "full_precision"_a = false,
       "Collective: overwrites the model with the average, or with the parameter server's model.");

@@ -138,7 +138,7 @@ class Checkpointer {
   // Collective. Provides a default for a program that has not chosen where to save. If a directory is already
   // claimed, does nothing and returns `none`. Otherwise, claims `directory` and resumes from it like
   // resume(). With `overwrite`, the checkpoints of a finished run are removed instead, but an unfinished run
-  // is still resumed. `directory` must be a checkpoint directory, not an output directory.
+  // is still resumed. As in claim(), `directory` may be a run's output directory.
   //
   // If steps have already been taken or restored, this only claims the directory, and later checkpoints
   // replace those in it. Errors: invalid_argument if that would replace another run's checkpoints, this

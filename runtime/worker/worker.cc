@@ -470,10 +470,10 @@ Result<> Worker::reset_algorithm() {
   return model_->accept_state();
 }
 
-Result<> Worker::average_model() {
+Result<> Worker::average_model(bool full_precision) {
   const Vector slice = model_->slice();
   const AveragePrecision precision =
-      session().has_slow_link() ? AveragePrecision::bf16 : AveragePrecision::full;
+      session().has_slow_link() && !full_precision ? AveragePrecision::bf16 : AveragePrecision::full;
   GOSSAMER_TRY(combine_models(session(), device(), slice, slice, session().group().server(), precision));
   return model_->gather();
 }

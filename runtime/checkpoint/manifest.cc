@@ -148,6 +148,7 @@ std::string to_json(const Manifest& manifest) {
                            {"files", files}};
   if (!manifest.replaces.empty()) object["replaces"] = manifest.replaces;
   if (!manifest.training.empty()) object["training"] = manifest.training;
+  if (manifest.exact_steps != 0) object["exact_steps"] = manifest.exact_steps;
   if (manifest.attempt != 0) object["attempt"] = manifest.attempt;
   if (manifest.independent_since) object["independent_since"] = *manifest.independent_since;
   return object.dump(1) + "\n";
@@ -168,6 +169,7 @@ Result<Manifest> parse_manifest(std::string_view json) {
   reader("step", manifest.step);
   reader("sequence", manifest.sequence);
   reader("attempt", manifest.attempt);
+  reader("exact_steps", manifest.exact_steps);
   reader("epoch", manifest.epoch);
   reader("algorithm", manifest.algorithm);
   reader("peers", manifest.peers);

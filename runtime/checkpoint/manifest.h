@@ -58,6 +58,8 @@ struct Manifest {
   std::set<PeerId> training = {};
   // Differs between the jobs of a run. The files of a node form a checkpoint only if one job has saved them.
   std::string job = {};
+  // The length of the run's exact start, which its plan may have chosen.
+  std::uint64_t exact_steps = 0;
 
   const CheckpointFile* find(PeerId peer, std::size_t local_rank) const;
   friend bool operator==(const Manifest&, const Manifest&) = default;

@@ -185,9 +185,10 @@ class StartReader {
       GOSSAMER_TRY(transfer(start.source, needs_it ? &point.file : nullptr));
     }
     point.state = point.file.state();
-    point.state.reset_momentum = point.own.source.peer != peers_.rank() &&
-                                 !exchanged_gradients(point.manifest) &&
-                                 has_local_momentum(session_, point.own.step);
+    const bool saved_local_momentum =
+        !exchanged_gradients(point.manifest) && point.own.step > point.manifest.exact_steps;
+    point.state.reset_momentum =
+        saved_local_momentum && point.own.source.peer != peers_.rank() && !session_.exchanges_gradients();
     if (!point.averaged.empty()) GOSSAMER_TRY(combine_replicas(point.averaged, &point));
     return PreparedStart{plan, std::move(point)};
   }

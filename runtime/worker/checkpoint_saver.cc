@@ -87,7 +87,8 @@ Manifest CheckpointSaver::describe_run() const {
           .elastic = env_.elastic(),
           .settings = fmt::format("{:x}", hash_of(settings)),
           .data = options_.data_fingerprint,
-          .job = identity_.job_id()};
+          .job = identity_.job_id(),
+          .exact_steps = connection_.session().schedule().exact_steps};
 }
 
 void CheckpointSaver::begin_step() {

@@ -69,10 +69,14 @@ Condition on_gpu(const RunConfig& run) {
 
 bool has_test_file(const DataOptions& data) { return !data.test_file.empty() || !data.test_images.empty(); }
 
-// A resolved config omits what the run chooses for itself. It would be an explicit setting when read again.
-OptionValue omitted_if_open(OptionValue value, const bool& is_open) {
-  value.text = [&is_open, text = value.text] { return is_open ? std::string() : text(); };
-  return value;
+// Adds the value `auto`, which leaves the choice to the run's plan. A run without one keeps its preset's
+// value.
+OptionValue planned_or(const OptionValue& given, const bool& is_open) {
+  return {"auto, or " + given.type,
+          [given](const YamlValue& value, const Paths& paths) {
+            if (!value.is_scalar() || value.text() != "auto") given.set(value, paths);
+          },
+          [given, &is_open] { return is_open ? std::string("auto") : given.text(); }};
 }
 
 void add_run(RunConfig& run, Options& options) {
@@ -94,15 +98,15 @@ void add_run(RunConfig& run, Options& options) {
       "`paper` is the algorithm as published; `tuned` selects [settings](algorithms.md#tuned-presets) "
       "that come close to DDP's quality with little traffic",
       {when_algorithm([](const Algorithm& each) { return each.tuned.has_value(); })});
-  options.add("exact_steps",
-              omitted_if_open(count(run.synchronization.exact_steps, {.min = 0, .max = kStepsMax}),
-                              run.open.exact_steps),
-              "number of initial steps that [average gradients](algorithms.md#the-exact-start), as DDP does; "
-              "25 with `algorithm: auto` or `preset: tuned`, unless the [link is slow](slow-links.md)",
-              {{{"algorithm"}, "if the algorithm mixes models", [&run] {
-                  const Algorithm* algorithm = find_algorithm(run.algorithm);
-                  return !algorithm || algorithm->exchanges == Exchanges::model;
-                }}});
+  options.add(
+      "exact_steps",
+      planned_or(count(run.synchronization.exact_steps, {.min = 0, .max = kStepsMax}), run.open.exact_steps),
+      "number of initial steps that [average gradients](algorithms.md#the-exact-start), as DDP does; "
+      "25 with `algorithm: auto` or `preset: tuned`, unless the [link is slow](slow-links.md)",
+      {{{"algorithm"}, "if the algorithm mixes models", [&run] {
+          const Algorithm* algorithm = find_algorithm(run.algorithm);
+          return !algorithm || algorithm->exchanges == Exchanges::model;
+        }}});
   options.add("exact_dtype", choice(run.exact_dtype, {"fp32", "bf16"}),
               "the type in which the exact start sends gradients; those in bf16 always travel as they are",
               {{{"exact_steps", "algorithm", "preset"},
@@ -259,7 +263,7 @@ void add_exchange(RunConfig& run, Options& options) {
               "optimizer steps per gossip round; larger values reduce traffic and increase drift");
   options.add(
       "synchronization.fragments",
-      omitted_if_open(count(synchronization.fragments, kUpToMillion), run.open.fragments),
+      planned_or(count(synchronization.fragments, kUpToMillion), run.open.fragments),
       "split the model into this many [parts](update-rule.md#fragments), which take turns. The default or a "
       "tuned preset "
       "exchanges one of 2, 4, 8 or 16 per step, and DiLoCo one every `local_steps` / `fragments` steps",

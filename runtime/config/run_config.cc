@@ -405,12 +405,15 @@ void read_other_options(const YamlMap& top, const Paths& paths, const std::vecto
 OpenChoices open_choices_of(const YamlMap& top, const RunConfig& run, bool has_own_graph) {
   if (!run.external_loop || !run.tuned || run.algorithm != kDefaultAlgorithm || run.topology.peers == 1)
     return {};
+  const auto is_open = [&top](std::string_view key) {
+    const YamlValue value = value_at(top, key);
+    return !value.present() || (value.is_scalar() && value.text() == "auto");
+  };
   return {
       .measures_links = true,
-      .exact_steps = !top.has("exact_steps"),
-      .exact_dtype = !top.has("exact_steps") && !top.has("exact_dtype"),
-      .fragments = !top.map("synchronization").has("fragments") && supports_gossip_fragments(run),
-      // An elastic run builds its graph again whenever the members change.
+      .exact_steps = is_open("exact_steps"),
+      .exact_dtype = is_open("exact_steps") && !top.has("exact_dtype"),
+      .fragments = is_open("synchronization.fragments") && supports_gossip_fragments(run),
       .peer_order = !has_own_graph && !run.outer.active() && run.membership.mode == MembershipMode::fixed};
 }
 

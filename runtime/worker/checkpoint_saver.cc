@@ -4,9 +4,7 @@
 
 #include <utility>
 
-#include "gossip/algorithms.h"
 #include "runtime/checkpoint/inventory.h"
-#include "runtime/config/composition.h"
 #include "runtime/monitoring/collector/reporter.h"
 #include "runtime/session/data_plane/config_fields.h"
 #include "runtime/session/exchange/planner.h"
@@ -17,20 +15,6 @@
 #include "runtime/worker/run_identity.h"
 
 namespace gossamer {
-namespace {
-
-// A choice that is left to the plan has its default value in the config, whatever the run uses. Setting it to
-// that value may therefore change the algorithm, and has to count as another setting.
-void add_explicit_defaults(const ExchangeOptions& options, std::vector<ConfigField>& settings) {
-  if (!options.open.measures_links) return;
-  const SynchronizationOptions& schedule = options.synchronization;
-  if (!options.open.exact_steps && schedule.exact_steps == kTunedExactSteps)
-    settings.push_back({"explicit default", "exact_steps"});
-  if (!options.open.fragments && schedule.fragments == 1 && supports_gossip_fragments(options))
-    settings.push_back({"explicit default", "synchronization.fragments"});
-}
-
-}  // namespace
 
 CheckpointSaver::CheckpointSaver(WorkerEnv env, Options options, LifeCycle& life,
                                  const RunConnection& connection, LocalModel& model,
@@ -72,9 +56,8 @@ Result<> CheckpointSaver::start_clocks() {
 
 Manifest CheckpointSaver::describe_run() const {
   // Only local rank 0 writes manifests, and slices have different shapes, so use the full layout.
-  std::vector<ConfigField> settings = algorithm_fields(env_.config, options_.full_layout);
+  std::vector<ConfigField> settings = algorithm_settings(env_.config, options_.full_layout);
   settings.push_back({"batch size", std::to_string(env_.config.trainer.batch_size)});
-  add_explicit_defaults(env_.config, settings);
   return {.run = identity_.run_id(),
           .step = progress_.step(),
           .sequence = identity_.sequence(),

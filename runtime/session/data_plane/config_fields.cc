@@ -45,13 +45,12 @@ std::vector<ConfigField> settings_of(RunConfig run) {
   return fields;
 }
 
-std::vector<ConfigField> algorithm_fields(const ExchangeOptions& options, const Layout& layout) {
+std::vector<ConfigField> algorithm_settings(const ExchangeOptions& options, const Layout& layout) {
   constexpr std::string_view kSections[] = {
       "algorithm",           "topology",   "mixing",     "compression", "synchronization", "outer", "overlap",
       "priority_scheduling", "bucket_mib", "buffer_mib", "exact_steps"};
   RunConfig config;
   static_cast<ExchangeOptions&>(config) = options;
-  config.open = {};  // only the values matter, and not who has chosen them
   std::vector<ConfigField> fields = settings_of(config);
   std::erase_if(fields, [&](const ConfigField& field) {
     return field.name == "topology.peers" || field.name == "outer.offload" ||
@@ -61,6 +60,11 @@ std::vector<ConfigField> algorithm_fields(const ExchangeOptions& options, const 
   for (const Tensor& tensor : layout.tensors()) shapes += fmt::format("[{}]", fmt::join(tensor.shape, ","));
   fields.push_back(fingerprint("tensor shapes", shapes));
   return fields;
+}
+
+std::vector<ConfigField> algorithm_fields(ExchangeOptions options, const Layout& layout) {
+  options.open = {};
+  return algorithm_settings(options, layout);
 }
 
 ConfigField fingerprint(std::string name, std::string_view content) {

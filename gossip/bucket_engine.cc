@@ -88,10 +88,11 @@ void BucketEngine::start_mixer_without_edges() {
 }
 
 // Views that have been installed are still queued, so the new mixer learns of them in the first round.
-void BucketEngine::set_fragments(const FragmentSchedule& fragments, Mixer& mixer) {
-  GOSSAMER_CHECK(!published_ && !async_, "set_fragments() must precede the first synchronous round");
+void BucketEngine::replace_mixer(const FragmentSchedule& fragments, Mixer& mixer) {
+  GOSSAMER_CHECK(!published_ && !async_, "replace_mixer() must precede the first synchronous round");
   setup_.fragments = fragments;
   mixer_ = &mixer;
+  views_.topology_changed();
   snapshots_.set_chunks(mixer.chunks());
   norms_.resize(snapshots_.chunk_count());
   if (entered_) start_mixer_without_edges();

@@ -99,9 +99,9 @@ class BucketEngine {
   void install(const View& view);
 
   // Changes the *fragments*, the parts of the bucket that rounds exchange in turn. `mixer` replaces the
-  // current mixer, and its chunks must not cross the boundaries of the fragments.
-  // REQUIRES: a synchronous algorithm, and no publish() so far.
-  void set_fragments(const FragmentSchedule& fragments, Mixer& mixer);
+  // current mixer, and its chunks must not cross the boundaries of the fragments. The topology may have
+  // changed. REQUIRES: a synchronous algorithm, and no publish() so far.
+  void replace_mixer(const FragmentSchedule& fragments, Mixer& mixer);
 
   // Whether earlier rounds have made enough progress for another publish(). Does not check whether apply()
   // has to be called first.

@@ -56,11 +56,12 @@ void Engine::set_buckets(std::span<const EngineBucket> buckets, Round next_round
   resume(next_round);
 }
 
-void Engine::set_fragments(const FragmentSchedule& fragments, Mixer& mixer) {
-  GOSSAMER_CHECK(engines_.size() == 1, "set_fragments() requires a single bucket");
+void Engine::replace_mixers(const FragmentSchedule& fragments, std::span<const EngineBucket> buckets) {
+  GOSSAMER_CHECK(buckets.size() == engines_.size(), "replace_mixers() must keep the buckets");
   setup_.fragments = fragments;
-  buckets_.front().mixer = &mixer;
-  engines_.front()->set_fragments(fragments, mixer);
+  buckets_.assign(buckets.begin(), buckets.end());
+  for (std::size_t bucket = 0; bucket < buckets_.size(); ++bucket)
+    engines_[bucket]->replace_mixer(fragments, *buckets_[bucket].mixer);
 }
 
 Engine::~Engine() = default;

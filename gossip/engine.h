@@ -140,12 +140,12 @@ class Engine {
   // REQUIRES: no round is open, and EngineSetup::elastic is false.
   void set_buckets(std::span<const EngineBucket> buckets, Round next_round, const EngineStats& before);
 
-  // Changes EngineSetup::fragments, and replaces the mixer with one whose chunks respect the fragments'
-  // boundaries. The old mixer may already be destroyed.
+  // Continues as if the engine had been built with these fragments and mixers, and with the topology as it is
+  // now. Unlike set_buckets(), it keeps the views. The old mixers may already be destroyed.
   //
-  // REQUIRES: a synchronous algorithm, a single bucket, no publish() so far, and no neighbour has opened a
-  // round with this peer.
-  void set_fragments(const FragmentSchedule& fragments, Mixer& mixer);
+  // REQUIRES: a synchronous algorithm, the same ranges as in buckets(), no publish() so far, and no neighbour
+  // has opened a round with this peer.
+  void replace_mixers(const FragmentSchedule& fragments, std::span<const EngineBucket> buckets);
 
   // Sets the first view and round of a peer that joins a run in progress. Call once, before any publish() or
   // install().
@@ -278,7 +278,7 @@ class Engine {
   // Returns the snapshot buffers that are not in use; there may be none. The caller may use them as scratch
   // memory until the engine next stores a snapshot or a correction. That can happen in publish(), offer(),
   // prepare_lookahead() and load_corrections(), and in step() if a round is open or the algorithm is
-  // asynchronous. set_buckets() and set_fragments() free the buffers.
+  // asynchronous. set_buckets() and replace_mixers() free the buffers.
   //
   // REQUIRES: one fragment or a gradual schedule. Otherwise a buffer may be listed more than once.
   std::vector<std::span<float>> idle_memory() const;

@@ -25,6 +25,10 @@ void ViewSchedule::start_with(const View& view) {
 
 void ViewSchedule::push(const View& view) { views_.push_back(make_entry(view)); }
 
+void ViewSchedule::topology_changed() {
+  for (Entry& entry : views_) entry = make_entry(entry.view);
+}
+
 bool ViewSchedule::ends_before(Round round) const {
   return views_.size() > 1 && views_[1].view.first_round <= round;
 }
@@ -58,7 +62,7 @@ std::vector<PeerId> ViewSchedule::neighbours() const {
 }
 
 ViewSchedule::Entry ViewSchedule::make_entry(const View& view) const {
-  Entry entry{view};
+  Entry entry{.view = view, .hops = traits_.hops};
   std::vector<bool> absent(view.incarnations.size(), true);
   std::vector<PeerId> members;
   for (PeerId peer = 0; peer < absent.size(); ++peer) {
@@ -71,7 +75,10 @@ ViewSchedule::Entry ViewSchedule::make_entry(const View& view) const {
     entry.reduced = repair_topology(*undirected_, absent);
   else if (lacks_members)
     entry.reduced = repair_topology(topology_, absent);
-  if (view.broken.empty()) return entry;
+  if (view.broken.empty()) {
+    if (entry.reduced) entry.hops = hops_among(members);
+    return entry;
+  }
 
   if (traits_.server) {
     entry.routable = view.unreachable(*traits_.server).empty();
@@ -82,6 +89,14 @@ ViewSchedule::Entry ViewSchedule::make_entry(const View& view) const {
   return entry;
 }
 
+// A round that passes once through the whole schedule also passes only once through the shorter schedule of
+// fewer members. Two survivors of three would otherwise send to each other twice.
+std::size_t ViewSchedule::hops_among(std::span<const PeerId> members) const {
+  if (traits_.hops != topology_.period() || members.empty()) return traits_.hops;
+  const std::unique_ptr<Topology> smaller = topology_.resized(members);
+  return smaller ? smaller->period() : traits_.hops;
+}
+
 const Topology& ViewSchedule::graph(const Entry& entry) const {
   if (entry.rerouted) return *entry.rerouted;
   if (entry.reduced) return *entry.reduced;
@@ -90,6 +105,7 @@ const Topology& ViewSchedule::graph(const Entry& entry) const {
 
 // Each hop uses the next graph of the topology. All fragments of the vector use the same graphs.
 Neighbourhood ViewSchedule::edges(const Entry& entry, Round round, std::uint32_t hop) const {
+  if (hop >= entry.hops) return {};
   return graph(entry).at(fragments_.sweep_of(round) * traits_.hops + hop, self_);
 }
 

@@ -34,6 +34,8 @@ class ViewSchedule {
   void start_with(const View& view);
   // Makes `view` the latest view.
   void push(const View& view);
+  // Repairs the graph of each view again, after the topology has changed.
+  void topology_changed();
   // Whether `round` belongs to a later view than the current one.
   bool ends_before(Round round) const;
   // Switches to the next view, which must exist. Returns the ranks that left, joined, restarted or became
@@ -62,10 +64,12 @@ class ViewSchedule {
     View view;
     std::unique_ptr<Topology> reduced = {};   // the topology without absent ranks, if there are any
     std::unique_ptr<Topology> rerouted = {};  // that graph without broken links, if there are any
+    std::size_t hops = 0;                     // the later hops of a round have no edges
     bool routable = true;
   };
 
   Entry make_entry(const View& view) const;
+  std::size_t hops_among(std::span<const PeerId> members) const;
   const Topology& graph(const Entry& entry) const;
   Neighbourhood edges(const Entry& entry, Round round, std::uint32_t hop) const;
 

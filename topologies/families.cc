@@ -53,7 +53,9 @@ class Named final : public Topology {
   std::size_t period() const override { return graph_->period(); }
   Neighbourhood at(Round round, PeerId self) const override { return graph_->at(round, self); }
   TopologyProperties properties() const override { return graph_->properties(); }
-  std::unique_ptr<Topology> resized(std::size_t peers) const override { return graph_->resized(peers); }
+  std::unique_ptr<Topology> resized(std::span<const PeerId> live) const override {
+    return graph_->resized(live);
+  }
 
  private:
   std::string name_;

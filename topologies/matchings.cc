@@ -52,7 +52,7 @@ class Matchings final : public Topology {
     return properties;
   }
 
-  std::unique_ptr<Topology> resized(std::size_t peers) const override { return best(peers); }
+  std::unique_ptr<Topology> resized(std::span<const PeerId> live) const override { return best(live.size()); }
 
   // Returns the candidate that comes closest to the exact average in one period.
   static std::unique_ptr<Matchings> best(std::size_t peers) {
@@ -107,7 +107,8 @@ class Matchings final : public Topology {
   std::vector<RandomPermutation> orders_;  // neighbours in each order form a matching
 };
 
-// The same graph, with the rank order[i] in the place of rank i.
+// The same graph, with the rank order[i] in the place of rank i. If peers are absent, the others keep their
+// order.
 class OrderedMatchings final : public Topology {
  public:
   explicit OrderedMatchings(std::vector<PeerId> order)
@@ -119,9 +120,13 @@ class OrderedMatchings final : public Topology {
   std::size_t peer_count() const override { return order_.size(); }
   std::size_t period() const override { return graph_->period(); }
   TopologyProperties properties() const override { return graph_->properties(); }
-  std::unique_ptr<Topology> resized(std::size_t peers) const override {
-    if (peers == order_.size()) return std::make_unique<OrderedMatchings>(order_);
-    return graph_->resized(peers);
+  std::unique_ptr<Topology> resized(std::span<const PeerId> live) const override {
+    std::vector<PeerId> order;
+    for (const PeerId rank : order_) {
+      const auto found = std::ranges::lower_bound(live, rank);
+      if (found != live.end() && *found == rank) order.push_back(static_cast<PeerId>(found - live.begin()));
+    }
+    return std::make_unique<OrderedMatchings>(std::move(order));
   }
 
   Neighbourhood at(Round round, PeerId self) const override {

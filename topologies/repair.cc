@@ -186,7 +186,7 @@ class RepairedTopology final : public Topology {
     properties_ = remaining;
     for (PeerId peer = 0; peer < absent_.size(); ++peer)
       if (!absent_[peer]) live_.push_back(peer);
-    if (!live_.empty()) resized_ = base.resized(live_.size());
+    if (!live_.empty()) resized_ = base.resized(live_);
   }
 
   std::string_view name() const override { return name_; }

@@ -13,6 +13,7 @@
 #include <cstddef>
 #include <memory>
 #include <optional>
+#include <span>
 #include <string>
 #include <string_view>
 #include <vector>
@@ -73,8 +74,9 @@ class Topology {
   virtual TopologyProperties properties() const { return {}; }
 
   // Returns the same kind of graph for fewer peers, if that is better than bridging the gaps that absent
-  // peers leave (repair.h). Its period must not be longer. Most graphs return null. REQUIRES: peers > 0.
-  virtual std::unique_ptr<Topology> resized(std::size_t /*peers*/) const { return nullptr; }
+  // peers leave (repair.h). Its period must not be longer. Most graphs return null. Peer i of the result
+  // stands for live[i]. REQUIRES: `live` is sorted and not empty.
+  virtual std::unique_ptr<Topology> resized(std::span<const PeerId> /*live*/) const { return nullptr; }
 };
 
 }  // namespace gossamer

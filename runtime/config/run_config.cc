@@ -409,12 +409,11 @@ OpenChoices open_choices_of(const YamlMap& top, const RunConfig& run, bool has_o
     const YamlValue value = value_at(top, key);
     return !value.present() || (value.is_scalar() && value.text() == "auto");
   };
-  return {
-      .measures_links = true,
-      .exact_steps = is_open("exact_steps"),
-      .exact_dtype = is_open("exact_steps") && !top.has("exact_dtype"),
-      .fragments = is_open("synchronization.fragments") && supports_gossip_fragments(run),
-      .peer_order = !has_own_graph && !run.outer.active() && run.membership.mode == MembershipMode::fixed};
+  return {.measures_links = true,
+          .exact_steps = is_open("exact_steps"),
+          .exact_dtype = is_open("exact_steps") && !top.has("exact_dtype"),
+          .fragments = is_open("synchronization.fragments") && supports_gossip_fragments(run),
+          .peer_order = !has_own_graph && !run.outer.active()};
 }
 
 void apply_default_timeouts(const YamlMap& top, const Overrides& overrides, RunConfig& run) {

@@ -92,7 +92,7 @@ RepairStats check(const Topology& base, const std::vector<bool>& absent) {
   const std::size_t n = base.peer_count();
   EXPECT_EQ(t->peer_count(), n);
   EXPECT_EQ(t->period(), base.period());
-  const bool keeps_edges = !base.resized(1);  // otherwise the graph is built anew
+  const bool keeps_edges = !base.resized(std::vector<PeerId>{0});  // otherwise the graph is built anew
   RepairStats repaired;
   std::set<std::pair<PeerId, PeerId>> visited, base_visited;
   std::vector<std::set<PeerId>> neighbours(n);

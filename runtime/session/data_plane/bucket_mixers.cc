@@ -68,8 +68,8 @@ Result<> BucketMixers::reset() {
 }
 
 Result<> BucketMixers::split_again() {
-  GOSSAMER_CHECK(buckets_.size() == 1, "gossip fragments require a single bucket");
-  buffers_.split_model(buckets_.front().layout);
+  // Only a single bucket can have gossip fragments.
+  if (buckets_.size() == 1) buffers_.split_model(buckets_.front().layout);
   return reset();
 }
 

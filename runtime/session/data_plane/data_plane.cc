@@ -229,11 +229,11 @@ Result<> DataPlane::check_vector(Vector vector, std::size_t size) const {
 }
 
 // The channels and the limit on chunks in flight stay as they are. They do not affect the results.
-Result<> DataPlane::apply_fragments() {
+Result<> DataPlane::rebuild_mixers() {
   GOSSAMER_TRY(stream().finish());  // kernels may still use the old mixers' memory
   return catch_out_of_memory([this]() -> Result<> {
     GOSSAMER_TRY(mixers_->split_again());
-    engine_->set_fragments(fragment_schedule(options_.exchange), *mixers_->groups().front().mixer);
+    engine_->replace_mixers(fragment_schedule(options_.exchange), mixers_->groups());
     return {};
   });
 }

@@ -98,10 +98,10 @@ class DataPlane {
 
   // Passes model(), which must be identical on all peers, to the mixers. Requires the lock.
   void start_mixers();
-  // Replaces the chunks and mixers after the number of gossip fragments in the options has been raised. The
+  // Replaces the chunks and mixers after the graph or the number of gossip fragments has changed. The
   // new mixers are not started. Errors: unsupported if memory runs out, after which the engine is unusable.
-  // REQUIRES: the lock is held, and the conditions of Engine::set_fragments().
-  Result<> apply_fragments();
+  // REQUIRES: the lock is held, and the conditions of Engine::replace_mixers().
+  Result<> rebuild_mixers();
 
   // The next five methods use the UpdateGuard and acquire the lock. Errors: diverged. This one checks
   // `range`, which starts at element `offset` of the model. Unless `wait` is set, device memory is checked

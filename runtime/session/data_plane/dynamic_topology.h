@@ -43,8 +43,8 @@ class DynamicTopology final : public Topology {
   TopologyProperties properties() const override {
     return replaced_ ? TopologyProperties() : graphs_.back()->properties();
   }
-  std::unique_ptr<Topology> resized(std::size_t peers) const override {
-    return replaced_ ? nullptr : graphs_.back()->resized(peers);
+  std::unique_ptr<Topology> resized(std::span<const PeerId> live) const override {
+    return replaced_ ? nullptr : graphs_.back()->resized(live);
   }
 
  private:

@@ -14,6 +14,8 @@ constexpr const char* kPlanningCall = "the planning of the run";
 constexpr std::string_view kPlanFormat = "gossamer plan 1";
 // For a smaller model, the probes would send about as much as the plan can save.
 constexpr double kSmallestPlannedModel = 250'000;  // elements
+// Measuring all pairs takes one turn of a few seconds per peer.
+constexpr std::size_t kMaxFullyProbedPeers = 16;
 
 // The partners of `self` in at most four turns, whose links connect all peers. They are its neighbours in the
 // default graph, so a fast network needs no additional connections.
@@ -76,7 +78,7 @@ Result<> Planner::connected() {
   if (!options_.former_run || roster.started || options_.former_plan.empty()) return {};
   GOSSAMER_TRY_ASSIGN(RunPlan plan, decode_plan(options_.former_plan));
   const auto guard = data_.lock();
-  return apply_settings(std::move(plan));
+  return apply(std::move(plan));
 }
 
 // Returns the plans of all ranks. Those of absent peers are empty.
@@ -103,12 +105,13 @@ Result<> Planner::probe(const std::vector<PeerId>& partners, std::vector<ProbedL
   return {};
 }
 
-// The rendezvous does not notice if only some peers have named the default graph, so they have to agree.
-Result<bool> Planner::agree_to_place() {
-  const bool has_own_graph = !options_.exchange.open.peer_order || !topology_.saved().empty();
-  // The graph of peers that cannot all reach each other has already been adapted to that.
-  GOSSAMER_TRY_ASSIGN(const bool any_objects, collectives_.any(has_own_graph || !data_.separated().empty()));
-  return !any_objects && peers_.size() <= kMaxPlacedPeers;
+// The graph of peers that cannot all reach each other has already been adapted to that.
+bool Planner::can_reorder() const {
+  const ExchangeOptions& exchange = options_.exchange;
+  const bool has_default_graph =
+      exchange.topology.schedule == family_spec("matchings", peers_.size()).schedule &&
+      topology_.saved().empty();
+  return has_default_graph && !exchange.outer.active() && data_.separated().empty();
 }
 
 Result<std::string> Planner::propose() {
@@ -120,8 +123,10 @@ Result<std::string> Planner::propose() {
   GOSSAMER_TRY(probe(partners, links));
   OpenChoices open = options_.exchange.open;
   if (any_link_is_slow(links)) {
-    GOSSAMER_TRY_ASSIGN(open.peer_order, agree_to_place());
-    if (peers_.size() <= kMaxPlacedPeers)
+    // The rendezvous does not notice if only some peers have named the default graph, so they have to agree.
+    GOSSAMER_TRY_ASSIGN(const bool any_objects, collectives_.any(!open.peer_order || !can_reorder()));
+    open.peer_order = !any_objects;
+    if (peers_.size() <= kMaxFullyProbedPeers)
       GOSSAMER_TRY(probe(remaining_probe_partners(peers_.rank(), peers_.size(), partners), links));
   }
   GOSSAMER_TRY(wait_.for_delivery());
@@ -131,7 +136,7 @@ Result<std::string> Planner::propose() {
   const double bytes_per_element =
       static_cast<double>(codec->capacity(layout_)) / static_cast<double>(layout_.size());
   return encode_plan(plan_from_links(open, data_.topology(), data_.traits().hops, std::move(links),
-                                     bytes_per_element * model_size()));
+                                     bytes_per_element * model_size(), peers_.is_elastic()));
 }
 
 Result<> Planner::adopt(std::string_view proposal) {
@@ -148,23 +153,26 @@ Result<> Planner::adopt(std::string_view proposal) {
 
 // Collective. If the order or the fragments change, the mixers are new and have not been started.
 Result<> Planner::install(RunPlan plan) {
-  const bool moves_peers = plan.order != plan_.order && topology_.saved().empty();
-  if (moves_peers) GOSSAMER_TRY(topology_.set_initial_order(plan.order));
   {
-    const LockedEngine engine = data_.lock();
-    if (moves_peers) {
-      GOSSAMER_TRY(data_.stream().finish());  // kernels may still use the old mixers' memory
-      GOSSAMER_TRY(data_.mixers().reset());
-      engine->set_buckets(data_.mixers().groups(), engine->next_round(), engine->stats());
-    }
-    GOSSAMER_TRY(apply_settings(std::move(plan)));
+    const auto guard = data_.lock();
+    GOSSAMER_TRY(apply(std::move(plan)));
   }
   return collectives_.barrier();  // no peer may start a round with one that still has the old settings
 }
 
-// Applies everything except the order. Requires the engine's lock.
-Result<> Planner::apply_settings(RunPlan plan) {
+Result<> Planner::apply_order() {
+  TopologySpec spec = options_.exchange.topology;
+  const std::vector<PeerId>& order = plan_.order;
+  if (!order.empty()) spec.schedule.front().options["order"].assign(order.begin(), order.end());
+  GOSSAMER_TRY_ASSIGN(graph_, make_topology(spec));
+  return topology_.set_initial(graph_);
+}
+
+// This peer's part of install(). Requires the engine's lock.
+Result<> Planner::apply(RunPlan plan) {
+  const bool moves_peers = plan.order != plan_.order;
   plan_ = std::move(plan);
+  if (moves_peers) GOSSAMER_TRY(apply_order());
   step_began_ = world_.clock->now();
   waited_before_step_ = wait_.completed_waits();
 
@@ -181,10 +189,13 @@ Result<> Planner::apply_settings(RunPlan plan) {
     exchange.synchronization.exact_steps = schedule_.exact_steps;
   }
   if (exchange.open.exact_dtype) exchange.exact_dtype = plan_.short_start ? "bf16" : "";
-  if (!exchange.open.fragments || plan_.fragments == schedule_.fragments) return {};
-  schedule_.fragments = plan_.fragments;
-  exchange.synchronization.fragments = plan_.fragments;
-  return data_.apply_fragments();
+  const bool changes_fragments = exchange.open.fragments && plan_.fragments != schedule_.fragments;
+  if (changes_fragments) {
+    schedule_.fragments = plan_.fragments;
+    exchange.synchronization.fragments = plan_.fragments;
+  }
+  if (moves_peers || changes_fragments) return data_.rebuild_mixers();
+  return {};
 }
 
 bool Planner::times_steps() const {
@@ -219,7 +230,7 @@ Result<> Planner::receive(std::string_view bytes, std::uint64_t step) {
   GOSSAMER_TRY_ASSIGN(RunPlan plan, decode_plan(bytes));
   received_step_ = step;
   if (plan.empty() && plan_.empty()) return {};
-  return apply_settings(std::move(plan));
+  return apply(std::move(plan));
 }
 
 Result<> Planner::check_admission(std::uint64_t step) const {
@@ -265,15 +276,10 @@ Result<> Planner::restore(Reader& from) {
   plan.links = plan_.links;
   plan.payload_bytes = plan_.payload_bytes;
   // The saved state belongs to the edges of the saved order. That order therefore also stays if the config
-  // names the default graph, as a resolved config does.
-  const ExchangeOptions& exchange = options_.exchange;
-  const bool has_default_graph =
-      exchange.topology.schedule == family_spec("matchings", peers_.size()).schedule &&
-      topology_.saved().empty();
-  const bool may_place =
-      has_default_graph && !peers_.is_elastic() && !exchange.outer.active() && data_.separated().empty();
+  // names the default graph, as a resolved config does. An elastic run saves no such state, and its machines
+  // may have other ranks now.
   const bool has_other_peers = !plan.order.empty() && plan.order.size() != peers_.size();
-  if (!may_place || has_other_peers) plan.order = plan_.order;
+  if (!can_reorder() || peers_.is_elastic() || has_other_peers) plan.order = plan_.order;
   return install(std::move(plan));
 }
 

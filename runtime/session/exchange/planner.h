@@ -14,6 +14,7 @@
 // Obtain it from ExchangeSession::planner(). Not thread-safe.
 #pragma once
 
+#include <memory>
 #include <optional>
 #include <string>
 #include <string_view>
@@ -56,6 +57,10 @@ class Planner {
   // Sets this peer's contribution to RunPlan::compute_seconds.
   void set_compute_seconds(double seconds) { own_compute_seconds_ = seconds; }
 
+  // The measurements and choices so far.
+  const RunPlan& plan() const { return plan_; }
+  // The graph with the peers in the plan's order, or null if the plan has never moved them.
+  const std::shared_ptr<const Topology>& graph() const { return graph_; }
   // These are empty if the run has no plan.
   std::string encoded() const;
   std::string describe() const;
@@ -81,11 +86,12 @@ class Planner {
  private:
   double model_size() const;
   bool is_enabled() const;
-  Result<bool> agree_to_place();
+  bool can_reorder() const;
   Result<std::vector<RunPlan>> gather(std::string_view own);
   Result<> probe(const std::vector<PeerId>& partners, std::vector<ProbedLink>& links);
   Result<> install(RunPlan plan);
-  Result<> apply_settings(RunPlan plan);
+  Result<> apply(RunPlan plan);
+  Result<> apply_order();
 
   SessionOptions& options_;
   SynchronizationOptions& schedule_;
@@ -101,6 +107,7 @@ class Planner {
   const std::uint64_t configured_exact_steps_;
 
   RunPlan plan_;
+  std::shared_ptr<const Topology> graph_;
   bool spans_hosts_ = false;         // at the rendezvous
   std::uint64_t received_step_ = 0;  // see receive()
   Time step_began_;

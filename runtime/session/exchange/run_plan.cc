@@ -6,6 +6,7 @@
 #include <algorithm>
 #include <bit>
 #include <cmath>
+#include <iterator>
 #include <map>
 #include <numeric>
 #include <utility>
@@ -18,6 +19,8 @@ namespace gossamer {
 namespace {
 
 constexpr std::uint32_t kMaxPlannedFragments = FragmentSchedule::kMaxGradualCount;
+// Smaller differences between measurements are ignored, so that noise does not change a run's result.
+constexpr double kClearlyLess = 0.8;
 
 std::vector<PeerId> ascending_order(std::size_t peers) {
   std::vector<PeerId> order(peers);
@@ -29,32 +32,79 @@ ProbedLink slowest_link(const RunPlan& plan) {
   return std::ranges::min(plan.links, {}, &ProbedLink::throughput);
 }
 
-// Predicts the time of a round. Each hop lasts until its slowest peer has sent to all of its neighbours.
+// The measured links, and cautious estimates of the others.
+class LinkTable {
+ public:
+  explicit LinkTable(std::span<const ProbedLink> links) {
+    for (const ProbedLink& link : links) {
+      measured_[{link.from, link.to}] = {.latency = link.latency, .throughput = link.throughput};
+      uplinks_[link.from] = std::max(uplinks_[link.from], link.throughput);
+    }
+    for (const ProbedLink& link : links) {
+      worst_path_.latency = std::max(worst_path_.latency, link.latency);
+      if (link.throughput < kClearlyLess * uplink(link.from))
+        worst_path_.throughput = std::min(worst_path_.throughput, link.throughput);
+    }
+  }
+
+  // The ranks below `peers` that have measured a link, in ascending order.
+  std::vector<PeerId> senders(std::size_t peers) const {
+    std::vector<PeerId> ranks = ascending_order(peers);
+    std::erase_if(ranks, [this](PeerId rank) { return !uplinks_.contains(rank); });
+    return ranks;
+  }
+
+  // Bytes per second on the peer's best link, or infinity if it has measured none.
+  double uplink(PeerId peer) const {
+    const auto found = uplinks_.find(peer);
+    return found == uplinks_.end() ? HUGE_VAL : found->second;
+  }
+
+  LinkEstimate between(PeerId from, PeerId to) const {
+    if (const auto found = measured_.find({from, to}); found != measured_.end()) return found->second;
+    return {.latency = worst_path_.latency, .throughput = std::min(uplink(from), worst_path_.throughput)};
+  }
+
+ private:
+  std::map<std::pair<PeerId, PeerId>, LinkEstimate> measured_;
+  std::map<PeerId, double> uplinks_;
+  // The highest latency, and the lowest throughput that the sender's uplink does not explain.
+  LinkEstimate worst_path_{.latency = 0, .throughput = HUGE_VAL};
+};
+
+// Predicts the time of a round among the peers that are present. Each hop lasts until its slowest peer has
+// sent to all of its neighbours. In an `order`, element i is the rank that takes place i of the graph.
 class ExchangeModel {
  public:
   ExchangeModel(const RunPlan& plan, const Topology& graph, std::uint32_t hops)
-      : payload_bytes_(plan.payload_bytes), hops_(hops), slowest_(slowest_link(plan)) {
-    for (const ProbedLink& link : plan.links) links_[{link.from, link.to}] = link;
-    rounds_.resize(std::max<std::size_t>(graph.period(), 1));
+      : payload_bytes_(plan.payload_bytes),
+        hops_(hops),
+        links_(plan.links),
+        members_(links_.senders(graph.peer_count())) {
+    std::unique_ptr<Topology> smaller;
+    if (!members_.empty() && members_.size() < graph.peer_count()) smaller = graph.resized(members_);
+    if (!smaller) members_ = ascending_order(graph.peer_count());
+    const Topology& used = smaller ? *smaller : graph;
+    if (hops == graph.period()) hops_ = used.period();  // see ViewSchedule
+    rounds_.resize(std::max<std::size_t>(used.period(), 1));
     for (Round round = 0; round < rounds_.size(); ++round)
-      for (PeerId place = 0; place < graph.peer_count(); ++place)
-        rounds_[round].push_back(graph.at(round, place));
+      for (PeerId place = 0; place < used.peer_count(); ++place)
+        rounds_[round].push_back(used.at(round, place));
   }
 
-  // order[i] is the rank that takes place i of the graph.
+  // In ascending order, which leaves the graph as it is.
+  const std::vector<PeerId>& members() const { return members_; }
+  double uplink(PeerId peer) const { return links_.uplink(peer); }
+
   ExchangeTime time(std::span<const PeerId> order) const {
-    const double hops_per_round = hops_ / static_cast<double>(rounds_.size());
+    const double hops_per_round = static_cast<double>(hops_) / static_cast<double>(rounds_.size());
     ExchangeTime total;
     for (const std::vector<Neighbourhood>& round : rounds_) {
       ExchangeTime hop;
       for (std::size_t place = 0; place < round.size(); ++place) {
-        double sending = 0;
-        for (const Edge& edge : round[place].out) {
-          const ProbedLink& used = link(order[place], order[edge.peer]);
-          sending += payload_bytes_ / used.throughput;
-          hop.latency = std::max(hop.latency, used.latency);
-        }
-        hop.transfer = std::max(hop.transfer, sending);
+        const ExchangeTime own = sending_time(order, place, round[place]);
+        hop.transfer = std::max(hop.transfer, own.transfer);
+        hop.latency = std::max(hop.latency, own.latency);
       }
       total.transfer += hops_per_round * hop.transfer;
       total.latency += hops_per_round * hop.latency;
@@ -62,32 +112,102 @@ class ExchangeModel {
     return total;
   }
 
+  // Like time().transfer, with the Euclidean norm over the peers instead of the maximum. It therefore also
+  // falls if only one of a hop's slow transfers goes away, which a local search needs.
+  double smooth_time(std::span<const PeerId> order) const {
+    double total = 0;
+    for (const std::vector<Neighbourhood>& round : rounds_) {
+      double squares = 0;
+      for (std::size_t place = 0; place < round.size(); ++place) {
+        const double own = sending_time(order, place, round[place]).transfer;
+        squares += own * own;
+      }
+      total += std::sqrt(squares);
+    }
+    return total;
+  }
+
  private:
-  const ProbedLink& link(PeerId from, PeerId to) const {
-    const auto found = links_.find({from, to});
-    return found == links_.end() ? slowest_ : found->second;
+  ExchangeTime sending_time(std::span<const PeerId> order, std::size_t place,
+                            const Neighbourhood& edges) const {
+    ExchangeTime sending;
+    for (const Edge& edge : edges.out) {
+      const LinkEstimate link = links_.between(order[place], order[edge.peer]);
+      sending.transfer += payload_bytes_ / link.throughput;
+      sending.latency = std::max(sending.latency, link.latency);
+    }
+    return sending;
   }
 
   double payload_bytes_;
-  std::uint32_t hops_;
-  ProbedLink slowest_;
-  std::map<std::pair<PeerId, PeerId>, ProbedLink> links_;
+  std::size_t hops_;
+  LinkTable links_;
+  std::vector<PeerId> members_;
   std::vector<std::vector<Neighbourhood>> rounds_;  // one period of the graph, by round and place
 };
 
-// Returns an empty list unless another order is clearly faster, so that noise does not change a run's result.
-std::vector<PeerId> fastest_order(const ExchangeModel& model, std::size_t peers) {
-  constexpr double kClearlyFaster = 0.8;
-  std::vector<PeerId> order = ascending_order(peers);
-  std::vector<PeerId> best;
-  double to_beat = kClearlyFaster * model.time(order).transfer;
+// Sorts the members by their uplinks. With any odd number of peers, the first place rests in one of the
+// matchings.
+std::vector<PeerId> slowest_first(const ExchangeModel& model) {
+  std::vector<PeerId> order = model.members();
+  std::ranges::stable_sort(order, {}, [&model](PeerId peer) { return model.uplink(peer); });
+  return order;
+}
+
+std::vector<PeerId> best_of_all_orders(const ExchangeModel& model) {
+  std::vector<PeerId> order = model.members();
+  std::vector<PeerId> best = order;
+  double shortest = model.time(order).transfer;
   while (std::next_permutation(order.begin(), order.end())) {
     const double time = model.time(order).transfer;
-    if (time >= to_beat) continue;
-    to_beat = time;
+    if (time >= shortest) continue;
+    shortest = time;
     best = order;
   }
   return best;
+}
+
+// Swaps pairs of peers for as long as that helps. Its work is bounded, because every peer runs it at the
+// start.
+std::vector<PeerId> improve_by_swaps(const ExchangeModel& model, std::vector<PeerId> order) {
+  constexpr std::size_t kMaxEvaluatedPlaces = 100'000;
+  std::size_t evaluated = 0;
+  double shortest = model.smooth_time(order);
+  for (bool has_improved = true; has_improved;) {
+    has_improved = false;
+    for (std::size_t first = 0; first < order.size(); ++first) {
+      for (std::size_t second = first + 1; second < order.size(); ++second) {
+        evaluated += order.size();
+        if (evaluated > kMaxEvaluatedPlaces) return order;
+        std::swap(order[first], order[second]);
+        if (const double time = model.smooth_time(order); time < shortest) {
+          shortest = time;
+          has_improved = true;
+        } else {
+          std::swap(order[first], order[second]);
+        }
+      }
+    }
+  }
+  return order;
+}
+
+// Returns an order of the members, which is ascending unless another one is clearly better.
+std::vector<PeerId> choose_order(const ExchangeModel& model, bool elastic) {
+  constexpr std::size_t kMaxEnumeratedPeers = 8;
+  const std::vector<PeerId>& members = model.members();
+  const double unplaced = model.time(members).transfer;
+  const std::vector<PeerId> sorted = slowest_first(model);
+  const std::vector<PeerId> fastest =
+      members.size() <= kMaxEnumeratedPeers ? best_of_all_orders(model) : improve_by_swaps(model, sorted);
+  if (model.time(fastest).transfer < kClearlyLess * unplaced) return fastest;
+
+  // With an even number of members, all send the same. The slowest should still rest once a peer leaves or
+  // joins.
+  if (!elastic || members.size() < 2) return members;
+  const bool has_slowest = model.uplink(sorted[0]) < kClearlyLess * model.uplink(sorted[1]);
+  const bool costs_time = unplaced < kClearlyLess * model.time(sorted).transfer;
+  return has_slowest && !costs_time ? sorted : members;
 }
 
 std::string settings_of_plan(const RunPlan& plan, const ExchangeOptions& options) {
@@ -126,16 +246,23 @@ bool any_link_is_slow(std::span<const ProbedLink> links) {
 }
 
 RunPlan plan_from_links(const OpenChoices& open, const Topology& graph, std::uint32_t hops,
-                        std::vector<ProbedLink> links, double payload_bytes) {
+                        std::vector<ProbedLink> links, double payload_bytes, bool elastic) {
   if (!any_link_is_slow(links)) return {};
   RunPlan plan{.links = std::move(links), .payload_bytes = payload_bytes, .short_start = open.exact_steps};
-  if (open.peer_order && graph.peer_count() <= kMaxPlacedPeers)
-    plan.order = fastest_order(ExchangeModel(plan, graph, hops), graph.peer_count());
+  if (!open.peer_order) return plan;
+  const ExchangeModel model(plan, graph, hops);
+  std::vector<PeerId> order = choose_order(model, elastic);
+  if (order == model.members()) return plan;
+  // The absent ranks take the last places.
+  std::ranges::set_difference(ascending_order(graph.peer_count()), model.members(),
+                              std::back_inserter(order));
+  plan.order = std::move(order);
   return plan;
 }
 
 ExchangeTime estimate_exchange(const RunPlan& plan, const Topology& graph, std::uint32_t hops) {
-  return ExchangeModel(plan, graph, hops).time(ascending_order(graph.peer_count()));
+  const ExchangeModel model(plan, graph, hops);
+  return model.time(model.members());
 }
 
 std::uint32_t choose_fragments(const ExchangeTime& exchange, double compute_seconds) {
@@ -200,9 +327,9 @@ Result<RunPlan> decode_plan(std::string_view bytes) {
   }
   if (message->has_compute_seconds()) plan.compute_seconds = message->compute_seconds();
   plan.order.assign(message->order().begin(), message->order().end());
-  if (plan.order.size() > kMaxPlacedPeers ||
-      !std::ranges::is_permutation(plan.order, ascending_order(plan.order.size())))
-    return malformed();
+  std::vector<PeerId> ranks = plan.order;
+  std::ranges::sort(ranks);
+  if (ranks != ascending_order(ranks.size())) return malformed();
   if (message->has_fragments()) plan.fragments = message->fragments();
   if (!std::has_single_bit(plan.fragments) || plan.fragments > kMaxPlannedFragments) return malformed();
   return plan;

@@ -21,8 +21,6 @@ namespace gossamer {
 // A link is slow below this many bytes per second (500 Mbit/s), so that gigabit Ethernet is clearly fast.
 inline constexpr double kSlowLinkThroughput = 500e6 / 8;
 inline constexpr std::uint64_t kShortExactSteps = 3;
-// Placing the peers takes a measurement of every pair, and a comparison of all orders.
-inline constexpr std::size_t kMaxPlacedPeers = 8;
 
 // A default-constructed plan changes nothing. It is that of one host, or of a fast network.
 struct RunPlan {
@@ -48,11 +46,12 @@ struct ExchangeTime {
 
 bool any_link_is_slow(std::span<const ProbedLink> links);
 
-// `graph` is the configured one, and a round takes `hops` of its rounds.
+// `graph` is the configured one, and a round takes `hops` of its rounds. Ranks without any link are absent.
+// The order for an `elastic` run also suits the survivors of a failure.
 RunPlan plan_from_links(const OpenChoices& open, const Topology& graph, std::uint32_t hops,
-                        std::vector<ProbedLink> links, double payload_bytes);
+                        std::vector<ProbedLink> links, double payload_bytes, bool elastic = false);
 
-// `graph` is the one in use. A link that was not measured counts as the slowest. REQUIRES: plan.is_slow().
+// `graph` is the one in use. REQUIRES: plan.is_slow().
 ExchangeTime estimate_exchange(const RunPlan& plan, const Topology& graph, std::uint32_t hops);
 
 // Returns the fewest fragments, of 1, 2, 4, 8 and 16, that hide the exchange behind the computation.

@@ -149,11 +149,18 @@ Result<std::shared_ptr<const Topology>> TopologyUpdater::connect(const TopologyS
                             "with that graph, or with a topology function",
                             options.algorithm, graph->name()));
   const auto guard = data_.lock();
-  for (const PeerId rank : potential_neighbours(*graph, peers_.rank())) {
+  GOSSAMER_TRY(add_neighbours(*graph));
+  return graph;
+}
+
+// Requires the engine's lock.
+Result<> TopologyUpdater::add_neighbours(const Topology& graph) {
+  if (peers_.is_elastic()) return {};  // such a run registers all members
+  for (const PeerId rank : potential_neighbours(graph, peers_.rank())) {
     const Roster::Entry& peer = peers_.roster().peers[rank];
     GOSSAMER_TRY(data_.add_peer(peer, peer.incarnation));
   }
-  return graph;
+  return {};
 }
 
 void TopologyUpdater::install(std::shared_ptr<const Topology> graph, std::string yaml) {
@@ -190,11 +197,9 @@ Result<> TopologyUpdater::set(const TopologySpec& spec) {
   return {};
 }
 
-Result<> TopologyUpdater::set_initial_order(std::span<const PeerId> order) {
-  TopologySpec spec = options_.exchange.topology;
-  if (!order.empty()) spec.schedule.front().options["order"].assign(order.begin(), order.end());
-  GOSSAMER_TRY_ASSIGN(auto graph, connect(spec));
-  install(std::move(graph), "");
+Result<> TopologyUpdater::set_initial(std::shared_ptr<const Topology> graph) {
+  GOSSAMER_TRY(add_neighbours(*graph));
+  data_.topology().reset(std::move(graph));
   return {};
 }
 

@@ -5,7 +5,7 @@
 // graphs. Both features need fixed membership, and set_topology() also rounds that all peers share. They fail
 // with invalid_argument otherwise.
 //
-// Not thread-safe. Call it without the engine's lock.
+// Not thread-safe. Call it without the engine's lock, except for set_initial().
 #pragma once
 
 #include <memory>
@@ -31,9 +31,9 @@ class TopologyUpdater {
   bool restarts_mixers() const;
   // Collective. See ExchangeSession::set_topology(). The caller restarts the mixers.
   Result<> set(const TopologySpec& spec);
-  // Before the first round, continues as if the configured matchings had had this `order`, which may be
-  // empty. The caller rebuilds the mixers.
-  Result<> set_initial_order(std::span<const PeerId> order);
+  // Before the first round, continues as if `graph` had been configured. It also works in an elastic run. The
+  // caller holds the engine's lock, and rebuilds the mixers.
+  Result<> set_initial(std::shared_ptr<const Topology> graph);
   // For checkpoints: the last argument of set() as a topology file, or an empty string.
   const std::string& saved() const { return saved_; }
   Result<> restore(const std::string& saved);
@@ -43,6 +43,7 @@ class TopologyUpdater {
   Result<> check_replaceable() const;
   Result<std::shared_ptr<const Topology>> evaluate(Round round);
   Result<std::shared_ptr<const Topology>> connect(const TopologySpec& spec);
+  Result<> add_neighbours(const Topology& graph);
   void install(std::shared_ptr<const Topology> graph, std::string yaml);
 
   const SessionOptions& options_;

@@ -5,6 +5,10 @@
 
 #include <algorithm>
 
+#include "base/random.h"
+#include "runtime/session/group/link_probe.h"
+#include "topologies/repair.h"
+
 namespace gossamer::run_plan_test {
 namespace {
 
@@ -31,7 +35,7 @@ RunPlan plan_for(const std::vector<double>& uplinks, const OpenChoices& open = k
 }
 
 TEST(RunPlan, SlowestPeerSendsLeast) {
-  for (const std::size_t peers : {3, 4, 5})
+  for (const std::size_t peers : {3, 4, 5, 9, 11})
     for (PeerId slow = 0; slow < peers; ++slow) {
       std::vector<double> uplinks(peers, 2e7);
       uplinks[slow] = 1e6;
@@ -41,6 +45,38 @@ TEST(RunPlan, SlowestPeerSendsLeast) {
         for (PeerId peer = 0; peer < peers; ++peer) payloads[peer] += graph->at(round, peer).out.size();
       EXPECT_EQ(payloads[slow], std::ranges::min(payloads)) << slow << " of " << peers;
     }
+}
+
+TEST(RunPlan, SlowestOfThreeMembersIsNeverTheHub) {
+  for (PeerId slow = 0; slow < 4; ++slow)
+    for (PeerId missing = 0; missing < 4; ++missing)
+      for (const bool was_measured : {false, true}) {
+        if (missing == slow) continue;
+        std::vector<double> uplinks(4, 2e7);
+        uplinks[slow] = 1e6;
+        std::vector<ProbedLink> links = links_of(uplinks);
+        if (!was_measured)
+          std::erase_if(links,
+                        [&](const ProbedLink& link) { return link.from == missing || link.to == missing; });
+        const RunPlan plan = plan_from_links(kAllOpen, *matchings(4), 2, links, 1e6, /*elastic=*/true);
+        std::vector<bool> absent(4);
+        absent[missing] = true;
+        const auto graph = matchings(4, plan.order);
+        EXPECT_EQ(potential_neighbours(*repair_topology(*graph, absent), slow).size(), 1u) << slow << missing;
+      }
+}
+
+TEST(RunPlan, TwoSitesOfEightCrossTheirLinkInOneHop) {
+  for (std::uint64_t seed = 0; seed < 8; ++seed) {
+    std::vector<int> site(16);
+    std::fill_n(site.begin(), 8, 1);
+    for (std::size_t i = 1; i < site.size(); ++i) std::swap(site[i], site[mix_seed(seed, i) % (i + 1)]);
+    std::vector<ProbedLink> links = links_of(std::vector(16, 1e9));
+    for (ProbedLink& link : links)
+      if (site[link.from] != site[link.to]) link.throughput = 1e6;
+    const RunPlan plan = plan_from_links(kAllOpen, *matchings(16), 4, links, 1e6);
+    EXPECT_NEAR(estimate_exchange(plan, *matchings(16, plan.order), 4).transfer, 1, 0.01) << seed;
+  }
 }
 
 TEST(RunPlan, ChangesNothingWithoutNeedOrPermission) {

@@ -782,7 +782,7 @@ class Gossip:
     def links(self) -> Links:
         """Collective: measures the latency and throughput between all pairs of peers.
 
-        Each peer exchanges probes of at most 4 MiB with one partner after another, which takes 12 round trips
+        Each peer exchanges probes of at most 4 MiB with one partner after another, which takes 24 round trips
         per partner and counts as traffic. In ``simulate()``, it measures the simulated network.
 
         Returns:

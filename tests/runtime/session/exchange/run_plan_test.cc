@@ -99,6 +99,23 @@ TEST(RunPlan, ChoosesFewestFragmentsThatHideTheExchange) {
   EXPECT_EQ(choose_fragments({.transfer = 0.01, .latency = 0.2}, 0.1), 1u);
 }
 
+TEST(LinkProbe, MeasuresTheSustainedRateOfATokenBucket) {
+  for (const double rate : {1e5, 8e5, 2.5e6, 1.25e7})
+    for (const double burst : {0., 32e3, 256e3, 1e6})
+      for (const double delay : {1e-4, 0.04, 0.15}) {
+        double tokens = burst;
+        const auto round_trip = [&](std::size_t size) -> Result<double> {
+          const auto bytes = static_cast<double>(size);
+          const double queued = std::max(bytes - tokens, 0.) / rate;
+          tokens = std::min(std::max(tokens - bytes, 0.) + rate * delay, burst);
+          return queued + delay;
+        };
+        const LinkEstimate link = measure_link(round_trip, 64 << 10, 4 << 20).value();
+        EXPECT_NEAR(link.throughput / rate, 1, 0.02) << rate << " " << burst << " " << delay;
+        EXPECT_DOUBLE_EQ(link.latency, delay / 2);
+      }
+}
+
 TEST(RunPlan, RejectsInvalidMessagesAndOrders) {
   EXPECT_TRUE(decode_plan(encode_plan({.order = {1, 0, 2}, .fragments = 16})));
   for (const RunPlan& plan : {RunPlan{.order = {1, 1, 2}}, RunPlan{.fragments = 3}, RunPlan{.fragments = 32},

@@ -10,6 +10,7 @@
 #include <utility>
 
 #include "base/message.h"
+#include "base/random.h"
 #include "gossip/update/update.pb.h"
 #include "kernels/codes.h"
 
@@ -77,18 +78,37 @@ double bias_correction(double decay, std::uint64_t steps) {
   return 1 - std::pow(decay, static_cast<double>(steps));
 }
 
-}  // namespace
-
-SamplePositions choose_sample(std::size_t size, std::size_t tensors, std::size_t model_size,
-                              std::size_t process, std::size_t processes) {
+// The sampled elements of all tensors together.
+std::size_t total_sample_size(std::size_t model_size) {
   constexpr std::size_t kElementsPerValue = 512;
   constexpr std::size_t kMinTotal = 512;
   constexpr std::size_t kMaxTotal = 16384;
+  return std::clamp(model_size / kElementsPerValue, kMinTotal, kMaxTotal);
+}
+
+// The index in a sample of `sampled` elements of the i-th of the `sent` ones.
+std::size_t index_in_sample(std::size_t i, std::size_t sent, std::size_t sampled) {
+  return i * sampled / sent;
+}
+
+}  // namespace
+
+SampleThinning choose_thinning(std::size_t model_size, std::size_t fragments, std::size_t processes) {
+  constexpr std::size_t kMinPerTensor = 16;
+  if (fragments == 1) return {};
+  // The sample suits half a fragment, because a peer that rests in one of two hops still sends all
+  // statistics.
+  const std::size_t affordable = total_sample_size(model_size / fragments / 2);
+  return {.share = static_cast<double>(affordable) / static_cast<double>(total_sample_size(model_size)),
+          .min_count = (kMinPerTensor + processes - 1) / processes};
+}
+
+SamplePositions choose_sample(std::size_t size, std::size_t tensors, std::size_t model_size,
+                              std::size_t process, std::size_t processes) {
   constexpr std::size_t kMin = 8;
   constexpr std::size_t kMax = 512;
   if (size == 0) return {};
-  const std::size_t total = std::clamp(model_size / kElementsPerValue, kMinTotal, kMaxTotal);
-  const std::size_t count = std::min(size, std::clamp(total / tensors, kMin, kMax));
+  const std::size_t count = std::min(size, std::clamp(total_sample_size(model_size) / tensors, kMin, kMax));
   // A stride that shares a factor with the length of a row would visit only some columns.
   std::size_t stride = size / count;
   while (std::gcd(stride, size) != 1) --stride;
@@ -288,12 +308,47 @@ ShadowOptimizer::Message ShadowOptimizer::Message::decode(std::string_view bytes
   return message;
 }
 
+ShadowOptimizer::Sum ShadowOptimizer::Sum::thinned(std::size_t count) const {
+  if (count == gradient.size()) return *this;
+  Sum part;
+  for (std::size_t i = 0; i < count; ++i) {
+    const std::size_t index = index_in_sample(i, count, gradient.size());
+    part.gradient.push_back(gradient[index]);
+    part.normalized.push_back(normalized[index]);
+    part.power += normalized[index] * normalized[index];
+  }
+  return part;
+}
+
+// Returns how many of a tensor's `sampled` elements a message carries.
+std::size_t ShadowOptimizer::sent_count(std::size_t sampled) const {
+  const auto count = static_cast<std::size_t>(thinning_.share * static_cast<double>(sampled));
+  return std::min(std::max(count, thinning_.min_count), sampled);
+}
+
+// Returns the probability that the message of `step` includes such a tensor.
+double ShadowOptimizer::sending_rate(std::size_t sampled, std::uint64_t step) const {
+  constexpr double kUnskippedSteps = 16;    // the multipliers change fastest at the start
+  if (!aligned_ || sampled == 0) return 1;  // without common steps, the peers would skip different tensors
+  const double affordable =
+      thinning_.share * static_cast<double>(sampled) / static_cast<double>(sent_count(sampled));
+  return std::min(std::max(affordable, kUnskippedSteps / static_cast<double>(step + 1)), 1.);
+}
+
 // A peer has a message in every step from its first on. Its missing gradients count as zeros, as under DDP.
 void ShadowOptimizer::publish(std::uint64_t step, bool aligned) {
   aligned_ = aligned;
   if (!publishes_) return;
-  latest_.peers = 1;
-  pending_[step] = std::exchange(latest_, {}).encode();
+  Message message{.peers = 1};
+  for (const auto& [key, sum] : latest_.sums) {
+    // All peers draw the same number from [0, 1). Regular turns could always miss a tensor that is used
+    // periodically.
+    const double draw = static_cast<double>(mix_seed(step, key) >> 11) * 0x1p-53;
+    const std::size_t sampled = sum.gradient.size();
+    if (draw < sending_rate(sampled, step)) message.sums[key] = sum.thinned(sent_count(sampled));
+  }
+  latest_ = {};
+  pending_[step] = message.encode();
 }
 
 std::string ShadowOptimizer::add(std::string_view first, std::string_view second) {
@@ -322,8 +377,10 @@ void ShadowOptimizer::complete(std::string_view others, std::size_t, std::size_t
   if (all.peers < 2) return;
   for (const auto& [key, sum] : all.sums) {
     const auto found = tensors_.find(key);
-    if (found != tensors_.end() && found->second.sample.size() == sum.gradient.size())
-      found->second.compare(sum, all.peers, elapsed);
+    if (found == tensors_.end()) continue;
+    const std::size_t sampled = found->second.sample.size();
+    if (sum.gradient.size() == sent_count(sampled))
+      found->second.compare(sum, all.peers, static_cast<double>(elapsed) / sending_rate(sampled, step));
   }
   if (agrees_poorly_)
     ++poor_comparisons_;
@@ -333,22 +390,31 @@ void ShadowOptimizer::complete(std::string_view others, std::size_t, std::size_t
 
 // The optimizer's first moment is left out of both updates. They then come from the same samples, even if
 // some steps are missing or repeated, as in an asynchronous run.
-void ShadowOptimizer::Tensor::compare(const Sum& sum, double peers, std::uint64_t elapsed) {
+void ShadowOptimizer::Tensor::compare(const Sum& sum, double peers, double elapsed) {
+  const std::size_t count = sum.gradient.size();
+  if (compared != 0 && compared != count) inherits = true;  // the job has resumed with other fragments
+  compared = count;
   if (inherits && sum.power > 0) {
     const double joint =
         std::inner_product(sum.normalized.begin(), sum.normalized.end(), sum.normalized.begin(), 0.);
     inherit_second_moment(std::clamp(joint / sum.power, 1., peers) / peers);
   }
-  std::vector<float> mean = sum.gradient;
-  for (float& value : mean) value = static_cast<float>(value / peers);
+  // Each element stands in for the unsent ones that follow it, which a factored second moment also averages.
+  std::vector<float> mean(sample.size());
+  for (std::size_t sent = 0; sent < count; ++sent) {
+    const std::size_t end = index_in_sample(sent + 1, count, mean.size());
+    for (std::size_t i = index_in_sample(sent, count, mean.size()); i < end; ++i)
+      mean[i] = static_cast<float>(sum.gradient[sent] / peers);
+  }
   const double beta2 = normalization.second_moment;
-  global.add(mean, std::max(std::pow(beta2, static_cast<double>(elapsed)), std::min(beta2, kMinSkippedDecay)),
+  global.add(mean, std::max(std::pow(beta2, elapsed), std::min(beta2, kMinSkippedDecay)),
              normalization.factored);
 
   Powers now{.independent = sum.power / (peers * peers), .single = sum.power / peers};
-  for (std::size_t i = 0; i < mean.size(); ++i) {
+  for (std::size_t sent = 0; sent < count; ++sent) {
+    const std::size_t i = index_in_sample(sent, count, mean.size());
     const double wanted = global.normalize(i, mean[i], normalization.epsilon);
-    const double made = sum.normalized[i] / peers;
+    const double made = sum.normalized[sent] / peers;
     now.ideal += wanted * wanted;
     now.actual += made * made;
     ideal[i] = kUpdateDecay * ideal[i] + wanted;
@@ -452,7 +518,7 @@ std::optional<std::string> ShadowOptimizer::take_warning() {
 }
 
 void ShadowOptimizer::Tensor::save(Writer& to) const {
-  for (const std::uint64_t count : {size, steps}) to.put(count);
+  for (const std::uint64_t count : {size, steps, compared}) to.put(count);
   for (const double value :
        {normalization.second_moment, normalization.epsilon, local.weight, global.weight, ratio, staleness})
     to.put(value);
@@ -463,7 +529,7 @@ void ShadowOptimizer::Tensor::save(Writer& to) const {
 }
 
 void ShadowOptimizer::Tensor::load(Reader& from) {
-  for (std::uint64_t* count : {&size, &steps}) *count = from.get<std::uint64_t>();
+  for (std::uint64_t* count : {&size, &steps, &compared}) *count = from.get<std::uint64_t>();
   for (double* value : {&normalization.second_moment, &normalization.epsilon, &local.weight, &global.weight,
                         &ratio, &staleness})
     *value = from.get<double>();

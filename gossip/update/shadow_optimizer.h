@@ -47,6 +47,18 @@ struct SamplePositions {
 SamplePositions choose_sample(std::size_t size, std::size_t tensors, std::size_t model_size,
                               std::size_t process = 0, std::size_t processes = 1);
 
+// Fragments divide the traffic of the model, so the messages of the shadow have to shrink with it. They then
+// carry only a part of each tensor's sample. If that part would be too small, the tensor also skips steps.
+struct SampleThinning {
+  double share = 1;           // of the sampled elements that an average message carries
+  std::size_t min_count = 1;  // the smallest part, in elements
+};
+
+// For a model of `model_size` elements, in a run whose peers have this many `processes`. With several
+// `fragments`, a message has 3 % of the size of a fragment's signs, but is no smaller than that of a tiny
+// model.
+SampleThinning choose_thinning(std::size_t model_size, std::size_t fragments, std::size_t processes);
+
 // How an optimizer normalizes its updates, with the script's settings. Decay rates are per step, in [0, 1].
 struct Normalization {
   double momentum = 0;       // of the average of gradients that it normalizes, as Lion and Muon do
@@ -91,6 +103,9 @@ class ShadowOptimizer final : public Reducible {
   // Discards what is known about a tensor, for example because its optimizer's state was reset.
   void forget(std::uint32_t key) { tensors_.erase(key); }
 
+  // Applies to publish() and complete(). It must be equal on all peers, and is not saved.
+  void set_thinning(const SampleThinning& thinning) { thinning_ = thinning; }
+
   // See Reducible.
   void publish(std::uint64_t step, bool aligned) override;
   const std::map<std::uint64_t, std::string>& pending() const override { return pending_; }
@@ -120,6 +135,9 @@ class ShadowOptimizer final : public Reducible {
     std::vector<float> gradient;
     std::vector<float> normalized;
     float power = 0;  // the sum of the peers' squared norms of `normalized`
+
+    // Returns `count` evenly spaced elements of one peer's samples.
+    Sum thinned(std::size_t count) const;
   };
   struct Message {
     std::uint32_t peers = 0;
@@ -163,6 +181,7 @@ class ShadowOptimizer final : public Reducible {
     bool inherits = false;            // `local` has earlier steps, which `global` still lacks
     std::vector<double> ideal = {};   // moving average of DDP's normalized gradient
     std::vector<double> actual = {};  // likewise of the mean of the peers'
+    std::uint64_t compared = 0;       // elements in the latest sum; `global` is out of date for the others
     Powers powers = {};
     double ratio = 0;      // the multiplier before its limit; 0 until it is measured
     double staleness = 1;  // how many times smaller a peer's normalized gradient is than DDP's
@@ -170,15 +189,18 @@ class ShadowOptimizer final : public Reducible {
     double limit(double value, double peers) const;
     void restart(std::size_t count, std::uint64_t earlier_steps, double beta2);
     void inherit_second_moment(double share);
-    void compare(const Sum& sum, double peers, std::uint64_t elapsed);
+    void compare(const Sum& sum, double peers, double elapsed);
     void save(Writer& to) const;
     void load(Reader& from);
   };
 
   bool is_stale(std::span<const std::uint32_t> keys) const;
   double mean_ratio(double peers) const;
+  std::size_t sent_count(std::size_t sampled) const;
+  double sending_rate(std::size_t sampled, std::uint64_t step) const;
 
   std::map<std::uint32_t, Tensor> tensors_;
+  SampleThinning thinning_;
   Message latest_;           // since the last publish()
   bool publishes_ = false;   // an update has had local gradients
   bool aligned_ = true;      // see Reducible::publish()

@@ -7,7 +7,7 @@
 namespace gossamer {
 namespace {
 
-constexpr std::string_view kUpdateStatisticsFormat = "gossamer update statistics 1";
+constexpr std::string_view kUpdateStatisticsFormat = "gossamer update statistics 2";
 
 void write_observations(const std::vector<UpdateObservation>& updates, Writer& to) {
   to.put<std::uint64_t>(updates.size());

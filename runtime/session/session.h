@@ -236,6 +236,8 @@ class ExchangeSession {
   // says whether any peer is. It does not make the others stop.
   Result<> finish(Vector model, double lr, bool* stopped = nullptr);
 
+  // The number of elements in the peer's whole model, of which this session may exchange only a slice.
+  std::size_t model_size() const { return std::max(options_.model_size, layout_.size()); }
   // Whether the planner has classified the network as slow. Equal on all members after start().
   bool has_slow_link() const { return options_.exchange.network.slow_link; }
 

@@ -181,8 +181,9 @@ Result<> SampleExchange::before_exchange(UpdateStatistics& statistics, std::uint
   // Local steps send nothing, except in the exact start, whose sums prepare the first estimates.
   const bool exchanges = session_.schedule().exchanges_after(step);
   step_has_sums_ = exchanges || session_.exact_steps().in_exact_start();
-  // With lookahead, the peers stay close enough to send the messages of two steps together.
-  const bool in_pairs = session_.looks_ahead();
+  // With lookahead, the peers stay close enough to send the messages of two steps together. On a slow
+  // link, the sums need their whole lag to travel.
+  const bool in_pairs = session_.looks_ahead() && !session_.has_slow_link();
   const auto send_all = [&]() -> Result<> {
     if (step_has_sums_) GOSSAMER_TRY(sums_.begin(statistics.batch(), step, in_pairs));
     if (exchanges) GOSSAMER_TRY(send_samples(statistics.lr_scale(), step, in_pairs));
@@ -199,6 +200,8 @@ Result<> SampleExchange::after_exchange(UpdateStatistics& statistics, std::uint6
 }
 
 Result<> SampleExchange::send_samples(LrScaleEstimator& estimator, std::uint64_t step, bool in_pairs) {
+  estimator.shadow().set_thinning(
+      choose_thinning(session_.model_size(), session_.schedule().fragments, group_.size));
   GOSSAMER_TRY(shadow_sums_.begin(estimator.shadow(), step, in_pairs));
   const std::uint64_t number = session_.schedule().exchanges_in(step);
   estimator.publish(number);

@@ -69,6 +69,25 @@ double expected(double signal, double variance = 1) {
   return std::sqrt((signal * signal + variance) / (signal * signal + variance / kPeers));
 }
 
+TEST(Shadow, ThinnedMessagesGiveTheSameMultipliers) {
+  constexpr int kSteps = 100;
+  Peers peers{{0, 0.3, 1, 30}};
+  for (const double share : {1. / 64, 0.1, 1.}) {  // the first also skips steps
+    for (ShadowOptimizer& shadow : peers.shadows) shadow.set_thinning({.share = share, .min_count = 16});
+    peers.run(kSteps);
+    double bytes = 0;
+    std::array<double, 4> scales = {};
+    for (int step = 0; step < kSteps; ++step) {
+      peers.run(1);
+      bytes += static_cast<double>(peers.shadows[1].pending().at(peers.step).size()) / kSteps;
+      for (std::size_t i = 0; i < scales.size(); ++i) scales[i] += peers.scale(i) / kSteps;
+    }
+    EXPECT_LT(bytes, share * 4 * 512 * 4 + 48);
+    for (std::size_t i = 0; i < scales.size(); ++i)
+      EXPECT_NEAR(scales[i] / expected(peers.signals[i]), 1, 0.06) << share << " " << i;
+  }
+}
+
 TEST(Shadow, GivesEachTensorTheRatioOfLocalToAveragedGradients) {
   Peers peers{{0, 0.3, 1, 30}};
   peers.run(100);

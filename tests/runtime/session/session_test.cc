@@ -427,6 +427,8 @@ TEST(Session, InvalidCallsHaveNoEffect) {
     EXPECT_TRUE(rejected(session.exchange(std::span(other), kLr)));
     EXPECT_TRUE(rejected(session.layerwise().publish(0, std::span(model), kLr)));
     EXPECT_TRUE(rejected(session.group().send(7, "topic", "")));
+    EXPECT_TRUE(rejected(session.group().send(kAllPeers, "topic", std::string(kBroadcastLimit + 1, 'x'))));
+    EXPECT_TRUE(rejected(session.group().send(0, std::string(255, 't'), "")));
     EXPECT_TRUE(rejected(session.leave()));
     const auto device = session.exchange(Vector(model.data(), 4, MemoryKind::cuda), kLr);
     EXPECT_TRUE(!device && device.error().code == Errc::unsupported);

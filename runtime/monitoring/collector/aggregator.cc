@@ -192,9 +192,14 @@ Result<> MetricsAggregator::open(RecordWriter::Start start, std::uint64_t last) 
     if (!row.logged_only) found[row.step].push_back(&row);
   for (const auto& [step, rows] : found) completed_.push_back(mean_of(rows));
   GOSSAMER_TRY_ASSIGN(incidents_, read_incidents(out_));
+  return draw(topology_);
+}
+
+Result<> MetricsAggregator::draw(const Topology& graph) {
+  if (out_.empty()) return {};
   DrawOptions drawing;
   for (const PeerSpec& peer : run_.topology.members) drawing.labels.push_back(peer.name);
-  topology_svg_ = draw_svg(topology_, drawing);
+  topology_svg_ = draw_svg(graph, drawing);
   return write_file_atomically(out_ + "/topology.svg", topology_svg_);
 }
 

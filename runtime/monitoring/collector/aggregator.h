@@ -45,6 +45,9 @@ class MetricsAggregator {
   // the run before a checkpoint wrote.
   Result<> open(RecordWriter::Start start, std::uint64_t last = std::numeric_limits<std::uint64_t>::max());
 
+  // Replaces the picture of the graph, in its file and in the report.
+  Result<> draw(const Topology& graph);
+
   // Add a message from a peer. Resent records are ignored. Errors: diverged if models that must be identical
   // differ.
   Result<> add_record(PeerId from, messages::Record record);

@@ -31,6 +31,7 @@ AggregatorRole::~AggregatorRole() = default;
 void AggregatorRole::create_aggregator(Group& group) {
   group_ = &group;
   rank_ = group.rank();
+  shown_graph_.reset();
   aggregator_ = std::make_unique<MetricsAggregator>(run_, topology_, parameters_, log_, setup_.out,
                                                     std::string(group.backend()));
 }
@@ -109,6 +110,12 @@ Result<> AggregatorRole::poll(const SynchronizationOptions& schedule) {
   }
   show_intervals(schedule);
   return {};
+}
+
+void AggregatorRole::show_graph(const std::shared_ptr<const Topology>& graph) {
+  if (!graph || graph == shown_graph_) return;
+  shown_graph_ = graph;
+  if (const Result<> drawn = aggregator_->draw(*graph); !drawn) log_.warn("{}", drawn.error().message);
 }
 
 // A successor cannot wait for the lock: a paused predecessor holds it until it learns that it was replaced.

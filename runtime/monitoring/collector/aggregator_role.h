@@ -58,6 +58,8 @@ class AggregatorRole {
   // Receives records and summaries, and presents the completed intervals. `schedule` is the current one, for
   // advice about drifting models. Errors: corrupt; diverged if models that must be identical differ.
   Result<> poll(const SynchronizationOptions& schedule);
+  // Draws `graph` instead of the configured one, unless it is null or already drawn. Errors are only logged.
+  void show_graph(const std::shared_ptr<const Topology>& graph);
   // Records the incidents that other peers have sent. Errors: corrupt.
   Result<> receive_incidents();
   // Appends an incident to the run's log. It was observed `age` ago.
@@ -99,6 +101,7 @@ class AggregatorRole {
   PeerId rank_ = 0;
   std::optional<DirectoryLock> directory_lock_;
   std::unique_ptr<MetricsAggregator> aggregator_;
+  std::shared_ptr<const Topology> shown_graph_;  // null for the configured one
   std::vector<std::unique_ptr<RunObserver>> observers_;
   std::unique_ptr<StatusLine> status_line_;
 

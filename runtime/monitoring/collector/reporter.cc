@@ -9,6 +9,7 @@
 #include "base/text.h"
 #include "gossip/algorithms.h"
 #include "runtime/monitoring/collector/output_dir.h"
+#include "runtime/session/exchange/planner.h"
 
 namespace gossamer {
 namespace {
@@ -273,8 +274,9 @@ Result<> Reporter::waiting() {
       if (aggregator_.active()) GOSSAMER_TRY(aggregator_.receive_incidents());
     }
   }
-  if (aggregator_.active()) GOSSAMER_TRY(aggregator_.poll(session_->schedule()));
-  return {};
+  if (!aggregator_.active()) return {};
+  aggregator_.show_graph(session_->planner().graph());
+  return aggregator_.poll(session_->schedule());
 }
 
 Result<> Reporter::take_over_as_aggregator() {

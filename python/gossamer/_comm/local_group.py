@@ -131,6 +131,11 @@ class NodeCollectives:
                 self._tensors._shutdown()
         self._tensors = self._messages = self._message_backend = None
 
+    def disconnect(self) -> None:
+        """Fails the current and later node barriers of all processes, while this one keeps running."""
+        if _is_gloo(self._message_backend):
+            _disconnect(self._message_backend)
+
     def enter_section(self, call: Call, while_late: WhileLate = contextlib.nullcontext) -> None:
         """Begins a part of the step that needs no node barrier. Its first one, if any, announces it.
 

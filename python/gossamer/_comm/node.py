@@ -489,6 +489,10 @@ class Node:
         if self._watch:
             self._watch.stop()
 
+    def disconnect(self) -> None:
+        """Fails the calls in which the other processes of the node wait for this one."""
+        self.group.disconnect()
+
     def close(self, aborted: bool) -> None:
         """Removes the hooks and releases the connections."""
         self.begin_leaving()

@@ -60,11 +60,36 @@ class ExplicitLoop:
         self._completed = 0  # the largest total that steps() has run to
         self.open_total = 0  # of the steps() loop that is running
         self.request_stop = peer.worker.request_stop
-        self._signals = StopSignalHandler(self.request_stop)
-        # A launcher answers the failure of one peer with SIGTERM, which must not end the others as they save.
-        peer.cleanup.callback(
-            lambda: self._signals.close(self._stopped or (self._has_framework_loop and peer.aborting))
-        )
+        self._signals = StopSignalHandler(self.request_stop, peer.run.stop_timeout_s, self._interrupt_script)
+        self._has_checkpoints = False  # of a loop that has begun
+        self._installs_signals = False  # at the next step; until then, a signal loses no work
+        peer.cleanup.callback(self._close_signals)
+
+    def keep_weights_on_stop(self, directory: str, usage: str, remedy: str = "") -> None:
+        """Makes a stop request save the weights if the loop has no checkpoints.
+
+        Args:
+            directory: Receives the weights. If it is empty, nothing changes.
+            usage: How to load the file.
+            remedy: How to get checkpoints, if not by giving the loop a step boundary.
+        """
+        if directory and not WorkerHandle.simulated:
+            self._peer.worker.keep_weights_on_stop(directory, usage, remedy or self._remedy)
+            self._installs_signals = True
+
+    def _interrupt_script(self) -> None:
+        """A stop is overdue, as in a long evaluation. Unlike a checkpoint, weights can be saved anywhere."""
+        if not (self._has_checkpoints or self._has_framework_loop):
+            self._peer.interrupt()
+
+    def _close_signals(self) -> None:
+        # A launcher answers the exit of one peer with SIGTERM, which must not end the others as they save.
+        saves_later = self._has_framework_loop and self._peer.aborting
+        self._signals.close(self._is_stopping or saves_later)
+
+    @property
+    def _is_stopping(self) -> bool:
+        return self._stopped or self._peer.has_stopped or self._signals.received
 
     @property
     def step(self) -> int:
@@ -180,6 +205,7 @@ class ExplicitLoop:
                     "before the loop, or set `out`"
                 )
             if self._checkpointer.enabled:
+                self._has_checkpoints = True
                 self._signals.install()
 
     def between_steps(self) -> None:
@@ -202,20 +228,27 @@ class ExplicitLoop:
     def abort_framework_loop(self, error: BaseException, save: Callable[[], bool]) -> None:
         """Leaves the run after ``error``. If others are the cause, calls ``save``, which must be local.
 
-        ``save`` returns whether it has committed a checkpoint.
+        ``save`` returns whether the job has a checkpoint of this step.
+
+        Raises:
+            SystemExit: ``error`` is another exception, but only the consequence of a stop request.
         """
         peer = self._peer
         try:
-            peer.abort((self._has_framework_loop and peer.find_lost_peer(error)) or error)
-            cause = peer.failure
-            blocked_stop = isinstance(cause, Error) and cause.code == ErrorCode.INTERRUPTED
-            if self._has_framework_loop and (blocked_stop or isinstance(cause, PeerLostError)):
-                saved = save()
-                if blocked_stop and isinstance(error, SystemExit):
-                    error.code = exit_code(ErrorCode.INTERRUPTED, saved)
-                    error.args = (error.code,)
+            lost = None
+            if self._has_framework_loop or self._signals.received:
+                lost = peer.find_lost_peer(error)
+            peer.abort(lost or error)
+            saved = peer.saved_for_exit
+            if self._has_framework_loop and (peer.has_stopped or isinstance(peer.failure, PeerLostError)):
+                saved = save() or saved
+            if peer.has_stopped:
+                code = exit_code(ErrorCode.INTERRUPTED, saved)
+                if not isinstance(error, SystemExit):
+                    raise SystemExit(code) from error
+                error.code, error.args = code, (code,)  # the framework's other handlers still have to run
         finally:
-            self._signals.close(self._stopped)
+            self._signals.close(self._is_stopping)
 
     def _stop(self) -> None:
         self._stopped = True
@@ -256,6 +289,9 @@ class ExplicitLoop:
 
     def count_step(self) -> None:
         """Call before ``Worker.step()``. Raises ConfigError if the step lacks a boundary that it needs."""
+        if self._installs_signals:
+            self._installs_signals = False
+            self._signals.install()
         if self._stepped:
             raise ConfigError(
                 "an iteration of the training loop took a second step; step each optimizer at most once per "

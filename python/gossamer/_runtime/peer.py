@@ -67,6 +67,9 @@ class PeerGroup(Protocol):
     def begin_leaving(self) -> None:
         """From now on, the other processes may exit."""
 
+    def disconnect(self) -> None:
+        """Fails the calls in which the other processes wait for this one."""
+
     def describe_peers(self) -> str:
         """Explains the peer numbers in the runtime's messages."""
 
@@ -120,6 +123,13 @@ class StateProvider(Protocol):
     ) -> tuple[bytes, list[tuple[str, str, list[int], Any, bool, TensorRole]]]:
         """Returns metadata and, for each tensor, (name, safetensors dtype, shape, bytes, is_model, role)."""
 
+    def model_file(self) -> tuple[list[tuple[str, str, list[int]]], Callable[[int], Any], dict[str, str]]:
+        """Returns the contents of a model file.
+
+        These are the name, safetensors dtype and shape of each tensor, a function for the bytes of one of
+        them on the CPU, and the metadata.
+        """
+
     def import_state(
         self, metadata: bytes, source: StateSource, reset_momentum: bool, omitted: list[str]
     ) -> None:
@@ -137,14 +147,11 @@ class Ending:
     See FinishOptions in runtime/worker/worker.h. The functions may call the worker, but must not close it.
 
     Attributes:
-        model_file: Returns the name, safetensors dtype and shape of each tensor, a function for the bytes of
-            one of them on the CPU, and the metadata.
         test: The script's evaluation.
         export: Runs once the final model is in place, while collectives are still possible.
         failure: The exception of ``test``, which waits until the final model is saved.
     """
 
-    model_file: Callable[[], Any]
     after_rounds: Callable[[], None] = lambda: None
     combine_buffers: Callable[[int | None], None] = lambda source: None
     test: Callable[[], tuple[float, float]] = lambda: (math.nan, math.nan)
@@ -222,13 +229,13 @@ def _stack_dumps(options: Options) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _exit_if_ended(saved: bool = False) -> Iterator[None]:
+def _exit_if_ended() -> Iterator[None]:
     """Raises SystemExit if the run has stopped on request, or has finished without this peer."""
     try:
         yield
     except Error as error:
         if error.code == ErrorCode.INTERRUPTED:
-            raise SystemExit(exit_code(error.code, saved)) from error
+            raise SystemExit(error.exit_code) from error
         if error.code != ErrorCode.FINISHED or WorkerHandle.simulated:
             raise
         logger.warning("gossamer: %s", error)
@@ -250,6 +257,8 @@ class WorkerHandle:
         reporter: Records the metrics.
         aborting: Whether ``abort()`` has been called.
         failure: The error that ``abort()`` has reported.
+        has_stopped: Whether that error means that this peer or another one has stopped on request.
+        saved_for_exit: Whether ``abort()`` has left a checkpoint from which the job can resume.
         loss_remedy: Added to a PeerLostError if this peer has no checkpoint directory to save to.
         cleanup: Callbacks that run when the peer leaves the run for any reason.
         earlier_step: While a simulated peer evaluates the averaged model of an earlier step: that step.
@@ -271,7 +280,9 @@ class WorkerHandle:
         self._deferred_abort: BaseException | None = None
         self._node = node
         self._has_caller = False
-        self._saved_for_exit = False
+        self.has_stopped = False
+        self.saved_for_exit = False
+        self._interruption: SystemExit | None = None
         self._pid = os.getpid()
         self._closed_message = "this peer has left the run"
         self._final_stats: dict[str, Any] | None = None
@@ -329,10 +340,18 @@ class WorkerHandle:
         unsaved = self.loss_remedy and self.active and not self.checkpointer.directory
         if not (recoverable and isinstance(error, ConfigError | SourceLostError)):
             self.abort(error)
+        if self.has_stopped and isinstance(error, Error):
+            raise SystemExit(exit_code(ErrorCode.INTERRUPTED, self.saved_for_exit)) from error
         if unsaved and isinstance(error, PeerLostError):
             error.args = (f"{error}; {self.loss_remedy}",)
-        with _exit_if_ended(self._saved_for_exit):
+        with _exit_if_ended():
             raise error
+
+    def interrupt(self) -> None:
+        """Ends the script from a signal handler. The worker may be on the stack, so ``abort()`` comes later."""
+        if self.active and not self.aborting:
+            self._interruption = SystemExit(exit_code(ErrorCode.INTERRUPTED))
+            raise self._interruption
 
     @contextlib.contextmanager
     def calling(self, name: str) -> Iterator[None]:
@@ -468,14 +487,17 @@ class WorkerHandle:
             # The members count the failures of their program, and the loss of a process is not one.
             if self._node and self._node.elastic:
                 error = self._node.explain_failure(error) or error
-            if isinstance(error, SystemExit):
+            if isinstance(error, SystemExit) and not self._interruption:
                 if not error.code:
                     self._report_missing_finish()
                     error = SystemExit("the script exited without finish(); call finish() after training")
                 with contextlib.suppress(Error):
                     self.checkpointer.drain()
             if not isinstance(error, Terminated):  # like a killed process, it tells nobody
-                self._saved_for_exit = self.worker.abort(*to_core(error))
+                if self._node and self.worker.stops_alone:  # the others have no time to wait for this disk
+                    self._node.disconnect()
+                reason, self.saved_for_exit = self.worker.abort(*to_core(error))
+                self.has_stopped = reason == ErrorCode.INTERRUPTED and isinstance(error, Error)
         finally:
             self._close()
 
@@ -560,6 +582,8 @@ class _ExceptHook:
                 sys.__excepthook__(kind, error, trace)
             error = lost
         close_at_exit(error)
+        if peer and peer.has_stopped:
+            sys.exit(exit_code(ErrorCode.INTERRUPTED, peer.saved_for_exit))
         is_secondary = os.environ.get("GOSSAMER_RANK", "0") != "0"
         if isinstance(error, ConfigError) and is_secondary:
             time.sleep(_DUPLICATE_ERROR_DELAY_S)

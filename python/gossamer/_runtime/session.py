@@ -108,6 +108,7 @@ class Session:
         self._loop = ExplicitLoop(
             self._peer, self.output_dir, remedy, self._between_steps, self._load, self._end_iteration
         )
+        self._loop.keep_weights_on_stop(self.output_dir, "call safetensors.numpy.load_file(path)['model']")
 
     def steps(self, total: int) -> Iterator[int]:
         """Yields the number of completed steps until it reaches ``total``. See ``Gossip.steps()``.
@@ -135,7 +136,7 @@ class Session:
             self.exchange(self._state.model, self._lr)
 
     def request_stop(self) -> None:
-        """Makes ``steps()`` save and exit. See ``Gossip.request_stop()``."""
+        """Makes the training loop save and exit. See ``Gossip.request_stop()``."""
         self._loop.request_stop()
 
     def resume(self, directory: StrPath, *, read_only: bool = False) -> bool:
@@ -282,8 +283,7 @@ class Session:
         with self._peer.guard(recoverable=False) as worker:
             self._check_received_state()
             worker.set_model([model])
-            file: Any = [("model", "F32", list(model.shape))], lambda _: _bytes_of(model), {}
-            self._peer.finish(lr, Ending(lambda: file), saves_replicas=True)
+            self._peer.finish(lr, Ending(), saves_replicas=True)
 
     def __enter__(self) -> Session:
         return self
@@ -339,6 +339,10 @@ class _State:
         kind, keys, *rest = numpy.random.get_state()
         generators = random.getstate(), (kind, numpy.asarray(keys).tolist(), *rest)
         return json.dumps({"arrays": self._describe(), "generators": generators}).encode(), entries
+
+    def model_file(self) -> tuple[list[tuple[str, str, list[int]]], Callable[[int], Any], dict[str, str]]:
+        """Returns a file whose only tensor is the model."""
+        return [("model", "F32", list(self.model.shape))], lambda _: _bytes_of(self.model), {}
 
     def import_state(
         self, metadata: bytes, source: StateSource, reset_momentum: bool, omitted: list[str]

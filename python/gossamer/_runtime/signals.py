@@ -20,11 +20,26 @@ class StopSignalHandler:
 
     Schedulers signal every process of a job, but the workers are needed until the checkpoint is saved.
     Programs that the workers start are not affected.
+
+    Args:
+        request: Called for each signal.
+        grace_period_s: The time that the process has to exit after the first one.
+        overdue: Called like a signal handler once two thirds of that time have passed.
+
+    Attributes:
+        received: Whether a signal has arrived.
     """
 
-    def __init__(self, request: Callable[[], None]) -> None:
+    def __init__(
+        self, request: Callable[[], None], grace_period_s: float, overdue: Callable[[], None]
+    ) -> None:
         self.request = request
-        self._policy = StopPolicy()
+        self.received = False
+        self._policy = StopPolicy(grace_period_s)
+        self._overdue = overdue
+        self._delay_s = grace_period_s * 2 / 3  # the worker interrupts its own waits after half
+        self._timer: threading.Timer | None = None
+        self._is_overdue = False
         os.environ[_PEER_PID] = str(os.getpid())
         multiprocessing.util.register_after_fork(self, _protect_worker)
 
@@ -40,6 +55,8 @@ class StopSignalHandler:
     def close(self, stopping: bool) -> None:
         """Removes the handlers, unless a duplicate signal could still disturb an orderly stop."""
         os.environ.pop(_PEER_PID, None)
+        if self._timer:
+            self._timer.cancel()
         if stopping or threading.current_thread() is not threading.main_thread():
             return
         for number in STOP_SIGNALS:
@@ -51,6 +68,21 @@ class StopSignalHandler:
             signal.signal(number, signal.SIG_DFL)
             signal.raise_signal(number)
         self.request()
+        if not self.received:
+            self.received = True
+            self._timer = threading.Timer(self._delay_s, self._signal_again, [number])
+            self._timer.daemon = True
+            self._timer.start()
+        elif self._is_overdue:
+            self._is_overdue = False
+            self._overdue()
+
+    def _signal_again(self, number: int) -> None:
+        """Only a signal makes the main thread leave what it is doing."""
+        main = threading.main_thread().ident
+        if main and signal.getsignal(number) is self:
+            self._is_overdue = True
+            signal.pthread_kill(main, number)
 
 
 def _protect_worker(_: object) -> None:

@@ -585,10 +585,11 @@ class TrainingState:
     def model_file(self) -> tuple[list[tuple[str, str, list[int]]], Callable[[int], Tensor], dict[str, str]]:
         """Returns the arguments with which the worker saves the model. Collective within a node.
 
-        Tied tensors keep their first name, which ``load_model()`` accepts.
+        Tied tensors keep their first name, which ``load_model()`` accepts. A peer that is aborting makes the
+        call in one process only.
         """
         omitted = self._replica.omitted_parameters()
-        if self._comm.node:
+        if self._comm.node and not self._comm.peer.aborting:
             omitted = set.intersection(*self._comm.node.all_gather(omitted))
         self._flat.reshard()
         seen = {id(self._flat.frozen[name]) for name in omitted}

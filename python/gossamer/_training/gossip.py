@@ -289,6 +289,11 @@ class Gossip:
             self._step = self._steps.step
             self._loop = self._steps.loop
             self._start()
+            self._keep_weights_on_stop(self.output_dir)
+
+    def _keep_weights_on_stop(self, directory: str, remedy: str = "") -> None:
+        usage = "call safetensors.torch.load_model(model, path, strict=False)"  # a frozen base is left out
+        self._loop.keep_weights_on_stop(directory, usage, remedy)
 
     def _start(self) -> None:
         flat, node = self._comm.flat, self._comm.node
@@ -469,9 +474,10 @@ class Gossip:
         self._steps.skip_step()
 
     def request_stop(self) -> None:
-        """Makes ``steps()`` or ``epochs()`` save and exit, as SIGTERM does.
+        """Makes the training loop save and exit, as SIGTERM does. Safe in signal handlers and threads.
 
-        Safe in signal handlers and threads.
+        ``steps()`` and ``epochs()`` save a checkpoint, and raise SystemExit with code 130. A plain loop saves
+        only its weights in the output directory, and ``optimizer.step()`` raises SystemExit with code 143.
 
         With fixed membership all peers stop, and in an elastic run only this one.
         """
@@ -1036,7 +1042,8 @@ class Gossip:
 
         Raises:
             Error: No peer can write the file. The model has its final values nevertheless.
-            SystemExit: With code 0, if an elastic run has finished without this peer.
+            SystemExit: With code 0, if an elastic run has finished without this peer. With code 130 or 143,
+                if a stop request leaves no time to average the models; see ``request_stop()``.
             ConfigError: The job has resumed from a checkpoint beyond the total of its loops.
             PeerLostError: Another peer failed, or this peer was evicted from an elastic run and cannot
                 rejoin.
@@ -1055,7 +1062,6 @@ class Gossip:
             self._comm.push_model()
             restore = cleanup.enter_context(self._loads.final_weights())
             ending = Ending(
-                self._state.model_file,
                 lambda: self._after_rounds(restore),
                 self._combine_buffers,
                 lambda: self._run_evaluation(modes),

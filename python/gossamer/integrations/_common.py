@@ -169,6 +169,15 @@ class FrameworkGossip(DdpGossip):
         """Whether the job continues from Gossamer's checkpoints."""
         return self._steps.resumes and bool(self.active and self._checkpointer.directory)
 
+    def keep_weights_on_stop(self, directory: str, remedy: str) -> None:
+        """Makes a stop request save the weights if it cannot save a checkpoint.
+
+        Args:
+            directory: The framework's directory, which is used unless the run has an output directory.
+            remedy: How to get checkpoints.
+        """
+        self._keep_weights_on_stop(self.output_dir or os.path.abspath(directory), remedy)
+
     def stop_if_requested(self, save: Callable[[], None]) -> None:
         """Call between the steps of a fixed run. After a stop request, all peers call ``save`` and exit."""
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import torch.distributed as dist
 
-from .._core import FrameworkJob
+from .._core import JOURNAL_NAME, FrameworkJob
 from .._runtime.errors import ConfigError, Error
 from .._runtime.peer import CONTINUES, StrPath, logger
 
@@ -42,6 +42,7 @@ class Job:
         force: bool,
     ) -> None:
         self._core = FrameworkJob(os.fspath(directory), max(steps, 0), max(epochs, 0))
+        self._journal = os.path.abspath(os.path.join(directory, JOURNAL_NAME))
         self._is_root = _is_root()
         self.saved_step: int | None = None
         self._saved_path = ""
@@ -72,12 +73,12 @@ class Job:
         """After another peer has failed, lets ``write`` create a checkpoint at the path that it is given.
 
         Does nothing if the job has one of this step or a later one. Errors are only logged, so that they do
-        not hide the failure. Returns whether this call has committed a checkpoint.
+        not hide the failure. Returns whether the job is known to have such a checkpoint now.
         """
         complete = False
         try:
             if self.complete or not (path := self._core.begin_alone(step, epoch, division)):
-                return False
+                return os.path.exists(self._journal)  # otherwise, this host does not see rank 0's disk
             try:
                 write(path)
                 complete = True

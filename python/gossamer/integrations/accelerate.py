@@ -118,6 +118,10 @@ class GossipAccelerator(Accelerator):
             "gather and log less often, and set dispatch_batches=False for iterable datasets",
             has_loop=True,
         )
+        self.gossip.keep_weights_on_stop(
+            self.project_dir or "out",
+            "iterate with accelerator.gossip.steps() or epochs(), and add the setting checkpoint_dir",
+        )
         self.gossip.on_loop = self._register_for_loop
         self._joined_models = len(models)
 

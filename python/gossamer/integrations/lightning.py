@@ -343,14 +343,16 @@ class GossipStrategy(DDPStrategy):
                 "turn off sync_batchnorm, use sync_dist only for values per epoch, and replace max_time and "
                 "train_time_interval with numbers of steps",
             )
+        remedy = "increase timeouts.stop" if self._job else "add a ModelCheckpoint with a local dirpath"
+        is_local = "://" not in trainer.default_root_dir
+        self.gossip.keep_weights_on_stop(trainer.default_root_dir if is_local else "out", remedy)
         self.gossip.sync_requests.only_marked = True  # a callback may run a pass before the first step
         self.gossip.register_scaler(getattr(self.precision_plugin, "scaler", None))
         plugin: Any = self.precision_plugin
         plugin.clip_grad_by_norm = self._clip_grad_by_norm  # a strategy has no hook for clipping
         others = [callback for callback in trainer.callbacks if not isinstance(callback, _RunCallback)]
         trainer.callbacks = [_RunCallback(self), *others]
-        if self.gossip.mixes_models or self._job:
-            _handle_sigterm_locally(trainer)
+        _handle_sigterm_locally(trainer)
 
     def _clip_grad_by_norm(self, optimizer: Any, clip_val: float) -> None:
         plugin = self.precision_plugin
@@ -620,19 +622,9 @@ def _set_global_step(trainer: Any, step: int) -> None:
 def _handle_sigterm_locally(trainer: Any) -> None:
     """Removes the broadcast of a SIGTERM flag before every batch, for which Lightning has no option.
 
-    A process that receives the signal still stops after its batch, and then aborts the run. A job that
-    saves checkpoints makes a stop request instead.
+    The signal makes a stop request instead.
     """
-    signals, launcher = trainer._signal_connector, trainer.strategy.launcher
-
-    def notify(number: int, _: object) -> None:
-        if trainer.strategy.gossip.standalone or trainer.strategy._job:
-            return trainer.strategy.gossip.request_stop()
-        if launcher and not signals.received_sigterm:
-            launcher.kill(number)
-        signals.received_sigterm = True
-
-    signals._sigterm_notifier_fn = notify
+    trainer._signal_connector._sigterm_notifier_fn = lambda *_: trainer.strategy.gossip.request_stop()
     trainer.fit_loop.epoch_loop._broadcast_sigterm_tensor = lambda: None
 
 

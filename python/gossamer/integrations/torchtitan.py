@@ -178,6 +178,8 @@ class GossipTrainer(Trainer):
                 "one peer; start one `torchrun --standalone` per node with `gossamer run`, or set "
                 "GOSSAMER_RANK, GOSSAMER_PEERS and GOSSAMER_RENDEZVOUS for each"
             )
+        remedy = "increase timeouts.stop" if self.config.checkpointer else "configure a checkpointer"
+        gossip.keep_weights_on_stop(self.config.dump_folder, remedy)
         gossip.attach(self.engine.optim.optimizers)
         return gossip
 

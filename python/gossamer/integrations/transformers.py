@@ -448,6 +448,8 @@ class _RunCallback(TrainerCallback):
                 trainer._collectives_remedy(),
                 shards_model=trainer.is_fsdp_enabled,
             )
+        remedy = "increase timeouts.stop" if trainer._job else "set save_strategy in TrainingArguments"
+        gossip.keep_weights_on_stop(args.output_dir, remedy)
         gossip.attach(objects["optimizer"])
         gossip.register_scaler(trainer.accelerator.scaler, [objects["lr_scheduler"]])
         shares_steps = can_share_steps(trainer, gossip, objects["train_dataloader"])

@@ -249,6 +249,9 @@ struct Death {
   Cause cause = Cause::connection_reset;
   PeerId detected_by = 0;
   Incarnation incarnation = 0;
+  // The peer has left on purpose, so `cause` does not apply. That is reported here only if its arrival was
+  // missed, because departed() could not name its incarnation.
+  bool announced = false;
 };
 
 // Returns a description for messages, such as "heartbeat timeout".

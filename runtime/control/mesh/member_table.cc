@@ -127,8 +127,9 @@ void MemberTable::apply(const wire::Departure& departure) {
   // This peer missed the arrival, but others may have acted on it, so the departure must be reported.
   members_[rank].set_incarnation(departure.incarnation());
   members_[rank].set_instance(0);
-  status_[rank] = Status::dead;
+  status_[rank] = status_after(departure);
   log_.add(departure);
+  if (ends_run(rank)) run_is_ending_ = true;
   observer_.on_unseen_departure(departure);
   observer_.on_membership_changed();
 }

@@ -42,7 +42,8 @@ Death MembershipReporter::make_death(const wire::Departure& departure, std::int6
           .silent = Duration(departure.silent_ns()),
           .cause = cause_of(departure.kind()),
           .detected_by = departure.detected_by(),
-          .incarnation = departure.incarnation()};
+          .incarnation = departure.incarnation(),
+          .announced = is_graceful(departure.kind())};
 }
 
 Roster MembershipReporter::report_joined(bool started) {

@@ -331,9 +331,14 @@ Result<> PeerTracker::handle_death(Engine& engine, const Death& death) {
     if (is_elastic()) text += "; it had not finished broadcasting the initial model";
     return fail(Errc::peer_gone, std::move(text));
   }
-  events_.push_back({Event::Kind::died, death.rank, std::move(text)});
   peer.incarnation = death.incarnation;
-  remove(engine, death.rank, Presence::failed);
+  if (death.announced) {
+    events_.push_back({Event::Kind::left, death.rank, fmt::format("peer {} has left", death.rank)});
+    remove(engine, death.rank, Presence::left);
+  } else {
+    events_.push_back({Event::Kind::died, death.rank, std::move(text)});
+    remove(engine, death.rank, Presence::failed);
+  }
   return {};
 }
 

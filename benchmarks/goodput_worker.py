@@ -96,8 +96,7 @@ def train_gossamer(training: Training, job: dict[str, Any]) -> None:
         for step in gossip.steps(sys.maxsize):
             training.backward()
             training.optimizer.step()
-            if not gossip.in_dry_run:  # a dry run does not reach the model
-                training.log(step)
+            training.log(step)
 
 
 def train_torchft(training: Training, job: dict[str, Any]) -> None:

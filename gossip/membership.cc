@@ -507,6 +507,7 @@ Result<> Membership::on_invite(PeerId from, const wire::MembershipInvite& messag
 
   if (member_ || view->number <= view_.number || !view->has(setup_.self, setup_.incarnation)) return {};
   before_.assign(previous.begin(), previous.end());
+  admitted_by_ = before_;
   installed(*view, read_ballot(message.ballot()));
   return {};
 }

@@ -140,6 +140,8 @@ class Membership {
   // reported the addresses of all its members, or of all members of a later view.
   std::vector<View> take_views();
   const View& view() const { return view_; }
+  // On a peer that has joined: the incarnations of the view before the one that admitted it, by rank.
+  const std::vector<Incarnation>& admitted_by() const { return admitted_by_; }
   // Whether `peer` is alive according to the control plane or a view.
   bool alive(PeerId peer) const { return setup_.alive[peer] != 0; }
 
@@ -198,6 +200,7 @@ class Membership {
 
   MembershipSetup setup_;
   bool member_;
+  std::vector<Incarnation> admitted_by_;
   View view_;
   std::vector<Incarnation> before_;  // the members of the previous view
   std::vector<View> fresh_;          // views not yet returned by take_views()

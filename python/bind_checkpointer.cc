@@ -136,9 +136,9 @@ void bind_custom_formats(nb::class_<PythonCheckpointer>& type) {
 
 void bind_checkpointer(nb::module_& module) {
   nb::enum_<TensorRole>(module, "TensorRole", "What a peer that joins an elastic run needs of a tensor.")
-      .value("ESSENTIAL", TensorRole::essential, "The script's setup may depend on it.")
-      .value("TRAINED", TensorRole::trained, "A dry run can do without it.")
-      .value("MOMENT", TensorRole::moment, "Likewise, and it may be rounded on a slow link.");
+      .value("ESSENTIAL", TensorRole::essential, "It must arrive exactly.")
+      .value("MOMENT", TensorRole::moment, "It may be rounded on a slow link.")
+      .value("MOMENTUM", TensorRole::momentum, "A moment that is not sent if the receiver sets it to zero.");
   nb::enum_<StateSource>(module, "StateSource", "Where a loaded state comes from.")
       .value("NONE", StateSource::none)
       .value("EXACT", StateSource::exact)

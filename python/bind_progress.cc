@@ -1,6 +1,7 @@
 // Binds _core.Progress: how far this process and its job have come.
 #include "python/python_worker.h"
 #include "runtime/worker/job_progress.h"
+#include "runtime/worker/loop_follower.h"
 
 namespace gossamer {
 namespace {
@@ -31,6 +32,30 @@ void bind_progress(nb::module_& module) {
       "end_iteration", [](PythonProgress& self) { self.worker().progress().end_iteration(); },
       "Call it when the script has left the iteration that ``Worker.begin_step()`` began.");
 
+  type.def(
+      "confirm_iteration",
+      [](PythonProgress& self) {
+        return self.owner.call([](Worker& worker) { return worker.follower().confirm_iteration(); });
+      },
+      "Call it before each iteration. Returns False if the earlier members have left their loop.");
+  type.def(
+      "confirm_epoch",
+      [](PythonProgress& self) {
+        return self.owner.call([](Worker& worker) { return worker.follower().confirm_epoch(); });
+      },
+      "Like ``confirm_iteration()``, before each epoch.");
+  type.def(
+      "note_collective",
+      [](PythonProgress& self, bool ends_epoch) { self.worker().follower().note_collective(ends_epoch); },
+      "ends_epoch"_a = false, "Call it before each collective of the script itself.");
+  type.def_prop_ro(
+      "epochs_end_with_collectives",
+      [](PythonProgress& self) { return self.worker().follower().epochs_end_with_collectives(); },
+      "Whether the script is known to make a collective call at the end of an epoch.");
+  type.def(
+      "set_seeking_data", [](PythonProgress& self, bool seeking) { self.worker().set_seeking_data(seeking); },
+      "seeking"_a, "While it is set, a step boundary does not end the dry run before its iteration.");
+
   type.def_prop_ro(
       "rejoined", [](PythonProgress& self) { return self.owner.session().group().joining(); },
       "Whether this peer has joined a run that was already in progress.");
@@ -39,7 +64,7 @@ void bind_progress(nb::module_& module) {
       "Whether this process takes its first step alone, before it becomes a member.");
   type.def_prop_ro(
       "rejoins", [](PythonProgress& self) { return self.worker().rejoins(); },
-      "How often this process has rejoined the run, which replaces its model.");
+      "How often this process has rejoined the run, which may replace its model.");
   type.def_prop_ro(
       "has_pending_state", [](PythonProgress& self) { return self.worker().has_pending_state(); },
       "Whether a member's state has arrived, and waits for ``Worker.between_steps()``.");

@@ -27,14 +27,15 @@ class OptimizerBase : public Optimizer {
   }
 
   // Format: optimizer tag, parameter count, step count and buffers.
-  void save(Writer& writer) const final {
+  void save(Writer& writer, bool with_moments) const final {
     writer.put(kind_);
     writer.put<std::uint64_t>(count_);
     writer.put(steps_);
+    if (!with_moments) return;
     for (const auto& buffer : buffers_) writer.array(OnHost<float>(stream_, buffer.span()).span());
   }
 
-  Result<> load(Reader& reader) final {
+  Result<> load(Reader& reader, bool with_moments) final {
     const auto kind = reader.get<StateKind>();
     const auto count = reader.get<std::uint64_t>();
     const auto steps = reader.get<std::uint64_t>();
@@ -50,7 +51,9 @@ class OptimizerBase : public Optimizer {
                                                       "model has {}; use the original model config",
                                                       count, count_));
     std::vector<AlignedBuffer<float>> buffers;
-    for (const auto& buffer : buffers_) reader.array(buffers.emplace_back(buffer.size()).span());
+    if (with_moments) {
+      for (const auto& buffer : buffers_) reader.array(buffers.emplace_back(buffer.size()).span());
+    }
     if (!reader.ok() && kind_ == StateKind::sgd)
       return fail(Errc::invalid_argument,
                   "the checkpoint's momentum buffer has the wrong size: momentum was enabled or "

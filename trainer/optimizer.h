@@ -37,8 +37,9 @@ class Optimizer {
   virtual std::vector<std::span<float>> moments() = 0;
 
   // Serialize and restore the optimizer state (momentum buffers and step count).
-  virtual void save(Writer& writer) const = 0;
-  virtual Result<> load(Reader& reader) = 0;
+  // Unless `with_moments`, the caller transfers moments() itself.
+  virtual void save(Writer& writer, bool with_moments = true) const = 0;
+  virtual Result<> load(Reader& reader, bool with_moments = true) = 0;
 };
 
 // The defaults of torch.optim.AdamW.

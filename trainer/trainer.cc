@@ -62,17 +62,17 @@ double Trainer::learning_rate() const {
   return learning_rate_at(schedule_, options_.learning_rate, epoch, epochs_);
 }
 
-void Trainer::save(Writer& writer) const {
+void Trainer::save(Writer& writer, bool with_moments) const {
   GOSSAMER_CHECK(can_save(), "cannot save during an update");
   writer.put(step_);
-  optimizer_.save(writer);
+  optimizer_.save(writer, with_moments);
 }
 
-Result<> Trainer::load(Reader& reader) {
+Result<> Trainer::load(Reader& reader, bool with_moments) {
   const auto step = reader.get<std::uint64_t>();
   if (!reader.ok())
     return fail(Errc::corrupt, "the trainer state is truncated; the checkpoint is incomplete");
-  GOSSAMER_TRY(optimizer_.load(reader));
+  GOSSAMER_TRY(optimizer_.load(reader, with_moments));
   set_step(step);
   return {};
 }

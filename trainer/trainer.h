@@ -52,10 +52,11 @@ class Trainer {
   void set_step(std::uint64_t step);
 
   // Saves the step count and optimizer state, but not the model, for load(). REQUIRES: can_save().
-  void save(Writer& writer) const;
+  // `with_moments` is as in Optimizer::save().
+  void save(Writer& writer, bool with_moments = true) const;
   // False while an update is partially applied or deferred. Computing a gradient alone changes no state.
   bool can_save() const { return applied_ == 0 && !deferred_; }
-  Result<> load(Reader& reader);
+  Result<> load(Reader& reader, bool with_moments = true);
 
  private:
   Task& task_;

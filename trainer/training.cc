@@ -190,13 +190,42 @@ Result<std::vector<StateMagnitude>> TrainingPeer::measure() {
   return state;
 }
 
+// A joining peer gets the moments as tensors, so that the worker can compress them.
+std::vector<StateTensor> TrainingPeer::moment_tensors() {
+  std::vector<StateTensor> tensors;
+  for (const std::span<float> moment : optimizer_->moments())
+    tensors.push_back({.name = fmt::format("moment {}", tensors.size() + 1),
+                       .dtype = "F32",
+                       .shape = {moment.size()},
+                       .bytes = std::as_bytes(moment),
+                       .memory = stream_.kind(),
+                       .role = tensors.empty() ? TensorRole::momentum : TensorRole::moment});
+  return tensors;
+}
+
+Result<> TrainingPeer::load_moments(const StateDict& state) {
+  const std::vector<StateTensor> expected = moment_tensors();
+  for (std::size_t i = 0; i < expected.size(); ++i) {
+    if (expected[i].role == TensorRole::momentum && state.reset_momentum) continue;
+    const auto received = std::ranges::find(state.tensors, expected[i].name, &StateTensor::name);
+    if (received == state.tensors.end() || received->bytes.size() != expected[i].bytes.size())
+      return fail(Errc::corrupt,
+                  fmt::format("the received state lacks {} of the optimizer", expected[i].name));
+    from_host<std::byte>(&stream_, received->bytes, std::as_writable_bytes(optimizer_->moments()[i]));
+  }
+  return stream_.finish();
+}
+
 Result<StateDict> TrainingPeer::save(bool with_parameters) {
-  trainer_->save(saved_);
+  trainer_->save(saved_, /*with_moments=*/with_parameters);
   statistics_.save(saved_);
   saved_.put(first_loss_);
   saved_.put(losses_);
   StateDict state{.metadata = saved_.view()};
-  if (!with_parameters) return state;
+  if (!with_parameters) {
+    state.tensors = moment_tensors();
+    return state;
+  }
   for (const Tensor& tensor : task().layout().tensors())
     state.tensors.push_back({tensor.name, "F32", tensor.shape,
                              std::as_bytes(trainer_->model().subspan(tensor.offset, tensor.count)),
@@ -220,7 +249,8 @@ Result<> TrainingPeer::load(const StateDict& state, StateSource source) {
   }
   if (source == StateSource::weights) return {};
   Reader reader(state.metadata);
-  GOSSAMER_TRY(trainer_->load(reader));
+  GOSSAMER_TRY(trainer_->load(reader, /*with_moments=*/source != StateSource::peer));
+  if (source == StateSource::peer) GOSSAMER_TRY(load_moments(state));
   if (const auto moments = optimizer_->moments(); state.reset_momentum && !moments.empty())
     clear(stream_, moments.front());  // the second moment only scales the updates
   GOSSAMER_TRY(statistics_.load(reader, source == StateSource::exact));

@@ -100,6 +100,8 @@ class TrainingPeer final : private TrainingState {
   void release() override { saved_ = {}; }
   bool can_save() const override { return trainer_->can_save() && pending_buckets_ == 0; }
   Result<> load(const StateDict& state, StateSource source) override;
+  std::vector<StateTensor> moment_tensors();
+  Result<> load_moments(const StateDict& state);
 
   // Wraps `floats` in a Vector with the memory kind and stream of the training device.
   Vector vector(std::span<float> floats) const {

@@ -14,9 +14,9 @@ namespace gossamer {
 
 // What a peer that joins an elastic run needs of a tensor. Checkpoints always store all tensors exactly.
 enum class TensorRole : std::uint8_t {
-  essential,  // the program's setup may depend on it, so it arrives before the dry run
-  trained,    // it only affects the result of a step, so the dry run can do without it
-  moment,     // likewise, and as a moving average of noisy gradients, it may be rounded on a slow link
+  essential,  // it must arrive exactly
+  moment,     // a moving average of noisy gradients, which may be rounded on a slow link
+  momentum,   // a moment that StateDict::reset_momentum sets to zero, and that is then not sent at all
 };
 
 // A view of a contiguous, row-major tensor.
@@ -41,8 +41,7 @@ struct StateDict {
   // Whether the loader should set the optimizer's momentum to zero, because it holds the gradients of another
   // peer's batches. Each copy would apply those again, so their noise would not average out over the peers.
   bool reset_momentum = false;
-  // The names of the tensors that were left out, because this state is only for a dry run. The loader keeps
-  // its own values, or uses zeros if it has none. The complete state follows after the dry run.
+  // The names of the tensors that were left out because of `reset_momentum`. They count as zero.
   std::vector<std::string> omitted = {};
 };
 

@@ -229,7 +229,6 @@ Result<> ModelAdapter::load(const StateDict& state, StateSource source) {
   std::vector<std::pair<const StateTensor*, const TensorView*>> copies;
   for (const auto& [tensor, is_model] : saved_tensors(with_parameters)) {
     if (only_model && !is_model) continue;
-    if (std::ranges::count(state.omitted, tensor->name) > 0) continue;
     const auto found = unused.extract(tensor->name);
     const std::string expected = describe_tensor(dtype_of(*tensor), tensor->shape);
     std::string saved = "missing";

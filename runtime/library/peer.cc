@@ -13,6 +13,7 @@
 #include "runtime/library/signal_handler.h"
 #include "runtime/worker/checkpointer.h"
 #include "runtime/worker/job_progress.h"
+#include "runtime/worker/loop_follower.h"
 #include "runtime/worker/script.h"
 #include "runtime/worker/vector_update.h"
 
@@ -317,6 +318,7 @@ bool Peer::next_step(std::uint64_t total_steps) {
     impl_->call([&] { return worker.checkpoints().end_loop(steps(), total_steps, "steps"); });
     return false;
   }
+  if (!impl_->call([&] { return worker.follower().confirm_iteration(); })) return false;
   worker.begin_step();
   impl_->stage = Impl::Stage::in_step;
   return true;
@@ -448,6 +450,7 @@ void Peer::average(float* values, std::size_t count) {
       "average() cannot be called from `evaluate`; test each model on its own, or call it before finish()");
   ExchangeSession& session = impl_->worker().session();
   if (count == 0) return;
+  impl_->worker().follower().note_collective(/*ends_epoch=*/false);
   const TensorMemory& memory = impl_->model->memory();
   const auto average = [&](Vector vector) {
     if (impl_->node()) return impl_->node()->average(session, vector);

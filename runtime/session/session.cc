@@ -448,6 +448,7 @@ Result<> ExchangeSession::start(Vector model, ModelState* state) {
   // A dry run may have set these.
   position_.has_gradient = false;
   position_.step_offset = 0;
+  position_.begun_step.reset();
   if (group_->joining() && state->wants_dry_run()) position_.stage = SessionStage::dry_run;
   GOSSAMER_TRY(model_guard_->accept(model));
   GOSSAMER_TRY(peers_->poll());

@@ -207,7 +207,17 @@ void AsyncAllReduce::receive(const wire::ReductionStage& message) {
   }
 }
 
+// A new member may wait for the others to reach its first step, so they must not have to wait for that step.
+void AsyncAllReduce::skip_steps_before_admission() {
+  const std::optional<std::uint64_t> step = session_.admission().admitted_at();
+  if (!step || !samples_are_aligned(session_)) return;
+  first_ = *step + 1;
+  last_ = *step;
+  follow_epoch();
+}
+
 Result<> AsyncAllReduce::advance() {
+  if (!epoch_) skip_steps_before_admission();
   if (!epoch_) return {};  // before the first step
   follow_epoch();
   for (auto& [key, reduction] : reductions_)

@@ -121,6 +121,7 @@ class AsyncAllReduce {
   void withdraw_if_overtaken();
   std::uint64_t lag(std::uint64_t step) const;
   void follow_epoch();
+  void skip_steps_before_admission();
   void contribute(const Reducible& reducible, std::uint64_t step);
   Result<> advance(const Key& key, Reduction& reduction);
   Result<> send(PeerId to, const Key& key, std::size_t stage, const Part* part);

@@ -144,9 +144,12 @@ Result<> SampleExchange::poll() {
 Result<> SampleExchange::answer() {
   while (!waits() && received_.size() > 2 * kSampleLag) received_.pop_front();
   if (!requests_.empty()) GOSSAMER_TRY(send_held());
+  // A new member has no samples of the exchanges before its admission.
+  const std::uint64_t missed =
+      session_.schedule().exchanges_in(session_.admission().admitted_at().value_or(0));
   // Messages stay in order, so a sample that was sent arrives before this empty one.
   for (const auto& [peer, number] : std::exchange(requests_, {})) {
-    if (number <= sent_through_)
+    if (number <= std::max(sent_through_, missed))
       GOSSAMER_TRY(send_sample(peer, number, ""));
     else
       requests_[peer] = number;

@@ -15,6 +15,7 @@
 #include "runtime/worker/combine_models.h"
 #include "runtime/worker/job_progress.h"
 #include "runtime/worker/local_model.h"
+#include "runtime/worker/loop_follower.h"
 #include "runtime/worker/messages.h"
 #include "runtime/worker/metrics_recorder.h"
 #include "runtime/worker/model_export.h"
@@ -25,8 +26,8 @@ namespace gossamer {
 
 Finalizer::Finalizer(WorkerEnv env, Options options, LifeCycle& life, RunConnection& connection,
                      LocalModel& model, JobProgress& progress, Reporter& reporter, MetricsRecorder& metrics,
-                     RunIdentity& identity, CheckpointSaver& saver, Recovery& recovery,
-                     Checkpointer& checkpoints)
+                     RunIdentity& identity, CheckpointSaver& saver, LoopFollower& follower,
+                     Recovery& recovery, Checkpointer& checkpoints)
     : env_(env),
       options_(options),
       life_(life),
@@ -37,6 +38,7 @@ Finalizer::Finalizer(WorkerEnv env, Options options, LifeCycle& life, RunConnect
       metrics_(metrics),
       identity_(identity),
       saver_(saver),
+      follower_(follower),
       recovery_(recovery),
       checkpoints_(checkpoints) {}
 
@@ -83,6 +85,7 @@ Result<FinalModel> Finalizer::reach_final_model(const FinishOptions& options, Ev
 
 // Tells every protocol that this peer has taken its last step, so that no other peer waits for a further one.
 Result<> Finalizer::end_training(double lr) {
+  GOSSAMER_TRY(follower_.finish());
   if (env_.node.elastic) GOSSAMER_TRY(connection_.poll());
   SampleExchange& samples = connection_.samples();
   GOSSAMER_TRY(samples.norms().finish());

@@ -26,6 +26,7 @@ class CheckpointSaver;
 class JobProgress;
 class LifeCycle;
 class LocalModel;
+class LoopFollower;
 class MetricsRecorder;
 class Recovery;
 class RunConnection;
@@ -41,7 +42,7 @@ class Finalizer {
   // The references must outlive this object.
   Finalizer(WorkerEnv env, Options options, LifeCycle& life, RunConnection& connection, LocalModel& model,
             JobProgress& progress, Reporter& reporter, MetricsRecorder& metrics, RunIdentity& identity,
-            CheckpointSaver& saver, Recovery& recovery, Checkpointer& checkpoints);
+            CheckpointSaver& saver, LoopFollower& follower, Recovery& recovery, Checkpointer& checkpoints);
 
   // These implement the Worker methods of the same names, which list their errors.
   Result<FinalModel> finish(const FinishOptions& options);
@@ -89,6 +90,7 @@ class Finalizer {
   MetricsRecorder& metrics_;
   RunIdentity& identity_;
   CheckpointSaver& saver_;
+  LoopFollower& follower_;
   Recovery& recovery_;
   Checkpointer& checkpoints_;
 

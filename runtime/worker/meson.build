@@ -14,6 +14,7 @@ worker_sources = files(
   'host_discovery.cc',
   'job_progress.cc',
   'local_model.cc',
+  'loop_follower.cc',
   'loop_totals.cc',
   'messages.cc',
   'metrics_recorder.cc',

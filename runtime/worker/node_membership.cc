@@ -41,6 +41,26 @@ Result<std::vector<worker_messages::Received>> wait_for_addresses(Group& group, 
   return received;
 }
 
+// Returns the offer of the member with the fastest uplink. Waits for more than the given `offers` while they
+// name a faster one, until `gives_up` returns true, because that member may be unable to be a donor.
+Result<worker_messages::Received> choose_fastest_offer(Group& group,
+                                                       std::vector<worker_messages::Received> offers,
+                                                       std::size_t processes,
+                                                       const std::function<bool()>& gives_up) {
+  const auto count_faster_members = [&](const worker_messages::Received& offer) {
+    return std::ranges::count_if(offer.message.node_addresses().faster_members(), [&](PeerId peer) {
+      return peer < group.size() && peer != group.rank() && group.alive(peer);
+    });
+  };
+  for (;;) {
+    const worker_messages::Received best = std::ranges::min(offers, {}, count_faster_members);
+    if (count_faster_members(best) == 0) return best;
+    GOSSAMER_TRY_ASSIGN(const auto more, wait_for_addresses(group, kDonorTopic, processes, gives_up));
+    if (more.empty()) return best;
+    offers.insert(offers.end(), more.begin(), more.end());
+  }
+}
+
 // Runs on the leaders when a run starts. Each process of node 0 hosts the rendezvous of its local rank, so
 // that node sends its `listeners` to the others.
 Result<wire::NodeRoute> share_rendezvous(Group& group, const std::vector<std::string>& listeners) {
@@ -203,7 +223,10 @@ Result<wire::NodeRoute> NodeMembership::find_donor(Group& group, bool is_rejoini
                             "progress, or increase timeouts.join",
                             seconds(limit)));
 
-  const auto& [donor, offer] = offers.front();
+  const Time choice_due = env_.clock.now() + env_.config.timeouts.stall;
+  const auto must_choose = [&] { return env_.clock.now() > choice_due; };
+  GOSSAMER_TRY_ASSIGN(const auto fastest, choose_fastest_offer(group, offers, env_.node.size, must_choose));
+  const auto& [donor, offer] = fastest;
   wire::NodeRoute route;
   route.set_kind(wire::NodeRoute::JOINS);
   route.set_donor(donor);
@@ -297,8 +320,9 @@ Result<> NodeMembership::confirm_start(const ExchangeSession& session) {
 
 // The session sends the offer in the background. A joining node that had to wait for a step boundary to learn
 // of its donor would miss one more step.
-void NodeMembership::set_state_offer(Group& group, bool offers) const {
+void NodeMembership::set_state_offer(ExchangeSession& session, bool offers) const {
   if (!env_.node.is_leader()) return;
+  Group& group = session.group();
   group.receive(kDonorTopic);  // discards late offers from when this node joined
   if (!offers || addresses_.empty()) {
     group.greet_joiners(kDonorTopic, "");
@@ -306,6 +330,8 @@ void NodeMembership::set_state_offer(Group& group, bool offers) const {
   }
   wire::WorkerMessage offer;
   for (const std::string& address : addresses_) offer.mutable_node_addresses()->add_addresses(address);
+  for (const PeerId peer : session.admission().faster_members())
+    offer.mutable_node_addresses()->add_faster_members(peer);
   group.greet_joiners(kDonorTopic, offer.SerializeAsString());
 }
 
@@ -342,7 +368,7 @@ Result<wire::NodeBoundaryReport> NodeMembership::make_report(ExchangeSession& se
   report.set_stop_requested(life_.stop_requested());
   report.set_must_wait(awaits_quorum(session));
   for (PeerId peer = 0; peer < group.size(); ++peer) report.add_ranks(rank_status(group, peer));
-  set_state_offer(group, !life_.stop_requested());
+  set_state_offer(session, !life_.stop_requested());
   const bool has_joiner = std::ranges::count(report.ranks(), BoundaryReport::JOINING) > 0;
   if (env_.node.is_leader() && has_joiner && session.admission().view_is_changing())
     report.set_must_wait(true);

@@ -9,8 +9,8 @@
 // at the same step, with slices that come from one step. Its leader (local rank 0) arranges that:
 //
 //   1. The leader connects to the run, and each member tells it where that member's processes listen. The
-//      first one to answer becomes the "donor". The other processes connect to their counterparts in the
-//      donor, and every process asks its counterpart for the training state.
+//      first one to answer becomes the "donor", or on slow links the one with the fastest uplink. The other
+//      processes connect to their counterparts in the donor, and each asks its own for the training state.
 //   2. The donor sends the state at the first step boundary at which all of its processes have a request.
 //   3. Once all processes have the state, the leader applies for membership. It is admitted one step later
 //      than would be possible, so that every member reaches a step boundary first.
@@ -61,7 +61,7 @@ class NodeMembership {
   // otherwise go on to calls that differ from those of the remaining members.
   Result<> share_eviction(Group& group);
   // Stops offering this node as a donor, until the next poll().
-  void withdraw_state_offer(Group& group) const { set_state_offer(group, false); }
+  void withdraw_state_offer(ExchangeSession& session) const { set_state_offer(session, false); }
 
   // The number of members in the leader's session, as of the last poll().
   std::size_t member_count() const { return member_count_; }
@@ -81,7 +81,7 @@ class NodeMembership {
 
   Result<ViewStart> agree_on_start(std::uint64_t state_step) const;
   Result<> compare_admissions(const ViewStart& own) const;
-  void set_state_offer(Group& group, bool offers) const;
+  void set_state_offer(ExchangeSession& session, bool offers) const;
   Result<wire::NodeBoundaryReport> make_report(ExchangeSession& session);
   bool awaits_quorum(ExchangeSession& session);
 

@@ -5,13 +5,12 @@
 #include <algorithm>
 #include <utility>
 
-#include "kernels/buffer.h"
-#include "kernels/convert.h"
 #include "runtime/launcher/restart_policy.h"
 #include "runtime/worker/checkpoint_loader.h"
 #include "runtime/worker/checkpoint_saver.h"
 #include "runtime/worker/job_progress.h"
 #include "runtime/worker/local_model.h"
+#include "runtime/worker/loop_follower.h"
 #include "runtime/worker/messages.h"
 #include "runtime/worker/run_identity.h"
 #include "runtime/worker/transferred_state.h"
@@ -25,44 +24,11 @@ std::size_t padding_after(std::size_t size) {
   return (kAlignment - size % kAlignment) % kAlignment;
 }
 
-constexpr std::size_t kRoundedModelChunk = 1 << 18;  // elements
-
-// Writes `model` in bf16, as one padded array per chunk. `device` is null for a model on the host.
-void write_rounded_model(VectorView model, Stream* device, Writer& to) {
-  Stream host;
-  Stream& stream = device ? *device : host;
-  Buffer<float> buffer(device, std::min(kRoundedModelChunk, model.size()));
-  for (std::size_t offset = 0; offset < model.size(); offset += kRoundedModelChunk) {
-    const std::size_t count = std::min(kRoundedModelChunk, model.size() - offset);
-    const std::span<float> chunk = buffer.span().first(count);
-    read_view(stream, model.subspan(offset, count), chunk);
-    std::vector<std::uint16_t> rounded(count);
-    const VectorSegment segment[] = {{rounded.data(), 0, count, FloatType::bf16}};
-    write_view(host, OnHost<float>(device, chunk).span(), VectorView(segment));
-    to.array(std::span<const std::uint16_t>(rounded));
-    for (std::size_t i = 0; i < padding_after(2 * count); ++i) to.put<std::uint8_t>(0);
-  }
-}
-
-Result<> read_rounded_model(Reader& from, Stream* device, VectorView model) {
-  Stream host;
-  Stream& stream = device ? *device : host;
-  Buffer<float> buffer(device, std::min(kRoundedModelChunk, model.size()));
-  for (std::size_t offset = 0; offset < model.size(); offset += kRoundedModelChunk) {
-    const std::size_t count = std::min(kRoundedModelChunk, model.size() - offset);
-    std::vector<std::uint16_t> rounded(count);
-    from.array(std::span(rounded));
-    from.bytes(padding_after(2 * count));
-    if (!from.ok()) return fail(Errc::corrupt, "received a training state with a malformed model");
-    const VectorSegment segment[] = {{rounded.data(), 0, count, FloatType::bf16}};
-    std::vector<float> values(count);
-    read_view(host, VectorView(segment), values);
-    const std::span<float> chunk = buffer.span().first(count);
-    from_host<float>(&stream, values, chunk);
-    write_view(stream, chunk, model.subspan(offset, count));
-    GOSSAMER_TRY(stream.finish());
-  }
-  return {};
+// Writes the length of a message with a TrainingStateHeader, that message, and padding.
+void write_state_header(const wire::WorkerMessage& message, Writer& to) {
+  const std::string bytes = message.SerializeAsString();
+  to.text(bytes);
+  for (std::size_t i = 0; i < padding_after(bytes.size()); ++i) to.put<std::uint8_t>(0);
 }
 
 bool has_joining_peer(const Group& group) {
@@ -83,7 +49,7 @@ Failure rejoin_failure(const Error& cause, Error failure) {
 
 Recovery::Recovery(WorkerEnv env, Options options, LifeCycle& life, RunConnection& connection,
                    LocalModel& model, JobProgress& progress, Reporter& reporter, RunIdentity& identity,
-                   CheckpointSaver& saver, CheckpointLoader& loader)
+                   CheckpointSaver& saver, CheckpointLoader& loader, LoopFollower& follower)
     : env_(env),
       options_(std::move(options)),
       life_(life),
@@ -94,6 +60,7 @@ Recovery::Recovery(WorkerEnv env, Options options, LifeCycle& life, RunConnectio
       identity_(identity),
       saver_(saver),
       loader_(loader),
+      follower_(follower),
       needs_dry_run_(options_.starts_with_dry_run) {}
 
 bool Recovery::can_rejoin(const Error& error) const {
@@ -201,6 +168,7 @@ void Recovery::disconnect(const Error& cause) {
   reporter_.detach();
   saver_.detach();
   connection_.close();
+  refresh_ = Refresh::nothing;
   is_training_ = false;
 }
 
@@ -236,8 +204,7 @@ Result<> Recovery::reconnect(const FormerSession& former) {
 Result<> Recovery::form_run_again(Reader algorithm_state) {
   env_.log.warn("no member is left; waiting for the former members, to continue from step {}",
                 progress_.step());
-  GOSSAMER_TRY(connection_.session().start(*this));
-  progress_.session_started();
+  GOSSAMER_TRY(start_session());
   GOSSAMER_TRY(connection_.confirm_start());
   identity_.next_attempt();  // the numbers of the membership views start again
   GOSSAMER_TRY(reporter_.begin(connection_.session()));
@@ -245,12 +212,53 @@ Result<> Recovery::form_run_again(Reader algorithm_state) {
   return reporter_.waiting();
 }
 
+Result<> Recovery::start_session() {
+  state_requested_ = env_.clock.now();
+  const Result<> started = connection_.session().start(*this);
+  state_received_ = env_.clock.now();
+  progress_.session_started();
+  GOSSAMER_TRY(started);
+  return follower_.session_started();
+}
+
 // Members that are not training yet, or have paused, lose nothing by waiting for this peer.
 bool Recovery::wants_dry_run() const { return needs_dry_run_ && connection_.training_members() > 0; }
 
-// At the end of a loop, the joining script would run no iteration, and might go on to export its weights.
-bool Recovery::expects_dry_run() const {
-  return is_training_ && has_min_peers() && !progress_.has_reached_total();
+Result<bool> Recovery::continues_dry_run() {
+  if (life_.has_stepped()) return false;
+  // A loop that the members have completed runs no iteration, so it is still a part of the setup.
+  if (iterates_alone_ || is_seeking_data_ || progress_.has_reached_total()) return true;
+  Result<bool> may_iterate = false;
+  if (env_.node.is_leader()) may_iterate = follower_.may_iterate_alone();
+  GOSSAMER_TRY_ASSIGN(const bool own_choice, env_.node.agree(std::move(may_iterate)));
+  wire::WorkerMessage own;
+  own.set_iterates_alone(own_choice);
+  GOSSAMER_TRY_ASSIGN(const auto leader, worker_messages::from_leader(env_.node, own));
+  iterates_alone_ = leader.iterates_alone();
+  return iterates_alone_;
+}
+
+// Gossip would spread an outdated model to the members. But a new one is as old as its transfer takes, so it
+// helps only after a dry run that has taken longer than that.
+ModelState::Refresh Recovery::choose_refresh() const {
+  constexpr std::uint64_t kToleratedLag = 8;  // steps
+  constexpr Duration kToleratedOnSlowLink = std::chrono::minutes(1);
+  const std::optional<std::uint64_t> donor_step = follower_.donor_step();
+  if (donor_step && *donor_step <= progress_.step() + kToleratedLag) return Refresh::nothing;
+  const Duration age = env_.clock.now() - state_received_;
+  if (age <= state_received_ - state_requested_) return Refresh::nothing;
+  if (connection_.session().has_slow_link())
+    return age > kToleratedOnSlowLink ? Refresh::model : Refresh::nothing;
+  // The result of a collective may have changed other state for good, as with a scheduler that watches the
+  // loss.
+  return follower_.has_missed_collective() ? Refresh::everything : Refresh::model;
+}
+
+Result<ModelState::Refresh> Recovery::agree_on_refresh() {
+  wire::WorkerMessage own;
+  own.set_refresh(static_cast<std::uint32_t>(choose_refresh()));
+  GOSSAMER_TRY_ASSIGN(const auto leader, worker_messages::from_leader(env_.node, own));
+  return static_cast<Refresh>(leader.refresh());
 }
 
 Result<> Recovery::end_dry_run() {
@@ -259,7 +267,10 @@ Result<> Recovery::end_dry_run() {
   if (!connection_.in_dry_run()) return {};
   Result<> status;
   if (life_.stop_requested()) status = fail(Errc::interrupted, "asked to stop");
-  GOSSAMER_TRY(env_.node.agree(status));
+  if (status) status = model_.check_weights_and_state();  // no exchange has checked the update
+  status = env_.node.agree(std::move(status));
+  if (!status) return repair(std::move(status));
+  GOSSAMER_TRY_ASSIGN(refresh_, agree_on_refresh());
   report_to_launcher(PeerState::joining);
   ++rejoins_;
   return options_.start();
@@ -341,53 +352,59 @@ std::uint64_t Recovery::step() const { return life_.steps(); }
 
 void Recovery::set_step(std::uint64_t step) { model_.restore_step(step); }
 
-Result<> Recovery::save(Writer& to) { return save_state(to, /*for_dry_run=*/false); }
+// On a slow link, the end of the exact start completes the plan of the run. A peer whose state is from before
+// then would have to fetch it again, so it waits if the transfer might last that long.
+bool Recovery::postpones_transfer() const {
+  constexpr std::uint64_t kStepsPerTransfer = 32;  // it gets a quarter of the link, and exceeds a gradient
+  const ExchangeSession& session = connection_.session();
+  if (!session.has_slow_link() || !session.exact_steps().in_exact_start()) return false;
+  const bool may_await_peers = !has_min_peers() || (rejoins_ > 0 && !is_training_);
+  return !may_await_peers && session.schedule().exact_steps <= life_.steps() + kStepsPerTransfer;
+}
 
-Result<> Recovery::save_for_dry_run(Writer& to) { return save_state(to, /*for_dry_run=*/true); }
+void Recovery::describe_progress(wire::TrainingStateHeader& header) const {
+  identity_.save(header);
+  progress_.save(header);
+  follower_.save(header);
+  header.set_counted_from(reporter_.counted_from());
+  if (is_training_ && has_min_peers()) header.set_training_members(connection_.member_count());
+}
 
-Result<> Recovery::save_state(Writer& to, bool for_dry_run) {
+Result<> Recovery::save_progress(Writer& to) {
+  wire::WorkerMessage message;
+  describe_progress(*message.mutable_state_header());
+  message.mutable_state_header()->set_model_only(true);
+  write_state_header(message, to);
+  return {};
+}
+
+Result<> Recovery::save(Writer& to) {
   GOSSAMER_TRY(model_.check_state());
-  // A dry run needs the weights, because the script may copy or export them. On a slow link, the session
-  // leaves them out, and they precede the rest of the state in bf16.
-  const bool rounds_model = for_dry_run && connection_.session().has_slow_link();
-  to.put<std::uint64_t>(rounds_model ? 1 : 0);
-  if (rounds_model) write_rounded_model(model_.slice().view(), model_.synchronized_device(), to);
   GOSSAMER_TRY_ASSIGN(StateDict state, model_.state().save(/*with_parameters=*/false));
-  if (for_dry_run) omit_for_dry_run(state);
   const Result<> status = write_state(std::move(state), to);
   model_.state().release();
   return status;
 }
 
-// Writes the length of a TrainingStateHeader, the header, padding, and the streamed tensors.
 Result<> Recovery::write_state(StateDict state, Writer& to) {
   wire::WorkerMessage message;
   wire::TrainingStateHeader& header = *message.mutable_state_header();
-  identity_.save(header);
-  progress_.save(header);
-  header.set_counted_from(reporter_.counted_from());
+  describe_progress(header);
   header.set_has_local_momentum(has_local_momentum(connection_.session(), life_.steps()));
-  if (is_training_ && has_min_peers()) header.set_training_members(connection_.member_count());
+  if (header.has_local_momentum()) omit_momentum(state);
   for (const std::string& name : state.omitted) header.add_omitted_tensors(name);
-  // While the peers average their gradients, their optimizers must stay bitwise equal. After that, they
-  // differ by far more than a rounding error.
+  // The steps that the receiver misses change the moments by far more than a rounding error.
   RoundedMoments rounded;
-  if (connection_.session().has_slow_link() && header.has_local_momentum()) {
+  if (connection_.session().has_slow_link()) {
     GOSSAMER_TRY_ASSIGN(rounded, round_moments(state, model_.synchronized_device()));
   }
   for (const std::string& name : rounded.names) header.add_rounded_tensors(name);
 
-  const std::string bytes = message.SerializeAsString();
-  to.text(bytes);
-  for (std::size_t i = 0; i < padding_after(bytes.size()); ++i) to.put<std::uint8_t>(0);
-
+  write_state_header(message, to);
   return serialize_state(state, model_.synchronized_device(), to);
 }
 
 Result<> Recovery::adopt(Reader& from, const SpillBuffer& buffer) {
-  const bool has_rounded_model = from.get<std::uint64_t>() != 0;
-  if (has_rounded_model)
-    GOSSAMER_TRY(read_rounded_model(from, model_.synchronized_device(), model_.slice().view()));
   const std::string bytes = from.text();
   from.bytes(padding_after(bytes.size()));
   const auto message =
@@ -396,11 +413,13 @@ Result<> Recovery::adopt(Reader& from, const SpillBuffer& buffer) {
   const wire::TrainingStateHeader& header = message->state_header();
   GOSSAMER_TRY(identity_.load(header));
   GOSSAMER_TRY(progress_.load(header));
+  follower_.load(header);
   reporter_.set_counted_from(header.counted_from());
   connection_.set_training_members(header.training_members());
 
-  if (!header.omitted_tensors().empty() && !wants_dry_run())
-    return fail(Errc::corrupt, "received an incomplete training state outside a dry run");
+  if (header.model_only() != (refresh_ == Refresh::model))
+    return fail(Errc::corrupt, "received another part of the training state than the requested one");
+  if (header.model_only()) return {};
   ReceivedState received{from.bytes(from.left()), buffer, header.has_local_momentum()};
   received.omitted_tensors.assign(header.omitted_tensors().begin(), header.omitted_tensors().end());
   received.rounded_tensors.assign(header.rounded_tensors().begin(), header.rounded_tensors().end());

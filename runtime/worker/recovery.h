@@ -5,9 +5,10 @@
 //     waiting processes form the run again from the state of the most advanced one.
 //   - State transfer. The session sends and receives that state through this class, which is its ModelState.
 //   - The dry run. A new process may need minutes to compile its model and find its data, and the members
-//     should not wait for that. It therefore first runs its setup and one iteration alone, with a member's
-//     state except for the optimizer's moments. Then it discards the result, fetches the complete state, and
-//     is admitted.
+//     should not wait for that. It therefore runs its setup and one iteration with a member's state, but
+//     without any exchange, and is admitted only then. The update is kept, like that of a local step. An
+//     iteration with a collective cannot be run alone (loop_follower.h), so the dry run then ends before it.
+//     If the members have moved far ahead meanwhile, the process fetches a newer model.
 //   - Pausing while the run has fewer than membership.min_peers members.
 //
 // The Worker passes the results of its operations through repair(). If several processes form a member, all
@@ -29,9 +30,14 @@ class CheckpointSaver;
 class JobProgress;
 class LifeCycle;
 class LocalModel;
+class LoopFollower;
 class Reporter;
 class RunConnection;
 class RunIdentity;
+
+namespace wire {
+class TrainingStateHeader;
+}
 
 class Recovery final : public ModelState {
  public:
@@ -45,7 +51,7 @@ class Recovery final : public ModelState {
   // The references must outlive this object.
   Recovery(WorkerEnv env, Options options, LifeCycle& life, RunConnection& connection, LocalModel& model,
            JobProgress& progress, Reporter& reporter, RunIdentity& identity, CheckpointSaver& saver,
-           CheckpointLoader& loader);
+           CheckpointLoader& loader, LoopFollower& follower);
 
   // Whether rejoin() can repair `error`.
   bool can_rejoin(const Error& error) const;
@@ -57,11 +63,18 @@ class Recovery final : public ModelState {
   // Like repair(), but only the model is replaced at once. The rest of the received state waits for
   // LocalModel::load_pending_state().
   Result<> repair_during_step(Result<> status);
-  // How often this process has rejoined or ended a dry run. Both replace its model.
+  // How often this process has rejoined or ended a dry run. Both may replace its model.
   std::uint64_t rejoins() const { return rejoins_; }
 
   // Leaves the run because of `cause`, and closes the session, if there is one.
   void disconnect(const Error& cause);
+  // Starts the session, which gives a joining peer the state of a member.
+  Result<> start_session();
+  // Call at each step boundary of a dry run. Returns whether it goes on. May wait for one step of the
+  // members.
+  Result<bool> continues_dry_run();
+  // See Worker::set_seeking_data().
+  void set_seeking_data(bool seeking) { is_seeking_data_ = seeking; }
   // Makes a process that is in its dry run a member. Call it after that iteration, and before finishing.
   Result<> end_dry_run();
   // Call with the result of each step's exchange of the model.
@@ -76,9 +89,9 @@ class Recovery final : public ModelState {
   Result<> save(Writer& to) override;
   Result<> adopt(Reader& from, const SpillBuffer& buffer) override;
   bool wants_dry_run() const override;
-  bool may_want_dry_run() const override { return needs_dry_run_; }
-  bool expects_dry_run() const override;
-  Result<> save_for_dry_run(Writer& to) override;
+  Refresh refresh() const override { return refresh_; }
+  Result<> save_progress(Writer& to) override;
+  bool postpones_transfer() const override;
 
  private:
   // What this process keeps of a failed session, in case it has to form the run again.
@@ -96,7 +109,9 @@ class Recovery final : public ModelState {
   Result<> reconnect(const FormerSession& former);
   Result<> form_run_again(Reader algorithm_state);
 
-  Result<> save_state(Writer& to, bool for_dry_run);
+  Result<Refresh> agree_on_refresh();
+  Refresh choose_refresh() const;
+  void describe_progress(wire::TrainingStateHeader& header) const;
   Result<> write_state(StateDict state, Writer& to);
 
   bool has_min_peers() const;
@@ -114,6 +129,13 @@ class Recovery final : public ModelState {
   RunIdentity& identity_;
   CheckpointSaver& saver_;
   CheckpointLoader& loader_;
+  LoopFollower& follower_;
+
+  Time state_requested_;
+  Time state_received_;
+  bool is_seeking_data_ = false;
+  bool iterates_alone_ = false;         // the dry run is known to include an iteration
+  Refresh refresh_ = Refresh::nothing;  // set while a dry run is ending
 
   bool needs_dry_run_;                  // until this process has run its first iteration
   bool is_training_ = false;            // from the first step of this session to Worker::finish()

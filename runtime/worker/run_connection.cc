@@ -86,7 +86,7 @@ Result<> RunConnection::share_eviction() {
 }
 
 void RunConnection::withdraw_state_offer() {
-  if (node_membership_) node_membership_->withdraw_state_offer(group());
+  if (node_membership_) node_membership_->withdraw_state_offer(*session_);
 }
 
 }  // namespace gossamer

@@ -7,16 +7,14 @@
 
 #include "kernels/buffer.h"
 #include "kernels/convert.h"
-#include "runtime/session/data_plane/session_options.h"
 
 namespace gossamer {
 namespace {
 
 constexpr std::size_t kMomentChunkBytes = std::size_t{1} << 20;
+constexpr std::size_t kSmallTensorBytes = 4096;
 
-bool is_large_tensor(const StateTensor& tensor) {
-  return tensor.bytes.size() > ModelState::kSmallTensorBytes;
-}
+bool is_large_tensor(const StateTensor& tensor) { return tensor.bytes.size() > kSmallTensorBytes; }
 
 // The chunks are copied, because a received tensor need not be aligned.
 template <class T>
@@ -52,9 +50,9 @@ void append_widened(const StateTensor& tensor, SpillWriter& to) {
 
 }  // namespace
 
-void omit_for_dry_run(StateDict& state) {
+void omit_momentum(StateDict& state) {
   const auto is_omitted = [](const StateTensor& tensor) {
-    return tensor.role != TensorRole::essential && is_large_tensor(tensor);
+    return tensor.role == TensorRole::momentum && is_large_tensor(tensor);
   };
   for (const StateTensor& tensor : state.tensors)
     if (is_omitted(tensor)) state.omitted.push_back(tensor.name);
@@ -65,7 +63,7 @@ Result<RoundedMoments> round_moments(StateDict& state, Stream* device) {
   SpillWriter writer;
   std::vector<StateTensor*> moments;
   for (StateTensor& tensor : state.tensors) {
-    if (tensor.role != TensorRole::moment || tensor.dtype != "F32" || !is_large_tensor(tensor)) continue;
+    if (tensor.role == TensorRole::essential || tensor.dtype != "F32" || !is_large_tensor(tensor)) continue;
     if (tensor.memory != MemoryKind::host && device == nullptr) continue;  // serialize_state() rejects it
     append_rounded(tensor, device, writer);
     moments.push_back(&tensor);

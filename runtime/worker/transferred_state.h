@@ -1,6 +1,6 @@
 // Makes the training state smaller on its way to a joining peer.
 //
-// The sender calls omit_for_dry_run() or round_moments() before it serializes the state, and tells the
+// The sender calls omit_momentum() and round_moments() before it serializes the state, and tells the
 // receiver which tensors they have changed. Which ones they may change depends on StateTensor::role. Small
 // tensors always stay as they are: they cost little, and include counters and hyperparameters.
 #pragma once
@@ -16,8 +16,8 @@ namespace gossamer {
 
 class Stream;
 
-// Moves the large tensors that a dry run can do without from `state.tensors` to `state.omitted`.
-void omit_for_dry_run(StateDict& state);
+// Moves the large tensors of the momentum from `state.tensors` to `state.omitted`.
+void omit_momentum(StateDict& state);
 
 struct RoundedMoments {
   std::vector<std::string> names;

@@ -23,6 +23,7 @@
 #include "runtime/worker/finalizer.h"
 #include "runtime/worker/job_progress.h"
 #include "runtime/worker/local_model.h"
+#include "runtime/worker/loop_follower.h"
 #include "runtime/worker/loop_totals.h"
 #include "runtime/worker/messages.h"
 #include "runtime/worker/metrics_recorder.h"
@@ -91,11 +92,12 @@ Worker::Worker(const RunConfig& config, WorkerOptions options, std::unique_ptr<T
   loader_ = std::make_unique<CheckpointLoader>(env_, options_.reporter.length, *life_, *connection_, *model_,
                                                *progress_, *reporter_, *identity_, *loops_, *saver_);
 
+  follower_ = std::make_unique<LoopFollower>(env_, *life_, *connection_, *model_, *progress_);
   const Recovery::Options rejoining{.starts_with_dry_run = options_.starts_with_dry_run,
                                     .connect = [this] { return connect(); },
                                     .start = [this] { return start(model_->state()); }};
   recovery_ = std::make_unique<Recovery>(env_, rejoining, *life_, *connection_, *model_, *progress_,
-                                         *reporter_, *identity_, *saver_, *loader_);
+                                         *reporter_, *identity_, *saver_, *loader_, *follower_);
   checkpoints_ = std::make_unique<Checkpointer>(env_, options_.overwrite, *life_, *connection_, *model_,
                                                 *progress_, *reporter_, *directory_, *identity_, *loops_,
                                                 *saver_, *loader_, *recovery_);
@@ -104,7 +106,7 @@ Worker::Worker(const RunConfig& config, WorkerOptions options, std::unique_ptr<T
                                      .prints_results = options_.reporter.show_progress};
   finalizer_ =
       std::make_unique<Finalizer>(env_, finishing, *life_, *connection_, *model_, *progress_, *reporter_,
-                                  *metrics_, *identity_, *saver_, *recovery_, *checkpoints_);
+                                  *metrics_, *identity_, *saver_, *follower_, *recovery_, *checkpoints_);
   evaluator_ = std::make_unique<Evaluator>(env_, options_.evaluation_observer, *life_, *connection_, *model_,
                                            *reporter_, *saver_);
 }
@@ -132,6 +134,7 @@ Result<> Worker::waiting() {
   connection_->samples().norms().count_collectives();
   GOSSAMER_TRY(connection_->samples().poll());
   GOSSAMER_TRY(progress_->waiting());
+  GOSSAMER_TRY(follower_->poll());
   GOSSAMER_TRY(evaluator_->waiting());
   return saver_->waiting();
 }
@@ -180,6 +183,7 @@ Result<> Worker::connect() {
     update_status_ = {};
     saver_->attach();
     identity_->session_opened();
+    follower_->session_opened();
   });
 }
 
@@ -221,9 +225,7 @@ Result<> Worker::start(TrainingState& state, const std::string& resume_from) {
 }
 
 Result<> Worker::start_session(bool resumes) {
-  const Result<> started = session().start(*recovery_);
-  progress_->session_started();
-  GOSSAMER_TRY(started);
+  GOSSAMER_TRY(recovery_->start_session());
   if (!connection_->in_dry_run()) GOSSAMER_TRY(connection_->confirm_start());
   GOSSAMER_TRY(model_->gather());
   GOSSAMER_TRY(begin_plan(env_.node, session()));
@@ -269,7 +271,10 @@ Result<bool> Worker::between_steps() {
   GOSSAMER_TRY(identity_->check_job());
   saver_->forward_stop_request();
   GOSSAMER_TRY(model_->load_pending_state());
-  if (connection_->in_dry_run() && !life_->has_stepped()) return true;
+  if (connection_->in_dry_run()) {
+    GOSSAMER_TRY_ASSIGN(const bool continues_alone, recovery_->continues_dry_run());
+    if (continues_alone) return true;
+  }
 
   // Bring the membership and the step of the job up to date.
   in_step_since_ = env_.clock.now();
@@ -293,6 +298,8 @@ void Worker::begin_step() {
   saver_->begin_step();
   progress_->begin_iteration();
 }
+
+void Worker::set_seeking_data(bool seeking) { recovery_->set_seeking_data(seeking); }
 
 // Handles the events and messages that have arrived during the last step.
 Result<> Worker::poll() {
@@ -328,7 +335,7 @@ Result<> Worker::step(double lr, double loss, const StepOptions& options) {
     return fail(Errc::invalid_argument,
                 fmt::format("{} takes effect between steps; call between_steps() before every step",
                             loop_requirement()));
-  if (connection_->in_dry_run()) {  // the next step boundary discards the update
+  if (connection_->in_dry_run()) {  // the first exchange as a member shares the update
     life_->mark_training();
     life_->count_step();
     life_->set_step_started(env_.clock.now());

@@ -12,6 +12,7 @@
 //   for (;;) {
 //     if (!*worker.between_steps()) return worker.leave();  // stopped on request
 //     if (worker.progress().step() >= total) break;
+//     if (!*worker.follower().confirm_iteration()) break;
 //     worker.begin_step();
 //     ...                                                   // backward pass, session().gradient(), optimizer
 //     worker.step(lr, loss);
@@ -73,6 +74,7 @@ class Finalizer;
 class JobProgress;
 class LifeCycle;
 class LocalModel;
+class LoopFollower;
 class LoopTotals;
 class MetricsRecorder;
 class Node;
@@ -117,7 +119,7 @@ struct WorkerOptions {
   bool overwrite = false;
   // If true, a process that joins while the members are training first runs one iteration alone, the "dry
   // run", so that they need not wait for slow setup such as compiling the model. The following
-  // between_steps() discards the result, fetches the state of a member, and makes this peer a member.
+  // between_steps() makes this peer a member. See recovery.h.
   bool starts_with_dry_run = false;
 };
 
@@ -169,6 +171,8 @@ class Worker {
   Checkpointer& checkpoints() const { return *checkpoints_; }
   // Returns the object that excludes the caller's evaluations from the reported training time and traffic.
   Evaluator& evaluator() const { return *evaluator_; }
+  // Returns the object that ends the loop of a joining peer together with those of the members.
+  LoopFollower& follower() const { return *follower_; }
   JobProgress& progress() const { return *progress_; }
   const Reporter& reporter() const { return *reporter_; }
   // Returns a stream on the model's GPU. Null before join(), or if SessionOptions::device is not set.
@@ -196,6 +200,9 @@ class Worker {
   Result<bool> between_steps();
   // Declares that the loop will take another step. Call it after between_steps(), before computing the step.
   void begin_step();
+  // While this is set, between_steps() does not end a dry run before its iteration. A loop sets it until it
+  // has found its position in a stream of data, so that the members do not wait for that.
+  void set_seeking_data(bool seeking);
   // A loop may omit between_steps() and begin_step() while this returns an empty string. Otherwise it returns
   // the setting or request that needs them, such as "checkpoint.every", and step() fails with
   // invalid_argument unless between_steps() has preceded it.
@@ -379,6 +386,7 @@ class Worker {
   std::unique_ptr<LoopTotals> loops_;
   std::unique_ptr<CheckpointSaver> saver_;
   std::unique_ptr<CheckpointLoader> loader_;
+  std::unique_ptr<LoopFollower> follower_;
   std::unique_ptr<Recovery> recovery_;
   std::unique_ptr<Checkpointer> checkpoints_;
   std::unique_ptr<Finalizer> finalizer_;

@@ -6,6 +6,8 @@
 #include <filesystem>
 
 #include "runtime/worker/checkpointer.h"
+#include "runtime/worker/job_progress.h"
+#include "runtime/worker/loop_follower.h"
 #include "runtime/worker/worker.h"
 #include "tests/base/temp_dir.h"
 #include "tests/protocols/cluster.h"
@@ -23,10 +25,16 @@ constexpr Duration kFreeze = milliseconds(1500);      // an elastic run evicts t
 // Asynchronous peers with fixed membership give up a hold long before a frozen peer is back.
 constexpr Duration kLongestHold = milliseconds(4000), kLongFreeze = 2 * kLongestHold;
 
+// Where an endless loop makes the collective call on whose result it breaks.
+enum class Vote { never, before_step, after_step, after_third_step };
+constexpr std::uint64_t kDecidingStep = 8;  // the iteration in which the loop ends
+
 struct Scenario {
   std::string algorithm;
   std::size_t peers = 3;
   bool elastic = false, shares_disk = false, resumes = false, stops = false;
+  Vote vote = Vote::never;
+  std::uint64_t exact_steps = 1;
 
   bool asynchronous() const { return algorithm == "ad-psgd"; }
   bool cuts() const { return asynchronous() && !elastic; }
@@ -40,6 +48,8 @@ void PrintTo(const Scenario& job, std::ostream* out) {
   std::string name = fmt::format("{}_{}_{}_{}_{}_{}", job.algorithm, job.peers,
                                  job.elastic ? "elastic" : "fixed", job.shares_disk ? "shared" : "local",
                                  job.resumes ? "resumed" : "fresh", job.stops ? "stopped" : "ended");
+  if (job.vote != Vote::never)
+    name += fmt::format("_vote{}_exact{}", static_cast<int>(job.vote), job.exact_steps);
   std::erase(name, '-');
   *out << name;
 }
@@ -64,8 +74,11 @@ struct Record {
   std::optional<std::uint64_t> final_checkpoint;  // of a stop
   std::uint64_t stop_requests = 0;                // it makes one in every step from kStoppedStep on
   std::uint64_t rejoins = 0;
-  Duration longest_hold{};    // at a boundary before the stop
-  bool claims_saved = false;  // as exit code 130 does
+  Duration longest_hold{};                                  // at a boundary before the stop
+  bool claims_saved = false;                                // as exit code 130 does
+  std::map<std::uint64_t, std::vector<std::string>> votes;  // the results of its collectives, by iteration
+  bool iterated_alone = false;
+  bool followed_members = false;  // out of its loop
 };
 
 class Script final : public TrainingState {
@@ -93,9 +106,9 @@ class Script final : public TrainingState {
 
 sim::SimulationSetup make_setup(const Scenario& scenario) {
   const std::string yaml = fmt::format(
-      "{{algorithm: {}, exact_steps: 1, checkpoint: {{every: 3 steps}}, membership: {{mode: {}}},"
+      "{{algorithm: {}, exact_steps: {}, checkpoint: {{every: 3 steps}}, membership: {{mode: {}}},"
       " timeouts: {{join: 2 s, stall: 1 s, heartbeat: {}}}}}",
-      scenario.algorithm, scenario.elastic ? "elastic" : "fixed",
+      scenario.algorithm, scenario.exact_steps, scenario.elastic ? "elastic" : "fixed",
       scenario.elastic ? "3 s, rejoin: 5 s" : "1 min");
   const auto run = parse_run_config(yaml, "job", {.peers = scenario.peers, .external_loop = true});
   GOSSAMER_CHECK(run, run.error().message.c_str());
@@ -165,6 +178,7 @@ class Job final : private sim::Simulation {
     WorkerOptions options{.session = {.rank = peer.id},
                           .layout = Layout::flat(record.weights.size()),
                           .synchronous_checkpoints = true};
+    options.starts_with_dry_run = scenario_.vote != Vote::never;
     options.join = [this, &peer](SessionOptions session, Layout layout) {
       peer.outcome.evicted = false;  // like a real process, it may return
       return join(peer, std::move(session), std::move(layout));
@@ -190,6 +204,7 @@ class Job final : private sim::Simulation {
   }
 
   Result<> train(sim::Peer& peer, Worker& worker, Record& record) {
+    if (scenario_.vote != Vote::never) return train_until_vote(peer, worker, record);
     Checkpointer& checkpoints = worker.checkpoints();
     GOSSAMER_TRY(worker.session().group().barrier());  // as in the setup of a script
     GOSSAMER_TRY_ASSIGN(record.source, checkpoints.continue_in(scenario_.disk(root_, peer.id)));
@@ -206,6 +221,8 @@ class Job final : private sim::Simulation {
       if (!proceeds) return {};
       if (!is_stopping_) record.longest_hold = std::max(record.longest_hold, queue_.now() - arrived);
       if (!checkpoints.continues_loop(step, total, "steps")) break;
+      GOSSAMER_TRY_ASSIGN(const bool members_continue, worker.follower().confirm_iteration());
+      if (!members_continue) break;
       worker.begin_step();
       if (scenario_.stops && step >= first + kStoppedStep) {
         worker.request_stop();
@@ -225,6 +242,46 @@ class Job final : private sim::Simulation {
         compute(peer, std::max(end, queue_.now()));
     }
     GOSSAMER_TRY(checkpoints.end_loop(total, total, "steps"));
+    return worker.finish({.lr = 0.1}).map([](const FinalModel&) {});
+  }
+
+  // Returns whether to leave the loop. A new process that is alone in the call gets the wrong result. After a
+  // step, it also lacks the history for the right one, like a script that counts evaluations without
+  // progress.
+  Result<bool> vote(Worker& worker, Record& record, std::uint64_t step, bool is_new) {
+    worker.follower().note_collective(/*ends_epoch=*/false);
+    Group& group = worker.session().group();
+    GOSSAMER_TRY_ASSIGN(const auto ballots, group.all_gather(std::to_string(step)));
+    record.votes[step] = ballots;
+    const bool is_alone = std::ranges::count(ballots, std::to_string(step)) == 1;
+    if (is_new && is_alone) return true;
+    if (is_new && scenario_.vote != Vote::before_step) return false;
+    return step == kDecidingStep;
+  }
+
+  Result<> train_until_vote(sim::Peer& peer, Worker& worker, Record& record) {
+    const bool is_new = worker.session().group().joining();
+    for (bool leaves = false; !leaves;) {
+      GOSSAMER_TRY(worker.between_steps());
+      GOSSAMER_TRY_ASSIGN(const bool members_continue, worker.follower().confirm_iteration());
+      record.followed_members = !members_continue;
+      if (!members_continue) break;
+      worker.begin_step();
+      const std::uint64_t step = record.steps = worker.progress().step();
+      if (worker.session().admission().in_dry_run()) record.iterated_alone = true;
+      if (scenario_.vote == Vote::before_step) {
+        GOSSAMER_TRY_ASSIGN(leaves, vote(worker, record, step, is_new));
+        if (leaves) break;
+      }
+      compute(peer, queue_.now() + kStep + peer.id * kStep / 16);
+      for (float& weight : record.weights) weight += 1 + static_cast<float>(peer.id) / 8;
+      GOSSAMER_TRY(worker.step(0.1, 1));
+      const bool is_third = step == 0 || step % 3 == kDecidingStep % 3;
+      if (scenario_.vote == Vote::after_step || (scenario_.vote == Vote::after_third_step && is_third)) {
+        GOSSAMER_TRY_ASSIGN(leaves, vote(worker, record, step, is_new));
+      }
+    }
+    if (scenario_.vote == Vote::after_step) GOSSAMER_TRY(worker.session().group().barrier());
     return worker.finish({.lr = 0.1}).map([](const FinalModel&) {});
   }
 
@@ -448,6 +505,75 @@ const Scenario kSmallScenarios[] = {
 INSTANTIATE_TEST_SUITE_P(Small, LifeCycle, testing::ValuesIn(kSmallScenarios),
                          testing::PrintToStringParamName());
 INSTANTIATE_TEST_SUITE_P(Large, LifeCycle, testing::ValuesIn(all_scenarios()),
+                         testing::PrintToStringParamName());
+
+class EarlyStop : public testing::TestWithParam<Scenario> {
+ protected:
+  static void check(const Job& job, const Fault& fault) {
+    const Record& healthy = job.records[(fault.rank + 1) % GetParam().peers];
+    for (std::size_t index = 0; index < job.records.size(); ++index) {
+      const Record& record = job.records[index];
+      EXPECT_LE(record.steps, kDecidingStep) << "trained on alone";
+      if (record.rank != fault.rank) {
+        ASSERT_TRUE(record.end);
+        EXPECT_EQ(record.end->message, "");
+        EXPECT_EQ(record.steps, kDecidingStep);
+      }
+      const bool is_replacement = index >= GetParam().peers;
+      for (const auto& [step, ballots] : record.votes)
+        EXPECT_TRUE(!is_replacement || (healthy.votes.contains(step) && healthy.votes.at(step) == ballots))
+            << "had another result in step " << step;
+      if (!record.end) continue;
+      // The members may have left before the victim is back.
+      const Errc code = record.end->code;
+      EXPECT_TRUE(code == Errc::ok || code == Errc::finished || code == Errc::peer_gone)
+          << record.end->message;
+      EXPECT_TRUE(code == Errc::ok || !is_replacement || record.votes.empty()) << record.end->message;
+      EXPECT_TRUE(code != Errc::ok || record.weights == healthy.weights) << "has another final model";
+    }
+  }
+};
+
+TEST_P(EarlyStop, ReturningPeerStopsWithTheOthers) {
+  const Scenario scenario = GetParam();
+  const sim::SimulationSetup setup = make_setup(scenario);
+  const Job undisturbed(setup, scenario, "");
+  bool any_followed = false;
+  bool any_iterated_alone = false;
+  for (const std::string_view kind : {"freeze", "restart"})
+    for (PeerId rank = 0; rank < scenario.peers; ++rank)
+      for (std::uint64_t point = 1; point <= undisturbed.points && !HasFailure(); ++point) {
+        SCOPED_TRACE(fmt::format("{} of rank {} at point {} of {}", kind, rank, point, undisturbed.points));
+        const Fault fault{kind, rank, point};
+        const Job job(setup, scenario, "", fault);
+        if (job.lost_initial_model()) continue;
+        check(job, fault);
+        any_followed |= std::ranges::any_of(job.records, &Record::followed_members);
+        any_iterated_alone |= std::ranges::any_of(job.records, &Record::iterated_alone);
+      }
+  EXPECT_TRUE(any_followed);
+  EXPECT_EQ(any_iterated_alone, scenario.vote == Vote::after_third_step);
+}
+
+std::vector<Scenario> early_stops(std::initializer_list<const char*> algorithms, std::uint64_t exact_steps) {
+  std::vector<Scenario> all;
+  for (const char* const algorithm : algorithms)
+    for (const Vote vote : {Vote::before_step, Vote::after_step, Vote::after_third_step})
+      all.push_back({.algorithm = algorithm, .elastic = true, .vote = vote, .exact_steps = exact_steps});
+  return all;
+}
+
+std::vector<Scenario> all_early_stops() {
+  std::vector<Scenario> all;
+  for (const std::uint64_t exact_steps : {0, 5, 100})
+    for (const Scenario& scenario : early_stops({"auto", "ad-psgd", "choco-sgd"}, exact_steps))
+      all.push_back(scenario);
+  return all;
+}
+
+INSTANTIATE_TEST_SUITE_P(Small, EarlyStop, testing::ValuesIn(early_stops({"auto", "ad-psgd"}, 1)),
+                         testing::PrintToStringParamName());
+INSTANTIATE_TEST_SUITE_P(Large, EarlyStop, testing::ValuesIn(all_early_stops()),
                          testing::PrintToStringParamName());
 
 }  // namespace

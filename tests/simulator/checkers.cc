@@ -503,8 +503,8 @@ class WatchedOptimizer final : public Optimizer {
                               model.subspan(at, chunk.count));
     }
   }
-  void save(Writer& writer) const override { inner_->save(writer); }
-  Result<> load(Reader& reader) override { return inner_->load(reader); }
+  void save(Writer& writer, bool with_moments) const override { inner_->save(writer, with_moments); }
+  Result<> load(Reader& reader, bool with_moments) override { return inner_->load(reader, with_moments); }
 
  private:
   std::unique_ptr<Optimizer> inner_;

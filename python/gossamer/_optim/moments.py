@@ -40,9 +40,9 @@ def known_moments(optimizer: Optimizer) -> list[Tensor]:
     return moments
 
 
-@torch.no_grad()
-def reset_momentum(optimizer: Optimizer) -> None:
-    """Sets the momentum to zero, as before the first step, unless it is quantized."""
+def known_momentum(optimizer: Optimizer) -> list[Tensor]:
+    """Returns the state that the next updates add to the weights, unless it is quantized."""
+    momentum = []
     for part in nested_optimizers(optimizer):
         for parameter in parameters_of(part):
             state = getattr(part, "state", {}).get(parameter)
@@ -52,7 +52,15 @@ def reset_momentum(optimizer: Optimizer) -> None:
                 value = state[key]
                 is_plain = isinstance(value, Tensor) and value.is_floating_point() and not is_opaque(value)
                 if is_plain and value.shape == parameter.shape:
-                    local(value).zero_()
+                    momentum.append(value)
+    return momentum
+
+
+@torch.no_grad()
+def reset_momentum(optimizer: Optimizer) -> None:
+    """Sets the known momentum to zero, as before the first step."""
+    for value in known_momentum(optimizer):
+        local(value).zero_()
 
 
 @torch.no_grad()

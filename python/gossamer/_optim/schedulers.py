@@ -128,6 +128,19 @@ class SchedulerSync:
         self._surplus, self._rewinds = dict(state["surplus"]), {}
         self._saved_positions = dict(state["positions"])
 
+    def expect_jump(self, names: Iterable[str]) -> None:
+        """Makes the next ``catch_up()`` treat these objects as if they had just been restored."""
+        self._restored = list(names)
+
+    def skip_epoch(self, objects: Mapping[str, object], epoch: int) -> bool:
+        """Makes the calls that would end ``epoch``. Returns False, and makes none, if they are unknown."""
+        by_epoch = [value for name, value in _schedulers_in(objects).items() if self._advances.get(name) == 0]
+        if any(_calls_of(scheduler) != epoch for scheduler in by_epoch):
+            return False
+        for scheduler in by_epoch:
+            _repeat_call(scheduler)
+        return True
+
     def catch_up(self, objects: Mapping[str, object], step: int) -> None:
         """Brings restored schedulers, or all if steps are shared, to ``step``. Call it between steps."""
         jump = 0
@@ -158,9 +171,7 @@ class SchedulerSync:
                 calls_per_step = self._advances.get(name) or 0
                 calls = self._remove_surplus(name, scheduler, calls + jump * calls_per_step)
             for _ in range(calls):
-                with warnings.catch_warnings():
-                    warnings.filterwarnings("ignore", "Detected call of `lr_scheduler.step")
-                    scheduler.step()
+                _repeat_call(scheduler)
             self._before[name] = _calls_of(scheduler)
             if self._shares_steps:
                 self._remember(name, scheduler)
@@ -198,6 +209,12 @@ class SchedulerSync:
                         f"run later will fail to catch up with it; {_REMEDY}",
                         stacklevel=2,
                     )
+
+
+def _repeat_call(scheduler: LRScheduler) -> None:
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "Detected call of `lr_scheduler.step")
+        scheduler.step()
 
 
 def _schedulers_in(objects: Mapping[str, object]) -> dict[str, LRScheduler]:

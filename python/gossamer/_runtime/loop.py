@@ -56,6 +56,7 @@ class ExplicitLoop:
         self._iteration: object = None
         self._stepped: bool | None = None  # None outside of an iteration
         self._stopped = self._has_read_other_run = self._has_framework_loop = False
+        self._is_seeking = False
         self._own_source = StateSource.NONE  # what resume() has found in the job's own directory
         self._completed = 0  # the largest total that steps() has run to
         self.open_total = 0  # of the steps() loop that is running
@@ -108,8 +109,11 @@ class ExplicitLoop:
         """Whether the current iteration has taken its step."""
         return bool(self._stepped)
 
-    def steps(self, total: int) -> Iterator[int]:
-        """Yields the number of completed steps until it reaches ``total``."""
+    def steps(self, total: int, confirms: bool = True) -> Iterator[int]:
+        """Yields the number of completed steps until it reaches ``total``.
+
+        Unless it ``confirms`` each iteration, the caller calls ``confirm_iteration()`` itself.
+        """
         check_total("steps", total, min(self._completed, self.step))
         self.start()
         self.set_total(total)
@@ -117,6 +121,8 @@ class ExplicitLoop:
         try:
             self.between_steps()
             while self.continues(self.step, total, "steps"):
+                if confirms and not self.confirm_iteration():
+                    return
                 yield from self.iteration(self.step)
                 self.between_steps()
         finally:
@@ -196,6 +202,7 @@ class ExplicitLoop:
         if self._progress.rejoined:
             rng.branch(self._progress.steps)  # the script's setup may have seeded as it did for step 0
         self.set_total(None)
+        self.end_seeking()
         with self._peer.guard():
             if self._output_dir and not self._checkpointer.directory:
                 self._checkpointer.claim(f"{self._output_dir}/checkpoints")
@@ -271,6 +278,36 @@ class ExplicitLoop:
                     self._checkpointer.end_loop(completed, total, unit)
                 else:
                     self._checkpointer.end_loop(0, 0, unit)
+
+    def confirm_iteration(self) -> bool:
+        """Returns False if this peer has joined late, and has to follow the members out of their loop."""
+        if not self._peer.run.elastic:
+            return True
+        with self._peer.guard(recoverable=False):
+            return self._progress.confirm_iteration()
+
+    def confirm_epoch(self) -> bool:
+        """Like ``confirm_iteration()``, before the script's code for the beginning of an epoch."""
+        with self._peer.guard(recoverable=False):
+            return self._progress.confirm_epoch()
+
+    @property
+    def skips_missed_epochs(self) -> bool:
+        """Whether the script ends an epoch with a collective, in which a joining peer would be alone."""
+        return self._progress.rejoined and self._progress.epochs_end_with_collectives
+
+    def begin_seeking(self) -> None:
+        """Keeps a dry run going until ``end_seeking()``, so that nobody waits while it skips used data."""
+        self._is_seeking = self._progress.in_dry_run
+        self._progress.set_seeking_data(self._is_seeking)
+
+    def end_seeking(self) -> bool:
+        """Returns whether that has postponed the admission, in which case the boundary must be repeated."""
+        if not self._is_seeking:
+            return False
+        self._is_seeking = False
+        self._progress.set_seeking_data(False)
+        return True
 
     def iteration(self, item: _Item) -> Iterator[_Item]:
         """Yields ``item`` to the script, and then completes the step."""

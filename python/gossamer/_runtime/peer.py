@@ -136,7 +136,7 @@ class StateProvider(Protocol):
         """Loads saved state, whose tensors ``Checkpointer.read_tensor()`` returns.
 
         ``reset_momentum`` says that the optimizers' momentum is another peer's, and should start from zero.
-        ``omitted`` names the tensors that were left out, because the state is only for a dry run.
+        ``omitted`` names the tensors that were left out, because they are such a momentum.
         """
 
 

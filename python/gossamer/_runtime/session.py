@@ -224,6 +224,7 @@ class Session:
 
         The block's time, traffic and logged values are treated as in ``Gossip.averaged_model()``.
         """
+        self._peer.progress.note_collective()
         with self._peer.evaluation(Attendance.REQUIRED):
             with self._peer.guard() as worker:
                 # An exchange that only one side has applied would bias the mean.
@@ -245,12 +246,14 @@ class Session:
         """Returns the mean of ``array`` over all peers, which must call this after the same step."""
         mean = numpy.empty_like(_check_array(array))
         with self._peer.guard():
+            self._peer.progress.note_collective()
             self._peer.group.average(array, mean)
         return mean
 
     def barrier(self) -> None:
         """Blocks until all peers have called it."""
         with self._peer.guard():
+            self._peer.progress.note_collective()
             self._peer.group.barrier()
 
     def set_topology(self, topology: Any) -> None:
@@ -328,13 +331,13 @@ class _State:
         self, with_parameters: bool
     ) -> tuple[bytes, list[tuple[str, str, list[int], Any, bool, TensorRole]]]:
         entries = [
-            (name, "U8", [a.nbytes], _bytes_of(a), False, TensorRole.TRAINED)
+            (name, "U8", [a.nbytes], _bytes_of(a), False, TensorRole.ESSENTIAL)
             for name, a in self._arrays.items()
             if a.size
         ]
         if with_parameters:
             entries.append(
-                ("model", "F32", list(self.model.shape), _bytes_of(self.model), True, TensorRole.TRAINED)
+                ("model", "F32", list(self.model.shape), _bytes_of(self.model), True, TensorRole.ESSENTIAL)
             )
         kind, keys, *rest = numpy.random.get_state()
         generators = random.getstate(), (kind, numpy.asarray(keys).tolist(), *rest)
@@ -365,7 +368,7 @@ class _State:
         if source == StateSource.PEER:
             del targets["model"]
         for name, array in targets.items():
-            if array.size and name not in omitted:
+            if array.size:
                 _bytes_of(array)[:] = numpy.frombuffer(self._peer.checkpointer.read_tensor(name), numpy.uint8)
         if source == StateSource.EXACT:
             (version, words, gauss), numpy_state = saved["generators"]

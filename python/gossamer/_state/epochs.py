@@ -81,6 +81,7 @@ class Epochs:
 
     The batch follows from the number of steps since the epoch began. A joining peer's step count can lie
     beyond the epoch of its state. It then passes through empty epochs, so that their final code runs once.
+    If that code has a collective, in which the peer would be alone, it skips those epochs instead.
 
     A loader that has a state finds that batch itself. For any other, the earlier batches are skipped.
     Their indices or, without a sampler, their contents show whether the script has used those batches.
@@ -94,6 +95,7 @@ class Epochs:
     Attributes:
         ending: The epoch whose batches have run out, until the script asks for the next one.
         left_at: The last ``position()`` of this rank's previous process, until the loader receives it.
+        skip_schedules: Advances the schedulers past an epoch. Returns False if that is not possible.
     """
 
     def __init__(self, rank: int, world_size: int, elastic: bool, registered: Collection[Any]) -> None:
@@ -117,6 +119,7 @@ class Epochs:
         self._order: _Order | None = None  # the source of these checksums, if there is a sampler
         self.ending: int | None = None
         self.left_at: dict[str, Any] = {}
+        self.skip_schedules: Callable[[int], bool] = lambda epoch: False
         self._open: int | None = None  # the epoch whose batches the script is reading
         self._in_batch = False
         self._loader: Any = None
@@ -197,14 +200,22 @@ class Epochs:
         if loader is not self._loader:
             self._loader, self._served = loader, None
             self._shares_steps = loop.asynchronous and not _communicates(loader) and reshuffles(loader)
+        # A peer knows which epochs it has missed only once it is admitted, so it cannot seek before then.
+        skips_epochs = loop.skips_missed_epochs and _exact_length(loader) > 0
+        if not skips_epochs and not _can_skip_indices(loader):
+            loop.begin_seeking()
         while True:
             self._open = self.ending = None
             loop.between_steps()
+            if loop.skips_missed_epochs:
+                self._skip_missed_epochs(loop, total, group or 1)
             if self._random and self._epoch <= total:
                 self._restore_loader()
             if not loop.continues(self._epoch, total, "epochs"):
                 self._completed = max(self._completed, total)
                 loop.end(self._epoch + (self._position(loop) > 0), total, "epochs")
+                return
+            if not loop.confirm_epoch():
                 return
             epoch = self._open = self._epoch
             yield epoch, self._begin(loop, group, repeat)
@@ -212,6 +223,19 @@ class Epochs:
                 loop.set_total(None)
                 self._end(loop.step)
                 self._served = None  # the loader's state would continue the abandoned epoch
+
+    def _skip_missed_epochs(self, loop: ExplicitLoop, total: int, group: int) -> None:
+        while self._epoch < total:
+            length = math.ceil(_exact_length(self._remaining_loader()) / group)
+            if not 0 < length <= self._position(loop) or not self.skip_schedules(self._epoch):
+                return
+            logger.warning(
+                "epoch %d ended while rank %d was joining; it advances its registered schedulers, but skips "
+                "the script's code for the end of that epoch, which makes a collective call",
+                self._epoch,
+                self._rank,
+            )
+            self._end((self._first_step or 0) + length)
 
     def owns(self, value: Any) -> bool:
         """Returns whether an object's state is part of this one's, even if the script has registered it."""
@@ -337,6 +361,10 @@ class Epochs:
                 return
             if items is None:
                 items = self._items_from(max(self._position(loop), 0), group)[0]
+            if loop.end_seeking():
+                continue
+            if not loop.confirm_iteration():
+                return
             if (item := next(items, _END)) is _END:
                 at_start = self._random
                 items = self._items_from(0, group)[0]
@@ -382,6 +410,8 @@ class Epochs:
                 self._digests, random = {}, self._random
                 if digest is not None:
                     self._digests[served] = digest
+            if loop.end_seeking():
+                continue
             item: Any = next(items, _END)
             if item is _END:
                 if served == 0 and isinstance(self._loader, Iterator):
@@ -395,6 +425,8 @@ class Epochs:
                 raise ConfigError(
                     "the data loader has more batches than its len(); correct or remove __len__"
                 )
+            elif not loop.confirm_iteration():
+                return
             else:
                 self._record_served(item, served, group)
                 self._in_batch = True

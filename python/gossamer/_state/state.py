@@ -1,11 +1,11 @@
 """Collects and restores a process's training state. The C++ worker owns the checkpoint files and protocol."""
 
-import copy
+import contextlib
 import json
 import math
 import warnings
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Protocol
 
 import torch
@@ -27,12 +27,11 @@ from .._comm.tensors import (
 )
 from .._core import STATE_CHECK_INTERVAL, Checkpointer, StateSource, TensorRole
 from .._optim.hyperparameters import reporting_replaced
-from .._optim.moments import known_moments
+from .._optim.moments import known_moments, known_momentum
 from .._optim.optimizer_set import OptimizerSet
 from .._optim.schedulers import SchedulerSync
 from .._runtime import rng
 from .._runtime.errors import ConfigError
-from .._runtime.peer import logger
 from .epochs import Epochs
 from .optimizer_state import OptimizerStates, state_checksums
 from .rank_state import RankFile, is_loader
@@ -61,7 +60,6 @@ _MODEL_FILE_DTYPES = _SAFETENSORS_DTYPES | {
 }
 
 _EPOCHS = "epochs()"  # the entry of a rank's file for the loader of that loop
-_EARLIER = "one step earlier"  # its entry for the states from which a dry run begins
 
 # A tensor for the worker: its name, safetensors type, shape, bytes, whether it is the model's, and its role.
 _Entry = tuple[str, str, list[int], Tensor, bool, TensorRole]
@@ -125,10 +123,7 @@ class TrainingState:
         self._steps_taken = 0  # by this process
         # The first boundary replaces the files, which may be from steps that a resumed job repeats.
         self._filed_at: int | None = None
-        self._boundary_states: dict[str, Any] = {}  # of the rank at the last boundary, without its weights
-        self._earlier_states: dict[str, Any] = {}  # the same at the boundary before
         self._in_dry_run = False  # as of the last catch_up(); the worker's callbacks cannot ask it
-        self._weights_before_dry_run: dict[str, Any] = {}  # the rank's own, during a dry run
         self._saved_processes = comm.world_size  # of the job that saved the pending objects
         self._optimizer_states = OptimizerStates(optimizers)
         # Checksums of the weights (under None) and the optimizers, while the script must not change them.
@@ -137,6 +132,7 @@ class TrainingState:
         self._elastic = comm.run.elastic
         self.epochs = Epochs(comm.rank, comm.world_size, self._elastic, self._objects.values())
         self._schedulers = SchedulerSync(self._elastic, comm.run.asynchronous)
+        self.epochs.skip_schedules = lambda epoch: self._schedulers.skip_epoch(self._objects, epoch)
         optimizers.on_attach = self._load_pending
         optimizers.on_discover = self._optimizer_states.reject_late_optimizer
 
@@ -189,20 +185,18 @@ class TrainingState:
         if not self._elastic or self._filed_at == self._steps_taken:
             return
         self._filed_at = self._steps_taken
-        self._earlier_states = self._boundary_states
-        # The next boundary files them again, when the objects may have changed them in place.
-        self._boundary_states = copy.deepcopy(self._data_states())
         with_weights = self._steps_taken % RankFile.WEIGHTS_INTERVAL == 0
-        self._write_rank_files(self._boundary_states, with_weights)
+        self._write_rank_files(self._data_states(), with_weights)
 
-    def protect_rank_weights(self) -> None:
-        """Undoes the dry run's update of the rank's own modules and optimizers. Call it between steps."""
-        if self._in_dry_run and self._steps_taken == 0:
-            self._weights_before_dry_run = copy.deepcopy(self._object_states(self._rank_weights()))
+    @contextlib.contextmanager
+    def following_admission(self) -> Iterator[None]:
+        """Wrap each step boundary. The end of a dry run may advance the step and the model, and no more."""
+        if not self._in_dry_run:
+            yield
             return
-        for name, state in self._weights_before_dry_run.items():
-            self._objects[name].load_state_dict(state)
-        self._weights_before_dry_run = {}
+        self._schedulers.expect_jump([*self._objects, *self._pending_objects])
+        with self._replica.copies.following():
+            yield
 
     def _rank_weights(self) -> set[str]:
         return {name for name in self._of_rank if isinstance(self._objects.get(name), nn.Module | Optimizer)}
@@ -227,27 +221,12 @@ class TrainingState:
         found = self._awaited & filed.keys()
         self._pending_objects.update({name: filed[name] for name in found})
         self._awaited -= found
-        if found and _EARLIER in filed:
-            self._take_earlier(found, filed[_EARLIER])
         if found and self._resumed_step not in (None, step):
             warnings.warn(
                 f"the job resumes from step {self._resumed_step}, but rank {self._comm.rank} has its state "
                 f"of {', '.join(sorted(found))} from step {step}, so it may repeat or skip the batches in "
                 "between",
                 stacklevel=2,
-            )
-
-    def _take_earlier(self, names: set[str], earlier: dict[str, Any]) -> None:
-        """Lets a dry run read a batch that is already used, because the script's iterator cannot rewind."""
-        if not self._in_dry_run:
-            self._boundary_states = earlier  # the next process may need them
-            return
-        self._pending_objects.update({name: earlier[name] for name in names & earlier.keys()})
-        if missing := names - earlier.keys():
-            logger.warning(
-                "the previous process of rank %d completed no step, so the dry run uses up one step of %s",
-                self._comm.rank,
-                ", ".join(sorted(missing)),
             )
 
     def _write_rank_files(self, data_states: Mapping[str, Any], with_weights: bool) -> None:
@@ -259,7 +238,7 @@ class TrainingState:
         if self._elastic and (position := self.epochs.position(step)):
             states[_EPOCHS] = position
         if states:
-            data_file.write(step, {**states, _EARLIER: self._earlier_states})
+            data_file.write(step, states)
         if large and with_weights:
             weights_file.write(step, self._object_states(large))
 
@@ -523,15 +502,18 @@ class TrainingState:
             names = bytearray("\n".join(copied).encode())
             tensors["copied_tensors"] = torch.frombuffer(names, dtype=torch.uint8)
 
-        # A dry run gets everything but the moments, because the script may copy or export any weights.
-        moments: set[int] = set()
+        roles: dict[int, TensorRole] = {}  # by address
         for optimizer in self._optimizers.by_name().values():
-            moments.update(local(moment).data_ptr() for moment in known_moments(optimizer))
+            for moment in known_moments(optimizer):
+                roles[local(moment).data_ptr()] = TensorRole.MOMENT
+            for moment in map(local, known_momentum(optimizer)):
+                if is_dense(moment):
+                    roles[moment.data_ptr()] = TensorRole.MOMENTUM
         entries = []
         for name, tensor in tensors.items():
             role = TensorRole.ESSENTIAL
-            if name.startswith("state/optimizers/") and tensor.data_ptr() in moments:
-                role = TensorRole.MOMENT
+            if name.startswith("state/optimizers/"):
+                role = roles.get(tensor.data_ptr(), role)
             if tensor.numel():
                 entries.append(self._entry(name, tensor, name in in_model, role))
         return json.dumps(saved).encode(), entries
@@ -556,6 +538,7 @@ class TrainingState:
             return torch.frombuffer(self._checkpointer.read_tensor(name), dtype=torch.uint8).clone()
 
         if source == StateSource.PEER:
+            self._replica.copies.stop_following()
             self._optimizer_states.discard()
         try:
             saved = json.loads(metadata)

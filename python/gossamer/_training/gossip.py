@@ -336,7 +336,7 @@ class Gossip:
     def in_dry_run(self) -> bool:
         """Whether this new process of an elastic run is in the setup or the iteration that it runs alone.
 
-        That iteration's update is discarded, so skip whatever would last, such as writing the best model.
+        It has a member's state, but exchanges nothing, and its collectives cover only itself.
         """
         return self.active and self._peer.progress.in_dry_run
 
@@ -372,7 +372,7 @@ class Gossip:
 
         Yields:
             The number of completed steps. It jumps if this peer rejoins an elastic run, and after the first
-            iteration of a new process, which is a dry run whose update is discarded.
+            iteration of a new process, which is normally a dry run.
 
         Raises:
             SystemExit: With code 130, after the final checkpoint of a stop request.
@@ -627,6 +627,7 @@ class Gossip:
             yield self.model
             return
         with contextlib.ExitStack() as block:
+            self._note_collective()
             with self._peer.calling("averaged_model()"):
                 block.enter_context(self._steps.averaged_model())
             yield self.model
@@ -655,7 +656,11 @@ class Gossip:
 
     def _before_collective(self, name: str) -> None:
         if self.active:
+            self._note_collective()
             self._steps.before_collective(name)
+
+    def _note_collective(self) -> None:
+        self._peer.progress.note_collective(ends_epoch=self._state.epochs.ending is not None)
 
     def barrier(self) -> None:
         """Collective: blocks until all processes have called it."""

@@ -161,7 +161,7 @@ class NodeBarriers:
         """
         if not self._follows or self._finishing:
             return self._comm.between_steps()
-        if self._position() == self._last_boundary:
+        if self._position() == self._last_boundary and not self._comm.progress.in_dry_run:
             return True
         self._last_boundary = self._position()
         if needs_barrier or self._comm.run.elastic:

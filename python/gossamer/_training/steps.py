@@ -205,9 +205,9 @@ class StepBoundaries:
         self._state.release_progress()
         self._state.catch_up()
         self._state.continue_random_numbers()
-        self._state.protect_rank_weights()
         self._state.file_rank_state()
-        proceed = self.step.sync.node.between_steps(needs_barrier=self._evaluates)
+        with self._state.following_admission():
+            proceed = self.step.sync.node.between_steps(needs_barrier=self._evaluates)
         with self._peer.guard(recoverable=False):
             self._state.catch_up()
         self.step.begin_iteration()

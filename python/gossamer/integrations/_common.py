@@ -208,10 +208,19 @@ class FrameworkGossip(DdpGossip):
             total: The step at which the framework ends the loop.
         """
         if self._framework_loop is None:
-            self._framework_loop = self.steps(sys.maxsize)
+            self._begin_loop()
+            self._framework_loop = self._steps.watch_loop(self._loop.steps(sys.maxsize, confirms=False))
         self._total = total
         next(self._framework_loop)
         self.loop_has_ended = not self._loop.continues(self.step, total, "steps")
+
+    def confirm_step(self) -> bool:
+        """Call after ``next_step()`` and any evaluation, just before the step itself.
+
+        Returns:
+            False if this member has joined late, and the others have stopped early. The loop must end too.
+        """
+        return self._loop.confirm_iteration()
 
     def begin_shared_step(self) -> None:
         """Begins an iteration of an asynchronous loop that the framework saves."""

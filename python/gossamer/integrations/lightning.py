@@ -574,6 +574,12 @@ class _RunCallback(Callback):
             for destination in trainer.loggers:
                 destination.log_metrics(gossip.logger_metrics(), step - 1)
 
+    def on_train_batch_start(self, trainer: Trainer, pl_module: Any, batch: Any, batch_idx: int) -> None:
+        gossip = self._strategy._running
+        begins_step = batch_idx % trainer.accumulate_grad_batches == 0
+        if gossip and gossip.standalone and begins_step and not gossip.confirm_step():
+            trainer.should_stop = True
+
     def on_train_end(self, trainer: Trainer, pl_module: Any) -> None:
         self._strategy._average_callback_models()
         self._strategy._end_job(trainer)

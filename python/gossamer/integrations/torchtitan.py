@@ -226,7 +226,7 @@ class GossipTrainer(Trainer):
             engine.num_completed_steps += skipped
             tokens_per_pass = training.num_tokens_per_microbatch_per_dp_rank // engine.parallelism_context.cp
             engine.ntokens_seen += skipped * self.gradient_accumulation_steps * tokens_per_pass
-            if gossip.loop_has_ended:
+            if gossip.loop_has_ended or not gossip.confirm_step():
                 return False
         elif engine.checkpoints and super().should_continue_training():
             engine.checkpoints.stop_if_requested()

@@ -478,6 +478,11 @@ class _RunCallback(TrainerCallback):
             self.on_step_end(args, state, control, **objects)
             trainer._had_finished = gossip.loop_has_ended
 
+    def on_step_begin(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
+        gossip = self._trainer.gossip
+        if gossip and gossip.standalone and not gossip.confirm_step():
+            control.should_training_stop = True
+
     def on_step_end(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
         trainer = self._trainer
         if trainer.gossip and trainer.gossip.standalone:

@@ -4,6 +4,7 @@
 #include <compare>
 #include <cstdint>
 #include <limits>
+#include <optional>
 #include <string>
 #include <string_view>
 
@@ -14,6 +15,10 @@ namespace gossamer {
 // Only a joining peer may be in `dry_run`; see ModelState::wants_dry_run().
 enum class SessionStage : std::uint8_t { joined, dry_run, training, finishing, finished, leaving, left };
 
+// A "position" in the training loop advances twice per step: when the step begins, and when it is complete.
+constexpr std::uint64_t position_after_steps(std::uint64_t steps) { return 2 * steps; }
+constexpr std::uint64_t steps_at_position(std::uint64_t position) { return position / 2; }
+
 struct SessionPosition {
   SessionStage stage = SessionStage::joined;
   std::uint64_t step = 0;             // the number of completed steps
@@ -21,7 +26,10 @@ struct SessionPosition {
   std::int64_t step_offset = 0;       // see Group::set_step_offset()
   bool has_published_bucket = false;  // the current step has begun a layerwise exchange
   bool mixers_used = false;           // the algorithm state is no longer as ExchangeSession::start() left it
+  std::optional<std::uint64_t> begun_step = {};  // `step` when the latest step began; see Group::begin_step()
 
+  void begin_step() { begun_step = step; }
+  bool in_step() const { return begun_step == step; }
   // Whether start() has made this peer a member that may take steps.
   bool has_started() const { return stage >= SessionStage::training; }
   // The step that the peers have in common.
@@ -40,15 +48,15 @@ struct SessionPosition {
                                             kStages[static_cast<int>(stage)]);
   }
 
-  // Orders the collectives of an elastic run. Those after finish() follow every step.
-  std::uint64_t collective_step() const {
+  // The position, which orders the collectives of an elastic run. Those after finish() follow every step.
+  std::uint64_t loop_position() const {
     if (stage >= SessionStage::finished) return std::numeric_limits<std::uint64_t>::max();
-    return job_step();
+    return position_after_steps(job_step()) + (in_step() ? 1 : 0);
   }
 };
 
-// Identifies a collective call on all peers. Elastic runs restart the numbering at each step, because a
-// joining peer has missed the earlier calls. With fixed membership, `step` is always 0.
+// Identifies a collective call on all peers. Elastic runs restart the numbering at each position, because a
+// joining peer has missed the earlier calls. `step` is that position, and always 0 with fixed membership.
 struct CallId {
   std::uint64_t step = 0;
   std::uint64_t number = 0;  // starts at 1

@@ -30,8 +30,8 @@ class SpillBuffer;
 // The caller's training state, which an elastic run transfers to joining peers.
 class ModelState {
  public:
-  // Tensors up to this size are never left out or rounded.
-  static constexpr std::size_t kSmallTensorBytes = 4096;
+  // What a peer fetches again at the end of its dry run.
+  enum class Refresh : std::uint8_t { nothing, model, everything };
 
   virtual ~ModelState() = default;
   virtual Vector model() = 0;
@@ -46,13 +46,12 @@ class ModelState {
   // can do slow first-time work, such as compiling kernels, while nobody waits for it. During this dry run,
   // its collectives cover only itself. It must call start() again before exchange() or finish().
   virtual bool wants_dry_run() const { return false; }
-
-  // The update of a dry run is discarded, so it needs no optimizer moments. If the joining peer
-  // may_want_dry_run() and the member expects_dry_run(), the member calls save_for_dry_run() instead of
-  // save(), and on a slow link must include a compressed model. After loading, wants_dry_run() must be true.
-  virtual bool may_want_dry_run() const { return false; }
-  virtual bool expects_dry_run() const { return false; }
-  virtual Result<> save_for_dry_run(Writer& to) { return save(to); }
+  // Asked by that second start().
+  virtual Refresh refresh() const { return Refresh::nothing; }
+  // Takes the place of save() for Refresh::model. The joining peer loads the output like that of save().
+  virtual Result<> save_progress(Writer& to) { return save(to); }
+  // Asked on a member between steps. While it is true, joining peers have to wait for the state.
+  virtual bool postpones_transfer() const { return false; }
 };
 
 // A membership change, a stall or a fault.

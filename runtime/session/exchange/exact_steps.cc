@@ -220,6 +220,7 @@ bool ExactSteps::complete_copy(VectorView gradient) {
 }
 
 Result<> ExactSteps::average_gradient(VectorView gradient) {
+  position_.begin_step();  // the caller need not have declared it
   if (planner_
           .times_steps()) {  // the rest of a GPU's backward pass must not count as waiting for the network
     const auto guard = data_.lock();
@@ -307,8 +308,8 @@ Result<> ExactSteps::agree_on_end() {
   return {};
 }
 
-// A new member takes part in collectives from its second step on, and may have more steps to take. An elastic
-// run therefore stops admitting peers, and then checks once more that all have finished.
+// A new member may have more steps to take. An elastic run
+// therefore stops admitting peers, and then checks once more that all have finished.
 Result<> ExactSteps::finish() {
   if (all_reduces_) {
     GOSSAMER_TRY(complete_step(Flags()));
@@ -328,13 +329,14 @@ Result<> ExactSteps::finish() {
     if (!status.any.admits()) break;
     GOSSAMER_TRY(wait_.for_control([this] { return peers_.elastic()->close(); }));
     const auto guard = data_.lock();
-    admits = peers_.elastic()->view().first_step > position_.step;  // a node enters one step ahead
+    admits = peers_.elastic()->view().first_step > position_.step;  // a peer may enter one step ahead
   }
   return start_gossip();
 }
 
 // Returns once no peer has another gradient in this step.
 Result<ExactSteps::Status> ExactSteps::complete_step(Flags own) {
+  position_.begin_step();
   own.set_lacks_copy(true);
   for (;;) {
     const CallChecker::Scope call(calls_, kExactCall);

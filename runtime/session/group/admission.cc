@@ -33,6 +33,36 @@ class ProgressTimeout {
 
 }  // namespace
 
+std::optional<std::uint64_t> Admission::admitted_at() const {
+  const auto turn = peers_.exclude_background();
+  const Elastic* const elastic = peers_.elastic();
+  if (!group_.joining() || !elastic || !elastic->member()) return std::nullopt;
+  return elastic->admission().step;
+}
+
+PeerId Admission::donor() const {
+  const auto turn = peers_.exclude_background();
+  return peers_.elastic()->donor();
+}
+
+std::vector<PeerId> Admission::earlier_members() const {
+  const auto turn = peers_.exclude_background();
+  return peers_.elastic()->earlier_members();
+}
+
+void Admission::leave_collectives() {
+  const auto turn = peers_.exclude_background();
+  peers_.elastic()->leave_collectives();
+}
+
+std::vector<PeerId> Admission::faster_members() const {
+  if (!data_.network().slow_link) return {};
+  const auto turn = peers_.exclude_background();
+  std::vector<PeerId> members = peers_.elastic()->members_by_uplink();
+  members.erase(std::ranges::find(members, group_.rank()), members.end());
+  return members;
+}
+
 std::vector<PeerId> Admission::state_requests() const {
   const auto turn = peers_.exclude_background();
   const auto guard = data_.lock();

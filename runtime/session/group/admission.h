@@ -11,6 +11,7 @@
 // Obtain it from ExchangeSession::admission(). Not thread-safe.
 #pragma once
 
+#include <optional>
 #include <span>
 #include <vector>
 
@@ -43,8 +44,23 @@ class Admission {
   // ModelState::wants_dry_run().
   bool in_dry_run() const { return position_.stage == SessionStage::dry_run; }
 
+  // The first step of the view that has admitted this peer. Empty unless it has joined a run in progress and
+  // is a member. Background handlers may call it.
+  std::optional<std::uint64_t> admitted_at() const;
+
+  // For a peer that has joined a run in progress, after start().
+
+  // The peer that has sent the state.
+  PeerId donor() const;
+  // The current members that were members before this peer, starting with the donor.
+  std::vector<PeerId> earlier_members() const;
+  // Makes this peer the only participant in its collectives, until it begins a step or finishes.
+  void leave_collectives();
+
   // For the processes of a node, between the steps of an elastic run.
 
+  // The members whose uplinks are faster than this peer's, starting with the fastest. Empty on fast links.
+  std::vector<PeerId> faster_members() const;
   // The joining peers that wait for this peer's state.
   std::vector<PeerId> state_requests() const;
   // Starts sending the state to those of `peers` that still wait for it. Does not wait for the transfer.

@@ -22,7 +22,7 @@ std::uint64_t direction_of(PeerId from, PeerId to) { return from < to ? kToHighe
 CallChecker::Scope::Scope(CallChecker& checker, std::string name) : checker_(checker) {
   checker.previous_ = checker.latest_.id;
   std::string label = checker.caller_.empty() ? name : checker.caller_;
-  const std::uint64_t step = checker.elastic_ ? checker.position_.collective_step() : 0;
+  const std::uint64_t step = checker.elastic_ ? checker.position_.loop_position() : 0;
   checker.latest_ = {checker.previous_.next(step), checker.position_, std::move(name), std::move(label)};
   checker.active_ = true;
   ++checker.count_;
@@ -79,6 +79,8 @@ std::string CallChecker::describe_conflict(const Call& other) const {
   if (position_.has_started() && position_.stage > other.position.stage) return "has finished";
   if (compare_steps && other.position.step < position_.job_step())
     return fmt::format("is already at step {}", position_.job_step());
+  if (compare_steps && elastic_ && other.id.step < position_.loop_position())
+    return "has already begun its next step or finish()";
   return {};
 }
 

@@ -281,7 +281,7 @@ Result<std::map<PeerId, std::string>> Collectives::send_receive(std::string_view
                                                                 std::span<const PeerId> send_to,
                                                                 std::span<const PeerId> receive_from) {
   GOSSAMER_TRY(wait_for_view());
-  send_receive_id_ = send_receive_id_.next(peers_.is_elastic() ? position_.collective_step() : 0);
+  send_receive_id_ = send_receive_id_.next(peers_.is_elastic() ? position_.loop_position() : 0);
   const Transfers::Tag tag = tag_of(send_receive_id_, 1);
   const View participants = peers_.participants();
   std::vector<PeerId> neighbours;

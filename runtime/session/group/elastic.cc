@@ -107,7 +107,7 @@ void Elastic::request_state(std::optional<PeerId> suggested) {
   wire::StateRequest request;
   request.set_incarnation(roster_.peers[self_].incarnation);
   request.set_may_choose(!slice_ && donors_.empty());
-  request.set_for_dry_run(state_.may_want_dry_run());
+  request.set_model_only(state_.refresh() == ModelState::Refresh::model);
   messages_.push_back({*found, kStateRequest, request.SerializeAsString()});
 }
 
@@ -132,7 +132,7 @@ Result<> Elastic::handle_request(PeerId from, std::string_view bytes) {
   if (member_ && request->may_choose() && data_.network().slow_link) {
     recommend_donors(from);
   } else if (member_) {
-    requesters_[from] = request->for_dry_run();
+    requesters_[from] = request->model_only();
   } else {
     wire::StateOffer offer;
     offer.set_suggested_peer(last_asked_);
@@ -141,15 +141,19 @@ Result<> Elastic::handle_request(PeerId from, std::string_view bytes) {
   return {};
 }
 
-void Elastic::recommend_donors(PeerId requester) {
+std::vector<PeerId> Elastic::members_by_uplink(std::optional<PeerId> requester) const {
   std::vector<double> uplinks = data_.network().uplinks;
   uplinks.resize(peers_);
-  std::vector<PeerId> members = {self_};  // the requester's own choice wins a tie
+  std::vector<PeerId> members = {self_};
   for (PeerId peer = 0; peer < peers_; ++peer)
     if (peer != self_ && peer != requester && view().has(peer)) members.push_back(peer);
   std::ranges::stable_sort(members, std::greater(), [&](PeerId peer) { return uplinks[peer]; });
+  return members;
+}
+
+void Elastic::recommend_donors(PeerId requester) {
   wire::StateOffer offer;
-  for (const PeerId peer : members) offer.mutable_donors()->add_ranks(peer);
+  for (const PeerId peer : members_by_uplink(requester)) offer.mutable_donors()->add_ranks(peer);
   messages_.push_back({requester, kStateOffer, offer.SerializeAsString()});
 }
 
@@ -157,7 +161,11 @@ void Elastic::decline_request(PeerId requester) {
   messages_.push_back({requester, kStateOffer, wire::StateOffer().SerializeAsString()});
 }
 
-void Elastic::request_newer_state() {
+void Elastic::end_dry_run() {
+  if (state_.refresh() == ModelState::Refresh::nothing) {
+    if (!slice_) apply({});
+    return;
+  }
   has_state_ = false;
   skipped_.clear();  // they may be members by now
   request_state(last_asked_);
@@ -186,7 +194,6 @@ Result<> Elastic::accept_offer(std::string_view bytes) {
   if (transfer.tag() == 0 || source_->offered) return malformed_state(sender.rank);
   GOSSAMER_TRY(plan_.adopt(transfer.plan(), transfer.step()));
   source_->offered = true;
-  source_->omits_model = transfer.omits_model();
   source_->step = transfer.step();
   source_->base_step = transfer.base_step();
   const std::vector<double> scales(transfer.weight_scales().begin(), transfer.weight_scales().end());
@@ -194,8 +201,7 @@ Result<> Elastic::accept_offer(std::string_view bytes) {
   GOSSAMER_TRY(data_.add_peer(sender, sender.incarnation));
   overwrote_model_ = true;
   const Vector model = state_.model();
-  Transfers::Buffers buffers;
-  if (!transfer.omits_model()) buffers = buffers_of(model.view(), model.kind);
+  Transfers::Buffers buffers = buffers_of(model.view(), model.kind);
   receive_snapshot(engine_.transfers(), sender.rank, transfer.tag(), std::move(buffers), source_->saved);
   return {};
 }
@@ -207,8 +213,6 @@ Result<> Elastic::load_state() {
   Reader reader(source_->saved.bytes());
   GOSSAMER_TRY(state_.adopt(reader, source_->saved));
   if (!reader.ok()) return malformed_state(source_->peer);
-  // This peer must never become a member without the exact model.
-  if (source_->omits_model && !state_.wants_dry_run()) return malformed_state(source_->peer);
   state_.set_step(source_->step);
   base_step_ = source_->base_step;
   has_state_ = true;
@@ -219,6 +223,11 @@ Result<> Elastic::load_state() {
 }
 
 void Elastic::apply(ViewStart earliest) {
+  // A dry run may have taken a step that the members have yet to begin.
+  if (position_.stage == SessionStage::dry_run && !engine_.traits().asynchronous) {
+    earliest.step = std::max(earliest.step, state_.step());
+    earliest.round = std::max(earliest.round, first_round_after(earliest.step));
+  }
   membership_.request_join(earliest.round, earliest.step);
   advance();
 }
@@ -231,30 +240,29 @@ void Elastic::stop_receiving() {
 // Rounds would use the new channel until a view has removed the previous incarnation.
 std::vector<PeerId> Elastic::state_requests() const {
   std::vector<PeerId> peers;
-  for (const auto& [rank, for_dry_run] : requesters_)
+  if (requesters_.empty()) return peers;
+  if (position_.stage == SessionStage::training && state_.postpones_transfer()) return peers;
+  for (const auto& [rank, model_only] : requesters_)
     if (!engine_.view().has(rank)) peers.push_back(rank);
   return peers;
 }
 
 void Elastic::decline_requests() {
-  for (const auto& [rank, for_dry_run] : std::exchange(requesters_, {})) decline_request(rank);
+  for (const auto& [rank, model_only] : std::exchange(requesters_, {})) decline_request(rank);
 }
 
 Result<> Elastic::serve_state(std::span<const PeerId> peers) {
   if (error()) return {};
   std::optional<SpillBuffer> full_snapshot;
-  std::optional<SpillBuffer> dry_run_snapshot;
+  std::optional<SpillBuffer> model_snapshot;
   for (const PeerId rank : state_requests()) {
     if (std::ranges::count(peers, rank) == 0) continue;
-    const bool for_dry_run = requesters_.at(rank) && state_.expects_dry_run();
-    // On a slow link, ModelState::save_for_dry_run() includes a smaller copy of the model.
-    const bool omits_model = for_dry_run && data_.network().slow_link;
+    const bool model_only = requesters_.at(rank);
     requesters_.erase(rank);
     const Roster::Entry& peer = roster_.peers[rank];
-    std::optional<SpillBuffer>& snapshot = for_dry_run ? dry_run_snapshot : full_snapshot;
+    std::optional<SpillBuffer>& snapshot = model_only ? model_snapshot : full_snapshot;
     if (!snapshot) {
-      const VectorView model = omits_model ? VectorView() : data_.model();
-      GOSSAMER_TRY_ASSIGN(snapshot, snapshot_state(state_, model, data_.stream(), for_dry_run));
+      GOSSAMER_TRY_ASSIGN(snapshot, snapshot_state(state_, data_.model(), data_.stream(), model_only));
       GOSSAMER_TRY(data_.check_model());  // a GPU may not have checked the last step yet
     }
     GOSSAMER_TRY(data_.add_peer(peer, peer.incarnation));
@@ -263,7 +271,6 @@ Result<> Elastic::serve_state(std::span<const PeerId> peers) {
     wire::StateOffer::Transfer& transfer = *offer.mutable_transfer();
     transfer.set_tag(offers_);
     transfer.set_plan(plan_.encode());
-    transfer.set_omits_model(omits_model);
     transfer.set_step(state_.step());
     transfer.set_base_step(base_step_);
     for (const double scale : data_.update_guard().scales()) transfer.add_weight_scales(scale);
@@ -272,10 +279,19 @@ Result<> Elastic::serve_state(std::span<const PeerId> peers) {
   return {};
 }
 
+std::vector<PeerId> Elastic::earlier_members() const {
+  const std::vector<Incarnation>& earlier = membership_.admitted_by();
+  std::vector<PeerId> members;
+  for (PeerId peer = 0; peer < earlier.size(); ++peer)
+    if (peer != self_ && earlier[peer] != 0 && view().has(peer, earlier[peer])) members.push_back(peer);
+  std::ranges::stable_partition(members, [this](PeerId peer) { return peer == donor(); });
+  return members;
+}
+
 View Elastic::participants() const {
   const auto is_new = [this](PeerId peer) {
     const auto found = admitted_at_.find(peer);
-    return found != admitted_at_.end() && position_.collective_step() <= found->second;
+    return found != admitted_at_.end() && position_.loop_position() <= position_after_steps(found->second);
   };
   View result = view();
   for (PeerId peer = 0; peer < peers_; ++peer)
@@ -290,23 +306,33 @@ std::uint64_t Elastic::completed_steps() const {
   return std::min(position_.step, synchronization_.step_of(exchanges + 1) - 1);
 }
 
+bool Elastic::has_joining_peer() const {
+  for (PeerId peer = 0; peer < peers_; ++peer)
+    if (membership_.alive(peer) && !view().has(peer, roster_.peers[peer].incarnation)) return true;
+  return false;
+}
+
+Round Elastic::first_round_after(std::uint64_t steps) const {
+  const Round skipped = synchronization_.exchanges_in(base_step_);
+  return std::max<Round>(synchronization_.exchanges_in(steps), skipped) - skipped;
+}
+
 // When a view is proposed, each member promises not to pass a certain step and round until it is decided.
-// This sets that step and returns that round. While a node is joining, the session of each node's leader
-// promises one step more, so that the node's other sessions learn of the view before they reach its start.
+// This sets that step and returns that round.
+//
+// A joining peer cannot enter a step that has begun, because it may have missed collectives. The session of a
+// node's leader always promises one step more, so that the node's other sessions learn of the view before
+// they reach its start.
 Round Elastic::prepare_promise() {
-  bool delays = false;
-  if (slice_ && slice_->leads) {
-    for (PeerId peer = 0; peer < peers_; ++peer) {
-      const bool is_joining = membership_.alive(peer) && !view().has(peer, roster_.peers[peer].incarnation);
-      if (is_joining) delays = true;
-    }
-  }
+  const bool asynchronous = engine_.traits().asynchronous;
   std::uint64_t step = completed_steps();
+  const bool has_begun_step = asynchronous ? position_.in_step() : position_.begun_step == step;
+  const bool leads_node = slice_ && slice_->leads;
+  const bool delays = (has_begun_step || leads_node) && has_joining_peer();
   if (delays) ++step;
   membership_.set_step(step);
-  if (!delays || engine_.traits().asynchronous) return engine_.next_round();
-  const Round skipped = synchronization_.exchanges_in(base_step_);
-  return std::max(engine_.next_round() + skipped, synchronization_.exchanges_in(step)) - skipped;
+  if (!delays || asynchronous) return engine_.next_round();
+  return std::max(engine_.next_round(), first_round_after(step));
 }
 
 void Elastic::enter(const View& view) {

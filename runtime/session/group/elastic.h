@@ -11,8 +11,8 @@
 // 3. The joining peer loads it in load_state(), and asks to become a member.
 // 4. A view admits it. It starts at the first round and step of that view, with a slightly older model.
 //
-// A new process goes through steps 1 and 2 twice. The first state is for its dry run (see ModelState), and
-// is smaller.
+// A new process does its dry run (see ModelState) before it asks to become a member. If that takes long, it
+// repeats steps 1 and 2 for a newer model.
 //
 // If a peer is a node of several processes, each exchanges one slice of the model (SliceOptions). The node
 // then chooses the peer to ask, and decides when to call serve_state() and apply().
@@ -87,8 +87,15 @@ class Elastic {
   bool has_state() const { return has_state_; }
   // Whether the state has arrived, but the caller asks for admission only after a dry run.
   bool defers_admission() const { return has_state_ && state_.wants_dry_run(); }
-  // Asks for the state again after a dry run, during which the members have moved on.
-  void request_newer_state();
+  // Asks for what ModelState::refresh() names, or else proceeds as load_state() would have.
+  void end_dry_run();
+  // The peer that was last asked for the state.
+  PeerId donor() const { return last_asked_; }
+  // The members other than `requester`, starting with the fastest uplink. This peer wins a tie.
+  std::vector<PeerId> members_by_uplink(std::optional<PeerId> requester = {}) const;
+  // See the Admission methods of the same names.
+  std::vector<PeerId> earlier_members() const;
+  void leave_collectives() { admitted_at_[self_] = position_.job_step(); }
   std::uint64_t state_step() const { return state_.step(); }
   // Asks for admission in a view that starts at `earliest` or later. REQUIRES: has_state().
   void apply(ViewStart earliest);
@@ -132,7 +139,6 @@ class Elastic {
   struct Source {
     PeerId peer = 0;
     bool offered = false;
-    bool omits_model = false;
     std::uint64_t step = 0;
     std::uint64_t base_step = 0;
     SpillBuffer saved = {};
@@ -145,6 +151,8 @@ class Elastic {
   void decline_request(PeerId requester);
   Result<> accept_offer(std::string_view bytes);
   std::uint64_t completed_steps() const;
+  bool has_joining_peer() const;
+  Round first_round_after(std::uint64_t steps) const;
   Round prepare_promise();
   void enter(const View& view);
   void leave_if_unroutable();
@@ -173,7 +181,7 @@ class Elastic {
   PeerId last_asked_ = self_;
   std::vector<PeerId> donors_;  // whom to ask first, as a member has recommended
   std::set<PeerId> skipped_;    // peers that are joining themselves, or are unreachable
-  // The joining peers that wait for this peer's state, and whether they may want it only for a dry run.
+  // The joining peers that wait for this peer's state, and whether they want only the model.
   std::map<PeerId, bool> requesters_;
   std::vector<Message> messages_;
   std::vector<JoiningPeer> joining_peers_;

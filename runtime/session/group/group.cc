@@ -76,6 +76,15 @@ void Group::set_step_offset(std::int64_t offset) {
   position_.step_offset = offset;
 }
 
+void Group::begin_step() {
+  const auto turn = peers_.exclude_background();
+  position_.begin_step();
+}
+
+std::uint64_t Group::loop_position() const { return position_.loop_position(); }
+
+CallId Group::last_collective() const { return peers_.all_reduce_id(); }
+
 std::uint64_t Group::collectives_begun() const { return calls_.count(); }
 
 void Group::set_caller(std::string name) { calls_.set_caller(std::move(name)); }

@@ -107,7 +107,7 @@ class Group {
   //
   // Peers must also make each call after the same number of steps, unless the algorithm is asynchronous and
   // the membership is fixed. In an elastic run, a call completes without the members that fail during it. A
-  // peer that joins a run in progress is the only participant in its own calls until it has completed a step.
+  // peer that joins a run in progress is the only participant in its own calls until its first step begins.
   // The same holds for a peer that is evicted during training; see isolation().
 
   // Blocks until all participants have called it.
@@ -132,6 +132,15 @@ class Group {
   // peers, as in the collectives of an elastic run. This lets asynchronous peers, which take steps at their
   // own pace, use a common step number (see runtime/worker/job_progress.h). start() resets it to 0.
   void set_step_offset(std::int64_t offset);
+  // Optional, but all peers must do the same. Declares that the next step begins, and that the collectives
+  // which follow the previous one are over. An elastic run admits a peer only at a step that no member has
+  // begun, and the peer takes part in all collectives from then on. Without this call, it does so from the
+  // end of that step on, or from its first exact average.
+  void begin_step();
+  // How far this peer's loop has come; see position.h. Background handlers may call this and the next method.
+  std::uint64_t loop_position() const;
+  // Identifies the latest reduction that this peer has begun. In an elastic run, every collective has one.
+  CallId last_collective() const;
   // The number of collective calls that this peer has begun, including the session's own, such as start() and
   // ExchangeSession::average().
   std::uint64_t collectives_begun() const;

@@ -73,7 +73,7 @@ Result<> PeerTracker::rendezvous() {
 
 void PeerTracker::start_elastic(ModelState& state, PlanTransfer plan) {
   const LockedEngine engine = data_.lock();
-  if (elastic_) return elastic_->request_newer_state();
+  if (elastic_) return elastic_->end_dry_run();
   MembershipSetup setup{.self = rank(),
                         .incarnation = roster_.peers[rank()].incarnation,
                         .alive = std::vector<Incarnation>(size()),
@@ -200,7 +200,7 @@ bool PeerTracker::is_alive(PeerId peer, Incarnation incarnation) const {
 }
 
 ControlAllReduce& PeerTracker::begin_all_reduce(std::string value) {
-  all_reduce_id_ = all_reduce_id_.next(is_elastic() ? position_.collective_step() : 0);
+  all_reduce_id_ = all_reduce_id_.next(is_elastic() ? position_.loop_position() : 0);
   all_reduce_.begin(all_reduce_id_, participants().incarnations, std::move(value));
   return all_reduce_;
 }

@@ -92,8 +92,8 @@ class PeerTracker {
     return forms_run_again ? rank() : 0;
   }
   FormerRun former_run() const;
-  // The members that take part in a collective at the current step. A joining peer does so from the end of
-  // its first step on, and is its own only participant until then.
+  // The members that take part in a collective at the current step. A joining peer does so from the beginning
+  // of its first step on, and is its own only participant until then.
   View participants() const;
   bool is_alive(PeerId peer) const { return presence_[peer] == Presence::alive; }
   bool is_alive(PeerId peer, Incarnation incarnation) const;

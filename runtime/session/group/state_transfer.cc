@@ -19,7 +19,7 @@ Transfers::Buffers buffers_of(VectorView model, MemoryKind kind) {
   return buffers;
 }
 
-Result<SpillBuffer> snapshot_state(ModelState& state, VectorView model, Stream& stream, bool for_dry_run) {
+Result<SpillBuffer> snapshot_state(ModelState& state, VectorView model, Stream& stream, bool model_only) {
   if (auto* const device = dynamic_cast<DeviceStream*>(&stream))
     device->wait_for_stream(state.model().stream);
   SpillWriter snapshot;
@@ -29,7 +29,7 @@ Result<SpillBuffer> snapshot_state(ModelState& state, VectorView model, Stream& 
       snapshot.append(OnHost<std::byte>(&stream, chunk).span());
     }
   Writer saved(snapshot);
-  GOSSAMER_TRY(for_dry_run ? state.save_for_dry_run(saved) : state.save(saved));
+  GOSSAMER_TRY(model_only ? state.save_progress(saved) : state.save(saved));
   return snapshot.finish();
 }
 

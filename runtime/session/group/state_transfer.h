@@ -14,8 +14,8 @@ namespace gossamer {
 // The memory of the model's segments, which are of the given kind.
 Transfers::Buffers buffers_of(VectorView model, MemoryKind kind);
 
-// `stream` reads the model, which is empty if the receiver keeps its own.
-Result<SpillBuffer> snapshot_state(ModelState& state, VectorView model, Stream& stream, bool for_dry_run);
+// `stream` reads the model. With `model_only`, ModelState::save_progress() replaces save().
+Result<SpillBuffer> snapshot_state(ModelState& state, VectorView model, Stream& stream, bool model_only);
 
 // Starts sending a snapshot, which the caller need not keep.
 void send_snapshot(Transfers& transfers, PeerId to, Transfers::Tag tag, const SpillBuffer& snapshot);

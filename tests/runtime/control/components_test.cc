@@ -2,6 +2,7 @@
 #include <gtest/gtest.h>
 
 #include "runtime/control/mesh/event_queue.h"
+#include "runtime/control/mesh/member_table.h"
 #include "runtime/control/mesh/membership_log.h"
 #include "runtime/control/mesh/send_window.h"
 #include "runtime/control/net/addresses.h"
@@ -263,6 +264,31 @@ TEST(EventQueue, OrdersEventsByIncarnation) {
 }
 
 // The death must be reported even without a rejoin, because other peers may have seen the incarnation join.
+struct IgnoringObserver final : MemberTable::Observer {
+  void on_departure(const wire::Departure&) override {}
+  void on_unseen_departure(const wire::Departure&) override {}
+  void on_arrival(PeerId) override {}
+  void on_broadcast(const wire::Broadcast&) override {}
+  void on_membership_changed() override {}
+  void on_evicted(const std::string&) override {}
+};
+
+TEST(MemberTable, DepartureStaysGracefulIfTheArrivalWasMissed) {
+  wire::Roster roster;
+  for (int rank = 0; rank < 2; ++rank) roster.add_members()->set_incarnation(1);
+  IgnoringObserver observer;
+  MemberTable members(/*elastic=*/true, observer);
+  members.initialize(roster, 0);
+  members.declare_dead(1, wire::Departure::RESET);
+
+  wire::Departure departure;
+  departure.set_rank(1);
+  departure.set_incarnation(2);
+  departure.set_kind(wire::Departure::LEFT);
+  members.apply(departure);
+  EXPECT_TRUE(members.ends_run(1));
+}
+
 TEST(EventQueue, ReportsDeathOfUnseenIncarnation) {
   EventQueue event_queue(100);
   ASSERT_TRUE(event_queue.open());

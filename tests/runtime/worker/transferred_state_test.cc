@@ -16,9 +16,8 @@ class TransferredState : public testing::Test {
     // More than one chunk, with the magnitudes that second moments can have.
     for (int i = 0; i < 300'001; ++i) values_.push_back(std::ldexp(1 + i % 997 / 997.0f, i % 120 - 100));
     add("essential", TensorRole::essential, 2000);
-    add("trained", TensorRole::trained, 2000);
-    add("first", TensorRole::moment, 2001);
-    add("small", TensorRole::moment, 1024);
+    add("first", TensorRole::momentum, 2001);
+    add("small", TensorRole::momentum, 1024);
     add("second", TensorRole::moment, values_.size());
   }
 
@@ -34,10 +33,10 @@ class TransferredState : public testing::Test {
   StateDict state_;
 };
 
-TEST_F(TransferredState, DryRunKeepsSmallAndEssentialTensors) {
-  omit_for_dry_run(state_);
-  EXPECT_EQ(state_.omitted, (Names{"trained", "first", "second"}));
-  EXPECT_EQ(state_.tensors.size(), 2u);
+TEST_F(TransferredState, OnlyLargeMomentumIsOmitted) {
+  omit_momentum(state_);
+  EXPECT_EQ(state_.omitted, (Names{"first"}));
+  EXPECT_EQ(state_.tensors.size(), 3u);
 }
 
 TEST_F(TransferredState, OnlyLargeMomentsAreRounded) {
@@ -59,7 +58,7 @@ TEST_F(TransferredState, OnlyLargeMomentsAreRounded) {
 
 TEST_F(TransferredState, RejectsNamesThatWereNotRounded) {
   EXPECT_FALSE(widen_moments(state_, {"missing"}).has_value());
-  EXPECT_FALSE(widen_moments(state_, {"trained"}).has_value());
+  EXPECT_FALSE(widen_moments(state_, {"essential"}).has_value());
 }
 
 }  // namespace

@@ -350,6 +350,10 @@ void YamlMap::inapplicable(std::string_view key, std::string_view owner, std::st
   value.fail(std::move(message));
 }
 
+void YamlMap::reject_unknown_keys() const {
+  if (!state_->first) state_->first = state_->unknown_key_in(state_->opened[state_->opened_index.at(node_)]);
+}
+
 void YamlMap::fail(std::string message) const { state_->record(*node_, path_, message, false); }
 
 // ---- YamlDocument

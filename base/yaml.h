@@ -131,6 +131,10 @@ class YamlMap {
   // instead, so that a flag can switch the codec even though the file still has options for the old one.
   void inapplicable(std::string_view key, std::string_view owner, std::string message) const;
 
+  // Records an error now for a key that no getter has accessed. finish() would prefer later errors, even if
+  // they only follow from the misspelled key.
+  void reject_unknown_keys() const;
+
   void fail(std::string message) const;  // records an error at this mapping
   const std::string& path() const { return path_; }
 

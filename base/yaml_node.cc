@@ -71,15 +71,22 @@ void State::mark_known(const Node* node, const std::string& path, std::string_vi
 }
 
 std::optional<Error> State::unknown_key() const {
-  for (const Opened& map : opened) {
-    for (const Entry& entry : map.node->entries) {
-      if (std::find(map.keys.begin(), map.keys.end(), entry.key) != map.keys.end()) continue;
-      const std::string at =
-          entry.line == 0 ? where(*entry.value) : where(entry.origin, entry.line, entry.column);
-      const std::string path = map.path.empty() ? entry.key : map.path + "." + entry.key;
-      return Error{Errc::invalid_argument,
-                   fmt::format("{}: {}: unknown key; {}", at, path, suggestion(entry.key, map.keys))};
-    }
+  for (const Opened& map : opened)
+    if (auto error = unknown_key_in(map)) return error;
+  return std::nullopt;
+}
+
+std::optional<Error> State::unknown_key_in(const Opened& map) const {
+  for (const Entry& entry : map.node->entries) {
+    if (std::find(map.keys.begin(), map.keys.end(), entry.key) != map.keys.end()) continue;
+    const std::string at =
+        entry.line == 0 ? where(*entry.value) : where(entry.origin, entry.line, entry.column);
+    const std::string path = map.path.empty() ? entry.key : map.path + "." + entry.key;
+    std::string remedy = suggestion(entry.key, map.keys);
+    // YAML reads {name:a} as the key `name:a` without a value.
+    if (entry.value->kind == Node::Kind::null && entry.key.find(':') != std::string::npos)
+      remedy = "add a space after the colon";
+    return Error{Errc::invalid_argument, fmt::format("{}: {}: unknown key; {}", at, path, remedy)};
   }
   return std::nullopt;
 }

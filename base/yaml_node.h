@@ -64,6 +64,7 @@ struct State {
   void open(const Node* node, const std::string& path);
   void mark_known(const Node* node, const std::string& path, std::string_view key);
   std::optional<Error> unknown_key() const;
+  std::optional<Error> unknown_key_in(const Opened& map) const;
 };
 
 // Formats a scalar for an error message.

@@ -166,7 +166,7 @@ Result<> validate_routes(const NetworkOptions& network, std::size_t peers) {
           Errc::invalid_argument,
           fmt::format("network: `links` has no path from peer {} to peer {}; add the missing links, or set "
                       "routed: false to connect unlisted pairs with the default latency and bandwidth",
-                      from, to));
+                      peer_label(network.members, from), peer_label(network.members, to)));
   return {};
 }
 
@@ -226,7 +226,7 @@ Result<NetworkOptions> parse_network(std::string_view yaml, const std::string& o
   GOSSAMER_TRY_ASSIGN(const YamlDocument document, YamlDocument::parse(yaml, origin));
   const YamlMap top = document.root();
   NetworkOptions network;
-  if (const YamlValue peers = top.find("peers"); peers.is_list()) {
+  if (const YamlValue peers = top.find("peers"); peers.is_list() || peers.is_map()) {
     TopologySpec listed;
     read_peer_list(peers, &listed);
     network.peers = listed.peers;
@@ -260,7 +260,8 @@ Result<NetworkOptions> parse_network(std::string_view yaml, const std::string& o
     rack.peers = read_peers(map.require("peers"), network.members);
     for (const PeerId peer : rack.peers)
       if (network.rack_of(peer) < network.racks.size())
-        map.find("peers").fail(fmt::format("peer {} is already in another rack; remove it from one", peer));
+        map.find("peers").fail(fmt::format("peer {} is already in another rack; remove it from one",
+                                           peer_label(network.members, peer)));
     rack.uplink = read_bandwidth(map, "uplink");
     if (map.has("latency")) rack.latency = read_delay(map, "latency", {});
     network.racks.push_back(std::move(rack));

@@ -44,7 +44,7 @@ void set_weight(std::vector<Edge>* edges, PeerId peer, double weight) {
 // Overrides the weights of `by_rule` with the explicit edge weights. Unspecified self weights make their rows
 // sum to 1, or their columns if `rule` says so.
 Result<std::unique_ptr<Topology>> make_weighted(std::string name, const GraphSpec& graph, WeightRule rule,
-                                                const Topology& by_rule) {
+                                                const Topology& by_rule, std::span<const PeerSpec> members) {
   const std::size_t peers = by_rule.peer_count();
   const bool by_rows = rule == WeightRule::row_stochastic, by_columns = rule == WeightRule::column_stochastic;
   std::vector<Neighbourhood> nodes(peers);
@@ -79,7 +79,7 @@ Result<std::unique_ptr<Topology>> make_weighted(std::string name, const GraphSpe
           fmt::format(
               "{}: the {} weights of peer {} sum to {:.6g}, which is more than 1; reduce them, "
               "or remove them (in networkx, the edge attribute `weight`) to use the standard weights{}",
-              name, by_columns ? "outgoing" : "incoming", i, sum,
+              name, by_columns ? "outgoing" : "incoming", peer_label(members, i), sum,
               graph.directed && !by_columns
                   ? "; if they are the shares that senders give away, set `weights: "
                     "column-stochastic` in a YAML file and use `algorithm: sgp`"
@@ -103,19 +103,21 @@ Result<std::unique_ptr<Topology>> make_weighted(std::string name, const GraphSpe
         Errc::invalid_argument,
         fmt::format("{}: the weights are not stochastic: the {} weights of peer {}, including its self "
                     "weight, differ from a sum of 1 by {:.3g}; correct them, or remove the self weights",
-                    name, by_columns ? "outgoing" : "incoming", by_columns ? column_peer : row_peer,
+                    name, by_columns ? "outgoing" : "incoming",
+                    peer_label(members, by_columns ? column_peer : row_peer),
                     by_columns ? worst_column : worst_row));
   return std::make_unique<StoredGraph>(std::move(name), std::move(nodes));
 }
 
 }  // namespace
 
-std::string describe(const EdgeSpec& e) {
-  return e.weight ? fmt::format("[{}, {}, {}]", e.from, e.to, *e.weight)
-                  : fmt::format("[{}, {}]", e.from, e.to);
+std::string describe(const EdgeSpec& edge, std::span<const PeerSpec> members) {
+  const std::string ends = peer_label(members, edge.from) + ", " + peer_label(members, edge.to);
+  return edge.weight ? fmt::format("[{}, {}]", ends, *edge.weight) : fmt::format("[{}]", ends);
 }
 
-std::optional<EdgeError> check_edges(const GraphSpec& graph, std::size_t peers, WeightRule weights) {
+std::optional<EdgeError> check_edges(const GraphSpec& graph, std::size_t peers, WeightRule weights,
+                                     std::span<const PeerSpec> members) {
   std::unordered_map<std::uint64_t, std::size_t> seen;
   seen.reserve(graph.edges.size() * 2);
   for (std::size_t i = 0; i < graph.edges.size(); ++i) {
@@ -126,40 +128,45 @@ std::optional<EdgeError> check_edges(const GraphSpec& graph, std::size_t peers, 
             i, fmt::format(
                    "edge {} refers to peer {}, but valid ranks are 0 to {}; use as many peers as the graph "
                    "has nodes, or fix the edge",
-                   describe(e), end, peers - 1)};
+                   describe(e, members), end, peers - 1)};
     if (e.from == e.to && !e.weight)
       return EdgeError{
           i,
           fmt::format("edge {} connects a peer to itself; remove it, or add a weight to set the self weight",
-                      describe(e))};
-    if (const auto [at, inserted] = seen.emplace(key(e, graph.directed), i); !inserted)
-      return EdgeError{i, fmt::format("edge {} duplicates edge {} of the list, {}; remove one of them",
-                                      describe(e), at->second + 1, describe(graph.edges[at->second]))};
+                      describe(e, members))};
+    if (const auto [at, inserted] = seen.emplace(key(e, graph.directed), i); !inserted) {
+      const EdgeSpec& first = graph.edges[at->second];
+      std::string message = fmt::format("edge {} duplicates edge {} of the list, {}; remove one of them",
+                                        describe(e, members), at->second + 1, describe(first, members));
+      if (first.from != e.from)
+        message += ", because an edge connects both ways unless the graph has `directed: true`";
+      return EdgeError{i, std::move(message)};
+    }
     if (e.weight && !(std::isfinite(*e.weight) && (*e.weight > 0 || (*e.weight == 0 && e.from == e.to))))
       return EdgeError{
           i, fmt::format(
                  "the weight of edge {} must be positive and finite; use a mixing weight between 0 and 1",
-                 describe(e))};
+                 describe(e, members))};
     if (!e.weight && weights == WeightRule::given)
       return EdgeError{
           i,
           fmt::format("edge {} has no weight, which weights: explicit requires; write [{}, {}, weight], or "
                       "remove `weights`",
-                      describe(e), e.from, e.to)};
+                      describe(e, members), peer_label(members, e.from), peer_label(members, e.to))};
     if (e.weight && weights != WeightRule::given && weights != WeightRule::standard &&
         weights != WeightRule::metropolis && !only_completes_weights(weights))
       return EdgeError{
           i, fmt::format("edge {} has a weight, which weights: {} does not allow; remove it, or remove "
                          "`weights`",
-                         describe(e), name(weights))};
+                         describe(e, members), name(weights))};
   }
   return std::nullopt;
 }
 
 Result<std::unique_ptr<Topology>> make_explicit(std::string name, const GraphSpec& graph, std::size_t peers,
-                                                WeightRule weights) {
+                                                WeightRule weights, std::span<const PeerSpec> members) {
   GOSSAMER_TRY(check_stored_size(name, peers));
-  if (const auto problem = check_edges(graph, peers, weights))
+  if (const auto problem = check_edges(graph, peers, weights, members))
     return fail(Errc::invalid_argument, problem->message);
   std::vector<std::pair<PeerId, PeerId>> pairs;
   pairs.reserve(graph.edges.size());
@@ -172,7 +179,7 @@ Result<std::unique_ptr<Topology>> make_explicit(std::string name, const GraphSpe
   const WeightRule underlying = weights == WeightRule::given ? WeightRule::standard : weights;
   GOSSAMER_TRY_ASSIGN(auto by_rule, apply_weights(name, std::move(rule), underlying));
   if (!has_weights && !(graph.directed && weights == WeightRule::row_stochastic)) return by_rule;
-  return make_weighted(std::move(name), graph, weights, *by_rule);
+  return make_weighted(std::move(name), graph, weights, *by_rule, members);
 }
 
 }  // namespace gossamer

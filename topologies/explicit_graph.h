@@ -1,4 +1,4 @@
-// Graphs defined by an edge list.
+// Graphs defined by an edge list. Messages use the names in `members`, which may be empty.
 #pragma once
 
 #include <memory>
@@ -20,12 +20,13 @@ struct EdgeError {
 
 // Returns the first edge that has an endpoint out of range, is a duplicate, or has a missing or non-positive
 // weight. A self-loop sets a self weight, so it must have a weight, which may be zero.
-std::optional<EdgeError> check_edges(const GraphSpec& graph, std::size_t peers, WeightRule weights);
+std::optional<EdgeError> check_edges(const GraphSpec& graph, std::size_t peers, WeightRule weights,
+                                     std::span<const PeerSpec> members);
 
-// Formats an edge as "[1, 2]" or "[1, 2, 0.25]".
-std::string describe(const EdgeSpec& edge);
+// Formats an edge as "[1, 2]" or "[east, west, 0.25]".
+std::string describe(const EdgeSpec& edge, std::span<const PeerSpec> members);
 
 Result<std::unique_ptr<Topology>> make_explicit(std::string name, const GraphSpec& graph, std::size_t peers,
-                                                WeightRule weights);
+                                                WeightRule weights, std::span<const PeerSpec> members = {});
 
 }  // namespace gossamer

@@ -75,7 +75,8 @@ Result<std::unique_ptr<Topology>> make_graph(const TopologySpec& spec, const Gra
     GOSSAMER_TRY_ASSIGN(const auto all, make_graph(spec, plain, position));
     return make_matcha(*all, graph.matcha, spec.seed, position);
   }
-  if (graph.family.empty()) return make_explicit("custom graph", graph, spec.peers, spec.weights);
+  if (graph.family.empty())
+    return make_explicit("custom graph", graph, spec.peers, spec.weights, spec.members);
   if (!graph.edges.empty())
     return fail(Errc::invalid_argument,
                 fmt::format("a graph must have either a family ({}) or an edge list, not both; remove one",
@@ -132,6 +133,14 @@ std::optional<WeightRule> weight_rule(std::string_view name) {
   for (const auto& [value, text] : kRules)
     if (text == name) return value;
   return std::nullopt;
+}
+
+std::string default_peer_name(PeerId rank) { return fmt::format("peer-{}", rank); }
+
+std::string peer_label(std::span<const PeerSpec> members, PeerId rank) {
+  if (rank >= members.size()) return std::to_string(rank);
+  const std::string& given = members[rank].name;
+  return given.empty() || given == default_peer_name(rank) ? std::to_string(rank) : given;
 }
 
 std::span<const Family> families() {

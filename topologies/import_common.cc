@@ -99,7 +99,7 @@ Result<TopologySpec> finish_import(TopologySpec spec, std::vector<std::size_t> e
       std::count_if(edges.begin(), edges.end(), [](const EdgeSpec& e) { return e.weight.has_value(); });
   if (weighted > 0 && static_cast<std::size_t>(weighted) == edges.size()) spec.weights = WeightRule::given;
   if (rule) spec.weights = *rule;
-  if (const auto problem = check_edges(spec.schedule[0], spec.peers, spec.weights))
+  if (const auto problem = check_edges(spec.schedule[0], spec.peers, spec.weights, spec.members))
     return fail(
         Errc::invalid_argument,
         fmt::format("{}: {}", position(origin, text, edge_offsets[problem->index]), problem->message));

@@ -122,10 +122,11 @@ class EdgeListReader {
     const bool is_new = weights_.emplace(std::pair{edge.from, edge.to}, edge.weight).second;
     if (is_new && reverse != weights_.end()) {
       if (reverse->second == edge.weight) return {};
-      return invalid(fields[0],
-                     fmt::format("edge {} has a different weight in the opposite direction; edge lists are "
-                                 "undirected, so use GraphML or node-link JSON instead",
-                                 describe(edge)));
+      return invalid(
+          fields[0],
+          fmt::format("edge [{}, {}] has a different weight in the opposite direction; edge lists are "
+                      "undirected, so use GraphML or node-link JSON instead",
+                      fields[0], fields[1]));
     }
     edges_.push_back(edge);
     offsets_.push_back(offset(fields[0]));

@@ -64,7 +64,7 @@ PeerSpec peer_in_slot(PeerSpec entry, std::size_t slot, std::size_t slots) {
 }
 
 void add_peer(const YamlValue& item, PeerSpec peer, std::vector<PeerSpec>* members) {
-  if (peer.name.empty()) peer.name = fmt::format("peer-{}", members->size());
+  if (peer.name.empty()) peer.name = default_peer_name(static_cast<PeerId>(members->size()));
   if (is_numeric(peer.name)) item.fail("a numeric peer name would be confused with a rank; add a letter");
   for (const PeerSpec& other : *members) {
     if (other.name == peer.name) item.fail(fmt::format("two peers are named {}; rename one", peer.name));
@@ -130,11 +130,15 @@ void read_requests(const YamlMap& map, std::uint32_t min_layer, TopologySpec* sp
 }
 
 PeerId read_endpoint(const YamlValue& value, const TopologySpec& spec) {
-  if (!spec.members.empty() && value.is_scalar()) {
+  if (value.is_scalar()) {
     const std::string text = value.text();
     for (std::size_t i = 0; i < spec.members.size(); ++i)
       if (spec.members[i].name == text) return static_cast<PeerId>(i);
-    if (!is_numeric(text)) {
+    if (spec.members.empty() && !text.empty() && std::isalpha(static_cast<unsigned char>(text.front()))) {
+      value.fail(fmt::format("unknown peer {}; list the names under `peers`, or use ranks from 0", text));
+      return 0;
+    }
+    if (!spec.members.empty() && !is_numeric(text)) {
       std::vector<std::string> names;
       for (const auto& member : spec.members) names.push_back(member.name);
       value.fail(fmt::format("unknown peer {}; {}", text, suggestion(text, names)));
@@ -162,7 +166,7 @@ void read_edges(const YamlValue& list, const TopologySpec& spec, GraphSpec* grap
     graph->edges.push_back(edge);
   }
   if (spec.peers == 0) return;
-  if (const auto problem = check_edges(*graph, spec.peers, spec.weights))
+  if (const auto problem = check_edges(*graph, spec.peers, spec.weights, spec.members))
     items[problem->index].fail(problem->message);
 }
 
@@ -316,6 +320,13 @@ void write_graph(const GraphSpec& graph, const std::string& indent, std::string*
 }  // namespace
 
 void read_peer_list(const YamlValue& value, TopologySpec* spec) {
+  if (value.is_map()) {
+    const std::vector<std::string> names = value.map().keys();
+    value.fail(fmt::format(
+        "got a mapping, expected a count or a list; write each peer as `- {{name: {}, host: HOST}}`",
+        names.empty() ? "NAME" : names.front()));
+    return;
+  }
   if (!value.is_list()) {
     spec->peers = value.count({.min = 1, .max = kMaxPeers});
     return;
@@ -333,6 +344,7 @@ void read_peer_list(const YamlValue& value, TopologySpec* spec) {
     const YamlMap map = item.map();
     const PeerSpec entry = read_peer(map);
     const std::size_t slots = map.count("slots", 1, {.min = 1, .max = kMaxSlots});
+    map.reject_unknown_keys();  // otherwise a misspelled `name` would be reported at an edge
     if (slots > 0 && entry.gpus.size() % slots != 0)
       map.find("gpu").fail(fmt::format("cannot be divided among {} slots; list a GPU for each", slots));
     if (entry.port != 0 && entry.port + slots > 65536)

@@ -7,6 +7,7 @@
 #include <map>
 #include <memory>
 #include <optional>
+#include <span>
 #include <string>
 #include <string_view>
 #include <vector>
@@ -46,6 +47,12 @@ struct PeerSpec {
   bool is_placed() const { return !host.empty() || port != 0 || !gpus.empty() || !env.empty(); }
   friend bool operator==(const PeerSpec&, const PeerSpec&) = default;
 };
+
+// The name that a listed peer gets if its file gives it none.
+std::string default_peer_name(PeerId rank);
+
+// How messages refer to a peer: by the name that its file gives it, and otherwise by its rank.
+std::string peer_label(std::span<const PeerSpec> members, PeerId rank);
 
 struct EdgeSpec {
   PeerId from = 0;

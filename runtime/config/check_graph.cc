@@ -139,9 +139,10 @@ std::optional<Conflict> mixing_weights_conflict(const ExchangeOptions& run, cons
   std::string cause = "differ between the two directions of an edge";
   if (!satisfies(edges, Weights::doubly))
     cause = fmt::format("sum to {:.6g} (incoming) and {:.6g} (outgoing)", incoming, outgoing);
-  Conflict conflict{fmt::format("{} requires {} weights, but in round {} of {} those of peer {} {}",
-                                algorithm->name, describe(required), round, topology.name(), peer, cause),
-                    graph_remedies(run, *algorithm)};
+  Conflict conflict{
+      fmt::format("{} requires {} weights, but in round {} of {} those of peer {} {}", algorithm->name,
+                  describe(required), round, topology.name(), peer_label(run.topology.members, peer), cause),
+      graph_remedies(run, *algorithm)};
   if (conflict.remedies.empty())
     conflict.advice =
         "remove the self weights, and make every peer's incoming weights sum to at most 1 in each round";
@@ -154,19 +155,20 @@ std::optional<Conflict> connectivity_conflict(const ExchangeOptions& run, const 
   auto missing = find_missing_path(topology, false);
   if (missing && algorithm.two_way_edges) missing = find_missing_path(*without_directions(topology), false);
   if (!missing) return {};
+  const auto label = [&](PeerId rank) { return peer_label(run.topology.members, rank); };
   if (drains_weight(algorithm, topology)) {
     const MissingPath back = *find_missing_path(topology, true);
     return Conflict{
         fmt::format("topology {} is not connected: there is no path from peer {} to peer {}, so the "
                     "push-sum weight of peer {} would decay to 0",
-                    topology.name(), back.from, back.to, back.to),
+                    topology.name(), label(back.from), label(back.to), label(back.to)),
         graph_remedies(run, algorithm), "add such a path"};
   }
   if (run.topology.allow_disconnected) return {};
   return Conflict{
       fmt::format("topology {} is not connected: there is no path from peer {} to peer {}, so they would "
                   "train separate models",
-                  topology.name(), missing->from, missing->to),
+                  topology.name(), label(missing->from), label(missing->to)),
       {set_key("topology.allow_disconnected", "true")},
       "add edges"};
 }

@@ -103,7 +103,8 @@ std::string graph_against_one_bit(const TopologySpec& spec) {
       if (!satisfies(graph.at(round, peer), Weights::symmetric))
         return "the graph is directed, or its weights are not symmetric";
     if (const std::size_t count = potential_neighbours(graph, peer).size(); count > kMaxOneBitNeighbours)
-      return fmt::format("peer {} has {} neighbours, and the limit is {}", peer, count, kMaxOneBitNeighbours);
+      return fmt::format("peer {} has {} neighbours, and the limit is {}", peer_label(spec.members, peer),
+                         count, kMaxOneBitNeighbours);
   }
   return {};
 }

@@ -164,6 +164,36 @@ TEST_F(TopologyCommand, DesignsAndDrawsForNetwork) {
   EXPECT_NE(err_.find("peer 6"), std::string::npos) << err_;
 }
 
+TEST_F(TopologyCommand, ErrorsUseTheNamesInTheFile) {
+  const std::string sites = "peers: [east, west, north]\n";
+  const struct {
+    std::string file, text, expected;
+  } cases[] = {
+      {"t.yaml", "peers:\n  a: {host: n1}\n  b: {host: n2}\nedges: [[a, b]]",
+       "a list; write each peer as `- {name: a,"},
+      {"t.yaml", "peers: [{name:a, host: n1}, b]\nedges: [[a, b]]", "name:a: unknown key; add a space"},
+      {"t.yaml", "peers: [{nme: a}, b]\nedges: [[a, b]]", "nme: unknown key"},
+      {"t.yaml", "peers: 2\nedges: [[east, west]]", "unknown peer east; list the names"},
+      {"t.yaml", "peers: [{host: a}, {host: b}]\nedges: [[0, 1], [1, 0]]", "edge [1, 0] duplicates"},
+      {"t.yaml", sites + "edges: [[east, west], [west, east]]",
+       "[west, east] duplicates edge 1 of the list, [east, west]"},
+      {"t.yaml", sites + "edges: [[west, west]]", "[west, west] connects"},
+      {"t.yaml", sites + "edges: [[east, west, -1]]", "[east, west, -1]"},
+      {"t.yaml", sites + "edges: [[east, west]]\nweights: explicit", "write [east, west, weight]"},
+      {"t.yaml", sites + "edges: [[east, west, 0.7], [west, north, 0.7]]", "of peer west sum"},
+      {"t.yaml", sites + "edges: [[east, west, 0.5], [west, west, 0.1]]", "of peer west, including"},
+      {"t.yaml", sites + "edges: [[east, west]]", "no path from peer east to peer north"},
+      {"t.yaml", sites + "family: star\nweights: uniform", "those of peer east"},
+      {"t.edges", "east west 0.1\nwest east 0.2\n", "[west, east]"},
+      {"t.edges", "east west\neast west\n", "[east, west] duplicates"},
+  };
+  for (const auto& [file, text, expected] : cases) {
+    std::ofstream(path(file)) << text;
+    run({"check", path(file)});
+    EXPECT_NE((err_ + out_).find(expected), std::string::npos) << text << "\n" << err_;
+  }
+}
+
 TEST_F(TopologyCommand, RejectsInvalidInput) {
   EXPECT_EQ(run({"make", "hypercube", "--peers", "6", "-o", path("x.yaml")}), 2);
   EXPECT_NE(err_.find("4 or 8"), std::string::npos) << err_;

@@ -123,6 +123,7 @@ std::vector<PeerId> read_peers(const YamlValue& value, const std::vector<PeerSpe
 void read_slurm(const YamlMap& map, const std::string& directory, NetworkOptions& network) {
   const YamlValue file = map.require("file"), uplink = map.require("uplink");
   const std::string nodes = map.text("nodes", "");
+  const std::string topology = map.text("topology", "");
   const std::size_t peers_per_node = map.count("peers_per_node", 1, {.min = 1, .max = 1024});
   std::optional<Delay> latency;
   if (map.has("latency")) latency = read_delay(map, "latency", {});
@@ -133,7 +134,7 @@ void read_slurm(const YamlMap& map, const std::string& directory, NetworkOptions
   const std::string path = std::filesystem::path(directory) / file.text();
   const auto text = read_file(path, 16 << 20);
   const auto switches =
-      text ? parse_slurm_topology(*text, path, nodes, peers_per_node) : Failure(text.error());
+      text ? parse_slurm_topology(*text, path, nodes, peers_per_node, topology) : Failure(text.error());
   if (!switches) return file.fail(switches.error().message, switches.error().code);
   for (const SlurmSwitch& entry : *switches) {
     if (entry.level == 0)
@@ -367,7 +368,7 @@ Result<FaultPlan> parse_faults(std::string_view yaml, const std::string& origin)
 
 Result<NetworkOptions> load_network(const std::string& path) {
   GOSSAMER_TRY_ASSIGN(const std::string text, read_file(path, 1 << 20));
-  if (path.ends_with(".conf"))
+  if (path.ends_with(".conf") || is_slurm_yaml(text))
     return fail(
         Errc::invalid_argument,
         fmt::format("{0}: a Slurm topology has no bandwidths; refer to it from a YAML network file, for "

@@ -133,6 +133,69 @@ TEST_F(SlurmNetwork, IgnoresAggregatedAndEmptyBlocks) {
   EXPECT_EQ(blocks->back().peers, (std::vector<PeerId>{2, 3}));
 }
 
+constexpr const char* kSeveralTopologies = R"(%YAML 1.1
+---
+- topology: cpus
+  cluster_default: false
+  flat: true
+  tree: {}
+- topology: fabric
+  cluster_default: true
+  block: {}
+  flat: false
+  tree:
+    switches:
+      - switch: top
+        children: a,b,spare
+        nodes: ''
+      - switch: a
+        nodes: n[1-3]
+      - switch: b
+        nodes: n4
+      - switch: spare
+- topology: racks
+  block:
+    block_sizes: [2, 4]
+    blocks:
+      - {block: a, nodes: "n[1-2]"}
+      - {block: b, nodes: "n[3-4]"}
+- topology: loops
+  ring: {rings: [{ring: a, nodes: "n1,n3"}, {ring: b, nodes: "n2,n4"}]}
+- topology: cubes
+  torus3d:
+    toruses:
+      - {name: a, dims: {x: 1, y: 1, z: 1}, nodes: n1}
+      - {name: b, regions: [{anchor: {x: 0}, nodes: n2}, {nodes: "n[3-4]"}]}
+...
+)";
+
+TEST_F(SlurmNetwork, ReadsEveryFormat) {
+  using Switches = std::vector<std::vector<PeerId>>;
+  const Switches tree = {{0, 1, 2}, {3}, {0, 1, 2, 3}};
+  std::ofstream(directory_ / "leaves.conf") << "SwitchName = a Nodes= n[1-3]\nSwitchName=b Nodes=\"n4\"\n";
+  const struct {
+    const char* text;
+    const char* topology;
+    Switches expected;
+  } cases[] = {
+      {kSeveralTopologies, "", tree},
+      {kSeveralTopologies, "cpus", {{0, 1, 2, 3}}},
+      {kSeveralTopologies, "racks", {{0, 1}, {2, 3}}},
+      {kSeveralTopologies, "loops", {{0, 2}, {1, 3}}},
+      {kSeveralTopologies, "cubes", {{0}, {1, 2, 3}}},
+      {"Include leaves.conf\nSwitchName=c Level=0 Nodes=(null)\nSwitchName=top Switches=a,b,c", "", tree},
+      {"Include leaves.conf\nSwitchName=miswired Switches=a\nSwitchName=top Switches=a,b", "", tree},
+      {"RingName=a Nodes=n[1-2]\nRingName=b Nodes=n[3-4]", "", {{0, 1}, {2, 3}}},
+  };
+  for (const auto& [text, topology, expected] : cases) {
+    const auto switches = parse_slurm_topology(text, directory_ / "f", "n[1-4]", 1, topology);
+    ASSERT_TRUE(switches) << switches.error().message;
+    Switches found;
+    for (const SlurmSwitch& each : *switches) found.push_back(each.peers);
+    EXPECT_EQ(found, expected) << text << topology;
+  }
+}
+
 TEST_F(SlurmNetwork, RejectsInvalidInput) {
   const auto expect_error = [](const auto& result, const char* expected) {
     ASSERT_FALSE(result) << expected;
@@ -143,6 +206,13 @@ TEST_F(SlurmNetwork, RejectsInvalidInput) {
   expect_error(load("uplink: 1 MB/s, nodes: n07"), "node n07 is not connected");
   expect_error(load_network(directory_ / "topology.conf"), "has no bandwidths");
   expect_error(load_topology(directory_ / "topology.conf"), "topology design --network");
+  expect_error(load("uplink: 1 MB/s, topology: fabric"), "remove slurm.topology");
+  expect_error(parse_slurm_topology(kSeveralTopologies, "f", "", 1, "gpus"), "one of: cpus, fabric, racks");
+  expect_error(parse_slurm_topology(kSeveralTopologies, "f", "", 1, "cpus"), "set slurm.nodes");
+  std::ofstream(directory_ / "topology.yaml") << kSeveralTopologies;
+  expect_error(load_network(directory_ / "topology.yaml"), "has no bandwidths");
+  std::ofstream(directory_ / "loop.conf") << "Include loop.conf";
+  expect_error(parse_slurm_topology("Include loop.conf", directory_ / "f", "", 1), "form a cycle");
   std::ofstream(directory_ / "map.gml") << "graph [ ]";
   expect_error(load_network(directory_ / "map.gml"), "not a network");
   const std::pair<const char*, const char*> cases[] = {

@@ -18,6 +18,7 @@
 #include "gossip/algorithms.h"
 #include "runtime/config/buffer_plan.h"
 #include "runtime/config/check_run.h"
+#include "runtime/config/exchange_profile.h"
 #include "runtime/config/presets.h"
 #include "topologies/analysis/check.h"
 #include "topologies/analysis/draw.h"
@@ -135,22 +136,48 @@ Command make() {
 }
 
 struct Check {
+  PredictedRun run;
   std::string file;
   bool json = false, compute = false;
   std::size_t parameters = CheckOptions{}.parameters;
   double eta = CheckOptions{}.eta;
 };
 
-// Estimates the extra memory that `algorithm` needs on the topology with its preset settings. Fails if the
-// algorithm does not support the topology.
-Result<MemoryEstimate> fits(const Algorithm& algorithm, const TopologySpec& spec, const Topology& topology,
-                            std::size_t parameters) {
-  RunConfig run;
-  run.algorithm = algorithm.name;
-  apply_preset(algorithm, run);
-  run.topology = spec;
+// What a run costs each peer.
+struct RunCost {
+  ExchangeProfile profile;
+  double bytes_per_step = 0;
+  std::size_t memory_bytes = 0;
+};
+
+// Fails if the run does not support its topology, which `report` describes.
+Result<RunCost> cost_of(const RunConfig& run, const Topology& topology, const TopologyReport& report,
+                        const Layout& model) {
   if (const auto conflict = find_conflict(run)) return fail(conflict->code, conflict->reason);
-  return BufferPlan(run, topology, Layout::flat(parameters)).estimate();
+  GOSSAMER_TRY_ASSIGN(const MemoryEstimate memory, BufferPlan(run, topology, model).estimate());
+  GOSSAMER_TRY_ASSIGN(const ExchangeProfile profile, profile_exchange(run, topology, model));
+  double degree = report.bytes_per_peer_per_round / static_cast<double>(model.size() * sizeof(float));
+  if (!find_algorithm(run.algorithm)->uses_graph) degree = static_cast<double>(report.peers - 1);
+  return RunCost{profile, profile.bytes_per_step(degree), memory.total()};
+}
+
+std::string cost_line(std::string_view label, const Result<RunCost>& cost) {
+  if (!cost) return fmt::format("{:<28}unsupported: {}\n", label, cost.error().message);
+  return fmt::format("{:<28}supported, about {} of extra memory, {} sent per step\n", label,
+                     format_bytes(static_cast<double>(cost->memory_bytes)),
+                     format_bytes(cost->bytes_per_step));
+}
+
+nlohmann::ordered_json cost_json(const Result<RunCost>& cost) {
+  if (!cost) return {{"fits", false}, {"reason", cost.error().message}};
+  return {{"fits", true},
+          {"reason", ""},
+          {"memory_bytes", cost->memory_bytes},
+          {"bytes_per_step", cost->bytes_per_step},
+          {"hops", cost->profile.hops},
+          {"payload_bytes", cost->profile.payload_bytes},
+          {"chunks", cost->profile.chunks},
+          {"window", cost->profile.window}};
 }
 
 Result<> check(const Check& c) {
@@ -161,15 +188,26 @@ Result<> check(const Check& c) {
       check_topology(*topology, {.parameters = c.parameters, .eta = c.eta, .use_theory = !c.compute}));
   std::string text = to_text(report) + "\n";
   auto json = nlohmann::ordered_json::parse(to_json(report));
+  const Layout model = typical_layout(c.parameters);
+
+  GOSSAMER_TRY_ASSIGN(const RunConfig settings, c.run.load(spec.peers));
+  GOSSAMER_TRY_ASSIGN(const ChangedConfig selected, reload_with_graph(settings, spec));
+  const Result<RunCost> selected_cost = cost_of(selected.run, *topology, report, model);
+  const bool has_settings = !c.run.config.empty() || !c.run.sets.empty();
+  text += cost_line(has_settings ? "your settings" : "auto", selected_cost);
+  text += fmt::format("{:<28}{}\n\n", "",
+                      describe_default(selected.run).value_or("using " + selected.run.algorithm));
+  json["run"] = cost_json(selected_cost);
+  json["run"]["algorithm"] = selected.run.algorithm;
+
   for (const Algorithm& algorithm : algorithms()) {
-    const auto fit = fits(algorithm, spec, *topology, c.parameters);
-    const std::string reason = fit ? "" : fit.error().message;
-    text += fmt::format("{:<28}{}\n", algorithm.name,
-                        fit ? fmt::format("supported, about {} of extra memory",
-                                          format_bytes(static_cast<double>(fit->total())))
-                            : "unsupported: " + reason);
-    json["algorithms"][std::string(algorithm.name)] = {{"fits", fit.has_value()}, {"reason", reason}};
-    if (fit) json["algorithms"][std::string(algorithm.name)]["memory_bytes"] = fit->total();
+    RunConfig published;
+    published.algorithm = algorithm.name;
+    apply_preset(algorithm, published);
+    published.topology = spec;
+    const Result<RunCost> cost = cost_of(published, *topology, report, model);
+    text += cost_line(algorithm.name, cost);
+    json["algorithms"][published.algorithm] = cost_json(cost);
   }
   constexpr auto replace = nlohmann::ordered_json::error_handler_t::replace;
   fmt::print("{}", c.json ? json.dump(2, ' ', false, replace) + "\n" : text);
@@ -183,8 +221,10 @@ Command check() {
       .help = "Report a topology's mixing rate, communication cost and compatible algorithms",
       .arguments = {{"FILE", &c->file, kFile, "", true},
                     {"--json", &c->json, "Print JSON"},
+                    c->run.config_argument(),
+                    c->run.set_argument(),
                     {"--parameters", &c->parameters,
-                     "Model size for the traffic and memory estimates; default 1000000", "N"},
+                     "Model size for the traffic and memory estimates; default 1000000", "N", false, 1},
                     {.name = "--eta",
                      .value = &c->eta,
                      .help = "Learning rate times curvature, for the convergence prediction; default 0.01",

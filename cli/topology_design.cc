@@ -1,4 +1,4 @@
-// `gossamer topology design`: ranks topologies by round times derived from a simulator network file.
+// `gossamer topology design`: ranks the graphs for an algorithm on a modelled network.
 #include <fmt/format.h>
 
 #include <memory>
@@ -7,9 +7,12 @@
 #include <vector>
 
 #include "base/file.h"
+#include "base/text.h"
 #include "cli/commands.h"
 #include "cli/topology_design.h"
+#include "runtime/config/presets.h"
 #include "runtime/monitoring/report/table.h"
+#include "simulator/design.h"
 #include "simulator/routing.h"
 #include "topologies/analysis/check.h"
 #include "topologies/analysis/design.h"
@@ -20,6 +23,7 @@ namespace gossamer {
 namespace {
 
 struct Design {
+  PredictedRun run;
   std::string network, compute, out, picture;
   std::size_t peers = 0, shown = 12;
   std::size_t parameters = 0;  // if 0, uses the network file's value
@@ -45,27 +49,38 @@ Result<> design(Design d) {
   GOSSAMER_TRY(sim::validate(network, {}, d.peers));
   const std::size_t default_parameters =
       network.parameters > 0 ? static_cast<std::size_t>(network.parameters) : CheckOptions{}.parameters;
-  const double payload = 4.0 * static_cast<double>(d.parameters > 0 ? d.parameters : default_parameters);
-  GOSSAMER_TRY_ASSIGN(const auto found,
-                      design_topology(sim::network_times(network, d.peers, payload), d.eta));
+  const std::size_t parameters = d.parameters > 0 ? d.parameters : default_parameters;
+  GOSSAMER_TRY_ASSIGN(const RunConfig run, d.run.load(d.peers));
+  GOSSAMER_TRY(sim::validate(network, {}, run.topology.peers));  // an elastic run may reserve more ranks
+  GOSSAMER_TRY_ASSIGN(const auto found, sim::design_for_run(run, network, parameters, d.eta));
   const Candidate& best = found.front();
+  GOSSAMER_TRY_ASSIGN(const ChangedConfig designed, reload_with_graph(run, best.spec));
+  // A config that names a graph but no algorithm gets D-PSGD as published, so the user has to name it.
+  std::string purpose = "designed for algorithm: " + designed.run.algorithm;
+  if (designed.run.algorithm == kDefaultAlgorithm && run.tuned)
+    purpose = "designed for algorithm: auto";
+  else if (run.tuned)
+    purpose += ", preset: tuned";
+  purpose += "; set that together with the graph";
   if (!d.out.empty()) {
     TopologySpec placed = best.spec;
     placed.members = network.members;
     GOSSAMER_TRY_ASSIGN(const std::string yaml, to_yaml(placed));
-    GOSSAMER_TRY(write_file_atomically(d.out, yaml));
+    GOSSAMER_TRY(write_file_atomically(d.out, fmt::format("# {}\n{}", purpose, yaml)));
   }
   if (!d.picture.empty()) {
     GOSSAMER_TRY_ASSIGN(const auto topology, make_topology(best.spec));
     DrawOptions options;
-    draw_on(network, d.peers, &options);
+    draw_on(network, best.spec.peers, &options);
     GOSSAMER_TRY(write_file_atomically(d.picture, draw_svg(*topology, options)));
   }
   if (d.json) {
     auto all = nlohmann::ordered_json::array();
     for (const Candidate& one : found)
       all.push_back({{"name", one.name},
-                     {"seconds_per_round", one.round_time},
+                     {"baseline", one.baseline},
+                     {"seconds_per_step", one.step_time},
+                     {"bytes_per_step", one.bytes_per_step},
                      {"effective_neighbours", one.prediction.effective_neighbours},
                      {"expected_consensus", one.prediction.expected_consensus},
                      {"noise", one.noise},
@@ -78,22 +93,41 @@ Result<> design(Design d) {
   std::size_t searched = 0;
   for (const Candidate& one : found) {
     searched += one.searched;
-    if (rows.size() == d.shown) break;
-    if (one.searched && searched > d.shown / 2 && d.shown < found.size()) continue;
-    rows.push_back({one.name, fmt::format("{:.4g} ms", one.round_time * 1e3),
+    if (rows.size() >= d.shown && !one.baseline) continue;
+    if (one.searched && searched > (d.shown + 1) / 2 && d.shown < found.size()) continue;
+    rows.push_back({one.baseline ? one.name + " (baseline)" : one.name,
+                    fmt::format("{:.4g} ms", one.step_time * 1e3), format_bytes(one.bytes_per_step),
                     fmt::format("{:.1f}", one.prediction.effective_neighbours),
                     fmt::format("{:.3g}", one.prediction.expected_consensus),
                     fmt::format("{:.2f}", one.noise / best.noise)});
   }
-  fmt::print("{}",
-             text_table({"candidate", "round", "effective neighbours", "expected consensus", "relative time"},
-                        rows));
+  fmt::print("{}", text_table({"candidate", "step", "sent", "effective neighbours", "expected consensus",
+                               "relative time"},
+                              rows));
   if (found.size() > rows.size())
     fmt::print("and {} more; --show {} lists all\n", found.size() - rows.size(), found.size());
+  if (best.baseline) fmt::print("no graph is clearly better than the algorithm's own without longer steps\n");
+  fmt::print("{}\n", purpose);
   return {};
 }
 
 }  // namespace
+
+Argument PredictedRun::config_argument() {
+  return {"--config", &config, "Config file of the run to predict; default: algorithm: auto", "FILE"};
+}
+
+Argument PredictedRun::set_argument() {
+  return {"--set", &sets, "Setting of the run to predict, e.g. --set algorithm=choco-sgd; may be repeated",
+          "KEY=VALUE"};
+}
+
+Result<RunConfig> PredictedRun::load(std::size_t peers) const {
+  const Overrides overrides{.sets = sets, .peers = peers, .external_loop = true, .either_loop = true};
+  if (config.empty()) return parse_run_config("", "the settings", overrides);
+  GOSSAMER_TRY_ASSIGN(const std::string text, read_file(config));
+  return parse_run_config(text, config, overrides);
+}
 
 Result<> check_extension(const std::string& path, const std::vector<std::string_view>& extensions) {
   const auto matches = [&](std::string_view extension) { return path.ends_with(extension); };
@@ -123,6 +157,8 @@ Command topology_design_command() {
       .help = "Find a topology for a network: graph, schedule and weights",
       .arguments =
           {{"--network", &d->network, "Network file in the format of `gossamer simulate`", "FILE", true},
+           d->run.config_argument(),
+           d->run.set_argument(),
            {.name = "--peers",
             .value = &d->peers,
             .help = "Number of peers; default: from the network file",
@@ -137,7 +173,7 @@ Command topology_design_command() {
             "TIME"},
            {.name = "--eta",
             .value = &d->eta,
-            .help = "Learning rate times curvature, for the candidate with the fastest rounds; default 0.01",
+            .help = "Learning rate times curvature, for the candidate with the fastest steps; default 0.01",
             .type = "X",
             .min = 1e-4,
             .max = 0.9},

@@ -117,6 +117,7 @@ struct Algorithm {
   Shape shape = Shape::any;
   bool keeps_mean = false;      // the corrections of a round sum to zero if W is doubly stochastic
   bool asynchronous = false;    // requires synchronization: async
+  bool only_pushes = false;     // its asynchronous payloads get no reply
   bool rounds_overlap = false;  // supports synchronization: stale
   // Tolerates dropped payloads, and therefore supports synchronization.backup_workers.
   bool drops_late = false;

@@ -2,6 +2,7 @@
 simulator_lib = static_library('gossamer_simulator',
   'consensus.cc',
   'control.cc',
+  'design.cc',
   'event_loop.cc',
   'fiber.cc',
   'network.cc',

@@ -80,9 +80,20 @@ std::optional<Route> Router::route(PeerId from, PeerId to) {
   return route;
 }
 
+Duration longest_round_trip(const NetworkOptions& network, std::size_t peers) {
+  Router router(network, peers);
+  Duration longest{};
+  for (PeerId peer = 1; peer < peers; ++peer)
+    if (const auto route = router.route(0, peer)) longest = std::max(longest, 2 * route->mean_latency());
+  return longest;
+}
+
 NetworkTimes network_times(const NetworkOptions& network, std::size_t peers, double payload_bytes) {
   const auto transmit = [&](double bandwidth) { return bandwidth > 0 ? payload_bytes / bandwidth : 0; };
-  NetworkTimes times{.peers = peers, .nic = transmit(network.nic_bandwidth)};
+  NetworkTimes times{.peers = peers,
+                     .nic = transmit(network.nic_bandwidth),
+                     .payload_bytes = payload_bytes,
+                     .per_message = seconds(network.per_message)};
   times.compute.assign(peers, seconds(network.compute.mean()));
   for (const auto& straggler : network.stragglers) times.compute[straggler.peer] *= straggler.factor;
   Router router(network, peers);

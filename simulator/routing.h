@@ -6,7 +6,7 @@
 #include <vector>
 
 #include "simulator/network_options.h"
-#include "topologies/analysis/design.h"
+#include "topologies/analysis/step_time.h"
 
 namespace gossamer::sim {
 
@@ -49,6 +49,9 @@ class Router {
   std::map<std::pair<PeerId, PeerId>, Hop> hops_;
   std::vector<std::vector<PeerId>> predecessors_;  // by source; computed on first use
 };
+
+// Returns the longest round trip from rank 0, which a real run measures at its rendezvous.
+Duration longest_round_trip(const NetworkOptions& network, std::size_t peers);
 
 // Returns the cost model for design_topology(). REQUIRES: validate() accepts `network` and `peers`.
 NetworkTimes network_times(const NetworkOptions& network, std::size_t peers, double payload_bytes);

@@ -100,6 +100,7 @@ Algorithm gosgd_algorithm() {
           .summary = "Each peer pushes its model to a random neighbour asynchronously, without a reply.",
           .source = "Blot et al. 2016, arXiv 1611.09726",
           .asynchronous = true,
+          .only_pushes = true,
           .elastic = true,
           .preset = {.family = "complete"},
           .make = make_gosgd};

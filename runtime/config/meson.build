@@ -5,6 +5,7 @@ config_sources = files(
   'check_run.cc',
   'combinations.cc',
   'composition.cc',
+  'exchange_profile.cc',
   'launch_info.cc',
   'option_list.cc',
   'options.cc',

@@ -32,6 +32,7 @@ struct ConfigSources {
   std::string origin;   // the file name
   Overrides overrides;  // always has an environment
   bool needs_data_files = false;
+  const TopologySpec* graph = nullptr;  // replaces the topology during reload_with_graph()
 };
 
 namespace {
@@ -352,7 +353,7 @@ void let_epochs_override_length(YamlDocument& document) {
 // Selects the algorithm and applies its preset. The graph is read here too, because the preset completes it,
 // and `algorithm: auto` depends on it.
 void read_algorithm_and_graph(YamlDocument& document, const Paths& paths, const std::vector<Option>& options,
-                              RunConfig& run) {
+                              const TopologySpec* graph, RunConfig& run) {
   const YamlMap top = document.root();
   if (const YamlValue value = top.find("algorithm"); value.present())
     option_for("algorithm", options).value.set(value, paths);
@@ -365,7 +366,8 @@ void read_algorithm_and_graph(YamlDocument& document, const Paths& paths, const 
   complete_topology(document, run);
   const YamlMap topology = top.map("topology");
   run.topology = read_topology(topology, paths.directory_of(topology.find("file")));
-  if (automatic && describes_graph(top) && !graph_against_one_bit(run.topology).empty()) {
+  if (graph) run.topology = *graph;
+  if (automatic && (graph || describes_graph(top)) && !graph_against_one_bit(run.topology).empty()) {
     run.algorithm = kFallbackAlgorithm;
     run.compression = find_algorithm(kFallbackAlgorithm)->tuned->compression;
   }
@@ -432,8 +434,9 @@ void apply_default_timeouts(const YamlMap& top, const Overrides& overrides, RunC
 }
 
 // Errors are recorded in `document`.
-RunConfig read(YamlDocument& document, const Paths& paths, const Overrides& overrides,
+RunConfig read(YamlDocument& document, const Paths& paths, const ConfigSources& sources,
                IneffectiveKeys& ineffective) {
+  const Overrides& overrides = sources.overrides;
   RunConfig run;
   run.external_loop = overrides.external_loop && !(overrides.either_loop && document.root().has("trainer"));
   run.simulated = overrides.simulated;
@@ -442,8 +445,8 @@ RunConfig read(YamlDocument& document, const Paths& paths, const Overrides& over
 
   let_epochs_override_length(document);
   const std::size_t initial_peers = reserve_ranks(document);
-  const bool has_own_graph = describes_graph(document.root());
-  read_algorithm_and_graph(document, paths, options, run);
+  const bool has_own_graph = sources.graph || describes_graph(document.root());
+  read_algorithm_and_graph(document, paths, options, sources.graph, run);
 
   const YamlMap top = document.root();
   if (!run.external_loop && !top.has("trainer"))
@@ -631,7 +634,7 @@ Result<RunConfig> parse(const ConfigSources& sources, const Remedy& changes, Ine
 
   const Paths paths{.data_directory = std::string(value_of(environment, "GOSSAMER_DATA")),
                     .check = sources.needs_data_files};
-  RunConfig run = read(document, paths, overrides, ineffective);
+  RunConfig run = read(document, paths, sources, ineffective);
   GOSSAMER_TRY(document.finish());
   if (lists_peers && *overrides.peers != run.topology.peers) {
     if (run.membership.max_peers == 0) return wrong_peer_count(run.topology.peers, *overrides.peers);
@@ -727,6 +730,13 @@ Result<ChangedConfig> reload_with_changes(const RunConfig& run, const Remedy& ch
   }
   sources.overrides.script = run.script;
   return load_changed(sources, changes);
+}
+
+Result<ChangedConfig> reload_with_graph(const RunConfig& run, const TopologySpec& graph) {
+  GOSSAMER_CHECK(run.sources, "the config was built in code");
+  ConfigSources sources = *run.sources;
+  sources.graph = &graph;
+  return load_changed(sources, {});
 }
 
 Result<bool> leaves_graph_to_preset(const std::string& path, const Overrides& overrides) {

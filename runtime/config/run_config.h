@@ -141,6 +141,11 @@ struct ChangedConfig {
 // Errors: those of load_run_config(), except for keys without an effect.
 Result<ChangedConfig> reload_with_changes(const RunConfig& run, const Remedy& changes);
 
+// Returns the config that the user would get with the same preset and `graph` as the topology. For example,
+// `algorithm: auto` may then select another algorithm, or other hops.
+// REQUIRES: `run` was loaded from a file or from text, and `graph` has as many peers.
+Result<ChangedConfig> reload_with_graph(const RunConfig& run, const TopologySpec& graph);
+
 // Reads only the settings that help to determine this process's rank and the number of peers: the topology's
 // peers, the membership mode and limit, and control.port. Everything else depends on that number, and keeps
 // its default. topology.peers is 0 if no source sets it. `path` may be empty.

@@ -137,7 +137,8 @@ TEST_F(TopologyCommand, DesignsAndDrawsForNetwork) {
   std::ofstream(path("net.yaml"))
       << "nic_bandwidth: 1 Gbit/s\nracks: [{peers: 0-3, uplink: 50 Mbit/s}, {peers: "
          "4-7, uplink: 50 Mbit/s}]\n";
-  const std::vector<std::string> design = {"design", "--network", path("net.yaml"), "--peers", "8"};
+  const std::vector<std::string> design = {
+      "design", "--set", "algorithm=d-psgd", "--network", path("net.yaml"), "--peers", "8"};
   auto args = design;
   for (const std::string& word :
        {std::string("-o"), path("best.yaml"), std::string("--draw"), path("best.svg")})

@@ -320,9 +320,9 @@ def test_designs_for_1024_nodes():
         "nic_bandwidth: 400 Gbit/s\nslurm: {file: topology.conf, uplink: 1600 Gbit/s}\n"
         "emulated_model: {parameters: 1 G, compute: 300 ms}\n"
     )
-    arguments = "topology design --network network.yaml --peers 1024 --json".split()
+    arguments = "topology design --network network.yaml --peers 1024 --set algorithm=d-psgd --json".split()
     found = json.loads(gossamer(*arguments, timeout=800).stdout)  # needs about a CPU-minute
     # A directed ring sends 4 GB per node and round, and crosses each uplink once.
     [ring] = [candidate for candidate in found if candidate["name"] == "ring, directed"]
-    assert ring["seconds_per_round"] == pytest.approx(0.3 + 4e9 / 50e9, rel=1e-3)
+    assert ring["seconds_per_step"] == pytest.approx(0.3 + 4e9 / 50e9, rel=1e-3)
     assert "inside" in found[0]["name"], "the uplinks are oversubscribed 8:1"

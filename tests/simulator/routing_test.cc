@@ -8,6 +8,7 @@
 #include "simulator/slurm_topology.h"
 #include "tests/base/temp_dir.h"
 #include "tests/simulator/runs.h"
+#include "topologies/analysis/design.h"
 #include "topologies/topology_file.h"
 
 namespace gossamer::sim::routing_test {
@@ -54,8 +55,8 @@ TEST(Routing, DesignUsesOnlyListedLinks) {
   std::map<std::string, double> times;
   const auto candidates = design_topology(network_times(line_network(8, "latency: 20 ms"), 8, 4000), 0.05);
   for (const Candidate& candidate : candidates.value()) {
-    EXPECT_GE(candidate.round_time, 0.025 - 1e-9) << candidate.name;
-    times[candidate.name] = candidate.round_time;
+    EXPECT_GE(candidate.step_time, 0.025 - 1e-9) << candidate.name;
+    times[candidate.name] = candidate.step_time;
   }
   EXPECT_NEAR(times.at("path"), 0.005 + 0.02, 1e-9);
   EXPECT_NEAR(times.at("complete"), 0.005 + 7 * 0.02, 1e-9);

@@ -82,7 +82,7 @@ NetworkTimes published(const std::vector<std::vector<double>>& km) {
 
 double milliseconds_of(const std::vector<Candidate>& found, const std::string& name) {
   for (const Candidate& one : found)
-    if (one.name == name) return one.round_time * 1e3;
+    if (one.name == name) return one.step_time * 1e3;
   ADD_FAILURE() << "no candidate " << name;
   return 0;
 }

@@ -85,8 +85,8 @@ std::string to_text(const TopologyReport& r) {
          fmt::format("{:.4g} x eta sigma sqrt(D)", r.prediction->expected_consensus));
     line("effective neighbours", fmt::format("{:.4g}", r.prediction->effective_neighbours));
   }
-  line("sent per peer per round", fmt::format("{} (busiest {})", format_bytes(r.bytes_per_peer_per_round),
-                                              format_bytes(r.busiest_bytes_per_round)));
+  line("float32 per peer per round", fmt::format("{} (busiest {})", format_bytes(r.bytes_per_peer_per_round),
+                                                 format_bytes(r.busiest_bytes_per_round)));
   line("method", r.residual > 0 ? fmt::format("{}, residual {:.1e}", r.method, r.residual) : r.method);
   return text;
 }

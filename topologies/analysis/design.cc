@@ -10,109 +10,11 @@
 
 namespace gossamer {
 
-double NetworkTimes::transfer_time(PeerId i, PeerId j) const {
-  double busy = std::max(nic, link[i * peers + j]);
-  for (const std::size_t hop : route[i * peers + j]) busy = std::max(busy, shared[hop]);
-  return latency[i * peers + j] + busy;
-}
-
-namespace {
-
-// Max-plus recurrence that maps the peers' start times in one round to those in the next.
-class Recurrence {
- public:
-  // Adds this round's busy time of each link, NIC and uplink, per direction, to `busy`.
-  Recurrence(const NetworkTimes& times, const MixingMatrix& w, std::vector<double>& busy) {
-    const std::size_t n = times.peers;
-    std::vector<double> sends(n, 0), receives(n, 0), load(times.shared.size(), 0);
-    const auto each = [&](const auto& visit) {
-      for (PeerId to = 0; to < n; ++to)
-        for (std::size_t e = w.start[to]; e < w.start[to + 1]; ++e) visit(w.entry[e].peer, to);
-    };
-    each([&](PeerId from, PeerId to) {
-      ++sends[from];
-      ++receives[to];
-      for (const std::size_t hop : times.route[from * n + to]) load[hop] += times.shared[hop];
-    });
-    for (PeerId i = 0; i < n; ++i) waits_.push_back({i, i, times.compute[i]});
-    const std::size_t links = n * n;
-    busy.resize(links + 2 * n + load.size());
-    for (PeerId i = 0; i < n; ++i) {
-      busy[links + i] += sends[i] * times.nic;
-      busy[links + n + i] += receives[i] * times.nic;
-    }
-    for (std::size_t hop = 0; hop < load.size(); ++hop) busy[links + 2 * n + hop] += load[hop];
-    each([&](PeerId from, PeerId to) {
-      busy[from * n + to] += times.link[from * n + to];
-      double sending = std::max(std::max(sends[from], receives[to]) * times.nic, times.link[from * n + to]);
-      for (const std::size_t hop : times.route[from * n + to]) sending = std::max(sending, load[hop]);
-      waits_.push_back({from, to, times.compute[from] + times.latency[from * n + to] + sending});
-    });
-  }
-  void apply(std::vector<double>* begin) const {
-    std::vector<double> next(begin->size(), 0);
-    for (const Wait& wait : waits_) next[wait.to] = std::max(next[wait.to], (*begin)[wait.from] + wait.time);
-    *begin = std::move(next);
-  }
-
- private:
-  struct Wait {
-    PeerId from, to;
-    double time;
-  };
-  std::vector<Wait> waits_;
-};
-
-}  // namespace
-
-// Karp's maximum cycle mean algorithm (1978), treating one period as one step. The longest k-step walk that
-// ends at a peer is the time at which that peer starts step k.
-double round_time(const NetworkTimes& times, std::span<const MixingMatrix> rounds) {
-  std::vector<Recurrence> recurrences;
-  std::vector<double> busy;
-  for (const MixingMatrix& w : rounds) recurrences.emplace_back(times, w, busy);
-  // Shared resources bound the throughput even when no peer waits for another.
-  double longest = std::ranges::max(busy);
-  const std::size_t n = times.peers;
-  std::vector<std::vector<double>> begin{std::vector<double>(n, 0)};
-  for (std::size_t k = 1; k <= n; ++k) {
-    begin.push_back(begin.back());
-    for (const Recurrence& round : recurrences) round.apply(&begin.back());
-    // The cycle mean lies between the slowest and the fastest peer's pace over any number of steps. These
-    // bounds usually meet long before step n.
-    for (std::size_t steps = 1; steps <= std::min<std::size_t>(k, 2); ++steps) {
-      double low = std::numeric_limits<double>::infinity(), high = 0;
-      for (std::size_t peer = 0; peer < n; ++peer) {
-        const double pace = (begin[k][peer] - begin[k - steps][peer]) / static_cast<double>(steps);
-        low = std::min(low, pace);
-        high = std::max(high, pace);
-      }
-      low = std::max(low, longest);
-      if (high <= low * (1 + 1e-12)) return low / static_cast<double>(rounds.size());
-    }
-  }
-  for (std::size_t peer = 0; peer < n; ++peer) {
-    double min_mean = std::numeric_limits<double>::infinity();
-    for (std::size_t k = 0; k < n; ++k)
-      min_mean = std::min(min_mean, (begin[n][peer] - begin[k][peer]) / static_cast<double>(n - k));
-    longest = std::max(longest, min_mean);
-  }
-  return longest / static_cast<double>(rounds.size());
-}
-
 namespace {
 
 using Peers = std::vector<PeerId>;
 
 constexpr std::size_t kMaxExactPeers = 64;  // larger searches estimate the noise of their candidates
-constexpr std::size_t kWindow = 64;         // rounds sampled from an aperiodic schedule
-
-std::vector<MixingMatrix> all_rounds(const Topology& topology) {
-  std::vector<MixingMatrix> rounds;
-  for (Round r = 0; r < (topology.period() ? topology.period() : kWindow); ++r)
-    rounds.push_back(read_matrix(topology, r));
-  return rounds;
-}
 
 // Builds a travelling-salesman tour with the nearest-neighbour heuristic, then improves it with 2-opt.
 Peers tour_from(const std::vector<double>& round_trips, std::size_t n, PeerId start) {
@@ -281,49 +183,123 @@ bool same_schedule(std::span<const MixingMatrix> a, std::span<const MixingMatrix
   });
 }
 
+// Builds a schedule in which a peer has at most four neighbours, for algorithms that keep state for each.
+// Three matchings mix within the groups. In a fourth, `pairs` peers of each group meet peers of the groups
+// that follow at distances of 1, 2, 4 and so on.
+TopologySpec sparse_hierarchical_schedule(const std::vector<Peers>& groups, std::size_t pairs) {
+  constexpr std::size_t kMatchingsInside = 3;
+  TopologySpec spec;
+  spec.weights = WeightRule::given;
+  for (const Peers& group : groups) {
+    spec.peers += group.size();
+    const auto inside = *make_topology(family_spec("matchings", group.size()));
+    for (Round round = 0; round < std::min(inside->period(), kMatchingsInside); ++round) {
+      if (round == spec.schedule.size()) spec.schedule.emplace_back();
+      for (const EdgeSpec& edge : graph_of(*inside, round, group).edges)
+        spec.schedule[round].edges.push_back(edge);
+    }
+  }
+  GraphSpec& across = spec.schedule.emplace_back();
+  std::size_t distance = 1;
+  for (std::size_t pair = 0; pair < pairs; ++pair) {
+    for (std::size_t group = 0; group < groups.size(); ++group) {
+      const Peers& from = groups[group];
+      const Peers& to = groups[(group + distance) % groups.size()];
+      // The first half of a group meets later groups, and the second half earlier ones.
+      if (pair < (from.size() + 1) / 2 && pair < to.size() / 2)
+        across.edges.push_back({from[pair], to[to.size() - 1 - pair], 0.5});
+    }
+    distance = 2 * distance < groups.size() ? 2 * distance : 1;
+  }
+  return spec;
+}
+
+// The noise is only a model of the loss, so a small gain, or one that costs time, does not justify a change.
+bool improves_on(const Candidate& candidate, const Candidate& baseline) {
+  constexpr double kClearlyLess = 0.95;
+  constexpr double kNoLonger = 1.005;
+  return candidate.noise < kClearlyLess * baseline.noise &&
+         candidate.step_time <= kNoLonger * baseline.step_time;
+}
+
 class TopologySearch {
  public:
-  explicit TopologySearch(const NetworkTimes& times) : times_(times) {}
+  TopologySearch(const NetworkTimes& times, const DesignTarget& target) : times_(times), target_(target) {}
 
   std::vector<Candidate> candidates(double eta) {
+    if (target_.baseline)
+      add_supported({.name = target_.baseline->spec.schedule.front().family, .baseline = true},
+                    *target_.baseline);
     families();
     schedules();
     double fastest = std::numeric_limits<double>::infinity();
-    for (const Entry& entry : entries_) fastest = std::min(fastest, entry.candidate.round_time);
+    for (const Entry& entry : entries_) fastest = std::min(fastest, entry.candidate.step_time);
     std::vector<Candidate> all;
     for (Entry& entry : entries_) {
-      Candidate& candidate = entry.candidate;
-      const double step = 1 - std::pow(1 - eta, candidate.round_time / fastest);
-      candidate.prediction = predict_mixing(entry.rounds, std::min(step, 0.999), kMaxExactPeers);
-      const double keep = (1 - step) * (1 - step);
-      candidate.noise = step * step / (1 - keep) / candidate.prediction.effective_neighbours;
-      all.push_back(std::move(candidate));
+      predict_noise(entry, 1 - std::pow(1 - eta, entry.candidate.step_time / fastest));
+      all.push_back(std::move(entry.candidate));
     }
-    std::stable_sort(all.begin(), all.end(), [](const auto& a, const auto& b) { return a.noise < b.noise; });
+    std::ranges::stable_sort(all, {}, &Candidate::noise);
+    if (const auto baseline = std::ranges::find_if(all, &Candidate::baseline); baseline != all.end()) {
+      const auto others = std::stable_partition(
+          all.begin(), baseline, [&](const Candidate& each) { return improves_on(each, *baseline); });
+      std::rotate(others, baseline, baseline + 1);
+    }
     return all;
   }
 
  private:
   struct Entry {
     Candidate candidate;
-    std::vector<MixingMatrix> rounds;
+    std::vector<MixingMatrix> graphs;
+    ExchangeProfile profile;  // with the skipped rounds
   };
 
+  // `step_size` is the learning rate times the curvature.
+  static void predict_noise(Entry& entry, double step_size) {
+    Candidate& candidate = entry.candidate;
+    const ExchangeProfile& profile = entry.profile;
+    if (profile.asynchronous) entry.graphs = sample_matchings(entry.graphs);
+    // The steps between two exchanges of a parameter act like one larger step.
+    const double interval = profile.steps_per_round * profile.fragments;
+    const double larger_step = std::min(1 - std::pow(1 - step_size, interval), 0.999);
+    candidate.prediction = predict_mixing(entry.graphs, larger_step, kMaxExactPeers, profile.hops);
+    // On average, the noise of half of those steps has not been mixed at all.
+    const double keep = (1 - step_size) * (1 - step_size);
+    const double mixed = std::pow(keep, (interval - 1) / 2);
+    const double without_mixing = step_size * step_size / (1 - keep);
+    candidate.noise = without_mixing * (1 - mixed + mixed / candidate.prediction.effective_neighbours);
+  }
+
   void add(std::string name, const TopologySpec& spec, bool searched = false) {
-    const auto topology = make_topology(spec);
+    std::optional<GraphInUse> used = GraphInUse{spec, {.payload_bytes = times_.payload_bytes}};
+    if (target_.use) used = target_.use(spec);
+    if (!used) return;
+    // The algorithm's own graph may also be a candidate with its peers in other places.
+    if (target_.baseline && name == target_.baseline->spec.schedule.front().family) name += ", reordered";
+    add_supported({.name = std::move(name), .searched = searched}, *std::move(used));
+  }
+
+  void add_supported(Candidate candidate, GraphInUse used) {
+    const auto topology = make_topology(used.spec);
     if (!topology) return;  // the family does not support this peer count
-    auto rounds = all_rounds(**topology);
-    for (const MixingMatrix& w : rounds)
-      if (*std::min_element(w.self.begin(), w.self.end()) < 0) return;
-    if (std::any_of(entries_.begin(), entries_.end(),
-                    [&](const Entry& entry) { return same_schedule(entry.rounds, rounds); }))
+    std::vector<MixingMatrix> graphs = read_schedule(**topology);
+    double mean_degree = 0;
+    for (const MixingMatrix& w : graphs) {
+      if (std::ranges::min(w.self) < 0) return;
+      mean_degree += static_cast<double>(w.entry.size()) / static_cast<double>(graphs.size() * times_.peers);
+    }
+    if (std::ranges::any_of(entries_,
+                            [&](const Entry& entry) { return same_schedule(entry.graphs, graphs); }))
       return;
-    Candidate candidate{.name = std::move(name),
-                        .spec = spec,
-                        .searched = searched,
-                        .round_time = round_time(times_, rounds)};
+
+    const StepTime step = step_time(times_, graphs, used.profile);
+    used.profile.steps_per_round = step.steps_per_round;
+    candidate.step_time = step.seconds;
+    candidate.bytes_per_step = used.profile.bytes_per_step(mean_degree);
+    candidate.spec = std::move(used.spec);
     candidate.spec.name = candidate.name;
-    entries_.push_back({std::move(candidate), std::move(rounds)});
+    entries_.push_back({std::move(candidate), std::move(graphs), used.profile});
   }
 
   void families() {
@@ -364,22 +340,27 @@ class TopologySearch {
         add(fmt::format("{} {} inside, 1 across with {}", inside, inside == 1 ? "round" : "rounds",
                         pairs == 1 ? "1 pair" : fmt::format("up to {} pairs", pairs)),
             hierarchical_schedule(groups, inside, pairs), true);
+    for (std::size_t pairs = largest_group / 2; pairs > 0; pairs /= 2)
+      add(fmt::format("matchings inside, 1 across with up to {} peers", 2 * pairs),
+          sparse_hierarchical_schedule(groups, pairs), true);
   }
 
   const NetworkTimes& times_;
+  const DesignTarget& target_;
   std::vector<Entry> entries_;
 };
 
 }  // namespace
 
-double round_time(const NetworkTimes& times, const Topology& topology) {
-  return round_time(times, all_rounds(topology));
-}
-
-Result<std::vector<Candidate>> design_topology(const NetworkTimes& times, double eta) {
+Result<std::vector<Candidate>> design_topology(const NetworkTimes& times, double eta,
+                                               const DesignTarget& target) {
   if (times.peers < 2)
     return fail(Errc::invalid_argument, "topology design requires at least 2 peers; increase --peers");
-  return TopologySearch(times).candidates(eta);
+  std::vector<Candidate> candidates = TopologySearch(times, target).candidates(eta);
+  if (candidates.empty())
+    return fail(Errc::invalid_argument,
+                "no graph supports these settings; `gossamer topology check` gives the reasons");
+  return candidates;
 }
 
 }  // namespace gossamer

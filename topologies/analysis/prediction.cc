@@ -70,8 +70,8 @@ class Probes {
 
 // Noise injected t rounds ago has decayed by (1 - eta)^(t-1) and passed through the product P_t of t
 // matrices. It contributes (1 - eta)^(2(t-1)) ||P_t - J||_F^2 / n to the mean squared distance.
-MixingPrediction predict_mixing(std::span<const MixingMatrix> rounds, double eta,
-                                std::size_t max_exact_peers) {
+MixingPrediction predict_mixing(std::span<const MixingMatrix> rounds, double eta, std::size_t max_exact_peers,
+                                std::size_t hops) {
   const std::size_t peers = rounds.front().self.size();
   const auto n = static_cast<double>(peers);
   const double keep = (1 - eta) * (1 - eta);
@@ -94,11 +94,13 @@ MixingPrediction predict_mixing(std::span<const MixingMatrix> rounds, double eta
   double sum = 0;
   for (std::size_t s = 0; s < starts; ++s) {
     Probes probes = fresh;
-    std::size_t round = s * rounds.size() / starts;
+    std::size_t round = s * rounds.size() / starts * hops % rounds.size();
     double own = 0;  // the contribution of this start
     for (double weight = 1; weight > 1e-9; weight *= keep) {
-      probes.mix(rounds[round]);
-      round = (round + 1) % rounds.size();
+      for (std::size_t hop = 0; hop < hops; ++hop) {
+        probes.mix(rounds[round]);
+        round = (round + 1) % rounds.size();
+      }
       const double share = probes.squares() / n;
       sum += weight * share / static_cast<double>(starts);
       own += weight * share;

@@ -19,6 +19,9 @@ struct MixingMatrix {
   std::vector<Edge> entry;            // off-diagonal entries
   std::vector<double> self;           // diagonal entries (self weights)
 
+  std::span<const Edge> row(std::size_t peer) const {
+    return std::span(entry).subspan(start[peer], start[peer + 1] - start[peer]);
+  }
   void apply(const std::vector<double>& x, std::vector<double>* y) const {
     y->resize(self.size());
     for (std::size_t i = 0; i < self.size(); ++i) {
@@ -47,9 +50,10 @@ struct MixingPrediction {
   double effective_neighbours = 1;
 };
 
-// Treats `rounds` as one period. Above `max_exact_peers` peers, the result is a stochastic estimate with an
-// error of about 1 %. REQUIRES: at least 2 peers, doubly stochastic matrices, and 0 < eta < 1.
+// Treats `rounds` as one period, and applies `hops` of them after each step. Above `max_exact_peers` peers,
+// the result is a stochastic estimate with an error of about 1 %. REQUIRES: at least 2 peers, doubly
+// stochastic matrices, and 0 < eta < 1.
 MixingPrediction predict_mixing(std::span<const MixingMatrix> rounds, double eta,
-                                std::size_t max_exact_peers = kMaxDensePeers);
+                                std::size_t max_exact_peers = kMaxDensePeers, std::size_t hops = 1);
 
 }  // namespace gossamer

@@ -11,13 +11,6 @@
 #include "kernels/buffer.h"
 
 namespace gossamer {
-namespace {
-
-// Bucket IDs reserved for the payloads of average() and transfers().
-constexpr std::uint32_t kAverageBucket = ~std::uint32_t{0};
-constexpr std::uint32_t kTransferBucket = kAverageBucket - 1;
-
-}  // namespace
 
 Engine::Engine(EngineSetup setup, const Clock& clock, const Topology& topology, Mixer& mixer,
                Channels& channels, Stream& stream)

@@ -95,6 +95,9 @@ class Engine {
  public:
   // Lower bound on ChannelsSetup::payload_size_max, in bytes. average() needs room for one double.
   static constexpr std::size_t kPayloadSizeMin = 8;
+  // PayloadHeader::bucket of the payloads that belong to no round.
+  static constexpr std::uint32_t kAverageBucket = ~std::uint32_t{0};
+  static constexpr std::uint32_t kTransferBucket = kAverageBucket - 1;
 
   // All references must outlive the engine. The first overload uses a single bucket. REQUIRES: the buckets
   // cover the vector in order without gaps, and all use the same algorithm.

@@ -88,7 +88,7 @@ class Simulation {
   // Creates the peer's coroutine and schedules it.
   virtual Result<> begin(Peer& peer);
   Result<std::unique_ptr<ExchangeSession>> join(Peer& peer, SessionOptions options, Layout layout);
-  Result<> enlarge(const Layout& layout);
+  Result<> emulate(const Layout& trained);
   Duration progress_bound() const;
   RunSummary summarize(const SimulationOutcome& outcome, std::span<const float> model) const;
 

@@ -12,7 +12,6 @@
 #include "base/check.h"
 #include "base/payload.h"
 #include "base/serial.h"
-#include "kernels/compressor.h"
 
 namespace gossamer::sim {
 namespace {
@@ -357,16 +356,10 @@ Time Network::cross_shared_links(const Path& route, std::size_t bytes) {
   return done;
 }
 
-void Network::enlarge(double plain, double encoded) {
-  plain_ = plain;
-  encoded_ = encoded;
-}
-
 std::size_t Network::counted(const Transfer& put) const {
-  if (put.size == 0 || (plain_ == 1 && encoded_ == 1)) return put.size;
+  if (!emulated_ || !put.is_put) return put.size;
   const auto header = load_payload_header(put.notification);
-  const bool plain = !header || header->codec == static_cast<std::uint16_t>(CodecId::none);
-  return static_cast<std::size_t>(std::llround(static_cast<double>(put.size) * (plain ? plain_ : encoded_)));
+  return header ? static_cast<std::size_t>(std::llround(emulated_->bytes(*header))) : put.size;
 }
 
 void Network::report_reset(const Transfer& transfer, Duration delay) {

@@ -17,6 +17,7 @@
 
 #include "base/ids.h"
 #include "base/random.h"
+#include "simulator/emulation.h"
 #include "simulator/events.h"
 #include "simulator/network_options.h"
 #include "simulator/routing.h"
@@ -48,9 +49,8 @@ class Network {
   // Each call starts a new incarnation of the peer. The fabric must be destroyed before the network.
   std::unique_ptr<Fabric> make_fabric(PeerId peer);
 
-  // Emulates a larger model: payload sizes are multiplied by `plain` for fp32 and by `encoded` for other
-  // codecs. Notifications are not scaled.
-  void enlarge(double plain, double encoded);
+  // Charges payloads the bytes of a larger model. Notifications are not scaled.
+  void emulate(const EmulatedPayloads& payloads) { emulated_ = payloads; }
 
   // Sets how long a connection over a broken link takes to fail.
   void set_link_timeout(Duration timeout) { link_timeout_ = timeout; }
@@ -101,7 +101,7 @@ class Network {
 
   EventQueue& queue_;
   const NetworkOptions& options_;
-  double plain_ = 1, encoded_ = 1;  // scale factors
+  std::optional<EmulatedPayloads> emulated_;
   const FaultPlan& faults_;
   bool reliable_;
   Duration link_timeout_{};

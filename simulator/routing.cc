@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <boost/graph/adjacency_list.hpp>
 #include <boost/graph/dijkstra_shortest_paths_no_color_map.hpp>
+#include <limits>
 
 namespace gossamer::sim {
 
@@ -80,12 +81,24 @@ std::optional<Route> Router::route(PeerId from, PeerId to) {
   return route;
 }
 
-Duration longest_round_trip(const NetworkOptions& network, std::size_t peers) {
-  Router router(network, peers);
-  Duration longest{};
-  for (PeerId peer = 1; peer < peers; ++peer)
-    if (const auto route = router.route(0, peer)) longest = std::max(longest, 2 * route->mean_latency());
+Route Router::longest_route() {
+  Route longest;
+  for (PeerId peer = 1; peer < uplinks_.size(); ++peer)
+    if (auto found = route(0, peer); found && found->mean_latency() >= longest.mean_latency())
+      longest = *std::move(found);
   return longest;
+}
+
+double Router::throughput(const Route& route, std::span<const std::size_t> users) const {
+  double lowest = std::numeric_limits<double>::infinity();
+  const auto limit_to = [&](double bandwidth) {
+    if (bandwidth > 0) lowest = std::min(lowest, bandwidth);
+  };
+  limit_to(route.bandwidth);
+  limit_to(network_.nic_bandwidth);
+  for (const std::size_t link : route.shared)
+    limit_to(shared_bandwidths_[link] / (users.empty() ? 1 : static_cast<double>(users[link])));
+  return lowest;
 }
 
 NetworkTimes network_times(const NetworkOptions& network, std::size_t peers, double payload_bytes) {

@@ -3,6 +3,7 @@
 
 #include <map>
 #include <optional>
+#include <span>
 #include <vector>
 
 #include "simulator/network_options.h"
@@ -30,6 +31,13 @@ class Router {
   // latency. Returns nullopt if there is no path, which validate() rules out.
   std::optional<Route> route(PeerId from, PeerId to);
 
+  // Returns the route from rank 0 with the highest mean latency. A real run measures it at its rendezvous.
+  Route longest_route();
+
+  // Returns the bytes per second of one transfer, which may be infinite. `users` is the number of transfers
+  // on each shared link, or empty for an idle network.
+  double throughput(const Route& route, std::span<const std::size_t> users = {}) const;
+
   // Bytes per second of each direction of each link that several pairs can share; 0 is unlimited.
   const std::vector<double>& shared_bandwidths() const { return shared_bandwidths_; }
 
@@ -49,9 +57,6 @@ class Router {
   std::map<std::pair<PeerId, PeerId>, Hop> hops_;
   std::vector<std::vector<PeerId>> predecessors_;  // by source; computed on first use
 };
-
-// Returns the longest round trip from rank 0, which a real run measures at its rendezvous.
-Duration longest_round_trip(const NetworkOptions& network, std::size_t peers);
 
 // Returns the cost model for design_topology(). REQUIRES: validate() accepts `network` and `peers`.
 NetworkTimes network_times(const NetworkOptions& network, std::size_t peers, double payload_bytes);

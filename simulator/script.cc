@@ -189,7 +189,7 @@ class ScriptedSimulation final : public ScriptSimulation,
     run_ = config;
     setup_.seed = config.seeds.network;
     GOSSAMER_TRY(build_network());
-    if (setup_.network.parameters > 0) GOSSAMER_TRY(enlarge(options.layout));
+    GOSSAMER_TRY(emulate(options.layout));
     fields_ = fields;
     schedule_faults();
     run_watchdog();
@@ -264,9 +264,6 @@ class ScriptedSimulation::Process final : public ScriptProcess, private Evaluati
     options.evaluation_observer = this;
     options.join = [this](SessionOptions session, Layout layout) {
       connected_ = true;
-      // These differ from the script's settings if a larger model is emulated.
-      session.exchange.bucket_mib = simulation_->run_.bucket_mib;
-      session.exchange.buffer_mib = simulation_->run_.buffer_mib;
       auto joined = simulation_->join(peer_, std::move(session), std::move(layout));
       session_ = joined ? joined->get() : nullptr;
       return joined;

@@ -118,28 +118,6 @@ double consensus(const std::vector<const Peer*>& peers, std::vector<double>* mea
   return std::sqrt(sum / static_cast<double>(peers.size()));
 }
 
-// The factor by which per-chunk headers inflate the payloads. They are negligible in a large model.
-Result<double> chunk_overhead(const ExchangeOptions& options, const Topology& topology,
-                              const Layout& layout) {
-  GOSSAMER_TRY_ASSIGN(const auto codec, compose_codec(options));
-  const BufferPlan plan(options, topology, layout);
-  const auto capacity = [&](const Layout& range) {
-    // The mixers of fragments also have room for the references of new edges, which are rarely sent.
-    if (has_gossip_fragments(options)) return static_cast<double>(codec->capacity(range));
-    const auto mixer = compose_mixer(options, mixer_setup(options, 0, topology, *codec, range));
-    // The payloads of a ring all-reduce cover only a part of the range.
-    const bool whole = mixer && (*mixer)->traits().uses_graph && options.synchronization.average_every == 0;
-    return static_cast<double>(whole ? (*mixer)->payload_capacity() : range.size());
-  };
-  double chunked = 0, unsplit = 0;
-  std::size_t index = 0;
-  for (const Bucket& bucket : split_into_buckets(options, layout)) {
-    unsplit += capacity(bucket.layout);
-    for (const Bucket& chunk : plan.chunks(index++)) chunked += capacity(chunk.layout);
-  }
-  return chunked / unsplit;
-}
-
 // Whether the probes of a run could find a slow link. The peers of a rack may all probe its uplink at once.
 bool has_low_bandwidth(const NetworkOptions& network) {
   std::vector<double> limits = {network.bandwidth, network.nic_bandwidth};
@@ -180,10 +158,8 @@ Result<> Simulation::build_network() {
   const auto wake_up = [this](PeerId id) { wake(id); };
   network_ = std::make_unique<Network>(queue_, setup_.network, setup_.faults, n, setup_.seed, wake_up);
   network_->set_link_timeout(run_.timeouts.heartbeat);
-  Router router(setup_.network, n);
-  for (PeerId peer = 1; peer < n; ++peer)
-    if (const auto route = router.route(0, peer))
-      round_trip_ = std::max(round_trip_, 2 * route->mean_latency());
+  round_trip_ = 2 * Router(setup_.network, n).longest_route().mean_latency();
+  run_.network.bandwidth_delay = bandwidth_delay(run_, round_trip_);
   bus_ = std::make_unique<SimControlBus>(queue_, setup_.network.control.value_or(setup_.network.latency), n,
                                          setup_.seed, wake_up, round_trip_);
   return {};
@@ -235,8 +211,7 @@ Result<> Simulation::begin(Peer& peer) {
                       .throttle = std::make_unique<SimThrottle>(*this, peer)};
   GOSSAMER_TRY_ASSIGN(setup.task, make_task(training.task, data_, shards_[peer.id], training.batch_size,
                                             peer.id, topology_->peer_count(), run_.seeds.batches));
-  if (peers_.size() == 1 && setup_.network.parameters > 0) GOSSAMER_TRY(enlarge(setup.task->layout()));
-  run_.network.bandwidth_delay = bandwidth_delay(run_, round_trip_);
+  if (peers_.size() == 1) GOSSAMER_TRY(emulate(setup.task->layout()));
   if (peers_.size() == 1 && past_.empty())
     GOSSAMER_TRY(
         observer_.composed({run_, *topology_, queue_, *network_, progress_bound()}, setup.task->layout()));
@@ -262,6 +237,7 @@ Result<> Simulation::begin(Peer& peer) {
 Result<std::unique_ptr<ExchangeSession>> Simulation::join(Peer& peer, SessionOptions options, Layout layout) {
   // The fault plan decides whether a paused peer comes back.
   if (peer.outcome.evicted) return fail(Errc::timed_out, "the peer was evicted");
+  options.exchange.emulated_model = run_.emulated_model;
   SessionWorld world{.clock = peer.clock,
                      .fabric = network_->make_fabric(peer.id),
                      .resend_after = setup_.network.resend_after,
@@ -316,55 +292,15 @@ Result<std::unique_ptr<ExchangeSession>> Simulation::join(Peer& peer, SessionOpt
   return session;
 }
 
-// Scales payload sizes to those of a model with `parameters` elements and the same number of tensors.
-Result<> Simulation::enlarge(const Layout& layout) {
-  const double size = enlarged_ = setup_.network.parameters / static_cast<double>(layout.size());
-  double matrices = 0;
-  for (const Tensor& tensor : layout.tensors())
-    if (tensor.shape.size() > 1) matrices += static_cast<double>(tensor.count);
-  const double vectors = static_cast<double>(layout.size()) - matrices;
-  // Matrices grow in two dimensions, biases in one.
-  const double wider = std::sqrt(size);
-  const double matrix = matrices > 0 ? (setup_.network.parameters - vectors * wider) / matrices : 0;
-  Layout large;
-  for (const Tensor& tensor : layout.tensors()) {
-    const bool is_matrix = tensor.shape.size() > 1;
-    std::vector<std::size_t> shape = tensor.shape;
-    const double factor = is_matrix ? std::sqrt(std::max(matrix, 0.0)) : matrices > 0 ? wider : size;
-    for (std::size_t i = 0; i < std::min<std::size_t>(shape.size(), 2); ++i)
-      shape[i] = std::max<std::size_t>(
-          1, static_cast<std::size_t>(std::llround(static_cast<double>(shape[i]) * factor)));
-    large.add(tensor.name, std::move(shape));
-  }
-  ExchangeOptions exchange = run_;
-  exchange.ratio_warmup = 0;  // warm-up payloads scale by the same factor
-  const auto own_codec = traffic(run_, *topology_).equivalent_codec;
-  if (own_codec) exchange.compression = *own_codec;
-  GOSSAMER_TRY_ASSIGN(const auto codec, compose_codec(exchange));
-  const auto bytes_of = [&](const Layout& model) {
-    double bytes = 0;
-    for (const Bucket& bucket : split_into_buckets(run_, model))
-      bytes += static_cast<double>(codec->capacity(bucket.layout));
-    return bytes / static_cast<double>(model.size());
-  };
-  const double large_bytes = bytes_of(large);
-  if (run_.bucket_mib > 0) run_.bucket_mib /= size;  // match the large model's bucket count
-  // Chunks make a simulation much slower. By default they are emulated only if payloads of different rounds
-  // can compete for a NIC, which whole models would exaggerate.
-  const bool rounds_compete =
-      max_open_rounds(run_) > 1 ||
-      (topology_->period() != 1 && run_.synchronization.mode == Synchronization::sync);
-  if (rounds_compete && !BufferPlan(run_, *topology_, large).has_large_chunks())
-    run_.buffer_mib = static_cast<double>(buffer_budget(run_, large.size() * sizeof(float))) / (1 << 20);
-  run_.buffer_mib /= size;  // match the large model's chunk count; 0 stays automatic
-  if (run_.buffer_mib > 0) run_.network.bandwidth_delay /= size;
-  GOSSAMER_TRY_ASSIGN(const double overhead, chunk_overhead(run_, *topology_, layout));
-  const double encoded = size * large_bytes / bytes_of(layout);
-  // With a codec, the plain payloads are those of exact averages, which have no headers.
-  const double plain = own_codec                                 ? encoded / overhead
-                       : run_.compression.codec == CodecId::none ? size / overhead
-                                                                 : size;
-  network_->enlarge(plain, encoded / overhead);
+// Lets `trained` stand for the network's emulated model, if there is one.
+Result<> Simulation::emulate(const Layout& trained) {
+  const double parameters = setup_.network.parameters;
+  if (parameters == 0) return {};
+  enlarged_ = parameters / static_cast<double>(trained.size());
+  run_.emulated_model = std::make_shared<const Layout>(emulated_layout(trained, parameters));
+  GOSSAMER_TRY(check_emulation(run_, *topology_, trained, setup_.network));
+  GOSSAMER_TRY_ASSIGN(const auto payloads, EmulatedPayloads::create(run_, *topology_, trained, parameters));
+  network_->emulate(payloads);
   return {};
 }
 

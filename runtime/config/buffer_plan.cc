@@ -84,6 +84,14 @@ std::size_t next_chunk_boundary(const ExchangeOptions& options, const Layout& la
   }
 }
 
+// Returns the first multiple of `length` after `position`, rounded up. Scaled-down chunks are so short that
+// their number would change if each began to count where the rounding of the previous one has ended.
+std::size_t next_multiple(double length, std::size_t position) {
+  constexpr double kRoundingError = 1e-6;
+  const double index = std::floor(static_cast<double>(position) / length + kRoundingError);
+  return std::max(static_cast<std::size_t>(std::ceil((index + 1) * length)), position + 1);
+}
+
 // The engine holds an fp32 copy of each bf16 chunk in flight.
 bool has_bf16(const std::vector<std::vector<Bucket>>& chunks) {
   for (const std::vector<Bucket>& bucket : chunks)
@@ -148,6 +156,12 @@ BufferPlan::BufferPlan(const ExchangeOptions& options, const Topology& topology,
   }
   large_chunks_ = plan_large_chunks(ranks);
   only_payloads_ = holds_only_payloads(model);
+  emulated_scale_ = emulated_scale(options, model);
+  if (emulated_scale_ != 1) {
+    emulated_ = std::make_shared<const BufferPlan>(options, topology, *options.emulated_model);
+    if (const auto codec = compose_codec(options))
+      emulated_payload_ = emulated_->payload_size(*find_algorithm(options.algorithm), **codec);
+  }
   split_model(model);
 }
 
@@ -246,21 +260,29 @@ std::size_t BufferPlan::mailboxes_needed() const {
   return std::min(senders_ * traffic_.hops * (max_open_rounds(options_) + 3), topology_.peer_count() - 1);
 }
 
-std::vector<Bucket> BufferPlan::split(const Layout& bucket, std::size_t fragments) const {
+// Returns the elements per chunk, before chunks are aligned with fragments, slices and the codec's blocks.
+std::size_t BufferPlan::chunk_length(std::size_t bucket_size) const {
+  if (large_chunks_) {
+    const std::size_t count = count_large_chunks(bucket_size);
+    return (bucket_size + count - 1) / count;
+  }
   const std::size_t peers = topology_.peer_count();
-  const std::size_t size = bucket.size();
   std::size_t slots = kMinSlots;
   if (!direct_) slots = std::max(slots, 2 * mailboxes_needed());
   if (uses_ring_) slots = std::max(slots, 4 * peers);
   const std::size_t bytes = std::max({budget_ / slots, std::min(budget_ / kMinSlots, kMinChunkBytes),
                                       model_bytes_ / kMaxChunks, sizeof(float)});
-  std::size_t target = bytes / sizeof(float) * chunk_growth();  // elements per chunk
-  if (large_chunks_) {
-    const std::size_t count = count_large_chunks(size);
-    target = (size + count - 1) / count;
-  }
+  return bytes / sizeof(float) * chunk_growth();
+}
+
+std::vector<Bucket> BufferPlan::split(const Layout& bucket, std::size_t fragments) const {
+  const std::size_t peers = topology_.peer_count();
+  const std::size_t size = bucket.size();
+  // These lengths count the elements of the emulated model, if there is one.
+  const auto full_size = static_cast<std::size_t>(std::llround(static_cast<double>(size) * emulated_scale_));
+  const std::size_t target = emulated_ ? emulated_->chunk_length(full_size) : chunk_length(size);
   const std::size_t largest_unsplit = only_ring_ ? target * peers : target;
-  if (!streams_ || (fragments == 1 && size <= largest_unsplit)) return {{0, bucket}};
+  if (!streams_ || (fragments == 1 && full_size <= largest_unsplit)) return {{0, bucket}};
 
   // A chunk that spanned two slices of a ring all-reduce would make the windows of their owners wait for each
   // other, so slices are split separately.
@@ -272,7 +294,13 @@ std::vector<Bucket> BufferPlan::split(const Layout& bucket, std::size_t fragment
     while (begin < slice_end) {
       const std::size_t fragment = begin * fragments / size;
       const std::size_t fragment_end = ((fragment + 1) * size + fragments - 1) / fragments;
-      std::size_t end = std::min({begin + target, slice_end, fragment_end});
+      std::size_t end = begin + target;
+      if (emulated_) {
+        const std::size_t origin =
+            std::max(size * (slice - 1) / slices, (fragment * size + fragments - 1) / fragments);
+        end = origin + next_multiple(static_cast<double>(target) / emulated_scale_, begin - origin);
+      }
+      end = std::min({end, slice_end, fragment_end});
       // The ring encodes each slice separately, so it does not follow the codec's blocks.
       if (!only_ring_) end = next_chunk_boundary(options_, bucket, end);
       if (end > slice_end) return {{0, bucket}};
@@ -372,7 +400,47 @@ void BufferPlan::widen_for_averages(BufferLimits& limits) const {
   }
 }
 
+// Lets the same share of the model be in flight as the emulated plan does, even if this one has fewer chunks.
+BufferLimits BufferPlan::emulated_limits(std::size_t payload_bytes, std::size_t min_window_bytes) const {
+  const auto scaled = [](std::size_t value, double factor) {
+    return static_cast<std::size_t>(std::llround(static_cast<double>(value) * factor));
+  };
+  const BufferLimits full = emulated_->limits(emulated_payload_, scaled(min_window_bytes, emulated_scale_));
+  BufferLimits limits = full;
+  double share = static_cast<double>(chunk_count_) / static_cast<double>(emulated_->chunk_count_);
+  if (full.active_chunks != kUnlimited) {
+    const std::size_t fewest = std::min<std::size_t>(full.active_chunks, 2);
+    limits.active_chunks = std::clamp(scaled(full.active_chunks, share), fewest, full.active_chunks);
+    // Each active chunk needs as many slots as before.
+    share = static_cast<double>(limits.active_chunks) / static_cast<double>(full.active_chunks);
+  }
+  limits.window =
+      static_cast<std::uint32_t>(std::clamp<std::size_t>(scaled(full.window, share), 2, kMaxWindow));
+  // Without streaming, the window has to hold whole rounds.
+  if (!streams_) limits.window = std::max(limits.window, round_limits(payload_bytes, 1).window);
+  limits.send_buffers = full.send_buffers / full.window * limits.window;
+  // Exact averages fill their slots, so their speed depends on the bytes of a window.
+  const std::size_t window_bytes = scaled(full.window * full.payload_size, 1 / emulated_scale_);
+  limits.payload_size = std::max(payload_bytes, aligned(window_bytes / limits.window + 1));
+  return limits;
+}
+
+Result<BufferLimits> BufferPlan::expected_limits() const {
+  GOSSAMER_TRY_ASSIGN(const auto codec, compose_codec(options_));
+  return limits(payload_size(*find_algorithm(options_.algorithm), *codec));
+}
+
+Result<std::size_t> BufferPlan::encoded_bytes() const {
+  GOSSAMER_TRY_ASSIGN(const auto codec,
+                      make_compressor(traffic_.equivalent_codec.value_or(options_.compression)));
+  std::size_t bytes = 0;
+  for (const std::vector<Bucket>& bucket : chunks_)
+    for (const Bucket& chunk : bucket) bytes += codec->capacity(chunk.layout);
+  return bytes * find_algorithm(options_.algorithm)->payload_vectors;
+}
+
 BufferLimits BufferPlan::limits(std::size_t payload_bytes, std::size_t min_window_bytes) const {
+  if (emulated_) return emulated_limits(payload_bytes, min_window_bytes);
   const std::size_t scale = window_scale(options_, model_bytes_);
   BufferLimits limits = round_limits(payload_bytes, scale);
   limits.payload_size = std::max<std::size_t>(payload_bytes, 1);

@@ -16,12 +16,16 @@
 // Construct a BufferPlan, create one mixer for each of its chunks(), and then size the channels with
 // limits(). estimate() predicts the memory use without allocating the buffers.
 //
+// If the model stands for a larger one in a simulation (ExchangeOptions::emulated_model), the plan is that of
+// the larger model, scaled down. It has the same chunks and windows, as far as the codec's blocks allow.
+//
 // The plan depends only on the options, the graph and the layout, so all peers compute the same one. It does
 // not change after construction.
 #pragma once
 
 #include <cstddef>
 #include <cstdint>
+#include <memory>
 #include <optional>
 #include <span>
 #include <vector>
@@ -72,6 +76,9 @@ class BufferPlan {
 
   // The chunks of one of the buckets of split_into_buckets(), with offsets relative to the bucket.
   const std::vector<Bucket>& chunks(std::size_t bucket) const { return chunks_[bucket]; }
+  std::size_t chunk_count() const { return chunk_count_; }
+  // The bytes that carry all chunks to one neighbour. Errors: those of compose_codec().
+  Result<std::size_t> encoded_bytes() const;
   // Computes the chunks again, after the number of gossip fragments in the options has been raised.
   void split_model(const Layout& model);
   // The size in bytes of the largest payload after any such change, or 0 if the run does not support one.
@@ -79,6 +86,9 @@ class BufferPlan {
 
   // `payload_bytes` is the largest payload capacity of any mixer. See SessionWorld::min_window_bytes.
   BufferLimits limits(std::size_t payload_bytes, std::size_t min_window_bytes = 0) const;
+  // The limits for the payloads that the algorithm declares, if no mixers exist. Errors: those of
+  // compose_codec().
+  Result<BufferLimits> expected_limits() const;
 
   // Estimates the memory use of `rank`, by default the peer with the most senders. Fails if the algorithm or
   // codec is invalid.
@@ -119,6 +129,8 @@ class BufferPlan {
   std::size_t average_window(std::size_t scale) const;
   std::size_t payload_size(const Algorithm& algorithm, const Compressor& codec) const;
   bool mixes_in_one_pass(const Compressor& codec) const;
+  BufferLimits emulated_limits(std::size_t payload_bytes, std::size_t min_window_bytes) const;
+  std::size_t chunk_length(std::size_t bucket_size) const;
   std::vector<Bucket> split(const Layout& bucket, std::size_t fragments) const;
 
   const ExchangeOptions& options_;
@@ -141,6 +153,10 @@ class BufferPlan {
   std::vector<std::vector<Bucket>> chunks_;
   std::size_t chunk_count_ = 0;
   std::size_t largest_chunk_ = 0;  // elements
+
+  std::shared_ptr<const BufferPlan> emulated_;  // the plan of the emulated model, if there is one
+  double emulated_scale_ = 1;
+  std::size_t emulated_payload_ = 0;  // bytes of its largest payload
 };
 
 }  // namespace gossamer

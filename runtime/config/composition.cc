@@ -103,13 +103,18 @@ bool averages_on_ring(const ExchangeOptions& options, std::size_t peers) {
   return reduces_on_ring(peers, options.network.shares_hosts);
 }
 
+double emulated_scale(const ExchangeOptions& options, const Layout& model) {
+  if (!options.emulated_model) return 1;
+  return static_cast<double>(options.emulated_model->size()) / static_cast<double>(model.size());
+}
+
 std::vector<Bucket> split_into_buckets(const ExchangeOptions& options, const Layout& layout) {
   constexpr std::size_t kMaxBuckets = 32;      // a channel has at most 64 slots, and a bucket may need two
   constexpr std::size_t kMaxAutoBuckets = 64;  // before automatic merging
   if (options.overlap != Overlap::layerwise) return split_layout(layout, layout.size(), 1);
   if (options.bucket_mib == 0) return split_layout(layout, 1, kMaxAutoBuckets);
-  return split_layout(layout, static_cast<std::size_t>(options.bucket_mib * (1 << 20) / sizeof(float)),
-                      kMaxBuckets);
+  const double elements = options.bucket_mib * (1 << 20) / sizeof(float) / emulated_scale(options, layout);
+  return split_layout(layout, static_cast<std::size_t>(elements), kMaxBuckets);
 }
 
 std::size_t max_concurrent_exchanges(const ExchangeOptions& options, std::size_t buckets) {

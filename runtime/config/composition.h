@@ -59,6 +59,9 @@ bool damps_updates(const ExchangeOptions& options);
 // which would slow down the gossip rounds between the averages of `average_every`.
 bool averages_on_ring(const ExchangeOptions& options, std::size_t peers);
 
+// The elements of ExchangeOptions::emulated_model per element of `model`, or 1 if no model is emulated.
+double emulated_scale(const ExchangeOptions& options, const Layout& model);
+
 // Splits the model into the buckets that are exchanged: several with `overlap: layerwise`, otherwise one.
 std::vector<Bucket> split_into_buckets(const ExchangeOptions& options, const Layout& layout);
 

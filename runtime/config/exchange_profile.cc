@@ -9,7 +9,7 @@
 namespace gossamer {
 namespace {
 
-void add_overlap(const ExchangeOptions& options, ExchangeProfile& profile) {
+void set_hidden_share(const ExchangeOptions& options, ExchangeProfile& profile) {
   constexpr double kBackwardShare = 2.0 / 3;  // of a step
   const bool is_delayed = options.overlap == Overlap::delayed || max_open_rounds(options) > 1;
   if (is_delayed) {
@@ -58,7 +58,7 @@ Result<ExchangeProfile> profile_exchange(const ExchangeOptions& options, const T
     profile.hops = 2;
     profile.payload_bytes /= static_cast<double>(topology.peer_count());
   }
-  add_overlap(options, profile);
+  set_hidden_share(options, profile);
   return profile;
 }
 

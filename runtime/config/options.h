@@ -5,6 +5,7 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <memory>
 #include <optional>
 #include <string>
 #include <string_view>
@@ -180,6 +181,8 @@ struct ExchangeOptions {
   std::uint32_t max_weight_growth = 20;  // see update_guard.h and runtime/worker/state_guard.h
   Seeds seeds;
   NetworkFacts network;
+  // Only in a simulation: the model for which the trained one stands, and whose buffer plan it follows.
+  std::shared_ptr<const Layout> emulated_model;
   OpenChoices open;
 
   // The number of peers that a launcher starts.

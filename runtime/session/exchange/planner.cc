@@ -12,10 +12,6 @@ namespace {
 
 constexpr const char* kPlanningCall = "the planning of the run";
 constexpr std::string_view kPlanFormat = "gossamer plan 1";
-// For a smaller model, the probes would send about as much as the plan can save.
-constexpr double kSmallestPlannedModel = 250'000;  // elements
-// Measuring all pairs takes one turn of a few seconds per peer.
-constexpr std::size_t kMaxFullyProbedPeers = 16;
 
 // The partners of `self` in at most four turns, whose links connect all peers. They are its neighbours in the
 // default graph, so a fast network needs no additional connections.
@@ -133,8 +129,9 @@ Result<std::string> Planner::propose() {
   data_.reset_traffic();  // statistics cover only the traffic of training
 
   GOSSAMER_TRY_ASSIGN(const auto codec, compose_codec(options_.exchange));
+  const Layout& model = options_.exchange.emulated_model ? *options_.exchange.emulated_model : layout_;
   const double bytes_per_element =
-      static_cast<double>(codec->capacity(layout_)) / static_cast<double>(layout_.size());
+      static_cast<double>(codec->capacity(model)) / static_cast<double>(model.size());
   return encode_plan(plan_from_links(open, data_.topology(), data_.traits().hops, std::move(links),
                                      bytes_per_element * model_size(), peers_.is_elastic()));
 }

@@ -21,6 +21,10 @@ namespace gossamer {
 // A link is slow below this many bytes per second (500 Mbit/s), so that gigabit Ethernet is clearly fast.
 inline constexpr double kSlowLinkThroughput = 500e6 / 8;
 inline constexpr std::uint64_t kShortExactSteps = 3;
+// For a smaller model, the probes would send about as much as the plan can save.
+inline constexpr double kSmallestPlannedModel = 250'000;  // elements
+// Measuring all pairs takes one turn of a few seconds per peer.
+inline constexpr std::size_t kMaxFullyProbedPeers = 16;
 
 // A default-constructed plan changes nothing. It is that of one host, or of a fast network.
 struct RunPlan {

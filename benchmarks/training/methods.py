@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+import math
 import os
 import socket
 from collections.abc import Callable, Iterable, Iterator
@@ -21,6 +22,7 @@ POWERSGD_RANK = 4
 POWERSGD_START = 2  # uncompressed steps; the least that the hook accepts
 # Both DiLoCo implementations use the settings of Gossamer's recipe.
 DILOCO_PERIOD, DILOCO_BETA1, DILOCO_MOMENTUM, DILOCO_WARMUP = 12, 0.5, 0.8, 32
+STREAMING_FRAGMENTS = 3  # divides every interval that doubling or halving DILOCO_PERIOD gives
 
 
 @dataclass(frozen=True)
@@ -71,13 +73,18 @@ def _use_diloco_betas(rank: Rank) -> None:
     group["betas"] = DILOCO_BETA1, group["betas"][1]
 
 
+def _outer_warmup(rank: Rank, interval: int) -> int:
+    """Returns the exchanges over which DiLoCo's outer momentum rises: at most half of a short run."""
+    return min(DILOCO_WARMUP, math.ceil(rank.steps / interval / 2))
+
+
 @contextlib.contextmanager
 def _local(rank: Rank) -> Iterator[Loop]:
     yield _loop(rank)
 
 
 @contextlib.contextmanager
-def _ddp(rank: Rank, hook: str = "") -> Iterator[Loop]:
+def _ddp(rank: Rank, hook: str = "", matrix_rank: int = POWERSGD_RANK) -> Iterator[Loop]:
     dist.init_process_group("gloo")
     # PowerSGD chains collectives in callbacks, which Gloo cannot keep in order across several buckets.
     bucket_cap_mb = 1024 if hook == "powersgd" else None
@@ -88,7 +95,7 @@ def _ddp(rank: Rank, hook: str = "") -> Iterator[Loop]:
     elif hook == "powersgd":
         low_rank = powerSGD_hook.PowerSGDState(
             None,
-            matrix_approximation_rank=POWERSGD_RANK,
+            matrix_approximation_rank=matrix_rank,
             start_powerSGD_iter=POWERSGD_START,
             batch_tensors_with_same_shape=True,
         )
@@ -98,7 +105,7 @@ def _ddp(rank: Rank, hook: str = "") -> Iterator[Loop]:
 
 
 @contextlib.contextmanager
-def _torchft(rank: Rank) -> Iterator[Loop]:
+def _torchft(rank: Rank, interval: int = DILOCO_PERIOD) -> Iterator[Loop]:
     from torchft import Manager, ProcessGroupGloo
     from torchft.coordination import LighthouseServer
     from torchft.local_sgd import DiLoCo
@@ -129,14 +136,14 @@ def _torchft(rank: Rank) -> Iterator[Loop]:
     _use_diloco_betas(rank)
     inner = rank.optimizers[0]
     outer = torch.optim.SGD(rank.model.parameters(), lr=1, momentum=DILOCO_MOMENTUM, nesterov=True)
-    warmup = min(DILOCO_WARMUP, rank.steps / DILOCO_PERIOD / 2)  # at most half of a short run
+    warmup = _outer_warmup(rank, interval)
 
     def warm_up(*_: Any) -> None:
         outer.param_groups[0]["momentum"] = DILOCO_MOMENTUM * min(1, manager.current_step() / warmup)
 
     outer.register_step_pre_hook(warm_up)
     # Quantization is off because torchft implements it only for GPUs.
-    with DiLoCo(manager, [rank.model], inner, outer, DILOCO_PERIOD, pin_memory=False, use_bucketization=True):
+    with DiLoCo(manager, [rank.model], inner, outer, interval, pin_memory=False, use_bucketization=True):
         yield _loop(rank)
     dist.barrier()
 
@@ -151,18 +158,37 @@ def _gossamer(rank: Rank, **settings: Any) -> Iterator[Loop]:
         yield _loop(rank, clip=gossip.clip_grad_norm_, steps=gossip.steps)
 
 
+def _streaming_diloco(rank: Rank, interval: int = DILOCO_PERIOD) -> contextlib.AbstractContextManager[Loop]:
+    return _gossamer(
+        rank,
+        algorithm="diloco",
+        compression="int4",
+        overlap="delayed",
+        synchronization={"local_steps": interval, "fragments": STREAMING_FRAGMENTS},
+        outer={"warmup": _outer_warmup(rank, interval)},
+    )
+
+
+class TrafficOption(NamedTuple):
+    """A keyword argument of ``Method.start`` that trades loss per step for traffic."""
+
+    name: str
+    value: int
+
+
 @dataclass(frozen=True)
 class Method:
     """A method and what the benchmark needs to know about it."""
 
     label: str
-    start: Callable[[Rank], contextlib.AbstractContextManager[Loop]]
+    start: Callable[..., contextlib.AbstractContextManager[Loop]]
     package: str = "torch"  # the method is skipped unless this is installed
     linear: bool = False  # in the gradients, so it equals one process that trains on the combined batch
     tuned: bool = True  # a search gives it its own learning rate instead of DDP's
     configurable: bool = False  # the command's settings apply to it
     exact_start: bool = False  # it takes Gossamer's setting ``exact_steps``
     period: int = 1  # steps between exchanges
+    option: TrafficOption | None = None  # with its default value, at which the stopwatch's search starts
     settings: dict[str, Any] = field(default_factory=dict)  # arguments of gossamer.join()
 
 
@@ -175,8 +201,19 @@ def _ours(label: str, settings: dict[str, Any], **fields: Any) -> Method:
 METHODS = {
     "ddp": Method("DDP", _ddp, linear=True),
     "ddp-bf16": Method("DDP, bf16 hook", functools.partial(_ddp, hook="bf16")),
-    "powersgd": Method("DDP, PowerSGD hook", functools.partial(_ddp, hook="powersgd"), linear=True),
-    "torchft": Method("torchft DiLoCo", _torchft, "torchft", period=DILOCO_PERIOD),
+    "powersgd": Method(
+        "DDP, PowerSGD hook",
+        functools.partial(_ddp, hook="powersgd"),
+        linear=True,
+        option=TrafficOption("matrix_rank", POWERSGD_RANK),
+    ),
+    "torchft": Method(
+        "torchft DiLoCo",
+        _torchft,
+        "torchft",
+        period=DILOCO_PERIOD,
+        option=TrafficOption("interval", DILOCO_PERIOD),
+    ),
     "local": Method("No communication", _local),
     "fp8": _ours(
         "fp8 all-reduce",
@@ -184,8 +221,16 @@ METHODS = {
         configurable=False,
     ),
     "default": _ours("default", {}, exact_start=True),
+    "fragments": _ours("4 fragments", {"synchronization.fragments": 4}, exact_start=True),
     "8-bit": _ours("8-bit models", {"compression": "dither8"}, exact_start=True),
     "choco-sgd": _ours("CHOCO-SGD", {"algorithm": "choco-sgd", "preset": "tuned"}, exact_start=True),
     "ad-psgd": _ours("AD-PSGD", {"algorithm": "ad-psgd", "preset": "tuned"}, exact_start=True),
     "diloco": _ours("DiLoCo", {"algorithm": "diloco"}, tuned=True, period=DILOCO_PERIOD),
+    "streaming": Method(
+        "Gossamer streaming DiLoCo",
+        _streaming_diloco,
+        "gossamer",
+        period=DILOCO_PERIOD,
+        option=TrafficOption("interval", DILOCO_PERIOD),
+    ),
 }

@@ -8,12 +8,14 @@ from .methods import METHODS
 from .quality import Quality
 from .stopwatch import MARGIN, PAUSE_SECONDS, Run, Stopwatch
 
-LINKS = "slow", "latency", "fast"
+LINKS = "very-slow", "slow", "latency", "fast"
 DISTURBANCES = "straggler", "pauses"
 COLORS = {  # distinguishable with colour blindness
     "default": "#0072b2",
     "ad-psgd": "#cc79a7",
-    "fp8": "#56b4e9",
+    "fragments": "#56b4e9",
+    "fp8": "#cc79a7",
+    "streaming": "#d55e00",
     "torchft": "#e69f00",
     "powersgd": "#009e73",
     "ddp-bf16": "#555555",
@@ -58,8 +60,8 @@ def quality_table(cases: dict[str, dict[str, Quality]]) -> str:
     )
 
 
-def _rate(megabits: int) -> str:
-    return f"{megabits} Mbit/s" if megabits < 1000 else f"{megabits / 1000:g} Gbit/s"
+def _rate(megabits: float) -> str:
+    return f"{round(megabits, 1):g} Mbit/s" if megabits < 1000 else f"{megabits / 1000:g} Gbit/s"
 
 
 def step_time_table(timings: dict[str, dict[int, list[dict[str, float]]]]) -> str:
@@ -88,84 +90,86 @@ def _title(watch: Stopwatch, name: str) -> str:
         return f"Pauses of {PAUSE_SECONDS:g} s every {scenario.pause_interval:g} s"
     if scenario.paced:
         return "Undisturbed"
-    return (
-        f"{scenario.round_trip_ms:g} ms round trip" if scenario.round_trip_ms else _rate(watch.megabits(name))
-    )
+    rate = _rate(watch.megabits(name))
+    return f"{rate}, {scenario.round_trip_ms:g} ms round trip" if scenario.round_trip_ms else rate
 
 
-def _reached(run: Run | None, target: float, index: int, digits: int) -> str:
-    if not run:
-        return "-"
+def _seconds_to(run: Run, target: float) -> str:
     reached = run.reach(target)
-    return f"{reached[index]:.{digits}f}" if reached else "not reached"
+    return f"{reached[1]:.1f}" if reached else "not reached"
 
 
-def _link_tables(watch: Stopwatch) -> list[str]:
-    links, whole = [name for name in LINKS if _runs(watch, name)], _runs(watch, "fast")
-    titles, tables = [_title(watch, name) for name in links], []
-    for margin in MARGIN, 2 * MARGIN:
-        target, rows = whole["ddp"].final.loss + margin, []
-        for method, run in whole.items():
-            times = [_reached(watch.runs.get((name, method)), target, 1, 1) for name in links]
-            lr, loss = f"{watch.learning_rates['fast', method]:g}", f"{run.final.loss:.3f}"
-            rows.append([METHODS[method].label, lr, loss, _reached(run, target, 0, 0), *times])
-        title = f"Seconds to a loss of {target:.3f} (DDP's final loss + {margin:g})."
-        title += " The final loss and the steps are those on the fast link:"
-        tables.append(_table(title, ["Method", "Learning rate", "Final loss", "Steps", *titles], rows))
-
-    def step_seconds(name: str, method: str) -> float:
-        last = watch.runs[name, method].curve[-1]
-        return last.seconds / last.step
-
-    rows = []
-    for method, run in whole.items():
-        traffic = f"{run.traffic():.2f}", f"{run.final.sent / run.final.step:.2f}"
-        times = [
-            f"{1000 * step_seconds(name, method):.0f}" if (name, method) in watch.runs else "-"
-            for name in links
-        ]
-        rows.append([METHODS[method].label, *traffic, *times])
-    title = "Bytes per parameter and step on the fast link, and mean milliseconds per step."
-    if ("slow", "ddp-bf16") in watch.runs:
-        compute = watch.compute_seconds(watch.scenarios["slow"].case)
-        title += (
-            f" A step without communication takes {1000 * compute:.0f} ms, so the bf16 hook waits for"
-            f" {1 - compute / step_seconds('slow', 'ddp-bf16'):.0%} of its step at {_title(watch, 'slow')}."
+def _link_table(watch: Stopwatch, name: str) -> str:
+    target, rows = watch.target(name), []
+    for method, run in _runs(watch, name).items():
+        lr, option = watch.hyperparameters[name, method]
+        reached, last = run.reach(target), run.curve[-1]
+        is_whole = last.step == watch.scenarios[name].case.steps
+        rows.append(
+            {
+                "Method": METHODS[method].label,
+                "Learning rate": f"{lr:g}",
+                "Rank or interval": str(option.value) if option else "-",
+                "Seconds": _seconds_to(run, target),
+                "Steps": f"{reached[0]:.0f}" if reached else "-",
+                f"Seconds to {target + MARGIN:.3f}": _seconds_to(run, target + MARGIN),
+                "Final loss": f"{run.final.loss:.3f}" if is_whole else "-",
+                "ms per step": f"{1000 * last.seconds / last.step:.0f}",
+                "Bytes after the start": f"{run.traffic():.3f}",
+                "Bytes overall": f"{run.final.sent / run.final.step:.3f}",
+            }
         )
-    return [*tables, _table(title, ["Method", "Bytes after the start", "Bytes overall", *titles], rows)]
+    compute = watch.compute_seconds(watch.scenarios[name].case)
+    title = (
+        f"{name} ({_title(watch, name)}): time to a loss of {target:.3f} (DDP's final loss + {MARGIN:g})."
+        f" Bytes are per parameter and step. A step without communication takes {1000 * compute:.0f} ms."
+    )
+    return _table(title, list(rows[0]), [list(row.values()) for row in rows])
 
 
-def _disturbance_table(watch: Stopwatch, names: list[str]) -> str:
-    rows = []
-    for name in names:
-        runs = _runs(watch, name)
-        for method, run in runs.items():
-            ratio = f"{run.final.seconds / runs['ddp'].final.seconds:.2f}" if "ddp" in runs else "-"
-            outcome = f"{run.final.seconds:.1f}", ratio, f"{run.final.loss:.3f}", f"{run.steps_taken:.1f}"
-            checks = f"{run.cpu_load:.0%}", f"{run.late:.0%}"
-            rows.append([_title(watch, name), METHODS[method].label, *outcome, *checks])
-    columns = ["Scenario", "Method", "Seconds", "Relative to DDP", "Final loss", "Steps per host"]
-    title = f"Whole jobs, with {1000 * watch.pace(names[0]):.0f} ms per forward and backward pass:"
-    return _table(title, [*columns, "CPU load", "Late passes"], rows)
+def _disturbance_table(watch: Stopwatch, name: str) -> str:
+    runs, target, rows = _runs(watch, name), watch.target(name), []
+    baseline = runs["ddp"].reach(target) if "ddp" in runs else None
+    for method, run in runs.items():
+        reached = run.reach(target)
+        rows.append(
+            {
+                "Method": METHODS[method].label,
+                "Seconds": _seconds_to(run, target),
+                "Relative to DDP": f"{reached[1] / baseline[1]:.2f}" if reached and baseline else "-",
+                "Seconds of the whole job": f"{run.final.seconds:.1f}",
+                "Final loss": f"{run.final.loss:.3f}",
+                "Steps per host": f"{run.steps_taken:.1f}",
+                "CPU load": f"{run.cpu_load:.0%}",
+                "Late passes": f"{run.late:.0%}",
+            }
+        )
+    title = (
+        f"{name} ({_title(watch, name)}): time to a loss of {target:.3f} (DDP's final loss + {MARGIN:g})."
+        f" A forward and backward pass takes {1000 * watch.pace(name):.0f} ms."
+    )
+    return _table(title, list(rows[0]), [list(row.values()) for row in rows])
 
 
 def stopwatch_tables(watch: Stopwatch) -> str:
-    tables = _link_tables(watch) if ("fast", "ddp") in watch.runs else []
-    if names := [name for name in ("undisturbed", *DISTURBANCES) if _runs(watch, name)]:
-        tables.append(_disturbance_table(watch, names))
+    """Returns a table for each scenario that has runs."""
+    tables = [_link_table(watch, name) for name in LINKS if _runs(watch, name)]
+    tables += [
+        _disturbance_table(watch, name) for name in ("undisturbed", *DISTURBANCES) if _runs(watch, name)
+    ]
     return "\n".join(tables)
 
 
-def _draw_panel(axes: Any, runs: dict[str, Run], target: float | None) -> None:
-    """Marks where each curve reaches ``target``, or else where it ends, and lists the fastest first."""
+def _draw_panel(axes: Any, runs: dict[str, Run], target: float) -> None:
+    """Marks where each curve reaches ``target``, and lists the fastest first."""
 
     def mark(run: Run) -> tuple[bool, float, float]:
-        reached = run.reach(target) if target else None
+        reached = run.reach(target)
         return (False, reached[1], target) if reached else (True, run.final.seconds, run.final.loss)
 
     for method, run in sorted(runs.items(), key=lambda item: mark(item[1])):
         missed, seconds, loss = mark(run)
-        outcome = "not reached" if target and missed else f"{seconds:.1f} s"
+        outcome = "not reached" if missed else f"{seconds:.1f} s"
         ours = method in ("default", "ad-psgd")
         style = {"color": COLORS[method], "zorder": 3 if ours else 2}
         axes.plot(
@@ -175,18 +179,17 @@ def _draw_panel(axes: Any, runs: dict[str, Run], target: float | None) -> None:
             linewidth=2.4 if ours else 1.3,
             **style,
         )
-        if not (target and missed):
+        if not missed:
             axes.plot(seconds, loss, "o", markersize=5, **style)
-    if target:
-        axes.axhline(target, color="0.5", linestyle="--", linewidth=0.8, zorder=1)
-        axes.annotate("target", (0.01, target), xycoords=("axes fraction", "data"), va="bottom", color="0.4")
+    axes.axhline(target, color="0.5", linestyle="--", linewidth=0.8, zorder=1)
+    axes.annotate("target", (0.01, target), xycoords=("axes fraction", "data"), va="bottom", color="0.4")
     axes.set_xlim(left=0)
     axes.set_xlabel("Wall time, s")
     axes.spines[["top", "right"]].set_visible(False)
     axes.legend(loc="upper right", framealpha=0.9, edgecolor="none", handlelength=1.2)
 
 
-def _draw(panels: dict[str, dict[str, Run]], target: float | None, path: Path) -> None:
+def _draw(panels: dict[str, dict[str, Run]], target: float, path: Path) -> None:
     import matplotlib
     from matplotlib.figure import Figure
 
@@ -204,9 +207,7 @@ def _draw(panels: dict[str, dict[str, Run]], target: float | None, path: Path) -
 
 def draw(watch: Stopwatch, directory: Path) -> None:
     """Plots the loss against wall time in ``time-to-loss`` and ``stragglers``, as SVG and PNG."""
-    if ("fast", "ddp") in watch.runs:
-        panels = {_title(watch, name): runs for name in LINKS if (runs := _runs(watch, name))}
-        panels[_title(watch, "fast")].pop("ddp-bf16", None)  # plain DDP is the baseline there
-        _draw(panels, watch.target(), directory / "time-to-loss")
-    if panels := {_title(watch, name): runs for name in DISTURBANCES if (runs := _runs(watch, name))}:
-        _draw(panels, None, directory / "stragglers")
+    for figure, scenarios in ("time-to-loss", LINKS), ("stragglers", DISTURBANCES):
+        if names := [name for name in scenarios if _runs(watch, name)]:
+            panels = {_title(watch, name): _runs(watch, name) for name in names}
+            _draw(panels, watch.target(names[0]), directory / figure)

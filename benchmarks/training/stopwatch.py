@@ -25,7 +25,7 @@ from torch.nn.utils import vector_to_parameters
 import gossamer
 
 from .cache import Cache
-from .methods import DILOCO_PERIOD, METHODS, Rank
+from .methods import DILOCO_PERIOD, METHODS, Rank, TrafficOption
 from .quality import CASES, Case, batches, load, tune
 from .timing import launch_on_hosts, sent_bytes
 
@@ -37,7 +37,8 @@ WAITING_SHARE = 0.8  # of a step of DDP with the bf16 hook, on the slow link
 PACE = 3  # the duration of a paced forward and backward pass, in unpaced steps without communication
 PAUSE_SECONDS = 0.5
 CALIBRATION_STEPS = 24
-OWN_LEARNING_RATE = {"torchft"}  # its outer optimizer lengthens the updates, so DDP's rate may not suit it
+TRIAL_STEPS = 96  # its second half has a whole number of exchanges for intervals up to 48
+NOT_REACHED = 1e6  # in a search, ranks a run that misses the target behind all steps and seconds
 HANG_SECONDS = 60  # without a step, after which a run fails
 
 
@@ -47,23 +48,40 @@ class Scenario:
 
     case: Case  # has one peer per host
     methods: tuple[str, ...]
-    megabits: int | None = FAST_MEGABITS  # None derives the rate from WAITING_SHARE
+    megabits: float | None = FAST_MEGABITS  # None derives the rate from WAITING_SHARE
+    rate_divisor: int = 1  # of a derived rate
     round_trip_ms: float = 0
+    searches_option: bool = False  # each method gets the rank or interval that is fastest here
     paced: bool = False  # see _Accelerator
     slowdown: float = 1  # of the last paced host
     pause_interval: float = 0  # mean seconds between the pauses of each paced host; 0 for none
 
 
-_LINK_METHODS = "default", "ddp-bf16", "torchft", "fp8", "powersgd"
+_LINK_METHODS = "default", "ddp-bf16", "torchft", "streaming", "fp8", "powersgd"
 _PACED_METHODS = "ad-psgd", "ddp", "default"
 SCENARIOS = {  # in the order in which they run
     "slow": Scenario(CASES["small-gpt"], _LINK_METHODS, megabits=None),
-    "fast": Scenario(CASES["small-gpt"], ("ddp", *_LINK_METHODS)),
+    "fast": Scenario(CASES["small-gpt"], ("ddp", *_LINK_METHODS, "fragments")),
+    "very-slow": Scenario(
+        CASES["small-gpt"],
+        ("default", "streaming", "torchft", "powersgd"),
+        megabits=None,
+        rate_divisor=16,
+        round_trip_ms=40,
+        searches_option=True,
+    ),
     "straggler": Scenario(CASES["tiny-gpt"], _PACED_METHODS, paced=True, slowdown=2),
     "undisturbed": Scenario(CASES["tiny-gpt"], ("ad-psgd", "ddp"), paced=True),
     "latency": Scenario(CASES["small-gpt"], _LINK_METHODS, megabits=1000, round_trip_ms=20),
     "pauses": Scenario(CASES["tiny-gpt"], _PACED_METHODS, paced=True, pause_interval=20),
 }
+
+
+class Hyperparameters(NamedTuple):
+    """What the stopwatch tunes for the alternatives. Gossip and plain DDP keep the case's learning rate."""
+
+    lr: float
+    option: TrafficOption | None = None
 
 
 class Point(NamedTuple):
@@ -95,6 +113,11 @@ class Run(NamedTuple):
                     after.seconds - rest * (after.seconds - before.seconds),
                 )
         return None
+
+    def step_seconds(self) -> float:
+        """Returns the mean duration of a step in the second half of the run."""
+        middle, last = self.curve[(len(self.curve) - 1) // 2], self.curve[-1]
+        return (last.seconds - middle.seconds) / (last.step - middle.step)
 
     def traffic(self) -> float:
         """Returns the bytes per parameter, host and step in the second half of the run."""
@@ -149,10 +172,17 @@ class _Job:
     """The first ``stop`` steps of a run. ``pace`` is the time of a pass in seconds, or 0 for no limit."""
 
     def __init__(
-        self, name: str, scenario: Scenario, stop: int, pace: float, settings: dict[str, Any]
+        self,
+        name: str,
+        scenario: Scenario,
+        stop: int,
+        pace: float,
+        settings: dict[str, Any],
+        option: TrafficOption | None = None,
     ) -> None:
         self.method, self.scenario, self.stop, self.pace = METHODS[name], scenario, stop, pace
         self.settings = {"transport": "tcp"} | settings
+        self.options = {option.name: option.value} if option else {}
         self.workload, self.hosts = load(scenario.case.workload), scenario.case.peers
         self.marks = [*range(0, stop, SNAPSHOT_STEPS), stop]
         self.barrier = multiprocessing.get_context("fork").Barrier(self.hosts)
@@ -191,7 +221,7 @@ class _Job:
         optimizers = workload.make_optimizers(model)
         rank = Rank(model, optimizers, workload.loss, case.steps, self.settings, workload.max_norm)
         stream, steps = batches(case, SEED, index, self.hosts), 0
-        with self.method.start(rank) as loop:
+        with self.method.start(rank, **self.options) as loop:
             self.barrier.wait()
             cpu_start = time.process_time()
             take_snapshots(1)
@@ -248,7 +278,7 @@ class Stopwatch:
     def __init__(self, cache: Cache, scenarios: dict[str, Scenario], seconds: float = math.inf) -> None:
         self.scenarios = scenarios
         self.runs: dict[tuple[str, str], Run] = {}
-        self.learning_rates: dict[tuple[str, str], float] = {}  # of those runs
+        self.hyperparameters: dict[tuple[str, str], Hyperparameters] = {}  # of those runs
         self.failures: set[tuple[str, str]] = set()
         self._cache, self._deadline = cache, time.monotonic() + seconds
         self._losses: dict[int, float] = {}  # by checksum
@@ -265,10 +295,11 @@ class Stopwatch:
                 self.failures.add((name, method))
         return self.runs.get((name, method))
 
-    def target(self) -> float | None:
-        """Returns the target loss of the scenarios that are not paced."""
-        ddp = self.run("fast", "ddp")
-        return ddp.final.loss + MARGIN if ddp else None
+    def target(self, name: str) -> float:
+        """Returns a scenario's target loss. DDP's final loss is the same on all links."""
+        case = self.scenarios[name].case
+        baseline = name if self.scenarios[name].paced else "fast"
+        return self._cached_run(baseline, "ddp", Hyperparameters(case.lr), case.steps).final.loss + MARGIN
 
     def compute_seconds(self, case: Case) -> float:
         """Returns the time of a step without communication, while all ranks share the cores."""
@@ -280,7 +311,7 @@ class Stopwatch:
 
         return self._cache.get("local", ["compute", case.workload, case.peers, case.steps], measure)
 
-    def megabits(self, name: str) -> int:
+    def megabits(self, name: str) -> float:
         """Returns the rate of a scenario's links."""
         scenario = self.scenarios[name]
         if scenario.megabits:
@@ -288,65 +319,103 @@ class Stopwatch:
         hosts = scenario.case.peers
         bits = 16 * count_parameters(scenario.case) * 2 * (hosts - 1) / hosts  # of a ring all-reduce
         waiting = self.compute_seconds(scenario.case) * WAITING_SHARE / (1 - WAITING_SHARE)
-        return max(1, round(bits / waiting / 1e6))
+        return max(1, round(bits / waiting / 1e6)) / scenario.rate_divisor
 
     def pace(self, name: str) -> float:
         """Returns the seconds of a forward and backward pass in a paced scenario, or else 0."""
         scenario = self.scenarios[name]
         return round(PACE * self.compute_seconds(scenario.case), 3) if scenario.paced else 0
 
-    def _last_step(self, name: str, method: str) -> int:
-        """Returns the step at which the run on the fast link has reached the target, or else the last one."""
-        scenario = self.scenarios[name]
-        if name != "fast" and not scenario.paced:
-            target, whole = self.target(), self.run("fast", method)
-            for point in whole.curve[1:] if target and whole else []:
-                if point.loss <= target:
-                    return point.step
-        return scenario.case.steps
+    def _add_run(self, name: str, method: str) -> None:
+        target = self.target(name)
+        chosen = self._tune(name, method)
+        run = self._run_to_target(name, method, chosen)
+        self.runs[name, method] = run
+        self.hyperparameters[name, method] = chosen
+        reached = run.reach(target)
+        summary = f"loss {run.final.loss:.3f} after {run.final.step} steps and {run.final.seconds:.1f} s"
+        summary += f", target after {reached[1]:.1f} s" if reached else ", target not reached"
+        print(f"result: {name}, {METHODS[method].label}: {summary}", file=sys.stderr, flush=True)
 
-    def _best_lr(self, method: str) -> float:
-        """Returns the rate that reaches the target in the fewest steps, or else has the lowest final loss."""
-        case = self.scenarios["fast"].case
-        target = self._cached_run("fast", "ddp", case.lr, case.steps).final.loss + MARGIN
+    def _tune(self, name: str, method: str) -> Hyperparameters:
+        """Searches the learning rate and the traffic option in turns, until neither changes."""
+        scenario = self.scenarios[name]
+        option = METHODS[method].option
+        if not option:
+            return Hyperparameters(scenario.case.lr)
+        best = Hyperparameters(scenario.case.lr / 2, option)  # the second trial has DDP's learning rate
+        visited = set()
+        while best not in visited:
+            visited.add(best)
+            best = self._with_best_lr(method, best)
+            if scenario.searches_option:
+                best = self._with_best_option(name, method, best)
+        return best
+
+    def _with_best_lr(self, method: str, start: Hyperparameters) -> Hyperparameters:
+        """Minimizes the steps to the target, or else the final loss. Neither depends on the link."""
 
         def score(lr: float) -> float:
-            run = self._cached_run("fast", method, lr, case.steps)
-            reached = run.reach(target)
-            return reached[0] if reached else case.steps + run.final.loss
+            run = self._run_to_target("fast", method, start._replace(lr=lr))
+            reached = run.reach(self.target("fast"))
+            return reached[0] if reached else NOT_REACHED + run.final.loss
 
-        trials = tune(score, case.lr)
-        return min(trials, key=trials.__getitem__)
+        trials = tune(score, start.lr)
+        return start._replace(lr=min(trials, key=trials.__getitem__))
 
-    def _cached_run(self, name: str, method: str, lr: float, stop: int) -> Run:
+    def _with_best_option(self, name: str, method: str, start: Hyperparameters) -> Hyperparameters:
+        """Minimizes the seconds to the target in a scenario, or else the final loss.
+
+        A whole run on a very slow link takes minutes. So the search takes the steps from the fast link, and
+        their duration from a short run. Only the reported run goes to the target on the scenario's link.
+        """
+        option, target = start.option, self.target(name)
+        assert option
+
+        def with_value(value: float) -> Hyperparameters:
+            return start._replace(option=option._replace(value=int(value)))
+
+        def score(value: float) -> float:
+            if value != int(value):
+                return math.inf
+            whole = self._run_to_target("fast", method, with_value(value))
+            reached = whole.reach(target)
+            if not reached:
+                return NOT_REACHED + whole.final.loss
+            trial = self._cached_run(name, method, with_value(value), min(TRIAL_STEPS, whole.final.step))
+            return reached[0] * trial.step_seconds()
+
+        trials = tune(score, option.value)
+        return with_value(min(trials, key=trials.__getitem__))
+
+    def _run_to_target(self, name: str, method: str, chosen: Hyperparameters) -> Run:
+        """Returns a whole run or, on a slow link, one that ends where the fast link's reached the target."""
+        scenario = self.scenarios[name]
+        steps = scenario.case.steps
+        # Gossip fits itself to the link, so its run on the fast link does not predict its steps.
+        if name == "fast" or scenario.paced or METHODS[method].exact_start:
+            return self._cached_run(name, method, chosen, steps)
+        target = self.target(name)
+        whole = self._cached_run("fast", method, chosen, steps)
+        stop = next((point.step for point in whole.curve[1:] if point.loss <= target), steps)
+        return self._cached_run(name, method, chosen, stop)
+
+    def _cached_run(self, name: str, method: str, chosen: Hyperparameters, stop: int) -> Run:
         pace, megabits = self.pace(name), self.megabits(name)
-        case = dataclasses.replace(self.scenarios[name].case, lr=lr)
+        case = dataclasses.replace(self.scenarios[name].case, lr=chosen.lr)
         scenario = dataclasses.replace(self.scenarios[name], case=case, megabits=megabits)
         key = [name, *dataclasses.astuple(case), megabits, scenario.round_trip_ms, pace, stop]
+        key += chosen.option or []
         if time.monotonic() >= self._deadline and not self._cache.path(method, key).exists():
             raise _TimeIsUpError
         curve, final, *rest = self._cache.get(
-            method, key, lambda settings: self._measure(_Job(method, scenario, stop, pace, settings))
+            method,
+            key,
+            lambda settings: self._measure(_Job(method, scenario, stop, pace, settings, chosen.option)),
         )
         run = Run([Point(*point) for point in curve], Point(*final), *rest)
         self._losses.update((point.checksum, point.loss) for point in run.curve)
         return run
-
-    def _add_run(self, name: str, method: str) -> None:
-        scenario, stop = self.scenarios[name], self._last_step(name, method)
-        lr = self._best_lr(method) if method in OWN_LEARNING_RATE else scenario.case.lr
-        run = self._cached_run(name, method, lr, stop)
-        # The default fits itself to a slow link, where it may need more steps than on the fast one.
-        if stop < scenario.case.steps and (target := self.target()) and not run.reach(target):
-            stop = scenario.case.steps
-            run = self._cached_run(name, method, lr, stop)
-        self.runs[name, method] = run
-        self.learning_rates[name, method] = lr
-        summary = f"loss {run.final.loss:.3f} after {stop} steps and {run.final.seconds:.1f} s"
-        if not scenario.paced and (target := self.target()):
-            reached = run.reach(target)
-            summary += f", target after {reached[1]:.1f} s" if reached else ", target not reached"
-        print(f"result: {name}, {METHODS[method].label}: {summary}", file=sys.stderr, flush=True)
 
     def _measure(self, job: _Job) -> Run:
         logs = job.launch()

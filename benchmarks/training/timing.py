@@ -92,7 +92,7 @@ def sent_bytes() -> int:
 
 
 def launch_on_hosts(
-    function: Callable[[int], Any], hosts: int, megabits: int, round_trip_ms: float = 0
+    function: Callable[[int], Any], hosts: int, megabits: float, round_trip_ms: float = 0
 ) -> list[Any]:
     """Returns ``function(rank)`` from a process on each host, whose link sends ``megabits`` per second."""
 

@@ -100,7 +100,7 @@ class Network:
             if megabits is None:
                 continue
             # The burst size corresponds to about 2.5 ms of traffic.
-            burst_kb = max(32, megabits * 32 // 100)
+            burst_kb = max(32, int(megabits * 32 // 100))
             limit = f"tbf rate {megabits}mbit burst {burst_kb}kb latency 200ms"
             if offload:  # tbf splits packets that exceed its burst, headers included
                 run("ip", "-n", name, "link", "set", "eth0", "gso_max_size", str(min(65536, 900 * burst_kb)))

@@ -78,7 +78,7 @@ def test_traffic_excludes_the_start():
 def test_stopwatch_stops_at_the_target_and_survives_a_failure(tmp_path, monkeypatch):
     losses = {
         "DDP": [4, 3, 2, 2],
-        "Gossamer default": [4, 3, 2 + MARGIN / 2, 2],
+        "DDP, bf16 hook": [4, 3, 2 + MARGIN / 2, 2],
         "torchft DiLoCo": [4, 3, 3, 3],
     }
     measured = []
@@ -93,18 +93,19 @@ def test_stopwatch_stops_at_the_target_and_survives_a_failure(tmp_path, monkeypa
     case = dataclasses.replace(CASES["tiny-gpt"], peers=4, steps=36)
     scenarios = {name: dataclasses.replace(scenario, case=case) for name, scenario in SCENARIOS.items()}
     watch = Stopwatch(Cache(tmp_path), scenarios)
-    runs = [watch.run("slow", method) for method in ("fp8", "default", "torchft")]
+    runs = [watch.run("slow", method) for method in ("fp8", "ddp-bf16", "torchft")]
     assert [run and run.final.step for run in runs] == [None, 24, 36]
-    assert watch.failures == {("fast", "fp8"), ("slow", "fp8")}
+    assert watch.failures == {("slow", "fp8")}
     # A ring of 4 sends 3 bytes per parameter in bf16, which must take four times as long as the computation.
     assert watch.megabits("slow") == round(24 * stopwatch.count_parameters(case) / 0.004 / 1e6)
+    assert watch.megabits("very-slow") == watch.megabits("slow") / 16
     tables = report.stopwatch_tables(watch)
-    assert f"| torchft DiLoCo | {case.lr} | 3.000 | not reached | not reached | not reached |" in tables
-    assert f"| Gossamer default | {case.lr} | 2.000 | 24 | 11.0 | 11.0 |" in tables
+    assert f"| torchft DiLoCo | {case.lr} | 12 | not reached | - | not reached | 3.000 |" in tables
+    assert f"| DDP, bf16 hook | {case.lr} | - | 11.0 | 24 | 10.9 | - |" in tables
 
     measured.clear()
     late = Stopwatch(Cache(tmp_path), scenarios, seconds=0)
-    assert late.run("slow", "default") == runs[1] and not late.run("latency", "default") and not measured
+    assert late.run("slow", "ddp-bf16") == runs[1] and not late.run("latency", "ddp-bf16") and not measured
 
 
 def test_stopwatch_goes_on_if_the_slow_link_needs_more_steps(tmp_path, monkeypatch):
@@ -122,7 +123,7 @@ def test_stopwatch_goes_on_if_the_slow_link_needs_more_steps(tmp_path, monkeypat
 
 
 def test_stopwatch_gives_diloco_the_rate_that_reaches_the_target_first(tmp_path, monkeypatch):
-    losses = {8: [4, *[math.nan] * 3], 4: [4, 3, 3, 3], 2: [4, 3, 2, 2], 1: [4, 3, 3, 1]}
+    losses = {4: [4, *[math.nan] * 3], 2: [4, 3, 2, 2], 1: [4, 3, 3, 1]}
     measured = []
 
     def measure(self, job):
@@ -136,8 +137,29 @@ def test_stopwatch_gives_diloco_the_rate_that_reaches_the_target_first(tmp_path,
     scenarios = {name: dataclasses.replace(scenario, case=case) for name, scenario in SCENARIOS.items()}
     watch = Stopwatch(Cache(tmp_path), scenarios)
     assert watch.run("latency", "torchft")
-    assert measured == [(4, 36), (8, 36), (2, 36), (1, 36), (2, 24)]
-    assert "| torchft DiLoCo | 2 | 2.000 |" in report.stopwatch_tables(watch)
+    assert measured == [(2, 36), (4, 36), (1, 36), (2, 24)]
+    assert watch.hyperparameters["latency", "torchft"] == (2, ("interval", 12))
+
+
+def test_stopwatch_searches_the_interval_and_its_learning_rate(tmp_path, monkeypatch):
+    """Longer intervals have faster steps, but 24 prefers another rate, and 48 misses the target."""
+    points_to_target = {(12, 2): 3, (24, 2): 5, (24, 1): 4}
+
+    def measure(self, job):
+        if job.method.label == "DDP":
+            return make_run([4, 2])
+        interval = job.options["interval"]
+        needed = points_to_target.get((interval, job.scenario.case.lr), math.inf)
+        run = make_run([2 if index >= needed else 3 for index in range(len(job.marks))])
+        return run._replace(curve=[point._replace(seconds=point.step / interval) for point in run.curve])
+
+    monkeypatch.setattr(Stopwatch, "_measure", measure)
+    monkeypatch.setattr(Stopwatch, "compute_seconds", lambda self, case: 0.001)
+    case = dataclasses.replace(CASES["tiny-gpt"], peers=2, steps=120, lr=4)
+    scenarios = {name: dataclasses.replace(scenario, case=case) for name, scenario in SCENARIOS.items()}
+    watch = Stopwatch(Cache(tmp_path), scenarios)
+    assert watch.run("very-slow", "streaming").final.step == 48
+    assert watch.hyperparameters["very-slow", "streaming"] == (1, ("interval", 24))
 
 
 def test_quality_table():
@@ -185,13 +207,13 @@ def test_linear_methods_equal_one_process(method, monkeypatch):
 
 @pytest.mark.long
 def test_stopwatch(tmp_path):
-    arguments = "--networks slow straggler --methods default ddp --peers 2 --steps 6".split()
+    arguments = "--networks slow fast straggler --methods default ddp --peers 2 --steps 6".split()
     _, tables = benchmark("stopwatch", tmp_path, *arguments, "--settings", '{"exact_steps": 6}')
-    for table in tables["Seconds"], tables["Whole"]:
+    for table in tables["fast"], tables["straggler"]:
         ddp, default = (float(table[name]["Final loss"]) for name in ("DDP", "Gossamer default"))
         assert default == pytest.approx(ddp, abs=0.002)
-    assert float(tables["Whole"]["DDP"]["Steps per host"]) == 6
-    assert float(tables["Bytes"]["DDP"]["Bytes overall"]) == pytest.approx(4, rel=0.15)
+    assert float(tables["straggler"]["DDP"]["Steps per host"]) == 6
+    assert float(tables["fast"]["DDP"]["Bytes overall"]) == pytest.approx(4, rel=0.15)
     for figure in "time-to-loss", "stragglers":
         assert "Gossamer default" in (tmp_path / f"{figure}.svg").read_text()
 

@@ -5,7 +5,6 @@
 #include <poll.h>
 #include <sys/prctl.h>
 #include <sys/stat.h>
-#include <sys/syscall.h>
 #include <sys/wait.h>
 #include <unistd.h>
 
@@ -20,6 +19,7 @@
 #include "base/file.h"
 #include "base/file_descriptor.h"
 #include "base/message.h"
+#include "base/process_watcher.h"
 #include "runtime/launcher/encoding.h"
 #include "runtime/launcher/exit_code.h"
 #include "runtime/launcher/peer_environment.h"
@@ -84,7 +84,7 @@ struct LinePipe {
 
 struct Child {
   pid_t pid = -1;
-  FileDescriptor pidfd;     // readable once the child has exited
+  FileDescriptor exited;    // readable once the child has exited
   LinePipe lines;           // its output, which gets a prefix
   LinePipe own_output;      // rank 0's stdout, unless it inherits that
   FileDescriptor input;     // write end of a remote launcher's stdin
@@ -398,9 +398,7 @@ Result<> Launcher::start(std::size_t index, Child& child) {
   }
   child.alive = true;
   child.last_ack = clock_.now();
-  child.pidfd = FileDescriptor(static_cast<int>(::syscall(SYS_pidfd_open, child.pid, 0)));
-  if (!child.pidfd)
-    return fail(Errc::unsupported, "cannot monitor child processes: pidfd_open requires Linux 5.3 or later");
+  GOSSAMER_TRY_ASSIGN(child.exited, watch_process(child.pid));
   return {};
 }
 
@@ -445,7 +443,7 @@ void Launcher::wait() {
 void Launcher::poll_once(Duration timeout) {
   std::vector<pollfd> watched{{signals_.descriptor(), POLLIN, 0}};
   for (const Child& child : children_) {
-    watched.push_back({child.alive ? child.pidfd.number() : -1, POLLIN, 0});
+    watched.push_back({child.alive ? child.exited.number() : -1, POLLIN, 0});
     watched.push_back({child.lines.end.number(), POLLIN, 0});
     watched.push_back({child.own_output.end.number(), POLLIN, 0});
   }

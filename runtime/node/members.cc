@@ -3,7 +3,6 @@
 #include <fmt/format.h>
 #include <poll.h>
 #include <sys/socket.h>
-#include <sys/syscall.h>
 #include <sys/un.h>
 #include <unistd.h>
 
@@ -15,6 +14,7 @@
 
 #include "base/file.h"
 #include "base/message.h"
+#include "base/process_watcher.h"
 #include "runtime/node/node.pb.h"
 
 namespace gossamer {
@@ -83,13 +83,15 @@ Result<std::unique_ptr<NodeMembers>> NodeMembers::join(NodePosition position) {
   for (std::size_t rank = 0; rank < members->size(); ++rank) {
     const long process = page.processes[rank];
     if (rank == members->rank()) continue;
-    members->watched_[rank] = FileDescriptor(static_cast<int>(::syscall(SYS_pidfd_open, process, 0)));
-    if (!members->watched_[rank])
+    auto watched = watch_process(static_cast<pid_t>(process));
+    if (!watched && watched.error().code != Errc::peer_gone) return tl::unexpected(watched.error());
+    if (!watched)
       return fail(
           Errc::peer_gone,
           fmt::format(
               "process {} of this node (pid {}) exited during the rendezvous, or is in another PID namespace",
               rank, process));
+    members->watched_[rank] = std::move(*watched);
   }
   members->deadline_.reset();
   // No process may exit before all others monitor it.

@@ -77,7 +77,7 @@ class NodeMembers {
   std::optional<Time> deadline_;  // set only during the rendezvous
   SteadyClock clock_;
   SharedMemory memory_;
-  std::vector<FileDescriptor> watched_;  // pidfds by rank; none for this process
+  std::vector<FileDescriptor> watched_;  // from watch_process(), by rank; none for this process
   unsigned sequence_ = 0;                // number of all_gather_chunk() calls
 };
 

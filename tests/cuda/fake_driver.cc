@@ -11,6 +11,7 @@
 #include "tests/cuda/fake_driver.h"
 
 #include <cxxabi.h>
+#include <sys/syscall.h>
 
 #include <algorithm>
 #include <condition_variable>
@@ -146,7 +147,7 @@ void record(void* stream, const char* name, std::vector<ptx::Access> accesses) {
 
 // Call in the functions that the default capture mode forbids while any thread captures a graph.
 void count_capture_hazard() {
-  state.capture_hazards += capture_mode != cuda::kRelaxedCapture && ::gettid() != ::getpid();
+  state.capture_hazards += capture_mode != cuda::kRelaxedCapture && ::syscall(SYS_gettid) != ::getpid();
 }
 
 // A real kernel does not finish at once, so the first query of new work fails.

@@ -156,7 +156,7 @@ TEST_P(Signals, CheckpointBeforeExit) {
 }
 
 INSTANTIATE_TEST_SUITE_P(Resuming, Signals, testing::Values(SIGINT, SIGTERM, SIGUSR1),
-                         [](const auto& info) { return std::string(::sigabbrev_np(info.param)); });
+                         [](const auto& info) { return std::to_string(info.param); });
 
 TEST_F(Resuming, KilledAtRandomMomentsIsBitwiseIdentical) {
   const char* const times = std::getenv("GOSSAMER_KILLS");  // set in tests/e2e/meson.build

@@ -12,7 +12,7 @@
 // announces a ring by storing its PID and file descriptor in the registry with one compare-and-swap, so a
 // crash cannot leave a partial entry. The receiver opens and validates the ring.
 //
-// A peer closes its doorbell on graceful shutdown; a crash is detected through a pidfd. In both cases the
+// A peer closes its doorbell on graceful shutdown; a crash is detected by watch_process(). In both cases the
 // messages remaining in its ring are delivered first.
 //
 // poll() reads the recently active rings and checks the others round-robin, so its cost is independent of the

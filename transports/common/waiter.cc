@@ -1,4 +1,5 @@
 #include "transports/common/waiter.h"
+#include "base/process_watcher.h"
 
 #include <sys/epoll.h>
 #include <sys/timerfd.h>
@@ -58,10 +59,12 @@ void Waiter::wake_after(long nanoseconds) {
 
 bool Waiter::watch(const wire::Process& process, std::uint64_t id) {
   if (process == wire::this_process()) return true;
-  bool gone = false;
-  FileDescriptor descriptor = wire::watch_process(process, &gone);
-  if (gone) return false;
-  if (descriptor && add(processes_, descriptor.number(), id)) watched_[id] = std::move(descriptor);
+  if (process.id == 0 || process.started == 0) return true;
+  auto descriptor = watch_process(static_cast<pid_t>(process.id));
+  if (!descriptor) return descriptor.error().code != Errc::peer_gone;
+  // Read the start time after opening the descriptor, so that both belong to the same process.
+  if (wire::start_time(process.id) != process.started) return false;
+  if (add(processes_, descriptor->number(), id)) watched_[id] = std::move(*descriptor);
   return true;
 }
 

@@ -1,7 +1,6 @@
 #include "transports/common/wire.h"
 
 #include <sys/prctl.h>
-#include <sys/syscall.h>
 #include <sys/types.h>
 #include <unistd.h>
 #include <xxhash.h>
@@ -168,15 +167,6 @@ std::uint64_t start_time(std::uint64_t process) {
 Process this_process() {
   const auto id = static_cast<std::uint64_t>(::getpid());
   return {id, start_time(id)};
-}
-
-FileDescriptor watch_process(const Process& process, bool* gone) {
-  *gone = false;
-  if (process.id == 0 || process.started == 0) return {};
-  FileDescriptor watch(static_cast<int>(::syscall(SYS_pidfd_open, static_cast<pid_t>(process.id), 0)));
-  // Read the start time after opening the descriptor, so that both belong to the same process.
-  *gone = watch ? start_time(process.id) != process.started : errno == ESRCH;
-  return *gone ? FileDescriptor() : std::move(watch);
 }
 
 std::uint64_t new_nonce() {

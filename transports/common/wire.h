@@ -118,9 +118,6 @@ std::uint64_t this_user();
 Process this_process();
 // The start time of a process on this host; 0 if it does not exist or is hidden.
 std::uint64_t start_time(std::uint64_t process);
-// Returns a pidfd that becomes readable when the process exits, or an invalid descriptor if it cannot be
-// watched. Sets `gone` if the process has already exited.
-FileDescriptor watch_process(const Process& process, bool* gone);
 
 // A random number, never 0.
 std::uint64_t new_nonce();

@@ -11,7 +11,7 @@
 //
 // A successful Completion means that the source may be reused, not that the peer has seen the notification.
 //
-// The death of a local peer is detected through a pidfd. For a remote peer, libfabric at most reports that
+// The death of a local peer is detected by watch_process(). For a remote peer, libfabric at most reports that
 // in-flight puts have failed; destroy the link to complete its puts with peer_gone. Messages carry sequence
 // numbers, and a gap takes the link down. Destroying a fabric notifies its peers, so their links go down
 // immediately.

@@ -400,34 +400,41 @@ std::string run_body(const ReportRun& run, const Detail& detail) {
 
 using RunList = std::vector<const ReportRun*>;
 
-// A result by which runs are ranked.
-struct Ranking {
+// A result that varies with the seed or the machine's load. A single run of each configuration does not show
+// by how much, so the report gives its range and names no winner.
+struct NoisyResult {
   double RunSummary::*value;
-  bool higher_is_better;
-  const char* superlative;
+  const char* name;
   std::string (*format)(double);
 };
-constexpr Ranking kByAccuracy = {&RunSummary::mean_model_accuracy, true, "the highest accuracy",
-                                 format_percent};
-constexpr Ranking kByLoss = {&RunSummary::mean_model_loss, false, "the lowest test loss",
-                             [](double loss) { return format_number(loss); }};
-constexpr Ranking kByTraffic = {&RunSummary::bytes_sent_per_peer, false, "the least traffic per peer",
-                                format_bytes};
-constexpr Ranking kByTime = {&RunSummary::wall_s, false, "the shortest time", format_duration};
+constexpr NoisyResult kTestAccuracy = {&RunSummary::mean_model_accuracy, "accuracy", format_percent};
+constexpr NoisyResult kTestLoss = {&RunSummary::mean_model_loss, "test loss",
+                                   [](double loss) { return format_number(loss); }};
+constexpr NoisyResult kRunTime = {&RunSummary::wall_s, "time", format_duration};
 
-// Returns a sentence that names the best run, or "" if fewer than two runs have the result. Values that are
-// printed alike are a tie.
-std::string winner_sentence(RunList runs, const Ranking& ranking) {
-  const auto value = [&](const ReportRun* run) { return run->summary.*ranking.value; };
-  std::erase_if(runs, [&](const ReportRun* run) { return !std::isfinite(value(run)); });
+// Returns "" if fewer than two runs have the result.
+std::string range_sentence(const RunList& runs, const NoisyResult& result) {
+  std::vector<double> values;
+  for (const ReportRun* run : runs)
+    if (std::isfinite(run->summary.*result.value)) values.push_back(run->summary.*result.value);
+  if (values.size() < 2) return "";
+  const std::string lowest = result.format(std::ranges::min(values));
+  const std::string highest = result.format(std::ranges::max(values));
+  if (lowest == highest) return fmt::format(" The runs have the same {} ({}).", result.name, lowest);
+  return fmt::format(" The {} ranges from {} to {}.", result.name, lowest, highest);
+}
+
+// Names the run that sent the least, which is a count. Values that are printed alike are a tie.
+std::string traffic_sentence(RunList runs) {
+  const auto bytes = [](const ReportRun* run) { return run->summary.bytes_sent_per_peer; };
+  std::erase_if(runs, [&](const ReportRun* run) { return !std::isfinite(bytes(run)); });
   if (runs.size() < 2) return "";
-  const ReportRun* best =
-      ranking.higher_is_better ? std::ranges::max(runs, {}, value) : std::ranges::min(runs, {}, value);
-  const std::string shown = ranking.format(value(best));
+  const ReportRun* least = std::ranges::min(runs, {}, bytes);
+  const std::string shown = format_bytes(bytes(least));
   const auto ties =
-      std::ranges::count_if(runs, [&](const ReportRun* run) { return ranking.format(value(run)) == shown; });
-  if (ties > 1) return fmt::format(" {} runs share {} ({}).", ties, ranking.superlative, shown);
-  return fmt::format(" <b>{}</b> has {} ({}).", name_of(best->name), ranking.superlative, shown);
+      std::ranges::count_if(runs, [&](const ReportRun* run) { return format_bytes(bytes(run)) == shown; });
+  if (ties > 1) return fmt::format(" {} runs share the least traffic per peer ({}).", ties, shown);
+  return fmt::format(" <b>{}</b> has the least traffic per peer ({}).", name_of(least->name), shown);
 }
 
 std::string quality_difference(const RunSummary& run, const RunSummary& reference) {
@@ -505,10 +512,9 @@ std::string conclusion(const std::vector<ReportRun>& runs) {
   if (finished.size() < 2)
     return "<p><b>Conclusion:</b> none yet, because fewer than two runs have finished.</p>\n";
 
-  std::string text = winner_sentence(finished, kByAccuracy);
-  if (text.empty()) text = winner_sentence(finished, kByLoss);
-  text +=
-      winner_sentence(finished, kByTraffic) + winner_sentence(finished, kByTime) + ranking_caveats(finished);
+  std::string text = range_sentence(finished, kTestAccuracy);
+  if (text.empty()) text = range_sentence(finished, kTestLoss);
+  text += traffic_sentence(finished) + range_sentence(finished, kRunTime) + ranking_caveats(finished);
   if (finished.size() < runs.size()) text += " Unfinished runs are not ranked.";
   return "<p><b>Conclusion:</b>" + text + "</p>\n" + difference_list(finished) +
          note(
@@ -517,13 +523,10 @@ std::string conclusion(const std::vector<ReportRun>& runs) {
 }
 
 std::string comparison_table(const std::vector<ReportRun>& runs, const Detail& detail) {
-  std::optional<double> best_accuracy;
   std::optional<double> fewest_bytes;
   for (const ReportRun& run : runs) {
     if (!run.summary.ended) continue;
-    const double accuracy = run.summary.mean_model_accuracy;
     const double bytes = run.summary.bytes_sent_per_peer;
-    if (std::isfinite(accuracy)) best_accuracy = std::max(best_accuracy.value_or(accuracy), accuracy);
     if (std::isfinite(bytes)) fewest_bytes = std::min(fewest_bytes.value_or(bytes), bytes);
   }
   std::vector<std::vector<TableCell>> rows;
@@ -540,8 +543,7 @@ std::string comparison_table(const std::vector<ReportRun>& runs, const Detail& d
     rows.push_back(
         {{"run", fmt::format("<span title=\"{0}\">{1}{0}{2}</span>", name_of(runs[i].name), swatch, extent),
           "t name"},
-         {"accuracy", format_percent(s.mean_model_accuracy),
-          best_accuracy == s.mean_model_accuracy ? "best" : ""},
+         {"accuracy", format_percent(s.mean_model_accuracy)},
          {"loss", format_number(s.mean_model_loss)},
          {"bytes per peer", format_bytes(s.bytes_sent_per_peer),
           fewest_bytes == s.bytes_sent_per_peer ? "best" : ""},

@@ -147,14 +147,15 @@ TEST(Report, ComparisonStartsWithConclusion) {
   runs[1].summary.wall_s = 50;
   EXPECT_THAT(conclusion_of(runs),
               testing::StartsWith(
-                  "Conclusion: exact has the highest accuracy (95.00 %). gossip has the least traffic per "
-                  "peer (100 kB). exact has the shortest time (50.0 s).\nCompared with exact, which"));
+                  "Conclusion: The accuracy ranges from 93.75 % to 95.00 %. gossip has the least traffic per "
+                  "peer (100 kB). The time ranges from 50.0 s to "));
+  EXPECT_THAT(conclusion_of(runs), HasSubstr(".\nCompared with exact, which"));
   EXPECT_THAT(conclusion_of(runs),
               HasSubstr("gossip: 1.25 points lower accuracy, 90.0 % less traffic, 100.0 % more time"));
 
   runs[1].summary.mean_model_accuracy = kUnknown;
   runs[1].summary.mean_model_loss = 0.5;
-  EXPECT_THAT(conclusion_of(runs), HasSubstr("gossip has the lowest test loss (0.25)"));
+  EXPECT_THAT(conclusion_of(runs), HasSubstr("The test loss ranges from 0.25 to 0.5."));
   runs[1].summary.mean_model_loss = kUnknown;
   EXPECT_THAT(conclusion_of(runs), HasSubstr("gossip: no test result to compare"));
 }

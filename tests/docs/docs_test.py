@@ -45,7 +45,6 @@ def test_page(page, gossamer_cli, console_script, tmp_path, monkeypatch):
     shutil.copytree(ROOT, checkout, ignore=NOT_COPIED)
     (checkout / "build/release").mkdir(parents=True)
     (checkout / "build/release/cli").symlink_to(gossamer_cli.parent)
-    monkeypatch.setenv("GOSSAMER", str(gossamer_cli))  # keeps examples/quickstart from building
     monkeypatch.setenv("PATH", str(console_script.parent), prepend=os.pathsep)
     outputs = run_page(page.read_text(), checkout)
     for drawn, stored in PICTURES.get(page.stem, {}).items():

@@ -1,4 +1,5 @@
-# The compiler, the libraries and PyTorch, for building Gossamer without root. From the repository root:
+# The compiler and the libraries, for building Gossamer without root, and for tools/wheel. If the system's packages
+# are not enough, tools/build creates this environment in .conda. To manage it yourself:
 #
 #   micromamba create -f environment.yml     (or: conda env create -f environment.yml)
 #   micromamba activate gossamer
@@ -8,33 +9,34 @@ channels:
   - conda-forge
   - nodefaults
 dependencies:
-  - python=3.14
-  - cloudpickle
-  - numpy
-  - pytorch
-  - safetensors
+  - python=3.12
+  - pip
   # Build tools
   - ccache
-  - cxx-compiler
-  - meson-python>=0.18
-  - nanobind  # tools/build upgrades it with pip if it is too old
+  - gxx=12  # CUDA 12.0 accepts no later version
+  - gxx_linux-64=12  # sets the compiler's flags when the environment is activated
+  - sysroot_linux-64=2.28  # the glibc of RHEL 8
   - ninja
-  - pip
   - pkg-config
-  # Libraries
+  # Libraries. A wheel bundles fmt and Protocol Buffers, and their later packages need a newer libstdc++ than
+  # manylinux_2_28 allows.
   - cli11
   - cpp-expected
-  - eigen
-  - fmt
-  - libboost-devel
+  - eigen=3.4
+  - fmt=9.1
+  - libboost-headers
   - libfabric=1.22  # later packages have no headers
   - libhwloc
   - libhwy
-  - libprotobuf
+  - libprotobuf=3.21.9
+  - libxml2-devel  # without it, pkg-config does not find hwloc
   - nlohmann_json
   - openssl
-  - spdlog>=1.15
+  - spdlog
   - ucx
   - xxhash
-  - yaml-cpp
+  - yaml-cpp=0.8
   - zlib
+  # Tests
+  - gmock
+  - gtest

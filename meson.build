@@ -49,31 +49,53 @@ control_code = unity + ['optimization=1']
 add_project_arguments(cpp.get_supported_arguments('-Wno-subobject-linkage'), language: 'cpp')
 
 threads_dep = dependency('threads')
-expected_dep = declare_dependency()
+
+# All missing dependencies are reported at once, with their packages in Debian and Ubuntu.
+missing = []
+foreach library : [
+    # variable, pkg-config module, minimum version, package
+    ['cli11_dep', 'CLI11', '2.1', 'libcli11-dev'],
+    ['eigen_dep', 'eigen3', '3.4', 'libeigen3-dev'],
+    ['fmt_dep', 'fmt', '9', 'libfmt-dev'],
+    ['hwy_dep', 'libhwy', '1.0', 'libhwy-dev'],
+    ['json_dep', 'nlohmann_json', '3.11', 'nlohmann-json3-dev'],
+    ['openssl_dep', 'openssl', '3.0', 'libssl-dev'],
+    ['protobuf_dep', 'protobuf', '3.21', 'libprotobuf-dev'],
+    ['spdlog_dep', 'spdlog', '1.10', 'libspdlog-dev'],
+    ['xxhash_dep', 'libxxhash', '0.8', 'libxxhash-dev'],
+    ['yaml_dep', 'yaml-cpp', '0.7', 'libyaml-cpp-dev'],
+    ['zlib_dep', 'zlib', '1.2', 'zlib1g-dev'],
+  ]
+  candidate = dependency(library[1], version: '>=' + library[2], required: false)
+  set_variable(library[0], candidate)
+  if not candidate.found()
+    missing += '@0@ @1@ or later (@2@)'.format(library[1], library[2], library[3])
+  endif
+endforeach
 if not cpp.has_header('tl/expected.hpp')
-  error('tl/expected.hpp not found: run `tools/setup run`, or see docs/installation.md')
+  missing += 'tl/expected.hpp (libexpected-dev)'
 endif
-fmt_dep = dependency('fmt', version: '>=9')
-spdlog_dep = dependency('spdlog', version: '>=1.10')
-xxhash_dep = dependency('libxxhash')
-yaml_dep = dependency('yaml-cpp', version: '>=0.7')
-json_dep = dependency('nlohmann_json', version: '>=3.11')
-eigen_dep = dependency('eigen3', version: '>=3.4')
-zlib_dep = dependency('zlib')
-hwy_dep = dependency('libhwy', version: '>=1.0')
-cli11_dep = dependency('CLI11', version: '>=2.1')
-protobuf_dep = dependency('protobuf', version: '>=3.21')
-protoc = find_program('protoc')
+protoc = find_program('protoc', required: false)
+if not protoc.found()
+  missing += 'protoc (protobuf-compiler)'
+endif
 boost_dep = dependency('boost', version: '>=1.74', required: false)
 if not boost_dep.found()
   # Recent Meson versions miss a Boost that has no compiled libraries. Only its headers are needed.
   if not cpp.compiles('#include <boost/version.hpp>\nstatic_assert(BOOST_VERSION >= 107400);',
     name: 'Boost headers')
-    error('Boost 1.74 or later not found: run `tools/setup run`, or see docs/installation.md')
+    missing += 'Boost 1.74 or later (libboost-dev)'
   endif
   boost_dep = declare_dependency(compile_args: '-DBOOST_ALL_NO_LIB')
 endif
-openssl_dep = dependency('openssl', version: '>=3.0')
+if cpp.get_id() == 'gcc' and cpp.version().version_compare('<12')
+  missing += 'GCC 12 or later (g++)'
+endif
+if missing.length() > 0
+  error('these dependencies are missing:\n  ' + '\n  '.join(missing) +
+    '\nInstall them, or run tools/build in the source tree. It gets them with apt or, without root, from ' +
+    'conda-forge (environment.yml). See docs/installation.md.')
+endif
 
 # Headers only: transports/ucx/ucx_library.cc loads the library at run time.
 ucx_dep = dependency('ucx', version: '>=1.13', required: get_option('ucx')).partial_dependency(
@@ -90,9 +112,8 @@ hwloc_dep = dependency('hwloc', version: '>=2.1', required: get_option('hwloc'))
 nvcc = find_program('nvcc', dirs: ['/usr/local/cuda/bin'], required: get_option('cuda'))
 cuda_home = nvcc.found() ? fs.parent(fs.parent(nvcc.full_path())) : '/usr/local/cuda'
 cuda_found = nvcc.found()
-cuda_note = '(nvcc not found: GPU tests are skipped)'
-if get_option('cuda').disabled()
-  cuda_note = '(-Dcuda=disabled: GPU tests are skipped)'
+if not fs.exists(cuda_home / 'include/cuda.h')  # as in conda-forge's toolkit
+  cuda_home = cuda_home / 'targets' / host_machine.cpu_family() + '-linux'
 endif
 # Tests compare the declarations of dynamically loaded functions with these headers.
 cuda_headers = declare_dependency(compile_args: cuda_found ? ['-isystem', cuda_home / 'include'] : [])
@@ -146,8 +167,25 @@ if get_option('tests').allowed()
   endif
 endif
 
-summary({
-    'UCX': ucx_dep,
-    'libfabric': libfabric_dep,
-    'CUDA': cuda_found ? nvcc.full_path() : 'NO ' + cuda_note,
-  }, section: 'Features', bool_yn: true)
+# tools/build repeats the lines that say NO.
+foreach feature : [
+    # option, whether it is built, what it provides, what it needs
+    ['cuda', cuda_found, 'training on GPUs', 'nvcc 12 or later on the PATH'],
+    ['ucx', ucx_dep.found(), 'RDMA through UCX', 'the headers of UCX 1.13 or later'],
+    ['libfabric', libfabric_dep.found(), 'RDMA through libfabric', 'the headers of libfabric 1.17 or later'],
+    ['hwloc', hwloc_dep.found(), 'GPU to NIC affinity', 'the headers of hwloc 2.1 or later'],
+  ]
+  if feature[1]
+    outcome = 'YES'
+  elif get_option(feature[0]).disabled()
+    outcome = 'NO (-D@0@=disabled)'.format(feature[0])
+  else
+    outcome = 'NO (needs @0@)'.format(feature[3])
+  endif
+  summary(feature[2], outcome, section: 'Features')
+endforeach
+if cuda_found
+  summary('machine code for GPUs',
+    expects_gpu ? 'YES' : 'NO (the driver compiles it at the first start; -Dcuda=enabled includes it)',
+    section: 'Features')
+endif

@@ -24,21 +24,68 @@ if [ -n "${CONDA_PREFIX:-}" ] && [ -e "$CONDA_PREFIX/include/tl/expected.hpp" ];
 environment=${VIRTUAL_ENV:-${conda:-$root/.venv}}
 python=$environment/bin/python
 
+build_tools=('meson-python>=0.18' 'nanobind>=3.1' 'pip>=24')
+# The environment of environment.yml, if these scripts create it. An installation that was built in it loads its
+# libraries, so it is outside of build/.
+own_conda=$root/.conda
+
+# create_conda_environment FILE PREFIX: does nothing if PREFIX was already created from the same file.
+create_conda_environment() {
+  local file=$1 prefix=$2 manager
+  if cmp -s "$file" "$prefix/created-from.yml"; then return 0; fi
+  # After `conda init`, the command is a shell function, and only these variables tell scripts where it is.
+  manager=$(type -P micromamba || type -P mamba || type -P conda || say "${MAMBA_EXE:-${CONDA_EXE:-}}")
+  [ -n "$manager" ] || die "cannot get the dependencies from conda-forge: found neither micromamba, mamba nor conda" \
+    "Put one of them on the PATH, and retry. micromamba is a single file, and needs no root: https://mamba.readthedocs.io"
+  say "conda: creating ${prefix#"$root/"} with $manager"
+  rm -rf "$prefix"
+  logged "$root/build/conda.log" "creating the environment" env CONDA_OVERRIDE_GLIBC=2.28 \
+    CONDA_ALWAYS_YES=true MAMBA_ALWAYS_YES=true "$manager" env create --prefix "$prefix" --file "$file"
+  cp "$file" "$prefix/created-from.yml"
+}
+
+use_own_conda_environment() {
+  create_conda_environment "$root/environment.yml" "$own_conda"
+  conda=$own_conda
+  export CONDA_PREFIX=$conda PATH=$conda/bin:$PATH
+  local script
+  set +eu  # these scripts, which select the compiler, are written for interactive shells
+  for script in "$conda"/etc/conda/activate.d/*.sh; do
+    # shellcheck disable=SC1090
+    . "$script" >/dev/null
+  done
+  set -eu
+  export CXX="ccache $CXX"  # Meson adds ccache only to a compiler that it has chosen itself
+}
+
+# Provides the compiler and the libraries: from the system's packages if possible, and otherwise from conda-forge.
+use_toolchain() {
+  if [ -n "$conda" ]; then return 0; fi
+  if [ "$python" -ef "$own_conda/bin/python" ]; then
+    use_own_conda_environment
+  elif ! "$root/tools/setup" run; then
+    [ ! -x "$python" ] || die "the Python of $environment cannot use the libraries of conda-forge instead" \
+      "Install the packages above. Or deactivate that environment, remove .venv if it exists, and retry."
+    say "setup: using conda-forge instead of the system's packages"
+    use_own_conda_environment
+  fi
+}
+
 # Installs the dependencies of the build, creates the environment if necessary, and puts it first on PATH.
 use_environment() {
-  if [ -z "$conda" ]; then "$root/tools/setup" run; fi
+  use_toolchain
   if [ ! -x "$python" ]; then
     [ "$environment" = "$root/.venv" ] || die "the active environment $environment has no Python" \
       "Install Python in it, or deactivate it."
     say "python: creating .venv"
-    "$(PATH=/usr/bin:$PATH command -v python3)" -m venv "$environment"  # tools/setup installs its headers
+    "$(PATH=${conda:-/usr}/bin:$PATH command -v python3)" -m venv "$environment"  # this one has its headers
   fi
   if ! "$python" -c 'import pip' 2>/dev/null; then  # uv omits it
     logged "$root/build/tools.log" "installing pip" "$python" -m ensurepip
   fi
   # This also upgrades older versions, and needs no network if they are recent enough.
   logged "$root/build/tools.log" "installing the build tools" \
-    "$python" -m pip install --no-input 'meson-python>=0.18' 'nanobind>=3.1' 'pip>=24'
+    "$python" -m pip install --no-input "${build_tools[@]}"
   PATH=$environment/bin:$PATH
 }
 
@@ -137,8 +184,8 @@ configure() {
     verb=(--wipe)  # an earlier configuration failed
     [ -f "$dir/meson-private/coredata.dat" ] || verb=()
   fi
-  # Uses a fast linker if there is one, unless $CXX_LD names another.
-  if [ -z "${CXX_LD:-}" ]; then
+  # Uses a fast linker if there is one, unless $CXX_LD names another. conda-forge's compiler keeps its own.
+  if [ -z "${CXX_LD:-}$conda" ]; then
     if command -v mold >/dev/null; then export CXX_LD=mold
     elif command -v ld.lld >/dev/null; then export CXX_LD=lld
     fi

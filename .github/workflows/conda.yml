@@ -1,4 +1,4 @@
-# The installation without root. It also tests the newest compiler, libraries and Python.
+# The installation without root.
 name: Conda
 
 on:
@@ -25,7 +25,9 @@ jobs:
         with:
           environment-file: environment.yml
       - run: examples/quickstart
+      - run: pip install torch
       - run: tests/packaging/check-install
+      - run: CI=false tests/run  # skips the tests that need system packages
 
   actionlint:
     runs-on: ubuntu-24.04

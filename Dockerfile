@@ -3,19 +3,18 @@
 #   docker build -t gossamer .
 #   docker run --gpus all --device /dev/infiniband --ulimit memlock=-1 --network host --ipc host gossamer
 FROM debian:12-slim AS build
-COPY --from=nvidia/cuda:13.0.0-devel-ubuntu24.04 /usr/local/cuda-13.0 /usr/local/cuda
+RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates
+COPY --from=mambaorg/micromamba:2 /bin/micromamba /usr/local/bin/
 WORKDIR /src
-COPY tools/setup tools/common.sh tools/
-RUN tools/setup run
 COPY . .
-RUN tools/wheel -Dcuda=enabled -Ducx=enabled -Dlibfabric=enabled -Dhwloc=enabled
+RUN tools/wheel
 
 FROM debian:12-slim
 # torch.compile needs a compiler.
 RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates g++ && rm -rf /var/lib/apt/lists/*
-# Debian's UCX lacks CUDA and PyPI's lacks verbs; conda-forge's has both. Python has the version of the build stage.
+# Debian's UCX lacks CUDA and PyPI's lacks verbs; conda-forge's has both.
 COPY --from=mambaorg/micromamba:2 /bin/micromamba /usr/local/bin/
-RUN micromamba create -y -p /opt/gossamer -c conda-forge python=3.11 pip ucx libfabric=1.22 libhwloc \
+RUN micromamba create -y -p /opt/gossamer -c conda-forge python=3.12 pip ucx libfabric=1.22 libhwloc \
     && micromamba clean -y --all
 # Lets Gossamer find UCX, and NCCL find libibverbs. The name sorts last, so that system libraries take precedence.
 RUN echo /opt/gossamer/lib > /etc/ld.so.conf.d/zz-gossamer.conf && ldconfig

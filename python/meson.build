@@ -4,8 +4,15 @@ if nanobind_query.returncode() != 0
   error('nanobind not found: run `@0@ -m pip install nanobind`'.format(python.full_path()))
 endif
 nanobind_dir = nanobind_query.stdout().strip()
+abi_args = []
+abi_options = {}
+if get_option('stable_abi')
+  abi_args = ['-DPy_LIMITED_API=0x030C0000']
+  abi_options = {'limited_api': '3.12'}
+endif
 nanobind_headers = declare_dependency(dependencies: python.dependency().as_system(),
-  compile_args: ['-isystem', nanobind_dir / 'include', '-isystem', nanobind_dir / 'ext/robin_map/include'])
+  compile_args: ['-isystem', nanobind_dir / 'include', '-isystem', nanobind_dir / 'ext/robin_map/include',
+    abi_args])
 nanobind_lib = static_library('nanobind', nanobind_dir / 'src/nb_combined.cpp',
   dependencies: nanobind_headers,
   cpp_args: ['-fno-strict-aliasing', '-w'], gnu_symbol_visibility: 'hidden',
@@ -25,7 +32,7 @@ binding_dep = declare_dependency(link_with: nanobind_lib, dependencies: [runtime
 binding_objects = binding_lib.extract_all_objects(recursive: false)
 
 core_module = python.extension_module('_core', objects: binding_objects, dependencies: binding_dep,
-  subdir: 'gossamer', install: wheel, install_tag: 'python-runtime')
+  subdir: 'gossamer', install: wheel, install_tag: 'python-runtime', kwargs: abi_options)
 binding_build_dir = meson.current_build_dir()
 subdir('gossamer')
 

@@ -1,7 +1,8 @@
-"""Builds the sdist, and installs it with tools/build, as a repaired wheel and in editable mode.
+"""Builds the sdist, and installs it with tools/build, as a wheel and in editable mode.
 
 The sdist contains the last commit, not uncommitted changes. All installs share one build directory. Its path
-and that of its environment are the same as under `tests/run`, so ccache supplies all C++ objects.
+and that of its environment are the same as under `tests/run`, so ccache supplies all C++ objects. Only
+the release wheel of tools/wheel is compiled anew, with the toolchain of conda-forge.
 """
 
 import os
@@ -88,11 +89,17 @@ def built(sdist):
     return sdist / ".venv/bin"
 
 
-@pytest.fixture(scope="module")
-def wheel(sdist, built):
-    (sdist / "build/wheel").symlink_to("release")
-    run("tools/wheel", "-Dcuda=auto", cwd=sdist)  # as in the shared build, so that nothing is recompiled
-    (path,) = sdist.glob("wheelhouse/*.whl")
+@pytest.fixture(scope="module", params=["pip", pytest.param("release", marks=pytest.mark.long)])
+def wheel(request, sdist, built):
+    if request.param == "pip":
+        flags = "--no-build-isolation", "--no-deps", "--config-settings=build-dir=build/release"
+        run(built / "python", "-m", "pip", "wheel", *flags, "--wheel-dir", "dist", ".", cwd=sdist)
+        (path,) = sdist.glob("dist/*.whl")
+        return path
+    if not any(map(shutil.which, ["micromamba", "mamba", "conda"])):
+        pytest.skip("needs micromamba, mamba or conda")
+    run("tools/wheel", f"3.{min(sys.version_info.minor, 12)}", cwd=sdist)
+    (path,) = sdist.glob("wheelhouse/*-manylinux_2_28_x86_64.whl")
     return path
 
 
@@ -118,8 +125,25 @@ def test_enabling_tests_recompiles_nothing(sdist, built, build_dir):
     assert "kernels.ptx" not in plan
 
 
+def test_pip_lists_all_missing_libraries_with_a_remedy(sdist, built, tmp_path):
+    without_libraries = "env", f"PKG_CONFIG_LIBDIR={tmp_path}", "PKG_CONFIG_PATH=", "CMAKE=false"
+    with pytest.raises(
+        AssertionError, match=r"(?s)libfmt-dev.*libyaml-cpp-dev.*tools/build.*environment\.yml"
+    ):
+        run(
+            *without_libraries,
+            built / "python",
+            "-m",
+            "pip",
+            "wheel",
+            "--no-build-isolation",
+            "--no-deps",
+            ".",
+            cwd=sdist,
+        )
+
+
 def test_wheel_contents(wheel):
-    assert "manylinux" in wheel.name
     with zipfile.ZipFile(wheel) as archive:
         names = archive.namelist()
     assert {"gossamer/py.typed", "gossamer/_core.pyi"} <= set(names)

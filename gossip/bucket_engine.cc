@@ -462,6 +462,7 @@ Result<> BucketEngine::close_round(const OpenRound& round) {
   const Arrival* const unused = inbox_.first_from_round(round.info.round);
   if (unused && unused->header.round == round.info.round) return unexpected_payload(*unused);
   ++stats_.rounds;
+  last_round_bytes_ = round.mixed_bytes();
   if (async_) async_->round_closed(round);
   snapshots_.round_closed();
   free_slots_.push_back(round.info.slot);
@@ -630,6 +631,7 @@ Result<bool> BucketEngine::receive(OpenRound& round, ChunkExchange& exchange) {
 
 // Passes the payloads of a phase to the mixer, and starts the next phase.
 Result<> BucketEngine::mix(ChunkExchange& exchange, std::span<const Arrival> arrivals) {
+  for (const Arrival& arrival : arrivals) exchange.mixed_bytes += arrival.bytes.size();
   stage(exchange);
   if (snapshots_.mixes_permanent_snapshot()) {
     const std::uint32_t chunk = exchange.info.chunk;
@@ -760,6 +762,17 @@ std::vector<PeerId> BucketEngine::waiting_for() const {
   }
   if (const auto straggler = backup_workers_.lagging_sender(next_round_)) peers.insert(*straggler);
   return {peers.begin(), peers.end()};
+}
+
+void BucketEngine::add_progress(TransferProgress& progress) const {
+  if (open_.empty()) {
+    progress.done += last_round_bytes_;
+    progress.total += last_round_bytes_;
+    return;
+  }
+  const OpenRound& round = open_.begin()->second;
+  progress.done += round.mixed_bytes();
+  progress.total += round.expected_bytes().value_or(last_round_bytes_);
 }
 
 Time BucketEngine::next_deadline() const {

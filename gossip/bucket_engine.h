@@ -56,6 +56,7 @@
 #include "base/result.h"
 #include "gossip/async_rounds.h"
 #include "gossip/backup_workers.h"
+#include "gossip/collectives/transfer_progress.h"
 #include "gossip/correction_norms.h"
 #include "gossip/engine_setup.h"
 #include "gossip/inbox.h"
@@ -219,6 +220,9 @@ class BucketEngine {
   // The peers that keep a round from closing, or the next one from opening.
   std::vector<PeerId> waiting_for() const;
 
+  // Adds the bytes of the oldest open round to `progress`, or else those of the last one.
+  void add_progress(TransferProgress& progress) const;
+
   // Adds the peers that need a mailbox to `senders`: those that send in an open round or in the first hop of
   // the next round, and those whose late payloads BackupWorkers still expects.
   void add_senders(std::set<PeerId>& senders) const;
@@ -311,6 +315,7 @@ class BucketEngine {
   std::map<PeerId, std::uint32_t> broke_in_;  // the latest view in which the link to a peer broke
   std::optional<Error> failed_;               // returned by every later advance()
   EngineStats stats_;
+  std::uint64_t last_round_bytes_ = 0;  // OpenRound::mixed_bytes() of the last closed round
 };
 
 }  // namespace gossamer

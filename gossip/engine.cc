@@ -301,6 +301,16 @@ std::vector<PeerId> Engine::waiting_for() const {
   return peers;
 }
 
+std::vector<TransferProgress> Engine::transfer_progress() const {
+  std::vector<TransferProgress> all = transfers_->progress();
+  if (!average_status()) all.push_back(average_->progress());
+  if (open_rounds() == 0) return all;
+  TransferProgress round{.kind = TransferProgress::Kind::round, .id = rounds_closed(), .in_background = true};
+  for (const auto& engine : engines_) engine->add_progress(round);
+  all.push_back(round);
+  return all;
+}
+
 EngineStats Engine::stats() const {
   EngineStats all = engines_.front()->stats();
   double square = engines_.front()->norms().squared_norm();

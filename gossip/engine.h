@@ -315,6 +315,9 @@ class Engine {
   // EngineSetup::max_lag. Sorted, without duplicates.
   std::vector<PeerId> waiting_for() const;
 
+  // The progress of the current transfers and average, and of the oldest open round.
+  std::vector<TransferProgress> transfer_progress() const;
+
   EngineStats stats() const;
 
   // Call before largest_correction(). A GPU reports the sizes of corrections when a round closes. If apply()

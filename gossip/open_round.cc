@@ -59,4 +59,26 @@ std::set<PeerId> OpenRound::unserved_receivers() const {
   return peers;
 }
 
+std::uint64_t OpenRound::mixed_bytes() const {
+  std::uint64_t bytes = 0;
+  for (const ChunkExchange& exchange : exchanges) bytes += exchange.mixed_bytes;
+  return bytes;
+}
+
+std::optional<std::uint64_t> OpenRound::expected_bytes() const {
+  std::uint64_t bytes = 0;
+  std::uint64_t finished = 0;
+  std::uint64_t unfinished = 0;
+  for (const ChunkExchange& exchange : exchanges) {
+    if (exchange.state != ChunkExchange::State::done) {
+      ++unfinished;
+    } else if (exchange.mixed_bytes > 0) {  // the others are outside this round's fragment
+      ++finished;
+      bytes += exchange.mixed_bytes;
+    }
+  }
+  if (finished == 0) return std::nullopt;
+  return bytes * (finished + unfinished) / finished;
+}
+
 }  // namespace gossamer

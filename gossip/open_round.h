@@ -46,6 +46,7 @@ struct ChunkExchange {
   bool queued = false;    // it is in OpenRound::queue
   bool in_place = false;  // it mixes the trainer's vector instead of a snapshot
   RoundInfo info;
+  std::uint64_t mixed_bytes = 0;  // of the payloads that it has received
 
   // What remains of the current phase.
   std::vector<UnsentPayload> sends;
@@ -75,6 +76,10 @@ struct OpenRound {
   std::set<PeerId> missing_senders(const Inbox& inbox) const;
   // The peers to which a started exchange has yet to send a payload.
   std::set<PeerId> unserved_receivers() const;
+  // The bytes of the payloads that have been mixed.
+  std::uint64_t mixed_bytes() const;
+  // What mixed_bytes() will reach, judging by the chunks that are done. Empty if none has received anything.
+  std::optional<std::uint64_t> expected_bytes() const;
 
   RoundInfo info;
   std::vector<Neighbourhood> hops;  // this peer's edges in each hop

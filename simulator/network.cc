@@ -47,6 +47,7 @@ struct Network::Endpoint {
   bool alive = true;
   FabricEvents events;
   Traffic traffic;
+  std::size_t moving_puts = 0;  // on their way from or to this endpoint, and not lost
   // The NIC serves its links round-robin, one burst at a time.
   std::map<std::uint32_t, std::deque<std::shared_ptr<Transfer>>> sending;  // by link
   std::deque<std::uint32_t> turns;                                         // links waiting for the NIC
@@ -88,6 +89,8 @@ struct Network::Transfer {
   Duration latency{}, held{};         // held: extra delay that causes reordering
   Duration back{};                    // delay from delivery to the sender's completion
   std::optional<Duration> again;      // delay of the duplicate notification
+
+  bool moves_data() const { return size > 0 && !lost; }
 };
 
 namespace {
@@ -267,6 +270,7 @@ class SimFabric final : public Fabric {
     for (const Completion& completion : mine.completions) events->completions.push_back(completion);
     for (const Notification& notification : mine.notifications) events->notifications.push_back(notification);
     for (const std::uint32_t down : mine.down) events->down.push_back(down);
+    if (self_->moving_puts > 0) events->moved_data = true;
     mine.clear();
   }
 
@@ -416,6 +420,10 @@ void Network::launch(std::shared_ptr<Transfer> transfer) {
     transfer->again = route.link.draw_latency(random);
   }
   ++in_flight_;
+  if (transfer->moves_data()) {
+    ++from.moving_puts;
+    ++transfer->to->moving_puts;
+  }
   if (transfer->is_put) from.puts.emplace(transfer->number = counts_.puts, transfer);
   if (options_.nic_bandwidth <= 0 && options_.per_message == Duration{}) {
     transfer->link_free = std::max(transfer->link_free, cross_shared_links(route, bytes));
@@ -488,6 +496,10 @@ void Network::reach(const std::shared_ptr<Transfer>& transfer) {
 
 void Network::land(const std::shared_ptr<Transfer>& transfer) {
   --in_flight_;
+  if (transfer->moves_data()) {
+    --transfer->from->moving_puts;
+    --transfer->to->moving_puts;
+  }
   if (transfer->over) return;
   const bool reachable = transfer->to->alive && endpoints_[transfer->to->peer] == transfer->to;
   if (transfer->source) {

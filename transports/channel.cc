@@ -387,6 +387,7 @@ bool Channels::put(Peer& peer, Unacked& sent) {
                           .ready = sent.ready};
   sent.in_flight = true;
   sent.sent = clock_.now();
+  if (!peer.sending_since && !sent.zero_copy) peer.sending_since = sent.sent;
   ++sent.attempts;
   ++buffers_[sent.buffer]->pins;
   sent.awaits_ack = reliable_ && peer.resettable;
@@ -541,6 +542,35 @@ void Channels::reset_traffic() {
   sent_to_.clear();
 }
 
+// A put over a socket completes once the kernel has its bytes, so there the acknowledgement marks the
+// arrival.
+void Channels::count_sending_time(Peer& peer) {
+  if (!peer.sending_since) return;
+  const Time now = clock_.now();
+  peer.sending_time += now - *peer.sending_since;
+  const auto is_on_its_way = [](const Unacked& sent) { return sent.in_flight || sent.awaits_ack; };
+  if (std::ranges::any_of(peer.unacked, is_on_its_way))
+    peer.sending_since = now;
+  else
+    peer.sending_since.reset();
+}
+
+std::map<PeerId, Duration> Channels::sending_times() const {
+  std::map<PeerId, Duration> times;
+  for (const auto& [id, peer] : peers_)
+    if (peer->sending_time > Duration::zero()) times[id] = peer->sending_time;
+  return times;
+}
+
+std::uint64_t Channels::unacknowledged_bytes(PeerId to, std::uint32_t bucket) const {
+  const Peer* const peer = find(to);
+  if (!peer) return 0;
+  std::uint64_t bytes = 0;
+  for (const Unacked& sent : peer->unacked)
+    if (sent.header.bucket == bucket) bytes += sent.header.used;
+  return bytes;
+}
+
 // Exponential backoff, because retransmissions and their acknowledgements alone could saturate a slow link.
 Duration Channels::retry_interval(unsigned repeated) const {
   constexpr Duration kMaxInterval = std::chrono::seconds(10);
@@ -597,6 +627,7 @@ void Channels::send_pending(Peer& peer) {
 void Channels::poll(TransportEvents* events) {
   events->deliveries.insert(events->deliveries.end(), dropped_.begin(), dropped_.end());
   dropped_.clear();
+  const std::size_t payload_events = events->arrivals.size() + events->deliveries.size();
   fabric_events_.clear();
   fabric_.poll(&fabric_events_);
   for (const Completion& completion : fabric_events_.completions) {
@@ -621,12 +652,15 @@ void Channels::poll(TransportEvents* events) {
   }
   for (const Notification& notification : fabric_events_.notifications)
     on_notification(notification.bytes(), events);
+  if (fabric_events_.moved_data || events->arrivals.size() + events->deliveries.size() > payload_events)
+    last_moved_ = clock_.now();
   for (const std::uint32_t link : fabric_events_.down)
     if (const auto found = links_.find(link); found != links_.end())
       if (Peer* peer = find(found->second)) on_link_down(*peer, events);
   if (shares_mailboxes()) reassign_mailboxes();
   for (auto& [id, peer] : peers_) {
     if (peer->reconnection && !peer->gone) reconnect(*peer, events);
+    count_sending_time(*peer);
     send_pending(*peer);
   }
   events->faults.insert(events->faults.end(), device_faults_.begin(), device_faults_.end());

@@ -231,6 +231,13 @@ class Channels {
   const std::map<PeerId, std::uint64_t>& sent_to() const { return sent_to_; }
   // Restarts the byte counts of traffic() and sent_to() at zero.
   void reset_traffic();
+  // When poll() last saw payload bytes leave or arrive. Hellos, requests and pings do not count, because they
+  // continue during a stall.
+  std::optional<Time> last_moved() const { return last_moved_; }
+  // For each receiver: the total time in which a payload was on its way there, as of the last poll().
+  std::map<PeerId, Duration> sending_times() const;
+  // The payload bytes of a PayloadHeader::bucket that were passed to send(), and may not have arrived yet.
+  std::uint64_t unacknowledged_bytes(PeerId to, std::uint32_t bucket) const;
 
  private:
   struct Prefix;
@@ -289,6 +296,7 @@ class Channels {
   void unpin(std::uint32_t buffer);
   void release_retained(Unacked& sent);
   void drop_acknowledged(Peer& peer);
+  void count_sending_time(Peer& peer);
   void fault(PeerId peer, Errc code, std::string text, TransportEvents* events) const;
   void on_notification(std::span<const std::byte> notification, TransportEvents* events);
   void on_hello(const Prefix& prefix, Reader& reader, TransportEvents* events);
@@ -325,6 +333,7 @@ class Channels {
   std::uint64_t zero_copy_bytes_sent_ = 0, zero_copy_bytes_received_ = 0;
   Traffic traffic_at_reset_;
   std::map<PeerId, std::uint64_t> sent_to_;
+  std::optional<Time> last_moved_;
   std::vector<std::unique_ptr<Region>> free_mailboxes_;
   std::vector<PeerId> awaiting_mailbox_;  // active senders whose mailbox was revoked
   std::vector<Retired> retired_;

@@ -163,9 +163,11 @@ struct Channels::Peer {
   std::deque<std::pair<Sequence, std::uint32_t>> zero_copy_sends;
   bool copy_only = false;  // the peer cannot map our memory
   std::size_t pipeline_depth = kMaxPipelineDepth;
-  PayloadHeader newest;  // header of the last payload sent; see needs_probe()
-  unsigned probes = 0;   // unanswered probes
-  Time probed;           // time of the last acknowledgement or probe; used on unreliable fabrics
+  PayloadHeader newest;               // header of the last payload sent; see needs_probe()
+  unsigned probes = 0;                // unanswered probes
+  Time probed;                        // time of the last acknowledgement or probe; used on unreliable fabrics
+  Duration sending_time{};            // see sending_times()
+  std::optional<Time> sending_since;  // the end of `sending_time`, while a payload is on its way
 
   // Receive state.
   bool receive = false;

@@ -153,12 +153,16 @@ struct FabricEvents {
   std::vector<Completion> completions;
   std::vector<Notification> notifications;
   std::vector<std::uint32_t> down;  // IDs of failed links, each reported once
+  // Part of a put was sent or received since the last poll(). On a slow link, this shows progress long before
+  // the put completes. It wakes nobody, and a backend that cannot see partial puts leaves it false.
+  bool moved_data = false;
 
   bool empty() const { return completions.empty() && notifications.empty() && down.empty(); }
   void clear() {
     completions.clear();
     notifications.clear();
     down.clear();
+    moved_data = false;
   }
 };
 

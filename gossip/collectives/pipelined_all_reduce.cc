@@ -251,6 +251,17 @@ std::vector<PeerId> PipelinedAllReduce::waiting_for() const {
   return peers;
 }
 
+// The bytes are those of the mean. A member can send far ahead, so only the slices that it receives count.
+TransferProgress PipelinedAllReduce::progress() const {
+  const std::uint64_t total = task_.gradient.value_or(GradientFormat()).payload_size(task_.vector.size());
+  std::uint64_t received = messages_;
+  for (const auto& [peer, source] : sources_) received = std::min(received, source.received);
+  return {.kind = TransferProgress::Kind::average,
+          .id = call_.number,
+          .done = total * received / std::max<std::uint64_t>(messages_, 1),
+          .total = total};
+}
+
 void PipelinedAllReduce::provide(std::size_t first, std::function<bool()> written) {
   GOSSAMER_CHECK(incomplete_, "provide() requires an incomplete vector");
   incomplete_ = first > 0;

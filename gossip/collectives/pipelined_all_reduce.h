@@ -35,6 +35,7 @@
 #include "base/result.h"
 #include "base/vector_view.h"
 #include "gossip/collectives/gradient_format.h"
+#include "gossip/collectives/transfer_progress.h"
 #include "gossip/view.h"
 #include "kernels/buffer.h"
 #include "transports/channel.h"
@@ -83,6 +84,8 @@ class PipelinedAllReduce {
   std::optional<Errc> outcome() const { return outcome_; }
   // The members that the call is waiting for, to send a slice or to accept one.
   std::vector<PeerId> waiting_for() const;
+  // REQUIRES: a call is in progress.
+  TransferProgress progress() const;
 
   // For a speculative call: declares that the elements from `first` on have their values, or will have them
   // once `written` returns true. The last call passes 0. REQUIRES: incomplete().

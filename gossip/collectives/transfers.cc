@@ -95,6 +95,22 @@ std::vector<PeerId> Transfers::waiting_for() const {
   return peers;
 }
 
+std::vector<TransferProgress> Transfers::progress() const {
+  using Kind = TransferProgress::Kind;
+  std::vector<TransferProgress> all;
+  for (const auto& [from, message] : receives_)
+    if (!message.status) all.push_back({Kind::receive, from, message.tag, message.done, message.size});
+  for (const auto& [to, message] : sends_) {
+    if (message.status == Errc::peer_gone) continue;
+    const std::uint64_t in_transit =
+        std::min<std::uint64_t>(message.done, channels_.unacknowledged_bytes(to, bucket_));
+    const std::uint64_t arrived = message.done - in_transit;
+    if (arrived < message.size)
+      all.push_back({Kind::send, to, message.tag, arrived, message.size, message.detached});
+  }
+  return all;
+}
+
 Result<> Transfers::take(const Arrival& arrival) {
   const Result<> delivered = deliver(arrival);
   channels_.release(arrival);

@@ -21,6 +21,7 @@
 #include <optional>
 #include <vector>
 
+#include "gossip/collectives/transfer_progress.h"
 #include "transports/channel.h"
 
 namespace gossamer {
@@ -61,6 +62,8 @@ class Transfers {
   bool has_detached() const;
   // The peers of unfinished messages, except detached ones.
   std::vector<PeerId> waiting_for() const;
+  // The messages that have begun, and have not completely arrived.
+  std::vector<TransferProgress> progress() const;
   // Totals over all messages. A failure is a message that ended because the transport lost its peer.
   std::uint64_t failures() const { return failures_; }
   std::uint64_t bytes_received() const { return bytes_received_; }

@@ -197,11 +197,17 @@ class StartReader {
   // them are copied from it, because a tensor may look like a mask on only some peers.
   Result<> combine_replicas(const std::vector<SavedReplica>& replicas, ResumePoint* point) {
     GOSSAMER_TRY_ASSIGN(const std::set<std::string> copied, copy_from(replicas.front(), point));
+    const auto is_averaged = [&](const StateTensor& tensor) {
+      return tensor.is_model && float_format(tensor) && !copied.contains(tensor.name);
+    };
+    std::uint64_t total = 0;
+    for (const StateTensor& tensor : point->state.tensors)
+      if (is_averaged(tensor)) total += tensor.bytes.size();
+    TransferTracker::Scope progress(peers_.transfer_tracker(), "averaging the saved models", total);
     for (StateTensor& tensor : point->state.tensors) {
-      const FloatFormat* const format = float_format(tensor);
-      if (!tensor.is_model || !format || copied.contains(tensor.name)) continue;
+      if (!is_averaged(tensor)) continue;
       const std::span<std::byte> mean = point->buffers.emplace_back(tensor.bytes.size()).span();
-      GOSSAMER_TRY(average(replicas, tensor, *format, mean));
+      GOSSAMER_TRY(average(replicas, tensor, *float_format(tensor), mean, progress));
       tensor.bytes = mean;
     }
     return {};
@@ -252,9 +258,11 @@ class StartReader {
     const auto file = files_.find(donor.id);
     const auto copy = std::make_shared<AlignedBuffer<std::byte>>(target ? size : 0);
     std::vector<std::byte> chunk;
+    TransferTracker::Scope progress(peers_.transfer_tracker(), "copying a checkpoint", size);
     for (std::size_t offset = 0; offset < size; offset += chunk.size()) {
       chunk.resize(std::min<std::size_t>(kAverageChunk * sizeof(double), size - offset));
       if (file != files_.end()) std::memcpy(chunk.data(), file->second.bytes().data() + offset, chunk.size());
+      progress.begin_part(chunk.size());
       GOSSAMER_TRY(peers_.broadcast(chunk, donor.reader));
       if (target) std::ranges::copy(chunk, copy->data() + offset);
     }
@@ -265,7 +273,7 @@ class StartReader {
   // Averages one tensor. Readers broadcast their partial sums, so all peers get bitwise identical results.
   // An element that is finite in only some replicas, as in an attention mask, gets the mean of those.
   Result<> average(const std::vector<SavedReplica>& replicas, const StateTensor& tensor,
-                   const FloatFormat& format, std::span<std::byte> mean) {
+                   const FloatFormat& format, std::span<std::byte> mean, TransferTracker::Scope& progress) {
     std::set<PeerId> readers;
     std::vector<std::pair<const StateFile*, const std::byte*>> inputs;
     for (const SavedReplica& replica : replicas) {
@@ -287,6 +295,7 @@ class StartReader {
     const std::size_t count = mean.size() / format.size;
     for (std::size_t begin = 0; begin < count; begin += kAverageChunk) {
       const std::size_t size = std::min(kAverageChunk, count - begin);
+      progress.begin_local_part(size * format.size);
       const auto sum_of = [&](auto term) -> Result<std::vector<double>> {
         std::vector<double> sum(size);
         std::vector<double> local(size);

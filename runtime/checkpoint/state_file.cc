@@ -31,7 +31,8 @@ Result<std::string> padded_header(std::vector<TensorHeader> tensors, std::size_t
 }
 
 Result<std::vector<TensorHeader>> write_tensors(const StateDict& state, std::span<const std::byte> counters,
-                                                Stream* device, Writer& to) {
+                                                Stream* device, Writer& to,
+                                                const std::function<void(std::size_t)>& on_chunk = {}) {
   std::vector<StateTensor> tensors = state.tensors;
   for (StateTensor& tensor : tensors) {
     if (tensor_size(tensor.dtype, tensor.shape) != tensor.bytes.size())
@@ -59,6 +60,7 @@ Result<std::vector<TensorHeader>> write_tensors(const StateDict& state, std::spa
   for (const StateTensor& tensor : tensors) {
     for (std::size_t offset = 0; offset < tensor.bytes.size(); offset += kIoChunkSize) {
       const auto chunk = tensor.bytes.subspan(offset, std::min(kIoChunkSize, tensor.bytes.size() - offset));
+      if (on_chunk) on_chunk(chunk.size());
       to.bytes(OnHost<std::byte>(tensor.memory == MemoryKind::host ? nullptr : device, chunk).span());
     }
   }
@@ -119,9 +121,10 @@ StateFileWriter::StateFileWriter(const std::string& root, std::uint64_t step, Pe
   }
 }
 
-Result<> StateFileWriter::write(const StateDict& state, std::span<const std::byte> counters, Stream* device) {
+Result<> StateFileWriter::write(const StateDict& state, std::span<const std::byte> counters, Stream* device,
+                                const std::function<void(std::size_t)>& on_chunk) {
   Writer writer(*this);
-  GOSSAMER_TRY_ASSIGN(tensors_, write_tensors(state, counters, device, writer));
+  GOSSAMER_TRY_ASSIGN(tensors_, write_tensors(state, counters, device, writer, on_chunk));
   algorithm_offset_ = entry_.size;
   return {};
 }

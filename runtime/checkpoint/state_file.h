@@ -27,8 +27,10 @@ class StateFileWriter final : public ByteSink {
   // Never overwrites a file, because it may belong to a committed checkpoint of the same step.
   StateFileWriter(const std::string& root, std::uint64_t step, PeerId peer, std::size_t local_rank);
 
-  // Call once. Fails only if `state` is invalid or the device fails.
-  Result<> write(const StateDict& state, std::span<const std::byte> counters, Stream* device);
+  // Call once. Fails only if `state` is invalid or the device fails. `on_chunk` is optional, and is called
+  // with the size of each piece of a tensor before that is written.
+  Result<> write(const StateDict& state, std::span<const std::byte> counters, Stream* device,
+                 const std::function<void(std::size_t)>& on_chunk = {});
   // After write(), appends to the algorithm state.
   void append(std::span<const std::byte> bytes) override;
   // Flushes the file to disk and computes its checksum. Slow; may run on another thread.

@@ -14,6 +14,7 @@ session_sources = files(
   'data_plane/memory_check.cc',
   'data_plane/messenger.cc',
   'data_plane/model_guard.cc',
+  'data_plane/transfer_tracker.cc',
   'data_plane/transport_log.cc',
   'data_plane/update_guard.cc',
   'exchange/algorithm_state.cc',

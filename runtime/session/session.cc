@@ -371,6 +371,15 @@ SessionStats ExchangeSession::stats() const {
   return stats;
 }
 
+Duration ExchangeSession::waited() const { return wait_->completed_waits() + wait_->current_wait(); }
+
+std::map<PeerId, Duration> ExchangeSession::sending_times() const {
+  const auto guard = data_->lock();
+  return data_->transport().sending_times();
+}
+
+std::vector<TransferStatus> ExchangeSession::long_transfers() const { return data_->long_transfers(); }
+
 Result<> ExchangeSession::leave() {
   const auto turn = peers_->exclude_background();
   if (position_.stage != SessionStage::training || !state_->is_saved())

@@ -254,6 +254,14 @@ class ExchangeSession {
 
   // The rounds, traffic and waiting time of this peer so far.
   SessionStats stats() const;
+  // SessionStats::waited, without taking the engine's lock.
+  Duration waited() const;
+  // For each neighbour: the total time in which a payload was on its way there.
+  std::map<PeerId, Duration> sending_times() const;
+  // The current transfers that take more than ten seconds. Their timing relies on a call about every second.
+  std::vector<TransferStatus> long_transfers() const;
+  // The measured uplinks in bytes per second, by rank. An entry is 0 or missing if it is unknown.
+  const std::vector<double>& uplinks() const { return options_.exchange.network.uplinks; }
 
   // Ends this peer's part in the run. Call after finish(), or directly after a final AlgorithmState::save().
   // Blocks until all members are leaving.

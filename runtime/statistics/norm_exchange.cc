@@ -66,6 +66,12 @@ Result<NormExchange::Outcome> NormExchange::wait(const Clock& clock, Duration ti
   Duration patience = step_time_;
   if (aligned) patience = std::max(timeout, step_time_);
   GOSSAMER_TRY(group.wait(has_failed_or_is_done, clock.now() + patience));
+  // On a slow link, the others may have to complete an earlier exchange before they reach this step.
+  while (aligned && status && !done()) {
+    const Duration idle = session_.stats().idle;
+    if (idle >= patience) break;
+    GOSSAMER_TRY(group.wait(has_failed_or_is_done, clock.now() + (patience - idle)));
+  }
   GOSSAMER_TRY(status);
 
   Outcome outcome;

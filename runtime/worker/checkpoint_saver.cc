@@ -206,7 +206,11 @@ Result<> CheckpointSaver::write_training_state(StateFileWriter& file) {
   Writer counters;
   reporter_.save(counters);
   GOSSAMER_TRY_ASSIGN(const StateDict state, model_.state().save(/*with_parameters=*/true));
-  const Result<> written = file.write(state, counters.view(), model_.synchronized_device());
+  std::uint64_t total = 0;
+  for (const StateTensor& tensor : state.tensors) total += tensor.bytes.size();
+  TransferTracker::Scope transfer(connection_.group().transfer_tracker(), "writing a checkpoint", total);
+  const auto show_progress = [&](std::size_t bytes) { transfer.begin_local_part(bytes); };
+  const Result<> written = file.write(state, counters.view(), model_.synchronized_device(), show_progress);
   model_.state().release();
   GOSSAMER_TRY(written);
   Writer history(file);

@@ -40,9 +40,14 @@ Result<double> combine_models(ExchangeSession& session, Stream* device, Vector m
   Buffer<float> own_buffer(device, copies ? chunk : 0);
   Buffer<float> common_buffer(device, chunk);
   double squared = 0;
+  const std::size_t element_size = !source && precision == AveragePrecision::bf16 ? 2 : sizeof(float);
+  TransferTracker::Scope transfer(session.group().transfer_tracker(),
+                                  source ? "copying the model" : "averaging the model",
+                                  model.size * element_size);
   wait_for_caller();
   for (std::size_t offset = 0; offset < model.size; offset += chunk) {
     const std::size_t count = std::min(chunk, model.size - offset);
+    transfer.begin_part(count * element_size);
     const VectorView part = model.view().subspan(offset, count);
     const std::span<float> own = copies ? own_buffer.span().first(count) : part.flat();
     const std::span<float> common = common_buffer.span().first(count);

@@ -75,7 +75,16 @@ Result<> ModelExport::serve_leader() {
 
 Result<> ModelExport::write(const std::string& file) {
   GOSSAMER_TRY(make_output_directory(directory_));
-  return write_safetensors(directory_ + "/" + file, model_);
+  std::uint64_t total = 0;
+  for (const TensorHeader& tensor : model_.tensors)
+    total += tensor_size(tensor.dtype, tensor.shape).value_or(0);
+  TransferTracker::Scope transfer(peers_.transfer_tracker(), "writing the model", total);
+  const auto read = [&](std::size_t index) {
+    const Result<std::span<const std::byte>> bytes = model_.read(index);
+    if (bytes) transfer.begin_local_part(bytes->size());
+    return bytes;
+  };
+  return write_safetensors(directory_ + "/" + file, {model_.tensors, read, model_.metadata});
 }
 
 Result<> ModelExport::save_local() {

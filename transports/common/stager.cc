@@ -107,6 +107,7 @@ void Stager::poll(const std::function<void(FabricEvents*)>& poll_backends, Fabri
   send_downloaded();
   FabricEvents polled;
   poll_backends(&polled);
+  if (polled.moved_data) events->moved_data = true;
   append_events(events->completions, polled.completions);
   append_events(events->completions, std::exchange(failed_, {}));
   // A backend starts an upload before it reports the notification, even if it does so on another thread.

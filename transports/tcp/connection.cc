@@ -144,8 +144,14 @@ void Connection::write() {
       {{&header_, sizeof header_},
        {message.notification.data.data(), header_.notification_size},
        {message.body.data(), header_.size}}};
+  // A new connection accepts a retransmission even if its path delivers nothing.
+  const bool is_progress = header_.size > 0 && !message.retransmission;
+  const auto until_complete = [this, is_progress](const error_code& error, std::size_t written) {
+    if (is_progress && written > 0) state_.report_moved_data();
+    return asio::transfer_all()(error, written);
+  };
   writing_ = true;
-  asio::async_write(stream_, buffers, [this, self = shared_from_this()](error_code error, std::size_t) {
+  auto on_written = [this, self = shared_from_this()](error_code error, std::size_t) {
     writing_ = false;
     if (!failed(error)) {
       OutgoingMessage& front = queue_.front();
@@ -154,7 +160,8 @@ void Connection::write() {
       if (front.body.empty()) complete_front(Errc::ok);
     }
     write();
-  });
+  };
+  asio::async_write(stream_, buffers, until_complete, std::move(on_written));
 }
 
 // The kernel would accept megabytes at once, so puts would complete long before they are sent. The caller

@@ -3,6 +3,7 @@
 namespace gossamer::tcp {
 
 Result<> FrameParser::advance(std::size_t size) {
+  if (part_ == Part::body) state_.report_moved_data();
   buffer_ = buffer_.subspan(size);
   while (buffer_.empty()) GOSSAMER_TRY(finish_part());
   return {};

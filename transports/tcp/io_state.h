@@ -44,6 +44,10 @@ class IoState {
   void report_closed(std::uint64_t connection, std::string reason);
   void report_rerouted(std::uint64_t connection, std::string host);
 
+  // See FabricEvents::moved_data.
+  void report_moved_data() { moved_data_.store(true, std::memory_order_relaxed); }
+  bool take_moved_data() { return moved_data_.exchange(false, std::memory_order_relaxed); }
+
   Events take_events();
   bool has_events() const { return signalled_; }
   // Readable while has_events() is true; -1 if the descriptor could not be created.
@@ -57,6 +61,7 @@ class IoState {
   std::unordered_map<std::uint64_t, std::shared_ptr<RegionMemory>> regions_;
   Events events_;
   std::atomic<bool> signalled_ = false;
+  std::atomic<bool> moved_data_ = false;
   FileDescriptor wake_;
 };
 

@@ -145,6 +145,7 @@ class Core : public CoreState<Endpoint, RegionMemory, TcpOptions> {
   void poll(FabricEvents* events) {
     IoState::Events taken = state_.take_events();
     traffic_.bytes_received += taken.bytes_received;
+    if (state_.take_moved_data()) events->moved_data = true;
     if (!taken.device_error.empty()) device_error_ = taken.device_error;
     pending_.notifications = std::move(taken.notifications);
     for (const Completion& sent : taken.sent) complete(sent);

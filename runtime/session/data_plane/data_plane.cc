@@ -51,6 +51,13 @@ bool applies_late(const ExchangeOptions& options) {
   return options.overlap == Overlap::delayed || options.mixing.order == MixingOrder::combine_then_adapt;
 }
 
+DataPlane::DataPlane(const SessionOptions& options, const SessionWorld& world)
+    : options_(options), world_(world) {
+  transfer_tracker_ = std::make_unique<TransferTracker>([this] {
+    if (options_.observer) options_.observer->working();
+  });
+}
+
 Result<> DataPlane::configure() {
   GOSSAMER_TRY_ASSIGN(auto graph, make_topology(options_.exchange.topology));
   topology_ = std::make_unique<DynamicTopology>(std::move(graph));
@@ -311,6 +318,18 @@ void DataPlane::reset_traffic() {
   transport_->reset_traffic();
 }
 
+// Requires the lock.
+Duration DataPlane::idle_time() const {
+  const std::optional<Time> moved = transport_->last_moved();
+  return moved ? world_.clock->now() - *moved : Duration::max();
+}
+
+std::vector<TransferStatus> DataPlane::long_transfers() const {
+  const LockedEngine engine = lock();
+  const bool is_moving = idle_time() < std::chrono::seconds(1);
+  return transfer_tracker_->sample(engine->transfer_progress(), is_moving, world_.clock->now());
+}
+
 SessionStats DataPlane::stats() const {
   const auto guard = lock();
   const EngineStats engine = engine_->stats();
@@ -328,6 +347,7 @@ SessionStats DataPlane::stats() const {
                      .correction_norm = exchanges_gradients() ? std::nan("") : engine.correction_norm,
                      .sent_to = transport_->sent_to(),
                      .waiting_for = engine_->waiting_for()};
+  stats.idle = idle_time();
   for (const auto& [peer, round] : engine.last_from)
     stats.staleness[peer] = next - 1 - std::min(round, next - 1);
   return stats;

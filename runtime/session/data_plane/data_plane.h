@@ -21,6 +21,7 @@
 #include "runtime/session/data_plane/dynamic_topology.h"
 #include "runtime/session/data_plane/position.h"
 #include "runtime/session/data_plane/session_options.h"
+#include "runtime/session/data_plane/transfer_tracker.h"
 #include "runtime/session/data_plane/update_guard.h"
 #include "runtime/session/data_plane/world.h"
 #include "transports/channel.h"
@@ -61,7 +62,7 @@ class DataPlane {
   static constexpr std::size_t kProbeSizeMax = std::size_t{1} << 16;
 
   // The references must outlive this object.
-  DataPlane(const SessionOptions& options, const SessionWorld& world) : options_(options), world_(world) {}
+  DataPlane(const SessionOptions& options, const SessionWorld& world);
 
   // Builds the parts that need no rank, so that a bad config fails before the rendezvous.
   Result<> configure();
@@ -127,6 +128,10 @@ class DataPlane {
   SessionStats stats() const;
   // Excludes the traffic so far from stats(), which reports training traffic. Acquires the lock itself.
   void reset_traffic();
+  // Needs no lock.
+  TransferTracker& transfer_tracker() const { return *transfer_tracker_; }
+  // See TransferTracker::sample(). Acquires the lock itself.
+  std::vector<TransferStatus> long_transfers() const;
 
  private:
   Result<> avoid_separated_peers(const Roster& roster);
@@ -134,9 +139,11 @@ class DataPlane {
   Result<> add_initial_peers(const Roster& roster);
   Result<> complete_update_check();
   Result<> complete_all_checks();
+  Duration idle_time() const;
 
   const SessionOptions& options_;
   const SessionWorld& world_;
+  std::unique_ptr<TransferTracker> transfer_tracker_;
   Roster::Entry self_;
   std::vector<std::pair<PeerId, PeerId>> separated_;
   VectorView model_;

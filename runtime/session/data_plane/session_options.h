@@ -87,6 +87,9 @@ class SessionObserver {
   virtual Result<> waiting() { return {}; }
   // Polled as often as waiting(). Returning true fails the call with Errc::interrupted.
   virtual bool interrupted() { return false; }
+  // Called often during long work that does not wait for peers, such as writing a file. It has the same
+  // restrictions as waiting().
+  virtual void working() {}
 };
 
 // Optional callbacks for hang detection (timeouts.hang). They run on a background thread.
@@ -175,6 +178,9 @@ struct SessionStats {
   Duration waited{};                          // total time blocked
   Duration waiting{};                         // duration of the current wait; included in `waited`
   std::vector<PeerId> waiting_for;            // neighbours whose payloads are outstanding
+  // The time since payload bytes last left or arrived, even if their payload is incomplete. A wait during
+  // which this stays short is a slow transfer, and not a stall.
+  Duration idle = Duration::max();
 };
 
 // Application messages of this topic count as traffic in SessionStats.

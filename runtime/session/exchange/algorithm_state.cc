@@ -317,11 +317,14 @@ Result<> AlgorithmState::start_from_mean() {
   const std::size_t chunks_per_average = has_large_chunks ? 1 : chunks_that_fit;
   GOSSAMER_TRY_ASSIGN(const MemoryEstimate memory, data_.mixers().buffers().estimate());
   if (memory.state + memory.host_state == 0) return {};
+  TransferTracker::Scope transfer(data_.transfer_tracker(), "averaging the model",
+                                  data_.model().size() * sizeof(float));
   for (std::span<const EngineBucket> rest = data_.mixers().chunks(); !rest.empty();) {
     const auto chunks = rest.first(std::min(chunks_per_average, rest.size()));
     rest = rest.subspan(chunks.size());
     const std::size_t begin = chunks.front().offset;
     const std::size_t count = chunks.back().offset + chunks.back().count - begin;
+    transfer.begin_part(count * sizeof(float));
     auto guard = data_.lock();
     std::span<float> mean;
     if (has_large_chunks)

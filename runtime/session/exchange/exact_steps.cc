@@ -239,6 +239,8 @@ Result<> ExactSteps::average_gradient(VectorView gradient) {
   if (status.any.began_copy()) wasted_copies_ = uses_copy ? 0 : wasted_copies_ + 1;
   record(status);
   if (status.any.ends_step()) return {};  // a peer has skipped the step, so the models will be averaged
+  const TransferTracker::Scope transfer(data_.transfer_tracker(), "averaging gradients",
+                                        status.format.payload_size(gradient.size()));
   if (uses_copy) {
     GOSSAMER_TRY(collectives_.end_speculation());
     const auto guard = data_.lock();
@@ -410,10 +412,13 @@ Result<> ExactSteps::average_models() {
   Buffer<float> staged(&stream, largest);
   Buffer<float> means(&stream, largest);
   Buffer<double> squared_moves(&stream, (model.size() + chunk_size - 1) / chunk_size);
+  TransferTracker::Scope transfer(data_.transfer_tracker(), "averaging the model",
+                                  model.size() * sizeof(float));
   for (std::size_t at = 0; at < model.size(); at += chunk_size) {
     const VectorView chunk = model.subspan(at, std::min(chunk_size, model.size() - at));
     const std::span<float> own = staged.span().first(chunk.size());
     const std::span<float> mean = means.span().first(chunk.size());
+    transfer.begin_part(own.size_bytes());
     read_view(stream, chunk, own);
     guard.unlock();
     const Result<> status = collectives_.average(own, mean);

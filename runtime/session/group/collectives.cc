@@ -415,11 +415,14 @@ Result<> Collectives::average_in_place(VectorView vector, const std::optional<Gr
   // A retry needs the input, so an elastic run averages through a bounded buffer.
   constexpr std::size_t kBufferSize = std::size_t{4} << 20;  // elements
   Buffer<float> buffer(&data_.stream(), std::min(kBufferSize, vector.size()));
+  const GradientFormat format = gradient.value_or(GradientFormat());
+  TransferTracker::Scope transfer(data_.transfer_tracker(), "averaging", format.payload_size(vector.size()));
   for (std::size_t at = 0; at < vector.size(); at += kBufferSize) {
     const VectorView chunk = vector.subspan(at, std::min(kBufferSize, vector.size() - at));
     const VectorSegment zeros[] = {{.count = chunk.size()}};
     AverageTask task{contributes ? chunk : VectorView(zeros), buffer.span().first(chunk.size())};
     if (gradient) task.gradient = gradient->slice(at, chunk.size());
+    transfer.begin_part(task.gradient.value_or(GradientFormat()).payload_size(chunk.size()));
     GOSSAMER_TRY(run_average(task));
     const auto guard = data_.lock();
     write_view(data_.stream(), task.mean.flat(), chunk);

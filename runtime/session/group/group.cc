@@ -145,6 +145,8 @@ Result<std::vector<LinkEstimate>> Group::measure_links() {
   return probe_links(world_, data_, peers_, collectives_);
 }
 
+TransferTracker& Group::transfer_tracker() const { return data_.transfer_tracker(); }
+
 Result<> Group::send(PeerId to, std::string_view topic, std::string bytes) {
   const auto turn = peers_.exclude_background();
   if (to != kAllPeers) GOSSAMER_TRY(check_rank(to));

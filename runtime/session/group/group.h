@@ -41,6 +41,7 @@
 #include "runtime/control/control.h"
 #include "runtime/session/data_plane/position.h"
 #include "runtime/session/data_plane/session_options.h"
+#include "runtime/session/data_plane/transfer_tracker.h"
 
 namespace gossamer {
 
@@ -160,6 +161,9 @@ class Group {
   // peers get the same result, with the link from i to j at [i * size() + j].
   // Requires fixed membership. Call it between start() and finish().
   Result<std::vector<LinkEstimate>> measure_links();
+
+  // For showing a series of collectives to the user as one transfer.
+  TransferTracker& transfer_tracker() const;
 
   // Queues a message on the control plane without blocking. `topic` is a name of the caller's choice, which
   // the recipient passes to receive(). Messages to one peer, which may be this one, arrive in order.

@@ -38,8 +38,17 @@ void WaitLoop::abort_incomplete_average() {
 
 Result<> WaitLoop::wait(Source source, const EngineCondition& done, const Condition& done_unlocked,
                         std::optional<Time> deadline) {
-  constexpr int kRepeatFactor = 12;  // once a minute with the default timeout
   const auto turn = peers_.exclude_background();
+  const Result<> status = block(source, done, done_unlocked, deadline);
+  // A wait that has failed is over too. An evicted peer, for example, computes the rest of its step.
+  waited_ += current_wait();
+  waiting_since_.reset();
+  return status;
+}
+
+Result<> WaitLoop::block(Source source, const EngineCondition& done, const Condition& done_unlocked,
+                         std::optional<Time> deadline) {
+  constexpr int kRepeatFactor = 12;  // once a minute with the default timeout
   const Duration stall = options_.exchange.timeouts.stall;
   const Time start = clock_.now();
   // Such an average occupies receive buffers until the caller completes it, which it cannot do while it
@@ -77,8 +86,6 @@ Result<> WaitLoop::wait(Source source, const EngineCondition& done, const Condit
     report_stall(source, clock_.now() - start);
     next_report = clock_.now() + kRepeatFactor * stall;
   }
-  waited_ += current_wait();
-  waiting_since_.reset();
   return {};
 }
 

@@ -76,6 +76,8 @@ class WaitLoop {
   // Exactly one of the conditions is set.
   Result<> wait(Source source, const EngineCondition& done, const Condition& done_unlocked,
                 std::optional<Time> deadline = {});
+  Result<> block(Source source, const EngineCondition& done, const Condition& done_unlocked,
+                 std::optional<Time> deadline);
   void report_stall(Source source, Duration waited);
 
   const SessionOptions& options_;

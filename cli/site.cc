@@ -137,8 +137,14 @@ Result<OfferedRank> wait_for_rank(const Invitation& invitation, std::optional<Pe
                                   Duration timeout) {
   const SteadyClock clock;
   const Time deadline = clock.now() + timeout;
+  constexpr Duration kReminderInterval = std::chrono::seconds(40);  // an attempt can add several seconds
+  Time next_reminder = clock.now() + kReminderInterval;
   std::set<std::string> shown;
   for (;;) {
+    if (clock.now() >= next_reminder) {
+      shown.clear();
+      next_reminder = clock.now() + kReminderInterval;
+    }
     Error last;
     bool may_work = false;
     for (const std::string& address : invitation.addresses) {

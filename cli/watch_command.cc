@@ -33,6 +33,7 @@ using Json = nlohmann::json;
 // Long enough for the peers to detect a dead metrics aggregator and replace it.
 constexpr Duration kTimeout = std::chrono::seconds(30);
 constexpr std::size_t kEventsShown = 4;
+constexpr std::size_t kTransfersShown = 4;
 
 double number(const Json& object, const char* key) {
   const Json& value = object.at(key);
@@ -93,7 +94,11 @@ class RunState {
             .loss = number(now_, "loss"),
             .accuracy = number(now_, "accuracy"),
             .consensus_distance = number(now_, "consensus_distance"),
-            .elapsed_s = number(now_, "seconds")};
+            .elapsed_s = number(now_, "seconds"),
+            .phase = escape_controls(now_.at("phase").get<std::string>(), ""),
+            .step_s = number(now_, "step_s"),
+            .left_s = number(now_, "seconds_left"),
+            .activity = escape_controls(now_.at("activity").get<std::string>(), "")};
   }
 
   // Returns the log lines added since the previous call.
@@ -114,6 +119,7 @@ class RunState {
   }
   std::string format_state(const Json& peer) const {
     const std::string state = peer.at("state");
+    if (state == "training") return peer.at("phase");
     if (state == "waiting")
       return fmt::format("waiting {:.0f} s for {}", number(peer, "waiting_s"),
                          peer.at("waiting_for").empty() ? "other peers" : joined(peer.at("waiting_for"), 3));
@@ -127,28 +133,38 @@ class RunState {
 
 std::vector<std::string> RunState::screen(const std::string& page, std::size_t width,
                                           std::size_t height) const {
+  Status figures = status();
+  figures.activity.clear();  // the transfers get lines of their own
   std::vector<std::string> lines = {
       fmt::format("{}: {} on {}, {} peer{}", run_.at("name").get<std::string>(),
                   run_.at("algorithm").get<std::string>(), run_.at("topology").get<std::string>(),
                   run_.at("peers").dump(), run_.at("peers") == 1 ? "" : "s"),
-      page, format_status(status(), width)};
+      page, format_status(figures, width)};
   std::vector<double> losses;
   for (const Json& loss : now_.at("losses")) losses.push_back(loss);
   if (losses.size() > 1) lines.push_back("loss " + sparkline(losses));
   if (const std::string stalled = now_.at("stalled"); !stalled.empty()) lines.push_back(stalled);
-  if (const double behind = number(now_, "behind_s"); behind > 0)
+  const Json& peers = now_.at("peers");
+  if (const Json& aggregator = peers.at(run_.at("recorder").get<std::size_t>());
+      aggregator.at("state") == "silent")
     lines.push_back(fmt::format("peer {} (metrics aggregator) has been in the same step for {:.0f} s",
-                                run_.at("recorder").dump(), behind));
+                                run_.at("recorder").dump(), number(aggregator, "heard_s")));
+  std::size_t transfers = 0;
+  for (std::size_t peer = 0; peer < peers.size() && transfers < kTransfersShown; ++peer) {
+    const std::string activity = peers[peer].at("activity");
+    if (activity.empty()) continue;
+    lines.push_back(fmt::format("peer {} is {}", peer, activity));
+    ++transfers;
+  }
   lines.emplace_back();
 
   const std::size_t events = std::min(log_.size(), kEventsShown);
   const std::size_t taken = lines.size() + 3 + (events > 0 ? events + 1 : 0);
   const std::size_t max_rows = std::max<std::size_t>(height > taken ? height - taken : 0, 1);
   // If not all peers fit, show those that need attention first.
-  constexpr std::string_view kOrder[] = {"gone",     "silent",  "waiting", "unheard",
-                                         "training", "stopped", "finished"};
+  constexpr std::string_view kOrder[] = {"gone",    "silent",   "waiting", "joining",
+                                         "unheard", "training", "stopped", "finished"};
   std::vector<std::pair<std::size_t, std::size_t>> order;
-  const Json& peers = now_.at("peers");
   for (std::size_t peer = 0; peer < peers.size(); ++peer) {
     const std::string state = peers[peer].at("state");
     order.emplace_back(peers.size() <= max_rows ? 0 : std::ranges::find(kOrder, state) - std::begin(kOrder),
@@ -159,14 +175,14 @@ std::vector<std::string> RunState::screen(const std::string& page, std::size_t w
   for (const auto& [priority, peer] : order) {
     if (rows.size() == max_rows) break;
     const Json& one = peers[peer];
-    rows.push_back({std::to_string(peer), one.at("host"), format_state(one), one.at("step").dump(),
+    rows.push_back({std::to_string(peer), one.at("name"), format_state(one), one.at("step").dump(),
                     format_number(number(one, "loss")), format_duration(number(one, "step_s")),
                     format_percent(number(one, "waiting_share")),
                     format_bytes(number(one, "bytes_per_s")) + "/s",
                     format_bytes(number(one, "bytes_sent"))});
   }
   std::string table = text_table(
-      {"peer", "host", "state", "step", "loss", "step time", "waiting", "send rate", "sent"}, rows);
+      {"peer", "name", "state", "step", "loss", "step time", "waiting", "send rate", "sent"}, rows);
   for (std::size_t begin = 0; begin < table.size(); begin = table.find('\n', begin) + 1)
     lines.push_back(table.substr(begin, table.find('\n', begin) - begin));
   if (rows.size() < peers.size()) lines.push_back(fmt::format("and {} more", peers.size() - rows.size()));

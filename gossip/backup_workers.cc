@@ -59,8 +59,7 @@ void BackupWorkers::add_senders(std::set<PeerId>& senders) const {
 Result<> BackupWorkers::check_senders(const std::set<PeerId>& gone) const {
   for (const Inbox::Key& key : skipped_)
     if (gone.contains(key.from))
-      return fail(Errc::peer_gone, fmt::format("lost the connection to peer {}, which is behind in round {}",
-                                               key.from, key.round));
+      return fail(Errc::peer_gone, fmt::format("lost the connection to peer {}, which is behind", key.from));
   return {};
 }
 

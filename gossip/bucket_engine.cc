@@ -795,8 +795,7 @@ Result<> BucketEngine::check_progress(const OpenRound& round) const {
     needed.merge(round.unserved_receivers());
     for (const PeerId peer : needed)
       if (gone_.contains(peer))
-        return fail(Errc::peer_gone,
-                    fmt::format("lost the connection to peer {} in round {}", peer, round.info.round));
+        return fail(Errc::peer_gone, fmt::format("lost the connection to peer {} during an exchange", peer));
   }
   const Duration elapsed = clock_.now() - round.opened;
   if (elapsed < setup_.round_timeout) return {};

@@ -329,9 +329,7 @@ void Membership::install(const View& view, const Ballot& ballot) {
     return;
   }
   if (!view.has(setup_.self, setup_.incarnation)) {
-    error_ = Error{
-        Errc::timed_out,
-        fmt::format("this peer was evicted: the other peers installed view {} without it", view.number)};
+    error_ = Error{Errc::timed_out, "this peer was evicted: the other peers have continued without it"};
     return;
   }
   before_ = view_.incarnations;

@@ -29,6 +29,10 @@ void bind_progress(nb::module_& module) {
       },
       "total"_a.none(), "Takes the step at which the next loop ends, or None if the loop decides by itself.");
   type.def(
+      "set_planned_steps",
+      [](PythonProgress& self, std::uint64_t steps) { self.worker().set_planned_steps(steps); }, "steps"_a,
+      "Takes the total that the status line shows, or 0 if it is unknown.");
+  type.def(
       "end_iteration", [](PythonProgress& self) { self.worker().progress().end_iteration(); },
       "Call it when the script has left the iteration that ``Worker.begin_step()`` began.");
 

@@ -97,6 +97,7 @@ Result<> TrainingPeer::run(SessionOptions options, const Join& join) {
   options.config_fields = settings_of(run_);
   options.config_fields.push_back({"data", "#" + data});
   options.device = setup_.device;
+  const ProgressOutput output = setup_.show_progress ? ProgressOutput::exclusive : ProgressOutput::none;
   WorkerOptions worker{.session = std::move(options),
                        .layout = task.layout(),
                        .join = join,
@@ -105,7 +106,7 @@ Result<> TrainingPeer::run(SessionOptions options, const Join& join) {
                                     .batch_size = task.batch_size(),
                                     .out = setup_.out,
                                     .prepare_out = setup_.prepare_out,
-                                    .show_progress = setup_.show_progress,
+                                    .output = output,
                                     .interrupted = [this] { return interrupted(); },
                                     .observe = setup_.observe},
                        .choose_output_dir = setup_.choose_out,

@@ -92,6 +92,7 @@ struct Child {
   FileDescriptor lifeline;  // see kill_group_at_eof()
   bool alive = false;
   bool kill_sent = false;
+  bool has_open_bar = false;  // see forward_progress_bar()
   bool stop_requested = false;
   bool paused = false;     // suspended at the time of the stop request
   Time last_ack;           // last acknowledgement from a remote launcher
@@ -192,6 +193,7 @@ class Launcher {
   Duration silence_limit() const { return std::max(kHeartbeatTimeout, policy_.heartbeat_timeout); }
   void read_lines(std::size_t index, Child& child);
   void forward_line(std::size_t index, std::string_view line);
+  void forward_progress_bar(std::size_t index, Child& child);
   bool is_duplicate_error(std::string_view line);
   void print(const std::string& text);
   std::string name_of(std::size_t index) const {
@@ -537,9 +539,25 @@ void Launcher::read_from_parent() {
 void Launcher::read_lines(std::size_t index, Child& child) {
   child.own_output.read([this](std::string_view line) { print(fmt::format("{}\n", line)); });
   child.lines.read([&](std::string_view line) { forward_line(index, line); });
+  forward_progress_bar(index, child);
+}
+
+// A progress bar such as tqdm's redraws itself after a carriage return, and ends its line only when it is
+// complete. A terminal has room for that of one peer.
+void Launcher::forward_progress_bar(std::size_t index, Child& child) {
+  const bool owns_terminal = options_.rank_of(index) == 0 || options_.whole_machine;
+  if (!owns_terminal || !child.lines.partial.starts_with('\r') || ::isatty(options_.error_descriptor) == 0)
+    return;
+  (void)write_all(options_.error_descriptor, std::exchange(child.lines.partial, {}), "standard error")
+      .has_value();
+  child.has_open_bar = true;
 }
 
 void Launcher::forward_line(std::size_t index, std::string_view line) {
+  if (std::exchange(children_[index].has_open_bar, false) && line.empty()) {  // the bar stays on the screen
+    (void)write_all(options_.error_descriptor, "\n", "standard error").has_value();
+    return;
+  }
   if (is_report(line)) {
     children_[index].last_ack = clock_.now();
     if (line.size() == 1) return;  // only an acknowledgement

@@ -310,6 +310,7 @@ bool Peer::next_step(std::uint64_t total_steps) {
           "the previous step has not ended; call end_step() in every step, even if it skips the update");
   impl_->forward_stop_request();
   worker.progress().set_total(total_steps);
+  worker.set_planned_steps(total_steps);
   if (!impl_->call([&] { return worker.between_steps(); })) {
     impl_->leave();
     throw Exception(ErrorCode::interrupted, fmt::format("stopped on request after step {}", steps()), true);

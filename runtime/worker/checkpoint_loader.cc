@@ -46,6 +46,7 @@ CheckpointLoader::CheckpointLoader(WorkerEnv env, RunLength length, const LifeCy
       saver_(saver) {}
 
 Result<std::optional<ResumePoint>> CheckpointLoader::load(const std::string& directory, StartMode mode) {
+  const Reporter::PhaseScope phase(reporter_, RunPhase::loading);
   CheckpointSource from{directory};
   if (mode == StartMode::reads) from = CheckpointSource::locate(directory);
   GOSSAMER_TRY_ASSIGN(PreparedStart start, prepare(from, mode));

@@ -50,7 +50,7 @@ Result<> CheckpointSaver::start_clocks() {
   saved_step_ = life_.steps();
   decided_step_ = life_.steps();
   counted_until_.reset();
-  life_.set_step_started(env_.clock.now());
+  life_.set_step_started(reporter_.compute_clock());
   return coordinator_->start(progress_.step());
 }
 
@@ -143,13 +143,14 @@ Result<> CheckpointSaver::save(const std::string& directory, std::uint32_t keep)
 
 Result<> CheckpointSaver::submit(const std::string& directory, std::uint32_t keep,
                                  const CheckpointCoordinator::WriteState& write) {
+  const Reporter::PhaseScope phase(reporter_, RunPhase::saving);
   GOSSAMER_TRY(metrics_.report_own_sketches(/*wait=*/true));
   count_collectives();
   GOSSAMER_TRY(coordinator_->save(directory, keep, describe_run(), write));
   // The coordinator's own collectives do not count, because a resumed job continues after them.
   counted_until_ = connection_.group().collectives_begun();
   if (directory == directory_.path()) saved_step_ = life_.steps();
-  life_.set_step_started(env_.clock.now());
+  life_.set_step_started(reporter_.compute_clock());
   return {};
 }
 
@@ -180,6 +181,7 @@ bool CheckpointSaver::save_shards(const std::string& directory) {
 
 // `kind` describes the checkpoint in the log. Returns whether it is committed.
 bool CheckpointSaver::submit_alone(const std::string& directory, std::string_view kind) {
+  const Reporter::PhaseScope phase(reporter_, RunPhase::saving);
   const auto write = [this](StateFileWriter& file) {
     return write_state(file, /*with_algorithm=*/env_.elastic());
   };

@@ -52,7 +52,7 @@ class LifeCycle {
   void set_last_lr(double lr) { last_lr_ = lr; }
 
   // The time from which the computation of the current step is measured. Work that is not training, such as
-  // saving a checkpoint, moves it forward.
+  // saving a checkpoint, moves it forward. It is a reading of Reporter::compute_clock().
   Time step_started() const { return step_started_; }
   void set_step_started(Time time) { step_started_ = time; }
 

@@ -272,6 +272,7 @@ Result<> join_script(ScriptWorker& script, const ScriptOptions& options, Layout 
   worker.starts_with_dry_run = !script.host;  // a simulated first step is no slower than the others
   if (worker.local_group.is_leader()) {
     if (!script.host) worker.reporter.observe = dashboard_observers(config.report.watch, *script.log);
+    if (!script.host && script.log->enabled(LogLevel::info)) worker.reporter.output = ProgressOutput::shared;
     if (output_dir)
       worker.choose_output_dir = [&script, output_dir, force = worker.overwrite,
                                   is_resumed = options.continues, job = RestartableJob(environment, number)] {

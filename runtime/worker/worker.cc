@@ -103,7 +103,7 @@ Worker::Worker(const RunConfig& config, WorkerOptions options, std::unique_ptr<T
                                                 *saver_, *loader_, *recovery_);
 
   const Finalizer::Options finishing{.caller_rejoins = options_.caller_rejoins,
-                                     .prints_results = options_.reporter.show_progress};
+                                     .prints_results = options_.reporter.output == ProgressOutput::exclusive};
   finalizer_ =
       std::make_unique<Finalizer>(env_, finishing, *life_, *connection_, *model_, *progress_, *reporter_,
                                   *metrics_, *identity_, *saver_, *follower_, *recovery_, *checkpoints_);
@@ -264,8 +264,7 @@ std::string_view Worker::loop_requirement() const {
 }
 
 Result<bool> Worker::between_steps() {
-  const Time entered = env_.clock.now();
-  const Time step_started = life_->step_started();
+  const Duration computed = reporter_->compute_clock() - life_->step_started();
   passed_boundary_ = true;
   progress_->end_iteration();
   GOSSAMER_TRY(identity_->check_job());
@@ -290,7 +289,7 @@ Result<bool> Worker::between_steps() {
   // A resumed script may enter a collective before its next step, while others still need this peer's model.
   if (!env_.elastic() && steps() > 0 && !checkpoints_->stopping())
     GOSSAMER_TRY(session().algorithm_state().offer(model_->slice()));
-  life_->set_step_started(step_started + (env_.clock.now() - entered));  // this call is not compute time
+  life_->set_step_started(reporter_->compute_clock() + -computed);  // this call is not compute time
   return !saver_->coordinator().should_stop();
 }
 
@@ -319,11 +318,11 @@ NormExchange& Worker::norm_exchange() const { return connection_->samples().norm
 
 Result<> Worker::wait_within_step(const std::function<Result<>()>& wait) {
   if (step_has_failed()) return {};
-  const Time entered = env_.clock.now();
-  in_step_since_ = entered;
+  const Time entered = reporter_->compute_clock();
+  in_step_since_ = env_.clock.now();
   const Result<> status = wait();
   in_step_since_.reset();
-  update_wait_ += env_.clock.now() - entered;
+  update_wait_ += reporter_->compute_clock() - entered;
   if (!status && status.error().code == Errc::invalid_argument) return status;
   update_status_ = status;
   return {};
@@ -338,13 +337,13 @@ Result<> Worker::step(double lr, double loss, const StepOptions& options) {
   if (connection_->in_dry_run()) {  // the first exchange as a member shares the update
     life_->mark_training();
     life_->count_step();
-    life_->set_step_started(env_.clock.now());
+    life_->set_step_started(reporter_->compute_clock());
     return {};
   }
   in_step_since_ = env_.clock.now();
   const Duration waited = std::exchange(update_wait_, {});
   const Duration compute_time =
-      options.compute_time.value_or(env_.clock.now() - life_->step_started() - waited);
+      options.compute_time.value_or(reporter_->compute_clock() - life_->step_started() - waited);
 
   // Exchange the model. From here on, an error skips the remaining stages, and is repaired at the end.
   Result<> status = std::exchange(update_status_, {});
@@ -379,7 +378,7 @@ Result<> Worker::step(double lr, double loss, const StepOptions& options) {
     status = fail(Errc::interrupted, "asked to stop");
 
   if (!options_.caller_rejoins) status = recovery_->repair_during_step(std::move(status));
-  life_->set_step_started(env_.clock.now());
+  life_->set_step_started(reporter_->compute_clock());
   in_step_since_.reset();
   return status;
 }
@@ -521,7 +520,11 @@ bool Worker::stops_alone() const { return saver_->attached() && saver_->coordina
 
 Result<FinalModel> Worker::finish(const FinishOptions& options) { return finalizer_->finish(options); }
 
-Result<> Worker::leave() { return finalizer_->leave(); }
+Result<> Worker::leave() {
+  const Result<> status = finalizer_->leave();
+  reporter_->end_display();
+  return status;
+}
 
 Error Worker::abort(const Error& error) { return finalizer_->abort(error); }
 

@@ -131,8 +131,8 @@ Result<> use_node(Node& node, WorkerOptions& options);
 
 // For loops that have work of their own in the middle of step().
 struct StepOptions {
-  // The time spent computing this step. Default: the time since the last step, excluding between_steps() and
-  // wait_within_step().
+  // The time spent computing this step. Default: the time since the last step, excluding between_steps(),
+  // wait_within_step() and all other waits for peers.
   std::optional<Duration> compute_time = {};
   // Called once the exchange has succeeded and steps() has been incremented, before any periodic check for a
   // bad update and before the metrics are recorded.
@@ -175,6 +175,8 @@ class Worker {
   LoopFollower& follower() const { return *follower_; }
   JobProgress& progress() const { return *progress_; }
   const Reporter& reporter() const { return *reporter_; }
+  // See Reporter::set_planned_steps().
+  void set_planned_steps(std::uint64_t steps) { reporter_->set_planned_steps(steps); }
   // Returns a stream on the model's GPU. Null before join(), or if SessionOptions::device is not set.
   Stream* device() const;
   const std::string& output_dir() const { return reporter().directory(); }
@@ -394,7 +396,7 @@ class Worker {
 
   std::optional<Time> in_step_since_;  // set while a stop request may interrupt a wait
   Result<> update_status_;             // the error that wait_within_step() has stored, if any
-  Duration update_wait_{};             // the time spent in wait_within_step() during this step
+  Duration update_wait_{};             // compute_clock() time in this step's wait_within_step()
   bool has_logged_plan_ = false;
   bool passed_boundary_ = false;  // between_steps() has been called since the last step
   bool node_confirmed_step_ = false;

@@ -132,7 +132,7 @@ TEST_P(Chaos, SurvivorsKeepThroughputAndLoss) {
   std::size_t kills = 0, first_kills = 0, stops = 0;
   double next = 2, next_stop = 10;
   const auto arrivals = [](const std::string& text, std::size_t peer) {
-    return count(text, "[peer " + std::to_string(peer) + "] info    member of view");
+    return count(text, "[peer " + std::to_string(peer) + "] info    became a member");
   };
   while (elapsed() < 0.85 * duration()) {
     std::this_thread::sleep_for(std::chrono::milliseconds(50));
@@ -188,7 +188,7 @@ TEST_P(Chaos, SurvivorsKeepThroughputAndLoss) {
   std::cout << GetParam().label << ": " << steps << " steps in " << duration_s << " s; " << kills
             << " killed (" << first_kills << " times rank 0), " << stops << " stopped, "
             << count(result.err, "is gone: heartbeat timeout") << " evicted after a heartbeat timeout, "
-            << count(result.err, "] info    member of view") << " rejoins; relative throughput "
+            << count(result.err, "] info    became a member") << " rejoins; relative throughput "
             << 100 * sum.relative_throughput() << " % (slowest peer " << 100 * slowest << " %), longest wait "
             << sum.longest << " s; loss " << loss << ", undisturbed " << undisturbed << " ("
             << 100 * (loss / undisturbed - 1) << " %)\n";

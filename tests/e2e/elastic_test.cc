@@ -94,7 +94,7 @@ class Elastic : public testing::Test {
     return pid;
   }
   bool wait_for_rejoin(std::size_t rank, std::size_t incarnations = 1) const {
-    const std::regex line("\\[peer " + std::to_string(rank) + "\\] info +member of view");
+    const std::regex line("\\[peer " + std::to_string(rank) + "\\] info +became a member");
     return eventually(kTimeout, [&] {
       const std::string text = run_->err();
       return std::distance(std::sregex_iterator(text.begin(), text.end(), line), {}) >=

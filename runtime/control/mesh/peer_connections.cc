@@ -174,7 +174,7 @@ bool PeerConnections::check_hello(ControlLink& link, const wire::Hello& hello) {
         wire::Rejection::EVICTED,
         fmt::format("rank {} was declared dead and replaced by another process (pid {})", rank, known.pid()));
   if (hello.incarnation() > known.incarnation())
-    return reject(wire::Rejection::RANK, fmt::format("unknown incarnation of rank {}", rank));
+    return reject(wire::Rejection::RANK, fmt::format("unknown process with rank {}", rank));
   if (members_.status(rank) == MemberTable::Status::dead)
     return reject(wire::Rejection::EVICTED, fmt::format("rank {} was declared dead", rank));
   return true;

@@ -378,7 +378,7 @@ void Rendezvous::tick() {
   }
   if (done_ && steady_now() > next_log_) {
     log_.info("control: waiting for {}", waiting_for());
-    next_log_ = steady_now() + std::chrono::minutes(1);
+    next_log_ = steady_now() + std::chrono::seconds(55);
   }
   if (state_ != State::coordinator) return;
   discovery_.tick();

@@ -8,6 +8,7 @@
 #include "gossip/algorithms.h"
 #include "runtime/config/presets.h"
 #include "runtime/monitoring/metrics/summary.h"
+#include "runtime/monitoring/metrics/wording.h"
 #include "runtime/monitoring/report/html.h"
 #include "runtime/monitoring/report/series.h"
 #include "topologies/analysis/draw.h"
@@ -269,6 +270,7 @@ Result<> MetricsAggregator::add_record(PeerId from, messages::Record record) {
 
 Result<> MetricsAggregator::add_summary(PeerId from, PeerSummary summary) {
   summary.peer = from;
+  summary.name = given_name(run_.topology, from);
   summary.bytes_sent += before_[from].bytes_sent;
   summary.bytes_received += before_[from].bytes_received;
   summaries_[from] = std::move(summary);

@@ -1,7 +1,6 @@
 #include "runtime/monitoring/collector/aggregator_role.h"
 
 #include <fmt/format.h>
-#include <unistd.h>
 
 #include <algorithm>
 #include <cmath>
@@ -9,6 +8,7 @@
 
 #include "base/text.h"
 #include "runtime/monitoring/collector/aggregator.h"
+#include "runtime/monitoring/metrics/wording.h"
 #include "runtime/monitoring/report/table.h"
 #include "runtime/session/group/group.h"
 
@@ -62,7 +62,6 @@ void AggregatorRole::start() {
     const std::string path = std::filesystem::absolute(setup_.out).string();
     group_->greet_joiners(messages::kDirectory, messages::pack_directory(path));
   }
-  if (setup_.show_progress) status_line_ = std::make_unique<StatusLine>(make_status_line(STDOUT_FILENO));
   if (!setup_.observe) return;
   observers_ = setup_.observe(describe_run());
   for (const auto& observer : observers_)
@@ -83,6 +82,7 @@ RunInfo AggregatorRole::describe_run() const {
                .stall = run_.timeouts.stall};
   for (PeerId peer = 0; peer < group_->size(); ++peer) {
     info.hosts.push_back(group_->host(peer));
+    info.names.push_back(given_name(run_.topology, peer));
     info.present.push_back(group_->member(peer));
   }
   return info;
@@ -90,7 +90,6 @@ RunInfo AggregatorRole::describe_run() const {
 
 void AggregatorRole::resign() {
   observers_.clear();
-  status_line_.reset();
   aggregator_.reset();
   directory_lock_.reset();
   group_ = nullptr;
@@ -152,7 +151,6 @@ void AggregatorRole::show_intervals(const SynchronizationOptions& schedule) {
       record_incident({Incident::Kind::drift, rank_, *warning, status.step});
     }
   }
-  if (status_line_ && !intervals.empty()) status_line_->update(latest_, clock_.now());
 }
 
 Result<> AggregatorRole::receive_incidents() {
@@ -184,21 +182,10 @@ void AggregatorRole::show_status_report(PeerId peer, const StatusReport& report)
   for (const auto& observer : observers_) observer->status_report(peer, report);
 }
 
-// Long runs have few records, so the status line advances the step and time between them.
-void AggregatorRole::show_progress(std::uint64_t step) {
-  if (!status_line_ || !first_loss_) return;
-  Status status = latest_;
-  status.step = std::max(status.step, step);
-  status.epoch = setup_.length.epoch_at(status.step);
-  status.elapsed_s = run_seconds();
-  status_line_->update(status, clock_.now());
-}
-
 bool AggregatorRole::has_all_summaries() const { return aggregator_->complete(); }
 
 void AggregatorRole::write_results(const FinalResults& results, std::optional<PeerId> server,
                                    const std::string& speedup_estimate) {
-  if (status_line_) status_line_->finish(latest_);
   std::optional<Evaluation> averaged;
   if (!server && results.evaluate_averaged) averaged = results.evaluate_averaged();
   const std::string warning = divergence_warning(first_loss_.value_or(kUnknown), latest_.loss);
@@ -211,7 +198,7 @@ void AggregatorRole::write_results(const FinalResults& results, std::optional<Pe
     return;
   }
   for (const auto& observer : observers_) observer->ended(*summary);
-  if (setup_.show_progress) fmt::print("{}", comparison_text({{run_.name, *summary}}));
+  if (setup_.output == ProgressOutput::exclusive) fmt::print("{}", comparison_text({{run_.name, *summary}}));
   if (run_.external_loop && !setup_.out.empty()) log_report_path();
 }
 
@@ -228,7 +215,6 @@ void AggregatorRole::write_last_records() {
 }
 
 void AggregatorRole::failed(const Error& reason, const Incident& stop) {
-  if (status_line_) status_line_->clear();
   for (const auto& observer : observers_) observer->failed(reason.message);
 
   // Leaving after a stop request and then aborting is one incident. An elastic peer commits its checkpoint

@@ -2,8 +2,8 @@
 // failure.
 //
 // While it is active, this class locks the output directory, feeds the peers' messages to a MetricsAggregator
-// (which combines them and writes the files), and presents the results on the terminal's status line and to
-// observers such as the dashboard.
+// (which combines them and writes the files), and presents the results to observers
+// such as the dashboard.
 //
 // Every peer has an inactive instance, because any may have to take over. To activate it, call open() or
 // take_over(), add the incidents that were held back, and call start(). Then call poll() regularly.
@@ -42,7 +42,7 @@ class AggregatorRole {
   Result<> open(Group& group, std::optional<std::uint64_t> resumed);
   // Like open(), but replaces a failed aggregator and continues its files.
   Result<> take_over(Group& group);
-  // Reads the current members, and creates the status line and the observers.
+  // Reads the current members, and creates the observers.
   void start();
   // Becomes inactive, and releases the output directory.
   void resign();
@@ -50,8 +50,8 @@ class AggregatorRole {
 
   // Seconds since the start of the run. An inactive peer knows only its own training time, and returns that.
   double run_seconds() const;
-  // The consensus distance of the last interval that this peer has aggregated, or NaN.
-  double consensus_distance() const { return latest_.consensus_distance; }
+  // The last interval that this peer has aggregated, averaged over the peers. Its values may be unknown.
+  const Status& latest() const { return latest_; }
 
   // ---- All remaining methods require active().
 
@@ -66,8 +66,6 @@ class AggregatorRole {
   void record_incident(Incident incident, Duration age = {});
   void membership_changed(const Event& event);
   void show_status_report(PeerId peer, const StatusReport& report);
-  // Advances the status line to this peer's step, if that is later than the last interval.
-  void show_progress(std::uint64_t step);
 
   // Whether all current members have sent their summaries.
   bool has_all_summaries() const;
@@ -77,7 +75,7 @@ class AggregatorRole {
                      const std::string& speedup_estimate);
   // Writes the remaining records of a run that was stopped. Errors are only logged.
   void write_last_records();
-  // Clears the status line, tells the observers the `reason` for which this peer exits, and records `stop`.
+  // Tells the observers the `reason` for which this peer exits, and records `stop`.
   void failed(const Error& reason, const Incident& stop);
 
  private:
@@ -103,7 +101,6 @@ class AggregatorRole {
   std::unique_ptr<MetricsAggregator> aggregator_;
   std::shared_ptr<const Topology> shown_graph_;  // null for the configured one
   std::vector<std::unique_ptr<RunObserver>> observers_;
-  std::unique_ptr<StatusLine> status_line_;
 
   Time next_lock_attempt_;
   Status latest_;                     // the last completed interval, averaged over the peers

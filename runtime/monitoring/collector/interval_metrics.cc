@@ -25,6 +25,7 @@ void IntervalMetrics::start(std::uint64_t step, std::uint64_t taken) {
   closed_step_ = step;
   interval_start_.step = step;
   interval_start_.steps_taken = taken;
+  record_start_ = interval_start_;
 }
 
 void IntervalMetrics::advance_to(std::uint64_t step) {
@@ -94,8 +95,11 @@ bool IntervalMetrics::due(std::uint64_t step) const {
 void IntervalMetrics::open_record(std::uint64_t step, double learning_rate) {
   IntervalRecord record = read_counters_(std::max(step, step_)).value();
   record.learning_rate = learning_rate;
-  const double duration = record.seconds - interval_start_.seconds;
-  const std::uint64_t samples = (steps_taken_ - interval_start_.steps_taken) * options_.batch_size;
+  // A record that replaces another one covers that one's interval too.
+  const bool replaces = record.step == interval_start_.step && record_start_.step < record.step;
+  if (!replaces) record_start_ = interval_start_;
+  const double duration = record.seconds - record_start_.seconds;
+  const std::uint64_t samples = (steps_taken_ - record_start_.steps_taken) * options_.batch_size;
   if (duration > 0 && options_.batch_size > 0) record.samples_per_s = static_cast<double>(samples) / duration;
 
   interval_start_ = {.step = record.step, .steps_taken = steps_taken_, .seconds = record.seconds};
@@ -194,6 +198,7 @@ void IntervalMetrics::load(Reader& from) {
   // The checkpoint may come from another peer, which had taken more steps.
   interval_start_.steps_taken = std::min(from.get<std::uint64_t>(), steps_taken_);
   interval_start_.seconds = from.get<double>();
+  record_start_ = interval_start_;
   loss_sum_ = from.get<double>();
   loss_count_ = from.get<std::uint64_t>();
 }

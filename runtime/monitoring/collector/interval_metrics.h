@@ -101,6 +101,7 @@ class IntervalMetrics {
   std::uint64_t step_ = 0;
   std::uint64_t steps_taken_ = 0;
   IntervalStart interval_start_;
+  IntervalStart record_start_;  // where the interval of the last record began
 
   // What has been logged since the last record was closed, which was that of `closed_step_`.
   std::uint64_t closed_step_ = 0;

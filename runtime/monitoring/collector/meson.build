@@ -5,6 +5,7 @@ collector_sources = files(
   'interval_metrics.cc',
   'metrics_delivery.cc',
   'output_dir.cc',
+  'progress_tracker.cc',
   'reporter.cc',
   'status_reports.cc',
   'training_counters.cc',

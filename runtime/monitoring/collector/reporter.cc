@@ -1,7 +1,9 @@
 #include "runtime/monitoring/collector/reporter.h"
 
 #include <fmt/format.h>
+#include <unistd.h>
 
+#include <algorithm>
 #include <cmath>
 #include <filesystem>
 #include <utility>
@@ -9,6 +11,7 @@
 #include "base/text.h"
 #include "gossip/algorithms.h"
 #include "runtime/monitoring/collector/output_dir.h"
+#include "runtime/monitoring/metrics/bottleneck.h"
 #include "runtime/session/exchange/planner.h"
 
 namespace gossamer {
@@ -43,6 +46,23 @@ std::optional<Incident::Kind> incident_kind(Event::Kind kind) {
   }
 }
 
+double mean_reported_loss(const std::map<PeerId, StatusReport>& reports) {
+  double sum = 0;
+  double count = 0;
+  for (const auto& [peer, report] : reports) {
+    if (std::isnan(report.loss)) continue;
+    sum += report.loss;
+    ++count;
+  }
+  return count > 0 ? sum / count : kUnknown;
+}
+
+std::unique_ptr<ProgressDisplay> make_display(ProgressOutput output, Log& log) {
+  if (output == ProgressOutput::exclusive)
+    return std::make_unique<ProgressDisplay>(make_status_line(STDOUT_FILENO, StatusLine::Mode::terminal));
+  return std::make_unique<ProgressDisplay>(make_program_status_line(process_environment(), log));
+}
+
 IntervalMetrics::Options interval_options(const RunConfig& run, const ReporterSetup& setup) {
   return {.interval_steps = run.report.interval_steps,
           .total_steps = setup.length.steps,
@@ -62,7 +82,11 @@ Reporter::Reporter(const RunConfig& run, const Topology& topology, const Layout&
       counters_(clock),
       intervals_(interval_options(run, setup_), [this](std::uint64_t step) { return read_counters(step); }),
       delivery_(run.membership.mode == MembershipMode::elastic, clock),
-      aggregator_(run, topology, layout.size() - setup_.header_size, setup_, counters_, clock, log) {
+      aggregator_(run, topology, layout.size() - setup_.header_size, setup_, counters_, clock, log),
+      progress_(clock, [this] {
+        return ProgressTracker::Counters{elapsed(), seconds(stats().waited), session_->sending_times()};
+      }) {
+  progress_.set_total(setup_.length.steps);
   if (find_algorithm(run.algorithm)->exchanges != Exchanges::model || topology.peer_count() == 1) return;
   speedup_estimate_.emplace(run.synchronization.exact_steps, [this] {
     const SessionStats now = stats();
@@ -114,7 +138,7 @@ Result<> Reporter::begin(ExchangeSession& session, std::optional<std::uint64_t> 
   session_ = &session;
   rank_ = session.group().rank();
   if (!initial_summary_time_) initial_summary_time_ = summary_time(setup_.out);
-  status_reports_.emplace(session, clock_, run_.timeouts.stall);
+  status_reports_.emplace(session, clock_, run_.timeouts.stall, peer_names());
   counters_.attach([&session] { return session.stats(); });
   delivery_.connect([&session](PeerId to, std::string_view topic, std::string bytes) {
     return session.group().send(to, topic, std::move(bytes));
@@ -129,6 +153,13 @@ Result<> Reporter::begin(ExchangeSession& session, std::optional<std::uint64_t> 
     start_aggregator();
   }
   for (const Event& change : std::exchange(early_changes_, {})) membership_changed(change);
+
+  if (setup_.output != ProgressOutput::none && !display_) {
+    display_ = make_display(setup_.output, log_);
+    has_separate_output_ = has_separate_output(process_environment());
+  }
+  if (session.group().joining()) stage_ = RunPhase::joining;
+  update_phase();
   return {};
 }
 
@@ -142,6 +173,10 @@ void Reporter::started(std::uint64_t step, std::uint64_t taken) {
     delivery_.announce_join(/*is_new_process=*/!has_started_, counters_.earlier_seconds(), elapsed());
   }
   has_started_ = true;
+  has_stepped_ = false;
+  progress_.restart(step);
+  stage_ = session_->group().member(rank_) ? RunPhase::training : RunPhase::joining;
+  update_phase();
 }
 
 void Reporter::detach() {
@@ -153,6 +188,8 @@ void Reporter::detach() {
   aggregator_.resign();
   final_stats_.reset();
   final_scalars_.clear();
+  stage_ = RunPhase::joining;
+  update_phase();
 }
 
 void Reporter::save(Writer& to) const {
@@ -163,6 +200,7 @@ void Reporter::save(Writer& to) const {
 Result<> Reporter::load(Reader& from) {
   counters_.load(from);
   intervals_.load(from);
+  progress_.restart(intervals_.step());  // the counters have jumped
   if (!from.ok()) return fail(Errc::corrupt, "the metrics counters in the checkpoint are truncated");
   return {};
 }
@@ -174,14 +212,34 @@ void Reporter::count_step(std::uint64_t step, std::uint64_t taken, double loss, 
   intervals_.set_steps_taken(taken);
   counters_.add_compute_time(computed);
   log("loss", loss);
+
+  const SynchronizationOptions& schedule = session_->schedule();
+  const bool is_exact = step <= schedule.exact_steps;
+  progress_.count_step(step, seconds(counters_.last_compute_time()), is_exact ? 1 : timing_period(schedule));
+  if (step == schedule.exact_steps && progress_.phase() == RunPhase::exact_start) progress_.restart(step);
+  // However short the steps are, the aggregator must know this peer's speed before it names the bottleneck.
+  constexpr std::uint64_t kStepsUntilSpeedIsKnown = 16;
+  if (!has_stepped_ || progress_.counted_steps() == kStepsUntilSpeedIsKnown) next_status_ = {};
+  has_stepped_ = true;
+  update_phase();
 }
 
 void Reporter::time_step(std::size_t members) {
   if (!speedup_estimate_) return;
-  speedup_estimate_->set_exact_steps(session_->schedule().exact_steps);
+  speedup_estimate_->set_exact_steps(session_->schedule().exact_steps, session_->has_slow_link());
+  speedup_estimate_->set_fragments(session_->fragments_in_step());
   speedup_estimate_->count_step(intervals_.step(), elapsed(), seconds(counters_.last_compute_time()), members,
                                 timing_period(session_->schedule()));
-  if (speedup_estimate_->take_due()) log_speedup_estimate(speedup_estimate_->text());
+  if (speedup_estimate_->take_due()) log_speedup_estimate(speedup_text());
+}
+
+std::string Reporter::speedup_text() const {
+  const std::string estimate = speedup_estimate_->text();
+  if (estimate.empty() || !aggregator_.active()) return estimate;
+  const std::string bottleneck =
+      describe_bottleneck(status_reports_->latest(), session_->uplinks(), peer_names());
+  if (bottleneck.empty()) return estimate;
+  return estimate + "; " + bottleneck;
 }
 
 void Reporter::log_speedup_estimate(const std::string& text) {
@@ -198,7 +256,7 @@ void Reporter::log(std::string_view name, double value) {
   if (name == "agreement" && speedup_estimate_) speedup_estimate_->set_agreement(value);
   if (name == "loss") {
     intervals_.add_loss(value);
-    if (status_reports_) status_reports_->count_step(value);
+    progress_.add_loss(value);
   } else if (logs_to_summary()) {
     final_scalars_[std::string(name)] = value;
   } else if (session_ && (evaluating() || final_stats_)) {
@@ -241,13 +299,125 @@ std::optional<IntervalRecord> Reporter::read_counters(std::uint64_t step) const 
   return record;
 }
 
+Time Reporter::compute_clock() const {
+  if (!session_) return clock_.now();
+  return clock_.now() + -counters_.training_wait(session_->waited());
+}
+
+void Reporter::begin_evaluation() {
+  counters_.begin_evaluation();
+  update_phase();
+}
+
 void Reporter::end_evaluation() {
   if (!evaluating()) return;
   const TrainingCounters::EvaluationCost cost = counters_.end_evaluation();
+  update_phase();
   if (cost.time == Duration() && cost.bytes_sent == 0) return;
   if (logs_to_summary()) return;  // the run's costs are complete
   intervals_.add_evaluation_cost("evaluation_seconds", seconds(cost.time));
   intervals_.add_evaluation_cost("evaluation_bytes", static_cast<double>(cost.bytes_sent));
+}
+
+// ---- Progress.
+
+Reporter::PhaseScope::PhaseScope(Reporter& reporter, RunPhase phase)
+    : reporter_(reporter), outer_(std::exchange(reporter.scoped_phase_, phase)) {
+  reporter_.update_phase();
+}
+
+Reporter::PhaseScope::~PhaseScope() {
+  reporter_.scoped_phase_ = outer_;
+  reporter_.update_phase();
+}
+
+PeerNames Reporter::peer_names() const {
+  return [this](PeerId peer) {
+    const std::string name = given_name(run_.topology, peer);
+    if (!name.empty() || !session_ || peer >= session_->group().size()) return name;
+    return session_->group().host(peer);
+  };
+}
+
+RunPhase Reporter::current_phase() const {
+  if (stage_ == RunPhase::joining) return stage_;
+  if (scoped_phase_) return *scoped_phase_;
+  if (evaluating()) return RunPhase::evaluating;
+  if (stage_ == RunPhase::training && intervals_.step() < session_->schedule().exact_steps)
+    return RunPhase::exact_start;
+  return stage_;
+}
+
+// A new phase is announced at once, because the peer may not get to send another report until it ends. In a
+// simulation, such work takes no time, and must not affect the timing of other messages.
+void Reporter::update_phase() {
+  const RunPhase phase = current_phase();
+  if (phase == progress_.phase()) return;
+  progress_.set_phase(phase);
+  if (run_.simulated) return;
+  next_status_ = {};
+  publish_status_if_due();
+}
+
+StatusReport Reporter::take_status() {
+  if (!session_) return progress_.take_report(intervals_.step(), /*exact_steps=*/0);
+  StatusReport report = progress_.take_report(intervals_.step(), session_->schedule().exact_steps);
+  SessionStats stats = training_stats();
+  report.round = stats.next_round;
+  if (!stats.waiting_for.empty() && report.round > 0) --report.round;  // the last round is still open
+  report.seconds = aggregator_.run_seconds();
+  report.waiting_s = seconds(stats.waiting);
+  report.waiting_for = std::move(stats.waiting_for);
+  report.idle_s = seconds(stats.idle);
+  report.transfers = session_->long_transfers();
+  if (has_started_) {  // as in the records, the costs of starting do not count
+    report.bytes_sent = stats.bytes_sent;
+    report.bytes_received = stats.bytes_received;
+    report.wait_s = seconds(stats.waited);
+    report.staleness = std::move(stats.staleness);
+    report.sent_to = std::move(stats.sent_to);
+  }
+
+  // Only a step that follows another has a known duration. For other work, such as compiling or saving, a
+  // warning comes halfway to the point at which the watchdog would end the process.
+  const bool is_training = report.phase == RunPhase::exact_start || report.phase == RunPhase::training;
+  if (is_training && has_stepped_ && report.step != report.steps)
+    report.quiet_s = report.compute_s;
+  else
+    report.quiet_s = seconds(run_.timeouts.hang) / 2;
+  return report;
+}
+
+// Returns whether a report was due.
+bool Reporter::publish_status_if_due() {
+  if (clock_.now() < next_status_) return false;
+  next_status_ = clock_.now() + status_report_interval(run_.topology.peers);
+  const StatusReport report = take_status();
+  if (session_ && delivery_.aggregator()) status_reports_->send(report, *delivery_.aggregator());
+  if (aggregator_.active()) aggregator_.show_status_report(rank_, report);
+  if (display_) show_status(report);
+  return true;
+}
+
+// Of the peers that share an output, the aggregator speaks for all, except about what concerns only one.
+void Reporter::show_status(const StatusReport& report) {
+  const auto has_two_ends = [](const TransferStatus& transfer) { return transfer.peer.has_value(); };
+  const bool has_own_news =
+      report.phase == RunPhase::joining || std::ranges::any_of(report.transfers, has_two_ends);
+  if (!aggregator_.active() && !has_separate_output_ && !has_own_news) return display_->set(std::nullopt);
+
+  Status status;
+  if (aggregator_.active() && setup_.output == ProgressOutput::exclusive) status = aggregator_.latest();
+  status.phase = phase_name(report.phase);
+  status.step = report.step;
+  status.steps = report.steps;
+  status.epoch = epoch(report.step);
+  status.loss = aggregator_.active() ? mean_reported_loss(status_reports_->latest()) : report.loss;
+  status.elapsed_s = report.seconds;
+  status.step_s = report.step_s;
+  status.left_s = report.left_s;
+  status.activity = describe_activity(report, peer_names());
+  display_->set(std::move(status));
 }
 
 // ---- Messages.
@@ -259,6 +429,7 @@ Result<> Reporter::waiting() {
   const std::optional<PeerId> current = session_->group().aggregator();
   if (current && current != delivery_.aggregator()) {
     delivery_.set_aggregator(current);
+    next_status_ = {};
     if (current == rank_) {
       // The predecessor may have failed after writing the results, but before it had told all peers.
       if (results_written_) return announce_written();
@@ -267,8 +438,9 @@ Result<> Reporter::waiting() {
     GOSSAMER_TRY(delivery_.resend(elapsed()));
   }
 
+  const bool has_published = publish_status_if_due();
   if (const std::optional<PeerId> aggregator = delivery_.aggregator()) {
-    GOSSAMER_TRY(exchange_status_reports(*aggregator));
+    GOSSAMER_TRY(receive_status_reports(*aggregator, has_published));
     if (session_->group().member(*aggregator)) {
       GOSSAMER_TRY(delivery_.send_incidents());
       if (aggregator_.active()) GOSSAMER_TRY(aggregator_.receive_incidents());
@@ -296,11 +468,10 @@ void Reporter::start_aggregator() {
   aggregator_.start();
 }
 
-Result<> Reporter::exchange_status_reports(PeerId aggregator) {
+Result<> Reporter::receive_status_reports(PeerId aggregator, bool has_published) {
   const std::uint64_t step = intervals_.step();
-  GOSSAMER_TRY_ASSIGN(const auto received,
-                      status_reports_->exchange(step, aggregator_.run_seconds(), aggregator));
-  if (received.empty()) return {};
+  GOSSAMER_TRY_ASSIGN(const auto received, status_reports_->receive());
+  if (received.empty() && !(has_published && aggregator_.active())) return {};
   if (aggregator_.active())
     for (const auto& [peer, report] : received) aggregator_.show_status_report(peer, report);
 
@@ -315,7 +486,6 @@ Result<> Reporter::exchange_status_reports(PeerId aggregator) {
   }
   if (!aggregator_.active()) return {};
 
-  if (!results_written_) aggregator_.show_progress(step);
   const Duration deadlock_time = status_reports_->deadlock_time(run_.membership.min_peers);
   if (deadlock_time < run_.timeouts.hang) return {};
   return fail(Errc::timed_out,
@@ -404,6 +574,7 @@ void Reporter::resumed(std::uint64_t step) {
 }
 
 void Reporter::failed(const Error& reason) {
+  end_display();
   const Incident stop{Incident::Kind::stop, rank_, fmt::format("peer {} stopped: {}", rank_, reason.message),
                       intervals_.step(), aggregator_.run_seconds()};
   if (aggregator_.active()) {
@@ -420,8 +591,10 @@ void Reporter::failed(const Error& reason) {
 void Reporter::stop_clock() {
   final_seconds_ = elapsed();
   final_waited_ = stats().waited;
-  status_reports_->send_next_now();
-  if (speedup_estimate_) final_speedup_estimate_ = speedup_estimate_->text();
+  stage_ = RunPhase::finishing;
+  next_status_ = {};
+  update_phase();
+  if (speedup_estimate_) final_speedup_estimate_ = speedup_text();
   log_speedup_estimate(final_speedup_estimate_);
 }
 
@@ -452,6 +625,7 @@ Result<> Reporter::write_results(const FinalResults& results) {
   own.accuracy = results.local.accuracy;
   own.distance = results.distance;
   own.scalars = final_scalars_;
+  own.phases = progress_.seconds_by_phase();
   GOSSAMER_TRY(delivery_.send_summary(own));
 
   // Any peer may become the aggregator during this wait.
@@ -461,6 +635,7 @@ Result<> Reporter::write_results(const FinalResults& results) {
   }));
   if (results_written_) return {};
 
+  if (display_ && setup_.output == ProgressOutput::exclusive) display_->finish(aggregator_.latest());
   aggregator_.write_results(results, session_->group().server(), final_speedup_estimate_);
   results_written_ = true;
   return announce_written();

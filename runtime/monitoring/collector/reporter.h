@@ -3,7 +3,8 @@
 // communicates through an ExchangeSession. The members are the peers that currently take part. In an elastic
 // run, peers may fail and join while the others continue.
 //
-// A Reporter produces three kinds of data:
+// A Reporter produces four kinds of data:
+//   - A status report says what the peer is doing now. The Reporter also shows it as a status line.
 //   - A record, also called a row, holds the loss, throughput, traffic and logged values of an interval of
 //     steps.
 //   - An incident describes a notable event, such as a failure, a join or a checkpoint.
@@ -57,10 +58,12 @@
 #include "runtime/monitoring/collector/aggregator_role.h"
 #include "runtime/monitoring/collector/interval_metrics.h"
 #include "runtime/monitoring/collector/metrics_delivery.h"
+#include "runtime/monitoring/collector/progress_tracker.h"
 #include "runtime/monitoring/collector/reporter_setup.h"
 #include "runtime/monitoring/collector/status_reports.h"
 #include "runtime/monitoring/collector/training_counters.h"
 #include "runtime/monitoring/metrics/speedup_estimate.h"
+#include "runtime/monitoring/report/progress_display.h"
 #include "runtime/session/session.h"
 
 namespace gossamer {
@@ -168,11 +171,37 @@ class Reporter final : public SessionObserver {
   // those of this process. They do not affect stats().
   void set_node_counts(const NodeCounts& others) { node_counts_ = others; }
 
+  // ---- Progress.
+
+  // Sets the step at which the job is expected to end, or 0 if that is unknown. It only informs the user.
+  void set_planned_steps(std::uint64_t steps) { progress_.set_total(steps); }
+
+  // While it exists, the peer is shown in `phase`, and others that wait for it do not count as stalled. The
+  // Reporter itself knows all phases except `loading` and `saving`. Do not hold the engine's lock.
+  class PhaseScope {
+   public:
+    PhaseScope(Reporter& reporter, RunPhase phase);
+    ~PhaseScope();
+    PhaseScope(const PhaseScope&) = delete;
+    PhaseScope& operator=(const PhaseScope&) = delete;
+
+   private:
+    Reporter& reporter_;
+    const std::optional<RunPhase> outer_;
+  };
+
+  // Ends the status line. Call it when the peer leaves the run.
+  void end_display() { display_.reset(); }
+
   // ---- Time and traffic.
 
   // Returns the training time in seconds. It includes earlier sessions and the time that load() has restored,
   // and excludes evaluations and untimed() work.
   double elapsed() const { return counters_.elapsed(); }
+
+  // A clock that stands still while training waits for other peers, so that no second counts as both
+  // computing and waiting. Its readings are comparable only between two calls of started().
+  Time compute_clock() const;
 
   // Returns the number of epochs after `step` steps, or 0 if the length of an epoch is unknown.
   double epoch(std::uint64_t step) const { return setup_.length.epoch_at(step); }
@@ -193,7 +222,7 @@ class Reporter final : public SessionObserver {
   // Returns the estimated root mean square distance of the peers' models from their average, for the last
   // interval that this peer has aggregated. Returns NaN if that is unknown, as on a peer that has never been
   // the aggregator.
-  double consensus_distance() const { return aggregator_.consensus_distance(); }
+  double consensus_distance() const { return aggregator_.latest().consensus_distance; }
 
   // An evaluation is a pause in training to test the model. Its cost is excluded from that of training, and
   // is logged as "evaluation_seconds" and "evaluation_bytes". Evaluations cannot be nested.
@@ -202,7 +231,7 @@ class Reporter final : public SessionObserver {
   // be in transit. Once those transfers are complete, the caller may call begin_evaluation_traffic(), which
   // requires evaluating(), to attribute further traffic to the evaluation. end_evaluation() resumes normal
   // counting, and does nothing unless evaluating().
-  void begin_evaluation() { counters_.begin_evaluation(); }
+  void begin_evaluation();
   void begin_evaluation_traffic() { counters_.begin_evaluation_traffic(); }
   void end_evaluation();
   bool evaluating() const { return counters_.evaluating(); }
@@ -236,7 +265,7 @@ class Reporter final : public SessionObserver {
   void resumed(std::uint64_t step);
 
   // Call it when this peer exits early. It sends nothing to other peers. The aggregator writes `reason` as an
-  // incident, and clears the progress line on the terminal so that the error can be printed. Other peers do
+  // incident. The status line ends, so that the error can be printed. Other peers write
   // nothing, except that rank 1 writes the incident itself for Errc::peer_gone and Errc::timed_out, since the
   // aggregator may be gone.
   void failed(const Error& reason);
@@ -278,11 +307,20 @@ class Reporter final : public SessionObserver {
 
  private:
   bool interrupted() override { return setup_.interrupted && setup_.interrupted(); }
+  void working() override { publish_status_if_due(); }
 
   Result<> receive_directory(ExchangeSession& session);
   std::optional<IntervalRecord> read_counters(std::uint64_t step) const;
   bool logs_to_summary() const { return final_stats_ && setup_.defer_records; }
   void log_speedup_estimate(const std::string& text);
+  std::string speedup_text() const;
+
+  PeerNames peer_names() const;
+  RunPhase current_phase() const;
+  void update_phase();
+  StatusReport take_status();
+  bool publish_status_if_due();
+  void show_status(const StatusReport& report);
 
   void membership_changed(const Event& event);
   void log_membership_change(const Event& event);
@@ -291,7 +329,7 @@ class Reporter final : public SessionObserver {
 
   Result<> take_over_as_aggregator();
   void start_aggregator();
-  Result<> exchange_status_reports(PeerId aggregator);
+  Result<> receive_status_reports(PeerId aggregator, bool has_published);
   Result<> announce_written();
 
   const RunConfig& run_;
@@ -305,6 +343,15 @@ class Reporter final : public SessionObserver {
   AggregatorRole aggregator_;                        // active while this peer is the aggregator
   std::optional<StatusReports> status_reports_;      // detects stalls; set while there is a session
   std::optional<SpeedupEstimate> speedup_estimate_;  // set if the run gossips
+  ProgressTracker progress_;                         // follows the phase and the speed
+  std::unique_ptr<ProgressDisplay> display_;         // null unless this process has a status line
+
+  // The phase without interruptions: starting, joining, training or finishing.
+  RunPhase stage_ = RunPhase::starting;
+  std::optional<RunPhase> scoped_phase_;  // see PhaseScope
+  bool has_stepped_ = false;              // since started()
+  bool has_separate_output_ = false;
+  Time next_status_;
 
   ExchangeSession* session_ = nullptr;  // null before begin() and after detach()
   PeerId rank_ = 0;

@@ -23,6 +23,13 @@ struct RunLength {
   }
 };
 
+// How a process shows its progress.
+enum class ProgressOutput : std::uint8_t {
+  none,
+  shared,     // a user's program prints too; see make_program_status_line()
+  exclusive,  // standard output gets a line that is updated in place, and a final table
+};
+
 struct ReporterSetup {
   RunLength length;
   std::uint64_t samples = 0;    // size of this peer's data shard
@@ -35,7 +42,7 @@ struct ReporterSetup {
   // that are logged after Reporter::stop_counters() go into the summary.
   bool defer_records = false;
   std::function<Result<>(const DirectoryLock& lock)> prepare_out;  // optional; runs once `out` is locked
-  bool show_progress = false;         // the aggregator prints a status line and a final table
+  ProgressOutput output = ProgressOutput::none;
   std::function<bool()> interrupted;  // optional; returning true makes a blocked session call fail
   std::function<Result<>()> on_wait;  // optional; called periodically while the session blocks
   MakeObservers observe = {};         // optional; called when this peer becomes the aggregator

@@ -25,10 +25,11 @@ struct RunInfo {
   std::uint64_t steps = 0;  // per peer; 0 if unknown
   double epochs = 0;        // 0 if unknown
   PeerId aggregator = 0;
-  std::vector<std::string> hosts;  // by rank
-  std::vector<bool> present;       // by rank; whether the peer is a member
-  std::string out;                 // output directory; may be empty
-  Duration stall{};                // timeouts.stall
+  std::vector<std::string> hosts;       // by rank
+  std::vector<bool> present;            // by rank; whether the peer is a member
+  std::string out;                      // output directory; may be empty
+  Duration stall{};                     // timeouts.stall
+  std::vector<std::string> names = {};  // by rank; see given_name()
 };
 
 // Whether `event` says that its peer is no longer a member of the run.

@@ -24,17 +24,15 @@ Duration status_report_interval(std::size_t peers);
 class StatusReports {
  public:
   // The references must outlive this object. A peer that has waited for `stall` is stalled.
-  StatusReports(ExchangeSession& session, const Clock& clock, Duration stall);
+  StatusReports(ExchangeSession& session, const Clock& clock, Duration stall, PeerNames names);
 
-  // Adds the loss of a step. NaN is ignored.
-  void count_step(double loss);
-  // Makes the next exchange() send a report immediately.
-  void send_next_now() { next_ = {}; }
-
-  // Sends a report if one is due, and returns the received reports, including the aggregator's own. Call it
-  // between steps and while the session blocks. Errors: corrupt.
-  Result<std::vector<std::pair<PeerId, StatusReport>>> exchange(std::uint64_t step, double since_start,
-                                                                PeerId aggregator);
+  // Sends this peer's report. Call it every status_report_interval().
+  void send(const StatusReport& report, PeerId aggregator);
+  // Returns the reports that have arrived. Call it between steps and while the session blocks. Errors:
+  // corrupt.
+  Result<std::vector<std::pair<PeerId, StatusReport>>> receive();
+  // On the aggregator: the latest report of each member, including its own.
+  const std::map<PeerId, StatusReport>& latest() const { return latest_; }
 
   // Returns the next stall message. The backup reports only stalls that the aggregator causes.
   std::optional<StallDetector::Message> stalls(PeerId aggregator) {
@@ -47,19 +45,15 @@ class StatusReports {
   void gone(PeerId peer);
 
  private:
-  StatusReport take(std::uint64_t step, double since_start);
-  Result<> send(const StatusReport& report, PeerId aggregator);
+  void add(PeerId peer, const StatusReport& report);
   std::optional<PeerId> backup_of(PeerId aggregator) const;
 
   ExchangeSession& session_;
   const Clock& clock_;
-  Duration every_;
-  Time next_;
-  std::uint32_t view_ = 0;        // of the last exchange()
-  double loss_ = kUnknown;        // mean over `losses_` steps, or the last reported value
-  std::uint64_t losses_ = 0;      // number of losses since the last report
+  std::uint32_t view_ = 0;        // of the last receive()
   bool notified_backup_ = false;  // the backup was told that this peer is waiting for the aggregator
   StallDetector stalls_;
+  std::map<PeerId, StatusReport> latest_;
 };
 
 }  // namespace gossamer

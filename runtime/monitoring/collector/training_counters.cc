@@ -13,6 +13,7 @@ void TrainingCounters::attach(std::function<SessionStats()> read_session) {
 
 void TrainingCounters::start() {
   started_ = clock_.now();
+  excluded_.waited = read_session_().waited;
   detached_.reset();
 }
 
@@ -32,16 +33,18 @@ double TrainingCounters::elapsed() const {
   return earlier_.seconds + seconds(until - started_);
 }
 
+Duration TrainingCounters::training_wait(Duration session_wait) const {
+  if (evaluation_) return evaluation_->frozen.waited;
+  return session_wait - excluded_.waited;
+}
+
 SessionStats TrainingCounters::session_stats() const {
   if (!read_session_) return {};
   SessionStats stats = read_session_();
   stats.bytes_sent -= excluded_.bytes_sent;
   stats.bytes_received -= excluded_.bytes_received;
-  stats.waited -= excluded_.waited;
-  if (!evaluation_) return stats;
-
-  stats.waited = evaluation_->frozen.waited;
-  if (evaluation_->has_traffic) {
+  stats.waited = training_wait(stats.waited);
+  if (evaluation_ && evaluation_->has_traffic) {
     stats.bytes_sent = evaluation_->frozen.bytes_sent;
     stats.bytes_received = evaluation_->frozen.bytes_received;
   }

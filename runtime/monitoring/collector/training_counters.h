@@ -31,7 +31,7 @@ class TrainingCounters {
 
   // `read_session` returns the counters of the new session, and must stay callable until detach().
   void attach(std::function<SessionStats()> read_session);
-  // Restarts the clock, so that the time to set up the session does not count.
+  // Restarts the clock, so that the time to set up the session counts neither as training nor as waiting.
   void start();
   // Keeps the totals for the next session. A failed attempt to rejoin, in which this process never became a
   // member, adds nothing to them. REQUIRES: !evaluating().
@@ -46,6 +46,8 @@ class TrainingCounters {
   SessionStats session_stats() const;
   // The same, plus the totals of earlier sessions and of a loaded checkpoint.
   SessionStats total_stats() const;
+  // Returns session_stats().waited, given the session's own total.
+  Duration training_wait(Duration session_wait) const;
   // The step from which the totals count. It is not 0 if the run has resumed without its counters.
   std::uint64_t counted_from() const { return counted_from_; }
   void set_counted_from(std::uint64_t step) { counted_from_ = step; }

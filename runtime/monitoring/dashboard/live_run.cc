@@ -18,7 +18,7 @@ Duration sample_after(double elapsed_s) { return from_seconds(std::clamp(elapsed
 // Rates are measured over at least this many seconds and at least two steps.
 constexpr double kRateWindow = 5;
 // A quiet peer may be in a long step. It is shown as silent only after this many seconds, plus two report
-// intervals and two recent step times.
+// intervals, two recent step times and the time of the work that it has announced.
 constexpr double kSilenceGrace = 5;
 
 double mean_of_known(double a, double b) {
@@ -42,9 +42,15 @@ LiveSample merged(const LiveSample& a, const LiveSample& b) {
 LiveRun::LiveRun(RunInfo info)
     : info_(std::move(info)),
       peers_(info_.hosts.size()),
-      stalls_(info_.aggregator, info_.stall, status_report_interval(peers_.size()),
-              [this](PeerId peer) { return info_.hosts[peer]; }) {
+      stalls_(info_.aggregator, info_.stall, status_report_interval(peers_.size()), peer_names()) {
   for (std::size_t peer = 0; peer < peers_.size(); ++peer) peers_[peer].present = info_.present[peer];
+}
+
+PeerNames LiveRun::peer_names() const {
+  return [this](PeerId peer) -> std::string {
+    if (peer < info_.names.size() && !info_.names[peer].empty()) return info_.names[peer];
+    return peer < info_.hosts.size() ? info_.hosts[peer] : "";
+  };
 }
 
 void LiveRun::status_report(PeerId id, const StatusReport& report, Time now) {
@@ -55,18 +61,22 @@ void LiveRun::status_report(PeerId id, const StatusReport& report, Time now) {
     peer.sent_before += peer.status_report->bytes_sent;
     peer.received_before += peer.status_report->bytes_received;
   }
-  const Counters counters{report.seconds, report.wait_s, report.step, report.bytes_sent, report.sent_to};
+  const Counters counters{report.seconds, report.step, report.bytes_sent, report.sent_to};
   if (!peer.status_report || restarted || report.seconds < peer.from.seconds) {
     peer.from = peer.next = counters;
   } else if (report.seconds - peer.next.seconds >= kRateWindow && report.step >= peer.next.step + 2) {
     peer.from = std::exchange(peer.next, counters);
   }
   if (!std::isnan(report.loss)) peer.loss = report.loss;
-  if (!peer.status_report || report.bytes_sent != peer.status_report->bytes_sent) peer.last_sent = now;
+  // The aggregator also reports while it writes a file, but then receives nothing.
+  const bool has_stepped = !peer.status_report || report.step != peer.status_report->step;
+  if (id != info_.aggregator || report.waiting_s > 0 || has_stepped) polled_ = now;
+  peer.joining = report.phase == RunPhase::joining;
   peer.status_report = report;
   peer.last_report = now;
   stalls_.update(id, report, now);
   if (id != info_.aggregator) return;
+  info_.steps = report.steps;
   started_ = now + -from_seconds(report.seconds);
   LiveSample sample = mean();
   sample.accuracy = sample.consensus_distance = kUnknown;  // not part of status reports
@@ -112,7 +122,10 @@ void LiveRun::event(const Event& event) {
   const bool gone = event.kind == Kind::died || event.kind == Kind::left || event.kind == Kind::aborted;
   const bool joined = event.kind == Kind::returned || event.kind == Kind::entered;
   if ((gone || joined) && event.peer < peers_.size()) peers_[event.peer].present = joined;
-  if (event.kind == Kind::returned && event.peer < peers_.size()) info_.hosts[event.peer] = event.host;
+  if (event.kind == Kind::returned && event.peer < peers_.size()) {
+    info_.hosts[event.peer] = event.host;
+    peers_[event.peer].joining = true;
+  }
   if (gone) stalls_.remove(event.peer);
 }
 
@@ -158,69 +171,68 @@ void LiveRun::add_event(LiveEvent::Kind kind, std::string text, double at) {
 
 // The aggregator's training thread forwards all status reports, so none arrive while it is in a long step.
 Time LiveRun::known_until(Time now) const {
-  const PeerState& aggregator = peers_[info_.aggregator];
   if (ended_) return *ended_;
-  const bool is_silent =
-      aggregator.status_report && now - aggregator.last_report > 2 * status_report_interval(peers_.size());
-  return is_silent ? aggregator.last_report : now;
+  const bool is_silent = polled_ && now - *polled_ > 2 * status_report_interval(peers_.size());
+  return is_silent ? *polled_ : now;
+}
+
+// Completes `peer` from its latest status report. REQUIRES: there is one.
+void LiveRun::add_report(LivePeer& peer, PeerId id, Time now) const {
+  const PeerState& known = peers_[id];
+  const StatusReport& report = *known.status_report;
+  peer.step = report.step;
+  peer.round = report.round;
+  peer.bytes_sent = known.sent_before + report.bytes_sent;
+  peer.bytes_received = known.received_before + report.bytes_received;
+  peer.wait_s = report.wait_s;
+  const Time observed_until = id == info_.aggregator ? ended_.value_or(now) : known_until(now);
+  peer.silent_s = gossamer::seconds(observed_until - known.last_report);
+  if (!known.present || known.joining) return;
+
+  peer.loss = known.loss;
+  peer.phase = report.phase;
+  for (const auto& [from, rounds] : report.staleness) peer.staleness = std::max(peer.staleness, rounds);
+  double timeout =
+      kSilenceGrace + 2 * gossamer::seconds(status_report_interval(peers_.size())) + report.quiet_s;
+  if (!std::isnan(report.step_s)) timeout += 2 * report.step_s;
+  if (result_) {
+    peer.state = LivePeer::State::finished;
+  } else if (ended_) {
+    peer.state = LivePeer::State::stopped;
+  } else if (peer.silent_s > timeout) {
+    peer.state = LivePeer::State::silent;
+  } else if (report.blocked_s() >= 1 && (report.transfers.empty() || report.blocked_s() >= kRateWindow)) {
+    peer.state = LivePeer::State::waiting;
+    peer.waiting_s = report.blocked_s();
+    peer.waiting_for = report.waiting_for;
+  } else {
+    peer.state = LivePeer::State::training;
+    peer.activity = describe_activity(report, peer_names());
+  }
+
+  const bool is_outdated = gossamer::seconds(ended_.value_or(now) - known.last_report) > timeout;
+  if (peer.state == LivePeer::State::stopped || is_outdated) return;
+  if (peer.waiting_s >= kRateWindow) {  // the rates advance with steps, so they still precede the stall
+    peer.waiting_share = 1;
+    peer.bytes_per_s = 0;
+    return;
+  }
+  peer.step_s = report.step_s;
+  peer.waiting_share = report.waiting_share;
+  if (const double elapsed = report.seconds - known.from.seconds; elapsed > 0)
+    peer.bytes_per_s = static_cast<double>(report.bytes_sent - known.from.bytes_sent) / elapsed;
 }
 
 std::vector<LivePeer> LiveRun::peers(Time now) const {
-  const Time until = known_until(now);
+  const PeerNames names = peer_names();
   std::vector<LivePeer> all;
-  for (std::size_t id = 0; id < peers_.size(); ++id) {
-    const PeerState& known = peers_[id];
-    LivePeer& peer = all.emplace_back(LivePeer{.host = info_.hosts[id], .loss = known.loss});
-    if (known.status_report) {
-      const StatusReport& report = *known.status_report;
-      peer.step = report.step;
-      peer.round = report.round;
-      peer.bytes_sent = known.sent_before + report.bytes_sent;
-      peer.bytes_received = known.received_before + report.bytes_received;
-      peer.wait_s = report.wait_s;
-      const Time observed_until = id == info_.aggregator ? ended_.value_or(now) : until;
-      peer.silent_s = gossamer::seconds(observed_until - known.last_report);
-      const double elapsed = report.seconds - known.from.seconds;
-      if (known.present && elapsed > 0 && report.step > known.from.step) {
-        peer.step_s = elapsed / static_cast<double>(report.step - known.from.step);
-        peer.waiting_share = std::clamp((report.wait_s - known.from.wait_s) / elapsed, 0.0, 1.0);
-        peer.bytes_per_s = static_cast<double>(report.bytes_sent - known.from.bytes_sent) / elapsed;
-      }
-      for (const auto& [from, rounds] : report.staleness) peer.staleness = std::max(peer.staleness, rounds);
-      double timeout = kSilenceGrace + 2 * gossamer::seconds(status_report_interval(peers_.size()));
-      if (!std::isnan(peer.step_s)) timeout += 2 * peer.step_s;
-      if ((info_.steps > 0 && report.step >= info_.steps) || result_)
-        peer.state = LivePeer::State::finished;
-      else if (ended_)
-        peer.state = LivePeer::State::stopped;
-      else if (peer.silent_s > timeout)
-        peer.state = LivePeer::State::silent;
-      else if (report.waiting_s >= 1)
-        peer.state = LivePeer::State::waiting;
-      else
-        peer.state = LivePeer::State::training;
-      if (peer.state == LivePeer::State::waiting) {
-        peer.waiting_s = report.waiting_s;
-        peer.waiting_for = report.waiting_for;
-      }
-      if (peer.state == LivePeer::State::stopped ||
-          gossamer::seconds(ended_.value_or(now) - known.last_report) > timeout) {
-        peer.step_s = peer.waiting_share = peer.bytes_per_s = kUnknown;
-      } else if (known.present &&
-                 std::min(peer.waiting_s, gossamer::seconds(known.last_report - known.last_sent)) >=
-                     kRateWindow) {
-        // The rate window advances with steps, so it still covers the time before the stall.
-        peer.step_s = kUnknown;
-        peer.waiting_share = 1;
-        peer.bytes_per_s = 0;
-      }
-    }
-    if (known.present) continue;
-    peer.state = LivePeer::State::gone;
-    peer.loss = kUnknown;
-    peer.staleness = 0;
-    peer.waiting_s = 0;
-    peer.waiting_for.clear();
+  for (PeerId id = 0; id < peers_.size(); ++id) {
+    LivePeer& peer = all.emplace_back(LivePeer{.host = info_.hosts[id], .name = names(id)});
+    if (peers_[id].status_report) add_report(peer, id, now);
+    if (!peers_[id].present)
+      peer.state = LivePeer::State::gone;
+    else if (peers_[id].joining)
+      peer.state = LivePeer::State::joining;
   }
   return all;
 }
@@ -230,7 +242,7 @@ std::vector<LiveEdge> LiveRun::edges(Time now) const {
   std::vector<LiveEdge> all;
   for (PeerId from = 0; from < peers_.size(); ++from) {
     const PeerState& known = peers_[from];
-    if (!known.status_report || !known.present) continue;
+    if (!known.status_report || !known.present || known.joining) continue;
     const double elapsed = known.status_report->seconds - known.from.seconds;
     for (const auto& [to, bytes] : known.status_report->sent_to) {
       const auto before = known.from.sent_to.find(to);
@@ -255,7 +267,7 @@ LiveSample LiveRun::mean() const {
   double losses = 0;
   double loss = 0;
   for (const PeerState& peer : peers_) {
-    if (!peer.status_report || !peer.present) continue;
+    if (!peer.status_report || !peer.present || peer.joining) continue;
     ++count;
     mean.step += static_cast<double>(peer.status_report->step);
     mean.bytes += static_cast<double>(peer.sent_before + peer.status_report->bytes_sent);
@@ -282,14 +294,11 @@ double LiveRun::seconds(Time now) const {
   return 0;
 }
 
-double LiveRun::seconds_left(Time now) const {
-  if (info_.steps == 0 || ended_) return kUnknown;
-  double left = kUnknown;  // determined by the slowest peer
-  for (const LivePeer& peer : peers(now))
-    if (peer.state != LivePeer::State::gone && peer.step <= info_.steps)
-      left = std::fmax(left, peer.step_s * static_cast<double>(info_.steps - peer.step));
-  return left;
+StatusReport LiveRun::job_status() const {
+  return peers_[info_.aggregator].status_report.value_or(StatusReport{.phase = RunPhase::starting});
 }
+
+double LiveRun::seconds_left() const { return ended_ ? kUnknown : job_status().left_s; }
 
 std::string LiveRun::stalled(Time now) const {
   if (ended_) return {};

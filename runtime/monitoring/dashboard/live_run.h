@@ -19,7 +19,7 @@ namespace gossamer {
 
 // The current state of one peer.
 struct LivePeer {
-  enum class State : std::uint8_t { no_report, training, waiting, silent, stopped, finished, gone };
+  enum class State : std::uint8_t { no_report, training, waiting, silent, stopped, finished, gone, joining };
   State state = State::no_report;
   std::string host;
   std::uint64_t step = 0;
@@ -35,6 +35,9 @@ struct LivePeer {
   std::vector<PeerId> waiting_for;  // the peers that this peer is blocked on
   double silent_s = kUnknown;       // time since the last status report
   std::uint64_t staleness = 0;      // maximum over the neighbours, in rounds
+  std::string name;                 // from the topology file, or else the host
+  RunPhase phase = RunPhase::starting;
+  std::string activity;  // see describe_activity()
 };
 
 // Traffic from one peer to another.
@@ -94,8 +97,11 @@ class LiveRun {
 
   // Returns the mean over the current members, with the latest known accuracy and consensus distance.
   LiveSample mean() const;
-  double seconds(Time now) const;       // elapsed time; stops at the end of the run
-  double seconds_left(Time now) const;  // kUnknown if the number of steps is unknown
+  double seconds(Time now) const;  // elapsed time; stops at the end of the run
+  double seconds_left() const;     // kUnknown if the number of steps is unknown
+  // The latest report of the aggregator, whose status line the dashboard repeats.
+  StatusReport job_status() const;
+  PeerNames peer_names() const;
   // Returns the time up to which the reports are complete.
   Time known_until(Time now) const;
   // Describes the current stall, or returns "" if there is none.
@@ -109,16 +115,15 @@ class LiveRun {
   // A snapshot of a peer's counters, from which rates are computed.
   struct Counters {
     double seconds = 0;
-    double wait_s = 0;
     std::uint64_t step = 0;
     std::uint64_t bytes_sent = 0;
     std::map<PeerId, std::uint64_t> sent_to;
   };
   struct PeerState {
     bool present = true;
+    bool joining = false;                       // it has connected again, but has not reported yet
     std::optional<StatusReport> status_report;  // the latest report
     Time last_report;
-    Time last_sent;                     // of the last report that showed new traffic
     double loss = kUnknown;             // the latest known value
     Counters from;                      // start of the current rate window
     Counters next;                      // start of the next one
@@ -126,6 +131,7 @@ class LiveRun {
     std::uint64_t received_before = 0;  // byte totals of previous incarnations
   };
 
+  void add_report(LivePeer& peer, PeerId id, Time now) const;
   void add(const LiveSample& sample, Time now);
   void add_event(LiveEvent::Kind kind, std::string text, double at);
 
@@ -133,6 +139,7 @@ class LiveRun {
   std::vector<PeerState> peers_;
   StallDetector stalls_;
   std::optional<Time> started_;
+  std::optional<Time> polled_;  // when the aggregator last looked for the reports of the others
   std::optional<Time> ended_;
   std::vector<LiveSample> samples_;
   std::size_t points_per_sample_ = 1;

@@ -33,14 +33,17 @@ std::string serialize(const OrderedJson& json) {
 
 std::string_view state_name(LivePeer::State state) {
   constexpr std::string_view kNames[] = {"unheard", "training", "waiting", "silent",
-                                         "stopped", "finished", "gone"};
+                                         "stopped", "finished", "gone",    "joining"};
   return kNames[static_cast<std::size_t>(state)];
 }
 
 OrderedJson peer_json(const LivePeer& peer) {
   OrderedJson json;
   json["host"] = peer.host;
+  json["name"] = peer.name;
   json["state"] = state_name(peer.state);
+  json["phase"] = phase_name(peer.phase);
+  json["activity"] = peer.activity;
   json["step"] = peer.step;
   json["round"] = peer.round;
   json["loss"] = peer.loss;
@@ -133,8 +136,12 @@ std::string state_json(const LiveRun& run, Time now) {
   for (const Point& point :
        downsample(line_of(run.samples(), &LiveSample::step, &LiveSample::loss, false), kMaxLosses, false))
     losses.push_back(point.y);
+  const StatusReport job = run.job_status();
   OrderedJson json = {{"seconds", run.seconds(now)},
-                      {"seconds_left", run.seconds_left(now)},
+                      {"seconds_left", run.seconds_left()},
+                      {"phase", phase_name(job.phase)},
+                      {"activity", run.end().empty() ? describe_activity(job, run.peer_names()) : ""},
+                      {"step_s", job.step_s},
                       {"behind_s", seconds(now - run.known_until(now))},
                       {"step", mean.step},
                       {"loss", mean.loss},
@@ -251,8 +258,10 @@ std::string metrics_text(const LiveRun& run, Time now) {
                      metric_value(static_cast<double>(value(peers[peer]))));
   };
   using Peer = const LivePeer&;
-  each("peer_up", "gauge", "Whether the peer is a member of the run.",
-       [](Peer p) { return p.state != LivePeer::State::gone && p.state != LivePeer::State::no_report; });
+  each("peer_up", "gauge", "Whether the peer is a member of the run.", [](Peer p) {
+    return p.state != LivePeer::State::gone && p.state != LivePeer::State::no_report &&
+           p.state != LivePeer::State::joining;
+  });
   each("peer_steps_total", "counter", "Optimizer steps.", [](Peer p) { return p.step; });
   each("peer_rounds_total", "counter", "Rounds of gossip completed.", [](Peer p) { return p.round; });
   each("peer_loss", "gauge", "Training loss of the last second.", [](Peer p) { return p.loss; });

@@ -101,7 +101,11 @@ class Dashboard final : public RunObserver, private HttpServer::Site {
       else
         log_.info("watch this run: gossamer watch {}", endpoint_.address);
     }
-    post_update([=, this](Time now) { run_.status_report(peer, status_report, now); });
+    post_update([=, this](Time now) {
+      const std::uint64_t steps = run_.info().steps;
+      run_.status_report(peer, status_report, now);
+      if (run_.info().steps != steps) run_text_.clear();  // a script names its total when its loop begins
+    });
   }
   void interval(const Status& mean) override {
     post_update([=, this](Time now) { run_.interval(mean, now); });

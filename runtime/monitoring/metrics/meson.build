@@ -1,6 +1,7 @@
 # Metric records and their serialization.
 metrics_proto = custom_target(input: 'metrics.proto', kwargs: compile_proto)
 metrics_sources = files(
+  'bottleneck.cc',
   'drift.cc',
   'incidents.cc',
   'jsonl.cc',
@@ -8,5 +9,6 @@ metrics_sources = files(
   'speedup_estimate.cc',
   'stalls.cc',
   'summary.cc',
+  'wording.cc',
 )
 metrics_sources += metrics_proto

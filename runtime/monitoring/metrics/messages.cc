@@ -5,6 +5,7 @@
 #include <cmath>
 
 #include "base/message.h"
+#include "base/text.h"
 #include "runtime/monitoring/metrics/metrics.pb.h"
 
 namespace gossamer::messages {
@@ -114,6 +115,23 @@ Result<Record> decode_record(const wire::MetricsRecord& from) {
   return Record{std::move(record), std::vector<double>(from.sketch().begin(), from.sketch().end())};
 }
 
+void encode_transfer(const TransferStatus& transfer, wire::LongTransfer* to) {
+  to->set_name(transfer.name);
+  if (transfer.peer) to->set_peer(*transfer.peer);
+  to->set_done(transfer.done);
+  to->set_total(transfer.total);
+  to->set_left_s(transfer.left_s);
+}
+
+TransferStatus decode_transfer(const wire::LongTransfer& from) {
+  TransferStatus transfer{.name = escape_controls(from.name(), ""),
+                          .done = from.done(),
+                          .total = from.total(),
+                          .left_s = from.left_s()};
+  if (from.has_peer()) transfer.peer = from.peer();
+  return transfer;
+}
+
 static_assert(static_cast<int>(ClockReading::Origin::this_join) == wire::ClockReading::Origin_MAX);
 
 void encode_clock_reading(const ClockReading& reading, wire::ClockReading* to) {
@@ -165,6 +183,18 @@ std::string pack(const StatusReport& report) {
   for (const PeerId peer : report.waiting_for) message.add_waiting_for(peer);
   encode_counts(report.staleness, message.mutable_staleness());
   encode_counts(report.sent_to, message.mutable_sent_to());
+  message.set_phase(static_cast<std::uint32_t>(report.phase));
+  for (const TransferStatus& transfer : report.transfers) encode_transfer(transfer, message.add_transfers());
+  message.set_total_steps(report.steps);
+  message.set_left_s(report.left_s);
+  message.set_idle_s(report.idle_s);
+  message.set_quiet_s(report.quiet_s);
+  message.set_step_s(report.step_s);
+  message.set_compute_s(report.compute_s);
+  message.set_waiting_share(report.waiting_share);
+  message.set_sending_share(report.sending_share);
+  message.set_busiest_share(report.busiest_share);
+  message.set_busiest_link(report.busiest_link);
   return message.SerializeAsString();
 }
 
@@ -183,6 +213,22 @@ Result<StatusReport> unpack_status_report(std::string_view bytes) {
   report.waiting_for.assign(message.waiting_for().begin(), message.waiting_for().end());
   GOSSAMER_TRY_ASSIGN(report.staleness, decode_counts(message.staleness()));
   GOSSAMER_TRY_ASSIGN(report.sent_to, decode_counts(message.sent_to()));
+  if (message.phase() >= kRunPhaseNames.size())
+    return invalid_metrics("a status report has an unknown phase");
+  report.phase = static_cast<RunPhase>(message.phase());
+  GOSSAMER_TRY(check_length(message.transfers_size()));
+  for (const wire::LongTransfer& transfer : message.transfers())
+    report.transfers.push_back(decode_transfer(transfer));
+  report.steps = message.total_steps();
+  report.left_s = message.left_s();
+  report.idle_s = message.idle_s();
+  report.quiet_s = message.quiet_s();
+  report.step_s = message.step_s();
+  report.compute_s = message.compute_s();
+  report.waiting_share = message.waiting_share();
+  report.sending_share = message.sending_share();
+  report.busiest_share = message.busiest_share();
+  report.busiest_link = message.busiest_link();
   return report;
 }
 
@@ -202,6 +248,7 @@ std::string pack(const PeerSummary& summary) {
   message.set_compute_s(summary.compute_s);
   message.set_wait_s(summary.wait_s);
   encode_scalars(summary.scalars, message.mutable_scalars());
+  encode_scalars(summary.phases, message.mutable_phases());
   return message.SerializeAsString();
 }
 
@@ -222,6 +269,7 @@ Result<PeerSummary> unpack_summary(std::string_view bytes) {
   summary.compute_s = message.compute_s();
   summary.wait_s = message.wait_s();
   GOSSAMER_TRY_ASSIGN(summary.scalars, decode_scalars(message.scalars()));
+  GOSSAMER_TRY_ASSIGN(summary.phases, decode_scalars(message.phases()));
   return summary;
 }
 

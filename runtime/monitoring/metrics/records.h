@@ -2,15 +2,18 @@
 // A new member also needs a field in metrics.proto.
 #pragma once
 
+#include <array>
 #include <cmath>
 #include <cstdint>
 #include <limits>
 #include <map>
 #include <optional>
 #include <string>
+#include <string_view>
 #include <vector>
 
 #include "base/ids.h"
+#include "runtime/session/data_plane/transfer_status.h"
 
 namespace gossamer {
 
@@ -80,7 +83,26 @@ struct IntervalRecord {
   }
 };
 
-// A peer's current activity. Sent about once per second, even while the peer is blocked.
+// What a peer is doing. It is in exactly one phase at a time.
+enum class RunPhase : std::uint8_t {
+  starting,
+  joining,
+  loading,
+  exact_start,
+  training,
+  evaluating,
+  saving,
+  finishing
+};
+
+inline constexpr std::array<std::string_view, 8> kRunPhaseNames = {
+    "starting", "joining", "loading", "exact start", "training", "evaluating", "saving", "finishing"};
+
+inline std::string_view phase_name(RunPhase phase) { return kRunPhaseNames[static_cast<std::size_t>(phase)]; }
+
+// A peer's progress and current activity. Sent about once per second, even while the peer is blocked. The
+// status line, the dashboard, `gossamer watch`, and the search for stalls and bottlenecks all read this
+// record.
 struct StatusReport {
   std::uint64_t step = 0;
   Round round = 0;               // rounds of gossip completed
@@ -94,6 +116,24 @@ struct StatusReport {
   std::map<PeerId, std::uint64_t> staleness = {};  // as in IntervalRecord
   std::map<PeerId, std::uint64_t> sent_to = {};    // payload bytes by neighbour
 
+  RunPhase phase = RunPhase::training;
+  std::uint64_t steps = 0;                     // the planned total; 0 if unknown
+  double left_s = kUnknown;                    // until that step; a lower bound during the exact start
+  std::vector<TransferStatus> transfers = {};  // those that take more than ten seconds
+  double idle_s = HUGE_VAL;                    // time since payload bytes last left or arrived
+  double quiet_s = 0;  // how long this peer may now work without a report, although it is healthy
+
+  // These describe the recent steps.
+  double step_s = kUnknown;         // mean time of a step
+  double compute_s = kUnknown;      // median time of its computation
+  double waiting_share = kUnknown;  // fraction of the time that this peer was blocked
+  double sending_share = 0;         // fraction in which a link carried its payloads, summed over its links
+  double busiest_share = 0;         // the largest term of that sum
+  PeerId busiest_link = 0;          // the receiver on that link
+
+  // How long the peer has been waiting while no data has moved.
+  double blocked_s() const { return std::fmin(waiting_s, idle_s); }
+
   // Calls `use(key, member)` for each numeric member.
   template <class StatusReport, class Use>
   static void each_member(StatusReport& status_report, Use&& use) {
@@ -105,6 +145,16 @@ struct StatusReport {
     use("loss", status_report.loss);
     use("wait_s", status_report.wait_s);
     use("waiting_s", status_report.waiting_s);
+    use("steps", status_report.steps);
+    use("left_s", status_report.left_s);
+    use("idle_s", status_report.idle_s);
+    use("quiet_s", status_report.quiet_s);
+    use("step_s", status_report.step_s);
+    use("compute_s", status_report.compute_s);
+    use("waiting_share", status_report.waiting_share);
+    use("sending_share", status_report.sending_share);
+    use("busiest_share", status_report.busiest_share);
+    use("busiest_link", status_report.busiest_link);
   }
 };
 
@@ -123,8 +173,10 @@ struct PeerSummary {
   double compute_s = 0;                        // forward pass, backward pass and optimizer
   double wait_s = 0;                           // time spent waiting for neighbours
   std::map<std::string, double> scalars = {};  // the other results of the final models
+  std::map<std::string, double> phases = {};   // seconds that the process has spent in each RunPhase
+  std::string name = {};                       // from the topology file; may be empty
 
-  // Calls `use(key, member)` for each member but `scalars`, in file order.
+  // Calls `use(key, member)` for each member before `scalars`, in file order.
   template <class Summary, class Use>
   static void each_member(Summary& summary, Use&& use) {
     use("peer", summary.peer);

@@ -5,11 +5,14 @@
 #include <algorithm>
 #include <vector>
 
+#include "runtime/monitoring/metrics/wording.h"
+
 namespace gossamer {
 namespace {
 
 constexpr std::uint64_t kGossipWarmUp = 4;  // steps, which open connections and allocate buffers
 constexpr std::size_t kFewestTimes = 5;
+constexpr std::size_t kFewestTimesOnSlowLink = 2;
 constexpr std::size_t kTimesUntilDue = 25;
 constexpr std::size_t kTimesKept = 1000;
 constexpr double kSmallestGain = 1.1;  // less is within the noise of so few steps
@@ -18,11 +21,6 @@ double median_time(const std::deque<double>& times) {
   std::vector<double> sorted(times.begin(), times.end());
   std::ranges::sort(sorted);
   return (sorted[(sorted.size() - 1) / 2] + sorted[sorted.size() / 2]) / 2;
-}
-
-std::string format_step_time(double seconds) {
-  if (seconds < 0.9995) return fmt::format("{:.3g} ms", 1000 * seconds);
-  return fmt::format("{:.2f} s", seconds);
 }
 
 }  // namespace
@@ -40,6 +38,28 @@ double SpeedupEstimate::Stretch::bytes_per_step(const Counters& after, std::uint
   return (after.bytes_sent - before.bytes_sent) / std::max(1.0, static_cast<double>(step - first.step));
 }
 
+void SpeedupEstimate::set_exact_steps(std::uint64_t steps, bool has_slow_link) {
+  exact_steps_ = steps;
+  has_slow_link_ = has_slow_link;
+}
+
+// Keeps the latest few times, so that a run which ends soon afterwards still has an estimate.
+void SpeedupEstimate::set_fragments(std::uint32_t fragments) {
+  if (std::exchange(fragments_, fragments) == fragments || !gossip_) return;
+  while (gossip_->times.size() > kFewestTimes) gossip_->times.pop_front();
+  gossip_->first = now_;
+  gossip_->before = read_();
+}
+
+bool SpeedupEstimate::has_short_start() const {
+  return has_slow_link_ && exact_steps_ > kFewestTimesOnSlowLink && exact_steps_ < 2 * kFewestTimes;
+}
+
+double SpeedupEstimate::exact_step_time() const {
+  if (has_short_start()) return std::ranges::min(exact_->times);
+  return median_time(exact_->times);
+}
+
 void SpeedupEstimate::count_step(std::uint64_t step, double seconds, double computed_s, std::size_t members,
                                  std::uint64_t period) {
   now_ = {step, seconds, computed_s};
@@ -51,7 +71,8 @@ void SpeedupEstimate::count_step(std::uint64_t step, double seconds, double comp
 }
 
 void SpeedupEstimate::count_exact_step(std::size_t members) {
-  if (exact_bytes_ || now_.step < (*first_step_ + exact_steps_) / 2) return;
+  const std::uint64_t warm_at = has_short_start() ? *first_step_ : (*first_step_ + exact_steps_) / 2;
+  if (exact_bytes_ || now_.step < warm_at) return;
   if (!exact_ || exact_->members != members) exact_ = Stretch{members, now_, now_, read_()};
   exact_->extend(now_, 1);
   if (now_.step != exact_steps_) return;
@@ -75,23 +96,24 @@ void SpeedupEstimate::interrupt() {
 
 bool SpeedupEstimate::take_due() {
   if (was_due_ || !gossip_ || gossip_->times.size() != kTimesUntilDue) return false;
-  was_due_ = obstacle().empty();
-  return was_due_;
+  was_due_ = true;
+  return true;
 }
 
 std::string SpeedupEstimate::obstacle() const {
-  if (exact_steps_ < 2 * kFewestTimes)
+  if (exact_steps_ < 2 * kFewestTimes && !has_short_start())
     return fmt::format("the run starts with fewer than {} all-reduce steps (the setting exact_steps)",
                        2 * kFewestTimes);
-  if (!exact_bytes_ || exact_->times.size() < kFewestTimes)
+  const std::size_t needed = has_short_start() ? kFewestTimesOnSlowLink : kFewestTimes;
+  if (!exact_bytes_ || exact_->times.size() < needed)
     return "too few of the initial all-reduce steps were timed since the last restart or change of members";
   return exact_->members == gossip_->members ? "" : "the number of members has changed";
 }
 
 std::string SpeedupEstimate::conclusion() const {
-  const double exact = median_time(exact_->times);
+  const double exact = exact_step_time();
   const double gossip = median_time(gossip_->times);
-  // A script all-reduces within its backward pass, so its compute time includes that wait.
+  // A loop that times its own computation may include the all-reduce of its backward pass.
   const double exact_compute =
       std::min(median_time(exact_->compute_times), std::max(0.0, exact - exact_waited_s_));
   const double gossip_compute = median_time(gossip_->compute_times);
@@ -126,7 +148,7 @@ std::string SpeedupEstimate::text() const {
     return fmt::format("no comparison with all-reduce, because {}: a step takes {}{}", reason, cost,
                        agreement);
 
-  const double exact = median_time(exact_->times);
+  const double exact = exact_step_time();
   const double saved = 1 - gossip_->bytes_per_step(counters, now_.step) / std::max(*exact_bytes_, 1.0);
   return fmt::format("{}: a step takes {} with all-reduce and {} and sends {:.0f} % {}{}", conclusion(),
                      format_step_time(exact), cost, 100 * std::max(saved, -saved),

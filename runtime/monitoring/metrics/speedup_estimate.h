@@ -38,14 +38,17 @@ class SpeedupEstimate {
   // `computed_s` is the compute time of this process's last step.
   void count_step(std::uint64_t step, double seconds, double computed_s, std::size_t members,
                   std::uint64_t period);
-  // Call before count_step() if the run's plan may have shortened the exact start.
-  void set_exact_steps(std::uint64_t steps) { exact_steps_ = steps; }
+  // Call before count_step() if the run's plan may have shortened the exact start. On a slow link,
+  // transfers dominate those steps and vary little, so the faster of only two is a fair baseline.
+  void set_exact_steps(std::uint64_t steps, bool has_slow_link);
+  // Call before count_step() with the current number of fragments. A change makes earlier times obsolete.
+  void set_fragments(std::uint32_t fragments);
   // Call when the next step does not continue the last one, as after loading a checkpoint.
   void interrupt();
   // Sets the similarity of the update's direction to that of DDP (1 is the same), which text() mentions.
   void set_agreement(double agreement) { agreement_ = agreement; }
 
-  // Returns true once, as soon as enough steps of both kinds have been timed.
+  // Returns true once, as soon as enough steps of gossip have been timed.
   bool take_due();
   // One line. It is empty if too few steps of gossip have been timed.
   std::string text() const;
@@ -72,6 +75,8 @@ class SpeedupEstimate {
 
   void count_exact_step(std::size_t members);
   void count_gossip_step(std::size_t members, std::uint64_t period);
+  bool has_short_start() const;
+  double exact_step_time() const;
   // Why the two kinds cannot be compared, or an empty string.
   std::string obstacle() const;
   // REQUIRES: there is no obstacle.
@@ -79,6 +84,8 @@ class SpeedupEstimate {
 
   std::uint64_t exact_steps_;
   const std::function<Counters()> read_;
+  bool has_slow_link_ = false;
+  std::uint32_t fragments_ = 1;
   Moment now_;
   std::optional<std::uint64_t> first_step_;  // since the last interruption
   std::optional<Stretch> exact_;

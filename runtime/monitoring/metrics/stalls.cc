@@ -10,56 +10,38 @@
 namespace gossamer {
 namespace {
 
-constexpr std::size_t kPeersNamed = 4;
 constexpr Duration kBackoffMax = std::chrono::hours(1);
 
-Round first_round(const std::map<PeerId, Round>& waiting) {
-  Round first = waiting.begin()->second;
-  for (const auto& [peer, round] : waiting) first = std::min(first, round);
+std::uint64_t first_blocked_step(const std::map<PeerId, std::uint64_t>& waiting) {
+  std::uint64_t first = waiting.begin()->second;
+  for (const auto& [peer, step] : waiting) first = std::min(first, step);
   return first;
 }
 
 }  // namespace
 
-std::string peer_list(const std::set<PeerId>& peers) {
-  std::string text = peers.size() == 1 ? "peer" : "peers";
-  const std::size_t named = peers.size() <= kPeersNamed ? peers.size() : kPeersNamed - 1;
-  std::size_t count = 0;
-  for (const PeerId peer : peers) {
-    if (count == named) break;
-    ++count;
-    if (count == 1)
-      text += " ";
-    else if (count == peers.size())
-      text += " and ";
-    else
-      text += ", ";
-    text += std::to_string(peer);
-  }
-  if (named == peers.size()) return text;
-  return text + fmt::format(" and {} others", peers.size() - named);
-}
-
-StallDetector::StallDetector(PeerId self, Duration timeout, Duration report_interval,
-                             std::function<std::string(PeerId)> host)
-    : self_(self), timeout_(timeout), report_interval_(report_interval), host_(std::move(host)) {}
+StallDetector::StallDetector(PeerId self, Duration timeout, Duration report_interval, PeerNames names)
+    : self_(self), timeout_(timeout), report_interval_(report_interval), names_(std::move(names)) {}
 
 void StallDetector::update(PeerId peer, const StatusReport& status_report, Time now) {
-  Received& last = peers_[peer];
-  const bool same_wait =
-      last.status_report.waiting_s > 0 && status_report.waiting_s > last.status_report.waiting_s;
-  if (!same_wait)
-    last.last_sent.reset();
-  else if (status_report.sent_to != last.status_report.sent_to)
-    last.last_sent = now;
-  last.status_report = status_report;
-  last.at = now;
+  peers_[peer] = {status_report, now};
+}
+
+// Whether a peer that others have awaited for `waited_s` is merely slow: its link moves data, or it is in the
+// middle of work that it has announced.
+bool StallDetector::is_busy(PeerId peer, double waited_s, Time now) const {
+  const auto found = peers_.find(peer);
+  if (found == peers_.end()) return false;
+  const StatusReport& report = found->second.status_report;
+  const double overdue_s = std::max(0.0, seconds(now - found->second.at - report_interval_));
+  if (report.idle_s + overdue_s < seconds(timeout_)) return true;
+  return waited_s < seconds(timeout_) + report.quiet_s;
 }
 
 // Whether a peer is blocked. The threshold is half the timeout, because peers block at different times.
 // A blocked peer keeps sending reports, so a peer whose report is stale does not count.
 bool StallDetector::waits(const Received& received, Time now) const {
-  return received.status_report.waiting_s >= seconds(timeout_) / 2 &&
+  return received.status_report.blocked_s() >= seconds(timeout_) / 2 &&
          now - received.at < timeout_ + 3 * report_interval_;
 }
 
@@ -67,10 +49,10 @@ std::optional<StallDetector::Message> StallDetector::next_message(Time now, std:
   const auto still_waits = [&](const auto& one) {
     const auto received = peers_.find(one.first);
     return received != peers_.end() && waits(received->second, now) &&
-           received->second.status_report.round == one.second;
+           received->second.status_report.step == one.second;
   };
   if (reported_ && std::ranges::none_of(reported_->waiting, still_waits)) {
-    Message message{fmt::format("round {} continued after {}", first_round(reported_->waiting),
+    Message message{fmt::format("step {} continued after {}", first_blocked_step(reported_->waiting),
                                 format_duration(seconds(now - reported_->since))),
                     true};
     reported_.reset();
@@ -98,7 +80,7 @@ std::optional<StallDetector::Stall> StallDetector::current(Time now) const {
   for (const auto& [peer, received] : peers_) {
     if (waits(received, now)) {
       waiting.insert(peer);
-      longest = std::max(longest, received.status_report.waiting_s);
+      longest = std::max(longest, received.status_report.blocked_s());
     } else {
       running.insert(peer);
     }
@@ -117,8 +99,11 @@ std::optional<StallDetector::Stall> StallDetector::current(Time now) const {
       if (!waiting.contains(other)) blocked_by[other].insert(peer);
   }
   // If others are waiting for this peer, it was the straggler and has recovered.
-  const bool was_slow = blocked_by.erase(self_) > 0;
-  if (blocked_by.empty() && (was_slow || !all_for_neighbours)) return std::nullopt;
+  const auto is_excused = [&](const auto& entry) {
+    return entry.first == self_ || is_busy(entry.first, longest, now);
+  };
+  const bool has_cause = std::erase_if(blocked_by, is_excused) > 0;
+  if (blocked_by.empty() && (has_cause || !all_for_neighbours)) return std::nullopt;
 
   // Breaks ties. A peer that has only just begun to wait keeps reporting, unlike one that is busy or frozen.
   const auto silence = [&](PeerId peer) {
@@ -135,18 +120,17 @@ std::optional<StallDetector::Stall> StallDetector::current(Time now) const {
     others = blocked;
   }
   Stall stall{.slow = slow, .since = now + -from_seconds(longest)};
-  for (const PeerId peer : slow ? others : waiting) stall.waiting[peer] = peers_.at(peer).status_report.round;
-  const Round round = first_round(stall.waiting);
+  for (const PeerId peer : slow ? others : waiting) stall.waiting[peer] = peers_.at(peer).status_report.step;
+  const std::uint64_t step = first_blocked_step(stall.waiting);
   if (!slow) {
-    // A large model on a slow link blocks all peers, but its chunks keep moving.
     for (const PeerId peer : waiting)
-      if (const auto sent = peers_.at(peer).last_sent; sent && now - *sent < timeout_) return std::nullopt;
-    stall.text = fmt::format("round {}: {} are waiting for the data network, which is slow or down", round,
+      if (peers_.at(peer).status_report.idle_s < seconds(timeout_)) return std::nullopt;
+    stall.text = fmt::format("step {}: {} are waiting for the data network, which delivers nothing", step,
                              peer_list(waiting));
     return stall;
   }
   rest.erase(*slow);
-  stall.text = fmt::format("round {}: {} {} waiting for {}", round, peer_list(others),
+  stall.text = fmt::format("step {}: {} {} waiting for {}", step, peer_list(others),
                            others.size() == 1 ? "is" : "are", describe(*slow, now));
   if (!rest.empty())
     stall.text +=
@@ -157,19 +141,15 @@ std::optional<StallDetector::Stall> StallDetector::current(Time now) const {
 Duration StallDetector::deadlock_time(Time now) const {
   const auto is_blocked = [&](const auto& entry) { return waits(entry.second, now); };
   if (peers_.empty() || !std::ranges::all_of(peers_, is_blocked)) return {};
-  double shortest = peers_.begin()->second.status_report.waiting_s;
-  for (const auto& [peer, received] : peers_) {
-    double idle_s = received.status_report.waiting_s;
-    if (received.last_sent) idle_s = seconds(now - *received.last_sent);
-    shortest = std::min(shortest, idle_s);
-  }
+  double shortest = peers_.begin()->second.status_report.blocked_s();
+  for (const auto& [peer, received] : peers_)
+    shortest = std::min(shortest, received.status_report.blocked_s());
   if (members_changed_) shortest = std::min(shortest, seconds(now - *members_changed_));
   return from_seconds(shortest);
 }
 
 std::string StallDetector::describe(PeerId peer, Time now) const {
-  const std::string host = host_(peer);
-  std::string text = fmt::format("peer {}{}", peer, host.empty() ? "" : fmt::format(" ({})", host));
+  const std::string text = describe_peer(peer, names_);
   const auto found = peers_.find(peer);
   if (found == peers_.end()) return text + ", which has not reported yet";
   return text + fmt::format(", last seen {:.0f} s ago", seconds(now - found->second.at));

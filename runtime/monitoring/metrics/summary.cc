@@ -49,6 +49,8 @@ nlohmann::ordered_json summary_json(const RunSummary& summary) {
     item["loss"] = real_to_json(peer.loss);
     item["step_share"] = static_cast<double>(peer.steps) / all_steps;
     for (const auto& [name, value] : peer.scalars) item["scalars"][name] = real_to_json(value);
+    if (!peer.phases.empty()) item["phases"] = peer.phases;
+    if (!peer.name.empty()) item["name"] = peer.name;
   }
   return object;
 }
@@ -127,6 +129,8 @@ Result<RunSummary> parse_summary(std::string_view json) {
       ObjectReader members(item);
       PeerSummary::each_member(summary.peers.emplace_back(), members);
       members("scalars", summary.peers.back().scalars);
+      members("phases", summary.peers.back().phases);
+      members("name", summary.peers.back().name);
       GOSSAMER_TRY(members.done());
     }
   }

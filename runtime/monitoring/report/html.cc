@@ -303,6 +303,21 @@ std::vector<const PeerSummary*> chosen_peers(const std::vector<PeerSummary>& pee
   return {chosen.begin(), chosen.end()};
 }
 
+std::string phase_table(const ReportRun& run, const Detail& detail) {
+  std::vector<std::vector<TableCell>> rows;
+  for (const PeerSummary* peer : chosen_peers(run.summary.peers, detail.peer_rows)) {
+    if (peer->phases.empty()) continue;
+    std::vector<TableCell> row = {text_cell("peer", std::to_string(peer->peer)),
+                                  text_cell("name", peer->name)};
+    for (const std::string_view phase : kRunPhaseNames) {
+      const auto found = peer->phases.find(std::string(phase));
+      row.push_back({phase, format_duration(found == peer->phases.end() ? kUnknown : found->second)});
+    }
+    rows.push_back(std::move(row));
+  }
+  return rows.empty() ? "" : html_table(rows);
+}
+
 std::string peer_table(const ReportRun& run, const Detail& detail) {
   if (run.summary.peers.empty()) return "";
   const auto peers = chosen_peers(run.summary.peers, detail.peer_rows);
@@ -310,10 +325,11 @@ std::string peer_table(const ReportRun& run, const Detail& detail) {
   for (const PeerSummary* p : peers)
     rows.push_back(
         {text_cell("peer", std::to_string(p->peer)),
+         text_cell("name", p->name),
          text_cell("host", p->host),
          {"samples", p->samples > 0 ? std::to_string(p->samples) : "-"},
          {"steps", std::to_string(p->steps)},
-         {"rounds", std::to_string(p->rounds)},
+         {"exchanges", std::to_string(p->rounds)},
          {"loss", format_number(p->loss)},
          {"accuracy", format_percent(p->accuracy)},
          {"sent", format_bytes(static_cast<double>(p->bytes_sent))},
@@ -371,7 +387,7 @@ std::string quality_text(const RunSummary& s) {
 
 // Runs that have no speedup estimate, such as those of all-reduce, state their result instead.
 std::string headline(const RunSummary& s) {
-  constexpr std::size_t kMaxLength = 400;
+  constexpr std::size_t kMaxLength = 800;
   if (!s.speedup_estimate.empty())
     return "<p><b>Speedup estimate:</b> " + escape_html(clip(s.speedup_estimate, kMaxLength)) + ".</p>\n";
   if (!s.ended) return "<p><b>Result:</b> the run has not finished. These are its latest metrics.</p>\n";
@@ -394,6 +410,7 @@ std::string run_body(const ReportRun& run, const Detail& detail) {
   return headline(run.summary) + coverage_line(run.summary) + tiles(run) + run_charts(run, detail) +
          incident_table(run.incidents, detail) +
          fold("Peers", "results, traffic and waiting time of each", peer_table(run, detail)) +
+         fold("Phases", "where the time of each peer went", phase_table(run, detail)) +
          fold("Topology", name_of(run.summary.topology), drawing(run.topology_svg, detail.drawing_bytes)) +
          run_config(run.run_yaml, detail);
 }

@@ -4,6 +4,7 @@ report_sources = files(
   'axis.cc',
   'chart.cc',
   'html.cc',
+  'progress_display.cc',
   'series.cc',
   'status_line.cc',
   'table.cc',

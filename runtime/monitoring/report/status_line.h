@@ -1,4 +1,4 @@
-// Displays training progress: one line updated in place on a terminal, or periodic lines in a file or pipe.
+// Displays training progress on a terminal, or as periodic lines in a file or pipe.
 //
 // StatusLine is not thread safe.
 #pragma once
@@ -28,6 +28,11 @@ struct Status {
   double elapsed_s = 0;
   double model_norm = kUnknown;  // 2-norm of the averaged model
   double learning_rate = kUnknown;
+  // See StatusReport.
+  std::string phase = {};
+  double step_s = kUnknown;
+  double left_s = kUnknown;
+  std::string activity = {};  // see describe_activity()
 };
 
 // Formats the status in at most `width` characters, dropping the least important fields first (consensus
@@ -36,15 +41,21 @@ std::string format_status(const Status& status, std::size_t width);
 
 class StatusLine {
  public:
-  enum class Mode { terminal, lines };
+  enum class Mode {
+    terminal,         // one line that is updated in place
+    shared_terminal,  // lines above the cursor's, which stays as it is: it may hold a program's progress bar
+    lines,            // for a file or a pipe
+  };
   using Write = std::function<void(std::string_view)>;
 
-  // `write` must be unbuffered. `width` returns the current number of columns and is called only in
-  // Mode::terminal.
+  // `write` must be unbuffered. `width` returns the current number of columns and is not called in
+  // Mode::lines.
   StatusLine(Mode mode, Write write, std::function<std::size_t()> width);
 
-  // Shows the status, rate-limited to ten times per second on a terminal. Otherwise a line is written after
-  // both five seconds and ten percent of progress, and at least once a minute.
+  Mode mode() const { return mode_; }
+
+  // Shows the status, at most ten times per second in place, and every ten seconds on a shared terminal.
+  // Otherwise, a line is written about once a minute, and when an activity begins.
   void update(const Status& status, Time now);
 
   // Shows the status immediately and ends the line.
@@ -54,6 +65,8 @@ class StatusLine {
   void clear();
 
  private:
+  double interval_for(const Status& status) const;
+  void insert_above_cursor(const Status& status, std::size_t width);
   void show(const Status& status);
 
   Mode mode_;
@@ -61,12 +74,15 @@ class StatusLine {
   std::function<std::size_t()> width_;
   bool shown_once_ = false;
   Time shown_at_;
-  double shown_progress_ = 0;
+  Status shown_;
   std::size_t on_screen_ = 0;  // width of the visible line
   std::string last_;
 };
 
-// Uses Mode::terminal if `descriptor` is a capable terminal, and Mode::lines otherwise.
-StatusLine make_status_line(int descriptor);
+// Whether `descriptor` is a terminal whose cursor can be moved.
+bool is_capable_terminal(int descriptor);
+
+// Uses the mode `on_terminal` if `descriptor` is a capable terminal, and Mode::lines otherwise.
+StatusLine make_status_line(int descriptor, StatusLine::Mode on_terminal);
 
 }  // namespace gossamer

@@ -150,8 +150,7 @@ Result<> Admission::wait_for_admission() {
                             "making progress, or increase timeouts.join",
                             std::round(seconds(clock_.now() - began))));
   peers_.notify(
-      {Event::Kind::joined, group_.rank(),
-       fmt::format("member of view {} from round {} on", elastic.view().number, data_.stats().next_round)});
+      {Event::Kind::joined, group_.rank(), fmt::format("became a member at step {}", elastic.state_step())});
   return {};
 }
 

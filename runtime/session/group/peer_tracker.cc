@@ -26,8 +26,7 @@ constexpr std::string_view kAbortedTopic = "aborted";  // the sender was stopped
 
 std::string describe_death(const Death& death) {
   if (death.pid == 0)
-    return fmt::format("peer {} is gone: {} (incarnation {}, whose start was not reported)", death.rank,
-                       name(death.cause), death.incarnation);
+    return fmt::format("peer {} is gone: {} (before its start was reported)", death.rank, name(death.cause));
   return fmt::format("peer {} on {} (pid {}) is gone: {}, silent for {:.1f} s", death.rank, death.host,
                      death.pid, name(death.cause), seconds(death.silent));
 }
@@ -350,8 +349,8 @@ void PeerTracker::handle_restart(Engine& engine, const Roster::Entry& peer) {
   presence_[peer.rank] = Presence::alive;
   crashed_.erase(peer.rank);
   events_.push_back({Event::Kind::returned, peer.rank,
-                     fmt::format("peer {} is {}: pid {} on {}, incarnation {}", peer.rank,
-                                 first_time ? "joining" : "back", peer.pid, peer.host, peer.incarnation),
+                     fmt::format("peer {} is {}: pid {} on {}", peer.rank, first_time ? "joining" : "back",
+                                 peer.pid, peer.host),
                      peer.host});
   if (elastic_) elastic_->returned(peer.rank, peer.incarnation);
   if (elastic_ && are_separated(roster_.peers[rank()], peer))

@@ -2,6 +2,7 @@
 monitoring_test = executable('monitoring_test',
   'collector/interval_metrics_test.cc',
   'collector/metrics_delivery_test.cc',
+  'collector/progress_test.cc',
   'collector/training_counters_test.cc',
   'dashboard/http_server_test.cc',
   'dashboard/live_run_test.cc',

@@ -48,7 +48,7 @@
     box.textContent = "";
     nodes = [];
     edges = new Map();
-    setText($("shape"), run.topology + (run.period > 1 ? ", last " + run.period + " rounds" : ""));
+    setText($("shape"), run.topology + (run.period > 1 ? ", " + run.period + " graphs in turn" : ""));
     if (!run.places) {
       box.textContent = "Too many peers to draw (" + n + ").";
       return;
@@ -196,12 +196,13 @@
   };
   // A time-varying topology uses an edge only once per period, so that much staleness is expected.
   const roundsLate = (staleness) => (run.period ? Math.max(0, staleness - run.period + 1) : 0);
+  const nodeClass = (peer) => (peer.state === "joining" ? "unheard" : peer.state);
   const renderGraph = () => {
     if (!nodes.length) return;
     now.peers.forEach((peer, i) =>
       setClass(
         nodes[i].group,
-        "n " + (blockers.has(i) ? "cause" : peer.state) + (selected === i ? " on" : ""),
+        "n " + (blockers.has(i) ? "cause" : nodeClass(peer)) + (selected === i ? " on" : ""),
       ),
     );
     const pairs = new Map();
@@ -287,10 +288,10 @@
       peer
         ? "Peer " +
             selected +
-            " on " +
-            peer.host +
-            ", round " +
-            formatCount(peer.round) +
+            " (" +
+            peer.name +
+            "), step " +
+            formatCount(peer.step) +
             ": " +
             describeState(peer, selected) +
             (selectedNeighbours.length ? ". Connected to " + formatPeers(selectedNeighbours, 12) + "." : ".")
@@ -302,39 +303,40 @@
   let blockers = new Map(); // maps each peer that is the root cause of a wait to the peers it blocks
   const findBlockers = () => {
     blockers = new Map();
+    if (!now.stalled) return; // waiting for a slow link or a slower peer is no fault
     now.peers.forEach((peer, i) => {
       for (const other of peer.waiting_for || [])
         if (!now.peers[other].waiting_for && now.peers[other].state !== "gone")
           blockers.set(other, [...(blockers.get(other) || []), i]);
     });
   };
-  const describeState = (p, peer) =>
-    blockers.has(peer)
-      ? "blocking " + formatPeers(blockers.get(peer), 2)
-      : p.state === "waiting"
-        ? "waiting " +
-          formatAge(p.waiting_s) +
-          " for " +
-          (p.waiting_for.length ? formatPeers(p.waiting_for, 2) : "other peers")
-        : p.state === "silent"
-          ? "silent for " + formatAge(p.heard_s)
-          : p.state === "unheard"
-            ? "no report yet"
-            : p.state;
-  const stateOrder = { silent: 0, gone: 1, waiting: 2, unheard: 3, training: 4, stopped: 5, finished: 6 };
+  const describeState = (p, peer) => {
+    if (blockers.has(peer)) return "blocking " + formatPeers(blockers.get(peer), 2);
+    if (p.state === "waiting") {
+      const awaited = p.waiting_for.length ? formatPeers(p.waiting_for, 2) : "other peers";
+      return "waiting " + formatAge(p.waiting_s) + " for " + awaited;
+    }
+    if (p.state === "silent") return "silent for " + formatAge(p.heard_s);
+    if (p.state === "unheard") return "no report yet";
+    if (p.state === "training") return p.phase;
+    return p.state;
+  };
+  const stateOrder = ["silent", "gone", "waiting", "joining", "unheard", "training", "stopped", "finished"];
+  const urgency = (p) => (blockers.has(p.peer) ? -1 : stateOrder.indexOf(p.state));
   const colours = {
     silent: "bad",
     gone: "",
     waiting: "wait",
     unheard: "",
+    joining: "",
     training: "busy",
     stopped: "",
     finished: "good",
   };
   const columns = [
     ["peer", (p) => p.peer, (p) => String(p.peer), "t"],
-    ["host", (p) => p.host, (p) => p.host, "t"],
-    ["state", (p) => (blockers.has(p.peer) ? -1 : stateOrder[p.state]), (p) => describeState(p, p.peer), "t"],
+    ["name", (p) => p.name, (p) => p.name, "t"],
+    ["state", urgency, (p) => describeState(p, p.peer), "t"],
     ["step", (p) => p.step, (p) => formatCount(p.step)],
     ["loss", (p) => p.loss, (p) => orDash(p.loss, format.number)],
     ["step time", (p) => p.step_s, (p) => orDash(p.step_s, formatStepTime)],
@@ -430,7 +432,7 @@
 
   // ---- Summary
   const renderTiles = () => {
-    const members = now.peers.filter((p) => p.state !== "gone" && p.state !== "unheard");
+    const members = now.peers.filter((p) => !["gone", "joining", "unheard"].includes(p.state));
     const result = now.result || {};
     const values = [
       [
@@ -445,7 +447,7 @@
         orDash(result.consensus_distance ?? now.consensus_distance, (v) => String(Number(v.toPrecision(3)))),
         "consensus distance",
       ],
-      [orDash(mean(members, "step_s"), formatStepTime), "per step"],
+      [orDash(now.step_s, formatStepTime), "per step"],
       [orDash(mean(members, "waiting_share"), formatShare), "of the time waiting"],
       [orDash(mean(members, "bytes_per_s"), (v) => format.bytes(Math.round(v)) + "/s"), "sent per peer"],
       [
@@ -476,7 +478,7 @@
       pill = $("state");
     let kind = "",
       message = [],
-      state = ["busy", "training"];
+      state = ["busy", now?.phase];
     if (now?.result) {
       [kind, state] = ["good", ["good", "finished"]];
       message = [
@@ -505,7 +507,7 @@
         ];
     } else if (!now) {
       state = ["", "connecting"];
-    } else if (now.behind_s > 0) {
+    } else if (now.peers[run.recorder].state === "silent") {
       [kind, message] = [
         "wait",
         [
@@ -534,6 +536,19 @@
     setText(pill, state[1]);
     document.body.classList.toggle("stale", Boolean(disconnectedAt && !now?.end));
   };
+  const MAX_TRANSFERS = 4;
+  const renderTransfers = () => {
+    const items = [];
+    now.peers.forEach((peer, i) => {
+      if (!peer.activity || items.length === MAX_TRANSFERS) return;
+      const textContent = "Peer " + i + " (" + peer.name + ") is " + peer.activity;
+      items.push(Object.assign(document.createElement("li"), { textContent }));
+    });
+    $("transfers").replaceChildren(...items);
+    $("transfers").hidden = !items.length;
+  };
+  const describeTimeLeft = () =>
+    (now.phase === "exact start" ? "at least " : "") + format.seconds(now.seconds_left) + " left";
   const renderHeader = () => {
     const done = run.steps ? Math.min(1, now.step / run.steps) : null;
     setText(
@@ -543,7 +558,7 @@
         (run.steps ? " of " + formatCount(run.steps) : "") +
         " \u00b7 " +
         format.seconds(now.seconds) +
-        (now.end || now.seconds_left === null ? "" : " \u00b7 " + format.seconds(now.seconds_left) + " left"),
+        (now.end || now.seconds_left === null ? "" : " \u00b7 " + describeTimeLeft()),
     );
     $("done").style.width = (now.result ? 100 : 100 * (done || 0)).toFixed(1) + "%";
     document.title = (done !== null && !now.end ? Math.floor(100 * done) + " % " : "") + run.name;
@@ -596,6 +611,7 @@
     now = JSON.parse(data);
     findBlockers();
     renderHeader();
+    renderTransfers();
     renderTiles();
     renderGraph();
     renderTable();

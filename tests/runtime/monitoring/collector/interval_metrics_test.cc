@@ -26,6 +26,21 @@ void train(IntervalMetrics& metrics, std::uint64_t last_step, std::uint64_t log_
   metrics.close_record();
 }
 
+TEST(IntervalMetrics, SecondRecordOfAStepKeepsTheThroughput) {
+  for (const bool defers : {false, true}) {
+    IntervalMetrics metrics({.interval_steps = 5, .batch_size = 8, .defer_records = defers}, counters_at);
+    train(metrics, 9, 1);
+    metrics.advance_to(10);
+    metrics.set_steps_taken(10);
+    for (int i = 0; i < 3; ++i) {
+      metrics.open_record(10, 0.1);
+      metrics.add_sketch({1});
+    }
+    metrics.close_record();
+    EXPECT_EQ(metrics.take_ready().back().record.samples_per_s, 4);
+  }
+}
+
 TEST(IntervalMetrics, AveragesFrequentValuesAndKeepsTheStepsOfOthers) {
   for (const std::uint64_t interval : {1, 2, 5, 50}) {
     for (const std::uint64_t log_every : {2, 7, 50}) {

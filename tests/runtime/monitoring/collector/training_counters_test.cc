@@ -21,6 +21,7 @@ TEST(TrainingCounters, CountOnlyTrainingInAnySequenceOfEvents) {
     session = {};
     counters->attach([&] { return session; });
     clock.advance(std::chrono::seconds(7));
+    session.waited += std::chrono::seconds(6);  // for the initial weights
     counters->start();
   };
   start_session();

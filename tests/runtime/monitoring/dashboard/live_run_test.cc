@@ -30,7 +30,11 @@ class LiveRunTest : public testing::Test {
             .loss = 1,
             .wait_s = seconds / 4,
             .staleness = {{(peer + 1) % 4, 0}, {(peer + 3) % 4, 0}},
-            .sent_to = {{(peer + 1) % 4, 100 * step}, {(peer + 3) % 4, 100 * step}}};
+            .sent_to = {{(peer + 1) % 4, 100 * step}, {(peer + 3) % 4, 100 * step}},
+            .steps = 1000,
+            .left_s = 100 - seconds,
+            .step_s = 0.1,
+            .waiting_share = 0.25};
   }
   void until(double seconds, PeerId skipped = 4) {
     for (; seconds_ < seconds; ++seconds_) {
@@ -61,7 +65,7 @@ TEST_F(LiveRunTest, ComputesRecentRates) {
   EXPECT_NEAR(peer.bytes_per_s, 2000, 1e-6);
   EXPECT_EQ(run_.edges(now()).size(), 8u);
   EXPECT_NEAR(run_.edges(now())[0].bytes_per_s, 1000, 1e-6);
-  EXPECT_NEAR(run_.seconds_left(now()), 81, 1);
+  EXPECT_NEAR(run_.seconds_left(), 81, 1);
 }
 
 TEST_F(LiveRunTest, TracksSilentAndDeadPeers) {
@@ -117,6 +121,9 @@ TEST_F(LiveRunTest, UpdatesHostOnRejoin) {
   run_.event({Event::Kind::returned, 1, "peer 1 is back", "n5"});
   EXPECT_EQ(state()["peers"][1]["host"], "n5");
   EXPECT_EQ(Json::parse(run_json(run_))["hosts"], Json({"n1", "n5", "n2", "<b>"}));
+  until(60, 1);
+  EXPECT_EQ(state()["peers"][1]["state"], "joining") << "it reports nothing while it downloads the state";
+  until(61);
   EXPECT_THAT(metrics_text(run_, now()), testing::HasSubstr("gossamer_peer_up{peer=\"1\",host=\"n5\"} 1"));
 }
 

@@ -38,6 +38,10 @@ StatusReport status_report_of(const Topology& topology, PeerId peer, double seco
                              .seconds = seconds,
                              .loss = loss_at(step) * (1 + 0.2 * noise(peer, whole))};
   status_report.wait_s = seconds * (peer == slow ? 0.02 : 0.12 + 0.1 * noise(peer, 7));
+  status_report.steps = kSteps;
+  status_report.step_s = kStep;
+  status_report.left_s = kStep * kSteps - seconds;
+  status_report.waiting_share = status_report.wait_s / seconds;
   for (Round round = whole < topology.period() ? 0 : whole - topology.period(); round <= whole; ++round) {
     const Neighbourhood edges = topology.at(round, peer);
     for (const Edge& edge : edges.out)
@@ -121,7 +125,7 @@ int main(int argc, char** argv) {
     }
     page.incident(
         {Incident::Kind::stall, 0,
-         fmt::format("round 1130: peers 1 and 3 are waiting for peer {} ({})", slow, info.hosts[slow]), until,
+         fmt::format("step 1130: peers 1 and 3 are waiting for peer {} ({})", slow, info.hosts[slow]), until,
          now});
   }
   if (scene == "ended") {

@@ -1,4 +1,5 @@
 #include "runtime/monitoring/metrics/messages.h"
+#include "runtime/monitoring/metrics/wording.h"
 
 #include <gtest/gtest.h>
 
@@ -50,11 +51,18 @@ TEST(MetricsMessages, StatusReportsKeepAllFields) {
   sent.waiting_for = {2, 0};
   sent.staleness = {{1, 2}};
   sent.sent_to = {{3, UINT64_MAX}};
+  sent.phase = RunPhase::saving;
+  sent.transfers = {{"sending to", 0, 1000, 3000, 20}, {"averaging"}};
   const StatusReport received = messages::unpack_status_report(messages::pack(sent)).value();
   EXPECT_EQ(numbers_of(received), numbers_of(sent));
   EXPECT_EQ(received.waiting_for, sent.waiting_for);
   EXPECT_EQ(received.staleness, sent.staleness);
   EXPECT_EQ(received.sent_to, sent.sent_to);
+  EXPECT_EQ(received.phase, sent.phase);
+  EXPECT_EQ(describe_activity({.transfers = received.transfers}, [](PeerId) { return "vm"; }),
+            "sending to peer 0 (vm): 1.00 kB of 3.00 kB, 20.0 s left; averaging: 0 B");
+  sent.phase = static_cast<RunPhase>(kRunPhaseNames.size());
+  EXPECT_FALSE(messages::unpack_status_report(messages::pack(sent)));
 }
 
 TEST(MetricsMessages, SummariesKeepAllFields) {

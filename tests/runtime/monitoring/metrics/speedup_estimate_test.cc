@@ -42,6 +42,21 @@ TEST(SpeedupEstimate, StatesTheGainOnce) {
   EXPECT_EQ(job.due, std::vector<std::uint64_t>{49});
 }
 
+TEST(SpeedupEstimate, ComparesAShortExactStartWithTheFinalFragments) {
+  Job job(25);
+  job.estimate.set_exact_steps(3, /*has_slow_link=*/true);
+  for (const double step_time : {200, 100, 110}) job.train(1, step_time, 100, 99);
+  for (const std::uint32_t fragments : {1, 2, 4, 8}) {
+    job.estimate.set_fragments(fragments);
+    job.train(16, 8.0 / fragments);
+  }
+  EXPECT_TRUE(job.due.empty());
+  job.train(4, 1);
+  EXPECT_EQ(job.due.size(), 1u);
+  EXPECT_THAT(job.estimate.text(),
+              HasSubstr("100.0 times as fast: a step takes 100.00 s with all-reduce and 1.00 s"));
+}
+
 TEST(SpeedupEstimate, WarmUpAndPausesAreNoGain) {
   Job job(20);
   job.train(12, 30);
@@ -98,7 +113,7 @@ TEST(SpeedupEstimate, DoesNotCompareWhatItHasNotMeasured) {
     job->train(50, 0.1);
     EXPECT_THAT(job->estimate.text(), HasSubstr("no comparison with all-reduce"));
     EXPECT_THAT(job->estimate.text(), HasSubstr("100 ms with gossip"));
-    EXPECT_TRUE(job->due.empty());
+    EXPECT_EQ(job->due.size(), 1u) << "the line also names the bottleneck";
   }
 }
 

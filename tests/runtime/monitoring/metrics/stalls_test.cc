@@ -13,9 +13,9 @@ constexpr Duration kSecond = std::chrono::seconds(1);
 // A ring of peers that report once per second.
 class StallDetection : public testing::Test {
  protected:
-  void status_report(PeerId peer, Round round, double waiting_s, std::vector<PeerId> waiting_for = {}) {
-    stalls_.update(peer, {.round = round, .waiting_s = waiting_s, .waiting_for = std::move(waiting_for)},
-                   now_);
+  void status_report(PeerId peer, std::uint64_t step, double waiting_s,
+                     std::vector<PeerId> waiting_for = {}) {
+    stalls_.update(peer, {.step = step, .waiting_s = waiting_s, .waiting_for = std::move(waiting_for)}, now_);
   }
   // Peer 4 stops reporting. Its neighbours block on it, and their neighbours block on them.
   void peer_4_is_slow_for(int duration_s) {
@@ -28,9 +28,9 @@ class StallDetection : public testing::Test {
       collect_message();
     }
   }
-  void all_running(Round round) {
+  void all_running(std::uint64_t step) {
     now_ = now_ + kSecond;
-    for (PeerId peer = 0; peer < 8; ++peer) status_report(peer, round, 0);
+    for (PeerId peer = 0; peer < 8; ++peer) status_report(peer, step, 0);
     collect_message();
   }
   void collect_message() {
@@ -50,8 +50,8 @@ TEST_F(StallDetection, ReportsEndOfWaitChain) {
   all_running(315);
   peer_4_is_slow_for(30);
   all_running(317);
-  EXPECT_EQ(reported_, Lines({"round 315: peers 3 and 5 are waiting for peer 4 (n3), last seen 5 s ago",
-                              "over: round 315 continued after 31.0 s"}));
+  EXPECT_EQ(reported_, Lines({"step 315: peers 3 and 5 are waiting for peer 4 (n3), last seen 5 s ago",
+                              "over: step 315 continued after 31.0 s"}));
 }
 
 TEST_F(StallDetection, IgnoresShortWait) {
@@ -68,8 +68,8 @@ TEST_F(StallDetection, BacksOffDuringLongStall) {
 }
 
 TEST_F(StallDetection, RateLimitsRecurringStalls) {
-  for (Round round = 0; round < 60; ++round) {
-    all_running(2 * round);
+  for (std::uint64_t step = 0; step < 60; ++step) {
+    all_running(2 * step);
     peer_4_is_slow_for(9);
   }
   EXPECT_LE(reported_.size(), 8u);
@@ -90,7 +90,7 @@ TEST_F(StallDetection, BackupReportsOnlyAggregator) {
   EXPECT_FALSE(stalls_.next_message(now_, 5));
   const auto message = stalls_.next_message(now_, 4);
   ASSERT_TRUE(message);
-  EXPECT_EQ(message->text, "round 7: peer 2 is waiting for peer 4 (n3), last seen 0 s ago");
+  EXPECT_EQ(message->text, "step 7: peer 2 is waiting for peer 4 (n3), last seen 0 s ago");
 }
 
 TEST_F(StallDetection, ReportsLastPeerAtBarrier) {
@@ -98,7 +98,7 @@ TEST_F(StallDetection, ReportsLastPeerAtBarrier) {
   for (const PeerId peer : {0, 1, 2, 3, 4, 5, 7}) status_report(peer, 100, 6);
   collect_message();
   EXPECT_EQ(reported_,
-            Lines({"round 100: peers 0, 1, 2 and 4 others are waiting for peer 6 (n4), last seen 0 s ago"}));
+            Lines({"step 100: peers 0, 1, 2 and 4 others are waiting for peer 6 (n4), last seen 0 s ago"}));
 }
 
 TEST_F(StallDetection, PrefersSilentPeerToOneThatJustArrived) {
@@ -118,7 +118,7 @@ TEST_F(StallDetection, ReportsSeveralStragglers) {
   status_report(5, 10, 6, {4, 6});
   status_report(7, 10, 6, {6});
   collect_message();
-  EXPECT_EQ(reported_, Lines({"round 10: peers 1 and 3 are waiting for peer 2 (n2), last seen 6 s ago; peers "
+  EXPECT_EQ(reported_, Lines({"step 10: peers 1 and 3 are waiting for peer 2 (n2), last seen 6 s ago; peers "
                               "4 and 6 are also blocking other peers"}));
 }
 
@@ -142,22 +142,41 @@ TEST_F(StallDetection, WaitingForFormerMemberIsNotADeadlock) {
 
 TEST_F(StallDetection, SlowTransferIsNotAStall) {
   double waited = 0;
-  const auto wait_one_second = [&](std::uint64_t sent) {
+  const auto wait_one_second = [&](double idle_s) {
     now_ = now_ + kSecond;
     ++waited;
     for (const PeerId peer : {0, 1})
-      stalls_.update(peer, {.waiting_s = waited, .waiting_for = {1 - peer}, .sent_to = {{1 - peer, sent}}},
-                     now_);
+      stalls_.update(peer, {.waiting_s = waited, .waiting_for = {1 - peer}, .idle_s = idle_s}, now_);
     collect_message();
   };
-  for (std::uint64_t sent = 1; sent <= 700; ++sent) wait_one_second(sent);
+  for (int i = 0; i < 700; ++i) wait_one_second(0);
   EXPECT_EQ(reported_, Lines());
   EXPECT_EQ(stalls_.deadlock_time(now_), Duration{});
 
-  for (int i = 0; i < 10; ++i) wait_one_second(700);
+  for (int i = 1; i <= 10; ++i) wait_one_second(i);
   EXPECT_EQ(reported_,
-            Lines({"round 0: peers 0 and 1 are waiting for the data network, which is slow or down"}));
+            Lines({"step 0: peers 0 and 1 are waiting for the data network, which delivers nothing"}));
   EXPECT_EQ(stalls_.deadlock_time(now_), 10 * kSecond);
+}
+
+TEST_F(StallDetection, WaitingForTheTransferOfOthersIsNotAStall) {
+  for (double waited = 1; waited <= 700; ++waited) {
+    now_ = now_ + kSecond;
+    status_report(0, 7, waited);
+    status_report(1, 7, waited, {2});
+    stalls_.update(2, {.step = 7, .waiting_s = waited, .waiting_for = {3}, .idle_s = 0.5}, now_);
+    stalls_.update(3, {.step = 7, .waiting_s = 0.1, .waiting_for = {2}, .idle_s = 0}, now_);
+    collect_message();
+  }
+  EXPECT_EQ(reported_, Lines());
+  EXPECT_EQ(stalls_.deadlock_time(now_), Duration{});
+}
+
+TEST_F(StallDetection, AllowsForAnnouncedWork) {
+  all_running(315);
+  stalls_.update(4, {.step = 315, .idle_s = 0, .quiet_s = 20}, now_);
+  peer_4_is_slow_for(30);
+  EXPECT_EQ(reported_, Lines({"step 315: peers 3 and 5 are waiting for peer 4 (n3), last seen 25 s ago"}));
 }
 
 TEST_F(StallDetection, IgnoresRemovedPeer) {

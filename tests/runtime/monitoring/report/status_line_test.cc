@@ -24,6 +24,7 @@ Status half_way() {
   s.consensus_distance = 0.0123456;
   s.bytes_per_peer = 70.4e6;
   s.elapsed_s = 30;
+  s.left_s = 30;
   return s;
 }
 
@@ -52,8 +53,21 @@ TEST(FormatStatus, OmitsUnknownValues) {
   EXPECT_EQ(format_status(s, 80), "step 7  time 12.0 s");
   s = half_way();
   s.step = 1000;
+  s.left_s = kUnknown;
   EXPECT_THAT(format_status(s, 200), HasSubstr("100 %"));
   EXPECT_THAT(format_status(s, 200), HasSubstr("time 30.0 s"));
+}
+
+TEST(StatusLine, AnnouncesALongTransferAtOnce) {
+  std::vector<std::string> lines;
+  StatusLine line(StatusLine::Mode::lines, [&](std::string_view text) { lines.emplace_back(text); }, {});
+  Status status{.step = 2, .steps = 200, .loss = 3, .phase = "exact start", .step_s = 40, .left_s = 237};
+  for (int second = 0; second < 30; ++second) {
+    if (second == 5) status.activity = "averaging";
+    line.update(status, Time{} + from_seconds(second));
+  }
+  const std::string figures = "  1 %  exact start  step 2/200  loss 3  40.00 s/step  left > 3 min 57 s";
+  EXPECT_THAT(lines, testing::ElementsAre(figures + "\n", figures + "  averaging\n"));
 }
 
 // A minimal terminal emulator.
@@ -141,16 +155,16 @@ TEST(StatusLine, WritesPeriodicLinesWithoutTerminal) {
     s.step = static_cast<std::uint64_t>(i);
     line.update(s, at(0.1 * i));
   }
-  EXPECT_EQ(std::count(out.begin(), out.end(), '\n'), 11);
+  EXPECT_EQ(std::count(out.begin(), out.end(), '\n'), 2);
   EXPECT_THAT(out, Not(HasSubstr("\r")));
   out.clear();
   s.steps = 1'000'000;  // a slow run still logs once a minute
   StatusLine slow(
       StatusLine::Mode::lines, [&](std::string_view t) { out += t; }, [] { return 0u; });
   for (int i = 0; i < 180; ++i) slow.update(s, at(i));
-  EXPECT_EQ(std::count(out.begin(), out.end(), '\n'), 3);
-  slow.finish(s);
   EXPECT_EQ(std::count(out.begin(), out.end(), '\n'), 4);
+  slow.finish(s);
+  EXPECT_EQ(std::count(out.begin(), out.end(), '\n'), 5);
 }
 
 }  // namespace

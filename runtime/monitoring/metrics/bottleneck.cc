@@ -1,0 +1,63 @@
+#include "runtime/monitoring/metrics/bottleneck.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+
+namespace gossamer {
+namespace {
+
+constexpr double kNoticeableWaitingShare = 0.1;
+constexpr double kNoticeablySlowerCompute = 1.15;
+
+// Acknowledgements queue behind the data of a slow uplink, so both directions of its links look busy. Only a
+// measurement can tell which end is the slow one.
+std::string describe_limiting_link(PeerId from, PeerId to, std::span<const double> uplinks,
+                                   const PeerNames& names) {
+  std::string text = fmt::format("the link between {} and {} limits the job", describe_peer(from, names),
+                                 describe_peer(to, names));
+  if (std::max(from, to) < uplinks.size()) {
+    const PeerId slower = uplinks[to] < uplinks[from] ? to : from;
+    if (uplinks[slower] > 0 && std::isfinite(uplinks[slower]))
+      text += fmt::format(", with an uplink of {:.3g} Mbit/s at peer {}", 8e-6 * uplinks[slower], slower);
+  }
+  return text + ", so accumulate more batches per step";
+}
+
+}  // namespace
+
+std::string describe_bottleneck(const std::map<PeerId, StatusReport>& reports,
+                                std::span<const double> uplinks, const PeerNames& names) {
+  std::vector<PeerId> peers;
+  for (const auto& [peer, report] : reports)
+    if (report.phase > RunPhase::exact_start && report.compute_s >= 0 && report.waiting_share >= 0)
+      peers.push_back(peer);
+  if (peers.size() < 2) return "";
+
+  const auto waiting = [&](PeerId peer) { return reports.at(peer).waiting_share; };
+  const auto computing = [&](PeerId peer) { return reports.at(peer).compute_s; };
+  const auto sending = [&](PeerId peer) { return reports.at(peer).sending_share; };
+  const auto busiest_link = [&](PeerId peer) { return reports.at(peer).busiest_share; };
+  const double least_waiting = waiting(std::ranges::min(peers, {}, waiting));
+  const double most_waiting = waiting(std::ranges::max(peers, {}, waiting));
+  if (most_waiting < kNoticeableWaitingShare) return "only the computation limits the job";
+
+  const bool links_explain_waiting = sending(std::ranges::max(peers, {}, sending)) >= least_waiting / 2;
+  const auto [fastest, slowest] = std::ranges::minmax(peers, {}, computing);
+  const bool has_slow_peer = computing(slowest) > kNoticeablySlowerCompute * computing(fastest);
+  const bool all_wait_for_links = least_waiting >= kNoticeableWaitingShare && links_explain_waiting;
+  if (has_slow_peer && !all_wait_for_links)
+    return fmt::format(
+        "{} limits the job, with {} of computation per step against {} on the fastest peer, so give it a "
+        "smaller batch",
+        describe_peer(slowest, names), format_step_time(computing(slowest)),
+        format_step_time(computing(fastest)));
+
+  // In an asynchronous run, a slow link holds up only the peers at its ends.
+  const PeerId sender = std::ranges::max(peers, {}, busiest_link);
+  if (all_wait_for_links || sending(sender) >= most_waiting)
+    return describe_limiting_link(sender, reports.at(sender).busiest_link, uplinks, names);
+  return "no single machine or link limits the job, but the peers wait because their step times vary";
+}
+
+}  // namespace gossamer

@@ -1,0 +1,20 @@
+// Finds the machine or link that limits the speed of a job, from the status reports of its peers.
+//
+// If even the peer that waits least waits noticeably, no machine is to blame, and the cause is the link that
+// is busy for the longest. If only some peers wait, the cause is the peer that computes for the longest.
+#pragma once
+
+#include <map>
+#include <span>
+#include <string>
+
+#include "runtime/monitoring/metrics/wording.h"
+
+namespace gossamer {
+
+// Returns a clause that names the bottleneck and a remedy, or "" unless at least two peers have timed their
+// steps after the exact start. `uplinks` has the measured bytes per second by rank, and may be empty.
+std::string describe_bottleneck(const std::map<PeerId, StatusReport>& reports,
+                                std::span<const double> uplinks, const PeerNames& names);
+
+}  // namespace gossamer

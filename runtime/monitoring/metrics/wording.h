@@ -1,0 +1,32 @@
+// The phrases that the log, the status line and the dashboard have in common. All functions are pure.
+#pragma once
+
+#include <functional>
+#include <set>
+#include <string>
+
+#include "runtime/monitoring/metrics/records.h"
+#include "topologies/topology_spec.h"
+
+namespace gossamer {
+
+// Returns what the user calls a peer: its given_name(), or else its host. Returns "" for an unknown rank.
+using PeerNames = std::function<std::string(PeerId)>;
+
+// Returns the name of a peer in the topology file, or "" if it has none.
+std::string given_name(const TopologySpec& topology, PeerId peer);
+
+// "peer 3 (office)", or "peer 3" if it has no name.
+std::string describe_peer(PeerId peer, const PeerNames& names);
+
+// "peer 3", "peers 3 and 5" or "peers 1, 2, 3 and 60 others".
+std::string peer_list(const std::set<PeerId>& peers);
+
+// "35.2 ms" or "1.50 s".
+std::string format_step_time(double seconds);
+
+// Says what holds up a peer, as in "sending to peer 2 (pc): 120 MB of 992 MB, 5 min 49 s left" or "waiting
+// 12.0 s for peer 1 (vm)". Returns "" if it has neither a long transfer nor a long wait.
+std::string describe_activity(const StatusReport& report, const PeerNames& names);
+
+}  // namespace gossamer

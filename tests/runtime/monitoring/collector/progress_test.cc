@@ -1,0 +1,132 @@
+// Tests the figures of the status line against jobs whose true values are known.
+#include <gtest/gtest.h>
+
+#include "runtime/config/launch_info.h"
+#include "runtime/launcher/restart_policy.h"
+#include "runtime/monitoring/collector/progress_tracker.h"
+#include "runtime/monitoring/report/progress_display.h"
+#include "runtime/session/data_plane/transfer_tracker.h"
+
+namespace gossamer::progress_test {
+namespace {
+
+struct TimedJob {
+  void train(std::uint64_t steps, double compute_s, double wait_s) {
+    for (std::uint64_t i = 0; i < steps; ++i) {
+      clock.advance(from_seconds(compute_s + wait_s));
+      counters.seconds += compute_s + wait_s;
+      counters.waited_s += wait_s;
+      tracker.count_step(++step, compute_s, /*period=*/1);
+    }
+  }
+
+  ManualClock clock;
+  ProgressTracker::Counters counters;
+  ProgressTracker tracker{clock, [this] { return counters; }};
+  std::uint64_t step = 0;
+};
+
+TEST(ProgressTracker, IgnoresCompilationAndThePastOfAResumedJob) {
+  for (const std::uint64_t first : {0, 9000}) {
+    for (const double step_s : {0.01, 1.0, 40.0}) {
+      TimedJob job;
+      job.step = first;
+      job.tracker.set_total(first + 1201);
+      job.tracker.restart(first);
+      job.train(1, 300, 0);
+      job.train(200, 0.75 * step_s, 0.25 * step_s);
+      const StatusReport report = job.tracker.take_report(job.step, /*exact_steps=*/0);
+      EXPECT_NEAR(report.step_s, step_s, 1e-6);
+      EXPECT_NEAR(report.waiting_share, 0.25, 1e-6);
+      EXPECT_NEAR(report.left_s, 1000 * step_s, 1e-3);
+    }
+  }
+}
+
+TEST(ProgressTracker, DoesNotExtrapolateTheExactStart) {
+  TimedJob job;
+  job.tracker.set_total(600);
+  job.tracker.restart(0);
+  job.train(2, 1, 129);
+  EXPECT_NEAR(job.tracker.take_report(2, /*exact_steps=*/3).left_s, 130 + 597, 1e-6);
+}
+
+TEST(ProgressTracker, TimeLeftIncludesEvaluations) {
+  TimedJob job;
+  job.tracker.set_total(2000);
+  job.tracker.restart(0);
+  for (int i = 0; i < 10; ++i) {
+    job.tracker.set_phase(RunPhase::evaluating);
+    job.clock.advance(std::chrono::seconds(50));
+    job.tracker.set_phase(RunPhase::training);
+    job.train(100, 1, 0);
+  }
+  const StatusReport report = job.tracker.take_report(job.step, /*exact_steps=*/0);
+  EXPECT_NEAR(report.step_s, 1, 1e-6);
+  EXPECT_NEAR(report.left_s, 1500, 1);
+  const std::map<std::string, double> expected = {{"evaluating", 500}, {"training", 1000}};
+  EXPECT_EQ(job.tracker.seconds_by_phase(), expected);
+}
+
+TEST(TransferTracker, ShowsOnlyLongTransfersWithTheirTimeLeft) {
+  for (const std::uint64_t duration : {5, 9, 12, 400}) {
+    for (const int late_by : {0, 60}) {
+      TransferTracker tracker([] {});
+      TransferProgress message{.peer = 2, .total = 1000 * duration};
+      Time now;
+      for (int i = 0; i < late_by; ++i) {
+        EXPECT_TRUE(tracker.sample({&message, 1}, /*is_moving=*/false, now).empty());
+        now = now + std::chrono::seconds(1);
+      }
+      for (std::uint64_t second = 0; second < duration; ++second) {
+        message.done = 1000 * second;
+        const auto shown = tracker.sample({&message, 1}, /*is_moving=*/second > 0, now);
+        now = now + std::chrono::seconds(1);
+        ASSERT_EQ(!shown.empty(), duration > 10 && second >= 2);
+        if (shown.empty()) continue;
+        EXPECT_EQ(shown[0].done, message.done);
+        EXPECT_NEAR(shown[0].left_s, static_cast<double>(duration - second), 1e-6);
+      }
+    }
+  }
+}
+
+TEST(TransferTracker, NestedScopesAreOneTransfer) {
+  TransferTracker tracker([] {});
+  TransferTracker::Scope model(tracker, "averaging the model", 4000);
+  std::uint64_t second = 0;
+  for (int chunk = 0; chunk < 4; ++chunk) {
+    model.begin_part(1000);
+    TransferTracker::Scope buffered(tracker, "averaging", 20);
+    for (int piece = 0; piece < 2; ++piece) {
+      buffered.begin_part(10);
+      for (std::uint64_t done = 0; done < 5; ++done, ++second) {
+        const TransferProgress average{.kind = TransferProgress::Kind::average, .done = done, .total = 5};
+        const auto shown = tracker.sample({&average, 1}, true, Time{} + std::chrono::seconds(second));
+        if (second < 2) continue;
+        ASSERT_EQ(shown.size(), 1u);
+        EXPECT_EQ(shown[0].name, "averaging the model");
+        EXPECT_EQ(shown[0].done, 100 * second);
+        EXPECT_NEAR(shown[0].left_s, static_cast<double>(40 - second), 1e-6);
+      }
+    }
+  }
+}
+
+TEST(ProgressDisplay, EachOutputHasOneStatusLine) {
+  EXPECT_TRUE(has_separate_output({{"GOSSAMER_RANK", "2"}}));
+  EXPECT_TRUE(has_separate_output({{kLauncherPipeVariable, "pipe"}, {kInvitedVariable, "1"}}));
+  EXPECT_FALSE(has_separate_output({{kLauncherPipeVariable, "pipe"}}));
+
+  Environment torchrun = {
+      {"RANK", "8"}, {"WORLD_SIZE", "16"}, {"LOCAL_RANK", "0"}, {"LOCAL_WORLD_SIZE", "8"}};
+  EXPECT_TRUE(has_separate_output(torchrun));
+  Environment inside_srun = torchrun;
+  inside_srun["SLURM_PROCID"] = "1";
+  EXPECT_FALSE(has_separate_output(inside_srun));
+  torchrun["LOCAL_RANK"] = "1";
+  EXPECT_FALSE(has_separate_output(torchrun));
+}
+
+}  // namespace
+}  // namespace gossamer::progress_test

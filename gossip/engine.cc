@@ -120,8 +120,8 @@ std::vector<VectorSegment> Engine::prepare_lookahead(VectorView vector,
   return engines_.front()->prepare_lookahead(vector, momentum);
 }
 
-void Engine::shorten_updates(VectorView vector, std::span<const TensorUpdate> updates) {
-  engines_.front()->snapshots().shorten_updates(vector, updates);
+std::vector<TensorUpdate> Engine::with_outer_momentum(std::span<const TensorUpdate> updates) {
+  return engines_.front()->snapshots().with_outer_momentum(updates);
 }
 
 bool Engine::can_predict() const { return engines_.front()->snapshots().can_predict(); }

@@ -186,7 +186,7 @@ class Engine {
 
   // *Lookahead* is optional. It makes up for the delay of a round by sending a *prediction* of the next
   // step's vector: vector + MomentumRange::momentum * (the optimizer's last update). In each training step,
-  // call prepare_lookahead(), the optimizer, shorten_updates(), optionally predict(), and then publish().
+  // call prepare_lookahead(), the optimizer, with_outer_momentum(), optionally predict(), and then publish().
 
   // Applies pending corrections like apply(), and then copies `vector`. Returns the copy, from which the
   // caller can tell what the optimizer changes. The engine owns it, and overwrites it with the prediction in
@@ -196,14 +196,13 @@ class Engine {
   // schedule, and no open round. The ranges of `momentum` are sorted, disjoint and within the vector.
   std::vector<VectorSegment> prepare_lookahead(VectorView vector, std::span<const MomentumRange> momentum);
 
-  // Scales the changes that an optimizer has made to `vector` by 1 - MomentumRange::outer, for the tensors in
-  // `updates`. This limits how far peers drift apart while a fragment awaits its turn. prepare_lookahead()
-  // makes up for it once the fragment has been mixed (fragment_momentum.h). Does nothing unless the fragment
-  // schedule is gradual and can_predict().
+  // Completes the description of an optimizer's `updates`, so that an UpdateAdjuster also scales them by
+  // 1 - MomentumRange::outer. This limits how far peers drift apart while a fragment awaits its turn.
+  // prepare_lookahead() makes up for it once the fragment has been mixed (fragment_momentum.h). Changes
+  // nothing unless the fragment schedule is gradual and can_predict().
   //
-  // If a training step runs several optimizers, call this after each. The caller must not read the copy of
-  // the scaled tensors afterwards.
-  void shorten_updates(VectorView vector, std::span<const TensorUpdate> updates);
+  // The result points into the engine's memory, and must be used before the next call of another method.
+  std::vector<TensorUpdate> with_outer_momentum(std::span<const TensorUpdate> updates);
 
   // Whether prepare_lookahead() has made a copy that predict() or publish() has not yet overwritten.
   bool can_predict() const;

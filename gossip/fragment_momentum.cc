@@ -44,30 +44,20 @@ std::vector<MomentumRange> outer_momenta(std::span<const MomentumRange> ranges, 
 
 }  // namespace
 
-std::vector<MomentumRange> FragmentMomentum::shorten(std::span<const TensorUpdate> updates,
-                                                     std::span<const MomentumRange> ranges, VectorView before,
-                                                     VectorView model, std::uint64_t rounding) {
-  std::vector<DampedMatrix> parts;
+std::vector<TensorUpdate> FragmentMomentum::attach(std::span<const TensorUpdate> updates,
+                                                   std::span<const MomentumRange> ranges) {
+  std::vector<TensorUpdate> parts;
   for (const TensorUpdate& update : updates) {
-    if (update.count == 0 || !updated_.insert(update.offset).second) continue;
     for (const MomentumRange& range : outer_momenta(ranges, update.offset, update.count)) {
-      if (range.outer == 0) continue;
-      parts.push_back(
-          {.offset = range.offset, .rows = 1, .columns = range.count, .scale = 1 - range.outer, .kept = 1});
+      for (TensorUpdate part : slice_updates({&update, 1}, range.offset, range.count)) {
+        part.offset += range.offset;
+        part.outer = range.outer;
+        if (range.outer > 0) part.displacement = displacement_.span().data() + part.offset;
+        parts.push_back(part);
+      }
     }
   }
-  std::ranges::sort(parts, {}, &DampedMatrix::offset);
-  adjust_matrices(stream_, parts, before, model, rounding, workspace_);
-
-  std::vector<MomentumRange> shortened;
-  for (const DampedMatrix& part : parts)
-    append_range({.offset = part.offset, .count = part.columns}, shortened);
-  for (const MomentumRange& range : shortened) {
-    const VectorView update = before.subspan(range.offset, range.count);
-    update_view(stream_, -1, model.subspan(range.offset, range.count), update);
-    update_view(stream_, 1, update, displacement_.span().subspan(range.offset, range.count));
-  }
-  return shortened;
+  return parts;
 }
 
 void FragmentMomentum::add_correction(std::size_t offset, VectorView correction) {
@@ -90,7 +80,6 @@ void FragmentMomentum::step(VectorView model, std::span<const MomentumRange> ran
     }
   }
   mixed_.clear();
-  updated_.clear();
   if (std::ranges::any_of(ranges, [](const MomentumRange& range) { return range.outer > 0; }))
     started_ = true;
 }

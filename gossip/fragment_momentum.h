@@ -10,9 +10,9 @@
 // pruning or a hand-written update, is neither shortened nor amplified. Weights that nobody updates never
 // move.
 //
-//   momentum.step(model, ranges, seed);           // before the optimizers of every step
-//   momentum.shorten(updates, ranges, ...);       // after each of them
-//   momentum.add_correction(offset, correction);  // when a chunk has been mixed
+//   momentum.step(model, ranges, seed);                              // before the optimizers of every step
+//   adjuster.adjust(stream, momentum.attach(updates, ranges), ...);  // after each of them
+//   momentum.add_correction(offset, correction);                     // when a chunk has been mixed
 //
 // It holds one fp32 vector in the stream's memory. Not thread-safe.
 #pragma once
@@ -20,7 +20,6 @@
 #include <cstddef>
 #include <cstdint>
 #include <map>
-#include <set>
 #include <span>
 #include <vector>
 
@@ -29,7 +28,6 @@
 #include "gossip/update/lookahead.h"
 #include "gossip/update/tensor_update.h"
 #include "kernels/buffer.h"
-#include "kernels/damping.h"
 
 namespace gossamer {
 
@@ -41,12 +39,10 @@ class FragmentMomentum {
   // Whether any step() has had a range with an outer momentum. Until then, nothing needs to be added.
   bool started() const { return started_; }
 
-  // Shortens and records the `updates` that have led from `before` to `model`, where `ranges` has an outer
-  // momentum. Only a tensor's first update since step() counts. Returns the ranges that it has shortened, in
-  // which it has overwritten `before` with the shortened update.
-  std::vector<MomentumRange> shorten(std::span<const TensorUpdate> updates,
-                                     std::span<const MomentumRange> ranges, VectorView before,
-                                     VectorView model, std::uint64_t rounding);
+  // Returns `updates` with the outer momenta of `ranges`, and splits those that have several. An
+  // UpdateAdjuster (gossip/update/damping.h) then shortens and records them in the pass that it makes anyway.
+  std::vector<TensorUpdate> attach(std::span<const TensorUpdate> updates,
+                                   std::span<const MomentumRange> ranges);
   // Records what mixing adds to the chunk that begins at `offset`.
   void add_correction(std::size_t offset, VectorView correction);
   // Moves the chunks of `model` that have been mixed since the last call. `ranges` are sorted and disjoint,
@@ -61,8 +57,6 @@ class FragmentMomentum {
   Stream& stream_;
   Buffer<float> displacement_;
   std::map<std::size_t, std::size_t> mixed_;  // the sizes of the chunks that await step(), by offset
-  std::set<std::size_t> updated_;             // the offsets of the updates since step()
-  DampingWorkspace workspace_;
   bool started_ = false;
 };
 

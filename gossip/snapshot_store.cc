@@ -367,30 +367,41 @@ std::vector<VectorSegment> SnapshotStore::prepare_lookahead(VectorView vector,
 void SnapshotStore::predict(VectorView vector, const Layout& layout, std::uint32_t* max_bits) {
   GOSSAMER_CHECK(can_predict(), "predict() must follow prepare_lookahead()");
   const std::vector<VectorSegment> segments = segments_before_update();
-  extrapolate(stream_, ranges_to_predict(layout, *momentum_, max_bits), vector, VectorView(segments));
+  std::vector<ExtrapolatedRange> ranges = ranges_to_predict(layout, *momentum_, max_bits);
+  if (setup_.fragments.count_in(predicted_round_) > 1) {
+    ranges = within_next_fragment(ranges);
+    if (max_bits) {  // these must still cover all weights
+      std::vector<VectorView> tensors;
+      for (const Tensor& tensor : layout.tensors())
+        tensors.push_back(vector.subspan(tensor.offset, tensor.count));
+      update_max_magnitudes(stream_, tensors, max_bits);
+    }
+  }
+  if (!ranges.empty()) extrapolate(stream_, ranges, vector, VectorView(segments));
   momentum_.reset();
 }
 
-void SnapshotStore::shorten_updates(VectorView vector, std::span<const TensorUpdate> updates) {
-  if (!has_outer_momentum() || !can_predict()) return;
-  const std::vector<VectorSegment> segments = segments_before_update();
-  const VectorView copy(segments);
-  // These random bits are otherwise used by blocking hops, which a run with lookahead does not have.
-  const std::uint64_t seed =
-      *rounding_seed(chunks_.front(), setup_.peers + 1 + setup_.self, predicted_round_);
-  const std::vector<MomentumRange> shortened = outer_->shorten(updates, *momentum_, copy, vector, seed);
-
-  // The copy now holds the update. Only the next fragment needs the old weights back, for its prediction.
+std::vector<ExtrapolatedRange> SnapshotStore::within_next_fragment(
+    std::span<const ExtrapolatedRange> ranges) const {
+  std::size_t fragment_begin = size_;
+  std::size_t fragment_end = 0;
   for (std::size_t index = 0; index < chunks_.size(); ++index) {
     if (!takes_part(index, predicted_round_)) continue;
-    const Chunk& chunk = chunks_[index];
-    for (const MomentumRange& range : shortened) {
-      const std::size_t begin = std::max(range.offset, chunk.offset);
-      const std::size_t end = std::min(range.offset + range.count, chunk.offset + chunk.size);
-      if (begin < end)
-        update_view(stream_, -1, vector.subspan(begin, end - begin), copy.subspan(begin, end - begin));
-    }
+    fragment_begin = std::min(fragment_begin, chunks_[index].offset);
+    fragment_end = chunks_[index].offset + chunks_[index].size;
   }
+  std::vector<ExtrapolatedRange> parts;
+  for (const ExtrapolatedRange& range : ranges) {
+    const std::size_t begin = std::max(range.offset, fragment_begin);
+    const std::size_t end = std::min(range.offset + range.count, fragment_end);
+    if (begin < end) parts.push_back({.offset = begin, .count = end - begin, .factor = range.factor});
+  }
+  return parts;
+}
+
+std::vector<TensorUpdate> SnapshotStore::with_outer_momentum(std::span<const TensorUpdate> updates) {
+  if (!has_outer_momentum() || !can_predict()) return {updates.begin(), updates.end()};
+  return outer_->attach(updates, *momentum_);
 }
 
 std::vector<VectorSegment> SnapshotStore::segments_before_update() {

@@ -35,6 +35,7 @@
 #include "gossip/open_round.h"
 #include "gossip/scratch.h"
 #include "gossip/update/lookahead.h"
+#include "kernels/convert.h"
 
 namespace gossamer {
 
@@ -126,13 +127,14 @@ class SnapshotStore {
   // fragment that has been mixed takes the step of its outer momentum. `round` is the next round.
   std::vector<VectorSegment> prepare_lookahead(VectorView vector, std::span<const MomentumRange> momentum,
                                                Round round);
-  // Shortens an optimizer's `updates` of `vector` where they have an outer momentum. The copy of those
-  // tensors then remains valid only for predict(). Does nothing unless can_predict().
-  void shorten_updates(VectorView vector, std::span<const TensorUpdate> updates);
+  // Returns FragmentMomentum::attach() of an optimizer's `updates`. They stay as they are unless
+  // can_predict().
+  std::vector<TensorUpdate> with_outer_momentum(std::span<const TensorUpdate> updates);
   // Whether that copy exists and has not been turned into a prediction.
   bool can_predict() const { return momentum_.has_value(); }
-  // Overwrites the copy with the prediction from the updated `vector`. take() does so if the caller has not.
-  // Unless it is null, `max_bits` receives the largest magnitude of each tensor; see Engine::predict().
+  // Overwrites the copy of the next round's fragment with the prediction from the updated `vector`. take()
+  // does so if the caller has not. Unless it is null, `max_bits` receives the largest magnitude of each
+  // tensor; see Engine::predict().
   void predict(VectorView vector, const Layout& layout, std::uint32_t* max_bits);
 
  private:
@@ -158,6 +160,7 @@ class SnapshotStore {
   void store_snapshot_changes();
   void apply_adjacent_together(VectorView vector, std::uint64_t published);
   bool has_outer_momentum() const { return outer_ && outer_->started(); }
+  std::vector<ExtrapolatedRange> within_next_fragment(std::span<const ExtrapolatedRange> ranges) const;
   std::vector<VectorSegment> segments_before_update();
   std::optional<std::uint64_t> rounding_seed(const Chunk& chunk, std::uint64_t source,
                                              std::uint64_t published) const;

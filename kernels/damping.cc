@@ -43,14 +43,17 @@ class BlockAdjuster {
 
  private:
   DampedRow open(std::uint64_t row, std::uint64_t column, std::size_t count) {
-    const std::size_t first = matrix_.offset + row * matrix_.columns + column;
+    const std::size_t in_matrix = row * matrix_.columns + column;
+    const std::size_t first = matrix_.offset + in_matrix;
     return {.x = weights_.open(first, count),
             .before = old_weights_.open(first, count),
             .direction = matrix_.state ? matrix_.direction() + column : nullptr,
             .count = count,
             .kept = matrix_.kept,
             .excess = matrix_.scale - 1,
-            .sums = matrix_.state ? matrix_.sums(block_) + column : nullptr};
+            .sums = matrix_.state ? matrix_.sums(block_) + column : nullptr,
+            .share = matrix_.share,
+            .displacement = matrix_.displacement ? matrix_.displacement + in_matrix : nullptr};
   }
 
   // All rows are projected first, so that the processor need not wait for each sum.
@@ -70,6 +73,7 @@ class BlockAdjuster {
         scalar::adjust_row(row);
       else
         kernels_.adjust_row(row);
+      if (row.displacement) row.displacement += row.count;
     }
     weights_.write_back(rounding_);
   }

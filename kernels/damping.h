@@ -7,6 +7,8 @@
 //
 // Then a moves towards u^T z, and f follows the correlation of z with that of the previous step
 // (kernels/damping_rows.h). gossip/update/damping.h explains the purpose.
+//
+// The same pass can shorten the result and record it for an outer momentum (gossip/fragment_momentum.h).
 #pragma once
 
 #include <cstdint>

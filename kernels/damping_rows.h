@@ -29,6 +29,15 @@ GOSSAMER_HD inline float adjusted_weight(float x, float update, float excess, fl
   return x + (excess * update - damping);
 }
 
+// Multiplies the whole change of a weight, including its decay, by `share`. Adds what remains of it to
+// `displacement`, and returns the new weight.
+GOSSAMER_HD inline float shortened_weight(float x, float before, float share, float& displacement) {
+  if (x == before) return x;
+  if (x != 0) x += (share - 1) * (x - before);
+  displacement += x - before;
+  return x;
+}
+
 // The arguments of Kernels::project_row and Kernels::adjust_row: at most kSumChunk weights of one row.
 struct DampedRow {
   float* x = nullptr;
@@ -42,6 +51,8 @@ struct DampedRow {
   float pull = 0;    // the multiple of `direction` to subtract
   float projection = 0;
   float* sums = nullptr;
+  float share = 1;  // see DampedMatrix
+  float* displacement = nullptr;
 };
 
 // One matrix and its state, in the stream's memory.
@@ -56,6 +67,9 @@ struct DampedMatrix {
   float threshold = 0;       // the damping grows while successive projections have a lower correlation
   float* state = nullptr;    // null if the matrix is only scaled
   float* scratch = nullptr;  // for projections() and sums()
+  // Unless `displacement` is null, shortened_weight() follows the damping. It has one element per weight.
+  float share = 1;
+  float* displacement = nullptr;
 
   GOSSAMER_HD std::uint64_t block_rows() const {
     const std::uint64_t even = (rows + kMaxBlocks - 1) / kMaxBlocks;

@@ -77,7 +77,9 @@ void UpdateAdjuster::adjust(Stream& stream, std::span<const TensorUpdate> update
                         .rows = 1,
                         .columns = update.count,
                         .scale = update.scale,
-                        .kept = 1 - update.decay};
+                        .kept = 1 - update.decay,
+                        .share = 1 - update.outer,
+                        .displacement = update.displacement};
     if (damps_ && update.columns > 0) {
       matrix.rows = update.count / update.columns;
       matrix.columns = update.columns;
@@ -88,7 +90,8 @@ void UpdateAdjuster::adjust(Stream& stream, std::span<const TensorUpdate> update
       if (state.size() != matrix.state_size()) state = initial_damping_state(stream, matrix);
       matrix.state = state.span().data();
     }
-    if (matrix.state != nullptr || matrix.scale != 1) matrices.push_back(matrix);
+    if (matrix.state != nullptr || matrix.scale != 1 || matrix.displacement != nullptr)
+      matrices.push_back(matrix);
   }
   adjust_matrices(stream, matrices, before, model, rounding, workspace_);
 }

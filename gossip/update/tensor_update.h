@@ -15,6 +15,11 @@ struct TensorUpdate {
   bool nesterov = false;    // the update adds the gradient to that average once more
   float scale = 1;          // multiplies the update, apart from the weight decay
   float decay = 0;          // the share of each weight that decoupled weight decay has removed
+
+  // FragmentMomentum::attach() sets these. The adjusted update, with its decay, is multiplied by 1 - outer
+  // and added to the `count` elements of `displacement`, which are in the model's kind of memory.
+  float outer = 0;
+  float* displacement = nullptr;
 };
 
 // Returns TensorUpdate::columns for each row-major shape of a model. A vector, such as a bias, is a matrix of

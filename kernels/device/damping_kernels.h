@@ -16,8 +16,11 @@ struct UpdateSegment {
   FloatType x_type, before_type;
 
   GOSSAMER_HD float weight(std::uint64_t i) const { return load_as_float(x, x_type, i - begin); }
+  GOSSAMER_HD float old_weight(std::uint64_t i) const {
+    return load_as_float(before, before_type, i - begin);
+  }
   GOSSAMER_HD float update(std::uint64_t i, float kept) const {
-    return update_of(weight(i), load_as_float(before, before_type, i - begin), kept);
+    return update_of(weight(i), old_weight(i), kept);
   }
   GOSSAMER_HD void store(std::uint64_t i, float value, std::uint32_t counter) const {
     if (x_type == FloatType::fp32)
@@ -128,8 +131,10 @@ struct AdjustUpdates {
         sum += projection * update;
         pull = matrix.pull(projection);
       }
-      segment.store(i, adjusted_weight(segment.weight(i), update, matrix.scale - 1, pull, direction),
-                    counter + static_cast<std::uint32_t>(matrix.offset));
+      float weight = adjusted_weight(segment.weight(i), update, matrix.scale - 1, pull, direction);
+      if (matrix.displacement)
+        weight = shortened_weight(weight, segment.old_weight(i), matrix.share, matrix.displacement[i]);
+      segment.store(i, weight, counter + static_cast<std::uint32_t>(matrix.offset));
     }
     if (matrix.state) matrix.sums(block)[column] = sum;
   }

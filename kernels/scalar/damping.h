@@ -22,6 +22,8 @@ inline void adjust_row(const DampedRow& row) {
       row.sums[i] += row.projection * update;
     }
     row.x[i] = adjusted_weight(row.x[i], update, row.excess, row.pull, direction);
+    if (row.displacement != nullptr)
+      row.x[i] = shortened_weight(row.x[i], row.before[i], row.share, row.displacement[i]);
   }
 }
 

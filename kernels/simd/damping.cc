@@ -36,6 +36,18 @@ float project_row(const DampedRow& row) {
   return folded(parts);
 }
 
+// Returns shortened_weight() of the vector `x` at element i, except for its first `skipped` lanes.
+HWY_INLINE VF shorten_lanes(const DampedRow& row, VF x, std::size_t i, std::size_t skipped) {
+  const VF before = load(row.before + i);
+  const auto stays = hn::Or(hn::Eq(x, before), hn::FirstN(F(), skipped));
+  const VF shortened = hn::Add(x, hn::Mul(hn::Set(F(), row.share - 1), hn::Sub(x, before)));
+  const VF result = hn::IfThenElse(hn::Or(stays, hn::Eq(x, hn::Zero(F()))), x, shortened);
+  const VF displacement = load(row.displacement + i);
+  store(hn::IfThenElse(stays, displacement, hn::Add(displacement, hn::Sub(result, before))),
+        row.displacement + i);
+  return result;
+}
+
 // Adjusts the vector at element i, except for its first `skipped` lanes.
 HWY_INLINE void adjust_lanes(const DampedRow& row, std::size_t i, std::size_t skipped) {
   const auto is_skipped = hn::FirstN(F(), skipped);
@@ -52,7 +64,9 @@ HWY_INLINE void adjust_lanes(const DampedRow& row, std::size_t i, std::size_t sk
     if (skipped > 0) sums = hn::IfThenElse(is_skipped, old_sums, sums);
     store(sums, row.sums + i);
   }
-  store(hn::IfThenElse(hn::Eq(update, hn::Zero(F())), x, hn::Add(x, change)), row.x + i);
+  VF result = hn::IfThenElse(hn::Eq(update, hn::Zero(F())), x, hn::Add(x, change));
+  if (row.displacement != nullptr) result = shorten_lanes(row, result, i, skipped);
+  store(result, row.x + i);
 }
 
 void adjust_row(const DampedRow& arguments) {

@@ -7,6 +7,7 @@
 
 #include "base/random.h"
 #include "gossip/snapshot_store.h"
+#include "gossip/update/damping.h"
 
 namespace gossamer::fragments_test {
 namespace {
@@ -48,7 +49,7 @@ TEST(Fragments, FollowTheEquationsAcrossCheckpointsAndOutsideChanges) {
     std::vector<double> x(kSize);
     std::vector<double> anchor(kSize);
     for (Round number = 0; number < 100; ++number) {
-      store.prepare_lookahead(model, ranges, number);
+      const std::vector<VectorSegment> before = store.prepare_lookahead(model, ranges, number);
       const std::size_t fragments = std::min(count, 1u << (number / 16));
       for (std::size_t i = 0; i < kSize; ++i) {
         ASSERT_NEAR(model[i], x[i], 1e-4) << count << " fragments, round " << number << ", element " << i;
@@ -64,8 +65,9 @@ TEST(Fragments, FollowTheEquationsAcrossCheckpointsAndOutsideChanges) {
       }
 
       const TensorUpdate updates[] = {{.offset = 40, .count = 24}, {.offset = 0, .count = 40}};
-      store.shorten_updates(model, updates);
-      store.shorten_updates(model, updates);  // a second optimizer must not shorten them again
+      UpdateAdjuster adjuster(/*damps=*/false);
+      for (int optimizer = 0; optimizer < 2; ++optimizer)  // the second must not shorten them again
+        adjuster.adjust(stream, store.with_outer_momentum(updates), VectorView(before), model, 0);
       OpenRound round;
       round.info.round = number;
       round.exchanges.resize(chunks.size());

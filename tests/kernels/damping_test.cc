@@ -69,6 +69,29 @@ TEST(Damping, FollowsItsEquationWithAnyNumberOfThreads) {
   }
 }
 
+TEST(Damping, ShortensAndRecordsTheDampedUpdate) {
+  for (const auto& [rows, columns] : {std::pair(2u, 5000u), {7u, 33u}, {600u, 9u}, {40u, 1u}}) {
+    Matrix plain(rows, columns, 0.9f);
+    Matrix shortening(rows, columns, 0.9f);
+    Floats displacement(rows * columns);
+    shortening.shape.share = 0.25f;
+    shortening.shape.displacement = displacement.data();
+    std::vector<double> total(displacement.size());
+    for (std::uint64_t step = 0; step < 4; ++step) {
+      const Floats before = normal_values(total.size(), 2 * step);
+      const Floats x = normal_values(total.size(), 2 * step + 1);
+      const Floats damped = plain.adjust(before, x);
+      const Floats result = shortening.adjust(before, x);
+      for (std::size_t i = 0; i < x.size(); ++i) {
+        const double update = 0.25 * (damped[i] - before[i]);
+        total[i] += update;
+        ASSERT_NEAR(result[i], before[i] + update, 1e-5);
+        ASSERT_NEAR(displacement[i], total[i], 1e-5);
+      }
+    }
+  }
+}
+
 TEST(Damping, FindsAnOscillationAndReleasesASteadyDescent) {
   constexpr std::size_t kRows = 20, kColumns = 50;
   Matrix matrix(kRows, kColumns, 0.5f);
@@ -118,7 +141,11 @@ TEST(Damping, AllImplementationsAgree) {
         const float projection = kernels.project_row(row);
         if (!damps) row.direction = nullptr;
         kernels.adjust_row(row);
-        return std::tuple(projection, x, sums);
+        Floats displacement = normal_values(count, 5);
+        row.share = 0.3f;
+        row.displacement = displacement.data();
+        kernels.adjust_row(row);
+        return std::tuple(projection, x, sums, displacement);
       };
       for (const Kernels* kernels : all_kernels())
         EXPECT_EQ(run(*kernels), run(scalar_kernels())) << kernels->name;

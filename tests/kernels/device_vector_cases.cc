@@ -578,6 +578,11 @@ std::vector<float> damp_some_updates(Stream& stream, FloatType type) {
   std::vector<Buffer<float>> states;
   for (const std::size_t i : {0u, 2u, 3u, 4u})
     matrices[i].state = states.emplace_back(initial_damping_state(stream, matrices[i])).span().data();
+  for (const std::size_t i : {1u, 2u}) {
+    matrices[i].share = 0.3f;
+    matrices[i].displacement =
+        states.emplace_back(&stream, matrices[i].rows * matrices[i].columns).span().data();
+  }
   Buffer<float> memory(&stream, 2 * kSize), staging(&stream, kSize);
   const auto split = [&](std::size_t start, std::size_t at) {
     float* const data = memory.span().data() + start;

@@ -154,8 +154,8 @@ void VectorExchange::begin_update(std::span<const MomentumRange> momentum) {
 void VectorExchange::end_update(std::span<const TensorUpdate> updates, std::uint64_t rounding) {
   if (before_update_.empty()) return;
   const LockedEngine engine = data_.lock();
-  adjuster_.adjust(data_.stream(), updates, VectorView(before_update_), data_.model(), rounding);
-  engine->shorten_updates(data_.model(), updates);
+  adjuster_.adjust(data_.stream(), engine->with_outer_momentum(updates), VectorView(before_update_),
+                   data_.model(), rounding);
 }
 
 // A fragment waits for its turn much longer than for its round, so blocking would not help it.

@@ -132,9 +132,9 @@ Result<> ExchangeSession::start(std::span<float> model) {
 Result<> ExchangeSession::gradient(Vector gradient, double lr) {
   if (admission_->in_dry_run()) return {};
   const auto turn = peers_->exclude_background();
-  if (exchanges_gradients()) exchange_->count_reduction();
   if (exact_->averages_exactly()) return average_exact_gradient(gradient);
   GOSSAMER_TRY(check_step_call("gradient()", gradient));
+  if (exchanges_gradients()) exchange_->count_reduction();
   if (overlaps_on_device() && exchanges_gradients()) GOSSAMER_TRY(exchange_->wait_until_ready());
   const StreamGuard stream(*data_, gradient);
   position_.has_gradient = true;
@@ -468,6 +468,7 @@ Result<> ExchangeSession::start(Vector model, ModelState* state) {
 Result<> ExchangeSession::average_exact_gradient(Vector gradient) {
   GOSSAMER_TRY(position_.require(SessionStage::training, "gradient()"));
   GOSSAMER_TRY(data_->check_memory_kind(gradient));
+  if (exchanges_gradients()) exchange_->count_reduction();
   const StreamGuard stream(*data_, gradient);
   position_.has_gradient = exchanges_gradients();
   if (exchanges_gradients()) position_.mixers_used = true;

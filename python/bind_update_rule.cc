@@ -108,9 +108,11 @@ void bind_optimizer_descriptions(nb::module_& module) {
   nb::class_<ParameterGroup>(
       module, "ParameterGroup",
       "Parameters with the same hyperparameters. See gossip/update/parameter_groups.h.")
-      .def(nb::init<TensorIndices, float, bool, bool, bool, bool, std::optional<float>, bool>(), "tensors"_a,
-           "momentum"_a, "nesterov"_a = false, "adaptive"_a = false, "normalizes_momentum"_a = false,
-           "persistent"_a = true, "decay"_a = nb::none(), "accepts_split"_a = false);
+      .def(nb::init<TensorIndices, float, bool, bool, bool, bool, std::optional<float>, bool,
+                    std::optional<double>, TensorIndices>(),
+           "tensors"_a, "momentum"_a, "nesterov"_a = false, "adaptive"_a = false,
+           "normalizes_momentum"_a = false, "persistent"_a = true, "decay"_a = nb::none(),
+           "accepts_split"_a = false, "lr"_a = nb::none(), "frozen"_a = TensorIndices());
   nb::class_<Normalization>(module, "Normalization",
                             "How an optimizer normalizes its updates. See gossip/update/shadow_optimizer.h.")
       .def(nb::init<double, double, double, bool, bool>(), "momentum"_a, "second_moment"_a, "epsilon"_a,
@@ -133,7 +135,7 @@ void bind_rule_results(nb::module_& module) {
           "Replaces Adam's beta2, unless it is None.");
   nb::class_<MomentumSplit>(module, "MomentumSplit",
                             "An optimizer's settings. See gossip/update/fragment_rule.h.")
-      .def_ro("inner", &MomentumSplit::inner, "Replaces SGD's momentum or Adam's beta1.")
+      .def_ro("inner", &MomentumSplit::inner, "Replaces the momentum or Adam's beta1.")
       .def_ro("gradient_weight", &MomentumSplit::gradient_weight, "Of the gradient in SGD's buffer.");
   nb::class_<UpdateReport>(module, "UpdateReport", "Describes a step in which an adaptive optimizer has run.")
       .def_ro("lr_scale", &UpdateReport::lr_scale, "The largest multiplier of any group.")
@@ -251,8 +253,11 @@ void bind_damping(nb::class_<PythonUpdateRule>& type) {
       "fragments", [](Rule& self) { return self.rule().fragments(); },
       "The number of fragments of which this step exchanges one.");
   type.def(
-      "momentum_split", [](Rule& self, float momentum) { return self.rule().momentum_split(momentum); },
-      "momentum"_a, "Returns what replaces the script's momentum in this step, or None.");
+      "momentum_split",
+      [](Rule& self, float momentum, bool is_normalized) {
+        return self.rule().momentum_split(momentum, is_normalized);
+      },
+      "momentum"_a, "is_normalized"_a, "Returns what replaces the script's momentum in this step, or None.");
   type.def("begin_update", &Rule::begin_update, "groups"_a,
            "Copies the model before its update. With lookahead, it first applies the previous exchange.");
   type.def("end_update", &Rule::end_update, "groups"_a, "scaled"_a,

@@ -423,8 +423,10 @@ void TrainingPeer::scale_optimizer() {
 ParameterGroup TrainingPeer::describe_optimizer(double lr) const {
   const OptimizerOptions& options = run_.trainer.optimizer;
   if (options.name != "adamw")
-    return {.momentum = static_cast<float>(options.momentum), .nesterov = options.nesterov};
-  return {.momentum = static_cast<float>(kAdamBeta1), .decay = static_cast<float>(lr * options.weight_decay)};
+    return {.momentum = static_cast<float>(options.momentum), .nesterov = options.nesterov, .lr = lr};
+  return {.momentum = static_cast<float>(kAdamBeta1),
+          .decay = static_cast<float>(lr * options.weight_decay),
+          .lr = lr};
 }
 
 Result<> TrainingPeer::clip_gradient() {

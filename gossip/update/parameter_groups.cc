@@ -10,7 +10,11 @@ namespace {
 
 std::optional<MomentumSplit> split_of(const ParameterGroup& group, std::uint32_t fragments) {
   if (!group.accepts_split) return std::nullopt;
-  return split_momentum(fragments, group.momentum);
+  return split_momentum(fragments, group.momentum, group.normalizes_momentum);
+}
+
+bool can_change(const ParameterGroup& group, std::size_t tensor) {
+  return group.lr != 0. && std::ranges::count(group.frozen, tensor) == 0;
 }
 
 }  // namespace
@@ -66,7 +70,8 @@ std::vector<MomentumRange> ParameterTable::momentum_ranges(std::span<const Param
     const std::size_t end = std::min(tensor.offset + tensor.size(), share_.slice_offset + share_.slice_size);
     if (begin >= end) continue;
     MomentumRange range{begin - share_.slice_offset, end - begin, by_tensor[index]->momentum};
-    if (const auto split = split_of(*by_tensor[index], fragments)) {
+    const auto split = split_of(*by_tensor[index], fragments);
+    if (split && can_change(*by_tensor[index], index)) {
       range.momentum = static_cast<float>(split->lookahead);
       range.outer = static_cast<float>(split->outer);
     }
@@ -94,7 +99,8 @@ std::vector<TensorUpdate> ParameterTable::tensor_updates(std::span<const Paramet
                           .count = tensor.size(),
                           .momentum = group.momentum,
                           .nesterov = group.nesterov};
-      if (const auto split = split_of(group, fragments)) {
+      const auto split = split_of(group, fragments);
+      if (split) {
         update.momentum = static_cast<float>(split->inner);
         update.nesterov = false;
       }
@@ -103,6 +109,7 @@ std::vector<TensorUpdate> ParameterTable::tensor_updates(std::span<const Paramet
       // An unknown decay would be scaled along with the update.
       if (group.decay) {
         update.scale = residuals[index];
+        if (split) update.scale *= static_cast<float>(split->update_scale);
         update.decay = *group.decay;
       }
       updates.push_back(update);

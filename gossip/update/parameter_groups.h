@@ -41,6 +41,11 @@ struct ParameterGroup {
   std::optional<float> decay = 0;
   // The front end runs the optimizer with the result of UpdateRule::momentum_split(), if there is one.
   bool accepts_split = false;
+
+  // The next two matter only with `accepts_split`, and only before the update. The outer momentum stops for
+  // weights that the optimizer cannot change.
+  std::optional<double> lr = {};           // the learning rate of this step, if there is one
+  std::vector<std::uint32_t> frozen = {};  // those of `tensors` that the optimizer will skip on all peers
 };
 
 // The settings that the update rule has chosen for one update of an adaptive optimizer.

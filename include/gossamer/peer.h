@@ -195,8 +195,8 @@ class GOSSAMER_EXPORT Peer {
 
   /// Returns the momentum that SGD or Adam must use in this step. It differs from the arguments only if the
   /// run exchanges the model in fragments, and then applies the rest of the momentum after mixing. Without
-  /// this call, such a run ends with a higher loss. Call it before begin_update(), and pass the program's own
-  /// values to both.
+  /// this call, such a run ends with a higher loss. Call it after reduce_gradients() or clip_grad_norm() and
+  /// before begin_update(), which also takes the program's own values.
   MomentumSettings momentum_settings(double momentum, bool nesterov = false);
 
   /// Lets end_step() see the optimizer's update, to damp it where it overshoots, to give each tensor its own
@@ -209,7 +209,10 @@ class GOSSAMER_EXPORT Peer {
   /// @param decay The share of each weight that decoupled weight decay removes in this step, such as AdamW's
   ///     `lr * weight_decay`.
   /// @param nesterov Whether the momentum is Nesterov's.
-  void begin_update(double momentum, double decay = 0, bool nesterov = false);
+  /// @param frozen The indices of the Model::parameters that no peer updates in this step. With
+  ///     momentum_settings(), they would otherwise keep moving for some steps after their last update.
+  void begin_update(double momentum, double decay = 0, bool nesterov = false,
+                    const std::vector<std::size_t>& frozen = {});
 
   /// Ends the step by mixing the parameters with those of the neighbours, if the algorithm does so in this
   /// step. Call it after the optimizer, even if the update was skipped.

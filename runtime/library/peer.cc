@@ -156,6 +156,7 @@ class __attribute__((visibility("hidden"))) Peer::Impl {
     GOSSAMER_TRY(reducer->reduce(session, node(), gradients, lr, before_algorithm));
     if (clips_after_reduction) clip(reducer->gradients());
     stage = Stage::reduced;
+    last_lr = lr;
     return norm;
   }
 
@@ -366,24 +367,30 @@ double Peer::lr_scale(double second_moment, double momentum) {
 
 MomentumSettings Peer::momentum_settings(double momentum, bool nesterov) {
   impl_->worker();
-  require(impl_->stage != Impl::Stage::between_steps,
-          "call momentum_settings() between next_step() and end_step()");
+  require(impl_->has_gradients(), "call momentum_settings() between reduce_gradients() and end_step()");
   require(momentum >= 0 && momentum <= 1, "the momentum must be from 0 to 1, got {}", momentum);
   const std::optional<MomentumSplit> split = impl_->update->momentum_split(momentum);
   if (!split) return {.momentum = momentum, .nesterov = nesterov};
   return {.momentum = split->inner, .gradient_weight = split->gradient_weight};
 }
 
-void Peer::begin_update(double momentum, double decay, bool nesterov) {
+void Peer::begin_update(double momentum, double decay, bool nesterov,
+                        const std::vector<std::size_t>& frozen) {
   impl_->worker();
   require(impl_->stage != Impl::Stage::between_steps,
           "call begin_update() between next_step() and end_step()");
   require(momentum >= 0 && momentum <= 1 && decay >= 0 && decay <= 1,
           "the momentum and the decay must be from 0 to 1, got {} and {}", momentum, decay);
-  impl_->call([&] {
-    return impl_->update->begin(
-        {.momentum = static_cast<float>(momentum), .nesterov = nesterov, .decay = static_cast<float>(decay)});
-  });
+  ParameterGroup group{.momentum = static_cast<float>(momentum),
+                       .nesterov = nesterov,
+                       .decay = static_cast<float>(decay),
+                       .lr = impl_->last_lr};
+  const std::size_t parameters = impl_->model->description().parameters.size();
+  for (const std::size_t index : frozen) {
+    require(index < parameters, "index {} is out of range for {} parameters", index, parameters);
+    group.frozen.push_back(static_cast<std::uint32_t>(index));
+  }
+  impl_->call([&] { return impl_->update->begin(group); });
 }
 
 void Peer::end_step(double lr, double loss) {

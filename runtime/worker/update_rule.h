@@ -22,7 +22,7 @@
 //   rule.begin_update(all_groups);
 //   for each optimizer:
 //     for each of its parameter groups g:
-//       split[g] = rule.momentum_split(momentum);  // for SGD and Adam
+//       split[g] = rule.momentum_split(momentum, is_normalized);
 //       scaled[g] = rule.scale(tensors, keys, normalization);  // if the optimizer is adaptive
 //     ... run the optimizer with these settings ...
 //     for each g with scaled[g].needs_samples:
@@ -144,13 +144,14 @@ class UpdateRule {
   // Returns their number, which can change between steps, or 1 if this step does not use them.
   std::uint32_t fragments() const;
 
-  // Returns the settings that replace `momentum` (SGD's momentum or Adam's beta1) in this step, or nullopt if
-  // the optimizer should keep it, as it always does with fewer than four fragments.
+  // Returns the settings that replace `momentum` (Adam's beta1, or that of SGD or Muon) in this step, or
+  // nullopt if the optimizer should keep it, as it always does with fewer than four fragments.
+  // `is_normalized` is ParameterGroup::normalizes_momentum.
   //
   // A caller that uses the result must call both begin_update() and end_update(), which apply the rest of the
   // momentum. In both calls, the ParameterGroup must have `accepts_split` set and the original `momentum`.
-  std::optional<MomentumSplit> momentum_split(float momentum) const {
-    return split_momentum(fragments(), momentum);
+  std::optional<MomentumSplit> momentum_split(float momentum, bool is_normalized) const {
+    return split_momentum(fragments(), momentum, is_normalized);
   }
 
   // Copies this process's slice, so that the update can later be computed as the difference from the copy.

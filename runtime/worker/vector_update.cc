@@ -109,15 +109,18 @@ Result<> VectorUpdate::observe(Stream& stream, VectorView gradient) {
   return rule_.observe(*scaled_, {.values = HostValues::of({values.span().begin(), values.span().end()})});
 }
 
+bool VectorUpdate::normalizes_momentum() const { return scaled_ && scaled_->normalization.momentum != 0; }
+
 std::optional<MomentumSplit> VectorUpdate::momentum_split(double momentum) {
   accepts_split_ = true;
-  return rule_.momentum_split(static_cast<float>(momentum));
+  return rule_.momentum_split(static_cast<float>(momentum), normalizes_momentum());
 }
 
 Result<> VectorUpdate::begin(ParameterGroup optimizer) {
   group_ = std::move(optimizer);
   group_->tensors = all_tensors_;
   group_->accepts_split = accepts_split_;
+  group_->normalizes_momentum = normalizes_momentum();
   return rule_.begin_update({&*group_, 1});
 }
 
@@ -127,7 +130,7 @@ Result<> VectorUpdate::end() {
     if (scaled_) {
       scaled = {&*scaled_, 1};
       group_->adaptive = true;
-      group_->normalizes_momentum = scaled_->normalization.momentum != 0;
+      group_->normalizes_momentum = normalizes_momentum();
     }
     GOSSAMER_TRY(rule_.end_update({&*group_, 1}, scaled));
   }

@@ -45,9 +45,10 @@ class VectorUpdate {
   // Samples the final gradient for later multipliers. Does nothing without scale().
   Result<> observe(Stream& stream, VectorView gradient);
 
-  // Optional, before begin(). If it returns a split, the optimizer must use it in this step.
+  // Optional, between scale() and begin(). If it returns a split, the optimizer must use it in this step.
   std::optional<MomentumSplit> momentum_split(double momentum);
-  // Call just before the optimizer, and describe it by its `momentum`, `nesterov` and `decay`.
+  // Call just before the optimizer, and describe it by its `momentum`, `nesterov`, `decay`, `lr` and
+  // `frozen`.
   Result<> begin(ParameterGroup optimizer);
   // Call in every step, just before Worker::step(). After begin(), it adjusts the optimizer's update.
   Result<> end();
@@ -56,6 +57,7 @@ class VectorUpdate {
 
  private:
   Result<HostValues> sketch(Stream& stream, VectorView gradient);
+  bool normalizes_momentum() const;
 
   UpdateStatistics& statistics_;
   Log& log_;

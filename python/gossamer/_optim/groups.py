@@ -1,7 +1,8 @@
 """Describes the parameter groups of PyTorch's optimizers to the C++ ``UpdateRule``."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
+from torch import Tensor
 from torch.optim import Optimizer
 
 from .._comm.parameters import FlatParameters
@@ -21,11 +22,13 @@ def known_groups(
             continue
         for group in optimizer.param_groups:
             indices = flat.positions(group["params"])
-            # The outer momentum of fragments would keep moving the weights that the script has frozen.
-            if has_fragments and (frozen := _frozen(flat, group, indices)):
-                groups.append(_describe(group, traits, sorted(frozen), None, has_fragments=False))
-                indices = [index for index in indices if index not in frozen]
-            groups.append(_describe(group, traits, indices, None, has_fragments))
+            lr = None
+            frozen = []
+            if has_fragments:  # otherwise nothing needs them, and a rate on a GPU would be waited for
+                if group.get("lr") is not None:
+                    lr = float(group["lr"])
+                frozen = [index for index in indices if _is_frozen(flat.parameters[index])]
+            groups.append(_describe(group, traits, indices, None, has_fragments, lr, frozen))
     return groups
 
 
@@ -55,29 +58,28 @@ def updated_groups(flat: FlatParameters, update: Update) -> list[ParameterGroup]
     return groups
 
 
-def _frozen(flat: FlatParameters, group: Group, indices: list[int]) -> set[int]:
-    """Returns those of a group's parameters that its next update cannot change."""
-    lr = group.get("lr")
-    if isinstance(lr, int | float) and lr == 0:  # reading a tensor would wait for its device
-        return set(indices)
-    frozen = set()
-    for index in indices:
-        parameter = flat.parameters[index]
-        if not parameter.requires_grad and parameter.grad is None:
-            frozen.add(index)
-    return frozen
+def _is_frozen(parameter: Tensor) -> bool:
+    return not parameter.requires_grad and parameter.grad is None
 
 
 def _describe(
-    group: Group, traits: Traits, indices: list[int], decay: float | None, has_fragments: bool
+    group: Group,
+    traits: Traits,
+    indices: list[int],
+    decay: float | None,
+    has_fragments: bool,
+    lr: float | None = None,
+    frozen: Sequence[int] = (),
 ) -> ParameterGroup:
     return ParameterGroup(
         indices,
         momentum=traits.lookahead_of(group),
         nesterov=traits.nesterov or bool(group.get("nesterov")),
         adaptive=bool(traits.adaptive),
-        normalizes_momentum=bool(traits.adaptive and traits.momentum),
+        normalizes_momentum=traits.normalizes_momentum,
         persistent=traits.persistent,
         decay=decay,
         accepts_split=has_fragments and traits.accepts_momentum(group),
+        lr=lr,
+        frozen=frozen,
     )

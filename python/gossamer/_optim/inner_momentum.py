@@ -25,7 +25,7 @@ class InnerMomentum(Estimator):
         if traits is None:
             return
         for group in update.optimizer.param_groups:
-            split = self._comm.rule.momentum_split(traits.lookahead_of(group))
+            split = self._comm.rule.momentum_split(traits.lookahead_of(group), traits.normalizes_momentum)
             if split is None or not traits.accepts_momentum(group):
                 continue
             settings = _settings(group, traits, split)
@@ -46,6 +46,8 @@ def _settings(group: Group, traits: Traits, split: MomentumSplit) -> dict[str, A
         if isinstance(beta1, Tensor):
             return {"betas": (torch.full_like(beta1, split.inner), beta2)}
         return {"betas": (split.inner, beta2)}
+    if traits.muon:
+        return {"momentum": split.inner}
     # SGD adds the gradient to its buffer with the weight 1 - dampening.
     dampening = 1 - split.gradient_weight * (1 - group["dampening"])
     return {"momentum": split.inner, "dampening": dampening, "nesterov": False}

@@ -51,6 +51,12 @@ class Traits:
     adam: bool = False  # whether it has the betas, the bias correction and the state of torch.optim.Adam
     nesterov: bool = False  # whether its momentum is Nesterov's even if a group does not say so
     sgd: bool = False  # whether it has the momentum, the dampening and the buffer of torch.optim.SGD
+    muon: bool = False  # whether it updates all its parameters as torch.optim.Muon does
+
+    @property
+    def normalizes_momentum(self) -> bool:
+        """Whether the optimizer normalizes its average of gradients, as Lion and Muon do."""
+        return bool(self.adaptive and self.momentum)
 
     def decay_of(self, group: Group) -> WeightDecay | None:
         """Returns the form of a parameter group's weight decay, or None if it has none."""
@@ -83,7 +89,7 @@ class Traits:
         """Returns whether a group can take another momentum for one step, and has only dense gradients."""
         if self.sgd:
             return not any(weight.grad is not None and weight.grad.is_sparse for weight in group["params"])
-        return self.adam and not self.nesterov
+        return self.muon or (self.adam and not self.nesterov)
 
     def second_moment_of(self, group: Group) -> float:
         """Returns the decay rate of the average of squares that the optimizer divides by, or 0."""
@@ -377,7 +383,7 @@ _BUILT_IN: dict[str, Traits] = {
     "torch.optim.AdamW": _adam("decoupled", adam=True),
     "torch.optim.Adamax": _adam("coupled"),
     "torch.optim.LBFGS": Traits(adaptive=False, persistent=False),
-    "torch.optim.Muon": _adaptive("decoupled", momentum="momentum"),
+    "torch.optim.Muon": _adaptive("decoupled", momentum="momentum", muon=True),
     "torch.optim.NAdam": _adam(_decoupled_if("decoupled_weight_decay"), adam=True, nesterov=True),
     "torch.optim.RAdam": _adam(_decoupled_if("decoupled_weight_decay")),
     "torch.optim.RMSprop": _adam("coupled", second_moment="alpha"),

@@ -463,6 +463,37 @@ TEST_F(PeerTest, AdamMovesEachTensorAsFarAsWithAveragedGradients) {
   });
 }
 
+TEST_F(PeerTest, FragmentsDoNotMoveFrozenWeights) {
+  const auto train = [](PeerOptions options) {
+    constexpr std::size_t kEach = 512;
+    constexpr std::uint64_t kFreezeStep = 60;  // for the first tensor
+    constexpr std::uint64_t kStopStep = 70;    // the learning rate becomes 0
+    Floats x(2 * kEach);
+    Floats gradient(x.size(), 1);
+    Peer peer(options);
+    peer.join({.parameters = {{"first", &x[0], {kEach}}, {"second", &x[kEach], {kEach}}}});
+    double buffer = 0;
+    while (peer.next_step(80)) {
+      const std::uint64_t step = peer.steps();
+      const double lr = step < kStopStep ? 0.01 : 0;
+      std::vector<std::size_t> frozen;
+      if (step >= kFreezeStep) frozen.push_back(0);
+      const Floats before = x;
+      peer.reduce_gradients({&gradient[0], &gradient[kEach]}, lr);
+      const MomentumSettings settings = peer.momentum_settings(0.9);
+      peer.begin_update(0.9, 0, false, frozen);
+      buffer = settings.momentum * buffer + settings.gradient_weight;
+      for (std::size_t i = frozen.size() * kEach; i < x.size(); ++i) x[i] -= static_cast<float>(lr * buffer);
+      peer.end_step(lr);
+      EXPECT_EQ(settings.momentum < 0.9, step >= 32) << step;
+      EXPECT_EQ(std::abs(x.front() - before.front()) < 1e-5, step >= kFreezeStep) << step;
+      EXPECT_EQ(std::abs(x.back() - before.back()) < 1e-5, step >= kStopStep) << step;
+    }
+    peer.finish();
+  };
+  run_peers(2, {{"algorithm", "auto"}, {"exact_steps", "0"}, {"synchronization.fragments", "4"}}, train);
+}
+
 TEST_F(PeerTest, ClipsSixteenBitGradientsAndRejectsBadLimits) {
   run_peers(1, {{"algorithm", "d-psgd"}}, [](PeerOptions options) {
     using Codes = std::array<std::uint16_t, 2>;

@@ -3,7 +3,7 @@
 kernel_loops_options = get_option('b_sanitize') == 'none' ? ['optimization=3'] : []
 kernel_loops_sources = files('convert.cc', 'damping.cc', 'low_rank.cc', 'positions.cc', 'scalar/factors.cc',
   'scalar/kernels.cc', 'scalar/reference.cc', 'select.cc', 'simd/kernels.cc', 'sketch.cc')
-kernel_loops_sources += files('gradient_sketch.cc')
+kernel_loops_sources += files('factored_moments.cc', 'gradient_sketch.cc')
 kernel_loops_lib = static_library('gossamer_kernel_loops', kernel_loops_sources,
   override_options: kernel_loops_options,
   include_directories: root_inc, dependencies: [base_dep, hwy_dep.as_system()])

@@ -11,6 +11,7 @@ using HostFloats = nb::ndarray<nb::array_api, const float, nb::ndim<1>, nb::c_co
 using TensorIndices = std::vector<std::uint32_t>;
 using ParameterGroups = std::vector<ParameterGroup>;
 using AddressRange = std::pair<std::uintptr_t, std::size_t>;  // the address and the number of elements
+using TypedRange = std::tuple<std::uintptr_t, std::size_t, unsigned>;  // the same, and a FloatType
 
 // Does not copy the array, because a GPU may still be writing it. Releasing it takes the GIL if necessary.
 HostValues share_values(const HostFloats& array) {
@@ -46,17 +47,8 @@ class PythonUpdateRule {
   }
 
   void sketch(const AddressRange& parts, std::uint64_t size, std::uint32_t seed, const AddressRange& sums) {
-    const auto run = [&](Stream& stream) {
+    launch([&](Stream& stream) {
       sketch_gradient(stream, span_at<const device::GradientPart>(parts), size, seed, span_at<float>(sums));
-    };
-    owner_.call([&](Worker& worker) -> Result<> {
-      if (auto* const gpu = static_cast<DeviceStream*>(worker.device())) {
-        gpu->divert(owner_.state().model().stream, [&] { run(*gpu); });
-        return gpu->reached(0).map([](bool) {});  // reports a failed launch without waiting
-      }
-      Stream host;
-      run(host);
-      return {};
     });
   }
 
@@ -72,6 +64,20 @@ class PythonUpdateRule {
     value_or_raise(rule().observe(update, std::move(samples)));
   }
 
+  std::optional<MomentWork> take_moment_work(const ScaledUpdate& update) {
+    MomentWork work = value_or_raise(rule().take_moment_work(update));
+    if (work.tensors.empty()) return std::nullopt;
+    return work;
+  }
+
+  void run_moment_work(const MomentWork& work, const std::vector<TypedRange>& moments,
+                       const AddressRange& workspace) {
+    std::vector<VectorSegment> segments;
+    for (const auto& [address, count, type] : moments)
+      segments.push_back({reinterpret_cast<void*>(address), 0, count, static_cast<FloatType>(type)});
+    launch([&](Stream& stream) { work.run(stream, segments, span_at<float>(workspace)); });
+  }
+
   void begin_update(const ParameterGroups& groups) {
     ScriptHost* const host = owner_.simulated_host();
     owner_.call([&](Worker& worker) {
@@ -85,6 +91,19 @@ class PythonUpdateRule {
   }
 
  private:
+  // On a GPU, the kernels that `run` launches go to the stream of the script.
+  void launch(const std::function<void(Stream&)>& run) {
+    owner_.call([&](Worker& worker) -> Result<> {
+      if (auto* const gpu = static_cast<DeviceStream*>(worker.device())) {
+        gpu->divert(owner_.state().model().stream, [&] { run(*gpu); });
+        return gpu->reached(0).map([](bool) {});  // reports a failed launch without waiting
+      }
+      Stream host;
+      run(host);
+      return {};
+    });
+  }
+
   PythonWorker& owner_;
   UpdateRule rule_;
 };
@@ -137,6 +156,15 @@ void bind_rule_results(nb::module_& module) {
                             "An optimizer's settings. See gossip/update/fragment_rule.h.")
       .def_ro("inner", &MomentumSplit::inner, "Replaces the momentum or Adam's beta1.")
       .def_ro("gradient_weight", &MomentumSplit::gradient_weight, "Of the gradient in SGD's buffer.");
+  nb::class_<MomentWork>(module, "MomentWork", "Work on second moments. See gossip/update/moment_sharing.h.")
+      .def_ro("tensors", &MomentWork::tensors, "The indices of the parameters whose second moments it needs.")
+      .def_ro("result_size", &MomentWork::result_size, "The number of results at the start of the workspace.")
+      .def_prop_ro(
+          "workspace",
+          [](const MomentWork& work) {
+            return nb::bytes(work.workspace.data(), work.workspace.size() * sizeof(float));
+          },
+          "The initial contents of the workspace, as float32.");
   nb::class_<UpdateReport>(module, "UpdateReport", "Describes a step in which an adaptive optimizer has run.")
       .def_ro("lr_scale", &UpdateReport::lr_scale, "The largest multiplier of any group.")
       .def_ro("agreement", &UpdateReport::agreement, "The cosine between the peers' mean update and DDP's.")
@@ -236,6 +264,20 @@ void bind_multipliers(nb::class_<PythonUpdateRule>& type) {
   type.def(
       "report", [](Rule& self) { return self.rule().report(); },
       "Call it after each step. If that has called ``scale()``, adds to the metrics and returns the values.");
+}
+
+void bind_moment_sharing(nb::class_<PythonUpdateRule>& type) {
+  using Rule = PythonUpdateRule;
+  type.def("take_moment_work", &Rule::take_moment_work, "update"_a,
+           "Returns what to do with Adam's second moments after an update, or None.");
+  type.def("run_moment_work", &Rule::run_moment_work, "work"_a, "moments"_a, "workspace"_a,
+           "Does that in place. The arrays are given by address and length, and the moments also by type.");
+  type.def(
+      "observe_moments",
+      [](Rule& self, const MomentWork& work, const HostFloats& results) {
+        self.rule().observe_moments(work, share_values(results));
+      },
+      "work"_a, "results"_a.noconvert(), "Takes the results. The array is read at the end of the next step.");
 }
 
 void bind_damping(nb::class_<PythonUpdateRule>& type) {
@@ -355,6 +397,7 @@ void bind_update_rule(nb::module_& module) {
            nb::keep_alive<1, 2>());
   bind_combined_batch(rule);
   bind_multipliers(rule);
+  bind_moment_sharing(rule);
   bind_damping(rule);
 
   auto statistics = bind_worker_part<PythonUpdateStatistics>(

@@ -168,6 +168,8 @@ class AdamW final : public OptimizerBase {
     step_.beta1 = static_cast<float>(beta1_);
   }
 
+  std::span<float> second_moments() override { return buffers_[1].span(); }
+
   void set_lr_scale(double scale, double beta2) override {
     lr_scale_ = scale;
     beta2_ = beta2;

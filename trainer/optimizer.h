@@ -35,6 +35,8 @@ class Optimizer {
   virtual void set_momentum_split(const std::optional<MomentumSplit>& /*split*/) {}
   // The momentum buffers, which the caller may average across peers between steps.
   virtual std::vector<std::span<float>> moments() = 0;
+  // Adam's average of squared gradients, which is one of moments(). Empty for SGD.
+  virtual std::span<float> second_moments() { return {}; }
 
   // Serialize and restore the optimizer state (momentum buffers and step count).
   // Unless `with_moments`, the caller transfers moments() itself.

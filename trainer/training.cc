@@ -515,6 +515,7 @@ Result<> TrainingPeer::update_and_exchange(Duration compute_time) {
     pending_buckets_ = worker_->session().layerwise().buckets().size();
   if (!moved) GOSSAMER_TRY(reduce_and_apply_gradient(lr));
   GOSSAMER_TRY(update_->observe(stream_, trainer_->gradient()));
+  GOSSAMER_TRY(update_->share_moments(stream_, optimizer_->second_moments()));
   GOSSAMER_TRY(update_->end());
   StepOptions options{.compute_time = compute_time, .record = [this] { return record_or_defer(); }};
   options.after_exchange = [&]() -> Result<> {

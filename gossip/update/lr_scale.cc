@@ -25,22 +25,26 @@ void LrScaleEstimator::compare(std::string_view other) {
   pending_.erase(pending_.begin());
 }
 
-std::string LrScaleEstimator::statistics() const {
+std::string LrScaleEstimator::statistics(bool is_replicated) const {
   wire::LrScaleStatistics encoded;
   encoded.set_usage(usage_.statistics());
   encoded.set_shadow(shadow_.statistics());
+  if (is_replicated) encoded.set_moments(moments_.arrivals());
   return encoded.SerializeAsString();
 }
 
 void LrScaleEstimator::update(std::span<const std::string> statistics) {
   std::vector<std::string> of_shadows;
+  std::vector<std::string> of_moments;
   for (const std::string& process : statistics) {
     const auto encoded = parse_message<wire::LrScaleStatistics>(process);
     if (!encoded) continue;
     usage_.update(encoded->usage());  // all processes use the same parameters, so any one of them will do
     of_shadows.push_back(encoded->shadow());
+    of_moments.push_back(encoded->moments());
   }
   shadow_.update(of_shadows);
+  moments_.update(of_moments);
 }
 
 void LrScaleEstimator::save(Writer& to) const {
@@ -52,6 +56,7 @@ void LrScaleEstimator::save(Writer& to) const {
     to.text(message);
   }
   usage_.save(to);
+  moments_.save(to);
 }
 
 LrScaleEstimator LrScaleEstimator::load(Reader& from, bool own) {
@@ -63,6 +68,7 @@ LrScaleEstimator LrScaleEstimator::load(Reader& from, bool own) {
     loaded.pending_[number] = from.text();
   }
   loaded.usage_ = ParameterUsage::load(from);
+  loaded.moments_ = MomentSharing::load(from, own);
   if (!own) loaded.pending_.clear();
   return loaded;
 }

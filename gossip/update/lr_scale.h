@@ -1,5 +1,6 @@
-// Everything that the setting `lr_scale: auto` measures: the learning-rate multipliers (ShadowOptimizer), and
-// how often the peers use the same parameters in the same step (ParameterUsage).
+// Everything that the setting `lr_scale: auto` measures: the learning-rate multipliers (ShadowOptimizer),
+// how often the peers use the same parameters in the same step (ParameterUsage), and their second moments
+// (MomentSharing).
 //
 // The update rule calls observe() for each update. With each exchange of the model, SampleExchange
 // (runtime/statistics/sample_exchange.h) calls publish(), compare() and update(), and delivers the messages.
@@ -13,6 +14,7 @@
 #include <string_view>
 
 #include "base/serial.h"
+#include "gossip/update/moment_sharing.h"
 #include "gossip/update/parameter_usage.h"
 #include "gossip/update/shadow_optimizer.h"
 
@@ -30,6 +32,7 @@ class LrScaleEstimator {
   ShadowOptimizer& shadow() { return shadow_; }
   const ShadowOptimizer& shadow() const { return shadow_; }
   ParameterUsage& usage() { return usage_; }
+  MomentSharing& moments() { return moments_; }
 
   // Puts the message of usage() in pending(), if there was a local update since the last call.
   // `number` counts the exchanges of the model.
@@ -41,7 +44,8 @@ class LrScaleEstimator {
   void compare(std::string_view other);
 
   // The results change only in update(), which takes the statistics() of all processes of this peer.
-  std::string statistics() const;
+  // `is_replicated` says that it has several, each with the whole model.
+  std::string statistics(bool is_replicated) const;
   void update(std::span<const std::string> statistics);
 
   void save(Writer& to) const;
@@ -52,6 +56,7 @@ class LrScaleEstimator {
  private:
   ShadowOptimizer shadow_;
   ParameterUsage usage_;
+  MomentSharing moments_;
   std::map<std::uint64_t, std::string> pending_;
   bool active_ = false;    // an update has had local gradients
   bool has_news_ = false;  // one has since the last publish()

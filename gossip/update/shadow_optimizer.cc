@@ -4,15 +4,14 @@
 
 #include <algorithm>
 #include <cmath>
-#include <cstring>
 #include <numbers>
 #include <numeric>
 #include <utility>
 
 #include "base/message.h"
 #include "base/random.h"
+#include "gossip/update/host_values.h"
 #include "gossip/update/update.pb.h"
-#include "kernels/codes.h"
 
 namespace gossamer {
 namespace {
@@ -38,33 +37,10 @@ constexpr double kMinSkippedDecay = 0.9;
 constexpr double kPoorAgreement = 0.75;
 constexpr double kSignAgreement = 2 / std::numbers::pi;
 constexpr std::uint64_t kPoorComparisons = 100;
+constexpr std::uint64_t kPoorComparisonsWithRemedy = 400;
 // The multipliers of a small sample can fall this far by chance.
 constexpr double kReportedOvershoot = 2;
 constexpr std::size_t kMinOvershootSize = 128;  // parameters
-
-float finite_or_zero(float value) { return std::isfinite(value) ? value : 0; }
-
-// Samples travel as bfloat16, which has the range of any gradient.
-constexpr std::size_t kBf16Bytes = sizeof(std::uint16_t);
-
-void append_bf16(std::span<const float> values, std::string& to) {
-  const std::size_t start = to.size();
-  to.resize(start + values.size() * kBf16Bytes);
-  for (std::size_t i = 0; i < values.size(); ++i) {
-    const auto code = static_cast<std::uint16_t>(to_bf16(values[i]));
-    std::memcpy(&to[start + i * kBf16Bytes], &code, kBf16Bytes);
-  }
-}
-
-// Fills `values` from the start of `from`, and removes those bytes. REQUIRES: there are enough of them.
-void take_bf16(std::string_view& from, std::span<float> values) {
-  for (float& value : values) {
-    std::uint16_t code = 0;
-    std::memcpy(&code, from.data(), kBf16Bytes);
-    from.remove_prefix(kBf16Bytes);
-    value = finite_or_zero(float_of(std::uint32_t{code} << 16));
-  }
-}
 
 bool has_consistent_sizes(const wire::GradientSamples& samples) {
   if (samples.counts_size() != samples.keys_size()) return false;
@@ -263,7 +239,14 @@ void ShadowOptimizer::observe(const TensorSample& sample, const Normalization& n
   }
 }
 
+void ShadowOptimizer::replace_squares(std::uint32_t key, std::span<const float> squares) {
+  const auto found = tensors_.find(key);
+  if (found == tensors_.end() || found->second.sample.size() != squares.size()) return;
+  std::ranges::transform(squares, found->second.local.squares.begin(), finite_or_zero);
+}
+
 void ShadowOptimizer::Message::add(const Message& other) {
+  is_skewed = is_skewed || other.is_skewed;
   peers += other.peers;
   for (const auto& [key, theirs] : other.sums) {
     const auto [entry, is_new] = sums.try_emplace(key, theirs);
@@ -280,6 +263,7 @@ void ShadowOptimizer::Message::add(const Message& other) {
 std::string ShadowOptimizer::Message::encode() const {
   wire::GradientSamples encoded;
   encoded.set_peers(peers);
+  encoded.set_is_skewed(is_skewed);
   for (const auto& [key, sum] : sums) {
     encoded.add_keys(key);
     encoded.add_counts(static_cast<std::uint32_t>(sum.gradient.size()));
@@ -296,7 +280,7 @@ ShadowOptimizer::Message ShadowOptimizer::Message::decode(std::string_view bytes
   std::string_view powers = encoded->powers();
   std::string_view gradients = encoded->gradients();
   std::string_view normalized = encoded->normalized();
-  Message message{.peers = encoded->peers()};
+  Message message{.peers = encoded->peers(), .is_skewed = encoded->is_skewed()};
   for (int i = 0; i < encoded->keys_size(); ++i) {
     Sum& sum = message.sums[encoded->keys(i)];
     sum.gradient.resize(encoded->counts(i));
@@ -340,6 +324,8 @@ void ShadowOptimizer::publish(std::uint64_t step, bool aligned) {
   aligned_ = aligned;
   if (!publishes_) return;
   Message message{.peers = 1};
+  // The peers round their sums differently, so they could not decide this on their own.
+  message.is_skewed = aligned && (is_skewed_ || poor_comparisons_ >= kPoorComparisons);
   for (const auto& [key, sum] : latest_.sums) {
     // All peers draw the same number from [0, 1). Regular turns could always miss a tensor that is used
     // periodically.
@@ -375,6 +361,7 @@ void ShadowOptimizer::complete(std::string_view others, std::size_t, std::size_t
   abandon();
   all.add(theirs);
   if (all.peers < 2) return;
+  if (all.is_skewed) heard_of_skew_ = true;
   for (const auto& [key, sum] : all.sums) {
     const auto found = tensors_.find(key);
     if (found == tensors_.end()) continue;
@@ -442,6 +429,7 @@ void ShadowOptimizer::Powers::add(const Powers& other) {
 
 std::string ShadowOptimizer::statistics() const {
   wire::ShadowStatistics encoded;
+  encoded.set_is_skewed(heard_of_skew_);
   for (const auto& [key, tensor] : tensors_) {
     wire::ShadowStatistics::Tensor& entry = *encoded.add_tensors();
     entry.set_key(key);
@@ -463,6 +451,7 @@ void ShadowOptimizer::update(std::span<const std::string> statistics) {
   for (const std::string& process : statistics) {
     const auto encoded = parse_message<wire::ShadowStatistics>(process);
     if (!encoded) continue;
+    if (encoded->is_skewed()) is_skewed_ = true;
     for (const wire::ShadowStatistics::Tensor& entry : encoded->tensors()) {
       totals[entry.key()].add({.ideal = entry.ideal(),
                                .actual = entry.actual(),
@@ -501,14 +490,15 @@ void ShadowOptimizer::update(std::span<const std::string> statistics) {
   agrees_poorly_ = agreeing < kPoorAgreement * attainable;
 }
 
-std::optional<std::string> ShadowOptimizer::take_warning() {
+std::optional<std::string> ShadowOptimizer::take_warning(bool has_remedy) {
   if (overshoot_ > kReportedOvershoot && !std::exchange(warned_of_overshoot_, true))
     return fmt::format(
         "after a gradient spike that the peers shared, a few updates were {:.1f} times as large as DDP's; if "
         "the loss suffers, call Gossamer's clip_grad_norm_() with any finite max_norm, which measures a "
         "spike before its update, or lower the learning rate",
         overshoot_);
-  if (poor_comparisons_ < kPoorComparisons || std::exchange(warned_, true)) return std::nullopt;
+  const std::uint64_t patience = has_remedy ? kPoorComparisonsWithRemedy : kPoorComparisons;
+  if (poor_comparisons_ < patience || std::exchange(warned_, true)) return std::nullopt;
   return fmt::format(
       "the peers' mean update has an agreement of only {:.2f} with DDP's, so the model will differ from "
       "DDP's; each optimizer normalizes its own gradients, which undoes per-peer loss weights and distorts "
@@ -557,6 +547,8 @@ void ShadowOptimizer::save(Writer& to) const {
   to.put<std::uint8_t>(publishes_);
   to.put(compared_step_);
   to.put<double>(agreement_.value_or(NAN));
+  to.put(poor_comparisons_);
+  for (const bool flag : {agrees_poorly_, heard_of_skew_, is_skewed_}) to.put<std::uint8_t>(flag);
 }
 
 ShadowOptimizer ShadowOptimizer::load(Reader& from, bool own) {
@@ -571,6 +563,9 @@ ShadowOptimizer ShadowOptimizer::load(Reader& from, bool own) {
   loaded.publishes_ = from.get<std::uint8_t>() != 0;
   loaded.compared_step_ = from.get<std::uint64_t>();
   if (const auto agreement = from.get<double>(); !std::isnan(agreement)) loaded.agreement_ = agreement;
+  loaded.poor_comparisons_ = from.get<std::uint64_t>();
+  for (bool* flag : {&loaded.agrees_poorly_, &loaded.heard_of_skew_, &loaded.is_skewed_})
+    *flag = from.get<std::uint8_t>() != 0;
   if (own) return loaded;
   loaded.pending_.clear();
   loaded.latest_ = {};

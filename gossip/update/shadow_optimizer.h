@@ -100,6 +100,9 @@ class ShadowOptimizer final : public Reducible {
   // peers. Values that are not finite count as zeros.
   void observe(const TensorSample& sample, const Normalization& normalization, const Multipliers& used,
                bool averaged);
+  // Takes the samples of a tensor's second moments after something other than an update has changed them.
+  // Only a caller that omits TensorSample::squares needs it.
+  void replace_squares(std::uint32_t key, std::span<const float> squares);
   // Discards what is known about a tensor, for example because its optimizer's state was reset.
   void forget(std::uint32_t key) { tensors_.erase(key); }
 
@@ -120,9 +123,12 @@ class ShadowOptimizer final : public Reducible {
   void update(std::span<const std::string> statistics);
   // The cosine between the peers' mean update and DDP's, as a mean over recent steps and all parameters.
   std::optional<double> agreement() const { return agreement_; }
+  // Whether the agreement has stayed poor on any peer of a synchronous run. It becomes true in the same step
+  // on all peers, and stays true, because the remedy (moment_sharing.h) raises the agreement.
+  bool is_skewed() const { return is_skewed_; }
   // Returns a warning with a remedy if the agreement has stayed poor, or the multipliers were far too large
-  // for a spike. Each appears once.
-  std::optional<std::string> take_warning();
+  // for a spike. Each appears once. With `has_remedy`, the agreement gets more time to recover.
+  std::optional<std::string> take_warning(bool has_remedy = false);
 
   void save(Writer& to) const;
   // `own` is false for the state of another peer or run, whose pending messages are dropped. The result is
@@ -142,6 +148,7 @@ class ShadowOptimizer final : public Reducible {
   struct Message {
     std::uint32_t peers = 0;
     std::map<std::uint32_t, Sum> sums = {};
+    bool is_skewed = false;
 
     void add(const Message& other);
     std::string encode() const;
@@ -211,6 +218,8 @@ class ShadowOptimizer final : public Reducible {
   bool agrees_poorly_ = false;
   std::uint64_t poor_comparisons_ = 0;  // in a row
   double overshoot_ = 1;                // the largest sudden fall of the multipliers
+  bool heard_of_skew_ = false;          // in this process; update() tells the others of its node
+  bool is_skewed_ = false;
   bool warned_ = false;
   bool warned_of_overshoot_ = false;
 };

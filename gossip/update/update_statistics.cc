@@ -87,11 +87,6 @@ std::vector<BatchObservation> read_batch_observations(Reader& from) {
 
 }  // namespace
 
-HostValues HostValues::of(std::vector<float> values) {
-  const auto shared = std::make_shared<const std::vector<float>>(std::move(values));
-  return {*shared, shared};
-}
-
 bool UpdateObservation::has_consistent_sizes() const {
   std::size_t sampled = 0;
   for (const Entry& tensor : tensors) sampled += tensor.sample_size;
@@ -129,6 +124,7 @@ void UpdateStatistics::apply(const UpdateObservation& update) {
 void UpdateStatistics::end_updates() {
   for (const UpdateObservation& update : previous_updates_) apply(update);
   previous_updates_ = std::exchange(updates_, {});
+  lr_scale_.moments().end_updates();
 }
 
 void UpdateStatistics::add_statistic(BatchObservation observation) {
@@ -176,6 +172,8 @@ Result<> UpdateStatistics::load_from_node(Reader& from) {
   // Each process samples other elements, so this one keeps its shadow. It must still count the updates,
   // because the processes gather their statistics only once there has been one.
   estimator.shadow() = std::move(lr_scale_.shadow());
+  lr_scale_.moments().copy_corrections(estimator.moments());
+  estimator.moments() = std::move(lr_scale_.moments());
   lr_scale_ = std::move(estimator);
   for (const UpdateObservation& update : updates)
     previous_updates_.push_back({.is_averaged = update.is_averaged});

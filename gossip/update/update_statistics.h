@@ -12,7 +12,6 @@
 
 #include <cstdint>
 #include <map>
-#include <memory>
 #include <span>
 #include <string>
 #include <vector>
@@ -20,17 +19,10 @@
 #include "base/result.h"
 #include "base/serial.h"
 #include "gossip/update/batch_statistics.h"
+#include "gossip/update/host_values.h"
 #include "gossip/update/lr_scale.h"
 
 namespace gossamer {
-
-// Numbers in host memory, to which a GPU may still be copying.
-struct HostValues {
-  std::span<const float> span = {};
-  std::shared_ptr<const void> owner = {};  // keeps that memory alive
-
-  static HostValues of(std::vector<float> values);
-};
 
 // Samples of one update of an adaptive optimizer. See ShadowOptimizer::observe() for the fields.
 struct UpdateObservation {

@@ -10,6 +10,7 @@
 #include "kernels/device/gradient_sketch_kernel.h"
 #include "kernels/device/low_rank_kernels.h"
 #include "kernels/device/mix_kernel.h"
+#include "kernels/device/moment_kernels.h"
 #include "kernels/device/positions_kernels.h"
 #include "kernels/device/reference_kernels.h"
 #include "kernels/device/select_kernels.h"
@@ -41,6 +42,8 @@ using Work = std::variant<
     UpdateSegments, MaxMagnitudes, AddAndCopy, Extrapolate,
     // Damping.
     ProjectUpdates, AdjustUpdates, LearnDamping,
+    // Second moments.
+    AddMomentFactors, ExpandMomentFactors,
     // Training.
     Each<SgdStep>, Each<AdamwStep>, Each<AddBias>, Each<ReluBackward>, GatherRows, ComputeLoss,
     SketchGradient>;

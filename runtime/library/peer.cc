@@ -393,6 +393,31 @@ void Peer::begin_update(double momentum, double decay, bool nesterov,
   impl_->call([&] { return impl_->update->begin(group); });
 }
 
+void Peer::share_second_moments(const std::vector<void*>& second_moments, DataType type) {
+  impl_->worker();
+  require(impl_->stage == Impl::Stage::scaled,
+          "call share_second_moments() between adam_settings() and end_step()");
+  require(type != DataType::int64, "second moments must have a floating-point type");
+  std::vector<TensorView> tensors = impl_->model->description().parameters;
+  require(second_moments.size() == tensors.size(),
+          "got {} second moments for {} parameters; pass one for each", second_moments.size(),
+          tensors.size());
+  for (std::size_t i = 0; i < tensors.size(); ++i) {
+    require(second_moments[i] || element_count(tensors[i]) == 0,
+            "the second moment of {} is null; pass zeros for an unused parameter", tensors[i].name);
+    tensors[i].data = second_moments[i];
+    tensors[i].type = type;
+  }
+  impl_->call([&] {
+    const TensorList squares(impl_->model->memory(), tensors);
+    Result<> shared;
+    impl_->model->memory().enqueue([&](Stream& stream) {
+      shared = impl_->update->share_moments(stream, VectorView(squares.segments()));
+    });
+    return shared;
+  });
+}
+
 void Peer::end_step(double lr, double loss) {
   Worker& worker = impl_->worker();
   require(impl_->stage != Impl::Stage::between_steps,

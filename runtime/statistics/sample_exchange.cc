@@ -51,6 +51,9 @@ SampleExchange::SampleExchange(ExchangeSession& session, const LocalGroup& group
           [this] { return poll(); }, std::bind_front(&SampleExchange::post, this)),
       shadow_sums_(
           session, elastic, AsyncAllReduce::Series::gradient_samples, ShadowOptimizer::add,
+          [this] { return poll(); }, std::bind_front(&SampleExchange::post, this)),
+      moment_sums_(
+          session, elastic, AsyncAllReduce::Series::second_moments, MomentSharing::add,
           [this] { return poll(); }, std::bind_front(&SampleExchange::post, this)) {
   if (waits())
     session.group().serve_in_background(
@@ -119,6 +122,8 @@ bool SampleExchange::receive(PeerId from, std::string_view bytes) {
       sums_.receive(stage);
     else if (shadow_sums_.accepts(stage))
       shadow_sums_.receive(stage);
+    else if (moment_sums_.accepts(stage))
+      moment_sums_.receive(stage);
     else
       return false;
   }
@@ -155,6 +160,7 @@ Result<> SampleExchange::answer() {
       requests_[peer] = number;
   }
   GOSSAMER_TRY(shadow_sums_.advance());
+  GOSSAMER_TRY(moment_sums_.advance());
   GOSSAMER_TRY(norms_.answer());
   return sums_.advance();
 }
@@ -206,6 +212,7 @@ Result<> SampleExchange::send_samples(LrScaleEstimator& estimator, std::uint64_t
   estimator.shadow().set_thinning(
       choose_thinning(session_.model_size(), session_.schedule().fragments, group_.size));
   GOSSAMER_TRY(shadow_sums_.begin(estimator.shadow(), step, in_pairs));
+  GOSSAMER_TRY(moment_sums_.begin(estimator.moments(), step, in_pairs));
   const std::uint64_t number = session_.schedule().exchanges_in(step);
   estimator.publish(number);
   const bool holds_last = shadow_sums_.sends_in_pairs() && step % 2 == 1;
@@ -224,18 +231,21 @@ Result<> SampleExchange::update_multipliers(LrScaleEstimator& estimator, std::ui
   if (waits()) std::erase_if(received_, [&](const Sample& old) { return old.number + kSampleLag <= number; });
   turn = {};
   GOSSAMER_TRY(shadow_sums_.end(estimator.shadow(), step));
+  GOSSAMER_TRY(moment_sums_.end(estimator.moments(), step));
 
   // The processes of a peer share their multipliers. Their collective blocks, so not every step runs it.
   constexpr std::uint64_t kGroupInterval = 4;
   const bool due = group_.size == 1 || session_.schedule().local_steps > 1 || number % kGroupInterval == 0;
   if (!due || estimator.empty()) return {};
-  GOSSAMER_TRY_ASSIGN(const auto statistics, group_.all_gather(estimator.statistics()));
+  const bool is_replicated = group_.size > 1 && !group_.sharded;
+  GOSSAMER_TRY_ASSIGN(const auto statistics, group_.all_gather(estimator.statistics(is_replicated)));
   estimator.update(statistics);
   return {};
 }
 
 Result<> SampleExchange::finish(UpdateStatistics& statistics, std::uint64_t steps) {
   GOSSAMER_TRY(shadow_sums_.finish(statistics.lr_scale().shadow(), steps));
+  GOSSAMER_TRY(moment_sums_.finish(statistics.lr_scale().moments(), steps));
   GOSSAMER_TRY(send_pending(statistics.lr_scale(), kNoMoreSamples));
   return sums_.finish(statistics.batch(), steps);
 }

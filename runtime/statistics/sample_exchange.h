@@ -1,8 +1,9 @@
 // Carries all statistics of the update rule between the peers, over the control plane. A Worker has one for
-// each session. It owns the topic kTrainingTopic, which four protocols share (statistics.proto):
+// each session. It owns the topic kTrainingTopic, which five protocols share (statistics.proto):
 //
 //   - an AsyncAllReduce of the batch statistics, for clipping and token counts;
 //   - an AsyncAllReduce of gradient samples, for the learning-rate multipliers;
+//   - an AsyncAllReduce of second moments, which is silent unless the shards are skewed;
 //   - a NormExchange, for gradient spikes;
 //   - usage samples, which say which parameters and rows had gradients. This class sends them itself.
 //
@@ -80,6 +81,7 @@ class SampleExchange {
   NormExchange norms_;
   AsyncAllReduce sums_;                       // of the batch statistics
   AsyncAllReduce shadow_sums_;                // of the gradient samples
+  AsyncAllReduce moment_sums_;                // of the second moments
   bool step_has_sums_ = false;                // before_exchange() has sent batch statistics
   Result<> background_status_;                // returned by the next poll()
   std::uint64_t sent_through_ = 0;            // the number of the latest exchange that has sent its sample

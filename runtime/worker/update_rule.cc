@@ -5,6 +5,7 @@
 
 #include "runtime/config/composition.h"
 #include "runtime/node/node_group.h"
+#include "runtime/statistics/async_all_reduce.h"
 #include "runtime/worker/worker.h"
 
 namespace gossamer {
@@ -22,6 +23,11 @@ ParameterTable make_parameter_table(std::vector<ParameterTensor> tensors, const 
   return {std::move(tensors), share};
 }
 
+MomentSchedule make_moment_schedule(const ParameterTable& parameters, const LocalGroup& node) {
+  if (node.sharded) return {parameters.tensors(), 0, 1};
+  return {parameters.tensors(), node.rank, node.size};
+}
+
 }  // namespace
 
 UpdateRule::UpdateRule(Worker& worker, UpdateStatistics& statistics, std::vector<ParameterTensor> tensors,
@@ -29,7 +35,8 @@ UpdateRule::UpdateRule(Worker& worker, UpdateStatistics& statistics, std::vector
     : worker_(worker),
       statistics_(statistics),
       parameters_(make_parameter_table(std::move(tensors), worker.environment().node)),
-      batch_(worker, statistics, std::move(clipping)) {}
+      batch_(worker, statistics, std::move(clipping)),
+      moment_schedule_(make_moment_schedule(parameters_, worker.environment().node)) {}
 
 bool UpdateRule::in_exact_start() const { return worker_.session().exact_steps().in_exact_start(); }
 
@@ -93,6 +100,46 @@ Result<> UpdateRule::observe(const ScaledUpdate& update, UpdateSamples samples) 
   return {};
 }
 
+Result<MomentWork> UpdateRule::take_moment_work(const ScaledUpdate& update) {
+  const ExchangeSession& session = worker_.session();
+  const bool is_configured = worker_.environment().config.mixing.optimizer_state_every > 0;
+  if (!update.replaces_beta2() || is_configured || !samples_are_aligned(session)) return MomentWork();
+  can_share_moments_ = true;
+  LrScaleEstimator& estimator = statistics_.lr_scale();
+  if (!estimator.shadow().is_skewed()) return MomentWork();
+
+  GOSSAMER_TRY_ASSIGN(const std::uint64_t period, moment_period());
+  const SynchronizationOptions& schedule = session.schedule();
+  const std::uint64_t step = worker_.steps() + 1;
+  if (!std::exchange(has_announced_sharing_, true) && reports_for_run()) {
+    worker_.environment().log.info(
+        "the peers' updates have agreed poorly with DDP's, as with skewed shards; from step {} on, they "
+        "share "
+        "Adam's second moments every {} steps, in the background",
+        step, period * schedule.local_steps);
+  }
+  return estimator.moments().take_work(moment_schedule_, update, schedule.exchanges_in(step),
+                                       schedule.exchanges_after(step) ? period : 0);
+}
+
+// It depends on the size of the run, and not on its current members, whom the peers may count differently.
+Result<std::uint64_t> UpdateRule::moment_period() {
+  if (!payload_bytes_) {
+    GOSSAMER_TRY_ASSIGN(const auto codec, compose_codec(worker_.environment().config));
+    Layout layout;
+    for (const ParameterTensor& tensor : parameters_.tensors())
+      if (tensor.size() > 0) layout.add(std::to_string(tensor.offset), tensor.shape);
+    payload_bytes_ = static_cast<double>(codec->capacity(layout));
+  }
+  const SynchronizationOptions& schedule = worker_.session().schedule();
+  return moment_schedule_.period(worker_.session().group().size(), *payload_bytes_ / schedule.fragments,
+                                 schedule.local_steps);
+}
+
+void UpdateRule::observe_moments(const MomentWork& work, const HostValues& results) {
+  statistics_.lr_scale().moments().observe(work, results);
+}
+
 bool UpdateRule::sees_update() const { return worker_.session().sees_update(); }
 
 std::uint32_t UpdateRule::fragments() const { return worker_.session().fragments_in_step(); }
@@ -111,6 +158,11 @@ Result<> UpdateRule::end_update(std::span<const ParameterGroup> groups,
                                       parameters_.tensor_updates(groups, scaled, fragments()));
 }
 
+bool UpdateRule::reports_for_run() const {
+  const Group& group = worker_.session().group();
+  return worker_.environment().node.is_leader() && group.rank() == group.aggregator();
+}
+
 std::optional<UpdateReport> UpdateRule::report() {
   if (!largest_lr_scale_) return std::nullopt;
   ShadowOptimizer& shadow = statistics_.lr_scale().shadow();
@@ -119,9 +171,7 @@ std::optional<UpdateReport> UpdateRule::report() {
 
   worker_.log("lr_scale", result.lr_scale);
   if (result.agreement) worker_.log("agreement", *result.agreement);
-  const Group& group = worker_.session().group();
-  if (worker_.environment().node.is_leader() && group.rank() == group.aggregator())
-    result.warning = shadow.take_warning();
+  if (reports_for_run()) result.warning = shadow.take_warning(can_share_moments_);
   return result;
 }
 

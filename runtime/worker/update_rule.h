@@ -6,7 +6,7 @@
 // those of some other peers. This "exchange" may still be running during the next step. Each process of a
 // node exchanges one part of the model, its "slice".
 //
-// The rule has five parts (see docs/update-rule.md for the reasons):
+// The rule has six parts (see docs/update-rule.md for the reasons):
 //
 //   Clipping        limits the gradient by the estimated norm of the peers' mean gradient.
 //   Multipliers     scale the updates of an "adaptive" optimizer: one that divides by the size of its
@@ -14,6 +14,7 @@
 //   Damping         shortens an update in the direction in which a delayed exchange makes it overshoot.
 //   Lookahead       sends the model that the momentum predicts for the time when the exchange is applied.
 //   Momentum split  applies part of the momentum after the averaging; see momentum_split().
+//   Moment sharing  averages Adam's second moments if the peers' data differ; see take_moment_work().
 //
 // The caller runs the optimizers. C++ callers use this class through VectorUpdate, and Python callers through
 // python/bind_update_rule.cc. A training step looks like this:
@@ -27,6 +28,9 @@
 //     ... run the optimizer with these settings ...
 //     for each g with scaled[g].needs_samples:
 //       rule.observe(scaled[g], samples);
+//       work = rule.take_moment_work(scaled[g]);
+//       ... run the work ...
+//       rule.observe_moments(work, results);
 //     rule.end_update(its_groups, scaled);
 //   statistics.end_updates();
 //   statistics.end_step();
@@ -136,6 +140,17 @@ class UpdateRule {
   // not match `update.tensors`.
   Result<> observe(const ScaledUpdate& update, UpdateSamples samples);
 
+  // Returns what to do with Adam's second moments now that `update` has been made and observed. Unless its
+  // `tensors` are empty, the caller must run the work, and pass its results to observe_moments().
+  //
+  // There is work only in a synchronous run without `mixing.optimizer_state_every`, once the agreement with
+  // DDP has stayed poor. The run logs when that begins. See gossip/update/moment_sharing.h.
+  Result<MomentWork> take_moment_work(const ScaledUpdate& update);
+
+  // A GPU may still be writing the `results`; see update_statistics.h.
+  // REQUIRES: they are the first `work.result_size` values of the workspace.
+  void observe_moments(const MomentWork& work, const HostValues& results);
+
   // Returns true if begin_update() and end_update() have an effect in this step. It is false, for example, in
   // the exact start, with several steps per exchange, or if the run uses neither lookahead nor damping.
   bool sees_update() const;
@@ -180,12 +195,19 @@ class UpdateRule {
  private:
   bool in_exact_start() const;
   bool measures_multipliers() const;
+  bool reports_for_run() const;
+  Result<std::uint64_t> moment_period();
 
   Worker& worker_;
   UpdateStatistics& statistics_;
   ParameterTable parameters_;
   CombinedBatch batch_;
   std::optional<double> largest_lr_scale_;  // since the last report()
+
+  MomentSchedule moment_schedule_;
+  std::optional<double> payload_bytes_;  // of all tensors, for one neighbour
+  bool can_share_moments_ = false;       // the run, the caller and one of its optimizers support it
+  bool has_announced_sharing_ = false;
 };
 
 }  // namespace gossamer

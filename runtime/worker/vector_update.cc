@@ -90,6 +90,10 @@ Multipliers VectorUpdate::scale(const Normalization& normalization) {
 
 Result<> VectorUpdate::observe(Stream& stream, VectorView gradient) {
   if (!scaled_ || !scaled_->needs_samples) return {};
+  return rule_.observe(*scaled_, {.values = HostValues::of(read_samples(stream, gradient))});
+}
+
+std::vector<float> VectorUpdate::read_samples(Stream& stream, VectorView vector) {
   // A view with one segment per sampled element lets read_view() gather them.
   std::vector<VectorSegment> elements;
   const auto append = [&elements](VectorSegment element) {
@@ -100,13 +104,46 @@ Result<> VectorUpdate::observe(Stream& stream, VectorView gradient) {
     const SamplePositions& positions = rule_.parameters().sample_positions()[index];
     const std::size_t first = rule_.parameters().tensors()[index].offset + positions.first;
     for (std::size_t i = 0; i < positions.count; ++i)
-      gradient.subspan(first + i * positions.stride, 1).for_each_segment(append);
+      vector.subspan(first + i * positions.stride, 1).for_each_segment(append);
   }
   if (sample_.size() != elements.size()) sample_ = Buffer<float>(&stream, elements.size());
   if (!elements.empty()) read_view(stream, VectorView(elements), sample_.span());
 
   const OnHost<float> values(&stream, sample_.span());
-  return rule_.observe(*scaled_, {.values = HostValues::of({values.span().begin(), values.span().end()})});
+  return {values.span().begin(), values.span().end()};
+}
+
+Result<> VectorUpdate::share_moments(Stream& stream, VectorView squares) {
+  if (!scaled_) return {};
+  GOSSAMER_TRY_ASSIGN(const MomentWork work, rule_.take_moment_work(*scaled_));
+  if (work.tensors.empty()) return {};
+  std::vector<VectorSegment> moments;
+  for (const std::uint32_t index : work.tensors) {
+    const ParameterTensor& tensor = rule_.parameters().tensors()[index];
+    squares.subspan(tensor.offset, tensor.size()).for_each_segment([&](const VectorSegment& segment) {
+      if (segment.count > 0) moments.push_back(segment);
+    });
+  }
+  if (moment_workspace_.size() < work.workspace.size())
+    moment_workspace_ = Buffer<float>(&stream, work.workspace.size());
+  const std::span<float> workspace = moment_workspace_.span().first(work.workspace.size());
+  from_host<float>(&stream, work.workspace, workspace);
+  work.run(stream, moments, workspace);
+  if (work.result_size > 0) {
+    const OnHost<float> results(&stream, workspace.first(work.result_size));
+    rule_.observe_moments(work, HostValues::of({results.span().begin(), results.span().end()}));
+  }
+  if (work.corrections.empty()) return stream.finish();
+
+  // The shadow derives the second moments from the gradients, so it has missed the corrections.
+  const std::vector<float> samples = read_samples(stream, squares);
+  std::size_t next = 0;
+  for (const std::uint32_t index : all_tensors_) {
+    const std::size_t count = rule_.parameters().sample_positions()[index].count;
+    statistics_.lr_scale().shadow().replace_squares(index, std::span(samples).subspan(next, count));
+    next += count;
+  }
+  return stream.finish();
 }
 
 bool VectorUpdate::normalizes_momentum() const { return scaled_ && scaled_->normalization.momentum != 0; }

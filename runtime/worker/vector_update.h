@@ -8,6 +8,7 @@
 //   update.observe(stream, gradient);
 //   update.begin(optimizer);
 //   ...                                       // run the optimizer
+//   update.share_moments(stream, squares);    // only with Adam
 //   update.end();
 //   worker.step(lr, loss);
 //   update.report();
@@ -50,6 +51,9 @@ class VectorUpdate {
   // Call just before the optimizer, and describe it by its `momentum`, `nesterov`, `decay`, `lr` and
   // `frozen`.
   Result<> begin(ParameterGroup optimizer);
+  // Takes Adam's second moments after its update and observe(), and may change them; see
+  // UpdateRule::take_moment_work(). REQUIRES: no tensor spans several segments.
+  Result<> share_moments(Stream& stream, VectorView squares);
   // Call in every step, just before Worker::step(). After begin(), it adjusts the optimizer's update.
   Result<> end();
   // Call once the step is counted. Adds to the metrics, and logs the rule's warnings.
@@ -57,6 +61,7 @@ class VectorUpdate {
 
  private:
   Result<HostValues> sketch(Stream& stream, VectorView gradient);
+  std::vector<float> read_samples(Stream& stream, VectorView vector);
   bool normalizes_momentum() const;
 
   UpdateStatistics& statistics_;
@@ -68,6 +73,7 @@ class VectorUpdate {
   Buffer<device::GradientPart> parts_;
   Buffer<float> partial_sketches_;
   Buffer<float> sample_;
+  Buffer<float> moment_workspace_;
 
   // The current step.
   std::optional<ScaledUpdate> scaled_;

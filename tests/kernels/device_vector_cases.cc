@@ -10,6 +10,7 @@
 #include "kernels/damping.h"
 #include "kernels/device/vector.h"
 #include "kernels/edge_reference.h"
+#include "kernels/factored_moments.h"
 #include "kernels/gradient_sketch.h"
 #include "kernels/low_rank.h"
 #include "kernels/vector.h"
@@ -620,6 +621,35 @@ std::string check_damping(DeviceStream& stream) {
   return {};
 }
 
+// Returns a corrected matrix, followed by its factors.
+std::vector<float> correct_some_moments(Stream& stream, FloatType type) {
+  constexpr std::size_t kRows = 5;
+  constexpr std::size_t kColumns = 71;
+  constexpr std::size_t kSize = kRows * kColumns;
+  std::vector<float> values(kSize + kRows + kColumns);
+  for (std::size_t i = 0; i < values.size(); ++i) values[i] = static_cast<float>(i * i % 13) / 7;
+  for (std::size_t i = kSize; i < values.size(); ++i) values[i] -= 1;
+  Buffer<float> staging(&stream, values.size());
+  Buffer<float> memory(&stream, kSize);
+  from_host<float>(&stream, values, staging.span());
+  const VectorSegment segment[] = {{memory.span().data(), 0, kSize, type}};
+  write_view(stream, staging.span().first(kSize), VectorView(segment));
+  correct_moment_factors(stream, {segment[0].data, type, kRows, kColumns}, staging.span().subspan(kSize),
+                         0.25f);
+  read_view(stream, VectorView(segment), staging.span().first(kSize));
+  const OnHost<float> results(&stream, staging.span());
+  must(stream.finish());
+  return {results.span().begin(), results.span().end()};
+}
+
+std::string check_factored_moments(DeviceStream& stream) {
+  Stream host;
+  std::string found;
+  for (const FloatType type : {FloatType::fp32, FloatType::bf16, FloatType::fp16})
+    found += difference("moments", correct_some_moments(stream, type), correct_some_moments(host, type));
+  return found;
+}
+
 // The values are small integers, so the order of the sums does not matter. The parts leave gaps.
 std::vector<float> sketch_some_gradients(Stream& stream) {
   constexpr std::size_t kCount = 700, kSpacing = 811, kParts = 3, kPartials = 2;
@@ -661,6 +691,7 @@ std::vector<DeviceCase> vector_cases() {
           {"segment tables", check_segment_tables},
           {"edge references", check_edge_references},
           {"damping", check_damping},
+          {"factored moments", check_factored_moments},
           {"gradient sketch", check_gradient_sketch},
           {"gathers", check_gather},
           {"trains", check_training_kernels}};

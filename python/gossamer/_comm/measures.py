@@ -12,7 +12,7 @@ from .._core import UpdateRule, max_magnitude, read_strided
 from .communicator import Communicator
 from .tensors import in_order_of, is_dense, local, start_download, stored_values
 
-_FLOAT_TYPES = {torch.float32: 0, torch.bfloat16: 1, torch.float16: 2}  # FloatType in base/vector_view.h
+FLOAT_TYPES = {torch.float32: 0, torch.bfloat16: 1, torch.float16: 2}  # FloatType in base/vector_view.h
 _PART_FIELDS = 4  # of GradientPart in kernels/device/gradient_sketch_kernel.h
 _ELEMENTS_PER_WARP, _MAX_WARPS = 1 << 13, 1 << 11
 
@@ -30,7 +30,7 @@ def sketch_gradients(comm: Communicator, gradients: Mapping[int, Tensor], seed: 
     fields, alive = array.array("q", [0] * _PART_FIELDS), []  # a table must not be empty
     for index in sorted(gradients):
         gradient, offset = gradients[index], flat.offsets[index]
-        if gradient.dtype not in _FLOAT_TYPES:
+        if gradient.dtype not in FLOAT_TYPES:
             gradient = gradient.float()
         if gradient.device != device:
             gradient = gradient.to(device)
@@ -41,7 +41,7 @@ def sketch_gradients(comm: Communicator, gradients: Mapping[int, Tensor], seed: 
             values = gradient
             if type(values) is not Tensor or (values.shape, values.stride()) != flat.orders[index]:
                 values = _plain_array(gradient, flat.views[index])
-            fields.extend((values.data_ptr(), offset, values.numel(), _FLOAT_TYPES[values.dtype]))
+            fields.extend((values.data_ptr(), offset, values.numel(), FLOAT_TYPES[values.dtype]))
         alive.append(values)
 
     size, (address, _) = flat.offsets[-1], fields.buffer_info()
@@ -73,7 +73,7 @@ def _sparse_parts(gradient: Tensor, offset: int) -> tuple[Tensor, Tensor]:
     """Returns the values of a coalesced gradient, and a table on the host with one part for each row."""
     values, indices = gradient._values().contiguous(), gradient._indices().cpu()
     width = values.shape[1:].numel()
-    table = indices.new_tensor([values.data_ptr(), offset, width, _FLOAT_TYPES[values.dtype]])
+    table = indices.new_tensor([values.data_ptr(), offset, width, FLOAT_TYPES[values.dtype]])
     table = table.repeat(len(values), 1)
     table[:, 0] += torch.arange(len(values), device="cpu") * (width * values.element_size())
     for dimension, positions in enumerate(indices):
@@ -91,9 +91,9 @@ def read_samples(tensors: Sequence[Tensor], positions: Sequence[tuple[int, int, 
     pairs = list(zip(tensors, positions, strict=True))
     # On a CPU, torch.cat() would copy each sample with an operator call of its own.
     on_host = [
-        (tensor.data_ptr(), _FLOAT_TYPES[dtype], sample)
+        (tensor.data_ptr(), FLOAT_TYPES[dtype], sample)
         for tensor, sample in pairs
-        if type(tensor) is Tensor and tensor.is_cpu and (dtype := tensor.dtype) in _FLOAT_TYPES
+        if type(tensor) is Tensor and tensor.is_cpu and (dtype := tensor.dtype) in FLOAT_TYPES
     ]
     if len(on_host) == len(pairs):
         values = read_strided(on_host)
@@ -156,12 +156,12 @@ def measure_magnitudes(groups: Sequence[Sequence[Tensor]]) -> Callable[[], list[
 
 
 def _is_host_array(tensor: Tensor) -> bool:
-    is_plain = type(tensor) is Tensor and tensor.layout is torch.strided and tensor.dtype in _FLOAT_TYPES
+    is_plain = type(tensor) is Tensor and tensor.layout is torch.strided and tensor.dtype in FLOAT_TYPES
     return is_plain and tensor.is_cpu and tensor.is_contiguous()
 
 
 def _host_magnitude(tensor: Tensor) -> float:
-    return max_magnitude(tensor.data_ptr(), tensor.numel(), _FLOAT_TYPES[tensor.dtype])
+    return max_magnitude(tensor.data_ptr(), tensor.numel(), FLOAT_TYPES[tensor.dtype])
 
 
 def _float_parts(tensor: Any) -> Iterator[Tensor]:

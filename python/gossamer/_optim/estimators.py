@@ -11,6 +11,7 @@ from .lr_scale import AdagradSums, LrScale
 from .optimizer_set import OptimizerSet
 from .rare_rows import SparseRowScale, UnusedParameters
 from .rule_statistics import RuleStatistics
+from .shared_moments import SharedMoments
 
 
 class Estimators(Estimator):
@@ -27,6 +28,7 @@ class Estimators(Estimator):
         self.statistics = BatchStatistics(comm, remembered.statistic_copies)
         rows = SparseRowScale(comm)
         self._all: dict[str, Estimator] = {
+            "moments": SharedMoments(comm, remembered.update_copies),  # the last one after an update
             "momentum": InnerMomentum(comm),  # the others see the momentum that it sets
             "unused": UnusedParameters(comm, optimizers, rows),  # the others see the gradients that it adds
             "lr_scale": self.lr_scale,

@@ -463,6 +463,34 @@ TEST_F(PeerTest, AdamMovesEachTensorAsFarAsWithAveragedGradients) {
   });
 }
 
+// The peers' gradients are 3 and -1. On its own, each Adam would make a step of the same size.
+TEST_F(PeerTest, SharedSecondMomentsRepairSkewedGradients) {
+  run_peers(2, {{"algorithm", "auto"}, {"exact_steps", "0"}}, [](PeerOptions options) {
+    constexpr double kRate = 1e-3;
+    Floats x(64 * 64);
+    Floats v(x.size());
+    Floats gradient(x.size());
+    Peer peer(options);
+    peer.join({.parameters = {{"matrix", x.data(), {64, 64}}}});
+    Random random(peer.rank(), Purpose::test);
+    while (peer.next_step(200)) {
+      for (float& value : gradient)
+        value = static_cast<float>((peer.rank() == 0 ? 3 : -1) * (1 + 0.1 * random.normal()));
+      peer.reduce_gradients({gradient.data()}, kRate);
+      const auto [scale, beta2] = peer.adam_settings(0.999, 0);
+      const double correction = 1 - std::pow(beta2, static_cast<double>(peer.steps() + 1));
+      for (std::size_t i = 0; i < x.size(); ++i) {
+        v[i] += static_cast<float>(1 - beta2) * (gradient[i] * gradient[i] - v[i]);
+        x[i] -= static_cast<float>(scale * kRate * gradient[i] / std::sqrt(v[i] / correction));
+      }
+      peer.share_second_moments({v.data()});
+      peer.end_step(kRate);
+    }
+    peer.finish();
+    EXPECT_LT(std::ranges::max(x), -30 * kRate);
+  });
+}
+
 TEST_F(PeerTest, FragmentsDoNotMoveFrozenWeights) {
   const auto train = [](PeerOptions options) {
     constexpr std::size_t kEach = 512;

@@ -15,6 +15,7 @@ struct TensorUpdate {
   bool nesterov = false;    // the update adds the gradient to that average once more
   float scale = 1;          // multiplies the update, apart from the weight decay
   float decay = 0;          // the share of each weight that decoupled weight decay has removed
+  bool is_early = false;    // it is one of the first updates of the run, which are damped more
 
   // FragmentMomentum::attach() sets these. The adjusted update, with its decay, is multiplied by 1 - outer
   // and added to the `count` elements of `displacement`, which are in the model's kind of memory.

@@ -3,6 +3,7 @@
 #include <algorithm>
 #include <utility>
 
+#include "gossip/algorithms.h"
 #include "runtime/config/composition.h"
 #include "runtime/node/node_group.h"
 #include "runtime/statistics/async_all_reduce.h"
@@ -154,8 +155,10 @@ Result<> UpdateRule::begin_update(std::span<const ParameterGroup> groups) {
 Result<> UpdateRule::end_update(std::span<const ParameterGroup> groups,
                                 std::span<const ScaledUpdate> scaled) {
   if (worker_.step_has_failed() || !sees_update()) return {};
-  return worker_.session().end_update(worker_.model_slice(),
-                                      parameters_.tensor_updates(groups, scaled, fragments()));
+  std::vector<TensorUpdate> updates = parameters_.tensor_updates(groups, scaled, fragments());
+  // These steps gossip only if the exact start is shorter than usual.
+  for (TensorUpdate& update : updates) update.is_early = worker_.steps() < kTunedExactSteps;
+  return worker_.session().end_update(worker_.model_slice(), updates);
 }
 
 bool UpdateRule::reports_for_run() const {

@@ -174,7 +174,7 @@ Result<> NodeMembership::connect(SessionOptions options, const Join& join) {
   GOSSAMER_TRY(node.agree(std::move(joined)));
   if (route.kind() == wire::NodeRoute::FORMS_AGAIN && node.is_leader())
     former_members_ = options.former_run->members;
-  last_progress_.reset();
+  awaiting_since_.reset();
   return {};
 }
 
@@ -351,11 +351,10 @@ Result<> NodeMembership::share_eviction(Group& group) {
 // for the state, and that member cannot reach its step boundary while this one waits.
 bool NodeMembership::awaits_quorum(ExchangeSession& session) {
   if (!former_members_) return false;
-  const std::uint64_t sent = session.stats().bytes_sent;
-  if (sent != bytes_sent_ || !last_progress_) last_progress_ = env_.clock.now();
-  bytes_sent_ = sent;
+  if (!awaiting_since_) awaiting_since_ = env_.clock.now();
+  const Duration idle = std::min(env_.clock.now() - *awaiting_since_, session.stats().idle);
   const auto is_member = [&](PeerId peer) { return session.group().member(peer); };
-  const bool has_stalled = env_.clock.now() - *last_progress_ > env_.config.timeouts.stall;
+  const bool has_stalled = idle > env_.config.timeouts.stall;
   if (has_quorum(*former_members_, is_member) || has_stalled) former_members_.reset();
   return former_members_.has_value();
 }

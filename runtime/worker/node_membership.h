@@ -94,8 +94,7 @@ class NodeMembership {
 
   // On the leader, while it waits for the members of the run that it has formed again.
   std::optional<std::vector<PeerId>> former_members_;
-  std::uint64_t bytes_sent_ = 0;
-  std::optional<Time> last_progress_;  // when `bytes_sent_` last changed
+  std::optional<Time> awaiting_since_;  // the first call of awaits_quorum() for them
 };
 
 }  // namespace gossamer

@@ -13,22 +13,22 @@
 namespace gossamer {
 namespace {
 
-// Expires once a counter has not changed for the given time.
+// Expires once no data has moved for the given time, however slow the link is.
 class ProgressTimeout {
  public:
   ProgressTimeout(const Clock& clock, Duration limit) : clock_(clock), limit_(limit) {}
 
-  void restart() { changed_ = clock_.now(); }
-  bool expired(std::uint64_t counter) {
-    if (std::exchange(counter_, counter) != counter) restart();
-    return clock_.now() - changed_ > limit_;
+  void restart() { started_ = clock_.now(); }
+  // REQUIRES: the engine's lock is held.
+  bool expired(const Channels& channels) const {
+    const Time latest = std::max(started_, channels.last_moved().value_or(started_));
+    return clock_.now() - latest > limit_;
   }
 
  private:
   const Clock& clock_;
   Duration limit_;
-  Time changed_ = clock_.now();
-  std::uint64_t counter_ = 0;
+  Time started_ = clock_.now();
 };
 
 }  // namespace
@@ -110,9 +110,10 @@ Result<> Admission::admit_former_members() {
   Result<> status;
   GOSSAMER_TRY(wait_.for_caller([&] {
     status = peers_.poll(/*between_steps=*/true);
-    return !status ||
-           has_quorum(options_.former_run->members, [this](PeerId peer) { return group_.member(peer); }) ||
-           timeout.expired(data_.stats().bytes_sent);
+    const auto is_member = [this](PeerId peer) { return group_.member(peer); };
+    if (!status || has_quorum(options_.former_run->members, is_member)) return true;
+    const auto guard = data_.lock();
+    return timeout.expired(data_.transport());
   }));
   return status;
 }
@@ -126,7 +127,7 @@ Result<> Admission::wait_for_admission() {
   const Time began = clock_.now();
   bool is_awaited = false;
   if (in_dry_run() && !peers_.missed_run()) GOSSAMER_TRY(peers_.poll());  // sends the request
-  const Result<> status = wait_.for_control([&](Engine& engine) {
+  const Result<> status = wait_.for_control([&] {
     // The donor replies only between steps, and may be in a long evaluation, so that time does not count. But
     // if a member has paused until this peer is admitted, it may be blocking the donor, and the wait must
     // end.
@@ -134,7 +135,7 @@ Result<> Admission::wait_for_admission() {
     const bool may_be_blocked = is_awaited && clock_.now() - began > timeouts.hang;
     if (elastic.awaits_offer() && !may_be_blocked) timeout.restart();
     return peers_.missed_run() || elastic.member() || elastic.defers_admission() ||
-           (options_.slice && elastic.has_state()) || timeout.expired(engine.transfers().bytes_received());
+           (options_.slice && elastic.has_state()) || timeout.expired(data_.transport());
   });
   {
     const auto guard = data_.lock();

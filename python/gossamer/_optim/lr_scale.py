@@ -20,7 +20,7 @@ from .._core import ScaledUpdate
 from .._runtime.errors import ConfigError
 from .estimator import Estimator, HostCopies, Update
 from .optimizer_set import OptimizerSet
-from .optimizers import LR_POWERS, Traits, has_no_known_correction, traits_of
+from .optimizers import LR_POWERS, Traits, example_registration, has_no_known_correction, traits_of
 
 
 class _Sampler:
@@ -329,7 +329,12 @@ def _why_not_scalable(optimizer: Optimizer, traits: Traits | None) -> tuple[str,
             "tune it for gossip and pass lr_scale=1, or use AdamW or algorithm='all-reduce'",
         )
     if traits is None:
-        return f"{name} is not a known optimizer", "describe it with gossamer.register_optimizer()"
+        return (
+            f"{name} is not a known optimizer",
+            "describe it with gossamer.register_optimizer() before the first step: pass adaptive=False if "
+            "its steps grow with the gradients, as SGD's do, or if it works like AdamW, Lion or Muon, call "
+            f"{example_registration(optimizer)}",
+        )
     if traits.adaptive and any(group.get("lr") is None for group in optimizer.param_groups):
         return f"{name} has no explicit learning rate", "set one, or pass lr_scale=1"
     return None

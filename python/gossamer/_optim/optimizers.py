@@ -151,6 +151,9 @@ def register_optimizer(
 
         gossamer.register_optimizer(MyAdamW, adaptive=True, weight_decay="decoupled", second_moment="betas")
 
+    A key applies only to the parameter groups that have it, so one call describes a class that has groups
+    for Muon and groups for AdamW.
+
     Args:
         cls: A subclass of ``torch.optim.Optimizer``.
         adaptive: Whether the size of a step is independent of the size of the gradients, as with Adam, Lion
@@ -191,6 +194,19 @@ def register_optimizer(
             raise ConfigError(f"momentum and second_moment must be keys or numbers from 0 to 1, got {rate!r}")
     _registered[cls] = traits
     _entry_of.cache_clear()
+
+
+def example_registration(optimizer: Optimizer) -> str:
+    """Returns a call of ``register_optimizer()`` for a message, with keys that the parameter groups have."""
+    keys = {key for group in optimizer.param_groups for key in group}
+    arguments = [type(optimizer).__name__, "adaptive=True", "weight_decay='decoupled'"]
+    if "momentum" in keys:
+        arguments.append("momentum='momentum'")
+    elif "betas" in keys and "eps" not in keys:  # as in Lion, which divides by nothing
+        arguments.append("momentum='betas'")
+    if {"betas", "eps"} <= keys:
+        arguments += ["second_moment='betas'", "epsilon='eps'"]
+    return f"gossamer.register_optimizer({', '.join(arguments)})"
 
 
 def traits_of(optimizer: Optimizer) -> Traits | None:

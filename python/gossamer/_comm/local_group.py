@@ -54,6 +54,7 @@ class Call(enum.IntEnum):
     COLLECTIVE = 7
 
 
+UNNAMED_COLLECTIVE = "is in a collective"
 _DESCRIPTIONS = {
     Call.FINISH: "has called finish()",
     Call.LOOP_END: "has reached the end of steps() or epochs()",
@@ -62,7 +63,7 @@ _DESCRIPTIONS = {
     Call.UPDATE: "steps an optimizer",
     Call.GRADIENTS: "reduces gradients",
     Call.MEAN: "has called estimate_mean()",
-    Call.COLLECTIVE: "is in a collective",
+    Call.COLLECTIVE: UNNAMED_COLLECTIVE,
 }
 
 

@@ -84,7 +84,8 @@ class Reducer:
         if self._was_sent(index):
             raise ConfigError(
                 f"{self._flat.names[index]} received another gradient after overlap='layerwise' sent it; "
-                "use activation checkpointing with use_reentrant=False, or overlap='none'"
+                "use activation checkpointing with use_reentrant=False, or overlap='none', which also lets a "
+                "script repeat a backward pass after an out-of-memory error"
             )
         if will_reduce and self._buckets:
             self._collect(index)

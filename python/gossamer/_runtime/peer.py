@@ -260,6 +260,8 @@ class WorkerHandle:
         has_stopped: Whether that error means that this peer or another one has stopped on request.
         saved_for_exit: Whether ``abort()`` has left a checkpoint from which the job can resume.
         loss_remedy: Added to a PeerLostError if this peer has no checkpoint directory to save to.
+        mismatch_remedies: For the names in ``calling()``: what to add to an error that mentions the call,
+            which another peer may have made.
         cleanup: Callbacks that run when the peer leaves the run for any reason.
         earlier_step: While a simulated peer evaluates the averaged model of an earlier step: that step.
         simulated: During ``simulate()``, the simulated process whose turn it is.
@@ -274,6 +276,7 @@ class WorkerHandle:
         self.aborting = False
         self.failure: BaseException | None = None
         self.loss_remedy = ""
+        self.mismatch_remedies: dict[str, str] = {}
         self.earlier_step: int | None = None
         self.evaluating = False
         self._finishing = False
@@ -335,6 +338,9 @@ class WorkerHandle:
 
     def fail(self, error: BaseException, recoverable: bool) -> NoReturn:
         """Handles an error inside ``guard()``. Raises it, or the exit that it stands for."""
+        for call, remedy in self.mismatch_remedies.items():
+            if isinstance(error, Error) and call in str(error) and remedy not in str(error):
+                error.args = (f"{error}; {remedy}",)
         if self._node and self.active and isinstance(error, PeerLostError):
             error.args = (f"{error} ({self._node.describe_peers()})",)
         unsaved = self.loss_remedy and self.active and not self.checkpointer.directory

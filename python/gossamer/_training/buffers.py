@@ -21,7 +21,8 @@ def broadcast_buffers(comm: Communicator, packing: BufferPacking, remedy: str) -
     try:
         comm.broadcast_tensor(vector, 0)
     except Error as error:
-        error.args = (f"{error}; {remedy}",)
+        if remedy not in str(error):
+            error.args = (f"{error}; {remedy}",)
         raise
     if comm.rank != 0:
         packing.read(vector)

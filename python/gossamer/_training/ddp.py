@@ -10,6 +10,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from .._comm.header import BufferPacking
+from .._comm.local_group import UNNAMED_COLLECTIVE
 from .._comm.tensors import checksum
 from .._runtime.errors import ConfigError
 from .buffers import broadcast_buffers
@@ -38,6 +39,12 @@ _WITHOUT_EFFECT_ON_GRADIENTS = {
     "static_graph",
 }
 
+_FORWARD_REMEDY = (
+    "as with DDP, forward() broadcasts the buffers, so if only some ranks make this call, for example to "
+    "repeat a batch after an out-of-memory error, pass forward_sync_buffers=False, or evaluate with "
+    "model.module"
+)
+
 
 class DdpGossip(Gossip):
     """A peer that accepts the keyword arguments of both ``Gossip`` and DistributedDataParallel.
@@ -51,6 +58,7 @@ class DdpGossip(Gossip):
         syncs_buffers: Whether the arguments ask for rank 0's buffers in every step.
         forward_buffers: The buffers for ``broadcast_buffers()``, or None if it is not needed.
         sync_requests: Which backward passes reduce.
+        backward_hooks: Observes these passes.
     """
 
     def __init__(
@@ -67,11 +75,15 @@ class DdpGossip(Gossip):
         _translate_reducer_arguments(settings)
         super().__init__(model, **settings)
         self.sync_requests = self._step.sync.requests
+        self.backward_hooks = self._steps.backward
         self.forward_buffers: BufferPacking | None = None
         if self._broadcasts_in_forward and self._reduces_exactly() and self.world_size > 1:
             packing = BufferPacking(self._comm.flat.model)
             if packing.size:
                 self.forward_buffers = packing
+                # The processes of a node do not learn the names of each other's collectives.
+                for call in "forward()", UNNAMED_COLLECTIVE:
+                    self._peer.mismatch_remedies[call] = _FORWARD_REMEDY
 
     def _start(self) -> None:
         before = []
@@ -100,11 +112,8 @@ class DdpGossip(Gossip):
     def broadcast_buffers(self) -> None:
         """Collective while gradients are all-reduced: copies rank 0's buffers to all processes."""
         if self.forward_buffers and self.active and self._reduces_exactly():
-            remedy = (
-                "as with DDP, forward() broadcasts the buffers, so if only some ranks make this call, use "
-                "model.module or pass forward_sync_buffers=False"
-            )
-            broadcast_buffers(self._comm, self.forward_buffers, remedy)
+            with self._peer.calling("forward()"):
+                broadcast_buffers(self._comm, self.forward_buffers, _FORWARD_REMEDY)
 
     def training_passes(self) -> contextlib.AbstractContextManager[None]:
         """Declares that the backward passes inside the block are for training, and that no others are."""

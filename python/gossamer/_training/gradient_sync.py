@@ -155,11 +155,11 @@ class GradientSync:
                 return PassKind.LOCAL
         return kind
 
-    def begin_backward(self) -> None:
-        """Decides whether the pass sends gradients before its end."""
+    def begin_backward(self, is_last: bool) -> None:
+        """Decides whether the pass sends gradients before its end. See ``TrainingStep.begin_backward()``."""
         reduces = self.communicates and self.pass_kind() is PassKind.SYNCED and self._state.completes_window
         # A hook must not wait for peers that may be blocked in a collective of their own backward pass.
-        self._sends = reduces and not self._guard.may_block()
+        self._sends = reduces and is_last and not self._guard.may_block()
 
     def gradient_ready(self, index: int) -> None:
         """Takes a parameter's new gradient. If the pass is going to reduce, sends what is complete."""

@@ -4,6 +4,7 @@ import contextlib
 import dataclasses
 import enum
 import functools
+import weakref
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -46,6 +47,12 @@ class BackwardHooks:
         self._reports_gradients = False
         self._indices: set[int] = set()
         self._tasks: set[int] = set()
+        self._callbacks: dict[int, weakref.ref[Any]] = {}  # of the tasks that have not reached their end
+        self._steps_before_pass = 0
+        self._merging_blocks = 0  # the depth of merging_passes()
+        self._merged_passes = 0  # that have ended in such blocks, and are not yet reported
+        self._has_merged = False  # a merged pass has been reported
+        self._accumulates_twice = False  # a parameter has had several gradients in one of them
         self._deferred = cleanup.enter_context(contextlib.ExitStack())
         for index, parameter in enumerate(flat.parameters):
             hook = functools.partial(self._accumulated, index)
@@ -60,24 +67,65 @@ class BackwardHooks:
             self._indices.add(index)
 
     def end_compiled(self) -> None:
-        indices, self._indices = self._indices, set()
-        if not indices:
+        if not self._indices:
             return
-        if self._step.begin_backward(max(indices), is_nested=False):
-            for index in sorted(indices, reverse=True):
+        if self._merged_passes:
+            self._accumulates_twice = True
+        if self._step.begin_backward(max(self._indices), self._merged_passes > 0, self._is_last_pass):
+            for index in sorted(self._indices, reverse=True):
                 self._step.on_gradient(index)
-        self._step.end_backward(indices)
+        self._end_pass()
 
     def forget_pass(self) -> None:
         """Call when no pass is running. One that fails does not report its end."""
         self._task = None
+        self._callbacks.clear()
+        self._merged_passes = 0
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether an exception has ended the last pass of this step, after its first gradient."""
+        is_between_passes = _current_graph_task_id() == -1 and not self._merged_passes
+        return self._task is not None and is_between_passes and self._steps_before_pass == self._step.taken
+
+    @contextlib.contextmanager
+    def merging_passes(self) -> Iterator[None]:
+        """Makes the passes inside the block parts of one, which lasts until ``end_merged_pass()``."""
+        self._merging_blocks += 1
+        try:
+            yield
+        except BaseException:
+            self.forget_pass()
+            self._indices.clear()
+            raise
+        finally:
+            self._merging_blocks -= 1
+
+    def end_merged_pass(self) -> None:
+        """Reports the end of that pass, unless there was none, or an outer block continues it."""
+        if self._merged_passes and not self._merging_blocks:
+            self._has_merged = True
+            with torch.no_grad():  # as in autograd's callbacks
+                self._report_end()
+
+    @property
+    def _is_last_pass(self) -> bool:
+        """Whether no part is expected to follow, which would waste the gradients that were sent early."""
+        return not self._merging_blocks or (self._has_merged and not self._accumulates_twice)
 
     # Dynamo also traces the hooks of an ordinary backward pass that a compiled function starts.
     @torch.compiler.disable
     def _process(self, index: int) -> None:
+        if self._merging_blocks and index in self._indices:
+            self._accumulates_twice = True
         self._indices.add(index)
         if _current_graph_task_id() != self._task:
-            self._reports_gradients = self._step.begin_backward(index, is_nested=self._task is not None)
+            # Autograd drops the callbacks of a pass that fails, so this one is not nested in it.
+            if any(callback() is None for callback in self._callbacks.values()):
+                self.forget_pass()
+            is_nested = self._task is not None
+            self._reports_gradients = self._step.begin_backward(index, is_nested, self._is_last_pass)
+            self._steps_before_pass = self._step.taken
             self._task = _current_graph_task_id()
             self._schedule()
         if self._reports_gradients:
@@ -89,10 +137,13 @@ class BackwardHooks:
             self._tasks.add(task)
             # Queueing twice runs _end() after the callbacks in which DDP and FSDP2 finalize their gradients.
             queue = torch.autograd.Variable._execution_engine.queue_callback
-            queue(lambda: queue(self._end))
+            callback = functools.partial(queue, functools.partial(self._end, task))
+            self._callbacks[task] = weakref.ref(callback)
+            queue(callback)
 
     @torch.compiler.disable
-    def _end(self) -> None:
+    def _end(self, task: int) -> None:
+        self._callbacks.pop(task, None)
         # Reentrant checkpointing runs a nested backward pass inside a node. Defer to the outer pass.
         outer = torch._C._current_autograd_node()
         successors = []
@@ -102,6 +153,15 @@ class BackwardHooks:
             for node in successors:
                 self._deferred.enter_context(node.register_prehook(torch.compiler.disable(self._schedule)))
             return
+        self._end_pass()
+
+    def _end_pass(self) -> None:
+        if self._merging_blocks:
+            self._merged_passes += 1
+        else:
+            self._report_end()
+
+    def _report_end(self) -> None:
         self._deferred.close()
         self._tasks.clear()
         self.forget_pass()

@@ -76,7 +76,9 @@ class GossipDataParallel(DistributedDataParallel):
     @torch.compiler.disable
     def _sync_buffers(self) -> None:
         if not self.gossip.is_averaged:  # the buffers are equal, and one rank may be evaluating alone
-            if self.require_forward_param_sync and not self.gossip.is_accumulating:  # as under no_sync()
+            is_due = self.require_forward_param_sync and not self.gossip.is_accumulating  # as under no_sync()
+            # A rank that repeats a batch, as after an out-of-memory error, has had this broadcast already.
+            if is_due and not self.gossip.backward_hooks.has_failed:
                 self.gossip.broadcast_buffers()
             self.require_forward_param_sync = torch.is_grad_enabled() and self.require_backward_grad_sync
 

@@ -102,18 +102,19 @@ class TrainingStep:
         """GradScaler is about to scale a loss, so it may skip an optimizer from now on."""
         self._overflows.note_scaler()
 
-    def begin_backward(self, first: int, is_nested: bool) -> bool:
+    def begin_backward(self, first: int, is_nested: bool, is_last: bool) -> bool:
         """A pass has accumulated its first gradient. Returns whether it has to call ``on_gradient()``.
 
         Args:
             first: The index of that parameter.
             is_nested: Whether another pass has begun and not ended, as with reentrant checkpointing.
+            is_last: False if further passes may add to the gradients before ``end_backward()``.
         """
         if not is_nested:
             self._notice_discarded_gradients(first)
         if not (self.sync.needs_all_gradients or self._checks.per_gradient):
             return False
-        self.sync.begin_backward()
+        self.sync.begin_backward(is_last)
         return True
 
     def on_gradient(self, index: int) -> None:

@@ -39,6 +39,7 @@ class StepBoundaries:
         guard: Catches up with the script's changes of the model.
         loop: The explicit training loop.
         step: The current training step.
+        backward: Observes its backward passes.
         evaluations: Runs the script's evaluation function.
         resumes: Whether the job has resumed, or the script has called ``resume()``.
     """
@@ -114,6 +115,7 @@ class StepBoundaries:
             check_overflow=check_overflow,
         )
         self._hooks = StepHooks(comm, optimizers, self.step, self.evaluations.check_personal_optimizer)
+        self.backward = self._hooks.backward
 
     def watch_loop(self, loop: Iterator[_Item]) -> Iterator[_Item]:
         """Yields the items of ``steps()`` or ``epochs()``, and tells the checks about a ``break``."""
@@ -220,7 +222,7 @@ class StepBoundaries:
             check.iteration_started()
 
     def _end_iteration(self, has_stepped: bool) -> None:
-        self._hooks.backward.forget_pass()
+        self.backward.forget_pass()
         self.step.end_iteration(has_stepped)
         # Loops may or may not advance their schedulers if GradScaler skips a step.
         if self.step.updated_in_iteration:

@@ -28,18 +28,22 @@ _COMPARED_BATCHES = 64  # per epoch, to find out whether a loader shuffles
 
 
 class EpochBatches:
-    """The remaining batches of one epoch."""
+    """The remaining batches of one epoch.
+
+    Attributes:
+        remaining: Their number, or None if the loader has no exact length.
+    """
 
     def __init__(self, iterate: Callable[[], Iterator[Any]], remaining: int | None) -> None:
-        self._iterate, self._remaining = iterate, remaining
+        self._iterate, self.remaining = iterate, remaining
 
     def __iter__(self) -> Iterator[Any]:
         return self._iterate()
 
     def __len__(self) -> int:
-        if self._remaining is None:
+        if self.remaining is None:
             raise TypeError("the data loader has no exact length")
-        return self._remaining
+        return self.remaining
 
 
 class _Order:

@@ -56,6 +56,7 @@ class FrameworkGossip(DdpGossip):
         standalone: Whether each member is a separate framework job, whose checkpoints Gossamer manages. That
             is so in an elastic run, and if no launcher spans the machines.
         has_begun_loop: Whether ``steps()`` or ``epochs()`` has been called.
+        wrap_epochs: Lets an integration adapt ``epochs()``. It takes that method and its arguments.
         shard_data: Whether such a member must skip the batches of the others.
         asynchronous: Whether the algorithm lets each peer train at its own pace.
     """
@@ -90,6 +91,7 @@ class FrameworkGossip(DdpGossip):
         self.checkpoint_dir = checkpoint_dir
         self.has_begun_loop = False
         self.on_loop: Callable[[], None] = lambda: None
+        self.wrap_epochs: Callable[..., Any] = lambda epochs, *args, **kwargs: epochs(*args, **kwargs)
         self._loader_indices = itertools.count()
         self._collectives_remedy = collectives_remedy
         self._script_uses_estimates = False
@@ -283,7 +285,7 @@ class FrameworkGossip(DdpGossip):
         """Like ``Gossip.epochs()``, but not for a standalone member."""
         self.require_for_standalone({"steps() instead of epochs()": not self.standalone})
         self._begin_loop()
-        return super().epochs(*args, **kwargs)
+        return self.wrap_epochs(super().epochs, *args, **kwargs)
 
     def rank_files(self) -> list[RankFile]:
         """Returns the files in which the ranks keep their data positions. Call it before finishing."""
@@ -479,6 +481,20 @@ def training_passes(gossip: DdpGossip | None) -> contextlib.AbstractContextManag
     if gossip is None:
         return contextlib.nullcontext()
     return gossip.training_passes()
+
+
+@contextlib.contextmanager
+def one_backward_pass(gossip: DdpGossip | None) -> Iterator[None]:
+    """Reduces the gradients once, after the block, however many backward passes a loss makes in it.
+
+    A library that finds a DistributedDataParallel wrapper achieves that with its ``no_sync()``.
+    """
+    if not (gossip and gossip.active):
+        yield
+        return
+    with gossip.backward_hooks.merging_passes():
+        yield
+    gossip.backward_hooks.end_merged_pass()
 
 
 def no_sync(gossip: Gossip | None) -> contextlib.AbstractContextManager[None]:

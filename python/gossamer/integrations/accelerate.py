@@ -16,11 +16,13 @@ from torch.utils.data import DataLoader
 
 from .._runtime.errors import ConfigError, PeerLostError
 from .._runtime.versions import check_version
+from ._accumulation import AccumulationWindows
 from ._common import (
     PEER_STATE,
     FrameworkGossip,
     averaged,
     no_sync,
+    one_backward_pass,
     reporting_replaced_settings,
     training_passes,
 )
@@ -60,6 +62,7 @@ class GossipAccelerator(Accelerator):
         self._divided_loaders = 0  # how many of those have been divided between the members
         super().__init__(*args, **kwargs)
         self._gossip_settings = settings_for(self, gossip)
+        self._windows = AccumulationWindows(self)
 
     def prepare(self, *args: Any, **kwargs: Any) -> Any:
         """Prepares the objects, and joins the run if they include a trainable model."""
@@ -123,6 +126,7 @@ class GossipAccelerator(Accelerator):
             "iterate with accelerator.gossip.steps() or epochs(), and add the setting checkpoint_dir",
         )
         self.gossip.on_loop = self._register_for_loop
+        self.gossip.wrap_epochs = self._windows.epochs
         self._joined_models = len(models)
 
     def _prepare_standalone(self) -> None:
@@ -193,6 +197,13 @@ class GossipAccelerator(Accelerator):
         """Collective: temporarily replaces the prepared models with their averages over all peers."""
         return averaged(self.gossip)
 
+    @contextlib.contextmanager
+    def accumulate(self, *models: nn.Module) -> Iterator[None]:
+        """Accumulates the gradients of one batch. In ``gossip.epochs()``, call it once for each."""
+        self._windows.begin_batch()
+        with super().accumulate(*models):
+            yield
+
     def no_sync(self, model: nn.Module) -> contextlib.AbstractContextManager[None]:
         """Suspends gradient reduction for all prepared models."""
         return no_sync(self.gossip)
@@ -219,7 +230,7 @@ class GossipAccelerator(Accelerator):
                 )
             gossip.attach(*self._optimizers)
             gossip.log_loss(loss)
-        with training_passes(gossip):
+        with training_passes(gossip), one_backward_pass(gossip):
             super().backward(loss, **kwargs)
 
     def clip_grad_norm_(self, parameters: Iterable[Tensor], max_norm: float, norm_type: float = 2) -> Tensor:

@@ -27,6 +27,7 @@ from ._common import (
     FrameworkGossip,
     averaged,
     no_sync,
+    one_backward_pass,
     reporting_replaced_settings,
     training_passes,
 )
@@ -99,9 +100,14 @@ class GossipTrainer(Trainer):
         """Creates an accelerator that clips the combined gradient, and does not wrap the model in DDP."""
         super().create_accelerator_and_postprocess()
         self.accelerator.clip_grad_norm_ = self._clip_combined_gradient
+        self.accelerator.backward = functools.partial(self._backward, self.accelerator.backward)
         self.accelerator.prepare_model = functools.partial(
             self._prepare_model, self.accelerator.prepare_model
         )
+
+    def _backward(self, backward: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        with one_backward_pass(self.gossip):
+            backward(*args, **kwargs)
 
     def _clip_combined_gradient(self, *args: Any, **kwargs: Any) -> Tensor:
         self._norm_is_estimate = bool(self.gossip and self.gossip.active and self.gossip.estimates_statistics)
@@ -202,6 +208,8 @@ class GossipTrainer(Trainer):
         with no_sync(accumulating), self._metric_scope():
             with training_passes(self.gossip):
                 loss = super().training_step(*args, **kwargs)
+                if self.gossip:  # a subclass may leave all passes to compute_loss()
+                    self.gossip.backward_hooks.end_merged_pass()
         loss = self._token_loss.measure(loss, self._backward_scale(loss))
         if self.gossip and self.gossip.active:
             self.gossip.log(loss.detach().mean() * self.current_gradient_accumulation_steps)
@@ -226,9 +234,14 @@ class GossipTrainer(Trainer):
             yield
 
     def compute_loss_context_manager(self) -> contextlib.ExitStack:
-        """Applies ``local_metrics="gather"``. Before the loss, trainers also gather rewards and counts."""
+        """Defers the reduction of the loss's own backward passes, and applies ``local_metrics="gather"``.
+
+        That covers only the loss, because trainers also gather rewards and counts before it.
+        """
         scope = contextlib.ExitStack()
         scope.enter_context(super().compute_loss_context_manager())
+        if self._in_training_step and self.gossip:
+            scope.enter_context(self.gossip.backward_hooks.merging_passes())
         if (
             self._in_training_step
             and self._local_metrics == "gather"

@@ -32,7 +32,7 @@ model = Model().to(device)
 optimizer = torch.optim.AdamW(model.parameters(), lr=4e-3)
 gossip = gossamer.join(model, optimizer)  # waits for all peers
 torch.manual_seed(gossip.rank)  # each peer samples different batches
-for step in range(101):
+for step in gossip.steps(101):  # continues a job that was stopped, given the same --out
     text = torch.stack([manual[start : start + 33] for start in torch.randint(len(manual) - 33, (16,))])
     loss = nn.functional.cross_entropy(model(text[:, :-1]).flatten(0, 1), text[:, 1:].flatten())
     optimizer.zero_grad()

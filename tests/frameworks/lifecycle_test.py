@@ -204,7 +204,7 @@ def test_lightning_saves_on_sigterm(tmp_path):
 
     def peer():
         options = {"callbacks": [OnExceptionCheckpoint(tmp_path)]}
-        with pytest.raises(SystemExit if rank() == 1 else gossamer.Error):
+        with pytest.raises(SystemExit, match="143"):
             train(Job("lightning", tmp_path, CHOCO, save=True, on_batch=terminate_one_peer, options=options))
 
     launch(peer)

@@ -354,7 +354,7 @@ class WorkerHandle:
             raise error
 
     def interrupt(self) -> None:
-        """Ends the script from a signal handler. The worker may be on the stack, so ``abort()`` comes later."""
+        """Ends the script from a signal handler. The worker may be running, so ``abort()`` follows later."""
         if self.active and not self.aborting:
             self._interruption = SystemExit(exit_code(ErrorCode.INTERRUPTED))
             raise self._interruption

@@ -143,3 +143,9 @@ def test_damaged_step_is_not_replaced_by_another():
     Path("trunk/checkpoints/8/manifest.json").unlink()
     with pytest.raises(gossamer.Error, match="none is usable.*name another checkpoint"):
         run(lambda session: session.resume("trunk/checkpoints/8"))
+
+
+def test_rollback_logs_only_the_step_that_it_resumes_from(capsys):
+    run(reading("trunk/checkpoints/4"))
+    output = capsys.readouterr().out
+    assert "resuming from step 4" in output and "from step 0" not in output

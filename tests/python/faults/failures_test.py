@@ -188,7 +188,7 @@ def test_stop_does_not_wait_for_a_busy_peer():
             if rank > 0:
                 saved.wait(TIMEOUT_S)
 
-    assert STOPPED in run_peers(run, 3)
+    assert run_peers(run, 3) == [STOPPED] * 3
     assert set(saved_alone()) == {0, 1, 2}
     assert abs(resumed(3)[0] - 20) <= 2
 
@@ -303,7 +303,7 @@ def test_asynchronous_stop_does_not_wait_for_a_distant_collective(ahead):
         time.sleep(0.002)
 
     exits = run_peers(lambda _: train(10**6, before_step, "ad-psgd", timeouts={"stop": "1 s"}), 2)
-    assert (exits[ahead], exits[1 - ahead]) == (LOST, STOPPED)
+    assert exits == [STOPPED] * 2
     assert set(saved_alone()) == {0, 1}
 
 

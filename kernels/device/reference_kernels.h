@@ -2,6 +2,9 @@
 //
 // Lane l handles elements l, l + 32, ... of a tile, so each ballot yields one word of signs. Elements beyond
 // the end of a partial tile are zeros. Every Status is in host memory, so it must not be read.
+//
+// These kernels are limited by their instructions rather than by memory. So the arithmetic covers all eight
+// elements of a lane without testing their bounds, and only partial tiles pay for masking.
 #pragma once
 
 #include <cfloat>
@@ -29,27 +32,64 @@ struct EdgeTile {
   std::uint32_t chunk;
   std::uint64_t in_chunk;  // the index of its first element there
 
+  GOSSAMER_HD bool is_full() const { return count == kTile; }
+
   // Calls visit(index in the lane's Float8, index in the tile) for the elements of `lane`.
   template <class Visit>
   GOSSAMER_HD void for_elements(unsigned lane, const Visit& visit) const {
+    if (is_full()) {
+      GOSSAMER_UNROLL
+      for (unsigned r = 0; r < 8; ++r) visit(r, kLanes * r + std::size_t{lane});
+      return;
+    }
     GOSSAMER_UNROLL
     for (unsigned r = 0; r < 8; ++r)
-      if (kLanes * r + lane < count) visit(r, kLanes * r + lane);
+      if (kLanes * r + lane < count) visit(r, kLanes * r + std::size_t{lane});
+  }
+
+  // Sets the values of `lane` that are beyond the end of the tile to zero.
+  GOSSAMER_HD void clear_padding(unsigned lane, Float8& values) const {
+    if (is_full()) return;
+    GOSSAMER_UNROLL
+    for (unsigned r = 0; r < 8; ++r)
+      if (kLanes * r + lane >= count) values.v[r] = 0;
+  }
+
+  // Returns the sign bits of the elements of `lane`.
+  GOSSAMER_HD Code8 load_signs(const std::byte* payload, unsigned lane) const {
+    const std::byte* const bits = payload + codes;
+    Code8 signs{};
+    if (is_full() && aligned(bits, alignof(Words<2>))) {
+      GOSSAMER_UNROLL
+      for (unsigned r = 0; r < 8; r += 2) {
+        const Words<2> words = reinterpret_cast<const Words<2>*>(bits)[r / 2];
+        signs.v[r] = words.v[0] >> lane & 1u;
+        signs.v[r + 1] = words.v[1] >> lane & 1u;
+      }
+      return signs;
+    }
+    GOSSAMER_UNROLL
+    for (unsigned r = 0; r < 8; ++r)
+      if (kLanes * r + lane < count) signs.v[r] = code_at<Code::sign>(bits + 4 * r, count, lane);
+    return signs;
   }
 
   GOSSAMER_HD Float8 load(const float* vector, unsigned lane) const {
     Float8 values{};
-    for_elements(lane, [&](unsigned r, unsigned i) { values.v[r] = vector[first + i]; });
+    for_elements(lane, [&](unsigned r, std::size_t i) { values.v[r] = vector[first + i]; });
     return values;
   }
 
   GOSSAMER_HD ReferenceLane unpack(unsigned lane) const {
-    ReferenceLane elements{};
+    std::int32_t packed[8] = {};
+    for_elements(lane, [&](unsigned r, std::size_t i) { packed[r] = reference.codes[i]; });
     const ReferenceFormat format = *reference.formats;
-    for_elements(lane, [&](unsigned r, unsigned i) {
-      elements.values.v[r] = format.value(reference.codes[i]);
-      elements.histories[r] = format.history(reference.codes[i]);
-    });
+    ReferenceLane elements;
+    GOSSAMER_UNROLL
+    for (unsigned r = 0; r < 8; ++r) {
+      elements.values.v[r] = format.value(packed[r]);
+      elements.histories[r] = format.history(packed[r]);
+    }
     return elements;
   }
 
@@ -60,7 +100,7 @@ struct EdgeTile {
     const ReferenceFormat format = reference_format(max_bits, sign_scale);
     warp.each([&](unsigned lane) {
       if (lane == 0) *reference.formats = format;
-      for_elements(lane, [&](unsigned r, unsigned i) {
+      for_elements(lane, [&](unsigned r, std::size_t i) {
         reference.codes[i] = format.code(lanes[lane].values.v[r], lanes[lane].histories[r]);
       });
     });
@@ -124,9 +164,11 @@ struct OpenReference {
                          load_sign_scale(payloads.theirs + tile.scale, status));
     const float gain_squares = warp.sum([&](unsigned lane) {
       float total = 0;
-      tile.for_elements(lane, [&](unsigned r, unsigned i) {
-        const std::uint32_t q_sign = code_at<Code::sign>(payloads.own + tile.codes, tile.count, i),
-                            p_sign = code_at<Code::sign>(payloads.theirs + tile.codes, tile.count, i);
+      const Code8 own_signs = tile.load_signs(payloads.own, lane);
+      const Code8 their_signs = tile.load_signs(payloads.theirs, lane);
+      GOSSAMER_UNROLL
+      for (unsigned r = 0; r < 8; ++r) {
+        const std::uint32_t q_sign = own_signs.v[r], p_sign = their_signs.v[r];
         std::uint32_t& history = lanes[lane].histories[r];
         const std::uint32_t reversals = format.reversals(history, q_sign, p_sign);
         const float gain = gain_of(history), share = share_of(reversals);
@@ -136,22 +178,25 @@ struct OpenReference {
         history = next_history(history, reversals, q_sign, p_sign);
         sum[lane].v[r] += payloads.weight * share * (p - q);
         if (q_sign != p_sign) total += (share * gain) * (share * gain);
-      });
+      }
+      // The signs of the padding agree, so it has moved only the reference.
+      tile.clear_padding(lane, lanes[lane].values);
       return total;
     });
     return sign_mix_squares(payloads.weight, scale, gain_squares);
   }
 
   // Has the effect of packing and unpacking.
-  GOSSAMER_HD void round(Warp& warp, const EdgeTile& tile) {
+  GOSSAMER_HD void round(Warp& warp) {
     format =
         reference_format(warp.max([&](unsigned lane) { return largest_bits(lanes[lane].values); }), scale);
     warp.each([&](unsigned lane) {
-      tile.for_elements(lane, [&](unsigned r, unsigned) {
+      GOSSAMER_UNROLL
+      for (unsigned r = 0; r < 8; ++r) {
         const std::int16_t code = format.code(lanes[lane].values.v[r], lanes[lane].histories[r]);
         lanes[lane].values.v[r] = format.value(code);
         lanes[lane].histories[r] = format.history(code);
-      });
+      }
     });
   }
 };
@@ -178,10 +223,27 @@ struct HeldRound {
   GOSSAMER_HD Float8 load(const EdgeTile& tile, unsigned lane) const {
     const SnapshotTensor from = snapshot_of(tile);
     Float8 values{};
-    tile.for_elements(lane, [&](unsigned r, unsigned i) {
-      values.v[r] = load_as_float(from.data, from.is_bf16 ? FloatType::bf16 : FloatType::fp32, i);
-    });
+    const auto load_all = [&](FloatType type) {
+      tile.for_elements(lane,
+                        [&](unsigned r, std::size_t i) { values.v[r] = load_as_float(from.data, type, i); });
+    };
+    // With a constant type, the elements need no test of their own.
+    if (from.is_bf16)
+      load_all(FloatType::bf16);
+    else
+      load_all(FloatType::fp32);
     return values;
+  }
+
+  GOSSAMER_HD void store(const EdgeTile& tile, unsigned lane, const Float8& values) const {
+    const SnapshotTensor to = snapshot_of(tile);
+    const auto store_all = [&](FloatType type) {
+      tile.for_elements(lane, [&](unsigned r, std::size_t i) { store_as(to.data, type, i, values.v[r]); });
+    };
+    if (to.is_bf16)
+      store_all(FloatType::bf16);
+    else
+      store_all(FloatType::fp32);
   }
 
   // Returns the end of the exchanges that have the hop of exchange `first`.
@@ -245,7 +307,7 @@ struct UnpackReference {
         if (largest_bits(values) >= kInfinityBits)
           status->rejected = 1;
         else
-          tile.for_elements(lane, [&](unsigned r, unsigned i) { x[tile.first + i] = values.v[r]; });
+          tile.for_elements(lane, [&](unsigned r, std::size_t i) { x[tile.first + i] = values.v[r]; });
       });
     });
   }
@@ -281,7 +343,7 @@ struct EncodeSigns {
       if (round.exchanges[e].reference != packed) continue;
       typename Warp::template PerLane<Float8> unused{};
       reference.exchange(warp, tile, round.exchanges[e], unused, status);
-      reference.round(warp, tile);
+      reference.round(warp);
     }
     return reference;
   }
@@ -310,11 +372,12 @@ struct EncodeSigns {
     const std::uint32_t max_bits = warp.max([&](unsigned lane) {
       const Float8 model = values[lane];
       const ReferenceLane& reference = edge.lanes[lane];
-      values[lane] = gains[lane] = Float8{};
-      tile.for_elements(lane, [&](unsigned r, unsigned) {
+      GOSSAMER_UNROLL
+      for (unsigned r = 0; r < 8; ++r) {
         values[lane].v[r] = model.v[r] - reference.values.v[r];
         gains[lane].v[r] = gain_of(reference.histories[r]);
-      });
+      }
+      tile.clear_padding(lane, gains[lane]);
       return largest_bits(values[lane]);
     });
     const std::uint32_t exponent = reference_exponent(max_bits);
@@ -393,7 +456,7 @@ struct MixSigns {
     OpenReference<Warp> reference(warp, tile);
     const double squares = reference.exchange(warp, tile, {own, theirs, nullptr, weight}, model, status);
     warp.each([&](unsigned lane) {
-      tile.for_elements(lane, [&](unsigned r, unsigned i) { out[tile.first + i] = model[lane].v[r]; });
+      tile.for_elements(lane, [&](unsigned r, std::size_t i) { out[tile.first + i] = model[lane].v[r]; });
     });
     tile.pack(warp, reference.lanes, reference.scale, status);
     return squares;
@@ -484,12 +547,11 @@ struct FinishRound {
       else
         warp.each([&](unsigned lane) { add_eight(sum[lane], model[lane]); });
     }
-    const SnapshotTensor to = round.snapshot_of(tile);
     warp.each([&](unsigned lane) {
-      tile.for_elements(lane, [&](unsigned r, unsigned i) {
-        const float correction = (model[lane].v[r] - origin[lane].v[r]) + last[lane].v[r];
-        store_as(to.data, to.is_bf16 ? FloatType::bf16 : FloatType::fp32, i, correction);
-      });
+      Float8 correction = model[lane];
+      subtract_eight(origin[lane], correction);
+      add_eight(last[lane], correction);
+      round.store(tile, lane, correction);
     });
     return squares;
   }

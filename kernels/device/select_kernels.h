@@ -275,8 +275,8 @@ struct PickDigit {
     const Digit digit = digit_of(state, round);
     std::uint64_t rank = state.rank;
     const std::uint32_t bin = bin_of_rank(warp, bins + index * kDigitBins, kDigitBins, &rank);
-    const std::uint32_t prefix = round == 0 ? bin : state.prefix << (digit.upper - digit.shift) | bin;
     warp.once([&] {
+      const std::uint32_t prefix = round == 0 ? bin : state.prefix << (digit.upper - digit.shift) | bin;
       state.prefix = prefix;
       state.rank = rank;
       if (round == 2) {

@@ -11,8 +11,11 @@ if host_machine.cpu_family() == 'x86_64'
   gtests += {'program': selection_test, 'tests': {'kernel-selection': ['*']}}
 endif
 
+device_cases_lib = static_library('device_cases', 'device_cases.cc', 'device_vector_cases.cc',
+  override_options: optimized, dependencies: kernels_dep)
+
 # The compiled GPU kernels, in the interpreter and on a GPU if there is one.
-device_test = executable('device_test', 'device_cases.cc', 'device_vector_cases.cc', 'device_test.cc',
+device_test = executable('device_test', 'device_test.cc', link_with: device_cases_lib,
   override_options: optimized, dependencies: [fake_cuda_dep, gtest_dep])
 gtests += {'program': device_test, 'tests': {
   'device-long': ['*.Long*', {'suite': 'long', 'timeout': 900, 'depends': libcuda}],
@@ -22,3 +25,25 @@ gtests += {'program': device_test, 'tests': {
 }, 'samples': {
   'device': '-*/low_rank_3_*:*/low_rank_4_*:*/low_rank_*_by_tensor__rejects',
 }}
+
+# The source of the same kernels under ThreadSanitizer, which excludes other instrumentation.
+tsan = '-fsanitize=thread'
+if (host_machine.cpu_family() == 'x86_64' and not sanitized and not get_option('b_coverage')
+    and cpp.links('int main() {}', args: tsan, name: 'ThreadSanitizer'))
+  fiber_warp_lib = static_library('fiber_warp', 'fiber_warp.cc', include_directories: root_inc,
+    override_options: 'optimization=2')
+  # The instrumented copies of inline functions replace those of the libraries.
+  race_test = executable('race_test', 'fiber_stream.cc', 'race_test.cc', cpp_args: [tsan, '-g1'],
+    link_args: tsan, link_with: [fiber_warp_lib, device_cases_lib],
+    override_options: unity + ['optimization=g'], dependencies: [kernels_dep, gtest_dep])
+  # Before GCC 14, ThreadSanitizer fails with 32 bits of address space randomization. A container may not be
+  # allowed to turn that off.
+  fixed_addresses = ['setarch', 'x86_64', '-R']
+  if run_command('env', fixed_addresses, 'true', check: false).returncode() != 0
+    fixed_addresses = []
+  endif
+  test('kernel-races', find_program('env'), args: [fixed_addresses, race_test, '--gtest_filter=-Long*'],
+    protocol: 'gtest', timeout: 600)
+  test('kernel-races-long', find_program('env'), args: [fixed_addresses, race_test, '--gtest_filter=Long*'],
+    protocol: 'gtest', timeout: 1800, suite: 'long')
+endif

@@ -22,6 +22,7 @@
 #include "kernels/implementations.h"
 #include "runtime/config/launch_info.h"
 #include "runtime/config/run_config.h"
+#include "runtime/control/rendezvous/preflight.h"
 #include "runtime/session/data_plane/session_options.h"
 #include "runtime/session/data_plane/world.h"
 #include "transports/factory/transports.h"

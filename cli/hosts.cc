@@ -21,6 +21,7 @@
 #include "runtime/control/control.h"
 #include "runtime/control/key.h"
 #include "runtime/control/net/addresses.h"
+#include "runtime/control/rendezvous/preflight.h"
 #include "runtime/launcher/exit_code.h"
 #include "runtime/monitoring/collector/output_dir.h"
 

@@ -1,7 +1,6 @@
 #include "cli/run_command.h"
 
 #include <fmt/format.h>
-#include <sched.h>
 
 #include <algorithm>
 #include <cstdio>
@@ -276,12 +275,6 @@ std::string resume_hint(std::string_view command, const std::string& out, int co
   if (checkpoints.empty()) return "";
   return fmt::format("gossamer: run `gossamer {} {} --resume` to resume from step {}{}\n", command, out,
                      checkpoints.front().step, command == "peer" ? " (use the same launcher)" : "");
-}
-
-std::size_t usable_cores() {
-  cpu_set_t set;
-  CPU_ZERO(&set);
-  return ::sched_getaffinity(0, sizeof set, &set) == 0 ? static_cast<std::size_t>(CPU_COUNT(&set)) : 0;
 }
 
 std::vector<Argument> with_overrides(Overrides& overrides, std::vector<Argument> others) {

@@ -99,9 +99,6 @@ Command peer_subcommand(PeerMain peer_main);
 // checkpoint, or if resuming would hit the same error.
 std::string resume_hint(std::string_view command, const std::string& out, int code);
 
-// Returns the size of this process's CPU affinity mask, or 0 if it is unknown.
-std::size_t usable_cores();
-
 // Returns the level selected by --quiet or --verbose, else by GOSSAMER_LOG, else info.
 Result<LogLevel> log_level(bool quiet, bool verbose, const Environment& environment);
 

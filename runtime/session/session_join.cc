@@ -425,6 +425,7 @@ Result<SessionWorld> make_world(const SessionOptions& options, const Layout& lay
   std::unique_ptr<Stream> stream;
   Device device;
   if (options.device) {
+    warn(check_cores_for_gpu(usable_cores()));
     GOSSAMER_TRY_ASSIGN(
         stream, make_cuda_stream(*options.device, {.allocator = options.allocator, .high_priority = true}));
     GOSSAMER_TRY_ASSIGN(device.memory, make_cuda_memory({.device = *options.device}));

@@ -1,6 +1,7 @@
 #include "runtime/control/rendezvous/preflight.h"
 
 #include <fmt/format.h>
+#include <sched.h>
 #include <sys/resource.h>
 #include <sys/socket.h>
 
@@ -117,6 +118,18 @@ std::string check_locked_memory(std::size_t bytes) {
   return "this process may lock " + std::to_string(allowed >> 20) + " MiB of memory, but RDMA needs about " +
          std::to_string((bytes >> 20) + 1) +
          " MiB for this model: run `ulimit -l unlimited`, or raise memlock in /etc/security/limits.conf";
+}
+
+std::size_t usable_cores() {
+  cpu_set_t set;
+  CPU_ZERO(&set);
+  return ::sched_getaffinity(0, sizeof set, &set) == 0 ? static_cast<std::size_t>(CPU_COUNT(&set)) : 0;
+}
+
+std::string check_cores_for_gpu(std::size_t cores) {
+  if (cores != 1) return {};
+  return "this process may use only one CPU core, so its GPU will idle while the exchange or a data loader "
+         "runs: give it at least 4 (`srun --cpus-per-task=4`, or `mpirun --bind-to none`)";
 }
 
 std::string check_clock_skew(const std::string& host, Duration ahead) {

@@ -51,6 +51,11 @@ std::vector<std::string> unreachable(const std::vector<Destination>& destination
 std::string check_open_files(std::size_t peers);
 std::string check_locked_memory(std::size_t bytes);
 
+// Returns the size of this process's CPU affinity mask, or 0 if it is unknown.
+std::size_t usable_cores();
+// Checks that number for a process that trains on a GPU.
+std::string check_cores_for_gpu(std::size_t cores);
+
 // `ahead` is the clock of `host` minus the local clock.
 std::string check_clock_skew(const std::string& host, Duration ahead);
 

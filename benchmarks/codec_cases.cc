@@ -4,7 +4,6 @@
 #include <cmath>
 #include <utility>
 
-#include "kernels/convert.h"
 #include "kernels/edge_reference.h"
 #include "kernels/low_rank_payload.h"
 
@@ -125,11 +124,6 @@ void add_one_bit_cases(Stream& stream, const KernelVectors& vectors, std::vector
         mix_signs(stream, *layout, {payload, payload, 0.5f, reference, vectors.out, {}, vectors.out}));
     return stream.finish();
   };
-  const auto look_ahead = [=, &stream] {
-    const ExtrapolatedRange all[] = {{.count = vectors.x.size(), .factor = 0.9f}};
-    extrapolate(stream, all, vectors.x, vectors.out);
-    return stream.finish();
-  };
   cases->push_back({.name = "one-bit encode",
                     .bytes = 6,
                     .read_bound = true,
@@ -143,7 +137,6 @@ void add_one_bit_cases(Stream& stream, const KernelVectors& vectors, std::vector
                     .payload = used,
                     .payload_passes = 1,
                     .prepare = prepare});
-  cases->push_back({.name = "one-bit lookahead", .bytes = 12, .run = look_ahead});
 }
 
 Result<KernelRow> measure_case(const KernelCase& entry, const KernelCase& limit, std::size_t elements,

@@ -57,7 +57,11 @@ void add_codec_cases(const std::string& name, std::shared_ptr<const Compressor> 
                      const CompressionOptions& options, Stream& stream, const KernelVectors& vectors,
                      std::vector<KernelCase>* cases);
 
-// Appends the cases for the kernels of one-bit gossip. `vectors` must be in the memory of `stream`.
+// Appends the passes of a step of the default with three hops, for an fp32 and a bf16 model. `vectors` must
+// be in the memory of `stream`, where the first case that runs allocates another 15 bytes per element.
+void add_step_cases(Stream& stream, const KernelVectors& vectors, std::vector<KernelCase>* cases);
+
+// Appends the cases for one-bit gossip without large chunks. `vectors` must be in the memory of `stream`.
 void add_one_bit_cases(Stream& stream, const KernelVectors& vectors, std::vector<KernelCase>* cases);
 
 // Appends the cases for the vector kernels. `stream` is a host Stream or a DeviceStream.

@@ -35,6 +35,7 @@ Result<> measure_device(DeviceStream& stream, const DeviceBench& bench,
                           .payload = payload.span()};
     std::vector<KernelCase> cases;
     add_vector_cases(stream, v, &cases);
+    add_step_cases(stream, v, &cases);
     add_one_bit_cases(stream, v, &cases);
     const KernelCase limit = cases.front();  // a device-to-device copy
     for (const NamedCodec& named : measured_codecs()) {

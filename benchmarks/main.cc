@@ -45,6 +45,7 @@ Result<> measure_host(const Flags& flags, const Kernels* kernels, const ShowRow&
 
   std::vector<KernelCase> cases;
   add_vector_cases(*stream, v, &cases);
+  add_step_cases(*stream, v, &cases);
   add_one_bit_cases(*stream, v, &cases);
   for (const NamedCodec& named : measured_codecs()) {
     GOSSAMER_TRY_ASSIGN(auto codec, make_compressor(named.options, kernels));

@@ -1,7 +1,7 @@
 // Standalone runner for the device tests (tests/kernels/device_cases.h) and the GPU kernel benchmark.
 //
-//   gpu_check tests [FIRST]   runs the cases starting at index FIRST, printing one line each
-//   gpu_check bench TABLE     writes the benchmark results to the Markdown file TABLE
+//   gpu_check tests [FIRST]            runs the cases starting at index FIRST, printing one line each
+//   gpu_check bench TABLE [ELEMENTS]   writes the benchmark results to the Markdown file TABLE
 //
 // Exit codes: 0 on success, 1 on failure, 3 if a failure left the device unusable, 77 if there is no GPU.
 #include <cstdio>
@@ -55,7 +55,8 @@ int run_tests(std::size_t first) {
   return failed == 0 ? 0 : 1;
 }
 
-int run_bench(const char* path) {
+// `size` is the length of the vectors, or 0 for the default ones.
+int run_bench(const char* path, std::size_t size) {
   const auto devices = cuda_devices();
   if (!devices) return absent(devices.error());
   auto stream = make_cuda_stream(0);
@@ -70,6 +71,7 @@ int run_bench(const char* path) {
   std::fprintf(table,
                "| pass | elements | ms | GB/s | device copy GB/s | ratio |\n|---|---|---|---|---|---|\n");
   DeviceBench bench;
+  if (size > 0) bench.elements = {size};
   bool all = true;
   bench.failed = [&](const std::string& name, std::size_t elements, const Error& why) {
     all = false;
@@ -100,7 +102,8 @@ int run_bench(const char* path) {
 int main(int argc, char** argv) {
   if ((argc == 2 || argc == 3) && std::strcmp(argv[1], "tests") == 0)
     return gossamer::run_tests(argc == 3 ? std::strtoul(argv[2], nullptr, 10) : 0);
-  if (argc == 3 && std::strcmp(argv[1], "bench") == 0) return gossamer::run_bench(argv[2]);
-  std::fprintf(stderr, "usage: gpu_check tests [FIRST] | gpu_check bench TABLE\n");
+  if ((argc == 3 || argc == 4) && std::strcmp(argv[1], "bench") == 0)
+    return gossamer::run_bench(argv[2], argc == 4 ? std::strtoul(argv[3], nullptr, 10) : 0);
+  std::fprintf(stderr, "usage: gpu_check tests [FIRST] | gpu_check bench TABLE [ELEMENTS]\n");
   return 2;
 }

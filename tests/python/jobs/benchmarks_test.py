@@ -52,6 +52,8 @@ def test_kernels_have_rows_for_torch_equivalents(build_dir, capsys):
     assert mix["bytes"] == 4 * 4 * 10000
     assert mix["ratio"] == pytest.approx(mix["bytes"] / mix["seconds"] / mix["limit_bytes_per_second"])
     assert rows["encode top-k 1 %"]["speedup"] > 0
+    for kernel in "sketch gradient", "adjust matrices", "encode hop 3", "finish round":
+        assert rows[f"fp32 step: {kernel}"]["bytes"] > rows[f"bf16 step: {kernel}"]["bytes"]
 
     gossamer.launch(run_script, 1, "torch_kernels.py", "--elements", "10000")
     names = {line[:40].strip() for line in capsys.readouterr().out.splitlines() if line.endswith(" ms")}

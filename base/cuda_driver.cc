@@ -75,6 +75,19 @@ void PrimaryContext::pop() const {
   (void)api_.cuCtxPopCurrent_v2(&popped);
 }
 
+// A flag of the context would have the same effect, but would also change how the application waits.
+Status PrimaryContext::synchronize(StreamHandle stream) const {
+  EventHandle event = nullptr;
+  Status status = api_.cuEventCreate(&event, kEventBlockingSync | kEventDisableTiming);
+  if (status == kSuccess) {
+    status = api_.cuEventRecord(event, stream);
+    if (status == kSuccess) status = api_.cuEventSynchronize(event);
+    (void)api_.cuEventDestroy_v2(event);
+  }
+  // Callers free memory afterwards, so the stream must be idle even if the event has failed.
+  return status == kSuccess ? kSuccess : api_.cuStreamSynchronize(stream);
+}
+
 Result<> PrimaryContext::check(Status status, std::string_view action, Errc code) const {
   if (status == kSuccess) return {};
   return fail(code, fmt::format("CUDA device {}, {}: {}", device_, action, api_.describe(status)));

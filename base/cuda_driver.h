@@ -22,7 +22,8 @@ using ModuleHandle = void*;
 using StreamHandle = void*;  // interchangeable with cudaStream_t
 
 inline constexpr Status kSuccess = 0, kOutOfMemory = 2, kNotReady = 600;
-inline constexpr unsigned kStreamNonBlocking = 1, kEventDisableTiming = 2;
+inline constexpr unsigned kStreamNonBlocking = 1;
+inline constexpr unsigned kEventBlockingSync = 1, kEventDisableTiming = 2;
 inline constexpr int kCapabilityMajor = 75, kCapabilityMinor = 76,
                      kWritesOrdering = 118;  // device attributes
 inline constexpr int kSyncMemops = 6;        // pointer attribute
@@ -49,6 +50,7 @@ inline constexpr const char* kDriverLibrary = "libcuda.so.1";
   FUNCTION(cuEventElapsedTime, (float* milliseconds, EventHandle begin, EventHandle end))                \
   FUNCTION(cuEventQuery, (EventHandle))                                                                  \
   FUNCTION(cuEventRecord, (EventHandle, StreamHandle))                                                   \
+  FUNCTION(cuEventSynchronize, (EventHandle))                                                            \
   FUNCTION(cuFlushGPUDirectRDMAWrites, (int target, int scope))                                          \
   FUNCTION(cuGetErrorString, (Status, const char** text))                                                \
   FUNCTION(cuInit, (unsigned flags))                                                                     \
@@ -105,6 +107,10 @@ class PrimaryContext {
   // Make the context current on the calling thread, and restore the previous one.
   bool push() const { return api_.cuCtxPushCurrent_v2(handle_) == kSuccess; }
   void pop() const;
+
+  // Sleeps until the work that `stream` has so far is complete. cuStreamSynchronize() would spin instead, and
+  // take a core from the training thread or its data loaders. REQUIRES: the context is current.
+  Status synchronize(StreamHandle stream) const;
 
   // Converts a failed `status` into an error with the given code. `action` is a gerund phrase.
   Result<> check(Status status, std::string_view action, Errc code) const;

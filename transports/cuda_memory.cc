@@ -48,7 +48,7 @@ class CudaCopyQueue final : public CopyQueue {
     if (size > 0) GOSSAMER_TRY(check(api_.cuMemcpyAsync(to, from, size, stream_)));
     if (const cuda::Status status = api_.cuEventRecord(idle_events_.back(), stream_);
         status != cuda::kSuccess) {
-      (void)api_.cuStreamSynchronize(stream_);  // the caller may now free the memory
+      (void)context_.synchronize(stream_);  // the caller may now free the memory
       return check(status);
     }
     in_flight_.push_back({idle_events_.back(), std::move(owner)});
@@ -75,7 +75,7 @@ class CudaCopyQueue final : public CopyQueue {
     const std::lock_guard lock(mutex_);
     if (in_flight_.empty()) return;
     const cuda::ContextScope scope(context_);
-    end_all(api_.cuStreamSynchronize(stream_));
+    end_all(context_.synchronize(stream_));
   }
 
  private:
@@ -91,7 +91,7 @@ class CudaCopyQueue final : public CopyQueue {
       const cuda::Status status = api_.cuEventQuery(in_flight_.front().event);
       if (status == cuda::kNotReady) return;
       if (status != cuda::kSuccess) {
-        (void)api_.cuStreamSynchronize(stream_);
+        (void)context_.synchronize(stream_);
         return end_all(status);
       }
       end_oldest();
@@ -239,7 +239,7 @@ class CudaMemory final : public DeviceMemory, public std::enable_shared_from_thi
     cuda::Status status = stream ? cuda::kSuccess : api_.cuStreamCreate(&stream, cuda::kStreamNonBlocking);
     if (status != cuda::kSuccess) return status;
     status = enqueue(stream);
-    if (status == cuda::kSuccess) status = api_.cuStreamSynchronize(stream);
+    if (status == cuda::kSuccess) status = context_.synchronize(stream);
     const std::lock_guard lock(mutex_);
     idle_streams_.push_back(stream);
     return status;

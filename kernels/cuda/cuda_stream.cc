@@ -127,7 +127,7 @@ class CudaStream final : public DeviceStream {
   }
   void wait_idle() const override {
     const ContextScope scope(context_);
-    (void)api_.cuStreamSynchronize(stream_);
+    (void)context_.synchronize(stream_);
   }
 
   void wait_for_stream(void* other) override { order(other, stream_); }
@@ -255,7 +255,7 @@ class CudaStream final : public DeviceStream {
     record(api_.cuEventRecord(begin_, stream_), "timing");
     work();
     record(api_.cuEventRecord(end_, stream_), "timing");
-    completed(api_.cuStreamSynchronize(stream_));
+    completed(context_.synchronize(stream_));
     float milliseconds = 0;
     record(api_.cuEventElapsedTime(&milliseconds, begin_, end_), "timing");
     GOSSAMER_TRY(status_);
@@ -321,7 +321,7 @@ class CudaStream final : public DeviceStream {
   }
 
   void synchronize() {
-    if (busy_ || shared_) completed(api_.cuStreamSynchronize(stream_));
+    if (busy_ || shared_) completed(context_.synchronize(stream_));
   }
 
   void completed(Status status) {

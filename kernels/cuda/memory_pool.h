@@ -35,7 +35,7 @@ class MemoryPool {
   std::byte* use(Block block);
   void clear_cache();
   // A device error is sticky, so the stream's next finish() reports it.
-  void synchronize() const { (void)context_.api().cuStreamSynchronize(stream_); }
+  void synchronize() const { (void)context_.synchronize(stream_); }
 
   const PrimaryContext& context_;
   const StreamHandle stream_;

@@ -182,12 +182,17 @@ def on_stream(stream: torch.cuda.Stream | None) -> contextlib.AbstractContextMan
     return torch.cuda.stream(stream)
 
 
+def record_blocking_event(device: torch.device) -> torch.cuda.Event:
+    """Marks the end of the current stream with an event whose ``synchronize()`` sleeps and does not spin."""
+    return torch.cuda.current_stream(device).record_event(torch.cuda.Event(blocking=True))
+
+
 def start_download(tensor: Tensor) -> Callable[[], Tensor]:
     """Returns a function that returns the current values on the CPU. Only that function waits for a GPU."""
     host = tensor.detach().to("cpu", non_blocking=tensor.is_cuda, copy=True)
     copied = None
     if tensor.is_cuda:
-        copied = torch.cuda.current_stream(tensor.device).record_event()
+        copied = record_blocking_event(tensor.device)
 
     def wait() -> Tensor:
         if copied:

@@ -7,6 +7,7 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from .._comm.tensors import record_blocking_event
 from .._core import ScaledUpdate
 from .optimizers import Traits
 
@@ -114,13 +115,13 @@ class HostCopies:
             self._previous.synchronize()
         self._previous = None
         if self._has_started and self._device.type == "cuda":
-            self._previous = torch.cuda.current_stream(self._device).record_event()
+            self._previous = record_blocking_event(self._device)
         self._has_started = False
 
     def wait(self) -> None:
         """Waits for all copies."""
         if self._device.type == "cuda":
-            torch.cuda.current_stream(self._device).synchronize()
+            record_blocking_event(self._device).synchronize()
 
 
 class DelayedValues(Generic[_Value]):

@@ -16,8 +16,16 @@ namespace gossamer {
 namespace {
 
 constexpr std::chrono::milliseconds kSleepMax(100);
-// A background thread that polled a GPU without pausing would keep the lock from the training thread.
+// Polling a GPU without pausing would occupy a core, and keep the lock from other threads.
 constexpr std::chrono::microseconds kDevicePoll(20);
+
+// Sleeps until the GPU is polled again, or until the fabric has work.
+void sleep_between_device_polls(Fabric& fabric) {
+  if (!fabric.arm()) return;
+  pollfd descriptor{fabric.wait_fd(), POLLIN, 0};
+  const timespec timeout{.tv_nsec = std::chrono::nanoseconds(kDevicePoll).count()};
+  ::ppoll(&descriptor, 1, &timeout, nullptr);
+}
 
 }  // namespace
 
@@ -69,8 +77,11 @@ Result<> EngineDriver::wait(std::unique_lock<std::mutex>& guard) {
   }
   const Progress progress(engine_);
   GOSSAMER_TRY(engine_.step());
-  if (progress || engine_.waits_for_device()) return {};
-  if (fabric_.arm()) sleep(engine_.next_deadline(), wake_fd_);
+  if (progress) return {};
+  if (engine_.waits_for_device())
+    sleep_between_device_polls(fabric_);
+  else if (fabric_.arm())
+    sleep(engine_.next_deadline(), wake_fd_);
   return engine_.step();
 }
 
@@ -103,8 +114,11 @@ Result<> EngineDriver::pause(std::unique_lock<std::mutex>& guard, std::optional<
     return progress(guard);
   }
   GOSSAMER_TRY(engine_.step());
-  if ((!delivered && engine_.drained()) || engine_.waits_for_device()) return {};
-  if (fabric_.arm()) sleep(std::min(engine_.next_deadline(), latest), wake_fd_);
+  if (!delivered && engine_.drained()) return {};
+  if (engine_.waits_for_device())
+    sleep_between_device_polls(fabric_);
+  else if (fabric_.arm())
+    sleep(std::min(engine_.next_deadline(), latest), wake_fd_);
   return engine_.step();
 }
 

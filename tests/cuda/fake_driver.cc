@@ -11,11 +11,13 @@
 #include "tests/cuda/fake_driver.h"
 
 #include <cxxabi.h>
+#include <pthread.h>
 #include <sys/syscall.h>
 
 #include <algorithm>
 #include <condition_variable>
 #include <cstdio>
+#include <ctime>
 #include <deque>
 #include <mutex>
 #include <optional>
@@ -45,8 +47,9 @@ struct Marker {
 
 struct Event {
   Gpu* gpu = nullptr;
+  bool is_blocking = false;
   Marker marker;
-  Clock clock;  // replaces the marker if streams are eager
+  Clock clock;  // replaces the marker's position if streams are eager
   bool queried = false;
 };
 
@@ -80,6 +83,7 @@ constexpr std::size_t kGpuMemory = std::size_t{1} << 30;
 
 struct OperationTotals {
   std::uint64_t count = 0, bytes_read = 0, bytes_written = 0;
+  std::uint64_t instructions = 0;  // of Gossamer's kernels; see ptx::Kernel::run()
 };
 
 struct DriverState {
@@ -107,6 +111,31 @@ thread_local Gpu* context_stack[32];
 thread_local std::size_t context_depth = 0;
 thread_local std::uint64_t thread_synchronizations = 0;
 thread_local int capture_mode = 0;
+thread_local bool in_pytorch = false;
+thread_local bool releases_at_once = false;  // no event was queried since fake_cuda_begin_release()
+thread_local int emulation_depth = 0;
+thread_local double emulation_seconds = 0;
+
+double thread_cpu_seconds() {
+  timespec now{};
+  ::clock_gettime(CLOCK_THREAD_CPUTIME_ID, &now);
+  return static_cast<double>(now.tv_sec) + 1e-9 * static_cast<double>(now.tv_nsec);
+}
+
+// Returns Caller::thread. PyTorch names its threads before they use CUDA.
+int identify_thread() {
+  char buffer[16] = {};
+  ::pthread_getname_np(::pthread_self(), buffer, sizeof buffer);
+  const std::string_view name = buffer;
+  const auto id = static_cast<int>(::syscall(SYS_gettid));
+  if (id == ::getpid() || name.starts_with("pt_autograd")) return Caller::kMainThread;
+  return name.starts_with("pt_nccl") ? Caller::kWatchdog : id;
+}
+
+Caller caller() {
+  thread_local const int thread = identify_thread();
+  return {thread, in_pytorch};
+}
 
 Gpu* current() { return context_depth > 0 ? context_stack[context_depth - 1] : nullptr; }
 int index_of(const Gpu* gpu) { return static_cast<int>(gpu - state.gpus); }
@@ -131,7 +160,7 @@ WorkQueue* resolve(void* handle) {
 Clock& clock_of(void* stream) { return state.timeline.clock(resolve(stream)); }
 
 // Adds an operation to an eager stream. Only its accesses to device memory are checked.
-void record(void* stream, const char* name, std::vector<ptx::Access> accesses) {
+void record(void* stream, const char* name, std::vector<ptx::Access> accesses, Caller by = caller()) {
   std::erase_if(accesses, [](const ptx::Access& access) {
     return !state.memory.find_on_device(reinterpret_cast<const void*>(access.begin));
   });
@@ -142,7 +171,7 @@ void record(void* stream, const char* name, std::vector<ptx::Access> accesses) {
   ++totals.count;
   for (const ptx::Access& access : merged)
     (access.write ? totals.bytes_written : totals.bytes_read) += access.end - access.begin;
-  state.timeline.add(resolve(stream), name, merged);
+  state.timeline.add(by, resolve(stream), name, merged);
 }
 
 // Call in the functions that the default capture mode forbids while any thread captures a graph.
@@ -153,8 +182,8 @@ void count_capture_hazard() {
 // A real kernel does not finish at once, so the first query of new work fails.
 Status query(const Clock& work, bool first) {
   count_capture_hazard();
-  return (!first || state.timeline.was_seen(work)) && state.timeline.observe(work) ? kSuccess
-                                                                                   : cuda::kNotReady;
+  if (first && !state.timeline.was_seen(caller(), work)) return cuda::kNotReady;
+  return state.timeline.observe(caller(), work, Observation::query) ? kSuccess : cuda::kNotReady;
 }
 
 Marker end_of(WorkQueue* stream) { return {stream, stream ? stream->enqueued : 0}; }
@@ -216,12 +245,21 @@ void count_synchronization() {
 Status wait_for(std::unique_lock<std::recursive_mutex>& lock, Clock work) {
   count_synchronization();
   ++state.counters.stalled_threads;
-  while (!state.timeline.observe(work)) {
+  while (!state.timeline.observe(caller(), work, Observation::wait)) {
     if (state.timeline.is_stalled(work))
       state.resumed.wait(lock);
     else
       state.resumed.wait_until(lock, work.end);
   }
+  --state.counters.stalled_threads;
+  return kSuccess;
+}
+
+// The same for deferred work.
+Status wait_for(std::unique_lock<std::recursive_mutex>& lock, Marker marker) {
+  count_synchronization();
+  ++state.counters.stalled_threads;
+  state.resumed.wait(lock, [marker] { return query(marker) == kSuccess; });
   --state.counters.stalled_threads;
   return kSuccess;
 }
@@ -322,7 +360,13 @@ void fake_cuda_record(void* stream, const char* name, const std::vector<ptx::Acc
     state.counters.contexts |= 1;
     context_stack[context_depth++] = &state.gpus[0];
   }
-  record(stream, name, accesses);
+  record(stream, name, accesses, {.thread = caller().thread, .is_pytorch = true});
+}
+void fake_cuda_set_in_pytorch(bool is_inside) { in_pytorch = is_inside; }
+void fake_cuda_begin_release() { releases_at_once = true; }
+void fake_cuda_end_release(const ptx::Access& block) {
+  const std::lock_guard lock(state.mutex);
+  state.timeline.release(caller(), block, !releases_at_once);
 }
 void fake_cuda_occupy(void* stream, double seconds) {
   const std::lock_guard lock(state.mutex);
@@ -335,6 +379,13 @@ std::uint64_t fake_cuda_capture_hazards() {
   const std::lock_guard lock(state.mutex);
   return state.capture_hazards;
 }
+double fake_cuda_host_seconds() { return thread_cpu_seconds() - emulation_seconds; }
+void fake_cuda_begin_emulation() {
+  if (emulation_depth++ == 0) emulation_seconds -= thread_cpu_seconds();
+}
+void fake_cuda_end_emulation() {
+  if (--emulation_depth == 0) emulation_seconds += thread_cpu_seconds();
+}
 void fake_cuda_launches(void (*report)(const char*, std::uint64_t)) {
   std::map<std::string, std::uint64_t> launches;
   {
@@ -343,14 +394,15 @@ void fake_cuda_launches(void (*report)(const char*, std::uint64_t)) {
   }
   for (const auto& [name, count] : launches) report(name.c_str(), count);
 }
-// Reports each kind of operation on eager streams: its count, and the bytes of device memory read and
-// written.
-void fake_cuda_operations(void (*report)(const char*, std::uint64_t, std::uint64_t, std::uint64_t)) {
+// Reports each kind of operation on eager streams: its count, the bytes of device memory read and written,
+// and the instructions.
+void fake_cuda_operations(void (*report)(const char*, std::uint64_t, std::uint64_t, std::uint64_t,
+                                         std::uint64_t)) {
   std::unique_lock lock(state.mutex);
   const auto operations = state.operations;
   lock.unlock();
   for (const auto& [name, totals] : operations)
-    report(name.c_str(), totals.count, totals.bytes_read, totals.bytes_written);
+    report(name.c_str(), totals.count, totals.bytes_read, totals.bytes_written, totals.instructions);
 }
 
 // --- Devices.
@@ -462,17 +514,13 @@ Status cuStreamSynchronize(WorkQueue* stream) {
   std::unique_lock lock(state.mutex);
   if (state.eager) stream = resolve(stream);
   state.counters.session_synchronizations += stream && stream->high_priority;
-  if (state.eager) return wait_for(lock, clock_of(stream));
-  count_synchronization();
-  ++state.counters.stalled_threads;
-  state.resumed.wait(lock, [end = end_of(stream)] { return query(end) == kSuccess; });
-  --state.counters.stalled_threads;
-  return kSuccess;
+  ++state.counters.spinning_waits;
+  return state.eager ? wait_for(lock, clock_of(stream)) : wait_for(lock, end_of(stream));
 }
 Status cuStreamWaitEvent(WorkQueue* stream, Event* event, unsigned) {
   GOSSAMER_REQUIRE_CONTEXT();
   if (state.eager) {
-    clock_of(stream).join(event->clock);
+    state.timeline.enqueue(caller(), resolve(stream)).join(event->clock);
     return kSuccess;
   }
   return submit(
@@ -486,9 +534,9 @@ Status cuStreamAddCallback(WorkQueue* stream, void (*callback)(WorkQueue*, Statu
 Status cuThreadExchangeStreamCaptureMode(int* mode) {
   return store(mode, std::exchange(capture_mode, *mode));
 }
-Status cuEventCreate(Event** event, unsigned) {
+Status cuEventCreate(Event** event, unsigned flags) {
   GOSSAMER_REQUIRE_CONTEXT();
-  return store(event, new Event{current()});
+  return store(event, new Event{current(), (flags & cuda::kEventBlockingSync) != 0});
 }
 Status cuEventDestroy_v2(Event* event) {
   delete event;
@@ -496,13 +544,19 @@ Status cuEventDestroy_v2(Event* event) {
 }
 Status cuEventRecord(Event* event, WorkQueue* stream) {
   GOSSAMER_REQUIRE_CONTEXT();
-  if (!state.eager) return store(event, Event{event->gpu, end_of(stream)});
-  if (resolve(stream)->gpu != event->gpu) return kInvalidHandle;
-  return store(event, Event{.gpu = event->gpu, .clock = clock_of(stream)});
+  if (state.eager) {
+    stream = resolve(stream);
+    if (stream->gpu != event->gpu) return kInvalidHandle;
+    event->clock = state.timeline.enqueue(caller(), stream);
+  }
+  event->marker = end_of(stream);
+  event->queried = false;
+  return kSuccess;
 }
 Status cuEventQuery(Event* event) {
   const std::lock_guard lock(state.mutex);
   if (state.event_status != kSuccess) return state.event_status;
+  releases_at_once = false;
   const bool first = !std::exchange(event->queried, true);
   if (state.eager) return query(event->clock, first);
   // A real kernel does not finish at once, so a session has to come back.
@@ -511,7 +565,10 @@ Status cuEventQuery(Event* event) {
 }
 Status cuEventSynchronize(Event* event) {
   std::unique_lock lock(state.mutex);
-  return state.eager ? wait_for(lock, event->clock) : kNotSupported;
+  const WorkQueue* const stream = event->marker.stream;
+  state.counters.session_synchronizations += stream && stream->high_priority;
+  state.counters.spinning_waits += !event->is_blocking;
+  return state.eager ? wait_for(lock, event->clock) : wait_for(lock, event->marker);
 }
 Status cuEventElapsedTime(float* milliseconds, Event*, Event*) { return store(milliseconds, 1); }
 
@@ -548,12 +605,16 @@ Status cuLaunchKernel(LoadedKernel* kernel, unsigned blocks, unsigned, unsigned,
   const auto* const argument = static_cast<const std::byte*>(arguments[0]);
   std::vector parameter(argument, argument + kernel->code->parameter_size());
   if (state.eager) {
+    const EmulationScope emulation;
     const auto find_region = [](std::uint64_t address) {  // as on a GPU, pageable memory faults
       const bool allocated = state.memory.find(reinterpret_cast<const void*>(address));
       return allocated ? state.memory.region(address) : ptx::Region();
     };
     std::vector<ptx::Access> accesses;
-    interpret(*kernel, [&] { kernel->code->run(blocks, threads, parameter, find_region, &accesses); });
+    interpret(*kernel, [&] {
+      state.operations[kernel->name].instructions +=
+          kernel->code->run(blocks, threads, parameter, find_region, &accesses);
+    });
     record(stream, kernel->name.c_str(), std::move(accesses));
     return kSuccess;
   }
@@ -584,7 +645,10 @@ Status cuMemFree_v2(void* memory) {
   GOSSAMER_REQUIRE_CONTEXT();
   const Allocation* const allocation = state.memory.find_on_device(memory);
   if (!allocation || allocation->base != memory) return kInvalidValue;
-  if (!state.eager) count_synchronization();
+  if (state.eager)
+    state.timeline.release(caller(), access_to(memory, allocation->size, true), false);
+  else
+    count_synchronization();
   state.gpus[allocation->device].bytes_in_use -= allocation->size;
   state.memory.remove(memory);
   return kSuccess;
@@ -644,10 +708,10 @@ Status cuMemcpyAsync(void* to, const void* from, std::size_t size, WorkQueue* st
   record(stream, "a copy", {access_to(from, size, false), access_to(to, size, true)});
   const bool download = read && !written, upload = written && !read;
   if (download && state.memory.find(to)) {
-    state.timeline.download(resolve(stream), target, {source, size});
+    state.timeline.download(target, {source, size});
     return kSuccess;
   }
-  if (upload && state.memory.find(from)) state.timeline.upload(resolve(stream), {source, size});
+  if (upload && state.memory.find(from)) state.timeline.upload({source, size});
   std::memmove(target, source, size);
   return download ? wait_for(lock, clock_of(stream)) : kSuccess;  // a copy to pageable memory blocks
 }

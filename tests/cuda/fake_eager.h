@@ -18,13 +18,29 @@ std::byte* fake_cuda_bytes(const void* address);
 int fake_cuda_location(const void* address);
 // Records an operation that the caller performs through fake_cuda_bytes(). `name` must stay valid.
 void fake_cuda_record(void* stream, const char* name, const std::vector<ptx::Access>& accesses);
+// Tells whether the calling thread's next calls of the driver are PyTorch's.
+void fake_cuda_set_in_pytorch(bool is_inside);
+// Report that PyTorch's allocator has got a block back, and that it may reuse it. After record_stream(), it
+// queries events in between.
+void fake_cuda_begin_release();
+void fake_cuda_end_release(const ptx::Access& block);
 // Enqueues a kernel that takes this long, without using the CPU.
 void fake_cuda_occupy(void* stream, double seconds);
 // Returns how many calls of background threads would have invalidated the capture of a CUDA graph.
 std::uint64_t fake_cuda_capture_hazards();
+// Returns the CPU seconds of the calling thread, except those between these two calls, which may be nested.
+double fake_cuda_host_seconds();
+void fake_cuda_begin_emulation();
+void fake_cuda_end_emulation();
 // Reports how often each kernel was launched.
 void fake_cuda_launches(void (*report)(const char* kernel, std::uint64_t launches));
 }
+
+// During the lifetime of this object, the thread does what a GPU would do.
+struct EmulationScope {
+  EmulationScope() { fake_cuda_begin_emulation(); }
+  ~EmulationScope() { fake_cuda_end_emulation(); }
+};
 
 inline constexpr int kPinned = -1, kPageable = -2;
 

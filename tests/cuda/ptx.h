@@ -55,9 +55,11 @@ class Kernel {
   std::size_t parameter_size() const;
 
   // Runs a one-dimensional grid, and appends its loads and stores to `accesses` unless that is null.
+  // Returns the instructions that all threads have executed, except those that machine code rarely needs:
+  // moves, conversions of addresses, loads of parameters and barriers.
   // REQUIRES: `threads` is a multiple of 32.
-  void run(unsigned blocks, unsigned threads, std::span<std::byte> parameter, const FindRegion& memory,
-           std::vector<Access>* accesses = nullptr);
+  std::uint64_t run(unsigned blocks, unsigned threads, std::span<std::byte> parameter,
+                    const FindRegion& memory, std::vector<Access>* accesses = nullptr);
 
  private:
   std::unique_ptr<Program> program_;

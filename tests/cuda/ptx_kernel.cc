@@ -81,6 +81,8 @@ class Parser {
       branch.target = program_.code.size() + 2;
       program_.code.push_back(branch);
     }
+    for (const std::string_view prefix : {"mov.", "cvta.", "ld.param.", "bar."})
+      if (word.starts_with(prefix)) instruction.is_counted = false;
     const std::size_t brace = rest.find('{');
     const auto braced = brace == kNowhere ? -1 : std::ranges::count(rest.substr(0, brace), ',');
     if (!decode_opcode(word, static_cast<int>(braced), instruction))
@@ -163,6 +165,8 @@ class Scheduler {
     } while (run_collective());
   }
 
+  std::uint64_t instructions() const { return instructions_; }
+
  private:
   void activate(LaneMask lanes) {
     if (warp_.active == lanes) return;
@@ -176,8 +180,10 @@ class Scheduler {
     auto [next, lanes] = running_.back();
     running_.pop_back();
     activate(lanes);
+    const auto threads = static_cast<unsigned>(std::popcount(lanes));
     for (const std::size_t other = running_.empty() ? code_.size() : running_.back().next; next < other;) {
       const Instruction& instruction = code_[next];
+      if (instruction.is_counted) instructions_ += threads;
       if (instruction.kind == Kind::compute) {
         instruction.operation(warp_, instruction);
         ++next;
@@ -240,6 +246,7 @@ class Scheduler {
   const std::vector<Instruction>& code_;
   Warp& warp_;
   std::vector<Path> ready_, running_, waiting_;
+  std::uint64_t instructions_ = 0;
 };
 
 // Splits every 7th warp by one bit of the lane index, so that any two lanes eventually run in both orders.
@@ -262,8 +269,8 @@ Kernel::~Kernel() = default;
 
 std::size_t Kernel::parameter_size() const { return program_->parameter_size; }
 
-void Kernel::run(unsigned blocks, unsigned threads, std::span<std::byte> parameter, const FindRegion& memory,
-                 std::vector<Access>* accesses) {
+std::uint64_t Kernel::run(unsigned blocks, unsigned threads, std::span<std::byte> parameter,
+                          const FindRegion& memory, std::vector<Access>* accesses) {
   const std::size_t stride = (program_->local_size + 15) / 16 * 16;
   std::vector<std::byte> local(kWarpSize * stride, static_cast<std::byte>(kGarbage));
   Warp warp{program_->registers.data(), memory, {region_of(parameter), region_of(local)}, accesses};
@@ -279,6 +286,7 @@ void Kernel::run(unsigned blocks, unsigned threads, std::span<std::byte> paramet
     for (unsigned lane = 0; lane < kWarpSize; ++lane) warp.registers[kThreadIndex].low[lane] = first + lane;
     scheduler.run(first_lanes(warps_run_++));
   }
+  return scheduler.instructions();
 }
 
 }  // namespace gossamer::testing::ptx

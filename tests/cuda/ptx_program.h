@@ -46,6 +46,7 @@ struct Instruction {
   bool taken_if = true;
   std::size_t target = 0;
   std::string text;
+  bool is_counted = true;  // see Kernel::run()
 };
 
 struct Program {

@@ -40,6 +40,15 @@ TEST(CudaInterpreter, ReportsFaults) {
             "not all lanes reach");
 }
 
+TEST(CudaInterpreter, CountsTheInstructionsOfEachThread) {
+  ptx::Kernel kernel(
+      ".entry k(.param .b8 k_param_0[8])\n{ mov.u32 %r1, %tid.x; setp.ge.s32 %p1, %r1, 5; @%p1 bra $end;"
+      "add.s32 %r2, %r1, 1; $end: ret;\n}",
+      "k");
+  for (int launch = 0; launch < 8; ++launch)  // with several schedules
+    EXPECT_EQ(kernel.run(1, 32, {}, {}), 3 * 32 + 5u);
+}
+
 TEST(CudaInterpreter, ExposesMissingBarrier) {
   // Each lane increments its element, and must then see the same count in its neighbour's.
   const auto races = [](const std::string& barrier) {

@@ -264,6 +264,7 @@ TEST_P(StagedTraining, CopiesWholePayloadsThroughPinnedMemory) {
   job.overlapped = true;
   for (const Outcome& peer : check_job(job, "staged")) {
     EXPECT_EQ(peer.steady(&Counters::pageable_copies), 0u);
+    EXPECT_EQ(peer.at_exit.spinning_waits, peer.at_fork.spinning_waits);
     EXPECT_EQ(peer.steady(&Counters::synchronizations), peer.steady(&Counters::session_synchronizations));
     EXPECT_LE(peer.steady(&Counters::pinned_allocations), 2u);
     // The measured steps may also include the last round of the warm-up.

@@ -6,8 +6,11 @@
 #include <ATen/ops/empty_strided.h>
 #include <c10/core/CPUAllocator.h>
 #include <c10/core/Event.h>
+#include <c10/cuda/CUDACachingAllocator.h>
 #include <c10/cuda/CUDAGuard.h>
 #include <torch/library.h>
+
+#include <mutex>
 
 #include "tests/cuda/fake_eager.h"
 
@@ -35,6 +38,15 @@ IValue map_tensors(const IValue& value, const std::function<Tensor(const Tensor&
   return list;
 }
 
+// Reports the blocks that become reusable to the race checker. REQUIRES: PyTorch has initialized CUDA.
+void watch_allocator() {
+  c10::cuda::CUDACachingAllocator::attachAllocatorTraceTracker([](const auto& entry) {
+    if (entry.action_ == entry.FREE_REQUESTED) fake_cuda_begin_release();
+    if (entry.action_ == entry.FREE_COMPLETED)
+      fake_cuda_end_release({entry.addr_, entry.addr_ + entry.size_});
+  });
+}
+
 // One call of an operator, whose arguments and results are on top of a stack.
 class Call {
  public:
@@ -54,6 +66,8 @@ class Call {
     compute();
     move_results_to_device();
     record();
+    static std::once_flag once;
+    std::call_once(once, watch_allocator);
   }
 
  private:
@@ -162,7 +176,10 @@ class Call {
   std::optional<at::Generator> generator_;
 };
 
-void run_on_host(const c10::OperatorHandle& op, torch::jit::Stack* stack) { Call(op, *stack).run(); }
+void run_on_host(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
+  const EmulationScope emulation;
+  Call(op, *stack).run();
+}
 
 }  // namespace
 

@@ -15,7 +15,7 @@ _WAIT_LIMIT_S = 120
 # The fields of Counters in fake_driver.h.
 _COUNTERS = """contexts calls_without_context allocations pinned_allocations bytes_in_use synchronizations
 thread_synchronizations session_synchronizations session_launches host_copies pageable_copies downloaded_bytes
-ipc_copies ipc_bytes flushes stalled_threads context_depth""".split()
+ipc_copies ipc_bytes flushes stalled_threads context_depth spinning_waits""".split()
 # The operators whose CUDA implementations launch no kernel of their own.
 _KEPT = """empty empty_strided resize_ set_ is_set_to as_strided view _reshape_alias unfold view_as_real
 view_as_complex _local_scalar_dense record_stream is_pinned _pin_memory _efficientzerotensor _fused_sdp_choice
@@ -44,14 +44,18 @@ def operations() -> tuple[collections.Counter[str], collections.Counter[str], co
 
     A call counts each byte of device memory once, as if the cache served its further accesses.
     """
-    calls, read, written = collections.Counter[str](), collections.Counter[str](), collections.Counter[str]()
+    return _operation_totals(0), _operation_totals(1), _operation_totals(2)
 
-    def add(name: bytes, *totals: int) -> None:
-        key = name.decode()
-        calls[key], read[key], written[key] = totals
 
-    _driver.fake_cuda_operations(ctypes.CFUNCTYPE(None, ctypes.c_char_p, *[ctypes.c_uint64] * 3)(add))
-    return calls, read, written
+def instructions() -> collections.Counter[str]:
+    """Returns the PTX instructions that the threads of each of Gossamer's kernels have executed."""
+    return _operation_totals(3)
+
+
+def host_seconds() -> float:
+    """Returns the CPU time of this thread, without that of emulating kernels and operators."""
+    _driver.fake_cuda_host_seconds.restype = ctypes.c_double
+    return _driver.fake_cuda_host_seconds()
 
 
 def only_count() -> None:
@@ -98,10 +102,35 @@ def install() -> None:
             aten.fake_aten_replace(name.encode())
     _libraries.append(library := torch.library.Library("aten", "IMPL"))
     library.impl("_thnn_fused_gru_cell", _gru_cell, "AutogradCUDA")
+    _trust_queries(torch.cuda.Event)
+    _trust_queries(torch.cuda.Stream)
     torch.backends.cudnn.enabled = False
     for kind in "flash", "mem_efficient", "cudnn":
         getattr(torch.backends.cuda, f"enable_{kind}_sdp")(False)
     faulthandler.enable(sys.__stderr__)  # a race aborts the process, and this shows where
+
+
+def _operation_totals(column: int) -> collections.Counter[str]:
+    counts: collections.Counter[str] = collections.Counter()
+
+    def add(name: bytes, *totals: int) -> None:
+        counts[name.decode()] = totals[column]
+
+    _driver.fake_cuda_operations(ctypes.CFUNCTYPE(None, ctypes.c_char_p, *[ctypes.c_uint64] * 4)(add))
+    return counts
+
+
+def _trust_queries(kind: type) -> None:
+    """Lets a script rely on its own ``query()``. The race checker ignores those that PyTorch makes."""
+    original = kind.query
+
+    def query(self) -> bool:
+        is_complete = original(self)
+        if is_complete:
+            self.synchronize()
+        return is_complete
+
+    kind.query = query
 
 
 def _current_stream() -> ctypes.c_void_p:

@@ -41,12 +41,22 @@ bool has_context() {
   return context != nullptr;
 }
 
-// Calls the driver. Like the real runtime, it gives a thread without a context that of GPU 0.
+// Calls the driver on behalf of PyTorch.
+template <class... Parameters, class... Arguments>
+cudaError_t forward(CUresult (*function)(Parameters...), Arguments... arguments) {
+  fake::fake_cuda_set_in_pytorch(true);
+  const CUresult status = function(arguments...);
+  fake::fake_cuda_set_in_pytorch(false);
+  return result(status);
+}
+
+// The same for a function that needs a context. Like the real runtime, it gives a thread without a context
+// that of GPU 0.
 template <class... Parameters, class... Arguments>
 cudaError_t call(CUresult (*function)(Parameters...), Arguments... arguments) {
   if (!has_context())
     if (const cudaError_t error = cudaSetDevice(0)) return error;
-  return result(function(arguments...));
+  return forward(function, arguments...);
 }
 
 CUdeviceptr address(const void* pointer) { return reinterpret_cast<CUdeviceptr>(pointer); }
@@ -164,8 +174,8 @@ cudaError_t cudaEventRecord(cudaEvent_t event, cudaStream_t stream) {
 cudaError_t cudaEventRecordWithFlags(cudaEvent_t event, cudaStream_t stream, unsigned) {
   return cudaEventRecord(event, stream);
 }
-cudaError_t cudaEventQuery(cudaEvent_t event) { return result(cuEventQuery(event)); }
-cudaError_t cudaEventSynchronize(cudaEvent_t event) { return result(cuEventSynchronize(event)); }
+cudaError_t cudaEventQuery(cudaEvent_t event) { return forward(cuEventQuery, event); }
+cudaError_t cudaEventSynchronize(cudaEvent_t event) { return forward(cuEventSynchronize, event); }
 cudaError_t cudaEventElapsedTime(float* milliseconds, cudaEvent_t, cudaEvent_t) {
   return store(milliseconds, 1);
 }

@@ -2,6 +2,7 @@
 
 import sys
 import threading
+import time
 
 import pytest
 import torch
@@ -59,7 +60,80 @@ def mix_on_wrong_stream(ordered):
         optimizer.step()
 
 
-@pytest.mark.parametrize("function", [use_side_stream, reuse_pinned_memory, mix_on_wrong_stream])
+def in_another_thread(function):
+    thread = threading.Thread(target=function)
+    thread.start()
+    thread.join()
+
+
+def rely_on_wait_of_another_thread(ordered):
+    """The work is certainly complete here, but in a real program that would depend on timing."""
+    side, x = torch.cuda.Stream(), torch.randn(6, device="cuda")
+    in_another_thread(torch.cuda.synchronize)
+    if ordered:
+        torch.cuda.synchronize()
+    with torch.cuda.stream(side):
+        x.mul_(2)
+
+
+def let_allocator_poll(stream):
+    """Returns once PyTorch's allocator has seen that the work of ``stream`` is complete."""
+    active = torch.cuda.memory_stats()["active.all.current"]
+    torch.empty(1, device="cuda").record_stream(stream)
+    while torch.cuda.memory_stats()["active.all.current"] > active:
+        torch.empty(1, device="cuda")
+
+
+def rely_on_poll_of_allocator(ordered):
+    with torch.cuda.stream(side := torch.cuda.Stream()):
+        x = torch.randn(6, device="cuda")
+    let_allocator_poll(side)
+    while ordered and not side.query():
+        pass
+    x.mul_(2)
+
+
+def reuse_freed_memory(ordered):
+    side, x = torch.cuda.Stream(), torch.empty(6, device="cuda")
+    with torch.cuda.stream(side):
+        x.fill_(1)
+    let_allocator_poll(side)
+    if ordered:
+        x.record_stream(side)
+    address = x.data_ptr()
+    del x
+    assert torch.zeros(6, device="cuda").data_ptr() == address
+
+
+def rely_on_wait_of_engine(ordered):
+    """The engine's thread has waited for the first stream, which tells the training thread nothing."""
+    model = mlp()
+    with join(model, optimizer := sgd(model), "d-psgd", overlap="delayed") as gossip:
+        for step in range(3):
+            loss_of(model, step).backward()
+            x = torch.randn(6, device="cuda")
+            optimizer.step()
+        while gossip.stats()["rounds"] < gossip.step:
+            time.sleep(0.01)
+        side = torch.cuda.Stream()
+        if ordered:
+            side.wait_stream(torch.cuda.current_stream())
+        with torch.cuda.stream(side):
+            x.mul_(2)
+
+
+@pytest.mark.parametrize(
+    "function",
+    [
+        use_side_stream,
+        reuse_pinned_memory,
+        mix_on_wrong_stream,
+        rely_on_wait_of_another_thread,
+        rely_on_poll_of_allocator,
+        reuse_freed_memory,
+        rely_on_wait_of_engine,
+    ],
+)
 def test_race_ends_the_process(function):
     launch(function, 1, ordered=True)
     with raises("exit code -6"):

@@ -2,8 +2,9 @@
 
 import array
 import math
+import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -14,7 +15,11 @@ from .tensors import in_order_of, is_dense, local, start_download, stored_values
 
 FLOAT_TYPES = {torch.float32: 0, torch.bfloat16: 1, torch.float16: 2}  # FloatType in base/vector_view.h
 _PART_FIELDS = 4  # of GradientPart in kernels/device/gradient_sketch_kernel.h
-_ELEMENTS_PER_WARP, _MAX_WARPS = 1 << 13, 1 << 11
+_ELEMENTS_PER_WARP = 8192
+_MAX_WARPS = 8192  # about as many as an H100 runs at once; fewer would not hide the latency of its memory
+
+# The first position in a tensor's memory, the stride and the size of a sample.
+SamplePositions = tuple[int, int, int]
 
 
 def sketch_gradients(comm: Communicator, gradients: Mapping[int, Tensor], seed: int) -> Tensor:
@@ -81,31 +86,61 @@ def _sparse_parts(gradient: Tensor, offset: int) -> tuple[Tensor, Tensor]:
     return values, table
 
 
-def read_samples(tensors: Sequence[Tensor], positions: Sequence[tuple[int, int, int]]) -> Tensor:
-    """Concatenates samples in float32.
+class _PreparedSample(NamedTuple):
+    positions: SamplePositions
+    view: Tensor
+    owner: weakref.ref[Tensor]
 
-    Args:
-        tensors: Tensors on one device, whose memory has no gaps.
-        positions: The first position in that memory, the stride and the size of each sample.
+
+class SampleReader:
+    """Reads samples of many tensors, whose memory has no gaps.
+
+    On a GPU, most of the host's work is to create a view of each tensor. That does not need their values, so
+    ``prepare()`` can do it while the GPU is still computing them.
     """
-    pairs = list(zip(tensors, positions, strict=True))
-    # On a CPU, torch.cat() would copy each sample with an operator call of its own.
-    on_host = [
-        (tensor.data_ptr(), FLOAT_TYPES[dtype], sample)
-        for tensor, sample in pairs
-        if type(tensor) is Tensor and tensor.is_cpu and (dtype := tensor.dtype) in FLOAT_TYPES
-    ]
-    if len(on_host) == len(pairs):
-        values = read_strided(on_host)
-        if not values:
-            return torch.empty(0, dtype=torch.float32, device="cpu")
-        return torch.frombuffer(values, dtype=torch.float32)
-    with torch.no_grad():
-        parts = [
-            tensor.as_strided((count,), (stride,), tensor.storage_offset() + first)
-            for tensor, (first, stride, count) in pairs
+
+    def __init__(self) -> None:
+        # By address. A view holds the memory, so no other tensor can be allocated there.
+        self._prepared: dict[int, _PreparedSample] = {}
+
+    def prepare(self, tensor: Tensor, positions: SamplePositions) -> None:
+        """Speeds up ``read()`` of a tensor's local part, until the tensor dies or ``clear()`` is called."""
+        values = local(tensor)  # a view of the tensor itself would keep it alive
+        address = values.data_ptr()
+        owner = weakref.ref(tensor, lambda _: self._prepared.pop(address, None))
+        self._prepared[address] = _PreparedSample(positions, _strided_view(values, positions), owner)
+
+    def clear(self) -> None:
+        """Drops what has been prepared."""
+        self._prepared.clear()
+
+    def read(self, tensors: Sequence[Tensor], positions: Sequence[SamplePositions]) -> Tensor:
+        """Concatenates the current samples of tensors on one device, in float32."""
+        pairs = list(zip(tensors, positions, strict=True))
+        # On a CPU, torch.cat() would copy each sample with an operator call of its own.
+        on_host = [
+            (tensor.data_ptr(), FLOAT_TYPES[dtype], sample)
+            for tensor, sample in pairs
+            if type(tensor) is Tensor and tensor.is_cpu and (dtype := tensor.dtype) in FLOAT_TYPES
         ]
-        return torch.cat(parts).float()
+        if len(on_host) == len(pairs):
+            values = read_strided(on_host)
+            if not values:
+                return torch.empty(0, dtype=torch.float32, device="cpu")
+            return torch.frombuffer(values, dtype=torch.float32)
+        with torch.no_grad():
+            return torch.cat([self._view(tensor, sample) for tensor, sample in pairs]).float()
+
+    def _view(self, tensor: Tensor, positions: SamplePositions) -> Tensor:
+        prepared = self._prepared.get(tensor.data_ptr()) if type(tensor) is Tensor else None
+        if prepared and prepared.positions == positions:
+            return prepared.view
+        return _strided_view(tensor, positions)
+
+
+def _strided_view(tensor: Tensor, positions: SamplePositions) -> Tensor:
+    first, stride, count = positions
+    return tensor.as_strided((count,), (stride,), tensor.storage_offset() + first)
 
 
 def are_finite(gradients: Sequence[Tensor | None]) -> list[bool]:

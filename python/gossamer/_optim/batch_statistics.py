@@ -5,6 +5,7 @@ applies the result on the device. See runtime/worker/combined_batch.h and docs/o
 """
 
 import math
+from collections.abc import Callable
 from typing import NamedTuple
 
 import torch
@@ -13,7 +14,7 @@ from torch import Tensor, nn
 from .._comm.communicator import Communicator
 from .._comm.measures import sketch_gradients
 from .._comm.node import Node
-from .._comm.tensors import local
+from .._comm.tensors import local, start_download
 from .._core import ClippingCall, StatisticCall, UpdateRule
 from .._runtime.errors import ConfigError
 from .estimator import HostCopies
@@ -48,11 +49,19 @@ class BatchStatistics:
     Where the processes of a node have to combine their values, only the leader has estimates. They reach the
     others with the same reduction. Processes that hold the whole gradient clip without a collective, so that
     they may skip steps.
+
+    Args:
+        comm: The peer's communicator.
+        copies: Brings measurements to the host.
+        prepare_update: Called with the indices of the clipped parameters before the wait for a GPU.
     """
 
-    def __init__(self, comm: Communicator, copies: HostCopies) -> None:
+    def __init__(
+        self, comm: Communicator, copies: HostCopies, prepare_update: Callable[[list[int]], None]
+    ) -> None:
         self._comm = comm
         self._copies = copies
+        self._prepare_update = prepare_update
         self._sharded_node = comm.node if comm.flat.sharded else None
 
     @property
@@ -112,8 +121,12 @@ class BatchStatistics:
         share = self._measure(gradients)
         if max_norm == math.inf:
             return Clipping(self._norm_on_device(call, share), [], 1.0)
-        # This is the only wait for the device: the host has to know about a spike.
-        sketch = self._sum_shards(call, share.cpu())
+        # This is the only wait for the device: the host has to know about a spike. The device has nothing
+        # queued afterwards, so the host first does what it can of the update.
+        wait_for_share = start_download(share)
+        if share.is_cuda:
+            self._prepare_update(indices)
+        sketch = self._sum_shards(call, wait_for_share())
         with comm.peer.guard():
             result = comm.rule.clip(call, list(gradients), sketch.numpy())
         norm = share.new_full((), result.norm)

@@ -25,7 +25,7 @@ class Estimators(Estimator):
     def __init__(self, comm: Communicator, optimizers: OptimizerSet) -> None:
         remembered = RuleStatistics(comm)
         self.lr_scale = LrScale(comm, optimizers, remembered.update_copies)
-        self.statistics = BatchStatistics(comm, remembered.statistic_copies)
+        self.statistics = BatchStatistics(comm, remembered.statistic_copies, self.lr_scale.prepare)
         rows = SparseRowScale(comm)
         self._all: dict[str, Estimator] = {
             "moments": SharedMoments(comm, remembered.update_copies),  # the last one after an update

@@ -14,13 +14,15 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from .._comm.communicator import Communicator
-from .._comm.measures import read_samples
+from .._comm.measures import SampleReader
 from .._comm.tensors import in_order_of, local
 from .._core import ScaledUpdate
 from .._runtime.errors import ConfigError
 from .estimator import Estimator, HostCopies, Update
 from .optimizer_set import OptimizerSet
 from .optimizers import LR_POWERS, Traits, example_registration, has_no_known_correction, traits_of
+
+_SCALAR = 0, 1, 1  # the positions of a sample that has only the first element
 
 
 class _Sampler:
@@ -29,6 +31,26 @@ class _Sampler:
     def __init__(self, comm: Communicator) -> None:
         self._flat = comm.flat
         self._positions = comm.rule.sample_positions
+        self._reader = SampleReader()
+
+    def prepare(self, index: int, state: dict[str, Any]) -> None:
+        """Prepares to read a parameter's gradient, and its ``state`` if that is Adam's."""
+        for value in self._flat.parameters[index].grad, state.get("exp_avg_sq"):
+            if not isinstance(value, Tensor) or value.layout is not torch.strided:
+                continue
+            tensor = local(value)
+            if type(tensor) is Tensor and (tensor.shape, tensor.stride()) == self._flat.orders[index]:
+                self._reader.prepare(value, self._positions[index])
+        step = state.get("step")
+        if type(step) is Tensor and step.is_cuda:
+            self._reader.prepare(step, _SCALAR)
+
+    def clear(self) -> None:
+        self._reader.clear()
+
+    def read_steps(self, states: list[dict[str, Any]]) -> Tensor:
+        """Concatenates Adam's step counts."""
+        return self._reader.read([state["step"] for state in states], [_SCALAR] * len(states))
 
     def read(self, indices: list[int], tensors: list[Any]) -> Tensor:
         """Concatenates float32 samples of dense tensors that have the shapes of these parameters."""
@@ -39,7 +61,7 @@ class _Sampler:
             else in_order_of(local(tensor), views[index])
             for index, tensor in zip(indices, tensors, strict=True)
         ]
-        return read_samples(stored, [self._positions[index] for index in indices])
+        return self._reader.read(stored, [self._positions[index] for index in indices])
 
 
 class _Override:
@@ -111,6 +133,17 @@ class LrScale(Estimator):
             raise ConfigError(
                 "lr_scale only applies to adaptive optimizers such as Adam; change the learning rate instead"
             )
+
+    def prepare(self, indices: list[int]) -> None:
+        """Does the part of sampling these parameters' next update that needs no values. It is optional."""
+        if self._fixed or self._comm.rule.nominal_lr_scale == 1:
+            return
+        parameters = self._comm.flat.parameters
+        for optimizer in self._optimizers.updaters:
+            traits = traits_of(optimizer)
+            if traits and traits.adaptive:
+                for index in set(indices).intersection(self._optimizers.indices(optimizer)):
+                    self._sampler.prepare(index, optimizer.state.get(parameters[index], {}))
 
     def classify(self, update: Update) -> None:
         """Fills in what all estimators need to know: the update's keys, traits, peers and gradients."""
@@ -208,8 +241,7 @@ class LrScale(Estimator):
                 states = [update.optimizer.state[self._comm.flat.parameters[index]] for index in indices]
             squares = self._sampler.read(indices, [state["exp_avg_sq"] for state in states])
             values = torch.cat([values, squares])
-            counts = read_samples([state["step"] for state in states], [(0, 1, 1)] * len(states))
-            steps = self._copies.start(counts).numpy()
+            steps = self._copies.start(self._sampler.read_steps(states)).numpy()
         unused = [use.key for use in update.parameters if not use.has_own_gradient]
         self._comm.rule.observe_update(scaled, self._copies.start(values).numpy(), steps, unused)
 
@@ -236,6 +268,9 @@ class LrScale(Estimator):
     def cancel_update(self, update: Update) -> None:
         for override in self._running.pop(update, _RunningUpdate()).overrides:
             override.undo()
+
+    def end_step(self) -> None:
+        self._sampler.clear()
 
     def _disable(self, optimizer: Optimizer, cause: str, remedy: str) -> None:
         self._disabled.add(optimizer)

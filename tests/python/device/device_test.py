@@ -9,7 +9,9 @@ import runpy
 import shutil
 import signal
 import sys
+import time
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import safetensors.torch
@@ -39,7 +41,8 @@ from torch.distributed.fsdp import CPUOffloadPolicy, fully_shard
 
 import gossamer
 from gossamer import launch
-from gossamer._comm import node_reducer
+from gossamer._comm import measures, node_reducer
+from gossamer._comm.ready_gradients import ReadyGradients
 from gossamer._runtime import launch as launcher
 
 sys.path.append(str(Path(__file__).parents[2] / "network"))
@@ -59,7 +62,7 @@ needs_fake_gpus = pytest.mark.skipif(not FAKE_GPUS, reason="needs the fake GPUs"
 
 
 def keep_stream_busy(seconds):
-    """Delays the current stream. The fake driver finds only races with work that has not completed."""
+    """Delays the current stream, so that the host and the engine's thread run ahead of it."""
     if FAKE_GPUS:
         fake_gpus.occupy(seconds)
 
@@ -189,8 +192,6 @@ class Towers(nn.Module):
         left = self.left(self.stem(x))
         with torch.cuda.stream(self.side):
             right = self.right(x)
-        if self.side != main:
-            right.register_hook(lambda _: keep_stream_busy(0.5))
         main.wait_stream(self.side)
         right.record_stream(main)
         return (left - right).square().mean()
@@ -224,6 +225,24 @@ def test_bucket_waits_for_gradients_of_other_streams(settings):
         assert_identical(fit(torch.cuda.current_stream()), fit(torch.cuda.Stream()))
 
     launch(run, 2)
+
+
+@needs_fake_gpus
+def test_fake_driver_finds_a_sum_that_ignores_a_stream():
+    def run():
+        node_reducer.BUCKET_BYTES = TOWERS_BYTES
+        # During this pause, the work completes and NCCL's watchdog polls.
+        ReadyGradients.wait_for_writes = lambda _: time.sleep(0.2)
+        dist.init_process_group("nccl")
+        model = Towers(torch.cuda.Stream())
+        with gossamer.join(model, optimizer := sgd(model), out=None, node_group=True):
+            for _ in range(3):
+                optimizer.zero_grad()
+                model(torch.ones(2, 4, device="cuda")).backward()
+                optimizer.step()
+
+    with raises("exit code -6"):
+        launch(run, 2)
 
 
 @pytest.mark.long
@@ -509,7 +528,7 @@ def test_step_does_not_wait_for_its_kernels(tmp_path, peers, settings):
 
 
 @needs_fake_gpus
-def test_clipping_synchronizes_like_one_download_even_for_a_spike():
+def test_clipping_synchronizes_once_even_for_a_spike():
     def run():
         model, counts = mlp(), []
         with join(model, optimizer := sgd(model, lr=1e-3), exact_steps=1) as gossip:
@@ -520,11 +539,64 @@ def test_clipping_synchronizes_like_one_download_even_for_a_spike():
                 gossip.clip_grad_norm_(0.01)
                 counts.append((fake_gpus.counters() - before)["thread_synchronizations"])
                 optimizer.step()
-        before = fake_gpus.counters()
-        model[0].bias.cpu()
-        assert counts[6:] == [(fake_gpus.counters() - before)["thread_synchronizations"]] * 4
+        assert counts[6:] == [1] * 4
 
     launch(run, 2)
+
+
+@needs_fake_gpus
+def test_clipped_step_samples_with_prepared_views_and_does_not_spin():
+    def run():
+        model, (x, _) = mlp(), batch(rank(), 0)
+        with join(model, optimizer := adamw(model, fused=True)) as gossip:
+            for step in range(7):
+                before = fake_gpus.counters()
+                optimizer.zero_grad()
+                model(x).square().mean().backward()
+                gossip.clip_grad_norm_(0.01)
+                with mock.patch.object(measures, "_strided_view", wraps=measures._strided_view) as view:
+                    optimizer.step()
+                assert view.called == (step == 0), "only the first update creates Adam's state"
+                assert step < 4 or (fake_gpus.counters() - before)["spinning_waits"] == 0
+
+    launch(run, 2)
+
+
+def test_prepared_samples_follow_their_tensor():
+    def run():
+        reader, positions = measures.SampleReader(), (1, 2, 3)
+        unused = torch.cuda.memory_allocated()
+        tensor = torch.arange(8.0, device="cuda")
+        reader.prepare(tensor, positions)
+        tensor *= 2
+        assert reader.read([tensor], [positions]).tolist() == [2, 6, 10]
+        tensor.data = tensor + 1
+        assert reader.read([tensor], [positions]).tolist() == [3, 7, 11]
+        del tensor
+        assert torch.cuda.memory_allocated() == unused
+
+    launch(run, 1)
+
+
+@pytest.mark.parametrize("cores", [1, 2])
+def test_single_core_causes_a_warning(cores, capfd, monkeypatch):
+    allowed = sorted(os.sched_getaffinity(0))[:cores]
+    monkeypatch.setenv("GOSSAMER_LOG", "warn")
+
+    def run():
+        os.sched_setaffinity(0, allowed)
+        model = mlp()
+        join(model, sgd(model)).finish()
+
+    launch(run, 2)
+    assert ("--cpus-per-task=4" in "".join(capfd.readouterr())) == (len(allowed) == 1)
+
+
+@needs_fake_gpus
+def test_host_time_benchmark_measures_both_parts():
+    benchmark = runpy.run_path(str(Path(__file__).parents[3] / "benchmarks/gpu_host_time.py"))
+    for before, after in launch(benchmark["run_rank"], 2, 2, 1):
+        assert before > 0 and after > 0
 
 
 @needs_fake_gpus

@@ -22,7 +22,6 @@ POWERSGD_RANK = 4
 POWERSGD_START = 2  # uncompressed steps; the least that the hook accepts
 # Both DiLoCo implementations use the settings of Gossamer's recipe.
 DILOCO_PERIOD, DILOCO_BETA1, DILOCO_MOMENTUM, DILOCO_WARMUP = 12, 0.5, 0.8, 32
-STREAMING_FRAGMENTS = 3  # divides every interval that doubling or halving DILOCO_PERIOD gives
 
 
 @dataclass(frozen=True)
@@ -159,12 +158,13 @@ def _gossamer(rank: Rank, **settings: Any) -> Iterator[Loop]:
 
 
 def _streaming_diloco(rank: Rank, interval: int = DILOCO_PERIOD) -> contextlib.AbstractContextManager[Loop]:
+    """Exchanges one fragment in every step. Fewer fragments would be applied later, which raises the loss."""
     return _gossamer(
         rank,
         algorithm="diloco",
         compression="int4",
         overlap="delayed",
-        synchronization={"local_steps": interval, "fragments": STREAMING_FRAGMENTS},
+        synchronization={"local_steps": interval, "fragments": interval},
         outer={"warmup": _outer_warmup(rank, interval)},
     )
 

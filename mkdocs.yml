@@ -84,17 +84,3 @@ hooks:
 
 plugins:
   - search
-  - mkdocstrings:
-      handlers:
-        python:
-          paths: [python]
-          options:
-            allow_inspection: false  # parse the sources, so that the site builds without compiling
-            docstring_section_style: list
-            filters: ["!^_"]
-            heading_level: 3
-            members_order: source
-            merge_init_into_class: true
-            separate_signature: true
-            show_root_heading: true
-            show_source: false

@@ -3,12 +3,14 @@
 import os
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 from page_runner import run_page, skip_reasons
 
 ROOT = Path(__file__).resolve().parents[2]
+API_REFERENCE = ROOT / "docs/api.md"
 NOT_COPIED = shutil.ignore_patterns(".*", "__pycache__", "build*", "corpus", "out", "*_test.*", "*.cc", "*.h")
 # The files that a page's commands write, and their copies in docs/pictures.
 PICTURES = {"topologies": {"design.svg": "two-racks.svg", "one-peer-hypercube.svg": "one-peer-hypercube.svg"}}
@@ -32,6 +34,8 @@ LONG_PAGES = {
 def pages():
     """Yields one case per page, and one skipped case per block that is marked as not runnable."""
     for page in [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]:
+        if page == API_REFERENCE:  # its code blocks are signatures
+            continue
         marks = [pytest.mark.long] if page.stem in LONG_PAGES else []
         yield pytest.param(page, id=page.stem, marks=marks)
         for index, reason in enumerate(skip_reasons(page.read_text())):
@@ -52,6 +56,11 @@ def test_page(page, gossamer_cli, console_script, tmp_path, monkeypatch):
     if command := TABLES.get(page.stem):
         rows = [line for line in outputs[command].splitlines() if not line or line.startswith("|")]
         assert any(rows) and "\n".join(rows) in page.read_text(), outputs[command]
+
+
+def test_api_reference_is_current():
+    generated = subprocess.check_output([sys.executable, ROOT / "tools/api_reference.py"], text=True)
+    assert API_REFERENCE.read_text() == generated, "run: python tools/api_reference.py >docs/api.md"
 
 
 def test_site_builds_without_warnings(tmp_path):

@@ -29,7 +29,8 @@ def test_guide_is_short(name):
 
 
 def test_documentation_is_short():
-    assert sum(count_words(page) for page in DOCS.rglob("*.md")) <= 45_000
+    written = set(DOCS.rglob("*.md")) - {DOCS / "api.md"}  # which repeats the docstrings
+    assert sum(map(count_words, written)) <= 45_000
 
 
 def test_readme_is_short():

@@ -1,0 +1,70 @@
+#!/usr/bin/env python3
+"""Prints docs/api.md, the reference of the Python API, from the docstrings.
+
+The page is committed, so that it can be read in the repository. After changing a public docstring, run:
+
+    build/python/bin/python tools/api_reference.py >docs/api.md
+"""
+
+import re
+from pathlib import Path
+
+import griffe
+import griffe2md
+
+ROOT = Path(__file__).resolve().parents[1]
+INTRODUCTION = """# Python API
+
+`tools/api_reference.py` generates this page from the docstrings in `python/gossamer`. For an introduction,
+see [Training with PyTorch](python.md)."""
+SECTIONS = {
+    "PyTorch": ["join", "Gossip", "GossipDataParallel", "node_group", "register_optimizer"],
+    "Framework integrations": [
+        "integrations.transformers.GossipTrainer",
+        "integrations.accelerate.GossipAccelerator",
+        "integrations.lightning.GossipStrategy",
+        "integrations.torchtitan.with_gossip",
+        "integrations.torchtitan.GossipTrainer",
+    ],
+    "NumPy": ["Session"],
+    "Topologies": ["Topology", "Links"],
+    "Utilities": ["launch", "simulate", "sweep", "partition", "results", "Results"],
+    "Figures and tables": ["plot"],
+    "Exceptions": ["Error", "ConfigError", "PeerLostError", "SourceLostError"],
+}
+STYLE = {
+    "heading_level": 3,
+    "members_order": "source",
+    "show_bases": False,
+    "show_if_no_docstring": False,
+    "summary": False,
+}
+
+
+def render(item: griffe.Object) -> str:
+    text = griffe2md.render_object_docs(item, griffe2md.default_config | STYLE)
+    text = re.sub(r"\[([\w.]+)\]\(#[\w.]+\)", r"\1", text)  # most types are not on this page
+    text = re.sub(r"::$", ":", text, flags=re.M)
+    text = re.sub(r"</?code>", "`", text)
+    text = re.sub(r"^- \*\*(\*+\w+)\*\*", r"- **`\1`**", text, flags=re.M)  # *args and **kwargs
+    return re.sub(r"\n{3,}", "\n\n", text.strip())
+
+
+def main() -> None:
+    # Parsing the sources, instead of importing them, needs neither a build nor the frameworks.
+    package = griffe.load(
+        "gossamer",
+        search_paths=[ROOT / "python"],
+        docstring_parser="google",
+        docstring_options={"returns_multiple_items": False, "returns_named_value": False},
+        allow_inspection=False,
+    )
+    parts = [INTRODUCTION]
+    for title, names in SECTIONS.items():
+        parts.append(f"## {title}")
+        parts += [render(package[name]) for name in names]
+    print("\n\n".join(parts))
+
+
+if __name__ == "__main__":
+    main()

@@ -32,6 +32,7 @@ nav:
       - sharding.md
       - checkpoints.md
       - fault-tolerance.md
+      - returning-peers.md
       - stragglers.md
       - monitoring.md
   - Cluster reference:

@@ -131,13 +131,13 @@ def test_collectives_follow_failure_and_rejoin(recipe):
         return run()
 
     sizes, models = zip(*launch(supervise, 3), strict=True)
-    assert sizes == ([3, 2, 3], [1, 3], [3, 2, 3])  # the dry run is alone
+    assert sizes == ([3, 2, 3], [3], [3, 2, 3])
     assert_identical(models[1], models[0])
 
 
 @pytest.mark.long_except("once")
 @pytest.mark.parametrize("kills", [[10], [10, 0, 1]], ids=["once", "also in and after a dry run"])
-def test_dry_run_leaves_no_trace_in_the_state_of_its_rank(kills):
+def test_replacement_continues_the_state_of_its_rank(kills):
     """``kills`` has the iteration in which each process of rank 1 dies."""
 
     def run(killed_in=None):
@@ -148,13 +148,16 @@ def test_dry_run_leaves_no_trace_in_the_state_of_its_rank(kills):
         samples = iter(loader)
         for iteration, step in enumerate(gossip.steps(sys.maxsize)):
             seen.append((next(samples), head.num_batches_tracked.item()))
+            assert gossip.in_dry_run == (gossip.rejoined and iteration == 0)
             head(torch.rand(2, 1))
             if iteration == killed_in:
                 signal.raise_signal(signal.SIGKILL)
             train(job.model, job.optimizer, 1, step)
             job.scheduler.step()
             time.sleep(0.02)
-            if any(gossip.all_gather(gossip.rejoined and iteration == 2)):
+            if gossip.rejoined and iteration == 2:
+                Path("done").touch()
+            if Path("done").exists():
                 break
         gossip.finish()
         return seen
@@ -165,7 +168,7 @@ def test_dry_run_leaves_no_trace_in_the_state_of_its_rank(kills):
                 assert exit_code_of(functools.partial(run, iteration)) == -signal.SIGKILL
         return run()
 
-    assert launch(supervise, 2)[1] == [(9, 10), (10, 10), (11, 11)]
+    assert launch(supervise, 2)[1] == [(10, 10), (11, 11), (12, 12)]
 
 
 def test_replacement_joins_a_loop_that_broadcasts_and_evaluates():
@@ -185,8 +188,7 @@ def test_replacement_joins_a_loop_that_broadcasts_and_evaluates():
         for step in gossip.steps(sys.maxsize):
             if (rank(), step, gossip.rejoined) == (1, 4, False):
                 signal.raise_signal(signal.SIGKILL)
-            if sources == [(True, 1)]:  # a framework's callbacks may follow the boundary
-                assert gossip.broadcast("own") == "own"
+            assert gossip.broadcast(rank()) == 0
             train(model, optimizer, 1, step)
             sources.append((gossip.in_dry_run, gossip.broadcast(rank())))
             plateau.step(0.0 if gossip.in_dry_run else 1.0)
@@ -200,7 +202,7 @@ def test_replacement_joins_a_loop_that_broadcasts_and_evaluates():
         assert rank() == 0 or exit_code_of(run) == -signal.SIGKILL
         return run()
 
-    assert launch(supervise, 2)[1] == ([(True, 1), (False, 0)], 1.0)
+    assert launch(supervise, 2)[1] == ([(False, 0)], 1.0)
 
 
 def reinitialize(job):

@@ -1,13 +1,15 @@
-"""What a peer downloads when it starts, returns to an elastic run, or averages the model."""
+"""What a peer downloads when it starts, returns to an elastic run, or averages, and when it stops."""
 
 import multiprocessing
 import signal
 import sys
 import time
+from pathlib import Path
 
 import numpy
 import pytest
 import torch
+from helpers.elastic_job import wait_until
 from helpers.training import join, rank
 from torch import nn
 
@@ -46,9 +48,26 @@ class Table:
         self.values = state["values"]
 
 
-def test_only_the_moments_arrive_after_the_dry_run(tmp_path, monkeypatch):
+@pytest.fixture(autouse=True)
+def in_empty_directory(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
+
+def launch_with_replacement(run):
+    """Runs two peers. The first process of rank 1 must kill itself, and is then replaced."""
+
+    def supervise():
+        if rank() == 1:
+            process = multiprocessing.get_context("fork").Process(target=run)
+            process.start()
+            process.join()
+            assert process.exitcode == -signal.SIGKILL
+        return run()
+
+    return gossamer.launch(supervise, 2)
+
+
+def test_dry_run_has_the_whole_state():
     def run():
         model, teacher, table, seen = layer(), layer(), Table(), []
         model.register_buffer("scales", torch.ones(2048))
@@ -75,22 +94,157 @@ def test_only_the_moments_arrive_after_the_dry_run(tmp_path, monkeypatch):
                     tensor.fill_(2)
             take_step(model, optimizer)
             time.sleep(0.02)
-            if any(gossip.all_gather(len(seen) == 3)):
+            if len(seen) == 3:
+                Path("done").touch()
+            if Path("done").exists():
                 break
         gossip.finish()
         return seen
 
-    def supervise():
-        if rank() == 1:
-            process = multiprocessing.get_context("fork").Process(target=run)
-            process.start()
-            process.join()
-            assert process.exitcode == -signal.SIGKILL
-        return run()
+    dry_run, as_member, _ = launch_with_replacement(run)[1]
+    assert dry_run == (True, {"weights", "buffer", "module", "moment", "counter", "object"})
+    assert as_member == (False, dry_run[1])
 
-    dry_run, as_member, _ = gossamer.launch(supervise, 2)[1]
-    assert dry_run == (True, {"weights", "buffer", "module", "counter", "object"})
-    assert as_member == (False, {"weights", "buffer", "module", "moment", "counter", "object"})
+
+@pytest.mark.parametrize("missed_steps", [0, 60])
+def test_state_is_sent_once_and_only_an_outdated_model_again(missed_steps):
+    """The model counts the steps, so it shows its age."""
+
+    def run():
+        model, table, ages = numpy.zeros(100, "float32"), numpy.zeros(PARAMETERS, "float32"), []
+        session = gossamer.Session(model, "d-psgd", state={"table": table}, membership=ELASTIC, exact_steps=0)
+        is_replacement = bool(table.all())
+        for step in session.steps(sys.maxsize):
+            table[:] = 1
+            if is_replacement:
+                ages.append(step - model[0])
+            elif (rank(), step) == (1, 3):
+                signal.raise_signal(signal.SIGKILL)
+            else:
+                Path(f"step-{step}").touch()
+            if len(ages) == 1:
+                wait_until(Path(f"step-{step + missed_steps}").exists)
+            model += 1
+            session.exchange(model, 0.1)
+            time.sleep(0.05)
+            if len(ages) == 2:
+                Path("done").touch()
+            if Path("done").exists():
+                break
+        copies = session.stats()["bytes_sent"] / table.nbytes
+        session.finish(model)
+        return copies, ages
+
+    (copies, _), (_, ages) = launch_with_replacement(run)
+    assert copies == pytest.approx(1, abs=0.1)
+    assert ages[0] == 0 and ages[1] < 30
+
+
+@pytest.mark.long_except("auto-epoch")
+@pytest.mark.parametrize("place", ["before step", "after step", "epoch", "loop"])
+@pytest.mark.parametrize("algorithm", ["auto", "ad-psgd", "choco-sgd"])
+def test_replacement_follows_a_decision_for_which_it_lacks_the_history(algorithm, place):
+    def run():
+        model, sizes = nn.Linear(WIDTH, 2), []
+        optimizer = torch.optim.Adam(model.parameters())
+        scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.99)
+        gossip = join(model, optimizer, algorithm, membership=ELASTIC, exact_steps=2)
+
+        def train():
+            if (rank(), gossip.rejoined) == (1, False) and gossip.step >= 5:
+                signal.raise_signal(signal.SIGKILL)
+            take_step(model, optimizer)
+            time.sleep(0.05)
+
+        def stops():
+            sizes.append(len(gossip.all_gather(None)))
+            knows_history = not gossip.rejoined or place == "before step"
+            return knows_history and sizes[-2:] == [2, 2] and gossip.step > 6
+
+        if place == "epoch":
+            gossip.register_state(scheduler=scheduler)
+            for epoch, batches in gossip.epochs([None], 10**6):
+                assert scheduler.last_epoch == epoch
+                for _ in batches:
+                    train()
+                scheduler.step()
+                if stops():
+                    break
+        elif place == "loop":
+            for _ in range(10**6):
+                start = gossip.step
+                for _ in gossip.steps(start + 4 - start % 4):
+                    train()
+                if stops() or gossip.step == start:
+                    break
+        else:
+            for _ in gossip.steps(sys.maxsize):
+                if place == "before step" and stops():
+                    break
+                train()
+                if place == "after step" and stops():
+                    break
+        gossip.finish()
+        return gossip.step, model.weight.sum().item(), sizes
+
+    (*member, _), (*replacement, sizes) = launch_with_replacement(run)
+    assert member == replacement
+    assert sizes == [2, 2] or place == "loop"  # the code between loops is a part of its setup
+
+
+@pytest.mark.long
+def test_members_train_while_a_replacement_seeks_its_data():
+    def run():
+        def stream():
+            if gossip.rejoined:
+                wait_until(Path(f"step-{gossip.step + 5}").exists)
+            yield from range(10**6)
+
+        model = nn.Linear(WIDTH, 2)
+        optimizer = torch.optim.Adam(model.parameters())
+        gossip = join(model, optimizer, membership=ELASTIC, exact_steps=2)
+        for _, batches in gossip.epochs(stream(), 1):
+            for batch in batches:
+                assert batch == gossip.step
+                Path(f"step-{batch}").touch()
+                if (rank(), batch, gossip.rejoined) == (1, 4, False):
+                    signal.raise_signal(signal.SIGKILL)
+                take_step(model, optimizer)
+                time.sleep(0.05)
+                if any(gossip.all_gather(gossip.rejoined)):
+                    break
+        gossip.finish()
+        return gossip.step
+
+    assert len(set(launch_with_replacement(run))) == 1
+
+
+@pytest.mark.long
+def test_peer_that_leaves_its_loop_alone_does_not_end_the_job():
+    """The very first collective of the loop falls into the dry run, so nobody could foresee it."""
+
+    def run():
+        model = numpy.zeros(100, "float32")
+        session = gossamer.Session(model, membership=ELASTIC, exact_steps=0)
+        is_replacement = bool(model.any())
+        for step in session.steps(sys.maxsize):
+            model += 1
+            session.exchange(model, 0.1)
+            time.sleep(0.05)
+            if is_replacement:
+                session.barrier()
+                break
+            if (rank(), step) == (1, 3):
+                signal.raise_signal(signal.SIGKILL)
+            if Path("done").exists():
+                session.barrier()
+                session.finish(model)
+                return
+        with pytest.raises(gossamer.Error, match="start it again"):
+            session.finish(model)
+        Path("done").touch()
+
+    launch_with_replacement(run)
 
 
 @pytest.mark.parametrize("differing_peers", [0, 1])
@@ -111,7 +265,7 @@ def test_initial_weights_are_sent_only_where_they_differ(differing_peers):
 
 
 @pytest.mark.parametrize(
-    ("unit", "fastest", "bytes_per_parameter"), [("Mbit/s", 0, 8), ("Mbit/s", 1, 8), ("Gbit/s", None, 12)]
+    ("unit", "fastest", "bytes_per_parameter"), [("Mbit/s", 0, 6), ("Mbit/s", 1, 6), ("Gbit/s", None, 8)]
 )
 def test_state_is_compressed_and_from_the_fastest_member_on_slow_links(unit, fastest, bytes_per_parameter):
     def run():
@@ -135,6 +289,22 @@ def test_state_is_compressed_and_from_the_fastest_member_on_slow_links(unit, fas
     *sent, _ = gossamer.simulate(run, 3, network=network, faults=faults).values
     assert sum(sent) == pytest.approx(bytes_per_parameter, abs=1)
     assert fastest in (None, numpy.argmax(sent))
+
+
+def test_return_during_a_short_exact_start_fetches_one_state():
+    def run():
+        model, loads = layer(), []
+        optimizer = torch.optim.Adam(model.parameters())
+        optimizer.register_load_state_dict_post_hook(loads.append)
+        gossip = join(model, optimizer, membership=ELASTIC, exact_steps=4)
+        for _ in gossip.steps(30):
+            take_step(model, optimizer)
+        gossip.finish()
+        return len(loads)
+
+    network = {"compute": "10 s", "bandwidth": "1 Mbit/s"}
+    faults = {"crashes": [{"peer": 2, "at": "45 s", "restart_after": "10 s"}]}
+    assert list(gossamer.simulate(run, 3, network=network, faults=faults).values) == [0, 0, 1]
 
 
 @pytest.mark.parametrize(("peers", "membership"), [(2, "fixed"), (3, "elastic"), (5, "fixed")])

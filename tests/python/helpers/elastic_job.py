@@ -53,8 +53,6 @@ def train_until_done(node_group=None, timeouts=(), disk=None, exact_steps=0, **m
             while Path(f"pause-{gossip.rank}").exists():
                 Path(f"paused-{gossip.rank}").touch()
                 time.sleep(0.02)
-            if gossip.in_dry_run:  # its first step as a member may have the same number
-                continue
             members, done = zip(*gossip.all_gather((gossip.rank, Path("done").exists())), strict=True)
             with open(f"steps-{gossip.rank}", "a") as file:
                 file.write(json.dumps([gossip.step, members]) + "\n")

@@ -23,6 +23,7 @@ from torch.distributed.fsdp import fully_shard
 
 import gossamer
 from gossamer._comm.tensors import checksum
+from gossamer._runtime.loop import ExplicitLoop
 
 pytestmark = [needs_fsdp, pytest.mark.full]
 
@@ -63,6 +64,13 @@ class Witness:
         die_if_ordered("loading")
         self.received = state
 
+    def record_origin(self, process):
+        if self.received:
+            assert self.moments() == self.received["moments"]
+            with open(f"origins-{process}", "a") as file:
+                file.write(json.dumps(self.received["origin"]) + "\n")
+            self.received = None
+
 
 def train_until_done(algorithm="auto", sharded=True, evaluates=False, **settings):
     init_node_world()
@@ -82,14 +90,11 @@ def train_until_done(algorithm="auto", sharded=True, evaluates=False, **settings
         gossip.register_state(witness=witness)
         gossip.resume("checkpoints")
         first_step = gossip.step
+        witness.record_origin(gossip.rank)
+        while Path(f"compile-{gossip.rank}").exists():  # a loop with collectives in every step has no dry run
+            time.sleep(0.02)
         for step in gossip.steps(sys.maxsize):
-            if received := witness.received:
-                assert witness.moments() == received["moments"]
-                with open(f"origins-{gossip.rank}", "a") as file:
-                    file.write(json.dumps(received["origin"]) + "\n")
-                witness.received = None
-            while step == first_step and Path(f"compile-{gossip.rank}").exists():
-                time.sleep(0.02)
+            witness.record_origin(gossip.rank)
             optimizer.zero_grad()
             loss_of(model, step, shard=gossip.rank).backward()
             gossip.clip_grad_norm_(1.0)
@@ -201,7 +206,7 @@ def test_sharded_node_returns_after_a_kill_in_a_round(nodes, algorithm):
     nodes.restart(0)
     nodes.finish()
     assert_never_restarted(nodes, 1)
-    assert len(origins(0)) == len(origins(4)) == 2  # before and after the dry run
+    assert len(origins(0)) == len(origins(4)) == 1
     assert Path("out/model.safetensors").exists()
 
 
@@ -334,18 +339,23 @@ def test_run_finishes_while_a_node_connects(nodes, collective, local_rank, monke
 
 
 @pytest.mark.long
-@pytest.mark.xfail(reason="known defect: the new peer misses the decision to stop", strict=True)
 @pytest.mark.parametrize("algorithm", ["auto", "choco-sgd"])
 @pytest.mark.parametrize("exact_steps", [2, 10**6])
 @pytest.mark.parametrize("size", [1, SIZE])
-def test_early_stop_while_a_peer_is_admitted(nodes, size, exact_steps, algorithm):
+def test_early_stop_while_a_peer_is_admitted(nodes, size, exact_steps, algorithm, monkeypatch):
     """The members decide to stop between the state transfer to a new peer and its first step."""
     late = 2
 
     def wait_for_decision(_):
-        if Path("dry-run").exists():
-            Path("done").touch()
-            wait_until(Path("decided").exists)
+        Path("done").touch()
+        wait_until(Path("decided").exists)
+
+    def report_admission(loop, confirm=ExplicitLoop.confirm_iteration):
+        if Path("decided").exists():
+            Path("admitted").touch()
+        return confirm(loop)
+
+    monkeypatch.setattr(ExplicitLoop, "confirm_iteration", report_admission)
 
     def run():
         settings = TUNED[algorithm] | {"membership": {"mode": "elastic"}, "timeouts": {"stall": "1 s"}}
@@ -362,12 +372,9 @@ def test_early_stop_while_a_peer_is_admitted(nodes, size, exact_steps, algorithm
             for step in gossip.steps(sys.maxsize):
                 if (step, gossip.node_rank, gossip.rejoined) == (4, late, False):
                     os.kill(os.getpid(), signal.SIGKILL)
-                if gossip.rejoined and not gossip.in_dry_run:
-                    Path("admitted").touch()
+                assert not gossip.rejoined, "it trains on alone"
                 train(model, optimizer, 1, step)
-                if gossip.in_dry_run:
-                    Path("dry-run").touch()
-                time.sleep(0.05)
+                time.sleep(0.2)
                 if any(gossip.all_gather(Path("done").exists())):
                     break
             Path("decided").touch()
@@ -386,6 +393,33 @@ def test_early_stop_while_a_peer_is_admitted(nodes, size, exact_steps, algorithm
     start(late)
     assert nodes.exit_codes() == [0] * 3 * size
     assert Path("out/model.safetensors").exists()
+
+
+@pytest.mark.long
+def test_returning_node_does_not_decide_alone(nodes):
+    def run():
+        init_node_world()
+        model = mlp()
+        fully_shard(model, mesh=dist.DeviceMesh(DEVICE, list(range(SIZE))))
+        optimizer = adamw(model, foreach=False)
+        settings = {"membership": {"mode": "elastic"}, "exact_steps": 3, "out": None}
+        with gossamer.join(model, optimizer, node_group=True, **settings) as gossip:
+            for step in gossip.steps(sys.maxsize):
+                train(model, optimizer, 1, step)
+                time.sleep(0.1)
+                if (step, gossip.node_rank, gossip.rejoined) == (6, 2, False):
+                    os.kill(os.getpid(), signal.SIGKILL)
+                if any(gossip.all_gather(gossip.rejoined)):
+                    break
+        Path(f"result-{gossip.rank}").write_text(f"{step} {checksum(flat(model))}")
+
+    nodes.count, nodes.function = 3, run
+    for node in range(3):
+        nodes.start_node(node)
+    wait_until(lambda: nodes.has_exited(2))
+    nodes.start_node(2)
+    assert nodes.exit_codes() == [0] * 3 * SIZE
+    assert len({read(f"result-{process}") for process in nodes.ranks(0, 1, 2)}) == 1
 
 
 def test_node_fails_while_the_others_leave(nodes):

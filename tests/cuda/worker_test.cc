@@ -341,7 +341,9 @@ TEST(StreamedStep, SynchronizesAndLaunchesAsDocumented) {
        3}};
   for (auto [job, hops, launches_per_chunk] : cases) {
     SCOPED_TRACE(job.name);
-    job.settings.emplace_back("buffer_mib", fmt::format("{}", 32. * kModelBytes / kChunks / (1 << 20)));
+    double chunk_bytes = kModelBytes / kChunks;
+    if (job.name.starts_with("choco")) chunk_bytes /= 8;  // its chunks wait with 4 bits per element
+    job.settings.emplace_back("buffer_mib", fmt::format("{}", 32 * chunk_bytes / (1 << 20)));
     job.settings.emplace_back("transport.backend", "tcp");
     const auto outcomes = run_job(job, "staged"), reference = run_job(job, "");
     for (std::size_t rank = 0; rank < job.peers; ++rank) {
@@ -352,6 +354,54 @@ TEST(StreamedStep, SynchronizesAndLaunchesAsDocumented) {
       EXPECT_GE(peer.steady(&Counters::session_launches), 2 * hops * kChunks * kSteps);
       EXPECT_EQ(peer.model_hash, reference[rank].model_hash);
     }
+  }
+}
+
+// Takes a step, and returns the counters once all peers have completed its round.
+Result<Counters> counters_after_round(Trainer& trainer) {
+  ExchangeSession& session = trainer.worker.session();
+  GOSSAMER_TRY(trainer.train(1));
+  GOSSAMER_TRY(session.group().wait([&] {
+    const SessionStats stats = session.stats();
+    return stats.rounds == stats.next_round;
+  }));
+  GOSSAMER_TRY(session.group().barrier());
+  const Counters result = counters();
+  GOSSAMER_TRY(session.group().barrier());
+  return result;
+}
+
+// The model and the buffers are 4,096 times smaller than for 1B parameters, which gives the same chunks.
+TEST(StreamedStep, WaitsAndLaunchesLittleWithTheChunksOf1BParameters) {
+  struct Case {
+    const char* algorithm;
+    const char* preset;
+    std::size_t peers;  // with two, an asynchronous peer serves exactly one request per round
+    std::uint64_t chunks;
+    std::uint64_t launches_per_chunk;
+  };
+  const Case cases[] = {{"ad-psgd", "paper", 2, 477, 4},  {"ad-psgd", "tuned", 2, 239, 4},
+                        {"d-psgd", "paper", 4, 477, 2},   {"d-psgd", "tuned", 4, 477, 4},
+                        {"choco-sgd", "paper", 4, 60, 2}, {"choco-sgd", "tuned", 4, 60, 3}};
+  for (const Case& each : cases) {
+    SCOPED_TRACE(fmt::format("{}, {}", each.algorithm, each.preset));
+    const Job job{.settings = {{"algorithm", each.algorithm},
+                               {"preset", each.preset},
+                               {"exact_steps", "0"},
+                               {"buffer_mib", "0.0625"},
+                               {"transport.backend", "tcp"}},
+                  .peers = each.peers,
+                  .floats = 1'000'000'000 / 4096};
+    run_job(job, "staged", [&](Trainer& trainer) -> Result<> {
+      constexpr std::uint64_t kLaunchesForWholeModel = 24;
+      GOSSAMER_TRY_ASSIGN(const Counters before, counters_after_round(trainer));
+      GOSSAMER_TRY_ASSIGN(const Counters after, counters_after_round(trainer));
+      const std::uint64_t waits = after.synchronizations - before.synchronizations;
+      const std::uint64_t launches = after.session_launches - before.session_launches;
+      const std::uint64_t for_chunks = each.chunks * each.launches_per_chunk;
+      if (waits <= 4 && launches >= for_chunks && launches <= for_chunks + kLaunchesForWholeModel) return {};
+      return fail(Errc::internal, fmt::format("a round took {} waits and {} launches", waits, launches));
+    });
   }
 }
 

@@ -197,6 +197,20 @@ TEST(Streaming, ChunksFollowTheSizeOfTheirPayloads) {
     }
 }
 
+// The limits are 5 % above what fp32 chunks of 8 MiB need.
+TEST(Streaming, LongerChunksAddLittleMemory) {
+  for (const auto& [algorithm, codec, bytes] : {std::tuple("choco-sgd", CodecId::qsgd, 12.3e9),
+                                                {"ad-psgd", CodecId::none, 8.5e9},
+                                                {"ad-psgd", CodecId::dither8, 8.3e9},
+                                                {"d-psgd", CodecId::none, 0.3e9}}) {
+    RunConfig run = small_run(algorithm, "ring", 4);
+    run.compression.codec = codec;
+    const auto topology = make_topology(run.topology).value();
+    const MemoryEstimate memory = BufferPlan(run, *topology, Layout::flat(1'000'000'000)).estimate().value();
+    EXPECT_LE(static_cast<double>(memory.total()), 1.05 * bytes) << algorithm;
+  }
+}
+
 TEST(Streaming, RegisteredMemoryIsIndependentOfPeerCount) {
   constexpr std::size_t kSize = 4096;
   for (const char* family : {"random-matching", "complete"})

@@ -9,11 +9,13 @@ from statistics import mean
 
 import pytest
 import torch
+from accelerate import DataLoaderConfiguration
 from entry_points import Job, launch, rank, train
-from torch.utils.data import IterableDataset
+from torch.utils.data import DataLoader, IterableDataset
 from transformers import TrainerCallback, TrainingArguments
 
 import gossamer
+from gossamer.integrations.accelerate import GossipAccelerator
 from gossamer.integrations.transformers import GossipTrainer
 
 SLOWEST_DECIDES = "the slowest peer will decide"
@@ -117,10 +119,12 @@ def expected_events(first, last, epoch):
 
 
 @pytest.mark.long_except("stream")
-@pytest.mark.parametrize("kind", ["epochs", "stream", "nodes"])
+@pytest.mark.parametrize("kind", ["epochs", "stream", "nodes", "by length"])
 def test_fast_peer_takes_over(kind, tmp_path, capfd):
     stream = {"data": Stream(300), "max_steps": 100, "accelerator_config": {"dispatch_batches": False}}
-    options = {"epochs": {}, "stream": stream, "nodes": {"peers": 4}}[kind]
+    samples = [sample | {"input_ids": [0] * (1 + sample["index"] % 7)} for sample in Stream(200)]
+    by_length = {"data": samples, "train_sampling_strategy": "group_by_length"}
+    options = {"epochs": {}, "stream": stream, "nodes": {"peers": 4}, "by length": by_length}[kind]
     events, lags, batches, logs = run(tmp_path, patience=1, **options)  # outlasts steps on a busy machine
     assert list(events) == [expected_events(0, 100, 100 if kind == "stream" else 50)] * len(events)
     taken = list(map(len, batches))
@@ -131,6 +135,39 @@ def test_fast_peer_takes_over(kind, tmp_path, capfd):
     weighted = sum(loss * count for loss, count in enumerate(taken, 1)) / sum(taken)
     assert logs[0][-1]["train_loss"] == pytest.approx(weighted, abs=0.03)
     assert SLOWEST_DECIDES not in "".join(capfd.readouterr())
+
+
+@pytest.mark.long_except("{}")
+@pytest.mark.parametrize(
+    "options",
+    [{}, {"use_seedable_sampler": True}, {"use_stateful_dataloader": True}, {"dispatch_batches": True}],
+    ids=str,
+)
+def test_fast_peer_takes_over_with_a_prepared_loader(options):
+    def peer():
+        config = DataLoaderConfiguration(**options)
+        accelerator = GossipAccelerator(cpu=True, dataloader_config=config, gossip={"algorithm": "ad-psgd"})
+        module = Model(turns, 1, patience=0 if dispatches else 1)
+        model, optimizer, loader = accelerator.prepare(
+            module, torch.optim.SGD(module.parameters(), LR), DataLoader(range(160), 2, shuffle=True)
+        )
+        for _, batches in accelerator.gossip.epochs(loader, 2):
+            for batch in batches:
+                accelerator.backward(model(batch)["loss"])
+                optimizer.step()
+                optimizer.zero_grad()
+        accelerator.end_training()
+        return len(module.samples)
+
+    if "use_stateful_dataloader" in options:
+        pytest.importorskip("torchdata")
+    turns = multiprocessing.Semaphore(0)
+    dispatches = "dispatch_batches" in options  # every batch is then a collective
+    fast, slow = launch(peer, 2)
+    if dispatches:
+        assert fast == slow == 80
+    else:
+        assert fast > 1.5 * slow and fast + slow == pytest.approx(160, abs=8)
 
 
 @pytest.mark.long

@@ -110,7 +110,6 @@ class TestFunction:
     @pytest.mark.parametrize(
         ("settings", "message"),
         [
-            ({"algorithm": "ad-psgd"}, "asynchronous"),
             ({"algorithm": "d2"}, "time-varying"),
             ({"algorithm": "all-reduce"}, "all-reduce"),
             ({"membership": "elastic"}, "elastic"),

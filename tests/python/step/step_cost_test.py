@@ -97,6 +97,37 @@ def test_exact_step_takes_the_trips_of_a_ring(algorithm, peers, size):
     assert round(trips) <= 2 * (peers - 1) + (3 if algorithm == "choco-sgd" else 1)
 
 
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "settings, bytes_per_parameter, trips",
+    [
+        ({}, 6, 6),
+        ({"algorithm": "all-reduce"}, 6, 6),
+        ({"algorithm": "d-psgd"}, 8, 1),
+        ({"algorithm": "d-psgd", "preset": "tuned", "exact_steps": 0}, 2, 2),
+        ({"algorithm": "choco-sgd"}, 1, 1),
+        ({"algorithm": "choco-sgd", "preset": "tuned", "exact_steps": 0}, 0.5, 1),
+    ],
+    ids=["exact", "all-reduce", "d-psgd", "tuned-d-psgd", "choco", "tuned-choco"],
+)
+def test_windows_fill_a_link_with_latency(settings, bytes_per_parameter, trips):
+    size = 25_000_000
+
+    def train():
+        model = numpy.ones(size, numpy.float32)
+        with gossamer.Session(model, out=None, **settings) as session:
+            for _ in range(10):
+                if settings.get("algorithm") in (None, "all-reduce"):
+                    session.gradient(model.copy(), 0.1)
+                session.exchange(model, 0.1)
+            session.finish(model)
+
+    seconds = seconds_per_step(
+        train, 4, {"nic_bandwidth": "10 Gbit/s", "latency": "15 ms", "compute": "1 ms"}
+    )
+    assert seconds <= 2.5 * (bytes_per_parameter * size / 1.25e9 + trips * 0.015)
+
+
 def mixed_weights(peers, dtypes, rows, **settings):
     def run():
         generator = torch.Generator().manual_seed(0)

@@ -190,11 +190,12 @@ void VectorExchange::watch_skipped_exchanges() {
   const SessionStats stats = data_.stats();
   const Round steps = skip_window_.steps;
   const Round skipped = stats.skipped - skip_window_.skipped_before;
-  skip_window_ = {.length = std::min(2 * steps, kLongestWindow), .skipped_before = stats.skipped};
-  if (static_cast<double>(skipped) < kShareToReport * static_cast<double>(steps)) return;
+  skip_window_ = {.length = steps, .skipped_before = stats.skipped};
   const FragmentSchedule fragments = fragment_schedule(options_);
   const Round first_round = stats.next_round - std::min(stats.next_round, steps - skipped);
   if (fragments.count_in(first_round) < fragments.count) return;  // the exchanges were still getting smaller
+  skip_window_.length = std::min(2 * steps, kLongestWindow);
+  if (static_cast<double>(skipped) < kShareToReport * static_cast<double>(steps)) return;
 
   std::string_view remedy = "use larger batches";
   if (!options_.tuned && find_algorithm(options_.algorithm)->tuned)

@@ -18,9 +18,9 @@ def active_to_passive(*hops):
     return {"directed": True, "edges": edges}
 
 
-def mix(steps=80, size=4, apart_at=0, **settings):
+def mix(steps=80, shape=4, apart_at=0, **settings):
     """Adds its rank to each model once. Returns a weight of the last local model, and the statistics."""
-    model = numpy.zeros(size, numpy.float32)
+    model = numpy.zeros(shape, numpy.float32)
     offset = None
     with gossamer.Session(model, out=None, algorithm="ad-psgd", exact_steps=0, **settings) as session:
         for step in session.steps(steps):
@@ -28,7 +28,7 @@ def mix(steps=80, size=4, apart_at=0, **settings):
                 offset = session.rank
                 model += offset
             session.exchange(model, 0.1)
-        result = float(model[0]), session.stats()
+        result = float(model.flat[0]), session.stats()
         session.finish(model)
     return result
 
@@ -87,7 +87,7 @@ def test_asynchronous_mode_asks_for_an_algorithm():
 )
 def test_slow_network_is_reported_until_the_remedies_are_followed(settings, remedy, capfd):
     network = {"compute": "100 ms", "nic_bandwidth": "1 Mbit/s"}  # 12,500 bytes per step
-    results = gossamer.simulate(lambda: mix(320, 16384, **settings), 2, network=network)
+    results = gossamer.simulate(lambda: mix(320, (64, 256), **settings), 2, network=network)
     warnings = [line for line in capfd.readouterr().err.splitlines() if "this peer skipped" in line]
     assert len(warnings) == (2 if remedy else 0)
     assert all(remedy in line for line in warnings)

@@ -72,7 +72,7 @@ def batches_by_epoch(kind, total=2, directory=None):
                 used.append([])
                 for batch in batches:
                     used[-1].append(batch.tolist())
-                    model(torch.ones(1, 1)).sum().backward()
+                    model(torch.ones(1, 1) + gossip.rank).sum().backward()
                     optimizer.step()
                     optimizer.zero_grad()
         return used

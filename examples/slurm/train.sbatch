@@ -4,12 +4,15 @@
 #   sbatch --nodelist='n[1-8]' examples/slurm/train.sbatch [COMMAND...]
 #SBATCH --job-name=gossamer
 #SBATCH --nodes=8 --ntasks-per-node=1
+# Launching kernels, the exchange and the data loaders each need a core, but Slurm's default is one per task.
+#SBATCH --cpus-per-task=4
 #SBATCH --time=08:00:00
 #SBATCH --signal=USR1@120
 #SBATCH --requeue --open-mode=append
 # RDMA pins memory, so do not inherit the login node's locked-memory limit.
 #SBATCH --propagate=NONE
 
+export SRUN_CPUS_PER_TASK=$SLURM_CPUS_PER_TASK  # some versions of srun do not inherit it
 # Omitting tcp makes the job fail if RDMA is unavailable, instead of running slowly.
 export GOSSAMER_TRANSPORT_UCX_TLS=${GOSSAMER_TRANSPORT_UCX_TLS:-rc,sm,self}
 

@@ -1,10 +1,12 @@
-"""Times an NCCL all-reduce, or the steps of a GPT with DDP or the default, with one process per GPU.
+"""Times an NCCL all-reduce, or the steps of a GPT with DDP or Gossamer, with one process per GPU.
 
 Start it with torchrun or through tests/gpu/cluster. The model has the size of GPT-2 medium, 355M parameters,
-and trains under bf16 autocast. DDP uses its bf16 hook. The second half of the steps is timed.
+and trains under bf16 autocast. DDP uses its bf16 hook. The second half of the steps is timed, and
+rank 0 then profiles three more. `fsdp2` is the default with a model that is sharded within each node.
 """
 
 import argparse
+import contextlib
 import functools
 import math
 import os
@@ -12,16 +14,27 @@ import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook
+from torch.distributed.fsdp import fully_shard
 
 import gossamer
 
 sys.path.append(str(Path(__file__).resolve().parents[1] / "examples" / "torch"))
 import gpt  # noqa: E402
+
+STEPS, SHORT_STEPS, PROFILED_STEPS = 80, 30, 3
+# The arguments of join() for the runs that take SHORT_STEPS.
+SHORT_RUNS: dict[str, dict[str, Any]] = {
+    "d-psgd": {"algorithm": "d-psgd", "preset": "tuned", "exact_steps": 3},
+    "ad-psgd": {"algorithm": "ad-psgd", "preset": "tuned", "exact_steps": 3},
+    "choco-sgd": {"algorithm": "choco-sgd", "preset": "tuned", "exact_steps": 3},
+    "fsdp2": {"exact_steps": 3},
+}
 
 
 def mean_seconds(step: Callable[[int], object], indices: range) -> float:
@@ -34,6 +47,25 @@ def mean_seconds(step: Callable[[int], object], indices: range) -> float:
             print(f"step {index} was enqueued after {time.monotonic() - start:.2f} s")
     torch.cuda.synchronize()
     return (time.monotonic() - start) / len(indices)
+
+
+def profile_tables(profile: torch.profiler.profile) -> str:
+    """Lists where the GPU and the host spend their time. Gossamer's kernels are `gossamer::cuda::run`."""
+    averages = profile.key_averages()
+    return "".join(
+        f"profile of {PROFILED_STEPS} steps, by {name} time:\n"
+        + averages.table(sort_by=column, row_limit=40, max_name_column_width=90)
+        for name, column in (("GPU", "self_device_time_total"), ("CPU", "self_cpu_time_total"))
+    )
+
+
+def shard_within_node(model: gpt.GPT) -> dist.ProcessGroup:
+    """Applies FSDP2, and returns the group of this node."""
+    node = gossamer.node_group()
+    mesh = dist.DeviceMesh.from_group(node, "cuda")
+    for module in *model.blocks, model:
+        fully_shard(module, mesh=mesh)
+    return node
 
 
 def time_all_reduce(args: argparse.Namespace, rank: int, ranks: int) -> str:
@@ -53,6 +85,9 @@ def time_training(args: argparse.Namespace, rank: int) -> str:
     torch.manual_seed(0)
     with torch.device("cuda"):
         model = module = gpt.GPT(args.vocab, args.width, args.layers)
+    settings = dict(SHORT_RUNS.get(args.method, {}))
+    if args.method == "fsdp2":
+        settings["node_group"] = shard_within_node(module)
     optimizer = torch.optim.AdamW(module.parameters(), 3e-4, betas=(0.9, 0.95), fused=True)
     schedule = torch.optim.lr_scheduler.LinearLR(optimizer, 0.05, total_iters=20)
     gossip = None
@@ -61,7 +96,7 @@ def time_training(args: argparse.Namespace, rank: int) -> str:
         model.register_comm_hook(None, bf16_compress_hook)
         clip = functools.partial(nn.utils.clip_grad_norm_, list(module.parameters()))
     else:
-        gossip = gossamer.join(module, optimizer, out=None)
+        gossip = gossamer.join(module, optimizer, out=None, **settings)
         clip = gossip.clip_grad_norm_
 
     generator = torch.Generator().manual_seed(rank)
@@ -70,7 +105,7 @@ def time_training(args: argparse.Namespace, rank: int) -> str:
         starts = torch.randint(len(tokens) - args.context, (args.batch,), generator=generator)
         return [part.cuda() for part in gpt.windows(tokens, starts)]
 
-    batches = [sample(training) for _ in range(args.steps)]
+    batches = [sample(training) for _ in range(args.steps + PROFILED_STEPS)]
 
     def step(index: int) -> None:
         optimizer.zero_grad()
@@ -86,9 +121,14 @@ def time_training(args: argparse.Namespace, rank: int) -> str:
         sys.exit("the timed steps would include the exact start; increase --steps")
     seconds = mean_seconds(step, range(args.steps // 2, args.steps))
     memory = torch.cuda.max_memory_allocated()
+    print(f"the timed steps took {1000 * seconds:.1f} ms each")  # in case the profiler fails
+    with torch.profiler.profile() if rank == 0 else contextlib.nullcontext() as profile:
+        mean_seconds(step, range(args.steps, args.steps + PROFILED_STEPS))
     if gossip:
         print(gossip.stats())
         gossip.finish()
+    if profile:
+        print(profile_tables(profile))
 
     with torch.no_grad():
         loss = module(*sample(validation)).item()
@@ -103,21 +143,25 @@ def time_training(args: argparse.Namespace, rank: int) -> str:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("method", choices=["nccl", "ddp", "default"])
+    parser.add_argument("method", choices=["nccl", "ddp", "default", *SHORT_RUNS])
     parser.add_argument("--width", type=int, default=1024)
     parser.add_argument("--layers", type=int, default=24)
     parser.add_argument("--vocab", type=int, default=50304)
     parser.add_argument("--context", type=int, default=1024)
     parser.add_argument("--batch", type=int, default=8, help="sequences per GPU and step")
-    parser.add_argument("--steps", type=int, default=80)
+    parser.add_argument(
+        "--steps", type=int, help=f"default: {STEPS} for ddp and default, otherwise {SHORT_STEPS}"
+    )
     args = parser.parse_args()
+    if args.steps is None:
+        args.steps = SHORT_STEPS if args.method in SHORT_RUNS else STEPS
     rank, ranks = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
     torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
     print(f"PyTorch {torch.__version__} on {torch.cuda.get_device_name()}")
 
     if args.method == "nccl":
         os.environ["NCCL_DEBUG"] = "INFO"  # names the network that NCCL has chosen
-    if args.method != "default":
+    if args.method in ("nccl", "ddp"):
         dist.init_process_group("nccl")
     result = time_all_reduce(args, rank, ranks) if args.method == "nccl" else time_training(args, rank)
     if rank == 0:

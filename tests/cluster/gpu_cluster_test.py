@@ -53,7 +53,7 @@ def start_with_faults(directory, *flags):
 
 
 def test_reports_failure_and_interruption_without_secrets(tmp_path):
-    job = start_with_faults(tmp_path, ANY_SPEED, "--seconds=2000")
+    job = start_with_faults(tmp_path, ANY_SPEED, "--seconds=4000")
     wait_until(lambda: len(list(tmp_path.glob("hangs-*"))) == 2, "the check that hangs", 300)
     assert "nccl: FAILED; n2: exit code 3\nddp: did not finish\n" in (tmp_path / "report").read_text()
     first = cluster().hosts[0]
@@ -79,22 +79,39 @@ def test_continues_after_a_hang(tmp_path):
     assert report.count(" in stuck\n") == 2, report
 
 
-@pytest.mark.long
-@pytest.mark.gpu
-def test_torchrun_on_gpus(tmp_path):
+def run_with_torchrun(tmp_path, *flags):
+    """Returns the report of two nodes with two GPUs each."""
     for host in cluster().hosts:  # the fake NCCL needs shared memory
         host.run("mount", "--bind", str(tmp_path), "/dev/shm")
     (tmp_path / "timeout").write_text(DISTINCT_GPUS)
     (tmp_path / "timeout").chmod(0o755)
     env = {"CUDA_VISIBLE_DEVICES": "0,1", "PATH": f"{tmp_path}:{os.environ['PATH']}"}
     torchrun = sys.executable, "-m", "torch.distributed.run", "--nnodes=2", "--rdzv-backend=c10d"
-    command = *torchrun, "--rdzv-endpoint=n1:29400", COMMAND, TINY, "--checks", "nccl", "ddp", "default"
+    command = *torchrun, "--rdzv-endpoint=n1:29400", COMMAND, *flags
     agents = [start(*command, host=host, **env) for host in range(2)]
     try:
         for agent in agents:
             wait_for(agent, seconds=700)
     finally:
         print(report := Path("out/gpu-cluster.txt").read_text())
+    return report
+
+
+@pytest.mark.long
+@pytest.mark.gpu
+@pytest.mark.timeout(1500)
+def test_short_runs_have_times_and_profiles(tmp_path):
+    checks = ["d-psgd", "ad-psgd", "choco-sgd", "fsdp2"]
+    report = run_with_torchrun(tmp_path, f"{TINY} --steps 20", "--checks", *checks)
+    assert re.findall(r"^(\S+): passed; \S+ ms per step", report, re.M) == checks
+    assert report.count("profile of 3 steps, by GPU time") == len(checks)
+    assert "Optimizer.step#AdamW.step" in report
+
+
+@pytest.mark.long
+@pytest.mark.gpu
+def test_torchrun_on_gpus(tmp_path):
+    report = run_with_torchrun(tmp_path, TINY, "--checks", "nccl", "ddp", "default")
     assert re.match("nccl: passed; bus bandwidth .*, 4 GPUs\n", report)
     ddp, default = map(float, re.findall(r"passed; \S+ ms per step, validation loss (\S+),", report))
     assert default == pytest.approx(ddp, abs=0.05)
@@ -104,9 +121,16 @@ def test_torchrun_on_gpus(tmp_path):
 @pytest.mark.gpu
 @pytest.mark.timeout(3600)
 def test_builds_and_compares_the_kernels(tmp_path):
-    flags = f"--report={tmp_path}/report", "--seconds=3000", "--checks", "kernels"
+    flags = (
+        f"--report={tmp_path}/report",
+        "--seconds=3000",
+        "--kernels=--elements 4096",
+        "--checks",
+        "kernels",
+    )
     job = start(*SRUN, COMMAND, *flags, TEST_TIMEOUT_SCALE="10", **slurm().env)  # kernels are interpreted
     output = job.communicate(timeout=3100)[0]
     report = (tmp_path / "report").read_text()
     assert job.returncode == 0 and report.startswith("kernels: passed\n"), output + report
     assert re.search(r"^tests: [1-9]\d* passed, 0 failed", report, re.M), report
+    assert re.search(r"^\| bf16 step: finish round \| 4096 \| \d", report, re.M), report

@@ -1,4 +1,4 @@
-"""Counts what a step asks of a GPU beyond training alone: memory traffic, launches, copies and collectives.
+"""Counts what a step asks of a GPU beyond training alone: traffic, instructions, launches and collectives.
 
 Run it on the fake GPUs: ``tests/cuda/pytorch/run python -m benchmarks.gpu_counts``. It prints the content of
 gpu_counts.json, from which projections.py takes its costs. The loop clips its gradients and uses fused AdamW.
@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import fake_gpus
 import torch
 import torch.distributed as dist
-from tests.python.devices import ForkServer
+from tests.python.helpers.devices import ForkServer
 from torch import nn
 
 import gossamer
@@ -61,6 +61,7 @@ def totals() -> collections.Counter[str]:
             counts["reduced bytes" if "Reduce" in name else "gathered bytes"] += max(
                 read[name], written[name]
             )
+    counts["runtime instructions"] = fake_gpus.instructions().total()
     return counts
 
 
@@ -130,10 +131,10 @@ def between_rounds(gossip: gossamer.Gossip | None) -> Iterator[None]:
 
 
 def run_rank(job: Job) -> dict[str, float]:
-    """Returns the launches per step, and the bytes per step and parameter."""
+    """Returns the launches per step, and the bytes and instructions per step and parameter."""
     alone = count_steps(job._replace(warm_up_steps=1, steps=1), communicates=False)
     return {
-        name: round((count / job.steps - alone[name]) / (job.parameters if "bytes" in name else 1), 1)
+        name: round((count / job.steps - alone[name]) / (1 if "launches" in name else job.parameters), 1)
         for name, count in sorted(count_steps(job, communicates=True).items())
     }
 

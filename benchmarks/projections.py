@@ -59,6 +59,11 @@ class Network(NamedTuple):
 GPUS = 8  # per node; each exchanges its share of the model
 NODE_FLOPS = GPUS * 400e12
 MEMORY_BYTES_PER_S = 2.5e12  # per GPU
+INSTRUCTIONS_PER_S = 132 * 128 * 1.98e9  # of an H100's threads, if every issue slot is used
+MACHINE_PER_PTX_INSTRUCTION = 1.2  # assumed; the fake GPUs count PTX
+OPTIMIZER_BYTES = 28  # per parameter, of fused AdamW
+# The host's work after clipping's wait, before and after it launches the optimizer; from gpu_host_time.py.
+BEFORE_UPDATE_SECONDS, AFTER_UPDATE_SECONDS = 6e-3, 9e-3
 NVLINK_BYTES_PER_S = 370e9  # per GPU and direction
 LAUNCH_SECONDS = 3e-6  # assumed for a kernel or a copy
 HOST_SECONDS = 5e-6  # per chunk and hop, from --measure-host
@@ -76,36 +81,58 @@ METHODS = {
     "DiLoCo over gossip": Method({"algorithm": "diloco", "topology": {"family": "one-peer-exponential"}}, 1),
 }
 COUNTS = json.loads(Path(__file__).with_name("gpu_counts.json").read_text())
+SOURCES = "runtime", "hop", "torch"  # of the work that counts_per_gpu() returns
 TASK = Path(__file__).resolve().parents[1] / "examples/survey/task.yaml"  # its payloads are scaled up
 STEPS = 12  # one DiLoCo round
 
 
 def counts_per_gpu(method: str, model: Model, nodes: int) -> dict[str, float]:
-    """Scales the counts of a step to a node of GPUS processes. Bytes are per parameter of the whole model."""
+    """Scales the counts of a step to a node of GPUS processes.
+
+    Bytes and instructions are per parameter of the whole model. Those of the default's hops after the first
+    are counted separately, because these kernels compute the most per byte.
+    """
     counted_nodes = 1 if method == "DDP" else 2
     two, four = (collections.defaultdict(float, COUNTS[f"{method}, {counted_nodes} x {n}"]) for n in (2, 4))
     counts = four.copy()
-    for name in "runtime bytes", "torch bytes":  # a pass covers either the whole model or one slice
+    # A pass covers either the whole model or one slice.
+    for name in "runtime bytes", "runtime instructions", "torch bytes":
         counts[name] -= (two[name] - four[name]) * (1 - 4 / GPUS)
     if method == "Default":
         hops = min(4, math.ceil(math.log2(nodes)))
         one_hop, all_hops = COUNTS["Default, 2 x 1"], COUNTS[f"Default, {2**hops} x 1"]
-        counts["runtime bytes"] += (all_hops["runtime bytes"] - one_hop["runtime bytes"]) / GPUS
+        for kind in "bytes", "instructions":
+            counts[f"hop {kind}"] = (all_hops[f"runtime {kind}"] - one_hop[f"runtime {kind}"]) / GPUS
         counts["runtime launches"] += all_hops["runtime launches"] - one_hop["runtime launches"]
     # This is an upper bound, because only some launches are repeated for each chunk.
     counts["runtime launches"] *= model.large_chunks if method == "Default" else model.chunks
     return counts
 
 
+def pass_seconds(counts: dict[str, float], source: str, model: Model) -> float:
+    """Returns the time of one source's kernels, which either memory or instructions limit."""
+    memory = counts[f"{source} bytes"] / MEMORY_BYTES_PER_S
+    instructions = counts[f"{source} instructions"] * MACHINE_PER_PTX_INSTRUCTION / INSTRUCTIONS_PER_S
+    return max(memory, instructions) * model.parameters
+
+
+def idle_seconds(method: str, model: Model) -> float:
+    """Returns how long the GPU waits for the host in a step. Only DDP clips without draining its queue."""
+    if method == "DDP":
+        return 0.0
+    optimizer = OPTIMIZER_BYTES * model.parameters / MEMORY_BYTES_PER_S
+    return BEFORE_UPDATE_SECONDS + max(0, AFTER_UPDATE_SECONDS - optimizer)
+
+
 def node_seconds(method: str, model: Model, nodes: int) -> float:
-    """Returns what a method's passes, launches and collectives within a node add to a step."""
+    """Returns what a method's passes, launches, host work and collectives within a node add to a step."""
     counts = counts_per_gpu(method, model, nodes)
-    passes = (counts["runtime bytes"] + counts["torch bytes"]) * model.parameters / MEMORY_BYTES_PER_S
+    passes = sum(pass_seconds(counts, source, model) for source in SOURCES)
     launches = (counts["runtime launches"] + counts["torch launches"]) * LAUNCH_SECONDS
     ring = (GPUS - 1) / GPUS * model.parameters / NVLINK_BYTES_PER_S
     # The sum of the gradients overlaps with the backward pass, whereas nothing hides an all-gather.
     reduction = max(0, 2 * counts["reduced bytes"] * ring - 2 / 3 * model.compute_s)
-    return passes + launches + reduction + counts["gathered bytes"] * ring
+    return passes + launches + idle_seconds(method, model) + reduction + counts["gathered bytes"] * ring
 
 
 def all_reduce_step_time(
@@ -192,15 +219,24 @@ def measure_host_seconds() -> float:
 
 
 def print_node_costs(model: Model, nodes: int) -> None:
-    columns = "Memory traffic", "All-reduced", "All-gathered", "Launches and copies", "Added time, ms"
+    columns = (
+        "Memory traffic",
+        "Instructions",
+        "All-reduced",
+        "All-gathered",
+        "Launches and copies",
+        "Added time, ms",
+    )
     print("\n| Method |", " | ".join(columns), "|\n" + "|---" * (1 + len(columns)) + "|")
     for method in "DDP", *METHODS, "Exact start":
         counts = counts_per_gpu(method, model, nodes)
-        traffic, launches = (
-            counts[f"runtime {kind}"] + counts[f"torch {kind}"] for kind in ("bytes", "launches")
+        traffic, instructions, launches = (
+            sum(counts[f"{source} {kind}"] for source in SOURCES)
+            for kind in ("bytes", "instructions", "launches")
         )
         print(
-            f"| {method} | {traffic:.0f} | {counts['reduced bytes']:.1f} | {counts['gathered bytes']:.1f} |",
+            f"| {method} | {traffic:.0f} | {instructions:.0f} |",
+            f"{counts['reduced bytes']:.1f} | {counts['gathered bytes']:.1f} |",
             f"{launches:.0f} | {1000 * node_seconds(method, model, nodes):.0f} |",
         )
 

@@ -58,3 +58,15 @@ def test_kernels_have_rows_for_torch_equivalents(build_dir, capsys):
     gossamer.launch(run_script, 1, "torch_kernels.py", "--elements", "10000")
     names = {line[:40].strip() for line in capsys.readouterr().out.splitlines() if line.endswith(" ms")}
     assert len(names) == 5 and names <= set(rows)
+
+
+def test_projections_count_instructions_and_host_time():
+    script = runpy.run_path(str(Path(__file__).parents[3] / "benchmarks/projections.py"))
+    large, empty = script["Model"](10**9, 1), script["Model"](0, 1)
+    # 25 GB take 10 ms, and an H100 issues 1.2e12 instructions in 35.9 ms.
+    for instructions, seconds in (1, 0.01), (1000, 0.0359):
+        counts = {"hop bytes": 25, "hop instructions": instructions}
+        assert script["pass_seconds"](counts, "hop", large) == pytest.approx(seconds, rel=0.01)
+    assert script["counts_per_gpu"]("Default", large, 8)["hop instructions"] > 0
+    idle = script["idle_seconds"]
+    assert 0 == idle("DDP", large) < idle("Default", large) < idle("Default", empty)

@@ -315,7 +315,7 @@ class TestExchange:
         results = gossamer.simulate(run, 3, network=SLOW)
         _, receiver, bystander = results.values
         assert 200_000 < receiver["bytes_received"] < 202_000
-        assert 0.205 <= receiver["waited_s"] < 0.23
+        assert 0.2 <= receiver["waited_s"] < 0.21  # the transfer, and less than a round trip
         assert bystander["waited_s"] == 0
         assert 200_000 < results.peers.bytes_sent[0] < 202_000
 
@@ -349,6 +349,28 @@ class TestExchange:
                         call()
 
         simulate(run, 2)
+
+
+@pytest.mark.parametrize("inputs", [50, 2**15, 10**5])
+def test_own_rule_takes_one_network_trip_per_step(inputs):
+    def train(own):
+        model = torch.nn.Linear(inputs, 4, bias=False)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+        with gossamer.join(model, optimizer, "d-psgd") as gossip:
+            for _ in gossip.steps(20):
+                model.weight.grad = model.weight.detach() - gossip.rank / inputs
+                optimizer.step()
+                if own:
+                    neighbours = [(gossip.rank + hop) % 4 for hop in (1, -1)]
+                    others = gossip.exchange(model.weight.detach(), neighbours)
+                    model.weight.data.add_(sum(others.values())).div_(3)
+            return model.weight.detach().clone()
+
+    network = {"latency": "50 ms"}
+    built_in = gossamer.simulate(train, 4, params={"own": False}, topology="ring", network=network)
+    own = gossamer.simulate(train, 4, params={"own": True}, topology="empty", network=network)
+    torch.testing.assert_close(own.values, built_in.values)
+    assert own.runs.seconds.item() < 1.15 * built_in.runs.seconds.item()
 
 
 def measure_links(size=25_000):

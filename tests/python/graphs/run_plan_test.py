@@ -1,7 +1,9 @@
 """The plan that the default makes on a slow link, compared with runs that have explicit settings."""
 
+import contextlib
 import re
 
+import numpy
 import pytest
 import torch
 import yaml
@@ -119,3 +121,135 @@ def test_returning_peer_gets_the_plan(crash_at):
     assert result["exact_steps"][0] == 3
     assert len(set(result["weights"])) == 1
     assert result["bytes"] == pytest.approx([result["bytes"][0]] * 4, rel=0.2)
+
+
+def payloads_per_step(network, peers, steps, faults=None, **settings):
+    """Returns how many models' signs each peer sends in a late step, or None for one that has crashed."""
+
+    def train():
+        model, sent = numpy.zeros(2**15, "float32"), []
+        session = gossamer.Session(model, exact_steps=0, **settings)
+        for _ in session.steps(steps):
+            model += 0.01 * (session.rank - model)
+            session.exchange(model, 0.01)
+            sent.append(session.stats()["bytes_sent"])
+        session.finish(model)
+        return round((sent[-1] - sent[-9]) / 8 / (34 / 256 * network["emulated_model"]["parameters"]))
+
+    return gossamer.simulate(train, peers, network=network, faults=faults).values
+
+
+def with_slow_uplink(peers):
+    """Returns a network in which only peer 1 is slow."""
+    others = [peer for peer in range(peers) if peer != 1]
+    links = [{"from": 1, "to": other, "bandwidth": "10 Mbit/s", "both_ways": False} for other in others]
+    return SLOW_HUB | {"links": links}
+
+
+@pytest.mark.parametrize(
+    "peers, crash, survivors",
+    [
+        (3, None, [1, 1, 2]),
+        (3, {"peer": 1, "restart_after": "2 s"}, [1, 1, 2]),
+        (3, {"peer": 0, "restart_after": "2 s"}, [1, 1, 2]),
+        (3, {"peer": 2}, [1, 1]),
+        (4, {"peer": 3}, [1, 1, 2]),
+    ],
+)
+def test_slowest_member_of_an_elastic_run_sends_once(peers, crash, survivors):
+    faults = crash and {"crashes": [crash | {"at": "20 s"}]}
+    payloads = payloads_per_step(with_slow_uplink(peers), peers, 60, faults, membership={"mode": "elastic"})
+    assert payloads[1] == 1
+    assert sorted(count for count in payloads if count is not None) == survivors
+
+
+@pytest.mark.parametrize("peers", [9, pytest.param(19, marks=pytest.mark.long)])
+def test_slowest_of_many_peers_sends_least(peers):
+    payloads = payloads_per_step(with_slow_uplink(peers), peers, 12)
+    assert payloads[1] == min(payloads) < max(payloads)
+
+
+def test_output_directory_shows_the_plan(tmp_path):
+    def train():
+        model = numpy.zeros(2**15, "float32")
+        session = gossamer.Session(model)
+        session.exchange(model, 0.01)
+        session.finish(model)
+
+    def picture(name, network, **settings):
+        gossamer.simulate(train, 3, network=network, out=name, **settings)
+        return (tmp_path / name / "topology.svg").read_text()
+
+    ordered = picture("ordered", FAST, preset="tuned", topology={"family": "matchings", "order": [0, 2, 1]})
+    assert picture("planned", SLOW_HUB) == ordered != picture("unplanned", FAST)
+    config = yaml.safe_load((tmp_path / "planned" / "run.yaml").read_text())
+    assert config["exact_steps"] == config["synchronization"]["fragments"] == "auto"
+
+
+def test_auto_leaves_a_setting_to_the_plan():
+    assert run(SLOW, steps=24, exact_steps="auto", synchronization={"fragments": "auto"}) == run(
+        SLOW, steps=24
+    )
+
+
+@pytest.mark.parametrize("first, second, is_local", [(SLOW, FAST, True), (FAST, SLOW, False)])
+def test_new_peer_drops_a_momentum_that_was_local_under_the_saved_plan(first, second, is_local):
+    def has_momentum():
+        model = nn.ParameterList([torch.ones(128, 256)])
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
+        with gossamer.join(model, optimizer, out=None) as gossip:
+            gossip.resume("first/10", read_only=True)
+            return bool(optimizer.state[model[0]]["momentum_buffer"].any())
+
+    run(first, 2, steps=11, prepare=lambda gossip: gossip.resume("first"), checkpoint={"every": "10 steps"})
+    assert gossamer.simulate(has_momentum, 3, network=second).values == [True, True, not is_local]
+
+
+@pytest.mark.parametrize("membership", ["fixed", "elastic"])
+def test_equal_initial_weights_are_not_sent(membership):
+    """The counters of traffic begin after the start, so a crash at a simulated time shows who got how far."""
+
+    def start(weights):
+        started = []
+
+        def join():
+            model = numpy.full(2**15, weights.pop(), "float32")
+            session = gossamer.Session(model, membership={"mode": membership})
+            started.append(session.rank)
+            for _ in session.steps(100):
+                session.exchange(model, 0.01)
+
+        # Sending the model once takes 48 s.
+        crashes = [{"peer": peer, "at": "15 s"} for peer in range(3)]
+        with contextlib.suppress(gossamer.Error):  # a run without any step has no results
+            gossamer.simulate(join, 3, network=SLOW, faults={"crashes": crashes})
+        return len(started)
+
+    assert start([1, 1, 1]) == 3
+    assert start([1, 2, 3]) == 0
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("peers, fragments", [(3, 16), (4, 16), (3, 2), (3, 1)])
+def test_statistics_add_at_most_a_tenth_from_ten_million_parameters(peers, fragments):
+    def train():
+        shapes = [(512, 512), (512,)] * 39
+        model = nn.ParameterList(torch.ones(shape) for shape in shapes)
+        optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4, fused=True)
+        sent = []
+        with gossamer.join(
+            model, optimizer, exact_steps=0, synchronization={"fragments": fragments}
+        ) as gossip:
+            torch.manual_seed(gossip.rank)
+            gradients = [1e-4 * torch.randn(shape) for shape in shapes]
+            for _ in gossip.steps(16 * fragments.bit_length() + 2):
+                for parameter, gradient in zip(model, gradients):
+                    parameter.grad = gradient
+                gossip.clip_grad_norm_(1.0)
+                optimizer.step()
+                sent.append(gossip.stats()["bytes_sent"])
+        signs = 34 / 256 * sum(parameter.numel() for parameter in model) / fragments
+        return (sent[-1] - sent[-17]) / 16 / signs
+
+    payloads = {3: [1, 2, 1], 4: [2] * 4}[peers]
+    assert gossamer.simulate(train, peers).values == pytest.approx(payloads, rel=0.1)

@@ -457,6 +457,10 @@ BufferLimits BufferPlan::limits(std::size_t payload_bytes, std::size_t min_windo
       std::max(limits.payload_size, std::min(average_window(scale) / window, largest_chunk_ * sizeof(float)));
   min_window_bytes = std::min(min_window_bytes, budget_ / std::max<std::size_t>(topology_.peer_count(), 4));
   limits.payload_size = std::max(slot, min_window_bytes / window);
+  // Without edges, the slots carry the program's own messages, whose header must not take a further slot.
+  constexpr std::size_t kMessageHeaderBytes = 16 << 10;
+  const bool has_no_edges = partners_ == 0 && count_senders(busiest_) == 0;
+  if (has_no_edges && topology_.peer_count() > 1) limits.payload_size += kMessageHeaderBytes;
   if (senders_vary_)
     limits.mailboxes = std::max(mailboxes_needed() + partners_, scale * budget_ / slot / window);
   const bool is_split = chunk_count_ > chunks_.size();

@@ -95,6 +95,7 @@ class ExchangeModel {
   // In ascending order, which leaves the graph as it is.
   const std::vector<PeerId>& members() const { return members_; }
   double uplink(PeerId peer) const { return links_.uplink(peer); }
+  double throughput(PeerId from, PeerId to) const { return links_.between(from, to).throughput; }
 
   ExchangeTime time(std::span<const PeerId> order) const {
     const double hops_per_round = static_cast<double>(hops_) / static_cast<double>(rounds_.size());
@@ -167,6 +168,16 @@ std::vector<PeerId> best_of_all_orders(const ExchangeModel& model) {
   return best;
 }
 
+// Lets each peer be followed by the remaining one to which it has the fastest link. The peers of a site then
+// have adjacent places, which single swaps often cannot achieve.
+std::vector<PeerId> chain_by_links(const ExchangeModel& model, std::vector<PeerId> order) {
+  for (auto next = order.begin() + 1; next != order.end(); ++next) {
+    const auto from_previous = [&](PeerId peer) { return model.throughput(next[-1], peer); };
+    std::iter_swap(next, std::ranges::max_element(next, order.end(), {}, from_previous));
+  }
+  return order;
+}
+
 // Swaps pairs of peers for as long as that helps. Its work is bounded, because every peer runs it at the
 // start.
 std::vector<PeerId> improve_by_swaps(const ExchangeModel& model, std::vector<PeerId> order) {
@@ -198,8 +209,9 @@ std::vector<PeerId> choose_order(const ExchangeModel& model, bool elastic) {
   const std::vector<PeerId>& members = model.members();
   const double unplaced = model.time(members).transfer;
   const std::vector<PeerId> sorted = slowest_first(model);
-  const std::vector<PeerId> fastest =
-      members.size() <= kMaxEnumeratedPeers ? best_of_all_orders(model) : improve_by_swaps(model, sorted);
+  const std::vector<PeerId> fastest = members.size() <= kMaxEnumeratedPeers
+                                          ? best_of_all_orders(model)
+                                          : improve_by_swaps(model, chain_by_links(model, sorted));
   if (model.time(fastest).transfer < kClearlyLess * unplaced) return fastest;
 
   // With an even number of members, all send the same. The slowest should still rest once a peer leaves or

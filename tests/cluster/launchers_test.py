@@ -141,6 +141,21 @@ def test_torchrun_inside_another_launcher(outer):
 
 
 @pytest.mark.long
+def test_srun_logs_the_progress_of_one_peer():
+    (cluster().directory / "silent.py").write_text(
+        "import time, gossamer, numpy\n"
+        "model = numpy.zeros(8, 'float32')\n"
+        "with gossamer.Session(model, out=None) as session:\n"
+        "    for step in session.steps(30):\n"
+        "        time.sleep(0.5)\n"
+        "        session.exchange(model, 0.1, loss=1)\n"
+        "    session.finish(model)\n"
+    )
+    output = wait_for(start("srun", "-N", "3", "-n", "4", sys.executable, "silent.py", **slurm().env))
+    assert set(re.findall(r"\[peer (\d)\] info .* step \d+/30 ", output)) == {"0"}, output
+
+
+@pytest.mark.long
 def test_interactive_slurm_shell():
     """A command in the shell runs alone, but the tasks of a step that it starts form one run."""
     require(("script", "bsdutils"))

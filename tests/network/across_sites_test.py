@@ -132,6 +132,37 @@ def test_elastic_job_resumes_after_its_only_open_port_restarts(internet, monkeyp
 
 
 @pytest.mark.long
+def test_every_site_shows_progress_on_slow_links_and_during_a_return(internet, monkeypatch):
+    internet.install(HERE / "sites_progress.py")
+    monkeypatch.setenv("STEPS", "180")
+    for name, megabits in {"vm": 6, "container": 16, "pc": 4}.items():
+        internet.limit_uplink(name, megabits)
+    command = with_one_process(from_guide(LINE)).replace(" -- ", " --set membership.mode=elastic -- ")
+    terminals = start(internet, command)
+    terminals["vm"].expect("times as fast")
+    lost = terminals["pc"]
+    lost.kill()
+    terminals["vm"].expect("continuing without it")
+    replacement = with_one_process(from_guide(":29700,")).replace("KEY", key_of(terminals))
+    terminals["pc"] = internet.start("pc", replacement)
+    finish(terminals)
+
+    def shows(terminal, transfer):
+        return re.search(transfer + r".*: [\d.]+ .?B of [\d.]+ MB, .+ left", terminal.output)
+
+    assert shows(terminals["vm"], "starting .* sending to peer 1")
+    assert shows(terminals["container"], "starting .* receiving from peer 0")
+    assert shows(lost, "exact start .* averaging gradients")
+    assert shows(terminals["container"], "training .* sending to peer 2")
+    assert shows(terminals["pc"], "joining .* receiving from peer 1")
+    for terminal in terminals.values():
+        assert shows(terminal, "finishing .* averaging the model")
+        assert terminal.longest_silence_s < 60
+        assert not re.search(r"\b(round|view|incarnation)\b", terminal.output)
+        assert all("peer 2" in line for line in re.findall("warning .*", terminal.output))
+
+
+@pytest.mark.long
 def test_skypilot_task(internet):
     script = yaml.safe_load(from_guide("# task.yaml"))["run"].strip()
     variables = f"KEY={'5a' * 32} SKYPILOT_NUM_NODES=2 SKYPILOT_NODE_IPS='203.0.113.1\n203.0.113.4'"

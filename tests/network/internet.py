@@ -23,10 +23,11 @@ TIMEOUT_S = 600
 
 
 class Terminal:
-    """A command that runs in a terminal, and what it has printed."""
+    """A command that runs in a terminal, what it has printed, and its longest silence."""
 
     def __init__(self, command: list[str]) -> None:
         self.output = ""
+        self.longest_silence_s = 0.0
         reader, writer = pty.openpty()
         self.process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=writer, stderr=writer)
         os.close(writer)
@@ -34,9 +35,12 @@ class Terminal:
         self._thread.start()
 
     def _read(self, reader: int) -> None:
+        last_output = time.monotonic()
         with contextlib.suppress(OSError):  # the last writer has exited
             while data := os.read(reader, 65536):
                 self.output += data.decode(errors="replace").replace("\r", "")
+                self.longest_silence_s = max(self.longest_silence_s, time.monotonic() - last_output)
+                last_output = time.monotonic()
         os.close(reader)
 
     def expect(self, text: str, since: int = 0) -> None:
@@ -112,6 +116,10 @@ class Internet(contextlib.ExitStack):
     def drop(self, name: str, packets: str) -> None:
         """Makes a machine's router discard what an nftables expression matches."""
         run(self._routers[name], "nft", f"add rule ip router faults {packets} drop")
+
+    def limit_uplink(self, name: str, megabits: int) -> None:
+        limit = f"tbf rate {megabits}mbit burst 32kb latency 200ms"
+        run(self._routers[name], "tc", "qdisc", "add", "dev", "eth0", "root", *limit.split())
 
     def move(self, name: str) -> None:
         """Gives a machine another public address, without telling it."""

@@ -117,6 +117,7 @@ class ExplicitLoop:
         check_total("steps", total, min(self._completed, self.step))
         self.start()
         self.set_total(total)
+        self.set_planned_steps(total)
         self.open_total = total
         try:
             self.between_steps()
@@ -195,6 +196,10 @@ class ExplicitLoop:
         if total is not None:
             total = min(total, sys.maxsize)
         self._progress.set_total(total)
+
+    def set_planned_steps(self, total: float) -> None:
+        """Sets the total that the status line shows. One that is infinite or not positive is unknown."""
+        self._progress.set_planned_steps(int(total) if 0 < total < sys.maxsize else 0)
 
     def start(self) -> None:
         """Continues the run, enables automatic checkpoints, and handles stop signals until leaving."""

@@ -222,7 +222,9 @@ class Epochs:
             if not loop.confirm_epoch():
                 return
             epoch = self._open = self._epoch
-            yield epoch, self._begin(loop, group, repeat)
+            batches = self._begin(loop, group, repeat)
+            loop.set_planned_steps(self._planned_steps(total))
+            yield epoch, batches
             if self._open == self._epoch:  # the script has left the epoch early
                 loop.set_total(None)
                 self._end(loop.step)
@@ -240,6 +242,13 @@ class Epochs:
                 self._rank,
             )
             self._end((self._first_step or 0) + length)
+
+    def _planned_steps(self, total: int) -> int:
+        """Returns the step at which ``total`` epochs will end, or 0 if the loader has no exact length."""
+        if not self._length:
+            return 0
+        later_steps: int = (total - self._epoch - 1) * self._division["steps"]
+        return (self._first_step or 0) + self._length + later_steps
 
     def owns(self, value: Any) -> bool:
         """Returns whether an object's state is part of this one's, even if the script has registered it."""

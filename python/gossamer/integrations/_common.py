@@ -214,7 +214,12 @@ class FrameworkGossip(DdpGossip):
             self._framework_loop = self._steps.watch_loop(self._loop.steps(sys.maxsize, confirms=False))
         self._total = total
         next(self._framework_loop)
+        self._loop.set_planned_steps(total)
         self.loop_has_ended = not self._loop.continues(self.step, total, "steps")
+
+    def set_remaining_steps(self, steps: float) -> None:
+        """Tells the status line how many more steps the framework will take. A negative number is unknown."""
+        self._loop.set_planned_steps(self.step + steps if steps >= 0 else 0)
 
     def confirm_step(self) -> bool:
         """Call after ``next_step()`` and any evaluation, just before the step itself.

@@ -438,10 +438,12 @@ class GossipStrategy(DDPStrategy):
         """Starts a standalone loop, and prepares for the checkpoint that Slurm's signal triggers."""
         if not self._running:  # tuners run the training loop several times in one fit()
             self.configure_ddp()
-        if (gossip := self._running) and gossip.standalone:
+        if gossip := self._running:
+            trainer: Any = gossip.model.trainer
+            gossip.set_remaining_steps(trainer.estimated_stepping_batches - trainer.global_step)
+        if gossip and gossip.standalone:
             _next_step(gossip)
             if gossip.loop_has_ended:
-                trainer: Any = gossip.model.trainer
                 trainer.should_stop = True
                 trainer.fit_loop.min_epochs = 0  # an earlier job has run them
         slurm = self.cluster_environment

@@ -220,6 +220,7 @@ class GossipTrainer(Trainer):
         """Runs between the steps, where stop requests and changes of the membership take effect."""
         gossip, engine, training = self.gossip, self.engine, self.config.training
         assert gossip
+        gossip.set_remaining_steps(training.steps - engine.num_completed_steps)
         if gossip.elastic:
             gossip.next_step(training.steps)
             skipped = gossip.step - engine.num_completed_steps  # the count jumps after resuming or rejoining

@@ -471,6 +471,7 @@ class _RunCallback(TrainerCallback):
             trainer._token_loss = TokenLoss(keeps_steps=False)  # the peers have no common steps
         if self._checkpoint:
             gossip.resume_on_any_mesh(Path(self._checkpoint, PEER_STATE), state.global_step)
+        gossip.set_remaining_steps(state.max_steps - state.global_step)
         if shares_steps:
             trainer._shared = SharedSteps(trainer, gossip, objects["train_dataloader"])
         if trainer._job and not trainer._job.complete:

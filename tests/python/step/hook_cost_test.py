@@ -353,7 +353,7 @@ def test_speedup_estimate_has_the_simulated_times(algorithm, latency_ms, tmp_pat
     gossamer.simulate(run, 2, exact_steps=10, network=network, out=tmp_path, **settings)
     [summary] = tmp_path.rglob("summary.json")
     estimate = json.loads(summary.read_text())["verdict"]
-    exact, gossip = map(float, re.findall(r"([\d.]+) ms", estimate))
+    exact, gossip = map(float, re.findall(r"([\d.]+) ms with", estimate))
     expected = 20 + latency_ms * (algorithm == "choco-sgd")  # which waits for its exchange
     assert exact >= 20 + latency_ms and gossip == pytest.approx(expected, rel=0.05), estimate
     assert ("keep DDP" in estimate) == (latency_ms == 0) and "% less; the agreement" in estimate

@@ -151,14 +151,14 @@ def test_page_follows_run_to_completion():
         tab.value("document.querySelector('.n').dispatchEvent(new PointerEvent('pointerenter'))")
         expect_page(
             tab,
-            "/^Peer 0 on .* Connected to peers 1, "
+            "/^Peer 0 .*, step .* Connected to peers 1, "
             "7\\.$/.test(document.getElementById('selection').textContent)",
             "its neighbours",
         )
         with run.paused(4):
             expect_page(
                 tab,
-                f"/^Round [0-9]+: peers 3 and 5 are waiting for peer 4 /.test({BANNER})",
+                f"/^Step [0-9]+: peers 3 and 5 are waiting for peer 4 /.test({BANNER})",
                 "which peer is paused",
             )
             expect_page(
@@ -214,7 +214,7 @@ def test_stall_is_logged_once():
         until(lambda: " continued after " in run.output(), "the end of the stall")
         stalls = [line for line in run.output().splitlines() if "for peer 4 " in line]
         assert len(stalls) == 1 and re.search(
-            r"round \d+: peers 3 and 5 are waiting for peer 4 \(.+\), last seen \d s ago(;|$)", stalls[0]
+            r"step \d+: peers 3 and 5 are waiting for peer 4 \(.+\), last seen \d s ago(;|$)", stalls[0]
         ), stalls
 
 
@@ -225,7 +225,7 @@ def test_other_peer_reports_stalled_aggregator():
         with run.paused(0):
             until(
                 lambda: re.search(
-                    r"\[peer 1\] warning round \d+: peers 1 and 7 are waiting for peer 0 ", run.output()
+                    r"\[peer 1\] warning step \d+: peers 1 and 7 are waiting for peer 0 ", run.output()
                 ),
                 "the stall warning",
             )
@@ -249,7 +249,7 @@ def test_watch_command_shows_progress():
         assert watching.wait() == 0 and piped.returncode == 0, (seen, piped)
         for expected in ("http://127.0.0.1:", "training", "step time", "the run finished after"):
             assert expected in seen.decode(), (expected, seen)
-        assert re.search(r"^ *\d+ %  step \d+/400  loss ", piped.stdout, re.M), piped.stdout
+        assert re.search(r"^ *\d+ %  training  step \d+/400  loss ", piped.stdout, re.M), piped.stdout
         assert "\x1b" not in piped.stdout and f"report: {run.out}/report.html" in piped.stdout, piped.stdout
         run.process.wait()
         later = subprocess.run([GOSSAMER, "watch", run.out], capture_output=True, text=True, timeout=TIMEOUT)

@@ -26,9 +26,10 @@ namespace {
 // Minimum number of test samples for evaluating a local model.
 constexpr std::uint64_t kMinEvalSamples = 250;
 
-// Maximum sleep. Events wake a peer, so this delays only time-driven work such as stall warnings. Elastic
-// runs use the production interval, because joining peers retry at each wake-up.
-constexpr Duration kWaitMax = std::chrono::seconds(10), kWaitMaxElastic = std::chrono::milliseconds(100);
+// Maximum sleep. Events wake a peer, so this delays only time-driven work such as status reports, without
+// which a waiting peer would look stalled. Elastic runs use the production interval, because joining peers
+// retry at each wake-up.
+constexpr Duration kWaitMax = std::chrono::seconds(2), kWaitMaxElastic = std::chrono::milliseconds(100);
 
 // A Driver that yields to the event queue instead of blocking.
 class SimDriver final : public Driver {

@@ -92,7 +92,8 @@ void ProgressTracker::add_speed(StatusReport& report) const {
 }
 
 double ProgressTracker::seconds_left(const StatusReport& report, std::uint64_t exact_steps) const {
-  if (report.step >= report.steps || milestones_.size() < 2) return kUnknown;
+  // The first step may include minutes of compilation.
+  if (report.step >= report.steps || counted_steps_ < 2 || milestones_.size() < 2) return kUnknown;
   const Milestone& first = middle_of_history(milestones_);
   const Milestone& last = milestones_.back();
   const double per_step = seconds(last.at - first.at) / static_cast<double>(last.step - first.step);

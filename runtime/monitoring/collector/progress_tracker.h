@@ -35,6 +35,7 @@ class ProgressTracker {
 
   // Sets the step at which the job will end, or 0 if that is unknown. INT64_MAX or more means no end.
   void set_total(std::uint64_t steps) { total_ = steps < std::uint64_t{INT64_MAX} ? steps : 0; }
+  std::uint64_t total() const { return total_; }
   // Forgets the speed so far, and times the steps after `step`.
   void restart(std::uint64_t step);
   // Call when the job has completed `step` steps, the last with `compute_s` of computation. Steps are timed

@@ -321,6 +321,12 @@ void Reporter::end_evaluation() {
 
 // ---- Progress.
 
+void Reporter::set_planned_steps(std::uint64_t steps) {
+  const std::uint64_t before = progress_.total();
+  progress_.set_total(steps);
+  if (progress_.total() != before) publish_status_now();
+}
+
 Reporter::PhaseScope::PhaseScope(Reporter& reporter, RunPhase phase)
     : reporter_(reporter), outer_(std::exchange(reporter.scoped_phase_, phase)) {
   reporter_.update_phase();
@@ -348,12 +354,16 @@ RunPhase Reporter::current_phase() const {
   return stage_;
 }
 
-// A new phase is announced at once, because the peer may not get to send another report until it ends. In a
-// simulation, such work takes no time, and must not affect the timing of other messages.
 void Reporter::update_phase() {
   const RunPhase phase = current_phase();
   if (phase == progress_.phase()) return;
   progress_.set_phase(phase);
+  publish_status_now();
+}
+
+// The peer may not get to send another report until its new phase or its first step ends. In a simulation,
+// saving and evaluating take no time, and must not affect the timing of other messages.
+void Reporter::publish_status_now() {
   if (run_.simulated) return;
   next_status_ = {};
   publish_status_if_due();

@@ -174,7 +174,7 @@ class Reporter final : public SessionObserver {
   // ---- Progress.
 
   // Sets the step at which the job is expected to end, or 0 if that is unknown. It only informs the user.
-  void set_planned_steps(std::uint64_t steps) { progress_.set_total(steps); }
+  void set_planned_steps(std::uint64_t steps);
 
   // While it exists, the peer is shown in `phase`, and others that wait for it do not count as stalled. The
   // Reporter itself knows all phases except `loading` and `saving`. Do not hold the engine's lock.
@@ -320,6 +320,7 @@ class Reporter final : public SessionObserver {
   void update_phase();
   StatusReport take_status();
   bool publish_status_if_due();
+  void publish_status_now();
   void show_status(const StatusReport& report);
 
   void membership_changed(const Event& event);

@@ -207,7 +207,8 @@ void LiveRun::add_report(LivePeer& peer, PeerId id, Time now) const {
     peer.waiting_for = report.waiting_for;
   } else {
     peer.state = LivePeer::State::training;
-    peer.activity = describe_activity(report, peer_names());
+    if (gossamer::seconds(now - known.last_report) < kActivityLifetime)
+      peer.activity = describe_activity(report, peer_names());
   }
 
   const bool is_outdated = gossamer::seconds(ended_.value_or(now) - known.last_report) > timeout;

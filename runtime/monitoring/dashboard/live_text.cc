@@ -137,10 +137,11 @@ std::string state_json(const LiveRun& run, Time now) {
        downsample(line_of(run.samples(), &LiveSample::step, &LiveSample::loss, false), kMaxLosses, false))
     losses.push_back(point.y);
   const StatusReport job = run.job_status();
+  const std::vector<LivePeer> peers = run.peers(now);
   OrderedJson json = {{"seconds", run.seconds(now)},
                       {"seconds_left", run.seconds_left()},
                       {"phase", phase_name(job.phase)},
-                      {"activity", run.end().empty() ? describe_activity(job, run.peer_names()) : ""},
+                      {"activity", peers[run.info().aggregator].activity},
                       {"step_s", job.step_s},
                       {"behind_s", seconds(now - run.known_until(now))},
                       {"step", mean.step},
@@ -162,7 +163,7 @@ std::string state_json(const LiveRun& run, Time now) {
                       {"accuracy", result->mean_model_accuracy},
                       {"consensus_distance", result->consensus_distance},
                       {"report", run.info().out.empty() ? "" : run.info().out + "/report.html"}};
-  for (const LivePeer& peer : run.peers(now)) json["peers"].push_back(peer_json(peer));
+  for (const LivePeer& peer : peers) json["peers"].push_back(peer_json(peer));
   OrderedJson& edge_list = json["edges"];
   for (const LiveEdge& edge : edges)
     edge_list.push_back({edge.from, edge.to, edge.bytes_per_s,

@@ -27,15 +27,13 @@ void StallDetector::update(PeerId peer, const StatusReport& status_report, Time 
   peers_[peer] = {status_report, now};
 }
 
-// Whether a peer that others have awaited for `waited_s` is merely slow: its link moves data, or it is in the
-// middle of work that it has announced.
-bool StallDetector::is_busy(PeerId peer, double waited_s, Time now) const {
+// Whether a peer that is not blocked itself is merely slow. It keeps reporting while it trains or moves data,
+// and announces other work beforehand.
+bool StallDetector::is_busy(PeerId peer, Time now) const {
   const auto found = peers_.find(peer);
   if (found == peers_.end()) return false;
-  const StatusReport& report = found->second.status_report;
-  const double overdue_s = std::max(0.0, seconds(now - found->second.at - report_interval_));
-  if (report.idle_s + overdue_s < seconds(timeout_)) return true;
-  return waited_s < seconds(timeout_) + report.quiet_s;
+  const auto& [report, at] = found->second;
+  return seconds(now - at) < seconds(std::max(timeout_, 2 * report_interval_)) + report.quiet_s;
 }
 
 // Whether a peer is blocked. The threshold is half the timeout, because peers block at different times.
@@ -100,12 +98,12 @@ std::optional<StallDetector::Stall> StallDetector::current(Time now) const {
   }
   // If others are waiting for this peer, it was the straggler and has recovered.
   const auto is_excused = [&](const auto& entry) {
-    return entry.first == self_ || is_busy(entry.first, longest, now);
+    return entry.first == self_ || is_busy(entry.first, now);
   };
   const bool has_cause = std::erase_if(blocked_by, is_excused) > 0;
   if (blocked_by.empty() && (has_cause || !all_for_neighbours)) return std::nullopt;
 
-  // Breaks ties. A peer that has only just begun to wait keeps reporting, unlike one that is busy or frozen.
+  // Breaks ties.
   const auto silence = [&](PeerId peer) {
     return peers_.contains(peer) ? now - peers_.at(peer).at : Duration::max();
   };

@@ -61,7 +61,7 @@ class StallDetector {
   };
 
   bool waits(const Received& received, Time now) const;
-  bool is_busy(PeerId peer, double waited_s, Time now) const;
+  bool is_busy(PeerId peer, Time now) const;
   std::string describe(PeerId peer, Time now) const;
 
   PeerId self_;

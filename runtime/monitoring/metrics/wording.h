@@ -25,6 +25,10 @@ std::string peer_list(const std::set<PeerId>& peers);
 // "35.2 ms" or "1.50 s".
 std::string format_step_time(double seconds);
 
+// A peer does not report the end of a transfer that is followed by long work of its program. An activity is
+// therefore shown only for this many seconds after its report.
+inline constexpr double kActivityLifetime = 15;
+
 // Says what holds up a peer, as in "sending to peer 2 (pc): 120 MB of 992 MB, 5 min 49 s left" or "waiting
 // 12.0 s for peer 1 (vm)". Returns "" if it has neither a long transfer nor a long wait.
 std::string describe_activity(const StatusReport& report, const PeerNames& names);

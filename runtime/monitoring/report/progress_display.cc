@@ -7,6 +7,7 @@
 #include "base/thread.h"
 #include "runtime/config/launch_info.h"
 #include "runtime/launcher/restart_policy.h"
+#include "runtime/monitoring/metrics/wording.h"
 
 namespace gossamer {
 
@@ -21,6 +22,7 @@ ProgressDisplay::~ProgressDisplay() {
 void ProgressDisplay::set(std::optional<Status> status) {
   const std::lock_guard lock(mutex_);
   status_ = std::move(status);
+  set_at_ = SteadyClock().now();
 }
 
 void ProgressDisplay::finish(const Status& status) {
@@ -48,7 +50,12 @@ void ProgressDisplay::run() {
   std::unique_lock lock(mutex_);
   while (!stop_requested_.wait_for(lock, pause, [this] { return stopped_; })) {
     pause = interval;
-    const std::optional<Status> status = status_;
+    std::optional<Status> status = status_;
+    if (status) {
+      const double age = seconds(clock.now() - set_at_);
+      if (age >= kActivityLifetime) status->activity.clear();
+      if (status->phase != phase_name(RunPhase::evaluating)) status->elapsed_s += age;
+    }
     lock.unlock();  // a blocked terminal must not block training
     if (status) line_.update(*status, clock.now());
     lock.lock();

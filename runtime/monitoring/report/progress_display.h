@@ -36,6 +36,7 @@ class ProgressDisplay {
   std::condition_variable stop_requested_;
   bool stopped_ = false;
   std::optional<Status> status_;
+  Time set_at_;
   std::thread thread_;
 };
 

@@ -7,6 +7,7 @@
 #include <algorithm>
 #include <cmath>
 #include <cstdlib>
+#include <sstream>
 #include <utility>
 #include <vector>
 
@@ -110,7 +111,11 @@ void StatusLine::insert_above_cursor(const Status& status, std::size_t width) {
   }
   Status figures = status;
   figures.activity.clear();
-  write_(insertion(format_status(figures, width)) + insertion(clip("       " + status.activity, width)));
+  std::string text = insertion(format_status(figures, width));
+  std::istringstream clauses(status.activity);
+  for (std::string clause; std::getline(clauses >> std::ws, clause, ';');)
+    text += insertion(clip("       " + clause, width));
+  write_(text);
 }
 
 void StatusLine::show(const Status& status) {

@@ -30,6 +30,8 @@ session = gossamer.Session(model)
 for step in session.steps(20):
     if session.rank == 0 and sys.stdout.isatty():
         print(f"\\rbar {step}", end="", file=sys.stderr, flush=True)
+    if step == 3:
+        time.sleep(1.1)  # the next report is then due
     while step == 4 and not os.path.exists("seen"):
         time.sleep(0.1)
     session.exchange(model, 0.1, loss=0.5)
@@ -60,7 +62,7 @@ def test_script_shows_its_progress_even_during_a_long_step(output, launcher, tmp
     with contextlib.suppress(OSError):  # a terminal reports its end as an error
         while data := os.read(reader, 4096):
             text += data.decode()
-            if "loss 0.5" in text:
+            if "left > " in text:
                 (tmp_path / "seen").touch()
     os.close(reader)
 
@@ -109,7 +111,7 @@ def simulate_sites(directory, algorithm, steps, **network):
     settings = {"synchronization": {"fragments": 1}}
     if algorithm != "auto":
         settings = {"algorithm": algorithm, "preset": "tuned", "exact_steps": 3}
-    network |= {"latency": "5 ms", "emulated_model": {"parameters": 10_000_000}}
+    network |= {"routed": False, "latency": "5 ms", "emulated_model": {"parameters": 10_000_000}}
     gossamer.simulate(train, 4, network=network, out=directory, **settings)
     incidents = directory / "incidents.jsonl"
     lines = incidents.read_text().splitlines() if incidents.exists() else []
@@ -130,14 +132,16 @@ def step_seconds(summary):
 @pytest.mark.parametrize("peer", [0, 2, 3])
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 def test_slow_link_is_named_and_is_no_stall(algorithm, peer, tmp_path):
-    summary, incidents = simulate_sites(tmp_path, algorithm, 80, compute="1 s", links=slow_uplink(peer))
+    steps = 60 if algorithm == "ad-psgd" else 16  # whose steps are timed in blocks
+    summary, incidents = simulate_sites(tmp_path, algorithm, steps, compute="1 s", links=slow_uplink(peer))
     assert "stall" not in incidents
     assert f"the link between peer {peer} " in summary["verdict"]
     assert ("times as fast" in summary["verdict"]) == (algorithm == "auto")
     for one in summary["peers"]:
         assert one["compute_s"] == pytest.approx(one["steps"], rel=0.01)
         assert one["compute_s"] + one["wait_s"] == pytest.approx(one["wall_s"], rel=0.001)
-        assert one["phases"]["exact start"] + one["phases"]["training"] == pytest.approx(one["wall_s"])
+        timed = [one["phases"].get(phase, 0) for phase in ("exact start", "training", "saving")]
+        assert sum(timed) == pytest.approx(one["wall_s"])
 
 
 def test_accumulating_batches_hides_a_slow_link(tmp_path):

@@ -143,7 +143,8 @@ TEST_F(LiveRunTest, BusyAggregatorDoesNotMarkPeersSilent) {
 }
 
 TEST_F(LiveRunTest, StallNamesBlockingPeer) {
-  until(10);
+  until(4);
+  until(10, 1);
   for (PeerId peer : {0, 2, 3}) {
     StatusReport status_report = training_report(peer, seconds_);
     status_report.waiting_s = 6;

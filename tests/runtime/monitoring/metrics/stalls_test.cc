@@ -77,6 +77,7 @@ TEST_F(StallDetection, RateLimitsRecurringStalls) {
 
 TEST_F(StallDetection, DoesNotBlameSelf) {
   all_running(7);
+  now_ = now_ + 20 * kSecond;
   status_report(1, 7, 20, {0});
   status_report(7, 7, 20, {0});
   collect_message();
@@ -86,19 +87,21 @@ TEST_F(StallDetection, DoesNotBlameSelf) {
 // The backup sees only peers that wait for the aggregator, so it would blame others wrongly.
 TEST_F(StallDetection, BackupReportsOnlyAggregator) {
   all_running(7);
+  now_ = now_ + 20 * kSecond;
   status_report(2, 7, 20, {4});
   EXPECT_FALSE(stalls_.next_message(now_, 5));
   const auto message = stalls_.next_message(now_, 4);
   ASSERT_TRUE(message);
-  EXPECT_EQ(message->text, "step 7: peer 2 is waiting for peer 4 (n3), last seen 0 s ago");
+  EXPECT_EQ(message->text, "step 7: peer 2 is waiting for peer 4 (n3), last seen 20 s ago");
 }
 
 TEST_F(StallDetection, ReportsLastPeerAtBarrier) {
   all_running(99);
+  now_ = now_ + 6 * kSecond;
   for (const PeerId peer : {0, 1, 2, 3, 4, 5, 7}) status_report(peer, 100, 6);
   collect_message();
   EXPECT_EQ(reported_,
-            Lines({"step 100: peers 0, 1, 2 and 4 others are waiting for peer 6 (n4), last seen 0 s ago"}));
+            Lines({"step 100: peers 0, 1, 2 and 4 others are waiting for peer 6 (n4), last seen 6 s ago"}));
 }
 
 TEST_F(StallDetection, PrefersSilentPeerToOneThatJustArrived) {
@@ -170,6 +173,16 @@ TEST_F(StallDetection, WaitingForTheTransferOfOthersIsNotAStall) {
   }
   EXPECT_EQ(reported_, Lines());
   EXPECT_EQ(stalls_.deadlock_time(now_), Duration{});
+}
+
+TEST_F(StallDetection, PeerThatTakesLocalStepsIsNotStalled) {
+  for (std::uint64_t step = 1; step <= 100; ++step) {
+    now_ = now_ + kSecond;
+    status_report(0, 100, static_cast<double>(step), {1});
+    status_report(1, step, 0);
+    collect_message();
+  }
+  EXPECT_EQ(reported_, Lines());
 }
 
 TEST_F(StallDetection, AllowsForAnnouncedWork) {

@@ -135,6 +135,7 @@ Result<> Reporter::receive_directory(ExchangeSession& session) {
 }
 
 Result<> Reporter::begin(ExchangeSession& session, std::optional<std::uint64_t> resumed) {
+  const bool ends_dry_run = session_ != nullptr;
   session_ = &session;
   rank_ = session.group().rank();
   if (!initial_summary_time_) initial_summary_time_ = summary_time(setup_.out);
@@ -146,7 +147,7 @@ Result<> Reporter::begin(ExchangeSession& session, std::optional<std::uint64_t> 
 
   if (session.group().joining()) {
     delivery_.set_aggregator(std::nullopt);
-    log_.info("the run is in progress; requesting the model from a neighbour");
+    if (!ends_dry_run) log_.info("the run is in progress; requesting the model from a neighbour");
   } else if (rank_ == 0 && !counters_.detached_at()) {
     // If rank 0 has lost a session and formed the run anew, it instead takes over its own files in waiting().
     GOSSAMER_TRY(aggregator_.open(session.group(), resumed));

@@ -132,7 +132,7 @@ def step_seconds(summary):
 @pytest.mark.parametrize("peer", [0, 2, 3])
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 def test_slow_link_is_named_and_is_no_stall(algorithm, peer, tmp_path):
-    steps = 60 if algorithm == "ad-psgd" else 16  # whose steps are timed in blocks
+    steps = 120 if algorithm == "ad-psgd" else 16  # whose steps are timed in blocks
     summary, incidents = simulate_sites(tmp_path, algorithm, steps, compute="1 s", links=slow_uplink(peer))
     assert "stall" not in incidents
     assert f"the link between peer {peer} " in summary["verdict"]

@@ -61,7 +61,7 @@ def test_kernels_have_rows_for_torch_equivalents(build_dir, capsys):
 
 
 def test_projections_count_instructions_and_host_time():
-    script = runpy.run_path(str(Path(__file__).parents[3] / "benchmarks/projections.py"))
+    script = runpy.run_path(str(BENCHMARKS / "projections.py"))
     large, empty = script["Model"](10**9, 1), script["Model"](0, 1)
     # 25 GB take 10 ms, and an H100 issues 1.2e12 instructions in 35.9 ms.
     for instructions, seconds in (1, 0.01), (1000, 0.0359):

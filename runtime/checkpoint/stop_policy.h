@@ -2,7 +2,6 @@
 #pragma once
 
 #include <csignal>
-#include <optional>
 
 #include "base/clock.h"
 
@@ -20,14 +19,16 @@ class StopPolicy {
   // Records a signal. Returns true if the process should exit without waiting for a checkpoint: after a
   // repeated Ctrl-C, or after any signal that is too late to be a duplicate of the first.
   bool should_exit_now(int signal, Time now) {
-    if (first_) return signal == SIGINT || now - *first_ > window_;
+    if (has_signal_) return signal == SIGINT || now - first_ > window_;
     first_ = now;
+    has_signal_ = true;
     return false;
   }
 
  private:
   Duration window_;
-  std::optional<Time> first_;
+  Time first_;  // valid if `has_signal_`
+  bool has_signal_ = false;
 };
 
 }  // namespace gossamer

@@ -1,0 +1,124 @@
+"""Stops each kind of loop by each signal in each phase. The signal reaches only one of the two peers."""
+
+import ctypes
+import dataclasses
+import importlib
+import json
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import stopped_job
+from safetensors.torch import load_file
+from stopped_job import LR, SIGNAL_AFTER, TOTAL, Job
+
+from gossamer import launch
+
+for name in "accelerate", "lightning", "transformers":  # once, and not in every fork
+    importlib.import_module(f"gossamer.integrations.{name}")
+
+LOOPS = [
+    "pytorch plain",
+    "pytorch steps",
+    "pytorch epochs",
+    "accelerate plain",
+    "accelerate epochs",
+    "trainer plain",
+    "trainer checkpoints",
+    "lightning plain",
+    "lightning checkpoints",
+]
+ALGORITHMS = ["auto", "choco-sgd", "ad-psgd"]
+SIGNALS = [signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1]
+CLONE_NEWIPC, CLONE_NEWNET = 0x08000000, 0x40000000
+
+
+@pytest.fixture(autouse=True)
+def directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def unshare(flags):
+    assert ctypes.CDLL(None).unshare(flags) == 0
+
+
+def exit_code(job):
+    if job.slow_link:
+        unshare(CLONE_NEWIPC)  # rules out shared memory
+    try:
+        job.run()
+    except SystemExit as stop:
+        return stop.code
+    return 0
+
+
+def steps_in(path):
+    return load_file(path)["weight"].mean().item() / LR
+
+
+def check_outcome(job, codes):
+    """The work is on disk, and the exit code says in which form."""
+    least = SIGNAL_AFTER[job.phase]
+    # Asynchronous peers may share their steps, and a codec's error has yet to be mixed away.
+    tolerance = 3 if job.algorithm == "ad-psgd" and job.phase != "exact start" else 1
+    if job.phase == "finish" and not job.slow_link:
+        assert set(codes) == {0}
+    elif job.loop.endswith("plain"):
+        assert set(codes) == {143}
+        for rank in 0, 1:
+            [path] = Path("out").glob(f"model-{rank}-step-*.safetensors")
+            assert steps_in(path) >= least - tolerance
+        return
+    else:
+        assert set(codes) == {130}
+        assert launch(exit_code, 2, dataclasses.replace(job, phase="", slow_link=False)) == [0, 0]
+        taken = [int(path.read_text()) for path in Path().glob("taken-*")]
+        assert sum(taken) / 2 <= TOTAL - least + tolerance
+    assert steps_in("out/model.safetensors") == pytest.approx(TOTAL, abs=tolerance + 0.01)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("number", SIGNALS, ids=lambda number: number.name)
+@pytest.mark.parametrize("phase", SIGNAL_AFTER)
+@pytest.mark.parametrize("loop", LOOPS)
+def test_signal_keeps_the_work(loop, phase, number, capsys):
+    algorithm = ALGORITHMS[(SIGNALS.index(number) + LOOPS.index(loop) // 2) % 3]  # each gets every phase
+    job = Job(loop, algorithm, phase, number)
+    codes = launch(exit_code, 2, job)
+    check_outcome(job, codes)
+    if 143 in codes:
+        output = capsys.readouterr().out
+        assert "load_model(" in output and "for full checkpoints" in output
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("phase", SIGNAL_AFTER)
+@pytest.mark.parametrize("loop", LOOPS)
+def test_ctrl_c_keeps_the_work(loop, phase):
+    job = Job(loop, "auto", phase, signal.SIGINT)
+    script = sys.executable, stopped_job.__file__, json.dumps(dataclasses.asdict(job))
+    check_outcome(job, [subprocess.run(["gossamer", "run", "--peers=2", "--", *script]).returncode])
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root, for a network namespace")
+@pytest.mark.long_except("pytorch steps-exact start-auto", "pytorch plain-finish-auto")
+@pytest.mark.parametrize("algorithm", ALGORITHMS)
+@pytest.mark.parametrize("phase", SIGNAL_AFTER)
+@pytest.mark.parametrize("loop", LOOPS)
+def test_stop_does_not_wait_for_a_slow_link(loop, phase, algorithm):
+    job = Job(loop, algorithm, phase, slow_link=True, size=1 << 20)
+
+    def in_own_network():
+        unshare(CLONE_NEWNET)
+        os.environ["GLOO_SOCKET_IFNAME"] = "lo"
+        subprocess.run("ip link set lo up mtu 1500".split(), check=True)
+        codes = launch(exit_code, 2, job)
+        [queue] = json.loads(subprocess.check_output("tc -statistics -json qdisc show dev lo".split()))
+        return codes, queue["bytes"]
+
+    [(codes, sent)] = launch(in_own_network, 1)
+    assert sent < 4 * job.size, "half of what one average takes"
+    check_outcome(job, codes)

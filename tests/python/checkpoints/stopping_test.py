@@ -1,0 +1,165 @@
+"""Stops in a terminal, in nodes and in the script's own code. frameworks/stop_test.py covers the loops."""
+
+import os
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import numpy
+import pytest
+import safetensors.numpy
+import safetensors.torch
+import torch
+from helpers.nodes import needs_fsdp, on_nodes, replicate, shard, unwrapped
+from helpers.processes import FORK, TIMEOUT_S, run_peers
+from helpers.training import join, mlp, rank, sgd, train
+
+import gossamer
+
+SCRIPT = """
+import sys, time, numpy, gossamer
+model = numpy.zeros(8, "float32")
+session = gossamer.Session(model, timeouts={"stop": "10 min"})
+for step in range(10**9) if sys.argv[1] == "plain" else session.steps(10**9):
+    model += 1
+    session.exchange(model, 1.0)
+    if step == 30:
+        print("training", flush=True)
+        time.sleep(1000 * (sys.argv[1] == "stuck"))
+"""
+
+
+@pytest.fixture(autouse=True)
+def directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def press_ctrl_c(loop, wrapper=()):
+    """Returns a launcher that has received SIGINT during training, and has said what it does."""
+    command = [
+        "gossamer",
+        "run",
+        "--peers=2",
+        "--out=out",
+        "--",
+        *wrapper,
+        sys.executable,
+        "-c",
+        SCRIPT,
+        loop,
+    ]
+    job = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+    assert any(line == "training\n" for line in job.stdout)
+    job.send_signal(signal.SIGINT)
+    assert any("to save their work; press Ctrl-C again to abort" in line for line in job.stdout)
+    return job
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("wrapper", [(), ("sh", "-c", '"$@"; sleep 1000', "sh")], ids=["direct", "shell"])
+@pytest.mark.parametrize(("loop", "code"), [("plain", 143), ("steps", 130)])
+def test_first_ctrl_c_saves(loop, code, wrapper):
+    with press_ctrl_c(loop, wrapper) as job:
+        output = job.stdout.read()
+    assert job.returncode == code and "Traceback" not in output, output
+    assert ("session.steps(N)" in output) == (loop == "plain")
+    models = [safetensors.numpy.load_file(path)["model"] for path in Path("out").rglob("*.safetensors")]
+    assert len(models) == 2 and numpy.min(models) > 28
+
+
+def test_second_ctrl_c_aborts():
+    with press_ctrl_c("stuck") as job:
+        while job.poll() is None:  # signals in quick succession count as one
+            job.send_signal(signal.SIGINT)
+            time.sleep(0.2)
+        assert "killed after a second signal" in job.stdout.read()
+
+
+def test_plain_loop_saves_during_a_long_evaluation():
+    def run():
+        model = numpy.ones(8, "float32")
+        session = gossamer.Session(model, out="out", timeouts={"stop": "300 ms"})
+        session.exchange(model, 1.0)
+        signal.raise_signal(signal.SIGTERM)
+        time.sleep(TIMEOUT_S)
+
+    with pytest.raises(SystemExit, match="143"):
+        gossamer.launch(run, 1)
+    assert safetensors.numpy.load_file("out/model-0-step-1.safetensors")["model"].all()
+
+
+@pytest.mark.parametrize("call", ["gradient", "finish"])
+def test_elastic_peer_does_not_wait_beyond_its_grace_period(call):
+    exited = FORK.Event()
+
+    def stop_peer_1():
+        if os.environ["GOSSAMER_RANK"] == "1":
+            signal.raise_signal(signal.SIGTERM)
+        else:
+            assert exited.wait(TIMEOUT_S)
+
+    def run(_):
+        model = numpy.zeros(8, "float32")
+        session = gossamer.Session(model, out="out", membership={"mode": "elastic"}, timeouts={"stop": "1 s"})
+        try:
+            for step in session.steps(5):
+                if (call, step) == ("gradient", 3):
+                    stop_peer_1()
+                session.gradient(numpy.ones_like(model), 1.0)
+                session.exchange(model, 1.0)
+            stop_peer_1()
+            session.finish(model)
+        finally:
+            exited.set()
+
+    assert run_peers(run, 2) == [0, 130]
+
+
+def whole(model):
+    parts = [p.full_tensor() if hasattr(p, "full_tensor") else p for p in model.parameters()]
+    return torch.cat([part.detach().flatten() for part in parts])
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("is_blocked", [False, True])
+@pytest.mark.parametrize("is_plain", [True, False])
+@pytest.mark.parametrize("wrap", [unwrapped, replicate, pytest.param(shard, marks=needs_fsdp)])
+def test_nodes_keep_their_work(wrap, is_plain, is_blocked):
+    """Node 1 gets the signal in the fourth step. If it is blocked, node 0 is silent until it has exited."""
+    exited = FORK.Barrier(4)
+
+    def stop(node):
+        model = wrap(mlp(), node)
+        optimizer = sgd(model)
+        timeouts = {"stop": "8 s" if is_blocked else "10 min"}
+        gossip = join(model, optimizer, node_group=node, exact_steps=100, out="out", timeouts=timeouts)
+        with pytest.raises(SystemExit) as stopped:
+            for step in range(100) if is_plain else gossip.steps(100):
+                if step == 3:
+                    trained = whole(model)
+                    optimizer.param_groups[0]["lr"] = 0
+                    if rank() == 3 or (is_blocked and rank() == 2):
+                        signal.raise_signal(signal.SIGTERM)
+                    elif is_blocked:
+                        exited.wait(TIMEOUT_S)
+                train(model, optimizer, 1)
+        if is_blocked and gossip.node_rank == 1:
+            exited.wait(TIMEOUT_S)
+        return stopped.value.code, trained
+
+    def load(node):
+        model = mlp(seed=2)
+        if is_plain and wrap is not shard:
+            [path] = Path("out").glob(f"model-{rank() // 2}-step-*")
+            safetensors.torch.load_model(model, path)
+            return whole(model)
+        [source] = Path("out").glob("stopped-*" if is_plain else "checkpoints")
+        with join(model := wrap(model, node), node_group=node) as gossip:
+            gossip.start_from(source)
+            return whole(model)
+
+    codes, trained = zip(*on_nodes(stop), strict=True)
+    assert set(codes) == {143 if is_plain else 130}
+    torch.testing.assert_close(on_nodes(load), list(trained))

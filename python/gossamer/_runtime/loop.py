@@ -8,7 +8,7 @@ from typing import TypeVar
 
 from .._core import ErrorCode, StateSource, exit_code
 from . import rng
-from .errors import ConfigError, Error, PeerLostError
+from .errors import ConfigError, Error, PeerLostError, from_core
 from .peer import StrPath, WorkerHandle
 from .signals import StopSignalHandler
 
@@ -78,10 +78,15 @@ class ExplicitLoop:
             self._peer.worker.keep_weights_on_stop(directory, usage, remedy or self._remedy)
             self._installs_signals = True
 
-    def _interrupt_script(self) -> None:
-        """A stop is overdue, as in a long evaluation. Unlike a checkpoint, weights can be saved anywhere."""
-        if not (self._has_checkpoints or self._has_framework_loop):
+    def _interrupt_script(self, in_own_code: bool) -> None:
+        """Runs in a signal handler if a stop is overdue, as during a long evaluation."""
+        if self._has_framework_loop or not self._peer.active:
+            return
+        is_between_updates = self.has_stepped or not self.in_iteration or self._peer.evaluating
+        if not self._has_checkpoints:  # unlike a checkpoint, the weights are usable at any time
             self._peer.interrupt()
+        elif in_own_code and is_between_updates:
+            self._peer.fail(from_core(ErrorCode.INTERRUPTED, b"asked to stop"), recoverable=False)
 
     def _close_signals(self) -> None:
         # A launcher answers the exit of one peer with SIGTERM, which must not end the others as they save.

@@ -24,14 +24,15 @@ class StopSignalHandler:
     Args:
         request: Called for each signal.
         grace_period_s: The time that the process has to exit after the first one.
-        overdue: Called like a signal handler once two thirds of that time have passed.
+        overdue: Called like a signal handler once two thirds of that time have passed. It takes whether
+            the main thread is outside of all calls of this package.
 
     Attributes:
         received: Whether a signal has arrived.
     """
 
     def __init__(
-        self, request: Callable[[], None], grace_period_s: float, overdue: Callable[[], None]
+        self, request: Callable[[], None], grace_period_s: float, overdue: Callable[[bool], None]
     ) -> None:
         self.request = request
         self.received = False
@@ -75,7 +76,7 @@ class StopSignalHandler:
             self._timer.start()
         elif self._is_overdue:
             self._is_overdue = False
-            self._overdue()
+            self._overdue(_is_outside_package(frame))
 
     def _signal_again(self, number: int) -> None:
         """Only a signal makes the main thread leave what it is doing."""
@@ -83,6 +84,18 @@ class StopSignalHandler:
         if main and signal.getsignal(number) is self:
             self._is_overdue = True
             signal.pthread_kill(main, number)
+
+
+def _is_outside_package(frame: FrameType | None) -> bool:
+    """Whether the script's own code is running, and not as a callback. ``launch()`` only starts a script."""
+    while frame:
+        module = frame.f_globals.get("__name__", "")
+        if module == f"{__package__}.launch":
+            break
+        if module.startswith("gossamer."):
+            return False
+        frame = frame.f_back
+    return True
 
 
 def _protect_worker(_: object) -> None:

@@ -160,6 +160,7 @@ class Gossip:
     _syncs_initial_buffers = True
     _broadcasts_in_forward = False
     _collectives_remedy = "run them less often, and record the loss with gossip.log()"
+    _keeps_weights = True  # on a stop without a checkpoint; see FrameworkGossip
 
     def __init__(
         self,
@@ -289,7 +290,8 @@ class Gossip:
             self._step = self._steps.step
             self._loop = self._steps.loop
             self._start()
-            self._keep_weights_on_stop(self.output_dir)
+            if self._keeps_weights:
+                self._keep_weights_on_stop(self.output_dir)
 
     def _keep_weights_on_stop(self, directory: str, remedy: str = "") -> None:
         usage = "call safetensors.torch.load_model(model, path, strict=False)"  # a frozen base is left out

@@ -61,6 +61,8 @@ class FrameworkGossip(DdpGossip):
         asynchronous: Whether the algorithm lets each peer train at its own pace.
     """
 
+    _keeps_weights = False  # the integration knows whether its framework can save instead
+
     def __init__(
         self,
         model: nn.Module,

@@ -299,8 +299,10 @@ class GossipStrategy(DDPStrategy):
         self._job.record(path, trainer.global_step, _epochs_done(trainer), self._division(trainer))
 
     def _save_alone(self, trainer: Any) -> bool:
-        if not (self._job and (boundary := self._boundary)):
+        if not (boundary := self._boundary):
             return False
+        if not self._job:  # it has saved the end of its loop
+            return True
 
         def write(path: str) -> None:
             self._validation.close()
@@ -343,9 +345,9 @@ class GossipStrategy(DDPStrategy):
                 "turn off sync_batchnorm, use sync_dist only for values per epoch, and replace max_time and "
                 "train_time_interval with numbers of steps",
             )
-        remedy = "increase timeouts.stop" if self._job else "add a ModelCheckpoint with a local dirpath"
-        is_local = "://" not in trainer.default_root_dir
-        self.gossip.keep_weights_on_stop(trainer.default_root_dir if is_local else "out", remedy)
+        if not self._job:
+            directory = "out" if "://" in trainer.default_root_dir else trainer.default_root_dir
+            self.gossip.keep_weights_on_stop(directory, "add a ModelCheckpoint with a local dirpath")
         self.gossip.sync_requests.only_marked = True  # a callback may run a pass before the first step
         self.gossip.register_scaler(getattr(self.precision_plugin, "scaler", None))
         plugin: Any = self.precision_plugin

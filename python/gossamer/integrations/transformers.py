@@ -394,11 +394,14 @@ class GossipTrainer(Trainer):
         if self._job and self._job.saved_step != self.state.global_step:
             self._save_checkpoint(self.model_wrapped, None)
 
-    def _save_alone(self) -> bool:
+    def _can_save_alone(self) -> bool:
         if self.is_fsdp_enabled:  # gathering the shards needs the process group, which has failed
             return False
         # With save_on_each_node, the other hosts would lack the checkpoint.
-        if self._job and not (self.args.save_only_model or self.args.save_on_each_node):
+        return bool(self._job) and not (self.args.save_only_model or self.args.save_on_each_node)
+
+    def _save_alone(self) -> bool:
+        if self._job and self._can_save_alone():
             return self._job.save_alone(
                 self.state.global_step, self.state.epoch or 0, self._division(), self._write_alone
             )
@@ -461,8 +464,9 @@ class _RunCallback(TrainerCallback):
                 trainer._collectives_remedy(),
                 shards_model=trainer.is_fsdp_enabled,
             )
-        remedy = "increase timeouts.stop" if trainer._job else "set save_strategy in TrainingArguments"
-        gossip.keep_weights_on_stop(args.output_dir, remedy)
+        if not trainer._can_save_alone():
+            remedy = "increase timeouts.stop" if trainer._job else "set save_strategy in TrainingArguments"
+            gossip.keep_weights_on_stop(args.output_dir, remedy)
         gossip.attach(objects["optimizer"])
         gossip.register_scaler(trainer.accelerator.scaler, [objects["lr_scheduler"]])
         shares_steps = can_share_steps(trainer, gossip, objects["train_dataloader"])

@@ -90,6 +90,32 @@ def test_plain_loop_saves_during_a_long_evaluation():
     assert safetensors.numpy.load_file("out/model-0-step-1.safetensors")["model"].all()
 
 
+def test_epoch_loop_saves_during_a_long_evaluation():
+    def run(stops):
+        model = mlp()
+        optimizer = sgd(model)
+        scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
+        gossip = join(model, optimizer, out="out", timeouts={"stop": "1 s"})
+        gossip.register_state(scheduler=scheduler)
+        rates = []
+        for _, batches in gossip.epochs(range(3), 2):
+            for _ in batches:
+                train(model, optimizer, 1)
+                rates.append(optimizer.param_groups[0]["lr"])
+            with gossip.averaged_model(), torch.inference_mode():
+                if stops:
+                    signal.raise_signal(signal.SIGTERM)
+                    time.sleep(TIMEOUT_S)
+                    pytest.fail("the evaluation has outlasted the grace period")
+            scheduler.step()
+        gossip.finish()
+        return rates
+
+    with pytest.raises(SystemExit, match="130"):
+        gossamer.launch(run, 2, True)
+    assert gossamer.launch(run, 2, False) == [[0.05] * 3] * 2
+
+
 @pytest.mark.parametrize("call", ["gradient", "finish"])
 def test_elastic_peer_does_not_wait_beyond_its_grace_period(call):
     exited = FORK.Event()

@@ -17,23 +17,54 @@ double NetworkTimes::transfer_time(PeerId i, PeerId j) const {
 
 namespace {
 
-// The work of one round.
-struct RoundLoad {
-  double steps = 1;     // of computation, before the peer sends
-  double payloads = 1;  // on each edge, in multiples of NetworkTimes::payload_bytes
-  double messages = 1;  // into which these are divided
-  double window = std::numeric_limits<double>::infinity();  // unacknowledged messages per link
+// The time for which payloads keep the NICs and the shared links busy.
+struct NetworkLoad {
+  explicit NetworkLoad(const NetworkTimes& times)
+      : sending(times.peers), receiving(times.peers), shared(times.shared.size()) {}
+
+  // `payloads` is a multiple of NetworkTimes::payload_bytes, which travels in `messages` messages.
+  void add(const NetworkTimes& times, PeerId from, PeerId to, double payloads, double messages) {
+    sending[from] += payloads * times.nic + messages * times.per_message;
+    receiving[to] += payloads * times.nic;
+    for (const std::size_t link : times.route[from * times.peers + to])
+      shared[link] += payloads * times.shared[link];
+  }
+
+  // Returns the load of the busiest resource between two peers.
+  double bottleneck(const NetworkTimes& times, PeerId from, PeerId to) const {
+    double longest = std::max(sending[from], receiving[to]);
+    for (const std::size_t link : times.route[from * times.peers + to])
+      longest = std::max(longest, shared[link]);
+    return longest;
+  }
+
+  std::vector<double> sending;    // by peer
+  std::vector<double> receiving;  // by peer
+  std::vector<double> shared;     // as NetworkTimes::shared
 };
 
-// Returns the time for which `edges` parallel edges occupy their link, including the waits for
-// acknowledgements.
-double link_time(const NetworkTimes& times, const RoundLoad& load, PeerId from, PeerId to, double edges) {
+template <class Visit>
+void for_each_transfer(const MixingMatrix& graph, const Visit& visit) {
+  for (PeerId to = 0; to < graph.self.size(); ++to)
+    for (const Edge& sender : graph.row(to)) visit(sender.peer, to);
+}
+
+// The size of a hop's payload, as a multiple of the one to which `times` refers.
+double relative_payload(const NetworkTimes& times, const ExchangeProfile& profile) {
+  return times.payload_bytes > 0 ? profile.payload_bytes / times.payload_bytes : 0;
+}
+
+// Returns the time for which `hops` payloads occupy their link, including the waits for acknowledgements.
+double link_time(const NetworkTimes& times, const ExchangeProfile& profile, PeerId from, PeerId to,
+                 double hops) {
   const std::size_t pair = from * times.peers + to;
-  const double sending = edges * load.payloads * times.link[pair];
-  const double windows = edges * load.messages / load.window;
+  const double payloads = relative_payload(times, profile);
+  const auto chunks = static_cast<double>(profile.chunks);
+  const double sending = hops * payloads * times.link[pair];
+  const double windows = hops * chunks / static_cast<double>(profile.window);
   if (windows <= 1) return sending;
   const double latency = times.latency[pair];
-  const double message = load.payloads / load.messages * (times.transfer_time(from, to) - latency);
+  const double message = payloads / chunks * (times.transfer_time(from, to) - latency);
   const double acknowledged = message + latency + times.latency[to * times.peers + from];
   return std::max(sending, windows * acknowledged - latency);
 }
@@ -41,39 +72,61 @@ double link_time(const NetworkTimes& times, const RoundLoad& load, PeerId from, 
 // Max-plus recurrence that maps the peers' start times in one round to those in the next.
 class Recurrence {
  public:
-  // Adds this round's busy time of each link, NIC and uplink, per direction, to `busy`.
-  Recurrence(const NetworkTimes& times, const MixingMatrix& w, const RoundLoad& work,
-             std::vector<double>& busy) {
-    const double nic = work.payloads * times.nic + work.messages * times.per_message;
+  // Adds the round's load to `total`, and that of the link from i to j to total_links[i * peers + j].
+  Recurrence(const NetworkTimes& times, const ExchangeProfile& profile,
+             std::span<const MixingMatrix* const> hops, NetworkLoad& total,
+             std::vector<double>& total_links) {
     const std::size_t n = times.peers;
-    std::vector<double> sends(n, 0), receives(n, 0), load(times.shared.size(), 0);
-    const auto each = [&](const auto& visit) {
-      for (PeerId to = 0; to < n; ++to)
-        for (std::size_t e = w.start[to]; e < w.start[to + 1]; ++e) visit(w.entry[e].peer, to);
-    };
-    each([&](PeerId from, PeerId to) {
-      ++sends[from];
-      ++receives[to];
-      for (const std::size_t hop : times.route[from * n + to]) load[hop] += work.payloads * times.shared[hop];
-    });
-    for (PeerId i = 0; i < n; ++i) waits_.push_back({i, i, work.steps * times.compute[i]});
-    const std::size_t links = n * n;
-    busy.resize(links + 2 * n + load.size());
-    for (PeerId i = 0; i < n; ++i) {
-      busy[links + i] += sends[i] * nic;
-      busy[links + n + i] += receives[i] * nic;
+    const double payloads = relative_payload(times, profile);
+    const auto chunks = static_cast<double>(profile.chunks);
+    NetworkLoad of_round(times);
+    for (const MixingMatrix* hop : hops)
+      for_each_transfer(*hop, [&](PeerId from, PeerId to) {
+        of_round.add(times, from, to, payloads, chunks);
+        total.add(times, from, to, payloads, chunks);
+      });
+    for (PeerId i = 0; i < n; ++i) waits_.push_back({i, i, profile.steps_per_round * times.compute[i]});
+
+    // When a single chunk has completed the hops so far at each peer, and the share of latency in that.
+    std::vector<double> chunk_time(n);
+    std::vector<double> latency(n);
+    for (const MixingMatrix* hop : hops) {
+      NetworkLoad of_chunk(times);
+      for_each_transfer(*hop,
+                        [&](PeerId from, PeerId to) { of_chunk.add(times, from, to, payloads / chunks, 1); });
+      const std::vector<double> chunk_time_before = chunk_time;
+      const std::vector<double> latency_before = latency;
+      for_each_transfer(*hop, [&](PeerId from, PeerId to) {
+        const std::size_t pair = from * n + to;
+        const auto uses = static_cast<double>(std::ranges::count_if(hops, [&](const MixingMatrix* each) {
+          return std::ranges::binary_search(each->row(to), from, {}, &Edge::peer);
+        }));
+        const double link = link_time(times, profile, from, to, uses);
+        total_links[pair] += link / uses;
+
+        // Different chunks are in different hops, so the busiest resource of the whole round limits them.
+        const double delay = latency_before[from] + times.latency[pair];
+        const double by_throughput =
+            std::max(delay + of_round.bottleneck(times, from, to), times.latency[pair] + link);
+        // One chunk takes its hops in sequence, and only then makes room for another.
+        const double arrival =
+            chunk_time_before[from] + times.latency[pair] +
+            std::max(of_chunk.bottleneck(times, from, to), payloads / chunks * times.link[pair]);
+        const double by_chunks = arrival * std::ceil(chunks / static_cast<double>(profile.active_chunks));
+        latency[to] = std::max(latency[to], delay);
+        chunk_time[to] = std::max(chunk_time[to], arrival);
+
+        const double exchange = std::max(by_throughput, by_chunks);
+        const double compute = times.compute[from];
+        const double hidden =
+            std::min((1 - profile.blocking_share) * exchange, profile.overlapped_steps * compute);
+        waits_.push_back({from, to, profile.steps_per_round * compute + exchange - hidden});
+        // The times of several hops assume a common start, so a late receiver delays them as well.
+        if (hops.size() > 1) waits_.push_back({to, to, waits_.back().time});
+      });
     }
-    for (std::size_t hop = 0; hop < load.size(); ++hop) busy[links + 2 * n + hop] += load[hop];
-    each([&](PeerId from, PeerId to) {
-      const auto edges =
-          static_cast<double>(std::ranges::equal_range(w.row(to), from, {}, &Edge::peer).size());
-      const double link = link_time(times, work, from, to, edges);
-      busy[from * n + to] += link / edges;
-      double sending = std::max(std::max(sends[from], receives[to]) * nic, link);
-      for (const std::size_t hop : times.route[from * n + to]) sending = std::max(sending, load[hop]);
-      waits_.push_back({from, to, work.steps * times.compute[from] + times.latency[from * n + to] + sending});
-    });
   }
+
   void apply(std::vector<double>* begin) const {
     std::vector<double> next(begin->size(), 0);
     for (const Wait& wait : waits_) next[wait.to] = std::max(next[wait.to], (*begin)[wait.from] + wait.time);
@@ -90,17 +143,27 @@ class Recurrence {
 
 // Karp's maximum cycle mean algorithm (1978), treating one period as one step. The longest k-step walk that
 // ends at a peer is the time at which that peer starts step k.
-double cycle_mean(const NetworkTimes& times, std::span<const MixingMatrix> rounds, const RoundLoad& load) {
-  std::vector<Recurrence> recurrences;
-  std::vector<double> busy;
-  for (const MixingMatrix& w : rounds) recurrences.emplace_back(times, w, load, busy);
-  // Shared resources bound the throughput even when no peer waits for another.
-  double longest = std::ranges::max(busy);
+double cycle_mean(const NetworkTimes& times, std::span<const MixingMatrix> graphs,
+                  const ExchangeProfile& profile) {
   const std::size_t n = times.peers;
+  const std::size_t period = graphs.size() / std::gcd<std::size_t, std::size_t>(graphs.size(), profile.hops);
+  std::vector<Recurrence> rounds;
+  NetworkLoad total(times);
+  std::vector<double> total_links(n * n);
+  for (std::size_t round = 0; round < period; ++round) {
+    std::vector<const MixingMatrix*> hops;
+    for (std::size_t hop = 0; hop < profile.hops; ++hop)
+      hops.push_back(&graphs[(round * profile.hops + hop) % graphs.size()]);
+    rounds.emplace_back(times, profile, hops, total, total_links);
+  }
+  // Shared resources bound the throughput even when no peer waits for another.
+  double longest = 0;
+  for (const auto* resources : {&total.sending, &total.receiving, &total.shared, &total_links})
+    for (const double busy : *resources) longest = std::max(longest, busy);
   std::vector<std::vector<double>> begin{std::vector<double>(n, 0)};
   for (std::size_t k = 1; k <= n; ++k) {
     begin.push_back(begin.back());
-    for (const Recurrence& round : recurrences) round.apply(&begin.back());
+    for (const Recurrence& round : rounds) round.apply(&begin.back());
     // The cycle mean lies between the slowest and the fastest peer's pace over any number of steps. These
     // bounds usually meet long before step n.
     for (std::size_t steps = 1; steps <= std::min<std::size_t>(k, 2); ++steps) {
@@ -121,42 +184,6 @@ double cycle_mean(const NetworkTimes& times, std::span<const MixingMatrix> round
     longest = std::max(longest, min_mean);
   }
   return longest / static_cast<double>(rounds.size());
-}
-
-// Returns one graph per round, which has an edge for every payload of its hops. The weights are meaningless.
-std::vector<MixingMatrix> merge_hops(std::span<const MixingMatrix> hops, std::size_t hops_per_round) {
-  std::vector<MixingMatrix> rounds(hops.size() / std::gcd(hops.size(), hops_per_round));
-  for (std::size_t round = 0; round < rounds.size(); ++round) {
-    MixingMatrix& merged = rounds[round];
-    for (std::size_t peer = 0; peer < hops.front().self.size(); ++peer) {
-      for (std::size_t hop = 0; hop < hops_per_round; ++hop) {
-        const std::span<const Edge> senders = hops[(round * hops_per_round + hop) % hops.size()].row(peer);
-        merged.entry.insert(merged.entry.end(), senders.begin(), senders.end());
-      }
-      std::ranges::sort(std::span(merged.entry).subspan(merged.start.back()), {}, &Edge::peer);
-      merged.start.push_back(merged.entry.size());
-    }
-  }
-  return rounds;
-}
-
-// Returns the time of a round if the peers compute for `steps` steps before each, and then wait for it.
-double blocking_round_time(const NetworkTimes& times, std::span<const MixingMatrix> hops,
-                           const ExchangeProfile& profile, double steps) {
-  const double payloads = profile.payload_bytes / times.payload_bytes;
-  const auto chunks = static_cast<double>(profile.chunks);
-  const RoundLoad whole{.steps = steps,
-                        .payloads = payloads,
-                        .messages = chunks,
-                        .window = static_cast<double>(profile.window)};
-  // Different chunks are in different hops, so the busiest link of the whole round limits the throughput.
-  const double by_throughput = cycle_mean(times, merge_hops(hops, profile.hops), whole);
-
-  // One chunk takes its hops in sequence, and only then makes room for another.
-  const double sequential_hops =
-      profile.hops * std::ceil(chunks / static_cast<double>(profile.active_chunks));
-  const RoundLoad one_chunk{.steps = steps / sequential_hops, .payloads = payloads / chunks};
-  return std::max(by_throughput, sequential_hops * cycle_mean(times, hops, one_chunk));
 }
 
 // Visits the peers in random order, and pairs each with a random neighbour that is still free.
@@ -184,42 +211,46 @@ MixingMatrix sample_matching(const MixingMatrix& graph, Random& random) {
   return matching;
 }
 
-// Returns the mean time of an asynchronous round. Each peer sends to a random neighbour, and with two hops
-// gets a reply. No round waits for another, so only the mean load of each link matters.
-double asynchronous_round_time(const NetworkTimes& times, std::span<const MixingMatrix> graphs,
-                               const ExchangeProfile& profile) {
+// Each peer sends to a random neighbour, and with two hops gets a reply. No round waits for another, so this
+// averages over all possible exchanges, each under the expected load of the others.
+StepTime asynchronous_step_time(const NetworkTimes& times, std::span<const MixingMatrix> graphs,
+                                const ExchangeProfile& profile) {
   const std::size_t n = times.peers;
-  const double payloads = profile.payload_bytes / times.payload_bytes;
+  const double payloads = relative_payload(times, profile);
   const auto chunks = static_cast<double>(profile.chunks);
   const double round_trips =
       std::ceil(chunks / static_cast<double>(std::min(profile.window, profile.active_chunks)));
-  std::vector<double> nics(n);
-  std::vector<double> shared(times.shared.size());
-  double on_idle_network = 0;
+  // The peers share the work, so their rates add up.
+  double rate = 0;
+  for (const double seconds : times.compute) rate += 1 / seconds;
+  const double between_rounds = profile.steps_per_round * static_cast<double>(n) / rate;
+
+  double seconds = 0;
+  double attempts = 0;  // rounds, including the skipped ones
   for (const MixingMatrix& graph : graphs) {
     std::vector<double> choices(n);
-    for (const Edge& edge : graph.entry) ++choices[edge.peer];
-    for (PeerId to = 0; to < n; ++to)
-      for (const Edge& edge : graph.row(to)) {
-        const PeerId from = edge.peer;
-        const double probability = 1 / choices[from] / static_cast<double>(graphs.size());
-        const auto add_load = [&](PeerId sender, PeerId receiver) {
-          nics[receiver] += probability * (payloads * times.nic + chunks * times.per_message);
-          for (const std::size_t link : times.route[sender * n + receiver])
-            shared[link] += probability * payloads * times.shared[link];
-        };
-        add_load(from, to);
-        if (profile.hops > 1) add_load(to, from);
-        const double latency = times.latency[from * n + to];
-        const double sending = payloads * (times.transfer_time(from, to) - latency);
-        const double exchange =
-            std::max(2 * latency + sending, round_trips * (2 * latency + profile.hops * sending / chunks));
-        on_idle_network += probability * exchange / static_cast<double>(n);
-      }
+    for (const Edge& sender : graph.entry) ++choices[sender.peer];
+    NetworkLoad load(times);
+    for_each_transfer(graph, [&](PeerId from, PeerId to) {
+      load.add(times, from, to, payloads / choices[from], chunks / choices[from]);
+      if (profile.hops > 1) load.add(times, to, from, payloads / choices[from], chunks / choices[from]);
+    });
+    for_each_transfer(graph, [&](PeerId from, PeerId to) {
+      const double latency = times.latency[from * n + to];
+      const double alone = payloads * (times.transfer_time(from, to) - latency);
+      const double exchange = std::max(2 * latency + std::max(alone, load.bottleneck(times, from, to)),
+                                       round_trips * (2 * latency + profile.hops * alone / chunks));
+      const double until_next =
+          std::clamp(std::ceil(exchange / between_rounds), 1.0, 1.0 + profile.max_skips);
+      seconds += std::max(exchange, until_next * between_rounds) / choices[from];
+      attempts += until_next / choices[from];
+    });
+    const auto resting = static_cast<double>(std::ranges::count(choices, 0.0));
+    seconds += resting * between_rounds;
+    attempts += resting;
   }
-  double longest = std::max(on_idle_network, std::ranges::max(nics));
-  for (const double busy : shared) longest = std::max(longest, busy);
-  return longest;
+  const double steps = attempts * profile.steps_per_round;
+  return {seconds / steps, steps / static_cast<double>(n * graphs.size())};
 }
 
 constexpr std::size_t kSampledGraphs = 64;
@@ -242,7 +273,7 @@ std::vector<MixingMatrix> sample_matchings(std::span<const MixingMatrix> graphs)
 }
 
 double round_time(const NetworkTimes& times, std::span<const MixingMatrix> rounds) {
-  return cycle_mean(times, rounds, RoundLoad{});
+  return cycle_mean(times, rounds, {.payload_bytes = times.payload_bytes});
 }
 
 double round_time(const NetworkTimes& times, const Topology& topology) {
@@ -256,22 +287,8 @@ double ExchangeProfile::bytes_per_step(double mean_degree) const {
 
 StepTime step_time(const NetworkTimes& times, std::span<const MixingMatrix> graphs,
                    const ExchangeProfile& profile) {
-  const double steps = profile.steps_per_round;
-  if (profile.asynchronous) {
-    // The peers share the work, so their rates add up.
-    double rate = 0;
-    for (const double seconds : times.compute) rate += 1 / seconds;
-    const double compute = static_cast<double>(times.peers) / rate;
-    const double exchange = asynchronous_round_time(times, graphs, profile);
-    const double seconds = std::max(compute, exchange / (steps * (1.0 + profile.max_skips)));
-    return {seconds, std::max(steps, exchange / seconds)};
-  }
-  if (profile.blocking_share == 1) return {blocking_round_time(times, graphs, profile, steps) / steps, steps};
-
-  const double compute = std::ranges::max(times.compute);
-  const double exchange = blocking_round_time(times, graphs, profile, 0);
-  const double hidden = std::min((1 - profile.blocking_share) * exchange, profile.overlapped_steps * compute);
-  return {compute + (exchange - hidden) / steps, steps};
+  if (profile.asynchronous) return asynchronous_step_time(times, graphs, profile);
+  return {cycle_mean(times, graphs, profile) / profile.steps_per_round, profile.steps_per_round};
 }
 
 }  // namespace gossamer

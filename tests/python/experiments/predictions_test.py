@@ -1,0 +1,196 @@
+"""Compares `emulated_model`, `topology check` and `topology design` with simulations of the full model."""
+
+import json
+import os
+import subprocess
+from pathlib import Path
+
+import numpy
+import pytest
+
+import gossamer
+
+TUNED = {"preset": "tuned", "exact_steps": 0}
+GOSSIP = {
+    "auto": {"algorithm": "auto", "exact_steps": 0},
+    "d_psgd": {"algorithm": "d-psgd"},
+    "tuned_d_psgd": {"algorithm": "d-psgd", **TUNED},
+    "choco": {"algorithm": "choco-sgd"},
+    "tuned_choco": {"algorithm": "choco-sgd", **TUNED},
+    "ad_psgd": {"algorithm": "ad-psgd", "synchronization.max_skips": 1},
+    "tuned_ad_psgd": {"algorithm": "ad-psgd", "synchronization.max_skips": 1, **TUNED},
+    "diloco": {"algorithm": "diloco", "synchronization.local_steps": 2},
+}
+OTHERS = {
+    "top_k": {"algorithm": "choco-sgd", "compression": "top-k"},
+    "stale_sgp": {"algorithm": "sgp", "synchronization.mode": "stale"},
+    "averages": {"algorithm": "d-psgd", "synchronization.average_every": 2},
+    "fragments": {"algorithm": "diloco", "synchronization": {"local_steps": 4, "fragments": 4}},
+}
+NETWORKS = {
+    "far": {"latency": "20 ms"},
+    "narrow": {"nic_bandwidth": "20 Mbit/s"},
+    "both": {"latency": "3 ms", "nic_bandwidth": "100 Mbit/s"},
+    "racks": {
+        "nic_bandwidth": "200 Mbit/s",
+        "per_message": "50 us",
+        "racks": [{"peers": peers, "uplink": "50 Mbit/s", "latency": "2 ms"} for peers in ("0-1", "2-3")],
+    },
+}
+
+
+@pytest.fixture(autouse=True)
+def in_temporary_directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def simulate(size, settings, network, peers=4, steps=8):
+    """Returns the seconds and the bytes per step of the average peer, and the final model of rank 0."""
+    warm_up = 4
+
+    def train():
+        model = numpy.zeros(size, numpy.float32)
+        with gossamer.Session(model, out=None) as session:
+            for _ in range(warm_up + steps + 1):
+                model[::97] += 1e-3 * session.rank
+                session.exchange(model, 1e-3)
+            session.finish(model)
+        return model
+
+    results = gossamer.simulate(train, peers, network=network, **settings, **{"report.interval_steps": 1})
+    by_step = results.metrics.groupby("step")[["seconds", "bytes_sent"]].mean()
+    per_step = (by_step.loc[warm_up + steps] - by_step.loc[warm_up]) / steps
+    return per_step.seconds, per_step.bytes_sent, results.values[0]
+
+
+def assert_emulation_matches(full_size, small_size, settings, network, steps=8):
+    network = {"compute": "1 ms", **network}
+    full = simulate(full_size, settings, network, steps=steps)
+    emulated = simulate(
+        small_size, settings, network | {"emulated_model": {"parameters": full_size}}, steps=steps
+    )
+    print(f"full {full[0]:.4f} s, emulated/full {emulated[0] / full[0]:.3f}")
+    assert emulated[:2] == pytest.approx(full[:2], rel=0.15)
+
+
+def topology_command(*args, settings):
+    flags = [f"--set={key}={json.dumps(value)}" for key, value in settings.items()]
+    command = [os.environ["COMMAND_UNDER_TEST"], "topology", *args, *flags, "--json"]
+    result = subprocess.run(command, capture_output=True, text=True)
+    assert result.returncode == 0, result.stderr
+    return json.loads(result.stdout)
+
+
+def design(size, settings, network, peers):
+    """Writes designed.yaml, and returns the best candidate and the baseline."""
+    Path("network.yaml").write_text(json.dumps(network))
+    flags = "--network=network.yaml", f"--peers={peers}", f"--parameters={size}", "--out=designed.yaml"
+    candidates = topology_command("design", *flags, settings=settings)
+    [baseline] = [candidate for candidate in candidates if candidate["baseline"]]
+    return candidates[0], baseline
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("network", NETWORKS)
+@pytest.mark.parametrize("graph", ["ring", "one-peer-hypercube", "complete"])
+@pytest.mark.parametrize("algorithm", GOSSIP | OTHERS)
+def test_emulated_model_is_as_fast_as_the_full_model(algorithm, graph, network):
+    # Small buffers give this model the many chunks and short windows of a large one.
+    settings = (GOSSIP | OTHERS)[algorithm] | {"topology": graph, "buffer_mib": 0.5}
+    # The time of an asynchronous exchange depends on which others it meets, so its mean needs more steps.
+    steps = 12 if settings["algorithm"] == "ad-psgd" else 4
+    assert_emulation_matches(2**17, 12_000, settings, NETWORKS[network], steps)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("algorithm", GOSSIP)
+def test_emulated_model_has_the_automatic_buffers(algorithm):
+    network = {"latency": "20 ms", "nic_bandwidth": "10 Gbit/s"}
+    assert_emulation_matches(2**23, 10_000, GOSSIP[algorithm], network, steps=4)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("graph", ["ring", "one-peer-exponential"])
+def test_emulated_model_waits_for_its_windows(graph):
+    assert_emulation_matches(
+        2**24, 2**19, {"algorithm": "d-psgd", "topology": graph}, NETWORKS["far"], steps=2
+    )
+
+
+@pytest.mark.parametrize("algorithm", ["auto", "tuned_d_psgd", "choco", "fragments"])
+def test_emulation_does_not_change_the_weights(algorithm):
+    settings = (GOSSIP | OTHERS)[algorithm]
+    *_, plain = simulate(5000, settings, {"compute": "1 s"})
+    *_, emulated = simulate(5000, settings, {"compute": "1 s", "emulated_model": {"parameters": "10 M"}})
+    numpy.testing.assert_array_equal(emulated, plain)
+
+
+def test_model_that_is_too_small_to_emulate_the_windows_is_rejected():
+    network = {"latency": "20 ms", "emulated_model": {"parameters": "1 G"}}
+    with pytest.raises(gossamer.ConfigError, match=r"train one with at least \d+ parameters"):
+        simulate(1000, GOSSIP["tuned_d_psgd"], network)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("graph", ["ring", "one-peer-exponential", "complete"])
+@pytest.mark.parametrize("algorithm", GOSSIP)
+def test_check_predicts_the_traffic(algorithm, graph):
+    Path("graph.yaml").write_text(f"{{peers: 4, family: {graph}}}")
+    report = topology_command("check", "graph.yaml", f"--parameters={2**16}", settings=GOSSIP[algorithm])
+    _, sent, _ = simulate(2**16, GOSSIP[algorithm] | {"topology": "graph.yaml"}, {})
+    assert report["run"]["bytes_per_step"] == pytest.approx(sent, rel=0.1)
+
+
+CLUSTERS = {
+    "fast": {"nic_bandwidth": "1 Gbit/s", "uplink": "4 Gbit/s", "latency": "5 us"},
+    "oversubscribed": {"nic_bandwidth": "120 Mbit/s", "uplink": "12 Mbit/s", "latency": "50 us"},
+    "distant": {"nic_bandwidth": "120 Mbit/s", "uplink": "480 Mbit/s", "latency": "40 ms"},
+}
+
+
+@pytest.mark.long_except("auto-oversubscribed-three", "tuned_choco-distant-two", "tuned_ad_psgd-fast-three")
+@pytest.mark.parametrize("racks", [("0,2,5,7", "1,3,4,6"), ("0-2", "3-4", "5")], ids=["two", "three"])
+@pytest.mark.parametrize("cluster", CLUSTERS)
+@pytest.mark.parametrize("algorithm", GOSSIP)
+def test_designed_graph_runs_and_is_not_slower(algorithm, cluster, racks):
+    size, settings, links = 500_000, GOSSIP[algorithm], CLUSTERS[cluster]
+    peers = 8 if len(racks) == 2 else 6
+    network = {
+        "nic_bandwidth": links["nic_bandwidth"],
+        "racks": [{"peers": each, "uplink": links["uplink"], "latency": links["latency"]} for each in racks],
+        "emulated_model": {"parameters": size, "compute": "30 ms"},
+    }
+    best, baseline = design(size, settings, network, peers)
+    period = len(gossamer.Topology("designed.yaml").matrices())
+    plain, *_ = simulate(2048, settings, network, peers, steps=12)
+    steps = 2 * period * max(1, 6 // period)
+    designed, *_ = simulate(2048, settings | {"topology": "designed.yaml"}, network, peers, steps)
+    print(
+        f"{plain:.3f} ({baseline['seconds_per_step']:.3f}) {designed:.3f} ({best['seconds_per_step']:.3f})",
+        best["name"],
+    )
+    assert best["noise"] <= baseline["noise"]
+    assert designed <= 1.02 * plain
+    # The analytical model ignores that AD-PSGD sets slow exchanges aside.
+    tolerance = 0.6 if settings["algorithm"] == "ad-psgd" else 0.25
+    assert baseline["seconds_per_step"] == pytest.approx(plain, rel=tolerance)
+    assert best["seconds_per_step"] == pytest.approx(designed, rel=tolerance)
+
+
+def test_design_for_unequal_switches_keeps_one_bit_gossip():
+    Path("topology.conf").write_text(
+        "BlockName=a Nodes=n[1-8]\nBlockName=b Nodes=n[9-13]\nBlockName=c Nodes=n[14-16]\n"
+    )
+    slurm = {"file": "topology.conf", "uplink": "1600 Gbit/s"}
+    best, baseline = design(
+        10**9, {}, {"compute": "300 ms", "nic_bandwidth": "200 Gbit/s", "slurm": slurm}, 16
+    )
+    assert best == baseline
+    assert topology_command("check", "designed.yaml", settings={})["run"]["algorithm"] == "one-bit-gossip"
+
+
+def test_design_expects_the_fragments_of_a_slow_link():
+    network = {"nic_bandwidth": "40 Mbit/s", "latency": "20 ms", "compute": "1 s"}
+    _, baseline = design(124_000_000, {}, network, 4)
+    assert baseline["seconds_per_step"] == pytest.approx(1)
+    assert baseline["bytes_per_step"] == pytest.approx(2 * 124e6 * 34 / 256 / 8, rel=0.05)

@@ -103,6 +103,8 @@ struct TrafficPlan {
   bool holds_only_payloads = false;
   // If set, returns the size in bytes of the payloads that are not the codec's.
   std::size_t (*largest_payload)(const Layout&) = nullptr;
+  // If set, returns the size in bytes of a usual payload, which is then less than the codec's capacity.
+  std::size_t (*usual_payload)(const Layout&) = nullptr;
   // For an algorithm that compresses by itself: a codec whose payloads have the same size.
   std::optional<CompressionOptions> equivalent_codec = {};
 };

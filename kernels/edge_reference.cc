@@ -415,9 +415,13 @@ Result<> mix_signs(Stream& stream, const Layout& layout, const SignMix& mix) {
   return finite ? add_part_squares(squares, mix.squared_norm) : mixing_overflows();
 }
 
-Result<> check_signs_size(const Layout& layout, std::span<const std::byte> payload) {
+std::size_t signs_size(const Layout& layout) {
   const TilePayload signs = sign_format();
-  return check_size(codec_name(CodecId::sign), payload.size(), signs.size_of(signs.table(layout)));
+  return signs.size_of(signs.table(layout));
+}
+
+Result<> check_signs_size(const Layout& layout, std::span<const std::byte> payload) {
+  return check_size(codec_name(CodecId::sign), payload.size(), signs_size(layout));
 }
 
 Result<> hold_signs(Stream& stream, const Layout& layout, std::span<const std::byte> payload,

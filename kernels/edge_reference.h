@@ -86,6 +86,9 @@ struct SignRound {
   std::uint32_t hop = 0;                         // the current one
 };
 
+// Returns the size in bytes of the payloads of encode_signs().
+std::size_t signs_size(const Layout& layout);
+
 // Errors: corrupt unless an untrusted payload has the size of those of encode_signs().
 Result<> check_signs_size(const Layout& layout, std::span<const std::byte> payload);
 

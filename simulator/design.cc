@@ -8,6 +8,7 @@
 
 #include "runtime/config/buffer_plan.h"
 #include "runtime/config/check_run.h"
+#include "runtime/config/composition.h"
 #include "runtime/config/exchange_profile.h"
 #include "runtime/session/exchange/run_plan.h"
 #include "simulator/routing.h"
@@ -75,17 +76,18 @@ class RunStart {
  private:
   Result<> apply_plan(RunConfig& run) const {
     GOSSAMER_TRY_ASSIGN(const auto configured, make_topology(run.topology));
-    GOSSAMER_TRY_ASSIGN(const ExchangeProfile profile, profile_exchange(run, *configured, model_));
-    const RunPlan plan = plan_from_links(run.open, *configured, profile.hops, links_,
-                                         profile.payload_bytes * profile.fragments,
-                                         run.membership.mode == MembershipMode::elastic);
+    GOSSAMER_TRY_ASSIGN(const auto codec, compose_codec(run));
+    const std::uint32_t hops = traffic(run, *configured).hops;
+    const RunPlan plan =
+        plan_from_links(run.open, *configured, hops, links_, static_cast<double>(codec->capacity(model_)),
+                        run.membership.mode == MembershipMode::elastic);
     if (!plan.order.empty())
       run.topology.schedule.front().options["order"].assign(plan.order.begin(), plan.order.end());
     // Only an exact start times the computation.
     if (!run.open.fragments || run.synchronization.exact_steps == 0) return {};
     GOSSAMER_TRY_ASSIGN(const auto placed, make_topology(run.topology));
     run.synchronization.fragments =
-        choose_fragments(estimate_exchange(plan, *placed, profile.hops), compute_seconds_);
+        choose_fragments(estimate_exchange(plan, *placed, hops), compute_seconds_);
     return {};
   }
 

@@ -552,7 +552,8 @@ TrafficPlan one_bit_traffic(const MixerSetup& setup) {
           .converts_state = gains_edges(setup) || !sends_tiled_signs(setup.compression),
           .keeps_own_payload = true,
           .borrows_snapshot = sends_tiled_signs(setup.compression),
-          .largest_payload = gains_edges(setup) ? largest_slice_of_new_edge : nullptr};
+          .largest_payload = gains_edges(setup) ? largest_slice_of_new_edge : nullptr,
+          .usual_payload = sends_tiled_signs(setup.compression) ? signs_size : nullptr};
 }
 
 double one_bit_state_vectors(const MixerSetup& setup) {

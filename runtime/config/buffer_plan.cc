@@ -435,7 +435,8 @@ Result<std::size_t> BufferPlan::encoded_bytes() const {
                       make_compressor(traffic_.equivalent_codec.value_or(options_.compression)));
   std::size_t bytes = 0;
   for (const std::vector<Bucket>& bucket : chunks_)
-    for (const Bucket& chunk : bucket) bytes += codec->capacity(chunk.layout);
+    for (const Bucket& chunk : bucket)
+      bytes += traffic_.usual_payload ? traffic_.usual_payload(chunk.layout) : codec->capacity(chunk.layout);
   return bytes * find_algorithm(options_.algorithm)->payload_vectors;
 }
 

@@ -6,6 +6,7 @@ gpu_counts.json, which gpu_counts.py has counted on fake GPUs. docs/when-to-use.
 
 import argparse
 import collections
+import functools
 import itertools
 import json
 import math
@@ -28,21 +29,12 @@ class Model(NamedTuple):
         """The median step time of a node, at 6 FLOPs per parameter and token."""
         return 6 * self.parameters * self.tokens / NODE_FLOPS
 
-    @property
-    def chunks(self) -> float:
-        """The number of chunks of a GPU's share. docs/memory.md gives their size."""
-        shard_bytes = 4 * self.parameters / GPUS
-        return shard_bytes / (min(shard_bytes / 4, 256 << 20) / 32)
 
-    @property
-    def large_chunks(self) -> int:
-        """The same for the default."""
-        return min(16, max(3, self.parameters // GPUS >> 26))
+class Exchange(NamedTuple):
+    """What one GPU sends to a neighbour in each hop."""
 
-
-class Method(NamedTuple):
-    settings: dict[str, Any]
-    bytes_per_hop: float  # for each parameter
+    chunks: int
+    payload_bytes: float
 
 
 class Network(NamedTuple):
@@ -76,14 +68,27 @@ NETWORKS = {
     "Ethernet, 100 Gbit/s": Network(100, 30),
     "Ethernet, 10 Gbit/s": Network(10, 50),
 }
-METHODS = {
-    "Default": Method({"exact_steps": 0}, 34 / 256),
-    "DiLoCo over gossip": Method({"algorithm": "diloco", "topology": {"family": "one-peer-exponential"}}, 1),
+METHODS: dict[str, dict[str, Any]] = {
+    "Default": {"algorithm": "auto", "exact_steps": 0, "topology": {"family": "matchings"}},
+    "DiLoCo over gossip": {"algorithm": "diloco", "topology": {"family": "one-peer-exponential"}},
 }
+# The other rows of the tables send slices of gradients, as this algorithm does.
+ALL_REDUCE: dict[str, Any] = {"algorithm": "all-reduce", "topology": {"family": "complete"}}
 COUNTS = json.loads(Path(__file__).with_name("gpu_counts.json").read_text())
 SOURCES = "runtime", "hop", "torch"  # of the work that counts_per_gpu() returns
 TASK = Path(__file__).resolve().parents[1] / "examples/survey/task.yaml"  # its payloads are scaled up
 STEPS = 12  # one DiLoCo round
+
+
+@functools.cache
+def planned_exchange(method: str, model: Model, nodes: int) -> Exchange:
+    """Asks the runtime for the buffer plan of a GPU's share of the model."""
+    settings = METHODS.get(method, ALL_REDUCE).copy()
+    graph = settings.pop("topology") | {"peers": nodes}
+    command = ["gossamer", "topology", "check", "-", "--json", f"--parameters={model.parameters // GPUS}"]
+    command += [f"--set={key}={json.dumps(value)}" for key, value in settings.items()]
+    run = json.loads(subprocess.check_output(command, input=json.dumps(graph), text=True))["run"]
+    return Exchange(run["chunks"], run["payload_bytes"])
 
 
 def counts_per_gpu(method: str, model: Model, nodes: int) -> dict[str, float]:
@@ -105,7 +110,7 @@ def counts_per_gpu(method: str, model: Model, nodes: int) -> dict[str, float]:
             counts[f"hop {kind}"] = (all_hops[f"runtime {kind}"] - one_hop[f"runtime {kind}"]) / GPUS
         counts["runtime launches"] += all_hops["runtime launches"] - one_hop["runtime launches"]
     # This is an upper bound, because only some launches are repeated for each chunk.
-    counts["runtime launches"] *= model.large_chunks if method == "Default" else model.chunks
+    counts["runtime launches"] *= planned_exchange(method, model, nodes).chunks
     return counts
 
 
@@ -148,27 +153,27 @@ def all_reduce_step_time(
     return statistics.mean(max(compute, compute / (3 if overlap else 1) + transfer) for compute in slowest)
 
 
-def simulated_step_time(gossamer: str, model: Model, network: Network, nodes: int, name: str) -> float:
+def simulated_step_time(model: Model, network: Network, nodes: int, name: str) -> float:
     """Returns the mean step time in seconds of a simulated run without an exact start."""
-    method = METHODS[name]
+    exchange = planned_exchange(name, model, nodes)
     # The host prepares one chunk while another travels, so the slower of the two limits the rate.
-    gigabytes = 1e-9 * method.bytes_per_hop * model.parameters
-    host_s = HOST_SECONDS * (model.large_chunks if name == "Default" else model.chunks)
-    host_s += (not network.rdma) * STAGING_SECONDS_PER_GB * gigabytes / GPUS
-    gbit_per_s = min(network.usable_gbit_per_s, 8 * gigabytes / host_s)
+    gigabytes = 1e-9 * exchange.payload_bytes
+    host_s = HOST_SECONDS * exchange.chunks + (not network.rdma) * STAGING_SECONDS_PER_GB * gigabytes
+    # A simulated peer is one GPU of each node, with its share of the model and of the NIC.
+    gbit_per_s = min(network.usable_gbit_per_s / GPUS, 8 * gigabytes / host_s)
     compute_s = model.compute_s + node_seconds(name, model, nodes)
     cluster = {
         "nic_bandwidth": f"{gbit_per_s} Gbit/s",
         "latency": f"{network.latency_us} us",
         "compute": {"lognormal": f"{compute_s} s", "sigma": JITTER},
-        "emulated_model": {"parameters": model.parameters},
+        "emulated_model": {"parameters": model.parameters // GPUS},
     }
 
     def duration(steps: int) -> float:
-        config = method.settings | {
+        config = METHODS[name] | {
             "base": str(TASK),
             # A smaller model could not be split into enough chunks to emulate streaming.
-            "trainer": {"hidden": [64], "steps": steps, "batch_size": 1},
+            "trainer": {"hidden": [256], "steps": steps, "batch_size": 1},
             "report": {"interval_steps": STEPS},
             "timeouts": {"stall": "10 min"},
         }
@@ -177,7 +182,7 @@ def simulated_step_time(gossamer: str, model: Model, network: Network, nodes: in
             config_path.write_text(json.dumps(config))
             network_path.write_text(json.dumps(cluster))
             command = [
-                gossamer,
+                "gossamer",
                 "simulate",
                 str(config_path),
                 f"--network={network_path}",
@@ -243,7 +248,6 @@ def print_node_costs(model: Model, nodes: int) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--gossamer", default="gossamer", help="path of the gossamer command")
     parser.add_argument("--nodes", type=int, nargs="+", default=[8, 32])
     parser.add_argument("--measure-host", action="store_true", help="only measure the CPU time per chunk")
     args = parser.parse_args()
@@ -257,7 +261,7 @@ def main() -> None:
     ):
         ddp = node_seconds("DDP", model, nodes)
         times = [ddp + all_reduce_step_time(model, network, nodes, width, overlap=True) for width in (4, 2)]
-        times += [simulated_step_time(args.gossamer, model, network, nodes, method) for method in METHODS]
+        times += [simulated_step_time(model, network, nodes, method) for method in METHODS]
         usable = network._replace(gbit_per_s=network.usable_gbit_per_s)
         exact = all_reduce_step_time(model, usable, nodes, 4, overlap=False)
         times.append(exact + node_seconds("Exact start", model, nodes))

@@ -118,6 +118,9 @@ struct Plan {
   // If true, arrived() is called even if `await` is empty, or becomes empty because the senders leave. If
   // false, the round ends in those cases once its payloads have been sent.
   bool continues = false;
+  // Optional, and only for showing progress: about how many bytes the chunk will receive in this and all
+  // later phases. Only the first plan needs it. With 0, the engine judges by other chunks and rounds.
+  std::uint64_t expected_bytes = 0;
 };
 
 // Describes the output of encode(). Receivers find these values in Arrival::header.

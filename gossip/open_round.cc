@@ -9,6 +9,7 @@ void ChunkExchange::set_plan(Plan plan) {
   for (Outgoing& what : plan.send) sends.push_back({std::move(what), std::nullopt, {}});
   awaits = std::move(plan.await);
   continues = plan.continues;
+  if (plan.expected_bytes > 0) expected_bytes = mixed_bytes + plan.expected_bytes;
   grace_deadline.reset();
 }
 
@@ -66,6 +67,10 @@ std::uint64_t OpenRound::mixed_bytes() const {
 }
 
 std::optional<std::uint64_t> OpenRound::expected_bytes() const {
+  std::uint64_t announced = 0;
+  for (const ChunkExchange& exchange : exchanges) announced += exchange.expected_bytes;
+  if (announced > 0) return announced;
+
   std::uint64_t bytes = 0;
   std::uint64_t finished = 0;
   std::uint64_t unfinished = 0;

@@ -46,7 +46,8 @@ struct ChunkExchange {
   bool queued = false;    // it is in OpenRound::queue
   bool in_place = false;  // it mixes the trainer's vector instead of a snapshot
   RoundInfo info;
-  std::uint64_t mixed_bytes = 0;  // of the payloads that it has received
+  std::uint64_t mixed_bytes = 0;     // of the payloads that it has received
+  std::uint64_t expected_bytes = 0;  // what the mixer expects that to reach, or 0
 
   // What remains of the current phase.
   std::vector<UnsentPayload> sends;
@@ -78,7 +79,7 @@ struct OpenRound {
   std::set<PeerId> unserved_receivers() const;
   // The bytes of the payloads that have been mixed.
   std::uint64_t mixed_bytes() const;
-  // What mixed_bytes() will reach, judging by the chunks that are done. Empty if none has received anything.
+  // What mixed_bytes() will reach, according to the mixer or else to the chunks that are done.
   std::optional<std::uint64_t> expected_bytes() const;
 
   RoundInfo info;

@@ -254,7 +254,9 @@ class OneBitGossip final : public Mixer {
     hop_ = 0;
     stage_ = 0;
     stages_done_ = 0;
-    return plan(info);
+    Plan first = plan(info);
+    first.expected_bytes = expected_bytes(info);
+    return first;
   }
 
   Result<Encoded> encode(Stream& stream, const RoundInfo& info, const Outgoing& what,
@@ -327,6 +329,20 @@ class OneBitGossip final : public Mixer {
     }
     degree_ = plan.send.size();
     return plan;
+  }
+
+  // A new edge makes a round many times as large as the previous one.
+  std::uint64_t expected_bytes(const RoundInfo& info) const {
+    std::uint64_t bytes = 0;
+    std::set<PeerId> new_neighbours;
+    for (std::size_t hop = 0; hop <= info.later_hops.size(); ++hop) {
+      for (const Edge& edge : edges_of_hop(info, hop).out) {
+        bytes += distance_bytes_;
+        if (is_new(edge.peer) && new_neighbours.insert(edge.peer).second)
+          bytes += reference_size(*setup_.layout);
+      }
+    }
+    return bytes;
   }
 
   bool ends_round(const RoundInfo& info) const { return starting_.empty() && is_last_hop(info, hop_); }
@@ -527,6 +543,7 @@ class OneBitGossip final : public Mixer {
   const MixerSetup setup_;
   const std::uint32_t hops_ = hops_of(setup_);
   const double step_size_ = kOneBitStepSize.number(setup_);
+  const std::size_t distance_bytes_ = setup_.compressor->capacity(*setup_.layout);  // of one payload
   EdgeReferences references_;
   std::vector<Bucket> slices_;  // in which a new edge sends the snapshot, one per stage
   Result<> started_;            // the outcome of start()

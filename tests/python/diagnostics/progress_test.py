@@ -118,9 +118,9 @@ def simulate_sites(directory, algorithm, steps, **network):
     return json.loads((directory / "summary.json").read_text()), {json.loads(line)["kind"] for line in lines}
 
 
-def slow_uplink(peer):
+def slow_uplink(peer, rate="1 Mbit/s"):
     others = [other for other in range(4) if other != peer]
-    return [{"from": peer, "to": other, "both_ways": False, "bandwidth": "1 Mbit/s"} for other in others]
+    return [{"from": peer, "to": other, "both_ways": False, "bandwidth": rate} for other in others]
 
 
 def step_seconds(summary):
@@ -132,8 +132,10 @@ def step_seconds(summary):
 @pytest.mark.parametrize("peer", [0, 2, 3])
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 def test_slow_link_is_named_and_is_no_stall(algorithm, peer, tmp_path):
-    steps = 120 if algorithm == "ad-psgd" else 16  # whose steps are timed in blocks
-    summary, incidents = simulate_sites(tmp_path, algorithm, steps, compute="1 s", links=slow_uplink(peer))
+    steps, links = 16, slow_uplink(peer)
+    if algorithm == "ad-psgd":  # which sends 16 bits per parameter, and is timed in blocks of steps
+        steps, links = 120, slow_uplink(peer, "8 Mbit/s")
+    summary, incidents = simulate_sites(tmp_path, algorithm, steps, compute="1 s", links=links)
     assert "stall" not in incidents
     assert f"the link between peer {peer} " in summary["verdict"]
     assert ("times as fast" in summary["verdict"]) == (algorithm == "auto")

@@ -123,6 +123,8 @@ def time_training(args: argparse.Namespace, rank: int) -> str:
     memory = torch.cuda.max_memory_allocated()
     print(f"the timed steps took {1000 * seconds:.1f} ms each")  # in case the profiler fails
     with torch.profiler.profile() if rank == 0 else contextlib.nullcontext() as profile:
+        if gossip:
+            gossip.barrier()  # asynchronous peers would finish while the profiler is starting
         mean_seconds(step, range(args.steps, args.steps + PROFILED_STEPS))
     if gossip:
         print(gossip.stats())

@@ -102,7 +102,7 @@ def run_with_torchrun(tmp_path, *flags):
 @pytest.mark.timeout(1500)
 def test_short_runs_have_times_and_profiles(tmp_path):
     checks = ["d-psgd", "ad-psgd", "choco-sgd", "fsdp2"]
-    report = run_with_torchrun(tmp_path, f"{TINY} --steps 20", "--checks", *checks)
+    report = run_with_torchrun(tmp_path, f"{TINY} --width 32 --steps 30", "--checks", *checks)
     assert re.findall(r"^(\S+): passed; \S+ ms per step", report, re.M) == checks
     assert report.count("profile of 3 steps, by GPU time") == len(checks)
     assert "Optimizer.step#AdamW.step" in report

@@ -8,6 +8,7 @@ import os
 import signal
 import subprocess
 import sys
+import warnings
 from pathlib import Path
 
 import pytest
@@ -46,6 +47,7 @@ def unshare(flags):
 
 
 def exit_code(job):
+    warnings.filterwarnings("error", ".*local model")
     if job.slow_link:
         unshare(CLONE_NEWIPC)  # rules out shared memory
     try:

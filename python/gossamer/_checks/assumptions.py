@@ -135,6 +135,7 @@ class LocalModelCheck(StepCheck):
 
     def __init__(self, comm: Communicator) -> None:
         self._model = comm.flat.model
+        self._peer = comm.peer
         self._active = comm.rank == 0
         self._hooks = comm.peer.cleanup.enter_context(contextlib.ExitStack())
         comm.peer.cleanup.callback(self._stop)
@@ -197,6 +198,8 @@ class LocalModelCheck(StepCheck):
                 self._hooks.enter_context(hook)
 
     def _saving(self, *_: object) -> None:
+        if self._peer.aborting:  # a stop saves the local weights on purpose
+            return
         self._copies_every_step |= self._last_reads.get("state_dict() returns") == self._steps - 1
         self._read("state_dict() returns")
 

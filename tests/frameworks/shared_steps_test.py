@@ -97,7 +97,7 @@ def run(directory, data=None, peers=2, gossip=None, stop_at=None, patience=0.1, 
             model,
             args,
             train_dataset=data or samples,
-            eval_dataset=samples[:8],
+            eval_dataset=(data if isinstance(data, list) else samples)[:8],
             callbacks=[recorder],
             gossip=settings,
         )

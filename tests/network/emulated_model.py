@@ -31,8 +31,8 @@ class Case(NamedTuple):
 
 
 CASES = {
-    "The default": Case({"algorithm": "auto", "exact_steps": 0}, 2**20, 4, 20),
-    "CHOCO-SGD on a ring": Case({"algorithm": "choco-sgd"}, 2**20, 8, 20),
+    "The default": Case({"algorithm": "auto", "exact_steps": 0}, 2**19, 1, 20),
+    "CHOCO-SGD on a ring": Case({"algorithm": "choco-sgd"}, 2**19, 4, 20),
     # A window holds an eighth of the model, so the round trips limit this run.
     "D-PSGD on a ring, `buffer_mib: 0.5`": Case({"algorithm": "d-psgd", "buffer_mib": 0.5}, 2**18, 100, 75),
 }

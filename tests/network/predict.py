@@ -71,6 +71,8 @@ def measure(gossamer, network, file, out):
             "netns",
             "exec",
             name,
+            "unshare",
+            "--ipc",  # rules out shared memory
             gossamer,
             "peer",
             file,

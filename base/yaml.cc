@@ -406,6 +406,7 @@ void YamlDocument::erase(std::string_view path) {
     const auto entry = std::ranges::find(at->entries, path.substr(0, dot), &yaml_detail::Entry::key);
     if (entry == at->entries.end()) return;
     if (dot == std::string_view::npos) {
+      entry->value->entries.clear();  // or finish() would report them as unknown, if the mapping was accessed
       at->entries.erase(entry);
       return;
     }

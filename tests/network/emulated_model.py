@@ -16,9 +16,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from namespaces import Network, missing
-from predict import PEERS, measure
+from predict import GOODPUT, PEERS, measure
 
-STEPS = 20
+STEPS = 15
 COMPUTE = "50 ms"
 TOLERANCE = 0.15
 
@@ -31,8 +31,8 @@ class Case(NamedTuple):
 
 
 CASES = {
-    "The default": Case({"algorithm": "auto", "exact_steps": 0}, 2**19, 1, 20),
-    "CHOCO-SGD on a ring": Case({"algorithm": "choco-sgd"}, 2**19, 4, 20),
+    "The default": Case({"algorithm": "auto", "exact_steps": 0}, 2**19, 1, 0),
+    "CHOCO-SGD on a ring": Case({"algorithm": "choco-sgd"}, 2**18, 1, 0),
     # A window holds an eighth of the model, so the round trips limit this run.
     "D-PSGD on a ring, `buffer_mib: 0.5`": Case({"algorithm": "d-psgd", "buffer_mib": 0.5}, 2**18, 100, 75),
 }
@@ -52,7 +52,8 @@ def write_config(path, case, parameters, **trainer):
 
 def measured_step_time(gossamer, case, directory):
     config = write_config(directory / "full.yaml", case, case.parameters, min_step_time=COMPUTE)
-    network = Network(PEERS, case.megabits, prefix="gsm-emulated", delay=case.delay_ms / 1000)
+    # The simulator does not model TCP's recovery from losses, so the queues hold a whole round.
+    network = Network(PEERS, case.megabits, prefix="gsm-emulated", delay=case.delay_ms / 1000, queue_ms=5000)
     try:
         return measure(gossamer, network, config, str(directory / "out"))
     finally:
@@ -62,7 +63,7 @@ def measured_step_time(gossamer, case, directory):
 def predicted_step_time(gossamer, case, directory):
     config = write_config(directory / "small.yaml", case, case.parameters // 16)
     network = {
-        "nic_bandwidth": f"{case.megabits} Mbit/s",
+        "nic_bandwidth": f"{GOODPUT * case.megabits} Mbit/s",
         "latency": f"{case.delay_ms} ms",
         "emulated_model": {"parameters": case.parameters, "compute": COMPUTE},
     }

@@ -79,9 +79,12 @@ class Network:
     Concurrent networks need different prefixes. `megabits` may be None for no limit. A one-way `delay` in
     seconds replaces the bridge with a relay, which supports neither `shape_ingress` nor disconnect().
     With `offload`, slow links do not spend CPU time on every 1,500-byte packet, as with a NIC that segments.
+    A link drops the packets that would wait for longer than `queue_ms`.
     """
 
-    def __init__(self, peers, megabits, shape_ingress=False, prefix="gsm", delay=0, offload=False):
+    def __init__(
+        self, peers, megabits, shape_ingress=False, prefix="gsm", delay=0, offload=False, queue_ms=200
+    ):
         self.names = [f"{prefix}-{i}" for i in range(peers)]
         self.addresses = [f"10.77.0.{i + 1}" for i in range(peers)]
         self.switch = f"{prefix}-switch"
@@ -101,7 +104,7 @@ class Network:
                 continue
             # The burst size corresponds to about 2.5 ms of traffic.
             burst_kb = max(32, int(megabits * 32 // 100))
-            limit = f"tbf rate {megabits}mbit burst {burst_kb}kb latency 200ms"
+            limit = f"tbf rate {megabits}mbit burst {burst_kb}kb latency {queue_ms}ms"
             if offload:  # tbf splits packets that exceed its burst, headers included
                 run("ip", "-n", name, "link", "set", "eth0", "gso_max_size", str(min(65536, 900 * burst_kb)))
             for namespace, device in ((name, "eth0"), (self.switch, f"port{i}"))[: 2 if shape_ingress else 1]:

@@ -189,6 +189,14 @@ def test_design_for_unequal_switches_keeps_one_bit_gossip():
     assert topology_command("check", "designed.yaml", settings={})["run"]["algorithm"] == "one-bit-gossip"
 
 
+def test_design_replaces_the_graph_of_a_config():
+    Path("graph.yaml").write_text("{peers: 8, family: star}")
+    Path("run.yaml").write_text("{algorithm: choco-sgd, topology: {file: graph.yaml}}")
+    Path("network.yaml").write_text("peers: 8")
+    candidates = topology_command("design", "--network=network.yaml", "--config=run.yaml", settings={})
+    assert [candidate["name"] for candidate in candidates if candidate["baseline"]] == ["ring"]
+
+
 def test_design_expects_the_fragments_of_a_slow_link():
     network = {"nic_bandwidth": "40 Mbit/s", "latency": "20 ms", "compute": "1 s"}
     _, baseline = design(124_000_000, {}, network, 4)

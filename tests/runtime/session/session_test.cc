@@ -290,6 +290,17 @@ TEST(Session, AveragesBetweenSteps) {
     });
 }
 
+TEST(Session, RejectedGradientDoesNotCountForItsStep) {
+  must_run(exchange_of("all-reduce", "ring", 3), 7, [](ExchangeSession& session) -> Result<> {
+    std::vector<float> model(7);
+    EXPECT_FALSE(session.gradient(std::span(model), kLr));  // too early
+    GOSSAMER_TRY(session.start(model));
+    EXPECT_FALSE(session.exchange(std::span(model), kLr));
+    GOSSAMER_TRY(session.finish(std::span(model), kLr));
+    return session.leave();
+  });
+}
+
 // A peer that completes the average early sends requests to neighbours that have not published yet.
 TEST(Session, AveragesBeforeFirstAsyncExchange) {
   for (const char* algorithm : {"ad-psgd", "parameter-server-async"}) {

@@ -1,5 +1,7 @@
 """The default with ``synchronization.fragments``, which exchanges one part of the model per step."""
 
+import ctypes
+
 import numpy
 import pytest
 import torch
@@ -78,6 +80,39 @@ def test_resumes_bitwise_within_a_sweep(dtypes, tmp_path):
 
     run("interrupted", 43)
     assert_identical(run("interrupted", 60), run("whole", 60))
+
+
+class HeapStatistics(ctypes.Structure):
+    """The result of glibc's mallinfo2()."""
+
+    _fields_ = (
+        ("before", ctypes.c_size_t * 4),
+        ("mapped", ctypes.c_size_t),
+        ("between", ctypes.c_size_t * 2),
+        ("allocated", ctypes.c_size_t),
+        ("after", ctypes.c_size_t * 2),
+    )
+
+
+def test_fragments_add_one_vector():
+    size = 1 << 20
+    mallinfo2 = ctypes.CDLL(None).mallinfo2
+    mallinfo2.restype = HeapStatistics
+
+    def vectors_in_use(fragments):
+        model = nn.ParameterList([torch.zeros(1024, size // 1024)])
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
+        settings = {"exact_steps": 0, "synchronization": {"fragments": fragments}}
+        with gossamer.join(model, optimizer, out=None, **settings) as gossip:
+            for _ in gossip.steps(40):
+                model[0].grad = torch.ones_like(model[0])
+                optimizer.step()
+            heap = mallinfo2()
+        return (heap.mapped + heap.allocated) / (4 * size)
+
+    added = gossamer.launch(vectors_in_use, 2, 4)[1] - gossamer.launch(vectors_in_use, 2, 1)[1]
+    print(added)
+    assert 0 < added < 1.05
 
 
 def test_peer_returns_within_a_sweep():

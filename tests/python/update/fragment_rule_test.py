@@ -1,11 +1,13 @@
 """The update rule with fragments, which applies part of the momentum after mixing."""
 
+import itertools
+
 import numpy
 import pytest
 import torch
 from helpers.devices import DEVICE
 from helpers.nodes import needs_fsdp, on_nodes, shard, unwrapped
-from helpers.training import assert_close, flat, join, long
+from helpers.training import assert_close, flat, join
 from torch import nn
 
 import gossamer
@@ -87,41 +89,74 @@ def test_each_process_of_a_node_has_its_own_fragments(wrap):
     assert_close(on_nodes(run), [expected_weights(gradients, 4, 0.01, False, slices=2)] * 4, 1e-4)
 
 
-@pytest.mark.parametrize("peers", [2, *long(3, 4)])
-@pytest.mark.parametrize("momentum", [0.9, *long(0, 0.8, 0.85, 0.95)])
-@pytest.mark.parametrize("fragments", [4, 8, *long(1, 2, 16)])
+@pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="this PyTorch has no Muon")
+@pytest.mark.parametrize(("fragments", "inner", "gain"), [(4, 0.8, 4**0.25), (8, 0.85, 3**0.25)])
+def test_muon_splits_its_momentum(fragments, inner, gain):
+    """With a constant gradient, all of Muon's own updates are equal."""
+
+    def run():
+        model = nn.ParameterList([torch.zeros(4, 512)])
+        optimizer = torch.optim.Muon(model.parameters(), lr=0.01, weight_decay=0, ns_steps=1)
+        positions = []
+        with gossamer.join(model, optimizer, lr_scale=1) as gossip:
+            for step in gossip.steps(120):
+                model[0].grad = torch.full((4, 512), float(step < 119))
+                optimizer.step()
+                positions.append(model[0].mean().item())
+        assert optimizer.param_groups[0]["momentum"] == 0.95
+        return positions, optimizer.state[model[0]]["momentum_buffer"].mean().item()
+
+    positions, remaining = simulate(run, fragments)[0]
+    assert remaining == pytest.approx(inner, rel=1e-3)
+    assert (positions[118] - positions[110]) / 8 == pytest.approx(gain * positions[0], rel=0.04)
+
+
+@pytest.mark.long_except("4-0.9-2", "8-0.9-2", "16-0.95-2")
+@pytest.mark.parametrize("peers", [2, 3, 4])
+@pytest.mark.parametrize("momentum", [0, 0.8, 0.85, 0.9, 0.93, 0.95])
+@pytest.mark.parametrize("fragments", [1, 2, 4, 8, 16])
 def test_quadratics_converge_up_to_the_limit_of_one_fragment(fragments, momentum, peers):
     """Every fragment has all products of the learning rate and the curvature up to 0.9; the limit is 1."""
     curvatures = torch.linspace(0.02, 0.9, 256).repeat(16)
 
     def run():
-        model = nn.ParameterList([torch.ones(SIZE)])
+        model = nn.ParameterList([torch.full((SIZE,), 100.0)])
         optimizer = torch.optim.SGD(model.parameters(), lr=1, momentum=momentum)
-        errors = []
+        norms = []
+        largest = []
         with gossamer.join(model, optimizer) as gossip:
-            for step in gossip.steps(500):
+            # The slowest case is a resonance of four fragments near a product of 0.5. It halves in 165 steps.
+            for step in gossip.steps(2500):
                 model[0].grad = curvatures * model[0].detach()
                 if step < 80:  # keeps the peers apart across all changes of the number of fragments
                     model[0].grad += 0.1 * torch.randn(SIZE)
                 optimizer.step()
-                errors.append(flat(model).abs().max().item())
-        return errors
+                norms.append(model[0].detach().norm().item())
+                largest.append(model[0].detach().abs().max().item())
+                if step >= 100 and step % 50 == 0:
+                    has_converged = max(largest[-32:]) < max(largest[64:96]) / 1000
+                    if gossip.all_reduce(float(has_converged)) > 0.99:
+                        return norms
+        pytest.fail(f"the largest error is still {largest[-1]}")
 
-    # The slowest case is a resonance of four fragments near a product of 0.5, which halves in 150 steps.
-    for errors in simulate(run, fragments, peers):
-        assert max(errors[-50:]) < max(errors[50:100]) / 5
+    for norms in simulate(run, fragments, peers):
+        # The number of fragments doubles every 16 steps. The noise alone keeps a norm of up to 100.
+        peaks = [max(norms[first : first + 16]) for first in range(0, 96, 16)]
+        assert all(later < max(earlier, 100) for earlier, later in itertools.pairwise(peaks)), peaks
 
 
-@pytest.mark.parametrize("by_rate", [False, True])
+@pytest.mark.parametrize("how", ["requires_grad", "rate", "tensor rate"])
 @pytest.mark.parametrize("fragments", [4, 16])
-def test_weights_that_are_frozen_later_stop_moving(fragments, by_rate):
+def test_weights_that_are_frozen_later_stop_moving(fragments, how):
     def run():
         model = nn.ParameterList([torch.zeros(SIZE), torch.zeros(SIZE)])
         optimizer = torch.optim.SGD([{"params": [weight]} for weight in model], lr=0.01, momentum=0.9)
         with gossamer.join(model, optimizer) as gossip:
             for step in gossip.steps(110):
-                if step == 70 and by_rate:
+                if step == 70 and how == "rate":
                     optimizer.param_groups[0]["lr"] = 0.0
+                elif step == 70 and how == "tensor rate":
+                    optimizer.param_groups[0]["lr"] = torch.tensor(0.0)
                 elif step == 70:
                     model[0].requires_grad_(False)
                 optimizer.zero_grad()

@@ -27,6 +27,7 @@ OPTIMIZERS = {
 }
 # A codec would turn the optimizers' different rounding into different signs or selections.
 DEFAULT = {"algorithm": "auto", "compression": {"codec": "none"}, "exact_steps": EXACT_STEPS}
+FRAGMENTS = {"synchronization": {"fragments": 4}, "exact_steps": 2}  # the last six steps split the momentum
 
 
 class Trace(NamedTuple):
@@ -111,6 +112,8 @@ def largest_relative_distance(actual, expected):
     ("optimizer", "settings"),
     [
         pytest.param("sgd", DEFAULT, marks=pytest.mark.quick, id="default"),
+        pytest.param("sgd", DEFAULT | FRAGMENTS, id="sgd-fragments"),
+        pytest.param("adamw", DEFAULT | FRAGMENTS | {"lr_scale": 1.5}, id="adamw-fragments"),
         pytest.param("adamw", DEFAULT | {"lr_scale": 1.5}, id="fixed-multiplier"),
         pytest.param("adamw", {"algorithm": "all-reduce"}, id="averaged"),
         pytest.param("sgd", {"algorithm": "all-reduce", "overlap": "delayed"}, id="clipped-before-sending"),

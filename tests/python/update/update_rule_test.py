@@ -196,14 +196,15 @@ def fit_unequal_shards(is_shuffled, settings):
 
 @pytest.mark.long
 def test_warns_once_if_adam_undoes_loss_weights():
-    results = launch(fit_unequal_shards, 4, False, {})
+    """The explicit setting, whose first average comes too late, replaces the automatic remedy."""
+    results = launch(fit_unequal_shards, 4, False, {"mixing": {"optimizer_state_every": 1000}})
     assert results[0][1] < 0.5
     assert [count for _, _, count in results] == [1, 0, 0, 0]
 
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("is_shuffled", "settings"), [(True, {}), (False, {"mixing": {"optimizer_state_every": 10}})]
+    ("is_shuffled", "settings"), [(True, {}), (False, {}), (False, {"mixing": {"optimizer_state_every": 10}})]
 )
 def test_remedies_restore_the_agreement(is_shuffled, settings):
     mean, agreement, warnings_seen = launch(fit_unequal_shards, 4, is_shuffled, settings)[0]

@@ -1,0 +1,136 @@
+"""A run whose agreement with DDP stays poor shares Adam's second moments."""
+
+import pytest
+import torch
+from helpers.devices import DEVICE
+from helpers.nodes import needs_fsdp, on_nodes, shard, unwrapped
+from helpers.training import assert_close, assert_identical, flat, join, long
+from torch import nn
+
+import gossamer
+
+SHAPE = 48, 64
+ANNOUNCEMENT = "share Adam's second moments"
+
+
+class Distance(nn.Module):
+    def __init__(self, device, dtype):
+        super().__init__()
+        self.weight = nn.Parameter(torch.zeros(SHAPE, device=device, dtype=dtype))
+
+    def forward(self, target):
+        return (self.weight - target).square().sum()
+
+
+def fit(
+    node=None,
+    wrap=unwrapped,
+    *,
+    steps=220,
+    is_skewed=True,
+    directory=None,
+    device="cpu",
+    dtype=torch.float32,
+    **settings,
+):
+    """Peer 0 has samples around 0 with a weight of 8, and the others around 1. Their mean is 1/9 for two peers.
+
+    Adam alone would divide the weights out, and end near 1/2. Returns the model and its second moments.
+    """
+    model = wrap(nn.Sequential(Distance(device, dtype)), node)
+    optimizer = torch.optim.Adam(model.parameters(), lr=0.02, betas=(0.9, 0.99))
+    if node:
+        settings["node_group"] = node
+    with join(model, optimizer, **settings) as gossip:
+        if directory:
+            gossip.resume(directory)
+        is_first = gossip.rank < (node.size() if node else 1)
+        weight, centre = (8, 0) if is_first else (1, 1)
+        if not is_skewed:
+            weight, centre = 1, 1 / 9
+        for step in gossip.steps(steps):
+            noise = torch.randn(SHAPE, generator=torch.Generator().manual_seed(8 * step + gossip.rank))
+            optimizer.zero_grad()
+            (weight * model((centre + 0.5 * noise).to(device, dtype))).backward()
+            optimizer.step()
+    squares = optimizer.state[model[0].weight]["exp_avg_sq"]
+    if wrap is shard:
+        squares = squares.to_local()
+    return flat(model).float(), squares.float().cpu()
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, *long(torch.bfloat16)], ids=str)
+def test_skewed_shards_reach_the_optimum_of_ddp(dtype, capfd):
+    weights, _ = gossamer.launch(lambda: fit(dtype=dtype), 2)[0]
+    assert weights.mean().item() == pytest.approx(1 / 9, abs=0.03)
+    assert capfd.readouterr().err.count(ANNOUNCEMENT) == 1
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [{"is_skewed": False}, *long({"mixing": {"optimizer_state_every": 1000}}, {"algorithm": "ad-psgd"})],
+    ids=str,
+)
+def test_other_runs_do_not_share(settings, capfd):
+    gossamer.launch(lambda: fit(**settings), 2)
+    assert ANNOUNCEMENT not in capfd.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "settings",
+    long(
+        {"synchronization": {"fragments": 4}},
+        {"algorithm": "choco-sgd", "preset": "tuned"},
+        {"algorithm": "d-psgd", "synchronization": {"local_steps": 2}},
+    ),
+    ids=str,
+)
+def test_other_synchronous_runs_share(settings):
+    weights, _ = gossamer.simulate(lambda: fit(steps=400, **settings), 2).values[0]
+    assert weights.mean().item() == pytest.approx(1 / 9, abs=0.05)
+
+
+def test_depends_on_neither_timing_nor_interruptions(tmp_path):
+    """The stops fall before the decision, and in each stage of the turn that begins in step 144."""
+    network = {"latency": {"uniform": ["1 ms", "20 ms"]}}
+    for steps in 70, 144, 146, 149, 155:
+        resumed = gossamer.simulate(
+            fit, 3, params={"steps": steps, "directory": tmp_path}, network=network
+        ).values
+    assert_identical(resumed, gossamer.simulate(fit, 3, params={"steps": 155}).values)
+    assert resumed[1][1].mean() > resumed[0][1].mean() / 2
+
+
+@pytest.mark.parametrize("crash", [*long("505 ms"), "1465 ms"])
+def test_peer_that_returns_shares_too(crash):
+    faults = {"crashes": [{"peer": 1, "at": crash, "restart_after": "100 ms"}]}
+    results = gossamer.simulate(
+        fit, 3, membership={"mode": "elastic"}, network={"compute": "10 ms"}, faults=faults
+    )
+    assert results.peers.finished.all()
+    weights, squares = zip(*results.values, strict=True)
+    assert weights[0].mean().item() == pytest.approx(2 / 10, abs=0.05)
+    assert squares[1].mean().item() == pytest.approx(squares[2].mean().item(), rel=0.03)
+
+
+@pytest.mark.long_except("unwrapped")
+@pytest.mark.parametrize("wrap", [unwrapped, pytest.param(shard, marks=needs_fsdp)])
+def test_nodes_share_and_resume_bitwise(wrap, tmp_path):
+    def run(**arguments):
+        return on_nodes(lambda node: fit(node, wrap, device=DEVICE, **arguments))
+
+    whole = run(steps=180)
+    assert whole[0][0].mean().item() == pytest.approx(1 / 9, abs=0.05)
+    if wrap is unwrapped:
+        assert_identical(whole[0], whole[1])
+    run(steps=147, directory=tmp_path)
+    assert_identical(run(steps=180, directory=tmp_path), whole)
+
+
+@pytest.mark.gpu
+def test_gpu_matches_the_cpu():
+    def run(device):
+        weights, squares = fit(steps=150, device=device)
+        return weights.mean(), squares.mean().log()
+
+    assert_close(gossamer.launch(run, 2, "cuda"), gossamer.launch(run, 2, "cpu"), 0.01)

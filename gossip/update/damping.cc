@@ -13,9 +13,9 @@ namespace {
 
 // Keeps the damping off where the updates are only noise, or the curvature is harmless.
 constexpr float kCorrelationMargin = 0.06f;
-// In the first steps of a run, the curvature grows faster than an oscillation shows, and the damage of an
-// overshoot lasts. The damping then stays on unless the descent is steady.
-constexpr float kEarlyCorrelationMargin = -0.1f;
+// In the first steps of a run, the curvature grows faster than an oscillation shows through the momentum, and
+// the damage of an overshoot lasts. The threshold is then raised in proportion, to 1 for a momentum of 0.9.
+constexpr float kEarlyCorrelationFactor = 1.18f;
 
 // The correlation of successive updates if the gradients are independent noise. Curvature lowers it, and a
 // steady descent raises it.
@@ -86,8 +86,8 @@ void UpdateAdjuster::adjust(Stream& stream, std::span<const TensorUpdate> update
     if (damps_ && update.columns > 0) {
       matrix.rows = update.count / update.columns;
       matrix.columns = update.columns;
-      const float margin = update.is_early ? kEarlyCorrelationMargin : kCorrelationMargin;
-      matrix.threshold = std::min(noise_correlation(update) - margin, 1.f);
+      const float factor = update.is_early ? kEarlyCorrelationFactor : 1;
+      matrix.threshold = std::min(factor * noise_correlation(update) - kCorrelationMargin, 1.f);
       Buffer<float>& state = states_[update.offset];
       // The first projections are onto a random direction, so the next ones look like an overshoot. The
       // damping therefore starts before the peers have moved apart, which is worth more than it costs.

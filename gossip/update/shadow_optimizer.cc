@@ -38,6 +38,10 @@ constexpr double kPoorAgreement = 0.75;
 constexpr double kSignAgreement = 2 / std::numbers::pi;
 constexpr std::uint64_t kPoorComparisons = 100;
 constexpr std::uint64_t kPoorComparisonsWithRemedy = 400;
+// With shuffled data, a peer's deviation from the mean gradient is noise, of which nothing lasts. If this
+// share of its power does, a higher agreement is already a sign of skewed shards.
+constexpr double kLastingShare = 0.3;
+constexpr double kReducedAgreement = 0.9;
 // The multipliers of a small sample can fall this far by chance.
 constexpr double kReportedOvershoot = 2;
 constexpr std::size_t kMinOvershootSize = 128;  // parameters
@@ -325,7 +329,7 @@ void ShadowOptimizer::publish(std::uint64_t step, bool aligned) {
   if (!publishes_) return;
   Message message{.peers = 1};
   // The peers round their sums differently, so they could not decide this on their own.
-  message.is_skewed = aligned && (is_skewed_ || poor_comparisons_ >= kPoorComparisons);
+  message.is_skewed = aligned && (is_skewed_ || sees_skew());
   for (const auto& [key, sum] : latest_.sums) {
     // All peers draw the same number from [0, 1). Regular turns could always miss a tensor that is used
     // periodically.
@@ -357,7 +361,8 @@ void ShadowOptimizer::complete(std::string_view others, std::size_t, std::size_t
   std::uint64_t elapsed = 1;
   if (compared_step_ > 0 && step > compared_step_) elapsed = step - compared_step_;
   compared_step_ = step;
-  Message all = Message::decode(pending_.begin()->second);
+  const Message own = Message::decode(pending_.begin()->second);
+  Message all = own;
   abandon();
   all.add(theirs);
   if (all.peers < 2) return;
@@ -365,6 +370,7 @@ void ShadowOptimizer::complete(std::string_view others, std::size_t, std::size_t
   for (const auto& [key, sum] : all.sums) {
     const auto found = tensors_.find(key);
     if (found == tensors_.end()) continue;
+    if (own.sums.contains(key)) found->second.track_deviation(own.sums.at(key), sum, all.peers);
     const std::size_t sampled = found->second.sample.size();
     if (sum.gradient.size() == sent_count(sampled))
       found->second.compare(sum, all.peers, static_cast<double>(elapsed) / sending_rate(sampled, step));
@@ -373,6 +379,30 @@ void ShadowOptimizer::complete(std::string_view others, std::size_t, std::size_t
     ++poor_comparisons_;
   else
     poor_comparisons_ = 0;
+}
+
+void ShadowOptimizer::Tensor::track_deviation(const Sum& own, const Sum& all, double peers) {
+  if (normalization.momentum > 0) return;  // samples of a momentum would make noise last too
+  deviation.resize(own.normalized.size());
+  deviation_power *= kAgreementDecay;
+  lasting_power *= kAgreementDecay;
+  for (std::size_t i = 0; i < deviation.size(); ++i) {
+    const double now = own.normalized[i] - all.normalized[i] / peers;
+    deviation_power += now * now;
+    lasting_power += now * deviation[i];
+    deviation[i] = kAgreementDecay * deviation[i] + (1 - kAgreementDecay) * now;
+  }
+}
+
+bool ShadowOptimizer::sees_skew() const {
+  if (poor_comparisons_ >= kPoorComparisons) return true;
+  double total = 0;
+  double lasting = 0;
+  for (const auto& [key, tensor] : tensors_) {
+    total += tensor.deviation_power;
+    lasting += tensor.lasting_power;
+  }
+  return agreement_.value_or(1) < kReducedAgreement && lasting > kLastingShare * total;
 }
 
 // The optimizer's first moment is left out of both updates. They then come from the same samples, even if
@@ -509,23 +539,25 @@ std::optional<std::string> ShadowOptimizer::take_warning(bool has_remedy) {
 
 void ShadowOptimizer::Tensor::save(Writer& to) const {
   for (const std::uint64_t count : {size, steps, compared}) to.put(count);
-  for (const double value :
-       {normalization.second_moment, normalization.epsilon, local.weight, global.weight, ratio, staleness})
+  for (const double value : {normalization.momentum, normalization.second_moment, normalization.epsilon,
+                             local.weight, global.weight, ratio, staleness, deviation_power, lasting_power})
     to.put(value);
   for (const bool flag : {normalization.factored, inherits}) to.put<std::uint8_t>(flag);
   to.array<Powers>({&powers, 1});
   to.array<float>(sample);
+  to.array<double>(deviation);
   for (const auto* values : {&local.squares, &global.squares, &ideal, &actual}) to.array<double>(*values);
 }
 
 void ShadowOptimizer::Tensor::load(Reader& from) {
   for (std::uint64_t* count : {&size, &steps, &compared}) *count = from.get<std::uint64_t>();
-  for (double* value : {&normalization.second_moment, &normalization.epsilon, &local.weight, &global.weight,
-                        &ratio, &staleness})
+  for (double* value : {&normalization.momentum, &normalization.second_moment, &normalization.epsilon,
+                        &local.weight, &global.weight, &ratio, &staleness, &deviation_power, &lasting_power})
     *value = from.get<double>();
   for (bool* flag : {&normalization.factored, &inherits}) *flag = from.get<std::uint8_t>() != 0;
   from.array<Powers>({&powers, 1});
   sample = from.vector<float>();
+  deviation = from.vector<double>();
   for (auto* values : {&local.squares, &global.squares, &ideal, &actual}) {
     values->resize(sample.size());
     from.array<double>(*values);

@@ -123,8 +123,10 @@ class ShadowOptimizer final : public Reducible {
   void update(std::span<const std::string> statistics);
   // The cosine between the peers' mean update and DDP's, as a mean over recent steps and all parameters.
   std::optional<double> agreement() const { return agreement_; }
-  // Whether the agreement has stayed poor on any peer of a synchronous run. It becomes true in the same step
-  // on all peers, and stays true, because the remedy (moment_sharing.h) raises the agreement.
+  // Whether the agreement has stayed poor on any peer of a synchronous run. A smaller shortfall, which rare
+  // gradients can cause too, counts if that peer's gradients keep deviating from the mean in one direction.
+  // It becomes true in the same step on all peers, and stays true, because the remedy (moment_sharing.h)
+  // raises the agreement.
   bool is_skewed() const { return is_skewed_; }
   // Returns a warning with a remedy if the agreement has stayed poor, or the multipliers were far too large
   // for a spike. Each appears once. With `has_remedy`, the agreement gets more time to recover.
@@ -193,14 +195,21 @@ class ShadowOptimizer final : public Reducible {
     double ratio = 0;      // the multiplier before its limit; 0 until it is measured
     double staleness = 1;  // how many times smaller a peer's normalized gradient is than DDP's
 
+    // The deviation is this peer's normalized gradient minus the mean of all peers'.
+    std::vector<double> deviation = {};  // its moving average
+    double deviation_power = 0;          // moving sum of its squared norm
+    double lasting_power = 0;            // likewise of its inner product with the average of earlier steps
+
     double limit(double value, double peers) const;
     void restart(std::size_t count, std::uint64_t earlier_steps, double beta2);
     void inherit_second_moment(double share);
     void compare(const Sum& sum, double peers, double elapsed);
+    void track_deviation(const Sum& own, const Sum& all, double peers);
     void save(Writer& to) const;
     void load(Reader& from);
   };
 
+  bool sees_skew() const;
   bool is_stale(std::span<const std::uint32_t> keys) const;
   double mean_ratio(double peers) const;
   std::size_t sent_count(std::size_t sampled) const;

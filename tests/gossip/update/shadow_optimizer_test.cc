@@ -128,6 +128,18 @@ TEST(Shadow, LimitsTheMultiplierAndWarnsOnceIfTheUpdatesCancel) {
   EXPECT_EQ(peers.shadows[0].take_warning(), std::nullopt);
 }
 
+TEST(Shadow, RecognizesSkewEarlyByALastingDeviation) {
+  Peers skewed{{1}, kAdam, 0.1, {8, 8, -1, -1}};
+  skewed.run(60);
+  EXPECT_TRUE(skewed.shadows[0].is_skewed());
+
+  // Signs of noise have a reduced agreement too.
+  Peers shuffled{{0}, {.second_moment = 0}};
+  shuffled.run(150);
+  EXPECT_LT(shuffled.shadows[0].agreement(), 0.9);
+  EXPECT_FALSE(shuffled.shadows[0].is_skewed());
+}
+
 TEST(Shadow, SurvivesNonFiniteAndMalformedSamples) {
   Peers peers{{1}};
   peers.run(50);

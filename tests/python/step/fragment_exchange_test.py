@@ -111,7 +111,6 @@ def test_fragments_add_one_vector():
         return (heap.mapped + heap.allocated) / (4 * size)
 
     added = gossamer.launch(vectors_in_use, 2, 4)[1] - gossamer.launch(vectors_in_use, 2, 1)[1]
-    print(added)
     assert 0 < added < 1.05
 
 

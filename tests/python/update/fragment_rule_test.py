@@ -89,7 +89,7 @@ def test_each_process_of_a_node_has_its_own_fragments(wrap):
     assert_close(on_nodes(run), [expected_weights(gradients, 4, 0.01, False, slices=2)] * 4, 1e-4)
 
 
-@pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="this PyTorch has no Muon")
+@pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="this PyTorch version has no Muon")
 @pytest.mark.parametrize(("fragments", "inner", "gain"), [(4, 0.8, 4**0.25), (8, 0.85, 3**0.25)])
 def test_muon_splits_its_momentum(fragments, inner, gain):
     """With a constant gradient, all of Muon's own updates are equal."""

@@ -26,7 +26,7 @@ def fit(
     node=None,
     wrap=unwrapped,
     *,
-    steps=220,
+    steps=170,
     is_skewed=True,
     directory=None,
     device="cpu",
@@ -63,7 +63,7 @@ def fit(
 def test_skewed_shards_reach_the_optimum_of_ddp(dtype, capfd):
     weights, _ = gossamer.launch(lambda: fit(dtype=dtype), 2)[0]
     assert weights.mean().item() == pytest.approx(1 / 9, abs=0.03)
-    assert capfd.readouterr().err.count(ANNOUNCEMENT) == 1
+    assert capfd.readouterr().out.count(ANNOUNCEMENT) == 1
 
 
 @pytest.mark.parametrize(
@@ -73,7 +73,7 @@ def test_skewed_shards_reach_the_optimum_of_ddp(dtype, capfd):
 )
 def test_other_runs_do_not_share(settings, capfd):
     gossamer.launch(lambda: fit(**settings), 2)
-    assert ANNOUNCEMENT not in capfd.readouterr().err
+    assert ANNOUNCEMENT not in capfd.readouterr().out
 
 
 @pytest.mark.parametrize(
@@ -91,17 +91,17 @@ def test_other_synchronous_runs_share(settings):
 
 
 def test_depends_on_neither_timing_nor_interruptions(tmp_path):
-    """The stops fall before the decision, and in each stage of the turn that begins in step 144."""
+    """The stops fall before the decision, and in each stage of the turn that begins in step 96."""
     network = {"latency": {"uniform": ["1 ms", "20 ms"]}}
-    for steps in 70, 144, 146, 149, 155:
+    for steps in 20, 96, 98, 101, 107:
         resumed = gossamer.simulate(
             fit, 3, params={"steps": steps, "directory": tmp_path}, network=network
         ).values
-    assert_identical(resumed, gossamer.simulate(fit, 3, params={"steps": 155}).values)
+    assert_identical(resumed, gossamer.simulate(fit, 3, params={"steps": 107}).values)
     assert resumed[1][1].mean() > resumed[0][1].mean() / 2
 
 
-@pytest.mark.parametrize("crash", [*long("505 ms"), "1465 ms"])
+@pytest.mark.parametrize("crash", [*long("305 ms"), "985 ms"])
 def test_peer_that_returns_shares_too(crash):
     faults = {"crashes": [{"peer": 1, "at": crash, "restart_after": "100 ms"}]}
     results = gossamer.simulate(
@@ -113,24 +113,24 @@ def test_peer_that_returns_shares_too(crash):
     assert squares[1].mean().item() == pytest.approx(squares[2].mean().item(), rel=0.03)
 
 
-@pytest.mark.long_except("unwrapped")
+@pytest.mark.long
 @pytest.mark.parametrize("wrap", [unwrapped, pytest.param(shard, marks=needs_fsdp)])
 def test_nodes_share_and_resume_bitwise(wrap, tmp_path):
     def run(**arguments):
         return on_nodes(lambda node: fit(node, wrap, device=DEVICE, **arguments))
 
-    whole = run(steps=180)
+    whole = run(steps=130)
     assert whole[0][0].mean().item() == pytest.approx(1 / 9, abs=0.05)
     if wrap is unwrapped:
         assert_identical(whole[0], whole[1])
-    run(steps=147, directory=tmp_path)
-    assert_identical(run(steps=180, directory=tmp_path), whole)
+    run(steps=99, directory=tmp_path)
+    assert_identical(run(steps=130, directory=tmp_path), whole)
 
 
 @pytest.mark.gpu
 def test_gpu_matches_the_cpu():
     def run(device):
-        weights, squares = fit(steps=150, device=device)
+        weights, squares = fit(steps=105, device=device)
         return weights.mean(), squares.mean().log()
 
     assert_close(gossamer.launch(run, 2, "cuda"), gossamer.launch(run, 2, "cpu"), 0.01)

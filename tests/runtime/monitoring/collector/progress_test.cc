@@ -64,8 +64,10 @@ TEST(ProgressTracker, TimeLeftIncludesEvaluations) {
   const StatusReport report = job.tracker.take_report(job.step, /*exact_steps=*/0);
   EXPECT_NEAR(report.step_s, 1, 1e-6);
   EXPECT_NEAR(report.left_s, 1500, 1);
-  const std::map<std::string, double> expected = {{"evaluating", 500}, {"training", 1000}};
-  EXPECT_EQ(job.tracker.seconds_by_phase(), expected);
+  const auto phases = job.tracker.seconds_by_phase();
+  EXPECT_EQ(phases.size(), 2u);
+  EXPECT_DOUBLE_EQ(phases.at("evaluating"), 500);
+  EXPECT_DOUBLE_EQ(phases.at("training"), 1000);
 }
 
 TEST(TransferTracker, ShowsOnlyLongTransfersWithTheirTimeLeft) {

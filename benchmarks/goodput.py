@@ -177,13 +177,16 @@ def evaluate(system: str, steps: list[Step], kills: list[Kill], duration: float)
         later = [step.time for step in by_node[kill.node] if step.time > kill.time]
         return later[skipped] if skipped < len(later) else math.inf
 
-    # A kill disturbs the job until the node has taken two more steps.
+    def disturbs(kill: Kill, begin: float, end: float) -> bool:
+        """A kill disturbs the job until the node has taken two more steps."""
+        return kill.time < end and begin < step_after(kill, 1)
+
     step_time = statistics.mean(
         after.time - before.time
         for own in by_node.values()
         for before, after in itertools.pairwise(own)
         if after.number >= WARM_UP_STEPS
-        and not any(kill.time < after.time and before.time < step_after(kill, 1) for kill in kills)
+        and not any(disturbs(kill, before.time, after.time) for kill in kills)
     )
 
     # Each node is timed from one of its steps to another, so that no partial step counts as lost.
@@ -193,7 +196,8 @@ def evaluate(system: str, steps: list[Step], kills: list[Kill], duration: float)
         useful += len({step.number for step in own} - {step.number for step in earlier})  # repeats count once
         seconds += max(own[-1].time, duration - step_time) - earlier[-1].time
         for before, after in itertools.pairwise([*(step.time for step in own), duration]):
-            if after > 0 and not any(kill.node == node and before < kill.time < after for kill in kills):
+            is_returning = any(kill.node == node and disturbs(kill, before, after) for kill in kills)
+            if after > 0 and not is_returning:
                 longest = max(longest, after - before)
     if system == "gossamer":  # a killed node may not have sent its last step yet
         useful -= len(kills)

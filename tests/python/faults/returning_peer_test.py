@@ -195,15 +195,16 @@ def test_replacement_follows_a_decision_for_which_it_lacks_the_history(algorithm
 @pytest.mark.long
 def test_members_train_while_a_replacement_seeks_its_data():
     def run():
-        def stream():
-            if gossip.rejoined:
-                wait_until(Path(f"step-{gossip.step + 5}").exists)
-            yield from range(10**6)
+        class Stream:
+            def __iter__(self):
+                if gossip.rejoined:
+                    wait_until(Path(f"step-{gossip.step + 5}").exists)
+                yield from range(10**6)
 
         model = nn.Linear(WIDTH, 2)
         optimizer = torch.optim.Adam(model.parameters())
         gossip = join(model, optimizer, membership=ELASTIC, exact_steps=2)
-        for _, batches in gossip.epochs(stream(), 1):
+        for _, batches in gossip.epochs(Stream(), 1):
             for batch in batches:
                 assert batch == gossip.step
                 Path(f"step-{batch}").touch()

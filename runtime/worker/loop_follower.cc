@@ -2,6 +2,7 @@
 
 #include <fmt/format.h>
 
+#include "kernels/buffer.h"
 #include "runtime/worker/job_progress.h"
 #include "runtime/worker/local_model.h"
 #include "runtime/worker/messages.h"
@@ -169,25 +170,43 @@ void LoopFollower::load(const wire::TrainingStateHeader& header) {
   if (header.epochs_end_with_collectives()) epochs_end_with_collectives_ = true;
 }
 
-Result<bool> LoopFollower::may_iterate_alone() {
+Result<std::optional<std::uint64_t>> LoopFollower::find_iteration_for_dry_run() {
   // The members may end the epoch meanwhile, and this peer would then have to end it alone.
-  if (epochs_end_with_collectives_) return false;
+  if (epochs_end_with_collectives_) return std::nullopt;
   // Waiting for the donor costs this peer a step, which a program without collectives should not pay.
-  if (!makes_collectives_ && !has_missed_collective()) return true;
+  if (!makes_collectives_ && !has_missed_collective()) return current_.since;
 
+  const auto turn = connection_.group().exclude_background();
+  const Time deadline = env_.clock.now() + env_.config.timeouts.join;
+  GOSSAMER_TRY_ASSIGN(bool is_free, wait_for_donors_iteration(deadline));
+  const std::optional<Status> status = donor_status();
+  // A periodic call, such as an evaluation, leaves the next iteration free.
+  if (status && status->next_collective_step == current_.since) {
+    ++*current_.since;
+    current_.guides.clear();
+    GOSSAMER_TRY(follow(connection_.session().admission().donor()));
+    GOSSAMER_TRY_ASSIGN(is_free, wait_for_donors_iteration(deadline));
+  }
+  if (!is_free) return std::nullopt;
+  return current_.since;
+}
+
+// Returns whether the donor has completed the iteration `since` without a collective.
+Result<bool> LoopFollower::wait_for_donors_iteration(Time deadline) {
   Group& group = connection_.group();
   const PeerId donor = connection_.session().admission().donor();
   const std::uint64_t step = *current_.since;
   bool is_free = false;
   const auto is_decided = [&]() -> Result<bool> {
-    if (!group.alive(donor) || !group.receive(kPausedTopic).empty()) return true;
+    if (!group.alive(donor)) return true;
     const std::optional<Status> status = donor_status();
     if (!status) return false;
     if (status->finished || status->next_collective_step == step) return true;
+    if (!group.receive(kPausedTopic).empty()) return true;
     is_free = status->position > position_after_steps(step + 1);
     return is_free;
   };
-  GOSSAMER_TRY(wait(is_decided, env_.clock.now() + env_.config.timeouts.join));
+  GOSSAMER_TRY(wait(is_decided, deadline));
   return is_free;
 }
 

@@ -74,9 +74,10 @@ class LoopFollower {
   // Exchanges messages with guides and followers, without blocking. Errors: corrupt.
   Result<> poll();
 
-  // Whether the iteration that follows the received state is free of collectives. May block until the donor
-  // has completed it. REQUIRES: this peer is in its dry run, as for the next two methods.
-  Result<bool> may_iterate_alone();
+  // Returns the step of an iteration without collectives: the first after the received state, or else the
+  // second. May block until the donor has completed it. REQUIRES: this peer is in its dry run, as for the
+  // next two methods.
+  Result<std::optional<std::uint64_t>> find_iteration_for_dry_run();
   // The step of the job that the donor has reached, if it is known.
   std::optional<std::uint64_t> donor_step() const;
   // Whether the donor's program has made a collective call since the step of the received state.
@@ -106,7 +107,7 @@ class LoopFollower {
   struct SessionState {
     std::map<PeerId, Follower> followers;
     std::map<PeerId, std::optional<Status>> guides;  // those that have been asked
-    std::optional<std::uint64_t> since;              // the step of the first state that it has received
+    std::optional<std::uint64_t> since;              // the step of its first state or its dry run
     std::optional<CallId> call_before_iteration;     // empty until it has begun an iteration as a member
     std::optional<std::uint64_t> epoch_step;
     std::optional<std::uint64_t> finished_at;  // a position
@@ -121,6 +122,7 @@ class LoopFollower {
   Result<Verdict> wait_for_verdict(Unit unit);
   Result<std::optional<Verdict>> find_verdict(Unit unit);
   Result<> wait(const std::function<Result<bool>()>& done, std::optional<Time> deadline = {});
+  Result<bool> wait_for_donors_iteration(Time deadline);
   Result<> follow(PeerId guide);
   std::optional<Status> donor_status() const;
   Result<> exchange_messages(Group& group);

@@ -228,14 +228,20 @@ Result<bool> Recovery::continues_dry_run() {
   if (life_.has_stepped()) return false;
   // A loop that the members have completed runs no iteration, so it is still a part of the setup.
   if (iterates_alone_ || is_seeking_data_ || progress_.has_reached_total()) return true;
-  Result<bool> may_iterate = false;
-  if (env_.node.is_leader()) may_iterate = follower_.may_iterate_alone();
-  GOSSAMER_TRY_ASSIGN(const bool own_choice, env_.node.agree(std::move(may_iterate)));
-  wire::WorkerMessage own;
-  own.set_iterates_alone(own_choice);
-  GOSSAMER_TRY_ASSIGN(const auto leader, worker_messages::from_leader(env_.node, own));
-  iterates_alone_ = leader.iterates_alone();
-  return iterates_alone_;
+  Result<std::optional<std::uint64_t>> found;
+  if (env_.node.is_leader()) found = follower_.find_iteration_for_dry_run();
+  GOSSAMER_TRY_ASSIGN(const auto step, env_.node.agree(std::move(found)));
+  wire::WorkerMessage message;
+  message.set_iterates_alone(step.has_value());
+  GOSSAMER_TRY_ASSIGN(message, worker_messages::from_leader(env_.node, message));
+  iterates_alone_ = message.iterates_alone();
+  if (!iterates_alone_) return false;
+
+  message.set_job_step(step.value_or(0));
+  GOSSAMER_TRY_ASSIGN(message, worker_messages::from_leader(env_.node, message));
+  const std::uint64_t skipped = message.job_step() - progress_.step();
+  if (skipped > 0) model_.restore_step(life_.steps() + skipped);
+  return true;
 }
 
 // Gossip would spread an outdated model to the members. But a new one is as old as its transfer takes, so it
@@ -271,6 +277,8 @@ Result<> Recovery::end_dry_run() {
   status = env_.node.agree(std::move(status));
   if (!status) return repair(std::move(status));
   GOSSAMER_TRY_ASSIGN(refresh_, agree_on_refresh());
+  if (refresh_ != Refresh::nothing && env_.node.is_leader())
+    env_.log.info("the other peers have moved far ahead during the dry run; requesting a newer model");
   report_to_launcher(PeerState::joining);
   ++rejoins_;
   return options_.start();

@@ -34,6 +34,7 @@ class LoopFollower;
 class Reporter;
 class RunConnection;
 class RunIdentity;
+struct StateDict;
 
 namespace wire {
 class TrainingStateHeader;
@@ -70,8 +71,7 @@ class Recovery final : public ModelState {
   void disconnect(const Error& cause);
   // Starts the session, which gives a joining peer the state of a member.
   Result<> start_session();
-  // Call at each step boundary of a dry run. Returns whether it goes on. May wait for one step of the
-  // members.
+  // Call at each step boundary of a dry run. Returns whether it goes on. May wait for the donor.
   Result<bool> continues_dry_run();
   // See Worker::set_seeking_data().
   void set_seeking_data(bool seeking) { is_seeking_data_ = seeking; }

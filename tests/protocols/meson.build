@@ -19,7 +19,7 @@ gtests += {'program': protocols_test, 'tests': {
 life_cycle_test = executable('life_cycle_test', 'life_cycle_test.cc', override_options: 'optimization=1',
   dependencies: [simulator_dep, gtest_dep])
 gtests += {'program': life_cycle_test, 'tests': {
-  'life-cycle': ['Small/*/auto_3_elastic_shared_*:Small/*/adpsgd_2_fixed_*:Small/EarlyStop.*/auto_*',
+  'life-cycle': ['Small/*/auto_3_elastic_shared_*:Small/*/adpsgd_2_fixed_*:Small/EarlyStop.*/auto_*_vote3_*',
     {'timeout': 600, 'env': in_memory}],
   'all-life-cycles': ['*', {'suite': 'long', 'timeout': 7200, 'env': in_memory}],
 }}

@@ -40,7 +40,7 @@ constexpr std::uint64_t kPoorComparisons = 100;
 constexpr std::uint64_t kPoorComparisonsWithRemedy = 400;
 // With shuffled data, a peer's deviation from the mean gradient is noise, of which nothing lasts. If this
 // share of its power does, a higher agreement is already a sign of skewed shards.
-constexpr double kLastingShare = 0.3;
+constexpr double kLastingShare = 0.1;
 constexpr double kReducedAgreement = 0.9;
 // The multipliers of a small sample can fall this far by chance.
 constexpr double kReportedOvershoot = 2;

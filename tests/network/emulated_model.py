@@ -12,13 +12,15 @@ import json
 import subprocess
 import sys
 import tempfile
+import time
+from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
 
 from namespaces import Network, missing
-from predict import GOODPUT, PEERS, measure
+from predict import GOODPUT, PEERS, start_peers
 
-STEPS = 15
+FIRST_STEP, LAST_STEP = 4, 12  # of the measurement, which omits the slow start of TCP
 COMPUTE = "50 ms"
 TOLERANCE = 0.15
 
@@ -26,37 +28,77 @@ TOLERANCE = 0.15
 class Case(NamedTuple):
     settings: dict
     parameters: int
-    megabits: int
+    megabits: float
     delay_ms: int  # one way
 
 
 CASES = {
-    "The default": Case({"algorithm": "auto", "exact_steps": 0}, 2**19, 1, 0),
-    "CHOCO-SGD on a ring": Case({"algorithm": "choco-sgd"}, 2**18, 1, 0),
-    # A window holds an eighth of the model, so the round trips limit this run.
-    "D-PSGD on a ring, `buffer_mib: 0.5`": Case({"algorithm": "d-psgd", "buffer_mib": 0.5}, 2**18, 100, 75),
+    "The default": Case({"algorithm": "auto", "exact_steps": 0}, 2**20, 0.4, 0),
+    "CHOCO-SGD on a ring": Case({"algorithm": "choco-sgd"}, 2**18, 0.4, 0),
+    # A window holds a third of the model, so the round trips limit this run.
+    "D-PSGD on a ring, `buffer_mib: 0.25`": Case(
+        {"algorithm": "d-psgd", "buffer_mib": 0.25}, 3 * 2**14, 100, 750
+    ),
 }
 
 
 def write_config(path, case, parameters, **trainer):
-    task = {"task": "quadratic", "dimension": parameters, "steps": STEPS, "batch_size": 1}
+    task = {"task": "quadratic", "dimension": parameters, "steps": 2 * LAST_STEP, "batch_size": 1}
     config = case.settings | {
         "topology": {"peers": PEERS},
         "trainer": task | trainer,
         "transport": {"backend": "tcp", "interface": "eth0"},
-        "report": {"save_models": False, "evaluate_every_epochs": 0, "interval_steps": STEPS},
+        "report": {"save_models": False, "evaluate_every_epochs": 0, "interval_steps": 1},
     }
     path.write_text(json.dumps(config))
     return str(path)
 
 
+def step_time(out):
+    """Returns the mean seconds per step from the metrics in `out`, or None before all peers have taken them."""
+    durations = []
+    for path in out.glob("peer-*.jsonl"):
+        complete_lines = path.read_text().split("\n")[:-1]
+        times = {record["step"]: record["seconds"] for record in map(json.loads, complete_lines)}
+        if LAST_STEP in times:
+            durations.append(times[LAST_STEP] - times[FIRST_STEP])
+    if len(durations) < PEERS:
+        return None
+    return sum(durations) / PEERS / (LAST_STEP - FIRST_STEP)
+
+
 def measured_step_time(gossamer, case, directory):
     config = write_config(directory / "full.yaml", case, case.parameters, min_step_time=COMPUTE)
     # The simulator does not model TCP's recovery from losses, so the queues hold a whole round.
-    network = Network(PEERS, case.megabits, prefix="gsm-emulated", delay=case.delay_ms / 1000, queue_ms=5000)
+    network = Network(
+        PEERS, case.megabits, prefix=directory.name, delay=case.delay_ms / 1000, queue_ms=10_000
+    )
+    peers = []
     try:
-        return measure(gossamer, network, config, str(directory / "out"))
+        # BBR, the default of some kernels, paces below the link's rate when the application waits for credit.
+        for name in network.names:
+            command = [
+                "ip",
+                "netns",
+                "exec",
+                name,
+                "sysctl",
+                "-q",
+                "net.ipv4.tcp_congestion_control=reno",
+                "net.ipv4.tcp_slow_start_after_idle=0",
+            ]
+            subprocess.run(command, check=True)
+        peers = start_peers(gossamer, network, config, str(directory / "real"))
+        while (seconds := step_time(directory / "real")) is None:
+            for peer in peers:
+                if peer.poll() is not None:
+                    raise RuntimeError(f"a peer has exited: {peer.stderr.read()}")
+            time.sleep(1)
+        return seconds
     finally:
+        for peer in peers:  # the final average would take minutes on these links
+            peer.kill()
+            peer.wait()
         network.close()
 
 
@@ -68,9 +110,14 @@ def predicted_step_time(gossamer, case, directory):
         "emulated_model": {"parameters": case.parameters, "compute": COMPUTE},
     }
     (directory / "network.yaml").write_text(json.dumps(network))
-    command = [gossamer, "simulate", config, "--network", directory / "network.yaml", "--json"]
-    [run] = json.loads(subprocess.run(command, check=True, capture_output=True).stdout)
-    return run["summary"]["wall_s"] / STEPS
+    command = [gossamer, "simulate", config, "--network", directory / "network.yaml"]
+    subprocess.run([*command, "--out", directory / "simulated"], check=True, capture_output=True)
+    return step_time(directory / "simulated")
+
+
+def compare(gossamer, case):
+    with tempfile.TemporaryDirectory(prefix="gsm-emulated-") as name:
+        return predicted_step_time(gossamer, case, Path(name)), measured_step_time(gossamer, case, Path(name))
 
 
 def main():
@@ -85,10 +132,10 @@ def main():
 
     failures = []
     print("| Run | Parameters | Link | Predicted step | Measured step |\n|---|---|---|---|---|")
+    with ProcessPoolExecutor(len(CASES)) as pool:  # the runs mostly wait
+        runs = {name: pool.submit(compare, gossamer, case) for name, case in CASES.items()}
     for name, case in CASES.items():
-        with tempfile.TemporaryDirectory(prefix="gossamer-emulated-") as directory:
-            predicted = predicted_step_time(gossamer, case, Path(directory))
-            measured = measured_step_time(gossamer, case, Path(directory))
+        predicted, measured = runs[name].result()
         link = f"{case.megabits} Mbit/s, {case.delay_ms} ms"
         print(f"| {name} | {case.parameters:,} | {link} | {predicted:.2f} s | {measured:.2f} s |", flush=True)
         if abs(predicted / measured - 1) > TOLERANCE:

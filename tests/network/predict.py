@@ -62,8 +62,8 @@ RUNS = {
 }
 
 
-def measure(gossamer, network, file, out):
-    """Seconds per round of real peers, one per namespace."""
+def start_peers(gossamer, network, file, out):
+    """Starts one peer in each namespace."""
     peers = []
     for rank, name in enumerate(network.names):
         args = [
@@ -87,6 +87,12 @@ def measure(gossamer, network, file, out):
             out,
         ]
         peers.append(subprocess.Popen(args, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True))
+    return peers
+
+
+def measure(gossamer, network, file, out):
+    """Seconds per round of real peers."""
+    peers = start_peers(gossamer, network, file, out)
     try:
         for rank, peer in enumerate(peers):
             _, errors = peer.communicate(timeout=300)

@@ -134,7 +134,7 @@ Result<int> run_built_in_trainer(RunArguments arguments, const Environment& envi
   GOSSAMER_TRY_ASSIGN(const int code, start_command(trainer_command(arguments, run.initial_peers()), run,
                                                     *placement, environment));
   if (code == 0 && !arguments.quiet) print_report_location(arguments.out, placement->hosts);
-  fmt::print(stderr, "{}", resume_hint("run", arguments.out, code));
+  std::fputs(resume_hint("run", arguments.out, code).c_str(), stderr);  // which may have lost its reader
   return code;
 }
 
@@ -361,7 +361,7 @@ int peer_command(const PeerArguments& arguments, const PeerMain& peer_main) {
                                  process.launch.source != "flags" && process.launch.rank != 0;
   if (reported_by_rank0) return status;
   reject(fmt::format("[peer {}] gossamer", process.launch.rank), done.error());
-  if (process.launch.rank == 0) fmt::print(stderr, "{}", resume_hint("peer", process.out, status));
+  if (process.launch.rank == 0) std::fputs(resume_hint("peer", process.out, status).c_str(), stderr);
   return status;
 }
 

@@ -129,7 +129,8 @@ void set_restart_policy(const RunConfig& run, LaunchOptions& options) {
 
 // Prints why the job has failed, if it has, and returns its exit code.
 int conclude_job(const LaunchReport& report) {
-  if (!report.message.empty()) fmt::print(stderr, "gossamer: {}\n", report.message);
+  // fmt::print() would throw if the stop signal has also ended the terminal or the reader of a pipe.
+  if (!report.message.empty()) std::fprintf(stderr, "gossamer: %s\n", report.message.c_str());
   return report.exit_code;
 }
 

@@ -63,22 +63,29 @@ struct LinePipe {
     return FileDescriptor(ends[1]);
   }
 
-  // Passes each available line to `forward`, without its newline. Closes the pipe at its end.
-  void read(const std::function<void(std::string_view)>& forward) {
+  // Passes the available bytes to `forward`. At the end of the pipe, closes it and passes none.
+  void read_bytes(const std::function<void(std::string_view)>& forward) {
     char buffer[16384];
     while (end) {
       const ssize_t bytes_read = ::read(end.number(), buffer, sizeof buffer);
       if (bytes_read < 0 && errno == EINTR) continue;
       if (bytes_read < 0) return;  // no more data yet
       if (bytes_read == 0) end.close();
-      partial.append(buffer, static_cast<std::size_t>(bytes_read));
+      forward({buffer, static_cast<std::size_t>(bytes_read)});
+    }
+  }
+
+  // Passes each available line to `forward`, without its newline. Closes the pipe at its end.
+  void read(const std::function<void(std::string_view)>& forward) {
+    read_bytes([&](std::string_view bytes) {
+      partial.append(bytes);
       std::size_t begin = 0;
       for (std::size_t stop; (stop = partial.find('\n', begin)) != std::string::npos; begin = stop + 1)
         forward(std::string_view(partial).substr(begin, stop - begin));
       partial.erase(0, begin);
       const bool is_last_line = !end && !partial.empty();
       if (is_last_line || partial.size() > kMaxLineBytes) forward(std::exchange(partial, {}));
-    }
+    });
   }
 };
 
@@ -163,6 +170,11 @@ bool shares_file_with_stdout(int descriptor) {
          first.st_ino == second.st_ino;
 }
 
+bool stdout_is_pipe() {
+  struct stat status {};
+  return ::fstat(STDOUT_FILENO, &status) == 0 && S_ISFIFO(status.st_mode);
+}
+
 class Launcher {
  public:
   Launcher(const LaunchOptions& options, const Clock& clock) : options_(options), clock_(clock) {}
@@ -240,6 +252,7 @@ class Launcher {
 
   const LaunchOptions& options_;
   const Clock& clock_;
+  const bool has_one_output_ = shares_file_with_stdout(options_.error_descriptor);
   RestartPolicy policy_{options_.elastic, options_.restarts, options_.restart_after, options_.stop_timeout};
   FileDescriptor policies_;        // the read end of the pipe in restart_policy.h
   FileDescriptor policies_input_;  // its write end, which the peers open through /proc
@@ -266,6 +279,7 @@ class Launcher {
 };
 
 Result<> Launcher::start() {
+  ::signal(SIGPIPE, SIG_IGN);
   if (options_.hosts.empty()) GOSSAMER_TRY(open_policy_pipe());
   children_.resize(options_.arguments.size());
   for (std::size_t i = 0; i < children_.size(); ++i) GOSSAMER_TRY(start(i, children_[i]));
@@ -360,10 +374,10 @@ Result<> Launcher::start(std::size_t index, Child& child) {
 
   const FileDescriptor output = child.lines.open();
   if (!output) return start_error(errno);
-  // Programs write a line in several parts, between which those of the other peers would land.
+  // Programs write a line in several parts, between which those of the other peers would land. And they
+  // would fail before they have saved if Ctrl-C has also ended the reader of a pipe, such as tee.
   const bool owns_stdout = options_.rank_of(index) == 0 || options_.whole_machine;
-  const bool relayed =
-      owns_stdout && options_.user_program && shares_file_with_stdout(options_.error_descriptor);
+  const bool relayed = owns_stdout && options_.user_program && (has_one_output_ || stdout_is_pipe());
   const FileDescriptor relay = relayed ? child.own_output.open() : FileDescriptor();
   if (relayed && !relay) return start_error(errno);
   const FileDescriptor& standard_output = relayed ? relay : output;
@@ -537,7 +551,12 @@ void Launcher::read_from_parent() {
 }
 
 void Launcher::read_lines(std::size_t index, Child& child) {
-  child.own_output.read([this](std::string_view line) { print(fmt::format("{}\n", line)); });
+  if (has_one_output_) {
+    child.own_output.read([this](std::string_view line) { print(fmt::format("{}\n", line)); });
+  } else {
+    child.own_output.read_bytes(
+        [](std::string_view bytes) { (void)write_all(STDOUT_FILENO, bytes, "standard output").has_value(); });
+  }
   child.lines.read([&](std::string_view line) { forward_line(index, line); });
   forward_progress_bar(index, child);
 }

@@ -15,6 +15,8 @@
 // - An elastic run succeeds although children were killed or cut off. It fails, once the others have ended,
 //   if the last attempt of a user program has crashed or exited with an error of its own.
 // - A job that has stopped or finished does not wait for a child that is still in its dry run.
+// - The job survives the reader of its output. The caller ignores SIGPIPE from then on, and copies a user
+//   program's stdout if that is a pipe.
 // - When a child exits, the rest of its process group is killed.
 //
 // Rank 0 inherits stdout. All other output is forwarded line by line to stderr, with a prefix such as

@@ -3,6 +3,7 @@
 import multiprocessing
 import multiprocessing.util
 import os
+import select
 import signal
 import sys
 import threading
@@ -68,6 +69,7 @@ class StopSignalHandler:
         if self._policy.should_exit_now(number):
             signal.signal(number, signal.SIG_DFL)
             signal.raise_signal(number)
+        _discard_closed_output()
         self.request()
         if not self.received:
             self.received = True
@@ -96,6 +98,17 @@ def _is_outside_package(frame: FrameType | None) -> bool:
             return False
         frame = frame.f_back
     return True
+
+
+def _discard_closed_output() -> None:
+    """Keeps the script's next ``print()`` from failing before it has saved, as after a terminal's hangup."""
+    outputs = select.poll()
+    for descriptor in 1, 2:
+        outputs.register(descriptor, 0)
+    for descriptor, events in outputs.poll(0):
+        if events & (select.POLLHUP | select.POLLERR):
+            with open(os.devnull, "wb") as sink:
+                os.dup2(sink.fileno(), descriptor)
 
 
 def _protect_worker(_: object) -> None:

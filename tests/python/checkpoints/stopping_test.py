@@ -69,6 +69,32 @@ def test_first_ctrl_c_saves(loop, code, wrapper):
     assert len(models) == 2 and numpy.min(models) > 28
 
 
+@pytest.mark.parametrize("output", ["stdout", "both", "terminal"])
+def test_stop_survives_the_reader_of_the_output(output):
+    """Ctrl-C also ends a ``tee``, and SIGHUP follows the end of a terminal."""
+    script = """
+import os, select, signal, numpy, gossamer
+signals, wakeup = os.pipe2(os.O_NONBLOCK)
+signal.set_wakeup_fd(wakeup)
+model = numpy.zeros(8, "float32")
+session = gossamer.Session(model)
+for step in session.steps(100):
+    print("training", flush=True)
+    select.select([signals], [], [])
+    session.exchange(model, 1.0)
+    print("trained", flush=True)
+"""
+    read_end, write_end = os.openpty() if output == "terminal" else os.pipe()
+    command = ["gossamer", "run", "--peers=1", "--out=out", "--", sys.executable, "-c", script]
+    with subprocess.Popen(command, stdout=write_end, stderr=None if output == "stdout" else write_end) as job:
+        os.close(write_end)
+        with open(read_end) as reader:
+            assert any(line.endswith("training\n") for line in reader)
+        job.send_signal(signal.SIGHUP if output == "terminal" else signal.SIGINT)
+    assert job.returncode == 130
+    assert Path("out/checkpoints/1/manifest.json").exists()
+
+
 def test_second_ctrl_c_aborts():
     with press_ctrl_c("stuck") as job:
         while job.poll() is None:  # signals in quick succession count as one

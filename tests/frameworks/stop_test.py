@@ -76,7 +76,8 @@ def check_outcome(job, codes):
         return
     else:
         assert set(codes) == {130}
-        assert launch(exit_code, 2, dataclasses.replace(job, phase="", slow_link=False)) == [0, 0]
+        rerun = dataclasses.replace(job, phase="", slow_link=False, slow_pass=False, evaluates=False)
+        assert launch(exit_code, 2, rerun) == [0, 0]
         taken = [int(path.read_text()) for path in Path().glob("taken-*")]
         assert sum(taken) / 2 <= TOTAL - least + tolerance
     assert steps_in("out/model.safetensors") == pytest.approx(TOTAL, abs=tolerance + 0.01)
@@ -103,6 +104,21 @@ def test_ctrl_c_keeps_the_work(loop, phase):
     job = Job(loop, "auto", phase, signal.SIGINT)
     script = sys.executable, stopped_job.__file__, json.dumps(dataclasses.asdict(job))
     check_outcome(job, [subprocess.run(["gossamer", "run", "--peers=2", "--", *script]).returncode])
+
+
+@pytest.mark.long_except("lightning checkpoints-gossip")
+@pytest.mark.parametrize("phase", ["exact start", "gossip"])
+@pytest.mark.parametrize("loop", LOOPS)
+def test_stop_does_not_wait_for_a_slow_pass(loop, phase):
+    job = Job(loop, "auto", phase, slow_pass=True)
+    check_outcome(job, launch(exit_code, 2, job))
+
+
+@pytest.mark.long_except("trainer checkpoints")
+@pytest.mark.parametrize("loop", [loop for loop in LOOPS if loop.startswith(("trainer", "lightning"))])
+def test_stop_does_not_wait_for_a_slow_evaluation(loop):
+    job = Job(loop, "auto", "gossip", slow_pass=True, evaluates=True)
+    check_outcome(job, launch(exit_code, 2, job))
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root, for a network namespace")

@@ -9,6 +9,7 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import torch
@@ -46,6 +47,8 @@ class Job:
     phase: str = ""
     number: int = signal.SIGTERM
     slow_link: bool = False  # from the signal on
+    slow_pass: bool = False  # the one in which the signal arrives
+    evaluates: bool = False  # so that this pass belongs to the evaluation of a Trainer or of Lightning
     size: int = 64
     taken: int = 0
 
@@ -56,7 +59,7 @@ class Job:
             "exact_steps": EXACT_STEPS,
             "out": "out",
             "transport": {"backend": "tcp"},
-            "timeouts": {"stop": "2 s" if self.slow_link else "10 min"},
+            "timeouts": {"stop": "2 s" if self.slow_link or self.slow_pass else "10 min"},
         }
 
     def before_step(self):
@@ -75,6 +78,9 @@ class Job:
         signal.set_wakeup_fd(writer)
         os.kill(os.getppid() if self.number == signal.SIGINT else os.getpid(), self.number)
         os.read(reader, 1)
+        if self.slow_pass:
+            time.sleep(60)
+            raise AssertionError("the pass has outlasted the grace period")
 
     def run(self):
         for number in signal.SIGHUP, signal.SIGTERM, signal.SIGUSR1:
@@ -126,10 +132,17 @@ class Job:
             max_grad_norm=0,
             lr_scheduler_type="constant",
             save_strategy="no" if variant == "plain" else "steps",
+            eval_strategy="steps" if self.evaluates else "no",
+            eval_steps=SIGNAL_AFTER["gossip"],
             disable_tqdm=True,
         )
         GossipTrainer(
-            model, arguments, train_dataset=DATA, optimizers=(optimizer, None), gossip=self.settings
+            model,
+            arguments,
+            train_dataset=DATA,
+            eval_dataset=DATA,
+            optimizers=(optimizer, None),
+            gossip=self.settings,
         ).train()
 
     def lightning(self, model, optimizer, variant):
@@ -141,6 +154,8 @@ class Job:
         class Module(lightning.LightningModule):
             def training_step(self, batch):
                 return model(**batch)
+
+            validation_step = training_step
 
             def configure_optimizers(self):
                 return optimizer
@@ -154,10 +169,13 @@ class Job:
             max_steps=TOTAL,
             default_root_dir="framework",
             enable_checkpointing=variant != "plain",
+            limit_val_batches=int(self.evaluates),
+            val_check_interval=SIGNAL_AFTER["gossip"],
+            num_sanity_val_steps=0,
             logger=False,
             enable_progress_bar=False,
             enable_model_summary=False,
-        ).fit(module, DataLoader(DATA))
+        ).fit(module, DataLoader(DATA), DataLoader(DATA))
 
 
 def iterations(gossip, variant):

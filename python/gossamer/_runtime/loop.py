@@ -10,7 +10,7 @@ from .._core import ErrorCode, StateSource, exit_code
 from . import rng
 from .errors import ConfigError, Error, PeerLostError, from_core
 from .peer import StrPath, WorkerHandle
-from .signals import StopSignalHandler
+from .signals import Place, StopSignalHandler
 
 _Item = TypeVar("_Item")
 
@@ -61,7 +61,10 @@ class ExplicitLoop:
         self._completed = 0  # the largest total that steps() has run to
         self.open_total = 0  # of the steps() loop that is running
         self.request_stop = peer.worker.request_stop
-        self._signals = StopSignalHandler(self.request_stop, peer.run.stop_timeout_s, self._interrupt_script)
+        self._signals = StopSignalHandler(
+            self.request_stop, peer.run.stop_timeout_s, self._can_interrupt, self._interrupt_script
+        )
+        self.note_stop_signal = self._signals.note_signal
         self._has_checkpoints = False  # of a loop that has begun
         self._installs_signals = False  # at the next step; until then, a signal loses no work
         peer.cleanup.callback(self._close_signals)
@@ -78,15 +81,30 @@ class ExplicitLoop:
             self._peer.worker.keep_weights_on_stop(directory, usage, remedy or self._remedy)
             self._installs_signals = True
 
-    def _interrupt_script(self, in_own_code: bool) -> None:
-        """Runs in a signal handler if a stop is overdue, as during a long evaluation."""
-        if self._has_framework_loop or not self._peer.active:
-            return
-        is_between_updates = self.has_stepped or not self.in_iteration or self._peer.evaluating
-        if not self._has_checkpoints:  # unlike a checkpoint, the weights are usable at any time
-            self._peer.interrupt()
-        elif in_own_code and is_between_updates:
+    @property
+    def _saves_checkpoint(self) -> bool:
+        return self._has_checkpoints or self._has_framework_loop
+
+    def _can_interrupt(self, place: Place) -> bool:
+        """Whether an overdue stop can save here, as it could after the loss of a peer. For any thread."""
+        peer = self._peer
+        if not peer.active or peer.aborting:
+            return False
+        if not self._saves_checkpoint:  # unlike a checkpoint, the weights are usable at any time
+            return True
+        if place is Place.PACKAGE or peer.finishing:
+            return False
+        if place is Place.FORWARD_PASS and self._signals.expects_kill:
+            return True  # neither an update nor a framework's checkpoint is half done
+        is_between_updates = self.has_stepped or not self.in_iteration or peer.evaluating
+        return is_between_updates and not self._has_framework_loop
+
+    def _interrupt_script(self) -> None:
+        """Runs in a signal handler if a stop is overdue, as during a long step or evaluation."""
+        if self._saves_checkpoint:
             self._peer.fail(from_core(ErrorCode.INTERRUPTED, b"asked to stop"), recoverable=False)
+        else:
+            self._peer.interrupt()
 
     def _close_signals(self) -> None:
         # A launcher answers the exit of one peer with SIGTERM, which must not end the others as they save.

@@ -255,6 +255,7 @@ class WorkerHandle:
         progress: The step counts.
         checkpointer: Saves and resumes.
         reporter: Records the metrics.
+        finishing: Whether the worker's ``finish()`` is running.
         aborting: Whether ``abort()`` has been called.
         failure: The error that ``abort()`` has reported.
         has_stopped: Whether that error means that this peer or another one has stopped on request.
@@ -279,7 +280,7 @@ class WorkerHandle:
         self.mismatch_remedies: dict[str, str] = {}
         self.earlier_step: int | None = None
         self.evaluating = False
-        self._finishing = False
+        self.finishing = False
         self._deferred_abort: BaseException | None = None
         self._node = node
         self._has_caller = False
@@ -452,9 +453,9 @@ class WorkerHandle:
 
     def finish(self, lr: float, ending: Ending, *, saves_replicas: bool = False) -> None:
         """Ends the run and leaves it. Call it inside ``guard()``."""
-        if self._finishing:
+        if self.finishing:
             raise ConfigError("finish() is in progress; do not call it from `evaluate`")
-        self._finishing = True
+        self.finishing = True
         self._begin_leaving()
         if sys.exc_info()[1]:  # as in a `finally` block
             self.checkpointer.interrupt_loop()
@@ -464,7 +465,7 @@ class WorkerHandle:
             if ending.failure is None:
                 raise
         finally:
-            self._finishing = False
+            self.finishing = False
         if failure := ending.failure or self._deferred_abort:
             raise failure
         ending.export()
@@ -484,7 +485,7 @@ class WorkerHandle:
         """Reports ``error`` to the other peers and leaves the run."""
         if WorkerHandle.current() is not self:
             return
-        if self._finishing:  # the worker is on the stack
+        if self.finishing:  # the worker is on the stack
             self._deferred_abort = error
             return
         self._begin_leaving()

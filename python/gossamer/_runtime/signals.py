@@ -1,5 +1,6 @@
 """Turns a job scheduler's termination signals into a request to checkpoint and stop."""
 
+import enum
 import multiprocessing
 import multiprocessing.util
 import os
@@ -14,6 +15,15 @@ from .._core import StopPolicy, accept_signal_only_from
 
 STOP_SIGNALS = {signal.SIGTERM, signal.SIGUSR1, signal.SIGHUP}
 _PEER_PID = "_GOSSAMER_PEER_PID"
+_POLL_INTERVAL_S = 0.02
+
+
+class Place(enum.Enum):
+    """What the main thread is running."""
+
+    SCRIPT = enum.auto()  # the script's own code, and not as a callback
+    FORWARD_PASS = enum.auto()  # of any PyTorch module, whoever has called it
+    PACKAGE = enum.auto()  # anything else inside a call of this package
 
 
 class StopSignalHandler:
@@ -25,23 +35,31 @@ class StopSignalHandler:
     Args:
         request: Called for each signal.
         grace_period_s: The time that the process has to exit after the first one.
-        overdue: Called like a signal handler once two thirds of that time have passed. It takes whether
-            the main thread is outside of all calls of this package.
+        can_interrupt: Whether the script can save at a place. Once two thirds of that time have passed,
+            another thread calls it until it can.
+        interrupt: Then called once at such a place, like a signal handler.
 
     Attributes:
         received: Whether a signal has arrived.
+        expects_kill: Whether one other than SIGUSR1 has, which is only a scheduler's advance notice.
     """
 
     def __init__(
-        self, request: Callable[[], None], grace_period_s: float, overdue: Callable[[bool], None]
+        self,
+        request: Callable[[], None],
+        grace_period_s: float,
+        can_interrupt: Callable[[Place], bool],
+        interrupt: Callable[[], None],
     ) -> None:
         self.request = request
         self.received = False
+        self.expects_kill = False
         self._policy = StopPolicy(grace_period_s)
-        self._overdue = overdue
+        self._can_interrupt = can_interrupt
+        self._interrupt = interrupt
         self._delay_s = grace_period_s * 2 / 3  # the worker interrupts its own waits after half
-        self._timer: threading.Timer | None = None
-        self._is_overdue = False
+        self._done = threading.Event()  # no interruption is needed any more
+        self._expects_own_signal = False
         os.environ[_PEER_PID] = str(os.getpid())
         multiprocessing.util.register_after_fork(self, _protect_worker)
 
@@ -57,47 +75,61 @@ class StopSignalHandler:
     def close(self, stopping: bool) -> None:
         """Removes the handlers, unless a duplicate signal could still disturb an orderly stop."""
         os.environ.pop(_PEER_PID, None)
-        if self._timer:
-            self._timer.cancel()
+        self._done.set()
         if stopping or threading.current_thread() is not threading.main_thread():
             return
         for number in STOP_SIGNALS:
             if signal.getsignal(number) is self:
                 signal.signal(number, signal.SIG_DFL)
 
+    def note_signal(self, number: int) -> None:
+        """Requests the stop, and begins the grace period. A framework's own handler may call it too."""
+        _discard_closed_output()
+        self.request()
+        if number != signal.SIGUSR1:
+            self.expects_kill = True
+        if not self.received:
+            self.received = True
+            threading.Thread(target=self._signal_when_overdue, daemon=True).start()
+
     def __call__(self, number: int, frame: FrameType | None) -> None:
+        if self._expects_own_signal:
+            self._expects_own_signal = False
+            if not self._done.is_set() and self._can_interrupt(_place_of(frame)):  # it may have moved on
+                self._done.set()
+                self._interrupt()
+            return
         if self._policy.should_exit_now(number):
             signal.signal(number, signal.SIG_DFL)
             signal.raise_signal(number)
-        _discard_closed_output()
-        self.request()
-        if not self.received:
-            self.received = True
-            self._timer = threading.Timer(self._delay_s, self._signal_again, [number])
-            self._timer.daemon = True
-            self._timer.start()
-        elif self._is_overdue:
-            self._is_overdue = False
-            self._overdue(_is_outside_package(frame))
+        self.note_signal(number)
 
-    def _signal_again(self, number: int) -> None:
+    def _signal_when_overdue(self) -> None:
         """Only a signal makes the main thread leave what it is doing."""
         main = threading.main_thread().ident
-        if main and signal.getsignal(number) is self:
-            self._is_overdue = True
-            signal.pthread_kill(main, number)
+        assert main is not None
+        self._done.wait(self._delay_s)
+        while not self._done.wait(_POLL_INTERVAL_S):
+            handled = [number for number in STOP_SIGNALS if signal.getsignal(number) is self]
+            if self._expects_own_signal or not handled:
+                continue
+            if self._can_interrupt(_place_of(sys._current_frames().get(main))):
+                self._expects_own_signal = True
+                signal.pthread_kill(main, handled[0])
 
 
-def _is_outside_package(frame: FrameType | None) -> bool:
-    """Whether the script's own code is running, and not as a callback. ``launch()`` only starts a script."""
+def _place_of(frame: FrameType | None) -> Place:
+    """The innermost call of a module or of this package decides. ``launch()`` only starts a script."""
     while frame:
         module = frame.f_globals.get("__name__", "")
         if module == f"{__package__}.launch":
             break
         if module.startswith("gossamer."):
-            return False
+            return Place.PACKAGE
+        if module == "torch.nn.modules.module" and frame.f_code.co_name.endswith("_call_impl"):
+            return Place.FORWARD_PASS
         frame = frame.f_back
-    return True
+    return Place.SCRIPT
 
 
 def _discard_closed_output() -> None:

@@ -182,6 +182,10 @@ class FrameworkGossip(DdpGossip):
         """
         self._keep_weights_on_stop(self.output_dir or os.path.abspath(directory), remedy)
 
+    def note_stop_signal(self, number: int) -> None:
+        """For a framework's signal handler. Unlike ``request_stop()``, it may cut a long step short."""
+        self._loop.note_stop_signal(number)
+
     def stop_if_requested(self, save: Callable[[], None]) -> None:
         """Call between the steps of a fixed run. After a stop request, all peers call ``save`` and exit."""
 

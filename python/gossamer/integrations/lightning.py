@@ -634,7 +634,8 @@ def _handle_sigterm_locally(trainer: Any) -> None:
 
     The signal makes a stop request instead.
     """
-    trainer._signal_connector._sigterm_notifier_fn = lambda *_: trainer.strategy.gossip.request_stop()
+    signals = trainer._signal_connector
+    signals._sigterm_notifier_fn = lambda number, _: trainer.strategy.gossip.note_stop_signal(number)
     trainer.fit_loop.epoch_loop._broadcast_sigterm_tensor = lambda: None
 
 

@@ -215,3 +215,36 @@ def test_nodes_keep_their_work(wrap, is_plain, is_blocked):
     codes, trained = zip(*on_nodes(stop), strict=True)
     assert set(codes) == {143 if is_plain else 130}
     torch.testing.assert_close(on_nodes(load), list(trained))
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("place", ["step", "evaluate"])
+@pytest.mark.parametrize("wrap", [unwrapped, replicate, pytest.param(shard, marks=needs_fsdp)])
+def test_nodes_save_during_a_long_forward_pass(wrap, place):
+    def run(node, stops):
+        def delay(*_):
+            if stops and gossip.step == 3 and torch.is_grad_enabled() == (place == "step"):
+                signal.raise_signal(signal.SIGTERM)
+                time.sleep(TIMEOUT_S)
+                pytest.fail("the pass has outlasted the grace period")
+
+        def evaluate():
+            return model(torch.zeros(1, layers[0].in_features)).sum()
+
+        layers = mlp()
+        layers[1].register_forward_hook(delay)
+        model = wrap(layers, node)
+        optimizer = sgd(model)
+        settings = {"exact_steps": 100, "out": "out", "timeouts": {"stop": "8 s"}}
+        gossip = join(model, optimizer, node_group=node, evaluate=evaluate, evaluate_every=3, **settings)
+        weights = {}
+        with pytest.raises(SystemExit, match="130") if stops else gossip:
+            for step in gossip.steps(4):
+                weights[step] = whole(model)
+                train(model, optimizer, 1)
+                weights[step + 1] = whole(model)
+        assert stops or min(weights) == 3
+        return weights[3]
+
+    trained = on_nodes(lambda node: run(node, stops=True))
+    torch.testing.assert_close(on_nodes(lambda node: run(node, stops=False)), trained)

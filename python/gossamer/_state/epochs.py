@@ -24,7 +24,10 @@ _END = object()
 # Checksums of the discrete values of batches, such as labels and tokens, and of the floating-point values.
 _Digest = tuple[int, int]
 _DIGEST_ELEMENTS = 256  # per tensor; hashing whole images would slow down the steps
-_COMPARED_BATCHES = 64  # per epoch, to find out whether a loader shuffles
+# To find out whether a loader shuffles. The limit on samples is per epoch, which may be nearly endless.
+_COMPARED_EPOCHS = 8
+_COMPARED_SAMPLES = 1 << 17
+_SHORT_EPOCH = 64  # with fewer batches, an order may repeat by chance
 
 
 class EpochBatches:
@@ -360,6 +363,7 @@ class Epochs:
         A slow peer leaves some of its batches out, and a fast one begins them again.
         """
         items: Iterator[Any] | None = None
+        has_completed_pass = False
         while self._open == self._epoch == epoch:
             end = (self._first_step or 0) + length
             loop.set_total(end)
@@ -368,6 +372,8 @@ class Epochs:
                 if self._epoch != epoch:
                     return
             if loop.step >= end:
+                if not has_completed_pass:
+                    complete_pass(self._loader)
                 self._leave_shared_pass()
                 self._end(end)
                 self.ending = epoch
@@ -379,6 +385,7 @@ class Epochs:
             if not loop.confirm_iteration():
                 return
             if (item := next(items, _END)) is _END:
+                has_completed_pass = True
                 at_start = self._random
                 items = self._items_from(0, group)[0]
                 self._random = at_start
@@ -597,10 +604,11 @@ def samplers_of(loader: Any) -> list[Any]:
 
 
 def reshuffles(loader: Any) -> bool:
-    """Returns whether a data loader serves its samples in another order in each epoch.
+    """Returns whether a data loader begins each epoch with other samples.
 
-    Only then may a slow peer leave out its last batches, which would otherwise always be the same ones. The
-    function draws indices from a copy of the sampler. It loads no data, and keeps all random states.
+    Only then may a slow peer leave out its last batches. It would always miss the same samples if the order
+    were fixed, or shuffled only within sorted buckets. The function draws indices from a copy of the
+    sampler. It loads no data, and keeps all random states.
     """
     samplers = samplers_of(loader)
     length = _exact_length(loader)
@@ -616,19 +624,47 @@ def reshuffles(loader: Any) -> bool:
         logger.warning("cannot tell whether the sampler shuffles, because it cannot be copied: %s", error)
         return False
 
-    orders = set()
     with rng.preserved():
-        for epoch in range(2 + _COMPARED_BATCHES // length):  # a short epoch may repeat by chance
-            for sampler in copies:
-                if hasattr(sampler, "set_epoch"):
-                    sampler.set_epoch(epoch)
-            indices = iter(copies[0])
-            orders.add(_digest(list(itertools.islice(indices, _COMPARED_BATCHES)), (0, 0)))
-            if len(orders) > 1:
+        first = _draw_epoch(copies, 0)
+        third = math.ceil(len(first) / 3)
+        early = set(first[:-third])
+        has_late_samples = not early.issuperset(first)  # unless each is drawn many times
+        for epoch in range(1, _COMPARED_EPOCHS + _SHORT_EPOCH // length):
+            order = _draw_epoch(copies, epoch)
+            if order != first and not (has_late_samples and early.issuperset(order[:third])):
                 return True
-            if not any(hasattr(sampler, "set_epoch") for sampler in copies):
-                _drop(indices, length + 1)  # it may count its epochs by itself, at their ends
     return False
+
+
+def _draw_epoch(samplers: list[Any], epoch: int) -> list[Any]:
+    """Returns the first indices of an epoch in a hashable form. ``samplers`` is from ``samplers_of()``."""
+    for sampler in samplers:
+        if hasattr(sampler, "set_epoch"):
+            sampler.set_epoch(epoch)
+    return [index if isinstance(index, int) else _digest(index, (0, 0)) for index in _indices(samplers[0])]
+
+
+def _indices(sampler: Any) -> Iterator[Any]:
+    """Returns up to ``_COMPARED_SAMPLES`` indices of a pass, whether or not the sampler forms batches."""
+
+    def as_batch(item: Any) -> Iterable[Any]:
+        if isinstance(item, np.ndarray | np.generic | torch.Tensor):
+            item = item.tolist()
+        return item if isinstance(item, list | tuple | range) else [item]
+
+    return itertools.islice(itertools.chain.from_iterable(map(as_batch, sampler)), _COMPARED_SAMPLES)
+
+
+def complete_pass(loader: Any) -> None:
+    """Makes up for a pass that was abandoned, over a loader for which ``reshuffles()`` holds.
+
+    A sampler that changes its order at the end of a pass would otherwise repeat it in every epoch. This
+    draws as many indices as ``reshuffles()`` did. It loads no data, and keeps all random states.
+    """
+    states = _generator_states(loader)
+    with rng.preserved():
+        collections.deque(_indices(samplers_of(loader)[0]), maxlen=0)
+    _set_generator_states(loader, states)
 
 
 def _communicates(loader: Any) -> bool:

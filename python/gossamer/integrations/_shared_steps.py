@@ -16,7 +16,7 @@ from transformers import Trainer
 from transformers.trainer_utils import has_length
 
 from .._runtime.errors import ConfigError
-from .._state.epochs import reshuffles
+from .._state.epochs import complete_pass, reshuffles
 from ._common import FrameworkGossip
 
 
@@ -76,13 +76,16 @@ class SharedSteps:
         if is_stream:  # a pass ends only with the data, even if this peer takes all steps of the job
             for name in "num_update_steps_per_epoch", "steps_in_epoch":
                 arguments[name] *= self._gossip.world_size
-        self._is_extra_pass = False
+        self._is_extra_pass = has_completed_pass = False
         with self._intercepting_callbacks():
             while not self._is_over:
                 self._pass_steps = 0
                 run_pass(**arguments)
+                has_completed_pass |= self._is_extra_pass or self._pass_steps == self._length
                 self._is_extra_pass, arguments["resume_from_checkpoint"] = True, None
                 arguments["epoch"] += is_stream
+        if not is_stream and not has_completed_pass:
+            complete_pass(self._loader)
 
     def _begin_epoch(self, arguments: dict[str, Any]) -> None:
         self._epoch, self._first = arguments["epoch"], self._trainer.state.global_step

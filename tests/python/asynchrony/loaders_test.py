@@ -6,7 +6,13 @@ import numpy
 import pytest
 import torch
 from helpers.training import scalar_model, sgd
-from torch.utils.data import DataLoader, DistributedSampler, SubsetRandomSampler, WeightedRandomSampler
+from torch.utils.data import (
+    DataLoader,
+    DistributedSampler,
+    RandomSampler,
+    SubsetRandomSampler,
+    WeightedRandomSampler,
+)
 
 import gossamer
 from gossamer._state.epochs import reshuffles
@@ -31,6 +37,10 @@ class Permuted:
         self.passes += 1
 
 
+def shuffle_within_buckets(indices, _):
+    indices.sort(key=lambda index: (index // 16, numpy.random.random()))
+
+
 SHUFFLED = {
     "shuffle": lambda: {"shuffle": True},
     "generator": lambda: {"shuffle": True, "generator": torch.Generator().manual_seed(1)},
@@ -42,6 +52,7 @@ SHUFFLED = {
 }
 ORDERED = {
     "sequential": dict,
+    "sorted buckets": lambda: {"sampler": Permuted(shuffle_within_buckets)},
     "distributed in order": lambda: {"sampler": DistributedSampler(DATA, 1, 0, shuffle=False)},
     "one permutation": lambda: {"sampler": Permuted(lambda indices, _: random.Random(0).shuffle(indices))},
 }
@@ -59,6 +70,10 @@ def test_finds_out_whether_a_loader_shuffles_without_changing_its_order(kind):
     loader = new_loader()
     assert reshuffles(loader) == (kind in SHUFFLED)
     assert list(loader) == expected
+
+
+def test_does_not_read_an_endless_epoch():
+    assert reshuffles(DataLoader(DATA, 4, sampler=RandomSampler(DATA, replacement=True, num_samples=10**15)))
 
 
 def batches_by_epoch(kind, total=2, directory=None):
@@ -86,6 +101,14 @@ def batches_by_epoch(kind, total=2, directory=None):
 def test_fast_peer_takes_over_only_shuffled_batches(kind):
     steps = [sum(map(len, epochs)) for epochs in batches_by_epoch(kind)]
     assert steps == (pytest.approx([60, 20], abs=3) if kind in SHUFFLED else [40, 40])
+
+
+def test_sampler_that_counts_its_passes_advances_on_a_slow_peer():
+    _, slow = batches_by_epoch("counting")
+    loader = DataLoader(DATA, 4, **LOADERS["counting"]())
+    for batches in slow:
+        expected = [batch.tolist() for batch in loader]
+        assert all(batch in expected for batch in batches)
 
 
 def test_equal_generators_stay_equal_across_epochs_and_checkpoints(tmp_path):

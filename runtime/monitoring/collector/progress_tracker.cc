@@ -115,4 +115,21 @@ StatusReport ProgressTracker::take_report(std::uint64_t step, std::uint64_t exac
   return report;
 }
 
+double seconds_left_with_fragments(const StatusReport& report, const FragmentSchedule& fragments, Round round,
+                                   std::uint64_t steps_per_round, double shortest_step_s) {
+  const bool can_speed_up = report.left_s > 0 && report.step_s > shortest_step_s;
+  if (!can_speed_up) return report.left_s;
+  const double current = fragments.count_in(round);
+  const auto relative_time = [&](Round later) {
+    return std::max(current / fragments.count_in(later), shortest_step_s / report.step_s);
+  };
+
+  const Round rounds_left = (report.steps - report.step + steps_per_round - 1) / steps_per_round;
+  const Round end = round + rounds_left;
+  double total = 0;
+  for (; round < end && fragments.count_in(round) < fragments.count; ++round) total += relative_time(round);
+  total += relative_time(round) * static_cast<double>(end - round);
+  return report.left_s * total / static_cast<double>(rounds_left);
+}
+
 }  // namespace gossamer

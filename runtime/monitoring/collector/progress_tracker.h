@@ -12,6 +12,7 @@
 #include <string>
 
 #include "base/clock.h"
+#include "gossip/fragment_schedule.h"
 #include "runtime/monitoring/metrics/records.h"
 
 namespace gossamer {
@@ -78,5 +79,10 @@ class ProgressTracker {
   double loss_ = kUnknown;    // the mean of `losses_` values, or the last reported one
   std::uint64_t losses_ = 0;  // since the last report
 };
+
+// Returns the time left of `report`, corrected for the doublings of `fragments` after `round`. Each halves
+// the time of a step, down to `shortest_step_s`.
+double seconds_left_with_fragments(const StatusReport& report, const FragmentSchedule& fragments, Round round,
+                                   std::uint64_t steps_per_round, double shortest_step_s);
 
 }  // namespace gossamer

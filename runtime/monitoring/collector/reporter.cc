@@ -10,6 +10,7 @@
 
 #include "base/text.h"
 #include "gossip/algorithms.h"
+#include "runtime/config/composition.h"
 #include "runtime/monitoring/collector/output_dir.h"
 #include "runtime/monitoring/metrics/bottleneck.h"
 #include "runtime/session/exchange/planner.h"
@@ -22,6 +23,12 @@ std::uint64_t timing_period(const SynchronizationOptions& schedule) {
   constexpr std::uint64_t kAsynchronousExchanges = 8;  // the step of such a job advances unevenly
   if (schedule.mode == Synchronization::async) return kAsynchronousExchanges * schedule.local_steps;
   return schedule.local_steps;
+}
+
+// The fragments of a run. Their number comes from the session's `schedule`, because a plan may have chosen
+// it.
+FragmentSchedule planned_fragments(const RunConfig& run, const SynchronizationOptions& schedule) {
+  return {.count = schedule.fragments, .gradual = schedule.fragments > 1 && supports_gossip_fragments(run)};
 }
 
 // Returns the modification time of the summary in `directory`, or 0 if there is none.
@@ -228,7 +235,11 @@ void Reporter::count_step(std::uint64_t step, std::uint64_t taken, double loss, 
 void Reporter::time_step(std::size_t members) {
   if (!speedup_estimate_) return;
   speedup_estimate_->set_exact_steps(session_->schedule().exact_steps, session_->has_slow_link());
-  speedup_estimate_->set_fragments(session_->fragments_in_step());
+  if (const FragmentSchedule fragments = planned_fragments(run_, session_->schedule()); fragments.gradual) {
+    // The waits for larger fragments must not count towards the time left or the bottleneck.
+    if (speedup_estimate_->set_fragments(fragments.count_in(stats().next_round)))
+      progress_.restart(intervals_.step());
+  }
   speedup_estimate_->count_step(intervals_.step(), elapsed(), seconds(counters_.last_compute_time()), members,
                                 timing_period(session_->schedule()));
   if (speedup_estimate_->take_due()) log_speedup_estimate(speedup_text());
@@ -237,8 +248,9 @@ void Reporter::time_step(std::size_t members) {
 std::string Reporter::speedup_text() const {
   const std::string estimate = speedup_estimate_->text();
   if (estimate.empty() || !aggregator_.active()) return estimate;
+  const bool is_asynchronous = session_->schedule().mode == Synchronization::async;
   const std::string bottleneck =
-      describe_bottleneck(status_reports_->latest(), session_->uplinks(), peer_names());
+      describe_bottleneck(status_reports_->latest(), session_->uplinks(), peer_names(), is_asynchronous);
   if (bottleneck.empty()) return estimate;
   return estimate + "; " + bottleneck;
 }
@@ -374,6 +386,12 @@ StatusReport Reporter::take_status() {
   if (!session_) return progress_.take_report(intervals_.step(), /*exact_steps=*/0);
   StatusReport report = progress_.take_report(intervals_.step(), session_->schedule().exact_steps);
   SessionStats stats = training_stats();
+  if (const SynchronizationOptions& schedule = session_->schedule(); report.step > schedule.exact_steps) {
+    const double slowest_compute_s = session_->planner().plan().compute_seconds.value_or(0);
+    report.left_s =
+        seconds_left_with_fragments(report, planned_fragments(run_, schedule), stats.next_round,
+                                    schedule.local_steps, std::max(report.compute_s, slowest_compute_s));
+  }
   report.round = stats.next_round;
   if (!stats.waiting_for.empty() && report.round > 0) --report.round;  // the last round is still open
   report.seconds = aggregator_.run_seconds();

@@ -27,7 +27,8 @@ std::string describe_limiting_link(PeerId from, PeerId to, std::span<const doubl
 }  // namespace
 
 std::string describe_bottleneck(const std::map<PeerId, StatusReport>& reports,
-                                std::span<const double> uplinks, const PeerNames& names) {
+                                std::span<const double> uplinks, const PeerNames& names,
+                                bool is_asynchronous) {
   std::vector<PeerId> peers;
   for (const auto& [peer, report] : reports)
     if (report.phase > RunPhase::exact_start && report.compute_s >= 0 && report.waiting_share >= 0)
@@ -53,11 +54,16 @@ std::string describe_bottleneck(const std::map<PeerId, StatusReport>& reports,
         describe_peer(slowest, names), format_step_time(computing(slowest)),
         format_step_time(computing(fastest)));
 
-  // In an asynchronous run, a slow link holds up only the peers at its ends.
   const PeerId sender = std::ranges::max(peers, {}, busiest_link);
-  if (all_wait_for_links || sending(sender) >= most_waiting)
-    return describe_limiting_link(sender, reports.at(sender).busiest_link, uplinks, names);
-  return "no single machine or link limits the job, but the peers wait because their step times vary";
+  const std::string link = describe_limiting_link(sender, reports.at(sender).busiest_link, uplinks, names);
+  if (all_wait_for_links) return link;
+  // The rest of the speedup line describes one peer, which may not be among those that wait.
+  if (is_asynchronous && sending(sender) >= most_waiting)
+    return fmt::format("some peers wait up to {:.0f} % of the time, because {}", 100 * most_waiting, link);
+  return fmt::format(
+      "no single machine or link limits the job, but peers wait up to {:.0f} % of the time because their "
+      "step times vary",
+      100 * most_waiting);
 }
 
 }  // namespace gossamer

@@ -2,6 +2,7 @@
 //
 // If even the peer that waits least waits noticeably, no machine is to blame, and the cause is the link that
 // is busy for the longest. If only some peers wait, the cause is the peer that computes for the longest.
+// Only in an asynchronous run can a link hold up some peers without the others.
 #pragma once
 
 #include <map>
@@ -15,6 +16,7 @@ namespace gossamer {
 // Returns a clause that names the bottleneck and a remedy, or "" unless at least two peers have timed their
 // steps after the exact start. `uplinks` has the measured bytes per second by rank, and may be empty.
 std::string describe_bottleneck(const std::map<PeerId, StatusReport>& reports,
-                                std::span<const double> uplinks, const PeerNames& names);
+                                std::span<const double> uplinks, const PeerNames& names,
+                                bool is_asynchronous);
 
 }  // namespace gossamer

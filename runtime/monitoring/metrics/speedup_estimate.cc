@@ -44,11 +44,13 @@ void SpeedupEstimate::set_exact_steps(std::uint64_t steps, bool has_slow_link) {
 }
 
 // Keeps the latest few times, so that a run which ends soon afterwards still has an estimate.
-void SpeedupEstimate::set_fragments(std::uint32_t fragments) {
-  if (std::exchange(fragments_, fragments) == fragments || !gossip_) return;
+bool SpeedupEstimate::set_fragments(std::uint32_t fragments) {
+  if (std::exchange(fragments_, fragments) == fragments) return false;
+  if (!gossip_) return true;
   while (gossip_->times.size() > kFewestTimes) gossip_->times.pop_front();
   gossip_->first = now_;
   gossip_->before = read_();
+  return true;
 }
 
 bool SpeedupEstimate::has_short_start() const {

@@ -42,7 +42,8 @@ class SpeedupEstimate {
   // transfers dominate those steps and vary little, so the faster of only two is a fair baseline.
   void set_exact_steps(std::uint64_t steps, bool has_slow_link);
   // Call before count_step() with the current number of fragments. A change makes earlier times obsolete.
-  void set_fragments(std::uint32_t fragments);
+  // Returns whether the number has changed.
+  bool set_fragments(std::uint32_t fragments);
   // Call when the next step does not continue the last one, as after loading a checkpoint.
   void interrupt();
   // Sets the similarity of the update's direction to that of DDP (1 is the same), which text() mentions.

@@ -94,7 +94,7 @@ def test_dashboard_knows_the_total_of_epochs(tmp_path):
         assert shown_total() == gossip.step == 15
 
 
-def simulate_sites(directory, algorithm, steps, **network):
+def simulate_sites(directory, algorithm, steps, fragments=1, **network):
     """Returns the summary and the kinds of incidents of four sites that train 10 million parameters."""
 
     def train():
@@ -108,9 +108,9 @@ def simulate_sites(directory, algorithm, steps, **network):
                 session.exchange(model, 0.1)
             session.finish(model)
 
-    settings = {"synchronization": {"fragments": 1}}
+    settings = {"synchronization": {"fragments": fragments}}
     if algorithm != "auto":
-        settings = {"algorithm": algorithm, "preset": "tuned", "exact_steps": 3}
+        settings |= {"algorithm": algorithm, "preset": "tuned", "exact_steps": 3}
     network |= {"routed": False, "latency": "5 ms", "emulated_model": {"parameters": 10_000_000}}
     gossamer.simulate(train, 4, network=network, out=directory, **settings)
     incidents = directory / "incidents.jsonl"
@@ -144,6 +144,11 @@ def test_slow_link_is_named_and_is_no_stall(algorithm, peer, tmp_path):
         assert one["compute_s"] + one["wait_s"] == pytest.approx(one["wall_s"], rel=0.001)
         timed = [one["phases"].get(phase, 0) for phase in ("exact start", "training", "saving")]
         assert sum(timed) == pytest.approx(one["wall_s"])
+
+
+def test_link_is_not_blamed_for_the_steps_with_fewer_fragments(tmp_path):
+    summary, _ = simulate_sites(tmp_path, "auto", 45, fragments=4, compute="1 s", nic_bandwidth="6 Mbit/s")
+    assert "only the computation limits the job" in summary["verdict"]
 
 
 def test_accumulating_batches_hides_a_slow_link(tmp_path):

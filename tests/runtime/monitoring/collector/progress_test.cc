@@ -4,6 +4,7 @@
 #include "runtime/config/launch_info.h"
 #include "runtime/launcher/restart_policy.h"
 #include "runtime/monitoring/collector/progress_tracker.h"
+#include "runtime/monitoring/metrics/bottleneck.h"
 #include "runtime/monitoring/report/progress_display.h"
 #include "runtime/session/data_plane/transfer_tracker.h"
 
@@ -49,6 +50,49 @@ TEST(ProgressTracker, DoesNotExtrapolateTheExactStart) {
   job.tracker.restart(0);
   job.train(2, 1, 129);
   EXPECT_NEAR(job.tracker.take_report(2, /*exact_steps=*/3).left_s, 130 + 597, 1e-6);
+}
+
+TEST(ProgressTracker, TimeLeftForeseesTheDoublingsOfTheFragments) {
+  for (const std::uint32_t count : {1, 2, 16}) {
+    for (const double exchange_s : {0.5, 6.7, 40.0}) {
+      for (const std::uint64_t total : {20, 600}) {
+        const FragmentSchedule fragments{.count = count, .gradual = true};
+        double true_left_s = 0;
+        for (std::uint64_t left = 1; left <= total; ++left) {
+          StatusReport report{.step = total - left};
+          report.steps = total;
+          report.step_s = std::max(1.0, exchange_s / fragments.count_in(report.step));
+          report.left_s = report.step_s * static_cast<double>(left);
+          true_left_s += report.step_s;
+          ASSERT_NEAR(seconds_left_with_fragments(report, fragments, report.step, /*steps_per_round=*/1,
+                                                  /*shortest_step_s=*/1),
+                      true_left_s, 1e-6);
+        }
+      }
+    }
+  }
+}
+
+TEST(Bottleneck, BusyLinkLimitsASynchronousRunOnlyIfAllPeersWait) {
+  for (const bool is_asynchronous : {false, true}) {
+    for (const double least_waiting : {0.05, 0.25}) {
+      std::map<PeerId, StatusReport> reports;
+      for (const PeerId peer : {0, 1}) {
+        StatusReport& report = reports[peer];
+        report.phase = RunPhase::training;
+        report.compute_s = 1;
+        report.waiting_share = peer == 0 ? least_waiting : 0.3;
+        report.sending_share = 0.8;
+        report.busiest_share = 0.8;
+        report.busiest_link = 1 - peer;
+      }
+      const PeerNames unnamed = [](PeerId) { return std::string(); };
+      const std::string text = describe_bottleneck(reports, /*uplinks=*/{}, unnamed, is_asynchronous);
+      const bool all_wait = least_waiting > 0.1;
+      EXPECT_EQ(text.find("the link between") != text.npos, all_wait || is_asynchronous) << text;
+      EXPECT_EQ(text.find("wait up to 30 %") != text.npos, !all_wait) << text;
+    }
+  }
 }
 
 TEST(ProgressTracker, TimeLeftIncludesEvaluations) {

@@ -181,9 +181,11 @@ std::optional<std::string> describe_default(const ExchangeOptions& options) {
   std::string blocking_hops;
   if (options.mixing.blocking_hops > 0)
     blocking_hops = fmt::format(", mixing.blocking_hops: {}", options.mixing.blocking_hops);
+  std::string exact_steps = std::to_string(options.synchronization.exact_steps);
+  if (options.open.exact_steps) exact_steps += " unless the link is slow";
   return fmt::format(
       "using {} on {} peers (exact_steps: {}, topology: {}, compression: {}{}, overlap: {}{}){}",
-      options.algorithm, options.topology.peers, options.synchronization.exact_steps, (*topology)->name(),
+      options.algorithm, options.topology.peers, exact_steps, (*topology)->name(),
       name(options.compression.codec), hops, name(options.overlap), blocking_hops, explain_fallback(options));
 }
 

@@ -304,6 +304,12 @@ std::string describe_plan(const RunPlan& plan, const ExchangeOptions& options, c
   }
   if (const std::uint32_t fragments = options.synchronization.fragments; fragments > 1)
     text += fmt::format("; {} fragments trade some loss per step for time", fragments);
+  if (const FragmentSchedule schedule = fragment_schedule(options); schedule.gradual) {
+    const auto doublings = static_cast<Round>(std::countr_zero(schedule.count));
+    text +=
+        fmt::format(", and take full effect after the first {} gossip steps",
+                    doublings * FragmentSchedule::kRoundsPerDoubling * options.synchronization.local_steps);
+  }
   return fmt::format("{}; to reproduce this run, add {{{}}}", text, settings_of_plan(plan, options));
 }
 

@@ -56,7 +56,7 @@ Result<std::optional<ResumePoint>> CheckpointLoader::load(const std::string& dir
   GOSSAMER_TRY(take_over_run(directory, start.plan));
   // The first step is not known yet, because the program may still read the checkpoint of another run.
   if (!start.point && connection_.is_root())
-    env_.log.info("no checkpoint in {}, so this is a new run", directory);
+    env_.log.info("this job has no checkpoint of its own yet in {}", directory);
   return std::move(start.point);
 }
 
@@ -171,7 +171,14 @@ Result<> CheckpointLoader::read_algorithm_state(Reader& from) {
 
 // Reads only the history, and starts the algorithm afresh from the loaded model.
 Result<> CheckpointLoader::restart_algorithm(const ResumePoint& point, Reader& from) {
+  Planner& planner = connection_.session().planner();
+  const std::vector<PeerId> measured_order = planner.plan().order;
   GOSSAMER_TRY_ASSIGN(const SavedPosition saved, read_history(from));
+  // No state depends on the saved order of the peers, and the machines may have other ranks now.
+  if (RunPlan plan = planner.plan(); plan.is_slow() && plan.order != measured_order) {
+    plan.order = measured_order;
+    GOSSAMER_TRY(planner.adopt(encode_plan(plan)));
+  }
   saver_.restore_collectives(life_.steps() > 0 ? saved.collectives : 0);
   SavedPosition position{.job_step = life_.steps(), .own_step = life_.steps()};
   // Asynchronous peers share the work by the steps that each has really taken.

@@ -73,6 +73,7 @@ def test_logged_settings_reproduce_the_run(network, peers, fragments, capfd):
     assert planned["exact_steps"] == [3] * peers
     assert planned["bytes"][1] < 1.2 * min(planned["bytes"])
     assert f"a step should take 1 s, with 1 s of computation; {fragments} fragments trade" in line
+    assert f"full effect after the first {16 * (fragments.bit_length() - 1)} gossip steps" in line
     settings = yaml.safe_load(line.partition("add ")[2])
     assert run(FAST, peers, **settings)["weights"] == planned["weights"]
 
@@ -103,6 +104,20 @@ def test_checkpoint_keeps_its_order_if_the_config_names_the_default_graph():
     whole = run(SLOW_HUB, steps=16, prepare=lambda gossip: gossip.resume("first"), checkpoint=checkpoint)
     resumed = run(FAST, steps=16, prepare=resume, topology="matchings", preset="tuned")
     assert resumed["weights"] == whole["weights"]
+
+
+@pytest.mark.parametrize("slow_before, slow_now", [(0, 1), (1, 2)])
+def test_job_that_continues_from_the_average_orders_its_peers_anew(slow_before, slow_now):
+    def network(slow):
+        links = [{"from": slow, "to": other, "bandwidth": "10 Mbit/s"} for other in range(3) if other != slow]
+        return SLOW_HUB | {"links": links}
+
+    def resume(gossip):
+        gossip.resume("first", read_only=True)
+
+    run(network(slow_before), steps=10, prepare=lambda gossip: gossip.resume("first"))
+    sent = run(network(slow_now), steps=22, prepare=resume, synchronization={"fragments": 4})["bytes"]
+    assert sent[slow_now] < 1.2 * min(sent)
 
 
 def test_default_values_override_the_plan_of_a_checkpoint():

@@ -56,12 +56,12 @@ Result<> design(Design d) {
   const Candidate& best = found.front();
   GOSSAMER_TRY_ASSIGN(const ChangedConfig designed, reload_with_graph(run, best.spec));
   // A config that names a graph but no algorithm gets D-PSGD as published, so the user has to name it.
-  std::string purpose = "designed for algorithm: " + designed.run.algorithm;
+  std::string purpose = "run this graph with --set algorithm=" + designed.run.algorithm;
   if (designed.run.algorithm == kDefaultAlgorithm && run.tuned)
-    purpose = "designed for algorithm: auto";
+    purpose = "run this graph with --set algorithm=auto";
   else if (run.tuned)
-    purpose += ", preset: tuned";
-  purpose += "; set that together with the graph";
+    purpose += " --set preset=tuned";
+  purpose += ", for which it was designed";
   if (!d.out.empty()) {
     TopologySpec placed = best.spec;
     placed.members = network.members;

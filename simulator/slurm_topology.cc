@@ -230,6 +230,15 @@ bool merge_redundant_switches(SlurmSwitch& added, std::vector<SlurmSwitch>& swit
   return true;
 }
 
+// Returns a node of `leaf` that is also below one of `switches`, or "" if there is none.
+std::string find_shared_node(const SwitchEntry& leaf, const std::vector<SlurmSwitch>& switches,
+                             const NodeRanks& ranks) {
+  for (const std::string& node : leaf.nodes)
+    for (const SlurmSwitch& other : switches)
+      if (std::ranges::find_first_of(other.peers, ranks.at(node)) != other.peers.end()) return node;
+  return "";
+}
+
 // Computes each switch's level and peers, children first.
 Result<std::vector<SlurmSwitch>> resolve_switches(std::vector<SwitchEntry> pending, const NodeRanks& ranks) {
   std::map<std::string, SlurmSwitch> resolved;
@@ -256,10 +265,11 @@ Result<std::vector<SlurmSwitch>> resolve_switches(std::vector<SwitchEntry> pendi
       return invalid_at(entry->location,
                         fmt::format("switch {} is defined twice; remove one definition", entry->name));
     if (!merge_redundant_switches(current, switches))
-      return invalid_at(entry->location,
-                        fmt::format("switch {} partially overlaps another leaf switch; only trees are "
-                                    "supported, so list each node under one of them",
-                                    entry->name));
+      return invalid_at(
+          entry->location,
+          fmt::format("switch {} partially overlaps another leaf switch, at node {}; only trees "
+                      "are supported, so list each node under one of them",
+                      entry->name, find_shared_node(*entry, switches, ranks)));
     if (!peers.empty()) switches.push_back(std::move(current));
     pending.erase(entry);
   }

@@ -223,7 +223,8 @@ TEST_F(SlurmNetwork, RejectsInvalidInput) {
       {"SwitchName=a Nodes=n[3-1]", "invalid host list"},
       {"SwitchName=a Nodes=n1\nSwitchName=a Nodes=n2", "f:2: switch a is defined twice"},
       {"SwitchName=a Nodes=n1\nSwitchName=b Switches=a,b", "cycle"},
-      {"SwitchName=a Nodes=n[1-2]\nSwitchName=b Nodes=n[2-3]", "partially overlaps"},
+      {"SwitchName=a Nodes=n[1-2]\nSwitchName=b Nodes=n[2-3]",
+       "partially overlaps another leaf switch, at node n2"},
       {"SwitchName=a Nodes=n1\nSwitchName=b Nodes=n2", "no switch in common"}};
   for (const auto& [text, expected] : cases) expect_error(parse_slurm_topology(text, "f", "", 1), expected);
 }

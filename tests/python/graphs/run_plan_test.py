@@ -78,6 +78,29 @@ def test_logged_settings_reproduce_the_run(network, peers, fragments, capfd):
     assert run(FAST, peers, **settings)["weights"] == planned["weights"]
 
 
+@pytest.mark.parametrize("sizes", [[16], [16, 10_000]])
+@pytest.mark.parametrize("network", [SLOW, FAST], ids=["bf16", "fp32"])
+def test_exact_start_does_not_round_buffers(network, sizes):
+    expected = [torch.randn(size) for size in sizes] + [torch.arange(-999, 999, 37), torch.randn(9) > 0]
+
+    def train():
+        model = nn.Linear(128, 256)
+        for index, buffer in enumerate(expected):
+            model.register_buffer(f"buffer{index}", buffer.clone(), persistent=False)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+        with gossamer.join(model, optimizer, out=None) as gossip:
+            if gossip.rank > 0:
+                for buffer in model.buffers():
+                    buffer.zero_()
+            for _ in gossip.steps(4):
+                optimizer.zero_grad()
+                model(torch.ones(128) + gossip.rank).sum().backward()
+                optimizer.step()
+            return all(map(torch.equal, model.buffers(), expected))
+
+    assert all(gossamer.simulate(train, 3, network=network).values)
+
+
 def test_explicit_settings_win_and_a_fast_link_changes_nothing(capfd):
     assert run(SLOW_HUB, steps=30, **UNPLANNED)["weights"] == run(FAST, steps=30)["weights"]
     assert "the link still limits the job, so set synchronization.fragments to 4" in logged_plan(capfd)

@@ -32,6 +32,51 @@ bool contains_address(const std::unique_ptr<Region>& mailbox, const auto& mapped
          });
 }
 
+// Returns the mean time that a payload has taken to reach `peer`, or zero if none has. It omits the payloads
+// that are on their way, so that it does not grow while the peer is stopped.
+Duration mean_transfer_time(const auto& peer) {
+  if (peer.remote_received == 0) return {};
+  Duration total = peer.sending_time;
+  if (peer.sending_since && !peer.unacked.empty() && peer.unacked.front().sent)
+    total -= *peer.sending_since - *peer.unacked.front().sent;
+  return std::max(total, Duration{}) / static_cast<Duration::rep>(peer.remote_received);
+}
+
+// A hop follows the previous phase of its chunk, and a first hop follows the later hops of the last round.
+bool is_previous_hop(const PayloadHeader& earlier, const PayloadHeader& later) {
+  if (later.phase == 0) return earlier.round + 1 == later.round && earlier.phase > 0;
+  return earlier.round == later.round && earlier.bucket == later.bucket && earlier.phase + 1 == later.phase;
+}
+
+// Returns the time until which `payload` is held back, unless the previous hop arrives first.
+//
+// A late peer already has its neighbours' payloads, so it can send several hops at once. They would share its
+// NIC, and the first one, for which a neighbour is waiting, would arrive with the last. That neighbour would
+// be late in turn, and all further rounds would take up to twice as long. On a socket, it is not enough that
+// the put has completed, because another connection can overtake the bytes that the kernel still holds.
+//
+// Waiting costs a round trip, so it applies only if most of a much longer transfer is still to come.
+Time previous_hop_deadline(const auto& peers, PeerId to, const auto& payload) {
+  constexpr int kMinRoundTrips = 4;  // per transfer
+  constexpr int kTimeoutFactor = 8;  // a transfer to a stopped peer never ends
+  Time deadline;
+  if (payload.attempts > 0) return deadline;
+  for (const auto& [id, peer] : peers) {
+    if (id == to || peer->unacked.empty() || !peer->round_trip) continue;
+    const Duration transfer_time = mean_transfer_time(*peer);
+    if (transfer_time < kMinRoundTrips * *peer->round_trip) continue;
+    Duration expected{};  // for `earlier` and the payloads before it
+    for (const auto& earlier : peer->unacked) {
+      expected += transfer_time;
+      const bool is_pending = !earlier.sent || earlier.in_flight || earlier.awaits_ack;
+      if (!is_pending || earlier.zero_copy || !is_previous_hop(earlier.header, payload.header)) continue;
+      const Duration head_start = payload.ready - earlier.sent.value_or(payload.ready);
+      if (head_start < expected / 2) deadline = std::max(deadline, earlier.ready + kTimeoutFactor * expected);
+    }
+  }
+  return deadline;
+}
+
 }  // namespace
 
 Result<std::uint32_t> payload_checksum(PayloadBytes<const std::byte> bytes) {
@@ -369,6 +414,7 @@ bool Channels::put(Peer& peer, Unacked& sent) {
     write_region(zero_copy, request.source->remote());
     request = {.notification = zero_copy.view(), .token = next_token_};
   }
+  if (request.size > 0 && clock_.now() < previous_hop_deadline(peers_, peer.id, sent)) return false;
   if (request.size > 0 && !puts_.empty()) {
     const Time from = earliest_start(sent);
     if (clock_.now() < from) return false;
@@ -718,8 +764,9 @@ Time Channels::next_deadline() const {
       Time due = clock_.now() + std::chrono::milliseconds(1);
       if (sent.sent) {
         due = *sent.sent + retry_interval(sent.attempts - 1);
-      } else if (!sent.zero_copy && !puts_.empty()) {
-        due = std::max(due, earliest_start(sent));
+      } else if (!sent.zero_copy) {
+        due = std::max(due, previous_hop_deadline(peers_, id, sent));
+        if (!puts_.empty()) due = std::max(due, earliest_start(sent));
       }
       next = std::min(next, due);
     }

@@ -30,15 +30,12 @@ class Case(NamedTuple):
     parameters: int
     megabits: float
     delay_ms: int  # one way
-    must_match: bool = True
 
 
 CASES = {
     "The default": Case({"algorithm": "auto", "exact_steps": 0}, 2**16, 100, 1500),
-    # The real run is much slower than predicted, for a reason that is not known yet.
-    "The default on a saturated link": Case(
-        {"algorithm": "auto", "exact_steps": 0}, 2**20, 0.4, 0, must_match=False
-    ),
+    # A step takes almost twice as long if a hop can overtake the previous one on another connection.
+    "The default on a saturated link": Case({"algorithm": "auto", "exact_steps": 0}, 2**20, 0.4, 0),
     "CHOCO-SGD on a ring": Case({"algorithm": "choco-sgd"}, 2**18, 0.4, 0),
     # A window holds a third of the model, so the round trips limit this run.
     "D-PSGD on a ring, `buffer_mib: 0.25`": Case(
@@ -143,7 +140,7 @@ def main():
         predicted, measured = runs[name].result()
         link = f"{case.megabits} Mbit/s, {case.delay_ms} ms"
         print(f"| {name} | {case.parameters:,} | {link} | {predicted:.2f} s | {measured:.2f} s |", flush=True)
-        if case.must_match and abs(predicted / measured - 1) > TOLERANCE:
+        if abs(predicted / measured - 1) > TOLERANCE:
             failures.append(name)
     if failures:
         print(f"prediction error above {TOLERANCE:.0%}: {'; '.join(failures)}")

@@ -125,6 +125,21 @@ def test_emulation_does_not_change_the_weights(algorithm):
     numpy.testing.assert_array_equal(emulated, plain)
 
 
+@pytest.mark.parametrize(("peers", "hops"), [(4, 2), (8, 3)])
+def test_hops_keep_a_saturated_link_busy(peers, hops):
+    """Jitter makes some peers late, whose hops must not compete with each other for the NIC."""
+    parameters, bytes_per_second = 125_000_000, 50e6 * hops
+    network = {
+        "nic_bandwidth": f"{bytes_per_second / 1e6} MB/s",
+        "latency": "50 us",
+        "compute": {"lognormal": "280 ms", "sigma": 0.05},
+        "emulated_model": {"parameters": parameters},
+    }
+    seconds, *_ = simulate(20_000, GOSSIP["auto"], network, peers)
+    payload_bytes = parameters * 34 / 256
+    assert seconds == pytest.approx(hops * payload_bytes / bytes_per_second, rel=0.1)
+
+
 def test_model_that_is_too_small_to_emulate_the_windows_is_rejected():
     network = {"latency": "20 ms", "emulated_model": {"parameters": "1 G"}}
     with pytest.raises(gossamer.ConfigError, match=r"train one with at least \d+ parameters"):

@@ -43,7 +43,7 @@ STYLE = {
 
 def render(item: griffe.Object) -> str:
     text = griffe2md.render_object_docs(item, griffe2md.default_config | STYLE)
-    text = re.sub(r"\[([\w.]+)\]\(#[\w.]+\)", r"\1", text)  # most types are not on this page
+    text = re.sub(r"\[([\w.*]+)\]\(#[\w.]+\)", r"\1", text)  # most types are not on this page
     text = re.sub(r"::$", ":", text, flags=re.M)
     text = re.sub(r"</?code>", "`", text)
     text = re.sub(r"^- \*\*(\*+\w+)\*\*", r"- **`\1`**", text, flags=re.M)  # *args and **kwargs

@@ -12,7 +12,7 @@ EPOCHS = 8  # of six steps each; the momentum is split from step 33 on
 
 
 class Quadratic(nn.Module):
-    """Ignores its batch, because each framework has its own order. Its gradients are too small to be clipped."""
+    """Ignores its batch, because each framework has its own order. Its gradients are too small to clip."""
 
     def __init__(self):
         super().__init__()

@@ -48,7 +48,7 @@ class SharedMoments(Estimator):
 
 
 def _as_operand(moment: Tensor, weights: Tensor, device: torch.device) -> Tensor:
-    """Returns the tensor itself if the kernels can use it, and otherwise a copy in the order of its weights."""
+    """Returns the tensor if the kernels can use it, and otherwise a copy in the order of its weights."""
     is_plain = type(moment) is Tensor and moment.dtype in FLOAT_TYPES
     if is_plain and moment.device == device:
         return in_order_of(moment, weights)

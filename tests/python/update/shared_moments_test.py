@@ -33,7 +33,7 @@ def fit(
     dtype=torch.float32,
     **settings,
 ):
-    """Peer 0 has samples around 0 with a weight of 8, and the others around 1. Their mean is 1/9 for two peers.
+    """Peer 0 has samples around 0 with a weight of 8, and the others around 1. Two peers average 1/9.
 
     Adam alone would divide the weights out, and end near 1/2. Returns the model and its second moments.
     """

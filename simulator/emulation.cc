@@ -12,6 +12,16 @@
 #include "simulator/routing.h"
 
 namespace gossamer::sim {
+namespace {
+
+std::vector<std::size_t> elements_per_chunk(const BufferPlan& plan) {
+  std::vector<std::size_t> sizes;
+  for (const std::vector<Bucket>& bucket : plan.chunks())
+    for (const Bucket& chunk : bucket) sizes.push_back(chunk.layout.size());
+  return sizes;
+}
+
+}  // namespace
 
 Layout emulated_layout(const Layout& trained, double parameters) {
   double matrices = 0;
@@ -41,8 +51,9 @@ Result<EmulatedPayloads> EmulatedPayloads::create(const ExchangeOptions& run, co
                                                   const Layout& trained, double parameters) {
   const Layout& emulated = *run.emulated_model;
   const BufferPlan plan(run, topology, trained);
+  const BufferPlan emulated_plan(run, topology, emulated);
   GOSSAMER_TRY_ASSIGN(const std::size_t trained_bytes, plan.encoded_bytes());
-  GOSSAMER_TRY_ASSIGN(const std::size_t layout_bytes, BufferPlan(run, topology, emulated).encoded_bytes());
+  GOSSAMER_TRY_ASSIGN(const std::size_t layout_bytes, emulated_plan.encoded_bytes());
   // The shapes of the emulated tensors are rounded, whereas the traffic should be exact.
   const double emulated_bytes =
       static_cast<double>(layout_bytes) * parameters / static_cast<double>(emulated.size());
@@ -61,7 +72,22 @@ Result<EmulatedPayloads> EmulatedPayloads::create(const ExchangeOptions& run, co
     payloads.bytes_per_byte_ = emulated_bytes / static_cast<double>(trained_bytes);
   if (flow.pattern == TrafficPlan::Pattern::direct)
     payloads.slice_elements_ = elements / static_cast<double>(plan.chunk_count() * topology.peer_count());
+  if (plan.chunk_count() == emulated_plan.chunk_count()) {
+    const std::vector<std::size_t> trained_sizes = elements_per_chunk(plan);
+    const std::vector<std::size_t> emulated_sizes = elements_per_chunk(emulated_plan);
+    for (std::size_t i = 0; i < trained_sizes.size(); ++i) {
+      const double share = static_cast<double>(emulated_sizes[i]) / static_cast<double>(emulated.size());
+      payloads.chunk_sizes_.push_back({trained_sizes[i], share * elements});
+    }
+  }
   return payloads;
+}
+
+double EmulatedPayloads::unrounded_elements(const PayloadHeader& header) const {
+  // The sizes no longer apply if the run has cut the model anew, as for the fragments of its plan.
+  const bool is_known_chunk =
+      header.bucket < chunk_sizes_.size() && chunk_sizes_[header.bucket].trained == header.count;
+  return is_known_chunk ? chunk_sizes_[header.bucket].emulated : static_cast<double>(header.count);
 }
 
 // Where possible, this counts elements, because the headers within a short payload would be scaled with its
@@ -75,7 +101,7 @@ double EmulatedPayloads::bytes(const PayloadHeader& header) const {
   if (bytes_per_byte_ && (hides_codec_ || codec == codec_)) return used * *bytes_per_byte_;
   const auto elements = static_cast<double>(header.count);
   if (codec == CodecId::none) return std::min(used, elements * sizeof(float)) * scale_;
-  if (codec == codec_) return slice_elements_.value_or(elements) * bytes_per_element_;
+  if (codec == codec_) return slice_elements_.value_or(unrounded_elements(header)) * bytes_per_element_;
   return used * scale_;
 }
 

@@ -7,6 +7,7 @@
 
 #include <cstddef>
 #include <optional>
+#include <vector>
 
 #include "base/layout.h"
 #include "base/payload.h"
@@ -30,7 +31,18 @@ class EmulatedPayloads {
   double bytes(const PayloadHeader& header) const;
 
  private:
-  double scale_ = 1;  // emulated elements per trained element
+  // The chunks of the trained model are rounded to the codec's blocks, so their proportions differ from those
+  // of the emulated model.
+  struct ChunkSize {
+    std::size_t trained;  // elements
+    double emulated;      // elements, scaled down to the trained model
+  };
+
+  // Returns the elements that a payload would have without that rounding.
+  double unrounded_elements(const PayloadHeader& header) const;
+
+  std::vector<ChunkSize> chunk_sizes_;  // empty unless both models have equally many chunks
+  double scale_ = 1;                    // emulated elements per trained element
   CodecId codec_ = CodecId::none;
   double bytes_per_element_ = 0;  // that the emulated model sends with the codec, per trained element
   // Emulated bytes per encoded byte. Set if the size of a payload does not follow from its elements.

@@ -16,8 +16,8 @@ namespace {
 
 std::vector<std::size_t> elements_per_chunk(const BufferPlan& plan) {
   std::vector<std::size_t> sizes;
-  for (const std::vector<Bucket>& bucket : plan.chunks())
-    for (const Bucket& chunk : bucket) sizes.push_back(chunk.layout.size());
+  for (std::size_t bucket = 0; sizes.size() < plan.chunk_count(); ++bucket)
+    for (const Bucket& chunk : plan.chunks(bucket)) sizes.push_back(chunk.layout.size());
   return sizes;
 }
 

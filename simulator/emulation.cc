@@ -6,6 +6,7 @@
 #include <cmath>
 
 #include "gossip/engine.h"
+#include "gossip/inbox.h"
 #include "runtime/config/buffer_plan.h"
 #include "runtime/config/composition.h"
 #include "runtime/config/exchange_profile.h"
@@ -14,10 +15,14 @@
 namespace gossamer::sim {
 namespace {
 
-std::vector<std::size_t> elements_per_chunk(const BufferPlan& plan) {
-  std::vector<std::size_t> sizes;
-  for (std::size_t bucket = 0; sizes.size() < plan.chunk_count(); ++bucket)
-    for (const Bucket& chunk : plan.chunks(bucket)) sizes.push_back(chunk.layout.size());
+// Returns the elements of each chunk, by PayloadHeader::bucket.
+std::map<std::uint32_t, std::size_t> elements_per_chunk(const BufferPlan& plan) {
+  std::map<std::uint32_t, std::size_t> sizes;
+  for (std::uint32_t bucket = 0, seen = 0; seen < plan.chunk_count(); ++bucket) {
+    const std::vector<Bucket>& chunks = plan.chunks(bucket);
+    for (std::uint32_t chunk = 0; chunk < chunks.size(); ++chunk, ++seen)
+      sizes[chunk << kBucketBits | bucket] = chunks[chunk].layout.size();
+  }
   return sizes;
 }
 
@@ -72,12 +77,13 @@ Result<EmulatedPayloads> EmulatedPayloads::create(const ExchangeOptions& run, co
     payloads.bytes_per_byte_ = emulated_bytes / static_cast<double>(trained_bytes);
   if (flow.pattern == TrafficPlan::Pattern::direct)
     payloads.slice_elements_ = elements / static_cast<double>(plan.chunk_count() * topology.peer_count());
-  if (plan.chunk_count() == emulated_plan.chunk_count()) {
-    const std::vector<std::size_t> trained_sizes = elements_per_chunk(plan);
-    const std::vector<std::size_t> emulated_sizes = elements_per_chunk(emulated_plan);
-    for (std::size_t i = 0; i < trained_sizes.size(); ++i) {
-      const double share = static_cast<double>(emulated_sizes[i]) / static_cast<double>(emulated.size());
-      payloads.chunk_sizes_.push_back({trained_sizes[i], share * elements});
+  const auto trained_sizes = elements_per_chunk(plan);
+  const auto emulated_sizes = elements_per_chunk(emulated_plan);
+  const auto is_same_chunk = [](const auto& a, const auto& b) { return a.first == b.first; };
+  if (std::ranges::equal(trained_sizes, emulated_sizes, is_same_chunk)) {
+    for (const auto& [id, size] : emulated_sizes) {
+      const double share = static_cast<double>(size) / static_cast<double>(emulated.size());
+      payloads.chunk_sizes_[id] = {trained_sizes.at(id), share * elements};
     }
   }
   return payloads;
@@ -85,9 +91,10 @@ Result<EmulatedPayloads> EmulatedPayloads::create(const ExchangeOptions& run, co
 
 double EmulatedPayloads::unrounded_elements(const PayloadHeader& header) const {
   // The sizes no longer apply if the run has cut the model anew, as for the fragments of its plan.
-  const bool is_known_chunk =
-      header.bucket < chunk_sizes_.size() && chunk_sizes_[header.bucket].trained == header.count;
-  return is_known_chunk ? chunk_sizes_[header.bucket].emulated : static_cast<double>(header.count);
+  const auto chunk = chunk_sizes_.find(header.bucket);
+  if (chunk == chunk_sizes_.end() || chunk->second.trained != header.count)
+    return static_cast<double>(header.count);
+  return chunk->second.emulated;
 }
 
 // Where possible, this counts elements, because the headers within a short payload would be scaled with its

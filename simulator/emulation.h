@@ -6,8 +6,8 @@
 #pragma once
 
 #include <cstddef>
+#include <map>
 #include <optional>
-#include <vector>
 
 #include "base/layout.h"
 #include "base/payload.h"
@@ -41,8 +41,9 @@ class EmulatedPayloads {
   // Returns the elements that a payload would have without that rounding.
   double unrounded_elements(const PayloadHeader& header) const;
 
-  std::vector<ChunkSize> chunk_sizes_;  // empty unless both models have equally many chunks
-  double scale_ = 1;                    // emulated elements per trained element
+  // By PayloadHeader::bucket. Empty unless both models have the same buckets and chunks.
+  std::map<std::uint32_t, ChunkSize> chunk_sizes_;
+  double scale_ = 1;  // emulated elements per trained element
   CodecId codec_ = CodecId::none;
   double bytes_per_element_ = 0;  // that the emulated model sends with the codec, per trained element
   // Emulated bytes per encoded byte. Set if the size of a payload does not follow from its elements.

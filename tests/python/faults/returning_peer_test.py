@@ -1,5 +1,6 @@
 """What a peer downloads when it starts, returns to an elastic run, or averages, and when it stops."""
 
+import contextlib
 import multiprocessing
 import signal
 import sys
@@ -250,19 +251,28 @@ def test_peer_that_leaves_its_loop_alone_does_not_end_the_job():
 
 @pytest.mark.parametrize("differing_peers", [0, 1])
 def test_initial_weights_are_sent_only_where_they_differ(differing_peers):
-    def run():
-        model = numpy.ones(PARAMETERS, "float32")
-        if 0 < rank() <= differing_peers:
-            model[-1] = 2
-        session = gossamer.Session(model, algorithm="d-psgd")
-        waited = session.stats()["waited_s"]  # the counters of bytes begin with the training
-        assert (model == 1).all()
-        session.finish(model)
-        return waited
+    """The counters begin with the training, so a crash at a simulated time shows how long the start takes."""
 
-    seconds_per_copy = 32 * PARAMETERS / 1e6
-    copies = max(gossamer.simulate(run, 3, network={"bandwidth": "1 Mbit/s"}).values) / seconds_per_copy
-    assert copies == pytest.approx(differing_peers, abs=0.05)
+    def all_start_within(copies):
+        started = []
+
+        def run():
+            model = numpy.ones(PARAMETERS, "float32")
+            if 0 < rank() <= differing_peers:
+                model[-1] = 2
+            session = gossamer.Session(model, algorithm="d-psgd")
+            started.append((model == 1).all())
+            session.finish(model)
+
+        seconds = copies * 32 * PARAMETERS / 1e6
+        crashes = [{"peer": peer, "at": f"{seconds} s"} for peer in range(3)]
+        with contextlib.suppress(gossamer.Error):  # a run without any step has no results
+            gossamer.simulate(run, 3, network={"bandwidth": "1 Mbit/s"}, faults={"crashes": crashes})
+        return started == [True] * 3
+
+    assert all_start_within(differing_peers + 0.05)
+    if differing_peers:
+        assert not all_start_within(differing_peers - 0.05)
 
 
 @pytest.mark.parametrize(

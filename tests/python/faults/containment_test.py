@@ -112,6 +112,7 @@ def test_recovers_between_steps(tmp_path, call):
                 gossip.save(tmp_path)
                 assert flat(model).abs().max() < 20
             if rank() == 0:
+                train_in_loop(gossip, optimizer, 2)  # a joining peer may not finish while the others train
                 recovered.set()
             while not recovered.wait(0.01):
                 train_in_loop(gossip, optimizer, 1)

@@ -418,6 +418,12 @@ Result<> Membership::receive(PeerId from, std::span<const std::byte> bytes, Roun
     return fail(Errc::version, fmt::format("peer {} uses membership protocol version {}, but this peer uses "
                                            "{}; run the same build on all peers",
                                            from, message->version(), kMembershipVersion));
+  // The message may decide the view, which then starts at this peer's current step. Its round must be as
+  // recent, or the members would await a new peer in a round that precedes that peer's first step.
+  if (proposal_) {
+    Round& own_promise = proposal_->promises[setup_.self];
+    own_promise = std::max(own_promise, next_round);
+  }
   GOSSAMER_TRY(dispatch(from, *message, next_round));
   // The message may make this peer the proposer, for example a prepare from a peer that is known to be dead.
   advance(next_round);

@@ -473,6 +473,23 @@ TEST(Membership, ChurnRegressions) {
     EXPECT_TRUE(survives_churn(seed)) << "seed " << seed;
 }
 
+TEST(Membership, FirstRoundMatchesFirstStepIfTheProposerBeginsAStep) {
+  Membership proposer({.self = 0, .alive = {1, 1, 1}, .absent = {2}});
+  Membership member({.self = 1, .alive = {1, 1, 1}, .absent = {2}});
+  Membership joining({.self = 2, .alive = {1, 1, 1}, .member = false});
+  const auto deliver = [](Membership& from, PeerId sender, Membership& to, std::uint64_t step) {
+    to.set_step(step);
+    for (const auto& message : from.take_messages()) ASSERT_TRUE(to.receive(sender, message.bytes, step));
+  };
+  joining.request_join(0, 0);
+  deliver(joining, 2, proposer, 7);
+  deliver(proposer, 0, member, 7);
+  deliver(member, 1, proposer, 8);
+  ASSERT_TRUE(proposer.view().has(2));
+  EXPECT_EQ(proposer.view().first_step, 8u);
+  EXPECT_EQ(proposer.view().first_round, 8u);
+}
+
 TEST(Membership, AnnouncedDeparturesKeepQuorum) {
   for (const bool announced : {true, false}) {
     Membership membership({.self = 2, .alive = {1, 1, 1}});

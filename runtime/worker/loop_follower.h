@@ -8,8 +8,8 @@
 //   - May the peer begin the next iteration? Before its first one, and after each collective, it waits until
 //     the guide has begun that iteration. If the guide has left its loop instead, so does this peer.
 //   - May it run an iteration alone, as its dry run (recovery.h)? Only if the program makes no collective
-//   call
-//     in that iteration, whose result would cover this peer alone.
+//     call in that iteration. The peer is not yet a member, so the result of such a call would cover this
+//     peer alone.
 //   - May it finish before it has begun an iteration? Not if the members train on, and expect it in their
 //     collectives.
 //

@@ -293,6 +293,13 @@ double MetricsAggregator::run_seconds(PeerId peer, double peer_seconds) const {
   return std::max(peer_seconds, std::ranges::max(records_, {}, &IntervalRecord::seconds).seconds);
 }
 
+void MetricsAggregator::catch_up(PeerId peer, double peer_seconds) {
+  if (!joined_at_.contains(peer)) return;
+  double& offset = before_[peer].seconds;
+  for (const auto& [other, totals] : latest_totals_)
+    if (other != peer) offset = std::max(offset, totals.seconds - peer_seconds);
+}
+
 void MetricsAggregator::left(PeerId peer) {
   latest_.erase(peer);
   if (absent_.insert(peer).second) complete_ready_steps();

@@ -60,6 +60,9 @@ class MetricsAggregator {
   const std::vector<Incident>& incidents() const { return incidents_; }
   // Converts a peer's training time, which lacks its absences, to the time since the start of the run.
   double run_seconds(PeerId peer, double peer_seconds) const;
+  // Advances the offset of a peer that has joined late, if a record shows that the run is older than its
+  // current `peer_seconds` imply. An aggregator would otherwise pass its lag on to the peers that join.
+  void catch_up(PeerId peer, double peer_seconds);
 
   // Returns the steps that all peers have reported since the last call, averaged over the peers.
   std::vector<Status> intervals();

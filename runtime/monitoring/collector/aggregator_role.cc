@@ -130,6 +130,7 @@ Result<> AggregatorRole::receive_records() {
     if (batch.clock_reading) aggregator_->add_clock_reading(peer, *batch.clock_reading, run_seconds());
     for (messages::Record& record : batch.records)
       GOSSAMER_TRY(aggregator_->add_record(peer, std::move(record)));
+    aggregator_->catch_up(rank_, counters_.elapsed());
   }
   return {};
 }

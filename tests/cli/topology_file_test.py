@@ -262,6 +262,8 @@ def test_simulate_prints_the_report(algorithm):
     table = gossamer(*command, "--out", "config").stdout
     assert gossamer("report", "config").stdout.startswith(table)
     [reported] = json.loads(gossamer("report", "config", "--json").stdout)
+    for peer in printed["summary"]["peers"] + reported["summary"]["peers"]:
+        del peer["phases"]["finishing"]  # only the run with --out collects and writes its results
     assert leaves(printed) == {
         key: pytest.approx(value, rel=1e-4) if isinstance(value, float) else value
         for key, value in leaves(reported).items()

@@ -644,6 +644,7 @@ PeerSummary Reporter::summary() const {
     summary.wall_s = final_seconds_;
     summary.wait_s = seconds(final_waited_);
   }
+  summary.phases = progress_.seconds_by_phase();
   return summary;
 }
 
@@ -654,7 +655,6 @@ Result<> Reporter::write_results(const FinalResults& results) {
   own.accuracy = results.local.accuracy;
   own.distance = results.distance;
   own.scalars = final_scalars_;
-  own.phases = progress_.seconds_by_phase();
   GOSSAMER_TRY(delivery_.send_summary(own));
 
   // Any peer may become the aggregator during this wait.

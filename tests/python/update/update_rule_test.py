@@ -66,7 +66,9 @@ def test_each_tensor_moves_as_far_as_with_ddp(settings, dtype, monkeypatch):
 @pytest.mark.any_device
 @pytest.mark.parametrize("layout", ["", "replicated", pytest.param("sharded", marks=needs_fsdp)])
 @pytest.mark.parametrize("mode", [pytest.param("fixed", marks=pytest.mark.long), "elastic"])
-def test_multipliers_hold_for_nodes_and_elastic_runs(layout, mode):
+def test_multipliers_hold_for_nodes_and_elastic_runs(layout, mode, monkeypatch):
+    # As above, without the damping, which holds these constant gradients back until step 25.
+    monkeypatch.setattr("gossamer._comm.parameters._shape_in_memory", lambda tensor: [tensor.numel()])
     settings = {"membership": {"mode": mode}}
     assert_moves_as_one_process(launch(distances_by_tensor, 4, settings, torch.float32, layout)[0])
 

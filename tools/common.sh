@@ -24,6 +24,16 @@ if [ -n "${CONDA_PREFIX:-}" ] && [ -e "$CONDA_PREFIX/include/tl/expected.hpp" ];
 environment=${VIRTUAL_ENV:-${conda:-$root/.venv}}
 python=$environment/bin/python
 
+# Activating conda-forge's compiler sets flags that would override the optimization level of every library, and turn
+# off the assertions. _FORTIFY_SOURCE warns in the tests, which are not optimized.
+remove_conda_optimization_flags() {
+  local variable
+  for variable in CPPFLAGS CXXFLAGS; do
+    export "$variable=$(sed -E 's/(^| )(-O2|-ftree-vectorize|-DNDEBUG|-D_FORTIFY_SOURCE=2)//g' <<<"${!variable:-}")"
+  done
+}
+if [ -n "$conda" ]; then remove_conda_optimization_flags; fi
+
 build_tools=('meson-python>=0.18' 'nanobind>=3.1' 'pip>=24')
 # The environment of environment.yml, if these scripts create it. An installation that was built in it loads its
 # libraries, so it is outside of build/.
@@ -55,6 +65,7 @@ use_own_conda_environment() {
     . "$script" >/dev/null
   done
   set -eu
+  remove_conda_optimization_flags
   export CXX="ccache $CXX"  # Meson adds ccache only to a compiler that it has chosen itself
 }
 

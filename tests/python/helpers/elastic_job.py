@@ -3,6 +3,7 @@
 import json
 import multiprocessing
 import os
+import re
 import sys
 import time
 from pathlib import Path
@@ -14,13 +15,38 @@ from gossamer._runtime.launch import reserve_port
 from helpers.training import adamw, assert_identical, flat, mlp, rank, train
 
 TIMEOUT_S = 90 * float(os.environ.get("TEST_TIMEOUT_SCALE", 1))
+LOG_TAIL_LINES = 8  # per peer
 
 
 def wait_until(condition):
     deadline = time.monotonic() + TIMEOUT_S
     while not condition():
-        assert time.monotonic() < deadline, "timed out"
+        assert time.monotonic() < deadline, f"timed out\n{describe_peers()}"
         time.sleep(0.02)
+
+
+def describe_peers():
+    """Returns each peer's state, last step and last log lines, because CI shows no captured output."""
+    lines = []
+    for process in sorted(multiprocessing.active_children(), key=lambda process: process.name):
+        state = re.search(r"State:\s*(.*)", read(f"/proc/{process.pid}/status"))
+        lines.append(f"{process.name} (pid {process.pid}): {state[1] if state else 'exited'}")
+    for path in sorted(Path().glob("steps-*")):
+        age = time.time() - path.stat().st_mtime
+        lines += [f"{path}, {age:.0f} s ago: {line}" for line in read(path).splitlines()[-1:]]
+    for path in Path("/proc/self/fd/2"), *sorted(Path().glob("*log*")):
+        if path.is_file():  # stderr is one while pytest captures it
+            lines += [f"end of {path}:", *log_tail(path)]
+    return "\n".join(lines)
+
+
+def log_tail(path):
+    """Returns the last lines of each peer, and the last of those that name no peer, such as a traceback."""
+    by_peer = {}
+    for line in path.read_text(errors="replace").splitlines():
+        peer = re.search(r"\[peer [^]]*]", line)
+        by_peer.setdefault(peer[0] if peer else "", []).append(line)
+    return [line for _, lines in sorted(by_peer.items()) for line in lines[-LOG_TAIL_LINES:]]
 
 
 def read(path):
@@ -89,7 +115,7 @@ class Job:
                 "GOSSAMER_RENDEZVOUS": self.rendezvous,
             }
             process = multiprocessing.get_context("fork").Process(
-                target=self._run, args=[defaults | variables]
+                target=self._run, args=[defaults | variables], name=f"peer {peer}"
             )
             process.start()
             self._cleanup.callback(process.kill)
@@ -114,7 +140,8 @@ class Job:
         seen = {peer: len(history(peer)) for peer in members}
 
         def has_stepped(peer):
-            assert self.processes[peer].is_alive(), f"peer {peer} has exited"
+            code = self.processes[peer].exitcode
+            assert code is None, f"peer {peer} has exited with {code}\n{describe_peers()}"
             return any(tuple(present) == members for _, present in history(peer)[seen[peer] :])
 
         wait_until(lambda: all([has_stepped(peer) for peer in members]))
@@ -126,7 +153,8 @@ class Job:
     def finish(self):
         """Ends training, and checks that all processes have the same step and final model."""
         Path("done").touch()
-        assert set(self.exit_codes()) == {0}
+        codes = self.exit_codes()
+        assert set(codes) == {0}, f"the exit codes are {codes}\n{describe_peers()}"
         assert len({history(peer)[-1][0] for peer in self.processes}) == 1
         results = [torch.load(f"result-{peer}") for peer in sorted(self.processes)]
         for result in results:

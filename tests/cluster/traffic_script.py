@@ -44,7 +44,12 @@ def train(local_rank):
     optimizers = [torch.optim.SparseAdam(table.parameters()), torch.optim.AdamW(layers.parameters())]
     size, result = sum(parameter.numel() for parameter in model.parameters()), {}
     with join(
-        model, optimizers, exact_steps=STEPS["exact"], out=None, timeouts={"heartbeat": "120 s"}
+        model,
+        optimizers,
+        exact_steps=STEPS["exact"],
+        synchronization={"fragments": 1},  # on a busy machine, the plan would measure a slow link
+        out=None,
+        timeouts={"heartbeat": "120 s"},
     ) as gossip:
         for phase, steps in STEPS.items():
             before = sent_bytes(gossip)

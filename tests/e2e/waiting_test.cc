@@ -73,14 +73,33 @@ INSTANTIATE_TEST_SUITE_P(, Waiting,
                                          Variant{"stale", {"synchronization={mode: stale, stale: 2}"}}),
                          [](const auto& info) { return info.param.label; });
 
-// The summary must show the straggler's slowdown and its neighbours' waiting time.
+const Args kStraggler = {"trainer.min_step_time=10 ms", "trainer.straggler={peer: 3, factor: 10}",
+                         "trainer.steps=20"};
+
+// A busy machine makes any peer compute longer, and wait less in return, so these are only lower bounds.
 TEST(Straggler, DelaysItsNeighbours) {
   const Scratch scratch;
-  const ProcessResult run =
-      gossamer(digits("d-psgd", scratch / "out",
-                      {"trainer.min_step_time=10 ms", "trainer.straggler={peer: 3, factor: 10}",
-                       "trainer.steps=20", "transport={backend: tcp}"}),
-               scratch);
+  Args sets = kStraggler;
+  sets.push_back("transport={backend: tcp}");
+  const ProcessResult run = gossamer(digits("d-psgd", scratch / "out", sets), scratch);
+  ASSERT_EQ(run.code, 0) << run.err;
+  const Json all = summary(scratch / "out");
+  for (std::size_t peer = 0; peer < 8; ++peer) {
+    const Json& one = all["peers"][peer];
+    EXPECT_GE(one["compute_s"].get<double>(), peer == 3 ? 2.0 : 0.2);
+    if (peer == 2 || peer == 4) {
+      EXPECT_GT(one["wait_s"].get<double>(), 0);
+      EXPECT_GE(one["wall_s"].get<double>(), 1.8);  // the straggler may have begun earlier
+    }
+  }
+}
+
+// The summary must show the straggler's slowdown and its neighbours' waiting time.
+TEST(Straggler, CausesWaitsInVirtualTime) {
+  const Scratch scratch;
+  Args args = {"simulate", source_root() + "/examples/digits/d-psgd.yaml", "--out", scratch / "out"};
+  for (const std::string& set : kStraggler) args.insert(args.end(), {"--set", set});
+  const ProcessResult run = gossamer(args, scratch);
   ASSERT_EQ(run.code, 0) << run.err;
   const Json all = summary(scratch / "out");
   for (std::size_t peer = 0; peer < 8; ++peer) {

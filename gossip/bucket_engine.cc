@@ -589,7 +589,8 @@ Result<> BucketEngine::send(ChunkExchange& exchange) {
     GOSSAMER_TRY_ASSIGN(const bool encoded, reached(payload.encoded));
     if (!encoded) continue;
     std::erase_if(payload.what.to, [&](PeerId to) { return std::ranges::find(ready, to) != ready.end(); });
-    channels_.send(*payload.buffer, payload.header, ready, payload.what.to.empty());
+    const std::optional<std::uint32_t> hop = setup_.orders_hops ? payload.what.hop : std::nullopt;
+    channels_.send(*payload.buffer, payload.header, ready, payload.what.to.empty(), hop);
     if (payload.what.to.empty()) payload.buffer.reset();
     stats_.payloads_sent += ready.size();
   }

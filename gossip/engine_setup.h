@@ -46,6 +46,9 @@ struct EngineSetup {
   // Priority scheduling: submit only enough payloads to keep the network busy, and always send the waiting
   // bucket with the lowest index next, which the forward pass needs first.
   bool prioritize_first_buckets = false;
+  // Lets the channels hold a hop back until the previous one has arrived. That can outlast the round, so
+  // step() must also be called between rounds.
+  bool orders_hops = false;
   // step() fails with timed_out if a round stays open for this long.
   Duration round_timeout = std::chrono::seconds(60);
   bool elastic = false;  // a lost peer is not an error; rounds wait for the next view

@@ -214,7 +214,7 @@ class FusedMixer final : public Mixer {
     for (const Outgoing& payload : *payloads)
       if (payload.phase == what.phase && payload.to == what.to) return payload.id;
     const auto id = static_cast<std::uint32_t>(parts_.size());
-    payloads->push_back({.id = id, .phase = what.phase, .kind = 0, .to = what.to});
+    payloads->push_back({.id = id, .phase = what.phase, .kind = 0, .to = what.to, .hop = what.hop});
     parts_.emplace_back();
     return id;
   }

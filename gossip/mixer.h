@@ -102,6 +102,8 @@ struct Outgoing {
   Phase phase = 0;         // matched against the receivers' Await::phase
   std::uint16_t kind = 0;  // defined by the mixer; receivers find it in Arrival::header
   std::vector<PeerId> to;
+  // For mixers with hops: the position of this one among all hops of the round. See Channels::send().
+  std::optional<std::uint32_t> hop = {};
 };
 
 // Identifies a payload of the same round and chunk that the engine waits for before it calls arrived().

@@ -32,51 +32,6 @@ bool contains_address(const std::unique_ptr<Region>& mailbox, const auto& mapped
          });
 }
 
-// Returns the mean time that a payload has taken to reach `peer`, or zero if none has. It omits the payloads
-// that are on their way, so that it does not grow while the peer is stopped.
-Duration mean_transfer_time(const auto& peer) {
-  if (peer.remote_received == 0) return {};
-  Duration total = peer.sending_time;
-  if (peer.sending_since && !peer.unacked.empty() && peer.unacked.front().sent)
-    total -= *peer.sending_since - *peer.unacked.front().sent;
-  return std::max(total, Duration{}) / static_cast<Duration::rep>(peer.remote_received);
-}
-
-// A hop follows the previous phase of its chunk, and a first hop follows the later hops of the last round.
-bool is_previous_hop(const PayloadHeader& earlier, const PayloadHeader& later) {
-  if (later.phase == 0) return earlier.round + 1 == later.round && earlier.phase > 0;
-  return earlier.round == later.round && earlier.bucket == later.bucket && earlier.phase + 1 == later.phase;
-}
-
-// Returns the time until which `payload` is held back, unless the previous hop arrives first.
-//
-// A late peer already has its neighbours' payloads, so it can send several hops at once. They would share its
-// NIC, and the first one, for which a neighbour is waiting, would arrive with the last. That neighbour would
-// be late in turn, and all further rounds would take up to twice as long. On a socket, it is not enough that
-// the put has completed, because another connection can overtake the bytes that the kernel still holds.
-//
-// Waiting costs a round trip, so it applies only if most of a much longer transfer is still to come.
-Time previous_hop_deadline(const auto& peers, PeerId to, const auto& payload) {
-  constexpr int kMinRoundTrips = 4;  // per transfer
-  constexpr int kTimeoutFactor = 8;  // a transfer to a stopped peer never ends
-  Time deadline;
-  if (payload.attempts > 0) return deadline;
-  for (const auto& [id, peer] : peers) {
-    if (id == to || peer->unacked.empty() || !peer->round_trip) continue;
-    const Duration transfer_time = mean_transfer_time(*peer);
-    if (transfer_time < kMinRoundTrips * *peer->round_trip) continue;
-    Duration expected{};  // for `earlier` and the payloads before it
-    for (const auto& earlier : peer->unacked) {
-      expected += transfer_time;
-      const bool is_pending = !earlier.sent || earlier.in_flight || earlier.awaits_ack;
-      if (!is_pending || earlier.zero_copy || !is_previous_hop(earlier.header, payload.header)) continue;
-      const Duration head_start = payload.ready - earlier.sent.value_or(payload.ready);
-      if (head_start < expected / 2) deadline = std::max(deadline, earlier.ready + kTimeoutFactor * expected);
-    }
-  }
-  return deadline;
-}
-
 }  // namespace
 
 Result<std::uint32_t> payload_checksum(PayloadBytes<const std::byte> bytes) {
@@ -355,7 +310,7 @@ void Channels::unpin(std::uint32_t index) {
 }
 
 void Channels::send(const SendBuffer& buffer, const PayloadHeader& header, std::span<const PeerId> to,
-                    bool last) {
+                    bool last, std::optional<std::uint32_t> hop) {
   GOSSAMER_CHECK(header.used <= setup_.payload_size_max, "payload larger than its buffer");
   PayloadHeader full = header;
   full.magic = kPayloadMagic;
@@ -378,6 +333,7 @@ void Channels::send(const SendBuffer& buffer, const PayloadHeader& header, std::
                             .buffer = buffer.index,
                             .zero_copy = zero_copy,
                             .ready = clock_.now()});
+    if (!zero_copy) peer.unacked.back().pending_hop = hop;
     ++buffers_[buffer.index]->pins;
     put(peer, peer.unacked.back());
   }
@@ -414,7 +370,7 @@ bool Channels::put(Peer& peer, Unacked& sent) {
     write_region(zero_copy, request.source->remote());
     request = {.notification = zero_copy.view(), .token = next_token_};
   }
-  if (request.size > 0 && clock_.now() < previous_hop_deadline(peers_, peer.id, sent)) return false;
+  if (request.size > 0 && clock_.now() < previous_hop_deadline(peer.id, sent)) return false;
   if (request.size > 0 && !puts_.empty()) {
     const Time from = earliest_start(sent);
     if (clock_.now() < from) return false;
@@ -453,8 +409,49 @@ Time Channels::earliest_start(const Unacked& sent) const {
   if (oldest.size == 0 || oldest.overtaken || oldest.round >= sent.header.round) return Time{};
   const Duration ahead = sent.ready - oldest.ready;
   const Peer* const receiver = find(oldest.peer);
-  if (!receiver || !receiver->round_trip || ahead / 4 < *receiver->round_trip) return Time{};
+  if (!receiver || !receiver->reachable()) return Time{};
+  if (!receiver->round_trip || ahead / 4 < *receiver->round_trip) return Time{};
   return sent.ready + 8 * ahead;
+}
+
+// Returns the time until which `payload` is held back, unless the previous hop arrives first.
+//
+// A late peer already has its neighbours' payloads, so it can send several hops at once. They would share its
+// NIC, and the first one, for which a neighbour is waiting, would arrive with the last. That neighbour would
+// be late in turn, and all further rounds would take up to twice as long. On a socket, it is not enough that
+// the put has completed, because another connection can overtake the bytes that the kernel still holds.
+//
+// Waiting costs a round trip, so it applies only if most of a much longer transfer is still to come.
+Time Channels::previous_hop_deadline(PeerId to, const Unacked& payload) const {
+  constexpr int kMinRoundTrips = 4;  // per transfer
+  constexpr int kTimeoutFactor = 8;  // a transfer to a stopped peer never ends
+  Time deadline;
+  if (!payload.pending_hop || payload.attempts > 0) return deadline;
+  for (const auto& [id, peer] : peers_) {
+    if (id == to || !peer->reachable() || !peer->round_trip) continue;
+    if (peer->hop_transfer_time <= kMinRoundTrips * *peer->round_trip) continue;
+    Duration expected{};  // for `earlier` and the payloads before it
+    for (const Unacked& earlier : peer->unacked) {
+      expected += peer->hop_transfer_time;
+      if (!payload.follows(earlier)) continue;
+      const Duration head_start = payload.ready - earlier.sent.value_or(payload.ready);
+      if (head_start < expected / 2) deadline = std::max(deadline, earlier.ready + kTimeoutFactor * expected);
+    }
+  }
+  return deadline;
+}
+
+// Ends the wait for a payload of a hop, and updates the estimate of its link. As in TCP (RFC 6298), only
+// payloads that arrive at their first attempt are timed, so that an outage does not pass for a slow transfer.
+void Channels::hop_arrived(Peer& peer, Unacked& payload) {
+  constexpr int kAveragedTransfers = 32;
+  if (!std::exchange(payload.pending_hop, std::nullopt)) return;
+  const Time now = clock_.now();
+  const std::optional<Time> previous_arrival = std::exchange(peer.last_hop_arrival, now);
+  if (payload.attempts != 1 || !payload.sent) return;
+  const Duration elapsed = now - *std::max(payload.sent, previous_arrival);
+  peer.timed_transfers = std::min(peer.timed_transfers + 1, kAveragedTransfers);
+  peer.hop_transfer_time += (elapsed - peer.hop_transfer_time) / peer.timed_transfers;
 }
 
 // Reports once that a payload cannot be read from the local device. send_pending() retries, so the channel
@@ -688,7 +685,10 @@ void Channels::poll(TransportEvents* events) {
     for (Unacked& sent : peer->unacked) {
       if (sent.sequence != put.sequence) continue;
       sent.in_flight = false;
-      if (completion.status != Errc::ok) sent.awaits_ack = false;
+      if (completion.status != Errc::ok)
+        sent.awaits_ack = false;
+      else if (!sent.awaits_ack)
+        hop_arrived(*peer, sent);
       if (completion.status == Errc::io)
         report_unreadable(*peer, sent, fabric_.description());
       else if (!may_lose_messages(*peer) && setup_.memory != MemoryKind::host)
@@ -716,6 +716,7 @@ void Channels::poll(TransportEvents* events) {
 void Channels::drop_acknowledged(Peer& peer) {
   std::erase_if(peer.unacked, [&](Unacked& sent) {
     if (sent.sequence > peer.remote_received) return false;
+    hop_arrived(peer, sent);
     release_retained(sent);
     return !sent.in_flight;
   });
@@ -765,7 +766,7 @@ Time Channels::next_deadline() const {
       if (sent.sent) {
         due = *sent.sent + retry_interval(sent.attempts - 1);
       } else if (!sent.zero_copy) {
-        due = std::max(due, previous_hop_deadline(peers_, id, sent));
+        due = std::max(due, previous_hop_deadline(id, sent));
         if (!puts_.empty()) due = std::max(due, earliest_start(sent));
       }
       next = std::min(next, due);

@@ -167,7 +167,8 @@ class Channels {
   void drop_peer(PeerId peer);
   // Declares that an incarnation has died or left, so that it is reported as gone as soon as its link breaks.
   void stop_reconnecting(PeerId peer, Incarnation incarnation);
-  // Whether drained() ignores the peer, because its link is not in use. The channel is kept.
+  // Declares that the link is not in use, so that neither drained() nor other payloads wait for the peer. The
+  // channel is kept.
   void set_excluded(PeerId peer, bool excluded);
   // Returns the outages since the last call. has_outages() may be called from any thread.
   std::vector<Outage> take_outages();
@@ -201,8 +202,14 @@ class Channels {
   // Channels sets the rest.
   // If `last` is true, the buffer returns to the pool once all sends have completed and all zero-copy
   // receivers have released it. Otherwise call send() again, or return_buffer().
+  //
+  // `hop` orders the payloads for different receivers. On a saturated link, hop h waits for the arrival of
+  // hop h - 1 of the same round and bucket, and hop 0 for the later hops of the previous round. The wait is
+  // limited to a few transfer times, and ends if that link fails. Only poll() ends it, so the caller must
+  // keep polling.
   // REQUIRES: has_credit() is true for each receiver.
-  void send(const SendBuffer& buffer, const PayloadHeader& header, std::span<const PeerId> to, bool last);
+  void send(const SendBuffer& buffer, const PayloadHeader& header, std::span<const PeerId> to, bool last,
+            std::optional<std::uint32_t> hop = {});
 
   // True if all mailbox slots for `from` are occupied. Slots are freed in sequence order.
   bool mailbox_full(PeerId from) const;
@@ -282,6 +289,8 @@ class Channels {
   void fail_sends(Peer& peer, std::vector<Delivery>* deliveries);
   bool put(Peer& peer, Unacked& sent);
   Time earliest_start(const Unacked& sent) const;
+  Time previous_hop_deadline(PeerId to, const Unacked& payload) const;
+  void hop_arrived(Peer& peer, Unacked& payload);
   bool report_unreadable(Peer& peer, Unacked& sent, std::string_view cause);
   Result<std::uint32_t> checksum_of(std::uint32_t buffer, std::size_t size) const;
   bool can_zero_copy(const Peer& peer, const Buffer& buffer, std::size_t size) const;

@@ -97,6 +97,16 @@ struct Channels::Unacked {
   bool unreadable = false;   // a device read error has been reported
   std::optional<Time> sent;  // time of the last attempt
   unsigned attempts = 0;     // puts and failed device reads
+  // The `hop` of send(), until the payload has arrived. Zero-copy payloads have none.
+  std::optional<std::uint32_t> pending_hop = {};
+
+  // Whether `earlier` belongs to the previous hop, and both have yet to arrive.
+  bool follows(const Unacked& earlier) const {
+    if (!pending_hop || !earlier.pending_hop) return false;
+    if (*pending_hop == 0) return earlier.header.round + 1 == header.round && *earlier.pending_hop > 0;
+    return earlier.header.round == header.round && earlier.header.bucket == header.bucket &&
+           *earlier.pending_hop + 1 == *pending_hop;
+  }
 };
 
 // A local peer's send buffer, mapped for zero-copy reads.
@@ -145,6 +155,8 @@ struct Channels::Peer {
   unsigned pings = 0;
 
   bool link_down() const { return reconnection && !reconnection->connected; }
+  // Whether payloads can be expected to arrive. No payload for another peer may wait for them otherwise.
+  bool reachable() const { return !gone && !departed && !excluded && !reconnection; }
   void restart_pings(Time now) {
     pinged = now;
     pings = 0;
@@ -168,6 +180,10 @@ struct Channels::Peer {
   Time probed;                        // time of the last acknowledgement or probe; used on unreliable fabrics
   Duration sending_time{};            // see sending_times()
   std::optional<Time> sending_since;  // the end of `sending_time`, while a payload is on its way
+  // A moving average of the time that one payload of a hop takes to arrive, once it is the first in line.
+  Duration hop_transfer_time{};
+  int timed_transfers = 0;  // the length of that average
+  std::optional<Time> last_hop_arrival;
 
   // Receive state.
   bool receive = false;

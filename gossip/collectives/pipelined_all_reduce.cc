@@ -18,10 +18,9 @@ constexpr std::size_t kSliceBytesMax = std::size_t{8} << 20;
 constexpr Duration kRequestAfter = std::chrono::milliseconds(10);
 constexpr Duration kRequestAfterMax = std::chrono::seconds(1);
 
-// The phases of a slice in a tree. They are not consecutive, because all slices share a bucket, and Channels
-// would hold the mean of one slice back until the sums of the others have arrived.
+// The phases of a slice in a tree.
 constexpr Phase kTreeSumPhase = 0;
-constexpr Phase kTreeMeanPhase = 2;
+constexpr Phase kTreeMeanPhase = 1;
 
 // Returns the number of blocks in which a ring reduces `size` elements. Larger models have larger payloads,
 // and need larger blocks to fill them. The actual payload size must not be used here, because the blocks

@@ -106,7 +106,10 @@ class Dpsgd final : public Mixer {
 
   Plan plan(const RoundInfo& info) const {
     Plan plan = exchange_with_neighbours(edges(info));
-    for (Outgoing& outgoing : plan.send) outgoing.phase = phase(info);
+    for (Outgoing& outgoing : plan.send) {
+      outgoing.phase = phase(info);
+      outgoing.hop = info.first_hop + rounds_[info.slot].hop;
+    }
     for (Await& await : plan.await) await.phase = phase(info);
     plan.continues = hops_ > 1;
     return plan;

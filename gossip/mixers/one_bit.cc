@@ -324,7 +324,10 @@ class OneBitGossip final : public Mixer {
     Plan plan{.continues = hops_ > 1 || stage_ > 0 || info.lent_snapshot.has_value()};
     for (const Edge& edge : edges_of_hop(info, hop_).out) {
       if (stage_ > 0 && !starting_.contains(edge.peer)) continue;
-      plan.send.push_back({.phase = phase, .kind = references_.version(edge.peer), .to = {edge.peer}});
+      plan.send.push_back({.phase = phase,
+                           .kind = references_.version(edge.peer),
+                           .to = {edge.peer},
+                           .hop = info.first_hop + hop_});
       plan.await.push_back({edge.peer, phase});
     }
     degree_ = plan.send.size();

@@ -465,6 +465,27 @@ TEST(ElasticSimulation, KeepsThroughputWithABrokenLink) {
   }
 }
 
+// A hop waits for the arrival of the previous one, which never happens if that was sent on the broken link.
+TEST(ElasticSimulation, HopsContinueOnceALinkIsGivenUp) {
+  for (const char* algorithm : {"one-bit-gossip", "d-psgd"}) {
+    RunConfig run = elastic(algorithm, "matchings", 4);
+    run.overlap = Overlap::delayed;
+    run.mixing.options["hops"] = 2.0;
+    SimulationSetup setup = with_slow_steps(run);
+    setup.run.trainer.steps = 10;
+    setup.network.nic_bandwidth = 10e3;
+    const double limit = must_simulate(setup).seconds + 3 * gossamer::seconds(run.timeouts.heartbeat);
+    for (const PeerId other : {1, 2, 3}) {
+      for (const bool one_way : {false, true}) {
+        setup.faults.broken_links = {{0, other, milliseconds(2900), seconds(1000), one_way}};
+        const auto outcome = must_simulate(setup);
+        EXPECT_TRUE(outcome.good()) << describe(outcome);
+        EXPECT_LT(outcome.seconds, limit) << algorithm << ", peer " << other << ", one way: " << one_way;
+      }
+    }
+  }
+}
+
 // With delayed overlap, a peer that ends its step before the proposer could start the next one unprompted.
 TEST(ElasticSimulation, CrashDoesNotCostAStep) {
   SimulationSetup setup = with_slow_steps(elastic("d-psgd", "one-peer-exponential", 8));

@@ -142,6 +142,7 @@ Result<> DataPlane::open(const Layout& layout, const Roster& roster) {
                   .fragments = fragment_schedule(exchange),
                   .fragment_momentum = supports_fragment_momentum(exchange),
                   .prioritize_first_buckets = exchange.priority_scheduling,
+                  .orders_hops = background,
                   .round_timeout = std::chrono::hours(100'000),  // only a peer failure ends a wait
                   .elastic = elastic,
                   .before_step = [this] { return complete_update_check(); }},

@@ -79,6 +79,11 @@ void bind_exact_steps(nb::class_<PythonExchange>& type) {
       },
       "magnitudes"_a, "Takes the largest magnitude of each gradient that an optimizer is about to apply.");
   type.def(
+      "set_header_size",
+      [](PythonExchange& self, std::size_t size) { self.session().exact_steps().set_header_size(size); },
+      "size"_a,
+      "Keeps ``exact_dtype`` from rounding the first ``size`` elements of the following gradients.");
+  type.def(
       "overlaps_gradient",
       [](PythonExchange& self, std::size_t size) {
         return self.session().exact_steps().overlaps_gradient(size);

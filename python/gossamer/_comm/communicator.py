@@ -262,8 +262,16 @@ class Communicator:
                 self.node.gather_slices(gradient)
 
     def average_gradient(self, gradient: list[Tensor]) -> None:
-        """Averages segments of any size in place, if the worker averages exactly."""
+        """Averages segments of any size in place, if the worker averages exactly.
+
+        The first segment is a header, which travels in float32 whatever the run's ``exact_dtype`` is.
+        """
+        header_size = len(gradient[0])
+        if self.node:
+            start, end = self.node.slice_bounds(sum(map(len, gradient)))
+            header_size = max(min(header_size, end) - start, 0)
         with self.guard():
+            self.exchange.set_header_size(header_size)
             part = self._local_slice(gradient)
             staged = [segment.to(self._runtime_device) for segment in part]
             self.exchange.gradient(staged, math.nan)

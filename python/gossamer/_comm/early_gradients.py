@@ -55,6 +55,7 @@ class EarlyGradients:
         # The size of each range, and whether it is averaged in bfloat16.
         self._layout = [(part.end - part.start, self._is_bfloat16(part)) for part in self._ranges]
         self._size = sum(size for size, _ in self._layout)
+        self._header_size = sum(part.end - part.start for part in self._ranges if part.parameter == _HEADER)
         self.reset()
 
     def reset(self) -> None:
@@ -74,6 +75,7 @@ class EarlyGradients:
         if not self._exchange.overlaps_gradient(self._size):
             return
         with self._comm.guard():
+            self._exchange.set_header_size(self._header_size)
             self._exchange.begin_gradient(self._layout)
         if not self._comm.stages_on_host:  # a copy to the host would stall the backward pass
             self._missing = [part for part in self._ranges if part.parameter != _HEADER]

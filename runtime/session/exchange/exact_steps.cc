@@ -39,12 +39,6 @@ constexpr std::uint64_t kRetryPeriod = 64;
 // Up to this many elements, a copy costs less than waiting for the reduction on the control plane.
 constexpr std::size_t kSmallGradient = std::size_t{1} << 20;
 
-GradientFormat format_to_send(const ExchangeOptions& options, VectorView gradient) {
-  if (options.exact_dtype != "bf16" || gradient.size() == 0) return GradientFormat(gradient);
-  const std::uint64_t all_elements[] = {0, gradient.size()};
-  return *GradientFormat::from_bf16_bounds(all_elements, gradient.size());
-}
-
 }  // namespace
 
 ExactSteps::ExactSteps(const ExchangeOptions& options, const Layout& layout, SessionPosition& position,
@@ -71,6 +65,12 @@ void ExactSteps::applied_gradient(std::span<const float> magnitudes) {
   if (compares_gradients()) replicas_->add_gradients(magnitudes);
 }
 
+GradientFormat ExactSteps::format_to_send(VectorView gradient) const {
+  if (options_.exact_dtype != "bf16" || gradient.size() <= header_size_) return GradientFormat(gradient);
+  const std::uint64_t after_header[] = {header_size_, gradient.size()};
+  return *GradientFormat::from_bf16_bounds(after_header, gradient.size());
+}
+
 // Tells all peers what this one is doing, and returns what they are doing.
 Result<ExactSteps::Status> ExactSteps::agree(const Flags& own, VectorView gradient, float magnitude) {
   wire::ExactStepReport report;
@@ -80,8 +80,7 @@ Result<ExactSteps::Status> ExactSteps::agree(const Flags& own, VectorView gradie
   flags.set_other_step(!ends_alone_);
   report.set_gradient_size(gradient.size());
   report.set_largest_magnitude(magnitude);
-  for (const std::uint64_t bound : format_to_send(options_, gradient).bf16_bounds())
-    report.add_bf16_bounds(bound);
+  for (const std::uint64_t bound : format_to_send(gradient).bf16_bounds()) report.add_bf16_bounds(bound);
   const ReplicaCheck::Digest& digest = replicas_->digest();
   report.mutable_weight_magnitudes()->Add(digest.weights.begin(), digest.weights.end());
   // The gradients are complete, and comparable, only at the end of a step that has averaged them.
@@ -190,7 +189,7 @@ void ExactSteps::discard_gradient() { wait_.abort_incomplete_average(); }
 Result<> ExactSteps::begin_copy(VectorView layout) {
   GOSSAMER_TRY(copy_->prepare(layout));
   began_copy_ = true;
-  return collectives_.speculate(copy_->view(), format_to_send(options_, layout));
+  return collectives_.speculate(copy_->view(), format_to_send(layout));
 }
 
 Result<> ExactSteps::add_gradient(Vector part) {

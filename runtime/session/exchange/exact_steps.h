@@ -59,6 +59,7 @@ class CallChecker;
 class Collectives;
 class DataPlane;
 class GradientCopy;
+class GradientFormat;
 class PeerTracker;
 class Planner;
 class ReplicaCheck;
@@ -90,6 +91,11 @@ class ExactSteps {
   // Takes the largest magnitude in each gradient tensor, just before each optimizer runs. Does nothing unless
   // compares_gradients().
   void applied_gradient(std::span<const float> magnitudes);
+
+  // Declares that the following gradients begin with `size` elements of other data, such as the model's
+  // buffers, which `exact_dtype` must not round. It must be equal on all peers, and must not change between
+  // begin_gradient() and gradient().
+  void set_header_size(std::size_t size) { header_size_ = size; }
 
   // Whether this step can average a gradient of `size` elements while the backward pass computes it. That
   // requires averages_exactly(), a large model, fixed membership and an algorithm that runs in the
@@ -131,6 +137,7 @@ class ExactSteps {
   using Status = ExactStepStatus;
 
   std::uint64_t length() const { return options_.synchronization.exact_steps; }
+  GradientFormat format_to_send(VectorView gradient) const;
   Result<Status> agree(const Flags& own, VectorView gradient = {}, float magnitude = 0);
   Result<> check_calls_match(const Flags& any) const;
   Result<Status> agree_on_gradient(VectorView gradient, float magnitude, bool has_copy);
@@ -162,6 +169,7 @@ class ExactSteps {
   Planner& planner_;
   const std::unique_ptr<ReplicaCheck> replicas_;
   const std::unique_ptr<GradientCopy> copy_;
+  std::size_t header_size_ = 0;
   bool began_copy_ = false;          // since the last reduction
   std::uint64_t wasted_copies_ = 0;  // consecutive reductions in which the peers did not use their copies
   std::uint64_t all_reduce_rounds_ = 0;

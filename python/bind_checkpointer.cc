@@ -136,7 +136,8 @@ void bind_custom_formats(nb::class_<PythonCheckpointer>& type) {
 
 void bind_checkpointer(nb::module_& module) {
   nb::enum_<TensorRole>(module, "TensorRole", "What a peer that joins an elastic run needs of a tensor.")
-      .value("ESSENTIAL", TensorRole::essential, "It must arrive exactly.")
+      .value("ESSENTIAL", TensorRole::essential, "It must arrive exactly, before the script's setup.")
+      .value("TRAINED", TensorRole::trained, "It must arrive exactly, but a dry run can do without it.")
       .value("MOMENT", TensorRole::moment, "It may be rounded on a slow link.")
       .value("MOMENTUM", TensorRole::momentum, "A moment that is not sent if the receiver sets it to zero.");
   nb::enum_<StateSource>(module, "StateSource", "Where a loaded state comes from.")

@@ -14,7 +14,8 @@ namespace gossamer {
 
 // What a peer that joins an elastic run needs of a tensor. Checkpoints always store all tensors exactly.
 enum class TensorRole : std::uint8_t {
-  essential,  // it must arrive exactly
+  essential,  // it must arrive exactly, before the program's setup
+  trained,    // it must arrive exactly, but a dry run can do without it, as without the following
   moment,     // a moving average of noisy gradients, which may be rounded on a slow link
   momentum,   // a moment that StateDict::reset_momentum sets to zero, and that is then not sent at all
 };
@@ -41,8 +42,11 @@ struct StateDict {
   // Whether the loader should set the optimizer's momentum to zero, because it holds the gradients of another
   // peer's batches. Each copy would apply those again, so their noise would not average out over the peers.
   bool reset_momentum = false;
-  // The names of the tensors that were left out because of `reset_momentum`. They count as zero.
+  // The names of the tensors that were left out. Unless `is_outline`, they are such a momentum.
   std::vector<std::string> omitted = {};
+  // Whether this state is only for a dry run. The loader keeps its own values of the omitted tensors, and
+  // the model is still its own too. A complete state follows.
+  bool is_outline = false;
 };
 
 }  // namespace gossamer

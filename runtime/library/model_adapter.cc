@@ -211,7 +211,7 @@ Result<StateDict> ModelAdapter::save(bool with_parameters) {
     state.tensors.push_back(
         {kCopiedTensors, "U8", {copied_names_.size()}, std::as_bytes(std::span(copied_names_))});
   for (const auto& [tensor, is_model] : saved_tensors(with_parameters)) {
-    const TensorRole role = is_model ? TensorRole::essential : TensorRole::moment;
+    const TensorRole role = is_model ? TensorRole::trained : TensorRole::moment;
     state.tensors.push_back(
         {tensor->name, dtype_of(*tensor), tensor->shape, bytes_of(*tensor), memory_.kind(), is_model, role});
   }
@@ -229,6 +229,7 @@ Result<> ModelAdapter::load(const StateDict& state, StateSource source) {
   std::vector<std::pair<const StateTensor*, const TensorView*>> copies;
   for (const auto& [tensor, is_model] : saved_tensors(with_parameters)) {
     if (only_model && !is_model) continue;
+    if (state.is_outline && std::ranges::count(state.omitted, tensor->name) > 0) continue;
     const auto found = unused.extract(tensor->name);
     const std::string expected = describe_tensor(dtype_of(*tensor), tensor->shape);
     std::string saved = "missing";

@@ -86,6 +86,7 @@ Result<> LocalModel::load_pending_state() {
   };
   GOSSAMER_TRY_ASSIGN(widened, widen_moments(state, received->rounded_tensors));
   state.omitted = received->omitted_tensors;
+  state.is_outline = received->is_outline;
   state.reset_momentum = received->has_local_momentum;
   return state_->load(state, StateSource::peer);
 }

@@ -29,6 +29,7 @@ struct ReceivedState {
   bool has_local_momentum = false;                // the optimizer's momentum reflects only the sender's data
   std::vector<std::string> omitted_tensors = {};  // see transferred_state.h
   std::vector<std::string> rounded_tensors = {};
+  bool is_outline = false;
 };
 
 class LocalModel {

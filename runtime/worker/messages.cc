@@ -61,8 +61,8 @@ bool is_valid(const Message& message, std::size_t length) {
     case Message::kRoute: return is_valid(message.route(), length);
     case Message::kNodeAddresses: return has_length(message.node_addresses().addresses(), length);
     case Message::kSliceMetrics: return has_length(message.slice_metrics().sketch(), length);
-    case Message::kRefresh:
-      return message.refresh() <= static_cast<std::uint32_t>(ModelState::Refresh::everything);
+    case Message::kMissingPart:
+      return message.missing_part() <= static_cast<std::uint32_t>(ModelState::Part::nothing);
     case Message::kExportProgress:
       return wire::ModelExportProgress::State_IsValid(message.export_progress().state());
     case Message::kExportRequest:

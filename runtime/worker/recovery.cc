@@ -6,6 +6,7 @@
 #include <utility>
 
 #include "runtime/launcher/restart_policy.h"
+#include "runtime/session/exchange/planner.h"
 #include "runtime/worker/checkpoint_loader.h"
 #include "runtime/worker/checkpoint_saver.h"
 #include "runtime/worker/job_progress.h"
@@ -168,7 +169,7 @@ void Recovery::disconnect(const Error& cause) {
   reporter_.detach();
   saver_.detach();
   connection_.close();
-  refresh_ = Refresh::nothing;
+  missing_part_ = Part::everything;
   is_training_ = false;
 }
 
@@ -222,7 +223,12 @@ Result<> Recovery::start_session() {
 }
 
 // Members that are not training yet, or have paused, lose nothing by waiting for this peer.
-bool Recovery::wants_dry_run() const { return needs_dry_run_ && connection_.training_members() > 0; }
+bool Recovery::wants_dry_run() const {
+  return needs_dry_run_ && connection_.training_members() > 0 &&
+         (options_.has_slow_first_step || has_outline_);
+}
+
+ModelState::Part Recovery::wanted_part() const { return needs_dry_run_ ? Part::outline : missing_part_; }
 
 Result<bool> Recovery::continues_dry_run() {
   if (life_.has_stepped()) return false;
@@ -246,25 +252,28 @@ Result<bool> Recovery::continues_dry_run() {
 
 // Gossip would spread an outdated model to the members. But a new one is as old as its transfer takes, so it
 // helps only after a dry run that has taken longer than that.
-ModelState::Refresh Recovery::choose_refresh() const {
-  constexpr std::uint64_t kToleratedLag = 8;  // steps
-  constexpr Duration kToleratedOnSlowLink = std::chrono::minutes(1);
+bool Recovery::model_is_stale() const {
+  constexpr std::uint64_t kMaxStaleness = 8;  // steps
   const std::optional<std::uint64_t> donor_step = follower_.donor_step();
-  if (donor_step && *donor_step <= progress_.step() + kToleratedLag) return Refresh::nothing;
-  const Duration age = env_.clock.now() - state_received_;
-  if (age <= state_received_ - state_requested_) return Refresh::nothing;
-  if (connection_.session().has_slow_link())
-    return age > kToleratedOnSlowLink ? Refresh::model : Refresh::nothing;
-  // The result of a collective may have changed other state for good, as with a scheduler that watches the
-  // loss.
-  return follower_.has_missed_collective() ? Refresh::everything : Refresh::model;
+  if (donor_step && *donor_step <= progress_.step() + kMaxStaleness) return false;
+  return env_.clock.now() - state_received_ > state_received_ - state_requested_;
 }
 
-Result<ModelState::Refresh> Recovery::agree_on_refresh() {
+// What this process has to fetch at the end of its dry run.
+ModelState::Part Recovery::missing_part() const {
+  if (has_outline_) return Part::everything;
+  if (!env_.node.is_leader() || !model_is_stale()) return Part::nothing;
+  // The result of a collective may have changed other state for good, as with a scheduler that watches the
+  // loss.
+  return follower_.has_missed_collective() ? Part::everything : Part::model;
+}
+
+// The processes of a node need states of the same step, so all fetch the largest part that any of them lacks.
+Result<ModelState::Part> Recovery::agree_on_missing_part() {
   wire::WorkerMessage own;
-  own.set_refresh(static_cast<std::uint32_t>(choose_refresh()));
-  GOSSAMER_TRY_ASSIGN(const auto leader, worker_messages::from_leader(env_.node, own));
-  return static_cast<Refresh>(leader.refresh());
+  own.set_missing_part(static_cast<std::uint32_t>(missing_part()));
+  GOSSAMER_TRY_ASSIGN(const auto all, worker_messages::gather_in_node(env_.node, own));
+  return static_cast<Part>(std::ranges::min(all, {}, &wire::WorkerMessage::missing_part).missing_part());
 }
 
 Result<> Recovery::end_dry_run() {
@@ -273,12 +282,21 @@ Result<> Recovery::end_dry_run() {
   if (!connection_.in_dry_run()) return {};
   Result<> status;
   if (life_.stop_requested()) status = fail(Errc::interrupted, "asked to stop");
-  if (status) status = model_.check_weights_and_state();  // no exchange has checked the update
+  // No exchange has checked an update that is to be kept.
+  if (status && !has_outline_) status = model_.check_weights_and_state();
   status = env_.node.agree(std::move(status));
   if (!status) return repair(std::move(status));
-  GOSSAMER_TRY_ASSIGN(refresh_, agree_on_refresh());
-  if (refresh_ != Refresh::nothing && env_.node.is_leader())
-    env_.log.info("the other peers have moved far ahead during the dry run; requesting a newer model");
+  GOSSAMER_TRY_ASSIGN(missing_part_, agree_on_missing_part());
+  if (missing_part_ != Part::nothing && env_.node.is_leader()) {
+    const ExchangeSession& session = connection_.session();
+    if (!has_outline_)
+      env_.log.info("the other peers have moved far ahead during the dry run; requesting a newer model");
+    else if (session.planner().awaits_fragments())
+      env_.log.info("the dry run has ended; the trained weights follow when the exact start ends at step {}",
+                    session.schedule().exact_steps);
+    else
+      env_.log.info("the dry run has ended; requesting the trained weights");
+  }
   report_to_launcher(PeerState::joining);
   ++rejoins_;
   return options_.start();
@@ -360,44 +378,46 @@ std::uint64_t Recovery::step() const { return life_.steps(); }
 
 void Recovery::set_step(std::uint64_t step) { model_.restore_step(step); }
 
-// On a slow link, the end of the exact start completes the plan of the run. A peer whose state is from before
-// then would have to fetch it again, so it waits if the transfer might last that long.
-bool Recovery::postpones_transfer() const {
-  constexpr std::uint64_t kStepsPerTransfer = 32;  // it gets a quarter of the link, and exceeds a gradient
-  const ExchangeSession& session = connection_.session();
-  if (!session.has_slow_link() || !session.exact_steps().in_exact_start()) return false;
+// Whether the members would lose time by waiting for the setup of a joining peer.
+bool Recovery::is_taking_steps() const { return is_training_ && has_min_peers(); }
+
+ModelState::Part Recovery::offered_part(Part wanted) const {
+  const Planner& planner = connection_.session().planner();
+  if (wanted == Part::outline && is_taking_steps() && planner.transfers_may_be_slow()) return Part::outline;
+  // A peer whose state is older than the complete plan would have to fetch it again.
   const bool may_await_peers = !has_min_peers() || (rejoins_ > 0 && !is_training_);
-  return !may_await_peers && session.schedule().exact_steps <= life_.steps() + kStepsPerTransfer;
+  if (planner.awaits_fragments() && !may_await_peers) return Part::nothing;
+  return wanted == Part::model ? Part::model : Part::everything;
 }
 
-void Recovery::describe_progress(wire::TrainingStateHeader& header) const {
+void Recovery::describe_progress(Part part, wire::TrainingStateHeader& header) const {
+  header.set_part(static_cast<std::uint32_t>(part));
   identity_.save(header);
   progress_.save(header);
   follower_.save(header);
   header.set_counted_from(reporter_.counted_from());
-  if (is_training_ && has_min_peers()) header.set_training_members(connection_.member_count());
+  if (is_taking_steps()) header.set_training_members(connection_.member_count());
 }
 
-Result<> Recovery::save_progress(Writer& to) {
-  wire::WorkerMessage message;
-  describe_progress(*message.mutable_state_header());
-  message.mutable_state_header()->set_model_only(true);
-  write_state_header(message, to);
-  return {};
-}
-
-Result<> Recovery::save(Writer& to) {
+Result<> Recovery::save_part(Part part, Writer& to) {
+  if (part == Part::model) {
+    wire::WorkerMessage message;
+    describe_progress(part, *message.mutable_state_header());
+    write_state_header(message, to);
+    return {};
+  }
   GOSSAMER_TRY(model_.check_state());
   GOSSAMER_TRY_ASSIGN(StateDict state, model_.state().save(/*with_parameters=*/false));
-  const Result<> status = write_state(std::move(state), to);
+  const Result<> status = write_state(part, std::move(state), to);
   model_.state().release();
   return status;
 }
 
-Result<> Recovery::write_state(StateDict state, Writer& to) {
+Result<> Recovery::write_state(Part part, StateDict state, Writer& to) {
   wire::WorkerMessage message;
   wire::TrainingStateHeader& header = *message.mutable_state_header();
-  describe_progress(header);
+  describe_progress(part, header);
+  if (part == Part::outline) reduce_to_outline(state);
   header.set_has_local_momentum(has_local_momentum(connection_.session(), life_.steps()));
   if (header.has_local_momentum()) omit_momentum(state);
   for (const std::string& name : state.omitted) header.add_omitted_tensors(name);
@@ -425,12 +445,17 @@ Result<> Recovery::adopt(Reader& from, const SpillBuffer& buffer) {
   reporter_.set_counted_from(header.counted_from());
   connection_.set_training_members(header.training_members());
 
-  if (header.model_only() != (refresh_ == Refresh::model))
+  const auto contains = [&](Part part) { return header.part() == static_cast<std::uint32_t>(part); };
+  if (!contains(wanted_part()) && !contains(Part::everything))
     return fail(Errc::corrupt, "received another part of the training state than the requested one");
-  if (header.model_only()) return {};
+  if (contains(Part::model)) return {};
+  has_outline_ = contains(Part::outline);
+  if (has_outline_ && env_.node.is_leader())
+    env_.log.info("the dry run uses this process's initial weights, and its result will be discarded");
   ReceivedState received{from.bytes(from.left()), buffer, header.has_local_momentum()};
   received.omitted_tensors.assign(header.omitted_tensors().begin(), header.omitted_tensors().end());
   received.rounded_tensors.assign(header.rounded_tensors().begin(), header.rounded_tensors().end());
+  received.is_outline = has_outline_;
   model_.set_pending_state(std::move(received));
   if (defers_state_) return {};
   return model_.load_pending_state();

@@ -5,10 +5,13 @@
 //     waiting processes form the run again from the state of the most advanced one.
 //   - State transfer. The session sends and receives that state through this class, which is its ModelState.
 //   - The dry run. A new process may need minutes to compile its model and find its data, and the members
-//     should not wait for that. It therefore runs its setup and one iteration with a member's state, but
-//     without any exchange, and is admitted only then. The update is kept, like that of a local step. An
-//     iteration with a collective cannot be run alone (loop_follower.h), so the dry run then ends before it.
-//     If the members have moved far ahead meanwhile, the process fetches a newer model.
+//     should not wait for that. It therefore runs its setup and one iteration without any exchange, and is
+//     admitted only then. An iteration with a collective cannot be run alone (loop_follower.h), so the dry
+//     run then ends before it.
+//       On a slow link, the process first receives only an "outline": the state without the model and other
+//     large tensors. The one complete state follows the dry run, and replaces its result.
+//       On a fast link, a discarded step would cost more than the transfer. The complete state comes first,
+//     and the update is kept, like that of a local step, unless the model has become too stale by then.
 //   - Pausing while the run has fewer than membership.min_peers members.
 //
 // The Worker passes the results of its operations through repair(). If several processes form a member, all
@@ -43,7 +46,9 @@ class TrainingStateHeader;
 class Recovery final : public ModelState {
  public:
   struct Options {
+    // See WorkerOptions.
     bool starts_with_dry_run = false;
+    bool has_slow_first_step = true;
     // The two stages of the process's start-up, which rejoining repeats.
     std::function<Result<>()> connect;  // opens a session
     std::function<Result<>()> start;    // starts it, which fetches a member's state
@@ -86,12 +91,11 @@ class Recovery final : public ModelState {
   Vector model() override;
   std::uint64_t step() const override;
   void set_step(std::uint64_t step) override;
-  Result<> save(Writer& to) override;
   Result<> adopt(Reader& from, const SpillBuffer& buffer) override;
   bool wants_dry_run() const override;
-  Refresh refresh() const override { return refresh_; }
-  Result<> save_progress(Writer& to) override;
-  bool postpones_transfer() const override;
+  Part wanted_part() const override;
+  Part offered_part(Part wanted) const override;
+  Result<> save_part(Part part, Writer& to) override;
 
  private:
   // What this process keeps of a failed session, in case it has to form the run again.
@@ -109,10 +113,12 @@ class Recovery final : public ModelState {
   Result<> reconnect(const FormerSession& former);
   Result<> form_run_again(Reader algorithm_state);
 
-  Result<Refresh> agree_on_refresh();
-  Refresh choose_refresh() const;
-  void describe_progress(wire::TrainingStateHeader& header) const;
-  Result<> write_state(StateDict state, Writer& to);
+  bool model_is_stale() const;
+  Part missing_part() const;
+  Result<Part> agree_on_missing_part();
+  bool is_taking_steps() const;
+  void describe_progress(Part part, wire::TrainingStateHeader& header) const;
+  Result<> write_state(Part part, StateDict state, Writer& to);
 
   bool has_min_peers() const;
   bool has_reached_pause() const;
@@ -134,8 +140,9 @@ class Recovery final : public ModelState {
   Time state_requested_;
   Time state_received_;
   bool is_seeking_data_ = false;
-  bool iterates_alone_ = false;         // the dry run is known to include an iteration
-  Refresh refresh_ = Refresh::nothing;  // set while a dry run is ending
+  bool iterates_alone_ = false;           // the dry run is known to include an iteration
+  bool has_outline_ = false;              // the last state that this process has received was only an outline
+  Part missing_part_ = Part::everything;  // differs only after a dry run in this session
 
   bool needs_dry_run_;                  // until this process has run its first iteration
   bool is_training_ = false;            // from the first step of this session to Worker::finish()

@@ -269,7 +269,8 @@ Result<> join_script(ScriptWorker& script, const ScriptOptions& options, Layout 
            (config.membership.mode == MembershipMode::elastic || !launched || launched->launch.empty()))
     identify_by_directory(options, output_dir.value_or(""), environment, worker);
   worker.overwrite = options.force || !value_of(environment, "GOSSAMER_FORCE").empty();
-  worker.starts_with_dry_run = !script.host;  // a simulated first step is no slower than the others
+  worker.starts_with_dry_run = true;
+  worker.has_slow_first_step = !script.host;  // a simulated first step is no slower than the others
   if (worker.local_group.is_leader()) {
     if (!script.host) worker.reporter.observe = dashboard_observers(config.report.watch, *script.log);
     if (!script.host && script.log->enabled(LogLevel::info)) worker.reporter.output = ProgressOutput::shared;

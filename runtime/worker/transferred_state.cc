@@ -48,22 +48,29 @@ void append_widened(const StateTensor& tensor, SpillWriter& to) {
   }
 }
 
-}  // namespace
-
-void omit_momentum(StateDict& state) {
-  const auto is_omitted = [](const StateTensor& tensor) {
-    return tensor.role == TensorRole::momentum && is_large_tensor(tensor);
+void omit_large_tensors(StateDict& state, const std::set<TensorRole>& roles) {
+  const auto is_omitted = [&](const StateTensor& tensor) {
+    return roles.contains(tensor.role) && is_large_tensor(tensor);
   };
   for (const StateTensor& tensor : state.tensors)
     if (is_omitted(tensor)) state.omitted.push_back(tensor.name);
   std::erase_if(state.tensors, is_omitted);
 }
 
+}  // namespace
+
+void reduce_to_outline(StateDict& state) {
+  omit_large_tensors(state, {TensorRole::trained, TensorRole::moment, TensorRole::momentum});
+}
+
+void omit_momentum(StateDict& state) { omit_large_tensors(state, {TensorRole::momentum}); }
+
 Result<RoundedMoments> round_moments(StateDict& state, Stream* device) {
   SpillWriter writer;
   std::vector<StateTensor*> moments;
   for (StateTensor& tensor : state.tensors) {
-    if (tensor.role == TensorRole::essential || tensor.dtype != "F32" || !is_large_tensor(tensor)) continue;
+    const bool is_moment = tensor.role == TensorRole::moment || tensor.role == TensorRole::momentum;
+    if (!is_moment || tensor.dtype != "F32" || !is_large_tensor(tensor)) continue;
     if (tensor.memory != MemoryKind::host && device == nullptr) continue;  // serialize_state() rejects it
     append_rounded(tensor, device, writer);
     moments.push_back(&tensor);

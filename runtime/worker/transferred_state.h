@@ -1,6 +1,6 @@
 // Makes the training state smaller on its way to a joining peer.
 //
-// The sender calls omit_momentum() and round_moments() before it serializes the state, and tells the
+// The sender calls the first three functions before it serializes the state, and tells the
 // receiver which tensors they have changed. Which ones they may change depends on StateTensor::role. Small
 // tensors always stay as they are: they cost little, and include counters and hyperparameters.
 #pragma once
@@ -15,6 +15,9 @@
 namespace gossamer {
 
 class Stream;
+
+// Moves the large tensors that a dry run can do without from `state.tensors` to `state.omitted`.
+void reduce_to_outline(StateDict& state);
 
 // Moves the large tensors of the momentum from `state.tensors` to `state.omitted`.
 void omit_momentum(StateDict& state);

@@ -94,6 +94,7 @@ Worker::Worker(const RunConfig& config, WorkerOptions options, std::unique_ptr<T
 
   follower_ = std::make_unique<LoopFollower>(env_, *life_, *connection_, *model_, *progress_);
   const Recovery::Options rejoining{.starts_with_dry_run = options_.starts_with_dry_run,
+                                    .has_slow_first_step = options_.has_slow_first_step,
                                     .connect = [this] { return connect(); },
                                     .start = [this] { return start(model_->state()); }};
   recovery_ = std::make_unique<Recovery>(env_, rejoining, *life_, *connection_, *model_, *progress_,
@@ -334,7 +335,7 @@ Result<> Worker::step(double lr, double loss, const StepOptions& options) {
     return fail(Errc::invalid_argument,
                 fmt::format("{} takes effect between steps; call between_steps() before every step",
                             loop_requirement()));
-  if (connection_->in_dry_run()) {  // the first exchange as a member shares the update
+  if (connection_->in_dry_run()) {  // the next boundary keeps or discards the update
     life_->mark_training();
     life_->count_step();
     life_->set_step_started(reporter_->compute_clock());

@@ -121,6 +121,9 @@ struct WorkerOptions {
   // run", so that they need not wait for slow setup such as compiling the model. The following
   // between_steps() makes this peer a member. See recovery.h.
   bool starts_with_dry_run = false;
+  // False if the first iteration takes no longer than the others. The dry run is then left out, unless it
+  // changes what is sent when, as on a slow link.
+  bool has_slow_first_step = true;
 };
 
 // Modifies `options` for a worker that is one process of `node`. Call it before Worker::create(). On entry,

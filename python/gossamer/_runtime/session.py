@@ -331,13 +331,13 @@ class _State:
         self, with_parameters: bool
     ) -> tuple[bytes, list[tuple[str, str, list[int], Any, bool, TensorRole]]]:
         entries = [
-            (name, "U8", [a.nbytes], _bytes_of(a), False, TensorRole.ESSENTIAL)
+            (name, "U8", [a.nbytes], _bytes_of(a), False, TensorRole.TRAINED)
             for name, a in self._arrays.items()
             if a.size
         ]
         if with_parameters:
             entries.append(
-                ("model", "F32", list(self.model.shape), _bytes_of(self.model), True, TensorRole.ESSENTIAL)
+                ("model", "F32", list(self.model.shape), _bytes_of(self.model), True, TensorRole.TRAINED)
             )
         kind, keys, *rest = numpy.random.get_state()
         generators = random.getstate(), (kind, numpy.asarray(keys).tolist(), *rest)
@@ -348,7 +348,7 @@ class _State:
         return [("model", "F32", list(self.model.shape))], lambda _: _bytes_of(self.model), {}
 
     def import_state(
-        self, metadata: bytes, source: StateSource, reset_momentum: bool, omitted: list[str]
+        self, metadata: bytes, source: StateSource, reset_momentum: bool, omitted: list[str], is_outline: bool
     ) -> None:
         """Restores all arrays, because only the program knows which of them is a momentum."""
         saved = json.loads(metadata) if metadata.startswith(b"{") else {}
@@ -368,7 +368,7 @@ class _State:
         if source == StateSource.PEER:
             del targets["model"]
         for name, array in targets.items():
-            if array.size:
+            if array.size and name not in omitted:
                 _bytes_of(array)[:] = numpy.frombuffer(self._peer.checkpointer.read_tensor(name), numpy.uint8)
         if source == StateSource.EXACT:
             (version, words, gauss), numpy_state = saved["generators"]

@@ -85,7 +85,11 @@ class OptimizerStates:
             self._optimizers.idle.discard(optimizer)
         if entry["stepped"]:
             self._optimizers.stepped.add(optimizer)
-        optimizer.load_state_dict(_restore_shards(optimizer, entry["state_dict"], entry["shards"]))
+        if "state_dict" in entry:
+            optimizer.load_state_dict(_restore_shards(optimizer, entry["state_dict"], entry["shards"]))
+        else:  # see keep_only_groups()
+            for group, saved in zip(optimizer.param_groups, entry["param_groups"], strict=False):
+                group.update(_copy_values(saved))
         if entry.get("reset_momentum"):
             reset_momentum(optimizer)
         self._loaded_groups[optimizer] = [_copy_values(group) for group in optimizer.param_groups]
@@ -107,6 +111,14 @@ class OptimizerStates:
                 f"this {type(optimizer).__name__} has saved state but was not attached; pass it to join(), "
                 "or call attach(optimizer) before resume()"
             )
+
+
+def keep_only_groups(entry: dict[str, Any]) -> None:
+    """Makes an entry of ``OptimizerStates.collect()`` load its hyperparameters, but no other state."""
+    state_dict = entry.pop("state_dict")
+    entry["param_groups"] = []
+    if isinstance(state_dict, Mapping):
+        entry["param_groups"] = state_dict.get("param_groups", [])
 
 
 def state_checksums(optimizer: Optimizer) -> list[int]:

@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader
 
 from .._comm.communicator import Communicator
 from .._comm.measures import measure_magnitudes
-from .._comm.serialization import decode, encode
+from .._comm.serialization import decode, deep_copy, encode
 from .._comm.tensors import (
     as_bytes,
     checksum,
@@ -33,7 +33,7 @@ from .._optim.schedulers import SchedulerSync
 from .._runtime import rng
 from .._runtime.errors import ConfigError
 from .epochs import Epochs
-from .optimizer_state import OptimizerStates, state_checksums
+from .optimizer_state import OptimizerStates, keep_only_groups, state_checksums
 from .rank_state import RankFile, is_loader
 from .replica import ModelReplica, assign
 
@@ -90,6 +90,7 @@ class TrainingState:
         reports_changes: Whether to warn if loaded hyperparameters replace those of the script.
         epochs: The position of the epoch loop.
         last_step_was_dry_run: Whether the only step of this process so far was a dry run.
+        is_outline: Whether this process has only a member's small state, for a dry run on its own weights.
         loop_total: Returns the total of the ``steps()`` loop that is running, or 0.
     """
 
@@ -110,6 +111,8 @@ class TrainingState:
         self.user_values: dict[str, Any] = {}
         self.reports_changes = True
         self.last_step_was_dry_run = False
+        self.is_outline = False
+        self._before_dry_run: dict[str, Any] = {}  # the states of the rank's objects, while `is_outline`
         self.loop_total: Callable[[], int] = lambda: 0
         self._random_in_loop: dict[str, Any] | None = None  # loaded, until that loop continues
         self._objects: dict[str, Stateful] = {}
@@ -190,13 +193,19 @@ class TrainingState:
 
     @contextlib.contextmanager
     def following_admission(self) -> Iterator[None]:
-        """Wrap each step boundary. The end of a dry run may advance the step and the model, and no more."""
+        """Wrap each step boundary. The end of a dry run may advance the step, the model or all state."""
         if not self._in_dry_run:
             yield
             return
         self._schedulers.expect_jump([*self._objects, *self._pending_objects])
         with self._replica.copies.following():
             yield
+        if self.is_outline:
+            # A member's state will not replace these. Loaders stay, because an iterator cannot rewind.
+            names = {
+                name for name in self._of_rank & self._objects.keys() if not is_loader(self._objects[name])
+            }
+            self._before_dry_run = deep_copy(self._object_states(names))
 
     def _rank_weights(self) -> set[str]:
         return {name for name in self._of_rank if isinstance(self._objects.get(name), nn.Module | Optimizer)}
@@ -379,13 +388,15 @@ class TrainingState:
         # If the script has yet to end an older epoch, its end-of-epoch code would advance the new state.
         if not self.epochs.is_leaving_epoch:
             self._load_pending()
-        self._warn_about_missing(state)
+        if not self.is_outline:
+            self._warn_about_missing(state)
         self.user_values = state["user"]
 
         # Measurements and random numbers belong to one process, so only that process continues them.
         is_own = source == StateSource.EXACT
         for name, part in self._parts.items():
-            part.load_state_dict(state["parts"][name], own=is_own)
+            if name in state["parts"] or not self.is_outline:
+                part.load_state_dict(state["parts"][name], own=is_own)
         if is_own:
             rng.set_state(state["rng"], self._gpu)
         self._random_in_loop = None
@@ -404,6 +415,8 @@ class TrainingState:
                 self._pending_objects.pop(name, None)
                 if name in earlier:
                     self._pending_objects[name] = earlier[name]
+            self._pending_objects.update(self._before_dry_run)
+            self._before_dry_run = {}
             if not self._has_rank_state:
                 self._awaited = set(state["of_rank"])
                 self._awaits_epochs = self._elastic
@@ -513,7 +526,9 @@ class TrainingState:
         for name, tensor in tensors.items():
             role = TensorRole.ESSENTIAL
             if name.startswith("state/optimizers/"):
-                role = roles.get(tensor.data_ptr(), role)
+                role = roles.get(tensor.data_ptr(), TensorRole.TRAINED)
+            elif name in model or name.startswith(("state/objects/", "state/parts/")):
+                role = TensorRole.TRAINED
             if tensor.numel():
                 entries.append(self._entry(name, tensor, name in in_model, role))
         return json.dumps(saved).encode(), entries
@@ -527,7 +542,7 @@ class TrainingState:
         return name, _SAFETENSORS_DTYPES[tensor.dtype], list(tensor.shape), data, in_model, role
 
     def import_state(
-        self, metadata: bytes, source: StateSource, reset_momentum: bool, omitted: list[str]
+        self, metadata: bytes, source: StateSource, reset_momentum: bool, omitted: list[str], is_outline: bool
     ) -> None:
         """Called by the worker with the result of ``export_state()``."""
         absent = set(omitted)
@@ -549,6 +564,9 @@ class TrainingState:
                 "the checkpoint was not written by Gossip.save(); use another directory"
             ) from error
         self.validate(state)
+        self.is_outline = is_outline
+        if is_outline:
+            _drop_incomplete(state, absent)
         if reset_momentum:  # the mark stays with an entry that has to wait for its optimizer
             for entry in state["optimizers"].values():
                 entry["reset_momentum"] = True
@@ -682,6 +700,22 @@ class TrainingState:
             if type(module).get_extra_state is not nn.Module.get_extra_state
             and not isinstance(module, torch.jit.ScriptModule)
         }
+
+
+def _drop_incomplete(state: dict[str, Any], absent: set[str]) -> None:
+    """Lets the owners of the ``absent`` tensors keep their own state, because zeros might not be valid."""
+
+    def is_complete(path: str) -> bool:
+        return not any(name == path or name.startswith(f"{path}/") for name in absent)
+
+    state["model"] = {name: entry for name, entry in state["model"].items() if name not in absent}
+    for kind in "objects", "parts":
+        state[kind] = {
+            name: saved for name, saved in state[kind].items() if is_complete(f"state/{kind}/{name}")
+        }
+    for name, entry in state["optimizers"].items():
+        if not is_complete(f"state/optimizers/{name}"):
+            keep_only_groups(entry)
 
 
 def _is_scheduler(value: Any) -> bool:

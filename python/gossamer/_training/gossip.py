@@ -338,7 +338,8 @@ class Gossip:
     def in_dry_run(self) -> bool:
         """Whether this new process of an elastic run is in the setup or the iteration that it runs alone.
 
-        It has a member's state, but exchanges nothing, and its collectives cover only itself.
+        It exchanges nothing, and its collectives cover only itself. On a slow link, it has only its initial
+        weights, so do not export or evaluate them.
         """
         return self.active and self._peer.progress.in_dry_run
 

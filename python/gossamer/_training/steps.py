@@ -208,6 +208,8 @@ class StepBoundaries:
         self._state.catch_up()
         self._state.continue_random_numbers()
         self._state.file_rank_state()
+        if self._state.is_outline:
+            self.step.losses.flush()  # while the metrics still ignore the values of the dry run
         with self._state.following_admission():
             proceed = self.step.sync.node.between_steps(needs_barrier=self._evaluates)
         with self._peer.guard(recoverable=False):

@@ -30,8 +30,13 @@ class SpillBuffer;
 // The caller's training state, which an elastic run transfers to joining peers.
 class ModelState {
  public:
-  // What a peer fetches again at the end of its dry run.
-  enum class Refresh : std::uint8_t { nothing, model, everything };
+  // What one transfer contains, from the most to the least. The values are sent in messages.
+  enum class Part : std::uint8_t {
+    everything,
+    model,    // for a peer that has the rest already
+    outline,  // neither the model nor other large tensors; suffices only for a dry run
+    nothing,
+  };
 
   virtual ~ModelState() = default;
   virtual Vector model() = 0;
@@ -46,12 +51,12 @@ class ModelState {
   // can do slow first-time work, such as compiling kernels, while nobody waits for it. During this dry run,
   // its collectives cover only itself. It must call start() again before exchange() or finish().
   virtual bool wants_dry_run() const { return false; }
-  // Asked by that second start().
-  virtual Refresh refresh() const { return Refresh::nothing; }
-  // Takes the place of save() for Refresh::model. The joining peer loads the output like that of save().
-  virtual Result<> save_progress(Writer& to) { return save(to); }
-  // Asked on a member between steps. While it is true, joining peers have to wait for the state.
-  virtual bool postpones_transfer() const { return false; }
+  // Asked on a joining peer by each start(). Only that second one may want the `model` or `nothing`.
+  virtual Part wanted_part() const { return Part::everything; }
+  // Asked on a member between steps. Returns `wanted`, `everything`, or `nothing` to let the peer wait.
+  virtual Part offered_part(Part /*wanted*/) const { return Part::everything; }
+  // Override this instead of save() to offer other parts. The joining peer loads all in the same way.
+  virtual Result<> save_part(Part, Writer& to) { return save(to); }
 };
 
 // A membership change, a stall or a fault.

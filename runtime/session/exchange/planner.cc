@@ -37,6 +37,12 @@ std::vector<PeerId> remaining_probe_partners(PeerId self, std::size_t peers,
   return partners;
 }
 
+bool has_peer_on_other_host(const Roster& roster) {
+  return std::ranges::any_of(roster.peers, [&](const Roster::Entry& peer) {
+    return peer.alive && peer.machine != roster.peers[roster.self].machine;
+  });
+}
+
 }  // namespace
 
 Planner::Planner(SessionOptions& options, SynchronizationOptions& schedule, const SessionWorld& world,
@@ -69,8 +75,7 @@ bool Planner::needs_proposal() const {
 
 Result<> Planner::connected() {
   const Roster& roster = peers_.roster();
-  for (const Roster::Entry& peer : roster.peers)
-    if (peer.alive && peer.machine != roster.peers[roster.self].machine) spans_hosts_ = true;
+  spans_hosts_ = has_peer_on_other_host(roster);
   if (!options_.former_run || roster.started || options_.former_plan.empty()) return {};
   GOSSAMER_TRY_ASSIGN(RunPlan plan, decode_plan(options_.former_plan));
   const auto guard = data_.lock();
@@ -193,6 +198,16 @@ Result<> Planner::apply(RunPlan plan) {
   }
   if (moves_peers || changes_fragments) return data_.rebuild_mixers();
   return {};
+}
+
+bool Planner::awaits_fragments() const {
+  return plan_.is_slow() && options_.exchange.open.fragments && position_.step < schedule_.exact_steps;
+}
+
+bool Planner::transfers_may_be_slow() const {
+  if (options_.exchange.network.slow_link) return true;
+  if (options_.exchange.open.measures_links || model_size() < kSmallestPlannedModel) return false;
+  return world_.may_have_slow_links || has_peer_on_other_host(peers_.roster());
 }
 
 bool Planner::times_steps() const {

@@ -59,6 +59,11 @@ class Planner {
 
   // The measurements and choices so far.
   const RunPlan& plan() const { return plan_; }
+  // Whether the end of the exact start has yet to complete the plan.
+  bool awaits_fragments() const;
+  // Whether sending the model may take long. Only the default algorithm measures its links. For the others,
+  // that applies whenever a peer is on another host.
+  bool transfers_may_be_slow() const;
   // The graph with the peers in the plan's order, or null if the plan has never moved them.
   const std::shared_ptr<const Topology>& graph() const { return graph_; }
   // These are empty if the run has no plan.

@@ -107,7 +107,7 @@ void Elastic::request_state(std::optional<PeerId> suggested) {
   wire::StateRequest request;
   request.set_incarnation(roster_.peers[self_].incarnation);
   request.set_may_choose(!slice_ && donors_.empty());
-  request.set_model_only(state_.refresh() == ModelState::Refresh::model);
+  request.set_part(static_cast<std::uint32_t>(state_.wanted_part()));
   messages_.push_back({*found, kStateRequest, request.SerializeAsString()});
 }
 
@@ -126,13 +126,14 @@ Result<> Elastic::receive(PeerId from, std::string_view topic, std::string_view 
 
 Result<> Elastic::handle_request(PeerId from, std::string_view bytes) {
   const auto request = parse_message<wire::StateRequest>(bytes);
-  if (!request) return malformed_topic(from, kStateRequest);
+  if (!request || request->part() >= static_cast<std::uint32_t>(ModelState::Part::nothing))
+    return malformed_topic(from, kStateRequest);
   // The sender may have failed since.
   if (!membership_.alive(from) || request->incarnation() != roster_.peers[from].incarnation) return {};
   if (member_ && request->may_choose() && data_.network().slow_link) {
     recommend_donors(from);
   } else if (member_) {
-    requesters_[from] = request->model_only();
+    requesters_[from] = static_cast<ModelState::Part>(request->part());
   } else {
     wire::StateOffer offer;
     offer.set_suggested_peer(last_asked_);
@@ -162,7 +163,7 @@ void Elastic::decline_request(PeerId requester) {
 }
 
 void Elastic::end_dry_run() {
-  if (state_.refresh() == ModelState::Refresh::nothing) {
+  if (state_.wanted_part() == ModelState::Part::nothing) {
     if (!slice_) apply({});
     return;
   }
@@ -194,6 +195,7 @@ Result<> Elastic::accept_offer(std::string_view bytes) {
   if (transfer.tag() == 0 || source_->offered) return malformed_state(sender.rank);
   GOSSAMER_TRY(plan_.adopt(transfer.plan(), transfer.step()));
   source_->offered = true;
+  source_->is_outline = transfer.is_outline();
   source_->step = transfer.step();
   source_->base_step = transfer.base_step();
   const std::vector<double> scales(transfer.weight_scales().begin(), transfer.weight_scales().end());
@@ -201,7 +203,8 @@ Result<> Elastic::accept_offer(std::string_view bytes) {
   GOSSAMER_TRY(data_.add_peer(sender, sender.incarnation));
   overwrote_model_ = true;
   const Vector model = state_.model();
-  Transfers::Buffers buffers = buffers_of(model.view(), model.kind);
+  Transfers::Buffers buffers;
+  if (!transfer.is_outline()) buffers = buffers_of(model.view(), model.kind);
   receive_snapshot(engine_.transfers(), sender.rank, transfer.tag(), std::move(buffers), source_->saved);
   return {};
 }
@@ -213,6 +216,8 @@ Result<> Elastic::load_state() {
   Reader reader(source_->saved.bytes());
   GOSSAMER_TRY(state_.adopt(reader, source_->saved));
   if (!reader.ok()) return malformed_state(source_->peer);
+  // This peer must never become a member with its own initial model.
+  if (source_->is_outline && !state_.wants_dry_run()) return malformed_state(source_->peer);
   state_.set_step(source_->step);
   base_step_ = source_->base_step;
   has_state_ = true;
@@ -237,39 +242,44 @@ void Elastic::stop_receiving() {
   source_.reset();
 }
 
+// A member that takes no more steps has no later boundary for which a peer could wait.
+ModelState::Part Elastic::offered_part(ModelState::Part wanted) const {
+  const ModelState::Part part = state_.offered_part(wanted);
+  if (part == ModelState::Part::nothing && position_.stage != SessionStage::training)
+    return ModelState::Part::everything;
+  return part;
+}
+
 // Rounds would use the new channel until a view has removed the previous incarnation.
 std::vector<PeerId> Elastic::state_requests() const {
   std::vector<PeerId> peers;
-  if (requesters_.empty()) return peers;
-  if (position_.stage == SessionStage::training && state_.postpones_transfer()) return peers;
-  for (const auto& [rank, model_only] : requesters_)
-    if (!engine_.view().has(rank)) peers.push_back(rank);
+  for (const auto& [rank, wanted] : requesters_)
+    if (!engine_.view().has(rank) && offered_part(wanted) != ModelState::Part::nothing) peers.push_back(rank);
   return peers;
 }
 
 void Elastic::decline_requests() {
-  for (const auto& [rank, model_only] : std::exchange(requesters_, {})) decline_request(rank);
+  for (const auto& [rank, wanted] : std::exchange(requesters_, {})) decline_request(rank);
 }
 
 Result<> Elastic::serve_state(std::span<const PeerId> peers) {
   if (error()) return {};
-  std::optional<SpillBuffer> full_snapshot;
-  std::optional<SpillBuffer> model_snapshot;
+  std::map<ModelState::Part, SpillBuffer> snapshots;
   for (const PeerId rank : state_requests()) {
     if (std::ranges::count(peers, rank) == 0) continue;
-    const bool model_only = requesters_.at(rank);
+    const ModelState::Part part = offered_part(requesters_.at(rank));
     requesters_.erase(rank);
     const Roster::Entry& peer = roster_.peers[rank];
-    std::optional<SpillBuffer>& snapshot = model_only ? model_snapshot : full_snapshot;
-    if (!snapshot) {
-      GOSSAMER_TRY_ASSIGN(snapshot, snapshot_state(state_, data_.model(), data_.stream(), model_only));
+    if (!snapshots.contains(part)) {
+      GOSSAMER_TRY_ASSIGN(snapshots[part], snapshot_state(state_, data_.model(), data_.stream(), part));
       GOSSAMER_TRY(data_.check_model());  // a GPU may not have checked the last step yet
     }
     GOSSAMER_TRY(data_.add_peer(peer, peer.incarnation));
-    send_snapshot(engine_.transfers(), rank, ++offers_, *snapshot);
+    send_snapshot(engine_.transfers(), rank, ++offers_, snapshots.at(part));
     wire::StateOffer offer;
     wire::StateOffer::Transfer& transfer = *offer.mutable_transfer();
     transfer.set_tag(offers_);
+    transfer.set_is_outline(part == ModelState::Part::outline);
     transfer.set_plan(plan_.encode());
     transfer.set_step(state_.step());
     transfer.set_base_step(base_step_);

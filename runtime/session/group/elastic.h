@@ -11,8 +11,8 @@
 // 3. The joining peer loads it in load_state(), and asks to become a member.
 // 4. A view admits it. It starts at the first round and step of that view, with a slightly older model.
 //
-// A new process does its dry run (see ModelState) before it asks to become a member. If that takes long, it
-// repeats steps 1 and 2 for a newer model.
+// A new process does its dry run (see ModelState) before it asks to become a member. If the first
+// transfer was only an outline, or its model is outdated by then, it repeats steps 1 and 2.
 //
 // If a peer is a node of several processes, each exchanges one slice of the model (SliceOptions). The node
 // then chooses the peer to ask, and decides when to call serve_state() and apply().
@@ -87,7 +87,7 @@ class Elastic {
   bool has_state() const { return has_state_; }
   // Whether the state has arrived, but the caller asks for admission only after a dry run.
   bool defers_admission() const { return has_state_ && state_.wants_dry_run(); }
-  // Asks for what ModelState::refresh() names, or else proceeds as load_state() would have.
+  // Asks for ModelState::wanted_part(). If that is nothing, proceeds as load_state() would have.
   void end_dry_run();
   // The peer that was last asked for the state.
   PeerId donor() const { return last_asked_; }
@@ -139,6 +139,7 @@ class Elastic {
   struct Source {
     PeerId peer = 0;
     bool offered = false;
+    bool is_outline = false;
     std::uint64_t step = 0;
     std::uint64_t base_step = 0;
     SpillBuffer saved = {};
@@ -147,6 +148,7 @@ class Elastic {
   void request_state(std::optional<PeerId> suggested = {});
   void skip_source(std::optional<PeerId> suggested = {});
   Result<> handle_request(PeerId from, std::string_view bytes);
+  ModelState::Part offered_part(ModelState::Part wanted) const;
   void recommend_donors(PeerId requester);
   void decline_request(PeerId requester);
   Result<> accept_offer(std::string_view bytes);
@@ -181,8 +183,8 @@ class Elastic {
   PeerId last_asked_ = self_;
   std::vector<PeerId> donors_;  // whom to ask first, as a member has recommended
   std::set<PeerId> skipped_;    // peers that are joining themselves, or are unreachable
-  // The joining peers that wait for this peer's state, and whether they want only the model.
-  std::map<PeerId, bool> requesters_;
+  // The joining peers that wait for this peer's state, and what they want of it.
+  std::map<PeerId, ModelState::Part> requesters_;
   std::vector<Message> messages_;
   std::vector<JoiningPeer> joining_peers_;
   std::optional<Error> error_;

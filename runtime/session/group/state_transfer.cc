@@ -19,7 +19,9 @@ Transfers::Buffers buffers_of(VectorView model, MemoryKind kind) {
   return buffers;
 }
 
-Result<SpillBuffer> snapshot_state(ModelState& state, VectorView model, Stream& stream, bool model_only) {
+Result<SpillBuffer> snapshot_state(ModelState& state, VectorView model, Stream& stream,
+                                   ModelState::Part part) {
+  if (part == ModelState::Part::outline) model = VectorView();
   if (auto* const device = dynamic_cast<DeviceStream*>(&stream))
     device->wait_for_stream(state.model().stream);
   SpillWriter snapshot;
@@ -29,7 +31,7 @@ Result<SpillBuffer> snapshot_state(ModelState& state, VectorView model, Stream& 
       snapshot.append(OnHost<std::byte>(&stream, chunk).span());
     }
   Writer saved(snapshot);
-  GOSSAMER_TRY(model_only ? state.save_progress(saved) : state.save(saved));
+  GOSSAMER_TRY(state.save_part(part, saved));
   return snapshot.finish();
 }
 

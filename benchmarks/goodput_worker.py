@@ -9,7 +9,7 @@ import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -58,10 +58,13 @@ class Training:
         with self.computing():
             pass
 
-    def log(self, step: int) -> None:
+    def log(self, step: int, ended: float | None = None) -> None:
         if os.environ["LOCAL_RANK"] == "0":
             with open("steps.jsonl", "a") as file:
-                file.write(json.dumps([time.time(), self.job["node"], step]) + "\n")
+                file.write(json.dumps([ended or time.time(), self.job["node"], step]) + "\n")
+
+    def sample_weights(self) -> torch.Tensor:
+        return self.optimizer.param_groups[0]["params"][-1].detach().to_local().clone()
 
     def shards(self) -> list[torch.Tensor]:
         """Returns this process's part of the weights and of the optimizer's state, which it may create."""
@@ -82,6 +85,12 @@ class Training:
             own.copy_(saved)
 
 
+class DryRun(NamedTuple):
+    step: int
+    ended: float
+    weights: torch.Tensor  # a sample, after the update
+
+
 def train_gossamer(training: Training, job: dict[str, Any]) -> None:
     import gossamer
 
@@ -93,10 +102,18 @@ def train_gossamer(training: Training, job: dict[str, Any]) -> None:
     settings = {"membership": {"mode": "elastic"}, "exact_steps": EXACT_STEPS, "out": "out"}
     with gossamer.join(training.model, training.optimizer, node_group=dist.group.WORLD, **settings) as gossip:
         gossip.resume("checkpoints")
+        dry_run = None
         for step in gossip.steps(sys.maxsize):
+            # A dry run counts only if no download has replaced its update.
+            if dry_run and dry_run.weights.equal(training.sample_weights()):
+                training.log(dry_run.step, dry_run.ended)
+            dry_run = None
             training.backward()
             training.optimizer.step()
-            training.log(step)
+            if gossip.in_dry_run:
+                dry_run = DryRun(step, time.time(), training.sample_weights())
+            else:
+                training.log(step)
 
 
 def train_torchft(training: Training, job: dict[str, Any]) -> None:

@@ -2,6 +2,7 @@
 // and state file. A second job then continues from what the first one has left.
 #include <fmt/format.h>
 
+#include <cmath>
 #include <cstring>
 #include <filesystem>
 
@@ -35,6 +36,7 @@ struct Scenario {
   bool elastic = false, shares_disk = false, resumes = false, stops = false;
   Vote vote = Vote::never;
   std::uint64_t exact_steps = 1;
+  bool slow_link = false;  // the dry run precedes the transfer of the model
 
   bool asynchronous() const { return algorithm == "ad-psgd"; }
   bool cuts() const { return asynchronous() && !elastic; }
@@ -50,6 +52,7 @@ void PrintTo(const Scenario& job, std::ostream* out) {
                                  job.resumes ? "resumed" : "fresh", job.stops ? "stopped" : "ended");
   if (job.vote != Vote::never)
     name += fmt::format("_vote{}_exact{}", static_cast<int>(job.vote), job.exact_steps);
+  if (job.slow_link) name += "_slow";
   std::erase(name, '-');
   *out << name;
 }
@@ -114,6 +117,7 @@ sim::SimulationSetup make_setup(const Scenario& scenario) {
   GOSSAMER_CHECK(run, run.error().message.c_str());
   sim::SimulationSetup setup;
   setup.run = *run;
+  setup.run.network.slow_link = scenario.slow_link;
   setup.run.timeouts.heartbeat_interval = milliseconds(1);
   if (scenario.elastic) setup.run.timeouts.heartbeat = milliseconds(1000);
   setup.network.control = sim::Delay{.kind = sim::Delay::Kind::uniform, .spread = milliseconds(20)};
@@ -268,7 +272,12 @@ class Job final : private sim::Simulation {
       if (!members_continue) break;
       worker.begin_step();
       const std::uint64_t step = record.steps = worker.progress().step();
-      if (worker.session().admission().in_dry_run()) record.iterated_alone = true;
+      const bool in_dry_run = worker.session().admission().in_dry_run();
+      if (in_dry_run) record.iterated_alone = true;
+      if (in_dry_run && scenario_.slow_link) {
+        EXPECT_EQ(record.weights[0], 0) << "has downloaded the model already";
+        record.weights[0] = NAN;  // must reach nobody
+      }
       if (scenario_.vote == Vote::before_step) {
         GOSSAMER_TRY_ASSIGN(leaves, vote(worker, record, step, is_new));
         if (leaves) break;
@@ -559,7 +568,12 @@ std::vector<Scenario> early_stops(std::initializer_list<const char*> algorithms,
   std::vector<Scenario> all;
   for (const char* const algorithm : algorithms)
     for (const Vote vote : {Vote::before_step, Vote::after_step, Vote::after_third_step})
-      all.push_back({.algorithm = algorithm, .elastic = true, .vote = vote, .exact_steps = exact_steps});
+      for (const bool slow_link : {false, true})
+        all.push_back({.algorithm = algorithm,
+                       .elastic = true,
+                       .vote = vote,
+                       .exact_steps = exact_steps,
+                       .slow_link = slow_link});
   return all;
 }
 

@@ -194,11 +194,11 @@ class TrainingState:
     @contextlib.contextmanager
     def following_admission(self) -> Iterator[None]:
         """Wrap each step boundary. The end of a dry run may advance the step, the model or all state."""
-        if not self._in_dry_run:
-            yield
-            return
-        self._schedulers.expect_jump([*self._objects, *self._pending_objects])
-        with self._replica.copies.following():
+        if self._in_dry_run:
+            self._schedulers.expect_jump([*self._objects, *self._pending_objects])
+            with self._replica.copies.following():
+                yield
+        else:
             yield
         if self.is_outline:
             # A member's state will not replace these. Loaders stay, because an iterator cannot rewind.

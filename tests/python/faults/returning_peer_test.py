@@ -1,6 +1,6 @@
-"""What a peer downloads when it starts, returns to an elastic run, or averages, and when it stops."""
+"""What a peer downloads when it returns to an elastic run or averages, and when it stops."""
 
-import contextlib
+import functools
 import multiprocessing
 import signal
 import sys
@@ -68,7 +68,7 @@ def launch_with_replacement(run):
     return gossamer.launch(supervise, 2)
 
 
-def test_dry_run_has_the_whole_state():
+def test_dry_run_has_the_whole_state_on_a_fast_link():
     def run():
         model, teacher, table, seen = layer(), layer(), Table(), []
         model.register_buffer("scales", torch.ones(2048))
@@ -249,30 +249,82 @@ def test_peer_that_leaves_its_loop_alone_does_not_end_the_job():
     launch_with_replacement(run)
 
 
-@pytest.mark.parametrize("differing_peers", [0, 1])
-def test_initial_weights_are_sent_only_where_they_differ(differing_peers):
-    """The counters begin with the training, so a crash at a simulated time shows how long the start takes."""
+def simulate_slow_return(run):
+    """Returns the values of three peers, of which the last is replaced."""
+    network = {"compute": "10 s", "bandwidth": "40 Mbit/s"}
+    faults = {"crashes": [{"peer": 2, "at": "65 s", "restart_after": "20 s"}]}
+    return gossamer.simulate(run, 3, network=network, faults=faults).values
 
-    def all_start_within(copies):
-        started = []
 
-        def run():
-            model = numpy.ones(PARAMETERS, "float32")
-            if 0 < rank() <= differing_peers:
-                model[-1] = 2
-            session = gossamer.Session(model, algorithm="d-psgd")
-            started.append((model == 1).all())
-            session.finish(model)
+@pytest.mark.parametrize("algorithm", ["auto", "ad-psgd", "choco-sgd"])
+def test_dry_run_precedes_the_only_large_transfer_on_a_slow_link(algorithm):
+    def run():
+        model, table = numpy.zeros(PARAMETERS, "float32"), numpy.zeros(8 * PARAMETERS, "float32")
+        counter, seen = numpy.zeros(1), []
+        state = {"table": table, "counter": counter}
+        session = gossamer.Session(model, algorithm, state=state, membership=ELASTIC, exact_steps=2)
+        for _ in session.steps(16):
+            seen.append((counter.any(), model.any(), table.any()))
+            if session.rank < 2:
+                counter[:] = table[:] = 1
+                model += 1
+            session.exchange(model, 0.1)
+        stats = session.stats()
+        session.finish(model)
+        return seen[:2], (stats["bytes_sent"] - stats["bytes_received"]) / (model.nbytes + table.nbytes)
 
-        seconds = copies * 32 * PARAMETERS / 1e6
-        crashes = [{"peer": peer, "at": f"{seconds} s"} for peer in range(3)]
-        with contextlib.suppress(gossamer.Error):  # a run without any step has no results
-            gossamer.simulate(run, 3, network={"bandwidth": "1 Mbit/s"}, faults={"crashes": crashes})
-        return started == [True] * 3
+    seen, copies = zip(*simulate_slow_return(run), strict=True)
+    assert seen[2] == [(True, False, False), (True, True, True)]
+    assert copies[0] + copies[1] == pytest.approx(1, abs=0.3)
 
-    assert all_start_within(differing_peers + 0.05)
-    if differing_peers:
-        assert not all_start_within(differing_peers - 0.05)
+
+@pytest.mark.long_except("auto-steps")
+@pytest.mark.parametrize("loop", ["steps", "epochs"])
+@pytest.mark.parametrize("algorithm", ["auto", "ad-psgd", "choco-sgd"])
+@pytest.mark.filterwarnings("ignore:rank 2 has no state of its own")
+def test_dry_run_on_initial_weights_leaves_no_trace(algorithm, loop):
+    """The run is bitwise the same whatever the dry run's batch is, even if it overflows."""
+
+    def run(scale_of_dry_run):
+        model, ema, head = nn.Sequential(layer(), nn.BatchNorm1d(WIDTH)), layer(), nn.BatchNorm1d(WIDTH)
+        model.register_buffer("sums", torch.zeros(4, WIDTH))
+        optimizer = torch.optim.Adam(model.parameters(), lr=1e-3)
+        scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
+        scaler = torch.amp.GradScaler("cpu")
+        gossip = join(model, optimizer, algorithm, membership=ELASTIC, exact_steps=2)
+        gossip.register_state(ema=ema, scheduler=scheduler, scaler=scaler)
+        gossip.register_state(head=head, owner="rank")
+        iterations = gossip.steps(15)
+        if loop == "epochs":
+            iterations = (batch for _, batches in gossip.epochs(range(5), 3) for batch in batches)
+        dry_runs = 0
+        for index in iterations:
+            assert index % 5 == gossip.step % 5
+            assert optimizer.param_groups[0]["lr"] == pytest.approx(1e-3 * 0.9**gossip.step)
+            batch = torch.randn(4, WIDTH)
+            if gossip.in_dry_run:
+                assert model[0].weight.equal(ema.weight) and not optimizer.state and not model.sums.any()
+                batch *= scale_of_dry_run
+                dry_runs += 1
+            optimizer.zero_grad()
+            scaler.scale((model(batch) - batch).square().mean()).backward()
+            scaler.unscale_(optimizer)
+            gossip.clip_grad_norm_(1.0)
+            scaler.step(optimizer)
+            scaler.update()
+            scheduler.step()
+            with torch.no_grad():
+                head(batch)
+                model.sums += batch
+                ema.weight.lerp_(model[0].weight, 0.1)
+        assert dry_runs == gossip.rejoined
+        gossip.finish()
+        return [part.state_dict() for part in (model, ema, head, scaler)], optimizer.state_dict()["state"]
+
+    expected = simulate_slow_return(lambda: run(1))
+    for scale in (-100, torch.inf):
+        actual = simulate_slow_return(functools.partial(run, scale))
+        torch.testing.assert_close(actual, expected, rtol=0, atol=0)
 
 
 @pytest.mark.parametrize(
@@ -284,7 +336,7 @@ def test_state_is_compressed_and_from_the_fastest_member_on_slow_links(unit, fas
         optimizer = torch.optim.Adam(model.parameters())
         gossip = join(model, optimizer, membership=ELASTIC, exact_steps=2)
         for _ in gossip.steps(24):
-            if gossip.rejoined:
+            if gossip.rejoined and not gossip.in_dry_run:
                 assert optimizer.state[model.weight]["exp_avg_sq"].all()
             take_step(model, optimizer)
             stats = gossip.stats()  # gossip is symmetric, so the difference is the state

@@ -247,7 +247,7 @@ def test_new_peer_drops_a_momentum_that_was_local_under_the_saved_plan(first, se
 def test_equal_initial_weights_are_not_sent(membership):
     """The counters of traffic begin after the start, so a crash at a simulated time shows who got how far."""
 
-    def start(weights):
+    def start(weights, seconds=15):
         started = []
 
         def join():
@@ -258,13 +258,15 @@ def test_equal_initial_weights_are_not_sent(membership):
                 session.exchange(model, 0.01)
 
         # Sending the model once takes 48 s.
-        crashes = [{"peer": peer, "at": "15 s"} for peer in range(3)]
+        crashes = [{"peer": peer, "at": f"{seconds} s"} for peer in range(3)]
         with contextlib.suppress(gossamer.Error):  # a run without any step has no results
             gossamer.simulate(join, 3, network=SLOW, faults={"crashes": crashes})
         return len(started)
 
     assert start([1, 1, 1]) == 3
     assert start([1, 2, 3]) == 0
+    assert start([2, 1, 1]) < 3
+    assert start([2, 1, 1], 15 + 48) == 3  # only one peer receives them
 
 
 @pytest.mark.long

@@ -16,6 +16,7 @@ class TransferredState : public testing::Test {
     // More than one chunk, with the magnitudes that second moments can have.
     for (int i = 0; i < 300'001; ++i) values_.push_back(std::ldexp(1 + i % 997 / 997.0f, i % 120 - 100));
     add("essential", TensorRole::essential, 2000);
+    add("trained", TensorRole::trained, 2000);
     add("first", TensorRole::momentum, 2001);
     add("small", TensorRole::momentum, 1024);
     add("second", TensorRole::moment, values_.size());
@@ -36,7 +37,13 @@ class TransferredState : public testing::Test {
 TEST_F(TransferredState, OnlyLargeMomentumIsOmitted) {
   omit_momentum(state_);
   EXPECT_EQ(state_.omitted, (Names{"first"}));
-  EXPECT_EQ(state_.tensors.size(), 3u);
+  EXPECT_EQ(state_.tensors.size(), 4u);
+}
+
+TEST_F(TransferredState, OutlineKeepsOnlyEssentialAndSmallTensors) {
+  reduce_to_outline(state_);
+  EXPECT_EQ(state_.omitted, (Names{"trained", "first", "second"}));
+  EXPECT_EQ(state_.tensors.size(), 2u);
 }
 
 TEST_F(TransferredState, OnlyLargeMomentsAreRounded) {

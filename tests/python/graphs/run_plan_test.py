@@ -1,7 +1,13 @@
 """The plan that the default makes on a slow link, compared with runs that have explicit settings."""
 
 import contextlib
+import math
+import os
 import re
+import socket
+import stat
+import struct
+import time
 
 import numpy
 import pytest
@@ -25,6 +31,8 @@ SLOW_HUB = FAST | {
     "routed": False,
     "links": [{"from": 1, "to": other, "bandwidth": "10 Mbit/s"} for other in (0, 2)],
 }
+# Constant gradients look like skewed shards, whose repair has a traffic budget of its own.
+UNSHARED = {"optimizer_state_every": 10**6}
 UNPLANNED = {
     "exact_steps": 25,
     "synchronization": {"fragments": 1},
@@ -278,7 +286,7 @@ def test_statistics_add_at_most_a_tenth_from_ten_million_parameters(peers, fragm
         optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4, fused=True)
         sent = []
         with gossamer.join(
-            model, optimizer, exact_steps=0, synchronization={"fragments": fragments}
+            model, optimizer, exact_steps=0, mixing=UNSHARED, synchronization={"fragments": fragments}
         ) as gossip:
             torch.manual_seed(gossip.rank)
             gradients = [1e-4 * torch.randn(shape) for shape in shapes]
@@ -293,3 +301,47 @@ def test_statistics_add_at_most_a_tenth_from_ten_million_parameters(peers, fragm
 
     payloads = {3: [1, 2, 1], 4: [2] * 4}[peers]
     assert gossamer.simulate(train, peers).values == pytest.approx(payloads, rel=0.1)
+
+
+def tcp_bytes_sent():
+    """Returns the acknowledged bytes of this process's open TCP connections."""
+    tcp_info = struct.Struct("120xQ")  # up to tcpi_bytes_acked
+    total = 0
+    for name in os.listdir("/proc/self/fd"):
+        with contextlib.suppress(OSError):  # it is something else
+            if stat.S_ISSOCK(os.fstat(int(name)).st_mode):
+                with socket.socket(fileno=os.dup(int(name))) as connection:
+                    info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, tcp_info.size)
+                    total += tcp_info.unpack(info)[0]
+    return total
+
+
+@pytest.mark.long
+def test_statistics_and_metrics_add_at_most_a_tenth_to_sixteen_fragments(tmp_path):
+    """On one host, payloads use shared memory, so TCP carries just statistics, metrics and heartbeats."""
+    shapes = [(512, 512), (512,)] * 39
+    ramp, counted = 66, 32  # steps
+
+    def train():
+        model = nn.ParameterList(torch.ones(shape) for shape in shapes)
+        optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4, fused=True)
+        counters = []
+        settings = {"synchronization": {"fragments": 16}, "report": {"interval_steps": 8}}  # as for 800 steps
+        with gossamer.join(
+            model, optimizer, exact_steps=0, mixing=UNSHARED, out=str(tmp_path / "out"), **settings
+        ) as gossip:
+            torch.manual_seed(gossip.rank)
+            for parameter in model:
+                parameter.grad = 1e-4 * torch.randn_like(parameter)
+            for _ in gossip.steps(ramp + counted):
+                gossip.clip_grad_norm_(1.0)
+                optimizer.step()
+                gossip.log(loss=1.0)
+                counters.append([tcp_bytes_sent(), time.monotonic()])
+        sent, seconds = numpy.subtract(counters[-1], counters[-1 - counted])
+        print(f"peer {gossip.rank} sent {sent:.0f} bytes in {counted} steps and {seconds:.0f} s")
+        # Heartbeats and status reports follow the clock. The bound is for steps of up to a second.
+        return sent / max(counted, seconds)
+
+    signs = 4 * 34 / 256 * sum(map(math.prod, shapes)) / 16  # three peers send four payloads per step
+    assert 0 < sum(gossamer.launch(train, 3)) < signs / 10

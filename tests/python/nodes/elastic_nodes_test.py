@@ -1,10 +1,12 @@
 """Nodes of two processes that fail and return while the others train."""
 
 import contextlib
+import ctypes
 import itertools
 import json
 import os
 import signal
+import socket
 import sys
 import time
 from pathlib import Path
@@ -25,9 +27,13 @@ import gossamer
 from gossamer._comm.tensors import checksum
 from gossamer._runtime.loop import ExplicitLoop
 
+sys.path.append(str(Path(__file__).parents[2] / "network"))
+import sites  # noqa: E402
+
 pytestmark = [needs_fsdp, pytest.mark.full]
 
 SIZE = 2
+CLONE_NEWUTS = 0x04000000
 TUNED = {"auto": {}, "ad-psgd": {"preset": "tuned"}, "choco-sgd": {"preset": "tuned"}}
 
 
@@ -267,6 +273,47 @@ def test_nodes_train_while_a_process_of_a_new_one_compiles(nodes, loses_donor):
         nodes.start_node(donor)
     Path("compile-5").unlink()
     nodes.wait_for_nodes(0, 1, 2)
+    nodes.finish()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("algorithm", "sharded"), [("choco-sgd", True), ("ad-psgd", False)])
+def test_node_on_another_host_downloads_after_its_dry_run(nodes, algorithm, sharded):
+    if reason := sites.missing():
+        pytest.skip(reason)
+
+    def run():
+        init_node_world()
+        torch.manual_seed(0)
+        model = torch.nn.Linear(1024, 512)
+        if sharded:
+            fully_shard(model, mesh=dist.DeviceMesh("cpu", list(range(SIZE))))
+        optimizer, initial, seen = adamw(model), checksum(model.weight), []
+        assert ctypes.CDLL(None).unshare(CLONE_NEWUTS) == 0
+        socket.sethostname(f"127.0.0.{1 + int(os.environ['GOSSAMER_RANK'])}")
+        settings = TUNED[algorithm] | {"exact_steps": 2, "membership": {"mode": "elastic"}}
+        with gossamer.join(model, optimizer, algorithm, node_group=True, out=None, **settings) as gossip:
+            torch.manual_seed(gossip.rank)
+            for step in gossip.steps(sys.maxsize):
+                seen.append((gossip.in_dry_run, checksum(model.weight) == initial, not optimizer.state))
+                optimizer.zero_grad()
+                model(torch.randn(1024) * (torch.nan if gossip.in_dry_run else 1)).square().mean().backward()
+                optimizer.step()
+                time.sleep(0.1)
+                if step % 3 == 0:
+                    members, done = zip(*gossip.all_gather((gossip.rank, Path("done").exists())), strict=True)
+                    with open(f"steps-{gossip.rank}", "a") as file:
+                        file.write(json.dumps([gossip.step, members]) + "\n")
+                    if any(done):
+                        break
+            assert not gossip.rejoined or seen[:2] == [(True, True, True), (False, False, False)]
+        torch.save({"model": flat(model)}, f"result-{gossip.rank}")
+
+    nodes.count, nodes.function = 2, run
+    nodes.restart(0, 1)
+    nodes.kill(*nodes.ranks(1))
+    nodes.wait_for_nodes(0)
+    nodes.restart(1)
     nodes.finish()
 
 

@@ -413,7 +413,12 @@ def train_with_tables(settings, lengths, skips):
 @pytest.mark.long_except("abc-{'algorithm': 'all-reduce'}")
 @pytest.mark.parametrize(
     ("hosts", "settings"),
-    [("abc", {"algorithm": "all-reduce"}), ("abc", {"exact_steps": 9}), ("aabb", {"exact_steps": 9})],
+    [
+        ("abc", {"algorithm": "all-reduce"}),
+        ("abc", {"exact_steps": 9}),
+        ("aabb", {"exact_steps": 9}),
+        ("aabb", {"exact_steps": 9, "exact_dtype": "bf16"}),
+    ],
     ids=str,
 )
 def test_large_buffers_travel_only_when_they_change(hosts, settings):

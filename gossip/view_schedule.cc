@@ -40,6 +40,7 @@ std::vector<PeerId> ViewSchedule::pop() {
 }
 
 Neighbourhood ViewSchedule::current_edges(Round round, std::uint32_t hop) const {
+  if (hop >= views_.front().hops) return {};
   return edges(views_.front(), round, hop);
 }
 
@@ -105,7 +106,6 @@ const Topology& ViewSchedule::graph(const Entry& entry) const {
 
 // Each hop uses the next graph of the topology. All fragments of the vector use the same graphs.
 Neighbourhood ViewSchedule::edges(const Entry& entry, Round round, std::uint32_t hop) const {
-  if (hop >= entry.hops) return {};
   return graph(entry).at(fragments_.sweep_of(round) * traits_.hops + hop, self_);
 }
 

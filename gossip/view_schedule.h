@@ -49,6 +49,7 @@ class ViewSchedule {
 
   // This peer's edges in one hop of a round.
   Neighbourhood current_edges(Round round, std::uint32_t hop) const;
+  // Its edges in the latest view. `hop` may exceed those of a round, to look at the following graphs.
   Neighbourhood latest_edges(Round round, std::uint32_t hop) const;
   // The peers that a new round must leave out even if current_edges() lists them, because they are
   // unreachable or a queued view disconnects them. A rank may appear twice.

@@ -87,5 +87,25 @@ TEST(AsyncRoundPolicy, SkipsThenWaitsThenTriesEachIdleNeighbour) {
   }
 }
 
+TEST(AsyncRoundPolicy, FindsAnIdleNeighbourInTheFollowingGraphs) {
+  const auto topology = make_topology(family_spec("one-peer-exponential", 8)).value();
+  for (const std::uint32_t fragments : {1u, 4u}) {
+    const EngineSetup setup{.peers = 8, .fragments = {.count = fragments}};
+    const MixerTraits traits{.asynchronous = true};
+    const ViewSchedule views(setup, traits, *topology);
+    const ManualClock clock;
+    const AsyncRounds rounds(setup, traits, clock, views);
+
+    constexpr PeerId kFrozen = 1;
+    OpenRounds open;
+    open[0].exchanges.emplace_back().awaits.push_back({kFrozen});
+    for (Round next = 1; next <= fragments * topology->period(); ++next) {
+      const Neighbourhood edges = rounds.edges_to_idle_neighbours(open, next);
+      ASSERT_EQ(edges.out.size(), 1u) << "round " << next << " with " << fragments << " fragments";
+      EXPECT_NE(edges.out.front().peer, kFrozen);
+    }
+  }
+}
+
 }  // namespace
 }  // namespace gossamer::round_policies_test

@@ -405,6 +405,7 @@ bool Channels::put(Peer& peer, Unacked& sent) {
 // A put completes one round trip after its last byte is sent, so waiting does not pay off when the round trip
 // dominates the transfer time. A put to a stopped peer never completes, so each put is waited for only once.
 Time Channels::earliest_start(const Unacked& sent) const {
+  if (!setup_.shares_rounds) return Time{};
   const PutInFlight& oldest = puts_.begin()->second;
   if (oldest.size == 0 || oldest.overtaken || oldest.round >= sent.header.round) return Time{};
   const Duration ahead = sent.ready - oldest.ready;

@@ -80,6 +80,9 @@ struct ChannelsSetup {
   // Location of mailboxes and send buffers. MemoryKind::cuda requires a fabric with a device, and allocates
   // device memory for `window` payloads as soon as a mailbox is opened.
   MemoryKind memory = MemoryKind::host;
+  // Whether all peers go through the same rounds, so that the payloads of an earlier one are more urgent.
+  // Asynchronous peers count their own rounds, and one exchange must not wait for another.
+  bool shares_rounds = true;
 };
 
 // A buffer to encode a payload into, owned by the Channels object. Pass it to send() or return_buffer().

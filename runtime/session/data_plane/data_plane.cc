@@ -182,7 +182,8 @@ void DataPlane::create_channels(const Layout& layout, const Roster& roster, cons
                       .reconnect_timeout = exchange.timeouts.heartbeat,
                       .keeps_reconnecting = elastic,
                       .checksum = exchange.transport.checksum,
-                      .memory = stream().kind()};
+                      .memory = stream().kind(),
+                      .shares_rounds = exchange.synchronization.mode != Synchronization::async};
   if (!elastic) setup.reconnect_timeout += std::chrono::seconds(30);  // giving up ends the run
   if (!exchange.transport.zero_copy) setup.zero_copy_min_bytes = kZeroCopyDisabled;
   transport_ = std::make_unique<Channels>(setup, *world_.fabric, *world_.clock);

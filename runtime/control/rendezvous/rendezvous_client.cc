@@ -22,6 +22,13 @@ constexpr std::size_t kFailuresBeforeLogging = 8;
 // A rejoining peer assumes that the run has ended after this many failures, plus two per fallback address.
 constexpr std::size_t kMaxRejoinFailures = 6;
 
+// The time for connecting, and then for the reply. It grows, because a congested link, a slow name server or
+// an overloaded peer would otherwise fail every attempt. The Connector still gives up early on a silent
+// address.
+Duration reply_timeout(int abandoned_attempts) {
+  return kReplyTimeout * (1 << std::min(abandoned_attempts, 16));
+}
+
 Errc to_errc(wire::Rejection::Code code) {
   switch (code) {
     case wire::Rejection::VERSION:
@@ -140,7 +147,7 @@ void RendezvousClient::contact(HostPort address, bool last_resort) {
   request_sent_ = false;
   contacted_ = address.text();
   contacted_slot_ = address.slot;
-  expect_reply(kReplyTimeout);
+  expect_reply(reply_timeout(abandoned_));
   const Connector::Request request{.address = address.host,
                                    .port = address.port,
                                    .slot = address.slot,
@@ -168,7 +175,7 @@ void RendezvousClient::on_connected(const HostPort& address, error_code error, c
   request_.set_contacted(
       format_host_port(unmap_v4(link_->remote().address()).to_string(), link_->remote().port()));
   ++generation_;  // disarms the timeout for connecting
-  if (!last_resort_) expect_reply(kReplyTimeout * (1 << std::min(abandoned_, 16)));
+  if (!last_resort_) expect_reply(reply_timeout(abandoned_));
   if (link_->open()) on_idle(*link_);
 }
 
@@ -189,7 +196,7 @@ void RendezvousClient::expect_reply(Duration timeout) {
   timer_.expires_after(timeout);
   timer_.async_wait([this, generation = generation_, timeout](error_code error) {
     if (error || generation != generation_) return;
-    if (link_) ++abandoned_;
+    ++abandoned_;
     if (link_) links_.abort(std::exchange(link_, nullptr));
     retry(fmt::format("no response from {} within {:.1f} s", contacted_, seconds(timeout)));
   });

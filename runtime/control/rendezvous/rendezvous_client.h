@@ -124,7 +124,7 @@ class RendezvousClient final : private ControlLink::Handler {
   std::set<std::uint64_t> redirected_by_;  // instance IDs seen in this attempt
   std::size_t attempts_ = 0;               // rotates through the target and the fallbacks
   std::size_t consecutive_failures_ = 0;
-  int abandoned_ = 0;  // established connections that timed out since the last Waiting reply
+  int abandoned_ = 0;  // attempts that timed out since the last Waiting reply
   std::string last_failure_;
 
   // From the latest Waiting reply.

@@ -3,7 +3,6 @@
 #include <fmt/format.h>
 #include <algorithm>
 #include <cmath>
-#include <set>
 
 #include "base/nearest.h"
 #include "topologies/explicit_graph.h"
@@ -275,16 +274,21 @@ Result<std::unique_ptr<Topology>> make_topology(const TopologySpec& spec) {
 }
 
 std::vector<PeerId> potential_neighbours(const Topology& topology, PeerId self) {
-  std::set<PeerId> neighbours;
+  std::vector<PeerId> neighbours;
   if (topology.period() == 0)
-    for (std::size_t i = 0; i < topology.peer_count(); ++i)
-      if (i != self) neighbours.insert(static_cast<PeerId>(i));
+    for (PeerId peer = 0; peer < topology.peer_count(); ++peer)
+      if (peer != self) neighbours.push_back(peer);
+  const auto merge = [&](const std::vector<Edge>& edges) {
+    for (const Edge& edge : edges) neighbours.push_back(edge.peer);
+    std::inplace_merge(neighbours.begin(), neighbours.end() - std::ssize(edges), neighbours.end());
+    neighbours.erase(std::unique(neighbours.begin(), neighbours.end()), neighbours.end());
+  };
   for (Round round = 0; round < topology.period(); ++round) {
-    const auto local = topology.at(round, self);
-    for (const auto& e : local.in) neighbours.insert(e.peer);
-    for (const auto& e : local.out) neighbours.insert(e.peer);
+    const Neighbourhood local = topology.at(round, self);
+    merge(local.in);
+    merge(local.out);
   }
-  return {neighbours.begin(), neighbours.end()};
+  return neighbours;
 }
 
 }  // namespace gossamer

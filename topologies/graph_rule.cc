@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 #include <algorithm>
 #include <cmath>
+#include <mutex>
 
 #include "base/check.h"
 #include "topologies/spectrum.h"
@@ -124,7 +125,14 @@ class WeightedGraph final : public Topology {
     return local;
   }
 
+  // Some closed forms visit every eigenvalue, and the validation of a run asks once for each peer.
   TopologyProperties properties() const override {
+    std::call_once(has_properties_, [this] { properties_ = compute_properties(); });
+    return properties_;
+  }
+
+ private:
+  TopologyProperties compute_properties() const {
     double w = 0;
     switch (rule_) {
       case WeightRule::standard:
@@ -147,7 +155,6 @@ class WeightedGraph final : public Topology {
     return graph_->properties(w);
   }
 
- private:
   // Returns true if weights depend only on the sender's degree, as with uniform weights and directed graphs.
   bool uses_sender_degree() const {
     return rule_ == WeightRule::uniform ||
@@ -179,6 +186,8 @@ class WeightedGraph final : public Topology {
   std::unique_ptr<GraphRule> graph_;
   WeightRule rule_;
   double constant_;
+  mutable std::once_flag has_properties_;
+  mutable TopologyProperties properties_;
 };
 
 }  // namespace

@@ -52,7 +52,7 @@ class OnePeerExponential final : public Topology {
     double max_modulus = 0;
     for (std::size_t k = 1; k <= peers_ / 2; ++k) {
       double product = 1;
-      for (std::size_t l = 0; l < hops_; ++l)
+      for (std::size_t l = 0; l < hops_ && product > max_modulus; ++l)  // no factor exceeds 1
         product *= std::abs(std::cos(std::numbers::pi * static_cast<double>((k << l) % peers_) /
                                      static_cast<double>(peers_)));
       max_modulus = std::max(max_modulus, product);

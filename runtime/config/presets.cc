@@ -40,10 +40,12 @@ Hops one_bit_hops(const TopologySpec& spec) {
   const auto topology = make_topology(spec);
   if (!topology || spec.peers == 1) return {};
   constexpr Round kSampledRounds = 8;
+  const bool is_regular = (*topology)->properties().degree.has_value();
+  const std::size_t sampled_peers = is_regular ? 1 : spec.peers;
   std::size_t degree = 1;
   for (Round round = 0; round < kSampledRounds && degree < kMaxOneBitNeighbours; ++round) {
     if (round > 0 && round == (*topology)->period()) break;
-    for (PeerId peer = 0; peer < spec.peers && degree < kMaxOneBitNeighbours; ++peer)
+    for (PeerId peer = 0; peer < sampled_peers && degree < kMaxOneBitNeighbours; ++peer)
       degree = std::max(degree, (*topology)->at(round, peer).out.size());
   }
   const std::size_t total =

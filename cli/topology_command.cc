@@ -156,9 +156,15 @@ Result<RunCost> cost_of(const RunConfig& run, const Topology& topology, const To
   if (const auto conflict = find_conflict(run)) return fail(conflict->code, conflict->reason);
   GOSSAMER_TRY_ASSIGN(const MemoryEstimate memory, BufferPlan(run, topology, model).estimate());
   GOSSAMER_TRY_ASSIGN(const ExchangeProfile profile, profile_exchange(run, topology, model));
-  double degree = report.bytes_per_peer_per_round / static_cast<double>(model.size() * sizeof(float));
-  if (!find_algorithm(run.algorithm)->uses_graph) degree = static_cast<double>(report.peers - 1);
-  return RunCost{profile, profile.bytes_per_step(degree), memory.total()};
+  double receivers = report.bytes_per_peer_per_round / static_cast<double>(model.size() * sizeof(float));
+  if (profile.asynchronous) {
+    // A peer chooses one of its outgoing edges. Passive peers have none, and a server only replies.
+    const double active_peers = profile.server ? report.senders - 1 : report.senders;
+    receivers = active_peers / static_cast<double>(report.peers);
+  } else if (!find_algorithm(run.algorithm)->uses_graph) {
+    receivers = static_cast<double>(report.peers - 1);
+  }
+  return RunCost{profile, profile.bytes_per_step(receivers), memory.total()};
 }
 
 std::string cost_line(std::string_view label, const Result<RunCost>& cost) {

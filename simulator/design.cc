@@ -12,6 +12,7 @@
 #include "runtime/config/exchange_profile.h"
 #include "runtime/session/exchange/run_plan.h"
 #include "simulator/routing.h"
+#include "simulator/step_prediction.h"
 
 namespace gossamer::sim {
 namespace {
@@ -109,7 +110,7 @@ Result<std::vector<Candidate>> design_for_run(const RunConfig& run, const Networ
   const RunStart start(network, peers, parameters);
   GOSSAMER_TRY_ASSIGN(const RunConfig plain, without_graph(run));
 
-  DesignTarget target;
+  DesignTarget target{.predict_step = predict_step};
   if (auto baseline = start.predict(plain)) target.baseline = *std::move(baseline);
   target.use = [&](const TopologySpec& graph) -> std::optional<GraphInUse> {
     auto changed = reload_with_graph(run, graph);

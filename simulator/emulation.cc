@@ -11,6 +11,7 @@
 #include "runtime/config/composition.h"
 #include "runtime/config/exchange_profile.h"
 #include "simulator/routing.h"
+#include "simulator/step_prediction.h"
 
 namespace gossamer::sim {
 namespace {
@@ -115,7 +116,7 @@ double EmulatedPayloads::bytes(const PayloadHeader& header) const {
 Result<> check_emulation(const ExchangeOptions& run, const Topology& topology, const Layout& trained,
                          const NetworkOptions& network) {
   constexpr double kTolerance = 0.15;
-  GOSSAMER_TRY_ASSIGN(const ExchangeProfile wanted, profile_exchange(run, topology, *run.emulated_model));
+  GOSSAMER_TRY_ASSIGN(ExchangeProfile wanted, profile_exchange(run, topology, *run.emulated_model));
   GOSSAMER_TRY_ASSIGN(ExchangeProfile possible, profile_exchange(run, topology, trained));
   const std::size_t needed = 2 * kTile * wanted.chunks * wanted.fragments;
   if (possible.chunks >= wanted.chunks || trained.size() >= needed || topology.peer_count() == 1) return {};
@@ -131,9 +132,9 @@ Result<> check_emulation(const ExchangeOptions& run, const Topology& topology, c
   farthest.nic_bandwidth = router.throughput(route);
   const NetworkTimes times = network_times(farthest, 2, wanted.payload_bytes);
   GOSSAMER_TRY_ASSIGN(const auto pair, make_topology(family_spec("complete", 2)));
-  const std::vector<MixingMatrix> graphs = read_schedule(*pair);
-  const double expected = step_time(times, graphs, wanted).seconds;
-  if (std::abs(step_time(times, graphs, possible).seconds - expected) <= kTolerance * expected) return {};
+  if (wanted.server) wanted.server = possible.server = 0;
+  const double expected = predict_step(times, *pair, wanted).seconds;
+  if (std::abs(predict_step(times, *pair, possible).seconds - expected) <= kTolerance * expected) return {};
   return fail(
       Errc::invalid_argument,
       fmt::format(

@@ -12,5 +12,6 @@ simulator_lib = static_library('gossamer_simulator',
   'script.cc',
   'simulation.cc',
   'slurm_topology.cc',
+  'step_prediction.cc',
   dependencies: [trainer_dep, boost_dep, xxhash_dep], override_options: control_code)
 simulator_dep = declare_dependency(link_with: simulator_lib, dependencies: trainer_dep)

@@ -21,6 +21,14 @@ void set_hidden_share(const ExchangeOptions& options, ExchangeProfile& profile) 
   }
 }
 
+Result<std::optional<PeerId>> find_server(const ExchangeOptions& options, const Topology& topology) {
+  const Layout smallest_model = Layout::flat(1);
+  GOSSAMER_TRY_ASSIGN(const auto codec, compose_codec(options));
+  GOSSAMER_TRY_ASSIGN(const auto mixer,
+                      compose_mixer(options, mixer_setup(options, 0, topology, *codec, smallest_model)));
+  return mixer->traits().server;
+}
+
 }  // namespace
 
 Layout typical_layout(std::size_t parameters) {
@@ -53,7 +61,10 @@ Result<ExchangeProfile> profile_exchange(const ExchangeOptions& options, const T
                           .active_chunks = std::min(limits.active_chunks, chunks),
                           .asynchronous = algorithm.asynchronous,
                           .max_skips = schedule.max_skips};
-  if (algorithm.asynchronous && !algorithm.only_pushes) profile.hops = 2;
+  if (algorithm.asynchronous && !algorithm.only_pushes) {
+    profile.hops = 2;
+    GOSSAMER_TRY_ASSIGN(profile.server, find_server(options, topology));
+  }
   if (flow.pattern != TrafficPlan::Pattern::graph && flow.pattern != TrafficPlan::Pattern::all_gather) {
     profile.hops = 2;
     profile.payload_bytes /= static_cast<double>(topology.peer_count());

@@ -141,6 +141,7 @@ class TopologyChecker {
 
   void structure_from_theory() {
     report_.degree_min = report_.degree_max = *properties_.degree;
+    if (report_.degree_min > 0) report_.senders = static_cast<double>(n_);
     report_.self_weight_min = topology_.at(0, 0).self_weight;
     report_.symmetric = *properties_.symmetric;
     report_.row_stochastic = report_.column_stochastic = *properties_.doubly_stochastic;
@@ -158,6 +159,7 @@ class TopologyChecker {
   Result<> read_rounds() {
     rounds_.peers = n_;
     std::size_t edges = 0;
+    std::size_t senders = 0;
     for (Round r = 0; r < report_.window; ++r) {
       MixingMatrix m;
       m.self.reserve(n_);
@@ -169,6 +171,7 @@ class TopologyChecker {
         if (m.entry.size() + edges > kMaxEdges) return too_large();
         max_out_degree_ = std::max(max_out_degree_, local.out.size());
         min_out_degree_ = std::min(min_out_degree_, local.out.size());
+        if (!local.out.empty()) ++senders;
         out_edges_ += local.out.size();
         out_weight_ += std::accumulate(local.out.begin(), local.out.end(), 0.0,
                                        [](double sum, const Edge& e) { return sum + e.weight; });
@@ -176,6 +179,7 @@ class TopologyChecker {
       edges += m.entry.size();
       rounds_.matrices.push_back(std::move(m));
     }
+    report_.senders = static_cast<double>(senders) / static_cast<double>(report_.window);
     double in_weight = 0;
     for (const auto& m : rounds_.matrices)
       for (const auto& e : m.entry) in_weight += e.weight;

@@ -27,6 +27,7 @@ struct TopologyReport {
   std::size_t window = 0;      // number of rounds analysed
   std::size_t degree_min = 0;  // out-degree, over all peers and rounds
   std::size_t degree_max = 0;
+  double senders = 0;  // the peers that have an outgoing edge, averaged over the rounds
   double self_weight_min = 0;
   bool symmetric = false;  // holds for W in every round
   bool row_stochastic = false;

@@ -284,19 +284,16 @@ class TopologySearch {
     const auto topology = make_topology(used.spec);
     if (!topology) return;  // the family does not support this peer count
     std::vector<MixingMatrix> graphs = read_schedule(**topology);
-    double mean_degree = 0;
-    for (const MixingMatrix& w : graphs) {
+    for (const MixingMatrix& w : graphs)
       if (std::ranges::min(w.self) < 0) return;
-      mean_degree += static_cast<double>(w.entry.size()) / static_cast<double>(graphs.size() * times_.peers);
-    }
     if (std::ranges::any_of(entries_,
                             [&](const Entry& entry) { return same_schedule(entry.graphs, graphs); }))
       return;
 
-    const StepTime step = step_time(times_, graphs, used.profile);
+    const StepTime step = target_.predict_step(times_, **topology, used.profile);
     used.profile.steps_per_round = step.steps_per_round;
     candidate.step_time = step.seconds;
-    candidate.bytes_per_step = used.profile.bytes_per_step(mean_degree);
+    candidate.bytes_per_step = step.bytes;
     candidate.spec = std::move(used.spec);
     candidate.spec.name = candidate.name;
     entries_.push_back({std::move(candidate), std::move(graphs), used.profile});

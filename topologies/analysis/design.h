@@ -1,7 +1,7 @@
 // Searches for the best topology (graph, schedule and weights) for a given network.
 //
 // The candidates are all families, embedded so that nearby peers are neighbours, and hierarchical schedules
-// that mix often within racks and rarely between them. They are ranked analytically, without training, by
+// that mix often within racks and rarely between them. They are ranked without training, by
 // step time and steady-state gradient noise.
 #pragma once
 
@@ -29,6 +29,8 @@ struct DesignTarget {
   // Returns nullopt if the algorithm does not support the graph.
   std::function<std::optional<GraphInUse>(const TopologySpec&)> use = {};
   std::optional<GraphInUse> baseline = {};  // what runs if the user names no graph
+  // An asynchronous algorithm needs another model of its steps.
+  StepTime (*predict_step)(const NetworkTimes&, const Topology&, const ExchangeProfile&) = step_time;
 };
 
 struct Candidate {

@@ -5,6 +5,7 @@
 #include <limits>
 #include <numeric>
 
+#include "base/check.h"
 #include "base/random.h"
 
 namespace gossamer {
@@ -13,6 +14,10 @@ double NetworkTimes::transfer_time(PeerId i, PeerId j) const {
   double busy = std::max(nic, link[i * peers + j]);
   for (const std::size_t hop : route[i * peers + j]) busy = std::max(busy, shared[hop]);
   return latency[i * peers + j] + busy;
+}
+
+double NetworkTimes::relative_size(double bytes) const {
+  return payload_bytes > 0 ? bytes / payload_bytes : 0;
 }
 
 namespace {
@@ -49,16 +54,11 @@ void for_each_transfer(const MixingMatrix& graph, const Visit& visit) {
     for (const Edge& sender : graph.row(to)) visit(sender.peer, to);
 }
 
-// The size of a hop's payload, as a multiple of the one to which `times` refers.
-double relative_payload(const NetworkTimes& times, const ExchangeProfile& profile) {
-  return times.payload_bytes > 0 ? profile.payload_bytes / times.payload_bytes : 0;
-}
-
 // Returns the time for which `hops` payloads occupy their link, including the waits for acknowledgements.
 double link_time(const NetworkTimes& times, const ExchangeProfile& profile, PeerId from, PeerId to,
                  double hops) {
   const std::size_t pair = from * times.peers + to;
-  const double payloads = relative_payload(times, profile);
+  const double payloads = times.relative_size(profile.payload_bytes);
   const auto chunks = static_cast<double>(profile.chunks);
   const double sending = hops * payloads * times.link[pair];
   const double windows = hops * chunks / static_cast<double>(profile.window);
@@ -77,7 +77,7 @@ class Recurrence {
              std::span<const MixingMatrix* const> hops, NetworkLoad& total,
              std::vector<double>& total_links) {
     const std::size_t n = times.peers;
-    const double payloads = relative_payload(times, profile);
+    const double payloads = times.relative_size(profile.payload_bytes);
     const auto chunks = static_cast<double>(profile.chunks);
     NetworkLoad of_round(times);
     for (const MixingMatrix* hop : hops)
@@ -211,48 +211,6 @@ MixingMatrix sample_matching(const MixingMatrix& graph, Random& random) {
   return matching;
 }
 
-// Each peer sends to a random neighbour, and with two hops gets a reply. No round waits for another, so this
-// averages over all possible exchanges, each under the expected load of the others.
-StepTime asynchronous_step_time(const NetworkTimes& times, std::span<const MixingMatrix> graphs,
-                                const ExchangeProfile& profile) {
-  const std::size_t n = times.peers;
-  const double payloads = relative_payload(times, profile);
-  const auto chunks = static_cast<double>(profile.chunks);
-  const double round_trips =
-      std::ceil(chunks / static_cast<double>(std::min(profile.window, profile.active_chunks)));
-  // The peers share the work, so their rates add up.
-  double rate = 0;
-  for (const double seconds : times.compute) rate += 1 / seconds;
-  const double between_rounds = profile.steps_per_round * static_cast<double>(n) / rate;
-
-  double seconds = 0;
-  double attempts = 0;  // rounds, including the skipped ones
-  for (const MixingMatrix& graph : graphs) {
-    std::vector<double> choices(n);
-    for (const Edge& sender : graph.entry) ++choices[sender.peer];
-    NetworkLoad load(times);
-    for_each_transfer(graph, [&](PeerId from, PeerId to) {
-      load.add(times, from, to, payloads / choices[from], chunks / choices[from]);
-      if (profile.hops > 1) load.add(times, to, from, payloads / choices[from], chunks / choices[from]);
-    });
-    for_each_transfer(graph, [&](PeerId from, PeerId to) {
-      const double latency = times.latency[from * n + to];
-      const double alone = payloads * (times.transfer_time(from, to) - latency);
-      const double exchange = std::max(2 * latency + std::max(alone, load.bottleneck(times, from, to)),
-                                       round_trips * (2 * latency + profile.hops * alone / chunks));
-      const double until_next =
-          std::clamp(std::ceil(exchange / between_rounds), 1.0, 1.0 + profile.max_skips);
-      seconds += std::max(exchange, until_next * between_rounds) / choices[from];
-      attempts += until_next / choices[from];
-    });
-    const auto resting = static_cast<double>(std::ranges::count(choices, 0.0));
-    seconds += resting * between_rounds;
-    attempts += resting;
-  }
-  const double steps = attempts * profile.steps_per_round;
-  return {seconds / steps, steps / static_cast<double>(n * graphs.size())};
-}
-
 constexpr std::size_t kSampledGraphs = 64;
 
 }  // namespace
@@ -280,15 +238,19 @@ double round_time(const NetworkTimes& times, const Topology& topology) {
   return round_time(times, read_schedule(topology));
 }
 
-double ExchangeProfile::bytes_per_step(double mean_degree) const {
-  const double receivers = asynchronous ? std::min(mean_degree, 1.0) : mean_degree;
+double ExchangeProfile::bytes_per_step(double receivers) const {
   return receivers * hops * payload_bytes / steps_per_round;
 }
 
-StepTime step_time(const NetworkTimes& times, std::span<const MixingMatrix> graphs,
-                   const ExchangeProfile& profile) {
-  if (profile.asynchronous) return asynchronous_step_time(times, graphs, profile);
-  return {cycle_mean(times, graphs, profile) / profile.steps_per_round, profile.steps_per_round};
+StepTime step_time(const NetworkTimes& times, const Topology& topology, const ExchangeProfile& profile) {
+  GOSSAMER_CHECK(!profile.asynchronous, "step_time() requires synchronous rounds");
+  const std::vector<MixingMatrix> graphs = read_schedule(topology);
+  std::size_t edges = 0;
+  for (const MixingMatrix& graph : graphs) edges += graph.entry.size();
+  const double mean_degree = static_cast<double>(edges) / static_cast<double>(graphs.size() * times.peers);
+  return {.seconds = cycle_mean(times, graphs, profile) / profile.steps_per_round,
+          .steps_per_round = profile.steps_per_round,
+          .bytes = profile.bytes_per_step(mean_degree)};
 }
 
 }  // namespace gossamer

@@ -6,6 +6,7 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <optional>
 #include <span>
 #include <vector>
 
@@ -28,6 +29,8 @@ struct NetworkTimes {
 
   // Returns the time to deliver one payload from i to j on an idle network.
   double transfer_time(PeerId i, PeerId j) const;
+  // Returns `bytes` as a multiple of the payload to which these times refer.
+  double relative_size(double bytes) const;
 };
 
 // Returns the mean round time in seconds when each peer waits only for its senders (synchronization.mode:
@@ -58,9 +61,11 @@ struct ExchangeProfile {
   // up to `max_skips` rounds instead of waiting.
   bool asynchronous = false;
   std::uint32_t max_skips = 0;
+  std::optional<PeerId> server = {};  // an asynchronous peer that only replies
 
-  // The bytes that a peer sends per step if it skips no round.
-  double bytes_per_step(double mean_degree) const;
+  // The bytes that the average peer sends per step, replies included, if it turns to `receivers` peers in
+  // each round.
+  double bytes_per_step(double receivers) const;
 };
 
 // Returns the graphs of one period, or a sample of an aperiodic schedule.
@@ -73,10 +78,11 @@ std::vector<MixingMatrix> sample_matchings(std::span<const MixingMatrix> graphs)
 struct StepTime {
   double seconds = 0;
   double steps_per_round = 1;  // more than the profile's if rounds are skipped
+  double bytes = 0;            // sent by the average peer
 };
 
-// Returns the means over a long run. `graphs` is the result of read_schedule().
-StepTime step_time(const NetworkTimes& times, std::span<const MixingMatrix> graphs,
-                   const ExchangeProfile& profile);
+// Returns the means over a long run.
+// REQUIRES: the profile is synchronous. simulator/step_prediction.h also covers the others.
+StepTime step_time(const NetworkTimes& times, const Topology& topology, const ExchangeProfile& profile);
 
 }  // namespace gossamer

@@ -387,11 +387,7 @@ void BatchStatistics::save(Writer& to) const {
     to.put(quantity.averaged);
     for (const std::uint64_t number : {quantity.count, quantity.idle, quantity.training}) to.put(number);
   }
-  to.put<std::uint64_t>(pending_.size());
-  for (const auto& [step, message] : pending_) {
-    to.put(step);
-    to.text(message);
-  }
+  save_pending(pending_, to);
 }
 
 BatchStatistics BatchStatistics::load(Reader& from, bool own) {
@@ -412,10 +408,7 @@ BatchStatistics BatchStatistics::load(Reader& from, bool own) {
       *number = from.get<std::uint64_t>();
     if (!own) quantity = {.history = std::move(quantity.history), .averaged = quantity.averaged};
   }
-  for (auto left = from.get<std::uint64_t>(); left > 0 && from.ok(); --left) {
-    const auto step = from.get<std::uint64_t>();
-    loaded.pending_[step] = from.text();
-  }
+  loaded.pending_ = load_pending(from);
   if (!own) loaded.pending_.clear();
   return loaded;
 }

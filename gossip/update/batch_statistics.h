@@ -88,7 +88,7 @@ class BatchStatistics final : public Reducible {
   // first value on has a message, so that all peers wait for the same sums. Otherwise, only steps with new
   // values do, and they repeat the latest values of the other quantities.
   void publish(std::uint64_t step, bool aligned) override;
-  const std::map<std::uint64_t, std::string>& pending() const override { return pending_; }
+  const PendingMessages& pending() const override { return pending_; }
   // Returns the sum of two messages. An empty or malformed one is neutral.
   static std::string add(std::string_view first, std::string_view second);
   // Removes the first pending message, and records the sum of those of the other peers. `training` of all
@@ -156,7 +156,7 @@ class BatchStatistics final : public Reducible {
   static Message decode(std::string_view bytes);
 
   std::map<std::string, Quantity> quantities_;
-  std::map<std::uint64_t, std::string> pending_;
+  PendingMessages pending_;
 };
 
 }  // namespace gossamer

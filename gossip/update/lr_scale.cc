@@ -50,11 +50,7 @@ void LrScaleEstimator::update(std::span<const std::string> statistics) {
 void LrScaleEstimator::save(Writer& to) const {
   shadow_.save(to);
   for (const bool flag : {active_, has_news_}) to.put<std::uint8_t>(flag);
-  to.put<std::uint64_t>(pending_.size());
-  for (const auto& [number, message] : pending_) {
-    to.put(number);
-    to.text(message);
-  }
+  save_pending(pending_, to);
   usage_.save(to);
   moments_.save(to);
 }
@@ -63,10 +59,7 @@ LrScaleEstimator LrScaleEstimator::load(Reader& from, bool own) {
   LrScaleEstimator loaded;
   loaded.shadow_ = ShadowOptimizer::load(from, own);
   for (bool* const flag : {&loaded.active_, &loaded.has_news_}) *flag = from.get<std::uint8_t>() != 0;
-  for (auto left = from.get<std::uint64_t>(); left > 0 && from.ok(); --left) {
-    const auto number = from.get<std::uint64_t>();
-    loaded.pending_[number] = from.text();
-  }
+  loaded.pending_ = load_pending(from);
   loaded.usage_ = ParameterUsage::load(from);
   loaded.moments_ = MomentSharing::load(from, own);
   if (!own) loaded.pending_.clear();

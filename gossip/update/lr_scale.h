@@ -38,7 +38,7 @@ class LrScaleEstimator {
   // `number` counts the exchanges of the model.
   void publish(std::uint64_t number);
   // The messages that have not been compared yet, by number.
-  const std::map<std::uint64_t, std::string>& pending() const { return pending_; }
+  const PendingMessages& pending() const { return pending_; }
   // Compares the first pending message with that of another peer, and removes it.
   // REQUIRES: pending() is not empty.
   void compare(std::string_view other);
@@ -57,7 +57,7 @@ class LrScaleEstimator {
   ShadowOptimizer shadow_;
   ParameterUsage usage_;
   MomentSharing moments_;
-  std::map<std::uint64_t, std::string> pending_;
+  PendingMessages pending_;
   bool active_ = false;    // an update has had local gradients
   bool has_news_ = false;  // one has since the last publish()
 };

@@ -215,11 +215,7 @@ void MomentSharing::update(std::span<const std::string> arrivals) {
 void MomentSharing::save(Writer& to) const {
   for (const Blocks* blocks : {&current_, &previous_, &ready_, &arrivals_, &corrections_})
     to.text(encode(*blocks));
-  to.put<std::uint64_t>(pending_.size());
-  for (const auto& [step, message] : pending_) {
-    to.put(step);
-    to.text(message);
-  }
+  save_pending(pending_, to);
 }
 
 MomentSharing MomentSharing::load(Reader& from, bool own) {
@@ -227,10 +223,7 @@ MomentSharing MomentSharing::load(Reader& from, bool own) {
   for (Blocks* blocks :
        {&loaded.current_, &loaded.previous_, &loaded.ready_, &loaded.arrivals_, &loaded.corrections_})
     *blocks = decode(from.text());
-  for (auto left = from.get<std::uint64_t>(); left > 0 && from.ok(); --left) {
-    const auto step = from.get<std::uint64_t>();
-    loaded.pending_[step] = from.text();
-  }
+  loaded.pending_ = load_pending(from);
   if (!own) return {};
   return loaded;
 }

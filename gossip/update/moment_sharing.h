@@ -105,7 +105,7 @@ class MomentSharing final : public Reducible {
 
   // See Reducible.
   void publish(std::uint64_t step, bool aligned) override;
-  const std::map<std::uint64_t, std::string>& pending() const override { return pending_; }
+  const PendingMessages& pending() const override { return pending_; }
   // Returns the sum of two messages. An empty or malformed one is neutral.
   static std::string add(std::string_view first, std::string_view second);
   void complete(std::string_view others, std::size_t training, std::size_t peers) override;
@@ -138,7 +138,7 @@ class MomentSharing final : public Reducible {
   Blocks current_;   // measured in this step
   Blocks previous_;  // measured in the previous step
   Blocks ready_;     // for publish()
-  std::map<std::uint64_t, std::string> pending_;
+  PendingMessages pending_;
   Blocks arrivals_;     // corrections that await update()
   Blocks corrections_;  // those that await take_work()
 };

@@ -11,7 +11,30 @@
 #include <string>
 #include <string_view>
 
+#include "base/serial.h"
+
 namespace gossamer {
+
+// A peer's own messages that await those of the others, by step.
+using PendingMessages = std::map<std::uint64_t, std::string>;
+
+inline void save_pending(const PendingMessages& pending, Writer& to) {
+  to.put<std::uint64_t>(pending.size());
+  for (const auto& [step, message] : pending) {
+    to.put(step);
+    to.text(message);
+  }
+}
+
+// Malformed input makes the reader fail.
+inline PendingMessages load_pending(Reader& from) {
+  PendingMessages pending;
+  for (auto left = from.get<std::uint64_t>(); left > 0 && from.ok(); --left) {
+    const auto step = from.get<std::uint64_t>();
+    pending[step] = from.text();
+  }
+  return pending;
+}
 
 class Reducible {
  public:
@@ -23,7 +46,7 @@ class Reducible {
   // is added to their latest ones.
   virtual void publish(std::uint64_t step, bool aligned) = 0;
   // The messages whose sums are outstanding, by step.
-  virtual const std::map<std::uint64_t, std::string>& pending() const = 0;
+  virtual const PendingMessages& pending() const = 0;
   // Removes the oldest pending message. `others` is the sum of the other peers' messages for it. The run has
   // `peers` members, of which `training` had not finished; both numbers include this peer.
   // REQUIRES: pending() is not empty.

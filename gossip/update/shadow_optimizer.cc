@@ -570,11 +570,7 @@ void ShadowOptimizer::save(Writer& to) const {
     to.put(key);
     tensor.save(to);
   }
-  to.put<std::uint64_t>(pending_.size());
-  for (const auto& [step, message] : pending_) {
-    to.put(step);
-    to.text(message);
-  }
+  save_pending(pending_, to);
   to.text(latest_.encode());
   to.put<std::uint8_t>(publishes_);
   to.put(compared_step_);
@@ -587,10 +583,7 @@ ShadowOptimizer ShadowOptimizer::load(Reader& from, bool own) {
   ShadowOptimizer loaded;
   for (auto left = from.get<std::uint64_t>(); left > 0 && from.ok(); --left)
     loaded.tensors_[from.get<std::uint32_t>()].load(from);
-  for (auto left = from.get<std::uint64_t>(); left > 0 && from.ok(); --left) {
-    const auto step = from.get<std::uint64_t>();
-    loaded.pending_[step] = from.text();
-  }
+  loaded.pending_ = load_pending(from);
   loaded.latest_ = Message::decode(from.text());
   loaded.publishes_ = from.get<std::uint8_t>() != 0;
   loaded.compared_step_ = from.get<std::uint64_t>();

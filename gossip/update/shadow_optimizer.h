@@ -111,7 +111,7 @@ class ShadowOptimizer final : public Reducible {
 
   // See Reducible.
   void publish(std::uint64_t step, bool aligned) override;
-  const std::map<std::uint64_t, std::string>& pending() const override { return pending_; }
+  const PendingMessages& pending() const override { return pending_; }
   // Returns the sum of two messages. An empty or malformed one is neutral.
   static std::string add(std::string_view first, std::string_view second);
   void complete(std::string_view others, std::size_t training, std::size_t peers) override;
@@ -221,7 +221,7 @@ class ShadowOptimizer final : public Reducible {
   bool publishes_ = false;   // an update has had local gradients
   bool aligned_ = true;      // see Reducible::publish()
   std::string last_others_;  // the previous sum, unless aligned
-  std::map<std::uint64_t, std::string> pending_;
+  PendingMessages pending_;
   std::uint64_t compared_step_ = 0;
   std::optional<double> agreement_;
   bool agrees_poorly_ = false;

@@ -4,7 +4,7 @@ namespace gossamer {
 
 std::uint32_t FragmentSchedule::count_in(Round round) const {
   if (!gradual) return count;
-  std::uint32_t fragments = 1;
+  std::uint32_t fragments = count >= 8 ? 2 : 1;
   for (Round doublings = round / kRoundsPerDoubling; doublings > 0 && fragments < count; --doublings)
     fragments *= 2;
   return fragments;
@@ -19,6 +19,8 @@ Round FragmentSchedule::sweep_of(Round round) const {
   }
   return sweeps + round / current;
 }
+
+bool FragmentSchedule::shares_snapshots() const { return count > 1 && !gradual; }
 
 bool FragmentSchedule::includes(Round round, std::size_t offset, std::size_t size) const {
   const std::uint32_t fragments = count_in(round);

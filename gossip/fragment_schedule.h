@@ -19,13 +19,17 @@ struct FragmentSchedule {
 
   std::uint32_t count = 1;
   // Start with one fragment, and double their number until it is `count`, because the models move apart
-  // fastest early in training. REQUIRES: `count` is a power of two up to kMaxGradualCount.
+  // fastest early in training. A link that needs eight or more is so slow that the schedule starts with two,
+  // which saves more than half of the time until then.
+  // REQUIRES: `count` is a power of two up to kMaxGradualCount.
   bool gradual = false;
 
   // The number of fragments in `round`.
   std::uint32_t count_in(Round round) const;
   // The number of sweeps that are complete before `round`.
   Round sweep_of(Round round) const;
+  // Whether the fragments take turns in the snapshot memory of one. Otherwise, it holds the whole vector.
+  bool shares_snapshots() const;
   // Whether `round` exchanges the element at `offset` of a vector with `size` elements.
   bool includes(Round round, std::size_t offset, std::size_t size) const;
 };

@@ -74,7 +74,7 @@ void SnapshotStore::set_chunks(std::span<const Bucket> chunks) {
     chunks_.push_back({offset, layout.size(), {stream_, stored, scratch_}});
   }
   if (chunks_.empty()) chunks_.push_back({0, size_, {stream_, Layout::flat(size_), scratch_}});
-  if (setup_.fragments.count_in(0) > 1) share_memory_between_fragments();
+  if (setup_.fragments.shares_snapshots()) share_memory_between_fragments();
   if (setup_.fragments.gradual && setup_.fragment_momentum && !always_in_place_)
     outer_.emplace(stream_, size_);
   reserve();
@@ -337,7 +337,8 @@ std::vector<VectorSegment> SnapshotStore::prepare_lookahead(VectorView vector,
                                                             Round round) {
   GOSSAMER_CHECK(!always_in_place_ && !traits_.asynchronous && setup_.blocking_hops == 0,
                  "lookahead requires rounds that are wholly delayed");
-  GOSSAMER_CHECK(setup_.fragments.count_in(0) == 1, "lookahead requires memory for a copy of all fragments");
+  GOSSAMER_CHECK(!setup_.fragments.shares_snapshots(),
+                 "lookahead requires memory for a copy of all fragments");
   const std::uint64_t published = round;  // synchronous rounds are never skipped
   predicted_round_ = round;
   // Usually every chunk has an additive correction. A single pass then adds it to the vector and overwrites

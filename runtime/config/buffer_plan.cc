@@ -594,6 +594,8 @@ Result<MemoryEstimate> BufferPlan::estimate(std::optional<PeerId> rank) const {
         const std::size_t element_bytes = stays_bf16 ? 2 : sizeof(float);
         snapshot_bytes += tensor.count * element_bytes;
       }
+  if (const FragmentSchedule fragments = fragment_schedule(options_); fragments.shares_snapshots())
+    snapshot_bytes /= fragments.count;
 
   const BufferLimits limit = limits(payload_size(*algorithm, *codec));
   std::size_t payloads = 0;
@@ -611,7 +613,7 @@ Result<MemoryEstimate> BufferPlan::estimate(std::optional<PeerId> rank) const {
     if (has_bf16(chunks_) && !only_payloads_) elements += std::min(in_flight, chunk_count_) * largest;
   }
   return MemoryEstimate{.state = static_cast<std::size_t>(state * static_cast<double>(model_bytes_)),
-                        .snapshots = snapshots * snapshot_bytes / fragment_schedule(options_).count_in(0),
+                        .snapshots = snapshots * snapshot_bytes,
                         .buffers = payloads * limit.payload_size + elements * sizeof(float),
                         .host_state = options_.outer.offload ? outer * model_bytes_ : 0};
 }

@@ -50,7 +50,7 @@ TEST(Fragments, FollowTheEquationsAcrossCheckpointsAndOutsideChanges) {
     std::vector<double> anchor(kSize);
     for (Round number = 0; number < 100; ++number) {
       const std::vector<VectorSegment> before = store.prepare_lookahead(model, ranges, number);
-      const std::size_t fragments = std::min(count, 1u << (number / 16));
+      const std::size_t fragments = std::min(count, (count >= 8 ? 2u : 1u) << (number / 16));
       for (std::size_t i = 0; i < kSize; ++i) {
         ASSERT_NEAR(model[i], x[i], 1e-4) << count << " fragments, round " << number << ", element " << i;
         const auto full_update = static_cast<float>(random.normal());

@@ -48,7 +48,7 @@ ExactSteps::ExactSteps(const ExchangeOptions& options, const Layout& layout, Ses
       all_reduces_(options.overlap == Overlap::backward),
       // The copy needs a thread that drives the engine, and the snapshots of the whole model, if any.
       may_copy_((options.overlap != Overlap::none || is_free_running(options)) &&
-                fragment_schedule(options).count_in(0) == 1),
+                !fragment_schedule(options).shares_snapshots()),
       position_(position),
       data_(data),
       peers_(peers),

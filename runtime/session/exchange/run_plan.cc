@@ -278,10 +278,17 @@ ExchangeTime estimate_exchange(const RunPlan& plan, const Topology& graph, std::
 }
 
 std::uint32_t choose_fragments(const ExchangeTime& exchange, double compute_seconds) {
-  // Fragments do not shorten the latency. Once that dominates, more of them would only cost loss.
-  const double allowed = std::max(compute_seconds - exchange.latency, exchange.latency / 4);
+  // A doubling costs steps to the same loss, the more the longer the fragments already wait for their turns.
+  // From 8 to 16, the benchmark's GPT needs about a quarter more.
+  constexpr double kExtraStepsPerFragment = 1. / 32;
+  const auto seconds_with = [&](std::uint32_t count) { return exchange.transfer / count + exchange.latency; };
   std::uint32_t fragments = 1;
-  while (fragments < kMaxPlannedFragments && exchange.transfer / fragments > allowed) fragments *= 2;
+  while (fragments < kMaxPlannedFragments && seconds_with(fragments) > compute_seconds) {
+    // Fragments do not shorten the latency. Once that dominates, more of them would only cost loss.
+    const double saved_share = 1 - seconds_with(2 * fragments) / seconds_with(fragments);
+    if (saved_share < kExtraStepsPerFragment * fragments) break;
+    fragments *= 2;
+  }
   return fragments;
 }
 
@@ -305,7 +312,7 @@ std::string describe_plan(const RunPlan& plan, const ExchangeOptions& options, c
   if (const std::uint32_t fragments = options.synchronization.fragments; fragments > 1)
     text += fmt::format("; {} fragments trade some loss per step for time", fragments);
   if (const FragmentSchedule schedule = fragment_schedule(options); schedule.gradual) {
-    const auto doublings = static_cast<Round>(std::countr_zero(schedule.count));
+    const auto doublings = static_cast<Round>(std::countr_zero(schedule.count / schedule.count_in(0)));
     text +=
         fmt::format(", and take full effect after the first {} gossip steps",
                     doublings * FragmentSchedule::kRoundsPerDoubling * options.synchronization.local_steps);

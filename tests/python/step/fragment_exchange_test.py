@@ -18,8 +18,8 @@ def simulate(function, peers, fragments, **arguments):
     return gossamer.simulate(function, peers, **{"synchronization.fragments": fragments}, **arguments)
 
 
-@pytest.mark.parametrize("fragments", [2, 16])
-def test_fragments_double_and_take_turns(fragments):
+@pytest.mark.parametrize(("first", "fragments"), [(1, 2), (1, 4), (2, 8), (2, 16)])
+def test_fragments_double_and_take_turns(first, fragments):
     def run():
         model = numpy.zeros((16, 256), numpy.float32)
         mixed_rows = []
@@ -34,7 +34,7 @@ def test_fragments_double_and_take_turns(fragments):
             session.finish(model)
         return mixed_rows[1:]  # a result arrives one step late
 
-    counts = [min(fragments, 2 ** (step // 16)) for step in range(81)]
+    counts = [min(fragments, first * 2 ** (step // 16)) for step in range(81)]
     expected = [numpy.split(numpy.arange(16), n)[step % n].tolist() for step, n in enumerate(counts)]
     assert simulate(run, 2, fragments).values == [expected] * 2
 

@@ -23,8 +23,9 @@ def simulate(function, fragments, peers=2, **settings):
 def expected_weights(gradients, fragments, lr, is_adam, slices=1):
     """The equations of docs/update-rule.md for peers with equal gradients, where mixing does nothing."""
     x, anchor, first, second, pending = numpy.zeros((5, SIZE))
+    initial_count = 2 if fragments >= 8 else 1
     for step, gradient in enumerate(gradients.double().numpy()):
-        count = min(fragments, 2 ** (step // 16))
+        count = min(fragments, initial_count * 2 ** (step // 16))
         inner, outer = {1: (0.9, 0), 2: (0.9, 0), 4: (0.6, 0.7)}.get(count, (0.7, 0.6))
         x += outer * pending
         first = inner * first + (1 - inner) * gradient

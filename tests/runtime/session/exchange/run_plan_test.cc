@@ -99,6 +99,14 @@ TEST(RunPlan, ChoosesFewestFragmentsThatHideTheExchange) {
   EXPECT_EQ(choose_fragments({.transfer = 0.01, .latency = 0.2}, 0.1), 1u);
 }
 
+TEST(RunPlan, DoublesFragmentsOnlyIfThatSavesMoreTimeThanItCostsSteps) {
+  // Sixteen fragments would shorten the exchange from 72 to 56 ms, or from 120 to 80.
+  EXPECT_EQ(choose_fragments({.transfer = 0.256, .latency = 0.04}, 0.05), 8u);
+  EXPECT_EQ(choose_fragments({.transfer = 0.64, .latency = 0.04}, 0.05), 16u);
+  // The first doublings cost few steps.
+  EXPECT_EQ(choose_fragments({.transfer = 0.032, .latency = 0.04}, 0.01), 4u);
+}
+
 TEST(LinkProbe, MeasuresTheSustainedRateOfATokenBucket) {
   for (const double rate : {1e5, 8e5, 2.5e6, 1.25e7})
     for (const double burst : {0., 32e3, 256e3, 1e6})

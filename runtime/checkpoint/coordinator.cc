@@ -780,7 +780,8 @@ bool CheckpointCoordinator::wait_for_emergency_files() const {
   constexpr Duration kPollInterval = std::chrono::milliseconds(100);
   if (!incomplete_ || node_.size == 1) return false;
   const auto& [root, manifest] = *incomplete_;
-  const Time deadline = clock_.now() + stop_timeout_ / 4;
+  // Leaving earlier gains nothing, and a launcher may answer it by killing the processes that still write.
+  const Time deadline = clock_.now() + stop_timeout_;
   while (!is_committed(root, manifest)) {
     if (clock_.now() >= deadline) return false;
     std::this_thread::sleep_for(kPollInterval);

@@ -95,9 +95,8 @@ class CheckpointCoordinator {
   // log. Returns whether a checkpoint of that state is committed.
   bool save_emergency(const std::string& root, std::uint32_t keep, Manifest manifest, const WriteState& write,
                       std::string_view kind = "an emergency");
-  // Call if save_emergency() has returned false. Waits for a quarter of timeouts.stop at most until the other
-  // processes of the node have written their files too, and returns whether that has completed the
-  // checkpoint.
+  // Call if save_emergency() has returned false. Waits for timeouts.stop at most until the other processes
+  // of the node have written their files too, and returns whether that has completed the checkpoint.
   bool wait_for_emergency_files() const;
 
   // Blocks until the last checkpoint is committed or has failed. Node-collective. A stopping peer of an

@@ -91,11 +91,6 @@ void CheckpointSaver::forward_stop_request() {
 }
 
 Result<> CheckpointSaver::save_if_due() {
-  if (!directory_.enabled()) {
-    const bool framework_saves = coordinator_->stops_only();
-    if (connection_.acts_on_stop() && !framework_saves) return fail(Errc::interrupted, "asked to stop");
-    return {};
-  }
   saves_between_steps_ = true;
   count_collectives();
   // All peers must decide exactly once per step, however often their loops reach the boundary.

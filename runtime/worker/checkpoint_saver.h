@@ -65,7 +65,7 @@ class CheckpointSaver {
   void forward_stop_request();
 
   // Call at every step boundary. Saves if the peers agree that an automatic or final checkpoint is due.
-  // Errors: diverged; interrupted for a stop request if checkpoints are disabled.
+  // Errors: diverged. REQUIRES: checkpoints are enabled.
   Result<> save_if_due();
   // Collective. Saves an automatic checkpoint now. Errors: diverged.
   Result<> save_automatic();

@@ -266,7 +266,8 @@ std::string_view Worker::loop_requirement() const {
 
 Result<bool> Worker::between_steps() {
   const Duration computed = reporter_->compute_clock() - life_->step_started();
-  passed_boundary_ = true;
+  const bool is_repeated = std::exchange(passed_boundary_, true);
+  const bool is_fixed_node = env_.node.size > 1 && !env_.elastic();
   progress_->end_iteration();
   GOSSAMER_TRY(identity_->check_job());
   saver_->forward_stop_request();
@@ -279,14 +280,26 @@ Result<bool> Worker::between_steps() {
   // Bring the membership and the step of the job up to date.
   in_step_since_ = env_.clock.now();
   if (connection_->in_dry_run()) GOSSAMER_TRY(recovery_->end_dry_run());
-  Result<> status = poll();
+  // Polling may fail in only some processes of a node, and they confirm a boundary only once per step.
+  Result<> status;
+  if (!is_fixed_node || !is_repeated) status = poll();
   if (status) status = progress_->wait_for_recent_counts();
   status = recovery_->repair(std::move(status));
   in_step_since_.reset();
   GOSSAMER_TRY(status);
   GOSSAMER_TRY(progress_->update());
 
-  GOSSAMER_TRY(recovery_->repair(saver_->save_if_due()));
+  if (checkpoints_->enabled()) {
+    GOSSAMER_TRY(recovery_->repair(saver_->save_if_due()));
+  } else {
+    bool stops = false;
+    if (!is_fixed_node || !finalizer_->keeps_weights_on_stop())
+      stops = connection_->acts_on_stop();
+    else if (!is_repeated)
+      GOSSAMER_TRY(confirm_step_in_node(stops));
+    const bool framework_saves = saver_->coordinator().stops_only();
+    if (stops && !framework_saves) return fail(Errc::interrupted, "asked to stop");
+  }
   // A resumed script may enter a collective before its next step, while others still need this peer's model.
   if (!env_.elastic() && steps() > 0 && !checkpoints_->stopping())
     GOSSAMER_TRY(session().algorithm_state().offer(model_->slice()));

@@ -348,8 +348,8 @@ class Worker {
   //
   // Returns the reason for the exit: `error`, or Errc::interrupted if a lost peer has stopped on request.
   Error abort(const Error& error);
-  // Call after abort(), provided that the other processes of the node do not wait for this one. Waits briefly
-  // for their parts of the emergency checkpoint, so that checkpoints().saved_for_exit() is the same in all.
+  // Call after abort(), provided that the other processes of the node do not wait for this one. Waits for
+  // their parts of the emergency checkpoint, so that checkpoints().saved_for_exit() is the same in all.
   void wait_for_node_checkpoint();
 
  private:

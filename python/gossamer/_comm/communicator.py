@@ -227,8 +227,11 @@ class Communicator:
             worker.step(lr, loss)
             if self.exchange.exchanged or self.progress.rejoins > rejoins:
                 self.pull_model(after_barrier=worker.node_confirmed_step)
-            elif reads_model and self.mixes_models:
+                return
+            if reads_model and self.mixes_models:
                 self.flat.write()
+            if not worker.node_confirmed_step:
+                self._confirm_in_node()
 
     def check_model(self) -> None:
         """Raises an error if the weights are bad. In an elastic run, fetches a neighbour's state instead."""
@@ -320,6 +323,8 @@ class Communicator:
         if self.node and self.node.elastic and not sharded:  # a node may have failed in only some averages
             self._share_eviction()
             self.node.broadcast(mean)
+        elif not sharded:
+            self._confirm_in_node()
         return mean.view(values.shape).to(tensor.device)
 
     def average_statistic(self, value: Tensor) -> Tensor:
@@ -348,6 +353,8 @@ class Communicator:
         if self.node and self.node.elastic:  # the source may have failed after serving some processes
             self._share_eviction()
             failure = max(self.node.all_gather(failure))
+        else:
+            self._confirm_in_node()
         if failure:
             raise SourceLostError(failure)
         if data.numel() and data.data_ptr() != target.data_ptr():
@@ -430,6 +437,11 @@ class Communicator:
         if self.node:
             return self.node.slice(vector)
         return vector
+
+    def _confirm_in_node(self) -> None:
+        if self.node:
+            with self.peer.guard(recoverable=False):
+                self.node.confirm()
 
     def _share_eviction(self) -> None:
         with self.guard():

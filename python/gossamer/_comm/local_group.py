@@ -10,6 +10,7 @@ import socket
 import struct
 import threading
 import time
+import weakref
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar, cast
@@ -91,6 +92,35 @@ class _Section(NamedTuple):
 _NO_SECTION = _Section(Call.COLLECTIVE, contextlib.nullcontext)
 
 
+class _StopNotices:
+    """Tells the processes of a host that one of them leaves on request, and has not failed.
+
+    A collective cannot carry that, because they may be in one of the script. A datagram is in the receiver's
+    queue when sending returns, and thus before any connection closes.
+
+    Attributes:
+        address: Where this process receives notices, in the abstract socket namespace.
+    """
+
+    def __init__(self) -> None:
+        self.address = f"\0gossamer-{os.urandom(16).hex()}"
+        self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+        weakref.finalize(self, self._socket.close)
+        self._socket.setblocking(False)
+        self._socket.bind(self.address)
+
+    def send(self, address: str) -> None:
+        with contextlib.suppress(OSError):  # it has exited, has a notice already, or is on another host
+            self._socket.sendto(b"", address)
+
+    def has_received(self) -> bool:
+        try:
+            self._socket.recv(1, socket.MSG_PEEK)
+        except OSError:
+            return False
+        return True
+
+
 class NodeCollectives:
     """Runs the collectives of a node, and turns the failure of one of its processes into an error.
 
@@ -115,6 +145,8 @@ class NodeCollectives:
         self._section = _NO_SECTION
         self._pids: dict[int, int] = {}
         self._unfinished: dict[Any, Any] = {}  # the backend of each work that _wait() has yet to complete
+        self._stop_notices = _StopNotices()
+        self._stop_addresses = set(self.all_gather(self._stop_notices.address)) - {self._stop_notices.address}
         # A process ID means nothing on another host or in another container.
         namespace = machine_identity(), os.stat("/proc/self/ns/pid").st_ino
         processes = zip(ranks, self.all_gather((os.getpid(), namespace)), strict=True)
@@ -132,8 +164,15 @@ class NodeCollectives:
                 self._tensors._shutdown()
         self._tensors = self._messages = self._message_backend = None
 
-    def disconnect(self) -> None:
-        """Fails the current and later node barriers of all processes, while this one keeps running."""
+    @property
+    def other_has_stopped(self) -> bool:
+        """Whether another process on this host has called ``stop_alone()``."""
+        return self._stop_notices.has_received()
+
+    def stop_alone(self) -> None:
+        """Fails the current and later node barriers of all processes, so that they save with this one."""
+        for address in self._stop_addresses:
+            self._stop_notices.send(address)
         if _is_gloo(self._message_backend):
             _disconnect(self._message_backend)
 
@@ -194,6 +233,10 @@ class NodeCollectives:
             f"{first}, but {last}; the processes of a node act as one peer, and must make collective calls "
             "in the same order and after the same number of steps"
         )
+
+    def barrier(self) -> None:
+        """Waits until all processes have called it."""
+        self._begin_collective()
 
     def all_gather(self, value: Any) -> list[Any]:
         """Returns the value of every process. It accepts the types of ``dumps()``."""
@@ -264,6 +307,8 @@ class NodeCollectives:
             return None
         deadline = time.monotonic() + 1  # connections close shortly before their process disappears
         while time.monotonic() < deadline:
+            if self.other_has_stopped:
+                return PeerLostError("another process of this node has stopped on request")
             if lost := self.find_exited():
                 return lost
             time.sleep(0.05)

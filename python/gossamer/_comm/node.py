@@ -489,9 +489,24 @@ class Node:
         if self._watch:
             self._watch.stop()
 
-    def disconnect(self) -> None:
-        """Fails the calls in which the other processes of the node wait for this one."""
-        self.group.disconnect()
+    @property
+    def other_has_stopped(self) -> bool:
+        """Whether another process of the node has called ``stop_alone()``."""
+        return self.group.other_has_stopped
+
+    def stop_alone(self) -> None:
+        """Fails the calls in which the other processes of the node wait for this one, and tells them why."""
+        self.group.stop_alone()
+
+    def confirm(self) -> None:
+        """Collective: raises PeerLostError unless the last call of the worker has succeeded in all processes.
+
+        Each process learns at a different time that another node has stopped or failed. If one returned to
+        the script without the others, it would hang in a collective of NCCL and could not save its part.
+        An elastic node survives other nodes, so it needs no confirmation.
+        """
+        if not self.elastic:
+            self.group.barrier()
 
     def close(self, aborted: bool) -> None:
         """Removes the hooks and releases the connections."""
@@ -543,6 +558,8 @@ class Node:
         It begins with a node barrier, unless it comes ``after_barrier`` and no process can have failed since.
         """
         if self.shards:
+            if not after_barrier:
+                self.confirm()
             self.shards.copy_from_owners(vector)
         elif len(vector) > 1:
             self._gather_segments(vector, after_barrier)

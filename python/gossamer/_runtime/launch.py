@@ -20,7 +20,7 @@ from .._core import ErrorCode, exit_code
 from . import rng
 from .errors import ConfigError, Error, PeerLostError
 from .forks import by_value, forks_suffice, in_new_interpreter
-from .peer import close_at_exit, reject_in_simulation
+from .peer import WorkerHandle, close_at_exit, reject_in_simulation
 
 T = TypeVar("T")
 
@@ -220,6 +220,15 @@ def _call_pickled(function: bytes) -> Any:
     return pickle.loads(function)()
 
 
+def _run_script(function: Callable[[], Any]) -> Any:
+    try:
+        return function()
+    except Exception as error:
+        if peer := WorkerHandle.current():
+            peer.abort_or_exit(error)
+        raise
+
+
 def _run_child(
     function: Callable[[], Any], serialize: Callable[[Any], bytes], rank: int, output_fd: int, result_fd: int
 ) -> NoReturn:
@@ -233,7 +242,7 @@ def _run_child(
             torch.set_num_threads(1)  # OpenMP's thread pool does not survive a fork
         rng.branch(rank)  # forks would otherwise all draw the same batches
         try:
-            result = serialize(_Outcome(function()))
+            result = serialize(_Outcome(_run_script(function)))
             close_at_exit()
             status = 0
         except BaseException as error:

@@ -8,7 +8,7 @@ from typing import TypeVar
 
 from .._core import ErrorCode, StateSource, exit_code
 from . import rng
-from .errors import ConfigError, Error, PeerLostError, from_core
+from .errors import ConfigError, Error, PeerLostError
 from .peer import StrPath, WorkerHandle
 from .signals import Place, StopSignalHandler
 
@@ -101,10 +101,7 @@ class ExplicitLoop:
 
     def _interrupt_script(self) -> None:
         """Runs in a signal handler if a stop is overdue, as during a long step or evaluation."""
-        if self._saves_checkpoint:
-            self._peer.fail(from_core(ErrorCode.INTERRUPTED, b"asked to stop"), recoverable=False)
-        else:
-            self._peer.interrupt()
+        self._peer.interrupt(saves_now=self._saves_checkpoint)
 
     def _close_signals(self) -> None:
         # A launcher answers the exit of one peer with SIGTERM, which must not end the others as they save.

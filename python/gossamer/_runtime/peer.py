@@ -37,7 +37,7 @@ from .._core import (
     exit_with_failure_later,
     set_topology_function,
 )
-from .errors import ConfigError, Error, PeerLostError, SourceLostError, to_core
+from .errors import ConfigError, Error, PeerLostError, SourceLostError, from_core, to_core
 from .validate import dump_setting
 
 logger = logging.getLogger("gossamer")
@@ -67,8 +67,12 @@ class PeerGroup(Protocol):
     def begin_leaving(self) -> None:
         """From now on, the other processes may exit."""
 
-    def disconnect(self) -> None:
-        """Fails the calls in which the other processes wait for this one."""
+    @property
+    def other_has_stopped(self) -> bool:
+        """Whether another process has called ``stop_alone()``."""
+
+    def stop_alone(self) -> None:
+        """Fails the calls in which the other processes wait for this one, and tells them why."""
 
     def describe_peers(self) -> str:
         """Explains the peer numbers in the runtime's messages."""
@@ -243,6 +247,10 @@ def _exit_if_ended() -> Iterator[None]:
         raise SystemExit(error.exit_code) from error
 
 
+def _stop_error() -> Error:
+    return from_core(ErrorCode.INTERRUPTED, b"asked to stop")
+
+
 class WorkerHandle:
     """Owns the worker and notifies the other peers if this process fails.
 
@@ -287,7 +295,7 @@ class WorkerHandle:
         self._has_caller = False
         self.has_stopped = False
         self.saved_for_exit = False
-        self._interruption: SystemExit | None = None
+        self._is_interrupted = False
         self._pid = os.getpid()
         self._closed_message = "this peer has left the run"
         self._final_stats: dict[str, Any] | None = None
@@ -355,11 +363,18 @@ class WorkerHandle:
         with _exit_if_ended():
             raise error
 
-    def interrupt(self) -> None:
-        """Ends the script from a signal handler. The worker may be running, so ``abort()`` follows later."""
-        if self.active and not self.aborting:
-            self._interruption = SystemExit(exit_code(ErrorCode.INTERRUPTED))
-            raise self._interruption
+    def interrupt(self, saves_now: bool) -> NoReturn:
+        """Ends the script from a signal handler, because a stop is overdue.
+
+        Args:
+            saves_now: Whether to call ``abort()``. If not, the worker may be running, and it follows later.
+        """
+        self._is_interrupted = True
+        if saves_now:
+            self.fail(_stop_error(), recoverable=False)
+        if self._node:
+            self._node.stop_alone()
+        raise SystemExit(exit_code(ErrorCode.INTERRUPTED))
 
     @contextlib.contextmanager
     def calling(self, name: str) -> Iterator[None]:
@@ -492,22 +507,33 @@ class WorkerHandle:
         self._begin_leaving()
         self.aborting, self.failure = True, error
         try:
-            # The members count the failures of their program, and the loss of a process is not one.
-            if self._node and self._node.elastic:
+            if self._node and self._node.other_has_stopped:
+                self.worker.request_stop()
+                if isinstance(self._node.explain_failure(error) or error, PeerLostError):
+                    error = _stop_error()
+            elif self._node and self._node.elastic:
+                # The members count the failures of their program, and the loss of a process is not one.
                 error = self._node.explain_failure(error) or error
-            if isinstance(error, SystemExit) and not self._interruption:
+            if isinstance(error, SystemExit) and not self._is_interrupted:
                 if not error.code:
                     self._report_missing_finish()
                     error = SystemExit("the script exited without finish(); call finish() after training")
                 with contextlib.suppress(Error):
                     self.checkpointer.drain()
             if not isinstance(error, Terminated):  # like a killed process, it tells nobody
-                if self._node and self.worker.stops_alone:  # the others have no time to wait for this disk
-                    self._node.disconnect()
+                if self._node and (self._is_interrupted or self.worker.stops_alone):
+                    self._node.stop_alone()  # first, because the others have no time to wait for this disk
                 reason, self.saved_for_exit = self.worker.abort(*to_core(error))
                 self.has_stopped = reason == ErrorCode.INTERRUPTED and isinstance(error, Error)
         finally:
             self._close()
+
+    def abort_or_exit(self, error: BaseException) -> None:
+        """Like ``abort()``, but raises SystemExit if ``error`` is only the consequence of a stop request."""
+        if self.active:
+            self.abort(error)
+            if self.has_stopped:
+                raise SystemExit(exit_code(ErrorCode.INTERRUPTED, self.saved_for_exit)) from error
 
     def find_lost_peer(self, error: BaseException) -> PeerLostError | None:
         """Returns the failure of another peer of a fixed run, if one may have caused ``error``.

@@ -1115,7 +1115,7 @@ class Gossip:
         if error is None:
             self.finish()
         else:
-            self.abort(error)
+            self._peer.abort_or_exit(error)
 
     def __repr__(self) -> str:
         text = f"rank {self.rank} of {self.world_size}"

@@ -12,11 +12,15 @@ import pytest
 import safetensors.numpy
 import safetensors.torch
 import torch
+from helpers.elastic_job import wait_until
 from helpers.nodes import needs_fsdp, on_nodes, replicate, shard, unwrapped
 from helpers.processes import FORK, TIMEOUT_S, run_peers
-from helpers.training import join, mlp, rank, sgd, train
+from helpers.training import join, loss_of, mlp, rank, sgd, train
 
 import gossamer
+from gossamer._comm.communicator import Communicator
+from gossamer._core import Exchange, Worker
+from gossamer._runtime.peer import WorkerHandle
 
 SCRIPT = """
 import sys, time, numpy, gossamer
@@ -174,6 +178,18 @@ def whole(model):
     return torch.cat([part.detach().flatten() for part in parts])
 
 
+def load_stopped(node, wrap, is_plain):
+    model = mlp(seed=2)
+    if is_plain and wrap is not shard:
+        [path] = Path("out").glob(f"model-{rank() // 2}-step-*")
+        safetensors.torch.load_model(model, path)
+        return whole(model)
+    [source] = Path("out").glob("stopped-*" if is_plain else "checkpoints")
+    with join(model := wrap(model, node), node_group=node) as gossip:
+        gossip.start_from(source)
+        return whole(model)
+
+
 @pytest.mark.sampled
 @pytest.mark.parametrize("is_blocked", [False, True])
 @pytest.mark.parametrize("is_plain", [True, False])
@@ -201,20 +217,115 @@ def test_nodes_keep_their_work(wrap, is_plain, is_blocked):
             exited.wait(TIMEOUT_S)
         return stopped.value.code, trained
 
-    def load(node):
-        model = mlp(seed=2)
-        if is_plain and wrap is not shard:
-            [path] = Path("out").glob(f"model-{rank() // 2}-step-*")
-            safetensors.torch.load_model(model, path)
-            return whole(model)
-        [source] = Path("out").glob("stopped-*" if is_plain else "checkpoints")
-        with join(model := wrap(model, node), node_group=node) as gossip:
-            gossip.start_from(source)
-            return whole(model)
-
     codes, trained = zip(*on_nodes(stop), strict=True)
     assert set(codes) == {143 if is_plain else 130}
-    torch.testing.assert_close(on_nodes(load), list(trained))
+    torch.testing.assert_close(on_nodes(load_stopped, wrap, is_plain), list(trained))
+
+
+def be_cut_short(handle):
+    """Receives a signal that is overdue at once. No other part of the grace period gets shorter."""
+    handle._loop._signals._delay_s = 0
+    signal.raise_signal(signal.SIGTERM)
+    wait_until(lambda: False)
+
+
+def call_afterwards(owner, name, action):
+    method = getattr(owner, name)
+
+    def wrapper(*args, **kwargs):
+        result = method(*args, **kwargs)
+        action()
+        return result
+
+    setattr(owner, name, wrapper)
+
+
+# Where the news reaches a process: the call of the runtime, and the settings under which it is made.
+NEWS_PLACES = {
+    "gradient": (Exchange, "gradient", {"exact_steps": 100}),
+    "exact step": (Worker, "step", {"exact_steps": 100}),
+    "gossip step": (Worker, "step", {"exact_steps": 1}),
+    "choco-sgd step": (Worker, "step", {"algorithm": "choco-sgd", "exact_steps": 1}),
+    "local step": (Worker, "step", {"algorithm": "d-psgd", "synchronization": {"local_steps": 3}}),
+    "boundary": (Communicator, "step", {"exact_steps": 100, "checkpoint": {"every": "never"}}),
+}
+
+
+@pytest.mark.long_except("shard-gradient", "shard-exact step", "shard-boundary", "replicate-local step")
+@pytest.mark.parametrize("place", NEWS_PLACES)
+@pytest.mark.parametrize("wrap", [unwrapped, replicate, pytest.param(shard, marks=needs_fsdp)])
+def test_processes_of_a_node_stop_at_the_same_place(wrap, place):
+    """Node 1 stops in step 4. Rank 0 hears of that in ``place``, and rank 1 can learn it only from rank 0.
+
+    With NCCL, a process that went on to clip or to compute would hang, and its shard would be lost.
+    """
+    owner, method, settings = NEWS_PLACES[place]
+    is_listening, node_0_exited = FORK.Event(), FORK.Barrier(3)
+
+    def stop(node):
+        def wait_for_news():
+            peer = WorkerHandle.current()
+            if step == 3 and rank() == 0:
+                is_listening.set()
+                with peer.guard():
+                    wait_until(peer.group.check_peers)  # which raises an error once rank 2 has left
+            if step == 3 and rank() > 1 and place == "gradient":  # this step would need rank 0 to end
+                be_cut_short(gossip)
+
+        def delay_news():
+            if rank() == 2:
+                assert is_listening.wait(TIMEOUT_S)
+            elif rank() == 3:
+                node_0_exited.wait(TIMEOUT_S)
+
+        model = wrap(mlp(), node)
+        optimizer = sgd(model, lr=0)
+        gossip = join(model, optimizer, node_group=node, out="out", timeouts={"stop": "10 min"}, **settings)
+        call_afterwards(owner, method, wait_for_news)
+        call_afterwards(WorkerHandle, "_begin_leaving", delay_news)
+        calls = []
+        with pytest.raises(SystemExit, match="143"):
+            for step in gossip.steps(100) if place == "boundary" else range(100):
+                if step == 3 and rank() == 3 and place != "gradient":
+                    signal.raise_signal(signal.SIGTERM)
+                calls.append("forward")
+                optimizer.zero_grad()
+                loss_of(model, step).backward()
+                calls.append("update")
+                optimizer.step()
+        if rank() < 2:
+            node_0_exited.wait(TIMEOUT_S)
+        return calls
+
+    calls = on_nodes(stop)
+    assert calls[0] == calls[1] and calls[2] == calls[3]
+    torch.testing.assert_close(on_nodes(load_stopped, wrap, True), [whole(mlp())] * 4)
+    assert len(list(Path("out").rglob("*.safetensors"))) == (4 if wrap is shard else 2)
+
+
+@needs_fsdp
+@pytest.mark.long_except("False")
+@pytest.mark.parametrize("is_plain", [True, False])
+def test_process_saves_if_a_stop_fails_a_collective_of_its_script(is_plain):
+    """Only rank 0 gets the signal, and is cut short while rank 1 waits for it in FSDP2."""
+
+    def run():
+        def delay(*_):
+            if gossip.step == 3 and rank() == 0:
+                be_cut_short(gossip)
+
+        node, layers = gossamer.node_group(2), mlp()
+        layers[1].register_forward_hook(delay)
+        model = shard(layers, node)
+        optimizer = sgd(model, lr=0)
+        gossip = join(model, optimizer, node_group=node, out="out", timeouts={"stop": "10 min"})
+        with pytest.raises(SystemExit, match="143" if is_plain else "130"), gossip:
+            for _ in range(5) if is_plain else gossip.steps(5):
+                train(model, optimizer, 1)
+
+    gossamer.launch(run, 2)
+    loaded = gossamer.launch(lambda: load_stopped(gossamer.node_group(2), shard, is_plain), 2)
+    torch.testing.assert_close(loaded, [whole(mlp())] * 2)
 
 
 @pytest.mark.sampled

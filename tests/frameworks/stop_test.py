@@ -133,6 +133,8 @@ def test_stop_does_not_wait_for_a_slow_link(loop, phase, algorithm):
         unshare(CLONE_NEWNET)
         os.environ["GLOO_SOCKET_IFNAME"] = "lo"
         subprocess.run("ip link set lo up mtu 1500".split(), check=True)
+        # Small windows keep the link's queue short without losses, which would delay messages at random.
+        Path("/proc/sys/net/ipv4/tcp_rmem").write_text("4096 16384 16384")
         codes = launch(exit_code, 2, job)
         [queue] = json.loads(subprocess.check_output("tc -statistics -json qdisc show dev lo".split()))
         return codes, queue["bytes"]

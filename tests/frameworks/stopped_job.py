@@ -65,14 +65,17 @@ class Job:
     def before_step(self):
         if self.phase in ("exact start", "gossip") and self.taken == SIGNAL_AFTER[self.phase]:
             self.send_signal()
+        # Nothing else keeps an asynchronous peer from finishing before it hears of the request.
+        if (self.algorithm, self.phase, self.taken) == ("ad-psgd", "gossip", TOTAL - 4):
+            barrier()
         self.taken += 1
 
     def send_signal(self):
-        WorkerHandle.current().group.barrier()  # or an asynchronous peer could have finished by now
+        barrier()  # or an asynchronous peer could have finished by now
         if os.environ["RANK"] != "1":
             return
         if self.slow_link:
-            subprocess.run("tc qdisc add dev lo root tbf rate 1mbit burst 8kb limit 64kb".split(), check=True)
+            subprocess.run("tc qdisc add dev lo root tbf rate 1mbit burst 8kb limit 1mb".split(), check=True)
         reader, writer = os.pipe()
         os.set_blocking(writer, False)
         signal.set_wakeup_fd(writer)
@@ -176,6 +179,13 @@ class Job:
             enable_progress_bar=False,
             enable_model_summary=False,
         ).fit(module, DataLoader(DATA), DataLoader(DATA))
+
+
+def barrier():
+    """The other peer may stop before this one wakes up, which only a guard turns into an exit."""
+    peer = WorkerHandle.current()
+    with peer.guard():
+        peer.group.barrier()
 
 
 def iterations(gossip, variant):

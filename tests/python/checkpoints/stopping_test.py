@@ -23,14 +23,14 @@ from gossamer._core import Exchange, Worker
 from gossamer._runtime.peer import WorkerHandle
 
 SCRIPT = """
-import sys, time, numpy, gossamer
+import os, sys, time, numpy, gossamer
 model = numpy.zeros(8, "float32")
 session = gossamer.Session(model, timeouts={"stop": "10 min"})
 for step in range(10**9) if sys.argv[1] == "plain" else session.steps(10**9):
     model += 1
     session.exchange(model, 1.0)
     if step == 30:
-        print("training", flush=True)
+        os.write(1, b"training\\n")  # in one piece, because both peers write it
         time.sleep(1000 * (sys.argv[1] == "stuck"))
 """
 

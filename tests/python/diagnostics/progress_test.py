@@ -62,7 +62,8 @@ def test_script_shows_its_progress_even_during_a_long_step(output, launcher, tmp
     with contextlib.suppress(OSError):  # a terminal reports its end as an error
         while data := os.read(reader, 4096):
             text += data.decode()
-            if "left > " in text:
+            # A slow machine shows a line before it reaches that step.
+            if "left > " in (text.partition("bar 4")[2] if output == "terminal" else text):
                 (tmp_path / "seen").touch()
     os.close(reader)
 

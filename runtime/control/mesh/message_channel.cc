@@ -87,7 +87,9 @@ Result<> MessageChannel::resume(PeerId rank, std::uint64_t received) {
   wire::Ack ack;
   ack.set_cost(received);
   GOSSAMER_TRY(on_ack(rank, ack));
-  event_queue_.add(Message{rank, std::string(kReconnectedTopic), {}}, members_[rank].incarnation());
+  // A connection is also replaced if it only lags, as on a link that a transfer fills. That is no fault.
+  if (connections_.has_broken(rank))
+    event_queue_.add(Message{rank, std::string(kReconnectedTopic), {}}, members_[rank].incarnation());
   return {};
 }
 

@@ -62,6 +62,8 @@ class PeerConnections final : private ControlLink::Handler {
   bool connecting(PeerId rank) const { return peers_[rank].state == State::connecting; }
   // When the latest frame arrived on an outbound connection.
   Instant last_reply(PeerId rank) const { return peers_[rank].last_reply; }
+  // Whether a connection has closed unexpectedly. This holds until Observer::on_reconnected() has returned.
+  bool has_broken(PeerId rank) const { return peers_[rank].suspect; }
   // Returns true if no connection exists or is in progress.
   bool disconnected(PeerId rank) const { return !inbound(rank) && peers_[rank].state == State::closed; }
 

@@ -15,7 +15,7 @@ namespace gossamer {
 namespace {
 
 Failure payload_error(Round round, const std::set<PeerId>& senders, const Error& error) {
-  return fail(fmt::format("round {}, payloads from peer {}", round, fmt::join(senders, ", peer ")), error);
+  return fail(fmt::format("exchange {}, payloads from peer {}", round, fmt::join(senders, ", peer ")), error);
 }
 
 }  // namespace
@@ -611,9 +611,9 @@ Result<bool> BucketEngine::receive(OpenRound& round, ChunkExchange& exchange) {
       continue;
     }
     if (arrival->header.view != info.view && !async_)
-      return fail(Errc::corrupt,
-                  fmt::format("peer {} sent a payload for round {} in view {}, but this peer is in view {}",
-                              await.from, info.round, arrival->header.view, info.view));
+      return fail(Errc::corrupt, fmt::format("peer {} and this peer disagree about the members in exchange "
+                                             "{} (membership change {} against {})",
+                                             await.from, info.round, arrival->header.view, info.view));
     arrivals.push_back(*arrival);
   }
   if (!missing.empty() && !backup_workers_.skip_missing(round, exchange, missing, clock_.now())) return false;
@@ -805,9 +805,8 @@ Result<> BucketEngine::check_progress(const OpenRound& round) const {
     causes += fmt::format("; no payload from peer {}", peer);
   for (const PeerId peer : round.unserved_receivers())
     causes += fmt::format("; peer {} is not accepting payloads", peer);
-  return fail(Errc::timed_out,
-              fmt::format("round {} timed out after {:.1f} s (limit {:.1f} s){}", round.info.round,
-                          seconds(elapsed), seconds(setup_.round_timeout), causes));
+  return fail(Errc::timed_out, fmt::format("an exchange timed out after {:.1f} s (limit {:.1f} s){}",
+                                           seconds(elapsed), seconds(setup_.round_timeout), causes));
 }
 
 // A device reports an invalid payload late, but before that payload is released.
@@ -821,8 +820,8 @@ Failure BucketEngine::stream_error(const Error& error) const {
 
 Failure BucketEngine::unexpected_payload(const Arrival& arrival) const {
   return fail(Errc::corrupt,
-              fmt::format("peer {} sent an unexpected payload for round {} phase {} (this peer is at round "
-                          "{}); check that all peers use the same topology",
+              fmt::format("peer {} sent an unexpected payload for exchange {} phase {} (this peer is at "
+                          "exchange {}); check that all peers use the same topology",
                           arrival.from, arrival.header.round, arrival.header.phase, next_round_));
 }
 

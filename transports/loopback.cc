@@ -265,7 +265,7 @@ class LoopbackLink final : public Link {
     if (!reader.ok() || reader.left() != 0) return fail(Errc::corrupt, "the region key is malformed");
     if (endpoint != peer_->id)
       return fail(Errc::corrupt,
-                  "the region key belongs to another fabric or to an earlier incarnation of the peer");
+                  "the region key belongs to another fabric or to an earlier process of the peer");
     const std::lock_guard lock(peer_->mutex);
     if (id == 0 || id > peer_->last_region)
       return fail(Errc::corrupt, "the region key refers to an unknown region");

@@ -85,7 +85,7 @@ class Choco : public Mixer {
     if (theirs != hash_of(replica))
       return fail(
           Errc::corrupt,
-          fmt::format("replica mismatch with peer {} in round {}: a difference was lost or applied twice",
+          fmt::format("replica mismatch with peer {} in exchange {}: a difference was lost or applied twice",
                       arrival.from, arrival.header.round));
     return {};
   }
@@ -147,7 +147,7 @@ class ChocoPerEdge final : public Choco {
       if (is_new != (arrival.header.kind == kReplicaSlice))
         return fail(
             Errc::corrupt,
-            fmt::format("replica mismatch with peer {} in round {}: their edge is new at only one end",
+            fmt::format("replica mismatch with peer {} in exchange {}: their edge is new at only one end",
                         arrival.from, arrival.header.round));
       const Edge in{arrival.from, weight_from(*info.edges, arrival.from)};
       if (is_new)

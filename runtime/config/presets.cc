@@ -145,7 +145,7 @@ std::optional<std::string> unused_gossip_warning(const ExchangeOptions& options,
         steps, exact_steps);
   } else if (!may_have_gossiped) {
     cause = fmt::format(
-        "the run ended after {} steps, before its first round; train for longer, or lower "
+        "the run ended after {} steps, before its first exchange; train for longer, or lower "
         "synchronization.local_steps",
         steps);
   }

@@ -226,7 +226,7 @@ TEST_F(SingleEngine, RejectsUnknownPhase) {
   send(1, 0);
   ASSERT_TRUE(turns(5));
   send(3, 0);
-  expect_corrupt(turns(5), "peer 3 sent an unexpected payload for round 0 phase 7");
+  expect_corrupt(turns(5), "peer 3 sent an unexpected payload for exchange 0 phase 7");
 }
 
 TEST_F(SingleEngine, RejectsNonNeighbour) {

@@ -111,7 +111,7 @@ Result<RegionKey> check_key(const RemoteRegion& region, std::uint64_t nonce) {
   if (!key) return fail(Errc::corrupt, "the region key is malformed");
   if (key->nonce != nonce)
     return fail(Errc::corrupt,
-                "the region key belongs to another fabric or to an earlier incarnation of the peer");
+                "the region key belongs to another fabric or to an earlier process of the peer");
   if (key->address != region.address || key->size != region.size)
     return fail(Errc::corrupt, "the region key does not match the region's address or size");
   return *key;

@@ -233,9 +233,10 @@ Result<> AlgorithmState::agree_on_round(const Result<>& valid, Round round) {
       return fail(Errc::invalid_argument,
                   fmt::format("peer {} rejected its saved algorithm state; see its error", peer));
     if (saved[peer].round() != saved[0].round() && !data_.traits().asynchronous)
-      return fail(Errc::invalid_argument, fmt::format("peer 0 has algorithm state from round {}, but peer {} "
-                                                      "from round {}; load states that were saved together",
-                                                      saved[0].round(), peer, saved[peer].round()));
+      return fail(Errc::invalid_argument,
+                  fmt::format("peer 0 has algorithm state from exchange {}, but peer {} "
+                              "from exchange {}; load states that were saved together",
+                              saved[0].round(), peer, saved[peer].round()));
   }
   return {};
 }

@@ -217,7 +217,7 @@ Result<> VectorExchange::mix_model(double lr) {
     return fail(
         Errc::diverged,
         fmt::format("the distances between the peers' models have doubled {} "
-                    "times; lower the learning rate, or use `algorithm: auto` with synchronous rounds",
+                    "times; lower the learning rate, or use `algorithm: auto` with synchronous exchanges",
                     distances_.doublings()));
   if (watches_) unwatched_lr_ = lr;
   if (watches_ && has_gossip_fragments(options_)) {

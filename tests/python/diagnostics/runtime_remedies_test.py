@@ -61,7 +61,7 @@ def only_exact_steps(remedy):
     gossamer.simulate(run, 2)
 
 
-@warns("before its first round", "train for longer", "lower synchronization.local_steps")
+@warns("before its first exchange", "train for longer", "lower synchronization.local_steps")
 def only_local_steps(remedy):
     total = 8 if remedy == "train for longer" else 4
     local_steps = 2 if remedy == "lower synchronization.local_steps" else 8

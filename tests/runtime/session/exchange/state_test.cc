@@ -336,7 +336,7 @@ TEST(AlgorithmStateLoad, RejectsOtherRoundOrModel) {
     return errors;
   };
   EXPECT_NE(load(kFloats, [&](PeerId p) { return p == 1 ? early[p] : late[p]; })
-                .find("peer 0 has algorithm state from round 4, but peer 1 from round 2"),
+                .find("peer 0 has algorithm state from exchange 4, but peer 1 from exchange 2"),
             std::string::npos);
   EXPECT_NE(load(kFloats + 1, [&](PeerId p) { return late[p]; }).find("saved with a different configuration"),
             std::string::npos);

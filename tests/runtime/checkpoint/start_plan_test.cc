@@ -119,6 +119,29 @@ TEST(CheckpointStart, PlanDoesNotDependOnTheOrderOfAnswers) {
   }
 }
 
+TEST(CheckpointStart, WarnsIfARollbackIsInexactBecauseRanksHaveMoved) {
+  std::vector<PeerId> former_ranks = {0, 1, 2};
+  do {
+    Job job{{.job = {.run = "b", .algorithm = "choco-sgd", .peers = 3}}, std::vector<Disk>(3)};
+    job.request.mode = StartMode::reads;
+    Manifest saved = job.request.job;
+    saved.run = "a";
+    saved.step = 40;
+    for (PeerId peer = 0; peer < 3; ++peer) saved.files.push_back({peer, 0, std::to_string(peer)});
+    for (PeerId rank = 0; rank < 3; ++rank) {
+      job.disks[rank].inventory.manifests = {saved};
+      job.disks[rank].inventory.saved_steps[saved.run] = saved.step;
+      job.disks[rank].files.emplace(saved.step, former_ranks[rank]);
+    }
+    const StartPlan plan = settle(job);
+    ASSERT_TRUE(plan.resume);
+    EXPECT_EQ(plan.resume->exact, std::ranges::is_sorted(former_ranks));
+    ASSERT_EQ(plan.warnings.size(), plan.resume->exact ? 0u : 1u);
+    for (const std::string& warning : plan.warnings)
+      EXPECT_NE(warning.find("give each host its former rank"), std::string::npos) << warning;
+  } while (std::next_permutation(former_ranks.begin(), former_ranks.end()));
+}
+
 TEST(CheckpointStart, DeathNeverLeadsToOlderStateUnlessForced) {
   for (std::uint64_t seed = 0; seed < kCases; ++seed) {
     SCOPED_TRACE(seed);

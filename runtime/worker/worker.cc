@@ -10,6 +10,7 @@
 #include "runtime/config/composition.h"
 #include "runtime/config/presets.h"
 #include "runtime/launcher/restart_policy.h"
+#include "runtime/monitoring/metrics/wording.h"
 #include "runtime/node/node.h"
 #include "runtime/session/data_plane/update_guard.h"
 #include "runtime/session/exchange/planner.h"
@@ -433,7 +434,8 @@ Result<> Worker::count_step(double loss, Duration compute_time, bool in_loop) {
   const std::uint64_t exact_steps = session().schedule().exact_steps;
   if (!has_logged_plan_ && steps() >= exact_steps) {
     has_logged_plan_ = true;
-    const std::string plan = session().planner().describe();
+    const auto label = [this](PeerId peer) { return describe_peer(peer, reporter_->peer_names()); };
+    const std::string plan = session().planner().describe(label);
     if (!plan.empty() && connection_->is_root()) {
       if (env_.config.simulated)  // which shows only warnings, but must not change its settings unnoticed
         env_.log.warn("{}", plan);

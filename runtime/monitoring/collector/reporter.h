@@ -305,6 +305,9 @@ class Reporter final : public SessionObserver {
   // with the aggregator.
   bool run_finished() const;
 
+  // What the user calls the peers. The result must not outlive this object.
+  PeerNames peer_names() const;
+
  private:
   bool interrupted() override { return setup_.interrupted && setup_.interrupted(); }
   void working() override { publish_status_if_due(); }
@@ -315,7 +318,6 @@ class Reporter final : public SessionObserver {
   void log_speedup_estimate(const std::string& text);
   std::string speedup_text() const;
 
-  PeerNames peer_names() const;
   RunPhase current_phase() const;
   void update_phase();
   StatusReport take_status();

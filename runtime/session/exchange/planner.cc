@@ -256,9 +256,9 @@ std::string Planner::encoded() const {
   return encode_plan(plan_);
 }
 
-std::string Planner::describe() const {
+std::string Planner::describe(const std::function<std::string(PeerId)>& label) const {
   if (plan_.empty()) return {};
-  return describe_plan(plan_, options_.exchange, data_.topology(), data_.traits().hops);
+  return describe_plan(plan_, options_.exchange, data_.topology(), data_.traits().hops, label);
 }
 
 void Planner::save(Writer& to) const {

@@ -68,7 +68,7 @@ class Planner {
   const std::shared_ptr<const Topology>& graph() const { return graph_; }
   // These are empty if the run has no plan.
   std::string encoded() const;
-  std::string describe() const;
+  std::string describe(const std::function<std::string(PeerId)>& label) const;  // see describe_plan()
 
   // Writes the plan for a checkpoint, or nothing if there is none.
   void save(Writer& to) const;

@@ -293,12 +293,12 @@ std::uint32_t choose_fragments(const ExchangeTime& exchange, double compute_seco
 }
 
 std::string describe_plan(const RunPlan& plan, const ExchangeOptions& options, const Topology& graph,
-                          std::uint32_t hops) {
+                          std::uint32_t hops, const std::function<std::string(PeerId)>& label) {
   std::string text = "plan: kept from the checkpoint, although no link is slow now";
   if (plan.is_slow()) {
     const ProbedLink slowest = slowest_link(plan);
-    text = fmt::format("plan: the slowest link has {:.3g} Mbit/s (peer {} to {}); ",
-                       slowest.throughput * 8e-6, slowest.from, slowest.to);
+    text = fmt::format("plan: the slowest link has {:.3g} Mbit/s, from {} to {}; ", slowest.throughput * 8e-6,
+                       label(slowest.from), label(slowest.to));
     const ExchangeTime exchange = estimate_exchange(plan, graph, hops);
     if (plan.compute_seconds) {
       text += describe_step_time(options, exchange, *plan.compute_seconds);

@@ -8,6 +8,7 @@
 #pragma once
 
 #include <cstdint>
+#include <functional>
 #include <optional>
 #include <span>
 #include <string>
@@ -62,8 +63,9 @@ ExchangeTime estimate_exchange(const RunPlan& plan, const Topology& graph, std::
 std::uint32_t choose_fragments(const ExchangeTime& exchange, double compute_seconds);
 
 // One line for the log. `options` and `graph` are those to which the plan has been applied.
+// `label` returns a text such as "peer 3 (office)".
 std::string describe_plan(const RunPlan& plan, const ExchangeOptions& options, const Topology& graph,
-                          std::uint32_t hops);
+                          std::uint32_t hops, const std::function<std::string(PeerId)>& label);
 
 // Convert to and from a RunPlanMessage (exchange.proto). A default-constructed plan has no bytes.
 std::string encode_plan(const RunPlan& plan);

@@ -78,6 +78,7 @@ def isolated(tmp_path, monkeypatch):
 def test_logged_settings_reproduce_the_run(network, peers, fragments, capfd):
     planned = run(network, peers)
     line = logged_plan(capfd)
+    assert re.search(r"from peer \d \(.+?\) to peer \d \(.+?\);", line), line
     assert planned["exact_steps"] == [3] * peers
     assert planned["bytes"][1] < 1.2 * min(planned["bytes"])
     assert f"a step should take 1 s, with 1 s of computation; {fragments} fragments trade" in line

@@ -100,6 +100,17 @@ class __attribute__((visibility("hidden"))) Peer::Impl {
     if (stop_requested || (signals && signals->received())) script->worker->request_stop();
   }
 
+  // The library cannot interrupt the program, so a stop has to wait for the end of the step.
+  void warn_if_step_outlasts_grace_period() {
+    const Duration computed = script->worker->reporter().compute_clock() - step_began;
+    if (!signals || has_warned_about_step || computed <= config().timeouts.stop) return;
+    has_warned_about_step = true;
+    script->log->warn(
+        "a step took {:.1f} s, which is longer than timeouts.stop, so a stopped job may be killed before it "
+        "saves; increase both that setting and the scheduler's grace period",
+        seconds(computed));
+  }
+
   Result<> start() {
     Worker& worker = *script->worker;
     if (checkpoint_dir.empty() && worker.checkpoints().requested())
@@ -260,6 +271,8 @@ class __attribute__((visibility("hidden"))) Peer::Impl {
   Stage stage = Stage::configured;
   bool saved_for_exit = false;
   double last_lr = 0;
+  Time step_began;  // by Reporter::compute_clock()
+  bool has_warned_about_step = false;
   std::optional<Error> deferred_abort;
 
   Metrics metrics;
@@ -322,6 +335,7 @@ bool Peer::next_step(std::uint64_t total_steps) {
   }
   if (!impl_->call([&] { return worker.follower().confirm_iteration(); })) return false;
   worker.begin_step();
+  impl_->step_began = worker.reporter().compute_clock();
   impl_->stage = Impl::Stage::in_step;
   return true;
 }
@@ -427,6 +441,7 @@ void Peer::end_step(double lr, double loss) {
           impl_->node() ? std::string("a node") : impl_->config().algorithm);
   impl_->stage = Impl::Stage::between_steps;
   impl_->last_lr = lr;
+  impl_->warn_if_step_outlasts_grace_period();
   impl_->reducer->reset();  // the step may have been skipped after some gradients were announced
   impl_->call([&]() -> Result<> {
     GOSSAMER_TRY(impl_->update->end());

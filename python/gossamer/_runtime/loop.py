@@ -29,6 +29,7 @@ class ExplicitLoop:
             its total, and returns whether all are.
         begin_iteration: Called before each iteration.
         flush_log: Passes any logged values that the front end still holds to the worker, before a stop.
+        is_unchanged: Whether the state is known to be that with which the iteration began. For any thread.
     """
 
     def __init__(
@@ -42,7 +43,9 @@ class ExplicitLoop:
         barrier_at_end: Callable[[bool], bool] = bool,
         begin_iteration: Callable[[], None] = lambda: None,
         flush_log: Callable[[], None] = lambda: None,
+        is_unchanged: Callable[[], bool] = lambda: False,
     ) -> None:
+        self._is_unchanged = is_unchanged
         self._begin_iteration = begin_iteration
         self._flush_log = flush_log
         self._remedy, self._barrier_at_end = remedy, barrier_at_end
@@ -94,7 +97,7 @@ class ExplicitLoop:
             return True
         if place is Place.PACKAGE or peer.finishing:
             return False
-        if place is Place.FORWARD_PASS and self._signals.expects_kill:
+        if self._signals.expects_kill and (place is Place.FORWARD_PASS or self._is_unchanged()):
             return True  # neither an update nor a framework's checkpoint is half done
         is_between_updates = self.has_stepped or not self.in_iteration or peer.evaluating
         return is_between_updates and not self._has_framework_loop

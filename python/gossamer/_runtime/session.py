@@ -6,6 +6,7 @@ import contextlib
 import json
 import math
 import random
+import time
 import zlib
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, SupportsFloat
@@ -105,8 +106,16 @@ class Session:
         if self._peer.progress.rejoined:
             rng.branch(self._peer.progress.steps)  # do not replay the first batches
         remedy = "iterate with `for step in session.steps(N)`"
+        changes = _ChangeDetector(self._state)
         self._loop = ExplicitLoop(
-            self._peer, self.output_dir, remedy, self._between_steps, self._load, self._end_iteration
+            self._peer,
+            self.output_dir,
+            remedy,
+            self._between_steps,
+            self._load,
+            self._end_iteration,
+            begin_iteration=changes.begin_iteration,
+            is_unchanged=changes.is_unchanged,
         )
         self._loop.keep_weights_on_stop(self.output_dir, "call safetensors.numpy.load_file(path)['model']")
 
@@ -295,6 +304,33 @@ class Session:
         self._peer.abort(error or ConfigError("the `with` block ended without finish(model)"))
 
 
+class _ChangeDetector:
+    """Tells an overdue stop whether an iteration has begun its update, of which a checkpoint must hold none.
+
+    That takes a checksum per iteration. Short iterations end in time by themselves, so it is left out where
+    it would slow them down.
+    """
+
+    # After a checksum, the next one waits this long for each whole block of the state. They then take 2 %.
+    _PAUSE_PER_BLOCK_S = 0.003
+    _BLOCK_BYTES = 1 << 16
+
+    def __init__(self, state: _State) -> None:
+        self._state = state
+        self._checksum: list[int] | None = None
+        self._next_checksum_at = 0.0
+
+    def begin_iteration(self) -> None:
+        self._checksum = None
+        if time.monotonic() >= self._next_checksum_at:
+            self._checksum = self._state.checksum()
+            blocks = self._state.nbytes // self._BLOCK_BYTES
+            self._next_checksum_at = time.monotonic() + blocks * self._PAUSE_PER_BLOCK_S
+
+    def is_unchanged(self) -> bool:
+        return self._checksum is not None and self._checksum == self._state.checksum()
+
+
 class _State:
     """Passes a session's arrays and the global generators to the worker, and back."""
 
@@ -309,6 +345,10 @@ class _State:
             for name, array in arrays.items()
             if array.dtype.kind == "f" and math.isfinite(_magnitude(array))
         }
+
+    @property
+    def nbytes(self) -> int:
+        return sum(array.nbytes for array in (self.model, *self._arrays.values()))
 
     def checksum(self) -> list[int]:
         return [zlib.crc32(_bytes_of(array)) for array in (self.model, *self._arrays.values())]

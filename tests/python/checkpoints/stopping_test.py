@@ -18,9 +18,10 @@ from helpers.processes import FORK, TIMEOUT_S, run_peers
 from helpers.training import join, loss_of, mlp, rank, sgd, train
 
 import gossamer
+from gossamer import _core
 from gossamer._comm.communicator import Communicator
-from gossamer._core import Exchange, Worker
 from gossamer._runtime.peer import WorkerHandle
+from gossamer._runtime.signals import Place
 
 SCRIPT = """
 import os, sys, time, numpy, gossamer
@@ -229,6 +230,27 @@ def be_cut_short(handle):
     wait_until(lambda: False)
 
 
+def test_long_numpy_step_is_cut_short_only_before_its_update():
+    def run(stops):
+        model, momentum, steps = numpy.zeros(8, "float32"), numpy.zeros(8), []
+        session = gossamer.Session(model, out="out", state={"momentum": momentum})
+        session._loop._signals.expects_kill = True
+        for step in session.steps(5):
+            if stops and step == 3:
+                be_cut_short(session)
+            momentum += 1
+            assert not session._loop._can_interrupt(Place.SCRIPT)
+            model += momentum
+            session.exchange(model, 1.0)
+            steps.append(step)
+        session.finish(model)
+        return steps, model[0]
+
+    with pytest.raises(SystemExit, match="130"):
+        gossamer.launch(run, 1, True)
+    assert gossamer.launch(run, 1, False) == [([3, 4], 1 + 2 + 3 + 4 + 5)]
+
+
 def call_afterwards(owner, name, action):
     method = getattr(owner, name)
 
@@ -242,11 +264,11 @@ def call_afterwards(owner, name, action):
 
 # Where the news reaches a process: the call of the runtime, and the settings under which it is made.
 NEWS_PLACES = {
-    "gradient": (Exchange, "gradient", {"exact_steps": 100}),
-    "exact step": (Worker, "step", {"exact_steps": 100}),
-    "gossip step": (Worker, "step", {"exact_steps": 1}),
-    "choco-sgd step": (Worker, "step", {"algorithm": "choco-sgd", "exact_steps": 1}),
-    "local step": (Worker, "step", {"algorithm": "d-psgd", "synchronization": {"local_steps": 3}}),
+    "gradient": (_core.Exchange, "gradient", {"exact_steps": 100}),
+    "exact step": (_core.Worker, "step", {"exact_steps": 100}),
+    "gossip step": (_core.Worker, "step", {"exact_steps": 1}),
+    "choco-sgd step": (_core.Worker, "step", {"algorithm": "choco-sgd", "exact_steps": 1}),
+    "local step": (_core.Worker, "step", {"algorithm": "d-psgd", "synchronization": {"local_steps": 3}}),
     "boundary": (Communicator, "step", {"exact_steps": 100, "checkpoint": {"every": "never"}}),
 }
 

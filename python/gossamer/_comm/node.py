@@ -70,6 +70,7 @@ def node_group(local_world_size: int | None = None) -> dist.ProcessGroup:
             # GROUP_RANK tells apart several torchrun agents on one host.
             nodes = _reduce(f"{machine_identity()} {os.environ.get('GROUP_RANK')}", _group_ranks)
         own_group, _ = dist.new_subgroups_by_enumeration(nodes, backend=backend)
+    _reduce(None, lambda _: None)  # rank 0 must not exit with the store while other nodes still connect
     return cast(dist.ProcessGroup, own_group)
 
 

@@ -98,6 +98,16 @@ std::string fastest_among(const std::function<bool(const std::string&)>& is_allo
 
 }  // namespace
 
+double adapter_rate(const std::string& adapter) {
+  const std::size_t colon = adapter.find(':');
+  const std::string port = colon == adapter.npos ? "1" : adapter.substr(colon + 1);
+  double gigabits = 0;
+  std::ifstream(fmt::format("/sys/class/infiniband/{}/ports/{}/rate", adapter.substr(0, colon), port)) >>
+      gigabits;
+  if (gigabits > 0) return gigabits * 125e6;
+  return static_cast<double>(speed_of(adapter)) * 125e3;
+}
+
 NetworkAddress network_address(const sockaddr* address) {
   NetworkAddress result;
   if (address == nullptr) return result;

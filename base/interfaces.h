@@ -45,6 +45,10 @@ std::string host_of(std::string_view selector);
 // is no route.
 std::string source_address_for(const std::string& host);
 
+// Returns the nominal rate of an RDMA port ("mlx5_3:1"), an RDMA adapter ("mlx5_3") or an interface ("eth0")
+// in bytes per second, or 0 if it is unknown.
+double adapter_rate(const std::string& adapter);
+
 // Returns the interface with the highest link speed, breaking ties in favour of the address `preferred`.
 // Ignores loopback and link-local addresses, and returns an empty string if there are no others.
 std::string fastest_interface(std::string_view preferred);

@@ -11,6 +11,7 @@
 #include <sstream>
 
 #include "base/file.h"
+#include "base/interfaces.h"
 #include "base/message.h"
 #include "base/version.h"
 #include "cli/doctor.h"
@@ -65,18 +66,6 @@ double cpu_wait_seconds() {
   double running_ns = 0, waiting_ns = 0;
   fields >> running_ns >> waiting_ns;
   return waiting_ns * 1e-9;
-}
-
-// Returns the rate of an adapter such as "mlx5_3:1", "mlx5_3" or "eth0" in bytes per second, or 0 if unknown.
-double adapter_rate(const std::string& adapter) {
-  const auto number_in = [](const std::string& file) {
-    return std::max(0.0, std::strtod(read_file(file).value_or("").c_str(), nullptr));
-  };
-  const std::size_t colon = adapter.find(':');
-  const double gigabits =
-      number_in(fmt::format("/sys/class/infiniband/{}/ports/{}/rate", adapter.substr(0, colon),
-                            colon == adapter.npos ? "1" : adapter.substr(colon + 1)));
-  return gigabits > 0 ? gigabits * 125e6 : number_in("/sys/class/net/" + adapter + "/speed") * 125e3;
 }
 
 // Returns the plain diagnosis of this host, and what else a bug report needs.

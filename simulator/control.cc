@@ -15,12 +15,13 @@ constexpr std::uint64_t kMessages = std::uint64_t{0xC3} << 32, kUpdates = std::u
 }  // namespace
 
 SimControlBus::SimControlBus(EventQueue& queue, Delay delay, std::size_t peers, std::uint64_t seed,
-                             std::function<void(PeerId)> wake, Duration round_trip)
+                             std::function<void(PeerId)> wake, Duration round_trip, double bandwidth)
     : queue_(queue),
       delay_(delay),
       seed_(seed),
       wake_(std::move(wake)),
       round_trip_(round_trip),
+      bandwidth_(bandwidth),
       now_(peers),
       peer_states_(peers),
       random_(seed, Purpose::faults, 0, 0xC2),
@@ -77,7 +78,7 @@ Roster SimControlBus::form_run(PeerId peer) {
 
 Roster SimControlBus::roster(PeerId peer, bool started) {
   arrived_[peer].reset();
-  Roster roster{.self = peer, .started = started, .round_trip = round_trip_};
+  Roster roster{.self = peer, .started = started, .round_trip = round_trip_, .bandwidth = bandwidth_};
   for (PeerId other = 0; other < now_.size(); ++other)
     roster.peers.push_back(
         entry(other, peer_states_[peer].known[other].incarnation, peer_states_[peer].known[other].alive));

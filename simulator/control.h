@@ -34,9 +34,9 @@ namespace gossamer::sim {
 
 class SimControlBus {
  public:
-  // `wake` is called when a peer has pending events. `round_trip` is that of the roster.
+  // `wake` is called when a peer has pending events. `round_trip` and `bandwidth` are those of the roster.
   SimControlBus(EventQueue& queue, Delay delay, std::size_t peers, std::uint64_t seed,
-                std::function<void(PeerId)> wake, Duration round_trip);
+                std::function<void(PeerId)> wake, Duration round_trip, double bandwidth);
 
   // Registers a join request. The run starts when all peers have registered. Later, a peer may rejoin once
   // its previous incarnation is known to be gone.
@@ -141,6 +141,7 @@ class SimControlBus {
   std::uint64_t seed_;
   std::function<void(PeerId)> wake_;
   Duration round_trip_;
+  double bandwidth_;
   std::vector<State> now_;  // true current state of each rank
   std::vector<PeerState> peer_states_;
   std::map<std::tuple<PeerId, Incarnation, PeerId>, Wire> wires_;

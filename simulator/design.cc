@@ -56,7 +56,9 @@ class RunStart {
   RunStart(const NetworkOptions& network, std::size_t peers, std::size_t parameters)
       : model_(typical_layout(parameters)), compute_seconds_(seconds(network.compute.mean())) {
     Router router(network, peers);
-    round_trip_ = 2 * router.longest_route().mean_latency();
+    const Route longest = router.longest_route();
+    round_trip_ = 2 * longest.mean_latency();
+    bandwidth_ = router.throughput(longest);
     links_ = predict_probes(router, peers);
     for (const StragglerOptions& straggler : network.stragglers)
       compute_seconds_ = std::max(compute_seconds_, straggler.factor * seconds(network.compute.mean()));
@@ -65,7 +67,7 @@ class RunStart {
   // Fails if the validator rejects `run`.
   Result<GraphInUse> predict(RunConfig run) const {
     if (const auto conflict = find_conflict(run)) return fail(conflict->code, conflict->reason);
-    run.network.bandwidth_delay = bandwidth_delay(run, round_trip_);
+    run.network.bandwidth_delay = bandwidth_delay(run, round_trip_, bandwidth_);
     if (run.open.measures_links && static_cast<double>(model_.size()) >= kSmallestPlannedModel &&
         any_link_is_slow(links_))
       GOSSAMER_TRY(apply_plan(run));
@@ -95,6 +97,7 @@ class RunStart {
   Layout model_;
   double compute_seconds_;  // of the slowest peer
   Duration round_trip_{};
+  double bandwidth_ = 0;  // bytes per second
   std::vector<ProbedLink> links_;
 };
 

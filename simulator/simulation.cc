@@ -159,10 +159,13 @@ Result<> Simulation::build_network() {
   const auto wake_up = [this](PeerId id) { wake(id); };
   network_ = std::make_unique<Network>(queue_, setup_.network, setup_.faults, n, setup_.seed, wake_up);
   network_->set_link_timeout(run_.timeouts.heartbeat);
-  round_trip_ = 2 * Router(setup_.network, n).longest_route().mean_latency();
-  run_.network.bandwidth_delay = bandwidth_delay(run_, round_trip_);
+  Router router(setup_.network, n);
+  const Route longest = router.longest_route();
+  const double bandwidth = router.throughput(longest);
+  round_trip_ = 2 * longest.mean_latency();
+  run_.network.bandwidth_delay = bandwidth_delay(run_, round_trip_, bandwidth);
   bus_ = std::make_unique<SimControlBus>(queue_, setup_.network.control.value_or(setup_.network.latency), n,
-                                         setup_.seed, wake_up, round_trip_);
+                                         setup_.seed, wake_up, round_trip_, bandwidth);
   return {};
 }
 

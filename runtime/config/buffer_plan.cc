@@ -107,10 +107,11 @@ std::size_t buffer_budget(const ExchangeOptions& options, std::size_t model_byte
   return std::clamp(model_bytes / 4, 16 * kBytesPerMib, 256 * kBytesPerMib);
 }
 
-double bandwidth_delay(const ExchangeOptions& options, Duration round_trip) {
-  constexpr double kBytesPerSecond = 1.25e9;
+double bandwidth_delay(const ExchangeOptions& options, Duration round_trip, double bandwidth) {
+  constexpr double kAssumedBandwidth = 1.25e9;
   if (options.buffer_mib > 0) return options.network.bandwidth_delay;
-  return kBytesPerSecond * seconds(round_trip);
+  if (bandwidth == 0 || std::isinf(bandwidth)) bandwidth = kAssumedBandwidth;
+  return bandwidth * seconds(round_trip);
 }
 
 std::size_t window_scale(const ExchangeOptions& options, std::size_t model_bytes) {

@@ -60,10 +60,10 @@ struct MemoryEstimate {
 // The size of the receive pool in bytes.
 std::size_t buffer_budget(const ExchangeOptions& options, std::size_t model_bytes);
 
-// The bytes that must be in flight to fill a link with this round trip, for NetworkFacts::bandwidth_delay.
-// Buffers are allocated before a link can be measured, so it assumes 10 Gbit/s. An explicit `buffer_mib` does
-// not grow, so the function then returns options.network.bandwidth_delay unchanged.
-double bandwidth_delay(const ExchangeOptions& options, Duration round_trip);
+// The bytes that must be in flight to fill a link, for NetworkFacts::bandwidth_delay. `bandwidth` is in bytes
+// per second. If it is unknown (0) or unlimited, 10 Gbit/s take its place. An explicit `buffer_mib` does not
+// grow, so the function then returns options.network.bandwidth_delay unchanged.
+double bandwidth_delay(const ExchangeOptions& options, Duration round_trip, double bandwidth = 0);
 
 // The factor, from 1 to 4, by which the windows and the pool grow to cover NetworkFacts::bandwidth_delay. The
 // chunks, and so the results, stay the same.

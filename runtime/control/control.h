@@ -119,6 +119,8 @@ struct ControlOptions {
   // Lets the data transport use the control port; may be null. The Control passes incoming data connections
   // to this object, and opens outgoing ones on its behalf.
   std::shared_ptr<SharedPort> data_port;
+  // The nominal rate of this peer's adapter on the data network, in bytes per second. Zero if unknown.
+  double bandwidth = 0;
 
   // Pre-shared key for authentication and encryption. If empty, connections use plain TCP, which is meant for
   // single-host runs and tests.
@@ -202,12 +204,13 @@ struct Roster {
   bool started = false;      // true if this peer joined a run in progress
   std::uint64_t id = 0;      // random identifier of the run; equal on all peers
 
-  // The next two fields are computed once, from the peers that started the run. Peers that join later receive
+  // The next fields are computed once, from the peers that started the run. Peers that join later receive
   // the same values.
   bool shares_hosts = false;  // there are several hosts, and one of them has several peers
   // The round-trip time between the coordinator and the most distant peer, using the minimum that TCP
   // measured on each connection. Zero if unknown.
   Duration round_trip{};
+  double bandwidth = 0;  // the lowest ControlOptions::bandwidth that is known, or zero
 };
 
 // Returns true if neither peer can connect to the other. A third peer relays their control messages, but they

@@ -90,7 +90,8 @@ Result<> ExchangeSession::connect() {
   calls_->set_rank(group_->rank(), group_->size());
   NetworkFacts& network = options_.exchange.network;
   if (peers_->roster().shares_hosts) network.shares_hosts = true;
-  network.bandwidth_delay = bandwidth_delay(options_.exchange, peers_->roster().round_trip);
+  network.bandwidth_delay =
+      bandwidth_delay(options_.exchange, peers_->roster().round_trip, peers_->roster().bandwidth);
   auto status = select_fabric(*world_, peers_->roster(), options_.log, messenger_.get());
   if (status) status = check_connectivity(*world_, peers_->roster(), options_.log);
   if (status) status = allocate();

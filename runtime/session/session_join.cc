@@ -398,6 +398,15 @@ std::string check_ucx_over_tcp(const Fabric& fabric) {
       ucx_version());
 }
 
+// Returns ControlOptions::bandwidth. Unless payloads travel over IP, the fabric has yet to choose its
+// adapter.
+double nominal_bandwidth(const std::string& interface, bool over_ip) {
+  double fastest = 0;
+  for (const std::string& adapter : over_ip ? interfaces_of(interface) : rdma_devices())
+    fastest = std::max(fastest, adapter_rate(adapter));
+  return fastest;
+}
+
 Result<SessionWorld> make_world(const SessionOptions& options, const Layout& layout, Key key) {
   const ExchangeOptions& exchange = options.exchange;
   GOSSAMER_TRY(check_exchange(exchange));  // fail before other peers wait for this one
@@ -441,6 +450,7 @@ Result<SessionWorld> make_world(const SessionOptions& options, const Layout& lay
                        .hub = options.hub};
   ControlOptions control_plane = rendezvous_options(options, layout, std::move(key));
   control_plane.data_port = std::make_shared<SharedPort>();
+  control_plane.bandwidth = nominal_bandwidth(interface, over_ip);
   GOSSAMER_TRY_ASSIGN(auto control, Control::start(control_plane, log));
   GOSSAMER_TRY_ASSIGN(const std::string host, data_host(options, interface));
   GOSSAMER_TRY_ASSIGN(fabric.tcp, tcp_options(control_plane, control->address(), host));

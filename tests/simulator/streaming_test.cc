@@ -134,6 +134,22 @@ TEST(Streaming, WindowsGrowWithinTheMemoryBound) {
       }
 }
 
+TEST(Streaming, WindowsFollowBandwidthTimesDelay) {
+  const auto window_bytes = [](double bits_per_second, Duration round_trip) {
+    RunConfig run = small_run("d-psgd", "ring", 4);
+    run.network.bandwidth_delay = bandwidth_delay(run, round_trip, bits_per_second / 8);
+    const auto topology = make_topology(run.topology).value();
+    const BufferLimits limits =
+        BufferPlan(run, *topology, Layout::flat(125'000'000)).expected_limits().value();
+    return static_cast<double>(limits.window * limits.payload_size);
+  };
+  const double smallest = window_bytes(1e9, Duration());
+  EXPECT_EQ(window_bytes(20e6, milliseconds(100)), smallest);
+  EXPECT_EQ(window_bytes(400e9, std::chrono::microseconds(100)), smallest);
+  for (const double rate : {20e6, 10e9, 200e9, 400e9})
+    EXPECT_GE(window_bytes(rate, milliseconds(2)), rate / 8 * 0.002) << rate;
+}
+
 // The link of each host limits the speed, so the time of a step tells the bytes on the busiest one.
 TEST(Streaming, ExactStepsLoadHostsLikeARing) {
   constexpr std::size_t kSize = 4096;

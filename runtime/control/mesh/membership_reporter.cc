@@ -51,7 +51,8 @@ Roster MembershipReporter::report_joined(bool started) {
                 .started = started,
                 .id = members_.run_id(),
                 .shares_hosts = members_.network().shares_hosts(),
-                .round_trip = std::chrono::microseconds(members_.network().round_trip_us())};
+                .round_trip = std::chrono::microseconds(members_.network().round_trip_us()),
+                .bandwidth = static_cast<double>(members_.network().bandwidth())};
   std::vector<Incarnation> incarnations;
   for (PeerId rank = 0; rank < members_.size(); ++rank) {
     roster.peers.push_back(make_entry(rank));

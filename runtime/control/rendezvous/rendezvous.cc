@@ -32,6 +32,7 @@ wire::Join make_request(const ControlOptions& options) {
   join.set_instance(random_id());
   join.set_elastic(options.elastic);
   join.set_launch(options.launch);
+  join.set_bandwidth(static_cast<std::uint64_t>(options.bandwidth));
   join.set_rejoin(options.former_run.has_value());
   if (options.former_run) join.set_progress(options.former_run->progress);
   if (const auto former = former_address(options); former && !options.former_run->outbound_only)

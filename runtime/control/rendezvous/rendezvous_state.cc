@@ -217,10 +217,13 @@ Result<wire::Roster> RendezvousState::roster(std::uint64_t run) const {
 
   std::set<std::string_view> hosts;
   std::chrono::microseconds round_trip{};
+  std::set<std::uint64_t> bandwidths;
   for (const Entry& entry : entries_) {
     hosts.insert(entry.join.host());
     round_trip = std::max(round_trip, entry.endpoints.round_trip);
+    if (entry.join.bandwidth() > 0) bandwidths.insert(entry.join.bandwidth());
   }
+  if (!bandwidths.empty()) roster.mutable_network()->set_bandwidth(*bandwidths.begin());
   roster.mutable_network()->set_shares_hosts(hosts.size() > 1 && hosts.size() < entries_.size());
   roster.mutable_network()->set_round_trip_us(static_cast<std::uint32_t>(round_trip.count()));
 

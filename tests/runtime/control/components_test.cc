@@ -77,6 +77,7 @@ TEST(RendezvousState, DescribesTheNetwork) {
     const auto join = [names = hosts](PeerId rank) {
       wire::Join request = join_of(rank, rank + 1, 3);
       request.set_host(std::string(1, names[rank]));
+      request.set_bandwidth(rank * 1000);  // that of rank 0 is unknown
       return request;
     };
     RendezvousState state(join(0));
@@ -85,6 +86,7 @@ TEST(RendezvousState, DescribesTheNetwork) {
     const wire::InitialNetwork network = state.roster(7).value().network();
     EXPECT_EQ(network.shares_hosts(), shares) << hosts;
     EXPECT_EQ(network.round_trip_us(), 30'000u);
+    EXPECT_EQ(network.bandwidth(), 1000u);
   }
 }
 

@@ -192,6 +192,7 @@ void Engine::average(AverageTask task) {
 
 void Engine::average(AverageTask task, const View& members, Round number) {
   GOSSAMER_CHECK(traits().asynchronous || open_rounds() == 0, "average() called while a round is open");
+  task.exceeds_model = !task.gradient && task.vector.size() > vector_size();
   average_->begin(members, std::move(task), number);
 }
 

@@ -110,6 +110,7 @@ class Engine {
   Engine& operator=(const Engine&) = delete;
 
   const MixerTraits& traits() const;
+  std::size_t vector_size() const { return setup_.vector_size; }
   std::span<const EngineBucket> buckets() const { return buckets_; }
 
   // Passes the initial vector, which must be identical on all peers, to the mixers. Call before the first

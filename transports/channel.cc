@@ -23,10 +23,13 @@ bool contains_address(const std::byte* memory, std::size_t size, const std::byte
   return !std::less<>{}(at, memory) && std::less<>{}(at, memory + size);
 }
 
-bool contains_address(const std::unique_ptr<Region>& mailbox, const auto& mapped_buffers,
-                      const std::byte* at) {
-  return (mailbox && contains_address(mailbox->memory().data, mailbox->memory().size, at)) ||
-         std::any_of(mapped_buffers.begin(), mapped_buffers.end(), [at](const auto& item) {
+// Whether an arrival at this address belongs to a current or a retired peer.
+bool holds_arrival(const auto& peer, const std::byte* at) {
+  const auto is_in = [at](const std::unique_ptr<Region>& mailbox) {
+    return mailbox && contains_address(mailbox->memory().data, mailbox->memory().size, at);
+  };
+  return is_in(peer.mailbox) || std::ranges::any_of(peer.replaced_mailboxes, is_in) ||
+         std::ranges::any_of(peer.mapped_buffers, [at](const auto& item) {
            const std::span<const std::byte> memory = item.second.mapping->bytes();
            return contains_address(memory.data(), memory.size(), at);
          });
@@ -129,6 +132,8 @@ Result<> Channels::set_peer(PeerId peer, std::string address, Incarnation incarn
   entry->address = std::move(address);
   entry->incarnation = incarnation;
   entry->receive = receive;
+  entry->payload_size = setup_.payload_size_max;
+  entry->remote_payload_size = setup_.payload_size_max;
   peers_[peer] = std::move(entry);
   return {};
 }
@@ -145,7 +150,9 @@ void Channels::drop_peer(PeerId id) {
   fail_sends(peer, &dropped_);
   const auto read = static_cast<std::size_t>(std::count_if(
       peer.held.begin(), peer.held.end(), [](const auto& arrival) { return !arrival.second.released; }));
-  if (read > 0) retired_.push_back({std::move(peer.mailbox), std::move(peer.mapped_buffers), read});
+  if (read > 0)
+    retired_.push_back(
+        {std::move(peer.mailbox), std::move(peer.mapped_buffers), read, std::move(peer.replaced_mailboxes)});
   if (peer.link) links_.erase(peer.link->id());
   peer.target.reset();
   peer.link.reset();
@@ -177,12 +184,15 @@ std::size_t Channels::assigned_mailboxes() const {
 }
 
 Result<> Channels::grant_mailbox(Peer& peer) {
+  // The first mailbox, which the hello grants, always has the ordinary size.
+  const bool is_first = !peer.mailbox && !peer.grant.revoked();
+  if (peer.needs_larger_mailbox() && !is_first) return replace_small_mailbox(peer);
   if (peer.mailbox && !peer.grant.revoked()) return {};
-  if (!peer.mailbox && !free_mailboxes_.empty()) {
+  if (!peer.mailbox && !free_mailboxes_.empty() && peer.payload_size == setup_.payload_size_max) {
     peer.mailbox = std::move(free_mailboxes_.back());
     free_mailboxes_.pop_back();
   } else if (!peer.mailbox) {
-    GOSSAMER_TRY_ASSIGN(peer.mailbox, allocate(slot_size(setup_) * setup_.window));
+    GOSSAMER_TRY_ASSIGN(peer.mailbox, allocate(slot_size(peer.payload_size) * setup_.window));
   }
   peer.receive = true;
   if (peer.grant.revoked()) {
@@ -191,6 +201,45 @@ Result<> Channels::grant_mailbox(Peer& peer) {
     peer.hello_due = true;
     peer.hello_confirmed = false;
   }
+  return {};
+}
+
+// A message takes half of the slots, because the credit for the previous one is still on its way back.
+std::size_t Channels::payload_size_for(std::size_t message_size) const {
+  const std::size_t slots = std::max<std::size_t>(setup_.window / 2, 1);
+  const std::size_t size =
+      std::min((message_size + slots - 1) / slots, setup_.mailbox_size_max / setup_.window);
+  return std::max(size, setup_.payload_size_max);
+}
+
+void Channels::enlarge_mailbox(PeerId from, std::size_t payload_size) {
+  Peer* const peer = find(from);
+  if (!peer || payload_size <= std::max(peer->payload_size, peer->wanted_payload_size)) return;
+  // With some room to spare, messages that grow slowly do not replace the mailbox every time.
+  peer->wanted_payload_size =
+      std::min(payload_size + payload_size / 4, setup_.mailbox_size_max / setup_.window);
+  peer->ack_due = true;  // the sender confirms a revocation only once its payloads are acknowledged
+}
+
+std::size_t Channels::payload_size_to(PeerId to) const {
+  const Peer* const peer = find(to);
+  return peer ? peer->remote_payload_size : setup_.payload_size_max;
+}
+
+// Revokes the mailbox, and grants a larger one in a later call, once the sender has confirmed. It does not
+// wait for the release of arrivals, which may belong to a round that starts only after the large message.
+Result<> Channels::replace_small_mailbox(Peer& peer) {
+  peer.receive = true;
+  if (!peer.grant.revoked()) {
+    if (peer.mailbox && peer.hello_confirmed) peer.grant.advance();
+    return {};
+  }
+  if (!peer.grant.acknowledged || !peer.out_of_order.empty()) return {};
+  GOSSAMER_TRY_ASSIGN(auto larger, allocate(slot_size(peer.wanted_payload_size) * setup_.window));
+  if (!peer.held.empty()) peer.replaced_mailboxes.push_back(std::move(peer.mailbox));
+  peer.mailbox = std::move(larger);
+  peer.payload_size = peer.wanted_payload_size;
+  peer.grant.advance();
   return {};
 }
 
@@ -214,7 +263,9 @@ void Channels::reassign_mailboxes() {
     if (!peer->mailbox || !peer->grant.revoked() || !peer->grant.acknowledged) continue;
     if (!peer->held.empty() || !peer->out_of_order.empty()) continue;
     free_mailboxes_.push_back(std::move(peer->mailbox));
-    if (assigned_mailboxes() + free_mailboxes_.size() > setup_.mailboxes_max) free_mailboxes_.pop_back();
+    const bool has_other_size = peer->payload_size != setup_.payload_size_max;
+    if (has_other_size || assigned_mailboxes() + free_mailboxes_.size() > setup_.mailboxes_max)
+      free_mailboxes_.pop_back();
   }
   std::erase_if(awaiting_mailbox_, [&](PeerId id) {
     Peer* const peer = find(id);
@@ -235,6 +286,7 @@ void Channels::send_grant(Peer& peer) {
   Writer writer = begin_notification(NotificationKind::grant, setup_, peer.incarnation);
   writer.put(peer.grant.epoch);
   write_region(writer, peer.grant.revoked() ? RemoteRegion{} : peer.mailbox->remote());
+  writer.put<std::uint64_t>(peer.payload_size);
   if (peer.link->notify(writer.view()) != Errc::ok) return;
   peer.grant.sent = clock_.now();
   ++peer.grant.attempts;
@@ -283,19 +335,33 @@ bool Channels::needs_probe(const Peer& peer) const {
          (peer.sent >= peer.remote_consumed + peer.slots || !peer.zero_copy_sends.empty());
 }
 
-Result<SendBuffer> Channels::lease() {
-  if (free_buffers_.empty()) {
-    if (buffers_.size() >= setup_.send_buffers_max) return fail(Errc::would_block, "");
+bool Channels::is_enlarged(const Buffer& buffer) const {
+  return buffer.region && buffer.region->memory().size > slot_size(setup_);
+}
+
+Result<SendBuffer> Channels::lease(std::size_t size) {
+  size = std::max(size, setup_.payload_size_max);
+  // If ordinary payloads occupied the enlarged buffers, more and more of the pool would be enlarged.
+  const bool is_large = slot_size(size) > slot_size(setup_);
+  const auto suitable = std::find_if(free_buffers_.rbegin(), free_buffers_.rend(), [&](std::uint32_t index) {
+    return is_enlarged(*buffers_[index]) == is_large;
+  });
+  if (suitable != free_buffers_.rend()) {
+    std::swap(*suitable, free_buffers_.back());
+  } else if (buffers_.size() < setup_.send_buffers_max) {
     buffers_.push_back(std::make_unique<Buffer>());
     free_buffers_.push_back(static_cast<std::uint32_t>(buffers_.size() - 1));
   }
+  if (free_buffers_.empty()) return fail(Errc::would_block, "");
+
   const std::uint32_t index = free_buffers_.back();
-  if (!buffers_[index]->region) {
-    GOSSAMER_TRY_ASSIGN(buffers_[index]->region, allocate(slot_size(setup_)));
+  Buffer& buffer = *buffers_[index];
+  if (!buffer.region || buffer.region->memory().size < size) {
+    GOSSAMER_TRY_ASSIGN(buffer.region, allocate(slot_size(size)));
   }
   free_buffers_.pop_back();
-  buffers_[index]->pins = 1;
-  return SendBuffer{index, bytes_of(*buffers_[index]->region).first(setup_.payload_size_max)};
+  buffer.pins = 1;
+  return SendBuffer{index, bytes_of(*buffer.region).first(size)};
 }
 
 void Channels::return_buffer(SendBuffer buffer) { unpin(buffer.index); }
@@ -311,7 +377,7 @@ void Channels::unpin(std::uint32_t index) {
 
 void Channels::send(const SendBuffer& buffer, const PayloadHeader& header, std::span<const PeerId> to,
                     bool last, std::optional<std::uint32_t> hop) {
-  GOSSAMER_CHECK(header.used <= setup_.payload_size_max, "payload larger than its buffer");
+  GOSSAMER_CHECK(header.used <= buffer.bytes.size(), "payload larger than its buffer");
   PayloadHeader full = header;
   full.magic = kPayloadMagic;
   full.version = kWireVersion;
@@ -321,6 +387,7 @@ void Channels::send(const SendBuffer& buffer, const PayloadHeader& header, std::
   for (const PeerId id : to) {
     GOSSAMER_CHECK(has_credit(id), "send without credit");
     Peer& peer = *find(id);
+    GOSSAMER_CHECK(header.used <= peer.remote_payload_size, "payload larger than its slot");
     full.sequence = ++peer.sent;
     if (full.sequence <= kPings && !peer.round_trip_valid) ping(peer, clock_.now().ns, false);
     sent_to_[id] += header.used;
@@ -485,10 +552,10 @@ void Channels::request(const Request& request) {
 
 void Channels::release(const Arrival& arrival) {
   Peer* peer = find(arrival.from);
-  if (!peer || !contains_address(peer->mailbox, peer->mapped_buffers, arrival.bytes.address())) {
+  if (!peer || !holds_arrival(*peer, arrival.bytes.address())) {
     // The peer was dropped or has restarted since the payload arrived.
     const auto retired = std::find_if(retired_.begin(), retired_.end(), [&](const Retired& item) {
-      return contains_address(item.mailbox, item.mapped_buffers, arrival.bytes.address());
+      return holds_arrival(item, arrival.bytes.address());
     });
     if (retired != retired_.end() && --retired->held == 0) retired_.erase(retired);
     return;
@@ -507,6 +574,7 @@ void Channels::release(const Arrival& arrival) {
     peer->held.erase(peer->held.begin());
     peer->ack_due = true;
   }
+  if (peer->held.empty()) peer->replaced_mailboxes.clear();
   send_pending(*peer);
 }
 
@@ -550,7 +618,7 @@ void Channels::acknowledge(Peer& peer) {
 // The other half is reserved for copies, which complete quickly.
 bool Channels::can_zero_copy(const Peer& peer, const Buffer& buffer, std::size_t size) const {
   return setup_.memory == MemoryKind::host && size >= setup_.zero_copy_min_bytes && size > 0 &&
-         !peer.copy_only && peer.target->mapped() &&
+         !peer.copy_only && peer.target->mapped() && !is_enlarged(buffer) &&
          (buffer.zero_copy_readers > 0 || zero_copy_buffers_ < setup_.send_buffers_max / 2);
 }
 
@@ -707,6 +775,9 @@ void Channels::poll(TransportEvents* events) {
   if (shares_mailboxes()) reassign_mailboxes();
   for (auto& [id, peer] : peers_) {
     if (peer->reconnection && !peer->gone) reconnect(*peer, events);
+    if (peer->needs_larger_mailbox() && peer->receive && !peer->gone)
+      if (const Result<> replaced = replace_small_mailbox(*peer); !replaced)
+        events->faults.push_back({setup_.self, replaced.error()});
     count_sending_time(*peer);
     send_pending(*peer);
   }

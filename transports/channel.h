@@ -8,6 +8,9 @@
 // mailboxes of past senders and grants them to upcoming ones (see set_active_senders()), so memory depends on
 // the number of concurrent senders rather than on the number of peers.
 //
+// Slots are sized for the payloads of the model. For larger messages, the receiver can replace one sender's
+// mailbox by one with larger slots (see enlarge_mailbox()).
+//
 // Large payloads for a peer on the same host (Target::mapped()) use zero-copy: only a notification is sent,
 // and the receiver reads the payload directly from the send buffer. All receivers share one buffer, which is
 // reused after each of them has released the payload. A receiver that disconnects without releasing may still
@@ -60,7 +63,7 @@ struct ChannelsSetup {
   std::size_t peers = 0;
   Incarnation incarnation = 1;
   std::uint64_t run = 0;             // run ID; peers with a different ID are rejected
-  std::size_t payload_size_max = 0;  // size of the largest payload, in bytes
+  std::size_t payload_size_max = 0;  // size of the largest payload in bytes, unless a mailbox is enlarged
   std::uint32_t window = 2;          // mailbox slots per sender, 1 to 64
   // Size of the mailbox pool. open() never waits for another peer to return a mailbox: if none is free, it
   // allocates an extra one, and the pool shrinks again when the next is returned.
@@ -83,12 +86,14 @@ struct ChannelsSetup {
   // Whether all peers go through the same rounds, so that the payloads of an earlier one are more urgent.
   // Asynchronous peers count their own rounds, and one exchange must not wait for another.
   bool shares_rounds = true;
+  // The bytes up to which enlarge_mailbox() lets a mailbox grow. Must be equal on all peers.
+  std::size_t mailbox_size_max = 0;
 };
 
 // A buffer to encode a payload into, owned by the Channels object. Pass it to send() or return_buffer().
 struct SendBuffer {
   std::uint32_t index = 0;
-  PayloadBytes<std::byte> bytes;  // payload_size_max bytes
+  PayloadBytes<std::byte> bytes;  // at least payload_size_max bytes
 };
 
 // A received payload. `bytes` stays valid and unchanged until release(), even if the sender is dropped, dies
@@ -190,14 +195,23 @@ class Channels {
   // all others are revoked. Active senders whose mailbox was revoked get a new one as soon as one is free.
   void set_active_senders(const std::set<PeerId>& senders);
 
+  // The payload size with which consecutive messages of this many bytes do not wait for credit, as far as
+  // ChannelsSetup::mailbox_size_max allows. It is at least payload_size_max(), and equal on all peers.
+  std::size_t payload_size_for(std::size_t message_size) const;
+  // Lets `from` send payloads of a size that payload_size_for() has returned. If they do not fit, the next
+  // open() or poll() begins to replace its mailbox, which pauses the sender for a round trip.
+  void enlarge_mailbox(PeerId from, std::size_t payload_size);
+  // The size of the largest payload that the peer accepts. It never decreases for one incarnation.
+  std::size_t payload_size_to(PeerId to) const;
+
   bool has_credit(PeerId to) const;  // true if the peer's mailbox has a free slot
 
   // True if the link to this peer is saturated, so that another payload would only be queued.
   bool busy(PeerId to) const;
 
-  // Takes a send buffer from the pool. Errors: would_block if all buffers are in use; unsupported as in
-  // open(); any fabric error.
-  Result<SendBuffer> lease();
+  // Takes a send buffer from the pool, which holds payload_size_max() bytes, or `size` if that is more.
+  // Errors: would_block if all buffers are in use; unsupported as in open(); any fabric error.
+  Result<SendBuffer> lease(std::size_t size = 0);
   void return_buffer(SendBuffer buffer);
 
   // Sends the first header.used bytes of the buffer to each peer in `to`. Do not modify the buffer
@@ -210,7 +224,7 @@ class Channels {
   // hop h - 1 of the same round and bucket, and hop 0 for the later hops of the previous round. The wait is
   // limited to a few transfer times, and ends if that link fails. Only poll() ends it, so the caller must
   // keep polling.
-  // REQUIRES: has_credit() is true for each receiver.
+  // REQUIRES: each receiver has_credit(), and header.used is at most its payload_size_to().
   void send(const SendBuffer& buffer, const PayloadHeader& header, std::span<const PeerId> to, bool last,
             std::optional<std::uint32_t> hop = {});
 
@@ -271,6 +285,7 @@ class Channels {
     std::unique_ptr<Region> mailbox;
     std::map<std::string, MappedBuffer> mapped_buffers;
     std::size_t held = 0;
+    std::vector<std::unique_ptr<Region>> replaced_mailboxes;
   };
 
   Result<> check_memory() const;
@@ -281,6 +296,8 @@ class Channels {
   void acknowledge(Peer& peer);
   std::size_t assigned_mailboxes() const;
   Result<> grant_mailbox(Peer& peer);
+  Result<> replace_small_mailbox(Peer& peer);
+  bool is_enlarged(const Buffer& buffer) const;
   void reassign_mailboxes();
   void send_grant(Peer& peer);
   Time grant_deadline(const Peer& peer) const;

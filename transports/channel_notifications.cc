@@ -31,7 +31,9 @@ void Channels::on_notification(std::span<const std::byte> notification, Transpor
     const auto header = load_payload_header(notification);
     if (!header) return fault(setup_.self, header.error().code, header.error().message, events);
     if (Peer* const peer = check_payload(*header, events))
-      arrive(*peer, {.header = *header, .offset = (header->sequence - 1) % setup_.window * slot_size(setup_)},
+      arrive(*peer,
+             {.header = *header,
+              .offset = (header->sequence - 1) % setup_.window * slot_size(peer->payload_size)},
              events);
     return;
   }
@@ -158,12 +160,21 @@ bool Channels::open_target(Peer& peer, const RemoteRegion& mailbox, TransportEve
 void Channels::on_grant(Peer& peer, Reader& reader, TransportEvents* events) {
   const Peer::Grant grant{.epoch = reader.get<std::uint64_t>(), .acknowledged = false};
   const RemoteRegion mailbox = read_region(reader);
-  if (!reader.ok() || peer.slots == 0 || (!grant.revoked() && mailbox.size / peer.slots < peer.slot_size))
+  const auto payload_size = reader.get<std::uint64_t>();
+  const bool is_outdated = grant.epoch < peer.remote_grant.epoch;
+  const bool has_valid_size = (is_outdated || payload_size >= peer.remote_payload_size) &&
+                              payload_size <= std::max(setup_.payload_size_max, setup_.mailbox_size_max);
+  if (!reader.ok() || peer.slots == 0 || !has_valid_size ||
+      (!grant.revoked() && mailbox.size / peer.slots < slot_size(payload_size)))
     return fault(peer.id, Errc::corrupt, fmt::format("peer {} sent an invalid mailbox grant", peer.id),
                  events);
-  if (grant.epoch < peer.remote_grant.epoch) return;
+  if (is_outdated) return;
   // If the target is still open, the revocation was never acknowledged, so the mailbox is unchanged.
-  if (!grant.revoked() && !peer.target && !open_target(peer, mailbox, events)) return;
+  if (!grant.revoked() && !peer.target) {
+    if (!open_target(peer, mailbox, events)) return;
+    peer.remote_payload_size = payload_size;
+    peer.slot_size = slot_size(payload_size);
+  }
   peer.remote_grant = grant;
 }
 
@@ -207,9 +218,9 @@ Channels::Peer* Channels::check_payload(const PayloadHeader& header, TransportEv
   // A duplicate may arrive after its mailbox was revoked, which is not an error.
   if (!peer->mailbox && header.sequence > peer->received) {
     fault(fmt::format("peer {} sent a payload, but has no mailbox on this peer", header.sender));
-  } else if (header.used > setup_.payload_size_max) {
+  } else if (header.used > peer->payload_size) {
     fault(fmt::format("peer {} sent a payload of {} bytes, but the maximum is {}", header.sender, header.used,
-                      setup_.payload_size_max));
+                      peer->payload_size));
   } else if (header.sequence > peer->consumed + setup_.window || header.sequence == 0) {
     fault(fmt::format("peer {} sent payload {} without credit (the window ends at payload {})", header.sender,
                       header.sequence, peer->consumed + setup_.window));
@@ -350,8 +361,9 @@ void Channels::arrive(Peer& peer, const StoredPayload& payload, TransportEvents*
 void Channels::deliver(Peer& peer, const StoredPayload& payload, TransportEvents* events) {
   const PayloadHeader& header = payload.header;
   peer.received = header.sequence;
-  // The acknowledgement can wait until release(), unless the sender keeps the payload for retransmission.
-  if (may_lose_messages(peer)) peer.ack_due = true;
+  // The acknowledgement can wait until release(), unless the sender keeps the payload for retransmission, or
+  // has to give up its mailbox.
+  if (may_lose_messages(peer) || peer.needs_larger_mailbox()) peer.ack_due = true;
   peer.held.emplace(header.sequence, payload);
   Arrival arrival{peer.id, header, {}};
   arrival.bytes = payload.from ? PayloadBytes(payload.from->mapping->bytes())

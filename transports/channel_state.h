@@ -67,12 +67,13 @@ Result<std::uint32_t> payload_checksum(PayloadBytes<const std::byte> bytes);
 // Size of a mailbox slot or send buffer, in bytes. Large sizes are rounded up to an odd multiple of 8 KiB:
 // regions tend to be adjacent, and mixing runs at half speed when its inputs are a multiple of 256 MiB apart
 // (see docs/benchmark.md).
-inline std::size_t slot_size(const ChannelsSetup& setup) {
+inline std::size_t slot_size(std::size_t payload_size) {
   constexpr std::size_t kLine = 64, kTwoPages = 8192, kLarge = std::size_t{1} << 20;
-  const std::size_t payload = std::max<std::size_t>(setup.payload_size_max, 1);
+  const std::size_t payload = std::max<std::size_t>(payload_size, 1);
   const auto units = [&](std::size_t unit) { return (payload + unit - 1) / unit; };
   return payload < kLarge ? units(kLine) * kLine : (units(kTwoPages) | 1) * kTwoPages;
 }
+inline std::size_t slot_size(const ChannelsSetup& setup) { return slot_size(setup.payload_size_max); }
 
 struct Channels::Buffer {
   std::unique_ptr<Region> region;
@@ -167,6 +168,7 @@ struct Channels::Peer {
   std::unique_ptr<Target> target;  // the remote mailbox; null unless currently granted
   std::uint64_t slot_size = 0;
   std::uint32_t slots = 0;
+  std::size_t remote_payload_size = 0;  // see payload_size_to()
   Sequence sent = 0;
   Sequence remote_consumed = 0;  // the peer has released all payloads up to this one
   Sequence remote_received = 0;  // the peer has received all payloads up to this one
@@ -196,6 +198,11 @@ struct Channels::Peer {
   std::uint64_t lru_clock = 0;
   std::set<Sequence> declined;  // unmappable zero-copy payloads, not yet reported to the sender
   bool ack_due = false;
+
+  std::size_t payload_size = 0;                             // the largest that the peer may send
+  std::size_t wanted_payload_size = 0;                      // see enlarge_mailbox()
+  std::vector<std::unique_ptr<Region>> replaced_mailboxes;  // they may contain payloads in `held`
+  bool needs_larger_mailbox() const { return wanted_payload_size > payload_size; }
 
   // A mailbox grant. The hello grants epoch 0; afterwards odd epochs revoke and even epochs grant.
   struct Grant {

@@ -100,7 +100,13 @@ void PipelinedAllReduce::begin(const View& view, AverageTask task, std::optional
   const bool ring = has_ring(view, members, task_.shares_hosts);
   links_ = links_of(view, members, position_, ring);
   const std::size_t element_size = task_.gradient ? sizeof(float) : sizeof(double);
-  const std::size_t slice_max = std::min(channels_.payload_size_max(), kSliceBytesMax) / element_size;
+  payload_size_ = std::min(channels_.payload_size_max(), kSliceBytesMax);
+  if (task_.exceeds_model) {
+    // In each phase, a ring passes on one member's share. The margin allows for rounding in each slot.
+    const std::size_t elements = task_.vector.size() / (ring ? members_ : 1) + channels_.window() / 2;
+    payload_size_ = channels_.payload_size_for(elements * element_size);
+  }
+  const std::size_t slice_max = payload_size_ / element_size;
   GOSSAMER_CHECK(slice_max > 0, "payload capacity is below Engine::kPayloadSizeMin");
   for (const PeerId peer : links_.below) sources_[peer] = {};
   const std::size_t largest = ring ? plan_ring(slice_max) : plan_tree(slice_max);
@@ -343,6 +349,7 @@ Result<> PipelinedAllReduce::request() {
   const bool is_due = clock_.now() >= request_due_;
   for (const auto& [peer, source] : sources_) {
     if (source.received == messages_) continue;
+    channels_.enlarge_mailbox(peer, payload_size_);
     GOSSAMER_TRY(channels_.open(peer, true));
     if (is_due && source.received == 0)
       channels_.request({.peer = peer, .bucket = bucket_, .view = call_.view, .round = call_.number});
@@ -385,7 +392,7 @@ Result<bool> PipelinedAllReduce::run(const Hop& hop, Flow& flow) {
   }
   if (!hop.to.empty()) {
     if (flow.unsent.size() >= pipeline_depth_) return false;
-    const auto leased = channels_.lease();
+    const auto leased = channels_.lease(payload_size_);
     if (!leased && leased.error().code == Errc::would_block) return false;
     if (!leased) return Failure(leased.error());
     flow.unsent.push_back({*leased,
@@ -486,7 +493,8 @@ Result<> PipelinedAllReduce::send(Flow& flow) {
     auto& [buffer, header, receivers, filled] = flow.unsent.front();
     for (const PeerId to : std::vector(receivers)) {
       GOSSAMER_TRY(channels_.open(to, false));
-      if (requests_[to] != call_ || !channels_.has_credit(to)) continue;
+      if (requests_[to] != call_ || !channels_.has_credit(to) || header.used > channels_.payload_size_to(to))
+        continue;
       std::erase(receivers, to);
       channels_.send(buffer, header, {&to, 1}, receivers.empty());
     }

@@ -54,6 +54,8 @@ struct AverageTask {
   // The vector's values arrive later, through PipelinedAllReduce::provide(), and the members have not agreed
   // on the call. It is aborted if their vectors turn out to differ in size or format. Requires segments.
   bool speculative = false;
+  // The mailboxes were not planned for a vector of this size, and may be enlarged. Engine sets this.
+  bool exceeds_model = false;
 };
 
 class PipelinedAllReduce {
@@ -191,6 +193,7 @@ class PipelinedAllReduce {
   std::size_t members_ = 0;                 // the number of members
   std::size_t position_ = 0;                // this peer's index among them
   TreeLinks links_;
+  std::size_t payload_size_ = 0;    // an upper bound on the bytes of a slice
   std::size_t pipeline_depth_ = 1;  // limits Flow::unsent
   std::size_t stripes_ = 0;         // in a ring, each stripe has one slice per member
   std::size_t blocks_ = 1;          // in a ring, each block has some of the stripes

@@ -280,11 +280,14 @@ Time Transfers::next_turn(const Message& detached) const {
 
 // An empty message has one empty slice.
 Result<> Transfers::send_slices(PeerId to, Message& message) {
+  // Nobody forwards an eager message, and a receiver enlarges its slots so that they are filled.
+  std::size_t slice_max = channels_.payload_size_to(to);
+  const bool fills_slots = message.previous || slice_max > channels_.payload_size_max();
+  if (!fills_slots || message.detached) slice_max = std::min(channels_.payload_size_max(), kTransferSliceMax);
   while (!message.status && channels_.has_credit(to)) {
-    const std::size_t size =
-        std::min({message.size - message.done, channels_.payload_size_max(), kTransferSliceMax});
+    const std::size_t size = std::min(message.size - message.done, slice_max);
     if (message.source && receives_.at(*message.source).done < message.done + size) break;
-    const auto buffer = channels_.lease();
+    const auto buffer = channels_.lease(size);
     if (!buffer && buffer.error().code == Errc::would_block) break;
     if (!buffer) return Failure(buffer.error());
     GOSSAMER_TRY(copy_slice(message, {buffer->bytes.address(), size, stream_.kind()}, true));

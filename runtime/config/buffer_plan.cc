@@ -122,6 +122,14 @@ std::size_t window_scale(const ExchangeOptions& options, std::size_t model_bytes
       std::clamp(std::ceil(options.network.bandwidth_delay / in_flight), 1.0, kMaxScale));
 }
 
+std::size_t mailbox_size_max(const ExchangeOptions& options) {
+  // As in a round, one sender gets at most a quarter of an explicit budget.
+  if (options.buffer_mib > 0) return buffer_budget(options, 0) / 4;
+  // A slot is free a round trip after its last byte has left, so each of two slots must last that long.
+  const double wanted = 2 * options.network.bandwidth_delay;
+  return static_cast<std::size_t>(std::clamp<double>(wanted, 16 * kBytesPerMib, 256 * kBytesPerMib));
+}
+
 BufferPlan::BufferPlan(const ExchangeOptions& options, const Topology& topology, const Layout& model)
     : options_(options),
       topology_(topology),

@@ -69,6 +69,10 @@ double bandwidth_delay(const ExchangeOptions& options, Duration round_trip, doub
 // chunks, and so the results, stay the same.
 std::size_t window_scale(const ExchangeOptions& options, std::size_t model_bytes);
 
+// The bytes up to which one mailbox grows if a program sends values that are larger than its model; see
+// ChannelsSetup::mailbox_size_max. Beyond that, the bandwidth limits a transfer, and not the window.
+std::size_t mailbox_size_max(const ExchangeOptions& options);
+
 class BufferPlan {
  public:
   // `options` and `topology` must outlive the plan.

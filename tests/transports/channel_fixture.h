@@ -123,7 +123,7 @@ struct Node {
 
   // Sends payload `number` to each peer in `to`.
   void send(std::uint64_t number, std::size_t size, std::span<const PeerId> to) {
-    auto buffer = transport->lease();
+    auto buffer = transport->lease(size);
     ASSERT_TRUE(buffer) << buffer.error().message;
     fill(buffer->bytes.first(size), number);
     PayloadHeader header;

@@ -183,7 +183,8 @@ void DataPlane::create_channels(const Layout& layout, const Roster& roster, cons
                       .keeps_reconnecting = elastic,
                       .checksum = exchange.transport.checksum,
                       .memory = stream().kind(),
-                      .shares_rounds = exchange.synchronization.mode != Synchronization::async};
+                      .shares_rounds = exchange.synchronization.mode != Synchronization::async,
+                      .mailbox_size_max = mailbox_size_max(exchange)};
   if (!elastic) setup.reconnect_timeout += std::chrono::seconds(30);  // giving up ends the run
   if (!exchange.transport.zero_copy) setup.zero_copy_min_bytes = kZeroCopyDisabled;
   transport_ = std::make_unique<Channels>(setup, *world_.fabric, *world_.clock);

@@ -261,7 +261,16 @@ Result<bool> Collectives::relay(const Transfers::Buffers& buffers, const std::ve
   LockedEngine engine = data_.lock();
   Transfers& transfers = engine->transfers();
   for (const PeerId peer : neighbours) GOSSAMER_TRY(connect(peer));
-  if (source) transfers.receive(*source, tag, [&](std::size_t) { return buffers; });
+  Channels& channels = data_.transport();
+  const std::size_t model_bytes = engine->vector_size() * sizeof(float);
+  if (source)
+    transfers.receive(*source, tag, [&](std::size_t size) {
+      // The mailboxes are planned for the model. No other message follows at once, so this one may take the
+      // room of two.
+      if (size > model_bytes && position_.has_started())
+        channels.enlarge_mailbox(*source, channels.payload_size_for((size + 1) / 2));
+      return buffers;
+    });
   for (const PeerId peer : neighbours)
     if (peer != source) transfers.send(peer, tag, buffers, source);
   // All peers learn of a new view, or of a failure anywhere in the chain, so the attempt ends on all of them.
@@ -279,7 +288,8 @@ Result<bool> Collectives::relay(const Transfers::Buffers& buffers, const std::ve
 
 Result<std::map<PeerId, std::string>> Collectives::send_receive(std::string_view bytes,
                                                                 std::span<const PeerId> send_to,
-                                                                std::span<const PeerId> receive_from) {
+                                                                std::span<const PeerId> receive_from,
+                                                                bool enlarges_mailboxes) {
   GOSSAMER_TRY(wait_for_view());
   send_receive_id_ = send_receive_id_.next(peers_.is_elastic() ? position_.loop_position() : 0);
   const Transfers::Tag tag = tag_of(send_receive_id_, 1);
@@ -292,12 +302,14 @@ Result<std::map<PeerId, std::string>> Collectives::send_receive(std::string_view
   LockedEngine engine = data_.lock();
   Transfers& transfers = engine->transfers();
   for (const PeerId peer : neighbours) GOSSAMER_TRY(connect(peer));
+  Channels& channels = data_.transport();
   std::map<PeerId, std::string> received;
   for (const PeerId peer : send_to)
     if (is_present(participants, peer)) transfers.send_eagerly(peer, tag, {view_of(bytes)});
   for (const PeerId peer : receive_from)
     if (is_present(participants, peer))
-      transfers.receive(peer, tag, [&to = received[peer]](std::size_t size) {
+      transfers.receive(peer, tag, [&, peer, &to = received[peer]](std::size_t size) {
+        if (enlarges_mailboxes) channels.enlarge_mailbox(peer, channels.payload_size_for(size));
         to.resize(size);
         return Transfers::Buffers{view_of(to)};
       });

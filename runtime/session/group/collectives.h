@@ -51,8 +51,12 @@ class Collectives {
   // Sends `bytes` to the peers in `send_to`, and returns the bytes of those in `receive_from`. All peers must
   // make this call, but each waits only for the listed ones. An elastic run skips peers that are absent or
   // fail. REQUIRES: the ranks are valid, distinct and not this peer's, and the lists of all peers match.
+  //
+  // With `enlarges_mailboxes`, later messages of the same size take one network trip, whatever the model's
+  // size.
   Result<std::map<PeerId, std::string>> send_receive(std::string_view bytes, std::span<const PeerId> send_to,
-                                                     std::span<const PeerId> receive_from);
+                                                     std::span<const PeerId> receive_from,
+                                                     bool enlarges_mailboxes = false);
 
   // Gathers one Protocol Buffers message per rank. Those of absent peers have no fields set.
   template <class Proto>

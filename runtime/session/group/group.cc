@@ -133,7 +133,7 @@ Result<std::map<PeerId, std::string>> Group::send_receive(std::string_view bytes
   calls_.record_neighbours(send_to, receive_from);
   GOSSAMER_TRY(peers_.poll());
   GOSSAMER_TRY(calls_.check());
-  return collectives_.send_receive(bytes, send_to, receive_from);
+  return collectives_.send_receive(bytes, send_to, receive_from, /*enlarges_mailboxes=*/true);
 }
 
 Result<std::vector<LinkEstimate>> Group::measure_links() {

@@ -436,6 +436,7 @@ Result<> BucketEngine::advance(std::size_t& window) {
       failed_ = advanced.error();
       return advanced;
     }
+    if (round.all_chunks_done()) snapshots_.flush();
     if (round.all_chunks_done() && has_delayed_hops_left(round)) {
       norms_.blocking_hops_applied();
       begin_hops(round, setup_.blocking_hops, snapshots_.borrowed());
@@ -540,7 +541,10 @@ Result<> BucketEngine::advance_exchange(OpenRound& round, ChunkExchange& exchang
 
 // Call before the mixer reads the chunk's values. They may only now be converted to fp32.
 void BucketEngine::stage(ChunkExchange& exchange) {
-  if (const auto values = snapshots_.stage(exchange)) mixer_->begin(stream_, exchange.info, *values);
+  if (async_) return;  // the permanent snapshot is fp32
+  const std::span<ChunkExchange> exchanges = open_.at(exchange.info.round).exchanges;
+  for (ChunkExchange& staged : snapshots_.stage(exchanges.subspan(exchange.info.chunk)))
+    mixer_->begin(stream_, staged.info, snapshots_.staged_values(staged));
 }
 
 // Encodes the payload into its buffer and fills in its header.
@@ -685,7 +689,7 @@ void BucketEngine::collect_result(ChunkExchange& exchange) {
     norms_.mark_accumulated(chunk);
   }
 
-  if (!exchange.in_place) return snapshots_.store_correction(exchange, affine->a, add.span());
+  if (!exchange.in_place) return snapshots_.store_correction(exchange, affine->a, std::move(add));
   if (!added_while_measuring)
     affine_apply(stream_, affine->a, add.span(), snapshots_.in_place_values(exchange));
   snapshots_.write_back(exchange, /*same_on_all_peers=*/affine->a == 0, vectors_published());

@@ -80,10 +80,6 @@ Buffer<float> ChunkStore::snapshot(VectorView values) {
   return buffer;
 }
 
-void ChunkStore::unpack(Buffer<float>& buffer, std::span<float> values) {
-  read_view(stream_, view(buffer), values);
-}
-
 void ChunkStore::recycle(Buffer<float> buffer) {
   if (buffer.size() > 0) pool_->free.push_back(std::move(buffer));
 }

@@ -38,11 +38,10 @@ class ChunkStore {
   // Appends the reserved memory that is not in use.
   void add_idle_memory(std::vector<std::span<float>>& blocks) const;
 
-  // Whether buffers hold bf16 elements and need unpack(). Otherwise they start with the fp32 values.
+  // Whether buffers hold bf16 elements and need view(). Otherwise they start with the fp32 values.
   bool packed() const { return !segments_.empty(); }
   // Returns a copy of `values`. Pass it to recycle() when it is no longer needed.
   Buffer<float> snapshot(VectorView values);
-  void unpack(Buffer<float>& buffer, std::span<float> values);
   void recycle(Buffer<float> buffer);
   // For a caller that fills a snapshot itself. The view is valid until the next call of any method.
   Buffer<float> allocate();

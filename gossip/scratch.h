@@ -61,6 +61,9 @@ class Scratch {
     return buffer_.span().first(size_);
   }
 
+  // Hands the memory to the caller, who returns it to the pool.
+  Buffer<float> detach() { return std::move(buffer_); }
+
   void release() {
     if (acquired()) pool_->put(std::move(buffer_));
   }

@@ -190,22 +190,44 @@ bool SnapshotStore::needs_staging(const ChunkExchange& exchange) const {
 std::span<const float> SnapshotStore::initial_values(ChunkExchange& exchange, Scratch& placeholder) {
   const Chunk& chunk = chunks_[exchange.info.chunk];
   if (traits_.asynchronous) return chunk.permanent.span();
-  if (exchange.staged.size() > 0) return exchange.staged.span().first(chunk.size);
+  if (exchange.staged.size() > 0) return staged_values(exchange);
   if (needs_staging(exchange)) return placeholder.span();
   if (exchange.in_place) return chunk.range_of(borrowed_).flat();
   return flat_snapshot(exchange);
 }
 
-std::optional<std::span<const float>> SnapshotStore::stage(ChunkExchange& exchange) {
-  if (!needs_staging(exchange) || exchange.staged.size() > 0) return std::nullopt;
-  Chunk& chunk = chunks_[exchange.info.chunk];
-  exchange.staged = scratch_->take(&stream_, chunk.size);
-  const std::span<float> values = exchange.staged.span().first(chunk.size);
-  if (exchange.in_place)
-    read_view(stream_, chunk.range_of(borrowed_), values);
+// A round with one hop launches few kernels anyway. Without snapshots, further temporaries would be a large
+// share of the memory.
+std::size_t SnapshotStore::chunks_per_launch() const {
+  const bool shares_launches = stream_.kind() != MemoryKind::host && traits_.hops > 1 && !always_in_place_ &&
+                               setup_.max_open_rounds == 1;
+  return shares_launches ? kChunksPerLaunch : 1;
+}
+
+std::span<ChunkExchange> SnapshotStore::stage(std::span<ChunkExchange> exchanges) {
+  std::vector<VectorSegment> stored;
+  std::vector<VectorSegment> staged;
+  std::size_t count = 0;
+  for (; count < std::min(exchanges.size(), chunks_per_launch()); ++count) {
+    ChunkExchange& exchange = exchanges[count];
+    if (exchange.state == ChunkExchange::State::done || !needs_staging(exchange) ||
+        exchange.staged.size() > 0)
+      break;
+    const Chunk& chunk = chunks_[exchange.info.chunk];
+    exchange.staged = scratch_->take(&stream_, chunk.size);
+    append_segments(exchange.in_place ? chunk.range_of(borrowed_) : stored_snapshot(exchange), stored);
+    append_segments(staged_values(exchange), staged);
+  }
+  if (stored.empty()) return {};
+  if (count == 1)
+    read_view(stream_, VectorView(stored), staged_values(exchanges.front()));
   else
-    chunk.store.unpack(exchange.snapshot, values);
-  return values;
+    copy_view(stream_, VectorView(stored), VectorView(staged));
+  return exchanges.first(count);
+}
+
+std::span<float> SnapshotStore::staged_values(ChunkExchange& exchange) const {
+  return exchange.staged.span().first(chunks_[exchange.info.chunk].size);
 }
 
 VectorView SnapshotStore::stored_snapshot(ChunkExchange& exchange) {
@@ -219,7 +241,7 @@ std::span<float> SnapshotStore::flat_snapshot(ChunkExchange& exchange) {
 
 std::span<float> SnapshotStore::in_place_values(ChunkExchange& exchange) {
   const Chunk& chunk = chunks_[exchange.info.chunk];
-  if (needs_staging(exchange)) return exchange.staged.span().first(chunk.size);
+  if (needs_staging(exchange)) return staged_values(exchange);
   return chunk.range_of(borrowed_).flat();
 }
 
@@ -234,9 +256,47 @@ void SnapshotStore::write_back(ChunkExchange& exchange, bool same_on_all_peers, 
     source = setup_.peers + 1 + setup_.self;
   }
   const Chunk& chunk = chunks_[exchange.info.chunk];
-  write_view(stream_, in_place_values(exchange), chunk.range_of(borrowed_),
-             rounding_seed(chunk, source, published));
-  scratch_->put(std::move(exchange.staged));
+  queue_write({.chunk = exchange.info.chunk,
+               .values = std::move(exchange.staged),
+               .rounding = rounding_seed(chunk, source, published)});
+}
+
+void SnapshotStore::queue_write(Unwritten result) {
+  if (chunks_[result.chunk].size == 0) return;
+  if (!unwritten_.empty()) {
+    // One launch takes consecutive random bits. The weights must not depend on which chunks share it.
+    const Unwritten& last = unwritten_.back();
+    std::optional<std::uint64_t> next_rounding = last.rounding;
+    if (next_rounding) *next_rounding += chunks_[last.chunk].size;
+    if (result.chunk != last.chunk + 1 || result.rounding != next_rounding) flush();
+  }
+  unwritten_.push_back(std::move(result));
+  if (unwritten_.size() == chunks_per_launch()) flush();
+}
+
+void SnapshotStore::flush() {
+  if (unwritten_.empty()) return;
+  std::vector<VectorSegment> values;
+  std::vector<VectorSegment> targets;
+  for (Unwritten& result : unwritten_) {
+    Chunk& chunk = chunks_[result.chunk];
+    append_segments(result.values.span().first(chunk.size), values);
+    if (result.factor) {
+      chunk.store.set_correction(*result.factor, chunk.store.allocate());
+      append_segments(chunk.store.correction(), targets);
+      correction_ready_ = true;
+    } else {
+      append_segments(chunk.range_of(borrowed_), targets);
+    }
+  }
+  Unwritten& first = unwritten_.front();
+  const VectorView target(targets);
+  if (unwritten_.size() == 1)
+    write_view(stream_, first.values.span().first(target.size()), target, first.rounding);
+  else
+    update_view(stream_, 0, VectorView(values), target, first.rounding);
+  for (Unwritten& result : unwritten_) scratch_->put(std::move(result.values));
+  unwritten_.clear();
 }
 
 // Gradients get no seed, and are rounded to nearest. For weights, that would discard every correction below
@@ -251,11 +311,13 @@ void SnapshotStore::release(ChunkExchange& exchange) {
   chunks_[exchange.info.chunk].store.recycle(std::move(exchange.snapshot));
 }
 
-void SnapshotStore::store_correction(ChunkExchange& exchange, double a, std::span<float> add) {
+void SnapshotStore::store_correction(ChunkExchange& exchange, double a, Scratch add) {
   Chunk& chunk = chunks_[exchange.info.chunk];
   scratch_->put(std::move(exchange.staged));
-  if (traits_.asynchronous) affine_apply(stream_, a, add, chunk.permanent.span());
-  chunk.store.accumulate(a, add);
+  if (chunk.store.packed() && !chunk.store.pending())
+    return queue_write({.chunk = exchange.info.chunk, .values = add.detach(), .factor = a});
+  if (traits_.asynchronous) affine_apply(stream_, a, add.span(), chunk.permanent.span());
+  chunk.store.accumulate(a, add.span());
   correction_ready_ = true;
 }
 

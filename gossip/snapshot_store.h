@@ -16,6 +16,9 @@
 // only the chunks in flight take extra memory. Weights are written back to 16 bits with stochastic rounding.
 // It is seeded by the argument `published`, which is the number of vectors that have been published so far.
 //
+// On a device, rounds with several hops convert a few adjacent chunks per kernel launch. A chunk may then be
+// staged early, and its result may wait for those of the next chunks, or for flush().
+//
 // All vectors are in the stream's memory and have the size of the bucket. Not thread-safe.
 #pragma once
 
@@ -41,6 +44,9 @@ namespace gossamer {
 
 class SnapshotStore {
  public:
+  // The most chunks that share a conversion. Each further one costs two fp32 temporaries.
+  static constexpr std::size_t kChunksPerLaunch = 3;
+
   // Allocates the snapshots of the bucket with the index `bucket`, which has `size` elements. If `chunks` is
   // empty, the bucket is one fp32 chunk. `setup` and `stream` must outlive this object. Throws
   // std::bad_alloc.
@@ -83,9 +89,11 @@ class SnapshotStore {
   // Returns the values for Mixer::begin(). A chunk that has yet to be staged gets the unspecified contents of
   // `placeholder`, which suffice for the mixer to plan its payloads.
   std::span<const float> initial_values(ChunkExchange& exchange, Scratch& placeholder);
-  // Converts the chunk to fp32, unless that is unnecessary or has been done. If it returns values, the caller
-  // must repeat Mixer::begin() with them.
-  std::optional<std::span<const float>> stage(ChunkExchange& exchange);
+  // Converts the first of these adjacent chunks to fp32, unless that is unnecessary or has been done, and
+  // maybe some of the others. Returns the converted ones, for which the caller must repeat Mixer::begin()
+  // with staged_values().
+  std::span<ChunkExchange> stage(std::span<ChunkExchange> exchanges);
+  std::span<float> staged_values(ChunkExchange& exchange) const;
   // Returns the snapshot as it is stored, for a mixer that overwrites it (EngineSetup::lends_snapshots).
   VectorView stored_snapshot(ChunkExchange& exchange);
   // Returns the same memory if it is an fp32 array, and otherwise an empty span.
@@ -101,13 +109,15 @@ class SnapshotStore {
   // Frees the exchange's snapshot, if it has one, so that its correction can reuse the memory.
   void release(ChunkExchange& exchange);
   // Composes x -> a * x + add with the chunk's pending correction.
-  void store_correction(ChunkExchange& exchange, double a, std::span<float> add);
+  void store_correction(ChunkExchange& exchange, double a, Scratch add);
   // Likewise if the mixer has overwritten stored_snapshot() with `add`. REQUIRES: the chunk has no pending
   // correction.
   void store_snapshot_as_correction(ChunkExchange& exchange, double a);
   // Returns the permanent snapshot, whose changes until apply() become the chunk's correction. However many
   // exchanges there are, each then takes a single pass. REQUIRES: mixes_permanent_snapshot().
   std::span<float> snapshot_to_change(std::size_t chunk);
+  // Completes write_back() and store_correction(). Call it once all chunks have finished their hops.
+  void flush();
   // Call when a round closes. The trainer acknowledges even an in-place round with apply().
   void round_closed();
 
@@ -149,12 +159,22 @@ class SnapshotStore {
     Buffer<float> before_update = {};  // the copy of prepare_lookahead(), until take()
   };
 
+  // The fp32 result of a chunk, which has yet to be converted.
+  struct Unwritten {
+    std::size_t chunk;
+    Buffer<float> values;
+    std::optional<double> factor = {};  // of a correction; otherwise the values replace the trainer's
+    std::optional<std::uint64_t> rounding = {};
+  };
+
   void share_memory_between_fragments();
   void reserve();
 
   bool needs_staging(const ChunkExchange& exchange) const;
   bool converts_on_device(VectorView vector) const;
   bool stages_at_once() const;
+  std::size_t chunks_per_launch() const;
+  void queue_write(Unwritten result);
   void take_predictions(OpenRound& round, VectorView vector);
   void take_in_one_launch(OpenRound& round, VectorView vector);
   void store_snapshot_changes();
@@ -175,6 +195,7 @@ class SnapshotStore {
 
   std::vector<Chunk> chunks_;
   VectorView borrowed_;
+  std::vector<Unwritten> unwritten_;  // of adjacent chunks, and all of one kind
   bool correction_ready_ = false;
   std::optional<std::vector<MomentumRange>> momentum_;  // from prepare_lookahead() to predict()
   Round predicted_round_ = 0;                           // the round that will mix that prediction

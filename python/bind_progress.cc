@@ -33,6 +33,10 @@ void bind_progress(nb::module_& module) {
       [](PythonProgress& self, std::uint64_t steps) { self.worker().set_planned_steps(steps); }, "steps"_a,
       "Takes the total that the status line shows, or 0 if it is unknown.");
   type.def(
+      "set_shares_dataset",
+      [](PythonProgress& self, bool shares) { self.worker().set_shares_dataset(shares); }, "shares"_a,
+      "Takes whether one dataset is dealt out to all peers.");
+  type.def(
       "end_iteration", [](PythonProgress& self) { self.worker().progress().end_iteration(); },
       "Call it when the script has left the iteration that ``Worker.begin_step()`` began.");
 

@@ -109,8 +109,8 @@ Status mean_of(const std::vector<const IntervalRecord*>& rows) {
 }
 
 // Whether all peers draw their samples from the same distribution.
-bool has_interchangeable_data(const RunConfig& run) {
-  if (run.external_loop) return false;  // how a script divides its data is unknown
+bool has_interchangeable_data(const RunConfig& run, const std::vector<PeerSummary>& peers) {
+  if (run.external_loop) return std::ranges::all_of(peers, &PeerSummary::shares_dataset);
   if (needs_data(run.trainer.task)) return run.trainer.partition.scheme == "iid";
   return run.trainer.task.heterogeneity == 0;
 }
@@ -125,7 +125,7 @@ int qsgd_bits(const CompressionOptions& options) {
 std::string uneven_steps_warning(const RunConfig& run, const std::vector<PeerSummary>& peers) {
   constexpr std::uint64_t kToleratedPercent = 10;
   const bool asynchronous = run.synchronization.mode == Synchronization::async;
-  if (peers.empty() || (asynchronous && has_interchangeable_data(run)) ||
+  if (peers.empty() || (asynchronous && has_interchangeable_data(run, peers)) ||
       find_algorithm(run.algorithm)->exchanges != Exchanges::model)
     return {};
   const auto [first, last] = std::ranges::minmax(peers, {}, &PeerSummary::steps);

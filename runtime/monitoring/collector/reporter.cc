@@ -645,6 +645,7 @@ PeerSummary Reporter::summary() const {
     summary.wait_s = seconds(final_waited_);
   }
   summary.phases = progress_.seconds_by_phase();
+  summary.shares_dataset = shares_dataset_;
   return summary;
 }
 

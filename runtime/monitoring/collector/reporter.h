@@ -175,6 +175,8 @@ class Reporter final : public SessionObserver {
 
   // Sets the step at which the job is expected to end, or 0 if that is unknown. It only informs the user.
   void set_planned_steps(std::uint64_t steps);
+  // Declares whether one dataset is dealt out to all peers. Unequal numbers of steps then deserve no warning.
+  void set_shares_dataset(bool shares) { shares_dataset_ = shares; }
 
   // While it exists, the peer is shown in `phase`, and others that wait for it do not count as stalled. The
   // Reporter itself knows all phases except `loading` and `saving`. Do not hold the engine's lock.
@@ -368,6 +370,7 @@ class Reporter final : public SessionObserver {
   std::string final_speedup_estimate_;
   std::optional<SessionStats> final_stats_;      // set by stop_counters()
   std::map<std::string, double> final_scalars_;  // logged after stop_counters(), with defer_records
+  bool shares_dataset_ = false;
   bool results_written_ = false;
   // The modification time of summary.json at the first begin(), or 0 if it did not exist.
   std::optional<std::int64_t> initial_summary_time_;

@@ -247,6 +247,7 @@ std::string pack(const PeerSummary& summary) {
   message.set_wall_s(summary.wall_s);
   message.set_compute_s(summary.compute_s);
   message.set_wait_s(summary.wait_s);
+  message.set_shares_dataset(summary.shares_dataset);
   encode_scalars(summary.scalars, message.mutable_scalars());
   encode_scalars(summary.phases, message.mutable_phases());
   return message.SerializeAsString();
@@ -268,6 +269,7 @@ Result<PeerSummary> unpack_summary(std::string_view bytes) {
   summary.wall_s = message.wall_s();
   summary.compute_s = message.compute_s();
   summary.wait_s = message.wait_s();
+  summary.shares_dataset = message.shares_dataset();
   GOSSAMER_TRY_ASSIGN(summary.scalars, decode_scalars(message.scalars()));
   GOSSAMER_TRY_ASSIGN(summary.phases, decode_scalars(message.phases()));
   return summary;

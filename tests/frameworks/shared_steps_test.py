@@ -134,7 +134,8 @@ def test_fast_peer_takes_over(kind, tmp_path, capfd):
     assert [row["step"] for row in logs[0] if "eval_loss" in row] == [37]
     weighted = sum(loss * count for loss, count in enumerate(taken, 1)) / sum(taken)
     assert logs[0][-1]["train_loss"] == pytest.approx(weighted, abs=0.03)
-    assert SLOWEST_DECIDES not in "".join(capfd.readouterr())
+    output = "".join(capfd.readouterr())
+    assert SLOWEST_DECIDES not in output and "% of all steps" not in output
 
 
 @pytest.mark.long_except("{}")

@@ -124,6 +124,11 @@ class ExplicitLoop:
         return self._peer.run.asynchronous
 
     @property
+    def rejoined(self) -> bool:
+        """Whether this peer has joined a run in progress."""
+        return self._progress.rejoined
+
+    @property
     def in_iteration(self) -> bool:
         return self._stepped is not None
 
@@ -219,6 +224,10 @@ class ExplicitLoop:
         if total is not None:
             total = min(total, sys.maxsize)
         self._progress.set_total(total)
+
+    def set_shares_dataset(self, shares: bool) -> None:
+        """Declares whether one dataset is dealt out to all peers, whose shares of steps may differ."""
+        self._progress.set_shares_dataset(shares)
 
     def set_planned_steps(self, total: float) -> None:
         """Sets the total that the status line shows. One that is infinite or not positive is unknown."""

@@ -19,15 +19,14 @@ from .._runtime import rng
 from .._runtime.errors import ConfigError
 from .._runtime.loop import ExplicitLoop, check_total
 from .._runtime.peer import logger
+from .shared_pass import SamplerTap, SharedPass
 
 _END = object()
 # Checksums of the discrete values of batches, such as labels and tokens, and of the floating-point values.
 _Digest = tuple[int, int]
 _DIGEST_ELEMENTS = 256  # per tensor; hashing whole images would slow down the steps
-# To find out whether a loader shuffles. The limit on samples is per epoch, which may be nearly endless.
-_COMPARED_EPOCHS = 8
-_COMPARED_SAMPLES = 1 << 17
-_SHORT_EPOCH = 64  # with fewer batches, an order may repeat by chance
+_COMPARED_BATCHES = 64  # per epoch, to find out whether a loader's order is fixed
+_MAX_READ_BATCHES = 1 << 15
 
 
 class EpochBatches:
@@ -98,6 +97,7 @@ class Epochs:
         world_size: Number of processes.
         elastic: Whether the run is elastic.
         registered: A view of the objects of ``register_state()``.
+        all_gather: Collective: returns a value of each process, by rank.
 
     Attributes:
         ending: The epoch whose batches have run out, until the script asks for the next one.
@@ -105,7 +105,14 @@ class Epochs:
         skip_schedules: Advances the schedulers past an epoch. Returns False if that is not possible.
     """
 
-    def __init__(self, rank: int, world_size: int, elastic: bool, registered: Collection[Any]) -> None:
+    def __init__(
+        self,
+        rank: int,
+        world_size: int,
+        elastic: bool,
+        registered: Collection[Any],
+        all_gather: Callable[[int], Mapping[int, int]],
+    ) -> None:
         self._rank, self._world_size, self._elastic, self._registered = rank, world_size, elastic, registered
         self._epoch = 0  # the number of completed epochs
         self._first_step: int | None = None  # of that epoch; None until there is an epoch loop
@@ -131,6 +138,10 @@ class Epochs:
         self._in_batch = False
         self._loader: Any = None
         self._shares_steps = False  # whether fast peers may take over the steps of slow ones with this loader
+        self._tap: SamplerTap | None = None  # of the latest pass with shared steps
+        self._all_gather = all_gather
+        self._is_at_start = True  # this process has neither taken a step nor begun an epoch loop
+        self._short_length = 0  # the steps per epoch of the processes that have one less than the others
         self._completed = 0  # the largest total that run() has reached
 
     @property
@@ -139,6 +150,7 @@ class Epochs:
 
     def end_step(self) -> None:
         """A step that the script takes outside of the batches does not advance the epoch."""
+        self._is_at_start = False
         if self._first_step is not None and not self._in_batch:
             self._first_step += 1
 
@@ -148,6 +160,7 @@ class Epochs:
             "epoch": self._epoch,
             "first_step": self._first_step,
             "length": self._length,
+            "short_length": self._short_length,
             "random": random,
             "process": [self._rank, self._world_size],
             "division": self._division,
@@ -185,6 +198,7 @@ class Epochs:
         """Another process's random and loader state is not loaded, as both would draw the same batches."""
         self._epoch, self._first_step, self._length = state["epoch"], state["first_step"], state["length"]
         self._division, self._offset, self._served = state["division"], state["offset"], None
+        self._short_length = state.get("short_length", 0)
         self._random, self._saved_loader, self._digests = {}, {}, {}
         if state["process"] == [self._rank, self._world_size]:
             self._random, self._saved_loader = state["random"], state["loader"]
@@ -207,6 +221,9 @@ class Epochs:
         if loader is not self._loader:
             self._loader, self._served = loader, None
             self._shares_steps = loop.asynchronous and not _communicates(loader) and reshuffles(loader)
+        if loop.asynchronous:
+            loop.set_shares_dataset(shares_dataset(loader, self._world_size))
+            self._compare_lengths(loop, group or 1)
         # A peer knows which epochs it has missed only once it is admitted, so it cannot seek before then.
         skips_epochs = loop.skips_missed_epochs and _exact_length(loader) > 0
         if not skips_epochs and not _can_skip_indices(loader):
@@ -233,9 +250,26 @@ class Epochs:
                 self._end(loop.step)
                 self._served = None  # the loader's state would continue the abandoned epoch
 
+    def _compare_lengths(self, loop: ExplicitLoop, group: int) -> None:
+        """Finds out whether the shards differ by one step, as those of an even split can.
+
+        Asynchronous peers wait for each other only at the start. One that joins later loads the result.
+        """
+        if self._is_at_start and not loop.rejoined:
+            lengths = self._all_gather(math.ceil(_exact_length(self._loader) / group)).values()
+            self._short_length = min(lengths) if max(lengths) == min(lengths) + 1 else 0
+        self._is_at_start = False
+
+    def _steps_of(self, loader: Any, group: int) -> int:
+        """Returns the steps of an epoch, or 0. A short shard is padded if the peers share the steps."""
+        steps = math.ceil(_exact_length(loader) / group)
+        if self._shares_steps and 0 < steps == self._short_length:
+            return steps + 1
+        return steps
+
     def _skip_missed_epochs(self, loop: ExplicitLoop, total: int, group: int) -> None:
         while self._epoch < total:
-            length = math.ceil(_exact_length(self._remaining_loader()) / group)
+            length = self._steps_of(self._remaining_loader(), group)
             if not 0 < length <= self._position(loop) or not self.skip_schedules(self._epoch):
                 return
             logger.warning(
@@ -288,7 +322,7 @@ class Epochs:
             if owner is not None and hasattr(owner, "set_epoch"):
                 owner.set_epoch(epoch)
         self._divide(loop, group or 1, repeat)
-        self._length = length = math.ceil(_exact_length(self._remaining_loader()) / (group or 1))
+        self._length = length = self._steps_of(self._remaining_loader(), group or 1)
         remaining = None
         if length:
             remaining = max(length - self._position(loop), 0)
@@ -328,7 +362,7 @@ class Epochs:
         loader = self._loader
         division = {
             "processes": self._world_size,
-            "steps": math.ceil(_exact_length(loader) / group),
+            "steps": self._steps_of(loader, group),
             "batches": [getattr(loader, "batch_size", None), group],
             "order": None,
             "samples_per_step": None,
@@ -362,8 +396,8 @@ class Epochs:
 
         A slow peer leaves some of its batches out, and a fast one begins them again.
         """
-        items: Iterator[Any] | None = None
-        has_completed_pass = False
+        first: SharedPass | None = None
+        current: SharedPass | None = None
         while self._open == self._epoch == epoch:
             end = (self._first_step or 0) + length
             loop.set_total(end)
@@ -372,29 +406,42 @@ class Epochs:
                 if self._epoch != epoch:
                     return
             if loop.step >= end:
-                if not has_completed_pass:
-                    complete_pass(self._loader)
+                if first is not None and first is current:
+                    first.finish()
                 self._leave_shared_pass()
                 self._end(end)
                 self.ending = epoch
                 return
-            if items is None:
-                items = self._items_from(max(self._position(loop), 0), group)[0]
+            if current is None:
+                first = current = self._begin_shared_pass(
+                    max(self._position(loop), 0), group, range(loop.step, end)
+                )
             if loop.end_seeking():
                 continue
             if not loop.confirm_iteration():
                 return
-            if (item := next(items, _END)) is _END:
-                has_completed_pass = True
+            if not (batches := current.take(loop.step)):
+                current.finish()
                 at_start = self._random
-                items = self._items_from(0, group)[0]
+                current = self._begin_shared_pass(0, group, range(loop.step, end))
                 self._random = at_start
-                item = next(items)
+                batches = current.take(loop.step)
+            if not batches:
+                raise ConfigError(
+                    "the data loader has fewer batches than its len(); correct or remove __len__"
+                )
+            item = batches if group else batches[0]
             self._in_batch = True
             try:
                 yield from loop.iteration(item)
             finally:
                 self._in_batch = False
+
+    def _begin_shared_pass(self, position: int, group: int | None, steps: range) -> SharedPass:
+        batches, skipped, _ = self._batches_from(position, group or 1)
+        assert self._tap is not None
+        count = _exact_length(self._remaining_loader()) - skipped
+        return SharedPass(batches, self._tap, count, group or 1, steps)
 
     def _leave_shared_pass(self) -> None:
         """Makes the next epoch's order independent of how many batches this peer has read.
@@ -496,7 +543,15 @@ class Epochs:
         The number is less at the end of the data. The checksum is None if the order is known to repeat, or
         cannot be observed.
         """
-        loader, size = self._remaining_loader(), group or 1
+        batches, skipped, digest = self._batches_from(position, group or 1)
+        if group is None:
+            return batches, skipped, digest
+        groups = iter(lambda: list(itertools.islice(batches, group)), [])
+        return groups, math.ceil(skipped / group), digest
+
+    def _batches_from(self, position: int, size: int) -> tuple[Iterator[Any], int, _Digest | None]:
+        """Like ``_items_from()``, but returns and counts single batches, of which a step has ``size``."""
+        loader = self._remaining_loader()
         self._served, self._exhausted = position, False
         saved, is_reachable = self._take_saved_loader(position)
         restores = is_reachable and _is_stateful(loader)
@@ -513,8 +568,10 @@ class Epochs:
 
         # With the random state of the epoch's start, the loader draws the same batches again.
         repeats = position > 0 and "global" in self._random
-        self._order = None
-        if _can_skip_indices(loader) and _distributed_sampler(self._loader) is None:
+        self._order = self._tap = None
+        if self._shares_steps:
+            self._tap = SamplerTap(loader)
+        elif _can_skip_indices(loader) and _distributed_sampler(self._loader) is None:
             self._order = _Order(loader)
         with contextlib.ExitStack() as scope:
             if repeats:
@@ -525,6 +582,8 @@ class Epochs:
                 self._random = {"own": _generator_states(loader), "global": rng.get_state()}
             if self._order is not None:
                 scope.enter_context(self._order.installed())
+            if self._tap is not None:
+                scope.enter_context(self._tap.installed())
 
             digest = None
             if restores:
@@ -537,11 +596,7 @@ class Epochs:
         if self._order is not None:
             digest = self._order.digest(skipped, (0, 0))
         self._loaded_boundary = False
-
-        if group is None:
-            return batches, skipped, digest
-        groups = iter(lambda: list(itertools.islice(batches, size)), [])
-        return groups, math.ceil(skipped / size), digest
+        return batches, skipped, digest
 
     def _record_initial_state(
         self, loader: Any, saved: dict[str, Any], position: int, restores: bool
@@ -604,11 +659,11 @@ def samplers_of(loader: Any) -> list[Any]:
 
 
 def reshuffles(loader: Any) -> bool:
-    """Returns whether a data loader begins each epoch with other samples.
+    """Returns whether a data loader is seen to change its order between epochs.
 
-    Only then may a slow peer leave out its last batches. It would always miss the same samples if the order
-    were fixed, or shuffled only within sorted buckets. The function draws indices from a copy of the
-    sampler. It loads no data, and keeps all random states.
+    A script with a fixed order gets exactly those batches. Any change suffices, because ``SharedPass`` does
+    not rely on a random order. The function draws indices from a copy of the sampler. It loads no data, and
+    keeps all random states.
     """
     samplers = samplers_of(loader)
     length = _exact_length(loader)
@@ -624,47 +679,30 @@ def reshuffles(loader: Any) -> bool:
         logger.warning("cannot tell whether the sampler shuffles, because it cannot be copied: %s", error)
         return False
 
+    orders = set()
     with rng.preserved():
-        first = _draw_epoch(copies, 0)
-        third = math.ceil(len(first) / 3)
-        early = set(first[:-third])
-        has_late_samples = not early.issuperset(first)  # unless each is drawn many times
-        for epoch in range(1, _COMPARED_EPOCHS + _SHORT_EPOCH // length):
-            order = _draw_epoch(copies, epoch)
-            if order != first and not (has_late_samples and early.issuperset(order[:third])):
+        for epoch in range(3 + _COMPARED_BATCHES // length):  # a short epoch may repeat by chance
+            for sampler in copies:
+                if hasattr(sampler, "set_epoch"):
+                    sampler.set_epoch(epoch)
+            indices = iter(copies[0])
+            orders.add(_digest(list(itertools.islice(indices, _COMPARED_BATCHES)), (0, 0)))
+            if len(orders) > 1:
                 return True
+            # Most samplers differ in their second pass. Only the others are read to their end.
+            if epoch > 0 and length <= _MAX_READ_BATCHES:
+                _drop(indices, length + 1)  # it may count its epochs by itself, at their ends
     return False
 
 
-def _draw_epoch(samplers: list[Any], epoch: int) -> list[Any]:
-    """Returns the first indices of an epoch in a hashable form. ``samplers`` is from ``samplers_of()``."""
-    for sampler in samplers:
-        if hasattr(sampler, "set_epoch"):
-            sampler.set_epoch(epoch)
-    return [index if isinstance(index, int) else _digest(index, (0, 0)) for index in _indices(samplers[0])]
+def shares_dataset(loader: Any, world_size: int) -> bool:
+    """Returns whether a loader's sampler or stream declares that it deals its samples out to all processes.
 
-
-def _indices(sampler: Any) -> Iterator[Any]:
-    """Returns up to ``_COMPARED_SAMPLES`` indices of a pass, whether or not the sampler forms batches."""
-
-    def as_batch(item: Any) -> Iterable[Any]:
-        if isinstance(item, np.ndarray | np.generic | torch.Tensor):
-            item = item.tolist()
-        return item if isinstance(item, list | tuple | range) else [item]
-
-    return itertools.islice(itertools.chain.from_iterable(map(as_batch, sampler)), _COMPARED_SAMPLES)
-
-
-def complete_pass(loader: Any) -> None:
-    """Makes up for a pass that was abandoned, over a loader for which ``reshuffles()`` holds.
-
-    A sampler that changes its order at the end of a pass would otherwise repeat it in every epoch. This
-    draws as many indices as ``reshuffles()`` did. It loads no data, and keeps all random states.
+    PyTorch's convention for that is ``num_replicas``, and Accelerate's is ``num_processes``.
     """
-    states = _generator_states(loader)
-    with rng.preserved():
-        collections.deque(_indices(samplers_of(loader)[0]), maxlen=0)
-    _set_generator_states(loader, states)
+    parts = [*samplers_of(loader), getattr(loader, "dataset", None)]
+    names = "num_replicas", "num_processes"
+    return any(getattr(part, name, None) == world_size for part in parts for name in names)
 
 
 def _communicates(loader: Any) -> bool:

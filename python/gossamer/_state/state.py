@@ -133,7 +133,9 @@ class TrainingState:
         self._guarded: dict[Optimizer | None, list[int]] = {}
         self._measurement: Callable[[], list[tuple[str, float, bool]]] | None = None  # in flight on a GPU
         self._elastic = comm.run.elastic
-        self.epochs = Epochs(comm.rank, comm.world_size, self._elastic, self._objects.values())
+        self.epochs = Epochs(
+            comm.rank, comm.world_size, self._elastic, self._objects.values(), comm.all_gather
+        )
         self._schedulers = SchedulerSync(self._elastic, comm.run.asynchronous)
         self.epochs.skip_schedules = lambda epoch: self._schedulers.skip_epoch(self._objects, epoch)
         optimizers.on_attach = self._load_pending

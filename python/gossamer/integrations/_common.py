@@ -246,6 +246,10 @@ class FrameworkGossip(DdpGossip):
         self._loop.set_total(total)
         self._loop.between_steps()
 
+    def set_shares_dataset(self, shares: bool) -> None:
+        """See ``ExplicitLoop.set_shares_dataset()``."""
+        self._loop.set_shares_dataset(shares)
+
     def count_collectives(self) -> int:
         """Returns how many ``torch.distributed`` collectives this process has run with other peers."""
         return self._comm.count_collectives()

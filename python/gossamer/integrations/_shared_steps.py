@@ -16,12 +16,13 @@ from transformers import Trainer
 from transformers.trainer_utils import has_length
 
 from .._runtime.errors import ConfigError
-from .._state.epochs import complete_pass, reshuffles
+from .._state.epochs import reshuffles, shares_dataset
+from .._state.shared_pass import SamplerTap, SharedPass
 from ._common import FrameworkGossip
 
 
 def can_share_steps(trainer: Trainer, gossip: FrameworkGossip, loader: Any) -> bool:
-    """Returns whether the batches are as good as each other, and the schedules can follow the job."""
+    """Returns whether the batches have no fixed order, and the schedules can follow the job."""
     if not gossip.asynchronous or gossip.standalone or not isinstance(trainer.lr_scheduler, LRScheduler):
         return False
     if has_length(loader):
@@ -54,6 +55,9 @@ class SharedSteps:
         self._is_extra_pass = False
         self._pass_steps = 0  # this peer's steps in the current pass over its data
         self._unlogged_steps = 0  # and since the last log
+        self._pass: SharedPass | None = None  # from its first step on; a stream has none
+        self._pass_loader = loader
+        gossip.set_shares_dataset(shares_dataset(loader, gossip.world_size))
 
     @property
     def _end(self) -> int:
@@ -76,16 +80,39 @@ class SharedSteps:
         if is_stream:  # a pass ends only with the data, even if this peer takes all steps of the job
             for name in "num_update_steps_per_epoch", "steps_in_epoch":
                 arguments[name] *= self._gossip.world_size
-        self._is_extra_pass = has_completed_pass = False
+        self._is_extra_pass = False
         with self._intercepting_callbacks():
             while not self._is_over:
                 self._pass_steps = 0
                 run_pass(**arguments)
-                has_completed_pass |= self._is_extra_pass or self._pass_steps == self._length
+                self._end_pass()
                 self._is_extra_pass, arguments["resume_from_checkpoint"] = True, None
                 arguments["epoch"] += is_stream
-        if not is_stream and not has_completed_pass:
-            complete_pass(self._loader)
+
+    def resume_with(self, loader: Any) -> None:
+        """Takes the loader with which the Trainer continues an interrupted epoch."""
+        self._pass_loader = loader
+
+    def select_batches(self, batches: Iterator[Any], count: int) -> tuple[Iterator[Any], int]:
+        """Takes the Trainer's iterator and number of batches for a step, and returns those to use instead."""
+        if not has_length(self._loader):
+            return batches, count
+        step = self._trainer.state.global_step
+        if self._pass is None:
+            group = self._trainer.args.gradient_accumulation_steps
+            steps = range(step, self._first + self._length)
+            remaining = self._batches
+            if not self._is_extra_pass:  # a resumed epoch has fewer
+                remaining = min(remaining, len(steps) * group)
+            self._pass = SharedPass(batches, SamplerTap(self._pass_loader), remaining, group, steps)
+        selected = self._pass.take(step)
+        return iter(selected), len(selected)
+
+    def _end_pass(self) -> None:
+        is_complete = not self._is_over or self._trainer.state.global_step == self._first + self._length
+        if self._pass and is_complete and not self._is_extra_pass:
+            self._pass.finish()
+        self._pass, self._pass_loader = None, self._loader
 
     def _begin_epoch(self, arguments: dict[str, Any]) -> None:
         self._epoch, self._first = arguments["epoch"], self._trainer.state.global_step

@@ -179,11 +179,23 @@ class GossipTrainer(Trainer):
         processes = 1 if self.accelerator.split_batches else args.world_size
         return f"{args.train_batch_size * args.gradient_accumulation_steps * processes} samples per step"
 
-    def get_batch_samples(self, *args: Any, **kwargs: Any) -> tuple[list[Any], Any]:
+    def get_resumed_dataloader(self, dataloader: Any, num_batches: int) -> Any:
+        """Returns a loader that omits the batches which an interrupted epoch has used."""
+        loader = super().get_resumed_dataloader(dataloader, num_batches)
+        if self._shared:
+            self._shared.resume_with(loader)
+        return loader
+
+    def get_batch_samples(
+        self, epoch_iterator: Iterator[Any], num_batches: int, *args: Any, **kwargs: Any
+    ) -> tuple[list[Any], Any]:
         """Returns the batches of one step, and the number of labels in those of all processes.
 
         That number comes from ``Gossip.estimate_mean()``, because gathering it would block in every step.
         """
+        if self._shared:
+            epoch_iterator, num_batches = self._shared.select_batches(epoch_iterator, num_batches)
+        args = (epoch_iterator, num_batches, *args)
         gossip = self.gossip
         estimates = gossip and gossip.active and (gossip.has_peer_state or gossip.standalone)
         if not (gossip and estimates and self.args.average_tokens_across_devices):

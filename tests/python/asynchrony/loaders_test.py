@@ -16,6 +16,7 @@ from torch.utils.data import (
 
 import gossamer
 from gossamer._state.epochs import reshuffles
+from gossamer._state.shared_pass import SamplerTap, SharedPass
 
 DATA = range(80)
 
@@ -48,11 +49,11 @@ SHUFFLED = {
     "weighted": lambda: {"sampler": WeightedRandomSampler([1] * len(DATA), len(DATA))},
     "distributed": lambda: {"sampler": DistributedSampler(DATA, 1, 0)},
     "numpy": lambda: {"sampler": Permuted(lambda indices, _: numpy.random.shuffle(indices))},
+    "sorted buckets": lambda: {"sampler": Permuted(shuffle_within_buckets)},
     "counting": lambda: {"sampler": Permuted(lambda indices, passes: random.Random(passes).shuffle(indices))},
 }
 ORDERED = {
     "sequential": dict,
-    "sorted buckets": lambda: {"sampler": Permuted(shuffle_within_buckets)},
     "distributed in order": lambda: {"sampler": DistributedSampler(DATA, 1, 0, shuffle=False)},
     "one permutation": lambda: {"sampler": Permuted(lambda indices, _: random.Random(0).shuffle(indices))},
 }
@@ -76,14 +77,15 @@ def test_does_not_read_an_endless_epoch():
     assert reshuffles(DataLoader(DATA, 4, sampler=RandomSampler(DATA, replacement=True, num_samples=10**15)))
 
 
-def batches_by_epoch(kind, total=2, directory=None):
+def batches_by_epoch(kind, total=2, directory=None, make_loader=None):
     def run():
         optimizer = sgd(model := scalar_model())
         used = []
         with gossamer.join(model, optimizer, "ad-psgd") as gossip:
             if directory:
                 gossip.resume(directory)
-            for _, batches in gossip.epochs(DataLoader(DATA, 4, **LOADERS[kind]()), total):
+            loader = make_loader(gossip.rank) if make_loader else DataLoader(DATA, 4, **LOADERS[kind]())
+            for _, batches in gossip.epochs(loader, total):
                 used.append([])
                 for batch in batches:
                     used[-1].append(batch.tolist())
@@ -120,3 +122,88 @@ def test_equal_generators_stay_equal_across_epochs_and_checkpoints(tmp_path):
     batches_by_epoch("generator", 2, tmp_path)
     for resumed in batches_by_epoch("generator", 3, tmp_path):
         assert resumed[-1][0] in fast[2]
+
+
+class CountingData:
+    def __init__(self, size):
+        self.size, self.loaded = size, 0
+
+    def __len__(self):
+        return self.size
+
+    def __getitem__(self, index):
+        self.loaded += 1
+        return index
+
+
+class OtherLoader(DataLoader):
+    pass
+
+
+def shared_pass(loader, group, steps):
+    tap = SamplerTap(loader)
+    with tap.installed():
+        return SharedPass(iter(loader), tap, len(loader), group, steps)
+
+
+@pytest.mark.parametrize("group", [1, 2])
+@pytest.mark.parametrize("further_pass", [False, True])
+def test_pass_samples_all_of_a_long_sorted_order_and_loads_nothing_else(group, further_pass):
+    data = CountingData(200_000)
+    steps = range(100 if further_pass else 20_000 // group)
+    stride = len(steps) // 100
+    current = shared_pass(DataLoader(data, 10), group, steps)
+    used = torch.cat([batch for step in steps[stride - 1 :: stride] for batch in current.take(step)])
+    current.finish()
+    assert torch.bincount(used // 2000).tolist() == [10 * group] * 100
+    assert data.loaded == len(used)
+
+
+@pytest.mark.parametrize(
+    ("kind", "options"),
+    [
+        (DataLoader, {}),
+        (DataLoader, {"batch_size": None}),
+        (DataLoader, {"num_workers": 1, "persistent_workers": True}),
+        (OtherLoader, {}),
+    ],
+    ids=["plain", "unbatched", "workers", "subclass"],
+)
+def test_regular_pace_does_not_always_leave_out_the_same_batches(kind, options):
+    loader, seen = kind(range(18), **options), set()
+    for epoch in range(80):
+        steps = range(18 * epoch, 18 * (epoch + 1))
+        current = shared_pass(loader, 1, steps)
+        used = [int(current.take(step)[0]) for step in steps[2::3]]
+        current.finish()
+        assert used == sorted(set(used))
+        seen.update(used)
+    assert seen == set(range(18))
+
+
+def test_slow_peer_reaches_the_last_sorted_bucket_in_every_epoch(capfd):
+    _, slow = batches_by_epoch("sorted buckets", 3)
+    assert sum(map(len, slow)) < 40
+    assert {batch[0] // 16 for batches in slow for batch in batches} == set(range(5))
+    assert all(batches[-1][0] // 16 == 4 for batches in slow)
+    assert "% of all steps" in capfd.readouterr().err  # nothing says how the data is divided
+
+
+@pytest.mark.long_except("0")
+@pytest.mark.parametrize("longer", [0, 1])
+def test_shards_that_differ_by_one_batch_share_their_steps(longer, capfd):
+    def make_loader(rank):
+        return DataLoader(range(80 + (rank == longer)), 4, shuffle=True)
+
+    steps = [sum(map(len, epochs)) for epochs in batches_by_epoch(None, make_loader=make_loader)]
+    assert steps == pytest.approx([63, 21], abs=3)
+    assert "different lengths" not in capfd.readouterr().err
+
+
+def test_uneven_shares_of_one_dataset_are_not_reported(capfd):
+    def make_loader(rank):
+        return DataLoader(DATA, 2, sampler=DistributedSampler(DATA, 2, rank))
+
+    (fast,), (slow,) = batches_by_epoch(None, 1, make_loader=make_loader)
+    assert len(fast) > 2 * len(slow)
+    assert "% of all steps" not in capfd.readouterr().err

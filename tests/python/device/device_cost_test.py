@@ -58,3 +58,30 @@ def test_launches_and_copies_are_few_for_any_number_of_tensors():
     size = 3 * 2**20  # has as many chunks as 25M parameters
     few, many = (cost_of_a_step(size, tensors, torch.bfloat16, runs_kernels=False)[0] for tensors in (3, 384))
     assert few == many <= 75
+
+
+def test_bf16_chunks_with_a_blocking_and_a_delayed_hop_take_at_most_six_launches():
+    """These are the hops of tuned D-PSGD above eight peers. The CPU converts one chunk at a time."""
+    chunks = 30
+
+    def run(device):
+        torch.manual_seed(0)
+        model = nn.ParameterList(torch.randn(chunks * 64).bfloat16() for _ in range(4)).to(device)
+        optimizer, totals = torch.optim.SGD(model.parameters(), 1), []
+        settings = {"preset": "tuned", "exact_steps": 0, "mixing": {"hops": 2, "blocking_hops": 1}}
+        settings |= {"buffer_mib": 1 / 32, "out": None, "report": {"interval_steps": 100}, "transport": "tcp"}
+        with gossamer.join(model, optimizer, "d-psgd", node_group=False, **settings) as gossip:
+            for _ in range(3):
+                for parameter in model:
+                    parameter.grad = parameter.detach() * (gossip.rank / 2)
+                optimizer.step()
+                while gossip.stats()["rounds"] < gossip.step:
+                    time.sleep(0.01)
+                gossip.barrier()
+                totals.append(fake_gpus.launches().total())
+                gossip.barrier()
+            return totals[-1] - totals[-2], torch.cat([parameter.detach().cpu() for parameter in model])
+
+    (launches, weights), (_, expected) = (gossamer.launch(run, 2, device)[0] for device in ("cuda", "cpu"))
+    assert torch.equal(weights, expected)
+    assert 4 * chunks < launches <= 6 * chunks

@@ -373,6 +373,53 @@ def test_own_rule_takes_one_network_trip_per_step(inputs):
     assert own.runs.seconds.item() < 1.15 * built_in.runs.seconds.item()
 
 
+def trips_per_call(call, size, **settings):
+    """Returns the network trips of a steady step that passes ``size`` numbers, with a model of two."""
+
+    def run():
+        optimizer = sgd(model := torch.nn.Linear(1, 1))
+        with gossamer.join(model, optimizer, "d-psgd") as gossip:
+            for step in gossip.steps(8):
+                model(torch.ones(1) + gossip.rank).backward()
+                optimizer.step()
+                base = torch.arange(float(size)) + step
+                own, previous = base + gossip.rank, (gossip.rank - 1) % 3
+                if call == "exchange":
+                    received = gossip.exchange(own, [(gossip.rank + 1) % 3], [previous])
+                    assert torch.equal(received[previous], base + previous)
+                elif call == "broadcast":
+                    assert torch.equal(gossip.broadcast(own, 0), base)
+                elif call == "all_gather":
+                    assert torch.equal(gossip.all_gather(own)[2], base + 2)
+                else:
+                    assert torch.equal(gossip.all_reduce(own, call), base + {"mean": 1, "max": 2}[call])
+
+    network = {"latency": "50 ms", "compute": "1 us"}
+    results = gossamer.simulate(run, 3, network=network, report={"interval_steps": 1}, **settings)
+    seconds = results.metrics.groupby("step").seconds.max()
+    return (seconds[7] - seconds[4]) / 3 / 0.05
+
+
+@pytest.mark.long_except("200000-empty-0")
+@pytest.mark.parametrize(("topology", "for_the_model"), [("empty", 0), ("ring", 1)])
+@pytest.mark.parametrize("size", [1, 200_000, 3_000_000])
+def test_value_of_any_size_takes_one_network_trip(size, topology, for_the_model):
+    assert trips_per_call("exchange", size, topology=topology) == pytest.approx(1 + for_the_model, abs=0.1)
+
+
+@pytest.mark.long_except("mean")
+@pytest.mark.parametrize("call", ["broadcast", "all_gather", "mean", "max"])
+def test_trips_of_a_collective_do_not_grow_with_its_value(call):
+    assert trips_per_call(call, 200_000) <= trips_per_call(call, 10_000) + 0.1
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("call", ["exchange", "broadcast", "mean"])
+def test_large_values_survive_a_faulty_network(call):
+    faults = {"loss": 0.1, "reorder": 0.3, "reorder_delay": "200 ms", "duplicate": 0.1}
+    trips_per_call(call, 50_000, faults=faults, overlap="delayed")
+
+
 def measure_links(size=25_000):
     model = np.zeros(size, np.float32)
     with gossamer.Session(model, algorithm="d-psgd", out=None) as session:

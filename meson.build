@@ -117,6 +117,8 @@ if not fs.exists(cuda_home / 'include/cuda.h')  # as in conda-forge's toolkit
 endif
 # Tests compare the declarations of dynamically loaded functions with these headers.
 cuda_headers = declare_dependency(compile_args: cuda_found ? ['-isystem', cuda_home / 'include'] : [])
+# conda-forge and NVIDIA's repositories package these headers separately from the compiler.
+nvtx_found = cuda_found and fs.exists(cuda_home / 'include/nvtx3/nvToolsExt.h')
 
 # Embeds asset files in a target. With embed.process('assets/report.css') among its sources, the target can
 # include <report.css.h>, which defines gossamer::assets::kReportCss.
@@ -187,5 +189,7 @@ endforeach
 if cuda_found
   summary('machine code for GPUs',
     expects_gpu ? 'YES' : 'NO (the driver compiles it at the first start; -Dcuda=enabled includes it)',
+    section: 'Features')
+  summary('ranges in GPU profiles', nvtx_found ? 'YES' : 'NO (needs the NVTX headers of the CUDA toolkit)',
     section: 'Features')
 endif

@@ -12,6 +12,9 @@ if cuda_found
   cuda_sources += embed.process(kernels_ptx)
   cuda_args += ['-DGOSSAMER_HAVE_CUDA', '-Wno-overlength-strings']
 endif
+if nvtx_found
+  cuda_args += '-DGOSSAMER_HAVE_NVTX'
+endif
 cuda_lib = static_library('gossamer_cuda', cuda_sources, cpp_args: cuda_args,
   dependencies: [kernels_dep, cuda_headers],
   override_options: control_code)

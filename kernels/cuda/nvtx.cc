@@ -2,13 +2,13 @@
 
 #include <cstdio>
 
-#ifdef GOSSAMER_HAVE_CUDA
+#ifdef GOSSAMER_HAVE_NVTX
 #include <nvtx3/nvToolsExt.h>  // header-only; a profiler injects the implementation
 #endif
 
 namespace gossamer {
 
-#ifdef GOSSAMER_HAVE_CUDA
+#ifdef GOSSAMER_HAVE_NVTX
 NvtxRange::NvtxRange(const char* name) {
   // NVTX's own lazy initialization writes its function pointers while other threads read them.
   [[maybe_unused]] static const bool initialized = (nvtxInitialize(nullptr), true);

@@ -112,33 +112,36 @@ def test_state_is_sent_once_and_only_an_outdated_model_again(missed_steps):
     """The model counts the steps, so it shows its age."""
 
     def run():
-        model, table, ages = numpy.zeros(100, "float32"), numpy.zeros(PARAMETERS, "float32"), []
+        model, table, seen = numpy.zeros(100, "float32"), numpy.zeros(PARAMETERS, "float32"), []
+        began = time.monotonic()
         session = gossamer.Session(model, "d-psgd", state={"table": table}, membership=ELASTIC, exact_steps=0)
+        joining_time = time.monotonic() - began
         is_replacement = bool(table.all())
         for step in session.steps(sys.maxsize):
             table[:] = 1
             if is_replacement:
-                ages.append(step - model[0])
+                seen.append((step, model[0]))
             elif (rank(), step) == (1, 3):
                 signal.raise_signal(signal.SIGKILL)
             else:
                 Path(f"step-{step}").touch()
-            if len(ages) == 1:
+            if len(seen) == 1:
                 wait_until(Path(f"step-{step + missed_steps}").exists)
+                time.sleep(joining_time)  # a model is outdated only after more time than its transfer
             model += 1
             session.exchange(model, 0.1)
             time.sleep(0.05)
-            if len(ages) == 2:
+            if len(seen) == 2:
                 Path("done").touch()
             if Path("done").exists():
                 break
         copies = session.stats()["bytes_sent"] / table.nbytes
         session.finish(model)
-        return copies, ages
+        return copies, seen
 
-    (copies, _), (_, ages) = launch_with_replacement(run)
+    (copies, _), (_, [(first_step, first_model), (_, second_model)]) = launch_with_replacement(run)
     assert copies == pytest.approx(1, abs=0.1)
-    assert ages[0] == 0 and ages[1] < 30
+    assert first_model == first_step and second_model >= first_step + missed_steps
 
 
 @pytest.mark.long_except("auto-epoch")

@@ -73,12 +73,32 @@ def assert_emulation_matches(full_size, small_size, settings, network, steps=8):
     assert emulated[:2] == pytest.approx(full[:2], rel=0.15)
 
 
-def topology_command(*args, settings):
+def run_command(*args, settings):
     flags = [f"--set={key}={json.dumps(value)}" for key, value in settings.items()]
-    command = [os.environ["COMMAND_UNDER_TEST"], "topology", *args, *flags, "--json"]
+    command = [os.environ["COMMAND_UNDER_TEST"], *args, *flags, "--json"]
     result = subprocess.run(command, capture_output=True, text=True)
     assert result.returncode == 0, result.stderr
     return json.loads(result.stdout)
+
+
+def topology_command(*args, settings):
+    return run_command("topology", *args, settings=settings)
+
+
+def simulate_job(size, settings, network, graph_flag, steps, warm_up=4):
+    """Returns the seconds and bytes per step of the built-in trainer. Asynchronous peers share its steps."""
+    Path("network.yaml").write_text(json.dumps(network))
+
+    def totals(length):
+        trainer = {"task": "quadratic", "dimension": size, "batch_size": 1, "steps": length}
+        Path("job.yaml").write_text(json.dumps({"trainer": trainer}))
+        [run] = run_command("simulate", "job.yaml", "--network=network.yaml", graph_flag, settings=settings)
+        summary = run["summary"]
+        mean_steps = numpy.mean([peer["steps"] for peer in summary["peers"]])
+        return numpy.array([summary["wall_s"], summary["bytes_sent_per_peer"], mean_steps])
+
+    seconds, sent, taken = totals(warm_up + steps) - totals(warm_up)
+    return seconds / taken, sent / taken
 
 
 def design(size, settings, network, peers):
@@ -156,6 +176,38 @@ def test_check_predicts_the_traffic(algorithm, graph):
     assert report["run"]["bytes_per_step"] == pytest.approx(sent, rel=0.1)
 
 
+IRREGULAR_GRAPHS = {
+    "passive_ring": {"peers": 4, "directed": True, "edges": [[1, 0], [1, 2], [3, 2], [3, 0]]},
+    "one_active_peer": {"peers": 4, "directed": True, "edges": [[2, 0], [2, 1], [2, 3]]},
+    "star": {"peers": 4, "family": "star"},
+    "resting_peers": {"peers": 5, "family": "base"},
+    "triangles_in_turn": {
+        "peers": 5,
+        "schedule": [{"edges": [[0, 1], [1, 2], [2, 0]]}, {"edges": [[2, 3], [3, 4], [4, 2]]}],
+    },
+}
+
+
+@pytest.mark.long_except("passive_ring")
+@pytest.mark.parametrize("graph", IRREGULAR_GRAPHS)
+def test_check_predicts_the_traffic_of_every_algorithm(graph):
+    # This model is a single vector, also for `topology check`.
+    size = 16_000
+    Path("graph.yaml").write_text(json.dumps(IRREGULAR_GRAPHS[graph]))
+    report = topology_command("check", "graph.yaml", f"--parameters={size}", settings={})
+    predicted = {name: cost["bytes_per_step"] for name, cost in report["algorithms"].items() if cost["fits"]}
+    assert "ad-psgd" in predicted
+
+    sent = {}
+    for name in predicted:
+        steps_per_round = 12 if name == "diloco" else 1
+        ignores_graph = name.startswith("all-")
+        flag = f"--peers={report['peers']}" if ignores_graph else "--topology=graph.yaml"
+        steps = 2 * report["period"] * steps_per_round
+        _, sent[name] = simulate_job(size, {"algorithm": name}, {}, flag, steps, warm_up=2 * steps_per_round)
+    assert predicted == pytest.approx(sent, rel=0.1)
+
+
 CLUSTERS = {
     "fast": {"nic_bandwidth": "1 Gbit/s", "uplink": "4 Gbit/s", "latency": "5 us"},
     "oversubscribed": {"nic_bandwidth": "120 Mbit/s", "uplink": "12 Mbit/s", "latency": "50 us"},
@@ -163,18 +215,35 @@ CLUSTERS = {
 }
 
 
-@pytest.mark.long_except("auto-oversubscribed-three", "tuned_choco-distant-two", "tuned_ad_psgd-fast-three")
-@pytest.mark.parametrize("racks", [("0,2,5,7", "1,3,4,6"), ("0-2", "3-4", "5")], ids=["two", "three"])
-@pytest.mark.parametrize("cluster", CLUSTERS)
-@pytest.mark.parametrize("algorithm", GOSSIP)
-def test_designed_graph_runs_and_is_not_slower(algorithm, cluster, racks):
-    size, settings, links = 500_000, GOSSIP[algorithm], CLUSTERS[cluster]
-    peers = 8 if len(racks) == 2 else 6
+RACKS = {"two": (8, ["0,2,5,7", "1,3,4,6"]), "three": (6, ["0-2", "3-4", "5"])}
+ASYNCHRONOUS = {
+    "ad_psgd": GOSSIP["ad_psgd"],
+    "tuned_ad_psgd": GOSSIP["tuned_ad_psgd"],
+    "skipping_ad_psgd": {"algorithm": "ad-psgd"},
+}
+
+
+def describe_cluster(cluster, racks, size):
+    """Returns the network and its number of peers."""
+    links = CLUSTERS[cluster]
+    peers, members = RACKS[racks]
     network = {
         "nic_bandwidth": links["nic_bandwidth"],
-        "racks": [{"peers": each, "uplink": links["uplink"], "latency": links["latency"]} for each in racks],
+        "racks": [
+            {"peers": each, "uplink": links["uplink"], "latency": links["latency"]} for each in members
+        ],
         "emulated_model": {"parameters": size, "compute": "30 ms"},
     }
+    return network, peers
+
+
+@pytest.mark.long_except("auto-oversubscribed-three", "tuned_choco-distant-two")
+@pytest.mark.parametrize("racks", RACKS)
+@pytest.mark.parametrize("cluster", CLUSTERS)
+@pytest.mark.parametrize("algorithm", [name for name in GOSSIP if name not in ASYNCHRONOUS])
+def test_designed_graph_runs_and_is_not_slower(algorithm, cluster, racks):
+    size, settings = 500_000, GOSSIP[algorithm]
+    network, peers = describe_cluster(cluster, racks, size)
     best, baseline = design(size, settings, network, peers)
     period = len(gossamer.Topology("designed.yaml").matrices())
     plain, *_ = simulate(2048, settings, network, peers, steps=12)
@@ -186,10 +255,24 @@ def test_designed_graph_runs_and_is_not_slower(algorithm, cluster, racks):
     )
     assert best["noise"] <= baseline["noise"]
     assert designed <= 1.02 * plain
-    # The analytical model ignores that AD-PSGD sets slow exchanges aside.
-    tolerance = 0.6 if settings["algorithm"] == "ad-psgd" else 0.25
-    assert baseline["seconds_per_step"] == pytest.approx(plain, rel=tolerance)
-    assert best["seconds_per_step"] == pytest.approx(designed, rel=tolerance)
+    assert baseline["seconds_per_step"] == pytest.approx(plain, rel=0.25)
+    assert best["seconds_per_step"] == pytest.approx(designed, rel=0.25)
+
+
+@pytest.mark.long_except("tuned_ad_psgd-oversubscribed-three")
+@pytest.mark.parametrize("racks", RACKS)
+@pytest.mark.parametrize("cluster", CLUSTERS)
+@pytest.mark.parametrize("algorithm", ASYNCHRONOUS)
+def test_design_predicts_an_asynchronous_job(algorithm, cluster, racks):
+    size, settings = 500_000, ASYNCHRONOUS[algorithm]
+    network, peers = describe_cluster(cluster, racks, size)
+    best, baseline = design(size, settings, network, peers)
+    plain, _ = simulate_job(1024, settings, network, f"--peers={peers}", steps=300, warm_up=30)
+    designed, _ = simulate_job(1024, settings, network, "--topology=designed.yaml", steps=300, warm_up=30)
+    assert best["noise"] <= baseline["noise"]
+    assert designed <= 1.02 * plain
+    assert baseline["seconds_per_step"] == pytest.approx(plain, rel=0.15)
+    assert best["seconds_per_step"] == pytest.approx(designed, rel=0.15)
 
 
 def test_design_for_unequal_switches_keeps_one_bit_gossip():

@@ -69,6 +69,17 @@ def step_time(out):
     return sum(durations) / PEERS / (LAST_STEP - FIRST_STEP)
 
 
+def limit_congestion_window(namespace, case):
+    """Keeps the link full and its queue short, as a router with active queue management does.
+
+    Acknowledgements would otherwise wait behind seconds of data, which the simulator does not model.
+    """
+    bandwidth_delay = case.megabits * 1e6 / 8 * 2 * case.delay_ms / 1000
+    packets = 4 + round(bandwidth_delay / 1448)
+    route = f"route replace 10.77.0.0/24 dev eth0 cwnd lock {packets}"
+    subprocess.run(["ip", "-n", namespace, *route.split()], check=True)
+
+
 def measured_step_time(gossamer, case, directory):
     config = write_config(directory / "full.yaml", case, case.parameters, min_step_time=COMPUTE)
     # The simulator does not model TCP's recovery from losses, so the queues hold a whole round.
@@ -90,6 +101,7 @@ def measured_step_time(gossamer, case, directory):
                 "net.ipv4.tcp_slow_start_after_idle=0",
             ]
             subprocess.run(command, check=True)
+            limit_congestion_window(name, case)
         peers = start_peers(gossamer, network, config, str(directory / "real"))
         while (seconds := step_time(directory / "real")) is None:
             for peer in peers:

@@ -90,6 +90,32 @@ def test_other_synchronous_runs_share(settings):
     assert weights.mean().item() == pytest.approx(1 / 9, abs=0.05)
 
 
+@pytest.mark.long_except("2-1")
+@pytest.mark.parametrize(("peers", "fragments"), [(2, 1), (3, 1), (5, 1), (5, 4)])
+def test_sharing_adds_at_most_a_quarter_to_the_traffic(peers, fragments):
+    """The model has the tensors of the benchmark's ``skewed-adamw``, and the shards of ``fit()``."""
+
+    def late_bytes():
+        model = nn.ParameterList(torch.zeros(shape) for shape in [(128, 196), (128,), (10, 128), (10,)])
+        optimizer = torch.optim.Adam(model.parameters(), lr=0.02, betas=(0.9, 0.99), fused=True)
+        sent = []
+        with join(model, optimizer, synchronization={"fragments": fragments}) as gossip:
+            weight, centre = (8, 0) if gossip.rank == 0 else (1, 1)
+            generator = torch.Generator().manual_seed(gossip.rank)
+            for _ in gossip.steps(200):
+                for parameter in model:
+                    target = centre + 0.5 * torch.randn(parameter.shape, generator=generator)
+                    parameter.grad = weight * (parameter.detach() - target)
+                optimizer.step()
+                sent.append(gossip.stats()["bytes_sent"])
+        return sent[-1] - sent[-65]
+
+    shared = gossamer.simulate(late_bytes, peers).values
+    unshared = gossamer.simulate(late_bytes, peers, mixing={"optimizer_state_every": 1000}).values
+    for with_moments, without in zip(shared, unshared, strict=True):
+        assert 1.005 < with_moments / without <= 1.25
+
+
 def test_depends_on_neither_timing_nor_interruptions(tmp_path):
     """The stops fall before the decision, and in each stage of the turn that begins in step 96."""
     network = {"latency": {"uniform": ["1 ms", "20 ms"]}}

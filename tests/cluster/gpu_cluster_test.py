@@ -33,9 +33,7 @@ if sys.orig_argv[2:] == ["default"]:
 KEY = "5a" * 32
 # Wraps `timeout`. All hosts have the same four fake GPUs, and NCCL rejects a group that uses one twice.
 DISTINCT_GPUS = """#!/bin/sh
-case "$*" in *".py nccl "* | *".py ddp "* | *".py fsdp2 "*)
-  export CUDA_VISIBLE_DEVICES=0,1,2,3 LOCAL_RANK=$RANK ;;
-esac
+case "$*" in *".py nccl "* | *".py ddp "*) export CUDA_VISIBLE_DEVICES=0,1,2,3 LOCAL_RANK=$RANK ;; esac
 exec /usr/bin/timeout "$@"
 """
 

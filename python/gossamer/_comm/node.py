@@ -60,16 +60,16 @@ def node_group(local_world_size: int | None = None) -> dist.ProcessGroup:
     """
     reject_in_simulation("a node group", "simulate each node as one peer")
     with contextlib.ExitStack() as context:
-        backend = None
+        backend = options = None
         if not dist.is_initialized():
             backend = _init_process_group()
-            context.enter_context(_connect_on_first_use())
+            options = context.enter_context(_connect_on_first_use())
         if local_world_size:
             nodes = _group_ranks([rank // local_world_size for rank in range(dist.get_world_size())])
         else:
             # GROUP_RANK tells apart several torchrun agents on one host.
             nodes = _reduce(f"{machine_identity()} {os.environ.get('GROUP_RANK')}", _group_ranks)
-        own_group, _ = dist.new_subgroups_by_enumeration(nodes, backend=backend)
+        own_group, _ = dist.new_subgroups_by_enumeration(nodes, backend=backend, pg_options=options)
     _reduce(None, lambda _: None)  # rank 0 must not exit with the store while other nodes still connect
     return cast(dist.ProcessGroup, own_group)
 
@@ -83,20 +83,27 @@ def _group_ranks(keys: list[Any]) -> list[list[int]]:
 
 
 @contextlib.contextmanager
-def _connect_on_first_use() -> Iterator[None]:
-    """Makes new NCCL groups wait for their first collective, and use the GPU of its tensors.
+def _connect_on_first_use() -> Iterator[Any]:
+    """Makes new NCCL groups wait for their first collective, which PyTorch's newer implementation does not.
 
-    PyTorch's newer implementation would otherwise connect at once, on a GPU that it derives from the rank.
+    Yields:
+        The ``pg_options`` for those groups, or None.
     """
     c10d: Any = dist.distributed_c10d
-    if not hasattr(c10d, "_nccl2_device"):
-        yield
-        return
-    guess_device, c10d._nccl2_device = c10d._nccl2_device, lambda _: None
-    try:
-        yield
-    finally:
-        c10d._nccl2_device = guess_device
+    if not torch.cuda.is_available() or not hasattr(c10d, "_nccl2_device"):
+        yield None
+    elif hasattr(c10d.ProcessGroupNCCL.Options, "lazy_init"):
+        options = c10d.ProcessGroupNCCL.Options()
+        options.lazy_init = True
+        yield options
+        # Device meshes would take a bound GPU as a sign that there is a communicator to split.
+        c10d._get_default_group().bound_device_id = None
+    else:  # versions without that option wait if they are given no GPU
+        guess_device, c10d._nccl2_device = c10d._nccl2_device, lambda _: None
+        try:
+            yield None
+        finally:
+            c10d._nccl2_device = guess_device
 
 
 def _init_process_group() -> str:
@@ -122,11 +129,11 @@ def _init_process_group() -> str:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     sockets = arguments.get("world_size") or int(os.environ["WORLD_SIZE"])
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(soft + sockets, hard), hard))
-    with _connect_on_first_use(), contextlib.ExitStack() as cleanup:
+    with _connect_on_first_use() as options, contextlib.ExitStack() as cleanup:
         if "TORCH_GLOO_LAZY_INIT" not in os.environ:
             os.environ["TORCH_GLOO_LAZY_INIT"] = "1"
             cleanup.callback(os.environ.pop, "TORCH_GLOO_LAZY_INIT")
-        dist.init_process_group(lazy_backend, **arguments)
+        dist.init_process_group(lazy_backend, pg_options=options, **arguments)
     return backend
 
 

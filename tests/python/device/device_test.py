@@ -285,6 +285,31 @@ def test_offloaded_shards_need_only_nccl(tmp_path):
     assert_identical(resumed, offloaded)
 
 
+def test_node_group_connects_no_gpus_of_other_nodes():
+    """Both nodes use the same GPUs, which a communicator of all processes would reject."""
+
+    def run():
+        os.environ["LOCAL_RANK"] = str(rank() % 2)
+        torch.cuda.set_device(rank() % 2)
+        total = torch.tensor(float(rank()), device="cuda")
+        dist.all_reduce(total, group=gossamer.node_group(2))
+        return total.item()
+
+    assert launch(run, 4) == [1, 1, 5, 5]
+
+
+def test_script_can_use_all_gpus_after_node_group():
+    def run():
+        gossamer.node_group(2)
+        total = torch.tensor(float(rank()), device="cuda")
+        dist.all_reduce(total, group=dist.init_device_mesh("cuda", (2, 2)).get_group(0))
+        across_nodes = total.item()
+        dist.all_reduce(total)
+        return across_nodes, total.item()
+
+    assert launch(run, 4) == [(2, 12), (4, 12)] * 2
+
+
 def test_algorithm_state_uses_torch_allocator():
     def model_sizes_allocated():
         model = nn.Linear(256, 256, bias=False).cuda()

@@ -63,6 +63,7 @@ class ExplicitLoop:
         self._own_source = StateSource.NONE  # what resume() has found in the job's own directory
         self._completed = 0  # the largest total that steps() has run to
         self.open_total = 0  # of the steps() loop that is running
+        self.has_started = False  # whether this process has begun any loop, even one without iterations
         self.request_stop = peer.worker.request_stop
         self._signals = StopSignalHandler(
             self.request_stop, peer.run.stop_timeout_s, self._can_interrupt, self._interrupt_script
@@ -235,6 +236,7 @@ class ExplicitLoop:
 
     def start(self) -> None:
         """Continues the run, enables automatic checkpoints, and handles stop signals until leaving."""
+        self.has_started = True
         self._continue_run()
         if self._progress.rejoined:
             rng.branch(self._progress.steps)  # the script's setup may have seeded as it did for step 0

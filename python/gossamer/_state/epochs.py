@@ -140,7 +140,7 @@ class Epochs:
         self._shares_steps = False  # whether fast peers may take over the steps of slow ones with this loader
         self._tap: SamplerTap | None = None  # of the latest pass with shared steps
         self._all_gather = all_gather
-        self._is_at_start = True  # this process has neither taken a step nor begun an epoch loop
+        self._is_at_start = True  # this process has neither taken a step nor loaded the shards' lengths
         self._short_length = 0  # the steps per epoch of the processes that have one less than the others
         self._completed = 0  # the largest total that run() has reached
 
@@ -199,6 +199,8 @@ class Epochs:
         self._epoch, self._first_step, self._length = state["epoch"], state["first_step"], state["length"]
         self._division, self._offset, self._served = state["division"], state["offset"], None
         self._short_length = state.get("short_length", 0)
+        if state["process"][1] == self._world_size:
+            self._is_at_start = False
         self._random, self._saved_loader, self._digests = {}, {}, {}
         if state["process"] == [self._rank, self._world_size]:
             self._random, self._saved_loader = state["random"], state["loader"]
@@ -215,6 +217,7 @@ class Epochs:
         """Implements ``Gossip.epochs()``."""
         check_total("epochs", total, min(self._completed, self._epoch))
         self._check_owner(loader)
+        is_first_loop = not loop.has_started
         loop.start()
         if self._first_step is None:
             self._first_step = loop.step
@@ -223,7 +226,8 @@ class Epochs:
             self._shares_steps = loop.asynchronous and not _communicates(loader) and reshuffles(loader)
         if loop.asynchronous:
             loop.set_shares_dataset(shares_dataset(loader, self._world_size))
-            self._compare_lengths(loop, group or 1)
+            if is_first_loop and self._is_at_start and not loop.rejoined:
+                self._compare_lengths(group or 1)
         # A peer knows which epochs it has missed only once it is admitted, so it cannot seek before then.
         skips_epochs = loop.skips_missed_epochs and _exact_length(loader) > 0
         if not skips_epochs and not _can_skip_indices(loader):
@@ -250,15 +254,14 @@ class Epochs:
                 self._end(loop.step)
                 self._served = None  # the loader's state would continue the abandoned epoch
 
-    def _compare_lengths(self, loop: ExplicitLoop, group: int) -> None:
+    def _compare_lengths(self, group: int) -> None:
         """Finds out whether the shards differ by one step, as those of an even split can.
 
-        Asynchronous peers wait for each other only at the start. One that joins later loads the result.
+        Collective. Only at the start are all asynchronous peers at the same place, so one that resumes or
+        joins later loads the result.
         """
-        if self._is_at_start and not loop.rejoined:
-            lengths = self._all_gather(math.ceil(_exact_length(self._loader) / group)).values()
-            self._short_length = min(lengths) if max(lengths) == min(lengths) + 1 else 0
-        self._is_at_start = False
+        lengths = self._all_gather(math.ceil(_exact_length(self._loader) / group)).values()
+        self._short_length = min(lengths) if max(lengths) == min(lengths) + 1 else 0
 
     def _steps_of(self, loader: Any, group: int) -> int:
         """Returns the steps of an epoch, or 0. A short shard is padded if the peers share the steps."""

@@ -207,3 +207,35 @@ def test_uneven_shares_of_one_dataset_are_not_reported(capfd):
     (fast,), (slow,) = batches_by_epoch(None, 1, make_loader=make_loader)
     assert len(fast) > 2 * len(slow)
     assert "% of all steps" not in capfd.readouterr().err
+
+
+@pytest.mark.long_except("6-0")
+@pytest.mark.parametrize(("warm_up", "extra_samples"), [(6, 0), (2, 1), (0, 1)])
+def test_job_resumes_with_peers_in_different_loops(warm_up, extra_samples, tmp_path):
+    def run(fails):
+        optimizer = sgd(model := scalar_model())
+
+        def take_step():
+            if fails and gossip.rank == 0 and gossip.step >= 6:
+                raise RuntimeError("preempted")
+            model(torch.ones(1, 1) + gossip.rank).sum().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+
+        with gossamer.join(model, optimizer, "ad-psgd", checkpoint={"every": "1 steps"}) as gossip:
+            gossip.resume(tmp_path)
+            resumed_at = gossip.step
+            if resumed_at < warm_up:
+                for _ in gossip.steps(warm_up):
+                    take_step()
+            loader = DataLoader(range(40 + extra_samples * gossip.rank), 4, shuffle=True)
+            for _, batches in gossip.epochs(loader, 1):
+                for _ in batches:
+                    take_step()
+            return resumed_at, gossip.step
+
+    network = {"compute": "100 ms", "stragglers": [{"peer": 1, "factor": 3}]}
+    with pytest.raises(Exception, match="preempted"):
+        gossamer.simulate(lambda: run(True), 2, network=network)
+    resumed_at, ended_at = zip(*gossamer.simulate(lambda: run(False), 2, network=network).values, strict=True)
+    assert max(resumed_at) > 0 and min(ended_at) >= warm_up + 10

@@ -205,3 +205,20 @@ def test_other_frameworks_warn_that_they_do_not_share_steps(entry_point, tmp_pat
     )
     assert len(first.losses) == len(second.losses) > 2
     assert "".join(capfd.readouterr()).count(SLOWEST_DECIDES) == 1
+
+
+@pytest.mark.long
+def test_sampler_may_overestimate_its_length(tmp_path, monkeypatch):
+    class Packed:
+        def __len__(self):
+            return 10
+
+        def __iter__(self):
+            return iter(torch.randperm(4).view(-1, 1).tolist())
+
+    def make_loader(trainer):
+        return DataLoader(trainer.train_dataset, batch_sampler=Packed())
+
+    monkeypatch.setattr(GossipTrainer, "get_train_dataloader", make_loader)
+    events, *_ = run(tmp_path, num_train_epochs=3)
+    assert list(events) == [expected_events(0, 30, 10)] * 2

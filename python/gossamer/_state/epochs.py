@@ -423,11 +423,12 @@ class Epochs:
                 continue
             if not loop.confirm_iteration():
                 return
-            if not (batches := current.take(loop.step)):
-                current.finish()
-                at_start = self._random
-                current = self._begin_shared_pass(0, group, range(loop.step, end))
-                self._random = at_start
+            batches = current.take(loop.step)
+            if not batches:
+                current = self._begin_further_pass(current, group, range(loop.step, end))
+                batches = current.take(loop.step)
+            if not batches:  # len() is too high, as for packed batches, so that pass has skipped all of them
+                current = self._begin_further_pass(current, group, range(loop.step, loop.step + length))
                 batches = current.take(loop.step)
             if not batches:
                 raise ConfigError(
@@ -445,6 +446,13 @@ class Epochs:
         assert self._tap is not None
         count = _exact_length(self._remaining_loader()) - skipped
         return SharedPass(batches, self._tap, count, group or 1, steps)
+
+    def _begin_further_pass(self, previous: SharedPass, group: int | None, steps: range) -> SharedPass:
+        previous.finish()
+        at_start = self._random
+        further = self._begin_shared_pass(0, group, steps)
+        self._random = at_start
+        return further
 
     def _leave_shared_pass(self) -> None:
         """Makes the next epoch's order independent of how many batches this peer has read.

@@ -6,6 +6,7 @@ steps of which they hear nothing, and a slow one announces several values after 
 """
 
 import contextlib
+import itertools
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -106,6 +107,8 @@ class SharedSteps:
                 remaining = min(remaining, len(steps) * group)
             self._pass = SharedPass(batches, SamplerTap(self._pass_loader), remaining, group, steps)
         selected = self._pass.take(step)
+        if not selected and not self._pass_steps:  # len() is too high, so the pass has skipped all batches
+            selected = list(itertools.islice(self._loader, count))
         return iter(selected), len(selected)
 
     def _end_pass(self) -> None:

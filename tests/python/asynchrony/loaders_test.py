@@ -239,3 +239,16 @@ def test_job_resumes_with_peers_in_different_loops(warm_up, extra_samples, tmp_p
         gossamer.simulate(lambda: run(True), 2, network=network)
     resumed_at, ended_at = zip(*gossamer.simulate(lambda: run(False), 2, network=network).values, strict=True)
     assert max(resumed_at) > 0 and min(ended_at) >= warm_up + 10
+
+
+def test_sampler_may_overestimate_its_length():
+    class Packed:
+        def __len__(self):
+            return 10
+
+        def __iter__(self):
+            return iter(torch.randperm(8).view(-1, 1).tolist())
+
+    fast, slow = batches_by_epoch(None, 20, make_loader=lambda _: DataLoader(DATA, batch_sampler=Packed()))
+    assert len(fast) == len(slow) == 20
+    assert sum(map(len, fast + slow)) == pytest.approx(2 * 20 * 10, abs=10)

@@ -722,3 +722,15 @@ def test_membership_changes_between_rendezvous_and_training(algorithm, fate, tmp
         for index in range(3 if fate == "fails" else 4):
             wait_for('"step"', f"out/peer-{index}.jsonl")
         assert ('"failure"' in (tmp_path / "out/incidents.jsonl").read_text()) == bool(victim)
+
+
+@pytest.mark.long
+@needs_sites
+def test_stop_during_outage_saves_instead_of_rejoining(job):
+    with sites.Sites(3) as network:
+        start_on_hosts(job, network)
+        network.isolate_all()
+        for process in job.processes.values():
+            process.terminate()
+        assert job.exit_codes() == [130] * 3
+    assert len(list(Path("out/checkpoints").glob("*/peer-*.safetensors"))) >= 3

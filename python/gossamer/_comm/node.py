@@ -92,18 +92,16 @@ def _connect_on_first_use() -> Iterator[Any]:
     c10d: Any = dist.distributed_c10d
     if not torch.cuda.is_available() or not hasattr(c10d, "_nccl2_device"):
         yield None
-    elif hasattr(c10d.ProcessGroupNCCL.Options, "lazy_init"):
+        return
+    options = None
+    if hasattr(c10d.ProcessGroupNCCL.Options, "lazy_init"):  # earlier versions wait if they get no GPU
         options = c10d.ProcessGroupNCCL.Options()
         options.lazy_init = True
+    guess_device, c10d._nccl2_device = c10d._nccl2_device, lambda _: None
+    try:
         yield options
-        # Device meshes would take a bound GPU as a sign that there is a communicator to split.
-        c10d._get_default_group().bound_device_id = None
-    else:  # versions without that option wait if they are given no GPU
-        guess_device, c10d._nccl2_device = c10d._nccl2_device, lambda _: None
-        try:
-            yield None
-        finally:
-            c10d._nccl2_device = guess_device
+    finally:
+        c10d._nccl2_device = guess_device
 
 
 def _init_process_group() -> str:

@@ -285,17 +285,16 @@ def test_offloaded_shards_need_only_nccl(tmp_path):
     assert_identical(resumed, offloaded)
 
 
+@needs_fake_gpus
 def test_node_group_connects_no_gpus_of_other_nodes():
-    """Both nodes use the same GPUs, which a communicator of all processes would reject."""
+    """The first and the last node use the same GPUs, which a communicator of all processes would reject."""
 
     def run():
-        os.environ["LOCAL_RANK"] = str(rank() % 2)
-        torch.cuda.set_device(rank() % 2)
         total = torch.tensor(float(rank()), device="cuda")
         dist.all_reduce(total, group=gossamer.node_group(2))
         return total.item()
 
-    assert launch(run, 4) == [1, 1, 5, 5]
+    assert launch(run, 6) == [1, 1, 5, 5, 9, 9]
 
 
 def test_script_can_use_all_gpus_after_node_group():

@@ -96,7 +96,8 @@ class SharedSteps:
 
     def select_batches(self, batches: Iterator[Any], count: int) -> tuple[Iterator[Any], int]:
         """Takes the Trainer's iterator and number of batches for a step, and returns those to use instead."""
-        if not has_length(self._loader):
+        is_stream = not has_length(self._loader)
+        if is_stream:
             return batches, count
         step = self._trainer.state.global_step
         if self._pass is None:

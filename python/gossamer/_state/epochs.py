@@ -198,7 +198,7 @@ class Epochs:
         """Another process's random and loader state is not loaded, as both would draw the same batches."""
         self._epoch, self._first_step, self._length = state["epoch"], state["first_step"], state["length"]
         self._division, self._offset, self._served = state["division"], state["offset"], None
-        self._short_length = state.get("short_length", 0)
+        self._short_length = state["short_length"]
         if state["process"][1] == self._world_size:
             self._is_at_start = False
         self._random, self._saved_loader, self._digests = {}, {}, {}

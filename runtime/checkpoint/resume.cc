@@ -3,7 +3,6 @@
 #include <fmt/format.h>
 
 #include <algorithm>
-#include <bit>
 #include <cmath>
 #include <cstring>
 #include <map>
@@ -11,7 +10,7 @@
 #include <sstream>
 
 #include "base/message.h"
-#include "kernels/codes.h"
+#include "kernels/device/convert_kernels.h"
 #include "runtime/checkpoint/checkpoint.pb.h"
 
 namespace gossamer {
@@ -32,6 +31,16 @@ void store_as(std::byte* to, Value value) {
   std::memcpy(to, &converted, sizeof converted);
 }
 
+template <bool kIsBf16>
+double load_16bit(const std::byte* from) {
+  return device::decode_16bit(kIsBf16, load_as<std::uint16_t>(from));
+}
+
+template <bool kIsBf16>
+void store_16bit(std::byte* to, double value) {
+  store_as<std::uint16_t>(to, device::Store16Bit{.bf16 = kIsBf16}.encode(static_cast<float>(value), 0));
+}
+
 struct FloatFormat {
   std::string_view dtype;
   std::size_t size;
@@ -39,17 +48,13 @@ struct FloatFormat {
   void (*store)(std::byte*, double);
 };
 
+constexpr FloatFormat kDoubleFormat{"F64", 8, load_as<double>, store_as<double, double>};
 constexpr FloatFormat kFloatFormats[] = {
-    {"F64", 8, load_as<double>, store_as<double, double>},
+    kDoubleFormat,
     {"F32", 4, [](const std::byte* from) -> double { return load_as<float>(from); }, store_as<float, double>},
     {"C64", 4, [](const std::byte* from) -> double { return load_as<float>(from); }, store_as<float, double>},
-    {"BF16", 2,
-     [](const std::byte* from) -> double {
-       return std::bit_cast<float>(std::uint32_t{load_as<std::uint16_t>(from)} << 16);
-     },
-     [](std::byte* to, double value) { store_as<std::uint16_t>(to, to_bf16(static_cast<float>(value))); }},
-    {"F16", 2, [](const std::byte* from) -> double { return from_half(load_as<std::uint16_t>(from)); },
-     [](std::byte* to, double value) { store_as<std::uint16_t>(to, to_half(static_cast<float>(value))); }}};
+    {"BF16", 2, load_16bit<true>, store_16bit<true>},
+    {"F16", 2, load_16bit<false>, store_16bit<false>}};
 
 // Returns null for a type that cannot be averaged.
 const FloatFormat* float_format(const StateTensor& tensor) {
@@ -274,10 +279,10 @@ class StartReader {
   // An element that is finite in only some replicas, as in an attention mask, gets the mean of those.
   Result<> average(const std::vector<SavedReplica>& replicas, const StateTensor& tensor,
                    const FloatFormat& format, std::span<std::byte> mean, TransferTracker::Scope& progress) {
-    std::set<PeerId> readers;
+    std::map<PeerId, std::size_t> replicas_by_reader;
     std::vector<std::pair<const StateFile*, const std::byte*>> inputs;
     for (const SavedReplica& replica : replicas) {
-      readers.insert(replica.reader);
+      ++replicas_by_reader[replica.reader];
       if (replica.reader != peers_.rank()) continue;
       const StateFile& file = files_.at(replica.id);
       const auto& tensors = file.state().tensors;
@@ -304,10 +309,9 @@ class StartReader {
             local[i] += term(format.load(data + (begin + i) * format.size));
           file->release_pages();
         }
-        for (const PeerId reader : readers) {
-          std::vector<double> partial = local;
-          GOSSAMER_TRY(peers_.broadcast(std::as_writable_bytes(std::span(partial)), reader));
-          for (std::size_t i = 0; i < size; ++i) sum[i] += partial[i];
+        for (const auto& [reader, terms] : replicas_by_reader) {
+          // A single term is exact in the tensor's own type, which saves half or more of the traffic.
+          GOSSAMER_TRY(add_partial_sum(reader, local, terms == 1 ? format : kDoubleFormat, sum));
         }
         return sum;
       };
@@ -321,6 +325,17 @@ class StartReader {
       }
       for (std::size_t i = 0; i < size; ++i) format.store(&mean[(begin + i) * format.size], means[i]);
     }
+    return {};
+  }
+
+  // Adds the `local` values of `reader`, which it sends in `format`, to the `sum` of every peer.
+  Result<> add_partial_sum(PeerId reader, std::span<const double> local, const FloatFormat& format,
+                           std::span<double> sum) {
+    std::vector<std::byte> sent(sum.size() * format.size);
+    // A broadcast skips the peers that have the same bytes, so frozen tensors are not sent.
+    for (std::size_t i = 0; i < sum.size(); ++i) format.store(&sent[i * format.size], local[i]);
+    GOSSAMER_TRY(peers_.broadcast(sent, reader));
+    for (std::size_t i = 0; i < sum.size(); ++i) sum[i] += format.load(&sent[i * format.size]);
     return {};
   }
 

@@ -82,6 +82,47 @@ def test_evaluation_and_checkpoints_have_one_averaging_rule():
     launch(second, 2, "resume")
 
 
+@pytest.mark.parametrize("disks", ["aaa", "abb", "abc"])
+@pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float32, torch.float64], ids=str)
+def test_saved_models_have_the_same_average_in_every_dtype_and_on_any_disks(dtype, disks):
+    values, expected = BUFFERS["bias"]
+
+    def run(saves):
+        model = nn.Linear(1, 1)
+        model.register_buffer("offsets", torch.full((2,), 5, dtype=dtype))
+        with gossamer.join(model, None, algorithm="d-psgd", out=None) as gossip:
+            if saves:
+                model.offsets.copy_(torch.tensor(values[gossip.rank]))
+                gossip.save(disks[gossip.rank])
+            else:
+                gossip.start_from(disks[gossip.rank])
+            return model.offsets.tolist()
+
+    gossamer.simulate(lambda: run(saves=True), 3)
+    assert gossamer.simulate(lambda: run(saves=False), 3).values == [expected] * 3
+
+
+@pytest.mark.parametrize(("weights", "transfers"), [([1, 1], 0), ([1, 3], 2)])
+def test_models_on_local_disks_are_sent_in_their_own_dtype_and_only_if_they_differ(weights, transfers):
+    def run(saves):
+        model = nn.ParameterList([torch.zeros(250_000)])
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        with gossamer.join(model, optimizer, algorithm="d-psgd", out=None) as gossip:
+            if saves:
+                model[0].data.fill_(weights[gossip.rank])
+                gossip.save(f"disk-{gossip.rank}")
+            else:
+                gossip.start_from(f"disk-{gossip.rank}")
+            optimizer.step()
+
+    def simulated_seconds(saves):
+        network = {"nic_bandwidth": "8 Mbit/s"}  # one model per second
+        return gossamer.simulate(lambda: run(saves), 2, network=network).runs.seconds.item()
+
+    without_loading = simulated_seconds(saves=True)
+    assert simulated_seconds(saves=False) - without_loading == pytest.approx(transfers, abs=0.1)
+
+
 @pytest.mark.filterwarnings("ignore:the mask")
 def test_simulated_evaluation_has_the_same_averaging_rule():
     def run():

@@ -39,6 +39,10 @@ sanitized = get_option('b_sanitize') != 'none'
 if sanitized
   add_project_arguments(cpp.get_supported_arguments('-Wno-tsan', '-Wno-maybe-uninitialized'), language: 'cpp')
 endif
+# These releases warn about every assignment of one element to a vector, as in `shape = {size}`.
+if cpp.get_id() == 'gcc' and cpp.version().version_compare('>=12.4') and cpp.version().version_compare('<13')
+  add_project_arguments('-Wno-array-bounds', language: 'cpp')
+endif
 
 # Parsing headers dominates compile time, so libraries use unity builds. Names in anonymous namespaces must
 # therefore be unique within a library.

@@ -189,9 +189,9 @@ void read_family(const YamlMap& map, GraphSpec* graph) {
     const NumberRange range{.min = option.min, .max = option.max};
     const CountRange counts{static_cast<std::uint64_t>(option.min), static_cast<std::uint64_t>(option.max)};
     switch (option.kind) {
-      case Kind::flag: values.push_back(given.boolean() ? 1.0 : 0.0); break;
-      case Kind::count: values.push_back(static_cast<double>(given.count(counts))); break;
-      case Kind::real: values.push_back(given.number(range)); break;
+      case Kind::flag: values = {given.boolean() ? 1.0 : 0.0}; break;
+      case Kind::count: values = {static_cast<double>(given.count(counts))}; break;
+      case Kind::real: values = {given.number(range)}; break;
       case Kind::counts:
         for (const auto& item : given.items()) values.push_back(static_cast<double>(item.count(counts)));
         break;

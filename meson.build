@@ -52,6 +52,9 @@ control_code = unity + ['optimization=1']
 # Spurious in unity builds.
 add_project_arguments(cpp.get_supported_arguments('-Wno-subobject-linkage'), language: 'cpp')
 
+# Before glibc 2.34, dlopen(), shm_open() and the threads are not part of libc.
+add_project_link_arguments('-ldl', '-lrt', '-pthread', language: 'cpp')
+
 threads_dep = dependency('threads')
 
 # All missing dependencies are reported at once, with their packages in Debian and Ubuntu.

@@ -3,7 +3,7 @@ base_lib = static_library('gossamer_base',
   'reserved_port.cc', 'result.cc', 'yaml.cc', 'yaml_node.cc', 'cuda_driver.cc', 'dynamic_library.cc',
   'environment.cc', 'host_memory.cc', 'interfaces.cc', 'process_watcher.cc', 'text.cc', 'version.cc',
   cpp_args: '-DGOSSAMER_VERSION="@0@"'.format(meson.project_version()),
-  include_directories: root_inc, dependencies: [fmt_dep, spdlog_dep, threads_dep, yaml_dep, dependency('dl')],
+  include_directories: root_inc, dependencies: [fmt_dep, spdlog_dep, threads_dep, yaml_dep],
   override_options: control_code)
 base_dep = declare_dependency(link_with: base_lib, include_directories: root_inc,
   dependencies: [fmt_dep, protobuf_dep, threads_dep])

@@ -9,7 +9,7 @@ topologies_lib = static_library('gossamer_topologies',
   'analysis/prediction.cc', 'analysis/step_time.cc',
   embed.process('assets/convert_graph.py', 'assets/topology.css'),
   include_directories: root_inc,
-  dependencies: [base_dep, fmt_dep, eigen_dep.as_system(), json_dep.as_system(), boost_dep, dependency('dl')],
+  dependencies: [base_dep, fmt_dep, eigen_dep.as_system(), json_dep.as_system(), boost_dep],
   # Eigen's assertions are slow to compile.
   cpp_args: sanitized ? [] : '-DEIGEN_NO_DEBUG',
   override_options: control_code)

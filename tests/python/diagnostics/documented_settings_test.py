@@ -89,7 +89,7 @@ def test_arguments_of_join(key, value, tmp_path, monkeypatch):
         return
     expected = {
         # The default leaves the length of its exact start to the run's plan.
-        "'auto'": {"algorithm": "one-bit-gossip", "exact_steps": None}
+        "'auto'": {"algorithm": "one-bit-gossip", "exact_steps": "auto"}
         if key == "algorithm"
         else {key: value},
         "'config.yaml'": {"algorithm": "sgp"},

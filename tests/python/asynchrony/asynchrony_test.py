@@ -752,7 +752,7 @@ def draw_job(seed):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seeds", [range(12), *long(range(12, 200))], ids=str)
+@pytest.mark.parametrize("seeds", [range(first, first + 20) for first in range(0, 200, 20)], ids=str)
 def test_generated_jobs_count_their_work_and_keep_the_mean(seeds, tmp_path):
     def run():
         session = gossamer.Session(model := numpy.zeros(16, numpy.float32))

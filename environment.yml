@@ -27,7 +27,7 @@ dependencies:
   - libboost-headers
   - libfabric=1.22  # later packages have no headers
   - libhwloc
-  - libhwy
+  - libhwy=1.4  # tools/wheel depends on its imports
   - libprotobuf=3.21.9
   - libxml2-devel  # without it, pkg-config does not find hwloc
   - nlohmann_json

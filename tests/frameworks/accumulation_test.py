@@ -1,6 +1,8 @@
 """Steps that consist of several batches or backward passes, compared with the same framework under DDP."""
 
 import contextlib
+import itertools
+import math
 
 import pytest
 import torch
@@ -55,6 +57,9 @@ def accumulate(loop, samples, stop_at=None, **settings):
             history.append((accelerator.sync_gradients, len(gathered)))
             if len(history) == stop_at:
                 accelerator.gossip.request_stop()
+    if is_asynchronous:
+        assert accelerator.gossip.step == 2 * math.ceil(len(loader) / WINDOW)
+        assert accelerator.gossip.stats()["steps_taken"] == sum(ends_step for ends_step, _ in history)
     accelerator.end_training()
     return module.weight.detach().clone(), history
 
@@ -75,9 +80,14 @@ def test_accumulate_steps_as_under_ddp_and_resumes(loop, samples):
 @pytest.mark.long
 @pytest.mark.parametrize("loop", ["lists", "batches"])
 def test_asynchronous_peers_accumulate(loop):
-    results = launch(accumulate, 2, loop, 4 * 31, algorithm="ad-psgd")
-    steps = sum(ends_step for _, history in results for ends_step, _ in history)
-    assert steps >= 2 * 2 * 11
+    """A pass has ten whole windows and one batch. How many of them a peer uses depends on the timing."""
+    windows = []
+    for _, history in launch(accumulate, 2, loop, 4 * 31, algorithm="ad-psgd"):
+        ends = [index + 1 for index, (ends_step, _) in enumerate(history) if ends_step]
+        assert ends[-1] == len(history)
+        windows += [end - begin for begin, end in itertools.pairwise([0, *ends])]
+    assert set(windows) <= {WINDOW, 1}
+    assert windows.count(WINDOW) > windows.count(1)
 
 
 def chunked_loss(model, inputs, chunks, place):

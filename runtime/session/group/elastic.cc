@@ -294,7 +294,7 @@ std::vector<PeerId> Elastic::earlier_members() const {
   std::vector<PeerId> members;
   for (PeerId peer = 0; peer < earlier.size(); ++peer)
     if (peer != self_ && earlier[peer] != 0 && view().has(peer, earlier[peer])) members.push_back(peer);
-  std::ranges::stable_partition(members, [this](PeerId peer) { return peer == donor(); });
+  std::stable_partition(members.begin(), members.end(), [this](PeerId peer) { return peer == donor(); });
   return members;
 }
 

@@ -38,5 +38,6 @@ dependencies:
   - yaml-cpp=0.8
   - zlib
   # Tests
+  - binutils  # the compiler brings readelf and nm only under other names
   - gmock
   - gtest

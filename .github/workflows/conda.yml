@@ -25,7 +25,7 @@ jobs:
         with:
           environment-file: environment.yml
       - run: examples/quickstart
-      - run: pip install torch
+      - run: pip install torch pandas pyyaml
       - run: tests/packaging/check-install
       - run: CI=false tests/run  # skips the tests that need system packages
 

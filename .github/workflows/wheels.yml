@@ -12,7 +12,7 @@ permissions:
 jobs:
   wheel:
     runs-on: ubuntu-24.04
-    timeout-minutes: 45
+    timeout-minutes: 90
     strategy:
       fail-fast: false
       matrix:
@@ -24,7 +24,7 @@ jobs:
       - uses: actions/setup-python@v5
         with:
           python-version: ${{ matrix.python }}
-      - run: python -m venv .venv && .venv/bin/pip install wheelhouse/*.whl torch
+      - run: python -m venv .venv && .venv/bin/pip install wheelhouse/*.whl torch pandas pyyaml
       - run: tests/packaging/check-install
       - uses: actions/upload-artifact@v4
         with:

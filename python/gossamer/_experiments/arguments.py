@@ -14,6 +14,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from .._runtime.errors import ConfigError
+from .._runtime.memory_file import open_memory_file
 
 # Smaller arrays are simply copied, and their tensors stay resizable.
 _MIN_MAPPED_BYTES = 1 << 16
@@ -33,7 +34,7 @@ class PrivateCall:
 
     def __init__(self, function: Callable[..., Any], arguments: Mapping[str, Any]) -> None:
         arguments = {**_default_arguments(function), **arguments}
-        self._file = open(os.memfd_create("gossamer-arguments"), "w+b")  # noqa: SIM115 (see close())
+        self._file = open_memory_file("gossamer-arguments")
         self._objects: list[Any] = []  # code and storages, which the pickle refers to by their position
         self._positions: dict[int, int] = {}
         self._storage_ranges: dict[int, slice] = {}  # in the file, by position

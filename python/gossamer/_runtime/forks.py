@@ -13,6 +13,7 @@ from typing import NoReturn
 
 from . import rng
 from .errors import ConfigError
+from .memory_file import open_memory_file
 
 # The search path comes first, because the package itself may be found only through it.
 _BOOTSTRAP = """
@@ -59,7 +60,7 @@ def in_new_interpreter(function: Callable[[], object]) -> Callable[[], NoReturn]
     message = sys.path, sys.argv, script, by_value((function, rng.get_state(with_gpu=False)))
 
     def replace_process() -> NoReturn:
-        with open(os.memfd_create("gossamer"), "w+b") as file:
+        with open_memory_file("gossamer") as file:
             pickle.dump(message, file)
             file.seek(0)
             for descriptor in os.listdir("/proc/self/fd"):

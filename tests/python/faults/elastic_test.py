@@ -1,8 +1,9 @@
 """Elastic PyTorch jobs: collectives, joining peers, and checkpoints after signals and failures."""
 
+import contextlib
 import functools
 import itertools
-import multiprocessing.connection
+import multiprocessing
 import os
 import shutil
 import signal
@@ -395,19 +396,21 @@ def test_quorum_loss_saves_progress(survivors):
         job = Job(out="out", timeouts={"heartbeat": "4 s", "rejoin": "6 s"})
         job.train(12)
         job.gossip.barrier()
-        victims = [os.pidfd_open(pids[peer]) for peer in range(4) if peer not in survivors]
+        victims = [psutil.Process(pids[peer]) for peer in range(4) if peer not in survivors]
         trained.wait()
         if rank() not in survivors:
             signal.raise_signal(signal.SIGSTOP)
         # A victim that still answered after the first failure would leave a majority of each successive view.
         if rank() == survivors[0]:
-            processes = [psutil.Process(pids[peer]) for peer in range(4) if peer not in survivors]
-            while any(process.status() != psutil.STATUS_STOPPED for process in processes):
+            while any(victim.status() != psutil.STATUS_STOPPED for victim in victims):
                 time.sleep(0.01)
-            for process in processes:
-                process.kill()
+            for victim in victims:
+                victim.kill()
         for victim in victims:
-            multiprocessing.connection.wait([victim])
+            with contextlib.suppress(psutil.NoSuchProcess):
+                # Its sockets stay open until its last thread has ended.
+                while victim.status() != psutil.STATUS_ZOMBIE or victim.num_threads() > 1:
+                    time.sleep(0.01)
         while True:
             completed[rank()] = job.gossip.step
             job.train()

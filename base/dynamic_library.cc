@@ -4,6 +4,7 @@
 #include <link.h>
 
 #include <csignal>
+#include <cstdlib>
 #include <mutex>
 #include <system_error>
 
@@ -37,13 +38,23 @@ class SignalHandlerGuard {
 // Serializes loading, so that one thread cannot save and restore handlers installed by another thread's load.
 std::mutex loader_mutex;
 
+// Activating a conda environment does not add its libraries to the loader's search path.
+std::vector<std::string> with_conda_paths(const std::vector<std::string>& candidates) {
+  const char* const prefix = std::getenv("CONDA_PREFIX");
+  if (prefix == nullptr || !std::filesystem::path(prefix).is_absolute()) return candidates;
+  std::vector<std::string> all = candidates;
+  for (const std::string& name : candidates)
+    if (name.find('/') == std::string::npos) all.push_back(std::string(prefix) + "/lib/" + name);
+  return all;
+}
+
 }  // namespace
 
 Result<DynamicLibrary> DynamicLibrary::open(const std::vector<std::string>& candidates) {
   const std::lock_guard lock(loader_mutex);
   const SignalHandlerGuard guard;
   std::string error;
-  for (const std::string& candidate : candidates) {
+  for (const std::string& candidate : with_conda_paths(candidates)) {
     if (void* handle = ::dlopen(candidate.c_str(), RTLD_NOW | RTLD_LOCAL)) return DynamicLibrary(handle);
     if (error.empty()) error = ::dlerror();
   }

@@ -14,8 +14,8 @@ namespace gossamer {
 class DynamicLibrary {
  public:
   // Loads the first of `candidates` that dlopen() accepts. Each is a path, or a name for the loader's normal
-  // search, which reuses a copy that is already in the process. Signal handlers that the library installs
-  // while loading are reverted. Thread-safe.
+  // search, which reuses a copy that is already in the process. If all fail, the names are also tried in
+  // $CONDA_PREFIX/lib. Signal handlers that the library installs while loading are reverted. Thread-safe.
   // Errors: unsupported, with the loader's message for the first candidate.
   static Result<DynamicLibrary> open(const std::vector<std::string>& candidates);
 

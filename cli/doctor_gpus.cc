@@ -25,7 +25,10 @@ Finding describe_gpus(std::vector<Gpu> visible, const std::optional<std::vector<
   } else {
     finding.detail = fmt::format("{}, assigned round-robin by local rank; a peer started here uses GPU {}",
                                  visible.size(), local_rank % visible.size());
-    if (!on_bus) finding.remedy = "to show the closest NIC of each GPU, install libhwloc-dev and rebuild";
+    if (!on_bus)
+      finding.remedy =
+          "to show the closest NIC of each GPU, install hwloc 2; a build from source also needs its headers "
+          "(libhwloc-dev)";
   }
   bool far = false;
   for (std::size_t i = 0; i < visible.size(); ++i) {

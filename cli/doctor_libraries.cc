@@ -77,8 +77,8 @@ Finding find_libfabric() {
             .state = State::missing,
             .detail = "not installed, or not included in this build",
             .remedy =
-                "for fabrics that UCX does not support, install libfabric1 and build with "
-                "-Dlibfabric=enabled, which needs libfabric-dev (1.17 or later)"};
+                "for fabrics that UCX does not support, install libfabric 1.17 or later (libfabric1); a "
+                "build from source also needs its headers (libfabric-dev)"};
   Finding finding{.name = "libfabric", .detail = ofi_version() + ", host memory", .items = ofi_providers()};
   // GPU memory support depends on how libfabric was built, and only registering memory reveals it.
   if (const auto device = make_cuda_memory()) {

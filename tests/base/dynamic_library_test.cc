@@ -3,6 +3,9 @@
 #include <gtest/gtest.h>
 
 #include <csignal>
+#include <cstdlib>
+
+#include "tests/base/temp_dir.h"
 
 namespace gossamer::dynamic_library_test {
 namespace {
@@ -19,6 +22,20 @@ TEST(DynamicLibrary, ReportsFirstFailure) {
   ASSERT_FALSE(library);
   EXPECT_EQ(library.error().code, Errc::unsupported);
   EXPECT_TRUE(library.error().message.starts_with("libabsent.so.2: ")) << library.error().message;
+}
+
+TEST(DynamicLibrary, FallsBackToTheCondaEnvironment) {
+  const test::TempDir prefix;
+  const auto directory = std::filesystem::path(prefix.path()) / "lib";
+  std::filesystem::create_directory(directory);
+  std::filesystem::copy_file(SIGNAL_LIBRARY, directory / "libonly-in-conda.so");
+  EXPECT_FALSE(DynamicLibrary::open({"libonly-in-conda.so"}));
+
+  ::setenv("CONDA_PREFIX", directory.parent_path().c_str(), 1);
+  EXPECT_TRUE(
+      DynamicLibrary::open({"libonly-in-conda.so", "libm.so.6"}).value().path().ends_with("/libm.so.6"));
+  EXPECT_TRUE(DynamicLibrary::open({"libonly-in-conda.so"}));
+  ::unsetenv("CONDA_PREFIX");
 }
 
 TEST(DynamicLibrary, ListsMissingSymbols) {

@@ -151,6 +151,8 @@ def test_wheel_contents(wheel):
     assert not [name for name in names if "libgossamer" in name]
     # Bundled copies would lack their RDMA plugins.
     assert not [name for name in names if "libuc" in name or "libfabric" in name]
+    if any("libcrypto" in name for name in names):
+        assert any("/licenses/third-party/openssl" in name for name in names)
 
 
 def test_commands(installed, tmp_path):

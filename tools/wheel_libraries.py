@@ -1,0 +1,106 @@
+"""The steps of tools/wheel that concern the third-party libraries of the active conda environment.
+
+Usage:
+    wheel_libraries.py patch DIRECTORY   writes the copies that the wheel bundles instead of the originals
+    wheel_libraries.py license WHEEL     adds the libraries' licenses, before auditwheel bundles them
+    wheel_libraries.py check WHEEL       fails if the finished wheel still refers to the environment
+"""
+
+import importlib.metadata
+import json
+import os
+import shutil
+import sys
+import zipfile
+from pathlib import Path
+
+import lief
+
+PREFIX = Path(os.environ["CONDA_PREFIX"])
+# The conda packages that are bundled or compiled in.
+PACKAGES = [
+    "cli11",
+    "cpp-expected",
+    "eigen",
+    "fmt",
+    "libboost-headers",
+    "libhwy",
+    "libprotobuf",
+    "nlohmann_json",
+    "openssl",
+    "spdlog",
+    "xxhash",
+    "yaml-cpp",
+]
+NOTICE = """\
+These libraries are part of this wheel. conda-forge and PyPI say where to get their sources.
+Two binaries were modified: one import of Highway is optional, and OpenSSL has other default directories.
+"""
+
+
+def patch_highway(directory: Path) -> None:
+    """Makes an import from the libgcc of GCC 12 optional, because manylinux_2_28 lacks it.
+
+    Highway needs that function to print fp16 vectors. Gossamer only asks it for the CPU's features.
+    """
+    library = lief.ELF.parse(PREFIX / "lib/libhwy.so.1")
+    symbol = library.get_dynamic_symbol("__extendhfdf2")
+    symbol.binding = lief.ELF.Symbol.BINDING.WEAK
+    symbol.symbol_version.as_global()
+    library.find_version_requirement("libgcc_s.so.1").remove_aux_requirement("GCC_12.0.0")
+    library.write(str(directory / "libhwy.so.1"))
+
+
+def patch_openssl(directory: Path) -> None:
+    """Moves OpenSSL's default directories from the environment to /usr.
+
+    Its configuration can load modules, so whoever owns that path could run code in the jobs of all users.
+    """
+    old = bytes(PREFIX)
+    new = b"/usr".ljust(len(old), b"/")  # the offsets in the binary must not change
+    library = (PREFIX / "lib/libcrypto.so.3").read_bytes()
+    (directory / "libcrypto.so.3").write_bytes(library.replace(old, new))
+    shutil.copy(PREFIX / "lib/libssl.so.3", directory)  # it uses the libcrypto of its own directory
+
+
+def patch(directory: Path) -> None:
+    patch_highway(directory)
+    patch_openssl(directory)
+
+
+def read_licenses() -> dict[str, bytes]:
+    """Returns the texts by their relative paths."""
+    texts = {"NOTICE": NOTICE.encode()}
+    for package in PACKAGES:
+        [record] = PREFIX.glob(f"conda-meta/{package}-[0-9]*.json")
+        directory = Path(json.loads(record.read_text())["extracted_package_dir"], "info/licenses")
+        if not directory.is_dir():
+            sys.exit(f"conda's package cache no longer has {directory}; remove {PREFIX}, and retry")
+        for path in directory.iterdir():
+            texts[f"{record.stem}/{path.name}"] = path.read_bytes()
+
+    nanobind = {path.name: path for path in importlib.metadata.files("nanobind")}
+    texts["nanobind/LICENSE"] = nanobind["LICENSE"].read_binary()
+    first_comment, _, _ = nanobind["robin_map.h"].read_binary().partition(b"#")
+    texts["robin-map/LICENSE"] = first_comment
+    return texts
+
+
+def add_licenses(wheel: Path) -> None:
+    """Leaves the wheel's RECORD as it is, because auditwheel writes a new one."""
+    with zipfile.ZipFile(wheel, "a") as archive:
+        [metadata] = [Path(name).parent for name in archive.namelist() if name.endswith(".dist-info/WHEEL")]
+        for name, text in read_licenses().items():
+            archive.writestr(f"{metadata}/licenses/third-party/{name}", text)
+
+
+def check(wheel: Path) -> None:
+    with zipfile.ZipFile(wheel) as archive:
+        for name in archive.namelist():
+            if bytes(PREFIX) in archive.read(name):
+                sys.exit(f"{name} refers to {PREFIX}, which may belong to another user on other hosts")
+
+
+if __name__ == "__main__":
+    step, path = sys.argv[1:]
+    {"patch": patch, "license": add_licenses, "check": check}[step](Path(path))

@@ -77,7 +77,7 @@ use_toolchain() {
   elif ! "$root/tools/setup" run; then
     [ ! -x "$python" ] || die "the Python of $environment cannot use the libraries of conda-forge instead" \
       "Install the packages above. Or deactivate that environment, remove .venv if it exists, and retry."
-    say "setup: using conda-forge instead of the system's packages"
+    say "setup: continuing despite that error, with conda-forge instead of the system's packages"
     use_own_conda_environment
   fi
 }

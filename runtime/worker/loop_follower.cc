@@ -238,7 +238,9 @@ Result<> LoopFollower::finish() {
 
   const bool may_have_decided_alone =
       group.joining() && makes_collectives_ && !current_.call_before_iteration;
-  if (!may_have_decided_alone) return {};
+  // A peer that is evicted while it finishes calls this again, after it has rejoined.
+  if (!may_have_decided_alone) may_finish_ = true;
+  if (may_finish_) return {};
   GOSSAMER_TRY_ASSIGN(const Verdict verdict, wait_for_verdict(Unit::iteration));
   if (verdict != Verdict::members_continue) return {};
   return fail(Errc::timed_out,

@@ -138,6 +138,7 @@ class LoopFollower {
   SessionState current_;
   bool makes_collectives_ = false;  // the program has made one since the run's first iteration began
   bool epochs_end_with_collectives_ = false;
+  bool may_finish_ = false;                   // the program has left its loop, and not because it was alone
   std::optional<std::uint64_t> iteration_;    // the step of the latest one
   std::set<std::uint64_t> collective_steps_;  // the recent iterations that had one; guarded like `current_`
   std::uint64_t remembered_from_ = 0;         // earlier ones have been dropped from that set

@@ -336,7 +336,7 @@ def is_stopped(process):
     return read(f"/proc/{process.pid}/stat").rpartition(") ")[2].startswith("T")
 
 
-@pytest.mark.long_except("averaging")
+@pytest.mark.long_except("others training", "averaging")
 @pytest.mark.parametrize("moment", ["others training", "others finished", "averaging"])
 def test_eviction_during_finish(job, moment):
     """Peer 0, which would write the results, is suspended until the others have evicted it."""
@@ -368,6 +368,7 @@ def test_eviction_during_finish(job, moment):
             Path("evicted").touch()
             while not incidents("join"):
                 train_in_loop(gossip, optimizer, 1)
+            train_in_loop(gossip, optimizer, 5)  # past the step at which peer 0 has returned
         gossip.finish()
         torch.save(flat(model), f"result-{rank()}")
 

@@ -115,6 +115,14 @@ def test_build_installs_command_and_package(built, tmp_path):
     run(built / "gossamer", "simulate", EXAMPLE, "--set", "trainer.epochs=1", cwd=tmp_path)
 
 
+def test_stub_is_generated_again_while_the_package_is_installed(sdist, built):
+    stub = sdist / "build/release/python/gossamer/_core.pyi"
+    expected = stub.read_text()
+    stub.unlink()
+    run("ninja", "-C", "build/release", "python/gossamer/_core.pyi", cwd=sdist)
+    assert stub.read_text() == expected
+
+
 def test_enabling_tests_recompiles_nothing(sdist, built, build_dir):
     options = (build_dir / "options.txt").read_text().splitlines()  # as tests/run has chosen them
     run(built / "meson", "setup", "--reconfigure", *options, "build/release", cwd=sdist)

@@ -6,6 +6,7 @@
 #include <csignal>
 #include <cstdlib>
 #include <mutex>
+#include <sstream>
 #include <system_error>
 
 namespace gossamer {
@@ -48,6 +49,22 @@ std::vector<std::string> with_conda_paths(const std::vector<std::string>& candid
   return all;
 }
 
+// Like dlopen(), but LD_LIBRARY_PATH also takes precedence over an RPATH. Programs from a conda environment
+// have one, which would hide the UCX or libfabric that a cluster's module has selected.
+void* open_library(const std::string& name) {
+  constexpr int kFlags = RTLD_NOW | RTLD_LOCAL;
+  const char* const search_path = ::secure_getenv("LD_LIBRARY_PATH");
+  if (search_path != nullptr && name.find('/') == std::string::npos) {
+    if (void* const loaded = ::dlopen(name.c_str(), kFlags | RTLD_NOLOAD)) return loaded;
+    std::istringstream directories(search_path);
+    for (std::string directory; std::getline(directories, directory, ':');) {
+      if (directory.empty()) continue;
+      if (void* const handle = ::dlopen((directory + "/" + name).c_str(), kFlags)) return handle;
+    }
+  }
+  return ::dlopen(name.c_str(), kFlags);
+}
+
 }  // namespace
 
 Result<DynamicLibrary> DynamicLibrary::open(const std::vector<std::string>& candidates) {
@@ -55,7 +72,7 @@ Result<DynamicLibrary> DynamicLibrary::open(const std::vector<std::string>& cand
   const SignalHandlerGuard guard;
   std::string error;
   for (const std::string& candidate : with_conda_paths(candidates)) {
-    if (void* handle = ::dlopen(candidate.c_str(), RTLD_NOW | RTLD_LOCAL)) return DynamicLibrary(handle);
+    if (void* handle = open_library(candidate)) return DynamicLibrary(handle);
     if (error.empty()) error = ::dlerror();
   }
   return fail(Errc::unsupported, error);

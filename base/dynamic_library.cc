@@ -58,8 +58,10 @@ void* open_library(const std::string& name) {
     if (void* const loaded = ::dlopen(name.c_str(), kFlags | RTLD_NOLOAD)) return loaded;
     std::istringstream directories(search_path);
     for (std::string directory; std::getline(directories, directory, ':');) {
-      if (directory.empty()) continue;
-      if (void* const handle = ::dlopen((directory + "/" + name).c_str(), kFlags)) return handle;
+      const std::string file = directory + "/" + name;
+      if (std::error_code error; directory.empty() || !std::filesystem::exists(file, error)) continue;
+      if (void* const handle = ::dlopen(file.c_str(), kFlags)) return handle;
+      break;  // the loader's own search skips a file for another architecture, and reports a damaged one
     }
   }
   return ::dlopen(name.c_str(), kFlags);

@@ -201,8 +201,8 @@ TEST(PipelinedAllReduce, StartsBeforeTheVectorIsCompleteAndCanBeAborted) {
       Vectors vectors(n, std::vector<float>(size, NAN));
       std::deque<VectorSegment> segments;
       for (PeerId peer = 0; peer < n; ++peer) {
-        const VectorView view(
-            std::span<const VectorSegment>(&segments.emplace_back(vectors[peer].data(), 0, size), 1));
+        const VectorView view(std::span<const VectorSegment>(
+            &segments.emplace_back(VectorSegment{vectors[peer].data(), 0, size}), 1));
         group[peer].engine->average({view, view, GradientFormat(), false, true, true});
       }
       std::size_t end = size;
@@ -234,7 +234,7 @@ TEST(PipelinedAllReduce, AbortsASpeculationOnVectorsOfDifferentSizes) {
   std::deque<VectorSegment> segments;
   for (PeerId peer = 0; peer < 2; ++peer) {
     const VectorView view(std::span<const VectorSegment>(
-        &segments.emplace_back(vectors[peer].data(), 0, vectors[peer].size()), 1));
+        &segments.emplace_back(VectorSegment{vectors[peer].data(), 0, vectors[peer].size()}), 1));
     group[peer].engine->average({view, view, GradientFormat(), false, true, true});
     group[peer].engine->current_average().provide(0);
   }

@@ -2,7 +2,11 @@
 
 #include <dlfcn.h>
 #include <link.h>
+#include <sys/wait.h>
+#include <unistd.h>
 
+#include <algorithm>
+#include <cerrno>
 #include <csignal>
 #include <cstdlib>
 #include <mutex>
@@ -39,13 +43,20 @@ class SignalHandlerGuard {
 // Serializes loading, so that one thread cannot save and restore handlers installed by another thread's load.
 std::mutex loader_mutex;
 
+bool is_library_name(const std::string& candidate) { return candidate.find('/') == std::string::npos; }
+
 // Activating a conda environment does not add its libraries to the loader's search path.
 std::vector<std::string> with_conda_paths(const std::vector<std::string>& candidates) {
   const char* const prefix = std::getenv("CONDA_PREFIX");
   if (prefix == nullptr || !std::filesystem::path(prefix).is_absolute()) return candidates;
-  std::vector<std::string> all = candidates;
-  for (const std::string& name : candidates)
-    if (name.find('/') == std::string::npos) all.push_back(std::string(prefix) + "/lib/" + name);
+  const auto after_names = std::find_if(candidates.rbegin(), candidates.rend(), is_library_name).base();
+  std::vector<std::string> all(candidates.begin(), after_names);
+  for (const std::string& name : candidates) {
+    const std::string file = std::string(prefix) + "/lib/" + name;
+    if (std::error_code error; is_library_name(name) && std::filesystem::exists(file, error))
+      all.push_back(file);
+  }
+  all.insert(all.end(), after_names, candidates.end());
   return all;
 }
 
@@ -54,7 +65,7 @@ std::vector<std::string> with_conda_paths(const std::vector<std::string>& candid
 void* open_library(const std::string& name) {
   constexpr int kFlags = RTLD_NOW | RTLD_LOCAL;
   const char* const search_path = ::secure_getenv("LD_LIBRARY_PATH");
-  if (search_path != nullptr && name.find('/') == std::string::npos) {
+  if (search_path != nullptr && is_library_name(name)) {
     if (void* const loaded = ::dlopen(name.c_str(), kFlags | RTLD_NOLOAD)) return loaded;
     std::istringstream directories(search_path);
     for (std::string directory; std::getline(directories, directory, ':');) {
@@ -69,11 +80,31 @@ void* open_library(const std::string& name) {
 
 }  // namespace
 
-Result<DynamicLibrary> DynamicLibrary::open(const std::vector<std::string>& candidates) {
+bool DynamicLibrary::is_rejected_in_child(const std::string& candidate, Predicate is_suitable) {
+  constexpr int kRejected = 3;
+  const pid_t child = ::fork();
+  if (child == 0) {
+    // A lock that another thread held during the fork could deadlock the child.
+    ::signal(SIGALRM, SIG_DFL);
+    ::alarm(30);
+    void* const handle = open_library(candidate);
+    ::_exit(handle != nullptr && !is_suitable(DynamicLibrary(handle)) ? kRejected : 0);
+  }
+  int status = 0;
+  while (child > 0 && ::waitpid(child, &status, 0) < 0 && errno == EINTR) {
+  }
+  return WIFEXITED(status) && WEXITSTATUS(status) == kRejected;
+}
+
+Result<DynamicLibrary> DynamicLibrary::open(const std::vector<std::string>& candidates,
+                                            Predicate is_suitable) {
   const std::lock_guard lock(loader_mutex);
   const SignalHandlerGuard guard;
   std::string error;
-  for (const std::string& candidate : with_conda_paths(candidates)) {
+  const std::vector<std::string> all = with_conda_paths(candidates);
+  for (const std::string& candidate : all) {
+    if (is_suitable != nullptr && candidate != all.back() && is_rejected_in_child(candidate, is_suitable))
+      continue;
     if (void* handle = open_library(candidate)) return DynamicLibrary(handle);
     if (error.empty()) error = ::dlerror();
   }

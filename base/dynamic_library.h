@@ -13,11 +13,19 @@ namespace gossamer {
 // function pointers stay valid after the handle is destroyed.
 class DynamicLibrary {
  public:
+  using Predicate = bool (*)(const DynamicLibrary&);
+
   // Loads the first of `candidates` that dlopen() accepts. Each is a path, or a name for the loader's normal
-  // search, which reuses a copy that is already in the process. If all fail, the names are also tried in
-  // $CONDA_PREFIX/lib. Signal handlers that the library installs while loading are reverted. Thread-safe.
-  // Errors: unsupported, with the loader's message for the first candidate.
-  static Result<DynamicLibrary> open(const std::vector<std::string>& candidates);
+  // search, which reuses a copy that is already in the process. After the last name, all names are also tried
+  // in $CONDA_PREFIX/lib. Signal handlers that the library installs while loading are reverted. Thread-safe.
+  //
+  // A library for which `is_suitable` returns false is skipped unless it is the last one, so the caller still
+  // checks the result. The predicate runs in a child process, because two versions of a library cannot share
+  // this one.
+  //
+  // Errors: unsupported, with the loader's message for the first candidate that it could not load.
+  static Result<DynamicLibrary> open(const std::vector<std::string>& candidates,
+                                     Predicate is_suitable = nullptr);
 
   // Returns a function of the library or of its dependencies, or null.
   template <class Function>
@@ -41,6 +49,7 @@ class DynamicLibrary {
 
  private:
   explicit DynamicLibrary(void* handle) : handle_(handle) {}
+  static bool is_rejected_in_child(const std::string& candidate, Predicate is_suitable);
   void* symbol(const char* name) const;
 
   void* handle_;

@@ -1,5 +1,6 @@
 #include "base/dynamic_library.h"
 
+#include <dlfcn.h>
 #include <gtest/gtest.h>
 
 #include <csignal>
@@ -36,6 +37,22 @@ TEST(DynamicLibrary, FallsBackToTheCondaEnvironment) {
       DynamicLibrary::open({"libonly-in-conda.so", "libm.so.6"}).value().path().ends_with("/libm.so.6"));
   EXPECT_TRUE(DynamicLibrary::open({"libonly-in-conda.so"}));
   ::unsetenv("CONDA_PREFIX");
+}
+
+TEST(DynamicLibrary, SkipsUnsuitableLibrariesWithoutLoadingThem) {
+  const test::TempDir directory;
+  const std::string unsuitable = std::filesystem::path(directory.path()) / "libunsuitable.so";
+  std::filesystem::copy_file(SIGNAL_LIBRARY, unsuitable);
+  const auto is_suitable = [](const DynamicLibrary& library) {
+    return library.find<bool()>("installed_handler") == nullptr;
+  };
+
+  const auto library = DynamicLibrary::open({unsuitable, "libm.so.6", "libc.so.6"}, is_suitable).value();
+  EXPECT_TRUE(library.path().ends_with("/libm.so.6")) << library.path();
+  EXPECT_EQ(::dlopen(unsuitable.c_str(), RTLD_NOW | RTLD_NOLOAD), nullptr);
+
+  // Without an alternative, the caller gets the library, and can say what is wrong with it.
+  EXPECT_EQ(DynamicLibrary::open({unsuitable}, is_suitable).value().path(), unsuitable);
 }
 
 TEST(DynamicLibrary, ListsMissingSymbols) {

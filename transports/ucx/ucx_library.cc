@@ -1,15 +1,10 @@
 #include "transports/ucx/ucx_library.h"
 
-#include <dlfcn.h>
 #include <fmt/format.h>
 #include <fmt/ranges.h>
-#include <sys/wait.h>
-#include <unistd.h>
 
 #include <algorithm>
 #include <array>
-#include <cerrno>
-#include <csignal>
 #include <cstdarg>
 #include <cstdio>
 #include <cstdlib>
@@ -32,47 +27,22 @@ constexpr const char* kInstallHint =
     "install UCX 1.13 or newer with `apt install libucx0`, `conda install -c conda-forge ucx` or "
     "`pip install libucx-cu12` (no InfiniBand support), or add its directory to LD_LIBRARY_PATH";
 
-using GetVersion = decltype(::ucp_get_version);
-
-bool is_supported(GetVersion* get_version) {
+bool is_supported(const DynamicLibrary& library) {
+  const auto get_version = library.find<decltype(::ucp_get_version)>("ucp_get_version");
   unsigned major = 0, minor = 0, release = 0;
   if (get_version != nullptr) get_version(&major, &minor, &release);
   return std::pair(major, minor) >= std::pair(1u, 13u);
 }
 
-// UCX cannot be unloaded, and two versions cannot share a process, so the check runs in a child process.
-bool is_outdated(const std::string& candidate) {
-  constexpr int kOutdated = 3;
-  const pid_t child = ::fork();
-  if (child == 0) {
-    // Locks held during the fork could deadlock the child, so set an alarm and avoid DynamicLibrary::open().
-    ::signal(SIGALRM, SIG_DFL);
-    ::alarm(30);
-    void* const handle = ::dlopen(candidate.c_str(), RTLD_LAZY | RTLD_LOCAL);
-    if (handle == nullptr) ::_exit(0);
-    ::_exit(is_supported(reinterpret_cast<GetVersion*>(::dlsym(handle, "ucp_get_version"))) ? 0 : kOutdated);
-  }
-  int status = 0;
-  while (child > 0 && ::waitpid(child, &status, 0) < 0 && errno == EINTR) {
-  }
-  return WIFEXITED(status) && WEXITSTATUS(status) == kOutdated;
-}
-
+// The installed UCX comes before the one from PyPI, which has no InfiniBand support.
 std::vector<std::string> library_candidates() {
   std::vector<std::string> candidates = {kLibraryName};
-  const auto add = [&](const std::filesystem::path& prefix) {
-    const auto file = prefix / "lib" / kLibraryName;
-    std::error_code error;
-    if (file.is_absolute() && std::filesystem::exists(file, error)) candidates.push_back(file.string());
-  };
-  if (const char* prefix = std::getenv("CONDA_PREFIX")) add(prefix);
   // The extension module is in site-packages/gossamer, and the executables are in its bin directory.
   auto package = binary_directory();
   if (package.filename() == "bin") package = package.parent_path();
-  if (package.filename() == "gossamer") add(package.parent_path() / "libucx");
-  // An old system UCX must not hide a usable one. The last candidate is checked after loading.
-  const std::string last = candidates.back();
-  std::erase_if(candidates, [&](const std::string& name) { return name != last && is_outdated(name); });
+  const auto from_pypi = package.parent_path() / "libucx" / "lib" / kLibraryName;
+  if (std::error_code error; package.filename() == "gossamer" && std::filesystem::exists(from_pypi, error))
+    candidates.push_back(from_pypi.string());
   return candidates;
 }
 
@@ -110,12 +80,12 @@ struct LoadedLibrary {
 };
 
 Result<LoadedLibrary> load_library() {
-  auto library = DynamicLibrary::open(library_candidates());
+  auto library = DynamicLibrary::open(library_candidates(), is_supported);
   if (!library)
     return fail(Errc::unsupported,
                 fmt::format("cannot load UCX ({}); {}", library.error().message, kInstallHint));
   LoadedLibrary loaded{.path = library->path()};
-  if (!is_supported(library->find<GetVersion>("ucp_get_version")))
+  if (!is_supported(*library))
     return fail(Errc::unsupported, fmt::format("the UCX at {} is too old; {}", loaded.path, kInstallHint));
 #define GOSSAMER_BIND(name) library->bind(loaded.api.name, #name);
   GOSSAMER_UCX_FUNCTIONS(GOSSAMER_BIND)

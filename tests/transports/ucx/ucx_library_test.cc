@@ -63,23 +63,30 @@ TEST_F(UcxLibrary, PrefersSystemLibrary) {
   EXPECT_EQ(fs::canonical(run(program_)), fs::canonical(system_));
 }
 
-// Tests that replace the system library through LD_LIBRARY_PATH.
+TEST_F(UcxLibrary, HonoursLibraryPath) {
+  install_pypi();
+  const std::string custom = install(system_, "path/libucp.so.0");
+  EXPECT_EQ(run(program_), custom);
+}
+
+TEST_F(UcxLibrary, SkipsOutdatedLibrary) {
+  const std::string outdated = install(OUTDATED_UCX, "path/libucp.so.0");
+  EXPECT_THAT(run(program_), HasSubstr(outdated + " is too old; install UCX 1.13 or newer"));
+  const std::string pypi = install_pypi();
+  EXPECT_EQ(run(program_), pypi);
+}
+
+// Tests of a host without a system library.
 class UcxFallback : public UcxLibrary {
  protected:
   void SetUp() override {
     UcxLibrary::SetUp();
     if (IsSkipped() || HasFailure()) return;
-    // Conda toolchains add their prefix as DT_RPATH, which takes precedence over LD_LIBRARY_PATH.
+    // Conda toolchains add their prefix as DT_RPATH, where the loader would still find it.
     const char* const prefix = std::getenv("CONDA_PREFIX");
     if (prefix != nullptr && system_.string().starts_with(prefix)) GTEST_SKIP() << "cannot hide a conda UCX";
   }
 };
-
-TEST_F(UcxFallback, HonoursLibraryPath) {
-  install_pypi();
-  const std::string custom = install(system_, "path/libucp.so.0");
-  EXPECT_EQ(run(program_), custom);
-}
 
 TEST_F(UcxFallback, PrefersCondaToPypi) {
   hide_system_ucx();
@@ -93,13 +100,6 @@ TEST_F(UcxFallback, FindsPypiRelativeToProgramOrModule) {
   const std::string pypi = install_pypi();
   EXPECT_EQ(run(program_), pypi);
   EXPECT_EQ(run(PRINT_UCX_PATH, install(PRINT_UCX_PATH_MODULE, "site/gossamer/_core.so")), pypi);
-}
-
-TEST_F(UcxFallback, SkipsOutdatedLibrary) {
-  const std::string outdated = install(OUTDATED_UCX, "path/libucp.so.0");
-  EXPECT_THAT(run(program_), HasSubstr(outdated + " is too old; install UCX 1.13 or newer"));
-  const std::string pypi = install_pypi();
-  EXPECT_EQ(run(program_), pypi);
 }
 
 TEST_F(UcxFallback, ExplainsHowToInstallMissingLibrary) {

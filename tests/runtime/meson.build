@@ -52,7 +52,7 @@ gtests += {'program': session_test, 'except': ['*SessionOnADevice.*', '*OnAGpu.*
   'session': ['*'],
 }, 'samples': {
   'session': '-SavedState.ResumesBitwise/*:ResetAlgorithm.ForgetsHistory/*',
-  'jitter': 'Jitter.*/ad_psgd_on_an_odd_ring:Jitter.*/*push_sum',
+  'jitter': 'Jitter.*/ad_psgd_on_an_odd_ring:Jitter.*/*push_sum:JitterControl.*',
 }}
 if cuda_found
   gtests += {'program': session_test, 'tests': {

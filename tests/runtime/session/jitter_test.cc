@@ -60,15 +60,19 @@ class DelayedMixer final : public testing_support::ForwardingMixer {
     random_delay(random_);
     return plan;
   }
+  Result<Plan> mix(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals,
+                   std::span<float> vector) override {
+    const std::vector<float> before(vector.begin(), vector.end());
+    random_delay(random_);
+    auto plan = inner_->mix(stream, info, arrivals, vector);
+    random_delay(random_);
 
-  std::optional<Affine> result(Stream& stream, const RoundInfo& info, std::span<float> add) override {
-    const auto affine = inner_->result(stream, info, add);
-    if (affine && drops_one_ && ++corrections_ > 100 &&
-        std::ranges::any_of(add, [](float moved) { return std::abs(moved) >= 0.25f; })) {
-      std::ranges::fill(add, 0.f);
+    const auto is_close = [](float a, float b) { return std::abs(a - b) < 0.25f; };
+    if (drops_one_ && ++corrections_ > 100 && !std::ranges::equal(before, vector, is_close)) {
+      std::ranges::copy(before, vector.begin());
       drops_one_ = false;
     }
-    return affine;
+    return plan;
   }
 
  private:

@@ -25,7 +25,7 @@ using testing_support::NetworkOptions;
 constexpr std::size_t kDimension = 8;
 constexpr double kNoise = 0.2,
                  kStep = 1e-2;  // so that corrections stay large and the mean moves
-constexpr auto kTimeout = std::chrono::seconds(120);
+constexpr auto kTimeout = std::chrono::seconds(120);  // of one wait, so that a slow run is not a hang
 
 // Usually returns immediately, sometimes yields and rarely sleeps.
 void random_delay(Random& random) {
@@ -155,13 +155,13 @@ Invariants exchange(const Kind& kind, std::uint64_t wanted, bool drops_one = fal
   }
   std::atomic<std::size_t> ready{0};
   std::atomic<bool> failed{false};
-  const auto until = std::chrono::steady_clock::now() + kTimeout;
   const auto run = [&](PeerId self) -> Result<> {
     Random random(12, Purpose::test, self);
     Engine& engine = network.engine(self);
     EngineDriver& driver = *drivers[self];
     auto& model = network.model(self);
     const auto wait_for = [&](auto&& holds) -> Result<> {
+      const auto until = std::chrono::steady_clock::now() + kTimeout;
       auto guard = driver.lock();
       while (!holds()) {
         if (failed || std::chrono::steady_clock::now() > until) return fail(Errc::timed_out, "no progress");

@@ -74,7 +74,7 @@ class OverflowTracker:
                 "a gradient is NaN or infinite, and steps cannot be skipped when gradients are compressed "
                 "or delayed; use bfloat16 instead of GradScaler, or lower the learning rate"
             )
-        if not overflowed:
+        if checked and not overflowed:
             self.forget(None)
 
         owners: dict[Hashable, set[int]] = {}

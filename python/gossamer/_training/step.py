@@ -134,6 +134,10 @@ class TrainingStep:
 
     def before_unscaling(self) -> None:
         """GradScaler is about to look for overflows. It must see them all, even if the window was short."""
+        self._end_short_window()
+
+    def _end_short_window(self) -> None:
+        """Does what the last backward pass of a full window would have done."""
         if self.state.phase is Phase.DEFERRED:
             self.sync.ensure_reduced()
             self._end_overflowed_turns(())
@@ -159,6 +163,7 @@ class TrainingStep:
         """Implements ``Gossip.clip_grad_norm_()``."""
         statistics = self._estimators.statistics
         indices = statistics.validate_clipping(parameters, norm_type)
+        self._end_short_window()
         if not self._belong_to_counted_step(indices):
             self._reduce_for_clipping(indices)
         clipping = statistics.clip(indices, max_norm, norm_type)

@@ -572,6 +572,30 @@ def test_gossiping_nodes_count_every_step(selection):
     gossamer.launch(count, 4)
 
 
+@pytest.mark.long_except("aabb-{'exact_steps': 1}")
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("settings", GOSSIP, ids=str)
+@pytest.mark.parametrize("hosts", ["ab", "aabb"])
+def test_overflow_counts_as_one_step_in_a_window_of_any_length(hosts, settings):
+    def count():
+        job = Job(torch.float32, False, {**settings, "gradient_accumulation_steps": 3}, alone=True)
+        optimizer = job.optimizer()
+        counts = []
+        with job.gossip:
+            # The first overflow precedes the first call of the optimizer.
+            for step, window in enumerate([2, 3, 1, 1, 2, 2, 3, 3]):
+                factor = math.inf if step % 2 == 0 and job.rank == 1 else 1
+                optimizer.zero_grad()
+                for index in range(window):
+                    job.backward(factor * job.loss(10 * step + index))
+                if job.clip().isfinite():
+                    optimizer.step()
+                counts.append(job.gossip.stats()["steps_taken"])
+        return counts
+
+    assert on_hosts(hosts, count) == [list(range(1, 9))] * len(hosts)
+
+
 @pytest.mark.filterwarnings("ignore")
 def test_process_of_a_node_cannot_repeat_a_step_with_another_batch():
     case = failed_step_that_is_repeated_with_another_batch, torch.float32, False, {}

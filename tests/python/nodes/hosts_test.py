@@ -33,6 +33,7 @@ from torch.utils.checkpoint import checkpoint
 
 from gossamer import GossipDataParallel, PeerLostError, launch, node_group
 from gossamer._comm import local_group, node_reducer
+from gossamer._training.node_barriers import NodeBarriers
 
 
 @pytest.fixture(autouse=True)
@@ -266,20 +267,27 @@ def test_reduces_during_the_backward_pass():
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("exact_steps", [6, *long(0)])
-@pytest.mark.parametrize("lengths", [(0, 9, 8, 4), *long((9, 5, 9, 9))])
-def test_processes_may_skip_steps_and_finish_early(lengths, exact_steps):
+@pytest.mark.parametrize(("exact_steps", "overlap"), [(6, "delayed"), (0, "delayed"), (0, "none")])
+@pytest.mark.parametrize("lengths", [(0, 9, 8, 4), (9, 5, 9, 9)])
+def test_processes_may_skip_steps_and_finish_early(lengths, exact_steps, overlap):
     def has_batch(shard, step):
         return step < lengths[shard] and (shard, step) != (3, 2)
 
+    def undamped():
+        """Makes the reference follow the rule that a node damps only the steps of all its processes."""
+        return mock.patch.object(NodeBarriers, "all_update", return_value=False)
+
     def fit(shards, divisor):
-        model = mlp()
+        torch.manual_seed(1)
+        # Each process's slice is one layer, because the parts of a matrix would be damped separately.
+        model = nn.Sequential(nn.Linear(6, 6), nn.ReLU(), nn.Linear(6, 6))
         optimizer = sgd(model)
-        with join(model, optimizer, exact_steps=exact_steps, compression=None) as gossip:
+        with join(model, optimizer, exact_steps=exact_steps, overlap=overlap, compression=None) as gossip:
             for step in gossip.steps(max(lengths[shard] for shard in shards)):
                 optimizer.zero_grad()
                 if losses := [loss_of(model, step, shard) for shard in shards if has_batch(shard, step)]:
-                    clipped_step(model, optimizer, sum(losses) / divisor)
+                    with undamped() if len(losses) < len(shards) else contextlib.nullcontext():
+                        clipped_step(model, optimizer, sum(losses) / divisor)
         return flat(model)
 
     expected = launch(lambda: fit([2 * rank(), 2 * rank() + 1], 2), 2)[0]

@@ -56,7 +56,7 @@ GOSSAMER_HD void check_header(Warp& warp, const std::byte* payload, const CodecH
   warp.each([&](unsigned lane) {
     if (lane >= sizeof expected / 4 || lane == kSeed / 4 || lane == kSeed / 4 + 1) return;
     const auto ours = load_any<std::uint32_t>(reinterpret_cast<const std::byte*>(&expected) + 4 * lane);
-    if (load_any<std::uint32_t>(payload + 4 * lane) != ours) status->rejected = 1;
+    if (load_any<std::uint32_t>(payload + 4 * lane) != ours) set_flag(&status->rejected);
   });
 }
 
@@ -66,7 +66,7 @@ GOSSAMER_HD float checked_scale(const std::byte* from, Status* status) {
   if constexpr (has_scale(kCode)) {
     const auto scale = load_any<float>(from);
     if (valid_scale(kCode, scale)) return scale;
-    status->rejected = 1;
+    set_flag(&status->rejected);
   }
   return 0;
 }
@@ -194,7 +194,7 @@ struct DecodeTile {
     if constexpr (!has_scale(kCode))
       if (max_bits >= kInfinityBits &&
           (work.into.target == DecodeTo::assign || work.into.target == DecodeTo::difference))
-        warp.once([&] { work.status->non_finite = 1; });
+        warp.once([&] { set_flag(&work.status->non_finite); });
   }
 
   template <class Warp>
@@ -241,7 +241,7 @@ struct Decode {
       for (unsigned p = 0; index == 0 && p < work.into.payloads; ++p)
         check_header(warp, work.from[p], work.expected, work.status);
     } else if (warp.ballot([&](unsigned) {
-                 return work.status->rejected != 0 || work.status->bad_scale != 0;
+                 return is_flag_set(&work.status->rejected) || is_flag_set(&work.status->bad_scale);
                }) != 0) {
       return;
     }
@@ -279,7 +279,7 @@ struct Check {
         if (i < scales && !valid_scale(code, load_any<float>(payload + scales_at + 4 * i)))
           Warp::atomic_max(&status->bad_scale, ~i);
         if (i < values && coded_magnitude(code, payload + values_at, i) >= kInfinityBits)
-          status->non_finite = 1;
+          set_flag(&status->non_finite);
       }
     });
   }

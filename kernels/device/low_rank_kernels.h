@@ -245,7 +245,8 @@ struct Whiten {
           return total;
         });
     warp.once([&] {
-      if (!whiten(gram, rank, inverses + index * kMaxDeviceRank * kMaxDeviceRank)) status->rejected = 1;
+      if (!whiten(gram, rank, inverses + index * kMaxDeviceRank * kMaxDeviceRank))
+        set_flag(&status->rejected);
     });
   }
 };
@@ -299,7 +300,7 @@ struct CopyBody {
           value = load_any<float>(device_ptr);
         else
           value = part.factor ? body[i] : v[part.element + (i - part.at)];
-        if (magnitude_bits(value) > part.largest) status->rejected = 1;
+        if (magnitude_bits(value) > part.largest) set_flag(&status->rejected);
         if (writes) store_any(value, device_ptr);
         body[i] = value;
       }
@@ -321,7 +322,7 @@ struct Expand {
 
   template <class Warp>
   GOSSAMER_HD void operator()(Warp& warp, std::uint64_t index) const {
-    if (warp.ballot([&](unsigned) { return status->rejected != 0; }) != 0) return;
+    if (warp.ballot([&](unsigned) { return is_flag_set(&status->rejected); }) != 0) return;
     const std::uint64_t begin = index * kFloatsPerWarp,
                         end = smaller(begin + kFloatsPerWarp, slices.elements);
     const std::uint32_t first = entry_at(slices.table, slices.count, begin, &LowRankChunk::first);

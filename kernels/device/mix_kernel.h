@@ -62,7 +62,7 @@ struct Mix {
     });
     warp.once([&] {
       if (squared_norm != nullptr) Warp::add(squared_norm, squares);
-      if (status != nullptr && !(squares <= DBL_MAX)) status->non_finite = 1;
+      if (status != nullptr && !(squares <= DBL_MAX)) set_flag(&status->non_finite);
     });
   }
 
@@ -110,7 +110,7 @@ struct Mix {
       GOSSAMER_UNROLL
       for (unsigned i = 0; i < 8; ++i) values.v[i] = decode_element(kCode, all.v[i], by);
       if constexpr (!has_scale(kCode))
-        if (largest_bits(values) >= kInfinityBits) status->non_finite = 1;
+        if (largest_bits(values) >= kInfinityBits) set_flag(&status->non_finite);
       return values;
     }
   };

@@ -127,7 +127,7 @@ struct CheckPositions {
     if (from.form(static_cast<std::uint32_t>(index)) == PositionForm::bytes)
       fits = fits &&
              ceil_div(chunk.count, 256) + counts_of(warp, written, chunk).a == from.sparse[index].positions;
-    if (!fits) warp.once([&] { from.status->rejected = 1; });
+    if (!fits) warp.once([&] { set_flag(&from.status->rejected); });
   }
 };
 
@@ -159,7 +159,7 @@ struct ReadPositions {
     if (j < from.selections[row.chunk].count && at < from.chunks.table[row.chunk].count)
       indices[from.selections[row.chunk].first + j] = at;
     else
-      from.status->rejected = 1;
+      set_flag(&from.status->rejected);
   }
 
   template <class Warp>
@@ -195,12 +195,12 @@ struct ReadPositions {
       warp.each([&](unsigned lane) {
         for (std::uint64_t j = lane; j < count; j += kLanes) {
           if (at + j >= size) {
-            from.status->rejected = 1;
+            set_flag(&from.status->rejected);
             return;
           }
           const auto offset = static_cast<std::uint32_t>(all[at + j]);
           if (j > 0 && offset <= static_cast<std::uint32_t>(all[at + j - 1]))
-            from.status->rejected = 1;  // not strictly increasing
+            set_flag(&from.status->rejected);  // not strictly increasing
           put(row, before + j, block * 256 + offset);
         }
       });
@@ -215,14 +215,15 @@ struct ReadPositions {
     const std::uint64_t n = from.chunks.table[row.chunk].count, k = from.selections[row.chunk].count;
     const std::uint64_t count = load_any<std::uint32_t>(all + row.at / 65536 * 4);
     if (before > k || count > k - before) {
-      warp.once([&] { from.status->rejected = 1; });
+      warp.once([&] { set_flag(&from.status->rejected); });
       return;
     }
     const std::byte* const offsets = all + 4 * ceil_div(n, 65536) + 2 * before;
     warp.each([&](unsigned lane) {
       for (std::uint64_t j = lane; j < count; j += kLanes) {
         const std::uint32_t offset = load_any<std::uint16_t>(offsets + 2 * j);
-        if (j > 0 && offset <= load_any<std::uint16_t>(offsets + 2 * (j - 1))) from.status->rejected = 1;
+        if (j > 0 && offset <= load_any<std::uint16_t>(offsets + 2 * (j - 1)))
+          set_flag(&from.status->rejected);
         put(row, before + j, row.at + offset);
       }
     });
@@ -247,9 +248,9 @@ struct CheckValues {
         const std::uint64_t at = row.at + i;
         if (has_scale(code)) {
           if (at % kTile == 0 && !valid_scale(code, load_any<float>(payload + chunk.scales + at / kTile * 4)))
-            status->rejected = 1;
+            set_flag(&status->rejected);
         } else if (coded_magnitude(code, payload + chunk.codes, at) >= kInfinityBits) {
-          status->rejected = 1;
+          set_flag(&status->rejected);
         }
       }
     });

@@ -96,7 +96,7 @@ struct EdgeTile {
   template <class Warp, class Lanes>
   GOSSAMER_HD void pack(Warp& warp, Lanes& lanes, float sign_scale, Status* status) const {
     const std::uint32_t max_bits = warp.max([&](unsigned lane) { return largest_bits(lanes[lane].values); });
-    if (max_bits >= kInfinityBits) return warp.once([&] { status->non_finite = 1; });
+    if (max_bits >= kInfinityBits) return warp.once([&] { set_flag(&status->non_finite); });
     const ReferenceFormat format = reference_format(max_bits, sign_scale);
     warp.each([&](unsigned lane) {
       if (lane == 0) *reference.formats = format;
@@ -140,7 +140,7 @@ struct EdgeTiles {
 GOSSAMER_HD inline std::uint32_t load_sign_scale(const std::byte* from, Status* status) {
   const std::uint32_t scale = load_any<std::uint16_t>(from);
   if (valid_scale(Code::sign, float_of(scale << 16))) return scale;
-  status->rejected = 1;
+  set_flag(&status->rejected);
   return 0;
 }
 
@@ -305,7 +305,7 @@ struct UnpackReference {
       warp.each([&](unsigned lane) {
         const Float8 values = tile.unpack(lane).values;
         if (largest_bits(values) >= kInfinityBits)
-          status->rejected = 1;
+          set_flag(&status->rejected);
         else
           tile.for_elements(lane, [&](unsigned r, std::size_t i) { x[tile.first + i] = values.v[r]; });
       });
@@ -407,7 +407,7 @@ struct EncodeSigns {
       });
     }
     warp.each([&](unsigned lane) {
-      if (max_bits >= rejected_bits(Code::sign)) status->rejected = 1;
+      if (max_bits >= rejected_bits(Code::sign)) set_flag(&status->rejected);
       if (lane == 0) store_any(scale, payload + tile.scale);
       // A partial tile ends its chunk, which is padded to 64 bits.
       if (lane < (tile.count + 63) / 64 * 2) store_any(words[lane], payload + tile.codes + 4 * lane);
@@ -440,7 +440,7 @@ struct MixSigns {
     tiles.for_each(index, [&](const EdgeTile& tile) { squares += mix(warp, tile); });
     warp.once([&] {
       if (squared_norm != nullptr) Warp::add(squared_norm, squares);
-      if (!(squares <= DBL_MAX)) status->non_finite = 1;
+      if (!(squares <= DBL_MAX)) set_flag(&status->non_finite);
     });
   }
 
@@ -507,7 +507,7 @@ struct FinishRound {
     tiles.for_each(index, [&](const EdgeTile& tile) { squares += finish(warp, tile); });
     warp.once([&] {
       if (squared_norm != nullptr) Warp::add(squared_norm, squares);
-      if (!(squares <= DBL_MAX)) status->non_finite = 1;
+      if (!(squares <= DBL_MAX)) set_flag(&status->non_finite);
     });
   }
 

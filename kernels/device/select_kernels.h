@@ -371,7 +371,7 @@ struct WriteKept {
           const float value = v[row.first + i];
           indices[to] = row.at + i;
           values[to] = value;
-          if (magnitude_bits(value) >= kInfinityBits) status->rejected = 1;
+          if (magnitude_bits(value) >= kInfinityBits) set_flag(&status->rejected);
         }
       });
       at += all_kept;

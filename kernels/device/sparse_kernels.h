@@ -192,7 +192,7 @@ struct Draw {
         if (v.x == nullptr) continue;
         const float value = at >= chunk.count ? 0.0f : v[chunk.first + at] * params.factor;
         values[row.first + i] = value;
-        if (magnitude_bits(value) >= kInfinityBits) status->rejected = 1;
+        if (magnitude_bits(value) >= kInfinityBits) set_flag(&status->rejected);
       }
     });
   }
@@ -217,7 +217,7 @@ struct Scatter {
 
   template <class Warp>
   GOSSAMER_HD void operator()(Warp& warp, std::uint64_t index) const {
-    if (warp.ballot([&](unsigned) { return status->rejected != 0; }) != 0) return;
+    if (warp.ballot([&](unsigned) { return is_flag_set(&status->rejected); }) != 0) return;
     const Row row = row_at(chunks, index);
     const SparseChunk& chunk = sparse[row.chunk];
     warp.each([&](unsigned lane) {

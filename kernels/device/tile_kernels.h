@@ -34,6 +34,25 @@ struct Status {
   std::uint64_t bad_scale = 0;   // bitwise NOT of the first invalid scale's index, or 0 if all are valid
 };
 
+// Sets a flag of Status, which any number of threads may do at once. A GPU stores an aligned word as a whole.
+GOSSAMER_HD inline void set_flag(std::uint32_t* flag) {
+#ifdef __CUDACC__
+  *flag = 1;
+#else
+  __atomic_store_n(flag, 1, __ATOMIC_RELAXED);
+#endif
+}
+
+// Reads a field of Status. It may miss what another thread of the same launch has stored.
+template <class Word>
+GOSSAMER_HD bool is_flag_set(const Word* flag) {
+#ifdef __CUDACC__
+  return *flag != 0;
+#else
+  return __atomic_load_n(flag, __ATOMIC_RELAXED) != 0;
+#endif
+}
+
 GOSSAMER_HD inline std::uint64_t smaller(std::uint64_t a, std::uint64_t b) { return a < b ? a : b; }
 GOSSAMER_HD inline std::uint32_t larger(std::uint32_t a, std::uint32_t b) { return a > b ? a : b; }
 
@@ -174,7 +193,7 @@ struct EncodeTile {
     }
     warp.once([&] {
       if (!fits)
-        work.status->rejected = 1;
+        set_flag(&work.status->rejected);
       else if (at.scale != nullptr)
         store_any(scaling->scale, at.scale);
     });
@@ -421,7 +440,8 @@ struct Encode {
   template <class Warp>
   GOSSAMER_HD void operator()(Warp& warp, std::uint64_t index) const {
     // Stop if ChunkScale (which runs before `memory` is modified) or another tile has flagged an error.
-    if (!work.deferred && warp.ballot([&](unsigned) { return work.status->rejected != 0; }) != 0) return;
+    if (!work.deferred && warp.ballot([&](unsigned) { return is_flag_set(&work.status->rejected); }) != 0)
+      return;
     if (index == 0 && work.codes_at != 0)
       write_header(warp, work.header, work.scales_end, work.codes_at, work.payload);
     run_tiles<EncodeTile, kCode>(warp, index, work);

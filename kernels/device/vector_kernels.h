@@ -308,7 +308,7 @@ struct ChunkScale {
       const Scaling by = scaling_of(of_chunk, measure);
       measures[index] = measure;
       if (!(max_bits[index] < kTooLargeBits) || !valid_scale(quantizer.code, by.scale))
-        status->rejected = 1;
+        set_flag(&status->rejected);
       else
         store_any(by.scale, payload + chunk.scales);
     });

@@ -45,12 +45,18 @@ struct Marker {
   std::uint64_t position = 0;
 };
 
+// Once a poll has found a collective complete, PyTorch's Work::wait() no longer makes the stream wait, and
+// the race checker would miss that call. Unless the host has awaited the collective, this many queries of its
+// event therefore fail. Only a loop that needs the completion gets past them.
+constexpr int kQueriesPerCollective = 200;
+
 struct Event {
   Gpu* gpu = nullptr;
   bool is_blocking = false;
   Marker marker;
   Clock clock;  // replaces the marker's position if streams are eager
   bool queried = false;
+  int failing_queries = 0;  // see kQueriesPerCollective
 };
 
 struct WorkQueue {  // a stream
@@ -63,7 +69,8 @@ struct WorkQueue {  // a stream
   std::deque<Item> pending;
   std::uint64_t enqueued = 0;
   bool high_priority = false;
-  Clock queried;  // the eager work that the last query has found
+  Clock queried;                    // the eager work that the last query has found
+  bool has_new_collective = false;  // the next event marks its end
 };
 
 struct LoadedKernel {
@@ -361,6 +368,7 @@ void fake_cuda_record(void* stream, const char* name, const std::vector<ptx::Acc
     context_stack[context_depth++] = &state.gpus[0];
   }
   record(stream, name, accesses, {.thread = caller().thread, .is_pytorch = true});
+  resolve(stream)->has_new_collective = std::string_view(name).starts_with("nccl");
 }
 void fake_cuda_set_in_pytorch(bool is_inside) { in_pytorch = is_inside; }
 void fake_cuda_begin_release() { releases_at_once = true; }
@@ -548,6 +556,7 @@ Status cuEventRecord(Event* event, WorkQueue* stream) {
     stream = resolve(stream);
     if (stream->gpu != event->gpu) return kInvalidHandle;
     event->clock = state.timeline.enqueue(caller(), stream);
+    event->failing_queries = std::exchange(stream->has_new_collective, false) ? kQueriesPerCollective : 0;
   }
   event->marker = end_of(stream);
   event->queried = false;
@@ -558,6 +567,10 @@ Status cuEventQuery(Event* event) {
   if (state.event_status != kSuccess) return state.event_status;
   releases_at_once = false;
   const bool first = !std::exchange(event->queried, true);
+  if (event->failing_queries > 0 && !state.timeline.was_awaited(event->clock)) {
+    --event->failing_queries;
+    return cuda::kNotReady;
+  }
   if (state.eager) return query(event->clock, first);
   // A real kernel does not finish at once, so a session has to come back.
   if (first && !is_reached(event->marker) && event->marker.stream->high_priority) return cuda::kNotReady;

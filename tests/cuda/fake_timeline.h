@@ -120,6 +120,9 @@ class Timeline {
   void stall(const void* stream) { stalled_ = {stream, stream ? clock(stream).of(stream) + 1 : 0}; }
   bool is_stalled(const Clock& work) const { return stalled_.stream && stalled_.is_in(work); }
 
+  // Returns whether the main thread has waited for `work`.
+  bool was_awaited(const Clock& work) { return awaited_[Caller::kMainThread].includes(work); }
+
   // Returns whether the caller may rely on `work` being complete.
   bool was_seen(Caller caller, const Clock& work) {
     Clock known = caller.is_pytorch ? observed_[caller.thread] : observed_by_gossamer_;

@@ -38,8 +38,9 @@ IValue map_tensors(const IValue& value, const std::function<Tensor(const Tensor&
   return list;
 }
 
-// Reports the blocks that become reusable to the race checker. REQUIRES: PyTorch has initialized CUDA.
+// Reports the blocks that become reusable to the race checker.
 void watch_allocator() {
+  at::globalContext().lazyInitDevice(at::kCUDA);
   c10::cuda::CUDACachingAllocator::attachAllocatorTraceTracker([](const auto& entry) {
     if (entry.action_ == entry.FREE_REQUESTED) fake_cuda_begin_release();
     if (entry.action_ == entry.FREE_COMPLETED)
@@ -54,6 +55,8 @@ class Call {
       : op_(op), stack_(stack), first_(stack.size() - op.schema().arguments().size()) {}
 
   void run() {
+    static std::once_flag once;
+    std::call_once(once, watch_allocator);
     if (copies_ && !(argument(0).toTensor().is_cuda() && argument(1).toTensor().is_cuda())) {
       at::native::copy_(argument(0).toTensor(), argument(1).toTensor(), argument(2).toBool());
       return stack_.resize(first_ + 1);
@@ -66,8 +69,6 @@ class Call {
     compute();
     move_results_to_device();
     record();
-    static std::once_flag once;
-    std::call_once(once, watch_allocator);
   }
 
  private:

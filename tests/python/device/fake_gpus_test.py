@@ -93,6 +93,17 @@ def rely_on_poll_of_allocator(ordered):
     x.mul_(2)
 
 
+def rely_on_poll_of_collective(ordered):
+    torch.distributed.init_process_group("nccl")
+    x = torch.ones(6, device="cuda")
+    work = torch.distributed.all_reduce(x, async_op=True)
+    for _ in range(10):  # as the watchdog does
+        work.is_completed()
+    if ordered:
+        work.wait()
+    x.mul_(2)
+
+
 def reuse_freed_memory(ordered):
     side, x = torch.cuda.Stream(), torch.empty(6, device="cuda")
     with torch.cuda.stream(side):
@@ -130,6 +141,7 @@ def rely_on_wait_of_engine(ordered):
         mix_on_wrong_stream,
         rely_on_wait_of_another_thread,
         rely_on_poll_of_allocator,
+        rely_on_poll_of_collective,
         reuse_freed_memory,
         rely_on_wait_of_engine,
     ],

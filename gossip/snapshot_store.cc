@@ -196,11 +196,11 @@ std::span<const float> SnapshotStore::initial_values(ChunkExchange& exchange, Sc
   return flat_snapshot(exchange);
 }
 
-// A round with one hop launches few kernels anyway. Without snapshots, further temporaries would be a large
+// An asynchronous mixer needs no staging. Without snapshots, further temporaries would be a large
 // share of the memory.
 std::size_t SnapshotStore::chunks_per_launch() const {
-  const bool shares_launches = stream_.kind() != MemoryKind::host && traits_.hops > 1 && !always_in_place_ &&
-                               setup_.max_open_rounds == 1;
+  const bool shares_launches = stream_.kind() != MemoryKind::host && !traits_.asynchronous &&
+                               !always_in_place_ && setup_.max_open_rounds == 1;
   return shares_launches ? kChunksPerLaunch : 1;
 }
 

@@ -619,7 +619,8 @@ Result<MemoryEstimate> BufferPlan::estimate(std::optional<PeerId> rank) const {
     const std::size_t largest = sizes.empty() ? model_bytes_ / sizeof(float) : sizes.front();
     std::size_t in_flight = std::min(limit.active_chunks, chunk_count_);
     if (uses_ring_) in_flight *= 2 * topology_.peer_count();
-    if (traffic_.hops > 1 && !in_place()) in_flight += 2 * (SnapshotStore::kChunksPerLaunch - 1);
+    if (!in_place() && !algorithm->asynchronous && max_open_rounds(options_) == 1)
+      in_flight += 2 * (SnapshotStore::kChunksPerLaunch - 1);
     elements += largest;
     if (has_bf16(chunks_) && !only_payloads_) elements += std::min(in_flight, chunk_count_) * largest;
   }

@@ -20,7 +20,8 @@ inline constexpr std::uint16_t kWireVersion = 1;            // receivers reject 
 struct PayloadHeader {
   std::uint32_t magic = kPayloadMagic;
   std::uint16_t version = kWireVersion;
-  std::uint16_t codec = 0;  // CodecId (kernels/compressor.h), or 0 for a mixer-specific format
+  std::uint8_t codec = 0;     // CodecId (kernels/compressor.h), or 0 for a mixer-specific format
+  std::uint8_t unstable = 0;  // see Engine::announce_instability()
   PeerId sender = 0;
   Incarnation incarnation = 0;  // sender's incarnation
   std::uint32_t view = 0;       // sender's membership view number

@@ -557,7 +557,8 @@ Result<> BucketEngine::encode(ChunkExchange& exchange, UnsentPayload& payload) {
   // payloads must not exhaust the pool, so the last buffers are filled at once.
   if (payload.buffer->index >= ChannelsSetup{}.send_buffers_max / 2) GOSSAMER_TRY(stream_.finish());
   payload.encoded = stream_.mark();
-  payload.header = {.codec = static_cast<std::uint16_t>(encoded.codec),
+  payload.header = {.codec = static_cast<std::uint8_t>(encoded.codec),
+                    .unstable = announces_instability_,
                     .view = info.view,
                     .phase = payload.what.phase,
                     .kind = payload.what.kind,
@@ -636,7 +637,10 @@ Result<bool> BucketEngine::receive(OpenRound& round, ChunkExchange& exchange) {
 
 // Passes the payloads of a phase to the mixer, and starts the next phase.
 Result<> BucketEngine::mix(ChunkExchange& exchange, std::span<const Arrival> arrivals) {
-  for (const Arrival& arrival : arrivals) exchange.mixed_bytes += arrival.bytes.size();
+  for (const Arrival& arrival : arrivals) {
+    exchange.mixed_bytes += arrival.bytes.size();
+    if (arrival.header.unstable != 0) has_heard_of_instability_ = true;
+  }
   stage(exchange);
   if (snapshots_.mixes_permanent_snapshot()) {
     const std::uint32_t chunk = exchange.info.chunk;

@@ -129,6 +129,13 @@ class BucketEngine {
   // REQUIRES: no round is open.
   std::vector<VectorSegment> prepare_lookahead(VectorView vector, std::span<const MomentumRange> momentum);
 
+  // See the methods of Engine with these names.
+  void announce_instability(bool is_unstable) {
+    announces_instability_ = is_unstable;
+    has_heard_of_instability_ = false;
+  }
+  bool has_heard_of_instability() const { return has_heard_of_instability_; }
+
   // Brings norms().largest() up to date with all calls of apply(). May wait for a device, and fails with its
   // error.
   Result<> measure_applied_corrections();
@@ -304,6 +311,8 @@ class BucketEngine {
 
   bool entered_ = false;    // enter() has been called
   bool published_ = false;  // publish() or offer() has been called
+  bool announces_instability_ = false;
+  bool has_heard_of_instability_ = false;
   Round next_round_ = 0;
   OpenRounds open_;
   std::vector<std::size_t> free_slots_;  // unused values of RoundInfo::slot

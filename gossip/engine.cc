@@ -114,6 +114,14 @@ void Engine::offer(VectorView vector) {
 
 bool Engine::needs_exchange() const { return engines_.front()->needs_exchange(); }
 
+void Engine::announce_instability(bool is_unstable) {
+  for (const auto& engine : engines_) engine->announce_instability(is_unstable);
+}
+
+bool Engine::has_heard_of_instability() const {
+  return std::ranges::any_of(engines_, [](const auto& engine) { return engine->has_heard_of_instability(); });
+}
+
 std::vector<VectorSegment> Engine::prepare_lookahead(VectorView vector,
                                                      std::span<const MomentumRange> momentum) {
   GOSSAMER_CHECK(engines_.size() == 1, "lookahead requires a single bucket");

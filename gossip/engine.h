@@ -185,6 +185,13 @@ class Engine {
   // algorithms.
   bool needs_exchange() const;
 
+  // Sets whether the payloads of the next rounds tell their receivers that training is unstable
+  // (update/damping.h). If synchronous peers call this only between rounds, the news spreads independently of
+  // timing.
+  void announce_instability(bool is_unstable);
+  // Whether such a payload has been mixed since the last call of announce_instability().
+  bool has_heard_of_instability() const;
+
   // *Lookahead* is optional. It makes up for the delay of a round by sending a *prediction* of the next
   // step's vector: vector + MomentumRange::momentum * (the optimizer's last update). In each training step,
   // call prepare_lookahead(), the optimizer, with_outer_momentum(), optionally predict(), and then publish().

@@ -247,7 +247,9 @@ class FusedMixer final : public Mixer {
     for (std::uint64_t i = 0; i < entries; ++i) {
       const auto bucket = reader.get<std::uint32_t>();
       Arrival part = arrival;
-      part.header.codec = reader.get<std::uint16_t>();
+      const auto codec = reader.get<std::uint16_t>();
+      if (codec > UINT8_MAX) return malformed();
+      part.header.codec = static_cast<std::uint8_t>(codec);
       part.header.kind = reader.get<std::uint16_t>();
       part.header.count = reader.get<std::uint64_t>();
       part.header.used = reader.get<std::uint64_t>();

@@ -23,7 +23,7 @@ void write_view(Stream& stream, std::span<const float> from, VectorView to,
                 std::optional<std::uint64_t> counter = {});
 
 // to = (a to) + from in one pass, computed in fp32 and rounded like write_view(). With a = 0, `to` is not
-// read.
+// read. Both may be the same vector.
 void update_view(Stream& stream, float a, VectorView from, VectorView to,
                  std::optional<std::uint64_t> counter = {});
 

@@ -396,7 +396,7 @@ Result<bool> PipelinedAllReduce::run(const Hop& hop, Flow& flow) {
     if (!leased && leased.error().code == Errc::would_block) return false;
     if (!leased) return Failure(leased.error());
     flow.unsent.push_back({*leased,
-                           {.codec = static_cast<std::uint16_t>(CodecId::none),
+                           {.codec = static_cast<std::uint8_t>(CodecId::none),
                             .view = call_.view,
                             .phase = hop.sent_phase,
                             .round = call_.number,

@@ -21,7 +21,7 @@ Plan exchange_with_neighbours(const Neighbourhood& edges) {
 }
 
 Result<> check_payload(const Arrival& arrival, CodecId codec, std::uint64_t count) {
-  if (arrival.header.codec != static_cast<std::uint16_t>(codec))
+  if (arrival.header.codec != static_cast<std::uint8_t>(codec))
     return fail(
         Errc::version,
         fmt::format("peer {} sent codec {}, but this peer uses {}; start all peers with the same config file",

@@ -23,7 +23,8 @@ struct MomentumRange {
   std::size_t offset = 0;  // of the first element
   std::size_t count = 0;   // of elements
   // The multiple of the last update that the prediction adds, from 0 to kMaxLookahead. Unless the model is
-  // exchanged in fragments, it is the optimizer's momentum.
+  // exchanged in fragments, it is the optimizer's momentum. An unstable session replaces it with a negative
+  // one (damping.h).
   float momentum = 0;
   // With fragments: the outer momentum (gossip/fragment_momentum.h), from 0 to below 1. The range's
   // updates are multiplied by 1 - outer.

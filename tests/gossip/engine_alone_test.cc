@@ -60,7 +60,7 @@ class SingleEngine : public ::testing::Test {
     const std::vector<float> model(4, value);
     std::memcpy(buffer->bytes.data(), model.data(), 16);
     PayloadHeader header;
-    header.codec = static_cast<std::uint16_t>(CodecId::none);
+    header.codec = static_cast<std::uint8_t>(CodecId::none);
     header.phase = phase;
     header.round = round;
     header.count = 4;
@@ -72,7 +72,7 @@ class SingleEngine : public ::testing::Test {
   void forge(PayloadHeader header) {
     const auto buffer = nodes_[3].transport->lease();
     ASSERT_TRUE(buffer);
-    header.codec = static_cast<std::uint16_t>(CodecId::none);
+    header.codec = static_cast<std::uint8_t>(CodecId::none);
     const PeerId to[] = {0};
     nodes_[3].transport->send(*buffer, header, to, true);
   }

@@ -188,7 +188,7 @@ TEST(AsyncServer, RejectsUnexpectedPayloads) {
   const auto encoded = network.mixer(1).encode(stream, info, push.send[0], bytes);
   ASSERT_TRUE(encoded);
   Arrival arrival{.from = 1, .header = {}, .bytes = std::span(bytes).first(encoded->used)};
-  arrival.header.codec = static_cast<std::uint16_t>(encoded->codec);
+  arrival.header.codec = static_cast<std::uint8_t>(encoded->codec);
   arrival.header.count = encoded->count;
   network.mixer(kServer).begin(stream, {.self = kServer, .peers = 3}, snapshot);
   EXPECT_FALSE(network.mixer(2).arrived(stream, info, {&arrival, 1})) << "a push to a worker";

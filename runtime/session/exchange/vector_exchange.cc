@@ -18,6 +18,11 @@ namespace {
 constexpr unsigned kUnstableDoublings = 5;
 constexpr unsigned kDivergedDoublings = 12;
 
+// The lookahead that gives the midpoint of the last update; see gossip/update/damping.h.
+constexpr float kMidpoint = -0.5f;
+
+void negate(Stream& stream, VectorView vector) { update_view(stream, -2, vector, vector); }
+
 // Distances also grow when training leaves a plateau, but they then stay far below the size of the model.
 bool is_far_from_neighbours(DataPlane& data) {
   constexpr std::size_t kBlockSize = std::size_t{1} << 20;
@@ -97,6 +102,28 @@ Result<> VectorExchange::blocking_round(VectorView vector, double lr) {
   return {};
 }
 
+// Does for a run without lookahead what begin_update() leaves to the engine otherwise. The round works in
+// place, so the copy of the model holds the second half of the update meanwhile.
+Result<> VectorExchange::blocking_round_at_midpoint(double lr) {
+  Stream& stream = data_.stream();
+  const VectorView model = data_.model();
+  const VectorView copy = copy_format_->view(copy_);
+  {
+    const auto guard = data_.lock();
+    // Rounding the midpoint first makes both halves exact for 16-bit weights.
+    const ExtrapolatedRange all[] = {{.count = model.size(), .factor = kMidpoint}};
+    extrapolate(stream, all, model, copy);
+    update_view(stream, -1, model, copy);  // copy = model - midpoint
+    negate(stream, copy);
+    update_view(stream, 1, copy, model);  // model = midpoint
+  }
+  const Result<> status = blocking_round(model, lr);
+  const auto guard = data_.lock();
+  negate(stream, copy);
+  update_view(stream, 1, copy, model);
+  return status;
+}
+
 Result<> VectorExchange::reduce_gradient(VectorView gradient, double lr) {
   GOSSAMER_TRY(
       wait_.for_engine([](Engine& engine) { return engine.open_rounds() == 0 && engine.can_publish(); }));
@@ -145,7 +172,8 @@ void VectorExchange::begin_update(std::span<const MomentumRange> momentum) {
     return;
   }
   watch_distances();
-  if (blocks_for_stability()) momentum = {};  // a round that is not delayed needs no prediction
+  const MomentumRange midpoint[] = {{.count = data_.model().size(), .momentum = kMidpoint}};
+  if (blocks_for_stability()) momentum = midpoint;
   const LockedEngine engine = data_.lock();
   outstanding_ = false;
   before_update_ = engine->prepare_lookahead(data_.model(), momentum);
@@ -161,12 +189,15 @@ void VectorExchange::end_update(std::span<const TensorUpdate> updates, std::uint
 // A fragment waits for its turn much longer than for its round, so blocking would not help it.
 bool VectorExchange::blocks_for_stability() const { return unstable_ && !has_gossip_fragments(options_); }
 
-// A synchronous run calls this only while no round is open, so the result does not depend on timing. Each
-// peer decides for itself, because its neighbours receive the same messages whether it waits or not.
+// A synchronous run calls this only while no round is open, so the result does not depend on timing. The
+// peers need not switch in the same round, but all must follow the first. It slows the growth, so the others
+// might never notice, and would keep the run at the edge of its stability.
 void VectorExchange::watch_distances() {
   if (!unwatched_lr_) return;
   distances_.observe(data_.lock()->stats().correction_norm, *std::exchange(unwatched_lr_, std::nullopt));
-  if (distances_.doublings() < kUnstableDoublings || std::exchange(unstable_, true) || !log_) return;
+  const bool is_growing =
+      distances_.doublings() >= kUnstableDoublings || data_.lock()->has_heard_of_instability();
+  if (!is_growing || std::exchange(unstable_, true) || !log_) return;
   if (has_gossip_fragments(options_))
     log_->warn(
         "the distances between the peers' models keep growing, so training may diverge; lower the learning "
@@ -220,13 +251,20 @@ Result<> VectorExchange::mix_model(double lr) {
                     "times; lower the learning rate, or use `algorithm: auto` with synchronous exchanges",
                     distances_.doublings()));
   if (watches_) unwatched_lr_ = lr;
+  if (watches_ && !free_running_) data_.lock()->announce_instability(blocks_for_stability());
   if (watches_ && has_gossip_fragments(options_)) {
     // The distances may grow with the number of steps between the exchanges of a fragment.
     const std::uint32_t steps = fragment_schedule(options_).count_in(data_.lock()->next_round());
     const double known_lr = std::isnan(lr) ? 1 : lr;
     unwatched_lr_ = known_lr * steps;
   }
-  if (!free_running_ && (!late_ || blocks_for_stability())) return blocking_round(data_.model(), lr);
+  if (!free_running_ && (!late_ || blocks_for_stability())) {
+    const bool has_copy = !looks_ahead_ && !before_update_.empty();
+    // An exact average must leave the models equal.
+    if (blocks_for_stability() && has_copy && options_.synchronization.average_every == 0)
+      return blocking_round_at_midpoint(lr);
+    return blocking_round(data_.model(), lr);
+  }
   GOSSAMER_TRY(start_round(data_.model(), lr));
   if (data_.traits().asynchronous) watch_skipped_exchanges();
   if (free_running_ || delayed_) return {};

@@ -53,8 +53,8 @@ class VectorExchange {
   // Damps and scales the updates since begin_update(). Does nothing if the step had no such call.
   void end_update(std::span<const TensorUpdate> updates, std::uint64_t rounding);
   // Starts a round with the model, and waits as far as the mode requires. If the distances to the neighbours'
-  // models are being watched and keep growing, late rounds become blocking ones. Errors: diverged if the
-  // growth goes on in a free-running run, which cannot switch.
+  // models are being watched and keep growing, rounds block, and mix the midpoint of the update. Errors:
+  // diverged if the growth goes on in a free-running run, which cannot switch.
   Result<> mix_model(double lr);
   // Lets an asynchronous peer that has not exchanged yet reply to its neighbours. Otherwise it does nothing.
   Result<> offer_model();
@@ -89,6 +89,7 @@ class VectorExchange {
   bool keeps_correction() const { return late_ && !free_running_ && !data_.exchanges_gradients(); }
   Result<> publish(VectorView vector, double lr);
   Result<> start_round(VectorView vector, double lr);
+  Result<> blocking_round_at_midpoint(double lr);
   void watch_distances();
   void watch_skipped_exchanges();
   bool blocks_for_stability() const;

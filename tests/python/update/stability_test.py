@@ -5,6 +5,7 @@ from typing import NamedTuple
 
 import pytest
 import torch
+from helpers.devices import DEVICE
 from pairwise import pairwise
 
 import gossamer
@@ -58,10 +59,10 @@ def solve(problem, settings, steps=STEPS, checkpoint=None):
     return model[0].detach()
 
 
-def excess_loss(problem, **settings):
+def excess_loss(problem, steps=STEPS, **settings):
     """Returns the loss relative to that of averaged gradients, which ends at the level of the noise."""
-    weights = gossamer.simulate(lambda: solve(problem, settings), problem.peers).values[0]
-    errors = weights - 1, solve(problem, None) - 1
+    weights = gossamer.simulate(lambda: solve(problem, settings, steps), problem.peers).values[0]
+    errors = weights - 1, solve(problem, None, steps) - 1
     loss, reference = ((error @ problem.hessian() * error).sum().item() for error in errors)
     return loss / reference
 
@@ -79,7 +80,49 @@ problems = pytest.mark.parametrize(
 @problems
 @pytest.mark.parametrize("algorithm", ["choco-sgd", "auto"])
 def test_converges_where_ddp_does(problem, algorithm):
-    assert excess_loss(problem, algorithm=algorithm, preset="tuned") < 2
+    # Where one damped direction is not enough, the distances must first grow until the peers notice.
+    steps = 500 if problem.share == 0.8 and problem.sharp > 1 else STEPS
+    assert excess_loss(problem, steps, algorithm=algorithm, preset="tuned") < 2
+
+
+def test_all_peers_follow_the_first_that_waits(capfd):
+    """The differences between the first pair cancel in the first hop, and so never reach the other peers."""
+
+    def run():
+        model = torch.nn.ParameterList([torch.zeros(300)])
+        optimizer = torch.optim.SGD(model.parameters(), lr=1)
+        with gossamer.join(model, optimizer, compression="none", exact_steps=0, out=None) as gossip:
+            for step in range(12):
+                model[0].grad = torch.full((300,), [1, -1, 0, 0][gossip.rank] * 4.0 ** (step - 12))
+                optimizer.step()
+                assert gossip.rank < 2 or not model[0].any()
+
+    gossamer.simulate(run, 4)
+    assert "".join(capfd.readouterr()).count(WAITS) == 4
+
+
+@pytest.mark.any_device
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
+@pytest.mark.parametrize("algorithm", ["one-bit-gossip", "choco-sgd", "d-psgd"])
+def test_unstable_peers_mix_the_midpoints_of_their_updates(algorithm, dtype):
+    """Two peers without a codec average exactly, and all values are representable in bf16."""
+
+    def run():
+        # The matrix makes this a run with damping, which leaves so long a vector alone.
+        model = torch.nn.ParameterList([torch.zeros(300), torch.zeros(2, 2)]).to(DEVICE, dtype)
+        model[1].grad = torch.zeros_like(model[1])
+        optimizer = torch.optim.SGD(model.parameters(), lr=1)
+        settings = {"preset": "tuned", "compression": "none", "exact_steps": 0, "out": None}
+        with gossamer.join(model, optimizer, algorithm, **settings) as gossip:
+            sign = 1 - 2 * gossip.rank
+            growing = [sign * 4.0**power for power in range(-10, 0)]
+            for update in *growing, 0, 0, 4 + 2 * sign:
+                model[0].grad = torch.full_like(model[0], -update)
+                optimizer.step()
+            return set(model[0].tolist())
+
+    # The last updates are 6 and 2. Each peer has the mean of their first halves, and its own second half.
+    assert gossamer.launch(run, 2) == [{2 + 3}, {2 + 1}]
 
 
 @pytest.mark.long

@@ -177,7 +177,7 @@ def test_bf16_model_on_gpus(torch, algorithm):
         "exact steps": 3,
         "measured steps": [10, 17],
         "fatal step": 12,
-        "steps": 22,
+        "steps": 50,  # twice the steps that are damped more after so short an exact start
     }
     write_task(torch, 1 + torch.multinomial(0.6 ** torch.arange(31), 1000, replacement=True), 2, task)
     check_training(torch, task, *run_jobs(torch, 2))

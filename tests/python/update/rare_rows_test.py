@@ -71,7 +71,8 @@ def displacements(optimizers, gradients, present, *, sparse=1):
     def fit(distributed):
         model = nn.ParameterList(torch.zeros(shape) for _ in optimizers)
         instances = [make([table]) for make, table in zip(optimizers, model, strict=True)]
-        gossip = distributed and gossamer.join(model, instances, exact_steps=10)
+        # After a shorter start, the damping causes a lag, for which weight decay makes up in the second half.
+        gossip = distributed and gossamer.join(model, instances, exact_steps=25)
         for step in range(steps):
             if step == steps // 2:
                 with gossip.averaged_model() if gossip else contextlib.nullcontext():

@@ -2,6 +2,7 @@
 
 import functools
 import warnings
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -47,6 +48,12 @@ def distances_by_tensor(settings, dtype=torch.float32, layout=""):
     return flat(model).float().view(2, -1).mean(1)
 
 
+def undamped_distances(settings, layout):
+    """Runs in a new process. The damping would hold these constant gradients back until step 25."""
+    with mock.patch("gossamer._comm.parameters._shape_in_memory", lambda tensor: [tensor.numel()]):
+        return distances_by_tensor(settings, layout=layout)
+
+
 def assert_moves_as_one_process(distances, dtype=torch.float32):
     """One multiplier for both tensors would be 13% off with two peers, and 25% with four."""
     assert_close(distances / distances_by_tensor(None, dtype), torch.ones(2), 0.07)
@@ -66,11 +73,9 @@ def test_each_tensor_moves_as_far_as_with_ddp(settings, dtype, monkeypatch):
 @pytest.mark.any_device
 @pytest.mark.parametrize("layout", ["", "replicated", pytest.param("sharded", marks=needs_fsdp)])
 @pytest.mark.parametrize("mode", [pytest.param("fixed", marks=pytest.mark.long), "elastic"])
-def test_multipliers_hold_for_nodes_and_elastic_runs(layout, mode, monkeypatch):
-    # As above, without the damping, which holds these constant gradients back until step 25.
-    monkeypatch.setattr("gossamer._comm.parameters._shape_in_memory", lambda tensor: [tensor.numel()])
+def test_multipliers_hold_for_nodes_and_elastic_runs(layout, mode):
     settings = {"membership": {"mode": mode}}
-    assert_moves_as_one_process(launch(distances_by_tensor, 4, settings, torch.float32, layout)[0])
+    assert_moves_as_one_process(launch(undamped_distances, 4, settings, layout)[0])
 
 
 @pytest.mark.long
@@ -78,7 +83,7 @@ def test_multipliers_hold_for_nodes_and_elastic_runs(layout, mode, monkeypatch):
 @pytest.mark.parametrize("mode", ["fixed", "elastic"])
 def test_multipliers_of_the_presets_hold_for_nodes(settings, mode):
     settings = {**settings, "membership": {"mode": mode}}
-    assert_moves_as_one_process(launch(distances_by_tensor, 4, settings, torch.float32, "replicated")[0])
+    assert_moves_as_one_process(launch(undamped_distances, 4, settings, "replicated")[0])
 
 
 def least_squares(layout, dtype):

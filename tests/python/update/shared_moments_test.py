@@ -81,7 +81,7 @@ def test_other_runs_do_not_share(settings, capfd):
     long(
         {"synchronization": {"fragments": 4}},
         {"algorithm": "choco-sgd", "preset": "tuned"},
-        {"algorithm": "d-psgd", "synchronization": {"local_steps": 2}},
+        {"algorithm": "d-psgd", "preset": "tuned", "synchronization": {"local_steps": 2}},
     ),
     ids=str,
 )

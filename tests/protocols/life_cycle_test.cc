@@ -76,6 +76,7 @@ struct Record {
   std::vector<std::uint64_t> saves;  // the steps of the files that it has written before any failure
   std::optional<std::uint64_t> final_checkpoint;  // of a stop
   std::uint64_t stop_requests = 0;                // it makes one in every step from kStoppedStep on
+  std::uint64_t stopping_step = 0;                // the step of its last request
   std::uint64_t rejoins = 0;
   Duration longest_hold{};                                  // at a boundary before the stop
   bool claims_saved = false;                                // as exit code 130 does
@@ -158,7 +159,7 @@ class Job final : private sim::Simulation {
   bool lost_initial_model() const { return any_says("broadcasting the initial model"); }
 
   std::deque<Record> records;
-  std::uint64_t points = 0, points_until_evaluated = 0;
+  std::uint64_t points = 0, points_until_resumed = 0, points_until_evaluated = 0;
 
  private:
   void pass_point() {
@@ -212,6 +213,7 @@ class Job final : private sim::Simulation {
     Checkpointer& checkpoints = worker.checkpoints();
     GOSSAMER_TRY(worker.session().group().barrier());  // as in the setup of a script
     GOSSAMER_TRY_ASSIGN(record.source, checkpoints.continue_in(scenario_.disk(root_, peer.id)));
+    points_until_resumed = points;
     record.surplus = record.weights[0] - static_cast<float>(worker.steps());
     const std::uint64_t first = scenario_.first_step(), total = first + kSteps;
     for (std::optional<std::uint64_t> rejoins;;) {
@@ -231,6 +233,7 @@ class Job final : private sim::Simulation {
       if (scenario_.stops && step >= first + kStoppedStep) {
         worker.request_stop();
         ++record.stop_requests;
+        record.stopping_step = step;
         is_stopping_ = true;
       }
       compute(peer, queue_.now() + kStep + peer.id * kStep / 16);
@@ -364,6 +367,9 @@ class LifeCycle : public testing::TestWithParam<Scenario> {
     if (scenario_.resumes && !scenario_.shares_disk &&
         job.any_says(fmt::format("peer {} failed before the search", fault.rank)))
       return list_files() == initial_files_;  // a start that is refused has written nothing
+    // A single member does not show that the ranks have their own directories; see MemberDirectories.
+    if (scenario_.peers == 2 && !scenario_.shares_disk && record.end->code == Errc::version)
+      return record.rank == fault.rank && fault.point <= first_step_begins_;
     // The members may have left before the victim is back.
     if (record.rank == fault.rank && fault.point > last_steps_begin_) return true;
     // The last peer of a stopping job may lose its quorum, but must save.
@@ -415,8 +421,10 @@ class LifeCycle : public testing::TestWithParam<Scenario> {
       EXPECT_GE(saved_step(record.rank), record.trained) << "left without a checkpoint";
       if (record.end->code == Errc::interrupted) continue;  // it could not complete its step
       if (scenario_.asynchronous() || (scenario_.elastic && record.rank == fault.rank)) continue;
-      EXPECT_EQ(record.steps - scenario_.first_step(), scenario_.stops ? kStoppedStep + 1 : kSteps)
-          << "wrong last step";
+      std::uint64_t last_step = scenario_.first_step() + (scenario_.stops ? kStoppedStep + 1 : kSteps);
+      // A peer that has lost its quorum may return after kStoppedStep, and only then asks to stop.
+      if (record.rejoins > 0 && record.stop_requests > 0) last_step = record.stopping_step + 1;
+      EXPECT_EQ(record.steps, last_step) << "wrong last step";
     }
   }
 
@@ -465,12 +473,14 @@ class LifeCycle : public testing::TestWithParam<Scenario> {
   std::vector<float> reference_;
   float initial_surplus_ = 0;  // not zero if the job resumes from models that were saved alone
   bool resumed_exactly_ = false;
-  std::uint64_t last_steps_begin_ = 0;  // the last point before the evaluation
+  std::uint64_t first_step_begins_ = 0;  // the last point before the loop
+  std::uint64_t last_steps_begin_ = 0;   // the last point before the evaluation
 };
 
 TEST_P(LifeCycle, SurvivesEveryFaultAtEveryPoint) {
   reset_disks();
   const Job undisturbed(setup_, scenario_, root_);
+  first_step_begins_ = undisturbed.points_until_resumed;
   last_steps_begin_ = undisturbed.points_until_evaluated;
   for (const Record& record : undisturbed.records) ASSERT_EQ(record.end.value().message, "");
   RecordProperty("points", std::to_string(undisturbed.points));

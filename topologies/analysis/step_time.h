@@ -1,7 +1,8 @@
 // Predicts the time of a training step from a network, a graph and the way in which an algorithm uses it.
 //
 // The predictions are analytical, so that hundreds of graphs can be compared for thousands of peers. They use
-// mean delays, and omit exact averages. All functions are pure.
+// mean delays, and omit exact averages. They also omit that transfers of different rounds can meet at a NIC,
+// and so are optimistic for schedules in which some peers run ahead. All functions are pure.
 #pragma once
 
 #include <cstddef>

@@ -248,7 +248,8 @@ def test_designed_graph_runs_and_is_not_slower(algorithm, cluster, racks):
     best, baseline = design(size, settings, network, peers)
     period = len(gossamer.Topology("designed.yaml").matrices())
     plain, *_ = simulate(2048, settings, network, peers, steps=12)
-    steps = 2 * period * max(1, 6 // period)
+    # The prediction is the mean of a long run, and peers that drift apart make single periods uneven.
+    steps = 2 * period * max(1, 24 // period)
     designed, *_ = simulate(2048, settings | {"topology": "designed.yaml"}, network, peers, steps)
     print(
         f"{plain:.3f} ({baseline['seconds_per_step']:.3f}) {designed:.3f} ({best['seconds_per_step']:.3f})",

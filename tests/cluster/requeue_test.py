@@ -49,7 +49,7 @@ def test_recipe_survives_time_limit_and_preemption():
     assert state() == "COMPLETED", log.read_text()
     first, second = map(int, re.findall(r"resuming from step (\d+)", log.read_text()))
     assert 0 < first < second < 5000 and second > EXACT_STEPS
-    assert f"exact_steps: {EXACT_STEPS}\n" in (out / "run.yaml").read_text()
+    assert f"step {EXACT_STEPS}: the exact start has ended" in log.read_text()
     assert list(out.parent.iterdir()) == [out]
 
     whole = directory / "whole"

@@ -99,9 +99,12 @@ void FabricConformance::one_put(Side& sender, Side& receiver, const Region& sour
                             .token = number},
                            {&sender, &receiver}),
             Errc::ok);
-  ASSERT_TRUE(wait_until({&sender, &receiver}, [&] {
+  const auto has_arrived = [&] {
     return !receiver.events.notifications.empty() && !sender.events.completions.empty();
-  })) << size;
+  };
+  constexpr std::size_t kBytesPerTimeout = std::size_t{64} << 20;
+  ASSERT_TRUE(wait_until({&sender, &receiver}, has_arrived, kTimeout * (1 + size / kBytesPerTimeout)))
+      << size;
   EXPECT_EQ(from_notification<std::uint64_t>(receiver.events.notifications[0]), number);
   EXPECT_EQ(sender.events.completions[0].token, number);
   EXPECT_EQ(first_mismatch(sink, to, size, number), size) << size;

@@ -578,7 +578,9 @@ def test_gossiping_nodes_count_every_step(selection):
 @pytest.mark.parametrize("hosts", ["ab", "aabb"])
 def test_overflow_counts_as_one_step_in_a_window_of_any_length(hosts, settings):
     def count():
-        job = Job(torch.float32, False, {**settings, "gradient_accumulation_steps": 3}, alone=True)
+        options = {**settings, "gradient_accumulation_steps": 3, "node_group": hosts == "aabb"}
+        job = Job(torch.float32, False, options, alone=True)
+        assert job.gossip.num_nodes == 2
         optimizer = job.optimizer()
         counts = []
         with job.gossip:

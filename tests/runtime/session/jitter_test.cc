@@ -23,8 +23,8 @@ using testing_support::Network;
 using testing_support::NetworkOptions;
 
 constexpr std::size_t kDimension = 8;
-constexpr double kNoise = 0.2,
-                 kStep = 1e-2;                        // so that corrections stay large and the mean moves
+constexpr double kNoise = 0.2;
+constexpr double kStep = 1e-2;                        // so that corrections stay large and the mean moves
 constexpr auto kTimeout = std::chrono::seconds(120);  // of one wait, so that a slow run is not a hang
 
 // Usually returns immediately, sometimes yields and rarely sleeps.

@@ -51,8 +51,9 @@ def simulate(size, settings, network, peers=4, steps=8):
     def train():
         model = numpy.zeros(size, numpy.float32)
         with gossamer.Session(model, out=None) as session:
-            for _ in range(warm_up + steps + 1):
-                model[::97] += 1e-3 * session.rank
+            for step in range(warm_up + steps + 1):
+                # Peers that kept moving apart would stop overlapping their exchanges.
+                model[::97] += 1e-3 * session.rank * (-1) ** step
                 session.exchange(model, 1e-3)
             session.finish(model)
         return model

@@ -263,11 +263,11 @@ def test_gradient_with_two_sparse_dimensions():
 @pytest.mark.long
 @pytest.mark.parametrize("sharded", [False, True])
 def test_warns_if_peers_use_different_rows(sharded, recwarn):
-    gradients = random_gradients([(0.5, 0.5), (0.02, 0.02)] * 8, 4, noise=0, steps=70)
+    gradients = random_gradients([(0.5, 0.5), (0.02, 0.02)] * 8, 4, noise=0, steps=84)
     if sharded:  # half of the rows belong to one peer each
         gradients[:, :, :256] *= (torch.arange(256) % 4 == torch.arange(4)[:, None])[..., None]
         gradients[:, :, 320:] = 0
-    displacements([SETTINGS["Adagrad"]], gradients, random_steps(1, 4, steps=70))
+    displacements([SETTINGS["Adagrad"]], gradients, random_steps(1, 4, steps=84))
     assert sum("different rows" in str(warning.message) for warning in recwarn) == sharded
 
 

@@ -130,11 +130,11 @@ class BucketEngine {
   std::vector<VectorSegment> prepare_lookahead(VectorView vector, std::span<const MomentumRange> momentum);
 
   // See the methods of Engine with these names.
-  void announce_instability(bool is_unstable) {
-    announces_instability_ = is_unstable;
-    has_heard_of_instability_ = false;
+  void announce_instability(std::uint8_t level) {
+    announced_instability_ = level;
+    heard_instability_ = 0;
   }
-  bool has_heard_of_instability() const { return has_heard_of_instability_; }
+  std::uint8_t heard_instability() const { return heard_instability_; }
 
   // Brings norms().largest() up to date with all calls of apply(). May wait for a device, and fails with its
   // error.
@@ -311,8 +311,8 @@ class BucketEngine {
 
   bool entered_ = false;    // enter() has been called
   bool published_ = false;  // publish() or offer() has been called
-  bool announces_instability_ = false;
-  bool has_heard_of_instability_ = false;
+  std::uint8_t announced_instability_ = 0;
+  std::uint8_t heard_instability_ = 0;
   Round next_round_ = 0;
   OpenRounds open_;
   std::vector<std::size_t> free_slots_;  // unused values of RoundInfo::slot

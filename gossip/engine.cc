@@ -114,12 +114,14 @@ void Engine::offer(VectorView vector) {
 
 bool Engine::needs_exchange() const { return engines_.front()->needs_exchange(); }
 
-void Engine::announce_instability(bool is_unstable) {
-  for (const auto& engine : engines_) engine->announce_instability(is_unstable);
+void Engine::announce_instability(std::uint8_t level) {
+  for (const auto& engine : engines_) engine->announce_instability(level);
 }
 
-bool Engine::has_heard_of_instability() const {
-  return std::ranges::any_of(engines_, [](const auto& engine) { return engine->has_heard_of_instability(); });
+std::uint8_t Engine::heard_instability() const {
+  std::uint8_t level = 0;
+  for (const auto& engine : engines_) level = std::max(level, engine->heard_instability());
+  return level;
 }
 
 std::vector<VectorSegment> Engine::prepare_lookahead(VectorView vector,

@@ -185,12 +185,11 @@ class Engine {
   // algorithms.
   bool needs_exchange() const;
 
-  // Sets whether the payloads of the next rounds tell their receivers that training is unstable
-  // (update/damping.h). If synchronous peers call this only between rounds, the news spreads independently of
-  // timing.
-  void announce_instability(bool is_unstable);
-  // Whether such a payload has been mixed since the last call of announce_instability().
-  bool has_heard_of_instability() const;
+  // Makes the payloads of the next rounds tell their receivers how unstable training is, where 0 is stable.
+  // If synchronous peers call this only between rounds, the news spreads independently of timing.
+  void announce_instability(std::uint8_t level);
+  // The highest level in the payloads that were mixed since the last call of announce_instability().
+  std::uint8_t heard_instability() const;
 
   // *Lookahead* is optional. It makes up for the delay of a round by sending a *prediction* of the next
   // step's vector: vector + MomentumRange::momentum * (the optimizer's last update). In each training step,

@@ -6,11 +6,13 @@
 // matrix has one direction along which its updates are shortened, for as long as they overshoot
 // (kernels/damping.h). The same pass applies the multiplier of each tensor. It needs no communication.
 //
-// Where that is not enough, DistanceWatch notices that the peers' distances keep growing. A synchronous peer
-// then waits for its rounds, and sends the midpoint of its last update. Waiting alone leaves little margin:
-// each peer keeps its own momentum, which amplifies whatever a lossy codec or a sparse graph leaves of d. The
-// midpoint lacks the part of d that changes its sign in every step. With exact averaging, it gives
-// d[t+1] = (momentum - lr h / 2) d[t], which has the same stability limit as DDP.
+// Where that is not enough, DistanceWatch notices that the peers' distances keep growing. The peers of a
+// synchronous run then wait for their rounds.
+//
+// Even that can fail. Each peer keeps its own momentum, which amplifies whatever a lossy codec or a sparse
+// graph leaves of d. The peers then send the midpoint of their last update, which lacks the part of d that
+// changes its sign in every step. With exact averaging, that gives d[t+1] = (momentum - lr h / 2) d[t]. It is
+// a last resort, because h is now the curvature of the peer's own batch, and because skewed shards mix worse.
 //
 // Neither class is thread-safe.
 #pragma once

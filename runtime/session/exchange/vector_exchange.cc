@@ -18,6 +18,9 @@ namespace {
 constexpr unsigned kUnstableDoublings = 5;
 constexpr unsigned kDivergedDoublings = 12;
 
+// The blocking rounds in which the distances should fall. A momentum of 0.9 decays to less than 1 % in them.
+constexpr std::uint64_t kRecoveryRounds = 50;
+
 // The lookahead that gives the midpoint of the last update; see gossip/update/damping.h.
 constexpr float kMidpoint = -0.5f;
 
@@ -102,6 +105,25 @@ Result<> VectorExchange::blocking_round(VectorView vector, double lr) {
   return {};
 }
 
+// Runs a round of an unstable run, and checks from time to time whether waiting is enough.
+Result<> VectorExchange::stabilizing_round(double lr) {
+  data_.lock()->announce_instability(static_cast<std::uint8_t>(instability_));
+  const bool has_copy = !looks_ahead_ && !before_update_.empty();
+  // An exact average must leave the models equal.
+  if (instability_ == Instability::lasting && has_copy && options_.synchronization.average_every == 0)
+    return blocking_round_at_midpoint(lr);
+  GOSSAMER_TRY(blocking_round(data_.model(), lr));
+
+  if (instability_ == Instability::lasting || ++stabilizing_rounds_ % kRecoveryRounds != 0) return {};
+  if (distances_.doublings() < kUnstableDoublings || !is_far_from_neighbours(data_)) return {};
+  instability_ = Instability::lasting;
+  if (log_)
+    log_->warn(
+        "the peers' models stay far apart although each step waits for its exchange, so the result may be "
+        "worse than DDP's; lower the learning rate");
+  return {};
+}
+
 // Does for a run without lookahead what begin_update() leaves to the engine otherwise. The round works in
 // place, so the copy of the model holds the second half of the update meanwhile.
 Result<> VectorExchange::blocking_round_at_midpoint(double lr) {
@@ -173,7 +195,8 @@ void VectorExchange::begin_update(std::span<const MomentumRange> momentum) {
   }
   watch_distances();
   const MomentumRange midpoint[] = {{.count = data_.model().size(), .momentum = kMidpoint}};
-  if (blocks_for_stability()) momentum = midpoint;
+  if (blocks_for_stability()) momentum = {};  // a round that is not delayed needs no prediction
+  if (blocks_for_stability() && instability_ == Instability::lasting) momentum = midpoint;
   const LockedEngine engine = data_.lock();
   outstanding_ = false;
   before_update_ = engine->prepare_lookahead(data_.model(), momentum);
@@ -187,7 +210,9 @@ void VectorExchange::end_update(std::span<const TensorUpdate> updates, std::uint
 }
 
 // A fragment waits for its turn much longer than for its round, so blocking would not help it.
-bool VectorExchange::blocks_for_stability() const { return unstable_ && !has_gossip_fragments(options_); }
+bool VectorExchange::blocks_for_stability() const {
+  return instability_ != Instability::none && !free_running_ && !has_gossip_fragments(options_);
+}
 
 // A synchronous run calls this only while no round is open, so the result does not depend on timing. The
 // peers need not switch in the same round, but all must follow the first. It slows the growth, so the others
@@ -195,9 +220,12 @@ bool VectorExchange::blocks_for_stability() const { return unstable_ && !has_gos
 void VectorExchange::watch_distances() {
   if (!unwatched_lr_) return;
   distances_.observe(data_.lock()->stats().correction_norm, *std::exchange(unwatched_lr_, std::nullopt));
-  const bool is_growing =
-      distances_.doublings() >= kUnstableDoublings || data_.lock()->has_heard_of_instability();
-  if (!is_growing || std::exchange(unstable_, true) || !log_) return;
+  const Instability before = instability_;
+  const auto heard = static_cast<Instability>(data_.lock()->heard_instability());
+  instability_ = std::clamp(heard, instability_, Instability::lasting);
+  if (distances_.doublings() >= kUnstableDoublings)
+    instability_ = std::max(instability_, Instability::growing);
+  if (before != Instability::none || instability_ == Instability::none || !log_) return;
   if (has_gossip_fragments(options_))
     log_->warn(
         "the distances between the peers' models keep growing, so training may diverge; lower the learning "
@@ -251,20 +279,14 @@ Result<> VectorExchange::mix_model(double lr) {
                     "times; lower the learning rate, or use `algorithm: auto` with synchronous exchanges",
                     distances_.doublings()));
   if (watches_) unwatched_lr_ = lr;
-  if (watches_ && !free_running_) data_.lock()->announce_instability(blocks_for_stability());
   if (watches_ && has_gossip_fragments(options_)) {
     // The distances may grow with the number of steps between the exchanges of a fragment.
     const std::uint32_t steps = fragment_schedule(options_).count_in(data_.lock()->next_round());
     const double known_lr = std::isnan(lr) ? 1 : lr;
     unwatched_lr_ = known_lr * steps;
   }
-  if (!free_running_ && (!late_ || blocks_for_stability())) {
-    const bool has_copy = !looks_ahead_ && !before_update_.empty();
-    // An exact average must leave the models equal.
-    if (blocks_for_stability() && has_copy && options_.synchronization.average_every == 0)
-      return blocking_round_at_midpoint(lr);
-    return blocking_round(data_.model(), lr);
-  }
+  if (blocks_for_stability()) return stabilizing_round(lr);
+  if (!free_running_ && !late_) return blocking_round(data_.model(), lr);
   GOSSAMER_TRY(start_round(data_.model(), lr));
   if (data_.traits().asynchronous) watch_skipped_exchanges();
   if (free_running_ || delayed_) return {};
@@ -313,7 +335,8 @@ void VectorExchange::save(Engine& engine, Writer& to) const {
   if (delayed_gradient_.size() > 0) write_array(&data_.stream(), delayed_gradient_.span(), to);
   adjuster_.save(data_.stream(), to);
   distances_.save(to);
-  to.put<std::uint8_t>(unstable_);
+  to.put(static_cast<std::uint8_t>(instability_));
+  if (instability_ != Instability::none) to.put(stabilizing_rounds_);
   if (keeps_correction()) engine.save_corrections(to);
 }
 
@@ -321,7 +344,10 @@ void VectorExchange::load(Engine& engine, Reader& from) {
   if (from.get<std::uint8_t>() != 0) read_array(&data_.stream(), from, delayed_gradient_.span());
   adjuster_.load(data_.stream(), from);
   distances_.load(from);
-  unstable_ = from.get<std::uint8_t>() != 0;
+  instability_ = std::min(static_cast<Instability>(from.get<std::uint8_t>()), Instability::lasting);
+  stabilizing_rounds_ = 0;
+  if (instability_ != Instability::none) stabilizing_rounds_ = from.get<std::uint64_t>();
+  engine.announce_instability(0);  // the checkpoint may be from before the instability
   if (!keeps_correction()) return;
   engine.load_corrections(from);
   outstanding_ = engine.correction_ready();

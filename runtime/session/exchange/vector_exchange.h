@@ -53,7 +53,7 @@ class VectorExchange {
   // Damps and scales the updates since begin_update(). Does nothing if the step had no such call.
   void end_update(std::span<const TensorUpdate> updates, std::uint64_t rounding);
   // Starts a round with the model, and waits as far as the mode requires. If the distances to the neighbours'
-  // models are being watched and keep growing, rounds block, and mix the midpoint of the update. Errors:
+  // models are being watched and keep growing, it applies the remedies of gossip/update/damping.h. Errors:
   // diverged if the growth goes on in a free-running run, which cannot switch.
   Result<> mix_model(double lr);
   // Lets an asynchronous peer that has not exchanged yet reply to its neighbours. Otherwise it does nothing.
@@ -86,9 +86,17 @@ class VectorExchange {
   void discard_pending();  // Engine::set_buckets() drops the engine's corrections
 
  private:
+  // It never falls. The numbers appear in payloads and checkpoints.
+  enum class Instability : std::uint8_t {
+    none = 0,
+    growing = 1,  // the distances have kept growing, so rounds block if they can
+    lasting = 2,  // the models have stayed far apart nevertheless, so rounds mix the midpoint of the update
+  };
+
   bool keeps_correction() const { return late_ && !free_running_ && !data_.exchanges_gradients(); }
   Result<> publish(VectorView vector, double lr);
   Result<> start_round(VectorView vector, double lr);
+  Result<> stabilizing_round(double lr);
   Result<> blocking_round_at_midpoint(double lr);
   void watch_distances();
   void watch_skipped_exchanges();
@@ -115,7 +123,8 @@ class VectorExchange {
   std::vector<VectorSegment> before_update_;  // either copy, from begin_update() until the next round
   DistanceWatch distances_;
   std::optional<double> unwatched_lr_;  // of the last round, until `distances_` has seen it
-  bool unstable_ = false;               // the distances have kept growing
+  Instability instability_ = Instability::none;
+  std::uint64_t stabilizing_rounds_ = 0;
 
   // The steps in which watch_skipped_exchanges() is counting.
   struct SkipWindow {

@@ -1,5 +1,6 @@
 """Gossip on quadratics, at step sizes up to 80% of those at which averaged gradients diverge."""
 
+import functools
 import itertools
 from typing import NamedTuple
 
@@ -101,10 +102,12 @@ def test_all_peers_follow_the_first_that_waits(capfd):
     assert "".join(capfd.readouterr()).count(WAITS) == 4
 
 
+@pytest.mark.long_except("60-one-bit-gossip-torch.float32", "60-choco-sgd-torch.bfloat16")
 @pytest.mark.any_device
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
 @pytest.mark.parametrize("algorithm", ["one-bit-gossip", "choco-sgd", "d-psgd"])
-def test_unstable_peers_mix_the_midpoints_of_their_updates(algorithm, dtype):
+@pytest.mark.parametrize("steps_apart", [0, 60])
+def test_peers_that_stay_apart_mix_the_midpoints_of_their_updates(algorithm, dtype, steps_apart):
     """Two peers without a codec average exactly, and all values are representable in bf16."""
 
     def run():
@@ -116,13 +119,34 @@ def test_unstable_peers_mix_the_midpoints_of_their_updates(algorithm, dtype):
         with gossamer.join(model, optimizer, algorithm, **settings) as gossip:
             sign = 1 - 2 * gossip.rank
             growing = [sign * 4.0**power for power in range(-10, 0)]
-            for update in *growing, 0, 0, 4 + 2 * sign:
+            for update in growing + [sign / 4] * steps_apart + [0, 0, 4 + 2 * sign]:
                 model[0].grad = torch.full_like(model[0], -update)
                 optimizer.step()
             return set(model[0].tolist())
 
-    # The last updates are 6 and 2. Each peer has the mean of their first halves, and its own second half.
-    assert gossamer.launch(run, 2) == [{2 + 3}, {2 + 1}]
+    # The last updates are 6 and 2. With midpoints, each peer keeps its own second half.
+    assert gossamer.launch(run, 2) == ([{2 + 3}, {2 + 1}] if steps_apart else [{4}, {4}])
+
+
+@pytest.mark.parametrize(("batch_size", "lr"), [(16, 0.8), (4, 0.3)])
+def test_waiting_suffices_for_batches_with_their_own_curvature(batch_size, lr, capfd):
+    """These rates are stable only for the combined batch, so mixing midpoints would diverge."""
+
+    def run():
+        model = torch.nn.Linear(FEATURES, OUTPUTS, bias=False)
+        optimizer = torch.optim.SGD(model.parameters(), lr)
+        with gossamer.join(model, optimizer, "d-psgd", preset="tuned", out=None) as gossip:
+            generator = torch.Generator().manual_seed(gossip.rank)
+            for _ in gossip.steps(STEPS):
+                inputs = torch.randn(batch_size, FEATURES, generator=generator)
+                optimizer.zero_grad()
+                errors = model(inputs) - inputs.sum(1, keepdim=True)
+                (errors.square().mean(0).sum() / 2).backward()
+                optimizer.step()
+        return (model.weight - 1).abs().max().item()
+
+    assert gossamer.simulate(run, 4).values[0] < 0.01
+    assert WAITS in "".join(capfd.readouterr())
 
 
 @pytest.mark.long
@@ -192,4 +216,16 @@ def test_waiting_depends_neither_on_timing_nor_on_restarts(tmp_path, capfd):
     assert WAITS in "".join(capfd.readouterr())
     for steps in 6, 9, 10, 11, 15, 20:
         weights = gossamer.launch(solve, 3, problem, settings, steps, tmp_path)[0]
+    assert torch.equal(weights, expected)
+
+
+@pytest.mark.long
+def test_midpoints_depend_neither_on_timing_nor_on_restarts(tmp_path, capfd):
+    problem, settings = Problem("momentum", 0.8, 16, 5), {"exact_steps": 25}
+    slow = {"latency": "300 ms", "stragglers": [{"peer": 1, "factor": 20}]}
+    expected = gossamer.simulate(lambda: solve(problem, settings, 100), 5, network=slow).values[0]
+    assert "stay far apart" in "".join(capfd.readouterr())
+    for steps in 50, *range(78, 88), 100:
+        params = {"problem": problem, "settings": settings, "steps": steps, "checkpoint": tmp_path}
+        weights = gossamer.simulate(functools.partial(solve, **params), 5).values[0]
     assert torch.equal(weights, expected)

@@ -553,6 +553,7 @@ def test_signal_saves_and_stops(tmp_path, number):
         optimizer = sgd(model)
         gossip = join(model, optimizer, "choco-sgd", out=tmp_path / "out")
         gossip.resume(tmp_path / "checkpoints")
+        inherited = set(multiprocessing.active_children())  # workers of earlier tests
         batches = iter(DataLoader(range(10**6), num_workers=1))
 
         def after_step():
@@ -563,7 +564,7 @@ def test_signal_saves_and_stops(tmp_path, number):
                 )
 
         train_until_stopped(gossip, optimizer, after_step)
-        assert len(multiprocessing.active_children()) == 1
+        assert len(set(multiprocessing.active_children()) - inherited) == 1
         with raises("stopped on request"):
             gossip.barrier()
         return gossip.step

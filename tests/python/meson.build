@@ -29,7 +29,7 @@ if has_fake_gpus
   }
 endif
 
-test('python-oldest', test_python, suite: 'long', timeout: 900, workdir: meson.current_source_dir(),
+test('python-oldest', test_python, suite: 'long', timeout: 3600, workdir: meson.current_source_dir(),
   depends: [python_site, noisy_line, gossamer_bench_exe],
   args: [files('environment'), '--oldest', 'pytest', '.',
     '--junitxml=' + meson.project_build_root() / 'python-oldest.xml'],

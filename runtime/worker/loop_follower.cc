@@ -154,11 +154,9 @@ Result<> LoopFollower::session_started() {
   if (!current_.since) current_.since = progress_.step();
   if (connection_.in_dry_run()) return follow(admission.donor());
   // An asynchronous peer would otherwise continue from the step of its state, and make the collective calls
-  // of the steps before its admission alone. Members that had not begun to train could not tell whether there
-  // are any.
+  // of the steps before its admission alone.
   const std::uint64_t first_step = admission.view_start().step;
-  const bool may_make_collectives = makes_collectives_ || connection_.training_members() == 0;
-  if (may_make_collectives && first_step > progress_.step()) progress_.set_step(first_step);
+  if (makes_collectives_ && first_step > progress_.step()) progress_.set_step(first_step);
   return {};
 }
 

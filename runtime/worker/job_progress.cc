@@ -293,7 +293,11 @@ std::uint64_t JobProgress::step_from_mean() {
 std::uint64_t JobProgress::step_in_lockstep() {
   const bool may_have_skipped_call = follows_mean_;
   follows_mean_ = false;
-  if (!own_first_collective_) return may_have_skipped_call ? *first_collective_ : step();
+  // The members make the calls of the steps before this peer's admission without it.
+  const std::uint64_t admitted_at = connection_.session().admission().admitted_at().value_or(0);
+  if (!own_first_collective_)
+    return may_have_skipped_call ? std::max(*first_collective_, admitted_at) : step();
+  if (*first_collective_ < admitted_at) return step();
   // This peer has made the matching call, but maybe in an iteration with a higher number.
   const std::uint64_t lead = *own_first_collective_ - *first_collective_;
   own_first_collective_ = first_collective_;

@@ -154,9 +154,10 @@ Result<> LoopFollower::session_started() {
   if (!current_.since) current_.since = progress_.step();
   if (connection_.in_dry_run()) return follow(admission.donor());
   // An asynchronous peer would otherwise continue from the step of its state, and make the collective calls
-  // of the steps before its admission alone.
+  // of the steps before its admission alone. Any program may have such calls, because its first one may have
+  // followed the state. Only the built-in trainer is known to have none.
   const std::uint64_t first_step = admission.view_start().step;
-  if (makes_collectives_ && first_step > progress_.step()) progress_.set_step(first_step);
+  if (env_.config.external_loop && first_step > progress_.step()) progress_.set_step(first_step);
   return {};
 }
 

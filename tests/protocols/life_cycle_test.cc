@@ -19,7 +19,7 @@ namespace {
 namespace fs = std::filesystem;
 
 // The steps count from where a job begins.
-constexpr std::uint64_t kSteps = 6, kEvaluatedStep = 1, kStoppedStep = 3;
+constexpr std::uint64_t kSteps = 6, kEvaluatedStep = 1;
 constexpr Duration kStep = milliseconds(400);
 constexpr Duration kEvaluation = milliseconds(2500);  // longer than timeouts.join
 constexpr Duration kFreeze = milliseconds(1500);      // an elastic run evicts the peer
@@ -27,7 +27,15 @@ constexpr Duration kFreeze = milliseconds(1500);      // an elastic run evicts t
 constexpr Duration kLongestHold = milliseconds(4000), kLongFreeze = 2 * kLongestHold;
 
 // Where an endless loop makes the collective call on whose result it breaks.
-enum class Vote { never, before_step, after_step, after_third_step };
+enum class Vote {
+  never,
+  before_step,
+  after_step,
+  after_third_step,  // and after the first
+  // After every third step only, so that a peer's state may precede the first call. The peer has no dry run,
+  // in which it would make that call alone. The loop has a total, so asynchronous peers begin to share it.
+  late,
+};
 constexpr std::uint64_t kDecidingStep = 8;  // the iteration in which the loop ends
 
 struct Scenario {
@@ -40,7 +48,16 @@ struct Scenario {
 
   bool asynchronous() const { return algorithm == "ad-psgd"; }
   bool cuts() const { return asynchronous() && !elastic; }
+  bool votes_after(std::uint64_t step) const {
+    const bool is_third = step % 3 == kDecidingStep % 3;
+    if (vote == Vote::after_third_step) return is_third || step == 0;
+    if (vote == Vote::late) return is_third;
+    return vote == Vote::after_step;
+  }
   std::uint64_t first_step() const { return resumes ? kSteps : 0; }
+  // The step in which the peers ask to stop. It leaves time for an admission after the evaluation. Simulated
+  // peers have no background thread, so those that never wait need a step for each round trip of that.
+  std::uint64_t stopped_step() const { return first_step() + (asynchronous() && elastic ? 4 : 3); }
   std::string disk(const std::string& root, PeerId rank) const {
     return fmt::format("{}/{}", root, shares_disk ? 0 : rank);
   }
@@ -75,7 +92,7 @@ struct Record {
   std::vector<float> weights = std::vector<float>(8);
   std::vector<std::uint64_t> saves;  // the steps of the files that it has written before any failure
   std::optional<std::uint64_t> final_checkpoint;  // of a stop
-  std::uint64_t stop_requests = 0;                // it makes one in every step from kStoppedStep on
+  std::uint64_t stop_requests = 0;                // it makes one in every step from stopped_step() on
   std::uint64_t stopping_step = 0;                // the step of its last request
   std::uint64_t rejoins = 0;
   Duration longest_hold{};                                  // at a boundary before the stop
@@ -183,7 +200,7 @@ class Job final : private sim::Simulation {
     WorkerOptions options{.session = {.rank = peer.id},
                           .layout = Layout::flat(record.weights.size()),
                           .synchronous_checkpoints = true};
-    options.starts_with_dry_run = scenario_.vote != Vote::never;
+    options.starts_with_dry_run = scenario_.vote != Vote::never && scenario_.vote != Vote::late;
     options.join = [this, &peer](SessionOptions session, Layout layout) {
       peer.outcome.evicted = false;  // like a real process, it may return
       return join(peer, std::move(session), std::move(layout));
@@ -230,7 +247,7 @@ class Job final : private sim::Simulation {
       GOSSAMER_TRY_ASSIGN(const bool members_continue, worker.follower().confirm_iteration());
       if (!members_continue) break;
       worker.begin_step();
-      if (scenario_.stops && step >= first + kStoppedStep) {
+      if (scenario_.stops && step >= scenario_.stopped_step()) {
         worker.request_stop();
         ++record.stop_requests;
         record.stopping_step = step;
@@ -268,6 +285,7 @@ class Job final : private sim::Simulation {
 
   Result<> train_until_vote(sim::Peer& peer, Worker& worker, Record& record) {
     const bool is_new = worker.session().group().joining();
+    if (scenario_.vote == Vote::late) worker.progress().set_total(10 * kDecidingStep);
     for (bool leaves = false; !leaves;) {
       GOSSAMER_TRY(worker.between_steps());
       GOSSAMER_TRY_ASSIGN(const bool members_continue, worker.follower().confirm_iteration());
@@ -288,8 +306,7 @@ class Job final : private sim::Simulation {
       compute(peer, queue_.now() + kStep + peer.id * kStep / 16);
       for (float& weight : record.weights) weight += 1 + static_cast<float>(peer.id) / 8;
       GOSSAMER_TRY(worker.step(0.1, 1));
-      const bool is_third = step == 0 || step % 3 == kDecidingStep % 3;
-      if (scenario_.vote == Vote::after_step || (scenario_.vote == Vote::after_third_step && is_third)) {
+      if (scenario_.votes_after(step)) {
         GOSSAMER_TRY_ASSIGN(leaves, vote(worker, record, step, is_new));
       }
     }
@@ -373,7 +390,7 @@ class LifeCycle : public testing::TestWithParam<Scenario> {
     // The members may have left before the victim is back.
     if (record.rank == fault.rank && fault.point > last_steps_begin_) return true;
     // The last peer of a stopping job may lose its quorum, but must save.
-    return scenario_.stops && record.steps >= scenario_.first_step() + kStoppedStep &&
+    return scenario_.stops && record.steps >= scenario_.stopped_step() &&
            saved_step(record.rank) >= record.steps;
   }
 
@@ -421,8 +438,9 @@ class LifeCycle : public testing::TestWithParam<Scenario> {
       EXPECT_GE(saved_step(record.rank), record.trained) << "left without a checkpoint";
       if (record.end->code == Errc::interrupted) continue;  // it could not complete its step
       if (scenario_.asynchronous() || (scenario_.elastic && record.rank == fault.rank)) continue;
-      std::uint64_t last_step = scenario_.first_step() + (scenario_.stops ? kStoppedStep + 1 : kSteps);
-      // A peer that has lost its quorum may return after kStoppedStep, and only then asks to stop.
+      std::uint64_t last_step =
+          scenario_.stops ? scenario_.stopped_step() + 1 : scenario_.first_step() + kSteps;
+      // A peer that has lost its quorum may return after stopped_step(), and only then asks to stop.
       if (record.rejoins > 0 && record.stop_requests > 0) last_step = record.stopping_step + 1;
       EXPECT_EQ(record.steps, last_step) << "wrong last step";
     }
@@ -577,7 +595,7 @@ TEST_P(EarlyStop, ReturningPeerStopsWithTheOthers) {
 std::vector<Scenario> early_stops(std::initializer_list<const char*> algorithms, std::uint64_t exact_steps) {
   std::vector<Scenario> all;
   for (const char* const algorithm : algorithms)
-    for (const Vote vote : {Vote::before_step, Vote::after_step, Vote::after_third_step})
+    for (const Vote vote : {Vote::before_step, Vote::after_step, Vote::after_third_step, Vote::late})
       for (const bool slow_link : {false, true})
         all.push_back({.algorithm = algorithm,
                        .elastic = true,

@@ -219,9 +219,12 @@ bool VectorExchange::blocks_for_stability() const {
 // might never notice, and would keep the run at the edge of its stability.
 void VectorExchange::watch_distances() {
   if (!unwatched_lr_) return;
-  distances_.observe(data_.lock()->stats().correction_norm, *std::exchange(unwatched_lr_, std::nullopt));
+  LockedEngine engine = data_.lock();
+  distances_.observe(engine->stats().correction_norm, *std::exchange(unwatched_lr_, std::nullopt));
+  const auto heard = static_cast<Instability>(engine->heard_instability());
+  engine.unlock();
+
   const Instability before = instability_;
-  const auto heard = static_cast<Instability>(data_.lock()->heard_instability());
   instability_ = std::clamp(heard, instability_, Instability::lasting);
   if (distances_.doublings() >= kUnstableDoublings)
     instability_ = std::max(instability_, Instability::growing);

@@ -124,7 +124,7 @@ class VectorExchange {
   DistanceWatch distances_;
   std::optional<double> unwatched_lr_;  // of the last round, until `distances_` has seen it
   Instability instability_ = Instability::none;
-  std::uint64_t stabilizing_rounds_ = 0;
+  std::uint64_t stabilizing_rounds_ = 0;  // those that have blocked while the instability was `growing`
 
   // The steps in which watch_skipped_exchanges() is counting.
   struct SkipWindow {

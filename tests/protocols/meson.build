@@ -18,8 +18,11 @@ gtests += {'program': protocols_test, 'tests': {
 # Optimized, because the libraries would otherwise use its slow copies of their templates.
 life_cycle_test = executable('life_cycle_test', 'life_cycle_test.cc', override_options: 'optimization=1',
   dependencies: [simulator_dep, gtest_dep])
+long_life_cycles = {'suite': 'long', 'timeout': 7200, 'env': in_memory}
 gtests += {'program': life_cycle_test, 'tests': {
   'life-cycle': ['Small/*/auto_3_elastic_shared_*:Small/*/adpsgd_2_fixed_*:Small/EarlyStop.*/auto_*_vote3_*',
     {'timeout': 600, 'env': in_memory}],
-  'all-life-cycles': ['*', {'suite': 'long', 'timeout': 7200, 'env': in_memory}],
+  'life-cycles-ad-psgd': ['*/adpsgd_*', long_life_cycles],
+  'life-cycles-choco-sgd': ['*/chocosgd_*', long_life_cycles],
+  'life-cycles-default': ['*', long_life_cycles],
 }}

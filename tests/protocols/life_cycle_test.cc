@@ -19,7 +19,7 @@ namespace {
 namespace fs = std::filesystem;
 
 // The steps count from where a job begins.
-constexpr std::uint64_t kSteps = 6, kEvaluatedStep = 1;
+constexpr std::uint64_t kSteps = 6, kEvaluatedStep = 1, kStoppedStep = 3;
 constexpr Duration kStep = milliseconds(400);
 constexpr Duration kEvaluation = milliseconds(2500);  // longer than timeouts.join
 constexpr Duration kFreeze = milliseconds(1500);      // an elastic run evicts the peer
@@ -55,9 +55,6 @@ struct Scenario {
     return vote == Vote::after_step;
   }
   std::uint64_t first_step() const { return resumes ? kSteps : 0; }
-  // The step in which the peers ask to stop. It leaves time for an admission after the evaluation. Simulated
-  // peers have no background thread, so those that never wait need a step for each round trip of that.
-  std::uint64_t stopped_step() const { return first_step() + (asynchronous() && elastic ? 4 : 3); }
   std::string disk(const std::string& root, PeerId rank) const {
     return fmt::format("{}/{}", root, shares_disk ? 0 : rank);
   }
@@ -92,7 +89,7 @@ struct Record {
   std::vector<float> weights = std::vector<float>(8);
   std::vector<std::uint64_t> saves;  // the steps of the files that it has written before any failure
   std::optional<std::uint64_t> final_checkpoint;  // of a stop
-  std::uint64_t stop_requests = 0;                // it makes one in every step from stopped_step() on
+  std::uint64_t stop_requests = 0;                // it makes one in every step from kStoppedStep on
   std::uint64_t stopping_step = 0;                // the step of its last request
   std::uint64_t rejoins = 0;
   Duration longest_hold{};                                  // at a boundary before the stop
@@ -225,6 +222,13 @@ class Job final : private sim::Simulation {
     return {};
   }
 
+  // The wait stands for that thread of an elastic run, which handles events, but does not send the state.
+  void compute_with_background_thread(sim::Peer& peer, Worker& worker, Duration length) {
+    const Time end = queue_.now() + length;
+    if (!scenario_.elastic || !worker.session().group().wait([&] { return queue_.now() >= end; }))
+      compute(peer, std::max(end, queue_.now()));
+  }
+
   Result<> train(sim::Peer& peer, Worker& worker, Record& record) {
     if (scenario_.vote != Vote::never) return train_until_vote(peer, worker, record);
     Checkpointer& checkpoints = worker.checkpoints();
@@ -247,23 +251,26 @@ class Job final : private sim::Simulation {
       GOSSAMER_TRY_ASSIGN(const bool members_continue, worker.follower().confirm_iteration());
       if (!members_continue) break;
       worker.begin_step();
-      if (scenario_.stops && step >= scenario_.stopped_step()) {
+      if (scenario_.stops && step >= first + kStoppedStep) {
         worker.request_stop();
         ++record.stop_requests;
         record.stopping_step = step;
         is_stopping_ = true;
       }
-      compute(peer, queue_.now() + kStep + peer.id * kStep / 16);
+      // Peers that never wait would otherwise need a step for each round trip of an admission.
+      const Duration step_time = kStep + peer.id * kStep / 16;
+      if (scenario_.asynchronous()) {
+        compute_with_background_thread(peer, worker, step_time);
+      } else {
+        compute(peer, queue_.now() + step_time);
+      }
       for (std::size_t i = 0; i < record.weights.size(); ++i)
         record.weights[i] += 1 + static_cast<float>(i * peer.id) / 8;
       rejoins = worker.rejoins();
       GOSSAMER_TRY(worker.step(0.1, 1));
       if (step != first + kEvaluatedStep) continue;
       points_until_evaluated = points;
-      // The wait stands for the background thread, which handles events, but does not send the state.
-      const Time end = queue_.now() + kEvaluation;
-      if (!scenario_.elastic || !worker.session().group().wait([&] { return queue_.now() >= end; }))
-        compute(peer, std::max(end, queue_.now()));
+      compute_with_background_thread(peer, worker, kEvaluation);
     }
     GOSSAMER_TRY(checkpoints.end_loop(total, total, "steps"));
     return worker.finish({.lr = 0.1}).map([](const FinalModel&) {});
@@ -390,7 +397,7 @@ class LifeCycle : public testing::TestWithParam<Scenario> {
     // The members may have left before the victim is back.
     if (record.rank == fault.rank && fault.point > last_steps_begin_) return true;
     // The last peer of a stopping job may lose its quorum, but must save.
-    return scenario_.stops && record.steps >= scenario_.stopped_step() &&
+    return scenario_.stops && record.steps >= scenario_.first_step() + kStoppedStep &&
            saved_step(record.rank) >= record.steps;
   }
 
@@ -438,9 +445,8 @@ class LifeCycle : public testing::TestWithParam<Scenario> {
       EXPECT_GE(saved_step(record.rank), record.trained) << "left without a checkpoint";
       if (record.end->code == Errc::interrupted) continue;  // it could not complete its step
       if (scenario_.asynchronous() || (scenario_.elastic && record.rank == fault.rank)) continue;
-      std::uint64_t last_step =
-          scenario_.stops ? scenario_.stopped_step() + 1 : scenario_.first_step() + kSteps;
-      // A peer that has lost its quorum may return after stopped_step(), and only then asks to stop.
+      std::uint64_t last_step = scenario_.first_step() + (scenario_.stops ? kStoppedStep + 1 : kSteps);
+      // A peer that has lost its quorum may return after kStoppedStep, and only then asks to stop.
       if (record.rejoins > 0 && record.stop_requests > 0) last_step = record.stopping_step + 1;
       EXPECT_EQ(record.steps, last_step) << "wrong last step";
     }

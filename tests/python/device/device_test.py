@@ -774,11 +774,11 @@ def test_equal_models_on_gpu_and_cpu_have_no_consensus_distance(tmp_path):
     ids=["whole", "chunks"],
 )
 def test_launches_do_not_depend_on_number_of_tensors(size, settings, chunks):
-    def launches(dtype, tensors, steps):
+    def launches(dtype, tensors, overlap, steps):
         model = nn.ParameterList(torch.ones(size // tensors, dtype=dtype) for _ in range(tensors)).cuda()
         optimizer = sgd(model)
         before = fake_gpus.launches().total()
-        with join(model, optimizer, report={"interval_steps": 100}, **settings):
+        with join(model, optimizer, report={"interval_steps": 100}, overlap=overlap, **settings):
             for _ in range(steps):
                 for parameter in model:
                     parameter.grad = parameter.detach() * rank()
@@ -789,9 +789,13 @@ def test_launches_do_not_depend_on_number_of_tensors(size, settings, chunks):
         """Whole runs are compared, because the kernels of a round may follow its step."""
         return (launch(launches, 2, *model, 5)[0] - launch(launches, 2, *model, 3)[0]) / 2
 
-    wide, narrow = per_step(torch.float32, 148), per_step(torch.bfloat16, 148)
-    assert narrow == per_step(torch.bfloat16, 1)
+    wide, narrow = per_step(torch.float32, 148, "delayed"), per_step(torch.bfloat16, 148, "delayed")
     assert wide <= 3 * chunks + 1 and narrow <= 1.5 * wide
+    if chunks == 1:
+        assert narrow == per_step(torch.bfloat16, 1, "delayed")
+    else:
+        # The chunks of a delayed round share a launch if they complete in order, which depends on timing.
+        assert per_step(torch.bfloat16, 148, "none") == per_step(torch.bfloat16, 1, "none")
 
 
 @needs_fake_gpus

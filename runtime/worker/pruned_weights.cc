@@ -12,12 +12,24 @@ constexpr std::size_t kPruningBlock = 1 << 18;  // elements
 
 }  // namespace
 
-PrunedWeights::PrunedWeights(Stream* device, Vector model) : device_(device), is_zero_(model.size) {
+PrunedWeights::PrunedWeights(Stream* device, Vector model)
+    : device_(device), zeros_((model.size + kPageSize - 1) / kPageSize) {
   for (std::size_t offset = 0; offset < model.size; offset += kPruningBlock) {
     const std::vector<float> weights = read_block(model, offset);
     for (std::size_t i = 0; i < weights.size(); ++i)
-      if (weights[i] == 0) is_zero_[offset + i] = true;
+      if (weights[i] == 0) mark_zero(offset + i);
   }
+}
+
+void PrunedWeights::mark_zero(std::size_t index) {
+  std::unique_ptr<Page>& page = zeros_[index / kPageSize];
+  if (!page) page = std::make_unique<Page>();
+  page->set(index % kPageSize);
+}
+
+bool PrunedWeights::was_zero(std::size_t index) const {
+  const std::unique_ptr<Page>& page = zeros_[index / kPageSize];
+  return page && page->test(index % kPageSize);
 }
 
 Result<> PrunedWeights::restore(ExchangeSession& session, Vector mean) const {
@@ -42,7 +54,7 @@ bool PrunedWeights::has_lost_zero(Vector mean) const {
   for (std::size_t offset = 0; offset < mean.size; offset += kPruningBlock) {
     const std::vector<float> weights = read_block(mean, offset);
     for (std::size_t i = 0; i < weights.size(); ++i)
-      if (is_zero_[offset + i] && weights[i] != 0) return true;
+      if (was_zero(offset + i) && weights[i] != 0) return true;
   }
   return false;
 }
@@ -51,7 +63,7 @@ bool PrunedWeights::has_lost_zero(Vector mean) const {
 Result<std::vector<float>> PrunedWeights::shares_in_use(ExchangeSession& session, Vector mean,
                                                         std::size_t offset) const {
   std::vector<float> in_use(std::min(kPruningBlock, mean.size - offset));
-  for (std::size_t i = 0; i < in_use.size(); ++i) in_use[i] = is_zero_[offset + i] ? 0 : 1;
+  for (std::size_t i = 0; i < in_use.size(); ++i) in_use[i] = was_zero(offset + i) ? 0 : 1;
   Buffer<float> buffer(device_, in_use.size());
   const Vector shares(buffer.span().data(), in_use.size(), mean.kind, mean.stream);
   GOSSAMER_TRY(write_block(in_use, shares, 0));

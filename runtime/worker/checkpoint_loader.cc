@@ -149,16 +149,19 @@ Result<> CheckpointLoader::restore_algorithm(const ResumePoint& point) {
   return {};
 }
 
-// Restores the scales of the weights, and the plan. The caller decides whether the position applies.
-Result<SavedPosition> CheckpointLoader::read_history(Reader& from) {
+// Restores the scales of the weights, the plan, and any instability that the same algorithm has shown.
+// The caller decides whether the position applies.
+Result<SavedPosition> CheckpointLoader::read_history(Reader& from, bool same_algorithm) {
   const SavedPosition position = SavedPosition::load(from);
   connection_.session().model_guard().load_scales(from);
+  const auto instability = from.get<std::uint8_t>();
+  if (same_algorithm) connection_.session().algorithm_state().restore_instability(instability);
   GOSSAMER_TRY(connection_.session().planner().restore(from));
   return position;
 }
 
 Result<> CheckpointLoader::read_algorithm_state(Reader& from) {
-  GOSSAMER_TRY_ASSIGN(const SavedPosition saved, read_history(from));
+  GOSSAMER_TRY_ASSIGN(const SavedPosition saved, read_history(from, /*same_algorithm=*/true));
   if (env_.elastic())
     GOSSAMER_TRY(connection_.session().algorithm_state().reset(model_.slice(), saved.own_step));
   GOSSAMER_TRY(connection_.session().algorithm_state().load(from));
@@ -173,7 +176,8 @@ Result<> CheckpointLoader::read_algorithm_state(Reader& from) {
 Result<> CheckpointLoader::restart_algorithm(const ResumePoint& point, Reader& from) {
   Planner& planner = connection_.session().planner();
   const std::vector<PeerId> measured_order = planner.plan().order;
-  GOSSAMER_TRY_ASSIGN(const SavedPosition saved, read_history(from));
+  const bool same_algorithm = point.manifest.algorithm == saver_.describe_run().algorithm;
+  GOSSAMER_TRY_ASSIGN(const SavedPosition saved, read_history(from, same_algorithm));
   // No state depends on the saved order of the peers, and the machines may have other ranks now.
   if (RunPlan plan = planner.plan(); plan.is_slow() && plan.order != measured_order) {
     plan.order = measured_order;

@@ -68,7 +68,7 @@ class CheckpointLoader {
   Result<> load_training_state(const CheckpointSource& from, const ResumePoint& point);
   Result<> take_over_run(const std::string& directory, const StartPlan& plan);
   Result<> remove_finished_run(const std::string& directory);
-  Result<SavedPosition> read_history(Reader& from);
+  Result<SavedPosition> read_history(Reader& from, bool same_algorithm);
   Result<> read_algorithm_state(Reader& from);
   Result<> restart_algorithm(const ResumePoint& point, Reader& from);
 

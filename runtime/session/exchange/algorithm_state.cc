@@ -142,6 +142,10 @@ Result<> AlgorithmState::offer(Vector model) {
   return exchange_.offer_model();
 }
 
+std::uint8_t AlgorithmState::instability() const { return exchange_.instability(); }
+
+void AlgorithmState::restore_instability(std::uint8_t level) { exchange_.restore_instability(level); }
+
 Result<> AlgorithmState::broadcast_initial_model(PeerId root) {
   GOSSAMER_TRY(collectives_.broadcast(buffers_of(data_.model(), data_.stream().kind()), root));
   const auto guard = data_.lock();

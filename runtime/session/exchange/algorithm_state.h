@@ -86,6 +86,12 @@ class AlgorithmState {
   // nothing in other cases.
   Result<> offer(Vector model);
 
+  // How unstable this peer has found the run to be, from 0. It decides whether rounds may overlap. A job that
+  // resumes with reset() should restore it before its first step, or its models must drift apart again before
+  // it reacts. Neither call is collective.
+  std::uint8_t instability() const;
+  void restore_instability(std::uint8_t level);
+
   // For ExchangeSession only.
 
   // Collective. Copies the model of `root` to all peers and initializes the mixers with it.

@@ -107,7 +107,7 @@ Result<> VectorExchange::blocking_round(VectorView vector, double lr) {
 
 // Runs a round of an unstable run, and checks from time to time whether waiting is enough.
 Result<> VectorExchange::stabilizing_round(double lr) {
-  data_.lock()->announce_instability(static_cast<std::uint8_t>(instability_));
+  data_.lock()->announce_instability(instability());
   const bool has_copy = !looks_ahead_ && !before_update_.empty();
   // An exact average must leave the models equal.
   if (instability_ == Instability::lasting && has_copy && options_.synchronization.average_every == 0)
@@ -338,8 +338,8 @@ void VectorExchange::save(Engine& engine, Writer& to) const {
   if (delayed_gradient_.size() > 0) write_array(&data_.stream(), delayed_gradient_.span(), to);
   adjuster_.save(data_.stream(), to);
   distances_.save(to);
-  to.put(static_cast<std::uint8_t>(instability_));
-  if (instability_ != Instability::none) to.put(stabilizing_rounds_);
+  to.put(instability());
+  to.put(stabilizing_rounds_);
   if (keeps_correction()) engine.save_corrections(to);
 }
 
@@ -347,13 +347,17 @@ void VectorExchange::load(Engine& engine, Reader& from) {
   if (from.get<std::uint8_t>() != 0) read_array(&data_.stream(), from, delayed_gradient_.span());
   adjuster_.load(data_.stream(), from);
   distances_.load(from);
-  instability_ = std::min(static_cast<Instability>(from.get<std::uint8_t>()), Instability::lasting);
-  stabilizing_rounds_ = 0;
-  if (instability_ != Instability::none) stabilizing_rounds_ = from.get<std::uint64_t>();
+  restore_instability(from.get<std::uint8_t>());
+  stabilizing_rounds_ = from.get<std::uint64_t>();
   engine.announce_instability(0);  // the checkpoint may be from before the instability
   if (!keeps_correction()) return;
   engine.load_corrections(from);
   outstanding_ = engine.correction_ready();
+}
+
+void VectorExchange::restore_instability(std::uint8_t level) {
+  if (!watches_) return;  // the level is from a job with other settings
+  instability_ = std::min(static_cast<Instability>(level), Instability::lasting);
 }
 
 void VectorExchange::discard_pending() {

@@ -84,6 +84,9 @@ class VectorExchange {
   void save(Engine& engine, Writer& to) const;
   void load(Engine& engine, Reader& from);
   void discard_pending();  // Engine::set_buckets() drops the engine's corrections
+  // See AlgorithmState::instability().
+  std::uint8_t instability() const { return static_cast<std::uint8_t>(instability_); }
+  void restore_instability(std::uint8_t level);
 
  private:
   // It never falls. The numbers appear in payloads and checkpoints.

@@ -229,3 +229,32 @@ def test_midpoints_depend_neither_on_timing_nor_on_restarts(tmp_path, capfd):
         params = {"problem": problem, "settings": settings, "steps": steps, "checkpoint": tmp_path}
         weights = gossamer.simulate(functools.partial(solve, **params), 5).values[0]
     assert torch.equal(weights, expected)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("peers", [5, 3])
+def test_elastic_job_resumes_without_drifting_apart_again(peers, tmp_path):
+    problem = Problem("momentum", 0.8, 16, 5)
+
+    def largest_errors(steps):
+        model = torch.nn.ParameterList([torch.zeros(OUTPUTS, FEATURES)])
+        momentum, _, limit = OPTIMIZERS[problem.optimizer]
+        optimizer = torch.optim.SGD(model.parameters(), problem.share * limit, momentum)
+        hessian, errors = problem.hessian(), []
+        with gossamer.join(
+            model, optimizer, exact_steps=25, membership={"mode": "elastic"}, out=None
+        ) as gossip:
+            generator = torch.Generator().manual_seed(gossip.rank)
+            gossip.resume(tmp_path)
+            for _ in gossip.steps(steps):
+                noise = 1e-3 * torch.randn(OUTPUTS, FEATURES, generator=generator)
+                model[0].grad = (model[0].detach() - 1) @ hessian + noise
+                optimizer.step()
+                errors.append((model[0] - 1).abs().max().item())
+            gossip.save(tmp_path)
+        return errors
+
+    first = gossamer.simulate(lambda: largest_errors(250), problem.peers).values[0]
+    resumed = gossamer.simulate(lambda: largest_errors(330), peers).values[0]
+    assert max(first[40:]) > 1, "the first job should drift apart"
+    assert len(resumed) == 80 and max(resumed) < 0.2

@@ -158,6 +158,7 @@ void JobProgress::save(wire::TrainingStateHeader& header) const {
   header.set_offset(offset_);
   header.set_follows_mean(follows_mean_);
   header.set_loops_differ(loops_differ_);
+  header.set_has_fixed_steps(has_fixed_steps_);
   if (own_first_collective_) header.set_own_first_collective(*own_first_collective_);
   if (first_collective_) header.set_first_collective(*first_collective_);
 }
@@ -169,6 +170,7 @@ Result<> JobProgress::load(const wire::TrainingStateHeader& header) {
   offset_ = header.offset();
   follows_mean_ = header.follows_mean();
   loops_differ_ = header.loops_differ();
+  has_fixed_steps_ = header.has_fixed_steps();
   own_first_collective_.reset();
   if (header.has_own_first_collective()) own_first_collective_ = header.own_first_collective();
   first_collective_.reset();
@@ -195,6 +197,7 @@ void JobProgress::check_for_collective() {
 
 Result<> JobProgress::count_step(Duration compute_time, bool in_loop) {
   if (!shares_work()) return {};
+  has_fixed_steps_ = !total_ || !in_loop;
   if (life_.steps() <= env_.config.synchronization.exact_steps) {
     count_exact_step();
     return {};
@@ -205,7 +208,7 @@ Result<> JobProgress::count_step(Duration compute_time, bool in_loop) {
   if (has_periodic_collectives())
     warn_not_shared("the settings average over all peers at fixed steps",
                     "remove mixing.optimizer_state_every and trainer.adapt_every");
-  else if ((!total_ || !in_loop) && env_.config.external_loop)
+  else if (has_fixed_steps_ && env_.config.external_loop)
     warn_not_shared("this loop gives each peer a fixed number of steps",
                     "to let fast peers take over, iterate with steps(N), or give epochs() or Trainer a data "
                     "loader that shuffles in every epoch");

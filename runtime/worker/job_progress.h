@@ -65,6 +65,9 @@ class JobProgress {
 
   // Call after every ExchangeSession::start().
   void session_started();
+  // Whether the loop of this asynchronous run is known to give each peer its own steps, so that no other peer
+  // would make up for one that is skipped.
+  bool assigns_steps_to_peers() const { return has_fixed_steps_ || loops_differ_; }
   // Sets step(). Call it after this peer's own count has been restored.
   void set_step(std::uint64_t step);
   // Collective. Continues from the counts that the peers have restored.
@@ -124,9 +127,10 @@ class JobProgress {
 
   StepCounts counts_;
   std::optional<std::uint64_t> total_;
-  std::int64_t offset_ = 0;    // step() minus this peer's own count
-  bool follows_mean_ = false;  // step() no longer goes by the own count
-  bool needs_update_ = false;  // a step has been counted since the last update()
+  std::int64_t offset_ = 0;       // step() minus this peer's own count
+  bool follows_mean_ = false;     // step() no longer goes by the own count
+  bool needs_update_ = false;     // a step has been counted since the last update()
+  bool has_fixed_steps_ = false;  // the latest step was not one of a loop with a total
 
   std::optional<Iteration> iteration_;
   std::optional<std::uint64_t> own_first_collective_;  // the step of this peer's first call within the loop

@@ -153,11 +153,15 @@ Result<> LoopFollower::session_started() {
   const auto turn = connection_.group().exclude_background();
   if (!current_.since) current_.since = progress_.step();
   if (connection_.in_dry_run()) return follow(admission.donor());
-  // An asynchronous peer would otherwise continue from the step of its state, and make the collective calls
-  // of the steps before its admission alone. Any program may have such calls, because its first one may have
-  // followed the state. Only the built-in trainer is known to have none.
+  if (!env_.config.external_loop) return {};  // the built-in trainer makes no collective calls
+
+  // An asynchronous peer that continued from the step of its state would make the collective calls of the
+  // steps before its admission alone. The program's first call may have followed that state. But the
+  // admission goes by the fastest member, so work that only this peer can do is given up only for calls that
+  // are known.
+  if (!makes_collectives_ && progress_.assigns_steps_to_peers()) return {};
   const std::uint64_t first_step = admission.view_start().step;
-  if (env_.config.external_loop && first_step > progress_.step()) progress_.set_step(first_step);
+  if (first_step > progress_.step()) progress_.set_step(first_step);
   return {};
 }
 

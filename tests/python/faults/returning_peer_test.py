@@ -394,3 +394,31 @@ def test_averaged_model_takes_at_most_half_the_bytes_on_slow_links(peers, member
         numpy.testing.assert_allclose(means[0], numpy.mean(models, 0, "float64"), rtol=tolerance)
         traffic.append(results.metrics.evaluation_bytes.sum())
     assert 0 < traffic[1] <= traffic[0] / 2
+
+
+@pytest.mark.parametrize("loop", ["fixed order", "unequal totals"])
+def test_asynchronous_peer_keeps_the_steps_that_nobody_else_would_take(loop):
+    """The fast rank 2 has passed step 40 when rank 1 returns, with the state of the slow rank 0."""
+
+    def run():
+        model = torch.nn.ParameterList([torch.zeros(4000)])
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        with gossamer.join(
+            model, optimizer, "ad-psgd", exact_steps=0, membership={"mode": "elastic"}
+        ) as gossip:
+            if loop == "fixed order":
+                epochs = gossip.epochs(torch.utils.data.DataLoader(range(20)), 2)
+                iterations = (batch for _, batches in epochs for batch in batches)
+            else:
+                iterations = gossip.steps(100 if gossip.rank == 2 else 40)
+            steps = []
+            for _ in iterations:
+                steps.append(gossip.step)
+                model[0].grad = model[0].detach() - 1
+                optimizer.step()
+        return steps
+
+    network = {"compute": "20 ms", "stragglers": [{"peer": peer, "factor": 5} for peer in (0, 1)]}
+    faults = {"crashes": [{"peer": 1, "at": "1200 ms", "restart_after": "100 ms"}]}
+    steps = gossamer.simulate(run, 3, network=network, faults=faults).values[1]
+    assert 0 not in steps and steps[-15:] == list(range(25, 40))

@@ -1,7 +1,6 @@
 #include "gossip/update/damping.h"
 
 #include <algorithm>
-#include <cmath>
 #include <functional>
 #include <numeric>
 
@@ -117,32 +116,6 @@ void UpdateAdjuster::load(Stream& stream, Reader& from) {
     state = Buffer<float>(&stream, size);
     read_array(&stream, from, state.span());
   }
-}
-
-void DistanceWatch::observe(double norm, double lr) {
-  constexpr double kPeakDecay = 0.9;
-  constexpr double kFall = 4;
-  if (std::isnan(lr)) lr = 1;
-  if (!(norm > 0 && lr > 0)) return;
-  peak_ = std::max(kPeakDecay * peak_, norm);
-  if (mark_ == 0 || peak_ < mark_ / kFall)
-    doublings_ = 0;
-  else if (norm > 2 * mark_ * std::max(1., lr / mark_lr_))
-    ++doublings_;
-  else
-    return;
-  mark_ = peak_;
-  mark_lr_ = lr;
-}
-
-void DistanceWatch::save(Writer& to) const {
-  for (const double value : {peak_, mark_, mark_lr_}) to.put(value);
-  to.put(doublings_);
-}
-
-void DistanceWatch::load(Reader& from) {
-  for (double* const value : {&peak_, &mark_, &mark_lr_}) *value = from.get<double>();
-  doublings_ = from.get<std::uint32_t>();
 }
 
 }  // namespace gossamer

@@ -6,15 +6,9 @@
 // matrix has one direction along which its updates are shortened, for as long as they overshoot
 // (kernels/damping.h). The same pass applies the multiplier of each tensor. It needs no communication.
 //
-// Where that is not enough, DistanceWatch notices that the peers' distances keep growing. The peers of a
-// synchronous run then wait for their rounds.
+// Where that is not enough, stabilizer.h has further remedies.
 //
-// Even that can fail. Each peer keeps its own momentum, which amplifies whatever a lossy codec or a sparse
-// graph leaves of d. The peers then send the midpoint of their last update, which lacks the part of d that
-// changes its sign in every step. With exact averaging, that gives d[t+1] = (momentum - lr h / 2) d[t]. It is
-// a last resort, because h is now the curvature of the peer's own batch, and because skewed shards mix worse.
-//
-// Neither class is thread-safe.
+// Not thread-safe.
 #pragma once
 
 #include <cstdint>
@@ -52,25 +46,6 @@ class UpdateAdjuster {
   std::map<std::size_t, Buffer<float>> states_;  // by the offset of the matrix
   std::set<std::size_t> adjusted_;               // the offsets of this step
   DampingWorkspace workspace_;
-};
-
-// Counts how often the corrections of successive rounds have doubled without falling back. A jump counts only
-// once, whatever its size, and growth that follows the learning rate does not count.
-class DistanceWatch {
- public:
-  // `norm` is that of one round's correction, which is what mixing has added to the model. `lr` is NaN if it
-  // is unknown.
-  void observe(double norm, double lr);
-  unsigned doublings() const { return doublings_; }
-
-  void save(Writer& to) const;
-  void load(Reader& from);
-
- private:
-  double peak_ = 0;     // the largest recent norm
-  double mark_ = 0;     // the peak when the count last changed
-  double mark_lr_ = 0;  // the learning rate at that time
-  std::uint32_t doublings_ = 0;
 };
 
 }  // namespace gossamer

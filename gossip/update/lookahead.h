@@ -24,7 +24,7 @@ struct MomentumRange {
   std::size_t count = 0;   // of elements
   // The multiple of the last update that the prediction adds, from 0 to kMaxLookahead. Unless the model is
   // exchanged in fragments, it is the optimizer's momentum. An unstable session replaces it with a negative
-  // one (damping.h).
+  // one (stabilizer.h).
   float momentum = 0;
   // With fragments: the outer momentum (gossip/fragment_momentum.h), from 0 to below 1. The range's
   // updates are multiplied by 1 - outer.

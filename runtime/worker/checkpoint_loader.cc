@@ -154,8 +154,7 @@ Result<> CheckpointLoader::restore_algorithm(const ResumePoint& point) {
 Result<SavedPosition> CheckpointLoader::read_history(Reader& from, bool same_algorithm) {
   const SavedPosition position = SavedPosition::load(from);
   connection_.session().model_guard().load_scales(from);
-  const auto instability = from.get<std::uint8_t>();
-  if (same_algorithm) connection_.session().algorithm_state().restore_instability(instability);
+  GOSSAMER_TRY(connection_.session().algorithm_state().load_remedy(from, same_algorithm));
   GOSSAMER_TRY(connection_.session().planner().restore(from));
   return position;
 }

@@ -220,7 +220,7 @@ void CheckpointSaver::write_history(Writer& to) const {
       .job_step = progress_.step(), .own_step = life_.steps(), .collectives = collectives_};
   position.save(to);
   connection_.session().model_guard().save_scales(to);
-  to.put(connection_.session().algorithm_state().instability());
+  connection_.session().algorithm_state().save_remedy(to);
   connection_.session().planner().save(to);
 }
 

@@ -15,6 +15,7 @@ engine_test = executable('engine_test',
   'update/parameter_groups_test.cc',
   'update/parameter_usage_test.cc',
   'update/shadow_optimizer_test.cc',
+  'update/stabilizer_test.cc',
   'update/update_statistics_test.cc',
   cuda_found ? 'device_test.cc' : [],
   link_with: fabric_backends, override_options: unoptimized, dependencies: [cuda_dep, gossip_dep, gtest_dep])

@@ -21,9 +21,15 @@
 namespace gossamer {
 namespace {
 
-constexpr std::string_view kStateFormat = "gossamer algorithm state 6";
+constexpr std::string_view kStateFormat = "gossamer algorithm state 7";
+constexpr std::string_view kRemedyFormat = "gossamer remedy 1";
 
 Failure truncated_state() { return fail(Errc::corrupt, "the saved algorithm state is truncated or corrupt"); }
+
+Failure incompatible_state() {
+  return fail(Errc::invalid_argument,
+              "the algorithm state was saved by an incompatible Gossamer version; load only the model");
+}
 
 }  // namespace
 
@@ -142,9 +148,16 @@ Result<> AlgorithmState::offer(Vector model) {
   return exchange_.offer_model();
 }
 
-std::uint8_t AlgorithmState::instability() const { return exchange_.instability(); }
+void AlgorithmState::save_remedy(Writer& to) const {
+  to.text(kRemedyFormat);
+  exchange_.save_remedy(to);
+}
 
-void AlgorithmState::restore_instability(std::uint8_t level) { exchange_.restore_instability(level); }
+Result<> AlgorithmState::load_remedy(Reader& from, bool applies) {
+  if (from.text() != kRemedyFormat && from.ok()) return incompatible_state();
+  exchange_.load_remedy(from, applies);
+  return {};
+}
 
 Result<> AlgorithmState::broadcast_initial_model(PeerId root) {
   GOSSAMER_TRY(collectives_.broadcast(buffers_of(data_.model(), data_.stream().kind()), root));
@@ -186,9 +199,7 @@ Result<> AlgorithmState::check_fingerprint(Reader& from) const {
     return fail(
         Errc::invalid_argument,
         "the state was saved by an elastic run; use membership.mode: elastic, or load only the model");
-  if (format != kStateFormat && from.ok())
-    return fail(Errc::invalid_argument,
-                "the algorithm state was saved by an incompatible Gossamer version; load only the model");
+  if (format != kStateFormat && from.ok()) return incompatible_state();
   std::map<std::string, std::pair<std::string, std::string>> fields;  // saved and current value
   for (auto count = from.get<std::uint64_t>(); count > 0 && from.ok(); --count) {
     const std::string name = from.text();

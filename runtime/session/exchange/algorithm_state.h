@@ -86,11 +86,12 @@ class AlgorithmState {
   // nothing in other cases.
   Result<> offer(Vector model);
 
-  // How unstable this peer has found the run to be, from 0. It decides whether rounds may overlap. A job that
+  // Save and restore what the run does against an instability (gossip/update/stabilizer.h). A job that
   // resumes with reset() should restore it before its first step, or its models must drift apart again before
-  // it reacts. Neither call is collective.
-  std::uint8_t instability() const;
-  void restore_instability(std::uint8_t level);
+  // it reacts. If `applies` is false, the data is only skipped. Neither call is collective. Errors:
+  // invalid_argument if another version has saved it.
+  void save_remedy(Writer& to) const;
+  Result<> load_remedy(Reader& from, bool applies);
 
   // For ExchangeSession only.
 

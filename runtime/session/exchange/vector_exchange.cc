@@ -14,23 +14,23 @@
 namespace gossamer {
 namespace {
 
-// The limits of DistanceWatch::doublings(). Momentum spreads a sudden rise of the gradients over up to four.
-constexpr unsigned kUnstableDoublings = 5;
-constexpr unsigned kDivergedDoublings = 12;
-
-// The blocking rounds in which the distances should fall. A momentum of 0.9 decays to less than 1 % in them.
-constexpr std::uint64_t kRecoveryRounds = 50;
-
-// The lookahead that gives the midpoint of the last update; see gossip/update/damping.h.
+// The lookahead that gives the midpoint of the last update; see gossip/update/stabilizer.h.
 constexpr float kMidpoint = -0.5f;
 
 void negate(Stream& stream, VectorView vector) { update_view(stream, -2, vector, vector); }
 
-// Distances also grow when training leaves a plateau, but they then stay far below the size of the model.
-bool is_far_from_neighbours(DataPlane& data) {
+double unit_roundoff(FloatType type) {
+  switch (type) {
+    case FloatType::bf16: return 0x1p-8;
+    case FloatType::fp16: return 0x1p-11;
+    case FloatType::fp32: break;
+  }
+  return 0x1p-24;
+}
+
+Stabilizer::ModelSize measure_model(DataPlane& data) {
   constexpr std::size_t kBlockSize = std::size_t{1} << 20;
-  constexpr double kShareOfModel = 0.25;
-  const LockedEngine engine = data.lock();
+  const auto guard = data.lock();
   const VectorView model = data.model();
   Buffer<float> block(&data.stream(), std::min(model.size(), kBlockSize));
   double squares = 0;
@@ -39,7 +39,11 @@ bool is_far_from_neighbours(DataPlane& data) {
     read_view(data.stream(), model.subspan(at, values.size()), values);
     squares += squared_norm(data.stream(), values);
   }
-  return engine->stats().correction_norm > kShareOfModel * std::sqrt(squares);
+  Stabilizer::ModelSize size{.norm = std::sqrt(squares)};
+  model.for_each_segment([&](const VectorSegment& segment) {
+    size.unit_roundoff = std::max(size.unit_roundoff, unit_roundoff(segment.type));
+  });
+  return size;
 }
 
 }  // namespace
@@ -105,23 +109,13 @@ Result<> VectorExchange::blocking_round(VectorView vector, double lr) {
   return {};
 }
 
-// Runs a round of an unstable run, and checks from time to time whether waiting is enough.
+// Runs a round of an unstable run.
 Result<> VectorExchange::stabilizing_round(double lr) {
-  data_.lock()->announce_instability(instability());
   const bool has_copy = !looks_ahead_ && !before_update_.empty();
   // An exact average must leave the models equal.
-  if (instability_ == Instability::lasting && has_copy && options_.synchronization.average_every == 0)
+  if (remedy() == Stabilizer::Remedy::midpoints && has_copy && options_.synchronization.average_every == 0)
     return blocking_round_at_midpoint(lr);
-  GOSSAMER_TRY(blocking_round(data_.model(), lr));
-
-  if (instability_ == Instability::lasting || ++stabilizing_rounds_ % kRecoveryRounds != 0) return {};
-  if (distances_.doublings() < kUnstableDoublings || !is_far_from_neighbours(data_)) return {};
-  instability_ = Instability::lasting;
-  if (log_)
-    log_->warn(
-        "the peers' models stay far apart although each step waits for its exchange, so the result may be "
-        "worse than DDP's; lower the learning rate");
-  return {};
+  return blocking_round(data_.model(), lr);
 }
 
 // Does for a run without lookahead what begin_update() leaves to the engine otherwise. The round works in
@@ -193,10 +187,10 @@ void VectorExchange::begin_update(std::span<const MomentumRange> momentum) {
     copy.for_each_segment([this](const VectorSegment& segment) { before_update_.push_back(segment); });
     return;
   }
-  watch_distances();
+  stabilize();
   const MomentumRange midpoint[] = {{.count = data_.model().size(), .momentum = kMidpoint}};
-  if (blocks_for_stability()) momentum = {};  // a round that is not delayed needs no prediction
-  if (blocks_for_stability() && instability_ == Instability::lasting) momentum = midpoint;
+  if (remedy() != Stabilizer::Remedy::none) momentum = {};  // a round that is not delayed needs no prediction
+  if (remedy() == Stabilizer::Remedy::midpoints) momentum = midpoint;
   const LockedEngine engine = data_.lock();
   outstanding_ = false;
   before_update_ = engine->prepare_lookahead(data_.model(), momentum);
@@ -210,37 +204,64 @@ void VectorExchange::end_update(std::span<const TensorUpdate> updates, std::uint
 }
 
 // A fragment waits for its turn much longer than for its round, so blocking would not help it.
-bool VectorExchange::blocks_for_stability() const {
-  return instability_ != Instability::none && !free_running_ && !has_gossip_fragments(options_);
+bool VectorExchange::can_wait_for_stability() const {
+  return !free_running_ && !has_gossip_fragments(options_);
 }
 
-// A synchronous run calls this only while no round is open, so the result does not depend on timing. The
-// peers need not switch in the same round, but all must follow the first. It slows the growth, so the others
-// might never notice, and would keep the run at the edge of its stability.
-void VectorExchange::watch_distances() {
-  if (!unwatched_lr_) return;
-  LockedEngine engine = data_.lock();
-  distances_.observe(engine->stats().correction_norm, *std::exchange(unwatched_lr_, std::nullopt));
-  const auto heard = static_cast<Instability>(engine->heard_instability());
-  engine.unlock();
+Stabilizer::Remedy VectorExchange::remedy() const {
+  if (!can_wait_for_stability()) return Stabilizer::Remedy::none;
+  return stabilizer_.remedy();
+}
 
-  const Instability before = instability_;
-  instability_ = std::clamp(heard, instability_, Instability::lasting);
-  if (distances_.doublings() >= kUnstableDoublings)
-    instability_ = std::max(instability_, Instability::growing);
-  if (before != Instability::none || instability_ == Instability::none || !log_) return;
-  if (has_gossip_fragments(options_))
+// A synchronous run calls this only while no round is open, so the result does not depend on timing.
+void VectorExchange::observe_distances() {
+  if (!unwatched_lr_) return;
+  const LockedEngine engine = data_.lock();
+  stabilizer_.observe(engine->stats().correction_norm, *unwatched_lr_, engine->heard_instability());
+  unwatched_lr_.reset();
+}
+
+// Chooses the remedy for the next round, and logs any change.
+void VectorExchange::stabilize() {
+  observe_distances();
+  const Stabilizer::Remedy remedy_before = remedy();
+  const bool grew_before = stabilizer_.grows_unchecked();
+  stabilizer_.decide(can_wait_for_stability(), [this] { return measure_model(data_); });
+  if (!log_) return;
+  if (remedy() != remedy_before) report_remedy();
+  if (stabilizer_.grows_unchecked() && !grew_before)
     log_->warn(
         "the distances between the peers' models keep growing, so training may diverge; lower the learning "
-        "rate, or set `synchronization.fragments: 1`");
-  else if (late_ && !free_running_)
-    log_->warn(
-        "the distances between the peers' models keep growing, so each step now waits for its exchange; a "
-        "lower learning rate or normalized inputs would let it overlap with the computation");
-  else
-    log_->warn(
-        "the distances between the peers' models keep growing, so training may diverge; lower the learning "
-        "rate, or use `algorithm: auto`");
+        "rate, or {}",
+        free_running_ ? "use `algorithm: auto`" : "set `synchronization.fragments: 1`");
+}
+
+void VectorExchange::report_remedy() const {
+  switch (remedy()) {
+    case Stabilizer::Remedy::none:
+      log_->info("the learning rate has fallen to a quarter, so the run is no longer treated as unstable");
+      break;
+    case Stabilizer::Remedy::waiting:
+      if (late_)
+        log_->warn(
+            "the distances between the peers' models keep growing, so each step now waits for its exchange; "
+            "normalized inputs or a quarter of the learning rate would let it overlap with the computation");
+      else
+        log_->warn(
+            "the distances between the peers' models keep growing, so training may diverge; lower the "
+            "learning rate, or use `algorithm: auto`");
+      break;
+    case Stabilizer::Remedy::midpoints:
+      log_->warn(
+          "the peers' models stay far apart although each step waits for its exchange, so the result may be "
+          "much worse than DDP's; lower the learning rate");
+      break;
+    case Stabilizer::Remedy::waiting_again:
+      log_->warn(
+          "the peers' models are still far apart, and the run fails if their distances keep growing; lower "
+          "the learning rate, or use `algorithm: all-reduce`");
+      break;
+  }
 }
 
 // Warns once if an asynchronous peer mixes far less often than it steps. The windows grow, so that a slow
@@ -273,14 +294,14 @@ void VectorExchange::watch_skipped_exchanges() {
 
 Result<> VectorExchange::mix_model(double lr) {
   GOSSAMER_TRY(wait_until_ready());
-  const unsigned checked = std::max(distances_.doublings(), kDivergedDoublings - 1);
-  watch_distances();
-  if (free_running_ && distances_.doublings() > checked && is_far_from_neighbours(data_))
-    return fail(
-        Errc::diverged,
-        fmt::format("the distances between the peers' models have doubled {} "
-                    "times; lower the learning rate, or use `algorithm: auto` with synchronous exchanges",
-                    distances_.doublings()));
+  stabilize();
+  if (stabilizer_.has_diverged())
+    return fail(Errc::diverged,
+                fmt::format("the peers' models are far apart, and their distances keep growing; lower the "
+                            "learning rate, or use {}",
+                            free_running_ ? "`algorithm: auto` with synchronous exchanges"
+                                          : "`algorithm: all-reduce`"));
+  if (stabilizer_.stage() > 0) data_.lock()->announce_instability(stabilizer_.stage());
   if (watches_) unwatched_lr_ = lr;
   if (watches_ && has_gossip_fragments(options_)) {
     // The distances may grow with the number of steps between the exchanges of a fragment.
@@ -288,7 +309,7 @@ Result<> VectorExchange::mix_model(double lr) {
     const double known_lr = std::isnan(lr) ? 1 : lr;
     unwatched_lr_ = known_lr * steps;
   }
-  if (blocks_for_stability()) return stabilizing_round(lr);
+  if (remedy() != Stabilizer::Remedy::none) return stabilizing_round(lr);
   if (!free_running_ && !late_) return blocking_round(data_.model(), lr);
   GOSSAMER_TRY(start_round(data_.model(), lr));
   if (data_.traits().asynchronous) watch_skipped_exchanges();
@@ -328,7 +349,7 @@ Result<bool> VectorExchange::settle(double lr, Time deadline) {
 
 Result<> VectorExchange::prepare_save() {
   GOSSAMER_TRY(wait_.for_rounds());
-  watch_distances();  // a resumed engine does not know the norm of its correction
+  observe_distances();  // a resumed engine does not know the norm of its correction
   if (data_.exchanges_gradients() && std::exchange(outstanding_, false)) apply(delayed_gradient_.span());
   return wait_.for_delivery();
 }
@@ -337,27 +358,29 @@ void VectorExchange::save(Engine& engine, Writer& to) const {
   to.put<std::uint8_t>(delayed_gradient_.size() > 0);
   if (delayed_gradient_.size() > 0) write_array(&data_.stream(), delayed_gradient_.span(), to);
   adjuster_.save(data_.stream(), to);
-  distances_.save(to);
-  to.put(instability());
-  to.put(stabilizing_rounds_);
+  stabilizer_.save(to);
   if (keeps_correction()) engine.save_corrections(to);
 }
 
 void VectorExchange::load(Engine& engine, Reader& from) {
   if (from.get<std::uint8_t>() != 0) read_array(&data_.stream(), from, delayed_gradient_.span());
   adjuster_.load(data_.stream(), from);
-  distances_.load(from);
-  restore_instability(from.get<std::uint8_t>());
-  stabilizing_rounds_ = from.get<std::uint64_t>();
+  stabilizer_.load(from);
   engine.announce_instability(0);  // the checkpoint may be from before the instability
   if (!keeps_correction()) return;
   engine.load_corrections(from);
   outstanding_ = engine.correction_ready();
 }
 
-void VectorExchange::restore_instability(std::uint8_t level) {
-  if (!watches_) return;  // the level is from a job with other settings
-  instability_ = std::min(static_cast<Instability>(level), Instability::lasting);
+void VectorExchange::load_remedy(Reader& from, bool applies) {
+  Stabilizer saved;
+  saved.load_remedy(from);
+  if (!applies || !watches_) return;
+  stabilizer_ = saved;
+  if (remedy() != Stabilizer::Remedy::none && log_)
+    log_->warn(
+        "the run was unstable when it saved, so each step waits for its exchange until the learning rate has "
+        "fallen to a quarter of what it was then");
 }
 
 void VectorExchange::discard_pending() {

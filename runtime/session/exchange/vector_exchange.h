@@ -19,6 +19,7 @@
 
 #include "gossip/chunk_store.h"
 #include "gossip/update/damping.h"
+#include "gossip/update/stabilizer.h"
 #include "kernels/buffer.h"
 #include "runtime/session/group/wait_loop.h"
 
@@ -53,8 +54,8 @@ class VectorExchange {
   // Damps and scales the updates since begin_update(). Does nothing if the step had no such call.
   void end_update(std::span<const TensorUpdate> updates, std::uint64_t rounding);
   // Starts a round with the model, and waits as far as the mode requires. If the distances to the neighbours'
-  // models are being watched and keep growing, it applies the remedies of gossip/update/damping.h. Errors:
-  // diverged if the growth goes on in a free-running run, which cannot switch.
+  // models are being watched and keep growing, it applies the remedies of gossip/update/stabilizer.h. Errors:
+  // diverged if the growth goes on and no remedy is left.
   Result<> mix_model(double lr);
   // Lets an asynchronous peer that has not exchanged yet reply to its neighbours. Otherwise it does nothing.
   Result<> offer_model();
@@ -84,26 +85,22 @@ class VectorExchange {
   void save(Engine& engine, Writer& to) const;
   void load(Engine& engine, Reader& from);
   void discard_pending();  // Engine::set_buckets() drops the engine's corrections
-  // See AlgorithmState::instability().
-  std::uint8_t instability() const { return static_cast<std::uint8_t>(instability_); }
-  void restore_instability(std::uint8_t level);
+  // See the methods of AlgorithmState with these names.
+  void save_remedy(Writer& to) const { stabilizer_.save_remedy(to); }
+  void load_remedy(Reader& from, bool applies);
 
  private:
-  // It never falls. The numbers appear in payloads and checkpoints.
-  enum class Instability : std::uint8_t {
-    none = 0,
-    growing = 1,  // the distances have kept growing, so rounds block if they can
-    lasting = 2,  // the models have stayed far apart nevertheless, so rounds mix the midpoint of the update
-  };
-
   bool keeps_correction() const { return late_ && !free_running_ && !data_.exchanges_gradients(); }
   Result<> publish(VectorView vector, double lr);
   Result<> start_round(VectorView vector, double lr);
   Result<> stabilizing_round(double lr);
   Result<> blocking_round_at_midpoint(double lr);
-  void watch_distances();
+  void observe_distances();
+  void stabilize();
+  void report_remedy() const;
   void watch_skipped_exchanges();
-  bool blocks_for_stability() const;
+  bool can_wait_for_stability() const;
+  Stabilizer::Remedy remedy() const;
 
   const ExchangeOptions& options_;
   DataPlane& data_;
@@ -124,10 +121,8 @@ class VectorExchange {
   std::optional<ChunkStore> copy_format_;  // of `copy_`, which exists unless the engine has one for lookahead
   Buffer<float> copy_;
   std::vector<VectorSegment> before_update_;  // either copy, from begin_update() until the next round
-  DistanceWatch distances_;
-  std::optional<double> unwatched_lr_;  // of the last round, until `distances_` has seen it
-  Instability instability_ = Instability::none;
-  std::uint64_t stabilizing_rounds_ = 0;  // those that have blocked while the instability was `growing`
+  Stabilizer stabilizer_;
+  std::optional<double> unwatched_lr_;  // of the last round, until `stabilizer_` has seen it
 
   // The steps in which watch_skipped_exchanges() is counting.
   struct SkipWindow {

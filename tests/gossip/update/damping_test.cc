@@ -57,27 +57,5 @@ TEST(UpdateAdjuster, HardlyChangesNoise) {
   }
 }
 
-template <class Norm, class Lr>
-unsigned most_doublings(const Norm& norm, const Lr& lr) {
-  DistanceWatch watch;
-  unsigned most = 0;
-  for (int round = 1; round <= 1000; ++round) {
-    watch.observe(norm(round), lr(round));
-    most = std::max(most, watch.doublings());
-  }
-  return most;
-}
-
-TEST(DistanceWatch, CountsOnlyLastingGrowth) {
-  const auto constant = [](int) { return 1.; };
-  const auto warm_up = [](int t) { return 1e-3 * t; };
-  EXPECT_EQ(most_doublings([](int t) { return std::pow(1.01, t); }, [](int) { return NAN; }), 14u);
-  EXPECT_GE(most_doublings([](int t) { return std::pow(1.01, t) * std::abs(std::cos(t)); }, constant), 12u);
-  EXPECT_EQ(most_doublings([](int t) { return t > 500 ? 1e6 : 1; }, constant), 1u);
-  EXPECT_EQ(most_doublings([](int t) { return t % 100 == 0 ? 1e3 : 1; }, constant), 1u);
-  EXPECT_EQ(most_doublings(warm_up, warm_up), 0u);
-  EXPECT_EQ(most_doublings(constant, [](int t) { return 1000. - t; }), 0u);
-}
-
 }  // namespace
 }  // namespace gossamer::damping_test

@@ -258,3 +258,100 @@ def test_elastic_job_resumes_without_drifting_apart_again(peers, tmp_path):
     resumed = gossamer.simulate(lambda: largest_errors(330), peers).values[0]
     assert max(first[40:]) > 1, "the first job should drift apart"
     assert len(resumed) == 80 and max(resumed) < 0.2
+
+
+def least_squares(algorithm, lr, steps, resume_from=None, save_to=None):
+    """Returns the largest error. A peer's batch has a much higher curvature than the combined batch."""
+    torch.manual_seed(0)
+    model = torch.nn.Linear(FEATURES, OUTPUTS, bias=False)
+    optimizer = torch.optim.SGD(model.parameters())
+    with gossamer.join(model, optimizer, algorithm, preset="tuned", exact_steps=0, out=None) as gossip:
+        if resume_from:
+            gossip.resume(resume_from)
+        optimizer.param_groups[0]["lr"] = lr
+        generator = torch.Generator().manual_seed(100 * gossip.step + gossip.rank)
+        for _ in range(steps):
+            inputs = torch.randn(4, FEATURES, generator=generator)
+            optimizer.zero_grad()
+            errors = model(inputs) - inputs.sum(1, keepdim=True)
+            (errors.square().mean(0).sum() / 2).backward()
+            optimizer.step()
+        if save_to:
+            gossip.save(save_to)
+    return (model.weight - 1).abs().max().item()
+
+
+@pytest.mark.long
+def test_peers_give_up_midpoints_that_keep_them_apart(tmp_path, capfd):
+    """Waiting suffices for the lower rate, but midpoints diverge."""
+    gossamer.simulate(lambda: least_squares("d-psgd", 0.42, 75, save_to=tmp_path), 4)
+    assert "stay far apart" in "".join(capfd.readouterr())
+    error = gossamer.simulate(lambda: least_squares("d-psgd", 0.3, 400, resume_from=tmp_path), 4).values[0]
+    assert error < 0.01
+    assert "was unstable when it saved" in "".join(capfd.readouterr())
+
+
+@pytest.mark.long_except("auto")
+@pytest.mark.parametrize("algorithm", ["auto", "choco-sgd"])
+def test_run_fails_if_no_remedy_stops_the_growth(algorithm):
+    with pytest.raises(gossamer.Error, match="distances keep growing.*algorithm: all-reduce"):
+        gossamer.simulate(lambda: least_squares(algorithm, 0.33, STEPS), 4)
+
+
+@pytest.mark.long_except("auto-fixed")
+@pytest.mark.parametrize("membership", ["fixed", "elastic"])
+@pytest.mark.parametrize("algorithm", ["auto", "choco-sgd"])
+def test_exchanges_overlap_again_at_a_lower_learning_rate(algorithm, membership, tmp_path):
+    hessian = Problem("momentum", 0.8, 16, 2).hessian()
+
+    def train(learning_rates):
+        model = torch.nn.ParameterList([torch.zeros(OUTPUTS, FEATURES)])
+        optimizer = torch.optim.SGD(model.parameters(), momentum=0.9)
+        settings = {"preset": "tuned", "exact_steps": 0, "membership": {"mode": membership}, "out": None}
+        with gossamer.join(model, optimizer, algorithm, overlap="delayed", **settings) as gossip:
+            gossip.resume(tmp_path)
+            generator = torch.Generator().manual_seed(100 * gossip.step + gossip.rank)
+            first_step = gossip.step
+            for step in gossip.steps(first_step + len(learning_rates)):
+                optimizer.param_groups[0]["lr"] = learning_rates[step - first_step]
+                noise = 1e-3 * torch.randn(OUTPUTS, FEATURES, generator=generator)
+                model[0].grad = (model[0].detach() - 1) @ hessian + noise
+                optimizer.step()
+            gossip.save(tmp_path)
+
+    def seconds_waited(learning_rates):
+        network = {"compute": "100 ms", "latency": "40 ms"}
+        return gossamer.simulate(lambda: train(learning_rates), 2, network=network).peers.wait_s.mean()
+
+    seconds_waited([3] * 40)
+    # A step that blocks waits for at least one latency.
+    assert seconds_waited([3] * 20 + [1] * 20) > 39 * 0.04
+    assert seconds_waited([0.3] * 40) < 10 * 0.04
+
+
+@pytest.mark.long_except("auto-0.0003-500")
+@pytest.mark.parametrize(("lr", "warm_up"), [(3e-4, 500), (5e-5, 200), (2e-3, 200)])
+@pytest.mark.parametrize("algorithm", ["auto", "choco-sgd", "ad-psgd"])
+def test_warm_up_of_a_bf16_model_is_no_instability(algorithm, lr, warm_up, capfd):
+    """The first updates are rounded away, so the corrections grow much faster than the learning rate."""
+
+    def run():
+        torch.manual_seed(0)
+        layers = torch.nn.Linear(128, 64), torch.nn.GELU(), torch.nn.Linear(64, 10)
+        model = torch.nn.Sequential(*layers).bfloat16()
+        optimizer = torch.optim.AdamW(model.parameters(), lr)
+        scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: (step + 1) / warm_up)
+        with gossamer.join(model, optimizer, algorithm, preset="tuned", out=None) as gossip:
+            gossip.register_state(scheduler=scheduler)
+            generator = torch.Generator().manual_seed(gossip.rank)
+            for _ in gossip.steps(200):
+                inputs = torch.randn(16, 128, generator=generator)
+                optimizer.zero_grad()
+                logits = model(inputs.bfloat16()).float()
+                torch.nn.functional.cross_entropy(logits, inputs[:, :10].argmax(1)).backward()
+                gossip.clip_grad_norm_(1.0)
+                optimizer.step()
+                scheduler.step()
+
+    gossamer.simulate(run, 4)
+    assert "keep growing" not in "".join(capfd.readouterr())

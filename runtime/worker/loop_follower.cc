@@ -159,9 +159,16 @@ Result<> LoopFollower::session_started() {
   // steps before its admission alone. The program's first call may have followed that state. But the
   // admission goes by the fastest member, so work that only this peer can do is given up only for calls that
   // are known.
-  if (!makes_collectives_ && progress_.assigns_steps_to_peers()) return {};
+  const bool has_own_steps = progress_.assigns_steps_to_peers();
   const std::uint64_t first_step = admission.view_start().step;
-  if (first_step > progress_.step()) progress_.set_step(first_step);
+  if (first_step > progress_.step() && (makes_collectives_ || !has_own_steps)) progress_.set_step(first_step);
+
+  if (has_own_steps && progress_.steps_taken() < progress_.step() && env_.node.is_leader())
+    env_.log.warn(
+        "this peer continues at step {} of the run, but has taken only {} steps, and no other peer makes up "
+        "for "
+        "the rest; to let them, iterate with the same steps(N) on all peers, or shuffle in every epoch",
+        progress_.step(), progress_.steps_taken());
   return {};
 }
 

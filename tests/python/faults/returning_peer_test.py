@@ -2,6 +2,7 @@
 
 import functools
 import multiprocessing
+import re
 import signal
 import sys
 import time
@@ -396,9 +397,8 @@ def test_averaged_model_takes_at_most_half_the_bytes_on_slow_links(peers, member
     assert 0 < traffic[1] <= traffic[0] / 2
 
 
-@pytest.mark.parametrize("loop", ["fixed order", "unequal totals"])
-def test_asynchronous_peer_keeps_the_steps_that_nobody_else_would_take(loop):
-    """The fast rank 2 has passed step 40 when rank 1 returns, with the state of the slow rank 0."""
+def steps_after_return(loop, fast_rank):
+    """Rank 1 of an asynchronous run crashes, and returns with the state of rank 0."""
 
     def run():
         model = torch.nn.ParameterList([torch.zeros(4000)])
@@ -410,7 +410,7 @@ def test_asynchronous_peer_keeps_the_steps_that_nobody_else_would_take(loop):
                 epochs = gossip.epochs(torch.utils.data.DataLoader(range(20)), 2)
                 iterations = (batch for _, batches in epochs for batch in batches)
             else:
-                iterations = gossip.steps(100 if gossip.rank == 2 else 40)
+                iterations = gossip.steps(100 if gossip.rank == fast_rank else 40)
             steps = []
             for _ in iterations:
                 steps.append(gossip.step)
@@ -418,7 +418,22 @@ def test_asynchronous_peer_keeps_the_steps_that_nobody_else_would_take(loop):
                 optimizer.step()
         return steps
 
-    network = {"compute": "20 ms", "stragglers": [{"peer": peer, "factor": 5} for peer in (0, 1)]}
+    stragglers = [{"peer": peer, "factor": 5} for peer in range(3) if peer != fast_rank]
+    network = {"compute": "20 ms", "stragglers": stragglers}
     faults = {"crashes": [{"peer": 1, "at": "1200 ms", "restart_after": "100 ms"}]}
-    steps = gossamer.simulate(run, 3, network=network, faults=faults).values[1]
+    return gossamer.simulate(run, 3, network=network, faults=faults).values[1]
+
+
+@pytest.mark.parametrize("loop", ["fixed order", "unequal totals"])
+def test_asynchronous_peer_keeps_the_steps_that_nobody_else_would_take(loop):
+    """The fast rank 2 has passed step 40 by then."""
+    steps = steps_after_return(loop, fast_rank=2)
     assert 0 not in steps and steps[-15:] == list(range(25, 40))
+
+
+@pytest.mark.parametrize("loop", ["fixed order", "unequal totals"])
+def test_asynchronous_peer_warns_of_steps_that_nobody_takes(loop, capfd):
+    steps_after_return(loop, fast_rank=0)
+    log = "".join(capfd.readouterr())
+    step, taken = map(int, re.findall(r"continues at step (\d+) .* has taken only (\d+) steps", log)[0])
+    assert step >= 40 and 8 <= taken <= 12

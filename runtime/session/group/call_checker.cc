@@ -84,6 +84,15 @@ std::string CallChecker::describe_conflict(const Call& other) const {
   return {};
 }
 
+std::string_view CallChecker::advice_for_conflicts() const {
+  if (elastic_ && skips_steps_)
+    return "An asynchronous peer may jump past a step number, and goes back to it only if it has not made "
+           "the "
+           "call meanwhile. Make such calls between loops, or select their steps with == instead of >=";
+  return "Averaging the model and saving a checkpoint are collective, so they need epochs of equal length. A "
+         "Python loop that skips optimizer.step() on some peers must call skip_step() instead";
+}
+
 // If any two peers disagree, so do two that are adjacent in rank.
 void CallChecker::record_graph(Round round, std::uint64_t hash) {
   std::map<PeerId, std::uint64_t> values;
@@ -145,10 +154,8 @@ Result<> CallChecker::check() {
     if (const std::string conflict = describe_conflict(call); !conflict.empty())
       return fail(Errc::invalid_argument,
                   fmt::format("peer {} called {} at step {}, but this peer {}; all peers must make the same "
-                              "collective calls at the same step. Averaging the model and saving a "
-                              "checkpoint are collective, so they need epochs of equal length. A Python loop "
-                              "that skips optimizer.step() on some peers must call skip_step() instead",
-                              peer, call.label, call.position.step, conflict));
+                              "collective calls at the same step. {}",
+                              peer, call.label, call.position.step, conflict, advice_for_conflicts()));
   return {};
 }
 

@@ -40,7 +40,11 @@ class CallChecker {
 
   // With `lockstep`, all peers must make each call at the same step. See CallId for `elastic`.
   CallChecker(const SessionPosition& position, Messenger& messenger, bool lockstep, bool elastic)
-      : position_(position), messenger_(messenger), lockstep_(lockstep || elastic), elastic_(elastic) {}
+      : position_(position),
+        messenger_(messenger),
+        lockstep_(lockstep || elastic),
+        elastic_(elastic),
+        skips_steps_(!lockstep) {}
 
   // Call after the rendezvous.
   void set_rank(PeerId self, std::size_t peers) {
@@ -83,6 +87,7 @@ class CallChecker {
   };
 
   std::string describe_conflict(const Call& other) const;
+  std::string_view advice_for_conflicts() const;
   Result<> check_choices();
   Result<> check_blocked();
 
@@ -90,7 +95,8 @@ class CallChecker {
   Messenger& messenger_;
   bool lockstep_;
   bool elastic_;
-  CallId previous_;  // the call before latest_
+  bool skips_steps_;  // the peers may follow the mean step count, as asynchronous ones do
+  CallId previous_;   // the call before latest_
   Call latest_;
   std::uint64_t count_ = 0;
   std::string caller_;

@@ -4,6 +4,7 @@ import itertools
 import json
 import math
 import multiprocessing
+import operator
 import os
 import random
 import signal
@@ -286,6 +287,32 @@ def test_collectives_inside_a_loop_reach_every_peer(calls, mode, capfd):
     results = gossamer.simulate(run, 4, network=with_straggler(2, 3), membership={"mode": mode}, **AD_PSGD)
     assert results.values == [calls] * 4
     assert capfd.readouterr().err.count(SLOWEST_DECIDES) == 1
+
+
+def test_elastic_peer_that_jumps_into_a_collective_gets_a_remedy_that_works():
+    def run(due, is_due):
+        session, steps = gossamer.Session(model := numpy.zeros(1, numpy.float32)), []
+        for step in session.steps(50):
+            session.exchange(model, 0.1)
+            if is_due(step, due):
+                steps.append(session.average(numpy.full(1, step, numpy.float32)).item())
+                due += 10
+        session.finish(model)
+        return steps
+
+    def simulate(due, is_due):
+        settings = {**AD_PSGD, "membership": {"mode": "elastic"}}
+        return gossamer.simulate(lambda: run(due, is_due), 4, network=with_straggler(1), **settings).values
+
+    errors = []
+    for first in range(32, 38):
+        expected = [list(range(first, 50, 10))] * 4
+        assert simulate(first, operator.eq) == expected
+        try:
+            assert simulate(first, operator.ge) == expected
+        except gossamer.ConfigError as error:
+            errors.append(str(error))
+    assert errors and all("with == instead of >=" in error for error in errors)
 
 
 @pytest.mark.long

@@ -45,7 +45,10 @@ std::string describe_bottleneck(const std::map<PeerId, StatusReport>& reports,
 
   const bool links_explain_waiting = sending(std::ranges::max(peers, {}, sending)) >= least_waiting / 2;
   const auto [fastest, slowest] = std::ranges::minmax(peers, {}, computing);
-  const bool has_slow_peer = computing(slowest) > kNoticeablySlowerCompute * computing(fastest);
+  // The difference between their computation times, as a share of the fastest peer's step.
+  const double explained_waiting = (computing(slowest) / computing(fastest) - 1) * (1 - waiting(fastest));
+  const bool has_slow_peer = computing(slowest) > kNoticeablySlowerCompute * computing(fastest) &&
+                             explained_waiting >= waiting(fastest) / 2;
   const bool all_wait_for_links = least_waiting >= kNoticeableWaitingShare && links_explain_waiting;
   if (has_slow_peer && !all_wait_for_links)
     return fmt::format(

@@ -95,6 +95,24 @@ TEST(Bottleneck, BusyLinkLimitsASynchronousRunOnlyIfAllPeersWait) {
   }
 }
 
+TEST(Bottleneck, SlowPeerLimitsTheJobOnlyIfItExplainsTheWaiting) {
+  for (const double step_s : {2.0, 2.9, 3.1, 100.0}) {
+    std::map<PeerId, StatusReport> reports;
+    for (const PeerId peer : {0, 1}) {
+      StatusReport& report = reports[peer];
+      report.phase = RunPhase::training;
+      report.compute_s = 1 + peer;
+      report.waiting_share = 1 - report.compute_s / step_s;
+      report.sending_share = 0;
+      report.busiest_share = 0;
+      report.busiest_link = 1 - peer;
+    }
+    const PeerNames unnamed = [](PeerId) { return std::string(); };
+    const std::string text = describe_bottleneck(reports, /*uplinks=*/{}, unnamed, /*is_asynchronous=*/false);
+    EXPECT_EQ(text.find("smaller batch") != text.npos, step_s < 3) << text;
+  }
+}
+
 TEST(ProgressTracker, TimeLeftIncludesEvaluations) {
   TimedJob job;
   job.tracker.set_total(2000);

@@ -564,7 +564,7 @@ std::string comparison_table(const std::vector<ReportRun>& runs, const Detail& d
          {"loss", format_number(s.mean_model_loss)},
          {"bytes per peer", format_bytes(s.bytes_sent_per_peer),
           fewest_bytes == s.bytes_sent_per_peer ? "best" : ""},
-         {"vs all-reduce", baseline > 0 ? format_percent(ratio) + meter(ratio) : "-"},
+         {"vs DDP's minimum", baseline > 0 ? format_percent(ratio) + meter(ratio) : "-"},
          {"wall time", format_duration(s.wall_s)},
          {"samples/s", s.samples_per_s > 0 ? format_count(s.samples_per_s) : "-"},
          {"consensus distance", format_number(s.consensus_distance, 3)}});
@@ -572,8 +572,8 @@ std::string comparison_table(const std::vector<ReportRun>& runs, const Detail& d
   std::string out = html_table(rows);
   out += note(
       "A peer is one participant in the training, with its own copy of the model. The consensus distance is "
-      "how far apart these copies end. \"vs all-reduce\" is the traffic relative to the calculated minimum "
-      "for DDP in float32, which leaves out message headers.");
+      "how far apart these copies end. \"vs DDP's minimum\" is the traffic relative to the calculated one "
+      "of DDP in float32, which leaves out message headers.");
   if (runs.size() > detail.rows)
     out += note(fmt::format("Showing the first {} of {} runs.", detail.rows, runs.size()));
   return out;

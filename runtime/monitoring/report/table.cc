@@ -59,7 +59,7 @@ std::string comparison_text(const std::vector<std::pair<std::string, RunSummary>
                     format_duration(s.wall_s)});
   }
   return text_table({"run", "averaged model", "local models", "consensus distance", "loss", "bytes per peer",
-                     "vs all-reduce", "wall time"},
+                     "vs DDP's minimum", "wall time"},
                     rows) +
          notes;
 }

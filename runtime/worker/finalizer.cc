@@ -293,7 +293,9 @@ Result<> Finalizer::leave_stopped() {
     saved = fail(Errc::io, fmt::format("stopped, but step {} was not saved: {}", last.step, last.error));
   if (logs && saved)
     env_.log.info(
-        "stopped after saving a checkpoint at step {} in {}; a job that saves there continues from it",
+        "stopped after saving a checkpoint at step {} in {}; to continue from it, start the job with the "
+        "same "
+        "output directory (--out) or checkpoint directory",
         last.step, checkpoints_.directory());
 
   if (stopping && !env_.elastic()) {

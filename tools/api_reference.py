@@ -16,7 +16,7 @@ ROOT = Path(__file__).resolve().parents[1]
 INTRODUCTION = """# Python API
 
 `tools/api_reference.py` generates this page from the docstrings in `python/gossamer`. For an introduction,
-see [Training with PyTorch](python.md)."""
+see [Training with PyTorch](python.md). [Configuration](configuration.md) lists the keys of `**settings`."""
 SECTIONS = {
     "PyTorch": ["join", "Gossip", "GossipDataParallel", "node_group", "register_optimizer"],
     "Framework integrations": [
@@ -34,6 +34,7 @@ SECTIONS = {
 }
 STYLE = {
     "heading_level": 3,
+    "inherited_members": False,
     "members_order": "source",
     "show_bases": False,
     "show_if_no_docstring": False,
@@ -50,6 +51,15 @@ def render(item: griffe.Object) -> str:
     return re.sub(r"\n{3,}", "\n\n", text.strip())
 
 
+def table_of_contents() -> str:
+    lines = []
+    for title, names in SECTIONS.items():
+        # GitHub and MkDocs both drop the dots of a heading from its anchor.
+        links = [f"[`{name}`](#gossamer{name.replace('.', '').lower()})" for name in names]
+        lines.append(f"- **{title}:** {', '.join(links)}")
+    return "\n".join(lines)
+
+
 def main() -> None:
     # Parsing the sources, instead of importing them, needs neither a build nor the frameworks.
     package = griffe.load(
@@ -59,7 +69,7 @@ def main() -> None:
         docstring_options={"returns_multiple_items": False, "returns_named_value": False},
         allow_inspection=False,
     )
-    parts = [INTRODUCTION]
+    parts = [INTRODUCTION, table_of_contents()]
     for title, names in SECTIONS.items():
         parts.append(f"## {title}")
         parts += [render(package[name]) for name in names]

@@ -38,23 +38,25 @@ class Topology:
         gossamer.Topology("cluster.yaml")
         gossamer.Topology(networkx.petersen_graph(), weights="lazy", name="Petersen")
 
-    Args:
-        source: One of the following.
+    ``source`` is one of the following:
 
-            - The name of a family, such as ``"ring"``.
-            - A topology file, or a ``.npy`` file with matrices. It is read immediately.
-            - A dict with the keys of a topology file.
-            - A networkx graph, whose edges point from sender to receiver. Nodes 0 to n - 1 are the ranks;
-              other nodes are ranked in insertion order. Strings become the peers' names, and the node
-              attributes ``host``, ``port``, ``gpu`` and ``env`` place the peers, as in a topology file.
-              The edge attribute ``weight`` is the mixing weight; a rule such as ``weights="metropolis"``
-              replaces it. Results show the graph's ``name`` with a hash of its edges, unless you pass
-              ``name``.
-            - A matrix of shape ``(peers, peers)``, as an array, tensor, sparse array or nested list.
-              ``W[i, j]`` is the weight that peer ``i`` gives to peer ``j``. If all weights are 1, it is an
-              adjacency matrix and gets the standard weights, unless you pass ``weights="explicit"``.
-            - A sequence of graphs or matrices, one per round, which repeats.
-            - Another ``Topology``.
+    - The name of a family, such as ``"ring"``.
+    - A topology file, or a ``.npy`` file with matrices. It is read immediately.
+    - A dict with the keys of a topology file.
+    - A networkx graph, whose edges point from sender to receiver. Nodes 0 to n - 1 are the ranks;
+      other nodes are ranked in insertion order. Strings become the peers' names, and the node
+      attributes ``host``, ``port``, ``gpu`` and ``env`` place the peers, as in a topology file.
+      The edge attribute ``weight`` is the mixing weight; a rule such as ``weights="metropolis"``
+      replaces it. Results show the graph's ``name`` with a hash of its edges, unless you pass
+      ``name``.
+    - A matrix of shape ``(peers, peers)``, as an array, tensor, sparse array or nested list.
+      ``W[i, j]`` is the weight that peer ``i`` gives to peer ``j``. If all weights are 1, it is an
+      adjacency matrix and gets the standard weights, unless you pass ``weights="explicit"``.
+    - A sequence of graphs or matrices, one per round, which repeats.
+    - Another ``Topology``.
+
+    Args:
+        source: The graph, in one of the forms above.
         peers: The number of peers. A family without it adapts to the run, but cannot be analysed.
         **options: Further keys of a topology file, such as ``weights``, ``seed``, ``name`` or the options of
             the family.

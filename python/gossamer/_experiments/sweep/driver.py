@@ -52,7 +52,7 @@ def sweep(
 ) -> pandas.DataFrame:
     """Runs a training function in ``simulate()`` for every combination of settings and seeds.
 
-    ::
+    For example::
 
         rows = gossamer.sweep(train, peers=16, grid={"topology": ["ring", "torus"], "lr": [0.03, 0.1]})
         gossamer.plot.lines(rows, "local_accuracy", line="topology")

@@ -294,8 +294,7 @@ Result<> Finalizer::leave_stopped() {
   if (logs && saved)
     env_.log.info(
         "stopped after saving a checkpoint at step {} in {}; to continue from it, start the job with the "
-        "same "
-        "output directory (--out) or checkpoint directory",
+        "same output directory (--out) or checkpoint directory",
         last.step, checkpoints_.directory());
 
   if (stopping && !env_.elastic()) {

@@ -52,7 +52,7 @@ TEST(ReportCommand, ReadsOutputDirectories) {
       make_report({.directories = {dir / "dense", dir / "sparse"}, .output = dir / "out.html"});
   ASSERT_TRUE(report) << report.error().message;
   EXPECT_THAT(report->table, HasSubstr("\ndense"));
-  EXPECT_THAT(report->table, HasSubstr("10.0 kB         1.00 %"));
+  EXPECT_THAT(report->table, HasSubstr("10.0 kB            1.00 %"));
   EXPECT_THAT(report->json, HasSubstr("\"name\": \"sparse\""));
   const std::string page = contents(dir / "out.html");
   EXPECT_THAT(page, HasSubstr("<title>Comparison of 2 runs</title>"));

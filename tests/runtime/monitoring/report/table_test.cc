@@ -18,13 +18,13 @@ TEST(Table, AlignsColumns) {
   sparse.wall_s = 125;
   EXPECT_EQ(comparison_text({{"all-reduce", dense}, {"größer\n", sparse}}),
             "run         averaged model  local models  consensus distance    loss  bytes per peer  vs "
-            "all-reduce   wall time\n"
+            "DDP's minimum   wall time\n"
             "----------  --------------  ------------  ------------------  ------  --------------  "
-            "-------------  ----------\n"
+            "----------------  ----------\n"
             "all-reduce         97.31 %       97.00 %               0.012  0.0876         3.06 GB       "
-            "100.00 %      44.0 s\n"
+            "   100.00 %      44.0 s\n"
             "größer?                  -             -                   -       -         70.4 MB         "
-            "2.30 %  2 min 05 s\n");
+            "   2.30 %  2 min 05 s\n");
 }
 
 TEST(Table, RowDoesNotDependOnTheOtherRuns) {

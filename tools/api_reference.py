@@ -32,6 +32,23 @@ SECTIONS = {
     "Figures and tables": ["plot"],
     "Exceptions": ["Error", "ConfigError", "PeerLostError", "SourceLostError"],
 }
+# Users cannot import these names, so the page shows what they stand for. `Source` contains `StrPath`.
+ALIASES = ["_experiments.statistics.Source", "_runtime.peer.StrPath", "_experiments.results.PROGRESS"]
+OTHER_TYPES = """## Other types
+
+Gossamer creates or accepts these types, but scripts do not import them.
+
+- **`EpochBatches`** is an iterable over the remaining batches of one epoch. Its attribute `remaining` is
+  their number, or None if the loader has no exact length.
+- **`FrameworkGossip`** is a [`Gossip`](#gossamergossip) whose training loop, data sharding and checkpoints
+  belong to a framework.
+- **`Stateful`** is any object with `state_dict()` and `load_state_dict(state)`."""
+# Docstrings cannot contain links, so they name the guides.
+GUIDES = {
+    "fault tolerance guide": "unreliable-machines.md",
+    "migration guide": "migrating-from-ddp.md",
+    "topology guide": "topologies.md",
+}
 STYLE = {
     "heading_level": 3,
     "inherited_members": False,
@@ -48,7 +65,17 @@ def render(item: griffe.Object) -> str:
     text = re.sub(r"::$", ":", text, flags=re.M)
     text = re.sub(r"</?code>", "`", text)
     text = re.sub(r"^- \*\*(\*+\w+)\*\*", r"- **`\1`**", text, flags=re.M)  # *args and **kwargs
+    text = re.sub(r", _\w+(=\w+\(\))?(?=[,)])", "", text)  # the private fields of a dataclass
+    for title, page in GUIDES.items():
+        text = text.replace(title, f"[{title}]({page})")
     return re.sub(r"\n{3,}", "\n\n", text.strip())
+
+
+def expand_aliases(text: str, package: griffe.Module) -> str:
+    for path in ALIASES:
+        alias = package[path]
+        text = re.sub(rf"\b{alias.name}\b", str(alias.value), text)
+    return text
 
 
 def table_of_contents() -> str:
@@ -72,7 +99,8 @@ def main() -> None:
     parts = [INTRODUCTION, table_of_contents()]
     for title, names in SECTIONS.items():
         parts.append(f"## {title}")
-        parts += [render(package[name]) for name in names]
+        parts += [expand_aliases(render(package[name]), package) for name in names]
+    parts.append(OTHER_TYPES)
     print("\n\n".join(parts))
 
 

@@ -454,11 +454,14 @@ std::string traffic_sentence(RunList runs) {
   return fmt::format(" <b>{}</b> has the least traffic per peer ({}).", name_of(least->name), shown);
 }
 
+// States both values instead of calling one higher, because the report cannot know how much they vary.
 std::string quality_difference(const RunSummary& run, const RunSummary& reference) {
-  const double points = 100 * (run.mean_model_accuracy - reference.mean_model_accuracy);
-  if (std::abs(points) < 0.005) return "the same accuracy";
-  if (std::isfinite(points))
-    return fmt::format("{:.2f} points {} accuracy", std::abs(points), points < 0 ? "lower" : "higher");
+  if (std::isfinite(run.mean_model_accuracy) && std::isfinite(reference.mean_model_accuracy)) {
+    const std::string accuracy = format_percent(run.mean_model_accuracy);
+    const std::string reference_accuracy = format_percent(reference.mean_model_accuracy);
+    if (accuracy == reference_accuracy) return "the same accuracy";
+    return fmt::format("an accuracy of {} instead of {}", accuracy, reference_accuracy);
+  }
   if (std::isfinite(run.mean_model_loss) && std::isfinite(reference.mean_model_loss))
     return fmt::format("a test loss of {} instead of {}", format_number(run.mean_model_loss),
                        format_number(reference.mean_model_loss));
@@ -535,8 +538,8 @@ std::string conclusion(const std::vector<ReportRun>& runs) {
   if (finished.size() < runs.size()) text += " Unfinished runs are not ranked.";
   return "<p><b>Conclusion:</b>" + text + "</p>\n" + difference_list(finished) +
          note(
-             "Each run is one measurement, so small differences may be chance. Times depend on the hardware "
-             "and network.");
+             "Each run is one measurement, so these differences name no winner. Accuracy and loss vary with "
+             "the seed, and times with the hardware, the network and their load.");
 }
 
 std::string comparison_table(const std::vector<ReportRun>& runs, const Detail& detail) {

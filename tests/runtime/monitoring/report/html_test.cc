@@ -151,7 +151,9 @@ TEST(Report, ComparisonStartsWithConclusion) {
                   "peer (100 kB). The time ranges from 50.0 s to "));
   EXPECT_THAT(conclusion_of(runs), HasSubstr(".\nCompared with exact, which"));
   EXPECT_THAT(conclusion_of(runs),
-              HasSubstr("gossip: 1.25 points lower accuracy, 90.0 % less traffic, 100.0 % more time"));
+              HasSubstr("gossip: an accuracy of 93.75 % instead of 95.00 %, 90.0 % less traffic, "
+                        "100.0 % more time"));
+  EXPECT_THAT(conclusion_of(runs), HasSubstr("name no winner"));
 
   runs[1].summary.mean_model_accuracy = kUnknown;
   runs[1].summary.mean_model_loss = 0.5;

@@ -10,18 +10,21 @@
 //   3. The peers only wait again. Midpoints can do harm, because h is then the curvature of a peer's own
 //      batch.
 //
-// If the distances still keep growing, the run has diverged. All remedies end when the learning rate has
-// fallen to a quarter, because delayed gossip bears a quarter of any rate at which DDP is stable.
+// If the distances still keep growing, the run has diverged. Delayed gossip bears a quarter of any learning
+// rate at which DDP is stable. A remedy is therefore suspended while the rate is below the "stable rate",
+// which is a quarter of that of the alarm, and it returns with the next peak of a cyclic schedule.
 //
 // The peers need not switch in the same round, but all must follow the first. It slows the growth, so the
 // others might never notice, and would keep the run at the edge of its stability. Their payloads therefore
-// carry a "stage", which counts the remedies and their ends, and each peer adopts the highest that it hears.
+// carry a "stage", which is a byte that encodes the stable rate and the remedy. A lower rate, or a later
+// remedy for the same rate, gives a higher stage, and each peer adopts the highest that it hears.
 //
 // Neither class is thread-safe.
 #pragma once
 
 #include <cstdint>
 #include <functional>
+#include <limits>
 #include <vector>
 
 #include "base/serial.h"
@@ -29,7 +32,7 @@
 namespace gossamer {
 
 // Counts how often the corrections of successive rounds have doubled without falling back. A jump counts only
-// once, whatever its size, and growth that follows the learning rate does not count.
+// once, whatever its size, and a rise or fall that follows the learning rate does not count.
 class DistanceWatch {
  public:
   // `norm` is that of one round's correction, which is what mixing has added to the model. `lr` is NaN if it
@@ -43,9 +46,10 @@ class DistanceWatch {
   void load(Reader& from);
 
  private:
-  double peak_ = 0;                    // the largest recent norm
-  double mark_ = 0;                    // the peak when the count last changed
-  double mark_lr_ = 0;                 // the learning rate at that time
+  double peak_ = 0;     // the largest recent norm
+  double peak_lr_ = 0;  // the largest recent learning rate
+  double mark_ = 0;     // these peaks when the count last changed
+  double mark_lr_ = 0;
   std::vector<double> doubled_marks_;  // the mark from which each counted doubling began
 };
 
@@ -54,10 +58,10 @@ class Stabilizer {
   enum class Remedy : std::uint8_t { none, waiting, midpoints, waiting_again };
 
   struct ModelSize {
-    double norm = 0;           // the 2-norm of the weights that this process exchanges
+    double norm = 0;           // the 2-norm of the weights that this process exchanges, without outliers
     double unit_roundoff = 0;  // of their coarsest type
   };
-  // Takes a pass over the model, so it is called only if the distances have grown.
+  // Waits for the device, so it is called only if the distances have grown.
   using MeasureModel = std::function<ModelSize()>;
 
   // Records a round that has closed. See DistanceWatch::observe() for `norm` and `lr`. `heard_stage` is the
@@ -70,7 +74,14 @@ class Stabilizer {
 
   // It never falls. In a run without remedies, it stays 0.
   std::uint8_t stage() const { return stage_; }
-  Remedy remedy() const { return static_cast<Remedy>(stage_ % kStagesPerCycle); }
+  // The remedy for the next round. It is `none` while the last learning rate is below stable_lr().
+  Remedy remedy() const;
+  // The remedy for learning rates from stable_lr() on.
+  Remedy chosen_remedy() const { return static_cast<Remedy>(stage_ % kRemedies); }
+  // 0 if the remedy is never suspended, because the rate is unknown or tiny. REQUIRES: stage() > 0.
+  double stable_lr() const;
+  // Whether the models are far apart after a lasting growth, so that they may all be ruined.
+  bool has_drifted_apart() const { return has_drifted_apart_; }
   // Whether the distances have kept growing in a run without remedies.
   bool grows_unchecked() const { return grows_unchecked_; }
   bool has_diverged() const { return has_diverged_; }
@@ -78,31 +89,32 @@ class Stabilizer {
   // The whole state, for a run that continues exactly.
   void save(Writer& to) const;
   void load(Reader& from);
-  // Only the stage and the learning rate at which it ends, for a run that restarts from averaged models.
+  // Only the stage, for a run that restarts from averaged models.
   void save_remedy(Writer& to) const;
   void load_remedy(Reader& from);
 
  private:
-  static constexpr int kStagesPerCycle = 4;  // one for each Remedy
+  static constexpr int kRemedies = 4;
 
-  void choose_remedy(const MeasureModel& measure);
-  void judge_without_remedies(const MeasureModel& measure);
-  void enter(std::uint8_t stage);
-  bool keeps_growing(const MeasureModel& measure);
-  bool is_far_from_neighbours(const MeasureModel& measure) const;
+  bool check_distances(const MeasureModel& measure);
+  void choose_remedy();
+  void judge_without_remedies();
+  void enter(int stage);
 
   DistanceWatch distances_;
   std::uint8_t stage_ = 0;
-  double unstable_lr_ = 0;  // the learning rate at which the current remedies began
-  std::uint64_t rounds_in_stage_ = 0;
+  std::uint64_t rounds_in_stage_ = 0;  // without those in which the remedy was suspended
+  std::uint64_t doublings_in_stage_ = 0;
+  std::uint64_t unremedied_doublings_ = 0;  // since the last round with a remedy
+  bool has_drifted_apart_ = false;
   bool grows_unchecked_ = false;
   bool has_diverged_ = false;
 
   // The last observed round.
   double norm_ = 0;
-  double lr_ = 0;
+  double lr_ = std::numeric_limits<double>::quiet_NaN();
   std::uint8_t heard_stage_ = 0;
-  bool has_doubled_ = false;
+  bool is_check_due_ = false;
   bool is_undecided_ = false;
 };
 

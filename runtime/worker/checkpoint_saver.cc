@@ -153,7 +153,9 @@ bool CheckpointSaver::can_save_emergency() {
   if (!directory_.enabled() || life_.stage() >= PeerStage::saved) return false;
   // A loop that saves only by hand can resume only at the places where it has saved.
   const bool can_resume_here = env_.elastic() || life_.finished() || saves_between_steps_;
-  return can_resume_here && has_valid_state();
+  if (!can_resume_here || !has_valid_state()) return false;
+  // The next job would prefer a checkpoint of a ruined model to an earlier one that is intact.
+  return !connection_.session().algorithm_state().has_drifted_apart();
 }
 
 bool CheckpointSaver::has_valid_state() {

@@ -90,7 +90,8 @@ Result<> Recovery::rejoin(Error cause) {
   ++rejoins_;
   const bool bad_update = cause.code == Errc::diverged;
   if (bad_update) {
-    GOSSAMER_TRY(report_bad_update(cause));
+    env_.node.forget_failure();
+    GOSSAMER_TRY(env_.node.agree(report_bad_update(cause)));  // the slices of a node drift separately
     env_.log.warn("discarding the local model; rejoining the run");
   } else {
     saver_.save_emergency();
@@ -116,6 +117,7 @@ Result<> Recovery::rejoin(Error cause) {
 Result<> Recovery::report_bad_update(const Error& cause) {
   constexpr std::uint32_t kMaxRecoveries = 3;
   constexpr std::uint32_t kHealthySteps = 100;  // after which earlier recoveries are forgotten
+  if (connection_.session().algorithm_state().has_drifted_apart()) return Failure(cause);
   if (steps_since_recovery_ >= kHealthySteps) recoveries_ = 0;
   steps_since_recovery_ = 0;
   ++recoveries_;

@@ -22,7 +22,7 @@ namespace gossamer {
 namespace {
 
 constexpr std::string_view kStateFormat = "gossamer algorithm state 7";
-constexpr std::string_view kRemedyFormat = "gossamer remedy 1";
+constexpr std::string_view kRemedyFormat = "gossamer remedy 2";
 
 Failure truncated_state() { return fail(Errc::corrupt, "the saved algorithm state is truncated or corrupt"); }
 
@@ -158,6 +158,8 @@ Result<> AlgorithmState::load_remedy(Reader& from, bool applies) {
   exchange_.load_remedy(from, applies);
   return {};
 }
+
+bool AlgorithmState::has_drifted_apart() const { return exchange_.has_drifted_apart(); }
 
 Result<> AlgorithmState::broadcast_initial_model(PeerId root) {
   GOSSAMER_TRY(collectives_.broadcast(buffers_of(data_.model(), data_.stream().kind()), root));

@@ -92,6 +92,9 @@ class AlgorithmState {
   // invalid_argument if another version has saved it.
   void save_remedy(Writer& to) const;
   Result<> load_remedy(Reader& from, bool applies);
+  // Whether an instability has driven this peer's model far from those of its neighbours. Unlike a bad
+  // update, that ruins the models of all peers, so none of them can repair another.
+  bool has_drifted_apart() const;
 
   // For ExchangeSession only.
 

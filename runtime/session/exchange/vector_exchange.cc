@@ -2,6 +2,7 @@
 
 #include <fmt/format.h>
 
+#include <algorithm>
 #include <cmath>
 #include <thread>
 
@@ -28,22 +29,47 @@ double unit_roundoff(FloatType type) {
   return 0x1p-24;
 }
 
+// Returns evenly spaced runs of weights, or all weights of a small model.
+std::vector<float> sample_weights(Stream& stream, VectorView model) {
+  constexpr std::size_t kRunLength = 256;
+  constexpr std::size_t kMaxRuns = 64;
+  Buffer<float> sample(&stream, std::min(model.size(), kMaxRuns * kRunLength));
+  const std::size_t stride = std::max(kRunLength, model.size() / kMaxRuns);
+  for (std::size_t run = 0; run * kRunLength < sample.size(); ++run) {
+    const std::size_t count = std::min(kRunLength, sample.size() - run * kRunLength);
+    read_view(stream, model.subspan(run * stride, count), sample.span().subspan(run * kRunLength, count));
+  }
+  const OnHost<float> values(&stream, sample.span());
+  return {values.span().begin(), values.span().end()};
+}
+
+// Equals the root mean square for normally distributed weights. Unlike that, it ignores a few huge constants,
+// such as a mask, and it also ignores the zeros of unused or pruned weights.
+double typical_magnitude(std::vector<float> weights) {
+  constexpr double kShareWithinOneSigma = 0.68;
+  std::erase_if(weights, [](float weight) { return weight == 0 || !std::isfinite(weight); });
+  if (weights.empty()) return 0;
+  const auto rank = static_cast<std::ptrdiff_t>(kShareWithinOneSigma * static_cast<double>(weights.size()));
+  const auto quantile = weights.begin() + rank;
+  std::ranges::nth_element(weights, quantile, {}, [](float weight) { return std::abs(weight); });
+  return std::abs(*quantile);
+}
+
 Stabilizer::ModelSize measure_model(DataPlane& data) {
-  constexpr std::size_t kBlockSize = std::size_t{1} << 20;
   const auto guard = data.lock();
   const VectorView model = data.model();
-  Buffer<float> block(&data.stream(), std::min(model.size(), kBlockSize));
-  double squares = 0;
-  for (std::size_t at = 0; at < model.size(); at += block.size()) {
-    const std::span<float> values = block.span().first(std::min(block.size(), model.size() - at));
-    read_view(data.stream(), model.subspan(at, values.size()), values);
-    squares += squared_norm(data.stream(), values);
-  }
-  Stabilizer::ModelSize size{.norm = std::sqrt(squares)};
+  const double magnitude = typical_magnitude(sample_weights(data.stream(), model));
+  Stabilizer::ModelSize size{.norm = magnitude * std::sqrt(static_cast<double>(model.size()))};
   model.for_each_segment([&](const VectorSegment& segment) {
     size.unit_roundoff = std::max(size.unit_roundoff, unit_roundoff(segment.type));
   });
   return size;
+}
+
+// Names the learning rates that need no remedy.
+std::string describe_stable_lr(const Stabilizer& stabilizer) {
+  if (stabilizer.stable_lr() == 0) return "a much lower learning rate";
+  return fmt::format("a learning rate below {:.2g}", stabilizer.stable_lr());
 }
 
 }  // namespace
@@ -224,11 +250,11 @@ void VectorExchange::observe_distances() {
 // Chooses the remedy for the next round, and logs any change.
 void VectorExchange::stabilize() {
   observe_distances();
-  const Stabilizer::Remedy remedy_before = remedy();
+  const std::uint8_t stage_before = stabilizer_.stage();
   const bool grew_before = stabilizer_.grows_unchecked();
   stabilizer_.decide(can_wait_for_stability(), [this] { return measure_model(data_); });
   if (!log_) return;
-  if (remedy() != remedy_before) report_remedy();
+  if (stabilizer_.stage() != stage_before) report_remedy();
   if (stabilizer_.grows_unchecked() && !grew_before)
     log_->warn(
         "the distances between the peers' models keep growing, so training may diverge; lower the learning "
@@ -237,15 +263,14 @@ void VectorExchange::stabilize() {
 }
 
 void VectorExchange::report_remedy() const {
-  switch (remedy()) {
-    case Stabilizer::Remedy::none:
-      log_->info("the learning rate has fallen to a quarter, so the run is no longer treated as unstable");
-      break;
+  switch (stabilizer_.chosen_remedy()) {
+    case Stabilizer::Remedy::none: break;
     case Stabilizer::Remedy::waiting:
       if (late_)
         log_->warn(
             "the distances between the peers' models keep growing, so each step now waits for its exchange; "
-            "normalized inputs or a quarter of the learning rate would let it overlap with the computation");
+            "normalized inputs or {} would let it overlap with the computation",
+            describe_stable_lr(stabilizer_));
       else
         log_->warn(
             "the distances between the peers' models keep growing, so training may diverge; lower the "
@@ -379,8 +404,9 @@ void VectorExchange::load_remedy(Reader& from, bool applies) {
   stabilizer_ = saved;
   if (remedy() != Stabilizer::Remedy::none && log_)
     log_->warn(
-        "the run was unstable when it saved, so each step waits for its exchange until the learning rate has "
-        "fallen to a quarter of what it was then");
+        "the run was unstable when it saved, so each step waits for its exchange; {} would let it overlap "
+        "with the computation",
+        describe_stable_lr(stabilizer_));
 }
 
 void VectorExchange::discard_pending() {

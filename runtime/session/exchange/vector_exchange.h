@@ -88,6 +88,7 @@ class VectorExchange {
   // See the methods of AlgorithmState with these names.
   void save_remedy(Writer& to) const { stabilizer_.save_remedy(to); }
   void load_remedy(Reader& from, bool applies);
+  bool has_drifted_apart() const { return stabilizer_.has_drifted_apart(); }
 
  private:
   bool keeps_correction() const { return late_ && !free_running_ && !data_.exchanges_gradients(); }

@@ -2,7 +2,9 @@
 
 #include <gtest/gtest.h>
 
+#include <algorithm>
 #include <cmath>
+#include <utility>
 
 namespace gossamer::stabilizer_test {
 namespace {
@@ -32,6 +34,14 @@ TEST(DistanceWatch, CountsOnlyLastingGrowth) {
   EXPECT_EQ(most_doublings([](int t) { return t % 100 == 0 ? 1e3 : 1; }, constant), 1u);
   EXPECT_EQ(most_doublings(warm_up, warm_up), 0u);
   EXPECT_EQ(most_doublings(constant, [](int t) { return 1000. - t; }), 0u);
+}
+
+TEST(DistanceWatch, NoticesGrowthAfterAPause) {
+  for (const double paused_lr : {0., 1e-6, 1e-2}) {
+    const auto lr = [=](int t) { return t >= 60 && t < 80 ? paused_lr : 1; };
+    const auto norm = [&](int t) { return lr(t) * std::pow(1.1, std::clamp(t - 80, 0, 50)); };
+    EXPECT_GE(most_doublings(norm, lr), 5u) << paused_lr;
+  }
 }
 
 // A peer whose model has the norm 1.
@@ -77,8 +87,10 @@ TEST(Stabilizer, KeepsRemedyThatMakesDistancesFall) {
     Peer peer;
     peer.run(6, 3);
     peer.run(50 * failed_remedies, 1.2);
+    EXPECT_TRUE(peer.stabilizer.has_drifted_apart());
     peer.run(1000, 0.95);
-    EXPECT_EQ(peer.stabilizer.stage(), 1 + failed_remedies);
+    EXPECT_EQ(peer.stabilizer.remedy(), static_cast<Remedy>(1 + failed_remedies));
+    EXPECT_FALSE(peer.stabilizer.has_drifted_apart());
     EXPECT_FALSE(peer.stabilizer.has_diverged());
   }
 }
@@ -88,6 +100,7 @@ TEST(Stabilizer, GivesUpOnlyIfDistancesStillGrow) {
   peer.run(8, 3);
   peer.run(1000, 1);
   EXPECT_EQ(peer.stabilizer.remedy(), Remedy::waiting_again);
+  EXPECT_TRUE(peer.stabilizer.has_drifted_apart());
   EXPECT_FALSE(peer.stabilizer.has_diverged());
 }
 
@@ -111,35 +124,62 @@ TEST(Stabilizer, MeasuresTheModelOnlyAfterGrowth) {
   EXPECT_EQ(peer.measurements, 0);
 }
 
-TEST(Stabilizer, EndsRemediesAtAQuarterOfTheLearningRate) {
+TEST(Stabilizer, SuspendsTheRemedyBelowAQuarterOfTheLearningRate) {
   Peer peer;
   peer.run(6, 3);
-  peer.lr = 0.26;
-  peer.run(10, 0.5);
-  EXPECT_EQ(peer.stabilizer.remedy(), Remedy::waiting);
-  peer.lr = 0.24;
-  peer.run(1, 1);
-  EXPECT_EQ(peer.stabilizer.remedy(), Remedy::none);
-
-  peer.run(10, 1, /*heard_stage=*/2);
-  EXPECT_EQ(peer.stabilizer.remedy(), Remedy::none) << "a neighbour's old alarm has counted";
-  peer.run(5, 3);
-  EXPECT_EQ(peer.stabilizer.remedy(), Remedy::waiting);
+  for (const double lr : {0.26, 0.24, 0., 1., 0.1, 0.3}) {
+    peer.lr = lr;
+    peer.run(20, 0.9);
+    EXPECT_EQ(peer.stabilizer.remedy(), lr < 0.25 ? Remedy::none : Remedy::waiting) << lr;
+  }
 }
 
-TEST(Stabilizer, FollowsTheHighestStageThatItHears) {
+TEST(Stabilizer, OnlyNewGrowthRaisesAnAlarmAtALowerLearningRate) {
+  Peer peer;
+  peer.run(6, 3);
+  peer.lr = 0.125;
+  peer.run(200, 1);
+  peer.run(4, 3);
+  EXPECT_EQ(peer.stabilizer.remedy(), Remedy::none);
+  peer.run(1, 3);
+  EXPECT_EQ(peer.stabilizer.remedy(), Remedy::waiting);
+  EXPECT_EQ(peer.stabilizer.stable_lr(), 0.125 / 4);
+}
+
+TEST(Stabilizer, StableRateIsAtMostAQuarterOfThatOfTheAlarm) {
+  for (double lr = 1e-7; lr < 64; lr *= 1.3) {
+    Peer peer{.lr = lr};
+    peer.run(6, 3);
+    EXPECT_LE(peer.stabilizer.stable_lr(), lr / 4);
+    EXPECT_GT(peer.stabilizer.stable_lr(), lr / 6);
+  }
+  for (const double lr : {1e-30, 1e30, double{NAN}}) {
+    Peer peer{.lr = lr};
+    peer.run(6, 3);
+    EXPECT_EQ(peer.stabilizer.remedy(), Remedy::waiting) << lr;
+  }
+}
+
+TEST(Stabilizer, GivesUpDespiteACyclicSchedule) {
+  for (const int period : {10, 20, 50, 100}) {
+    Peer peer;
+    for (int round = 0; round < 2000 && !peer.stabilizer.has_diverged(); ++round) {
+      const double previous_lr = std::exchange(peer.lr, round % period < period / 2 ? 1 : 0.1);
+      const double growth = peer.lr == 1 ? 1.1 : 1;
+      peer.run(1, growth * peer.lr / previous_lr);
+    }
+    EXPECT_TRUE(peer.stabilizer.has_diverged()) << period;
+  }
+}
+
+TEST(Stabilizer, FollowerLearnsTheStableRateWhateverItsOwnRate) {
   Peer leader;
-  Peer follower;
-  for (int cycle = 0; cycle < 100; ++cycle) {
-    leader.lr = 1;
-    leader.run(6, 3);
+  leader.run(6, 3);
+  for (const double lr : {0., 0.1, 1., 10.}) {
+    Peer follower{.lr = lr};
     follower.run(1, 1, leader.stabilizer.stage());
-    EXPECT_EQ(follower.stabilizer.remedy(), Remedy::waiting);
-    leader.lr = 0.1;
-    leader.run(1, std::pow(3, -6));
-    follower.run(1, 1, leader.stabilizer.stage());
-    EXPECT_EQ(follower.stabilizer.remedy(), leader.stabilizer.remedy());
-    EXPECT_EQ(follower.stabilizer.remedy() == Remedy::none, cycle < 63) << "a byte holds 64 cycles";
+    EXPECT_EQ(follower.stabilizer.stable_lr(), 0.25);
+    EXPECT_EQ(follower.stabilizer.remedy(), lr < 0.25 ? Remedy::none : Remedy::waiting) << lr;
   }
 }
 
@@ -172,7 +212,7 @@ TEST(Stabilizer, DecidesAlikeIfItIsRestoredInEveryRound) {
     ASSERT_EQ(restored.stabilizer.stage(), steady.stabilizer.stage()) << round;
     ASSERT_EQ(restored.stabilizer.has_diverged(), steady.stabilizer.has_diverged()) << round;
   }
-  EXPECT_EQ(steady.stabilizer.stage(), 7);
+  EXPECT_LT(steady.stabilizer.stable_lr(), 0.1);
 }
 
 }  // namespace

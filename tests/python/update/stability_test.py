@@ -2,6 +2,7 @@
 
 import functools
 import itertools
+import math
 from typing import NamedTuple
 
 import pytest
@@ -260,17 +261,18 @@ def test_elastic_job_resumes_without_drifting_apart_again(peers, tmp_path):
     assert len(resumed) == 80 and max(resumed) < 0.2
 
 
-def least_squares(algorithm, lr, steps, resume_from=None, save_to=None):
+def least_squares(algorithm, lr, steps, resume_from=None, save_to=None, **settings):
     """Returns the largest error. A peer's batch has a much higher curvature than the combined batch."""
     torch.manual_seed(0)
     model = torch.nn.Linear(FEATURES, OUTPUTS, bias=False)
     optimizer = torch.optim.SGD(model.parameters())
-    with gossamer.join(model, optimizer, algorithm, preset="tuned", exact_steps=0, out=None) as gossip:
+    settings |= {"preset": "tuned", "exact_steps": 0, "out": None}
+    with gossamer.join(model, optimizer, algorithm, **settings) as gossip:
         if resume_from:
             gossip.resume(resume_from)
         optimizer.param_groups[0]["lr"] = lr
         generator = torch.Generator().manual_seed(100 * gossip.step + gossip.rank)
-        for _ in range(steps):
+        for _ in gossip.steps(gossip.step + steps):
             inputs = torch.randn(4, FEATURES, generator=generator)
             optimizer.zero_grad()
             errors = model(inputs) - inputs.sum(1, keepdim=True)
@@ -291,11 +293,80 @@ def test_peers_give_up_midpoints_that_keep_them_apart(tmp_path, capfd):
     assert "was unstable when it saved" in "".join(capfd.readouterr())
 
 
+@pytest.mark.long_except("auto-fixed", "auto-elastic")
+@pytest.mark.parametrize("membership", ["fixed", "elastic"])
+@pytest.mark.parametrize("algorithm", ["auto", "choco-sgd"])
+def test_run_fails_if_no_remedy_stops_the_growth(algorithm, membership):
+    """An elastic peer must not take it for a bad update, and copy a neighbour that is ruined too."""
+    with pytest.raises(gossamer.Error, match="distances keep growing.*algorithm: all-reduce"):
+        gossamer.simulate(lambda: least_squares(algorithm, 0.33, STEPS, membership={"mode": membership}), 4)
+
+
 @pytest.mark.long_except("auto")
 @pytest.mark.parametrize("algorithm", ["auto", "choco-sgd"])
-def test_run_fails_if_no_remedy_stops_the_growth(algorithm):
-    with pytest.raises(gossamer.Error, match="distances keep growing.*algorithm: all-reduce"):
-        gossamer.simulate(lambda: least_squares(algorithm, 0.33, STEPS), 4)
+def test_models_that_have_drifted_apart_save_no_emergency_checkpoint(algorithm, tmp_path):
+    def run(fails):
+        model = torch.nn.ParameterList([torch.zeros(300)])
+        optimizer = torch.optim.SGD(model.parameters(), lr=1)
+        with gossamer.join(model, optimizer, algorithm, preset="tuned", exact_steps=0, out=None) as gossip:
+            gossip.resume(tmp_path)
+            if not fails:
+                return gossip.step
+            for step in gossip.steps(100):
+                if step == 2:
+                    gossip.save(tmp_path)
+                if step == 14 and gossip.rank == 1:
+                    raise RuntimeError("the loss is too high")
+                model[0].grad = torch.full_like(model[0], (1 - 2 * gossip.rank) * 2.5 ** (step - 10))
+                optimizer.step()
+
+    with pytest.raises(gossamer.Error, match="the loss is too high"):
+        gossamer.launch(run, 2, True)
+    assert gossamer.launch(run, 2, False) == [2, 2]
+
+
+SCHEDULES = {
+    "short restarts": lambda step: (1 + math.cos(math.pi * (step % 20) / 20)) / 2,
+    "long restarts": lambda step: (1 + math.cos(math.pi * (step % 100) / 100)) / 2,
+    "repeated warm-up": lambda step: min((step % 60 + 0.001) / 10, 1),
+    "pause": lambda step: 1e-6 if 60 <= step < 80 else 1,
+}
+
+
+def follow_schedule(schedule, algorithm=None, constant=0.0):
+    """Returns the final error at 80% of DDP's largest rate. Without an algorithm, there is one process."""
+    hessian = Problem("momentum", 0.8, 16, 4).hessian()
+    model = torch.nn.ParameterList([torch.ones(OUTPUTS, FEATURES), torch.full((8,), constant)])
+    model[1].grad = torch.zeros(8)
+    optimizer = torch.optim.SGD(model.parameters(), momentum=0.9)
+
+    def train(ranks):
+        for step in range(STEPS):
+            optimizer.param_groups[0]["lr"] = 3 * schedule(step)
+            noise = 1e-3 * torch.randn(4, OUTPUTS, FEATURES, generator=torch.Generator().manual_seed(step))
+            model[0].grad = (model[0].detach() - 1) @ hessian + noise[ranks].mean(0)
+            optimizer.step()
+
+    if algorithm is None:
+        train(slice(None))
+    else:
+        with gossamer.join(model, optimizer, algorithm, preset="tuned", exact_steps=25, out=None) as gossip:
+            train([gossip.rank])
+    return (model[0] - 1).norm().item()
+
+
+@pytest.mark.long_except("auto-long restarts")
+@pytest.mark.parametrize("schedule", SCHEDULES)
+@pytest.mark.parametrize("algorithm", ["auto", "choco-sgd"])
+def test_remedies_return_with_the_learning_rate(algorithm, schedule):
+    error = gossamer.simulate(lambda: follow_schedule(SCHEDULES[schedule], algorithm), 4).values[0]
+    assert error < 2 * follow_schedule(SCHEDULES[schedule])
+
+
+@pytest.mark.long
+def test_huge_constant_does_not_hide_the_distances():
+    error = gossamer.simulate(lambda: follow_schedule(lambda _: 1, "auto", constant=-1e30), 4).values[0]
+    assert error < 2 * follow_schedule(lambda _: 1)
 
 
 @pytest.mark.long_except("auto-fixed")

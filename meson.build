@@ -8,7 +8,7 @@ project('gossamer', 'cpp',
   meson_version: '>=1.0',
   # Without dpkg-dev, Meson defaults libdir to lib64 on Debian, which pkg-config does not search.
   default_options: ['cpp_std=c++20', 'warning_level=3', 'buildtype=release', 'b_ndebug=false',
-    'default_library=static', 'libdir=lib'])
+    'b_pie=true', 'default_library=static', 'libdir=lib'])
 
 cpp = meson.get_compiler('cpp')
 fs = import('fs')
@@ -39,6 +39,17 @@ sanitized = get_option('b_sanitize') != 'none'
 if sanitized
   add_project_arguments(cpp.get_supported_arguments('-Wno-tsan', '-Wno-maybe-uninitialized'), language: 'cpp')
 endif
+
+# Peers parse what other machines send, so a memory error must end the process instead of running code. The
+# options are those of the OpenSSF's hardening guide. tests/packaging checks the binaries for them.
+add_project_arguments(cpp.get_supported_arguments('-fstack-protector-strong', '-fstack-clash-protection',
+    '-fcf-protection=full', '-mbranch-protection=standard'),
+  '-D_GLIBCXX_ASSERTIONS=1', language: 'cpp')
+add_project_link_arguments('-Wl,-z,relro', '-Wl,-z,now', '-Wl,-z,noexecstack', language: 'cpp')
+if not sanitized  # fortified functions bypass the sanitizers' own checks
+  add_project_arguments('-include', meson.project_source_root() / 'base/fortify.h', language: 'cpp')
+endif
+
 # These releases warn about every assignment of one element to a vector, as in `shape = {size}`.
 if cpp.get_id() == 'gcc' and cpp.version().version_compare('>=12.4') and cpp.version().version_compare('<13')
   add_project_arguments('-Wno-array-bounds', language: 'cpp')

@@ -14,6 +14,7 @@
 
 #include "base/thread.h"
 #include "transports/tcp/connection.h"
+#include "transports/tcp/unauthenticated.h"
 
 namespace gossamer::tcp {
 namespace {
@@ -22,7 +23,7 @@ using boost::system::error_code;
 using Tcp = boost::asio::ip::tcp;
 using ConnectionPtr = std::shared_ptr<Connection>;
 
-// Beyond this many unauthenticated connections the oldest is closed, so idle clients cannot lock peers out.
+// Beyond this many unauthenticated connections one is closed, so idle clients cannot lock peers out.
 constexpr std::size_t kUnauthenticatedMax = 256;
 constexpr auto kFlushTimeout = std::chrono::milliseconds(200);
 constexpr auto kAcceptRetryDelay = std::chrono::milliseconds(100);
@@ -143,6 +144,11 @@ class AsioThreads final : public IoThreads {
     bool finishing = false;
   };
 
+  struct Unauthenticated {
+    ConnectionPtr connection;
+    boost::asio::ip::address remote;
+  };
+
   struct Sender {
     std::uint64_t link = 0;  // from its newest hello
     std::bitset<kLanes> lanes;
@@ -192,8 +198,8 @@ class AsioThreads final : public IoThreads {
 
   void close_all(const std::string& reason) {
     while (!outbound_.empty()) end_link(outbound_.begin()->first, reason);
-    for (auto* connections : {&inbound_, &unauthenticated_})
-      for (const auto& [number, connection] : std::exchange(*connections, {})) close_soon(connection);
+    for (const auto& [number, connection] : std::exchange(inbound_, {})) close_soon(connection);
+    for (const auto& [number, client] : std::exchange(unauthenticated_, {})) close_soon(client.connection);
   }
 
   void open_lane(std::uint64_t number, std::size_t lane) {
@@ -256,18 +262,20 @@ class AsioThreads final : public IoThreads {
       inbound_.erase(number);
     };
     ConnectionPtr connection;
+    boost::asio::ip::address remote;
     try {
       Tcp::socket socket = new_socket(number);
       socket.assign(Tcp::v6(), descriptor.number());  // the family is irrelevant once connected
       descriptor.release();
+      error_code disconnected;
+      remote = socket.remote_endpoint(disconnected).address();
       connection =
           make_connection(std::move(socket), {std::bind_front(&AsioThreads::admit, this, number), closed});
     } catch (const std::runtime_error&) {
       return;  // the sender sees a closed connection
     }
-    if (unauthenticated_.size() >= kUnauthenticatedMax)
-      close_soon(unauthenticated_.extract(unauthenticated_.begin()).mapped());
-    unauthenticated_[number] = connection;
+    if (unauthenticated_.size() >= kUnauthenticatedMax) drop_unauthenticated();
+    unauthenticated_[number] = {connection, remote};
     ++unstarted_;
     post_to(connection, [this](Connection& it) {
       --unstarted_;
@@ -275,11 +283,20 @@ class AsioThreads final : public IoThreads {
     });
   }
 
+  void drop_unauthenticated() {
+    std::vector<boost::asio::ip::address> remotes;
+    for (const auto& [number, client] : unauthenticated_) remotes.push_back(client.remote);
+    const auto dropped = std::next(unauthenticated_.begin(), std::ptrdiff_t(connection_to_drop(remotes)));
+    close_soon(dropped->second.connection);
+    unauthenticated_.erase(dropped);
+  }
+
   // Keeps only the connections of each sender's newest link.
   std::shared_ptr<const void> admit(std::uint64_t number, const wire::Header& hello) {
     const std::lock_guard lock(mutex_);
     auto entry = unauthenticated_.extract(number);
     if (!entry) return nullptr;
+    const ConnectionPtr& connection = entry.mapped().connection;
     Sender& sender = senders_[hello.from];
     std::shared_ptr<Generation> generation = sender.generation.lock();
     const std::uint64_t lane = hello.region;
@@ -291,17 +308,17 @@ class AsioThreads final : public IoThreads {
       sender = {.link = hello.sequence, .generation = generation, .previous = previous};
     }
     if (lane >= kLanes || hello.sequence != sender.link || !generation || sender.lanes[lane]) {
-      close_soon(entry.mapped());
+      close_soon(connection);
       return nullptr;
     }
     sender.lanes[lane] = true;
     sender.connections.push_back(number);
     if (const auto previous = sender.previous.lock()) {
-      previous->waiting.push_back(entry.mapped());
+      previous->waiting.push_back(connection);
     } else {
-      post_to(entry.mapped(), std::mem_fn(&Connection::read));
+      post_to(connection, std::mem_fn(&Connection::read));
     }
-    inbound_.insert(std::move(entry));
+    inbound_[number] = connection;
     return generation;
   }
 
@@ -320,8 +337,9 @@ class AsioThreads final : public IoThreads {
   std::mutex mutex_;
   std::condition_variable flushed_;
   std::map<std::uint64_t, OutboundLink> outbound_;
-  std::map<std::uint64_t, ConnectionPtr> inbound_, unauthenticated_;  // oldest first
-  std::map<std::uint64_t, Sender> senders_;                           // by nonce
+  std::map<std::uint64_t, ConnectionPtr> inbound_;
+  std::map<std::uint64_t, Unauthenticated> unauthenticated_;  // oldest first
+  std::map<std::uint64_t, Sender> senders_;                   // by nonce
   std::uint64_t accepted_ = 0;
   bool stopped_ = false;
 };

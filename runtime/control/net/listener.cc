@@ -4,6 +4,8 @@
 
 #include <boost/asio/ip/v6_only.hpp>
 
+#include "transports/tcp/unauthenticated.h"
+
 namespace gossamer::control {
 
 using boost::system::error_code;
@@ -66,8 +68,7 @@ void Listener::accept() {
     if (error) {
       warnings_.add("cannot accept a connection: " + error.message());
       // The process is probably out of file descriptors, so try to free one.
-      while (!recent_.empty())
-        if (drop_oldest()) return accept();
+      if (drop_one_beyond(0)) return accept();
       retry_timer_.expires_after(std::chrono::milliseconds(100));
       return retry_timer_.async_wait([this](error_code cancelled) {
         if (!cancelled) accept();
@@ -84,18 +85,22 @@ void Listener::add(Tcp::socket socket) {
     return warnings_.add(
         fmt::format("rejected a connection: reached the limit of {} open connections", limit));
   recent_.push_back({links_.add(std::move(socket), ControlLink::Direction::inbound, this), steady_now()});
-  if (recent_.size() > kMaxPending + peers_) drop_oldest();
+  drop_one_beyond(kMaxPending + peers_);
 }
 
 bool Listener::is_pending(const LinkPtr& link) const {
   return link && links_.handler(link) == this && !link->paused();
 }
 
-// Removes the oldest entry of recent_. If that connection is still pending, closes it and returns true.
-bool Listener::drop_oldest() {
-  const LinkPtr link = recent_.front().link.lock();
-  recent_.pop_front();
-  if (!is_pending(link)) return false;
+// If more than `limit` connections are pending, closes one of them and returns true.
+bool Listener::drop_one_beyond(std::size_t limit) {
+  if (recent_.size() <= limit) return false;
+  std::erase_if(recent_, [this](const Accepted& accepted) { return !is_pending(accepted.link.lock()); });
+  if (recent_.size() <= limit) return false;
+
+  std::vector<IpAddress> remotes;
+  for (const Accepted& accepted : recent_) remotes.push_back(accepted.link.lock()->remote().address());
+  const LinkPtr link = recent_[tcp::connection_to_drop(remotes)].link.lock();
   if (!link->finishing())
     warnings_.add("dropped the idle connection from " + link->remote_name() + " to make room for new ones");
   links_.abort(link);

@@ -60,7 +60,7 @@ class Listener final : private ControlLink::Handler {
   void accept();
   void close();
   bool is_pending(const LinkPtr& link) const;
-  bool drop_oldest();
+  bool drop_one_beyond(std::size_t limit);
 
   const std::size_t peers_;
   PortMultiplexer& multiplexer_;

@@ -4,6 +4,7 @@ import contextlib
 import os
 import re
 import shlex
+import socket
 import subprocess
 from pathlib import Path
 
@@ -132,6 +133,28 @@ with gossamer.Session(model, exact_steps=0) as session:
         train("abc", "parts", "STOPS=1", code=130)
         for name, steps in train("acb", "parts").items():
             assert 0 < len(steps) <= 20 and steps == expected[name][-len(steps) :]
+
+
+@pytest.mark.parametrize("stays_open", [False, True], ids=["closed", "open"])
+@pytest.mark.parametrize("greeting", [b"\x16", b"\xd7"], ids=["control", "data"])
+def test_flood_from_one_address_spares_the_handshakes_of_others(start, greeting, stays_open):
+    def connect(source, first_bytes=greeting):
+        connection = socket.create_connection(address, source_address=(source, 0))
+        connections.enter_context(connection).sendall(first_bytes)
+        return connection
+
+    with reserve_port() as holder, contextlib.ExitStack() as connections:
+        address = holder.getsockname()
+        first = start(f"gossamer run --peers 2 --invite 127.0.0.1:{address[1]} -- {WAITS}")
+        read_until(first, "waiting for the other peers")
+        distant_peer = connect("127.0.0.2")
+        for _ in range(600):
+            stranger = connect("127.0.0.9")
+            if not stays_open:
+                stranger.close()
+        assert connect("127.0.0.3", b"no key").recv(1)  # the rejection shows that the flood was handled
+        with pytest.raises(BlockingIOError):
+            distant_peer.recv(1, socket.MSG_DONTWAIT)
 
 
 def test_launcher_removes_its_invitation_file(start):

@@ -13,6 +13,7 @@
 #include "runtime/control/rendezvous/rendezvous_state.h"
 #include "tests/runtime/control/fixture.h"
 #include "tests/runtime/control/raw_client.h"
+#include "transports/tcp/unauthenticated.h"
 
 namespace gossamer::key_test {
 namespace {
@@ -296,6 +297,18 @@ TEST_P(Idle, ConnectionsDoNotBlockPeers) {
 
 INSTANTIATE_TEST_SUITE_P(All, Idle, testing::Bool(),
                          [](const auto& info) { return info.param ? "WithAKey" : "WithoutAKey"; });
+
+TEST(UnauthenticatedConnections, TheClientWithTheMostLosesItsOldest) {
+  const auto dropped = [](std::initializer_list<const char*> texts) {
+    std::vector<boost::asio::ip::address> remotes;
+    for (const char* text : texts) remotes.push_back(boost::asio::ip::make_address(text));
+    return ::gossamer::tcp::connection_to_drop(remotes);
+  };
+  EXPECT_EQ(dropped({"192.0.2.3", "192.0.2.1", "192.0.2.2"}), 0u);
+  EXPECT_EQ(dropped({"192.0.2.1", "192.0.2.9", "192.0.2.2", "192.0.2.9"}), 1u);
+  EXPECT_EQ(dropped({"::ffff:192.0.2.1", "::ffff:192.0.2.9", "::ffff:192.0.2.9"}), 1u);
+  EXPECT_EQ(dropped({"2001:db8:0:1::1", "2001:db8:0:2::1", "2001:db8:0:2::2"}), 1u);
+}
 
 TEST(RateLimitedWarnings, SuppressesExcess) {
   Log log = Log::silent();

@@ -22,13 +22,30 @@
 namespace gossamer {
 namespace {
 
-// The same command in the same directory gives the same invitation, so that a job can be started again.
+// The key lasts as long as the job's directory. That holds only a random ID, because people share their
+// results. The path counts too, so that a copy of the directory is another job.
+Result<std::string> job_key(const RunArguments& arguments) {
+  if (arguments.out.empty()) return random_key();
+  GOSSAMER_TRY_ASSIGN(const Key user_key, load_or_create_key());
+  GOSSAMER_TRY(make_output_directory(arguments.out));
+  std::error_code error;
+  const std::filesystem::path directory = std::filesystem::canonical(arguments.out, error);
+  if (error) return system_failure("cannot open output directory", arguments.out, error.value());
+
+  const std::filesystem::path file = directory / kInvitationIdFile;
+  const bool replaces_finished_job =
+      arguments.force && std::filesystem::exists(directory / kSummaryFile, error);
+  if (replaces_finished_job || !std::filesystem::exists(file, error)) {
+    GOSSAMER_TRY_ASSIGN(const std::string new_id, random_key());
+    GOSSAMER_TRY(write_file_atomically(file, std::string_view(new_id)));
+  }
+  GOSSAMER_TRY_ASSIGN(const std::string id, read_file(file, 4096));
+  return derive_job_key(user_key, fmt::format("{}\n{}", id, directory.string()));
+}
+
 Result<Invitation> create_invitation(const RunArguments& arguments) {
-  GOSSAMER_TRY_ASSIGN(const Key key, load_or_create_key());
-  std::error_code ignored;
-  const std::string job = fmt::format("{}\n{}\n{}", arguments.invite,
-                                      std::filesystem::current_path(ignored).string(), arguments.out);
-  auto invitation = parse_invitation(derive_job_key(key, job) + "@" + arguments.invite);
+  GOSSAMER_TRY_ASSIGN(const std::string key, job_key(arguments));
+  auto invitation = parse_invitation(key + "@" + arguments.invite);
   if (!invitation) return fail("--invite", invitation.error());
   return invitation;
 }
@@ -225,6 +242,9 @@ Result<Site> find_site(const RunArguments& arguments, const RunConfig& run, std:
   std::shared_ptr<void> file;
   if (invites) {
     GOSSAMER_TRY_ASSIGN(file, show_invitation(invitation, arguments, run));
+    if (arguments.out.empty() && !arguments.quiet)
+      fmt::print(stderr,
+                 "gossamer: this invitation ends with this command; add --out to keep it for a resume\n");
   } else {
     remember_rank(arguments, place.rank);
   }

@@ -65,9 +65,7 @@ Result<> create_key(const std::string& file) {
   if (::mkdir(directory.c_str(), 0700) != 0 && errno != EEXIST)
     return system_failure("cannot create directory", directory, errno);
 
-  unsigned char bytes[kKeyBytes];
-  if (::getentropy(bytes, sizeof bytes) != 0) return system_failure("cannot create key file", file, errno);
-  const std::string text = fmt::format("{:02x}", fmt::join(bytes, ""));
+  GOSSAMER_TRY_ASSIGN(const std::string text, random_key());
 
   std::string temporary = file + ".XXXXXX";
   FileDescriptor fd(::mkostemp(temporary.data(), O_CLOEXEC));  // mode 0600
@@ -87,6 +85,12 @@ Failure no_key_location(const std::string& reason) {
 }
 
 }  // namespace
+
+Result<std::string> random_key() {
+  unsigned char bytes[kKeyBytes];
+  if (::getentropy(bytes, sizeof bytes) != 0) return system_failure("cannot generate", "a key", errno);
+  return fmt::format("{:02x}", fmt::join(bytes, ""));
+}
 
 bool is_key(std::string_view text) {
   return text.size() == 2 * kKeyBytes && text.find_first_not_of("0123456789abcdefABCDEF") == text.npos;

@@ -17,6 +17,9 @@ struct Key {
   std::string file;    // path of the key file, for error messages
 };
 
+// Returns 64 unpredictable hexadecimal digits. Errors: io.
+Result<std::string> random_key();
+
 // Whether `text` has the form of a key.
 bool is_key(std::string_view text);
 

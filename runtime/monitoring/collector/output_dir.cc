@@ -271,7 +271,8 @@ Result<> clear_results(const DirectoryLock& lock, bool force, std::string_view f
   // A run that failed at start-up leaves only these files.
   const bool empty = std::ranges::all_of(fs::directory_iterator(directory, error), [](const auto& entry) {
     const std::string name = entry.path().filename();
-    return name == kRunConfig || name == kHostsFile || name == kLockFile || name == kLatestRankFile;
+    return name == kRunConfig || name == kHostsFile || name == kLockFile || name == kLatestRankFile ||
+           name == kInvitationIdFile;
   });
   if (error) return system_failure("cannot read output directory", directory, error.value());
 

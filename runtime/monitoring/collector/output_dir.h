@@ -72,6 +72,8 @@ bool is_in_use(const std::string& directory);
 
 // The launcher of a machine that has joined by invitation keeps its rank in this file.
 inline constexpr const char* kLatestRankFile = ".gossamer-rank";
+// The launcher of the machine that invites derives the job's key from this file and the user's key.
+inline constexpr const char* kInvitationIdFile = "invitation-id";
 
 // Creates the directory and its parents. Errors: io.
 Result<> make_output_directory(const std::string& directory);

@@ -4,6 +4,7 @@ import contextlib
 import os
 import re
 import shlex
+import shutil
 import socket
 import subprocess
 from pathlib import Path
@@ -155,6 +156,28 @@ def test_flood_from_one_address_spares_the_handshakes_of_others(start, greeting,
         assert connect("127.0.0.3", b"no key").recv(1)  # the rejection shows that the flood was handled
         with pytest.raises(BlockingIOError):
             distant_peer.recv(1, socket.MSG_DONTWAIT)
+
+
+def test_invitation_belongs_to_one_job(start):
+    def invite(flags="--out job", address="127.0.0.1:1"):
+        command = f"gossamer run --peers 2 --invite {address} {flags} -- sh -c 'cat gossamer-invitation-*'"
+        return re.search("([0-9a-f]{64})@", start(command).communicate()[0])[1]
+
+    keys = [invite()]
+    resumed = [invite(), invite("--out ./job/"), invite("--out job --force"), invite(address="127.0.0.2:2")]
+    assert set(resumed) == set(keys)
+    assert keys[0] not in Path("job/invitation-id").read_text()
+
+    shutil.copytree("job", "copy")
+    keys.append(invite("--out copy"))
+    Path("job/invitation-id").unlink()
+    keys.append(invite())
+    shutil.rmtree("job")
+    keys.append(invite())
+    Path("job/summary.json").touch()
+    keys.append(invite("--out job --force"))
+    keys += [invite(""), invite("")]
+    assert len(set(keys)) == len(keys)
 
 
 def test_launcher_removes_its_invitation_file(start):

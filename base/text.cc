@@ -132,6 +132,12 @@ std::string escape_controls(std::string_view text, std::string_view kept) {
   return clean;
 }
 
+bool is_alphanumeric_or(std::string_view text, std::string_view punctuation) {
+  const std::string allowed =
+      fmt::format("abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789{}", punctuation);
+  return text.find_first_not_of(allowed) == text.npos;
+}
+
 std::size_t display_width(std::string_view text) {
   std::size_t width = 0;
   for (const char c : text) width += (static_cast<unsigned char>(c) & 0xc0) != 0x80;

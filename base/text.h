@@ -24,6 +24,9 @@ std::string escape_html(std::string_view text);
 // Replaces the control characters that are not in `kept` with \xNN, so that the text cannot drive a terminal.
 std::string escape_controls(std::string_view text, std::string_view kept = "\n\t");
 
+// Whether `text` has only ASCII letters, digits and characters of `punctuation`.
+bool is_alphanumeric_or(std::string_view text, std::string_view punctuation);
+
 // Returns the width of `text` in terminal columns, assuming one column per code point.
 std::size_t display_width(std::string_view text);
 

@@ -13,6 +13,7 @@
 #include "cli/fabric_check.h"
 #include "cli/hosts.h"
 #include "cli/run_command.h"
+#include "cli/topology_variables.h"
 #include "runtime/config/check_run.h"
 #include "runtime/config/option_list.h"
 #include "runtime/config/placement.h"
@@ -29,6 +30,7 @@ struct DoctorFlags {
   bool json = false, fabric = false;
   std::string file, hosts, min_bandwidth, network, collect, run;
   std::vector<std::string> destinations;  // the ssh destination of each rank, from the launching process
+  std::vector<std::string> allowed_variables;
   Overrides overrides{.external_loop = true, .either_loop = true};
 };
 
@@ -159,6 +161,7 @@ Result<std::size_t> place_ranks(const DoctorFlags& flags, const RunConfig& run,
 }
 
 Result<int> start_ranks(const DoctorFlags& flags, const RunConfig& run, const Environment& environment) {
+  GOSSAMER_TRY(check_topology_variables(run.topology, flags.allowed_variables));
   std::vector<Host> hosts;
   GOSSAMER_TRY_ASSIGN(const std::size_t ranks, place_ranks(flags, run, environment, &hosts));
   GOSSAMER_TRY_ASSIGN(const RendezvousPoint rendezvous, choose_rendezvous(hosts, run));
@@ -280,6 +283,7 @@ Command doctor_command() {
       {"--hosts", &flags->hosts, "Start the ranks over ssh; default: one per GPU of each host",
        "N1,N2:4|FILE"},
       {"--topology", &flags->overrides.topology, "Topology file whose hosts and edges to check", "FILE"},
+      allow_env_argument(&flags->allowed_variables),
       {"--set", &flags->overrides.sets, "Config value to check with, e.g. transport.interface=eth1",
        "KEY=VALUE"},
       {"--min-bandwidth", &flags->min_bandwidth,

@@ -24,6 +24,7 @@
 #include "runtime/control/rendezvous/preflight.h"
 #include "runtime/launcher/exit_code.h"
 #include "runtime/monitoring/collector/output_dir.h"
+#include "topologies/topology_file.h"
 
 namespace gossamer {
 namespace {
@@ -193,7 +194,7 @@ Result<std::vector<Host>> parse_hosts(const std::string& text, std::optional<std
     const char* const end = number.data() + number.size();
     invalid = invalid || (!number.empty() && (std::from_chars(number.data(), end, host.peers).ptr != end ||
                                               host.peers == 0 || host.peers > 100'000));
-    if (invalid || name.empty() || name.starts_with('-') || name.find_first_of("[]") != name.npos)
+    if (invalid || name.empty() || !is_ssh_destination(name))
       return fail(Errc::invalid_argument,
                   fmt::format("--hosts: invalid entry `{}`; expected HOST or HOST:PEERS, e.g. n1:4", entry));
     hosts.push_back(std::move(host));

@@ -10,6 +10,7 @@
 #include "cli/hosts.h"
 #include "cli/site.h"
 #include "cli/start_command.h"
+#include "cli/topology_variables.h"
 #include "runtime/checkpoint/manifest.h"
 #include "runtime/config/check_run.h"
 #include "runtime/config/placement.h"
@@ -117,6 +118,7 @@ Result<int> run_built_in_trainer(RunArguments arguments, const Environment& envi
     return fail(Errc::invalid_argument,
                 "--resume needs an output directory; pass it with --out or instead of the config file");
   GOSSAMER_TRY(check_run(run));
+  GOSSAMER_TRY(check_topology_variables(run.topology, arguments.allowed_variables));
   warn_about_unused_keys(run);
   if (in_directory) warn_about_retained_codec(run, arguments.overrides);
   GOSSAMER_TRY(check_dashboard_setting(run.report.watch));
@@ -379,6 +381,7 @@ Command run_subcommand() {
             "Start only the first peer, and let other machines join at this address", "HOST:PORT"},
            {"--join", &flags->join, "Start one peer with the invitation in this file; default: GOSSAMER_JOIN",
             "FILE"},
+           allow_env_argument(&flags->allowed_variables),
            {"--out", &flags->out, "Output directory; default out/<name>-<time>", "DIR"},
            {"--force", &flags->force, "Replace a finished run in the output directory"},
            {"--resume", &flags->resume, "Resume from the latest checkpoint in the output directory, if any"},

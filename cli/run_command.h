@@ -45,8 +45,9 @@ struct RunArguments {
   bool resume = false;  // resume from the checkpoints in `out`
   bool quiet = false;
   bool verbose = false;
-  std::string invite;  // the addresses at which other machines join; see cli/site.h
-  std::string join;    // a file with an invitation
+  std::string invite;                          // the addresses at which other machines join; see cli/site.h
+  std::string join;                            // a file with an invitation
+  std::vector<std::string> allowed_variables;  // see cli/topology_variables.h
 };
 
 struct PeerArguments {

@@ -15,6 +15,7 @@
 #include "base/text.h"
 #include "cli/commands.h"
 #include "cli/topology_design.h"
+#include "cli/topology_variables.h"
 #include "gossip/algorithms.h"
 #include "runtime/config/buffer_plan.h"
 #include "runtime/config/check_run.h"
@@ -186,14 +187,41 @@ nlohmann::ordered_json cost_json(const Result<RunCost>& cost) {
           {"window", cost->profile.window}};
 }
 
+// Lists what starting the peers would do to the user's machines: where they run, and with which variables.
+std::string placement_text(const TopologySpec& spec) {
+  std::string text;
+  for (const PeerSpec& peer : spec.members) {
+    const std::string label = "peer " + escape_controls(peer.name, "");
+    if (!peer.host.empty()) text += fmt::format("{:<27} runs on {}\n", label, peer.host);
+    for (const auto& [name, value] : peer.env) {
+      text += fmt::format("{:<27} sets {}={}", label, name, escape_controls(value, ""));
+      if (!is_harmless_variable(name, value)) text += fmt::format(" (needs --allow-env {})", name);
+      text += "\n";
+    }
+  }
+  return text.empty() ? text : text + "\n";
+}
+
+nlohmann::ordered_json variables_json(const TopologySpec& spec) {
+  auto variables = nlohmann::ordered_json::array();
+  for (const PeerSpec& peer : spec.members)
+    for (const auto& [name, value] : peer.env)
+      variables.push_back({{"peer", peer.name},
+                           {"name", name},
+                           {"value", value},
+                           {"harmless", is_harmless_variable(name, value)}});
+  return variables;
+}
+
 Result<> check(const Check& c) {
   GOSSAMER_TRY_ASSIGN(const TopologySpec spec, load(c.file));
   GOSSAMER_TRY_ASSIGN(const auto topology, make_topology(spec));
   GOSSAMER_TRY_ASSIGN(
       const TopologyReport report,
       check_topology(*topology, {.parameters = c.parameters, .eta = c.eta, .use_theory = !c.compute}));
-  std::string text = to_text(report) + "\n";
+  std::string text = to_text(report) + "\n" + placement_text(spec);
   auto json = nlohmann::ordered_json::parse(to_json(report));
+  json["variables"] = variables_json(spec);
   const Layout model = typical_layout(c.parameters);
 
   GOSSAMER_TRY_ASSIGN(const RunConfig settings, c.run.load(spec.peers));

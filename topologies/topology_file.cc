@@ -9,6 +9,7 @@
 
 #include "base/file.h"
 #include "base/nearest.h"
+#include "base/text.h"
 #include "base/yaml.h"
 #include "topologies/explicit_graph.h"
 #include "topologies/family.h"
@@ -30,21 +31,21 @@ PeerSpec read_peer(const YamlMap& map) {
   PeerSpec peer{.name = map.text("name", ""),
                 .host = map.text("host", ""),
                 .port = static_cast<std::uint16_t>(map.count("port", 0, {.min = 0, .max = 65535}))};
-  // The host becomes an argument of ssh. An IPv6 address has several colons.
-  if (peer.host.starts_with('-') || peer.host.find_first_of(" \t\n,[]") != std::string::npos ||
-      std::ranges::count(peer.host, ':') == 1)
+  // An IPv6 address has several colons.
+  if (!is_ssh_destination(peer.host) || std::ranges::count(peer.host, ':') == 1)
     map.find("host").fail("expected one host name or IP address, as in {host: node01, port: 7001}");
   if (const YamlValue gpus = map.find("gpu"); gpus.present())
     for (const YamlValue& item : gpus.is_list() ? gpus.items() : std::vector{gpus}) {
       const std::string& gpu = peer.gpus.emplace_back(item.text());
-      const bool is_uuid = (gpu.starts_with("GPU-") || gpu.starts_with("MIG-")) && gpu.find(',') == gpu.npos;
+      const bool is_uuid =
+          (gpu.starts_with("GPU-") || gpu.starts_with("MIG-")) && is_alphanumeric_or(gpu, "-/");
       if (gpu.empty() || !(is_numeric(gpu) || is_uuid))
         item.fail("expected the index or UUID of a GPU, or a list of them, as in gpu: [0, 1]");
     }
   const YamlMap env = map.map("env");
   for (const std::string& variable : env.keys()) {
     const YamlValue value = env.find(variable);
-    if (variable.empty() || variable.find('=') != variable.npos)
+    if (variable.empty() || !is_alphanumeric_or(variable, "_"))
       value.fail("is not the name of a variable; write env: {NAME: value}");
     if (variable == "CUDA_VISIBLE_DEVICES" && !peer.gpus.empty())
       value.fail("conflicts with `gpu`; remove one of them");
@@ -232,6 +233,10 @@ std::string extension_of(const std::string& path) {
   return extension;
 }
 
+bool leaves_directory(const std::filesystem::path& path) {
+  return path.is_absolute() || std::find(path.begin(), path.end(), "..") != path.end();
+}
+
 Result<TopologySpec> load_yaml(const std::string& path) {
   GOSSAMER_TRY_ASSIGN(const std::string text, read_file(path));
   return parse_topology_yaml(text, path, std::filesystem::path(path).parent_path().string());
@@ -318,6 +323,11 @@ void write_graph(const GraphSpec& graph, const std::string& indent, std::string*
 }
 
 }  // namespace
+
+bool is_ssh_destination(std::string_view host) {
+  const bool looks_like_option = host.starts_with('-') || host.find("@-") != host.npos;
+  return !looks_like_option && is_alphanumeric_or(host, ".-_@:%");
+}
 
 void read_peer_list(const YamlValue& value, TopologySpec* spec) {
   if (value.is_map()) {
@@ -430,7 +440,12 @@ Result<TopologySpec> parse_topology_yaml(std::string_view text, const std::strin
                                          const std::string& directory) {
   GOSSAMER_TRY_ASSIGN(const YamlDocument document, YamlDocument::parse(text, origin));
   const YamlMap map = document.root();
-  TopologySpec spec = read_topology(map, directory);
+  TopologySpec spec;
+  if (const YamlValue file = map.find("file"); file.present() && leaves_directory(file.text()))
+    file.fail(
+        "a topology file may refer only to files in its own directory or below it; copy the graph there");
+  else
+    spec = read_topology(map, directory);
   GOSSAMER_TRY(document.finish());
   return spec;
 }

@@ -33,6 +33,9 @@ TopologySpec read_topology(const YamlMap& map, const std::string& directory);
 // peers nor a file.
 TopologySpec read_topology_peers(const YamlMap& map, const std::string& directory);
 
+// Whether `host` is safe as ssh's argument [USER@]HOST. A ProxyCommand passes both parts to a shell.
+bool is_ssh_destination(std::string_view host);
+
 // Reads the value of a `peers` key, which is a count or a list, into `peers` and `members`.
 void read_peer_list(const YamlValue& value, TopologySpec* spec);
 // Returns a `peers` key that lists `members`.

@@ -126,12 +126,15 @@ PLACED = """peers:
   - {name: b, gpu: 1}
 family: ring
 """
+ALLOW = ["--allow-env", "SITE", "--allow-env", "LEVEL"]
 
 
 def test_peers_get_their_gpus_and_variables():
     Path("placed.yaml").write_text(PLACED)
     script = 'echo "$LOCAL_RANK $CUDA_VISIBLE_DEVICES $SITE $LEVEL" > seen-$RANK'
-    result = gossamer("run", "placed.yaml", "--", "sh", "-c", script, SITE="west", CUDA_VISIBLE_DEVICES="7")
+    result = gossamer(
+        "run", *ALLOW, "placed.yaml", "--", "sh", "-c", script, SITE="west", CUDA_VISIBLE_DEVICES="7"
+    )
     assert "3 peers on this host" in result.stderr
     assert [Path(f"seen-{rank}").read_text().strip() for rank in range(3)] == [
         "0 3,GPU-8f6,1 east, 1: x 010",
@@ -139,7 +142,7 @@ def test_peers_get_their_gpus_and_variables():
         "2 3,GPU-8f6,1 west",
     ]
     # The built-in trainer's peers read the resolved config, and check their environment against it.
-    gossamer("run", "placed.yaml", "--out", "run")
+    gossamer("run", *ALLOW, "placed.yaml", "--out", "run")
     assert "name: a-1" in Path("run/run.yaml").read_text()
 
 
@@ -149,6 +152,11 @@ def test_peers_get_their_gpus_and_variables():
         ("[198.51.100.1:7001, 198.51.100.2:7001]", "run", "{host: HOST, port: PORT}"),
         ("[n1.example.org, n2.example.org]", "run", "{host: HOST, port: PORT}"),
         ("[me@n1, me@n2]", "run", "{host: HOST, port: PORT}"),
+        ("[{host: 'n$(id)'}]", "run", "expected one host name"),
+        ("[{host: 'me`id`@n1'}]", "run", "expected one host name"),
+        ("[{host: 'me@-oProxyCommand'}]", "run", "expected one host name"),
+        ("[{gpu: 'GPU-$(id)'}]", "run", "index or UUID"),
+        ("[{env: {'BASH_FUNC_ls%%': x}}]", "run", "not the name of a variable"),
         ("[{gpu: '0,1'}]", "run", "index or UUID"),
         ("[{slots: 2, gpu: 0}]", "run", "list a GPU for each"),
         ("[{slots: 2, port: 65535}]", "run", "consecutive ports"),
@@ -169,11 +177,55 @@ def test_invalid_placement_is_an_error(peers, args, message):
     assert message in gossamer(*args.split(), "placed.yaml", status=2).stderr
 
 
+@pytest.mark.parametrize(
+    "command",
+    [
+        "run --topology graph.json -- touch started",
+        "run --topology graph.json --invite 127.0.0.1:1 -- touch started",
+        "run --set topology.file=graph.json -- touch started",
+        "run --allow-env OTHER indirect.yaml --out started",
+        "doctor --fabric --topology graph.json",
+    ],
+)
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [("PYTHONPATH", "download"), ("NCCL_DEBUG_FILE", "notes"), ("OMP_NUM_THREADS", "a[$(id)]")],
+)
+def test_only_harmless_variables_need_no_flag(command, name, value):
+    nodes = [{"id": "a", "env": {"NCCL_DEBUG": "WARN"}}, {"id": "b", "env": {name: value}}]
+    graph = {"directed": False, "nodes": nodes, "edges": [{"source": "a", "target": "b"}]}
+    Path("graph.json").write_text(json.dumps(graph))
+    Path("indirect.yaml").write_text("topology: {file: graph.json}\ntrainer: {task: quadratic}")
+    assert f"--allow-env {name}" in gossamer(*command.split(), status=2).stderr
+    assert not Path("started").exists()
+
+
+def test_check_shows_hosts_and_variables():
+    page = (LOCALHOST.parents[2] / "docs/security.md").read_text()
+    documented = re.findall(r"`([A-Z_]+)`", re.search(r"\| Threads \|.*?\n\n", page, re.S)[0])
+    peer = {"host": "n1", "env": dict.fromkeys([*documented, "LD_PRELOAD"], "1")}
+    Path("placed.yaml").write_text(json.dumps({"peers": [peer, "b"], "family": "ring"}))
+    text = gossamer("topology", "check", "placed.yaml").stdout
+    assert "runs on n1" in text and "sets OMP_NUM_THREADS=1\n" in text
+    assert re.findall(r"needs --allow-env (\w+)", text) == ["LD_PRELOAD"]
+    variables = json.loads(gossamer("topology", "check", "placed.yaml", "--json").stdout)["variables"]
+    assert {variable["name"] for variable in variables if variable["harmless"]} == set(documented)
+
+
+@pytest.mark.parametrize(
+    "path", ["../remote.yaml", "graphs/../../remote.yaml", LOCALHOST], ids=["parent", "detour", "absolute"]
+)
+def test_topology_file_reads_nothing_outside_its_directory(path):
+    Path("download/graphs").mkdir(parents=True)
+    Path("download/graph.yaml").write_text(f"file: {path}\nweights: lazy")
+    assert "its own directory" in gossamer("topology", "check", "download/graph.yaml", status=2).stderr
+
+
 @pytest.mark.quick
 def test_design_keeps_the_peers_of_the_network():
     Path("network.yaml").write_text(PLACED.replace("family: ring", "latency: 1 ms"))
     gossamer("topology", "design", "--network", "network.yaml", "-o", "designed.yaml")
-    gossamer("run", "designed.yaml", "--", "sh", "-c", 'test "$CUDA_VISIBLE_DEVICES" = 3,GPU-8f6,1')
+    gossamer("run", *ALLOW, "designed.yaml", "--", "sh", "-c", 'test "$CUDA_VISIBLE_DEVICES" = 3,GPU-8f6,1')
     Path("network.yaml").write_text("latency: 1 ms")
     assert "--peers" in gossamer("topology", "design", "--network", "network.yaml", status=2).stderr
 

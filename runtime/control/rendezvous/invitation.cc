@@ -4,9 +4,9 @@
 #include <fmt/ranges.h>
 
 #include <algorithm>
-#include <cctype>
 #include <sstream>
 
+#include "base/text.h"
 #include "runtime/control/net/addresses.h"
 
 namespace gossamer {
@@ -14,11 +14,8 @@ namespace {
 
 // Addresses appear in messages, so a second invitation that was pasted by mistake must not pass for one.
 bool is_invitation_address(const std::string& text) {
-  const auto is_allowed = [](unsigned char letter) {
-    return std::isalnum(letter) != 0 || std::string_view(".-_:[]%").find(letter) != std::string_view::npos;
-  };
   const auto address = control::parse_host_port(text);
-  return address && address->port != 0 && std::ranges::all_of(text, is_allowed);
+  return address && address->port != 0 && is_alphanumeric_or(text, ".-_:[]%");
 }
 
 }  // namespace

@@ -23,13 +23,23 @@ std::string_view value_of(const Environment& environment, std::string_view name)
 // Holds the invitation to a run across sites. `gossamer run` replaces it with the second variable, which says
 // that this machine is one peer, and that the key identifies the job, so that paths need not.
 inline constexpr char kJoinVariable[] = "GOSSAMER_JOIN", kInvitedVariable[] = "GOSSAMER_INVITED";
+// The value of kInvitedVariable if the user has passed --allow-unencrypted.
+inline constexpr char kAllowsUnencrypted[] = "unencrypted";
+
+// The value of `gossamer run --nproc-per-node`: that many processes form this peer.
+inline constexpr char kNodeSizeVariable[] = "GOSSAMER_NPROC_PER_NODE";
+
+// Where the launcher replaces NCCL_SOCKET_IFNAME or GLOO_SOCKET_IFNAME, it keeps the user's value under this
+// prefix, because that value still selects the network between the peers.
+inline constexpr char kReplacedVariablePrefix[] = "_GOSSAMER_";
 
 // GOSSAMER_* variables that are not overrides of config keys.
 inline constexpr std::string_view kReservedVariables[] = {
-    "GOSSAMER_RANK", "GOSSAMER_LOCAL_RANK", "GOSSAMER_PEERS", "GOSSAMER_RENDEZVOUS",
-    "GOSSAMER_RUN",  "GOSSAMER_OUT",        "GOSSAMER_FORCE", "GOSSAMER_DATA",
-    "GOSSAMER_LOG",  "GOSSAMER_KEY_FILE",   "GOSSAMER_SSH",   "GOSSAMER_LOCAL_WORLD_SIZE",
-    "GOSSAMER_HOST", "GOSSAMER_LAUNCHER",   kJoinVariable,    kInvitedVariable};
+    "GOSSAMER_RANK",  "GOSSAMER_LOCAL_RANK", "GOSSAMER_PEERS", "GOSSAMER_RENDEZVOUS",
+    "GOSSAMER_RUN",   "GOSSAMER_OUT",        "GOSSAMER_FORCE", "GOSSAMER_DATA",
+    "GOSSAMER_LOG",   "GOSSAMER_KEY_FILE",   "GOSSAMER_SSH",   "GOSSAMER_LOCAL_WORLD_SIZE",
+    "GOSSAMER_HOST",  "GOSSAMER_LAUNCHER",   kJoinVariable,    kInvitedVariable,
+    kNodeSizeVariable};
 
 // Builds the environment of a launcher's child processes as "NAME=value" entries. Config overrides are
 // removed: the launcher has already merged them into the resolved config file, and in a child they would take

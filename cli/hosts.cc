@@ -350,6 +350,22 @@ Result<std::vector<Environment>> variables_of_processes(const TopologySpec& topo
   return variables;
 }
 
+Result<Environment> variables_of_node(const TopologySpec& topology, PeerId rank,
+                                      std::optional<std::size_t> processes) {
+  if (rank >= topology.members.size()) return Environment();
+  const PeerSpec& peer = topology.members[rank];
+  Environment variables(peer.env.begin(), peer.env.end());
+  if (peer.gpus.empty()) return variables;
+  if (processes && peer.gpus.size() != *processes)
+    return fail(
+        Errc::invalid_argument,
+        fmt::format(
+            "peer {} has {} GPUs in the topology, but --nproc-per-node is {}; list one GPU per process",
+            peer.name, peer.gpus.size(), *processes));
+  variables["CUDA_VISIBLE_DEVICES"] = fmt::format("{}", fmt::join(peer.gpus, ","));
+  return variables;
+}
+
 std::vector<Result<std::string>> query_hosts(const std::vector<Host>& hosts, LaunchRequest request) {
   std::error_code error;
   request.directory = std::filesystem::current_path(error);
@@ -439,8 +455,7 @@ Result<LaunchReport> launch_on(const std::vector<Host>& hosts, LaunchOptions opt
       GOSSAMER_TRY_ASSIGN(file, attach_run_config(run_config, &options.arguments));
     }
     // User programs get torchrun's default thread count; built-in trainers divide the cores evenly.
-    const auto cores =
-        options.torchrun.enabled() || options.whole_machine ? std::nullopt : std::optional(usable_cores());
+    const auto cores = options.user_program ? std::nullopt : std::optional(usable_cores());
     const auto all = child_environment(environment, cores, options.arguments.size());
     options.environment.insert(options.environment.begin(), all.begin(), all.end());
     return launch(options, clock);

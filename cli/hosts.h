@@ -78,6 +78,11 @@ Result<std::vector<Environment>> variables_of_processes(const TopologySpec& topo
                                                         std::size_t processes_per_peer, std::size_t processes,
                                                         const std::vector<Host>& hosts);
 
+// The same for a peer that numbers its processes from zero, and therefore sees only its own GPUs. Fails if
+// their number differs from `processes`.
+Result<Environment> variables_of_node(const TopologySpec& topology, PeerId rank,
+                                      std::optional<std::size_t> processes);
+
 // Runs launch() on `hosts`, or locally if there are none. Peers receive `environment` (filtered by
 // child_environment()) and `options.environment`. `run_config` is the YAML config for the built-in trainer.
 Result<LaunchReport> launch_on(const std::vector<Host>& hosts, LaunchOptions options,

@@ -150,6 +150,12 @@ Result<int> start_run(RunArguments arguments) {
                 "with an invitation, each machine starts its own peer; remove --hosts");
   if (uses_invitation(arguments, environment) && arguments.command.empty())
     return fail(Errc::invalid_argument, "an invitation needs a command after --, such as `python train.py`");
+  if (arguments.allow_unencrypted && !uses_invitation(arguments, environment))
+    return fail(Errc::invalid_argument,
+                "--allow-unencrypted applies only to a job with an invitation; remove it");
+  if (arguments.node_size && arguments.command.empty())
+    return fail(Errc::invalid_argument,
+                "--nproc-per-node needs a command after --, such as `python train.py`");
   std::vector<Host> hosts;
   if (!arguments.hosts.empty()) {
     GOSSAMER_TRY_ASSIGN(hosts, parse_hosts(arguments.hosts, &arguments.overrides.peers));
@@ -381,6 +387,14 @@ Command run_subcommand() {
             "Start only the first peer, and let other machines join at this address", "HOST:PORT"},
            {"--join", &flags->join, "Start one peer with the invitation in this file; default: GOSSAMER_JOIN",
             "FILE"},
+           {.name = "--nproc-per-node",
+            .value = &flags->node_size,
+            .help = "Start each peer as a node of N processes, with a torch.distributed world of its own",
+            .type = "N",
+            .min = 1,
+            .max = 1024},
+           {"--allow-unencrypted", &flags->allow_unencrypted,
+            "Let a job with an invitation use UCX or libfabric, which trust the network"},
            allow_env_argument(&flags->allowed_variables),
            {"--out", &flags->out, "Output directory; default out/<name>-<time>", "DIR"},
            {"--force", &flags->force, "Replace a finished run in the output directory"},

@@ -48,6 +48,8 @@ struct RunArguments {
   std::string invite;                          // the addresses at which other machines join; see cli/site.h
   std::string join;                            // a file with an invitation
   std::vector<std::string> allowed_variables;  // see cli/topology_variables.h
+  bool allow_unencrypted = false;              // lets an invited job use UCX or libfabric
+  std::optional<std::size_t> node_size;        // the number of processes that form each peer
 };
 
 struct PeerArguments {

@@ -65,12 +65,14 @@ Result<Invitation> read_invitation(const std::string& file, const Environment& e
   return invitation;
 }
 
-// Returns the flags that the other machines must repeat, each after a space.
+// Returns the flags that the other machines must repeat, each after a space. Permissions such as
+// --allow-env are left out, because each user must give those themselves.
 std::string common_flags(const RunArguments& arguments) {
   const Overrides& overrides = arguments.overrides;
   std::string flags;
   if (!arguments.file.empty()) flags += " " + shell_quote(arguments.file);
   if (overrides.peers) flags += fmt::format(" --peers {}", *overrides.peers);
+  if (arguments.node_size) flags += fmt::format(" --nproc-per-node {}", *arguments.node_size);
   if (!overrides.topology.empty()) flags += " --topology " + shell_quote(overrides.topology);
   if (!overrides.transport.empty()) flags += " --transport " + shell_quote(overrides.transport);
   if (!arguments.out.empty()) flags += " --out " + shell_quote(arguments.out);
@@ -255,13 +257,12 @@ Result<Site> find_site(const RunArguments& arguments, const RunConfig& run, std:
   Environment variables = {{"GOSSAMER_PEERS", std::to_string(place.peers)},
                            {"GOSSAMER_RENDEZVOUS", fmt::format("{}", fmt::join(place.addresses, ","))},
                            {"GOSSAMER_KEY_FILE", key.path()},
-                           {kInvitedVariable, "1"}};
-  if (place.rank < run.topology.members.size()) {  // the user has said which peer this machine is
-    const PeerSpec& self = run.topology.members[place.rank];
-    variables.insert(self.env.begin(), self.env.end());
-    variables["GOSSAMER_HOST"] = self.host;
-    if (!self.gpus.empty()) variables["CUDA_VISIBLE_DEVICES"] = fmt::format("{}", fmt::join(self.gpus, ","));
-  }
+                           {kInvitedVariable, arguments.allow_unencrypted ? kAllowsUnencrypted : "1"}};
+  if (place.rank < run.topology.members.size())  // the user has said which peer this machine is
+    variables["GOSSAMER_HOST"] = run.topology.members[place.rank].host;
+  GOSSAMER_TRY_ASSIGN(Environment of_topology,
+                      variables_of_node(run.topology, place.rank, arguments.node_size));
+  variables.merge(of_topology);
   variables.merge(port_variables(invitation, place, run));
   return Site{place.rank, std::move(variables), std::move(key), place.reservation, std::move(file)};
 }

@@ -6,6 +6,7 @@
 #include <algorithm>
 #include <filesystem>
 
+#include "base/interpreter.h"
 #include "base/nearest.h"
 #include "base/yaml.h"
 #include "cli/site.h"
@@ -105,9 +106,18 @@ bool sets_peer_count(const RunArguments& arguments, const Environment& environme
 Result<LaunchOptions> command_options(const RunArguments& arguments, const Environment& environment,
                                       std::size_t copies) {
   LaunchOptions options;
-  options.name = arguments.command.front();
-  GOSSAMER_TRY_ASSIGN(options.executable, find_program(options.name, value_of(environment, "PATH")));
-  options.arguments.assign(copies, {arguments.command.begin() + 1, arguments.command.end()});
+  std::vector<std::string> command = arguments.command;
+  const std::string_view path = value_of(environment, "PATH");
+  if (arguments.node_size) {
+    // The node's store is PyTorch's, so the agent that serves it and starts the processes is a Python
+    // program.
+    GOSSAMER_TRY_ASSIGN(command.front(), find_program(command.front(), path));
+    command.insert(command.begin(), {find_python(), "-m", "gossamer._comm.node_agent"});
+    options.environment.push_back(fmt::format("{}={}", kNodeSizeVariable, *arguments.node_size));
+  }
+  options.name = command.front();
+  GOSSAMER_TRY_ASSIGN(options.executable, find_program(options.name, path));
+  options.arguments.assign(copies, {command.begin() + 1, command.end()});
   for (const auto& [name, value] : environment)
     if (name.starts_with("GOSSAMER_") &&
         std::ranges::find(kReservedVariables, name) == std::end(kReservedVariables))
@@ -145,25 +155,59 @@ Result<int> launch_all_peers(const RunArguments& arguments, const RunConfig& run
   GOSSAMER_TRY_ASSIGN(LaunchOptions command, command_options(arguments, environment, peers));
   std::vector<std::string> files = arguments.command;
   files.insert(files.end(), {arguments.file, arguments.overrides.topology});
-  GOSSAMER_TRY_ASSIGN(const PeerPlacement placement, place_peers(run, environment, std::move(hosts), files));
+  GOSSAMER_TRY_ASSIGN(const PeerPlacement placement,
+                      place_peers(run, environment, std::move(hosts), files, arguments.node_size));
 
   std::string where = describe_placement(placement.hosts, run.topology);
   if (!placement.hosts.empty()) where += "; results on " + placement.hosts.front().name;
   if (!where.empty() && !arguments.quiet)
     fmt::print(stderr, "gossamer: {} peer{}{}\n", peers, peers == 1 ? "" : "s", where);
 
-  command.torchrun = {.world_size = peers,
-                      .master_addr = placement.rendezvous.host,
-                      .master_port = placement.rendezvous.master_port};
+  if (!arguments.node_size)
+    command.torchrun = {.world_size = peers,
+                        .master_addr = placement.rendezvous.host,
+                        .master_port = placement.rendezvous.master_port};
   return start_command(std::move(command), run, placement, environment);
 }
 
-// torch.distributed cannot span sites, so the command gets none of torchrun's variables.
+std::optional<std::size_t> peer_count(const RunArguments& arguments, const RunConfig& run,
+                                      const Environment& environment) {
+  if (!sets_peer_count(arguments, environment)) return std::nullopt;
+  return run.initial_peers();
+}
+
+// Starts only the node that GOSSAMER_RANK names. A scheduler or the user starts the others in the same way.
+Result<int> launch_named_node(const RunArguments& arguments, const RunConfig& run,
+                              const Environment& environment) {
+  if (!arguments.hosts.empty())
+    return fail(Errc::invalid_argument,
+                "GOSSAMER_RANK selects one node, whereas --hosts starts all; remove one of them");
+  Environment place;
+  for (const char* name : {"GOSSAMER_RANK", "GOSSAMER_PEERS", "GOSSAMER_RENDEZVOUS", "GOSSAMER_HOST",
+                           "GOSSAMER_OUT", "GOSSAMER_RUN", "GOSSAMER_FORCE"})
+    if (const auto found = environment.find(name); found != environment.end()) place.insert(*found);
+  GOSSAMER_TRY_ASSIGN(
+      const LaunchInfo launch,
+      detect_launch_info({.peers = peer_count(arguments, run, environment)}, place, launch_defaults(run)));
+  place["GOSSAMER_PEERS"] = std::to_string(launch.peers);
+
+  GOSSAMER_TRY_ASSIGN(LaunchOptions options, command_options(arguments, environment, 1));
+  for (const auto& [name, value] : place)  // at the front, so that flags such as --out take precedence
+    options.environment.insert(options.environment.begin(), name + "=" + value);
+  GOSSAMER_TRY_ASSIGN(options.own_variables.emplace_back(),
+                      variables_of_node(run.topology, launch.rank, arguments.node_size));
+  options.ranks = {launch.rank};
+  options.whole_machine = true;
+  set_restart_policy(run, options);
+  GOSSAMER_TRY_ASSIGN(const LaunchReport report, launch_on({}, options, environment));
+  return conclude_job(report);
+}
+
+// torch.distributed cannot span sites, so only a node's agent sets torchrun's variables.
 Result<int> launch_site(const RunArguments& arguments, const RunConfig& run, const Environment& environment) {
   GOSSAMER_TRY_ASSIGN(LaunchOptions options, command_options(arguments, environment, 1));
   set_restart_policy(run, options);
-  std::optional<std::size_t> peers;
-  if (sets_peer_count(arguments, environment)) peers = run.initial_peers();
+  const std::optional<std::size_t> peers = peer_count(arguments, run, environment);
   options.whole_machine = true;
   for (;;) {
     GOSSAMER_TRY_ASSIGN(const Site site, find_site(arguments, run, peers, environment));
@@ -182,12 +226,20 @@ Result<int> launch_site(const RunArguments& arguments, const RunConfig& run, con
 }  // namespace
 
 Result<PeerPlacement> place_peers(const RunConfig& run, const Environment& environment,
-                                  std::vector<Host> hosts, std::vector<std::string> files) {
+                                  std::vector<Host> hosts, std::vector<std::string> files,
+                                  std::optional<std::size_t> node_size) {
   const std::size_t peers = run.initial_peers();
   GOSSAMER_TRY(take_hosts_from_topology(run, 1, environment, &hosts));
   if (!hosts.empty()) distribute_peers(hosts, peers);
   GOSSAMER_TRY_ASSIGN(RendezvousPoint rendezvous, choose_rendezvous(hosts, run, std::move(files)));
-  GOSSAMER_TRY_ASSIGN(auto variables, variables_of_processes(run.topology, 1, peers, hosts));
+  std::vector<Environment> variables(peers);
+  if (node_size) {
+    for (PeerId rank = 0; rank < peers; ++rank) {
+      GOSSAMER_TRY_ASSIGN(variables[rank], variables_of_node(run.topology, rank, node_size));
+    }
+  } else {
+    GOSSAMER_TRY_ASSIGN(variables, variables_of_processes(run.topology, 1, peers, hosts));
+  }
   return PeerPlacement{std::move(hosts), std::move(rendezvous), std::move(variables)};
 }
 
@@ -222,6 +274,8 @@ Result<int> run_user_program(RunArguments arguments, Environment environment, st
         fmt::format("{{file: {}}}", yaml_text(std::filesystem::absolute(overrides.topology).string()));
   }
   if (uses_invitation(arguments, environment)) return launch_site(arguments, run, environment);
+  if (arguments.node_size && environment.contains("GOSSAMER_RANK"))
+    return launch_named_node(arguments, run, environment);
   return launch_all_peers(arguments, run, environment, std::move(hosts));
 }
 

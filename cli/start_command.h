@@ -23,9 +23,10 @@ struct PeerPlacement {
 };
 
 // Divides the peers among `hosts`, or among those of the topology, and probes them. Warns if any of `files`
-// differs between the hosts.
+// differs between the hosts. With a `node_size`, each peer is a node of that many processes.
 Result<PeerPlacement> place_peers(const RunConfig& run, const Environment& environment,
-                                  std::vector<Host> hosts, std::vector<std::string> files = {});
+                                  std::vector<Host> hosts, std::vector<std::string> files = {},
+                                  std::optional<std::size_t> node_size = {});
 
 // Starts the program and the arguments in `command` for each peer, and supervises the processes as the
 // membership settings of `run` demand. Prints the cause of a failure, and returns the exit code of the job.

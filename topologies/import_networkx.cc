@@ -2,7 +2,6 @@
 //
 // Linking igraph instead would add a GPL dependency, and load LAPACK and OpenMP into every peer.
 #include <convert_graph.py.h>
-#include <dlfcn.h>
 #include <fmt/format.h>
 #include <spawn.h>
 #include <sys/mman.h>
@@ -17,26 +16,12 @@
 
 #include "base/file.h"
 #include "base/file_descriptor.h"
+#include "base/interpreter.h"
 #include "topologies/import_common.h"
 #include "topologies/topology_file.h"
 
 namespace gossamer {
 namespace {
-
-// Prefers the interpreter of the environment that Gossamer is installed in, which need not be activated.
-std::string find_python() {
-  std::error_code ignored;
-  std::vector<std::string> binaries = {std::filesystem::read_symlink("/proc/self/exe", ignored)};
-  if (Dl_info info{}; ::dladdr(assets::kConvertGraphPy.data(), &info) != 0)
-    binaries.emplace_back(info.dli_fname);
-  for (const std::string& binary : binaries)
-    for (const char* library_directory : {"/lib/python3", "/lib64/python3"}) {
-      const std::size_t prefix = binary.rfind(library_directory);
-      const std::string python = binary.substr(0, prefix) + "/bin/python3";
-      if (prefix != binary.npos && ::access(python.c_str(), X_OK) == 0) return python;
-    }
-  return "python3";
-}
 
 Result<std::string> convert_to_json(const char* format, std::string_view text) {
   // In-memory files serve as the child's standard streams, because pipes could fill up and block.

@@ -2,8 +2,8 @@
 
 With the Hugging Face files of the model in assets/hf/Llama-3.1-8B, run this from the repository's root:
 
-    gossamer run --peers 2 -- torchrun --standalone --nproc-per-node 8 \\
-        -m torchtitan.train --module examples.frameworks.titan_llama --config llama3_8b
+    gossamer run --peers 2 --nproc-per-node 8 -- \\
+        python -m torchtitan.train --module examples.frameworks.titan_llama --config llama3_8b
 
 The same command continues an interrupted job. The result loads with
 `AutoModelForCausalLM.from_pretrained("outputs/checkpoint/step-1000")`.

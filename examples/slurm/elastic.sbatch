@@ -17,14 +17,14 @@ port=$((20000 + SLURM_JOB_ID % 10000))
 addresses=$(printf "%s:$port," "${hosts[@]}")
 export GOSSAMER_RENDEZVOUS=${addresses%,} GOSSAMER_PEERS=${#hosts[@]} GOSSAMER_OUT=out/elastic-$SLURM_JOB_ID
 
-# Each node is a job step with its own torchrun, so its failure ends no other node.
+# Each node is a job step with its own launcher, so its failure ends no other node.
 run_node() {
   local node=$1
   shift
   for attempt in $(seq "${MAX_ATTEMPTS:-20}"); do
     GOSSAMER_RANK=$node srun --nodes=1 --ntasks=1 --nodelist="${hosts[node]}" \
-      torchrun --standalone --nproc-per-node="${PROCESSES_PER_NODE:-gpu}" \
-      examples/slurm/fsdp.py --elastic --checkpoints "checkpoints-$SLURM_JOB_ID" "$@" && return
+      gossamer run --nproc-per-node="${PROCESSES_PER_NODE:-$SLURM_GPUS_ON_NODE}" -- \
+      python examples/slurm/fsdp.py --elastic --checkpoints "checkpoints-$SLURM_JOB_ID" "$@" && return
     [ -e "$GOSSAMER_OUT/model.safetensors" ] && return  # the others have finished
     echo "node $node on ${hosts[node]} has failed in attempt $attempt"
   done

@@ -86,7 +86,7 @@ struct LaunchOptions {
   std::string host;                 // this host's name in messages; empty in single-host runs
   int parent_fd = -1;               // remote launcher: receives the HostLink's signals
   TorchrunJob torchrun;
-  // The only child is this machine's peer in a run across sites. It assigns the local ranks, and has stdout.
+  // The only child is this machine's peer, and other launchers start the others. It has stdout.
   bool whole_machine = false;
 
   std::size_t rank_of(std::size_t child) const { return ranks.empty() ? child : ranks[child]; }

@@ -4,6 +4,17 @@
 #include <unistd.h>
 
 namespace gossamer {
+namespace {
+
+// Gloo and NCCL accept any connection, and PyTorch unpickles the objects that they deliver.
+void keep_process_groups_on_loopback(Environment& environment) {
+  for (const std::string name : {"GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"}) {
+    if (environment.contains(name)) environment[kReplacedVariablePrefix + name] = environment.at(name);
+    environment[name] = "lo";
+  }
+}
+
+}  // namespace
 
 Environment peer_environment(const LaunchOptions& options, std::size_t local_rank, std::uint32_t restarts) {
   Environment environment;
@@ -19,7 +30,10 @@ Environment peer_environment(const LaunchOptions& options, std::size_t local_ran
   const std::size_t rank = options.rank_of(local_rank);
   const std::size_t local_world_size = options.arguments.size();
   set("GOSSAMER_RANK", rank);
-  if (!options.whole_machine) {
+  const bool has_own_world = options.whole_machine || environment.contains(kNodeSizeVariable);
+  if (has_own_world) {
+    keep_process_groups_on_loopback(environment);
+  } else {
     set("GOSSAMER_LOCAL_RANK", local_rank);
     set("GOSSAMER_LOCAL_WORLD_SIZE", local_world_size);
   }

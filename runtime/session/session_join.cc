@@ -6,6 +6,7 @@
 #include <array>
 #include <cstdlib>
 #include <filesystem>
+#include <mutex>
 #include <set>
 #include <thread>
 
@@ -79,10 +80,13 @@ std::string single_host_address(const SessionOptions& options) {
 // Returns the interface that DDP would use according to its variables, or an empty string.
 std::string interface_of_ddp(std::string_view preferred = {}) {
   for (const auto& [variable, syntax] :
-       {std::pair("NCCL_SOCKET_IFNAME", ""), std::pair("GLOO_SOCKET_IFNAME", "=")})
-    if (const char* const list = std::getenv(variable))
-      if (std::string name = listed_interface(std::string(syntax) + list, preferred); !name.empty())
-        return name;
+       {std::pair("NCCL_SOCKET_IFNAME", ""), std::pair("GLOO_SOCKET_IFNAME", "=")}) {
+    const char* list = std::getenv((std::string(kReplacedVariablePrefix) + variable).c_str());
+    if (!list) list = std::getenv(variable);
+    if (!list) continue;
+    if (std::string name = listed_interface(std::string(syntax) + list, preferred); !name.empty())
+      return name;
+  }
   return {};
 }
 
@@ -288,6 +292,34 @@ std::string backend_of(const SessionOptions& options) {
   return "ucx";  // for CUDA IPC
 }
 
+// The machines of an invited job face the internet, where only the authenticated control port is safe.
+Result<> check_ports_of_invited_job(const SessionOptions& options) {
+  const Environment environment = process_environment();
+  if (!environment.contains(kInvitedVariable)) return {};
+
+  // PyTorch's store listens on all addresses, whatever MASTER_ADDR is, unless node_agent.py has created it.
+  const bool has_open_store = environment.contains("MASTER_PORT") &&
+                              !value_of(environment, "TORCHELASTIC_RUN_ID").starts_with("gossamer.node-");
+  if (has_open_store && local_rank(environment).value_or(0) == 0) {
+    static std::once_flag warned;
+    std::call_once(warned, [&] {
+      log_of(options).warn(
+          "the store of torch.distributed (MASTER_PORT {}) listens on all addresses without a key, so "
+          "anybody who reaches it could run code on this machine; start the processes with `gossamer run "
+          "--nproc-per-node N` instead of torchrun or another launcher",
+          value_of(environment, "MASTER_PORT"));
+    });
+  }
+
+  const std::string backend = backend_of(options);
+  if (backend == "tcp" || value_of(environment, kInvitedVariable) == kAllowsUnencrypted) return {};
+  return fail(Errc::invalid_argument,
+              fmt::format("the transport settings select {}, which does not encrypt models and opens ports "
+                          "without a key; remove those settings and any GOSSAMER_TRANSPORT_* variables or, "
+                          "on a private network, pass --allow-unencrypted to `gossamer run`",
+                          backend));
+}
+
 // Peers that meet through a gateway or an invitation need not be on one RDMA network.
 bool spans_sites(const SessionOptions& options) {
   if (!options.exchange.control_advertise.empty() || process_environment().contains(kInvitedVariable))
@@ -299,10 +331,10 @@ bool spans_sites(const SessionOptions& options) {
 // Returns the backend that `auto` prefers to tcp, or an empty string. If RDMA is unusable, sets the reason in
 // `fabric.tcp`.
 std::string preferred_backend(const SessionOptions& options, FabricOptions& fabric) {
-  if (options.exchange.transport.backend != "auto" || fabric.kind != "tcp") return {};
+  if (options.exchange.transport.backend != "auto" || fabric.kind != "tcp" || spans_sites(options)) return {};
   if (!single_host_address(options).empty())
     return options.device && ucx_supports_cuda() ? "ucx" : "";  // for CUDA IPC
-  if (!has_rdma_adapter() || spans_sites(options)) return {};
+  if (!has_rdma_adapter()) return {};
   std::string causes;
   for (const char* backend : rdma_backends()) {
     FabricOptions candidate = fabric;
@@ -410,6 +442,7 @@ double nominal_bandwidth(const std::string& interface, bool over_ip) {
 Result<SessionWorld> make_world(const SessionOptions& options, const Layout& layout, Key key) {
   const ExchangeOptions& exchange = options.exchange;
   GOSSAMER_TRY(check_exchange(exchange));  // fail before other peers wait for this one
+  GOSSAMER_TRY(check_ports_of_invited_job(options));
   if (options.rank)
     GOSSAMER_TRY(check_placement(exchange, *options.rank, options.rendezvous, process_environment()));
   GOSSAMER_TRY(check_interface(exchange.transport.interface));
@@ -493,6 +526,7 @@ SessionOptions session_options_for(const LaunchInfo& launch) {
 Result<Roster> discover_processes(const SessionOptions& options, const Layout& layout, std::string message,
                                   const std::function<bool()>& interrupted) {
   constexpr std::string_view kTopic = "discovered";
+  GOSSAMER_TRY(check_ports_of_invited_job(options));
   GOSSAMER_TRY_ASSIGN(Key key, key_for(options));
   ControlOptions control_plane = rendezvous_options(options, layout, std::move(key));
   // The first process of the host needs the first slot for the run, while the others may still be here.

@@ -52,7 +52,7 @@ std::string obstacle_to_discovery(const MembershipOptions& membership, const Lau
     cause = "processes that no launcher has started together may join an elastic run at any time";
   if (cause.empty()) return "";
   return cause +
-         "; start each host as one member, with its own `torchrun --standalone`, or call "
+         "; start each host as one member, with `gossamer run --nproc-per-node N`, or call "
          "init_process_group() before joining";
 }
 

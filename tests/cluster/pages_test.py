@@ -311,7 +311,7 @@ def test_elastic_example():
     try:
         wait_for_line("the exact start has ended")
         host = cluster().hosts[1]
-        for line in host.processes(f"python.* -u .*fsdp.py .*checkpoints-{job}"):
+        for line in host.processes(f"python.* .*fsdp.py .*checkpoints-{job}"):
             pid = line.split()[0]
             if {"GOSSAMER_RANK=1", "LOCAL_RANK=1"} <= set(
                 host.run("cat", f"/proc/{pid}/environ").split("\0")

@@ -1,13 +1,14 @@
 """Follows docs/sites.md on a VM behind 1:1 NAT, a container with one mapped port, and an outbound-only PC."""
 
 import re
+import time
 from pathlib import Path
 
 import numpy
 import pytest
 import sites
 import yaml
-from internet import Internet
+from internet import PORTS, PRIVATE, Internet
 
 HERE = Path(__file__).resolve().parent
 GUIDE = re.findall(r"^```\w+\n(.*?)\n```", (HERE.parents[1] / "docs/sites.md").read_text(), re.M | re.S)
@@ -50,7 +51,7 @@ def key_of(terminals):
 
 
 def with_one_process(command):
-    return re.sub("torchrun.*", "python train.py", command)
+    return command.replace(" --nproc-per-node 2", "")
 
 
 def finish(terminals):
@@ -163,19 +164,64 @@ def test_every_site_shows_progress_on_slow_links_and_during_a_return(internet, m
         assert all("peer 2" in line for line in re.findall("warning .*", terminal.output))
 
 
-@pytest.mark.long
-def test_skypilot_task(internet):
+def start_skypilot_task(internet):
     script = yaml.safe_load(from_guide("# task.yaml"))["run"].strip()
     variables = f"KEY={'5a' * 32} SKYPILOT_NUM_NODES=2 SKYPILOT_NODE_IPS='203.0.113.1\n203.0.113.4'"
     terminals = {}
     for rank, name in enumerate(["vm", "spare"]):
         terminals[name] = internet.start(name, f"{variables} SKYPILOT_NODE_RANK={rank}; {script}")
-    finish(terminals)
+    return terminals
+
+
+@pytest.mark.long
+def test_skypilot_task(internet):
+    finish(start_skypilot_task(internet))
+
+
+def start_with_line_of_guide(internet, line, flags=""):
+    terminals = start(internet, from_guide(LINE).replace(" -- ", f" {flags} -- "), ["container"])
+    terminals["pc"] = internet.start("pc", from_guide(line).replace("KEY", key_of(terminals)))
+    return terminals
+
+
+JOBS_OF_GUIDE = {
+    "line": lambda internet: start_with_line_of_guide(internet, "KEY@203.0.113.1:29700 "),
+    "elastic": lambda internet: start_with_line_of_guide(
+        internet, ":29700,", "--set membership.mode=elastic"
+    ),
+    "file": lambda internet: start(internet, from_guide(FILE)),
+    "skypilot": start_skypilot_task,
+}
+
+
+@pytest.mark.long_except("line")
+@pytest.mark.parametrize("job", JOBS_OF_GUIDE)
+def test_each_machine_exposes_one_port(internet, job):
+    internet.install(HERE / "sites_torch.py")
+    for name in PORTS:  # by default, Gloo listens on the address of the host name
+        (internet.disk(name) / "hosts").write_text(f"127.0.0.1 localhost\n{PRIVATE} ubuntu\n")
+    for name, terminal in JOBS_OF_GUIDE[job](internet).items():
+        terminal.expect("gossiping")
+        assert internet.public_sockets(name) == {"tcp/7000" if name == "container" else "tcp/29700"}
+        assert "listens on all addresses" not in terminal.output
+
+
+@pytest.mark.long
+def test_torchrun_exposes_more_ports_and_causes_a_warning(internet):
+    command = with_one_process(from_guide(LINE)).replace("python", "torchrun --standalone")
+    start(internet, command, others=())["vm"].expect("listens on all addresses")
+    assert internet.public_sockets("vm") - {"tcp/29700"}
 
 
 @pytest.mark.long
 def test_doctor_tests_the_links_between_machines_of_one_name(internet):
-    finish(terminals := start(internet, from_guide("doctor")))
+    terminals = start(internet, from_guide("doctor"))
+    sockets = set()
+    while terminals["vm"].process.poll() is None:
+        sockets |= internet.public_sockets("vm")
+        time.sleep(0.1)
+    finish(terminals)
+    assert sockets == {"tcp/29700"}
     report = terminals["vm"].output
     assert "Tested 6 of the 6" in report and "port 29700 of 203.0.113.3 (ubuntu#3) is blocked" in report
 

@@ -113,6 +113,17 @@ class Internet(contextlib.ExitStack):
         for name in PORTS:
             shutil.copy(script, self.disk(name) / "train.py")
 
+    def public_sockets(self, name: str) -> set[str]:
+        """Returns the listening sockets of all processes of a machine, as in "tcp/22", except on loopback."""
+        command = ["ip", "netns", "exec", self._namespace(name), "ss", "--no-header", "-lntu"]
+        sockets = set()
+        for line in subprocess.check_output(command, text=True).splitlines():
+            protocol, _, _, _, local, *_ = line.split()
+            address, _, port = local.rpartition(":")
+            if not address.startswith(("127.", "[::1]", "[::ffff:127.")):
+                sockets.add(f"{protocol}/{port}")
+        return sockets
+
     def drop(self, name: str, packets: str) -> None:
         """Makes a machine's router discard what an nftables expression matches."""
         run(self._routers[name], "nft", f"add rule ip router faults {packets} drop")

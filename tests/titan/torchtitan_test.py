@@ -505,7 +505,7 @@ def test_unsupported_recipes_are_errors():
             train(config)
 
     def run_in_one_world():
-        with pytest.raises(gossamer.ConfigError, match="only one peer; start one `torchrun --standalone`"):
+        with pytest.raises(gossamer.ConfigError, match="only one peer; start .* --nproc-per-node"):
             train(recipe("out"))
 
     on_nodes(run, size=1)
@@ -532,8 +532,8 @@ if __name__ == "__main__":
 @pytest.mark.long
 def test_command_of_the_example():
     Path("main.py").write_text(SCRIPT)
-    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone"]
-    command = ["gossamer", "run", "--peers=2", "--", *torchrun, "main.py", "--module=main", "--config=small"]
+    launcher = ["gossamer", "run", "--peers=2", "--nproc-per-node=1", "--"]
+    command = [*launcher, sys.executable, "main.py", "--module=main", "--config=small"]
     path = os.pathsep.join([os.environ["PYTHONPATH"], str(Path(__file__).parent)])
     subprocess.run(command, env={**os.environ, "PYTHONPATH": path}, check=True)
     _, report = transformers.AutoModelForCausalLM.from_pretrained(

@@ -21,8 +21,8 @@ from .._core import Group, HostProcess, Options
 from .local_group import NodeCollectives, machine_identity
 from .node import NodeAssignment, has_process_group
 from .parameters import trainable_parameters
+from .store import CONNECT_TIMEOUT, serve_store
 
-_CONNECT_TIMEOUT = datetime.timedelta(minutes=5)
 # The runtime's watchdog detects hung processes, and respects extend_timeout().
 _COLLECTIVE_TIMEOUT = datetime.timedelta(days=20)
 
@@ -90,16 +90,18 @@ class HostGrouping:
 
 
 def shares_rank_with_siblings() -> bool:
-    """Returns whether torchrun has passed one ``GOSSAMER_RANK`` on to several processes."""
+    """Returns whether a node's agent has passed one ``GOSSAMER_RANK`` on to several processes."""
     run = os.environ.get("TORCHELASTIC_RUN_ID")
     if run is None or run.startswith("gossamer-"):  # `gossamer run` imitates torchrun
         return False
     return "GOSSAMER_RANK" in os.environ and os.environ.get("LOCAL_WORLD_SIZE", "1") != "1"
 
 
-def is_invited_node() -> bool:
-    """Returns whether this is one of several processes of a machine that an invitation makes one peer."""
-    return "GOSSAMER_INVITED" in os.environ and (has_process_group() or shares_rank_with_siblings())
+def is_launched_as_node() -> bool:
+    """Returns whether an invitation or ``--nproc-per-node`` makes this process and others one peer."""
+    if not {"GOSSAMER_INVITED", "GOSSAMER_NPROC_PER_NODE"} & os.environ.keys():
+        return False
+    return has_process_group() or shares_rank_with_siblings()
 
 
 def _host_identity() -> str:
@@ -131,22 +133,15 @@ def _find_obstacle(processes: list[HostProcess], nodes: list[list[int]], num_par
 def _open_store(listener: socket.socket, port: int, local_rank: int) -> dist.Store:
     """Collective in a host: local rank 0 serves a store on its ``listener``, and the others connect."""
     if local_rank > 0:
-        return dist.TCPStore("127.0.0.1", port, timeout=_CONNECT_TIMEOUT)
-    return dist.TCPStore(
-        "127.0.0.1",
-        port,
-        is_master=True,
-        timeout=_CONNECT_TIMEOUT,
-        master_listen_fd=listener.detach(),
-        use_libuv=torch.__version__ >= "2.8",  # before that, the libuv server cannot take over a socket
-    )
+        return dist.TCPStore("127.0.0.1", port, timeout=CONNECT_TIMEOUT)
+    return serve_store(listener)
 
 
 def _connect_gloo(store: dist.Store, local_rank: int, size: int) -> Any:
     gloo: Any = dist.ProcessGroupGloo
     options = gloo._Options()
     options._devices = [gloo.create_device(hostname="127.0.0.1")]
-    options._timeout = _CONNECT_TIMEOUT
+    options._timeout = CONNECT_TIMEOUT
     backend = gloo(dist.PrefixStore("gloo", store), local_rank, size, options)
     backend._set_default_timeout(_COLLECTIVE_TIMEOUT)
     return backend

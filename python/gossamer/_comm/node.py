@@ -113,7 +113,10 @@ def _init_process_group() -> str:
         if torch.__version__ < "2.8":  # its Gloo cannot connect on first use
             lazy_backend = "nccl"
     arguments: dict[str, Any] = {}
-    if not {"MASTER_ADDR", "MASTER_PORT", "RANK", "WORLD_SIZE"} <= os.environ.keys():
+    has_world = {"MASTER_ADDR", "MASTER_PORT", "RANK", "WORLD_SIZE"} <= os.environ.keys()
+    if not has_world and "GOSSAMER_INVITED" in os.environ:  # torch.distributed would trust the other machines
+        arguments = {"rank": 0, "world_size": 1, "store": dist.HashStore()}
+    elif not has_world:
         rank, world_size, address = launch_info()
         _master_host = address.rpartition(":")[0].strip("[]")
         arguments = {"rank": rank, "world_size": world_size}

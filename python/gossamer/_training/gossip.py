@@ -20,7 +20,7 @@ from torch.utils._pytree import tree_map_only
 from .._checks.all_checks import Checks
 from .._comm.all_reduce import all_reduce
 from .._comm.communicator import Communicator
-from .._comm.hosts import is_invited_node, shares_rank_with_siblings
+from .._comm.hosts import is_launched_as_node, shares_rank_with_siblings
 from .._comm.node import Node, ddp_wrappers
 from .._comm.parameters import reshard
 from .._comm.serialization import deep_copy, dumps, encode, loads
@@ -211,9 +211,12 @@ class Gossip:
         reshard(model)
         if node_group is None and options.is_elastic() and shares_rank_with_siblings():
             node_group = True
-        if is_invited_node():
+        if is_launched_as_node():
             if node_group is False:
-                raise ConfigError("an invitation makes each machine one peer; remove node_group=False")
+                raise ConfigError(
+                    "an invitation or --nproc-per-node makes these processes one peer; "
+                    "remove node_group=False"
+                )
             node_group = node_group or True
         if not node_group and any(map(is_sharded, model.parameters())):
             raise ConfigError("the model is sharded; pass its process group to join(node_group=...)")

@@ -135,7 +135,7 @@ class FrameworkGossip(DdpGossip):
         if world_size not in (None, self.world_size // self.num_nodes):
             raise ConfigError(
                 "the framework's process group cannot survive a failure, so it must not span several elastic "
-                "members; start each with its own `torchrun --standalone`, or remove the 'membership' "
+                "members; start them with `gossamer run --nproc-per-node N`, or remove the 'membership' "
                 "setting and restart from a checkpoint after a failure"
             )
         if self._omits_peer_state:

@@ -175,8 +175,7 @@ class GossipTrainer(Trainer):
         if gossip.num_nodes == 1:
             raise ConfigError(
                 "torchtitan shards the model over its whole torch.distributed world, so this job has only "
-                "one peer; start one `torchrun --standalone` per node with `gossamer run`, or set "
-                "GOSSAMER_RANK, GOSSAMER_PEERS and GOSSAMER_RENDEZVOUS for each"
+                "one peer; start the nodes with `gossamer run --peers NODES --nproc-per-node GPUS`"
             )
         remedy = "increase timeouts.stop" if self.config.checkpointer else "configure a checkpointer"
         gossip.keep_weights_on_stop(self.config.dump_folder, remedy)

@@ -180,6 +180,27 @@ def test_invitation_belongs_to_one_job(start):
     assert len(set(keys)) == len(keys)
 
 
+@pytest.mark.parametrize(
+    ("variables", "flags", "expected"),
+    [
+        ("", "", []),
+        ("GOSSAMER_TRANSPORT_UCX_TLS=tcp,self", "", ["does not encrypt"]),
+        ("", "--transport libfabric", ["does not encrypt"]),
+        ("GOSSAMER_INVITED=unencrypted", "--transport ucx", ["does not encrypt"]),
+        ("", "--transport ucx --allow-unencrypted", []),
+        ("MASTER_PORT=29500", "", ["listens on all addresses"]),
+    ],
+)
+def test_ports_without_a_key_are_refused_or_named(start, variables, flags, expected):
+    with reserve_port() as holder:
+        invite = f"--peers 1 --invite 127.0.0.1:{holder.getsockname()[1]}"
+        process = start(f"{variables} gossamer run {invite} {flags} -- {WAITS}")
+        output = process.communicate()[0]
+    assert sorted(set(re.findall("does not encrypt|listens on all addresses", output))) == expected
+    assert (process.returncode != 0) == ("does not encrypt" in expected), output
+    assert "--allow" not in re.search("gossamer run --join .*", output)[0]
+
+
 def test_launcher_removes_its_invitation_file(start):
     output = start("gossamer run --peers 2 --invite 127.0.0.1:1 -- ls").communicate()[0]
     assert re.search("^gossamer-invitation-", output, re.M)
@@ -197,6 +218,7 @@ def test_launcher_removes_its_invitation_file(start):
         ("GOSSAMER_JOIN=KEY@127.0.0.1:1 gossamer run --set timeouts.join=1s -- true", "got no rank"),
         (f"GOSSAMER_JOIN=KEY@a:1 {WAITS}", "put `gossamer run --` in front"),
         ("gossamer run --join KEY@a:1 -- true", "put the invitation itself in GOSSAMER_JOIN"),
+        ("gossamer run --peers 2 --allow-unencrypted -- true", "only to a job with an invitation"),
         ("gossamer run --invite a:1 -- true", "use --peers"),
         ("gossamer run --peers 2 --invite a -- true", "write HOST:PORT"),
         ("gossamer run --peers 2 --invite a:1", "needs a command"),

@@ -113,7 +113,7 @@ def test_which_runs_are_grouped(tmp_path):
         ({"algorithm": "all-reduce"}, 4, None),
         ({"algorithm": "auto", "topology": "one-peer-exponential"}, 4, None),
         ({"config": tmp_path / "graph.yaml"}, 4, None),
-        ({"membership": elastic}, 4, "torchrun --standalone"),
+        ({"membership": elastic}, 4, "gossamer run --nproc-per-node"),
     ]
     with_one_world = [
         ({"membership": elastic}, 2, None),

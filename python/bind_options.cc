@@ -53,6 +53,10 @@ void bind_options(nb::module_& module) {
                      return messages;
                    })
       .def_ro("root_prefix", &HostDiscovery::root_prefix);
+  nb::class_<Fingerprints>(module, "Fingerprints", "See runtime/control/control.h.")
+      .def_rw("script_name", &Fingerprints::script_name)
+      .def_rw("script", &Fingerprints::script)
+      .def_rw("tokenizer", &Fingerprints::tokenizer);
   nb::enum_<ScriptApi>(module, "ScriptApi", "The front end, which determines the supported settings.")
       .value("PYTORCH", ScriptApi::pytorch)
       .value("NUMPY", ScriptApi::numpy);
@@ -63,6 +67,7 @@ void bind_options(nb::module_& module) {
       .def_rw("config_file", &Options::config_file)
       .def_rw("arguments", &Options::arguments)
       .def_rw("consistency", &Options::consistency)
+      .def_rw("fingerprints", &Options::fingerprints)
       .def_rw("output_dir", &Options::output_dir, nb::for_setter(nb::arg().none()))
       .def_rw("force", &Options::force)
       .def_rw("continues", &Options::continues)
@@ -107,12 +112,12 @@ void bind_options(nb::module_& module) {
           "Collective: exchanges ``message`` if the hosts should become peers. Call it after set_launch().")
       .def(
           "discover_nodes",
-          [](Options& options, const nb::bytes& message) {
+          [](Options& options, std::size_t node_size, const nb::bytes& message) {
             const std::string own = to_string(message);
             options.interrupted = signal_raised;
-            return call_runtime([&] { return discover_nodes(options, own); });
+            return call_runtime([&] { return discover_nodes(options, node_size, own); });
           },
-          "message"_a,
+          "node_size"_a, "message"_a,
           "Exchanges ``message`` between one process of each node, if nodes have separate process groups.")
       .def(
           "set_launch",

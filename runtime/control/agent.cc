@@ -14,6 +14,7 @@ ControlAgent::ControlAgent(boost::asio::io_context& io, ControlOptions options, 
                            EventQueue& event_queue, SendWindow& send_window)
     : io_(io),
       options_(std::move(options)),
+      log_(log),
       tick_timer_(io),
       warnings_(log),
       multiplexer_(io, options_.data_port.get()),
@@ -99,9 +100,27 @@ Roster ControlAgent::enter_run(const RendezvousResult& result) {
   for (PeerId rank = 0; rank < members_.size(); ++rank) detector_.record_activity(rank);
   for (const auto& [rank, link] : result.links) connections_.adopt(rank, link);
   Roster roster = reporter_.report_joined(result.roster.started());
+  for (PeerId rank = 0; rank < members_.size(); ++rank) compare_fingerprints(rank);
   listener_.replay_deferred();
   detector_.update_targets();
   return roster;
+}
+
+// Only pairs with the leader are compared, so a difference appears once in the log at each end.
+void ControlAgent::compare_fingerprints(PeerId rank) {
+  const std::optional<PeerId> leader = members_.leader();
+  if (!members_.alive(rank) || (leader != rank && leader != members_.self())) return;
+  const wire::Member& member = members_[rank];
+  const auto compare = [&](std::string_view name, std::uint32_t own, std::uint32_t theirs) {
+    if (own == 0 || theirs == 0 || own == theirs) return;
+    log_.warn(
+        "{} differs between this peer and peer {} (host {}, address {}), so they may train different models; "
+        "use the same on all machines",
+        name, rank, member.host(), member.address());
+  };
+  const Fingerprints& own = options_.fingerprints;
+  compare(own.script_name, own.script, member.fingerprints().script());
+  compare("the tokenizer", own.tokenizer, member.fingerprints().tokenizer());
 }
 
 void ControlAgent::leave(wire::Departure::Kind kind, Duration timeout, Callback done) {
@@ -193,6 +212,7 @@ void ControlAgent::on_arrival(PeerId rank) {
   messages_.reset(rank);
   detector_.record_activity(rank);
   reporter_.report_arrival(rank);
+  compare_fingerprints(rank);
 }
 
 // Deferred, because the rest of the current frame may show that the next neighbour has departed too, or that

@@ -72,6 +72,7 @@ class ControlAgent final : private Listener::Observer,
   void on_writable(PeerId rank) override { messages_.flush(rank); }
   void on_disconnected(PeerId rank) override;
 
+  void compare_fingerprints(PeerId rank);
   bool admits(const wire::Join& join) const;
   void answer_join_query(ControlLink& link, const wire::JoinQuery& join_query);
   void dial_for_data(const SharedPort::Request& request, SharedPort::Connected done);
@@ -80,6 +81,7 @@ class ControlAgent final : private Listener::Observer,
 
   boost::asio::io_context& io_;
   const ControlOptions options_;
+  Log& log_;
   Timer tick_timer_;
   bool change_pending_ = false;  // on_membership_changed() has posted its work
 

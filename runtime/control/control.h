@@ -59,6 +59,14 @@ struct ConfigField {
   std::string value;
 };
 
+// Checksums of what peers should have in common. A difference may be intended, as with a local path in the
+// script, so it causes only a warning. Zero means unknown.
+struct Fingerprints {
+  std::string script_name;  // for the warning; it is not sent
+  std::uint32_t script = 0;
+  std::uint32_t tokenizer = 0;
+};
+
 // What a process remembers about an elastic run of which it is no longer a member. It needs this to rejoin
 // the run, or to form it again if no member is left. See ControlOptions::former_run.
 struct FormerRun {
@@ -129,6 +137,7 @@ struct ControlOptions {
   // A hash of all settings that must be equal on all peers. Peers with a different hash are rejected.
   std::uint64_t run_hash = 0;
   std::vector<ConfigField> config_fields;  // used to explain a run_hash mismatch
+  Fingerprints fingerprints;               // compared with those of the leading member
   std::string software_version;            // peers with a different version are rejected
   bool elastic = false;                    // allows restarted peers to rejoin; must be equal on all peers
 

@@ -226,6 +226,7 @@ ControlOptions rendezvous_options(const SessionOptions& options, const Layout& l
     if (control_plane.host.empty()) control_plane.host = network;
   }
   control_plane.config_fields = consistency_fields_of(options, layout);
+  control_plane.fingerprints = options.fingerprints;
   control_plane.run_hash = hash_of(control_plane.config_fields);
   return control_plane;
 }

@@ -75,7 +75,8 @@ bool shares_rank_with_siblings(const LaunchInfo& launch, const Environment& envi
 
 // Collective: fills in the messages and the root prefix of `discovery`.
 Result<> exchange_messages(const ScriptOptions& options, const RunConfig& config, LaunchInfo& launch,
-                           std::size_t parameters, std::string message, HostDiscovery& discovery) {
+                           std::size_t parameters, std::vector<ConfigField> fields, std::string message,
+                           HostDiscovery& discovery) {
   const Environment environment = process_environment();
   GOSSAMER_TRY(find_rendezvous(launch, environment, config.control_interface, config.timeouts.rendezvous(),
                                options.interrupted));
@@ -87,7 +88,8 @@ Result<> exchange_messages(const ScriptOptions& options, const RunConfig& config
   session.exchange.topology.peers = launch.peers;  // in place of membership.max_peers
   session.name = config.name;
   session.log = &log;
-  session.config_fields = {{"node_group", "None"}};
+  session.config_fields = std::move(fields);
+  session.config_fields.push_back({"node_group", "None"});
   GOSSAMER_TRY_ASSIGN(Roster roster, discover_processes(session, Layout::flat(parameters), std::move(message),
                                                         options.interrupted));
   discovery.root_prefix = sibling_address(roster.peers.front().endpoint(), "");
@@ -119,11 +121,13 @@ Result<HostDiscovery> discover_hosts(const ScriptOptions& options, std::size_t p
     discovery.obstacle = obstacle_to_discovery(config.membership, launch, environment, world_size);
   if (!discovery.obstacle.empty()) return discovery;
 
-  GOSSAMER_TRY(exchange_messages(options, config, launch, parameters, std::move(message), discovery));
+  GOSSAMER_TRY(exchange_messages(options, config, launch, parameters, {node_size_field(1)},
+                                 std::move(message), discovery));
   return discovery;
 }
 
-Result<HostDiscovery> discover_nodes(const ScriptOptions& options, std::string message) {
+Result<HostDiscovery> discover_nodes(const ScriptOptions& options, std::size_t node_size,
+                                     std::string message) {
   const Environment environment = process_environment();
   GOSSAMER_TRY_ASSIGN(const RunConfig settings, load_launch_settings(options));
   const LaunchDefaults defaults = launch_defaults(settings);
@@ -137,8 +141,13 @@ Result<HostDiscovery> discover_nodes(const ScriptOptions& options, std::string m
   if (const std::string obstacle = obstacle_to_groups(config); !obstacle.empty())
     return fail(Errc::invalid_argument, obstacle);
   HostDiscovery discovery{.rank = launch.rank};
+  // An invited machine that is rejected can try again. Any other job should end instead of waiting for that,
+  // so its nodes meet, and the caller compares their sizes.
+  std::vector<ConfigField> fields;
+  if (environment.contains(kInvitedVariable)) fields.push_back(node_size_field(node_size));
   // The models are compared when the processes join, which reports how they differ.
-  GOSSAMER_TRY(exchange_messages(options, config, launch, /*parameters=*/1, std::move(message), discovery));
+  GOSSAMER_TRY(
+      exchange_messages(options, config, launch, /*parameters=*/1, fields, std::move(message), discovery));
   return discovery;
 }
 

@@ -33,8 +33,9 @@ Result<HostDiscovery> discover_hosts(const ScriptOptions& options, std::size_t p
 
 // Exchanges `message` between nodes that each have their own torch.distributed world, and so know each other
 // only through GOSSAMER_RANK, GOSSAMER_PEERS and GOSSAMER_RENDEZVOUS. One process of each node must call it.
-// The result's ranks are those of the nodes. Errors: as for discover_hosts(); invalid_argument if the
-// settings rule out nodes as peers.
-Result<HostDiscovery> discover_nodes(const ScriptOptions& options, std::string message);
+// `node_size` counts this node's processes. The result's ranks are those of the nodes. Errors: as for
+// discover_hosts(); invalid_argument if the settings rule out nodes as peers.
+Result<HostDiscovery> discover_nodes(const ScriptOptions& options, std::size_t node_size,
+                                     std::string message);
 
 }  // namespace gossamer

@@ -53,7 +53,8 @@ Result<LaunchInfo> detect_script_launch(const ScriptOptions& options, const RunC
 
 std::vector<ConfigField> consistency_fields(const ScriptOptions& options, const Layout& layout) {
   constexpr std::size_t kNamedShapesMax = 200;  // bounds the size of the rendezvous message
-  std::vector<ConfigField> fields;
+  std::vector<ConfigField> fields = {
+      node_size_field(options.node ? options.node->group.size : options.node_size)};
   for (const Tensor& tensor : layout.tensors())
     if (!options.node && fields.size() < kNamedShapesMax)
       fields.push_back(
@@ -170,6 +171,10 @@ std::pair<std::string, Overrides> config_sources(const ScriptOptions& options) {
 
 }  // namespace
 
+ConfigField node_size_field(std::size_t processes) {
+  return {"the number of processes per node (--nproc-per-node)", std::to_string(processes)};
+}
+
 Result<RunConfig> load_script_config(const ScriptOptions& options, std::size_t peers) {
   auto [file, overrides] = config_sources(options);
   overrides.peers = peers;
@@ -272,6 +277,7 @@ Result<> join_script(ScriptWorker& script, const ScriptOptions& options, Layout 
   worker.starts_with_dry_run = true;
   worker.has_slow_first_step = !script.host;  // a simulated first step is no slower than the others
   if (worker.local_group.is_leader()) {
+    worker.session.fingerprints = options.fingerprints;
     if (!script.host) worker.reporter.observe = dashboard_observers(config.report.watch, *script.log);
     if (!script.host && script.log->enabled(LogLevel::info)) worker.reporter.output = ProgressOutput::shared;
     if (output_dir)

@@ -46,6 +46,9 @@ class ScriptHost {
   virtual void before_part(double missing) = 0;
 };
 
+// List it before all other fields, because their values depend on it and only the first mismatch is reported.
+ConfigField node_size_field(std::size_t processes);
+
 struct ScriptOptions {
   ScriptApi api = ScriptApi::cpp;  // determines which settings are supported
   std::string name = "run";        // names the run if there is no config file
@@ -54,6 +57,7 @@ struct ScriptOptions {
   std::vector<std::pair<std::string, std::string>> arguments = {};
   // Further names and values that must be equal on all peers.
   std::vector<std::pair<std::string, std::string>> consistency = {};
+  Fingerprints fingerprints = {};
   // Empty string: a new directory in out/. No value: no output. GOSSAMER_OUT overrides it.
   std::optional<std::string> output_dir = {};
   bool force = false;       // overwrite results in the output directory

@@ -427,7 +427,6 @@ class Node:
 
     def _place_in_elastic_run(self, options: Options, port: int) -> None:
         """Only the leaders use the job's rendezvous. The runtime finds those of the other local ranks."""
-        options.consistency += [("processes per node", str(self.size))]
         ranks = set(self.all_gather(os.environ.get("GOSSAMER_RANK")))
         has_one_rank = len(ranks) == 1 and None not in ranks
         if has_one_rank and len(self.ranks_by_node) == 1:
@@ -454,7 +453,7 @@ class Node:
         own_listeners = self.all_gather((socket.gethostname(), port))
 
         def discover_nodes() -> tuple[int, str, list[bytes]]:
-            discovery = options.discover_nodes(NodeListeners(own_listeners).serialize())
+            discovery = options.discover_nodes(self.size, NodeListeners(own_listeners).serialize())
             return discovery.rank, discovery.root_prefix, discovery.messages
 
         node_rank, root_prefix, messages = self.group.run_on_leader(discover_nodes)

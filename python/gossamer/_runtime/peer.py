@@ -13,6 +13,7 @@ import signal
 import sys
 import tempfile
 import time
+import zlib
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from types import TracebackType
@@ -202,7 +203,10 @@ def make_options(
     options.continues = settings.pop(CONTINUES, False)
     if callable(topology):
         set_topology_function(options, lambda round, peers: to_native(topology(round), peers))
-    options.name = os.path.basename(getattr(sys.modules["__main__"], "__file__", None) or "notebook")
+    script = getattr(sys.modules["__main__"], "__file__", None)
+    options.name = options.fingerprints.script_name = os.path.basename(script or "notebook")
+    if script and os.path.isfile(script):
+        options.fingerprints.script = zlib.crc32(b"\n".join(Path(script).read_bytes().splitlines()))
     options.config_file = os.fspath(config or "")
     keys = sorted(settings, key=lambda key: key.count("."))  # a section would replace the keys before it
     options.arguments = [(key, dump_setting(key, settings[key])) for key in keys if settings[key] is not None]

@@ -111,6 +111,7 @@ wire::Member make_member(const wire::Join& join, PeerId rank, Incarnation incarn
   member.set_instance(join.instance());
   member.set_loopback_only(join.loopback_only());
   *member.mutable_place() = join.place();
+  *member.mutable_fingerprints() = join.fingerprints();
   member.set_outbound_only(join.port_state() == wire::Join::CLOSED);
   return member;
 }

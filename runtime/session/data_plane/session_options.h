@@ -131,6 +131,7 @@ struct SliceOptions {
 struct SessionOptions {
   ExchangeOptions exchange;                // must be equal on all peers
   std::vector<ConfigField> config_fields;  // further values that must be equal on all peers
+  Fingerprints fingerprints;               // values that should be
   std::string name;                        // of the job; a process with another name is not admitted
   std::optional<PeerId> rank;              // default: 0
   // host:port of any peer. Rank 0 listens there if the address is its own.

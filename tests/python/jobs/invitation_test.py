@@ -201,6 +201,50 @@ def test_ports_without_a_key_are_refused_or_named(start, variables, flags, expec
     assert "--allow" not in re.search("gossamer run --join .*", output)[0]
 
 
+@pytest.mark.parametrize(
+    "flags",
+    ["--peers 3", "--peers 1 --set membership.mode=elastic --set membership.max_peers=3"],
+    ids=["at-the-start", "later"],
+)
+def test_other_script_is_named_at_both_ends(start, flags):
+    script = """import time, numpy, gossamer
+model = numpy.zeros(4, "float32")
+with gossamer.Session(model, exact_steps=0, out=None) as session:
+    for step in session.steps(10**6):
+        session.exchange(model, 0.1)
+        print("training")
+        time.sleep(0.1)
+"""
+    machines = []
+    with reserve_port() as holder:
+        run = f"GOSSAMER_JOIN={KEY}@127.0.0.1:{holder.getsockname()[1]} gossamer run {flags}"
+        for rank, text in enumerate([script, script.replace("\n", "\r\n"), script.replace("0.1", "0.2")]):
+            Path(f"m{rank}").mkdir()
+            Path(f"m{rank}/train.py").write_text(text)
+            first = "GOSSAMER_RANK=0" if rank == 0 else ""
+            machines.append(start(f"-C m{rank} {first} {run} -- python train.py"))
+            read_until(machines[-1], "training" if first and "elastic" in flags else "this machine is peer")
+    assert "train.py differs between this peer and peer 2" in read_until(machines[0], "differs")
+    assert "train.py differs between this peer and peer 0" in read_until(machines[2], "differs")
+    assert "differs" not in read_until(machines[1], "^training")
+
+
+@pytest.mark.long_except("1-2-fixed")
+@pytest.mark.parametrize("mode", ["fixed", "elastic"])
+@pytest.mark.parametrize(("host_size", "guest_size"), [(1, 2), (2, 1), (2, 3)])
+def test_wrong_number_of_processes_is_named_at_both_ends(start, host_size, guest_size, mode):
+    Path("train.py").write_text("import gossamer, torch; gossamer.join(torch.nn.Linear(8, 8), [], out=None)")
+    with reserve_port() as holder:
+        run = f"GOSSAMER_JOIN={KEY}@127.0.0.1:{holder.getsockname()[1]} gossamer run --peers 2"
+        run += f" --set membership.mode={mode}"
+        host = start(f"GOSSAMER_RANK=0 {run} --nproc-per-node {host_size} -- python train.py")
+        guest = start(f"{run} --nproc-per-node {guest_size} -- python train.py")
+        for machine in guest, host:
+            output = read_until(machine, "on the joining peer")
+            assert f"(--nproc-per-node) is {guest_size} on the joining peer but {host_size} on" in output
+    assert guest.wait() != 0 and host.poll() is None
+
+
 def test_launcher_removes_its_invitation_file(start):
     output = start("gossamer run --peers 2 --invite 127.0.0.1:1 -- ls").communicate()[0]
     assert re.search("^gossamer-invitation-", output, re.M)

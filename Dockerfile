@@ -22,6 +22,9 @@ ENV PATH=/opt/gossamer/bin:$PATH NVIDIA_VISIBLE_DEVICES=all NVIDIA_DRIVER_CAPABI
 RUN pip install --no-cache-dir torch
 COPY --from=build /src/wheelhouse /wheels
 RUN pip install --no-cache-dir /wheels/*.whl
+# The IDs are numeric, so that Kubernetes can verify runAsNonRoot.
+RUN useradd --create-home --uid 1000 --user-group gossamer && install -d -o gossamer -g gossamer /workspace
+USER 1000:1000
 WORKDIR /workspace
-COPY examples examples
+COPY --chown=1000:1000 examples examples
 CMD ["gossamer", "doctor"]

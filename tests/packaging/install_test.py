@@ -178,3 +178,13 @@ class TestLibTorchExample:
         job = start("large", 3, (tmp_path / "images", "examples/data/digits-labels.idx1.gz"))
         output = job.communicate()[0]
         assert job.returncode == 0 and "test accuracy" in output, output
+
+
+@pytest.mark.parametrize("pattern", ["cli/gossamer", "runtime/library/libgossamer.so", "python/_core*.so"])
+def test_binaries_are_hardened(build_dir, pattern):
+    [binary] = build_dir.glob(pattern)
+    elf = run("readelf", "--wide", "--file-header", "--segments", "--dynamic", "--dyn-syms", binary)
+    assert re.search(r"Type: +DYN", elf), "not position-independent"
+    assert "GNU_RELRO" in elf and "BIND_NOW" in elf
+    assert re.search(r"GNU_STACK.* RW +0", elf), "the stack is executable"
+    assert "__stack_chk_fail" in elf and re.search(r"__\w+_chk@", elf)

@@ -87,6 +87,27 @@ def test_job_resumes_exactly_in_another_order_and_keeps_its_key_secret(internet,
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("mode", ["fixed", "elastic"])
+def test_renewed_invitation_shuts_a_member_out(internet, monkeypatch, mode):
+    monkeypatch.setenv("STEPS", "1000000")
+    command = with_one_process(from_guide(LINE)).replace(" -- ", f" --set membership.mode={mode} -- ")
+    first = start(internet, command)
+    first["pc"].expect("step 20")
+    for terminal in first.values():
+        terminal.interrupt()
+    assert [terminal.wait() for terminal in first.values()] == [130] * 3
+
+    assert internet.start("vm", from_guide("invitation-id")).wait() == 0
+    if mode == "elastic":
+        command = command.replace(" -- ", " --set membership.force_restart=true -- ")
+    second = start(internet, command.replace("--peers 3", "--peers 2"), ["pc"])
+    second["pc"].expect("0\nstep ")
+    assert int(re.search(r"^step (\d+)$", second["pc"].output, re.M)[1]) >= 20
+    former = internet.start("container", from_guide("KEY@203.0.113.1:29700 ").replace("KEY", key_of(first)))
+    assert former.wait() != 0 and "has another key" in former.output
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("way", [LINE, FILE], ids=["line", "file"])
 def test_trainer(internet, monkeypatch, way):
     internet.install(HERE / "sites_trainer.py")

@@ -7,6 +7,7 @@ import contextlib
 import os
 import pty
 import shutil
+import signal
 import subprocess
 import threading
 import time
@@ -14,6 +15,7 @@ import uuid
 from pathlib import Path
 
 import namespaces
+import psutil
 from sites import ip, run
 
 PRIVATE = "192.168.1.2"
@@ -54,6 +56,12 @@ class Terminal:
         code = self.process.wait(TIMEOUT_S)
         self._thread.join(TIMEOUT_S)
         return code
+
+    def interrupt(self) -> None:
+        """Sends Ctrl-C to the launcher."""
+        for process in psutil.Process(self.process.pid).children(recursive=True):
+            if process.name() == "gossamer":
+                process.send_signal(signal.SIGINT)
 
     def kill(self) -> None:
         self.process.kill()

@@ -443,7 +443,6 @@ double nominal_bandwidth(const std::string& interface, bool over_ip) {
 Result<SessionWorld> make_world(const SessionOptions& options, const Layout& layout, Key key) {
   const ExchangeOptions& exchange = options.exchange;
   GOSSAMER_TRY(check_exchange(exchange));  // fail before other peers wait for this one
-  GOSSAMER_TRY(check_ports_of_invited_job(options));
   if (options.rank)
     GOSSAMER_TRY(check_placement(exchange, *options.rank, options.rendezvous, process_environment()));
   GOSSAMER_TRY(check_interface(exchange.transport.interface));
@@ -563,6 +562,8 @@ Result<Roster> discover_processes(const SessionOptions& options, const Layout& l
 }
 
 Result<SessionWorld> open_world(const SessionOptions& options, const Layout& layout) {
+  // Without decline(), so that the other machines keep waiting for a corrected command.
+  GOSSAMER_TRY(check_ports_of_invited_job(options));
   GOSSAMER_TRY_ASSIGN(Key key, key_for(options));  // decline() needs the key as well
   auto world = make_world(options, layout, std::move(key));
   if (!world) {

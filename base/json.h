@@ -12,11 +12,13 @@
 #include <string>
 #include <string_view>
 
+#include "base/input_limits.h"
 #include "base/result.h"
 
 namespace gossamer {
 
 inline Result<nlohmann::json> parse_json_object(std::string_view text) {
+  GOSSAMER_TRY(check_json_depth(text));
   try {
     nlohmann::json value = nlohmann::json::parse(text);
     if (!value.is_object()) return fail(Errc::corrupt, "expected a JSON object");

@@ -129,6 +129,8 @@ struct ParseError {
 // Maximum number of nodes created by alias expansion. Nested aliases in a small file could otherwise exhaust
 // memory.
 constexpr std::size_t kMaxAliasNodes = 200'000;
+constexpr std::size_t kMaxAliasBytes = std::size_t{64} << 20;  // in their keys and values
+constexpr std::size_t kMaxYamlDepth = 64;                      // readers recurse over the nodes
 
 class Builder final : public YAML::EventHandler {
  public:
@@ -146,7 +148,7 @@ class Builder final : public YAML::EventHandler {
     const auto it = anchors_.find(anchor);
     if (it == anchors_.end() || !it->second.second)
       throw ParseError{mark, "recursive alias; replace it with an explicit value"};
-    place(mark, copy(mark, *it->second.first));
+    place(mark, copy(mark, *it->second.first, levels_.size()));
   }
   void OnScalar(const YAML::Mark& mark, const std::string& tag, YAML::anchor_t anchor,
                 const std::string& value) override {
@@ -213,15 +215,23 @@ class Builder final : public YAML::EventHandler {
     return node;
   }
 
-  Node* copy(const YAML::Mark& mark, const Node& from) {
-    if (++copies_ > kMaxAliasNodes)
+  static void check_depth(const YAML::Mark& mark, std::size_t depth) {
+    if (depth > kMaxYamlDepth)
+      throw ParseError{mark, fmt::format("the document is nested more than {} levels deep", kMaxYamlDepth)};
+  }
+
+  Node* copy(const YAML::Mark& mark, const Node& from, std::size_t depth) {
+    check_depth(mark, depth);
+    copied_bytes_ += from.scalar.size();
+    for (const Entry& entry : from.entries) copied_bytes_ += entry.key.size();
+    if (++copies_ > kMaxAliasNodes || copied_bytes_ > kMaxAliasBytes)
       throw ParseError{mark, "the document is too large after alias expansion; use fewer aliases"};
     Node* node = make(mark, from.kind);
     node->scalar = from.scalar;
     node->quoted = from.quoted;
-    for (const Node* item : from.items) node->items.push_back(copy(mark, *item));
+    for (const Node* item : from.items) node->items.push_back(copy(mark, *item, depth + 1));
     for (Entry entry : from.entries) {
-      entry.value = copy(mark, *entry.value);
+      entry.value = copy(mark, *entry.value, depth + 1);
       node->entries.push_back(std::move(entry));
     }
     return node;
@@ -261,6 +271,7 @@ class Builder final : public YAML::EventHandler {
     place(mark, node);
     if (anchor != 0) anchors_[anchor] = {node, false};
     levels_.push_back({node, anchor, true});
+    check_depth(mark, levels_.size());
   }
 
   void pop() {
@@ -273,6 +284,7 @@ class Builder final : public YAML::EventHandler {
   bool marks_;
   int documents_ = 0;
   std::size_t copies_ = 0;
+  std::size_t copied_bytes_ = 0;
   Node* top_ = nullptr;
   std::vector<Level> levels_;
   std::map<YAML::anchor_t, std::pair<Node*, bool>> anchors_;  // (node, fully parsed)

@@ -12,6 +12,7 @@
 
 #include "base/file.h"
 #include "base/interfaces.h"
+#include "base/json.h"
 #include "base/message.h"
 #include "base/version.h"
 #include "cli/doctor.h"
@@ -90,8 +91,7 @@ DoctorReply describe_host() {
 
 // Returns one rank's entry in the file for bug reports.
 Json details_as_json(const DoctorReply& details) {
-  Json entry = Json::parse(details.host_report(), nullptr, /*allow_exceptions=*/false);
-  if (!entry.is_object()) entry = Json::object();
+  Json entry = parse_json_object(details.host_report()).value_or(Json::object());
   for (const std::string& problem : details.problems()) entry["problems"].push_back(problem);
   for (const std::string& port : details.ports()) entry["ports"].push_back(port);
   for (const DoctorReply::Adapter& adapter : details.adapters())

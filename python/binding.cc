@@ -6,6 +6,7 @@
 
 #include <cstdlib>
 
+#include "base/input_limits.h"
 #include "base/version.h"
 #include "kernels/cuda/cuda.h"
 #include "runtime/checkpoint/stop_policy.h"
@@ -70,6 +71,17 @@ void bind_functions(nb::module_& module) {
         return std::tuple(info.rank, info.peers, info.rendezvous);
       },
       "Returns the rank, world size and rendezvous address that the launcher provides.");
+  module.def("has_foreign_members", &has_foreign_members, "Whether an invitation has formed this job.");
+  module.def(
+      "check_json_depth",
+      [](const nb::bytes& text) {
+        value_or_raise(check_json_depth({text.c_str(), text.size()}));
+      },
+      "text"_a, "Raises Error if JSON in UTF-8 is nested too deeply to be parsed.");
+  module.def(
+      "check_announced_size",
+      [](std::uint64_t size, std::string_view what) { value_or_raise(check_announced_size(size, what)); },
+      "size"_a, "what"_a, "Raises Error if this many bytes exceed the available memory.");
   module.def("accept_signal_only_from", &accept_signal_only_from, "owner"_a, "signal"_a);
   nb::class_<StopPolicy>(module, "StopPolicy")
       .def(

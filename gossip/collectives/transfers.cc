@@ -6,6 +6,7 @@
 #include <limits>
 #include <utility>
 
+#include "base/input_limits.h"
 #include "kernels/device/stream.h"
 
 namespace gossamer {
@@ -136,8 +137,10 @@ Result<> Transfers::deliver(const Arrival& arrival) {
 Result<> Transfers::keep_early(const Arrival& arrival, MemoryView slice) {
   EarlyMessage& early = early_[arrival.from];
   const Incarnation incarnation = channels_.incarnation(arrival.from);
-  if (early.tag != arrival.header.round || early.incarnation != incarnation)
+  if (early.tag != arrival.header.round || early.incarnation != incarnation) {
+    GOSSAMER_TRY(check_announced_size(arrival.header.count, "the message of a peer"));
     early = {.tag = arrival.header.round, .incarnation = incarnation, .size = arrival.header.count};
+  }
   const std::size_t kept = early.bytes.size();
   if (slice.size > early.size - kept)
     return fail(Errc::corrupt,

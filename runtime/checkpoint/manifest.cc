@@ -197,6 +197,8 @@ Result<Manifest> parse_manifest(std::string_view json) {
     GOSSAMER_TRY(fields.done());
     if (file.name.find('/') != std::string::npos)
       return fail(Errc::corrupt, "file names must not contain '/'");
+    if (!is_state_file(file.name) || file.name.find('\0') != std::string::npos)
+      return fail(Errc::corrupt, "file names must have the form peer-*.safetensors");
     file.hash = std::strtoull(hash.c_str(), nullptr, 16);
   }
   return manifest;

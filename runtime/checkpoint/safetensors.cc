@@ -12,6 +12,7 @@
 
 #include "base/check.h"
 #include "base/file.h"
+#include "base/input_limits.h"
 
 namespace gossamer {
 namespace {
@@ -20,6 +21,7 @@ static_assert(std::endian::native == std::endian::little, "tensors are written w
 
 constexpr const char* kMetadata = "__metadata__";
 constexpr std::size_t kLengthSize = sizeof(std::uint64_t);
+constexpr std::size_t kHeaderSizeMax = 100'000'000;  // the format's own limit
 
 std::size_t size_of_type(std::string_view type) {
   constexpr std::pair<std::string_view, std::size_t> kTypes[] = {
@@ -127,6 +129,9 @@ Result<Safetensors> parse_safetensors(std::string_view file) {
   if (file.size() >= kLengthSize) std::memcpy(&length, file.data(), kLengthSize);
   if (length == 0 || length > file.size() - kLengthSize)
     return fail(Errc::corrupt, "the file is truncated or not in safetensors format");
+  if (length > kHeaderSizeMax) return fail(Errc::corrupt, "the safetensors header is too large");
+  if (const Result<> shallow = check_json_depth(file.substr(kLengthSize, length)); !shallow)
+    return fail("invalid safetensors header", shallow.error());
   Safetensors content;
   const std::string_view data = file.substr(kLengthSize + length);
   try {

@@ -12,7 +12,15 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from .._core import ErrorCode, Options, UpdateRule, UpdateStatistics, Worker, check_device
+from .._core import (
+    ErrorCode,
+    Options,
+    UpdateRule,
+    UpdateStatistics,
+    Worker,
+    check_announced_size,
+    check_device,
+)
 from .._runtime.errors import ConfigError, Error, SourceLostError
 from .._runtime.launch import reserve_port
 from .._runtime.peer import Guard, WorkerHandle, logger
@@ -367,6 +375,8 @@ class Communicator:
             message = dumps(value)
         size = torch.tensor(len(message), device="cpu")
         self.broadcast_tensor(size, src)
+        if self.rank != src:
+            check_announced_size(int(size), f"the value of rank {src}")
         data = bytearray(message) or bytearray(int(size))
         self.broadcast_tensor(torch.frombuffer(data, dtype=torch.uint8), src)
         return loads(bytes(data))

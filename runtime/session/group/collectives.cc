@@ -6,6 +6,7 @@
 #include <algorithm>
 #include <set>
 
+#include "base/input_limits.h"
 #include "base/random.h"
 #include "kernels/buffer.h"
 #include "kernels/convert.h"
@@ -304,17 +305,22 @@ Result<std::map<PeerId, std::string>> Collectives::send_receive(std::string_view
   for (const PeerId peer : neighbours) GOSSAMER_TRY(connect(peer));
   Channels& channels = data_.transport();
   std::map<PeerId, std::string> received;
+  Result<> fits;
   for (const PeerId peer : send_to)
     if (is_present(participants, peer)) transfers.send_eagerly(peer, tag, {view_of(bytes)});
   for (const PeerId peer : receive_from)
     if (is_present(participants, peer))
       transfers.receive(peer, tag, [&, peer, &to = received[peer]](std::size_t size) {
+        if (fits) fits = check_announced_size(size, fmt::format("the message of peer {}", peer));
+        if (!fits) return Transfers::Buffers();  // which fails the transfer
         if (enlarges_mailboxes) channels.enlarge_mailbox(peer, channels.payload_size_for(size));
         to.resize(size);
         return Transfers::Buffers{view_of(to)};
       });
   // PeerTracker cancels the transfers of peers that fail.
-  GOSSAMER_TRY(wait_for_transfers(std::move(engine), neighbours, [] { return false; }));
+  const Result<> status = wait_for_transfers(std::move(engine), neighbours, [] { return false; });
+  GOSSAMER_TRY(fits);
+  GOSSAMER_TRY(status);
   engine = data_.lock();
   std::erase_if(received,
                 [&](const auto& entry) { return transfers.receive_status(entry.first) != Errc::ok; });
@@ -367,12 +373,16 @@ Result<std::vector<std::string>> Collectives::all_gather(std::string_view bytes)
   for (const wire::GatheredValues::Entry& entry : table->entries()) {
     const PeerId peer = entry.rank();
     if (peer >= gathered.size()) return malformed_result();
+    // Callers rely on their own value, which has passed through the coordinator.
+    if (peer == peers_.rank() && (entry.size() != own_entry.size() || entry.value() != own_entry.value()))
+      return malformed_result();
     std::string& value = gathered[peer];
     if (entry.size() <= kInlineSizeMax) {
       if (entry.value().size() != entry.size()) return malformed_contribution(peer);
       value = entry.value();
       continue;
     }
+    GOSSAMER_TRY(check_announced_size(entry.size(), fmt::format("the value of peer {}", peer)));
     if (peer == peers_.rank()) value = bytes;
     value.resize(entry.size());
     const Result<> status = broadcast({view_of(value)}, peer);

@@ -2,12 +2,15 @@
 
 #include <algorithm>
 
+#include "base/input_limits.h"
 #include "kernels/buffer.h"
 
 namespace gossamer {
 namespace {
 
 constexpr std::size_t kStateChunkSize = std::size_t{4} << 20;  // bytes
+// A state of up to this many times the model's size may exceed the available memory, and spill to disk.
+constexpr std::size_t kSpilledModelsMax = 16;
 
 }  // namespace
 
@@ -45,7 +48,11 @@ void send_snapshot(Transfers& transfers, PeerId to, Transfers::Tag tag, const Sp
 void receive_snapshot(Transfers& transfers, PeerId from, Transfers::Tag tag, Transfers::Buffers model,
                       SpillBuffer& saved) {
   auto allocate = [buffers = std::move(model), &saved](std::size_t size) mutable {
-    for (const MemoryView& buffer : buffers) size -= std::min(size, buffer.size);
+    std::size_t model_size = 0;
+    for (const MemoryView& buffer : buffers) model_size += buffer.size;
+    size -= std::min(size, model_size);
+    if (size > kSpilledModelsMax * model_size && !check_announced_size(size, "the state"))
+      return buffers;  // the transfer fails, and reports both sizes
     saved = SpillBuffer(size);
     buffers.push_back({saved.bytes().data(), size});
     return buffers;

@@ -85,6 +85,14 @@ TEST(Safetensors, FullDiskKeepsOldFile) {
   EXPECT_EQ(dir.entries(), 1u);
 }
 
+TEST(Safetensors, RejectsDeeplyNestedHeader) {
+  const std::string header = "{\"a\":" + std::string(300'000, '[') + std::string(300'000, ']') + ",\"b\":0}";
+  const std::uint64_t length = header.size();
+  const auto parsed = parse_safetensors(std::string(reinterpret_cast<const char*>(&length), 8) + header);
+  ASSERT_FALSE(parsed);
+  EXPECT_THAT(parsed.error().message, HasSubstr("nested"));
+}
+
 TEST(Safetensors, ReportsMissingDirectory) {
   const TempDir dir;
   const auto wrote = write_safetensors(dir / "no/such/m", tensors_of(kSmallValues, small_layout()));

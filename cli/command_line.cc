@@ -12,6 +12,7 @@
 #include <cstdio>
 
 #include "base/nearest.h"
+#include "base/text.h"
 #include "runtime/launcher/exit_code.h"
 
 namespace gossamer {
@@ -182,7 +183,7 @@ int run_command_line(const Command& program, std::vector<std::string> args) {
 }
 
 int reject(std::string_view command, const Error& error) {
-  fmt::print(stderr, "{}: {}\n", command, error.message);
+  fmt::print(stderr, "{}: {}\n", command, escape_controls(error.message));
   return exit_code(error.code);
 }
 

@@ -115,7 +115,7 @@ class RunState {
  private:
   static std::string line_of(const Json& event) {
     return fmt::format("{:>12}  {}", format_duration(std::round(number(event, "seconds"))),
-                       event.at("text").get<std::string>());
+                       escape_controls(event.at("text").get<std::string>()));
   }
   std::string format_state(const Json& peer) const {
     const std::string state = peer.at("state");

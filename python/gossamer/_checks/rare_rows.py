@@ -11,6 +11,7 @@ from .._comm.tensors import local
 from .._core import ForwardedWarning, UsedRows
 from .._optim.estimator import ParameterUse, TableUse, Update
 from .._optim.optimizers import parameters_of
+from .._runtime.errors import printable
 from .observer import StepCheck
 
 
@@ -130,7 +131,7 @@ class RareParameterCheck(StepCheck):
             messages = self._comm.group.receive(self._TOPIC)
             if messages:
                 _, data = messages[0]
-                self._warn(ForwardedWarning.parse(data).text)
+                self._warn(printable(ForwardedWarning.parse(data).text))
 
     def _observe(self, use: ParameterUse) -> None:
         self._windows[use.key].append((self._comm.progress.steps, use.has_own_gradient))

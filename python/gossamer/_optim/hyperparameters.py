@@ -12,6 +12,8 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
+from .._runtime.errors import printable
+
 # An optimizer that contains others has their settings, but not their constructors.
 _COMMON_SETTINGS = ("lr", "weight_decay", "betas", "eps", "momentum")
 # Constructor arguments that hold progress or select an implementation.
@@ -47,7 +49,7 @@ def warn_about_replaced(
     """Warns once if any ``hyperparameters()`` differ. ``source`` is followed by the saved values."""
     names = [name for name in script if name in saved and saved[name] != script[name]]
     if names:
-        used = " and ".join(f"{name}={saved[name]}" for name in names)
+        used = " and ".join(printable(f"{name}={saved[name]}") for name in names)
         ignored = " and ".join(f"{name}={script[name]}" for name in names)
         warnings.warn(f"{source} {used}, so the script's {ignored} has no effect; {remedy}", stacklevel=2)
 

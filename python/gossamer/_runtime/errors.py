@@ -2,11 +2,21 @@
 
 from .._core import ErrorCode, exit_code
 
+_ESCAPES = {code: f"\\x{code:02x}" for code in [*range(0x20), *range(0x7F, 0xA0)] if chr(code) not in "\n\t"}
+
+
+def printable(text: str) -> str:
+    """Escapes control characters, so that text from a peer or a file cannot drive the terminal."""
+    return text.translate(_ESCAPES)
+
 
 class Error(RuntimeError):
     """Base class of Gossamer's exceptions."""
 
     code = ErrorCode.INTERNAL
+
+    def __str__(self) -> str:
+        return printable(super().__str__())
 
     @property
     def exit_code(self) -> int:

@@ -59,7 +59,7 @@ Result<std::map<std::string, double>> decode_scalars(const WireValues& from) {
   std::map<std::string, double> scalars;
   for (const wire::LoggedValues& entry : from) {
     if (entry.values_size() != 1) return invalid_metrics("a scalar must have exactly one value");
-    scalars[entry.name()] = entry.values(0);
+    scalars[escape_controls(entry.name(), "")] = entry.values(0);
   }
   return scalars;
 }
@@ -110,7 +110,7 @@ Result<Record> decode_record(const wire::MetricsRecord& from) {
   GOSSAMER_TRY_ASSIGN(record.scalars, decode_scalars(from.scalars()));
   GOSSAMER_TRY(check_length(from.earlier_size()));
   for (const wire::LoggedValues& entry : from.earlier())
-    record.earlier[entry.name()].assign(entry.values().begin(), entry.values().end());
+    record.earlier[escape_controls(entry.name(), "")].assign(entry.values().begin(), entry.values().end());
   record.logged_only = from.sketch().empty();
   return Record{std::move(record), std::vector<double>(from.sketch().begin(), from.sketch().end())};
 }
@@ -257,7 +257,7 @@ Result<PeerSummary> unpack_summary(std::string_view bytes) {
   GOSSAMER_TRY_ASSIGN(const auto message, parse_metrics<wire::PeerSummary>(bytes, "peer summary"));
   PeerSummary summary;
   summary.peer = message.peer();
-  summary.host = message.host();
+  summary.host = escape_controls(message.host(), "");
   summary.steps = message.steps();
   summary.rounds = message.rounds();
   summary.samples = message.samples();
@@ -295,7 +295,7 @@ Result<IncidentReport> unpack_incident_report(std::string_view bytes) {
   Incident incident;
   incident.kind = *kind;
   incident.peer = message.peer();
-  incident.text = message.text();
+  incident.text = escape_controls(message.text());
   incident.step = message.step();
   incident.seconds = message.seconds();
   return IncidentReport{std::move(incident), Duration(message.age_ns())};

@@ -164,6 +164,7 @@ Result<> DataPlane::open(const Layout& layout, const Roster& roster) {
                           .wake_fd = world_.control->wake_fd(),
                           .background = background,
                           .await_stream = awaits_stream ? dynamic_cast<DeviceStream*>(&stream()) : nullptr});
+  if (exchanges_gradients() && roster.peers.size() > 1) update_guard_->share_gradients();
   return {};
 }
 

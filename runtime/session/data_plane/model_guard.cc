@@ -17,6 +17,12 @@ Result<> ModelGuard::accept(Vector model) {
   return data_.accept_model(model.view(), position_.step > 0);
 }
 
+Result<> ModelGuard::name_cause(Result<> status) {
+  if (status) return status;
+  const auto guard = data_.lock();
+  return data_.update_guard().name_cause(std::move(status));
+}
+
 void ModelGuard::save_scales(Writer& to) {
   const auto guard = data_.lock();
   data_.update_guard().save(to);

@@ -28,6 +28,8 @@ class ModelGuard {
   // Declares that the weights were loaded, so that their size is not mistaken for a bad update.
   // ExchangeSession::start() and AlgorithmState::reset() imply it.
   Result<> accept(Vector model);
+  // If a check of other state has failed after a peer's bad gradient, makes its error name that peer.
+  Result<> name_cause(Result<> status);
 
   // Save and restore the scales, for checkpoints. Malformed input fails the reader.
   void save_scales(Writer& to);

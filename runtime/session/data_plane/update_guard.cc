@@ -145,8 +145,31 @@ Result<> UpdateGuard::check(double mixed) {
   if (checked_ == ready_) return status_;
   if (status_) status_ = download();
   for (; checked_ < ready_; ++checked_)
-    if (status_) status_ = check_step(magnitudes_.data() + row_of(checked_), mixed);
+    if (status_) status_ = name_cause(check_step(magnitudes_.data() + row_of(checked_), mixed));
   return status_;
+}
+
+void UpdateGuard::note_bad_gradient(std::string_view source, std::uint64_t step, float magnitude) {
+  // A NaN shows at once, unless a GradScaler skips the step. A large value may show only in the optimizer's
+  // state, which is checked less often.
+  constexpr std::uint64_t kNonFiniteChecks = 2;
+  constexpr std::uint64_t kFiniteChecks = 128;
+  const bool is_finite = std::isfinite(magnitude);
+  cause_expires_ = measured_ + (is_finite ? kFiniteChecks : kNonFiniteChecks);
+  cause_ = fmt::format(
+      "the gradient of {} in step {} was {}, unlike those of other peers; check that peer's "
+      "data and hardware, or lower the learning rate",
+      source, step, is_finite ? fmt::format("as large as {:.3g}", magnitude) : "not finite");
+}
+
+Result<> UpdateGuard::name_cause(Result<> status) const {
+  if (status) return status;
+  std::string& message = status.error().message;
+  if (checked_ < cause_expires_)
+    message = fmt::format("{}; {}", message.substr(0, message.rfind(';')), cause_);
+  else if (shares_gradients_)
+    message += "; the gradients are averaged, so the fault may also be on any other peer";
+  return status;
 }
 
 Result<> UpdateGuard::check_step(const float* magnitudes, double mixed) {

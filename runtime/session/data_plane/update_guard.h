@@ -70,6 +70,14 @@ class UpdateGuard {
     return std::span(magnitudes_).subspan(row_of(checked_ - 1), history_.size());
   }
 
+  // Declares that every update applies the gradients of all peers.
+  void share_gradients() { shares_gradients_ = true; }
+  // Declares that the next update includes an implausible gradient, whose largest element is `magnitude`.
+  void note_bad_gradient(std::string_view source, std::uint64_t step, float magnitude);
+  // Takes the result of a check, whose error ends with a remedy for this peer, after a semicolon. Corrects
+  // that if the fault may be another peer's. check() does this by itself.
+  Result<> name_cause(Result<> status) const;
+
  private:
   struct History {
     double scale = 0;
@@ -96,6 +104,9 @@ class UpdateGuard {
   std::uint64_t measured_ = 0;  // enqueued on any stream
   bool calibrating_ = true;
   Result<> status_;
+  bool shares_gradients_ = false;
+  std::string cause_;                // describes the latest bad gradient
+  std::uint64_t cause_expires_ = 0;  // the first measurement that it no longer explains
 };
 
 }  // namespace gossamer

@@ -17,13 +17,19 @@ enum class SourceKind : std::uint8_t { trains, follows, has_finished };
 
 }  // namespace
 
+bool is_plausible_gradient(float magnitude, float median) {
+  constexpr float kRatioMax = 1e5f;
+  // The median counts as at least 1, because peers that fit their batch exactly have gradients near zero.
+  return magnitude <= kRatioMax * std::max(median, 1.f);
+}
+
 Result<std::string> summarize_exact_step(const std::map<PeerId, std::string>& reports,
                                          const FindDifference& find_difference) {
   wire::ExactStepSummary summary;
   wire::ExactStepFlags& any = *summary.mutable_flags();
   std::set<std::uint64_t> sizes;
   std::set<std::vector<std::uint64_t>> formats;
-  std::vector<float> magnitudes;
+  std::vector<std::pair<float, PeerId>> magnitudes;
   std::set<std::pair<SourceKind, PeerId>> sources;
   ReplicaCheck::Digests digests;
 
@@ -36,7 +42,7 @@ Result<std::string> summarize_exact_step(const std::map<PeerId, std::string>& re
       sizes.insert(report->gradient_size());
       formats.emplace(report->bf16_bounds().begin(), report->bf16_bounds().end());
       const float magnitude = report->largest_magnitude();
-      magnitudes.push_back(std::isnan(magnitude) ? HUGE_VALF : magnitude);  // NaN cannot be sorted
+      magnitudes.emplace_back(std::isnan(magnitude) ? HUGE_VALF : magnitude, peer);  // NaN cannot be sorted
     }
     if (flags.ends_step()) sources.emplace(flags.follows() ? SourceKind::follows : SourceKind::trains, peer);
     if (flags.uncompared()) sources.emplace(SourceKind::has_finished, peer);
@@ -49,7 +55,13 @@ Result<std::string> summarize_exact_step(const std::map<PeerId, std::string>& re
     summary.set_smallest_gradient_size(*sizes.begin());
     summary.set_largest_gradient_size(*sizes.rbegin());
     std::ranges::sort(magnitudes);
-    summary.set_median_magnitude(magnitudes[(magnitudes.size() - 1) / 2]);
+    summary.set_median_magnitude(magnitudes[(magnitudes.size() - 1) / 2].first);
+    const auto [largest, owner] = magnitudes.back();
+    const bool only_some_are_finite = std::isinf(largest) && std::isfinite(magnitudes.front().first);
+    if (only_some_are_finite || !is_plausible_gradient(largest, summary.median_magnitude())) {
+      summary.set_outlier(owner);
+      summary.set_outlier_magnitude(largest);
+    }
     if (formats.size() == 1) {
       for (const std::uint64_t bound : *formats.begin()) summary.add_bf16_bounds(bound);
     } else {
@@ -63,7 +75,8 @@ Result<std::string> summarize_exact_step(const std::map<PeerId, std::string>& re
 
 Result<ExactStepStatus> parse_exact_step_summary(std::string_view bytes, std::size_t peers) {
   const auto summary = parse_message<wire::ExactStepSummary>(bytes);
-  if (!summary || !summary->has_flags() || summary->source() >= peers) return malformed_result();
+  if (!summary || !summary->has_flags() || summary->source() >= peers || summary->outlier() >= peers)
+    return malformed_result();
   const std::uint64_t size = summary->smallest_gradient_size();
   if (size != summary->largest_gradient_size())
     return fail(Errc::invalid_argument,
@@ -72,12 +85,16 @@ Result<ExactStepStatus> parse_exact_step_summary(std::string_view bytes, std::si
   const std::vector<std::uint64_t> bounds(summary->bf16_bounds().begin(), summary->bf16_bounds().end());
   auto format = GradientFormat::from_bf16_bounds(bounds, size);
   if (!format) return malformed_result();
+  std::optional<PeerId> outlier;
+  if (summary->has_outlier()) outlier = summary->outlier();
   return ExactStepStatus{.any = summary->flags(),
                          .gradient_size = size,
                          .median_magnitude = summary->median_magnitude(),
                          .format = std::move(*format),
                          .source = summary->source(),
-                         .difference = summary->difference()};
+                         .difference = summary->difference(),
+                         .outlier = outlier,
+                         .outlier_magnitude = summary->outlier_magnitude()};
 }
 
 }  // namespace gossamer

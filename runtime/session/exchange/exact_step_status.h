@@ -7,6 +7,7 @@
 #include <cstdint>
 #include <functional>
 #include <map>
+#include <optional>
 #include <string>
 #include <string_view>
 #include <vector>
@@ -27,7 +28,12 @@ struct ExactStepStatus {
   GradientFormat format;
   PeerId source = 0;
   std::string difference;
+  std::optional<PeerId> outlier;  // its gradient is implausible, and some other peer's is not
+  float outlier_magnitude = 0;
 };
+
+// Compares the largest element of a gradient with the peers' median.
+bool is_plausible_gradient(float magnitude, float median);
 
 // See ReplicaCheck::find_difference().
 using FindDifference = std::function<std::string(const ReplicaCheck::Digests&)>;

@@ -27,10 +27,6 @@ namespace {
 // so all of these calls share it.
 constexpr const char* kExactCall = "a training step or finish()";
 
-// An elastic run leaves out a gradient whose largest element exceeds the peers' median by this factor. The
-// median counts as at least 1, because peers that fit their batch exactly have gradients near zero.
-constexpr float kGradientRatioMax = 1e5f;
-
 // A discarded copy doubles the traffic of its step, and a loop that causes one usually does so in every step.
 // After this many in a row, only an occasional step tries again.
 constexpr std::uint64_t kWastedCopiesMax = 3;
@@ -133,9 +129,7 @@ Failure ExactSteps::diverged(std::uint64_t step, std::string_view difference) co
                           step, difference, length()));
 }
 
-// With fixed membership, gradients are averaged unchecked, as with DDP.
 Result<float> ExactSteps::magnitude_of(VectorView gradient) {
-  if (!peers_.is_elastic()) return 0.f;
   const auto guard = data_.lock();
   GOSSAMER_TRY_ASSIGN(const auto magnitudes, largest_magnitudes(data_.stream(), {&gradient, 1}));
   return std::fmin(magnitudes.front(), HUGE_VALF);
@@ -236,6 +230,13 @@ Result<> ExactSteps::average_gradient(VectorView gradient) {
   if (!uses_copy) data_.lock()->current_average().abort();
   GOSSAMER_TRY_ASSIGN(const Status status, agreed);
   if (status.any.began_copy()) wasted_copies_ = uses_copy ? 0 : wasted_copies_ + 1;
+  // A fixed run averages all gradients, as DDP does, so the update that follows may fail on every peer.
+  if (status.outlier && !peers_.is_elastic() && !status.any.ends_step()) {
+    const auto guard = data_.lock();
+    const std::string source =
+        fmt::format("peer {} ({})", *status.outlier, peers_.roster().peers[*status.outlier].host);
+    data_.update_guard().note_bad_gradient(source, position_.step + 1, status.outlier_magnitude);
+  }
   record(status);
   if (status.any.ends_step()) return {};  // a peer has skipped the step, so the models will be averaged
   const TransferTracker::Scope transfer(data_.transfer_tracker(), "averaging gradients",
@@ -246,7 +247,7 @@ Result<> ExactSteps::average_gradient(VectorView gradient) {
     copy_view(data_.stream(), copy_->view(), gradient);
     return {};
   }
-  const bool contributes = magnitude <= kGradientRatioMax * std::max(status.median_magnitude, 1.f);
+  const bool contributes = !peers_.is_elastic() || is_plausible_gradient(magnitude, status.median_magnitude);
   if (!contributes)
     peers_.notify(
         {Event::Kind::bad_update, peers_.rank(),

@@ -27,7 +27,7 @@ from helpers.training import (
 )
 from torch import nn
 
-from gossamer import Session, launch, simulate
+from gossamer import Session, launch, node_group, simulate
 
 ELASTIC = {"mode": "elastic"}
 both_kinds = pytest.mark.parametrize("algorithm", ["d-psgd", "all-reduce"])
@@ -486,3 +486,23 @@ def test_failed_evaluation_keeps_the_model(tmp_path, algorithm):
     with raises("ZeroDivisionError"):
         launch(run, 2)
     assert safetensors.torch.load_file(tmp_path / "model.safetensors")["weight"].item() == 1
+
+
+@pytest.mark.long_except("auto-nan-1", "all-reduce-1e+30-1")
+@pytest.mark.parametrize("node_size", [1, 2])
+@pytest.mark.parametrize("factor", [math.nan, 1e30])
+@pytest.mark.parametrize("algorithm", ["auto", "all-reduce", "ad-psgd", "choco-sgd"])
+def test_averaged_bad_gradient_is_blamed_on_its_source(algorithm, factor, node_size):
+    def run():
+        optimizer = adamw(model := mlp())
+        settings = {} if algorithm == "all-reduce" else {"exact_steps": 40}
+        if node_size > 1:
+            settings["node_group"] = node_group(node_size)
+        with raises("the gradient of peer 1 (", "in step 6 "), join(model, optimizer, algorithm, **settings):
+            for step in range(40):
+                optimizer.zero_grad()
+                is_faulty = (rank(), step) == (2 * node_size - 1, 5)
+                (loss_of(model, step) * (factor if is_faulty else 1)).backward()
+                optimizer.step()
+
+    launch(run, 2 * node_size)

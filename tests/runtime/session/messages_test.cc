@@ -65,6 +65,15 @@ TEST(SessionMessages, MedianMagnitudeCountsNanAsInfinite) {
   EXPECT_EQ(status_of({bad, gradient_report(8, 3), bad}).value().median_magnitude, HUGE_VALF);
 }
 
+TEST(SessionMessages, OutlierNeedsHealthyPeer) {
+  const auto bad = gradient_report(8, NAN);
+  const auto good = gradient_report(8, 3);
+  EXPECT_EQ(status_of({good, gradient_report(8, 1e9f), good}).value().outlier, PeerId{1});
+  EXPECT_EQ(status_of({bad, bad, good}).value().outlier, PeerId{1});
+  EXPECT_FALSE(status_of({bad, bad}).value().outlier);
+  EXPECT_FALSE(status_of({good, gradient_report(8, 300)}).value().outlier);
+}
+
 TEST(SessionMessages, DifferentGradientTypesFallBackToFp32) {
   const Bounds bounds{0, 2, 5, 8};
   const auto mixed = gradient_report(8, 0, bounds);

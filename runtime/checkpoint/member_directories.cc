@@ -5,7 +5,7 @@
 #include <algorithm>
 #include <filesystem>
 
-#include "base/environment.h"
+#include "base/input_limits.h"
 #include "base/message.h"
 #include "base/text.h"
 #include "runtime/checkpoint/checkpoint.pb.h"
@@ -20,7 +20,7 @@ constexpr std::string_view kDirectoryTopic = "checkpoint-directory";
 // empty, which would stand for an absent peer.
 std::string comparable_path(const std::string& directory) {
   if (directory.empty()) return "no directory";
-  if (process_environment().contains(kInvitedVariable)) return "a directory";
+  if (has_foreign_members()) return "a directory";
   std::error_code ignored;
   return (std::filesystem::absolute(directory, ignored) / "").lexically_normal().parent_path();
 }
@@ -87,7 +87,8 @@ Result<> MemberDirectories::check_joiner(Group& group, const std::string& direct
                                                      [&](const Manifest& saved) { return saved.run == run; });
   };
   std::error_code absent;
-  const bool matches = own == expected || std::filesystem::equivalent(own, expected, absent);
+  const bool matches =
+      own == expected || (!has_foreign_members() && std::filesystem::equivalent(own, expected, absent));
   // A new rank may have a directory of its own if the members do, or if this run has saved there before.
   const auto may_differ = [&] {
     return is_new && (!std::ranges::all_of(paths_, is_expected) || has_checkpoints());

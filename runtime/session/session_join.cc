@@ -10,6 +10,7 @@
 #include <set>
 #include <thread>
 
+#include "base/input_limits.h"
 #include "base/interfaces.h"
 #include "base/version.h"
 #include "kernels/cuda/cuda.h"
@@ -387,7 +388,9 @@ Result<TcpOptions> tcp_options(const ControlOptions& control, const std::string&
                     .port = static_cast<std::uint16_t>(has_port ? port : 0),
                     .shared_port = shared ? control.data_port : nullptr,
                     .dialer = control.data_port,
-                    .timeout = timeout};
+                    .timeout = timeout,
+                    // A member that claimed to be on this host could name the memory of any of its processes.
+                    .use_shared_memory = !has_foreign_members()};
 }
 
 // Creates world.fabric and, if `auto` has a choice, world.preferred_fabric.

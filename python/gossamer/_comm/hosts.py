@@ -17,7 +17,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from .._core import Group, HostProcess, Options
+from .._core import Group, HostProcess, Options, has_foreign_members
 from .local_group import NodeCollectives, machine_identity
 from .node import NodeAssignment, has_process_group
 from .parameters import trainable_parameters
@@ -56,6 +56,8 @@ class HostGrouping:
             )
             discovery = options.discover_hosts(size, world_size, own.serialize())
             self._obstacle, self._per_host = discovery.obstacle, discovery.local_world_size
+            if has_foreign_members():
+                return  # one that claimed to be on this host would choose a local port for us to connect to
             processes = [HostProcess.parse(message) for message in discovery.messages]
             ranks_by_host: dict[str, list[int]] = {}
             for rank, process in enumerate(processes):

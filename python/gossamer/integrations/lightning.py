@@ -476,7 +476,8 @@ class GossipStrategy(DDPStrategy):
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
         """Collective: saves the per-peer state and then the checkpoint that refers to it."""
         gossip, version = self._running, None
-        if gossip and gossip.saves_peer_state and "optimizer_states" in checkpoint:
+        # A standalone member is a Lightning job of its own, and must not take a path from another one.
+        if gossip and not gossip.standalone and gossip.saves_peer_state and "optimizer_states" in checkpoint:
             # With a unique name, a crash while overwriting last.ckpt leaves the old pair of files intact.
             filepath, version = gossip.broadcast((os.fspath(filepath), uuid.uuid4().hex))
             if "://" in filepath:

@@ -8,6 +8,7 @@
 #include <filesystem>
 #include <utility>
 
+#include "base/input_limits.h"
 #include "base/text.h"
 #include "gossip/algorithms.h"
 #include "runtime/config/composition.h"
@@ -116,6 +117,9 @@ Result<> Reporter::share_directory(ExchangeSession& session,
   GOSSAMER_TRY(receive_directory(session));
   if (setup_.own_out) {
     std::filesystem::path own = *setup_.own_out;
+    if (own.empty() && has_foreign_members()) {  // the received name could be that of another job here
+      GOSSAMER_TRY_ASSIGN(own, choose());
+    }
     if (own.empty()) own = "out" / std::filesystem::path(setup_.out).filename();
     setup_.out = std::filesystem::absolute(own).string();
   }

@@ -47,7 +47,8 @@ struct ReporterSetup {
   std::function<Result<>()> on_wait;  // optional; called periodically while the session blocks
   MakeObservers observe = {};         // optional; called when this peer becomes the aggregator
   // For hosts whose paths differ from those of rank 0: the directory to use instead of the one that
-  // Reporter::share_directory() receives. An empty string selects a directory of the same name in out/.
+  // Reporter::share_directory() receives. An empty string selects a directory of the same name in out/,
+  // except in an invited job, where each member chooses as rank 0 does.
   std::optional<std::string> own_out = {};
 };
 

@@ -4,8 +4,10 @@ import itertools
 import json
 import multiprocessing
 import os
+import re
 import signal
 import time
+import types
 import warnings
 from pathlib import Path
 
@@ -65,7 +67,7 @@ class Model(lightning.LightningModule):
         return [self.optimizer], [{"scheduler": self.scheduler, "interval": "step"}]
 
 
-def with_trainer(model, data=SAMPLES, callbacks=None, **options):
+def with_trainer(model, data=SAMPLES, callbacks=None, processor=None, **options):
     options = {"max_steps": STEPS, "save_strategy": "no", **options}
     arguments = TrainingArguments(
         "out", use_cpu=True, eval_strategy="steps", eval_steps=EVALUATE_EVERY, disable_tqdm=True, **options
@@ -77,6 +79,7 @@ def with_trainer(model, data=SAMPLES, callbacks=None, **options):
         eval_dataset=SAMPLES[:1],
         optimizers=(model.optimizer, model.scheduler),
         callbacks=callbacks,
+        processing_class=processor,
         gossip=SETTINGS,
     )
     return model.owner.train()
@@ -555,3 +558,30 @@ def test_finished_trainer_job_keeps_its_results(tmp_path, monkeypatch):
     assert run_job(4) == results
     run_job(6, saves=False)  # as if it were killed after its last checkpoint
     assert run_job(6)["trainer_state.json"]["global_step"] == 6
+
+
+def test_lightning_member_saves_to_its_own_path(tmp_path, monkeypatch):
+    class Saver(lightning.Callback):
+        def on_train_batch_end(self, trainer, *_):
+            trainer.save_checkpoint(f"member-{trainer.strategy.gossip.rank}.ckpt")
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delitem(SETTINGS, "membership")
+    gossamer.launch(lambda: run_member(with_lightning, {}, max_steps=2, callbacks=[Saver()]), 2)
+    assert sorted(path.name for path in Path().glob("member-*")) == ["member-0.ckpt", "member-1.ckpt"]
+
+
+def test_member_with_another_tokenizer_is_named(tmp_path, monkeypatch):
+    def run():
+        vocabulary = [{"a": 0, "b": 1}, {"b": 1, "a": 0}, {"a": 1, "b": 0}][int(os.environ["RANK"])]
+        tokenizer = types.SimpleNamespace(get_vocab=lambda: vocabulary)
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            run_member(with_trainer, {}, processor=types.SimpleNamespace(tokenizer=tokenizer), max_steps=25)
+        return re.findall(
+            r"peer (\d) \(.+\) has another tokenizer", "\n".join(str(w.message) for w in caught)
+        )
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setitem(SETTINGS, "membership", {"mode": "elastic"})
+    assert gossamer.launch(run, 3) == [["2"], [], ["0"]]

@@ -180,6 +180,7 @@ class GossipTrainer(Trainer):
         remedy = "increase timeouts.stop" if self.config.checkpointer else "configure a checkpointer"
         gossip.keep_weights_on_stop(self.config.dump_folder, remedy)
         gossip.attach(self.engine.optim.optimizers)
+        gossip.compare_tokenizer(self.tokenizer)
         return gossip
 
     def _divide_data(self, gossip: FrameworkGossip) -> None:

@@ -480,6 +480,11 @@ class _RunCallback(TrainerCallback):
             remedy = "increase timeouts.stop" if trainer._job else "set save_strategy in TrainingArguments"
             gossip.keep_weights_on_stop(args.output_dir, remedy)
         gossip.attach(objects["optimizer"])
+        processor = trainer.processing_class
+        if isinstance(processor, transformers.PreTrainedTokenizerBase):
+            gossip.compare_tokenizer(processor)
+        else:  # a multimodal processor has one, as do the collators that pad
+            gossip.compare_tokenizer(getattr(processor or trainer.data_collator, "tokenizer", None))
         gossip.register_scaler(trainer.accelerator.scaler, [objects["lr_scheduler"]])
         shares_steps = can_share_steps(trainer, gossip, objects["train_dataloader"])
         if shares_steps:

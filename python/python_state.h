@@ -141,7 +141,7 @@ class PythonState final : public TrainingState {
     release_loaded_ = state.release;
     auto result = call_python([&] {
       provider_.attr("import_state")(nb::bytes(state.metadata.data(), state.metadata.size()), source,
-                                     state.reset_momentum, state.omitted, state.is_outline);
+                                     state.reset_momentum, state.omitted, state.is_outline, state.is_foreign);
     });
     loading_.clear();
     release_loaded_ = {};

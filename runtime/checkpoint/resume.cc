@@ -9,6 +9,7 @@
 #include <set>
 #include <sstream>
 
+#include "base/input_limits.h"
 #include "base/message.h"
 #include "kernels/device/convert_kernels.h"
 #include "runtime/checkpoint/checkpoint.pb.h"
@@ -190,6 +191,7 @@ class StartReader {
       GOSSAMER_TRY(transfer(start.source, needs_it ? &point.file : nullptr));
     }
     point.state = point.file.state();
+    point.state.is_foreign = point.own.receives && has_foreign_members();
     const bool saved_local_momentum =
         !exchanged_gradients(point.manifest) && point.own.step > point.manifest.exact_steps;
     point.state.reset_momentum =
@@ -243,6 +245,7 @@ class StartReader {
         return fail(
             Errc::corrupt,
             fmt::format("peer {} announced a tensor that is larger than its checkpoint", source.reader));
+      GOSSAMER_TRY(check_announced_size(list->sizes(i), fmt::format("a tensor of peer {}", source.reader)));
       const std::span<std::byte> copy = point->buffers.emplace_back(list->sizes(i)).span();
       if (is_reader) std::ranges::copy(values[name], copy.begin());
       for (std::size_t begin = 0; begin < copy.size(); begin += kAverageChunk) {
@@ -261,6 +264,12 @@ class StartReader {
   Result<> transfer(const SavedReplica& donor, StateFile* target) {
     const std::size_t size = entry_of(donor).size;
     const auto file = files_.find(donor.id);
+    // The manifest may have come from another peer since the file was verified.
+    if (file != files_.end() && file->second.bytes().size() != size)
+      return fail(Errc::corrupt,
+                  fmt::format("the peers disagree about the size of {}", entry_of(donor).name));
+    if (target)
+      GOSSAMER_TRY(check_announced_size(size, fmt::format("the checkpoint of peer {}", donor.reader)));
     const auto copy = std::make_shared<AlignedBuffer<std::byte>>(target ? size : 0);
     std::vector<std::byte> chunk;
     TransferTracker::Scope progress(peers_.transfer_tracker(), "copying a checkpoint", size);

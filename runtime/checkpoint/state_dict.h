@@ -47,6 +47,9 @@ struct StateDict {
   // Whether this state is only for a dry run. The loader keeps its own values of the omitted tensors, and
   // the model is still its own too. A complete state follows.
   bool is_outline = false;
+  // Whether another member of an invited job has sent this state. None of it may then reach code that trusts
+  // its input, such as a data loader, whatever the state says about its origin.
+  bool is_foreign = false;
 };
 
 }  // namespace gossamer

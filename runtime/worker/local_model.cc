@@ -2,6 +2,7 @@
 
 #include <utility>
 
+#include "base/input_limits.h"
 #include "kernels/cuda/cuda.h"
 #include "runtime/checkpoint/state_file.h"
 #include "runtime/node/node.h"
@@ -46,13 +47,13 @@ Result<> LocalModel::check_state() {
 
 Result<> LocalModel::check_weights_and_state() {
   GOSSAMER_TRY(connection_.session().model_guard().check(slice()));
-  return check_state();
+  return connection_.session().model_guard().name_cause(check_state());
 }
 
 Result<> LocalModel::check_recent_state() {
   if (has_pending_state()) return {};
   GOSSAMER_TRY_ASSIGN(const auto magnitudes, state_->measure_recent());
-  return guard_.check(magnitudes, life_.steps());
+  return connection_.session().model_guard().name_cause(guard_.check(magnitudes, life_.steps()));
 }
 
 Result<> LocalModel::accept_state() {
@@ -87,6 +88,7 @@ Result<> LocalModel::load_pending_state() {
   GOSSAMER_TRY_ASSIGN(widened, widen_moments(state, received->rounded_tensors));
   state.omitted = received->omitted_tensors;
   state.is_outline = received->is_outline;
+  state.is_foreign = has_foreign_members();
   state.reset_momentum = received->has_local_momentum;
   return state_->load(state, StateSource::peer);
 }

@@ -222,6 +222,21 @@ def test_resumes_with_another_number_of_processes_per_node(mode):
 
 
 @pytest.mark.long
+def test_invited_nodes_keep_their_data_positions_to_themselves(monkeypatch):
+    def resume():
+        config = recipe("out")
+        config.checkpointer.load_step = SAVED_STEP
+        return train(config)
+
+    monkeypatch.setenv("GOSSAMER_INVITED", "1")
+    runs = on_nodes(lambda: train(recipe("out")), size=1)
+    keys = Path(f"out/checkpoint/step-{SAVED_STEP}/.metadata").read_bytes()
+    assert b"dp_rank_0" in keys and b"dp_rank_1" not in keys
+    for run, resumed in zip(runs, on_nodes(resume, size=1), strict=True):
+        assert_close(resumed.batches[SAVED_STEP + 1], run.batches[SAVED_STEP + 1], atol=0)
+
+
+@pytest.mark.long
 def test_checkpoints_are_interchangeable_with_those_of_hsdp():
     on_nodes(lambda: train(recipe("gossip")))
     references = gossamer.launch(lambda: train(with_hsdp(continued("hsdp", "gossip"))), 4)

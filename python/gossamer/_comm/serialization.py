@@ -2,10 +2,13 @@
 
 import base64
 import collections
+import contextlib
 import copy
 import json
+import math
 import pathlib
-from collections.abc import Callable, Mapping
+import sys
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import numpy
@@ -14,7 +17,7 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
-from .._runtime.classes import loaded_class
+from .._core import ErrorCode, check_announced_size, check_json_depth
 from .._runtime.errors import ConfigError, Error
 from .tensors import as_bytes, is_opaque, is_sharded, local
 
@@ -25,7 +28,45 @@ _MAPPINGS: dict[str, Any] = {
     "dict": dict,
 }
 _DTYPES = {str(value): value for value in vars(torch).values() if isinstance(value, torch.dtype)}
+# A view of plain bytes with one of these types lacks a quantizer, which crashes PyTorch.
+_QUANTIZED = {torch.qint8, torch.quint8, torch.qint32, torch.quint4x2, torch.quint2x4}
 _SPARSE_LAYOUTS = {str(layout): layout for layout in (torch.sparse_coo, torch.sparse_csr, torch.sparse_csc)}
+
+
+class MalformedError(Error):
+    """Data from a peer or a file is not what this module writes."""
+
+    code = ErrorCode.CORRUPT
+
+
+@contextlib.contextmanager
+def _rejecting_malformed() -> Iterator[None]:
+    """The libraries that validate the data raise many kinds of exceptions."""
+    try:
+        yield
+    except (Error, MemoryError, torch.OutOfMemoryError):
+        raise
+    except Exception as error:
+        raise MalformedError(f"the data is corrupt or from a newer version: {error!s:.200}") from None
+
+
+def to_json(node: Any) -> bytes:
+    """Serializes results of ``encode()``. Raises ConfigError if ``from_json()`` would reject them."""
+    text = json.dumps(node).encode()
+    try:
+        check_json_depth(text)
+    except Error as error:
+        raise ConfigError(f"cannot serialize a value, because {error}; flatten it") from None
+    return text
+
+
+def from_json(text: bytes) -> Any:
+    """Reverses ``to_json()``. Raises MalformedError for anything else."""
+    try:
+        check_json_depth(text)
+        return json.loads(text.decode())  # given bytes, it would also accept UTF-16
+    except (Error, ValueError) as error:
+        raise MalformedError(f"the data is corrupt: {error}") from None
 
 
 def encode(value: Any, path: str, tensors: dict[str, Tensor]) -> Any:
@@ -87,57 +128,98 @@ def encode(value: Any, path: str, tensors: dict[str, Tensor]) -> Any:
     )
 
 
-def decode(node: Any, read: Callable[[str], Tensor | None], devices: Mapping[str, torch.device]) -> Any:
-    """Reverses ``encode()``.
+class Decoder:
+    """Reverses ``encode()`` for the values of one message or state, which may be hostile.
 
     Args:
-        node: The encoded value.
         read: Returns the bytes of a named tensor, on the CPU, or None for a tensor of zeros.
-        devices: Where tensors go, by the type of their original device. All others stay on the CPU.
     """
-    match node:
-        case None | bool() | int() | float() | str():
-            return node
-        case ["tensor", name, dtype, shape, origin] if dtype in _DTYPES:
-            device = devices.get(origin, "cpu")
-            if 0 in shape:
-                return torch.empty(shape, dtype=_DTYPES[dtype], device=device)
-            data = read(name)
-            if data is None:
-                return torch.zeros(shape, dtype=_DTYPES[dtype], device=device)
-            return data.view(_DTYPES[dtype]).view(shape).to(device)
-        case ["sparse", layout, parts] if layout in _SPARSE_LAYOUTS:
-            indices, values, shape = decode(parts, read, devices)
-            coo = torch.sparse_coo_tensor(indices, values, shape, check_invariants=True).coalesce()
-            return coo.to_sparse(layout=_SPARSE_LAYOUTS[layout])
-        case ["subclass", kind, parts]:
-            subclass = _tensor_subclass(kind)
-            if not subclass:
-                raise Error(
-                    f"the saved state contains a tensor of type {kind}; import its module before loading"
+
+    def __init__(self, read: Callable[[str], Tensor | None]) -> None:
+        self._read = read
+        self._used_names: set[str] = set()
+
+    def decode(self, node: Any, devices: Mapping[str, torch.device]) -> Any:
+        """Returns the value.
+
+        Args:
+            node: The encoded value.
+            devices: Where tensors go, by the type of their original device. All others stay on the CPU.
+
+        Raises:
+            Error: The value is malformed, exceeds the available memory, or needs a module to be imported.
+        """
+        with _rejecting_malformed():
+            return self._value(node, devices)
+
+    def _value(self, node: Any, devices: Mapping[str, torch.device]) -> Any:
+        match node:
+            case None | bool() | int() | float() | str():
+                return node
+            case ["tensor", str(name), dtype, list(shape), origin]:
+                device = devices.get(origin, torch.device("cpu"))
+                return self._tensor(name, _DTYPES[dtype], torch.Size(shape), device)
+            case ["sparse", layout, parts]:
+                indices, values, shape = self._value(parts, devices)
+                return _sparse_tensor(indices, values, torch.Size(shape), _SPARSE_LAYOUTS[layout])
+            case ["subclass", str(kind), parts]:
+                subclass = _tensor_subclass(kind)
+                if not subclass:
+                    raise Error(
+                        f"the saved state contains a tensor of type {kind}; import its module before loading"
+                    )
+                inner, context, shape, stride = self._value(parts, devices)
+                return subclass.__tensor_unflatten__(inner, context, torch.Size(shape), stride)
+            case ["ndarray", tensor]:
+                return self._value(tensor, devices).numpy()
+            case ["bytes", text]:
+                return base64.b64decode(text)
+            case ["dtype", name]:
+                return _DTYPES[name]
+            case ["path", text]:
+                return pathlib.Path(text)
+            case [kind, list(items)] if kind in _MAPPINGS:
+                return _MAPPINGS[kind](
+                    {self._value(key, devices): self._value(value, devices) for key, value in items}
                 )
-            inner, context, shape, stride = decode(parts, read, devices)
-            return subclass.__tensor_unflatten__(inner, context, torch.Size(shape), stride)
-        case ["ndarray", tensor]:
-            return decode(tensor, read, devices).numpy()
-        case ["bytes", text]:
-            return base64.b64decode(text)
-        case ["dtype", name] if name in _DTYPES:
-            return _DTYPES[name]
-        case ["path", text]:
-            return pathlib.Path(text)
-        case [kind, items] if kind in _MAPPINGS:
-            return _MAPPINGS[kind](
-                {decode(key, read, devices): decode(value, read, devices) for key, value in items}
-            )
-        case [kind, items] if kind in _SEQUENCES:
-            return _SEQUENCES[kind](decode(item, read, devices) for item in items)
-    raise Error(f"the saved state is corrupt or from a newer version: unknown entry {node!r:.80}")
+            case [kind, list(items)] if kind in _SEQUENCES:
+                return _SEQUENCES[kind](self._value(item, devices) for item in items)
+        raise ValueError(f"unknown entry {node!r:.80}")
+
+    def _tensor(self, name: str, dtype: torch.dtype, shape: torch.Size, device: torch.device) -> Tensor:
+        if dtype in _QUANTIZED or any(length < 0 for length in shape):
+            raise ValueError(f"tensor '{name}' has an invalid type or shape")
+        if 0 in shape:
+            return torch.empty(shape, dtype=dtype, device=device)
+        if name in self._used_names:  # each use makes a copy, so a short list could fill the memory
+            raise ValueError(f"tensor '{name}' appears twice")
+        self._used_names.add(name)
+        data = self._read(name)
+        if data is not None:
+            return data.view(dtype).view(shape).to(device)
+        if device.type == "cpu":
+            check_announced_size(math.prod(shape) * dtype.itemsize, f"tensor '{name}'")
+        return torch.zeros(shape, dtype=dtype, device=device)
+
+
+def _sparse_tensor(indices: Any, values: Any, shape: torch.Size, layout: torch.layout) -> Tensor:
+    if any(type(part) is not Tensor or part.layout != torch.strided for part in (indices, values)):
+        raise ValueError("the parts of a sparse tensor must be dense")
+    # Without elements, the indices could announce any number of entries.
+    if indices.numel() == 0 and len(values) > 1:
+        raise ValueError("a sparse tensor has no indices")
+    if layout != torch.sparse_coo:  # it has an offset for each row or column, even for the empty ones
+        lines = shape[0] if layout == torch.sparse_csr else shape[1]
+        check_announced_size(lines * torch.int64.itemsize, "a sparse tensor")
+    coo = torch.sparse_coo_tensor(indices, values, shape, check_invariants=True).coalesce()
+    return coo.to_sparse(layout=layout)
 
 
 def _tensor_subclass(path: str) -> Any:
     """Returns the class if the script has imported it, and PyTorch can rebuild it from its inner tensors."""
-    kind = loaded_class(path)
+    module, _, name = path.rpartition(".")
+    # With getattr(), the data could make a lazy module import code.
+    kind = getattr(sys.modules.get(module), "__dict__", {}).get(name)
     is_tensor = isinstance(kind, type) and issubclass(kind, Tensor)
     if is_tensor and hasattr(kind, "__tensor_unflatten__"):
         return kind
@@ -147,7 +229,7 @@ def _tensor_subclass(path: str) -> Any:
 def dumps(value: Any) -> bytes:
     """Serializes a value for a collective."""
     tensors: dict[str, Tensor] = {}
-    header = json.dumps(encode(value, "value", tensors)).encode()
+    header = to_json(encode(value, "value", tensors))
     data = {name: as_bytes(tensor).to("cpu", copy=True) for name, tensor in tensors.items() if tensor.numel()}
     message = header + b"\n"  # JSON escapes any other line break
     if data:
@@ -156,12 +238,13 @@ def dumps(value: Any) -> bytes:
 
 
 def loads(message: bytes) -> Any:
-    """Reverses ``dumps()``. Tensors are returned on the CPU."""
+    """Reverses ``dumps()``. Tensors are returned on the CPU. Raises Error as ``Decoder.decode()`` does."""
     header, _, data = message.partition(b"\n")
     tensors = {}
     if data:
-        tensors = safetensors.torch.load(data)
-    return decode(json.loads(header), lambda name: tensors[name].clone(), {})
+        with _rejecting_malformed():
+            tensors = safetensors.torch.load(data)
+    return Decoder(lambda name: tensors[name].clone()).decode(from_json(header), {})
 
 
 def deep_copy(value: Any) -> Any:

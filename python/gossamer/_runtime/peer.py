@@ -136,13 +136,20 @@ class StateProvider(Protocol):
         """
 
     def import_state(
-        self, metadata: bytes, source: StateSource, reset_momentum: bool, omitted: list[str], is_outline: bool
+        self,
+        metadata: bytes,
+        source: StateSource,
+        reset_momentum: bool,
+        omitted: list[str],
+        is_outline: bool,
+        is_foreign: bool,
     ) -> None:
         """Loads saved state, whose tensors ``Checkpointer.read_tensor()`` returns.
 
         ``reset_momentum`` says that the optimizers' momentum is another peer's, and should start from zero.
         ``omitted`` names the tensors that were left out, because they are such a momentum, or because the
         state ``is_outline``. That one is only for a dry run, which uses its own values of them.
+        ``is_foreign`` says that another member of an invited job has sent the state.
         """
 
 

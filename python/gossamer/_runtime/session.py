@@ -22,6 +22,7 @@ from .._core import (
     StateSource,
     TensorRole,
     UpdateRule,
+    check_json_depth,
 )
 from . import rng
 from .errors import ConfigError
@@ -388,10 +389,19 @@ class _State:
         return [("model", "F32", list(self.model.shape))], lambda _: _bytes_of(self.model), {}
 
     def import_state(
-        self, metadata: bytes, source: StateSource, reset_momentum: bool, omitted: list[str], is_outline: bool
+        self,
+        metadata: bytes,
+        source: StateSource,
+        reset_momentum: bool,
+        omitted: list[str],
+        is_outline: bool,
+        is_foreign: bool,
     ) -> None:
         """Restores all arrays, because only the program knows which of them is a momentum."""
-        saved = json.loads(metadata) if metadata.startswith(b"{") else {}
+        saved = {}
+        if metadata.startswith(b"{"):
+            check_json_depth(metadata)
+            saved = json.loads(metadata.decode())
         found = saved.get("arrays", {})
         if source == StateSource.WEIGHTS:
             targets = {"model": self.model}

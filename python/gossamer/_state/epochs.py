@@ -194,15 +194,18 @@ class Epochs:
             "initial": self._initial,
         }
 
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Another process's random and loader state is not loaded, as both would draw the same batches."""
+    def load_state_dict(self, state: Mapping[str, Any], *, own: bool) -> None:
+        """Loads random and loader state only if it is this rank's ``own``.
+
+        Two ranks would otherwise draw the same batches, and a loader may unpickle its state.
+        """
         self._epoch, self._first_step, self._length = state["epoch"], state["first_step"], state["length"]
         self._division, self._offset, self._served = state["division"], state["offset"], None
         self._short_length = state["short_length"]
         if state["process"][1] == self._world_size:
             self._is_at_start = False
         self._random, self._saved_loader, self._digests = {}, {}, {}
-        if state["process"] == [self._rank, self._world_size]:
+        if own and state["process"][1] == self._world_size:
             self._random, self._saved_loader = state["random"], state["loader"]
             self._digests = {count: (pair[0], pair[1]) for count, pair in state["digests"]}
 

@@ -5,15 +5,18 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from torch import Tensor
-from torch.optim import Optimizer
+from torch.optim import SGD, Adagrad, Adam, AdamW, Optimizer
 
-from .._comm.serialization import encode
-from .._comm.tensors import checksum, is_sharded, shard_like
+from .._comm.serialization import MalformedError, encode
+from .._comm.tensors import checksum, is_sharded, local, shard_like
 from .._optim.hyperparameters import warn_about_replaced
 from .._optim.moments import reset_momentum
 from .._optim.optimizer_set import OptimizerSet
-from .._optim.optimizers import parameters_of
+from .._optim.optimizers import is_built_in, nested_optimizers, parameters_of
 from .._runtime.errors import ConfigError
+
+# The state of PyTorch's fused optimizers that has one element per weight.
+_FUSED_STATE = {"exp_avg", "exp_avg_sq", "max_exp_avg_sq", "momentum_buffer", "sum"}
 
 
 class OptimizerStates:
@@ -87,6 +90,8 @@ class OptimizerStates:
             self._optimizers.stepped.add(optimizer)
         if "state_dict" in entry:
             optimizer.load_state_dict(_restore_shards(optimizer, entry["state_dict"], entry["shards"]))
+            for part in nested_optimizers(optimizer):
+                _check_shapes(part)
         else:  # see keep_only_groups()
             for group, saved in zip(optimizer.param_groups, entry["param_groups"], strict=False):
                 group.update(_copy_values(saved))
@@ -129,6 +134,22 @@ def state_checksums(optimizer: Optimizer) -> list[int]:
     for group in optimizer.param_groups:
         hyperparameters.update(value.data_ptr() for value in group.values() if isinstance(value, Tensor))
     return [checksum(tensor) for tensor in tensors.values() if tensor.data_ptr() not in hyperparameters]
+
+
+def _check_shapes(optimizer: Optimizer) -> None:
+    """Loaded state can select PyTorch's fused kernels, which write past the end of a tensor that is short."""
+    if not (isinstance(optimizer, SGD | Adagrad | Adam | AdamW) and is_built_in(optimizer)):
+        return
+    for parameter in parameters_of(optimizer):
+        state = optimizer.state.get(parameter, {})
+        for key in state.keys() & _FUSED_STATE:
+            if isinstance(state[key], Tensor) and local(state[key]).shape != local(parameter).shape:
+                optimizer.state.clear()
+                raise MalformedError(
+                    f"the loaded '{key}' of {type(optimizer).__name__} has the shape {list(state[key].shape)}"
+                    f", but its parameter has {list(parameter.shape)}; pass the same parameters, in the same "
+                    "order, as the process that saved it"
+                )
 
 
 def _copy_values(group: Mapping[str, Any]) -> dict[str, Any]:

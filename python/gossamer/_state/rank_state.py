@@ -6,10 +6,9 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
-from safetensors import SafetensorError
 from torch import nn
 
-from .._comm.serialization import dumps, loads
+from .._comm.serialization import MalformedError, dumps, loads
 
 
 def is_loader(value: object) -> bool:
@@ -44,6 +43,6 @@ class RankFile:
         """Returns the step and the states by name. There are none without an intact file of this run."""
         try:
             step, states = loads(self._path.read_bytes())[self._run]
-        except (OSError, ValueError, KeyError, SafetensorError):
+        except (OSError, ValueError, KeyError, MalformedError):
             return 0, {}
         return step, states

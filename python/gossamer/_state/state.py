@@ -1,7 +1,6 @@
 """Collects and restores a process's training state. The C++ worker owns the checkpoint files and protocol."""
 
 import contextlib
-import json
 import math
 import warnings
 import weakref
@@ -16,7 +15,7 @@ from torch.utils.data import DataLoader
 
 from .._comm.communicator import Communicator
 from .._comm.measures import measure_magnitudes
-from .._comm.serialization import decode, deep_copy, encode
+from .._comm.serialization import Decoder, MalformedError, deep_copy, encode, from_json, to_json
 from .._comm.tensors import (
     as_bytes,
     checksum,
@@ -31,7 +30,7 @@ from .._optim.moments import known_moments, known_momentum
 from .._optim.optimizer_set import OptimizerSet
 from .._optim.schedulers import SchedulerSync
 from .._runtime import rng
-from .._runtime.errors import ConfigError
+from .._runtime.errors import ConfigError, printable
 from .epochs import Epochs
 from .optimizer_state import OptimizerStates, keep_only_groups, state_checksums
 from .rank_state import RankFile, is_loader
@@ -84,6 +83,7 @@ class TrainingState:
 
     Saved state whose owner is not yet known is kept until that owner is attached or registered. A registered
     object belongs to the job, so that any peer's copy will do, or to this rank, which never loads another's.
+    A pending state whose name is in ``_of_rank`` has always come from this rank, whatever other peers claim.
 
     Attributes:
         user_values: The keyword arguments of the last ``save()``, or those that were loaded.
@@ -152,9 +152,13 @@ class TrainingState:
             encode(value.state_dict(), name, {})  # fail now rather than at the first checkpoint
             self._schedulers.check(name, value, of_rank=owner == "rank")
         for name, value in objects.items():
-            self._of_rank.discard(name)
             if owner == "rank" or (owner is None and is_loader(value)):
+                if name not in self._of_rank and name in self._pending_objects:  # any peer may have sent it
+                    del self._pending_objects[name]
+                    self._awaited.add(name)
                 self._of_rank.add(name)
+            else:
+                self._of_rank.discard(name)
         self._objects.update(objects)
         self.catch_up()
 
@@ -265,7 +269,7 @@ class TrainingState:
     def end_step(self) -> None:
         if self._awaited:
             warnings.warn(
-                f"rank {self._comm.rank} has no state of its own for {', '.join(sorted(self._awaited))}, "
+                f"rank {self._comm.rank} has no state of its own for {_listed(self._awaited)}, "
                 "which began anew; give each rank a checkpoint directory that outlasts a restart",
                 stacklevel=2,
             )
@@ -372,21 +376,36 @@ class TrainingState:
                     "now; load the same base model before resuming"
                 )
 
-    def restore(self, state: Mapping[str, Any], source: StateSource, read: Callable[[Any], Tensor]) -> None:
-        """Loads validated state. ``read`` maps an entry of ``state["model"]`` to its tensor."""
+    def restore(
+        self,
+        state: Mapping[str, Any],
+        source: StateSource,
+        read: Callable[[Any], Tensor],
+        is_foreign: bool = False,
+    ) -> None:
+        """Loads validated state.
+
+        Args:
+            state: The result of ``collect()``.
+            source: How the worker has obtained it.
+            read: Maps an entry of ``state["model"]`` to its tensor.
+            is_foreign: Whether another member of an invited job has sent it.
+        """
         with self._replica.in_training_mode(always=True):
             self._restore_model(state["model"], source, read)
         if source != StateSource.PEER:  # a rejoining peer's worker has received the parameters itself
             self._comm.push_model()
-        for name, module in self._stateful_modules().items():
-            module.set_extra_state(state["modules"][name])
+        self._restore_extra_states(state["modules"], is_foreign)
         if source == StateSource.WEIGHTS:  # start_from() begins a new run
             return
 
         self._optimizer_states.pending = dict(state["optimizers"])
-        self._take_objects(state, source)
+        saved_rank, self._saved_processes = state["epochs"]["process"]
+        is_of_rank = source != StateSource.PEER and not is_foreign and saved_rank == self._comm.rank
+        self._resumed_step = None if source == StateSource.PEER else int(state["schedulers"]["step"])
+        self._take_objects(state, is_of_rank)
         self._optimizers.stepped.clear()
-        self.epochs.load_state_dict(state["epochs"])
+        self.epochs.load_state_dict(state["epochs"], own=is_of_rank)
         # If the script has yet to end an older epoch, its end-of-epoch code would advance the new state.
         if not self.epochs.is_leaving_epoch:
             self._load_pending()
@@ -406,22 +425,35 @@ class TrainingState:
             self._random_in_loop = state["rng"]
         self._schedulers.load_state_dict(state["schedulers"], state["objects"])
 
-    def _take_objects(self, state: Mapping[str, Any], source: StateSource) -> None:
-        """Makes the objects' states pending, except for those that belong to another rank."""
-        saved_rank, self._saved_processes = state["epochs"]["process"]
-        self._resumed_step = None if source == StateSource.PEER else state["schedulers"]["step"]
-        self._of_rank.update(state["of_rank"] - self._objects.keys())
-        earlier, self._pending_objects = self._pending_objects, dict(state["objects"])
-        if source == StateSource.PEER or saved_rank != self._comm.rank:
-            for name in self._of_rank:
-                self._pending_objects.pop(name, None)
-                if name in earlier:
-                    self._pending_objects[name] = earlier[name]
-            self._pending_objects.update(self._before_dry_run)
+    def _restore_extra_states(self, states: Mapping[str, Any], is_foreign: bool) -> None:
+        modules = self._stateful_modules()
+        if not is_foreign:
+            for name, module in modules.items():
+                module.set_extra_state(states[name])
+        elif modules:
+            warnings.warn(
+                f"{_listed({type(module).__name__ for module in modules.values()})} keeps its own extra "
+                "state, because set_extra_state() may unpickle what another machine sends; to share that "
+                "state, store it in buffers or pass it to register_state()",
+                stacklevel=2,
+            )
+
+    def _take_objects(self, state: Mapping[str, Any], is_of_rank: bool) -> None:
+        """Makes the objects' states pending. Those of this rank must have been saved by it, as its own."""
+        saved, saved_of_rank = dict(state["objects"]), set(state["of_rank"])
+        if is_of_rank:
+            own = {name: saved[name] for name in saved_of_rank & saved.keys()}
+            self._awaited |= (self._of_rank & saved.keys()) - saved_of_rank
+        else:
+            own = {name: value for name, value in self._pending_objects.items() if name in self._of_rank}
+            own.update(self._before_dry_run)
             self._before_dry_run = {}
             if not self._has_rank_state:
-                self._awaited = set(state["of_rank"])
+                self._awaited = saved_of_rank | (self._of_rank & saved.keys())
                 self._awaits_epochs = self._elastic
+        self._of_rank.update(saved_of_rank - self._objects.keys())
+        self._pending_objects = {name: value for name, value in saved.items() if name not in self._of_rank}
+        self._pending_objects.update(own)
         self._has_rank_state = True
 
     def _warn_about_missing(self, state: Mapping[str, Any]) -> None:
@@ -533,7 +565,7 @@ class TrainingState:
                 role = TensorRole.TRAINED
             if tensor.numel():
                 entries.append(self._entry(name, tensor, name in in_model, role))
-        return json.dumps(saved).encode(), entries
+        return to_json(saved), entries
 
     def _entry(self, name: str, tensor: Tensor, in_model: bool, role: TensorRole) -> _Entry:
         data = as_bytes(tensor)
@@ -544,7 +576,13 @@ class TrainingState:
         return name, _SAFETENSORS_DTYPES[tensor.dtype], list(tensor.shape), data, in_model, role
 
     def import_state(
-        self, metadata: bytes, source: StateSource, reset_momentum: bool, omitted: list[str], is_outline: bool
+        self,
+        metadata: bytes,
+        source: StateSource,
+        reset_momentum: bool,
+        omitted: list[str],
+        is_outline: bool,
+        is_foreign: bool,
     ) -> None:
         """Called by the worker with the result of ``export_state()``."""
         absent = set(omitted)
@@ -554,14 +592,17 @@ class TrainingState:
                 return None
             return torch.frombuffer(self._checkpointer.read_tensor(name), dtype=torch.uint8).clone()
 
+        decoder = Decoder(read_bytes)
         if source == StateSource.PEER:
             self._replica.copies.stop_following()
             self._optimizer_states.discard()
         try:
-            saved = json.loads(metadata)
+            saved = from_json(metadata)
             devices = self._devices_for(saved["device"])
-            state = {**decode(saved["state"], read_bytes, devices), "model": saved["model"]}
-        except (ValueError, KeyError, TypeError) as error:
+            state = {**decoder.decode(saved["state"], devices), "model": saved["model"]}
+        except (MalformedError, KeyError, TypeError) as error:
+            if source == StateSource.PEER:
+                raise MalformedError(f"cannot load the state that a peer has sent: {error}") from error
             raise ConfigError(
                 "the checkpoint was not written by Gossip.save(); use another directory"
             ) from error
@@ -573,7 +614,7 @@ class TrainingState:
             for entry in state["optimizers"].values():
                 entry["reset_momentum"] = True
         # Model tensors are read one at a time, so there is never a second copy of the model.
-        self.restore(state, source, lambda entry: decode(entry, read_bytes, {}))
+        self.restore(state, source, lambda entry: decoder.decode(entry, {}), is_foreign)
 
     def _devices_for(self, saved_with: str) -> dict[str, torch.device]:
         """Tensors that were on the model's accelerator follow the model, whose device may have changed."""
@@ -629,8 +670,8 @@ class TrainingState:
         """Warns if loaded state never found its owner."""
         if unused := [*self._optimizer_states.pending, *self._pending_objects]:
             warnings.warn(
-                f"the saved state of {', '.join(unused)} has not been restored; use the same optimizers and "
-                "register_state() calls as the run that saved it",
+                f"the saved state of {printable(', '.join(unused))} has not been restored; use the same "
+                "optimizers and register_state() calls as the run that saved it",
                 stacklevel=2,
             )
 
@@ -702,6 +743,10 @@ class TrainingState:
             if type(module).get_extra_state is not nn.Module.get_extra_state
             and not isinstance(module, torch.jit.ScriptModule)
         }
+
+
+def _listed(names: set[str]) -> str:
+    return printable(", ".join(sorted(names)))
 
 
 def _drop_incomplete(state: dict[str, Any], absent: set[str]) -> None:

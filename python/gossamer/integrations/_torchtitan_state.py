@@ -11,6 +11,7 @@ import torch.distributed.checkpoint as dcp
 from torchtitan.components.checkpointer import DATALOADER
 from torchtitan.tools import filesystem
 
+from .._core import has_foreign_members
 from .._runtime.errors import ConfigError
 from .._runtime.peer import logger
 from .._state.rank_state import RankFile
@@ -35,6 +36,8 @@ class Checkpoints:
 
     A checkpoint has the averaged model, the optimizer state of node 0, and the data positions of all nodes.
     It is therefore what torchtitan would have saved with HSDP, and has the per-peer state in a subdirectory.
+
+    Loaders unpickle their positions, so the members of an invited job keep them on their own disks instead.
 
     Args:
         engine: A ``TrainingEngine`` that has a checkpointer.
@@ -86,7 +89,7 @@ class Checkpoints:
         if not manager._is_resumable_checkpoint(directory):
             directory = manager.initial_load_path
         if DATALOADER not in manager.exclude_from_loading:
-            _load_data_position(loader, directory)
+            _load_data_position(loader, directory, gossip.rank)
         if gossip.elastic:
             gossip.continue_at(step)
         elif set(manager.exclude_from_loading) <= {DATALOADER}:  # it would restore what the others exclude
@@ -119,12 +122,22 @@ class Checkpoints:
     def _gather_data_positions(self) -> None:
         self._manager.states[DATALOADER] = _merge(self._gossip.all_gather(self._loader.state_dict()))
 
+    def _keep_own_data_position(self) -> None:
+        manager, step = self._manager, self._engine.num_completed_steps
+        position = manager.states[DATALOADER] = self._loader.state_dict()
+        if not filesystem.is_remote(manager.folder):
+            file = _position_file(manager._create_checkpoint_id(step), self._gossip.rank)
+            file.write(step, {DATALOADER: position})
+
     def _save(self, waits: bool) -> None:
         gossip, manager, step = self._gossip, self._manager, self._engine.num_completed_steps
         # torchtitan's metadata marks the checkpoint as complete, so it must come last.
         if not filesystem.is_remote(manager.folder):
             gossip.save_peer_state(Path(manager._create_checkpoint_id(step), PEER_STATE))
-        self._gather_data_positions()
+        if has_foreign_members():
+            self._keep_own_data_position()
+        else:
+            self._gather_data_positions()
         interval, manager.interval = manager.interval, 1  # a stop request may come at any step
         try:
             with gossip.averaged_model():
@@ -145,7 +158,10 @@ class Checkpoints:
             return
         positions, files = {}, gossip.rank_files()
         if not manager.last_save_model_only:
-            positions = dict(gossip.all_gather((gossip.rank, self._loader.state_dict())))
+            if has_foreign_members():
+                self._keep_own_data_position()
+            else:
+                positions = dict(gossip.all_gather((gossip.rank, self._loader.state_dict())))
         total = self._engine.config.training.steps
         write = None
         if self._engine.num_completed_steps == total and self._saved_step != total:
@@ -183,9 +199,17 @@ class Checkpoints:
                     shutil.copyfile(source, Path(manager._create_checkpoint_id(step), name))
 
 
-def _load_data_position(loader: Any, directory: str) -> None:
+def _position_file(directory: str, rank: int) -> RankFile:
+    return RankFile(directory, run="", rank=rank)  # the checkpoint's directory identifies the run
+
+
+def _load_data_position(loader: Any, directory: str, rank: int) -> None:
+    _, filed = _position_file(directory, rank).read()
     try:
-        dcp.load({DATALOADER: loader}, checkpoint_id=directory)
+        if DATALOADER in filed:
+            loader.load_state_dict(filed[DATALOADER])
+        else:
+            dcp.load({DATALOADER: loader}, checkpoint_id=directory)
     except (ValueError, dcp.CheckpointException) as error:
         raise ConfigError(
             f"{directory} has no data position for this process; keep the number of data-parallel processes "

@@ -8,7 +8,7 @@ import torch
 from helpers.training import raises
 
 import gossamer
-from gossamer._comm.serialization import decode, dumps, encode, loads
+from gossamer._comm.serialization import Decoder, dumps, encode, loads
 from gossamer._comm.tensors import as_bytes
 
 
@@ -62,7 +62,8 @@ def test_tensors_return_to_their_kind_of_device():
     node = encode(state, "state", tensors)
 
     def restore(devices):
-        restored = decode(node, lambda name: as_bytes(torch.ones_like(tensors[name], device="cpu")), devices)
+        decoder = Decoder(lambda name: as_bytes(torch.ones_like(tensors[name], device="cpu")))
+        restored = decoder.decode(node, devices)
         return [tensor.device.type for tensor in (*restored["average"], restored["step"])]
 
     assert restore({"meta": torch.device("meta")}) == ["meta", "meta", "cpu"]

@@ -27,13 +27,6 @@ void bind_ranks(nb::class_<PythonGroup>& type) {
       "aggregator", [](PythonGroup& self) { return self.group().aggregator(); },
       "The rank that aggregates the metrics, or None while this peer is joining.");
   type.def(
-      "host",
-      [](PythonGroup& self, PeerId peer) {
-        if (peer >= self.group().size()) throw nb::index_error();
-        return self.group().host(peer);
-      },
-      "peer"_a, "Returns the host name of a peer.");
-  type.def(
       "check_peers",
       [](PythonGroup& self) { self.owner.call([](Worker& worker) { return worker.session().poll(); }); },
       "Raises PeerLostError if a peer of a fixed run is known to have failed.");

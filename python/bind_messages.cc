@@ -106,20 +106,6 @@ void bind_forwarded_warning(nb::module_& module) {
   type.def_prop_ro("text", &wire::ForwardedWarning::text);
 }
 
-void bind_vocabulary_checksum(nb::module_& module) {
-  auto type = bind_message<wire::VocabularyChecksum>(module, "VocabularyChecksum", "Identifies a tokenizer.");
-  type.def(
-      "__init__",
-      [](wire::VocabularyChecksum* self, std::uint32_t value, bool is_reply) {
-        new (self) wire::VocabularyChecksum();
-        self->set_value(value);
-        self->set_is_reply(is_reply);
-      },
-      "value"_a, "is_reply"_a);
-  type.def_prop_ro("value", &wire::VocabularyChecksum::value);
-  type.def_prop_ro("is_reply", &wire::VocabularyChecksum::is_reply);
-}
-
 void bind_host_process(nb::module_& module) {
   auto type = bind_message<wire::HostProcess>(module, "HostProcess",
                                               "What a process tells all others in host discovery.");
@@ -172,7 +158,6 @@ void bind_messages(nb::module_& module) {
   bind_first_gradient(module);
   bind_used_rows(module);
   bind_forwarded_warning(module);
-  bind_vocabulary_checksum(module);
   bind_host_process(module);
   bind_node_listeners(module);
 }

@@ -571,17 +571,16 @@ def test_lightning_member_saves_to_its_own_path(tmp_path, monkeypatch):
     assert sorted(path.name for path in Path().glob("member-*")) == ["member-0.ckpt", "member-1.ckpt"]
 
 
-def test_member_with_another_tokenizer_is_named(tmp_path, monkeypatch):
+def test_member_with_another_tokenizer_is_named(tmp_path, monkeypatch, capfd):
     def run():
         vocabulary = [{"a": 0, "b": 1}, {"b": 1, "a": 0}, {"a": 1, "b": 0}][int(os.environ["RANK"])]
         tokenizer = types.SimpleNamespace(get_vocab=lambda: vocabulary)
-        with warnings.catch_warnings(record=True) as caught:
-            warnings.simplefilter("always")
-            run_member(with_trainer, {}, processor=types.SimpleNamespace(tokenizer=tokenizer), max_steps=25)
-        return re.findall(
-            r"peer (\d) \(.+\) has another tokenizer", "\n".join(str(w.message) for w in caught)
-        )
+        run_member(with_trainer, {}, processor=types.SimpleNamespace(tokenizer=tokenizer), max_steps=2)
 
     monkeypatch.chdir(tmp_path)
     monkeypatch.setitem(SETTINGS, "membership", {"mode": "elastic"})
-    assert gossamer.launch(run, 3) == [["2"], [], ["0"]]
+    gossamer.launch(run, 3)
+    pairs = re.findall(
+        r"peer (\d)\].*tokenizer differs between this peer and peer (\d)", capfd.readouterr().out
+    )
+    assert sorted(pairs) == [("0", "2"), ("2", "0")]

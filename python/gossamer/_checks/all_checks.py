@@ -14,7 +14,6 @@ from .observer import StepCheck
 from .rare_rows import DenseTableCheck, PartlySharedRowsCheck, RareParameterCheck, UnevenRowsCheck
 from .rescaling import LocalRescalingCheck
 from .setup import ForeignReductionCheck, IdenticalBatchCheck, ManualUpdateCheck, MisplacedClippingCheck
-from .tokenizer import TokenizerCheck
 
 INSPECTED_STEPS, INSPECTION_PERIOD = 16, 256
 
@@ -33,7 +32,6 @@ class Checks:
     Attributes:
         local_model: Evaluations pause this check.
         mixing: Checkpoints include the state of this check.
-        tokenizer: Integrations give this check their tokenizer.
         everyone: All observers, for the events that happen rarely.
         per_gradient: The few that still look at single gradients, of which a step has many.
     """
@@ -41,7 +39,6 @@ class Checks:
     def __init__(self, comm: Communicator, optimizers: OptimizerSet, collectives_remedy: str) -> None:
         self.local_model = LocalModelCheck(comm)
         self.mixing = DiscardedMixingCheck(comm, optimizers)
-        self.tokenizer = TokenizerCheck(comm)
         self.per_gradient: list[StepCheck] = [ForeignReductionCheck(comm), IdenticalBatchCheck(comm)]
         self.everyone: list[StepCheck] = [
             *self.per_gradient,
@@ -57,7 +54,6 @@ class Checks:
             UnevenRowsCheck(comm),
             PartlySharedRowsCheck(comm),
             RareParameterCheck(comm),
-            self.tokenizer,
         ]
         self._exchange = comm.exchange
         self._is_exact = False

@@ -55,6 +55,8 @@ _MAX_TIMEOUT_S = 365 * 24 * 3600
 AVERAGED_PREFIX = "averaged_"
 # The private setting with which an integration says that its framework has resumed the run.
 CONTINUES = "_continues"
+# The private setting with which an integration passes the checksum of its tokenizer.
+TOKENIZER = "_tokenizer"
 
 
 class PeerGroup(Protocol):
@@ -208,6 +210,7 @@ def make_options(
     options = Options()
     options.api = api
     options.continues = settings.pop(CONTINUES, False)
+    options.fingerprints.tokenizer = settings.pop(TOKENIZER, 0)
     if callable(topology):
         set_topology_function(options, lambda round, peers: to_native(topology(round), peers))
     script = getattr(sys.modules["__main__"], "__file__", None)

@@ -182,11 +182,6 @@ class FrameworkGossip(DdpGossip):
         """
         self._keep_weights_on_stop(self.output_dir or os.path.abspath(directory), remedy)
 
-    def compare_tokenizer(self, tokenizer: Any) -> None:
-        """Warns during training about peers that have another vocabulary. Call it before the first step."""
-        if not self._comm.node or self._comm.node.local_rank == 0:
-            self._checks.tokenizer.watch(tokenizer)
-
     def note_stop_signal(self, number: int) -> None:
         """For a framework's signal handler. Unlike ``request_stop()``, it may cut a long step short."""
         self._loop.note_stop_signal(number)

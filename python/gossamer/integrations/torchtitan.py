@@ -18,9 +18,10 @@ from torchtitan.trainer import Trainer
 from torchtitan.training_engine import ForwardBackwardResult, TrainingEngine
 
 from .._runtime.errors import ConfigError
-from .._runtime.peer import CONTINUES
+from .._runtime.peer import CONTINUES, TOKENIZER
 from .._runtime.versions import check_version
 from ._common import FrameworkGossip, averaged
+from ._tokenizer import vocabulary_checksum
 from ._torchtitan_state import Checkpoints
 
 __all__ = ["GossipTrainer", "with_gossip"]
@@ -167,6 +168,7 @@ class GossipTrainer(Trainer):
     def _join(self) -> FrameworkGossip:
         # Like FSDP2's own replication, this copies no buffers in each step.
         settings = {"broadcast_buffers": False, **self.config.gossip, "node_group": dist.group.WORLD}
+        settings[TOKENIZER] = vocabulary_checksum(self.tokenizer)
         if self.engine.num_completed_steps:
             settings[CONTINUES] = True
         self.gossip = gossip = FrameworkGossip(
@@ -180,7 +182,6 @@ class GossipTrainer(Trainer):
         remedy = "increase timeouts.stop" if self.config.checkpointer else "configure a checkpointer"
         gossip.keep_weights_on_stop(self.config.dump_folder, remedy)
         gossip.attach(self.engine.optim.optimizers)
-        gossip.compare_tokenizer(self.tokenizer)
         return gossip
 
     def _divide_data(self, gossip: FrameworkGossip) -> None:

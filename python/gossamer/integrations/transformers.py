@@ -20,7 +20,7 @@ from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, get_last_checkpoin
 
 from .._core import JOURNAL_NAME
 from .._runtime.errors import ConfigError
-from .._runtime.peer import logger
+from .._runtime.peer import TOKENIZER, logger
 from .._runtime.versions import check_version
 from ._common import (
     PEER_STATE,
@@ -35,6 +35,7 @@ from ._fsdp import saving_from_first_node, shard_within, sharding_group
 from ._job import Job, continued, has_own_checkpoints
 from ._shared_steps import SharedSteps, can_share_steps
 from ._token_loss import TokenLoss
+from ._tokenizer import vocabulary_checksum
 from .accelerate import clip_grad_norm, divide_data, settings_for
 
 __all__ = ["GossipTrainer"]
@@ -459,6 +460,14 @@ class GossipTrainer(Trainer):
         super()._load_best_model()
 
 
+def _tokenizer_of(trainer: Trainer) -> Any:
+    """Returns the tokenizer, or None. A multimodal processor contains one, as do the collators that pad."""
+    processor = trainer.processing_class
+    if isinstance(processor, transformers.PreTrainedTokenizerBase):
+        return processor
+    return getattr(processor or trainer.data_collator, "tokenizer", None)
+
+
 class _RunCallback(TrainerCallback):
     """Joins after Trainer has restored its own checkpoint, and finishes when training ends."""
 
@@ -470,7 +479,7 @@ class _RunCallback(TrainerCallback):
         with continued(trainer._gossip_settings, trainer._job) as settings:
             trainer.gossip = gossip = FrameworkGossip(
                 objects["model"],
-                settings,
+                {**settings, TOKENIZER: vocabulary_checksum(_tokenizer_of(trainer))},
                 args.world_size,
                 "pass use_cpu=True to TrainingArguments when training without GPUs",
                 trainer._collectives_remedy(),
@@ -480,11 +489,6 @@ class _RunCallback(TrainerCallback):
             remedy = "increase timeouts.stop" if trainer._job else "set save_strategy in TrainingArguments"
             gossip.keep_weights_on_stop(args.output_dir, remedy)
         gossip.attach(objects["optimizer"])
-        processor = trainer.processing_class
-        if isinstance(processor, transformers.PreTrainedTokenizerBase):
-            gossip.compare_tokenizer(processor)
-        else:  # a multimodal processor has one, as do the collators that pad
-            gossip.compare_tokenizer(getattr(processor or trainer.data_collator, "tokenizer", None))
         gossip.register_scaler(trainer.accelerator.scaler, [objects["lr_scheduler"]])
         shares_steps = can_share_steps(trainer, gossip, objects["train_dataloader"])
         if shares_steps:

@@ -74,7 +74,7 @@ Result<RunConfig> load_job_config(DoctorFlags flags, const Environment& environm
   const bool has_file = !flags.file.empty();  // which replaces the script's arguments
   flags.overrides.environment = has_file ? environment : fabric_variables(environment);
   // Without a peer count, only the run can resolve its graph, so the check covers the links of any graph.
-  // A file without a graph stays as it is, because describing one would select another algorithm.
+  // A file without a graph stays as it is, because its algorithm may not accept the complete one.
   GOSSAMER_TRY_ASSIGN(const RunConfig settings, load_launch_settings(flags.file, flags.overrides));
   GOSSAMER_TRY_ASSIGN(const bool has_no_graph, leaves_graph_to_preset(flags.file, flags.overrides));
   if (settings.topology.peers == 0 && !(has_file && has_no_graph))

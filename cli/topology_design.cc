@@ -55,10 +55,9 @@ Result<> design(Design d) {
   GOSSAMER_TRY_ASSIGN(const auto found, sim::design_for_run(run, network, parameters, d.eta));
   const Candidate& best = found.front();
   GOSSAMER_TRY_ASSIGN(const ChangedConfig designed, reload_with_graph(run, best.spec));
-  // A config that names a graph but no algorithm gets D-PSGD as published, so the user has to name it.
   std::string purpose = "run this graph with --set algorithm=" + designed.run.algorithm;
   if (designed.run.algorithm == kDefaultAlgorithm && run.tuned)
-    purpose = "run this graph with --set algorithm=auto";
+    purpose = "run this graph with the default algorithm";
   else if (run.tuned)
     purpose += " --set preset=tuned";
   purpose += ", for which it was designed";

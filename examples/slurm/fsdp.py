@@ -45,9 +45,8 @@ for module in *layers, model:
     fully_shard(module, mesh=mesh)
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.3 / args.width)
 
-# Without "auto", a topology selects D-PSGD as published, which neither compresses nor overlaps.
 settings = {"membership": {"mode": "elastic"}} if args.elastic else {"topology": args.topology}
-with gossamer.join(model, optimizer, "auto", node_group=node, **settings) as gossip:
+with gossamer.join(model, optimizer, node_group=node, **settings) as gossip:
     gossip.resume(args.checkpoints)
     if gossip.step == 0:  # a node that resumes or rejoins must not repeat its first batches
         torch.manual_seed(gossip.rank)

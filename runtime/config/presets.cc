@@ -16,9 +16,8 @@ namespace {
 
 constexpr std::size_t kPeers = 4;  // enough to demonstrate gossip, and small enough for a laptop
 
-// One-bit gossip keeps a reference of half a model's size for each neighbour, and sends at most this many
-// payloads per step.
-constexpr std::size_t kMaxOneBitNeighbours = 4;
+// One-bit gossip takes further hops only while a peer sends at most this many payloads per step.
+constexpr std::size_t kMaxOneBitPayloads = 4;
 
 // The hops of D-PSGD. Delayed ones cost no time, but more quality with more peers.
 struct DefaultsUpTo {
@@ -43,13 +42,13 @@ Hops one_bit_hops(const TopologySpec& spec) {
   const bool is_regular = (*topology)->properties().degree.has_value();
   const std::size_t sampled_peers = is_regular ? 1 : spec.peers;
   std::size_t degree = 1;
-  for (Round round = 0; round < kSampledRounds && degree < kMaxOneBitNeighbours; ++round) {
+  for (Round round = 0; round < kSampledRounds && degree < kMaxOneBitPayloads; ++round) {
     if (round > 0 && round == (*topology)->period()) break;
-    for (PeerId peer = 0; peer < sampled_peers && degree < kMaxOneBitNeighbours; ++peer)
+    for (PeerId peer = 0; peer < sampled_peers && degree < kMaxOneBitPayloads; ++peer)
       degree = std::max(degree, (*topology)->at(round, peer).out.size());
   }
   const std::size_t total =
-      std::clamp<std::size_t>(kMaxOneBitNeighbours / degree, 1, std::bit_width(spec.peers - 1));
+      std::clamp<std::size_t>(kMaxOneBitPayloads / degree, 1, std::bit_width(spec.peers - 1));
   return {.total = static_cast<std::uint32_t>(total), .blocking = 0};
 }
 
@@ -100,13 +99,11 @@ std::string graph_against_one_bit(const TopologySpec& spec) {
   if (!topology) return {};  // the caller's checks report the error
   const Topology& graph = **topology;
   if (graph.period() == 0) return "the graph does not have a fixed set of edges";
+  if (graph.properties().symmetric == true) return {};  // a dense graph would take long to check
   for (PeerId peer = 0; peer < graph.peer_count(); ++peer) {
     for (Round round = 0; round < graph.period(); ++round)
       if (!satisfies(graph.at(round, peer), Weights::symmetric))
         return "the graph is directed, or its weights are not symmetric";
-    if (const std::size_t count = potential_neighbours(graph, peer).size(); count > kMaxOneBitNeighbours)
-      return fmt::format("peer {} has {} neighbours, and the limit is {}", peer_label(spec.members, peer),
-                         count, kMaxOneBitNeighbours);
   }
   return {};
 }

@@ -295,18 +295,15 @@ bool describes_graph(const YamlMap& top) {
   });
 }
 
-// Whether the config selects the algorithm's tuned preset, as `algorithm: auto` does. One that names no
-// algorithm, but describes a graph or needs several neighbours per round, gets D-PSGD as published.
+// Whether the config selects the algorithm's tuned preset, as `algorithm: auto` does.
 bool selects_tuned(const YamlMap& top) {
-  const std::string algorithm = top.text("algorithm", "");
+  const std::string algorithm = top.text("algorithm", "auto");
   if (const YamlValue preset = top.find("preset"); preset.present()) {
     if (algorithm == "auto" && preset.text() == "paper")
       preset.fail("conflicts with algorithm: auto, which is a tuned preset; name an algorithm instead");
     return preset.text() == "tuned";
   }
-  if (!algorithm.empty()) return algorithm == "auto";
-  const YamlValue backups = top.map("synchronization").find("backup_workers");
-  return !(backups.present() && backups.count() > 0) && !describes_graph(top);
+  return algorithm == "auto";
 }
 
 // Chooses the algorithm of `algorithm: auto` from the settings that the config has. The graph may still
@@ -363,6 +360,9 @@ void read_algorithm_and_graph(YamlDocument& document, const Paths& paths, const 
   run.tuned = tuned && find_algorithm(run.algorithm)->tuned;
   apply_preset(*find_algorithm(run.algorithm), run);
   if (!run.tuned) run.trainer.optimizer.lr_scale = 1;  // the papers have no multiplier
+  // Backup workers need several neighbours per round, which the graphs of the tuned presets do not have.
+  if (run.tuned && value_at(top, "synchronization.backup_workers").count() > 0)
+    run.topology.schedule = family_spec("ring", run.topology.peers).schedule;
   complete_topology(document, run);
   const YamlMap topology = top.map("topology");
   run.topology = read_topology(topology, paths.directory_of(topology.find("file")));

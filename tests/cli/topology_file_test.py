@@ -19,6 +19,7 @@ REMOTE = "peers: [{name: a, host: 203.0.113.1}, {name: b, host: 203.0.113.2}]\ne
 def scratch_directory(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("config.yaml").write_text(
+        "algorithm: d-psgd\n"
         "topology: {family: torus, peers: 6, shape: [2, 3]}\n"
         "trainer: {task: quadratic, steps: 20, optimizer: {momentum: 0}}\n"
     )

@@ -17,7 +17,7 @@ def files():
     """Writes the config and key for a run with two peers per host."""
     directory = cluster().directory
     (directory / "six.yaml").write_text(
-        "topology: {family: ring, peers: 6}\ntrainer: {task: quadratic, steps: 20}\n"
+        "algorithm: d-psgd\ntopology: {family: ring, peers: 6}\ntrainer: {task: quadratic, steps: 20}\n"
     )
     (directory / "key").write_text("a" * 64)
     (directory / "key").chmod(0o600)

@@ -14,7 +14,7 @@ def train():
     torch.manual_seed(0)
     model = torch.nn.Linear(8, 2)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
-    gossip = gossamer.join(model, optimizer, out=None)
+    gossip = gossamer.join(model, optimizer, "d-psgd", out=None)
     rank = gossip.rank
     torch.manual_seed(rank)
     for _ in range(10):

@@ -87,6 +87,7 @@ TEST_P(Chaos, SurvivorsKeepThroughputAndLoss) {
   const auto steps = static_cast<int>(0.95 * duration() / kStepTime);
   const std::string file =
       scratch.file("run.yaml",
+                   "algorithm: d-psgd\n"
                    "topology: {family: ring, peers: 16}\n"
                    "trainer:\n"
                    "  task: logistic\n"

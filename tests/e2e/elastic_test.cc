@@ -49,6 +49,7 @@ class Elastic : public testing::Test {
   static std::string file() {
     return shared_->file(
         "run.yaml",
+        "algorithm: d-psgd\n"
         "topology: {family: ring, peers: 8}\n"
         "trainer:\n"
         "  task: logistic\n"

@@ -106,6 +106,7 @@ TEST_P(Hostile, ConnectionsDoNotAffectTraining) {
   const std::string key(64, 'a');
   // Training outlasts the attack at 500 connections per second, with 15 s to spare for a loaded machine.
   const std::string file = scratch.file("run.yaml",
+                                        "algorithm: d-psgd\n"
                                         "topology: {family: ring, peers: 4}\n"
                                         "trainer: {task: quadratic, dimension: 1000, steps: " +
                                             std::to_string(GetParam() / 5 + 1500) + "}\n");

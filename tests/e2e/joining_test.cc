@@ -29,6 +29,7 @@ class Joining : public testing::Test {
 
   Scratch scratch_;
   std::string file_ = scratch_.file("run.yaml",
+                                    "algorithm: d-psgd\n"
                                     "topology: {family: ring, peers: 4}\n"
                                     "trainer: {task: quadratic, steps: 20}\n"
                                     "timeouts: {join: 3 s}\n");
@@ -49,11 +50,13 @@ TEST_F(Joining, ManuallyStartedPeersFormRun) {
 // The topology provides the world size, the peer names and the rendezvous address.
 TEST_F(Joining, NamedPeersUseTopologyAndKeepExistingOutput) {
   const Port port(false);
-  const std::string file = scratch_.file(
-      "named.yaml",
-      "topology:\n  peers: [{name: anna, host: 127.0.0.1, port: " + std::to_string(port.number()) +
-          "}, {name: ben}, {name: carl}]\n  edges: [[anna, ben], [ben, carl]]\n"
-          "trainer: {task: quadratic, steps: 20}\n");
+  const std::string file =
+      scratch_.file("named.yaml",
+                    "algorithm: d-psgd\n"
+                    "topology:\n  peers: [{name: anna, host: 127.0.0.1, port: " +
+                        std::to_string(port.number()) +
+                        "}, {name: ben}, {name: carl}]\n  edges: [[anna, ben], [ben, carl]]\n"
+                        "trainer: {task: quadratic, steps: 20}\n");
   const auto run = [&] {
     std::vector<std::unique_ptr<Process>> peers;
     for (const char* name : {"carl", "anna", "ben"})

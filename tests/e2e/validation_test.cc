@@ -64,6 +64,7 @@ INSTANTIATE_TEST_SUITE_P(
             2,
             {"not connected"}},
         Bad{"weights_that_move_the_mean",
+            "algorithm: d-psgd\n"
             "topology: {peers: 3, directed: true, weights: explicit, edges: [[0, 1, 0.5], [1, 2, 0.5], [2, "
             "0, 0.25]]}\n" +
                 kQuadratic,
@@ -76,7 +77,9 @@ INSTANTIATE_TEST_SUITE_P(
             2,
             {"stochastic"}},
         Bad{"lossy_codec_without_memory",
-            "topology: {family: ring, peers: 4}\ncompression: {codec: sign}\n" + kQuadratic,
+            "algorithm: d-psgd\n"
+            "topology: {family: ring, peers: 4}\ncompression: {codec: sign}\n" +
+                kQuadratic,
             2,
             {"sign", "choco-sgd"}},
         Bad{"option_of_another_algorithm",
@@ -98,7 +101,10 @@ INSTANTIATE_TEST_SUITE_P(
 TEST(Imports, TrainsOnEdgeList) {
   const Scratch scratch;
   scratch.file("triangle.edges", "0 1\n1 2\n2 0\n");
-  const std::string file = scratch.file("run.yaml", "topology: {file: triangle.edges}\n" + kQuadratic);
+  const std::string file = scratch.file("run.yaml",
+                                        "algorithm: d-psgd\n"
+                                        "topology: {file: triangle.edges}\n" +
+                                            kQuadratic);
   const ProcessResult run = gossamer(run_args(file, scratch / "out"), scratch);
   ASSERT_EQ(run.code, 0) << run.err;
   EXPECT_EQ(summary(scratch / "out")["peers"].size(), 3u);

@@ -94,7 +94,7 @@ TEST(Defaults, DilocoUsesAllReduceOnAnyCompleteGraph) {
 }
 
 TEST(Defaults, YieldToExplicitSettings) {
-  for (const char* yaml : {"algorithm: d-psgd", "topology: {family: ring}"})
+  for (const char* yaml : {"algorithm: d-psgd", "algorithm: d-psgd\ntopology: {family: ring}"})
     for (const std::size_t peers : {4, 12}) {
       const RunConfig run = default_run(peers, yaml);
       EXPECT_EQ(run.topology.schedule.front().family, "ring");
@@ -121,8 +121,7 @@ TEST(Defaults, KeepTheirSettingsOnTheUsersGraph) {
   };
   for (const Case& each :
        {Case{"{family: ring}", 2}, Case{"{family: torus}", 1}, Case{"{family: one-peer-hypercube}", 4},
-        Case{"{family: ring, directed: true}", 2, "the graph is directed"},
-        Case{"{family: star}", 2, "peer 0 has 15 neighbours"},
+        Case{"{family: ring, directed: true}", 2, "the graph is directed"}, Case{"{family: star}", 1},
         Case{"{family: random-matching}", 2, "the graph does not have a fixed set of edges"}}) {
     SCOPED_TRACE(each.graph);
     const RunConfig run = default_run(16, fmt::format("algorithm: auto\ntopology: {}", each.graph));
@@ -130,6 +129,7 @@ TEST(Defaults, KeepTheirSettingsOnTheUsersGraph) {
     expected.topology = default_run(16, fmt::format("topology: {}", each.graph)).topology;
     expected.mixing.options["hops"] = static_cast<double>(each.hops);
     EXPECT_EQ(to_yaml(run), to_yaml(expected));
+    EXPECT_EQ(to_yaml(default_run(16, fmt::format("topology: {}", each.graph))), to_yaml(run));
     const std::string log = describe_default(run).value();
     EXPECT_EQ(log.find("does not apply, because " + each.obstacle) == log.npos, each.obstacle.empty()) << log;
     const auto outcome = must_simulate({.run = run});

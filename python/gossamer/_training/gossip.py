@@ -107,7 +107,7 @@ class Gossip:
         optimizer: One or more optimizers. Others are attached automatically at their first step.
         algorithm: An algorithm listed by ``gossamer algorithms``. The default, ``"auto"``, is one-bit
             gossip that overlaps with the next step, after initial steps that average gradients as DDP does
-            (``exact_steps``). To use it on your own ``topology``, pass ``"auto"`` explicitly.
+            (``exact_steps``). It also applies to your own ``topology``.
         topology: A ``Topology``, or anything that it accepts: a family (``"ring"``), a file, a networkx
             graph, a mixing matrix or a config section. A function is called with the number of each round,
             and must return the same graph on all peers. With ``"empty"``, models are mixed only by

@@ -305,7 +305,7 @@ class TestExchange:
     def test_takes_virtual_time_and_counts_as_traffic(self):
         def run():
             model = torch.nn.Linear(500, 100)
-            with join(model, topology="empty") as gossip:
+            with join(model, algorithm="d-psgd", topology="empty") as gossip:
                 before = gossip.stats()
                 gossip.exchange(
                     torch.zeros(50_000), [1] if gossip.rank == 0 else [], [0] if gossip.rank == 1 else []
@@ -333,7 +333,7 @@ class TestExchange:
     )
     def test_mismatch(self, lists, message):
         def run():
-            with join(mlp(), topology="empty") as gossip:
+            with join(mlp(), algorithm="d-psgd", topology="empty") as gossip:
                 for call in range(3):
                     if arguments := lists.get(gossip.rank, ([], [])) if call == 2 else ([], []):
                         gossip.exchange(1, *arguments)

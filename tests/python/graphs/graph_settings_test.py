@@ -119,7 +119,9 @@ def in_simulate(peers, section, graph, directory):
 
 def in_command(peers, section, graph, directory):
     config = directory / "config.yaml"
-    config.write_text(json.dumps({"topology": section, "trainer": {"task": "quadratic", "steps": 1}}))
+    config.write_text(
+        json.dumps({"algorithm": "d-psgd", "topology": section, "trainer": {"task": "quadratic", "steps": 1}})
+    )
     command = [
         os.environ["COMMAND_UNDER_TEST"],
         "simulate",
@@ -149,7 +151,12 @@ def in_sweep(peers, section, graph, directory):
 def under_launcher(peers, section, graph, directory):
     """Only the launcher's variables tell `gossamer peer` the number of peers."""
     config = directory / "config.yaml"
-    keys = {"topology": section, "trainer": {"task": "quadratic", "steps": 1}, "timeouts": QUIET["timeouts"]}
+    keys = {
+        "algorithm": "d-psgd",
+        "topology": section,
+        "trainer": {"task": "quadratic", "steps": 1},
+        "timeouts": QUIET["timeouts"],
+    }
     config.write_text(json.dumps(keys))
     cli = os.environ["COMMAND_UNDER_TEST"]
     command = [cli, "run", f"--peers={peers}", "--", cli, "peer", config, "--out", directory / "out"]

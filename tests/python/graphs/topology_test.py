@@ -362,7 +362,7 @@ class TestTopology:
             for other_size in Topology("path", 4), Topology({"peers": ["a", "b"], "family": "path"}):
                 with pytest.raises(gossamer.ConfigError, match="has [24] nodes, but the run has 3 peers"):
                     gossamer.Session(model, topology=other_size, out=None)
-            with gossamer.Session(model, topology=Topology("path", weights="lazy"), out=None) as session:
+            with gossamer.Session(model, "d-psgd", Topology("path", weights="lazy"), out=None) as session:
                 model += session.rank
                 session.exchange(model, 0.0)
                 mixed = model[0]
@@ -453,7 +453,7 @@ def test_reaches_consensus_without_self_weights(matrix, settings):
 def test_rejects_oscillation_with_stale_rounds():
     def run():
         with pytest.raises(gossamer.ConfigError, match="never reach consensus"):
-            settings = {"topology": EVEN_RING, "synchronization": {"mode": "stale"}}
+            settings = {"algorithm": "d-psgd", "topology": EVEN_RING, "synchronization": {"mode": "stale"}}
             gossamer.Session(np.zeros(1, np.float32), out=None, **settings)
 
     gossamer.launch(run, 4)

@@ -79,6 +79,8 @@ struct Preset {
   OuterOptions outer = {};
   std::uint64_t exact_steps = 0;
   bool adapts_to_peers = false;  // the hops and the overlap depend on the number of peers
+  // The most fragments that a run chooses by itself. docs/update-rule.md has the losses behind each limit.
+  std::uint32_t max_planned_fragments = 1;
 };
 
 // The length of the exact start in tuned presets. Each of its steps sends as much as 15 to 30 gossip steps of

@@ -89,7 +89,7 @@ void BucketEngine::start_mixer_without_edges() {
 
 // Views that have been installed are still queued, so the new mixer learns of them in the first round.
 void BucketEngine::replace_mixer(const FragmentSchedule& fragments, Mixer& mixer) {
-  GOSSAMER_CHECK(!published_ && !async_, "replace_mixer() must precede the first synchronous round");
+  GOSSAMER_CHECK(!published_, "replace_mixer() must precede the first publish() or offer()");
   setup_.fragments = fragments;
   mixer_ = &mixer;
   views_.topology_changed();

@@ -101,7 +101,7 @@ class BucketEngine {
 
   // Changes the *fragments*, the parts of the bucket that rounds exchange in turn. `mixer` replaces the
   // current mixer, and its chunks must not cross the boundaries of the fragments. The topology may have
-  // changed. REQUIRES: a synchronous algorithm, and no publish() so far.
+  // changed. REQUIRES: no publish() or offer() so far.
   void replace_mixer(const FragmentSchedule& fragments, Mixer& mixer);
 
   // Whether earlier rounds have made enough progress for another publish(). Does not check whether apply()

@@ -147,7 +147,7 @@ class Engine {
   // Continues as if the engine had been built with these fragments and mixers, and with the topology as it is
   // now. Unlike set_buckets(), it keeps the views. The old mixers may already be destroyed.
   //
-  // REQUIRES: a synchronous algorithm, the same ranges as in buckets(), no publish() so far, and no neighbour
+  // REQUIRES: the same ranges as in buckets(), no publish() or offer() so far, and no neighbour
   // has opened a round with this peer.
   void replace_mixers(const FragmentSchedule& fragments, std::span<const EngineBucket> buckets);
 

@@ -101,6 +101,13 @@ void bind_exact_steps(nb::class_<PythonExchange>& type) {
 
 void bind_model_exchange(nb::class_<PythonExchange>& type) {
   type.def_prop_ro(
+      "plan",
+      [](PythonExchange& self) {
+        const Worker& worker = self.owner.worker();
+        return worker.joined() ? worker.describe_plan() : std::string();
+      },
+      "A table of the run's choices and their reasons. Empty while the peer has no connection to the run.");
+  type.def_prop_ro(
       "server", [](PythonExchange& self) { return self.session().group().server(); },
       "The rank of the parameter server, if its model is the result of the run.");
   type.def_prop_ro(

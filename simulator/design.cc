@@ -10,7 +10,8 @@
 #include "runtime/config/check_run.h"
 #include "runtime/config/composition.h"
 #include "runtime/config/exchange_profile.h"
-#include "runtime/session/exchange/run_plan.h"
+#include "runtime/config/presets.h"
+#include "runtime/plan/plan.h"
 #include "simulator/routing.h"
 #include "simulator/step_prediction.h"
 
@@ -19,10 +20,20 @@ namespace {
 
 // Returns the config that the user would get with the same algorithm and preset, but without naming a graph.
 Result<RunConfig> without_graph(const RunConfig& run) {
-  Remedy changes = {{"topology", std::nullopt}, {"topology.peers", std::to_string(run.topology.peers)}};
-  if (!run.tuned) changes.push_back({"algorithm", run.algorithm});  // the graph may have implied it
+  const Remedy changes = {{"topology", std::nullopt}, {"topology.peers", std::to_string(run.topology.peers)}};
   GOSSAMER_TRY_ASSIGN(ChangedConfig changed, reload_with_changes(run, changes));
   return std::move(changed.run);
+}
+
+// One-bit gossip keeps half a model per neighbour. A designed graph should not need more than the default
+// one.
+bool needs_more_references(const TopologySpec& spec) {
+  constexpr std::size_t kMaxNeighbours = 4;
+  const auto graph = make_topology(spec);
+  if (!graph) return false;  // the validator rejects it
+  for (PeerId peer = 0; peer < spec.peers; ++peer)
+    if (potential_neighbours(**graph, peer).size() > kMaxNeighbours) return true;
+  return false;
 }
 
 // Returns what the Planner's probes would measure. The pairs of each matching probe at the same time.
@@ -44,7 +55,7 @@ std::vector<ProbedLink> predict_probes(Router& router, std::size_t peers) {
     for (PeerId to = 0; to < peers; ++to)
       for (const Edge& sender : turn.row(to)) probe(sender.peer, to, users);
   }
-  if (peers > kMaxFullyProbedPeers || !any_link_is_slow(links)) return links;
+  if (peers > kMaxFullyProbedPeers) return links;
   for (PeerId from = 0; from < peers; ++from)
     for (PeerId to = 0; to < peers; ++to) probe(from, to, {});
   return links;
@@ -68,8 +79,7 @@ class RunStart {
   Result<GraphInUse> predict(RunConfig run) const {
     if (const auto conflict = find_conflict(run)) return fail(conflict->code, conflict->reason);
     run.network.bandwidth_delay = bandwidth_delay(run, round_trip_, bandwidth_);
-    if (run.open.measures_links && static_cast<double>(model_.size()) >= kSmallestPlannedModel &&
-        any_link_is_slow(links_))
+    if (run.open.measures_links && static_cast<double>(model_.size()) >= kSmallestPlannedModel)
       GOSSAMER_TRY(apply_plan(run));
     GOSSAMER_TRY_ASSIGN(const auto graph, make_topology(run.topology));
     GOSSAMER_TRY_ASSIGN(const ExchangeProfile profile, profile_exchange(run, *graph, model_));
@@ -79,18 +89,12 @@ class RunStart {
  private:
   Result<> apply_plan(RunConfig& run) const {
     GOSSAMER_TRY_ASSIGN(const auto configured, make_topology(run.topology));
-    GOSSAMER_TRY_ASSIGN(const auto codec, compose_codec(run));
-    const std::uint32_t hops = traffic(run, *configured).hops;
-    const RunPlan plan =
-        plan_from_links(run.open, *configured, hops, links_, static_cast<double>(codec->capacity(model_)),
-                        run.membership.mode == MembershipMode::elastic);
-    if (!plan.order.empty())
-      run.topology.schedule.front().options["order"].assign(plan.order.begin(), plan.order.end());
+    Measurements measured;
+    GOSSAMER_TRY_ASSIGN(measured.network, estimate_costs(run, *configured, run.open.peer_order, links_,
+                                                         model_, static_cast<double>(model_.size())));
     // Only an exact start times the computation.
-    if (!run.open.fragments || run.synchronization.exact_steps == 0) return {};
-    GOSSAMER_TRY_ASSIGN(const auto placed, make_topology(run.topology));
-    run.synchronization.fragments =
-        choose_fragments(estimate_exchange(plan, *placed, hops), compute_seconds_);
+    if (run.synchronization.exact_steps > 0) measured.steps.push_back({.seconds = compute_seconds_});
+    static_cast<ExchangeOptions&>(run) = apply_choices(run, resolve(run, measured));
     return {};
   }
 
@@ -119,6 +123,7 @@ Result<std::vector<Candidate>> design_for_run(const RunConfig& run, const Networ
     auto changed = reload_with_graph(run, graph);
     if (!changed || !changed->ineffective_keys.empty() || changed->run.algorithm != plain.algorithm)
       return std::nullopt;
+    if (plain.algorithm == kDefaultAlgorithm && needs_more_references(graph)) return std::nullopt;
     auto used = start.predict(std::move(changed->run));
     if (!used) return std::nullopt;
     return *std::move(used);

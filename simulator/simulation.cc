@@ -13,9 +13,9 @@
 #include "runtime/config/composition.h"
 #include "runtime/monitoring/collector/aggregator.h"
 #include "runtime/monitoring/metrics/summary.h"
+#include "runtime/plan/plan.h"
 #include "runtime/session/data_plane/driver.h"
 #include "runtime/session/data_plane/world.h"
-#include "runtime/session/exchange/run_plan.h"
 #include "simulator/event_loop.h"
 #include "topologies/topology_spec.h"
 #include "trainer/partition.h"
@@ -119,14 +119,18 @@ double consensus(const std::vector<const Peer*>& peers, std::vector<double>* mea
   return std::sqrt(sum / static_cast<double>(peers.size()));
 }
 
-// Whether the probes of a run could find a slow link. The peers of a rack may all probe its uplink at once.
-bool has_low_bandwidth(const NetworkOptions& network) {
+// Whether the probes of a run could find a link that is slow for a model of `elements`. The peers of a rack
+// may all probe its uplink at once.
+bool has_low_bandwidth(const NetworkOptions& network, double elements) {
   std::vector<double> limits = {network.bandwidth, network.nic_bandwidth};
   for (const LinkOptions& link : network.links) limits.push_back(link.bandwidth.value_or(0));
   for (const auto* switches : {&network.racks, &network.pods})
     for (const RackOptions& rack : *switches)
       limits.push_back(rack.uplink / static_cast<double>(rack.peers.size()));
-  return std::ranges::any_of(limits, [](double limit) { return limit > 0 && limit < kSlowLinkThroughput; });
+  const double all_reduce_bytes = 2 * sizeof(float) * elements;
+  return std::ranges::any_of(limits, [&](double limit) {
+    return limit > 0 && exact_step_may_be_expensive(all_reduce_bytes / limit);
+  });
 }
 
 }  // namespace
@@ -248,7 +252,8 @@ Result<std::unique_ptr<ExchangeSession>> Simulation::join(Peer& peer, SessionOpt
                      .min_window_bytes = min_window_bytes(run_, *topology_, layout, enlarged_),
                      .size_multiplier = enlarged_,
                      .verify_replicas = setup_.verify_replicas,
-                     .may_have_slow_links = has_low_bandwidth(setup_.network)};
+                     .may_have_slow_links =
+                         has_low_bandwidth(setup_.network, enlarged_ * static_cast<double>(layout.size()))};
   peer.fabric = world.fabric.get();
   for (const LateStart& late : setup_.faults.late_starts)
     if (const Time start = EventQueue::kStart + late.at; late.peer == peer.id && queue_.now() < start)

@@ -169,7 +169,8 @@ Algorithm ad_psgd_algorithm() {
           .two_way_edges = true,
           .tuned = Preset{.family = "one-peer-exponential",
                           .compression = {.codec = CodecId::dither8},
-                          .exact_steps = kTunedExactSteps},
+                          .exact_steps = kTunedExactSteps,
+                          .max_planned_fragments = 8},
           .traffic =
               [](const MixerSetup&) {
                 return TrafficPlan{.keeps_own_payload = true, .holds_only_payloads = true};

@@ -400,7 +400,8 @@ Algorithm choco_algorithm() {
           .preset = {.compression = kChocoCodec},
           .tuned = Preset{.family = "one-peer-exponential",
                           .compression = kChocoCodec,
-                          .exact_steps = kTunedExactSteps},
+                          .exact_steps = kTunedExactSteps,
+                          .max_planned_fragments = 8},
           .traffic =
               [](const MixerSetup& setup) {
                 return TrafficPlan{.converts_state = has_bf16_replicas(setup), .holds_only_payloads = true};

@@ -172,7 +172,8 @@ Algorithm dpsgd_algorithm() {
           .tuned = Preset{.family = "one-peer-exponential",
                           .compression = {.codec = CodecId::dither8},
                           .exact_steps = kTunedExactSteps,
-                          .adapts_to_peers = true},
+                          .adapts_to_peers = true,
+                          .max_planned_fragments = 16},
           .traffic =
               [](const MixerSetup& setup) {
                 return TrafficPlan{.hops = hops_of(setup), .holds_only_payloads = hops_of(setup) == 1};

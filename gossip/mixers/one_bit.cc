@@ -606,7 +606,8 @@ Algorithm one_bit_algorithm() {
           .tuned = Preset{.family = kFamily,
                           .compression = kSigns,
                           .exact_steps = kTunedExactSteps,
-                          .adapts_to_peers = true},
+                          .adapts_to_peers = true,
+                          .max_planned_fragments = 16},
           .traffic = one_bit_traffic,
           .graph_state_vectors = one_bit_state_vectors,
           .make = make_one_bit};

@@ -197,7 +197,8 @@ std::size_t BufferPlan::chunk_growth() const {
 }
 
 std::size_t BufferPlan::largest_fragment_payload(const Layout& model, const Compressor& codec) const {
-  if (options_.algorithm != kDefaultAlgorithm || !supports_gossip_fragments(options_)) return 0;
+  const bool may_split_again = options_.algorithm == kDefaultAlgorithm || options_.open.fragments;
+  if (!may_split_again || !supports_gossip_fragments(options_)) return 0;
   // More fragments mean shorter chunks, but one of them may contain more small tensors, and so more scales.
   std::size_t largest = 0;
   for (std::size_t fragments = std::max(options_.synchronization.fragments, 2u);
@@ -207,7 +208,8 @@ std::size_t BufferPlan::largest_fragment_payload(const Layout& model, const Comp
       if (traffic_.largest_payload) largest = std::max(largest, traffic_.largest_payload(chunk.layout));
     }
   }
-  return largest;
+  // A mixer that does not declare its largest payload may append a number to that of the codec.
+  return traffic_.largest_payload ? largest : largest + sizeof(std::uint64_t);
 }
 
 void BufferPlan::split_model(const Layout& model) {

@@ -69,8 +69,8 @@ Condition on_gpu(const RunConfig& run) {
 
 bool has_test_file(const DataOptions& data) { return !data.test_file.empty() || !data.test_images.empty(); }
 
-// Adds the value `auto`, which leaves the choice to the run's plan. A run without one keeps its preset's
-// value.
+// Adds the value `auto`, which leaves the choice to the run's plan. The loader rejects it in a run without
+// one.
 OptionValue planned_or(const OptionValue& given, const bool& is_open) {
   return {"auto, or " + given.type,
           [given](const YamlValue& value, const Paths& paths) {
@@ -97,7 +97,8 @@ void add_run(RunConfig& run, Options& options) {
       "preset", choice<bool>(run.tuned, {{"paper", false}, {"tuned", true}}),
       "`paper` is the algorithm as published; `tuned` selects [settings](algorithms.md#tuned-presets) "
       "that come close to DDP's quality with little traffic",
-      {when_algorithm([](const Algorithm& each) { return each.tuned.has_value(); })});
+      {when_algorithm([](const Algorithm& each) { return each.tuned.has_value(); })},
+      "`tuned` with `algorithm: auto`, otherwise `paper`");
   options.add(
       "exact_steps",
       planned_or(count(run.synchronization.exact_steps, {.min = 0, .max = kStepsMax}), run.open.exact_steps),

@@ -145,9 +145,9 @@ struct NetworkFacts {
 };
 
 // What a run may choose for itself on a slow link, because its config leaves it open. The config loader sets
-// these; see runtime/session/exchange/run_plan.h.
+// these; see runtime/plan/plan.h.
 struct OpenChoices {
-  bool measures_links = false;  // a program trains with the default algorithm; the others require this
+  bool measures_links = false;  // a program trains with a tuned preset; the others require this
   bool exact_steps = false;
   bool exact_dtype = false;
   bool fragments = false;

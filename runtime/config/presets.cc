@@ -58,7 +58,8 @@ std::string_view simplest_family(Shape shape) {
   return "ring";
 }
 
-// Says what keeps a run with 8-bit models from using one-bit gossip, apart from its algorithm and codec.
+}  // namespace
+
 std::string explain_fallback(ExchangeOptions options) {
   const Preset& fallback = *find_algorithm(kFallbackAlgorithm)->tuned;
   if (options.algorithm != kFallbackAlgorithm || options.compression.codec != fallback.compression.codec)
@@ -66,10 +67,8 @@ std::string explain_fallback(ExchangeOptions options) {
   options.compression = find_algorithm(kDefaultAlgorithm)->tuned->compression;
   std::string reason = settings_against_one_bit(options);
   if (reason.empty()) reason = graph_against_one_bit(options.topology);
-  return reason.empty() ? "" : "; one-bit gossip does not apply, because " + reason;
+  return reason.empty() ? "" : "one-bit gossip does not apply, because " + reason;
 }
-
-}  // namespace
 
 void apply_preset(const Algorithm& algorithm, ExchangeOptions& options) {
   const Preset& preset = options.tuned ? *algorithm.tuned : algorithm.preset;
@@ -182,10 +181,12 @@ std::optional<std::string> describe_default(const ExchangeOptions& options) {
     blocking_hops = fmt::format(", mixing.blocking_hops: {}", options.mixing.blocking_hops);
   std::string exact_steps = std::to_string(options.synchronization.exact_steps);
   if (options.open.exact_steps) exact_steps += " unless the link is slow";
+  std::string fallback = explain_fallback(options);
+  if (!fallback.empty()) fallback = "; " + fallback;
   return fmt::format(
       "using {} on {} peers (exact_steps: {}, topology: {}, compression: {}{}, overlap: {}{}){}",
       options.algorithm, options.topology.peers, exact_steps, (*topology)->name(),
-      name(options.compression.codec), hops, name(options.overlap), blocking_hops, explain_fallback(options));
+      name(options.compression.codec), hops, name(options.overlap), blocking_hops, fallback);
 }
 
 }  // namespace gossamer

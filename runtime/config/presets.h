@@ -26,6 +26,10 @@ inline constexpr std::string_view kFallbackAlgorithm = "d-psgd";
 std::string settings_against_one_bit(const ExchangeOptions& options);
 std::string graph_against_one_bit(const TopologySpec& spec);
 
+// Says what keeps a run with 8-bit models from using one-bit gossip, apart from its algorithm and codec.
+// Returns an empty string for other runs, and if nothing does.
+std::string explain_fallback(ExchangeOptions options);
+
 // Applies the tuned preset if `options.tuned` is set, and otherwise the paper's. REQUIRES: the algorithm has
 // that preset, and the other options are default-initialized.
 void apply_preset(const Algorithm& algorithm, ExchangeOptions& options);

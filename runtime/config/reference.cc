@@ -24,6 +24,12 @@ std::string default_text(const Option& option) {
 
 std::string key_table(bool trainer) {
   RunConfig run;
+  // These keys show what a script without any settings gets.
+  const RunConfig script =
+      parse_run_config("", "", {.environment = Environment(), .external_loop = true}).value();
+  run.compression.codec = script.compression.codec;
+  run.overlap = script.overlap;
+  run.open = script.open;
   std::string text = "| key | type | default | description |\n|---|---|---|---|\n";
   for (const Option& option : options_of(run))
     if (option.key.starts_with("trainer.") == trainer && !option.help.empty())

@@ -154,6 +154,12 @@ class IneffectiveKeys {
     value.fail(message);
   }
 
+  // For a key that is `auto`, although the run chooses it only under `condition`.
+  void reject_auto(const YamlValue& value, std::string_view condition) {
+    if (needs_error(value.path()))
+      value.fail(fmt::format("auto applies only {}; set a number, or remove it", condition));
+  }
+
   const std::set<std::string>& dropped() const { return dropped_; }
   const std::vector<std::string>& rejected() const { return rejected_; }
 
@@ -405,17 +411,44 @@ void read_other_options(const YamlMap& top, const Paths& paths, const std::vecto
 }
 
 OpenChoices open_choices_of(const YamlMap& top, const RunConfig& run, bool has_own_graph) {
-  if (!run.external_loop || !run.tuned || run.algorithm != kDefaultAlgorithm || run.topology.peers == 1)
-    return {};
+  if (!run.external_loop || !run.tuned || run.topology.peers == 1) return {};
   const auto is_open = [&top](std::string_view key) {
     const YamlValue value = value_at(top, key);
     return !value.present() || (value.is_scalar() && value.text() == "auto");
   };
+  const bool times_computation = run.synchronization.exact_steps > 0;
   return {.measures_links = true,
           .exact_steps = is_open("exact_steps"),
           .exact_dtype = is_open("exact_steps") && !top.has("exact_dtype"),
-          .fragments = is_open("synchronization.fragments") && supports_gossip_fragments(run),
-          .peer_order = !has_own_graph && !run.outer.active()};
+          .fragments =
+              is_open("synchronization.fragments") && supports_gossip_fragments(run) && times_computation,
+          .peer_order = run.algorithm == kDefaultAlgorithm && !has_own_graph && !run.outer.active()};
+}
+
+// Rejects the value `auto` where no plan would choose one.
+void check_automatic_values(const YamlMap& top, const RunConfig& run, IneffectiveKeys& ineffective) {
+  if (run.topology.peers == 1) return;  // it may run the script of a larger job
+  constexpr std::string_view kOwners[] = {"algorithm",           "preset",
+                                          "exact_steps",         "overlap",
+                                          "compression.codec",   "synchronization.local_steps",
+                                          "synchronization.mode"};
+  for (const auto& [key, is_open] : {std::pair("exact_steps", run.open.exact_steps),
+                                     std::pair("synchronization.fragments", run.open.fragments)}) {
+    const YamlValue value = value_at(top, key);
+    if (is_open || !value.present() || !value.is_scalar() || value.text() != "auto") continue;
+    if (is_superseded(value, kOwners, top)) {
+      ineffective.drop(key);
+      continue;
+    }
+    std::string_view condition = obstacle_to_gossip_fragments(run);
+    if (!run.external_loop)
+      condition = "to a training script, because the built-in trainer makes no plan";
+    else if (!run.tuned)
+      condition = "with algorithm: auto or preset: tuned";
+    else if (condition.empty())
+      condition = "with an exact start, which times the computation";
+    ineffective.reject_auto(value, condition);
+  }
 }
 
 void apply_default_timeouts(const YamlMap& top, const Overrides& overrides, RunConfig& run) {
@@ -459,6 +492,7 @@ RunConfig read(YamlDocument& document, const Paths& paths, const ConfigSources& 
 
   read_other_options(top, paths, options, run, ineffective);
   run.open = open_choices_of(top, run, has_own_graph);
+  check_automatic_values(top, run, ineffective);
   run.membership.initial_peers = initial_peers;
   apply_default_timeouts(top, overrides, run);
   check_constraints(top, run);
@@ -724,7 +758,9 @@ Result<ChangedConfig> reload_with_changes(const RunConfig& run, const Remedy& ch
     sources = *run.sources;
   } else {
     GOSSAMER_TRY(make_topology(run.topology));  // to_yaml() requires a valid one
-    sources.text = to_yaml(run);
+    RunConfig fixed = run;
+    fixed.open = {};  // no remedy should ask the user to remove an `auto` that only this text has
+    sources.text = to_yaml(fixed);
     sources.overrides = {
         .environment = Environment(), .external_loop = run.external_loop, .simulated = run.simulated};
   }

@@ -444,7 +444,7 @@ Result<> ExchangeSession::start(Vector model, ModelState* state) {
     GOSSAMER_TRY(admission_->wait_for_admission());
     const Elastic& elastic = *peers_->elastic();
     if (elastic.member()) {
-      GOSSAMER_TRY(planner_->check_admission(state->step()));
+      GOSSAMER_TRY(planner_->admitted(state->step()));
       continue_momentum_warmup(options_.exchange, *data_, elastic.base_step());
     }
   } else {

@@ -130,7 +130,7 @@ class ExchangeSession {
   BucketExchange& layerwise() const { return *layerwise_; }
   // Saves, loads and resets what the algorithm keeps between rounds.
   AlgorithmState& algorithm_state() const { return *state_; }
-  // Measures the network and the computation, and adapts the default algorithm to a slow link. Its choices
+  // Measures the network and the computation, and adapts a tuned preset to a slow link. Its choices
   // are called the plan. There is no plan unless the caller requests one from the planner.
   Planner& planner() const { return *planner_; }
   // Detects weights that are non-finite or have exploded.
@@ -238,7 +238,7 @@ class ExchangeSession {
 
   // The number of elements in the peer's whole model, of which this session may exchange only a slice.
   std::size_t model_size() const { return std::max(options_.model_size, layout_.size()); }
-  // Whether the planner has classified the network as slow. Equal on all members after start().
+  // Whether the planner has classified the network as slow for this job. Equal on all members after start().
   bool has_slow_link() const { return options_.exchange.network.slow_link; }
 
   // Collective; call between steps or after finish(). Stores the element-wise mean of the members' `own`

@@ -173,15 +173,10 @@ Result<> CheckpointLoader::read_algorithm_state(Reader& from) {
 
 // Reads only the history, and starts the algorithm afresh from the loaded model.
 Result<> CheckpointLoader::restart_algorithm(const ResumePoint& point, Reader& from) {
-  Planner& planner = connection_.session().planner();
-  const std::vector<PeerId> measured_order = planner.plan().order;
   const bool same_algorithm = point.manifest.algorithm == saver_.describe_run().algorithm;
   GOSSAMER_TRY_ASSIGN(const SavedPosition saved, read_history(from, same_algorithm));
   // No state depends on the saved order of the peers, and the machines may have other ranks now.
-  if (RunPlan plan = planner.plan(); plan.is_slow() && plan.order != measured_order) {
-    plan.order = measured_order;
-    GOSSAMER_TRY(planner.adopt(encode_plan(plan)));
-  }
+  GOSSAMER_TRY(connection_.session().planner().order_anew());
   saver_.restore_collectives(life_.steps() > 0 ? saved.collectives : 0);
   SavedPosition position{.job_step = life_.steps(), .own_step = life_.steps()};
   // Asynchronous peers share the work by the steps that each has really taken.

@@ -54,8 +54,8 @@ bool JobProgress::shares_work() const { return env_.config.synchronization.mode 
 
 // The peers take the steps of the exact start together, and local rank 0 speaks for its node.
 bool JobProgress::exchanges_counts() const {
-  return shares_work() && env_.node.is_leader() && !life_.finished() &&
-         life_.steps() >= env_.config.synchronization.exact_steps;
+  return shares_work() && env_.node.is_leader() && !life_.finished() && connection_.is_open() &&
+         life_.steps() >= connection_.session().schedule().exact_steps;
 }
 
 // These settings make collective calls after a fixed number of the peer's own steps.
@@ -198,7 +198,7 @@ void JobProgress::check_for_collective() {
 Result<> JobProgress::count_step(Duration compute_time, bool in_loop) {
   if (!shares_work()) return {};
   has_fixed_steps_ = !total_ || !in_loop;
-  if (life_.steps() <= env_.config.synchronization.exact_steps) {
+  if (life_.steps() <= connection_.session().schedule().exact_steps) {
     count_exact_step();
     return {};
   }

@@ -2,14 +2,32 @@
 
 #include <algorithm>
 
+#include "runtime/session/exchange/plan_message.h"
 #include "runtime/session/exchange/planner.h"
 #include "runtime/session/session.h"
 #include "runtime/worker/messages.h"
 
 namespace gossamer {
+namespace {
 
-Result<> begin_plan(const LocalGroup& node, ExchangeSession& session) {
+// A process whose slice arrives early waits for the others, which looks like computation. The shortest time
+// is therefore the true one.
+Result<double> shortest_time_in_node(const LocalGroup& node, double seconds) {
+  wire::WorkerMessage own;
+  own.set_compute_seconds(seconds);
+  GOSSAMER_TRY_ASSIGN(const auto all, worker_messages::gather_in_node(node, own));
+  return std::ranges::min_element(all, {}, &wire::WorkerMessage::compute_seconds)->compute_seconds();
+}
+
+}  // namespace
+
+Result<> begin_plan(const LocalGroup& node, ExchangeSession& session, std::function<Vector()> model) {
   Planner& planner = session.planner();
+  // The processes of an elastic node learn of each other's evictions only at the end of a step. Until then,
+  // they must make the same calls, so the kind of the step must not change.
+  if (node.elastic) model = nullptr;
+  planner.attach({.share_time = [&node](double seconds) { return shortest_time_in_node(node, seconds); },
+                  .model = std::move(model)});
   if (!planner.needs_proposal()) return {};
   // The probes must not compete with another process's broadcast of the initial model.
   GOSSAMER_TRY(node.barrier());
@@ -22,28 +40,17 @@ Result<> begin_plan(const LocalGroup& node, ExchangeSession& session) {
   return planner.adopt(leader.plan());
 }
 
-// A process whose slice arrives early waits for the others, which looks like computation. The shortest time
-// is therefore the true one.
-Result<> time_step_for_plan(const LocalGroup& node, ExchangeSession& session) {
-  wire::WorkerMessage own;
-  own.set_compute_seconds(session.planner().time_step());
-  GOSSAMER_TRY_ASSIGN(const auto all, worker_messages::gather_in_node(node, own));
-  const auto shortest = std::ranges::min_element(all, {}, &wire::WorkerMessage::compute_seconds);
-  session.planner().set_compute_seconds(shortest->compute_seconds());
-  return {};
-}
-
 // The sessions get the same inputs, unless a node fails when only some of its processes have sent their time.
 Result<> confirm_plan(const LocalGroup& node, const ExchangeSession& session) {
-  if (!node.elastic || session.exact_steps().in_exact_start()) return {};
+  if (!node.elastic) return {};
+  const Planner& planner = session.planner();
   wire::WorkerMessage own;
-  own.set_fragments(session.schedule().fragments);
+  own.set_plan(encode_plan({.choices = planner.plan().choices, .is_final = !planner.times_steps()}));
   GOSSAMER_TRY_ASSIGN(const auto all, worker_messages::gather_in_node(node, own));
   for (const wire::WorkerMessage& other : all)
-    if (other.fragments() != own.fragments())
+    if (other.plan() != own.plan())
       return fail(Errc::invalid_argument,
-                  "a node failed while the run was choosing its fragments; start the run again, or set "
-                  "synchronization.fragments");
+                  "a node failed while the run was making its plan; start the run again");
   return {};
 }
 

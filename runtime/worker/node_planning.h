@@ -3,19 +3,21 @@
 // may consist of a single process.
 #pragma once
 
+#include <functional>
+
 #include "runtime/node/local_group.h"
+#include "runtime/session/data_plane/vector.h"
 
 namespace gossamer {
 
 class ExchangeSession;
 
 // Call after ExchangeSession::start(). If the job needs a plan, the leaders measure their links.
-Result<> begin_plan(const LocalGroup& node, ExchangeSession& session);
+// `model` returns this process's slice. It and `node` must stay valid during the session's steps.
+Result<> begin_plan(const LocalGroup& node, ExchangeSession& session, std::function<Vector()> model);
 
-// Call before the exchange of each step for which Planner::times_steps() is true.
-Result<> time_step_for_plan(const LocalGroup& node, ExchangeSession& session);
-
-// Call after that exchange. Errors: invalid_argument if the processes have chosen different fragments.
+// Call after each exact step of a run that has measured its links. Errors: invalid_argument if the processes
+// have made different choices.
 Result<> confirm_plan(const LocalGroup& node, const ExchangeSession& session);
 
 }  // namespace gossamer

@@ -293,8 +293,8 @@ Result<> Recovery::end_dry_run() {
     const ExchangeSession& session = connection_.session();
     if (!has_outline_)
       env_.log.info("the other peers have moved far ahead during the dry run; requesting a newer model");
-    else if (session.planner().awaits_fragments())
-      env_.log.info("the dry run has ended; the trained weights follow when the exact start ends at step {}",
+    else if (session.planner().is_pending())
+      env_.log.info("the dry run has ended; the trained weights follow when the plan is complete, by step {}",
                     session.schedule().exact_steps);
     else
       env_.log.info("the dry run has ended; requesting the trained weights");
@@ -388,7 +388,7 @@ ModelState::Part Recovery::offered_part(Part wanted) const {
   if (wanted == Part::outline && is_taking_steps() && planner.transfers_may_be_slow()) return Part::outline;
   // A peer whose state is older than the complete plan would have to fetch it again.
   const bool may_await_peers = !has_min_peers() || (rejoins_ > 0 && !is_training_);
-  if (planner.awaits_fragments() && !may_await_peers) return Part::nothing;
+  if (planner.is_pending() && !may_await_peers) return Part::nothing;
   return wanted == Part::model ? Part::model : Part::everything;
 }
 

@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <sstream>
 #include <thread>
 #include <utility>
 
@@ -230,7 +231,7 @@ Result<> Worker::start_session(bool resumes) {
   GOSSAMER_TRY(recovery_->start_session());
   if (!connection_->in_dry_run()) GOSSAMER_TRY(connection_->confirm_start());
   GOSSAMER_TRY(model_->gather());
-  GOSSAMER_TRY(begin_plan(env_.node, session()));
+  GOSSAMER_TRY(begin_plan(env_.node, session(), [this] { return model_->slice(); }));
   // A process that resumes or joins has already been given the number of the attempt.
   if (env_.elastic() && !resumes && !session().group().joining()) return identity_->begin_attempt();
   return {};
@@ -405,8 +406,7 @@ Result<> Worker::exchange(double lr) {
   const std::uint64_t step = steps() + 1;
   UpdateStatistics* const statistics = model_->state().update_statistics();
   if (statistics) GOSSAMER_TRY(connection_->samples().before_exchange(*statistics, step));
-  const bool is_planning = session().planner().times_steps();
-  if (is_planning) GOSSAMER_TRY(time_step_for_plan(env_.node, session()));
+  const bool is_planning = session().exact_steps().in_exact_start() && session().planner().plan().has_links();
   GOSSAMER_TRY(session().exchange(model_->slice(), lr));
   if (is_planning) GOSSAMER_TRY(confirm_plan(env_.node, session()));
   if (session().exchanged()) GOSSAMER_TRY(model_->gather());
@@ -432,21 +432,32 @@ Result<> Worker::count_step(double loss, Duration compute_time, bool in_loop) {
   const Result<> status = progress_->count_step(compute_time, in_loop);
   reporter_->count_step(progress_->step(), progress_->steps_taken(), loss, compute_time);
   const std::uint64_t exact_steps = session().schedule().exact_steps;
-  if (!has_logged_plan_ && steps() >= exact_steps) {
-    has_logged_plan_ = true;
-    const auto label = [this](PeerId peer) { return describe_peer(peer, reporter_->peer_names()); };
-    const std::string plan = session().planner().describe(label);
-    if (!plan.empty() && connection_->is_root()) {
-      if (env_.config.simulated)  // which shows only warnings, but must not change its settings unnoticed
-        env_.log.warn("{}", plan);
-      else
-        env_.log.info("{}", plan);
-    }
-  }
-  if (steps() == exact_steps && connection_->is_root())
-    env_.log.info("step {}: the exact start has ended; gossip begins", steps());
+  const bool logs_plan = !has_logged_plan_ && steps() >= exact_steps;
+  if (logs_plan) log_plan();
+  // A plan may end the exact start only in the middle of the next step.
+  const bool has_ended_start = steps() == exact_steps || (logs_plan && steps() == exact_steps + 1);
+  if (has_ended_start && exact_steps > 0 && connection_->is_root())
+    env_.log.info("step {}: the exact start has ended; gossip begins", exact_steps);
   if (env_.node.is_leader()) reporter_->time_step(member_count());
   return status;
+}
+
+std::string Worker::describe_plan() const { return reporter_->describe_plan(session()); }
+
+void Worker::log_plan() {
+  has_logged_plan_ = true;
+  const ExchangePlan& plan = session().planner().plan();
+  if (plan.empty() || !env_.node.is_leader()) return;
+  // A simulation shows only warnings, but must not change its settings unnoticed.
+  const bool matters = session().has_slow_link() || plan.choices != PlanChoices{};
+  const bool warns = env_.config.simulated && connection_->is_root() && matters;
+  std::istringstream lines(describe_plan());
+  for (std::string line; std::getline(lines, line);) {
+    if (warns)
+      env_.log.warn("plan: {}", line);
+    else
+      env_.log.info("plan: {}", line);
+  }
 }
 
 Result<> Worker::check_and_record(double lr, const StepOptions& options) {

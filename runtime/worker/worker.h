@@ -171,6 +171,8 @@ class Worker {
   // Returns the session, for passing gradients and making collective calls. Do not keep the reference:
   // rejoining replaces the session. REQUIRES: joined().
   ExchangeSession& session() const;
+  // A table of the run's current choices and their reasons. REQUIRES: joined().
+  std::string describe_plan() const;
   Checkpointer& checkpoints() const { return *checkpoints_; }
   // Returns the object that excludes the caller's evaluations from the reported training time and traffic.
   Evaluator& evaluator() const { return *evaluator_; }
@@ -373,6 +375,7 @@ class Worker {
   Result<> exchange(double lr);
   Result<> confirm_step_in_node(bool& stop_requested);
   Result<> count_step(double loss, Duration compute_time, bool in_loop);
+  void log_plan();
   Result<> check_and_record(double lr, const StepOptions& options);
   Result<> poll();
 

@@ -32,9 +32,10 @@ def torch(tmp_path, monkeypatch):
 
 
 def settings_of(algorithm, checkpoint_step):
-    if algorithm == "auto":  # the plan for a fast link, which a busy machine may not measure
-        return {"exact_steps": 25, "synchronization": {"fragments": 1}}
-    settings = {"algorithm": algorithm, "preset": "tuned"}
+    # The plan for a fast link, which a busy machine may not measure.
+    settings = {"exact_steps": 25, "synchronization": {"fragments": 1}}
+    if algorithm != "auto":
+        settings |= {"algorithm": algorithm, "preset": "tuned"}
     if algorithm == "ad-psgd":  # the destroyed host can only continue where it has saved
         settings["checkpoint"] = {"every": f"{checkpoint_step} steps"}
     return settings

@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
+import yaml
 from hosts import Cluster
 
 pytestmark = pytest.mark.full
@@ -30,3 +31,26 @@ def test_default_sends_about_one_bit_per_hop(tmp_path, hosts, ranks):
     for phase in "gossip", "spikes":
         assert signs < max(host[phase] for host in sent) <= limit
     assert max(host["exact"] for host in sent) <= 1.5 * 4 * ring
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("membership", ["fixed", "elastic"])
+def test_nodes_on_a_slow_link_share_one_plan(tmp_path, membership):
+    def train(cluster, settings):
+        script, argument = (
+            SCRIPT.with_name("plan_script.py"),
+            json.dumps(settings | {"membership": membership}),
+        )
+        processes = [
+            host.start(sys.executable, script, str(index), argument, stdout=subprocess.PIPE)
+            for index, host in enumerate(cluster.hosts)
+        ]
+        lines = [line for process in processes for line in process.communicate()[0].splitlines()]
+        assert lines == lines[:1] * 4
+        return json.loads(lines[0])
+
+    with Cluster(2, tmp_path) as cluster, cluster.throttled(8):
+        planned = train(cluster, {})
+        settings = yaml.safe_load(planned["plan"].partition("add ")[2])
+        assert settings["exact_steps"] <= 3
+        assert train(cluster, settings)["weights"] == planned["weights"]

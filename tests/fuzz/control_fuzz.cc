@@ -19,7 +19,7 @@
 #include "runtime/monitoring/metrics/messages.h"
 #include "runtime/session/data_plane/handshake.h"
 #include "runtime/session/exchange/exact_step_status.h"
-#include "runtime/session/exchange/run_plan.h"
+#include "runtime/session/exchange/plan_message.h"
 #include "runtime/session/group/failure_report.h"
 
 using namespace gossamer;

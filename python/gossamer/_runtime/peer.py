@@ -313,6 +313,7 @@ class WorkerHandle:
         self._pid = os.getpid()
         self._closed_message = "this peer has left the run"
         self._final_stats: dict[str, Any] | None = None
+        self._final_plan = ""
         with _exit_if_ended(), contextlib.ExitStack() as cleanup:
             if not WorkerHandle.simulated:
                 cleanup.enter_context(_stack_dumps(options))
@@ -351,6 +352,9 @@ class WorkerHandle:
 
     def stats(self) -> dict[str, Any]:
         return dict(self._final_stats or self.reporter.stats())
+
+    def plan(self) -> str:
+        return self._final_plan or self.exchange.plan
 
     def guard(self, *, recoverable: bool = True) -> Guard:
         """Returns a context manager that yields the worker, and aborts the run if the block fails.
@@ -505,6 +509,7 @@ class WorkerHandle:
         """Leaves the run normally. Later calls raise an error with ``message``."""
         self._begin_leaving()
         self._final_stats = self.stats()
+        self._final_plan = self.plan()
         self.worker.leave()
         self._closed_message = message or self._closed_message
         self._close()

@@ -281,6 +281,11 @@ class Session:
         with self._peer.guard():
             return measure_links(self._peer.group)
 
+    @property
+    def plan(self) -> str:
+        """The table described in ``Gossip.plan``."""
+        return self._peer.plan()
+
     def stats(self) -> dict[str, Any]:
         """Returns the counters described in ``Gossip.stats()``."""
         return self._peer.stats()

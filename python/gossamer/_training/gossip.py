@@ -348,7 +348,10 @@ class Gossip:
 
     @property
     def in_exact_start(self) -> bool:
-        """Whether this step is one of the first ``exact_steps``, which average gradients as DDP does."""
+        """Whether this step is one of the first ``exact_steps``, which average gradients as DDP does.
+
+        On a slow link, it may become false at the end of a backward pass, whose gradients then stay local.
+        """
         return self.active and self._peer.exchange.in_exact_start
 
     def steps(self, total: int) -> Iterator[int]:
@@ -839,6 +842,15 @@ class Gossip:
         for name, value in scalars.items():
             if value is not None:
                 self._step.losses.add_scalar(name, value)
+
+    @property
+    def plan(self) -> str:
+        """A table of how the run communicates, with the reason for each choice.
+
+        The choices that depend on the links are final once the exact start has ended. Reading it does not
+        communicate.
+        """
+        return self._peer.plan()
 
     def stats(self) -> dict[str, Any]:
         """Returns this process's counters without communicating. They do not include evaluations.

@@ -412,9 +412,11 @@ bool MetricsAggregator::complete() const {
 
 Result<RunSummary> MetricsAggregator::finish(const std::optional<Evaluation>& result,
                                              std::optional<PeerId> hub, std::size_t batch_size,
-                                             std::uint64_t from, const std::string& speedup_estimate) {
+                                             std::uint64_t from, const std::string& speedup_estimate,
+                                             const std::string& plan) {
   RunSummary summary;
   summary.speedup_estimate = speedup_estimate;
+  summary.plan = plan;
   summary.hub = hub;
   summary.algorithm = run_.algorithm;
   summary.topology = topology_.name();

@@ -80,7 +80,8 @@ class MetricsAggregator {
   // server it is empty and the server's summary is used. Byte counts cover the steps after `from`.
   // REQUIRES: complete().
   Result<RunSummary> finish(const std::optional<Evaluation>& result, std::optional<PeerId> hub,
-                            std::size_t batch_size, std::uint64_t from, const std::string& speedup_estimate);
+                            std::size_t batch_size, std::uint64_t from, const std::string& speedup_estimate,
+                            const std::string& plan = {});
 
  private:
   void learn_offsets(const IntervalRecord& row);

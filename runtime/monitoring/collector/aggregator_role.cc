@@ -186,14 +186,14 @@ void AggregatorRole::show_status_report(PeerId peer, const StatusReport& report)
 bool AggregatorRole::has_all_summaries() const { return aggregator_->complete(); }
 
 void AggregatorRole::write_results(const FinalResults& results, std::optional<PeerId> server,
-                                   const std::string& speedup_estimate) {
+                                   const std::string& speedup_estimate, const std::string& plan) {
   std::optional<Evaluation> averaged;
   if (!server && results.evaluate_averaged) averaged = results.evaluate_averaged();
   const std::string warning = divergence_warning(first_loss_.value_or(kUnknown), latest_.loss);
   if (!warning.empty()) log_.warn("{}", warning);
 
-  const Result<RunSummary> summary =
-      aggregator_->finish(averaged, server, setup_.batch_size, counters_.counted_from(), speedup_estimate);
+  const Result<RunSummary> summary = aggregator_->finish(averaged, server, setup_.batch_size,
+                                                         counters_.counted_from(), speedup_estimate, plan);
   if (!summary) {
     log_.warn("the final model is saved, but the report is not: {}", summary.error().message);
     return;

@@ -72,7 +72,7 @@ class AggregatorRole {
   // Writes summary.json and report.html. `server` is the parameter server, if the algorithm has one. Errors
   // are only logged, because the model is already saved. REQUIRES: has_all_summaries().
   void write_results(const FinalResults& results, std::optional<PeerId> server,
-                     const std::string& speedup_estimate);
+                     const std::string& speedup_estimate, const std::string& plan);
   // Writes the remaining records of a run that was stopped. Errors are only logged.
   void write_last_records();
   // Tells the observers the `reason` for which this peer exits, and records `stop`.

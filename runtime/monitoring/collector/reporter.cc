@@ -26,12 +26,6 @@ std::uint64_t timing_period(const SynchronizationOptions& schedule) {
   return schedule.local_steps;
 }
 
-// The fragments of a run. Their number comes from the session's `schedule`, because a plan may have chosen
-// it.
-FragmentSchedule planned_fragments(const RunConfig& run, const SynchronizationOptions& schedule) {
-  return {.count = schedule.fragments, .gradual = schedule.fragments > 1 && supports_gossip_fragments(run)};
-}
-
 // Returns the modification time of the summary in `directory`, or 0 if there is none.
 std::int64_t summary_time(const std::string& directory) {
   if (directory.empty()) return 0;
@@ -228,7 +222,7 @@ void Reporter::count_step(std::uint64_t step, std::uint64_t taken, double loss, 
   const SynchronizationOptions& schedule = session_->schedule();
   const bool is_exact = step <= schedule.exact_steps;
   progress_.count_step(step, seconds(counters_.last_compute_time()), is_exact ? 1 : timing_period(schedule));
-  if (step == schedule.exact_steps && progress_.phase() == RunPhase::exact_start) progress_.restart(step);
+  if (step >= schedule.exact_steps && progress_.phase() == RunPhase::exact_start) progress_.restart(step);
   // However short the steps are, the aggregator must know this peer's speed before it names the bottleneck.
   constexpr std::uint64_t kStepsUntilSpeedIsKnown = 16;
   if (!has_stepped_ || progress_.counted_steps() == kStepsUntilSpeedIsKnown) next_status_ = {};
@@ -238,8 +232,11 @@ void Reporter::count_step(std::uint64_t step, std::uint64_t taken, double loss, 
 
 void Reporter::time_step(std::size_t members) {
   if (!speedup_estimate_) return;
-  speedup_estimate_->set_exact_steps(session_->schedule().exact_steps, session_->has_slow_link());
-  if (const FragmentSchedule fragments = planned_fragments(run_, session_->schedule()); fragments.gradual) {
+  speedup_estimate_->set_exact_steps(session_->schedule().exact_steps);
+  if (session_->has_slow_link())
+    speedup_estimate_->set_predicted_all_reduce(
+        session_->planner().plan().measured.network.exact_step_seconds);
+  if (const FragmentSchedule fragments = session_->planner().fragments(); fragments.gradual) {
     // The waits for larger fragments must not count towards the time left or the bottleneck.
     if (speedup_estimate_->set_fragments(fragments.count_in(stats().next_round)))
       progress_.restart(intervals_.step());
@@ -247,6 +244,10 @@ void Reporter::time_step(std::size_t members) {
   speedup_estimate_->count_step(intervals_.step(), elapsed(), seconds(counters_.last_compute_time()), members,
                                 timing_period(session_->schedule()));
   if (speedup_estimate_->take_due()) log_speedup_estimate(speedup_text());
+}
+
+std::string Reporter::describe_plan(const ExchangeSession& session) const {
+  return session.planner().describe([this](PeerId peer) { return describe_peer(peer, peer_names()); });
 }
 
 std::string Reporter::speedup_text() const {
@@ -391,9 +392,9 @@ StatusReport Reporter::take_status() {
   StatusReport report = progress_.take_report(intervals_.step(), session_->schedule().exact_steps);
   SessionStats stats = training_stats();
   if (const SynchronizationOptions& schedule = session_->schedule(); report.step > schedule.exact_steps) {
-    const double slowest_compute_s = session_->planner().plan().compute_seconds.value_or(0);
+    const double slowest_compute_s = compute_seconds(session_->planner().plan().measured).value_or(0);
     report.left_s =
-        seconds_left_with_fragments(report, planned_fragments(run_, schedule), stats.next_round,
+        seconds_left_with_fragments(report, session_->planner().fragments(), stats.next_round,
                                     schedule.local_steps, std::max(report.compute_s, slowest_compute_s));
   }
   report.round = stats.next_round;
@@ -670,7 +671,8 @@ Result<> Reporter::write_results(const FinalResults& results) {
   if (results_written_) return {};
 
   if (display_ && setup_.output == ProgressOutput::exclusive) display_->finish(aggregator_.latest());
-  aggregator_.write_results(results, session_->group().server(), final_speedup_estimate_);
+  const std::string plan = run_.open.measures_links ? describe_plan(*session_) : "";
+  aggregator_.write_results(results, session_->group().server(), final_speedup_estimate_, plan);
   results_written_ = true;
   return announce_written();
 }

@@ -285,6 +285,8 @@ class Reporter final : public SessionObserver {
   // Returns the speedup estimate (see time_step()) as one line of text. Empty before stop_clock(), or if too
   // few steps of gossip were timed.
   const std::string& final_speedup_estimate() const { return final_speedup_estimate_; }
+  // Returns the table of the session's plan, with the names of the peers.
+  std::string describe_plan(const ExchangeSession& session) const;
 
   // Returns this peer's totals: the current values before stop_counters(), and the captured ones afterwards.
   // Returns a default-constructed summary if no session is attached.

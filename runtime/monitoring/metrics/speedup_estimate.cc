@@ -12,7 +12,6 @@ namespace {
 
 constexpr std::uint64_t kGossipWarmUp = 4;  // steps, which open connections and allocate buffers
 constexpr std::size_t kFewestTimes = 5;
-constexpr std::size_t kFewestTimesOnSlowLink = 2;
 constexpr std::size_t kTimesUntilDue = 25;
 constexpr std::size_t kTimesKept = 1000;
 constexpr double kSmallestGain = 1.1;  // less is within the noise of so few steps
@@ -38,11 +37,6 @@ double SpeedupEstimate::Stretch::bytes_per_step(const Counters& after, std::uint
   return (after.bytes_sent - before.bytes_sent) / std::max(1.0, static_cast<double>(step - first.step));
 }
 
-void SpeedupEstimate::set_exact_steps(std::uint64_t steps, bool has_slow_link) {
-  exact_steps_ = steps;
-  has_slow_link_ = has_slow_link;
-}
-
 // Keeps the latest few times, so that a run which ends soon afterwards still has an estimate.
 bool SpeedupEstimate::set_fragments(std::uint32_t fragments) {
   if (std::exchange(fragments_, fragments) == fragments) return false;
@@ -51,15 +45,6 @@ bool SpeedupEstimate::set_fragments(std::uint32_t fragments) {
   gossip_->first = now_;
   gossip_->before = read_();
   return true;
-}
-
-bool SpeedupEstimate::has_short_start() const {
-  return has_slow_link_ && exact_steps_ > kFewestTimesOnSlowLink && exact_steps_ < 2 * kFewestTimes;
-}
-
-double SpeedupEstimate::exact_step_time() const {
-  if (has_short_start()) return std::ranges::min(exact_->times);
-  return median_time(exact_->times);
 }
 
 void SpeedupEstimate::count_step(std::uint64_t step, double seconds, double computed_s, std::size_t members,
@@ -73,7 +58,7 @@ void SpeedupEstimate::count_step(std::uint64_t step, double seconds, double comp
 }
 
 void SpeedupEstimate::count_exact_step(std::size_t members) {
-  const std::uint64_t warm_at = has_short_start() ? *first_step_ : (*first_step_ + exact_steps_) / 2;
+  const std::uint64_t warm_at = (*first_step_ + exact_steps_) / 2;
   if (exact_bytes_ || now_.step < warm_at) return;
   if (!exact_ || exact_->members != members) exact_ = Stretch{members, now_, now_, read_()};
   exact_->extend(now_, 1);
@@ -103,17 +88,16 @@ bool SpeedupEstimate::take_due() {
 }
 
 std::string SpeedupEstimate::obstacle() const {
-  if (exact_steps_ < 2 * kFewestTimes && !has_short_start())
+  if (exact_steps_ < 2 * kFewestTimes)
     return fmt::format("the run starts with fewer than {} all-reduce steps (the setting exact_steps)",
                        2 * kFewestTimes);
-  const std::size_t needed = has_short_start() ? kFewestTimesOnSlowLink : kFewestTimes;
-  if (!exact_bytes_ || exact_->times.size() < needed)
+  if (!exact_bytes_ || exact_->times.size() < kFewestTimes)
     return "too few of the initial all-reduce steps were timed since the last restart or change of members";
   return exact_->members == gossip_->members ? "" : "the number of members has changed";
 }
 
 std::string SpeedupEstimate::conclusion() const {
-  const double exact = exact_step_time();
+  const double exact = median_time(exact_->times);
   const double gossip = median_time(gossip_->times);
   // A loop that times its own computation may include the all-reduce of its backward pass.
   const double exact_compute =
@@ -146,11 +130,18 @@ std::string SpeedupEstimate::text() const {
   if (agreement_)
     agreement =
         fmt::format("; the agreement with DDP's update is {:.2f} (1 is the same direction)", *agreement_);
-  if (const std::string reason = obstacle(); !reason.empty())
+  const std::string reason = obstacle();
+  if (!reason.empty() && predicted_all_reduce_s_ > kSmallestGain * gossip) {
+    return fmt::format(
+        "gossip makes steps about {:.1f} times as fast: on the measured links, a step would take {} with "
+        "all-reduce, and it takes {}{}",
+        predicted_all_reduce_s_ / gossip, format_step_time(predicted_all_reduce_s_), cost, agreement);
+  }
+  if (!reason.empty())
     return fmt::format("no comparison with all-reduce, because {}: a step takes {}{}", reason, cost,
                        agreement);
 
-  const double exact = exact_step_time();
+  const double exact = median_time(exact_->times);
   const double saved = 1 - gossip_->bytes_per_step(counters, now_.step) / std::max(*exact_bytes_, 1.0);
   return fmt::format("{}: a step takes {} with all-reduce and {} and sends {:.0f} % {}{}", conclusion(),
                      format_step_time(exact), cost, 100 * std::max(saved, -saved),

@@ -38,9 +38,11 @@ class SpeedupEstimate {
   // `computed_s` is the compute time of this process's last step.
   void count_step(std::uint64_t step, double seconds, double computed_s, std::size_t members,
                   std::uint64_t period);
-  // Call before count_step() if the run's plan may have shortened the exact start. On a slow link,
-  // transfers dominate those steps and vary little, so the faster of only two is a fair baseline.
-  void set_exact_steps(std::uint64_t steps, bool has_slow_link);
+  // Call before count_step() if the run's plan may have shortened the exact start.
+  void set_exact_steps(std::uint64_t steps) { exact_steps_ = steps; }
+  // Sets the seconds that an all-reduce needs on the measured links. They are the baseline if too few exact
+  // steps were timed.
+  void set_predicted_all_reduce(double seconds) { predicted_all_reduce_s_ = seconds; }
   // Call before count_step() with the current number of fragments. A change makes earlier times obsolete.
   // Returns whether the number has changed.
   bool set_fragments(std::uint32_t fragments);
@@ -76,8 +78,6 @@ class SpeedupEstimate {
 
   void count_exact_step(std::size_t members);
   void count_gossip_step(std::size_t members, std::uint64_t period);
-  bool has_short_start() const;
-  double exact_step_time() const;
   // Why the two kinds cannot be compared, or an empty string.
   std::string obstacle() const;
   // REQUIRES: there is no obstacle.
@@ -85,7 +85,7 @@ class SpeedupEstimate {
 
   std::uint64_t exact_steps_;
   const std::function<Counters()> read_;
-  bool has_slow_link_ = false;
+  double predicted_all_reduce_s_ = 0;
   std::uint32_t fragments_ = 1;
   Moment now_;
   std::optional<std::uint64_t> first_step_;  // since the last interruption

@@ -39,6 +39,7 @@ nlohmann::ordered_json summary_json(const RunSummary& summary) {
       {"peers", nlohmann::ordered_json::array()}};
   if (!summary.ended) object["ended"] = false;
   if (!summary.speedup_estimate.empty()) object["verdict"] = summary.speedup_estimate;
+  if (!summary.plan.empty()) object["plan"] = summary.plan;
   if (summary.first_step > 0) object["first_step"] = summary.first_step;
   if (summary.hub) object["mean_model"]["hub"] = *summary.hub;
   double all_steps = 0;
@@ -104,6 +105,7 @@ Result<RunSummary> parse_summary(std::string_view json) {
             version, kVersion));
   reader("ended", summary.ended);
   reader("verdict", summary.speedup_estimate);
+  reader("plan", summary.plan);
   reader("first_step", summary.first_step);
   reader("algorithm", summary.algorithm);
   reader("topology", summary.topology);

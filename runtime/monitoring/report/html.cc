@@ -370,6 +370,12 @@ std::string incident_table(std::vector<Incident> incidents, const Detail& detail
               std::ranges::any_of(incidents, &Incident::is_fault));
 }
 
+std::string plan_section(const std::string& plan, const Detail& detail) {
+  if (plan.empty()) return "";
+  return fold("Plan", "what the run chose, and why",
+              fmt::format("<pre>{}</pre>", escape_html(clip(plan, detail.text_bytes))));
+}
+
 std::string run_config(const std::string& yaml, const Detail& detail) {
   if (yaml.empty()) return "";
   const bool truncated = yaml.size() > detail.text_bytes;
@@ -408,7 +414,7 @@ std::string coverage_line(const RunSummary& s) {
 
 std::string run_body(const ReportRun& run, const Detail& detail) {
   return headline(run.summary) + coverage_line(run.summary) + tiles(run) + run_charts(run, detail) +
-         incident_table(run.incidents, detail) +
+         incident_table(run.incidents, detail) + plan_section(run.summary.plan, detail) +
          fold("Peers", "results, traffic and waiting time of each", peer_table(run, detail)) +
          fold("Phases", "where the time of each peer went", phase_table(run, detail)) +
          fold("Topology", name_of(run.summary.topology), drawing(run.topology_svg, detail.drawing_bytes)) +

@@ -111,6 +111,9 @@ Result<> DataPlane::open(const Layout& layout, const Roster& roster) {
   if (!background && stream().kind() == MemoryKind::host && is_memory_bound(exchange, roster) &&
       limits.active_chunks <= limits.window)
     limits.active_chunks = 2;
+  // A plan may later cut the model into more chunks than a window holds.
+  if (exchange.open.fragments)
+    limits.active_chunks = std::min<std::size_t>(limits.active_chunks, limits.window);
   // Views, set_topology() and send_receive() add senders to static rounds, whose mailboxes must not
   // accumulate.
   if (mixers_->buffers().has_static_rounds()) {

@@ -19,6 +19,7 @@
 #include "base/serial.h"
 #include "runtime/config/options.h"
 #include "runtime/control/control.h"
+#include "runtime/plan/links.h"
 #include "runtime/session/data_plane/vector.h"
 
 namespace gossamer {
@@ -193,18 +194,5 @@ struct SessionStats {
 inline constexpr std::string_view kTrainingTopic = "training";
 // Tells joining peers that the sender does not train until one of them is a member.
 inline constexpr std::string_view kPausedTopic = "paused";
-
-// One direction of the link between two peers.
-struct ProbedLink {
-  PeerId from = 0;
-  PeerId to = 0;
-  double latency = 0;     // seconds; half of the round-trip time
-  double throughput = 0;  // bytes per second; may be infinite
-};
-
-struct LinkEstimate {
-  double latency = 0;                                           // seconds; half of the round-trip time
-  double throughput = std::numeric_limits<double>::infinity();  // bytes per second
-};
 
 }  // namespace gossamer

@@ -13,7 +13,7 @@ namespace gossamer {
 namespace {
 
 // The peers whose model can be the reference for the others, best first.
-enum class SourceKind : std::uint8_t { trains, follows, has_finished };
+enum class SourceKind : std::uint8_t { trains, follows, has_finished, has_gradient };
 
 }  // namespace
 
@@ -39,11 +39,14 @@ Result<std::string> summarize_exact_step(const std::map<PeerId, std::string>& re
     const wire::ExactStepFlags& flags = report->flags();
     any.MergeFrom(flags);  // copies only the fields that are true
     if (flags.has_gradient()) {
+      sources.emplace(SourceKind::has_gradient, peer);
       sizes.insert(report->gradient_size());
       formats.emplace(report->bf16_bounds().begin(), report->bf16_bounds().end());
       const float magnitude = report->largest_magnitude();
       magnitudes.emplace_back(std::isnan(magnitude) ? HUGE_VALF : magnitude, peer);  // NaN cannot be sorted
     }
+    if (report->has_compute_seconds())
+      summary.set_compute_seconds(std::max(summary.compute_seconds(), report->compute_seconds()));
     if (flags.ends_step()) sources.emplace(flags.follows() ? SourceKind::follows : SourceKind::trains, peer);
     if (flags.uncompared()) sources.emplace(SourceKind::has_finished, peer);
     ReplicaCheck::Digest& digest = digests[peer];
@@ -87,6 +90,9 @@ Result<ExactStepStatus> parse_exact_step_summary(std::string_view bytes, std::si
   if (!format) return malformed_result();
   std::optional<PeerId> outlier;
   if (summary->has_outlier()) outlier = summary->outlier();
+  if (!std::isfinite(summary->compute_seconds()) || summary->compute_seconds() < 0) return malformed_result();
+  std::optional<double> compute_seconds;
+  if (summary->has_compute_seconds()) compute_seconds = summary->compute_seconds();
   return ExactStepStatus{.any = summary->flags(),
                          .gradient_size = size,
                          .median_magnitude = summary->median_magnitude(),
@@ -94,7 +100,8 @@ Result<ExactStepStatus> parse_exact_step_summary(std::string_view bytes, std::si
                          .source = summary->source(),
                          .difference = summary->difference(),
                          .outlier = outlier,
-                         .outlier_magnitude = summary->outlier_magnitude()};
+                         .outlier_magnitude = summary->outlier_magnitude(),
+                         .compute_seconds = compute_seconds};
 }
 
 }  // namespace gossamer

@@ -30,6 +30,7 @@ struct ExactStepStatus {
   std::string difference;
   std::optional<PeerId> outlier;  // its gradient is implausible, and some other peer's is not
   float outlier_magnitude = 0;
+  std::optional<double> compute_seconds = {};
 };
 
 // Compares the largest element of a gradient with the peers' median.

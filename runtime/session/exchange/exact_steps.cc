@@ -5,6 +5,7 @@
 #include <algorithm>
 #include <bit>
 #include <cmath>
+#include <optional>
 #include <utility>
 #include <vector>
 
@@ -74,6 +75,12 @@ Result<ExactSteps::Status> ExactSteps::agree(const Flags& own, VectorView gradie
   flags = own;
   flags.set_same_step(ends_alone_);
   flags.set_other_step(!ends_alone_);
+  flags.set_stays_exact(!own.has_gradient() || has_gradient_ || !optimizers_agree() ||
+                        !planner_.can_gossip_within_step());
+  if (own.has_gradient() || own.ends_step()) {
+    GOSSAMER_TRY_ASSIGN(const std::optional<double> computed, planner_.time_step());
+    if (computed) report.set_compute_seconds(*computed);
+  }
   report.set_gradient_size(gradient.size());
   report.set_largest_magnitude(magnitude);
   for (const std::uint64_t bound : format_to_send(gradient).bf16_bounds()) report.add_bf16_bounds(bound);
@@ -92,7 +99,13 @@ Result<ExactSteps::Status> ExactSteps::agree(const Flags& own, VectorView gradie
                       collectives_.all_reduce(report.SerializeAsString(), summarize));
   GOSSAMER_TRY_ASSIGN(Status status, parse_exact_step_summary(summary, peers_.size()));
   GOSSAMER_TRY(check_calls_match(status.any));
-  if (status.difference.empty()) return status;
+  if (status.difference.empty()) {
+    if (!status.compute_seconds) return status;
+    GOSSAMER_TRY_ASSIGN(const bool has_new_type,
+                        planner_.add_step(*status.compute_seconds, !status.any.stays_exact()));
+    if (has_new_type) return agree(own, gradient, magnitude);  // the reports have named the old one
+    return status;
+  }
 
   std::uint64_t step = position_.step;             // the digests describe the weights after the previous step
   if (status.any.optimizers_may_differ()) ++step;  // or the gradients of this one
@@ -156,10 +169,12 @@ void ExactSteps::record(const Status& status) {
   has_gradient_ = true;
   averaged_ = !status.any.ends_step();
   ends_alone_ = averaged_ && !status.any.needs_final_reduction() && !status.any.follows();
+  if (compares_models()) ends_alone_ = false;  // the plan may just have made this step the last
 }
 
 // An elastic run must check the whole gradient before it sends any of it.
 bool ExactSteps::may_copy() const {
+  if (planner_.may_end_exact_start()) return false;  // the gradient might not be sent at all
   return may_copy_ && !peers_.is_elastic() && peers_.size() > 1 && collectives_.can_speculate() &&
          (wasted_copies_ < kWastedCopiesMax || position_.step % kRetryPeriod == 0);
 }
@@ -214,21 +229,20 @@ bool ExactSteps::complete_copy(VectorView gradient) {
 
 Result<> ExactSteps::average_gradient(VectorView gradient) {
   position_.begin_step();  // the caller need not have declared it
-  if (planner_
-          .times_steps()) {  // the rest of a GPU's backward pass must not count as waiting for the network
-    const auto guard = data_.lock();
-    GOSSAMER_TRY(data_.stream().finish());
-  }
   if (gradient.size() > 0 && gradient.size() <= kSmallGradient && may_copy())
     GOSSAMER_TRY(begin_copy(gradient));
   const bool has_copy = complete_copy(gradient);
   if (has_copy) GOSSAMER_TRY(wait_.progress(data_.lock()));
-  const CallChecker::Scope call(calls_, kExactCall);
+  std::optional<CallChecker::Scope> call(std::in_place, calls_, kExactCall);
   GOSSAMER_TRY_ASSIGN(const float magnitude, magnitude_of(gradient));
   const Result<Status> agreed = agree_on_gradient(gradient, magnitude, has_copy);
   const bool uses_copy = agreed && !agreed->any.lacks_copy();
   if (!uses_copy) data_.lock()->current_average().abort();
   GOSSAMER_TRY_ASSIGN(const Status status, agreed);
+  if (!averages_exactly()) {
+    call.reset();
+    return start_gossip_before_update(status.source);
+  }
   if (status.any.began_copy()) wasted_copies_ = uses_copy ? 0 : wasted_copies_ + 1;
   // A fixed run averages all gradients, as DDP does, so the update that follows may fail on every peer.
   if (status.outlier && !peers_.is_elastic() && !status.any.ends_step()) {
@@ -434,6 +448,26 @@ Result<> ExactSteps::average_models() {
   GOSSAMER_TRY(stream.finish());
   for (const double square : on_host.span()) data_.record_correction(std::sqrt(square));
   return {};
+}
+
+// The plan has ended the exact start before this step. The previous one did not know that it was the last, so
+// it has not made sure that the models are bitwise identical.
+Result<> ExactSteps::start_gossip_before_update(PeerId source) {
+  replicas_->clear();
+  data_.set_model(planner_.current_model().view());
+  position_.mixers_used = true;
+  {
+    const CallChecker::Scope call(calls_, kExactCall);
+    GOSSAMER_TRY_ASSIGN(const bool equal,
+                        collectives_.all_equal(buffers_of(data_.model(), data_.stream().kind())));
+    if (!equal) {
+      const Result<> compared = compare_models(source, /*takes_part=*/true, position_.step);
+      const bool source_failed = !compared && compared.error().code == Errc::not_found;
+      if (!source_failed) GOSSAMER_TRY(compared);
+      GOSSAMER_TRY(average_models());
+    }
+  }
+  return start_gossip();
 }
 
 // Initializes the mixers with the common model. A peer that joined late does not, because the other members

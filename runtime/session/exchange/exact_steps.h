@@ -37,6 +37,10 @@
 // its gradient is non-finite or far above the median. If most are non-finite, so is the mean, which lets loss
 // scalers back off.
 //
+// Ending early. The first reduction of a step also carries the time of the computation, if the plan needs it
+// (planner.h). Where exact steps turn out to be expensive, gradient() may then end the exact start instead of
+// averaging. The gradient stays local, and the rest of the step is that of a gossip step.
+//
 // No gossip rounds run during the exact start. After its last step, the algorithm starts from the common
 // model.
 #pragma once
@@ -155,6 +159,7 @@ class ExactSteps {
   Result<> reconcile_models(const Status& status, const Flags& own);
   Result<> compare_models(PeerId source, bool takes_part, std::uint64_t step);
   Result<> average_models();
+  Result<> start_gossip_before_update(PeerId source);
   Result<> start_gossip();
 
   const ExchangeOptions& options_;

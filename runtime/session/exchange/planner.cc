@@ -1,9 +1,11 @@
 #include "runtime/session/exchange/planner.h"
 
 #include <algorithm>
+#include <iterator>
 #include <utility>
 
 #include "runtime/config/composition.h"
+#include "runtime/session/exchange/plan_message.h"
 #include "runtime/session/exchange/topology_updater.h"
 #include "runtime/session/group/link_probe.h"
 
@@ -43,12 +45,26 @@ bool has_peer_on_other_host(const Roster& roster) {
   });
 }
 
+// Above this many bytes per second, the largest probe takes less than 10 ms, so it mostly times the copies
+// and wake-ups of the hosts. The nominal rate of the adapters is then the better estimate.
+constexpr double kFastestProbedThroughput = 400e6;
+
+// The times of an interrupted exact start do not continue in a new session, and the peers may differ in how
+// many they have seen.
+void forget_unfinished_timing(ExchangePlan& plan) {
+  if (plan.is_final) return;
+  plan.measured.steps.clear();
+  plan.choices.exact_steps.reset();
+  plan.choices.exact_bf16 = false;
+}
+
 }  // namespace
 
 Planner::Planner(SessionOptions& options, SynchronizationOptions& schedule, const SessionWorld& world,
                  const Layout& layout, const SessionPosition& position, DataPlane& data, PeerTracker& peers,
                  CallChecker& calls, WaitLoop& wait, Collectives& collectives, TopologyUpdater& topology)
-    : options_(options),
+    : settings_(options.exchange),
+      options_(options),
       schedule_(schedule),
       world_(world),
       layout_(layout),
@@ -58,8 +74,7 @@ Planner::Planner(SessionOptions& options, SynchronizationOptions& schedule, cons
       calls_(calls),
       wait_(wait),
       collectives_(collectives),
-      topology_(topology),
-      configured_exact_steps_(schedule.exact_steps) {}
+      topology_(topology) {}
 
 double Planner::model_size() const {
   return static_cast<double>(std::max(options_.model_size, layout_.size())) * world_.size_multiplier;
@@ -77,17 +92,19 @@ Result<> Planner::connected() {
   const Roster& roster = peers_.roster();
   spans_hosts_ = has_peer_on_other_host(roster);
   if (!options_.former_run || roster.started || options_.former_plan.empty()) return {};
-  GOSSAMER_TRY_ASSIGN(RunPlan plan, decode_plan(options_.former_plan));
+  GOSSAMER_TRY_ASSIGN(ExchangePlan plan, decode_plan(options_.former_plan));
+  forget_unfinished_timing(plan);
+  restart_timer();
   const auto guard = data_.lock();
   return apply(std::move(plan));
 }
 
 // Returns the plans of all ranks. Those of absent peers are empty.
-Result<std::vector<RunPlan>> Planner::gather(std::string_view own) {
+Result<std::vector<ExchangePlan>> Planner::gather(std::string_view own) {
   GOSSAMER_TRY_ASSIGN(const auto all, collectives_.all_gather(own));
-  std::vector<RunPlan> plans;
+  std::vector<ExchangePlan> plans;
   for (const std::string& bytes : all) {
-    GOSSAMER_TRY_ASSIGN(RunPlan plan, decode_plan(bytes));
+    GOSSAMER_TRY_ASSIGN(ExchangePlan plan, decode_plan(bytes));
     plans.push_back(std::move(plan));
   }
   return plans;
@@ -95,14 +112,18 @@ Result<std::vector<RunPlan>> Planner::gather(std::string_view own) {
 
 // Measures the links to `partners` in turn, and appends the results of all peers to `links`.
 Result<> Planner::probe(const std::vector<PeerId>& partners, std::vector<ProbedLink>& links) {
-  RunPlan own;
+  ExchangePlan own;
   for (const PeerId partner : partners) {
     GOSSAMER_TRY(collectives_.barrier());
-    GOSSAMER_TRY_ASSIGN(const auto link, probe_partner(world_, data_, peers_, collectives_, partner));
-    if (link) own.links.push_back(*link);
+    GOSSAMER_TRY_ASSIGN(auto link, probe_partner(world_, data_, peers_, collectives_, partner));
+    if (!link) continue;
+    if (spans_hosts_ && link->throughput > kFastestProbedThroughput)
+      link->throughput = std::max(link->throughput, peers_.roster().bandwidth);
+    own.measured.network.links.push_back(*link);
   }
   GOSSAMER_TRY_ASSIGN(const auto all, gather(encode_plan(own)));
-  for (const RunPlan& each : all) links.insert(links.end(), each.links.begin(), each.links.end());
+  for (const ExchangePlan& each : all)
+    std::ranges::copy(each.measured.network.links, std::back_inserter(links));
   return {};
 }
 
@@ -115,6 +136,11 @@ bool Planner::can_reorder() const {
   return has_default_graph && !exchange.outer.active() && data_.separated().empty();
 }
 
+Result<NetworkCosts> Planner::costs_of(std::vector<ProbedLink> links, bool reorders) const {
+  const Layout& sample = settings_.emulated_model ? *settings_.emulated_model : layout_;
+  return estimate_costs(settings_, data_.topology(), reorders, std::move(links), sample, model_size());
+}
+
 Result<std::string> Planner::propose() {
   if (!spans_hosts_ && !world_.may_have_slow_links) return std::string();
   const auto turn = peers_.exclude_background();
@@ -122,132 +148,171 @@ Result<std::string> Planner::propose() {
   std::vector<ProbedLink> links;
   GOSSAMER_TRY_ASSIGN(const auto partners, first_probe_partners(peers_.rank(), peers_.size()));
   GOSSAMER_TRY(probe(partners, links));
-  OpenChoices open = options_.exchange.open;
-  if (any_link_is_slow(links)) {
+  ExchangePlan plan;
+  GOSSAMER_TRY_ASSIGN(plan.measured.network, costs_of(links, /*reorders=*/false));
+  if (plan.has_links()) {
     // The rendezvous does not notice if only some peers have named the default graph, so they have to agree.
-    GOSSAMER_TRY_ASSIGN(const bool any_objects, collectives_.any(!open.peer_order || !can_reorder()));
-    open.peer_order = !any_objects;
+    GOSSAMER_TRY_ASSIGN(const bool any_objects,
+                        collectives_.any(!settings_.open.peer_order || !can_reorder()));
     if (peers_.size() <= kMaxFullyProbedPeers)
       GOSSAMER_TRY(probe(remaining_probe_partners(peers_.rank(), peers_.size(), partners), links));
+    GOSSAMER_TRY_ASSIGN(plan.measured.network, costs_of(std::move(links), !any_objects));
   }
   GOSSAMER_TRY(wait_.for_delivery());
   data_.reset_traffic();  // statistics cover only the traffic of training
 
-  GOSSAMER_TRY_ASSIGN(const auto codec, compose_codec(options_.exchange));
-  const Layout& model = options_.exchange.emulated_model ? *options_.exchange.emulated_model : layout_;
-  const double bytes_per_element =
-      static_cast<double>(codec->capacity(model)) / static_cast<double>(model.size());
-  return encode_plan(plan_from_links(open, data_.topology(), data_.traits().hops, std::move(links),
-                                     bytes_per_element * model_size(), peers_.is_elastic()));
+  plan.choices = resolve(settings_, plan.measured);
+  return encode_plan(plan);
 }
 
 Result<> Planner::adopt(std::string_view proposal) {
-  GOSSAMER_TRY_ASSIGN(RunPlan plan, decode_plan(proposal));
+  GOSSAMER_TRY_ASSIGN(ExchangePlan plan, decode_plan(proposal));
   if (plan.empty()) return {};
   const auto turn = peers_.exclude_background();
   const CallChecker::Scope call(calls_, kPlanningCall);
   GOSSAMER_TRY(install(std::move(plan)));
-  if (plan_.order.empty()) return {};
+  if (plan_.choices.order.empty()) return {};
   const auto guard = data_.lock();
   data_.start_mixers();
   return data_.stream().finish();
 }
 
 // Collective. If the order or the fragments change, the mixers are new and have not been started.
-Result<> Planner::install(RunPlan plan) {
+Result<> Planner::install(ExchangePlan plan) {
   {
     const auto guard = data_.lock();
     GOSSAMER_TRY(apply(std::move(plan)));
   }
-  return collectives_.barrier();  // no peer may start a round with one that still has the old settings
-}
-
-Result<> Planner::apply_order() {
-  TopologySpec spec = options_.exchange.topology;
-  const std::vector<PeerId>& order = plan_.order;
-  if (!order.empty()) spec.schedule.front().options["order"].assign(order.begin(), order.end());
-  GOSSAMER_TRY_ASSIGN(graph_, make_topology(spec));
-  return topology_.set_initial(graph_);
-}
-
-// This peer's part of install(). Requires the engine's lock.
-Result<> Planner::apply(RunPlan plan) {
-  const bool moves_peers = plan.order != plan_.order;
-  plan_ = std::move(plan);
-  if (moves_peers) GOSSAMER_TRY(apply_order());
-  step_began_ = world_.clock->now();
-  waited_before_step_ = wait_.completed_waits();
-
-  ExchangeOptions& exchange = options_.exchange;
-  exchange.network.slow_link = plan_.is_slow();
-  // A link may also be slow because of its receiver, so a peer's best one describes its uplink.
-  std::vector<double>& uplinks = exchange.network.uplinks;
-  uplinks.assign(peers_.size(), 0);
-  for (const ProbedLink& link : plan_.links)
-    if (link.from < uplinks.size()) uplinks[link.from] = std::max(uplinks[link.from], link.throughput);
-
-  if (exchange.open.exact_steps) {
-    schedule_.exact_steps = plan_.short_start ? kShortExactSteps : configured_exact_steps_;
-    exchange.synchronization.exact_steps = schedule_.exact_steps;
-  }
-  if (exchange.open.exact_dtype) exchange.exact_dtype = plan_.short_start ? "bf16" : "";
-  const bool changes_fragments = exchange.open.fragments && plan_.fragments != schedule_.fragments;
-  if (changes_fragments) {
-    schedule_.fragments = plan_.fragments;
-    exchange.synchronization.fragments = plan_.fragments;
-  }
-  if (moves_peers || changes_fragments) return data_.rebuild_mixers();
+  GOSSAMER_TRY(collectives_.barrier());  // no peer may start a round with one that still has the old settings
+  restart_timer();
   return {};
 }
 
-bool Planner::awaits_fragments() const {
-  return plan_.is_slow() && options_.exchange.open.fragments && position_.step < schedule_.exact_steps;
+bool Planner::needs_new_mixers(const PlanChoices& choices) const {
+  return choices.order != plan_.choices.order ||
+         (settings_.open.fragments && choices.fragments != plan_.choices.fragments);
 }
 
+// This peer's part of install(). Requires the engine's lock.
+Result<> Planner::apply(ExchangePlan plan) {
+  const bool rebuilds = needs_new_mixers(plan.choices);
+  const ExchangeOptions planned = apply_choices(settings_, plan.choices);
+  if (plan.choices.order != plan_.choices.order) {
+    GOSSAMER_TRY_ASSIGN(graph_, make_topology(planned.topology));
+    GOSSAMER_TRY(topology_.set_initial(graph_));
+  }
+  plan_ = std::move(plan);
+
+  ExchangeOptions& exchange = options_.exchange;
+  exchange.network.slow_link = has_slow_link(settings_, plan_.measured);
+  // A link may also be slow because of its receiver, so a peer's best one describes its uplink.
+  std::vector<double>& uplinks = exchange.network.uplinks;
+  uplinks.assign(peers_.size(), 0);
+  for (const ProbedLink& link : plan_.measured.network.links)
+    if (link.from < uplinks.size()) uplinks[link.from] = std::max(uplinks[link.from], link.throughput);
+
+  exchange.exact_dtype = planned.exact_dtype;
+  for (SynchronizationOptions* schedule : {&exchange.synchronization, &schedule_}) {
+    schedule->exact_steps = planned.synchronization.exact_steps;
+    schedule->fragments = planned.synchronization.fragments;
+  }
+  if (rebuilds) return data_.rebuild_mixers();
+  return {};
+}
+
+FragmentSchedule Planner::fragments() const { return fragment_schedule(options_.exchange); }
+
+// What end_exact_start() would install. The script's own changes during the exact start take precedence.
+PlanChoices Planner::final_choices() const {
+  PlanChoices choices = resolve(settings_, plan_.measured);
+  if (!topology_.saved().empty()) choices.order = plan_.choices.order;
+  if (schedule_.local_steps > 1) choices.fragments = 1;
+  return choices;
+}
+
+bool Planner::is_pending_at(std::uint64_t step) const {
+  if (!plan_.has_links() || plan_.is_final || step >= schedule_.exact_steps) return false;
+  return needs_timed_step(settings_, plan_.measured) || needs_new_mixers(final_choices());
+}
+
+bool Planner::is_pending() const { return is_pending_at(position_.step); }
+
 bool Planner::transfers_may_be_slow() const {
-  if (options_.exchange.network.slow_link) return true;
-  if (options_.exchange.open.measures_links || model_size() < kSmallestPlannedModel) return false;
+  if (options_.exchange.network.slow_link || plan_.has_links()) return true;
+  if (settings_.open.measures_links || model_size() < kSmallestPlannedModel) return false;
   return world_.may_have_slow_links || has_peer_on_other_host(peers_.roster());
 }
 
-bool Planner::times_steps() const {
-  // The first steps of a peer that has joined are unusually slow, and it may have only one.
-  return plan_.is_slow() && position_.step < schedule_.exact_steps && !peers_.roster().started;
+bool Planner::times_steps() const { return is_pending() && needs_timed_step(settings_, plan_.measured); }
+
+bool Planner::can_gossip_within_step() const {
+  // A peer that has joined needs the end of an exact step, at which it copies a member's model.
+  return loop_.model && !peers_.roster().started && settings_.overlap != Overlap::layerwise;
 }
 
-double Planner::time_step() {
-  const Time now = world_.clock->now();
-  const Duration waited = wait_.completed_waits() - waited_before_step_;
-  shortest_step_ = std::clamp(now - step_began_ - waited, Duration::zero(), shortest_step_);
-  step_began_ = now;
-  waited_before_step_ = wait_.completed_waits();
-  return seconds(shortest_step_);
+void Planner::restart_timer() {
+  timer_started_ = world_.clock->now();
+  waited_before_timer_ = wait_.completed_waits();
+}
+
+Result<std::optional<double>> Planner::time_step() {
+  // The first steps of a peer that has joined are unusually slow.
+  if (!times_steps() || !loop_.share_time || peers_.roster().started || last_timed_step_ == position_.step)
+    return std::optional<double>();
+  last_timed_step_ = position_.step;
+  {
+    const auto guard = data_.lock();
+    GOSSAMER_TRY(data_.stream().finish());  // the rest of a GPU's backward pass is computation too
+  }
+  const Duration waited = wait_.completed_waits() - waited_before_timer_;
+  const Duration computed = std::max(world_.clock->now() - timer_started_ - waited, Duration::zero());
+  GOSSAMER_TRY_ASSIGN(const double shared, loop_.share_time(seconds(computed)));
+  restart_timer();
+  return std::optional(shared);
+}
+
+Result<bool> Planner::add_step(double seconds, bool can_gossip) {
+  if (!times_steps()) return false;
+  ExchangePlan plan = plan_;
+  plan.measured.steps.push_back({position_.step, seconds, can_gossip});
+  const PlanChoices choices = resolve(settings_, plan.measured);
+  const bool has_new_type = choices.exact_bf16 != plan.choices.exact_bf16;
+  plan.choices.exact_steps = choices.exact_steps;
+  plan.choices.exact_bf16 = choices.exact_bf16;
+  const auto guard = data_.lock();
+  GOSSAMER_TRY(apply(std::move(plan)));
+  return has_new_type;
 }
 
 Result<> Planner::end_exact_start() {
   // A program that sets its step back repeats the exact start, but the fragments are fixed by then.
-  if (!plan_.is_slow() || data_.stats().next_round > 0) return {};
-  const CallChecker::Scope call(calls_, kPlanningCall);
-  GOSSAMER_TRY_ASSIGN(const auto all, gather(encode_plan({.compute_seconds = own_compute_seconds_})));
-  RunPlan plan = plan_;
-  plan.compute_seconds = std::ranges::max(all, {}, &RunPlan::compute_seconds).compute_seconds;
-  if (plan.compute_seconds && options_.exchange.open.fragments && schedule_.local_steps == 1) {
-    const ExchangeTime exchange = estimate_exchange(plan, data_.topology(), data_.traits().hops);
-    plan.fragments = choose_fragments(exchange, *plan.compute_seconds);
+  if (!plan_.has_links() || plan_.is_final || data_.stats().next_round > 0) return {};
+  ExchangePlan plan = plan_;
+  plan.choices = final_choices();
+  plan.is_final = true;
+  if (!needs_new_mixers(plan.choices)) {
+    const auto guard = data_.lock();
+    return apply(std::move(plan));
   }
+  const CallChecker::Scope call(calls_, kPlanningCall);
   return install(std::move(plan));
 }
 
 Result<> Planner::receive(std::string_view bytes, std::uint64_t step) {
-  GOSSAMER_TRY_ASSIGN(RunPlan plan, decode_plan(bytes));
+  GOSSAMER_TRY_ASSIGN(ExchangePlan plan, decode_plan(bytes));
   received_step_ = step;
   if (plan.empty() && plan_.empty()) return {};
   return apply(std::move(plan));
 }
 
-Result<> Planner::check_admission(std::uint64_t step) const {
-  const bool missed_choice = received_step_ < schedule_.exact_steps && step >= schedule_.exact_steps;
-  if (!missed_choice || !plan_.is_slow() || !options_.exchange.open.fragments) return {};
+Result<> Planner::admitted(std::uint64_t step) {
+  if (!is_pending_at(received_step_)) {
+    const bool missed_end = received_step_ < schedule_.exact_steps && step >= schedule_.exact_steps;
+    if (missed_end && plan_.has_links()) plan_.is_final = true;
+    return {};
+  }
+  const bool missed_time = step > received_step_ && needs_timed_step(settings_, plan_.measured);
+  if (!missed_time && step < schedule_.exact_steps) return {};
   return fail(Errc::evicted, "the members completed their plan while this peer was joining");
 }
 
@@ -256,15 +321,14 @@ std::string Planner::encoded() const {
   return encode_plan(plan_);
 }
 
-std::string Planner::describe(const std::function<std::string(PeerId)>& label) const {
-  if (plan_.empty()) return {};
-  return describe_plan(plan_, options_.exchange, data_.topology(), data_.traits().hops, label);
+std::string Planner::describe(const LabelPeer& label) const {
+  return plan_table(settings_, plan_, data_.topology(), label);
 }
 
 void Planner::save(Writer& to) const {
   if (plan_.empty()) return;
-  RunPlan saved = plan_;
-  saved.links.clear();
+  ExchangePlan saved = plan_;
+  saved.measured.network = {};
   to.text(kPlanFormat);
   to.text(encode_plan(saved));
 }
@@ -280,19 +344,30 @@ Result<> Planner::restore(Reader& from) {
   const CallChecker::Scope call(calls_, kPlanningCall);
   // Peers that have saved on their own may have done so before and after the plan was complete.
   GOSSAMER_TRY_ASSIGN(const auto all, gather(own));
-  RunPlan plan = std::ranges::max(all, {}, [](const RunPlan& each) {
-    return std::pair(each.compute_seconds.has_value(), !each.empty());
-  });
+  ExchangePlan plan = std::ranges::max(
+      all, {}, [](const ExchangePlan& each) { return std::pair(each.is_final, !each.empty()); });
   if (plan.empty() && plan_.empty()) return {};
 
-  plan.links = plan_.links;
-  plan.payload_bytes = plan_.payload_bytes;
+  forget_unfinished_timing(plan);
+  plan.measured.network = plan_.measured.network;
   // The saved state belongs to the edges of the saved order. That order therefore also stays if the config
   // names the default graph, as a resolved config does. An elastic run saves no such state, and its machines
   // may have other ranks now.
-  const bool has_other_peers = !plan.order.empty() && plan.order.size() != peers_.size();
-  if (!can_reorder() || peers_.is_elastic() || has_other_peers) plan.order = plan_.order;
+  std::vector<PeerId>& order = plan.choices.order;
+  const bool has_other_peers = !order.empty() && order.size() != peers_.size();
+  if (!can_reorder())
+    order = plan_.choices.order;
+  else if (peers_.is_elastic() || has_other_peers)
+    order = resolve(settings_, plan.measured).order;
   return install(std::move(plan));
+}
+
+Result<> Planner::order_anew() {
+  if (!plan_.has_links() || position_.mixers_used || peers_.roster().started) return {};
+  ExchangePlan plan = plan_;
+  plan.choices.order = final_choices().order;
+  if (!needs_new_mixers(plan.choices)) return {};
+  return adopt(encode_plan(plan));
 }
 
 }  // namespace gossamer

@@ -1,28 +1,35 @@
-// Measures a run's links and computation, and applies the resulting plan (run_plan.h) to the session.
+// Measures a run's links and computation, lets the peers agree on the results, and installs what resolve()
+// (runtime/plan/plan.h) makes of them. It holds the session's only plan.
 //
-// All members must have the same plan, as must the sessions of a node. The Worker therefore passes values
-// between the processes of its node:
+// A choice is installed at a moment that all members share:
+// - Before the first step, a provisional order of the peers.
+// - Before the first transfer of each timed step, the length and the type of the exact start.
+// - When the exact start ends, the order and the fragments, which need new mixers.
 //
-//   if (planner.needs_proposal())        // after ExchangeSession::start()
-//     planner.adopt(leader's planner.propose());
-//   if (planner.times_steps())           // before each ExchangeSession::exchange()
-//     planner.set_compute_seconds(the node's smallest planner.time_step());
+// The sessions of a node must have the same plan too, so the Worker passes values between its processes:
 //
-// The session completes the plan at the end of the exact start. A joining peer receives it with the training
-// state. Without these calls, the session runs as configured.
+//   planner.attach(loop);                // after ExchangeSession::start()
+//   if (planner.needs_proposal()) planner.adopt(leader's planner.propose());
+//
+// Without these calls, the session runs as configured. A joining peer receives the plan with the training
+// state.
 //
 // Obtain it from ExchangeSession::planner(). Not thread-safe.
 #pragma once
 
+#include <functional>
 #include <memory>
 #include <optional>
 #include <string>
 #include <string_view>
+#include <utility>
 #include <vector>
 
 #include "base/layout.h"
+#include "gossip/fragment_schedule.h"
+#include "runtime/plan/plan_table.h"
 #include "runtime/session/data_plane/position.h"
-#include "runtime/session/exchange/run_plan.h"
+#include "runtime/session/data_plane/session_options.h"
 
 namespace gossamer {
 
@@ -34,6 +41,14 @@ class TopologyUpdater;
 class WaitLoop;
 struct SessionWorld;
 
+// What the planner needs from the training loop in the middle of a step.
+struct PlannedLoop {
+  // Collective in the node. Takes this process's seconds of computation, and returns those of the peer.
+  std::function<Result<double>(double)> share_time;
+  // Returns the session's vector of the model. If this is null, gossip begins only between steps.
+  std::function<Vector()> model;
+};
+
 class Planner {
  public:
   // The references must outlive this object. It writes its choices to `options` and `schedule`.
@@ -43,6 +58,7 @@ class Planner {
   Planner(const Planner&) = delete;
   Planner& operator=(const Planner&) = delete;
 
+  void attach(PlannedLoop loop) { loop_ = std::move(loop); }
   // Whether this peer begins a job whose settings and model size allow a plan.
   bool needs_proposal() const;
   // Collective. Measures the links, unless all peers are on one host, and returns an encoded plan.
@@ -50,54 +66,72 @@ class Planner {
   // Collective, before the first step. Errors: corrupt.
   Result<> adopt(std::string_view proposal);
 
+  // The measurements and choices so far.
+  const ExchangePlan& plan() const { return plan_; }
+  // The fragments that the rounds exchange.
+  FragmentSchedule fragments() const;
   // Whether the plan is waiting for the time of the computation.
   bool times_steps() const;
-  // Call once per step. Returns the seconds of the shortest step so far, without its waits for other peers.
-  double time_step();
-  // Sets this peer's contribution to RunPlan::compute_seconds.
-  void set_compute_seconds(double seconds) { own_compute_seconds_ = seconds; }
-
-  // The measurements and choices so far.
-  const RunPlan& plan() const { return plan_; }
-  // Whether the end of the exact start has yet to complete the plan.
-  bool awaits_fragments() const;
-  // Whether sending the model may take long. Only the default algorithm measures its links. For the others,
-  // that applies whenever a peer is on another host.
+  // Whether the rest of the exact start may still change the choices.
+  bool is_pending() const;
+  // Whether sending the model may take long. Only tuned presets measure their links. For the others, that
+  // applies whenever a peer is on another host.
   bool transfers_may_be_slow() const;
   // The graph with the peers in the plan's order, or null if the plan has never moved them.
   const std::shared_ptr<const Topology>& graph() const { return graph_; }
-  // These are empty if the run has no plan.
+  // Empty if the plan is.
   std::string encoded() const;
-  std::string describe(const std::function<std::string(PeerId)>& label) const;  // see describe_plan()
+  // See plan_table().
+  std::string describe(const LabelPeer& label) const;
 
   // Writes the plan for a checkpoint, or nothing if there is none.
   void save(Writer& to) const;
   // Collective. Replaces this job's choices with the saved ones, unless training has begun. The caller must
   // then load or reset the algorithm state. Errors: corrupt.
   Result<> restore(Reader& from);
+  // Collective, after restore(), if no saved state is going to be loaded. Orders the peers for their new
+  // links.
+  Result<> order_anew();
 
   // For the session and its components only.
 
   // Call once the data plane is open.
   Result<> connected();
+  // Call before each transfer of an exact step. If times_steps(), the first call of a step is collective in
+  // the node, and returns this peer's TimedStep::seconds.
+  Result<std::optional<double>> time_step();
+  // Takes the result of all peers for the current step, which may shorten the exact start. Returns whether it
+  // has chosen another type for the gradients.
+  Result<bool> add_step(double seconds, bool can_gossip);
+  bool may_end_exact_start() const { return settings_.open.exact_steps && times_steps(); }
+  // Whether this peer could begin to gossip between a backward pass and its update.
+  bool can_gossip_within_step() const;
+  // REQUIRES: can_gossip_within_step().
+  Vector current_model() const { return loop_.model(); }
   // Collective, after the last exact step. Chooses the fragments. The caller then starts the mixers.
   Result<> end_exact_start();
   // On a joining peer: adopts the plan that accompanies the state of `step`. Requires the engine's lock.
   Result<> receive(std::string_view plan, std::uint64_t step);
-  // Errors: evicted if the members have chosen their fragments between that state and this peer's admission
+  // Call on a joining peer once it is a member.
+  // Errors: evicted if the members may have changed their plan between that state and this peer's admission
   // at `step`. The peer must then join again.
-  Result<> check_admission(std::uint64_t step) const;
+  Result<> admitted(std::uint64_t step);
 
  private:
   double model_size() const;
   bool is_enabled() const;
   bool can_reorder() const;
-  Result<std::vector<RunPlan>> gather(std::string_view own);
+  Result<std::vector<ExchangePlan>> gather(std::string_view own);
   Result<> probe(const std::vector<PeerId>& partners, std::vector<ProbedLink>& links);
-  Result<> install(RunPlan plan);
-  Result<> apply(RunPlan plan);
-  Result<> apply_order();
+  Result<> install(ExchangePlan plan);
+  Result<> apply(ExchangePlan plan);
+  Result<NetworkCosts> costs_of(std::vector<ProbedLink> links, bool reorders) const;
+  PlanChoices final_choices() const;
+  bool needs_new_mixers(const PlanChoices& choices) const;
+  bool is_pending_at(std::uint64_t step) const;
+  void restart_timer();
 
+  const ExchangeOptions settings_;  // without the choices
   SessionOptions& options_;
   SynchronizationOptions& schedule_;
   const SessionWorld& world_;
@@ -109,16 +143,15 @@ class Planner {
   WaitLoop& wait_;
   Collectives& collectives_;
   TopologyUpdater& topology_;
-  const std::uint64_t configured_exact_steps_;
+  PlannedLoop loop_;
 
-  RunPlan plan_;
+  ExchangePlan plan_;
   std::shared_ptr<const Topology> graph_;
   bool spans_hosts_ = false;         // at the rendezvous
   std::uint64_t received_step_ = 0;  // see receive()
-  Time step_began_;
-  Duration waited_before_step_{};
-  Duration shortest_step_ = Duration::max();
-  std::optional<double> own_compute_seconds_;
+  Time timer_started_;
+  Duration waited_before_timer_{};
+  std::optional<std::uint64_t> last_timed_step_;
 };
 
 }  // namespace gossamer

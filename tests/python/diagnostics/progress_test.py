@@ -139,7 +139,7 @@ def test_slow_link_is_named_and_is_no_stall(algorithm, peer, tmp_path):
     summary, incidents = simulate_sites(tmp_path, algorithm, steps, compute="1 s", links=links)
     assert "stall" not in incidents
     assert f"the link between peer {peer} " in summary["verdict"]
-    assert ("times as fast" in summary["verdict"]) == (algorithm == "auto")
+    assert "times as fast" in summary["verdict"]
     for one in summary["peers"]:
         assert one["compute_s"] == pytest.approx(one["steps"], rel=0.01)
         assert one["compute_s"] + one["wait_s"] == pytest.approx(one["wall_s"], rel=0.001)

@@ -332,14 +332,14 @@ def test_dry_run_on_initial_weights_leaves_no_trace(algorithm, loop):
 
 
 @pytest.mark.parametrize(
-    ("unit", "fastest", "bytes_per_parameter"), [("Mbit/s", 0, 6), ("Mbit/s", 1, 6), ("Gbit/s", None, 8)]
+    ("unit", "fastest", "bytes_per_parameter"), [("kbit/s", 0, 6), ("kbit/s", 1, 6), ("Mbit/s", None, 8)]
 )
 def test_state_is_compressed_and_from_the_fastest_member_on_slow_links(unit, fastest, bytes_per_parameter):
     def run():
         model, surplus = layer(), []
         optimizer = torch.optim.Adam(model.parameters())
         gossip = join(model, optimizer, membership=ELASTIC, exact_steps=2)
-        for _ in gossip.steps(24):
+        for _ in gossip.steps(32):
             if gossip.rejoined and not gossip.in_dry_run:
                 assert optimizer.state[model.weight]["exp_avg_sq"].all()
             take_step(model, optimizer)
@@ -348,11 +348,11 @@ def test_state_is_compressed_and_from_the_fastest_member_on_slow_links(unit, fas
         gossip.finish()
         return surplus[-1] - surplus[3]
 
-    network = {"compute": "10 s", "bandwidth": f"40 {unit}"}
+    network = {"compute": "10 s", "bandwidth": f"320 {unit}"}
     if fastest is not None:
-        link = {"from": fastest, "bandwidth": f"200 {unit}", "both_ways": False}
+        link = {"from": fastest, "bandwidth": f"1600 {unit}", "both_ways": False}
         network["links"] = [{**link, "to": other} for other in range(3) if other != fastest]
-    faults = {"crashes": [{"peer": 2, "at": "85 s", "restart_after": "20 s"}]}
+    faults = {"crashes": [{"peer": 2, "at": "205 s", "restart_after": "20 s"}]}
     *sent, _ = gossamer.simulate(run, 3, network=network, faults=faults).values
     assert sum(sent) == pytest.approx(bytes_per_parameter, abs=1)
     assert fastest in (None, numpy.argmax(sent))
@@ -388,7 +388,7 @@ def test_averaged_model_takes_at_most_half_the_bytes_on_slow_links(peers, member
         return own, mean
 
     traffic = []
-    for bandwidth, tolerance in (("40 Gbit/s", 2**-22), ("40 Mbit/s", peers * 2**-8)):
+    for bandwidth, tolerance in (("40 Gbit/s", 2**-22), ("1 Mbit/s", peers * 2**-8)):
         results = gossamer.simulate(run, peers, network={"bandwidth": bandwidth})
         models, means = zip(*results.values, strict=True)
         assert all((mean == means[0]).all() for mean in means)

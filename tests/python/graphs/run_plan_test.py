@@ -1,4 +1,4 @@
-"""The plan that the default makes on a slow link, compared with runs that have explicit settings."""
+"""The plan that a run makes on a slow link, compared with runs that have explicit settings."""
 
 import contextlib
 import math
@@ -37,8 +37,8 @@ UNPLANNED = {
     "exact_steps": 25,
     "synchronization": {"fragments": 1},
     "topology": "matchings",
-    "preset": "tuned",
 }
+TUNED = ["auto", "d-psgd", "ad-psgd", "choco-sgd"]
 
 
 def run(network, peers=3, *, steps=STEPS, prepare=lambda gossip: None, faults=None, **settings):
@@ -51,10 +51,10 @@ def run(network, peers=3, *, steps=STEPS, prepare=lambda gossip: None, faults=No
         with gossamer.join(model, optimizer, out=None, **settings) as gossip:
             prepare(gossip)
             for step in gossip.steps(steps):
-                exact_steps += gossip.in_exact_start
                 target = torch.arange(128 * 256).view(128, 256).mul(1 + gossip.rank).add(step).sin()
                 optimizer.zero_grad()
                 (model[0] - target).square().sum().backward()
+                exact_steps += gossip.in_exact_start
                 optimizer.step()
                 sent.append(gossip.stats()["bytes_sent"])
         weights = hash(model[0].detach().numpy().tobytes())
@@ -65,8 +65,7 @@ def run(network, peers=3, *, steps=STEPS, prepare=lambda gossip: None, faults=No
 
 
 def logged_plan(capfd):
-    [line] = re.findall("plan: .*", capfd.readouterr().err)
-    return line
+    return "\n".join(re.findall("plan: (.*)", capfd.readouterr().err))
 
 
 @pytest.fixture(autouse=True)
@@ -77,14 +76,162 @@ def isolated(tmp_path, monkeypatch):
 @pytest.mark.parametrize("network, peers, fragments", [(SLOW, 4, 4), (SLOW_HUB, 3, 2)])
 def test_logged_settings_reproduce_the_run(network, peers, fragments, capfd):
     planned = run(network, peers)
-    line = logged_plan(capfd)
-    assert re.search(r"from peer \d \(.+?\) to peer \d \(.+?\);", line), line
-    assert planned["exact_steps"] == [3] * peers
+    table = logged_plan(capfd)
+    assert re.search(r"from peer \d \(.+?\) to peer \d \(.+?\)", table), table
+    assert planned["exact_steps"] == [1] * peers
     assert planned["bytes"][1] < 1.2 * min(planned["bytes"])
-    assert f"a step should take 1 s, with 1 s of computation; {fragments} fragments trade" in line
-    assert f"full effect after the first {16 * (fragments.bit_length() - 1)} gossip steps" in line
-    settings = yaml.safe_load(line.partition("add ")[2])
+    assert re.search("expected step +1 s +with 1 s of computation", table), table
+    assert re.search(f"fragments +{fragments} ", table), table
+    assert f"full effect after {16 * (fragments.bit_length() - 1)} gossip steps" in table
+    settings = yaml.safe_load(table.partition("add ")[2])
     assert run(FAST, peers, **settings)["weights"] == planned["weights"]
+
+
+def timed_run(rate, parameters, peers=4, steps=64, stragglers=(), **settings):
+    """Returns the seconds of a job that computes for 1 s per step, those of a late step, and its plan."""
+
+    def train():
+        model = numpy.zeros(2**16, "float32")
+        with gossamer.Session(model, **settings) as session:
+            noise = numpy.random.default_rng(session.rank).normal(0, 1e-2, model.size).astype("float32")
+            for _ in session.steps(steps):
+                gradient = model - 1 + noise
+                session.gradient(gradient, 0.1)
+                model -= 0.1 * gradient
+                session.exchange(model, 0.1)
+            session.finish(model)
+        assert model.mean() == pytest.approx(1, abs=0.02)
+        return session.plan
+
+    network = SLOW | {"nic_bandwidth": rate, "emulated_model": {"parameters": parameters}}
+    network["stragglers"] = list(stragglers)
+    results = gossamer.simulate(train, peers, network=network, report={"interval_steps": 1})
+    [plan] = set(results.values)
+    seconds = results.metrics.groupby("step").seconds.max()
+    return seconds[steps - 1], (seconds[steps - 1] - seconds[steps - 9]) / 8, plan
+
+
+def test_ring_from_a_file_hides_its_exchange(tmp_path):
+    (tmp_path / "ring.yaml").write_text("{peers: 4, edges: [[0, 1], [1, 2], [2, 3], [3, 0]]}")
+    _, step, plan = timed_run("40 Mbit/s", 124_000_000, topology="ring.yaml")
+    assert step <= 1.1, plan
+
+
+def test_hub_with_five_neighbours_keeps_the_default_and_its_plan():
+    _, step, plan = timed_run("40 Mbit/s", 50_000_000, peers=6, topology="star")
+    assert re.match("algorithm +one-bit-gossip", plan)
+    assert step <= 1.1, plan
+
+
+def test_gigabit_is_slow_only_for_a_large_model():
+    total, step, _ = timed_run("940 Mbit/s", 10**9)
+    assert total <= timed_run("400 Mbit/s", 10**9)[0] and step <= 1.1
+    assert re.search("exact_steps +25 .*\nfragments +1 ", timed_run("940 Mbit/s", 10**7)[2])
+
+
+def test_ad_psgd_beats_the_default_with_stragglers_on_a_slow_link():
+    stragglers = [{"peer": 1, "factor": 2}, {"peer": 2, "factor": 4}]
+    job = "40 Mbit/s", 82_000_000, 3, 200, stragglers
+    assert timed_run(*job, algorithm="ad-psgd", preset="tuned")[0] < timed_run(*job)[0]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("topology", [None, "ring"])
+@pytest.mark.parametrize("algorithm", TUNED)
+def test_faster_link_never_makes_a_job_much_slower(algorithm, topology):
+    shortest = math.inf
+    for megabits in 10, 100, 300, 1000, 2100, 2900, 3100, 100_000:
+        settings = {"algorithm": algorithm, "preset": "tuned", "topology": topology}
+        total, step, plan = timed_run(f"{megabits} Mbit/s", 124_000_000, steps=100, **settings)
+        total += 900 * step
+        assert total <= 1.1 * shortest, plan
+        shortest = min(shortest, total)
+
+
+@pytest.mark.parametrize("algorithm, fragments", [("d-psgd", 16), ("choco-sgd", 8)])
+def test_tuned_presets_get_a_plan(algorithm, fragments):
+    tuned = {"algorithm": algorithm, "preset": "tuned", "steps": 24}
+    planned = run(SLOW, exact_steps="auto", synchronization={"fragments": "auto"}, **tuned)
+    by_hand = run(FAST, exact_steps=1, exact_dtype="bf16", synchronization={"fragments": fragments}, **tuned)
+    assert planned["weights"] == by_hand["weights"]
+
+
+@pytest.mark.parametrize("membership", ["fixed", "elastic"])
+def test_explicit_fragments_need_no_exact_step(membership):
+    """The step that ends the exact start clips and scales its update as any other gossip step does."""
+
+    def train(**settings):
+        torch.manual_seed(0)
+        model = nn.Linear(128, 256)
+        optimizer = torch.optim.AdamW(model.parameters())
+        norms = []
+        with gossamer.join(model, optimizer, membership=membership, **settings) as gossip:
+            torch.manual_seed(gossip.rank)
+            for _ in gossip.steps(10):
+                optimizer.zero_grad()
+                model(torch.randn(4, 128)).square().mean().backward()
+                norms.append(gossip.clip_grad_norm_(0.1))
+                optimizer.step()
+        return norms, model.weight.detach()
+
+    planned, by_hand = (
+        gossamer.simulate(train, 3, params=params, network=SLOW, synchronization={"fragments": 4}).values
+        for params in ({}, {"exact_steps": 0})
+    )
+    torch.testing.assert_close(planned, by_hand, rtol=0, atol=0)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("membership", ["fixed", "elastic"])
+@pytest.mark.parametrize("step", [0, 1, 2])
+@pytest.mark.parametrize("action", ["skips", "finishes"])
+@pytest.mark.parametrize("algorithm", TUNED)
+def test_peer_may_drop_out_of_a_timed_step(algorithm, action, step, membership):
+    def train():
+        model = numpy.zeros(2**15, "float32")
+        with gossamer.Session(model, algorithm, preset="tuned", membership=membership) as session:
+            for index in session.steps(step if (session.rank, action) == (1, "finishes") else 8):
+                if (session.rank, index) != (1, step):
+                    session.gradient(gradient := model - 1, 0.1)
+                    model -= 0.1 * gradient
+                session.exchange(model, 0.1)
+            session.finish(model)
+        return model.mean(), session.plan
+
+    [(mean, plan)] = set(gossamer.simulate(train, 3, network=SLOW_HUB).values)
+    assert 0.3 < mean < 0.7
+    assert re.search("exact_steps +[12] ", plan), plan
+
+
+@pytest.mark.parametrize("membership", ["fixed", "elastic"])
+def test_order_of_the_peers_follows_the_timed_computation(membership):
+    settings = {"steps": 36, "membership": membership}
+    assert run(SLOW_HUB | {"compute": "100 s"}, **settings)["weights"] == run(FAST, **settings)["weights"]
+    short_steps = SLOW_HUB | {"compute": "30 ms", "emulated_model": {"parameters": 500_000}}
+    sent = run(short_steps, **settings)["bytes"]
+    assert sent[1] < 0.75 * max(sent)
+
+
+@pytest.mark.long_except("ad-psgd-400 s")
+@pytest.mark.parametrize("crash_at", ["30 s", "400 s"])
+@pytest.mark.parametrize("algorithm", TUNED[1:])
+def test_tuned_preset_keeps_its_plan_through_a_return_and_a_resume(algorithm, crash_at):
+    def train(steps):
+        model = numpy.zeros(2**15, "float32")
+        with gossamer.Session(model, algorithm, preset="tuned", membership="elastic") as session:
+            session.resume("saved")
+            for _ in session.steps(steps):
+                session.gradient(gradient := model - 1, 0.1)
+                model -= 0.1 * gradient
+                session.exchange(model, 0.1)
+            session.finish(model)
+        numpy.testing.assert_allclose(model, 1, atol=0.02)
+        return session.plan.splitlines()[-1]
+
+    faults = {"crashes": [{"peer": 2, "at": crash_at, "restart_after": "2 s"}]}
+    first = gossamer.simulate(lambda: train(500), 3, network=SLOW, faults=faults).values
+    [choices] = {*first, *gossamer.simulate(lambda: train(520), 3, network=FAST).values}
+    assert re.search("exact_steps: 1,.*fragments: (8|16)", choices)
 
 
 @pytest.mark.parametrize("sizes", [[16], [16, 10_000]])
@@ -161,11 +308,11 @@ def test_default_values_override_the_plan_of_a_checkpoint():
     assert run(FAST, steps=20, prepare=resume, exact_steps=25)["exact_steps"] == [10] * 3
 
 
-@pytest.mark.parametrize("crash_at", ["1 s", "60 s", "140 s"], ids=["probes", "exact start", "gossip"])
+@pytest.mark.parametrize("crash_at", ["1 s", "30 s", "140 s"], ids=["probes", "exact start", "gossip"])
 def test_returning_peer_gets_the_plan(crash_at):
     faults = {"crashes": [{"peer": 2, "at": crash_at, "restart_after": "2 s"}]}
     result = run(SLOW, 4, steps=200, faults=faults, membership={"mode": "elastic"})
-    assert result["exact_steps"][0] == 3
+    assert result["exact_steps"][0] == 1
     assert len(set(result["weights"])) == 1
     assert result["bytes"] == pytest.approx([result["bytes"][0]] * 4, rel=0.2)
 
@@ -229,6 +376,7 @@ def test_output_directory_shows_the_plan(tmp_path):
 
     ordered = picture("ordered", FAST, preset="tuned", topology={"family": "matchings", "order": [0, 2, 1]})
     assert picture("planned", SLOW_HUB) == ordered != picture("unplanned", FAST)
+    assert "spares the slowest links" in (tmp_path / "planned" / "report.html").read_text()
     config = yaml.safe_load((tmp_path / "planned" / "run.yaml").read_text())
     assert config["exact_steps"] == config["synchronization"]["fragments"] == "auto"
 

@@ -101,7 +101,7 @@ def test_exact_step_takes_the_trips_of_a_ring(algorithm, peers, size):
 @pytest.mark.parametrize(
     "settings, bytes_per_parameter, trips",
     [
-        ({}, 6, 6),
+        ({"exact_steps": 25}, 6, 6),
         ({"algorithm": "all-reduce"}, 6, 6),
         ({"algorithm": "d-psgd"}, 8, 1),
         ({"algorithm": "d-psgd", "preset": "tuned", "exact_steps": 0}, 2, 2),

@@ -42,10 +42,11 @@ TEST(SpeedupEstimate, StatesTheGainOnce) {
   EXPECT_EQ(job.due, std::vector<std::uint64_t>{49});
 }
 
-TEST(SpeedupEstimate, ComparesAShortExactStartWithTheFinalFragments) {
+TEST(SpeedupEstimate, ComparesThePredictedAllReduceWithTheFinalFragments) {
   Job job(25);
-  job.estimate.set_exact_steps(3, /*has_slow_link=*/true);
-  for (const double step_time : {200, 100, 110}) job.train(1, step_time, 100, 99);
+  job.estimate.set_exact_steps(1);
+  job.estimate.set_predicted_all_reduce(100);
+  job.train(1, 200, 100, 99);
   for (const std::uint32_t fragments : {1, 2, 4, 8}) {
     job.estimate.set_fragments(fragments);
     job.train(16, 8.0 / fragments);
@@ -53,8 +54,8 @@ TEST(SpeedupEstimate, ComparesAShortExactStartWithTheFinalFragments) {
   EXPECT_TRUE(job.due.empty());
   job.train(4, 1);
   EXPECT_EQ(job.due.size(), 1u);
-  EXPECT_THAT(job.estimate.text(),
-              HasSubstr("100.0 times as fast: a step takes 100.00 s with all-reduce and 1.00 s"));
+  EXPECT_THAT(job.estimate.text(), HasSubstr("100.0 times as fast: on the measured links, a step would take "
+                                             "100.00 s with all-reduce, and it takes 1.00 s"));
 }
 
 TEST(SpeedupEstimate, WarmUpAndPausesAreNoGain) {

@@ -1,24 +1,15 @@
-#include "runtime/session/exchange/run_plan.h"
-
-#include <fmt/format.h>
-#include <fmt/ranges.h>
+#include "runtime/plan/link_model.h"
 
 #include <algorithm>
-#include <bit>
 #include <cmath>
 #include <iterator>
 #include <map>
 #include <numeric>
 #include <utility>
 
-#include "base/message.h"
-#include "runtime/config/composition.h"
-#include "runtime/session/exchange/exchange.pb.h"
-
 namespace gossamer {
 namespace {
 
-constexpr std::uint32_t kMaxPlannedFragments = FragmentSchedule::kMaxGradualCount;
 // Smaller differences between measurements are ignored, so that noise does not change a run's result.
 constexpr double kClearlyLess = 0.8;
 
@@ -26,10 +17,6 @@ std::vector<PeerId> ascending_order(std::size_t peers) {
   std::vector<PeerId> order(peers);
   std::iota(order.begin(), order.end(), PeerId{0});
   return order;
-}
-
-ProbedLink slowest_link(const RunPlan& plan) {
-  return std::ranges::min(plan.links, {}, &ProbedLink::throughput);
 }
 
 // The measured links, and cautious estimates of the others.
@@ -76,10 +63,11 @@ class LinkTable {
 // sent to all of its neighbours. In an `order`, element i is the rank that takes place i of the graph.
 class ExchangeModel {
  public:
-  ExchangeModel(const RunPlan& plan, const Topology& graph, std::uint32_t hops)
-      : payload_bytes_(plan.payload_bytes),
+  ExchangeModel(std::span<const ProbedLink> links, const Topology& graph, std::uint32_t hops,
+                double payload_bytes)
+      : payload_bytes_(payload_bytes),
         hops_(hops),
-        links_(plan.links),
+        links_(links),
         members_(links_.senders(graph.peer_count())) {
     std::unique_ptr<Topology> smaller;
     if (!members_.empty() && members_.size() < graph.peer_count()) smaller = graph.resized(members_);
@@ -222,142 +210,34 @@ std::vector<PeerId> choose_order(const ExchangeModel& model, bool elastic) {
   return has_slowest && !costs_time ? sorted : members;
 }
 
-std::string settings_of_plan(const RunPlan& plan, const ExchangeOptions& options) {
-  const SynchronizationOptions& schedule = options.synchronization;
-  std::string text = fmt::format("exact_steps: {}", schedule.exact_steps);
-  if (options.exact_dtype == "bf16") text += ", exact_dtype: bf16";
-  text += fmt::format(", synchronization: {{fragments: {}}}", schedule.fragments);
-  if (!options.open.peer_order && plan.order.empty()) return text;
-  // Without the preset, a config that names a graph would select another algorithm.
-  text += ", preset: tuned, topology: {family: matchings";
-  if (!plan.order.empty()) text += fmt::format(", order: [{}]", fmt::join(plan.order, ", "));
-  return text + "}";
-}
-
-std::string describe_step_time(const ExchangeOptions& options, const ExchangeTime& exchange, double compute) {
-  constexpr double kNoticeablySlower = 1.1;
-  const SynchronizationOptions& schedule = options.synchronization;
-  const double communication =
-      (exchange.transfer / schedule.fragments + exchange.latency) / schedule.local_steps;
-  double step = compute + communication;
-  if (options.overlap != Overlap::none) step = std::max(compute, communication);
-  std::string text = fmt::format("a step should take {:.3g} s, with {:.3g} s of computation", step, compute);
-  if (step <= kNoticeablySlower * compute) return text;
-  text += "; the link still limits the job, so ";
-  const std::uint32_t better = choose_fragments(exchange, compute);
-  if (supports_gossip_fragments(options) && better > schedule.fragments)
-    return text + fmt::format("set synchronization.fragments to {}", better);
-  return text + "accumulate more batches per step";
-}
-
 }  // namespace
 
-bool any_link_is_slow(std::span<const ProbedLink> links) {
-  return std::ranges::any_of(links,
-                             [](const ProbedLink& link) { return link.throughput < kSlowLinkThroughput; });
-}
-
-RunPlan plan_from_links(const OpenChoices& open, const Topology& graph, std::uint32_t hops,
-                        std::vector<ProbedLink> links, double payload_bytes, bool elastic) {
-  if (!any_link_is_slow(links)) return {};
-  RunPlan plan{.links = std::move(links), .payload_bytes = payload_bytes, .short_start = open.exact_steps};
-  if (!open.peer_order) return plan;
-  const ExchangeModel model(plan, graph, hops);
-  std::vector<PeerId> order = choose_order(model, elastic);
-  if (order == model.members()) return plan;
-  // The absent ranks take the last places.
-  std::ranges::set_difference(ascending_order(graph.peer_count()), model.members(),
-                              std::back_inserter(order));
-  plan.order = std::move(order);
-  return plan;
-}
-
-ExchangeTime estimate_exchange(const RunPlan& plan, const Topology& graph, std::uint32_t hops) {
-  const ExchangeModel model(plan, graph, hops);
+ExchangeTime estimate_exchange(std::span<const ProbedLink> links, const Topology& graph, std::uint32_t hops,
+                               double payload_bytes) {
+  const ExchangeModel model(links, graph, hops, payload_bytes);
   return model.time(model.members());
 }
 
-std::uint32_t choose_fragments(const ExchangeTime& exchange, double compute_seconds) {
-  // A doubling costs steps to the same loss, the more the longer the fragments already wait for their turns.
-  // From 8 to 16, the benchmark's GPT needs about a quarter more.
-  constexpr double kExtraStepsPerFragment = 1. / 32;
-  const auto seconds_with = [&](std::uint32_t count) { return exchange.transfer / count + exchange.latency; };
-  std::uint32_t fragments = 1;
-  while (fragments < kMaxPlannedFragments && seconds_with(fragments) > compute_seconds) {
-    // Fragments do not shorten the latency. Once that dominates, more of them would only cost loss.
-    const double saved_share = 1 - seconds_with(2 * fragments) / seconds_with(fragments);
-    if (saved_share < kExtraStepsPerFragment * fragments) break;
-    fragments *= 2;
-  }
-  return fragments;
+double estimate_all_reduce(std::span<const ProbedLink> links, std::size_t peers, double bytes) {
+  const LinkTable table(links);
+  const std::vector<PeerId> members = table.senders(peers);
+  if (members.size() < 2) return 0;
+  double slowest = HUGE_VAL;
+  for (std::size_t i = 0; i < members.size(); ++i)
+    slowest = std::min(slowest, table.between(members[i], members[(i + 1) % members.size()]).throughput);
+  const auto count = static_cast<double>(members.size());
+  return 2 * (count - 1) / count * bytes / slowest;
 }
 
-std::string describe_plan(const RunPlan& plan, const ExchangeOptions& options, const Topology& graph,
-                          std::uint32_t hops, const std::function<std::string(PeerId)>& label) {
-  std::string text = "plan: kept from the checkpoint, although no link is slow now";
-  if (plan.is_slow()) {
-    const ProbedLink slowest = slowest_link(plan);
-    text = fmt::format("plan: the slowest link has {:.3g} Mbit/s, from {} to {}; ", slowest.throughput * 8e-6,
-                       label(slowest.from), label(slowest.to));
-    const ExchangeTime exchange = estimate_exchange(plan, graph, hops);
-    if (plan.compute_seconds) {
-      text += describe_step_time(options, exchange, *plan.compute_seconds);
-    } else {
-      text += fmt::format("an exchange should take {:.3g} s",
-                          exchange.transfer / options.synchronization.fragments + exchange.latency);
-      if (options.open.fragments)
-        text += "; the computation was not timed, so set synchronization.fragments if a step is shorter";
-    }
-  }
-  if (const std::uint32_t fragments = options.synchronization.fragments; fragments > 1)
-    text += fmt::format("; {} fragments trade some loss per step for time", fragments);
-  if (const FragmentSchedule schedule = fragment_schedule(options); schedule.gradual) {
-    const auto doublings = static_cast<Round>(std::countr_zero(schedule.count / schedule.count_in(0)));
-    text +=
-        fmt::format(", and take full effect after the first {} gossip steps",
-                    doublings * FragmentSchedule::kRoundsPerDoubling * options.synchronization.local_steps);
-  }
-  return fmt::format("{}; to reproduce this run, add {{{}}}", text, settings_of_plan(plan, options));
-}
-
-std::string encode_plan(const RunPlan& plan) {
-  wire::RunPlanMessage message;
-  for (const ProbedLink& link : plan.links) {
-    wire::RunPlanMessage::Link& added = *message.add_links();
-    added.set_sender(link.from);
-    added.set_receiver(link.to);
-    added.set_latency(link.latency);
-    added.set_throughput(link.throughput);
-  }
-  message.set_payload_bytes(plan.payload_bytes);
-  if (plan.compute_seconds) message.set_compute_seconds(*plan.compute_seconds);
-  message.set_short_start(plan.short_start);
-  for (const PeerId rank : plan.order) message.add_order(rank);
-  if (plan.fragments > 1) message.set_fragments(plan.fragments);
-  return message.SerializeAsString();
-}
-
-Result<RunPlan> decode_plan(std::string_view bytes) {
-  const auto malformed = [] {
-    return fail(Errc::corrupt, "the plan of a peer or a checkpoint is malformed");
-  };
-  const auto is_amount = [](double value) { return std::isfinite(value) && value >= 0; };
-  const auto message = parse_message<wire::RunPlanMessage>(bytes);
-  if (!message || !is_amount(message->payload_bytes()) || !is_amount(message->compute_seconds()))
-    return malformed();
-  RunPlan plan{.payload_bytes = message->payload_bytes(), .short_start = message->short_start()};
-  for (const wire::RunPlanMessage::Link& link : message->links()) {
-    if (!is_amount(link.latency()) || !(link.throughput() > 0)) return malformed();
-    plan.links.push_back({link.sender(), link.receiver(), link.latency(), link.throughput()});
-  }
-  if (message->has_compute_seconds()) plan.compute_seconds = message->compute_seconds();
-  plan.order.assign(message->order().begin(), message->order().end());
-  std::vector<PeerId> ranks = plan.order;
-  std::ranges::sort(ranks);
-  if (ranks != ascending_order(ranks.size())) return malformed();
-  if (message->has_fragments()) plan.fragments = message->fragments();
-  if (!std::has_single_bit(plan.fragments) || plan.fragments > kMaxPlannedFragments) return malformed();
-  return plan;
+std::vector<PeerId> best_peer_order(std::span<const ProbedLink> links, const Topology& graph,
+                                    std::uint32_t hops, bool elastic) {
+  const ExchangeModel model(links, graph, hops, /*payload_bytes=*/1);  // only ratios matter
+  std::vector<PeerId> order = choose_order(model, elastic);
+  if (order == model.members()) return {};
+  // The absent ranks take the last places.
+  std::ranges::set_difference(ascending_order(graph.peer_count()), model.members(),
+                              std::back_inserter(order));
+  return order;
 }
 
 }  // namespace gossamer

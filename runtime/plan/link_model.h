@@ -1,0 +1,34 @@
+// Predicts how long transfers take on measured links, and places the peers in a graph to shorten them.
+//
+// Links that were not measured are estimated from their senders' uplinks. Ranks without any link are absent.
+// `payload_bytes` is the size of the whole model for one neighbour, and a round takes `hops` of the rounds of
+// `graph`. All functions are pure.
+#pragma once
+
+#include <cstdint>
+#include <span>
+#include <vector>
+
+#include "runtime/plan/links.h"
+#include "topologies/topology.h"
+
+namespace gossamer {
+
+// The seconds that it takes to exchange the whole model through all hops of a round.
+struct ExchangeTime {
+  double transfer = 0;  // fragments divide this part
+  double latency = 0;
+};
+
+ExchangeTime estimate_exchange(std::span<const ProbedLink> links, const Topology& graph, std::uint32_t hops,
+                               double payload_bytes);
+
+// Returns the seconds for which a ring all-reduce of `bytes` among `peers` ranks occupies its slowest link.
+double estimate_all_reduce(std::span<const ProbedLink> links, std::size_t peers, double bytes);
+
+// Returns the rank for each place of `graph`, or nothing unless that is clearly better than ascending ranks.
+// The order for an `elastic` run also suits the survivors of a failure.
+std::vector<PeerId> best_peer_order(std::span<const ProbedLink> links, const Topology& graph,
+                                    std::uint32_t hops, bool elastic);
+
+}  // namespace gossamer

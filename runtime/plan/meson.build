@@ -1,0 +1,6 @@
+# The choices that fit a run to its links and its computation, as pure functions.
+plan_sources = files(
+  'link_model.cc',
+  'plan.cc',
+  'plan_table.cc',
+)

@@ -1,0 +1,190 @@
+#include "runtime/plan/plan.h"
+
+#include <algorithm>
+#include <utility>
+
+#include "runtime/config/composition.h"
+#include "topologies/family.h"
+
+namespace gossamer {
+namespace {
+
+// In units of a step's computation. The whole exact start then lengthens a job of 1,000 steps by 5 %.
+constexpr double kAffordableExactStep = 2;
+// The transfers for which a step may wait, in the same unit. Halving them would save less than a tenth.
+constexpr double kAffordableWait = 1. / 6;
+// Shorter times depend on the load of the host, which should not decide whether a link counts as slow.
+constexpr double kShortestComputeSeconds = 0.03;
+// Stands for the computation until a step has been timed.
+constexpr double kAssumedComputeSeconds = 1;
+// Compilation and a first evaluation may inflate the times of two steps.
+constexpr std::uint64_t kMaxStepsForTiming = 3;
+
+// The share of a round's hops that do not overlap with the computation.
+double blocking_share(const ExchangeOptions& options) {
+  if (options.synchronization.mode != Synchronization::sync) return 0;
+  if (options.overlap == Overlap::none) return 1;
+  if (options.mixing.blocking_hops == 0) return 0;
+  return options.mixing.blocking_hops / std::get<double>(options.mixing.options.at("hops"));
+}
+
+bool lengthens_step(const ExchangeOptions& options, const ExchangeTime& exchange, double compute) {
+  const double blocking = blocking_share(options);
+  return blocking * exchange.transfer > kAffordableWait * compute ||
+         (1 - blocking) * (exchange.transfer + exchange.latency) > compute;
+}
+
+// The time with which transfers are compared. Further steps never raise it, so a slow link stays slow.
+double reference_seconds(std::span<const TimedStep> steps) {
+  if (steps.empty()) return kAssumedComputeSeconds;
+  return std::max(std::ranges::min(steps, {}, &TimedStep::seconds).seconds, kShortestComputeSeconds);
+}
+
+bool exact_step_is_expensive(const NetworkCosts& network, std::span<const TimedStep> steps) {
+  return network.exact_step_seconds > kAffordableExactStep * reference_seconds(steps);
+}
+
+// The length of an exact start that ends as soon as possible.
+std::uint64_t earliest_end(const TimedStep& step) { return step.earlier_steps + (step.can_gossip ? 0 : 1); }
+
+// The fragments cannot change once gossip has begun, so they must not rest on an inflated or partial time.
+bool fragments_are_certain(const ExchangeOptions& settings, const Measurements& measured) {
+  constexpr double kSimilarTimes = 1.25;
+  if (!settings.open.fragments) return true;
+  const std::vector<TimedStep>& steps = measured.steps;
+  if (steps.size() < 2) return false;
+  const auto [shorter, longer] = std::minmax(steps.back().seconds, steps[steps.size() - 2].seconds);
+  if (longer <= kSimilarTimes * shorter) return true;
+  const ExchangeTime& exchange = measured.network.exchange;
+  return choose_fragments(settings, exchange, *compute_seconds(measured)) ==
+         choose_fragments(settings, exchange, /*compute=*/0);
+}
+
+bool shortens_exact_start(const ExchangeOptions& settings, const Measurements& measured) {
+  return settings.open.exact_steps && !measured.steps.empty() &&
+         exact_step_is_expensive(measured.network, measured.steps);
+}
+
+double gradient_bytes(const Layout& layout) {
+  std::size_t bytes = 0;
+  for (const Tensor& tensor : layout.tensors()) bytes += tensor.count * (tensor.bf16 ? 2 : sizeof(float));
+  return static_cast<double>(bytes);
+}
+
+Result<ExchangeTime> estimate_round(const ExchangeOptions& settings, const Topology& graph,
+                                    const NetworkCosts& network, double payload_bytes) {
+  if (settings.synchronization.mode == Synchronization::async) {
+    // On any graph, a peer sends one request per step, and on average one reply.
+    const ProbedLink slowest = std::ranges::min(network.links, {}, &ProbedLink::throughput);
+    return ExchangeTime{.transfer = 2 * payload_bytes / slowest.throughput, .latency = 2 * slowest.latency};
+  }
+  std::unique_ptr<Topology> other;
+  if (!network.best_order.empty()) {
+    GOSSAMER_TRY_ASSIGN(other,
+                        make_topology(apply_choices(settings, {.order = network.best_order}).topology));
+  } else if (graph.name() == kFunctionFamily) {  // its edges are not known yet, so assume one per hop
+    GOSSAMER_TRY_ASSIGN(other, make_topology(family_spec("matchings", graph.peer_count())));
+  }
+  return estimate_exchange(network.links, other ? *other : graph, traffic(settings, graph).hops,
+                           payload_bytes);
+}
+
+}  // namespace
+
+PlanChoices resolve(const ExchangeOptions& settings, const Measurements& measured) {
+  if (!has_slow_link(settings, measured)) return {};
+  PlanChoices choices{.order = measured.network.best_order};
+  if (measured.steps.empty()) return choices;
+
+  if (shortens_exact_start(settings, measured) && !needs_timed_step(settings, measured))
+    choices.exact_steps = earliest_end(measured.steps.back());
+  // All exact steps have one type, so only the first time counts.
+  if (settings.open.exact_dtype && choices.exact_steps != 0u)
+    choices.exact_bf16 = exact_step_is_expensive(measured.network, std::span(measured.steps).first(1));
+  if (settings.open.fragments)
+    choices.fragments = choose_fragments(settings, measured.network.exchange, *compute_seconds(measured));
+  return choices;
+}
+
+bool needs_timed_step(const ExchangeOptions& settings, const Measurements& measured) {
+  if (measured.network.links.empty()) return false;
+  const std::vector<TimedStep>& steps = measured.steps;
+  if (steps.empty()) return true;
+  const std::size_t exact_steps = steps.size() - (steps.back().can_gossip ? 1 : 0);
+  if (exact_steps >= kMaxStepsForTiming) return false;
+  return !shortens_exact_start(settings, measured) || !fragments_are_certain(settings, measured);
+}
+
+ExchangeOptions apply_choices(ExchangeOptions settings, const PlanChoices& choices) {
+  if (settings.open.exact_steps && choices.exact_steps)
+    settings.synchronization.exact_steps = *choices.exact_steps;
+  if (settings.open.exact_dtype && choices.exact_bf16) settings.exact_dtype = "bf16";
+  if (settings.open.fragments) settings.synchronization.fragments = choices.fragments;
+  if (!choices.order.empty())
+    settings.topology.schedule.front().options["order"].assign(choices.order.begin(), choices.order.end());
+  return settings;
+}
+
+Result<NetworkCosts> estimate_costs(const ExchangeOptions& settings, const Topology& graph, bool can_reorder,
+                                    std::vector<ProbedLink> links, const Layout& sample, double elements) {
+  if (links.empty()) return NetworkCosts();
+  GOSSAMER_TRY_ASSIGN(const auto codec, compose_codec(settings));
+  const double scale = elements / static_cast<double>(sample.size());
+  NetworkCosts network{.links = std::move(links)};
+  network.exact_step_seconds =
+      estimate_all_reduce(network.links, graph.peer_count(), scale * gradient_bytes(sample));
+  if (can_reorder) {
+    network.best_order = best_peer_order(network.links, graph, traffic(settings, graph).hops,
+                                         settings.membership.mode == MembershipMode::elastic);
+  }
+  const double payload_bytes = scale * static_cast<double>(codec->capacity(sample));
+  GOSSAMER_TRY_ASSIGN(network.exchange, estimate_round(settings, graph, network, payload_bytes));
+  if (!has_slow_link(settings, {.network = network, .steps = {{.seconds = 0}}})) return NetworkCosts();
+  return network;
+}
+
+bool exact_step_may_be_expensive(double seconds) {
+  return seconds > kAffordableExactStep * kShortestComputeSeconds;
+}
+
+bool has_slow_link(const ExchangeOptions& settings, const Measurements& measured) {
+  if (exact_step_is_expensive(measured.network, measured.steps)) return true;
+  // No choice shortens the latency, so it alone does not make a link slow.
+  const double transfer = measured.network.exchange.transfer / settings.synchronization.local_steps;
+  return transfer > kShortestComputeSeconds &&
+         lengthens_step(settings, {.transfer = transfer}, reference_seconds(measured.steps));
+}
+
+std::optional<double> compute_seconds(const Measurements& measured) {
+  std::span<const TimedStep> steps = measured.steps;
+  if (steps.empty()) return std::nullopt;
+  if (steps.size() > 1) steps = steps.subspan(1);  // only these are whole steps
+  return std::ranges::min(steps, {}, &TimedStep::seconds).seconds;
+}
+
+std::uint32_t choose_fragments(const ExchangeOptions& settings, const ExchangeTime& exchange,
+                               double compute) {
+  // A doubling costs steps to the same loss, the more the longer the fragments already wait for their turns.
+  // From 8 to 16, the benchmark's GPT needs about a quarter more.
+  constexpr double kExtraStepsPerFragment = 1. / 32;
+  const std::uint32_t limit = find_algorithm(settings.algorithm)->tuned->max_planned_fragments;
+  std::uint32_t fragments = 1;
+  for (ExchangeTime part = exchange; fragments < limit && lengthens_step(settings, part, compute);) {
+    // Fragments do not shorten the latency. Once that dominates, more of them would only cost loss.
+    const double saved_share = part.transfer / 2 / (part.transfer + part.latency);
+    if (saved_share < kExtraStepsPerFragment * fragments) break;
+    fragments *= 2;
+    part.transfer /= 2;
+  }
+  return fragments;
+}
+
+double predict_step_seconds(const ExchangeOptions& options, const ExchangeTime& exchange, double compute) {
+  const SynchronizationOptions& schedule = options.synchronization;
+  double communication = (exchange.transfer / schedule.fragments + exchange.latency) / schedule.local_steps;
+  if (schedule.mode == Synchronization::async) communication /= schedule.max_skips + 1.;
+  const double blocking = blocking_share(options);
+  return blocking * communication + std::max(compute, (1 - blocking) * communication);
+}
+
+}  // namespace gossamer

@@ -1,0 +1,163 @@
+#include "runtime/plan/plan_table.h"
+
+#include <fmt/format.h>
+#include <fmt/ranges.h>
+
+#include <algorithm>
+#include <bit>
+
+#include "runtime/config/composition.h"
+#include "runtime/config/presets.h"
+
+namespace gossamer {
+namespace {
+
+constexpr const char* kReasonConfigured = "as configured";
+constexpr const char* kReasonResumed = "kept from the checkpoint";
+
+struct PlanRow {
+  std::string name;
+  std::string value;
+  std::string reason;
+};
+
+class PlanRows {
+ public:
+  PlanRows(const ExchangeOptions& settings, const ExchangePlan& plan)
+      : settings_(settings),
+        plan_(plan),
+        network_(plan.measured.network),
+        used_(apply_choices(settings, plan.choices)),
+        resolved_(resolve(settings, plan.measured)),
+        compute_(compute_seconds(plan.measured)) {
+    preset_.tuned = settings.tuned;
+    apply_preset(*find_algorithm(settings.algorithm), preset_);
+  }
+
+  std::vector<PlanRow> all(const Topology& graph, const LabelPeer& label) const {
+    std::vector<PlanRow> rows = {
+        {"algorithm", used_.algorithm, algorithm_reason()},
+        {"compression", std::string(name(used_.compression.codec)),
+         origin(used_.compression.codec == preset_.compression.codec)},
+        {"topology", std::string(graph.name()), topology_reason()},
+        {"exact_steps", std::to_string(used_.synchronization.exact_steps), exact_steps_reason()},
+        {"fragments", std::to_string(used_.synchronization.fragments), fragments_reason()}};
+    if (!plan_.has_links()) return rows;
+    const ProbedLink slowest = std::ranges::min(network_.links, {}, &ProbedLink::throughput);
+    rows.push_back({"slowest link", fmt::format("{:.4g} Mbit/s", slowest.throughput * 8e-6),
+                    fmt::format("from {} to {}", label(slowest.from), label(slowest.to))});
+    if (compute_) rows.push_back(step_row());
+    return rows;
+  }
+
+  // The settings that make the same choices on any network.
+  std::string explicit_settings() const {
+    const SynchronizationOptions& schedule = used_.synchronization;
+    std::string text = fmt::format("exact_steps: {}", schedule.exact_steps);
+    if (used_.exact_dtype == "bf16" && schedule.exact_steps > 0) text += ", exact_dtype: bf16";
+    text += fmt::format(", synchronization: {{fragments: {}}}", schedule.fragments);
+    const std::vector<PeerId>& order = plan_.choices.order;
+    if (!settings_.open.peer_order && order.empty()) return text;
+    text += ", topology: {family: matchings";
+    if (!order.empty()) text += fmt::format(", order: [{}]", fmt::join(order, ", "));
+    return text + "}";
+  }
+
+ private:
+  std::string origin(bool equals_preset) const {
+    if (!equals_preset) return kReasonConfigured;
+    return settings_.tuned ? "the tuned preset" : "the paper's version";
+  }
+
+  std::string algorithm_reason() const {
+    if (!settings_.tuned) return kReasonConfigured;
+    if (settings_.algorithm == kDefaultAlgorithm) return "the default";
+    const std::string obstacle = explain_fallback(settings_);
+    return obstacle.empty() ? kReasonConfigured : obstacle;
+  }
+
+  std::string topology_reason() const {
+    const std::vector<PeerId>& order = plan_.choices.order;
+    if (order.empty()) return origin(settings_.topology.schedule == preset_.topology.schedule);
+    if (order != resolved_.order) return fmt::format("with the order of the peers {}", kReasonResumed);
+    return "with the peers in an order that spares the slowest links";
+  }
+
+  std::string exact_steps_reason() const {
+    if (!settings_.open.exact_steps)
+      return origin(used_.synchronization.exact_steps == preset_.synchronization.exact_steps);
+    if (plan_.choices.exact_steps != resolved_.exact_steps) return kReasonResumed;
+    if (!plan_.has_links() || !compute_) return origin(/*equals_preset=*/true);
+    std::string text = fmt::format("an all-reduce takes {:.3g} s, and the computation {:.3g} s",
+                                   network_.exact_step_seconds, *compute_);
+    if (plan_.choices.exact_steps > 0u) text += "; the run took only what it needed to time a step";
+    return text;
+  }
+
+  std::string fragments_reason() const {
+    const FragmentSchedule schedule = fragment_schedule(used_);
+    if (!settings_.open.fragments) return kReasonConfigured;
+    if (plan_.has_links() && !plan_.is_final) return "chosen when this job ends an exact start";
+    if (schedule.count != resolved_.fragments) return kReasonResumed;
+    if (schedule.count == 1) return "more would save little time";
+    const bool is_limit = schedule.count == find_algorithm(used_.algorithm)->tuned->max_planned_fragments;
+    const auto doublings = static_cast<Round>(std::countr_zero(schedule.count / schedule.count_in(0)));
+    return fmt::format(
+        "{}the whole model takes {:.3g} s; they trade some loss for time, with full effect after {} gossip "
+        "steps",
+        is_limit ? "the limit; " : "", network_.exchange.transfer,
+        doublings * FragmentSchedule::kRoundsPerDoubling);
+  }
+
+  PlanRow step_row() const {
+    constexpr double kNoticeablySlower = 1.2;
+    const double step = predict_step_seconds(used_, network_.exchange, *compute_);
+    PlanRow row{"expected step", fmt::format("{:.3g} s", step),
+                fmt::format("with {:.3g} s of computation", *compute_)};
+    if (step <= kNoticeablySlower * *compute_) return row;
+    row.reason += "; the link still limits the job, so ";
+    const std::uint32_t better = choose_fragments(settings_, network_.exchange, *compute_);
+    if (supports_gossip_fragments(used_) && better > used_.synchronization.fragments)
+      row.reason += fmt::format("set synchronization.fragments to {}", better);
+    else
+      row.reason += "accumulate more batches per step";
+    return row;
+  }
+
+  const ExchangeOptions& settings_;
+  const ExchangePlan& plan_;
+  const NetworkCosts& network_;
+  const ExchangeOptions used_;
+  const PlanChoices resolved_;  // what a new job would choose
+  const std::optional<double> compute_;
+  ExchangeOptions preset_;
+};
+
+}  // namespace
+
+std::string plan_table(const ExchangeOptions& settings, const ExchangePlan& plan, const Topology& graph,
+                       const LabelPeer& label) {
+  const PlanRows table(settings, plan);
+  const std::vector<PlanRow> rows = table.all(graph, label);
+  std::size_t name_width = 0;
+  std::size_t value_width = 0;
+  for (const PlanRow& row : rows) {
+    name_width = std::max(name_width, row.name.size());
+    value_width = std::max(value_width, row.value.size());
+  }
+  std::vector<std::string> lines;
+  for (const PlanRow& row : rows)
+    lines.push_back(
+        fmt::format("{:{}}  {:{}}  {}", row.name, name_width, row.value, value_width, row.reason));
+  if (plan.has_links() && plan.measured.steps.empty()) {
+    lines.push_back(fmt::format(
+        "no exact step has timed the computation; exchanging the whole model takes {:.3g} s, which "
+        "synchronization.fragments divides",
+        plan.measured.network.exchange.transfer));
+  }
+  if (!plan.empty())
+    lines.push_back(fmt::format("to repeat these choices, add {{{}}}", table.explicit_settings()));
+  return fmt::format("{}", fmt::join(lines, "\n"));
+}
+
+}  // namespace gossamer

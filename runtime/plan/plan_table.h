@@ -1,0 +1,19 @@
+// Explains a plan to the user. The log, the report and `gossip.plan` all show this text.
+#pragma once
+
+#include <functional>
+#include <string>
+
+#include "runtime/plan/plan.h"
+
+namespace gossamer {
+
+// Returns a text such as "peer 3 (office)".
+using LabelPeer = std::function<std::string(PeerId)>;
+
+// Returns lines with a name, a value and a reason each. Unless the plan is empty, the last line has the
+// settings that repeat its choices. `settings` are those of the config, and `graph` is the one in use.
+std::string plan_table(const ExchangeOptions& settings, const ExchangePlan& plan, const Topology& graph,
+                       const LabelPeer& label);
+
+}  // namespace gossamer

@@ -1,0 +1,92 @@
+#include "runtime/session/exchange/plan_message.h"
+
+#include <algorithm>
+#include <bit>
+#include <cmath>
+
+#include "base/message.h"
+#include "gossip/algorithms.h"
+#include "gossip/fragment_schedule.h"
+#include "runtime/session/exchange/exchange.pb.h"
+
+namespace gossamer {
+namespace {
+
+bool is_valid_time(double seconds) { return std::isfinite(seconds) && seconds >= 0; }
+
+bool is_valid_order(std::vector<PeerId> order) {
+  std::ranges::sort(order);
+  for (PeerId rank = 0; rank < order.size(); ++rank)
+    if (order[rank] != rank) return false;
+  return true;
+}
+
+bool is_valid_plan(const ExchangePlan& plan) {
+  const NetworkCosts& network = plan.measured.network;
+  for (const ProbedLink& link : network.links)
+    if (!is_valid_time(link.latency) || !(link.throughput > 0)) return false;
+  for (const double time : {network.exchange.transfer, network.exchange.latency, network.exact_step_seconds})
+    if (!is_valid_time(time)) return false;
+  if (!std::ranges::all_of(plan.measured.steps, is_valid_time, &TimedStep::seconds)) return false;
+  const PlanChoices& choices = plan.choices;
+  if (!is_valid_order(network.best_order) || !is_valid_order(choices.order)) return false;
+  return choices.exact_steps.value_or(0) <= kTunedExactSteps && std::has_single_bit(choices.fragments) &&
+         choices.fragments <= FragmentSchedule::kMaxGradualCount;
+}
+
+}  // namespace
+
+std::string encode_plan(const ExchangePlan& plan) {
+  wire::PlanMessage message;
+  const NetworkCosts& network = plan.measured.network;
+  for (const ProbedLink& link : network.links) {
+    wire::PlanMessage::Link& added = *message.add_links();
+    added.set_sender(link.from);
+    added.set_receiver(link.to);
+    added.set_latency(link.latency);
+    added.set_throughput(link.throughput);
+  }
+  for (const PeerId rank : network.best_order) message.add_best_order(rank);
+  message.set_exchange_transfer(network.exchange.transfer);
+  message.set_exchange_latency(network.exchange.latency);
+  message.set_exact_step_seconds(network.exact_step_seconds);
+  for (const TimedStep& step : plan.measured.steps) {
+    wire::PlanMessage::Step& added = *message.add_steps();
+    added.set_earlier_steps(step.earlier_steps);
+    added.set_seconds(step.seconds);
+    added.set_can_gossip(step.can_gossip);
+  }
+
+  const PlanChoices& choices = plan.choices;
+  if (choices.exact_steps) message.set_exact_steps(*choices.exact_steps);
+  message.set_exact_bf16(choices.exact_bf16);
+  for (const PeerId rank : choices.order) message.add_order(rank);
+  if (choices.fragments > 1) message.set_fragments(choices.fragments);
+  message.set_is_final(plan.is_final);
+  return message.SerializeAsString();
+}
+
+Result<ExchangePlan> decode_plan(std::string_view bytes) {
+  constexpr const char* kMalformed = "the plan of a peer or a checkpoint is malformed";
+  const auto message = parse_message<wire::PlanMessage>(bytes);
+  if (!message) return fail(Errc::corrupt, kMalformed);
+  ExchangePlan plan{.is_final = message->is_final()};
+  NetworkCosts& network = plan.measured.network;
+  for (const wire::PlanMessage::Link& link : message->links())
+    network.links.push_back({link.sender(), link.receiver(), link.latency(), link.throughput()});
+  network.best_order.assign(message->best_order().begin(), message->best_order().end());
+  network.exchange = {.transfer = message->exchange_transfer(), .latency = message->exchange_latency()};
+  network.exact_step_seconds = message->exact_step_seconds();
+  for (const wire::PlanMessage::Step& step : message->steps())
+    plan.measured.steps.push_back({step.earlier_steps(), step.seconds(), step.can_gossip()});
+
+  PlanChoices& choices = plan.choices;
+  if (message->has_exact_steps()) choices.exact_steps = message->exact_steps();
+  choices.exact_bf16 = message->exact_bf16();
+  choices.order.assign(message->order().begin(), message->order().end());
+  if (message->has_fragments()) choices.fragments = message->fragments();
+  if (!is_valid_plan(plan)) return fail(Errc::corrupt, kMalformed);
+  return plan;
+}
+
+}  // namespace gossamer

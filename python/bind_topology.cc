@@ -1,4 +1,5 @@
 // Binds the topologies library for gossamer.Topology.
+#include "base/yaml.h"
 #include "python/python_worker.h"
 #include "simulator/routing.h"
 #include "topologies/analysis/check.h"
@@ -25,7 +26,17 @@ TopologyFunction wrap_function(nb::object function) {
   };
 }
 
+Result<TopologySpec> parse_topology_section(const std::string& yaml) {
+  GOSSAMER_TRY_ASSIGN(const YamlDocument document, YamlDocument::parse(yaml, "topology"));
+  TopologySpec spec = read_topology(document.root(), "");
+  GOSSAMER_TRY(document.finish());
+  return spec;
+}
+
 }  // namespace
+
+PythonTopology::PythonTopology(const std::string& yaml)
+    : PythonTopology(value_or_raise(parse_topology_section(yaml))) {}
 
 void bind_topology(nb::module_& module) {
   module.attr("PLACEMENT_KEYS") = std::vector<std::string>(kPlacementKeys.begin(), kPlacementKeys.end());

@@ -111,8 +111,8 @@ struct NetworkModel {
 struct PythonTopology {
   explicit PythonTopology(TopologySpec from)
       : spec(std::move(from)), graph(value_or_raise(make_topology(spec))) {}
-  explicit PythonTopology(const std::string& yaml)
-      : PythonTopology(value_or_raise(parse_topology_yaml(yaml, "topology", ""))) {}
+  // Takes a `topology` section of the script. Unlike a topology file, it may name any path.
+  explicit PythonTopology(const std::string& yaml);
 
   TopologySpec spec;
   std::shared_ptr<const Topology> graph;

@@ -22,10 +22,11 @@ Result<> check_topology_variables(const TopologySpec& topology, const std::vecto
   for (const PeerSpec& peer : topology.members) {
     for (const auto& [name, value] : peer.env) {
       if (is_harmless_variable(name, value) || std::ranges::count(allowed, name) > 0) continue;
-      return fail(Errc::invalid_argument,
-                  fmt::format("the topology sets {0}={1} for peer {2}, and such a variable could run code on "
-                              "your machines; remove it, or add --allow-env {0} if you trust the file",
-                              name, shell_quote(escape_controls(value, "")), peer.name));
+      return fail(
+          Errc::invalid_argument,
+          fmt::format("the topology sets {0}={1} for peer {2}, which is not known to be harmless, and could "
+                      "run code on your machines; remove it, or add --allow-env {0} if you trust the file",
+                      name, shell_quote(escape_controls(value, "")), peer.name));
     }
   }
   return {};

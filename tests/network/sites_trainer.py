@@ -35,7 +35,7 @@ args = TrainingArguments(
     use_cpu=True,
     disable_tqdm=True,
 )
-settings = {"checkpoint_dir": "checkpoints", "exact_steps": 5}
+settings = {"checkpoint_dir": os.environ["GOSSAMER_OUT"] + "/checkpoints", "exact_steps": 5}
 trainer = GossipTrainer(model, args, train_dataset=data, callbacks=[Progress()], gossip=settings)
 trainer.train()
 torch.save((model.weight.detach(), samples), f"result-{args.process_index}.pt")

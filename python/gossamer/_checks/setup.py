@@ -187,8 +187,8 @@ class IdenticalBatchCheck(StepCheck):
         self._receiving = len(self._received) < self._comm.group.size
         if not self._receiving and len(set(self._received.values())) == 1:
             warnings.warn(
-                "all peers appear to train on identical batches; shard the data with DistributedSampler, "
-                "or seed each rank differently; with Trainer, Accelerate or Lightning, use "
-                "gossamer.integrations",
+                "all peers appear to train on identical batches; shard the data with "
+                "DistributedSampler(dataset, gossip.world_size, gossip.rank), or seed each rank differently; "
+                "with Trainer, Accelerate or Lightning, use gossamer.integrations",
                 stacklevel=2,
             )

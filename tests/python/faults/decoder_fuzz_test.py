@@ -43,7 +43,6 @@ MESSAGES = [
     _core.FirstGradient(1.5),
     _core.UsedRows("table", [1, 2], 1),
     _core.ForwardedWarning("text"),
-    _core.VocabularyChecksum(7, True),
     _core.HostProcess("host", 1, True, 2, 3),
     _core.NodeListeners([("host", 1)]),
 ]

@@ -5,6 +5,7 @@
 #include <cmath>
 
 #include "base/nearest.h"
+#include "base/text.h"
 #include "topologies/explicit_graph.h"
 #include "topologies/family_list.h"
 #include "topologies/graph_rule.h"
@@ -12,6 +13,14 @@
 
 namespace gossamer {
 namespace {
+
+// Names appear in many reports, and a topology file must not drive the terminal through them.
+Result<> check_printable_name(const std::string& name) {
+  const std::string escaped = escape_controls(name);
+  if (escaped == name) return {};
+  return fail(Errc::invalid_argument,
+              fmt::format("the name {} has control characters; remove them", escaped));
+}
 
 // Cycles through a list of graphs.
 class Schedule final : public Topology {
@@ -252,6 +261,8 @@ Result<std::unique_ptr<Topology>> make_topology(const TopologySpec& spec) {
                             spec.peers));
   if (spec.schedule.empty())
     return fail(Errc::invalid_argument, "a topology needs a graph; set family, edges or schedule");
+  GOSSAMER_TRY(check_printable_name(spec.name));
+  for (const PeerSpec& peer : spec.members) GOSSAMER_TRY(check_printable_name(peer.name));
   const auto named = [&](std::unique_ptr<Topology> graph) -> std::unique_ptr<Topology> {
     if (spec.name.empty()) return graph;
     return std::make_unique<Named>(spec.name, std::move(graph));

@@ -356,6 +356,13 @@ def test_simulate_reports_unused_settings(flags, warning):
     assert warning in stderr and bool(stderr) == bool(warning)
 
 
+@pytest.mark.parametrize("text", ['name: "a\\e[2J"\npeers: 2', 'peers: [{name: "a\\e[2J"}, {name: b}]'])
+def test_names_cannot_drive_the_terminal(text):
+    Path("graph.yaml").write_text(f"{text}\nfamily: ring\n")
+    result = gossamer("topology", "check", "graph.yaml", status=2)
+    assert "control characters" in result.stderr and "\x1b" not in result.stdout + result.stderr
+
+
 def test_disconnected_components_train_separately():
     Path("halves.yaml").write_text("peers: 5\nedges: [[0, 1], [2, 3]]\nallow_disconnected: true\n")
     gossamer("run", "config.yaml", "--topology", "halves.yaml", "--out", "run")

@@ -12,6 +12,7 @@ import warnings
 from pathlib import Path
 
 import lightning
+import psutil
 import pytest
 import torch
 from accelerate.data_loader import BatchSamplerShard
@@ -569,6 +570,19 @@ def test_lightning_member_saves_to_its_own_path(tmp_path, monkeypatch):
     monkeypatch.delitem(SETTINGS, "membership")
     gossamer.launch(lambda: run_member(with_lightning, {}, max_steps=2, callbacks=[Saver()]), 2)
     assert sorted(path.name for path in Path().glob("member-*")) == ["member-0.ckpt", "member-1.ckpt"]
+
+
+def test_invited_lightning_member_keeps_its_store_on_loopback(tmp_path, monkeypatch, capfd):
+    def run():
+        for name in "TORCHELASTIC_RUN_ID", "TORCHELASTIC_USE_AGENT_STORE", "MASTER_PORT", "LOCAL_RANK":
+            os.environ.pop(name, None)
+        os.environ.update(GOSSAMER_INVITED="1", GLOO_SOCKET_IFNAME="lo", RANK="0", WORLD_SIZE="1")
+        with_lightning(Model({}), max_steps=2, devices=1)
+        return {each.laddr.ip for each in psutil.Process().net_connections() if each.status == "LISTEN"}
+
+    monkeypatch.chdir(tmp_path)
+    assert gossamer.launch(run, 2) == [{"127.0.0.1"}] * 2
+    assert "listens on all addresses" not in "".join(capfd.readouterr())
 
 
 def test_member_with_another_tokenizer_is_named(tmp_path, monkeypatch, capfd):

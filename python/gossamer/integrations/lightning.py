@@ -1,5 +1,6 @@
 """Decentralized training with PyTorch Lightning."""
 
+import atexit
 import contextlib
 import copy
 import functools
@@ -8,6 +9,7 @@ import itertools
 import os
 import shutil
 import signal
+import socket
 import uuid
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -15,7 +17,7 @@ from typing import Any
 
 import lightning
 import torch.distributed as dist
-from lightning.fabric.utilities.distributed import DistributedSamplerWrapper
+from lightning.fabric.utilities.distributed import DistributedSamplerWrapper, _destroy_dist_connection
 from lightning.pytorch import Callback, Trainer
 from lightning.pytorch.callbacks import BatchSizeFinder, LearningRateFinder, ModelCheckpoint
 from lightning.pytorch.plugins.environments import SLURMEnvironment
@@ -24,7 +26,8 @@ from lightning.pytorch.strategies import DDPStrategy
 from lightning.pytorch.strategies.launchers import _SubprocessScriptLauncher
 from torch.utils.data import DataLoader, DistributedSampler
 
-from .._core import JOURNAL_NAME
+from .._comm.store import CONNECT_TIMEOUT, serve_store
+from .._core import JOURNAL_NAME, has_foreign_members
 from .._runtime import rng
 from .._runtime.classes import is_instance
 from .._runtime.errors import ConfigError
@@ -131,6 +134,35 @@ class GossipStrategy(DDPStrategy):
             self._launcher = _ScriptLauncher(
                 script.cluster_environment, script.num_processes, script.num_nodes
             )
+
+    def setup_distributed(self) -> None:
+        """Starts the process group. In an invited job, its store listens only on loopback."""
+        has_store = dist.is_initialized() or dist.is_torchelastic_launched()
+        if has_foreign_members() and self.num_nodes == 1 and not has_store:
+            self._connect_over_loopback()
+        super().setup_distributed()
+
+    def _connect_over_loopback(self) -> None:
+        """Lightning's own store would listen on all addresses, even for a single process."""
+        assert self.cluster_environment is not None
+        self.set_world_ranks()
+        address = "127.0.0.1", self.cluster_environment.main_port
+        if self.global_rank == 0:
+            store = serve_store(socket.create_server(address))
+        else:
+            store = dist.TCPStore(*address, timeout=CONNECT_TIMEOUT)
+        backend = self._get_process_group_backend()
+        dist.init_process_group(
+            backend,
+            store=store,
+            rank=self.global_rank,
+            world_size=self.world_size,
+            timeout=self._timeout,
+            device_id=None if self.root_device.type == "cpu" else self.root_device,
+        )
+        if backend == "nccl":  # as Lightning does
+            atexit.register(_destroy_dist_connection)
+        os.environ.pop("MASTER_PORT", None)  # to the runtime, it would indicate an open store
 
     def setup_environment(self) -> None:
         """Starts the process group, and lets a job that saves checkpoints continue from its newest one."""

@@ -1,18 +1,22 @@
 """Saves and restores the optimizers. Their state dicts are opaque, and may have any form."""
 
+import math
 import weakref
 from collections.abc import Callable, Mapping
 from typing import Any
 
+import torch
 from torch import Tensor
 from torch.optim import SGD, Adagrad, Adam, AdamW, Optimizer
 
 from .._comm.serialization import MalformedError, encode
 from .._comm.tensors import checksum, is_sharded, local, shard_like
+from .._core import has_foreign_members
 from .._optim.hyperparameters import warn_about_replaced
 from .._optim.moments import reset_momentum
 from .._optim.optimizer_set import OptimizerSet
 from .._optim.optimizers import is_built_in, nested_optimizers, parameters_of
+from .._runtime.classes import is_instance
 from .._runtime.errors import ConfigError
 
 # The state of PyTorch's fused optimizers that has one element per weight.
@@ -92,6 +96,7 @@ class OptimizerStates:
             optimizer.load_state_dict(_restore_shards(optimizer, entry["state_dict"], entry["shards"]))
             for part in nested_optimizers(optimizer):
                 _check_shapes(part)
+                _check_bitsandbytes(part)
         else:  # see keep_only_groups()
             for group, saved in zip(optimizer.param_groups, entry["param_groups"], strict=False):
                 group.update(_copy_values(saved))
@@ -138,7 +143,10 @@ def state_checksums(optimizer: Optimizer) -> list[int]:
 
 def _check_shapes(optimizer: Optimizer) -> None:
     """Loaded state can select PyTorch's fused kernels, which write past the end of a tensor that is short."""
-    if not (isinstance(optimizer, SGD | Adagrad | Adam | AdamW) and is_built_in(optimizer)):
+    if not isinstance(optimizer, SGD | Adagrad | Adam | AdamW):
+        return
+    # A subclass with its own step() may use other shapes, but it may also call those kernels.
+    if not (is_built_in(optimizer) or has_foreign_members()):
         return
     for parameter in parameters_of(optimizer):
         state = optimizer.state.get(parameter, {})
@@ -149,6 +157,35 @@ def _check_shapes(optimizer: Optimizer) -> None:
                     f"the loaded '{key}' of {type(optimizer).__name__} has the shape {list(state[key].shape)}"
                     f", but its parameter has {list(parameter.shape)}; pass the same parameters, in the same "
                     "order, as the process that saved it"
+                )
+
+
+def _check_bitsandbytes(optimizer: Any) -> None:
+    """Its kernels receive bare pointers, and derive all sizes from the parameter."""
+    if not (has_foreign_members() and is_instance(optimizer, "bitsandbytes.optim.optimizer.Optimizer8bit")):
+        return
+    block_size = levels = 256
+    momenta = 2 if optimizer.optimizer_name == "ademamix" else 1
+    for parameter in parameters_of(optimizer):
+        if not (state := optimizer.state.get(parameter)):
+            continue
+        size, dtype = parameter.numel(), state["state1"].dtype
+        blocks = math.ceil(size / block_size)
+        expected = {
+            "state1": (momenta * size, dtype),
+            "state2": (size, dtype),
+            "absmax1": (momenta * blocks, torch.float32),
+            "absmax2": (blocks, torch.float32),
+            "qmap1": (levels, torch.float32),
+            "qmap2": (levels, torch.float32),
+            "unorm_vec": (1, torch.float32),
+        }
+        for key in state.keys() & expected.keys():
+            if (state[key].numel(), state[key].dtype) != expected[key]:
+                optimizer.state.clear()
+                raise MalformedError(
+                    f"the loaded '{key}' of {type(optimizer).__name__} does not fit its parameter; use the "
+                    "same parameters and a current version of bitsandbytes on all machines"
                 )
 
 

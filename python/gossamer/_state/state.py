@@ -31,6 +31,7 @@ from .._optim.optimizer_set import OptimizerSet
 from .._optim.schedulers import SchedulerSync
 from .._runtime import rng
 from .._runtime.errors import ConfigError, printable
+from . import extra_state
 from .epochs import Epochs
 from .optimizer_state import OptimizerStates, keep_only_groups, state_checksums
 from .rank_state import RankFile, is_loader
@@ -395,7 +396,7 @@ class TrainingState:
             self._restore_model(state["model"], source, read)
         if source != StateSource.PEER:  # a rejoining peer's worker has received the parameters itself
             self._comm.push_model()
-        self._restore_extra_states(state["modules"], is_foreign)
+        self._restore_extra_states(state, is_foreign)
         if source == StateSource.WEIGHTS:  # start_from() begins a new run
             return
 
@@ -425,16 +426,21 @@ class TrainingState:
             self._random_in_loop = state["rng"]
         self._schedulers.load_state_dict(state["schedulers"], state["objects"])
 
-    def _restore_extra_states(self, states: Mapping[str, Any], is_foreign: bool) -> None:
+    def _restore_extra_states(self, state: Mapping[str, Any], is_foreign: bool) -> None:
         modules = self._stateful_modules()
         if not is_foreign:
             for name, module in modules.items():
-                module.set_extra_state(states[name])
-        elif modules:
+                module.set_extra_state(state["modules"][name])
+            return
+        owners = {type(module).__name__ for module in modules.values()}
+        for name, saved in state["objects"].items():
+            if extra_state.withhold(saved) and name not in state["of_rank"]:
+                owners.add(name)
+        if owners:
             warnings.warn(
-                f"{_listed({type(module).__name__ for module in modules.values()})} keeps its own extra "
-                "state, because set_extra_state() may unpickle what another machine sends; to share that "
-                "state, store it in buffers or pass it to register_state()",
+                f"{_listed(owners)} keeps its own extra state, because set_extra_state() may unpickle what "
+                "another machine sends; to share that state, store it in buffers, or in a separate object "
+                "for register_state()",
                 stacklevel=2,
             )
 
@@ -468,10 +474,15 @@ class TrainingState:
     ) -> None:
         targets = self._model_tensors(with_parameters=True)
         modules = {clean_name(f"{name}."): module for name, module in self._flat.model.named_modules()}
+        parameters = self._parameters()
         for name, entry in model.items():
             path, _, attribute = name.rpartition(".")
             if name in targets:
-                assign(targets[name], read(entry))
+                value = read(entry)
+                # validate() has seen only the announced shapes, and native code relies on the real ones.
+                if name in parameters and value.shape != local(targets[name]).shape:
+                    raise MalformedError(f"the loaded state is corrupt: '{name}' has the wrong shape")
+                assign(targets[name], value)
             elif f"{path}." in modules:  # a buffer that the module creates on first use
                 modules[f"{path}."].register_buffer(attribute, read(entry).to(self._flat.device))
         self._replica.unique_frozen.update(self._flat.frozen.keys() & model.keys())
@@ -718,7 +729,9 @@ class TrainingState:
         stale = None
         if isinstance(value, DataLoader) and getattr(value, "_iterator", None) is not None:
             stale = weakref.ref(value._iterator)
-        value.load_state_dict(self._pending_objects.pop(name))
+        state = self._pending_objects.pop(name)
+        extra_state.fill_in(state, value)
+        value.load_state_dict(state)
         if stale and stale() not in (None, getattr(value, "_iterator", None)):
             raise ConfigError(
                 f"the script holds an iterator of '{name}' from before its position was restored, which "

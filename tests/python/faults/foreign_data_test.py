@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import sys
 from pathlib import Path
 
 import pytest
@@ -129,16 +130,103 @@ def test_checkpoint_from_another_disk_reaches_no_loader_or_module():
         assert gossamer.simulate(lambda: run("ba", 5), 2).values == [3, 3]
 
 
-def test_short_moment_does_not_reach_a_fused_kernel():
+class Tagged(torch.nn.Linear):
+    """A module that accepts only the extra state of its own machine."""
+
+    def __init__(self, machine):
+        super().__init__(1, 1)
+        self.machine = machine
+        torch.nn.init.constant_(self.weight, machine)
+
+    def get_extra_state(self):
+        return self.machine
+
+    def set_extra_state(self, state):
+        assert state == self.machine
+
+
+class Holder:
+    def __init__(self, module):
+        self.module = module
+
+    def state_dict(self):
+        return {"modules": [self.module.state_dict()]}
+
+    def load_state_dict(self, state):
+        self.module.load_state_dict(state["modules"][0])
+
+
+@pytest.mark.parametrize("wrap", [lambda module: module, torch.nn.Sequential, Holder])
+def test_registered_module_gets_foreign_weights_but_no_extra_state(wrap):
     def run():
-        optimizer = sgd(model := torch.nn.Linear(1, 64), momentum=0.9)
+        optimizer = sgd(model := scalar_model())
+        with gossamer.join(model, optimizer, exact_steps=2) as gossip:
+            teacher = Tagged(gossip.rank)
+            gossip.register_state(teacher=wrap(teacher))
+            for _ in gossip.steps(30):
+                take_step(model, optimizer)
+                if gossip.rejoined and teacher.weight.item() != gossip.rank:
+                    has_received.append(True)
+
+    has_received = []
+    with pytest.warns(match="teacher keeps its own extra"):
+        simulate_restart(run)
+    assert has_received
+
+
+@pytest.mark.parametrize("is_trainable", [False, True])
+def test_parameter_keeps_its_shape(is_trainable):
+    def run():
+        optimizer = sgd(model := torch.nn.Linear(1, 64))
+        model.bias.requires_grad_(is_trainable)
         with gossamer.join(model, optimizer) as gossip:
+            state = gossip.state_dict()
+            state["model"]["bias"] = torch.zeros(1)
+            gossip.load_state_dict(state)
+
+    with raises("'bias' has the wrong shape"):
+        gossamer.simulate(run, 1)
+
+
+class Optimizer8bit(torch.optim.SGD):
+    """Stands in for the base class of bitsandbytes' optimizers."""
+
+    optimizer_name = "adam"
+
+
+@pytest.mark.parametrize("short", [None, "state1", "state2", "absmax1", "absmax2", "qmap1", "qmap2"])
+def test_short_state_does_not_reach_bitsandbytes(short, monkeypatch):
+    def run():
+        model = torch.nn.Linear(1, 600, bias=False)
+        optimizer = Optimizer8bit(model.parameters())
+        for name, size in {"state": 600, "absmax": 3, "qmap": 256}.items():
+            for key in f"{name}1", f"{name}2":
+                optimizer.state[model.weight][key] = torch.zeros(size - 1 if key == short else size)
+        with gossamer.join(model, optimizer) as gossip:
+            gossip.load_state_dict(gossip.state_dict())
+
+    monkeypatch.setitem(sys.modules, "bitsandbytes.optim.optimizer", sys.modules[__name__])
+    with raises(f"'{short}' of Optimizer8bit does not fit") if short else contextlib.nullcontext():
+        gossamer.simulate(run, 1)
+
+
+class CustomSGD(torch.optim.SGD):
+    def step(self, closure=None):
+        return super().step(closure)
+
+
+@pytest.mark.parametrize("kind", [torch.optim.SGD, CustomSGD])
+def test_short_moment_does_not_reach_a_fused_kernel(kind):
+    def run():
+        model = torch.nn.Linear(1, 64)
+        optimizer = kind(model.parameters(), momentum=0.9)
+        with gossamer.join(model, optimizer, lr_scale=1) as gossip:
             state = gossip.state_dict()
             [entry] = state["optimizers"].values()
             entry["state_dict"]["state"][0] = {"momentum_buffer": torch.zeros(1)}
             gossip.load_state_dict(state)
 
-    with raises("'momentum_buffer' of SGD has the shape [1]"):
+    with raises(f"'momentum_buffer' of {kind.__name__} has the shape [1]"):
         gossamer.simulate(run, 1)
 
 

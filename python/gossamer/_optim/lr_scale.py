@@ -5,6 +5,7 @@ settings to the optimizers. See docs/update-rule.md.
 """
 
 import dataclasses
+import math
 import warnings
 import weakref
 from typing import Any, NamedTuple
@@ -18,6 +19,7 @@ from .._comm.measures import SampleReader
 from .._comm.tensors import in_order_of, local
 from .._core import ScaledUpdate
 from .._runtime.errors import ConfigError
+from .adam_state import block_codes, read_moments, stored_moments
 from .estimator import Estimator, HostCopies, Update
 from .optimizer_set import OptimizerSet
 from .optimizers import LR_POWERS, Traits, example_registration, has_no_known_correction, traits_of
@@ -50,7 +52,28 @@ class _Sampler:
 
     def read_steps(self, states: list[dict[str, Any]]) -> Tensor:
         """Concatenates Adam's step counts."""
-        return self._reader.read([state["step"] for state in states], [_SCALAR] * len(states))
+        steps = [state["step"] for state in states]
+        if not isinstance(steps[0], Tensor):
+            return torch.tensor(steps, dtype=torch.float32, device="cpu")
+        return self._reader.read(steps, [_SCALAR] * len(states))
+
+    def read_squares(self, indices: list[int], states: list[dict[str, Any]]) -> Tensor:
+        """Concatenates float32 samples of Adam's second moments."""
+        squares = [state.get("exp_avg_sq") if "step" in state else None for state in states]
+        if set(map(type, squares)) == {Tensor}:
+            return self.read(indices, squares)
+        formats = list(map(block_codes, states))
+        if not any(formats) and all(stored_moments(state).device == self._flat.device for state in states):
+            return self.read(indices, list(map(read_moments, states)))
+
+        samples = []
+        for index, state, codes in zip(indices, states, formats, strict=True):
+            if codes and self._flat.views[index].is_contiguous():
+                sample = codes.sample(*self._positions[index])
+            else:
+                sample = self.read([index], [read_moments(state)])
+            samples.append(sample.to(self._flat.device))  # paged moments count as CPU tensors
+        return torch.cat(samples)
 
     def read(self, indices: list[int], tensors: list[Any]) -> Tensor:
         """Concatenates float32 samples of dense tensors that have the shapes of these parameters."""
@@ -181,7 +204,10 @@ class LrScale(Estimator):
                 running.measurements.append(_Measurement(scaled, states, gradients, traits.is_adam(unit[0])))
             for group in unit:
                 if scaled.beta2 is not None:
-                    running.overrides.append(_replace_beta2(group, scaled.beta2, scaled.lr_scale))
+                    beta2 = scaled.beta2
+                    if traits.compiled:
+                        beta2 = _coarse_beta2(beta2, traits.second_moment_of(group), update.peers)
+                    running.overrides.append(_replace_beta2(group, beta2, scaled.lr_scale))
                 running.overrides += _scale_group(group, traits, scaled.lr_scale)
                 update.scaled_groups.append((group, scaled.lr_scale))
 
@@ -239,7 +265,7 @@ class LrScale(Estimator):
         if indices and is_adam:
             if not all(states):
                 states = [update.optimizer.state[self._comm.flat.parameters[index]] for index in indices]
-            squares = self._sampler.read(indices, [state["exp_avg_sq"] for state in states])
+            squares = self._sampler.read_squares(indices, states)
             values = torch.cat([values, squares])
             steps = self._copies.start(self._sampler.read_steps(states)).numpy()
         unused = [use.key for use in update.parameters if not use.has_own_gradient]
@@ -337,7 +363,22 @@ def _scale_group(group: dict[str, Any], traits: Traits, scale: float) -> list[_O
     decay = traits.decay_of(group)
     if decay and LR_POWERS[decay]:
         scaled["weight_decay"] = group["weight_decay"] / scale ** LR_POWERS[decay]
+    if traits.compiled:
+        scaled = {
+            key: value
+            if isinstance(value, Tensor)
+            else torch.tensor(value, dtype=torch.float32, device="cpu")
+            for key, value in scaled.items()
+        }
     return [_Override(group, key, value, scale) for key, value in scaled.items()]
+
+
+def _coarse_beta2(value: float, original: float, peers: float) -> float:
+    """Rounds the beta2 of a gradient spike to one of a few values, because each costs a compilation."""
+    weight = (1 - value) / (1 - original)
+    if value == original or math.isclose(weight, 1 / peers):
+        return value
+    return max(1 - (1 - original) * 2.0 ** round(math.log2(weight)), 0.0)
 
 
 def _replace_beta2(group: dict[str, Any], value: float, scale: float) -> _Override:

@@ -48,10 +48,11 @@ class Traits:
     factored: bool = False
     weight_copy: str | None = None
     persistent: bool = True  # whether the momentum carries an update over into the next step
-    adam: bool = False  # whether it has the betas, the bias correction and the state of torch.optim.Adam
+    adam: bool = False  # whether it has Adam's betas and bias correction, and a state of adam_state.py
     nesterov: bool = False  # whether its momentum is Nesterov's even if a group does not say so
     sgd: bool = False  # whether it has the momentum, the dampening and the buffer of torch.optim.SGD
     muon: bool = False  # whether it updates all its parameters as torch.optim.Muon does
+    compiled: bool = False  # whether it compiles its step again for each hyperparameter that is not a tensor
 
     @property
     def normalizes_momentum(self) -> bool:
@@ -89,7 +90,7 @@ class Traits:
         """Returns whether a group can take another momentum for one step, and has only dense gradients."""
         if self.sgd:
             return not any(weight.grad is not None and weight.grad.is_sparse for weight in group["params"])
-        return self.muon or (self.adam and not self.nesterov)
+        return self.muon or (self.adam and "betas" in group and not self.nesterov)
 
     def second_moment_of(self, group: Group) -> float:
         """Returns the decay rate of the average of squares that the optimizer divides by, or 0."""
@@ -110,7 +111,7 @@ class Traits:
 
     def is_adam(self, group: Group) -> bool:
         """Returns whether a group divides by ``exp_avg_sq``, and not by its maximum."""
-        return self.adam and not group.get("amsgrad")
+        return self.adam and "betas" in group and not group.get("amsgrad")
 
     def shrinkage_of(self, group: Group) -> float | None:
         """Returns the share of each weight that a step removes besides its update, if that is known."""
@@ -143,13 +144,15 @@ def register_optimizer(
     shared_lr: bool = False,
     factored: bool = False,
     weight_copy: str | None = None,
+    adam: bool = False,
 ) -> None:
     """Describes an optimizer class, so that it gets the right learning-rate multiplier and can be mixed.
 
-    Most optimizers of PyTorch, Transformers, timm and schedulefree are already registered. An entry also
-    covers the subclasses that do not override ``step()``. Call this on every peer, before the first step::
+    Most optimizers of PyTorch, Transformers, timm and schedulefree are already registered, as are the Adam
+    variants of bitsandbytes and torchao. An entry also covers the subclasses that do not override ``step()``.
+    Call this on every peer, before the first step::
 
-        gossamer.register_optimizer(MyAdamW, adaptive=True, weight_decay="decoupled", second_moment="betas")
+        gossamer.register_optimizer(MyAdamW, adaptive=True, weight_decay="decoupled", adam=True)
 
     A key applies only to the parameter groups that have it, so one call describes a class that has groups
     for Muon and groups for AdamW.
@@ -176,14 +179,23 @@ def register_optimizer(
         weight_copy: The key in ``optimizer.state[parameter]`` of a second set of weights from which steps
             continue, such as master weights. Mixing and averaging then apply to it too. If the optimizer also
             has an ``eval()`` method, as schedule-free ones do, ``finish()`` calls it.
+        adam: Whether the groups that have ``"betas"`` work as in ``torch.optim.Adam``: each step reads the
+            betas and ``"eps"`` from the group, corrects the bias, and keeps ``"step"`` and ``"exp_avg_sq"``
+            in the state. This implies ``second_moment`` and ``epsilon``. Only such groups get a longer
+            memory, shared second moments, and the momentum that suits fragments.
 
     Raises:
         ConfigError: An argument is invalid, missing or without effect.
     """
     if not (isinstance(cls, type) and issubclass(cls, Optimizer)):
         raise ConfigError(f"cls must be a subclass of torch.optim.Optimizer, got {cls!r:.80}")
+    if adam:
+        if second_moment not in (None, "betas"):
+            raise ConfigError(f"adam=True implies second_moment='betas', got {second_moment!r}")
+        second_moment = "betas"
+        epsilon = epsilon or "eps"
     traits = Traits(
-        adaptive, weight_decay, momentum, second_moment, epsilon, shared_lr, factored, weight_copy
+        adaptive, weight_decay, momentum, second_moment, epsilon, shared_lr, factored, weight_copy, adam=adam
     )
     if not adaptive and traits != Traits(adaptive=False, momentum=momentum, weight_copy=weight_copy):
         raise ConfigError("the other arguments only apply with adaptive=True")
@@ -385,6 +397,8 @@ _registered: dict[type, Traits] = {}
 _PLAIN = Traits(adaptive=False)
 _adaptive = functools.partial(Traits, True)
 _adam = functools.partial(Traits, True, second_moment="betas", epsilon="eps")
+_ADAMW = _adam("decoupled", adam=True)
+_torchao = functools.partial(_adam, adam=True, compiled=True)
 _HEAVY_BALL = Traits(adaptive=False, momentum="momentum")
 # Its betas interpolate between two sets of weights, and do not smooth the updates.
 _SCHEDULE_FREE = _adam("decoupled", weight_copy="z", persistent=False)
@@ -396,7 +410,7 @@ _BUILT_IN: dict[str, Traits] = {
     "torch.optim.Adafactor": _adafactor("decoupled"),
     "torch.optim.Adagrad": _adaptive("coupled", second_moment=1, epsilon="eps"),
     "torch.optim.Adam": _adam(_decoupled_if("decoupled_weight_decay"), adam=True),
-    "torch.optim.AdamW": _adam("decoupled", adam=True),
+    "torch.optim.AdamW": _ADAMW,
     "torch.optim.Adamax": _adam("coupled"),
     "torch.optim.LBFGS": Traits(adaptive=False, persistent=False),
     "torch.optim.Muon": _adaptive("decoupled", momentum="momentum", muon=True),
@@ -405,6 +419,26 @@ _BUILT_IN: dict[str, Traits] = {
     "torch.optim.RMSprop": _adam("coupled", second_moment="alpha"),
     "torch.optim.SGD": dataclasses.replace(_HEAVY_BALL, sgd=True),
     "torch.optim.SparseAdam": _adam("coupled", persistent=False),  # a row moves only when it is used
+    "torchao.optim.Adam4bit": _torchao("coupled"),
+    "torchao.optim.Adam8bit": _torchao("coupled"),
+    "torchao.optim.AdamFp8": _torchao("coupled"),
+    "torchao.optim.AdamW4bit": _torchao("decoupled"),
+    "torchao.optim.AdamW8bit": _torchao("decoupled"),
+    "torchao.optim.AdamWFp8": _torchao("decoupled"),
+    "torchao.optim._AdamW": _torchao("decoupled"),
+    # The Adam of bitsandbytes decouples the weight decay too.
+    "bitsandbytes.optim.Adam": _ADAMW,
+    "bitsandbytes.optim.Adam8bit": _ADAMW,
+    "bitsandbytes.optim.Adam32bit": _ADAMW,
+    "bitsandbytes.optim.AdamW": _ADAMW,
+    "bitsandbytes.optim.AdamW8bit": _ADAMW,
+    "bitsandbytes.optim.AdamW32bit": _ADAMW,
+    "bitsandbytes.optim.PagedAdam": _ADAMW,
+    "bitsandbytes.optim.PagedAdam8bit": _ADAMW,
+    "bitsandbytes.optim.PagedAdam32bit": _ADAMW,
+    "bitsandbytes.optim.PagedAdamW": _ADAMW,
+    "bitsandbytes.optim.PagedAdamW8bit": _ADAMW,
+    "bitsandbytes.optim.PagedAdamW32bit": _ADAMW,
     "schedulefree.AdamWScheduleFree": _SCHEDULE_FREE,
     "schedulefree.AdamWScheduleFreeClosure": _SCHEDULE_FREE,
     "schedulefree.AdamWScheduleFreePaper": _SCHEDULE_FREE,

@@ -6,8 +6,9 @@ from torch.optim import Optimizer
 
 from .._comm.communicator import Communicator
 from .._comm.measures import FLOAT_TYPES
-from .._comm.tensors import in_order_of, local
+from .._comm.tensors import in_order_of
 from .._core import MomentWork
+from .adam_state import read_moments, write_moments
 from .estimator import Estimator, HostCopies, Update
 
 
@@ -29,20 +30,18 @@ class SharedMoments(Estimator):
         workspace = torch.frombuffer(bytearray(work.workspace), dtype=torch.float32)
         if comm.cuda_device is not None:
             workspace = workspace.pin_memory().to(comm.flat.device, non_blocking=True)
-        moments = []
-        operands = []
-        for index in work.tensors:
-            moment = local(optimizer.state[comm.flat.parameters[index]]["exp_avg_sq"])
-            moments.append(moment)
-            operands.append(_as_operand(moment, comm.flat.views[index], workspace.device))
+        states = [optimizer.state[comm.flat.parameters[index]] for index in work.tensors]
+        operands = [
+            _as_operand(read_moments(state), comm.flat.views[index], workspace.device)
+            for index, state in zip(work.tensors, states, strict=True)
+        ]
 
         comm.follow_current_stream()
         arrays = [(operand.data_ptr(), operand.numel(), FLOAT_TYPES[operand.dtype]) for operand in operands]
         comm.rule.run_moment_work(work, arrays, (workspace.data_ptr(), workspace.numel()))
 
-        for moment, operand in zip(moments, operands, strict=True):
-            if operand is not moment:
-                moment.copy_(operand)
+        for state, operand in zip(states, operands, strict=True):
+            write_moments(state, operand)
         if work.result_size:
             comm.rule.observe_moments(work, self._copies.start(workspace[: work.result_size]).numpy())
 

@@ -363,8 +363,8 @@ void Simulation::sample(Peer& sampling) {
   sampling.trains = true;
   sampling.begun = sampling.training->steps();
   // During the exact start, a peer that has joined copies another's model after each step.
-  if (sampling.incarnation > 1 && sampling.begun <= run_.synchronization.exact_steps)
-    observer_.model_replaced(sampling);
+  const bool is_exact = sampling.begun <= run_.synchronization.exact_steps || is_elastic_all_reduce(run_);
+  if (sampling.incarnation > 1 && is_exact) observer_.model_replaced(sampling);
   // Copy the model, because the next exchanges update it layer by layer.
   if (run_.priority_scheduling && setup_.evaluate_curve &&
       (sample_every_ == 0 || sampling.begun % sample_every_ == 0))

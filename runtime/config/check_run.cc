@@ -193,6 +193,19 @@ std::optional<Conflict> overlap_conflict(const ExchangeOptions& run, const Algor
   return std::nullopt;
 }
 
+std::optional<Conflict> elastic_all_reduce_conflict(const ExchangeOptions& run) {
+  if (!is_elastic_all_reduce(run)) return std::nullopt;
+  constexpr std::string_view kRun = "all-reduce with membership.mode: elastic";
+  if (run.overlap != Overlap::none)
+    return cannot_use(fmt::format("overlap: {}", name(run.overlap)), kRun,
+                      "each gradient is checked as a whole, and averaged within its step",
+                      {use_overlap(Overlap::none), use_fixed_membership()});
+  if (run.compression.codec != CodecId::none)
+    return cannot_use("compression", kRun, "its gradients travel in their own type",
+                      {set_key("compression.codec", "none"), use_fixed_membership()});
+  return std::nullopt;
+}
+
 std::optional<Conflict> buckets_conflict(const ExchangeOptions& run) {
   const bool tunes_buckets = run.bucket_mib == 0;
   if (run.overlap == Overlap::layerwise && tunes_buckets) {
@@ -342,6 +355,7 @@ std::optional<Conflict> mixer_conflict(const ExchangeOptions& run, const Algorit
   if (auto conflict = overlap_conflict(run, algorithm, traits)) return conflict;
   if (auto conflict = buckets_conflict(run)) return conflict;
   if (auto conflict = mixing_order_conflict(run, traits)) return conflict;
+  if (auto conflict = elastic_all_reduce_conflict(run)) return conflict;
   if (auto conflict = schedule_conflict(run, traits)) return conflict;
   if (auto conflict = outer_optimizer_conflict(run, algorithm, traits)) return conflict;
   if (auto conflict = periodic_average_conflict(run, algorithm, traits)) return conflict;

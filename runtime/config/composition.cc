@@ -129,7 +129,7 @@ MixerSetup common_setup(const ExchangeOptions& options, const Topology& topology
           .options = options.mixing.options,
           .verify_replicas = options.mixing.verify_replicas,
           .edge_replicas = options.mixing.verify_replicas,
-          .elastic = options.membership.mode == MembershipMode::elastic,
+          .elastic = options.membership.mode == MembershipMode::elastic && !is_elastic_all_reduce(options),
           .shares_hosts = options.network.shares_hosts,
           .max_open_rounds = max_open_rounds(options),
           .backup_workers = options.synchronization.backup_workers,
@@ -208,6 +208,11 @@ bool supports_backward_overlap(const ExchangeOptions& options) {
   return options.algorithm == all_reduce_algorithm().name && options.compression.codec == CodecId::none &&
          options.synchronization.mode == Synchronization::sync &&
          options.synchronization.backup_workers == 0 && options.membership.mode == MembershipMode::fixed;
+}
+
+bool is_elastic_all_reduce(const ExchangeOptions& options) {
+  return options.membership.mode == MembershipMode::elastic &&
+         options.algorithm == all_reduce_algorithm().name;
 }
 
 bool supports_segments(const ExchangeOptions& options) {

@@ -98,6 +98,10 @@ bool averages_gradients(const ExchangeOptions& options);
 // Whether the run is an uncompressed, synchronous `all-reduce` with fixed membership.
 bool supports_backward_overlap(const ExchangeOptions& options);
 
+// Whether the run is an `all-reduce` with elastic membership. Its rounds would need all peers, so it takes
+// every step as the exact start does, and has no rounds.
+bool is_elastic_all_reduce(const ExchangeOptions& options);
+
 // Whether an ExchangeSession accepts Vector::segments. Most algorithms with state about earlier vectors do
 // not.
 bool supports_segments(const ExchangeOptions& options);

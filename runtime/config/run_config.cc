@@ -405,9 +405,9 @@ void read_other_options(const YamlMap& top, const Paths& paths, const std::vecto
   // These defaults depend on the options of the exchange, which precede the transport in the list.
   if (adapts_to_peers) apply_default_hops(top, run);
   if (!mixing.has("lookahead")) run.mixing.lookahead = run.tuned && supports_lookahead(run);
-  if (!top.has("overlap") && prefers_backward_overlap(run)) run.overlap = Overlap::backward;
 
   read_range({transport, options.end()});
+  if (!top.has("overlap") && prefers_backward_overlap(run)) run.overlap = Overlap::backward;
 }
 
 OpenChoices open_choices_of(const YamlMap& top, const RunConfig& run, bool has_own_graph) {

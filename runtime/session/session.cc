@@ -77,6 +77,8 @@ ExchangeSession::~ExchangeSession() { peers_->stop_background(); }
 Result<std::unique_ptr<ExchangeSession>> ExchangeSession::join(SessionOptions options, Layout layout,
                                                                SessionWorld world) {
   if (!world.stream) world.stream = std::make_unique<Stream>();
+  constexpr std::uint64_t kEndless = 1'000'000'000'000;
+  if (is_elastic_all_reduce(options.exchange)) options.exchange.synchronization.exact_steps = kEndless;
   std::unique_ptr<ExchangeSession> session(
       new ExchangeSession(std::move(options), std::move(layout), std::move(world)));
   GOSSAMER_TRY(session->connect());

@@ -367,7 +367,8 @@ RunPhase Reporter::current_phase() const {
   if (stage_ == RunPhase::joining) return stage_;
   if (scoped_phase_) return *scoped_phase_;
   if (evaluating()) return RunPhase::evaluating;
-  if (stage_ == RunPhase::training && intervals_.step() < session_->schedule().exact_steps)
+  if (stage_ == RunPhase::training && intervals_.step() < session_->schedule().exact_steps &&
+      !is_elastic_all_reduce(run_))
     return RunPhase::exact_start;
   return stage_;
 }

@@ -84,7 +84,11 @@ class DataPlane {
   const std::vector<std::pair<PeerId, PeerId>>& separated() const { return separated_; }
   const NetworkFacts& network() const { return options_.exchange.network; }
   bool shares_hosts() const { return options_.exchange.network.shares_hosts; }
-  bool exchanges_gradients() const { return traits().exchanges == Exchanges::gradient; }
+  // Whether the rounds do. An elastic all-reduce has none, and its exact steps may copy or average the model.
+  bool exchanges_gradients() const {
+    return traits().exchanges == Exchanges::gradient &&
+           options_.exchange.membership.mode == MembershipMode::fixed;
+  }
 
   // Whether an asynchronous peer lacks the copy of its model with which it replies. Acquires the lock.
   bool needs_snapshot() const { return traits().asynchronous && lock()->needs_snapshot(); }

@@ -308,6 +308,7 @@ Result<> ExactSteps::end_step() {
   has_gradient_ = false;
   averaged_ = false;
   ++position_.step;
+  if (is_elastic_all_reduce(options_)) ++all_reduce_rounds_;
   if (in_exact_start()) return {};
   return start_gossip();
 }

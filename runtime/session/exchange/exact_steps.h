@@ -1,6 +1,7 @@
 // Runs the steps that average the gradients of all peers, as DistributedDataParallel (DDP) does, instead of
 // mixing models with neighbours. These are the first `exact_steps` steps of a gossip run, called the exact
-// start, and all steps of `all-reduce` with `overlap: backward`.
+// start, and all steps of `all-reduce` with `overlap: backward`. An elastic `all-reduce` is an exact start
+// that never ends.
 //
 // ExchangeSession::gradient() and exchange() call this class themselves. A training loop needs it only to ask
 // what kind of step it is in, or to start the average during the backward pass:

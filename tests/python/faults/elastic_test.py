@@ -96,10 +96,10 @@ def resumed_steps(directory, peers, **settings):
 
 
 @pytest.mark.long_except("diloco")
-@pytest.mark.parametrize("recipe", RECIPES)
+@pytest.mark.parametrize("recipe", [*RECIPES, "all-reduce"])
 def test_collectives_follow_failure_and_rejoin(recipe):
     def run():
-        job = Job(**RECIPES[recipe])
+        job = Job(**RECIPES.get(recipe, {"algorithm": recipe}))
         gossip, model, sizes = job.gossip, job.model, []
         if gossip.rejoined:
             assert gossip.step >= 10 and job.optimizer.state and model[1].num_batches_tracked >= 10

@@ -21,7 +21,7 @@ struct PayloadHeader {
   std::uint32_t magic = kPayloadMagic;
   std::uint16_t version = kWireVersion;
   std::uint8_t codec = 0;     // CodecId (kernels/compressor.h), or 0 for a mixer-specific format
-  std::uint8_t unstable = 0;  // see Engine::announce_instability()
+  std::uint8_t unstable = 0;  // see Engine::announce_stage()
   PeerId sender = 0;
   Incarnation incarnation = 0;  // sender's incarnation
   std::uint32_t view = 0;       // sender's membership view number

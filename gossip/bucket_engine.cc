@@ -558,7 +558,7 @@ Result<> BucketEngine::encode(ChunkExchange& exchange, UnsentPayload& payload) {
   if (payload.buffer->index >= ChannelsSetup{}.send_buffers_max / 2) GOSSAMER_TRY(stream_.finish());
   payload.encoded = stream_.mark();
   payload.header = {.codec = static_cast<std::uint8_t>(encoded.codec),
-                    .unstable = announced_instability_,
+                    .unstable = announced_stage_,
                     .view = info.view,
                     .phase = payload.what.phase,
                     .kind = payload.what.kind,
@@ -639,7 +639,7 @@ Result<bool> BucketEngine::receive(OpenRound& round, ChunkExchange& exchange) {
 Result<> BucketEngine::mix(ChunkExchange& exchange, std::span<const Arrival> arrivals) {
   for (const Arrival& arrival : arrivals) {
     exchange.mixed_bytes += arrival.bytes.size();
-    heard_instability_ = std::max(heard_instability_, arrival.header.unstable);
+    heard_stage_ = std::max(heard_stage_, arrival.header.unstable);
   }
   stage(exchange);
   if (snapshots_.mixes_permanent_snapshot()) {

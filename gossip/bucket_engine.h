@@ -130,11 +130,11 @@ class BucketEngine {
   std::vector<VectorSegment> prepare_lookahead(VectorView vector, std::span<const MomentumRange> momentum);
 
   // See the methods of Engine with these names.
-  void announce_instability(std::uint8_t level) {
-    announced_instability_ = level;
-    heard_instability_ = 0;
+  void announce_stage(std::uint8_t stage) {
+    announced_stage_ = stage;
+    heard_stage_ = 0;
   }
-  std::uint8_t heard_instability() const { return heard_instability_; }
+  std::uint8_t heard_stage() const { return heard_stage_; }
 
   // Brings norms().largest() up to date with all calls of apply(). May wait for a device, and fails with its
   // error.
@@ -311,8 +311,8 @@ class BucketEngine {
 
   bool entered_ = false;    // enter() has been called
   bool published_ = false;  // publish() or offer() has been called
-  std::uint8_t announced_instability_ = 0;
-  std::uint8_t heard_instability_ = 0;
+  std::uint8_t announced_stage_ = 0;
+  std::uint8_t heard_stage_ = 0;
   Round next_round_ = 0;
   OpenRounds open_;
   std::vector<std::size_t> free_slots_;  // unused values of RoundInfo::slot

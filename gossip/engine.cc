@@ -114,14 +114,14 @@ void Engine::offer(VectorView vector) {
 
 bool Engine::needs_exchange() const { return engines_.front()->needs_exchange(); }
 
-void Engine::announce_instability(std::uint8_t level) {
-  for (const auto& engine : engines_) engine->announce_instability(level);
+void Engine::announce_stage(std::uint8_t stage) {
+  for (const auto& engine : engines_) engine->announce_stage(stage);
 }
 
-std::uint8_t Engine::heard_instability() const {
-  std::uint8_t level = 0;
-  for (const auto& engine : engines_) level = std::max(level, engine->heard_instability());
-  return level;
+std::uint8_t Engine::heard_stage() const {
+  std::uint8_t stage = 0;
+  for (const auto& engine : engines_) stage = std::max(stage, engine->heard_stage());
+  return stage;
 }
 
 std::vector<VectorSegment> Engine::prepare_lookahead(VectorView vector,

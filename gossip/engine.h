@@ -185,11 +185,11 @@ class Engine {
   // algorithms.
   bool needs_exchange() const;
 
-  // Makes the payloads of the next rounds tell their receivers how unstable training is, where 0 is stable.
+  // Makes the payloads of the next rounds tell their receivers this peer's stage (update/stabilizer.h).
   // If synchronous peers call this only between rounds, the news spreads independently of timing.
-  void announce_instability(std::uint8_t level);
-  // The highest level in the payloads that were mixed since the last call of announce_instability().
-  std::uint8_t heard_instability() const;
+  void announce_stage(std::uint8_t stage);
+  // The highest stage in the payloads that were mixed since the last call of announce_stage().
+  std::uint8_t heard_stage() const;
 
   // *Lookahead* is optional. It makes up for the delay of a round by sending a *prediction* of the next
   // step's vector: vector + MomentumRange::momentum * (the optimizer's last update). In each training step,

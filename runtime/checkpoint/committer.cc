@@ -48,6 +48,7 @@ Result<CheckpointStatus> share_outcome(const LocalGroup& node, const CheckpointS
 void CheckpointCommitter::Report::merge(const Report& other) {
   manifest.files.insert(manifest.files.end(), other.manifest.files.begin(), other.manifest.files.end());
   manifest.replaces.insert(other.manifest.replaces.begin(), other.manifest.replaces.end());
+  manifest.merge_healthy_step(other.manifest);
   if (error.empty()) error = other.error;
 }
 

@@ -58,6 +58,7 @@ void list_step(const std::string& directory, std::optional<std::uint64_t> step, 
     if (manifest.independent_since && manifest.files.size() < manifest.local_world_size) {
       Manifest& part = parts[{manifest.run, manifest.job, manifest.attempt, manifest.files.front().peer}];
       manifest.files.insert(manifest.files.begin(), part.files.begin(), part.files.end());
+      manifest.merge_healthy_step(part);
       part = manifest;
       if (manifest.files.size() < manifest.local_world_size) return;
     }
@@ -118,6 +119,10 @@ void remove_files_if(const std::string& root, std::uint64_t step, Predicate matc
 
 }  // namespace
 
+void Manifest::merge_healthy_step(const Manifest& other) {
+  if (other.healthy_step) healthy_step = std::min(*other.healthy_step, healthy_step.value_or(UINT64_MAX));
+}
+
 const CheckpointFile* Manifest::find(PeerId peer, std::size_t local_rank) const {
   for (const CheckpointFile& file : files)
     if (file.peer == peer && file.local_rank == local_rank) return &file;
@@ -149,6 +154,7 @@ std::string to_json(const Manifest& manifest) {
   if (!manifest.replaces.empty()) object["replaces"] = manifest.replaces;
   if (!manifest.training.empty()) object["training"] = manifest.training;
   if (manifest.exact_steps != 0) object["exact_steps"] = manifest.exact_steps;
+  if (manifest.healthy_step) object["healthy_step"] = *manifest.healthy_step;
   if (manifest.attempt != 0) object["attempt"] = manifest.attempt;
   if (manifest.independent_since) object["independent_since"] = *manifest.independent_since;
   return object.dump(1) + "\n";
@@ -178,6 +184,7 @@ Result<Manifest> parse_manifest(std::string_view json) {
   reader("elastic", manifest.elastic);
   reader("settings", manifest.settings);
   reader("data", manifest.data);
+  if (object.contains("healthy_step")) reader("healthy_step", manifest.healthy_step.emplace());
   if (object.contains("independent_since")) reader("independent_since", manifest.independent_since.emplace());
   const auto* const files = reader.array("files");
   GOSSAMER_TRY(reader.done());
@@ -306,7 +313,12 @@ void prune_checkpoints(const std::string& root, std::size_t keep, std::uint64_t 
     for (const Manifest& manifest : last_positions(groups)) kept.insert(manifest.step);
   for (const CheckpointGroup& group : groups) {
     if (keep == 0) break;
-    for (const Manifest& manifest : group) kept.insert(manifest.step);
+    for (const Manifest& manifest : group) {
+      kept.insert(manifest.step);
+      if (!manifest.healthy_step) continue;
+      if (const auto healthy = last_healthy(listing.manifests, manifest.run, *manifest.healthy_step))
+        kept.insert(*healthy);
+    }
     if (!is_ahead(group.back().step)) --keep;
   }
   const auto is_decision = [&](const Manifest& each) {

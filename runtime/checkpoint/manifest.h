@@ -60,7 +60,11 @@ struct Manifest {
   std::string job = {};
   // The length of the run's exact start, which its plan may have chosen.
   std::uint64_t exact_steps = 0;
+  // Set if the run seemed to be diverging: the last step at which its model is taken to have been intact.
+  std::optional<std::uint64_t> healthy_step = {};
 
+  // Takes the healthy step of another part of the checkpoint, if that is earlier.
+  void merge_healthy_step(const Manifest& other);
   const CheckpointFile* find(PeerId peer, std::size_t local_rank) const;
   friend bool operator==(const Manifest&, const Manifest&) = default;
 };
@@ -115,6 +119,7 @@ struct PendingFiles {
 
 // Removes old checkpoints after the one at `step` has been committed. It keeps:
 //   - the newest `keep` checkpoints, and the last file of each asynchronous peer (see last_positions());
+//   - if one of those has a `healthy_step`, the checkpoint to go back to (see last_healthy());
 //   - uncommitted files from `step` on, which may still be in progress, and the `pending` files;
 //   - if `independent_peer` has saved alone: all uncommitted files of other peers, and all checkpoints after
 //     `step`, which do not count towards `keep`.

@@ -63,6 +63,17 @@ std::vector<Manifest> last_positions(std::span<const CheckpointGroup> groups) {
   return manifests;
 }
 
+std::optional<std::uint64_t> last_healthy(std::span<const Manifest> manifests, const std::string& run,
+                                          std::uint64_t healthy_step) {
+  std::optional<std::uint64_t> oldest;
+  for (const Manifest& manifest : manifests) {
+    if (manifest.run != run) continue;
+    if (manifest.step <= healthy_step) return manifest.step;
+    if (!manifest.healthy_step) oldest = manifest.step;
+  }
+  return oldest;
+}
+
 std::uint64_t next_sequence(std::vector<Manifest> existing, const Manifest& next) {
   if (existing.empty()) return 1;
   const Manifest newest = order_checkpoints(std::move(existing)).front().front();

@@ -24,6 +24,12 @@ std::vector<Manifest> last_positions(std::span<const CheckpointGroup> groups);
 // Returns the manifests that have the same peers and attempt as the newest one, in the order of `groups`.
 std::vector<Manifest> comparable_checkpoints(std::span<const CheckpointGroup> groups);
 
+// Returns the step of the checkpoint that `run` should go back to if it has diverged after `healthy_step`:
+// its newest up to that step or, if those were removed before the alarm, its oldest from before the alarm.
+// `manifests` are ordered newest first.
+std::optional<std::uint64_t> last_healthy(std::span<const Manifest> manifests, const std::string& run,
+                                          std::uint64_t healthy_step);
+
 // The sequence number that makes `next` the newest checkpoint. The independent checkpoints of one attempt
 // share a number.
 std::uint64_t next_sequence(std::vector<Manifest> existing, const Manifest& next);

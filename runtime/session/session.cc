@@ -40,6 +40,21 @@ Result<> check_momentum(std::span<const MomentumRange> ranges, std::size_t size,
   return {};
 }
 
+// How a peer's training has ended. The peers agree on the largest code, so the earliest divergence prevails.
+struct TrainingEnd {
+  bool is_stopped = false;
+  std::optional<std::uint64_t> healthy_step = {};  // set if the model is ruined
+
+  std::uint64_t code() const {
+    if (healthy_step) return UINT64_MAX - *healthy_step;
+    return is_stopped ? 1 : 0;
+  }
+  static TrainingEnd from_code(std::uint64_t code) {
+    if (code > 1) return {.healthy_step = UINT64_MAX - code};
+    return {.is_stopped = code == 1};
+  }
+};
+
 }  // namespace
 
 ExchangeSession::ExchangeSession(SessionOptions options, Layout layout, SessionWorld world)
@@ -59,7 +74,7 @@ ExchangeSession::ExchangeSession(SessionOptions options, Layout layout, SessionW
                                          *calls_, *wait_, *collectives_, *topology_)),
       exact_(std::make_unique<ExactSteps>(options_.exchange, layout_, position_, *data_, *peers_, *calls_,
                                           *wait_, *collectives_, *planner_)),
-      exchange_(std::make_unique<VectorExchange>(options_.exchange, *data_, *wait_, options_.log)),
+      exchange_(std::make_unique<VectorExchange>(options_.exchange, position_, *data_, *wait_, options_.log)),
       layerwise_(std::make_unique<BucketExchange>(options_.exchange, schedule_, position_, *data_, *peers_,
                                                   *wait_, *topology_)),
       group_(std::make_unique<Group>(*world_, position_, *messenger_, *data_, *peers_, *calls_, *wait_,
@@ -243,6 +258,7 @@ Result<> ExchangeSession::end_regular_step(double lr, bool offers_model) {
   exchanged_ = schedule_.exchanges_after(position_.step);
   if (layerwise_->in_step()) {
     GOSSAMER_TRY(layerwise_->end_step(data_->model()));
+    GOSSAMER_TRY(exchange_->stability().begin_round(lr));
   } else if (exchanged_) {
     GOSSAMER_TRY(exchange_->mix_model(lr));
     if (tuner_) GOSSAMER_TRY(tuner_->round_completed());
@@ -314,9 +330,12 @@ Result<> ExchangeSession::finish(Vector model, double lr, bool* stopped) {
   GOSSAMER_TRY(wait_->for_control([this](Engine& engine) {
     return engine.drained() && (!peers_->elastic() || peers_->elastic()->close());
   }));
-  const bool stops_early = stopped && *stopped;
-  GOSSAMER_TRY_ASSIGN(const std::uint64_t any_stopped, collectives_->all_max(stops_early ? 1 : 0));
-  if (stopped) *stopped = any_stopped != 0;
+  TrainingEnd own{.is_stopped = stopped && *stopped};
+  if (!own.is_stopped) own.healthy_step = exchange_->stability().judge_final_model();
+  GOSSAMER_TRY_ASSIGN(const std::uint64_t code, collectives_->all_max(own.code()));
+  const TrainingEnd end = TrainingEnd::from_code(code);
+  if (end.healthy_step) return exchange_->stability().give_up(*end.healthy_step);
+  if (stopped) *stopped = end.is_stopped;
   // Asynchronous neighbours could start exchanges until they reached the barrier.
   if (!exchanges_gradients()) exchange_->apply(data_->model());
   if (logs_transport_) log_transport();

@@ -154,7 +154,7 @@ Result<> CheckpointLoader::restore_algorithm(const ResumePoint& point) {
 Result<SavedPosition> CheckpointLoader::read_history(Reader& from, bool same_algorithm) {
   const SavedPosition position = SavedPosition::load(from);
   connection_.session().model_guard().load_scales(from);
-  GOSSAMER_TRY(connection_.session().algorithm_state().load_remedy(from, same_algorithm));
+  GOSSAMER_TRY(connection_.session().algorithm_state().load_stability(from, same_algorithm));
   GOSSAMER_TRY(connection_.session().planner().restore(from));
   return position;
 }

@@ -5,9 +5,11 @@
 #include <utility>
 
 #include "runtime/checkpoint/inventory.h"
+#include "runtime/checkpoint/order.h"
 #include "runtime/monitoring/collector/reporter.h"
 #include "runtime/session/data_plane/config_fields.h"
 #include "runtime/session/exchange/planner.h"
+#include "runtime/session/exchange/stability.h"
 #include "runtime/worker/checkpoint_directory.h"
 #include "runtime/worker/job_progress.h"
 #include "runtime/worker/local_model.h"
@@ -15,6 +17,19 @@
 #include "runtime/worker/run_identity.h"
 
 namespace gossamer {
+namespace {
+
+// A job always continues from its own newest checkpoint, so going back takes a new output directory.
+std::string rollback_command(const RunConfig& config, const std::string& path) {
+  if (config.script.api == ScriptApi::pytorch || config.script.api == ScriptApi::numpy)
+    return fmt::format("call `resume(\"{}\", read_only=True)` in a job with a new --out", path);
+  return fmt::format(
+      "run `mkdir -p rollback/checkpoints && cp -r '{}' rollback/checkpoints`, and start the "
+      "job with `--out rollback{}`",
+      path, config.external_loop ? "" : " --resume");
+}
+
+}  // namespace
 
 CheckpointSaver::CheckpointSaver(WorkerEnv env, Options options, LifeCycle& life,
                                  const RunConnection& connection, LocalModel& model,
@@ -71,7 +86,27 @@ Manifest CheckpointSaver::describe_run() const {
           .settings = fmt::format("{:x}", hash_of(settings)),
           .data = options_.data_fingerprint,
           .job = identity_.job_id(),
-          .exact_steps = connection_.session().schedule().exact_steps};
+          .exact_steps = connection_.session().schedule().exact_steps,
+          .healthy_step = healthy_step()};
+}
+
+std::optional<std::uint64_t> CheckpointSaver::healthy_step() const {
+  return connection_.session().algorithm_state().stability().monitor().healthy_step();
+}
+
+Error CheckpointSaver::with_way_back(Error error) const {
+  if (error.code != Errc::diverged || !connection_.is_open() || !healthy_step()) return error;
+  const std::uint64_t healthy = *healthy_step();
+  error.message += fmt::format("; the run was healthy until step {}", healthy);
+  for (const std::string& root : {directory_.path(), last_directory_}) {
+    if (root.empty()) continue;
+    const auto step = last_healthy(list_checkpoints(root).manifests, identity_.run_id(), healthy);
+    if (!step) continue;
+    const std::string command = rollback_command(env_.config, fmt::format("{}/{}", root, *step));
+    error.message += fmt::format("; to continue from step {}, {}", *step, command);
+    break;
+  }
+  return error;
 }
 
 void CheckpointSaver::begin_step() {
@@ -144,6 +179,7 @@ Result<> CheckpointSaver::submit(const std::string& directory, std::uint32_t kee
   GOSSAMER_TRY(coordinator_->save(directory, keep, describe_run(), write));
   // The coordinator's own collectives do not count, because a resumed job continues after them.
   counted_until_ = connection_.group().collectives_begun();
+  last_directory_ = directory;
   if (directory == directory_.path()) saved_step_ = life_.steps();
   life_.set_step_started(reporter_.compute_clock());
   return {};
@@ -155,7 +191,10 @@ bool CheckpointSaver::can_save_emergency() {
   const bool can_resume_here = env_.elastic() || life_.finished() || saves_between_steps_;
   if (!can_resume_here || !has_valid_state()) return false;
   // The next job would prefer a checkpoint of a ruined model to an earlier one that is intact.
-  return !connection_.session().algorithm_state().has_drifted_apart();
+  if (!connection_.session().algorithm_state().stability().is_damaged()) return true;
+  env_.log.warn("this peer saves no emergency checkpoint, because the run has been diverging since step {}",
+                *healthy_step());
+  return false;
 }
 
 bool CheckpointSaver::has_valid_state() {
@@ -222,7 +261,7 @@ void CheckpointSaver::write_history(Writer& to) const {
       .job_step = progress_.step(), .own_step = life_.steps(), .collectives = collectives_};
   position.save(to);
   connection_.session().model_guard().save_scales(to);
-  connection_.session().algorithm_state().save_remedy(to);
+  connection_.session().algorithm_state().save_stability(to);
   connection_.session().planner().save(to);
 }
 

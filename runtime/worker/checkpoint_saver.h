@@ -83,6 +83,9 @@ class CheckpointSaver {
   bool has_valid_state();
   // Collective. Writes the run's ID, the history and the algorithm state to `to` instead of a file.
   Result<> save_algorithm_state(Writer& to);
+  // Adds to the error of a run that has diverged after an alarm how to continue from before it. Returns any
+  // other error as it is.
+  Error with_way_back(Error error) const;
 
   // Whether the loop has reached save_if_due() with checkpoints enabled.
   bool saves_between_steps() const { return saves_between_steps_; }
@@ -100,6 +103,7 @@ class CheckpointSaver {
 
  private:
   bool keeps_member_list() const;
+  std::optional<std::uint64_t> healthy_step() const;
   bool can_save_emergency();
   void count_collectives();
   Result<> try_to_save_cut();
@@ -124,6 +128,7 @@ class CheckpointSaver {
   std::unique_ptr<CheckpointCoordinator> coordinator_;
   std::uint64_t saved_step_ = 0;    // of the last checkpoint in the claimed directory, or of the start
   std::uint64_t decided_step_ = 0;  // the last step for which save_if_due() has decided
+  std::string last_directory_;      // of the last regular checkpoint
   bool saves_between_steps_ = false;
   bool saved_for_exit_ = false;
   // The run's collective calls up to the last step boundary. A common checkpoint counts as one.

@@ -7,6 +7,7 @@
 
 #include "runtime/launcher/restart_policy.h"
 #include "runtime/session/exchange/planner.h"
+#include "runtime/session/exchange/stability.h"
 #include "runtime/worker/checkpoint_loader.h"
 #include "runtime/worker/checkpoint_saver.h"
 #include "runtime/worker/job_progress.h"
@@ -117,7 +118,7 @@ Result<> Recovery::rejoin(Error cause) {
 Result<> Recovery::report_bad_update(const Error& cause) {
   constexpr std::uint32_t kMaxRecoveries = 3;
   constexpr std::uint32_t kHealthySteps = 100;  // after which earlier recoveries are forgotten
-  if (connection_.session().algorithm_state().has_drifted_apart()) return Failure(cause);
+  if (connection_.session().algorithm_state().stability().is_damaged()) return Failure(cause);
   if (steps_since_recovery_ >= kHealthySteps) recoveries_ = 0;
   steps_since_recovery_ = 0;
   ++recoveries_;

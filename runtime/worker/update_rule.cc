@@ -118,6 +118,12 @@ Result<MomentWork> UpdateRule::take_moment_work(const ScaledUpdate& update) {
         "share "
         "Adam's second moments every {} steps, in the background",
         step, period * schedule.local_steps);
+    if (schedule.fragments > 1 && schedule.local_steps == 1)
+      worker_.environment().log.warn(
+          "the peers' shards seem to be skewed, and {} fragments then cost far more quality than with "
+          "shuffled data; give every peer a random sample of all data, or lower `synchronization.fragments`, "
+          "which sends more per step",
+          schedule.fragments);
   }
   return estimator.moments().take_work(moment_schedule_, update, schedule.exchanges_in(step),
                                        schedule.exchanges_after(step) ? period : 0);

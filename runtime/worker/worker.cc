@@ -396,7 +396,8 @@ Result<> Worker::step(double lr, double loss, const StepOptions& options) {
   if (!options_.caller_rejoins) status = recovery_->repair_during_step(std::move(status));
   life_->set_step_started(reporter_->compute_clock());
   in_step_since_.reset();
-  return status;
+  if (!status) return Failure(saver_->with_way_back(status.error()));
+  return {};
 }
 
 Result<> Worker::exchange(double lr) {
@@ -545,7 +546,11 @@ void Worker::keep_weights_on_stop(WeightsOnStop weights) {
 
 bool Worker::stops_alone() const { return saver_->attached() && saver_->coordinator().stops_alone(); }
 
-Result<FinalModel> Worker::finish(const FinishOptions& options) { return finalizer_->finish(options); }
+Result<FinalModel> Worker::finish(const FinishOptions& options) {
+  Result<FinalModel> model = finalizer_->finish(options);
+  if (!model) return Failure(saver_->with_way_back(model.error()));
+  return model;
+}
 
 Result<> Worker::leave() {
   const Result<> status = finalizer_->leave();

@@ -75,15 +75,6 @@ Result<> check_replicas(const RunConfig& run, const std::map<PeerId, messages::R
   return {};
 }
 
-// The mean squared norm of the models is the squared norm of their average plus the squared distance.
-double norm_of_mean(const std::map<PeerId, messages::Record>& records, double consensus_distance) {
-  double mean_square = 0;
-  for (const auto& [peer, record] : records)
-    for (const double value : record.sketch)
-      mean_square += value * value / static_cast<double>(records.size());
-  return std::sqrt(mean_square - consensus_distance * consensus_distance);
-}
-
 // Prefers the averaged model, which is the result of the run.
 double accuracy_to_show(const IntervalRecord& row) {
   const double averaged = metric_of(row, ChartMetric::averaged_accuracy);
@@ -94,7 +85,6 @@ double accuracy_to_show(const IntervalRecord& row) {
 Status mean_of(const std::vector<const IntervalRecord*>& rows) {
   Status all{.step = rows.front()->step, .loss = 0, .accuracy = 0};
   all.consensus_distance = rows.front()->consensus_distance;
-  all.learning_rate = rows.front()->learning_rate;
   const double share = 1.0 / static_cast<double>(rows.size());
   for (const IntervalRecord* row : rows) {
     all.epoch += row->epoch * share;
@@ -361,7 +351,6 @@ void MetricsAggregator::add_async_record(PeerId from, messages::Record record) {
   completed_.push_back(mean_of(rows));
   completed_.back().step = steps / latest_.size();
   completed_.back().consensus_distance = row.consensus_distance;
-  completed_.back().model_norm = norm_of_mean(latest_, row.consensus_distance);
 }
 
 // Computes the consensus distance and writes the rows of a step that all peers have reported.
@@ -390,7 +379,6 @@ void MetricsAggregator::complete_step(std::uint64_t step) {
     write(row);
   }
   completed_.push_back(mean_of(rows));
-  completed_.back().model_norm = norm_of_mean(records, distance);
   steps_.erase(step);
 }
 

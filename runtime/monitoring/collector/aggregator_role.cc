@@ -10,6 +10,7 @@
 #include "runtime/monitoring/collector/aggregator.h"
 #include "runtime/monitoring/metrics/wording.h"
 #include "runtime/monitoring/report/table.h"
+#include "runtime/session/exchange/stability.h"
 #include "runtime/session/group/group.h"
 
 namespace gossamer {
@@ -23,8 +24,7 @@ AggregatorRole::AggregatorRole(const RunConfig& run, const Topology& topology, s
       setup_(setup),
       counters_(counters),
       clock_(clock),
-      log_(log),
-      drift_(run) {}
+      log_(log) {}
 
 AggregatorRole::~AggregatorRole() = default;
 
@@ -100,14 +100,18 @@ double AggregatorRole::run_seconds() const {
   return aggregator_->run_seconds(rank_, counters_.elapsed());
 }
 
-Result<> AggregatorRole::poll(const SynchronizationOptions& schedule) {
+Result<> AggregatorRole::poll(Stability& stability) {
   retry_directory_lock();
   GOSSAMER_TRY(receive_records());
   for (const auto& [peer, bytes] : group_->receive(messages::kSummary)) {
     GOSSAMER_TRY_ASSIGN(PeerSummary summary, messages::unpack_summary(bytes));
     GOSSAMER_TRY(aggregator_->add_summary(peer, std::move(summary)));
   }
-  show_intervals(schedule);
+  show_intervals();
+  if (const auto warning = stability.take_drift_warning(latest_.consensus_distance, parameters_)) {
+    log_.warn("{}", *warning);
+    record_incident({Incident::Kind::drift, rank_, *warning, latest_.step});
+  }
   return {};
 }
 
@@ -135,7 +139,7 @@ Result<> AggregatorRole::receive_records() {
   return {};
 }
 
-void AggregatorRole::show_intervals(const SynchronizationOptions& schedule) {
+void AggregatorRole::show_intervals() {
   std::vector<Status> intervals = aggregator_->intervals();
   for (Status& status : intervals) {
     status.steps = setup_.length.steps;
@@ -144,13 +148,6 @@ void AggregatorRole::show_intervals(const SynchronizationOptions& schedule) {
     if (!first_loss_) first_loss_ = status.loss;
     latest_ = status;
     for (const auto& observer : observers_) observer->interval(status);
-
-    const DriftDetector::Sample sample{status.step, status.consensus_distance, status.model_norm,
-                                       status.learning_rate};
-    if (const auto warning = drift_.observe(sample, schedule)) {
-      log_.warn("{}", *warning);
-      record_incident({Incident::Kind::drift, rank_, *warning, status.step});
-    }
   }
 }
 

@@ -20,7 +20,6 @@
 #include "runtime/config/run_config.h"
 #include "runtime/monitoring/collector/reporter_setup.h"
 #include "runtime/monitoring/collector/training_counters.h"
-#include "runtime/monitoring/metrics/drift.h"
 #include "runtime/monitoring/metrics/messages.h"
 #include "runtime/monitoring/report/status_line.h"
 
@@ -28,6 +27,7 @@ namespace gossamer {
 
 class Group;
 class MetricsAggregator;
+class Stability;
 
 class AggregatorRole {
  public:
@@ -55,9 +55,9 @@ class AggregatorRole {
 
   // ---- All remaining methods require active().
 
-  // Receives records and summaries, and presents the completed intervals. `schedule` is the current one, for
-  // advice about drifting models. Errors: corrupt; diverged if models that must be identical differ.
-  Result<> poll(const SynchronizationOptions& schedule);
+  // Receives records and summaries, and presents the completed intervals and any drift that `stability`
+  // finds. Errors: corrupt; diverged if models that must be identical differ.
+  Result<> poll(Stability& stability);
   // Draws `graph` instead of the configured one, unless it is null or already drawn. Errors are only logged.
   void show_graph(const std::shared_ptr<const Topology>& graph);
   // Records the incidents that other peers have sent. Errors: corrupt.
@@ -83,7 +83,7 @@ class AggregatorRole {
   RunInfo describe_run() const;
   void retry_directory_lock();
   Result<> receive_records();
-  void show_intervals(const SynchronizationOptions& schedule);
+  void show_intervals();
   void log_report_path() const;
 
   const RunConfig& run_;
@@ -105,7 +105,6 @@ class AggregatorRole {
   Time next_lock_attempt_;
   Status latest_;                     // the last completed interval, averaged over the peers
   std::optional<double> first_loss_;  // the mean loss of the first interval
-  DriftDetector drift_;
 };
 
 }  // namespace gossamer

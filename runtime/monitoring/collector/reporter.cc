@@ -483,7 +483,7 @@ Result<> Reporter::waiting() {
   }
   if (!aggregator_.active()) return {};
   aggregator_.show_graph(session_->planner().graph());
-  return aggregator_.poll(session_->schedule());
+  return aggregator_.poll(session_->algorithm_state().stability());
 }
 
 Result<> Reporter::take_over_as_aggregator() {

@@ -2,7 +2,6 @@
 metrics_proto = custom_target(input: 'metrics.proto', kwargs: compile_proto)
 metrics_sources = files(
   'bottleneck.cc',
-  'drift.cc',
   'incidents.cc',
   'jsonl.cc',
   'messages.cc',

@@ -26,8 +26,6 @@ struct Status {
   double consensus_distance = kUnknown;
   double bytes_per_peer = 0;
   double elapsed_s = 0;
-  double model_norm = kUnknown;  // 2-norm of the averaged model
-  double learning_rate = kUnknown;
   // See StatusReport.
   std::string phase = {};
   double step_s = kUnknown;

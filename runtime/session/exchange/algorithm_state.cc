@@ -21,8 +21,8 @@
 namespace gossamer {
 namespace {
 
-constexpr std::string_view kStateFormat = "gossamer algorithm state 7";
-constexpr std::string_view kRemedyFormat = "gossamer remedy 2";
+constexpr std::string_view kStateFormat = "gossamer algorithm state 8";
+constexpr std::string_view kStabilityFormat = "gossamer stability 1";
 
 Failure truncated_state() { return fail(Errc::corrupt, "the saved algorithm state is truncated or corrupt"); }
 
@@ -130,6 +130,7 @@ Result<> AlgorithmState::reset(Vector model, std::optional<std::uint64_t> step) 
   data_.set_model(model.view());
   GOSSAMER_TRY(data_.accept_model(model.view(), step.value_or(position_.step) > 0));
   GOSSAMER_TRY(exchange_.prepare_save());
+  if (position_.mixers_used) stability().forget_model();
   GOSSAMER_TRY(restart_mixers(/*rebuild=*/position_.mixers_used));
   position_.step = step.value_or(position_.step);
   if (!peers_.elastic()) return {};
@@ -148,18 +149,18 @@ Result<> AlgorithmState::offer(Vector model) {
   return exchange_.offer_model();
 }
 
-void AlgorithmState::save_remedy(Writer& to) const {
-  to.text(kRemedyFormat);
-  exchange_.save_remedy(to);
+void AlgorithmState::save_stability(Writer& to) const {
+  to.text(kStabilityFormat);
+  stability().save_history(to);
 }
 
-Result<> AlgorithmState::load_remedy(Reader& from, bool applies) {
-  if (from.text() != kRemedyFormat && from.ok()) return incompatible_state();
-  exchange_.load_remedy(from, applies);
+Result<> AlgorithmState::load_stability(Reader& from, bool same_algorithm) {
+  if (from.text() != kStabilityFormat && from.ok()) return incompatible_state();
+  stability().load_history(from, same_algorithm);
   return {};
 }
 
-bool AlgorithmState::has_drifted_apart() const { return exchange_.has_drifted_apart(); }
+Stability& AlgorithmState::stability() const { return exchange_.stability(); }
 
 Result<> AlgorithmState::broadcast_initial_model(PeerId root) {
   GOSSAMER_TRY(collectives_.broadcast(buffers_of(data_.model(), data_.stream().kind()), root));

@@ -35,6 +35,7 @@ class Engine;
 class ExactSteps;
 class Group;
 class PeerTracker;
+class Stability;
 class TopologyUpdater;
 class VectorExchange;
 class WaitLoop;
@@ -86,15 +87,12 @@ class AlgorithmState {
   // nothing in other cases.
   Result<> offer(Vector model);
 
-  // Save and restore what the run does against an instability (gossip/update/stabilizer.h). A job that
-  // resumes with reset() should restore it before its first step, or its models must drift apart again before
-  // it reacts. If `applies` is false, the data is only skipped. Neither call is collective. Errors:
-  // invalid_argument if another version has saved it.
-  void save_remedy(Writer& to) const;
-  Result<> load_remedy(Reader& from, bool applies);
-  // Whether an instability has driven this peer's model far from those of its neighbours. Unlike a bad
-  // update, that ruins the models of all peers, so none of them can repair another.
-  bool has_drifted_apart() const;
+  // Save and restore what the run knows of an instability, and does against it. A job that resumes with
+  // reset() should restore it before its first step, or its models must drift apart again before it reacts.
+  // Neither call is collective. Errors: invalid_argument if another version has saved it.
+  void save_stability(Writer& to) const;
+  Result<> load_stability(Reader& from, bool same_algorithm);
+  Stability& stability() const;
 
   // For ExchangeSession only.
 

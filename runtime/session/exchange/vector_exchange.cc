@@ -3,7 +3,6 @@
 #include <fmt/format.h>
 
 #include <algorithm>
-#include <cmath>
 #include <thread>
 
 #include "gossip/vector_io.h"
@@ -20,61 +19,10 @@ constexpr float kMidpoint = -0.5f;
 
 void negate(Stream& stream, VectorView vector) { update_view(stream, -2, vector, vector); }
 
-double unit_roundoff(FloatType type) {
-  switch (type) {
-    case FloatType::bf16: return 0x1p-8;
-    case FloatType::fp16: return 0x1p-11;
-    case FloatType::fp32: break;
-  }
-  return 0x1p-24;
-}
-
-// Returns evenly spaced runs of weights, or all weights of a small model.
-std::vector<float> sample_weights(Stream& stream, VectorView model) {
-  constexpr std::size_t kRunLength = 256;
-  constexpr std::size_t kMaxRuns = 64;
-  Buffer<float> sample(&stream, std::min(model.size(), kMaxRuns * kRunLength));
-  const std::size_t stride = std::max(kRunLength, model.size() / kMaxRuns);
-  for (std::size_t run = 0; run * kRunLength < sample.size(); ++run) {
-    const std::size_t count = std::min(kRunLength, sample.size() - run * kRunLength);
-    read_view(stream, model.subspan(run * stride, count), sample.span().subspan(run * kRunLength, count));
-  }
-  const OnHost<float> values(&stream, sample.span());
-  return {values.span().begin(), values.span().end()};
-}
-
-// Equals the root mean square for normally distributed weights. Unlike that, it ignores a few huge constants,
-// such as a mask, and it also ignores the zeros of unused or pruned weights.
-double typical_magnitude(std::vector<float> weights) {
-  constexpr double kShareWithinOneSigma = 0.68;
-  std::erase_if(weights, [](float weight) { return weight == 0 || !std::isfinite(weight); });
-  if (weights.empty()) return 0;
-  const auto rank = static_cast<std::ptrdiff_t>(kShareWithinOneSigma * static_cast<double>(weights.size()));
-  const auto quantile = weights.begin() + rank;
-  std::ranges::nth_element(weights, quantile, {}, [](float weight) { return std::abs(weight); });
-  return std::abs(*quantile);
-}
-
-Stabilizer::ModelSize measure_model(DataPlane& data) {
-  const auto guard = data.lock();
-  const VectorView model = data.model();
-  const double magnitude = typical_magnitude(sample_weights(data.stream(), model));
-  Stabilizer::ModelSize size{.norm = magnitude * std::sqrt(static_cast<double>(model.size()))};
-  model.for_each_segment([&](const VectorSegment& segment) {
-    size.unit_roundoff = std::max(size.unit_roundoff, unit_roundoff(segment.type));
-  });
-  return size;
-}
-
-// Names the learning rates that need no remedy.
-std::string describe_stable_lr(const Stabilizer& stabilizer) {
-  if (stabilizer.stable_lr() == 0) return "a much lower learning rate";
-  return fmt::format("a learning rate below {:.2g}", stabilizer.stable_lr());
-}
-
 }  // namespace
 
-VectorExchange::VectorExchange(const ExchangeOptions& options, DataPlane& data, WaitLoop& wait, Log* log)
+VectorExchange::VectorExchange(const ExchangeOptions& options, const SessionPosition& position,
+                               DataPlane& data, WaitLoop& wait, Log* log)
     : options_(options),
       data_(data),
       wait_(wait),
@@ -84,8 +32,8 @@ VectorExchange::VectorExchange(const ExchangeOptions& options, DataPlane& data, 
       delayed_(options.overlap == Overlap::delayed),
       looks_ahead_(options.mixing.lookahead),
       damps_(damps_updates(options)),
-      watches_(damps_ || (options.tuned && late_ && !options.outer.active())),
-      adjuster_(damps_) {}
+      adjuster_(damps_),
+      stability_(options, position, data, log) {}
 
 // The engine's thread may still be reducing the delayed gradient.
 VectorExchange::~VectorExchange() {
@@ -96,6 +44,7 @@ void VectorExchange::reserve(const Layout& layout) {
   constexpr std::size_t kSwapBlockSize = std::size_t{1} << 20;
   const auto guard = data_.lock();
   adjuster_.reserve(layout.tensors().size());
+  stability_.reserve(layout.size());
   if (damps_ && !looks_ahead_) copy_ = copy_format_.emplace(data_.stream(), layout, nullptr).allocate();
   if (!delayed_ || !data_.exchanges_gradients()) return;
   const std::size_t size = layout.size();
@@ -213,7 +162,7 @@ void VectorExchange::begin_update(std::span<const MomentumRange> momentum) {
     copy.for_each_segment([this](const VectorSegment& segment) { before_update_.push_back(segment); });
     return;
   }
-  stabilize();
+  stability_.judge_round();
   const MomentumRange midpoint[] = {{.count = data_.model().size(), .momentum = kMidpoint}};
   if (remedy() != Stabilizer::Remedy::none) momentum = {};  // a round that is not delayed needs no prediction
   if (remedy() == Stabilizer::Remedy::midpoints) momentum = midpoint;
@@ -227,66 +176,6 @@ void VectorExchange::end_update(std::span<const TensorUpdate> updates, std::uint
   const LockedEngine engine = data_.lock();
   adjuster_.adjust(data_.stream(), engine->with_outer_momentum(updates), VectorView(before_update_),
                    data_.model(), rounding);
-}
-
-// A fragment waits for its turn much longer than for its round, so blocking would not help it.
-bool VectorExchange::can_wait_for_stability() const {
-  return !free_running_ && !has_gossip_fragments(options_);
-}
-
-Stabilizer::Remedy VectorExchange::remedy() const {
-  if (!can_wait_for_stability()) return Stabilizer::Remedy::none;
-  return stabilizer_.remedy();
-}
-
-// A synchronous run calls this only while no round is open, so the result does not depend on timing.
-void VectorExchange::observe_distances() {
-  if (!unwatched_lr_) return;
-  const LockedEngine engine = data_.lock();
-  stabilizer_.observe(engine->stats().correction_norm, *unwatched_lr_, engine->heard_instability());
-  unwatched_lr_.reset();
-}
-
-// Chooses the remedy for the next round, and logs any change.
-void VectorExchange::stabilize() {
-  observe_distances();
-  const std::uint8_t stage_before = stabilizer_.stage();
-  const bool grew_before = stabilizer_.grows_unchecked();
-  stabilizer_.decide(can_wait_for_stability(), [this] { return measure_model(data_); });
-  if (!log_) return;
-  if (stabilizer_.stage() != stage_before) report_remedy();
-  if (stabilizer_.grows_unchecked() && !grew_before)
-    log_->warn(
-        "the distances between the peers' models keep growing, so training may diverge; lower the learning "
-        "rate, or {}",
-        free_running_ ? "use `algorithm: auto`" : "set `synchronization.fragments: 1`");
-}
-
-void VectorExchange::report_remedy() const {
-  switch (stabilizer_.chosen_remedy()) {
-    case Stabilizer::Remedy::none: break;
-    case Stabilizer::Remedy::waiting:
-      if (late_)
-        log_->warn(
-            "the distances between the peers' models keep growing, so each step now waits for its exchange; "
-            "normalized inputs or {} would let it overlap with the computation",
-            describe_stable_lr(stabilizer_));
-      else
-        log_->warn(
-            "the distances between the peers' models keep growing, so training may diverge; lower the "
-            "learning rate, or use `algorithm: auto`");
-      break;
-    case Stabilizer::Remedy::midpoints:
-      log_->warn(
-          "the peers' models stay far apart although each step waits for its exchange, so the result may be "
-          "much worse than DDP's; lower the learning rate");
-      break;
-    case Stabilizer::Remedy::waiting_again:
-      log_->warn(
-          "the peers' models are still far apart, and the run fails if their distances keep growing; lower "
-          "the learning rate, or use `algorithm: all-reduce`");
-      break;
-  }
 }
 
 // Warns once if an asynchronous peer mixes far less often than it steps. The windows grow, so that a slow
@@ -319,21 +208,7 @@ void VectorExchange::watch_skipped_exchanges() {
 
 Result<> VectorExchange::mix_model(double lr) {
   GOSSAMER_TRY(wait_until_ready());
-  stabilize();
-  if (stabilizer_.has_diverged())
-    return fail(Errc::diverged,
-                fmt::format("the peers' models are far apart, and their distances keep growing; lower the "
-                            "learning rate, or use {}",
-                            free_running_ ? "`algorithm: auto` with synchronous exchanges"
-                                          : "`algorithm: all-reduce`"));
-  if (stabilizer_.stage() > 0) data_.lock()->announce_instability(stabilizer_.stage());
-  if (watches_) unwatched_lr_ = lr;
-  if (watches_ && has_gossip_fragments(options_)) {
-    // The distances may grow with the number of steps between the exchanges of a fragment.
-    const std::uint32_t steps = fragment_schedule(options_).count_in(data_.lock()->next_round());
-    const double known_lr = std::isnan(lr) ? 1 : lr;
-    unwatched_lr_ = known_lr * steps;
-  }
+  GOSSAMER_TRY(stability_.begin_round(lr));
   if (remedy() != Stabilizer::Remedy::none) return stabilizing_round(lr);
   if (!free_running_ && !late_) return blocking_round(data_.model(), lr);
   GOSSAMER_TRY(start_round(data_.model(), lr));
@@ -374,7 +249,7 @@ Result<bool> VectorExchange::settle(double lr, Time deadline) {
 
 Result<> VectorExchange::prepare_save() {
   GOSSAMER_TRY(wait_.for_rounds());
-  observe_distances();  // a resumed engine does not know the norm of its correction
+  stability_.read_round();
   if (data_.exchanges_gradients() && std::exchange(outstanding_, false)) apply(delayed_gradient_.span());
   return wait_.for_delivery();
 }
@@ -383,30 +258,18 @@ void VectorExchange::save(Engine& engine, Writer& to) const {
   to.put<std::uint8_t>(delayed_gradient_.size() > 0);
   if (delayed_gradient_.size() > 0) write_array(&data_.stream(), delayed_gradient_.span(), to);
   adjuster_.save(data_.stream(), to);
-  stabilizer_.save(to);
+  stability_.save(to);
   if (keeps_correction()) engine.save_corrections(to);
 }
 
 void VectorExchange::load(Engine& engine, Reader& from) {
   if (from.get<std::uint8_t>() != 0) read_array(&data_.stream(), from, delayed_gradient_.span());
   adjuster_.load(data_.stream(), from);
-  stabilizer_.load(from);
-  engine.announce_instability(0);  // the checkpoint may be from before the instability
+  stability_.load(from);
+  engine.announce_stage(0);  // the checkpoint may be from before the instability
   if (!keeps_correction()) return;
   engine.load_corrections(from);
   outstanding_ = engine.correction_ready();
-}
-
-void VectorExchange::load_remedy(Reader& from, bool applies) {
-  Stabilizer saved;
-  saved.load_remedy(from);
-  if (!applies || !watches_) return;
-  stabilizer_ = saved;
-  if (remedy() != Stabilizer::Remedy::none && log_)
-    log_->warn(
-        "the run was unstable when it saved, so each step waits for its exchange; {} would let it overlap "
-        "with the computation",
-        describe_stable_lr(stabilizer_));
 }
 
 void VectorExchange::discard_pending() {

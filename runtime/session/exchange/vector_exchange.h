@@ -19,8 +19,8 @@
 
 #include "gossip/chunk_store.h"
 #include "gossip/update/damping.h"
-#include "gossip/update/stabilizer.h"
 #include "kernels/buffer.h"
+#include "runtime/session/exchange/stability.h"
 #include "runtime/session/group/wait_loop.h"
 
 namespace gossamer {
@@ -28,7 +28,8 @@ namespace gossamer {
 class VectorExchange {
  public:
   // The arguments must outlive this object. `log` may be null.
-  VectorExchange(const ExchangeOptions& options, DataPlane& data, WaitLoop& wait, Log* log);
+  VectorExchange(const ExchangeOptions& options, const SessionPosition& position, DataPlane& data,
+                 WaitLoop& wait, Log* log);
   ~VectorExchange();
 
   // Allocates the buffers for vectors with this layout. Call it once, after DataPlane::open().
@@ -53,9 +54,8 @@ class VectorExchange {
   void begin_update(std::span<const MomentumRange> momentum);
   // Damps and scales the updates since begin_update(). Does nothing if the step had no such call.
   void end_update(std::span<const TensorUpdate> updates, std::uint64_t rounding);
-  // Starts a round with the model, and waits as far as the mode requires. If the distances to the neighbours'
-  // models are being watched and keep growing, it applies the remedies of gossip/update/stabilizer.h. Errors:
-  // diverged if the growth goes on and no remedy is left.
+  // Starts a round with the model, and waits as far as the mode requires. It applies the remedy of
+  // stability(), if there is one. Errors: diverged.
   Result<> mix_model(double lr);
   // Lets an asynchronous peer that has not exchanged yet reply to its neighbours. Otherwise it does nothing.
   Result<> offer_model();
@@ -85,10 +85,8 @@ class VectorExchange {
   void save(Engine& engine, Writer& to) const;
   void load(Engine& engine, Reader& from);
   void discard_pending();  // Engine::set_buckets() drops the engine's corrections
-  // See the methods of AlgorithmState with these names.
-  void save_remedy(Writer& to) const { stabilizer_.save_remedy(to); }
-  void load_remedy(Reader& from, bool applies);
-  bool has_drifted_apart() const { return stabilizer_.has_drifted_apart(); }
+
+  Stability& stability() { return stability_; }
 
  private:
   bool keeps_correction() const { return late_ && !free_running_ && !data_.exchanges_gradients(); }
@@ -96,12 +94,8 @@ class VectorExchange {
   Result<> start_round(VectorView vector, double lr);
   Result<> stabilizing_round(double lr);
   Result<> blocking_round_at_midpoint(double lr);
-  void observe_distances();
-  void stabilize();
-  void report_remedy() const;
   void watch_skipped_exchanges();
-  bool can_wait_for_stability() const;
-  Stabilizer::Remedy remedy() const;
+  Stabilizer::Remedy remedy() const { return stability_.remedy(); }
 
   const ExchangeOptions& options_;
   DataPlane& data_;
@@ -112,7 +106,6 @@ class VectorExchange {
   const bool delayed_;              // overlap: delayed
   const bool looks_ahead_;          // it sends the model that the momentum predicts
   const bool damps_;                // see gossip/update/damping.h
-  const bool watches_;              // it tracks the growth of the distances to the neighbours
   int reductions_ = 0;              // pending; see count_reduction()
   bool outstanding_ = false;        // a published round has not been applied
   Buffer<float> delayed_gradient_;  // the previous step's gradient; its average once the round has closed
@@ -122,8 +115,7 @@ class VectorExchange {
   std::optional<ChunkStore> copy_format_;  // of `copy_`, which exists unless the engine has one for lookahead
   Buffer<float> copy_;
   std::vector<VectorSegment> before_update_;  // either copy, from begin_update() until the next round
-  Stabilizer stabilizer_;
-  std::optional<double> unwatched_lr_;  // of the last round, until `stabilizer_` has seen it
+  Stability stability_;
 
   // The steps in which watch_skipped_exchanges() is counting.
   struct SkipWindow {

@@ -635,7 +635,8 @@ def test_asynchronous_peer_mixes_in_every_step_if_host_runs_ahead():
             for _ in range(30):
                 try:
                     with fake_gpus.stalled():
-                        model(x).mean().backward()
+                        optimizer.zero_grad()
+                        model(x).square().mean().backward()
                         optimizer.step()
                 except AssertionError:
                     waits += 1

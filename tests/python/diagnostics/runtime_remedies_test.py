@@ -191,12 +191,13 @@ SMALL_AND_SKEWED = (
 RATE = "trainer.optimizer.learning_rate"
 
 
-def trainer_warns(name, fragment, settings, remedies):
+def trainer_warns(name, fragment, settings, remedies, exit_code=0):
     """Registers a run of the built-in trainer. ``remedies`` has the settings that follow each remedy."""
 
     def job(remedy):
         words = f"{SMALL_AND_SKEWED} {settings} {remedies.get(remedy, '')}".split()
-        subprocess.run(["gossamer", "run", DIGITS, *(f"--set={word}" for word in words)], check=True)
+        run = subprocess.run(["gossamer", "run", DIGITS, *(f"--set={word}" for word in words)], check=False)
+        assert run.returncode == (0 if remedy else exit_code)
 
     CASES.append(pytest.param(job, fragment, remedies, id=name))
 
@@ -204,14 +205,15 @@ def trainer_warns(name, fragment, settings, remedies):
 trainer_warns(
     "drift_of_local_steps",
     "drifting apart",
-    "synchronization.local_steps=20",
+    "synchronization.local_steps=20 trainer.steps=160",
     {"lower synchronization.local_steps": "synchronization.local_steps=2", "learning rate": f"{RATE}=0.002"},
 )
 trainer_warns(
     "drift_of_a_large_step_size",
-    "drifting apart",
+    "keep growing",
     f"algorithm=choco-sgd compression=top-k mixing.step_size=1 {RATE}=0.002",
     {"set mixing.step_size to auto": "mixing.step_size=auto", "compress less": "compression.ratio=0.9"},
+    exit_code=10,
 )
 trainer_warns("large_learning_rate", "training diverged", f"{RATE}=20", {RATE: f"{RATE}=0.1"})
 trainer_warns(

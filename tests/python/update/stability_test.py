@@ -286,7 +286,8 @@ def least_squares(algorithm, lr, steps, resume_from=None, save_to=None, **settin
 @pytest.mark.long
 def test_peers_give_up_midpoints_that_keep_them_apart(tmp_path, capfd):
     """Waiting suffices for the lower rate, but midpoints diverge."""
-    gossamer.simulate(lambda: least_squares("d-psgd", 0.42, 75, save_to=tmp_path), 4)
+    with pytest.raises(gossamer.Error, match="diverged"):
+        gossamer.simulate(lambda: least_squares("d-psgd", 0.42, 75, save_to=tmp_path), 4)
     assert "stay far apart" in "".join(capfd.readouterr())
     error = gossamer.simulate(lambda: least_squares("d-psgd", 0.3, 400, resume_from=tmp_path), 4).values[0]
     assert error < 0.01
@@ -304,7 +305,7 @@ def test_run_fails_if_no_remedy_stops_the_growth(algorithm, membership):
 
 @pytest.mark.long_except("auto")
 @pytest.mark.parametrize("algorithm", ["auto", "choco-sgd"])
-def test_models_that_have_drifted_apart_save_no_emergency_checkpoint(algorithm, tmp_path):
+def test_models_that_have_drifted_apart_save_no_emergency_checkpoint(algorithm, tmp_path, capfd):
     def run(fails):
         model = torch.nn.ParameterList([torch.zeros(300)])
         optimizer = torch.optim.SGD(model.parameters(), lr=1)
@@ -323,6 +324,7 @@ def test_models_that_have_drifted_apart_save_no_emergency_checkpoint(algorithm, 
     with pytest.raises(gossamer.Error, match="the loss is too high"):
         gossamer.launch(run, 2, True)
     assert gossamer.launch(run, 2, False) == [2, 2]
+    assert "saves no emergency checkpoint" in "".join(capfd.readouterr())
 
 
 SCHEDULES = {
@@ -361,6 +363,14 @@ def follow_schedule(schedule, algorithm=None, constant=0.0):
 def test_remedies_return_with_the_learning_rate(algorithm, schedule):
     error = gossamer.simulate(lambda: follow_schedule(SCHEDULES[schedule], algorithm), 4).values[0]
     assert error < 2 * follow_schedule(SCHEDULES[schedule])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("algorithm", ["auto", "choco-sgd"])
+def test_steps_without_a_learning_rate_do_not_hide_a_divergence(algorithm):
+    """No remedy is stable under this schedule."""
+    with pytest.raises(gossamer.Error, match="diverged"):
+        gossamer.simulate(lambda: follow_schedule(lambda step: 0 if step % 10 == 9 else 1, algorithm), 4)
 
 
 @pytest.mark.long

@@ -1,0 +1,222 @@
+#include "gossip/update/divergence_monitor.h"
+
+#include <algorithm>
+#include <utility>
+
+namespace gossamer {
+namespace {
+
+// Per round. It bridges the zeros of an oscillation.
+constexpr double kPeakDecay = 0.9;
+// Momentum spreads a sudden rise of the gradients over up to four doublings.
+constexpr std::size_t kSteadyDoublings = 5;
+
+constexpr std::uint64_t kFirstWindowSteps = 16;
+constexpr std::uint64_t kWindowSteps = 32;
+
+// Distances, as shares of the model's norm. The rounding of 16-bit weights stays below the first.
+constexpr double kNegligibleShare = 0.02;
+constexpr double kFarShare = 0.25;
+constexpr double kDriftingShare = 0.35;          // healthy runs with 16 fragments reach 0.25
+constexpr double kDriftingConsensusShare = 0.2;  // without fragments
+constexpr std::uint64_t kDriftingWindows = 3;
+
+// Factors by which the largest weight of a tensor has grown. The less other evidence there is, the more it
+// takes to call a model ruined.
+constexpr double kRuinWhileApart = 10;
+constexpr double kRuinDuringAlarm = 100;
+constexpr double kExplosion = 1e4;
+
+constexpr std::uint64_t kCalmStepsToEndAlarm = 100;
+constexpr std::uint64_t kRuinedStepsToGiveUp = 1000;
+
+}  // namespace
+
+bool Doublings::observe(double value, std::uint64_t step) {
+  constexpr double kFall = 4;
+  if (!(value > 0)) return false;
+  peak_ = std::max(kPeakDecay * peak_, value);
+  if (mark_ == 0 || peak_ < mark_ / kFall) {
+    recent_.clear();
+    mark_ = peak_;
+  }
+  if (value <= 2 * mark_) return false;
+  mark_ = value;
+  if (recent_.size() == kSteadyDoublings) recent_.erase(recent_.begin());
+  recent_.push_back({step, value});
+  return true;
+}
+
+bool Doublings::are_steady() const {
+  // Two doublings of t^p take 4^(1/p) times as long as the two before, which is 1.6 even for p = 3.
+  constexpr double kMaxSlowdown = 1.25;
+  // Doublings that are spaced very unevenly have separate causes, such as a warm-up and a later jump.
+  constexpr double kMaxSpread = 5;
+  if (recent_.size() < kSteadyDoublings) return false;
+  double gaps[kSteadyDoublings - 1];
+  for (std::size_t i = 0; i + 1 < kSteadyDoublings; ++i)
+    gaps[i] = static_cast<double>(recent_[i + 1].step) - static_cast<double>(recent_[i].step);
+  const auto [shortest, longest] = std::ranges::minmax(gaps);
+  return gaps[2] + gaps[3] <= kMaxSlowdown * (gaps[0] + gaps[1]) && longest <= kMaxSpread * shortest;
+}
+
+std::optional<std::uint64_t> Doublings::first_above(double value) const {
+  for (const Doubling& doubling : recent_)
+    if (doubling.value > value) return doubling.step;
+  return std::nullopt;
+}
+
+void Doublings::save(Writer& to) const {
+  to.put(peak_);
+  to.put(mark_);
+  to.array<Doubling>(recent_);
+}
+
+void Doublings::load(Reader& from) {
+  peak_ = from.get<double>();
+  mark_ = from.get<double>();
+  recent_ = from.vector<Doubling>();
+  if (recent_.size() > kSteadyDoublings) from.fail();
+}
+
+void DivergenceMonitor::observe(const Round& round, bool has_remedies, const MeasureModel& measure) {
+  // A job may begin at any step, and count its steps differently after a restart.
+  const std::uint64_t steps = step_ > 0 && round.step > step_ ? round.step - step_ : 1;
+  step_ = round.step;
+  distance_ = std::max(kPeakDecay * distance_, round.distance);
+  window_.steps += steps;
+  ++window_.rounds;
+  window_.sum += round.distance;
+  window_.largest = std::max(window_.largest, round.distance);
+
+  // A healthy distance grows with the time between the turns of a fragment.
+  const bool has_doubled = doublings_.observe(round.distance / round.fragments, step_);
+  const bool is_suspicious = has_doubled && (doublings_.are_steady() || has_outgrown_model());
+  const bool ends_window = window_.steps >= (candidate_.step == 0 ? kFirstWindowSteps : kWindowSteps);
+  is_growing_ = false;
+  if (is_suspicious || ends_window) {
+    const ModelSize model = measure();
+    take_size(model);
+    is_growing_ = is_suspicious && distance_ > kNegligibleShare * norm_;
+    if (is_growing_) {
+      // Steady doublings all belong to the divergence, but others may be those of a warm-up. The damage has
+      // begun up to one turn of the fragments before it showed.
+      const double harmless = doublings_.are_steady() ? 0 : kFarShare * candidate_.norm / round.fragments;
+      const std::uint64_t shown = doublings_.first_above(harmless).value_or(step_);
+      raise_alarm(shown - std::min(shown, steps * round.fragments), model);
+    }
+    if (weight_growth_ > kExplosion) raise_alarm(reference_.step, model);
+    if (ends_window) end_window(model, round.fragments > 1);
+  }
+  if (healthy_step_) follow_alarm(steps, has_remedies);
+}
+
+void DivergenceMonitor::take_size(const ModelSize& model) {
+  // Weights that converge to zero do not make a distance worse.
+  norm_ = std::max(model.norm, candidate_.norm);
+  weight_growth_ = 0;
+  // A resumed job may allow any growth.
+  if (model.scales.size() != reference_.scales.size()) return;
+  for (std::size_t i = 0; i < model.scales.size(); ++i) {
+    const double growth = model.magnitudes[i] / reference_.scales[i];  // NaN for an infinite mask
+    if (growth > weight_growth_) weight_growth_ = growth;
+  }
+}
+
+void DivergenceMonitor::end_window(const ModelSize& model, bool has_fragments) {
+  const Window window = std::exchange(window_, {});
+  const double mean = window.sum / static_cast<double>(window.rounds);
+  const bool mixes_slowly = !has_fragments && consensus_distance_ > kDriftingConsensusShare * norm_;
+  const bool drifts = norm_ > 0 && (mean > kDriftingShare * norm_ || mixes_slowly);
+  drifting_windows_ = drifts ? drifting_windows_ + 1 : 0;
+  if (healthy_step_) return;
+
+  // Models that are far apart may grow along with their distance, which would hide a slow divergence.
+  const bool are_close = window.largest <= kFarShare * norm_;
+  const Reference current{norm_, window.largest, step_, model.scales};
+  if (reference_.norm == 0) {
+    reference_ = candidate_ = current;
+  } else if (are_close || window.largest <= reference_.distance) {
+    reference_ = std::exchange(candidate_, current);
+  }
+}
+
+bool DivergenceMonitor::has_outgrown_model() const {
+  // A model that starts at zero is no larger than its distance at first.
+  constexpr double kMinGrowth = 8;
+  return reference_.norm > 0 && distance_ > candidate_.norm && distance_ > kMinGrowth * candidate_.distance;
+}
+
+void DivergenceMonitor::raise_alarm(std::uint64_t healthy_step, const ModelSize& model) {
+  if (healthy_step_) return;
+  healthy_step_ = healthy_step;
+  if (reference_.norm == 0) reference_ = candidate_ = {norm_, distance_, step_, model.scales};
+}
+
+void DivergenceMonitor::follow_alarm(std::uint64_t steps, bool has_remedies) {
+  ruined_steps_ = is_ruined() ? ruined_steps_ + steps : 0;
+  if (ruined_steps_ >= kRuinedStepsToGiveUp) has_diverged_ = true;
+  if (!has_remedies && weight_growth_ > kExplosion) has_diverged_ = true;
+
+  const bool is_calm = !is_growing_ && !is_far_apart() && !is_ruined();
+  calm_steps_ = is_calm ? calm_steps_ + steps : 0;
+  if (calm_steps_ >= kCalmStepsToEndAlarm) healthy_step_.reset();
+}
+
+void DivergenceMonitor::finish(const MeasureModel& measure) {
+  if (reference_.scales.empty()) return;
+  take_size(measure());
+  // No round has seen the last updates of most fragments, so there may have been no alarm.
+  if (is_ruined() || weight_growth_ > kExplosion) give_up(healthy_step_.value_or(reference_.step));
+}
+
+void DivergenceMonitor::give_up(std::uint64_t healthy_step) {
+  healthy_step_ = std::min(healthy_step, healthy_step_.value_or(healthy_step));
+  has_diverged_ = true;
+}
+
+double DivergenceMonitor::relative_distance() const { return norm_ > 0 ? distance_ / norm_ : 0; }
+
+bool DivergenceMonitor::is_drifting() const { return drifting_windows_ >= kDriftingWindows; }
+
+bool DivergenceMonitor::is_far_apart() const {
+  return healthy_step_ && (distance_ > kFarShare * norm_ || has_outgrown_model());
+}
+
+bool DivergenceMonitor::is_ruined() const {
+  if (!healthy_step_) return false;
+  return has_diverged_ || weight_growth_ > (has_outgrown_model() ? kRuinWhileApart : kRuinDuringAlarm);
+}
+
+void DivergenceMonitor::save(Writer& to) const {
+  for (const std::uint64_t count : {step_, drifting_windows_, calm_steps_, ruined_steps_}) to.put(count);
+  for (const double size : {distance_, norm_, weight_growth_}) to.put(size);
+  doublings_.save(to);
+  to.array<Window>({&window_, 1});
+  for (const Reference* const sizes : {&candidate_, &reference_}) {
+    to.put(sizes->norm);
+    to.put(sizes->distance);
+    to.put(sizes->step);
+    to.array<double>(sizes->scales);
+  }
+  to.put<std::uint8_t>(healthy_step_.has_value());
+  if (healthy_step_) to.put(*healthy_step_);
+}
+
+void DivergenceMonitor::load(Reader& from) {
+  *this = {};
+  for (std::uint64_t* const count : {&step_, &drifting_windows_, &calm_steps_, &ruined_steps_})
+    *count = from.get<std::uint64_t>();
+  for (double* const size : {&distance_, &norm_, &weight_growth_}) *size = from.get<double>();
+  doublings_.load(from);
+  from.array<Window>({&window_, 1});
+  for (Reference* const sizes : {&candidate_, &reference_}) {
+    sizes->norm = from.get<double>();
+    sizes->distance = from.get<double>();
+    sizes->step = from.get<std::uint64_t>();
+    sizes->scales = from.vector<double>();
+  }
+  if (from.get<std::uint8_t>() != 0) healthy_step_ = from.get<std::uint64_t>();
+}
+
+}  // namespace gossamer

@@ -1,0 +1,97 @@
+// Connects a session to its DivergenceMonitor and Stabilizer (gossip/update/): measures the rounds and the
+// model for them, and turns their findings into warnings and errors.
+//
+// Every run that mixes models is monitored. Only tuned ones get remedies, so that an algorithm as published
+// stays as published.
+//
+// Not thread-safe. The methods acquire the engine's lock themselves, unless their comment requires it.
+#pragma once
+
+#include <cstdint>
+#include <optional>
+#include <string>
+
+#include "gossip/update/stabilizer.h"
+#include "kernels/buffer.h"
+#include "runtime/session/data_plane/position.h"
+#include "runtime/session/data_plane/session_options.h"
+
+namespace gossamer {
+
+class DataPlane;
+
+class Stability {
+ public:
+  // The arguments must outlive this object. `log` may be null.
+  Stability(const ExchangeOptions& options, const SessionPosition& position, DataPlane& data, Log* log)
+      : options_(options), position_(position), data_(data), log_(log) {}
+
+  // Allocates the sample of a model with `size` elements. REQUIRES: the engine's lock is held.
+  void reserve(std::size_t size);
+
+  const DivergenceMonitor& monitor() const { return monitor_; }
+  // The remedy for the next round.
+  Stabilizer::Remedy remedy() const;
+  // Whether an instability may have damaged this peer's model. Unlike a bad update, it affects the models of
+  // all peers, so none of them can repair another.
+  bool is_damaged() const { return monitor_.is_far_apart() || monitor_.is_ruined(); }
+  // Returns a warning with remedies, once, if the models stay far apart. `consensus_distance` is the latest
+  // in the metrics, or NaN, and covers `parameters` weights.
+  std::optional<std::string> take_drift_warning(double consensus_distance, std::size_t parameters);
+
+  // Judges the previous round, and notes that another begins. Errors: diverged.
+  Result<> begin_round(double lr);
+  // The first part of that, for a caller that needs remedy() earlier in the step. A synchronous run calls
+  // these two only while no round is open, so that the results do not depend on timing.
+  void judge_round();
+  // Only reads the results of the previous round, which a resumed engine would not know. Judging it depends
+  // on the model, and so must not depend on when the run saves.
+  void read_round();
+  // Judges the final model. Returns the last healthy step if it is ruined.
+  std::optional<std::uint64_t> judge_final_model();
+  // Returns the error for a run in which some peer has found that.
+  Failure give_up(std::uint64_t healthy_step);
+  // Call when the program replaces the weights, which makes their earlier sizes meaningless.
+  void forget_model();
+
+  // The whole state, for a run that continues exactly. These four do not take the lock.
+  void save(Writer& to) const;
+  void load(Reader& from);
+  // What also holds for a run that restarts from averaged models.
+  void save_history(Writer& to) const;
+  void load_history(Reader& from, bool same_algorithm);
+
+ private:
+  // The last round, until it has been judged.
+  struct PendingRound {
+    DivergenceMonitor::Round round;
+    double lr = 0;
+    std::uint8_t heard_stage = 0;
+    bool is_read = false;
+  };
+
+  bool has_remedies() const;
+  DivergenceMonitor::ModelSize measure_model() const;
+  void report_remedy() const;
+  Failure divergence() const;
+
+  const ExchangeOptions& options_;
+  const SessionPosition& position_;
+  DataPlane& data_;
+  Log* const log_;
+  DivergenceMonitor monitor_;
+  Stabilizer stabilizer_;
+  std::optional<PendingRound> pending_;
+
+  // The model's norm comes from a sample. A round waits for the device when it closes, so a sample that is
+  // taken before the round can be read after it without another wait.
+  Buffer<float> sample_;
+  std::optional<Round> rounds_before_sample_;  // Engine::rounds_closed(), until the sample has been read
+  std::uint64_t next_sample_step_ = 0;
+  double model_norm_ = 0;
+
+  bool reported_alarm_ = false;
+  bool reported_drift_ = false;
+};
+
+}  // namespace gossamer

@@ -1,0 +1,127 @@
+"""A ruined run fails and keeps a way back, and a healthy one gets no warning."""
+
+import re
+import subprocess
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+import gossamer
+
+FRAGMENTS = {"synchronization": {"fragments": 16}}
+ELASTIC = {"membership": {"mode": "elastic"}}
+RUNS = {
+    "fragments": FRAGMENTS,
+    "elastic fragments": FRAGMENTS | ELASTIC,
+    "choco-sgd": FRAGMENTS | {"algorithm": "choco-sgd", "preset": "tuned"},
+    "ad-psgd": {"algorithm": "ad-psgd", "preset": "tuned"},
+    "elastic ad-psgd": ELASTIC | {"algorithm": "ad-psgd", "preset": "tuned"},
+    "whole exchanges": {},
+    "paper": {"algorithm": "d-psgd"},
+}
+
+
+def train(directory, steps, late_lr, settings, read_only=False):
+    """One of eight layers is unstable from step 100 on if ``late_lr`` is large. Returns its error."""
+    model = torch.nn.ParameterList([torch.zeros(8, 64) for _ in range(8)])
+    curvatures = torch.linspace(0.1, 0.05, 64).repeat(8, 1)
+    curvatures[3, :16] = 1
+    optimizer = torch.optim.SGD(model.parameters(), 0.3, momentum=0.9)
+    if not read_only:
+        settings = settings | {"checkpoint": {"every": "20 steps"}}
+    with gossamer.join(model, optimizer, exact_steps=3, **settings) as gossip:
+        gossip.resume(directory, read_only=read_only)
+        for step in gossip.steps(steps):
+            optimizer.param_groups[0]["lr"] = 0.3 if step < 100 else late_lr
+            for weights, curvature in zip(model, curvatures, strict=True):
+                weights.grad = (weights.detach() - 1) * curvature + 1e-3 * torch.randn(8, 64)
+            optimizer.step()
+    return (model[3] - 1).abs().max().item()
+
+
+@pytest.mark.long_except("fragments-260", "whole exchanges-170")
+@pytest.mark.parametrize("steps", [170, 260])
+@pytest.mark.parametrize("run", RUNS)
+def test_ruined_run_fails_and_names_an_intact_checkpoint(run, steps, tmp_path):
+    settings = RUNS[run]
+    late_lr = 3 if "fragments" in run else 3.9  # their momentum lowers the limit
+    for _ in "first job", "restart":
+        with pytest.raises(gossamer.Error, match="diverged") as failure:
+            gossamer.simulate(lambda: train(tmp_path, steps, late_lr, settings), 4)
+        command = re.search(r'resume\("(.*?)", read_only=True\)', str(failure.value))
+        assert command, failure.value
+    source = tmp_path / command[1]
+    assert int(source.name) >= 60
+    saved = [load_file(path)["3"] for path in source.glob("*.safetensors")]
+    assert max((weights - 1).abs().max() for weights in saved) < 2
+    assert gossamer.simulate(lambda: train(source, 200, 0.3, settings, read_only=True), 4).values[0] < 0.1
+
+
+def test_built_in_trainer_continues_with_the_commands_of_its_error(tmp_path):
+    config = Path(__file__).resolve().parents[3] / "examples/digits/choco-sgd.yaml"
+    settings = "topology.peers=4 transport.backend=tcp trainer.steps=200 trainer.hidden=[8] compression=top-k"
+
+    def run(step_size, arguments):
+        words = [*settings.split(), "checkpoint.every=10 steps", f"mixing.step_size={step_size}"]
+        command = ["gossamer", "run", config, *arguments.split(), *(f"--set={word}" for word in words)]
+        return subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+
+    failed = run(1, "--out first")
+    advice = re.search("from step ([0-9]+), run `(.*?)`, and start the job with `(.*?)`", failed.stderr)
+    assert failed.returncode == 10 and advice, failed.stderr
+    step, copy, arguments = advice.groups()
+    subprocess.run(copy, shell=True, cwd=tmp_path, check=True)
+    resumed = run("auto", arguments)
+    assert resumed.returncode == 0, resumed.stderr
+    assert f"resuming from step {step} " in resumed.stdout + resumed.stderr
+
+
+@pytest.mark.long_except("fragments")
+@pytest.mark.parametrize("run", RUNS)
+def test_healthy_run_has_no_warning_and_no_extra_checkpoint(run, tmp_path, capfd):
+    gossamer.simulate(lambda: train(tmp_path, 160, 0.3, RUNS[run]), 4)
+    assert not re.search("growing|apart", "".join(capfd.readouterr()))
+    assert min(int(path.name) for path in tmp_path.glob("[0-9]*")) > 100
+
+
+@pytest.mark.long_except("200-0.01")
+@pytest.mark.parametrize(("warm_up", "lr"), [(20, 0.01), (200, 0.01), (2000, 0.001)])
+def test_group_with_a_constant_rate_does_not_end_the_overlap(warm_up, lr, capfd):
+    def run():
+        model = torch.nn.Sequential(torch.nn.Linear(32, 32), torch.nn.ReLU(), torch.nn.Linear(32, 10))
+        layers = list(model.parameters())
+        model.temperature = torch.nn.Parameter(torch.zeros(()))
+        optimizer = torch.optim.AdamW([{"params": layers}, {"params": [model.temperature]}], lr)
+        with gossamer.join(model, optimizer, exact_steps=0) as gossip:
+            for step in gossip.steps(warm_up + 50):
+                optimizer.param_groups[0]["lr"] = lr * min(1, (step + 1) / warm_up)
+                inputs = torch.randn(16, 32)
+                optimizer.zero_grad()
+                logits = model(inputs) * model.temperature.exp()
+                torch.nn.functional.cross_entropy(logits, inputs[:, :10].argmax(1)).backward()
+                optimizer.step()
+
+    gossamer.simulate(run, 2)
+    assert not re.search("growing|apart", "".join(capfd.readouterr()))
+
+
+@pytest.mark.long_except("True")
+@pytest.mark.parametrize("is_skewed", [False, True])
+def test_only_skewed_shards_get_a_warning_about_fragments(is_skewed, capfd):
+    centres = torch.randn(8, 32, generator=torch.Generator().manual_seed(0))
+
+    def run():
+        model = torch.nn.Sequential(torch.nn.Linear(32, 64), torch.nn.ReLU(), torch.nn.Linear(64, 8))
+        optimizer = torch.optim.AdamW(model.parameters(), 5e-3)
+        with gossamer.join(model, optimizer, **FRAGMENTS) as gossip:
+            for _ in gossip.steps(250):
+                labels = 2 * gossip.rank + torch.randint(2, (32,)) if is_skewed else torch.randint(8, (32,))
+                optimizer.zero_grad()
+                logits = model(0.3 * centres[labels] + torch.randn(32, 32))
+                torch.nn.functional.cross_entropy(logits, labels).backward()
+                optimizer.step()
+
+    gossamer.simulate(run, 4)
+    assert ("synchronization.fragments" in "".join(capfd.readouterr())) == is_skewed

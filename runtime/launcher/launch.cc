@@ -924,7 +924,9 @@ LaunchReport Launcher::report() const {
   for (const auto& [index, status] : program_errors_) report.statuses[index] = status;
   report.failed = find_failed_child(report.statuses);
 
-  const bool site_has_saved = options_.whole_machine && children_[0].state == PeerState::saved;
+  // After one process of a node has lost a peer, its agent stops the others, which is no request of a user.
+  const bool site_has_saved = options_.whole_machine && children_[0].state == PeerState::saved &&
+                              !is_secondary_failure(children_[0].status);
   if (site_has_saved && (interrupted_at_ || report.failed)) {
     // The request may have come from another site, and a wrapper such as torchrun hides the peer's exit code.
     report.exit_code = kSavedExitCode;

@@ -321,6 +321,9 @@ class NodeCollectives:
             return None
         return PeerLostError(f"this node cannot continue: {' and '.join(exited)} exited")
 
+    def _has_suspended_process(self) -> bool:
+        return any(_process_state(pid) == "T" for pid in self._pids.values())
+
     def _begin_collective(self, message: bytes = b"") -> tuple[NodeBarrier, list[int]]:
         """Waits until all processes are about to run a collective. Also returns the sizes of the messages."""
         section, while_late = self._section
@@ -374,10 +377,12 @@ class NodeCollectives:
         try:
             work = start()
             self._unfinished.setdefault(work, self._message_backend)
-            if not _completes_soon(work):
-                with while_late():
-                    while not _completes_soon(work):
-                        pass
+            while not _completes_soon(work):
+                # A late process's own watchdog decides whether it hangs, unless that is suspended with it.
+                if not self._has_suspended_process():
+                    with while_late():
+                        while not (_completes_soon(work) or self._has_suspended_process()):
+                            pass
             self._unfinished.pop(work, None)
         except BaseException as error:
             self._cancel_unfinished()
@@ -478,10 +483,14 @@ def _broadcast(group: Any, tensor: Tensor, root: int) -> Any:
     return group.broadcast([tensor], options)
 
 
-def _alive(pid: int) -> bool:
+def _process_state(pid: int) -> str:
+    """Returns the letter that ``ps`` shows, or "X" if the process is gone."""
     try:
         status = Path(f"/proc/{pid}/stat").read_text()
     except OSError:
-        return False
-    state = status.rpartition(") ")[2][0]  # follows the command's name, which may contain anything
-    return state not in "ZX"  # a zombie has exited, but its parent has not noticed yet
+        return "X"
+    return status.rpartition(") ")[2][0]  # follows the command's name, which may contain anything
+
+
+def _alive(pid: int) -> bool:
+    return _process_state(pid) not in "ZX"  # a zombie has exited, but its parent has not noticed yet

@@ -24,6 +24,8 @@ _POLL_INTERVAL_S = 0.05
 # After one process has failed, the others usually notice that, and exit by themselves.
 _TERMINATE_AFTER_S = 5
 _KILL_AFTER_S = 35
+# After one has succeeded, the others may have work left, or wait for it until PyTorch's timeout.
+_NOTICE_AFTER_S = 30
 _SAVED = exit_code(ErrorCode.INTERRUPTED, True)
 _SECONDARY_FAILURES = {exit_code(ErrorCode.PEER_GONE), exit_code(ErrorCode.ABORTED)}
 
@@ -81,13 +83,18 @@ def _environments(size: int, store_port: int) -> list[dict[str, str]]:
 def _wait(processes: Processes) -> list[int]:
     """Returns the return codes in order of exit. Once a process has failed, the others are stopped."""
     codes: dict[int, int] = {}
-    failed_at = math.inf
+    failed_at = notice_at = math.inf
     escalation = [(_TERMINATE_AFTER_S, signal.SIGTERM), (_KILL_AFTER_S, signal.SIGKILL)]
     while len(codes) < len(processes):
         time.sleep(_POLL_INTERVAL_S)
         for rank, process in enumerate(processes):
             if (code := process.poll()) is not None:
+                if not codes and code == 0:
+                    notice_at = time.monotonic() + _NOTICE_AFTER_S
                 codes.setdefault(rank, code)
+        if time.monotonic() > notice_at:
+            notice_at = math.inf
+            _say(f"local ranks {sorted(codes)} have exited; waiting for the other processes of this node")
         if set(codes.values()) - {0, _SAVED}:
             failed_at = min(failed_at, time.monotonic())
         if escalation and time.monotonic() - failed_at > escalation[0][0]:

@@ -137,9 +137,10 @@ class Gossip:
             or ``epochs()`` skips such steps by itself.
         node_group: Whether each node is one peer, whose processes average their gradients in every step. By
             default, each host is a node if there are several, and the algorithm is ``"auto"`` without a
-            ``topology``, or all-reduce with more than 32 processes. In an elastic run, so is each torchrun
-            that has a ``GOSSAMER_RANK``. False makes each process a peer, and True always groups them. For
-            DDP or FSDP2 within the node, pass the result of ``gossamer.node_group()``.
+            ``topology``, or all-reduce with more than 32 processes. So are the processes of ``gossamer run
+            --nproc-per-node`` and, in an elastic run, each torchrun that has a ``GOSSAMER_RANK``. False makes
+            each process a peer, and True always groups them. For DDP or FSDP2 within the node, pass the
+            result of ``gossamer.node_group()``.
         **settings: Any other config key, such as ``lr_scale=1`` or ``mixing={"step_size": 0.4}``.
 
     Attributes:

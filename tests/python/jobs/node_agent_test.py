@@ -105,3 +105,30 @@ def test_elastic_node_restarts_after_losing_a_process(start):
     next_line(launcher, "peer 1 was killed by signal 9")
     next_line(launcher, "peer 1 is a member again")
     launcher.kill()
+
+
+def test_wait_after_an_early_exit_is_explained(monkeypatch):
+    processes, messages = [subprocess.Popen(["sleep", seconds]) for seconds in ("60", "0")], []
+
+    def say(message):
+        messages.append(message)
+        processes[0].kill()
+
+    monkeypatch.setattr(node_agent, "_NOTICE_AFTER_S", 0)
+    monkeypatch.setattr(node_agent, "_say", say)
+    assert node_agent._wait(processes) == [0, -signal.SIGKILL]
+    assert len(messages) == 1 and "local ranks [1] have exited" in messages[0]
+
+
+@pytest.mark.long
+def test_suspended_process_fails_both_machines(start):
+    flags = "--peers 2 --out out --set timeouts.hang=10s --set timeouts.heartbeat=5s"
+    with reserve_port() as holder:
+        job = {"GOSSAMER_RENDEZVOUS": f"127.0.0.1:{holder.getsockname()[1]}"}
+        launchers = [
+            start(flags, sys.executable, "train.py", "999", GOSSAMER_RANK=rank, **job) for rank in "01"
+        ]
+        os.kill(int(next_line(launchers[1], "step 5 of rank 3").split()[-1]), signal.SIGSTOP)
+    for launcher in launchers:
+        output = launcher.communicate()[0]
+        assert launcher.returncode not in (0, 130), output

@@ -35,16 +35,21 @@ class Problem(NamedTuple):
         return rotation * curvatures @ rotation.T
 
 
+def noisy_gradient(weights, hessian, step, peers, ranks):
+    """Returns the mean gradient of `ranks`. Each rank's noise depends only on the step."""
+    noise = 1e-3 * torch.randn(peers, OUTPUTS, FEATURES, generator=torch.Generator().manual_seed(step))
+    return (weights.detach() - 1) @ hessian + noise[ranks].mean(0)
+
+
 def solve(problem, settings, steps=STEPS, checkpoint=None):
     """Returns the final weights, whose optimum is 1. Without settings, one process gets the mean gradient."""
     momentum, nesterov, limit = OPTIMIZERS[problem.optimizer]
     model = torch.nn.ParameterList([torch.zeros(OUTPUTS, FEATURES)])
     optimizer = torch.optim.SGD(model.parameters(), problem.share * limit, momentum, nesterov=nesterov)
-    hessian, generator = problem.hessian(), torch.Generator()
+    hessian = problem.hessian()
 
     def update(step, ranks):
-        noise = 1e-3 * torch.randn(problem.peers, OUTPUTS, FEATURES, generator=generator.manual_seed(step))
-        model[0].grad = (model[0].detach() - 1) @ hessian + noise[ranks].mean(0)
+        model[0].grad = noisy_gradient(model[0], hessian, step, problem.peers, ranks)
         optimizer.step()
 
     if settings is None:
@@ -345,8 +350,7 @@ def follow_schedule(schedule, algorithm=None, constant=0.0):
     def train(ranks):
         for step in range(STEPS):
             optimizer.param_groups[0]["lr"] = 3 * schedule(step)
-            noise = 1e-3 * torch.randn(4, OUTPUTS, FEATURES, generator=torch.Generator().manual_seed(step))
-            model[0].grad = (model[0].detach() - 1) @ hessian + noise[ranks].mean(0)
+            model[0].grad = noisy_gradient(model[0], hessian, step, 4, ranks)
             optimizer.step()
 
     if algorithm is None:

@@ -34,15 +34,7 @@ SECTIONS = {
 }
 # Users cannot import these names, so the page shows what they stand for. `Source` contains `StrPath`.
 ALIASES = ["_experiments.statistics.Source", "_runtime.peer.StrPath", "_experiments.results.PROGRESS"]
-OTHER_TYPES = """## Other types
-
-Gossamer creates or accepts these types, but scripts do not import them.
-
-- **`EpochBatches`** is an iterable over the remaining batches of one epoch. Its attribute `remaining` is
-  their number, or None if the loader has no exact length.
-- **`FrameworkGossip`** is a [`Gossip`](#gossamergossip) whose training loop, data sharding and checkpoints
-  belong to a framework.
-- **`Stateful`** is any object with `state_dict()` and `load_state_dict(state)`."""
+OTHER_TYPES = ["_state.epochs.EpochBatches", "integrations._common.FrameworkGossip", "_state.state.Stateful"]
 # Docstrings cannot contain links, so they name the guides.
 GUIDES = {
     "fault tolerance guide": "unreliable-machines.md",
@@ -78,6 +70,19 @@ def expand_aliases(text: str, package: griffe.Module) -> str:
     return text
 
 
+def other_types(package: griffe.Module) -> str:
+    lines = [
+        "## Other types",
+        "",
+        "Gossamer creates or accepts these types, but scripts do not import them.",
+        "",
+    ]
+    for path in OTHER_TYPES:
+        item = package[path]
+        lines.append(f"- **`{item.name}`**: {item.docstring.lines[0]}")
+    return "\n".join(lines)
+
+
 def table_of_contents() -> str:
     lines = []
     for title, names in SECTIONS.items():
@@ -100,7 +105,7 @@ def main() -> None:
     for title, names in SECTIONS.items():
         parts.append(f"## {title}")
         parts += [expand_aliases(render(package[name]), package) for name in names]
-    parts.append(OTHER_TYPES)
+    parts.append(other_types(package))
     print("\n\n".join(parts))
 
 

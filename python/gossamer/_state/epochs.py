@@ -30,7 +30,7 @@ _MAX_READ_BATCHES = 1 << 15
 
 
 class EpochBatches:
-    """The remaining batches of one epoch.
+    """An iterable over the remaining batches of one epoch, with their number in ``remaining``.
 
     Attributes:
         remaining: Their number, or None if the loader has no exact length.

@@ -66,7 +66,7 @@ _Entry = tuple[str, str, list[int], Tensor, bool, TensorRole]
 
 
 class Stateful(Protocol):
-    """An object whose state can be saved, such as a scheduler, GradScaler or stateful data loader."""
+    """Any object with ``state_dict()`` and ``load_state_dict()``, such as a scheduler or a GradScaler."""
 
     def state_dict(self) -> Any: ...
     def load_state_dict(self, state: Any, /) -> Any: ...

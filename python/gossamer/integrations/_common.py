@@ -37,7 +37,7 @@ _SHARDING = "sharding"  # a file in that directory, if the model is sharded
 
 
 class FrameworkGossip(DdpGossip):
-    """A peer whose training loop, data sharding and checkpoints belong to a framework.
+    """A ``Gossip`` whose training loop, data sharding and checkpoints belong to a framework.
 
     Args:
         model: The model, already on its device.

@@ -81,7 +81,8 @@ Duration Simulation::draw_step(Peer& peer) {
   const TrainerOptions& training = run_.trainer;
   const double slow = training.straggler.peer == peer.id ? training.straggler.factor : 1;
   const Duration drawn = std::max(setup_.network.compute.draw(*peer.compute), training.min_step_time);
-  const double needed = static_cast<double>(drawn.count()) * peer.factor * slow;
+  const double changed = setup_.network.speed_at(queue_.now() - EventQueue::kStart).compute_factor;
+  const double needed = static_cast<double>(drawn.count()) * peer.factor * slow * changed;
   return Duration(std::max<std::int64_t>(1, static_cast<std::int64_t>(needed)));
 }
 

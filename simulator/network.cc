@@ -16,10 +16,6 @@
 namespace gossamer::sim {
 namespace {
 
-Duration time_for(std::size_t bytes, double bandwidth) {
-  return bandwidth > 0 ? from_seconds(static_cast<double>(bytes) / bandwidth) : Duration{};
-}
-
 // Bytes that a NIC sends before serving its next link.
 constexpr std::size_t kBurst = std::size_t{4} << 10;
 constexpr std::size_t kMaxBursts = 32;  // per message; larger messages use larger bursts
@@ -345,6 +341,13 @@ bool Network::broken(PeerId from, PeerId to) const {
     return link.from <= now && now < link.until &&
            ((link.a == from && link.b == to) || (link.a == to && link.b == from && !link.one_way));
   });
+}
+
+// `bandwidth` is the configured rate, or 0 for no limit.
+Duration Network::time_for(std::size_t bytes, double bandwidth) const {
+  if (bandwidth <= 0) return {};
+  const double factor = options_.speed_at(queue_.now() - EventQueue::kStart).bandwidth_factor;
+  return from_seconds(static_cast<double>(bytes) / (factor * bandwidth));
 }
 
 // Returns when `bytes` sent now will have crossed all shared links, with cut-through forwarding.

@@ -208,6 +208,11 @@ LinkOptions NetworkOptions::link(PeerId from, PeerId to) const {
   return link;
 }
 
+SpeedChange NetworkOptions::speed_at(Duration elapsed) const {
+  const auto next = std::ranges::upper_bound(changes, elapsed, {}, &SpeedChange::at);
+  return next == changes.begin() ? SpeedChange() : *std::prev(next);
+}
+
 bool NetworkOptions::random() const {
   const auto drawn = [](const auto& one) { return one.latency && one.latency->random(); };
   return latency.random() || compute.random() || (control && control->random()) ||
@@ -253,6 +258,15 @@ Result<NetworkOptions> parse_network(std::string_view yaml, const std::string& o
   for (const YamlMap& map : top.maps("stragglers"))
     network.stragglers.push_back(
         {read_peer(map.require("peer"), network.members), map.require("factor").number(kPositive)});
+  for (const YamlMap& map : top.maps("changes")) {
+    constexpr NumberRange kFactor{.min = 1e-6, .max = 1e6};
+    const SpeedChange change{.at = map.require("at").duration(),
+                             .bandwidth_factor = map.number("bandwidth_factor", 1, kFactor),
+                             .compute_factor = map.number("compute_factor", 1, kFactor)};
+    if (!network.changes.empty() && change.at <= network.changes.back().at)
+      map.fail("is not later than the previous change; sort the changes by `at`");
+    network.changes.push_back(change);
+  }
   const YamlMap clocks = top.map("clocks");
   network.clock_offset = clocks.duration("offset", network.clock_offset);
   network.clock_drift = clocks.number("drift", network.clock_drift, {.min = 0, .max = 0.1});

@@ -50,6 +50,13 @@ struct StragglerOptions {
   double factor = 1;  // step time multiplier
 };
 
+// Multiplies the configured values from a given time until the next change.
+struct SpeedChange {
+  Duration at{};                // since the start of the run
+  double bandwidth_factor = 1;  // of all links, NICs and uplinks
+  double compute_factor = 1;    // of the step time of all peers
+};
+
 struct NetworkOptions {
   Delay latency{.base = std::chrono::microseconds(50)};
   double bandwidth = 0;      // per link, in bytes per second; 0 is unlimited
@@ -63,10 +70,11 @@ struct NetworkOptions {
   Delay compute{.base = std::chrono::milliseconds(10)};    // one local step
   std::optional<Delay> control;                            // control-plane latency; defaults to `latency`
   std::vector<StragglerOptions> stragglers;
-  Duration clock_offset{};         // maximum offset from virtual time
-  double clock_drift = 0;          // maximum relative drift
-  std::vector<RackOptions> racks;  // disjoint
-  std::vector<LinkOptions> links;  // the last entry for a link wins
+  std::vector<SpeedChange> changes;  // in the order of their times
+  Duration clock_offset{};           // maximum offset from virtual time
+  double clock_drift = 0;            // maximum relative drift
+  std::vector<RackOptions> racks;    // disjoint
+  std::vector<LinkOptions> links;    // the last entry for a link wins
   // If true, `links` are the only connections and other pairs are routed over them. Excludes `racks`.
   bool routed = false;
   std::vector<RackOptions> pods;       // switches above the racks, lowest level first; `latency` is unused
@@ -75,6 +83,8 @@ struct NetworkOptions {
 
   // Returns the index of the peer's rack, or racks.size() if it has none.
   std::size_t rack_of(PeerId peer) const;
+  // Returns the factors that apply at a time since the start of the run.
+  SpeedChange speed_at(Duration elapsed) const;
   // Whether any delay or loss is random.
   bool random() const;
   // Returns the options of a direct link (see Router). `latency` and `bandwidth` are always set, `loss` only

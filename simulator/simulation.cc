@@ -127,9 +127,12 @@ bool has_low_bandwidth(const NetworkOptions& network, double elements) {
   for (const auto* switches : {&network.racks, &network.pods})
     for (const RackOptions& rack : *switches)
       limits.push_back(rack.uplink / static_cast<double>(rack.peers.size()));
+  double lowest_factor = 1;
+  for (const SpeedChange& change : network.changes)
+    lowest_factor = std::min(lowest_factor, change.bandwidth_factor);
   const double all_reduce_bytes = 2 * sizeof(float) * elements;
   return std::ranges::any_of(limits, [&](double limit) {
-    return limit > 0 && exact_step_may_be_expensive(all_reduce_bytes / limit);
+    return limit > 0 && exact_step_may_be_expensive(all_reduce_bytes / (lowest_factor * limit));
   });
 }
 

@@ -171,7 +171,7 @@ void SnapshotStore::refresh(VectorView vector) {
 
 // Whether one kernel launch should convert all chunks of `vector`, instead of one launch for each.
 bool SnapshotStore::converts_on_device(VectorView vector) const {
-  return stream_.kind() != MemoryKind::host && !vector.is_flat() && setup_.fragments.count == 1;
+  return stream_.kind() != MemoryKind::host && !vector.is_flat() && setup_.fragments.final_count() == 1;
 }
 
 // Whether all chunks of a round are in flight at once, so that staging them together needs no more memory.
@@ -385,11 +385,14 @@ void SnapshotStore::apply_adjacent_together(VectorView vector, std::uint64_t pub
 
 void SnapshotStore::save_corrections(Writer& to) const {
   for (const Chunk& chunk : chunks_) chunk.store.save(to);
+  if (setup_.fragments.history) to.put<std::uint8_t>(outer_.has_value());
   if (outer_) outer_->save(to);
 }
 
 void SnapshotStore::load_corrections(Reader& from) {
   for (Chunk& chunk : chunks_) chunk.store.load(from);
+  const bool had_momentum = setup_.fragments.history && from.get<std::uint8_t>() != 0;
+  if (had_momentum && !outer_) outer_.emplace(stream_, size_);
   if (outer_) outer_->load(from);
   correction_ready_ = std::ranges::any_of(chunks_, [](const Chunk& chunk) { return chunk.store.pending(); });
 }
@@ -403,6 +406,9 @@ std::vector<VectorSegment> SnapshotStore::prepare_lookahead(VectorView vector,
                  "lookahead requires memory for a copy of all fragments");
   const std::uint64_t published = round;  // synchronous rounds are never skipped
   predicted_round_ = round;
+  // A run that has begun with whole exchanges takes this memory only if it needs it.
+  if (!outer_ && setup_.fragment_momentum && setup_.fragments.count_in(round) > 1)
+    outer_.emplace(stream_, size_);
   // Usually every chunk has an additive correction. A single pass then adds it to the vector and overwrites
   // it with the copy, and apply() finds nothing left to add.
   const bool in_one_pass = !has_outer_momentum() && std::ranges::all_of(chunks_, [](const Chunk& chunk) {

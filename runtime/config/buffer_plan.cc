@@ -216,8 +216,10 @@ void BufferPlan::split_model(const Layout& model) {
   chunks_.clear();
   chunk_count_ = 0;
   largest_chunk_ = 0;
+  const std::size_t fragments =
+      options_.fragment_history ? options_.fragment_history->limit : options_.synchronization.fragments;
   for (const Bucket& bucket : split_into_buckets(options_, model))
-    chunk_count_ += chunks_.emplace_back(split(bucket.layout, options_.synchronization.fragments)).size();
+    chunk_count_ += chunks_.emplace_back(split(bucket.layout, fragments)).size();
   for (const std::vector<Bucket>& bucket : chunks_)
     for (const Bucket& chunk : bucket) largest_chunk_ = std::max(largest_chunk_, chunk.layout.size());
 }

@@ -82,6 +82,8 @@ bool has_gossip_fragments(const ExchangeOptions& options) {
 }
 
 FragmentSchedule fragment_schedule(const ExchangeOptions& options) {
+  if (const auto& history = options.fragment_history)
+    return {.count = history->initial, .gradual = history->initial > 1, .history = history};
   return {.count = options.synchronization.fragments, .gradual = has_gossip_fragments(options)};
 }
 

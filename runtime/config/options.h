@@ -18,6 +18,8 @@
 
 namespace gossamer {
 
+struct FragmentHistory;  // gossip/fragment_schedule.h
+
 enum class Synchronization : std::uint8_t {
   sync,   // each round waits for its neighbours
   stale,  // neighbours may lag by a bounded number of rounds
@@ -184,6 +186,9 @@ struct ExchangeOptions {
   // Only in a simulation: the model for which the trained one stands, and whose buffer plan it follows.
   std::shared_ptr<const Layout> emulated_model;
   OpenChoices open;
+  // Set by a session's planner if the number of fragments may change. synchronization.fragments is then the
+  // latest choice.
+  std::shared_ptr<const FragmentHistory> fragment_history;
 
   // The number of peers that a launcher starts.
   std::size_t initial_peers() const {

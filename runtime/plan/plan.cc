@@ -47,10 +47,10 @@ bool exact_step_is_expensive(const NetworkCosts& network, std::span<const TimedS
 // The length of an exact start that ends as soon as possible.
 std::uint64_t earliest_end(const TimedStep& step) { return step.earlier_steps + (step.can_gossip ? 0 : 1); }
 
-// The fragments cannot change once gossip has begun, so they must not rest on an inflated or partial time.
+// Fragments that cannot change once gossip has begun must not rest on an inflated or partial time.
 bool fragments_are_certain(const ExchangeOptions& settings, const Measurements& measured) {
   constexpr double kSimilarTimes = 1.25;
-  if (!settings.open.fragments) return true;
+  if (!settings.open.fragments || measured.continues) return true;
   const std::vector<TimedStep>& steps = measured.steps;
   if (steps.size() < 2) return false;
   const auto [shorter, longer] = std::minmax(steps.back().seconds, steps[steps.size() - 2].seconds);
@@ -63,6 +63,25 @@ bool fragments_are_certain(const ExchangeOptions& settings, const Measurements& 
 bool shortens_exact_start(const ExchangeOptions& settings, const Measurements& measured) {
   return settings.open.exact_steps && !measured.steps.empty() &&
          exact_step_is_expensive(measured.network, measured.steps);
+}
+
+// Room for more fragments means smaller chunks, so a run whose links are far from slow leaves none.
+std::optional<std::uint32_t> choose_max_fragments(const ExchangeOptions& settings,
+                                                  const Measurements& measured) {
+  constexpr std::uint32_t kPlausibleSlowdown = 4;
+  if (!settings.open.fragments || !measured.continues) return std::nullopt;
+  std::uint32_t limit = find_algorithm(settings.algorithm)->tuned->max_planned_fragments;
+  if (measured.lacks_peers) return limit;
+  Measurements slower = measured;
+  slower.network.exchange.transfer *= kPlausibleSlowdown;
+  if (measured.steps.empty() || !has_slow_link(settings, slower)) return std::nullopt;
+
+  // Only a few chunks are in flight at a time, so a round with many of them takes further round trips.
+  const ExchangeTime& exchange = measured.network.exchange;
+  const double compute = *compute_seconds(measured);
+  const std::uint32_t planned = choose_fragments(settings, exchange, compute);
+  while (limit > kPlausibleSlowdown * planned && exchange.latency * limit / planned > compute / 2) limit /= 2;
+  return limit;
 }
 
 double gradient_bytes(const Layout& layout) {
@@ -92,8 +111,9 @@ Result<ExchangeTime> estimate_round(const ExchangeOptions& settings, const Topol
 }  // namespace
 
 PlanChoices resolve(const ExchangeOptions& settings, const Measurements& measured) {
-  if (!has_slow_link(settings, measured)) return {};
-  PlanChoices choices{.order = measured.network.best_order};
+  PlanChoices choices{.max_fragments = choose_max_fragments(settings, measured)};
+  if (!has_slow_link(settings, measured)) return choices;
+  choices.order = measured.network.best_order;
   if (measured.steps.empty()) return choices;
 
   if (shortens_exact_start(settings, measured) && !needs_timed_step(settings, measured))
@@ -177,6 +197,36 @@ std::uint32_t choose_fragments(const ExchangeOptions& settings, const ExchangeTi
     part.transfer /= 2;
   }
   return fragments;
+}
+
+std::uint32_t revise_fragments(const ExchangeOptions& settings, const GossipStep& step,
+                               std::uint32_t fragments) {
+  constexpr double kNoticeableWait = 0.1;  // in units of the computation
+  constexpr double kHeadroom = 1.25;
+  // Each hop may be slow at another peer, so no peer need be sending all the time.
+  constexpr double kSmallestSendingShare = 0.2;
+  const double compute = std::max(step.computing, kShortestComputeSeconds);
+  const auto best_for = [&](double round_seconds) {
+    const double transfer = std::max(round_seconds - step.latency, 0.) * fragments;
+    if (transfer <= kShortestComputeSeconds) return 1u;
+    return choose_fragments(settings, {.transfer = transfer, .latency = step.latency}, compute);
+  };
+
+  const double blocking = blocking_share(settings);
+  const double tolerated_wait = blocking > 0 ? kHeadroom * kAffordableWait : kNoticeableWait;
+  if (step.waiting > tolerated_wait * compute) {
+    double round_seconds = step.computing + step.waiting;
+    if (blocking > 0) round_seconds = std::min(round_seconds, step.waiting / blocking);
+    // The peers may wait for something else, such as the script's collectives.
+    if (step.sending < kSmallestSendingShare * round_seconds) return fragments;
+    return std::max(fragments, best_for(round_seconds));
+  }
+  const double round_seconds = blocking > 0 ? step.waiting / blocking : step.sending;
+  // Half as many must fit, and not only save too little to be chosen.
+  const ExchangeTime doubled{.transfer = 2 * kHeadroom * std::max(round_seconds - step.latency, 0.),
+                             .latency = step.latency};
+  if (fragments == 1 || lengthens_step(settings, doubled, step.computing)) return fragments;
+  return fragments / 2;
 }
 
 double predict_step_seconds(const ExchangeOptions& options, const ExchangeTime& exchange, double compute) {

@@ -18,6 +18,7 @@
 
 #include "base/layout.h"
 #include "base/result.h"
+#include "gossip/fragment_schedule.h"
 #include "runtime/config/options.h"
 #include "runtime/plan/link_model.h"
 
@@ -45,9 +46,19 @@ struct TimedStep {
   bool can_gossip = false;  // no peer has changed its model yet, so the step need not be an exact one
 };
 
+// A typical step after the exact start, in seconds.
+struct GossipStep {
+  double computing = 0;  // on the slowest peer
+  double waiting = 0;    // for the network
+  double sending = 0;    // on the busiest peer
+  double latency = 0;    // see ExchangeTime
+};
+
 struct Measurements {
   NetworkCosts network = {};
   std::vector<TimedStep> steps = {};
+  bool continues = false;    // the run can keep measuring, and change its fragments
+  bool lacks_peers = false;  // some may join later, on links that nobody has probed
 };
 
 // The default values leave the settings as they are.
@@ -55,7 +66,9 @@ struct PlanChoices {
   std::optional<std::uint64_t> exact_steps = {};
   bool exact_bf16 = false;
   std::vector<PeerId> order = {};  // the option `order` of the matchings; empty means ascending
-  std::uint32_t fragments = 1;
+  std::uint32_t fragments = 1;     // until the first change
+  // If set, the number of fragments follows the run, up to this limit.
+  std::optional<std::uint32_t> max_fragments = {};
 
   friend bool operator==(const PlanChoices&, const PlanChoices&) = default;
 };
@@ -64,7 +77,8 @@ struct PlanChoices {
 struct ExchangePlan {
   Measurements measured = {};
   PlanChoices choices = {};
-  bool is_final = false;  // the exact start has ended
+  bool is_final = false;                     // the exact start has ended
+  std::vector<FragmentChange> changes = {};  // those that have taken effect
 
   bool has_links() const { return !measured.network.links.empty(); }
   bool empty() const { return !has_links() && choices == PlanChoices{}; }
@@ -96,6 +110,11 @@ std::optional<double> compute_seconds(const Measurements& measured);
 // Returns the fewest fragments, up to the limit of the tuned preset, with which the exchange hardly lengthens
 // a step that computes for `compute` seconds.
 std::uint32_t choose_fragments(const ExchangeOptions& settings, const ExchangeTime& exchange, double compute);
+
+// Returns the best number of fragments after `step`, which had `fragments`. That number stays unless the
+// times clearly call for another.
+std::uint32_t revise_fragments(const ExchangeOptions& settings, const GossipStep& step,
+                               std::uint32_t fragments);
 
 // Predicts the seconds of such a step with the fragments and the local steps of `options`.
 double predict_step_seconds(const ExchangeOptions& options, const ExchangeTime& exchange, double compute);

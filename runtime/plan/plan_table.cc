@@ -42,6 +42,13 @@ class PlanRows {
         {"topology", std::string(graph.name()), topology_reason()},
         {"exact_steps", std::to_string(used_.synchronization.exact_steps), exact_steps_reason()},
         {"fragments", std::to_string(used_.synchronization.fragments), fragments_reason()}};
+    if (!plan_.changes.empty()) {
+      const FragmentChange& last = plan_.changes.back();
+      rows.back().value = std::to_string(last.count);
+      rows.back().reason =
+          fmt::format("changed after {} gossip steps, because {}", last.round, explain_change(last));
+      return rows;  // the first measurements are out of date
+    }
     if (!plan_.has_links()) return rows;
     const ProbedLink slowest = std::ranges::min(network_.links, {}, &ProbedLink::throughput);
     rows.push_back({"slowest link", fmt::format("{:.4g} Mbit/s", slowest.throughput * 8e-6),
@@ -135,6 +142,15 @@ class PlanRows {
 
 }  // namespace
 
+std::string explain_change(const FragmentChange& change) {
+  switch (change.cause) {
+    case FragmentChange::Cause::waiting: return "the steps were waiting for the exchange";
+    case FragmentChange::Cause::spare_time: return "the links had time to spare";
+    case FragmentChange::Cause::distance: return "the models were too far apart for more";
+  }
+  return {};
+}
+
 std::string plan_table(const ExchangeOptions& settings, const ExchangePlan& plan, const Topology& graph,
                        const LabelPeer& label) {
   const PlanRows table(settings, plan);
@@ -155,7 +171,10 @@ std::string plan_table(const ExchangeOptions& settings, const ExchangePlan& plan
         "synchronization.fragments divides",
         plan.measured.network.exchange.transfer));
   }
-  if (!plan.empty())
+  if (!plan.changes.empty())
+    lines.push_back(fmt::format("no settings repeat the changes of the fragments; the run began with {{{}}}",
+                                table.explicit_settings()));
+  else if (!plan.empty())
     lines.push_back(fmt::format("to repeat these choices, add {{{}}}", table.explicit_settings()));
   return fmt::format("{}", fmt::join(lines, "\n"));
 }

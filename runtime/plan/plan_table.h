@@ -16,4 +16,7 @@ using LabelPeer = std::function<std::string(PeerId)>;
 std::string plan_table(const ExchangeOptions& settings, const ExchangePlan& plan, const Topology& graph,
                        const LabelPeer& label);
 
+// Says why the run has made `change`.
+std::string explain_change(const FragmentChange& change);
+
 }  // namespace gossamer

@@ -22,6 +22,8 @@ session_sources = files(
   'exchange/bucket_tuner.cc',
   'exchange/exact_step_status.cc',
   'exchange/exact_steps.cc',
+  'exchange/fragment_agreement.cc',
+  'exchange/fragment_tuner.cc',
   'exchange/gradient_copy.cc',
   'exchange/momentum_checkpoint.cc',
   'exchange/plan_message.cc',

@@ -70,8 +70,8 @@ ExchangeSession::ExchangeSession(SessionOptions options, Layout layout, SessionW
       wait_(std::make_unique<WaitLoop>(options_, *world_->clock, *data_, *peers_, *calls_)),
       collectives_(std::make_unique<Collectives>(position_, *data_, *peers_, *wait_, *calls_)),
       topology_(std::make_unique<TopologyUpdater>(options_, *data_, *peers_, *collectives_, *calls_)),
-      planner_(std::make_unique<Planner>(options_, schedule_, *world_, layout_, position_, *data_, *peers_,
-                                         *calls_, *wait_, *collectives_, *topology_)),
+      planner_(std::make_unique<Planner>(options_, schedule_, *world_, layout_, position_, *messenger_,
+                                         *data_, *peers_, *calls_, *wait_, *collectives_, *topology_)),
       exact_(std::make_unique<ExactSteps>(options_.exchange, layout_, position_, *data_, *peers_, *calls_,
                                           *wait_, *collectives_, *planner_)),
       exchange_(std::make_unique<VectorExchange>(options_.exchange, position_, *data_, *wait_, options_.log)),
@@ -187,6 +187,7 @@ Result<> ExchangeSession::begin_update(Vector model, std::span<const MomentumRan
   GOSSAMER_TRY(check_momentum(momentum, layout_.size(), has_fragment_momentum(options_.exchange)));
   if (!sees_update()) return {};
   data_->set_model(model.view());
+  planner_->end_computation(model.stream);
   // These precede the guard; see overlaps_on_device().
   if (looks_ahead()) {
     GOSSAMER_TRY(wait_->for_rounds());
@@ -231,6 +232,7 @@ Result<> ExchangeSession::exchange(Vector model, double lr) {
   // An asynchronous peer must be able to reply to its neighbours during its local steps.
   const bool offers_model = !mixes && data_->needs_snapshot();
 
+  planner_->end_computation(model.stream);
   if (overlaps_on_device()) {
     if (!mixes && !offers_model) {  // nothing is sent, so the round in flight continues undisturbed
       GOSSAMER_TRY(data_->check_local_step(model));
@@ -261,6 +263,7 @@ Result<> ExchangeSession::end_regular_step(double lr, bool offers_model) {
     GOSSAMER_TRY(exchange_->stability().begin_round(lr));
   } else if (exchanged_) {
     GOSSAMER_TRY(exchange_->mix_model(lr));
+    GOSSAMER_TRY(planner_->end_gossip_step(exchange_->stability()));
     if (tuner_) GOSSAMER_TRY(tuner_->round_completed());
   }
   if (offers_model) return exchange_->offer_model();
@@ -276,7 +279,8 @@ Result<> ExchangeSession::set_local_steps(std::uint32_t steps) {
     return fail(Errc::invalid_argument,
                 "this algorithm exchanges gradients in every step and has no local steps");
   if (steps == schedule_.local_steps) return {};
-  if (has_gossip_fragments(options_.exchange))
+  GOSSAMER_TRY_ASSIGN(const bool is_whole, planner_->keep_whole_exchanges());
+  if (!is_whole)
     return fail(
         Errc::invalid_argument,
         "a run that exchanges one fragment per step has no local steps; set synchronization.fragments: 1");
@@ -483,6 +487,7 @@ Result<> ExchangeSession::start(Vector model, ModelState* state) {
   if (group_->joining() && state->wants_dry_run()) position_.stage = SessionStage::dry_run;
   GOSSAMER_TRY(model_guard_->accept(model));
   GOSSAMER_TRY(peers_->poll());
+  if (position_.stage == SessionStage::training) GOSSAMER_TRY(planner_->prepare_round());
   peers_->start_background();
   return {};
 }
@@ -538,6 +543,7 @@ Result<> ExchangeSession::serve_remaining_rounds(double lr) {
     }
     GOSSAMER_TRY(topology_->prepare_round());
     GOSSAMER_TRY(exchange_->blocking_round(vector, lr));
+    GOSSAMER_TRY(planner_->prepare_round());
     if (tuner_) GOSSAMER_TRY(tuner_->round_completed());
   }
   if (!exchanges_gradients()) exchange_->apply(data_->model());

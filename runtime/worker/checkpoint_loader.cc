@@ -176,7 +176,7 @@ Result<> CheckpointLoader::restart_algorithm(const ResumePoint& point, Reader& f
   const bool same_algorithm = point.manifest.algorithm == saver_.describe_run().algorithm;
   GOSSAMER_TRY_ASSIGN(const SavedPosition saved, read_history(from, same_algorithm));
   // No state depends on the saved order of the peers, and the machines may have other ranks now.
-  GOSSAMER_TRY(connection_.session().planner().order_anew());
+  GOSSAMER_TRY(connection_.session().planner().start_anew());
   saver_.restore_collectives(life_.steps() > 0 ? saved.collectives : 0);
   SavedPosition position{.job_step = life_.steps(), .own_step = life_.steps()};
   // Asynchronous peers share the work by the steps that each has really taken.

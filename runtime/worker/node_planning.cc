@@ -27,7 +27,8 @@ Result<> begin_plan(const LocalGroup& node, ExchangeSession& session, std::funct
   // they must make the same calls, so the kind of the step must not change.
   if (node.elastic) model = nullptr;
   planner.attach({.share_time = [&node](double seconds) { return shortest_time_in_node(node, seconds); },
-                  .model = std::move(model)});
+                  .model = std::move(model),
+                  .shares_rule = node.size > 1});
   if (!planner.needs_proposal()) return {};
   // The probes must not compete with another process's broadcast of the initial model.
   GOSSAMER_TRY(node.barrier());

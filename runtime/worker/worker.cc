@@ -450,7 +450,8 @@ void Worker::log_plan() {
   const ExchangePlan& plan = session().planner().plan();
   if (plan.empty() || !env_.node.is_leader()) return;
   // A simulation shows only warnings, but must not change its settings unnoticed.
-  const bool matters = session().has_slow_link() || plan.choices != PlanChoices{};
+  const bool matters =
+      session().has_slow_link() || plan.choices != PlanChoices{.max_fragments = plan.choices.max_fragments};
   const bool warns = env_.config.simulated && connection_->is_root() && matters;
   std::istringstream lines(describe_plan());
   for (std::string line; std::getline(lines, line);) {

@@ -9,7 +9,8 @@ import gossamer
 
 SIZE = 3_000_000
 model = numpy.random.default_rng().standard_normal(SIZE, "float32")  # so rank 0 has to send its weights
-with gossamer.Session(model, state={"history": numpy.ones(2 * SIZE, "float32")}, out="out") as session:
+state = {"history": numpy.ones(2 * SIZE, "float32")}
+with gossamer.Session(model, state=state, exact_steps=1, exact_dtype="bf16", out="out") as session:
     for step in session.steps(int(os.environ["STEPS"])):
         time.sleep(1)
         gradient = model - numpy.float32(session.rank)

@@ -848,7 +848,7 @@ class Gossip:
     def plan(self) -> str:
         """A table of how the run communicates, with the reason for each choice.
 
-        The choices that depend on the links are final once the exact start has ended. Reading it does not
+        After the exact start, only the number of fragments may still change. Reading it does not
         communicate.
         """
         return self._peer.plan()

@@ -127,7 +127,8 @@ double seconds_left_with_fragments(const StatusReport& report, const FragmentSch
   const Round rounds_left = (report.steps - report.step + steps_per_round - 1) / steps_per_round;
   const Round end = round + rounds_left;
   double total = 0;
-  for (; round < end && fragments.count_in(round) < fragments.count; ++round) total += relative_time(round);
+  for (; round < end && fragments.count_in(round) < fragments.final_count(); ++round)
+    total += relative_time(round);
   total += relative_time(round) * static_cast<double>(end - round);
   return report.left_s * total / static_cast<double>(rounds_left);
 }

@@ -236,7 +236,8 @@ void Reporter::time_step(std::size_t members) {
   if (session_->has_slow_link())
     speedup_estimate_->set_predicted_all_reduce(
         session_->planner().plan().measured.network.exact_step_seconds);
-  if (const FragmentSchedule fragments = session_->planner().fragments(); fragments.gradual) {
+  if (const FragmentSchedule fragments = session_->planner().fragments();
+      fragments.gradual || fragments.history) {
     // The waits for larger fragments must not count towards the time left or the bottleneck.
     if (speedup_estimate_->set_fragments(fragments.count_in(stats().next_round)))
       progress_.restart(intervals_.step());

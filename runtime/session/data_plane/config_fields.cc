@@ -7,6 +7,8 @@
 #include <algorithm>
 #include <sstream>
 
+#include "gossip/fragment_schedule.h"
+
 namespace gossamer {
 
 std::vector<ConfigField> settings_of(RunConfig run) {
@@ -64,7 +66,11 @@ std::vector<ConfigField> algorithm_settings(const ExchangeOptions& options, cons
 
 std::vector<ConfigField> algorithm_fields(ExchangeOptions options, const Layout& layout) {
   options.open = {};
-  return algorithm_settings(options, layout);
+  std::vector<ConfigField> fields = algorithm_settings(options, layout);
+  // The state is saved chunk by chunk.
+  if (options.fragment_history)
+    fields.push_back({"the limit of the planned fragments", std::to_string(options.fragment_history->limit)});
+  return fields;
 }
 
 ConfigField fingerprint(std::string name, std::string_view content) {

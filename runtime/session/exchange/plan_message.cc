@@ -14,6 +14,10 @@ namespace {
 
 bool is_valid_time(double seconds) { return std::isfinite(seconds) && seconds >= 0; }
 
+bool is_valid_count(std::uint32_t fragments) {
+  return std::has_single_bit(fragments) && fragments <= FragmentSchedule::kMaxGradualCount;
+}
+
 bool is_valid_order(std::vector<PeerId> order) {
   std::ranges::sort(order);
   for (PeerId rank = 0; rank < order.size(); ++rank)
@@ -30,11 +34,38 @@ bool is_valid_plan(const ExchangePlan& plan) {
   if (!std::ranges::all_of(plan.measured.steps, is_valid_time, &TimedStep::seconds)) return false;
   const PlanChoices& choices = plan.choices;
   if (!is_valid_order(network.best_order) || !is_valid_order(choices.order)) return false;
-  return choices.exact_steps.value_or(0) <= kTunedExactSteps && std::has_single_bit(choices.fragments) &&
-         choices.fragments <= FragmentSchedule::kMaxGradualCount;
+  if (const auto limit = choices.max_fragments;
+      limit && (!is_valid_count(*limit) || *limit < choices.fragments))
+    return false;
+  for (const FragmentChange& change : plan.changes)
+    if (change.count > choices.max_fragments.value_or(0)) return false;
+  return choices.exact_steps.value_or(0) <= kTunedExactSteps && is_valid_count(choices.fragments);
 }
 
 }  // namespace
+
+void write_changes(const std::vector<FragmentChange>& changes, wire::FragmentChanges& to) {
+  for (const FragmentChange& change : changes) {
+    wire::FragmentChanges::Change& added = *to.add_entries();
+    added.set_round(change.round);
+    added.set_count(change.count);
+    added.set_cause(static_cast<std::uint32_t>(change.cause));
+  }
+}
+
+std::optional<std::vector<FragmentChange>> read_changes(const wire::FragmentChanges& from) {
+  std::vector<FragmentChange> changes;
+  for (const wire::FragmentChanges::Change& entry : from.entries()) {
+    const Round previous = changes.empty() ? 0 : changes.back().round;
+    if (entry.round() <= previous || entry.round() % FragmentSchedule::kRoundsPerDoubling != 0)
+      return std::nullopt;
+    if (!is_valid_count(entry.count()) ||
+        entry.cause() > static_cast<std::uint32_t>(FragmentChange::Cause::distance))
+      return std::nullopt;
+    changes.push_back({entry.round(), entry.count(), static_cast<FragmentChange::Cause>(entry.cause())});
+  }
+  return changes;
+}
 
 std::string encode_plan(const ExchangePlan& plan) {
   wire::PlanMessage message;
@@ -56,12 +87,16 @@ std::string encode_plan(const ExchangePlan& plan) {
     added.set_seconds(step.seconds);
     added.set_can_gossip(step.can_gossip);
   }
+  message.set_continues(plan.measured.continues);
+  message.set_lacks_peers(plan.measured.lacks_peers);
 
   const PlanChoices& choices = plan.choices;
   if (choices.exact_steps) message.set_exact_steps(*choices.exact_steps);
   message.set_exact_bf16(choices.exact_bf16);
   for (const PeerId rank : choices.order) message.add_order(rank);
   if (choices.fragments > 1) message.set_fragments(choices.fragments);
+  if (choices.max_fragments) message.set_max_fragments(*choices.max_fragments);
+  if (!plan.changes.empty()) write_changes(plan.changes, *message.mutable_changes());
   message.set_is_final(plan.is_final);
   return message.SerializeAsString();
 }
@@ -79,12 +114,18 @@ Result<ExchangePlan> decode_plan(std::string_view bytes) {
   network.exact_step_seconds = message->exact_step_seconds();
   for (const wire::PlanMessage::Step& step : message->steps())
     plan.measured.steps.push_back({step.earlier_steps(), step.seconds(), step.can_gossip()});
+  plan.measured.continues = message->continues();
+  plan.measured.lacks_peers = message->lacks_peers();
 
   PlanChoices& choices = plan.choices;
   if (message->has_exact_steps()) choices.exact_steps = message->exact_steps();
   choices.exact_bf16 = message->exact_bf16();
   choices.order.assign(message->order().begin(), message->order().end());
   if (message->has_fragments()) choices.fragments = message->fragments();
+  if (message->has_max_fragments()) choices.max_fragments = message->max_fragments();
+  auto changes = read_changes(message->changes());
+  if (!changes) return fail(Errc::corrupt, kMalformed);
+  plan.changes = std::move(*changes);
   if (!is_valid_plan(plan)) return fail(Errc::corrupt, kMalformed);
   return plan;
 }

@@ -8,6 +8,14 @@
 
 namespace gossamer {
 
+namespace wire {
+class FragmentChanges;
+}
+
+void write_changes(const std::vector<FragmentChange>& changes, wire::FragmentChanges& to);
+// Returns nullopt if the changes are malformed.
+std::optional<std::vector<FragmentChange>> read_changes(const wire::FragmentChanges& from);
+
 // A default-constructed plan has no bytes.
 std::string encode_plan(const ExchangePlan& plan);
 

@@ -1,11 +1,18 @@
 #include "runtime/session/exchange/planner.h"
 
 #include <algorithm>
+#include <cmath>
 #include <iterator>
+#include <limits>
+#include <set>
+#include <thread>
 #include <utility>
 
+#include "kernels/device/stream.h"
 #include "runtime/config/composition.h"
+#include "runtime/session/exchange/fragment_tuner.h"
 #include "runtime/session/exchange/plan_message.h"
+#include "runtime/session/exchange/stability.h"
 #include "runtime/session/exchange/topology_updater.h"
 #include "runtime/session/group/link_probe.h"
 
@@ -58,23 +65,35 @@ void forget_unfinished_timing(ExchangePlan& plan) {
   plan.choices.exact_bf16 = false;
 }
 
+// For a run whose rounds begin at 0 again.
+void restart_ramp(ExchangePlan& plan) {
+  if (!plan.changes.empty()) plan.choices.fragments = plan.changes.back().count;
+  plan.changes.clear();
+}
+
 }  // namespace
 
 Planner::Planner(SessionOptions& options, SynchronizationOptions& schedule, const SessionWorld& world,
-                 const Layout& layout, const SessionPosition& position, DataPlane& data, PeerTracker& peers,
-                 CallChecker& calls, WaitLoop& wait, Collectives& collectives, TopologyUpdater& topology)
+                 const Layout& layout, const SessionPosition& position, Messenger& messenger, DataPlane& data,
+                 PeerTracker& peers, CallChecker& calls, WaitLoop& wait, Collectives& collectives,
+                 TopologyUpdater& topology)
     : settings_(options.exchange),
       options_(options),
       schedule_(schedule),
       world_(world),
       layout_(layout),
       position_(position),
+      messenger_(messenger),
       data_(data),
       peers_(peers),
       calls_(calls),
       wait_(wait),
       collectives_(collectives),
-      topology_(topology) {}
+      topology_(topology) {
+  peers_.set_listener([this] { return tuner_ ? tuner_->poll() : Result<>(); });
+}
+
+Planner::~Planner() = default;
 
 double Planner::model_size() const {
   return static_cast<double>(std::max(options_.model_size, layout_.size())) * world_.size_multiplier;
@@ -94,6 +113,7 @@ Result<> Planner::connected() {
   if (!options_.former_run || roster.started || options_.former_plan.empty()) return {};
   GOSSAMER_TRY_ASSIGN(ExchangePlan plan, decode_plan(options_.former_plan));
   forget_unfinished_timing(plan);
+  restart_ramp(plan);
   restart_timer();
   const auto guard = data_.lock();
   return apply(std::move(plan));
@@ -148,6 +168,8 @@ Result<std::string> Planner::propose() {
   std::vector<ProbedLink> links;
   GOSSAMER_TRY_ASSIGN(const auto partners, first_probe_partners(peers_.rank(), peers_.size()));
   GOSSAMER_TRY(probe(partners, links));
+  std::set<PeerId> senders;
+  for (const ProbedLink& link : links) senders.insert(link.from);
   ExchangePlan plan;
   GOSSAMER_TRY_ASSIGN(plan.measured.network, costs_of(links, /*reorders=*/false));
   if (plan.has_links()) {
@@ -161,17 +183,21 @@ Result<std::string> Planner::propose() {
   GOSSAMER_TRY(wait_.for_delivery());
   data_.reset_traffic();  // statistics cover only the traffic of training
 
+  plan.measured.continues = !loop_.shares_rule && schedule_.mode == Synchronization::sync;
+  // Only the links that all peers have gathered give them the same answer.
+  plan.measured.lacks_peers = peers_.is_elastic() && senders.size() < peers_.size();
   plan.choices = resolve(settings_, plan.measured);
   return encode_plan(plan);
 }
 
 Result<> Planner::adopt(std::string_view proposal) {
   GOSSAMER_TRY_ASSIGN(ExchangePlan plan, decode_plan(proposal));
-  if (plan.empty()) return {};
+  if (plan.empty() && plan_.empty()) return {};
   const auto turn = peers_.exclude_background();
   const CallChecker::Scope call(calls_, kPlanningCall);
+  const bool rebuilds = needs_new_mixers(plan.choices);
   GOSSAMER_TRY(install(std::move(plan)));
-  if (plan_.choices.order.empty()) return {};
+  if (!rebuilds) return {};
   const auto guard = data_.lock();
   data_.start_mixers();
   return data_.stream().finish();
@@ -189,7 +215,7 @@ Result<> Planner::install(ExchangePlan plan) {
 }
 
 bool Planner::needs_new_mixers(const PlanChoices& choices) const {
-  return choices.order != plan_.choices.order ||
+  return choices.order != plan_.choices.order || choices.max_fragments != plan_.choices.max_fragments ||
          (settings_.open.fragments && choices.fragments != plan_.choices.fragments);
 }
 
@@ -216,8 +242,86 @@ Result<> Planner::apply(ExchangePlan plan) {
     schedule->exact_steps = planned.synchronization.exact_steps;
     schedule->fragments = planned.synchronization.fragments;
   }
+  if (plan_.choices.max_fragments) {
+    if (!history_) history_ = std::make_shared<FragmentHistory>();
+    if (!tuner_) {
+      const bool is_joining = peers_.roster().started && !position_.has_started();
+      tuner_ = std::make_unique<FragmentTuner>(exchange, *world_.clock, messenger_, data_, peers_, wait_,
+                                               is_joining);
+    }
+    // An elastic run starts without changes, and the donor of a joining peer may know one that gets lost.
+    if (!peers_.is_elastic()) tuner_->agreement().restore(plan_.changes);
+    use_fragments();
+  } else {
+    history_.reset();
+    tuner_.reset();
+  }
+  exchange.fragment_history = history_;
   if (rebuilds) return data_.rebuild_mixers();
   return {};
+}
+
+// Passes the plan's changes on to the engine and the update rule. Requires the engine's lock.
+void Planner::use_fragments() {
+  *history_ = {plan_.choices.fragments, *plan_.choices.max_fragments, plan_.changes};
+  schedule_.fragments = plan_.changes.empty() ? plan_.choices.fragments : plan_.changes.back().count;
+  options_.exchange.synchronization.fragments = schedule_.fragments;
+}
+
+// A job that resumes on one host keeps the saved number, so that its result does not depend on timing.
+bool Planner::keeps_measuring() const {
+  return tuner_ && schedule_.local_steps == 1 &&
+         (world_.may_have_slow_links || has_peer_on_other_host(peers_.roster()));
+}
+
+void Planner::end_computation(void* stream) {
+  constexpr std::chrono::microseconds kPollInterval(100);
+  if (data_.stream().kind() == MemoryKind::host || !keeps_measuring() || !tuner_->times_step()) return;
+  while (static_cast<DeviceStream&>(data_.stream()).is_busy(stream))
+    std::this_thread::sleep_for(kPollInterval);
+}
+
+Result<> Planner::end_gossip_step(const Stability& stability) {
+  if (keeps_measuring()) {
+    double latency = plan_.measured.network.exchange.latency;
+    if (!plan_.has_links()) latency = data_.traits().hops * seconds(peers_.roster().round_trip) / 2;
+    // Fragments would end the remedies of an unstable run.
+    const bool is_stable = stability.remedy() == Stabilizer::Remedy::none;
+    tuner_->end_step(latency, is_stable ? stability.monitor().relative_distance() : HUGE_VAL);
+  }
+  return prepare_round();
+}
+
+Result<> Planner::prepare_round() {
+  if (!tuner_) return {};
+  const Round round = data_.lock()->next_round();
+  GOSSAMER_TRY(tuner_->await_decision(round));
+  // Later changes have not reached all members yet, so they do not belong in a checkpoint.
+  const std::vector<FragmentChange>& agreed = tuner_->agreement().changes();
+  const std::span due(agreed.begin(), std::ranges::upper_bound(agreed, round, {}, &FragmentChange::round));
+  if (std::ranges::equal(due, plan_.changes)) return {};
+  for (const FragmentChange& change : due)
+    if (change.count > history_->limit)
+      return fail(Errc::corrupt, "a peer has chosen more fragments than the plan allows");
+  {
+    const auto guard = data_.lock();
+    plan_.changes.assign(due.begin(), due.end());
+    use_fragments();
+  }
+  if (options_.log && !due.empty() && due.back().round == round)
+    options_.log->info("step {}: the number of fragments is now {}, because {}", position_.job_step(),
+                       due.back().count, explain_change(due.back()));
+  return {};
+}
+
+Result<bool> Planner::keep_whole_exchanges() {
+  if (has_gossip_fragments(options_.exchange)) return false;
+  if (!tuner_) return true;
+  const auto turn = peers_.exclude_background();
+  GOSSAMER_TRY(tuner_->await_decision(std::numeric_limits<Round>::max()));
+  if (tuner_->agreement().changes() != plan_.changes) return false;
+  tuner_->agreement().refuse_changes();
+  return true;
 }
 
 FragmentSchedule Planner::fragments() const { return fragment_schedule(options_.exchange); }
@@ -226,7 +330,10 @@ FragmentSchedule Planner::fragments() const { return fragment_schedule(options_.
 PlanChoices Planner::final_choices() const {
   PlanChoices choices = resolve(settings_, plan_.measured);
   if (!topology_.saved().empty()) choices.order = plan_.choices.order;
-  if (schedule_.local_steps > 1) choices.fragments = 1;
+  if (schedule_.local_steps > 1) {
+    choices.fragments = 1;
+    choices.max_fragments.reset();
+  }
   return choices;
 }
 
@@ -350,6 +457,15 @@ Result<> Planner::restore(Reader& from) {
 
   forget_unfinished_timing(plan);
   plan.measured.network = plan_.measured.network;
+  plan.measured.continues = plan_.measured.continues;
+  plan.measured.lacks_peers = plan_.measured.lacks_peers;
+  const bool can_follow =
+      settings_.open.fragments && !loop_.shares_rule && schedule_.mode == Synchronization::sync;
+  if (peers_.is_elastic() || !can_follow) restart_ramp(plan);
+  if (!can_follow) plan.choices.max_fragments.reset();
+  // No saved state of an elastic run depends on the chunks.
+  if (peers_.is_elastic() && plan_.choices.max_fragments)
+    plan.choices.max_fragments = std::max(*plan_.choices.max_fragments, plan.choices.fragments);
   // The saved state belongs to the edges of the saved order. That order therefore also stays if the config
   // names the default graph, as a resolved config does. An elastic run saves no such state, and its machines
   // may have other ranks now.
@@ -362,11 +478,12 @@ Result<> Planner::restore(Reader& from) {
   return install(std::move(plan));
 }
 
-Result<> Planner::order_anew() {
-  if (!plan_.has_links() || position_.mixers_used || peers_.roster().started) return {};
+Result<> Planner::start_anew() {
+  if (plan_.empty() || position_.mixers_used || peers_.roster().started) return {};
   ExchangePlan plan = plan_;
-  plan.choices.order = final_choices().order;
-  if (!needs_new_mixers(plan.choices)) return {};
+  if (plan_.has_links()) plan.choices.order = final_choices().order;
+  restart_ramp(plan);
+  if (!needs_new_mixers(plan.choices) && plan_.changes.empty()) return {};
   return adopt(encode_plan(plan));
 }
 

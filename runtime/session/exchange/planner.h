@@ -5,6 +5,8 @@
 // - Before the first step, a provisional order of the peers.
 // - Before the first transfer of each timed step, the length and the type of the exact start.
 // - When the exact start ends, the order and the fragments, which need new mixers.
+// - At later rounds on which the members agree, other numbers of fragments (fragment_tuner.h). That requires
+//   synchronous rounds, and one process per peer.
 //
 // The sessions of a node must have the same plan too, so the Worker passes values between its processes:
 //
@@ -36,7 +38,10 @@ namespace gossamer {
 class CallChecker;
 class Collectives;
 class DataPlane;
+class FragmentTuner;
+class Messenger;
 class PeerTracker;
+class Stability;
 class TopologyUpdater;
 class WaitLoop;
 struct SessionWorld;
@@ -47,14 +52,18 @@ struct PlannedLoop {
   std::function<Result<double>(double)> share_time;
   // Returns the session's vector of the model. If this is null, gossip begins only between steps.
   std::function<Vector()> model;
+  // Whether other processes apply the same update rule, so that this one must not change it alone.
+  bool shares_rule = false;
 };
 
 class Planner {
  public:
   // The references must outlive this object. It writes its choices to `options` and `schedule`.
   Planner(SessionOptions& options, SynchronizationOptions& schedule, const SessionWorld& world,
-          const Layout& layout, const SessionPosition& position, DataPlane& data, PeerTracker& peers,
-          CallChecker& calls, WaitLoop& wait, Collectives& collectives, TopologyUpdater& topology);
+          const Layout& layout, const SessionPosition& position, Messenger& messenger, DataPlane& data,
+          PeerTracker& peers, CallChecker& calls, WaitLoop& wait, Collectives& collectives,
+          TopologyUpdater& topology);
+  ~Planner();
   Planner(const Planner&) = delete;
   Planner& operator=(const Planner&) = delete;
 
@@ -90,8 +99,8 @@ class Planner {
   // then load or reset the algorithm state. Errors: corrupt.
   Result<> restore(Reader& from);
   // Collective, after restore(), if no saved state is going to be loaded. Orders the peers for their new
-  // links.
-  Result<> order_anew();
+  // links, and begins a new ramp to the last number of fragments.
+  Result<> start_anew();
 
   // For the session and its components only.
 
@@ -116,6 +125,17 @@ class Planner {
   // Errors: evicted if the members may have changed their plan between that state and this peer's admission
   // at `step`. The peer must then join again.
   Result<> admitted(std::uint64_t step);
+  // Call before a step waits for its exchange, with the stream of the caller's vector. If the step is being
+  // timed, waits for that stream, so that a GPU's computation does not count as time on the network.
+  void end_computation(void* stream);
+  // Call after the round of a step has begun. Includes prepare_round().
+  Result<> end_gossip_step(const Stability& stability);
+  // Installs the fragments of the next round. Call it before anything depends on them. It waits only if the
+  // members are still agreeing on a change, or if this peer has just joined.
+  Result<> prepare_round();
+  // Keeps the number of fragments at 1 for good, and returns true, unless the run has chosen more. Peers that
+  // call this at the same step get the same result.
+  Result<bool> keep_whole_exchanges();
 
  private:
   double model_size() const;
@@ -130,6 +150,8 @@ class Planner {
   bool needs_new_mixers(const PlanChoices& choices) const;
   bool is_pending_at(std::uint64_t step) const;
   void restart_timer();
+  void use_fragments();
+  bool keeps_measuring() const;
 
   const ExchangeOptions settings_;  // without the choices
   SessionOptions& options_;
@@ -137,6 +159,7 @@ class Planner {
   const SessionWorld& world_;
   const Layout& layout_;
   const SessionPosition& position_;
+  Messenger& messenger_;
   DataPlane& data_;
   PeerTracker& peers_;
   CallChecker& calls_;
@@ -146,6 +169,9 @@ class Planner {
   PlannedLoop loop_;
 
   ExchangePlan plan_;
+  // These exist if the fragments follow the run. The engine and the mixers read the history.
+  std::shared_ptr<FragmentHistory> history_;
+  std::unique_ptr<FragmentTuner> tuner_;
   std::shared_ptr<const Topology> graph_;
   bool spans_hosts_ = false;         // at the rendezvous
   std::uint64_t received_step_ = 0;  // see receive()

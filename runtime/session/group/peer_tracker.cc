@@ -157,6 +157,7 @@ void PeerTracker::run_background() {
     if (listens && (world_.control->has_events() || data_.transport().has_outages())) poll_in_background();
     if (!elastic_) fetch_in_background();
     for (const auto& handler : handlers_) handler();
+    if (listener_ && !background_error_) (void)listener_().has_value();
   }
 }
 
@@ -279,6 +280,7 @@ Result<> PeerTracker::poll(bool between_steps) {
   if (status && engine->transfers().has_detached()) status = engine.progress();
   engine.unlock();
   for (const Event& event : with_consequences(std::exchange(events_, {}))) notify(event);
+  if (status && listener_) return listener_();
   return status;
 }
 

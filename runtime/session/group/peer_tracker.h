@@ -49,6 +49,9 @@ class PeerTracker {
   void start_background();
   void stop_background();
   void add_background_handler(std::function<void()> handler) { handlers_.push_back(std::move(handler)); }
+  // `listener` runs on either thread whenever messages or views may have arrived, without the engine's lock.
+  // Only poll() returns its errors, so it must repeat them.
+  void set_listener(std::function<Result<>()> listener) { listener_ = std::move(listener); }
   // In an elastic run, all methods require this lock, except poll(), rank(), size(), is_elastic() and
   // known(). It is recursive.
   [[nodiscard]] std::unique_lock<std::recursive_mutex> exclude_background() const;
@@ -174,6 +177,7 @@ class PeerTracker {
   bool is_ahead_ = false;
   std::optional<Error> background_error_;        // returned by the next poll()
   std::vector<std::function<void()>> handlers_;  // of the background thread
+  std::function<Result<>()> listener_;
   int stop_fd_ = -1;
   std::thread background_;
 };

@@ -78,7 +78,7 @@ def test_logged_settings_reproduce_the_run(network, peers, fragments, capfd):
     planned = run(network, peers)
     table = logged_plan(capfd)
     assert re.search(r"from peer \d \(.+?\) to peer \d \(.+?\)", table), table
-    assert planned["exact_steps"] == [1] * peers
+    assert planned["exact_steps"] == [0] * peers
     assert planned["bytes"][1] < 1.2 * min(planned["bytes"])
     assert re.search("expected step +1 s +with 1 s of computation", table), table
     assert re.search(f"fragments +{fragments} ", table), table
@@ -152,7 +152,7 @@ def test_faster_link_never_makes_a_job_much_slower(algorithm, topology):
 def test_tuned_presets_get_a_plan(algorithm, fragments):
     tuned = {"algorithm": algorithm, "preset": "tuned", "steps": 24}
     planned = run(SLOW, exact_steps="auto", synchronization={"fragments": "auto"}, **tuned)
-    by_hand = run(FAST, exact_steps=1, exact_dtype="bf16", synchronization={"fragments": fragments}, **tuned)
+    by_hand = run(FAST, exact_steps=0, synchronization={"fragments": fragments}, **tuned)
     assert planned["weights"] == by_hand["weights"]
 
 
@@ -200,7 +200,7 @@ def test_peer_may_drop_out_of_a_timed_step(algorithm, action, step, membership):
 
     [(mean, plan)] = set(gossamer.simulate(train, 3, network=SLOW_HUB).values)
     assert 0.3 < mean < 0.7
-    assert re.search("exact_steps +[12] ", plan), plan
+    assert re.search("exact_steps +[012] ", plan), plan
 
 
 @pytest.mark.parametrize("membership", ["fixed", "elastic"])
@@ -231,12 +231,12 @@ def test_tuned_preset_keeps_its_plan_through_a_return_and_a_resume(algorithm, cr
     faults = {"crashes": [{"peer": 2, "at": crash_at, "restart_after": "2 s"}]}
     first = gossamer.simulate(lambda: train(500), 3, network=SLOW, faults=faults).values
     [choices] = {*first, *gossamer.simulate(lambda: train(520), 3, network=FAST).values}
-    assert re.search("exact_steps: 1,.*fragments: (8|16)", choices)
+    assert re.search("exact_steps: [01],.*fragments: (8|16)", choices)
 
 
 @pytest.mark.parametrize("sizes", [[16], [16, 10_000]])
-@pytest.mark.parametrize("network", [SLOW, FAST], ids=["bf16", "fp32"])
-def test_exact_start_does_not_round_buffers(network, sizes):
+@pytest.mark.parametrize("network, dtype", [(SLOW, "bf16"), (FAST, "fp32")], ids=["bf16", "fp32"])
+def test_exact_start_does_not_round_buffers(network, dtype, sizes):
     expected = [torch.randn(size) for size in sizes] + [torch.arange(-999, 999, 37), torch.randn(9) > 0]
 
     def train():
@@ -244,7 +244,7 @@ def test_exact_start_does_not_round_buffers(network, sizes):
         for index, buffer in enumerate(expected):
             model.register_buffer(f"buffer{index}", buffer.clone(), persistent=False)
         optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-        with gossamer.join(model, optimizer, out=None) as gossip:
+        with gossamer.join(model, optimizer, out=None, exact_steps=4, exact_dtype=dtype) as gossip:
             if gossip.rank > 0:
                 for buffer in model.buffers():
                     buffer.zero_()
@@ -311,8 +311,9 @@ def test_default_values_override_the_plan_of_a_checkpoint():
 @pytest.mark.parametrize("crash_at", ["1 s", "30 s", "140 s"], ids=["probes", "exact start", "gossip"])
 def test_returning_peer_gets_the_plan(crash_at):
     faults = {"crashes": [{"peer": 2, "at": crash_at, "restart_after": "2 s"}]}
-    result = run(SLOW, 4, steps=200, faults=faults, membership={"mode": "elastic"})
-    assert result["exact_steps"][0] == 1
+    exact_steps = 1 if crash_at == "30 s" else "auto"
+    result = run(SLOW, 4, steps=200, faults=faults, membership="elastic", exact_steps=exact_steps)
+    assert result["exact_steps"][0] == (exact_steps == 1)
     assert len(set(result["weights"])) == 1
     assert result["bytes"] == pytest.approx([result["bytes"][0]] * 4, rel=0.2)
 

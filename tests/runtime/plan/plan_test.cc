@@ -111,6 +111,16 @@ TEST(RunPlan, ChangesNothingWithoutNeedOrPermission) {
   EXPECT_EQ(resolve(fixed, measured), PlanChoices{});
 }
 
+TEST(RunPlan, RunThatKeepsMeasuringNeedsNoExactStep) {
+  const RunConfig run = script().value();
+  Measurements measured = measure(run, std::vector(4, 5e6), 124e6, {1});
+  measured.steps.resize(1);
+  measured.continues = true;
+  EXPECT_EQ(resolve(run, measured), (PlanChoices{.exact_steps = 0, .fragments = 8, .max_fragments = 16}));
+  measured.steps[0].seconds = 1000;
+  EXPECT_EQ(resolve(run, measured), PlanChoices{});
+}
+
 TEST(RunPlan, TakesOnlyTheExactStepsThatTimeTheComputation) {
   const auto choices = [](const std::string& yaml, const std::vector<double>& times) {
     const RunConfig run = script(yaml).value();

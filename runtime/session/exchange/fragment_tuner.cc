@@ -1,0 +1,152 @@
+#include "runtime/session/exchange/fragment_tuner.h"
+
+#include <algorithm>
+#include <cmath>
+
+#include "base/message.h"
+#include "runtime/config/composition.h"
+#include "runtime/session/exchange/exchange.pb.h"
+#include "topologies/family.h"
+
+namespace gossamer {
+namespace {
+
+constexpr std::string_view kBlockReportTopic = "step-times";
+
+std::string encode_block_report(Round round, const BlockReport& report) {
+  wire::BlockTimes message;
+  message.set_round(round);
+  for (std::size_t i = 0; i < BlockReport::kSteps; ++i) {
+    message.add_computing(report.computing[i]);
+    message.add_waiting(report.waiting[i]);
+    message.add_sending(report.sending[i]);
+  }
+  message.set_latency(report.latency);
+  message.set_distance(report.distance);
+  return message.SerializeAsString();
+}
+
+std::optional<BlockReport> read_block_report(const wire::BlockTimes& message) {
+  const auto is_time = [](double value) { return std::isfinite(value) && value >= 0; };
+  const auto read = [&](const auto& from, BlockReport::Times& to) {
+    if (std::cmp_not_equal(from.size(), to.size())) return false;
+    std::copy(from.begin(), from.end(), to.begin());
+    return std::ranges::all_of(to, is_time);
+  };
+  BlockReport report{.latency = message.latency(), .distance = message.distance()};
+  const bool has_times = read(message.computing(), report.computing) &&
+                         read(message.waiting(), report.waiting) && read(message.sending(), report.sending);
+  if (!has_times || !is_time(report.latency) || !(report.distance >= 0)) return std::nullopt;
+  return report;
+}
+
+}  // namespace
+
+FragmentTuner::FragmentTuner(const ExchangeOptions& options, const Clock& clock, Messenger& messenger,
+                             DataPlane& data, PeerTracker& peers, WaitLoop& wait, bool is_joining)
+    : options_(options),
+      clock_(clock),
+      messenger_(messenger),
+      data_(data),
+      peers_(peers),
+      wait_(wait),
+      agreement_(peers.is_elastic(), is_joining),
+      policy_(options) {}
+
+bool FragmentTuner::times_step() const { return counters_.has_value(); }
+
+// The first step of a block may still wait for a round of the previous one, so it only starts the clock. The
+// steps after the timed ones leave time for an agreement.
+void FragmentTuner::end_step(double latency, double distance) {
+  LockedEngine engine = data_.lock();
+  const Round round = engine->next_round() - 1;
+  const Round place = round % FragmentSchedule::kRoundsPerDoubling;
+  if (place > BlockReport::kSteps) counters_.reset();
+  if (place > 0 && !counters_) return;
+  const Counters after{clock_.now(), wait_.completed_waits(), data_.transport().sending_times()};
+  const std::optional<Counters> before = std::exchange(counters_, after);
+  if (place == 0) return;
+
+  const Duration waited = after.waited - before->waited;
+  own_.waiting[place - 1] = seconds(waited);
+  own_.computing[place - 1] = std::max(seconds(after.now - before->now - waited), 0.);
+  own_.sending[place - 1] = sending_seconds(*before, after);
+  if (place == BlockReport::kSteps / 2) halfway_distance_ = distance;
+  if (place < BlockReport::kSteps) return;
+
+  counters_.reset();
+  own_.latency = latency;
+  // A change takes effect only half a block later, by when a growing distance is much larger.
+  if (halfway_distance_ > 0 && distance > halfway_distance_) {
+    constexpr double kLargestGrowth = 2;  // more is a jump, which does not continue
+    const double growth = std::min(distance / halfway_distance_, kLargestGrowth);
+    distance *= growth * growth;
+  }
+  own_.distance = std::isnan(distance) ? HUGE_VAL : distance;
+  messenger_.send(engine->view().aggregator, kBlockReportTopic, encode_block_report(round, own_));
+}
+
+// The neighbours of one hop receive at the same time, whereas the hops follow each other.
+double FragmentTuner::sending_seconds(const Counters& before, const Counters& after) const {
+  double longest = 0;
+  double total = 0;
+  for (const auto& [peer, time] : after.sending) {
+    const auto earlier = before.sending.find(peer);
+    const double added = seconds(earlier == before.sending.end() ? time : time - earlier->second);
+    longest = std::max(longest, added);
+    total += added;
+  }
+  const Topology& graph = data_.topology();
+  if (graph.name() == kFunctionFamily) return std::max(longest, total);
+  const std::size_t neighbours = std::max<std::size_t>(graph.at(0, peers_.rank()).out.size(), 1);
+  return std::max(longest, total / static_cast<double>(neighbours));
+}
+
+Result<> FragmentTuner::poll() {
+  if (status_) status_ = handle_messages();
+  return status_;
+}
+
+Result<> FragmentTuner::handle_messages() {
+  const LockedEngine engine = data_.lock();
+  if (peers_.is_elastic() && !(peers_.elastic() && peers_.elastic()->member())) return {};
+  // This must be the engine's view, because that discards what a failed peer has sent under a lost commit.
+  const View& view = engine->view();
+  agreement_.advance(view, engine->next_round());
+  for (const auto& [peer, bytes] : messenger_.take(FragmentAgreement::kTopic))
+    GOSSAMER_TRY(agreement_.receive(peer, bytes));
+  for (const auto& [peer, bytes] : messenger_.take(kBlockReportTopic))
+    GOSSAMER_TRY(receive_report(peer, bytes, view));
+  for (auto& [peer, bytes] : agreement_.take_messages())
+    messenger_.send(peer, FragmentAgreement::kTopic, std::move(bytes));
+  return {};
+}
+
+Result<> FragmentTuner::receive_report(PeerId from, std::string_view bytes, const View& view) {
+  const auto message = parse_message<wire::BlockTimes>(bytes);
+  if (!message) return malformed_topic(from, kBlockReportTopic);
+  const std::optional<BlockReport> report = read_block_report(*message);
+  if (!report) return malformed_topic(from, kBlockReportTopic);
+  const Round round = message->round();
+  reports_[from] = {round, *report};
+
+  std::vector<BlockReport> all;
+  for (const auto& [peer, latest] : reports_)
+    if (view.has(peer) && latest.first == round) all.push_back(latest.second);
+  if (all.size() < view.members() || view.aggregator != peers_.rank()) return {};
+  reports_.clear();
+  // A lone member exchanges nothing, and a change that is still to come makes these times obsolete.
+  const std::vector<FragmentChange>& changes = agreement_.changes();
+  if (all.size() == 1 || (!changes.empty() && changes.back().round > round)) return {};
+  if (const auto change = policy_.decide(fragment_schedule(options_), round, all))
+    agreement_.propose(*change);
+  return {};
+}
+
+Result<> FragmentTuner::await_decision(Round round) {
+  GOSSAMER_TRY(poll());
+  if (agreement_.is_decided(round)) return {};
+  return wait_.for_control([&] { return agreement_.is_decided(round); });
+}
+
+}  // namespace gossamer

@@ -1,0 +1,67 @@
+// The part of the Planner that keeps measuring after the exact start.
+//
+// Each peer times a few steps of every block of rounds, and reports them to the aggregator. That peer asks
+// its FragmentPolicy, and proposes any change through the FragmentAgreement. Nobody waits for a report: if
+// one is missing, as that of a peer which has finished, the block changes nothing.
+//
+// All methods require PeerTracker::exclude_background(), and take the engine's lock themselves.
+#pragma once
+
+#include <map>
+#include <utility>
+
+#include "runtime/plan/fragment_policy.h"
+#include "runtime/session/exchange/fragment_agreement.h"
+#include "runtime/session/group/wait_loop.h"
+
+namespace gossamer {
+
+class FragmentTuner {
+ public:
+  // The references must outlive this object. `options` are those in force. See FragmentAgreement for
+  // `is_joining`.
+  FragmentTuner(const ExchangeOptions& options, const Clock& clock, Messenger& messenger, DataPlane& data,
+                PeerTracker& peers, WaitLoop& wait, bool is_joining);
+
+  // Whether the current step is one of those that are timed.
+  bool times_step() const;
+  // Call after the round of each step has begun. See BlockReport; `distance` is the current one.
+  void end_step(double latency, double distance);
+  // Handles the messages that have arrived. Errors: corrupt, which all later calls repeat.
+  Result<> poll();
+  // Blocks until agreement().is_decided(round), which it nearly always is. Errors: those of the WaitLoop.
+  Result<> await_decision(Round round);
+
+  FragmentAgreement& agreement() { return agreement_; }
+
+ private:
+  // Running totals at the end of a step.
+  struct Counters {
+    Time now = {};
+    Duration waited = {};
+    std::map<PeerId, Duration> sending = {};
+  };
+
+  double sending_seconds(const Counters& before, const Counters& after) const;
+  Result<> handle_messages();
+  Result<> receive_report(PeerId from, std::string_view bytes, const View& view);
+
+  const ExchangeOptions& options_;
+  const Clock& clock_;
+  Messenger& messenger_;
+  DataPlane& data_;
+  PeerTracker& peers_;
+  WaitLoop& wait_;
+  FragmentAgreement agreement_;
+  Result<> status_;
+
+  std::optional<Counters> counters_;  // set if this peer has seen all timed steps of the block so far
+  BlockReport own_;
+  double halfway_distance_ = 0;  // after half of the timed steps
+
+  // Used on the aggregator.
+  FragmentPolicy policy_;
+  std::map<PeerId, std::pair<Round, BlockReport>> reports_;  // the latest of each peer
+};
+
+}  // namespace gossamer

@@ -463,6 +463,7 @@ Result<> BucketEngine::close_round(const OpenRound& round) {
   const Arrival* const unused = inbox_.first_from_round(round.info.round);
   if (unused && unused->header.round == round.info.round) return unexpected_payload(*unused);
   ++stats_.rounds;
+  stats_.round_time += clock_.now() - round.opened;
   last_round_bytes_ = round.mixed_bytes();
   if (async_) async_->round_closed(round);
   snapshots_.round_closed();

@@ -62,7 +62,10 @@ class ChunkedMixer final : public Mixer {
   }
 
  private:
+  // Each chunk counts its own turns. Asynchronous peers may have different numbers of fragments, and a reply
+  // must get the number of its request, so their rounds stay as they are.
   RoundInfo renumbered(RoundInfo info) const {
+    if (traits().asynchronous) return info;
     info.round = fragments_.sweep_of(info.round);
     return info;
   }

@@ -328,6 +328,7 @@ EngineStats Engine::stats() const {
   for (std::size_t bucket = 1; bucket < engines_.size(); ++bucket) {
     const EngineStats& one = engines_[bucket]->stats();
     all.rounds = std::min(all.rounds, one.rounds);
+    all.round_time = std::max(all.round_time, one.round_time);
     all.cut_short = std::max(all.cut_short, one.cut_short);
     all.skipped = std::max(all.skipped, one.skipped);
     all.dropped += one.dropped;
@@ -342,6 +343,7 @@ EngineStats Engine::stats() const {
   all.correction_norm = std::sqrt(square);
   if (all.rounds == 0 && before_.rounds > 0) all.correction_norm = before_.correction_norm;
   all.rounds += before_.rounds;
+  all.round_time += before_.round_time;
   all.cut_short += before_.cut_short;
   all.skipped += before_.skipped;
   all.dropped += before_.dropped;

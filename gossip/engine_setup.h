@@ -58,6 +58,7 @@ struct EngineSetup {
 
 struct EngineStats {
   Round rounds = 0;                 // closed by every bucket
+  Duration round_time{};            // for which they were open, in total
   Round cut_short = 0;              // rounds during which a neighbour left
   Round skipped = 0;                // asynchronous exchanges skipped because the previous one was open
   std::uint64_t dropped = 0;        // payloads that arrived after their round had closed

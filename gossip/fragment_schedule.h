@@ -17,7 +17,7 @@ namespace gossamer {
 // Sets the number of fragments from a given round on. It also ends the ramp of a gradual schedule.
 struct FragmentChange {
   // The values are part of the protocol.
-  enum class Cause : std::uint8_t { waiting = 0, spare_time = 1, distance = 2 };
+  enum class Cause : std::uint8_t { waiting = 0, spare_time = 1, distance = 2, replay = 3 };
 
   Round round = 0;          // the first of a block
   std::uint32_t count = 1;  // a power of two

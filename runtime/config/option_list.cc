@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <bit>
 #include <set>
 
 #include "base/check.h"
@@ -77,6 +78,40 @@ OptionValue planned_or(const OptionValue& given, const bool& is_open) {
             if (!value.is_scalar() || value.text() != "auto") given.set(value, paths);
           },
           [given, &is_open] { return is_open ? std::string("auto") : given.text(); }};
+}
+
+// Reads a list of [round, count], as the table of a plan prints it.
+std::vector<ReplayedFragments> read_fragment_history(const YamlValue& list) {
+  constexpr Round kBlock = FragmentSchedule::kRoundsPerDoubling;
+  std::vector<ReplayedFragments> history;
+  for (const YamlValue& item : list.items()) {
+    if (!item.is_list() || item.items().size() != 2) {
+      item.fail("expected a pair of a gossip step and a number of fragments, as in [[0, 2], [64, 8]]");
+      return {};
+    }
+    const std::vector<YamlValue> pair = item.items();
+    const Round round = pair[0].count({.min = 0, .max = kStepsMax});
+    const std::uint64_t count = pair[1].count({.min = 1, .max = FragmentSchedule::kMaxGradualCount});
+    const bool is_in_order = history.empty() ? round == 0 : round > history.back().round;
+    if (!is_in_order || round % kBlock != 0)
+      pair[0].fail(fmt::format("the steps must be increasing multiples of {}, beginning with 0", kBlock));
+    if (!std::has_single_bit(count)) pair[1].fail("the number of fragments must be a power of two");
+    history.push_back({round, static_cast<std::uint32_t>(count)});
+  }
+  if (history.empty()) list.fail("is empty; expected a number, or a list such as [[0, 2], [64, 8]]");
+  return history;
+}
+
+// Adds the list that replays the fragments of an earlier run. The loader rejects it in a run without a plan.
+OptionValue or_fragment_history(const OptionValue& given, ExchangeOptions& run) {
+  return {given.type + ", or a list",
+          [given, &run](const YamlValue& value, const Paths& paths) {
+            if (value.is_list())
+              run.replayed_fragments = read_fragment_history(value);
+            else
+              given.set(value, paths);
+          },
+          [given, &run] { return run.replays_fragments() ? to_yaml(run.replayed_fragments) : given.text(); }};
 }
 
 void add_run(RunConfig& run, Options& options) {
@@ -264,10 +299,11 @@ void add_exchange(RunConfig& run, Options& options) {
               "optimizer steps per gossip round; larger values reduce traffic and increase drift");
   options.add(
       "synchronization.fragments",
-      planned_or(count(synchronization.fragments, kUpToMillion), run.open.fragments),
+      or_fragment_history(planned_or(count(synchronization.fragments, kUpToMillion), run.open.fragments),
+                          run),
       "split the model into this many [parts](update-rule.md#fragments), which take turns. The default or a "
-      "tuned preset "
-      "exchanges one of 2, 4, 8 or 16 per step, and DiLoCo one every `local_steps` / `fragments` steps",
+      "tuned preset exchanges one of 2, 4, 8 or 16 per step, and DiLoCo one every `local_steps` / "
+      "`fragments` steps. A list [replays](slow-links.md#reproducibility) the choices of an earlier run",
       {when_algorithm([](const Algorithm& each) { return each.own_outer_optimizer || each.tuned; }),
        {{"preset"}, "with DiLoCo, one-bit gossip or `preset: tuned`", [&run] {
           return run.tuned || run.algorithm == kDefaultAlgorithm ||

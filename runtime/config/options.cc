@@ -40,6 +40,15 @@ std::uint64_t SynchronizationOptions::step_of(std::uint64_t exchange) const {
   return step + cycles_begun * steps_without_exchange;
 }
 
+std::string to_yaml(const std::vector<ReplayedFragments>& history) {
+  std::string entries;
+  for (const ReplayedFragments& entry : history) {
+    if (!entries.empty()) entries += ", ";
+    entries += "[" + std::to_string(entry.round) + ", " + std::to_string(entry.count) + "]";
+  }
+  return "[" + entries + "]";
+}
+
 std::string_view name(Synchronization mode) { return enum_name(mode, {"sync", "stale", "async"}); }
 std::string_view name(Overlap overlap) {
   return enum_name(overlap, {"none", "delayed", "layerwise", "backward"});

@@ -9,6 +9,7 @@
 #include <optional>
 #include <string>
 #include <string_view>
+#include <vector>
 
 #include "base/clock.h"
 #include "gossip/algorithm_option.h"
@@ -156,6 +157,12 @@ struct OpenChoices {
   bool peer_order = false;
 };
 
+// An entry of the list in synchronization.fragments: their number from a given round on.
+struct ReplayedFragments {
+  std::uint64_t round = 0;
+  std::uint32_t count = 1;
+};
+
 struct ExchangeOptions {
   std::string algorithm = "d-psgd";  // see gossip/algorithms.h
   bool tuned = false;                // the other options started from Algorithm::tuned
@@ -186,10 +193,14 @@ struct ExchangeOptions {
   // Only in a simulation: the model for which the trained one stands, and whose buffer plan it follows.
   std::shared_ptr<const Layout> emulated_model;
   OpenChoices open;
+  // If this is not empty, the plan takes its fragments from here instead of from measurements. The first
+  // entry is that of round 0.
+  std::vector<ReplayedFragments> replayed_fragments;
   // Set by a session's planner if the number of fragments may change. synchronization.fragments is then the
   // latest choice.
   std::shared_ptr<const FragmentHistory> fragment_history;
 
+  bool replays_fragments() const { return open.fragments && !replayed_fragments.empty(); }
   // The number of peers that a launcher starts.
   std::size_t initial_peers() const {
     return membership.initial_peers > 0 ? membership.initial_peers : topology.peers;
@@ -197,6 +208,7 @@ struct ExchangeOptions {
 };
 
 // Return the spelling used in config files.
+std::string to_yaml(const std::vector<ReplayedFragments>& history);
 std::string_view name(Synchronization mode);
 std::string_view name(Overlap overlap);
 std::string_view name(MembershipMode mode);

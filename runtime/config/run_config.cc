@@ -154,10 +154,11 @@ class IneffectiveKeys {
     value.fail(message);
   }
 
-  // For a key that is `auto`, although the run chooses it only under `condition`.
-  void reject_auto(const YamlValue& value, std::string_view condition) {
+  // For a value that needs a plan, although the run has one only under `condition`.
+  void reject_planned(const YamlValue& value, std::string_view condition) {
+    const char* const kind = value.is_list() ? "a list" : "auto";
     if (needs_error(value.path()))
-      value.fail(fmt::format("auto applies only {}; set a number, or remove it", condition));
+      value.fail(fmt::format("{} applies only {}; set a number, or remove it", kind, condition));
   }
 
   const std::set<std::string>& dropped() const { return dropped_; }
@@ -410,22 +411,27 @@ void read_other_options(const YamlMap& top, const Paths& paths, const std::vecto
   if (!top.has("overlap") && prefers_backward_overlap(run)) run.overlap = Overlap::backward;
 }
 
+// Whether the plan provides this setting: from its measurements, or from a history that it replays.
+bool is_left_to_plan(const YamlValue& value) {
+  return value.is_list() || (value.is_scalar() && value.text() == "auto");
+}
+
 OpenChoices open_choices_of(const YamlMap& top, const RunConfig& run, bool has_own_graph) {
   if (!run.external_loop || !run.tuned || run.topology.peers == 1) return {};
   const auto is_open = [&top](std::string_view key) {
     const YamlValue value = value_at(top, key);
-    return !value.present() || (value.is_scalar() && value.text() == "auto");
+    return !value.present() || is_left_to_plan(value);
   };
-  const bool times_computation = run.synchronization.exact_steps > 0;
+  const bool can_choose_fragments = run.synchronization.exact_steps > 0 || !run.replayed_fragments.empty();
   return {.measures_links = true,
           .exact_steps = is_open("exact_steps"),
           .exact_dtype = is_open("exact_steps") && !top.has("exact_dtype"),
           .fragments =
-              is_open("synchronization.fragments") && supports_gossip_fragments(run) && times_computation,
+              is_open("synchronization.fragments") && supports_gossip_fragments(run) && can_choose_fragments,
           .peer_order = run.algorithm == kDefaultAlgorithm && !has_own_graph && !run.outer.active()};
 }
 
-// Rejects the value `auto` where no plan would choose one.
+// Rejects the values that need a plan where the run has none.
 void check_automatic_values(const YamlMap& top, const RunConfig& run, IneffectiveKeys& ineffective) {
   if (run.topology.peers == 1) return;  // it may run the script of a larger job
   constexpr std::string_view kOwners[] = {"algorithm",           "preset",
@@ -435,7 +441,7 @@ void check_automatic_values(const YamlMap& top, const RunConfig& run, Ineffectiv
   for (const auto& [key, is_open] : {std::pair("exact_steps", run.open.exact_steps),
                                      std::pair("synchronization.fragments", run.open.fragments)}) {
     const YamlValue value = value_at(top, key);
-    if (is_open || !value.present() || !value.is_scalar() || value.text() != "auto") continue;
+    if (is_open || !value.present() || !is_left_to_plan(value)) continue;
     if (is_superseded(value, kOwners, top)) {
       ineffective.drop(key);
       continue;
@@ -447,7 +453,7 @@ void check_automatic_values(const YamlMap& top, const RunConfig& run, Ineffectiv
       condition = "with algorithm: auto or preset: tuned";
     else if (condition.empty())
       condition = "with an exact start, which times the computation";
-    ineffective.reject_auto(value, condition);
+    ineffective.reject_planned(value, condition);
   }
 }
 

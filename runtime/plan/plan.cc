@@ -47,19 +47,6 @@ bool exact_step_is_expensive(const NetworkCosts& network, std::span<const TimedS
 // The length of an exact start that ends as soon as possible.
 std::uint64_t earliest_end(const TimedStep& step) { return step.earlier_steps + (step.can_gossip ? 0 : 1); }
 
-// Fragments that cannot change once gossip has begun must not rest on an inflated or partial time.
-bool fragments_are_certain(const ExchangeOptions& settings, const Measurements& measured) {
-  constexpr double kSimilarTimes = 1.25;
-  if (!settings.open.fragments || measured.continues) return true;
-  const std::vector<TimedStep>& steps = measured.steps;
-  if (steps.size() < 2) return false;
-  const auto [shorter, longer] = std::minmax(steps.back().seconds, steps[steps.size() - 2].seconds);
-  if (longer <= kSimilarTimes * shorter) return true;
-  const ExchangeTime& exchange = measured.network.exchange;
-  return choose_fragments(settings, exchange, *compute_seconds(measured)) ==
-         choose_fragments(settings, exchange, /*compute=*/0);
-}
-
 bool shortens_exact_start(const ExchangeOptions& settings, const Measurements& measured) {
   return settings.open.exact_steps && !measured.steps.empty() &&
          exact_step_is_expensive(measured.network, measured.steps);
@@ -69,7 +56,9 @@ bool shortens_exact_start(const ExchangeOptions& settings, const Measurements& m
 std::optional<std::uint32_t> choose_max_fragments(const ExchangeOptions& settings,
                                                   const Measurements& measured) {
   constexpr std::uint32_t kPlausibleSlowdown = 4;
-  if (!settings.open.fragments || !measured.continues) return std::nullopt;
+  if (!settings.open.fragments) return std::nullopt;
+  if (settings.replays_fragments())
+    return std::ranges::max(settings.replayed_fragments, {}, &ReplayedFragments::count).count;
   std::uint32_t limit = find_algorithm(settings.algorithm)->tuned->max_planned_fragments;
   if (measured.lacks_peers) return limit;
   Measurements slower = measured;
@@ -112,6 +101,7 @@ Result<ExchangeTime> estimate_round(const ExchangeOptions& settings, const Topol
 
 PlanChoices resolve(const ExchangeOptions& settings, const Measurements& measured) {
   PlanChoices choices{.max_fragments = choose_max_fragments(settings, measured)};
+  if (settings.replays_fragments()) choices.fragments = settings.replayed_fragments.front().count;
   if (!has_slow_link(settings, measured)) return choices;
   choices.order = measured.network.best_order;
   if (measured.steps.empty()) return choices;
@@ -121,9 +111,16 @@ PlanChoices resolve(const ExchangeOptions& settings, const Measurements& measure
   // All exact steps have one type, so only the first time counts.
   if (settings.open.exact_dtype && choices.exact_steps != 0u)
     choices.exact_bf16 = exact_step_is_expensive(measured.network, std::span(measured.steps).first(1));
-  if (settings.open.fragments)
+  if (settings.open.fragments && !settings.replays_fragments())
     choices.fragments = choose_fragments(settings, measured.network.exchange, *compute_seconds(measured));
   return choices;
+}
+
+std::vector<FragmentChange> replayed_changes(const ExchangeOptions& settings) {
+  std::vector<FragmentChange> changes;
+  for (const ReplayedFragments& entry : settings.replayed_fragments)
+    if (entry.round > 0) changes.push_back({entry.round, entry.count, FragmentChange::Cause::replay});
+  return changes;
 }
 
 bool needs_timed_step(const ExchangeOptions& settings, const Measurements& measured) {
@@ -132,7 +129,7 @@ bool needs_timed_step(const ExchangeOptions& settings, const Measurements& measu
   if (steps.empty()) return true;
   const std::size_t exact_steps = steps.size() - (steps.back().can_gossip ? 1 : 0);
   if (exact_steps >= kMaxStepsForTiming) return false;
-  return !shortens_exact_start(settings, measured) || !fragments_are_certain(settings, measured);
+  return !shortens_exact_start(settings, measured);
 }
 
 ExchangeOptions apply_choices(ExchangeOptions settings, const PlanChoices& choices) {

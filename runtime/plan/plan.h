@@ -57,7 +57,6 @@ struct GossipStep {
 struct Measurements {
   NetworkCosts network = {};
   std::vector<TimedStep> steps = {};
-  bool continues = false;    // the run can keep measuring, and change its fragments
   bool lacks_peers = false;  // some may join later, on links that nobody has probed
 };
 
@@ -86,6 +85,9 @@ struct ExchangePlan {
 
 // Returns the best choices for what is known so far.
 PlanChoices resolve(const ExchangeOptions& settings, const Measurements& measured);
+
+// The changes of the fragments that the settings replay.
+std::vector<FragmentChange> replayed_changes(const ExchangeOptions& settings);
 
 // Whether resolve() should see the time of another step. That holds for at most four steps.
 bool needs_timed_step(const ExchangeOptions& settings, const Measurements& measured);

@@ -62,7 +62,7 @@ class PlanRows {
     const SynchronizationOptions& schedule = used_.synchronization;
     std::string text = fmt::format("exact_steps: {}", schedule.exact_steps);
     if (used_.exact_dtype == "bf16" && schedule.exact_steps > 0) text += ", exact_dtype: bf16";
-    text += fmt::format(", synchronization: {{fragments: {}}}", schedule.fragments);
+    text += fmt::format(", synchronization: {{fragments: {}}}", explicit_fragments());
     const std::vector<PeerId>& order = plan_.choices.order;
     if (!settings_.open.peer_order && order.empty()) return text;
     text += ", topology: {family: matchings";
@@ -71,6 +71,15 @@ class PlanRows {
   }
 
  private:
+  std::string explicit_fragments() const {
+    if (settings_.replays_fragments()) return to_yaml(settings_.replayed_fragments);
+    const std::uint32_t first = used_.synchronization.fragments;
+    if (plan_.changes.empty()) return std::to_string(first);
+    std::vector<ReplayedFragments> history = {{.round = 0, .count = first}};
+    for (const FragmentChange& change : plan_.changes) history.push_back({change.round, change.count});
+    return to_yaml(history);
+  }
+
   std::string origin(bool equals_preset) const {
     if (!equals_preset) return kReasonConfigured;
     return settings_.tuned ? "the tuned preset" : "the paper's version";
@@ -103,7 +112,7 @@ class PlanRows {
 
   std::string fragments_reason() const {
     const FragmentSchedule schedule = fragment_schedule(used_);
-    if (!settings_.open.fragments) return kReasonConfigured;
+    if (!settings_.open.fragments || settings_.replays_fragments()) return kReasonConfigured;
     if (plan_.has_links() && !plan_.is_final) return "chosen when this job ends an exact start";
     if (schedule.count != resolved_.fragments) return kReasonResumed;
     if (schedule.count == 1) return "more would save little time";
@@ -147,6 +156,7 @@ std::string explain_change(const FragmentChange& change) {
     case FragmentChange::Cause::waiting: return "the steps were waiting for the exchange";
     case FragmentChange::Cause::spare_time: return "the links had time to spare";
     case FragmentChange::Cause::distance: return "the models were too far apart for more";
+    case FragmentChange::Cause::replay: return "the settings replay this change";
   }
   return {};
 }
@@ -165,16 +175,13 @@ std::string plan_table(const ExchangeOptions& settings, const ExchangePlan& plan
   for (const PlanRow& row : rows)
     lines.push_back(
         fmt::format("{:{}}  {:{}}  {}", row.name, name_width, row.value, value_width, row.reason));
-  if (plan.has_links() && plan.measured.steps.empty()) {
+  if (plan.has_links() && plan.measured.steps.empty() && !settings.replays_fragments()) {
     lines.push_back(fmt::format(
         "no exact step has timed the computation; exchanging the whole model takes {:.3g} s, which "
         "synchronization.fragments divides",
         plan.measured.network.exchange.transfer));
   }
-  if (!plan.changes.empty())
-    lines.push_back(fmt::format("no settings repeat the changes of the fragments; the run began with {{{}}}",
-                                table.explicit_settings()));
-  else if (!plan.empty())
+  if (!plan.empty())
     lines.push_back(fmt::format("to repeat these choices, add {{{}}}", table.explicit_settings()));
   return fmt::format("{}", fmt::join(lines, "\n"));
 }

@@ -9,6 +9,7 @@
 
 #include "base/message.h"
 #include "kernels/buffer.h"
+#include "runtime/session/exchange/planner.h"
 #include "runtime/statistics/statistics.pb.h"
 
 namespace gossamer {
@@ -210,7 +211,7 @@ Result<> SampleExchange::after_exchange(UpdateStatistics& statistics, std::uint6
 
 Result<> SampleExchange::send_samples(LrScaleEstimator& estimator, std::uint64_t step, bool in_pairs) {
   estimator.shadow().set_thinning(
-      choose_thinning(session_.model_size(), session_.schedule().fragments, group_.size));
+      choose_thinning(session_.model_size(), session_.planner().common_fragments(), group_.size));
   GOSSAMER_TRY(shadow_sums_.begin(estimator.shadow(), step, in_pairs));
   GOSSAMER_TRY(moment_sums_.begin(estimator.moments(), step, in_pairs));
   const std::uint64_t number = session_.schedule().exchanges_in(step);

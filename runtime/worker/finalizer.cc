@@ -19,6 +19,7 @@
 #include "runtime/worker/messages.h"
 #include "runtime/worker/metrics_recorder.h"
 #include "runtime/worker/model_export.h"
+#include "runtime/worker/node_planning.h"
 #include "runtime/worker/recovery.h"
 #include "runtime/worker/run_identity.h"
 
@@ -111,6 +112,7 @@ Result<> Finalizer::last_rounds(const FinishOptions& options) {
   ExchangeSession& session = connection_.session();
   if (options.combines && env_.config.tuned && !session.exchanges_gradients())
     pruned_.emplace(model_.device(), model_.slice());
+  GOSSAMER_TRY(share_last_fragments(env_.node, session));
   bool others_stopped = false;
   GOSSAMER_TRY(session.finish(model_.slice(), options.lr, &others_stopped));
   if (others_stopped) {

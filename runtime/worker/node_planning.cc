@@ -27,8 +27,7 @@ Result<> begin_plan(const LocalGroup& node, ExchangeSession& session, std::funct
   // they must make the same calls, so the kind of the step must not change.
   if (node.elastic) model = nullptr;
   planner.attach({.share_time = [&node](double seconds) { return shortest_time_in_node(node, seconds); },
-                  .model = std::move(model),
-                  .shares_rule = node.size > 1});
+                  .model = std::move(model)});
   if (!planner.needs_proposal()) return {};
   // The probes must not compete with another process's broadcast of the initial model.
   GOSSAMER_TRY(node.barrier());
@@ -53,6 +52,23 @@ Result<> confirm_plan(const LocalGroup& node, const ExchangeSession& session) {
       return fail(Errc::invalid_argument,
                   "a node failed while the run was making its plan; start the run again");
   return {};
+}
+
+Result<> share_fragments(const LocalGroup& node, ExchangeSession& session) {
+  Planner& planner = session.planner();
+  if (node.size == 1 || !planner.shares_changes()) return {};
+  wire::WorkerMessage own;
+  own.set_plan(planner.report_to_node());
+  GOSSAMER_TRY_ASSIGN(const auto all, worker_messages::gather_in_node(node, own));
+  std::vector<std::string> reports;
+  for (const wire::WorkerMessage& message : all) reports.push_back(message.plan());
+  return planner.follow_node(reports);
+}
+
+Result<> share_last_fragments(const LocalGroup& node, ExchangeSession& session) {
+  if (node.size == 1 || !session.planner().shares_changes()) return {};
+  GOSSAMER_TRY(node.agree(session.planner().stop_changes()));
+  return share_fragments(node, session);
 }
 
 }  // namespace gossamer

@@ -20,4 +20,11 @@ Result<> begin_plan(const LocalGroup& node, ExchangeSession& session, std::funct
 // have made different choices.
 Result<> confirm_plan(const LocalGroup& node, const ExchangeSession& session);
 
+// Call after each exchange, and when the node has joined a run. If the fragments follow the run, this passes
+// on the changes on which the leaders have agreed. Errors: those of Planner::follow_node().
+Result<> share_fragments(const LocalGroup& node, ExchangeSession& session);
+// Call before ExchangeSession::finish(). The processes then serve the rounds of slower peers on their own, so
+// this also makes the leader refuse further changes.
+Result<> share_last_fragments(const LocalGroup& node, ExchangeSession& session);
+
 }  // namespace gossamer

@@ -69,6 +69,7 @@ Worker::Worker(const RunConfig& config, WorkerOptions options, std::unique_ptr<T
   options_.local_group.elastic = env_.elastic() && options_.local_group.size > 1;
 
   options_.session.model_size = full_layout_.size();
+  options_.session.leads_node = options_.local_group.is_leader();
 
   life_ = std::make_unique<LifeCycle>();
   reporter_ = std::make_unique<Reporter>(config, *topology_, full_layout_, reporter_setup(), clock, log);
@@ -232,6 +233,8 @@ Result<> Worker::start_session(bool resumes) {
   if (!connection_->in_dry_run()) GOSSAMER_TRY(connection_->confirm_start());
   GOSSAMER_TRY(model_->gather());
   GOSSAMER_TRY(begin_plan(env_.node, session(), [this] { return model_->slice(); }));
+  if (session().group().joining() && !connection_->in_dry_run())
+    GOSSAMER_TRY(share_fragments(env_.node, session()));
   // A process that resumes or joins has already been given the number of the attempt.
   if (env_.elastic() && !resumes && !session().group().joining()) return identity_->begin_attempt();
   return {};
@@ -410,6 +413,7 @@ Result<> Worker::exchange(double lr) {
   const bool is_planning = session().exact_steps().in_exact_start() && session().planner().plan().has_links();
   GOSSAMER_TRY(session().exchange(model_->slice(), lr));
   if (is_planning) GOSSAMER_TRY(confirm_plan(env_.node, session()));
+  GOSSAMER_TRY(share_fragments(env_.node, session()));
   if (session().exchanged()) GOSSAMER_TRY(model_->gather());
   if (statistics) GOSSAMER_TRY(connection_->samples().after_exchange(*statistics, step));
   return {};

@@ -1,5 +1,7 @@
 """Trains with default settings and two ranks on each of two hosts, and prints a line of JSON per rank.
 
+The first steps take longer than the others, so that the plan's first choice of fragments becomes wrong.
+
 Usage: plan_script.py HOST SETTINGS. It forks its ranks, because importing PyTorch is slow.
 """
 
@@ -7,6 +9,7 @@ import json
 import multiprocessing
 import os
 import sys
+import time
 import zlib
 
 import torch
@@ -28,7 +31,9 @@ def train(local_rank):
         model, optimizer, out=None, node_group=True, timeouts={"heartbeat": "120 s"}, **SETTINGS
     ) as gossip:
         torch.manual_seed(gossip.rank)
-        for _ in gossip.steps(10):
+        for step in gossip.steps(72):
+            if step < 4:
+                time.sleep(1)
             optimizer.zero_grad()
             model(torch.randn(8, 512)).sin().mean().backward()
             gossip.clip_grad_norm_(1.0)

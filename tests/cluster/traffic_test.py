@@ -49,8 +49,10 @@ def test_nodes_on_a_slow_link_share_one_plan(tmp_path, membership):
         assert lines == lines[:1] * 4
         return json.loads(lines[0])
 
-    with Cluster(2, tmp_path) as cluster, cluster.throttled(8):
+    with Cluster(2, tmp_path) as cluster, cluster.throttled(2):
         planned = train(cluster, {})
         settings = yaml.safe_load(planned["plan"].partition("add ")[2])
-        assert settings["exact_steps"] <= 3
+        assert settings["exact_steps"] <= 1
+        first, *_, last = (count for _, count in settings["synchronization"]["fragments"])
+        assert first == 1 < last
         assert train(cluster, settings)["weights"] == planned["weights"]

@@ -66,6 +66,8 @@ std::vector<ConfigField> algorithm_settings(const ExchangeOptions& options, cons
 
 std::vector<ConfigField> algorithm_fields(ExchangeOptions options, const Layout& layout) {
   options.open = {};
+  // The plan has the current number, which differs between asynchronous peers.
+  if (options.fragment_history) options.synchronization.fragments = 1;
   std::vector<ConfigField> fields = algorithm_settings(options, layout);
   // The state is saved chunk by chunk.
   if (options.fragment_history)

@@ -82,7 +82,7 @@ void FragmentTuner::end_step(double latency, double distance) {
     const double growth = std::min(distance / halfway_distance_, kLargestGrowth);
     distance *= growth * growth;
   }
-  own_.distance = std::isnan(distance) ? HUGE_VAL : distance;
+  own_.distance = distance;
   messenger_.send(engine->view().aggregator, kBlockReportTopic, encode_block_report(round, own_));
 }
 
@@ -147,6 +147,35 @@ Result<> FragmentTuner::await_decision(Round round) {
   GOSSAMER_TRY(poll());
   if (agreement_.is_decided(round)) return {};
   return wait_.for_control([&] { return agreement_.is_decided(round); });
+}
+
+// An exchange that outlasts its step makes the peer skip the next one instead of waiting. The times therefore
+// describe the rounds. They are means, because the partners take turns, and one of them may be slow.
+std::optional<FragmentChange> AsyncFragmentTuner::end_step(double latency, double distance) {
+  const LockedEngine engine = data_.lock();
+  if (engine->next_round() == 0) return std::nullopt;
+  const Round round = engine->next_round() - 1;
+  const EngineStats stats = engine->stats();
+  if (const Round end = FragmentSchedule::block_after(round); end != start_.end) {
+    start_ = {end, clock_.now(), wait_.completed_waits(), stats.rounds, stats.round_time};
+    steps_ = 0;
+    has_decided_ = false;
+    return std::nullopt;
+  }
+  ++steps_;
+  const Round rounds = stats.rounds - start_.closed_rounds;
+  if (has_decided_ || rounds < BlockReport::kSteps) return std::nullopt;
+  has_decided_ = true;
+
+  const Duration waited = wait_.completed_waits() - start_.waited;
+  const double step_seconds =
+      std::max(seconds(clock_.now() - start_.now - waited), 0.) / static_cast<double>(steps_);
+  const double round_seconds = seconds(stats.round_time - start_.round_time) / static_cast<double>(rounds);
+  BlockReport report{.latency = latency, .distance = distance};
+  report.computing.fill(step_seconds);
+  report.waiting.fill(std::max(round_seconds - step_seconds, 0.));
+  report.sending.fill(round_seconds);
+  return policy_.decide(fragment_schedule(options_), round, {&report, 1});
 }
 
 }  // namespace gossamer

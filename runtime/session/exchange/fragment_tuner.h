@@ -1,8 +1,11 @@
-// The part of the Planner that keeps measuring after the exact start.
+// The parts of the Planner that keep measuring after the exact start.
 //
-// Each peer times a few steps of every block of rounds, and reports them to the aggregator. That peer asks
-// its FragmentPolicy, and proposes any change through the FragmentAgreement. Nobody waits for a report: if
-// one is missing, as that of a peer which has finished, the block changes nothing.
+// In a synchronous run, each peer times a few steps of every block of rounds, and reports them to the
+// aggregator. That peer asks its FragmentPolicy, and proposes any change through the FragmentAgreement.
+// Nobody waits for a report: if one is missing, as that of a peer which has finished, the block changes
+// nothing.
+//
+// An asynchronous peer replies to a request for any part of the model, so each chooses its own fragments.
 //
 // All methods require PeerTracker::exclude_background(), and take the engine's lock themselves.
 #pragma once
@@ -62,6 +65,36 @@ class FragmentTuner {
   // Used on the aggregator.
   FragmentPolicy policy_;
   std::map<PeerId, std::pair<Round, BlockReport>> reports_;  // the latest of each peer
+};
+
+class AsyncFragmentTuner {
+ public:
+  // The references must outlive this object. `options` are those in force.
+  AsyncFragmentTuner(const ExchangeOptions& options, const Clock& clock, DataPlane& data, WaitLoop& wait)
+      : options_(options), clock_(clock), data_(data), wait_(wait), policy_(options) {}
+
+  // Call after each step, whether or not it has begun a round. The arguments are those of FragmentTuner. May
+  // return a change for this peer's next block.
+  std::optional<FragmentChange> end_step(double latency, double distance);
+
+ private:
+  // Running totals at the end of the first step of a block.
+  struct BlockStart {
+    Round end = 0;  // the first round of the next block
+    Time now = {};
+    Duration waited = {};
+    Round closed_rounds = 0;
+    Duration round_time = {};
+  };
+
+  const ExchangeOptions& options_;
+  const Clock& clock_;
+  DataPlane& data_;
+  WaitLoop& wait_;
+  FragmentPolicy policy_;
+  BlockStart start_;
+  std::uint64_t steps_ = 0;  // since then
+  bool has_decided_ = false;
 };
 
 }  // namespace gossamer

@@ -60,7 +60,7 @@ std::optional<std::vector<FragmentChange>> read_changes(const wire::FragmentChan
     if (entry.round() <= previous || entry.round() % FragmentSchedule::kRoundsPerDoubling != 0)
       return std::nullopt;
     if (!is_valid_count(entry.count()) ||
-        entry.cause() > static_cast<std::uint32_t>(FragmentChange::Cause::distance))
+        entry.cause() > static_cast<std::uint32_t>(FragmentChange::Cause::replay))
       return std::nullopt;
     changes.push_back({entry.round(), entry.count(), static_cast<FragmentChange::Cause>(entry.cause())});
   }
@@ -87,7 +87,6 @@ std::string encode_plan(const ExchangePlan& plan) {
     added.set_seconds(step.seconds);
     added.set_can_gossip(step.can_gossip);
   }
-  message.set_continues(plan.measured.continues);
   message.set_lacks_peers(plan.measured.lacks_peers);
 
   const PlanChoices& choices = plan.choices;
@@ -114,7 +113,6 @@ Result<ExchangePlan> decode_plan(std::string_view bytes) {
   network.exact_step_seconds = message->exact_step_seconds();
   for (const wire::PlanMessage::Step& step : message->steps())
     plan.measured.steps.push_back({step.earlier_steps(), step.seconds(), step.can_gossip()});
-  plan.measured.continues = message->continues();
   plan.measured.lacks_peers = message->lacks_peers();
 
   PlanChoices& choices = plan.choices;

@@ -8,8 +8,10 @@
 #include <thread>
 #include <utility>
 
+#include "base/message.h"
 #include "kernels/device/stream.h"
 #include "runtime/config/composition.h"
+#include "runtime/session/exchange/exchange.pb.h"
 #include "runtime/session/exchange/fragment_tuner.h"
 #include "runtime/session/exchange/plan_message.h"
 #include "runtime/session/exchange/stability.h"
@@ -65,7 +67,7 @@ void forget_unfinished_timing(ExchangePlan& plan) {
   plan.choices.exact_bf16 = false;
 }
 
-// For a run whose rounds begin at 0 again.
+// For a run whose rounds begin at 0 again, or have other numbers than those of the changes.
 void restart_ramp(ExchangePlan& plan) {
   if (!plan.changes.empty()) plan.choices.fragments = plan.changes.back().count;
   plan.changes.clear();
@@ -100,6 +102,7 @@ double Planner::model_size() const {
 }
 
 bool Planner::is_enabled() const {
+  if (settings_.replays_fragments()) return true;
   return options_.exchange.open.measures_links && model_size() >= kSmallestPlannedModel;
 }
 
@@ -162,7 +165,7 @@ Result<NetworkCosts> Planner::costs_of(std::vector<ProbedLink> links, bool reord
 }
 
 Result<std::string> Planner::propose() {
-  if (!spans_hosts_ && !world_.may_have_slow_links) return std::string();
+  if (!spans_hosts_ && !world_.may_have_slow_links) return encode_plan({.choices = resolve(settings_, {})});
   const auto turn = peers_.exclude_background();
   const CallChecker::Scope call(calls_, kPlanningCall);
   std::vector<ProbedLink> links;
@@ -183,7 +186,6 @@ Result<std::string> Planner::propose() {
   GOSSAMER_TRY(wait_.for_delivery());
   data_.reset_traffic();  // statistics cover only the traffic of training
 
-  plan.measured.continues = !loop_.shares_rule && schedule_.mode == Synchronization::sync;
   // Only the links that all peers have gathered give them the same answer.
   plan.measured.lacks_peers = peers_.is_elastic() && senders.size() < peers_.size();
   plan.choices = resolve(settings_, plan.measured);
@@ -221,6 +223,11 @@ bool Planner::needs_new_mixers(const PlanChoices& choices) const {
 
 // This peer's part of install(). Requires the engine's lock.
 Result<> Planner::apply(ExchangePlan plan) {
+  if (settings_.replays_fragments()) {  // whatever an earlier job has chosen
+    const PlanChoices replayed = resolve(settings_, {});
+    plan.choices.fragments = replayed.fragments;
+    plan.choices.max_fragments = replayed.max_fragments;
+  }
   const bool rebuilds = needs_new_mixers(plan.choices);
   const ExchangeOptions planned = apply_choices(settings_, plan.choices);
   if (plan.choices.order != plan_.choices.order) {
@@ -244,6 +251,29 @@ Result<> Planner::apply(ExchangePlan plan) {
   }
   if (plan_.choices.max_fragments) {
     if (!history_) history_ = std::make_shared<FragmentHistory>();
+    start_following();
+    use_fragments();
+  } else {
+    history_.reset();
+    tuner_.reset();
+    async_tuner_.reset();
+    decided_.clear();
+  }
+  exchange.fragment_history = history_;
+  if (rebuilds) return data_.rebuild_mixers();
+  return {};
+}
+
+// Prepares the source of further changes.
+void Planner::start_following() {
+  const ExchangeOptions& exchange = options_.exchange;
+  decided_ = plan_.changes;
+  if (settings_.replays_fragments()) {
+    decided_ = replayed_changes(settings_);
+  } else if (is_asynchronous()) {
+    if (!async_tuner_)
+      async_tuner_ = std::make_unique<AsyncFragmentTuner>(exchange, *world_.clock, data_, wait_);
+  } else if (options_.leads_node) {
     if (!tuner_) {
       const bool is_joining = peers_.roster().started && !position_.has_started();
       tuner_ = std::make_unique<FragmentTuner>(exchange, *world_.clock, messenger_, data_, peers_, wait_,
@@ -251,14 +281,11 @@ Result<> Planner::apply(ExchangePlan plan) {
     }
     // An elastic run starts without changes, and the donor of a joining peer may know one that gets lost.
     if (!peers_.is_elastic()) tuner_->agreement().restore(plan_.changes);
-    use_fragments();
-  } else {
-    history_.reset();
-    tuner_.reset();
   }
-  exchange.fragment_history = history_;
-  if (rebuilds) return data_.rebuild_mixers();
-  return {};
+}
+
+const std::vector<FragmentChange>& Planner::decided_changes() const {
+  return tuner_ ? tuner_->agreement().changes() : decided_;
 }
 
 // Passes the plan's changes on to the engine and the update rule. Requires the engine's lock.
@@ -270,13 +297,13 @@ void Planner::use_fragments() {
 
 // A job that resumes on one host keeps the saved number, so that its result does not depend on timing.
 bool Planner::keeps_measuring() const {
-  return tuner_ && schedule_.local_steps == 1 &&
+  return history_ && schedule_.local_steps == 1 &&
          (world_.may_have_slow_links || has_peer_on_other_host(peers_.roster()));
 }
 
 void Planner::end_computation(void* stream) {
   constexpr std::chrono::microseconds kPollInterval(100);
-  if (data_.stream().kind() == MemoryKind::host || !keeps_measuring() || !tuner_->times_step()) return;
+  if (data_.stream().kind() == MemoryKind::host || !tuner_ || !tuner_->times_step()) return;
   while (static_cast<DeviceStream&>(data_.stream()).is_busy(stream))
     std::this_thread::sleep_for(kPollInterval);
 }
@@ -285,19 +312,26 @@ Result<> Planner::end_gossip_step(const Stability& stability) {
   if (keeps_measuring()) {
     double latency = plan_.measured.network.exchange.latency;
     if (!plan_.has_links()) latency = data_.traits().hops * seconds(peers_.roster().round_trip) / 2;
+    own_distance_ = stability.monitor().relative_distance();
     // Fragments would end the remedies of an unstable run.
-    const bool is_stable = stability.remedy() == Stabilizer::Remedy::none;
-    tuner_->end_step(latency, is_stable ? stability.monitor().relative_distance() : HUGE_VAL);
+    if (stability.remedy() != Stabilizer::Remedy::none || std::isnan(own_distance_)) own_distance_ = HUGE_VAL;
+    if (tuner_) tuner_->end_step(latency, std::max(own_distance_, node_distance_));
+    if (async_tuner_) {
+      if (const std::optional<FragmentChange> change = async_tuner_->end_step(latency, own_distance_)) {
+        decided_ = plan_.changes;  // a program that has gone back to a checkpoint repeats its rounds
+        decided_.push_back(*change);
+      }
+    }
   }
   return prepare_round();
 }
 
 Result<> Planner::prepare_round() {
-  if (!tuner_) return {};
+  if (!history_) return {};
   const Round round = data_.lock()->next_round();
-  GOSSAMER_TRY(tuner_->await_decision(round));
+  if (tuner_) GOSSAMER_TRY(tuner_->await_decision(round));
   // Later changes have not reached all members yet, so they do not belong in a checkpoint.
-  const std::vector<FragmentChange>& agreed = tuner_->agreement().changes();
+  const std::vector<FragmentChange>& agreed = decided_changes();
   const std::span due(agreed.begin(), std::ranges::upper_bound(agreed, round, {}, &FragmentChange::round));
   if (std::ranges::equal(due, plan_.changes)) return {};
   for (const FragmentChange& change : due)
@@ -308,23 +342,70 @@ Result<> Planner::prepare_round() {
     plan_.changes.assign(due.begin(), due.end());
     use_fragments();
   }
-  if (options_.log && !due.empty() && due.back().round == round)
+  if (options_.log && options_.leads_node && !due.empty() && due.back().round == round)
     options_.log->info("step {}: the number of fragments is now {}, because {}", position_.job_step(),
                        due.back().count, explain_change(due.back()));
   return {};
 }
 
-Result<bool> Planner::keep_whole_exchanges() {
-  if (has_gossip_fragments(options_.exchange)) return false;
-  if (!tuner_) return true;
+bool Planner::shares_changes() const {
+  return history_ && !is_asynchronous() && !settings_.replays_fragments();
+}
+
+std::string Planner::report_to_node() const {
+  const auto turn = peers_.exclude_background();
+  wire::SliceFragments message;
+  message.set_distance(own_distance_);
+  message.set_first_count(plan_.choices.fragments);
+  write_changes(decided_changes(), *message.mutable_changes());
+  return message.SerializeAsString();
+}
+
+Result<> Planner::follow_node(std::span<const std::string> reports) {
+  constexpr const char* kMalformed = "a process of this node has sent a malformed plan";
+  std::vector<wire::SliceFragments> slices;
+  for (const std::string& bytes : reports) {
+    auto message = parse_message<wire::SliceFragments>(bytes);
+    if (!message) return fail(Errc::corrupt, kMalformed);
+    // The processes of a node that has formed the run again continue from their own last plans.
+    if (message->first_count() != plan_.choices.fragments)
+      return fail(Errc::invalid_argument,
+                  "the run failed while it was changing its fragments; start it again");
+    slices.push_back(std::move(*message));
+  }
+  node_distance_ = std::ranges::max(slices, {}, &wire::SliceFragments::distance).distance();
+  if (options_.leads_node) return {};
+
+  auto changes = read_changes(slices.front().changes());
+  if (!changes) return fail(Errc::corrupt, kMalformed);
+  const auto turn = peers_.exclude_background();
+  decided_ = std::move(*changes);
+  return prepare_round();
+}
+
+Result<> Planner::stop_changes() {
+  if (!tuner_) return {};
   const auto turn = peers_.exclude_background();
   GOSSAMER_TRY(tuner_->await_decision(std::numeric_limits<Round>::max()));
-  if (tuner_->agreement().changes() != plan_.changes) return false;
   tuner_->agreement().refuse_changes();
+  return {};
+}
+
+Result<bool> Planner::keep_whole_exchanges() {
+  if (has_gossip_fragments(options_.exchange)) return false;
+  const auto turn = peers_.exclude_background();
+  if (tuner_) GOSSAMER_TRY(tuner_->await_decision(std::numeric_limits<Round>::max()));
+  if (decided_changes() != plan_.changes) return false;
+  GOSSAMER_TRY(stop_changes());
   return true;
 }
 
 FragmentSchedule Planner::fragments() const { return fragment_schedule(options_.exchange); }
+
+std::uint32_t Planner::common_fragments() const {
+  if (history_ && is_asynchronous()) return history_->limit;
+  return schedule_.fragments;
+}
 
 // What end_exact_start() would install. The script's own changes during the exact start take precedence.
 PlanChoices Planner::final_choices() const {
@@ -408,6 +489,7 @@ Result<> Planner::end_exact_start() {
 Result<> Planner::receive(std::string_view bytes, std::uint64_t step) {
   GOSSAMER_TRY_ASSIGN(ExchangePlan plan, decode_plan(bytes));
   received_step_ = step;
+  if (is_asynchronous()) restart_ramp(plan);
   if (plan.empty() && plan_.empty()) return {};
   return apply(std::move(plan));
 }
@@ -457,12 +539,9 @@ Result<> Planner::restore(Reader& from) {
 
   forget_unfinished_timing(plan);
   plan.measured.network = plan_.measured.network;
-  plan.measured.continues = plan_.measured.continues;
   plan.measured.lacks_peers = plan_.measured.lacks_peers;
-  const bool can_follow =
-      settings_.open.fragments && !loop_.shares_rule && schedule_.mode == Synchronization::sync;
-  if (peers_.is_elastic() || !can_follow) restart_ramp(plan);
-  if (!can_follow) plan.choices.max_fragments.reset();
+  if (peers_.is_elastic() || is_asynchronous() || !settings_.open.fragments) restart_ramp(plan);
+  if (!settings_.open.fragments) plan.choices.max_fragments.reset();
   // No saved state of an elastic run depends on the chunks.
   if (peers_.is_elastic() && plan_.choices.max_fragments)
     plan.choices.max_fragments = std::max(*plan_.choices.max_fragments, plan.choices.fragments);

@@ -5,13 +5,15 @@
 // - Before the first step, a provisional order of the peers.
 // - Before the first transfer of each timed step, the length and the type of the exact start.
 // - When the exact start ends, the order and the fragments, which need new mixers.
-// - At later rounds on which the members agree, other numbers of fragments (fragment_tuner.h). That requires
-//   synchronous rounds, and one process per peer.
+// - At later rounds, other numbers of fragments (fragment_tuner.h). Synchronous members agree on them, unless
+//   the settings replay those of an earlier run.
 //
 // The sessions of a node must have the same plan too, so the Worker passes values between its processes:
 //
 //   planner.attach(loop);                // after ExchangeSession::start()
 //   if (planner.needs_proposal()) planner.adopt(leader's planner.propose());
+//   ...                                  // after each step:
+//   if (planner.shares_changes()) planner.follow_node(every process's planner.report_to_node());
 //
 // Without these calls, the session runs as configured. A joining peer receives the plan with the training
 // state.
@@ -22,6 +24,7 @@
 #include <functional>
 #include <memory>
 #include <optional>
+#include <span>
 #include <string>
 #include <string_view>
 #include <utility>
@@ -35,6 +38,7 @@
 
 namespace gossamer {
 
+class AsyncFragmentTuner;
 class CallChecker;
 class Collectives;
 class DataPlane;
@@ -52,8 +56,6 @@ struct PlannedLoop {
   std::function<Result<double>(double)> share_time;
   // Returns the session's vector of the model. If this is null, gossip begins only between steps.
   std::function<Vector()> model;
-  // Whether other processes apply the same update rule, so that this one must not change it alone.
-  bool shares_rule = false;
 };
 
 class Planner {
@@ -75,10 +77,23 @@ class Planner {
   // Collective, before the first step. Errors: corrupt.
   Result<> adopt(std::string_view proposal);
 
+  // Whether the processes of a node must tell each other about changes of the fragments. They apply one
+  // update rule, which depends on the fragments, so only the sessions of the leaders decide.
+  bool shares_changes() const;
+  std::string report_to_node() const;
+  // Takes these reports, by local rank, before the next round. Errors: corrupt; invalid_argument if the
+  // processes have different plans.
+  Result<> follow_node(std::span<const std::string> reports);
+  // Waits for the outcome of an agreement in progress, and refuses all further changes.
+  Result<> stop_changes();
+
   // The measurements and choices so far.
   const ExchangePlan& plan() const { return plan_; }
   // The fragments that the rounds exchange.
   FragmentSchedule fragments() const;
+  // A number of fragments that is equal on all peers. Asynchronous peers choose their own, so it is their
+  // limit.
+  std::uint32_t common_fragments() const;
   // Whether the plan is waiting for the time of the computation.
   bool times_steps() const;
   // Whether the rest of the exact start may still change the choices.
@@ -150,6 +165,9 @@ class Planner {
   bool needs_new_mixers(const PlanChoices& choices) const;
   bool is_pending_at(std::uint64_t step) const;
   void restart_timer();
+  bool is_asynchronous() const { return schedule_.mode == Synchronization::async; }
+  void start_following();
+  const std::vector<FragmentChange>& decided_changes() const;
   void use_fragments();
   bool keeps_measuring() const;
 
@@ -169,9 +187,15 @@ class Planner {
   PlannedLoop loop_;
 
   ExchangePlan plan_;
-  // These exist if the fragments follow the run. The engine and the mixers read the history.
+  // It exists if the fragments may change. The engine and the mixers read it.
   std::shared_ptr<FragmentHistory> history_;
+  // At most one of these exists. A replay has neither, and nor has a session that follows its node's leader.
   std::unique_ptr<FragmentTuner> tuner_;
+  std::unique_ptr<AsyncFragmentTuner> async_tuner_;
+  std::vector<FragmentChange> decided_;  // including future changes; `tuner_` has its own list
+  // As in BlockReport: that of this process's slice, and the largest in its node after the previous step.
+  double own_distance_ = 0;
+  double node_distance_ = 0;
   std::shared_ptr<const Topology> graph_;
   bool spans_hosts_ = false;         // at the rendezvous
   std::uint64_t received_step_ = 0;  // see receive()

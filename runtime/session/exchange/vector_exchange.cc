@@ -190,14 +190,15 @@ void VectorExchange::watch_skipped_exchanges() {
   skip_window_ = {.length = steps, .skipped_before = stats.skipped};
   const FragmentSchedule fragments = fragment_schedule(options_);
   const Round first_round = stats.next_round - std::min(stats.next_round, steps - skipped);
-  if (fragments.count_in(first_round) < fragments.count) return;  // the exchanges were still getting smaller
+  const std::uint32_t most = fragments.history ? fragments.history->limit : fragments.count;
+  if (fragments.count_in(first_round) < most) return;  // the run may still make its exchanges smaller
   skip_window_.length = std::min(2 * steps, kLongestWindow);
   if (static_cast<double>(skipped) < kShareToReport * static_cast<double>(steps)) return;
 
   std::string_view remedy = "use larger batches";
   if (!options_.tuned && find_algorithm(options_.algorithm)->tuned)
     remedy = "send less with `preset: tuned`, or use larger batches";
-  else if (supports_gossip_fragments(options_) && fragments.count < FragmentSchedule::kMaxGradualCount)
+  else if (supports_gossip_fragments(options_) && most < FragmentSchedule::kMaxGradualCount)
     remedy = "send less per step with more `synchronization.fragments`, or use larger batches";
   reported_skips_ = true;
   log_->warn(

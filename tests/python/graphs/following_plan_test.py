@@ -9,12 +9,14 @@ import numpy
 import pandas
 import pytest
 import torch
+import yaml
 from torch import nn
 
 import gossamer
 
 # With these sizes, each algorithm needs two fragments on NETWORK.
-PARAMETERS = {"auto": 7_000_000, "d-psgd": 900_000, "choco-sgd": 500_000}
+PARAMETERS = {"auto": 7_000_000, "d-psgd": 900_000, "choco-sgd": 500_000, "ad-psgd": 900_000}
+SYNCHRONOUS = ["auto", "d-psgd", "choco-sgd"]
 NETWORK = {"nic_bandwidth": "10 Mbit/s", "latency": "10 ms", "compute": "1 s"}
 SLOWER_LINKS = {"at": "60 s", "bandwidth_factor": 0.25}
 
@@ -29,6 +31,7 @@ class Outcome:
     fragments: list[int]  # after each step of the peer that took the most
     seconds: pandas.Series  # by step
     weights: bytes
+    plan: str
 
     def step_time(self, last):
         return (self.seconds[last] - self.seconds[last - 16]) / 16
@@ -54,18 +57,18 @@ def run(steps, algorithm="auto", *, peers=4, network=None, faults=None, prepare=
                 optimizer.step()
                 fragments.append(int(re.search(r"\nfragments +(\d+)", gossip.plan)[1]))
         assert (model[0] - 2).abs().max() < 0.1
-        return fragments, model[0].detach().numpy().tobytes()
+        return fragments, model[0].detach().numpy().tobytes(), gossip.plan
 
     network = NETWORK | {"emulated_model": {"parameters": PARAMETERS[algorithm]}} | (network or {})
     results = gossamer.simulate(train, peers, network=network, faults=faults, report={"interval_steps": 1})
-    fragments, weights = max(filter(None, results.values), key=lambda value: len(value[0]))
-    return Outcome(fragments, results.metrics.groupby("step").seconds.max(), weights)
+    fragments, weights, plan = max(filter(None, results.values), key=lambda value: len(value[0]))
+    return Outcome(fragments, results.metrics.groupby("step").seconds.max(), weights, plan)
 
 
 @pytest.mark.long_except("auto-bandwidth_factor-0.25")
 @pytest.mark.parametrize("factor", [0.25, 4])
 @pytest.mark.parametrize("key", ["bandwidth_factor", "compute_factor"])
-@pytest.mark.parametrize("algorithm", PARAMETERS)
+@pytest.mark.parametrize("algorithm", SYNCHRONOUS)
 def test_lasting_change_ends_like_a_fresh_plan(algorithm, key, factor):
     changed = run(145, algorithm, network={"changes": [{"at": "40 s", key: factor}]})
     fresh = run(80, algorithm, network={"changes": [{"at": "0 s", key: factor}]})
@@ -77,7 +80,7 @@ def test_lasting_change_ends_like_a_fresh_plan(algorithm, key, factor):
 
 
 @pytest.mark.long_except("auto")
-@pytest.mark.parametrize("algorithm", PARAMETERS)
+@pytest.mark.parametrize("algorithm", SYNCHRONOUS)
 def test_stragglers_and_noise_on_a_sufficient_link_change_nothing(algorithm):
     network = {
         "nic_bandwidth": "40 Mbit/s",
@@ -89,6 +92,45 @@ def test_stragglers_and_noise_on_a_sufficient_link_change_nothing(algorithm):
     assert run(100, algorithm, **settings).weights == by_hand.weights
 
 
+@pytest.mark.long_except("bandwidth_factor-0.25")
+@pytest.mark.parametrize("factor", [0.25, 4])
+@pytest.mark.parametrize("key", ["bandwidth_factor", "compute_factor"])
+def test_asynchronous_peers_follow_a_lasting_change(key, factor):
+    changed = run(260, "ad-psgd", network={"changes": [{"at": "40 s", key: factor}]})
+    fresh = run(80, "ad-psgd", network={"changes": [{"at": "0 s", key: factor}]})
+    first_step = (changed.seconds < 40).sum()
+    assert changed.step_time(first_step + 100) <= 1.15 * fresh.step_time(79)
+    assert changed.choices() == sorted(changed.choices(), reverse=factor > 1)
+    assert changed.fragments[0] != changed.fragments[-1] == fresh.fragments[-1]
+
+
+def test_asynchronous_peers_resume_with_their_last_fragments():
+    def resume(gossip):
+        gossip.resume("saved")
+
+    first = run(220, "ad-psgd", network={"changes": [SLOWER_LINKS]}, prepare=resume)
+    second = run(240, "ad-psgd", network={"nic_bandwidth": "2.5 Mbit/s"}, prepare=resume)
+    assert first.fragments[0] < first.fragments[-1] == second.fragments[0]
+
+
+@pytest.mark.long_except("auto")
+@pytest.mark.parametrize("algorithm", SYNCHRONOUS)
+def test_logged_settings_replay_the_changes_on_any_network(algorithm):
+    def resume(gossip):
+        gossip.resume("replay/100", read_only=True)
+
+    changes = [{"at": "10 s", "bandwidth_factor": 0.25}, {"at": "150 s", "bandwidth_factor": 4}]
+    planned = run(150, algorithm, network={"changes": changes})
+    assert planned.choices()[0] < max(planned.choices()) > planned.choices()[-1]
+
+    settings = yaml.safe_load(planned.plan.partition("add ")[2])
+    settings |= {"network": {"nic_bandwidth": "100 Gbit/s"}, "checkpoint": {"every": "100 steps", "keep": 9}}
+    replay = run(150, algorithm, prepare=lambda gossip: gossip.resume("replay"), **settings)
+    assert replay.fragments == planned.fragments
+    assert replay.weights == planned.weights
+    assert run(150, algorithm, prepare=resume, **settings).weights == planned.weights
+
+
 def test_explicit_fragments_stay():
     outcome = run(100, network={"changes": [SLOWER_LINKS]}, synchronization={"fragments": 2})
     assert outcome.choices() == [2]
@@ -96,7 +138,7 @@ def test_explicit_fragments_stay():
 
 
 @pytest.mark.long_except("auto")
-@pytest.mark.parametrize("algorithm", PARAMETERS)
+@pytest.mark.parametrize("algorithm", SYNCHRONOUS)
 def test_checkpoint_keeps_the_changes(algorithm):
     def resume(gossip):
         gossip.resume("first/110", read_only=True)
@@ -121,7 +163,7 @@ def test_finished_peer_serves_the_changed_rounds():
 @pytest.mark.long_except("auto-0-5")
 @pytest.mark.parametrize("steps_before", [7, 5, 0])
 @pytest.mark.parametrize("peer", [0, 2])
-@pytest.mark.parametrize("algorithm", PARAMETERS)
+@pytest.mark.parametrize("algorithm", SYNCHRONOUS)
 def test_member_may_fail_and_return_during_a_change(algorithm, peer, steps_before):
     settings = {"network": {"changes": [SLOWER_LINKS]}, "membership": "elastic"}
     calm = run(110, algorithm, **settings)

@@ -226,12 +226,13 @@ def test_tuned_preset_keeps_its_plan_through_a_return_and_a_resume(algorithm, cr
                 session.exchange(model, 0.1)
             session.finish(model)
         numpy.testing.assert_allclose(model, 1, atol=0.02)
-        return session.plan.splitlines()[-1]
+        # On the fast network, the fragments may already have begun to fall from their first number.
+        return re.search(r"add {exact_steps: (\d+),.*fragments: (?:\[\[0, )?(\d+)", session.plan).groups()
 
     faults = {"crashes": [{"peer": 2, "at": crash_at, "restart_after": "2 s"}]}
     first = gossamer.simulate(lambda: train(500), 3, network=SLOW, faults=faults).values
     [choices] = {*first, *gossamer.simulate(lambda: train(520), 3, network=FAST).values}
-    assert re.search("exact_steps: [01],.*fragments: (8|16)", choices)
+    assert choices == ("0", "16" if algorithm == "d-psgd" else "8")
 
 
 @pytest.mark.parametrize("sizes", [[16], [16, 10_000]])

@@ -111,27 +111,39 @@ TEST(RunPlan, ChangesNothingWithoutNeedOrPermission) {
   EXPECT_EQ(resolve(fixed, measured), PlanChoices{});
 }
 
-TEST(RunPlan, RunThatKeepsMeasuringNeedsNoExactStep) {
-  const RunConfig run = script().value();
-  Measurements measured = measure(run, std::vector(4, 5e6), 124e6, {1});
-  measured.steps.resize(1);
-  measured.continues = true;
-  EXPECT_EQ(resolve(run, measured), (PlanChoices{.exact_steps = 0, .fragments = 8, .max_fragments = 16}));
-  measured.steps[0].seconds = 1000;
-  EXPECT_EQ(resolve(run, measured), PlanChoices{});
-}
-
-TEST(RunPlan, TakesOnlyTheExactStepsThatTimeTheComputation) {
+TEST(RunPlan, ExpensiveExactStepsAreNotTaken) {
   const auto choices = [](const std::string& yaml, const std::vector<double>& times) {
     const RunConfig run = script(yaml).value();
     return resolve(run, measure(run, std::vector(4, 5e6), 124e6, times));
   };
   EXPECT_EQ(choices("synchronization: {fragments: 8}", {1}), (PlanChoices{.exact_steps = 0}));
-  EXPECT_EQ(choices("", {1}), (PlanChoices{.exact_steps = 1, .exact_bf16 = true, .fragments = 8}));
-  // Neither a warm-up, nor compilation and an evaluation, nor the first of eight passes decide the fragments.
-  EXPECT_EQ(choices("", {5, 1}), (PlanChoices{.exact_steps = 2, .exact_bf16 = true, .fragments = 8}));
-  EXPECT_EQ(choices("", {90, 20, 1}), (PlanChoices{.exact_steps = 3, .fragments = 8}));
-  EXPECT_EQ(choices("", {1, 8}), (PlanChoices{.exact_steps = 2, .exact_bf16 = true}));
+  EXPECT_EQ(choices("", {1}), (PlanChoices{.exact_steps = 0, .fragments = 8, .max_fragments = 16}));
+  EXPECT_EQ(choices("{algorithm: ad-psgd, preset: tuned}", {1}),
+            (PlanChoices{.exact_steps = 0, .fragments = 8, .max_fragments = 8}));
+  EXPECT_EQ(choices("", {1000}), PlanChoices{});
+  // Compilation makes the first step look long, so the peers decide again before the second.
+  EXPECT_EQ(choices("", {90, 1}), (PlanChoices{.exact_steps = 1, .fragments = 8, .max_fragments = 16}));
+}
+
+TEST(RunPlan, ReplayIgnoresTheMeasurements) {
+  const RunConfig run =
+      script("{exact_steps: 0, synchronization: {fragments: [[0, 2], [32, 8], [96, 4]]}}").value();
+  const PlanChoices expected{.fragments = 2, .max_fragments = 8};
+  EXPECT_EQ(resolve(run, {}), expected);
+  EXPECT_EQ(resolve(run, measure(run, std::vector(4, 5e6), 124e6, {1})), expected);
+  constexpr auto kReplay = FragmentChange::Cause::replay;
+  EXPECT_EQ(replayed_changes(run), (std::vector<FragmentChange>{{32, 8, kReplay}, {96, 4, kReplay}}));
+  EXPECT_EQ(replayed_changes(script(to_yaml(run)).value()), replayed_changes(run));
+}
+
+TEST(RunPlan, RejectsHistoriesThatNoRunCanHave) {
+  for (const std::string history :
+       {"[]", "[2, 4]", "[[16, 2]]", "[[0, 2], [8, 4]]", "[[0, 2], [32, 4], [32, 8]]", "[[0, 3]]", "[[0, 0]]",
+        "[[0, 32]]", "[[0, 2, 4]]"})
+    EXPECT_FALSE(script("synchronization: {fragments: " + history + "}")) << history;
+  const auto run = script("synchronization: {fragments: [[0, 2]], local_steps: 2}");
+  ASSERT_FALSE(run);
+  EXPECT_NE(run.error().message.find("a list applies only"), std::string::npos) << run.error().message;
 }
 
 // The predicted length of 1,000 steps that compute for a second each.

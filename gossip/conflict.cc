@@ -29,12 +29,17 @@ Remedy set_key(std::string_view key, std::string_view value) {
 
 Remedy remove_key(std::string_view key) { return {KeyChange{std::string(key), std::nullopt}}; }
 
-Error to_error(const Conflict& conflict) {
+std::string describe_alternatives(const std::string& advice, const std::vector<Remedy>& remedies) {
   std::vector<std::string> alternatives;
-  if (!conflict.advice.empty()) alternatives.push_back(conflict.advice);
-  for (const Remedy& remedy : conflict.remedies) alternatives.push_back(describe_remedy(remedy));
+  if (!advice.empty()) alternatives.push_back(advice);
+  for (const Remedy& remedy : remedies) alternatives.push_back(describe_remedy(remedy));
+  return fmt::format("{}", fmt::join(alternatives, ", or "));
+}
+
+Error to_error(const Conflict& conflict) {
+  const std::string alternatives = describe_alternatives(conflict.advice, conflict.remedies);
   if (alternatives.empty()) return {conflict.code, conflict.reason};
-  return {conflict.code, fmt::format("{}; {}", conflict.reason, fmt::join(alternatives, ", or "))};
+  return {conflict.code, fmt::format("{}; {}", conflict.reason, alternatives)};
 }
 
 }  // namespace gossamer

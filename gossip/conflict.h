@@ -8,6 +8,7 @@
 //                   {set_key("membership.mode", "fixed"), remove_key("priority_scheduling")}};
 #pragma once
 
+#include <functional>
 #include <optional>
 #include <string>
 #include <string_view>
@@ -36,6 +37,13 @@ struct Conflict {
   std::string advice = {};            // an alternative that is not a config value, such as "add edges"
   Errc code = Errc::invalid_argument;
 };
+
+// Lists `advice`, unless it is empty, and the remedies, as in "ADVICE, or set `a: 1`, or remove `c`".
+std::string describe_alternatives(const std::string& advice, const std::vector<Remedy>& remedies);
+
+// Like describe_alternatives(), but leaves out the remedies that do not suit the run. Warnings use this.
+using Recommend =
+    std::function<std::string(const std::string& advice, const std::vector<Remedy>& candidates)>;
 
 // Formats the conflict with all its alternatives, as in "REASON; set `a: 1` and `b: 2`, or remove `c`".
 Error to_error(const Conflict& conflict);

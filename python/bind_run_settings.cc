@@ -1,6 +1,7 @@
 // Binds _core.RunSettings: what the config and the launcher have decided.
 #include "gossip/algorithms.h"
 #include "python/python_worker.h"
+#include "runtime/config/check_run.h"
 #include "runtime/config/composition.h"
 
 namespace gossamer {
@@ -47,6 +48,13 @@ void bind_run_settings(nb::module_& module) {
   type.def_prop_ro(
       "averages_gradients", [](RunSettings& self) { return averages_gradients(self.config()); },
       "Whether every step averages the gradients of all peers.");
+  type.def(
+      "or_all_reduce",
+      [](RunSettings& self, const std::string& advice) {
+        return recommend(self.config(), advice, {set_key("algorithm", "all-reduce")});
+      },
+      "advice"_a,
+      "Returns ``advice``, followed by the settings that switch this run to all-reduce, if any are valid.");
 }
 
 }  // namespace gossamer

@@ -520,20 +520,22 @@ void ShadowOptimizer::update(std::span<const std::string> statistics) {
   agrees_poorly_ = agreeing < kPoorAgreement * attainable;
 }
 
-std::optional<std::string> ShadowOptimizer::take_warning(bool has_remedy) {
-  if (overshoot_ > kReportedOvershoot && !std::exchange(warned_of_overshoot_, true))
-    return fmt::format(
-        "after a gradient spike that the peers shared, a few updates were {:.1f} times as large as DDP's; if "
-        "the loss suffers, call Gossamer's clip_grad_norm_() with any finite max_norm, which measures a "
-        "spike before its update, or lower the learning rate",
-        overshoot_);
+std::optional<std::string> ShadowOptimizer::take_spike_warning() {
+  if (!(overshoot_ > kReportedOvershoot) || std::exchange(warned_of_overshoot_, true)) return std::nullopt;
+  return fmt::format(
+      "after a gradient spike that the peers shared, a few updates were {:.1f} times as large as DDP's; if "
+      "the loss suffers, call Gossamer's clip_grad_norm_() with any finite max_norm, which measures a "
+      "spike before its update, or lower the learning rate",
+      overshoot_);
+}
+
+std::optional<std::string> ShadowOptimizer::take_agreement_warning(bool has_remedy) {
   const std::uint64_t patience = has_remedy ? kPoorComparisonsWithRemedy : kPoorComparisons;
   if (poor_comparisons_ < patience || std::exchange(warned_, true)) return std::nullopt;
   return fmt::format(
       "the peers' mean update has an agreement of only {:.2f} with DDP's, so the model will differ from "
       "DDP's; each optimizer normalizes its own gradients, which undoes per-peer loss weights and distorts "
-      "skewed shards; give every peer a random sample of all data, or set `mixing.optimizer_state_every: 10` "
-      "in a synchronous run, or use `algorithm: all-reduce`",
+      "skewed shards",
       agreement_.value_or(0));
 }
 

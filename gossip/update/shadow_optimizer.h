@@ -128,9 +128,11 @@ class ShadowOptimizer final : public Reducible {
   // It becomes true in the same step on all peers, and stays true, because the remedy (moment_sharing.h)
   // raises the agreement.
   bool is_skewed() const { return is_skewed_; }
-  // Returns a warning with a remedy if the agreement has stayed poor, or the multipliers were far too large
-  // for a spike. Each appears once. With `has_remedy`, the agreement gets more time to recover.
-  std::optional<std::string> take_warning(bool has_remedy = false);
+  // Each of these returns its warning at most once. The first, which includes a remedy, says that the
+  // multipliers were far too large for a spike.
+  std::optional<std::string> take_spike_warning();
+  // Says that the agreement has stayed poor, and why. With `has_remedy`, it gets more time to recover.
+  std::optional<std::string> take_agreement_warning(bool has_remedy = false);
 
   void save(Writer& to) const;
   // `own` is false for the state of another peer or run, whose pending messages are dropped. The result is

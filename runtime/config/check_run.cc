@@ -575,6 +575,11 @@ Failure reject_run(const RunConfig& run, Conflict conflict) {
   return explain_conflict(run, std::move(conflict), find_conflict);
 }
 
+std::string recommend(const RunConfig& run, const std::string& advice,
+                      const std::vector<Remedy>& candidates) {
+  return describe_alternatives(advice, accepted_remedies(run, candidates, find_conflict));
+}
+
 Result<> check_compatibility(const RunConfig& run) {
   if (auto conflict = find_conflict(run)) return reject_run(run, *conflict);
   return {};

@@ -35,6 +35,10 @@ std::optional<Conflict> find_conflict(const RunConfig& run);
 // recommends those remedies of `conflict` that check_run() accepts.
 Failure reject_run(const RunConfig& run, Conflict conflict);
 
+// Returns the end of a warning about `run`: `advice`, followed by those `candidates` that check_run()
+// accepts, each with the further changes that it needs.
+std::string recommend(const RunConfig& run, const std::string& advice, const std::vector<Remedy>& candidates);
+
 // Checks whether `run` could use nodes as peers, where each process exchanges one slice of the model.
 Result<> check_slices(const RunConfig& run);
 

@@ -4,6 +4,7 @@
 #include <utility>
 
 #include "gossip/algorithms.h"
+#include "runtime/config/check_run.h"
 #include "runtime/config/composition.h"
 #include "runtime/node/node_group.h"
 #include "runtime/statistics/async_all_reduce.h"
@@ -180,7 +181,18 @@ std::optional<UpdateReport> UpdateRule::report() {
 
   worker_.log("lr_scale", result.lr_scale);
   if (result.agreement) worker_.log("agreement", *result.agreement);
-  if (reports_for_run()) result.warning = shadow.take_warning(can_share_moments_);
+  if (!reports_for_run()) return result;
+  result.warning = shadow.take_spike_warning();
+  if (result.warning) return result;
+  if (const std::optional<std::string> finding = shadow.take_agreement_warning(can_share_moments_)) {
+    const RunConfig& config = worker_.environment().config;
+    std::vector<Remedy> candidates;
+    if (config.mixing.optimizer_state_every == 0 && samples_are_aligned(worker_.session()))
+      candidates.push_back(set_key("mixing.optimizer_state_every", "10"));
+    candidates.push_back(set_key("algorithm", "all-reduce"));
+    result.warning =
+        *finding + "; " + recommend(config, "give every peer a random sample of all data", candidates);
+  }
   return result;
 }
 

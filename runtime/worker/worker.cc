@@ -3,11 +3,13 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <functional>
 #include <sstream>
 #include <thread>
 #include <utility>
 
 #include "kernels/cuda/cuda.h"
+#include "runtime/config/check_run.h"
 #include "runtime/config/composition.h"
 #include "runtime/config/presets.h"
 #include "runtime/launcher/restart_policy.h"
@@ -69,6 +71,7 @@ Worker::Worker(const RunConfig& config, WorkerOptions options, std::unique_ptr<T
   options_.local_group.elastic = env_.elastic() && options_.local_group.size > 1;
 
   options_.session.model_size = full_layout_.size();
+  options_.session.recommend = std::bind_front(recommend, std::cref(config));
   options_.session.leads_node = options_.local_group.is_leader();
 
   life_ = std::make_unique<LifeCycle>();

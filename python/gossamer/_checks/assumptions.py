@@ -48,11 +48,13 @@ class CommunicatingOptimizerCheck(StepCheck):
         recent = self._recent.setdefault(type(optimizer), collections.deque(maxlen=self._STEPS))
         recent.append(self._comm.count_collectives() > before)
         if all(recent):
+            advice = self._comm.run.or_all_reduce(
+                "use the optimizer's single-device variant, or give it the process group of "
+                "gossamer.node_group() and pass that to join() too"
+            )
             raise ConfigError(
                 f"{type(optimizer).__name__}.step() runs torch.distributed collectives across peers, which "
-                "assumes that all ranks have the same gradients and weights; use the optimizer's "
-                "single-device variant, give it the process group of gossamer.node_group() and pass that to "
-                "join() too, or use algorithm='all-reduce'"
+                f"assumes that all ranks have the same gradients and weights; {advice}"
             )
 
 

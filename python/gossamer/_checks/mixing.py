@@ -102,10 +102,13 @@ class DiscardedMixingCheck(StepCheck):
         if kept.float().mean() > 0.25 or (probed and evidence.support >= 0):
             evidence.exchanges_left = 0
         elif probed:
+            advice = self._comm.run.or_all_reduce(
+                "name the copy's key in optimizer.state with "
+                "gossamer.register_optimizer(..., weight_copy=KEY)"
+            )
             raise ConfigError(
                 f"{type(optimizer).__name__}.step() overwrites the weights from its own copy, which discards "
-                "the mixing; name the copy's key in optimizer.state with gossamer.register_optimizer(..., "
-                "weight_copy=KEY), or use algorithm='all-reduce'"
+                f"the mixing; {advice}"
             )
 
     def state_dict(self) -> dict[str, Any]:

@@ -64,9 +64,10 @@ class UnevenRowsCheck(StepCheck):
             theirs, ours = self._theirs[name], self._ours[name]
             if ours < self._MIN_SHARE * theirs and theirs - ours > 3 * math.sqrt(theirs + ours):
                 self._active = False
+                advice = self._comm.run.or_all_reduce("shuffle the data across the peers")
                 warnings.warn(
                     f"the peers use different rows of '{name}', and such rows learn more slowly than with "
-                    "DDP; shuffle the data across the peers, or use algorithm='all-reduce'",
+                    f"DDP; {advice}",
                     stacklevel=1,
                 )
                 return
@@ -80,6 +81,7 @@ class PartlySharedRowsCheck(StepCheck):
     _MAX_EXCESS = 1.4
 
     def __init__(self, comm: Communicator) -> None:
+        self._comm = comm
         self._active = comm.rank == 0
         self._steps: collections.Counter[str] = collections.Counter()
 
@@ -94,10 +96,12 @@ class PartlySharedRowsCheck(StepCheck):
             self._steps[name] = 0
         if self._active and self._steps[name] >= self._STEPS:
             self._active = False
+            advice = self._comm.run.or_all_reduce(
+                "shuffle the data and draw negatives per peer, or use a table for each kind of row"
+            )
             warnings.warn(
                 f"the peers share some rows of '{name}' in each step and choose others independently, so "
-                "rows may move further or less far than with DDP; shuffle the data and draw negatives per "
-                "peer, use a table for each kind of row, or use algorithm='all-reduce'",
+                f"rows may move further or less far than with DDP; {advice}",
                 stacklevel=1,
             )
 
@@ -145,7 +149,7 @@ class RareParameterCheck(StepCheck):
             remedy = "keep it trainable and call its optimizer's step() in every iteration"
         self._warn(
             f"the peers have gradients for '{use.name}' in different steps, so it gets fewer updates and "
-            f"less weight decay than with DDP; {remedy}, or use algorithm='all-reduce'"
+            f"less weight decay than with DDP; {self._comm.run.or_all_reduce(remedy)}"
         )
 
     def _warn(self, message: str) -> None:
@@ -168,6 +172,7 @@ class DenseTableCheck(StepCheck):
     _USED_SHARE = 0.1
 
     def __init__(self, comm: Communicator) -> None:
+        self._comm = comm
         self._tables: list[Tensor] = []
         self._size = comm.flat.offsets[-1]
         if comm.rank == 0:
@@ -187,9 +192,9 @@ class DenseTableCheck(StepCheck):
             return
         used = sum(int(gradient.any(1).sum()) for gradient in dense) / sum(map(len, dense))
         if 0 < used < self._USED_SHARE:
+            advice = self._comm.run.or_all_reduce("use sparse=True with SparseAdam or Adagrad")
             warnings.warn(
                 f"the model consists mostly of embedding rows, of which a batch uses {used:.1%}, and "
-                "rarely used rows with dense gradients learn more slowly than with DDP; use sparse=True with "
-                "SparseAdam or Adagrad, or algorithm='all-reduce'",
+                f"rarely used rows with dense gradients learn more slowly than with DDP; {advice}",
                 stacklevel=1,
             )

@@ -148,7 +148,7 @@ class LrScale(Estimator):
         has_effect = False
         for optimizer in self._optimizers.updaters:
             traits = traits_of(optimizer)
-            problem = _why_not_scalable(optimizer, traits)
+            problem = _why_not_scalable(optimizer, traits, self._comm)
             if problem:
                 raise ConfigError(f"lr_scale cannot be applied: {problem[0]}; {problem[1]}")
             has_effect |= bool(traits and traits.adaptive)
@@ -216,7 +216,7 @@ class LrScale(Estimator):
         if optimizer in self._disabled:
             return None
         traits = traits_of(optimizer)
-        problem = _why_not_scalable(optimizer, traits)
+        problem = _why_not_scalable(optimizer, traits, self._comm)
         if problem:
             self._disable(optimizer, *problem)
             return None
@@ -396,13 +396,15 @@ def _scaling_units(optimizer: Optimizer, traits: Traits) -> list[list[dict[str, 
     return [[group] for group in optimizer.param_groups]
 
 
-def _why_not_scalable(optimizer: Optimizer, traits: Traits | None) -> tuple[str, str] | None:
+def _why_not_scalable(
+    optimizer: Optimizer, traits: Traits | None, comm: Communicator
+) -> tuple[str, str] | None:
     """Returns a cause and a remedy if the optimizer may need a multiplier, but cannot be given one."""
     name = type(optimizer).__name__
     if traits is None and has_no_known_correction(optimizer):
         return (
             f"no correction is known for the way {name} sizes its steps",
-            "tune it for gossip and pass lr_scale=1, or use AdamW or algorithm='all-reduce'",
+            comm.run.or_all_reduce("tune it for gossip and pass lr_scale=1, or use AdamW"),
         )
     if traits is None:
         return (

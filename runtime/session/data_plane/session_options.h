@@ -17,6 +17,7 @@
 #include "base/log.h"
 #include "base/result.h"
 #include "base/serial.h"
+#include "gossip/conflict.h"
 #include "runtime/config/options.h"
 #include "runtime/control/control.h"
 #include "runtime/plan/links.h"
@@ -162,6 +163,8 @@ struct SessionOptions {
   std::size_t model_size = 0;  // elements of the whole model, if the session exchanges only a slice of it
   // Planner::encoded() of the previous session. A peer that forms the run again continues with that plan.
   std::string former_plan = {};
+  // Only the owner of the whole config knows which changes it allows, so the default recommends none.
+  Recommend recommend = [](const std::string& advice, const std::vector<Remedy>&) { return advice; };
 };
 
 struct LaunchInfo;

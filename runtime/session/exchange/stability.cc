@@ -45,25 +45,32 @@ std::string describe_stable_lr(const Stabilizer& stabilizer) {
   return fmt::format("a learning rate below {:.2g}", stabilizer.stable_lr());
 }
 
+}  // namespace
+
+std::string Stability::recommend_lower_lr_or(const Remedy& candidate) const {
+  return recommend_("lower the learning rate", {candidate});
+}
+
 // Names the changes that keep the models closer together.
-std::string_view advice_against_distance(const ExchangeOptions& options) {
-  if (has_gossip_fragments(options))
+std::string Stability::advice_against_distance() const {
+  if (has_gossip_fragments(options_))
     return "fragments raise the distance, above all with skewed shards, so lower "
            "`synchronization.fragments`, "
            "give every peer a random sample of all data, or lower the learning rate";
-  if (options.synchronization.local_steps > 1)
+  if (options_.synchronization.local_steps > 1)
     return "lower synchronization.local_steps or the learning rate";
-  if (is_free_running(options)) return "lower the learning rate, or use `algorithm: auto`";
-  if (options.tuned) return "lower the learning rate, or use `algorithm: all-reduce`";
-  const Algorithm* const algorithm = find_algorithm(options.algorithm);
+  if (options_.synchronization.mode == Synchronization::stale)
+    return recommend_lower_lr_or(set_key("synchronization.mode", "sync"));
+  if (is_free_running(options_)) return recommend_lower_lr_or(set_key("algorithm", "auto"));
+  if (options_.tuned) return recommend_lower_lr_or(set_key("algorithm", "all-reduce"));
+  const Algorithm* const algorithm = find_algorithm(options_.algorithm);
   if (algorithm && algorithm->lossy_codecs && algorithm->find_option("step_size")) {
-    if (options.mixing.options.contains("step_size")) return "set mixing.step_size to auto, or compress less";
+    if (options_.mixing.options.contains("step_size"))
+      return "set mixing.step_size to auto, or compress less";
     return "compress less, or lower the learning rate";
   }
   return "lower the learning rate, or use a topology that mixes faster";
 }
-
-}  // namespace
 
 void Stability::reserve(std::size_t size) {
   if (data_.exchanges_gradients()) return;
@@ -128,7 +135,7 @@ void Stability::judge_round() {
     if (log_ && stabilizer_.stage() != stage_before) report_remedy();
   } else if (log_ && monitor_.is_growing() && !std::exchange(reported_alarm_, true)) {
     log_->warn("the distances between the peers' models keep growing, so training may diverge; {}",
-               advice_against_distance(options_));
+               advice_against_distance());
   }
 }
 
@@ -142,9 +149,8 @@ void Stability::report_remedy() const {
             "normalized inputs or {} would let it overlap with the computation",
             describe_stable_lr(stabilizer_));
       else
-        log_->warn(
-            "the distances between the peers' models keep growing, so training may diverge; lower the "
-            "learning rate, or use `algorithm: auto`");
+        log_->warn("the distances between the peers' models keep growing, so training may diverge; {}",
+                   recommend_lower_lr_or(set_key("algorithm", "auto")));
       break;
     case Stabilizer::Remedy::midpoints:
       log_->warn(
@@ -153,8 +159,8 @@ void Stability::report_remedy() const {
       break;
     case Stabilizer::Remedy::waiting_again:
       log_->warn(
-          "the peers' models are still far apart, and the run fails if their distances keep growing; lower "
-          "the learning rate, or use `algorithm: all-reduce`");
+          "the peers' models are still far apart, and the run fails if their distances keep growing; {}",
+          recommend_lower_lr_or(set_key("algorithm", "all-reduce")));
       break;
   }
 }
@@ -166,7 +172,7 @@ std::optional<std::string> Stability::take_drift_warning(double consensus_distan
   return fmt::format(
       "the local models are drifting apart, which costs quality: up to step {}, their distance has stayed "
       "above a fifth of the model's norm; {}",
-      position_.job_step(), advice_against_distance(options_));
+      position_.job_step(), advice_against_distance());
 }
 
 std::optional<std::uint64_t> Stability::judge_final_model() {
@@ -184,7 +190,7 @@ Failure Stability::divergence() const {
   const std::string_view finding = monitor_.is_far_apart()
                                        ? "the peers' models are far apart, and their distances keep growing"
                                        : "the weights have exploded";
-  return fail(Errc::diverged, fmt::format("{}; {}", finding, advice_against_distance(options_)));
+  return fail(Errc::diverged, fmt::format("{}; {}", finding, advice_against_distance()));
 }
 
 void Stability::forget_model() {

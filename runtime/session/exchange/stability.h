@@ -22,9 +22,13 @@ class DataPlane;
 
 class Stability {
  public:
-  // The arguments must outlive this object. `log` may be null.
-  Stability(const ExchangeOptions& options, const SessionPosition& position, DataPlane& data, Log* log)
-      : options_(options), position_(position), data_(data), log_(log) {}
+  // The arguments must outlive this object.
+  Stability(const SessionOptions& session, const SessionPosition& position, DataPlane& data)
+      : options_(session.exchange),
+        position_(position),
+        data_(data),
+        log_(session.log),
+        recommend_(session.recommend) {}
 
   // Allocates the sample of a model with `size` elements. REQUIRES: the engine's lock is held.
   void reserve(std::size_t size);
@@ -72,6 +76,8 @@ class Stability {
 
   bool has_remedies() const;
   DivergenceMonitor::ModelSize measure_model() const;
+  std::string advice_against_distance() const;
+  std::string recommend_lower_lr_or(const Remedy& candidate) const;
   void report_remedy() const;
   Failure divergence() const;
 
@@ -79,6 +85,7 @@ class Stability {
   const SessionPosition& position_;
   DataPlane& data_;
   Log* const log_;
+  const Recommend& recommend_;
   DivergenceMonitor monitor_;
   Stabilizer stabilizer_;
   std::optional<PendingRound> pending_;

@@ -21,19 +21,20 @@ void negate(Stream& stream, VectorView vector) { update_view(stream, -2, vector,
 
 }  // namespace
 
-VectorExchange::VectorExchange(const ExchangeOptions& options, const SessionPosition& position,
-                               DataPlane& data, WaitLoop& wait, Log* log)
-    : options_(options),
+VectorExchange::VectorExchange(const SessionOptions& session, const SessionPosition& position,
+                               DataPlane& data, WaitLoop& wait)
+    : options_(session.exchange),
       data_(data),
       wait_(wait),
-      log_(log),
-      free_running_(is_free_running(options)),
-      late_(applies_late(options)),
-      delayed_(options.overlap == Overlap::delayed),
-      looks_ahead_(options.mixing.lookahead),
-      damps_(damps_updates(options)),
+      log_(session.log),
+      recommend_(session.recommend),
+      free_running_(is_free_running(options_)),
+      late_(applies_late(options_)),
+      delayed_(options_.overlap == Overlap::delayed),
+      looks_ahead_(options_.mixing.lookahead),
+      damps_(damps_updates(options_)),
       adjuster_(damps_),
-      stability_(options, position, data, log) {}
+      stability_(session, position, data) {}
 
 // The engine's thread may still be reducing the delayed gradient.
 VectorExchange::~VectorExchange() {
@@ -195,16 +196,16 @@ void VectorExchange::watch_skipped_exchanges() {
   skip_window_.length = std::min(2 * steps, kLongestWindow);
   if (static_cast<double>(skipped) < kShareToReport * static_cast<double>(steps)) return;
 
-  std::string_view remedy = "use larger batches";
-  if (!options_.tuned && find_algorithm(options_.algorithm)->tuned)
-    remedy = "send less with `preset: tuned`, or use larger batches";
-  else if (supports_gossip_fragments(options_) && most < FragmentSchedule::kMaxGradualCount)
-    remedy = "send less per step with more `synchronization.fragments`, or use larger batches";
+  std::vector<Remedy> smaller_exchanges;
+  if (options_.tuned)
+    smaller_exchanges.push_back(set_key("synchronization.fragments", std::to_string(2 * most)));
+  else
+    smaller_exchanges.push_back(set_key("preset", "tuned"));
   reported_skips_ = true;
   log_->warn(
       "this peer skipped {} of its last {} exchanges, because the network or a neighbour needs more than a "
       "step for one; the models drift further apart, which may raise the loss; {}",
-      skipped, steps, remedy);
+      skipped, steps, recommend_("use larger batches", smaller_exchanges));
 }
 
 Result<> VectorExchange::mix_model(double lr) {

@@ -27,9 +27,9 @@ namespace gossamer {
 
 class VectorExchange {
  public:
-  // The arguments must outlive this object. `log` may be null.
-  VectorExchange(const ExchangeOptions& options, const SessionPosition& position, DataPlane& data,
-                 WaitLoop& wait, Log* log);
+  // The arguments must outlive this object.
+  VectorExchange(const SessionOptions& session, const SessionPosition& position, DataPlane& data,
+                 WaitLoop& wait);
   ~VectorExchange();
 
   // Allocates the buffers for vectors with this layout. Call it once, after DataPlane::open().
@@ -101,6 +101,7 @@ class VectorExchange {
   DataPlane& data_;
   WaitLoop& wait_;
   Log* const log_;
+  const Recommend& recommend_;
   const bool free_running_;
   const bool late_;                 // see applies_late()
   const bool delayed_;              // overlap: delayed

@@ -93,7 +93,8 @@ TEST(Shadow, GivesEachTensorTheRatioOfLocalToAveragedGradients) {
   peers.run(100);
   for (std::size_t i = 0; i < 4; ++i) EXPECT_NEAR(peers.scale(i) / expected(peers.signals[i]), 1, 0.04) << i;
   EXPECT_GT(peers.shadows[0].agreement(), 0.95);
-  EXPECT_EQ(peers.shadows[0].take_warning(), std::nullopt);
+  EXPECT_EQ(peers.shadows[0].take_spike_warning(), std::nullopt);
+  EXPECT_EQ(peers.shadows[0].take_agreement_warning(), std::nullopt);
 }
 
 TEST(Shadow, MomentumHasLessNoise) {
@@ -124,8 +125,9 @@ TEST(Shadow, LimitsTheMultiplierAndWarnsOnceIfTheUpdatesCancel) {
   peers.run(150);
   EXPECT_LT(peers.scale(), 1.5 * std::sqrt(kPeers));
   EXPECT_LT(peers.shadows[0].agreement(), 0.5);
-  EXPECT_NE(peers.shadows[0].take_warning(), std::nullopt);
-  EXPECT_EQ(peers.shadows[0].take_warning(), std::nullopt);
+  EXPECT_NE(peers.shadows[0].take_agreement_warning(), std::nullopt);
+  EXPECT_EQ(peers.shadows[0].take_spike_warning(), std::nullopt);
+  EXPECT_EQ(peers.shadows[0].take_agreement_warning(), std::nullopt);
 }
 
 TEST(Shadow, RecognizesSkewEarlyByALastingDeviation) {

@@ -3,6 +3,7 @@
 import contextlib
 import copy
 import functools
+import re
 import tempfile
 import warnings
 from pathlib import Path
@@ -19,6 +20,7 @@ import gossamer
 
 CASES = []
 LONG = pytest.mark.long
+ALL_REDUCE = "set `algorithm: all-reduce`"
 
 
 def warns(fragment, *remedies, marks=()):
@@ -225,10 +227,48 @@ def unknown_optimizer(remedy, _):
         list(train(gossip, optimizer))
 
 
-@warns("the way Adadelta sizes its steps", "lr_scale=1", "AdamW", "algorithm='all-reduce'")
+@pytest.mark.sampled
+@pytest.mark.parametrize("membership", ["fixed", "elastic"])
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {},
+        {"topology": "star"},
+        {"exact_steps": 2, "synchronization": {"fragments": 2}},
+        {"overlap": "delayed"},
+        {"algorithm": "ad-psgd", "preset": "tuned"},
+        {"algorithm": "choco-sgd", "preset": "tuned", "compression": "top-k"},
+    ],
+    ids=str,
+)
+def test_recommended_settings_are_accepted(settings, membership):
+    def warnings_of(settings):
+        def run():
+            model = mlp(device="cpu")
+            optimizer = torch.optim.Adadelta(model.parameters())
+            with gossamer.join(model, optimizer, out=None, **settings) as gossip:
+                list(train(gossip, optimizer, 27))
+
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            gossamer.simulate(run, 3)
+        return [str(warning.message) for warning in caught if "Adadelta" in str(warning.message)]
+
+    settings = copy.deepcopy(settings) | {"membership": membership}
+    for change in re.findall("`(.*?)`", warnings_of(settings)[0]):
+        key, _, value = change.partition(": ")
+        section = key.split(".")[0]  # each section of these settings has a single key
+        settings.pop(section, None)
+        if value:
+            settings[section] = value
+    assert settings["algorithm"] == "all-reduce"
+    assert not warnings_of(settings)
+
+
+@warns("the way Adadelta sizes its steps", "lr_scale=1", "AdamW", ALL_REDUCE)
 def optimizer_without_a_correction(remedy, _):
     kind = torch.optim.AdamW if remedy == "AdamW" else torch.optim.Adadelta
-    settings = {"lr_scale=1": {"lr_scale": 1}, "algorithm='all-reduce'": {"algorithm": "all-reduce"}}
+    settings = {"lr_scale=1": {"lr_scale": 1}, ALL_REDUCE: {"algorithm": "all-reduce"}}
     gossip, _, optimizer = start(lambda model: kind(model.parameters()), **settings.get(remedy, {}))
     with gossip:
         list(train(gossip, optimizer))
@@ -311,21 +351,18 @@ def less_data(remedy, _):
                 break
 
 
-@warns("mostly of embedding rows", "sparse=True", "SparseAdam", "algorithm='all-reduce'")
+@warns("mostly of embedding rows", "sparse=True", "SparseAdam", ALL_REDUCE)
 def dense_table(remedy, _):
     model = nn.Embedding(256, 2, sparse=remedy in ("sparse=True", "SparseAdam"))
     optimizer = (torch.optim.SparseAdam if remedy == "SparseAdam" else torch.optim.Adagrad)(
         model.parameters()
     )
-    settings = {"algorithm": "all-reduce"} if remedy == "algorithm='all-reduce'" else {"exact_steps": 1}
+    settings = {"algorithm": "all-reduce"} if remedy == ALL_REDUCE else {"exact_steps": 1}
     with gossamer.join(model, optimizer, **settings) as gossip:
         for step in gossip.steps(3):
             optimizer.zero_grad()
             model(torch.tensor([2 * step + gossip.rank])).exp().sum().backward()
             optimizer.step()
-
-
-ALL_REDUCE = "algorithm='all-reduce'"
 
 
 def join_for(remedy, model, optimizers):

@@ -108,12 +108,16 @@ Result<> Reporter::share_directory(ExchangeSession& session,
       GOSSAMER_TRY(group.send(other, messages::kDirectory, messages::pack_directory(setup_.out)));
     return {};
   }
+  const std::string given = setup_.own_out.value_or(setup_.out);
   GOSSAMER_TRY(receive_directory(session));
-  if (setup_.own_out) {
-    std::filesystem::path own = *setup_.own_out;
-    if (own.empty() && has_foreign_members()) {  // the received name could be that of another job here
-      GOSSAMER_TRY_ASSIGN(own, choose());
+  if (has_foreign_members()) {  // even the last part of the received path could name another job here
+    setup_.out = given;
+    if (given.empty()) {
+      GOSSAMER_TRY_ASSIGN(setup_.out, choose());
     }
+    setup_.out = std::filesystem::absolute(setup_.out).string();
+  } else if (setup_.own_out) {
+    std::filesystem::path own = given;
     if (own.empty()) own = "out" / std::filesystem::path(setup_.out).filename();
     setup_.out = std::filesystem::absolute(own).string();
   }

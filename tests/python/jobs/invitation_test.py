@@ -272,3 +272,16 @@ def test_errors_have_a_remedy_but_not_the_key(start, command, remedy):
     process = start(command.replace("KEY", KEY))
     output = process.communicate()[0]
     assert process.returncode != 0 and remedy in output and KEY not in output
+
+
+def test_built_in_trainer_chooses_its_own_directory(start):
+    Path("run.yaml").write_text("trainer: {task: quadratic, steps: 2}")
+    machines = []
+    with reserve_port() as holder:
+        run = f"GOSSAMER_JOIN={KEY}@127.0.0.1:{holder.getsockname()[1]} gossamer run --peers 2"
+        for rank in range(2):
+            Path(f"m{rank}").mkdir()
+            machines.append(start(f"-C m{rank} GOSSAMER_RANK={rank} {run} -- gossamer peer ../run.yaml"))
+        outputs = [machine.communicate()[0] for machine in machines]
+    assert [machine.returncode for machine in machines] == [0, 0], outputs
+    assert [len(list(Path(machine).glob("out/*"))) for machine in ("m0", "m1")] == [1, 1]

@@ -344,7 +344,8 @@ class FabricAgent {
   }
 
   Result<double> test_all_reduce(const DoctorCommand& command) {
-    const NodePosition position{.name = command.group_name(),
+    // The prefix keeps rank 0 from naming the socket of another program on this host.
+    const NodePosition position{.name = "gossamer doctor " + command.group_name(),
                                 .rank = command.group_rank(),
                                 .size = command.group_size(),
                                 .timeout = options_.exchange.timeouts.heartbeat};
@@ -618,8 +619,7 @@ class FabricCheck {
         notes["NCCL was not tested: " + obstacle].push_back(host);
         continue;
       }
-      const std::string name =
-          fmt::format("gossamer doctor {} {}", ranks[0], agent_.roster().peers[ranks[0]].pid);
+      const std::string name = fmt::format("{} {}", ranks[0], agent_.roster().peers[ranks[0]].pid);
       for (std::size_t i = 0; i < ranks.size(); ++i) {
         DoctorCommand& command = commands[ranks[i]];
         command.set_action(DoctorCommand::ALL_REDUCE);

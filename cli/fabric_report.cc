@@ -7,6 +7,7 @@
 #include <map>
 #include <set>
 
+#include "base/text.h"
 #include "runtime/monitoring/report/table.h"
 #include "topologies/topology_file.h"
 
@@ -243,8 +244,9 @@ std::string to_text(const FabricReport& report) {
     text += fmt::format(
         "Tested {} of the {} directed links between these {} ranks, but no other ports, and no storage.\n",
         report.links.size(), size * (size - 1), size);
-  return text + (count == 0 ? "Ready: no problems found.\n"
-                            : fmt::format("Not ready: {} problem{} found.\n", count, count == 1 ? "" : "s"));
+  text += count == 0 ? "Ready: no problems found.\n"
+                     : fmt::format("Not ready: {} problem{} found.\n", count, count == 1 ? "" : "s");
+  return escape_controls(text);  // other ranks have written much of it
 }
 
 Result<std::string> to_network_file(const FabricReport& report, std::vector<PeerSpec> peers,

@@ -182,6 +182,15 @@ TEST(DoctorFabric, RetestsOneLinkPerHost) {
   EXPECT_EQ(tested, all);
 }
 
+TEST(DoctorFabric, EscapesTheTextOfOtherRanks) {
+  FabricReport report = cluster_of(2, 1);
+  report.ranks[1].route = report.ranks[1].gpu = "\x1b[2J";
+  report.ranks[1].ports = report.notes = report.problems = {"\x1b[2J"};
+  const std::string text = to_text(report);
+  EXPECT_THAT(text, HasSubstr("note: \\x1b[2J\n"));
+  EXPECT_EQ(text.find('\x1b'), std::string::npos);
+}
+
 TEST(DoctorFabric, FindsUniformlySlowFabric) {
   const auto judge = [](double port_rate, double min_bandwidth) {
     FabricReport report = cluster_of(3, 1);

@@ -18,7 +18,7 @@ from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
 from .._core import ErrorCode, check_announced_size, check_json_depth
-from .._runtime.errors import ConfigError, Error
+from .._runtime.errors import ConfigError, Error, printable
 from .tensors import as_bytes, is_opaque, is_sharded, local
 
 _SEQUENCES: dict[str, Any] = {"list": list, "tuple": tuple, "set": set}
@@ -224,6 +224,19 @@ def _tensor_subclass(path: str) -> Any:
     if is_tensor and hasattr(kind, "__tensor_unflatten__"):
         return kind
     return None
+
+
+def check_text(value: Any) -> None:
+    """Raises MalformedError if a decoded value has control characters, which PyTorch's errors would quote."""
+    if isinstance(value, Mapping):
+        check_text(list(value.items()))
+    elif isinstance(value, list | tuple | set):
+        for item in value:
+            check_text(item)
+    elif isinstance(value, str | pathlib.Path) and printable(str(value)) != str(value):
+        raise MalformedError(
+            f"the loaded state has control characters in {value!r:.80}; store such text as bytes"
+        )
 
 
 def dumps(value: Any) -> bytes:

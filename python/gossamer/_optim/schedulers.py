@@ -128,6 +128,11 @@ class SchedulerSync:
         self._surplus, self._rewinds = dict(state["surplus"]), {}
         self._saved_positions = dict(state["positions"])
 
+    def forget_positions(self, names: Iterable[str]) -> None:
+        """Keeps these schedulers from being rewound to the states that were loaded for them."""
+        for name in names:
+            self._saved_positions.pop(name, None)
+
     def expect_jump(self, names: Iterable[str]) -> None:
         """Makes the next ``catch_up()`` treat these objects as if they had just been restored."""
         self._restored = list(names)

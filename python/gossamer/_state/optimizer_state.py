@@ -94,9 +94,7 @@ class OptimizerStates:
             self._optimizers.stepped.add(optimizer)
         if "state_dict" in entry:
             optimizer.load_state_dict(_restore_shards(optimizer, entry["state_dict"], entry["shards"]))
-            for part in nested_optimizers(optimizer):
-                _check_shapes(part)
-                _check_bitsandbytes(part)
+            check_sizes(optimizer)
         else:  # see keep_only_groups()
             for group, saved in zip(optimizer.param_groups, entry["param_groups"], strict=False):
                 group.update(_copy_values(saved))
@@ -139,6 +137,13 @@ def state_checksums(optimizer: Optimizer) -> list[int]:
     for group in optimizer.param_groups:
         hyperparameters.update(value.data_ptr() for value in group.values() if isinstance(value, Tensor))
     return [checksum(tensor) for tensor in tensors.values() if tensor.data_ptr() not in hyperparameters]
+
+
+def check_sizes(owner: Any) -> None:
+    """Raises MalformedError if loaded state would overrun a kernel of ``owner`` or an optimizer inside it."""
+    for optimizer in nested_optimizers(owner):
+        _check_shapes(optimizer)
+        _check_bitsandbytes(optimizer)
 
 
 def _check_shapes(optimizer: Optimizer) -> None:

@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader
 
 from .._comm.communicator import Communicator
 from .._comm.measures import measure_magnitudes
-from .._comm.serialization import Decoder, MalformedError, deep_copy, encode, from_json, to_json
+from .._comm.serialization import Decoder, MalformedError, check_text, deep_copy, encode, from_json, to_json
 from .._comm.tensors import (
     as_bytes,
     checksum,
@@ -24,7 +24,7 @@ from .._comm.tensors import (
     local,
     unshard,
 )
-from .._core import STATE_CHECK_INTERVAL, Checkpointer, StateSource, TensorRole
+from .._core import STATE_CHECK_INTERVAL, Checkpointer, StateSource, TensorRole, has_foreign_members
 from .._optim.hyperparameters import reporting_replaced
 from .._optim.moments import known_moments, known_momentum
 from .._optim.optimizer_set import OptimizerSet
@@ -33,7 +33,7 @@ from .._runtime import rng
 from .._runtime.errors import ConfigError, printable
 from . import extra_state
 from .epochs import Epochs
-from .optimizer_state import OptimizerStates, keep_only_groups, state_checksums
+from .optimizer_state import OptimizerStates, check_sizes, keep_only_groups, state_checksums
 from .rank_state import RankFile, is_loader
 from .replica import ModelReplica, assign
 
@@ -154,9 +154,11 @@ class TrainingState:
             self._schedulers.check(name, value, of_rank=owner == "rank")
         for name, value in objects.items():
             if owner == "rank" or (owner is None and is_loader(value)):
-                if name not in self._of_rank and name in self._pending_objects:  # any peer may have sent it
-                    del self._pending_objects[name]
-                    self._awaited.add(name)
+                if name not in self._of_rank:  # any peer may have sent what was loaded under this name
+                    self._schedulers.forget_positions([name])
+                    if name in self._pending_objects:
+                        del self._pending_objects[name]
+                        self._awaited.add(name)
                 self._of_rank.add(name)
             else:
                 self._of_rank.discard(name)
@@ -425,6 +427,7 @@ class TrainingState:
         if is_own and state["in_loop"]:
             self._random_in_loop = state["rng"]
         self._schedulers.load_state_dict(state["schedulers"], state["objects"])
+        self._schedulers.forget_positions(self._of_rank - set(state["of_rank"] if is_of_rank else ()))
 
     def _restore_extra_states(self, state: Mapping[str, Any], is_foreign: bool) -> None:
         modules = self._stateful_modules()
@@ -544,8 +547,12 @@ class TrainingState:
         state = self.collect(with_parameters)
         model = state.pop("model")
         tensors: dict[str, Tensor] = {}
+        encoded_model = {name: encode(value, name, tensors) for name, value in model.items()}
+        # Another member may have named a buffer. One that is stored in parts leaves its name free, and the
+        # state of a loader must not pass for it, or other members could replace that when the job resumes.
+        in_model = model.keys() & tensors.keys()
         saved = {
-            "model": {name: encode(value, name, tensors) for name, value in model.items()},
+            "model": encoded_model,
             "device": self._flat.device.type,
             "state": encode(state, "state", tensors),
         }
@@ -553,7 +560,6 @@ class TrainingState:
         # A run that resumes from the averaged model combines these tensors as averaged_model() would. They
         # include the optimizers' copies of the weights, which would otherwise undo the average.
         copies = {local(tensor).data_ptr() for _, tensor in self._replica.copies.pairs()}
-        in_model = set(model)
         in_model.update(name for name, tensor in tensors.items() if local(tensor).data_ptr() in copies)
         copied = self._replica.copied_tensors(model)
         if copied:  # see StateTensor in runtime/checkpoint/state_dict.h
@@ -617,6 +623,8 @@ class TrainingState:
             raise ConfigError(
                 "the checkpoint was not written by Gossip.save(); use another directory"
             ) from error
+        if is_foreign:
+            check_text([list(state["model"]), state["optimizers"], state["parts"], state["schedulers"]])
         self.validate(state)
         self.is_outline = is_outline
         if is_outline:
@@ -730,8 +738,13 @@ class TrainingState:
         if isinstance(value, DataLoader) and getattr(value, "_iterator", None) is not None:
             stale = weakref.ref(value._iterator)
         state = self._pending_objects.pop(name)
+        may_be_foreign = has_foreign_members() and name not in self._of_rank
+        if may_be_foreign and isinstance(value, nn.Module | Optimizer | LRScheduler):
+            check_text(state)
         extra_state.fill_in(state, value)
         value.load_state_dict(state)
+        if may_be_foreign:
+            check_sizes(value)
         if stale and stale() not in (None, getattr(value, "_iterator", None)):
             raise ConfigError(
                 f"the script holds an iterator of '{name}' from before its position was restored, which "

@@ -252,3 +252,111 @@ def test_announced_size_is_not_allocated():
 
     with raises("the value of rank 0 would take"):
         gossamer.launch(run, 2)
+
+
+def resume_on_other_disks(register, **settings):
+    """Saves, and then lets each rank get its checkpoint from the other one. Returns their first steps."""
+
+    def run(disks, total):
+        optimizer = sgd(model := scalar_model())
+        with gossamer.join(model, optimizer, out=None) as gossip:
+            gossip.resume(disks[gossip.rank])
+            register(gossip, optimizer)
+            start = gossip.step
+            for _ in gossip.steps(total):
+                take_step(model, optimizer)
+            return start
+
+    gossamer.simulate(lambda: run("ab", 3), 2, **settings)
+    return gossamer.simulate(lambda: run("ba", 5), 2, **settings).values
+
+
+def forge_state(monkeypatch, forge):
+    def collect_forged(self, with_parameters=True, collect=TrainingState.collect):
+        state = collect(self, with_parameters)
+        forge(state)
+        return state
+
+    monkeypatch.setattr(TrainingState, "collect", collect_forged)
+
+
+@pytest.mark.filterwarnings("ignore:.*no state of its own")
+@pytest.mark.parametrize("claimed_of_rank", [[], ["scheduler"]])
+def test_scheduler_of_a_rank_is_not_rewound_to_foreign_state(monkeypatch, claimed_of_rank):
+    class Scheduler(torch.optim.lr_scheduler.StepLR):
+        def load_state_dict(self, state):
+            assert "forged" not in state
+
+    def forge(state):
+        position = {"last_epoch": -1, "state": {"forged": True}, "groups": []}
+        state["schedulers"].update(surplus={"scheduler": 9}, positions={"scheduler": [position]})
+        state["of_rank"] = claimed_of_rank
+
+    def register(gossip, optimizer):
+        if gossip.step:
+            gossip.register_state(scheduler=Scheduler(optimizer, 1), owner="rank")
+
+    forge_state(monkeypatch, forge)
+    assert min(resume_on_other_disks(register, algorithm="ad-psgd", exact_steps=0)) > 0
+
+
+@pytest.mark.filterwarnings("ignore:the saved model omits")
+def test_buffer_cannot_make_the_state_of_a_rank_part_of_the_model():
+    """A sender can create such a buffer. Peers that resume from the average copy the model's integers."""
+
+    class Blob:
+        def __init__(self, owner):
+            self.owner = owner
+
+        def state_dict(self):
+            return torch.tensor([self.owner], dtype=torch.uint8)
+
+        def load_state_dict(self, state):
+            loaded[self.owner] = state.item()
+
+    def run(total):
+        optimizer = sgd(model := scalar_model())
+        model.register_buffer("state/objects/blob", torch.eye(2).to_sparse())
+        with gossamer.join(model, optimizer, out=None) as gossip:
+            gossip.register_state(blob=Blob(gossip.rank), owner="rank")
+            gossip.resume("disk")
+            for _ in gossip.steps(total):
+                take_step(model, optimizer)
+
+    loaded = {}
+    gossamer.simulate(lambda: run(3), 3, exact_steps=0)
+    gossamer.simulate(lambda: run(5), 2, exact_steps=0)
+    assert loaded == {0: 0, 1: 1}
+
+
+class OptimizerHolder:
+    def __init__(self, optimizer):
+        self.inner = optimizer
+        self.state_dict, self.load_state_dict = optimizer.state_dict, optimizer.load_state_dict
+
+
+@pytest.mark.parametrize("wrap", [lambda optimizer: optimizer, OptimizerHolder])
+def test_short_moment_does_not_reach_a_registered_optimizer(monkeypatch, wrap):
+    def register(gossip, _):
+        critic = torch.nn.Linear(1, 64)
+        gossip.register_state(critic=wrap(torch.optim.SGD(critic.parameters(), momentum=0.9)))
+
+    def forge(state):
+        state["objects"]["critic"]["state"][0] = {"momentum_buffer": torch.zeros(1)}
+
+    forge_state(monkeypatch, forge)
+    with raises("'momentum_buffer' of SGD has the shape [1]"):
+        resume_on_other_disks(register)
+
+
+@pytest.mark.parametrize("part", ["model", "parts", "teacher"])
+def test_control_characters_do_not_reach_pytorchs_errors(monkeypatch, part):
+    def register(gossip, _):
+        gossip.register_state(teacher=torch.nn.Linear(1, 1))
+
+    def forge(state):
+        {**state, **state["objects"]}[part]["\x1b[2J"] = torch.zeros(1)
+
+    forge_state(monkeypatch, forge)
+    with raises(r"control characters in '\x1b[2J'"):
+        resume_on_other_disks(register)

@@ -125,10 +125,7 @@ void bind_model_exchange(nb::class_<PythonExchange>& type) {
       "lr"_a, "Collective: completes the exchanges in flight, so that the models are consistent.");
   type.def(
       "average_model",
-      [](PythonExchange& self, bool full_precision) {
-        self.owner.call([&](Worker& worker) { return worker.average_model(full_precision); });
-      },
-      "full_precision"_a = false,
+      [](PythonExchange& self) { self.owner.call([](Worker& worker) { return worker.average_model(); }); },
       "Collective: overwrites the model with the average, or with the parameter server's model.");
   type.def(
       "reset_algorithm",

@@ -1,5 +1,7 @@
 // Binds _core.Group: the ranks of a run, and the messages and collectives between them.
 #include "python/python_worker.h"
+#include "runtime/session/group/average_base.h"
+#include "runtime/worker/combine_models.h"
 
 namespace gossamer {
 namespace {
@@ -109,6 +111,16 @@ void bind_tensor_collectives(nb::class_<PythonGroup>& type) {
       "input"_a.noconvert(), "output"_a.noconvert(),
       "Collective: computes the mean of float32 arrays, bitwise identical on all members.");
   type.def(
+      "average_weights",
+      [](PythonGroup& self, const FloatArray& weights, AverageBase* base) {
+        const Vector vector = self.owner.state().vector(weights);
+        self.owner.call([&](Worker& worker) {
+          return combine_models(worker.session(), worker.device(), vector, vector, std::nullopt, base);
+        });
+      },
+      "weights"_a.noconvert(), "base"_a.none(),
+      "Collective: averages a float32 array in place. Given a base, a slow link carries only differences.");
+  type.def(
       "average_statistic",
       [](PythonGroup& self, const FloatArray& input, const FloatArray& output) {
         const Vector own = self.owner.state().vector(input);
@@ -132,6 +144,8 @@ void bind_tensor_collectives(nb::class_<PythonGroup>& type) {
 }  // namespace
 
 void bind_group(nb::module_& module) {
+  nb::class_<AverageBase>(module, "AverageBase", "What ``Group.average_weights()`` keeps for its next call.")
+      .def(nb::init<>(), "Creates an empty base.");
   auto type = bind_worker_part<PythonGroup>(
       module, "Group", "The ranks of a run, and the messages and collectives between them.");
   bind_ranks(type);

@@ -2,10 +2,11 @@
 
 #include <fmt/format.h>
 #include <algorithm>
-#include <numeric>
 #include <utility>
 
 #include "base/check.h"
+#include "base/random.h"
+#include "gossip/collectives/difference_format.h"
 #include "kernels/compressor.h"
 #include "kernels/convert.h"
 #include "kernels/vector.h"
@@ -40,7 +41,31 @@ std::span<const T> elements(const Arrival& arrival) {
   return {reinterpret_cast<const T*>(arrival.bytes.address()), arrival.bytes.size() / sizeof(T)};
 }
 
+std::span<const std::byte> bytes_in(const Arrival& arrival) { return elements<std::byte>(arrival); }
+
+// The dither of a payload must be independent of its values, and so of the payloads that it has been computed
+// from. Those have a smaller weight. The result has the stage below instead.
+constexpr std::uint16_t kResultStage = 0;
+std::uint64_t first_noise(Round call, std::uint16_t weight_or_stage, std::size_t first_element) {
+  return mix_seed(call, weight_or_stage) + first_element;
+}
+
+// out = the mean of `mean` and `other`, which stand for `weight` and `other_weight` vectors.
+void merge_means(Stream& stream, std::span<const float> mean, double weight, std::span<const float> other,
+                 double other_weight, std::span<float> out) {
+  blend(stream, weight, mean, other_weight, other, std::max(weight + other_weight, 1.), out);
+}
+
 }  // namespace
+
+std::vector<PeerId> PipelinedAllReduce::ordered_members(const View& view, const AverageTask& task) {
+  std::vector<PeerId> members;
+  for (PeerId place = 0; place < view.incarnations.size(); ++place) {
+    const PeerId peer = task.order.empty() ? place : task.order[place];
+    if (view.has(peer)) members.push_back(peer);
+  }
+  return members;
+}
 
 bool PipelinedAllReduce::has_ring(const View& view, std::span<const PeerId> members, bool shares_hosts) {
   if (!reduces_on_ring(members.size(), shares_hosts)) return false;
@@ -56,10 +81,10 @@ TreeLinks PipelinedAllReduce::links_of(const View& view, std::span<const PeerId>
   return {{members[(position + n - 1) % n]}, {members[(position + 1) % n]}};
 }
 
-std::vector<PeerId> PipelinedAllReduce::neighbours(PeerId self, std::size_t peers, bool shares_hosts) {
-  std::vector<PeerId> members(peers);
-  std::iota(members.begin(), members.end(), PeerId{0});
-  auto [all, above] = links_of({}, members, self, reduces_on_ring(peers, shares_hosts));
+std::vector<PeerId> PipelinedAllReduce::neighbours(PeerId self, const View& view, const AverageTask& task) {
+  const std::vector<PeerId> members = ordered_members(view, task);
+  const auto position = static_cast<std::size_t>(std::ranges::find(members, self) - members.begin());
+  auto [all, above] = links_of(view, members, position, has_ring(view, members, task.shares_hosts));
   for (const PeerId peer : above) all.push_back(peer);
   return all;
 }
@@ -86,11 +111,8 @@ void PipelinedAllReduce::begin(const View& view, AverageTask task, std::optional
   task_ = std::move(task);
   incomplete_ = task_.speculative;
   usable_from_ = incomplete_ ? task_.vector.size() : 0;
-  std::vector<PeerId> members;
-  for (PeerId peer = 0; peer < view.incarnations.size(); ++peer) {
-    if (peer == self_) position_ = members.size();
-    if (view.has(peer)) members.push_back(peer);
-  }
+  const std::vector<PeerId> members = ordered_members(view, task_);
+  position_ = static_cast<std::size_t>(std::ranges::find(members, self_) - members.begin());
   members_ = members.size();
   if (members_ == 1) {
     if (task_.vector != task_.mean) read_view(stream_, task_.vector, task_.mean.flat());
@@ -99,14 +121,8 @@ void PipelinedAllReduce::begin(const View& view, AverageTask task, std::optional
   }
   const bool ring = has_ring(view, members, task_.shares_hosts);
   links_ = links_of(view, members, position_, ring);
-  const std::size_t element_size = task_.gradient ? sizeof(float) : sizeof(double);
-  payload_size_ = std::min(channels_.payload_size_max(), kSliceBytesMax);
-  if (task_.exceeds_model) {
-    // In each phase, a ring passes on one member's share. The margin allows for rounding in each slot.
-    const std::size_t elements = task_.vector.size() / (ring ? members_ : 1) + channels_.window() / 2;
-    payload_size_ = channels_.payload_size_for(elements * element_size);
-  }
-  const std::size_t slice_max = payload_size_ / element_size;
+  choose_payload_size(ring);
+  const std::size_t slice_max = payload_size_ / unit_bytes();
   GOSSAMER_CHECK(slice_max > 0, "payload capacity is below Engine::kPayloadSizeMin");
   for (const PeerId peer : links_.below) sources_[peer] = {};
   const std::size_t largest = ring ? plan_ring(slice_max) : plan_tree(slice_max);
@@ -122,13 +138,36 @@ void PipelinedAllReduce::begin(const View& view, AverageTask task, std::optional
   outcome_.reset();
 }
 
-// Returns an upper bound on the size of a slice.
+std::size_t PipelinedAllReduce::unit_size() const { return sends_differences() ? kDifferenceBlock : 1; }
+
+std::size_t PipelinedAllReduce::unit_bytes() const {
+  if (sends_differences()) return difference_payload_size(kDifferenceBlock);
+  return task_.gradient || task_.means ? sizeof(float) : sizeof(double);
+}
+
+PipelinedAllReduce::Slice PipelinedAllReduce::slice_of_units(std::size_t begin, std::size_t end) const {
+  const std::size_t size = task_.vector.size();
+  return {.begin = std::min(begin * unit_size(), size), .end = std::min(end * unit_size(), size)};
+}
+
+void PipelinedAllReduce::choose_payload_size(bool ring) {
+  payload_size_ = std::min(channels_.payload_size_max(), kSliceBytesMax);
+  if (task_.exceeds_model) {
+    // In each phase, a ring passes on one member's share. The margin allows for rounding in each slot.
+    const std::size_t share = units() / (ring ? members_ : 1) + channels_.window() / 2;
+    payload_size_ = channels_.payload_size_for(share * unit_bytes());
+  }
+  // The mailboxes of a tiny model may not hold a block. All members then send fp32 means.
+  if (sends_differences() && payload_size_ < unit_bytes()) task_.means->base = {};
+}
+
+// Takes and returns upper bounds on the units of a slice.
 std::size_t PipelinedAllReduce::plan_ring(std::size_t slice_max) {
   const auto divide_up = [](std::size_t a, std::size_t b) {
     return (a + b - 1) / std::max<std::size_t>(b, 1);
   };
   blocks_ = task_.in_blocks ? count_blocks(task_.vector.size(), members_) : 1;
-  const std::size_t segment = divide_up(task_.vector.size(), blocks_ * members_);
+  const std::size_t segment = divide_up(units(), blocks_ * members_);
   const std::size_t stripes = blocks_ * divide_up(segment, slice_max);
   // A slice moves on after half a round trip, whereas its credit takes a whole one. A little more than half a
   // window of stripes at a time therefore fills the window, and more would only occupy send buffers.
@@ -162,10 +201,10 @@ PipelinedAllReduce::Slice PipelinedAllReduce::ring_slice(std::size_t stripe, std
   // The segment alone determines the order of summation, which therefore does not depend on the payload size.
   const std::size_t segments = blocks_ * members_;
   const std::size_t segment = block * members_ + (position_ + 2 * members_ - phase) % members_;
-  const std::size_t segment_begin = task_.vector.size() * segment / segments;
-  const std::size_t segment_size = task_.vector.size() * (segment + 1) / segments - segment_begin;
-  return {.begin = segment_begin + segment_size * stripe_in_block / stripes_in_block,
-          .end = segment_begin + segment_size * (stripe_in_block + 1) / stripes_in_block};
+  const std::size_t segment_begin = units() * segment / segments;
+  const std::size_t segment_size = units() * (segment + 1) / segments - segment_begin;
+  return slice_of_units(segment_begin + segment_size * stripe_in_block / stripes_in_block,
+                        segment_begin + segment_size * (stripe_in_block + 1) / stripes_in_block);
 }
 
 // Even hops send a slice of the local values, which is needed only in phase 0. Odd hops process a received
@@ -201,13 +240,13 @@ PipelinedAllReduce::Hop PipelinedAllReduce::ring_hop(std::uint64_t index) const 
   return hop;
 }
 
-// The levels of the tree work at the same time only if there are more slices than levels. Returns the size of
-// the largest slice.
+// The levels of the tree work at the same time only if there are more slices than levels. Returns the units
+// of the largest slice.
 std::size_t PipelinedAllReduce::plan_tree(std::size_t slice_max) {
   constexpr std::size_t kSlices = 64;
   constexpr std::size_t kSliceMin = 8192;
-  const std::size_t slice = std::min(slice_max, std::max(kSliceMin, task_.vector.size() / kSlices));
-  stripes_ = (task_.vector.size() + slice - 1) / slice;
+  const std::size_t slice = std::min(slice_max, std::max(kSliceMin / unit_size(), units() / kSlices));
+  stripes_ = (units() + slice - 1) / slice;
   messages_ = stripes_;
   pipeline_depth_ = 1;
   flows_.push_back({&PipelinedAllReduce::hop_up, messages_});
@@ -215,15 +254,15 @@ std::size_t PipelinedAllReduce::plan_tree(std::size_t slice_max) {
     flows_.push_back({&PipelinedAllReduce::hop_down, messages_});
     sources_[parent] = {};
   }
-  return std::min(slice, task_.vector.size());
+  return std::min(slice, units());
 }
 
 PipelinedAllReduce::Hop PipelinedAllReduce::hop_up(std::uint64_t index) const {
-  const std::size_t slice = stripes_ - 1 - index;
-  const std::size_t begin = task_.vector.size() * slice / stripes_;
+  const std::size_t stripe = stripes_ - 1 - index;
+  const Slice slice = slice_of_units(units() * stripe / stripes_, units() * (stripe + 1) / stripes_);
   Hop hop{.action = Hop::Action::add,
-          .begin = begin,
-          .count = task_.vector.size() * (slice + 1) / stripes_ - begin,
+          .begin = slice.begin,
+          .count = slice.end - slice.begin,
           .from = links_.below,
           .to = links_.above,
           .received_phase = kTreeSumPhase,
@@ -259,7 +298,8 @@ std::vector<PeerId> PipelinedAllReduce::waiting_for() const {
 
 // The bytes are those of the mean. A member can send far ahead, so only the slices that it receives count.
 TransferProgress PipelinedAllReduce::progress() const {
-  const std::uint64_t total = task_.gradient.value_or(GradientFormat()).payload_size(task_.vector.size());
+  std::uint64_t total = task_.gradient.value_or(GradientFormat()).payload_size(task_.vector.size());
+  if (sends_differences()) total = difference_payload_size(task_.vector.size());
   std::uint64_t received = messages_;
   for (const auto& [peer, source] : sources_) received = std::min(received, source.received);
   return {.kind = TransferProgress::Kind::average,
@@ -377,8 +417,9 @@ Result<bool> PipelinedAllReduce::run(const Hop& hop, Flow& flow) {
   const bool sends_sum = hop.action == Hop::Action::add;
   GradientFormat format;
   if (task_.gradient) format = task_.gradient->slice(hop.begin, hop.count);
-  const std::size_t mean_size = format.payload_size(hop.count);
-  const std::size_t sum_size = task_.gradient ? mean_size : hop.count * sizeof(double);
+  const std::size_t mean_size =
+      sends_differences() ? difference_payload_size(hop.count) : format.payload_size(hop.count);
+  const std::size_t sum_size = task_.gradient || task_.means ? mean_size : hop.count * sizeof(double);
   const std::size_t received_size = copies ? mean_size : sum_size;
   for (const PeerId peer : hop.from) {
     if (sources_[peer].arrivals.empty()) return false;
@@ -405,12 +446,22 @@ Result<bool> PipelinedAllReduce::run(const Hop& hop, Flow& flow) {
                             .bucket = bucket_},
                            {hop.to.begin(), hop.to.end()}});
   }
-  if (copies) {
+  if (copies && sends_differences()) {
+    const OnHost<std::byte> payload(&stream_, bytes_in(sources_[hop.from.front()].arrivals.front()));
+    store_differences(hop, payload.span());
+    // Encoding the values again could change them.
+    if (!hop.to.empty())
+      from_host(&stream_, payload.span(), elements<std::byte>(flow.unsent.back().buffer, mean_size));
+  } else if (copies) {
     const std::span<const float> mean = received(hop, 0, format);
     write_view(stream_, mean, task_.mean.subspan(hop.begin, hop.count));
     if (!hop.to.empty()) format.encode(stream_, mean, flow.unsent.back().buffer.bytes.address());
   } else if (task_.gradient) {
     add_gradient(hop, format, flow.unsent.back().buffer);
+  } else if (sends_differences()) {
+    add_to_differences(hop, flow.unsent.back());
+  } else if (task_.means) {
+    add_to_mean(hop, flow.unsent.back());
   } else {
     add_model(hop, flow.unsent.back().buffer);
   }
@@ -469,6 +520,55 @@ void PipelinedAllReduce::add_model(const Hop& hop, const SendBuffer& out) {
   const std::span<float> mean = task_.mean.subspan(hop.begin, hop.count).flat();
   add_correction(stream_, {.wide = total, .step = 1 / static_cast<double>(members_)}, {}, mean, nullptr);
   copy(stream_, mean, elements<float>(out, hop.count));
+}
+
+// Like add_model(), for partial means. The `kind` of a payload is the number of vectors in its mean.
+void PipelinedAllReduce::add_to_mean(const Hop& hop, Payload& out) {
+  const std::span<float> mean = elements<float>(out.buffer, hop.count);
+  std::span<const float> so_far = task_.vector.subspan(hop.begin, hop.count).flat();
+  out.header.kind = task_.means->weight;
+  if (hop.from.empty()) copy(stream_, so_far, mean);
+  for (const PeerId peer : hop.from) {
+    const Arrival& arrival = sources_[peer].arrivals.front();
+    merge_means(stream_, so_far, out.header.kind, elements<float>(arrival), arrival.header.kind, mean);
+    out.header.kind += arrival.header.kind;
+    so_far = mean;
+  }
+  if (hop.action == Hop::Action::add_and_divide)
+    copy(stream_, mean, task_.mean.subspan(hop.begin, hop.count).flat());
+}
+
+// Like add_to_mean(). It works on the host, where the base is. Differences are for links on which a slice
+// takes much longer than these copies.
+void PipelinedAllReduce::add_to_differences(const Hop& hop, Payload& out) {
+  const std::span<const float> base = task_.means->base.subspan(hop.begin, hop.count);
+  const OnHost<float> own(&stream_, task_.vector.subspan(hop.begin, hop.count).flat());
+  std::vector<float> mean(own.span().begin(), own.span().end());
+  std::vector<float> theirs(hop.count);
+  Stream host;
+  out.header.kind = task_.means->weight;
+  for (const PeerId peer : hop.from) {
+    const Arrival& arrival = sources_[peer].arrivals.front();
+    decode_differences(OnHost<std::byte>(&stream_, bytes_in(arrival)).span(), base,
+                       first_noise(call_.number, arrival.header.kind, hop.begin), theirs);
+    merge_means(host, mean, out.header.kind, theirs, arrival.header.kind, mean);
+    out.header.kind += arrival.header.kind;
+  }
+  std::vector<std::byte> payload(difference_payload_size(hop.count));
+  const bool is_result = hop.action == Hop::Action::add_and_divide;
+  encode_differences(
+      mean, base, first_noise(call_.number, is_result ? kResultStage : out.header.kind, hop.begin), payload);
+  from_host<std::byte>(&stream_, payload, elements<std::byte>(out.buffer, payload.size()));
+  // The others get the rounded mean.
+  if (is_result) store_differences(hop, payload);
+}
+
+// Writes the result, which `payload` holds in host memory, to the task's mean.
+void PipelinedAllReduce::store_differences(const Hop& hop, std::span<const std::byte> payload) {
+  std::vector<float> mean(hop.count);
+  decode_differences(payload, task_.means->base.subspan(hop.begin, hop.count),
+                     first_noise(call_.number, kResultStage, hop.begin), mean);
+  from_host<float>(&stream_, mean, task_.mean.subspan(hop.begin, hop.count).flat());
 }
 
 void PipelinedAllReduce::add_gradient(const Hop& hop, const GradientFormat& format, const SendBuffer& out) {

@@ -1,14 +1,14 @@
-// Computes the exact mean of one vector per member, with a result that is bitwise identical on all of them.
+// Computes the mean of one vector per member, with a result that is bitwise identical on all of them.
 // Unlike the all-reduce mixers, it runs outside gossip rounds and can avoid broken links.
 //
 // Every member calls begin() with its vector. Engine::step() then passes it requests and payloads with take()
 // and calls advance(), until outcome() has a value. Other code starts it through Engine::average().
 //
 // The vector is split into *slices*, each of which fits into a payload. A slice travels first as a partial
-// sum, to which every member adds its values, and then as the mean. It goes twice around a ring, or up and
-// down a tree if the ring is too long (see reduces_on_ring()) or has a broken link. Only the slices in flight
-// need extra memory. They start from the end of the vector, so a gradient can be averaged while the backward
-// pass is still writing its beginning.
+// sum or mean, to which every member adds its values, and then as the result. It goes twice around a ring, or
+// up and down a tree if the ring is too long (see reduces_on_ring()) or has a broken link. Only the slices in
+// flight need extra memory. They start from the end of the vector, so a gradient can be averaged while the
+// backward pass is still writing its beginning.
 //
 // On a ring, the vector consists of one or more *blocks*, and each block has one *segment* per member, at
 // which its summation starts. A *stripe* is one slice from each segment of a block. Its slices circle the
@@ -42,11 +42,21 @@
 
 namespace gossamer {
 
+// Makes an average send the mean of the members so far instead of their sum. Unlike an fp32 sum, an fp32 mean
+// of equal values is exact. All members must agree on whether they send means, and on the base.
+struct PartialMeans {
+  // How many vectors this member's input stands for. The total must be from 1 to 65535.
+  std::uint16_t weight = 1;
+  // Unless it is empty, the means travel as differences from these values (difference_format.h). They are in
+  // host memory, and as many as those of the vector.
+  std::span<const float> base = {};
+};
+
 struct AverageTask {
   VectorView vector;  // this member's input; it must be one fp32 array unless it is a gradient
   VectorView mean;    // the output: either `vector` itself, or an fp32 array of its size
   // A gradient is summed in fp32 and sent in this format, as by the algorithm `all-reduce`. Other vectors are
-  // summed in fp64, so that the mean of equal ones is exact.
+  // summed in fp64, so that the mean of equal ones is exact, unless `means` is set.
   std::optional<GradientFormat> gradient = {};
   bool shares_hosts = false;  // see reduces_on_ring()
   // Lets a ring finish the end of a large vector first. This changes the order of summation.
@@ -56,6 +66,8 @@ struct AverageTask {
   bool speculative = false;
   // The mailboxes were not planned for a vector of this size, and may be enlarged. Engine sets this.
   bool exceeds_model = false;
+  std::optional<PartialMeans> means = {};  // not for a gradient
+  std::vector<PeerId> order = {};  // all ranks, in the order of the ring or tree; empty means ascending
 };
 
 class PipelinedAllReduce {
@@ -65,8 +77,8 @@ class PipelinedAllReduce {
                      Stream& stream)
       : self_(self), bucket_(bucket), clock_(clock), channels_(channels), stream_(stream) {}
 
-  // The peers with which `self` exchanges slices if all `peers` are members.
-  static std::vector<PeerId> neighbours(PeerId self, std::size_t peers, bool shares_hosts);
+  // The peers with which `self` exchanges slices among the members of `view`.
+  static std::vector<PeerId> neighbours(PeerId self, const View& view, const AverageTask& task);
 
   // Whether the end of a vector of `size` elements can be averaged before its beginning exists.
   static bool has_blocks(std::size_t size, std::size_t peers, bool shares_hosts);
@@ -155,11 +167,19 @@ class PipelinedAllReduce {
     std::function<bool()> written;
   };
 
+  static std::vector<PeerId> ordered_members(const View& view, const AverageTask& task);
   static bool has_ring(const View& view, std::span<const PeerId> members, bool shares_hosts);
   // In a ring, the previous member is `below` and the next one `above`.
   static TreeLinks links_of(const View& view, std::span<const PeerId> members, std::size_t position,
                             bool ring);
   std::size_t ring_phases() const { return 2 * (members_ - 1); }
+  bool sends_differences() const { return task_.means && !task_.means->base.empty(); }
+  // Slices consist of whole *units*, so that the blocks of differences do not depend on the payload size.
+  std::size_t unit_size() const;  // elements
+  std::size_t unit_bytes() const;
+  std::size_t units() const { return (task_.vector.size() + unit_size() - 1) / unit_size(); }
+  Slice slice_of_units(std::size_t begin, std::size_t end) const;
+  void choose_payload_size(bool ring);
   std::size_t plan_ring(std::size_t slice_max);
   std::size_t plan_tree(std::size_t slice_max);
   std::size_t phase_of(std::uint64_t message) const;
@@ -174,6 +194,9 @@ class PipelinedAllReduce {
   std::span<float> temporary(std::size_t index, const Hop& hop);
   std::span<const float> received(const Hop& hop, std::size_t source, const GradientFormat& format);
   void add_model(const Hop& hop, const SendBuffer& out);
+  void add_to_mean(const Hop& hop, Payload& out);
+  void add_to_differences(const Hop& hop, Payload& out);
+  void store_differences(const Hop& hop, std::span<const std::byte> payload);
   void add_gradient(const Hop& hop, const GradientFormat& format, const SendBuffer& out);
   Result<> retire();
   bool has_filled_payload(const Flow& flow) const;

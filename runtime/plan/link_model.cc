@@ -240,4 +240,28 @@ std::vector<PeerId> best_peer_order(std::span<const ProbedLink> links, const Top
   return order;
 }
 
+std::vector<PeerId> best_ring_order(std::span<const ProbedLink> links, std::size_t peers) {
+  const LinkTable table(links);
+  const std::vector<PeerId> members = table.senders(peers);
+  if (members.size() < 3) return {};
+  std::vector<PeerId> order = members;
+  for (auto next = order.begin() + 1; next != order.end(); ++next) {
+    const auto from_previous = [&](PeerId peer) { return table.between(next[-1], peer).throughput; };
+    const double best = from_previous(*std::ranges::max_element(next, order.end(), {}, from_previous));
+    const auto lowest_fast_rank = std::find_if(
+        next, order.end(), [&](PeerId peer) { return !(from_previous(peer) < kClearlyLess * best); });
+    std::rotate(next, lowest_fast_rank, lowest_fast_rank + 1);
+  }
+  // Slow links may share an uplink, so all of them count, and not only the slowest.
+  const auto seconds_per_byte = [&](const std::vector<PeerId>& ring) {
+    double total = 0;
+    for (std::size_t i = 0; i < ring.size(); ++i)
+      total += 1 / table.between(ring[i], ring[(i + 1) % ring.size()]).throughput;
+    return total;
+  };
+  if (seconds_per_byte(order) >= kClearlyLess * seconds_per_byte(members)) return {};
+  std::ranges::set_difference(ascending_order(peers), members, std::back_inserter(order));
+  return order;
+}
+
 }  // namespace gossamer

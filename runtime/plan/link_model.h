@@ -31,4 +31,9 @@ double estimate_all_reduce(std::span<const ProbedLink> links, std::size_t peers,
 std::vector<PeerId> best_peer_order(std::span<const ProbedLink> links, const Topology& graph,
                                     std::uint32_t hops, bool elastic);
 
+// Returns all ranks in the order in which averages and broadcasts should pass them, or nothing unless that is
+// clearly better than ascending ranks. The peers of a site are then adjacent, so a ring leaves each site
+// once. The places of a graph would not do: a hypercube is just as fast if its sites alternate.
+std::vector<PeerId> best_ring_order(std::span<const ProbedLink> links, std::size_t peers);
+
 }  // namespace gossamer

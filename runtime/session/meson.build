@@ -33,6 +33,7 @@ session_sources = files(
   'exchange/topology_updater.cc',
   'exchange/vector_exchange.cc',
   'group/admission.cc',
+  'group/average_base.cc',
   'group/barrier.cc',
   'group/call_checker.cc',
   'group/choice_checker.cc',

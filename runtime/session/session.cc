@@ -16,6 +16,7 @@
 #include "runtime/session/exchange/momentum_checkpoint.h"
 #include "runtime/session/exchange/planner.h"
 #include "runtime/session/exchange/topology_updater.h"
+#include "runtime/session/group/average_base.h"
 #include "runtime/session/group/watchdog.h"
 
 namespace gossamer {
@@ -68,7 +69,8 @@ ExchangeSession::ExchangeSession(SessionOptions options, Layout layout, SessionW
                                            options_.exchange.synchronization.mode != Synchronization::async,
                                            peers_->is_elastic())),
       wait_(std::make_unique<WaitLoop>(options_, *world_->clock, *data_, *peers_, *calls_)),
-      collectives_(std::make_unique<Collectives>(position_, *data_, *peers_, *wait_, *calls_)),
+      collectives_(std::make_unique<Collectives>(position_, *data_, *peers_, *wait_, *calls_,
+                                                 world_->size_multiplier)),
       topology_(std::make_unique<TopologyUpdater>(options_, *data_, *peers_, *collectives_, *calls_)),
       planner_(std::make_unique<Planner>(options_, schedule_, *world_, layout_, position_, *messenger_,
                                          *data_, *peers_, *calls_, *wait_, *collectives_, *topology_)),
@@ -85,7 +87,8 @@ ExchangeSession::ExchangeSession(SessionOptions options, Layout layout, SessionW
           options_.exchange, layout_,
           AlgorithmState::Parts{position_, schedule_, *data_, *exact_, *exchange_, *layerwise_, *topology_},
           *group_, *peers_, *calls_, *wait_, *collectives_)),
-      model_guard_(std::make_unique<ModelGuard>(layout_, position_, *data_)) {}
+      model_guard_(std::make_unique<ModelGuard>(layout_, position_, *data_)),
+      model_base_(std::make_unique<AverageBase>()) {}
 
 ExchangeSession::~ExchangeSession() { peers_->stop_background(); }
 
@@ -347,31 +350,82 @@ Result<> ExchangeSession::finish(Vector model, double lr, bool* stopped) {
   return {};
 }
 
-Result<> ExchangeSession::average(Vector own, Vector mean, AveragePrecision precision) {
-  const auto turn = peers_->exclude_background();
+Result<> ExchangeSession::check_average(Vector own, Vector mean) const {
   if (position_.stage != SessionStage::finished)
     GOSSAMER_TRY(position_.require(SessionStage::training, "average()"));
   if (!own.segments.empty() || !mean.segments.empty())
     return fail(Errc::invalid_argument,
                 "average() needs fp32 arrays; convert and average segments in chunks");
   GOSSAMER_TRY(data_->check_vector(own, own.size));
-  GOSSAMER_TRY(data_->check_vector(mean, own.size));
+  return data_->check_vector(mean, own.size);
+}
+
+// A peer that is not a member gets its own values.
+Result<> ExchangeSession::run_average(Vector own, Vector mean, const std::function<Result<>()>& collective) {
   GOSSAMER_TRY(layerwise_->require_none_pending());
   const StreamGuard stream(*data_, own);
-  const bool in_bf16 = precision == AveragePrecision::bf16;
-  const char* const elements = in_bf16 ? "bf16 elements" : "elements";
-  const CallChecker::Scope call(*calls_, fmt::format("average() of {} {}", own.size, elements));
+  const CallChecker::Scope call(*calls_, fmt::format("average() of {} elements", own.size));
   if (!admission_->in_dry_run()) {
-    Result<> status;
-    if (in_bf16)
-      status = collectives_->average_in_bf16(own.span(), mean.span());
-    else
-      status = collectives_->average(own.span(), mean.span());
+    const Result<> status = collective();
     if (!group_->is_isolated(status)) return status;
   }
   const auto guard = data_->lock();
   if (own.data != mean.data) copy(data_->stream(), own.span(), mean.span());
   return {};
+}
+
+Result<> ExchangeSession::average(Vector own, Vector mean) {
+  const auto turn = peers_->exclude_background();
+  GOSSAMER_TRY(check_average(own, mean));
+  return run_average(own, mean, [&] { return collectives_->average(own.span(), mean.span()); });
+}
+
+Result<> ExchangeSession::average_weights(Vector own, Vector mean, std::span<const float> base) {
+  const auto turn = peers_->exclude_background();
+  GOSSAMER_TRY(check_average(own, mean));
+  GOSSAMER_CHECK(base.empty() || base.size() == own.size, "the base must have the size of the vector");
+  std::optional<PartialMeans> means;
+  if (!base.empty()) means = PartialMeans{.base = base};
+  return run_average(own, mean,
+                     [&] { return collectives_->average_weights(own.span(), mean.span(), means); });
+}
+
+Result<> ExchangeSession::average_on_host(std::span<float> values, std::optional<std::uint16_t> count) {
+  const auto turn = peers_->exclude_background();
+  std::optional<PartialMeans> means;
+  if (count) means = PartialMeans{.weight = *count};
+  Stream& stream = data_->stream();
+  LockedEngine guard = data_->lock();
+  Buffer<float> staged(&stream, values.size());
+  from_host<float>(&stream, values, staged.span());
+  guard.unlock();
+  const Vector vector(staged.span().data(), staged.size(), stream.kind());
+  const Result<> status = run_average(
+      vector, vector, [&] { return collectives_->average_weights(vector.span(), vector.span(), means); });
+  guard.lock();
+  const OnHost<float> mean(&stream, staged.span());
+  std::ranges::copy(mean.span(), values.begin());
+  staged = {};  // while this thread holds the lock
+  GOSSAMER_TRY(status);
+  return stream.finish();
+}
+
+bool ExchangeSession::keeps_bases() const {
+  return has_slow_link() && position_.stage == SessionStage::training && !exchanges_gradients() &&
+         !exact_->averages_exactly() && !group_->server();
+}
+
+void ExchangeSession::reset_model_base(Vector model) {
+  const auto turn = peers_->exclude_background();
+  const StreamGuard stream(*data_, model);
+  store_model_base(model.view());
+}
+
+void ExchangeSession::store_model_base(VectorView model) {
+  if (!keeps_bases()) return model_base_->clear();
+  const auto guard = data_->lock();
+  model_base_->begin_writing(model.size());
+  model_base_->append(data_->stream(), model);
 }
 
 Result<> ExchangeSession::average_statistic(Vector own, Vector mean) {
@@ -500,7 +554,8 @@ Result<> ExchangeSession::average_exact_gradient(Vector gradient) {
   position_.has_gradient = exchanges_gradients();
   if (exchanges_gradients()) position_.mixers_used = true;
   const Result<> status = exact_->average_gradient(gradient.view());
-  if (!status && status.error().code == Errc::evicted) return {};  // exchange() reports it
+  if (!status && status.error().code == Errc::evicted) return {};               // exchange() reports it
+  if (status && !exact_->averages_exactly()) store_model_base(data_->model());  // the plan has begun gossip
   return status;
 }
 
@@ -513,6 +568,7 @@ Result<> ExchangeSession::end_exact_step(Vector model) {
   GOSSAMER_TRY(exact_->end_step());
   exchanged_ = true;
   if (exact_->in_exact_start()) return {};
+  store_model_base(model.view());
   // Gossip begins here. Asynchronous neighbours may ask for the model before this peer takes its next step.
   return exchange_->offer_model();
 }

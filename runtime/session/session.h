@@ -89,14 +89,10 @@
 
 namespace gossamer {
 
-class Planner;  // runtime/session/exchange/planner.h
+class AverageBase;  // runtime/session/group/average_base.h
+class Planner;      // runtime/session/exchange/planner.h
 class VectorExchange;
 struct SessionWorld;  // runtime/session/data_plane/world.h
-
-enum class AveragePrecision : std::uint8_t {
-  full,  // sums in fp64, and the mean in fp32
-  bf16,  // inputs, partial sums and the mean are rounded to bf16, which takes a third of the bytes
-};
 
 class ExchangeSession {
  public:
@@ -246,7 +242,24 @@ class ExchangeSession {
   // all peers, and must be contiguous fp32 arrays. `mean` may be the same array as `own`.
   //
   // On a peer that has been evicted or is not yet a member, it may succeed with a copy of `own`.
-  Result<> average(Vector own, Vector mean, AveragePrecision precision = AveragePrecision::full);
+  Result<> average(Vector own, Vector mean);
+  // Like average(), for weights. That method sums in fp64, whereas this one sends at most the bytes of an
+  // fp32 all-reduce, and may round once per peer. The mean of equal values is still exact.
+  //
+  // Unless `base` is empty, it sends 8-bit differences from these values, which are in host memory, and must
+  // be bitwise equal on all members. See combine_models() (runtime/worker/combine_models.h).
+  Result<> average_weights(Vector own, Vector mean, std::span<const float> base = {});
+  // Like average_weights(), in place and in host memory, and also valid before start(). This peer's values
+  // are the mean of `count` vectors, which may be 0. If every peer has one vector, all may omit the argument.
+  // REQUIRES: the total count is from 1 to 65535.
+  Result<> average_on_host(std::span<float> values, std::optional<std::uint16_t> count);
+  // Whether it is worth keeping a base for averages: the link is slow, and the peers' models differ.
+  bool keeps_bases() const;
+  // The base for averages of the model. The session sets it when the exact start ends.
+  AverageBase& model_base() const { return *model_base_; }
+  // Makes `model` that base if keeps_bases(), and otherwise frees it. Call it before the first step, and
+  // whenever the weights have been replaced: the error of an average grows with their distance from the base.
+  void reset_model_base(Vector model);
   // Like average(), for vectors of one element that describes the current batch, such as its size. If
   // ExactSteps::averages_exactly() and the membership is fixed, peers that are waiting in finish() contribute
   // zero, as they do to the gradient.
@@ -278,6 +291,9 @@ class ExchangeSession {
   Result<> start(Vector model, ModelState* state);
   bool overlaps_on_device() const;
   Result<> check_step_call(std::string_view call, Vector vector) const;
+  Result<> check_average(Vector own, Vector mean) const;
+  Result<> run_average(Vector own, Vector mean, const std::function<Result<>()>& collective);
+  void store_model_base(VectorView model);
   Result<> average_exact_gradient(Vector gradient);
   Result<> end_exact_step(Vector model);
   Result<> end_regular_step(double lr, bool offers_model);
@@ -311,6 +327,7 @@ class ExchangeSession {
   const std::unique_ptr<Admission> admission_;
   const std::unique_ptr<AlgorithmState> state_;
   const std::unique_ptr<ModelGuard> model_guard_;
+  const std::unique_ptr<AverageBase> model_base_;
 };
 
 }  // namespace gossamer

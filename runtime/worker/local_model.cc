@@ -66,6 +66,7 @@ Result<> LocalModel::accept_state() {
 
 Result<> LocalModel::accept_weights_and_state() {
   GOSSAMER_TRY(connection_.session().model_guard().accept(slice()));
+  connection_.session().reset_model_base(slice());
   return accept_state();
 }
 

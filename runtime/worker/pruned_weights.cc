@@ -67,7 +67,7 @@ Result<std::vector<float>> PrunedWeights::shares_in_use(ExchangeSession& session
   Buffer<float> buffer(device_, in_use.size());
   const Vector shares(buffer.span().data(), in_use.size(), mean.kind, mean.stream);
   GOSSAMER_TRY(write_block(in_use, shares, 0));
-  GOSSAMER_TRY(session.average(shares, shares));
+  GOSSAMER_TRY(session.average_weights(shares, shares));
   return read_block(shares, 0);
 }
 

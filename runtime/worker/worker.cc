@@ -238,6 +238,7 @@ Result<> Worker::start_session(bool resumes) {
   GOSSAMER_TRY(begin_plan(env_.node, session(), [this] { return model_->slice(); }));
   if (session().group().joining() && !connection_->in_dry_run())
     GOSSAMER_TRY(share_fragments(env_.node, session()));
+  session().reset_model_base(model_->slice());
   // A process that resumes or joins has already been given the number of the attempt.
   if (env_.elastic() && !resumes && !session().group().joining()) return identity_->begin_attempt();
   return {};
@@ -509,14 +510,14 @@ Result<> Worker::flush(double lr) { return model_->flush(lr); }
 
 Result<> Worker::reset_algorithm() {
   GOSSAMER_TRY(session().algorithm_state().reset(model_->slice()));
+  session().reset_model_base(model_->slice());
   return model_->accept_state();
 }
 
-Result<> Worker::average_model(bool full_precision) {
+Result<> Worker::average_model() {
   const Vector slice = model_->slice();
-  const AveragePrecision precision =
-      session().has_slow_link() && !full_precision ? AveragePrecision::bf16 : AveragePrecision::full;
-  GOSSAMER_TRY(combine_models(session(), device(), slice, slice, session().group().server(), precision));
+  GOSSAMER_TRY(
+      combine_models(session(), device(), slice, slice, session().group().server(), &session().model_base()));
   return model_->gather();
 }
 

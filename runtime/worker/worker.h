@@ -277,9 +277,9 @@ class Worker {
   Result<> reset_algorithm();
   // Collective; call it during training. Overwrites model() with the average of the members' models. If the
   // algorithm has a "parameter server", a peer that applies the updates of all others, copies its model
-  // instead. If session().has_slow_link(), the average has only bfloat16 precision, unless `full_precision`
-  // is set.
-  Result<> average_model(bool full_precision = false);
+  // instead. On a slow link, the average has an error of about 1% of the weights' change since the last one;
+  // see combine_models().
+  Result<> average_model();
   // If one process of this node has been evicted, marks all of them as evicted, so that they continue to make
   // the same calls. The eviction is not returned as an error here. All processes of the node must call this
   // after each collective call on session() whose results they combine. Does nothing unless the run is

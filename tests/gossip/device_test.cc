@@ -32,6 +32,7 @@ struct Kind {
   std::string family;
   EngineGroupOptions options;
   std::size_t peers = 4;
+  enum class Average { sums, means, differences } average = Average::sums;
 };
 
 void PrintTo(const Kind& kind, std::ostream* out) { *out << kind.name; }
@@ -55,6 +56,8 @@ std::vector<Kind> kinds() {
   return {
       {"d_psgd", "ring", {}},
       {"d_psgd_averaged_on_tree", "ring", {}, kMaxRingPeers + 1},
+      {"d_psgd_averaged_by_means", "ring", {}, 4, Kind::Average::means},
+      {"d_psgd_averaged_by_differences", "ring", {}, 4, Kind::Average::differences},
       {"d_psgd_in_place", "ring", {.trainer_waits = true}},
       {"d_psgd_one_peer", "one-peer-hypercube", {}},
       {"d_psgd_stale", "ring", {.max_open_rounds = 2}},
@@ -127,13 +130,17 @@ Outcome simulate(const Kind& kind, EngineGroupOptions options) {
   Outcome outcome;
   group.run(6, 1);
   std::vector<Buffer<float>> means;
+  const std::vector<float> base(options.dimension, 0.25f);
+  std::optional<PartialMeans> partial;
+  if (kind.average != Kind::Average::sums) partial = PartialMeans();
+  if (kind.average == Kind::Average::differences) partial->base = base;
   for (PeerId id = 0; id < kind.peers; ++id) {
     outcome.models.push_back(group[id].values());
     Writer writer;
     group[id].mixer->save(writer);
     outcome.saved.push_back(writer.take());
     means.emplace_back(group[id].stream.get(), options.dimension);
-    group[id].engine->average({group[id].at, means.back().span()});
+    group[id].engine->average({.vector = group[id].at, .mean = means.back().span(), .means = partial});
   }
   for (int turn = 0; turn < 100'000; ++turn) {
     bool done = true;

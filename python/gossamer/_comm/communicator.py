@@ -13,6 +13,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from .._core import (
+    AverageBase,
     ErrorCode,
     Options,
     UpdateRule,
@@ -334,6 +335,34 @@ class Communicator:
         elif not sharded:
             self._confirm_in_node()
         return mean.view(values.shape).to(tensor.device)
+
+    def average_weights(self, values: Tensor, sharded: bool, base: AverageBase | None) -> None:
+        """Replaces a float32 vector on the model's device with its mean, in the way the model is averaged.
+
+        Args:
+            values: The vector.
+            sharded: Whether it consists of local shards.
+            base: Lets a slow link carry only the differences from the last mean. None keeps full precision.
+        """
+        node = None if sharded else self.node
+        own = values
+        if node:  # each process sends only a slice over the network
+            node.average(values)
+            own = values.tensor_split(node.size)[node.local_rank]
+        if own.numel():
+            staged = own.to(self._runtime_device)
+            with self.guard():
+                self.group.average_weights(staged, base)
+            own.copy_(staged)
+        if not node:
+            return
+        if node.elastic:
+            self._share_eviction()
+        else:
+            self._confirm_in_node()
+        for local_rank, part in enumerate(values.tensor_split(node.size)):
+            if part.numel():
+                node.broadcast(part, local_rank)
 
     def average_statistic(self, value: Tensor) -> Tensor:
         """Returns the mean of one float32 number over the peers. Those that have finished count as zero."""

@@ -6,7 +6,7 @@ checkpoints store its result.
 
 import hashlib
 import warnings
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 
 import numpy
 import torch
@@ -16,6 +16,7 @@ from torch.nn.utils.spectral_norm import SpectralNorm
 
 from .._comm.communicator import Communicator
 from .._comm.tensors import CHUNK_SIZE, as_bytes, is_dense, is_sharded, local
+from .._core import AverageBase
 from .._runtime.errors import ConfigError, SourceLostError
 
 
@@ -58,6 +59,22 @@ def singular_vectors(model: nn.Module) -> set[str]:
     return names
 
 
+class Bases:
+    """The last averages of one module's weights, from which a slow link carries only differences."""
+
+    def __init__(self) -> None:
+        self._by_names: dict[tuple[str, ...], AverageBase] = {}
+
+    def of(self, batch: Iterable[str]) -> AverageBase:
+        """Returns the base for the concatenation of the named tensors."""
+        names = tuple(batch)
+        if names not in self._by_names:
+            regrouped = set(names)
+            self._by_names = {old: base for old, base in self._by_names.items() if regrouped.isdisjoint(old)}
+            self._by_names[names] = AverageBase()
+        return self._by_names[names]
+
+
 class TensorCombiner:
     """The collectives that compare, copy and average named tensors. Equal tensors are never sent."""
 
@@ -76,7 +93,12 @@ class TensorCombiner:
             yield from self._fetch(batch, 0).items()
 
     def combine(
-        self, tensors: dict[str, Tensor], source: int | None, singular: set[str]
+        self,
+        tensors: dict[str, Tensor],
+        source: int | None,
+        singular: set[str],
+        bases: Bases | None = None,
+        buffers: Collection[str] = (),
     ) -> Iterator[tuple[Tensor, Tensor]]:
         """Yields each tensor that differs between processes, with the value that all of them should use.
 
@@ -84,21 +106,61 @@ class TensorCombiner:
             tensors: Those whose shape or existence differs, such as caches, stay local.
             source: The peer that provides all values, or None to follow ``is_copied()``.
             singular: The names of the singular vectors among the tensors.
+            bases: Allows 8-bit differences on a slow link. None keeps full precision.
+            buffers: The names of the tensors that keep it anyway. A variance, for example, could otherwise
+                become negative.
         """
         names, root = self._find_differences(tensors, strict=False)
-        if source is not None:
+        if not names:
+            return
+        copied = set(names)
+        if source is None:
+            copied, root = self._choose_copied({name: tensors[name] for name in names}, singular)
+        else:
             root = self._comm.ranks_by_node[source][0]
-        for batch in _batches(tensors, names):
+
+        for batch in _batches(tensors, [name for name in names if name in copied]):
             values, root = self._fetch_from_survivor(batch, root)
             if source is None:
                 self._warn_about_masks(values, root)
-                # All processes judge the root's values, so they agree on which tensors to average.
-                averaged = [name for name in batch if not is_copied(values[name], name in singular)]
-                if averaged:
-                    means = self._finite_means([(batch[name], values[name]) for name in averaged])
-                    values.update(zip(averaged, means, strict=True))
-            for name, tensor in batch.items():
-                yield tensor, values[name]
+            yield from zip(batch.values(), values.values(), strict=True)
+        for are_buffers in False, True:
+            averaged = [name for name in names if name not in copied and (name in buffers) == are_buffers]
+            for batch in _batches(tensors, averaged):
+                base = bases.of(batch) if bases and not are_buffers else None
+                means = self._float32_means(list(batch.values()), base)
+                if means is None:
+                    values, root = self._fetch_from_survivor(batch, root)
+                    means = list(self._finite_means([(batch[name], values[name]) for name in batch]))
+                yield from zip(batch.values(), means, strict=True)
+
+    def _choose_copied(self, tensors: dict[str, Tensor], singular: set[str]) -> tuple[set[str], int]:
+        """Returns the names for which ``is_copied()`` holds on the first peer, and the lowest live rank."""
+        own = "".join(str(int(is_copied(local(value), name in singular))) for name, value in tensors.items())
+        verdicts = self._comm.all_gather(own)
+        root = min(verdicts)
+        node = next(ranks for ranks in self._comm.ranks_by_node if root in ranks)
+        copied = set()
+        for index, (name, tensor) in enumerate(tensors.items()):
+            judges = node if is_sharded(tensor) else [root]  # a shard of a mask may consist of ones
+            if any(verdicts[rank][index] == "1" for rank in judges if rank in verdicts):
+                copied.add(name)
+        return copied, root
+
+    def _float32_means(self, tensors: list[Tensor], base: AverageBase | None) -> list[Tensor] | None:
+        """Returns the means of one of the ``_batches()``, or None if they need ``_finite_means()``."""
+        if any(tensor.dtype == torch.float64 for tensor in tensors):
+            return None
+        parts, sharded = [local(tensor).detach() for tensor in tensors], is_sharded(tensors[0])
+        values = torch.cat([part.flatten().to(self._comm.flat.device, torch.float32) for part in parts])
+        self._comm.average_weights(values, sharded, base)
+        is_finite = bool(values.isfinite().all())
+        if sharded and self._comm.node:  # the processes of a node must make the same calls
+            is_finite = all(self._comm.node.all_gather(is_finite))
+        if not is_finite:
+            return None
+        means = values.split([part.numel() for part in parts])
+        return [torch.empty_like(p).copy_(mean.view(p.shape)) for p, mean in zip(parts, means, strict=True)]
 
     def _warn_about_masks(self, values: dict[str, Tensor], root: int) -> None:
         if self._comm.rank != root or self._warned_about_masks:

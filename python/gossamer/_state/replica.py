@@ -24,7 +24,7 @@ from .._comm.tensors import (
 )
 from .._optim.copies import Mode, WeightCopies, swap_modes
 from .._runtime.classes import is_instance
-from .averaging import TensorCombiner, is_copied, is_mask, singular_vectors
+from .averaging import Bases, TensorCombiner, is_copied, is_mask, singular_vectors
 from .backup import Backup
 from .local_hook import add_local_hook
 
@@ -43,10 +43,10 @@ class ModelReplica:
     def __init__(self, comm: Communicator, copies: WeightCopies) -> None:
         self._comm, self._flat, self._model = comm, comm.flat, comm.flat.model
         self.copies = copies
-        self.averages_in_full_precision = False  # even on slow links
         self.unique_frozen: set[str] = set()
         self.frozen_checksums: dict[str, int] = {}
         self._combiner = TensorCombiner(comm)
+        self._bases: weakref.WeakKeyDictionary[nn.Module, Bases] = weakref.WeakKeyDictionary()
         # While the averaged model is active: each replaced tensor and its local value.
         self._swapped: list[tuple[Tensor, Tensor]] | None = None
         self._backup: Backup | None = None  # the local values of the trainable parameters
@@ -182,7 +182,7 @@ class ModelReplica:
         """Returns the tensors besides the trainable parameters that the averaged model replaces."""
         if not self._comm.mixes_models:  # like DDP, use the buffers of the first peer
             return self._combine_untrained(source=0)
-        replacements = self._combine_untrained(self._comm.exchange.server)
+        replacements = self._combine_untrained(self._comm.exchange.server, self._bases_of(self._model))
         # Copy the buffers that are already equal, too, so that the two models are independent.
         combined = {id(tensor) for tensor, _ in replacements}
         for buffer in self.buffers().values():
@@ -212,7 +212,7 @@ class ModelReplica:
         try:
             if self._comm.has_local_model:
                 with self._comm.updating_model():
-                    self._comm.exchange.average_model(self.averages_in_full_precision)
+                    self._comm.exchange.average_model()
             originals = [_fingerprint(local(parameter)) for parameter in flat.parameters]
             yield modified
             for index, parameter in enumerate(flat.parameters):
@@ -315,10 +315,15 @@ class ModelReplica:
 
     def average_module(self, module: torch.nn.Module) -> None:
         """Collective: averages the parameters and buffers of another module in place."""
-        tensors = {**dict(module.named_parameters()), **dict(module.named_buffers())}
+        buffers = dict(module.named_buffers())
+        tensors = {**dict(module.named_parameters()), **buffers}
+        singular, bases = singular_vectors(module), self._bases_of(module)
         with torch.inference_mode(False):
-            for tensor, value in self._combiner.combine(tensors, None, singular_vectors(module)):
+            for tensor, value in self._combiner.combine(tensors, None, singular, bases, buffers):
                 assign(tensor, value)
+
+    def _bases_of(self, module: nn.Module) -> Bases:
+        return self._bases.setdefault(module, Bases())
 
     def _swap(self, replacements: list[tuple[Tensor, Tensor]]) -> list[tuple[Tensor, Tensor]]:
         """Gives each tensor its value, and returns the replacements that undo this."""
@@ -337,9 +342,12 @@ class ModelReplica:
                 previous.append((tensor, old))
         return previous
 
-    def _combine_untrained(self, source: int | None) -> list[tuple[Tensor, Tensor]]:
+    def _combine_untrained(
+        self, source: int | None, bases: Bases | None = None
+    ) -> list[tuple[Tensor, Tensor]]:
         """Returns common values for the buffers, frozen parameters and weight copies that differ."""
-        return list(self._combiner.combine(self._untrained(), source, self._singular_vectors()))
+        tensors, singular = self._untrained(), self._singular_vectors()
+        return list(self._combiner.combine(tensors, source, singular, bases, self.buffers()))
 
     def _singular_vectors(self) -> set[str]:
         return set(map(clean_name, singular_vectors(self._model)))

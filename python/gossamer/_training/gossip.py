@@ -625,7 +625,8 @@ class Gossip:
 
         The peers leave the block together. Its time and traffic count as evaluation, and not as training.
         Values that it logs get the prefix ``averaged_``. If the run has found its links to be slow, the
-        parameters are averaged in bfloat16. ``finish()`` always averages them in full precision.
+        peers send 8-bit differences from the last average, with an error of about 1% of what was learnt
+        since. ``finish()`` always averages in full precision.
 
         The average overwrites the parameters in place. Meanwhile, the local model of a GPU is kept in host
         memory, and that of a CPU in a temporary file.
@@ -650,6 +651,7 @@ class Gossip:
 
         A moving average tracks the local model, so it differs between peers. Call this before evaluating or
         exporting it, and before ``finish()``. The result equals the moving average of the averaged model.
+        On a slow link, each call after the first sends 8-bit differences, as ``averaged_model()`` does.
 
         Args:
             module: A module with the same structure on all processes. Integer buffers come from rank 0.

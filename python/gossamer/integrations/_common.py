@@ -104,8 +104,6 @@ class FrameworkGossip(DdpGossip):
                 "accelerator.gossip.steps() or epochs(), and add the setting checkpoint_dir"
             )
         with self._comm.guard(recoverable=False):
-            # A framework saves the average, and may resume from it or load it as the final model.
-            self._replica.averages_in_full_precision = True
             self.elastic, self.asynchronous = self._comm.run.elastic, self._comm.run.asynchronous
             self.standalone = self.elastic or self._was_started_separately(world_size)
             if self.standalone:

@@ -163,7 +163,11 @@ Result<> AlgorithmState::load_stability(Reader& from, bool same_algorithm) {
 Stability& AlgorithmState::stability() const { return exchange_.stability(); }
 
 Result<> AlgorithmState::broadcast_initial_model(PeerId root) {
-  GOSSAMER_TRY(collectives_.broadcast(buffers_of(data_.model(), data_.stream().kind()), root));
+  // A pretrained model with a new head differs in only a few tensors.
+  std::vector<Transfers::Buffers> tensors;
+  for (const Tensor& tensor : layout_.tensors())
+    tensors.push_back(buffers_of(data_.model().subspan(tensor.offset, tensor.count), data_.stream().kind()));
+  GOSSAMER_TRY(collectives_.broadcast_parts(tensors, root));
   const auto guard = data_.lock();
   data_.start_mixers();
   return {};
@@ -353,7 +357,7 @@ Result<> AlgorithmState::start_from_mean() {
     if (mean.empty()) mean = extra.span();
     read_view(data_.stream(), data_.model().subspan(begin, count), mean);
     guard.unlock();
-    const Result<> averaged = collectives_.average(mean, mean);
+    const Result<> averaged = collectives_.average_weights(mean, mean);
     guard.lock();
     GOSSAMER_TRY(averaged);
     for (const EngineBucket& chunk : chunks)

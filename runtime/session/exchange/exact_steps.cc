@@ -436,7 +436,7 @@ Result<> ExactSteps::average_models() {
     transfer.begin_part(own.size_bytes());
     read_view(stream, chunk, own);
     guard.unlock();
-    const Result<> status = collectives_.average(own, mean);
+    const Result<> status = collectives_.average_weights(own, mean);
     guard.lock();
     GOSSAMER_TRY(status);
     // Unlike squared_distance(), this does not wait for a device.

@@ -25,7 +25,7 @@ Result<> average_momentum(DataPlane& data, Collectives& collectives, std::span<c
   from_host<float>(&stream, own, mean.span());
   GOSSAMER_TRY(stream.finish());
   guard.unlock();
-  GOSSAMER_TRY(collectives.average(mean.span(), mean.span()));
+  GOSSAMER_TRY(collectives.average_weights(mean.span(), mean.span()));
   guard.lock();
   const float share = OnHost<float>(&stream, mean.span().last(1)).span()[0];
   if (share > 0) scale(stream, 1 / share, mean.span());

@@ -243,6 +243,9 @@ Result<> Planner::apply(ExchangePlan plan) {
   uplinks.assign(peers_.size(), 0);
   for (const ProbedLink& link : plan_.measured.network.links)
     if (link.from < uplinks.size()) uplinks[link.from] = std::max(uplinks[link.from], link.throughput);
+  // Another order might lack a ring that avoids the closed ports.
+  if (data_.separated().empty())
+    collectives_.set_order(best_ring_order(plan_.measured.network.links, peers_.size()));
 
   exchange.exact_dtype = planned.exact_dtype;
   for (SynchronizationOptions* schedule : {&exchange.synchronization, &schedule_}) {

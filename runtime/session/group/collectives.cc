@@ -4,6 +4,7 @@
 #include <xxhash.h>
 
 #include <algorithm>
+#include <numeric>
 #include <set>
 
 #include "base/input_limits.h"
@@ -17,6 +18,8 @@ namespace {
 
 constexpr std::size_t kHashChunkSize = std::size_t{1} << 20;
 constexpr std::size_t kInlineSizeMax = std::size_t{16} << 10;  // larger all_gather() inputs are broadcast
+// Up to this many weights are summed in fp64, which rounds only once. Their time is mostly latency.
+constexpr double kFewWeights = 1 << 16;
 
 // `series` separates calls that are numbered independently.
 Transfers::Tag tag_of(CallId call, std::uint64_t series) {
@@ -84,7 +87,7 @@ Result<std::string> hashes_are_equal(const Collectives::Contributions& statuses)
   for (const auto& [peer, bytes] : statuses) {
     const auto status = parse_message<wire::BufferStatus>(bytes);
     if (!status) return malformed_contribution(peer);
-    if (status->has_hash()) hashes.insert(status->hash());
+    hashes.insert(status->hashes().begin(), status->hashes().end());
   }
   return encode_condition(hashes.size() <= 1);
 }
@@ -100,15 +103,13 @@ Result<std::string> concatenate_entries(const Collectives::Contributions& values
   return all.SerializeAsString();
 }
 
-Result<std::string> latest_attempt(const Collectives::Contributions& attempts) {
-  wire::AverageAttempt latest;
-  for (const auto& [peer, bytes] : attempts) {
-    const auto attempt = parse_message<wire::AverageAttempt>(bytes);
-    if (!attempt) return malformed_contribution(peer);
-    latest.set_view(std::max(latest.view(), attempt->view()));
-    latest.set_last_average(std::max(latest.last_average(), attempt->last_average()));
-  }
-  return latest.SerializeAsString();
+// Whether `order` is empty, or lists each of `peers` ranks once.
+bool is_order_of_ranks(std::vector<PeerId> order, std::size_t peers) {
+  if (order.empty()) return true;
+  std::vector<PeerId> ranks(peers);
+  std::iota(ranks.begin(), ranks.end(), PeerId{0});
+  std::ranges::sort(order);
+  return order == ranks;
 }
 
 }  // namespace
@@ -184,7 +185,7 @@ Result<bool> Collectives::any(bool condition) {
 
 Result<bool> Collectives::all_equal(const Transfers::Buffers& buffers) {
   wire::BufferStatus own;
-  if (!buffers.empty()) own.set_hash(hash(buffers));
+  if (!buffers.empty()) own.add_hashes(hash(buffers));
   GOSSAMER_TRY_ASSIGN(const std::string result, all_reduce(own.SerializeAsString(), hashes_are_equal));
   return decode_condition(result);
 }
@@ -200,8 +201,8 @@ Result<std::string> Collectives::plan_broadcast(const Contributions& statuses, P
   }
   const bool has_root = parsed.contains(root);
   const auto lacks_data = [&](const wire::BufferStatus& status) {
-    if (!status.has_hash()) return status.incomplete();
-    return !has_root || status.hash() != parsed.at(root).hash();
+    if (status.hashes().empty()) return status.incomplete();
+    return !has_root || !std::ranges::equal(status.hashes(), parsed.at(root).hashes());
   };
   std::vector<PeerId> involved = {root};
   for (const auto& [peer, status] : parsed)
@@ -212,17 +213,39 @@ Result<std::string> Collectives::plan_broadcast(const Contributions& statuses, P
   wire::BroadcastPlan plan;
   plan.set_has_root(has_root);
   plan.set_view(view.number);
-  for (const auto& [peer, status] : parsed)
-    if (lacks_data(status) || (needs_relays && peer != root)) plan.add_receivers(peer);
+  // In ring order, a peer has the same source for every root, and so needs only one mailbox.
+  std::vector<PeerId> ring = order_;
+  if (ring.empty()) {
+    ring.resize(peers_.size());
+    std::iota(ring.begin(), ring.end(), PeerId{0});
+  }
+  std::rotate(ring.begin(), std::ranges::find(ring, root), ring.end());
+  for (const PeerId peer : ring)
+    if (peer != root && parsed.contains(peer) && (needs_relays || lacks_data(parsed.at(peer))))
+      plan.add_receivers(peer);
+  if (!has_root || plan.receivers().empty()) return plan.SerializeAsString();
+
+  const auto& wanted = parsed.at(root).hashes();
+  for (int part = 0; part < wanted.size(); ++part) {
+    const auto has_part = [&](const auto& entry) {
+      return entry.second.hashes_size() == wanted.size() && entry.second.hashes(part) == wanted[part];
+    };
+    if (std::ranges::all_of(parsed, has_part)) plan.add_equal_parts(static_cast<std::uint32_t>(part));
+  }
   return plan.SerializeAsString();
+}
+
+Result<> Collectives::broadcast(const Transfers::Buffers& buffers, PeerId root) {
+  return broadcast_parts({&buffers, 1}, root);
 }
 
 // Peers often have the data already, from a common seed or file, so only the others form the chain. If one of
 // them fails in an elastic run, those that still lack data form a new chain.
-Result<> Collectives::broadcast(const Transfers::Buffers& buffers, PeerId root) {
+Result<> Collectives::broadcast_parts(std::span<const Transfers::Buffers> parts, PeerId root) {
   const auto make_plan = [&](const Contributions& statuses) { return plan_broadcast(statuses, root); };
   wire::BufferStatus own;
-  own.set_hash(hash(buffers));
+  for (const Transfers::Buffers& part : parts) own.add_hashes(hash(part));
+  std::set<std::size_t> equal_parts;
   for (;;) {
     GOSSAMER_TRY_ASSIGN(const std::string result, all_reduce(own.SerializeAsString(), make_plan));
     const auto plan = parse_message<wire::BroadcastPlan>(result);
@@ -232,10 +255,12 @@ Result<> Collectives::broadcast(const Transfers::Buffers& buffers, PeerId root) 
     if (std::ranges::max(chain) >= peers_.size()) return malformed_result();
     if (plan->receivers().empty()) return {};
     if (!plan->has_root()) return lost_in_collective(root, calls_.name());
-    // In ring order, a peer has the same source for every root, and so needs only one mailbox.
-    std::rotate(chain.begin() + 1, std::upper_bound(chain.begin() + 1, chain.end(), root), chain.end());
+    equal_parts.insert(plan->equal_parts().begin(), plan->equal_parts().end());
+    Transfers::Buffers buffers;
+    for (std::size_t part = 0; part < parts.size(); ++part)
+      if (!equal_parts.contains(part)) buffers.insert(buffers.end(), parts[part].begin(), parts[part].end());
     GOSSAMER_TRY_ASSIGN(const bool complete, relay(buffers, chain, plan->view()));
-    own.clear_hash();
+    own.clear_hashes();
     own.set_incomplete(!complete);
   }
 }
@@ -393,26 +418,27 @@ Result<std::vector<std::string>> Collectives::all_gather(std::string_view bytes)
 }
 
 Result<> Collectives::average(std::span<const float> input, std::span<float> mean) {
-  if (input.data() == mean.data()) return average_in_place(mean, std::nullopt, true);
+  if (input.data() == mean.data()) return average_in_place({.vector = mean, .mean = mean});
   return run_average({std::span(const_cast<float*>(input.data()), input.size()), mean});
 }
 
-Result<> Collectives::average_in_bf16(std::span<const float> input, std::span<float> mean) {
-  Buffer<std::uint16_t> rounded(&data_.stream(), input.size());
-  const VectorSegment segment[] = {{rounded.span().data(), 0, input.size(), FloatType::bf16}};
-  const VectorView values(segment);
-  {
-    const auto guard = data_.lock();
-    write_view(data_.stream(), input, values);
-  }
-  GOSSAMER_TRY(average_in_place(values, GradientFormat(values), /*contributes=*/true));
-  const auto guard = data_.lock();
-  read_view(data_.stream(), values, mean);
-  return data_.stream().finish();
+Result<> Collectives::average_weights(std::span<const float> input, std::span<float> mean,
+                                      std::optional<PartialMeans> means) {
+  if (!means && static_cast<double>(input.size()) * size_multiplier_ > kFewWeights) means = PartialMeans();
+  AverageTask task{
+      .vector = std::span(const_cast<float*>(input.data()), input.size()), .mean = mean, .means = means};
+  if (input.data() == mean.data())
+    GOSSAMER_TRY(average_in_place(std::move(task)));
+  else
+    GOSSAMER_TRY(run_average(std::move(task)));
+  if (position_.has_started()) return {};
+  GOSSAMER_TRY(wait_.for_delivery());
+  data_.reset_traffic();  // statistics cover only the traffic of training
+  return {};
 }
 
 Result<> Collectives::average_gradient(VectorView gradient, const GradientFormat& format, bool contributes) {
-  return average_in_place(gradient, format, contributes);
+  return average_in_place({.vector = gradient, .mean = gradient, .gradient = format}, contributes);
 }
 
 Result<> Collectives::speculate(VectorView gradient, const GradientFormat& format) {
@@ -427,12 +453,14 @@ Result<> Collectives::end_speculation() {
   return end_average();
 }
 
-Result<> Collectives::average_in_place(VectorView vector, const std::optional<GradientFormat>& gradient,
-                                       bool contributes) {
+Result<> Collectives::average_in_place(AverageTask whole, bool contributes) {
   GOSSAMER_CHECK(contributes || peers_.is_elastic(), "only an elastic run leaves out gradients");
-  if (!peers_.is_elastic())
-    return run_average(
-        {.vector = vector, .mean = vector, .gradient = gradient, .in_blocks = gradient.has_value()});
+  if (!peers_.is_elastic()) {
+    whole.in_blocks = whole.gradient.has_value();
+    return run_average(std::move(whole));
+  }
+  const VectorView vector = whole.vector;
+  const std::optional<GradientFormat>& gradient = whole.gradient;
 
   // A retry needs the input, so an elastic run averages through a bounded buffer.
   constexpr std::size_t kBufferSize = std::size_t{4} << 20;  // elements
@@ -444,6 +472,9 @@ Result<> Collectives::average_in_place(VectorView vector, const std::optional<Gr
     const VectorSegment zeros[] = {{.count = chunk.size()}};
     AverageTask task{contributes ? chunk : VectorView(zeros), buffer.span().first(chunk.size())};
     if (gradient) task.gradient = gradient->slice(at, chunk.size());
+    task.means = whole.means;
+    if (task.means && !task.means->base.empty())
+      task.means->base = task.means->base.subspan(at, chunk.size());
     transfer.begin_part(task.gradient.value_or(GradientFormat()).payload_size(chunk.size()));
     GOSSAMER_TRY(run_average(task));
     const auto guard = data_.lock();
@@ -472,16 +503,13 @@ Result<> Collectives::run_average(AverageTask task) {
 
 Result<> Collectives::begin_average(AverageTask task, Round number) {
   task.shares_hosts = data_.shares_hosts();
+  task.order = order_;
   GOSSAMER_TRY(peers_.poll());
   GOSSAMER_TRY(wait_.for_rounds_before_call());
   LockedEngine engine = data_.lock();
   View view = engine->view();
   view.broken = data_.separated();
-  std::vector<PeerId> partners =
-      PipelinedAllReduce::neighbours(peers_.rank(), peers_.size(), task.shares_hosts);
-  if (!view.broken.empty())  // a tree may replace the ring
-    for (PeerId peer = 0; peer < peers_.size(); ++peer) partners.push_back(peer);
-  for (const PeerId peer : partners)
+  for (const PeerId peer : PipelinedAllReduce::neighbours(peers_.rank(), view, task))
     if (view.reaches(peers_.rank(), peer)) GOSSAMER_TRY(connect(peer));
   engine->average(std::move(task), view, number);
   const Result<> status = wait_.progress(std::move(engine));
@@ -495,31 +523,63 @@ Result<> Collectives::end_average() {
   return Failure(peers_.diagnose({Errc::peer_gone, "lost the connection to a peer while averaging"}));
 }
 
+// Runs on the coordinator.
+Result<std::string> Collectives::plan_average(const Contributions& attempts) const {
+  wire::AverageAttempt latest;
+  for (const auto& [peer, bytes] : attempts) {
+    const auto attempt = parse_message<wire::AverageAttempt>(bytes);
+    if (!attempt) return malformed_contribution(peer);
+    latest.set_view(std::max(latest.view(), attempt->view()));
+    latest.set_last_average(std::max(latest.last_average(), attempt->last_average()));
+  }
+  latest.mutable_order()->Add(order_.begin(), order_.end());
+  for (PeerId peer = 0; peer < peers_.size(); ++peer)
+    if (!peers_.elastic() && !attempts.contains(peer)) latest.add_absent(peer);
+  return latest.SerializeAsString();
+}
+
 // One attempt in an elastic run. All participants must use the same view, so that the next view either aborts
 // the attempt on a peer or keeps it from starting.
-Result<bool> Collectives::try_average(const AverageTask& task) {
+Result<bool> Collectives::try_average(AverageTask task) {
   wire::AverageAttempt own;
   own.set_view(peers_.view());
   own.set_last_average(ring_calls_);
-  GOSSAMER_TRY_ASSIGN(const std::string result, all_reduce(own.SerializeAsString(), latest_attempt));
+  const auto make_plan = [this](const Contributions& attempts) { return plan_average(attempts); };
+  GOSSAMER_TRY_ASSIGN(const std::string result, all_reduce(own.SerializeAsString(), make_plan));
   const auto latest = parse_message<wire::AverageAttempt>(result);
   if (!latest) return malformed_result();
+  task.order.assign(latest->order().begin(), latest->order().end());
+  if (!is_order_of_ranks(task.order, peers_.size())) return malformed_result();
   const std::uint32_t view = latest->view();
   ring_calls_ = latest->last_average() + 1;
   GOSSAMER_TRY(wait_.for_control([&](Engine& engine) { return engine.view().number >= view; }));
-  const View members = peers_.participants();
+  View members = peers_.participants();
   if (members.number != view) return false;
+  // Before start(), as in a resume, no view follows a failure, so each peer has to notice it by itself.
+  WaitLoop::Condition has_lost_member;
+  if (!peers_.elastic()) {
+    for (const PeerId peer : latest->absent()) {
+      if (peer >= peers_.size() || peer == peers_.rank()) return malformed_result();
+      members.incarnations[peer] = 0;
+    }
+    has_lost_member = [&] {
+      for (PeerId peer = 0; peer < peers_.size(); ++peer)
+        if (members.has(peer) && !is_present(members, peer)) return true;
+      return false;
+    };
+  }
   LockedEngine engine = data_.lock();
-  engine->average(task, members, ring_calls_);
-  return wait_for_average(std::move(engine));
+  engine->average(std::move(task), members, ring_calls_);
+  return wait_for_average(std::move(engine), has_lost_member);
 }
 
 // Returns whether the average succeeded on this peer.
-Result<bool> Collectives::wait_for_average(LockedEngine engine) {
+Result<bool> Collectives::wait_for_average(LockedEngine engine, const WaitLoop::Condition& give_up) {
   std::optional<Errc> outcome;
   auto status = wait_.progress(std::move(engine));
   if (status)
     status = wait_.for_engine([&](Engine& locked) {
+      if (give_up && give_up()) locked.current_average().abort();
       outcome = locked.average_status();
       return outcome.has_value();
     });

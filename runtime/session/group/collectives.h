@@ -23,18 +23,31 @@ namespace gossamer {
 
 class Collectives {
  public:
-  // The references must outlive this object.
+  // The references must outlive this object. See SessionWorld for `size_multiplier`.
   Collectives(const SessionPosition& position, DataPlane& data, PeerTracker& peers, WaitLoop& wait,
-              const CallChecker& calls)
-      : position_(position), data_(data), peers_(peers), wait_(wait), calls_(calls) {}
+              const CallChecker& calls, double size_multiplier)
+      : position_(position),
+        data_(data),
+        peers_(peers),
+        wait_(wait),
+        calls_(calls),
+        size_multiplier_(size_multiplier) {}
+
+  // Sets the order in which averages and broadcasts pass the ranks. An empty one is ascending. With fixed
+  // membership, all peers must set the same one between the same calls. Otherwise the coordinator's counts.
+  void set_order(std::vector<PeerId> order) { order_ = std::move(order); }
 
   // See the Group and ExchangeSession methods of the same names.
   Result<> barrier();
   Result<> broadcast(const Transfers::Buffers& buffers, PeerId root);
   Result<std::vector<std::string>> all_gather(std::string_view bytes);
   Result<> average(std::span<const float> input, std::span<float> mean);
-  // Like average(), with AveragePrecision::bf16. Needs a bf16 copy of the input.
-  Result<> average_in_bf16(std::span<const float> input, std::span<float> mean);
+  // Like average(), with at most the bytes of an fp32 all-reduce, unless the vector is too small for that to
+  // matter. All peers must pass `means`, or none.
+  Result<> average_weights(std::span<const float> input, std::span<float> mean,
+                           std::optional<PartialMeans> means = {});
+  // Like broadcast(), but leaves out each of the `parts` that is already equal on all peers.
+  Result<> broadcast_parts(std::span<const Transfers::Buffers> parts, PeerId root);
 
   // Replaces `gradient` with the mean. Unless `contributes` is set, which only an elastic run may omit, this
   // peer's gradient counts as zero. All peers must pass the same format.
@@ -88,13 +101,13 @@ class Collectives {
  private:
   Result<> wait_for_view();
   Result<std::string> check_and_reduce(Contributions values, const Reducer& reduce) const;
-  Result<> average_in_place(VectorView vector, const std::optional<GradientFormat>& gradient,
-                            bool contributes);
+  Result<> average_in_place(AverageTask whole, bool contributes = true);
   Result<> run_average(AverageTask task);
   Result<> begin_average(AverageTask task, Round number);
   Result<> end_average();
-  Result<bool> try_average(const AverageTask& task);
-  Result<bool> wait_for_average(LockedEngine engine);
+  Result<std::string> plan_average(const Contributions& attempts) const;
+  Result<bool> try_average(AverageTask task);
+  Result<bool> wait_for_average(LockedEngine engine, const WaitLoop::Condition& give_up = {});
   std::uint64_t hash(const Transfers::Buffers& buffers);
   Result<std::string> plan_broadcast(const Contributions& statuses, PeerId root) const;
   Result<bool> relay(const Transfers::Buffers& buffers, const std::vector<PeerId>& chain, std::uint32_t view);
@@ -108,6 +121,8 @@ class Collectives {
   PeerTracker& peers_;
   WaitLoop& wait_;
   const CallChecker& calls_;
+  const double size_multiplier_;
+  std::vector<PeerId> order_;
   // The numbers of the latest average that all peers took part in, and of the latest speculative one. They
   // tag the payloads. With fixed membership the former are even and the latter odd, so that an abandoned
   // speculation does not shift the numbering.

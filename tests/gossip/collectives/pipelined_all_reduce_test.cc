@@ -125,6 +125,124 @@ TEST(PipelinedAllReduce, Fp32SumsDoNotDependOnPayloadSize) {
   for (const std::size_t n : {5, 33}) EXPECT_TRUE(means(n, 20) == means(n, 1000)) << n << " peers";
 }
 
+struct AverageOutcome {
+  std::vector<float> mean;
+  std::uint64_t sent = 0;  // bytes, by all peers
+  std::set<std::pair<PeerId, PeerId>> links = {};
+};
+
+// Averages with partial means, in place. Expects the same bits on all peers. `weights` defaults to ones.
+AverageOutcome average_means(Vectors vectors, std::span<const float> base, std::size_t payload,
+                             const View& view, const std::vector<PeerId>& order = {},
+                             const std::vector<std::uint16_t>& weights = {}) {
+  const std::size_t n = vectors.size();
+  const auto topology = graph(n == 2 ? "complete" : "ring", n);
+  EngineGroup group(*topology, {.dimension = payload});
+  for (PeerId peer = 0; peer < n; ++peer) {
+    const PartialMeans means{weights.empty() ? std::uint16_t{1} : weights[peer], base};
+    group[peer].engine->current_average().begin(
+        view, {.vector = vectors[peer], .mean = vectors[peer], .means = means, .order = order});
+  }
+  drive(group, all(group));
+  AverageOutcome outcome{vectors[0]};
+  for (PeerId peer = 0; peer < n; ++peer) {
+    EXPECT_EQ(group[peer].engine->average_status(), Errc::ok);
+    EXPECT_TRUE(
+        std::ranges::equal(std::as_bytes(std::span(vectors[peer])), std::as_bytes(std::span(vectors[0]))));
+    for (const auto& [to, bytes] : group[peer].node.transport->sent_to()) {
+      outcome.sent += bytes;
+      if (bytes > 0) outcome.links.insert({peer, to});
+    }
+  }
+  return outcome;
+}
+
+// All peers with all links, and a star in which only peer 0 accepts connections.
+std::vector<View> ring_and_star(std::size_t n) {
+  View star = View::first(n);
+  for (PeerId first = 1; first < n; ++first)
+    for (PeerId second = first + 1; second < n; ++second) star.broken.emplace_back(first, second);
+  return {View::first(n), star};
+}
+
+TEST(PipelinedAllReduce, PartialMeansAreWeightedAndTakeTheBytesOfFp32) {
+  constexpr std::size_t kSize = 333;
+  for (const std::size_t n : {2, 3, 7, 33})
+    for (const View& view : ring_and_star(n)) {
+      Vectors vectors = numbers(n, kSize);
+      std::vector<std::uint16_t> weights;
+      Vectors repeated;
+      for (PeerId peer = 0; peer < n; ++peer) {
+        vectors[peer][0] = 0.1f;
+        weights.push_back(static_cast<std::uint16_t>(peer < n / 2 ? 0 : 1 + peer % 3));
+        repeated.insert(repeated.end(), weights.back(), vectors[peer]);
+      }
+      const AverageOutcome outcome = average_means(vectors, {}, 40, view, {}, weights);
+      EXPECT_EQ(outcome.sent, 2 * (n - 1) * kSize * sizeof(float));
+      EXPECT_EQ(outcome.mean[0], 0.1f) << "the mean of equal values";
+      for (std::size_t i = 0; i < kSize; ++i) {
+        double sum = 0;
+        for (const auto& vector : repeated) sum += vector[i];
+        EXPECT_NEAR(outcome.mean[i], sum / static_cast<double>(repeated.size()),
+                    0x1p-16 * static_cast<double>(n));
+      }
+    }
+}
+
+TEST(PipelinedAllReduce, ErrorOfDifferencesIsRelativeToTheChange) {
+  constexpr std::size_t kSize = 1000;
+  const std::vector<float> base = numbers(1, kSize, 7).front();
+  for (const std::size_t n : {2, 3, 7})
+    for (const View& view : ring_and_star(n))
+      for (const float change : {0.1f, 1000.f}) {
+        Vectors vectors = numbers(n, kSize);
+        for (auto& vector : vectors) {
+          for (std::size_t i = 0; i < kSize; ++i) vector[i] = base[i] + change * vector[i] / 512;
+          vector[0] = base[0];
+          vector[1] = 0;
+        }
+        std::set<PeerId> members;
+        for (PeerId peer = 0; peer < n; ++peer) members.insert(peer);
+        const std::vector<float> expected = mean(vectors, members);
+        vectors.back()[2] = INFINITY;
+
+        const AverageOutcome outcome = average_means(vectors, base, 40, view);
+        EXPECT_EQ(outcome.sent, 2 * (n - 1) * (kSize + 8 * sizeof(float)));
+        EXPECT_EQ(outcome.mean[0], base[0]);
+        EXPECT_EQ(outcome.mean[1], 0);
+        EXPECT_TRUE(std::isnan(outcome.mean[2]));
+        for (std::size_t i = 3; i < kSize; ++i)
+          ASSERT_NEAR(outcome.mean[i], expected[i], static_cast<float>(n) * change / 250)
+              << n << " peers, " << i;
+        const std::vector<float> with_large_payloads = average_means(vectors, base, 1000, view).mean;
+        EXPECT_TRUE(
+            std::equal(outcome.mean.begin() + 3, outcome.mean.end(), with_large_payloads.begin() + 3));
+      }
+}
+
+TEST(PipelinedAllReduce, SmallDifferencesNextToLargeOnesSurviveOnAverage) {
+  constexpr std::size_t kSize = 12'800;
+  constexpr float kSmall = 0.002f;  // a quarter of a step
+  const std::vector<float> base(kSize, 1);
+  std::vector<float> values(kSize, 1 + kSmall);
+  for (std::size_t i = 0; i < kSize; i += 128) values[i] = 2;
+  const std::vector<float> mean = average_means(Vectors(3, values), base, 1000, View::first(3)).mean;
+  double error = 0;
+  for (std::size_t i = 0; i < kSize; ++i) error += (mean[i] - values[i]) / kSize;
+  EXPECT_LT(std::abs(error), 0.05 * kSmall);  // four standard deviations
+}
+
+TEST(PipelinedAllReduce, SendsMeansIfAPayloadHoldsNoBlockOfDifferences) {
+  const Vectors vectors = numbers(2, 200);
+  const std::vector<float> base(200);
+  EXPECT_EQ(average_means(vectors, base, 5, View::first(2)).mean, mean(vectors, {0, 1}));
+}
+
+TEST(PipelinedAllReduce, RingFollowsTheGivenOrder) {
+  const AverageOutcome outcome = average_means(numbers(4, 100), {}, 40, View::first(4), {0, 2, 1, 3});
+  EXPECT_EQ(outcome.links, (std::set<std::pair<PeerId, PeerId>>{{0, 2}, {2, 1}, {1, 3}, {3, 0}}));
+}
+
 // A gradient with tensors of both types, whose sizes are odd.
 struct MixedGradient {
   static constexpr std::size_t kFp32[] = {3, 40}, kBf16[] = {101, 7};

@@ -376,10 +376,12 @@ def test_averaging_survives_loss_of_buffer_source():
         job = Job()
         job.train(3)
         means = job.gossip.all_gather(job.model[1].running_mean)
+        job.model[1].num_batches_tracked.fill_(rank())  # a counter is copied from the first peer
         if rank() == 0:
             job.gossip._comm.broadcast_tensor = lambda *_: signal.raise_signal(signal.SIGKILL)
         with job.gossip.averaged_model():
             assert_close(job.model[1].running_mean, (means[1] + means[2]) / 2)
+            assert job.model[1].num_batches_tracked == 1
         job.gossip.finish()
 
     assert launch(exit_code_of, 3, run) == [-signal.SIGKILL, 0, 0]

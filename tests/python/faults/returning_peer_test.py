@@ -1,4 +1,4 @@
-"""What a peer downloads when it returns to an elastic run or averages, and when it stops."""
+"""What a peer downloads when it returns to an elastic run, and when it stops."""
 
 import functools
 import multiprocessing
@@ -372,29 +372,6 @@ def test_return_during_a_short_exact_start_fetches_one_state():
     network = {"compute": "10 s", "bandwidth": "1 Mbit/s"}
     faults = {"crashes": [{"peer": 2, "at": "45 s", "restart_after": "10 s"}]}
     assert list(gossamer.simulate(run, 3, network=network, faults=faults).values) == [0, 0, 1]
-
-
-@pytest.mark.parametrize(("peers", "membership"), [(2, "fixed"), (3, "elastic"), (5, "fixed")])
-def test_averaged_model_takes_at_most_half_the_bytes_on_slow_links(peers, membership):
-    def run():
-        model = numpy.zeros(PARAMETERS + 1, "float32")
-        session = gossamer.Session(model, membership={"mode": membership}, exact_steps=0)
-        for _ in session.steps(1):
-            model += numpy.random.default_rng(session.rank).random(model.size, "float32")
-            session.exchange(model, 0.1)
-            with session.averaged_model() as mean:
-                own = model.copy()
-        session.finish(model)
-        return own, mean
-
-    traffic = []
-    for bandwidth, tolerance in (("40 Gbit/s", 2**-22), ("1 Mbit/s", peers * 2**-8)):
-        results = gossamer.simulate(run, peers, network={"bandwidth": bandwidth})
-        models, means = zip(*results.values, strict=True)
-        assert all((mean == means[0]).all() for mean in means)
-        numpy.testing.assert_allclose(means[0], numpy.mean(models, 0, "float64"), rtol=tolerance)
-        traffic.append(results.metrics.evaluation_bytes.sum())
-    assert 0 < traffic[1] <= traffic[0] / 2
 
 
 def steps_after_return(loop, fast_rank):

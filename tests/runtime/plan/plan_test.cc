@@ -54,6 +54,26 @@ Measurements measure(const RunConfig& run, const std::vector<double>& uplinks, d
   return measured;
 }
 
+TEST(RunPlan, RingLeavesEachSiteOnce) {
+  constexpr std::size_t kPeers = 6;
+  // Each bit is the site of one peer.
+  for (unsigned sites = 1; sites + 1 < 1u << kPeers; ++sites) {
+    const auto are_apart = [&](PeerId a, PeerId b) { return (sites >> a & 1) != (sites >> b & 1); };
+    std::vector<ProbedLink> links = links_of(std::vector<double>(kPeers, 1e9));
+    for (ProbedLink& link : links)
+      if (are_apart(link.from, link.to)) link.throughput = 1e7;
+    const std::vector<PeerId> ranks = {0, 1, 2, 3, 4, 5};
+    std::vector<PeerId> order = best_ring_order(links, kPeers);
+    if (order.empty()) order = ranks;
+    ASSERT_TRUE(std::is_permutation(order.begin(), order.end(), ranks.begin(), ranks.end()));
+    int crossings = 0;
+    for (std::size_t i = 0; i < kPeers; ++i) crossings += are_apart(order[i], order[(i + 1) % kPeers]);
+    EXPECT_EQ(crossings, 2) << sites;
+  }
+  EXPECT_TRUE(best_ring_order(links_of({1e7, 1e6, 3e7, 2e6}), 4).empty())
+      << "every order uses each uplink once";
+}
+
 TEST(RunPlan, SlowestPeerSendsLeast) {
   for (const std::size_t peers : {3, 4, 5, 9, 11})
     for (PeerId slow = 0; slow < peers; ++slow) {

@@ -1,0 +1,266 @@
+"""What averages and broadcasts of whole models send, and how accurate they are."""
+
+import collections
+import copy
+import functools
+import json
+import zlib
+from pathlib import Path
+
+import numpy
+import pytest
+import torch
+from helpers.training import assert_identical, flat, long, rank, sgd
+from torch import nn
+
+import gossamer
+
+SIZE = 2**18 + 1  # enough for a plan, and no multiple of anything
+SLOW = {"nic_bandwidth": "1 Mbit/s", "compute": "1 s"}
+FAST = SLOW | {"nic_bandwidth": "40 Gbit/s"}
+ELASTIC = {"mode": "elastic"}
+
+pytestmark = pytest.mark.filterwarnings("ignore:the simulated times are approximate")
+
+
+@pytest.fixture(autouse=True)
+def in_empty_directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def all_reduce_bytes(peers):
+    """What all peers send together in a float32 all-reduce."""
+    return 2 * (peers - 1) * 4 * SIZE
+
+
+def traffic_share(results, peers, averages):
+    return results.metrics.evaluation_bytes.sum() / averages / all_reduce_bytes(peers)
+
+
+def pretrained():
+    return (0.02 * numpy.random.default_rng(0).standard_normal(SIZE)).astype("float32")
+
+
+def learn(model, lr, step, peer):
+    """Moves the weights in a direction that is partly common to all peers."""
+    common, own = numpy.random.default_rng([1, step]), numpy.random.default_rng([2, step, peer])
+    model += lr * (common.standard_normal(SIZE, "float32") + own.standard_normal(SIZE, "float32"))
+
+
+def relative_error(actual, exact, start):
+    return numpy.linalg.norm(actual - exact) / numpy.linalg.norm(exact - start)
+
+
+@pytest.mark.parametrize(
+    ("peers", "membership", "lr", "exact_steps"),
+    [
+        (2, "fixed", 5e-7, 0),
+        (3, "elastic", 1e-2, 2),
+        pytest.param(5, "fixed", 1e-5, 2, marks=pytest.mark.long),
+        pytest.param(16, "elastic", 5e-7, 0, marks=pytest.mark.long),
+    ],
+)
+def test_slow_link_carries_a_quarter_of_the_bytes_at_any_learning_rate(peers, membership, lr, exact_steps):
+    def run():
+        model, pairs = pretrained(), []
+        session = gossamer.Session(model, membership={"mode": membership}, exact_steps=exact_steps)
+        for step in session.steps(exact_steps + 2):
+            learn(model, lr, step, session.rank)
+            session.exchange(model, lr)
+            if step >= exact_steps:
+                with session.averaged_model() as mean:
+                    pairs.append((model.copy(), mean))
+        session.finish(model)
+        return pairs
+
+    results = gossamer.simulate(run, peers, network=SLOW)
+    previous = pretrained()
+    for evaluation in zip(*results.values, strict=True):
+        models, means = zip(*evaluation, strict=True)
+        assert all(mean.tobytes() == means[0].tobytes() for mean in means)
+        exact = numpy.mean(models, 0, "float64")
+        assert relative_error(means[0], exact, previous) < 0.02
+        previous = exact
+    assert 0.25 < traffic_share(results, peers, averages=2) < 0.27
+
+
+@pytest.mark.parametrize("membership", ["fixed", *long("elastic")])
+def test_fast_link_averages_exactly_with_the_bytes_of_a_float32_all_reduce(membership):
+    def run():
+        model = pretrained()
+        session = gossamer.Session(model, membership={"mode": membership}, exact_steps=0)
+        for step in session.steps(2):
+            learn(model, 0.01, step, session.rank)
+            session.exchange(model, 0.01)
+            with session.averaged_model() as mean:
+                own = model.copy()
+        session.finish(model)
+        return own, mean
+
+    results = gossamer.simulate(run, 3, network=FAST)
+    models, means = zip(*results.values, strict=True)
+    assert all(mean.tobytes() == means[0].tobytes() for mean in means)
+    error = numpy.abs(means[0] - numpy.mean(models, 0, "float64"))
+    assert (error <= 2**-23 * numpy.abs(models).max(0)).all()
+    assert traffic_share(results, 3, averages=2) == pytest.approx(1, abs=0.01)
+
+
+def vector_model(dtype=torch.float32):
+    return nn.ParameterList([torch.from_numpy(pretrained()).to(dtype)])
+
+
+def descend(model, optimizer, target):
+    optimizer.zero_grad()
+    (model[0] - target - torch.randn(SIZE)).square().sum().backward()
+    optimizer.step()
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "lr", "dtype"),
+    [
+        ("auto", 5e-7, torch.float32),
+        pytest.param("auto", 1e-3, torch.bfloat16, marks=pytest.mark.long),
+        pytest.param("ad-psgd", 5e-7, torch.float32, marks=pytest.mark.long),
+        pytest.param("choco-sgd", 5e-7, torch.float32, marks=pytest.mark.long),
+    ],
+)
+def test_averaged_model_keeps_the_gain_of_a_fine_tuning_with_loaded_weights(algorithm, lr, dtype):
+    weights = (0.02 * torch.randn(SIZE, generator=torch.Generator().manual_seed(5))).bfloat16().float()
+
+    def gain(values):
+        return ((weights.double() - 1).square() - (values.double() - 1).square()).sum().item()
+
+    def run():
+        model = vector_model(dtype)
+        optimizer = torch.optim.Adam(model.parameters(), lr=lr)
+        gossip = gossamer.join(model, optimizer, algorithm, preset="tuned", out=None, exact_steps=0)
+        model.load_state_dict({"0": weights})  # far from the initial ones
+        torch.manual_seed(rank())
+        for _ in gossip.steps(3):
+            descend(model, optimizer, 1)
+        if algorithm == "ad-psgd":  # so that the exchanges in flight do not count as the average's traffic
+            with gossip._comm.updating_model():
+                gossip._comm.exchange.flush(lr)
+        with gossip.averaged_model():
+            averaged = flat(model)
+        own = flat(model)
+        gossip.finish()
+        return own, averaged
+
+    results = gossamer.simulate(run, 2, network=SLOW)
+    models, means = zip(*results.values, strict=True)
+    assert_identical(means[0], means[1])
+    exact = torch.stack(models).double().mean(0).to(dtype)
+    assert gain(means[0]) / gain(exact) == pytest.approx(1, abs=0.01)
+    assert traffic_share(results, 2, averages=1) < 0.27
+
+
+def test_peer_that_returns_without_the_base_costs_one_exact_average():
+    def run():
+        model, errors = pretrained(), {}
+        session = gossamer.Session(model, membership=ELASTIC, exact_steps=0, out=None)
+        for step in session.steps(16):
+            learn(model, 0.01, step, session.rank)
+            session.exchange(model, 0.01)
+            if step in (0, 14, 15):
+                with session.averaged_model() as mean:
+                    errors[step] = numpy.abs(mean - session.average(model)).max(), zlib.crc32(mean)
+        session.finish(model)
+        return errors
+
+    faults = {"crashes": [{"peer": 2, "at": "65 s", "restart_after": "10 s"}]}
+    first, second, returned = gossamer.simulate(
+        run, 3, network=SLOW | {"compute": "20 s"}, faults=faults
+    ).values
+    assert first == second and returned == {step: first[step] for step in (14, 15)}
+    assert first[14][0] < 1e-7 < 1e-5 < min(first[0][0], first[15][0])
+
+
+def test_other_modules_send_differences_from_their_own_last_average():
+    def run():
+        model, results = vector_model(), []
+        copies = [copy.deepcopy(model), copy.deepcopy(model)]
+        copies[1][0].data += 1
+        copies[0].register_buffer("variances", torch.tensor([1e4, 1e-6]))
+        gossip = gossamer.join(model, sgd(model), out=None, exact_steps=0)
+        torch.manual_seed(rank())
+        for _ in range(2):
+            for module in copies:
+                start = flat(module)
+                module[0].data += 1e-4 * torch.randn(SIZE)
+                for buffer in module.buffers():
+                    buffer *= 1 + rank()
+                own, sent = flat(module), gossip.stats()["bytes_sent"]
+                gossip.average_module(module)
+                gossip.barrier()
+                results.append((start, own, flat(module), gossip.stats()["bytes_sent"] - sent))
+        gossip.finish()
+        return results, copies[0].variances
+
+    calls, variances = zip(*gossamer.simulate(run, 2, network=SLOW).values, strict=True)
+    torch.testing.assert_close(variances[0], 1.5**2 * torch.tensor([1e4, 1e-6]), rtol=1e-6, atol=0)
+    for call, share in zip(zip(*calls, strict=True), [1, 1, 0.26, 0.26], strict=True):
+        starts, owns, means, sent = zip(*call, strict=True)
+        assert_identical(means[0], means[1])
+        assert relative_error(means[0].numpy(), torch.stack(owns).mean(0).numpy(), starts[0].numpy()) < 0.02
+        assert sum(sent) / all_reduce_bytes(2) == pytest.approx(share, abs=0.01)
+
+
+ONE_MODEL_PER_SECOND = {"nic_bandwidth": f"{4 * SIZE / 1e6} MB/s"}
+
+
+def phases_of(run, peers, network=ONE_MODEL_PER_SECOND):
+    """The seconds of each phase on the peer on which it takes longest."""
+    gossamer.simulate(run, peers, network=network, out="run", force=True)
+    phases = collections.defaultdict(float)
+    for peer in json.loads(Path("run/summary.json").read_text())["peers"]:
+        for name, seconds in peer["phases"].items():
+            phases[name] = max(phases[name], seconds)
+    return phases
+
+
+def test_finish_takes_as_long_as_a_float32_all_reduce():
+    def run():
+        model = pretrained()
+        session = gossamer.Session(model, algorithm="d-psgd")
+        model += session.rank
+        session.finish(model)
+        numpy.testing.assert_allclose(model, pretrained() + 1.5, rtol=2**-22)
+
+    assert phases_of(run, 4)["finishing"] == pytest.approx(2 * 3 / 4, rel=0.1)
+
+
+@pytest.mark.parametrize("membership", ["fixed", "elastic"])
+def test_only_the_initial_tensors_that_differ_are_sent(membership):
+    def run(new_heads):
+        model = nn.ParameterList(torch.zeros(size) for size in (SIZE // 4, SIZE, SIZE // 4))
+        for peer, index in new_heads.items():
+            model[index].data += rank() == peer
+        with gossamer.join(model, None, "d-psgd", out=None, membership={"mode": membership}):
+            assert [tensor.unique().tolist() for tensor in model] == [[0], [0], [int(0 in new_heads)]]
+
+    equal, one, two = (
+        sum(phases_of(functools.partial(run, heads), 3).values()) for heads in ({}, {0: 2}, {0: 2, 1: 0})
+    )
+    # The chain has two hops. The whole model would take 1.5 s on each.
+    assert 0.25 <= one - equal < 0.55 and 0.5 <= two - equal < 1.1
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("membership", ["fixed", "elastic"])
+def test_ring_of_exact_steps_and_averages_leaves_each_site_once(membership):
+    def run():
+        model = nn.Linear(64, 64)
+        optimizer = sgd(model)
+        with gossamer.join(model, optimizer, out=None, membership={"mode": membership}) as gossip:
+            for _ in gossip.steps(4):
+                model(torch.ones(64) + rank()).sum().backward()
+                optimizer.step()
+
+    def seconds(*sites):
+        racks = [{"peers": peers, "uplink": "100 Mbit/s", "latency": "20 ms"} for peers in sites]
+        network = FAST | {"racks": racks, "emulated_model": {"parameters": 124_000_000}}
+        phases = phases_of(run, 4, network)
+        return phases["exact start"] + phases["finishing"]
+
+    assert seconds([0, 2], [1, 3]) < 1.3 * seconds([0, 1], [2, 3])

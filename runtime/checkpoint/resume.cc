@@ -1,6 +1,7 @@
 #include "runtime/checkpoint/resume.h"
 
 #include <fmt/format.h>
+#include <xxhash.h>
 
 #include <algorithm>
 #include <cmath>
@@ -8,6 +9,7 @@
 #include <map>
 #include <set>
 #include <sstream>
+#include <utility>
 
 #include "base/input_limits.h"
 #include "base/message.h"
@@ -49,9 +51,8 @@ struct FloatFormat {
   void (*store)(std::byte*, double);
 };
 
-constexpr FloatFormat kDoubleFormat{"F64", 8, load_as<double>, store_as<double, double>};
 constexpr FloatFormat kFloatFormats[] = {
-    kDoubleFormat,
+    {"F64", 8, load_as<double>, store_as<double, double>},
     {"F32", 4, [](const std::byte* from) -> double { return load_as<float>(from); }, store_as<float, double>},
     {"C64", 4, [](const std::byte* from) -> double { return load_as<float>(from); }, store_as<float, double>},
     {"BF16", 2, load_16bit<true>, store_16bit<true>},
@@ -77,6 +78,213 @@ std::map<std::string, std::span<const std::byte>> copied_tensors(const StateDict
       copied[tensor.name] = tensor.bytes;
   return copied;
 }
+
+// Averages tensors over saved replicas, each of which one peer has read. All peers get the same bits.
+//
+// A single reader broadcasts the result. Several readers take part in one all-reduce, with the means of their
+// own replicas. An element that is finite in only some replicas, as in an attention mask, gets the mean of
+// those.
+class ReplicaAverage {
+ public:
+  // `files` has those of the `replicas` that this peer reads. The references must outlive this object.
+  ReplicaAverage(ExchangeSession& session, const std::vector<SavedReplica>& replicas,
+                 const std::map<std::uint64_t, StateFile>& files, const std::string& path)
+      : session_(session), peers_(session.group()), path_(path), replica_count_(replicas.size()) {
+    for (const SavedReplica& replica : replicas) {
+      readers_.insert(replica.reader);
+      if (replica.reader == peers_.rank()) files_.push_back(&files.at(replica.id));
+    }
+    if (replicas.size() != peers_.size() || readers_.size() != peers_.size())
+      count_ = static_cast<std::uint16_t>(files_.size());
+  }
+
+  // Collective. Points the floating-point `tensors` of `point` to their means. Errors: not_found if a reader
+  // has failed.
+  Result<> run(std::vector<StateTensor*> tensors, ResumePoint& point) {
+    if (readers_.size() > 1) GOSSAMER_TRY(omit_equal(tensors, point.file));
+    std::uint64_t total = 0;
+    for (const StateTensor* tensor : tensors) total += tensor->bytes.size();
+    TransferTracker::Scope progress(peers_.transfer_tracker(), "averaging the saved models", total);
+    Batch batch;
+    for (StateTensor* tensor : tensors) {
+      const FloatFormat& format = *float_format(*tensor);
+      GOSSAMER_TRY_ASSIGN(const std::vector<const std::byte*> inputs, inputs_of(*tensor));
+      const std::span<std::byte> mean = point.buffers.emplace_back(tensor->bytes.size()).span();
+      std::ranges::copy(tensor->bytes, mean.begin());  // a broadcast skips the peers that have the result
+      point.file.release_pages();
+      tensor->bytes = mean;
+      const bool is_fp64 = format.size == sizeof(double);
+      const std::size_t count = mean.size() / format.size;
+      for (std::size_t begin = 0; begin < count; begin += kAverageChunk) {
+        const std::size_t size = std::min(kAverageChunk, count - begin);
+        if (batch.size + size > kAverageChunk || batch.is_fp64 != is_fp64)
+          GOSSAMER_TRY(average(std::exchange(batch, {.is_fp64 = is_fp64}), progress));
+        batch.pieces.push_back({&format, inputs, mean.data(), begin, size});
+        batch.size += size;
+      }
+    }
+    GOSSAMER_TRY(average(batch, progress));
+    if (readers_.size() == 1) return {};
+    // An elastic all-reduce goes on without a peer that fails.
+    GOSSAMER_TRY_ASSIGN(const auto present, peers_.all_gather("present"));
+    for (const PeerId reader : readers_)
+      if (present[reader].empty()) return lost(reader);
+    return {};
+  }
+
+ private:
+  // A range of one tensor's elements.
+  struct Piece {
+    const FloatFormat* format;
+    std::vector<const std::byte*> inputs;  // the whole tensor in each of `files_`
+    std::byte* mean;                       // the whole result
+    std::size_t begin;
+    std::size_t size;
+
+    std::span<std::byte> result() const { return {mean + begin * format->size, size * format->size}; }
+  };
+  // Pieces that travel together, so that small tensors do not each pay the latency of a ring.
+  struct Batch {
+    bool is_fp64 = false;
+    std::vector<Piece> pieces = {};
+    std::size_t size = 0;  // elements
+  };
+
+  Result<std::vector<const std::byte*>> inputs_of(const StateTensor& tensor) const {
+    std::vector<const std::byte*> inputs;
+    for (const StateFile* file : files_) {
+      const auto& tensors = file->state().tensors;
+      const auto found = std::ranges::find_if(tensors, [&](const StateTensor& other) {
+        return other.is_model && other.name == tensor.name && other.dtype == tensor.dtype &&
+               other.shape == tensor.shape;
+      });
+      if (found == tensors.end())
+        return fail(
+            Errc::corrupt,
+            fmt::format("cannot average the models in {}: the shape or dtype of '{}' differs between peers",
+                        path_, tensor.name));
+      inputs.push_back(found->bytes.data());
+    }
+    return inputs;
+  }
+
+  // Removes the tensors that are equal in all replicas and on all peers, such as frozen ones.
+  Result<> omit_equal(std::vector<StateTensor*>& tensors, const StateFile& own_file) {
+    constexpr std::uint64_t kDiffers = 0;
+    std::vector<std::uint64_t> hashes;
+    std::uint64_t layout = 0;
+    for (const StateTensor* tensor : tensors) {
+      GOSSAMER_TRY_ASSIGN(const std::vector<const std::byte*> inputs, inputs_of(*tensor));
+      const std::span<const std::byte> bytes = tensor->bytes;
+      const auto is_equal = [&](const std::byte* input) {
+        return std::equal(bytes.begin(), bytes.end(), input);
+      };
+      hashes.push_back(std::ranges::all_of(inputs, is_equal) ? XXH3_64bits(bytes.data(), bytes.size())
+                                                             : kDiffers);
+      const std::string description = fmt::format("{} {} {}", tensor->name, tensor->dtype, bytes.size());
+      layout = XXH3_64bits_withSeed(description.data(), description.size(), layout);
+      own_file.release_pages();
+      for (const StateFile* file : files_) file->release_pages();
+    }
+    hashes.push_back(layout);
+    const std::string own = string_of(std::as_bytes(std::span(hashes)));
+    GOSSAMER_TRY_ASSIGN(const auto all, peers_.all_gather(own));
+    for (const std::string& theirs : all) {
+      if (theirs.empty()) continue;
+      const auto hash_at = [&](std::size_t index) {
+        return load_as<std::uint64_t>(reinterpret_cast<const std::byte*>(theirs.data()) +
+                                      index * sizeof layout);
+      };
+      if (theirs.size() != own.size() || hash_at(tensors.size()) != layout)
+        return fail(Errc::corrupt,
+                    fmt::format("cannot average the models in {}: the names, shapes or dtypes of "
+                                "their tensors differ between peers",
+                                path_));
+      for (std::size_t i = 0; i < tensors.size(); ++i)
+        if (hash_at(i) != hashes[i]) hashes[i] = kDiffers;
+    }
+    for (std::size_t i = 0; i < tensors.size(); ++i)
+      if (hashes[i] != kDiffers) tensors[i] = nullptr;
+    std::erase(tensors, nullptr);
+    return {};
+  }
+
+  Result<> average(const Batch& batch, TransferTracker::Scope& progress) {
+    if (batch.size == 0) return {};
+    std::uint64_t bytes = 0;
+    for (const Piece& piece : batch.pieces) bytes += piece.result().size();
+    progress.begin_local_part(bytes);
+    if (readers_.size() > 1) return compute_means(batch);
+    if (!files_.empty()) GOSSAMER_TRY(compute_means(batch));
+    for (const Piece& piece : batch.pieces) GOSSAMER_TRY(peers_.broadcast(piece.result(), *readers_.begin()));
+    return {};
+  }
+
+  Result<> compute_means(const Batch& batch) {
+    GOSSAMER_TRY_ASSIGN(std::vector<double> means, mean_of(batch, [](double x) { return x; }));
+    if (!std::ranges::all_of(means, [](double x) { return std::isfinite(x); })) {
+      GOSSAMER_TRY_ASSIGN(const auto finite,
+                          mean_of(batch, [](double x) { return std::isfinite(x) ? x : 0.0; }));
+      GOSSAMER_TRY_ASSIGN(const auto shares,
+                          mean_of(batch, [](double x) { return std::isfinite(x) ? 1.0 : 0.0; }));
+      for (std::size_t i = 0; i < means.size(); ++i)
+        if (!std::isfinite(means[i]) && shares[i] > 0) means[i] = finite[i] / shares[i];
+    }
+    const double* next = means.data();
+    for (const Piece& piece : batch.pieces)
+      for (std::size_t i = 0; i < piece.size; ++i)
+        piece.format->store(&piece.result()[i * piece.format->size], *next++);
+    return {};
+  }
+
+  // Returns the mean of term(x) over all replicas, for each element x.
+  Result<std::vector<double>> mean_of(const Batch& batch, double (*term)(double)) {
+    std::vector<double> means(batch.size);
+    double* next = means.data();
+    for (const Piece& piece : batch.pieces) {
+      for (std::size_t file = 0; file < files_.size(); ++file) {
+        for (std::size_t i = 0; i < piece.size; ++i)
+          next[i] += term(piece.format->load(piece.inputs[file] + (piece.begin + i) * piece.format->size));
+        files_[file]->release_pages();
+      }
+      next += piece.size;
+    }
+    if (readers_.size() > 1 && batch.is_fp64) return mean_in_fp64(means);
+    for (double& mean : means) mean /= static_cast<double>(std::max<std::size_t>(files_.size(), 1));
+    if (readers_.size() == 1) return means;
+    std::vector<float> values(means.begin(), means.end());
+    GOSSAMER_TRY(session_.average_on_host(values, count_));
+    return std::vector<double>(values.begin(), values.end());
+  }
+
+  // The all-reduce would round to fp32. Only buffers can have this type, so gathering them costs little.
+  Result<std::vector<double>> mean_in_fp64(std::span<const double> own_sums) {
+    const std::string own = files_.empty() ? "" : string_of(std::as_bytes(own_sums));
+    GOSSAMER_TRY_ASSIGN(const auto all, peers_.all_gather(own));
+    std::vector<double> means(own_sums.size());
+    for (const PeerId reader : readers_) {
+      const auto sums = std::as_bytes(std::span(all[reader]));
+      if (sums.empty()) return lost(reader);
+      if (sums.size() != own_sums.size_bytes())
+        return fail(Errc::corrupt, fmt::format("peer {} sent a malformed sum of tensors", reader));
+      for (std::size_t i = 0; i < means.size(); ++i) means[i] += load_as<double>(&sums[i * sizeof(double)]);
+    }
+    for (double& mean : means) mean /= static_cast<double>(replica_count_);
+    return means;
+  }
+
+  static Failure lost(PeerId reader) {
+    return fail(Errc::not_found, fmt::format("peer {} has failed during the resume", reader));
+  }
+
+  ExchangeSession& session_;
+  Group& peers_;
+  const std::string& path_;
+  const std::size_t replica_count_;
+  std::set<PeerId> readers_;
+  std::vector<const StateFile*> files_;
+  std::optional<std::uint16_t> count_;  // of `files_`, unless every peer has one
+};
 
 // Implements prepare_start(). All processes make the same collective calls and keep the same answers.
 class StartReader {
@@ -204,20 +412,11 @@ class StartReader {
   // them are copied from it, because a tensor may look like a mask on only some peers.
   Result<> combine_replicas(const std::vector<SavedReplica>& replicas, ResumePoint* point) {
     GOSSAMER_TRY_ASSIGN(const std::set<std::string> copied, copy_from(replicas.front(), point));
-    const auto is_averaged = [&](const StateTensor& tensor) {
-      return tensor.is_model && float_format(tensor) && !copied.contains(tensor.name);
-    };
-    std::uint64_t total = 0;
-    for (const StateTensor& tensor : point->state.tensors)
-      if (is_averaged(tensor)) total += tensor.bytes.size();
-    TransferTracker::Scope progress(peers_.transfer_tracker(), "averaging the saved models", total);
-    for (StateTensor& tensor : point->state.tensors) {
-      if (!is_averaged(tensor)) continue;
-      const std::span<std::byte> mean = point->buffers.emplace_back(tensor.bytes.size()).span();
-      GOSSAMER_TRY(average(replicas, tensor, *float_format(tensor), mean, progress));
-      tensor.bytes = mean;
-    }
-    return {};
+    std::vector<StateTensor*> averaged;
+    for (StateTensor& tensor : point->state.tensors)
+      if (tensor.is_model && float_format(tensor) && !copied.contains(tensor.name))
+        averaged.push_back(&tensor);
+    return ReplicaAverage(session_, replicas, files_, request_.source.path).run(std::move(averaged), *point);
   }
 
   // Gives all peers the copied_tensors() of one replica, and returns their names.
@@ -282,70 +481,6 @@ class StartReader {
     }
     if (!target) return {};
     return StateFile::parse(copy->span(), copy).map([&](const StateFile& file) { *target = file; });
-  }
-
-  // Averages one tensor. Readers broadcast their partial sums, so all peers get bitwise identical results.
-  // An element that is finite in only some replicas, as in an attention mask, gets the mean of those.
-  Result<> average(const std::vector<SavedReplica>& replicas, const StateTensor& tensor,
-                   const FloatFormat& format, std::span<std::byte> mean, TransferTracker::Scope& progress) {
-    std::map<PeerId, std::size_t> replicas_by_reader;
-    std::vector<std::pair<const StateFile*, const std::byte*>> inputs;
-    for (const SavedReplica& replica : replicas) {
-      ++replicas_by_reader[replica.reader];
-      if (replica.reader != peers_.rank()) continue;
-      const StateFile& file = files_.at(replica.id);
-      const auto& tensors = file.state().tensors;
-      const auto found = std::ranges::find_if(tensors, [&](const StateTensor& other) {
-        return other.is_model && other.name == tensor.name && other.dtype == tensor.dtype &&
-               other.shape == tensor.shape;
-      });
-      if (found == tensors.end())
-        return fail(
-            Errc::corrupt,
-            fmt::format("cannot average the models in {}: the shape or dtype of '{}' differs between peers",
-                        request_.source.path, tensor.name));
-      inputs.emplace_back(&file, found->bytes.data());
-    }
-    const std::size_t count = mean.size() / format.size;
-    for (std::size_t begin = 0; begin < count; begin += kAverageChunk) {
-      const std::size_t size = std::min(kAverageChunk, count - begin);
-      progress.begin_local_part(size * format.size);
-      const auto sum_of = [&](auto term) -> Result<std::vector<double>> {
-        std::vector<double> sum(size);
-        std::vector<double> local(size);
-        for (const auto& [file, data] : inputs) {
-          for (std::size_t i = 0; i < size; ++i)
-            local[i] += term(format.load(data + (begin + i) * format.size));
-          file->release_pages();
-        }
-        for (const auto& [reader, terms] : replicas_by_reader) {
-          // A single term is exact in the tensor's own type, which saves half or more of the traffic.
-          GOSSAMER_TRY(add_partial_sum(reader, local, terms == 1 ? format : kDoubleFormat, sum));
-        }
-        return sum;
-      };
-      GOSSAMER_TRY_ASSIGN(std::vector<double> means, sum_of([](double x) { return x; }));
-      for (double& value : means) value /= static_cast<double>(replicas.size());
-      if (!std::ranges::all_of(means, [](double x) { return std::isfinite(x); })) {
-        GOSSAMER_TRY_ASSIGN(const auto sums, sum_of([](double x) { return std::isfinite(x) ? x : 0.0; }));
-        GOSSAMER_TRY_ASSIGN(const auto counts, sum_of([](double x) { return std::isfinite(x) ? 1.0 : 0.0; }));
-        for (std::size_t i = 0; i < size; ++i)
-          if (counts[i] > 0) means[i] = sums[i] / counts[i];
-      }
-      for (std::size_t i = 0; i < size; ++i) format.store(&mean[(begin + i) * format.size], means[i]);
-    }
-    return {};
-  }
-
-  // Adds the `local` values of `reader`, which it sends in `format`, to the `sum` of every peer.
-  Result<> add_partial_sum(PeerId reader, std::span<const double> local, const FloatFormat& format,
-                           std::span<double> sum) {
-    std::vector<std::byte> sent(sum.size() * format.size);
-    // A broadcast skips the peers that have the same bytes, so frozen tensors are not sent.
-    for (std::size_t i = 0; i < sum.size(); ++i) format.store(&sent[i * format.size], local[i]);
-    GOSSAMER_TRY(peers_.broadcast(sent, reader));
-    for (std::size_t i = 0; i < sum.size(); ++i) sum[i] += format.load(&sent[i * format.size]);
-    return {};
   }
 
   ExchangeSession& session_;

@@ -102,8 +102,8 @@ def test_saved_models_have_the_same_average_in_every_dtype_and_on_any_disks(dtyp
     assert gossamer.simulate(lambda: run(saves=False), 3).values == [expected] * 3
 
 
-@pytest.mark.parametrize(("weights", "transfers"), [([1, 1], 0), ([1, 3], 2)])
-def test_models_on_local_disks_are_sent_in_their_own_dtype_and_only_if_they_differ(weights, transfers):
+@pytest.mark.parametrize(("weights", "transfers"), [([1, 1], 0), ([1, 3], 1)])
+def test_models_on_local_disks_are_sent_at_the_same_time_and_only_if_they_differ(weights, transfers):
     def run(saves):
         model = nn.ParameterList([torch.zeros(250_000)])
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)

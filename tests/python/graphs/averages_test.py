@@ -246,6 +246,32 @@ def test_only_the_initial_tensors_that_differ_are_sent(membership):
     assert 0.25 <= one - equal < 0.55 and 0.5 <= two - equal < 1.1
 
 
+@pytest.mark.parametrize(
+    ("disks", "membership"),
+    [("abcd", "fixed"), ("aaab", "elastic"), pytest.param("abcdefgh", "fixed", marks=pytest.mark.long)],
+)
+def test_saved_models_on_local_disks_are_averaged_with_one_all_reduce(disks, membership):
+    peers = len(disks)
+
+    def run(saves):
+        model = vector_model()
+        with gossamer.join(
+            model, None, "d-psgd", out=None, membership={"mode": "fixed" if saves else membership}
+        ) as gossip:
+            if saves:
+                model[0].data += rank() ** 2
+                gossip.save(disks[rank()])
+            else:
+                gossip.start_from(disks[rank()])
+                expected = pretrained() + numpy.mean(numpy.arange(peers) ** 2)
+                numpy.testing.assert_allclose(flat(model), expected, rtol=2**-21)
+
+    phases_of(lambda: run(saves=True), peers)
+    phases = phases_of(lambda: run(saves=False), peers)
+    seconds = sum(phases.values()) - phases["finishing"]
+    assert seconds == pytest.approx(2 * (peers - 1) / peers, rel=0.15)
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("membership", ["fixed", "elastic"])
 def test_ring_of_exact_steps_and_averages_leaves_each_site_once(membership):

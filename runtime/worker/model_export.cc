@@ -6,6 +6,7 @@
 #include <filesystem>
 
 #include "base/file.h"
+#include "base/input_limits.h"
 #include "runtime/monitoring/collector/output_dir.h"
 #include "runtime/worker/messages.h"
 
@@ -149,9 +150,10 @@ Result<> ModelExport::find_writer() {
       break;
     }
     if (first_exporter_in(*reports, ExportProgress::SAVED).has_value()) {
-      if (state == ExportProgress::FAILED) log_.warn("{}", problem);
       if (state == ExportProgress::SAVED && peers_.aggregator() != peers_.rank())
         log_.warn("the final model is in {} on {}", directory_, peers_.host(peers_.rank()));
+      if (state == ExportProgress::UNTRIED && has_foreign_members()) try_to_write();
+      if (state == ExportProgress::FAILED) log_.warn("{}", problem);
       return {};
     }
     if (writer.has_value())

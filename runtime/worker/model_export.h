@@ -5,6 +5,8 @@
 // its disk. A peer that loses contact before that confirmation writes the file itself. Files are replaced
 // atomically and have equal contents, so several writers do no harm.
 //
+// The members of an invited job share no disk, and each owner wants the result, so all of them then save it.
+//
 // All processes of a peer make the same calls and get the same result, but only local rank 0 writes. If the
 // model is sharded, the others read the same tensors in the same order, so that reading can gather them.
 //

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import numpy
 import pytest
+import safetensors.torch
 import torch
 from helpers.training import assert_identical, flat, long, rank, sgd
 from torch import nn
@@ -290,3 +291,17 @@ def test_ring_of_exact_steps_and_averages_leaves_each_site_once(membership):
         return phases["exact start"] + phases["finishing"]
 
     assert seconds([0, 2], [1, 3]) < 1.3 * seconds([0, 1], [2, 3])
+
+
+def test_every_site_of_an_invited_job_saves_the_final_model(monkeypatch):
+    def run():
+        model = nn.Linear(1, 1, bias=False)
+        with gossamer.join(model, None, "d-psgd", out=f"site-{rank()}"):
+            model.weight.data.fill_(rank())
+
+    monkeypatch.setenv("GOSSAMER_INVITED", "1")
+    gossamer.launch(run, 3)
+    saved = [
+        safetensors.torch.load_file(path)["weight"].item() for path in Path().glob("*/model.safetensors")
+    ]
+    assert saved == [1, 1, 1]

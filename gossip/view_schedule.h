@@ -25,6 +25,25 @@
 
 namespace gossamer {
 
+// The graph on which the members of a view mix: the run's topology without absent ranks and broken links.
+class EffectiveGraph {
+ public:
+  // `topology` must outlive this object.
+  EffectiveGraph(const Topology& topology, const MixerTraits& traits, const View& view);
+
+  // Still has the broken links if the algorithm does not use the graph, or if they cannot be avoided.
+  const Topology& get() const { return *graph_; }
+  // Whether the algorithm and the collectives can do without the broken links.
+  bool routable() const { return routable_; }
+
+ private:
+  void add_layer(std::unique_ptr<Topology> layer);
+
+  const Topology* graph_;
+  std::vector<std::unique_ptr<Topology>> layers_;  // each refers to the previous one
+  bool routable_ = true;
+};
+
 class ViewSchedule {
  public:
   // Starts with the view that contains all ranks. `setup` and `topology` must outlive this object.
@@ -45,7 +64,7 @@ class ViewSchedule {
   const View& current() const { return views_.front().view; }
   const View& latest() const { return views_.back().view; }
   // The graph of the current view's members. It is valid until that view is popped.
-  const Topology& current_graph() const { return graph(views_.front()); }
+  const Topology& current_graph() const { return views_.front().graph.get(); }
 
   // This peer's edges in one hop of a round.
   Neighbourhood current_edges(Round round, std::uint32_t hop) const;
@@ -58,28 +77,22 @@ class ViewSchedule {
   // All members that this peer may have an edge to in the latest view.
   std::vector<PeerId> neighbours() const;
   // Whether the algorithm and the collectives can do without the broken links of the latest view.
-  bool routable() const { return views_.back().routable; }
+  bool routable() const { return views_.back().graph.routable(); }
 
  private:
   struct Entry {
     View view;
-    std::unique_ptr<Topology> reduced = {};   // the topology without absent ranks, if there are any
-    std::unique_ptr<Topology> rerouted = {};  // that graph without broken links, if there are any
-    std::size_t hops = 0;                     // the later hops of a round have no edges
-    bool routable = true;
+    EffectiveGraph graph;
   };
 
-  Entry make_entry(const View& view) const;
-  std::size_t hops_among(std::span<const PeerId> members) const;
-  const Topology& graph(const Entry& entry) const;
+  Entry make_entry(const View& view) const { return {view, {topology_, traits_, view}}; }
   Neighbourhood edges(const Entry& entry, Round round, std::uint32_t hop) const;
 
   const PeerId self_;
   const FragmentSchedule& fragments_;
   const MixerTraits traits_;
   const Topology& topology_;
-  std::unique_ptr<Topology> undirected_;  // if set, it replaces topology_ while peers or links are missing
-  std::deque<Entry> views_;               // never empty
+  std::deque<Entry> views_;  // never empty
 };
 
 }  // namespace gossamer

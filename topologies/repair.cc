@@ -4,11 +4,13 @@
 #include <algorithm>
 #include <cmath>
 #include <numeric>
+#include <optional>
 #include <string>
 #include <tuple>
 #include <unordered_set>
 
 #include "base/check.h"
+#include "base/random.h"
 
 namespace gossamer {
 namespace {
@@ -168,6 +170,127 @@ std::string describe(const Topology& base, const std::vector<bool>& absent) {
   return fmt::format("{} of {} without {}", base.name(), absent.size(), ranks);
 }
 
+// A schedule of matchings among the live peers, which are numbered consecutively.
+class Pairings {
+ public:
+  Pairings(std::size_t rounds, std::size_t peers) : components_(peers), component_count_(peers) {
+    std::iota(components_.begin(), components_.end(), PeerId{0});
+    partners_.assign(rounds, components_);
+  }
+
+  // Returns `peer` itself if it rests.
+  PeerId partner(std::size_t round, PeerId peer) const { return partners_[round][peer]; }
+
+  void pair(std::size_t round, PeerId a, PeerId b) {
+    partners_[round][a] = b;
+    partners_[round][b] = a;
+    const PeerId first = component(a), second = component(b);
+    if (first != second) --component_count_;
+    components_[first] = second;
+  }
+
+  // Pairs peers that rest in the same round: first to connect the graph, and then to give each peer up to
+  // `degree` different partners.
+  void pair_resting_peers(std::size_t degree) {
+    pair_resting_if([this](PeerId a, PeerId b) { return component(a) != component(b); });
+    pair_resting_if([&](PeerId a, PeerId b) {
+      return rounds_with(a, b) == 0 && std::max(degree_of(a), degree_of(b)) < degree;
+    });
+  }
+
+  // Estimates 1 - |P - J|^2 by power iteration, which is the share of the squared distance from the mean that
+  // a period removes in the worst case. It uses only correctly rounded operations, so all hosts agree.
+  double spectral_gap() const {
+    constexpr int kIterations = 32;
+    constexpr double kExactAverage = 1e-9;
+    if (component_count_ > 1) return 0;
+    std::vector<double> values(components_.size());
+    for (PeerId peer = 0; peer < values.size(); ++peer)
+      values[peer] = static_cast<double>(mix_seed(1, peer) >> 40);
+    double remaining = normalize_deviations(values);
+    for (int i = 0; i < kIterations && remaining > kExactAverage; ++i) {
+      for (std::size_t round = 0; round < partners_.size(); ++round) average(round, values);
+      for (std::size_t round = partners_.size(); round-- > 0;) average(round, values);
+      remaining = normalize_deviations(values);
+    }
+    return 1 - remaining;
+  }
+
+ private:
+  // Subtracts the mean, and divides by the norm of the rest, which it returns.
+  static double normalize_deviations(std::vector<double>& values) {
+    const double sum = std::accumulate(values.begin(), values.end(), 0.0);
+    for (double& value : values) value -= sum / static_cast<double>(values.size());
+    const double norm = std::sqrt(std::inner_product(values.begin(), values.end(), values.begin(), 0.0));
+    if (norm > 0)
+      for (double& value : values) value /= norm;
+    return norm;
+  }
+
+  void average(std::size_t round, std::vector<double>& values) const {
+    for (PeerId peer = 0; peer < values.size(); ++peer)
+      if (const PeerId other = partner(round, peer); peer < other)
+        values[peer] = values[other] = (values[peer] + values[other]) / 2;
+  }
+
+  PeerId component(PeerId peer) {
+    while (components_[peer] != peer) peer = components_[peer] = components_[components_[peer]];
+    return peer;
+  }
+
+  std::size_t rounds_with(PeerId peer, PeerId other) const {
+    const auto has_pair = [&](const std::vector<PeerId>& round) { return round[peer] == other; };
+    return static_cast<std::size_t>(std::ranges::count_if(partners_, has_pair));
+  }
+  std::size_t degree_of(PeerId peer) const { return partners_.size() - rounds_with(peer, peer); }
+
+  template <class Condition>
+  void pair_resting_if(const Condition& suits) {
+    for (std::size_t round = 0; round < partners_.size(); ++round) {
+      std::vector<PeerId> resting;
+      for (PeerId peer = 0; peer < components_.size(); ++peer) {
+        if (partner(round, peer) != peer) continue;
+        const auto found = std::ranges::find_if(resting, [&](PeerId other) { return suits(peer, other); });
+        if (found == resting.end()) {
+          resting.push_back(peer);
+        } else {
+          pair(round, peer, *found);
+          resting.erase(found);
+        }
+      }
+    }
+  }
+
+  std::vector<std::vector<PeerId>> partners_;  // by round and peer
+  std::vector<PeerId> components_;             // a union-find forest of the connected peers
+  std::size_t component_count_;
+};
+
+// Returns the pairs of `graph` among its sorted ranks `live`. All rest in the `rounds` beyond its period.
+Pairings pairings_among(const Topology& graph, const std::vector<PeerId>& live, std::size_t rounds) {
+  Pairings pairings(rounds, live.size());
+  for (std::size_t round = 0; round < graph.period(); ++round)
+    for (PeerId position = 0; position < live.size(); ++position)
+      for (const Edge& edge : graph.at(round, live[position]).out)
+        if (const auto other = std::ranges::lower_bound(live, edge.peer);
+            other != live.end() && *other == edge.peer)
+          pairings.pair(round, position, static_cast<PeerId>(other - live.begin()));
+  return pairings;
+}
+
+// `resized` is base.resized(live), which sets the standard. Further pairs only add traffic, whereas a new
+// graph interrupts the mixing of all peers, so the latter takes a larger deficit.
+Pairings repair_matchings(const Topology& base, const Topology& resized, const std::vector<PeerId>& live) {
+  std::vector<PeerId> all(live.size());
+  std::iota(all.begin(), all.end(), PeerId{0});
+  const Pairings rebuilt = pairings_among(resized, all, base.period());
+  const double attainable = rebuilt.spectral_gap();
+  Pairings kept = pairings_among(base, live, base.period());
+  if (kept.spectral_gap() >= attainable / 2) return kept;
+  kept.pair_resting_peers(resized.period());
+  return kept.spectral_gap() >= attainable / 4 ? kept : rebuilt;
+}
+
 class RepairedTopology final : public Topology {
  public:
   RepairedTopology(const Topology& base, std::vector<bool> absent)
@@ -186,7 +309,8 @@ class RepairedTopology final : public Topology {
     properties_ = remaining;
     for (PeerId peer = 0; peer < absent_.size(); ++peer)
       if (!absent_[peer]) live_.push_back(peer);
-    if (!live_.empty()) resized_ = base.resized(live_);
+    if (live_.empty()) return;
+    if (const auto resized = base.resized(live_)) pairings_ = repair_matchings(base, *resized, live_);
   }
 
   std::string_view name() const override { return name_; }
@@ -197,7 +321,7 @@ class RepairedTopology final : public Topology {
   Neighbourhood at(Round round, PeerId self) const override {
     GOSSAMER_CHECK(self < absent_.size(), "peer rank is out of range for the topology");
     if (absent_[self]) return {};
-    if (resized_) return resized_edges(round, self);
+    if (pairings_) return paired_edges(round, self);
     Neighbourhood local = base_.at(round, self);
     const auto gaps = adjacent_gaps(round, local);
     if (gaps.empty()) return local;
@@ -212,12 +336,11 @@ class RepairedTopology final : public Topology {
   }
 
  private:
-  Neighbourhood resized_edges(Round round, PeerId self) const {
+  Neighbourhood paired_edges(Round round, PeerId self) const {
     const auto position = static_cast<PeerId>(std::ranges::lower_bound(live_, self) - live_.begin());
-    Neighbourhood local = resized_->at(round % period(), position);
-    for (auto* edges : {&local.in, &local.out})
-      for (Edge& edge : *edges) edge.peer = live_[edge.peer];
-    return local;
+    const PeerId other = live_[pairings_->partner(round % period(), position)];
+    if (other == self) return {};
+    return {0.5, {{other, 0.5}}, {{other, 0.5}}};
   }
 
   // Returns the adjacent gaps sorted by lowest rank, so that both endpoints of an edge sum in the same order.
@@ -298,8 +421,8 @@ class RepairedTopology final : public Topology {
   std::vector<bool> absent_;
   std::string name_;
   TopologyProperties properties_;
-  std::vector<PeerId> live_;           // sorted; empty if no peer is absent
-  std::unique_ptr<Topology> resized_;  // the graph of the live peers, if `base` provides one
+  std::vector<PeerId> live_;          // sorted; empty if no peer is absent
+  std::optional<Pairings> pairings_;  // of the live peers, if `base` is a schedule of matchings
 };
 
 class UndirectedTopology final : public Topology {

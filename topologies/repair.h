@@ -17,8 +17,14 @@
 // column stochasticity are preserved, as is the (strong) connectivity of a static graph. A time-varying
 // schedule can become disconnected if two peers were linked only through an absent peer in different rounds.
 //
-// A graph that supports Topology::resized() is instead built anew for the live peers, which keeps it
-// connected and its degree bounded.
+// A schedule of matchings, which is a graph that supports Topology::resized(), is repaired as a whole. A new
+// edge mixes only after a warm-up, so the first of these graphs is used that mixes well enough:
+//
+// 1. The same matchings, in which the partners of absent peers rest.
+// 2. Those, with further pairs of peers that would rest in the same round.
+// 3. The graph built anew for the live peers. Only this one drops edges between live peers.
+//
+// The result is connected, and no peer has more than one partner per round.
 #pragma once
 
 #include <memory>

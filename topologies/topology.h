@@ -73,9 +73,9 @@ class Topology {
 
   virtual TopologyProperties properties() const { return {}; }
 
-  // Returns the same kind of graph for fewer peers, if that is better than bridging the gaps that absent
-  // peers leave (repair.h). Its period must not be longer. Most graphs return null. Peer i of the result
-  // stands for live[i]. REQUIRES: `live` is sorted and not empty.
+  // For a schedule of matchings with the weight 1/2: returns the same kind of graph for fewer peers, against
+  // which a repair is judged (repair.h). Its period must not be longer. Other graphs return null. Peer i of
+  // the result stands for live[i]. REQUIRES: `live` is sorted and not empty.
   virtual std::unique_ptr<Topology> resized(std::span<const PeerId> /*live*/) const { return nullptr; }
 };
 

@@ -2,10 +2,11 @@
 
 #include <algorithm>
 #include <cmath>
-#include <iterator>
 #include <map>
 #include <numeric>
 #include <utility>
+
+#include "topologies/repair.h"
 
 namespace gossamer {
 namespace {
@@ -60,7 +61,7 @@ class LinkTable {
 };
 
 // Predicts the time of a round among the peers that are present. Each hop lasts until its slowest peer has
-// sent to all of its neighbours. In an `order`, element i is the rank that takes place i of the graph.
+// sent to all of its neighbours. In an `order`, element i is the rank that takes the place of member i.
 class ExchangeModel {
  public:
   ExchangeModel(std::span<const ProbedLink> links, const Topology& graph, std::uint32_t hops,
@@ -69,15 +70,15 @@ class ExchangeModel {
         hops_(hops),
         links_(links),
         members_(links_.senders(graph.peer_count())) {
-    std::unique_ptr<Topology> smaller;
-    if (!members_.empty() && members_.size() < graph.peer_count()) smaller = graph.resized(members_);
-    if (!smaller) members_ = ascending_order(graph.peer_count());
-    const Topology& used = smaller ? *smaller : graph;
-    if (hops == graph.period()) hops_ = used.period();  // see ViewSchedule
-    rounds_.resize(std::max<std::size_t>(used.period(), 1));
+    if (members_.empty() || !graph.resized(members_)) members_ = ascending_order(graph.peer_count());
+    std::vector<bool> absent(graph.peer_count(), true);
+    for (const PeerId member : members_) absent[member] = false;
+    const std::unique_ptr<Topology> used = repair_topology(graph, std::move(absent));
+    rounds_.resize(std::max<std::size_t>(used->period(), 1));
     for (Round round = 0; round < rounds_.size(); ++round)
-      for (PeerId place = 0; place < used.peer_count(); ++place)
-        rounds_[round].push_back(used.at(round, place));
+      for (const PeerId member : members_)
+        for (Edge& edge : rounds_[round].emplace_back(used->at(round, member)).out)
+          edge.peer = static_cast<PeerId>(std::ranges::lower_bound(members_, edge.peer) - members_.begin());
   }
 
   // In ascending order, which leaves the graph as it is.
@@ -192,7 +193,7 @@ std::vector<PeerId> improve_by_swaps(const ExchangeModel& model, std::vector<Pee
 }
 
 // Returns an order of the members, which is ascending unless another one is clearly better.
-std::vector<PeerId> choose_order(const ExchangeModel& model, bool elastic) {
+std::vector<PeerId> choose_order(const ExchangeModel& model, bool may_grow) {
   constexpr std::size_t kMaxEnumeratedPeers = 8;
   const std::vector<PeerId>& members = model.members();
   const double unplaced = model.time(members).transfer;
@@ -202,12 +203,13 @@ std::vector<PeerId> choose_order(const ExchangeModel& model, bool elastic) {
                                           : improve_by_swaps(model, chain_by_links(model, sorted));
   if (model.time(fastest).transfer < kClearlyLess * unplaced) return fastest;
 
-  // With an even number of members, all send the same. The slowest should still rest once a peer leaves or
-  // joins.
-  if (!elastic || members.size() < 2) return members;
+  // The members may all send the same now, but those in the last places are the last to gain edges when peers
+  // join.
+  if (!may_grow || members.size() < 2) return members;
+  const std::vector<PeerId> slowest_last(sorted.rbegin(), sorted.rend());
   const bool has_slowest = model.uplink(sorted[0]) < kClearlyLess * model.uplink(sorted[1]);
-  const bool costs_time = unplaced < kClearlyLess * model.time(sorted).transfer;
-  return has_slowest && !costs_time ? sorted : members;
+  const bool costs_time = unplaced < kClearlyLess * model.time(slowest_last).transfer;
+  return has_slowest && !costs_time ? slowest_last : members;
 }
 
 }  // namespace
@@ -232,11 +234,11 @@ double estimate_all_reduce(std::span<const ProbedLink> links, std::size_t peers,
 std::vector<PeerId> best_peer_order(std::span<const ProbedLink> links, const Topology& graph,
                                     std::uint32_t hops, bool elastic) {
   const ExchangeModel model(links, graph, hops, /*payload_bytes=*/1);  // only ratios matter
-  std::vector<PeerId> order = choose_order(model, elastic);
-  if (order == model.members()) return {};
-  // The absent ranks take the last places.
-  std::ranges::set_difference(ascending_order(graph.peer_count()), model.members(),
-                              std::back_inserter(order));
+  const std::vector<PeerId>& members = model.members();
+  const std::vector<PeerId> chosen = choose_order(model, elastic && members.size() < graph.peer_count());
+  if (chosen == members) return {};
+  std::vector<PeerId> order = ascending_order(graph.peer_count());  // the absent ranks keep their places
+  for (std::size_t i = 0; i < members.size(); ++i) order[members[i]] = chosen[i];
   return order;
 }
 

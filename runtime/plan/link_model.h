@@ -27,7 +27,7 @@ ExchangeTime estimate_exchange(std::span<const ProbedLink> links, const Topology
 double estimate_all_reduce(std::span<const ProbedLink> links, std::size_t peers, double bytes);
 
 // Returns the rank for each place of `graph`, or nothing unless that is clearly better than ascending ranks.
-// The order for an `elastic` run also suits the survivors of a failure.
+// The order for an `elastic` run also leaves room for the absent ranks to join.
 std::vector<PeerId> best_peer_order(std::span<const ProbedLink> links, const Topology& graph,
                                     std::uint32_t hops, bool elastic);
 

@@ -4,6 +4,7 @@
 #include <gtest/gtest.h>
 
 #include <algorithm>
+#include <bit>
 #include <cmath>
 #include <map>
 #include <set>
@@ -12,6 +13,7 @@
 #include "tests/topologies/all_families.h"
 #include "tests/topologies/counting.h"
 #include "topologies/broken_links.h"
+#include "topologies/spectrum.h"
 
 namespace gossamer::repair_test {
 namespace {
@@ -92,7 +94,7 @@ RepairStats check(const Topology& base, const std::vector<bool>& absent) {
   const std::size_t n = base.peer_count();
   EXPECT_EQ(t->peer_count(), n);
   EXPECT_EQ(t->period(), base.period());
-  const bool keeps_edges = !base.resized(std::vector<PeerId>{0});  // otherwise the graph is built anew
+  const bool keeps_edges = !base.resized(std::vector<PeerId>{0});  // matchings have their own test
   RepairStats repaired;
   std::set<std::pair<PeerId, PeerId>> visited, base_visited;
   std::vector<std::set<PeerId>> neighbours(n);
@@ -246,6 +248,66 @@ TEST(Repair, KeepsMatchingsConnectedWithAtMostFourNeighbours) {
         const auto repaired = repair_topology(*base, absent);
         for (PeerId peer = 0; peer < n; ++peer) EXPECT_LE(potential_neighbours(*repaired, peer).size(), 4u);
       }
+  }
+}
+
+// The neighbours of each live rank in `graph` that are live, too.
+std::set<std::pair<PeerId, PeerId>> live_edges(const Topology& graph, const std::vector<bool>& absent) {
+  std::set<std::pair<PeerId, PeerId>> edges;
+  for (PeerId peer = 0; peer < absent.size(); ++peer)
+    for (const PeerId other : potential_neighbours(graph, peer))
+      if (!absent[peer] && !absent[other]) edges.emplace(peer, other);
+  return edges;
+}
+
+// 1 - |P - J|^2 for the product P of one period among the live ranks.
+double gap_of_period(const Topology& graph, const std::vector<bool>& absent) {
+  std::vector<PeerId> live;
+  for (PeerId peer = 0; peer < absent.size(); ++peer)
+    if (!absent[peer]) live.push_back(peer);
+  std::vector<double> product;
+  for (const PeerId source : live) {
+    std::vector<double> shares(absent.size());
+    shares[source] = 1;
+    for (Round round = 0; round < graph.period(); ++round) {
+      std::vector<double> next(absent.size());
+      for (const auto& [at, weight] : matrix(graph, round)) next[at.first] += weight * shares[at.second];
+      shares = next;
+    }
+    for (const PeerId peer : live) product.push_back(shares[peer]);
+  }
+  return 1 - std::pow(beta_dense(live.size(), product), 2);
+}
+
+TEST(Repair, SurvivorsKeepTheirMatchings) {
+  Random random(1, Purpose::test);
+  for (std::size_t n = 3; n <= 16; ++n) {
+    const auto base = make_topology(family_spec("matchings", n)).value();
+    for (std::size_t missing = 1; missing + 2 <= n; ++missing) {
+      const std::vector<bool> absent = some_absent(n, missing, &random);
+      SCOPED_TRACE(std::to_string(n) + " " + ranks(absent));
+      const auto repaired = repair_topology(*base, absent);
+      const auto before = live_edges(*base, absent), after = live_edges(*repaired, absent);
+      if (2 * missing <= n) {
+        EXPECT_TRUE(std::ranges::includes(after, before));
+      }
+      if (std::has_single_bit(n) && missing == 1) {
+        EXPECT_EQ(after, before);
+      }
+      const auto ideal = make_topology(family_spec("matchings", n - missing)).value();
+      EXPECT_GE(gap_of_period(*repaired, absent), gap_of_period(*ideal, std::vector<bool>(n - missing)) / 4);
+    }
+  }
+}
+
+TEST(Repair, PeersThatJoinAHypercubeInOrderOnlyAddEdges) {
+  const auto base = make_topology(family_spec("matchings", 16)).value();
+  std::vector<bool> absent(16, true);
+  for (PeerId peer = 0; peer < 16; ++peer) {
+    absent[peer] = false;
+    EXPECT_TRUE(
+        std::ranges::includes(live_edges(*repair_topology(*base, absent), absent), live_edges(*base, absent)))
+        << peer;
   }
 }
 

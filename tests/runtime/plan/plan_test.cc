@@ -87,23 +87,27 @@ TEST(RunPlan, SlowestPeerSendsLeast) {
     }
 }
 
-TEST(RunPlan, SlowestOfThreeMembersIsNeverTheHub) {
+// The neighbours of the `slow` member in the graph of four ranks without `missing`, if the plan was made
+// without the ranks in `unmeasured`.
+std::size_t degree_of_slowest(PeerId slow, PeerId missing, const std::vector<PeerId>& unmeasured) {
+  std::vector<double> uplinks(4, 2e7);
+  uplinks[slow] = 1e6;
+  std::vector<ProbedLink> links = links_of(uplinks);
+  for (const PeerId rank : unmeasured)
+    std::erase_if(links, [&](const ProbedLink& link) { return link.from == rank || link.to == rank; });
+  const auto graph = matchings(4, best_peer_order(links, *matchings(4), 2, /*elastic=*/true));
+  std::vector<bool> absent(4);
+  absent[missing] = true;
+  return potential_neighbours(*repair_topology(*graph, absent), slow).size();
+}
+
+TEST(RunPlan, SlowestOfThreeMembersIsNotTheHub) {
   for (PeerId slow = 0; slow < 4; ++slow)
-    for (PeerId missing = 0; missing < 4; ++missing)
-      for (const bool was_measured : {false, true}) {
-        if (missing == slow) continue;
-        std::vector<double> uplinks(4, 2e7);
-        uplinks[slow] = 1e6;
-        std::vector<ProbedLink> links = links_of(uplinks);
-        if (!was_measured)
-          std::erase_if(links,
-                        [&](const ProbedLink& link) { return link.from == missing || link.to == missing; });
-        const auto order = best_peer_order(links, *matchings(4), 2, /*elastic=*/true);
-        std::vector<bool> absent(4);
-        absent[missing] = true;
-        const auto graph = matchings(4, order);
-        EXPECT_EQ(potential_neighbours(*repair_topology(*graph, absent), slow).size(), 1u) << slow << missing;
-      }
+    for (PeerId missing = 0; missing < 4; ++missing) {
+      if (missing == slow) continue;
+      EXPECT_EQ(degree_of_slowest(slow, missing, {missing}), 1u) << slow << missing;
+    }
+  for (PeerId slow = 0; slow < 2; ++slow) EXPECT_EQ(degree_of_slowest(slow, 3, {2, 3}), 1u) << "after a join";
 }
 
 TEST(RunPlan, TwoSitesOfEightCrossTheirLinkInOneHop) {

@@ -103,8 +103,6 @@ struct TrafficPlan {
   bool borrows_snapshot = false;   // supports EngineSetup::lends_snapshots, and then holds only payloads
   // A chunk that waits for the network holds no fp32 temporary, so its size can follow that of its payloads.
   bool holds_only_payloads = false;
-  // If set, returns the size in bytes of the payloads that are not the codec's.
-  std::size_t (*largest_payload)(const Layout&) = nullptr;
   // If set, returns the size in bytes of a usual payload, which is then less than the codec's capacity.
   std::size_t (*usual_payload)(const Layout&) = nullptr;
   // For an algorithm that compresses by itself: a codec whose payloads have the same size.

@@ -3,7 +3,9 @@
 #include <algorithm>
 #include <array>
 #include <atomic>
+#include <bit>
 #include <cmath>
+#include <cstring>
 #include <vector>
 
 #include "base/check.h"
@@ -268,6 +270,13 @@ std::size_t count_reference_tiles(const Layout& layout) {
   return tiles;
 }
 
+template <class T>
+T payload_field(std::span<const std::byte> payload, std::size_t offset) {
+  T value;
+  std::memcpy(&value, payload.data() + offset, sizeof value);
+  return value;
+}
+
 }  // namespace
 
 std::size_t reference_size(const Layout& layout) {
@@ -413,6 +422,33 @@ Result<> mix_signs(Stream& stream, const Layout& layout, const SignMix& mix) {
                              &squares[part.index]);
   });
   return finite ? add_part_squares(squares, mix.squared_norm) : mixing_overflows();
+}
+
+Result<double> sign_disagreement(Stream& stream, const Layout& layout, std::span<const std::byte> own,
+                                 std::span<const std::byte> theirs) {
+  for (const std::span<const std::byte> payload : {own, theirs})
+    GOSSAMER_TRY(check_signs_size(layout, payload));
+  GOSSAMER_TRY(stream.finish());  // OnHost would not report an error
+  const OnHost<std::byte> q(&stream, own), p(&stream, theirs);
+  const TilePayload signs = sign_format();
+  const ChunkTable chunks = signs.table(layout);
+  double differing = 0, all = 0;
+  for (const Chunk& chunk : chunks.chunks()) {
+    for (std::size_t tile = 0; tile < tile_count(chunk.count); ++tile) {
+      const std::size_t count = std::min<std::size_t>(kTile, chunk.count - tile * kTile);
+      const std::size_t codes = signs.codes_at(chunks) + chunk.codes + tile * tile_stride(Code::sign, kTile);
+      int flips = 0;
+      for (std::size_t at = codes; at < codes + tile_stride(Code::sign, count); at += sizeof(std::uint32_t))
+        flips += std::popcount(payload_field<std::uint32_t>(q.span(), at) ^
+                               payload_field<std::uint32_t>(p.span(), at));
+      const std::size_t scale_at = signs.scale_at(chunks, chunk, tile);
+      const double scale = common_scale(payload_field<std::uint16_t>(q.span(), scale_at),
+                                        payload_field<std::uint16_t>(p.span(), scale_at));
+      differing += scale * scale * flips;
+      all += scale * scale * static_cast<double>(count);
+    }
+  }
+  return all > 0 ? differing / all : 0.0;
 }
 
 std::size_t signs_size(const Layout& layout) {

@@ -77,6 +77,13 @@ struct SignMix {
 // Errors: corrupt or version if a payload is invalid; diverged if d or the reference overflows.
 Result<> mix_signs(Stream& stream, const Layout& layout, const SignMix& mix);
 
+// Returns the share of the signs that differ between two untrusted payloads of encode_signs(), with each tile
+// weighted by the square of its common scale, or 0 if all scales are 0. The order of the payloads does not
+// matter, and the result is meaningless if mix_signs() rejects them. Waits for a device.
+// Errors: corrupt if a payload has the wrong size; those of the stream.
+Result<double> sign_disagreement(Stream& stream, const Layout& layout, std::span<const std::byte> own,
+                                 std::span<const std::byte> theirs);
+
 // A round of several hops that stores no model between them. Each pass repeats the exchanges so far, one tile
 // at a time, and only the last pass writes the references. The results are bitwise those of mix_signs(). If a
 // hop has several exchanges, their corrections are first added up. A device also takes one upload per pass.

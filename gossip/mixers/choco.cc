@@ -22,20 +22,26 @@
 //    On a directed edge, the receiver adds gamma w h and the sender subtracts it, so W must be doubly
 //    stochastic but need not be symmetric.
 //
-// Elastic runs use the second form, with two rules that keep faults from changing the models:
+// Elastic runs use the second form, with three rules that keep faults from changing the models:
 //
 //  * A correction consists only of differences between an incoming and an outgoing replica. If a fault
 //    removes a directed edge, the weight that is left without a counterpart is not mixed.
 //  * An edge that is new in a view starts with an exact copy of the sender's model, because the compression
-//    error of whole weights would be far larger than the distance between the models. The copy takes the
-//    place of the first difference. It is sent in slices of the size of a payload, one per phase.
+//    error of whole weights would be far larger than the distance between the models. The copy is cut into
+//    slices of the size of a payload. They take the place of the first differences, one per exchange, and the
+//    edge mixes once a difference has brought the copy up to date. An aperiodic graph may not repeat an edge
+//    for long, so it sends all slices in successive phases of one round, and mixes at once.
+//  * While slices may be on their way, only edges with both directions mix. The others preserve the mean only
+//    as whole cycles, and a peer does not know whether its cycle has a new edge.
 #include "gossip/mixers/choco.h"
 
 #include <fmt/format.h>
 #include <xxhash.h>
 #include <algorithm>
 #include <cmath>
+#include <map>
 #include <set>
+#include <utility>
 
 #include "gossip/algorithms.h"
 #include "gossip/mixers/aggregate.h"
@@ -49,8 +55,9 @@ namespace {
 // Values of Outgoing::kind.
 constexpr std::uint16_t kHashed = 1;        // 8 bytes of replica hash follow the payload
 constexpr std::uint16_t kReplicaSlice = 2;  // the payload is a slice of a new edge's replica
+constexpr int kSliceNumberShift = 2;        // the other bits then hold the number of the slice
 
-// Limits the phases of a round if the codec's payloads are extremely small.
+// Limits the slices of a replica if the codec's payloads are extremely small.
 constexpr std::size_t kMaxReplicaSlices = 4096;
 
 constexpr AlgorithmOption kChocoOptions[] = {kChocoStepSize, kReplicaDtype};
@@ -117,15 +124,14 @@ class ChocoPerEdge final : public Choco {
   Plan begin(Stream&, const RoundInfo& info, std::span<const float> snapshot) override {
     snapshot_ = snapshot;
     phase_ = 0;
-    new_receivers_ = missing_replicas(info.edges->out, Replica::own);
-    new_senders_ = missing_replicas(info.edges->in, Replica::theirs);
+    if (rounds_of_copying_ > 0) copying_until_ = info.round + std::exchange(rounds_of_copying_, 0);
     return plan(*info.edges);
   }
 
   Result<Encoded> encode(Stream& stream, const RoundInfo& info, const Outgoing& what,
                          std::span<std::byte> out) override {
     const ReplicaStore::Key key{what.to.front(), Replica::own};
-    if (what.kind == kReplicaSlice) return encode_slice(stream, key, out);
+    if (what.kind & kReplicaSlice) return encode_slice(stream, key, out);
     Scratch scratch = setup_.scratch();
     GOSSAMER_TRY_ASSIGN(const std::span<float> own, replicas_.checkout(key, scratch));
     const EncodeInput input{.source = EncodeOf::difference, .x = snapshot_, .memory = own, .deferred = true};
@@ -141,10 +147,17 @@ class ChocoPerEdge final : public Choco {
   }
 
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
-    if (phase_ == 0) unmatched_ = info.edges->out;  // their replicas are now up to date
+    if (phase_ == 0) {
+      // The replicas of these edges are now up to date.
+      unmatched_ = info.edges->out;
+      if (!copies_at_once_)
+        std::erase_if(unmatched_, [this](const Edge& out) { return new_receivers_.contains(out.peer); });
+      mixes_only_pairs_ = info.round < copying_until_;
+    }
     for (const Arrival& arrival : arrivals) {
-      const bool is_new = new_senders_.contains(arrival.from);
-      if (is_new != (arrival.header.kind == kReplicaSlice))
+      const ReplicaStore::Key key{arrival.from, Replica::theirs};
+      const bool is_new = is_incomplete(key);
+      if (is_new ? arrival.header.kind != next_slice_kind(key) : (arrival.header.kind & kReplicaSlice) != 0)
         return fail(
             Errc::corrupt,
             fmt::format("replica mismatch with peer {} in exchange {}: their edge is new at only one end",
@@ -165,12 +178,16 @@ class ChocoPerEdge final : public Choco {
     return Affine{};
   }
 
-  void view(const View&, const Topology& graph, std::span<const PeerId> changed) override {
-    replicas_.change_view(graph, changed);
+  void view(const View& view, const Topology& graph, std::span<const PeerId> changed) override {
+    replicas_.change_view(view, graph, changed);
+    std::erase_if(slices_done_, [this](const auto& entry) { return replicas_.is_missing(entry.first); });
+    // All members derive this from the view alone. Each edge is used at least once per period.
+    const bool all_have_initial_model = view.first_round == 0 && std::ranges::max(view.incarnations) <= 1;
+    if (!copies_at_once_ && !all_have_initial_model) rounds_of_copying_ = slice_count_ * graph.period();
   }
 
   std::span<const float> replica(PeerId peer, Replica which) const override {
-    if (which == Replica::theirs && new_senders_.contains(peer)) return {};
+    if (which == Replica::theirs && is_incomplete({peer, which})) return {};
     return replicas_.storage({peer, which});
   }
 
@@ -181,61 +198,74 @@ class ChocoPerEdge final : public Choco {
   }
 
  private:
-  std::set<PeerId> missing_replicas(const std::vector<Edge>& edges, Replica which) const {
-    std::set<PeerId> peers;
-    for (const Edge& edge : edges)
-      if (replicas_.is_missing({edge.peer, which})) peers.insert(edge.peer);
-    return peers;
+  bool is_incomplete(ReplicaStore::Key key) const {
+    return replicas_.is_missing(key) || slices_done_.contains(key);
   }
 
-  // All edges take part in phase 0, and only new ones in the later phases.
-  Plan plan(const Neighbourhood& edges) const {
-    Plan plan;
-    if (phase_ > 0 && phase_ == slice_count()) return plan;
-    for (const Edge& edge : edges.out) {
-      const bool is_new = new_receivers_.contains(edge.peer);
-      if (phase_ > 0 && !is_new) continue;
-      plan.send.push_back(
-          {.id = edge.peer, .phase = phase_, .kind = is_new ? kReplicaSlice : kind(), .to = {edge.peer}});
-      if (is_new) plan.continues = true;
-    }
-    for (const Edge& edge : edges.in)
-      if (phase_ == 0 || new_senders_.contains(edge.peer)) plan.await.push_back({edge.peer, phase_});
-    return plan;
+  std::size_t next_slice(ReplicaStore::Key key) const {
+    const auto found = slices_done_.find(key);
+    return found == slices_done_.end() ? 0 : found->second;
+  }
+  std::uint16_t next_slice_kind(ReplicaStore::Key key) const {
+    return static_cast<std::uint16_t>(kReplicaSlice | next_slice(key) << kSliceNumberShift);
+  }
+  void count_slice(ReplicaStore::Key key) {
+    if (++slices_done_[key] == slice_count_) slices_done_.erase(key);
   }
 
-  std::size_t slice_count() const { return (storage_size_ + slice_size_ - 1) / slice_size_; }
-
-  // The part of a replica's storage that is copied in the current phase.
-  template <class Float>
-  std::span<Float> slice_of(std::span<Float> storage) const {
-    const std::span<Float> rest = storage.subspan(phase_ * slice_size_);
+  // The part of a replica's storage that is copied next.
+  std::span<float> slice_of(ReplicaStore::Key key) {
+    const std::span<float> rest = replicas_.writable_storage(key).subspan(next_slice(key) * slice_size_);
     return rest.first(std::min(slice_size_, rest.size()));
   }
 
+  // All edges take part in phase 0, and only new ones in any later phases.
+  Plan plan(const Neighbourhood& edges) {
+    Plan plan;
+    if (phase_ > 0 && !copies_at_once_) return plan;
+    new_receivers_.clear();
+    for (const Edge& edge : edges.out) {
+      const ReplicaStore::Key key{edge.peer, Replica::own};
+      const bool is_new = is_incomplete(key);
+      if (phase_ > 0 && !is_new) continue;
+      plan.send.push_back({.id = edge.peer,
+                           .phase = phase_,
+                           .kind = is_new ? next_slice_kind(key) : kind(),
+                           .to = {edge.peer}});
+      if (is_new) new_receivers_.insert(edge.peer);
+    }
+    plan.continues = !new_receivers_.empty();
+    for (const Edge& edge : edges.in)
+      if (phase_ == 0 || is_incomplete({edge.peer, Replica::theirs}))
+        plan.await.push_back({edge.peer, phase_});
+    return plan;
+  }
+
   Result<Encoded> encode_slice(Stream& stream, ReplicaStore::Key key, std::span<std::byte> out) {
-    if (phase_ == 0) GOSSAMER_TRY(replicas_.create(key, snapshot_));
-    const std::span<const float> slice = slice_of(replicas_.storage(key));
+    if (next_slice(key) == 0) GOSSAMER_TRY(replicas_.create(key, snapshot_));
+    const std::span<const float> slice = slice_of(key);
     copy(stream, slice, {reinterpret_cast<float*>(out.data()), slice.size()});
+    count_slice(key);
     return Encoded{slice.size_bytes(), CodecId::none, slice.size()};
   }
 
-  // Stores a slice of a new replica, and mixes with the replica once it is complete.
+  // Stores a slice of a new replica. Mixes with a complete replica if it is from this round.
   Result<> receive_slice(Stream& stream, const Arrival& arrival, const Edge& in) {
     const ReplicaStore::Key key{in.peer, Replica::theirs};
-    const std::span<float> slice = slice_of(replicas_.writable_storage(key));
+    const std::span<float> slice = slice_of(key);
     GOSSAMER_TRY(check_payload(arrival, CodecId::none, slice.size()));
     if (arrival.bytes.size() != slice.size_bytes())
       return fail(Errc::corrupt, fmt::format("peer {} sent a slice of {} bytes, expected {}", in.peer,
                                              arrival.bytes.size(), slice.size_bytes()));
     copy(stream, {reinterpret_cast<const float*>(arrival.bytes.address()), slice.size()}, slice);
-    if (phase_ < slice_count() - 1) return {};
+    count_slice(key);
+    if (is_incomplete(key)) return {};
 
-    new_senders_.erase(in.peer);
     Scratch scratch = setup_.scratch();
     GOSSAMER_TRY_ASSIGN(const std::span<float> theirs, replicas_.checkout(key, scratch));
     if (!all_finite(stream, theirs))
       return fail(Errc::corrupt, fmt::format("peer {} sent a model that is not finite", in.peer));
+    if (!copies_at_once_) return {};
     return add_differences(stream, theirs, take_counterparts(in));
   }
 
@@ -271,6 +301,7 @@ class ChocoPerEdge final : public Choco {
     if (reverse != unmatched_.end()) std::rotate(unmatched_.begin(), reverse, reverse + 1);
     std::vector<Edge> counterparts;
     for (Edge& out : unmatched_) {
+      if (mixes_only_pairs_ && out.peer != in.peer) continue;
       const double weight = std::min(in.weight, out.weight);
       if (weight <= kWeightTolerance) continue;
       counterparts.push_back({out.peer, weight});
@@ -298,14 +329,18 @@ class ChocoPerEdge final : public Choco {
   }
 
   ReplicaStore replicas_;
-  const std::size_t storage_size_ = replicas_.storage_size();  // in floats
   const std::size_t slice_size_ = payload_capacity() / sizeof(float);
+  const std::size_t slice_count_ = (replicas_.storage_size() + slice_size_ - 1) / slice_size_;
+  const bool copies_at_once_ = slice_count_ == 1 || setup_.topology->period() == 0;
+  std::map<ReplicaStore::Key, std::size_t> slices_done_;  // of the replicas that are being copied
+  Round rounds_of_copying_ = 0;  // from a change of view until its first round begins
+  Round copying_until_ = 0;      // the first round in which all edges of all members are complete
   Scratch sum_;
   // The state of the current round.
   Phase phase_ = 0;
-  std::set<PeerId> new_receivers_;
-  std::set<PeerId> new_senders_;  // until their replicas are complete
-  std::vector<Edge> unmatched_;   // the outgoing edges, with the weights that have not been subtracted yet
+  bool mixes_only_pairs_ = false;
+  std::set<PeerId> new_receivers_;  // those that get a slice in this phase
+  std::vector<Edge> unmatched_;     // the outgoing edges, with the weights that have not been subtracted yet
 };
 
 class ChocoAggregate final : public Choco {

@@ -10,9 +10,9 @@
 // compression, this is D-PSGD.
 //
 // References have 16 bits per element (kernels/edge_reference.h), and start as the common model. An edge that
-// appears later has no reference, so its first hop takes several phases, called stages. In all but the last,
-// both ends send a slice of their snapshots in the 16-bit format, and store the mean as the reference. The
-// slices fit the usual buffers. The last stage is the normal exchange.
+// appears when the members change has no such model. It starts from zeros and *warms up*: its ends exchange
+// the usual payloads and update r, but do not mix. Until r is about as close to the models as they are to
+// each other, the errors of the payloads would drive the models apart.
 //
 // With EngineSetup::lends_snapshots, a round needs no fp32 temporary: it keeps only the payloads of its hops,
 // and the last hop applies them all in one pass (SignRound). Otherwise each hop updates an fp32 vector, which
@@ -44,9 +44,6 @@ bool sends_tiled_signs(const CompressionOptions& codec) {
   return codec.codec == CodecId::sign && codec.scope == Scope::tensor && !codec.one_scale;
 }
 
-// Whether edges can appear after the start.
-bool gains_edges(const MixerSetup& setup) { return setup.elastic || setup.topology->period() == 0; }
-
 // Splits a layout between its tiles, into slices of about `size` elements.
 std::vector<Bucket> slices_of(const Layout& layout, std::size_t size) {
   std::vector<Bucket> slices;
@@ -59,19 +56,22 @@ std::vector<Bucket> slices_of(const Layout& layout, std::size_t size) {
   return slices;
 }
 
-// A sixteenth of a 16-bit reference is about as large as a payload of signs, so it needs no larger buffers.
-// Small models use fewer slices, because their buffers hardly matter and each slice costs a network trip.
-std::vector<Bucket> slices_of_new_edge(const Layout& layout) {
-  constexpr std::size_t kMaxSlices = 16;
-  constexpr std::size_t kMinSize = 1 << 19;
-  return slices_of(layout, std::max((layout.size() + kMaxSlices - 1) / kMaxSlices, kMinSize));
-}
+// Without a reference nearby, both ends send the same signs. In the steady state, up to four fifths differ.
+// From about a half on, an exchange brings the models closer.
+constexpr double kReadyDisagreement = 0.5;
 
-std::size_t largest_slice_of_new_edge(const Layout& layout) {
-  std::size_t largest = 0;
-  for (const Bucket& slice : slices_of_new_edge(layout))
-    largest = std::max(largest, reference_size(slice.layout));
-  return largest;
+// The most exchanges that a new edge makes without mixing. They take its reference to the limit of its
+// precision, so that models which differ in only a few weights get mixed, too.
+std::uint16_t longest_warm_up(const MixerSetup& setup) {
+  constexpr std::uint16_t kOfTiledSigns = 32;  // each roughly halves the squared distance, or better
+  constexpr std::uint16_t kLimit = 1024;       // some codecs guarantee no contraction
+  constexpr double kSquaredPrecision = 0x1p-30;
+  if (sends_tiled_signs(setup.compression)) return kOfTiledSigns;
+  const double remaining = 1 - setup.compressor->contraction(*setup.layout);
+  std::uint16_t exchanges = 0;
+  for (double error = remaining; error > kSquaredPrecision && exchanges < kLimit; error *= remaining)
+    ++exchanges;
+  return exchanges;
 }
 
 double one_bit_step_size(const MixerSetup& setup) {
@@ -123,66 +123,78 @@ Result<> check_outliers(Stream& stream, const Layout& layout, std::span<const fl
 // The references of one peer's edges.
 class EdgeReferences {
  public:
-  // The version of an edge that has no reference. Versions are sent as Outgoing::kind.
-  static constexpr std::uint16_t kNew = 0;
+  // Versions are sent as Outgoing::kind. That of an edge that warms up is kNew plus its exchanges so far.
+  static constexpr std::uint16_t kNew = 0x8000;
 
   // `setup` must outlive this object. Allocates at once, so that a lack of memory shows at start-up.
   explicit EdgeReferences(const MixerSetup& setup) : setup_(setup) {
-    if (setup.topology->period() == 0) return;
-    neighbours_ = potential_neighbours(*setup.topology, setup.self);
-    for (const PeerId peer : neighbours_)
-      references_[peer] = {allocate(), gains_edges(setup) ? kNew : kFirst};
+    // The edges of an aperiodic graph are not known in advance. Each copies the common model when it is first
+    // used, from an entry under this peer's own rank.
+    scheduled_ = aperiodic_ ? std::vector{setup.self} : potential_neighbours(*setup.topology, setup.self);
+    for (const PeerId peer : scheduled_) references_[peer] = {allocate(peer), setup.elastic ? kNew : kFirst};
   }
 
   Result<> start(Stream& stream, std::span<const float> common) {
     GOSSAMER_TRY(check_outliers(stream, *setup_.layout, common));
-    keep_only(neighbours_);
-    for (const PeerId peer : neighbours_) {
-      GOSSAMER_TRY(pack_reference(stream, *setup_.layout, common, values(peer)));
-      references_[peer].version = kFirst;
-    }
+    for (const std::span<std::byte> reference : reset())
+      GOSSAMER_TRY(pack_reference(stream, *setup_.layout, common, reference));
     return {};
   }
 
   // Converts one block at a time.
   Result<> start_from_segments(Stream& stream, VectorView common) {
     const Layout& layout = *setup_.layout;
+    const std::vector<std::span<std::byte>> references = reset();
     for (const auto& [begin, slice] : slices_of(layout, std::max<std::size_t>(layout.size() / 32, 1 << 16))) {
       Buffer<float> weights(&stream, slice.size());
       read_view(stream, common.subspan(begin, slice.size()), weights.span());
       GOSSAMER_TRY(check_outliers(stream, slice, weights.span()));
-      for (const PeerId peer : neighbours_)
-        GOSSAMER_TRY(pack_reference_slice(stream, layout, slice, weights.span(), values(peer)));
+      for (const std::span<std::byte> reference : references)
+        GOSSAMER_TRY(pack_reference_slice(stream, layout, slice, weights.span(), reference));
     }
-    for (const PeerId peer : neighbours_) references_[peer].version = kFirst;
     return {};
   }
 
   // Frees the references of former neighbours, and restarts the edges to `changed`.
-  void change_graph(const Topology& graph, std::span<const PeerId> changed) {
-    const std::vector<PeerId> neighbours = potential_neighbours(graph, setup_.self);
-    keep_only(neighbours);
-    if (graph.period() > 0) neighbours_ = neighbours;
-    for (const PeerId peer : changed) restart(peer);
+  void change_view(Stream& stream, const View& view, const Topology& graph, std::span<const PeerId> changed) {
+    strangers_.insert(changed.begin(), changed.end());
+    if (!aperiodic_) {
+      scheduled_ = potential_neighbours(graph, setup_.self);
+      if (view.first_round == 0) share_common_model(stream);
+      free_unscheduled();
+    }
+    for (const PeerId peer : changed) restart(stream, peer);
   }
 
   std::uint16_t version(PeerId peer) const {
-    const auto found = references_.find(peer);
-    return found == references_.end() ? kNew : found->second.version;
+    if (const auto found = references_.find(peer); found != references_.end()) return found->second.version;
+    return aperiodic_ && !strangers_.contains(peer) ? kFirst : kNew;
   }
-  std::span<std::byte> values(PeerId peer) {
-    Reference& reference = references_[peer];
-    if (reference.values.size() == 0) reference.values = allocate();
-    return reference.values.span();
+  bool warms_up(PeerId peer) const { return version(peer) >= kNew; }
+
+  std::span<std::byte> values(Stream& stream, PeerId peer) {
+    if (!references_.contains(peer)) {
+      Reference reference{allocate(peer), version(peer)};
+      if (reference.version == kFirst)
+        enqueue_copy(stream, references_.at(setup_.self).values.span(), reference.values.span());
+      references_[peer] = std::move(reference);
+    }
+    return references_.at(peer).values.span();
   }
-  // Advances the edge's version, after an exchange or once its new reference is complete.
-  void count_exchange(PeerId peer) {
+
+  // Advances the edge's version. An exchange that has `mixed` the models ends a warm-up.
+  void count_exchange(PeerId peer, bool mixed) {
     std::uint16_t& version = references_.at(peer).version;
     ++version;
-    if (version == kNew) version = kFirst;  // it has wrapped around
+    if (mixed && version >= kNew) version = kFirst;
   }
-  void restart(PeerId peer) {
-    if (const auto found = references_.find(peer); found != references_.end()) found->second.version = kNew;
+
+  void restart(Stream& stream, PeerId peer) {
+    const auto found = references_.find(peer);
+    if (found == references_.end()) return;
+    const std::span<std::byte> bytes = found->second.values.span();
+    clear(stream, {reinterpret_cast<float*>(bytes.data()), bytes.size() / sizeof(float)});
+    found->second.version = kNew;
   }
 
   void save(Writer& writer) const {
@@ -198,8 +210,10 @@ class EdgeReferences {
       const auto peer = reader.get<PeerId>();
       const auto version = reader.get<std::uint16_t>();
       if (peer >= setup_.peers) return reader.fail();
-      read_array(setup_.stream, reader, values(peer));
-      references_[peer].version = version;
+      Reference& reference = references_[peer];
+      if (reference.values.size() == 0) reference.values = allocate(peer);
+      read_array(setup_.stream, reader, reference.values.span());
+      reference.version = version;
     }
   }
 
@@ -211,51 +225,73 @@ class EdgeReferences {
     std::uint16_t version = kNew;
   };
 
-  // The new buffer is a reference of zeros.
-  Buffer<std::byte> allocate() const { return {setup_.stream, reference_size(*setup_.layout)}; }
+  // The new buffer is a reference of zeros. The common model is rarely read, so it stays out of a GPU.
+  Buffer<std::byte> allocate(PeerId peer) const {
+    const Placement placement = peer == setup_.self ? Placement::pinned_host : Placement::device;
+    return {setup_.stream, reference_size(*setup_.layout), placement};
+  }
 
-  void keep_only(const std::vector<PeerId>& peers) {
-    std::erase_if(references_,
-                  [&](const auto& entry) { return !std::ranges::binary_search(peers, entry.first); });
+  bool is_scheduled(PeerId peer) const { return std::ranges::binary_search(scheduled_, peer); }
+  void free_unscheduled() {
+    std::erase_if(references_, [this](const auto& entry) { return !is_scheduled(entry.first); });
+  }
+
+  // Returns the references that the caller must set to the common model.
+  std::vector<std::span<std::byte>> reset() {
+    free_unscheduled();
+    std::vector<std::span<std::byte>> values;
+    for (auto& [peer, reference] : references_) {
+      if (strangers_.contains(peer)) continue;
+      reference.version = kFirst;
+      values.push_back(reference.values.span());
+    }
+    return values;
+  }
+
+  // Before the first round, the references still hold the common model, so new edges need no warm-up.
+  void share_common_model(Stream& stream) {
+    const auto is_common = [](const auto& entry) { return entry.second.version == kFirst; };
+    const auto is_spare = [&](const auto& entry) { return is_common(entry) && !is_scheduled(entry.first); };
+    for (const PeerId peer : scheduled_) {
+      if (references_.contains(peer) || strangers_.contains(peer)) continue;
+      if (const auto spare = std::ranges::find_if(references_, is_spare); spare != references_.end()) {
+        references_[peer] = std::move(spare->second);
+        references_.erase(spare);
+      } else if (const auto used = std::ranges::find_if(references_, is_common); used != references_.end()) {
+        Reference& reference = references_[peer] = {allocate(peer), kFirst};
+        enqueue_copy(stream, used->second.values.span(), reference.values.span());
+      }
+    }
   }
 
   const MixerSetup& setup_;
-  std::vector<PeerId> neighbours_;  // sorted; empty if the graph is aperiodic
+  const bool aperiodic_ = setup_.topology->period() == 0;
+  std::vector<PeerId> scheduled_;  // the sorted keys of the references that are known to be needed
+  std::set<PeerId> strangers_;     // the ranks that have changed, and so may not have the common model
   std::map<PeerId, Reference> references_;
 };
 
 class OneBitGossip final : public Mixer {
  public:
   explicit OneBitGossip(const MixerSetup& setup)
-      : setup_(setup), references_(setup_), mixed_(setup.scratch()) {
-    if (gains_edges(setup)) slices_ = slices_of_new_edge(*setup.layout);
-  }
+      : setup_(setup), references_(setup_), mixed_(setup.scratch()) {}
 
   std::string_view name() const override { return "one-bit-gossip"; }
   MixerTraits traits() const override { return {.mixes_in_one_pass = true, .hops = hops_}; }
-  std::size_t payload_capacity() const override {
-    std::size_t capacity = setup_.compressor->capacity(*setup_.layout);
-    for (const Bucket& slice : slices_) capacity = std::max(capacity, reference_size(slice.layout));
-    return capacity;
-  }
+  std::size_t payload_capacity() const override { return payload_capacity_; }
 
-  void start(std::span<const float> common) override {
-    Stream host;
-    started_ = references_.start(setup_.stream ? *setup_.stream : host, common);
-  }
+  void start(std::span<const float> common) override { started_ = references_.start(own_stream(), common); }
   void start_from_segments(VectorView common) override {
-    Stream host;
-    started_ = references_.start_from_segments(setup_.stream ? *setup_.stream : host, common);
+    started_ = references_.start_from_segments(own_stream(), common);
   }
 
   Plan begin(Stream&, const RoundInfo& info, std::span<const float> snapshot) override {
     snapshot_ = snapshot;
     model_ = snapshot;
     hop_ = 0;
-    stage_ = 0;
-    stages_done_ = 0;
     Plan first = plan(info);
-    first.expected_bytes = expected_bytes(info);
+    for (std::size_t hop = 0; hop <= info.later_hops.size(); ++hop)
+      first.expected_bytes += edges_of_hop(info, hop).out.size() * payload_capacity_;
     return first;
   }
 
@@ -263,32 +299,25 @@ class OneBitGossip final : public Mixer {
                          std::span<std::byte> out) override {
     GOSSAMER_TRY(started_);
     const PeerId peer = what.to.front();
+    GOSSAMER_TRY_ASSIGN(const std::size_t used, encode_distance(stream, info, peer, out));
     // This peer mixes with its own payload too. It keeps a copy, because the send buffer may be reused before
     // the neighbour's payload arrives.
-    std::size_t used = 0;
-    std::span<std::byte> kept;
-    if (is_new(peer)) {
-      GOSSAMER_TRY_ASSIGN(used, encode_slice(stream, info, out));
-      kept = slice_memory().first(used);
-    } else {
-      GOSSAMER_TRY_ASSIGN(used, encode_distance(stream, info, peer, out));
-      kept = payload_memory(info).first(used);
-    }
+    const std::span<std::byte> kept = payload_memory(info).first(used);
     enqueue_copy(stream, out.first(used), kept);
     sent_[peer] = kept;
     return Encoded{used, setup_.compressor->codec(), setup_.layout->size()};
   }
 
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
-    GOSSAMER_TRY_ASSIGN(const std::vector<Arrival> distances, take_slices(stream, arrivals));
+    GOSSAMER_TRY_ASSIGN(const std::vector<SignMix> exchanges, accept(stream, info, arrivals));
     if (info.lent_snapshot) {
-      GOSSAMER_TRY(hold_stage(stream, info, distances));
+      GOSSAMER_TRY(hold_hop(stream, info, exchanges));
     } else {
-      // Subtracting the snapshot in the last stage leaves the correction.
-      const std::span<const float> origin = ends_round(info) ? snapshot_ : std::span<const float>();
-      GOSSAMER_TRY(mix_stage(stream, info, distances, origin, mixed_.span()));
+      // Subtracting the snapshot in the last hop leaves the correction.
+      const std::span<const float> origin = is_last_hop(info, hop_) ? snapshot_ : std::span<const float>();
+      GOSSAMER_TRY(mix_hop(stream, info, exchanges, origin, mixed_.span()));
     }
-    return next_stage(info);
+    return next_hop(info);
   }
 
   std::optional<Affine> result(Stream& stream, const RoundInfo& info, std::span<float> add) override {
@@ -303,13 +332,13 @@ class OneBitGossip final : public Mixer {
 
   Result<Plan> mix(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals,
                    std::span<float> vector) override {
-    GOSSAMER_TRY_ASSIGN(const std::vector<Arrival> distances, take_slices(stream, arrivals));
-    GOSSAMER_TRY(mix_stage(stream, info, distances, {}, vector));
-    return next_stage(info);
+    GOSSAMER_TRY_ASSIGN(const std::vector<SignMix> exchanges, accept(stream, info, arrivals));
+    GOSSAMER_TRY(mix_hop(stream, info, exchanges, {}, vector));
+    return next_hop(info);
   }
 
-  void view(const View&, const Topology& graph, std::span<const PeerId> changed) override {
-    references_.change_graph(graph, changed);
+  void view(const View& view, const Topology& graph, std::span<const PeerId> changed) override {
+    references_.change_view(own_stream(), view, graph, changed);
   }
 
   void save(Writer& writer) const override { references_.save(writer); }
@@ -319,11 +348,12 @@ class OneBitGossip final : public Mixer {
   }
 
  private:
+  Stream& own_stream() { return setup_.stream ? *setup_.stream : host_; }
+
   Plan plan(const RoundInfo& info) {
-    const auto phase = static_cast<Phase>(phase_of_hop(info, hop_) + stage_ * hops_);
-    Plan plan{.continues = hops_ > 1 || stage_ > 0 || info.lent_snapshot.has_value()};
+    const Phase phase = phase_of_hop(info, hop_);
+    Plan plan{.continues = hops_ > 1 || info.lent_snapshot.has_value()};
     for (const Edge& edge : edges_of_hop(info, hop_).out) {
-      if (stage_ > 0 && !starting_.contains(edge.peer)) continue;
       plan.send.push_back({.phase = phase,
                            .kind = references_.version(edge.peer),
                            .to = {edge.peer},
@@ -334,94 +364,23 @@ class OneBitGossip final : public Mixer {
     return plan;
   }
 
-  // A new edge makes a round many times as large as the previous one.
-  std::uint64_t expected_bytes(const RoundInfo& info) const {
-    std::uint64_t bytes = 0;
-    std::set<PeerId> new_neighbours;
-    for (std::size_t hop = 0; hop <= info.later_hops.size(); ++hop) {
-      for (const Edge& edge : edges_of_hop(info, hop).out) {
-        bytes += distance_bytes_;
-        if (is_new(edge.peer) && new_neighbours.insert(edge.peer).second)
-          bytes += reference_size(*setup_.layout);
-      }
-    }
-    return bytes;
-  }
-
-  bool ends_round(const RoundInfo& info) const { return starting_.empty() && is_last_hop(info, hop_); }
-
-  Plan next_stage(const RoundInfo& info) {
-    if (ends_round(info)) return {};
-    ++stages_done_;
-    if (starting_.empty()) {
-      ++hop_;
-      stage_ = 0;
-    } else {
-      ++stage_;
-    }
+  Plan next_hop(const RoundInfo& info) {
+    if (is_last_hop(info, hop_)) return {};
+    ++hop_;
     return plan(info);
   }
 
-  bool is_new(PeerId peer) const { return references_.version(peer) == EdgeReferences::kNew; }
   bool is_fused() const { return sends_tiled_signs(setup_.compression); }
-
-  // Writes this stage's slice of the snapshot, and returns its size.
-  Result<std::size_t> encode_slice(Stream& stream, const RoundInfo& info, std::span<std::byte> out) {
-    const auto& [offset, slice] = slices_[stage_];
-    const VectorView snapshot =
-        info.lent_snapshot.value_or(std::span(const_cast<float*>(snapshot_.data()), snapshot_.size()));
-    Scratch values(setup_.pool, setup_.stream, slice.size());
-    read_view(stream, snapshot.subspan(offset, slice.size()), values.span());
-    GOSSAMER_TRY(pack_reference(stream, slice, values.span(), out.first(reference_size(slice))));
-    return reference_size(slice);
-  }
-
-  // Returns room for the slice that this stage sends to all new edges.
-  std::span<std::byte> slice_memory() {
-    const std::size_t floats = reference_size(slices_[stage_].layout) / sizeof(float);
-    if (!own_slice_) own_slice_.emplace(setup_.pool, setup_.stream, floats);
-    return std::as_writable_bytes(own_slice_->span());
-  }
-
-  // Adds the slices among the arrivals to their references. Returns the other arrivals, except those whose
-  // sender has another reference.
-  Result<std::vector<Arrival>> take_slices(Stream& stream, std::span<const Arrival> arrivals) {
-    std::vector<Arrival> distances;
-    starting_.clear();
-    for (const Arrival& arrival : arrivals) {
-      GOSSAMER_TRY_ASSIGN(const bool same, check_version(arrival));
-      if (same && is_new(arrival.from)) {
-        GOSSAMER_TRY(average_slices(stream, arrival));
-        if (stage_ + 1 == slices_.size()) references_.count_exchange(arrival.from);
-        starting_.insert(arrival.from);
-      } else if (same) {
-        distances.push_back(arrival);
-      }
-    }
-    own_slice_.reset();
-    return distances;
-  }
-
-  Result<> average_slices(Stream& stream, const Arrival& arrival) {
-    const Layout& slice = slices_[stage_].layout;
-    Scratch own(setup_.pool, setup_.stream, slice.size());
-    Scratch theirs(setup_.pool, setup_.stream, slice.size());
-    GOSSAMER_TRY(unpack_reference(stream, slice, sent_.at(arrival.from), own.span()));
-    GOSSAMER_TRY(unpack_reference(stream, slice, arrival.bytes.range(), theirs.span()));
-    const WeightedVector halves[] = {{0.5, own.span()}, {0.5, theirs.span()}};
-    weighted_sum(stream, halves, own.span());
-    return pack_reference_slice(stream, *setup_.layout, slice, own.span(), references_.values(arrival.from));
-  }
 
   // Writes Q(x - r) for the edge to `peer`, and returns its size.
   Result<std::size_t> encode_distance(Stream& stream, const RoundInfo& info, PeerId peer,
                                       std::span<std::byte> out) {
     const Layout& layout = *setup_.layout;
-    if (info.lent_snapshot)
-      return encode_hop(stream, layout, held_round(info), references_.values(peer), out);
-    if (is_fused()) return encode_signs(stream, layout, model_, references_.values(peer), out);
+    const std::span<const std::byte> reference = references_.values(stream, peer);
+    if (info.lent_snapshot) return encode_hop(stream, layout, held_round(info), reference, out);
+    if (is_fused()) return encode_signs(stream, layout, model_, reference, out);
     Scratch distance = setup_.scratch();
-    GOSSAMER_TRY(unpack_reference(stream, layout, references_.values(peer), distance.span()));
+    GOSSAMER_TRY(unpack_reference(stream, layout, reference, distance.span()));
     add_difference(stream, 0, 1, model_, distance.span(), distance.span());
     const std::uint64_t seed = mix_seed(codec_seed(setup_, info, peer), phase_of_hop(info, hop_));
     return setup_.compressor->encode(stream, distance.span(), layout, seed, out);
@@ -443,83 +402,95 @@ class OneBitGossip final : public Mixer {
   }
   void drop_payloads() {
     sent_.clear();
-    own_slice_.reset();
     held_.clear();
     memory_.clear();
     unused_memory_ = {};
   }
 
-  SignRound held_round(const RoundInfo& info) const { return {*info.lent_snapshot, held_, stages_done_}; }
-
-  // With a lent snapshot: keeps this stage's payloads. The round's last stage applies all that were kept.
-  Result<> hold_stage(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) {
-    const Layout& layout = *setup_.layout;
+  // Checks and counts the exchanges of a hop, and returns their operands. Leaves out the senders that have
+  // another reference, whose edges start again.
+  Result<std::vector<SignMix>> accept(Stream& stream, const RoundInfo& info,
+                                      std::span<const Arrival> arrivals) {
+    std::vector<SignMix> exchanges;
     for (const Arrival& arrival : arrivals) {
-      SignMix exchange = operands(info, arrival);
-      if (ends_round(info)) {
+      const PeerId peer = arrival.from;
+      GOSSAMER_TRY(check_payload(arrival, setup_.compressor->codec(), setup_.layout->size()));
+      if (arrival.header.kind != references_.version(peer)) {
+        if (!setup_.elastic)
+          return fail(Errc::corrupt,
+                      fmt::format("peer {} has another reference: an exchange was lost or repeated", peer));
+        references_.restart(stream, peer);
+        continue;
+      }
+      GOSSAMER_TRY_ASSIGN(const bool mixes, is_ready(stream, arrival));
+      const double weight = mixes ? step_size_ * weight_from(edges_of_hop(info, hop_), peer) : 0;
+      exchanges.push_back({.own = sent_.at(peer),
+                           .theirs = arrival.bytes.range(),
+                           .weight = static_cast<float>(weight),
+                           .reference = references_.values(stream, peer)});
+      references_.count_exchange(peer, mixes);
+    }
+    return exchanges;
+  }
+
+  // Whether an exchange mixes the models. Both ends have the same version and payloads, so they agree.
+  Result<bool> is_ready(Stream& stream, const Arrival& arrival) const {
+    if (!references_.warms_up(arrival.from)) return true;
+    if (references_.version(arrival.from) - EdgeReferences::kNew >= longest_warm_up_) return true;
+    if (!is_fused()) return false;  // the payloads of other codecs may differ merely by their randomness
+    GOSSAMER_TRY_ASSIGN(
+        const double disagreement,
+        sign_disagreement(stream, *setup_.layout, sent_.at(arrival.from), arrival.bytes.range()));
+    return disagreement >= kReadyDisagreement;
+  }
+
+  SignRound held_round(const RoundInfo& info) const { return {*info.lent_snapshot, held_, hop_}; }
+
+  // With a lent snapshot: keeps this hop's payloads. The round's last hop applies all that were kept.
+  Result<> hold_hop(Stream& stream, const RoundInfo& info, std::span<const SignMix> exchanges) {
+    const Layout& layout = *setup_.layout;
+    for (SignMix exchange : exchanges) {
+      if (is_last_hop(info, hop_)) {
         GOSSAMER_TRY(check_signs_size(layout, exchange.theirs));
       } else {  // a copy returns the sender's credit in time for the next round
         const std::span<std::byte> kept = payload_memory(info);
         GOSSAMER_TRY(hold_signs(stream, layout, exchange.theirs, kept));
         exchange.theirs = kept;
       }
-      held_.push_back({exchange.own.data(), exchange.theirs.data(), exchange.reference.data(),
-                       exchange.weight, stages_done_});
-      references_.count_exchange(arrival.from);
+      held_.push_back(
+          {exchange.own.data(), exchange.theirs.data(), exchange.reference.data(), exchange.weight, hop_});
     }
-    if (ends_round(info)) return finish_round(stream, layout, held_round(info), info.squared_norm);
+    if (is_last_hop(info, hop_)) return finish_round(stream, layout, held_round(info), info.squared_norm);
     return {};
   }
 
-  // out = (model - origin) + the correction of this stage.
-  Result<> mix_stage(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals,
-                     std::span<const float> origin, std::span<float> out) {
-    if (arrivals.size() == 1 && is_fused()) {  // the usual case needs only one pass
-      SignMix exchange = operands(info, arrivals.front());
+  // out = (model - origin) + the correction of this hop.
+  Result<> mix_hop(Stream& stream, const RoundInfo& info, std::span<const SignMix> exchanges,
+                   std::span<const float> origin, std::span<float> out) {
+    if (exchanges.size() == 1 && is_fused()) {  // the usual case needs only one pass
+      SignMix exchange = exchanges.front();
       exchange.x = model_;
       exchange.origin = origin;
       exchange.out = out;
       exchange.squared_norm = info.squared_norm;
       GOSSAMER_TRY(mix_signs(stream, *setup_.layout, exchange));
       model_ = out;
-    } else if (!arrivals.empty() || !origin.empty()) {
+    } else if (!exchanges.empty() || !origin.empty()) {
       Scratch correction = setup_.scratch();
       clear(stream, correction.span());
-      for (const Arrival& arrival : arrivals)
-        GOSSAMER_TRY(add_exchange(stream, info, arrival, correction.span()));
+      for (const SignMix& exchange : exchanges)
+        GOSSAMER_TRY(add_exchange(stream, exchange, correction.span()));
       if (!origin.empty()) add_difference(stream, 0, 1, model_, origin, out);
       add_correction(stream, {correction.span()}, origin.empty() ? model_ : out, out, info.squared_norm);
       model_ = out;
     }
-    for (const Arrival& arrival : arrivals) references_.count_exchange(arrival.from);
     drop_payloads();
     return {};
   }
 
-  SignMix operands(const RoundInfo& info, const Arrival& arrival) {
-    return {.own = sent_.at(arrival.from),
-            .theirs = arrival.bytes.range(),
-            .weight = static_cast<float>(step_size_ * weight_from(edges_of_hop(info, hop_), arrival.from)),
-            .reference = references_.values(arrival.from)};
-  }
-
-  // Returns whether the sender has the same reference. If not, the edge starts again at its next exchange.
-  Result<bool> check_version(const Arrival& arrival) {
-    GOSSAMER_TRY(check_payload(arrival, setup_.compressor->codec(), setup_.layout->size()));
-    if (arrival.header.kind == references_.version(arrival.from)) return true;
-    if (!setup_.elastic)
-      return fail(
-          Errc::corrupt,
-          fmt::format("peer {} has another reference: an exchange was lost or repeated", arrival.from));
-    references_.restart(arrival.from);
-    return false;
-  }
-
   // Updates the reference of one edge, and adds its share to `correction`. Works for any payloads.
-  Result<> add_exchange(Stream& stream, const RoundInfo& info, const Arrival& arrival,
-                        std::span<float> correction) {
+  Result<> add_exchange(Stream& stream, SignMix exchange, std::span<float> correction) {
     const Layout& layout = *setup_.layout;
-    SignMix exchange = operands(info, arrival);
     if (is_fused()) {
       exchange.x = correction;
       exchange.out = correction;
@@ -546,40 +517,38 @@ class OneBitGossip final : public Mixer {
   const MixerSetup setup_;
   const std::uint32_t hops_ = hops_of(setup_);
   const double step_size_ = kOneBitStepSize.number(setup_);
-  const std::size_t distance_bytes_ = setup_.compressor->capacity(*setup_.layout);  // of one payload
+  const std::size_t payload_capacity_ = setup_.compressor->capacity(*setup_.layout);
+  const std::uint16_t longest_warm_up_ = longest_warm_up(setup_);
+  Stream host_;
   EdgeReferences references_;
-  std::vector<Bucket> slices_;  // in which a new edge sends the snapshot, one per stage
-  Result<> started_;            // the outcome of start()
+  Result<> started_;  // the outcome of start()
 
   // The open round.
   std::span<const float> snapshot_;
   std::span<const float> model_;  // the snapshot plus the corrections of the hops so far
   Scratch mixed_;  // unless mixing in place: the model between hops, and finally the correction
   std::uint32_t hop_ = 0;
-  std::uint32_t stage_ = 0;                            // only new edges have more than one stage per hop
-  std::uint32_t stages_done_ = 0;                      // in all hops
-  std::set<PeerId> starting_;                          // the edges that have sent slices in the last stage
-  std::size_t degree_ = 0;                             // of this stage
-  std::map<PeerId, std::span<const std::byte>> sent_;  // this peer's payloads of this stage
-  std::optional<Scratch> own_slice_;
-  std::vector<HeldExchange> held_;  // if the snapshot is lent
-  std::vector<Scratch> memory_;     // of the payloads
+  std::size_t degree_ = 0;                             // of this hop
+  std::map<PeerId, std::span<const std::byte>> sent_;  // this peer's payloads of this hop
+  std::vector<HeldExchange> held_;                     // if the snapshot is lent
+  std::vector<Scratch> memory_;                        // of the payloads
   std::span<std::byte> unused_memory_;
 };
 
 TrafficPlan one_bit_traffic(const MixerSetup& setup) {
   return {.hops = hops_of(setup),
-          .converts_state = gains_edges(setup) || !sends_tiled_signs(setup.compression),
+          .converts_state = !sends_tiled_signs(setup.compression),
           .keeps_own_payload = true,
           .borrows_snapshot = sends_tiled_signs(setup.compression),
-          .largest_payload = gains_edges(setup) ? largest_slice_of_new_edge : nullptr,
           .usual_payload = sends_tiled_signs(setup.compression) ? signs_size : nullptr};
 }
 
 double one_bit_state_vectors(const MixerSetup& setup) {
   const Layout typical = Layout::flat(std::size_t{1} << 20);
   const double each = static_cast<double>(reference_size(typical)) / (sizeof(float) * typical.size());
-  return each * static_cast<double>(potential_neighbours(*setup.topology, setup.self).size());
+  std::size_t references = potential_neighbours(*setup.topology, setup.self).size();
+  if (setup.topology->period() == 0) ++references;  // the common model
+  return each * static_cast<double>(references);
 }
 
 Result<std::unique_ptr<Mixer>> make_one_bit(const MixerSetup& setup) {

@@ -88,15 +88,21 @@ void ReplicaStore::start(std::span<const float> common) {
   }
 }
 
-void ReplicaStore::change_view(const Topology& graph, std::span<const PeerId> changed) {
+void ReplicaStore::change_view(const View& view, const Topology& graph, std::span<const PeerId> changed) {
   std::set<Key> kept = scheduled_replicas(graph, setup_.self);
   for (const PeerId peer : changed)
     for (const Replica which : {Replica::own, Replica::theirs}) kept.erase({peer, which});
   for (auto& [key, replica] : replicas_)
     if (!kept.contains(key)) reserved_.push_back(std::move(replica));
   std::erase_if(replicas_, [&](const auto& entry) { return !kept.contains(entry.first); });
+  strangers_.insert(changed.begin(), changed.end());
+  if (view.first_round == 0) {
+    std::erase_if(kept, [this](const Key& key) { return is_missing(key); });
+    awaiting_initial_ = std::move(kept);
+    return;
+  }
   if (initial_.size() > 0) reserved_.push_back(std::exchange(initial_, {}));
-  view_changed_ = true;
+  initial_is_outdated_ = true;
 }
 
 std::span<float> ReplicaStore::writable_storage(Key key) {
@@ -109,6 +115,8 @@ Result<std::span<float>> ReplicaStore::checkout(Key key, Scratch& scratch) {
   if (!started_) return Failure(started_.error());
   GOSSAMER_CHECK(!is_missing(key), "the replica of a new edge must be created before it is used");
   Buffer<float>& replica = replicas_[key];
+  if (replica.size() == 0 && awaiting_initial_.erase(key) > 0 && awaiting_initial_.empty())
+    replica = std::exchange(initial_, {});
   if (replica.size() == 0) {
     replica = allocate();
     if (initial_.size() > 0) {

@@ -6,6 +6,7 @@
 
 #include <map>
 #include <memory>
+#include <set>
 #include <span>
 #include <utility>
 #include <vector>
@@ -31,11 +32,14 @@ class ReplicaStore {
   void start(std::span<const float> common);
   // Drops the replicas shared with `changed`, and those that the period of `graph` does not use, which would
   // be out of date when their edge returns.
-  void change_view(const Topology& graph, std::span<const PeerId> changed);
+  void change_view(const View& view, const Topology& graph, std::span<const PeerId> changed);
 
-  // Whether the replica has to be created before its edge is used. This happens only after change_view(),
-  // because `common` is then out of date and unknown to joining peers. Both ends get the same answer.
-  bool is_missing(Key key) const { return view_changed_ && !replicas_.contains(key); }
+  // Whether the replica has to be created before its edge is used. This happens only after change_view():
+  // `common` is unknown to joining peers, and out of date after the first round. Both ends get the same
+  // answer.
+  bool is_missing(Key key) const {
+    return !replicas_.contains(key) && (initial_is_outdated_ || strangers_.contains(key.first));
+  }
   // Creates a missing replica from `values`.
   Result<> create(Key key, std::span<const float> values) { return pack(values, replicas_[key]); }
   // Returns the storage of a replica, for filling in a copy of the other end's. Allocates it if necessary.
@@ -65,8 +69,10 @@ class ReplicaStore {
   std::map<Key, Buffer<float>> replicas_;
   std::vector<Buffer<float>> reserved_;
   Buffer<float> initial_;  // for edges that are not known in advance
-  bool view_changed_ = false;
-  Result<> started_;  // outcome of start()
+  bool initial_is_outdated_ = false;
+  std::set<PeerId> strangers_;      // the ranks that have changed
+  std::set<Key> awaiting_initial_;  // if a view precedes the first round: the last of these takes initial_
+  Result<> started_;                // outcome of start()
 };
 
 }  // namespace gossamer

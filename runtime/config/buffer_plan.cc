@@ -203,13 +203,10 @@ std::size_t BufferPlan::largest_fragment_payload(const Layout& model, const Comp
   std::size_t largest = 0;
   for (std::size_t fragments = std::max(options_.synchronization.fragments, 2u);
        fragments <= FragmentSchedule::kMaxGradualCount; fragments *= 2) {
-    for (const Bucket& chunk : split(model, fragments)) {
+    for (const Bucket& chunk : split(model, fragments))
       largest = std::max(largest, codec.capacity(chunk.layout));
-      if (traffic_.largest_payload) largest = std::max(largest, traffic_.largest_payload(chunk.layout));
-    }
   }
-  // A mixer that does not declare its largest payload may append a number to that of the codec.
-  return traffic_.largest_payload ? largest : largest + sizeof(std::uint64_t);
+  return largest + sizeof(std::uint64_t);  // a mixer may append a number to the codec's payload
 }
 
 void BufferPlan::split_model(const Layout& model) {
@@ -514,7 +511,6 @@ std::size_t BufferPlan::payload_size(const Algorithm& algorithm, const Compresso
           std::min(chunk.layout.size(), chunk.layout.full_size() / topology_.peer_count());
       if (uses_ring_) payload = std::max(payload, slice * sizeof(float));
       if (partners_ > 0) payload = std::max(payload, chunk.layout.size() * sizeof(float));
-      if (traffic_.largest_payload) payload = std::max(payload, traffic_.largest_payload(chunk.layout));
       if (!only_averages_)
         payload = std::max(payload, algorithm.payload_vectors * codec.capacity(chunk.layout));
     }

@@ -436,7 +436,7 @@ double push_sum_error(const Case& of) {
 bool check(const Case& of, const Scenario& scenario, std::size_t turns) {
   constexpr double kRoundingError = 1e-6;  // of fp32 sums of weights of size 1
   constexpr double kFactor = 4;            // peers mix more slowly during a fault
-  // A new edge may start from models in 16-bit fixed point. They round alike only if they are exactly equal.
+  // The references of edges are in 16-bit fixed point. Models round alike only if they are exactly equal.
   constexpr double kFixedPointError = 0x1p-15;
   // Moniqua's deviation comes from the few weights that two peers round differently, so it varies fourfold
   // between seeds, with or without faults.
@@ -494,7 +494,7 @@ std::vector<Case> cases(const Algorithm& algorithm, const std::vector<Variant>& 
   return all;
 }
 
-// More than the turns of a round without new edges.
+// More than the turns of a round that copies no whole replica.
 constexpr std::size_t kTurnsPerRound = 60;
 
 // Returns a random case from each run of consecutive ones that are `alike`.

@@ -31,7 +31,7 @@ gtests += {'program': engine_test, 'tests': gossip_device + {
 }}
 
 # Every elastic algorithm under crashes, departures, broken links and rejoins.
-faults_test = executable('faults_test', 'faults_test.cc',
+faults_test = executable('faults_test', 'faults_test.cc', 'new_edges_test.cc',
   override_options: optimized, dependencies: [gossip_dep, gtest_dep])
 gtests += {'program': faults_test, 'tests': {
   'all-faults': ['*/LongFaults.*', {'suite': 'long', 'timeout': 900}],

@@ -177,7 +177,6 @@ def test_every_site_shows_progress_on_slow_links_and_during_a_return(internet, m
     assert shows(lost, "exact start .* averaging gradients")
     assert shows(terminals["container"], "training .* sending to peer 2")
     assert shows(terminals["pc"], "joining .* receiving from peer 1")
-    assert shows(terminals["pc"], "training .* exchanging")  # the first exchange on a new edge is large
     for terminal in terminals.values():
         assert shows(terminal, "finishing .* averaging the model")
         assert terminal.longest_silence_s < 60

@@ -421,17 +421,13 @@ class WatchedMixer final : public Mixer {
   Result<Plan> mix(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals,
                    std::span<float> vector) override {
     take(info.round, arrivals);
-    if (before_hop_.empty()) before_hop_.assign(vector.begin(), vector.end());
+    const std::vector<float> before(vector.begin(), vector.end());
     auto plan = inner_->mix(stream, info, arrivals, vector);
     if (!plan) return plan;
-    // The further stages of a new edge belong to the same hop, and have phases beyond those of all hops.
-    if (plan->await.empty() || plan->await.front().phase < traits().hops) {
-      const std::vector<float> before = std::exchange(before_hop_, {});
-      std::vector<float> correction(vector.size());
-      for (std::size_t i = 0; i < vector.size(); ++i) correction[i] = vector[i] - before[i];
-      checkers_.corrected(self_, info.round, 1, before, correction,
-                          arrivals.size() == 1 ? std::optional(arrivals.front().from) : std::nullopt, hop_++);
-    }
+    std::vector<float> correction(vector.size());
+    for (std::size_t i = 0; i < vector.size(); ++i) correction[i] = vector[i] - before[i];
+    checkers_.corrected(self_, info.round, 1, before, correction,
+                        arrivals.size() == 1 ? std::optional(arrivals.front().from) : std::nullopt, hop_++);
     snapshots_.erase(info.round);
     awaits_[info.round] = plan->await;
     if (plan->await.empty()) awaits_.erase(info.round);
@@ -473,7 +469,6 @@ class WatchedMixer final : public Mixer {
   std::map<Round, std::span<const float>> snapshots_;  // one per open round
   std::map<Round, std::vector<Await>> awaits_;         // expected in the current phase
   std::vector<float> lent_;                            // a copy of a snapshot that the mixer overwrites
-  std::vector<float> before_hop_;                      // a copy of a vector that is mixed in place
   std::span<const float> live_;
   std::optional<PeerId> partner_;  // peer of the latest payload
   std::optional<Round> offered_;

@@ -70,10 +70,10 @@ def update_of(peer, step):
     return 0.01 * numpy.random.default_rng([peer, step]).standard_normal(SIZE, numpy.float32)
 
 
-def models_by_the_equations(matrices, hops, momentum, steps, switches=(), has_new_edges=False):
+def models_by_the_equations(matrices, hops, momentum, steps, switches=()):
     """Returns the models after ``steps``, without the correction that is still pending.
 
-    ``switches`` maps steps to the matrices of the graph that is set before them. New edges must be matchings.
+    ``switches`` maps steps to the matrices of the graph that is set before them.
     """
     peers = len(matrices[0])
     models = numpy.tile(initial_model().astype(float), (peers, 1))
@@ -89,8 +89,6 @@ def models_by_the_equations(matrices, hops, momentum, steps, switches=(), has_ne
         for hop in range(hops):
             matrix, sent = matrices[(step * hops + hop) % len(matrices)], mixed.copy()
             for i, j in zip(*numpy.triu(matrix, 1).nonzero()):
-                if has_new_edges and (i, j) not in edges:
-                    edges[i, j] = Edge(sum(Edge(predicted[end]).reference for end in (i, j)) / 2)
                 own, theirs = edges[i, j].exchange(sent[[i, j]])
                 mixed[i] += matrix[i, j] * (theirs - own)
                 mixed[j] -= matrix[i, j] * (theirs - own)
@@ -122,7 +120,7 @@ def test_follows_its_equations(graph, peers, hops, momentum):
 
 
 @pytest.mark.parametrize("peers, hops", [(4, 1), (5, 3)])
-def test_new_edges_start_from_the_mean_of_their_ends(peers, hops):
+def test_edges_of_a_random_graph_start_from_the_common_model(peers, hops):
     def run():
         model = initial_model()
         settings = {"overlap": "delayed", "mixing": {"hops": hops, "lookahead": True}}
@@ -134,7 +132,7 @@ def test_new_edges_start_from_the_mean_of_their_ends(peers, hops):
             return model.copy()
 
     matrices = gossamer.Topology("random-matching", peers).matrices(4 * hops)
-    expected = models_by_the_equations(matrices, hops, 0.9, 4, has_new_edges=True)
+    expected = models_by_the_equations(matrices, hops, 0.9, 4)
     assert numpy.quantile(numpy.abs(gossamer.simulate(run, peers).values - expected), 0.95) < 1e-4
 
 

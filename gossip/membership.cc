@@ -95,11 +95,12 @@ Membership::Membership(MembershipSetup setup)
   ended_.resize(setup_.alive.size());
   reported_ = setup_.alive;
   if (!member_) view_.incarnations.assign(view_.incarnations.size(), 0);
-  if (setup_.absent.empty()) return;
+  if (setup_.absent.empty() && setup_.separated_at_start.empty()) return;
   // All initial peers have the same roster, so this view needs no agreement.
   view_.number = 1;
   view_.incarnations[setup_.self] = setup_.incarnation;
   for (const PeerId peer : setup_.absent) view_.incarnations[peer] = 0;
+  view_.broken = setup_.separated_at_start;
   while (!view_.has(view_.aggregator)) ++view_.aggregator;
   fresh_.push_back(view_);
 }
@@ -187,7 +188,8 @@ std::vector<Incarnation> Membership::desired() const {
 }
 
 // A member's report replaces its entries in the view, or extends them unless `restores` is set.
-Membership::Links Membership::desired_links(bool restores) const {
+Membership::Links Membership::desired_links(const std::vector<Incarnation>& incarnations,
+                                            bool restores) const {
   Links links = view_.broken;
   for (const auto& [from, report] : link_reports_) {
     if (report.view != view_.number) continue;
@@ -195,6 +197,13 @@ Membership::Links Membership::desired_links(bool restores) const {
     for (const PeerId to : report.peers) links.emplace_back(from, to);
   }
   std::erase_if(links, [this](const auto& link) { return !survives(link.first) || !survives(link.second); });
+  if (setup_.separated) {
+    const auto is_known_member = [&](PeerId peer) {
+      return incarnations[peer] != 0 && incarnations[peer] == reported_[peer];
+    };
+    for (const auto& link : setup_.separated())
+      if (is_known_member(link.first) && is_known_member(link.second)) links.push_back(link);
+  }
   std::ranges::sort(links);
   links.erase(std::unique(links.begin(), links.end()), links.end());
   return links;
@@ -244,7 +253,9 @@ void Membership::advance(Round next_round) {
   if (proposal_ && proposal_->incarnations == incarnations && proposal_->ballot >= promised_) return;
   // Members that promised are blocked until a new view is installed, even an unchanged one.
   const bool members_wait = promised_.number > view_.number;
-  if (incarnations == view_.incarnations && desired_links(true) == view_.broken && !members_wait) return;
+  if (incarnations == view_.incarnations && desired_links(incarnations, true) == view_.broken &&
+      !members_wait)
+    return;
   propose(next_round);
 }
 
@@ -311,7 +322,7 @@ void Membership::count_promises() {
             proposal_->incarnations,
             view_.aggregator,
             step_,
-            desired_links(proposal_->restores_links && fresh_.empty())};
+            desired_links(proposal_->incarnations, proposal_->restores_links && fresh_.empty())};
   const auto continues = [&](PeerId peer) {
     return view_.has(peer) && next.has(peer, view_.incarnations[peer]);
   };

@@ -41,7 +41,8 @@
 // announced their departure cannot be on either side, and are not counted.
 //
 // A member whose broken links differ from its entries in the view reports them to the proposer, which puts
-// them into the next view.
+// them into the next view. Links that can never work, because neither end accepts connections, need no
+// report: they are broken from the first view that has both ends.
 //
 // A rank that rejoins has a new incarnation, and calls request_join() once it has a model. After close(), a
 // member's promises prevent any later view from admitting new peers.
@@ -82,6 +83,10 @@ struct MembershipSetup {
   bool rounds_shared = true;            // false for async algorithms, where views apply immediately
   bool member = true;                   // false: a joining peer, which has to call request_join()
   std::vector<PeerId> absent = {};      // ranks without which the run started
+  // Sorted pairs of the peers that started the run and can never reach each other, the lower rank first.
+  std::vector<std::pair<PeerId, PeerId>> separated_at_start = {};
+  // Optional. Returns such pairs among the latest incarnations that the control plane has reported.
+  std::function<std::vector<std::pair<PeerId, PeerId>>()> separated = {};
 };
 
 // Whether `present` holds for more than half of the sorted `members`, or for half including the first.
@@ -173,7 +178,7 @@ class Membership {
   std::optional<PeerId> next_proposer() const;
   bool proposes() const;
   std::vector<Incarnation> desired() const;
-  Links desired_links(bool restores) const;
+  Links desired_links(const std::vector<Incarnation>& incarnations, bool restores) const;
   void report_links();
   void propose(Round next_round);
   void promise(PeerId to, const Ballot& ballot, Round next_round);

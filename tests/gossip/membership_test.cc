@@ -20,8 +20,11 @@ namespace {
 // Simulates peers that start rounds at random, connected by FIFO channels with random delays.
 class Cluster {
  public:
-  Cluster(std::size_t peers, std::uint64_t seed)
-      : incarnations_(peers, 1), random_(seed, Purpose::link, 0, 0) {
+  using Links = std::vector<std::pair<PeerId, PeerId>>;
+
+  // Every view must have those of the `separated` links that join two members, and no others.
+  Cluster(std::size_t peers, std::uint64_t seed, Links separated = {})
+      : incarnations_(peers, 1), random_(seed, Purpose::link, 0, 0), separated_(std::move(separated)) {
     for (PeerId id = 0; id < peers; ++id) start(id, true);
   }
 
@@ -116,8 +119,13 @@ class Cluster {
     if (member) alive = incarnations_, ended = {};
     updates_[id].clear();
     peers_[id] = {
-        std::make_unique<Membership>(MembershipSetup{
-            .self = id, .incarnation = incarnations_[id], .alive = alive, .ended = ended, .member = member}),
+        std::make_unique<Membership>(MembershipSetup{.self = id,
+                                                     .incarnation = incarnations_[id],
+                                                     .alive = alive,
+                                                     .ended = ended,
+                                                     .member = member,
+                                                     .separated_at_start = member ? separated_ : Links(),
+                                                     .separated = [this] { return separated_; }}),
         0, member};
   }
 
@@ -164,6 +172,10 @@ class Cluster {
           EXPECT_EQ(other.view, view) << "two views of number " << view.number;
         }
       EXPECT_TRUE(view.has(id, incarnations_[id]));
+      Links broken = separated_;
+      std::erase_if(broken,
+                    [&](const auto& link) { return !view.has(link.first) || !view.has(link.second); });
+      EXPECT_EQ(view.broken, broken) << "in view " << view.number;
       if (!peer.admitted) peer.next_round = view.first_round;
       EXPECT_LE(peer.next_round, view.first_round)
           << "peer " << id << " had started a round of view " << view.number;
@@ -173,6 +185,7 @@ class Cluster {
 
   std::vector<Incarnation> incarnations_;
   Random random_;
+  const Links separated_;
   std::map<PeerId, Peer> peers_;
   std::map<std::pair<PeerId, PeerId>, std::deque<std::vector<std::byte>>> wires_;
   std::map<PeerId, std::deque<MembershipUpdate>> updates_;
@@ -488,6 +501,21 @@ TEST(Membership, FirstRoundMatchesFirstStepIfTheProposerBeginsAStep) {
   ASSERT_TRUE(proposer.view().has(2));
   EXPECT_EQ(proposer.view().first_step, 8u);
   EXPECT_EQ(proposer.view().first_round, 8u);
+}
+
+TEST(Membership, ClosedPortsNeedNoViewOfTheirOwn) {
+  for (std::uint64_t seed = 0; seed < 20; ++seed) {
+    Cluster cluster(4, seed, {{1, 2}, {1, 3}, {2, 3}});
+    const Membership& observer = *cluster.peers().at(0).membership;
+    EXPECT_EQ(observer.view().broken.size(), 3u);
+    const auto victim = static_cast<PeerId>(1 + seed % 3);
+    cluster.kill(victim);
+    cluster.settle();
+    cluster.restart(victim);
+    cluster.settle();
+    expect_agreement(cluster, seed);
+    EXPECT_EQ(observer.view().number, 3u) << "the start, the failure and the return";
+  }
 }
 
 TEST(Membership, AnnouncedDeparturesKeepQuorum) {

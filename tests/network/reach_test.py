@@ -25,6 +25,20 @@ with gossamer.Session(model, out=None, **json.loads(sys.argv[1])) as session:
     session.finish(model)
 print(model.mean())
 """
+# Prints the bytes per parameter that three steps send, and how far the others have then moved the model.
+FIRST_STEPS = """
+import json, sys, numpy, gossamer
+model = numpy.random.default_rng(0).random(2**16, "float32")
+alone = model.copy()
+with gossamer.Session(model, out=None, **json.loads(sys.argv[1])) as session:
+    before = session.stats()["bytes_sent"]
+    for step in session.steps(3):
+        for vector in model, alone:
+            vector += 1e-3 * session.rank
+        session.exchange(model, 0.1)
+    print((session.stats()["bytes_sent"] - before) / model.size, abs(model - alone).mean())
+    session.finish(model)
+"""
 FIXED = {"exact_steps": 3}
 ELASTIC = {"exact_steps": 3, "membership": {"mode": "elastic"}}
 
@@ -50,9 +64,9 @@ def start(sites, tmp_path):
     options = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True, "cwd": tmp_path}
     peers = []
 
-    def start_all(settings):
+    def start_all(settings, script=SCRIPT):
         for rank in range(PEERS):
-            command = [*sites.prefix(rank), sys.executable, "-c", SCRIPT, json.dumps(settings)]
+            command = [*sites.prefix(rank), sys.executable, "-c", script, json.dumps(settings)]
             peers.append(subprocess.Popen(command, env=environment | sites.environment(rank), **options))
         return peers
 
@@ -93,6 +107,18 @@ def test_two_hosts_accept_no_connections(sites, start, settings):
     mean = final_mean(start(settings))
     if settings.get("algorithm") != "ad-psgd":  # its fastest peer has the most influence
         assert mean == pytest.approx(1, abs=0.02)
+
+
+@pytest.mark.long
+def test_elastic_run_mixes_around_closed_ports_from_its_first_step(sites, start):
+    for rank in 1, 2:
+        close_ports(sites, rank, "reject with tcp reset")
+    peers = start(ELASTIC | {"exact_steps": 0}, FIRST_STEPS)
+    assert [peer.wait() for peer in peers] == [0] * PEERS
+    for peer in peers[1:]:
+        sent, moved = map(float, peer.stdout.read().split()[-2:])
+        assert sent < 1  # a model in 16 bits would take 2
+        assert moved > 1e-4
 
 
 @pytest.mark.long

@@ -116,7 +116,8 @@ Result<> AggregatorRole::poll(Stability& stability) {
 }
 
 void AggregatorRole::show_graph(const std::shared_ptr<const Topology>& graph) {
-  if (!graph || graph == shown_graph_) return;
+  // A graph may have been replaced in place, so only the owners tell whether it is the same.
+  if (!graph || (!graph.owner_before(shown_graph_) && !shown_graph_.owner_before(graph))) return;
   shown_graph_ = graph;
   if (const Result<> drawn = aggregator_->draw(*graph); !drawn) log_.warn("{}", drawn.error().message);
 }

@@ -30,16 +30,6 @@ bool is_memory_bound(const ExchangeOptions& exchange, const Roster& roster) {
          !self.address.empty() && std::ranges::all_of(roster.peers, is_local);
 }
 
-std::vector<std::pair<PeerId, PeerId>> separated_pairs(const Roster& roster) {
-  std::vector<std::pair<PeerId, PeerId>> pairs;
-  for (const Roster::Entry& first : roster.peers) {
-    if (!first.alive || !first.outbound_only) continue;
-    for (const Roster::Entry& second : std::span(roster.peers).subspan(first.rank + 1))
-      if (second.alive && are_separated(first, second)) pairs.emplace_back(first.rank, second.rank);
-  }
-  return pairs;
-}
-
 }  // namespace
 
 bool is_free_running(const ExchangeOptions& options) {

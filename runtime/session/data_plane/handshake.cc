@@ -185,6 +185,16 @@ Result<std::string> fabric_address_of(const Roster::Entry& peer, const Fabric& s
   return handshake.preferred_address;
 }
 
+std::vector<std::pair<PeerId, PeerId>> separated_pairs(const Roster& roster) {
+  std::vector<std::pair<PeerId, PeerId>> pairs;
+  for (const Roster::Entry& first : roster.peers) {
+    if (!first.alive || !first.outbound_only) continue;
+    for (const Roster::Entry& second : std::span(roster.peers).subspan(first.rank + 1))
+      if (second.alive && are_separated(first, second)) pairs.emplace_back(first.rank, second.rank);
+  }
+  return pairs;
+}
+
 Failure separated_peers(const Roster::Entry& a, const Roster::Entry& b) {
   return fail(Errc::unsupported,
               fmt::format("the run needs a link between peer {} ({}) and peer {} ({}), but neither accepts "

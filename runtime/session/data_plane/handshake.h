@@ -3,6 +3,8 @@
 #pragma once
 
 #include <string>
+#include <utility>
+#include <vector>
 
 #include "base/log.h"
 #include "runtime/session/data_plane/messenger.h"
@@ -32,6 +34,8 @@ Result<> select_fabric(SessionWorld& world, const Roster& roster, Log* log, Mess
 // Returns the peer's address on the selected fabric.
 Result<std::string> fabric_address_of(const Roster::Entry& peer, const Fabric& selected);
 
+// Returns the sorted pairs of live peers for which are_separated() is true, each with the lower rank first.
+std::vector<std::pair<PeerId, PeerId>> separated_pairs(const Roster& roster);
 // The error for a run that needs a link between two peers for which are_separated() is true.
 Failure separated_peers(const Roster::Entry& a, const Roster::Entry& b);
 

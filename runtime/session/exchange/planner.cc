@@ -9,6 +9,7 @@
 #include <utility>
 
 #include "base/message.h"
+#include "gossip/view_schedule.h"
 #include "kernels/device/stream.h"
 #include "runtime/config/composition.h"
 #include "runtime/session/exchange/exchange.pb.h"
@@ -161,7 +162,27 @@ bool Planner::can_reorder() const {
 
 Result<NetworkCosts> Planner::costs_of(std::vector<ProbedLink> links, bool reorders) const {
   const Layout& sample = settings_.emulated_model ? *settings_.emulated_model : layout_;
-  return estimate_costs(settings_, data_.topology(), reorders, std::move(links), sample, model_size());
+  if (data_.separated().empty())
+    return estimate_costs(settings_, data_.topology(), reorders, std::move(links), sample, model_size());
+  // The members of the current view could differ between the peers, which must all get the same costs.
+  View view{.incarnations = std::vector<Incarnation>(peers_.size()), .broken = data_.separated()};
+  for (const ProbedLink& link : links)
+    if (link.from < peers_.size()) view.incarnations[link.from] = 1;
+  for (const auto& [first, second] : view.broken) view.incarnations[first] = view.incarnations[second] = 1;
+  const EffectiveGraph graph(data_.topology(), data_.traits(), view);
+  return estimate_costs(settings_, graph.get(), /*can_reorder=*/false, std::move(links), sample,
+                        model_size());
+}
+
+std::shared_ptr<const Topology> Planner::graph() {
+  const auto turn = peers_.exclude_background();
+  if (std::exchange(graph_view_, peers_.view()) == peers_.view()) return graph_;
+  // With fixed membership, the data plane has already adapted its topology to the closed ports.
+  const View view = peers_.elastic() ? peers_.elastic()->view() : View::first(peers_.size());
+  if (view.number == 0 && plan_.choices.order.empty() && data_.separated().empty() && !graph_) return nullptr;
+  const auto graph = std::make_shared<const EffectiveGraph>(data_.topology(), data_.traits(), view);
+  graph_ = std::shared_ptr<const Topology>(graph, &graph->get());
+  return graph_;
 }
 
 Result<std::string> Planner::propose() {
@@ -231,8 +252,9 @@ Result<> Planner::apply(ExchangePlan plan) {
   const bool rebuilds = needs_new_mixers(plan.choices);
   const ExchangeOptions planned = apply_choices(settings_, plan.choices);
   if (plan.choices.order != plan_.choices.order) {
-    GOSSAMER_TRY_ASSIGN(graph_, make_topology(planned.topology));
-    GOSSAMER_TRY(topology_.set_initial(graph_));
+    GOSSAMER_TRY_ASSIGN(std::shared_ptr<const Topology> graph, make_topology(planned.topology));
+    GOSSAMER_TRY(topology_.set_initial(std::move(graph)));
+    graph_view_.reset();
   }
   plan_ = std::move(plan);
 

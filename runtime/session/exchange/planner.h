@@ -101,8 +101,9 @@ class Planner {
   // Whether sending the model may take long. Only tuned presets measure their links. For the others, that
   // applies whenever a peer is on another host.
   bool transfers_may_be_slow() const;
-  // The graph with the peers in the plan's order, or null if the plan has never moved them.
-  const std::shared_ptr<const Topology>& graph() const { return graph_; }
+  // The graph on which the members mix: in the plan's order, and without absent ranks and broken links. Null
+  // if none of these applies. Each new graph has a new owner, and may be used only while this object exists.
+  std::shared_ptr<const Topology> graph();
   // Empty if the plan is.
   std::string encoded() const;
   // See plan_table().
@@ -196,9 +197,10 @@ class Planner {
   // As in BlockReport: that of this process's slice, and the largest in its node after the previous step.
   double own_distance_ = 0;
   double node_distance_ = 0;
-  std::shared_ptr<const Topology> graph_;
-  bool spans_hosts_ = false;         // at the rendezvous
-  std::uint64_t received_step_ = 0;  // see receive()
+  std::shared_ptr<const Topology> graph_;    // see graph()
+  std::optional<std::uint32_t> graph_view_;  // the number of the view to which it belongs
+  bool spans_hosts_ = false;                 // at the rendezvous
+  std::uint64_t received_step_ = 0;          // see receive()
   Time timer_started_;
   Duration waited_before_timer_{};
   std::optional<std::uint64_t> last_timed_step_;

@@ -36,6 +36,7 @@ Elastic::Elastic(MembershipSetup setup, const SynchronizationOptions& synchroniz
       membership_(std::move(setup)),
       member_(membership_.view().has(self_)) {
   request_state();
+  if (membership_.changing()) advance();  // installs the first view, which needs no agreement
 }
 
 void Elastic::died(PeerId peer, Incarnation incarnation) {

@@ -87,6 +87,8 @@ void PeerTracker::start_elastic(ModelState& state, PlanTransfer plan) {
   }
   for (PeerId peer = 0; peer < size() && !roster_.started; ++peer)
     if (initial_[peer] == 0) setup.absent.push_back(peer);
+  if (!roster_.started) setup.separated_at_start = data_.separated();
+  setup.separated = [this] { return separated_pairs(roster_); };
   elastic_ = std::make_unique<Elastic>(std::move(setup), options_.exchange.synchronization, position_,
                                        roster_, data_, *engine, state, options_.slice, std::move(plan));
   // Replay the absences, and the failures since the rendezvous. Such a rank may be back already.
@@ -96,9 +98,6 @@ void PeerTracker::start_elastic(ModelState& state, PlanTransfer plan) {
     else if (!roster_.started && peer.incarnation != initial_[peer.rank])
       elastic_->died(peer.rank, peer.incarnation - 1);
   }
-  for (const Roster::Entry& peer : roster_.peers)
-    if (is_alive(peer.rank) && are_separated(roster_.peers[rank()], peer))
-      elastic_->set_reachable(peer.rank, peer.incarnation, false);
   update_known();
 }
 
@@ -355,8 +354,6 @@ void PeerTracker::handle_restart(Engine& engine, const Roster::Entry& peer) {
                                  peer.pid, peer.host),
                      peer.host});
   if (elastic_) elastic_->returned(peer.rank, peer.incarnation);
-  if (elastic_ && are_separated(roster_.peers[rank()], peer))
-    elastic_->set_reachable(peer.rank, peer.incarnation, false);
   for (const auto& [topic, bytes] : greetings_)
     if (!bytes.empty()) messenger_.send(peer.rank, topic, bytes);
 }

@@ -36,9 +36,38 @@ void SimControlBus::arrive(PeerId peer, std::string address, std::optional<Forme
   start_with(arrived_.size());
 }
 
+std::size_t SimControlBus::count_arrived() const {
+  return static_cast<std::size_t>(
+      std::ranges::count_if(arrived_, [](const auto& one) { return one.has_value(); }));
+}
+
 void SimControlBus::start_with(std::size_t min_peers) {
-  const auto registered = std::ranges::count_if(arrived_, [](const auto& one) { return one.has_value(); });
-  if (begun_ || static_cast<std::size_t>(registered) < min_peers) return;
+  if (!begun_ && count_arrived() >= min_peers) launch();
+}
+
+void SimControlBus::relaunch_with(std::size_t min_peers) {
+  if (!over() || partitioned() || count_arrived() < min_peers) return;
+  for (PeerId one = 0; one < arrived_.size(); ++one)
+    if (arrived_[one] && former_[one]) return;
+  ++relaunches_;
+  std::ranges::fill(now_, State());
+  for (PeerState& inbox : peer_states_) inbox.departed.clear();
+  wires_.clear();
+  update_wires_.clear();
+  separated_.clear();
+  addresses_.clear();
+  launch();
+}
+
+// A new run counts its incarnations from 1 again, so it must not get the messages of the previous one.
+void SimControlBus::deliver_at(Time when, std::function<void()> deliver) {
+  queue_.at(when, [this, run = relaunches_, deliver = std::move(deliver)] {
+    if (run == relaunches_) deliver();
+  });
+}
+
+// Makes the registered peers the members.
+void SimControlBus::launch() {
   begun_ = true;
   for (PeerId one = 0; one < arrived_.size(); ++one) now_[one].alive = arrived_[one].has_value();
   for (PeerId one = 0; one < arrived_.size(); ++one) {
@@ -188,10 +217,10 @@ void SimControlBus::admit(PeerId peer) {
     const State notified = inbox.notified[other], now = now_[other];
     if (other == peer || (notified.incarnation == now.incarnation && notified.alive == now.alive)) continue;
     const auto later = [&](const MembershipUpdate& update) {
-      queue_.at(arrival(update_wire(other, peer), std::chrono::milliseconds(10)),
-                [this, peer, incarnation = now_[peer].incarnation, update] {
-                  if (now_[peer].alive && now_[peer].incarnation == incarnation) notify(peer, update);
-                });
+      deliver_at(arrival(update_wire(other, peer), std::chrono::milliseconds(10)),
+                 [this, peer, incarnation = now_[peer].incarnation, update] {
+                   if (now_[peer].alive && now_[peer].incarnation == incarnation) notify(peer, update);
+                 });
     };
     const UpdateKind end = now.left ? UpdateKind::left : UpdateKind::died;
     if (notified.alive)
@@ -208,10 +237,10 @@ void SimControlBus::announce(const MembershipUpdate& update, Duration after) {
 }
 
 void SimControlBus::notify_after(PeerId to, const MembershipUpdate& update, Duration after) {
-  queue_.at(arrival(update_wire(update.peer, to), after),
-            [this, to, incarnation = now_[to].incarnation, update] {
-              if (now_[to].alive && now_[to].incarnation == incarnation) notify(to, update);
-            });
+  deliver_at(arrival(update_wire(update.peer, to), after),
+             [this, to, incarnation = now_[to].incarnation, update] {
+               if (now_[to].alive && now_[to].incarnation == incarnation) notify(to, update);
+             });
 }
 
 void SimControlBus::notify(PeerId to, const MembershipUpdate& update) {
@@ -264,8 +293,8 @@ bool SimControlBus::transmit(PeerId from, PeerId to, std::string topic, std::str
     if (cut->separates(from, to)) line.last = std::max(line.last, EventQueue::kStart + cut->until);
   const std::uint64_t number = line.sent++;
   queue_.trace().record({6, static_cast<std::uint64_t>(queue_.now().ns), from, to, bytes.size()});
-  queue_.at(arrival(line, {}), [this, from, to, incarnation, number, &line, receiver = known.incarnation,
-                                message = Message{from, std::move(topic), std::move(bytes)}]() mutable {
+  deliver_at(arrival(line, {}), [this, from, to, incarnation, number, &line, receiver = known.incarnation,
+                                 message = Message{from, std::move(topic), std::move(bytes)}]() mutable {
     if (line.cut && number >= *line.cut) return;
     if (!now_[to].alive || now_[to].incarnation != receiver) return;
     if (separated_.contains({from, incarnation, to, receiver})) return;
@@ -342,23 +371,31 @@ Result<Roster> SimControl::join(std::string transport_address, const std::functi
   const std::optional<FormerRun>& former = options_.former_run;
   bus_.arrive(self_, std::move(transport_address), former);
   for (Duration waited{}; waited < options_.join_timeout; waited += kRetryInterval) {
-    if (self_ == 0 && options_.min_peers > 0 && waited >= options_.last_call)
-      bus_.start_with(options_.min_peers);
+    const bool is_last_call = self_ == 0 && options_.min_peers > 0 && waited >= options_.last_call;
+    if (is_last_call) bus_.start_with(options_.min_peers);
+    const bool may_relaunch = host_.can_relaunch && !former;
+    if (may_relaunch && !bus_.run_ended())
+      bus_.relaunch_with(is_last_call ? options_.min_peers : options_.peers);
     const bool is_due = !former || waited >= former->delay;
     std::optional<Roster> roster = is_due ? bus_.joined(self_) : std::nullopt;
     if (bus_.over()) {
       const std::optional<PeerId> elected = bus_.elected();
       if (bus_.run_ended()) return fail(Errc::finished, "all other peers have exited");
-      if (!elected) return fail(Errc::peer_gone, "no other member is still training");
+      if (!elected && !may_relaunch && !host_.awaits_evicted_peer()) {
+        if (former) return fail(Errc::peer_gone, "no other member is still training");
+        return fail(Errc::peer_gone,
+                    "no other member is still training, and the built-in trainer saves no checkpoint in a "
+                    "simulation; to study a total outage, simulate a script that calls resume()");
+      }
       if (elected == self_ && is_due && !bus_.partitioned()) roster = bus_.form_run(self_);
     }
     if (roster) {
       incarnation_ = bus_.incarnation(self_);
-      roster->id = options_.run_hash;
+      roster->id = options_.run_hash + bus_.relaunches();
       return std::move(*roster);
     }
     if (interrupted()) return fail(Errc::interrupted, "interrupted while waiting for the other peers");
-    wait_(kRetryInterval);
+    host_.wait(kRetryInterval);
   }
   return fail(Errc::timed_out, "rendezvous timed out; increase timeouts.join");
 }

@@ -43,6 +43,7 @@ class SimControlBus {
   void arrive(PeerId peer, std::string address, std::optional<FormerRun> former = {});
   // Withdraws the request of a process that has exited.
   void withdraw(PeerId peer) { arrived_[peer].reset(); }
+  bool has_arrived(PeerId peer) const { return arrived_[peer].has_value(); }
   // The waiting peer that forms the run again once it is over(), if any.
   std::optional<PeerId> elected() const;
   // Makes that peer the only live one.
@@ -50,6 +51,10 @@ class SimControlBus {
   bool partitioned() const { return !partitions_.empty(); }
   // Starts the run if at least `min_peers` have registered.
   void start_with(std::size_t min_peers);
+  // Starts a new run in place of one that is over(), if at least `min_peers` new processes have registered
+  // and no former member has.
+  void relaunch_with(std::size_t min_peers);
+  std::uint64_t relaunches() const { return relaunches_; }
   // Returns nullopt until the peer is admitted.
   std::optional<Roster> joined(PeerId peer);
   bool begun() const { return begun_; }
@@ -122,6 +127,9 @@ class SimControlBus {
     std::optional<std::uint64_t> cut;  // messages from this number on never arrive
   };
 
+  std::size_t count_arrived() const;
+  void launch();
+  void deliver_at(Time when, std::function<void()> deliver);
   bool transmit(PeerId from, PeerId to, std::string topic, std::string bytes);
   Wire& wire(PeerId from, Incarnation incarnation, PeerId to);
   Wire& update_wire(PeerId about, PeerId to);
@@ -151,6 +159,7 @@ class SimControlBus {
   Random random_;
   bool begun_ = false;
   bool run_ended_ = false;
+  std::uint64_t relaunches_ = 0;
   std::vector<std::optional<std::string>> arrived_;                  // addresses of peers waiting to join
   std::vector<std::optional<FormerRun>> former_;                     // of their latest requests
   std::map<std::pair<PeerId, Incarnation>, std::string> addresses_;  // transport addresses
@@ -159,16 +168,17 @@ class SimControlBus {
 // The control plane of one incarnation.
 class SimControl final : public ControlPlane {
  public:
-  // Suspends the peer until it is woken or the timeout expires.
-  using Wait = std::function<void(Duration)>;
+  struct Host {
+    bool can_relaunch = false;                // new processes start the job again once no member is left
+    std::function<void(Duration)> wait = {};  // suspends the peer until it is woken or the timeout expires
+    std::function<bool()> awaits_evicted_peer = {};  // whether one may still come to form the run again
+    std::function<void()> on_abort = {};
+  };
 
-  // Uses the rank, the join timeout and the elastic settings of `options`. Its run_hash becomes Roster::id.
-  SimControl(SimControlBus& bus, ControlOptions options, Wait wait, std::function<void()> on_abort)
-      : bus_(bus),
-        self_(options.rank),
-        options_(std::move(options)),
-        wait_(std::move(wait)),
-        on_abort_(std::move(on_abort)) {}
+  // Uses the rank, the join timeout and the elastic settings of `options`. Roster::id follows from its
+  // run_hash.
+  SimControl(SimControlBus& bus, ControlOptions options, Host host)
+      : bus_(bus), self_(options.rank), options_(std::move(options)), host_(std::move(host)) {}
 
   Result<Roster> join(std::string transport_address, const std::function<bool()>& interrupted) override;
   Result<> send(PeerId to, std::string_view topic, std::string&& bytes) override;
@@ -182,7 +192,7 @@ class SimControl final : public ControlPlane {
   int wake_fd() const override { return -1; }
   Result<> leave(Duration) override { return leave(true); }
   Result<> abort(Duration) override {
-    on_abort_();
+    host_.on_abort();
     return leave(false);
   }
 
@@ -193,8 +203,7 @@ class SimControl final : public ControlPlane {
   PeerId self_;
   Incarnation incarnation_ = 0;
   ControlOptions options_;
-  Wait wait_;
-  std::function<void()> on_abort_;
+  Host host_;
 };
 
 }  // namespace gossamer::sim

@@ -12,9 +12,22 @@ namespace {
 constexpr Duration kMinSleep = std::chrono::milliseconds(1);
 // Delay until other peers see the connections of an exited process close.
 constexpr Duration kDisconnectDelay = std::chrono::milliseconds(10);
+// The background thread wakes every kBackgroundInterval. Without events, only its timeouts need a turn, and
+// they last seconds.
+constexpr Duration kIdleTurnInterval = std::chrono::seconds(1);
+
+// The next time after `now` at which the background thread wakes by itself.
+Time next_tick(Time now) {
+  return now + (kBackgroundInterval - (now - EventQueue::kStart) % kBackgroundInterval);
+}
 
 bool runs_in_background(const Peer& peer) {
   return peer.engine && (peer.beside || peer.engine->transfers().has_detached());
+}
+
+bool is_lost_contact(Errc code) {
+  return code == Errc::evicted || code == Errc::timed_out || code == Errc::peer_gone ||
+         code == Errc::finished;
 }
 
 }  // namespace
@@ -34,13 +47,31 @@ void Simulation::run(Peer& peer) {
   if (peer.state == Peer::State::ended) return;
   if (queue_.now() < peer.frozen_until) return schedule(peer, peer.frozen_until);
   if (peer.state == Peer::State::waits) return resume(peer);
-  if (!runs_in_background(peer) || peer.engine_error) return;  // no background engine to step
+  run_engine_thread(peer);
+  run_background_thread(peer);
+}
+
+void Simulation::run_engine_thread(Peer& peer) {
+  if (!runs_in_background(peer) || peer.engine_error) return;
   if (const auto stepped = step(peer); !stepped) {
     peer.engine_error = stepped.error();
     return;
   }
   const Time due = peer.clock->when(peer.engine->next_deadline());
   schedule(peer, std::max(due, queue_.now() + kMinSleep));
+}
+
+void Simulation::run_background_thread(Peer& peer) {
+  if (peer.state != Peer::State::computes || !peer.background_turn) return;
+  const Time now = queue_.now();
+  if (now >= peer.turn_due || (peer.listens && has_control_events(peer))) {
+    peer.listens = peer.background_turn();
+    peer.turn_due = has_control_events(peer) ? next_tick(now) : now + kIdleTurnInterval;
+    run_engine_thread(peer);  // the turn may have let a round continue
+  } else {
+    peer.turn_due = std::min(peer.turn_due, next_tick(now));
+  }
+  if (peer.turn_due < peer.busy_until) schedule(peer, peer.turn_due);
 }
 
 void Simulation::resume(Peer& peer) {
@@ -55,16 +86,22 @@ void Simulation::wait(Peer& peer, Time until) {
   peer.fiber->pause();
 }
 
-void Simulation::compute(Peer& peer, Time until) {
-  peer.state = Peer::State::computes;
+void Simulation::occupy(Peer& peer, Peer::State state, Time until) {
+  peer.state = state;
+  peer.busy_until = until;
   const auto done = [this, &peer](auto self) -> void {
     if (peer.state == Peer::State::ended) return;
-    if (queue_.now() < peer.frozen_until) return queue_.at(peer.frozen_until, [self] { self(self); });
+    const Time end = std::max(peer.busy_until, peer.frozen_until);
+    if (queue_.now() < end) return queue_.at(end, [self] { self(self); });
     peer.state = Peer::State::waits;
     resume(peer);
   };
   queue_.at(until, [done] { done(done); });
-  if (runs_in_background(peer)) schedule(peer, queue_.now());
+  peer.turn_due = next_tick(queue_.now());
+  if (runs_in_background(peer) || (peer.background_turn && has_control_events(peer)))
+    schedule(peer, queue_.now());
+  else if (peer.background_turn && peer.turn_due < until)
+    schedule(peer, peer.turn_due);
   peer.fiber->pause();
   const std::uint64_t steps = peer.training ? peer.training->steps() : 0;
   queue_.trace().record({3, static_cast<std::uint64_t>(queue_.now().ns), peer.id, steps});
@@ -140,12 +177,13 @@ void Simulation::ended(Peer& peer, const Result<>& result) {
   }
   network_->crash(peer.id, kDisconnectDelay);
   observer_.died(peer.id);
-  // An evicted peer exits when it wakes, and may be restarted.
-  if (bus_->begun() && !bus_->alive(peer.id) && peer.outcome.evicted) {
+  if (bus_->alive(peer.id)) bus_->died(peer.id, kDisconnectDelay, Death::Cause::connection_reset);
+  // As under a launcher, the run does not fail just because an evicted peer cannot return.
+  if (peer.outcome.evicted && is_lost_contact(result.error().code)) {
     peer.outcome.crashed = true;
+    if (peer.restart_after) schedule_restart(peer.id, kDisconnectDelay + *peer.restart_after);
     return;
   }
-  if (bus_->alive(peer.id)) bus_->died(peer.id, kDisconnectDelay, Death::Cause::connection_reset);
   peer.outcome.error = result.error();
   if (!error_)
     error_ = Error{result.error().code, fmt::format("peer {}: {}", peer.id, result.error().message)};
@@ -163,10 +201,7 @@ bool Simulation::others_finished(const Peer& peer) const {
 void Simulation::crash(PeerId id, std::optional<Duration> noticed_after,
                        std::optional<Duration> restart_after) {
   Peer& peer = *peers_[id];
-  if (restart_after) {
-    ++restarts_;
-    queue_.at(queue_.now() + *restart_after, [this, id] { restart(id); });
-  }
+  if (restart_after) schedule_restart(id, *restart_after);
   if (peer.state == Peer::State::ended) return;
   late_change_ |= peer.finished || others_finished(peer);
   peer.outcome.crashed = true;
@@ -185,17 +220,43 @@ void Simulation::crash(PeerId id, std::optional<Duration> noticed_after,
 void Simulation::pause(PeerId id, const PauseOptions& pause) {
   Peer& peer = *peers_[id];
   if (peer.state == Peer::State::ended) return;
-  peer.frozen_until = std::max(peer.frozen_until, queue_.now() + pause.length);
-  if (pause.length <= run_.timeouts.heartbeat) return;
-  queue_.at(queue_.now() + run_.timeouts.heartbeat, [this, &peer, restart_after = pause.restart_after] {
-    if (peer.state == Peer::State::ended || !bus_->begun() || !bus_->alive(peer.id)) return;
-    late_change_ |= peer.finished || others_finished(peer);
-    bus_->died(peer.id, {}, Death::Cause::heartbeat_timeout);
-    peer.outcome.evicted = true;
-    observer_.died(peer.id);
-    if (!restart_after) return;
-    ++restarts_;
-    queue_.at(peer.frozen_until + kDisconnectDelay + *restart_after, [this, id = peer.id] { restart(id); });
+  const Time now = queue_.now();
+  const Time end = now + pause.length;
+  if (end <= peer.frozen_until) return;
+  if (now > peer.frozen_until) peer.frozen_since = now;
+  if (peer.state == Peer::State::computes)
+    peer.busy_until = peer.busy_until + (end - std::max(now, peer.frozen_until));
+  peer.frozen_until = end;
+  schedule(peer, end);
+  const Time timeout = peer.frozen_since + run_.timeouts.heartbeat;
+  if (end <= timeout) return;
+  peer.restart_after = pause.restart_after;
+  queue_.at(timeout, [this, &peer] { evict_if_silent(peer); });
+}
+
+// Only a running member can evict a frozen one. If it was frozen too, its timeout starts when it wakes.
+void Simulation::evict_if_silent(Peer& peer) {
+  if (peer.state == Peer::State::ended || !bus_->begun() || !bus_->alive(peer.id)) return;
+  Time watched_from = EventQueue::kNever;
+  for (const auto& other : peers_)
+    if (other.get() != &peer && bus_->alive(other->id))
+      watched_from = std::min(watched_from, other->frozen_until);
+  if (watched_from == EventQueue::kNever) return;
+  if (watched_from > queue_.now()) {
+    const Time timeout = watched_from + run_.timeouts.heartbeat;
+    if (timeout < peer.frozen_until) queue_.at(timeout, [this, &peer] { evict_if_silent(peer); });
+    return;
+  }
+  late_change_ |= peer.finished || others_finished(peer);
+  bus_->died(peer.id, {}, Death::Cause::heartbeat_timeout);
+  peer.outcome.evicted = true;
+  observer_.died(peer.id);
+}
+
+// Whether an evicted peer has yet to ask for its return. It may be the only one that still has the model.
+bool Simulation::awaits_evicted_peer() const {
+  return std::ranges::any_of(peers_, [this](const auto& peer) {
+    return peer->outcome.evicted && peer->state != Peer::State::ended && !bus_->has_arrived(peer->id);
   });
 }
 
@@ -209,12 +270,17 @@ void Simulation::schedule_random_pause(PeerId id, const PauseOptions& pause, Ran
   });
 }
 
+void Simulation::schedule_restart(PeerId id, Duration delay) {
+  ++restarts_;
+  queue_.at(queue_.now() + delay, [this, id] { restart(id); });
+}
+
 // Starts a new incarnation with fresh state.
 void Simulation::restart(PeerId id) {
   --restarts_;
   const PeerOutcome before = peers_[id]->outcome;
   const bool finished = !before.crashed && !before.error;
-  if (peers_[id]->state != Peer::State::ended || finished || busy_ == 0) return;
+  if (peers_[id]->state != Peer::State::ended || finished) return;
   auto peer = std::make_unique<Peer>(id, peers_[id]->incarnation + 1);
   peer->outcome.bytes_sent = before.bytes_sent;
   peer->outcome.bytes_received = before.bytes_received;
@@ -230,8 +296,25 @@ void Simulation::restart(PeerId id) {
   }
 }
 
+bool Simulation::has_succeeded() const {
+  return std::ranges::any_of(peers_, [](const auto& peer) { return peer->outcome.succeeded; });
+}
+
+// While all peers are down, only a run that has neither failed nor succeeded waits for their restarts.
+bool Simulation::continues() const { return busy_ > 0 || (restarts_ > 0 && !error_ && !has_succeeded()); }
+
+// No peer is left to report this failure itself.
+void Simulation::fail_unless_completed() {
+  if (error_ || has_succeeded()) return;
+  error_ =
+      Error{Errc::peer_gone,
+            fmt::format("no peer has completed the run, because all had crashed or been evicted by "
+                        "{:.6g} s; in an elastic run, restart them with restart_after in the faults file",
+                        seconds(queue_.now() - EventQueue::kStart))};
+}
+
 void Simulation::run_watchdog() {
-  if (busy_ == 0) return;
+  if (!continues()) return;
   observer_.watchdog_ran();
   const Time now = queue_.now();
   if (made_progress()) moved_ = now;
@@ -262,7 +345,8 @@ bool Simulation::made_progress() {
   for (const auto& peer : peers_) {
     if (const ExchangeSession* session = peer->training ? peer->training->session() : nullptr)
       work += peer->training->steps() + session->stats().rounds + session->group().view();
-    busy |= peer->state == Peer::State::computes || peer->frozen_until > queue_.now();
+    busy |= peer->state == Peer::State::computes || peer->state == Peer::State::sleeps ||
+            peer->frozen_until > queue_.now();
   }
   for (const PartitionFault& cut : setup_.faults.partitions)
     busy |= EventQueue::kStart + cut.until > queue_.now();
@@ -294,9 +378,8 @@ void Simulation::simulate() {
   schedule_faults();
   for (auto& peer : peers_) wake(peer->id);
   run_watchdog();
-  while (!queue_.empty() && busy_ > 0) {
-    queue_.step();
-  }
+  while (!queue_.empty() && continues()) queue_.step();
+  fail_unless_completed();
 }
 
 }  // namespace gossamer::sim

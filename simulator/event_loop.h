@@ -13,6 +13,7 @@
 #include "base/log.h"
 #include "base/random.h"
 #include "gossip/engine.h"
+#include "runtime/session/data_plane/world.h"
 #include "simulator/control.h"
 #include "simulator/events.h"
 #include "simulator/fiber.h"
@@ -36,21 +37,31 @@ struct Peer {
   PeerId id = 0;
   Incarnation incarnation = 1;
   std::shared_ptr<PeerClock> clock;
+  BackgroundTurn background_turn;          // set by the session, which must be destroyed first
   std::unique_ptr<TrainingPeer> training;  // null if the peer runs a script
   std::unique_ptr<Coroutine> fiber;        // runs the peer, and is destroyed first
 
-  // A computing peer does not communicate unless its engine runs in the background.
-  enum class State : std::uint8_t { waits, computes, ended };
+  // What the training thread does. Unless it waits, the engine runs only if it has a thread of its own.
+  enum class State : std::uint8_t {
+    waits,     // in a call of the runtime, until an event wakes it
+    computes,  // outside the runtime, so the session's background thread answers other peers
+    sleeps,    // in a call of the runtime, for a fixed time
+    ended,
+  };
   State state = State::waits;
   Engine* engine = nullptr;  // set by join()
   Fabric* fabric = nullptr;
-  bool beside = false;                // the engine runs in the background
-  bool finished = false;              // its last step is done
-  bool trains = false;                // included in the metrics
-  std::uint64_t begun = 0;            // completed steps at the last sample() call
-  std::vector<float> whole;           // priority_scheduling: the model after those steps
-  std::optional<Error> engine_error;  // from the background thread
-  Time frozen_until;
+  bool beside = false;                    // the engine runs in the background
+  bool finished = false;                  // its last step is done
+  bool trains = false;                    // included in the metrics
+  std::uint64_t begun = 0;                // completed steps at the last sample() call
+  std::vector<float> whole;               // priority_scheduling: the model after those steps
+  std::optional<Error> engine_error;      // from the background thread
+  Time busy_until;                        // when it stops computing or sleeping
+  Time turn_due;                          // of background_turn
+  bool listens = true;                    // the result of the last background_turn
+  Time frozen_since, frozen_until;        // the latest pauses without a gap
+  std::optional<Duration> restart_after;  // of the latest pause; see PauseOptions
   Time wake_at = EventQueue::kNever;
   std::uint64_t wake_number = 0;
   std::optional<Random> compute;  // step times
@@ -73,7 +84,9 @@ class Simulation {
 
   // Called by the peers' drivers and throttles.
   void wait(Peer& peer, Time until);
-  void compute(Peer& peer, Time until);
+  // A pause postpones the end of a computation by its length, but that of a sleep only until it is over.
+  void compute(Peer& peer, Time until) { occupy(peer, Peer::State::computes, until); }
+  void sleep(Peer& peer, Duration length) { occupy(peer, Peer::State::sleeps, queue_.now() + length); }
   Result<> step(Peer& peer);
   Duration draw_step(Peer& peer);
   void sample(Peer& sampling);
@@ -95,15 +108,24 @@ class Simulation {
   void wake(PeerId id) { schedule(*peers_[id], queue_.now()); }
   void schedule(Peer& peer, Time when);
   void run(Peer& peer);
+  void run_engine_thread(Peer& peer);
+  void run_background_thread(Peer& peer);
+  void occupy(Peer& peer, Peer::State state, Time until);
   void resume(Peer& peer);
   void ended(Peer& peer, const Result<>& result);
   void disconnect(Peer& peer);
   void stop(Peer& peer);
   void crash(PeerId id, std::optional<Duration> noticed_after, std::optional<Duration> restart_after);
   void pause(PeerId id, const PauseOptions& pause);
+  void evict_if_silent(Peer& peer);
   void schedule_random_pause(PeerId id, const PauseOptions& pause, Random random);
   void schedule_faults();
+  void schedule_restart(PeerId id, Duration delay);
   void restart(PeerId id);
+  bool awaits_evicted_peer() const;
+  bool has_succeeded() const;
+  bool continues() const;
+  void fail_unless_completed();
   std::vector<const Peer*> present() const;
   bool reached_sample(const std::vector<const Peer*>& peers);
   bool others_finished(const Peer& peer) const;
@@ -138,6 +160,7 @@ class Simulation {
   std::uint64_t work_ = 0;                       // steps + rounds + views + calls at the last progress check
   Time moved_ = EventQueue::kStart;              // when work_ last changed
   bool late_change_ = false;                     // membership changed after training had finished
+  bool can_relaunch_ = false;                    // restarted peers begin the job again if no member is left
   std::optional<Error> error_;
   std::vector<CurvePoint> curve_;
 };

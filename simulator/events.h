@@ -9,9 +9,10 @@
 #include <initializer_list>
 #include <limits>
 #include <queue>
+#include <utility>
 #include <vector>
 
-#include "base/clock.h"
+#include "base/virtual_clock.h"
 
 namespace gossamer::sim {
 
@@ -78,12 +79,14 @@ class EventQueue {
 };
 
 // The clock of one peer: virtual time plus `offset`, running fast or slow by `drift` (2e-5 is 20 ppm).
-class PeerClock final : public Clock {
+class PeerClock final : public VirtualClock {
  public:
-  PeerClock(const EventQueue& queue, Duration offset, double drift)
-      : queue_(queue), offset_(offset), drift_(drift) {}
+  // `sleep` suspends the peer for the given virtual time. Only a clock that is never slept on may omit it.
+  PeerClock(const EventQueue& queue, Duration offset, double drift, std::function<void(Duration)> sleep = {})
+      : queue_(queue), offset_(offset), drift_(drift), sleep_(std::move(sleep)) {}
 
   Time now() const override { return shown(queue_.now()); }
+  void sleep(Duration length) const override { sleep_(length); }
   Time shown(Time virtual_time) const {
     return virtual_time + offset_ +
            Duration(static_cast<std::int64_t>(static_cast<double>(virtual_time.ns) * drift_));
@@ -102,6 +105,7 @@ class PeerClock final : public Clock {
   const EventQueue& queue_;
   Duration offset_;
   double drift_;
+  std::function<void(Duration)> sleep_;
 };
 
 }  // namespace gossamer::sim

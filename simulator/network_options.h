@@ -124,7 +124,8 @@ struct PauseOptions {
   Duration at{};
   Duration every{};  // mean gap between random pauses; 0 pauses once, at `at`
   Duration length{};
-  std::optional<Duration> restart_after;  // restart delay after an eviction; unset: never
+  // An evicted peer rejoins by itself. This is the restart delay if it gives up and exits; unset: never.
+  std::optional<Duration> restart_after;
 };
 
 struct CrashOptions {

@@ -125,6 +125,7 @@ class ScriptedSimulation final : public ScriptSimulation,
  public:
   ScriptedSimulation(std::size_t peers, const SimulationSetup& setup) : Simulation(setup), size_(peers) {
     run_id_ = std::random_device()();  // scripts keep their checkpoints, and may repeat a seed
+    can_relaunch_ = true;
   }
 
   Result<> run(const StartThread& start_thread) override {
@@ -136,7 +137,8 @@ class ScriptedSimulation final : public ScriptSimulation,
         GOSSAMER_TRY(begin(*peers_.back()));
       }
       busy_ = size_;
-      while (!queue_.empty() && busy_ > 0 && !cancelled_) queue_.step();
+      while (!queue_.empty() && continues() && !cancelled_) queue_.step();
+      if (!cancelled_) fail_unless_completed();
     } catch (...) {  // a thread could not be started
       exception = std::current_exception();
     }
@@ -182,6 +184,12 @@ class ScriptedSimulation final : public ScriptSimulation,
 
   Result<> begin(Peer& peer) override;
 
+  void report_relaunch(Log& log) {
+    if (std::exchange(reported_relaunches_, bus_->relaunches()) == bus_->relaunches()) return;
+    log.warn("no member was left, so the job starts again at {:.6g} s of virtual time",
+             seconds(queue_.now() - EventQueue::kStart));
+  }
+
   // Builds the network for the first peer that joins, and checks that the others agree with it.
   Result<> admit(const Peer& peer, const RunConfig& config, const WorkerOptions& options) {
     const std::vector<ConfigField> fields = fields_to_compare(config, options);
@@ -215,6 +223,7 @@ class ScriptedSimulation final : public ScriptSimulation,
   std::vector<ConfigField> fields_;           // of the first peer that joined
   std::deque<Interruption> by_process_;       // by index
   std::vector<Interruption*> interruptions_;  // those in progress
+  std::uint64_t reported_relaunches_ = 0;
   bool unwinding_ = false;
   std::atomic<bool> cancelled_ = false;
   std::atomic<std::int64_t> running_ = -1;
@@ -264,8 +273,10 @@ class ScriptedSimulation::Process final : public ScriptProcess, private Evaluati
     options.evaluation_observer = this;
     options.join = [this](SessionOptions session, Layout layout) {
       connected_ = true;
+      Log* const log = session.log;
       auto joined = simulation_->join(peer_, std::move(session), std::move(layout));
       session_ = joined ? joined->get() : nullptr;
+      if (joined) simulation_->report_relaunch(*log);
       return joined;
     };
     return peer_.clock.get();

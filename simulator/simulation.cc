@@ -67,7 +67,7 @@ class SimDriver final : public Driver {
     return simulation_.step(peer_);
   }
 
-  void sleep(Duration length) override { simulation_.compute(peer_, simulation_.queue().now() + length); }
+  void sleep(Duration length) override { simulation_.sleep(peer_, length); }
 
  private:
   Simulation& simulation_;
@@ -88,7 +88,9 @@ class SimThrottle final : public StepThrottle {
   void reach(double share) override {
     const Time until =
         begun_ + Duration(static_cast<std::int64_t>(share * static_cast<double>(length_.count())));
-    if (simulation_.queue().now() < until) simulation_.compute(peer_, until);
+    if (simulation_.queue().now() >= until) return;
+    simulation_.compute(peer_, until);
+    pause(simulation_.queue().now() - until);  // the time for which the peer was frozen
   }
 
   void pause(Duration length) override { begun_ = begun_ + length; }
@@ -207,8 +209,9 @@ void Simulation::build_host(Peer& peer) {
     if (one.peer == peer.id) peer.factor = one.factor;
   Random clock(setup_.seed, Purpose::link, peer.id, 0xC1);
   const double offset = seconds(setup_.network.clock_offset) * clock.uniform();
-  peer.clock = std::make_shared<PeerClock>(queue_, from_seconds(offset),
-                                           setup_.network.clock_drift * (2 * clock.uniform() - 1));
+  const double drift = setup_.network.clock_drift * (2 * clock.uniform() - 1);
+  peer.clock = std::make_shared<PeerClock>(queue_, from_seconds(offset), drift,
+                                           [this, &peer](Duration length) { sleep(peer, length); });
 }
 
 Result<> Simulation::begin(Peer& peer) {
@@ -246,8 +249,6 @@ Result<> Simulation::begin(Peer& peer) {
 }
 
 Result<std::unique_ptr<ExchangeSession>> Simulation::join(Peer& peer, SessionOptions options, Layout layout) {
-  // The fault plan decides whether a paused peer comes back.
-  if (peer.outcome.evicted) return fail(Errc::timed_out, "the peer was evicted");
   options.exchange.emulated_model = run_.emulated_model;
   SessionWorld world{.clock = peer.clock,
                      .fabric = network_->make_fabric(peer.id),
@@ -260,18 +261,22 @@ Result<std::unique_ptr<ExchangeSession>> Simulation::join(Peer& peer, SessionOpt
   peer.fabric = world.fabric.get();
   for (const LateStart& late : setup_.faults.late_starts)
     if (const Time start = EventQueue::kStart + late.at; late.peer == peer.id && queue_.now() < start)
-      compute(peer, start);
+      sleep(peer, start - queue_.now());
   ControlOptions control{.rank = peer.id,
+                         .peers = topology_->peer_count(),
                          .run_hash = run_id_,
                          .former_run = options.former_run,
                          .min_peers = run_.membership.min_peers,
                          .last_call = run_.membership.last_call,
                          .join_timeout = options.former_run ? run_.timeouts.rejoin : run_.timeouts.join};
-  world.control = std::make_unique<SimControl>(
-      *bus_, std::move(control), [this, &peer](Duration at_most) { wait(peer, queue_.now() + at_most); },
-      [this, &peer] {
-        if (run_.membership.mode == MembershipMode::elastic) disconnect(peer);
-      });
+  SimControl::Host host{.can_relaunch = can_relaunch_};
+  host.wait = [this, &peer](Duration at_most) { wait(peer, queue_.now() + at_most); };
+  host.awaits_evicted_peer = [this] { return awaits_evicted_peer(); };
+  host.on_abort = [this, &peer] {
+    if (run_.membership.mode == MembershipMode::elastic) disconnect(peer);
+  };
+  world.control = std::make_unique<SimControl>(*bus_, std::move(control), std::move(host));
+  world.replace_background_thread = [&peer](BackgroundTurn turn) { peer.background_turn = std::move(turn); };
   world.make_driver = [this, &peer](const DriverSetup& setup) {
     peer.engine = &setup.engine;
     observer_.engine_created(peer);
@@ -284,6 +289,7 @@ Result<std::unique_ptr<ExchangeSession>> Simulation::join(Peer& peer, SessionOpt
     return observer_.wrap_mixer(peer, std::move(mixer), of, chunk);
   };
   world.on_view = [this, &peer](const View& view) {
+    if (bus_->alive(peer.id)) peer.outcome.evicted = false;
     if (view.number == 0) return;
     late_change_ |= peer.finished && others_finished(peer);
     observer_.view_installed(peer, view);

@@ -1,10 +1,10 @@
 // Discrete-event simulation of a complete run. Every peer uses the production session, trainer and metrics
 // code over a simulated network and control plane.
 //
-// A peer does not communicate while it computes, unless the run overlaps the two
-// (runtime/session/data_plane/engine_driver.h). A paused peer is frozen. A crashed peer may rejoin an elastic
-// run as a new incarnation. Gradients are computed for real, but step times are sampled from the network
-// options.
+// While a peer computes, it answers control messages (runtime/session/group/peer_tracker.h), but moves
+// payloads only if the run overlaps the two (runtime/session/data_plane/engine_driver.h). A paused peer is
+// frozen, and so is its step. A crashed or evicted peer may rejoin an elastic run as a new incarnation.
+// Gradients are computed for real, but step times are sampled from the network options.
 //
 // The same setup produces the same events and bitwise identical models on every machine.
 #pragma once
@@ -79,7 +79,7 @@ struct PeerOutcome {
   Incarnation incarnations = 1;  // the other fields describe the last incarnation
   Round cut_short = 0;
   std::uint64_t dropped = 0;            // payloads that came too late (synchronization.backup_workers)
-  bool evicted = false;                 // after a heartbeat timeout
+  bool evicted = false;                 // after a heartbeat timeout, and has not returned
   std::size_t control_connections = 0;  // ranks with which any incarnation exchanged direct messages
   std::optional<Error> error;
 };

@@ -5,9 +5,9 @@
 #include <algorithm>
 #include <functional>
 #include <sstream>
-#include <thread>
 #include <utility>
 
+#include "base/virtual_clock.h"
 #include "kernels/cuda/cuda.h"
 #include "runtime/config/check_run.h"
 #include "runtime/config/composition.h"
@@ -164,7 +164,7 @@ Result<> Worker::join() {
     env_.log.warn("{}; joining again", entered.error().message);
     recovery_->disconnect(entered.error());
     // Without a pause, restarted processes would keep accepting each other.
-    std::this_thread::sleep_for(env_.config.timeouts.heartbeat_interval);
+    sleep_for(env_.clock, env_.config.timeouts.heartbeat_interval);
   }
   if (connection_->is_root()) {
     if (const auto choice = describe_default(env_.config)) env_.log.info("{}", *choice);

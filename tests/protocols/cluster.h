@@ -85,7 +85,7 @@ class Cluster final : private sim::Simulation {
     }
 
     // Stops this peer at the point of the call.
-    void freeze(Duration length) { cluster_.compute(peer_, now() + length); }
+    void freeze(Duration length) { cluster_.sleep(peer_, length); }
 
     // A collective of another library, in which only the background thread answers. It ignores the peers
     // that have left their loops, and fails like that library if the others never come.

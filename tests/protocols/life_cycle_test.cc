@@ -192,14 +192,13 @@ class Job final : private sim::Simulation {
     Script& script = scripts_.emplace_back(record.weights, [this, &peer, &record, index = workers_.size()] {
       record.saves.push_back(workers_[index]->steps());
       pass_point();
-      compute(peer, queue_.now() + milliseconds(1));
+      sleep(peer, milliseconds(1));
     });
     WorkerOptions options{.session = {.rank = peer.id},
                           .layout = Layout::flat(record.weights.size()),
                           .synchronous_checkpoints = true};
     options.starts_with_dry_run = scenario_.vote != Vote::never && scenario_.vote != Vote::late;
     options.join = [this, &peer](SessionOptions session, Layout layout) {
-      peer.outcome.evicted = false;  // like a real process, it may return
       return join(peer, std::move(session), std::move(layout));
     };
     GOSSAMER_TRY_ASSIGN(auto created, Worker::create(run_, std::move(options), *peer.clock, log_));
@@ -220,13 +219,6 @@ class Job final : private sim::Simulation {
     });
     schedule(peer, queue_.now());
     return {};
-  }
-
-  // The wait stands for that thread of an elastic run, which handles events, but does not send the state.
-  void compute_with_background_thread(sim::Peer& peer, Worker& worker, Duration length) {
-    const Time end = queue_.now() + length;
-    if (!scenario_.elastic || !worker.session().group().wait([&] { return queue_.now() >= end; }))
-      compute(peer, std::max(end, queue_.now()));
   }
 
   Result<> train(sim::Peer& peer, Worker& worker, Record& record) {
@@ -259,18 +251,14 @@ class Job final : private sim::Simulation {
       }
       // Peers that never wait would otherwise need a step for each round trip of an admission.
       const Duration step_time = kStep + peer.id * kStep / 16;
-      if (scenario_.asynchronous()) {
-        compute_with_background_thread(peer, worker, step_time);
-      } else {
-        compute(peer, queue_.now() + step_time);
-      }
+      compute(peer, queue_.now() + step_time);
       for (std::size_t i = 0; i < record.weights.size(); ++i)
         record.weights[i] += 1 + static_cast<float>(i * peer.id) / 8;
       rejoins = worker.rejoins();
       GOSSAMER_TRY(worker.step(0.1, 1));
       if (step != first + kEvaluatedStep) continue;
       points_until_evaluated = points;
-      compute_with_background_thread(peer, worker, kEvaluation);
+      compute(peer, queue_.now() + kEvaluation);
     }
     GOSSAMER_TRY(checkpoints.end_loop(total, total, "steps"));
     return worker.finish({.lr = 0.1}).map([](const FinalModel&) {});

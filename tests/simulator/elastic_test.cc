@@ -201,16 +201,17 @@ TEST(ElasticSimulation, RejoinDoesNotRestartCurve) {
 }
 
 // A frozen process misses its heartbeats and learns of its eviction when it wakes.
-TEST(ElasticSimulation, EvictedPeerCanRejoin) {
+TEST(ElasticSimulation, EvictedPeerRejoinsUnlessTheRunHasEnded) {
   for (const bool returns : {false, true}) {
     SimulationSetup setup = jittery_setup(elastic("d-psgd", "ring", 6, 150), 1);
     setup.run.timeouts.heartbeat = milliseconds(200);
-    setup.faults.pauses = {{.peer = 2, .at = milliseconds(103), .length = milliseconds(500)}};
-    if (returns) setup.faults.pauses[0].restart_after = milliseconds(10);
+    setup.faults.pauses = {
+        {.peer = 2, .at = milliseconds(103), .length = milliseconds(returns ? 500 : 5000)}};
     const auto outcome = must_simulate(setup);
     EXPECT_TRUE(outcome.good()) << describe(outcome);
     EXPECT_EQ(outcome.view, returns ? 2u : 1u);
     EXPECT_EQ(outcome.peers[2].crashed, !returns);
+    EXPECT_EQ(outcome.peers[2].evicted, !returns);
     setup.faults.pauses[0].length = milliseconds(150);
     EXPECT_EQ(must_simulate(setup).view, 0u);
   }
@@ -232,6 +233,21 @@ TEST(ElasticSimulation, MinorityWaitsForRestarts) {
   EXPECT_TRUE(restarted.good()) << describe(restarted);
   for (const sim::PeerOutcome& peer : restarted.peers) EXPECT_EQ(peer.steps, 60u);
   EXPECT_LT(restarted.peers[0].rounds, 60u) << "the survivors' progress was lost";
+}
+
+// The built-in trainer has no checkpoint from which it could start again.
+TEST(ElasticSimulation, TotalOutageIsAnError) {
+  for (const bool restarts : {false, true}) {
+    SimulationSetup setup = jittery_setup(elastic("d-psgd", "ring", 3), 1);
+    for (const PeerId peer : {0u, 1u, 2u}) {
+      setup.faults.crashes.push_back({.peer = peer, .at = milliseconds(103)});
+      if (restarts) setup.faults.crashes.back().restart_after = seconds(1);
+    }
+    const auto outcome = must_simulate(setup);
+    ASSERT_TRUE(outcome.error);
+    EXPECT_NE(outcome.error->message.find(restarts ? "resume()" : "restart_after"), std::string::npos)
+        << outcome.error->message;
+  }
 }
 
 TEST(ElasticSimulation, RestartRequiresElasticMode) {

@@ -247,6 +247,19 @@ TEST(Simulation, PauseOnlyDelays) {
   EXPECT_NEAR(outcome.seconds - wanted.seconds, 1, 0.02);
 }
 
+// With layerwise overlap, a step is computed in several parts.
+TEST(Simulation, PauseWithinAStepCostsItsLength) {
+  for (const RunConfig& run :
+       {small_run("d-psgd", "ring", 4), testing_support::layerwise_run(*find_algorithm("d-psgd")).value()}) {
+    SimulationSetup setup{.run = run};
+    setup.network.compute = {.base = std::chrono::seconds(1)};
+    const double undisturbed = must_simulate(setup).seconds;
+    setup.faults.pauses = {
+        {.peer = 1, .at = std::chrono::milliseconds(2200), .length = std::chrono::milliseconds(300)}};
+    EXPECT_NEAR(must_simulate(setup).seconds - undisturbed, 0.3, 0.01);
+  }
+}
+
 TEST(Simulation, RecordsTrainingCurve) {
   SimulationSetup setup{.run = small_run("d-psgd", "complete", 4, 100)};
   setup.run.trainer.task.heterogeneity = 0;

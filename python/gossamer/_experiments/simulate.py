@@ -355,7 +355,7 @@ class _Simulation:
             # The loss of a peer is only the effect of another failure, if there is one.
             rank, error = min(failures, key=lambda failure: isinstance(failure[1], PeerLostError))
             raise self._failure_of(rank, error) from error
-        if isinstance(self._error, PeerLostError):  # no peer failed, so the run timed out as a whole
+        if isinstance(self._error, Error) and self._error.code == ErrorCode.TIMED_OUT:  # a deadlock
             ranks = collections.defaultdict(list)
             for process in processes:
                 ranks[process.location or "the end of the function"].append(process.core.rank)

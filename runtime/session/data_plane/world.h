@@ -18,6 +18,11 @@ namespace gossamer {
 
 class Watchdog;
 
+// One turn of the thread that answers other peers while the caller computes; see PeerTracker. Returns whether
+// a control event should start the next turn at once, and not only after kBackgroundInterval.
+using BackgroundTurn = std::function<bool()>;
+inline constexpr std::chrono::milliseconds kBackgroundInterval(50);
+
 struct SessionWorld {
   std::shared_ptr<const Clock> clock;
   std::unique_ptr<Fabric> fabric;
@@ -45,6 +50,9 @@ struct SessionWorld {
   // Optional hooks that decorate each chunk's mixer and observe each membership view that this peer enters.
   std::function<std::unique_ptr<Mixer>(std::unique_ptr<Mixer>, const Bucket&, std::size_t chunk)> wrap_mixer;
   std::function<void(const View&)> on_view;
+  // If set, the session starts no such thread. It passes the turn to this function instead, and an empty one
+  // to stop. The turn must run only between the session's calls.
+  std::function<void(BackgroundTurn)> replace_background_thread = {};
   // Read before the rendezvous, when no peer has allocated its buffers yet.
   std::vector<MemoryLimit> memory_limits = {};
   std::shared_ptr<Watchdog> watchdog = {};  // uses `control`; null in simulations

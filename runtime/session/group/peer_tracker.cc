@@ -121,14 +121,16 @@ void PeerTracker::update_known() {
 
 void PeerTracker::start_background() {
   const bool has_work = elastic_ || (!handlers_.empty() && size() > 1);
-  const bool is_simulated = world_.control->wake_fd() < 0;
-  if (!has_work || is_simulated) return;
+  if (!has_work) return;
+  if (world_.replace_background_thread)
+    return world_.replace_background_thread([this] { return take_background_turn(); });
   stop_fd_ = eventfd(0, EFD_CLOEXEC);
   GOSSAMER_CHECK(stop_fd_ >= 0, "cannot create an eventfd; raise the open file limit");
   background_ = start_background_thread([this] { run_background(); });
 }
 
 void PeerTracker::stop_background() {
+  if (world_.replace_background_thread) world_.replace_background_thread({});
   if (!background_.joinable()) return;
   eventfd_write(stop_fd_, 1);
   background_.join();
@@ -142,22 +144,29 @@ std::unique_lock<std::recursive_mutex> PeerTracker::exclude_background() const {
 }
 
 void PeerTracker::run_background() {
-  constexpr int kIntervalMs = 50;  // departures and outages signal no descriptor
-  // With fixed membership, the caller normally handles each message soon, so none wakes this thread.
   bool listens = elastic_ != nullptr;
   for (;;) {
     const int wake_fd = listens ? world_.control->wake_fd() : -1;
     std::array<pollfd, 2> descriptors{{{stop_fd_, POLLIN, 0}, {wake_fd, POLLIN, 0}}};
-    ::poll(descriptors.data(), descriptors.size(), kIntervalMs);
+    // Departures and outages signal no descriptor.
+    ::poll(descriptors.data(), descriptors.size(), static_cast<int>(kBackgroundInterval.count()));
     if (descriptors[0].revents != 0) return;
     const std::lock_guard turn(turn_);
     if (position_.stage > SessionStage::training) return;
-    listens = elastic_ && !publishing_ && !background_error_;
-    if (listens && (world_.control->has_events() || data_.transport().has_outages())) poll_in_background();
-    if (!elastic_) fetch_in_background();
-    for (const auto& handler : handlers_) handler();
-    if (listener_ && !background_error_) (void)listener_().has_value();
+    listens = take_background_turn();
   }
+}
+
+// See BackgroundTurn.
+bool PeerTracker::take_background_turn() {
+  if (position_.stage > SessionStage::training) return false;
+  // With fixed membership, the caller normally handles each message soon, so none wakes this thread.
+  const bool listens = elastic_ && !publishing_ && !background_error_;
+  if (listens && (world_.control->has_events() || data_.transport().has_outages())) poll_in_background();
+  if (!elastic_) fetch_in_background();
+  for (const auto& handler : handlers_) handler();
+  if (listener_ && !background_error_) (void)listener_().has_value();
+  return listens;
 }
 
 void PeerTracker::fetch_in_background() {

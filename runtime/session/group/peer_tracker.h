@@ -44,8 +44,8 @@ class PeerTracker {
   // Starts the membership protocol of an elastic run, or continues it after a dry run.
   void start_elastic(ModelState& state, PlanTransfer plan);
 
-  // Start and stop the background thread, which runs only during training and not in simulations. Call them
-  // without exclude_background(). The thread must be stopped before the session is destroyed.
+  // Start and stop the background thread, which runs only during training. Call them without
+  // exclude_background(). The thread must be stopped before the session is destroyed.
   void start_background();
   void stop_background();
   void add_background_handler(std::function<void()> handler) { handlers_.push_back(std::move(handler)); }
@@ -134,6 +134,7 @@ class PeerTracker {
   Result<> check_interrupted() const;
   void update_known();
   void run_background();
+  bool take_background_turn();
   void poll_in_background();
   void fetch_in_background();
   void pass_replies_to_watchdog();

@@ -481,7 +481,8 @@ def test_resume_does_not_split_a_collective(total, frozen_at, tmp_path):
     settings["checkpoint"] = {"every": "2 s"}
     faults = {"pauses": [{"peer": 2, "at": frozen_at, "length": "60 s"}]}
     faults["crashes"] = [{"peer": peer, "at": "9 s"} for peer in range(3)]
-    gossamer.simulate(run, 3, faults=faults, **settings)
+    with pytest.raises(gossamer.PeerLostError, match="no peer has completed the run"):
+        gossamer.simulate(run, 3, faults=faults, **settings)
     assert list(tmp_path.glob("*/manifest*"))
     gossamer.simulate(run, 3, **settings)
 
@@ -591,10 +592,9 @@ def test_others_save_if_a_peer_freezes_before_the_commit(frozen, stops, tmp_path
     for moment in range(1400, 2000, 50):
         directory = tmp_path / str(moment)
         faults = {"pauses": [{"peer": frozen, "at": f"{moment} ms", "length": "60 s"}], "crashes": crashes}
-        try:
+        ending = "SystemExit: 130|no peer has completed" if stops else "no peer has completed"
+        with pytest.raises(gossamer.Error, match=ending):
             gossamer.simulate(run, 3, faults=faults, **settings)
-        except gossamer.Error as error:
-            assert stops and "SystemExit: 130" in str(error)
         saved = max((int(path.parent.name) for path in directory.glob("*/manifest*.json")), default=0)
         assert saved >= (9 if stops else 30), moment
     assert stops or f"peer {frozen} has not confirmed it in time" in capfd.readouterr().err

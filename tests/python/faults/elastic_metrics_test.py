@@ -38,9 +38,9 @@ def draw_faults(seed):
     while at < 0.8 * STEPS * STEP_SECONDS:
         peer = generator.choice([other for other in (0, 0, 1, 1, 2, 4) if other != peer])
         begin, end = f"{at:.3f} s", f"{at + 2:.3f} s"
-        choices = {  # only the last one returns as the same process
+        choices = {  # only the first one returns as a new process
             "crashes": {"peer": peer, "at": begin, "restart_after": "2 s"},
-            "pauses": {"peer": peer, "at": begin, "length": "2 s", "restart_after": "100 ms"},
+            "pauses": {"peer": peer, "at": begin, "length": "2 s"},
             "partitions": {"peers": [peer], "from": begin, "until": end, "control": True},
         }
         kind = generator.choice(list(choices))

@@ -7,6 +7,7 @@
 
 #include "base/check.h"
 #include "gossip/algorithms.h"
+#include "gossip/collectives/transfers.h"
 #include "gossip/fusion.h"
 #include "runtime/config/buffer_plan.h"
 #include "runtime/config/check_run.h"
@@ -279,12 +280,14 @@ Result<std::unique_ptr<ExchangeSession>> Simulation::join(Peer& peer, SessionOpt
   world.replace_background_thread = [&peer](BackgroundTurn turn) { peer.background_turn = std::move(turn); };
   world.make_driver = [this, &peer](const DriverSetup& setup) {
     peer.engine = &setup.engine;
+    setup.engine.transfers().set_size_multiplier(enlarged_);
     observer_.engine_created(peer);
     peer.beside = setup.background;
     const bool elastic = run_.membership.mode == MembershipMode::elastic;
     return std::make_unique<SimDriver>(*this, peer, elastic ? kWaitMaxElastic : kWaitMax);
   };
   world.wrap_mixer = [this, &peer](std::unique_ptr<Mixer> mixer, const Bucket& of, std::size_t chunk) {
+    network_->add_chunk(of.layout);
     if (setup_.wrap) mixer = setup_.wrap(peer.id, std::move(mixer));
     return observer_.wrap_mixer(peer, std::move(mixer), of, chunk);
   };

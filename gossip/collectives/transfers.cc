@@ -244,7 +244,7 @@ Result<> Transfers::advance() {
   for (auto& [to, message] : sends_) {
     GOSSAMER_TRY(open(to, message, false));
     message.yields = false;
-    if (message.detached && !message.status && message.size >= kYieldingSizeMin) {
+    if (message.detached && !message.status && message.size >= scaled_down(kYieldingSizeMin)) {
       const Time turn = next_turn(message);
       message.yields = turn > clock_.now();
     }
@@ -271,6 +271,10 @@ void Transfers::set_exchanging(bool is_exchanging) {
   }
 }
 
+std::size_t Transfers::scaled_down(std::size_t bytes) const {
+  return std::max<std::size_t>(1, static_cast<std::size_t>(static_cast<double>(bytes) / size_multiplier_));
+}
+
 // Returns when a detached message may send: at the start of each period, or once the link is idle.
 Time Transfers::next_turn(const Message& detached) const {
   const Time now = clock_.now();
@@ -286,7 +290,10 @@ Result<> Transfers::send_slices(PeerId to, Message& message) {
   // Nobody forwards an eager message, and a receiver enlarges its slots so that they are filled.
   std::size_t slice_max = channels_.payload_size_to(to);
   const bool fills_slots = message.previous || slice_max > channels_.payload_size_max();
-  if (!fills_slots || message.detached) slice_max = std::min(channels_.payload_size_max(), kTransferSliceMax);
+  if (message.detached)
+    slice_max = std::min(channels_.payload_size_max(), scaled_down(kTransferSliceMax));
+  else if (!fills_slots)
+    slice_max = std::min(channels_.payload_size_max(), kTransferSliceMax);
   while (!message.status && channels_.has_credit(to)) {
     const std::size_t size = std::min(message.size - message.done, slice_max);
     if (message.source && receives_.at(*message.source).done < message.done + size) break;

@@ -53,6 +53,9 @@ class Transfers {
   // pauses while training uses the link, except for one second in four, so that it eventually completes.
   void send_detached(PeerId to, Tag tag, Buffers data, Release release);
 
+  // For simulations in which each byte stands for `multiplier` bytes: paces detached messages accordingly.
+  void set_size_multiplier(double multiplier) { size_multiplier_ = multiplier; }
+
   // Empty while in progress, then ok, or peer_gone if the peer was lost or cancel() was called.
   std::optional<Errc> receive_status(PeerId from) const { return receives_.at(from).status; }
   // Ends the unfinished messages to and from `peer`.
@@ -117,6 +120,7 @@ class Transfers {
   Result<> store(PeerId from, Message& message, std::size_t size, MemoryView slice);
   void request_if_due(PeerId from, Message& message);
   bool may_send(PeerId to, const Message& message) const;
+  std::size_t scaled_down(std::size_t bytes) const;
   Time next_turn(const Message& detached) const;
   Result<> send_slices(PeerId to, Message& message);
   Result<> copy_slice(Message& message, MemoryView slice, bool to_slice);
@@ -131,6 +135,7 @@ class Transfers {
   std::map<PeerId, Tag> requested_;  // the latest request of each peer
   std::optional<Time> exchange_began_;
   Time link_idle_at_ = {};
+  double size_multiplier_ = 1;
   std::uint64_t failures_ = 0;
   std::uint64_t bytes_received_ = 0;
 };

@@ -139,6 +139,49 @@ def test_emulated_model_waits_for_its_windows(graph):
     )
 
 
+def costs_of_transfers(size, settings, network):
+    """Returns the seconds and bytes of a job in which a peer crashes and returns, and of its averages."""
+    steps = 80
+
+    def train():
+        model = numpy.zeros(size, numpy.float32)
+        with gossamer.Session(model, out=None) as session:
+            for step in session.steps(steps):
+                model[::97] += 1e-3 * session.rank * (-1) ** step
+                session.exchange(model, 1e-3)
+                if step == steps - 2:
+                    with session.averaged_model():
+                        pass
+            session.finish(model)
+
+    faults = {"crashes": [{"peer": 1, "at": "10 s", "restart_after": "5 s"}]}
+    settings = settings | {"membership": {"mode": "elastic"}, "report.interval_steps": 1}
+    results = gossamer.simulate(train, 4, network=network, faults=faults, **settings)
+    assert results.peers.finished.all()
+    steps_of_victim = results.metrics[results.metrics.peer == 1].step
+    return {
+        "seconds": results.peers.seconds.max(),
+        "bytes": results.peers.bytes_sent.sum(),
+        "missed steps": steps_of_victim.diff().max(),
+        "evaluation seconds": results.peers.evaluation_seconds.max(),
+        "evaluation bytes": results.peers.evaluation_bytes.sum(),
+    }
+
+
+@pytest.mark.filterwarnings("ignore:the simulated times are approximate")
+@pytest.mark.long_except("auto")
+@pytest.mark.parametrize("algorithm", ["auto", "tuned_choco", "tuned_ad_psgd"])
+def test_emulated_model_pays_for_every_transfer(algorithm):
+    """The state, the references of new edges and the averages are many times as large as a payload."""
+    size, network = 2**18, {"nic_bandwidth": "1 Mbit/s", "latency": "20 ms", "compute": "1 s"}
+    full = costs_of_transfers(size, GOSSIP[algorithm], network)
+    emulated = costs_of_transfers(
+        2**14, GOSSIP[algorithm], network | {"emulated_model": {"parameters": size}}
+    )
+    print(full, emulated)
+    assert emulated == pytest.approx(full, rel=0.15)
+
+
 @pytest.mark.parametrize("algorithm", ["auto", "tuned_d_psgd", "choco", "fragments"])
 def test_emulation_does_not_change_the_weights(algorithm):
     settings = (GOSSIP | OTHERS)[algorithm]

@@ -80,6 +80,15 @@ def limit_congestion_window(namespace, case):
     subprocess.run(["ip", "-n", namespace, *route.split()], check=True)
 
 
+def shape_tcp(network, case):
+    """Makes TCP use the links as the simulator does."""
+    # BBR, the default of some kernels, paces below the link's rate when the application waits for credit.
+    settings = "net.ipv4.tcp_congestion_control=reno", "net.ipv4.tcp_slow_start_after_idle=0"
+    for name in network.names:
+        subprocess.run(["ip", "netns", "exec", name, "sysctl", "-q", *settings], check=True)
+        limit_congestion_window(name, case)
+
+
 def measured_step_time(gossamer, case, directory):
     config = write_config(directory / "full.yaml", case, case.parameters, min_step_time=COMPUTE)
     # The simulator does not model TCP's recovery from losses, so the queues hold a whole round.
@@ -88,20 +97,7 @@ def measured_step_time(gossamer, case, directory):
     )
     peers = []
     try:
-        # BBR, the default of some kernels, paces below the link's rate when the application waits for credit.
-        for name in network.names:
-            command = [
-                "ip",
-                "netns",
-                "exec",
-                name,
-                "sysctl",
-                "-q",
-                "net.ipv4.tcp_congestion_control=reno",
-                "net.ipv4.tcp_slow_start_after_idle=0",
-            ]
-            subprocess.run(command, check=True)
-            limit_congestion_window(name, case)
+        shape_tcp(network, case)
         peers = start_peers(gossamer, network, config, str(directory / "real"))
         while (seconds := step_time(directory / "real")) is None:
             for peer in peers:

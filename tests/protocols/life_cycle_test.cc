@@ -174,6 +174,7 @@ class Job final : private sim::Simulation {
 
   std::deque<Record> records;
   std::uint64_t points = 0, points_until_resumed = 0, points_until_evaluated = 0;
+  std::map<PeerId, std::uint64_t> points_until_own_evaluation;
 
  private:
   void pass_point() {
@@ -258,6 +259,7 @@ class Job final : private sim::Simulation {
       GOSSAMER_TRY(worker.step(0.1, 1));
       if (step != first + kEvaluatedStep) continue;
       points_until_evaluated = points;
+      points_until_own_evaluation[peer.id] = points;
       compute(peer, queue_.now() + kEvaluation);
     }
     GOSSAMER_TRY(checkpoints.end_loop(total, total, "steps"));
@@ -384,6 +386,10 @@ class LifeCycle : public testing::TestWithParam<Scenario> {
       return record.rank == fault.rank && fault.point <= first_step_begins_;
     // The members may have left before the victim is back.
     if (record.rank == fault.rank && fault.point > last_steps_begin_) return true;
+    // A freeze prolongs the victim's evaluation, and it rejoins only after that.
+    if (record.rank == fault.rank && fault.kind == "freeze" &&
+        fault.point > evaluation_begins_.at(fault.rank))
+      return true;
     // The last peer of a stopping job may lose its quorum, but must save.
     return scenario_.stops && record.steps >= scenario_.first_step() + kStoppedStep &&
            saved_step(record.rank) >= record.steps;
@@ -485,8 +491,9 @@ class LifeCycle : public testing::TestWithParam<Scenario> {
   std::vector<float> reference_;
   float initial_surplus_ = 0;  // not zero if the job resumes from models that were saved alone
   bool resumed_exactly_ = false;
-  std::uint64_t first_step_begins_ = 0;  // the last point before the loop
-  std::uint64_t last_steps_begin_ = 0;   // the last point before the evaluation
+  std::uint64_t first_step_begins_ = 0;                // the last point before the loop
+  std::uint64_t last_steps_begin_ = 0;                 // the last point before the evaluation
+  std::map<PeerId, std::uint64_t> evaluation_begins_;  // the same for each rank
 };
 
 TEST_P(LifeCycle, SurvivesEveryFaultAtEveryPoint) {
@@ -494,6 +501,7 @@ TEST_P(LifeCycle, SurvivesEveryFaultAtEveryPoint) {
   const Job undisturbed(setup_, scenario_, root_);
   first_step_begins_ = undisturbed.points_until_resumed;
   last_steps_begin_ = undisturbed.points_until_evaluated;
+  evaluation_begins_ = undisturbed.points_until_own_evaluation;
   for (const Record& record : undisturbed.records) ASSERT_EQ(record.end.value().message, "");
   RecordProperty("points", std::to_string(undisturbed.points));
   std::set<std::map<std::string, std::uintmax_t>> seen;  // most faults leave the same files as another

@@ -536,7 +536,8 @@ void check_export(Draw& draw, sim::SimulationSetup setup, const std::string& roo
       !earlier.partitions.empty() || !earlier.broken_links.empty())
     return;
   // Without the model, a survivor must have saved the last step.
-  if (finals.empty() && outcome.error) {
+  const bool has_survivor = !std::ranges::all_of(outcome.peers, &sim::PeerOutcome::crashed);
+  if (finals.empty() && outcome.error && has_survivor) {
     std::uint64_t saved = 0;
     for (const std::string& disk : setup.disks)
       for (const Manifest& manifest : checkpoints_on(disk)) saved = std::max(saved, manifest.step);

@@ -105,8 +105,9 @@ struct Child {
   Time last_ack;           // last acknowledgement from a remote launcher
   bool abandoned = false;  // an unresponsive remote launcher
   PeerState state = PeerState::starting;
-  std::set<pid_t> peers;    // the processes that have sent its reports
-  int deferred_signal = 0;  // for a wrapper, once its peers have exited
+  bool has_entered = false;  // it has reported PeerState::member
+  std::set<pid_t> peers;     // the processes that have sent its reports
+  int deferred_signal = 0;   // for a wrapper, once its peers have exited
   std::optional<Time> restart_at;
   ExitStatus status;
 };
@@ -146,6 +147,15 @@ bool is_program_error(const ExitStatus& status) {
   if (signal != 0) return std::set{SIGABRT, SIGBUS, SIGFPE, SIGILL, SIGSEGV}.contains(signal);
   return status.code != 0 && status.code != exit_code(Errc::peer_gone) &&
          status.code != exit_code(Errc::evicted);
+}
+
+bool has_stopped_on_request(const ExitStatus& status) {
+  return status.signal == 0 && (status.code == kSavedExitCode || status.code == exit_code(Errc::interrupted));
+}
+
+// Whether the child runs, and is not a replacement that has yet to enter the run.
+bool is_in_run(const Child& child) {
+  return child.alive && (child.status.restarts == 0 || child.has_entered);
 }
 
 bool is_secondary_failure(const ExitStatus& status) {
@@ -305,6 +315,7 @@ void Launcher::read_reports() {
     if (report->child < children_.size()) {
       Child& child = children_[report->child];
       child.state = report->state;
+      if (report->state == PeerState::member) child.has_entered = true;
       if (report->pid > 0) child.peers.insert(report->pid);
     }
     if (report->state == PeerState::exporting) exporting_ = true;
@@ -697,7 +708,8 @@ void Launcher::handle_failure(std::size_t index, Child& child) {
   if (options_.whole_machine && child.state == PeerState::stranded) return;  // its rank is no longer reserved
   // After the last step, a restarted program would find nothing to do, and so hide its error.
   if (policy_.elastic && (kill_at_ || stop_at_ || finished_ || (program_error && exporting_))) return;
-  if (policy_.elastic && !is_fatal(child.status)) return continue_without(index, child);
+  const bool stops_job = has_stopped_on_request(child.status) && std::ranges::none_of(children_, is_in_run);
+  if (policy_.elastic && !is_fatal(child.status) && !stops_job) return continue_without(index, child);
   if (exporting_ && !kill_at_ && (child.status.signal != 0 || is_lost(index))) {
     lost_in_export_.push_back(index);
     return print(fmt::format("gossamer: {} after the last step; waiting for the other peers' results\n",

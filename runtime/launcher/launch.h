@@ -12,6 +12,8 @@
 // - In an elastic run, a failed child is restarted unless its exit code is fatal: invalid input, version
 //   mismatch, divergence or too few peers. Once one child succeeds, none is restarted. Built-in peers then
 //   have two seconds to exit, and user programs run to completion.
+// - A child that has stopped on request is restarted only if another one is still in the run. Otherwise the
+//   job has stopped, and so do the children that were on their way back.
 // - An elastic run succeeds although children were killed or cut off. It fails, once the others have ended,
 //   if the last attempt of a user program has crashed or exited with an error of its own.
 // - A job that has stopped or finished does not wait for a child that is still in its dry run.

@@ -34,9 +34,10 @@ enum class PeerState : std::uint8_t {
   saved,       // it has stopped on request, and its checkpoint is committed
   stranded,    // no member is left, and it cannot form the run again, but a restarted job will need it
   completed,   // it has been asked to stop, but has finished the run in the meantime
+  member,      // it has entered the run, at the start or later
 };
 
-inline constexpr PeerState kLastPeerState = PeerState::completed;
+inline constexpr PeerState kLastPeerState = PeerState::member;
 
 struct PeerReport {
   PeerState state = PeerState::starting;

@@ -213,7 +213,7 @@ Result<> Worker::start(TrainingState& state, const std::string& resume_from) {
   if (options_.node) GOSSAMER_TRY(options_.node->share(state.model()));
   if (const Result<> started = env_.node.agree(start_session(resumes)); !started)
     return rejoin_during_start(started.error(), resume_from);
-  if (connection_->in_dry_run()) report_to_launcher(PeerState::dry_run);
+  report_to_launcher(connection_->in_dry_run() ? PeerState::dry_run : PeerState::member);
   if (resumes && session().group().joining())
     GOSSAMER_TRY(identity_->check_joiner_directory(resume_from, progress_->step()));
 

@@ -298,6 +298,31 @@ TEST_F(Launch, SucceedsAfterRestart) {
   EXPECT_EQ(starts(1), 2);
 }
 
+TEST_F(Launch, StopThatAllRequestIsFinal) {
+  for (const int code : {130, 143}) {
+    for (const char* file : {"/starts-0", "/starts-1"}) std::filesystem::remove(directory_ + file);
+    // The first child is restarted while the second is still saving, and then finds no run.
+    const std::string stops = "exit " + std::to_string(code);
+    const auto report =
+        run_elastic({"[ $(wc -l < $TEST_DIR/starts-0) -ge 2 ] || " + stops + "; exec sleep 600",
+                     until("starts-0", 2) + stops},
+                    5);
+    EXPECT_EQ(report.exit_code, code) << report.message;
+    EXPECT_EQ(starts(0), 2);
+    EXPECT_EQ(starts(1), 1);
+  }
+}
+
+TEST_F(Launch, StoppedPeerIsRestartedWhileAReplacementTrains) {
+  const auto report =
+      run_elastic({"[ $(wc -l < $TEST_DIR/starts-0) -ge 2 ] || exit 130; " + reports(PeerState::member, 0) +
+                       "echo yes >> $TEST_DIR/member; " + until("starts-1", 2) + "exit 0",
+                   until("member", 1) + "[ $(wc -l < $TEST_DIR/starts-1) -ge 2 ] || exit 130"},
+                  5);
+  EXPECT_EQ(report.exit_code, 0) << report.message;
+  EXPECT_EQ(starts(1), 2);
+}
+
 TEST_F(Launch, RestartsRank0) {
   const auto report = run_elastic(
       {"[ $(wc -l < $TEST_DIR/starts-0) -ge 2 ] || kill -9 $$", until("starts-0", 2) + "exit 0"}, 5);

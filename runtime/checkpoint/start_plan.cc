@@ -212,13 +212,23 @@ class StartPlanner {
 
   std::uint64_t first_step() const { return plan_.resume ? plan_.resume->ranks.begin()->second.step : 0; }
 
-  // Returns the dead peers whose disk no living peer shares. Unless `with_known` is set, omits those that
-  // sent
-  // their inventory before they died.
+  // Whether the member lists show that the living peers have every disk on which the run may have continued.
+  bool has_all_former_disks() const {
+    if (former_.writers.empty()) return false;
+    if (former_.last.processes.empty()) return former_.last.ranks.empty() && !any_disk(is_unfinished);
+    const auto is_alive = [this](PeerId rank) { return answers_.at(rank).alive; };
+    return std::ranges::all_of(former_.last.processes, [&](const auto& member) {
+      return std::ranges::any_of(holders_of(member.first), is_alive);
+    });
+  }
+
+  // Returns the dead peers whose disk may matter, and is shared by no living peer. Unless `with_known` is
+  // set, omits those that sent their inventory before they died.
   std::vector<PeerId> lost_disks(bool with_known) const {
     std::vector<PeerId> lost;
     for (const auto& [rank, answer] : answers_) {
       if (answer.alive || (answer.inventory && !with_known)) continue;
+      if (!answer.inventory && has_all_former_disks()) continue;
       // Without files of its own rank, a peer may only have moved to the former host of the dead one.
       const auto shares_disk = [&, dead = rank](PeerId other) {
         const std::vector<PeerId>& writers = disks_.at(other).members.writers;

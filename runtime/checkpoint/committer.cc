@@ -69,23 +69,24 @@ Result<CheckpointCommitter::Report> CheckpointCommitter::Report::unpack(std::str
 
 void CheckpointCommitter::submit(Job job, std::unique_ptr<StateFileWriter> file) {
   status_ = {.step = job.manifest.step};
-  flushing_ = in_background(synchronous_, [file = std::move(file), root = job.root, manifest = job.manifest,
-                                           least = job.least_sequence, rank = peers_.rank()]() mutable {
-    Report report{.manifest = manifest};
-    place_manifest(root, report.manifest, least);
-    const auto entry = file->finish();
-    // The future keeps this function alive, and a removed file occupies its space until it is closed.
-    file.reset();
-    Result<> status;
-    if (entry)
-      report.manifest.files = {*entry};
-    else
-      status = Failure(entry.error());
-    // Commit without the training thread, which may be about to lose its session.
-    if (status && manifest.independent_since) status = write_manifest(root, report.manifest);
-    if (!status) report.error = fmt::format("peer {}: {}", rank, status.error().message);
-    return report;
-  });
+  flushing_ = in_background(
+      synchronous_, [file = std::move(file), root = job.root, manifest = job.manifest,
+                     least = job.least_sequence, only_peer = job.only_peer, rank = peers_.rank()]() mutable {
+        Report report{.manifest = manifest};
+        place_manifest(root, report.manifest, least, only_peer);
+        const auto entry = file->finish();
+        // The future keeps this function alive, and a removed file occupies its space until it is closed.
+        file.reset();
+        Result<> status;
+        if (entry)
+          report.manifest.files = {*entry};
+        else
+          status = Failure(entry.error());
+        // Commit without the training thread, which may be about to lose its session.
+        if (status && manifest.independent_since) status = write_manifest(root, report.manifest);
+        if (!status) report.error = fmt::format("peer {}: {}", rank, status.error().message);
+        return report;
+      });
   last_flush_ = flushing_;
   last_root_ = job.root;
   job_ = std::move(job);
@@ -209,7 +210,7 @@ void CheckpointCommitter::complete(Report outcome) {
       if (!job.manifest.independent_since && !write_manifest(job.root, outcome.manifest)) return;
       std::optional<PeerId> independent_peer;
       if (job.manifest.independent_since) independent_peer = rank;
-      PendingFiles pending{.step = undecided};
+      PendingFiles pending{.step = undecided, .of_other_peers = job.only_peer.has_value()};
       if (job.asynchronous) pending.unless_of = rank;
       prune_checkpoints(job.root, job.keep, job.manifest.step, independent_peer, pending);
     }

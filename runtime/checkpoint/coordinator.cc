@@ -409,6 +409,17 @@ void CheckpointCoordinator::write_members() {
   writing_members_ = std::async(std::launch::async, std::move(write));
 }
 
+// Returns this peer's rank if it can ignore the checkpoints of the others in `root`. On a shared disk, only
+// the metrics aggregator reads all manifests, and removes what former members and earlier runs have left.
+std::optional<PeerId> CheckpointCoordinator::only_peer_in(const std::string& root) const {
+  const Group& group = session_.group();
+  const PeerId aggregator = group.aggregator().value_or(group.rank());
+  const bool shares_disk =
+      aggregator != group.rank() && has_process_file(root, process_name(group, aggregator));
+  if (elastic_ && (shares_disk || !node_.is_leader())) return group.rank();
+  return std::nullopt;
+}
+
 Result<CheckpointStatus> CheckpointCoordinator::wait() {
   if (node_.elastic) return wait_within_node();
   if (elastic_ && stopping_) return wait_alone();
@@ -698,6 +709,7 @@ Result<> CheckpointCoordinator::submit(const std::string& root, std::uint32_t ke
   give_up_at_.reset();
   CheckpointCommitter::Job job{.root = root, .keep = std::max(keep, 1u), .manifest = std::move(manifest)};
   job.asynchronous = asynchronous_;
+  job.only_peer = only_peer_in(root);
   std::uint64_t& step = job.manifest.step;
   if (alone_) {
     job.least_sequence = sequence_ + 1;
@@ -740,7 +752,8 @@ bool CheckpointCoordinator::save_emergency(const std::string& root, std::uint32_
   manifest.independent_since = oldest_similar_step(manifest.step);
   list_training_members(manifest);
   // A common checkpoint of the same step takes precedence, because it has the algorithm state.
-  place_manifest(root, manifest, sequence_);
+  const std::optional<PeerId> only_peer = only_peer_in(root);
+  place_manifest(root, manifest, sequence_, only_peer);
   if (is_committed(root, manifest)) return true;
   const auto save = [&]() -> Result<> {
     // Another host may have committed the common checkpoint of this step, so its file must not change.
@@ -760,7 +773,8 @@ bool CheckpointCoordinator::save_emergency(const std::string& root, std::uint32_
       return false;
     }
     log_.info("saved {} checkpoint at step {} in {}", kind, manifest.step, root);
-    prune_checkpoints(root, std::max(keep, 1u), manifest.step, session_.group().rank(), {.step = undecided});
+    prune_checkpoints(root, std::max(keep, 1u), manifest.step, session_.group().rank(),
+                      {.step = undecided, .of_other_peers = only_peer.has_value()});
   } else {
     log_.warn("cannot save {} checkpoint: {}", kind, saved.error().message);
   }
@@ -769,10 +783,10 @@ bool CheckpointCoordinator::save_emergency(const std::string& root, std::uint32_
 }
 
 bool CheckpointCoordinator::is_committed(const std::string& root, const Manifest& manifest) const {
-  return std::ranges::any_of(list_checkpoints(root).manifests, [&](const Manifest& saved) {
+  const PeerId rank = session_.group().rank();
+  return std::ranges::any_of(list_checkpoints(root, rank).manifests, [&](const Manifest& saved) {
     return saved.run == manifest.run && (saved.sequence == manifest.sequence || !elastic_) &&
-           saved.attempt == manifest.attempt && saved.step == manifest.step &&
-           saved.find(session_.group().rank(), 0);
+           saved.attempt == manifest.attempt && saved.step == manifest.step && saved.find(rank, 0);
   });
 }
 

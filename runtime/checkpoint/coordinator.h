@@ -201,6 +201,7 @@ class CheckpointCoordinator {
   void list_training_members(Manifest& manifest);
   bool receive_process_files();
   void write_members();
+  std::optional<PeerId> only_peer_in(const std::string& root) const;
 
   Result<> submit(const std::string& root, std::uint32_t keep, Manifest manifest, const WriteState& write);
 

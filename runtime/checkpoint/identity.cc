@@ -35,8 +35,10 @@ void remove_run_id(const std::string& root) {
   std::filesystem::remove(run_id_path(root), ignored);
 }
 
-void place_manifest(const std::string& root, Manifest& manifest, std::uint64_t least_sequence) {
-  const std::vector<Manifest> existing = list_checkpoints(root).manifests;
+void place_manifest(const std::string& root, Manifest& manifest, std::uint64_t least_sequence,
+                    std::optional<PeerId> only_peer) {
+  if (manifest.sequence == 0) only_peer.reset();  // the number must exceed those of all peers
+  const std::vector<Manifest> existing = list_checkpoints(root, only_peer).manifests;
   if (manifest.sequence == 0) manifest.sequence = std::max(next_sequence(existing, manifest), least_sequence);
   for (const Manifest& saved : existing) manifest.replaces.insert(saved.run);
   if (const std::string run = read_run_id(root); !run.empty()) manifest.replaces.insert(run);

@@ -46,8 +46,13 @@ bool is_state_file(const std::string& name) {
 }
 bool is_marker(const std::string& name) { return name.starts_with("peer-") && name.ends_with(".incomplete"); }
 
+bool is_manifest_of(PeerId peer, const std::string& name) {
+  return name.starts_with(fmt::format("manifest-{}.", peer));
+}
+
 // Adds the checkpoints in `directory`, which ends with a slash. If `step` is set, they must be of that step.
-void list_step(const std::string& directory, std::optional<std::uint64_t> step, CheckpointListing& listing) {
+void list_step(const std::string& directory, std::optional<std::uint64_t> step, CheckpointListing& listing,
+               std::optional<PeerId> only_peer = {}) {
   const std::set<std::string> names = list_names(directory, &listing.errors);
   if (std::ranges::any_of(names, is_state_file) && std::ranges::none_of(names, is_manifest) &&
       std::ranges::none_of(names, is_marker))
@@ -59,6 +64,7 @@ void list_step(const std::string& directory, std::optional<std::uint64_t> step, 
       Manifest& part = parts[{manifest.run, manifest.job, manifest.attempt, manifest.files.front().peer}];
       manifest.files.insert(manifest.files.begin(), part.files.begin(), part.files.end());
       manifest.merge_healthy_step(part);
+      manifest.replaces.merge(part.replaces);
       part = manifest;
       if (manifest.files.size() < manifest.local_world_size) return;
     }
@@ -66,6 +72,7 @@ void list_step(const std::string& directory, std::optional<std::uint64_t> step, 
   };
   for (const std::string& name : names) {
     if (!is_manifest(name)) continue;
+    if (only_peer && name != kManifestName && !is_manifest_of(*only_peer, name)) continue;
     const std::string path = directory + name;
     const auto text = read_file(path, kManifestSizeMax);
     auto manifest = text ? parse_manifest(*text) : Failure(text.error());
@@ -94,10 +101,6 @@ bool is_listed(const CheckpointListing& listing, std::uint64_t step, const std::
   return std::ranges::any_of(listing.manifests, [&](const Manifest& manifest) {
     return manifest.step == step && std::ranges::count(manifest.files, name, &CheckpointFile::name) > 0;
   });
-}
-
-bool is_manifest_of(PeerId peer, const std::string& name) {
-  return name.starts_with(fmt::format("manifest-{}.", peer));
 }
 
 // Whether `name` is a manifest of a peer that has a complete checkpoint at `step`.
@@ -219,7 +222,7 @@ std::string checkpoint_path(const std::string& root, std::uint64_t step, const s
 
 std::string incomplete_marker(PeerId peer) { return fmt::format("peer-{}.incomplete", peer); }
 
-CheckpointListing list_checkpoints(const std::string& root) {
+CheckpointListing list_checkpoints(const std::string& root, std::optional<PeerId> only_peer) {
   CheckpointListing listing;
   const std::set<std::string> names = list_names(root, &listing.errors);
   if (!listing.errors.empty()) listing.error_step = UINT64_MAX;
@@ -227,7 +230,7 @@ CheckpointListing list_checkpoints(const std::string& root) {
     const std::optional<std::uint64_t> step = parse_step(name);
     if (!step) continue;
     const std::size_t known_errors = listing.errors.size();
-    list_step(checkpoint_path(root, *step), step, listing);
+    list_step(checkpoint_path(root, *step), step, listing, only_peer);
     if (listing.errors.size() == known_errors || *step <= listing.error_step) continue;
     listing.error_step = *step;
     std::swap(listing.errors.front(), listing.errors.back());
@@ -295,7 +298,8 @@ Result<> write_manifest(const std::string& root, const Manifest& manifest) {
 
 void prune_checkpoints(const std::string& root, std::size_t keep, std::uint64_t step,
                        std::optional<PeerId> independent_peer, const PendingFiles& pending) {
-  const CheckpointListing listing = list_checkpoints(root);
+  const CheckpointListing listing =
+      list_checkpoints(root, pending.of_other_peers ? independent_peer : std::nullopt);
   // An elastic run may have restarted without this host, or from before a damaged checkpoint.
   const auto is_ahead = [&](std::uint64_t other) { return independent_peer && other > step; };
   std::set<std::uint64_t> kept;
@@ -348,7 +352,7 @@ void prune_checkpoints(const std::string& root, std::size_t keep, std::uint64_t 
 
 void remove_uncommitted_files(const std::string& root, std::uint64_t step, PeerId peer) {
   CheckpointListing listing;
-  list_step(checkpoint_path(root, step), step, listing);
+  list_step(checkpoint_path(root, step), step, listing, peer);
   if (!listing.errors.empty()) return;  // an unreadable manifest may list them
   remove_files_if(root, step, [&](const std::string& name) {
     return name.starts_with(fmt::format("peer-{}.", peer)) && is_state_file(name) &&

@@ -84,8 +84,9 @@ struct CheckpointListing {
   std::uint64_t error_step = 0;     // the highest step with an error; UINT64_MAX if the root has one
   bool empty() const { return manifests.empty() && errors.empty(); }
 };
-// Reads the manifests in `root`, which need not exist. Does not verify the state files.
-CheckpointListing list_checkpoints(const std::string& root);
+// Reads the manifests in `root`, which need not exist. Does not verify the state files. With `only_peer`,
+// skips the checkpoints that other peers have saved alone.
+CheckpointListing list_checkpoints(const std::string& root, std::optional<PeerId> only_peer = {});
 
 // Where a job looks for checkpoints: in all steps of a checkpoint root, or in the directory of one step.
 struct CheckpointSource {
@@ -111,10 +112,11 @@ bool has_step_name(const std::string& path);
 // Commits a checkpoint whose files are on disk.
 Result<> write_manifest(const std::string& root, const Manifest& manifest);
 
-// Describes uncommitted files that another peer may still commit.
+// Describes files that another peer may still commit, or is going to remove.
 struct PendingFiles {
   std::optional<std::uint64_t> step = {};  // all files of this step, unless it has a common checkpoint
   std::optional<PeerId> unless_of = {};    // the files of all peers but this one
+  bool of_other_peers = false;             // even the checkpoints that the others have committed alone
 };
 
 // Removes old checkpoints after the one at `step` has been committed. It keeps:

@@ -102,6 +102,11 @@ Result<> write_process_file(const std::string& root, const std::string& name) {
   return write_member_file(root, name + ".process", "");
 }
 
+bool has_process_file(const std::string& root, const std::string& name) {
+  std::error_code ignored;
+  return std::filesystem::exists(fmt::format("{}/{}.process", member_directory(root), name), ignored);
+}
+
 std::vector<std::string> read_process_files(const std::string& root) {
   std::vector<std::string> names;
   for (const auto& path : member_files(root, ".process")) names.push_back(path.stem().string());

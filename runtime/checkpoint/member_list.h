@@ -50,6 +50,7 @@ MemberRecord read_member_lists(const std::string& root, Log& log);
 
 // Records that the process `name` saves to `root`. Errors: io.
 Result<> write_process_file(const std::string& root, const std::string& name);
+bool has_process_file(const std::string& root, const std::string& name);
 // Returns the sorted names of the processes that have used `root`.
 std::vector<std::string> read_process_files(const std::string& root);
 // Removes the files of the processes that belong to another job than the process `name`.

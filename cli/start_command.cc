@@ -214,12 +214,13 @@ Result<int> launch_site(const RunArguments& arguments, const RunConfig& run, con
     options.ranks = {site.rank};
     options.own_variables = {site.variables};
     GOSSAMER_TRY_ASSIGN(const LaunchReport report, launch_on({}, options, environment));
-    // Only a new process can take part in the start of a job. The first machine would begin one unasked.
+    // Only a new process can take part in the start of a job. The first machine would begin one unasked,
+    // unless it has found only the remains of the last one.
     const bool is_first = site.rank == 0 && !site.reservation;
-    if (!report.stranded || is_first) return conclude_job(report);
-    fmt::print(stderr,
-               "gossamer: the run has no members left; this machine joins again when the first one restarts "
-               "the job\n");
+    if (!report.stranded || (is_first && report.has_entered)) return conclude_job(report);
+    const char* const next =
+        is_first ? "restarts the job" : "joins again when the first one restarts the job";
+    fmt::print(stderr, "gossamer: the run has no members left; this machine {}\n", next);
   }
 }
 

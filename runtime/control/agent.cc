@@ -34,7 +34,7 @@ ControlAgent::ControlAgent(boost::asio::io_context& io, ControlOptions options, 
       relay_(dialer_, options_.heartbeat_timeout, members_, links_),
       paths_(dialer_, options_, members_, connections_, detector_, messages_, links_, log),
       rejoin_(members_, connections_, relay_, links_, warnings_, log),
-      announcer_(io, options_.run_hash, members_, links_),
+      announcer_(io, options_, members_, links_, std::bind_front(&ControlAgent::on_first_frame, this)),
       shutdown_(io, members_, connections_, messages_, log) {}
 
 void ControlAgent::start() {
@@ -76,8 +76,7 @@ void ControlAgent::schedule_tick() {
     offers_.tick();
     detector_.tick();
     paths_.tick();
-    if (options_.elastic && rendezvous_.configured_endpoint())
-      announcer_.tick(*rendezvous_.configured_endpoint());
+    if (options_.elastic) announcer_.tick(rendezvous_.configured_endpoint());
     schedule_tick();
   });
 }
@@ -148,8 +147,10 @@ bool ControlAgent::admits(const wire::Join& join) const {
 }
 
 void ControlAgent::answer_join_query(ControlLink& link, const wire::JoinQuery& join_query) {
-  if (members_.active() && !reporter_.run_ended() && join_query.run_hash() == options_.run_hash)
-    return announcer_.announce(link);
+  if (members_.active() && !reporter_.run_ended() && join_query.run_hash() == options_.run_hash) {
+    announcer_.announce(link);
+    return link.finish(kCloseTimeout);
+  }
   send_rejection(link, wire::Rejection::NOT_IN_RUN, "not a member of a run in progress");
 }
 

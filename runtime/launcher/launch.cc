@@ -951,6 +951,7 @@ LaunchReport Launcher::report() const {
     report.exit_code = gone ? exit_code(Errc::peer_gone) : status.code;
     report.message = describe_with_last_line(*report.failed, status);
     report.stranded = children_[*report.failed].state == PeerState::stranded;
+    report.has_entered = children_[*report.failed].has_entered;
   }
   append_remarks(report);
   return report;

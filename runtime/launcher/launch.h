@@ -114,6 +114,7 @@ struct LaunchReport {
   int exit_code = 0;      // the launcher's exit code
   std::string message;    // which peer failed and why; empty if all succeeded
   bool stranded = false;  // the child in `failed` has reported PeerState::stranded, and no signal has arrived
+  bool has_entered = false;  // that child has reported PeerState::member
 };
 
 // Blocks until all children have exited. The kernel kills them if the calling thread exits. Fails with io or

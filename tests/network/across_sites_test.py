@@ -154,6 +154,28 @@ def test_elastic_job_resumes_after_its_only_open_port_restarts(internet, monkeyp
 
 
 @pytest.mark.long
+@pytest.mark.parametrize(
+    ("others", "processes"),
+    [(["pc"], 1), (["pc", "container"], 1), (["pc"], 2)],
+    ids=["two", "three", "nodes"],
+)
+def test_clean_restart_of_the_only_open_port_does_not_split_the_job(internet, others, processes):
+    internet.install(HERE / "sites_members.py")
+    internet.drop("container", "iifname eth0 ct state new")
+    command = from_guide(LINE) if processes == 2 else with_one_process(from_guide(LINE))
+    command = command.replace("--peers 3", f"--peers {1 + len(others)} --set membership.mode=elastic")
+    terminals = start(internet, command, others)
+    together = f"training with {len(terminals)} members"
+    terminals["pc"].expect(together)
+    terminals["vm"].interrupt()
+    assert terminals["vm"].wait() == 130
+    terminals["vm"] = internet.start("vm", command)
+    terminals["vm"].expect(together)
+    for terminal in terminals.values():
+        terminal.expect(together, since=len(terminal.output))
+
+
+@pytest.mark.long
 def test_every_site_shows_progress_on_slow_links_and_during_a_return(internet, monkeypatch):
     internet.install(HERE / "sites_progress.py")
     monkeypatch.setenv("STEPS", "180")

@@ -95,6 +95,8 @@ class ControlLink : public std::enable_shared_from_this<ControlLink> {
   void pause() { paused_ = true; }
   bool paused() const { return paused_; }
   void resume();
+  // Changes the largest size of a frame's body that this link accepts.
+  void set_body_limit(std::size_t bytes) { body_limit_ = bytes; }
 
   // Returns true once frames can be written, that is, when no TLS handshake is outstanding.
   bool open() const { return open_; }
@@ -158,7 +160,7 @@ class ControlLink : public std::enable_shared_from_this<ControlLink> {
   Handler* handler_;
   Tls* const tls_;
   const Direction direction_;
-  const std::size_t body_limit_;
+  std::size_t body_limit_;
   boost::asio::ip::tcp::endpoint remote_;
   boost::asio::ip::tcp::endpoint local_;
 

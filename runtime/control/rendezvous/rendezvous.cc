@@ -258,8 +258,7 @@ void Rendezvous::become_coordinator() {
 bool Rendezvous::handle(ControlLink& link, const wire::Frame& frame) {
   if (frame.has_join()) return on_join(link, frame);
   if (frame.has_run_announcement()) {
-    link.finish(kCloseTimeout);
-    on_announcement(frame.run_announcement());
+    on_call(link, frame.run_announcement());
     return true;
   }
   if (frame.has_roster_request()) {
@@ -319,20 +318,36 @@ void Rendezvous::answer_former_member(ControlLink& link, const wire::Join& join)
   link.finish(kRejectionTimeout);
 }
 
+bool Rendezvous::is_own_run(const wire::RunAnnouncement& announcement) const {
+  return options_.elastic && announcement.protocol() == kProtocolVersion &&
+         announcement.run_hash() == options_.run_hash;
+}
+
+// The leader of a run has opened `link`. If this peer cannot connect to the members, it joins on that link.
+void Rendezvous::on_call(ControlLink& link, const wire::RunAnnouncement& announcement) {
+  const bool has_no_address =
+      state_ == State::coordinator && !coordinator_.failed() && announcement.address().empty();
+  const bool is_stuck = state_ == State::client && client_.is_stuck();
+  if (!is_own_run(announcement) || !(has_no_address || is_stuck)) {
+    link.finish(kCloseTimeout);
+    return on_announcement(announcement);
+  }
+  log_.info("control: the run is in progress; joining on the connection that its leader has opened");
+  if (has_no_address) {
+    wire::Frame retry;
+    retry.mutable_rejection()->set_code(wire::Rejection::NOT_IN_RUN);
+    retry.mutable_rejection()->set_reason("it is joining a run in progress");
+    coordinator_.redirect_all(retry);
+    become_client();
+  }
+  client_.join_over(link);
+}
+
 void Rendezvous::on_announcement(const wire::RunAnnouncement& announcement) {
   const auto address = parse_host_port(announcement.address());
-  const bool same_run =
-      announcement.protocol() == kProtocolVersion && announcement.run_hash() == options_.run_hash;
   const bool will_coordinate = state_ == State::idle && start_as_coordinator_;
   const bool coordinating = will_coordinate || (state_ == State::coordinator && !coordinator_.failed());
-  if (options_.elastic && same_run && coordinating && announcement.address().empty()) {
-    if (!std::exchange(knows_closed_run_, true))
-      log_.warn(
-          "control: the run still has members, but none accepts connections; waiting until they give up, or "
-          "until you stop and restart them");
-    return coordinator_.postpone_start();
-  }
-  if (!options_.elastic || !address || !same_run || !coordinating)
+  if (!address || !is_own_run(announcement) || !coordinating)
     return log_.debug("control: ignoring an announcement from {}", announcement.address());
 
   log_.info("control: the run is already in progress; rejoining through {}", announcement.address());

@@ -67,6 +67,8 @@ class Rendezvous {
   Result<> bind_exactly(std::uint16_t port, bool shared);
   bool on_join(ControlLink& link, const wire::Frame& frame);
   void answer_former_member(ControlLink& link, const wire::Join& join);
+  bool is_own_run(const wire::RunAnnouncement& announcement) const;
+  void on_call(ControlLink& link, const wire::RunAnnouncement& announcement);
   void on_announcement(const wire::RunAnnouncement& announcement);
   wire::Frame make_redirect(const std::string& address) const;
   void set_timeout(Duration timeout, bool extendable);
@@ -85,7 +87,6 @@ class Rendezvous {
   std::optional<Tcp::endpoint> configured_endpoint_;
   std::vector<IpAddress> target_addresses_;  // of ControlOptions::rendezvous
   bool may_be_mapped_ = false;               // a gateway may map them to this peer
-  bool knows_closed_run_ = false;            // an announcement without an address has arrived
   RendezvousClient::Target target_;
   bool start_as_coordinator_ = false;
   wire::Join request_;

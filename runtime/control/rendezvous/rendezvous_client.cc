@@ -156,6 +156,21 @@ void RendezvousClient::contact(HostPort address, bool last_resort) {
       Connector::start(io_, request, std::bind_front(&RendezvousClient::on_connected, this, address));
 }
 
+void RendezvousClient::join_over(ControlLink& link) {
+  stop();
+  redirected_by_.clear();
+  accepted_ = false;
+  contacted_ = link.remote_name();
+  link_ = link.shared_from_this();
+  links_.set_handler(link_, this);
+  link.set_body_limit(kRosterBodyLimit);
+  request_.set_source(unmap_v4(link.local().address()).to_string());
+  request_.clear_contacted();
+  request_sent_ = false;
+  expect_reply(reply_timeout(abandoned_));
+  on_idle(link);
+}
+
 // A gateway may not lead back to the port that this peer shares.
 Tcp::endpoint RendezvousClient::avoid_gateway(const Tcp::endpoint& endpoint) const {
   if (endpoint.address().to_string() != request_.address() || endpoint.port() != request_.control_port())

@@ -43,6 +43,10 @@ class RendezvousClient final : private ControlLink::Handler {
   };
   void start(wire::Join request, Target target);
   void stop();
+  // Whether the addresses have failed so far, and no connection is established that might still work.
+  bool is_stuck() const { return !link_ && !coordinator_link_ && consecutive_failures_ > 0; }
+  // Makes the next attempt on a connection that a member has opened to this peer. Call after start().
+  void join_over(ControlLink& link);
 
   // Replaces the fallback addresses, unless `addresses` is empty.
   void set_fallbacks(const google::protobuf::RepeatedPtrField<std::string>& addresses);

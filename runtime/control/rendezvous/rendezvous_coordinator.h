@@ -41,7 +41,7 @@ class RendezvousCoordinator final : private ControlLink::Handler {
   void postpone_start() { min_peers_since_.reset(); }
   // Starts an elastic run without the missing peers if it is due, and otherwise updates the status.
   void tick();
-  // Sends a Redirect frame to all waiting peers and disconnects them.
+  // Sends all waiting peers a frame that makes them try again, and disconnects them.
   void redirect_all(const wire::Frame& redirect);
 
  private:

@@ -7,32 +7,69 @@ namespace gossamer::control {
 
 using boost::system::error_code;
 
-void RunAnnouncer::tick(const Tcp::endpoint& rendezvous) {
-  if (!members_.active() || members_.leader() != members_.self()) return;
+RunAnnouncer::RunAnnouncer(boost::asio::io_context& io, const ControlOptions& options,
+                           const MemberTable& members, LinkPool& links, OnJoin on_join)
+    : io_(io), options_(options), members_(members), links_(links), on_join_(std::move(on_join)) {
+  if (auto address = parse_host_port(options.rendezvous)) targets_.push_back({std::move(*address)});
+  for (const std::string& text : options.fallback_addresses)
+    if (auto address = parse_host_port(text)) targets_.push_back({std::move(*address)});
+}
+
+// Whether the rendezvous address, which has this port, is known to be in other hands.
+bool RunAnnouncer::has_owner(std::uint16_t port) const {
   // A host can have many addresses, so the port identifies rank 0 as the owner. Any other rank with this port
   // may be on another host. If it does own the address, it ignores the announcement.
-  if (members_.alive(0) && members_[0].control_port() == rendezvous.port()) return;
+  if (members_.alive(0) && !members_[0].outbound_only() && members_[0].control_port() == port) return true;
   // If the owner has left at the end of the run, the address belongs to its script's next run.
   for (PeerId rank = 0; rank < members_.size(); ++rank)
-    if (members_.ends_run(rank) && members_[rank].control_port() == rendezvous.port()) return;
-  if (std::exchange(is_connecting_, true)) return;
-  Connector::start(io_, {.address = rendezvous.address().to_string(), .port = rendezvous.port()},
-                   [this](error_code error, const SocketPtr& socket) {
-                     is_connecting_ = false;
-                     if (!error && members_.active())  // expects no reply
-                       announce(*links_.add(std::move(*socket), ControlLink::Direction::outbound, nullptr));
+    if (members_.ends_run(rank) && members_[rank].control_port() == port) return true;
+  return false;
+}
+
+void RunAnnouncer::tick(const std::optional<Tcp::endpoint>& rendezvous) {
+  if (!members_.active() || members_.leader() != members_.self()) return;
+  if (members_.local().outbound_only() && !members_.run_is_ending()) {
+    // Then no member accepts connections, so a process at any address depends on being called.
+    for (Target& target : targets_) call(target, target.address);
+  } else if (rendezvous && !has_owner(rendezvous->port())) {
+    call(targets_.front(), {rendezvous->address().to_string(), rendezvous->port()});
+  }
+}
+
+void RunAnnouncer::call(Target& target, const HostPort& address) {
+  if (target.link && steady_now() - target.connected_at > options_.heartbeat_timeout)
+    links_.abort(std::exchange(target.link, nullptr));
+  if (target.link || std::exchange(target.is_connecting, true)) return;
+  Connector::start(io_, {.address = address.host, .port = address.port, .slot = address.slot},
+                   [this, &target](error_code error, const SocketPtr& socket) {
+                     target.is_connecting = false;
+                     if (error || !members_.active()) return;
+                     target.link = links_.add(std::move(*socket), ControlLink::Direction::outbound, this);
+                     target.connected_at = steady_now();
+                     announce(*target.link);
                    });
+}
+
+void RunAnnouncer::release(const ControlLink& link) {
+  for (Target& target : targets_)
+    if (target.link.get() == &link) target.link.reset();
+}
+
+void RunAnnouncer::on_frame(ControlLink& link, wire::Frame& frame, std::string&) {
+  if (!frame.has_join()) return link.finish(kCloseTimeout);
+  release(link);
+  frame.mutable_join()->set_port_state(wire::Join::OPEN);  // this connection proves it
+  on_join_(link, frame);
 }
 
 void RunAnnouncer::announce(ControlLink& link) const {
   wire::Frame frame;
   wire::RunAnnouncement& announcement = *frame.mutable_run_announcement();
   announcement.set_protocol(kProtocolVersion);
-  announcement.set_run_hash(run_hash_);
+  announcement.set_run_hash(options_.run_hash);
   if (!members_.local().outbound_only()) announcement.set_address(endpoint_for(link, members_.local()));
   *announcement.mutable_fallback_addresses() = fallbacks_for(link, members_, members_.self());
   link.send(frame);
-  link.finish(kCloseTimeout);
 }
 
 }  // namespace gossamer::control

@@ -361,6 +361,17 @@ void Elastic::enter(const View& view) {
   state_.set_step(std::max(view.first_step, synchronization_.step_of(skipped + view.first_round)));
 }
 
+// Members that accept no connections can train on and call the others back (run_announcer.h), unless they
+// need the lost member to reach each other, or are nodes, which could not send their state. They then save
+// and wait, as they do without a quorum.
+void Elastic::leave_if_unreachable() {
+  if (!member_ || error_ || position_.stage > SessionStage::training) return;
+  if (engine_.routable() && !(slice_ && slice_->leads)) return;
+  for (PeerId peer = 0; peer < peers_; ++peer)
+    if (view().has(peer) && !roster_.peers[peer].outbound_only) return;
+  error_ = Error{Errc::evicted, "no member that accepts connections is left"};
+}
+
 // All members choose the same peer: the one with the most broken links, and then the highest rank.
 void Elastic::leave_if_unroutable() {
   if (engine_.routable() || error_) return;
@@ -398,6 +409,7 @@ void Elastic::advance() {
     for (const PeerId peer : changed(engine_.view(), view)) admitted_at_[peer] = view.first_step;
     engine_.install(view);
   }
+  leave_if_unreachable();
   leave_if_unroutable();
   engine_.hold(membership_.frozen());
   for (auto& message : membership_.take_messages())

@@ -157,6 +157,7 @@ class Elastic {
   Round first_round_after(std::uint64_t steps) const;
   Round prepare_promise();
   void enter(const View& view);
+  void leave_if_unreachable();
   void leave_if_unroutable();
   void advance();
 

@@ -92,16 +92,22 @@ TEST(ControlNetwork, PeerWithOpenPortAdmitsReplacements) {
   expect_all_connected(run);
 }
 
-TEST(ControlNetwork, PeerWithClosedPortDoesNotOfferItsAddress) {
+TEST(ControlNetwork, PeerWithClosedPortCallsTheFirstOneBack) {
   Peers run(2, close_ports(0b10, true));
   ControlOptions options = test_options(2, 0, run[0].address());
   options.elastic = true;
   options.key.secret = std::string(32, 'k');
-  options.join_timeout = 1s;
-  run.kill(0);
-  const auto roster = Control::start(options, run.log).value()->join("");
-  ASSERT_FALSE(roster);
-  EXPECT_TRUE(roster.error().message.starts_with("rendezvous timed out")) << roster.error().message;
+  for (const bool crashes : {false, true}) {
+    ASSERT_TRUE(crashes || run[0].abort(kTestTimeout));
+    run.kill(0);
+    run.controls[0] = Control::start(options, run.log).value();
+    const auto roster = run[0].join("");
+    ASSERT_TRUE(roster) << roster.error().message;
+    EXPECT_EQ(roster->id, run.rosters[1].id);
+    EXPECT_FALSE(roster->peers[0].outbound_only);
+    EXPECT_TRUE(roster->peers[1].outbound_only);
+    expect_all_connected(run);
+  }
 }
 
 TEST(ControlNetwork, NewRankZeroFindsLivePeers) {

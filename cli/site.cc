@@ -150,12 +150,29 @@ Result<OfferedRank> request_rank_at(const std::string& address, const Invitation
   return offer;
 }
 
+// The place that this machine takes if the first one is gone, and how long it waits for that one.
+struct FormerPlace {
+  OfferedRank place;
+  Duration wait{};
+};
+
+std::optional<FormerPlace> former_place(const Invitation& invitation, std::optional<PeerId> rank,
+                                        const RunConfig& run, std::optional<std::size_t> peers) {
+  const MembershipOptions& membership = run.membership;
+  const bool needs_first =
+      membership.mode != MembershipMode::elastic || (!membership.force_restart && membership.min_peers == 0);
+  if (needs_first || !peers || !rank || *rank == 0 || *rank >= run.topology.peers) return std::nullopt;
+  const OfferedRank place{.rank = *rank, .peers = run.topology.peers, .addresses = invitation.addresses};
+  if (membership.force_restart) return FormerPlace{place};
+  return FormerPlace{place, std::min(membership.last_call, run.timeouts.rendezvous() / 2)};
+}
+
 // The first machine listens only once its script has reached join(). The address of a lost machine may
 // belong to a stranger by now, so an error is final only if no address may still work.
 Result<OfferedRank> wait_for_rank(const Invitation& invitation, std::optional<PeerId> preferred,
-                                  Duration timeout) {
+                                  Duration timeout, const std::optional<FormerPlace>& former) {
   const SteadyClock clock;
-  const Time deadline = clock.now() + timeout;
+  const Time began = clock.now();
   constexpr Duration kReminderInterval = std::chrono::seconds(40);  // an attempt can add several seconds
   Time next_reminder = clock.now() + kReminderInterval;
   std::set<std::string> shown;
@@ -166,16 +183,19 @@ Result<OfferedRank> wait_for_rank(const Invitation& invitation, std::optional<Pe
     }
     Error last;
     bool may_work = false;
+    bool has_answer = false;
     for (const std::string& address : invitation.addresses) {
       auto offer = request_rank_at(address, invitation, preferred);
       if (offer || offer.error().code == Errc::unsupported) return offer;
       last = offer.error();
       may_work |= last.code == Errc::not_found || last.code == Errc::would_block;
+      has_answer |= last.code == Errc::would_block;
       if (may_work && shown.insert(last.message).second)
         fmt::print(stderr, "gossamer: waiting for the run: {}\n", last.message);
     }
     if (!may_work) return Failure(last);
-    if (clock.now() >= deadline)
+    if (former && !has_answer && clock.now() - began >= former->wait) return former->place;
+    if (clock.now() - began >= timeout)
       return fail(Errc::timed_out, fmt::format("got no rank within {:g} s (timeouts.join): {}",
                                                seconds(timeout), last.message));
     std::this_thread::sleep_for(std::chrono::seconds(1));
@@ -193,8 +213,9 @@ Result<OfferedRank> choose_rank(const Invitation& invitation, const RunArguments
                 fmt::format("the topology places its peers, so name this one, as in GOSSAMER_RANK={}",
                             run.topology.members.back().name));
   if (name.empty()) {
-    GOSSAMER_TRY_ASSIGN(OfferedRank offer,
-                        wait_for_rank(invitation, former_rank(arguments), run.timeouts.rendezvous()));
+    const std::optional<PeerId> rank = former_rank(arguments);
+    GOSSAMER_TRY_ASSIGN(OfferedRank offer, wait_for_rank(invitation, rank, run.timeouts.rendezvous(),
+                                                         former_place(invitation, rank, run, peers)));
     // The run has more ranks if its script sets membership.max_peers.
     if (peers && *peers > offer.peers)
       return fail(Errc::invalid_argument,

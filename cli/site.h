@@ -26,7 +26,8 @@ struct Site {
 bool uses_invitation(const RunArguments& arguments, const Environment& environment);
 
 // With --invite, tells the user how the other machines join. Otherwise waits until the run offers a rank,
-// if possible the one that this machine had before, unless GOSSAMER_RANK names one. `peers` is the number of
+// if possible the one that this machine had before, unless GOSSAMER_RANK names one. If the job may start
+// without its first machine, and nobody answers, it takes its former rank by itself. `peers` is the number of
 // machines, if the flags or the config give it.
 // Errors: invalid_argument, timed_out, and those of request_rank() and check_path().
 Result<Site> find_site(const RunArguments& arguments, const RunConfig& run, std::optional<std::size_t> peers,

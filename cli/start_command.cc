@@ -204,7 +204,7 @@ Result<int> launch_named_node(const RunArguments& arguments, const RunConfig& ru
 }
 
 // torch.distributed cannot span sites, so only a node's agent sets torchrun's variables.
-Result<int> launch_site(const RunArguments& arguments, const RunConfig& run, const Environment& environment) {
+Result<int> launch_site(const RunArguments& arguments, RunConfig run, const Environment& environment) {
   GOSSAMER_TRY_ASSIGN(LaunchOptions options, command_options(arguments, environment, 1));
   set_restart_policy(run, options);
   const std::optional<std::size_t> peers = peer_count(arguments, run, environment);
@@ -221,6 +221,9 @@ Result<int> launch_site(const RunArguments& arguments, const RunConfig& run, con
     const char* const next =
         is_first ? "restarts the job" : "joins again when the first one restarts the job";
     fmt::print(stderr, "gossamer: the run has no members left; this machine {}\n", next);
+    // The user has forced one start. A later one might train next to members that are merely unreachable.
+    run.membership.force_restart = false;
+    options.environment.push_back(env_var_name("membership.force_restart") + "=false");
   }
 }
 

@@ -80,6 +80,7 @@ Inventory read_inventory(const CheckpointSource& source, Log& log) {
 std::string pack_inventory(const Inventory& inventory) {
   WireInventory message;
   message.set_time_ms(inventory.time);
+  message.set_force_restart(inventory.force_restart);
   message.set_unfinished_run(inventory.unfinished_run);
   for (const auto& [run, step] : inventory.saved_steps) encode_run_step(run, step, message.add_saved_steps());
   for (const auto& [run, step] : inventory.partial_steps)
@@ -107,6 +108,7 @@ Result<Inventory> unpack_inventory(std::string_view bytes) {
   if (!message || !message->has_members()) return malformed_inventory();
   Inventory inventory;
   inventory.time = message->time_ms();
+  inventory.force_restart = message->force_restart();
   inventory.unfinished_run = message->unfinished_run();
   for (const auto& entry : message->saved_steps()) inventory.saved_steps[entry.run()] = entry.step();
   for (const auto& entry : message->partial_steps()) inventory.partial_steps[entry.run()] = entry.step();

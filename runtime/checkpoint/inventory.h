@@ -37,6 +37,7 @@ struct Inventory {
   std::uint64_t error_step = 0;                        // the step of that checkpoint
   MemberRecord members;                                // the last members of an elastic run
   std::vector<std::string> processes;                  // the sorted names of the processes that saved here
+  bool force_restart = false;                          // the peer's membership.force_restart
 
   // The saved states whose checksums the peer has tried to verify, by SavedReplica::id.
   std::map<std::uint64_t, SavedPosition> intact;

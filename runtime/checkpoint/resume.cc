@@ -311,17 +311,19 @@ class StartReader {
   }
 
  private:
-  // Rank 0 sends its inventory first. The others then omit its manifests, which on a shared disk are all.
+  // The root sends its inventory first. The others then omit its manifests, which on a shared disk are all.
   Result<> take_inventory(const Clock& clock) {
     if (node_.is_leader()) own_ = read_inventory(request_.source, log_);
+    own_.force_restart = request_.force_restart;
     own_.time = Duration(clock.calendar().ns) / std::chrono::milliseconds(1);
     GOSSAMER_TRY_ASSIGN(const std::string packed, node_.from_leader(pack_inventory(own_)));
     if (!node_.is_leader()) {
       GOSSAMER_TRY_ASSIGN(own_, unpack_inventory(packed));
     }
-    GOSSAMER_TRY(gather(peers_.rank() == 0 ? packed : ""));
-    if (peers_.rank() != 0 && answers_.contains(0) && answers_[0].inventory)
-      for (const Manifest& known : answers_[0].inventory->manifests) std::erase(own_.manifests, known);
+    const auto& [root, answer] = *answers_.begin();
+    GOSSAMER_TRY(gather(peers_.rank() == root ? packed : ""));
+    if (peers_.rank() != root && answer.inventory)
+      for (const Manifest& known : answer.inventory->manifests) std::erase(own_.manifests, known);
     return {};
   }
 

@@ -106,6 +106,9 @@ class StartPlanner {
   bool any_disk(bool (*test)(const Inventory&)) const {
     return std::ranges::any_of(disks_, [&](const auto& entry) { return test(entry.second); });
   }
+  bool is_forced() const {
+    return request_.force_restart || any_disk([](const Inventory& disk) { return disk.force_restart; });
+  }
   bool run_has_finished() const { return !any_disk(is_unfinished) && lost_disks(false).empty(); }
 
   Result<> identify_run() {
@@ -171,7 +174,7 @@ class StartPlanner {
     const bool has_vacancy = answers_.size() < job_.peers;
     const std::string problem =
         fmt::format("the job is restarting without its {}", name_ranks("former member", missing));
-    if (may_train && has_vacancy && !request_.force_restart)
+    if (may_train && has_vacancy && !is_forced())
       return fail(Errc::peer_gone,
                   problem +
                       ", which may still be training behind a network partition; restore the network or "
@@ -203,7 +206,7 @@ class StartPlanner {
   }
 
   Result<> refuse_unless_forced(Errc code, const std::string& problem, std::string_view remedy) {
-    if (!request_.force_restart)
+    if (!is_forced())
       return fail(code,
                   fmt::format("{}; {}, or set membership.force_restart to do without them", problem, remedy));
     warn("{}", problem);
@@ -257,7 +260,7 @@ class StartPlanner {
     const bool has_history = any_disk(is_unfinished) || (request_.continues() && any_disk(has_files));
     const bool has_answered =
         std::ranges::any_of(lost, [this](PeerId rank) { return disks_.contains(rank); });
-    if ((has_history || has_answered) && !request_.force_restart)
+    if ((has_history || has_answered) && !is_forced())
       return fail(Errc::peer_gone, problem + ", or set membership.force_restart to do without it");
     warn("{}", problem);
     return {};

@@ -36,7 +36,7 @@ struct StartRequest {
   bool exchanges_gradients = false;  // the algorithm averages gradients, so all replicas must be identical
   std::uint64_t exact_steps = 0;     // the number of initial steps that use all-reduce
   std::size_t min_peers = 0;         // membership.min_peers
-  bool force_restart = false;        // membership.force_restart
+  bool force_restart = false;        // membership.force_restart; that of any inventory counts too
 
   bool continues() const { return mode == StartMode::continues || mode == StartMode::overwrites; }
 };

@@ -592,7 +592,7 @@ void add_process(RunConfig& run, Options& options) {
                          }}});
   options.add(
       "membership.force_restart", flag(membership.force_restart),
-      "resume even if the newest checkpoint is damaged, or if missing former members could still "
+      "start even if the newest checkpoint is damaged, or if missing former members could still "
       "be training or have newer state ([details](fault-tolerance.md#restarts-with-missing-members))");
   options.add("membership.restarts", count(membership.restarts, {.min = 0, .max = 1'000'000}),
               "maximum number of times that `gossamer run` restarts each peer", {real, elastic});

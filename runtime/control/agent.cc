@@ -151,6 +151,7 @@ void ControlAgent::answer_join_query(ControlLink& link, const wire::JoinQuery& j
     announcer_.announce(link);
     return link.finish(kCloseTimeout);
   }
+  if (rendezvous_.invite(link, join_query)) return;
   send_rejection(link, wire::Rejection::NOT_IN_RUN, "not a member of a run in progress");
 }
 

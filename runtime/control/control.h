@@ -149,14 +149,20 @@ struct ControlOptions {
   // a roster in which only it is alive, and the others then join it. If none is eligible, join() fails with
   // peer_gone.
   std::optional<FormerRun> former_run;
-  // Any run starts as soon as all ranks have joined. An elastic run also starts with fewer, provided that
-  // rank 0 is among them. Once `min_peers` have joined, the coordinator waits for up to `last_call` for the
-  // number to reach `initial_peers`. It waits at least three heartbeat intervals, in case the missing ranks
-  // are already running. If `join_timeout` expires during this wait, the run starts then. The roster lists
-  // the missing ranks as not alive, and they can join later.
+  // Any run starts as soon as all ranks have joined. An elastic run also starts with fewer. Once `min_peers`
+  // have joined, the coordinator waits for up to `last_call` for the number to reach `initial_peers`. It
+  // waits at least three heartbeat intervals, in case the missing ranks are already running. If
+  // `join_timeout` expires during this wait, the run starts then. The roster lists the missing ranks as not
+  // alive, and they can join later.
   std::size_t initial_peers = 0;  // 0 means `peers`
   std::size_t min_peers = 0;      // 0 means `initial_peers`
   Duration last_call = std::chrono::seconds(30);
+  // Replaces `min_peers` while rank 0 is missing, so that only one side of a network partition can start. If
+  // it is 0, the run needs rank 0.
+  std::size_t min_peers_without_rank_0 = 0;
+  // If set, and no coordinator or member has answered for this long, this peer "stands in" as the
+  // coordinator. It yields to any other that it finds at `rendezvous` or the fallback addresses.
+  std::optional<Duration> stand_in_after = {};
 
   // How long join() waits without progress. The timeout restarts whenever the number of joined peers reaches
   // a new maximum, so join() can take longer in total.

@@ -30,6 +30,8 @@ Environment peer_environment(const LaunchOptions& options, std::size_t local_ran
   const std::size_t rank = options.rank_of(local_rank);
   const std::size_t local_world_size = options.arguments.size();
   set("GOSSAMER_RANK", rank);
+  // The user has forced one start. A later one might train next to members that are merely unreachable.
+  if (restarts > 0) set("GOSSAMER_MEMBERSHIP_FORCE_RESTART", "false");
   const bool has_own_world = options.whole_machine || environment.contains(kNodeSizeVariable);
   if (has_own_world) {
     keep_process_groups_on_loopback(environment);

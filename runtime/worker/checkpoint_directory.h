@@ -1,7 +1,7 @@
 // Knows where this process saves its checkpoints, and locks those places against other runs.
 //
 // The "claimed" directory receives the automatic and emergency checkpoints. The program may also save by
-// hand, there or anywhere else. Only the first process of rank 0 takes locks, on behalf of the whole run.
+// hand, there or anywhere else. Only the first process of the root takes locks, on behalf of the whole run.
 //
 // Not thread-safe.
 #pragma once

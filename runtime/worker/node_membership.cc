@@ -61,13 +61,14 @@ Result<worker_messages::Received> choose_fastest_offer(Group& group,
   }
 }
 
-// Runs on the leaders when a run starts. Each process of node 0 hosts the rendezvous of its local rank, so
+// Runs on the leaders when a run starts. Each process of the root hosts the rendezvous of its local rank, so
 // that node sends its `listeners` to the others.
 Result<wire::NodeRoute> share_rendezvous(Group& group, const std::vector<std::string>& listeners) {
   wire::NodeRoute route;
   route.set_kind(wire::NodeRoute::STARTS);
   route.set_members(group.member_count());
-  if (group.rank() != 0) {
+  route.set_root(group.root());
+  if (group.rank() != group.root()) {
     GOSSAMER_TRY_ASSIGN(const auto received, wait_for_addresses(group, kNodeRendezvousTopic, listeners.size(),
                                                                 [] { return false; }));
     *route.mutable_addresses() = received.back().message.node_addresses().addresses();
@@ -78,12 +79,12 @@ Result<wire::NodeRoute> share_rendezvous(Group& group, const std::vector<std::st
   const std::string leader_host = host_part(listeners.front());
   for (std::string address : listeners) {
     if (host_part(address) == leader_host)
-      address = sibling_address(group.address(0), address.substr(leader_host.size() + 1));
+      address = sibling_address(group.address(group.rank()), address.substr(leader_host.size() + 1));
     route.add_addresses(std::move(address));
   }
   wire::WorkerMessage message;
   *message.mutable_node_addresses()->mutable_addresses() = route.addresses();
-  for (PeerId peer = 1; peer < group.size(); ++peer)
+  for (PeerId peer = group.rank() + 1; peer < group.size(); ++peer)
     if (group.member(peer)) GOSSAMER_TRY(group.send(peer, kNodeRendezvousTopic, message.SerializeAsString()));
   return route;
 }
@@ -258,6 +259,7 @@ Result<> NodeMembership::follow_route(const wire::NodeRoute& route, SessionOptio
     options.slice->contacts = FormerRun{.addresses = {options.rendezvous}, .progress = 0};
   } else {
     options.rendezvous = route.addresses(local_rank);
+    options.first_on_host = options.rank == route.root();  // it binds that address
     options.slice->initial_peers = route.members();
   }
 

@@ -67,8 +67,8 @@ class RunConnection {
   Group& group() const { return session_->group(); }
   SampleExchange& samples() const { return *samples_; }
 
-  // Whether this is the first process of rank 0, which logs on behalf of the whole run.
-  bool is_root() const { return group().rank() == 0 && env_.node.is_leader(); }
+  // Whether this is the first process of Group::root(), which logs on behalf of the whole run.
+  bool is_root() const { return group().rank() == group().root() && env_.node.is_leader(); }
   // Whether this peer is the one that aggregates the metrics.
   bool is_aggregator() const { return group().aggregator() == group().rank(); }
   // The number of members, which is equal in all processes of a node. A peer in its dry run counts itself.

@@ -93,7 +93,8 @@ Result<> archive_attempt(const fs::path& directory, Log& log) {
   while (fs::exists(attempt_directory(directory, number), error)) ++number;
   const fs::path archive = attempt_directory(directory, number);
   GOSSAMER_TRY(make_output_directory(archive.string()));
-  fs::copy_file(directory / kRunConfig, archive / kRunConfig, error);
+  if (fs::exists(directory / kRunConfig, error))  // a host that took over the metrics has none
+    fs::copy_file(directory / kRunConfig, archive / kRunConfig, error);
   for (const std::string& name : names)
     if (!error) fs::rename(directory / name, archive / name, error);
   if (error) return system_failure("cannot move the previous metrics to", archive.string(), error.value());

@@ -43,6 +43,19 @@ bool averages_optimizer_after(const ExchangeOptions& options, std::uint64_t step
   return options.mixing.optimizer_state_every > 0 && step % options.mixing.optimizer_state_every == 0;
 }
 
+// Says at the start of an elastic job what the user would otherwise learn only after a fault.
+void log_limits_of_membership(const WorkerEnv& env, const RunConnection& connection) {
+  const Group& group = connection.group();
+  if (!env.elastic() || group.joining() || !env.node.is_leader()) return;
+  const std::vector<PeerId> members = group.members();
+  if (members.size() == 2 && env.config.membership.min_peers < 2)
+    env.log.info(
+        "this job has two members, and only peer {0} can continue alone if the other fails; without peer "
+        "{0}, "
+        "peer {1} saves and waits, unless you restart it with membership.force_restart",
+        members[0], members[1]);
+}
+
 }  // namespace
 
 Result<> use_node(Node& node, WorkerOptions& options) {
@@ -169,6 +182,7 @@ Result<> Worker::join() {
   if (connection_->is_root()) {
     if (const auto choice = describe_default(env_.config)) env_.log.info("{}", *choice);
   }
+  log_limits_of_membership(env_, *connection_);
   if (options_.session.device) {
     GOSSAMER_TRY_ASSIGN(auto stream,
                         make_cuda_stream(*options_.session.device, {options_.session.allocator}));

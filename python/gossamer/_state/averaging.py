@@ -82,15 +82,15 @@ class TensorCombiner:
         self._comm = comm
         self._warned_about_masks = False
 
-    def copy_from_rank_0(self, tensors: dict[str, Tensor]) -> Iterator[tuple[str, Tensor]]:
-        """Yields the name and rank 0's value of each tensor that differs between processes.
+    def copy_from_lowest_rank(self, tensors: dict[str, Tensor]) -> Iterator[tuple[str, Tensor]]:
+        """Yields the name and the lowest rank's value of each tensor that differs between processes.
 
         Raises:
             ConfigError: A tensor is missing on some processes, or has another shape or type there.
         """
-        names, _ = self._find_differences(tensors, strict=True)
+        names, root = self._find_differences(tensors, strict=True)
         for batch in _batches(tensors, names):
-            yield from self._fetch(batch, 0).items()
+            yield from self._fetch(batch, root).items()
 
     def combine(
         self,

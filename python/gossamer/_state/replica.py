@@ -66,7 +66,7 @@ class ModelReplica:
             tensors: dict[str, Tensor] = dict(self._flat.frozen)
             if with_buffers:
                 tensors.update(self.buffers())
-            for name, value in self._combiner.copy_from_rank_0(tensors):
+            for name, value in self._combiner.copy_from_lowest_rank(tensors):
                 assign(tensors[name], value)
                 if name in self._flat.frozen:  # it differed, so the script initializes it at random
                     self.unique_frozen.add(name)

@@ -57,11 +57,12 @@ Rendezvous::Rendezvous(boost::asio::io_context& io, const ControlOptions& option
     : options_(options),
       listener_(listener),
       log_(log),
+      request_(make_request(options)),
       coordinator_(options, links, warnings, log, std::bind_front(&Rendezvous::finish, this)),
       client_(io, options, links, log, std::bind_front(&Rendezvous::finish, this),
               [this] { become_coordinator(); }),
-      discovery_(io, options, links, std::bind_front(&Rendezvous::on_announcement, this)),
-      request_(make_request(options)),
+      discovery_(io, options, request_.instance(), links, std::bind_front(&Rendezvous::on_announcement, this),
+                 std::bind_front(&Rendezvous::on_other_coordinator, this)),
       timer_(io) {}
 
 std::uint16_t Rendezvous::wanted_slot() const {
@@ -228,6 +229,7 @@ void Rendezvous::start(std::string transport_address, const std::string& failure
 void Rendezvous::become_client() {
   coordinator_.stop();
   state_ = State::client;
+  answered_at_ = steady_now();
   client_.start(request_, target_);
 }
 
@@ -244,6 +246,7 @@ void Rendezvous::become_coordinator() {
   if (request_.rejoin()) return form_run_alone();
   client_.stop();
   state_ = State::coordinator;
+  invited_.clear();
   coordinator_.start(request_);
   // Across hosts, a wrong address is the most common cause of missing peers, so make it visible.
   if (coordinator_.failed() || target_.loopback || listen_address_.loopback_only)
@@ -316,6 +319,31 @@ void Rendezvous::answer_former_member(ControlLink& link, const wire::Join& join)
   }
   link.send(frame);
   link.finish(kRejectionTimeout);
+}
+
+bool Rendezvous::should_stand_in() const {
+  return options_.stand_in_after && state_ == State::client && !request_.rejoin() &&
+         request_.failure().empty() && steady_now() - answered_at_ >= *options_.stand_in_after;
+}
+
+bool Rendezvous::invite(ControlLink& link, const wire::JoinQuery& query) {
+  if (state_ != State::coordinator || coordinator_.failed() || query.run_hash() != options_.run_hash ||
+      query.instance() == 0 || query.instance() == request_.instance())
+    return false;
+  if (invited_.size() < options_.peers) invited_.insert(query.instance());
+  link.send(make_redirect(""));
+  link.finish(kCloseTimeout);
+  return true;
+}
+
+void Rendezvous::on_other_coordinator(const HostPort& address, std::uint64_t instance) {
+  if (state_ != State::coordinator || coordinator_.failed()) return;
+  // Of two that have found each other, only one may yield.
+  if (invited_.contains(instance) && request_.instance() < instance) return coordinator_.postpone_start();
+  log_.info("control: joining the rendezvous at {}", address.text());
+  target_ = {.address = address, .loopback = is_loopback_literal(address.host)};
+  coordinator_.redirect_all(make_redirect(address.text()));
+  become_client();
 }
 
 bool Rendezvous::is_own_run(const wire::RunAnnouncement& announcement) const {
@@ -397,6 +425,11 @@ void Rendezvous::tick() {
   if (done_ && steady_now() > next_log_) {
     log_.info("control: waiting for {}", waiting_for());
     next_log_ = steady_now() + std::chrono::seconds(55);
+  }
+  if (state_ == State::client && client_.is_accepted()) answered_at_ = steady_now();
+  if (should_stand_in()) {
+    log_.info("control: no coordinator has answered at {}; this peer stands in for it", options_.rendezvous);
+    become_coordinator();
   }
   if (state_ != State::coordinator) return;
   discovery_.tick();

@@ -3,13 +3,15 @@
 // One peer is the coordinator. All others are clients, which send it a join request (wire::Join) and wait for
 // the roster. This class binds the peer's port, chooses its role from the configured addresses, and enforces
 // the join timeout. The role can change: a client may learn that the rendezvous address is its own, and a
-// restarted coordinator that its run is still in progress elsewhere.
+// restarted coordinator that its run is still in progress elsewhere. If the coordinator of an elastic run is
+// gone, the clients stand in for it, and those that find each other's rendezvous merge them.
 //
 // Call listen() and start(). Then pass the first frame of every accepted connection to handle(), and call
 // tick() periodically. After listen(), use it only on the control thread.
 #pragma once
 
 #include <optional>
+#include <set>
 #include <string>
 
 #include "runtime/control/net/listener.h"
@@ -48,6 +50,8 @@ class Rendezvous {
   void recognize_own_address(const wire::Join& join);
   // Handles the first frame of a connection. Returns false if it does not concern the rendezvous.
   bool handle(ControlLink& link, const wire::Frame& frame);
+  // Invites the sender if it would yield to this peer as the coordinator. Returns false if it does not reply.
+  bool invite(ControlLink& link, const wire::JoinQuery& query);
   void on_key_mismatch(const ControlLink& link);
 
  private:
@@ -67,6 +71,8 @@ class Rendezvous {
   Result<> bind_exactly(std::uint16_t port, bool shared);
   bool on_join(ControlLink& link, const wire::Frame& frame);
   void answer_former_member(ControlLink& link, const wire::Join& join);
+  bool should_stand_in() const;
+  void on_other_coordinator(const HostPort& address, std::uint64_t instance);
   bool is_own_run(const wire::RunAnnouncement& announcement) const;
   void on_call(ControlLink& link, const wire::RunAnnouncement& announcement);
   void on_announcement(const wire::RunAnnouncement& announcement);
@@ -78,6 +84,7 @@ class Rendezvous {
   const ControlOptions& options_;
   Listener& listener_;
   Log& log_;
+  wire::Join request_;
   RendezvousCoordinator coordinator_;
   RendezvousClient client_;
   RunDiscovery discovery_;
@@ -89,12 +96,13 @@ class Rendezvous {
   bool may_be_mapped_ = false;               // a gateway may map them to this peer
   RendezvousClient::Target target_;
   bool start_as_coordinator_ = false;
-  wire::Join request_;
 
   State state_ = State::idle;
   RendezvousCallback done_;  // set while the rendezvous is in progress
   Timer timer_;
   Instant next_log_;
+  Instant answered_at_;              // when this client was last accepted, or else when it began
+  std::set<std::uint64_t> invited_;  // the instance IDs of stand-ins that know of this coordinator
   std::size_t most_joined_ = 1;
   std::uint64_t run_ = 0;
   std::shared_ptr<const std::string> roster_;  // RendezvousResult::encoded

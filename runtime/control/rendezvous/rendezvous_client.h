@@ -52,6 +52,8 @@ class RendezvousClient final : private ControlLink::Handler {
   void set_fallbacks(const google::protobuf::RepeatedPtrField<std::string>& addresses);
   // Returns true if a coordinator has accepted this peer and is waiting for others.
   bool waiting_at_coordinator() const { return accepted_ && !rejoining_; }
+  // Whether a coordinator or a leader has accepted the current request.
+  bool is_accepted() const { return accepted_; }
   // Whether a coordinator or a run in progress has replied.
   bool has_found_run() const { return accepted_ || rejoining_ || !fallbacks_.empty(); }
   // The number of peers that the coordinator has last reported.

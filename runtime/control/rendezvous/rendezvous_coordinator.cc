@@ -11,6 +11,7 @@ namespace gossamer::control {
 
 void RendezvousCoordinator::start(const wire::Join& local) {
   state_.emplace(local);
+  postpone_start();
   checked_hosts_.insert(local.host());
   if (!local.failure().empty())
     failure_ = PendingFailure{wire::Rejection::FAILED, {Errc::aborted, describe_failure(local)}, {}};
@@ -95,8 +96,10 @@ void RendezvousCoordinator::check_clock(const wire::Join& join) {
 }
 
 bool RendezvousCoordinator::has_min_peers() const {
-  return options_.elastic && !failure_ &&
-         state_->can_start_with(options_.min_peers > 0 ? options_.min_peers : initial_peers());
+  if (!options_.elastic || failure_) return false;
+  std::size_t needed = options_.min_peers > 0 ? options_.min_peers : initial_peers();
+  if (!is_taken(0)) needed = options_.min_peers_without_rank_0;
+  return needed > 0 && joined() >= needed;
 }
 
 void RendezvousCoordinator::tick() {
@@ -107,7 +110,7 @@ void RendezvousCoordinator::tick() {
   if (!min_peers_since_) min_peers_since_ = steady_now();
   // The missing ranks may be running already. Their RunAnnouncer needs time to prevent a second run.
   Duration delay = 3 * options_.heartbeat_interval;
-  if (!state_->can_start_with(initial_peers())) delay = std::max(delay, options_.last_call);
+  if (joined() < initial_peers()) delay = std::max(delay, options_.last_call);
   if (steady_now() - *min_peers_since_ < delay) return broadcast_status();
   complete();
 }
@@ -133,7 +136,7 @@ void RendezvousCoordinator::redirect_all(const wire::Frame& redirect) {
 }
 
 void RendezvousCoordinator::complete() {
-  if (!state_->can_start_with(initial_peers()))
+  if (joined() < initial_peers())
     log_.warn("control: starting without some peers, which can join later; {}", status());
   const auto roster = state_->roster(random_id());
   if (!roster) return fail_all(wire::Rejection::UNREACHABLE, roster.error());

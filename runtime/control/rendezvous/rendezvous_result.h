@@ -21,6 +21,7 @@ using RendezvousCallback = std::function<void(Result<RendezvousResult>)>;
 
 // Appended to timeout errors in elastic runs.
 inline constexpr std::string_view kRejoinHint =
-    "; to rejoin a run in progress, use the address of a live peer";
+    "; to restart without peers that are gone for good, set membership.force_restart; to rejoin a run in "
+    "progress, use the address of a live peer";
 
 }  // namespace gossamer::control

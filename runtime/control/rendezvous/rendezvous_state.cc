@@ -168,10 +168,6 @@ void RendezvousState::remove(std::uint64_t instance) {
   entries_.erase(found);
 }
 
-bool RendezvousState::can_start_with(std::size_t count) const {
-  return entries_.size() >= count && is_taken(0);
-}
-
 bool RendezvousState::is_taken(PeerId rank) const {
   return std::ranges::any_of(entries_, [&](const Entry& entry) { return entry.join.rank() == rank; });
 }
@@ -235,7 +231,14 @@ Result<wire::Roster> RendezvousState::roster(std::uint64_t run) const {
   const Entry* remote = nullptr;
   for (const Entry& entry : entries_)
     if (!entry.endpoints.from.is_unspecified() && !is_local(entry.endpoints.from)) remote = &entry;
-  const std::string local = remote != nullptr ? unmap_v4(remote->endpoints.to).to_string() : std::string();
+  std::string local;
+  if (remote != nullptr) {
+    local = unmap_v4(remote->endpoints.to).to_string();
+    // Behind NAT, that is not the address that the peer has dialled.
+    const auto dialled = parse_host_port(remote->join.contacted());
+    if (dialled && dialled->port == own_.control_port() && !is_loopback_literal(dialled->host))
+      local = dialled->host;
+  }
 
   for (PeerId rank = 0; rank < own_.peers(); ++rank) {
     if (by_rank[rank] == nullptr) {

@@ -52,8 +52,6 @@ class RendezvousState {
   std::size_t joined() const { return entries_.size(); }
   bool complete() const { return entries_.size() == own_.peers(); }
   bool is_taken(PeerId rank) const;
-  // Whether at least `count` peers have joined, one of which can be rank 0.
-  bool can_start_with(std::size_t count) const;
   // Records a rejected process for status(), because it may explain why a rank is missing.
   void record_rejection(std::optional<PeerId> rank, const std::string& process, const std::string& reason);
 

@@ -101,10 +101,10 @@ Reporter::Reporter(const RunConfig& run, const Topology& topology, const Layout&
 Result<> Reporter::share_directory(ExchangeSession& session,
                                    const std::function<Result<std::string>()>& choose) {
   Group& group = session.group();
-  if (group.rank() == 0 && !session.group().joining()) {
+  if (group.rank() == group.root() && !group.joining()) {
     GOSSAMER_TRY_ASSIGN(const std::string directory, choose());
     setup_.out = std::filesystem::absolute(directory).string();
-    for (PeerId other = 1; other < group.size(); ++other)
+    for (PeerId other = group.rank() + 1; other < group.size(); ++other)
       GOSSAMER_TRY(group.send(other, messages::kDirectory, messages::pack_directory(setup_.out)));
     return {};
   }
@@ -157,10 +157,13 @@ Result<> Reporter::begin(ExchangeSession& session, std::optional<std::uint64_t> 
   if (session.group().joining()) {
     delivery_.set_aggregator(std::nullopt);
     if (!ends_dry_run) log_.info("the run is in progress; requesting the model from a neighbour");
-  } else if (rank_ == 0 && !counters_.detached_at()) {
-    // If rank 0 has lost a session and formed the run anew, it instead takes over its own files in waiting().
-    GOSSAMER_TRY(aggregator_.open(session.group(), resumed));
-    start_aggregator();
+  } else if (!counters_.detached_at()) {
+    // A peer that has lost a session and formed the run anew instead takes over the files in waiting().
+    delivery_.set_aggregator(session.group().root());
+    if (rank_ == session.group().root()) {
+      GOSSAMER_TRY(aggregator_.open(session.group(), resumed));
+      start_aggregator();
+    }
   }
   for (const Event& change : std::exchange(early_changes_, {})) membership_changed(change);
 

@@ -17,6 +17,9 @@ std::vector<ConfigField> settings_of(RunConfig run) {
   run.control_interface.clear();
   run.control_port = 0;
   run.control_advertise.clear();
+  // These concern one start, and must not keep out a peer that returns with its earlier command.
+  run.membership.force_restart = false;
+  run.membership.last_call = MembershipOptions{}.last_call;
   for (PeerSpec& peer : run.topology.members) peer = {peer.name};  // a replacement may run elsewhere
   run.trainer.device = TrainerOptions{}.device;
   DataOptions& data = run.trainer.data;

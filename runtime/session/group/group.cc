@@ -34,6 +34,8 @@ std::uint64_t Group::rendezvous_id() const { return peers_.roster().id; }
 
 std::optional<PeerId> Group::server() const { return data_.traits().server; }
 
+PeerId Group::root() const { return peers_.root(); }
+
 bool Group::joining() const { return peers_.roster().started; }
 
 bool Group::member(PeerId peer) const { return peer < size() && peers_.known().peers[peer].admitted != 0; }

@@ -73,6 +73,10 @@ class Group {
   // algorithm has none.
   std::optional<PeerId> server() const;
 
+  // The lowest rank that was there when this peer connected, normally 0. At the start of a run, all peers
+  // agree on it. It provides the initial model, and is the first metrics aggregator.
+  PeerId root() const;
+
   // Whether this peer connected to a run that was already in progress. Remains true after it is admitted.
   bool joining() const;
   // If the run has finished while this peer was waiting to be admitted, ends the session and fails with

@@ -248,7 +248,12 @@ FormerRun PeerTracker::former_run() const {
   return run;
 }
 
-// Even an elastic run needs rank 0 until it has broadcast the initial model.
+PeerId PeerTracker::root() const {
+  const auto first = std::ranges::find_if(initial_, [](Incarnation incarnation) { return incarnation != 0; });
+  return static_cast<PeerId>(first - initial_.begin());
+}
+
+// Even an elastic run needs its root until it has broadcast the initial model.
 bool PeerTracker::is_required(PeerId peer) const {
   return !is_elastic() || (peer == root() && !position_.has_started() && !roster_.started);
 }
@@ -445,7 +450,7 @@ Result<> PeerTracker::handle_departure(Engine& engine, PeerId peer) {
   }
   if (is_required(peer)) {
     failure_reported_ = true;
-    return fail(Errc::peer_gone, "peer 0 left before all peers had started");
+    return fail(Errc::peer_gone, fmt::format("peer {} left before all peers had started", peer));
   }
   events_.push_back({Event::Kind::left, peer, fmt::format("peer {} has left", peer)});
   remove(engine, peer, Presence::left);

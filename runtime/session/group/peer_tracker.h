@@ -89,11 +89,8 @@ class PeerTracker {
     if (elastic_) return elastic_->view().has(peer);
     return peer < size() && initial_[peer] != 0;
   }
-  // The peer that provides the initial model: rank 0, unless another one has formed the run again.
-  PeerId root() const {
-    const bool forms_run_again = options_.former_run && !roster_.started;
-    return forms_run_again ? rank() : 0;
-  }
+  // See Group::root().
+  PeerId root() const;
   FormerRun former_run() const;
   // The members that take part in a collective at the current step. A joining peer does so from the beginning
   // of its first step on, and is its own only participant until then.

@@ -660,3 +660,15 @@ def test_node_with_a_process_that_misses_the_start_leaves_at_once(limits, join, 
     nodes.wait_for_nodes(0, 1)
     nodes.restart(2)
     nodes.finish()
+
+
+@pytest.mark.long
+def test_nodes_start_without_node_0(nodes):
+    membership = {"mode": "elastic", "min_peers": 2, "last_call": "1 s"}
+    nodes.function, nodes.count = lambda: train_until_done(membership=membership), 3
+    nodes.rendezvous += f",127.0.0.1:{nodes.free_port()}"
+    nodes.start_node(1)
+    nodes.start_node(2)
+    nodes.wait_for_nodes(1, 2)
+    nodes.restart(0)
+    nodes.finish()

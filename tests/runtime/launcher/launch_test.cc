@@ -332,6 +332,17 @@ TEST_F(Launch, RestartsRank0) {
   EXPECT_EQ(starts(1), 1);
 }
 
+TEST_F(Launch, ForcesOnlyTheFirstStart) {
+  LaunchOptions options = shells({"[ $GOSSAMER_MEMBERSHIP_FORCE_RESTART = false ] || kill -9 $$"});
+  options.environment.emplace_back("GOSSAMER_MEMBERSHIP_FORCE_RESTART=true");
+  options.elastic = true;
+  options.restarts = 5;
+  options.restart_after = {};
+  const LaunchReport report = launch(options, clock_).value();
+  EXPECT_EQ(report.exit_code, 0);
+  EXPECT_EQ(report.statuses[0].restarts, 1u);
+}
+
 TEST_F(Launch, FatalExitCodeStopsElasticRun) {
   for (const int code : {2, 3, 5, 7, 9, 10}) {
     const auto report = run_elastic(

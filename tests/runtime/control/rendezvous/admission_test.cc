@@ -1,4 +1,5 @@
 // Tests that a restarted peer finds the leader, even if the leader dies or leaves meanwhile.
+#include "base/reserved_port.h"
 #include "tests/runtime/control/fixture.h"
 
 namespace gossamer::admission_test {
@@ -148,6 +149,50 @@ TEST(SharedAddress, UnrelatedRunIgnoresRunAnnouncements) {
     ASSERT_TRUE(roster) << error_of(roster);
     EXPECT_FALSE(roster->started);
   });
+}
+
+// Starts `ranks` of five peers at once. The first three have the addresses that all are given.
+std::vector<Result<Roster>> start_without_rank_0(const std::vector<PeerId>& ranks, Duration timeout) {
+  TestLog log;
+  std::vector<ReservedPort> ports;
+  std::vector<std::string> addresses;
+  for (int i = 0; i < 3; ++i)
+    addresses.push_back(fmt::format("127.0.0.1:{}", ports.emplace_back(reserve_port().value()).number));
+  std::vector<std::unique_ptr<Control>> controls;
+  for (const PeerId rank : ranks) {
+    ControlOptions options = test_options(5, rank, addresses[0]);
+    options.elastic = true;
+    options.fallback_addresses = {addresses[1], addresses[2]};
+    options.shared_port = rank < 3 ? ports[rank].number : ports.emplace_back(reserve_port().value()).number;
+    options.min_peers = 1;
+    options.min_peers_without_rank_0 = 3;
+    options.last_call = 0s;
+    options.stand_in_after = 0s;
+    options.join_timeout = timeout;
+    controls.push_back(Control::start(options, log).value());
+  }
+  std::vector<Result<Roster>> rosters(ranks.size(), Roster());
+  in_parallel(ranks.size(), [&](std::size_t i) { rosters[i] = controls[i]->join(""); });
+  return rosters;
+}
+
+TEST(StandIn, SurvivorsFormOneRun) {
+  for (const std::vector<PeerId>& ranks : {std::vector<PeerId>{1, 2, 3}, {2, 3, 4}, {1, 2, 3, 4}}) {
+    const auto rosters = start_without_rank_0(ranks, kTestTimeout);
+    for (const Result<Roster>& roster : rosters) {
+      ASSERT_TRUE(roster) << roster.error().message;
+      EXPECT_EQ(roster->id, rosters.front()->id);
+      EXPECT_FALSE(roster->peers[0].alive);
+    }
+  }
+}
+
+TEST(StandIn, TooFewSurvivorsAreToldHowToContinue) {
+  for (const Result<Roster>& roster : start_without_rank_0({1, 2}, 500ms)) {
+    ASSERT_FALSE(roster);
+    EXPECT_NE(roster.error().message.find("membership.force_restart"), std::string::npos)
+        << roster.error().message;
+  }
 }
 
 TEST(Admission, AdmitsOneProcessPerRank) {

@@ -1,0 +1,122 @@
+"""Elastic jobs whose machines each have a launcher, a directory and a port, all on one host."""
+
+import contextlib
+import os
+import re
+import shlex
+import signal
+import subprocess
+from pathlib import Path
+
+import pytest
+from helpers.elastic_job import read, wait_until
+
+from gossamer._runtime.launch import reserve_port
+
+SCRIPT = """
+import os, time, numpy, gossamer
+model = numpy.zeros(4, "float32")
+timeouts = {"heartbeat": "4 s", "heartbeat_interval": "300 ms"}
+with gossamer.Session(model, exact_steps=0, timeouts=timeouts) as session:
+    open("pid", "w").write(str(os.getpid()))
+    for step in session.steps(10**6):
+        time.sleep(0.1)
+        session.exchange(model, 0.1)
+        flags = numpy.eye(9, dtype="float32")[session.rank]
+        flags[-1] = os.path.exists("../done")
+        *present, done = session.average(flags)
+        print(f"step {step} of {numpy.flatnonzero(present).tolist()}", flush=True)
+        if done:
+            break
+    session.finish(model)
+"""
+
+
+class Sites:
+    """The machines "a" to "d". The first invites, and the invitation lists the addresses of all."""
+
+    def __init__(self, cleanup):
+        self._cleanup = cleanup
+        self._ports = {name: cleanup.enter_context(reserve_port()).getsockname()[1] for name in "abcd"}
+        self.launchers = {}
+        Path("train.py").write_text(SCRIPT)
+
+    def start(self, names, flags):
+        addresses = ",".join(f"127.0.0.1:{port}" for port in self._ports.values())
+        for name in names:
+            Path(name).mkdir(exist_ok=True)
+            variables = {
+                "GOSSAMER_JOIN": f"{'5a' * 32}@{addresses}",
+                "GOSSAMER_CONTROL_PORT": str(self._ports[name]),
+            }
+            if name == "a":
+                variables["GOSSAMER_RANK"] = "0"
+            command = f"gossamer run --out job --set membership.mode=elastic {flags} -- python ../train.py"
+            with open(f"{name}.log", "w") as log:
+                launcher = subprocess.Popen(
+                    shlex.split(command), cwd=name, env=os.environ | variables, stdout=log, stderr=log
+                )
+            self._cleanup.enter_context(launcher)
+            self._cleanup.callback(launcher.kill)
+            self.launchers[name] = launcher
+            self.expect(name, "this machine is peer", since=0)
+
+    def expect(self, name, text, since=None):
+        """Waits until the machine prints ``text``, by default once more."""
+        since = len(read(f"{name}.log")) if since is None else since
+        wait_until(lambda: text in read(f"{name}.log")[since:])
+
+    def steps(self, name):
+        return [int(step) for step in re.findall(r"^step (\d+) of", read(f"{name}.log"), re.M)]
+
+    def signal(self, name, number):
+        os.kill(int(read(f"{name}/pid")), number)
+
+    def exit_codes(self, names):
+        wait_until(lambda: all(self.launchers[name].poll() is not None for name in names))
+        return [self.launchers[name].returncode for name in names]
+
+
+@pytest.fixture
+def sites(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with contextlib.ExitStack() as cleanup:
+        yield Sites(cleanup)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("force", ["false", "true"])
+def test_survivors_restart_without_the_first_machine(sites, force):
+    flags = "--peers 3 --set membership.min_peers=2 --set membership.last_call=3s"
+    sites.start("abc", flags)
+    sites.expect("c", "of [0, 1, 2]")
+    sites.signal("a", signal.SIGKILL)
+    for name in "bc":
+        sites.expect(name, "of [1, 2]")
+    for name in "bc":
+        sites.launchers[name].terminate()
+    assert sites.exit_codes("bc") == [130, 130]
+    last = sites.steps("b")[-1]
+
+    sites.start("cb", f"{flags} --set membership.force_restart={force}")
+    sites.expect("b", "of [1, 2]")
+    assert sites.steps("b")[0] > last
+    Path("done").touch()
+    assert sites.exit_codes("bc") == [0, 0]
+    assert Path("b/job/model.safetensors").exists() and Path("b/job/summary.json").exists()
+
+
+@pytest.mark.long
+def test_second_of_two_continues_only_by_force_and_takes_the_first_back(sites):
+    flags = "--peers 2 --set timeouts.rejoin=3s"
+    sites.start("ab", flags)
+    sites.expect("b", "step 3 of [0, 1]", since=0)
+    assert all("only peer 0 can continue alone" in read(f"{name}.log") for name in "ab")
+    sites.signal("a", signal.SIGKILL)
+    assert sites.exit_codes("b") == [5]
+
+    sites.start("b", f"{flags} --set membership.force_restart=true")
+    sites.expect("b", "of [1]")
+    assert sites.steps("b")[0] > 3
+    sites.start("a", flags)
+    sites.expect("a", "of [0, 1]")

@@ -150,6 +150,16 @@ Result<OfferedRank> request_rank_at(const std::string& address, const Invitation
   return offer;
 }
 
+// Returns the place of `rank` according to this machine's own settings, which have the number of peers.
+OfferedRank own_place(PeerId rank, const Invitation& invitation, const RunConfig& run) {
+  // Only a machine with a spare rank needs to tell its script the size, which that may otherwise set itself.
+  return {.rank = rank,
+          .peers = run.topology.peers,
+          .addresses = invitation.addresses,
+          .initial_peers = run.initial_peers(),
+          .elastic = rank >= run.initial_peers()};
+}
+
 // The place that this machine takes if the first one is gone, and how long it waits for that one.
 struct FormerPlace {
   OfferedRank place;
@@ -162,7 +172,7 @@ std::optional<FormerPlace> former_place(const Invitation& invitation, std::optio
   const bool needs_first =
       membership.mode != MembershipMode::elastic || (!membership.force_restart && membership.min_peers == 0);
   if (needs_first || !peers || !rank || *rank == 0 || *rank >= run.topology.peers) return std::nullopt;
-  const OfferedRank place{.rank = *rank, .peers = run.topology.peers, .addresses = invitation.addresses};
+  const OfferedRank place = own_place(*rank, invitation, run);
   if (membership.force_restart) return FormerPlace{place};
   return FormerPlace{place, std::min(membership.last_call, run.timeouts.rendezvous() / 2)};
 }
@@ -216,7 +226,7 @@ Result<OfferedRank> choose_rank(const Invitation& invitation, const RunArguments
     const std::optional<PeerId> rank = former_rank(arguments);
     GOSSAMER_TRY_ASSIGN(OfferedRank offer, wait_for_rank(invitation, rank, run.timeouts.rendezvous(),
                                                          former_place(invitation, rank, run, peers)));
-    // The run has more ranks if its script sets membership.max_peers.
+    // An elastic run may have more ranks.
     if (peers && *peers > offer.peers)
       return fail(Errc::invalid_argument,
                   fmt::format("the run has {} peers, but this command specifies {}; use the flags and the "
@@ -224,14 +234,16 @@ Result<OfferedRank> choose_rank(const Invitation& invitation, const RunArguments
                               offer.peers, *peers));
     return offer;
   }
+  const bool has_room = peers && *peers < run.topology.peers;
   GOSSAMER_TRY_ASSIGN(
       const LaunchInfo launch,
       detect_launch_info(
-          {.peers = peers, .rendezvous = invitation.addresses.front()},
+          {.peers = has_room ? run.topology.peers : peers, .rendezvous = invitation.addresses.front()},
           {{"GOSSAMER_RANK", name}, {"GOSSAMER_PEERS", std::string(value_of(environment, "GOSSAMER_PEERS"))}},
           launch_defaults(run)));
   if (invites && launch.rank != 0)
     return fail(Errc::invalid_argument, "--invite makes this machine the first peer; unset GOSSAMER_RANK");
+  if (has_room) return own_place(launch.rank, invitation, run);
   return OfferedRank{.rank = launch.rank, .peers = launch.peers, .addresses = invitation.addresses};
 }
 
@@ -271,14 +283,18 @@ Result<Site> find_site(const RunArguments& arguments, const RunConfig& run, std:
   } else {
     remember_rank(arguments, place.rank);
   }
-  if (!arguments.quiet)
-    fmt::print(stderr, "gossamer: this machine is peer {} of {}\n", place.rank, place.peers);
+  std::size_t launched = place.peers;
+  if (place.initial_peers > 0) launched = std::max<std::size_t>(place.initial_peers, place.rank + 1);
+  if (!arguments.quiet) fmt::print(stderr, "gossamer: this machine is peer {} of {}\n", place.rank, launched);
 
   GOSSAMER_TRY_ASSIGN(FileInMemory key, FileInMemory::make(invitation.secret));
-  Environment variables = {{"GOSSAMER_PEERS", std::to_string(place.peers)},
+  Environment variables = {{"GOSSAMER_PEERS", std::to_string(launched)},
                            {"GOSSAMER_RENDEZVOUS", fmt::format("{}", fmt::join(place.addresses, ","))},
                            {"GOSSAMER_KEY_FILE", key.path()},
                            {kInvitedVariable, arguments.allow_unencrypted ? kAllowsUnencrypted : "1"}};
+  if (const std::string limit = env_var_name("membership.max_peers");
+      place.elastic && !environment.contains(limit))
+    variables[limit] = std::to_string(place.peers);
   if (place.rank < run.topology.members.size())  // the user has said which peer this machine is
     variables["GOSSAMER_HOST"] = run.topology.members[place.rank].host;
   GOSSAMER_TRY_ASSIGN(Environment of_topology,

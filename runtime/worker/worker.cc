@@ -7,6 +7,7 @@
 #include <sstream>
 #include <utility>
 
+#include "base/input_limits.h"
 #include "base/virtual_clock.h"
 #include "kernels/cuda/cuda.h"
 #include "runtime/config/check_run.h"
@@ -54,6 +55,11 @@ void log_limits_of_membership(const WorkerEnv& env, const RunConnection& connect
         "{0}, "
         "peer {1} saves and waits, unless you restart it with membership.force_restart",
         members[0], members[1]);
+  if (has_foreign_members() && connection.is_root() && env.config.initial_peers() < group.size())
+    env.log.info(
+        "this job has room for {} machines, and world_size counts them all; if the script divides its data "
+        "by that, shuffle it, or set membership.max_peers to {}",
+        group.size(), env.config.initial_peers());
 }
 
 }  // namespace

@@ -2,6 +2,8 @@
 
 #include <fmt/format.h>
 
+#include <algorithm>
+
 #include "runtime/control/net/connection_preamble.h"
 #include "runtime/control/net/printable.h"
 
@@ -105,7 +107,11 @@ Result<OfferedRank> request_rank(const std::string& address, const Key& key,
   GOSSAMER_TRY_ASSIGN(const control::wire::Frame reply, join_query->ask(question));
   const control::wire::RankOffer& offer = reply.rank_offer();
   if (offer.rank() >= offer.peers()) return control::join_query_failure(address, reply);
-  OfferedRank offered{.rank = offer.rank(), .peers = offer.peers(), .reservation = join_query};
+  OfferedRank offered{.rank = offer.rank(),
+                      .peers = offer.peers(),
+                      .reservation = join_query,
+                      .initial_peers = std::min(offer.initial_peers(), offer.peers()),
+                      .elastic = offer.elastic()};
   for (const std::string& other : offer.addresses())
     if (control::parse_host_port(other)) offered.addresses.push_back(control::printable(other));
   return offered;

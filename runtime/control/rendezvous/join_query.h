@@ -19,9 +19,12 @@ struct OfferedRank {
   std::vector<std::string> addresses;  // host:port of other live peers
   // Nobody else is offered the rank until this is destroyed, or a process has joined with the rank.
   std::shared_ptr<void> reservation;
+  std::size_t initial_peers = 0;  // how many ranks the job expects at its start; 0 means all
+  bool elastic = false;
 };
 
-// Asks the peer at `address` (host:port) for a vacant rank: `preferred` if possible, or else the lowest.
+// Asks the peer at `address` (host:port) for a vacant rank: `preferred` if possible, or else one
+// that no member has had.
 //
 // Transient errors, after which a retry may succeed:
 // - not_found: the host name is unknown, or the port is closed or blocked.

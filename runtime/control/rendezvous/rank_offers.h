@@ -2,9 +2,13 @@
 //
 // A script may need minutes to join, or fail before it does. A rank is therefore reserved for as long as the
 // launcher keeps its connection open, and not for a fixed time.
+//
+// A member that seems to be gone may only be asleep. Its rank therefore goes only to a launcher that asks for
+// it, and other machines get ranks that have never been in use.
 #pragma once
 
 #include <map>
+#include <optional>
 
 #include "runtime/control/mesh/member_table.h"
 #include "runtime/control/rendezvous/rendezvous.h"
@@ -23,6 +27,8 @@ class RankOffers final : private ControlLink::Handler {
 
  private:
   bool is_vacant(PeerId rank) const;
+  std::optional<PeerId> unused_rank() const;
+  bool may_become_vacant(PeerId rank);
 
   void on_closed(ControlLink& link, ControlLink::CloseReason) override;
 
@@ -31,6 +37,7 @@ class RankOffers final : private ControlLink::Handler {
   const MemberTable& members_;
   LinkPool& links_;
   std::map<PeerId, LinkPtr> reserved_;
+  std::map<PeerId, Instant> wanted_since_;  // the ranks of live members for which a launcher is waiting
 };
 
 }  // namespace gossamer::control

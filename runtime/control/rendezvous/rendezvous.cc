@@ -248,11 +248,12 @@ void Rendezvous::become_coordinator() {
   state_ = State::coordinator;
   invited_.clear();
   coordinator_.start(request_);
+  const std::size_t expected = options_.initial_peers > 0 ? options_.initial_peers : options_.peers;
   // Across hosts, a wrong address is the most common cause of missing peers, so make it visible.
   if (coordinator_.failed() || target_.loopback || listen_address_.loopback_only)
-    log_.debug("control: rendezvous for {} peers at {}", options_.peers, address());
+    log_.debug("control: rendezvous for {} peers at {}", expected, address());
   else
-    log_.info("control: rendezvous for {} peers at {}", options_.peers, address());
+    log_.info("control: rendezvous for {} peers at {}", expected, address());
   discovery_.tick();
   listener_.replay_deferred();
   coordinator_.progress();

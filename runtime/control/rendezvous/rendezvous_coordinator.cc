@@ -10,7 +10,7 @@
 namespace gossamer::control {
 
 void RendezvousCoordinator::start(const wire::Join& local) {
-  state_.emplace(local);
+  state_.emplace(local, initial_peers());
   postpone_start();
   checked_hosts_.insert(local.host());
   if (!local.failure().empty())
@@ -52,7 +52,7 @@ void RendezvousCoordinator::on_join(ControlLink& link, const wire::Join& join) {
   add_client(link, join);
   joined_since_tick_ = true;
   wire::Frame frame;
-  frame.mutable_waiting()->set_status(state_->complete() ? "all peers have joined" : status());
+  frame.mutable_waiting()->set_status(status());
   log_.debug("control: {} joined from {}; {}", describe(join), link.remote_name(), frame.waiting().status());
   if (state_->complete()) return complete();
   link.send(frame);
@@ -93,6 +93,11 @@ void RendezvousCoordinator::check_clock(const wire::Join& join) {
   const Duration skew = Duration(join.time_ns()) - std::chrono::system_clock::now().time_since_epoch();
   if (const std::string problem = check_clock_skew(join.host(), skew); !problem.empty())
     log_.warn("control: {}", problem);
+}
+
+std::string RendezvousCoordinator::status() const {
+  const std::string absent = state_->status();
+  return absent.empty() || state_->complete() ? "all peers have joined" : absent;
 }
 
 bool RendezvousCoordinator::has_min_peers() const {

@@ -34,7 +34,7 @@ class RendezvousCoordinator final : private ControlLink::Handler {
   void on_join(ControlLink& link, const wire::Join& join);
   void on_key_mismatch(const ControlLink& link);
   void on_timeout();
-  std::string status() const { return state_->status(); }
+  std::string status() const;
   std::size_t joined() const { return state_->joined(); }
   bool is_taken(PeerId rank) const { return state_->is_taken(rank); }
   // Restarts the wait that precedes a start without some peers.

@@ -123,7 +123,10 @@ Failure loopback_unreachable(const std::string& peer, const std::string& address
                           peer, address, remote));
 }
 
-RendezvousState::RendezvousState(wire::Join own) : own_(std::move(own)) { entries_.push_back({own_, {}}); }
+RendezvousState::RendezvousState(wire::Join own, std::size_t initial_peers)
+    : own_(std::move(own)), initial_peers_(initial_peers > 0 ? initial_peers : own_.peers()) {
+  entries_.push_back({own_, {}});
+}
 
 std::optional<wire::Rejection> RendezvousState::add(const wire::Join& join, const Endpoints& endpoints) {
   const auto reject = [&](wire::Rejection::Code code, const std::string& reason) {
@@ -178,7 +181,7 @@ std::string RendezvousState::missing() const {
   for (const Rejected& rejected : rejected_)
     if (rejected.rank) taken[*rejected.rank] = true;
   std::vector<PeerId> ranks;
-  for (PeerId rank = 0; rank < own_.peers(); ++rank)
+  for (PeerId rank = 0; rank < std::min(initial_peers_, taken.size()); ++rank)
     if (!taken[rank]) ranks.push_back(rank);
   if (ranks.empty()) return {};
   return (ranks.size() == 1 ? "rank " : "ranks ") + list_ranks(ranks);
@@ -199,8 +202,8 @@ std::string RendezvousState::status() const {
 }
 
 std::string RendezvousState::timeout_report() const {
-  std::string text =
-      std::to_string(entries_.size()) + " of " + std::to_string(own_.peers()) + " peers joined; " + status();
+  std::string text = std::to_string(entries_.size()) + " of " + std::to_string(initial_peers_) +
+                     " peers joined; " + status();
   text += "; joined: ";
   for (std::size_t i = 0; i < entries_.size() && i < kMaxListed; ++i)
     text += (i > 0 ? ", " : "") + describe(entries_[i].join);

@@ -42,7 +42,8 @@ class RendezvousState {
   };
 
   // `own` is the coordinator's Join, with which all others must be compatible.
-  explicit RendezvousState(wire::Join own);
+  // The ranks from `initial_peers` on do not count as missing, unless that is 0.
+  explicit RendezvousState(wire::Join own, std::size_t initial_peers = 0);
 
   // Returns nullopt if the request is accepted.
   std::optional<wire::Rejection> add(const wire::Join& join, const Endpoints& endpoints);
@@ -73,6 +74,7 @@ class RendezvousState {
   };
 
   const wire::Join own_;
+  const std::size_t initial_peers_;
   std::vector<Entry> entries_;  // in arrival order, starting with the coordinator
   struct Rejected {
     std::optional<PeerId> rank;  // set if no other process holds this rank

@@ -17,6 +17,7 @@ std::vector<ConfigField> settings_of(RunConfig run) {
   run.control_interface.clear();
   run.control_port = 0;
   run.control_advertise.clear();
+  run.membership.max_peers = 0;  // topology.peers has its effect
   // These concern one start, and must not keep out a peer that returns with its earlier command.
   run.membership.force_restart = false;
   run.membership.last_call = MembershipOptions{}.last_call;

@@ -92,7 +92,7 @@ def test_rank_is_reserved_while_its_launcher_lives(start):
     assert "has another key" in stranger.communicate()[0] and stranger.returncode == 9
     assert "peer 2 of 3" in read_until(start(f"{line} sleep 600"), "this machine")
     late = start(f"GOSSAMER_JOIN={invitation} gossamer run -- env")
-    read_until(late, "no rank is vacant, because other machines hold all 3; a rank becomes free")
+    read_until(late, "no rank is vacant, because other machines hold all 3; to replace one")
     second.kill()
     variables = late.stdout.read()
     assert "GOSSAMER_RANK=1\n" in variables and invitation[:64] not in variables

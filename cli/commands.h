@@ -9,6 +9,7 @@ Command algorithms_command();
 Command doctor_command();
 Command report_command();
 Command simulate_command();
+Command stop_command();
 Command topology_command();
 Command watch_command();
 

@@ -39,6 +39,7 @@ int main(int argc, char** argv) {
                       .commands = {run_subcommand(),
                                    peer_subcommand(run_peer),
                                    watch_command(),
+                                   stop_command(),
                                    topology_command(),
                                    report_command(),
                                    algorithms_command(),

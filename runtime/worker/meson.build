@@ -13,6 +13,7 @@ worker_sources = files(
   'framework_job.cc',
   'host_discovery.cc',
   'job_progress.cc',
+  'job_stop.cc',
   'local_model.cc',
   'loop_follower.cc',
   'loop_totals.cc',

@@ -27,6 +27,7 @@
 #include "runtime/worker/evaluator.h"
 #include "runtime/worker/finalizer.h"
 #include "runtime/worker/job_progress.h"
+#include "runtime/worker/job_stop.h"
 #include "runtime/worker/local_model.h"
 #include "runtime/worker/loop_follower.h"
 #include "runtime/worker/loop_totals.h"
@@ -94,6 +95,7 @@ Worker::Worker(const RunConfig& config, WorkerOptions options, std::unique_ptr<T
   options_.session.leads_node = options_.local_group.is_leader();
 
   life_ = std::make_unique<LifeCycle>();
+  job_stop_ = std::make_unique<JobStop>(env_, *life_);
   reporter_ = std::make_unique<Reporter>(config, *topology_, full_layout_, reporter_setup(), clock, log);
 
   const RunConnection::Options joining{
@@ -156,6 +158,7 @@ ReporterSetup Worker::reporter_setup() {
 // Keeps answering the other peers, which may in turn be waiting for this one.
 Result<> Worker::waiting() {
   if (!saver_->attached()) return {};
+  job_stop_->poll(connection_->group());
   saver_->forward_stop_request();
   connection_->samples().norms().count_collectives();
   GOSSAMER_TRY(connection_->samples().poll());
@@ -189,6 +192,7 @@ Result<> Worker::join() {
     if (const auto choice = describe_default(env_.config)) env_.log.info("{}", *choice);
   }
   log_limits_of_membership(env_, *connection_);
+  job_stop_->watch(output_dir(), connection_->group());
   if (options_.session.device) {
     GOSSAMER_TRY_ASSIGN(auto stream,
                         make_cuda_stream(*options_.session.device, {options_.session.allocator}));
@@ -209,6 +213,8 @@ Result<> Worker::connect() {
   return connection_->open([this] {
     update_status_ = {};
     saver_->attach();
+    Group& group = connection_->group();
+    if (env_.elastic()) group.serve_in_background([this, &group] { job_stop_->poll(group); });
     identity_->session_opened();
     follower_->session_opened();
   });

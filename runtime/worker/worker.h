@@ -72,6 +72,7 @@ class EvaluationObserver;
 class Evaluator;
 class Finalizer;
 class JobProgress;
+class JobStop;
 class LifeCycle;
 class LocalModel;
 class LoopFollower;
@@ -386,6 +387,7 @@ class Worker {
 
   // The parts are never null. Each holds references only to parts above it.
   std::unique_ptr<LifeCycle> life_;
+  std::unique_ptr<JobStop> job_stop_;
   std::unique_ptr<Reporter> reporter_;
   std::unique_ptr<RunConnection> connection_;
   std::unique_ptr<LocalModel> model_;

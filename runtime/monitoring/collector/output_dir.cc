@@ -272,7 +272,7 @@ Result<> clear_results(const DirectoryLock& lock, bool force, std::string_view f
   const bool empty = std::ranges::all_of(fs::directory_iterator(directory, error), [](const auto& entry) {
     const std::string name = entry.path().filename();
     return name == kRunConfig || name == kHostsFile || name == kLockFile || name == kLatestRankFile ||
-           name == kInvitationIdFile;
+           name == kInvitationIdFile || name == kStopRequestFile;
   });
   if (error) return system_failure("cannot read output directory", directory, error.value());
 

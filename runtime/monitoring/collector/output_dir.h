@@ -74,6 +74,8 @@ bool is_in_use(const std::string& directory);
 inline constexpr const char* kLatestRankFile = ".gossamer-rank";
 // The launcher of the machine that invites derives the job's key from this file and the user's key.
 inline constexpr const char* kInvitationIdFile = "invitation-id";
+// `gossamer stop` creates this file, and a peer of the job removes it.
+inline constexpr const char* kStopRequestFile = ".gossamer-stop";
 
 // Creates the directory and its parents. Errors: io.
 Result<> make_output_directory(const std::string& directory);

@@ -137,3 +137,24 @@ def test_later_machine_does_not_take_the_place_of_a_sleeping_member(sites):
     sites.exit_codes("d")
     sites.start("d", "")
     sites.expect("d", "of [0, 1, 2, 3]")
+
+
+def stop(directory):
+    return subprocess.run(["gossamer", "stop", directory], capture_output=True, text=True)
+
+
+def test_one_command_stops_all_machines_for_good(sites):
+    sites.start("ab", "--peers 2 --set membership.restarts=3")
+    sites.expect("b", "of [0, 1]")
+    assert stop("b/job").returncode == 0
+    assert sites.exit_codes("ab") == [130, 130]
+    for name in "ab":
+        saved = [int(path.parent.name) for path in Path(name).glob("job/checkpoints/*/manifest*")]
+        assert max(saved) > sites.steps(name)[-1]
+
+
+@pytest.mark.long
+def test_stop_without_a_job_fails_and_leaves_nothing(tmp_path):
+    result = stop(tmp_path)
+    assert result.returncode == 3 and "no peer of an elastic job" in result.stderr
+    assert not list(tmp_path.iterdir())

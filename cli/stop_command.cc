@@ -1,0 +1,24 @@
+// `gossamer stop`: makes all peers of an elastic job save and exit.
+#include <fmt/format.h>
+
+#include <memory>
+
+#include "cli/commands.h"
+#include "runtime/worker/job_stop.h"
+
+namespace gossamer {
+
+Command stop_command() {
+  const auto directory = std::make_shared<std::string>();
+  return {.name = "stop",
+          .help = "Make all peers of an elastic job save and exit",
+          .arguments = {{"DIR", directory.get(), "Output directory of the job on this machine", "", true}},
+          .run = [directory] {
+            const Result<> requested = request_job_stop(*directory, SteadyClock());
+            if (!requested) return reject("gossamer stop", requested.error());
+            fmt::print("the job in {} is stopping; each peer saves and exits after its step\n", *directory);
+            return 0;
+          }};
+}
+
+}  // namespace gossamer

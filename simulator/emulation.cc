@@ -67,7 +67,6 @@ Result<EmulatedPayloads> EmulatedPayloads::create(const ExchangeOptions& run, co
   const TrafficPlan flow = traffic(run, topology);
 
   EmulatedPayloads payloads;
-  GOSSAMER_TRY_ASSIGN(payloads.compressor_, compose_codec(run));
   payloads.scale_ = parameters / elements;
   payloads.codec_ = run.compression.codec;
   payloads.bytes_per_element_ =
@@ -91,18 +90,6 @@ Result<EmulatedPayloads> EmulatedPayloads::create(const ExchangeOptions& run, co
   return payloads;
 }
 
-void EmulatedPayloads::add_chunk(const Layout& chunk) {
-  std::size_t& capacity = capacities_[chunk.size()];
-  capacity = std::max(capacity, compressor_->capacity(chunk));
-}
-
-bool EmulatedPayloads::exceeds_codec(const PayloadHeader& header) const {
-  constexpr std::size_t kTrailerMax = 64;  // bytes that a mixer may append, such as the weight of push-sum
-  const auto capacity = capacities_.find(header.count);
-  return codec_ != CodecId::none && static_cast<CodecId>(header.codec) == codec_ &&
-         capacity != capacities_.end() && header.used > capacity->second + kTrailerMax;
-}
-
 double EmulatedPayloads::unrounded_elements(const PayloadHeader& header) const {
   // The sizes no longer apply if the run has cut the model anew, as for the fragments of its plan.
   const auto chunk = chunk_sizes_.find(header.bucket);
@@ -117,8 +104,6 @@ double EmulatedPayloads::bytes(const PayloadHeader& header) const {
   const auto used = static_cast<double>(header.used);
   if (header.bucket == Engine::kAverageBucket || header.bucket == Engine::kTransferBucket)
     return used * scale_;
-
-  if (exceeds_codec(header)) return used * scale_;  // such as the reference of a new edge
 
   const auto codec = static_cast<CodecId>(header.codec);
   if (bytes_per_byte_ && (hides_codec_ || codec == codec_)) return used * *bytes_per_byte_;

@@ -7,13 +7,11 @@
 
 #include <cstddef>
 #include <map>
-#include <memory>
 #include <optional>
 
 #include "base/layout.h"
 #include "base/payload.h"
 #include "base/result.h"
-#include "kernels/compressor.h"
 #include "runtime/config/options.h"
 #include "simulator/network_options.h"
 
@@ -22,15 +20,12 @@ namespace gossamer::sim {
 // Returns a model with the tensors of `trained`, but about `parameters` elements.
 Layout emulated_layout(const Layout& trained, double parameters);
 
-// Converts the sizes of payloads.
+// Converts the sizes of payloads. Immutable.
 class EmulatedPayloads {
  public:
   // Errors: those of compose_codec(). REQUIRES: run.emulated_model is emulated_layout(trained, parameters).
   static Result<EmulatedPayloads> create(const ExchangeOptions& run, const Topology& topology,
                                          const Layout& trained, double parameters);
-
-  // Call it for each chunk that gets a mixer. A run may cut its model anew, as for the fragments of its plan.
-  void add_chunk(const Layout& chunk);
 
   // Returns the bytes that the emulated model would send in place of this payload.
   double bytes(const PayloadHeader& header) const;
@@ -46,11 +41,6 @@ class EmulatedPayloads {
   // Returns the elements that a payload would have without that rounding.
   double unrounded_elements(const PayloadHeader& header) const;
 
-  // Whether a payload has a mixer's own format, although its header names the codec.
-  bool exceeds_codec(const PayloadHeader& header) const;
-
-  std::shared_ptr<const Compressor> compressor_;
-  std::map<std::uint64_t, std::size_t> capacities_;  // the most bytes of an encoded chunk, by its elements
   // By PayloadHeader::bucket. Empty unless both models have the same buckets and chunks.
   std::map<std::uint32_t, ChunkSize> chunk_sizes_;
   double scale_ = 1;  // emulated elements per trained element

@@ -51,10 +51,6 @@ class Network {
 
   // Charges payloads the bytes of a larger model. Notifications are not scaled.
   void emulate(const EmulatedPayloads& payloads) { emulated_ = payloads; }
-  // See EmulatedPayloads::add_chunk().
-  void add_chunk(const Layout& chunk) {
-    if (emulated_) emulated_->add_chunk(chunk);
-  }
 
   // Sets how long a connection over a broken link takes to fail.
   void set_link_timeout(Duration timeout) { link_timeout_ = timeout; }

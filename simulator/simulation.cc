@@ -287,7 +287,6 @@ Result<std::unique_ptr<ExchangeSession>> Simulation::join(Peer& peer, SessionOpt
     return std::make_unique<SimDriver>(*this, peer, elastic ? kWaitMaxElastic : kWaitMax);
   };
   world.wrap_mixer = [this, &peer](std::unique_ptr<Mixer> mixer, const Bucket& of, std::size_t chunk) {
-    network_->add_chunk(of.layout);
     if (setup_.wrap) mixer = setup_.wrap(peer.id, std::move(mixer));
     return observer_.wrap_mixer(peer, std::move(mixer), of, chunk);
   };

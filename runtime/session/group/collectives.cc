@@ -103,6 +103,10 @@ Result<std::string> concatenate_entries(const Collectives::Contributions& values
   return all.SerializeAsString();
 }
 
+// The order changes the rounding of a sum. Training would amplify that in a gradient, and so depend on the
+// measurements even with explicit settings.
+bool follows_measured_order(const AverageTask& task) { return !task.gradient; }
+
 // Whether `order` is empty, or lists each of `peers` ranks once.
 bool is_order_of_ranks(std::vector<PeerId> order, std::size_t peers) {
   if (order.empty()) return true;
@@ -503,7 +507,7 @@ Result<> Collectives::run_average(AverageTask task) {
 
 Result<> Collectives::begin_average(AverageTask task, Round number) {
   task.shares_hosts = data_.shares_hosts();
-  task.order = order_;
+  if (follows_measured_order(task)) task.order = order_;
   GOSSAMER_TRY(peers_.poll());
   GOSSAMER_TRY(wait_.for_rounds_before_call());
   LockedEngine engine = data_.lock();
@@ -548,7 +552,7 @@ Result<bool> Collectives::try_average(AverageTask task) {
   GOSSAMER_TRY_ASSIGN(const std::string result, all_reduce(own.SerializeAsString(), make_plan));
   const auto latest = parse_message<wire::AverageAttempt>(result);
   if (!latest) return malformed_result();
-  task.order.assign(latest->order().begin(), latest->order().end());
+  if (follows_measured_order(task)) task.order.assign(latest->order().begin(), latest->order().end());
   if (!is_order_of_ranks(task.order, peers_.size())) return malformed_result();
   const std::uint32_t view = latest->view();
   ring_calls_ = latest->last_average() + 1;

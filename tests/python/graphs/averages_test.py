@@ -275,7 +275,7 @@ def test_saved_models_on_local_disks_are_averaged_with_one_all_reduce(disks, mem
 
 @pytest.mark.long
 @pytest.mark.parametrize("membership", ["fixed", "elastic"])
-def test_ring_of_exact_steps_and_averages_leaves_each_site_once(membership):
+def test_ring_of_averages_leaves_each_site_once(membership):
     def run():
         model = nn.Linear(64, 64)
         optimizer = sgd(model)

@@ -302,18 +302,6 @@ bool describes_graph(const YamlMap& top) {
   });
 }
 
-// Gives an invited elastic job room for as many machines again. A graph of the user's may not have that room.
-void leave_room_for_guests(YamlDocument& document, const Overrides& overrides) {
-  const YamlValue mode = value_at(document.root(), "membership.mode");
-  const YamlValue peers = value_at(document.root(), "topology.peers");
-  if (!overrides.environment->contains(kInvitedVariable) || overrides.simulated || !mode.present() ||
-      mode.text() != "elastic" || value_at(document.root(), "membership.max_peers").present() ||
-      !peers.present() || !peers.is_scalar() || describes_graph(document.root()))
-    return;
-  (void)document.set("membership.max_peers", std::to_string(2 * peers.count()), "the invitation",
-                     mode.layer());
-}
-
 // Whether the config selects the algorithm's tuned preset, as `algorithm: auto` does.
 bool selects_tuned(const YamlMap& top) {
   const std::string algorithm = top.text("algorithm", "auto");
@@ -495,7 +483,6 @@ RunConfig read(YamlDocument& document, const Paths& paths, const ConfigSources& 
   const std::vector<Option> options = options_of(run);
 
   let_epochs_override_length(document);
-  if (!sources.graph) leave_room_for_guests(document, overrides);
   const std::size_t initial_peers = reserve_ranks(document);
   const bool has_own_graph = sources.graph || describes_graph(document.root());
   read_algorithm_and_graph(document, paths, options, sources.graph, run);

@@ -121,7 +121,7 @@ def test_trainer(internet, monkeypatch, way):
 def test_elastic_trainer_survives_a_new_address_and_a_new_first_machine(internet, monkeypatch):
     def wait_for_steps(name):
         for _ in range(3):
-            terminals[name].expect("gossips among 6 peers", since=len(terminals[name].output))
+            terminals[name].expect("gossips among 3 peers", since=len(terminals[name].output))
 
     internet.install(HERE / "sites_trainer.py")
     monkeypatch.setenv("STEPS", "200")
@@ -134,8 +134,8 @@ def test_elastic_trainer_survives_a_new_address_and_a_new_first_machine(internet
 
     internet.drop("vm", "")
     terminals.pop("vm").kill()
-    terminals["spare"] = internet.start("spare", replacement)
-    terminals["spare"].expect("this machine is peer 3 ")
+    terminals["spare"] = internet.start("spare", "GOSSAMER_RANK=0 " + replacement)
+    terminals["spare"].expect("this machine is peer 0 of 3")
     wait_for_steps("spare")
     (internet.disk("container") / "slow").unlink()
     finish(terminals)

@@ -124,11 +124,12 @@ def test_second_of_two_continues_only_by_force_and_takes_the_first_back(sites):
 
 @pytest.mark.long
 def test_later_machine_does_not_take_the_place_of_a_sleeping_member(sites):
-    sites.start("abc", "--peers 3")
+    flags = "--peers 3 --set membership.max_peers=5"
+    sites.start("abc", flags)
     sites.expect("c", "of [0, 1, 2]")
     sites.signal("b", signal.SIGSTOP)
     sites.expect("a", "of [0, 2]")
-    sites.start("d", "--peers 3")
+    sites.start("d", flags)
     sites.expect("a", "of [0, 2, 3]")
     sites.signal("b", signal.SIGCONT)
     sites.expect("a", "of [0, 1, 2, 3]")

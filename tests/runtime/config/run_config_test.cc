@@ -45,20 +45,6 @@ TEST(RunConfig, ScriptsWaitLongerAtTheStartUnlessTheTimeoutIsSet) {
   EXPECT_EQ(minutes("membership: {mode: elastic}", {{kInvitedVariable, "1"}}), 30);
 }
 
-TEST(RunConfig, OnlyAnInvitedElasticJobWithoutLimitsHasSpareRanks) {
-  const auto ranks = [](const char* text, const Environment& environment = {{kInvitedVariable, "1"}}) {
-    const RunConfig run = parsed(text, {.peers = 3, .environment = environment, .external_loop = true});
-    EXPECT_EQ(run.initial_peers(), 3u) << text;
-    return run.topology.peers;
-  };
-  EXPECT_EQ(ranks("membership: {mode: elastic}"), 6u);
-  EXPECT_EQ(ranks("membership: {mode: elastic}", {}), 3u);
-  EXPECT_EQ(ranks(""), 3u);
-  EXPECT_EQ(ranks("membership: {mode: elastic, max_peers: 4}"), 4u);
-  EXPECT_EQ(ranks("membership: {mode: elastic, max_peers: 0}"), 3u);
-  EXPECT_EQ(ranks("membership: {mode: elastic}\ntopology: {family: ring}"), 3u);
-}
-
 TEST(RunConfig, ParsesAllSections) {
   const RunConfig run = parsed(R"(
 algorithm: choco-sgd

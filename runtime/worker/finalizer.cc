@@ -384,7 +384,11 @@ bool Finalizer::saves_after(const Error& error) const {
 bool Finalizer::is_caused_by_stop(const Error& error) const {
   if (!saver_.attached()) return false;
   CheckpointCoordinator& coordinator = saver_.coordinator();
-  if (error.code == Errc::interrupted) return coordinator.stops_alone() || life_.stop_requested();
+  if (error.code == Errc::interrupted) {
+    // A request that only one process of an elastic node knows can interrupt the step of all.
+    const bool stops_node = env_.node.failure && env_.node.failure->code == Errc::interrupted;
+    return coordinator.stops_alone() || life_.stop_requested() || stops_node;
+  }
   // A request alone says nothing about a lost peer, because launchers also answer a crash with SIGTERM.
   return error.code == Errc::peer_gone && (coordinator.stops_alone() || coordinator.is_stop_overdue());
 }

@@ -176,6 +176,22 @@ def test_clean_restart_of_the_only_open_port_does_not_split_the_job(internet, ot
 
 
 @pytest.mark.long
+def test_stop_saves_nodes_that_are_waiting_for_a_departed_member(internet):
+    """Only the first process of a node hears of the request, and no step boundary follows."""
+    internet.install(HERE / "sites_clipping.py")
+    internet.drop("container", "iifname eth0 ct state new")
+    terminals = start(internet, from_guide(LINE).replace(" -- ", " --set membership.mode=elastic -- "))
+    terminals["pc"].expect("step 8")
+    terminals["vm"].interrupt()
+    terminals["vm"].expect("stopped after saving")
+    commands = [internet.start(name, "gossamer stop out/job") for name in ("container", "pc")]
+    assert [command.wait() for command in commands] == [0, 0]
+    assert [terminal.wait() for terminal in terminals.values()] == [130] * 3
+    for name in SITES:
+        assert list(internet.disk(name).glob("out/job/checkpoints/*/peer-*.local-1.safetensors"))
+
+
+@pytest.mark.long
 def test_every_site_shows_progress_on_slow_links_and_during_a_return(internet, monkeypatch):
     internet.install(HERE / "sites_progress.py")
     monkeypatch.setenv("STEPS", "180")

@@ -217,8 +217,8 @@ class StartPlanner {
 
   // Whether the member lists show that the living peers have every disk on which the run may have continued.
   bool has_all_former_disks() const {
-    if (former_.writers.empty()) return false;
-    if (former_.last.processes.empty()) return former_.last.ranks.empty() && !any_disk(is_unfinished);
+    // A finished run lists no processes, and any one of its disks suffices to extend it.
+    if (former_.last.processes.empty()) return false;
     const auto is_alive = [this](PeerId rank) { return answers_.at(rank).alive; };
     return std::ranges::all_of(former_.last.processes, [&](const auto& member) {
       return std::ranges::any_of(holders_of(member.first), is_alive);

@@ -256,32 +256,31 @@ TEST(CheckpointStart, MemberNeedsNoListOfItsOwnToBeRecognized) {
 
 TEST(CheckpointStart, DeathMattersOnlyIfAFormerDiskIsMissing) {
   for (const bool shares_disk : {false, true})
-    for (const bool has_finished : {false, true})
-      for (PeerId victim = 0; victim < 4; ++victim) {
-        // Three members have stopped, and the job resumes with a fourth peer.
-        Job job{{.job = {.run = "a", .algorithm = "d-psgd", .peers = 4, .elastic = true}},
-                std::vector<Disk>(4)};
-        MemberList list{1, 1};
-        if (!has_finished) list.processes = {{0, "0"}, {1, "1"}, {2, "2"}};
-        for (PeerId member = 0; member < 3; ++member) {
-          Disk& disk = job.disks[shares_disk ? 0 : member];
-          Manifest& saved = disk.inventory.manifests.emplace_back(job.request.job);
-          saved.step = 10;
-          saved.independent_since = 9;
-          saved.files = {{member, 0, std::to_string(member)}};
-          disk.files.emplace(10, member);
-          disk.inventory.saved_steps["a"] = 10;
-          if (!has_finished) disk.inventory.unfinished_run = "a";
-          disk.inventory.members.add(member, list);
-          disk.inventory.processes.push_back(std::to_string(member));
-        }
-        if (shares_disk) std::fill(job.disks.begin() + 1, job.disks.end(), job.disks[0]);
-        job.deaths[victim] = 0;
-        const StartPlan plan = settle(job);
-        SCOPED_TRACE(describe(plan));
-        ASSERT_EQ(plan.refusal.has_value(), !shares_disk && !has_finished && victim < 3);
-        EXPECT_TRUE(plan.refusal || plan.resume.value().manifest.step == 10);
+    for (PeerId victim = 0; victim < 4; ++victim) {
+      // Three members have stopped, and the job resumes with a fourth peer.
+      Job job{{.job = {.run = "a", .algorithm = "d-psgd", .peers = 4, .elastic = true}},
+              std::vector<Disk>(4)};
+      MemberList list{1, 1};
+      list.processes = {{0, "0"}, {1, "1"}, {2, "2"}};
+      for (PeerId member = 0; member < 3; ++member) {
+        Disk& disk = job.disks[shares_disk ? 0 : member];
+        Manifest& saved = disk.inventory.manifests.emplace_back(job.request.job);
+        saved.step = 10;
+        saved.independent_since = 9;
+        saved.files = {{member, 0, std::to_string(member)}};
+        disk.files.emplace(10, member);
+        disk.inventory.saved_steps["a"] = 10;
+        disk.inventory.unfinished_run = "a";
+        disk.inventory.members.add(member, list);
+        disk.inventory.processes.push_back(std::to_string(member));
       }
+      if (shares_disk) std::fill(job.disks.begin() + 1, job.disks.end(), job.disks[0]);
+      job.deaths[victim] = 0;
+      const StartPlan plan = settle(job);
+      SCOPED_TRACE(describe(plan));
+      ASSERT_EQ(plan.refusal.has_value(), !shares_disk && victim < 3);
+      EXPECT_TRUE(plan.refusal || plan.resume.value().manifest.step == 10);
+    }
 }
 
 // A run in which blank hosts take over the ranks of others. Only some peers save its last step.

@@ -66,7 +66,8 @@ Result<Invitation> read_invitation(const std::string& file, const Environment& e
 }
 
 // Returns the flags that the other machines must repeat, each after a space. Permissions such as
-// --allow-env are left out, because each user must give those themselves.
+// --allow-env are left out, because each user must give those themselves. So is a forced restart, because the
+// others use their line again whenever they return.
 std::string common_flags(const RunArguments& arguments) {
   const Overrides& overrides = arguments.overrides;
   std::string flags;
@@ -78,7 +79,7 @@ std::string common_flags(const RunArguments& arguments) {
   if (!arguments.out.empty()) flags += " --out " + shell_quote(arguments.out);
   if (arguments.force) flags += " --force";
   for (const auto& [key, value] : overrides.sets)
-    if (!key.starts_with("control.") && key != "transport.interface")
+    if (!key.starts_with("control.") && key != "transport.interface" && key != "membership.force_restart")
       flags += " --set " + shell_quote(key + "=" + value);
   return flags;
 }

@@ -101,6 +101,7 @@ def test_renewed_invitation_shuts_a_member_out(internet, monkeypatch, mode):
     if mode == "elastic":
         command = command.replace(" -- ", " --set membership.force_restart=true -- ")
     second = start(internet, command.replace("--peers 3", "--peers 2"), ["pc"])
+    assert "force_restart" not in re.search(r"^  GOSSAMER_JOIN.*", second["vm"].output, re.M)[0]
     second["pc"].expect("0\nstep ")
     assert int(re.search(r"^step (\d+)$", second["pc"].output, re.M)[1]) >= 20
     former = internet.start("container", from_guide("KEY@203.0.113.1:29700 ").replace("KEY", key_of(first)))

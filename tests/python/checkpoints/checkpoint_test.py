@@ -653,7 +653,7 @@ def test_stop_keeps_the_metrics_of_the_last_steps(tmp_path, algorithm, node_size
 @pytest.mark.parametrize("algorithm", [None, "ad-psgd", "choco-sgd"])
 @pytest.mark.parametrize("finished_peer", [0, 1])
 def test_finished_node_tells_its_launcher_of_a_stop(tmp_path, algorithm, finished_peer):
-    starting, saved = 0, 5  # values of PeerState
+    starting, member, saved = 0, 8, 5  # values of PeerState
 
     def run():
         reader, writer = os.pipe2(os.O_NONBLOCK)
@@ -673,7 +673,7 @@ def test_finished_node_tells_its_launcher_of_a_stop(tmp_path, algorithm, finishe
             states.append(os.read(reader, length[0])[1])  # a LauncherReport begins with a tag and its state
         return states
 
-    assert launch(run, 4)[::2] == [[starting, saved]] * 2
+    assert launch(run, 4)[::2] == [[starting, member, saved]] * 2
 
 
 def test_preempted_job_restarts_in_its_output_directory(tmp_path):

@@ -45,7 +45,7 @@ def in_temporary_directory(tmp_path, monkeypatch):
 
 
 def simulate(size, settings, network, peers=4, steps=8):
-    """Returns the seconds and the bytes per step of the average peer, and the final model of rank 0."""
+    """Returns the seconds and the bytes per step of the average peer, and the last local models."""
     warm_up = 4
 
     def train():
@@ -55,13 +55,14 @@ def simulate(size, settings, network, peers=4, steps=8):
                 # Peers that kept moving apart would stop overlapping their exchanges.
                 model[::97] += 1e-3 * session.rank * (-1) ** step
                 session.exchange(model, 1e-3)
+            local = model.copy()  # the final average has the precision that the emulated size calls for
             session.finish(model)
-        return model
+        return local
 
     results = gossamer.simulate(train, peers, network=network, **settings, **{"report.interval_steps": 1})
     by_step = results.metrics.groupby("step")[["seconds", "bytes_sent"]].mean()
     per_step = (by_step.loc[warm_up + steps] - by_step.loc[warm_up]) / steps
-    return per_step.seconds, per_step.bytes_sent, results.values[0]
+    return per_step.seconds, per_step.bytes_sent, results.values
 
 
 def assert_emulation_matches(full_size, small_size, settings, network, steps=8):

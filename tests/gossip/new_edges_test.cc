@@ -139,7 +139,8 @@ TEST(NewEdges, KeepTheMeanOnAnyGraph) {
     training.set_broken({{0, 1}});
     for (int round = 0; round < 5; ++round) training.step(0.01);
     training.set_broken({});
-    for (int round = 0; round < 45; ++round) training.step(0.01);
+    // A warm-up may take 32 exchanges, and the matchings use an edge in every third round.
+    for (int round = 0; round < 3 * 33; ++round) training.step(0.01);
     double factor = 1;
     for (int round = 0; round < 6; ++round) factor *= training.step(0.01);
     EXPECT_LT(factor, 0.25);

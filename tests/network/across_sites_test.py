@@ -193,6 +193,26 @@ def test_stop_saves_nodes_that_are_waiting_for_a_departed_member(internet):
 
 
 @pytest.mark.long
+def test_returning_node_follows_the_fragments(internet):
+    internet.install(HERE / "sites_clipping.py")
+    for name in SITES:
+        internet.limit_uplink(name, 1)
+    terminals = start(internet, from_guide(LINE).replace(" -- ", " --set membership.mode=elastic -- "))
+    terminals["pc"].expect("step 20")
+    terminals["pc"].kill()
+    terminals["vm"].expect("continuing without it")
+    for name in SITES:
+        internet.limit_uplink(name, 100)
+    terminals["pc"] = internet.start("pc", from_guide(":29700,").replace("KEY", key_of(terminals)))
+    terminals["pc"].expect("became a member")
+    terminals["pc"].expect("the number of fragments is now 1,")
+    step = int(re.search(r"step (\d+): the number of fragments is now 1,", terminals["pc"].output)[1])
+    for terminal in terminals.values():
+        terminal.expect(f"step {step}: the number of fragments is now 1,")
+        terminal.expect(f"step {step + 20}")
+
+
+@pytest.mark.long
 def test_every_site_shows_progress_on_slow_links_and_during_a_return(internet, monkeypatch):
     internet.install(HERE / "sites_progress.py")
     monkeypatch.setenv("STEPS", "180")

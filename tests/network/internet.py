@@ -138,7 +138,7 @@ class Internet(contextlib.ExitStack):
 
     def limit_uplink(self, name: str, megabits: int) -> None:
         limit = f"tbf rate {megabits}mbit burst 32kb latency 200ms"
-        run(self._routers[name], "tc", "qdisc", "add", "dev", "eth0", "root", *limit.split())
+        run(self._routers[name], "tc", "qdisc", "replace", "dev", "eth0", "root", *limit.split())
 
     def move(self, name: str) -> None:
         """Gives a machine another public address, without telling it."""

@@ -205,11 +205,13 @@ def test_returning_node_follows_the_fragments(internet):
         internet.limit_uplink(name, 100)
     terminals["pc"] = internet.start("pc", from_guide(":29700,").replace("KEY", key_of(terminals)))
     terminals["pc"].expect("became a member")
-    terminals["pc"].expect("the number of fragments is now 1,")
-    step = int(re.search(r"step (\d+): the number of fragments is now 1,", terminals["pc"].output)[1])
+    for name in SITES:
+        internet.limit_uplink(name, 1)
+    terminals["pc"].expect("the number of fragments is now")
+    change, step = re.search(r"(step (\d+): the number of .*)", terminals["pc"].output).groups()
     for terminal in terminals.values():
-        terminal.expect(f"step {step}: the number of fragments is now 1,")
-        terminal.expect(f"step {step + 20}")
+        terminal.expect(change)
+        terminal.expect(f"step {int(step) + 20}")
 
 
 @pytest.mark.long

@@ -138,9 +138,19 @@ Result<> FragmentTuner::receive_report(PeerId from, std::string_view bytes, cons
   // A lone member exchanges nothing, and a change that is still to come makes these times obsolete.
   const std::vector<FragmentChange>& changes = agreement_.changes();
   if (all.size() == 1 || (!changes.empty() && changes.back().round > round)) return {};
-  if (const auto change = policy_.decide(fragment_schedule(options_), round, all))
-    agreement_.propose(*change);
+  // A download of the state delays the rounds only while it lasts, whereas more fragments might stay.
+  const bool has_joiner = has_joining_peer(view);
+  const bool overlaps_download = std::exchange(had_joiner_, has_joiner) || has_joiner;
+  const std::optional<FragmentChange> change = policy_.decide(fragment_schedule(options_), round, all);
+  if (!change || (overlaps_download && change->cause == FragmentChange::Cause::waiting)) return {};
+  agreement_.propose(*change);
   return {};
+}
+
+bool FragmentTuner::has_joining_peer(const View& view) const {
+  for (PeerId peer = 0; peer < peers_.size(); ++peer)
+    if (peers_.is_alive(peer) && !view.has(peer)) return true;
+  return false;
 }
 
 Result<> FragmentTuner::await_decision(Round round) {

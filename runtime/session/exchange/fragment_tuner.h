@@ -47,6 +47,7 @@ class FragmentTuner {
 
   double sending_seconds(const Counters& before, const Counters& after) const;
   Result<> handle_messages();
+  bool has_joining_peer(const View& view) const;
   Result<> receive_report(PeerId from, std::string_view bytes, const View& view);
 
   const ExchangeOptions& options_;
@@ -65,6 +66,7 @@ class FragmentTuner {
   // Used on the aggregator.
   FragmentPolicy policy_;
   std::map<PeerId, std::pair<Round, BlockReport>> reports_;  // the latest of each peer
+  bool had_joiner_ = false;                                  // at the previous decision
 };
 
 class AsyncFragmentTuner {

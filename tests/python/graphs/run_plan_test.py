@@ -106,7 +106,9 @@ def timed_run(rate, parameters, peers=4, steps=64, stragglers=(), **settings):
     network = SLOW | {"nic_bandwidth": rate, "emulated_model": {"parameters": parameters}}
     network["stragglers"] = list(stragglers)
     results = gossamer.simulate(train, peers, network=network, report={"interval_steps": 1})
-    [plan] = set(results.values)
+    plan = results.values[0]
+    if settings.get("algorithm") != "ad-psgd":  # whose peers choose their own fragments
+        assert results.values == [plan] * peers
     seconds = results.metrics.groupby("step").seconds.max()
     return seconds[steps - 1], (seconds[steps - 1] - seconds[steps - 9]) / 8, plan
 

@@ -24,9 +24,10 @@ struct BlockReport {
 
   Times computing = {};
   Times waiting = {};
-  Times sending = {};   // a payload was on its way to a neighbour
-  double latency = 0;   // the part of an exchange that fragments do not shorten
-  double distance = 0;  // the DivergenceMonitor::relative_distance() that is expected at the block's end
+  Times sending = {};       // a payload was on its way to a neighbour
+  double latency = 0;       // the part of an exchange that fragments do not shorten
+  double distance = 0;      // the DivergenceMonitor::relative_distance() that is expected at the block's end
+  bool sent_state = false;  // a joining peer's download has shared the link with the exchange
 };
 
 class FragmentPolicy {

@@ -23,6 +23,7 @@ std::string encode_block_report(Round round, const BlockReport& report) {
   }
   message.set_latency(report.latency);
   message.set_distance(report.distance);
+  message.set_sent_state(report.sent_state);
   return message.SerializeAsString();
 }
 
@@ -33,7 +34,8 @@ std::optional<BlockReport> read_block_report(const wire::BlockTimes& message) {
     std::copy(from.begin(), from.end(), to.begin());
     return std::ranges::all_of(to, is_time);
   };
-  BlockReport report{.latency = message.latency(), .distance = message.distance()};
+  BlockReport report{
+      .latency = message.latency(), .distance = message.distance(), .sent_state = message.sent_state()};
   const bool has_times = read(message.computing(), report.computing) &&
                          read(message.waiting(), report.waiting) && read(message.sending(), report.sending);
   if (!has_times || !is_time(report.latency) || !(report.distance >= 0)) return std::nullopt;
@@ -65,6 +67,8 @@ void FragmentTuner::end_step(double latency, double distance) {
   if (place > 0 && !counters_) return;
   const Counters after{clock_.now(), wait_.completed_waits(), data_.transport().sending_times()};
   const std::optional<Counters> before = std::exchange(counters_, after);
+  if (place == 0) own_ = {};
+  if (engine->transfers().has_detached()) own_.sent_state = true;
   if (place == 0) return;
 
   const Duration waited = after.waited - before->waited;
@@ -138,19 +142,9 @@ Result<> FragmentTuner::receive_report(PeerId from, std::string_view bytes, cons
   // A lone member exchanges nothing, and a change that is still to come makes these times obsolete.
   const std::vector<FragmentChange>& changes = agreement_.changes();
   if (all.size() == 1 || (!changes.empty() && changes.back().round > round)) return {};
-  // A download of the state delays the rounds only while it lasts, whereas more fragments might stay.
-  const bool has_joiner = has_joining_peer(view);
-  const bool overlaps_download = std::exchange(had_joiner_, has_joiner) || has_joiner;
-  const std::optional<FragmentChange> change = policy_.decide(fragment_schedule(options_), round, all);
-  if (!change || (overlaps_download && change->cause == FragmentChange::Cause::waiting)) return {};
-  agreement_.propose(*change);
+  if (const auto change = policy_.decide(fragment_schedule(options_), round, all))
+    agreement_.propose(*change);
   return {};
-}
-
-bool FragmentTuner::has_joining_peer(const View& view) const {
-  for (PeerId peer = 0; peer < peers_.size(); ++peer)
-    if (peers_.is_alive(peer) && !view.has(peer)) return true;
-  return false;
 }
 
 Result<> FragmentTuner::await_decision(Round round) {
@@ -170,9 +164,11 @@ std::optional<FragmentChange> AsyncFragmentTuner::end_step(double latency, doubl
     start_ = {end, clock_.now(), wait_.completed_waits(), stats.rounds, stats.round_time};
     steps_ = 0;
     has_decided_ = false;
+    sent_state_ = engine->transfers().has_detached();
     return std::nullopt;
   }
   ++steps_;
+  if (engine->transfers().has_detached()) sent_state_ = true;
   const Round rounds = stats.rounds - start_.closed_rounds;
   if (has_decided_ || rounds < BlockReport::kSteps) return std::nullopt;
   has_decided_ = true;
@@ -181,7 +177,7 @@ std::optional<FragmentChange> AsyncFragmentTuner::end_step(double latency, doubl
   const double step_seconds =
       std::max(seconds(clock_.now() - start_.now - waited), 0.) / static_cast<double>(steps_);
   const double round_seconds = seconds(stats.round_time - start_.round_time) / static_cast<double>(rounds);
-  BlockReport report{.latency = latency, .distance = distance};
+  BlockReport report{.latency = latency, .distance = distance, .sent_state = sent_state_};
   report.computing.fill(step_seconds);
   report.waiting.fill(std::max(round_seconds - step_seconds, 0.));
   report.sending.fill(round_seconds);

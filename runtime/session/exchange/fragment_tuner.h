@@ -47,7 +47,6 @@ class FragmentTuner {
 
   double sending_seconds(const Counters& before, const Counters& after) const;
   Result<> handle_messages();
-  bool has_joining_peer(const View& view) const;
   Result<> receive_report(PeerId from, std::string_view bytes, const View& view);
 
   const ExchangeOptions& options_;
@@ -66,7 +65,6 @@ class FragmentTuner {
   // Used on the aggregator.
   FragmentPolicy policy_;
   std::map<PeerId, std::pair<Round, BlockReport>> reports_;  // the latest of each peer
-  bool had_joiner_ = false;                                  // at the previous decision
 };
 
 class AsyncFragmentTuner {
@@ -96,6 +94,7 @@ class AsyncFragmentTuner {
   FragmentPolicy policy_;
   BlockStart start_;
   std::uint64_t steps_ = 0;  // since then
+  bool sent_state_ = false;  // likewise
   bool has_decided_ = false;
 };
 

@@ -19,6 +19,7 @@ struct Conditions {
   double visible_share = 1;  // of the exchange, in the times of sending
   double other_wait = 0;
   double noise = 0;  // relative, and the same throughout a block
+  bool sends_state = false;
 };
 
 class ModelRun {
@@ -34,6 +35,7 @@ class ModelRun {
       const double exchange =
           now.transfer / count * (1 + now.noise * (2 * random_.uniform() - 1)) + now.latency;
       BlockReport report{.latency = now.latency, .distance = now.distance_per_fragment * count};
+      report.sent_state = now.sends_state;
       report.computing.fill(1);
       report.waiting.fill(std::max(exchange - 1, 0.) + now.other_wait);
       report.sending.fill(now.visible_share * exchange);
@@ -76,6 +78,13 @@ TEST(FragmentPolicy, IgnoresWhatFragmentsCannotCure) {
   run.run(1, {.transfer = 10});  // it does not last
   run.run(8, {.transfer = 0.1});
   EXPECT_EQ(run.changes(), 0u);
+}
+
+TEST(FragmentPolicy, DownloadOfTheStateRaisesNothing) {
+  ModelRun run(1);
+  run.run(8, {.transfer = 4, .sends_state = true});
+  EXPECT_EQ(run.run(1, {.transfer = 4}), 1u) << "the download's blocks confirm no rise";
+  EXPECT_EQ(run.run(3, {.transfer = 4}), 4u);
 }
 
 TEST(FragmentPolicy, WrongEstimateIsTriedEverMoreRarely) {

@@ -172,6 +172,16 @@ bool has_slow_link(const ExchangeOptions& settings, const Measurements& measured
          lengthens_step(settings, {.transfer = transfer}, reference_seconds(measured.steps));
 }
 
+LinkFacts link_facts(const ExchangeOptions& settings, const Measurements& measured, std::size_t peers) {
+  LinkFacts facts{.has_slow_link = has_slow_link(settings, measured),
+                  .uplinks = std::vector<double>(peers),
+                  .ring_order = best_ring_order(measured.network.links, peers)};
+  // A link may also be slow because of its receiver, so a peer's best one describes its uplink.
+  for (const ProbedLink& link : measured.network.links)
+    if (link.from < peers) facts.uplinks[link.from] = std::max(facts.uplinks[link.from], link.throughput);
+  return facts;
+}
+
 std::optional<double> compute_seconds(const Measurements& measured) {
   std::span<const TimedStep> steps = measured.steps;
   if (steps.empty()) return std::nullopt;

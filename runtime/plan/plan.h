@@ -1,8 +1,8 @@
 // Fits a run to its links and its computation.
 //
-//   settings ──────┐
-//                  ├── resolve() ──▶ PlanChoices
-//   Measurements ──┘
+//   Settings ── resolve() ──▶ ExchangeOptions ──┐
+//               (settings.h)                    ├── resolve() ──▶ PlanChoices
+//                                Measurements ──┘
 //
 // A link is slow only in relation to a job, so resolve() compares the times of transfers with that of a step.
 // It chooses only what ExchangeOptions::open allows. In this file, `settings` are always those of the config,
@@ -81,6 +81,17 @@ struct ExchangePlan {
 
   bool has_links() const { return !measured.network.links.empty(); }
   bool empty() const { return !has_links() && choices == PlanChoices{}; }
+  std::uint32_t latest_fragments() const {
+    return changes.empty() ? choices.fragments : changes.back().count;
+  }
+};
+
+// How averages and the transfers of a state use the links. Unlike the choices, this is never saved, because a
+// job that resumes has new links.
+struct LinkFacts {
+  bool has_slow_link = false;
+  std::vector<double> uplinks = {};     // see NetworkFacts
+  std::vector<PeerId> ring_order = {};  // see best_ring_order()
 };
 
 // Returns the best choices for what is known so far.
@@ -105,6 +116,8 @@ bool exact_step_may_be_expensive(double seconds);
 
 // Whether exact steps are expensive for this job, or an exchange of the whole model would lengthen its steps.
 bool has_slow_link(const ExchangeOptions& settings, const Measurements& measured);
+
+LinkFacts link_facts(const ExchangeOptions& settings, const Measurements& measured, std::size_t peers);
 
 // The computation of one step on the slowest peer, in seconds, if any step has been timed.
 std::optional<double> compute_seconds(const Measurements& measured);

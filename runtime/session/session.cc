@@ -72,21 +72,21 @@ ExchangeSession::ExchangeSession(SessionOptions options, Layout layout, SessionW
       collectives_(std::make_unique<Collectives>(position_, *data_, *peers_, *wait_, *calls_,
                                                  world_->size_multiplier)),
       topology_(std::make_unique<TopologyUpdater>(options_, *data_, *peers_, *collectives_, *calls_)),
-      planner_(std::make_unique<Planner>(options_, schedule_, *world_, layout_, position_, *messenger_,
-                                         *data_, *peers_, *calls_, *wait_, *collectives_, *topology_)),
+      planner_(std::make_unique<Planner>(options_, *world_, layout_, position_, *messenger_, *data_, *peers_,
+                                         *calls_, *wait_, *collectives_, *topology_)),
       exact_(std::make_unique<ExactSteps>(options_.exchange, layout_, position_, *data_, *peers_, *calls_,
                                           *wait_, *collectives_, *planner_)),
       exchange_(std::make_unique<VectorExchange>(options_, position_, *data_, *wait_)),
-      layerwise_(std::make_unique<BucketExchange>(options_.exchange, schedule_, position_, *data_, *peers_,
-                                                  *wait_, *topology_)),
+      layerwise_(std::make_unique<BucketExchange>(options_.exchange, position_, *data_, *peers_, *wait_,
+                                                  *topology_)),
       group_(std::make_unique<Group>(*world_, position_, *messenger_, *data_, *peers_, *calls_, *wait_,
                                      *collectives_)),
       admission_(
           std::make_unique<Admission>(options_, *world_->clock, position_, *data_, *peers_, *wait_, *group_)),
       state_(std::make_unique<AlgorithmState>(
           options_.exchange, layout_,
-          AlgorithmState::Parts{position_, schedule_, *data_, *exact_, *exchange_, *layerwise_, *topology_},
-          *group_, *peers_, *calls_, *wait_, *collectives_)),
+          AlgorithmState::Parts{position_, *data_, *exact_, *exchange_, *layerwise_, *topology_}, *group_,
+          *peers_, *calls_, *wait_, *collectives_)),
       model_guard_(std::make_unique<ModelGuard>(layout_, position_, *data_)),
       model_base_(std::make_unique<AverageBase>()) {}
 
@@ -127,11 +127,13 @@ Result<> ExchangeSession::connect() {
 
 bool ExchangeSession::exchanged() const { return exchanged_; }
 
-const SynchronizationOptions& ExchangeSession::schedule() const { return schedule_; }
+SynchronizationOptions ExchangeSession::schedule() const {
+  return position_.schedule(options_.exchange.synchronization);
+}
 
 bool ExchangeSession::next_step_exchanges() const {
   return exact_->in_exact_start() ||
-         (!exchanges_gradients() && schedule_.exchanges_after(position_.step + 1));
+         (!exchanges_gradients() && schedule().exchanges_after(position_.step + 1));
 }
 
 bool ExchangeSession::exchanges_gradients() const { return data_->exchanges_gradients(); }
@@ -173,7 +175,7 @@ Result<> ExchangeSession::gradient(Vector gradient, double lr) {
 }
 
 bool ExchangeSession::sees_update() const {
-  return exchange_->sees_updates() && schedule_.local_steps == 1 && !exact_->in_exact_start() &&
+  return exchange_->sees_updates() && schedule().local_steps == 1 && !exact_->in_exact_start() &&
          !admission_->in_dry_run();
 }
 
@@ -260,7 +262,7 @@ Result<> ExchangeSession::end_regular_step(double lr, bool offers_model) {
   if (next_step_exchanges() && !layerwise_->in_step()) GOSSAMER_TRY(topology_->prepare_round());
   position_.mixers_used = true;
   ++position_.step;
-  exchanged_ = schedule_.exchanges_after(position_.step);
+  exchanged_ = schedule().exchanges_after(position_.step);
   if (layerwise_->in_step()) {
     GOSSAMER_TRY(layerwise_->end_step(data_->model()));
     GOSSAMER_TRY(exchange_->stability().begin_round(lr));
@@ -281,17 +283,16 @@ Result<> ExchangeSession::set_local_steps(std::uint32_t steps) {
   if (exchanges_gradients())
     return fail(Errc::invalid_argument,
                 "this algorithm exchanges gradients in every step and has no local steps");
-  if (steps == schedule_.local_steps) return {};
+  if (steps == schedule().local_steps) return {};
   GOSSAMER_TRY_ASSIGN(const bool is_whole, planner_->keep_whole_exchanges());
   if (!is_whole)
     return fail(
         Errc::invalid_argument,
         "a run that exchanges one fragment per step has no local steps; set synchronization.fragments: 1");
-  if (steps % schedule_.fragments != 0)
+  if (steps % schedule().fragments != 0)
     return fail(Errc::invalid_argument,
                 "the number of local steps must be a multiple of synchronization.fragments");
-  schedule_.local_sgd_start_step = std::max(schedule_.local_sgd_start_step, position_.step);
-  schedule_.local_steps = steps;
+  position_.own_local_steps = {steps, std::max(schedule().local_sgd_start_step, position_.step)};
   return {};
 }
 

@@ -200,7 +200,7 @@ class ExchangeSession {
   // or if the run exchanges one fragment per step.
   Result<> set_local_steps(std::uint32_t steps);
   // The synchronization options, including the effects of the plan and of set_local_steps().
-  const SynchronizationOptions& schedule() const;
+  SynchronizationOptions schedule() const;
 
   // Collective; call between steps. Uses `topology` from the next round on, instead of the current graph or
   // SessionOptions::topology_function. If `topology` is a sequence of graphs, it is indexed by the number of
@@ -303,7 +303,6 @@ class ExchangeSession {
   SessionOptions options_;  // after the rendezvous, only the planner changes them
   const Layout layout_;
   SessionPosition position_;
-  SynchronizationOptions schedule_ = options_.exchange.synchronization;
   bool exchanged_ = false;
   bool logs_transport_ = false;
 

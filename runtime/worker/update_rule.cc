@@ -111,7 +111,7 @@ Result<MomentWork> UpdateRule::take_moment_work(const ScaledUpdate& update) {
   if (!estimator.shadow().is_skewed()) return MomentWork();
 
   GOSSAMER_TRY_ASSIGN(const std::uint64_t period, moment_period());
-  const SynchronizationOptions& schedule = session.schedule();
+  const SynchronizationOptions schedule = session.schedule();
   const std::uint64_t step = worker_.steps() + 1;
   if (!std::exchange(has_announced_sharing_, true) && reports_for_run()) {
     worker_.environment().log.info(
@@ -139,7 +139,7 @@ Result<std::uint64_t> UpdateRule::moment_period() {
       if (tensor.size() > 0) layout.add(std::to_string(tensor.offset), tensor.shape);
     payload_bytes_ = static_cast<double>(codec->capacity(layout));
   }
-  const SynchronizationOptions& schedule = worker_.session().schedule();
+  const SynchronizationOptions schedule = worker_.session().schedule();
   return moment_schedule_.period(worker_.session().group().size(), *payload_bytes_ / schedule.fragments,
                                  schedule.local_steps);
 }

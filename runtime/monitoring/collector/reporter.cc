@@ -226,7 +226,7 @@ void Reporter::count_step(std::uint64_t step, std::uint64_t taken, double loss, 
   counters_.add_compute_time(computed);
   log("loss", loss);
 
-  const SynchronizationOptions& schedule = session_->schedule();
+  const SynchronizationOptions schedule = session_->schedule();
   const bool is_exact = step <= schedule.exact_steps;
   progress_.count_step(step, seconds(counters_.last_compute_time()), is_exact ? 1 : timing_period(schedule));
   if (step >= schedule.exact_steps && progress_.phase() == RunPhase::exact_start) progress_.restart(step);
@@ -400,7 +400,7 @@ StatusReport Reporter::take_status() {
   if (!session_) return progress_.take_report(intervals_.step(), /*exact_steps=*/0);
   StatusReport report = progress_.take_report(intervals_.step(), session_->schedule().exact_steps);
   SessionStats stats = training_stats();
-  if (const SynchronizationOptions& schedule = session_->schedule(); report.step > schedule.exact_steps) {
+  if (const SynchronizationOptions schedule = session_->schedule(); report.step > schedule.exact_steps) {
     const double slowest_compute_s = compute_seconds(session_->planner().plan().measured).value_or(0);
     report.left_s =
         seconds_left_with_fragments(report, session_->planner().fragments(), stats.next_round,

@@ -9,6 +9,7 @@
 #include <string_view>
 
 #include "base/result.h"
+#include "runtime/config/options.h"
 
 namespace gossamer {
 
@@ -27,6 +28,21 @@ struct SessionPosition {
   bool has_published_bucket = false;  // the current step has begun a layerwise exchange
   bool mixers_used = false;           // the algorithm state is no longer as ExchangeSession::start() left it
   std::optional<std::uint64_t> begun_step = {};  // `step` when the latest step began; see Group::begin_step()
+
+  // What ExchangeSession::set_local_steps() has put in place of the options of the same names.
+  struct LocalSteps {
+    std::uint32_t local_steps = 1;
+    std::uint64_t local_sgd_start_step = 0;
+  };
+  std::optional<LocalSteps> own_local_steps = {};
+
+  // The steps that exchange: those that the options in force have `planned`, unless the loop has its own.
+  SynchronizationOptions schedule(SynchronizationOptions planned) const {
+    if (!own_local_steps) return planned;
+    planned.local_steps = own_local_steps->local_steps;
+    planned.local_sgd_start_step = own_local_steps->local_sgd_start_step;
+    return planned;
+  }
 
   void begin_step() { begun_step = step; }
   bool in_step() const { return begun_step == step; }

@@ -39,7 +39,6 @@ AlgorithmState::AlgorithmState(const ExchangeOptions& options, const Layout& lay
     : options_(options),
       layout_(layout),
       position_(parts.position),
-      schedule_(parts.schedule),
       data_(parts.data),
       exact_(parts.exact),
       exchange_(parts.exchange),
@@ -235,8 +234,9 @@ Result<> AlgorithmState::write(Writer& to) {
   const LockedEngine engine = data_.lock();
   to.put<std::uint64_t>(engine->next_round());
   to.put(position_.step);
-  to.put(schedule_.local_steps);
-  to.put(schedule_.local_sgd_start_step);
+  const SynchronizationOptions schedule = position_.schedule(options_.synchronization);
+  to.put(schedule.local_steps);
+  to.put(schedule.local_sgd_start_step);
   to.text(topology_.saved());
   to.put<std::uint8_t>(exact_.optimizers_agree());
   for (std::size_t i = 0; i < data_.mixers().buckets().size(); ++i) data_.mixers().mixer(i).save(to);
@@ -290,8 +290,7 @@ Result<> AlgorithmState::read(Reader& from) {
   GOSSAMER_TRY(collectives_.barrier());
   position_.step = step;
   if (optimizers_agree) exact_.set_optimizers_agree();
-  schedule_.local_steps = local_steps;
-  schedule_.local_sgd_start_step = local_sgd_start_step;
+  position_.own_local_steps = {local_steps, local_sgd_start_step};
   return {};
 }
 

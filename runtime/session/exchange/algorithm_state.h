@@ -45,7 +45,6 @@ class AlgorithmState {
   // The components of the session that hold a part of the state.
   struct Parts {
     SessionPosition& position;
-    SynchronizationOptions& schedule;
     DataPlane& data;
     ExactSteps& exact;
     VectorExchange& exchange;
@@ -118,7 +117,6 @@ class AlgorithmState {
   const ExchangeOptions& options_;
   const Layout& layout_;
   SessionPosition& position_;
-  SynchronizationOptions& schedule_;
   DataPlane& data_;
   ExactSteps& exact_;
   VectorExchange& exchange_;

@@ -8,20 +8,14 @@
 
 namespace gossamer {
 
-BucketExchange::BucketExchange(const ExchangeOptions& options, const SynchronizationOptions& schedule,
-                               SessionPosition& position, DataPlane& data, PeerTracker& peers, WaitLoop& wait,
-                               TopologyUpdater& topology)
-    : options_(options),
-      schedule_(schedule),
-      position_(position),
-      data_(data),
-      peers_(peers),
-      wait_(wait),
-      topology_(topology) {}
+BucketExchange::BucketExchange(const ExchangeOptions& options, SessionPosition& position, DataPlane& data,
+                               PeerTracker& peers, WaitLoop& wait, TopologyUpdater& topology)
+    : options_(options), position_(position), data_(data), peers_(peers), wait_(wait), topology_(topology) {}
 
 bool BucketExchange::active() const {
-  return options_.overlap == Overlap::layerwise && position_.step >= schedule_.exact_steps &&
-         (data_.exchanges_gradients() || schedule_.exchanges_after(position_.step + 1));
+  const SynchronizationOptions schedule = position_.schedule(options_.synchronization);
+  return options_.overlap == Overlap::layerwise && position_.step >= schedule.exact_steps &&
+         (data_.exchanges_gradients() || schedule.exchanges_after(position_.step + 1));
 }
 
 std::span<const Bucket> BucketExchange::buckets() const { return data_.mixers().buckets(); }

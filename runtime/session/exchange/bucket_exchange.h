@@ -31,9 +31,8 @@ class WaitLoop;
 class BucketExchange {
  public:
   // The references must outlive this object.
-  BucketExchange(const ExchangeOptions& options, const SynchronizationOptions& schedule,
-                 SessionPosition& position, DataPlane& data, PeerTracker& peers, WaitLoop& wait,
-                 TopologyUpdater& topology);
+  BucketExchange(const ExchangeOptions& options, SessionPosition& position, DataPlane& data,
+                 PeerTracker& peers, WaitLoop& wait, TopologyUpdater& topology);
   BucketExchange(const BucketExchange&) = delete;
   BucketExchange& operator=(const BucketExchange&) = delete;
 
@@ -74,7 +73,6 @@ class BucketExchange {
   std::size_t next_pending() const { return buckets().size() - pending_; }
 
   const ExchangeOptions& options_;
-  const SynchronizationOptions& schedule_;
   SessionPosition& position_;
   DataPlane& data_;
   PeerTracker& peers_;

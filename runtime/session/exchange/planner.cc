@@ -70,19 +70,17 @@ void forget_unfinished_timing(ExchangePlan& plan) {
 
 // For a run whose rounds begin at 0 again, or have other numbers than those of the changes.
 void restart_ramp(ExchangePlan& plan) {
-  if (!plan.changes.empty()) plan.choices.fragments = plan.changes.back().count;
+  plan.choices.fragments = plan.latest_fragments();
   plan.changes.clear();
 }
 
 }  // namespace
 
-Planner::Planner(SessionOptions& options, SynchronizationOptions& schedule, const SessionWorld& world,
-                 const Layout& layout, const SessionPosition& position, Messenger& messenger, DataPlane& data,
-                 PeerTracker& peers, CallChecker& calls, WaitLoop& wait, Collectives& collectives,
-                 TopologyUpdater& topology)
+Planner::Planner(SessionOptions& options, const SessionWorld& world, const Layout& layout,
+                 const SessionPosition& position, Messenger& messenger, DataPlane& data, PeerTracker& peers,
+                 CallChecker& calls, WaitLoop& wait, Collectives& collectives, TopologyUpdater& topology)
     : settings_(options.exchange),
       options_(options),
-      schedule_(schedule),
       world_(world),
       layout_(layout),
       position_(position),
@@ -258,22 +256,14 @@ Result<> Planner::apply(ExchangePlan plan) {
   }
   plan_ = std::move(plan);
 
-  ExchangeOptions& exchange = options_.exchange;
-  exchange.network.slow_link = has_slow_link(settings_, plan_.measured);
-  // A link may also be slow because of its receiver, so a peer's best one describes its uplink.
-  std::vector<double>& uplinks = exchange.network.uplinks;
-  uplinks.assign(peers_.size(), 0);
-  for (const ProbedLink& link : plan_.measured.network.links)
-    if (link.from < uplinks.size()) uplinks[link.from] = std::max(uplinks[link.from], link.throughput);
+  LinkFacts links = link_facts(settings_, plan_.measured, peers_.size());
   // Another order might lack a ring that avoids the closed ports.
-  if (data_.separated().empty())
-    collectives_.set_order(best_ring_order(plan_.measured.network.links, peers_.size()));
-
+  if (data_.separated().empty()) collectives_.set_order(std::move(links.ring_order));
+  ExchangeOptions& exchange = options_.exchange;
+  exchange.network.slow_link = links.has_slow_link;
+  exchange.network.uplinks = std::move(links.uplinks);
   exchange.exact_dtype = planned.exact_dtype;
-  for (SynchronizationOptions* schedule : {&exchange.synchronization, &schedule_}) {
-    schedule->exact_steps = planned.synchronization.exact_steps;
-    schedule->fragments = planned.synchronization.fragments;
-  }
+  exchange.synchronization = planned.synchronization;
   if (plan_.choices.max_fragments) {
     if (!history_) history_ = std::make_shared<FragmentHistory>();
     start_following();
@@ -316,13 +306,12 @@ const std::vector<FragmentChange>& Planner::decided_changes() const {
 // Passes the plan's changes on to the engine and the update rule. Requires the engine's lock.
 void Planner::use_fragments() {
   *history_ = {plan_.choices.fragments, *plan_.choices.max_fragments, plan_.changes};
-  schedule_.fragments = plan_.changes.empty() ? plan_.choices.fragments : plan_.changes.back().count;
-  options_.exchange.synchronization.fragments = schedule_.fragments;
+  options_.exchange.synchronization.fragments = plan_.latest_fragments();
 }
 
 // A job that resumes on one host keeps the saved number, so that its result does not depend on timing.
 bool Planner::keeps_measuring() const {
-  return history_ && schedule_.local_steps == 1 &&
+  return history_ && schedule().local_steps == 1 &&
          (world_.may_have_slow_links || has_peer_on_other_host(peers_.roster()));
 }
 
@@ -429,14 +418,14 @@ FragmentSchedule Planner::fragments() const { return fragment_schedule(options_.
 
 std::uint32_t Planner::common_fragments() const {
   if (history_ && is_asynchronous()) return history_->limit;
-  return schedule_.fragments;
+  return schedule().fragments;
 }
 
 // What end_exact_start() would install. The script's own changes during the exact start take precedence.
 PlanChoices Planner::final_choices() const {
   PlanChoices choices = resolve(settings_, plan_.measured);
   if (!topology_.saved().empty()) choices.order = plan_.choices.order;
-  if (schedule_.local_steps > 1) {
+  if (schedule().local_steps > 1) {
     choices.fragments = 1;
     choices.max_fragments.reset();
   }
@@ -444,7 +433,7 @@ PlanChoices Planner::final_choices() const {
 }
 
 bool Planner::is_pending_at(std::uint64_t step) const {
-  if (!plan_.has_links() || plan_.is_final || step >= schedule_.exact_steps) return false;
+  if (!plan_.has_links() || plan_.is_final || step >= schedule().exact_steps) return false;
   return needs_timed_step(settings_, plan_.measured) || needs_new_mixers(final_choices());
 }
 
@@ -521,12 +510,12 @@ Result<> Planner::receive(std::string_view bytes, std::uint64_t step) {
 
 Result<> Planner::admitted(std::uint64_t step) {
   if (!is_pending_at(received_step_)) {
-    const bool missed_end = received_step_ < schedule_.exact_steps && step >= schedule_.exact_steps;
+    const bool missed_end = received_step_ < schedule().exact_steps && step >= schedule().exact_steps;
     if (missed_end && plan_.has_links()) plan_.is_final = true;
     return {};
   }
   const bool missed_time = step > received_step_ && needs_timed_step(settings_, plan_.measured);
-  if (!missed_time && step < schedule_.exact_steps) return {};
+  if (!missed_time && step < schedule().exact_steps) return {};
   return fail(Errc::evicted, "the members completed their plan while this peer was joining");
 }
 

@@ -60,11 +60,10 @@ struct PlannedLoop {
 
 class Planner {
  public:
-  // The references must outlive this object. It writes its choices to `options` and `schedule`.
-  Planner(SessionOptions& options, SynchronizationOptions& schedule, const SessionWorld& world,
-          const Layout& layout, const SessionPosition& position, Messenger& messenger, DataPlane& data,
-          PeerTracker& peers, CallChecker& calls, WaitLoop& wait, Collectives& collectives,
-          TopologyUpdater& topology);
+  // The references must outlive this object. It writes its choices to `options`.
+  Planner(SessionOptions& options, const SessionWorld& world, const Layout& layout,
+          const SessionPosition& position, Messenger& messenger, DataPlane& data, PeerTracker& peers,
+          CallChecker& calls, WaitLoop& wait, Collectives& collectives, TopologyUpdater& topology);
   ~Planner();
   Planner(const Planner&) = delete;
   Planner& operator=(const Planner&) = delete;
@@ -166,7 +165,8 @@ class Planner {
   bool needs_new_mixers(const PlanChoices& choices) const;
   bool is_pending_at(std::uint64_t step) const;
   void restart_timer();
-  bool is_asynchronous() const { return schedule_.mode == Synchronization::async; }
+  SynchronizationOptions schedule() const { return position_.schedule(options_.exchange.synchronization); }
+  bool is_asynchronous() const { return settings_.synchronization.mode == Synchronization::async; }
   void start_following();
   const std::vector<FragmentChange>& decided_changes() const;
   void use_fragments();
@@ -174,7 +174,6 @@ class Planner {
 
   const ExchangeOptions settings_;  // without the choices
   SessionOptions& options_;
-  SynchronizationOptions& schedule_;
   const SessionWorld& world_;
   const Layout& layout_;
   const SessionPosition& position_;

@@ -147,8 +147,8 @@ struct NetworkFacts {
   std::vector<double> uplinks = {};  // measured bytes per second, by rank; 0 or missing if unknown
 };
 
-// What a run may choose for itself on a slow link, because its config leaves it open. The config loader sets
-// these; see runtime/plan/plan.h.
+// What a run may choose for itself on a slow link, because its config leaves it open. resolve() sets
+// these; see runtime/plan/settings.h.
 struct OpenChoices {
   bool measures_links = false;  // a program trains with a tuned preset; the others require this
   bool exact_steps = false;

@@ -22,6 +22,7 @@
 #include "runtime/config/placement.h"
 #include "runtime/config/presets.h"
 #include "runtime/config/shorthands.h"
+#include "runtime/plan/settings.h"
 #include "topologies/family.h"
 #include "topologies/topology_file.h"
 
@@ -63,7 +64,7 @@ YamlValue value_at(const YamlMap& top, std::string_view key) {
 }
 
 // Fills in unspecified topology keys from the preset.
-void complete_topology(YamlDocument& document, const RunConfig& preset) {
+void complete_topology(YamlDocument& document, const ExchangeOptions& preset) {
   const std::string origin = fmt::format("the preset of {}", preset.algorithm);
   const YamlValue topology = document.root().find("topology");
   if (topology.present() && !topology.is_map()) return;  // read_topology() reports this
@@ -302,45 +303,26 @@ bool describes_graph(const YamlMap& top) {
   });
 }
 
-// Whether the config selects the algorithm's tuned preset, as `algorithm: auto` does.
-bool selects_tuned(const YamlMap& top) {
-  const std::string algorithm = top.text("algorithm", "auto");
-  if (const YamlValue preset = top.find("preset"); preset.present()) {
-    if (algorithm == "auto" && preset.text() == "paper")
-      preset.fail("conflicts with algorithm: auto, which is a tuned preset; name an algorithm instead");
-    return preset.text() == "tuned";
-  }
-  return algorithm == "auto";
+// Whether a value asks for a plan: for one from measurements, or for a history to replay.
+bool is_left_to_plan(const YamlValue& value) {
+  return value.is_list() || (value.is_scalar() && value.text() == "auto");
 }
 
-// Chooses the algorithm of `algorithm: auto` from the settings that the config has. The graph may still
-// change the choice.
-std::string_view default_algorithm_for(const YamlMap& top, const Paths& paths) {
-  RunConfig settings;
-  settings.compression = find_algorithm(kDefaultAlgorithm)->tuned->compression;
-  const std::vector<Option> options = options_of(settings);
-  for (const char* key : {"compression.codec", "synchronization.mode", "synchronization.backup_workers",
-                          "outer.lr", "outer.momentum", "outer.pull"})
-    if (const YamlValue value = value_at(top, key); value.present())
-      option_for(key, options).value.set(value, paths);
-  return settings_against_one_bit(settings).empty() ? kDefaultAlgorithm : kFallbackAlgorithm;
-}
-
-// Fills in the hops and the overlap that the config leaves open.
-void apply_default_hops(const YamlMap& top, RunConfig& run) {
-  const Hops hops = default_hops(run);
-  const AlgorithmSetting& total =
-      run.mixing.options.emplace("hops", static_cast<double>(hops.total)).first->second;
-  if (top.has("overlap") || top.map("mixing").has("blocking_hops") || run.mixing.lookahead) return;
-  if (hops.blocking >= std::min<double>(hops.total, std::get<double>(total))) return;
-  run.overlap = Overlap::delayed;
-  run.mixing.blocking_hops = hops.blocking;
-}
-
-// With more peers, halving and doubling sends fewer bytes than the tree of an overlapped all-reduce.
-bool prefers_backward_overlap(const RunConfig& run) {
-  return run.external_loop && supports_backward_overlap(run) && run.topology.peers > 1 &&
-         run.topology.peers <= kMaxRingPeers;
+// Call this before the preset completes the topology.
+GivenKeys read_given_keys(const YamlMap& top, const ConfigSources& sources) {
+  const auto has = [&top](std::string_view key) { return value_at(top, key).present(); };
+  const auto fixes = [&](std::string_view key) { return has(key) && !is_left_to_plan(value_at(top, key)); };
+  return {.algorithm = fixes("algorithm"),
+          .preset = has("preset"),
+          .graph = sources.graph != nullptr || describes_graph(top),
+          .codec = has("compression.codec"),
+          .overlap = has("overlap"),
+          .hops = has("mixing.hops"),
+          .blocking_hops = has("mixing.blocking_hops"),
+          .lookahead = has("mixing.lookahead"),
+          .exact_steps = fixes("exact_steps"),
+          .exact_dtype = has("exact_dtype"),
+          .fragments = fixes("synchronization.fragments")};
 }
 
 // `trainer.epochs` from a layer of higher precedence replaces the other ways to set the length of a run.
@@ -354,81 +336,54 @@ void let_epochs_override_length(YamlDocument& document) {
   }
 }
 
-// Selects the algorithm and applies its preset. The graph is read here too, because the preset completes it,
-// and `algorithm: auto` depends on it.
-void read_algorithm_and_graph(YamlDocument& document, const Paths& paths, const std::vector<Option>& options,
-                              const TopologySpec* graph, RunConfig& run) {
-  const YamlMap top = document.root();
-  if (const YamlValue value = top.find("algorithm"); value.present())
-    option_for("algorithm", options).value.set(value, paths);
-  const bool tuned = selects_tuned(top);
-  const bool automatic = tuned && top.text("algorithm", "auto") == "auto";
-  if (automatic) run.algorithm = default_algorithm_for(top, paths);
-  run.tuned = tuned && find_algorithm(run.algorithm)->tuned;
-  apply_preset(*find_algorithm(run.algorithm), run);
-  if (!run.tuned) run.trainer.optimizer.lr_scale = 1;  // the papers have no multiplier
-  // Backup workers need several neighbours per round, which the graphs of the tuned presets do not have.
-  if (run.tuned && value_at(top, "synchronization.backup_workers").count() > 0)
-    run.topology.schedule = family_spec("ring", run.topology.peers).schedule;
-  complete_topology(document, run);
-  const YamlMap topology = top.map("topology");
-  run.topology = read_topology(topology, paths.directory_of(topology.find("file")));
-  if (graph) run.topology = *graph;
-  if (automatic && (graph || describes_graph(top)) && !graph_against_one_bit(run.topology).empty()) {
-    run.algorithm = kFallbackAlgorithm;
-    run.compression = find_algorithm(kFallbackAlgorithm)->tuned->compression;
+// Reads the keys on which the choices of the algorithm, its preset and the overlap depend, apart from the
+// graph.
+ExchangeOptions read_deciding_keys(const YamlMap& top, const Paths& paths, const GivenKeys& given) {
+  RunConfig written;
+  const std::vector<Option> options = options_of(written);
+  for (const char* key :
+       {"algorithm", "preset", "compression.codec", "synchronization.mode", "synchronization.backup_workers",
+        "synchronization.local_steps", "synchronization.average_every", "mixing.order", "outer.lr",
+        "outer.momentum", "outer.pull", "membership.mode"}) {
+    if (const YamlValue value = value_at(top, key); value.present())
+      option_for(key, options).value.set(value, paths);
   }
+  if (given.preset && !written.tuned && !given.algorithm)
+    top.find("preset").fail(
+        "conflicts with algorithm: auto, which is a tuned preset; name an algorithm instead");
+  return written;
 }
 
-// Reads all options except the algorithm and the graph, and derives the defaults that depend on them.
-void read_other_options(const YamlMap& top, const Paths& paths, const std::vector<Option>& options,
-                        RunConfig& run, IneffectiveKeys& ineffective) {
-  const YamlMap mixing = top.map("mixing");
-  const bool adapts_to_peers = run.tuned && find_algorithm(run.algorithm)->tuned->adapts_to_peers;
-  if (run.topology.peers == 1) run.synchronization.exact_steps = 0;
-  if (adapts_to_peers && (mixing.has("blocking_hops") || mixing.has("lookahead")))
-    run.overlap = Overlap::delayed;
+// Applies the algorithm's preset, and reads the graph. The preset completes the graph, which may in turn rule
+// out the algorithm, so this asks the plan twice.
+void read_algorithm_and_graph(YamlDocument& document, const Paths& paths, const GivenKeys& given,
+                              const TopologySpec* graph, RunConfig& run) {
+  Settings settings{read_deciding_keys(document.root(), paths, given), given, run.external_loop};
+  complete_topology(document, resolve(settings));
+  const YamlMap topology = document.root().map("topology");
+  settings.options.topology = read_topology(topology, paths.directory_of(topology.find("file")));
+  if (graph) settings.options.topology = *graph;
 
+  const ExchangeOptions chosen = resolve(settings);
+  run.algorithm = chosen.algorithm;
+  run.tuned = chosen.tuned;
+  apply_preset(*find_algorithm(run.algorithm), run);
+  run.topology = settings.options.topology;
+  run.overlap = chosen.overlap;                        // the conditions of other keys refer to it
+  if (!run.tuned) run.trainer.optimizer.lr_scale = 1;  // the papers have no multiplier
+}
+
+// Reads all options except the algorithm and the graph.
+void read_other_options(const YamlMap& top, const Paths& paths, const std::vector<Option>& options,
+                        IneffectiveKeys& ineffective) {
   // The conditions of other options refer to the trainer, so it comes first.
   for (const Option& option : options) {
     if (option.key.starts_with("trainer.")) read_option(top, paths, option, options, ineffective);
   }
-  const auto read_range = [&](std::span<const Option> range) {
-    for (const Option& option : range) {
-      if (option.key != "algorithm" && !option.key.starts_with("trainer."))
-        read_option(top, paths, option, options, ineffective);
-    }
-  };
-  const auto transport = std::ranges::find_if(
-      options, [](const Option& option) { return option.key.starts_with("transport."); });
-  read_range({options.begin(), transport});
-
-  // These defaults depend on the options of the exchange, which precede the transport in the list.
-  if (adapts_to_peers) apply_default_hops(top, run);
-  if (!mixing.has("lookahead")) run.mixing.lookahead = run.tuned && supports_lookahead(run);
-
-  read_range({transport, options.end()});
-  if (!top.has("overlap") && prefers_backward_overlap(run)) run.overlap = Overlap::backward;
-}
-
-// Whether the plan provides this setting: from its measurements, or from a history that it replays.
-bool is_left_to_plan(const YamlValue& value) {
-  return value.is_list() || (value.is_scalar() && value.text() == "auto");
-}
-
-OpenChoices open_choices_of(const YamlMap& top, const RunConfig& run, bool has_own_graph) {
-  if (!run.external_loop || !run.tuned || run.topology.peers == 1) return {};
-  const auto is_open = [&top](std::string_view key) {
-    const YamlValue value = value_at(top, key);
-    return !value.present() || is_left_to_plan(value);
-  };
-  const bool can_choose_fragments = run.synchronization.exact_steps > 0 || !run.replayed_fragments.empty();
-  return {.measures_links = true,
-          .exact_steps = is_open("exact_steps"),
-          .exact_dtype = is_open("exact_steps") && !top.has("exact_dtype"),
-          .fragments =
-              is_open("synchronization.fragments") && supports_gossip_fragments(run) && can_choose_fragments,
-          .peer_order = run.algorithm == kDefaultAlgorithm && !has_own_graph && !run.outer.active()};
+  for (const Option& option : options) {
+    if (option.key != "algorithm" && !option.key.starts_with("trainer."))
+      read_option(top, paths, option, options, ineffective);
+  }
 }
 
 // Rejects the values that need a plan where the run has none.
@@ -484,8 +439,8 @@ RunConfig read(YamlDocument& document, const Paths& paths, const ConfigSources& 
 
   let_epochs_override_length(document);
   const std::size_t initial_peers = reserve_ranks(document);
-  const bool has_own_graph = sources.graph || describes_graph(document.root());
-  read_algorithm_and_graph(document, paths, options, sources.graph, run);
+  const GivenKeys given = read_given_keys(document.root(), sources);
+  read_algorithm_and_graph(document, paths, given, sources.graph, run);
 
   const YamlMap top = document.root();
   if (!run.external_loop && !top.has("trainer"))
@@ -496,8 +451,8 @@ RunConfig read(YamlDocument& document, const Paths& paths, const ConfigSources& 
   if (!algorithm.uses_graph) drop_unused_graph(top, run, ineffective);
   if (algorithm.weights == Weights::any) drop_unused_weights(run.topology, ineffective);
 
-  read_other_options(top, paths, options, run, ineffective);
-  run.open = open_choices_of(top, run, has_own_graph);
+  read_other_options(top, paths, options, ineffective);
+  static_cast<ExchangeOptions&>(run) = resolve(Settings{run, given, run.external_loop});
   check_automatic_values(top, run, ineffective);
   run.membership.initial_peers = initial_peers;
   apply_default_timeouts(top, overrides, run);

@@ -4,4 +4,5 @@ plan_sources = files(
   'link_model.cc',
   'plan.cc',
   'plan_table.cc',
+  'settings.cc',
 )

@@ -8,6 +8,7 @@
 
 #include "runtime/config/composition.h"
 #include "runtime/config/presets.h"
+#include "runtime/plan/settings.h"
 
 namespace gossamer {
 namespace {
@@ -150,6 +151,36 @@ class PlanRows {
 };
 
 }  // namespace
+
+std::optional<std::string> describe_default(const ExchangeOptions& options) {
+  const bool has_outer_optimizer = find_algorithm(options.algorithm)->own_outer_optimizer;
+  if (options.topology.peers == 1 || !(options.tuned || has_outer_optimizer)) return std::nullopt;
+  const auto topology = make_topology(options.topology);
+  if (!topology) return std::nullopt;
+  const TrafficPlan flow = traffic(options, **topology);
+  if (has_outer_optimizer) {
+    return fmt::format(
+        "using {} over {} on {} peers (synchronization.local_steps: {}, compression: {}, outer.lr: {:g}, "
+        "outer.momentum: {:g}, overlap: {})",
+        options.algorithm, flow.pattern == TrafficPlan::Pattern::graph ? "gossip" : "all-reduce",
+        options.topology.peers, options.synchronization.local_steps, name(options.compression.codec),
+        options.outer.lr, options.outer.momentum, name(options.overlap));
+  }
+  std::string hops;
+  if (find_algorithm(options.algorithm)->find_option("hops"))
+    hops = fmt::format(", mixing.hops: {}", flow.hops);
+  std::string blocking_hops;
+  if (options.mixing.blocking_hops > 0)
+    blocking_hops = fmt::format(", mixing.blocking_hops: {}", options.mixing.blocking_hops);
+  std::string exact_steps = std::to_string(options.synchronization.exact_steps);
+  if (options.open.exact_steps) exact_steps += " unless the link is slow";
+  std::string fallback = explain_fallback(options);
+  if (!fallback.empty()) fallback = "; " + fallback;
+  return fmt::format(
+      "using {} on {} peers (exact_steps: {}, topology: {}, compression: {}{}, overlap: {}{}){}",
+      options.algorithm, options.topology.peers, exact_steps, (*topology)->name(),
+      name(options.compression.codec), hops, name(options.overlap), blocking_hops, fallback);
+}
 
 std::string explain_change(const FragmentChange& change) {
   switch (change.cause) {

@@ -2,6 +2,7 @@
 #pragma once
 
 #include <functional>
+#include <optional>
 #include <string>
 
 #include "runtime/plan/plan.h"
@@ -15,6 +16,10 @@ using LabelPeer = std::function<std::string(PeerId)>;
 // settings that repeat its choices. `settings` are those of the config, and `graph` is the one in use.
 std::string plan_table(const ExchangeOptions& settings, const ExchangePlan& plan, const Topology& graph,
                        const LabelPeer& label);
+
+// Describes the settings in one line if the algorithm has its own outer optimizer, or if they come from a
+// tuned preset.
+std::optional<std::string> describe_default(const ExchangeOptions& options);
 
 // Says why the run has made `change`.
 std::string explain_change(const FragmentChange& change);

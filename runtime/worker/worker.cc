@@ -16,6 +16,7 @@
 #include "runtime/launcher/restart_policy.h"
 #include "runtime/monitoring/metrics/wording.h"
 #include "runtime/node/node.h"
+#include "runtime/plan/plan_table.h"
 #include "runtime/session/data_plane/update_guard.h"
 #include "runtime/session/exchange/planner.h"
 #include "runtime/statistics/sample_exchange.h"

@@ -7,6 +7,7 @@
 #include "runtime/config/check_run.h"
 #include "runtime/config/composition.h"
 #include "runtime/config/presets.h"
+#include "runtime/plan/plan_table.h"
 #include "tests/simulator/runs.h"
 
 namespace gossamer::defaults_test {

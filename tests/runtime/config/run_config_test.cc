@@ -378,7 +378,7 @@ INSTANTIATE_TEST_SUITE_P(
             "delayed, "
             "layerwise, backward"},
         Bad{QUADRATIC "bucket_mib: 4",
-            "run.yaml:2:13: bucket_mib: does not apply to overlap: none; remove it, or set overlap: "
+            "run.yaml:2:13: bucket_mib: does not apply to overlap: delayed; remove it, or set overlap: "
             "layerwise"},
         Bad{QUADRATIC "timeouts: {heartbeat_interval: 10 s, heartbeat: 11 s}",
             "run.yaml:2:49: timeouts.heartbeat: the heartbeat interval (10 s) is too long for the timeout "

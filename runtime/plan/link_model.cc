@@ -266,4 +266,10 @@ std::vector<PeerId> best_ring_order(std::span<const ProbedLink> links, std::size
   return order;
 }
 
+bool is_valid_order(const std::vector<PeerId>& order) {
+  std::vector<PeerId> sorted = order;
+  std::ranges::sort(sorted);
+  return sorted == ascending_order(order.size());
+}
+
 }  // namespace gossamer

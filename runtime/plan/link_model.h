@@ -36,4 +36,7 @@ std::vector<PeerId> best_peer_order(std::span<const ProbedLink> links, const Top
 // once. The places of a graph would not do: a hypercube is just as fast if its sites alternate.
 std::vector<PeerId> best_ring_order(std::span<const ProbedLink> links, std::size_t peers);
 
+// Whether an order that another peer has sent lists each rank below its length once.
+bool is_valid_order(const std::vector<PeerId>& order);
+
 }  // namespace gossamer

@@ -7,6 +7,7 @@
 #include "base/message.h"
 #include "gossip/algorithms.h"
 #include "gossip/fragment_schedule.h"
+#include "runtime/plan/link_model.h"
 #include "runtime/session/exchange/exchange.pb.h"
 
 namespace gossamer {
@@ -16,13 +17,6 @@ bool is_valid_time(double seconds) { return std::isfinite(seconds) && seconds >=
 
 bool is_valid_count(std::uint32_t fragments) {
   return std::has_single_bit(fragments) && fragments <= FragmentSchedule::kMaxGradualCount;
-}
-
-bool is_valid_order(std::vector<PeerId> order) {
-  std::ranges::sort(order);
-  for (PeerId rank = 0; rank < order.size(); ++rank)
-    if (order[rank] != rank) return false;
-  return true;
 }
 
 bool is_valid_plan(const ExchangePlan& plan) {

@@ -11,6 +11,7 @@
 #include "base/random.h"
 #include "kernels/buffer.h"
 #include "kernels/convert.h"
+#include "runtime/plan/link_model.h"
 #include "runtime/session/group/group.pb.h"
 
 namespace gossamer {
@@ -106,15 +107,6 @@ Result<std::string> concatenate_entries(const Collectives::Contributions& values
 // The order changes the rounding of a sum. Training would amplify that in a gradient, and so depend on the
 // measurements even with explicit settings.
 bool follows_measured_order(const AverageTask& task) { return !task.gradient; }
-
-// Whether `order` is empty, or lists each of `peers` ranks once.
-bool is_order_of_ranks(std::vector<PeerId> order, std::size_t peers) {
-  if (order.empty()) return true;
-  std::vector<PeerId> ranks(peers);
-  std::iota(ranks.begin(), ranks.end(), PeerId{0});
-  std::ranges::sort(order);
-  return order == ranks;
-}
 
 }  // namespace
 
@@ -553,7 +545,8 @@ Result<bool> Collectives::try_average(AverageTask task) {
   const auto latest = parse_message<wire::AverageAttempt>(result);
   if (!latest) return malformed_result();
   if (follows_measured_order(task)) task.order.assign(latest->order().begin(), latest->order().end());
-  if (!is_order_of_ranks(task.order, peers_.size())) return malformed_result();
+  if (!task.order.empty() && (task.order.size() != peers_.size() || !is_valid_order(task.order)))
+    return malformed_result();
   const std::uint32_t view = latest->view();
   ring_calls_ = latest->last_average() + 1;
   GOSSAMER_TRY(wait_.for_control([&](Engine& engine) { return engine.view().number >= view; }));

@@ -366,16 +366,24 @@ bool SimControlBus::waits(PeerId peer) const {
          });
 }
 
+// Rank 0 makes the last call. Without it, another peer does, after it has waited for rank 0.
+std::size_t SimControl::peers_needed_after(Duration waited) const {
+  if (self_ == 0 && options_.min_peers > 0 && waited >= options_.last_call) return options_.min_peers;
+  if (!bus_.has_arrived(0) && options_.stand_in_after &&
+      waited >= *options_.stand_in_after + options_.last_call)
+    return options_.min_peers_without_rank_0;
+  return options_.peers;
+}
+
 Result<Roster> SimControl::join(std::string transport_address, const std::function<bool()>& interrupted) {
   constexpr Duration kRetryInterval = std::chrono::milliseconds(5);
   const std::optional<FormerRun>& former = options_.former_run;
   bus_.arrive(self_, std::move(transport_address), former);
   for (Duration waited{}; waited < options_.join_timeout; waited += kRetryInterval) {
-    const bool is_last_call = self_ == 0 && options_.min_peers > 0 && waited >= options_.last_call;
-    if (is_last_call) bus_.start_with(options_.min_peers);
+    const std::size_t needed = peers_needed_after(waited);
+    bus_.start_with(needed);
     const bool may_relaunch = host_.can_relaunch && !former;
-    if (may_relaunch && !bus_.run_ended())
-      bus_.relaunch_with(is_last_call ? options_.min_peers : options_.peers);
+    if (may_relaunch && !bus_.run_ended()) bus_.relaunch_with(needed);
     const bool is_due = !former || waited >= former->delay;
     std::optional<Roster> roster = is_due ? bus_.joined(self_) : std::nullopt;
     if (bus_.over()) {

@@ -197,6 +197,7 @@ class SimControl final : public ControlPlane {
   }
 
  private:
+  std::size_t peers_needed_after(Duration waited) const;
   Result<> leave(bool run_ended);
 
   SimControlBus& bus_;

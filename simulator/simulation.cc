@@ -17,6 +17,7 @@
 #include "runtime/plan/plan.h"
 #include "runtime/session/data_plane/driver.h"
 #include "runtime/session/data_plane/world.h"
+#include "runtime/session/partial_start.h"
 #include "simulator/event_loop.h"
 #include "topologies/topology_spec.h"
 #include "trainer/partition.h"
@@ -266,10 +267,14 @@ Result<std::unique_ptr<ExchangeSession>> Simulation::join(Peer& peer, SessionOpt
   ControlOptions control{.rank = peer.id,
                          .peers = topology_->peer_count(),
                          .run_hash = run_id_,
+                         .elastic = run_.membership.mode == MembershipMode::elastic,
                          .former_run = options.former_run,
+                         .initial_peers = topology_->peer_count(),
                          .min_peers = run_.membership.min_peers,
                          .last_call = run_.membership.last_call,
-                         .join_timeout = options.former_run ? run_.timeouts.rejoin : run_.timeouts.join};
+                         .join_timeout = options.former_run ? run_.timeouts.rejoin : run_.timeouts.join,
+                         .heartbeat_interval = run_.timeouts.heartbeat_interval};
+  allow_start_without_peers(run_.membership, control);
   SimControl::Host host{.can_relaunch = can_relaunch_};
   host.wait = [this, &peer](Duration at_most) { wait(peer, queue_.now() + at_most); };
   host.awaits_evicted_peer = [this] { return awaits_evicted_peer(); };

@@ -4,6 +4,7 @@ subdir('group')
 subdir('exchange')
 
 session_sources = files(
+  'partial_start.cc',
   'session.cc',
   'session_join.cc',
   'data_plane/bucket_mixers.cc',

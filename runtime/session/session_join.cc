@@ -23,6 +23,7 @@
 #include "runtime/session/data_plane/engine_driver.h"
 #include "runtime/session/data_plane/world.h"
 #include "runtime/session/group/watchdog.h"
+#include "runtime/session/partial_start.h"
 #include "runtime/session/process_discovery.h"
 #include "runtime/session/session.h"
 #include "transports/common/wire.h"
@@ -165,24 +166,6 @@ std::vector<std::string> fallback_addresses_of(const SessionOptions& options) {
     if (options.rank != rank && !peers[rank].host.empty() && peers[rank].port != 0)
       addresses.push_back(control::format_host_port(without_user(peers[rank].host), peers[rank].port));
   return addresses;
-}
-
-// Lets an elastic run start although peers are missing, of which rank 0 may be one.
-void allow_start_without_peers(const MembershipOptions& membership, ControlOptions& control) {
-  if (!control.elastic || control.former_run) return;
-  Duration wait = std::min(membership.last_call, control.join_timeout / 2);
-  if (membership.force_restart) {
-    // Peers that merely fail to find each other must not each start alone.
-    if (control.min_peers == 0) control.min_peers = (control.initial_peers + 1) / 2;
-    control.min_peers_without_rank_0 = control.min_peers;
-    wait = Duration::zero();
-  } else if (control.min_peers > 0) {
-    // The missing peers must be too few to start a run of their own.
-    const std::size_t spare = control.initial_peers - std::min(control.initial_peers, control.min_peers);
-    control.min_peers_without_rank_0 = std::max(control.min_peers, spare + 1);
-  }
-  if (control.min_peers_without_rank_0 > 0 && control.rank != 0)
-    control.stand_in_after = std::max(wait, 3 * control.heartbeat_interval);
 }
 
 ControlOptions control_options(const SessionOptions& options, Key key) {

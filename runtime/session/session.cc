@@ -17,6 +17,7 @@
 #include "runtime/session/exchange/planner.h"
 #include "runtime/session/exchange/topology_updater.h"
 #include "runtime/session/group/average_base.h"
+#include "runtime/session/group/state_transfer.h"
 #include "runtime/session/group/watchdog.h"
 
 namespace gossamer {
@@ -148,6 +149,14 @@ Result<> ExchangeSession::start(std::span<float> model) {
                 "an elastic run transfers state to joining peers; pass a ModelState to start(), or use "
                 "membership.mode: fixed");
   return start(model, nullptr);
+}
+
+Result<bool> ExchangeSession::has_common_model(Vector model) {
+  GOSSAMER_TRY(position_.require(SessionStage::joined, "start()"));
+  GOSSAMER_TRY(data_->check_vector(model, layout_.size()));
+  const StreamGuard stream(*data_, model);
+  const CallChecker::Scope call(*calls_, "start()");
+  return collectives_->all_equal(buffers_of(model.view(), model.kind));
 }
 
 Result<> ExchangeSession::gradient(Vector gradient, double lr) {

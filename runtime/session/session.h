@@ -143,6 +143,8 @@ class ExchangeSession {
   // Like the above, for a model in host memory and a step count of 0. Errors: invalid_argument in an elastic
   // run.
   Result<> start(std::span<float> model);
+  // Collective, before start() at the beginning of a run. Whether that call will have nothing to send.
+  Result<bool> has_common_model(Vector model);
 
   // Call before the optimizer runs. If exchanges_gradients() or during the exact start, replaces `gradient`
   // with the mean over the peers. With `overlap: delayed`, an algorithm that exchanges gradients yields the

@@ -19,17 +19,9 @@ Result<double> shortest_time_in_node(const LocalGroup& node, double seconds) {
   return std::ranges::min_element(all, {}, &wire::WorkerMessage::compute_seconds)->compute_seconds();
 }
 
-}  // namespace
-
-Result<> begin_plan(const LocalGroup& node, ExchangeSession& session, std::function<Vector()> model) {
-  Planner& planner = session.planner();
-  // The processes of an elastic node learn of each other's evictions only at the end of a step. Until then,
-  // they must make the same calls, so the kind of the step must not change.
-  if (node.elastic) model = nullptr;
-  planner.attach({.share_time = [&node](double seconds) { return shortest_time_in_node(node, seconds); },
-                  .model = std::move(model)});
-  if (!planner.needs_proposal()) return {};
-  // The probes must not compete with another process's broadcast of the initial model.
+// The leaders measure their links. Returns the plan that this node's leader proposes.
+Result<std::string> propose_in_node(const LocalGroup& node, Planner& planner) {
+  // The probes must not compete with another process's transfer of the initial model.
   GOSSAMER_TRY(node.barrier());
   wire::WorkerMessage own;
   own.set_plan("");
@@ -37,7 +29,38 @@ Result<> begin_plan(const LocalGroup& node, ExchangeSession& session, std::funct
     GOSSAMER_TRY_ASSIGN(*own.mutable_plan(), planner.propose());
   }
   GOSSAMER_TRY_ASSIGN(const auto leader, worker_messages::from_leader(node, own));
-  return planner.adopt(leader.plan());
+  return leader.plan();
+}
+
+}  // namespace
+
+// An elastic run cannot lose its first peer until the broadcast has ended, so nothing else should precede
+// that.
+Result<EarlyProposal> plan_initial_broadcast(const LocalGroup& node, ExchangeSession& session, Vector model) {
+  Planner& planner = session.planner();
+  if (!planner.needs_proposal()) return EarlyProposal();
+  GOSSAMER_TRY_ASSIGN(const bool is_common, node.agree(session.has_common_model(model)));
+  const std::string own = is_common ? "" : "differs";
+  GOSSAMER_TRY_ASSIGN(const auto slices, node.all_gather(own));
+  if (std::ranges::all_of(slices, &std::string::empty)) return EarlyProposal();
+  GOSSAMER_TRY_ASSIGN(std::string proposal, propose_in_node(node, planner));
+  GOSSAMER_TRY(planner.order_collectives(proposal));
+  return EarlyProposal(std::move(proposal));
+}
+
+Result<> begin_plan(const LocalGroup& node, ExchangeSession& session, EarlyProposal proposal,
+                    std::function<Vector()> model) {
+  Planner& planner = session.planner();
+  // The processes of an elastic node learn of each other's evictions only at the end of a step. Until then,
+  // they must make the same calls, so the kind of the step must not change.
+  if (node.elastic) model = nullptr;
+  planner.attach({.share_time = [&node](double seconds) { return shortest_time_in_node(node, seconds); },
+                  .model = std::move(model)});
+  if (!planner.needs_proposal()) return {};
+  if (!proposal) {
+    GOSSAMER_TRY_ASSIGN(proposal, propose_in_node(node, planner));
+  }
+  return planner.adopt(*proposal);
 }
 
 // The sessions get the same inputs, unless a node fails when only some of its processes have sent their time.

@@ -4,6 +4,8 @@
 #pragma once
 
 #include <functional>
+#include <optional>
+#include <string>
 
 #include "runtime/node/local_group.h"
 #include "runtime/session/data_plane/vector.h"
@@ -12,9 +14,16 @@ namespace gossamer {
 
 class ExchangeSession;
 
-// Call after ExchangeSession::start(). If the job needs a plan, the leaders measure their links.
-// `model` returns this process's slice. It and `node` must stay valid during the session's steps.
-Result<> begin_plan(const LocalGroup& node, ExchangeSession& session, std::function<Vector()> model);
+using EarlyProposal = std::optional<std::string>;  // an encoded plan
+
+// Call before ExchangeSession::start(). If the job needs a plan, and the slices `model` differ between the
+// nodes, the leaders measure their links now, so that the broadcast follows them.
+Result<EarlyProposal> plan_initial_broadcast(const LocalGroup& node, ExchangeSession& session, Vector model);
+// Call after ExchangeSession::start(). If the job needs a plan and has no `proposal`, the leaders measure
+// their links. `model` returns this process's slice. It and `node` must stay valid during the session's
+// steps.
+Result<> begin_plan(const LocalGroup& node, ExchangeSession& session, EarlyProposal proposal,
+                    std::function<Vector()> model);
 
 // Call after each exact step of a run that has measured its links. Errors: invalid_argument if the processes
 // have made different choices.

@@ -258,10 +258,11 @@ Result<> Worker::start(TrainingState& state, const std::string& resume_from) {
 }
 
 Result<> Worker::start_session(bool resumes) {
+  GOSSAMER_TRY_ASSIGN(const auto proposal, plan_initial_broadcast(env_.node, session(), model_->slice()));
   GOSSAMER_TRY(recovery_->start_session());
   if (!connection_->in_dry_run()) GOSSAMER_TRY(connection_->confirm_start());
   GOSSAMER_TRY(model_->gather());
-  GOSSAMER_TRY(begin_plan(env_.node, session(), [this] { return model_->slice(); }));
+  GOSSAMER_TRY(begin_plan(env_.node, session(), proposal, [this] { return model_->slice(); }));
   if (session().group().joining() && !connection_->in_dry_run())
     GOSSAMER_TRY(share_fragments(env_.node, session()));
   session().reset_model_base(model_->slice());

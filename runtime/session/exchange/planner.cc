@@ -213,6 +213,17 @@ Result<std::string> Planner::propose() {
   return encode_plan(plan);
 }
 
+Result<> Planner::order_collectives(std::string_view proposal) {
+  GOSSAMER_TRY_ASSIGN(const ExchangePlan plan, decode_plan(proposal));
+  order_collectives(plan.measured.network);
+  return {};
+}
+
+void Planner::order_collectives(const NetworkCosts& network) {
+  // Another order might lack a ring that avoids the closed ports.
+  if (data_.separated().empty()) collectives_.set_order(best_ring_order(network.links, peers_.size()));
+}
+
 Result<> Planner::adopt(std::string_view proposal) {
   GOSSAMER_TRY_ASSIGN(ExchangePlan plan, decode_plan(proposal));
   if (plan.empty() && plan_.empty()) return {};
@@ -265,9 +276,7 @@ Result<> Planner::apply(ExchangePlan plan) {
   uplinks.assign(peers_.size(), 0);
   for (const ProbedLink& link : plan_.measured.network.links)
     if (link.from < uplinks.size()) uplinks[link.from] = std::max(uplinks[link.from], link.throughput);
-  // Another order might lack a ring that avoids the closed ports.
-  if (data_.separated().empty())
-    collectives_.set_order(best_ring_order(plan_.measured.network.links, peers_.size()));
+  order_collectives(plan_.measured.network);
 
   exchange.exact_dtype = planned.exact_dtype;
   for (SynchronizationOptions* schedule : {&exchange.synchronization, &schedule_}) {

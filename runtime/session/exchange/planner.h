@@ -74,6 +74,8 @@ class Planner {
   bool needs_proposal() const;
   // Collective. Measures the links, unless all peers are on one host, and returns an encoded plan.
   Result<std::string> propose();
+  // Makes the broadcast of ExchangeSession::start() follow a proposal that precedes it. Errors: corrupt.
+  Result<> order_collectives(std::string_view proposal);
   // Collective, before the first step. Errors: corrupt.
   Result<> adopt(std::string_view proposal);
 
@@ -161,6 +163,7 @@ class Planner {
   Result<> probe(const std::vector<PeerId>& partners, std::vector<ProbedLink>& links);
   Result<> install(ExchangePlan plan);
   Result<> apply(ExchangePlan plan);
+  void order_collectives(const NetworkCosts& network);
   Result<NetworkCosts> costs_of(std::vector<ProbedLink> links, bool reorders) const;
   PlanChoices final_choices() const;
   bool needs_new_mixers(const PlanChoices& choices) const;

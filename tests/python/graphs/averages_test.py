@@ -273,6 +273,44 @@ def test_saved_models_on_local_disks_are_averaged_with_one_all_reduce(disks, mem
     assert seconds == pytest.approx(2 * (peers - 1) / peers, rel=0.15)
 
 
+def test_elastic_resume_averages_the_remaining_models_if_a_peer_crashes_during_the_all_reduce():
+    def save():
+        model = vector_model()
+        with gossamer.join(model, None, "d-psgd", out=None) as gossip:
+            model[0].data += rank() ** 2
+            gossip.save("abcc"[rank()])
+
+    def resume():
+        model = vector_model()
+        with gossamer.join(model, None, "d-psgd", out=None, membership=ELASTIC) as gossip:
+            gossip.start_from("abcc"[rank()])
+            return flat(model)
+
+    gossamer.simulate(save, 4)
+    # The all-reduce takes 1.5 s. The crashed peer's file is also on the disk of peer 2.
+    faults = {"crashes": [{"peer": 3, "at": "700 ms"}]}
+    *models, crashed = gossamer.simulate(resume, 4, network=ONE_MODEL_PER_SECOND, faults=faults).values
+    assert crashed is None
+    for model in models:
+        numpy.testing.assert_allclose(model, pretrained() + numpy.mean(numpy.arange(4) ** 2), rtol=2**-21)
+
+
+@pytest.mark.long_except("fixed")
+@pytest.mark.parametrize("membership", ["fixed", "elastic"])
+def test_initial_broadcast_leaves_each_site_once(membership):
+    def run():
+        model = numpy.full(4096, rank() + 1, "float32")
+        session = gossamer.Session(model, membership=membership, out=None)
+        assert (model == 1).all()
+        session.finish(model)
+
+    racks = [{"peers": peers, "uplink": "100 Mbit/s", "latency": "20 ms"} for peers in ([0, 2], [1, 3])]
+    phases = phases_of(run, 4, FAST | {"racks": racks, "emulated_model": {"parameters": 124_000_000}})
+    # The order of the ranks would cross the first site's uplink twice. The probes take some time too.
+    one_crossing = 124e6 * 32 / 100e6
+    assert one_crossing < sum(phases.values()) - phases["finishing"] < 1.3 * one_crossing
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("membership", ["fixed", "elastic"])
 def test_ring_of_averages_leaves_each_site_once(membership):

@@ -25,6 +25,8 @@ std::string_view value_of(const Environment& environment, std::string_view name)
 inline constexpr char kJoinVariable[] = "GOSSAMER_JOIN", kInvitedVariable[] = "GOSSAMER_INVITED";
 // The value of kInvitedVariable if the user has passed --allow-unencrypted.
 inline constexpr char kAllowsUnencrypted[] = "unencrypted";
+// The --peers of an invited job. Set on a machine with a spare rank, whose GOSSAMER_PEERS is larger.
+inline constexpr char kInitialPeersVariable[] = "GOSSAMER_INITIAL_PEERS";
 
 // The value of `gossamer run --nproc-per-node`: that many processes form this peer.
 inline constexpr char kNodeSizeVariable[] = "GOSSAMER_NPROC_PER_NODE";
@@ -35,11 +37,11 @@ inline constexpr char kReplacedVariablePrefix[] = "_GOSSAMER_";
 
 // GOSSAMER_* variables that are not overrides of config keys.
 inline constexpr std::string_view kReservedVariables[] = {
-    "GOSSAMER_RANK",  "GOSSAMER_LOCAL_RANK", "GOSSAMER_PEERS", "GOSSAMER_RENDEZVOUS",
-    "GOSSAMER_RUN",   "GOSSAMER_OUT",        "GOSSAMER_FORCE", "GOSSAMER_DATA",
-    "GOSSAMER_LOG",   "GOSSAMER_KEY_FILE",   "GOSSAMER_SSH",   "GOSSAMER_LOCAL_WORLD_SIZE",
-    "GOSSAMER_HOST",  "GOSSAMER_LAUNCHER",   kJoinVariable,    kInvitedVariable,
-    kNodeSizeVariable};
+    "GOSSAMER_RANK",   "GOSSAMER_LOCAL_RANK", "GOSSAMER_PEERS", "GOSSAMER_RENDEZVOUS",
+    "GOSSAMER_RUN",    "GOSSAMER_OUT",        "GOSSAMER_FORCE", "GOSSAMER_DATA",
+    "GOSSAMER_LOG",    "GOSSAMER_KEY_FILE",   "GOSSAMER_SSH",   "GOSSAMER_LOCAL_WORLD_SIZE",
+    "GOSSAMER_HOST",   "GOSSAMER_LAUNCHER",   kJoinVariable,    kInvitedVariable,
+    kNodeSizeVariable, kInitialPeersVariable};
 
 // Builds the environment of a launcher's child processes as "NAME=value" entries. Config overrides are
 // removed: the launcher has already merged them into the resolved config file, and in a child they would take

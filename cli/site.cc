@@ -121,14 +121,19 @@ std::filesystem::path rank_file(const RunArguments& arguments) {
   return std::filesystem::path(arguments.out) / kLatestRankFile;
 }
 
-std::optional<PeerId> former_rank(const RunArguments& arguments) {
+// `peers` is the number of machines according to this one's settings. If that has been lowered to exclude the
+// rank, the machine has to fill a gap. It would otherwise keep its rank as a spare one.
+std::optional<PeerId> former_rank(const RunArguments& arguments, std::optional<std::size_t> peers) {
   std::istringstream note(read_file(rank_file(arguments), 64).value_or(""));
-  if (PeerId rank = 0; note >> rank) return rank;
-  return std::nullopt;
+  PeerId rank = 0;
+  std::size_t former_peers = 0;
+  if (!(note >> rank >> former_peers)) return std::nullopt;
+  if (peers && *peers < former_peers && rank >= *peers) return std::nullopt;
+  return rank;
 }
 
-void remember_rank(const RunArguments& arguments, PeerId rank) {
-  const std::string note = fmt::format("{}\n", rank);
+void remember_rank(const RunArguments& arguments, PeerId rank, std::optional<std::size_t> peers) {
+  const std::string note = fmt::format("{} {}\n", rank, peers.value_or(0));
   Result<> saved;
   if (!arguments.out.empty()) saved = make_output_directory(arguments.out);
   if (saved) saved = write_file_atomically(rank_file(arguments), std::string_view(note));
@@ -153,12 +158,10 @@ Result<OfferedRank> request_rank_at(const std::string& address, const Invitation
 
 // Returns the place of `rank` according to this machine's own settings, which have the number of peers.
 OfferedRank own_place(PeerId rank, const Invitation& invitation, const RunConfig& run) {
-  // Only a machine with a spare rank needs to tell its script the size, which that may otherwise set itself.
   return {.rank = rank,
           .peers = run.topology.peers,
           .addresses = invitation.addresses,
-          .initial_peers = run.initial_peers(),
-          .elastic = rank >= run.initial_peers()};
+          .initial_peers = run.initial_peers()};
 }
 
 // The place that this machine takes if the first one is gone, and how long it waits for that one.
@@ -224,7 +227,7 @@ Result<OfferedRank> choose_rank(const Invitation& invitation, const RunArguments
                 fmt::format("the topology places its peers, so name this one, as in GOSSAMER_RANK={}",
                             run.topology.members.back().name));
   if (name.empty()) {
-    const std::optional<PeerId> rank = former_rank(arguments);
+    const std::optional<PeerId> rank = former_rank(arguments, peers);
     GOSSAMER_TRY_ASSIGN(OfferedRank offer, wait_for_rank(invitation, rank, run.timeouts.rendezvous(),
                                                          former_place(invitation, rank, run, peers)));
     // An elastic run may have more ranks.
@@ -282,7 +285,7 @@ Result<Site> find_site(const RunArguments& arguments, const RunConfig& run, std:
       fmt::print(stderr,
                  "gossamer: this invitation ends with this command; add --out to keep it for a resume\n");
   } else {
-    remember_rank(arguments, place.rank);
+    remember_rank(arguments, place.rank, peers);
   }
   std::size_t launched = place.peers;
   if (place.initial_peers > 0) launched = std::max<std::size_t>(place.initial_peers, place.rank + 1);
@@ -293,8 +296,13 @@ Result<Site> find_site(const RunArguments& arguments, const RunConfig& run, std:
                            {"GOSSAMER_RENDEZVOUS", fmt::format("{}", fmt::join(place.addresses, ","))},
                            {"GOSSAMER_KEY_FILE", key.path()},
                            {kInvitedVariable, arguments.allow_unencrypted ? kAllowsUnencrypted : "1"}};
+  if (place.initial_peers > 0 && launched > place.initial_peers)
+    variables[kInitialPeersVariable] = std::to_string(place.initial_peers);
+  // Only the run itself knows its size for certain, because the script may set that.
+  const bool has_offered_room =
+      place.reservation && place.initial_peers > 0 && place.initial_peers < place.peers;
   if (const std::string limit = env_var_name("membership.max_peers");
-      place.elastic && !environment.contains(limit))
+      has_offered_room && !environment.contains(limit))
     variables[limit] = std::to_string(place.peers);
   if (place.rank < run.topology.members.size())  // the user has said which peer this machine is
     variables["GOSSAMER_HOST"] = run.topology.members[place.rank].host;

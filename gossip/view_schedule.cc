@@ -90,7 +90,10 @@ std::vector<PeerId> ViewSchedule::neighbours() const {
 
 // Each hop uses the next graph of the topology. All fragments of the vector use the same graphs.
 Neighbourhood ViewSchedule::edges(const Entry& entry, Round round, std::uint32_t hop) const {
-  return entry.graph.get().at(fragments_.sweep_of(round) * traits_.hops + hop, self_);
+  const Topology& graph = entry.graph.get();
+  const std::uint32_t hops = used_hops(topology_, graph, traits_.hops);
+  if (hop >= hops) return {};
+  return graph.at(fragments_.sweep_of(round) * hops + hop, self_);
 }
 
 }  // namespace gossamer

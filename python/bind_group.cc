@@ -1,4 +1,6 @@
 // Binds _core.Group: the ranks of a run, and the messages and collectives between them.
+#include <algorithm>
+
 #include "python/python_worker.h"
 #include "runtime/session/group/average_base.h"
 #include "runtime/worker/combine_models.h"
@@ -25,6 +27,18 @@ void bind_ranks(nb::class_<PythonGroup>& type) {
   type.def_prop_ro(
       "size", [](PythonGroup& self) { return self.group().size(); },
       "The number of ranks, including the absent ones of an elastic run.");
+  type.def_prop_ro(
+      "regular_size", [](PythonGroup& self) { return self.owner.config().topology.regular_peers(); },
+      "The number of ranks without the spare ones, which an invited job keeps for later machines.");
+  type.def_prop_ro(
+      "world_size",
+      [](PythonGroup& self) {
+        return std::max<std::size_t>(self.owner.config().topology.regular_peers(), self.group().rank() + 1);
+      },
+      "The number of ranks by which this peer divides its data: the regular ones, and all up to its own.");
+  type.def_prop_ro(
+      "member_count", [](PythonGroup& self) { return self.group().member_count(); },
+      "The number of ranks that take part in the run now.");
   type.def_prop_ro(
       "aggregator", [](PythonGroup& self) { return self.group().aggregator(); },
       "The rank that aggregates the metrics, or None while this peer is joining.");

@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 #include <algorithm>
 #include <cmath>
+#include <numeric>
 
 #include "base/nearest.h"
 #include "base/text.h"
@@ -51,11 +52,13 @@ class Schedule final : public Topology {
   std::vector<std::size_t> ends_;  // first round after each graph
 };
 
-class Named final : public Topology {
+// Adds what a spec says besides the edges: the name, and the graph without the spare ranks, which may be
+// null.
+class Annotated final : public Topology {
  public:
-  Named(std::string name, std::unique_ptr<Topology> graph)
-      : name_(std::move(name)), graph_(std::move(graph)) {}
-  std::string_view name() const override { return name_; }
+  Annotated(std::string name, std::unique_ptr<Topology> graph, std::unique_ptr<Topology> regular)
+      : name_(std::move(name)), graph_(std::move(graph)), regular_(std::move(regular)) {}
+  std::string_view name() const override { return name_.empty() ? graph_->name() : name_; }
   std::string_view family() const override { return graph_->family(); }
   std::size_t peer_count() const override { return graph_->peer_count(); }
   std::size_t period() const override { return graph_->period(); }
@@ -64,11 +67,28 @@ class Named final : public Topology {
   std::unique_ptr<Topology> resized(std::span<const PeerId> live) const override {
     return graph_->resized(live);
   }
+  const Topology* without_spare_ranks() const override { return regular_.get(); }
 
  private:
   std::string name_;
-  std::unique_ptr<Topology> graph_;
+  std::unique_ptr<Topology> graph_, regular_;
 };
+
+// Returns the graph that the run would have without its spare ranks, given the `whole` one. Returns null if
+// the spec has no such ranks, or fits no other size, as with an edge list.
+std::unique_ptr<Topology> graph_of_regular_ranks(const TopologySpec& spec, const Topology& whole) {
+  const std::size_t count = spec.regular_peers();
+  const auto lists_edges = [](const GraphSpec& graph) { return graph.family.empty(); };
+  if (count == spec.peers || std::ranges::any_of(spec.schedule, lists_edges)) return nullptr;
+  std::vector<PeerId> ranks(count);
+  std::iota(ranks.begin(), ranks.end(), PeerId{0});
+  if (auto resized = whole.resized(ranks)) return resized;  // keeps the order of the peers
+  TopologySpec smaller = spec;
+  smaller.peers = count;
+  smaller.members.clear();
+  auto graph = make_topology(smaller);
+  return graph ? std::move(*graph) : nullptr;
+}
 
 Result<std::unique_ptr<Topology>> make_graph(const TopologySpec& spec, const GraphSpec& graph,
                                              std::size_t position) {
@@ -263,9 +283,10 @@ Result<std::unique_ptr<Topology>> make_topology(const TopologySpec& spec) {
     return fail(Errc::invalid_argument, "a topology needs a graph; set family, edges or schedule");
   GOSSAMER_TRY(check_printable_name(spec.name));
   for (const PeerSpec& peer : spec.members) GOSSAMER_TRY(check_printable_name(peer.name));
-  const auto named = [&](std::unique_ptr<Topology> graph) -> std::unique_ptr<Topology> {
-    if (spec.name.empty()) return graph;
-    return std::make_unique<Named>(spec.name, std::move(graph));
+  const auto annotated = [&](std::unique_ptr<Topology> graph) -> std::unique_ptr<Topology> {
+    std::unique_ptr<Topology> regular = graph_of_regular_ranks(spec, *graph);
+    if (spec.name.empty() && !regular) return graph;
+    return std::make_unique<Annotated>(spec.name, std::move(graph), std::move(regular));
   };
   std::vector<std::unique_ptr<Topology>> graphs;
   std::vector<std::size_t> rounds;
@@ -277,11 +298,11 @@ Result<std::unique_ptr<Topology>> make_topology(const TopologySpec& spec) {
                  : Failure(fail(fmt::format("graph {} of the schedule", i + 1), graph.error()));
     const std::size_t period = (*graph)->period();
     const std::size_t duration = spec.schedule[i].rounds == 0 ? period : spec.schedule[i].rounds;
-    if (spec.schedule.size() == 1 && (duration == period || period == 0)) return named(std::move(*graph));
+    if (spec.schedule.size() == 1 && (duration == period || period == 0)) return annotated(std::move(*graph));
     rounds.push_back(std::max<std::size_t>(duration, 1));
     graphs.push_back(std::move(*graph));
   }
-  return named(std::make_unique<Schedule>(std::move(graphs), rounds));
+  return annotated(std::make_unique<Schedule>(std::move(graphs), rounds));
 }
 
 std::vector<PeerId> potential_neighbours(const Topology& topology, PeerId self) {
@@ -300,6 +321,11 @@ std::vector<PeerId> potential_neighbours(const Topology& topology, PeerId self) 
     merge(local.out);
   }
   return neighbours;
+}
+
+std::vector<PeerId> first_neighbours(const Topology& topology, PeerId self) {
+  const Topology* const regular = topology.without_spare_ranks();
+  return potential_neighbours(regular && self < regular->peer_count() ? *regular : topology, self);
 }
 
 }  // namespace gossamer

@@ -291,6 +291,39 @@ Pairings repair_matchings(const Topology& base, const Topology& resized, const s
   return kept.spectral_gap() >= attainable / 4 ? kept : rebuilt;
 }
 
+// A property that a graph lacks may hold for the peers that remain, so only `true` is kept.
+TopologyProperties properties_with_absent_peers(const TopologyProperties& whole) {
+  const auto certain = [](std::optional<bool> property) {
+    return property == true ? property : std::nullopt;
+  };
+  TopologyProperties remaining;
+  remaining.symmetric = certain(whole.symmetric);
+  remaining.doubly_stochastic = certain(whole.doubly_stochastic);
+  return remaining;
+}
+
+// Appends ranks without edges to a graph.
+class WithAbsentSpareRanks final : public Topology {
+ public:
+  WithAbsentSpareRanks(std::unique_ptr<Topology> regular, std::size_t peers)
+      : regular_(std::move(regular)), peers_(peers) {}
+
+  std::string_view name() const override { return regular_->name(); }
+  std::size_t peer_count() const override { return peers_; }
+  std::size_t period() const override { return regular_->period(); }
+  TopologyProperties properties() const override {
+    return properties_with_absent_peers(regular_->properties());
+  }
+  Neighbourhood at(Round round, PeerId self) const override {
+    GOSSAMER_CHECK(self < peers_, "peer rank is out of range for the topology");
+    return self < regular_->peer_count() ? regular_->at(round, self) : Neighbourhood();
+  }
+
+ private:
+  std::unique_ptr<Topology> regular_;
+  std::size_t peers_;
+};
+
 class RepairedTopology final : public Topology {
  public:
   RepairedTopology(const Topology& base, std::vector<bool> absent)
@@ -299,14 +332,7 @@ class RepairedTopology final : public Topology {
         name_(describe(base, absent_)),
         properties_(base.properties()) {
     if (std::find(absent_.begin(), absent_.end(), true) == absent_.end()) return;
-    // A property that `base` lacks may hold for the peers that remain, so only `true` is kept.
-    const auto certain = [](std::optional<bool> property) {
-      return property == true ? property : std::nullopt;
-    };
-    TopologyProperties remaining;
-    remaining.symmetric = certain(properties_.symmetric);
-    remaining.doubly_stochastic = certain(properties_.doubly_stochastic);
-    properties_ = remaining;
+    properties_ = properties_with_absent_peers(properties_);
     for (PeerId peer = 0; peer < absent_.size(); ++peer)
       if (!absent_[peer]) live_.push_back(peer);
     if (live_.empty()) return;
@@ -455,7 +481,19 @@ std::unique_ptr<Topology> without_directions(const Topology& base) {
 
 std::unique_ptr<Topology> repair_topology(const Topology& base, std::vector<bool> absent) {
   GOSSAMER_CHECK(absent.size() == base.peer_count(), "`absent` must have one entry per peer");
+  const Topology* const regular = base.without_spare_ranks();
+  if (regular && std::find(absent.begin() + static_cast<std::ptrdiff_t>(regular->peer_count()), absent.end(),
+                           false) == absent.end()) {
+    absent.resize(regular->peer_count());
+    return std::make_unique<WithAbsentSpareRanks>(repair_topology(*regular, std::move(absent)),
+                                                  base.peer_count());
+  }
   return std::make_unique<RepairedTopology>(base, std::move(absent));
+}
+
+std::uint32_t used_hops(const Topology& base, const Topology& repaired, std::uint32_t hops) {
+  if (hops != base.period() || repaired.period() == 0) return hops;
+  return static_cast<std::uint32_t>(std::min<std::size_t>(hops, repaired.period()));
 }
 
 }  // namespace gossamer

@@ -25,8 +25,11 @@
 // 3. The graph built anew for the live peers. Only this one drops edges between live peers.
 //
 // The result is connected, and no peer has more than one partner per round.
+//
+// While all spare ranks are absent, the graph without them is repaired instead of the whole one.
 #pragma once
 
+#include <cstdint>
 #include <memory>
 #include <vector>
 
@@ -34,14 +37,18 @@
 
 namespace gossamer {
 
-// Returns a view of `base` in which each peer r with absent[r] has no edges and self weight 1. Ranks and
-// period() are unchanged. If no peer is absent, the result is bitwise identical to `base`. Otherwise
-// properties() reports only symmetry and double stochasticity.
+// Returns a view of `base` in which each peer r with absent[r] has no edges and self weight 1. Ranks are
+// unchanged, and so is period() unless all spare ranks are absent. If no peer is absent, the result is
+// bitwise identical to `base`. Otherwise properties() reports only symmetry and double stochasticity.
 //
 // at() queries `base` for the peer itself and for every member of the adjacent gaps.
 //
 // REQUIRES: absent.size() == base.peer_count(), and `base` outlives the result.
 std::unique_ptr<Topology> repair_topology(const Topology& base, std::vector<bool> absent);
+
+// Returns how many of an exchange's `hops` use a graph of `repaired`. An exchange that passes once through
+// the schedule of `base` also passes only once through a shorter one, and rests in its other hops.
+std::uint32_t used_hops(const Topology& base, const Topology& repaired, std::uint32_t hops);
 
 // Returns a view of `base` in which every edge has both directions, and all edges have the same weight. It is
 // for algorithms that use only the edges. REQUIRES: `base` outlives the result.

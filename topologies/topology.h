@@ -77,6 +77,10 @@ class Topology {
   // which a repair is judged (repair.h). Its period must not be longer. Other graphs return null. Peer i of
   // the result stands for live[i]. REQUIRES: `live` is sorted and not empty.
   virtual std::unique_ptr<Topology> resized(std::span<const PeerId> /*live*/) const { return nullptr; }
+
+  // The graph of the regular ranks, which a run uses while all spare ones are absent. Returns null if there
+  // is none. See TopologySpec::first_spare.
+  virtual const Topology* without_spare_ranks() const { return nullptr; }
 };
 
 }  // namespace gossamer

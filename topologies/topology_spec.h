@@ -84,6 +84,12 @@ struct TopologySpec {
   WeightRule weights = WeightRule::standard;
   std::uint64_t seed = 1;           // for random families; reproducible across machines
   bool allow_disconnected = false;  // a run may use the graph although some models never reach each other
+  // Unless this is 0, the ranks from here on are spare: they are room for machines that join an elastic run
+  // later, and must cost nothing until then. Files do not contain it.
+  std::size_t first_spare = 0;
+
+  // The number of ranks that are not spare.
+  std::size_t regular_peers() const { return first_spare > 0 && first_spare < peers ? first_spare : peers; }
   friend bool operator==(const TopologySpec&, const TopologySpec&) = default;
 };
 
@@ -97,5 +103,7 @@ Result<std::unique_ptr<Topology>> make_topology(const TopologySpec& spec);
 // Returns the sorted ranks that `self` sends to or receives from in any round. For an aperiodic schedule,
 // these are all other peers.
 std::vector<PeerId> potential_neighbours(const Topology& topology, PeerId self);
+// The same for a run that has not grown yet. A peer allocates for these at its start.
+std::vector<PeerId> first_neighbours(const Topology& topology, PeerId self);
 
 }  // namespace gossamer

@@ -130,7 +130,7 @@ class EdgeReferences {
   explicit EdgeReferences(const MixerSetup& setup) : setup_(setup) {
     // The edges of an aperiodic graph are not known in advance. Each copies the common model when it is first
     // used, from an entry under this peer's own rank.
-    scheduled_ = aperiodic_ ? std::vector{setup.self} : potential_neighbours(*setup.topology, setup.self);
+    scheduled_ = aperiodic_ ? std::vector{setup.self} : first_neighbours(*setup.topology, setup.self);
     for (const PeerId peer : scheduled_) references_[peer] = {allocate(peer), setup.elastic ? kNew : kFirst};
   }
 
@@ -546,7 +546,7 @@ TrafficPlan one_bit_traffic(const MixerSetup& setup) {
 double one_bit_state_vectors(const MixerSetup& setup) {
   const Layout typical = Layout::flat(std::size_t{1} << 20);
   const double each = static_cast<double>(reference_size(typical)) / (sizeof(float) * typical.size());
-  std::size_t references = potential_neighbours(*setup.topology, setup.self).size();
+  std::size_t references = first_neighbours(*setup.topology, setup.self).size();
   if (setup.topology->period() == 0) ++references;  // the common model
   return each * static_cast<double>(references);
 }

@@ -494,8 +494,11 @@ bool BufferPlan::in_place() const {
 }
 
 std::size_t BufferPlan::mailboxes(const BufferLimits& limits, PeerId rank) const {
-  if (!senders_vary_) return count_senders(rank) + partners_;
-  return std::min(limits.mailboxes, potential_neighbours(topology_, rank).size() + partners_);
+  const auto for_first_neighbours = [&] { return first_neighbours(topology_, rank).size() + partners_; };
+  if (senders_vary_) return std::min(limits.mailboxes, for_first_neighbours());
+  const std::size_t all = count_senders(rank) + partners_;
+  // The mailboxes for spare ranks are allocated when those join.
+  return topology_.without_spare_ranks() ? std::min(all, for_first_neighbours()) : all;
 }
 
 std::size_t BufferPlan::payload_size(const Algorithm& algorithm, const Compressor& codec) const {

@@ -584,7 +584,7 @@ void add_process(RunConfig& run, Options& options) {
   options.add("membership.max_peers", count(membership.max_peers, {.min = 0, .max = 100'000}),
               "the run can grow to this many peers ([details](fault-tolerance.md#membership)); 0 means the "
               "number of launched peers",
-              {elastic});
+              {elastic}, "0, or twice `--peers` with an invitation");
   options.add("membership.last_call", duration(membership.last_call, {.min = 0, .max = 86'400}),
               "how long to wait for the remaining peers once `min_peers` have joined",
               {elastic, {{"membership.min_peers"}, "with `membership.min_peers`", [&membership] {

@@ -31,7 +31,10 @@ constexpr DefaultsUpTo kDefaultsByPeers[] = {
     {std::numeric_limits<std::size_t>::max(), {.total = 2, .blocking = 1}}};
 
 const DefaultsUpTo& defaults_for(const ExchangeOptions& options) {
-  return *std::ranges::lower_bound(kDefaultsByPeers, options.topology.peers, {}, &DefaultsUpTo::peers);
+  // A single peer with spare ranks exchanges only once it has a partner.
+  const TopologySpec& graph = options.topology;
+  const std::size_t peers = std::max(graph.regular_peers(), std::min<std::size_t>(graph.peers, 2));
+  return *std::ranges::lower_bound(kDefaultsByPeers, peers, {}, &DefaultsUpTo::peers);
 }
 
 // As many hops as an exact average would need, unless they exceed the limit on payloads.
@@ -170,8 +173,8 @@ std::optional<std::string> describe_default(const ExchangeOptions& options) {
         "using {} over {} on {} peers (synchronization.local_steps: {}, compression: {}, outer.lr: {:g}, "
         "outer.momentum: {:g}, overlap: {})",
         options.algorithm, flow.pattern == TrafficPlan::Pattern::graph ? "gossip" : "all-reduce",
-        options.topology.peers, options.synchronization.local_steps, name(options.compression.codec),
-        options.outer.lr, options.outer.momentum, name(options.overlap));
+        options.topology.regular_peers(), options.synchronization.local_steps,
+        name(options.compression.codec), options.outer.lr, options.outer.momentum, name(options.overlap));
   }
   std::string hops;
   if (find_algorithm(options.algorithm)->find_option("hops"))
@@ -185,7 +188,7 @@ std::optional<std::string> describe_default(const ExchangeOptions& options) {
   if (!fallback.empty()) fallback = "; " + fallback;
   return fmt::format(
       "using {} on {} peers (exact_steps: {}, topology: {}, compression: {}{}, overlap: {}{}){}",
-      options.algorithm, options.topology.peers, exact_steps, (*topology)->name(),
+      options.algorithm, options.topology.regular_peers(), exact_steps, (*topology)->name(),
       name(options.compression.codec), hops, name(options.overlap), blocking_hops, fallback);
 }
 

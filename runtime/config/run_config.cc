@@ -302,6 +302,24 @@ bool describes_graph(const YamlMap& top) {
   });
 }
 
+// In such a job, the ranks beyond the launched ones are spare. The built-in trainer divides its data
+// among all ranks.
+bool is_invited_script(const Overrides& overrides) {
+  return overrides.environment->contains(kInvitedVariable) && overrides.external_loop &&
+         !overrides.either_loop && !overrides.simulated;
+}
+
+// Gives an elastic job room for as many machines again. A graph of the user's may not have that room.
+void leave_room_for_later_machines(YamlDocument& document) {
+  const YamlValue mode = value_at(document.root(), "membership.mode");
+  const YamlValue peers = value_at(document.root(), "topology.peers");
+  if (!mode.present() || mode.text() != "elastic" || !peers.present() || !peers.is_scalar() ||
+      value_at(document.root(), "membership.max_peers").present() || describes_graph(document.root()))
+    return;
+  (void)document.set("membership.max_peers", std::to_string(2 * peers.count()), "the invitation",
+                     mode.layer());
+}
+
 // Whether the config selects the algorithm's tuned preset, as `algorithm: auto` does.
 bool selects_tuned(const YamlMap& top) {
   const std::string algorithm = top.text("algorithm", "auto");
@@ -483,9 +501,11 @@ RunConfig read(YamlDocument& document, const Paths& paths, const ConfigSources& 
   const std::vector<Option> options = options_of(run);
 
   let_epochs_override_length(document);
+  if (is_invited_script(overrides) && !sources.graph) leave_room_for_later_machines(document);
   const std::size_t initial_peers = reserve_ranks(document);
   const bool has_own_graph = sources.graph || describes_graph(document.root());
   read_algorithm_and_graph(document, paths, options, sources.graph, run);
+  if (is_invited_script(overrides)) run.topology.first_spare = initial_peers;
 
   const YamlMap top = document.root();
   if (!run.external_loop && !top.has("trainer"))

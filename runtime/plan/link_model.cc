@@ -66,14 +66,12 @@ class ExchangeModel {
  public:
   ExchangeModel(std::span<const ProbedLink> links, const Topology& graph, std::uint32_t hops,
                 double payload_bytes)
-      : payload_bytes_(payload_bytes),
-        hops_(hops),
-        links_(links),
-        members_(links_.senders(graph.peer_count())) {
+      : payload_bytes_(payload_bytes), links_(links), members_(links_.senders(graph.peer_count())) {
     if (members_.empty() || !graph.resized(members_)) members_ = ascending_order(graph.peer_count());
     std::vector<bool> absent(graph.peer_count(), true);
     for (const PeerId member : members_) absent[member] = false;
     const std::unique_ptr<Topology> used = repair_topology(graph, std::move(absent));
+    hops_ = used_hops(graph, *used, hops);
     rounds_.resize(std::max<std::size_t>(used->period(), 1));
     for (Round round = 0; round < rounds_.size(); ++round)
       for (const PeerId member : members_)

@@ -219,6 +219,8 @@ std::vector<ConfigField> consistency_fields_of(const SessionOptions& options, co
     if (std::ranges::none_of(fields, known)) fields.push_back(std::move(field));
   }
   fields.push_back({"number of parameters", std::to_string(layout.size())});
+  if (const TopologySpec& graph = options.exchange.topology; graph.regular_peers() < graph.peers)
+    fields.push_back({"the job's --peers", std::to_string(graph.regular_peers())});
   if (!options.name.empty()) fields.push_back({"the job's name", options.name});
   return fields;
 }

@@ -4,6 +4,7 @@
 #include <fmt/ranges.h>
 
 #include <atomic>
+#include <charconv>
 #include <filesystem>
 
 #include "base/environment.h"
@@ -178,6 +179,10 @@ ConfigField node_size_field(std::size_t processes) {
 
 Result<RunConfig> load_script_config(const ScriptOptions& options, std::size_t peers) {
   auto [file, overrides] = config_sources(options);
+  // A machine with a spare rank needs the settings of the others.
+  const Environment environment = process_environment();
+  const std::string_view initial = value_of(environment, kInitialPeersVariable);
+  std::from_chars(initial.data(), initial.data() + initial.size(), peers);
   overrides.peers = peers;
   if (file.empty()) return parse_run_config("", options.name, overrides);
   return load_run_config(file, overrides);
@@ -224,7 +229,7 @@ Result<std::unique_ptr<ScriptWorker>> configure_script(const ScriptOptions& opti
     script->log->info(
         "each of the {} nodes is one peer, whose {} processes average their gradients in every step; "
         "node_group=False makes each process a peer",
-        config.topology.peers, node->group.size);
+        config.topology.regular_peers(), node->group.size);
   return script;
 }
 

@@ -140,8 +140,8 @@ Result<std::uint64_t> UpdateRule::moment_period() {
     payload_bytes_ = static_cast<double>(codec->capacity(layout));
   }
   const SynchronizationOptions& schedule = worker_.session().schedule();
-  return moment_schedule_.period(worker_.session().group().size(), *payload_bytes_ / schedule.fragments,
-                                 schedule.local_steps);
+  return moment_schedule_.period(worker_.environment().config.topology.regular_peers(),
+                                 *payload_bytes_ / schedule.fragments, schedule.local_steps);
 }
 
 void UpdateRule::observe_moments(const MomentWork& work, const HostValues& results) {

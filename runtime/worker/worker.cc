@@ -7,7 +7,6 @@
 #include <sstream>
 #include <utility>
 
-#include "base/input_limits.h"
 #include "base/virtual_clock.h"
 #include "kernels/cuda/cuda.h"
 #include "runtime/config/check_run.h"
@@ -56,11 +55,15 @@ void log_limits_of_membership(const WorkerEnv& env, const RunConnection& connect
         "{0}, "
         "peer {1} saves and waits, unless you restart it with membership.force_restart",
         members[0], members[1]);
-  if (has_foreign_members() && connection.is_root() && env.config.initial_peers() < group.size())
-    env.log.info(
-        "this job has room for {} machines, and world_size counts them all; if the script divides its data "
-        "by that, shuffle it, or set membership.max_peers to {}",
-        group.size(), env.config.initial_peers());
+  // The rendezvous counts a machine with a spare rank like any other.
+  const std::size_t regular = env.config.topology.regular_peers();
+  if (!connection.is_root() || members.back() < regular) return;
+  for (PeerId rank = 0; rank < regular; ++rank)
+    if (!group.member(rank))
+      env.log.warn(
+          "the job starts without rank {0}, so nobody reads its share of data that is divided by world_size; "
+          "if that machine is gone for good, start the one with rank {1} with GOSSAMER_RANK={0}",
+          rank, members.back());
 }
 
 }  // namespace

@@ -527,5 +527,46 @@ TEST(BrokenLinks, OneReachablePeerIsEnough) {
     }
 }
 
+// Expects the edges of `expected` on its ranks, and none on the further ranks of `actual`.
+void expect_same_edges(const Topology& actual, const Topology& expected) {
+  ASSERT_EQ(actual.period(), expected.period());
+  for (Round round = 0; round < expected.period(); ++round)
+    for (PeerId peer = 0; peer < actual.peer_count(); ++peer)
+      EXPECT_EQ(actual.at(round, peer),
+                peer < expected.peer_count() ? expected.at(round, peer) : Neighbourhood());
+}
+
+TEST(SpareRanks, ChangeTheGraphOnlyWhileOneIsPresent) {
+  for (const char* family : {"matchings", "one-peer-exponential", "ring"})
+    for (std::size_t regular = 2; regular <= 16; ++regular) {
+      SCOPED_TRACE(family + std::to_string(regular));
+      TopologySpec spec = family_spec(family, 2 * regular);
+      const auto large = make_topology(spec).value();
+      const auto small = make_topology(family_spec(family, regular)).value();
+      spec.first_spare = regular;
+      const auto with_room = make_topology(spec).value();
+      for (PeerId peer = 0; peer < regular; ++peer)
+        EXPECT_EQ(first_neighbours(*with_room, peer), potential_neighbours(*small, peer));
+
+      for (const bool lacks_member : {false, true}) {
+        std::vector<bool> absent(regular);
+        absent[1] = lacks_member;
+        const auto expected = repair_topology(*small, absent);
+        absent.resize(2 * regular, true);
+        expect_same_edges(*repair_topology(*with_room, absent), *expected);
+        absent[regular] = false;
+        expect_same_edges(*repair_topology(*with_room, absent), *repair_topology(*large, absent));
+      }
+    }
+}
+
+TEST(SpareRanks, KeepThePlannedOrder) {
+  TopologySpec spec = family_spec("matchings", 6, {{"order", {2, 0, 1, 3, 4, 5}}});
+  spec.first_spare = 3;
+  const auto graph = make_topology(spec).value();
+  expect_same_edges(*repair_topology(*graph, {false, false, false, true, true, true}),
+                    *make_topology(family_spec("matchings", 3, {{"order", {2, 0, 1}}})).value());
+}
+
 }  // namespace
 }  // namespace gossamer::repair_test

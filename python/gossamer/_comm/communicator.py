@@ -56,6 +56,8 @@ class Communicator:
         progress: The step counts.
         rule: Decides how to clip, scale, damp and predict the updates.
         statistics: What the rule remembers.
+        world_size: The number of ranks of all processes, including absent and spare ones.
+        regular_size: The same without the spare ranks. These processes divide the data among them.
         node: The processes that form this peer, or None if it is a single process.
         flat: The trainable parameters as one vector.
         header: The metadata in front of the gradients, if the algorithm averages them without compression.
@@ -134,6 +136,8 @@ class Communicator:
             self.ranks_by_node = [[rank] for rank in range(self.group.size)]
             self.rank = self.group.rank
         self.world_size = sum(map(len, self.ranks_by_node))
+        self.node_size = node.size if node else 1
+        self.regular_size = self.group.regular_size * self.node_size
         self.is_node_leader = not node or node.local_rank == 0
         self._runtime_device = flat.device
         if self.cuda_device is None:

@@ -53,7 +53,7 @@ class Session:
 
     Attributes:
         rank: Index of this peer.
-        world_size: Number of peers.
+        world_size: Number of peers. See ``Gossip`` for elastic runs.
         local_rank: Index of this peer on its host.
         output_dir: Directory of the results, or an empty string.
         config: The complete configuration as YAML.
@@ -99,7 +99,7 @@ class Session:
             worker.set_model([model])
             worker.start(self._state)
         self.rank = self._peer.group.rank
-        self.world_size = self._peer.group.size
+        self.world_size = self._peer.group.world_size
         self.local_rank = self._peer.run.local_rank
         self.output_dir = self._peer.reporter.output_dir
         self.config = self._peer.run.config

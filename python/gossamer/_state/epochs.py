@@ -19,6 +19,7 @@ from .._runtime import rng
 from .._runtime.errors import ConfigError
 from .._runtime.loop import ExplicitLoop, check_total
 from .._runtime.peer import logger
+from . import later_share
 from .shared_pass import SamplerTap, SharedPass
 
 _END = object()
@@ -94,7 +95,7 @@ class Epochs:
 
     Args:
         rank: Index of this process.
-        world_size: Number of processes.
+        world_size: Number of processes, without those of later machines, whose ranks follow.
         elastic: Whether the run is elastic.
         registered: A view of the objects of ``register_state()``.
         all_gather: Collective: returns a value of each process, by rank.
@@ -142,6 +143,7 @@ class Epochs:
         self._all_gather = all_gather
         self._is_at_start = True  # this process has neither taken a step nor loaded the shards' lengths
         self._short_length = 0  # the steps per epoch of the processes that have one less than the others
+        self._regular_steps = 0  # per epoch on the first machines, until a later one has compared its own
         self._completed = 0  # the largest total that run() has reached
 
     @property
@@ -161,6 +163,7 @@ class Epochs:
             "first_step": self._first_step,
             "length": self._length,
             "short_length": self._short_length,
+            "regular_steps": self._regular_steps,
             "random": random,
             "process": [self._rank, self._world_size],
             "division": self._division,
@@ -201,7 +204,7 @@ class Epochs:
         """
         self._epoch, self._first_step, self._length = state["epoch"], state["first_step"], state["length"]
         self._division, self._offset, self._served = state["division"], state["offset"], None
-        self._short_length = state["short_length"]
+        self._short_length, self._regular_steps = state["short_length"], state["regular_steps"]
         if state["process"][1] == self._world_size:
             self._is_at_start = False
         self._random, self._saved_loader, self._digests = {}, {}, {}
@@ -226,6 +229,7 @@ class Epochs:
             self._first_step = loop.step
         if loader is not self._loader:
             self._loader, self._served = loader, None
+            later_share.adapt(_distributed_sampler(loader), self._rank, self._world_size)
             self._shares_steps = loop.asynchronous and not _communicates(loader) and reshuffles(loader)
         if loop.asynchronous:
             loop.set_shares_dataset(shares_dataset(loader, self._world_size))
@@ -341,6 +345,9 @@ class Epochs:
         """Finds the rest of an interrupted epoch if the number of processes or of batches has changed."""
         loader, old, position = self._loader, self._division, self._position(loop)
         self._division = new = self._describe_division(group)
+        if self._rank >= self._world_size:
+            later_share.check_length(new["steps"], self._regular_steps)
+        self._regular_steps = new["steps"] if self._rank < self._world_size else 0
         if not old or old == new or not (position or self._offset):
             return
         if new["order"] and new["order"] == old["order"]:
@@ -375,7 +382,7 @@ class Epochs:
         }
         sampler = _distributed_sampler(loader)
         if sampler is not None:  # only then is it known which samples the other processes have used
-            division["order"] = [len(loader.dataset), sampler.shuffle, sampler.seed]
+            division["order"] = [len(loader.dataset), *later_share.order_of(sampler)]
             division["samples_per_step"] = sampler.num_replicas * loader.batch_size * group
         return division
 

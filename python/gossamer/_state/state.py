@@ -128,14 +128,14 @@ class TrainingState:
         # The first boundary replaces the files, which may be from steps that a resumed job repeats.
         self._filed_at: int | None = None
         self._in_dry_run = False  # as of the last catch_up(); the worker's callbacks cannot ask it
-        self._saved_processes = comm.world_size  # of the job that saved the pending objects
+        self._saved_processes = comm.regular_size  # of the job that saved the pending objects
         self._optimizer_states = OptimizerStates(optimizers)
         # Checksums of the weights (under None) and the optimizers, while the script must not change them.
         self._guarded: dict[Optimizer | None, list[int]] = {}
         self._measurement: Callable[[], list[tuple[str, float, bool]]] | None = None  # in flight on a GPU
         self._elastic = comm.run.elastic
         self.epochs = Epochs(
-            comm.rank, comm.world_size, self._elastic, self._objects.values(), comm.all_gather
+            comm.rank, comm.regular_size, self._elastic, self._objects.values(), comm.all_gather
         )
         self._schedulers = SchedulerSync(self._elastic, comm.run.asynchronous)
         self.epochs.skip_schedules = lambda epoch: self._schedulers.skip_epoch(self._objects, epoch)
@@ -724,10 +724,10 @@ class TrainingState:
                 self._optimizer_states.restore_groups(value.optimizer)
 
     def _check_division(self, name: str, value: Stateful) -> None:
-        if name in self._of_rank and is_loader(value) and self._saved_processes != self._comm.world_size:
+        if name in self._of_rank and is_loader(value) and self._saved_processes != self._comm.regular_size:
             raise ConfigError(
                 f"the position of '{name}' was saved by {self._saved_processes} processes, and cannot be "
-                f"divided between {self._comm.world_size}; resume with the same number, iterate with "
+                f"divided between {self._comm.regular_size}; resume with the same number, iterate with "
                 "epochs(), or do not register it, so that it begins again"
             )
 

@@ -146,7 +146,8 @@ class Gossip:
     Attributes:
         model: The joined model.
         rank: Index of this process.
-        world_size: Number of processes. In an elastic run, the maximum number.
+        world_size: Number of processes. In an elastic run, the maximum number. An invited job leaves out its
+            room for later machines, except that each of those counts the ranks up to its own.
         local_rank: Index of this process on its host, or within ``node_group``.
         local_world_size: Number of processes on this host, or within ``node_group``.
         node_rank: Index of this peer in the topology. Equal to ``rank`` if each process is a peer.
@@ -248,8 +249,8 @@ class Gossip:
         self._checkpointer = self._peer.checkpointer
         self._finished = self._lacks_data_position = False
         with comm.guard(recoverable=False):
-            self.rank, self.world_size = comm.rank, comm.world_size
-            self.node_rank, self.num_nodes = comm.group.rank, comm.group.size
+            self.node_rank, self.num_nodes = comm.group.rank, comm.group.world_size
+            self.rank, self.world_size = comm.rank, self.num_nodes * comm.node_size
             self.local_rank, self.local_world_size = comm.run.local_rank, comm.run.local_world_size
             if node:
                 self.local_rank, self.local_world_size = node.local_rank, node.size
@@ -693,8 +694,8 @@ class Gossip:
         Raises:
             SourceLostError: ``src`` is not a member of this elastic run, or failed during the call.
         """
-        if not 0 <= src < self.world_size:
-            raise ConfigError(f"src must be a rank from 0 to {self.world_size - 1}, got {src}")
+        if not 0 <= src < self._comm.world_size:
+            raise ConfigError(f"src must be a rank from 0 to {self._comm.world_size - 1}, got {src}")
         self._before_collective("broadcast()")
         try:
             result = self._comm.broadcast(value, src)

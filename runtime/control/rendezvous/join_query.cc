@@ -110,8 +110,7 @@ Result<OfferedRank> request_rank(const std::string& address, const Key& key,
   OfferedRank offered{.rank = offer.rank(),
                       .peers = offer.peers(),
                       .reservation = join_query,
-                      .initial_peers = std::min(offer.initial_peers(), offer.peers()),
-                      .elastic = offer.elastic()};
+                      .initial_peers = std::min(offer.initial_peers(), offer.peers())};
   for (const std::string& other : offer.addresses())
     if (control::parse_host_port(other)) offered.addresses.push_back(control::printable(other));
   return offered;

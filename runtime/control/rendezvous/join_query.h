@@ -20,7 +20,6 @@ struct OfferedRank {
   // Nobody else is offered the rank until this is destroyed, or a process has joined with the rank.
   std::shared_ptr<void> reservation;
   std::size_t initial_peers = 0;  // how many ranks the job expects at its start; 0 means all
-  bool elastic = false;
 };
 
 // Asks the peer at `address` (host:port) for a vacant rank: `preferred` if possible, or else one

@@ -59,7 +59,6 @@ void RankOffers::on_request(ControlLink& link, const wire::RankRequest& request)
   offer.set_rank(rank);
   offer.set_peers(static_cast<std::uint32_t>(options_.peers));
   offer.set_initial_peers(static_cast<std::uint32_t>(options_.initial_peers));
-  offer.set_elastic(options_.elastic);
   if (members_.active()) *offer.mutable_addresses() = fallbacks_for(link, members_, members_.self());
   reserved_[rank] = link.shared_from_this();
   links_.set_handler(reserved_[rank], this);

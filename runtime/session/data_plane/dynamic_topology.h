@@ -46,6 +46,9 @@ class DynamicTopology final : public Topology {
   std::unique_ptr<Topology> resized(std::span<const PeerId> live) const override {
     return replaced_ ? nullptr : graphs_.back()->resized(live);
   }
+  const Topology* without_spare_ranks() const override {
+    return replaced_ ? nullptr : graphs_.back()->without_spare_ranks();
+  }
 
  private:
   Graphs graphs_;

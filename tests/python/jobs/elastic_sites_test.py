@@ -19,6 +19,7 @@ model = numpy.zeros(4, "float32")
 timeouts = {"heartbeat": "4 s", "heartbeat_interval": "300 ms"}
 with gossamer.Session(model, exact_steps=0, timeouts=timeouts) as session:
     open("pid", "w").write(str(os.getpid()))
+    print(f"rank {session.rank}, world size {session.world_size}", flush=True)
     for step in session.steps(10**6):
         time.sleep(0.1)
         session.exchange(model, 0.1)
@@ -123,8 +124,9 @@ def test_second_of_two_continues_only_by_force_and_takes_the_first_back(sites):
 
 
 @pytest.mark.long
-def test_later_machine_does_not_take_the_place_of_a_sleeping_member(sites):
-    flags = "--peers 3 --set membership.max_peers=5"
+@pytest.mark.parametrize("room", ["", "--set membership.max_peers=5"], ids=["default", "explicit"])
+def test_later_machine_does_not_take_the_place_of_a_sleeping_member(sites, room):
+    flags = f"--peers 3 {room}"
     sites.start("abc", flags)
     sites.expect("c", "of [0, 1, 2]")
     sites.signal("b", signal.SIGSTOP)
@@ -138,6 +140,24 @@ def test_later_machine_does_not_take_the_place_of_a_sleeping_member(sites):
     sites.exit_codes("d")
     sites.start("d", "")
     sites.expect("d", "of [0, 1, 2, 3]")
+    assert "rank 2, world size 3" in read("c.log") and "rank 3, world size 4" in read("d.log")
+
+
+@pytest.mark.long
+def test_later_machine_keeps_its_rank_in_a_restart_unless_the_job_shrinks(sites):
+    sites.start("abc", "--peers 3")
+    sites.expect("c", "of [0, 1, 2]")
+    sites.start("d", "--peers 3")
+    sites.expect("a", "of [0, 1, 2, 3]")
+    assert stop("a/job").returncode == 0 and sites.exit_codes("abcd") == [130] * 4
+
+    sites.start("adcb", "--peers 3")
+    sites.expect("d", "of [0, 1, 2, 3]")
+    assert "rank 3, world size 4" in read("d.log") and sites.steps("d")[0] > 0
+    assert stop("a/job").returncode == 0 and sites.exit_codes("abcd") == [130] * 4
+
+    sites.start("ad", "--peers 2 --set membership.force_restart=true")
+    sites.expect("d", "of [0, 1]")
 
 
 def stop(directory):

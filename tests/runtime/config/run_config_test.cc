@@ -45,6 +45,23 @@ TEST(RunConfig, ScriptsWaitLongerAtTheStartUnlessTheTimeoutIsSet) {
   EXPECT_EQ(minutes("membership: {mode: elastic}", {{kInvitedVariable, "1"}}), 30);
 }
 
+TEST(RunConfig, OnlyAnInvitedElasticJobHasSpareRanks) {
+  using Counts = std::pair<std::size_t, std::size_t>;  // regular ranks, and all
+  const auto ranks = [](const char* text, const Environment& environment = {{kInvitedVariable, "1"}}) {
+    const RunConfig run =
+        parse_run_config(text, "run", {.peers = 3, .environment = environment, .external_loop = true})
+            .value();
+    return Counts(run.topology.regular_peers(), run.topology.peers);
+  };
+  EXPECT_EQ(ranks("membership: {mode: elastic}"), Counts(3, 6));
+  EXPECT_EQ(ranks("membership: {mode: elastic, max_peers: 4}"), Counts(3, 4));
+  EXPECT_EQ(ranks("membership: {mode: elastic, max_peers: 0}"), Counts(3, 3));
+  EXPECT_EQ(ranks("membership: {mode: elastic}\ntopology: {family: ring}"), Counts(3, 3));
+  EXPECT_EQ(ranks(""), Counts(3, 3));
+  EXPECT_EQ(ranks("membership: {mode: elastic}", {}), Counts(3, 3));
+  EXPECT_EQ(ranks("membership: {mode: elastic, max_peers: 4}", {}), Counts(4, 4));
+}
+
 TEST(RunConfig, ParsesAllSections) {
   const RunConfig run = parsed(R"(
 algorithm: choco-sgd

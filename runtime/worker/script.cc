@@ -161,6 +161,10 @@ void identify_by_directory(const ScriptOptions& options, const std::string& outp
        (place / "").lexically_normal().string()});
 }
 
+void warn_about_unused_settings(const ScriptWorker& script) {
+  if (!script.config.unused_warning.empty()) script.log->warn("{}", script.config.unused_warning);
+}
+
 // Returns the config file, which may be empty, and its overrides.
 std::pair<std::string, Overrides> config_sources(const ScriptOptions& options) {
   Overrides overrides{.external_loop = true, .simulated = options.host != nullptr};
@@ -224,7 +228,7 @@ Result<std::unique_ptr<ScriptWorker>> configure_script(const ScriptOptions& opti
     script->log = options.make_log(name, level);
   else
     script->log = std::make_unique<Log>(name, level);
-  if (rank == 0 && !config.unused_warning.empty()) script->log->warn("{}", config.unused_warning);
+  if (rank == 0) warn_about_unused_settings(*script);
   if (const auto& node = options.node; node && rank == 0 && node->group.is_leader() && !node->group.sharded)
     script->log->info(
         "each of the {} nodes is one peer, whose {} processes average their gradients in every step; "
@@ -299,6 +303,10 @@ Result<> join_script(ScriptWorker& script, const ScriptOptions& options, Layout 
   }
   GOSSAMER_TRY_ASSIGN(script.worker, Worker::create(config, std::move(worker), *clock, *script.log));
   Result<> status = script.worker->join();
+  if (status && script.launch.rank != 0) {  // rank 0 has done so before it joined, unless it is absent
+    const Group& group = script.worker->session().group();
+    if (group.root() != 0 && group.rank() == group.aggregator()) warn_about_unused_settings(script);
+  }
   if (status && output_dir == "")
     status = mark_default_directory(script.worker->output_dir(), RestartableJob(environment, number));
   if (!status) script.worker->abort(status.error());

@@ -22,7 +22,8 @@ class Checks:
     """The observers of one peer. Iterating over it yields those that watch the current step.
 
     A script that passes the checks is likely to keep passing them. All of them therefore watch only the first
-    steps of each period, which begins anew with gossip and with each new optimizer.
+    steps of each period, which begins anew with gossip and with each new optimizer. Warnings about
+    the whole run come from the main process, which is rank 0 unless that is absent.
 
     Args:
         comm: The peer's communicator.
@@ -55,7 +56,7 @@ class Checks:
             PartlySharedRowsCheck(comm),
             RareParameterCheck(comm),
         ]
-        self._exchange = comm.exchange
+        self._comm, self._exchange = comm, comm.exchange
         self._is_exact = False
         self._seen: weakref.WeakSet[Optimizer] = weakref.WeakSet()
         self._inspect()
@@ -86,3 +87,11 @@ class Checks:
             self._inspect()
         elif self._steps >= INSPECTED_STEPS:
             self._watching = [check for check in self._watching if check.keeps_watching()]
+        self._follow_aggregator()
+
+    def _follow_aggregator(self) -> None:
+        was_main, self._comm.aggregator = self._comm.is_main, self._comm.group.aggregator
+        if self._comm.is_main and not was_main:
+            for check in self.everyone:
+                check.became_main()
+            self._inspect()

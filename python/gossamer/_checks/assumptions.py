@@ -59,13 +59,13 @@ class CommunicatingOptimizerCheck(StepCheck):
 
 
 class PerStepCollectiveCheck(StepCheck):
-    """Warns once, on rank 0, if the script runs torch.distributed collectives across peers in every step."""
+    """Warns once if the script runs torch.distributed collectives across peers in every step."""
 
     _STEPS = 10
 
     def __init__(self, comm: Communicator, remedy: str) -> None:
         self._comm, self._remedy = comm, remedy
-        self._active = comm.rank == 0
+        self._active = comm.is_main
         self._counts: list[int] = []  # at the ends of consecutive steps with collectives
         self._step = 0  # of the last count
         self._timer = comm.peer.cleanup.enter_context(contextlib.ExitStack())
@@ -73,6 +73,9 @@ class PerStepCollectiveCheck(StepCheck):
 
     def keeps_watching(self) -> bool:
         return self._active and len(self._counts) > 1
+
+    def became_main(self) -> None:
+        self._active = True
 
     def step_ended(self, gossiped: bool) -> None:
         if not (self._active and gossiped):
@@ -123,7 +126,7 @@ class PerStepCollectiveCheck(StepCheck):
 
 
 class LocalModelCheck(StepCheck):
-    """Warns once, on rank 0, if the script saves or evaluates the local model.
+    """Warns once if the script saves or evaluates the local model.
 
     Reading the model in every step is part of training, as with a moving average or a teacher, so only an
     occasional read counts.
@@ -138,7 +141,7 @@ class LocalModelCheck(StepCheck):
     def __init__(self, comm: Communicator) -> None:
         self._model = comm.flat.model
         self._peer = comm.peer
-        self._active = comm.rank == 0
+        self._active = comm.is_main
         self._hooks = comm.peer.cleanup.enter_context(contextlib.ExitStack())
         comm.peer.cleanup.callback(self._stop)
         self._steps = 0  # since the models were last identical
@@ -163,6 +166,11 @@ class LocalModelCheck(StepCheck):
             yield
         finally:
             self._watch()
+
+    def became_main(self) -> None:
+        self._active = True
+        self._hooks.close()
+        self._watch()
 
     def module_averaged(self) -> None:
         self._averages_copy = True

@@ -63,6 +63,9 @@ class StepCheck:
     def step_ended(self, gossiped: bool) -> None:
         """The step is counted. ``gossiped`` tells whether it has left this peer with a model of its own."""
 
+    def became_main(self) -> None:
+        """This process has taken the place of an absent rank 0. See ``Communicator.is_main``."""
+
     def loop_left(self) -> None:
         """The script has left ``steps()`` or ``epochs()`` before their end."""
 

@@ -16,10 +16,10 @@ from .observer import StepCheck
 
 
 class UnevenRowsCheck(StepCheck):
-    """Warns on rank 0 if the peers use different rows of a table. No peer waits for the comparison.
+    """Warns if the peers use different rows of a table. No peer waits for the comparison.
 
-    Each peer sends rows that it has used in a second period. With shuffled data, rank 0 has used as many of
-    them in the first period as the sender has.
+    Each peer sends rows that it has used in a second period. With shuffled data, the main process has used
+    as many of them in the first period as the sender has.
     """
 
     _TOPIC = "sparse-rows"
@@ -43,14 +43,13 @@ class UnevenRowsCheck(StepCheck):
     def _observe(self, name: str, table: TableUse) -> None:
         if table.clock == self._FIRST_END:
             self._seen[name] = (table.last_use > 0).cpu()
-        if self._comm.rank == 0:
+        if self._comm.is_main:
             self._compare()
         elif table.clock == self._SECOND_END and name in self._seen:
             rows = (table.last_use > self._FIRST_END).nonzero()[:, 0].cpu()
             sample = rows[:: len(rows) // self._SAMPLE_SIZE + 1]
             message = UsedRows(name, sample.tolist(), reused=int(self._seen.pop(name)[sample].sum()))
-            with self._comm.guard():
-                self._comm.group.send(0, self._TOPIC, message.serialize())
+            self._comm.send_to_main(self._TOPIC, message.serialize())
 
     def _compare(self) -> None:
         messages = self._waiting + [UsedRows.parse(data) for _, data in self._comm.group.receive(self._TOPIC)]
@@ -74,7 +73,7 @@ class UnevenRowsCheck(StepCheck):
 
 
 class PartlySharedRowsCheck(StepCheck):
-    """Warns on rank 0 if one estimate of how the peers share rows may not fit all rows of a table."""
+    """Warns if one estimate of how the peers share rows may not fit all rows of a table."""
 
     _STEPS = 48  # longer than the estimate takes to follow a change
     _MIN_SHARED = 0.15  # above its noise
@@ -82,8 +81,11 @@ class PartlySharedRowsCheck(StepCheck):
 
     def __init__(self, comm: Communicator) -> None:
         self._comm = comm
-        self._active = comm.rank == 0
+        self._active = comm.is_main
         self._steps: collections.Counter[str] = collections.Counter()
+
+    def became_main(self) -> None:
+        self._active = True
 
     def update_prepared(self, update: Update) -> None:
         for table in update.tables:
@@ -107,7 +109,7 @@ class PartlySharedRowsCheck(StepCheck):
 
 
 class RareParameterCheck(StepCheck):
-    """Warns on rank 0 if a rarely used dense parameter gets too few updates."""
+    """Warns if a rarely used dense parameter gets too few updates."""
 
     _TOPIC = "unused-parameters"
     _WINDOW = 32  # updates per check
@@ -131,7 +133,7 @@ class RareParameterCheck(StepCheck):
         self._receive()
 
     def _receive(self) -> None:
-        if self._active and self._comm.rank == 0:
+        if self._active and self._comm.is_main:
             messages = self._comm.group.receive(self._TOPIC)
             if messages:
                 _, data = messages[0]
@@ -153,17 +155,16 @@ class RareParameterCheck(StepCheck):
         )
 
     def _warn(self, message: str) -> None:
-        """Warns once on rank 0, which may never use the parameter itself."""
+        """Warns once in the main process, which may never use the parameter itself."""
         self._active = False
-        if self._comm.rank == 0:
+        if self._comm.is_main:
             warnings.warn(message, stacklevel=1)
         else:
-            with self._comm.guard():
-                self._comm.group.send(0, self._TOPIC, ForwardedWarning(message).serialize())
+            self._comm.send_to_main(self._TOPIC, ForwardedWarning(message).serialize())
 
 
 class DenseTableCheck(StepCheck):
-    """Warns on rank 0 if the model consists mostly of rarely used rows whose gradients are dense.
+    """Warns if the model consists mostly of rarely used rows whose gradients are dense.
 
     An adaptive optimizer then moves all rows in every step, so they cannot be scaled individually.
     """
@@ -175,10 +176,13 @@ class DenseTableCheck(StepCheck):
         self._comm = comm
         self._tables: list[Tensor] = []
         self._size = comm.flat.offsets[-1]
-        if comm.rank == 0:
-            kinds = nn.Embedding, nn.EmbeddingBag
-            weights = {module.weight for module in comm.flat.model.modules() if isinstance(module, kinds)}
-            self._tables = [weight for weight in weights if id(weight) in comm.flat.index]
+        if comm.is_main:
+            self.became_main()
+
+    def became_main(self) -> None:
+        flat, kinds = self._comm.flat, (nn.Embedding, nn.EmbeddingBag)
+        weights = {module.weight for module in flat.model.modules() if isinstance(module, kinds)}
+        self._tables = [weight for weight in weights if id(weight) in flat.index]
 
     def update_prepared(self, update: Update) -> None:
         """Checks each table once, when an adaptive optimizer first gets its local gradient."""

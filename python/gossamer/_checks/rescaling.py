@@ -15,7 +15,7 @@ from .observer import StepCheck
 
 
 class LocalRescalingCheck(StepCheck):
-    """Warns once, on rank 0, if the loop rescales most of its local gradients by a factor that varies.
+    """Warns once if the loop rescales most of its local gradients by a factor that varies.
 
     It follows the largest element of a few gradients from the backward pass to the optimizer, because any
     kind of clipping changes that one. Each inspection takes other gradients. A constant factor is harmless,
@@ -29,7 +29,7 @@ class LocalRescalingCheck(StepCheck):
     def __init__(self, comm: Communicator) -> None:
         self._comm = comm
         self._flat = comm.flat
-        self._active = comm.rank == 0 and comm.group.size > 1
+        self._active = comm.is_main and comm.group.size > 1
         self._steps = self._inspections = 0
         self._chosen: set[int] = set()
         # By position: the row and column of the element, and the value that the optimizer should get. The row
@@ -41,6 +41,9 @@ class LocalRescalingCheck(StepCheck):
 
     def keeps_watching(self) -> bool:
         return self._active and self._steps > 0
+
+    def became_main(self) -> None:
+        self._active = True
 
     @property
     def _watches(self) -> bool:

@@ -139,14 +139,15 @@ class ManualUpdateCheck(StepCheck):
 
 
 class IdenticalBatchCheck(StepCheck):
-    """Warns on rank 0 if all peers compute the same first gradient. No peer waits for the comparison."""
+    """Warns if all peers compute the same first gradient. No peer waits for the comparison."""
 
     _TOPIC = "first-gradient"
 
     def __init__(self, comm: Communicator) -> None:
         self._comm = comm
-        self._sending = comm.group.size > 1 and comm.is_node_leader and not comm.progress.rejoined
-        self._receiving = self._sending and comm.group.rank == 0
+        self._peers = comm.group.member_count  # an elastic run may begin without some
+        self._sending = self._peers > 1 and comm.is_node_leader and not comm.progress.rejoined
+        self._receiving = self._sending and comm.is_main
         self._norms: list[Tensor] = []
         self._received: dict[int, float] = {}
 
@@ -170,8 +171,7 @@ class IdenticalBatchCheck(StepCheck):
             self._norms.clear()
             if 0 < total < math.inf:  # zero and overflowed gradients say nothing about the data
                 self._sending = False
-                with self._comm.guard():
-                    self._comm.group.send(0, self._TOPIC, FirstGradient(total).serialize())
+                self._comm.send_to_main(self._TOPIC, FirstGradient(total).serialize())
 
     def step_ended(self, gossiped: bool) -> None:
         self._compare()
@@ -184,7 +184,7 @@ class IdenticalBatchCheck(StepCheck):
             return
         for sender, data in self._comm.group.receive(self._TOPIC):
             self._received[sender] = FirstGradient.parse(data).norm
-        self._receiving = len(self._received) < self._comm.group.size
+        self._receiving = len(self._received) < self._peers
         if not self._receiving and len(set(self._received.values())) == 1:
             warnings.warn(
                 "all peers appear to train on identical batches; shard the data with "

@@ -65,6 +65,7 @@ class Communicator:
         mixes_models: Whether the algorithm exchanges models, and not gradients.
         has_local_model: Whether this peer's model may differ from those of other peers.
         stages_on_host: Whether the runtime works on a copy of the model in host memory.
+        aggregator: The peer that writes the run's log, as of the last step. None while joining.
     """
 
     def __init__(
@@ -144,7 +145,13 @@ class Communicator:
             self._runtime_device = torch.device("cpu")
         self.stages_on_host = self._runtime_device != flat.device
         self._host_gradient: Tensor | None = None
+        self._peer_rank, self.aggregator = self.group.rank, self.group.aggregator
         self._bind_model()
+
+    @property
+    def is_main(self) -> bool:
+        """Whether this process warns about what concerns all: rank 0, or the one that has taken its place."""
+        return self.is_node_leader and self.aggregator == self._peer_rank
 
     @property
     def sync_mode(self) -> SyncMode:
@@ -181,6 +188,12 @@ class Communicator:
         """Orders the worker's next calls after the current CUDA stream."""
         if self.cuda_device is not None:
             self.peer.worker.set_stream(_current_stream(self.cuda_device))
+
+    def send_to_main(self, topic: str, message: bytes) -> None:
+        """Sends a control message from a node's leader to the process for which ``is_main`` holds."""
+        if self.aggregator is not None:
+            with self.guard():
+                self.group.send(self.aggregator, topic, message)
 
     @contextlib.contextmanager
     def isolated(self) -> Iterator[None]:

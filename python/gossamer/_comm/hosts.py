@@ -81,8 +81,8 @@ class HostGrouping:
         self.assignment = NodeAssignment(_connect(store, ranks, local_rank, device), nodes, rendezvous)
 
     def warn_about_cost(self, group: Group) -> None:
-        """Warns on rank 0 if hosts with several processes could not be grouped."""
-        if self._obstacle and group.rank == 0 and 1 < self._per_host < group.size:
+        """Warns on one peer if hosts with several processes could not be grouped."""
+        if self._obstacle and group.rank == group.aggregator and 1 < self._per_host < group.size:
             warnings.warn(
                 f"the {self._per_host} processes of a host are separate peers, so its network link carries "
                 f"up to {self._per_host} times the traffic of one peer, which can be more than with DDP. "

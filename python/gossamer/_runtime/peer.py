@@ -474,7 +474,7 @@ class WorkerHandle:
         source = self.checkpointer.resume(path)
         if (
             WorkerHandle.simulated
-            and self.group.rank == 0
+            and self.group.rank == self.group.aggregator
             and self.progress.steps
             and not self.progress.rejoined
         ):

@@ -664,7 +664,7 @@ class TrainingState:
             if is_dense(local(value)) and value.dtype in _MODEL_FILE_DTYPES:
                 headers.append((clean_name(name), _MODEL_FILE_DTYPES[value.dtype], list(value.shape)))
                 tensors.append(value.detach())
-            elif self._comm.rank == 0:
+            elif self._comm.is_main:
                 warnings.warn(
                     f"the saved model omits {name}, whose type safetensors cannot store", stacklevel=2
                 )
@@ -707,7 +707,7 @@ class TrainingState:
 
     def _load_pending(self) -> None:
         """Gives loaded state to the optimizers and objects that are known by now."""
-        reports_changes = self.reports_changes and self._comm.rank == 0
+        reports_changes = self.reports_changes and self._comm.is_main
         for optimizer in self._optimizer_states.load_pending(reports_changes):
             if self._guarded:
                 self._guarded[optimizer] = self._checksums(optimizer)

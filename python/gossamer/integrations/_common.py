@@ -458,8 +458,8 @@ class FrameworkGossip(DdpGossip):
         return {f"gossip/{name}": value for name, value in self.metrics().items() if name != "step"}
 
     def warn(self, message: str) -> None:
-        """Warns on rank 0 only."""
-        if self.rank == 0:
+        """Warns only on rank 0, or on the process that has taken its place."""
+        if self._comm.is_main:
             warnings.warn(message, stacklevel=2)
 
 

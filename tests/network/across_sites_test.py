@@ -119,6 +119,18 @@ def test_trainer(internet, monkeypatch, way):
 
 
 @pytest.mark.long
+def test_evaluation_of_trainer_sends_differences_on_a_slow_link(internet):
+    internet.install(HERE / "sites_evaluation.py")
+    for name in "vm", "pc":
+        internet.limit_uplink(name, 4)
+    command = with_one_process(from_guide(LINE)).replace("--peers 3", "--peers 2")
+    finish(terminals := start(internet, command, ["pc"]))
+    for terminal in terminals.values():
+        # A float32 all-reduce of two peers sends 4. Up to three exchanges of one bit count too.
+        assert 1 <= float(re.search(r"([\d.]+) bytes per parameter$", terminal.output, re.M)[1]) < 2
+
+
+@pytest.mark.long
 def test_elastic_trainer_survives_a_new_address_and_a_new_first_machine(internet, monkeypatch):
     def wait_for_steps(name):
         for _ in range(3):

@@ -32,6 +32,7 @@ class Recipe:
     settings: dict
     node_size: int = 1  # processes per peer, over which FSDP2 shards the model
     batch_size: int = workloads.BATCH_SIZE  # per process
+    seed: int = 0  # selects the batches, but not the initial weights
     fail_export: bool = False  # kills rank 0 when it is about to write the final model
 
 
@@ -90,7 +91,7 @@ def train(recipe: Recipe, corpus: workloads.Corpus) -> float:
     torch.manual_seed(rank)
     model, node = make_model(corpus, recipe.node_size)
     # A restarted script draws the same batches, unless Gossamer prevents it.
-    torch.manual_seed(rank * recipe.node_size + local_rank)
+    torch.manual_seed(1000 * recipe.seed + rank * recipe.node_size + local_rank)
     optimizer = workloads.make_optimizer(model, LEARNING_RATE)
     scheduler = workloads.make_scheduler(optimizer, recipe.steps)
     with gossamer.join(

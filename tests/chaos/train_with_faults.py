@@ -1,4 +1,4 @@
-"""Trains a transformer at two sites while injecting faults, and compares it with an undisturbed run.
+"""Trains a transformer at two sites while injecting faults, and compares it with undisturbed runs.
 
 The job starts with 4 peers and grows to 8. They are single processes behind NAT, or nodes that shard the
 model with FSDP2. Requires root; exits with code 77 if namespaces are unavailable.
@@ -7,6 +7,7 @@ model with FSDP2. Requires root; exits with code 77 if namespaces are unavailabl
 import argparse
 import collections
 import contextlib
+import dataclasses
 import functools
 import gc
 import itertools
@@ -58,6 +59,7 @@ ONE_PROCESS = "-one"  # the suffix of a fault that spares the other processes of
 PROGRESS_TIMEOUT_S = 150
 KILL_WINDOW_STEPS = 20  # covers the failure, the restart and the rejoin
 LOSS_TOLERANCE = 0.03
+REFERENCE_SEEDS = 3
 THROUGHPUT_MIN = 0.9
 # Success, a foreign disk, a lost peer, a hang or timeout, a stop request, and the injected signals.
 EXPECTED_EXIT_CODES = {0, 2, 5, 6, 130, 143, -signal.SIGKILL, -signal.SIGTERM}
@@ -153,6 +155,15 @@ def check_run(cluster: Cluster, faults: list[Fault], total_steps: int, saved_mod
     }
 
 
+def undisturbed_losses(recipe: peer.Recipe, corpus: workloads.Corpus) -> list[float]:
+    """Returns the final loss for several seeds, because every restart gives a peer other batches."""
+    losses = []
+    for seed in range(REFERENCE_SEEDS):
+        own = dataclasses.replace(recipe, seed=seed, directory=recipe.directory / f"undisturbed-{seed}")
+        losses.append(gossamer.launch(peer.train, MAX_PEERS, own, corpus)[0])
+    return losses
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--minutes", type=float, default=30, help="training time, excluding outages")
@@ -195,13 +206,17 @@ def main() -> int:
     safetensors.torch.load_model(model, directory / "out/model.safetensors")
     checks |= check_run(cluster, faults, steps, peer.digest(*model.parameters()))
 
-    # The undisturbed peers are single processes with the batch of a node, so sharding must not matter either.
     batches = sum("step" in record for record in cluster.records) / args.node_size
-    reference = peer.Recipe(round(batches / MAX_PEERS), 0, directory / "undisturbed", settings)
+    # The undisturbed peers are single processes with the batch of a node, so sharding must not matter either.
+    reference = peer.Recipe(round(batches / MAX_PEERS), 0, directory, settings)
     reference.batch_size *= args.node_size
-    expected = gossamer.launch(peer.train, MAX_PEERS, reference, corpus)[0]
-    loss = next(record["loss"] for record in cluster.records if "loss" in record)
-    checks[f"validation loss {loss:.4f}, undisturbed {expected:.4f}"] = abs(loss - expected) <= LOSS_TOLERANCE
+    losses = undisturbed_losses(reference, corpus)
+    loss, expected = (
+        next(record["loss"] for record in cluster.records if "loss" in record),
+        statistics.mean(losses),
+    )
+    description = f"validation loss {loss:.4f}, undisturbed {expected:.4f} +- {statistics.stdev(losses):.4f}"
+    checks[description] = abs(loss - expected) <= LOSS_TOLERANCE
     for description, passed in checks.items():
         print("ok  " if passed else "FAIL", description)
     return 0 if all(checks.values()) else 1

@@ -40,6 +40,6 @@ test('python-oldest', test_python, suite: 'long', timeout: 3600, workdir: meson.
 chaos_runs = {'chaos-pytorch': [], 'chaos-pytorch-nodes': ['--node-size=2', '--step-time=1.5']}
 foreach name, options : chaos_runs
   test(name, test_python, args: [files('../chaos/train_with_faults.py'), options], suite: 'chaos',
-    depends: python_site, timeout: 3600, is_parallel: false,
+    depends: python_site, timeout: 4800, is_parallel: false,
     env: {'BUILD_UNDER_TEST': meson.project_build_root()})
 endforeach

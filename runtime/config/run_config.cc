@@ -303,6 +303,24 @@ bool describes_graph(const YamlMap& top) {
   });
 }
 
+// In such a job, the ranks beyond the launched ones are spare. The built-in trainer divides its data
+// among all ranks.
+bool is_invited_script(const Overrides& overrides) {
+  return overrides.environment->contains(kInvitedVariable) && overrides.external_loop &&
+         !overrides.either_loop && !overrides.simulated;
+}
+
+// Gives an elastic job room for as many machines again. A graph of the user's may not have that room.
+void leave_room_for_later_machines(YamlDocument& document) {
+  const YamlValue mode = value_at(document.root(), "membership.mode");
+  const YamlValue peers = value_at(document.root(), "topology.peers");
+  if (!mode.present() || mode.text() != "elastic" || !peers.present() || !peers.is_scalar() ||
+      value_at(document.root(), "membership.max_peers").present() || describes_graph(document.root()))
+    return;
+  (void)document.set("membership.max_peers", std::to_string(2 * peers.count()), "the invitation",
+                     mode.layer());
+}
+
 // Whether a value asks for a plan: for one from measurements, or for a history to replay.
 bool is_left_to_plan(const YamlValue& value) {
   return value.is_list() || (value.is_scalar() && value.text() == "auto");
@@ -438,9 +456,11 @@ RunConfig read(YamlDocument& document, const Paths& paths, const ConfigSources& 
   const std::vector<Option> options = options_of(run);
 
   let_epochs_override_length(document);
+  if (is_invited_script(overrides) && !sources.graph) leave_room_for_later_machines(document);
   const std::size_t initial_peers = reserve_ranks(document);
   const GivenKeys given = read_given_keys(document.root(), sources);
   read_algorithm_and_graph(document, paths, given, sources.graph, run);
+  if (is_invited_script(overrides)) run.topology.first_spare = initial_peers;
 
   const YamlMap top = document.root();
   if (!run.external_loop && !top.has("trainer"))

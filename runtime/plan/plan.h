@@ -91,7 +91,6 @@ struct ExchangePlan {
 struct LinkFacts {
   bool has_slow_link = false;
   std::vector<double> uplinks = {};     // see NetworkFacts
-  std::vector<PeerId> ring_order = {};  // see best_ring_order()
 };
 
 // Returns the best choices for what is known so far.

@@ -163,7 +163,7 @@ std::optional<std::string> describe_default(const ExchangeOptions& options) {
         "using {} over {} on {} peers (synchronization.local_steps: {}, compression: {}, outer.lr: {:g}, "
         "outer.momentum: {:g}, overlap: {})",
         options.algorithm, flow.pattern == TrafficPlan::Pattern::graph ? "gossip" : "all-reduce",
-        options.topology.peers, options.synchronization.local_steps, name(options.compression.codec),
+        options.topology.regular_peers(), options.synchronization.local_steps, name(options.compression.codec),
         options.outer.lr, options.outer.momentum, name(options.overlap));
   }
   std::string hops;
@@ -178,7 +178,7 @@ std::optional<std::string> describe_default(const ExchangeOptions& options) {
   if (!fallback.empty()) fallback = "; " + fallback;
   return fmt::format(
       "using {} on {} peers (exact_steps: {}, topology: {}, compression: {}{}, overlap: {}{}){}",
-      options.algorithm, options.topology.peers, exact_steps, (*topology)->name(),
+      options.algorithm, options.topology.regular_peers(), exact_steps, (*topology)->name(),
       name(options.compression.codec), hops, name(options.overlap), blocking_hops, fallback);
 }
 

@@ -37,7 +37,10 @@ constexpr DefaultsUpTo kDefaultsByPeers[] = {
     {std::numeric_limits<std::size_t>::max(), {.total = 2, .blocking = 1}}};
 
 const DefaultsUpTo& defaults_for(const ExchangeOptions& options) {
-  return *std::ranges::lower_bound(kDefaultsByPeers, options.topology.peers, {}, &DefaultsUpTo::peers);
+  // A single peer with spare ranks exchanges only once it has a partner.
+  const TopologySpec& graph = options.topology;
+  const std::size_t peers = std::max(graph.regular_peers(), std::min<std::size_t>(graph.peers, 2));
+  return *std::ranges::lower_bound(kDefaultsByPeers, peers, {}, &DefaultsUpTo::peers);
 }
 
 // As many hops as an exact average would need, unless they exceed the limit on payloads.

@@ -4,6 +4,7 @@
 #include <fmt/ranges.h>
 
 #include <atomic>
+#include <charconv>
 #include <filesystem>
 
 #include "base/environment.h"
@@ -160,6 +161,10 @@ void identify_by_directory(const ScriptOptions& options, const std::string& outp
        (place / "").lexically_normal().string()});
 }
 
+void warn_about_unused_settings(const ScriptWorker& script) {
+  if (!script.config.unused_warning.empty()) script.log->warn("{}", script.config.unused_warning);
+}
+
 // Returns the config file, which may be empty, and its overrides.
 std::pair<std::string, Overrides> config_sources(const ScriptOptions& options) {
   Overrides overrides{.external_loop = true, .simulated = options.host != nullptr};
@@ -178,6 +183,10 @@ ConfigField node_size_field(std::size_t processes) {
 
 Result<RunConfig> load_script_config(const ScriptOptions& options, std::size_t peers) {
   auto [file, overrides] = config_sources(options);
+  // A machine with a spare rank needs the settings of the others.
+  const Environment environment = process_environment();
+  const std::string_view initial = value_of(environment, kInitialPeersVariable);
+  std::from_chars(initial.data(), initial.data() + initial.size(), peers);
   overrides.peers = peers;
   if (file.empty()) return parse_run_config("", options.name, overrides);
   return load_run_config(file, overrides);
@@ -219,12 +228,12 @@ Result<std::unique_ptr<ScriptWorker>> configure_script(const ScriptOptions& opti
     script->log = options.make_log(name, level);
   else
     script->log = std::make_unique<Log>(name, level);
-  if (rank == 0 && !config.unused_warning.empty()) script->log->warn("{}", config.unused_warning);
+  if (rank == 0) warn_about_unused_settings(*script);
   if (const auto& node = options.node; node && rank == 0 && node->group.is_leader() && !node->group.sharded)
     script->log->info(
         "each of the {} nodes is one peer, whose {} processes average their gradients in every step; "
         "node_group=False makes each process a peer",
-        config.topology.peers, node->group.size);
+        config.topology.regular_peers(), node->group.size);
   return script;
 }
 
@@ -294,6 +303,10 @@ Result<> join_script(ScriptWorker& script, const ScriptOptions& options, Layout 
   }
   GOSSAMER_TRY_ASSIGN(script.worker, Worker::create(config, std::move(worker), *clock, *script.log));
   Result<> status = script.worker->join();
+  if (status && script.launch.rank != 0) {  // rank 0 has done so before it joined, unless it is absent
+    const Group& group = script.worker->session().group();
+    if (group.root() != 0 && group.rank() == group.aggregator()) warn_about_unused_settings(script);
+  }
   if (status && output_dir == "")
     status = mark_default_directory(script.worker->output_dir(), RestartableJob(environment, number));
   if (!status) script.worker->abort(status.error());

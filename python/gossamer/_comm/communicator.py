@@ -56,6 +56,8 @@ class Communicator:
         progress: The step counts.
         rule: Decides how to clip, scale, damp and predict the updates.
         statistics: What the rule remembers.
+        world_size: The number of ranks of all processes, including absent and spare ones.
+        regular_size: The same without the spare ranks. These processes divide the data among them.
         node: The processes that form this peer, or None if it is a single process.
         flat: The trainable parameters as one vector.
         header: The metadata in front of the gradients, if the algorithm averages them without compression.
@@ -63,6 +65,7 @@ class Communicator:
         mixes_models: Whether the algorithm exchanges models, and not gradients.
         has_local_model: Whether this peer's model may differ from those of other peers.
         stages_on_host: Whether the runtime works on a copy of the model in host memory.
+        aggregator: The peer that writes the run's log, as of the last step. None while joining.
     """
 
     def __init__(
@@ -134,13 +137,21 @@ class Communicator:
             self.ranks_by_node = [[rank] for rank in range(self.group.size)]
             self.rank = self.group.rank
         self.world_size = sum(map(len, self.ranks_by_node))
+        self.node_size = node.size if node else 1
+        self.regular_size = self.group.regular_size * self.node_size
         self.is_node_leader = not node or node.local_rank == 0
         self._runtime_device = flat.device
         if self.cuda_device is None:
             self._runtime_device = torch.device("cpu")
         self.stages_on_host = self._runtime_device != flat.device
         self._host_gradient: Tensor | None = None
+        self._peer_rank, self.aggregator = self.group.rank, self.group.aggregator
         self._bind_model()
+
+    @property
+    def is_main(self) -> bool:
+        """Whether this process warns about what concerns all: rank 0, or the one that has taken its place."""
+        return self.is_node_leader and self.aggregator == self._peer_rank
 
     @property
     def sync_mode(self) -> SyncMode:
@@ -177,6 +188,12 @@ class Communicator:
         """Orders the worker's next calls after the current CUDA stream."""
         if self.cuda_device is not None:
             self.peer.worker.set_stream(_current_stream(self.cuda_device))
+
+    def send_to_main(self, topic: str, message: bytes) -> None:
+        """Sends a control message from a node's leader to the process for which ``is_main`` holds."""
+        if self.aggregator is not None:
+            with self.guard():
+                self.group.send(self.aggregator, topic, message)
 
     @contextlib.contextmanager
     def isolated(self) -> Iterator[None]:

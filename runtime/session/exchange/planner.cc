@@ -211,6 +211,17 @@ Result<std::string> Planner::propose() {
   return encode_plan(plan);
 }
 
+Result<> Planner::order_collectives(std::string_view proposal) {
+  GOSSAMER_TRY_ASSIGN(const ExchangePlan plan, decode_plan(proposal));
+  order_collectives(plan.measured.network);
+  return {};
+}
+
+void Planner::order_collectives(const NetworkCosts& network) {
+  // Another order might lack a ring that avoids the closed ports.
+  if (data_.separated().empty()) collectives_.set_order(best_ring_order(network.links, peers_.size()));
+}
+
 Result<> Planner::adopt(std::string_view proposal) {
   GOSSAMER_TRY_ASSIGN(ExchangePlan plan, decode_plan(proposal));
   if (plan.empty() && plan_.empty()) return {};
@@ -257,8 +268,7 @@ Result<> Planner::apply(ExchangePlan plan) {
   plan_ = std::move(plan);
 
   LinkFacts links = link_facts(settings_, plan_.measured, peers_.size());
-  // Another order might lack a ring that avoids the closed ports.
-  if (data_.separated().empty()) collectives_.set_order(std::move(links.ring_order));
+  order_collectives(plan_.measured.network);
   ExchangeOptions& exchange = options_.exchange;
   exchange.network.slow_link = links.has_slow_link;
   exchange.network.uplinks = std::move(links.uplinks);

@@ -30,7 +30,7 @@ std::span<T> span_at(const AddressRange& range) {
 
 ClippingOptions clipping_options_for(ScriptHost* host) {
   if (!host) return {};
-  return {.before_wait = [host] { host->before_part(0); }};
+  return {.before_offer = [host] { host->before_part(0); }};
 }
 
 // The rule refers to the Worker, which close() destroys, so each access first checks with the owner.

@@ -118,6 +118,8 @@ Result<Clipping> CombinedBatch::clip(const ClippingCall& call, std::span<const s
 
 // Keeps a summary of this gradient for the peers that have a spike in the same call.
 Result<> CombinedBatch::offer(const ClippingCall& call, std::span<const float> sketch) {
+  // After an overflow, the front end has already ended the step, and the next one has not begun.
+  if (options_.before_offer && std::isfinite(sketch.front())) options_.before_offer();
   if (!keeps_norms() || worker_.session().admission().in_dry_run()) return {};
   return worker_.norm_exchange().offer(worker_.steps() + 1, call.observation.name,
                                        BatchStatistics::summarize(sketch.front(), sketch.subspan(1)));
@@ -145,7 +147,6 @@ Result<double> CombinedBatch::measure_spike(double estimate) {
 
 Result<double> CombinedBatch::wait_for_other_peers(double estimate) {
   const WorkerEnv& environment = worker_.environment();
-  if (options_.before_wait) options_.before_wait();
   if (worker_.session().admission().in_dry_run()) return estimate;
   // With too few members, the others may have stopped before this step.
   if (worker_.member_count() < environment.config.membership.min_peers) return estimate;

@@ -60,8 +60,9 @@ struct ClippingOptions {
   // For algorithms that send gradients with error feedback or a delay: clips each peer's own gradient to
   // max_norm / sqrt(peers), as published for Deep Gradient Compression (Lin et al., ICLR 2018).
   bool clips_sent_gradients_locally = false;
-  // Optional. Called before waiting for other peers, so that a simulation can advance its clock.
-  std::function<void()> before_wait = {};
+  // Optional. Called before other peers can see a gradient, so that a simulation can first advance its clock
+  // to the end of the backward pass.
+  std::function<void()> before_offer = {};
 };
 
 class CombinedBatch {

@@ -193,10 +193,10 @@ class Group {
   // Errc::evicted if this peer is evicted.
   Result<> wait(const std::function<bool()>& done, std::optional<Time> deadline = {});
 
-  // Adds a handler that the session's background thread calls about every 50 ms between start() and finish(),
-  // so that this peer can answer messages while its program computes or blocks outside the session. Call it
-  // before start(). The handler may call receive(), send() and the accessors from rank() to address().
-  // Whatever it refers to must remain valid as long as the session.
+  // Adds a handler that the session's background thread calls between start() and finish(), when messages
+  // arrive and about every 50 ms. This peer can thus answer while its program computes or blocks outside the
+  // session. Call it before start(). The handler may call receive(), send() and the accessors from rank() to
+  // address(). Whatever it refers to must remain valid as long as the session.
   //
   // Handlers do not run while the session waits, as in wait() or barrier(). They never run in simulations, or
   // with fixed membership and a single peer. The program must therefore also handle the messages itself.

@@ -144,7 +144,7 @@ std::unique_lock<std::recursive_mutex> PeerTracker::exclude_background() const {
 }
 
 void PeerTracker::run_background() {
-  bool listens = elastic_ != nullptr;
+  bool listens = true;
   for (;;) {
     const int wake_fd = listens ? world_.control->wake_fd() : -1;
     std::array<pollfd, 2> descriptors{{{stop_fd_, POLLIN, 0}, {wake_fd, POLLIN, 0}}};
@@ -160,10 +160,16 @@ void PeerTracker::run_background() {
 // See BackgroundTurn.
 bool PeerTracker::take_background_turn() {
   if (position_.stage > SessionStage::training) return false;
-  // With fixed membership, the caller normally handles each message soon, so none wakes this thread.
-  const bool listens = elastic_ && !publishing_ && !background_error_;
-  if (listens && (world_.control->has_events() || data_.transport().has_outages())) poll_in_background();
-  if (!elastic_) fetch_in_background();
+  bool listens = false;
+  if (elastic_) {
+    listens = !publishing_ && !background_error_;
+    if (listens && (world_.control->has_events() || data_.transport().has_outages())) poll_in_background();
+  } else {
+    fetch_in_background();
+    // The sender of a message may be waiting for the answer, as one with a gradient spike does. A failure is
+    // left for the caller, and would keep waking this thread until then.
+    listens = !world_.control->has_events();
+  }
   for (const auto& handler : handlers_) handler();
   if (listener_ && !background_error_) (void)listener_().has_value();
   return listens;

@@ -48,13 +48,22 @@ void bind_group_messages(nb::class_<PythonGroup>& type) {
       "to"_a, "topic"_a, "message"_a, "Sends a control message without waiting for its receiver.");
   type.def(
       "receive",
-      [](PythonGroup& self, std::string_view topic) {
+      [](PythonGroup& self, std::string_view topic, bool wait) {
+        auto arrived = self.group().receive(topic);
+        if (wait && arrived.empty()) {
+          self.call([&](Group& group) {
+            return group.wait([&] {
+              if (arrived.empty()) arrived = group.receive(topic);
+              return !arrived.empty();
+            });
+          });
+        }
         std::vector<std::pair<PeerId, nb::bytes>> messages;
-        for (const auto& [sender, bytes] : self.group().receive(topic))
-          messages.emplace_back(sender, to_bytes(bytes));
+        for (const auto& [sender, bytes] : arrived) messages.emplace_back(sender, to_bytes(bytes));
         return messages;
       },
-      "topic"_a, "Returns the messages of a topic that have arrived, each with its sender.");
+      "topic"_a, "wait"_a = false,
+      "Returns the messages of a topic that have arrived, each with its sender. It can ``wait`` for one.");
   type.def(
       "set_monitor",
       [](PythonGroup& self, Callback<void()> monitor) { self.owner.set_monitor(std::move(monitor)); },

@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 from torch.utils.data import DistributedSampler
 
+from .._comm.deferred_sums import DeferredSums
 from .._comm.hosts import shares_rank_with_siblings
 from .._comm.node import ddp_wrappers
 from .._comm.tensors import is_sharded, local
@@ -251,6 +252,10 @@ class FrameworkGossip(DdpGossip):
     def count_collectives(self) -> int:
         """Returns how many ``torch.distributed`` collectives this process has run with other peers."""
         return self._comm.count_collectives()
+
+    def deferred_sums(self) -> DeferredSums:
+        """Creates this peer's queue of sums that make nobody wait. Call it at most once."""
+        return DeferredSums(self._comm)
 
     def finish(self) -> None:
         """Like ``Gossip.finish()``. A standalone member first saves the end of the framework's loop."""

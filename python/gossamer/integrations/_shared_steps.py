@@ -212,6 +212,11 @@ class SharedSteps:
         batches = (state.global_step - self._first) * self._trainer.args.gradient_accumulation_steps
         state.epoch = self._epoch + min(batches / self._batches, 1)
 
+    def take_unlogged_steps(self) -> int:
+        """Returns how many steps this peer has taken since the last call."""
+        steps, self._unlogged_steps = self._unlogged_steps, 0
+        return steps
+
     def average_loss(self, summed: Tensor, steps: int) -> bool:
         """Collective: makes the Trainer log the mean loss of all steps that the peers have taken.
 
@@ -222,7 +227,7 @@ class SharedSteps:
         Returns:
             Whether any peer has taken a step since then.
         """
-        losses, counts = zip(*self._gossip.all_gather((summed.item(), self._unlogged_steps)), strict=True)
-        self._unlogged_steps = 0
+        own = summed.item(), self.take_unlogged_steps()
+        losses, counts = zip(*self._gossip.all_gather(own), strict=True)
         summed.fill_(steps * sum(losses) / max(sum(counts), 1))
         return any(counts)

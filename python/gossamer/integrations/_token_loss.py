@@ -1,7 +1,5 @@
 """Turns a loss that was divided by an estimated number of labels back into a measurement."""
 
-from collections.abc import Callable
-
 import torch
 from torch import Tensor
 
@@ -14,7 +12,7 @@ class TokenLoss:
     Autograd finds that part: if ``loss = sum / n + rest``, then ``sum / n = -n * d loss / d n``.
 
     Args:
-        keeps_steps: Whether ``take_correction()`` will be called.
+        keeps_steps: Whether ``take()`` will be called.
     """
 
     def __init__(self, keeps_steps: bool) -> None:
@@ -59,18 +57,27 @@ class TokenLoss:
             self._steps[-1][0] += summed
         return (loss - divided + summed / own.clamp(min=1)).to(loss.dtype)
 
-    def take_correction(self, gather: Callable[[Tensor], Tensor]) -> Tensor | float:
-        """Collective: returns what to add to the sum of the ``measure()`` results to get DDP's.
+    def take(self) -> Tensor:
+        """Returns this process's part of the argument of ``loss_correction()``, and forgets the steps.
 
-        DDP gives all labels of a step the same weight, whichever process has them.
-
-        Args:
-            gather: Concatenates a vector over all processes.
+        It has the sum of the steps' own means, and then each step's summed loss and number of labels. It is
+        empty if no step has been kept.
         """
         if not self._steps:
-            return 0.0
-        sums, own = torch.stack(self._steps).unbind(1)
+            return torch.zeros(0, device="cpu")
+        steps = torch.stack(self._steps)
         self._steps = []
-        means = gather(own.contiguous()).view(-1, len(own)).mean(0)
-        exact = torch.where(means > 0, sums / means, 0)
-        return (exact - sums / own.clamp(min=1)).sum()
+        sums, own = steps.unbind(1)
+        return torch.cat([(sums / own.clamp(min=1)).sum(0, keepdim=True), steps.view(-1)])
+
+
+def loss_correction(mean: Tensor) -> Tensor:
+    """Returns what to add to each process's sum of ``measure()`` results, so that their mean is DDP's.
+
+    DDP gives all labels of a step the same weight, whichever process has them.
+
+    Args:
+        mean: The mean of ``TokenLoss.take()`` over all processes.
+    """
+    sums, labels = mean[1::2], mean[2::2]
+    return torch.where(labels > 0, sums / labels, 0).sum() - mean[:1].sum()

@@ -31,10 +31,11 @@ from ._common import (
     reporting_replaced_settings,
     training_passes,
 )
+from ._deferred_logs import DeferredLogs, can_defer_logs
 from ._fsdp import saving_from_first_node, shard_within, sharding_group
 from ._job import Job, continued, has_own_checkpoints
 from ._shared_steps import SharedSteps, can_share_steps
-from ._token_loss import TokenLoss
+from ._token_loss import TokenLoss, loss_correction
 from ._tokenizer import vocabulary_checksum
 from .accelerate import clip_grad_norm, divide_data, settings_for
 
@@ -77,6 +78,7 @@ class GossipTrainer(Trainer):
         self.gossip: FrameworkGossip | None = None
         self._job: Job | None = None
         self._shared: SharedSteps | None = None
+        self._deferred_logs: DeferredLogs | None = None
         if local_metrics not in (False, True, "gather"):
             raise ConfigError(f"local_metrics must be False, True or 'gather', got {local_metrics!r}")
         self._local_metrics = local_metrics
@@ -128,7 +130,7 @@ class GossipTrainer(Trainer):
 
         A job that saves checkpoints continues from the newest one in ``output_dir``.
         """
-        self._job = self._shared = None
+        self._job = self._shared = self._deferred_logs = None
         self._token_loss = TokenLoss(keeps_steps=self.args.logging_strategy != "no")
         if (
             self.args.save_strategy != "no"
@@ -149,6 +151,7 @@ class GossipTrainer(Trainer):
             raise
         finally:
             self.remove_callback(callback)
+            self._deferred_logs = None  # after an error, its entries can no longer be completed
 
     def _open_job(self, requested: Any) -> Job:
         args = self.args
@@ -280,6 +283,7 @@ class GossipTrainer(Trainer):
 
     def evaluate(self, *args: Any, **kwargs: Any) -> dict[str, float]:
         """Collective: evaluates the averaged model."""
+        self._flush_logs()
         with averaged(self.gossip):
             return super().evaluate(*args, **kwargs)
 
@@ -323,9 +327,18 @@ class GossipTrainer(Trainer):
             self.gossip.log(test_loss=logs.get("eval_loss"), accuracy=logs.get("eval_accuracy"))
             if "loss" in logs:
                 logs.update(self.gossip.logger_metrics())
-            if "grad_norm" in logs and self._norm_is_estimate:  # the combined gradient is never computed
-                logs["gossip/estimated_grad_norm"] = logs.pop("grad_norm")
+            if "grad_norm" in logs:
+                logs[self._norm_name] = logs.pop("grad_norm")
         super().log(logs, *args, **kwargs)
+
+    @property
+    def _norm_name(self) -> str:
+        """Under gossip, the combined gradient is never computed."""
+        return "gossip/estimated_grad_norm" if self._norm_is_estimate else "grad_norm"
+
+    def _flush_logs(self) -> None:
+        if self._deferred_logs:
+            self._deferred_logs.flush()
 
     # Trainer has no public hooks for the following methods.
 
@@ -375,10 +388,13 @@ class GossipTrainer(Trainer):
         gossip = None
         if self._job and self.gossip and self.gossip.active:
             gossip = self.gossip
-        if gossip and self.control.should_log:  # unlike Trainer's collective, this one answers a stop request
-            gossip.barrier()
-        if self.control.should_log:
-            tr_loss += self._token_loss.take_correction(self.accelerator.gather)
+        if self._deferred_logs:
+            self._log_without_waiting(tr_loss, *args, **kwargs)
+        elif self.control.should_log:
+            if gossip:  # unlike Trainer's collective, this one answers a stop request
+                gossip.barrier()
+            if len(labels := self._token_loss.take()):
+                tr_loss += loss_correction(self.accelerator.gather(labels).view(-1, len(labels)).mean(0))
             self._average_shared_loss(tr_loss)
         super()._maybe_log_save_evaluate(tr_loss, *args, **kwargs)
         # The last step of an epoch is followed by its evaluation, which a resumed job would not repeat.
@@ -386,7 +402,23 @@ class GossipTrainer(Trainer):
         if gossip and is_within_epoch and not self.control.should_training_stop:
             gossip.stop_if_requested(self._save_to_stop)
 
+    def _log_without_waiting(
+        self, tr_loss: Tensor, grad_norm: Any, *_: Any, learning_rate: float | None = None, **__: Any
+    ) -> None:
+        """Does the logging of ``Trainer._maybe_log_save_evaluate()``, and takes its arguments."""
+        assert self.gossip and self._deferred_logs
+        steps = self.state.global_step - self._globalstep_last_logged
+        if self.control.should_log and steps > 0:
+            self.control.should_log = False
+            values = {} if grad_norm is None else {self._norm_name: float(grad_norm)}
+            values["learning_rate"] = self._get_learning_rate() if learning_rate is None else learning_rate
+            values |= self.gossip.logger_metrics()
+            own_steps = self._shared.take_unlogged_steps() if self._shared else steps
+            self._deferred_logs.begin(tr_loss, own_steps, self._token_loss.take(), values)
+        self._deferred_logs.log_due()
+
     def _finalize_training(self, *args: Any, **kwargs: Any) -> Any:
+        self._flush_logs()
         if self._shared:
             self._average_shared_loss(self._tr_loss)
         # With a limit of 1, Trainer would keep only the best checkpoint, but a rerun needs the last one.
@@ -439,6 +471,7 @@ class GossipTrainer(Trainer):
         self.state.save_to_json(str(Path(directory, TRAINER_STATE_NAME)))
 
     def _save_checkpoint(self, model: nn.Module, trial: Any) -> None:
+        self._flush_logs()
         # The new checkpoint must be complete by the time that Trainer deletes older ones.
         checkpoint = Path(self._get_output_dir(trial), f"{PREFIX_CHECKPOINT_DIR}-{self.state.global_step}")
         if self.gossip and not self.args.save_only_model:
@@ -499,6 +532,8 @@ class _RunCallback(TrainerCallback):
         gossip.set_remaining_steps(state.max_steps - state.global_step)
         if shares_steps:
             trainer._shared = SharedSteps(trainer, gossip, objects["train_dataloader"])
+        if can_defer_logs(trainer, gossip):
+            trainer._deferred_logs = DeferredLogs(trainer, gossip)
         if trainer._job and not trainer._job.complete:
             gossip.stop_if_requested(trainer._save_to_stop)
         trainer._had_finished = bool(trainer._job and trainer._job.complete)
@@ -531,6 +566,9 @@ class _RunCallback(TrainerCallback):
             trainer._initial_global_step = getattr(trainer, "_initial_global_step", 0) + skipped
             trainer._globalstep_last_logged += skipped
             state.epoch = state.global_step / _steps_per_epoch(args, objects["train_dataloader"])
+
+    def on_epoch_end(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
+        self._trainer._flush_logs()  # the other callbacks may read the epoch's history
 
     def on_train_end(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
         if self._trainer.gossip:

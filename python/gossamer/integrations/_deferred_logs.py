@@ -1,0 +1,110 @@
+"""Logs a Trainer's loss without making the peers wait for each other.
+
+The Trainer gathers the loss in the step that it logs, which takes away the lead of every fast peer. Here the
+same numbers are added up while training goes on. The entry reaches the history and the callbacks a fixed
+number of steps later, on all ranks alike, and under the step and the epoch that it describes.
+"""
+
+import collections
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+from transformers import Trainer
+
+from ._common import FrameworkGossip
+from ._token_loss import loss_correction
+
+# It covers the way to peer 0 and back, even from an asynchronous peer that is a few times slower.
+DELAY_STEPS = 5
+_LOGGING_METHODS = ("log", "store_flos", "_maybe_log_save_evaluate")
+
+
+def can_defer_logs(trainer: Trainer, gossip: FrameworkGossip) -> bool:
+    """Collective: returns whether logging is all that makes the peers wait, and a delay changes no value.
+
+    Other code that takes part in logging may add measurements of its own, or act on the loss at once.
+    """
+    if gossip.standalone or gossip.num_nodes == 1 or not gossip.mixes_models:
+        return False
+    if trainer.args.include_num_input_tokens_seen not in (False, "no"):  # gathered in every step
+        return False
+    hooks = [callback.on_log for callback in trainer.callback_handler.callbacks]
+    for owner in trainer, *type(trainer).__mro__:
+        hooks += [vars(owner)[name] for name in _LOGGING_METHODS if name in vars(owner)]
+    packages = {str(getattr(hook, "__module__", "")).partition(".")[0] for hook in hooks}
+    return all(gossip.all_gather(packages <= {"transformers", "gossamer"}))  # ranks may differ in callbacks
+
+
+class _Entry(NamedTuple):
+    """A log entry that still lacks its loss."""
+
+    step: int
+    epoch: float | None
+    steps: int  # of the job, since the previous entry
+    values: dict[str, float]
+
+
+class DeferredLogs:
+    """Takes the place of the Trainer's logging of the loss. All ranks must make the same calls.
+
+    Args:
+        trainer: The trainer, for which ``can_defer_logs()`` must hold.
+        gossip: Its peer.
+    """
+
+    def __init__(self, trainer: Trainer, gossip: FrameworkGossip) -> None:
+        self._trainer = trainer
+        self._processes = gossip.world_size
+        self._sums = gossip.deferred_sums()
+        self._entries: collections.deque[_Entry] = collections.deque()
+        self._last_loss = 0.0
+
+    def begin(self, summed: Tensor, own_steps: int, labels: Tensor, values: dict[str, float]) -> None:
+        """Begins the entry of the current step.
+
+        Args:
+            summed: This process's losses since the last entry. It is reset.
+            own_steps: The number of steps that this process has taken since then.
+            labels: The result of ``TokenLoss.take()``.
+            values: The rest of the entry.
+        """
+        trainer, state = self._trainer, self._trainer.state
+        self._sums.begin([summed.item(), own_steps, trainer.current_flos, *labels.tolist()])
+        steps = state.global_step - trainer._globalstep_last_logged
+        self._entries.append(_Entry(state.global_step, state.epoch, steps, values))
+        summed.zero_()
+        trainer.current_flos = 0
+        trainer._globalstep_last_logged = state.global_step
+
+    def log_due(self) -> None:
+        """Call after each step. It waits only if a peer is about ``DELAY_STEPS`` steps behind."""
+        if self._entries:
+            self._sums.advance()
+        while self._entries and self._entries[0].step + DELAY_STEPS <= self._trainer.state.global_step:
+            self._log(self._entries.popleft())
+
+    def flush(self) -> None:
+        """Collective: logs all entries that have been begun."""
+        while self._entries:
+            self._log(self._entries.popleft())
+
+    def _log(self, entry: _Entry) -> None:
+        trainer: Any = self._trainer
+        state = trainer.state
+        summed, steps_taken, flos, *labels = self._sums.take()
+        state.total_flos += flos
+        if steps_taken == 0:  # the asynchronous peers had taken these steps before the last entry
+            trainer._total_loss_scalar += entry.steps * self._last_loss
+            return
+        mean_labels = torch.tensor(labels, dtype=torch.float64, device="cpu") / self._processes
+        self._last_loss = (summed + self._processes * loss_correction(mean_labels).item()) / steps_taken
+        trainer._total_loss_scalar += entry.steps * self._last_loss
+
+        # The callbacks label the values with the step in the state, and clear a request to log.
+        now = state.global_step, state.epoch, trainer.control.should_log
+        state.global_step, state.epoch = entry.step, entry.epoch
+        try:
+            Trainer.log(trainer, {"loss": self._last_loss, **entry.values})
+        finally:
+            state.global_step, state.epoch, trainer.control.should_log = now

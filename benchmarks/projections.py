@@ -48,6 +48,17 @@ class Network(NamedTuple):
         return min(self.gbit_per_s, math.inf if self.rdma else 8 * GPUS / TCP_SECONDS_PER_GB)
 
 
+class Speeds(NamedTuple):
+    """How the compute times of a step differ between the nodes."""
+
+    sigma: float  # standard deviation of their logarithm
+    slowdown: float = 1  # of the last node
+
+    def factors(self, nodes: int) -> list[float]:
+        """Returns each node's median time, relative to that of a healthy one."""
+        return [1.0] * (nodes - 1) + [self.slowdown]
+
+
 GPUS = 8  # per node; each exchanges its share of the model
 NODE_FLOPS = GPUS * 400e12
 MEMORY_BYTES_PER_S = 2.5e12  # per GPU
@@ -61,10 +72,16 @@ LAUNCH_SECONDS = 3e-6  # assumed for a kernel or a copy
 HOST_SECONDS = 5e-6  # per chunk and hop, from --measure-host
 TCP_SECONDS_PER_GB = 1.0  # of a process's busiest thread, with TLS; measured by network_cost.py
 STAGING_SECONDS_PER_GB = 1 / 20  # assumed for a download over PCIe, which TCP needs
-JITTER = 0.05  # standard deviation of the logarithm of the compute time
+JITTER = Speeds(sigma=0.05)
+# Both figures are computed from the example traces of Lin et al. 2025 (arXiv 2505.05713).
+UNEQUAL_SPEEDS = {
+    "Lengths vary": Speeds(sigma=0.094),
+    "One node is also slow": Speeds(sigma=0.094, slowdown=2.26),
+}
 MODELS = {"1B": Model(10**9, 131072), "8B": Model(8 * 10**9, 32768)}
+INFINIBAND = Network(3200, 5, rdma=True)
 NETWORKS = {
-    "InfiniBand, 8 x 400 Gbit/s": Network(3200, 5, rdma=True),
+    "InfiniBand, 8 x 400 Gbit/s": INFINIBAND,
     "Ethernet, 100 Gbit/s": Network(100, 30),
     "Ethernet, 10 Gbit/s": Network(10, 50),
 }
@@ -72,12 +89,20 @@ METHODS: dict[str, dict[str, Any]] = {
     "Default": {"algorithm": "auto", "exact_steps": 0, "topology": {"family": "matchings"}},
     "DiLoCo over gossip": {"algorithm": "diloco", "topology": {"family": "one-peer-exponential"}},
 }
+# The simulated columns of --unequal. All are charged the default's work within a node.
+UNEQUAL_METHODS: dict[str, dict[str, Any]] = {
+    "Default": METHODS["Default"],
+    "Tuned AD-PSGD": {"algorithm": "ad-psgd", "preset": "tuned", "exact_steps": 0},
+}
+# Clipping waits only for gradient spikes, which tiny batches would make far too common.
+CLIPPING_TRAINER = {"batch_size": 64, "optimizer": {"clip": 1.0}}
 # The other rows of the tables send slices of gradients, as this algorithm does.
 ALL_REDUCE: dict[str, Any] = {"algorithm": "all-reduce", "topology": {"family": "complete"}}
 COUNTS = json.loads(Path(__file__).with_name("gpu_counts.json").read_text())
 SOURCES = "runtime", "hop", "torch"  # of the work that counts_per_gpu() returns
 TASK = Path(__file__).resolve().parents[1] / "examples/survey/task.yaml"  # its payloads are scaled up
 STEPS = 12  # one DiLoCo round
+UNEQUAL_WARM_UP_STEPS, UNEQUAL_STEPS = 20, 100
 
 
 @functools.cache
@@ -141,20 +166,30 @@ def node_seconds(method: str, model: Model, nodes: int) -> float:
 
 
 def all_reduce_step_time(
-    model: Model, network: Network, nodes: int, element_bytes: int, overlap: bool
+    model: Model,
+    network: Network,
+    nodes: int,
+    element_bytes: int,
+    overlap: bool,
+    speeds: Speeds = JITTER,
+    steps: int = STEPS,
 ) -> float:
     """Returns the mean step time in seconds of an all-reduce with perfect or no overlap, and no latency."""
     transfer = 2 * (nodes - 1) / nodes * element_bytes * model.parameters / (network.gbit_per_s * 1e9 / 8)
     rng = random.Random(0)
     slowest = (
-        model.compute_s * max(rng.lognormvariate(0, JITTER) for _ in range(nodes)) for _ in range(STEPS)
+        model.compute_s
+        * max(factor * rng.lognormvariate(0, speeds.sigma) for factor in speeds.factors(nodes))
+        for _ in range(steps)
     )
     # The forward pass takes a third of the step, and produces no gradients to send.
     return statistics.mean(max(compute, compute / (3 if overlap else 1) + transfer) for compute in slowest)
 
 
-def simulated_step_time(model: Model, network: Network, nodes: int, name: str) -> float:
-    """Returns the mean step time in seconds of a simulated run without an exact start."""
+def simulated_cluster(
+    model: Model, network: Network, nodes: int, name: str, speeds: Speeds
+) -> dict[str, Any]:
+    """Returns the simulator's network file, with the costs of the method `name`."""
     exchange = planned_exchange(name, model, nodes)
     # The host prepares one chunk while another travels, so the slower of the two limits the rate.
     gigabytes = 1e-9 * exchange.payload_bytes
@@ -162,42 +197,65 @@ def simulated_step_time(model: Model, network: Network, nodes: int, name: str) -
     # A simulated peer is one GPU of each node, with its share of the model and of the NIC.
     gbit_per_s = min(network.usable_gbit_per_s / GPUS, 8 * gigabytes / host_s)
     compute_s = model.compute_s + node_seconds(name, model, nodes)
-    cluster = {
+    return {
         "nic_bandwidth": f"{gbit_per_s} Gbit/s",
         "latency": f"{network.latency_us} us",
-        "compute": {"lognormal": f"{compute_s} s", "sigma": JITTER},
+        "compute": {"lognormal": f"{compute_s} s", "sigma": speeds.sigma},
+        "stragglers": [{"peer": nodes - 1, "factor": speeds.slowdown}],
         "emulated_model": {"parameters": model.parameters // GPUS},
     }
 
-    def duration(steps: int) -> float:
-        config = METHODS[name] | {
-            "base": str(TASK),
-            # A smaller model could not be split into enough chunks to emulate streaming.
-            "trainer": {"hidden": [256], "steps": steps, "batch_size": 1},
-            "report": {"interval_steps": STEPS},
-            "timeouts": {"stall": "10 min"},
-        }
-        with tempfile.TemporaryDirectory() as directory:
-            config_path, network_path = Path(directory, "config.yaml"), Path(directory, "network.yaml")
-            config_path.write_text(json.dumps(config))
-            network_path.write_text(json.dumps(cluster))
-            command = [
-                "gossamer",
-                "simulate",
-                str(config_path),
-                f"--network={network_path}",
-                f"--peers={nodes}",
-            ]
-            result = subprocess.run([*command, "--json"], capture_output=True, text=True, check=False)
-        # The run of one step is meant to end before DiLoCo's first round, which the command warns about.
-        if steps > 1 or result.returncode:
-            sys.stderr.write(result.stderr)
-        result.check_returncode()
-        [run] = json.loads(result.stdout)
-        return float(run["summary"]["wall_s"])
 
+def simulate(cluster: dict[str, Any], nodes: int, settings: dict[str, Any], steps: int) -> dict[str, Any]:
+    """Returns the summary of a simulated run."""
+    config = settings | {
+        "base": str(TASK),
+        # A smaller model could not be split into enough chunks to emulate streaming.
+        "trainer": {"hidden": [256], "steps": steps, "batch_size": 1} | settings.get("trainer", {}),
+        "report": {"interval_steps": STEPS},
+        "timeouts": {"stall": "10 min"},
+    }
+    with tempfile.TemporaryDirectory() as directory:
+        config_path, network_path = Path(directory, "config.yaml"), Path(directory, "network.yaml")
+        config_path.write_text(json.dumps(config))
+        network_path.write_text(json.dumps(cluster))
+        command = [
+            "gossamer",
+            "simulate",
+            str(config_path),
+            f"--network={network_path}",
+            f"--peers={nodes}",
+        ]
+        result = subprocess.run([*command, "--json"], capture_output=True, text=True, check=False)
+    # The run of one step is meant to end before DiLoCo's first round, which the command warns about.
+    if steps > 1 or result.returncode:
+        sys.stderr.write(result.stderr)
+    result.check_returncode()
+    [run] = json.loads(result.stdout)
+    return dict(run["summary"])
+
+
+def simulated_step_time(model: Model, network: Network, nodes: int, name: str) -> float:
+    """Returns the mean step time in seconds of a simulated run without an exact start."""
+    cluster = simulated_cluster(model, network, nodes, name, JITTER)
     # The first step has no delayed hop to wait for.
-    return (duration(1 + STEPS) - duration(1)) / STEPS
+    short, long = (simulate(cluster, nodes, METHODS[name], steps) for steps in (1, 1 + STEPS))
+    return float(long["wall_s"] - short["wall_s"]) / STEPS
+
+
+def sustained_step_time(cluster: dict[str, Any], nodes: int, settings: dict[str, Any]) -> float:
+    """Returns the seconds in which the nodes of a job that clips take one step each, on average.
+
+    It adds up their rates, because asynchronous nodes do not end a short job at the same time.
+    """
+    settings = settings | {"trainer": CLIPPING_TRAINER | settings.get("trainer", {})}
+    lengths = UNEQUAL_WARM_UP_STEPS, UNEQUAL_WARM_UP_STEPS + UNEQUAL_STEPS
+    short, long = (simulate(cluster, nodes, settings, steps)["peers"] for steps in lengths)
+    rates = (
+        (after["steps"] - before["steps"]) / (after["wall_s"] - before["wall_s"])
+        for before, after in zip(short, long, strict=True)
+    )
+    return nodes / math.fsum(rates)
 
 
 def measure_host_seconds() -> float:
@@ -246,13 +304,38 @@ def print_node_costs(model: Model, nodes: int) -> None:
         )
 
 
+def print_unequal_speeds(model: Model, node_counts: list[int]) -> None:
+    """Prints the seconds per step on InfiniBand if the nodes' step times differ."""
+    columns = ["Step times", "Nodes", "No waiting", "DDP", *UNEQUAL_METHODS]
+    print("|", " | ".join(columns), "|\n" + "|---" * len(columns) + "|")
+    for (name, speeds), nodes in itertools.product(UNEQUAL_SPEEDS.items(), node_counts):
+        mean_factor = math.exp(speeds.sigma**2 / 2) * statistics.harmonic_mean(speeds.factors(nodes))
+        slowest = all_reduce_step_time(model, INFINIBAND, nodes, 2, overlap=True, speeds=speeds, steps=2000)
+        # As in the simulator, the work within a node varies with its computation.
+        ddp_s = model.compute_s + node_seconds("DDP", model, nodes)
+        times = [ddp_s * mean_factor, ddp_s * slowest / model.compute_s]
+        cluster = simulated_cluster(model, INFINIBAND, nodes, "Default", speeds)
+        times += [sustained_step_time(cluster, nodes, settings) for settings in UNEQUAL_METHODS.values()]
+        print_row([name, f"{nodes:,}"], times)
+
+
+def print_row(labels: list[str], times: list[float]) -> None:
+    print("|", " | ".join([*labels, *(f"{seconds:.3f}" for seconds in times)]), "|", flush=True)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--nodes", type=int, nargs="+", default=[8, 32])
     parser.add_argument("--measure-host", action="store_true", help="only measure the CPU time per chunk")
+    parser.add_argument(
+        "--unequal", action="store_true", help="only project unequal step times on InfiniBand"
+    )
     args = parser.parse_args()
     if args.measure_host:
         print(f"{1e6 * measure_host_seconds():.1f} us per chunk and hop")
+        return
+    if args.unequal:
+        print_unequal_speeds(MODELS["1B"], args.nodes)
         return
     columns = ["Model", "Network", "Nodes", "DDP, fp32", "DDP, bf16", *METHODS, "Exact start"]
     print("|", " | ".join(columns), "|\n" + "|---" * len(columns) + "|")
@@ -265,12 +348,7 @@ def main() -> None:
         usable = network._replace(gbit_per_s=network.usable_gbit_per_s)
         exact = all_reduce_step_time(model, usable, nodes, 4, overlap=False)
         times.append(exact + node_seconds("Exact start", model, nodes))
-        print(
-            f"| {size} | {name} | {nodes:,} |",
-            " | ".join(f"{seconds:.3f}" for seconds in times),
-            "|",
-            flush=True,
-        )
+        print_row([size, name, f"{nodes:,}"], times)
     print_node_costs(MODELS["1B"], args.nodes[0])
 
 

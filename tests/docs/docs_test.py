@@ -15,7 +15,12 @@ NOT_COPIED = shutil.ignore_patterns(".*", "__pycache__", "build*", "corpus", "ou
 # The files that a page's commands write, and their copies in docs/pictures.
 PICTURES = {"topologies": {"design.svg": "two-racks.svg", "one-peer-hypercube.svg": "one-peer-hypercube.svg"}}
 # The commands that print the tables of a page.
-TABLES = {"when-to-use": "python benchmarks/projections.py --nodes 8"}
+TABLES = {
+    "when-to-use": [
+        "python benchmarks/projections.py --nodes 8",
+        "python benchmarks/projections.py --unequal --nodes 8",
+    ]
+}
 # Each peer of these pages spends seconds on importing PyTorch, so they run only in the suite `long`.
 LONG_PAGES = {
     "experiments",
@@ -53,7 +58,7 @@ def test_page(page, gossamer_cli, console_script, tmp_path, monkeypatch):
     outputs = run_page(page.read_text(), checkout)
     for drawn, stored in PICTURES.get(page.stem, {}).items():
         assert (checkout / drawn).read_text() == (ROOT / "docs/pictures" / stored).read_text(), stored
-    if command := TABLES.get(page.stem):
+    for command in TABLES.get(page.stem, []):
         rows = [line for line in outputs[command].splitlines() if not line or line.startswith("|")]
         assert any(rows) and "\n".join(rows) in page.read_text(), outputs[command]
 

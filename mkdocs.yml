@@ -15,6 +15,7 @@ nav:
       - sites.md
       - large-models.md
       - unreliable-machines.md
+      - unequal-machines.md
       - experiments.md
       - cpp.md
   - API reference:

@@ -20,14 +20,16 @@ class StragglerThrottle final : public StepThrottle {
   StragglerThrottle(Duration min_step_time, double factor, const std::atomic<bool>* stop)
       : min_step_time_(min_step_time), factor_(factor), stop_(stop) {}
 
-  void begin() override {
+  void begin(double workload) override {
+    workload_ = workload;
     step_start_ = clock_.now();
     slept_ = {};
   }
   void reach(double share) override {
     constexpr Duration kMaxSleep = std::chrono::milliseconds(50);
     const double busy = seconds(clock_.now() - step_start_ - slept_);
-    const Time until = step_start_ + from_seconds(factor_ * std::max(share * seconds(min_step_time_), busy));
+    const Time until =
+        step_start_ + from_seconds(factor_ * std::max(share * workload_ * seconds(min_step_time_), busy));
     for (Time now = clock_.now(); now < until; now = clock_.now()) {
       const bool stopping = stop_ && *stop_;
       std::this_thread::sleep_for(std::min<Duration>(until - now, kMaxSleep));
@@ -42,6 +44,7 @@ class StragglerThrottle final : public StepThrottle {
   Duration min_step_time_;
   double factor_;
   const std::atomic<bool>* stop_;
+  double workload_ = 1;
   Time step_start_;
   Duration slept_{};
 };

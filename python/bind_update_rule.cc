@@ -217,7 +217,7 @@ void bind_combined_batch(nb::class_<PythonUpdateRule>& type) {
   type.def(
       "begin_mean",
       [](Rule& self, const std::string& name, bool evaluating) {
-        return self.rule().batch().begin_mean(name, evaluating);
+        return value_or_raise(self.rule().batch().begin_mean(name, evaluating));
       },
       "name"_a, "evaluating"_a, "Begins to average a number over the peers.");
   type.def(
@@ -239,7 +239,11 @@ void bind_multipliers(nb::class_<PythonUpdateRule>& type) {
       "The setting ``lr_scale``, or None for ``auto``.");
   type.def_prop_ro(
       "nominal_lr_scale", [](Rule& self) { return self.rule().nominal_lr_scale(); },
-      "That setting, or else the multiplier that pure noise needs. If it is 1, ``scale()`` changes nothing.");
+      "That setting, or else the multiplier that pure noise needs.");
+  type.def_prop_ro(
+      "weighs_updates", [](Rule& self) { return self.rule().weighs_updates(); },
+      "Whether ``scale()`` depends on the peer's share. If not, it changes nothing at a ``nominal_lr_scale`` "
+      "of 1.");
   type.def_prop_ro(
       "measures_local_gradients", [](Rule& self) { return self.rule().measures_local_gradients(); },
       "Whether this step's multipliers are measured from gradients that differ between the peers.");

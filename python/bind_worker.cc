@@ -97,6 +97,34 @@ void bind_steps(nb::class_<PythonWorker>& type) {
       "extension_s"_a, "Adds seconds to ``timeouts.hang``, and returns the previous extension.");
 }
 
+void bind_shares(nb::class_<PythonWorker>& type) {
+  type.def(
+      "balanced", [](PythonWorker& self) { return self.worker().balanced(); },
+      "Whether the setting ``balance`` divides the micro-batches of each step.");
+  type.def(
+      "set_nominal_micro_batches",
+      [](PythonWorker& self, std::uint64_t count) {
+        self.call([&](Worker& worker) { return worker.set_nominal_micro_batches(count); });
+      },
+      "count"_a,
+      "Sets the count by which the script divides its loss. With ``balance``, call it before any step.");
+  type.def(
+      "micro_batches", [](PythonWorker& self) { return self.worker().micro_batches(); },
+      "This peer's count in the current step. It is 1 while a peer that has just joined is still listed with "
+      "0.");
+  type.def(
+      "micro_batch_counts",
+      [](PythonWorker& self, std::uint64_t step) { return self.worker().micro_batch_counts(step); }, "step"_a,
+      "The counts of all ranks in that step, with 0 for those that the shares know to be absent.");
+  type.def(
+      "micro_batches_before",
+      [](PythonWorker& self, std::uint64_t step) { return self.worker().micro_batches_before(step); },
+      "step"_a, "The sum of the counts of all ranks in all earlier steps.");
+  type.def(
+      "last_announced_step", [](PythonWorker& self) { return self.worker().last_announced_step(); },
+      "The last step whose counts are final. It is at least 4 steps after the current one.");
+}
+
 void bind_end(nb::class_<PythonWorker>& type) {
   type.def("request_stop", &PythonWorker::request_stop,
            "Requests a final checkpoint. Safe in signal handlers.");
@@ -141,6 +169,7 @@ void bind_worker(nb::module_& module) {
   nb::class_<PythonWorker> type(module, "Worker", "The life cycle of one training process.");
   bind_start(type);
   bind_steps(type);
+  bind_shares(type);
   bind_end(type);
 }
 

@@ -88,7 +88,7 @@ class Simulation {
   void compute(Peer& peer, Time until) { occupy(peer, Peer::State::computes, until); }
   void sleep(Peer& peer, Duration length) { occupy(peer, Peer::State::sleeps, queue_.now() + length); }
   Result<> step(Peer& peer);
-  Duration draw_step(Peer& peer);
+  Duration draw_step(Peer& peer, double workload);  // see Balancer::workload()
   void sample(Peer& sampling);
   void trained(Peer& peer);
   void write_model(Peer& writer, bool is_final);

@@ -14,7 +14,9 @@
 #include <utility>
 
 #include "runtime/session/data_plane/config_fields.h"
+#include "runtime/worker/balancer.h"
 #include "runtime/worker/evaluator.h"
+#include "runtime/worker/job_progress.h"
 #include "simulator/event_loop.h"
 
 namespace gossamer::sim {
@@ -282,6 +284,8 @@ class ScriptedSimulation::Process final : public ScriptProcess, private Evaluati
     return peer_.clock.get();
   }
 
+  void attach(const Worker& worker) override { worker_ = &worker; }
+
   // Puts in flight refer to the worker's memory.
   void disconnect() override {
     if (simulation_->unwinding_)
@@ -346,7 +350,7 @@ class ScriptedSimulation::Process final : public ScriptProcess, private Evaluati
   // Blocks until `share` of the current step has been computed.
   void compute(double share) {
     if (share <= computed_) return;
-    if (computed_ == 0) step_time_ = simulation_->draw_step(peer_);
+    if (computed_ == 0) step_time_ = simulation_->draw_step(peer_, worker_->progress().balancer().workload());
     const double needed = (share - std::exchange(computed_, share)) * static_cast<double>(step_time_.count());
     simulation_->compute(peer_, simulation_->queue_.now() + Duration(static_cast<std::int64_t>(needed)));
   }
@@ -356,6 +360,7 @@ class ScriptedSimulation::Process final : public ScriptProcess, private Evaluati
   ThreadCoroutine& thread_;
   std::size_t index_;
   bool connected_ = false;
+  const Worker* worker_ = nullptr;
   const ExchangeSession* session_ = nullptr;
   Time rounds_until_ = EventQueue::kStart;
   Duration step_time_{};

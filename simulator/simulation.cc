@@ -82,9 +82,9 @@ class SimThrottle final : public StepThrottle {
  public:
   SimThrottle(Simulation& simulation, Peer& peer) : simulation_(simulation), peer_(peer) {}
 
-  void begin() override {
+  void begin(double workload) override {
     begun_ = simulation_.queue().now();
-    length_ = simulation_.draw_step(peer_);
+    length_ = simulation_.draw_step(peer_, workload);
   }
   void reach(double share) override {
     const Time until =

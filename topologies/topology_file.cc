@@ -42,6 +42,7 @@ PeerSpec read_peer(const YamlMap& map) {
       if (gpu.empty() || !(is_numeric(gpu) || is_uuid))
         item.fail("expected the index or UUID of a GPU, or a list of them, as in gpu: [0, 1]");
     }
+  if (const YamlValue share = map.find("share"); share.present()) peer.share = share.number(kShareRange);
   const YamlMap env = map.map("env");
   for (const std::string& variable : env.keys()) {
     const YamlValue value = env.find(variable);
@@ -379,9 +380,18 @@ std::string peer_list_yaml(std::span<const PeerSpec> members) {
       env.push_back(yaml_text(variable) + ": " + yaml_text(value));
     if (!gpus.empty()) text += fmt::format(", gpu: [{}]", fmt::join(gpus, ", "));
     if (!env.empty()) text += fmt::format(", env: {{{}}}", fmt::join(env, ", "));
+    if (peer.share) text += fmt::format(", share: {}", yaml_number(*peer.share));
     text += "}\n";
   }
   return text;
+}
+
+std::vector<double> shares_of(const TopologySpec& spec) {
+  if (std::ranges::none_of(spec.members, [](const PeerSpec& peer) { return peer.share.has_value(); }))
+    return {};
+  std::vector<double> shares;
+  for (const PeerSpec& peer : spec.members) shares.push_back(peer.share.value_or(1));
+  return shares;
 }
 
 TopologySpec read_topology_peers(const YamlMap& map, const std::string& directory) {

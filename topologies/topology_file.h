@@ -7,8 +7,10 @@
 #include <span>
 #include <string>
 #include <string_view>
+#include <vector>
 
 #include "base/result.h"
+#include "base/yaml.h"
 #include "topologies/topology_spec.h"
 
 namespace gossamer {
@@ -41,11 +43,16 @@ void read_peer_list(const YamlValue& value, TopologySpec* spec);
 // Returns a `peers` key that lists `members`.
 std::string peer_list_yaml(std::span<const PeerSpec> members);
 
+// The valid values of PeerSpec::share.
+inline constexpr NumberRange kShareRange{.min = 1e-6, .max = 1e6};
+// Returns the share of each peer, where 1 is the default, or nothing if no peer has one.
+std::vector<double> shares_of(const TopologySpec& spec);
+
 // Serializes `spec` as YAML that load_topology() reads back unchanged. Fails if the spec is invalid.
 Result<std::string> to_yaml(const TopologySpec& spec);
 
 // The attributes of a graph's node that say where its peer runs.
-inline constexpr std::array kPlacementKeys = {"host", "port", "gpu", "env", "slots"};
+inline constexpr std::array kPlacementKeys = {"host", "port", "gpu", "env", "slots", "share"};
 
 // Parsers for the individual formats. `origin` is the file name used in error messages.
 Result<TopologySpec> parse_topology_yaml(std::string_view text, const std::string& origin,

@@ -42,9 +42,10 @@ struct PeerSpec {
   std::uint16_t port = 0;              // on which it listens; 0 selects a free port
   std::vector<std::string> gpus = {};  // one per process, as in CUDA_VISIBLE_DEVICES; empty if not assigned
   std::map<std::string, std::string> env = {};  // variables of its processes
+  std::optional<double> share = {};             // of each step's micro-batches, relative to the other peers
 
   // Whether anything but the name is set.
-  bool is_placed() const { return !host.empty() || port != 0 || !gpus.empty() || !env.empty(); }
+  bool is_placed() const { return !host.empty() || port != 0 || !gpus.empty() || !env.empty() || share; }
   friend bool operator==(const PeerSpec&, const PeerSpec&) = default;
 };
 

@@ -26,6 +26,18 @@ double Trainer::compute_gradient(StepObserver* observer) {
   return task_.loss_and_gradient(stream_, model_, step_, gradient_.span(), observer);
 }
 
+double Trainer::accumulate_gradient(std::uint64_t first, std::uint32_t count, std::uint32_t divisor) {
+  pending_ = true;
+  if (count > 1 && batch_gradient_.size() == 0) batch_gradient_ = Buffer<float>(&stream_, gradient_.size());
+  double losses = task_.loss_and_gradient(stream_, model_, first, gradient_.span(), nullptr);
+  for (std::uint64_t batch = first + 1; batch < first + count; ++batch) {
+    losses += task_.loss_and_gradient(stream_, model_, batch, batch_gradient_.span(), nullptr);
+    axpy(stream_, 1, batch_gradient_.span(), gradient_.span());
+  }
+  if (divisor > 1) scale(stream_, 1 / static_cast<float>(divisor), gradient_.span());
+  return losses / count;
+}
+
 void Trainer::apply_gradient() {
   apply_gradient(0, model_.size());
   finish_step();

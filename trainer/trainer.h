@@ -26,6 +26,9 @@ class Trainer {
 
   // Runs the forward and backward passes. Returns the loss and stores the gradient in gradient().
   double compute_gradient(StepObserver* observer = nullptr);
+  // The same for `count` successive batches, of which `first` is the first. Returns their mean loss, and
+  // stores the sum of their gradients divided by `divisor`.
+  double accumulate_gradient(std::uint64_t first, std::uint32_t count, std::uint32_t divisor);
   // May be modified before apply_gradient(), for example to average it across peers.
   std::span<float> gradient() { return gradient_.span(); }
   // Runs the optimizer and finishes the step. REQUIRES: compute_gradient() was called.
@@ -68,6 +71,7 @@ class Trainer {
   Stream& stream_;
   std::span<float> model_;
   Buffer<float> gradient_;
+  Buffer<float> batch_gradient_;  // only if a step has several batches
   std::uint64_t step_ = 0;
   std::int64_t schedule_offset_ = 0;
   bool pending_ = false;     // a gradient has been computed but not yet applied

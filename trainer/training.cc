@@ -8,6 +8,7 @@
 #include "kernels/vector.h"
 #include "runtime/session/data_plane/config_fields.h"
 #include "runtime/session/data_plane/update_guard.h"
+#include "runtime/worker/balancer.h"
 #include "runtime/worker/checkpointer.h"
 #include "runtime/worker/job_progress.h"
 #include "topologies/topology_spec.h"
@@ -67,6 +68,7 @@ RunLength run_length(const TrainerOptions& options, std::size_t peers, std::uint
   length.steps_per_epoch =
       samples ? static_cast<double>(samples) / static_cast<double>(peers * options.batch_size)
               : static_cast<double>(task_steps_per_epoch);
+  length.steps_per_epoch /= options.gradient_accumulation_steps;
   if (options.time > Duration::zero() && options.steps == 0) return length;
   length.steps =
       options.steps
@@ -98,22 +100,24 @@ Result<> TrainingPeer::run(SessionOptions options, const Join& join) {
   options.config_fields.push_back({"data", "#" + data});
   options.device = setup_.device;
   const ProgressOutput output = setup_.show_progress ? ProgressOutput::exclusive : ProgressOutput::none;
-  WorkerOptions worker{.session = std::move(options),
-                       .layout = task.layout(),
-                       .join = join,
-                       .reporter = {.length = length_,
-                                    .samples = task.samples(),
-                                    .batch_size = task.batch_size(),
-                                    .out = setup_.out,
-                                    .prepare_out = setup_.prepare_out,
-                                    .output = output,
-                                    .interrupted = [this] { return interrupted(); },
-                                    .observe = setup_.observe},
-                       .choose_output_dir = setup_.choose_out,
-                       .synchronous_checkpoints = setup_.synchronous_checkpoints,
-                       .data_fingerprint = data,
-                       .caller_rejoins = true};
+  WorkerOptions worker{
+      .session = std::move(options),
+      .layout = task.layout(),
+      .join = join,
+      .reporter = {.length = length_,
+                   .samples = task.samples(),
+                   .batch_size = task.batch_size() * run_.trainer.gradient_accumulation_steps,
+                   .out = setup_.out,
+                   .prepare_out = setup_.prepare_out,
+                   .output = output,
+                   .interrupted = [this] { return interrupted(); },
+                   .observe = setup_.observe},
+      .choose_output_dir = setup_.choose_out,
+      .synchronous_checkpoints = setup_.synchronous_checkpoints,
+      .data_fingerprint = data,
+      .caller_rejoins = true};
   GOSSAMER_TRY_ASSIGN(worker_, Worker::create(run_, std::move(worker), clock_, log_));
+  GOSSAMER_TRY(worker_->set_nominal_micro_batches(run_.trainer.gradient_accumulation_steps));
 
   Result<> status = worker_->join();
   if (status) status = begin();
@@ -280,17 +284,19 @@ Result<> TrainingPeer::train() {
                   ClippingOptions{.clips_sent_gradients_locally = true});
   if (length_.steps > 0) worker_->progress().set_total(length_.steps);
   GOSSAMER_TRY(between_steps());
+  const Balancer& balancer = worker_->progress().balancer();
   while (!is_done()) {
     worker_->begin_step();
     const Time start = clock_.now();
-    if (setup_.throttle) setup_.throttle->begin();
+    if (setup_.throttle) setup_.throttle->begin(balancer.workload());
     bucket_wait_ = {};
     if (!worker_->session().layerwise().active()) GOSSAMER_TRY(wait_pending_buckets());
     if (setup_.throttle && pending_buckets_ == 0) setup_.throttle->model_ready();
     if (worker_->session().layerwise().active())
       GOSSAMER_TRY(compute_bucketed());
     else
-      last_loss_ = trainer_->compute_gradient();
+      last_loss_ =
+          trainer_->accumulate_gradient(balancer.count_before(), balancer.count(), balancer.nominal());
     if (!std::isfinite(last_loss_)) GOSSAMER_TRY(stream_.finish());  // report a device error first
     if (!std::isfinite(last_loss_))
       return fail(Errc::diverged,

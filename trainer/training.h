@@ -29,7 +29,8 @@ RunLength run_length(const TrainerOptions& options, std::size_t peers, std::uint
 class StepThrottle {
  public:
   virtual ~StepThrottle() = default;
-  virtual void begin() = 0;
+  // Begins a step with `workload` times the nominal number of batches.
+  virtual void begin(double workload) = 0;
   // Blocks until the given fraction of the step's duration has elapsed.
   virtual void reach(double share) = 0;
   // Excludes time spent waiting from the step's duration.

@@ -20,7 +20,6 @@ constexpr double kMinSpikeFactor = 1.5;
 constexpr double kMaxSpikeFactor = 4;
 
 constexpr std::size_t kValuesPerMessage = 8;  // of one quantity; earlier local steps are left out
-constexpr std::size_t kStepsPerSubset = 4;
 constexpr std::size_t kLevelSteps = 4;
 constexpr double kSketchLevels = 127;
 constexpr double kOtherSubsetWeight = 1e-4;
@@ -65,6 +64,13 @@ double change_since(double level, double own, double now) {
 double BatchStatistics::Estimate::at(double own) const {
   const Piece& piece = std::ranges::upper_bound(pieces, own, {}, &Piece::start)[-1];
   return piece.weight * own + piece.offset;
+}
+
+void BatchStatistics::Estimate::stretch(double factor) {
+  for (Piece& piece : pieces) {
+    piece.start *= factor;
+    piece.weight /= factor;
+  }
 }
 
 std::optional<BatchStatistics::Sum> BatchStatistics::Sum::of(double value, std::span<const float> sketch) {
@@ -215,10 +221,16 @@ BatchStatistics::Estimate BatchStatistics::Quantity::estimate(std::size_t peers,
   return result;
 }
 
-BatchStatistics::Estimate BatchStatistics::mean(const std::string& name, std::size_t peers) const {
+bool BatchStatistics::has_history(const std::string& name, std::uint32_t subset) const {
+  const auto found = quantities_.find(name);
+  return found != quantities_.end() && std::ranges::count(found->second.history, subset, &Record::subset) > 0;
+}
+
+BatchStatistics::Estimate BatchStatistics::mean(const std::string& name, std::size_t peers,
+                                                std::uint32_t subset) const {
   const auto found = quantities_.find(name);
   if (found == quantities_.end()) return {};
-  return found->second.estimate(peers, false, 0);
+  return found->second.estimate(peers, false, subset);
 }
 
 BatchStatistics::Estimate BatchStatistics::squared_norm(const std::string& name, std::size_t peers,

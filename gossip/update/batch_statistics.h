@@ -45,7 +45,8 @@ class BatchSum;
 class BatchStatistics final : public Reducible {
  public:
   static constexpr std::size_t kSketchSize = 512;
-  static constexpr std::size_t kHistory = 64;  // steps
+  static constexpr std::size_t kHistory = 64;        // steps
+  static constexpr std::size_t kStepsPerSubset = 4;  // so many suffice to know the usual values of a subset
 
   // The statistic as a piecewise linear function of this peer's value in the current step. A caller whose
   // value is on a GPU can evaluate the function there, and so need not wait for the value.
@@ -58,20 +59,25 @@ class BatchStatistics final : public Reducible {
     std::vector<Piece> pieces = {Piece()};  // at most kHistory, in ascending order
 
     double at(double own) const;
+    // Adapts the function to values of this peer that are `factor` times as large for the same result.
+    void stretch(double factor);
   };
 
   // Records this peer's value of a quantity in one step. For a gradient, that is its squared norm, and
-  // `sketch` is a projection of any scale that is the same on all peers. `subset` identifies the parameters,
-  // which may differ between steps and peers. A non-finite value counts as missing.
+  // `sketch` is a projection of any scale that is the same on all peers. `subset` identifies the parameters
+  // and the shares of the micro-batches, which may differ between steps. A non-finite value counts as
+  // missing.
   void observe(const std::string& name, double value, std::span<const float> sketch = {},
                std::uint32_t subset = 0);
   // Records the squared norm of an averaged gradient, which serves as the estimate until the first sum
   // arrives.
   void observe_averaged(const std::string& name, double value);
 
+  // The estimates prefer steps with the same `subset`. This says whether the sum of one has arrived.
+  bool has_history(const std::string& name, std::uint32_t subset) const;
   // The mean of a quantity over all `peers`.
-  Estimate mean(const std::string& name, std::size_t peers) const;
-  // The squared norm of the mean of their gradients. It prefers steps with the same `subset`.
+  Estimate mean(const std::string& name, std::size_t peers, std::uint32_t subset = 0) const;
+  // The squared norm of the mean of their gradients.
   Estimate squared_norm(const std::string& name, std::size_t peers, std::uint32_t subset = 0) const;
 
   // The squared norm above which this peer's gradient is too unusual to clip it by that estimate.

@@ -53,6 +53,7 @@ void LrScaleEstimator::save(Writer& to) const {
   save_pending(pending_, to);
   usage_.save(to);
   moments_.save(to);
+  moment_weight_.save(to);
 }
 
 LrScaleEstimator LrScaleEstimator::load(Reader& from, bool own) {
@@ -62,6 +63,7 @@ LrScaleEstimator LrScaleEstimator::load(Reader& from, bool own) {
   loaded.pending_ = load_pending(from);
   loaded.usage_ = ParameterUsage::load(from);
   loaded.moments_ = MomentSharing::load(from, own);
+  loaded.moment_weight_ = MomentWeight::load(from);
   if (!own) loaded.pending_.clear();
   return loaded;
 }

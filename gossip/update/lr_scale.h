@@ -15,6 +15,7 @@
 
 #include "base/serial.h"
 #include "gossip/update/moment_sharing.h"
+#include "gossip/update/moment_weight.h"
 #include "gossip/update/parameter_usage.h"
 #include "gossip/update/shadow_optimizer.h"
 
@@ -33,6 +34,7 @@ class LrScaleEstimator {
   const ShadowOptimizer& shadow() const { return shadow_; }
   ParameterUsage& usage() { return usage_; }
   MomentSharing& moments() { return moments_; }
+  MomentWeight& moment_weight() { return moment_weight_; }
 
   // Puts the message of usage() in pending(), if there was a local update since the last call.
   // `number` counts the exchanges of the model.
@@ -57,6 +59,7 @@ class LrScaleEstimator {
   ShadowOptimizer shadow_;
   ParameterUsage usage_;
   MomentSharing moments_;
+  MomentWeight moment_weight_;
   PendingMessages pending_;
   bool active_ = false;    // an update has had local gradients
   bool has_news_ = false;  // one has since the last publish()

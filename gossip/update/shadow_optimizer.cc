@@ -235,10 +235,12 @@ void ShadowOptimizer::observe(const TensorSample& sample, const Normalization& n
   double epsilon = used.lr_scale * normalization.epsilon;
   if (normalization.adam)
     epsilon *= std::sqrt(bias_correction(used.second_moment, tensor.steps) / tensor.local.weight);
+  tensor.share_factor = used.share_factor;
   Sum& own = latest_.sums[sample.key];
   own = {tensor.sample, std::vector<float>(tensor.sample.size())};
   for (std::size_t i = 0; i < tensor.sample.size(); ++i) {
-    own.normalized[i] = static_cast<float>(tensor.local.normalize(i, tensor.sample[i], epsilon));
+    own.normalized[i] =
+        static_cast<float>(used.share_factor * tensor.local.normalize(i, tensor.sample[i], epsilon));
     own.power += own.normalized[i] * own.normalized[i];
   }
 }
@@ -387,7 +389,7 @@ void ShadowOptimizer::Tensor::track_deviation(const Sum& own, const Sum& all, do
   deviation_power *= kAgreementDecay;
   lasting_power *= kAgreementDecay;
   for (std::size_t i = 0; i < deviation.size(); ++i) {
-    const double now = own.normalized[i] - all.normalized[i] / peers;
+    const double now = own.normalized[i] - share_factor * share_factor * all.normalized[i] / peers;
     deviation_power += now * now;
     lasting_power += now * deviation[i];
     deviation[i] = kAgreementDecay * deviation[i] + (1 - kAgreementDecay) * now;
@@ -541,8 +543,9 @@ std::optional<std::string> ShadowOptimizer::take_agreement_warning(bool has_reme
 
 void ShadowOptimizer::Tensor::save(Writer& to) const {
   for (const std::uint64_t count : {size, steps, compared}) to.put(count);
-  for (const double value : {normalization.momentum, normalization.second_moment, normalization.epsilon,
-                             local.weight, global.weight, ratio, staleness, deviation_power, lasting_power})
+  for (const double value :
+       {normalization.momentum, normalization.second_moment, normalization.epsilon, local.weight,
+        global.weight, ratio, staleness, deviation_power, lasting_power, share_factor})
     to.put(value);
   for (const bool flag : {normalization.factored, inherits}) to.put<std::uint8_t>(flag);
   to.array<Powers>({&powers, 1});
@@ -553,8 +556,9 @@ void ShadowOptimizer::Tensor::save(Writer& to) const {
 
 void ShadowOptimizer::Tensor::load(Reader& from) {
   for (std::uint64_t* count : {&size, &steps, &compared}) *count = from.get<std::uint64_t>();
-  for (double* value : {&normalization.momentum, &normalization.second_moment, &normalization.epsilon,
-                        &local.weight, &global.weight, &ratio, &staleness, &deviation_power, &lasting_power})
+  for (double* value :
+       {&normalization.momentum, &normalization.second_moment, &normalization.epsilon, &local.weight,
+        &global.weight, &ratio, &staleness, &deviation_power, &lasting_power, &share_factor})
     *value = from.get<double>();
   for (bool* flag : {&normalization.factored, &inherits}) *flag = from.get<std::uint8_t>() != 0;
   from.array<Powers>({&powers, 1});

@@ -74,6 +74,7 @@ struct Multipliers {
   double second_moment = 0;  // replaces Normalization::second_moment
   // For each tensor, the further factor of its update (TensorUpdate::scale).
   std::vector<double> residuals = {};
+  double share_factor = 1;  // the part of `lr_scale` that is due to the peer's share (moment_weight.h)
 };
 
 // One tensor in one update.
@@ -197,7 +198,8 @@ class ShadowOptimizer final : public Reducible {
     double ratio = 0;      // the multiplier before its limit; 0 until it is measured
     double staleness = 1;  // how many times smaller a peer's normalized gradient is than DDP's
 
-    // The deviation is this peer's normalized gradient minus the mean of all peers'.
+    // The deviation is this peer's normalized gradient minus the mean of all peers', at this peer's weight.
+    double share_factor = 1;             // of the latest update
     std::vector<double> deviation = {};  // its moving average
     double deviation_power = 0;          // moving sum of its squared norm
     double lasting_power = 0;            // likewise of its inner product with the average of earlier steps

@@ -7,7 +7,7 @@
 namespace gossamer {
 namespace {
 
-constexpr std::string_view kUpdateStatisticsFormat = "gossamer update statistics 2";
+constexpr std::string_view kUpdateStatisticsFormat = "gossamer update statistics 3";
 
 void write_observations(const std::vector<UpdateObservation>& updates, Writer& to) {
   to.put<std::uint64_t>(updates.size());
@@ -29,6 +29,7 @@ void write_observations(const std::vector<UpdateObservation>& updates, Writer& t
     to.put<std::uint8_t>(update.normalization.adam);
     to.put(update.used.lr_scale);
     to.put(update.used.second_moment);
+    to.put(update.used.share_factor);
     to.put<std::uint8_t>(update.is_averaged);
   }
 }
@@ -54,6 +55,7 @@ std::vector<UpdateObservation> read_update_observations(Reader& from) {
     update.normalization.adam = from.get<std::uint8_t>() != 0;
     update.used.lr_scale = from.get<double>();
     update.used.second_moment = from.get<double>();
+    update.used.share_factor = from.get<double>();
     update.is_averaged = from.get<std::uint8_t>() != 0;
     if (!update.has_consistent_sizes()) from.fail();
   }

@@ -24,6 +24,10 @@ struct PeerOptions {
   /// `{{"algorithm", "choco-sgd"}, {"compression", "{codec: qsgd, bits: 4}"}, {"checkpoint.keep", "3"}}`.
   std::vector<std::pair<std::string, std::string>> settings;
 
+  /// The number of micro-batches whose gradients a step accumulates. The setting `balance` needs at least 2,
+  /// and then makes this the mean over the peers; see Peer::micro_batches().
+  std::size_t gradient_accumulation_steps = 1;
+
   /// The directory for the metrics, the report and the final model.
   ///
   /// The empty string selects a new directory in `out/`, and `std::nullopt` disables the output.

@@ -141,6 +141,13 @@ class GOSSAMER_EXPORT Peer {
   ///     written and the peer has left the run.
   bool next_step(std::uint64_t total_steps);
 
+  /// Returns the number of micro-batches that this peer takes in the current step, which is at least 1.
+  ///
+  /// It differs from PeerOptions::gradient_accumulation_steps only with the setting `balance`. Divide each
+  /// micro-batch's loss by that option nevertheless, so that a peer with more micro-batches has more weight.
+  /// With `balance`, end_step() throws unless the program has called this in the step.
+  std::size_t micro_batches();
+
   /// Averages or corrects the gradients in place, if the algorithm does so. Call it once per step, before
   /// the optimizer. Gossip algorithms average them during the first `exact_steps`, and
   /// a node (PeerOptions::node_size) always averages those of its processes.

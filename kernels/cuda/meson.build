@@ -1,5 +1,6 @@
 # The kernels of ../device are embedded as PTX, which the driver compiles when it first loads them.
-cuda_sources = files('cuda_stream.cc', 'memory_pool.cc', 'nvtx.cc', 'ptx.cc', 'torch_allocator.cc')
+cuda_sources = files('cuda_stream.cc', 'memory_pool.cc', 'nvtx.cc', 'ptx.cc', 'stopwatch.cc',
+  'torch_allocator.cc')
 cuda_args = []
 if cuda_found
   # Machine code avoids that delay, but is slow to build. So it is left out unless a GPU is expected.

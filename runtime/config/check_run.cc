@@ -83,6 +83,34 @@ std::optional<Conflict> transport_conflict(const TransportOptions& transport) {
                   {remove_key("transport.ucx_tls"), remove_key("transport.provider")}};
 }
 
+std::optional<Conflict> balance_conflict(const ExchangeOptions& run) {
+  if (!run.balance.enabled()) return std::nullopt;
+  const Remedy turn_off = set_key("balance", "off");
+  const auto wrong_length = [&](std::size_t length) {
+    return Conflict{fmt::format("balance lists {} peers, but the run has {}", length, run.topology.peers),
+                    {set_key("balance", "auto")},
+                    "give each rank one entry"};
+  };
+  if (const std::size_t length = run.balance.proportions.size(); length > 0 && length != run.topology.peers)
+    return wrong_length(length);
+  for (const ReplayedShares& entry : run.balance.replayed)
+    if (entry.counts.size() != run.topology.peers) return wrong_length(entry.counts.size());
+
+  if (!has_synchronous_rounds(run) || run.synchronization.backup_workers > 0)
+    return Conflict{"balance needs peers that take each step together, but these go ahead of slower ones",
+                    {turn_off, use_algorithm("auto"), remove_key("synchronization.backup_workers")}};
+  if (run.outer.active())
+    return cannot_use("balance", "an outer optimizer", "it would not weigh the peers' updates",
+                      {turn_off, remove_key("outer"), use_algorithm("auto")});
+  if (run.tuned || run.algorithm == "all-reduce") return std::nullopt;
+  return Conflict{
+      fmt::format(
+          "balance needs the default algorithm, a tuned preset or all-reduce, but this run uses {} as "
+          "published",
+          run.algorithm),
+      {set_key("preset", "tuned"), use_algorithm("auto"), turn_off}};
+}
+
 std::optional<Conflict> topology_function_conflict(const ExchangeOptions& run) {
   if (std::ranges::count(run.topology.schedule, kFunctionFamily, &GraphSpec::family) == 0)
     return std::nullopt;
@@ -396,6 +424,7 @@ std::optional<Conflict> exchange_conflict(const RunConfig& run) {
 
   const Layout typical_model = Layout::flat(4096);  // automatic options depend on the model's size
   const MixerSetup typical_setup = mixer_setup(run, 0, topology, compressor, typical_model);
+  if (auto conflict = balance_conflict(run)) return conflict;
   if (auto conflict = fragments_conflict(run, *algorithm)) return conflict;
   if (auto conflict = algorithm_options_conflict(run, *algorithm, typical_setup)) return conflict;
   if (auto conflict = mixing_weights_conflict(run, topology)) return conflict;
@@ -471,12 +500,25 @@ std::optional<Conflict> time_limit_conflict(const RunConfig& run) {
   return std::nullopt;
 }
 
+std::optional<Conflict> accumulation_conflict(const RunConfig& run) {
+  constexpr std::string_view kKey = "trainer.gradient_accumulation_steps";
+  const bool accumulates = run.trainer.gradient_accumulation_steps > 1;
+  if (run.balance.enabled() && !accumulates)
+    return Conflict{"balance cannot divide steps of one batch per peer",
+                    {set_key(kKey, "8"), set_key("balance", "off")}};
+  if (accumulates && run.overlap == Overlap::layerwise)
+    return cannot_use(kKey, "overlap: layerwise", "the trainer sends the buckets of a single batch",
+                      other_overlaps(run));
+  return std::nullopt;
+}
+
 std::optional<Conflict> trainer_conflict(const RunConfig& run, const Algorithm& algorithm) {
   if (run.overlap == Overlap::backward)
     return cannot_use("overlap: backward", "the built-in trainer", "it is only for scripts",
                       other_overlaps(run));
   if (auto conflict = trainer_optimizer_conflict(run, algorithm)) return conflict;
   if (auto conflict = adaptation_conflict(run, algorithm)) return conflict;
+  if (auto conflict = accumulation_conflict(run)) return conflict;
   return time_limit_conflict(run);
 }
 
@@ -504,6 +546,10 @@ std::optional<Conflict> slices_conflict(const RunConfig& run, const Algorithm& a
 
 // A NumPy Session sees neither the script's optimizer nor its backward pass.
 std::optional<Conflict> numpy_conflict(const RunConfig& run) {
+  if (run.balance.enabled())
+    return Conflict{
+        "balance needs the backward passes and the optimizer of join(), which a Session does not see",
+        {set_key("balance", "off")}};
   if (run.mixing.optimizer_state_every > 0)
     return Conflict{
         "mixing.optimizer_state_every needs the optimizer of join(), whereas a Session leaves it to "

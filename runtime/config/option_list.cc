@@ -114,6 +114,49 @@ OptionValue or_fragment_history(const OptionValue& given, ExchangeOptions& run) 
           [given, &run] { return run.replays_fragments() ? to_yaml(run.replayed_fragments) : given.text(); }};
 }
 
+// Reads a pair of a step and the counts of all ranks, as the table of a plan prints it.
+ReplayedShares read_replayed_shares(const YamlValue& item, const std::vector<ReplayedShares>& earlier) {
+  if (!item.is_list() || item.items().size() != 2 || !item.items()[1].is_list()) {
+    item.fail("expected a step and each peer's micro-batches, as in [[0, [4, 4]], [16, [6, 2]]]");
+    return {};
+  }
+  const std::vector<YamlValue> pair = item.items();
+  ReplayedShares entry{.step = pair[0].count({.min = 0, .max = kStepsMax})};
+  if (earlier.empty() ? entry.step > 0 : entry.step <= earlier.back().step)
+    pair[0].fail("the steps must increase, beginning with 0");
+  for (const YamlValue& each : pair[1].items())
+    entry.counts.push_back(static_cast<std::uint32_t>(each.count({.min = 0, .max = 1'000'000'000})));
+  if (std::ranges::all_of(entry.counts, [](std::uint32_t each) { return each == 0; }))
+    pair[1].fail("at least one peer must have a micro-batch");
+  return entry;
+}
+
+BalanceOptions read_balance(const YamlValue& value) {
+  constexpr std::string_view kModes[] = {"off", "auto"};
+  if (value.is_scalar() && value.text() == "false") return {};  // other YAML parsers read `off` as that
+  if (!value.is_list()) return {.automatic = value.choice(kModes) == 1};
+  BalanceOptions balance;
+  const std::vector<YamlValue> items = value.items();
+  if (items.empty())
+    value.fail("is empty; expected off, auto, or one proportion per peer, such as [4, 2, 1]");
+  for (const YamlValue& item : items) {
+    if (items.front().is_list())
+      balance.replayed.push_back(read_replayed_shares(item, balance.replayed));
+    else
+      balance.proportions.push_back(item.number(kShareRange));
+  }
+  return balance;
+}
+
+// `off` is written only where it overrides the shares of the topology.
+OptionValue balance_value(ExchangeOptions& run) {
+  return {"off, auto, or a list",
+          [&run](const YamlValue& value, const Paths&) { run.balance = read_balance(value); },
+          [&run] {
+            return run.balance.enabled() || !shares_of(run.topology).empty() ? to_yaml(run.balance) : "";
+          }};
+}
+
 void add_run(RunConfig& run, Options& options) {
   Seeds& seeds = run.seeds;
   // Handled by add_bases() before any other key is read.
@@ -156,6 +199,11 @@ void add_run(RunConfig& run, Options& options) {
                 "with an adaptive optimizer",
                 [&run] { return run.external_loop || run.trainer.optimizer.name == "adamw"; }}},
               "`auto` with `algorithm: auto` or `preset: tuned`, otherwise 1");
+  options.add("balance", balance_value(run),
+              "[divide the micro-batches](unequal-machines.md) of each step by the peers' measured speeds "
+              "(`auto`), or by a list with one proportion per peer. A list of steps and counts replays an "
+              "earlier run",
+              {}, "the `share`s of the topology's peers, or `off`");
   options.add("seed",
               {"integer", [&seeds](const YamlValue& value, const Paths&) { seeds = Seeds(value.count()); },
                [&seeds] { return fmt::format("{}", seeds.exchange); }},
@@ -435,6 +483,9 @@ void add_trainer(RunConfig& run, Options& options) {
               "standard deviation of the per-sample gradient noise", quadratic);
   options.add("trainer.batch_size", count(trainer.batch_size, {.min = 1, .max = 1'000'000'000}),
               "batch size per peer", built_in);
+  options.add("trainer.gradient_accumulation_steps",
+              count(trainer.gradient_accumulation_steps, {.min = 1, .max = BalanceOptions::kMaxNominalCount}),
+              "number of batches per peer whose gradients a step averages", built_in);
   options.add("trainer.steps", count(trainer.steps), "number of steps per peer; 0 uses `trainer.epochs`",
               built_in);
   options.add("trainer.time", duration(trainer.time, {.min = 0, .max = 1e9}),

@@ -1,7 +1,11 @@
 #include "runtime/config/options.h"
 
+#include <fmt/format.h>
+#include <fmt/ranges.h>
+
 #include <algorithm>
 
+#include "base/yaml.h"
 #include "kernels/quantizer.h"
 
 namespace gossamer {
@@ -47,6 +51,16 @@ std::string to_yaml(const std::vector<ReplayedFragments>& history) {
     entries += "[" + std::to_string(entry.round) + ", " + std::to_string(entry.count) + "]";
   }
   return "[" + entries + "]";
+}
+
+std::string to_yaml(const BalanceOptions& balance) {
+  if (!balance.enabled()) return "off";
+  if (balance.automatic) return "auto";
+  std::vector<std::string> entries;
+  for (const double proportion : balance.proportions) entries.push_back(yaml_number(proportion));
+  for (const ReplayedShares& entry : balance.replayed)
+    entries.push_back(fmt::format("[{}, [{}]]", entry.step, fmt::join(entry.counts, ", ")));
+  return fmt::format("[{}]", fmt::join(entries, ", "));
 }
 
 std::string_view name(Synchronization mode) { return enum_name(mode, {"sync", "stale", "async"}); }

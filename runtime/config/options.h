@@ -163,6 +163,23 @@ struct ReplayedFragments {
   std::uint32_t count = 1;
 };
 
+// An entry of the list that `balance` replays: the micro-batches of each rank from a given step on.
+struct ReplayedShares {
+  std::uint64_t step = 0;
+  std::vector<std::uint32_t> counts = {};
+};
+
+// How the peers divide the micro-batches of a step (runtime/plan/shares.h). At most one field is set.
+struct BalanceOptions {
+  static constexpr std::uint32_t kMaxNominalCount = 65536;
+
+  bool automatic = false;
+  std::vector<double> proportions = {};       // by rank
+  std::vector<ReplayedShares> replayed = {};  // the first entry is that of step 0
+
+  bool enabled() const { return automatic || !proportions.empty() || !replayed.empty(); }
+};
+
 struct ExchangeOptions {
   std::string algorithm = "d-psgd";  // see gossip/algorithms.h
   bool tuned = false;                // the other options started from Algorithm::tuned
@@ -174,6 +191,7 @@ struct ExchangeOptions {
   std::uint32_t ratio_warmup = 0;  // top-k, random-k: rounds over which the ratio decays to compression.ratio
   MixingOptions mixing;
   OuterOptions outer;
+  BalanceOptions balance;
   Overlap overlap = Overlap::none;
   // Layerwise overlap: minimum bucket size in MiB; 0 tunes it from measured exchange costs.
   double bucket_mib = 1;
@@ -209,6 +227,7 @@ struct ExchangeOptions {
 
 // Return the spelling used in config files.
 std::string to_yaml(const std::vector<ReplayedFragments>& history);
+std::string to_yaml(const BalanceOptions& balance);
 std::string_view name(Synchronization mode);
 std::string_view name(Overlap overlap);
 std::string_view name(MembershipMode mode);

@@ -497,6 +497,7 @@ RunConfig read(YamlDocument& document, const Paths& paths, const ConfigSources& 
   if (algorithm.weights == Weights::any) drop_unused_weights(run.topology, ineffective);
 
   read_other_options(top, paths, options, run, ineffective);
+  if (!top.has("balance")) run.balance.proportions = shares_of(run.topology);
   run.open = open_choices_of(top, run, has_own_graph);
   check_automatic_values(top, run, ineffective);
   run.membership.initial_peers = initial_peers;

@@ -33,6 +33,7 @@ struct TrainerOptions {
   OptimizerOptions optimizer;
   ScheduleOptions schedule;
   std::size_t batch_size = 32;
+  std::uint32_t gradient_accumulation_steps = 1;  // the nominal count of batches per step
   double epochs = 10;
   std::uint64_t steps = 0;        // overrides `epochs` if non-zero
   Duration time{};                // async mode: time limit that overrides `epochs` if non-zero

@@ -50,7 +50,8 @@ class __attribute__((visibility("hidden"))) Peer::Impl {
   explicit Impl(const PeerOptions& options)
       : checkpoint_dir(options.checkpoint_dir),
         start_from(options.start_from),
-        handle_signals(options.handle_signals) {
+        handle_signals(options.handle_signals),
+        nominal_micro_batches(options.gradient_accumulation_steps) {
     script_options.name = program_invocation_short_name;
     script_options.config_file = options.config_file;
     script_options.arguments = options.settings;
@@ -116,6 +117,7 @@ class __attribute__((visibility("hidden"))) Peer::Impl {
     if (checkpoint_dir.empty() && worker.checkpoints().requested())
       return fail(Errc::invalid_argument,
                   "the checkpoint settings need a directory; set PeerOptions::checkpoint_dir");
+    GOSSAMER_TRY(worker.set_nominal_micro_batches(nominal_micro_batches));
     GOSSAMER_TRY(worker.start(*model));
     update.emplace(worker, *model->update_statistics(), model->layout());
     if (!worker.session().group().joining())
@@ -261,6 +263,7 @@ class __attribute__((visibility("hidden"))) Peer::Impl {
   const std::string checkpoint_dir;
   const std::string start_from;
   const bool handle_signals;
+  const std::size_t nominal_micro_batches;
   ScriptOptions script_options;
   std::optional<ModelAdapter> model;
   std::optional<GradientReducer> reducer;
@@ -269,6 +272,7 @@ class __attribute__((visibility("hidden"))) Peer::Impl {
   std::unique_ptr<ScriptWorker> script;
   std::atomic<bool> stop_requested = false;
   Stage stage = Stage::configured;
+  bool knows_micro_batches = false;  // the program has asked for those of the current step
   bool saved_for_exit = false;
   double last_lr = 0;
   Time step_began;  // by Reporter::compute_clock()
@@ -337,7 +341,13 @@ bool Peer::next_step(std::uint64_t total_steps) {
   worker.begin_step();
   impl_->step_began = worker.reporter().compute_clock();
   impl_->stage = Impl::Stage::in_step;
+  impl_->knows_micro_batches = false;
   return true;
+}
+
+std::size_t Peer::micro_batches() {
+  impl_->knows_micro_batches = true;
+  return impl_->worker().micro_batches();
 }
 
 void Peer::reduce_gradients(const std::vector<void*>& gradients, double lr) {
@@ -436,6 +446,9 @@ void Peer::end_step(double lr, double loss) {
   Worker& worker = impl_->worker();
   require(impl_->stage != Impl::Stage::between_steps,
           "no step has begun; call next_step() before every step");
+  require(impl_->knows_micro_batches || !worker.balanced(),
+          "balance gives each step its own number of micro-batches; call micro_batches() after next_step(), "
+          "and accumulate that many");
   require(impl_->has_gradients() || !(impl_->node() || worker.session().needs_gradients()),
           "{} needs the gradients; call reduce_gradients() before the optimizer",
           impl_->node() ? std::string("a node") : impl_->config().algorithm);

@@ -4,4 +4,6 @@ plan_sources = files(
   'link_model.cc',
   'plan.cc',
   'plan_table.cc',
+  'share_policy.cc',
+  'shares.cc',
 )

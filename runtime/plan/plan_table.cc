@@ -149,6 +149,21 @@ class PlanRows {
   ExchangeOptions preset_;
 };
 
+PlanRow shares_row(const ShareChange& latest) {
+  constexpr std::size_t kMaxListedPeers = 8;
+  const auto [fewest, most] = std::ranges::minmax(latest.counts);
+  return {"micro-batches",
+          latest.counts.size() <= kMaxListedPeers ? fmt::format("{}", fmt::join(latest.counts, " : "))
+                                                  : fmt::format("{} to {}", fewest, most),
+          fmt::format("from step {} on, because {}", latest.step, explain_change(latest))};
+}
+
+std::string explicit_balance(const ShareHistory& shares) {
+  BalanceOptions replay;
+  for (const ShareChange& change : shares.changes()) replay.replayed.push_back({change.step, change.counts});
+  return "balance: " + to_yaml(replay);
+}
+
 }  // namespace
 
 std::string explain_change(const FragmentChange& change) {
@@ -162,9 +177,10 @@ std::string explain_change(const FragmentChange& change) {
 }
 
 std::string plan_table(const ExchangeOptions& settings, const ExchangePlan& plan, const Topology& graph,
-                       const LabelPeer& label) {
+                       const LabelPeer& label, const ShareHistory* shares) {
   const PlanRows table(settings, plan);
-  const std::vector<PlanRow> rows = table.all(graph, label);
+  std::vector<PlanRow> rows = table.all(graph, label);
+  if (shares) rows.push_back(shares_row(shares->changes().back()));
   std::size_t name_width = 0;
   std::size_t value_width = 0;
   for (const PlanRow& row : rows) {
@@ -181,8 +197,11 @@ std::string plan_table(const ExchangeOptions& settings, const ExchangePlan& plan
         "synchronization.fragments divides",
         plan.measured.network.exchange.transfer));
   }
-  if (!plan.empty())
-    lines.push_back(fmt::format("to repeat these choices, add {{{}}}", table.explicit_settings()));
+  std::vector<std::string> choices;
+  if (!plan.empty()) choices.push_back(table.explicit_settings());
+  if (shares && settings.balance.automatic) choices.push_back(explicit_balance(*shares));
+  if (!choices.empty())
+    lines.push_back(fmt::format("to repeat these choices, add {{{}}}", fmt::join(choices, ", ")));
   return fmt::format("{}", fmt::join(lines, "\n"));
 }
 

@@ -5,6 +5,7 @@
 #include <string>
 
 #include "runtime/plan/plan.h"
+#include "runtime/plan/shares.h"
 
 namespace gossamer {
 
@@ -13,8 +14,9 @@ using LabelPeer = std::function<std::string(PeerId)>;
 
 // Returns lines with a name, a value and a reason each. Unless the plan is empty, the last line has the
 // settings that repeat its choices. `settings` are those of the config, and `graph` is the one in use.
+// `shares` is null unless the run uses `balance`.
 std::string plan_table(const ExchangeOptions& settings, const ExchangePlan& plan, const Topology& graph,
-                       const LabelPeer& label);
+                       const LabelPeer& label, const ShareHistory* shares = nullptr);
 
 // Says why the run has made `change`.
 std::string explain_change(const FragmentChange& change);

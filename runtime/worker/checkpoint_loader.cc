@@ -9,6 +9,7 @@
 
 #include "runtime/checkpoint/order.h"
 #include "runtime/session/exchange/planner.h"
+#include "runtime/worker/balancer.h"
 #include "runtime/worker/checkpoint_saver.h"
 #include "runtime/worker/job_progress.h"
 #include "runtime/worker/local_model.h"
@@ -149,13 +150,14 @@ Result<> CheckpointLoader::restore_algorithm(const ResumePoint& point) {
   return {};
 }
 
-// Restores the scales of the weights, the plan, and any instability that the same algorithm has shown.
-// The caller decides whether the position applies.
+// Restores the scales of the weights, the plan, the shares, and any instability that the same algorithm has
+// shown. The caller decides whether the position applies.
 Result<SavedPosition> CheckpointLoader::read_history(Reader& from, bool same_algorithm) {
   const SavedPosition position = SavedPosition::load(from);
   connection_.session().model_guard().load_scales(from);
   GOSSAMER_TRY(connection_.session().algorithm_state().load_stability(from, same_algorithm));
   GOSSAMER_TRY(connection_.session().planner().restore(from));
+  GOSSAMER_TRY(progress_.balancer().restore(from));
   return position;
 }
 

@@ -10,6 +10,7 @@
 #include "runtime/session/data_plane/config_fields.h"
 #include "runtime/session/exchange/planner.h"
 #include "runtime/session/exchange/stability.h"
+#include "runtime/worker/balancer.h"
 #include "runtime/worker/checkpoint_directory.h"
 #include "runtime/worker/job_progress.h"
 #include "runtime/worker/local_model.h"
@@ -72,7 +73,9 @@ Result<> CheckpointSaver::start_clocks() {
 Manifest CheckpointSaver::describe_run() const {
   // Only local rank 0 writes manifests, and slices have different shapes, so use the full layout.
   std::vector<ConfigField> settings = algorithm_settings(env_.config, options_.full_layout);
-  settings.push_back({"batch size", std::to_string(env_.config.trainer.batch_size)});
+  const TrainerOptions& trainer = env_.config.trainer;
+  settings.push_back(
+      {"batch size", std::to_string(trainer.batch_size * trainer.gradient_accumulation_steps)});
   return {.run = identity_.run_id(),
           .step = progress_.step(),
           .sequence = identity_.sequence(),
@@ -263,6 +266,7 @@ void CheckpointSaver::write_history(Writer& to) const {
   connection_.session().model_guard().save_scales(to);
   connection_.session().algorithm_state().save_stability(to);
   connection_.session().planner().save(to);
+  progress_.balancer().save(to);
 }
 
 // The calls before the first step boundary do not count, because every job repeats them.

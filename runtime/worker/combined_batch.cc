@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 #include <fmt/ranges.h>
 
+#include <algorithm>
 #include <cmath>
 #include <utility>
 
@@ -12,6 +13,8 @@
 #include "runtime/statistics/async_all_reduce.h"
 #include "runtime/statistics/norm_exchange.h"
 #include "runtime/statistics/statistics.pb.h"
+#include "runtime/worker/balancer.h"
+#include "runtime/worker/job_progress.h"
 #include "runtime/worker/worker.h"
 
 namespace gossamer {
@@ -64,13 +67,38 @@ bool CombinedBatch::keeps_norms() const {
   return !node.sharded || node.is_leader();
 }
 
+// Steps with other shares have other values, just like those with other parameters.
+std::uint32_t CombinedBatch::tag_of_shares() const {
+  const std::uint64_t since = worker_.progress().balancer().history().at(worker_.steps()).step;
+  return since == 0 ? 0 : static_cast<std::uint32_t>(mix_seed(2, since));
+}
+
+// The factor by which the latest change has multiplied this peer's count. A sum over its micro-batches grows
+// by as much, and so does the squared norm of a gradient that is mostly noise.
+double CombinedBatch::growth_of_share() const {
+  const ShareHistory& history = worker_.progress().balancer().history();
+  const ShareChange& current = history.at(worker_.steps());
+  if (current.step == 0) return 1;
+  const PeerId rank = worker_.session().group().rank();
+  return current.weight_of(rank) / history.at(current.step - 1).weight_of(rank);
+}
+
+// A gradient without noise grows with the count. The limit for spikes allows for that until it rests on steps
+// with the new count.
+double CombinedBatch::spike_allowance() const {
+  const std::uint64_t since = worker_.progress().balancer().history().at(worker_.steps()).step;
+  if (worker_.steps() > since + BatchStatistics::kStepsPerSubset) return 1;  // the statistics lag by a step
+  const double growth = std::max(growth_of_share(), 1.);
+  return growth * growth;
+}
+
 ClippingCall CombinedBatch::begin_clipping(std::span<const std::uint32_t> tensors, double max_norm,
                                            bool evaluating) {
   // Calls that only measure are often periodic, so they must not shift the numbers of the others.
   const bool only_measures = std::isinf(max_norm);
   const std::string series = series_of_calls(only_measures ? "norm/measured" : "norm/clipped", evaluating);
   const std::string name = name_of_call(series, statistics_.count_call(series));
-  const std::uint32_t subset = hash_of_subset(tensors);
+  const std::uint32_t subset = hash_of_subset(tensors) + tag_of_shares();
 
   ClippingCall call;
   call.max_norm = max_norm;
@@ -91,8 +119,10 @@ ClippingCall CombinedBatch::begin_clipping(std::span<const std::uint32_t> tensor
 
   call.needs_value = keeps_norms();
   call.estimate = statistics_.batch().squared_norm(name, sampling_members(session).size(), subset);
+  if (!statistics_.batch().has_history(name, subset)) call.estimate.stretch(growth_of_share());
   call.watches_spikes = !only_measures && !evaluating;
-  if (call.watches_spikes) call.spike_limit = statistics_.batch().spike_limit(name, max_norm, subset);
+  if (call.watches_spikes)
+    call.spike_limit = statistics_.batch().spike_limit(name, max_norm, subset) * spike_allowance();
   return call;
 }
 
@@ -166,13 +196,20 @@ Result<double> CombinedBatch::wait_for_other_peers(double estimate) {
   return outcome.squared_norm.value_or(estimate);
 }
 
-StatisticCall CombinedBatch::begin_mean(const std::string& name, bool evaluating) {
+Result<StatisticCall> CombinedBatch::begin_mean(const std::string& name, bool evaluating) {
   const WorkerEnv& environment = worker_.environment();
   const std::string series = series_of_calls("mean/" + name, evaluating);
   const std::uint32_t number = statistics_.count_call(series);
+  if (number > 1 && !evaluating && worker_.balanced())
+    return fail(Errc::invalid_argument,
+                fmt::format("with balance, the peers have different numbers of micro-batches, so the mean of "
+                            "'{}' can be estimated only once per step; pass the sum over the step's "
+                            "micro-batches, or give different quantities different names",
+                            name));
 
   StatisticCall call;
   call.observation.name = name_of_call(series, number);
+  call.observation.subset = evaluating ? 0 : tag_of_shares();
   // A member that joins an elastic run would miss the all-reduce.
   call.is_exact = is_exact() && !environment.elastic();
   if (!environment.node.is_leader()) return call;
@@ -182,10 +219,12 @@ StatisticCall CombinedBatch::begin_mean(const std::string& name, bool evaluating
   // uses that of the call before it.
   const std::size_t peers = sampling_members(worker_.session()).size();
   for (std::uint32_t earlier = number; earlier > 0; --earlier) {
-    call.estimate = statistics_.batch().mean(name_of_call(series, earlier), peers);
+    call.estimate = statistics_.batch().mean(name_of_call(series, earlier), peers, call.observation.subset);
     const bool has_history = call.estimate.pieces.front().weight < 1;
     if (has_history) break;
   }
+  const bool is_outdated = !statistics_.batch().has_history(call.observation.name, call.observation.subset);
+  if (is_outdated && !evaluating) call.estimate.stretch(growth_of_share());
   return call;
 }
 

@@ -85,7 +85,8 @@ class CombinedBatch {
                         const HostValues& sketch);
 
   // Begins to average the number `name` over the peers. In a node, only local rank 0 gets an estimate.
-  StatisticCall begin_mean(const std::string& name, bool evaluating = false);
+  // Errors: invalid_argument if a step with `balance` repeats a name, as for each of its micro-batches.
+  Result<StatisticCall> begin_mean(const std::string& name, bool evaluating = false);
   // Completes a call whose result the front end computes itself, so that it need not wait for a GPU. That
   // applies to a mean, and is possible for a ClippingCall unless it `watches_spikes`. `values` are this
   // peer's value and any sketch, and may still be in transit; see UpdateStatistics.
@@ -98,6 +99,9 @@ class CombinedBatch {
  private:
   bool in_exact_start() const;
   bool keeps_norms() const;
+  std::uint32_t tag_of_shares() const;
+  double growth_of_share() const;
+  double spike_allowance() const;
   Result<> offer(const ClippingCall& call, std::span<const float> sketch);
   Result<double> measure_spike(double estimate);
   Result<double> wait_for_other_peers(double estimate);

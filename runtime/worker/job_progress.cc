@@ -7,6 +7,7 @@
 #include <utility>
 
 #include "runtime/monitoring/collector/reporter.h"
+#include "runtime/worker/balancer.h"
 #include "runtime/worker/messages.h"
 #include "runtime/worker/run_connection.h"
 
@@ -39,9 +40,16 @@ bool JobProgress::Loop::conflicts_with(const Loop& other) const {
 
 JobProgress::JobProgress(WorkerEnv env, std::size_t peers, const LifeCycle& life,
                          const RunConnection& connection, Reporter& reporter)
-    : env_(env), life_(life), connection_(connection), reporter_(reporter), counts_(env.clock) {
+    : env_(env),
+      life_(life),
+      connection_(connection),
+      reporter_(reporter),
+      balancer_(std::make_unique<Balancer>(env, peers, life, connection)),
+      counts_(env.clock) {
   counts_.reset(std::vector<std::uint64_t>(peers));
 }
+
+JobProgress::~JobProgress() = default;
 
 std::uint64_t JobProgress::step() const { return life_.steps() + static_cast<std::uint64_t>(offset_); }
 
@@ -132,12 +140,14 @@ void JobProgress::session_started() {
 
 void JobProgress::set_step(std::uint64_t step) {
   offset_ = static_cast<std::int64_t>(step - life_.steps());
+  balancer_->step_restored();
   if (!shares_work()) return;  // synchronous peers can compare their own counts
   if (offset_ != 0 && !first_collective_) follows_mean_ = true;
   connection_.group().set_step_offset(offset_);
 }
 
 Result<> JobProgress::resume() {
+  balancer_->step_restored();
   if (!shares_work() || life_.has_stepped()) return {};
   Group& group = connection_.group();
   // The members of an elastic run resume at a common step, which also stands for the absent ranks.
@@ -153,6 +163,7 @@ Result<> JobProgress::resume() {
 }
 
 void JobProgress::save(wire::TrainingStateHeader& header) const {
+  balancer_->save(header);
   if (!shares_work()) return;
   counts_.save(*header.mutable_counts());
   header.set_offset(offset_);
@@ -164,6 +175,7 @@ void JobProgress::save(wire::TrainingStateHeader& header) const {
 }
 
 Result<> JobProgress::load(const wire::TrainingStateHeader& header) {
+  GOSSAMER_TRY(balancer_->load(header));
   if (!shares_work()) return {};
   if (!header.has_counts()) return fail(Errc::corrupt, "received a training state without step counts");
   counts_.load(header.counts());
@@ -308,6 +320,7 @@ std::uint64_t JobProgress::step_in_lockstep() {
 }
 
 Result<> JobProgress::waiting() {
+  GOSSAMER_TRY(balancer_->poll());
   GOSSAMER_TRY(compare_loops());
   if (!exchanges_counts()) return {};
   check_for_collective();

@@ -21,6 +21,7 @@
 #pragma once
 
 #include <cstdint>
+#include <memory>
 #include <optional>
 #include <string_view>
 
@@ -29,6 +30,7 @@
 
 namespace gossamer {
 
+class Balancer;
 class LifeCycle;
 class Reporter;
 class RunConnection;
@@ -42,6 +44,10 @@ class JobProgress {
   // `peers` is the number of ranks, including absent ones. The references must outlive this object.
   JobProgress(WorkerEnv env, std::size_t peers, const LifeCycle& life, const RunConnection& connection,
               Reporter& reporter);
+  ~JobProgress();
+
+  // Says how the peers divide the micro-batches of each step.
+  Balancer& balancer() const { return *balancer_; }
 
   // For the training loop.
 
@@ -125,6 +131,7 @@ class JobProgress {
   const RunConnection& connection_;
   Reporter& reporter_;
 
+  const std::unique_ptr<Balancer> balancer_;
   StepCounts counts_;
   std::optional<std::uint64_t> total_;
   std::int64_t offset_ = 0;       // step() minus this peer's own count

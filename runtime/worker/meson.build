@@ -2,6 +2,7 @@
 worker_proto = custom_target(input: 'worker.proto', kwargs: compile_proto)
 
 worker_sources = files(
+  'balancer.cc',
   'checkpoint_directory.cc',
   'checkpoint_loader.cc',
   'checkpoint_saver.cc',

@@ -31,6 +31,10 @@ namespace worker_messages {
 
 using Kind = wire::WorkerMessage::BodyCase;
 
+// The range of the times in a StepTimes message.
+inline constexpr double kShortestStepSeconds = 1e-9;
+inline constexpr double kLongestStepSeconds = 1e9;
+
 struct Received {
   PeerId sender = 0;
   wire::WorkerMessage message;

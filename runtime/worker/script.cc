@@ -293,6 +293,7 @@ Result<> join_script(ScriptWorker& script, const ScriptOptions& options, Layout 
     GOSSAMER_TRY_ASSIGN(clock, script.host->connect(config, worker));
   }
   GOSSAMER_TRY_ASSIGN(script.worker, Worker::create(config, std::move(worker), *clock, *script.log));
+  if (script.host) script.host->attach(*script.worker);
   Result<> status = script.worker->join();
   if (status && output_dir == "")
     status = mark_default_directory(script.worker->output_dir(), RestartableJob(environment, number));

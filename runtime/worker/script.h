@@ -33,6 +33,8 @@ class ScriptHost {
   virtual LaunchInfo launch() const = 0;
   // Adapts `options` to this host, and returns the worker's clock, which lives as long as the host.
   virtual Result<const Clock*> connect(const RunConfig& config, WorkerOptions& options) = 0;
+  // Called once the worker exists.
+  virtual void attach(const Worker& worker) = 0;
   // Called before the worker is destroyed.
   virtual void disconnect() = 0;
 

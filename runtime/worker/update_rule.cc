@@ -1,6 +1,7 @@
 #include "runtime/worker/update_rule.h"
 
 #include <algorithm>
+#include <cmath>
 #include <utility>
 
 #include "gossip/algorithms.h"
@@ -8,6 +9,8 @@
 #include "runtime/config/composition.h"
 #include "runtime/node/node_group.h"
 #include "runtime/statistics/async_all_reduce.h"
+#include "runtime/worker/balancer.h"
+#include "runtime/worker/job_progress.h"
 #include "runtime/worker/worker.h"
 
 namespace gossamer {
@@ -53,6 +56,30 @@ double UpdateRule::nominal_lr_scale() const {
   return max_lr_scale(worker_.environment().config, worker_.member_count());
 }
 
+bool UpdateRule::weighs_updates() const {
+  return worker_.balanced() && !worker_.session().exchanges_gradients();
+}
+
+// This also runs without `balance`, because a later job may begin or cease to use that.
+double UpdateRule::share_factor(const ScaledUpdate& update) {
+  const bool is_local = !update.is_averaged && weighs_updates();
+  const double weight = is_local ? worker_.progress().balancer().weight() : 1;
+  if (update.normalization.second_moment == 0) return std::sqrt(weight);  // it divides by the current size
+
+  MomentWeight& remembered = statistics_.lr_scale().moment_weight();
+  if (worker_.optimizer_average_due()) remembered.reset_to_mean();  // the previous step has ended with that
+  const double power = update.is_averaged ? 1 / static_cast<double>(worker_.member_count()) : 1;
+  remembered.add(worker_.steps() + 1, weight, power, update.multipliers.second_moment);
+  if (shares_moments(update) && statistics_.lr_scale().shadow().is_skewed()) remembered.reset_to_mean();
+  return remembered.factor();
+}
+
+// Whether the second moments of this update are shared if the shards are skewed.
+bool UpdateRule::shares_moments(const ScaledUpdate& update) const {
+  const bool is_configured = worker_.environment().config.mixing.optimizer_state_every > 0;
+  return update.replaces_beta2() && !is_configured && samples_are_aligned(worker_.session());
+}
+
 bool UpdateRule::measures_multipliers() const { return !fixed_lr_scale() && nominal_lr_scale() > 1; }
 
 bool UpdateRule::measures_local_gradients() const { return measures_multipliers() && !in_exact_start(); }
@@ -77,6 +104,8 @@ ScaledUpdate UpdateRule::scale(std::vector<std::uint32_t> tensors, std::vector<s
       update.multipliers.lr_scale = fixed_lr_scale().value_or(1);
     }
   }
+  update.multipliers.share_factor = share_factor(update);
+  update.multipliers.lr_scale *= update.multipliers.share_factor;
   largest_lr_scale_ = std::max(largest_lr_scale_.value_or(0), update.multipliers.lr_scale);
   return update;
 }
@@ -103,15 +132,13 @@ Result<> UpdateRule::observe(const ScaledUpdate& update, UpdateSamples samples) 
 }
 
 Result<MomentWork> UpdateRule::take_moment_work(const ScaledUpdate& update) {
-  const ExchangeSession& session = worker_.session();
-  const bool is_configured = worker_.environment().config.mixing.optimizer_state_every > 0;
-  if (!update.replaces_beta2() || is_configured || !samples_are_aligned(session)) return MomentWork();
+  if (!shares_moments(update)) return MomentWork();
   can_share_moments_ = true;
   LrScaleEstimator& estimator = statistics_.lr_scale();
   if (!estimator.shadow().is_skewed()) return MomentWork();
 
   GOSSAMER_TRY_ASSIGN(const std::uint64_t period, moment_period());
-  const SynchronizationOptions& schedule = session.schedule();
+  const SynchronizationOptions& schedule = worker_.session().schedule();
   const std::uint64_t step = worker_.steps() + 1;
   if (!std::exchange(has_announced_sharing_, true) && reports_for_run()) {
     worker_.environment().log.info(

@@ -11,6 +11,7 @@
 //   Clipping        limits the gradient by the estimated norm of the peers' mean gradient.
 //   Multipliers     scale the updates of an "adaptive" optimizer: one that divides by the size of its
 //                   gradients, such as Adam. The mean of such updates would otherwise be smaller than DDP's.
+//                   With the setting `balance`, they also give each update the weight of its batch.
 //   Damping         shortens an update in the direction in which a delayed exchange makes it overshoot.
 //   Lookahead       sends the model that the momentum predicts for the time when the exchange is applied.
 //   Momentum split  applies part of the momentum after the averaging; see momentum_split().
@@ -116,8 +117,13 @@ class UpdateRule {
 
   // Returns fixed_lr_scale() if there is one. Otherwise returns the square root of the current number of
   // peers, or 1 if the run exchanges gradients instead of models or has an outer optimizer
-  // (ExchangeOptions::outer). If the result is 1, scale() returns the optimizer's own settings.
+  // (ExchangeOptions::outer). If the result is 1, scale() returns the optimizer's own settings, unless
+  // weighs_updates().
   double nominal_lr_scale() const;
+
+  // Returns true if the multipliers depend on this peer's share of the micro-batches; see
+  // gossip/update/moment_weight.h. An averaged gradient, and an optimizer such as SGD, need no such factor.
+  bool weighs_updates() const;
 
   // Returns true if scale() derives this step's multipliers from gradient samples. That is the case after the
   // exact start if there is no fixed_lr_scale() and nominal_lr_scale() is greater than 1.
@@ -195,6 +201,8 @@ class UpdateRule {
  private:
   bool in_exact_start() const;
   bool measures_multipliers() const;
+  bool shares_moments(const ScaledUpdate& update) const;
+  double share_factor(const ScaledUpdate& update);
   bool reports_for_run() const;
   Result<std::uint64_t> moment_period();
 

@@ -19,6 +19,7 @@
 #include "runtime/session/data_plane/update_guard.h"
 #include "runtime/session/exchange/planner.h"
 #include "runtime/statistics/sample_exchange.h"
+#include "runtime/worker/balancer.h"
 #include "runtime/worker/checkpoint_directory.h"
 #include "runtime/worker/checkpoint_loader.h"
 #include "runtime/worker/checkpoint_saver.h"
@@ -93,6 +94,7 @@ Worker::Worker(const RunConfig& config, WorkerOptions options, std::unique_ptr<T
   options_.session.model_size = full_layout_.size();
   options_.session.recommend = std::bind_front(recommend, std::cref(config));
   options_.session.leads_node = options_.local_group.is_leader();
+  options_.session.on_wait_toggled = [this] { progress_->balancer().toggle_wait(); };
 
   life_ = std::make_unique<LifeCycle>();
   job_stop_ = std::make_unique<JobStop>(env_, *life_);
@@ -197,6 +199,7 @@ Result<> Worker::join() {
     GOSSAMER_TRY_ASSIGN(auto stream,
                         make_cuda_stream(*options_.session.device, {options_.session.allocator}));
     model_->set_device(std::move(stream));
+    GOSSAMER_TRY(progress_->balancer().use_device(*options_.session.device));
   }
   metrics_->start();
   return {};
@@ -217,6 +220,7 @@ Result<> Worker::connect() {
     if (env_.elastic()) group.serve_in_background([this, &group] { job_stop_->poll(group); });
     identity_->session_opened();
     follower_->session_opened();
+    progress_->balancer().session_opened();
   });
 }
 
@@ -262,8 +266,10 @@ Result<> Worker::start_session(bool resumes) {
   if (!connection_->in_dry_run()) GOSSAMER_TRY(connection_->confirm_start());
   GOSSAMER_TRY(model_->gather());
   GOSSAMER_TRY(begin_plan(env_.node, session(), [this] { return model_->slice(); }));
-  if (session().group().joining() && !connection_->in_dry_run())
+  if (session().group().joining() && !connection_->in_dry_run()) {
     GOSSAMER_TRY(share_fragments(env_.node, session()));
+    GOSSAMER_TRY(progress_->balancer().admitted());
+  }
   session().reset_model_base(model_->slice());
   // A process that resumes or joins has already been given the number of the attempt.
   if (env_.elastic() && !resumes && !session().group().joining()) return identity_->begin_attempt();
@@ -289,6 +295,24 @@ std::uint64_t Worker::steps() const { return life_->steps(); }
 std::size_t Worker::member_count() const { return connection_->member_count(); }
 
 bool Worker::optimizer_average_due() const { return averages_optimizer_after(env_.config, steps()); }
+
+bool Worker::balanced() const { return progress_->balancer().enabled(); }
+
+Result<> Worker::set_nominal_micro_batches(std::uint64_t count) {
+  return progress_->balancer().set_nominal(count);
+}
+
+std::uint32_t Worker::micro_batches() const { return progress_->balancer().count(); }
+
+const std::vector<std::uint32_t>& Worker::micro_batch_counts(std::uint64_t step) const {
+  return progress_->balancer().history().at(step).counts;
+}
+
+std::uint64_t Worker::micro_batches_before(std::uint64_t step) const {
+  return progress_->balancer().history().total_before(step);
+}
+
+std::uint64_t Worker::last_announced_step() const { return progress_->balancer().last_announced_step(); }
 
 std::string_view Worker::loop_requirement() const {
   if (env_.elastic()) return "membership.mode: elastic";
@@ -383,6 +407,7 @@ Result<> Worker::step(double lr, double loss, const StepOptions& options) {
     return fail(Errc::invalid_argument,
                 fmt::format("{} takes effect between steps; call between_steps() before every step",
                             loop_requirement()));
+  GOSSAMER_TRY(progress_->balancer().check_nominal());
   if (connection_->in_dry_run()) {  // the next boundary keeps or discards the update
     life_->mark_training();
     life_->count_step();
@@ -403,7 +428,7 @@ Result<> Worker::step(double lr, double loss, const StepOptions& options) {
     status = env_.node.agree(std::move(status));
   }
   if (status) status = connection_->samples().norms().end_step(steps() + 1, compute_time);
-  if (status) status = exchange(lr);
+  if (status) status = exchange(lr, compute_time);
   status = env_.node.agree(std::move(status));
 
   // Count the step. The files that a node saves after a failure form a checkpoint only if they have the same
@@ -433,7 +458,7 @@ Result<> Worker::step(double lr, double loss, const StepOptions& options) {
   return {};
 }
 
-Result<> Worker::exchange(double lr) {
+Result<> Worker::exchange(double lr, Duration compute_time) {
   life_->mark_training();
   life_->set_last_lr(lr);
   GOSSAMER_TRY(metrics_->report_node_sketches());
@@ -446,7 +471,7 @@ Result<> Worker::exchange(double lr) {
   GOSSAMER_TRY(share_fragments(env_.node, session()));
   if (session().exchanged()) GOSSAMER_TRY(model_->gather());
   if (statistics) GOSSAMER_TRY(connection_->samples().after_exchange(*statistics, step));
-  return {};
+  return progress_->balancer().end_step(compute_time, model_->slice().stream);
 }
 
 // Fails unless all processes of the node have got here. It also shares their stop requests, because the
@@ -463,9 +488,11 @@ Result<> Worker::confirm_step_in_node(bool& stop_requested) {
 }
 
 Result<> Worker::count_step(double loss, Duration compute_time, bool in_loop) {
+  const double batch_share = progress_->balancer().weight();
   life_->count_step();
   const Result<> status = progress_->count_step(compute_time, in_loop);
   reporter_->count_step(progress_->step(), progress_->steps_taken(), loss, compute_time);
+  if (balanced()) reporter_->log(kBatchShareMetric, batch_share);
   const std::uint64_t exact_steps = session().schedule().exact_steps;
   const bool logs_plan = !has_logged_plan_ && steps() >= exact_steps;
   if (logs_plan) log_plan();

@@ -53,6 +53,7 @@
 #include <memory>
 #include <optional>
 #include <string>
+#include <vector>
 
 #include "runtime/config/run_config.h"
 #include "runtime/monitoring/collector/reporter.h"
@@ -196,6 +197,28 @@ class Worker {
   // Returns whether the caller must average its optimizer's state over the peers after the last step(). That
   // is due every mixing.optimizer_state_every steps.
   bool optimizer_average_due() const;
+
+  // With the setting `balance`, the peers take different numbers of micro-batches in a step, and each still
+  // divides its loss by the "nominal" count. The next methods describe these shares. Steps are counted from
+  // 0.
+  bool balanced() const;
+  // The nominal count is 1 until this is called. Errors: invalid_argument, without any change, if `balance`
+  // cannot divide that many, or if the count of a balanced run would change after this process's first step.
+  // The first step() fails if the count is unsuitable, and a later one if it differs between the peers.
+  Result<> set_nominal_micro_batches(std::uint64_t count);
+  // This peer's count in the current step, or the nominal count without `balance`. It is at least 1. A peer
+  // that has just joined therefore takes one micro-batch in the few steps in which its listed count is still
+  // 0.
+  std::uint32_t micro_batches() const;
+  // The counts of all ranks in `step`, with 0 for those that the shares know to be absent. A step of an
+  // earlier job has the ranks of that job.
+  const std::vector<std::uint32_t>& micro_batch_counts(std::uint64_t step) const;
+  // The job's position in its data: the sum of those counts over all steps before `step`.
+  std::uint64_t micro_batches_before(std::uint64_t step) const;
+  // Up to this step, the last two are final, and equal on all members. It is at least 4 steps after the
+  // current one, and INT64_MAX unless `balance` is `auto`. A process that is not a member, as in its dry run,
+  // may miss changes, and learns of them when it is admitted.
+  std::uint64_t last_announced_step() const;
 
   // Sends the state to joining peers, loads any pending state (see step()), and saves an automatic checkpoint
   // if one is due. Call it before every step and after the last one, when no part of the state is partially
@@ -373,7 +396,7 @@ class Worker {
   Result<> rejoin_during_start(const Error& error, const std::string& resume_from);
 
   // The stages of step().
-  Result<> exchange(double lr);
+  Result<> exchange(double lr, Duration compute_time);
   Result<> confirm_step_in_node(bool& stop_requested);
   Result<> count_step(double loss, Duration compute_time, bool in_loop);
   void log_plan();

@@ -6,6 +6,7 @@
 
 #include "kernels/buffer.h"
 #include "kernels/cuda/cuda.h"
+#include "kernels/cuda/stopwatch.h"
 #include "kernels/device/codecs.h"
 #include "kernels/vector.h"
 #include "tests/cuda/fake_cuda.h"
@@ -42,6 +43,27 @@ TEST(CudaStream, ReusesMemoryWithoutSynchronizing) {
   for (int i = 0; i < 3; ++i) Buffer<float>(stream.get(), 1 << 19);
   EXPECT_EQ(counters().allocations, before.allocations + 1);
   EXPECT_EQ(counters().synchronizations, before.synchronizations);
+}
+
+// On the fake driver, any two events are a millisecond apart.
+TEST(CudaStopwatch, AddsTheStretchesBetweenPausesWithoutWaiting) {
+  CudaStopwatch stopwatch(cuda::PrimaryContext::open(0, fake_cuda::driver()).value());
+  const auto before = counters();
+  EXPECT_FALSE(stopwatch.lap(nullptr, 0).value());
+  {
+    const fake_cuda::HeldCopies unfinished;
+    EXPECT_FALSE(stopwatch.lap(nullptr, 1).value());
+  }
+  for (int toggle = 0; toggle < 4; ++toggle) stopwatch.toggle_pause();
+  const CudaStopwatch::Lap lap = stopwatch.lap(nullptr, 2).value().value();
+  EXPECT_EQ(lap.label, 2u);
+  EXPECT_DOUBLE_EQ(lap.seconds, 3e-3);
+  EXPECT_EQ(counters().synchronizations, before.synchronizations);
+
+  const fake_cuda::HeldCopies unfinished;
+  EXPECT_EQ(stopwatch.lap(nullptr, 3).value().value().label, 2u);
+  unfinished.fail();
+  EXPECT_FALSE(stopwatch.lap(nullptr, 4));
 }
 
 TEST(CudaStream, KernelsUsePinnedMemory) {

@@ -26,6 +26,7 @@ LONG_PAGES = {
     "python",
     "sweep",
     "tutorial-pytorch",
+    "unequal-machines",
     "unreliable-machines",
     "when-to-use",
 }

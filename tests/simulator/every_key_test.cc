@@ -33,6 +33,7 @@ const std::map<std::string, std::vector<std::string>> kValues = {
     {"exact_steps", {"3"}},
     {"exact_dtype", {"bf16"}},
     {"topology.order", {"[1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 0]"}},
+    {"balance", {"[3, 1, 1, 1]"}},
     {"seed", {"2"}},
     {"overlap", {"delayed", "layerwise"}},
     {"bucket_mib", {"1e-6"}},
@@ -87,6 +88,7 @@ const std::map<std::string, std::vector<std::string>> kValues = {
     {"trainer.heterogeneity", {"0.5"}},
     {"trainer.noise", {"0.5"}},
     {"trainer.batch_size", {"3"}},
+    {"trainer.gradient_accumulation_steps", {"2"}},
     {"trainer.steps", {"5"}},
     {"trainer.time", {"30 ms"}},
     {"trainer.epochs", {"0.5"}},
@@ -247,6 +249,7 @@ class EveryKey : public testing::Test {
     add({"synchronization.max_lag", "trainer.straggler."}, {{"algorithm", "d-psgd"},
                                                             {"synchronization.backup_workers", "1"},
                                                             {"trainer.straggler", "{peer: 1, factor: 20}"}});
+    add({"balance"}, {{"topology.peers", "4"}, {"trainer.gradient_accumulation_steps", "3"}});
     add({"exact_dtype"}, {{"algorithm", "d-psgd"}, {"exact_steps", "3"}});
     add({"mixing.blocking_hops"}, {{"overlap", "delayed"}});
     add({"mixing.lookahead"}, {{"trainer.optimizer.momentum", "0.5"}});

@@ -25,6 +25,7 @@ METRICS = ("loss", "test_loss", "accuracy", "local_test_loss", "local_accuracy",
 # The columns before `seed` identify the settings of a run.
 COLUMNS = ("seed", *PROGRESS, *METRICS, "final", "tuned", "error", "directory")
 
+_BATCH_SHARE = "batch_share"  # with `balance`: the weight of a peer's loss in the mean
 _LOCAL = {"test_loss": "local_test_loss", "accuracy": "local_accuracy"}
 _AVERAGED = {f"{AVERAGED_PREFIX}{name}": name for name in _LOCAL}
 _COUNTERS = ("round", "epoch", "bytes_received")
@@ -395,6 +396,10 @@ def _mean_of_peers(records: pandas.DataFrame, finished: set[int]) -> pandas.Data
     for name in rows:
         if name not in common and not name.startswith(AVERAGED_PREFIX):
             rows[name] = records[name].unstack().ffill().mask(has_left).mean(axis=1).where(rows[name].notna())
+    if _BATCH_SHARE in records and "loss" in records:
+        losses = records["loss"].unstack().ffill().mask(has_left)
+        shares = records[_BATCH_SHARE].unstack().ffill().fillna(1).where(losses.notna())
+        rows["loss"] = ((losses * shares).sum(axis=1) / shares.sum(axis=1)).where(rows["loss"].notna())
     return rows
 
 

@@ -171,7 +171,7 @@ class LrScale(Estimator):
     def classify(self, update: Update) -> None:
         """Fills in what all estimators need to know: the update's keys, traits, peers and gradients."""
         nominal = self._comm.rule.nominal_lr_scale
-        if nominal == 1:
+        if nominal == 1 and not self._comm.rule.weighs_updates:
             self.value = 1.0
             return
         if self._comm.rule.measures_local_gradients:

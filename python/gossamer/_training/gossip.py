@@ -127,7 +127,8 @@ class Gossip:
             asynchronous and stale runs, with backup workers, and once a peer has finished.
         gradient_accumulation_steps: Reduces gradients only in every Nth backward pass. This is an
             alternative to ``no_sync()``. A step with fewer passes reduces them in ``clip_grad_norm_()`` or
-            ``optimizer.step()``, and nothing else may change them before.
+            ``optimizer.step()``, and nothing else may change them before. With the setting ``balance``, it
+            is the mean over the peers, and each takes ``micro_batches`` passes.
         broadcast_buffers: Whether all-reduce and the exact start copy rank 0's buffers to all peers before
             the forward pass that follows a reduction, like DDP. They do by default, unless the run is
             elastic. Under gossip, buffers stay local until the model is averaged.
@@ -141,7 +142,7 @@ class Gossip:
             --nproc-per-node`` and, in an elastic run, each torchrun that has a ``GOSSAMER_RANK``. False makes
             each process a peer, and True always groups them. For DDP or FSDP2 within the node, pass the
             result of ``gossamer.node_group()``.
-        **settings: Any other config key, such as ``lr_scale=1`` or ``mixing={"step_size": 0.4}``.
+        **settings: Any other config key, such as ``balance="auto"`` or ``mixing={"step_size": 0.4}``.
 
     Attributes:
         model: The joined model.
@@ -253,6 +254,8 @@ class Gossip:
             self.local_rank, self.local_world_size = comm.run.local_rank, comm.run.local_world_size
             if node:
                 self.local_rank, self.local_world_size = node.local_rank, node.size
+            if gradient_accumulation_steps > 1:
+                self._peer.worker.set_nominal_micro_batches(gradient_accumulation_steps)
             self.algorithm = comm.run.algorithm
             self.config = comm.run.config
             self.mixes_models = comm.mixes_models
@@ -332,6 +335,18 @@ class Gossip:
         if self.active:
             return self._peer.progress.job_step
         return self.stats()["step"]
+
+    @property
+    def micro_batches(self) -> int:
+        """Number of micro-batches that this process takes in the current step, which is at least 1.
+
+        It is ``gradient_accumulation_steps``, unless the setting ``balance`` gives faster peers more and
+        slower ones fewer. Divide each loss by ``gradient_accumulation_steps`` in both cases. For example::
+
+            for _ in range(gossip.micro_batches):
+                (loss_of(next(batches)) / 8).backward()
+        """
+        return self._step.micro_batches()
 
     @property
     def rejoined(self) -> bool:

@@ -95,6 +95,32 @@ class TrainingStep:
         self.updated_in_iteration = False
         self._script_mixed = False  # it has exchanged values with its neighbours after the last step
         self._last_lr = math.nan
+        self._balanced = comm.peer.worker.balanced()
+        self._asked_for_count_in: int | None = None  # the value of ``taken`` at the last micro_batches()
+
+    # The step's micro-batches
+
+    def micro_batches(self) -> int:
+        """Implements ``Gossip.micro_batches``."""
+        self._asked_for_count_in = self.taken
+        return self._comm.peer.worker.micro_batches()
+
+    def _require_own_count(self) -> None:
+        """A loop that ignores its count would get the weight and the time of another batch."""
+        if not self._balanced:
+            return
+        passes, count = self.state.passes, self._comm.peer.worker.micro_batches()
+        if self._asked_for_count_in is not None and passes == count:
+            return
+        # The script may have combined the micro-batches into one pass, or may assign its gradients.
+        if self._asked_for_count_in == self.taken and passes <= 1:
+            return
+        raise ConfigError(
+            f"with balance, the loop must follow gossip.micro_batches, which is {count} in this step, but it "
+            f"has run {passes} backward passes without doing so; accumulate in `for _ in "
+            "range(gossip.micro_batches)` with one backward pass each, and keep dividing the loss by "
+            "gradient_accumulation_steps"
+        )
 
     # The backward pass
 
@@ -112,6 +138,8 @@ class TrainingStep:
         """
         if not is_nested:
             self._notice_discarded_gradients(first)
+        if self._balanced:
+            self.state.accumulation_steps = self._comm.peer.worker.micro_batches()
         if not (self.sync.needs_all_gradients or self._checks.per_gradient):
             return False
         self.sync.begin_backward(is_last)
@@ -265,6 +293,8 @@ class TrainingStep:
             if self.state.is_counted(optimizer):
                 self.state.update_late()
             else:
+                if not self.state.has_updated:
+                    self._require_own_count()
                 self.sync.ensure_reduced()  # a hook may have run another backward pass
                 self.sync.finalize(optimizer, indices)
                 if not self.state.has_updated:
@@ -409,6 +439,7 @@ class TrainingStep:
         for check in self._checks:
             check.updated_by_hand()
         self._require_trainable()
+        self._require_own_count()
         self._optimizers.manual_lr = lr
         self.updated_in_iteration = True
         if None in self.state.overflowed:  # the backward pass has already counted the step

@@ -83,6 +83,10 @@ struct IntervalRecord {
   }
 };
 
+// With the setting `balance`, each record has this scalar: the peer's micro-batches over the mean of all
+// peers. It is the weight of the record's loss in a mean over the peers.
+inline constexpr char kBatchShareMetric[] = "batch_share";
+
 // What a peer is doing. It is in exactly one phase at a time.
 enum class RunPhase : std::uint8_t {
   starting,

@@ -157,8 +157,10 @@ struct SessionOptions {
   std::shared_ptr<LoopbackHub> hub;     // connects in-process peers with the loopback backend
   SessionObserver* observer = nullptr;  // outlives the session
   Log* log = nullptr;                   // optional; outlives the session
-  std::size_t local_world_size = 1;     // processes per peer that have a session; for the memory check
-  bool leads_node = true;               // false in all but the first of these processes
+  // Optional. Called on the caller's thread whenever it begins or ends a wait. It must not use the session.
+  std::function<void()> on_wait_toggled = {};
+  std::size_t local_world_size = 1;  // processes per peer that have a session; for the memory check
+  bool leads_node = true;            // false in all but the first of these processes
   std::optional<SliceOptions> slice = {};
   std::size_t model_size = 0;  // elements of the whole model, if the session exchanges only a slice of it
   // Planner::encoded() of the previous session. A peer that forms the run again continues with that plan.

@@ -14,7 +14,7 @@
 #include <utility>
 
 #include "runtime/plan/fragment_policy.h"
-#include "runtime/session/exchange/fragment_agreement.h"
+#include "runtime/session/exchange/change_agreement.h"
 #include "runtime/session/group/wait_loop.h"
 
 namespace gossamer {

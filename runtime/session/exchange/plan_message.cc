@@ -67,6 +67,37 @@ std::optional<std::vector<FragmentChange>> read_changes(const wire::FragmentChan
   return changes;
 }
 
+std::string encode_shares(const std::vector<ShareChange>& changes) {
+  wire::ShareChanges message;
+  for (const ShareChange& change : changes) {
+    wire::ShareChanges::Change& added = *message.add_entries();
+    added.set_step(change.step);
+    added.set_nominal(change.nominal);
+    added.mutable_counts()->Add(change.counts.begin(), change.counts.end());
+    added.set_cause(static_cast<std::uint32_t>(change.cause));
+  }
+  return message.SerializeAsString();
+}
+
+std::optional<std::vector<ShareChange>> decode_shares(std::string_view bytes) {
+  const auto message = parse_message<wire::ShareChanges>(bytes);
+  if (!message) return std::nullopt;
+  std::vector<ShareChange> changes;
+  for (const wire::ShareChanges::Change& entry : message->entries()) {
+    if (!changes.empty() && entry.step() <= changes.back().step) return std::nullopt;
+    if (entry.nominal() > BalanceOptions::kMaxNominalCount ||
+        entry.cause() > static_cast<std::uint32_t>(ShareChange::Cause::membership))
+      return std::nullopt;
+    changes.push_back({entry.step(),
+                       entry.nominal(),
+                       {entry.counts().begin(), entry.counts().end()},
+                       static_cast<ShareChange::Cause>(entry.cause())});
+    const std::uint64_t total = changes.back().total();
+    if (total == 0 || total > 2 * changes.back().counts.size() * entry.nominal()) return std::nullopt;
+  }
+  return changes;
+}
+
 std::string encode_plan(const ExchangePlan& plan) {
   wire::PlanMessage message;
   const NetworkCosts& network = plan.measured.network;

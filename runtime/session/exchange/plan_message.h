@@ -5,6 +5,7 @@
 #include <string_view>
 
 #include "runtime/plan/plan.h"
+#include "runtime/plan/shares.h"
 
 namespace gossamer {
 
@@ -15,6 +16,10 @@ class FragmentChanges;
 void write_changes(const std::vector<FragmentChange>& changes, wire::FragmentChanges& to);
 // Returns nullopt if the changes are malformed.
 std::optional<std::vector<FragmentChange>> read_changes(const wire::FragmentChanges& from);
+
+// Converts to and from a ShareChanges message. Returns nullopt if it is malformed.
+std::string encode_shares(const std::vector<ShareChange>& changes);
+std::optional<std::vector<ShareChange>> decode_shares(std::string_view bytes);
 
 // A default-constructed plan has no bytes.
 std::string encode_plan(const ExchangePlan& plan);

@@ -536,7 +536,7 @@ std::string Planner::encoded() const {
 }
 
 std::string Planner::describe(const LabelPeer& label) const {
-  return plan_table(settings_, plan_, data_.topology(), label);
+  return plan_table(settings_, plan_, data_.topology(), label, shares_);
 }
 
 void Planner::save(Writer& to) const {

@@ -106,6 +106,8 @@ class Planner {
   std::shared_ptr<const Topology> graph();
   // Empty if the plan is.
   std::string encoded() const;
+  // Adds `shares`, which must outlive this object, to describe().
+  void show_shares(const ShareHistory& shares) { shares_ = &shares; }
   // See plan_table().
   std::string describe(const LabelPeer& label) const;
 
@@ -188,6 +190,7 @@ class Planner {
   PlannedLoop loop_;
 
   ExchangePlan plan_;
+  const ShareHistory* shares_ = nullptr;
   // It exists if the fragments may change. The engine and the mixers read it.
   std::shared_ptr<FragmentHistory> history_;
   // At most one of these exists. A replay has neither, and nor has a session that follows its node's leader.

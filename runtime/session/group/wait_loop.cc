@@ -42,6 +42,7 @@ Result<> WaitLoop::wait(Source source, const EngineCondition& done, const Condit
   const Result<> status = block(source, done, done_unlocked, deadline);
   // A wait that has failed is over too. An evicted peer, for example, computes the rest of its step.
   waited_ += current_wait();
+  if (waiting_since_ && options_.on_wait_toggled) options_.on_wait_toggled();
   waiting_since_.reset();
   return status;
 }
@@ -61,6 +62,7 @@ Result<> WaitLoop::block(Source source, const EngineCondition& done, const Condi
     LockedEngine engine = data_.lock();
     calls_.set_can_reply(!engine->needs_snapshot());
     if (done && done(*engine)) break;
+    if (!waiting_since_ && options_.on_wait_toggled) options_.on_wait_toggled();
     waiting_since_ = start;
     // Let the observer answer pending requests before the first sleep. They have already been fetched, so
     // they would not wake this thread, and their senders may be the peers that it waits for.

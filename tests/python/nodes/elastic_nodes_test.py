@@ -102,6 +102,8 @@ def train_until_done(algorithm="auto", sharded=True, evaluates=False, **settings
         for step in gossip.steps(sys.maxsize):
             witness.record_origin(gossip.rank)
             optimizer.zero_grad()
+            with open(f"micro-batches-{gossip.rank}", "a") as file:
+                file.write(f"{step} {gossip.micro_batches}\n")
             loss_of(model, step, shard=gossip.rank).backward()
             gossip.clip_grad_norm_(1.0)
             die_if_ordered("update")
@@ -225,6 +227,22 @@ def test_node_returns_during_the_exact_start(nodes, sharded):
     nodes.restart(1)
     nodes.finish()
     assert_never_restarted(nodes, 0)
+
+
+@pytest.mark.long
+def test_balanced_node_returns(nodes):
+    nodes.launch(2, balance="auto", gradient_accumulation_steps=2)
+    wait_until(lambda: len(history(0)) > 3)
+    nodes.fail("round", 1, 1)
+    nodes.wait_for_nodes(0)
+    alone_since = len(history(0))
+    wait_until(lambda: len(history(0)) > alone_since + 10)
+    nodes.restart(1)
+    wait_until(lambda: origins(2) and read("micro-batches-2").split()[-1] != "1")
+    nodes.finish()
+    first, second = (read(f"micro-batches-{process}").splitlines() for process in nodes.ranks(1))
+    assert first == second
+    assert any(line.endswith(" 1") for line in first)  # until it had a share again
 
 
 def test_kill_during_a_checkpoint_and_restart_of_the_job(nodes):

@@ -63,6 +63,8 @@ std::vector<Settings> features(const FrontEnd& front_end) {
       {{"bucket_mib", "4"}},
       {{"lr_scale", "2"}},
       {{"preset", "tuned"}},
+      {{"balance", "auto"}},
+      {{"balance", "[2, 1]"}},
       {{"mixing.order", "combine-then-adapt"}},
       {{"mixing.optimizer_state_every", "4"}},
       {{"mixing.hops", "2"}},
@@ -92,6 +94,7 @@ std::vector<Settings> features(const FrontEnd& front_end) {
     all.push_back({{"trainer.optimizer.name", "adamw"}});
     all.push_back({{"trainer.adapt_every", "10"}});
     all.push_back({{"trainer.time", "1 s"}});
+    all.push_back({{"trainer.gradient_accumulation_steps", "4"}});
   }
   for (const Choice& choice : choices()) {
     Settings& settings = all.emplace_back();

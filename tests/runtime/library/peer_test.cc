@@ -543,6 +543,27 @@ TEST_F(PeerTest, ClipsSixteenBitGradientsAndRejectsBadLimits) {
   });
 }
 
+// Each micro-batch of rank 0 has a gradient of 0, and each of rank 1 a gradient of 1.
+TEST_F(PeerTest, WeighsPeersByTheirMicroBatches) {
+  run_peers(
+      2, {{"algorithm", "all-reduce"}, {"balance", "[[0, [3, 1]], [1, [1, 3]]]"}}, [](PeerOptions options) {
+        options.gradient_accumulation_steps = 2;
+        float weight = 0;
+        Peer peer(options);
+        peer.join({.parameters = {{"x", &weight, {1}}}});
+        std::vector<float> means;
+        while (peer.next_step(2)) {
+          expect_error(ErrorCode::invalid_argument, "call micro_batches()", [&] { peer.end_step(kLr); });
+          float gradient = static_cast<float>(peer.micro_batches() * peer.rank()) / 2;
+          peer.reduce_gradients({&gradient}, kLr);
+          means.push_back(gradient);
+          peer.end_step(kLr);
+        }
+        peer.finish();
+        EXPECT_THAT(means, ::testing::ElementsAre(0.25f, 0.75f));
+      });
+}
+
 TEST_F(PeerTest, ResumesClippingBitwise) {
   const auto norms_until = [&](std::uint64_t stop, const std::string& name) {
     std::vector<double> norms;

@@ -1,5 +1,5 @@
 // Runs the agreement on fragments under random delays, failures and returns.
-#include "runtime/session/exchange/fragment_agreement.h"
+#include "runtime/session/exchange/change_agreement.h"
 
 #include <gtest/gtest.h>
 

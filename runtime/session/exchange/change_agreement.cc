@@ -1,4 +1,4 @@
-#include "runtime/session/exchange/fragment_agreement.h"
+#include "runtime/session/exchange/change_agreement.h"
 
 #include <algorithm>
 
@@ -9,11 +9,30 @@
 
 namespace gossamer {
 
-FragmentAgreement::FragmentAgreement(bool elastic, bool is_joining) : elastic_(elastic) {
+std::string FragmentChangeRules::encode(const std::vector<Change>& changes) {
+  wire::FragmentChanges message;
+  write_changes(changes, message);
+  return message.SerializeAsString();
+}
+
+std::optional<std::vector<FragmentChange>> FragmentChangeRules::decode(std::string_view bytes) {
+  const auto message = parse_message<wire::FragmentChanges>(bytes);
+  return message ? read_changes(*message) : std::nullopt;
+}
+
+std::string ShareChangeRules::encode(const std::vector<Change>& changes) { return encode_shares(changes); }
+
+std::optional<std::vector<ShareChange>> ShareChangeRules::decode(std::string_view bytes) {
+  return decode_shares(bytes);
+}
+
+template <class Rules>
+ChangeAgreement<Rules>::ChangeAgreement(bool elastic, bool is_joining) : elastic_(elastic) {
   if (is_joining) promised_ = 0;
 }
 
-void FragmentAgreement::advance(const View& view, Round next_round) {
+template <class Rules>
+void ChangeAgreement<Rules>::advance(const View& view, Round next_round) {
   next_round_ = next_round;
   if (view_ && view_->number == view.number) return;
   view_ = view;
@@ -21,38 +40,41 @@ void FragmentAgreement::advance(const View& view, Round next_round) {
   if (elastic_) promise();
 }
 
-void FragmentAgreement::propose(const FragmentChange& change) {
+template <class Rules>
+void ChangeAgreement<Rules>::propose(const Change& change) {
   if (proposal_ || promised_ || refuses_) return;
   proposal_ = change;
-  wire::FragmentVote message;
+  wire::ChangeVote message;
   message.set_view(view_->number);
   message.mutable_prepare();
   send_to_members(message.SerializeAsString());
 }
 
-void FragmentAgreement::promise() {
+template <class Rules>
+void ChangeAgreement<Rules>::promise() {
   constexpr Round kRoundsForReply = 2;  // a peer may handle its messages only once per step
-  if (!promised_) promised_ = FragmentSchedule::block_after(next_round_ + kRoundsForReply);
-  wire::FragmentVote message;
+  const Round last_free = next_round_ + Rules::kLookahead + kRoundsForReply;
+  if (!promised_) promised_ = (last_free / Rules::kBlockLength + 1) * Rules::kBlockLength;
+  wire::ChangeVote message;
   message.set_view(view_->number);
-  wire::FragmentVote::Promise& body = *message.mutable_promise();
+  wire::ChangeVote::Promise& body = *message.mutable_promise();
   body.set_block(*promised_);
   body.set_refuses(refuses_);
-  write_changes(changes_, *body.mutable_known());
+  body.set_known(Rules::encode(changes_));
   messages_.emplace_back(view_->aggregator, message.SerializeAsString());
 }
 
-Result<> FragmentAgreement::receive(PeerId from, std::string_view bytes) {
-  const auto message = parse_message<wire::FragmentVote>(bytes);
-  if (!message || message->body_case() == wire::FragmentVote::BODY_NOT_SET)
+template <class Rules>
+Result<> ChangeAgreement<Rules>::receive(PeerId from, std::string_view bytes) {
+  const auto message = parse_message<wire::ChangeVote>(bytes);
+  if (!message || message->body_case() == wire::ChangeVote::BODY_NOT_SET)
     return malformed_topic(from, kTopic);
   if (message->view() < view_->number) return {};
 
   if (message->has_promise()) {
-    const wire::FragmentVote::Promise& body = message->promise();
-    auto known = read_changes(body.known());
-    if (!known || body.block() % FragmentSchedule::kRoundsPerDoubling != 0)
-      return malformed_topic(from, kTopic);
+    const wire::ChangeVote::Promise& body = message->promise();
+    auto known = Rules::decode(body.known());
+    if (!known || body.block() % Rules::kBlockLength != 0) return malformed_topic(from, kTopic);
     if (Promise& latest = promises_[from]; message->view() >= latest.view)
       latest = {message->view(), body.block(), body.refuses(), std::move(*known)};
     commit_if_complete();
@@ -65,16 +87,17 @@ Result<> FragmentAgreement::receive(PeerId from, std::string_view bytes) {
     promise();
     return {};
   }
-  auto changes = read_changes(message->commit());
+  auto changes = Rules::decode(message->commit());
   if (!changes || !promised_) return malformed_topic(from, kTopic);
   changes_ = std::move(*changes);
   promised_.reset();
   return {};
 }
 
-void FragmentAgreement::commit_if_complete() {
+template <class Rules>
+void ChangeAgreement<Rules>::commit_if_complete() {
   // Each commit extends what all members knew, so the longest list contains the others.
-  std::vector<FragmentChange> changes;
+  std::vector<Change> changes;
   Round block = 0;
   bool is_refused = false;
   for (PeerId peer = 0; peer < view_->incarnations.size(); ++peer) {
@@ -87,21 +110,26 @@ void FragmentAgreement::commit_if_complete() {
     if (given.refuses) is_refused = true;
   }
   if (proposal_ && !is_refused) {
-    proposal_->round = std::max(proposal_->round, block);
-    if (changes.empty() || changes.back().round < proposal_->round) changes.push_back(*proposal_);
+    Round& start = *proposal_.*Rules::kStart;
+    start = std::max(start, block);
+    if (changes.empty() || changes.back().*Rules::kStart < start) changes.push_back(*proposal_);
   }
   proposal_.reset();
   std::erase_if(promises_, [this](const auto& entry) { return entry.second.view <= view_->number; });
 
-  wire::FragmentVote message;
+  wire::ChangeVote message;
   message.set_view(view_->number);
-  write_changes(changes, *message.mutable_commit());
+  message.set_commit(Rules::encode(changes));
   send_to_members(message.SerializeAsString());
 }
 
-void FragmentAgreement::send_to_members(const std::string& bytes) {
+template <class Rules>
+void ChangeAgreement<Rules>::send_to_members(const std::string& bytes) {
   for (PeerId peer = 0; peer < view_->incarnations.size(); ++peer)
     if (view_->has(peer)) messages_.emplace_back(peer, bytes);
 }
+
+template class ChangeAgreement<FragmentChangeRules>;
+template class ChangeAgreement<ShareChangeRules>;
 
 }  // namespace gossamer

@@ -1,0 +1,98 @@
+#include "runtime/plan/share_policy.h"
+
+#include <algorithm>
+#include <cmath>
+
+namespace gossamer {
+namespace {
+
+constexpr std::size_t kRememberedSteps = 4 * SpeedReport::kSteps;
+constexpr double kNoticeableFactor = 1.03;  // between speeds, and between throughputs
+
+double median_of_sorted(std::span<const double> values) {
+  return (values[(values.size() - 1) / 2] + values[values.size() / 2]) / 2;
+}
+
+// A peer's measured speed, in micro-batches per second.
+struct MeasuredSpeed {
+  double low = 0;
+  double median = 0;
+  double high = 0;
+};
+
+// The bounds are a confidence interval of the median, of about three standard errors. It holds for any
+// distribution, so rare long steps, as those with a checkpoint or an evaluation, do not matter.
+MeasuredSpeed measure_speed(const SpeedReport& recent) {
+  std::vector<double> speeds;
+  for (const double seconds : recent.seconds) speeds.push_back(recent.count / seconds);
+  std::ranges::sort(speeds);
+  const auto size = static_cast<double>(speeds.size());
+  const auto outliers = static_cast<std::size_t>(std::max(size / 2 - 1.5 * std::sqrt(size), 0.));
+  return {speeds[outliers], median_of_sorted(speeds), speeds[speeds.size() - 1 - outliers]};
+}
+
+}  // namespace
+
+// A step also has costs that do not grow with its count, so the times of another count are not comparable.
+void SharePolicy::add(PeerId peer, const SpeedReport& report) {
+  SpeedReport& recent = recent_[peer];
+  if (recent.count != report.count) recent = {.count = report.count};
+  recent.seconds.insert(recent.seconds.end(), report.seconds.begin(), report.seconds.end());
+  if (recent.seconds.size() > kRememberedSteps)
+    recent.seconds.erase(recent.seconds.begin(), recent.seconds.end() - kRememberedSteps);
+}
+
+// A policy that takes over a run has only its counts to go by. A new member counts as the slowest, so that
+// the others do not wait for it until it has been measured.
+void SharePolicy::assume_unknown_speeds(const ShareChange& latest, std::span<const PeerId> members) {
+  if (std::ranges::max(speeds_) == 0) speeds_.assign(latest.counts.begin(), latest.counts.end());
+  double slowest = HUGE_VAL;
+  for (const double speed : speeds_)
+    if (speed > 0) slowest = std::min(slowest, speed);
+  for (const PeerId member : members)
+    if (speeds_[member] == 0) speeds_[member] = slowest;
+}
+
+void SharePolicy::revise_speeds(std::span<const PeerId> members) {
+  std::vector<MeasuredSpeed> measured;
+  std::vector<double> ratios;
+  for (const PeerId member : members) {
+    measured.push_back(measure_speed(recent_[member]));
+    ratios.push_back(measured.back().median / speeds_[member]);
+  }
+  // What slows down all peers alike, such as longer sequences, contradicts nothing.
+  std::ranges::sort(ratios);
+  const double common = median_of_sorted(ratios);
+  for (double& speed : speeds_) speed *= common;
+
+  for (std::size_t i = 0; i < members.size(); ++i) {
+    double& assumed = speeds_[members[i]];
+    if (assumed * kNoticeableFactor < measured[i].low || assumed > measured[i].high * kNoticeableFactor)
+      assumed = measured[i].median;
+  }
+}
+
+std::optional<ShareChange> SharePolicy::decide(const ShareChange& latest, std::span<const PeerId> members) {
+  assume_unknown_speeds(latest, members);
+  const auto is_measured = [&](PeerId member) {
+    return !recent_[member].seconds.empty() && recent_[member].count == latest.counts[member];
+  };
+  if (std::ranges::all_of(members, is_measured)) revise_speeds(members);
+
+  std::vector<double> speeds(speeds_.size());
+  for (const PeerId member : members) speeds[member] = speeds_[member];
+  ShareChange change{.nominal = latest.nominal,
+                     .counts = divide_batch(speeds, latest.nominal),
+                     .cause = ShareChange::Cause::speed};
+  for (PeerId rank = 0; rank < speeds.size(); ++rank) {
+    const bool is_member = speeds[rank] > 0;
+    if (!is_member) recent_[rank] = {};  // another machine may return in its place
+    if (is_member != (latest.counts[rank] > 0)) change.cause = ShareChange::Cause::membership;
+  }
+  if (change.cause == ShareChange::Cause::membership) return change;
+  if (throughput_of(change.counts, speeds) > kNoticeableFactor * throughput_of(latest.counts, speeds))
+    return change;
+  return std::nullopt;
+}
+
+}  // namespace gossamer

@@ -41,6 +41,13 @@ std::string name_of_call(const std::string& series, std::uint32_t number) {
   return fmt::format("{}/{}", series, number);
 }
 
+// Returns the constant that `estimate` gives for a usual value of this peer. Its pieces begin at such values.
+BatchStatistics::Estimate usual_result_of(const BatchStatistics::Estimate& estimate) {
+  if (estimate.pieces.size() == 1) return estimate;
+  const double usual = std::nextafter(estimate.pieces[estimate.pieces.size() / 2].start, 0.);
+  return {{{.weight = 0, .offset = estimate.at(usual)}}};
+}
+
 bool reduces_gradients_without_state(const RunConfig& config) {
   return averages_gradients(config) || config.overlap == Overlap::layerwise;
 }
@@ -74,7 +81,7 @@ std::uint32_t CombinedBatch::tag_of_shares() const {
 }
 
 // The factor by which the latest change has multiplied this peer's count. A sum over its micro-batches grows
-// by as much, and so does the squared norm of a gradient that is mostly noise.
+// by as much.
 double CombinedBatch::growth_of_share() const {
   const ShareHistory& history = worker_.progress().balancer().history();
   const ShareChange& current = history.at(worker_.steps());
@@ -119,7 +126,10 @@ ClippingCall CombinedBatch::begin_clipping(std::span<const std::uint32_t> tensor
 
   call.needs_value = keeps_norms();
   call.estimate = statistics_.batch().squared_norm(name, sampling_members(session).size(), subset);
-  if (!statistics_.batch().has_history(name, subset)) call.estimate.stretch(growth_of_share());
+  // Other shares leave the mean gradient as it was, but change this peer's by a factor that depends on its
+  // noise.
+  if (growth_of_share() != 1 && !statistics_.batch().has_history(name, subset))
+    call.estimate = usual_result_of(call.estimate);
   call.watches_spikes = !only_measures && !evaluating;
   if (call.watches_spikes)
     call.spike_limit = statistics_.batch().spike_limit(name, max_norm, subset) * spike_allowance();

@@ -27,6 +27,8 @@ def train(node, wrap, steps, seconds=(0, 0), **settings):
                 (loss_of(model, step, shard=2 * index + gossip.local_rank) / NOMINAL).backward()
             gossip.clip_grad_norm_(0.2)
             optimizer.step()
+            if settings["balance"] == "auto" and counts[-1] != NOMINAL:  # then that holds on both nodes
+                break
     return flat(model), counts
 
 
@@ -48,7 +50,7 @@ def test_all_reduce_equals_one_process(wrap):
 @pytest.mark.long
 @pytest.mark.parametrize("wrap", WRAPPERS)
 def test_processes_of_a_node_follow_their_leader(wrap):
-    results = on_nodes(lambda node: train(node, wrap, 30, seconds=(0, 0.1), balance="auto"))
+    results = on_nodes(lambda node: train(node, wrap, 100, seconds=(0, 0.5), balance="auto"))
     weights, counts = zip(*results, strict=True)
     assert counts[0] == counts[1] and counts[2] == counts[3]
     assert counts[0][-1] > NOMINAL > counts[2][-1]

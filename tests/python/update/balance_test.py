@@ -200,6 +200,7 @@ def test_auto_follows_the_speeds_and_can_be_replayed(algorithm):
     assert_identical(replayed[0]["weights"], peers[0]["weights"])
 
 
+@pytest.mark.long
 def test_auto_keeps_equal_shares_on_equal_machines():
     def run():
         model = nn.ParameterList([torch.zeros(8)])

@@ -209,6 +209,11 @@ def tiny_gpt() -> Workload:
     return _gpt(width=64, layers=1, context=32, validation_stride=4, batch_size=2, warmup=30)
 
 
+def unequal_gpt() -> Workload:
+    """The same GPT, with a batch that three hosts can divide as 4 : 2 : 1."""
+    return _gpt(width=64, layers=1, context=32, validation_stride=4, batch_size=7, warmup=30)
+
+
 def _fashion_mnist(split: str) -> tuple[Tensor, ...]:
     load = runpy.run_path(str(EXAMPLES / "fashion.py"))["load_dataset"]
     return load(Path("/usr/share/datasets/fashion-mnist"), split).tensors
@@ -466,6 +471,7 @@ WORKLOADS = {
         gpt,
         small_gpt,
         tiny_gpt,
+        unequal_gpt,
         transformer,
         muon,
         large_batch,

@@ -18,6 +18,7 @@ from torch.optim import Optimizer
 
 import gossamer
 
+ALONE_UPDATES = 2
 POWERSGD_RANK = 4
 POWERSGD_START = 2  # uncompressed steps; the least that the hook accepts
 # Both DiLoCo implementations use the settings of Gossamer's recipe.
@@ -34,6 +35,7 @@ class Rank:
     steps: int  # of the whole run
     settings: dict[str, Any] = field(default_factory=dict)  # further arguments of gossamer.join()
     max_norm: float = 0  # of the gradient; 0 disables clipping
+    batch_size: int = 1  # the mean of the ranks; with the setting ``balance``, each sample is a micro-batch
 
 
 class Loop(NamedTuple):
@@ -44,6 +46,7 @@ class Loop(NamedTuple):
 
     step: Callable[[list[Tensor], float], None]
     steps: Callable[[int], Iterable[int]]
+    balanced: "gossamer.Gossip | None" = None  # if set, a batch must have its ``micro_batches`` samples
 
 
 def _loop(
@@ -51,6 +54,7 @@ def _loop(
     wrapper: nn.Module | None = None,
     clip: Callable[[float], Tensor] | None = None,
     steps: Callable[[int], Iterable[int]] = range,
+    balanced: "gossamer.Gossip | None" = None,
 ) -> Loop:
     clip = clip or functools.partial(nn.utils.clip_grad_norm_, list(rank.model.parameters()))
 
@@ -58,13 +62,16 @@ def _loop(
         for optimizer in rank.optimizers:
             optimizer.param_groups[0]["lr"] = lr
             optimizer.zero_grad()
-        rank.loss(wrapper or rank.model, *batch).backward()
+        loss = rank.loss(wrapper or rank.model, *batch)
+        if balanced:
+            loss = loss * len(batch[0]) / rank.batch_size
+        loss.backward()
         if rank.max_norm:
             clip(rank.max_norm)
         for optimizer in rank.optimizers:
             optimizer.step()
 
-    return Loop(step, steps)
+    return Loop(step, steps, balanced)
 
 
 def _use_diloco_betas(rank: Rank) -> None:
@@ -80,6 +87,18 @@ def _outer_warmup(rank: Rank, interval: int) -> int:
 @contextlib.contextmanager
 def _local(rank: Rank) -> Iterator[Loop]:
     yield _loop(rank)
+
+
+@contextlib.contextmanager
+def _alone(rank: Rank, updates: int = ALONE_UPDATES) -> Iterator[Loop]:
+    """Divides the batch of all ranks into several ``updates``, because one host may prefer small ones."""
+    loop = _loop(rank)
+
+    def step(batch: list[Tensor], lr: float) -> None:
+        for part in zip(*(tensor.tensor_split(min(updates, len(tensor))) for tensor in batch), strict=True):
+            loop.step(list(part), lr)
+
+    yield loop._replace(step=step)
 
 
 @contextlib.contextmanager
@@ -153,8 +172,12 @@ def _gossamer(rank: Rank, **settings: Any) -> Iterator[Loop]:
         _use_diloco_betas(rank)
     # No step is skipped, and a run of any length records metrics as rarely as a long one does.
     common = {"out": None, "check_overflow": False, "report.interval_steps": 100}
-    with gossamer.join(rank.model, rank.optimizers, **common | settings | rank.settings) as gossip:
-        yield _loop(rank, clip=gossip.clip_grad_norm_, steps=gossip.steps)
+    settings = common | settings | rank.settings
+    is_balanced = "balance" in settings
+    if is_balanced:
+        settings["gradient_accumulation_steps"] = rank.batch_size
+    with gossamer.join(rank.model, rank.optimizers, **settings) as gossip:
+        yield _loop(rank, None, gossip.clip_grad_norm_, gossip.steps, gossip if is_balanced else None)
 
 
 def _streaming_diloco(rank: Rank, interval: int = DILOCO_PERIOD) -> contextlib.AbstractContextManager[Loop]:
@@ -170,7 +193,7 @@ def _streaming_diloco(rank: Rank, interval: int = DILOCO_PERIOD) -> contextlib.A
 
 
 class TrafficOption(NamedTuple):
-    """A keyword argument of ``Method.start`` that trades loss per step for traffic."""
+    """A keyword argument of ``Method.start`` that trades loss per step for traffic, or for time."""
 
     name: str
     value: int
@@ -187,6 +210,7 @@ class Method:
     tuned: bool = True  # a search gives it its own learning rate instead of DDP's
     configurable: bool = False  # the command's settings apply to it
     exact_start: bool = False  # it takes Gossamer's setting ``exact_steps``
+    alone: bool = False  # in the stopwatch, only the first host trains, on the batches of all
     period: int = 1  # steps between exchanges
     option: TrafficOption | None = None  # with its default value, at which the stopwatch's search starts
     settings: dict[str, Any] = field(default_factory=dict)  # arguments of gossamer.join()
@@ -215,12 +239,14 @@ METHODS = {
         option=TrafficOption("interval", DILOCO_PERIOD),
     ),
     "local": Method("No communication", _local),
+    "alone": Method("Fastest host alone", _alone, alone=True, option=TrafficOption("updates", ALONE_UPDATES)),
     "fp8": _ours(
         "fp8 all-reduce",
         {"algorithm": "all-reduce", "compression": "fp8", "overlap": "layerwise"},
         configurable=False,
     ),
     "default": _ours("default", {}, exact_start=True),
+    "balance": _ours("default with balance", {"balance": "auto"}, exact_start=True),
     "fragments": _ours("4 fragments", {"synchronization.fragments": 4}, exact_start=True),
     "8-bit": _ours("8-bit models", {"compression": "dither8"}, exact_start=True),
     "choco-sgd": _ours("CHOCO-SGD", {"algorithm": "choco-sgd", "preset": "tuned"}, exact_start=True),

@@ -62,6 +62,7 @@ CASES = {
     "transformer-64": Case("transformer", 64, 500, 0.02),
     "small-gpt": Case("small_gpt", 4, 720, 0.004),
     "tiny-gpt": Case("tiny_gpt", 8, 400, 0.005),
+    "unequal-gpt": Case("unequal_gpt", 3, 400, 0.005),
     "long": Case("transformer", 4, 4000, 0.01),
     "large-batch": Case("large_batch", 4, 400, 0.02),
     "words": Case("words", 8, 400, 0.01),
@@ -89,6 +90,17 @@ def batches(case: Case, seed: int, rank: int, ranks: int) -> Iterator[list[Tenso
         yield [tensor[indices] for tensor in workload.training]
 
 
+def balanced_batches(case: Case, seed: int, gossip: "gossamer.Gossip") -> Iterator[list[Tensor]]:
+    """Yields a rank's share of the batches that ``batches()`` gives to all ranks together."""
+    if load(case.workload).sharded:
+        raise ValueError("balance would mix the shards of this case")
+    for batch in batches(case, seed, 0, 1):
+        counts = gossip.all_gather(gossip.micro_batches)
+        first = sum(counts[: gossip.rank])
+        indices = torch.arange(first, first + counts[gossip.rank]) % len(batch[0])  # the total may be larger
+        yield [tensor[indices] for tensor in batch]
+
+
 def _weights(model: nn.Module) -> list[Tensor]:
     """Returns the parameters, and the statistics of BatchNorm."""
     return [*model.parameters(), *(buffer for buffer in model.buffers() if buffer.is_floating_point())]
@@ -114,9 +126,13 @@ class _Run:
             self.run_trainer(model)
         else:
             optimizers = workload.make_optimizers(model)
-            rank = Rank(model, optimizers, workload.loss, steps, self.settings, workload.max_norm)
+            rank = Rank(
+                model, optimizers, workload.loss, steps, self.settings, workload.max_norm, workload.batch_size
+            )
             stream = batches(self.case, self.seed, int(os.environ["RANK"]), self.ranks)
             with self.method.start(rank) as loop:
+                if loop.balanced:
+                    stream = balanced_batches(self.case, self.seed, loop.balanced)
                 for index in loop.steps(steps):
                     loop.step(next(stream), self.lr * lr_factor(index, steps, workload.warmup))
         return parameters_to_vector(_weights(model)).detach()

@@ -12,6 +12,8 @@ LINKS = "very-slow", "slow", "latency", "fast"
 DISTURBANCES = "straggler", "pauses"
 COLORS = {  # distinguishable with colour blindness
     "default": "#0072b2",
+    "balance": "#56b4e9",
+    "alone": "#009e73",
     "ad-psgd": "#cc79a7",
     "fragments": "#56b4e9",
     "fp8": "#cc79a7",
@@ -84,8 +86,11 @@ def _runs(watch: Stopwatch, name: str) -> dict[str, Run]:
 
 def _title(watch: Stopwatch, name: str) -> str:
     scenario = watch.scenarios[name]
-    if scenario.slowdown > 1:
-        return f"One of {scenario.case.peers} hosts at {1 / scenario.slowdown:.0%} speed"
+    if len(scenario.slowdowns) > 1:
+        times = " : ".join(f"{slowdown:g}" for slowdown in (1, *scenario.slowdowns))
+        return f"Step times of {times}, {_rate(watch.megabits(name))}"
+    if scenario.slowdowns:
+        return f"One of {scenario.case.peers} hosts at {1 / scenario.slowdowns[0]:.0%} speed"
     if scenario.pause_interval:
         return f"Pauses of {PAUSE_SECONDS:g} s every {scenario.pause_interval:g} s"
     if scenario.paced:
@@ -119,7 +124,7 @@ def _link_table(watch: Stopwatch, name: str) -> str:
                 "Bytes overall": f"{run.final.sent / run.final.step:.3f}",
             }
         )
-    compute = watch.compute_seconds(watch.scenarios[name].case)
+    compute = watch.pace(name) or watch.compute_seconds(watch.scenarios[name].case)
     title = (
         f"{name} ({_title(watch, name)}): time to a loss of {target:.3f} (DDP's final loss + {MARGIN:g})."
         f" Bytes are per parameter and step. A step without communication takes {1000 * compute:.0f} ms."
@@ -153,7 +158,7 @@ def _disturbance_table(watch: Stopwatch, name: str) -> str:
 
 def stopwatch_tables(watch: Stopwatch) -> str:
     """Returns a table for each scenario that has runs."""
-    tables = [_link_table(watch, name) for name in LINKS if _runs(watch, name)]
+    tables = [_link_table(watch, name) for name in (*LINKS, "unequal") if _runs(watch, name)]
     tables += [
         _disturbance_table(watch, name) for name in ("undisturbed", *DISTURBANCES) if _runs(watch, name)
     ]
@@ -170,7 +175,7 @@ def _draw_panel(axes: Any, runs: dict[str, Run], target: float) -> None:
     for method, run in sorted(runs.items(), key=lambda item: mark(item[1])):
         missed, seconds, loss = mark(run)
         outcome = "not reached" if missed else f"{seconds:.1f} s"
-        ours = method in ("default", "ad-psgd")
+        ours = method in ("default", "balance", "ad-psgd")
         style = {"color": COLORS[method], "zorder": 3 if ours else 2}
         axes.plot(
             [point.seconds for point in run.curve],
@@ -206,8 +211,8 @@ def _draw(panels: dict[str, dict[str, Run]], target: float, path: Path) -> None:
 
 
 def draw(watch: Stopwatch, directory: Path) -> None:
-    """Plots the loss against wall time in ``time-to-loss`` and ``stragglers``, as SVG and PNG."""
-    for figure, scenarios in ("time-to-loss", LINKS), ("stragglers", DISTURBANCES):
+    """Plots the loss over time in ``time-to-loss``, ``stragglers`` and ``unequal``, as SVG and PNG."""
+    for figure, scenarios in ("time-to-loss", LINKS), ("stragglers", DISTURBANCES), ("unequal", ("unequal",)):
         if names := [name for name in scenarios if _runs(watch, name)]:
             panels = {_title(watch, name): _runs(watch, name) for name in names}
             _draw(panels, watch.target(names[0]), directory / figure)

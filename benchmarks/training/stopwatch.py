@@ -53,8 +53,9 @@ class Scenario:
     round_trip_ms: float = 0
     searches_option: bool = False  # each method gets the rank or interval that is fastest here
     paced: bool = False  # see _Accelerator
-    slowdown: float = 1  # of the last paced host
+    slowdowns: tuple[float, ...] = ()  # of the last paced hosts
     pause_interval: float = 0  # mean seconds between the pauses of each paced host; 0 for none
+    reference: str = "fast"  # the scenario with this case in which DDP sets the target, and methods are tuned
 
 
 _LINK_METHODS = "default", "ddp-bf16", "torchft", "streaming", "fp8", "powersgd"
@@ -70,10 +71,22 @@ SCENARIOS = {  # in the order in which they run
         round_trip_ms=40,
         searches_option=True,
     ),
-    "straggler": Scenario(CASES["tiny-gpt"], _PACED_METHODS, paced=True, slowdown=2),
-    "undisturbed": Scenario(CASES["tiny-gpt"], ("ad-psgd", "ddp"), paced=True),
+    "straggler": Scenario(
+        CASES["tiny-gpt"], _PACED_METHODS, paced=True, slowdowns=(2,), reference="straggler"
+    ),
+    "undisturbed": Scenario(CASES["tiny-gpt"], ("ad-psgd", "ddp"), paced=True, reference="undisturbed"),
     "latency": Scenario(CASES["small-gpt"], _LINK_METHODS, megabits=1000, round_trip_ms=20),
-    "pauses": Scenario(CASES["tiny-gpt"], _PACED_METHODS, paced=True, pause_interval=20),
+    "pauses": Scenario(CASES["tiny-gpt"], _PACED_METHODS, paced=True, pause_interval=20, reference="pauses"),
+    "unequal": Scenario(
+        CASES["unequal-gpt"],
+        ("balance", "alone", "torchft", "default", "ddp-bf16"),
+        megabits=None,
+        searches_option=True,
+        paced=True,
+        slowdowns=(2, 4),
+        reference="unequal-reference",
+    ),
+    "unequal-reference": Scenario(CASES["unequal-gpt"], (), reference="unequal-reference"),
 }
 
 
@@ -126,22 +139,23 @@ class Run(NamedTuple):
 
 
 class _Accelerator:
-    """Extends a GPT's forward and backward pass to a fixed time, and adds random pauses.
+    """Extends a GPT's forward and backward pass to a fixed time per sample, and adds random pauses.
 
     The ranks share the machine's cores. Without a fixed time, ranks that wait for a straggler would give it
     their cores, which would hide most of its cost.
     """
 
-    def __init__(self, model: Any, seconds: float, pause_interval: float, seed: int) -> None:
+    def __init__(self, model: Any, sample_seconds: float, pause_interval: float, seed: int) -> None:
         self.late = 0
-        self._seconds, self._pause_interval, self._random = seconds, pause_interval, random.Random(seed)
+        self._sample_seconds, self._pause_interval = sample_seconds, pause_interval
+        self._random = random.Random(seed)
         self._deadline = 0.0
         self._next_pause: float | None = None
         model.token.register_forward_hook(self._begin_pass)  # the first layer
 
     def _begin_pass(self, module: nn.Module, inputs: Any, output: Tensor) -> None:
         now = time.monotonic()
-        self._deadline = now + self._seconds
+        self._deadline = now + self._sample_seconds * len(output)
         if self._next_pause is None:
             self._next_pause = now + self._draw_interval()
         if now >= self._next_pause:
@@ -183,7 +197,10 @@ class _Job:
         self.method, self.scenario, self.stop, self.pace = METHODS[name], scenario, stop, pace
         self.settings = {"transport": "tcp"} | settings
         self.options = {option.name: option.value} if option else {}
-        self.workload, self.hosts = load(scenario.case.workload), scenario.case.peers
+        self.workload, self.hosts = (
+            load(scenario.case.workload),
+            1 if self.method.alone else scenario.case.peers,
+        )
         self.marks = [*range(0, stop, SNAPSHOT_STEPS), stop]
         self.barrier = multiprocessing.get_context("fork").Barrier(self.hosts)
         shape = self.hosts, len(self.marks) + 1, count_parameters(scenario.case)
@@ -206,7 +223,8 @@ class _Job:
         snapshots.zero_()
         workload.loss(model, *next(batches(case, SEED, index, self.hosts))).backward()
         model.zero_grad()
-        pace = self.pace * (scenario.slowdown if index == self.hosts - 1 else 1)
+        slowdowns = (1,) * case.peers + scenario.slowdowns
+        pace = self.pace / workload.batch_size * slowdowns[index - case.peers]
         accelerator = _Accelerator(model, pace, scenario.pause_interval, index) if pace else None
         times: list[float] = []
         sent: list[int] = []
@@ -219,9 +237,20 @@ class _Job:
                 torch.cat([parameter.flatten() for parameter in parameters], out=snapshots[len(times) - 1])
 
         optimizers = workload.make_optimizers(model)
-        rank = Rank(model, optimizers, workload.loss, case.steps, self.settings, workload.max_norm)
+        rank = Rank(
+            model,
+            optimizers,
+            workload.loss,
+            case.steps,
+            self.settings,
+            workload.max_norm,
+            workload.batch_size,
+        )
         stream, steps = batches(case, SEED, index, self.hosts), 0
         with self.method.start(rank, **self.options) as loop:
+            if gossip := loop.balanced:  # each rank reads a stream of its own, which needs no collective
+                whole = batches(case, SEED + index, 0, 1)
+                stream = ([tensor[: gossip.micro_batches] for tensor in batch] for batch in whole)
             self.barrier.wait()
             cpu_start = time.process_time()
             take_snapshots(1)
@@ -298,7 +327,7 @@ class Stopwatch:
     def target(self, name: str) -> float:
         """Returns a scenario's target loss. DDP's final loss is the same on all links."""
         case = self.scenarios[name].case
-        baseline = name if self.scenarios[name].paced else "fast"
+        baseline = self.scenarios[name].reference
         return self._cached_run(baseline, "ddp", Hyperparameters(case.lr), case.steps).final.loss + MARGIN
 
     def compute_seconds(self, case: Case) -> float:
@@ -318,7 +347,9 @@ class Stopwatch:
             return scenario.megabits
         hosts = scenario.case.peers
         bits = 16 * count_parameters(scenario.case) * 2 * (hosts - 1) / hosts  # of a ring all-reduce
-        waiting = self.compute_seconds(scenario.case) * WAITING_SHARE / (1 - WAITING_SHARE)
+        waiting = (
+            (self.pace(name) or self.compute_seconds(scenario.case)) * WAITING_SHARE / (1 - WAITING_SHARE)
+        )
         return max(1, round(bits / waiting / 1e6)) / scenario.rate_divisor
 
     def pace(self, name: str) -> float:
@@ -347,17 +378,17 @@ class Stopwatch:
         visited = set()
         while best not in visited:
             visited.add(best)
-            best = self._with_best_lr(method, best)
+            best = self._with_best_lr(scenario.reference, method, best)
             if scenario.searches_option:
                 best = self._with_best_option(name, method, best)
         return best
 
-    def _with_best_lr(self, method: str, start: Hyperparameters) -> Hyperparameters:
+    def _with_best_lr(self, reference: str, method: str, start: Hyperparameters) -> Hyperparameters:
         """Minimizes the steps to the target, or else the final loss. Neither depends on the link."""
 
         def score(lr: float) -> float:
-            run = self._run_to_target("fast", method, start._replace(lr=lr))
-            reached = run.reach(self.target("fast"))
+            run = self._run_to_target(reference, method, start._replace(lr=lr))
+            reached = run.reach(self.target(reference))
             return reached[0] if reached else NOT_REACHED + run.final.loss
 
         trials = tune(score, start.lr)
@@ -378,7 +409,7 @@ class Stopwatch:
         def score(value: float) -> float:
             if value != int(value):
                 return math.inf
-            whole = self._run_to_target("fast", method, with_value(value))
+            whole = self._run_to_target(self.scenarios[name].reference, method, with_value(value))
             reached = whole.reach(target)
             if not reached:
                 return NOT_REACHED + whole.final.loss
@@ -393,10 +424,10 @@ class Stopwatch:
         scenario = self.scenarios[name]
         steps = scenario.case.steps
         # Gossip fits itself to the link, so its run on the fast link does not predict its steps.
-        if name == "fast" or scenario.paced or METHODS[method].exact_start:
+        if name == scenario.reference or METHODS[method].exact_start:
             return self._cached_run(name, method, chosen, steps)
         target = self.target(name)
-        whole = self._cached_run("fast", method, chosen, steps)
+        whole = self._cached_run(scenario.reference, method, chosen, steps)
         stop = next((point.step for point in whole.curve[1:] if point.loss <= target), steps)
         return self._cached_run(name, method, chosen, stop)
 

@@ -180,6 +180,27 @@ def test_settings_reach_the_run():
     assert loss("default", exact_steps=1) != pytest.approx(loss("ddp"), rel=1e-5)
 
 
+@pytest.mark.long
+def test_balanced_ranks_divide_the_batches_of_ddp():
+    case = dataclasses.replace(CASES["unequal-gpt"], steps=6)
+    balanced = train("default", case, case.lr, 1, {"balance": [4, 2, 1]})
+    assert balanced.loss == pytest.approx(train("ddp", case, case.lr, 1, {}).loss, rel=1e-5)
+
+
+@pytest.mark.long
+def test_stopwatch_with_unequal_hosts(tmp_path):
+    if reason := missing():
+        pytest.skip(reason)
+    case = dataclasses.replace(CASES["unequal-gpt"], steps=6)
+    scenarios = {name: dataclasses.replace(scenario, case=case) for name, scenario in SCENARIOS.items()}
+    watch = Stopwatch(Cache(tmp_path), scenarios)
+    ddp = watch.target("unequal") - MARGIN
+    alone = stopwatch.Hyperparameters(case.lr, METHODS["alone"].option._replace(value=1))
+    assert watch._cached_run("unequal", "alone", alone, 6).final.loss == pytest.approx(ddp, abs=0.002)
+    assert watch.run("unequal", "balance").final.loss == pytest.approx(ddp, abs=0.1)  # on other samples
+    assert "Step times of 1 : 2 : 4" in report.stopwatch_tables(watch)
+
+
 def test_ranks_draw_the_samples_of_one_process():
     case = CASES["transformer-8"]
     alone, ranks = batches(case, 1, 0, 1), [batches(case, 1, rank, 8) for rank in range(8)]

@@ -472,6 +472,7 @@ RunConfig read(YamlDocument& document, const Paths& paths, const ConfigSources& 
   if (algorithm.weights == Weights::any) drop_unused_weights(run.topology, ineffective);
 
   read_other_options(top, paths, options, ineffective);
+  if (!top.has("balance")) run.balance.proportions = shares_of(run.topology);
   static_cast<ExchangeOptions&>(run) = resolve(Settings{run, given, run.external_loop});
   check_automatic_values(top, run, ineffective);
   run.membership.initial_peers = initial_peers;

@@ -5,4 +5,6 @@ plan_sources = files(
   'plan.cc',
   'plan_table.cc',
   'settings.cc',
+  'share_policy.cc',
+  'shares.cc',
 )

@@ -6,6 +6,7 @@
 #include <string>
 
 #include "runtime/plan/plan.h"
+#include "runtime/plan/shares.h"
 
 namespace gossamer {
 
@@ -14,8 +15,9 @@ using LabelPeer = std::function<std::string(PeerId)>;
 
 // Returns lines with a name, a value and a reason each. Unless the plan is empty, the last line has the
 // settings that repeat its choices. `settings` are those of the config, and `graph` is the one in use.
+// `shares` is null unless the run uses `balance`.
 std::string plan_table(const ExchangeOptions& settings, const ExchangePlan& plan, const Topology& graph,
-                       const LabelPeer& label);
+                       const LabelPeer& label, const ShareHistory* shares = nullptr);
 
 // Describes the settings in one line if the algorithm has its own outer optimizer, or if they come from a
 // tuned preset.

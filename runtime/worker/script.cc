@@ -302,6 +302,7 @@ Result<> join_script(ScriptWorker& script, const ScriptOptions& options, Layout 
     GOSSAMER_TRY_ASSIGN(clock, script.host->connect(config, worker));
   }
   GOSSAMER_TRY_ASSIGN(script.worker, Worker::create(config, std::move(worker), *clock, *script.log));
+  if (script.host) script.host->attach(*script.worker);
   Result<> status = script.worker->join();
   if (status && script.launch.rank != 0) {  // rank 0 has done so before it joined, unless it is absent
     const Group& group = script.worker->session().group();

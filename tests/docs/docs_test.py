@@ -31,6 +31,7 @@ LONG_PAGES = {
     "python",
     "sweep",
     "tutorial-pytorch",
+    "unequal-machines",
     "unreliable-machines",
     "when-to-use",
 }

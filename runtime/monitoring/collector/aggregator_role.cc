@@ -120,6 +120,7 @@ void AggregatorRole::show_graph(const std::shared_ptr<const Topology>& graph) {
   if (!graph || (!graph.owner_before(shown_graph_) && !shown_graph_.owner_before(graph))) return;
   shown_graph_ = graph;
   if (const Result<> drawn = aggregator_->draw(*graph); !drawn) log_.warn("{}", drawn.error().message);
+  for (const auto& observer : observers_) observer->graph(*graph);
 }
 
 // A successor cannot wait for the lock: a paused predecessor holds it until it learns that it was replaced.

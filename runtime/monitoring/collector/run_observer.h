@@ -48,6 +48,8 @@ class RunObserver {
   virtual void interval(const Status& mean) = 0;
   // The membership has changed.
   virtual void event(const Event& event) = 0;
+  // The members now mix on `graph` instead of RunInfo::topology. It is valid only during this call.
+  virtual void graph(const Topology& graph) = 0;
   // An incident has been recorded. A new observer first receives the earlier incidents of the run.
   virtual void incident(const Incident& incident) = 0;
 

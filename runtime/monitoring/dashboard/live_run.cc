@@ -39,6 +39,11 @@ LiveSample merged(const LiveSample& a, const LiveSample& b) {
 
 }  // namespace
 
+LiveGraph lay_out_graph(const Topology& graph) {
+  if (graph.peer_count() > kMaxDrawnPeers) return {.period = graph.period()};
+  return {graph.period(), uses_circular_layout(graph), layout_peers(graph)};
+}
+
 LiveRun::LiveRun(RunInfo info)
     : info_(std::move(info)),
       peers_(info_.hosts.size()),

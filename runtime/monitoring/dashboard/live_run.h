@@ -14,8 +14,17 @@
 #include "base/clock.h"
 #include "runtime/monitoring/collector/run_observer.h"
 #include "runtime/monitoring/metrics/stalls.h"
+#include "topologies/analysis/draw.h"
 
 namespace gossamer {
+
+// How to draw the graph on which the members mix.
+struct LiveGraph {
+  std::size_t period = 0;  // see Topology::period()
+  bool is_circular = false;
+  std::vector<Position> places = {};  // by rank; empty if there are too many peers to draw
+};
+LiveGraph lay_out_graph(const Topology& graph);
 
 // The current state of one peer.
 struct LivePeer {
@@ -77,11 +86,14 @@ class LiveRun {
   void status_report(PeerId peer, const StatusReport& status_report, Time now);
   void interval(const Status& mean, Time now);
   void event(const Event& event);
+  void set_graph(LiveGraph graph) { graph_ = std::move(graph); }
   void incident(const Incident& incident);
   void ended(const RunSummary& summary, Time now);
   void failed(const std::string& reason, Time now);
 
   const RunInfo& info() const { return info_; }
+  // Returns the graph of set_graph(), or else lays out the configured one.
+  LiveGraph graph() const { return graph_ ? *graph_ : lay_out_graph(*info_.topology); }
   std::vector<LivePeer> peers(Time now) const;
   std::vector<LiveEdge> edges(Time now) const;
   const std::deque<LiveEvent>& events() const { return events_; }
@@ -136,6 +148,7 @@ class LiveRun {
   void add_event(LiveEvent::Kind kind, std::string text, double at);
 
   RunInfo info_;
+  std::optional<LiveGraph> graph_;
   std::vector<PeerState> peers_;
   StallDetector stalls_;
   std::optional<Time> started_;

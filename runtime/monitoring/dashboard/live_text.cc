@@ -100,6 +100,7 @@ std::string metric_value(double value) { return std::isnan(value) ? "NaN" : fmt:
 
 std::string run_json(const LiveRun& run) {
   const RunInfo& info = run.info();
+  const LiveGraph graph = run.graph();
   OrderedJson json = {{"name", info.name},
                       {"algorithm", info.algorithm},
                       {"topology", info.topology->name()},
@@ -111,12 +112,11 @@ std::string run_json(const LiveRun& run) {
                       {"epochs", info.epochs},
                       {"recorder", info.aggregator},
                       {"out", info.out},
-                      {"period", info.topology->period()},
+                      {"period", graph.period},
                       {"hosts", info.hosts}};
-  if (info.hosts.size() <= kMaxDrawnPeers) {
-    json["circle"] = uses_circular_layout(*info.topology);
-    for (const Position& position : layout_peers(*info.topology))
-      json["places"].push_back({position.x, position.y});
+  if (!graph.places.empty()) {
+    json["circle"] = graph.is_circular;
+    for (const Position& position : graph.places) json["places"].push_back({position.x, position.y});
   }
   return serialize(json);
 }

@@ -116,6 +116,12 @@ class Dashboard final : public RunObserver, private HttpServer::Site {
       run_text_.clear();  // the list of hosts may have changed
     });
   }
+  void graph(const Topology& graph) override {
+    post_update([layout = lay_out_graph(graph), this](Time) {
+      run_.set_graph(layout);
+      run_text_.clear();
+    });
+  }
   void incident(const Incident& incident) override {
     post_update([=, this](Time) { run_.incident(incident); });
   }

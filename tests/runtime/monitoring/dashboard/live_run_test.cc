@@ -192,5 +192,14 @@ TEST_F(LiveRunTest, StartsWithUnknownValues) {
   EXPECT_THAT(charts_html(run_), testing::HasSubstr("Training loss"));
 }
 
+TEST_F(LiveRunTest, DrawsTheGraphOnWhichThePeersMix) {
+  const std::unique_ptr<Topology> star = std::move(*make_topology(family_spec("star", 4)));
+  EXPECT_EQ(Json::parse(run_json(run_))["circle"], true);
+  run_.set_graph(lay_out_graph(*star));
+  const Json run = Json::parse(run_json(run_));
+  EXPECT_EQ(run["circle"], false);
+  EXPECT_EQ(run["places"][0][0], layout_peers(*star)[0].x);
+}
+
 }  // namespace
 }  // namespace gossamer::live_run_test

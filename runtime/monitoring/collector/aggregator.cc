@@ -20,6 +20,11 @@ namespace {
 double distance_of_sketches(const std::map<PeerId, messages::Record>& records) {
   const std::size_t size = records.begin()->second.sketch.size();
   if (size == 0) return kUnknown;
+  // The mean of equal values has a rounding error, which would flatten a chart with a logarithmic axis.
+  const auto equals_first = [&](const auto& entry) {
+    return entry.second.sketch == records.begin()->second.sketch;
+  };
+  if (std::ranges::all_of(records, equals_first)) return 0;
   std::vector<double> mean(size);
   for (const auto& [peer, record] : records) {
     if (record.sketch.size() != size) return kUnknown;

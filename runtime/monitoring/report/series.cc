@@ -9,9 +9,6 @@ namespace gossamer {
 namespace {
 
 constexpr std::size_t kMaxGridPoints = 240;
-// The estimated distance between identical models can be a rounding error such as 1e-16 instead of 0. One
-// such point would flatten all other lines on a log scale.
-constexpr double kSmallestDistance = 1e-12;
 
 bool same_x_values(std::span<const PeerLine> lines) {
   const Line& first = lines.front().line;
@@ -47,8 +44,7 @@ std::vector<double> common_grid(std::span<const PeerLine> lines) {
 double metric_of(const IntervalRecord& record, ChartMetric metric) {
   if (metric == ChartMetric::loss) return record.loss;
   if (metric == ChartMetric::accuracy) return record.accuracy;
-  if (metric == ChartMetric::consensus)
-    return record.consensus_distance < kSmallestDistance ? 0 : record.consensus_distance;
+  if (metric == ChartMetric::consensus) return record.consensus_distance;
   const auto logged = record.scalars.find("averaged_accuracy");
   return logged == record.scalars.end() ? kUnknown : logged->second;
 }

@@ -111,7 +111,7 @@ TEST(Report, DrawsOnlyChartsWithDataAndFoldsTheRest) {
     for (IntervalRecord& record : run.records) {
       if (!logged[0]) record.loss = kUnknown;
       if (!logged[1]) record.accuracy = kUnknown;
-      if (!logged[2]) record.consensus_distance = record.step == 20 ? 1e-16 : 0;
+      if (!logged[2]) record.consensus_distance = 0;
       if (logged[3]) record.scalars["averaged_accuracy"] = 0.5;
     }
     for (const std::size_t runs : {1u, 5u}) {

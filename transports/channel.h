@@ -255,6 +255,8 @@ class Channels {
   const std::map<PeerId, std::uint64_t>& sent_to() const { return sent_to_; }
   // Restarts the byte counts of traffic() and sent_to() at zero.
   void reset_traffic();
+  // The bytes that traffic() leaves out because of reset_traffic().
+  const Traffic& traffic_before_reset() const { return traffic_at_reset_; }
   // When poll() last saw payload bytes leave or arrive. Hellos, requests and pings do not count, because they
   // continue during a stall.
   std::optional<Time> last_moved() const { return last_moved_; }

@@ -445,6 +445,9 @@ SessionStats ExchangeSession::stats() const {
   const Messenger::Bytes samples = messenger_->bytes(Group::application_topic(kTrainingTopic));
   stats.bytes_sent += samples.sent;
   stats.bytes_received += samples.received;
+  const Messenger::Bytes messages = messenger_->all_bytes();
+  stats.all_bytes_sent += messages.sent;
+  stats.all_bytes_received += messages.received;
   stats.rounds += exact_->all_reduce_rounds();
   stats.waiting = wait_->current_wait();
   stats.waited = wait_->completed_waits() + stats.waiting;

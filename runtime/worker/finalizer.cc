@@ -81,7 +81,10 @@ Result<FinalModel> Finalizer::reach_final_model(const FinishOptions& options, Ev
   local = evaluate(options, ModelKind::local);
   GOSSAMER_TRY(save_local_model(options));
   if (!reporter_.directory().empty()) report_to_launcher(PeerState::exporting);
-  return combine(options.result ? *options.result : model_.state().model());
+  GOSSAMER_TRY_ASSIGN(const FinalModel model,
+                      combine(options.result ? *options.result : model_.state().model()));
+  GOSSAMER_TRY(metrics_.count_final_traffic());
+  return model;
 }
 
 // Tells every protocol that this peer has taken its last step, so that no other peer waits for a further one.

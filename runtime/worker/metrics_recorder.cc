@@ -21,6 +21,8 @@ Result<NodeCounts> combine_slices(const LocalGroup& node, const SessionStats& st
   own.mutable_sketch()->Add(sketch.begin(), sketch.end());
   own.set_bytes_sent(stats.bytes_sent);
   own.set_bytes_received(stats.bytes_received);
+  own.set_all_bytes_sent(stats.all_bytes_sent);
+  own.set_all_bytes_received(stats.all_bytes_received);
   own.set_correction_norm(stats.correction_norm);
   GOSSAMER_TRY_ASSIGN(const auto all, worker_messages::gather_in_node(node, message, sketch.size()));
 
@@ -31,6 +33,8 @@ Result<NodeCounts> combine_slices(const LocalGroup& node, const SessionStats& st
     for (int i = 0; i < slice.sketch_size(); ++i) sketch[i] += slice.sketch(i);
     others.bytes_sent += slice.bytes_sent();
     others.bytes_received += slice.bytes_received();
+    others.all_bytes_sent += slice.all_bytes_sent();
+    others.all_bytes_received += slice.all_bytes_received();
     others.correction_norm = std::hypot(others.correction_norm, slice.correction_norm());
   }
   return others;
@@ -91,6 +95,14 @@ Result<> MetricsRecorder::count_node_traffic() {
   std::vector<double> no_sketch;
   GOSSAMER_TRY_ASSIGN(const NodeCounts others, combine_slices(env_.node, reporter_.stats(), no_sketch));
   reporter_.set_node_counts(others);
+  return {};
+}
+
+Result<> MetricsRecorder::count_final_traffic() {
+  if (!model_.is_sliced()) return {};
+  std::vector<double> no_sketch;
+  GOSSAMER_TRY_ASSIGN(const NodeCounts others, combine_slices(env_.node, reporter_.stats(), no_sketch));
+  reporter_.account_for_node(others);
   return {};
 }
 

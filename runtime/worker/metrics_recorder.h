@@ -36,6 +36,8 @@ class MetricsRecorder {
   Result<> record(double lr);
   // Collective. Gives the reporter the current traffic of the node's other processes, as record() does.
   Result<> count_node_traffic();
+  // Collective. The same for the final average, which counts for the job's account, but not as training.
+  Result<> count_final_traffic();
 
   // Completes the records whose sketches are ready or, with `wait`, all of them. Does nothing if the model is
   // sliced, because that would need the other processes.

@@ -489,9 +489,10 @@ Result<> Worker::confirm_step_in_node(bool& stop_requested) {
 
 Result<> Worker::count_step(double loss, Duration compute_time, bool in_loop) {
   const double batch_share = progress_->balancer().weight();
+  const std::uint32_t own_micro_batches = micro_batches();
   life_->count_step();
   const Result<> status = progress_->count_step(compute_time, in_loop);
-  reporter_->count_step(progress_->step(), progress_->steps_taken(), loss, compute_time);
+  reporter_->count_step(progress_->step(), progress_->steps_taken(), loss, compute_time, own_micro_batches);
   if (balanced()) reporter_->log(kBatchShareMetric, batch_share);
   const std::uint64_t exact_steps = session().schedule().exact_steps;
   const bool logs_plan = !has_logged_plan_ && steps() >= exact_steps;

@@ -315,6 +315,7 @@ def test_simulate_prints_the_report(algorithm):
     table = gossamer(*command, "--out", "config").stdout
     assert gossamer("report", "config").stdout.startswith(table)
     [reported] = json.loads(gossamer("report", "config", "--json").stdout)
+    del reported["summary"]["job"]  # only the run with --out collects the accounts
     for peer in printed["summary"]["peers"] + reported["summary"]["peers"]:
         del peer["phases"]["finishing"]  # only the run with --out collects and writes its results
     assert leaves(printed) == {

@@ -122,8 +122,8 @@ class OutputFiles : public testing::Test {
 Scratch* OutputFiles::scratch_ = nullptr;
 
 TEST_F(OutputFiles, AreComplete) {
-  std::vector<std::string> expected = {"checkpoints", "incidents.jsonl", "model.safetensors", "report.html",
-                                       "run.yaml",    "summary.json",    "topology.svg"};
+  std::vector<std::string> expected = {"accounts.pb", "checkpoints", "incidents.jsonl", "model.safetensors",
+                                       "report.html", "run.yaml",    "summary.json",    "topology.svg"};
   for (int peer = 0; peer < 8; ++peer) {
     expected.push_back("peer-" + std::to_string(peer) + ".jsonl");
     expected.push_back("model-" + std::to_string(peer) + ".safetensors");

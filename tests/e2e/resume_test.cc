@@ -260,9 +260,9 @@ TEST_F(Resuming, RemovesFilesOfDroppedPeers) {
   const ProcessResult fewer = run("out", {"topology.peers=2"}, {"--resume"});
   EXPECT_EQ(fewer.code, 0) << fewer.err;
   EXPECT_EQ(names_in(scratch_ / "out"),
-            (Args{"checkpoints", "incidents.jsonl", "model-0.safetensors", "model-1.safetensors",
-                  "model-3.txt", "model.safetensors", "peer-0.jsonl", "peer-1.jsonl", "peer-notes",
-                  "report.html", "run.yaml", "summary.json", "topology.svg"}));
+            (Args{"accounts.pb", "checkpoints", "incidents.jsonl", "model-0.safetensors",
+                  "model-1.safetensors", "model-3.txt", "model.safetensors", "peer-0.jsonl", "peer-1.jsonl",
+                  "peer-notes", "report.html", "run.yaml", "summary.json", "topology.svg"}));
 }
 
 TEST_F(Resuming, TrafficBaselineIsNotDoubleCounted) {

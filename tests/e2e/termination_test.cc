@@ -35,7 +35,7 @@ class Termination : public testing::TestWithParam<const char*> {
   void expect_nothing_unfinished() const {
     for (const std::string& name : names_in(out()))
       EXPECT_TRUE(name == "run.yaml" || name == "incidents.jsonl" || name == "topology.svg" ||
-                  name == "checkpoints" || name == "watch.json" ||
+                  name == "accounts.pb" || name == "checkpoints" || name == "watch.json" ||
                   name == ".lock" ||  // left by a killed aggregator
                   std::regex_match(name, std::regex("peer-\\d+\\.jsonl")))
           << name;

@@ -146,6 +146,16 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
     round_trip(bytes, messages::unpack_directory, messages::pack_directory);
     return 0;
   }
+  if (data[0] == 'w') {
+    round_trip(bytes, messages::unpack_awaited, messages::pack_awaited);
+    return 0;
+  }
+  if (data[0] == 'a') {
+    Time saved_at;
+    if (const auto accounts = messages::unpack_saved_accounts(bytes, saved_at))
+      require(summarize_job(*accounts).wall_s >= 0);
+    return 0;
+  }
   if (data[0] == 6) {
     const auto address = control::parse_host_port(bytes);
     require(address ? address->port != 0 && !address->host.empty() : !address.error().message.empty());

@@ -225,6 +225,7 @@ def test_every_site_shows_progress_on_slow_links_and_during_a_return(internet, m
     terminals["vm"].expect("times as fast")
     lost = terminals["pc"]
     lost.kill()
+    terminals["container"].expect("continuing without it")
     terminals["vm"].expect("continuing without it")
     replacement = with_one_process(from_guide(":29700,")).replace("KEY", key_of(terminals))
     terminals["pc"] = internet.start("pc", replacement)

@@ -46,6 +46,14 @@ _PEER_COLUMNS = {
     "accuracy": "accuracy",
     "distance": "distance",
 }
+# Further columns, and their keys in a machine's account of the whole job.
+_JOB_COLUMNS = {
+    f"job_{key}": key
+    for key in (
+        *("computing_s", "waiting_s", "start_s", "evaluation_s", "absence_s", "finish_s"),
+        *("bytes_sent", "bytes_received", "micro_batches"),
+    )
+}
 
 
 @dataclasses.dataclass(frozen=True, eq=False, repr=False)
@@ -55,19 +63,25 @@ class Results:
     All three data frames start with the label columns, which identify a run: ``run``, ``algorithm``,
     ``topology``, ``compression``, ``peers``, ``seed`` and whatever was passed to ``simulate()``. A label with
     the name of a measurement, such as ``steps``, gets the suffix ``_setting``. Unknown values are NaN. Times
-    are in seconds, and are virtual for simulated runs. Times and traffic do not include evaluations.
+    are in seconds, and are virtual for simulated runs. Times and traffic are those of training, and include
+    the attempts from which the run has resumed. Columns with the prefix ``job_`` also include the start,
+    evaluations, absences and the finish.
 
     Attributes:
         runs: One row per run: ``steps``, ``seconds``, ``bytes_sent`` (mean per peer), the ``test_loss`` and
             ``accuracy`` that ``join(evaluate=...)`` returned for the averaged model, ``consensus_distance``,
-            ``parameters``, ``finished``, and ``config``, a dict of all settings with dotted keys. The other
+            ``parameters``, ``finished``, ``job_seconds``, ``job_bytes_sent``, ``utilization`` (from 0 to 1),
+            ``speed_vs_fastest``, and ``config``, a dict of all settings with dotted keys. The other
             final results of ``evaluate`` follow, with the prefix ``averaged_``. All its results are means
             over the peers.
         peers: One row per run and ``peer``: ``steps``, its ``step_share`` of all peers' steps, ``rounds``,
             ``seconds``, ``compute_s``, ``wait_s``, ``bytes_sent``, ``bytes_received``, the ``test_loss`` and
             ``accuracy`` of the final local model, its ``distance`` from the averaged model, ``finished``, the
             function's return ``value``, and the separate costs ``evaluation_seconds`` and
-            ``evaluation_bytes``. The other final results of ``evaluate`` follow.
+            ``evaluation_bytes``. ``job_computing_s``, ``job_waiting_s``, ``job_start_s``,
+            ``job_evaluation_s``, ``job_absence_s`` and ``job_finish_s`` add up to the run's ``job_seconds``,
+            and come with ``job_bytes_sent``, ``job_bytes_received`` and ``job_micro_batches``. The other
+            final results of ``evaluate`` follow.
         metrics: One row per run, ``peer`` and recorded ``step``: ``seconds``, ``loss``, ``bytes_sent``,
             ``consensus_distance``, the other columns of ``peer-*.jsonl``, and every logged scalar. A scalar
             with the name of another column gets the suffix ``_logged``. Values of the averaged model have the
@@ -186,6 +200,8 @@ def read_run(directory: Path, name: str, values: Mapping[int, Any] | None = None
     config = dict(_flatten(yaml.safe_load(_read_text(directory / "run.yaml")) or {}))
     finished = summary.get("ended", True)
     by_rank = {peer["peer"]: peer for peer in summary["peers"]}
+    job = summary.get("job", {})
+    machines = {machine["peer"]: machine for machine in job.get("machines", [])}
     size = _count_peers(config, by_rank)
     labels = {
         "run": name,
@@ -204,12 +220,17 @@ def read_run(directory: Path, name: str, values: Mapping[int, Any] | None = None
         "consensus_distance": summary["consensus_distance"],
         "parameters": summary["parameters"] or math.nan,
         "finished": finished,
+        "job_seconds": job.get("wall_s", math.nan),
+        "job_bytes_sent": pandas.Series([one["bytes_sent"] for one in machines.values()], dtype=float).mean(),
+        "utilization": job.get("utilization", math.nan),
+        "speed_vs_fastest": job.get("speed_vs_fastest", math.nan),
         "config": config,
     }
     records = []
     for rank in range(size):
         reported = by_rank.get(rank, {})
         columns = {column: reported.get(key, math.nan) for column, key in _PEER_COLUMNS.items()}
+        columns |= {column: machines.get(rank, {}).get(key, math.nan) for column, key in _JOB_COLUMNS.items()}
         records.append({"peer": rank, **columns, "finished": finished and rank in by_rank})
     peers = pandas.DataFrame(records)
     peers["value"] = pandas.Series([None] * size, dtype=object)
@@ -350,7 +371,9 @@ def _reaches_end(rows: pandas.DataFrame, final: dict[str, Any], is_async: bool) 
 def _final_results(
     run: dict[str, Any], peers: pandas.DataFrame, records: pandas.DataFrame | None
 ) -> dict[str, Any]:
-    others = peers.drop(columns=[*_PEER_COLUMNS, "peer", "finished", "value", *_EVALUATION_COSTS])
+    others = peers.drop(
+        columns=[*_PEER_COLUMNS, *_JOB_COLUMNS, "peer", "finished", "value", *_EVALUATION_COSTS]
+    )
     final = others.mean().dropna().drop(list(_AVERAGED), errors="ignore").to_dict()
     for name in "seconds", "bytes_sent", "test_loss", "accuracy", "consensus_distance":
         final[name] = run[name]

@@ -211,7 +211,8 @@ class SimulatedProcess:
             config, settings = simulation.config, {"topology": None, "compression": "auto"}
         replaced = tuple(f"{key}." for key in simulation.settings)
         kept = {key: value for key, value in settings.items() if not f"{key}.".startswith(replaced)}
-        return config, simulation.directory, simulation.force, kept | simulation.settings
+        is_restarted = self.core.index != self.core.rank  # it must not overwrite the results of this run
+        return config, simulation.directory, simulation.force and not is_restarted, kept | simulation.settings
 
     def configure(self, options: Options) -> None:
         """Makes ``options`` join the simulated run."""

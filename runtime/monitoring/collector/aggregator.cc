@@ -7,6 +7,7 @@
 #include "base/file.h"
 #include "gossip/algorithms.h"
 #include "runtime/config/presets.h"
+#include "runtime/monitoring/collector/output_dir.h"
 #include "runtime/monitoring/metrics/summary.h"
 #include "runtime/monitoring/metrics/wording.h"
 #include "runtime/monitoring/report/html.h"
@@ -148,6 +149,17 @@ std::string uneven_steps_warning(const RunConfig& run, const std::vector<PeerSum
       last.peer, last.steps, first.peer, first.steps);
 }
 
+// The counters of a peer cover only its last process, so a rank that has had several needs their accounts.
+void add_times_of_earlier_processes(const Accounts& accounts, RunSummary& summary) {
+  for (PeerSummary& peer : summary.peers) {
+    if (std::ranges::count(accounts.processes, peer.peer, &Account::peer) < 2) continue;
+    const Account& machine = *std::ranges::find(summary.job.machines, peer.peer, &Account::peer);
+    peer.compute_s = machine.seconds_of(TimeUse::computing);
+    peer.wait_s = machine.seconds_of(TimeUse::waiting);
+    peer.wall_s = peer.compute_s + peer.wait_s;
+  }
+}
+
 }  // namespace
 
 std::string describe_codec(const CompressionOptions& options) {
@@ -176,6 +188,11 @@ MetricsAggregator::MetricsAggregator(const RunConfig& run, const Topology& topol
 
 Result<> MetricsAggregator::open(RecordWriter::Start start, std::uint64_t last) {
   if (out_.empty()) return {};
+  GOSSAMER_TRY(open_files(start, last));
+  return draw(topology_);
+}
+
+Result<> MetricsAggregator::open_files(RecordWriter::Start start, std::uint64_t last) {
   for (PeerId peer = 0; peer < peers_; ++peer) {
     const std::string path = out_ + "/" + record_file_name(peer);
     GOSSAMER_TRY_ASSIGN(auto writer, RecordWriter::open(path, start, last));
@@ -186,6 +203,7 @@ Result<> MetricsAggregator::open(RecordWriter::Start start, std::uint64_t last) 
       existing_totals_[{peer, row.step}] = totals;
       latest_totals_[peer] = totals;
       reported_[peer] = row.step;
+      first_existing_step_ = std::min(first_existing_step_.value_or(row.step), row.step);
       completed_until_ = std::max(completed_until_.value_or(0), row.step);
       records_.push_back(std::move(row));
     }
@@ -195,7 +213,40 @@ Result<> MetricsAggregator::open(RecordWriter::Start start, std::uint64_t last) 
     if (!row.logged_only) found[row.step].push_back(&row);
   for (const auto& [step, rows] : found) completed_.push_back(mean_of(rows));
   GOSSAMER_TRY_ASSIGN(incidents_, read_incidents(out_));
-  return draw(topology_);
+  return {};
+}
+
+Result<> MetricsAggregator::continue_records(const std::string& attempt, std::uint64_t step) {
+  std::vector<std::string> names = {kIncidentFile};
+  for (PeerId peer = 0; peer < peers_; ++peer) names.push_back(record_file_name(peer));
+  for (const std::string& name : names) {
+    const Result<std::string> text = read_file(attempt + "/" + name);
+    if (!text && text.error().code != Errc::not_found) return Failure(text.error());
+    GOSSAMER_TRY(write_file_atomically(out_ + "/" + name, std::string_view(text.value_or(""))));
+  }
+  const std::vector<Incident> new_incidents = incidents_;
+  writers_.clear();
+  GOSSAMER_TRY(open_files(RecordWriter::Start::resume, step));
+  // A script may log values for the step at which it has resumed.
+  if (completed_until_ == step) completed_until_ = step - 1;
+
+  double seconds = 0;
+  for (const auto& [peer, totals] : latest_totals_) seconds = std::max(seconds, totals.seconds);
+  for (PeerId peer = 0; peer < peers_; ++peer) {
+    before_[peer] = latest_totals_[peer];
+    before_[peer].seconds = seconds;
+  }
+  for (Incident incident : new_incidents) {
+    incident.seconds += seconds;
+    add_incident(incident);
+  }
+  return {};
+}
+
+// The totals also cover the steps before `counted_from` if they continue the records of those steps.
+std::uint64_t MetricsAggregator::first_covered_step(std::uint64_t counted_from) const {
+  if (!first_existing_step_ || *first_existing_step_ > counted_from) return counted_from;
+  return std::min(counted_from, first_step_of(records_, incidents_));
 }
 
 Result<> MetricsAggregator::draw(const Topology& graph) {
@@ -249,6 +300,7 @@ void MetricsAggregator::convert_to_totals(IntervalRecord& row) {
 Result<> MetricsAggregator::add_record(PeerId from, messages::Record record) {
   IntervalRecord& row = record.record;
   row.peer = from;
+  has_new_records_ = true;
   learn_offsets(row);
   if (absent_.contains(from)) return {};  // sent by a previous incarnation
   const std::uint64_t step = row.step;
@@ -413,7 +465,8 @@ bool MetricsAggregator::complete() const {
 Result<RunSummary> MetricsAggregator::finish(const std::optional<Evaluation>& result,
                                              std::optional<PeerId> hub, std::size_t batch_size,
                                              std::uint64_t from, const std::string& speedup_estimate,
-                                             const std::string& plan) {
+                                             const std::string& plan, const Accounts& accounts,
+                                             const std::string& advice) {
   RunSummary summary;
   summary.speedup_estimate = speedup_estimate;
   summary.plan = plan;
@@ -438,7 +491,10 @@ Result<RunSummary> MetricsAggregator::finish(const std::optional<Evaluation>& re
       take_mean(summary.peers, "averaged_accuracy").value_or(summary.mean_model_accuracy);
   double duration = 0;
   for (const auto& [peer, one] : summaries_) duration = std::max(duration, run_seconds(peer, one.wall_s));
-  compute_totals(summary, batch_size, from, duration);
+  compute_totals(summary, batch_size, first_covered_step(from), duration);
+  summary.job = summarize_job(accounts);
+  summary.job.advice = advice;
+  add_times_of_earlier_processes(accounts, summary);
   if (!summary.peers.empty()) {
     const std::uint64_t steps = std::ranges::max(summary.peers, {}, &PeerSummary::steps).steps;
     const Round rounds = std::ranges::max(summary.peers, {}, &PeerSummary::rounds).rounds;

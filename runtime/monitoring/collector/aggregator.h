@@ -45,6 +45,13 @@ class MetricsAggregator {
   // the run before a checkpoint wrote.
   Result<> open(RecordWriter::Start start, std::uint64_t last = std::numeric_limits<std::uint64_t>::max());
 
+  // Copies the records up to `step`, and all incidents, from the directory of an earlier attempt. All peers
+  // must count their time and traffic from that step. REQUIRES: `step` > 0, open() has started afresh, and
+  // !has_new_records().
+  Result<> continue_records(const std::string& attempt, std::uint64_t step);
+  // Whether any peer has sent a record.
+  bool has_new_records() const { return has_new_records_; }
+
   // Replaces the picture of the graph, in its file and in the report.
   Result<> draw(const Topology& graph);
 
@@ -77,13 +84,16 @@ class MetricsAggregator {
   bool complete() const;
 
   // Writes the summary and the report. `result` is the evaluation of the averaged model; with a parameter
-  // server it is empty and the server's summary is used. Byte counts cover the steps after `from`.
+  // server it is empty and the server's summary is used. The peers have counted from step `from`.
+  // `accounts` are those of all processes, and `advice` is JobSummary::advice.
   // REQUIRES: complete().
   Result<RunSummary> finish(const std::optional<Evaluation>& result, std::optional<PeerId> hub,
                             std::size_t batch_size, std::uint64_t from, const std::string& speedup_estimate,
-                            const std::string& plan = {});
+                            const std::string& plan, const Accounts& accounts, const std::string& advice);
 
  private:
+  Result<> open_files(RecordWriter::Start start, std::uint64_t last);
+  std::uint64_t first_covered_step(std::uint64_t counted_from) const;
   void learn_offsets(const IntervalRecord& row);
   void convert_to_totals(IntervalRecord& row);
   bool all_reported(std::uint64_t step) const;
@@ -112,6 +122,7 @@ class MetricsAggregator {
   // those of the rows that open() found on disk, by peer and step.
   std::map<PeerId, Counts> latest_totals_;
   std::map<std::pair<PeerId, std::uint64_t>, Counts> existing_totals_;
+  std::optional<std::uint64_t> first_existing_step_;  // of the rows that open() found on disk
   std::optional<std::uint64_t> completed_until_;
   std::vector<RecordWriter> writers_;
   std::map<std::uint64_t, std::map<PeerId, messages::Record>> steps_;  // steps that await more records
@@ -124,6 +135,7 @@ class MetricsAggregator {
   std::map<PeerId, double> accuracies_;  // logged in the middle of an interval; shown at its end
   std::string topology_svg_;
   std::map<PeerId, PeerSummary> summaries_;
+  bool has_new_records_ = false;
   bool write_failed_ = false;
   Result<> replica_status_;
 };

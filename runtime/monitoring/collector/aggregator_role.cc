@@ -5,6 +5,7 @@
 #include <algorithm>
 #include <cmath>
 #include <filesystem>
+#include <utility>
 
 #include "base/text.h"
 #include "runtime/monitoring/collector/aggregator.h"
@@ -14,15 +15,21 @@
 #include "runtime/session/group/group.h"
 
 namespace gossamer {
+namespace {
+
+constexpr Duration kAccountsInterval = std::chrono::seconds(5);
+
+}  // namespace
 
 AggregatorRole::AggregatorRole(const RunConfig& run, const Topology& topology, std::size_t parameters,
                                const ReporterSetup& setup, const TrainingCounters& counters,
-                               const Clock& clock, Log& log)
+                               Accountant& accountant, const Clock& clock, Log& log)
     : run_(run),
       topology_(topology),
       parameters_(parameters),
       setup_(setup),
       counters_(counters),
+      accountant_(accountant),
       clock_(clock),
       log_(log) {}
 
@@ -46,13 +53,50 @@ Result<> AggregatorRole::open(Group& group, std::optional<std::uint64_t> resumed
     std::filesystem::remove(setup_.out + "/" + kSummaryFile, ignored);
   }
   create_aggregator(group);
+  // A script resumes only later. The built-in trainer continues its metrics unless its settings have changed.
+  if (resumed || run_.external_loop) earlier_attempts_ = read_saved_accounts();
   if (resumed) return aggregator_->open(RecordWriter::Start::resume, *resumed);
   return aggregator_->open(RecordWriter::Start::fresh);
 }
 
 Result<> AggregatorRole::take_over(Group& group) {
   create_aggregator(group);
+  if (const std::optional<SavedAccounts> saved = read_saved_accounts()) accountant_.take_over(*saved);
   return aggregator_->open(RecordWriter::Start::resume);
+}
+
+std::optional<SavedAccounts> AggregatorRole::read_saved_accounts() const {
+  if (setup_.out.empty()) return std::nullopt;
+  Result<std::optional<SavedAccounts>> saved = read_accounts(setup_.out);
+  if (saved) return std::move(*saved);
+  log_.warn("{}; the report may leave out the job's earlier processes", saved.error().message);
+  return std::nullopt;
+}
+
+void AggregatorRole::continue_job(std::uint64_t step) {
+  std::optional<SavedAccounts> earlier = std::exchange(earlier_attempts_, std::nullopt);
+  if (!earlier) return;
+  accountant_.continue_job(std::move(*earlier), step);
+  // The built-in trainer has left its records in place.
+  if (!run_.external_loop || step == 0 || aggregator_->has_new_records()) return;
+  const std::optional<std::string> attempt = last_attempt_with_records(setup_.out);
+  if (!attempt) return;
+  if (const Result<> continued = aggregator_->continue_records(*attempt, step); !continued)
+    log_.warn("cannot continue the metrics of {}: {}", *attempt, continued.error().message);
+}
+
+// Simulated peers share one directory, but as one process they cannot see each other's locks.
+void AggregatorRole::back_up_accounts() {
+  if (run_.simulated || setup_.out.empty() || clock_.now() < next_accounts_) return;
+  next_accounts_ = clock_.now() + kAccountsInterval;
+  if (!is_in_use(setup_.out)) save_accounts();
+}
+
+void AggregatorRole::save_accounts() {
+  next_accounts_ = clock_.now() + kAccountsInterval;
+  if (setup_.out.empty()) return;
+  const Result<> saved = accountant_.save(setup_.out);
+  if (!saved && !std::exchange(has_warned_of_accounts_, true)) log_.warn("{}", saved.error().message);
 }
 
 void AggregatorRole::start() {
@@ -90,6 +134,7 @@ RunInfo AggregatorRole::describe_run() const {
 
 void AggregatorRole::resign() {
   observers_.clear();
+  earlier_attempts_.reset();
   aggregator_.reset();
   directory_lock_.reset();
   group_ = nullptr;
@@ -105,8 +150,10 @@ Result<> AggregatorRole::poll(Stability& stability) {
   GOSSAMER_TRY(receive_records());
   for (const auto& [peer, bytes] : group_->receive(messages::kSummary)) {
     GOSSAMER_TRY_ASSIGN(PeerSummary summary, messages::unpack_summary(bytes));
+    accountant_.close(summary.accounts);
     GOSSAMER_TRY(aggregator_->add_summary(peer, std::move(summary)));
   }
+  if (clock_.now() >= next_accounts_) save_accounts();
   show_intervals();
   if (const auto warning = stability.take_drift_warning(latest_.consensus_distance, parameters_)) {
     log_.warn("{}", *warning);
@@ -185,20 +232,24 @@ void AggregatorRole::show_status_report(PeerId peer, const StatusReport& report)
 bool AggregatorRole::has_all_summaries() const { return aggregator_->complete(); }
 
 void AggregatorRole::write_results(const FinalResults& results, std::optional<PeerId> server,
-                                   const std::string& speedup_estimate, const std::string& plan) {
+                                   const std::string& speedup_estimate, const std::string& plan,
+                                   const std::string& advice) {
   std::optional<Evaluation> averaged;
   if (!server && results.evaluate_averaged) averaged = results.evaluate_averaged();
   const std::string warning = divergence_warning(first_loss_.value_or(kUnknown), latest_.loss);
   if (!warning.empty()) log_.warn("{}", warning);
 
-  const Result<RunSummary> summary = aggregator_->finish(averaged, server, setup_.batch_size,
-                                                         counters_.counted_from(), speedup_estimate, plan);
+  save_accounts();
+  const Result<RunSummary> summary =
+      aggregator_->finish(averaged, server, setup_.batch_size, counters_.counted_from(), speedup_estimate,
+                          plan, accountant_.all(), advice);
   if (!summary) {
     log_.warn("the final model is saved, but the report is not: {}", summary.error().message);
     return;
   }
   for (const auto& observer : observers_) observer->ended(*summary);
   if (setup_.output == ProgressOutput::exclusive) fmt::print("{}", comparison_text({{run_.name, *summary}}));
+  for (const std::string& line : describe_job(summary->job)) log_.info("{}", line);
   if (run_.external_loop && !setup_.out.empty()) log_report_path();
 }
 
@@ -212,10 +263,12 @@ void AggregatorRole::log_report_path() const {
 void AggregatorRole::write_last_records() {
   if (const Result<> received = receive_records(); !received) log_.error("{}", received.error().message);
   aggregator_->flush();
+  save_accounts();
 }
 
 void AggregatorRole::failed(const Error& reason, const Incident& stop) {
   for (const auto& observer : observers_) observer->failed(reason.message);
+  save_accounts();
 
   // Leaving after a stop request and then aborting is one incident. An elastic peer commits its checkpoint
   // between the two.

@@ -18,6 +18,7 @@
 
 #include "base/log.h"
 #include "runtime/config/run_config.h"
+#include "runtime/monitoring/collector/accountant.h"
 #include "runtime/monitoring/collector/reporter_setup.h"
 #include "runtime/monitoring/collector/training_counters.h"
 #include "runtime/monitoring/metrics/messages.h"
@@ -31,10 +32,11 @@ class Stability;
 
 class AggregatorRole {
  public:
-  // `parameters` is the size of the model, and `counters` are this peer's. The references must outlive this
-  // object.
+  // `parameters` is the size of the model, and `counters` and `accountant` are this peer's. The references
+  // must outlive this object.
   AggregatorRole(const RunConfig& run, const Topology& topology, std::size_t parameters,
-                 const ReporterSetup& setup, const TrainingCounters& counters, const Clock& clock, Log& log);
+                 const ReporterSetup& setup, const TrainingCounters& counters, Accountant& accountant,
+                 const Clock& clock, Log& log);
   ~AggregatorRole();
 
   // Becomes the first aggregator of a job. Existing records are kept up to the step `resumed`, if it is set.
@@ -53,7 +55,18 @@ class AggregatorRole {
   // The last interval that this peer has aggregated, averaged over the peers. Its values may be unknown.
   const Status& latest() const { return latest_; }
 
+  // Call on an inactive peer that has received the aggregator's accounts. Keeps a copy if the two have
+  // separate directories, because this peer may be the first aggregator when the job resumes.
+  void back_up_accounts();
+
   // ---- All remaining methods require active().
+
+  // Call once it is known that the job continues after `step`, which is 0 if it starts over. Continues the
+  // accounts and records of its earlier attempts, if the output directory has them. Only the first call has
+  // an effect, and errors are only logged.
+  void continue_job(std::uint64_t step);
+  // Writes the accounts of all processes. poll() does that every few seconds. Errors are only logged.
+  void save_accounts();
 
   // Receives records and summaries, and presents the completed intervals and any drift that `stability`
   // finds. Errors: corrupt; diverged if models that must be identical differ.
@@ -72,7 +85,7 @@ class AggregatorRole {
   // Writes summary.json and report.html. `server` is the parameter server, if the algorithm has one. Errors
   // are only logged, because the model is already saved. REQUIRES: has_all_summaries().
   void write_results(const FinalResults& results, std::optional<PeerId> server,
-                     const std::string& speedup_estimate, const std::string& plan);
+                     const std::string& speedup_estimate, const std::string& plan, const std::string& advice);
   // Writes the remaining records of a run that was stopped. Errors are only logged.
   void write_last_records();
   // Tells the observers the `reason` for which this peer exits, and records `stop`.
@@ -80,6 +93,7 @@ class AggregatorRole {
 
  private:
   void create_aggregator(Group& group);
+  std::optional<SavedAccounts> read_saved_accounts() const;
   RunInfo describe_run() const;
   void retry_directory_lock();
   Result<> receive_records();
@@ -91,6 +105,7 @@ class AggregatorRole {
   const std::size_t parameters_;
   const ReporterSetup& setup_;
   const TrainingCounters& counters_;
+  Accountant& accountant_;
   const Clock& clock_;
   Log& log_;
 
@@ -101,6 +116,11 @@ class AggregatorRole {
   std::unique_ptr<MetricsAggregator> aggregator_;
   std::shared_ptr<const Topology> shown_graph_;  // null for the configured one
   std::vector<std::unique_ptr<RunObserver>> observers_;
+
+  // What open() has found of the job's earlier attempts, until continue_job().
+  std::optional<SavedAccounts> earlier_attempts_;
+  Time next_accounts_;  // when poll() saves them
+  bool has_warned_of_accounts_ = false;
 
   Time next_lock_attempt_;
   Status latest_;                     // the last completed interval, averaged over the peers

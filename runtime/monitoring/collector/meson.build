@@ -1,5 +1,6 @@
 # Collects metrics from all peers and writes the output directory.
 collector_sources = files(
+  'accountant.cc',
   'aggregator.cc',
   'aggregator_role.cc',
   'interval_metrics.cc',

@@ -22,6 +22,7 @@
 #include "runtime/checkpoint/identity.h"
 #include "runtime/checkpoint/member_list.h"
 #include "runtime/control/net/addresses.h"
+#include "runtime/monitoring/collector/accountant.h"
 #include "runtime/monitoring/collector/aggregator.h"
 #include "runtime/monitoring/metrics/jsonl.h"
 #include "runtime/monitoring/metrics/summary.h"
@@ -62,18 +63,7 @@ Result<std::set<std::string>> entries(const std::string& directory) {
 bool is_run_output(const std::string& name) {
   return name == "summary.json" || name == kWatchFile || name == kIncidentFile || name == "report.html" ||
          name == "topology.svg" || name == "labels.json" || name == kContinuableFile || name == kModelFile ||
-         name.starts_with("peer-") || name.starts_with("model-");
-}
-
-// Returns the step of the latest resume that has not kept the earlier records, or 0.
-std::uint64_t first_step_of(const ReportRun& run) {
-  std::uint64_t first_record = std::numeric_limits<std::uint64_t>::max();
-  std::uint64_t first_step = 0;
-  for (const IntervalRecord& row : run.records)
-    if (!row.logged_only) first_record = std::min(first_record, row.step);
-  for (const Incident& incident : run.incidents)
-    if (incident.kind == Incident::Kind::resume && incident.step < first_record) first_step = incident.step;
-  return first_step;
+         name == kAccountsFile || name.starts_with("peer-") || name.starts_with("model-");
 }
 
 // Summarizes an unfinished run from its latest records. Metrics of the averaged model are unknown.
@@ -121,6 +111,31 @@ std::string attempt_directory(const std::string& directory, int number) {
   return fs::path(directory) / fmt::format("attempt-{}", number);
 }
 
+// An attempt that has failed while it started has only empty files.
+std::optional<std::string> last_attempt_with_records(const std::string& directory) {
+  std::error_code error;
+  const auto has_records = [&](const fs::directory_entry& entry) {
+    return is_record_file(entry.path().filename()) && entry.file_size(error) > 0;
+  };
+  std::optional<std::string> last;
+  for (int number = 1; fs::exists(attempt_directory(directory, number), error); ++number) {
+    const std::string attempt = attempt_directory(directory, number);
+    if (std::ranges::any_of(fs::directory_iterator(attempt, error), has_records)) last = attempt;
+  }
+  return last;
+}
+
+std::uint64_t first_step_of(const std::vector<IntervalRecord>& records,
+                            const std::vector<Incident>& incidents) {
+  std::uint64_t first_record = std::numeric_limits<std::uint64_t>::max();
+  std::uint64_t first_step = 0;
+  for (const IntervalRecord& row : records)
+    if (!row.logged_only) first_record = std::min(first_record, row.step);
+  for (const Incident& incident : incidents)
+    if (incident.kind == Incident::Kind::resume && incident.step < first_record) first_step = incident.step;
+  return first_step;
+}
+
 Result<ReportRun> read_output_dir(const std::string& directory) {
   ReportRun run;
   const fs::path path(directory);
@@ -143,7 +158,10 @@ Result<ReportRun> read_output_dir(const std::string& directory) {
                 fmt::format("{} contains neither {} nor any metrics records", directory, kSummaryFile));
   } else {
     run.summary = partial_summary(run.run_yaml, run.records);
-    run.summary.first_step = first_step_of(run);
+    run.summary.first_step = first_step_of(run.records, run.incidents);
+    // A running job may be writing the file.
+    if (const auto saved = read_accounts(directory); saved && *saved)
+      run.summary.job = summarize_job((*saved)->accounts);
   }
   return run;
 }

@@ -1,6 +1,7 @@
 // Creates, locks and reads the output directory of a run.
 #pragma once
 
+#include <optional>
 #include <string>
 #include <utility>
 #include <vector>
@@ -23,6 +24,12 @@ inline constexpr const char* kWatchFile = "watch.json";  // dashboard address; e
 std::string model_file_name(PeerId peer);  // the peer's local model
 // Where the metrics of a script's earlier jobs are kept. `number` counts from 1.
 std::string attempt_directory(const std::string& directory, int number);
+// Returns the latest of those directories that has any records.
+std::optional<std::string> last_attempt_with_records(const std::string& directory);
+
+// Returns the step of the latest resume that has not kept the earlier records, or 0.
+std::uint64_t first_step_of(const std::vector<IntervalRecord>& records,
+                            const std::vector<Incident>& incidents);
 
 // Reads a run, which is named after its directory. Without summary.json, the summary is derived from the
 // latest records. Fails if there are no records either.

@@ -11,9 +11,11 @@
 #include "base/input_limits.h"
 #include "base/text.h"
 #include "gossip/algorithms.h"
+#include "runtime/config/check_run.h"
 #include "runtime/config/composition.h"
 #include "runtime/monitoring/collector/output_dir.h"
 #include "runtime/monitoring/metrics/bottleneck.h"
+#include "runtime/plan/link_model.h"
 #include "runtime/session/exchange/planner.h"
 
 namespace gossamer {
@@ -82,9 +84,11 @@ Reporter::Reporter(const RunConfig& run, const Topology& topology, const Layout&
       clock_(clock),
       log_(log),
       counters_(clock),
+      accountant_(clock),
       intervals_(interval_options(run, setup_), [this](std::uint64_t step) { return read_counters(step); }),
       delivery_(run.membership.mode == MembershipMode::elastic, clock),
-      aggregator_(run, topology, layout.size() - setup_.header_size, setup_, counters_, clock, log),
+      aggregator_(run, topology, layout.size() - setup_.header_size, setup_, counters_, accountant_, clock,
+                  log),
       progress_(clock, [this] {
         return ProgressTracker::Counters{elapsed(), seconds(stats().waited), session_->sending_times()};
       }) {
@@ -147,6 +151,7 @@ Result<> Reporter::begin(ExchangeSession& session, std::optional<std::uint64_t> 
   const bool ends_dry_run = session_ != nullptr;
   session_ = &session;
   rank_ = session.group().rank();
+  accountant_.set_rank(rank_);
   if (!initial_summary_time_) initial_summary_time_ = summary_time(setup_.out);
   status_reports_.emplace(session, clock_, run_.timeouts.stall, peer_names());
   counters_.attach([&session] { return session.stats(); });
@@ -177,7 +182,10 @@ Result<> Reporter::begin(ExchangeSession& session, std::optional<std::uint64_t> 
 }
 
 void Reporter::started(std::uint64_t step, std::uint64_t taken) {
-  if (!session_->group().joining() && !counters_.detached_at()) counters_.set_counted_from(step);
+  if (!session_->group().joining() && !counters_.detached_at()) {
+    counters_.set_counted_from(step);
+    if (step > 0 && aggregator_.active()) aggregator_.continue_job(step);
+  }
   counters_.start();
   intervals_.start(step, taken);
   if (speedup_estimate_) speedup_estimate_->interrupt();
@@ -189,11 +197,14 @@ void Reporter::started(std::uint64_t step, std::uint64_t taken) {
   has_stepped_ = false;
   progress_.restart(step);
   stage_ = session_->group().member(rank_) ? RunPhase::training : RunPhase::joining;
+  if (stage_ == RunPhase::training) has_been_member_ = true;
   update_phase();
 }
 
 void Reporter::detach() {
   end_evaluation();
+  update_account_traffic();
+  accountant_.lose_session();
   counters_.detach(/*is_member=*/session_ && session_->group().member(rank_));
   session_ = nullptr;
   status_reports_.reset();
@@ -220,10 +231,14 @@ Result<> Reporter::load(Reader& from) {
 
 // ---- Steps and records.
 
-void Reporter::count_step(std::uint64_t step, std::uint64_t taken, double loss, Duration computed) {
+void Reporter::count_step(std::uint64_t step, std::uint64_t taken, double loss, Duration computed,
+                          std::uint64_t micro_batches) {
+  if (aggregator_.active()) aggregator_.continue_job(counted_from());  // it may have had no checkpoint
   advance_to(step);
   intervals_.set_steps_taken(taken);
   counters_.add_compute_time(computed);
+  accountant_.count_step(step, micro_batches, counters_.last_compute_time());
+  micro_batches_ = micro_batches;
   log("loss", loss);
 
   const SynchronizationOptions& schedule = session_->schedule();
@@ -251,7 +266,9 @@ void Reporter::time_step(std::size_t members) {
   }
   speedup_estimate_->count_step(intervals_.step(), elapsed(), seconds(counters_.last_compute_time()), members,
                                 timing_period(session_->schedule()));
-  if (speedup_estimate_->take_due()) log_speedup_estimate(speedup_text());
+  if (!speedup_estimate_->take_due()) return;
+  log_speedup_estimate(speedup_text());
+  log_speedup_estimate(imbalance_text());
 }
 
 std::string Reporter::describe_plan(const ExchangeSession& session) const {
@@ -263,9 +280,17 @@ std::string Reporter::speedup_text() const {
   if (estimate.empty() || !aggregator_.active()) return estimate;
   const bool is_asynchronous = session_->schedule().mode == Synchronization::async;
   const std::string bottleneck =
-      describe_bottleneck(status_reports_->latest(), session_->uplinks(), peer_names(), is_asynchronous);
+      describe_bottleneck(status_reports_->latest(), session_->uplinks(), peer_names(), is_asynchronous,
+                          /*advises_smaller_batch=*/!run_.balance.enabled() && imbalance_text().empty());
   if (bottleneck.empty()) return estimate;
   return estimate + "; " + bottleneck;
+}
+
+std::string Reporter::imbalance_text() const {
+  const bool is_asynchronous = session_->schedule().mode == Synchronization::async;
+  if (!aggregator_.active() || is_asynchronous || run_.balance.enabled()) return "";
+  return describe_imbalance(status_reports_->latest(), micro_batches_,
+                            std::bind_front(recommend, std::cref(run_)));
 }
 
 void Reporter::log_speedup_estimate(const std::string& text) {
@@ -325,6 +350,27 @@ std::optional<IntervalRecord> Reporter::read_counters(std::uint64_t step) const 
   return record;
 }
 
+void Reporter::set_node_counts(const NodeCounts& others) {
+  node_counts_ = others;
+  account_for_node(others);
+}
+
+void Reporter::account_for_node(const NodeCounts& others) {
+  accountant_.set_node_traffic({others.all_bytes_sent, others.all_bytes_received});
+}
+
+SessionStats Reporter::stats() const {
+  SessionStats stats = counters_.total_stats();
+  stats.all_bytes_sent += accountant_.earlier_traffic().sent;
+  stats.all_bytes_received += accountant_.earlier_traffic().received;
+  return stats;
+}
+
+void Reporter::update_account_traffic() {
+  const SessionStats stats = training_stats();
+  accountant_.set_session_traffic({stats.all_bytes_sent, stats.all_bytes_received});
+}
+
 Time Reporter::compute_clock() const {
   if (!session_) return clock_.now();
   return clock_.now() + -counters_.training_wait(session_->waited());
@@ -381,7 +427,15 @@ RunPhase Reporter::current_phase() const {
   return stage_;
 }
 
+TimeUse Reporter::current_time_use() const {
+  if (stage_ == RunPhase::joining) return has_been_member_ ? TimeUse::absence : TimeUse::start;
+  if (stage_ == RunPhase::starting || scoped_phase_ == RunPhase::loading) return TimeUse::start;
+  if (evaluating()) return TimeUse::evaluation;
+  return stage_ == RunPhase::finishing ? TimeUse::finish : TimeUse::waiting;
+}
+
 void Reporter::update_phase() {
+  accountant_.spend_on(current_time_use());
   const RunPhase phase = current_phase();
   if (phase == progress_.phase()) return;
   progress_.set_phase(phase);
@@ -396,6 +450,14 @@ void Reporter::publish_status_now() {
   publish_status_if_due();
 }
 
+// The final average sends at most the bytes of a float32 all-reduce. Returns 0 unless the links are measured.
+double Reporter::final_average_seconds() const {
+  const std::vector<ProbedLink>& links = session_->planner().plan().measured.network.links;
+  if (links.empty() || session_->exchanges_gradients()) return 0;
+  const auto bytes = static_cast<double>(session_->model_size() * sizeof(float));
+  return estimate_all_reduce(links, session_->group().size(), bytes);
+}
+
 StatusReport Reporter::take_status() {
   if (!session_) return progress_.take_report(intervals_.step(), /*exact_steps=*/0);
   StatusReport report = progress_.take_report(intervals_.step(), session_->schedule().exact_steps);
@@ -406,6 +468,9 @@ StatusReport Reporter::take_status() {
         seconds_left_with_fragments(report, session_->planner().fragments(), stats.next_round,
                                     schedule.local_steps, std::max(report.compute_s, slowest_compute_s));
   }
+  report.left_s += final_average_seconds();
+  accountant_.set_session_traffic({stats.all_bytes_sent, stats.all_bytes_received});
+  report.accounts = aggregator_.active() ? accountant_.all() : accountant_.own();
   report.round = stats.next_round;
   if (!stats.waiting_for.empty() && report.round > 0) --report.round;  // the last round is still open
   report.seconds = aggregator_.run_seconds();
@@ -459,7 +524,9 @@ void Reporter::show_status(const StatusReport& report) {
   status.elapsed_s = report.seconds;
   status.step_s = report.step_s;
   status.left_s = report.left_s;
-  status.activity = describe_activity(report, peer_names());
+  StatusReport shown = report;
+  if (status_reports_) shown.waiting_for = status_reports_->causes_of_wait(report);
+  status.activity = describe_activity(shown, peer_names());
   display_->set(std::move(status));
 }
 
@@ -496,7 +563,7 @@ Result<> Reporter::waiting() {
 
 Result<> Reporter::take_over_as_aggregator() {
   GOSSAMER_TRY(aggregator_.take_over(session_->group()));
-  delivery_.log_unrecorded_changes(log_);
+  log_unrecorded_changes();
   for (const auto& [change, age] : delivery_.unrecorded_changes()) aggregator_.record_incident(change, age);
   if (setup_.out.empty())
     log_.warn("peer {} is now the metrics aggregator", rank_);
@@ -514,6 +581,12 @@ void Reporter::start_aggregator() {
 Result<> Reporter::receive_status_reports(PeerId aggregator, bool has_published) {
   const std::uint64_t step = intervals_.step();
   GOSSAMER_TRY_ASSIGN(const auto received, status_reports_->receive());
+  for (const auto& [peer, report] : received) {
+    accountant_.merge(report.accounts);
+    if (peer == aggregator && !aggregator_.active()) aggregator_.back_up_accounts();
+    // A simulation has no status lines.
+    if (aggregator_.active() && !run_.simulated) status_reports_->explain_wait(peer, report);
+  }
   if (received.empty() && !(has_published && aggregator_.active())) return {};
   if (aggregator_.active())
     for (const auto& [peer, report] : received) aggregator_.show_status_report(peer, report);
@@ -551,7 +624,7 @@ void Reporter::event(const Event& event) {
     return;
   }
   // Without a quorum, no new aggregator will take over and log the failures that have caused this.
-  if (event.kind == Event::Kind::quorum_lost) delivery_.log_unrecorded_changes(log_);
+  if (event.kind == Event::Kind::quorum_lost) log_unrecorded_changes();
   log_.warn("{}", event.text);
   if (const auto kind = incident_kind(event.kind))
     add_incident({*kind, event.peer, event.text, intervals_.step()});
@@ -574,15 +647,20 @@ void Reporter::membership_changed(const Event& event) {
   aggregator_.membership_changed(event);
 }
 
-// To avoid one line per peer, only the aggregator logs the changes of other peers above debug level.
+// Of the peers that share an output, only the aggregator logs the changes of other peers above debug level.
 void Reporter::log_membership_change(const Event& event) {
   const bool is_own_join = event.kind == Event::Kind::joined;
-  if (!aggregator_.active() && !is_own_join)
+  if (!aggregator_.active() && !has_separate_output_ && !is_own_join)
     log_.debug("{}", event.text);
   else if (!is_departure(event))
     log_.info("{}", event.text);
   else if (!event.text.empty())
     log_.warn("{}", event.text);
+}
+
+// Logs the changes that the lost aggregator would have logged for this peer.
+void Reporter::log_unrecorded_changes() {
+  if (!has_separate_output_) delivery_.log_unrecorded_changes(log_);
 }
 
 // This peer's training time in seconds. It stands still between two sessions.
@@ -601,6 +679,7 @@ void Reporter::add_incident(Incident incident) {
 }
 
 void Reporter::checkpoint_completed(std::uint64_t step, const std::string& error) {
+  if (aggregator_.active()) aggregator_.save_accounts();
   if (error.empty() && aggregator_.active())
     add_incident(
         {Incident::Kind::checkpoint, rank_, fmt::format("saved a checkpoint at step {}", step), step});
@@ -611,9 +690,10 @@ void Reporter::checkpoint_completed(std::uint64_t step, const std::string& error
 }
 
 void Reporter::resumed(std::uint64_t step) {
-  if (aggregator_.active())
-    add_incident(
-        {Incident::Kind::resume, rank_, fmt::format("resumed from the checkpoint at step {}", step), step});
+  if (!aggregator_.active()) return;
+  aggregator_.continue_job(step);
+  add_incident(
+      {Incident::Kind::resume, rank_, fmt::format("resumed from the checkpoint at step {}", step), step});
 }
 
 void Reporter::failed(const Error& reason) {
@@ -637,6 +717,7 @@ void Reporter::stop_clock() {
   stage_ = RunPhase::finishing;
   next_status_ = {};
   update_phase();
+  final_imbalance_ = imbalance_text();
   if (speedup_estimate_) final_speedup_estimate_ = speedup_text();
   log_speedup_estimate(final_speedup_estimate_);
 }
@@ -670,6 +751,8 @@ Result<> Reporter::write_results(const FinalResults& results) {
   own.accuracy = results.local.accuracy;
   own.distance = results.distance;
   own.scalars = final_scalars_;
+  update_account_traffic();
+  own.accounts = accountant_.own();
   GOSSAMER_TRY(delivery_.send_summary(own));
 
   // Any peer may become the aggregator during this wait.
@@ -681,7 +764,8 @@ Result<> Reporter::write_results(const FinalResults& results) {
 
   if (display_ && setup_.output == ProgressOutput::exclusive) display_->finish(aggregator_.latest());
   const std::string plan = run_.open.measures_links ? describe_plan(*session_) : "";
-  aggregator_.write_results(results, session_->group().server(), final_speedup_estimate_, plan);
+  aggregator_.write_results(results, session_->group().server(), final_speedup_estimate_, plan,
+                            final_imbalance_);
   results_written_ = true;
   return announce_written();
 }

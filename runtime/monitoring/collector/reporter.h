@@ -3,12 +3,13 @@
 // communicates through an ExchangeSession. The members are the peers that currently take part. In an elastic
 // run, peers may fail and join while the others continue.
 //
-// A Reporter produces four kinds of data:
+// A Reporter produces five kinds of data:
 //   - A status report says what the peer is doing now. The Reporter also shows it as a status line.
 //   - A record, also called a row, holds the loss, throughput, traffic and logged values of an interval of
 //     steps.
 //   - An incident describes a notable event, such as a failure, a join or a checkpoint.
 //   - The summary holds the peer's totals at the end of the run.
+//   - The account divides all time and traffic of the process by their use; see accountant.h.
 //
 // It sends them to the aggregator, the peer whose Reporter writes the files. That is initially rank 0. If an
 // elastic run loses its aggregator, the member with the lowest rank takes over. Sending a record does not
@@ -23,7 +24,7 @@
 //   reporter.started(step, taken);
 //   for (...) {
 //     ...                                       // train for one step
-//     reporter.count_step(step, taken, loss, computed);
+//     reporter.count_step(step, taken, loss, computed, micro_batches);
 //     reporter.time_step(members);
 //     reporter.log(name, value);                // optional
 //     if (reporter.due(step)) {
@@ -55,6 +56,7 @@
 #include "base/layout.h"
 #include "base/log.h"
 #include "runtime/config/run_config.h"
+#include "runtime/monitoring/collector/accountant.h"
 #include "runtime/monitoring/collector/aggregator_role.h"
 #include "runtime/monitoring/collector/interval_metrics.h"
 #include "runtime/monitoring/collector/metrics_delivery.h"
@@ -74,6 +76,8 @@ struct NodeCounts {
   std::uint64_t bytes_sent = 0;
   std::uint64_t bytes_received = 0;
   double correction_norm = 0;  // 2-norm of the last change to their slices by averaging with other peers
+  std::uint64_t all_bytes_sent = 0;  // see Reporter::stats()
+  std::uint64_t all_bytes_received = 0;
 };
 
 class Reporter final : public SessionObserver {
@@ -124,7 +128,9 @@ class Reporter final : public SessionObserver {
   // Counts a completed step, which `step` and `taken` already include. Calls advance_to(step), and adds
   // `loss` to the interval's mean unless it is NaN. `computed` is the step's compute time, without session
   // calls. This method subtracts from it the time of any evaluations since the previous step.
-  void count_step(std::uint64_t step, std::uint64_t taken, double loss, Duration computed);
+  // `micro_batches` is the number that this peer has computed in the step.
+  void count_step(std::uint64_t step, std::uint64_t taken, double loss, Duration computed,
+                  std::uint64_t micro_batches);
 
   // Adds the step of the last count_step() to the speedup estimate, which the aggregator logs. The estimate
   // compares the speed of gossip (averaging models with neighbouring peers) with that of all-reduce
@@ -169,7 +175,9 @@ class Reporter final : public SessionObserver {
 
   // Replaces the counters of the node's other processes. Later records and the summary combine them with
   // those of this process. They do not affect stats().
-  void set_node_counts(const NodeCounts& others) { node_counts_ = others; }
+  void set_node_counts(const NodeCounts& others);
+  // Like set_node_counts(), but affects only the account.
+  void account_for_node(const NodeCounts& others);
 
   // ---- Progress.
 
@@ -212,8 +220,9 @@ class Reporter final : public SessionObserver {
   // zero if no session is attached.
   SessionStats training_stats() const { return counters_.session_stats(); }
 
-  // Returns training_stats() plus the totals of earlier sessions and those that load() has restored.
-  SessionStats stats() const { return counters_.total_stats(); }
+  // Returns training_stats() plus the totals of earlier sessions and those that load() has restored. Its
+  // `all_bytes_sent` and `all_bytes_received` cover the whole life of this process instead.
+  SessionStats stats() const;
 
   // The step since which the run's time and traffic have been measured. It is 0 unless the run has resumed
   // from a checkpoint without load(). On a peer that joins a run in progress, the caller must obtain the
@@ -321,8 +330,12 @@ class Reporter final : public SessionObserver {
   bool logs_to_summary() const { return final_stats_ && setup_.defer_records; }
   void log_speedup_estimate(const std::string& text);
   std::string speedup_text() const;
+  std::string imbalance_text() const;
+  double final_average_seconds() const;
+  void update_account_traffic();
 
   RunPhase current_phase() const;
+  TimeUse current_time_use() const;
   void update_phase();
   StatusReport take_status();
   bool publish_status_if_due();
@@ -331,6 +344,7 @@ class Reporter final : public SessionObserver {
 
   void membership_changed(const Event& event);
   void log_membership_change(const Event& event);
+  void log_unrecorded_changes();
   double incident_time() const;
   void add_incident(Incident incident);
 
@@ -345,6 +359,7 @@ class Reporter final : public SessionObserver {
   Log& log_;
 
   TrainingCounters counters_;                        // measures time and traffic
+  Accountant accountant_;                            // accounts for the whole job
   IntervalMetrics intervals_;                        // builds the records
   MetricsDelivery delivery_;                         // sends, and resends to a new aggregator
   AggregatorRole aggregator_;                        // active while this peer is the aggregator
@@ -357,6 +372,8 @@ class Reporter final : public SessionObserver {
   RunPhase stage_ = RunPhase::starting;
   std::optional<RunPhase> scoped_phase_;  // see PhaseScope
   bool has_stepped_ = false;              // since started()
+  bool has_been_member_ = false;
+  std::uint64_t micro_batches_ = 1;  // of the last step
   bool has_separate_output_ = false;
   Time next_status_;
 
@@ -370,6 +387,7 @@ class Reporter final : public SessionObserver {
   double final_seconds_ = 0;
   Duration final_waited_{};
   std::string final_speedup_estimate_;
+  std::string final_imbalance_;
   std::optional<SessionStats> final_stats_;      // set by stop_counters()
   std::map<std::string, double> final_scalars_;  // logged after stop_counters(), with defer_records
   bool shares_dataset_ = false;

@@ -53,8 +53,8 @@ void StatusReports::send(const StatusReport& report, PeerId aggregator) {
   const auto send_to = [&](PeerId peer) {
     (void)group.send(peer, messages::kStatusReport, message).has_value();
   };
-  const bool is_aggregator = aggregator == group.rank();
-  if (is_aggregator) {
+  is_aggregator_ = aggregator == group.rank();
+  if (is_aggregator_) {
     // A new aggregator still has its predecessor's report, which would hide a deadlock.
     for (PeerId peer = 0; peer < group.size(); ++peer) {
       if (group.member(peer)) continue;
@@ -69,7 +69,7 @@ void StatusReports::send(const StatusReport& report, PeerId aggregator) {
   // The backup also needs the first report after a wait for the aggregator, to learn that it has ended.
   const bool waits_for_aggregator =
       report.waiting_s > 0 && std::ranges::count(report.waiting_for, aggregator) > 0;
-  if (is_aggregator || waits_for_aggregator || notified_backup_) {
+  if (is_aggregator_ || waits_for_aggregator || notified_backup_) {
     if (const auto backup = backup_of(aggregator)) send_to(*backup);
   }
   notified_backup_ = waits_for_aggregator;
@@ -84,7 +84,31 @@ Result<std::vector<std::pair<PeerId, StatusReport>>> StatusReports::receive() {
     add(peer, report);
     received.emplace_back(peer, std::move(report));
   }
+  for (const auto& [peer, bytes] : session_.group().receive(messages::kAwaited)) {
+    GOSSAMER_TRY_ASSIGN(explanation_, messages::unpack_awaited(bytes));
+    explained_at_ = clock_.now();
+  }
   return received;
+}
+
+void StatusReports::explain_wait(PeerId peer, const StatusReport& report) {
+  // The answer must be there when the wait becomes long enough to be shown.
+  if (report.blocked_s() < kLongWaitSeconds / 2) return;
+  const std::string message = messages::pack_awaited(stalls_.causes_of_wait(peer, clock_.now()));
+  (void)session_.group().send(peer, messages::kAwaited, message).has_value();
+}
+
+std::vector<PeerId> StatusReports::causes_of_wait(const StatusReport& own) const {
+  // If the answers have stopped, the aggregator may be the cause itself.
+  const Duration age = clock_.now() - explained_at_;
+  const bool is_explained =
+      seconds(age) < own.blocked_s() && age < 3 * status_report_interval(session_.group().size());
+  std::vector<PeerId> causes;
+  if (is_aggregator_)
+    causes = stalls_.causes_of_wait(session_.group().rank(), clock_.now());
+  else if (is_explained)
+    causes = explanation_;
+  return causes.empty() ? own.waiting_for : causes;
 }
 
 }  // namespace gossamer

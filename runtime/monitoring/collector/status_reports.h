@@ -34,6 +34,12 @@ class StatusReports {
   // On the aggregator: the latest report of each member, including its own.
   const std::map<PeerId, StatusReport>& latest() const { return latest_; }
 
+  // A peer knows only which neighbours it waits for, but these may in turn wait for others. The aggregator
+  // calls this with each received report, and so tells the sender of a long wait who causes it.
+  void explain_wait(PeerId peer, const StatusReport& report);
+  // Returns the peers that cause the wait in this peer's report, or else its `waiting_for`.
+  std::vector<PeerId> causes_of_wait(const StatusReport& own) const;
+
   // Returns the next stall message. The backup reports only stalls that the aggregator causes.
   std::optional<StallDetector::Message> stalls(PeerId aggregator) {
     if (aggregator == session_.group().rank()) return stalls_.next_message(clock_.now());
@@ -54,6 +60,9 @@ class StatusReports {
   bool notified_backup_ = false;  // the backup was told that this peer is waiting for the aggregator
   StallDetector stalls_;
   std::map<PeerId, StatusReport> latest_;
+  bool is_aggregator_ = false;       // at the last send()
+  std::vector<PeerId> explanation_;  // from the aggregator's explain_wait()
+  Time explained_at_;
 };
 
 }  // namespace gossamer

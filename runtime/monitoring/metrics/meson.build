@@ -1,6 +1,7 @@
 # Metric records and their serialization.
 metrics_proto = custom_target(input: 'metrics.proto', kwargs: compile_proto)
 metrics_sources = files(
+  'accounts.cc',
   'bottleneck.cc',
   'incidents.cc',
   'jsonl.cc',

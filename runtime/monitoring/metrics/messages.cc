@@ -2,6 +2,7 @@
 
 #include <fmt/format.h>
 
+#include <algorithm>
 #include <cmath>
 
 #include "base/message.h"
@@ -62,6 +63,47 @@ Result<std::map<std::string, double>> decode_scalars(const WireValues& from) {
     scalars[escape_controls(entry.name(), "")] = entry.values(0);
   }
   return scalars;
+}
+
+void encode_accounts(const Accounts& from, wire::Accounts* to) {
+  to->set_age_s(from.age_s);
+  for (const Account& account : from.processes) {
+    wire::Account* const entry = to->add_processes();
+    entry->set_peer(account.peer);
+    entry->set_process(account.process);
+    entry->mutable_seconds()->Add(account.seconds.begin(), account.seconds.end());
+    entry->set_bytes_sent(account.bytes_sent);
+    entry->set_bytes_received(account.bytes_received);
+    entry->set_micro_batches(account.micro_batches);
+    entry->set_discarded_micro_batches(account.discarded_micro_batches);
+    entry->set_first_step(account.first_step);
+    entry->set_last_step(account.last_step);
+  }
+}
+
+Result<Accounts> decode_accounts(const wire::Accounts& from) {
+  constexpr double kMaxSeconds = 1e12;  // keeps all sums finite
+  const auto is_duration = [](double seconds) { return seconds >= 0 && seconds <= kMaxSeconds; };
+  if (static_cast<std::size_t>(from.processes_size()) > kMaxAccounts || !is_duration(from.age_s()))
+    return invalid_metrics("the accounts are too many or have an invalid age");
+  Accounts accounts{.age_s = from.age_s()};
+  for (const wire::Account& entry : from.processes()) {
+    Account account{.peer = entry.peer(),
+                    .process = entry.process(),
+                    .bytes_sent = entry.bytes_sent(),
+                    .bytes_received = entry.bytes_received(),
+                    .micro_batches = entry.micro_batches(),
+                    .discarded_micro_batches = entry.discarded_micro_batches(),
+                    .first_step = entry.first_step(),
+                    .last_step = entry.last_step()};
+    const bool has_all_times = static_cast<std::size_t>(entry.seconds_size()) == account.seconds.size() &&
+                               std::all_of(entry.seconds().begin(), entry.seconds().end(), is_duration);
+    if (!has_all_times || account.discarded_micro_batches > account.micro_batches)
+      return invalid_metrics("an account has invalid times or counts");
+    std::copy(entry.seconds().begin(), entry.seconds().end(), account.seconds.begin());
+    accounts.processes.push_back(account);
+  }
+  return accounts;
 }
 
 void encode_record(const Record& from, wire::MetricsRecord* to) {
@@ -195,6 +237,7 @@ std::string pack(const StatusReport& report) {
   message.set_sending_share(report.sending_share);
   message.set_busiest_share(report.busiest_share);
   message.set_busiest_link(report.busiest_link);
+  encode_accounts(report.accounts, message.mutable_accounts());
   return message.SerializeAsString();
 }
 
@@ -229,6 +272,7 @@ Result<StatusReport> unpack_status_report(std::string_view bytes) {
   report.sending_share = message.sending_share();
   report.busiest_share = message.busiest_share();
   report.busiest_link = message.busiest_link();
+  GOSSAMER_TRY_ASSIGN(report.accounts, decode_accounts(message.accounts()));
   return report;
 }
 
@@ -250,6 +294,7 @@ std::string pack(const PeerSummary& summary) {
   message.set_shares_dataset(summary.shares_dataset);
   encode_scalars(summary.scalars, message.mutable_scalars());
   encode_scalars(summary.phases, message.mutable_phases());
+  encode_accounts(summary.accounts, message.mutable_accounts());
   return message.SerializeAsString();
 }
 
@@ -272,6 +317,7 @@ Result<PeerSummary> unpack_summary(std::string_view bytes) {
   summary.shares_dataset = message.shares_dataset();
   GOSSAMER_TRY_ASSIGN(summary.scalars, decode_scalars(message.scalars()));
   GOSSAMER_TRY_ASSIGN(summary.phases, decode_scalars(message.phases()));
+  GOSSAMER_TRY_ASSIGN(summary.accounts, decode_accounts(message.accounts()));
   return summary;
 }
 
@@ -299,6 +345,32 @@ Result<IncidentReport> unpack_incident_report(std::string_view bytes) {
   incident.step = message.step();
   incident.seconds = message.seconds();
   return IncidentReport{std::move(incident), Duration(message.age_ns())};
+}
+
+std::string pack_awaited(const std::vector<PeerId>& peers) {
+  wire::AwaitedPeers message;
+  for (const PeerId peer : peers) message.add_peers(peer);
+  return message.SerializeAsString();
+}
+
+Result<std::vector<PeerId>> unpack_awaited(std::string_view bytes) {
+  GOSSAMER_TRY_ASSIGN(const auto message, parse_metrics<wire::AwaitedPeers>(bytes, "list of awaited peers"));
+  GOSSAMER_TRY(check_length(message.peers_size()));
+  return std::vector<PeerId>(message.peers().begin(), message.peers().end());
+}
+
+std::string pack_saved_accounts(const Accounts& accounts, Time saved_at) {
+  wire::SavedAccounts message;
+  encode_accounts(accounts, message.mutable_accounts());
+  message.set_saved_at_ns(static_cast<std::uint64_t>(saved_at.ns));
+  return message.SerializeAsString();
+}
+
+Result<Accounts> unpack_saved_accounts(std::string_view bytes, Time& saved_at) {
+  GOSSAMER_TRY_ASSIGN(const auto message, parse_metrics<wire::SavedAccounts>(bytes, "accounts file"));
+  saved_at.ns = static_cast<std::int64_t>(message.saved_at_ns());
+  if (!message.has_accounts() || saved_at.ns < 0) return invalid_metrics("an accounts file is incomplete");
+  return decode_accounts(message.accounts());
 }
 
 std::string pack_directory(const std::string& path) {

@@ -25,6 +25,9 @@ inline constexpr std::string_view kIncident = "incident";    // IncidentReport
 // Topics from the aggregator to the other peers.
 inline constexpr std::string_view kWritten = "written";   // no body: the results are on disk
 inline constexpr std::string_view kDirectory = "outdir";  // the output directory
+inline constexpr std::string_view kAwaited = "awaited";   // the peers that cause the receiver's wait
+
+inline constexpr std::size_t kMaxAccounts = 1 << 16;  // in one message or file
 
 struct Record {
   IntervalRecord record;
@@ -66,6 +69,13 @@ Result<PeerSummary> unpack_summary(std::string_view bytes);
 
 std::string pack(const IncidentReport& report);
 Result<IncidentReport> unpack_incident_report(std::string_view bytes);
+
+std::string pack_awaited(const std::vector<PeerId>& peers);
+Result<std::vector<PeerId>> unpack_awaited(std::string_view bytes);
+
+// The contents of the accounts file. `saved_at` is a calendar time.
+std::string pack_saved_accounts(const Accounts& accounts, Time saved_at);
+Result<Accounts> unpack_saved_accounts(std::string_view bytes, Time& saved_at);
 
 std::string pack_directory(const std::string& path);
 Result<std::string> unpack_directory(std::string_view bytes);

@@ -13,6 +13,7 @@
 #include <vector>
 
 #include "base/ids.h"
+#include "runtime/monitoring/metrics/accounts.h"
 #include "runtime/session/data_plane/transfer_status.h"
 
 namespace gossamer {
@@ -122,7 +123,7 @@ struct StatusReport {
 
   RunPhase phase = RunPhase::training;
   std::uint64_t steps = 0;                     // the planned total; 0 if unknown
-  double left_s = kUnknown;                    // until that step; a lower bound during the exact start
+  double left_s = kUnknown;                    // including the finish; a lower bound in the exact start
   std::vector<TransferStatus> transfers = {};  // those that take more than ten seconds
   double idle_s = HUGE_VAL;                    // time since payload bytes last left or arrived
   double quiet_s = 0;  // how long this peer may now work without a report, although it is healthy
@@ -134,6 +135,8 @@ struct StatusReport {
   double sending_share = 0;         // fraction in which a link carried its payloads, summed over its links
   double busiest_share = 0;         // the largest term of that sum
   PeerId busiest_link = 0;          // the receiver on that link
+
+  Accounts accounts = {};  // the sender's own, or all that the aggregator knows
 
   // How long the peer has been waiting while no data has moved.
   double blocked_s() const { return std::fmin(waiting_s, idle_s); }
@@ -180,6 +183,7 @@ struct PeerSummary {
   std::map<std::string, double> phases = {};   // seconds that the process has spent in each RunPhase
   std::string name = {};                       // from the topology file; may be empty
   bool shares_dataset = false;                 // see Reporter::set_shares_dataset(); not in the file
+  Accounts accounts = {};                      // the sender's own; not in the file
 
   // Calls `use(key, member)` for each member before `scalars`, in file order.
   template <class Summary, class Use>
@@ -221,6 +225,7 @@ struct RunSummary {
   std::string speedup_estimate = {};  // see SpeedupEstimate::text()
   std::string plan = {};              // see plan_table(); empty unless a script uses a tuned preset
   std::uint64_t first_step = 0;       // the time, traffic and records lack the steps up to this one
+  JobSummary job = {};                // has no machines if the run has no accounts
 };
 
 }  // namespace gossamer

@@ -136,6 +136,32 @@ std::optional<StallDetector::Stall> StallDetector::current(Time now) const {
   return stall;
 }
 
+std::vector<PeerId> StallDetector::causes_of_wait(PeerId peer, Time now) const {
+  // A peer may have been blocked when it failed, but then it has stopped saying so.
+  const auto is_blocked = [&](PeerId one) {
+    const auto found = peers_.find(one);
+    return found != peers_.end() && found->second.status_report.blocked_s() >= seconds(report_interval_) &&
+           now - found->second.at < 3 * report_interval_;
+  };
+  if (!is_blocked(peer)) return {};
+  std::set<PeerId> causes;
+  std::set<PeerId> reached = {peer};
+  for (std::vector<PeerId> open = {peer}; !open.empty();) {
+    std::vector<PeerId> awaited = peers_.at(open.back()).status_report.waiting_for;
+    open.pop_back();
+    if (awaited.empty())  // it is in a barrier
+      for (const auto& [other, received] : peers_) awaited.push_back(other);
+    for (const PeerId other : awaited) {
+      if (!reached.insert(other).second) continue;
+      if (is_blocked(other))
+        open.push_back(other);
+      else
+        causes.insert(other);
+    }
+  }
+  return {causes.begin(), causes.end()};
+}
+
 Duration StallDetector::deadlock_time(Time now) const {
   const auto is_blocked = [&](const auto& entry) { return waits(entry.second, now); };
   if (peers_.empty() || !std::ranges::all_of(peers_, is_blocked)) return {};

@@ -43,6 +43,10 @@ class StallDetector {
   // Returns the stall in progress, if any.
   std::optional<Stall> current(Time now) const;
 
+  // Follows the blocked peers that `peer` waits for, directly or not, and returns those at the ends of these
+  // chains. Empty unless `peer` is blocked, and for a circular wait.
+  std::vector<PeerId> causes_of_wait(PeerId peer, Time now) const;
+
   // How long all peers have been blocked while no data has moved; 0 if any peer is running.
   Duration deadlock_time(Time now) const;
 

@@ -19,6 +19,52 @@ std::string text_of(const nlohmann::ordered_json& json) {
   return json.dump(2, ' ', false, nlohmann::ordered_json::error_handler_t::replace) + "\n";
 }
 
+std::string seconds_key(std::size_t use) { return fmt::format("{}_s", kTimeUseNames[use]); }
+
+// Calls `use(key, member)` for each member of a machine's account that the file contains.
+template <class Machine, class Use>
+void each_machine_member(Machine& machine, Use&& use) {
+  use("peer", machine.peer);
+  for (std::size_t i = 0; i < machine.seconds.size(); ++i) use(seconds_key(i).c_str(), machine.seconds[i]);
+  use("bytes_sent", machine.bytes_sent);
+  use("bytes_received", machine.bytes_received);
+  use("micro_batches", machine.micro_batches);
+  use("discarded_micro_batches", machine.discarded_micro_batches);
+}
+
+nlohmann::ordered_json job_json(const JobSummary& job) {
+  nlohmann::ordered_json object = {{"wall_s", job.wall_s},
+                                   {"utilization", job.utilization},
+                                   {"speed_vs_fastest", job.speed_vs_fastest},
+                                   {"fastest_peer", job.fastest_peer}};
+  if (!job.advice.empty()) object["advice"] = job.advice;
+  for (const Account& machine : job.machines) {
+    nlohmann::ordered_json& item = object["machines"].emplace_back();
+    each_machine_member(machine, [&](const char* key, const auto& value) { item[key] = value; });
+  }
+  return object;
+}
+
+Result<JobSummary> parse_job(const nlohmann::json& object) {
+  JobSummary job;
+  ObjectReader reader(object);
+  reader("wall_s", job.wall_s);
+  reader("utilization", job.utilization);
+  reader("speed_vs_fastest", job.speed_vs_fastest);
+  reader("fastest_peer", job.fastest_peer);
+  reader("advice", job.advice);
+  if (const auto* machines = reader.array("machines")) {
+    for (const auto& item : *machines) {
+      if (!item.is_object()) return fail(Errc::corrupt, "'machines' must contain objects");
+      ObjectReader members(item);
+      each_machine_member(job.machines.emplace_back(), members);
+      GOSSAMER_TRY(members.done());
+    }
+  }
+  GOSSAMER_TRY(reader.done());
+  return job;
+}
+
 // The JSON library writes numbers that are not finite as null, which would lose an infinite result.
 nlohmann::ordered_json summary_json(const RunSummary& summary) {
   nlohmann::ordered_json object = {
@@ -41,6 +87,7 @@ nlohmann::ordered_json summary_json(const RunSummary& summary) {
   if (!summary.speedup_estimate.empty()) object["verdict"] = summary.speedup_estimate;
   if (!summary.plan.empty()) object["plan"] = summary.plan;
   if (summary.first_step > 0) object["first_step"] = summary.first_step;
+  if (!summary.job.machines.empty()) object["job"] = job_json(summary.job);
   if (summary.hub) object["mean_model"]["hub"] = *summary.hub;
   double all_steps = 0;
   for (const PeerSummary& peer : summary.peers) all_steps += static_cast<double>(peer.steps);
@@ -125,6 +172,9 @@ Result<RunSummary> parse_summary(std::string_view json) {
   reader("all_reduce_bytes_per_peer", summary.all_reduce_bytes_per_peer);
   reader("wall_s", summary.wall_s);
   reader("samples_per_s", summary.samples_per_s);
+  if (const auto* job = reader.object("job")) {
+    GOSSAMER_TRY_ASSIGN(summary.job, parse_job(*job));
+  }
   if (const auto* peers = reader.array("peers")) {
     for (const auto& item : *peers) {
       if (!item.is_object()) return fail(Errc::corrupt, "'peers' must contain objects");

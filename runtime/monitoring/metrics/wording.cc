@@ -9,7 +9,6 @@ namespace {
 
 constexpr std::size_t kPeersNamed = 4;
 constexpr std::size_t kTransfersNamed = 2;
-constexpr double kLongWaitSeconds = 5;
 
 std::string describe_transfer(const TransferStatus& transfer, const PeerNames& names) {
   std::string text = transfer.name;

@@ -29,6 +29,9 @@ std::string format_step_time(double seconds);
 // therefore shown only for this many seconds after its report.
 inline constexpr double kActivityLifetime = 15;
 
+// A wait without any transfer is shown from this length on.
+inline constexpr double kLongWaitSeconds = 5;
+
 // Says what holds up a peer, as in "sending to peer 2 (pc): 120 MB of 992 MB, 5 min 49 s left" or "waiting
 // 12.0 s for peer 1 (vm)". Returns "" if it has neither a long transfer nor a long wait.
 std::string describe_activity(const StatusReport& report, const PeerNames& names);

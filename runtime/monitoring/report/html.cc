@@ -146,11 +146,15 @@ std::string tiles(const ReportRun& run) {
   tile(format_number(s.mean_model_loss), "loss of " + model);
   if (std::isnan(s.mean_model_loss))
     tile(format_number(last_training_loss(run.records)), "last finite training loss");
-  tile(format_bytes(s.bytes_sent_per_peer), "sent per peer");
+  if (!s.job.machines.empty()) {
+    tile(format_duration(s.job.wall_s), "wall time of the whole job");
+    tile(format_bytes(s.job.bytes_sent_per_machine()), "sent per peer in the whole job");
+  }
+  tile(format_bytes(s.bytes_sent_per_peer), "sent per peer in training");
   if (const double baseline = s.all_reduce_bytes_per_peer; baseline > 0)
     tile(format_percent(s.bytes_sent_per_peer / baseline),
          fmt::format("of what DDP would send in float32 ({})", format_bytes(baseline)));
-  tile(format_duration(s.wall_s), "wall time");
+  tile(format_duration(s.wall_s), "training time");
   tile(s.samples_per_s > 0 ? format_count(s.samples_per_s) + "/s" : "-", "samples, on all peers together");
   tile(format_number(s.consensus_distance, 3), "last distance between the peers' models");
   for (const auto& [kind, name] :
@@ -323,22 +327,22 @@ std::string peer_table(const ReportRun& run, const Detail& detail) {
   const auto peers = chosen_peers(run.summary.peers, detail.peer_rows);
   std::vector<std::vector<TableCell>> rows;
   for (const PeerSummary* p : peers)
-    rows.push_back(
-        {text_cell("peer", std::to_string(p->peer)),
-         text_cell("name", p->name),
-         text_cell("host", p->host),
-         {"samples", p->samples > 0 ? std::to_string(p->samples) : "-"},
-         {"steps", std::to_string(p->steps)},
-         {"exchanges", std::to_string(p->rounds)},
-         {"loss", format_number(p->loss)},
-         {"accuracy", format_percent(p->accuracy)},
-         {"sent", format_bytes(static_cast<double>(p->bytes_sent))},
-         {"received", format_bytes(static_cast<double>(p->bytes_received))},
-         {"wall time", format_duration(p->wall_s) + meter(p->compute_s / p->wall_s, p->wait_s / p->wall_s)},
-         {"computing", format_duration(p->compute_s)},
-         {"waiting", format_duration(p->wait_s)}});
+    rows.push_back({text_cell("peer", std::to_string(p->peer)),
+                    text_cell("name", p->name),
+                    text_cell("host", p->host),
+                    {"samples", p->samples > 0 ? std::to_string(p->samples) : "-"},
+                    {"steps", std::to_string(p->steps)},
+                    {"exchanges", std::to_string(p->rounds)},
+                    {"loss", format_number(p->loss)},
+                    {"accuracy", format_percent(p->accuracy)},
+                    {"sent", format_bytes(static_cast<double>(p->bytes_sent))},
+                    {"received", format_bytes(static_cast<double>(p->bytes_received))},
+                    {"training time",
+                     format_duration(p->wall_s) + meter(p->compute_s / p->wall_s, p->wait_s / p->wall_s)},
+                    {"computing", format_duration(p->compute_s)},
+                    {"waiting", format_duration(p->wait_s)}});
   std::string out = note(
-                        "Wall time:<span class=\"key bc\"></span>computing<span class=\"key "
+                        "Training time:<span class=\"key bc\"></span>computing<span class=\"key "
                         "bw\"></span>waiting for neighbours") +
                     html_table(rows);
   if (peers.size() < run.summary.peers.size())
@@ -347,6 +351,45 @@ std::string peer_table(const ReportRun& run, const Detail& detail) {
                          "See summary.json for all peers.",
                          peers.size(), run.summary.peers.size()));
   return out;
+}
+
+// One bar per machine, whose segments add up to the wall time of the job.
+std::string job_section(const ReportRun& run, const Detail& detail) {
+  const JobSummary& job = run.summary.job;
+  if (job.machines.empty() || !(job.wall_s > 0)) return "";
+  const std::size_t shown = std::min(job.machines.size(), detail.peer_rows);
+  std::vector<std::vector<TableCell>> rows;
+  for (const Account& machine : std::span(job.machines).first(shown)) {
+    const auto peer = std::ranges::find(run.summary.peers, machine.peer, &PeerSummary::peer);
+    std::string name;
+    if (peer != run.summary.peers.end()) name = peer->name.empty() ? peer->host : peer->name;
+    std::string bar = "<span class=\"meter whole\">";
+    for (std::size_t use = 0; use < machine.seconds.size(); ++use)
+      bar += fmt::format("<i class=\"u{}\" style=\"width:{:.2f}%\"></i>", use,
+                         100 * machine.seconds[use] / job.wall_s);
+    std::vector<TableCell> row = {text_cell("peer", std::to_string(machine.peer)),
+                                  text_cell("machine", name),
+                                  {"wall time", bar + "</span>", "t"}};
+    for (std::size_t use = 0; use < machine.seconds.size(); ++use)
+      row.push_back(
+          {kTimeUseNames[use], machine.seconds[use] > 0 ? format_duration(machine.seconds[use]) : "-"});
+    row.push_back({"sent", format_bytes(static_cast<double>(machine.bytes_sent))});
+    row.push_back({"received", format_bytes(static_cast<double>(machine.bytes_received))});
+    rows.push_back(std::move(row));
+  }
+
+  constexpr std::size_t kMaxLength = 800;
+  std::string out = "<ul class=\"differences\">";
+  for (const std::string& line : describe_job(job))
+    out += "<li>" + escape_html(clip(line, kMaxLength)) + "</li>";
+  std::string legend = "Wall time:";
+  for (std::size_t use = 0; use < kTimeUseNames.size(); ++use)
+    legend += fmt::format("<span class=\"key u{}\"></span>{}", use, kTimeUseNames[use]);
+  out += "</ul>" + note(legend) + html_table(rows);
+  if (shown < job.machines.size())
+    out += note(fmt::format("Showing the first {} of {} machines. See summary.json for all of them.", shown,
+                            job.machines.size()));
+  return fold("The whole job", "where the time of each machine went", out, /*open=*/true);
 }
 
 // Lists the most recent incidents, except routine checkpoints. Faults are never folded away.
@@ -398,9 +441,11 @@ std::string headline(const RunSummary& s) {
     return "<p><b>Speedup estimate:</b> " + escape_html(clip(s.speedup_estimate, kMaxLength)) + ".</p>\n";
   if (!s.ended) return "<p><b>Result:</b> the run has not finished. These are its latest metrics.</p>\n";
   const std::string quality = quality_text(s);
+  const bool has_job = !s.job.machines.empty();
   return fmt::format("<p><b>Result:</b> the run ended after {}{}, and sent {} per peer.</p>\n",
-                     format_duration(s.wall_s), quality.empty() ? "" : " with " + quality,
-                     format_bytes(s.bytes_sent_per_peer));
+                     format_duration(has_job ? s.job.wall_s : s.wall_s),
+                     quality.empty() ? "" : " with " + quality,
+                     format_bytes(has_job ? s.job.bytes_sent_per_machine() : s.bytes_sent_per_peer));
 }
 
 std::string coverage_line(const RunSummary& s) {
@@ -413,10 +458,11 @@ std::string coverage_line(const RunSummary& s) {
 }
 
 std::string run_body(const ReportRun& run, const Detail& detail) {
-  return headline(run.summary) + coverage_line(run.summary) + tiles(run) + run_charts(run, detail) +
-         incident_table(run.incidents, detail) + plan_section(run.summary.plan, detail) +
+  return headline(run.summary) + coverage_line(run.summary) + tiles(run) + job_section(run, detail) +
+         run_charts(run, detail) + incident_table(run.incidents, detail) +
+         plan_section(run.summary.plan, detail) +
          fold("Peers", "results, traffic and waiting time of each", peer_table(run, detail)) +
-         fold("Phases", "where the time of each peer went", phase_table(run, detail)) +
+         fold("Phases", "the time of each peer's last process", phase_table(run, detail)) +
          fold("Topology", name_of(run.summary.topology), drawing(run.topology_svg, detail.drawing_bytes)) +
          run_config(run.run_yaml, detail);
 }
@@ -574,7 +620,9 @@ std::string comparison_table(const std::vector<ReportRun>& runs, const Detail& d
          {"bytes per peer", format_bytes(s.bytes_sent_per_peer),
           fewest_bytes == s.bytes_sent_per_peer ? "best" : ""},
          {"vs DDP's minimum", baseline > 0 ? format_percent(ratio) + meter(ratio) : "-"},
-         {"wall time", format_duration(s.wall_s)},
+         {"training time", format_duration(s.wall_s)},
+         {"whole job", s.job.machines.empty() ? "-" : format_duration(s.job.wall_s)},
+         {"utilization", format_percent(s.job.utilization)},
          {"samples/s", s.samples_per_s > 0 ? format_count(s.samples_per_s) : "-"},
          {"consensus distance", format_number(s.consensus_distance, 3)}});
   }

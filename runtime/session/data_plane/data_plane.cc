@@ -345,6 +345,8 @@ SessionStats DataPlane::stats() const {
                      .sent_to = transport_->sent_to(),
                      .waiting_for = engine_->waiting_for()};
   stats.idle = idle_time();
+  stats.all_bytes_sent = transport_->traffic_before_reset().bytes_sent + traffic.bytes_sent;
+  stats.all_bytes_received = transport_->traffic_before_reset().bytes_received + traffic.bytes_received;
   for (const auto& [peer, round] : engine.last_from)
     stats.staleness[peer] = next - 1 - std::min(round, next - 1);
   return stats;

@@ -58,4 +58,14 @@ Messenger::Bytes Messenger::bytes(std::string_view topic) const {
   return found == bytes_.end() ? Bytes() : found->second;
 }
 
+Messenger::Bytes Messenger::all_bytes() const {
+  const std::lock_guard lock(mutex_);
+  Bytes all;
+  for (const auto& [topic, bytes] : bytes_) {
+    all.sent += bytes.sent;
+    all.received += bytes.received;
+  }
+  return all;
+}
+
 }  // namespace gossamer

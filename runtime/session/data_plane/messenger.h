@@ -36,6 +36,7 @@ class Messenger {
     std::uint64_t received = 0;
   };
   Bytes bytes(std::string_view topic) const;
+  Bytes all_bytes() const;
 
  private:
   struct Queued {

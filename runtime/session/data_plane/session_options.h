@@ -194,6 +194,9 @@ struct SessionStats {
   // The time since payload bytes last left or arrived, even if their payload is incomplete. A wait during
   // which this stays short is a slow transfer, and not a stall.
   Duration idle = Duration::max();
+  // Unlike `bytes_sent` and `bytes_received`, these include the start of the session and control messages.
+  std::uint64_t all_bytes_sent = 0;
+  std::uint64_t all_bytes_received = 0;
 };
 
 // Application messages of this topic count as traffic in SessionStats.

@@ -692,19 +692,20 @@ def test_preempted_job_restarts_in_its_output_directory(tmp_path):
         return [json.loads(line)[key] for line in (tmp_path / file).read_text().splitlines()]
 
     first, second, _ = (launch(run, 2, preempted)[0] for preempted in (True, True, False))
-    for directory, start, incidents in (
-        ("attempt-1", 0, ["checkpoint", "stop"]),
-        ("attempt-2", first, ["resume", "checkpoint", "stop"]),
-        (".", second, ["resume"]),
+    for directory, end, incidents in (
+        ("attempt-1", first, ["checkpoint", "stop"]),
+        ("attempt-2", second, ["checkpoint", "stop", "resume", "checkpoint", "stop"]),
+        (".", second + 3, ["checkpoint", "stop", "resume"] * 2),
     ):
-        assert column(f"{directory}/peer-1.jsonl", "step")[0] > start
+        steps = column(f"{directory}/peer-1.jsonl", "step")
+        assert steps == sorted(set(steps)) and (steps[0], steps[-1]) == (1, end)
         kinds = column(f"{directory}/incidents.jsonl", "kind")
         assert [kind for kind in kinds if kind in ("resume", "checkpoint", "stop")] == incidents
-    assert f"covers only the steps after step {second}," in (tmp_path / "report.html").read_text()
-    table = subprocess.check_output(["gossamer", "report", ".", "attempt-1"], cwd=tmp_path, text=True)
-    assert table.count("note:") == 1 and f"count from step {second}," in table
-    table = subprocess.check_output(["gossamer", "report", "attempt-2"], cwd=tmp_path, text=True)
-    assert f"count from step {first}," in table
+    assert "covers only" not in (tmp_path / "report.html").read_text()
+    table = subprocess.check_output(["gossamer", "report", ".", "attempt-2"], cwd=tmp_path, text=True)
+    assert "note:" not in table
+    machines = json.loads((tmp_path / "summary.json").read_text())["job"]["machines"]
+    assert [machine["micro_batches"] for machine in machines] == [second + 3] * 2
     with raises("not empty"):
         join(mlp(), out=tmp_path)
 

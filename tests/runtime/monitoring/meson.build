@@ -1,5 +1,6 @@
 # Asio's macros change function signatures, so they must match those of the library.
 monitoring_test = executable('monitoring_test',
+  'collector/accountant_test.cc',
   'collector/interval_metrics_test.cc',
   'collector/metrics_delivery_test.cc',
   'collector/progress_test.cc',

@@ -1,4 +1,5 @@
 // Tests the figures of the status line against jobs whose true values are known.
+#include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
 #include "runtime/config/launch_info.h"
@@ -87,7 +88,8 @@ TEST(Bottleneck, BusyLinkLimitsASynchronousRunOnlyIfAllPeersWait) {
         report.busiest_link = 1 - peer;
       }
       const PeerNames unnamed = [](PeerId) { return std::string(); };
-      const std::string text = describe_bottleneck(reports, /*uplinks=*/{}, unnamed, is_asynchronous);
+      const std::string text = describe_bottleneck(reports, /*uplinks=*/{}, unnamed, is_asynchronous,
+                                                   /*advises_smaller_batch=*/true);
       const bool all_wait = least_waiting > 0.1;
       EXPECT_EQ(text.find("the link between") != text.npos, all_wait || is_asynchronous) << text;
       EXPECT_EQ(text.find("wait up to 30 %") != text.npos, !all_wait) << text;
@@ -108,9 +110,44 @@ TEST(Bottleneck, SlowPeerLimitsTheJobOnlyIfItExplainsTheWaiting) {
       report.busiest_link = 1 - peer;
     }
     const PeerNames unnamed = [](PeerId) { return std::string(); };
-    const std::string text = describe_bottleneck(reports, /*uplinks=*/{}, unnamed, /*is_asynchronous=*/false);
+    const std::string text = describe_bottleneck(reports, /*uplinks=*/{}, unnamed, /*is_asynchronous=*/false,
+                                                 /*advises_smaller_batch=*/true);
     EXPECT_EQ(text.find("smaller batch") != text.npos, step_s < 3) << text;
   }
+}
+
+// The reports of a synchronous run whose busiest link is needed for `link_s` in each step.
+std::map<PeerId, StatusReport> reports_of(const std::vector<double>& compute_s, double link_s = 0) {
+  const double step_s = std::max(link_s, std::ranges::max(compute_s));
+  std::map<PeerId, StatusReport> reports;
+  for (PeerId peer = 0; peer < compute_s.size(); ++peer)
+    reports[peer] = {.step_s = step_s,
+                     .compute_s = compute_s[peer],
+                     .waiting_share = 1 - compute_s[peer] / step_s,
+                     .busiest_share = link_s / step_s};
+  return reports;
+}
+
+TEST(Imbalance, NamesTheGainThatWholeMicroBatchesAndTheLinksAllow) {
+  using testing::HasSubstr;
+  const Recommend accepts = describe_alternatives;
+  // Shares of 12, 6 and 3 take 12/7 s instead of 4 s.
+  EXPECT_EQ(
+      describe_imbalance(reports_of({1, 2, 4}), 7, accepts),
+      "steps would be about 2.3 times as fast if faster machines took larger shares: set `balance: auto`");
+  EXPECT_THAT(describe_imbalance(reports_of({1, 2, 4}, /*link_s=*/2.5), 7, accepts),
+              HasSubstr("about 1.6 times"));
+  EXPECT_EQ(describe_imbalance(reports_of({1, 2, 4}, /*link_s=*/5), 7, accepts), "");
+  // Shares of 3 and 1 would take 1.5 s, and shares of 7 and 5 take 7/6 s.
+  EXPECT_EQ(describe_imbalance(reports_of({1, 1.4}), 2, accepts), "");
+  EXPECT_THAT(describe_imbalance(reports_of({1, 1.4}), 6, accepts), HasSubstr("about 1.2 times"));
+  EXPECT_EQ(describe_imbalance(reports_of({1, 1.15}), 100, accepts), "");
+  EXPECT_THAT(
+      describe_imbalance(reports_of({1, 3}), 1, accepts),
+      HasSubstr("2.0 times as fast if faster machines took larger shares: accumulate each batch in 8"));
+
+  const Recommend rejects = [](const std::string& advice, const std::vector<Remedy>&) { return advice; };
+  EXPECT_EQ(describe_imbalance(reports_of({1, 2, 4}), 7, rejects), "");
 }
 
 TEST(ProgressTracker, TimeLeftIncludesEvaluations) {

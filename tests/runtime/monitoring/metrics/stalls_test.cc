@@ -54,6 +54,15 @@ TEST_F(StallDetection, ReportsEndOfWaitChain) {
                               "over: step 315 continued after 31.0 s"}));
 }
 
+TEST_F(StallDetection, TellsEachPeerTheEndOfItsWaitChain) {
+  using Peers = std::vector<PeerId>;
+  all_running(315);
+  status_report(4, 315, 2, {0});  // it fails while it is blocked itself
+  peer_4_is_slow_for(4);
+  for (const PeerId peer : {2, 3, 5, 6}) EXPECT_EQ(stalls_.causes_of_wait(peer, now_), Peers{4});
+  EXPECT_EQ(stalls_.causes_of_wait(0, now_), Peers{});
+}
+
 TEST_F(StallDetection, IgnoresShortWait) {
   all_running(315);
   peer_4_is_slow_for(4);

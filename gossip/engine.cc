@@ -251,14 +251,9 @@ Result<> Engine::step_buckets() {
                               arrival.from, bucket, engines_.size()));
     GOSSAMER_TRY(engines_[bucket]->take(arrival));
   }
-  const auto report_exchanges = [this] {
-    transfers_->set_exchanging(transfers_->has_detached() && (open_rounds() > 0 || in_collective()));
-  };
-  report_exchanges();
   GOSSAMER_TRY(transfers_->advance());  // first, because the caller is waiting for them
   GOSSAMER_TRY(advance_buckets());
   GOSSAMER_TRY(average_->advance());
-  report_exchanges();
   return {};
 }
 

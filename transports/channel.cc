@@ -674,6 +674,16 @@ std::map<PeerId, Duration> Channels::sending_times() const {
   return times;
 }
 
+bool Channels::is_sending_to(PeerId to) const {
+  const Peer* const peer = find(to);
+  return peer && peer->reachable() && peer->sending_since;
+}
+
+Duration Channels::round_trip(PeerId to) const {
+  const Peer* const peer = find(to);
+  return peer ? peer->round_trip.value_or(Duration{}) : Duration{};
+}
+
 std::uint64_t Channels::unacknowledged_bytes(PeerId to, std::uint32_t bucket) const {
   const Peer* const peer = find(to);
   if (!peer) return 0;

@@ -260,6 +260,10 @@ class Channels {
   std::optional<Time> last_moved() const { return last_moved_; }
   // For each receiver: the total time in which a payload was on its way there, as of the last poll().
   std::map<PeerId, Duration> sending_times() const;
+  // Whether a payload is on its way to this peer over a working link.
+  bool is_sending_to(PeerId to) const;
+  // The shortest round trip to this peer so far, or zero if none has been measured.
+  Duration round_trip(PeerId to) const;
   // The payload bytes of a PayloadHeader::bucket that were passed to send(), and may not have arrived yet.
   std::uint64_t unacknowledged_bytes(PeerId to, std::uint32_t bucket) const;
 

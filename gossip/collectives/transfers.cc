@@ -16,10 +16,8 @@ namespace {
 constexpr std::size_t kTransferSliceMax = std::size_t{4} << 20;
 constexpr Duration kFirstRequestInterval = std::chrono::milliseconds(10);
 constexpr Duration kLastRequestInterval = std::chrono::seconds(1);
-constexpr Duration kDetachedTurn = std::chrono::seconds(1);
-constexpr Duration kDetachedPeriod = 4 * kDetachedTurn;
-// A smaller message is limited by its round trips, and takes no noticeable share of the link.
-constexpr std::size_t kYieldingSizeMin = std::size_t{256} << 10;
+// The header of a smaller slice would be a large part of it.
+constexpr std::size_t kDetachedSliceMin = 512;
 // The PayloadHeader::kind of a slice that may arrive before its receive().
 constexpr std::uint16_t kEagerSlice = 1;
 
@@ -64,8 +62,8 @@ void Transfers::send_eagerly(PeerId to, Tag tag, Buffers data) {
 
 void Transfers::send_detached(PeerId to, Tag tag, Buffers data, Release release) {
   send(to, tag, std::move(data));
-  sends_[to].detached = true;
-  sends_[to].began = clock_.now();
+  const std::size_t slice_max = std::min(channels_.payload_size_max(), scaled_down(kTransferSliceMax));
+  sends_[to].pacer.emplace(scaled_down(kDetachedSliceMin), slice_max, channels_.window());
   sends_[to].release = std::move(release);
 }
 
@@ -85,14 +83,14 @@ void Transfers::cancel(PeerId peer) {
 }
 
 bool Transfers::has_detached() const {
-  return std::ranges::any_of(sends_, [](const auto& entry) { return entry.second.detached; });
+  return std::ranges::any_of(sends_, [](const auto& entry) { return entry.second.is_detached(); });
 }
 
 std::vector<PeerId> Transfers::waiting_for() const {
   std::vector<PeerId> peers;
   for (const Messages* const messages : {&sends_, &receives_})
     for (const auto& [peer, message] : *messages)
-      if (!message.status && !message.detached) peers.push_back(peer);
+      if (!message.status && !message.is_detached()) peers.push_back(peer);
   return peers;
 }
 
@@ -107,7 +105,7 @@ std::vector<TransferProgress> Transfers::progress() const {
         std::min<std::uint64_t>(message.done, channels_.unacknowledged_bytes(to, bucket_));
     const std::uint64_t arrived = message.done - in_transit;
     if (arrived < message.size)
-      all.push_back({Kind::send, to, message.tag, arrived, message.size, message.detached});
+      all.push_back({Kind::send, to, message.tag, arrived, message.size, message.is_detached()});
   }
   return all;
 }
@@ -243,46 +241,34 @@ Result<> Transfers::advance() {
   }
   for (auto& [to, message] : sends_) {
     GOSSAMER_TRY(open(to, message, false));
-    message.yields = false;
-    if (message.detached && !message.status && message.size >= scaled_down(kYieldingSizeMin)) {
-      const Time turn = next_turn(message);
-      message.yields = turn > clock_.now();
-    }
-    if (message.yields) continue;
+    if (message.pacer) message.pacer->observe(observe_uplink(to));
     if (may_send(to, message)) GOSSAMER_TRY(send_slices(to, message));
   }
   std::erase_if(sends_, [this](const auto& entry) {
     const Message& message = entry.second;
-    return message.detached && message.status && (message.status != Errc::ok || channels_.drained());
+    return message.is_detached() && message.status && (message.status != Errc::ok || channels_.drained());
   });
   return {};
-}
-
-// Slices that start in a short gap between two exchanges would still be in flight during the second. A gap
-// therefore counts only once it has lasted as long as the exchange before it.
-void Transfers::set_exchanging(bool is_exchanging) {
-  if (is_exchanging == exchange_began_.has_value()) return;
-  const Time now = clock_.now();
-  if (is_exchanging) {
-    exchange_began_ = now;
-  } else {
-    link_idle_at_ = now + (now - *exchange_began_);
-    exchange_began_.reset();
-  }
 }
 
 std::size_t Transfers::scaled_down(std::size_t bytes) const {
   return std::max<std::size_t>(1, static_cast<std::size_t>(static_cast<double>(bytes) / size_multiplier_));
 }
 
-// Returns when a detached message may send: at the start of each period, or once the link is idle.
-Time Transfers::next_turn(const Message& detached) const {
-  const Time now = clock_.now();
-  const Duration phase = (now - detached.began) % kDetachedPeriod;
-  if (phase < kDetachedTurn) return now;
-  const Time next_period = now + (kDetachedPeriod - phase);
-  if (exchange_began_) return next_period;
-  return std::min(next_period, std::max(now, link_idle_at_));
+// The receiver of a detached message is not a member yet, so it gets no other payloads.
+TransferPacer::Uplink Transfers::observe_uplink(PeerId to) const {
+  TransferPacer::Uplink uplink{.now = clock_.now(),
+                               .round_trip = channels_.round_trip(to),
+                               .in_flight = channels_.unacknowledged_bytes(to, bucket_)};
+  std::uint64_t total = 0;
+  for (const auto& [peer, bytes] : channels_.sent_to()) {
+    total += bytes;
+    const auto message = sends_.find(peer);
+    const bool is_in_background = message != sends_.end() && message->second.is_detached();
+    if (!is_in_background && channels_.is_sending_to(peer)) uplink.has_others = true;
+  }
+  uplink.other_bytes = total - std::min(total, detached_bytes_sent_);
+  return uplink;
 }
 
 // An empty message has one empty slice.
@@ -290,11 +276,10 @@ Result<> Transfers::send_slices(PeerId to, Message& message) {
   // Nobody forwards an eager message, and a receiver enlarges its slots so that they are filled.
   std::size_t slice_max = channels_.payload_size_to(to);
   const bool fills_slots = message.previous || slice_max > channels_.payload_size_max();
-  if (message.detached)
-    slice_max = std::min(channels_.payload_size_max(), scaled_down(kTransferSliceMax));
-  else if (!fills_slots)
-    slice_max = std::min(channels_.payload_size_max(), kTransferSliceMax);
+  if (!fills_slots) slice_max = std::min(channels_.payload_size_max(), kTransferSliceMax);
   while (!message.status && channels_.has_credit(to)) {
+    if (message.pacer) slice_max = message.pacer->next_slice();
+    if (slice_max == 0) break;
     const std::size_t size = std::min(message.size - message.done, slice_max);
     if (message.source && receives_.at(*message.source).done < message.done + size) break;
     const auto buffer = channels_.lease(size);
@@ -304,6 +289,10 @@ Result<> Transfers::send_slices(PeerId to, Message& message) {
     PayloadHeader header{.round = message.tag, .count = message.size, .used = size, .bucket = bucket_};
     if (message.previous) header.kind = kEagerSlice;
     channels_.send(*buffer, header, {&to, 1}, true);
+    if (message.pacer) {
+      message.pacer->count_slice(size);
+      detached_bytes_sent_ += size;
+    }
   }
   return {};
 }
@@ -313,7 +302,7 @@ Time Transfers::next_deadline() const {
   for (const auto& [from, message] : receives_)
     if (!message.status && message.allocate) next = std::min(next, message.request_due);
   for (const auto& [to, message] : sends_)
-    if (message.yields) next = std::min(next, next_turn(message));
+    if (message.pacer && !message.status) next = std::min(next, message.pacer->yields_until().value_or(next));
   return next;
 }
 

@@ -21,6 +21,7 @@
 #include <optional>
 #include <vector>
 
+#include "gossip/collectives/transfer_pacer.h"
 #include "gossip/collectives/transfer_progress.h"
 #include "transports/channel.h"
 
@@ -49,8 +50,8 @@ class Transfers {
   // Like send(), but starts as soon as the receiver has requested the previous message. A receiver thus holds
   // at most one early message per sender.
   void send_eagerly(PeerId to, Tag tag, Buffers data);
-  // Sends a message in the background. The `release` callback must keep the buffers alive. A large message
-  // pauses while training uses the link, except for one second in four, so that it eventually completes.
+  // Sends a message in the background. The `release` callback must keep the buffers alive. The message takes
+  // what training leaves of the link, and at least a quarter; see transfer_pacer.h.
   void send_detached(PeerId to, Tag tag, Buffers data, Release release);
 
   // For simulations in which each byte stands for `multiplier` bytes: paces detached messages accordingly.
@@ -75,8 +76,6 @@ class Transfers {
   void take(const Request& request) { requested_[request.peer] = request.round; }
   Result<> take(const Arrival& arrival);
   Result<> advance();
-  // Tells detached messages whether a round or a collective is using the network.
-  void set_exchanging(bool is_exchanging);
   // The time at which advance() must run even if nothing arrives.
   Time next_deadline() const;
 
@@ -93,15 +92,15 @@ class Transfers {
     Release release = {};
     // Sends only.
     std::optional<PeerId> source = {};
-    std::optional<Tag> previous = {};  // of an eager message: a request for this tag also starts it
-    bool detached = false;
-    bool yields = false;  // it is paused in favour of training
-    Time began = {};
+    std::optional<Tag> previous = {};         // of an eager message: a request for this tag also starts it
+    std::optional<TransferPacer> pacer = {};  // of a detached message
     // Receives only.
     Allocate allocate = {};  // cleared by the first slice
     bool was_requested = false;
     Time request_due = {};
     Duration request_interval = {};
+
+    bool is_detached() const { return pacer.has_value(); }
   };
   using Messages = std::map<PeerId, Message>;
 
@@ -121,7 +120,7 @@ class Transfers {
   void request_if_due(PeerId from, Message& message);
   bool may_send(PeerId to, const Message& message) const;
   std::size_t scaled_down(std::size_t bytes) const;
-  Time next_turn(const Message& detached) const;
+  TransferPacer::Uplink observe_uplink(PeerId to) const;
   Result<> send_slices(PeerId to, Message& message);
   Result<> copy_slice(Message& message, MemoryView slice, bool to_slice);
 
@@ -133,8 +132,7 @@ class Transfers {
   Messages receives_;
   std::map<PeerId, EarlyMessage> early_;
   std::map<PeerId, Tag> requested_;  // the latest request of each peer
-  std::optional<Time> exchange_began_;
-  Time link_idle_at_ = {};
+  std::uint64_t detached_bytes_sent_ = 0;
   double size_multiplier_ = 1;
   std::uint64_t failures_ = 0;
   std::uint64_t bytes_received_ = 0;

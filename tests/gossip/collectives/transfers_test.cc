@@ -84,27 +84,6 @@ TEST_F(TransfersTest, IgnoresRestOfCancelledMessage) {
   EXPECT_FALSE(at(0).has_detached());
 }
 
-TEST_F(TransfersTest, DetachedMessageYieldsToRoundsButEnds) {
-  std::string state(1 << 20, 's'), received;
-  const auto advances_after = [&](int milliseconds) {
-    group_.clock().advance(std::chrono::milliseconds(milliseconds));
-    EXPECT_TRUE(step_all(20));  // delivers what was in flight
-    const std::uint64_t before = at(1).bytes_received();
-    EXPECT_TRUE(step_all(20));
-    return at(1).bytes_received() > before;
-  };
-  at(0).send_detached(1, 7, {view(state)}, [](MemoryView) {});
-  at(1).receive(0, 7, into(received));
-  EXPECT_TRUE(advances_after(1500));
-  group_.advance_peer(0, 1);
-  EXPECT_FALSE(advances_after(0));
-  group_.run(1, 1);
-  EXPECT_TRUE(advances_after(500));
-  group_.advance_peer(0, 2);
-  EXPECT_FALSE(advances_after(0));
-  EXPECT_TRUE(advances_after(2000));
-}
-
 // The receive() comes before the first slice, between two slices, and after the last.
 TEST_F(TransfersTest, EagerMessageArrivesWheneverItIsReceived) {
   Transfers::Tag tag = 0;

@@ -251,9 +251,11 @@ Result<> TrainingPeer::load(const StateDict& state, StateSource source) {
   if (source == StateSource::weights) return {};
   Reader reader(state.metadata);
   GOSSAMER_TRY(trainer_->load(reader, /*with_moments=*/source != StateSource::peer));
-  if (source == StateSource::peer) GOSSAMER_TRY(load_moments(state));
-  if (const auto moments = optimizer_->moments(); state.reset_momentum && !moments.empty())
-    clear(stream_, moments.front());  // the second moment only scales the updates
+  if (!state.is_outline) {
+    if (source == StateSource::peer) GOSSAMER_TRY(load_moments(state));
+    if (const auto moments = optimizer_->moments(); state.reset_momentum && !moments.empty())
+      clear(stream_, moments.front());  // the second moment only scales the updates
+  }
   GOSSAMER_TRY(statistics_.load(reader, source == StateSource::exact));
   const auto first_loss = reader.get<double>();
   const auto losses = reader.get<double>();

@@ -44,8 +44,8 @@ struct StateDict {
   bool reset_momentum = false;
   // The names of the tensors that were left out. Unless `is_outline`, they are such a momentum.
   std::vector<std::string> omitted = {};
-  // Whether this state is only for a dry run. The loader keeps its own values of the omitted tensors, and
-  // the model is still its own too. A complete state follows.
+  // Whether the loader keeps its own values of the omitted tensors, and its own model. Before its first step,
+  // such a state is for a dry run, and a complete one follows. Later, it ends a short absence.
   bool is_outline = false;
   // Whether another member of an invited job has sent this state. None of it may then reach code that trusts
   // its input, such as a data loader, whatever the state says about its origin.

@@ -81,8 +81,8 @@ ExchangeSession::ExchangeSession(SessionOptions options, Layout layout, SessionW
                                                   *wait_, *topology_)),
       group_(std::make_unique<Group>(*world_, position_, *messenger_, *data_, *peers_, *calls_, *wait_,
                                      *collectives_)),
-      admission_(
-          std::make_unique<Admission>(options_, *world_->clock, position_, *data_, *peers_, *wait_, *group_)),
+      admission_(std::make_unique<Admission>(options_, *world_->clock, position_, *data_, *peers_, *wait_,
+                                             *group_, world_->size_multiplier)),
       state_(std::make_unique<AlgorithmState>(
           options_.exchange, layout_,
           AlgorithmState::Parts{position_, schedule_, *data_, *exact_, *exchange_, *layerwise_, *topology_},

@@ -33,12 +33,6 @@ void write_state_header(const wire::WorkerMessage& message, Writer& to) {
   for (std::size_t i = 0; i < padding_after(bytes.size()); ++i) to.put<std::uint8_t>(0);
 }
 
-bool has_joining_peer(const Group& group) {
-  for (PeerId peer = 0; peer < group.size(); ++peer)
-    if (group.alive(peer) && !group.member(peer)) return true;
-  return false;
-}
-
 // The error of a process that had to rejoin because of `cause`, and whose last attempt ended with `failure`.
 Failure rejoin_failure(const Error& cause, Error failure) {
   // Whether that attempt was rejected or unanswered depends only on when the other peers gave up.
@@ -108,6 +102,7 @@ Result<> Recovery::rejoin(Error cause) {
   connection_.set_former_run(run);
   const Result<> status = reconnect_until_timeout(leave_failed_session(cause, std::move(run)));
   connection_.set_former_run(std::nullopt);
+  kept_.reset();
   if (!bad_update) rejoined_at_ = env_.clock.now();
   if (status) return {};
   if (needs_restart && status.error().code == Errc::peer_gone) report_to_launcher(PeerState::stranded);
@@ -151,8 +146,11 @@ Recovery::FormerSession Recovery::leave_failed_session(const Error& cause, Forme
   former.rank = connection_.group().rank();
   former.run = std::move(run);
   const bool bad_update = cause.code == Errc::diverged;
-  bool can_continue_run = !bad_update && former.run.progress > 0;
-  if (can_continue_run) can_continue_run = model_.check_weights_and_state().has_value();
+  const bool has_state = is_training_ || former.run.progress > 0;
+  const bool is_intact = !bad_update && has_state && model_.check_weights_and_state().has_value();
+  if (is_intact && is_training_ && !model_.has_pending_state())
+    kept_ = Kept{progress_.step(), max_staleness()};
+  bool can_continue_run = is_intact && former.run.progress > 0;
   if (can_continue_run) can_continue_run = saver_.save_algorithm_state(former.algorithm_state).has_value();
   if (!can_continue_run) former.run.progress = 0;
   former.members = saver_.coordinator().list_members(identity_.attempt());
@@ -174,6 +172,7 @@ void Recovery::disconnect(const Error& cause) {
   connection_.close();
   missing_part_ = Part::everything;
   is_training_ = false;
+  first_gossip_.reset();
 }
 
 Result<> Recovery::reconnect_until_timeout(FormerSession former) {
@@ -184,6 +183,7 @@ Result<> Recovery::reconnect_until_timeout(FormerSession former) {
     if (status) return {};
     if (connection_.is_open()) {
       former.run = connection_.group().former_run();
+      if (connection_.session().admission().overwrote_model()) kept_.reset();
       disconnect(status.error());
     }
     // Another eviction is worth a retry: the contacted peer may have lost its quorum too, or too few peers
@@ -200,7 +200,10 @@ Result<> Recovery::reconnect(const FormerSession& former) {
     if (connected.error().code == Errc::peer_gone) saver_.record_no_members(former.rank, former.members);
     return connected;
   }
-  if (connection_.group().joining()) return options_.start();
+  if (connection_.group().joining()) {
+    GOSSAMER_TRY(agree_on_kept_state());
+    return options_.start();
+  }
   saver_.record_no_members(former.rank, former.members);
   return form_run_again(Reader(former.algorithm_state.view()));
 }
@@ -214,6 +217,45 @@ Result<> Recovery::form_run_again(Reader algorithm_state) {
   GOSSAMER_TRY(reporter_.begin(connection_.session()));
   GOSSAMER_TRY(loader_.load_algorithm_state(algorithm_state));
   return reporter_.waiting();
+}
+
+// Mixing with a model that has missed m steps sets n members back by about m / n steps. A downloaded model
+// has missed those of its transfer, so it is the better one only after an absence that has taken longer.
+std::uint64_t Recovery::max_staleness() const {
+  constexpr double kHarmlessSteps = 32;
+  constexpr double kMostSteps = 1e6;
+  constexpr double kStateBytes = 6;  // per parameter, with Adam
+  constexpr double kShareOfLink = 0.5;
+  double steps = 0;
+  if (first_gossip_ && last_gossip_.step > first_gossip_->step && last_gossip_.time > first_gossip_->time) {
+    const double steps_per_second = static_cast<double>(last_gossip_.step - first_gossip_->step) /
+                                    seconds(last_gossip_.time - first_gossip_->time);
+    steps = steps_per_second * connection_.session().admission().download_seconds(kStateBytes) / kShareOfLink;
+  }
+  return static_cast<std::uint64_t>(std::clamp(steps, kHarmlessSteps, kMostSteps));
+}
+
+// The processes of a node make the same request, so that either all of them keep their state or none.
+Result<> Recovery::agree_on_kept_state() {
+  wire::WorkerMessage own;
+  own.mutable_kept_state()->set_step(kept_.value_or(Kept()).step);
+  own.mutable_kept_state()->set_max_staleness(kept_.value_or(Kept()).max_staleness);
+  GOSSAMER_TRY_ASSIGN(const auto all, worker_messages::gather_in_node(env_.node, own));
+  const auto limit = [](const wire::WorkerMessage& each) { return each.kept_state().max_staleness(); };
+  const wire::NodeKeptState strictest = std::ranges::min(all, {}, limit).kept_state();
+  kept_.reset();
+  if (strictest.max_staleness() > 0) kept_ = Kept{strictest.step(), strictest.max_staleness()};
+  return {};
+}
+
+// Whether this member lets a returning peer continue with its state. That peer is ahead if the job has gone
+// back to a checkpoint.
+bool Recovery::accepts(const Kept& kept) const {
+  const bool replicas_may_differ =
+      has_local_momentum(connection_.session(), life_.steps()) && !connection_.group().server();
+  const std::uint64_t staleness =
+      std::max(progress_.step(), kept.step) - std::min(progress_.step(), kept.step);
+  return replicas_may_differ && staleness <= kept.max_staleness;
 }
 
 Result<> Recovery::start_session() {
@@ -308,6 +350,10 @@ Result<> Recovery::end_dry_run() {
 void Recovery::exchanged(const Result<>& status) {
   exchange_failed_ = !status && status.error().code == Errc::evicted;
   if (status) ++steps_since_recovery_;
+  if (status && life_.steps() >= connection_.session().schedule().exact_steps) {
+    last_gossip_ = {env_.clock.now(), progress_.step()};
+    if (!first_gossip_) first_gossip_ = last_gossip_;
+  }
   is_training_ = true;
   needs_dry_run_ = false;
 }
@@ -364,7 +410,8 @@ Result<> Recovery::wait_for_min_peers() {
   for (;;) {
     GOSSAMER_TRY(connection_.poll());
     // The transfer to a joining peer has its own timeout.
-    if (has_joining_peer(group)) pause_deadline_ = env_.clock.now() + env_.config.timeouts.rejoin;
+    if (connection_.session().admission().has_joining_peer())
+      pause_deadline_ = env_.clock.now() + env_.config.timeouts.rejoin;
     GOSSAMER_TRY_ASSIGN(const bool pauses, node_pauses());
     if (!pauses) return {};
     if (env_.node.is_leader() && env_.clock.now() > *pause_deadline_)
@@ -384,7 +431,8 @@ void Recovery::set_step(std::uint64_t step) { model_.restore_step(step); }
 // Whether the members would lose time by waiting for the setup of a joining peer.
 bool Recovery::is_taking_steps() const { return is_training_ && has_min_peers(); }
 
-ModelState::Part Recovery::offered_part(Part wanted) const {
+ModelState::Part Recovery::offered_part(Part wanted, const std::optional<Kept>& kept) const {
+  if (kept && accepts(*kept)) return Part::outline;
   const Planner& planner = connection_.session().planner();
   if (wanted == Part::outline && is_taking_steps() && planner.transfers_may_be_slow()) return Part::outline;
   // A peer whose state is older than the complete plan would have to fetch it again.
@@ -449,16 +497,19 @@ Result<> Recovery::adopt(Reader& from, const SpillBuffer& buffer) {
   connection_.set_training_members(header.training_members());
 
   const auto contains = [&](Part part) { return header.part() == static_cast<std::uint32_t>(part); };
-  if (!contains(wanted_part()) && !contains(Part::everything))
+  const bool keeps_state = kept_ && contains(Part::outline);
+  if (!contains(wanted_part()) && !contains(Part::everything) && !keeps_state)
     return fail(Errc::corrupt, "received another part of the training state than the requested one");
   if (contains(Part::model)) return {};
-  has_outline_ = contains(Part::outline);
+  has_outline_ = contains(Part::outline) && !keeps_state;
+  if (keeps_state && env_.node.is_leader())
+    env_.log.info("the absence was short, so this peer continues with its own model of step {}", kept_->step);
   if (has_outline_ && env_.node.is_leader())
     env_.log.info("the dry run uses this process's initial weights, and its result will be discarded");
   ReceivedState received{from.bytes(from.left()), buffer, header.has_local_momentum()};
   received.omitted_tensors.assign(header.omitted_tensors().begin(), header.omitted_tensors().end());
   received.rounded_tensors.assign(header.rounded_tensors().begin(), header.rounded_tensors().end());
-  received.is_outline = has_outline_;
+  received.is_outline = contains(Part::outline);
   model_.set_pending_state(std::move(received));
   if (defers_state_) return {};
   return model_.load_pending_state();

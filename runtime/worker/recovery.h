@@ -3,14 +3,16 @@
 //   - Rejoining. A process that the others have evicted, or whose model has diverged (a "bad update"), closes
 //     its session, opens a new one, and receives the training state of a member. If no member is left, the
 //     waiting processes form the run again from the state of the most advanced one.
+//       After a short absence from gossip, an evicted process keeps its model and its optimizer's state, and
+//     receives only an "outline": the state without the model and other large tensors.
 //   - State transfer. The session sends and receives that state through this class, which is its ModelState.
 //   - The dry run. A new process may need minutes to compile its model and find its data, and the members
 //     should not wait for that. It therefore runs its setup and one iteration without any exchange, and is
 //     admitted only then. An iteration with a collective cannot be run alone (loop_follower.h), so the dry
 //     run then ends before it.
-//       On a slow link, the process first receives only an "outline": the state without the model and other
-//     large tensors. The one complete state follows the dry run, and replaces its result.
-//       On a fast link, a discarded step would cost more than the transfer. The complete state comes first,
+//       On a slow link, the process first receives only an outline. The one complete state follows the dry
+//       run, and replaces its result. On a fast link, a discarded step would cost more than the transfer. The
+//       complete state comes first,
 //     and the update is kept, like that of a local step, unless the model has become too stale by then.
 //   - Pausing while the run has fewer than membership.min_peers members.
 //
@@ -94,7 +96,8 @@ class Recovery final : public ModelState {
   Result<> adopt(Reader& from, const SpillBuffer& buffer) override;
   bool wants_dry_run() const override;
   Part wanted_part() const override;
-  Part offered_part(Part wanted) const override;
+  std::optional<Kept> kept() const override { return kept_; }
+  Part offered_part(Part wanted, const std::optional<Kept>& kept) const override;
   Result<> save_part(Part part, Writer& to) override;
 
  private:
@@ -106,12 +109,22 @@ class Recovery final : public ModelState {
     Writer algorithm_state;
   };
 
+  // When the job had reached a step.
+  struct TimedStep {
+    Time time;
+    std::uint64_t step = 0;
+  };
+
   Result<> report_bad_update(const Error& cause);
   Duration next_rejoin_delay();
   FormerSession leave_failed_session(const Error& cause, FormerRun run);
   Result<> reconnect_until_timeout(FormerSession former);
   Result<> reconnect(const FormerSession& former);
   Result<> form_run_again(Reader algorithm_state);
+
+  std::uint64_t max_staleness() const;
+  Result<> agree_on_kept_state();
+  bool accepts(const Kept& kept) const;
 
   bool model_is_stale() const;
   Part missing_part() const;
@@ -140,9 +153,12 @@ class Recovery final : public ModelState {
   Time state_requested_;
   Time state_received_;
   bool is_seeking_data_ = false;
-  bool iterates_alone_ = false;           // the dry run is known to include an iteration
-  bool has_outline_ = false;              // the last state that this process has received was only an outline
-  Part missing_part_ = Part::everything;  // differs only after a dry run in this session
+  bool iterates_alone_ = false;  // the dry run is known to include an iteration
+  bool has_outline_ = false;     // the last state that this process has received was only for a dry run
+  Part missing_part_ = Part::everything;   // differs only after a dry run in this session
+  std::optional<Kept> kept_;               // only while this process is rejoining
+  std::optional<TimedStep> first_gossip_;  // in this session
+  TimedStep last_gossip_;
 
   bool needs_dry_run_;                  // until this process has run its first iteration
   bool is_training_ = false;            // from the first step of this session to Worker::finish()

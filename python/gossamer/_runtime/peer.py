@@ -150,7 +150,8 @@ class StateProvider(Protocol):
 
         ``reset_momentum`` says that the optimizers' momentum is another peer's, and should start from zero.
         ``omitted`` names the tensors that were left out, because they are such a momentum, or because the
-        state ``is_outline``. That one is only for a dry run, which uses its own values of them.
+        state ``is_outline``. The process then keeps its own values of them: for a dry run if it has not taken
+        a step yet, and otherwise for good, because its absence was short.
         ``is_foreign`` says that another member of an invited job has sent the state.
         """
 

@@ -385,6 +385,7 @@ class TrainingState:
         source: StateSource,
         read: Callable[[Any], Tensor],
         is_foreign: bool = False,
+        is_partial: bool = False,
     ) -> None:
         """Loads validated state.
 
@@ -393,6 +394,7 @@ class TrainingState:
             source: How the worker has obtained it.
             read: Maps an entry of ``state["model"]`` to its tensor.
             is_foreign: Whether another member of an invited job has sent it.
+            is_partial: Whether the owners of missing entries are meant to keep their own state.
         """
         with self._replica.in_training_mode(always=True):
             self._restore_model(state["model"], source, read)
@@ -412,14 +414,14 @@ class TrainingState:
         # If the script has yet to end an older epoch, its end-of-epoch code would advance the new state.
         if not self.epochs.is_leaving_epoch:
             self._load_pending()
-        if not self.is_outline:
+        if not is_partial:
             self._warn_about_missing(state)
         self.user_values = state["user"]
 
         # Measurements and random numbers belong to one process, so only that process continues them.
         is_own = source == StateSource.EXACT
         for name, part in self._parts.items():
-            if name in state["parts"] or not self.is_outline:
+            if name in state["parts"] or not is_partial:
                 part.load_state_dict(state["parts"][name], own=is_own)
         if is_own:
             rng.set_state(state["rng"], self._gpu)
@@ -610,9 +612,11 @@ class TrainingState:
             return torch.frombuffer(self._checkpointer.read_tensor(name), dtype=torch.uint8).clone()
 
         decoder = Decoder(read_bytes)
+        keeps_own = is_outline and self._steps_taken > 0  # an outline for a dry run precedes the first step
         if source == StateSource.PEER:
             self._replica.copies.stop_following()
-            self._optimizer_states.discard()
+            if not keeps_own:
+                self._optimizer_states.discard()
         try:
             saved = from_json(metadata)
             devices = self._devices_for(saved["device"])
@@ -626,14 +630,16 @@ class TrainingState:
         if is_foreign:
             check_text([list(state["model"]), state["optimizers"], state["parts"], state["schedulers"]])
         self.validate(state)
-        self.is_outline = is_outline
+        self.is_outline = is_outline and not keeps_own
         if is_outline:
             _drop_incomplete(state, absent)
-        if reset_momentum:  # the mark stays with an entry that has to wait for its optimizer
+        if keeps_own:
+            _drop_replica(state)
+        elif reset_momentum:  # the mark stays with an entry that has to wait for its optimizer
             for entry in state["optimizers"].values():
                 entry["reset_momentum"] = True
         # Model tensors are read one at a time, so there is never a second copy of the model.
-        self.restore(state, source, lambda entry: decoder.decode(entry, {}), is_foreign)
+        self.restore(state, source, lambda entry: decoder.decode(entry, {}), is_foreign, is_outline)
 
     def _devices_for(self, saved_with: str) -> dict[str, torch.device]:
         """Tensors that were on the model's accelerator follow the model, whose device may have changed."""
@@ -788,6 +794,14 @@ def _drop_incomplete(state: dict[str, Any], absent: set[str]) -> None:
         }
     for name, entry in state["optimizers"].items():
         if not is_complete(f"state/optimizers/{name}"):
+            keep_only_groups(entry)
+
+
+def _drop_replica(state: dict[str, Any]) -> None:
+    """Leaves only the progress of the job. What belongs to the weights stays with them, however small."""
+    state["model"], state["parts"] = {}, {}
+    for entry in state["optimizers"].values():
+        if "state_dict" in entry:
             keep_only_groups(entry)
 
 

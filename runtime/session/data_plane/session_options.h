@@ -36,8 +36,13 @@ class ModelState {
   enum class Part : std::uint8_t {
     everything,
     model,    // for a peer that has the rest already
-    outline,  // neither the model nor other large tensors; suffices only for a dry run
+    outline,  // neither the model nor other large tensors; for a dry run, or to update a Kept state
     nothing,
+  };
+  // The intact state of a peer that was evicted, with which it can continue.
+  struct Kept {
+    std::uint64_t step = 0;           // of the job
+    std::uint64_t max_staleness = 0;  // in steps; beyond it, the peer needs a member's state
   };
 
   virtual ~ModelState() = default;
@@ -55,8 +60,11 @@ class ModelState {
   virtual bool wants_dry_run() const { return false; }
   // Asked on a joining peer by each start(). Only that second one may want the `model` or `nothing`.
   virtual Part wanted_part() const { return Part::everything; }
-  // Asked on a member between steps. Returns `wanted`, `everything`, or `nothing` to let the peer wait.
-  virtual Part offered_part(Part /*wanted*/) const { return Part::everything; }
+  // Asked together with wanted_part(), unless a transfer may have overwritten the model.
+  virtual std::optional<Kept> kept() const { return std::nullopt; }
+  // Asked on a member between steps. Returns `wanted`, `everything`, `outline` if the peer can continue with
+  // what it has kept, or `nothing` to let it wait.
+  virtual Part offered_part(Part /*wanted*/, const std::optional<Kept>&) const { return Part::everything; }
   // Override this instead of save() to offer other parts. The joining peer loads all in the same way.
   virtual Result<> save_part(Part, Writer& to) { return save(to); }
 };

@@ -40,6 +40,25 @@ std::optional<std::uint64_t> Admission::admitted_at() const {
   return elastic->admission().step;
 }
 
+bool Admission::overwrote_model() const {
+  const auto turn = peers_.exclude_background();
+  return peers_.elastic() && peers_.elastic()->overwrote_model();
+}
+
+bool Admission::has_joining_peer() const {
+  const auto turn = peers_.exclude_background();
+  return peers_.elastic()->has_joining_peer();
+}
+
+double Admission::download_seconds(double bytes_per_parameter) const {
+  const std::vector<double>& uplinks = data_.network().uplinks;
+  double fastest = 0;
+  for (PeerId peer = 0; peer < uplinks.size(); ++peer)
+    if (peer != group_.rank()) fastest = std::max(fastest, uplinks[peer]);
+  if (fastest == 0) return 0;
+  return bytes_per_parameter * static_cast<double>(options_.model_size) * size_multiplier_ / fastest;
+}
+
 PeerId Admission::donor() const {
   const auto turn = peers_.exclude_background();
   return peers_.elastic()->donor();

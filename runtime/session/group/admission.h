@@ -27,16 +27,17 @@ class WaitLoop;
 
 class Admission {
  public:
-  // The references must outlive this object.
+  // The references must outlive this object. See SessionWorld for `size_multiplier`.
   Admission(const SessionOptions& options, const Clock& clock, const SessionPosition& position,
-            DataPlane& data, PeerTracker& peers, WaitLoop& wait, Group& group)
+            DataPlane& data, PeerTracker& peers, WaitLoop& wait, Group& group, double size_multiplier)
       : options_(options),
         clock_(clock),
         position_(position),
         data_(data),
         peers_(peers),
         wait_(wait),
-        group_(group) {}
+        group_(group),
+        size_multiplier_(size_multiplier) {}
   Admission(const Admission&) = delete;
   Admission& operator=(const Admission&) = delete;
 
@@ -47,6 +48,14 @@ class Admission {
   // The first step of the view that has admitted this peer. Empty unless it has joined a run in progress and
   // is a member. Background handlers may call it.
   std::optional<std::uint64_t> admitted_at() const;
+
+  // Whether a transfer may have changed this peer's state, even though start() has failed.
+  bool overwrote_model() const;
+  // For a member: whether a live peer is not a member yet.
+  bool has_joining_peer() const;
+  // The seconds in which the fastest of the other peers could send this many bytes for each parameter of the
+  // whole model. 0 unless the plan has measured the links.
+  double download_seconds(double bytes_per_parameter) const;
 
   // For a peer that has joined a run in progress, after start().
 
@@ -92,6 +101,7 @@ class Admission {
   PeerTracker& peers_;
   WaitLoop& wait_;
   Group& group_;
+  const double size_multiplier_;
   bool awaits_former_members_ = false;
 };
 

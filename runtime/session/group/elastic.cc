@@ -109,6 +109,11 @@ void Elastic::request_state(std::optional<PeerId> suggested) {
   request.set_incarnation(roster_.peers[self_].incarnation);
   request.set_may_choose(!slice_ && donors_.empty());
   request.set_part(static_cast<std::uint32_t>(state_.wanted_part()));
+  if (const auto kept = state_.kept(); kept && !overwrote_model_) {
+    request.mutable_kept()->set_step(kept->step);
+    request.mutable_kept()->set_max_staleness(kept->max_staleness);
+    source_->knows_kept_state = true;
+  }
   messages_.push_back({*found, kStateRequest, request.SerializeAsString()});
 }
 
@@ -134,7 +139,9 @@ Result<> Elastic::handle_request(PeerId from, std::string_view bytes) {
   if (member_ && request->may_choose() && data_.network().slow_link) {
     recommend_donors(from);
   } else if (member_) {
-    requesters_[from] = static_cast<ModelState::Part>(request->part());
+    requesters_[from] = {static_cast<ModelState::Part>(request->part())};
+    if (request->has_kept())
+      requesters_[from].kept = ModelState::Kept{request->kept().step(), request->kept().max_staleness()};
   } else {
     wire::StateOffer offer;
     offer.set_suggested_peer(last_asked_);
@@ -218,7 +225,8 @@ Result<> Elastic::load_state() {
   GOSSAMER_TRY(state_.adopt(reader, source_->saved));
   if (!reader.ok()) return malformed_state(source_->peer);
   // This peer must never become a member with its own initial model.
-  if (source_->is_outline && !state_.wants_dry_run()) return malformed_state(source_->peer);
+  if (source_->is_outline && !source_->knows_kept_state && !state_.wants_dry_run())
+    return malformed_state(source_->peer);
   state_.set_step(source_->step);
   base_step_ = source_->base_step;
   has_state_ = true;
@@ -244,8 +252,8 @@ void Elastic::stop_receiving() {
 }
 
 // A member that takes no more steps has no later boundary for which a peer could wait.
-ModelState::Part Elastic::offered_part(ModelState::Part wanted) const {
-  const ModelState::Part part = state_.offered_part(wanted);
+ModelState::Part Elastic::offered_part(const StateRequest& request) const {
+  const ModelState::Part part = state_.offered_part(request.wanted, request.kept);
   if (part == ModelState::Part::nothing && position_.stage != SessionStage::training)
     return ModelState::Part::everything;
   return part;
@@ -254,13 +262,14 @@ ModelState::Part Elastic::offered_part(ModelState::Part wanted) const {
 // Rounds would use the new channel until a view has removed the previous incarnation.
 std::vector<PeerId> Elastic::state_requests() const {
   std::vector<PeerId> peers;
-  for (const auto& [rank, wanted] : requesters_)
-    if (!engine_.view().has(rank) && offered_part(wanted) != ModelState::Part::nothing) peers.push_back(rank);
+  for (const auto& [rank, request] : requesters_)
+    if (!engine_.view().has(rank) && offered_part(request) != ModelState::Part::nothing)
+      peers.push_back(rank);
   return peers;
 }
 
 void Elastic::decline_requests() {
-  for (const auto& [rank, wanted] : std::exchange(requesters_, {})) decline_request(rank);
+  for (const auto& [rank, request] : std::exchange(requesters_, {})) decline_request(rank);
 }
 
 Result<> Elastic::serve_state(std::span<const PeerId> peers) {

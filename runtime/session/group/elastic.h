@@ -14,6 +14,8 @@
 // A new process does its dry run (see ModelState) before it asks to become a member. If the first
 // transfer was only an outline, or its model is outdated by then, it repeats steps 1 and 2.
 //
+// An evicted peer says in step 1 which state it has kept. If that is recent enough, it gets only an outline.
+//
 // If a peer is a node of several processes, each exchanges one slice of the model (SliceOptions). The node
 // then chooses the peer to ask, and decides when to call serve_state() and apply().
 //
@@ -89,6 +91,8 @@ class Elastic {
   bool defers_admission() const { return has_state_ && state_.wants_dry_run(); }
   // Asks for ModelState::wanted_part(). If that is nothing, proceeds as load_state() would have.
   void end_dry_run();
+  // Whether a live peer is not a member yet.
+  bool has_joining_peer() const;
   // The peer that was last asked for the state.
   PeerId donor() const { return last_asked_; }
   // The members other than `requester`, starting with the fastest uplink. This peer wins a tie.
@@ -138,6 +142,7 @@ class Elastic {
   // The peer that a joining peer has asked for the state, and what it has sent.
   struct Source {
     PeerId peer = 0;
+    bool knows_kept_state = false;
     bool offered = false;
     bool is_outline = false;
     std::uint64_t step = 0;
@@ -145,15 +150,20 @@ class Elastic {
     SpillBuffer saved = {};
   };
 
+  // What a joining peer has asked for.
+  struct StateRequest {
+    ModelState::Part wanted = ModelState::Part::everything;
+    std::optional<ModelState::Kept> kept = {};
+  };
+
   void request_state(std::optional<PeerId> suggested = {});
   void skip_source(std::optional<PeerId> suggested = {});
   Result<> handle_request(PeerId from, std::string_view bytes);
-  ModelState::Part offered_part(ModelState::Part wanted) const;
+  ModelState::Part offered_part(const StateRequest& request) const;
   void recommend_donors(PeerId requester);
   void decline_request(PeerId requester);
   Result<> accept_offer(std::string_view bytes);
   std::uint64_t completed_steps() const;
-  bool has_joining_peer() const;
   Round first_round_after(std::uint64_t steps) const;
   Round prepare_promise();
   void enter(const View& view);
@@ -184,8 +194,8 @@ class Elastic {
   PeerId last_asked_ = self_;
   std::vector<PeerId> donors_;  // whom to ask first, as a member has recommended
   std::set<PeerId> skipped_;    // peers that are joining themselves, or are unreachable
-  // The joining peers that wait for this peer's state, and what they want of it.
-  std::map<PeerId, ModelState::Part> requesters_;
+  // The joining peers that wait for this peer's state.
+  std::map<PeerId, StateRequest> requesters_;
   std::vector<Message> messages_;
   std::vector<JoiningPeer> joining_peers_;
   std::optional<Error> error_;

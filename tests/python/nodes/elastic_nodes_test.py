@@ -56,6 +56,8 @@ class Witness:
 
     def __init__(self, optimizer):
         self.optimizer, self.step, self.received = optimizer, 0, None
+        self.has_other_moments = False
+        optimizer.register_load_state_dict_post_hook(lambda _: setattr(self, "has_other_moments", True))
 
     def moments(self):
         """The second ones, because a receiver resets the first (see momentum_test.py)."""
@@ -72,10 +74,14 @@ class Witness:
 
     def record_origin(self, process):
         if self.received:
-            assert self.moments() == self.received["moments"]
+            if self.has_other_moments:
+                assert self.moments() == self.received["moments"]
+            else:
+                assert self.step, "only a process that has trained can keep its state"
+                Path(f"kept-{process}").touch()
             with open(f"origins-{process}", "a") as file:
                 file.write(json.dumps(self.received["origin"]) + "\n")
-            self.received = None
+            self.received, self.has_other_moments = None, False
 
 
 def train_until_done(algorithm="auto", sharded=True, evaluates=False, **settings):
@@ -519,6 +525,22 @@ def test_eviction_of_one_process_during_an_evaluation(nodes):
     wait_until(lambda: origins(4) or any(map(nodes.has_exited, range(3))))
     nodes.wait_for_nodes(0, 1, 2)
     nodes.finish()
+    assert Path("kept-4").exists() == Path("kept-5").exists()
+
+
+@pytest.mark.long
+def test_node_keeps_its_state_after_a_short_suspension(nodes):
+    nodes.launch(3, log="log", timeouts={"heartbeat_interval": "200 ms", "heartbeat": "5 s"})
+    wait_until(lambda: len(history(0)) > 3)
+    for process in nodes.ranks(2):
+        os.kill(nodes.processes[process].pid, signal.SIGSTOP)
+    wait_until(lambda: "is gone" in read("log"))
+    for process in nodes.ranks(2):
+        os.kill(nodes.processes[process].pid, signal.SIGCONT)
+    wait_until(lambda: origins(4) or any(map(nodes.has_exited, range(3))))
+    nodes.wait_for_nodes(0, 1, 2)
+    nodes.finish()
+    assert Path("kept-4").exists() and Path("kept-5").exists()
 
 
 @pytest.mark.long

@@ -1,0 +1,101 @@
+"""An evicted peer continues with its own state, unless that is too stale, or replicas must be identical."""
+
+import numpy
+import pytest
+import torch
+
+import gossamer
+
+pytestmark = pytest.mark.filterwarnings("ignore:the simulated times are approximate")
+
+ELASTIC = {"membership": {"mode": "elastic"}, "checkpoint": {"every": "never"}}
+GOSSIP = {
+    "auto": {"exact_steps": 3},
+    "d-psgd": {"algorithm": "d-psgd", "preset": "tuned", "exact_steps": 3},
+    "ad-psgd": {"algorithm": "ad-psgd", "preset": "tuned", "exact_steps": 3},
+    "choco-sgd": {"algorithm": "choco-sgd", "preset": "tuned", "exact_steps": 3},
+}
+NETWORK = {"compute": "1 s", "latency": "20 ms"}
+
+
+def suspension(seconds, at=10.5):
+    return {"pauses": [{"peer": 1, "at": f"{at} s", "length": f"{seconds} s"}]}
+
+
+def learning_rate(step):
+    return 0.05 / (1 + step / 10)
+
+
+def train(steps):
+    """Returns the steps that this process has taken, the number that its optimizer has, and its loss."""
+    torch.manual_seed(0)
+    model = torch.nn.Linear(64, 32)
+    optimizer = torch.optim.Adam(model.parameters(), lr=learning_rate(0))
+    scheduler = torch.optim.lr_scheduler.LambdaLR(
+        optimizer, lambda step: learning_rate(step) / learning_rate(0)
+    )
+    taken = []
+    with gossamer.join(model, optimizer) as gossip:
+        gossip.register_state(scheduler=scheduler)
+        torch.manual_seed(1 + gossip.rank)
+        for step in gossip.steps(steps):
+            assert optimizer.param_groups[0]["lr"] == pytest.approx(learning_rate(step))
+            optimizer.zero_grad()
+            model(torch.randn(16, 64)).square().mean().backward()
+            optimizer.step()
+            scheduler.step()
+            taken.append(step)
+    (updates,) = {int(state["step"]) for state in optimizer.state.values()}
+    return taken, updates, model(torch.randn(256, 64)).square().mean().item()
+
+
+def keeps_its_optimizer(faults, steps, peers=3, network=NETWORK, **settings):
+    results = gossamer.simulate(
+        train, peers, params={"steps": steps}, network=network, faults=faults, **ELASTIC, **settings
+    )
+    taken, updates, loss = results.values[1]
+    assert taken[0] == 0 and taken[-1] >= steps - 3 and len(taken) < steps - 4, (
+        "it was not evicted, or is lost"
+    )
+    assert loss < 0.02
+    return updates == len(taken)
+
+
+@pytest.mark.long_except("auto-3", "ad-psgd-3")
+@pytest.mark.parametrize("peers", [2, 3])
+@pytest.mark.parametrize("algorithm", GOSSIP)
+def test_peer_keeps_its_state_after_a_short_absence(algorithm, peers):
+    assert keeps_its_optimizer(suspension(20), 40, peers, **GOSSIP[algorithm])
+
+
+@pytest.mark.long_except("auto")
+@pytest.mark.parametrize("algorithm", GOSSIP)
+def test_peer_downloads_a_state_after_a_long_absence(algorithm):
+    assert not keeps_its_optimizer(suspension(60), 80, **GOSSIP[algorithm])
+
+
+@pytest.mark.long_except("all-reduce")
+@pytest.mark.parametrize(
+    "settings", [{"algorithm": "all-reduce"}, {"exact_steps": 35}], ids=["all-reduce", "exact start"]
+)
+def test_peer_downloads_a_state_if_replicas_are_identical(settings):
+    assert not keeps_its_optimizer(suspension(20), 40, **settings)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("absence, is_kept", [(200, True), (400, False)])
+def test_absence_is_short_while_a_download_would_take_longer(absence, is_kept):
+    def run():
+        model, origin = numpy.zeros(2**14, numpy.float32), numpy.zeros(2048)
+        settings = {"exact_steps": 0, "synchronization": {"fragments": 4}, **ELASTIC}
+        session = gossamer.Session(model, state={"origin": origin}, **settings)
+        origin += session.rank
+        for _ in session.steps(200):
+            session.exchange(model, 0.01)
+        session.finish(model)
+        return origin[0]
+
+    # At half of this rate, the weights and the second moments of GPT-2 take 300 s.
+    network = {"nic_bandwidth": "40 Mbit/s", "emulated_model": {"parameters": 124_000_000, "compute": "4 s"}}
+    results = gossamer.simulate(run, 3, network=network, faults=suspension(absence, at=150))
+    assert (results.values[1] == 1) == is_kept

@@ -27,11 +27,17 @@ PEERS, VICTIM = 3, 2
 LINK = Case({}, parameters=2**19, megabits=1, delay_ms=0)
 STEP_S = 2
 FIRST_STEP, LAST_STEP = 3, 60  # of the measurement, which omits the start and the finish
-FAULT_AT_S, RESTART_AFTER_S, SUSPENSION_S = 21, 10, 20
+FAULT_AT_S, RESTART_AFTER_S, SUSPENSION_S = 22.5, 10, 20
 EVALUATED_STEP = 10
 TOLERANCE = 0.2
 RUNS = "undisturbed", "crash", "suspension", "evaluation"
-SETTINGS = {"membership": {"mode": "elastic"}, "exact_steps": 0, "report": {"interval_steps": 1}}
+SETTINGS = {
+    "membership": {"mode": "elastic"},
+    "exact_steps": 0,
+    "report": {"interval_steps": 1},
+    # A real timeout counts from the last heartbeat, and a simulated one from the fault.
+    "timeouts": {"heartbeat_interval": "100 ms"},
+}
 
 
 def arguments(run, parameters):

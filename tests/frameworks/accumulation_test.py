@@ -4,9 +4,11 @@ import contextlib
 import itertools
 import math
 
+import lightning
 import pytest
 import torch
 from accelerate import Accelerator
+from accelerate.utils import GradientAccumulationPlugin
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
@@ -14,6 +16,7 @@ from transformers import Trainer, TrainingArguments
 
 from gossamer import launch
 from gossamer.integrations.accelerate import GossipAccelerator
+from gossamer.integrations.lightning import GossipStrategy
 from gossamer.integrations.transformers import GossipTrainer
 
 WINDOW = 3
@@ -154,3 +157,51 @@ def test_chunks_of_a_loss_are_reduced_once(framework, place, settings):
     weights, sent = launch(train_in_chunks, 2, ours, (1, 4), place, gossip=settings)[1]
     torch.testing.assert_close(weights, expected)
     assert sent <= 1.05 * bytes_of_one
+
+
+def bytes_sent(framework, passes):
+    """Takes four steps of the exact start."""
+    module, data = nn.Linear(64, 64), torch.randn(2 * 4 * passes, 64)
+    if framework == "trainer":
+
+        class Squares(GossipTrainer):
+            def compute_loss(self, model, inputs, **_):
+                return model(inputs["input"]).square().mean()
+
+        options = {"per_device_train_batch_size": 1, "gradient_accumulation_steps": passes}
+        arguments = TrainingArguments("out", use_cpu=True, max_steps=4, save_strategy="no", **options)
+        owner = Squares(module, arguments, train_dataset=[{"input": row} for row in data])
+        owner.train()
+    elif framework == "lightning":
+
+        class Squares(lightning.LightningModule):
+            def training_step(self, batch):
+                return self.module(batch).square().mean()
+
+            def configure_optimizers(self):
+                return torch.optim.SGD(self.parameters(), 0.1)
+
+        model, owner = Squares(), GossipStrategy()
+        model.module = module
+        options = {"accelerator": "cpu", "devices": 2, "barebones": True, "accumulate_grad_batches": passes}
+        lightning.Trainer(strategy=owner, max_steps=4, **options).fit(model, DataLoader(data))
+    else:
+        plugin = GradientAccumulationPlugin(passes, sync_each_batch=framework == "sync_each_batch")
+        owner = GossipAccelerator(cpu=True, gradient_accumulation_plugin=plugin)
+        optimizer = torch.optim.SGD(module.parameters(), 0.1)
+        model, optimizer, loader = owner.prepare(module, optimizer, DataLoader(data))
+        for count, batch in enumerate(loader, 1):
+            with contextlib.nullcontext() if framework == "counting" else owner.accumulate(model):
+                owner.backward(model(batch).square().mean())
+            if count % passes == 0:
+                optimizer.step()
+                optimizer.zero_grad()
+        owner.end_training()
+    return owner.gossip.stats()["bytes_sent"]
+
+
+@pytest.mark.long_except("counting")
+@pytest.mark.parametrize("framework", ["trainer", "lightning", "accumulate", "sync_each_batch", "counting"])
+def test_gradient_of_a_step_crosses_the_network_once(framework):
+    of_one_pass = launch(bytes_sent, 2, framework, 1)  # a few bytes of flow control depend on the timing
+    assert launch(bytes_sent, 2, framework, WINDOW) == pytest.approx(of_one_pass, rel=0.01)

@@ -13,7 +13,13 @@ from .mixing import DiscardedMixingCheck
 from .observer import StepCheck
 from .rare_rows import DenseTableCheck, PartlySharedRowsCheck, RareParameterCheck, UnevenRowsCheck
 from .rescaling import LocalRescalingCheck
-from .setup import ForeignReductionCheck, IdenticalBatchCheck, ManualUpdateCheck, MisplacedClippingCheck
+from .setup import (
+    ForeignReductionCheck,
+    IdenticalBatchCheck,
+    ManualUpdateCheck,
+    MisplacedClippingCheck,
+    UndeclaredAccumulationCheck,
+)
 
 INSPECTED_STEPS, INSPECTION_PERIOD = 16, 256
 
@@ -44,6 +50,7 @@ class Checks:
             *self.per_gradient,
             ManualUpdateCheck(comm, optimizers),
             MisplacedClippingCheck(comm),
+            UndeclaredAccumulationCheck(comm),
             self.mixing,
             CommunicatingOptimizerCheck(comm, optimizers),
             self.local_model,

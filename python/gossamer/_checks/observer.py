@@ -24,6 +24,9 @@ class StepCheck:
     def mean_estimated(self, mean: Mean) -> None:
         """The script has called ``estimate_mean()``."""
 
+    def gradients_discarded(self) -> None:
+        """The script has cleared gradients without applying them."""
+
     def gradient_accumulated(self, index: int) -> None:
         """Autograd has accumulated the gradient of a parameter, and nothing has communicated it yet."""
 

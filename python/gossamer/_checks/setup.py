@@ -105,6 +105,45 @@ class MisplacedClippingCheck(StepCheck):
         self._norm = None
 
 
+class UndeclaredAccumulationCheck(StepCheck):
+    """Warns once, on rank 0, if the script adds to a gradient that has crossed the network already.
+
+    The reduction cannot simply wait for the update, because the script may read the gradient before that.
+    """
+
+    def __init__(self, comm: Communicator) -> None:
+        self._comm = comm
+        self._active = comm.rank == 0 and comm.group.size > 1
+        self._has_backward = False  # since the gradients were last applied or cleared
+        self._has_crossed = False
+
+    def backward_ended(self, indices: Collection[int]) -> None:
+        self._has_backward = True
+
+    def gradients_reduced(self) -> None:
+        if not (self._active and self._has_backward and self._comm.sync_mode.reduces_in_backward):
+            return
+        if self._has_crossed:
+            self._active = False
+            steps = "each step of the exact start" if self._comm.mixes_models else "each step"
+            warnings.warn(
+                f"the script accumulates gradients without declaring it, so {steps} sends them over the "
+                "network after every backward pass instead of once; set gradient_accumulation_steps to the "
+                "number of passes per step, or run all but the last under no_sync()",
+                stacklevel=1,
+            )
+        self._has_crossed = True
+
+    def gradients_discarded(self) -> None:
+        self._has_backward = self._has_crossed = False
+
+    def gradients_final(self, indices: Collection[int]) -> None:
+        self.gradients_discarded()
+
+    def step_ended(self, gossiped: bool) -> None:
+        self.gradients_discarded()
+
+
 class ManualUpdateCheck(StepCheck):
     """Rejects a loop that updates the weights without an optimizer, because it would never communicate."""
 

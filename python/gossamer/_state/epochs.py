@@ -103,6 +103,7 @@ class Epochs:
         ending: The epoch whose batches have run out, until the script asks for the next one.
         left_at: The last ``position()`` of this rank's previous process, until the loader receives it.
         skip_schedules: Advances the schedulers past an epoch. Returns False if that is not possible.
+        declare_batches: Receives the length of each list of batches before its step, and the usual length.
     """
 
     def __init__(
@@ -134,6 +135,7 @@ class Epochs:
         self.ending: int | None = None
         self.left_at: dict[str, Any] = {}
         self.skip_schedules: Callable[[int], bool] = lambda epoch: False
+        self.declare_batches: Callable[[int, int], None] = lambda count, per_step: None
         self._open: int | None = None  # the epoch whose batches the script is reading
         self._in_batch = False
         self._loader: Any = None
@@ -437,12 +439,17 @@ class Epochs:
                 raise ConfigError(
                     "the data loader has fewer batches than its len(); correct or remove __len__"
                 )
-            item = batches if group else batches[0]
-            self._in_batch = True
-            try:
-                yield from loop.iteration(item)
-            finally:
-                self._in_batch = False
+            yield from self._serve(loop, batches if group else batches[0], group)
+
+    def _serve(self, loop: ExplicitLoop, item: Any, group: int | None) -> Iterator[Any]:
+        """Runs the iteration of a batch or, with a ``group``, of a list of batches."""
+        if group:
+            self.declare_batches(len(item), group)
+        self._in_batch = True
+        try:
+            yield from loop.iteration(item)
+        finally:
+            self._in_batch = False
 
     def _begin_shared_pass(self, position: int, group: int | None, steps: range) -> SharedPass:
         batches, skipped, _ = self._batches_from(position, group or 1)
@@ -510,11 +517,7 @@ class Epochs:
                 return
             else:
                 self._record_served(item, served, group)
-                self._in_batch = True
-                try:
-                    yield from loop.iteration(item)
-                finally:
-                    self._in_batch = False
+                yield from self._serve(loop, item, group)
                 served += 1
 
     def _record_served(self, item: Any, served: int, group: int | None) -> None:

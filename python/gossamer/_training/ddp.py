@@ -119,6 +119,10 @@ class DdpGossip(Gossip):
         """Declares that the backward passes inside the block are for training, and that no others are."""
         return self.sync_requests.marked()
 
+    def leave_accumulation_to_no_sync(self) -> None:
+        """Declares that each pass of this step that is not under ``no_sync()`` ends the accumulation."""
+        self._step.state.declared_passes = 1
+
     def before_training_forward(self) -> None:
         """Call where DDP's ``forward()`` would run. The model's own may be compiled, or may not be called."""
         if self.active and not self.is_averaged:

@@ -426,7 +426,8 @@ class Gossip:
             loader: This rank's DataLoader, or another iterable that can be read once per epoch.
             total: The number of epochs in the whole run.
             batches_per_step: For gradient accumulation: each iteration receives a list of this many batches.
-                The last list of an epoch may be shorter.
+                The last list of an epoch may be shorter. Gradients are reduced once, in the backward pass of
+                the list's last batch, as with ``gradient_accumulation_steps``.
             repeat_epoch: Whether to begin an interrupted epoch again if its remaining samples cannot be
                 found.
 

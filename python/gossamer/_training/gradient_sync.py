@@ -257,8 +257,8 @@ class GradientSync:
             return
         if self.communicates and self._comm.world_size > 1 and self.history.any_written():
             raise ConfigError(
-                f"this step has fewer backward passes than gradient_accumulation_steps="
-                f"{self._state.accumulation_steps}, so the script has clipped or scaled gradients that were "
+                "this step has fewer backward passes than gradient_accumulation_steps or batches_per_step "
+                f"declares ({self._state.window}), so the script has clipped or scaled gradients that were "
                 "still local; call gossip.clip_grad_norm_() before anything else changes them, or remove "
                 "that argument and run all passes of a step but the last under no_sync()"
             )

@@ -98,6 +98,12 @@ class TrainingStep:
 
     # The backward pass
 
+    def declare_batches(self, count: int, per_step: int) -> None:
+        """This step has ``count`` batches of ``epochs(batches_per_step=per_step)``, with one pass each."""
+        # With another gradient_accumulation_steps, the script has said that its passes are not the batches.
+        if self.state.accumulation_steps in (1, per_step):
+            self.state.declared_passes = count
+
     def before_scaling(self) -> None:
         """GradScaler is about to scale a loss, so it may skip an optimizer from now on."""
         self._overflows.note_scaler()
@@ -477,6 +483,7 @@ class TrainingStep:
     def begin_iteration(self) -> None:
         """Call between the iterations of an explicit loop."""
         self.updated_in_iteration = False
+        self.state.declared_passes = None
         self._notice_discarded_gradients(None)
 
     def end_iteration(self, has_stepped: bool) -> None:
@@ -524,6 +531,8 @@ class TrainingStep:
             self._reject_unannounced_skip(accumulated)
         self.state.discard()
         self.sync.node.note_discarded()
+        for check in self._checks:
+            check.gradients_discarded()
 
     def _must_announce_skip(self) -> bool:
         """Returns whether the script has to call ``skip_step()`` if it gives up the current gradients.

@@ -33,6 +33,7 @@ class StepState:
 
     Attributes:
         phase: The current phase. Only the methods of this class change it.
+        declared_passes: Takes the place of ``accumulation_steps`` in this step, unless it is None.
         passes: The training passes whose gradients have been neither applied nor discarded.
         has_backward: Whether the step has had a backward pass. If not, any gradients were assigned.
         reductions: How often the step has reduced gradients.
@@ -46,6 +47,7 @@ class StepState:
         self.turns = turns
         self.accumulation_steps = accumulation_steps
         self.phase = Phase.IDLE
+        self.declared_passes: int | None = None
         self.passes = 0
         self.has_backward = False
         self.reductions = 0
@@ -59,9 +61,14 @@ class StepState:
         return self.phase in _REDUCED_PHASES
 
     @property
+    def window(self) -> int:
+        """The number of backward passes per reduction in this step."""
+        return self.declared_passes or self.accumulation_steps
+
+    @property
     def completes_window(self) -> bool:
         """Whether the running training pass is the last one of an accumulation window."""
-        return (self.passes + 1) % self.accumulation_steps == 0
+        return (self.passes + 1) % self.window == 0
 
     def is_counted(self, optimizer: Hashable) -> bool:
         """Returns whether an update by ``optimizer`` belongs to a step that was counted without it."""
@@ -124,6 +131,7 @@ class StepState:
         """Ends the step. Overflows outlast it, because the optimizer may still be called."""
         self.phase = Phase.COUNTED
         self.turns.stepped.clear()
+        self.declared_passes = None
         self.passes = 0
         self.has_backward = False
         self.reductions = 0

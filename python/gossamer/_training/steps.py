@@ -114,6 +114,7 @@ class StepBoundaries:
             broadcast_buffers=broadcast_buffers,
             check_overflow=check_overflow,
         )
+        state.epochs.declare_batches = self.step.declare_batches
         self._hooks = StepHooks(comm, optimizers, self.step, self.evaluations.check_personal_optimizer)
         self.backward = self._hooks.backward
 

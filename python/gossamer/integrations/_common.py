@@ -50,6 +50,7 @@ class FrameworkGossip(DdpGossip):
         collectives_remedy: How to avoid the framework's collectives in every step.
         has_loop: Whether the script writes the loop, and so can use ``steps()`` and ``checkpoint_dir``.
         shards_model: Whether the framework has sharded the model.
+        accumulation_steps: The framework's number of backward passes per step.
 
     Attributes:
         elastic: Whether members may join and leave.
@@ -72,13 +73,18 @@ class FrameworkGossip(DdpGossip):
         collectives_remedy: str,
         has_loop: bool = False,
         shards_model: bool = False,
+        accumulation_steps: int = 1,
     ) -> None:
         reject_in_simulation("a framework integration", "write the training loop with gossamer.join()")
         if "gradient_accumulation_steps" in settings:
             raise ConfigError("set gradient accumulation in the framework, not in Gossamer's settings")
         if not shards_model:
             _require_whole_model(model)
-        arguments: dict[str, Any] = {"out": None, **settings}
+        arguments: dict[str, Any] = {
+            "out": None,
+            **settings,
+            "gradient_accumulation_steps": accumulation_steps,
+        }
         if world_size == 1 and not shares_rank_with_siblings():  # a standalone member is one framework job
             arguments.setdefault("node_group", False)
         checkpoint_dir = arguments.pop("checkpoint_dir", None)

@@ -120,6 +120,7 @@ class GossipAccelerator(Accelerator):
             "pass cpu=True to GossipAccelerator when training without GPUs",
             "gather and log less often, and set dispatch_batches=False for iterable datasets",
             has_loop=True,
+            accumulation_steps=self.gradient_accumulation_steps,
         )
         self.gossip.keep_weights_on_stop(
             self.project_dir or "out",
@@ -201,7 +202,10 @@ class GossipAccelerator(Accelerator):
     def accumulate(self, *models: nn.Module) -> Iterator[None]:
         """Accumulates the gradients of one batch. In ``gossip.epochs()``, call it once for each."""
         self._windows.begin_batch()
-        with super().accumulate(*models):
+        if self.gossip and self.gossip.active:
+            self.gossip.leave_accumulation_to_no_sync()
+        # Accelerate itself would reduce each batch if it gets no models, or with sync_each_batch.
+        with super().accumulate(*models), no_sync(None if self.sync_gradients else self.gossip):
             yield
 
     def no_sync(self, model: nn.Module) -> contextlib.AbstractContextManager[None]:

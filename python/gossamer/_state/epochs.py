@@ -225,7 +225,7 @@ class Epochs:
         is_first_loop = not loop.has_started
         loop.start()
         if self._first_step is None:
-            self._first_step = loop.step
+            self._start_at(loop.step)
         if loader is not self._loader:
             self._loader, self._served = loader, None
             self._shares_steps = loop.asynchronous and not _communicates(loader) and reshuffles(loader)
@@ -234,7 +234,7 @@ class Epochs:
             if is_first_loop and self._is_at_start and not loop.rejoined:
                 self._compare_lengths(group or 1)
         # A peer knows which epochs it has missed only once it is admitted, so it cannot seek before then.
-        skips_epochs = loop.skips_missed_epochs and _exact_length(loader) > 0
+        skips_epochs = loop.skips_missed_epochs and exact_length(loader) > 0
         if not skips_epochs and not _can_skip_indices(loader):
             loop.begin_seeking()
         while True:
@@ -259,18 +259,22 @@ class Epochs:
                 self._end(loop.step)
                 self._served = None  # the loader's state would continue the abandoned epoch
 
+    def _start_at(self, step: int) -> None:
+        """Makes the epoch, or its rest after ``_offset``, begin at this step."""
+        self._first_step = step
+
     def _compare_lengths(self, group: int) -> None:
         """Finds out whether the shards differ by one step, as those of an even split can.
 
         Collective. Only at the start are all asynchronous peers at the same place, so one that resumes or
         joins later loads the result.
         """
-        lengths = self._all_gather(math.ceil(_exact_length(self._loader) / group)).values()
+        lengths = self._all_gather(math.ceil(exact_length(self._loader) / group)).values()
         self._short_length = min(lengths) if max(lengths) == min(lengths) + 1 else 0
 
     def _steps_of(self, loader: Any, group: int) -> int:
         """Returns the steps of an epoch, or 0. A short shard is padded if the peers share the steps."""
-        steps = math.ceil(_exact_length(loader) / group)
+        steps = math.ceil(exact_length(loader) / group)
         if self._shares_steps and 0 < steps == self._short_length:
             return steps + 1
         return steps
@@ -326,9 +330,7 @@ class Epochs:
             else:
                 loader.load_state_dict(self._saved_loader["state"])
             self._saved_loader, self._loaded_boundary = {}, True
-        for owner in loader, *samplers_of(loader), getattr(loader, "dataset", None):
-            if owner is not None and hasattr(owner, "set_epoch"):
-                owner.set_epoch(epoch)
+        set_epoch(loader, epoch)
         self._divide(loop, group or 1, repeat)
         self._length = length = self._steps_of(self._remaining_loader(), group or 1)
         remaining = None
@@ -350,7 +352,7 @@ class Epochs:
             self._offset += position * old["samples_per_step"]
             self._first_step, self._random = loop.step, {}
             self._offset -= _uneven_samples(loader, self._offset)
-        elif old["processes"] == new["processes"] and not self._random:
+        elif old["processes"] == new["processes"] and not self._random and not old.get("balanced"):
             # The position is that of another peer, whose shard has another size. All began the first epoch
             # at the same step, so there it is this peer's too. Otherwise, it gives an estimate.
             is_common = self._epoch == 0 and old["batches"] == new["batches"]
@@ -359,12 +361,16 @@ class Epochs:
         elif repeat:
             self._repeat(loop)
         else:
-            raise ConfigError(
-                f"epoch {self._epoch} was interrupted with {old['processes']} processes and "
-                f"{old['steps'] or 'an unknown number of'} steps per epoch, and this loader cannot divide "
-                "its remaining samples in another way, as a DataLoader with a DistributedSampler can; resume "
-                "with the same processes and batch size, or pass repeat_epoch=True to epochs()"
-            )
+            raise self._cannot_divide(old)
+
+    def _cannot_divide(self, old: Mapping[str, Any]) -> ConfigError:
+        return ConfigError(
+            f"epoch {self._epoch} was interrupted with {old['processes']} processes and "
+            f"{old['steps'] or 'an unknown number of'} steps per epoch, and this loader cannot divide its "
+            "remaining samples in another way, as a DataLoader with a DistributedSampler can; resume with "
+            f"the same processes and batch size, {'with' if old.get('balanced') else 'without'} balance, or "
+            "pass repeat_epoch=True to epochs()"
+        )
 
     def _describe_division(self, group: int) -> dict[str, Any]:
         loader = self._loader
@@ -382,7 +388,8 @@ class Epochs:
         return division
 
     def _repeat(self, loop: ExplicitLoop) -> None:
-        self._first_step, self._offset = loop.step, 0
+        self._start_at(loop.step)
+        self._offset = 0
         self._random, self._saved_loader, self._digests = {}, {}, {}
 
     def _remaining_loader(self) -> Any:
@@ -454,7 +461,7 @@ class Epochs:
     def _begin_shared_pass(self, position: int, group: int | None, steps: range) -> SharedPass:
         batches, skipped, _ = self._batches_from(position, group or 1)
         assert self._tap is not None
-        count = _exact_length(self._remaining_loader()) - skipped
+        count = exact_length(self._remaining_loader()) - skipped
         return SharedPass(batches, self._tap, count, group or 1, steps)
 
     def _begin_further_pass(self, previous: SharedPass, group: int | None, steps: range) -> SharedPass:
@@ -675,6 +682,13 @@ def samplers_of(loader: Any) -> list[Any]:
         samplers.append(inner)
 
 
+def set_epoch(loader: Any, epoch: int) -> None:
+    """Calls ``set_epoch()`` on a data loader, its samplers and its dataset, where they have it."""
+    for owner in loader, *samplers_of(loader), getattr(loader, "dataset", None):
+        if owner is not None and hasattr(owner, "set_epoch"):
+            owner.set_epoch(epoch)
+
+
 def reshuffles(loader: Any) -> bool:
     """Returns whether a data loader is seen to change its order between epochs.
 
@@ -683,7 +697,7 @@ def reshuffles(loader: Any) -> bool:
     keeps all random states.
     """
     samplers = samplers_of(loader)
-    length = _exact_length(loader)
+    length = exact_length(loader)
     if not samplers or not length:
         return False
     too_large = [loader, loader.dataset]
@@ -810,7 +824,7 @@ def _without_samples(loader: Any, used: int) -> Any:
     return rest
 
 
-def _exact_length(loader: Any) -> int:
+def exact_length(loader: Any) -> int:
     """Returns the number of batches, or 0 if it is unknown. The length of a stream is only an estimate."""
     if isinstance(getattr(loader, "dataset", loader), IterableDataset):
         return 0

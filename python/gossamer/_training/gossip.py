@@ -433,6 +433,10 @@ class Gossip:
         position. With a ``DistributedSampler``, the rest of an epoch is divided anew if the number of
         processes or the batch size has changed.
 
+        With the setting ``balance``, each peer gets lists of its own length. The peers divide the order of a
+        ``DistributedSampler`` by their shares, so that an epoch uses each sample once. Each reads any other
+        loader at its own pace.
+
         If the loader shuffles, the peers of an asynchronous algorithm share the work: an epoch ends when
         they have used as many batches as all of their loaders have. A slow peer leaves some of its samples
         out, and a fast one uses some again, so ``len(batches)`` is only the mean over the peers.
@@ -442,7 +446,8 @@ class Gossip:
             total: The number of epochs in the whole run.
             batches_per_step: For gradient accumulation: each iteration receives a list of this many batches.
                 The last list of an epoch may be shorter. Gradients are reduced once, in the backward pass of
-                the list's last batch, as with ``gradient_accumulation_steps``.
+                the list's last batch, as with ``gradient_accumulation_steps``. With ``balance``, it is the
+                mean over the peers; keep dividing each loss by it.
             repeat_epoch: Whether to begin an interrupted epoch again if its remaining samples cannot be
                 found.
 
@@ -455,6 +460,7 @@ class Gossip:
         check_count("total", total, minimum=0)
         if batches_per_step is not None:
             check_count("batches_per_step", batches_per_step)
+            self._step.set_batches_per_step(batches_per_step)
         if isinstance(loader, Generator):
             raise ConfigError(
                 "a generator can be read only once; pass the data loader itself, or use steps()"

@@ -96,6 +96,7 @@ class TrainingStep:
         self._script_mixed = False  # it has exchanged values with its neighbours after the last step
         self._last_lr = math.nan
         self._balanced = comm.peer.worker.balanced()
+        self._joined_with = accumulation_steps
         self._asked_for_count_in: int | None = None  # the value of ``taken`` at the last micro_batches()
 
     # The step's micro-batches
@@ -103,11 +104,30 @@ class TrainingStep:
     def micro_batches(self) -> int:
         """Implements ``Gossip.micro_batches``."""
         self._asked_for_count_in = self.taken
-        return self._comm.peer.worker.micro_batches()
+        return self.state.batches or self._comm.peer.worker.micro_batches()
+
+    def set_batches_per_step(self, count: int) -> None:
+        """With ``balance``, makes ``count`` the nominal one. Raises ConfigError if ``join()`` had another."""
+        if not self._balanced:
+            return
+        if self._joined_with not in (1, count):
+            raise ConfigError(
+                f"with balance, all steps need the same mean number of micro-batches, but the loop uses "
+                f"{count} and gradient_accumulation_steps is {self._joined_with}; make them equal"
+            )
+        with self._comm.guard():
+            self._comm.peer.worker.set_nominal_micro_batches(count)
+
+    def declare_batches(self, count: int, per_step: int) -> None:
+        """This step has received ``count`` batches, of which a step has ``per_step`` on average."""
+        self.state.batches = count
+        # With another gradient_accumulation_steps, the script has said that its passes are not the batches.
+        if self._balanced or self._joined_with in (1, per_step):
+            self.state.declared_passes = count
 
     def _require_own_count(self) -> None:
         """A loop that ignores its count would get the weight and the time of another batch."""
-        if not self._balanced:
+        if not self._balanced or self.state.batches:
             return
         passes, count = self.state.passes, self._comm.peer.worker.micro_batches()
         if self._asked_for_count_in is not None and passes == count:
@@ -123,12 +143,6 @@ class TrainingStep:
         )
 
     # The backward pass
-
-    def declare_batches(self, count: int, per_step: int) -> None:
-        """This step has ``count`` batches of ``epochs(batches_per_step=per_step)``, with one pass each."""
-        # With another gradient_accumulation_steps, the script has said that its passes are not the batches.
-        if self.state.accumulation_steps in (1, per_step):
-            self.state.declared_passes = count
 
     def before_scaling(self) -> None:
         """GradScaler is about to scale a loss, so it may skip an optimizer from now on."""
@@ -514,7 +528,7 @@ class TrainingStep:
     def begin_iteration(self) -> None:
         """Call between the iterations of an explicit loop."""
         self.updated_in_iteration = False
-        self.state.declared_passes = None
+        self.state.batches = self.state.declared_passes = None
         self._notice_discarded_gradients(None)
 
     def end_iteration(self, has_stepped: bool) -> None:

@@ -33,6 +33,7 @@ class StepState:
 
     Attributes:
         phase: The current phase. Only the methods of this class change it.
+        batches: The micro-batches that ``epochs()`` or an integration has given this step, if any.
         declared_passes: Takes the place of ``accumulation_steps`` in this step, unless it is None.
         passes: The training passes whose gradients have been neither applied nor discarded.
         has_backward: Whether the step has had a backward pass. If not, any gradients were assigned.
@@ -47,6 +48,7 @@ class StepState:
         self.turns = turns
         self.accumulation_steps = accumulation_steps
         self.phase = Phase.IDLE
+        self.batches: int | None = None
         self.declared_passes: int | None = None
         self.passes = 0
         self.has_backward = False
@@ -131,7 +133,7 @@ class StepState:
         """Ends the step. Overflows outlast it, because the optimizer may still be called."""
         self.phase = Phase.COUNTED
         self.turns.stepped.clear()
-        self.declared_passes = None
+        self.batches = self.declared_passes = None
         self.passes = 0
         self.has_backward = False
         self.reductions = 0

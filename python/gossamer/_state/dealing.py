@@ -1,0 +1,283 @@
+"""Deals the samples of one dataset out to peers that take different numbers of micro-batches per step.
+
+All processes draw the same order of the epoch's samples, and know each other's counts. Each step takes the
+next part of that order, so the position of the whole job is one number, and no process communicates.
+"""
+
+import collections
+import dataclasses
+import itertools
+import math
+import warnings
+import zlib
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any
+
+import torch
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
+
+from .._comm.communicator import Communicator
+from .._runtime.classes import loaded_class
+from .epochs import samplers_of, set_epoch
+
+_LOADING_OPTIONS = (
+    "collate_fn",
+    "multiprocessing_context",
+    "num_workers",
+    "persistent_workers",
+    "pin_memory",
+    "prefetch_factor",
+    "timeout",
+    "worker_init_fn",
+)
+
+
+class Shares:
+    """The numbers of micro-batches that ``balance`` gives the peers. A node's processes each take its number.
+
+    Attributes:
+        peer: The index of this process's peer.
+        rank: That of this process.
+        ranks_by_peer: The processes of each peer.
+        has_common_data: Whether a sample's weight is independent of the shares, as in a dealt dataset.
+    """
+
+    def __init__(self, comm: Communicator) -> None:
+        self._worker, self._progress = comm.peer.worker, comm.progress
+        self.peer, self.rank, self.ranks_by_peer = comm.group.rank, comm.rank, comm.ranks_by_node
+        self.has_common_data = False
+        self._must_warn = comm.rank == 0
+
+    @property
+    def step(self) -> int:
+        """The job's current step."""
+        return self._progress.job_step
+
+    def counts(self, step: int) -> list[int]:
+        """Returns each peer's count, which is 0 if it is absent. Beyond the announced steps, they stay."""
+        return self._worker.micro_batch_counts(min(step, self._worker.last_announced_step()))
+
+    def own(self, step: int) -> int:
+        """Returns this peer's count. One that has just returned trains before the others expect it to."""
+        return self.counts(step)[self.peer] or self._worker.micro_batches()
+
+    def own_before(self, step: int) -> int:
+        """Returns the sum of this peer's counts in the earlier steps."""
+        return sum(sum(self.counts(earlier)[self.peer : self.peer + 1]) for earlier in range(step))
+
+    def warn_about_weights(self, step: int) -> None:
+        """Says once, on rank 0, that unequal counts in this step favour the data of some peers."""
+        if not self._must_warn or self.has_common_data:
+            return
+        counts = [count for count in self.counts(step) if count]
+        if len(set(counts)) > 1:
+            self._must_warn = False
+            warnings.warn(
+                f"with balance, each peer reads its data at its own pace ({min(counts)} to {max(counts)} "
+                "batches per step), so faster peers' data weighs more. That is harmless if all draw from the "
+                "same distribution; to use each sample once per epoch, pass a DataLoader with a "
+                "DistributedSampler to epochs()",
+                stacklevel=1,
+            )
+
+
+@dataclasses.dataclass(frozen=True)
+class Deal:
+    """The arithmetic of dealing a sequence of items out in batches.
+
+    Items are repeated only to give all processes of a node equally many batches, as FSDP2 needs, and to give
+    every process one batch if the whole sequence is too short for that.
+
+    Attributes:
+        items: The length of the sequence.
+        batch_size: The items per batch.
+        drop_last: Whether incomplete batches are left out.
+        ranks_by_peer: The processes of each peer, which all have equally many.
+    """
+
+    items: int
+    batch_size: int
+    drop_last: bool
+    ranks_by_peer: Sequence[Sequence[int]]
+
+    @property
+    def _node_size(self) -> int:
+        return len(self.ranks_by_peer[0])
+
+    def remaining(self, used: int) -> int:
+        """Returns how many items are still to be dealt after the first ``used`` ones."""
+        rest = max(self.items - used, 0)
+        if self.drop_last:
+            return rest - rest % (self.batch_size * self._node_size)
+        return rest + -rest % self._node_size
+
+    def divide(self, used: int, counts: Sequence[int]) -> tuple[list[int], int]:
+        """Returns the peers' numbers of batches in the next step, and the items that it takes.
+
+        The last step divides what is left in proportion to ``counts``. It is longer than the others if it
+        would otherwise leave too little for another step, in which every peer needs a batch.
+        """
+        rest = self.remaining(used)
+        per_count = self.batch_size * self._node_size
+        least = per_count if self.drop_last else self._node_size
+        if rest >= sum(counts) * per_count + len(counts) * least:
+            return list(counts), sum(counts) * per_count
+        present = [peer for peer, count in enumerate(counts) if count]
+        last = [min(count, 1) for count in counts]
+        for _ in range(math.ceil(rest / per_count) - len(present)):
+            last[min(present, key=lambda peer: (last[peer] + 1) / counts[peer])] += 1
+        return last, max(rest, len(present) * least)
+
+    def batches(self, used: int, counts: Sequence[int], peer: int, rank: int) -> list[range]:
+        """Returns the positions of one process's batches in that step. Those beyond the end wrap around.
+
+        The processes take turns, so with equal counts each gets what a DistributedSampler would give it.
+        """
+        counts, taken = self.divide(used, counts)
+        start, batches = used, []
+        for turn in range(counts[peer]):
+            peers = (ranks for ranks, count in zip(self.ranks_by_peer, counts, strict=True) if count > turn)
+            takers = sorted(itertools.chain.from_iterable(peers))
+            stop = min(start + len(takers) * self.batch_size, used + taken)
+            batches.append(range(start + takers.index(rank), stop, len(takers)))
+            start = stop
+        return batches
+
+
+class _Requests:
+    """The batch sampler of a ``DealtLoader``. It remembers which batches the workers are loading."""
+
+    def __init__(self) -> None:
+        self.planned: Iterator[tuple[range, list[Any]]] = iter(())  # positions, and the dataset's indices
+        self.loading: collections.deque[range] = collections.deque()
+
+    def __iter__(self) -> Iterator[list[Any]]:
+        for positions, indices in self.planned:
+            self.loading.append(positions)
+            yield indices
+
+
+class DealtLoader:
+    """Loads this process's part of each step, with the dataset and the workers' options of a data loader.
+
+    Args:
+        loader: The script's loader, which is not iterated.
+        deal: Divides the result of ``_draw_order()``.
+        shares: Those of the run.
+
+    Attributes:
+        deal: That argument.
+        seed: Determines the order if the sampler's own arguments do not. Checkpoints must keep it.
+    """
+
+    def __init__(self, loader: Any, deal: Deal, shares: Shares) -> None:
+        self.deal, self.seed = deal, 0
+        self._source, self._shares = loader, shares
+        self._epoch = 0
+        self._order: list[Any] = []
+        self._requests = _Requests()
+        self._generator = torch.Generator()  # starting the workers must not draw from the script's
+        options = {name: getattr(loader, name) for name in _LOADING_OPTIONS}
+        self._loader = DataLoader(
+            loader.dataset, batch_sampler=self._requests, generator=self._generator, **options
+        )
+        self._batches: Iterator[Any] = iter(())
+
+    def __len__(self) -> int:
+        return len(self._source)
+
+    def describe_order(self) -> list[Any]:
+        """Returns values that are equal whenever a position means the same samples."""
+        raise NotImplementedError
+
+    def _draw_order(self, epoch: int) -> list[Any]:
+        """Returns the epoch's items, which must be the same in all processes."""
+        raise NotImplementedError
+
+    def _indices(self, items: list[Any]) -> list[Any]:
+        """Returns the dataset's indices for a batch of items."""
+        return items
+
+    def begin(self, epoch: int) -> None:
+        """Draws the order of an epoch."""
+        set_epoch(self._source, epoch)
+        self._epoch, self._order, self._batches = epoch, self._draw_order(epoch), iter(())
+
+    def advance(self, used: int, step: int) -> int:
+        """Returns how many items the job has used after ``step``, given the number before it."""
+        return used + self.deal.divide(used, self._shares.counts(step))[1]
+
+    def steps_from(self, used: int, step: int) -> Iterator[tuple[int, int]]:
+        """Yields the same two values for each step up to the epoch's end, if the shares stay as announced."""
+        while self.deal.remaining(used):
+            yield used, step
+            used, step = self.advance(used, step), step + 1
+
+    def positions(self, used: int, step: int) -> list[range]:
+        """Returns the positions of this process's batches in ``step``."""
+        shares = self._shares
+        counts = shares.counts(step)
+        counts[shares.peer] = shares.own(step)
+        return self.deal.batches(used, counts, shares.peer, shares.rank)
+
+    def load(self, used: int, step: int) -> Iterator[Any]:
+        """Yields this process's batches of ``step``, before which the job has used ``used`` items."""
+        for index, positions in enumerate(self.positions(used, step)):
+            loaded = list(itertools.islice(self._batches, 1))
+            # Workers may load further ahead than the shares are announced, and the step may have jumped.
+            if not loaded or self._requests.loading.popleft() != positions:
+                steps = itertools.starmap(self.positions, self.steps_from(used, step))
+                self._restart(itertools.islice(itertools.chain.from_iterable(steps), index, None), positions)
+                loaded = [next(self._batches)]
+                self._requests.loading.popleft()
+            yield loaded.pop()
+
+    def _restart(self, planned: Iterable[range], first: range) -> None:
+        order = self._order
+        self._batches = iter(())  # ends the previous workers before the next ones start
+        self._requests.loading.clear()
+        self._requests.planned = (
+            (batch, self._indices([order[position % len(order)] for position in batch])) for batch in planned
+        )
+        self._generator.manual_seed(zlib.crc32(f"{torch.initial_seed()} {self._epoch} {first}".encode()))
+        self._batches = iter(self._loader)
+
+
+class _DistributedSamples(DealtLoader):
+    """Deals the single samples of a DistributedSampler, so the batch size may change within an epoch."""
+
+    def __init__(self, loader: Any, shares: Shares) -> None:
+        batches, self._sampler = samplers_of(loader)
+        used = len(loader) * batches.batch_size if batches.drop_last else len(self._sampler)
+        items = min(len(self._sampler.dataset), used * self._sampler.num_replicas)  # without its padding
+        deal = Deal(items, batches.batch_size, batches.drop_last, shares.ranks_by_peer)
+        super().__init__(loader, deal, shares)
+
+    def describe_order(self) -> list[Any]:
+        return [len(self._sampler.dataset), self._sampler.shuffle, self._sampler.seed]
+
+    def _draw_order(self, epoch: int) -> list[Any]:
+        own = self._sampler
+        whole: DistributedSampler[Any] = DistributedSampler(own.dataset, 1, 0, own.shuffle, own.seed)
+        whole.set_epoch(epoch)
+        return list(whole)
+
+
+def deal_samples(loader: Any, world_size: int, shares: Shares) -> DealtLoader | None:
+    """Returns a ``DealtLoader`` if the loader has a DistributedSampler over all processes."""
+    parts = [loader, *samplers_of(loader)]
+    expected = [
+        (DataLoader, "StatefulDataLoader"),
+        (BatchSampler, "sampler.BatchSampler"),
+        (DistributedSampler, "sampler.StatefulDistributedSampler"),
+    ]
+    if len(parts) != len(expected):
+        return None
+    for part, (plain, stateful) in zip(parts, expected, strict=True):
+        # Any other subclass that has its own __iter__() might serve other samples.
+        kinds: list[Any] = [plain, loaded_class(f"torchdata.stateful_dataloader.{stateful}") or plain]
+        if not any(type(part).__iter__ is kind.__iter__ for kind in kinds):
+            return None
+    if parts[-1].num_replicas != world_size:
+        return None
+    return _DistributedSamples(loader, shares)

@@ -1,0 +1,331 @@
+"""With balance, each peer gets its own number of batches per step, and no sample is lost or repeated."""
+
+import collections
+import contextlib
+import itertools
+import json
+import multiprocessing
+import os
+import random
+import warnings
+from pathlib import Path
+
+import pytest
+import torch
+from helpers.training import assert_close, flat, raises, sgd
+from pairwise import pairwise
+from torch import nn
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
+from torchdata.stateful_dataloader import StatefulDataLoader
+from torchdata.stateful_dataloader.sampler import StatefulDistributedSampler
+
+import gossamer
+from gossamer import launch
+from gossamer._state.dealing import Deal
+
+NOMINAL, EPOCHS, BATCH = 4, 2, 2
+FIXED = [[0, [6, 2]]]
+CHANGING = [[0, [6, 2]], [2, [1, 7]], [3, [4, 4]], [9, [7, 1]], [11, [3, 5]]]
+
+
+@pytest.fixture(autouse=True)
+def working_directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def counts_in(history, step):
+    return [counts for first, counts in history if first <= step][-1]
+
+
+@pytest.mark.quick
+def test_dealing_uses_each_item_once_whatever_the_counts():
+    generator = random.Random(0)
+    for _ in range(500):
+        peers, node_size, size = (generator.randint(1, limit) for limit in (4, 3, 3))
+        drop_last = generator.random() < 0.5
+        ranks = generator.sample(range(peers * node_size), peers * node_size)
+        nodes = [ranks[peer::peers] for peer in range(peers)]
+        deal = Deal(generator.randint(len(ranks) * size, 150), size, drop_last, nodes)
+        used, dealt = 0, []
+        while deal.remaining(used):
+            counts = [generator.randint(peer == 0, 6) for peer in range(peers)]
+            following = used + deal.divide(used, counts)[1]
+            step = []
+            for peer, node in enumerate(nodes):
+                lists = [deal.batches(used, counts, peer, rank) for rank in node]
+                [length] = set(map(len, lists))  # FSDP2 needs that within a node
+                sizes = {len(batch) for batches in lists for batch in batches}
+                assert bool(length) == bool(counts[peer]) and sizes <= set(range(1, size + 1))
+                assert length == counts[peer] or not deal.remaining(following)
+                assert sizes <= {size} or not (drop_last or deal.remaining(following))
+                step += [position for batches in lists for batch in batches for position in batch]
+            assert sorted(step) == list(range(used, following))
+            used, dealt = following, dealt + step
+        if drop_last:
+            assert 0 <= deal.items - len(dealt) < size * node_size
+        else:
+            assert 0 <= len(dealt) - deal.items < node_size
+
+
+class Stream(IterableDataset):
+    def __init__(self, rank, length):
+        self.items = range(1000 * rank, 1000 * rank + length)
+
+    def __iter__(self):
+        return iter(random.sample(self.items, len(self.items)))
+
+
+def make_loader(gossip, kind, samples, batch_size=BATCH, **options):
+    place = gossip.world_size, gossip.rank
+    shard = range(1000 * gossip.rank, 1000 * gossip.rank + samples)
+    if kind == "sampler":
+        sampler = DistributedSampler(range(samples), *place)
+        return DataLoader(range(samples), batch_size, sampler=sampler, **options)
+    if kind == "stateful sampler":
+        sampler = StatefulDistributedSampler(range(samples), *place)
+        return StatefulDataLoader(range(samples), batch_size, sampler=sampler, **options)
+    if kind == "shard":
+        return DataLoader(shard, batch_size, shuffle=True, **options)
+    if kind == "stateful shard":
+        return StatefulDataLoader(shard, batch_size, shuffle=True, **options)
+    return DataLoader(Stream(gossip.rank, samples), batch_size, **options)
+
+
+def loss_of(model, samples):
+    inputs = torch.stack([samples.sin(), samples.cos()], 1)
+    return (model(inputs)[:, 0] - samples % 3).square().mean()
+
+
+def new_model():
+    torch.manual_seed(0)
+    return nn.Linear(2, 8)
+
+
+def train(kind, samples, balance, stop_at=None, fail=None, node_size=1, options=(), **settings):
+    """Appends each step's batches to a file. Returns the weights and the warnings."""
+    model = new_model()
+    optimizer = sgd(model, 0.05)
+    settings = {"out": "out", "exact_steps": 2, **settings} if "algorithm" not in settings else settings
+    node = gossamer.node_group(node_size) if node_size > 1 else False
+    with (
+        warnings.catch_warnings(record=True) as caught,
+        contextlib.suppress(SystemExit),
+        gossamer.join(model, optimizer, balance=balance, node_group=node, **settings) as gossip,
+        open(f"steps-{gossip.rank}", "a", buffering=1) as record,
+    ):
+        warnings.simplefilter("always")
+        random.seed(gossip.rank)
+        torch.manual_seed(gossip.rank)
+        loader = make_loader(gossip, kind, samples, **dict(options))
+        for epoch, lists in gossip.epochs(loader, EPOCHS, batches_per_step=NOMINAL):
+            for batches in lists:
+                step = gossip.step
+                assert len(batches) == gossip.micro_batches
+                if fail:
+                    fail(gossip)
+                optimizer.zero_grad()
+                for batch in batches:
+                    (loss_of(model, batch.float()) / NOMINAL).backward()
+                optimizer.step()
+                print(json.dumps([step, epoch, [batch.tolist() for batch in batches]]), file=record)
+                if step == stop_at:
+                    gossip.request_stop()
+    return flat(model), [str(item.message) for item in caught if "weighs more" in str(item.message)]
+
+
+def steps_of(rank):
+    return [json.loads(line) for line in Path(f"steps-{rank}").read_text().splitlines()]
+
+
+def uses():
+    ranks = range(len(list(Path().glob("steps-*"))))
+    records = itertools.chain.from_iterable(map(steps_of, ranks))
+    return collections.Counter(
+        (epoch, x) for _, epoch, batches in records for batch in batches for x in batch
+    )
+
+
+def each_once(samples):
+    return {(epoch, sample): 1 for epoch in range(EPOCHS) for sample in range(samples)}
+
+
+Case = collections.namedtuple("Case", "kind samples shares stop_at workers drop_last node_size")
+FACTORS = Case(
+    kind=["sampler", "stateful sampler"],
+    samples=[96, 114, 131],
+    shares=["fixed", "changing"],
+    stop_at=[None, 1, 5],
+    workers=["none", "prefetching", "persistent"],
+    drop_last=[False, True],
+    node_size=[1, 2],
+)
+CASES = pairwise(FACTORS, lambda case: True)
+
+
+@pytest.mark.parametrize(
+    "case",
+    [pytest.param(case, marks=[pytest.mark.long] * (index > 1)) for index, case in enumerate(CASES)],
+    ids=lambda case: "-".join(map(str, case)),
+)
+def test_epoch_uses_each_sample_once(case):
+    history = FIXED if case.shares == "fixed" else CHANGING
+    options = {"drop_last": case.drop_last}
+    if case.workers != "none":  # they load further ahead than the shares are announced
+        options.update(num_workers=1, prefetch_factor=40, persistent_workers=case.workers == "persistent")
+    processes, samples = 2 * case.node_size, case.samples * case.node_size
+    for stop_at in dict.fromkeys([case.stop_at, None]):
+        results = launch(
+            train, processes, case.kind, samples, history, stop_at, None, case.node_size, options
+        )
+        assert not any(messages for _, messages in results)
+
+    if case.drop_last:
+        for epoch in range(EPOCHS):
+            used = [count for (other, _), count in uses().items() if other == epoch]
+            assert set(used) == {1} and samples - len(used) < BATCH * processes
+    else:
+        assert uses() == each_once(samples)
+    for rank in range(processes):
+        steps = steps_of(rank)
+        assert [step for step, _, _ in steps] == list(range(len(steps_of(0))))
+        for (step, epoch, batches), (_, next_epoch, _) in itertools.pairwise(steps):
+            assert len(batches) == counts_in(history, step)[rank // case.node_size] or epoch != next_epoch
+
+
+def test_equal_shares_give_each_rank_the_batches_of_its_sampler():
+    launch(train, 2, "sampler", 48, [1, 1])
+    for rank, epoch in itertools.product(range(2), range(EPOCHS)):
+        sampler = DistributedSampler(range(48), 2, rank)
+        sampler.set_epoch(epoch)
+        batches = [batch for _, other, batches in steps_of(rank) if other == epoch for batch in batches]
+        assert batches == [batch.tolist() for batch in DataLoader(range(48), BATCH, sampler=sampler)]
+
+
+def test_all_reduce_equals_one_process_on_the_same_samples():
+    weights, _ = launch(train, 2, "sampler", 101, CHANGING, algorithm="all-reduce", out=None)[0]
+    model = new_model()
+    optimizer = sgd(model, 0.05)
+    for (_, _, first), (_, _, second) in zip(steps_of(0), steps_of(1), strict=True):
+        optimizer.zero_grad()
+        for batch in first + second:
+            (loss_of(model, torch.tensor(batch).float()) / (2 * NOMINAL)).backward()
+        optimizer.step()
+    assert_close(weights, flat(model), atol=1e-5)
+
+
+@pytest.mark.long_except("processes")
+@pytest.mark.parametrize("change", ["shares", "processes", "batch size", "turned on", "turned off"])
+def test_resumed_job_may_divide_the_rest_in_another_way(change):
+    launch(train, 2, "sampler", 120, "off" if change == "turned on" else [3, 1], stop_at=1)
+    assert 0 < uses().total() < 120
+    balance = {"shares": [1, 3], "processes": [1, 2, 3], "turned off": "off"}.get(change, [3, 1])
+    options = {"batch_size": 3} if change == "batch size" else {}
+    launch(train, 3 if change == "processes" else 2, "sampler", 120, balance, options=options)
+    assert uses() == each_once(120)
+
+
+def fail_in(step):
+    arrived = multiprocessing.Barrier(2)
+
+    def fail(gossip):
+        if gossip.step == step:
+            arrived.wait()  # a peer that is still in the previous step would save before it
+            if gossip.rank == 1:
+                raise NameError("a bug")
+
+    return fail
+
+
+@pytest.mark.long_except("stop-3-shard")
+@pytest.mark.parametrize("kind", ["shard", "stateful shard"])
+@pytest.mark.parametrize(("event", "step"), [("stop", 1), ("stop", 3), ("stop", 4), ("failure", 3)])
+def test_private_shards_are_read_at_each_peers_pace(kind, event, step):
+    """A shard has 17 batches, so an epoch has five steps. Rank 0 ends its shard in the step that fails."""
+    if event == "stop":
+        [(_, [message]), (_, others)] = launch(train, 2, kind, 34, [3, 1], stop_at=step)
+        assert "faster peers' data weighs more" in message and not others
+    else:
+        with raises("NameError"):
+            launch(train, 2, kind, 34, [3, 1], fail=fail_in(step - 1), exact_steps=100)
+    launch(train, 2, kind, 34, [3, 1], exact_steps=2 if event == "stop" else 100)
+    for rank, count in enumerate([6, 2]):
+        steps = steps_of(rank)
+        assert [(epoch, len(batches)) for _, epoch, batches in steps] == [(0, count)] * 5 + [(1, count)] * 5
+        samples = [sample for _, _, batches in steps for batch in batches for sample in batch]
+        passes = [samples[start : start + 34] for start in range(0, len(samples), 34)]
+        if (event, rank) != ("failure", 1):  # that process has saved nothing, not even its random state
+            assert all(len(set(samples)) == len(samples) for samples in passes)
+        assert passes[1] != passes[0][: len(passes[1])]
+
+
+@pytest.mark.long_except("3")
+@pytest.mark.parametrize("stop_at", [1, 3, 4])
+def test_streams_resume_at_each_peers_position(stop_at):
+    """The streams are as long as the shares, and both end with a short list."""
+
+    def run(stop_at):
+        return train("stream", (58, 18)[int(os.environ["RANK"])], [3, 1], stop_at)
+
+    launch(run, 2, stop_at)
+    launch(run, 2, None)
+    samples = [*range(58), *range(1000, 1018)]
+    assert uses() == {(epoch, sample): 1 for epoch in range(EPOCHS) for sample in samples}
+    assert [len(batches) for _, _, batches in steps_of(0)] == [6, 6, 6, 6, 5] * EPOCHS
+
+
+@pytest.mark.long_except("off")
+@pytest.mark.parametrize("later", ["off", [1, 1, 2]], ids=["off", "processes"])
+def test_position_in_private_shards_is_not_guessed(later):
+    launch(train, 2, "shard", 80, [3, 1], stop_at=1)
+    with raises("ConfigError", "with balance", "repeat_epoch=True"):
+        launch(train, 2 if later == "off" else 3, "shard", 80, later)
+
+
+@pytest.mark.parametrize(
+    ("per_step", "problem"), [(None, "as batches_per_step"), (3, "gradient_accumulation_steps is 4")]
+)
+def test_epochs_needs_the_nominal_count(per_step, problem):
+    def run():
+        with gossamer.join(new_model(), balance=[3, 1], gradient_accumulation_steps=4, out=None) as gossip:
+            next(gossip.epochs(range(8), 1, batches_per_step=per_step))
+
+    with raises(problem):
+        gossamer.simulate(run, 2)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kind", ["sampler", "shard"])
+def test_automatic_shares_follow_a_peer_that_fails_and_returns(kind):
+    """Samples are lost only from the crash until the others have taken over its share."""
+    records = collections.defaultdict(list)
+
+    def run():
+        model = new_model()
+        optimizer = sgd(model, 0.01)
+        with gossamer.join(model, optimizer, balance="auto", membership="elastic", exact_steps=2) as gossip:
+            loader = make_loader(gossip, kind, 1200 if kind == "sampler" else 400)
+            for epoch, lists in gossip.epochs(loader, 3, batches_per_step=NOMINAL):
+                for batches in lists:
+                    if not gossip.in_dry_run:
+                        records[gossip.rank].append((gossip.step, epoch, batches))
+                    optimizer.zero_grad()
+                    for batch in batches:
+                        (loss_of(model, batch.float()) / NOMINAL).backward()
+                    optimizer.step()
+            return gossip.step
+
+    network = {"compute": "1 s", "stragglers": [{"peer": 1, "factor": 3}]}
+    faults = {"crashes": [{"peer": 2, "at": "90 s", "restart_after": "30 s"}]}
+    results = gossamer.simulate(run, 3, network=network, faults=faults)
+    assert len(set(results.values)) == 1 and len(records[2]) < len(records[0])
+    assert len({(step, epoch) for steps in records.values() for step, epoch, _ in steps}) == len(records[0])
+    assert len(records[1][-2][2]) < len(records[2][-2][2])
+    if kind == "sampler":
+        for epoch in range(3):
+            lists = (batches for steps in records.values() for _, other, batches in steps if other == epoch)
+            used = torch.cat([torch.cat(batches) for batches in lists]).tolist()
+            lost, repeated = 1200 - len(set(used)), len(used) - len(set(used))
+            # The crash and the return are in the first two epochs, and each takes a few steps to announce.
+            assert lost <= (10 * 6 * BATCH if epoch < 2 else 0) and repeated <= (
+                10 * BATCH if epoch == 1 else 0
+            )

@@ -309,6 +309,26 @@ def test_shards_ordered_data_and_continues_after_restart(train, options, tmp_pat
         assert batches_by_member() == [shard[first * per_step : last * per_step] for shard in shards]
 
 
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "options", [{"train_sampling_strategy": "sequential"}, {"data": Stream()}], ids=["sequential", "stream"]
+)
+def test_balanced_members_read_their_shards_at_their_own_pace(options, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setitem(SETTINGS, "checkpoint", {"every": "5 steps"})
+    monkeypatch.setitem(SETTINGS, "balance", [3, 1])
+    epochs = BatchSampler(list(range(len(SAMPLES))) * 40, BATCH_SIZE, drop_last=False)
+    shards = [
+        [str(torch.stack([SAMPLES[i]["labels"] for i in batch])) for batch in BatchSamplerShard(epochs, 2, r)]
+        for r in range(2)
+    ]
+    for first, last in (0, 5), (5, 14):
+        gossamer.launch(
+            run_member, 2, with_trainer, {}, max_steps=last, gradient_accumulation_steps=2, **options
+        )
+        assert batches_by_member() == [shards[0][3 * first : 3 * last], shards[1][first:last]]
+
+
 def test_rejoining_member_does_not_replay_ordered_data(tmp_path, monkeypatch):
     def supervise():
         if os.environ["RANK"] == "1":

@@ -492,6 +492,11 @@ def test_elastic_job_does_not_fall_behind_the_checkpoint_that_it_has_loaded():
         on_nodes(lambda: train_until(recipe("out", **elastic), 5), size=1)
 
 
+def test_balance_is_rejected():
+    with pytest.raises(gossamer.Error, match="balance is not supported here, because torchtitan"):
+        on_nodes(lambda: train(recipe("out", balance="auto")), size=1)
+
+
 def test_unsupported_recipes_are_errors():
     class OwnClipper(GradientClipper):
         @dataclasses.dataclass(kw_only=True, slots=True)

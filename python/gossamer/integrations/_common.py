@@ -51,8 +51,10 @@ class FrameworkGossip(DdpGossip):
         has_loop: Whether the script writes the loop, and so can use ``steps()`` and ``checkpoint_dir``.
         shards_model: Whether the framework has sharded the model.
         accumulation_steps: The framework's number of backward passes per step.
+        balance_obstacle: Why the framework cannot give its peers different numbers of them, if that is so.
 
     Attributes:
+        shares: The peers' numbers of micro-batches, or None if ``balance`` does not divide them.
         elastic: Whether members may join and leave.
         standalone: Whether each member is a separate framework job, whose checkpoints Gossamer manages. That
             is so in an elastic run, and if no launcher spans the machines.
@@ -74,6 +76,7 @@ class FrameworkGossip(DdpGossip):
         has_loop: bool = False,
         shards_model: bool = False,
         accumulation_steps: int = 1,
+        balance_obstacle: str = "",
     ) -> None:
         reject_in_simulation("a framework integration", "write the training loop with gossamer.join()")
         if "gradient_accumulation_steps" in settings:
@@ -109,7 +112,13 @@ class FrameworkGossip(DdpGossip):
                 "the steps since the last save_state() are lost; to let healthy peers save them, use "
                 "accelerator.gossip.steps() or epochs(), and add the setting checkpoint_dir"
             )
+        self.shares = self._state.shares
         with self._comm.guard(recoverable=False):
+            if balance_obstacle and self._peer.worker.balanced():
+                raise ConfigError(
+                    f"balance is not supported here, because {balance_obstacle}; remove that setting and any "
+                    "`share` in the topology file, or train with GossipTrainer, GossipAccelerator or join()"
+                )
             self.elastic, self.asynchronous = self._comm.run.elastic, self._comm.run.asynchronous
             self.standalone = self.elastic or self._was_started_separately(world_size)
             if self.standalone:
@@ -317,12 +326,24 @@ class FrameworkGossip(DdpGossip):
         """Returns a seed offset that gives each standalone member a new data order whenever it starts."""
         return zlib.crc32(f"{self.node_rank} {self.step}".encode())
 
-    def divide_data(self, loader: Any, batches_per_step: Callable[[], int]) -> Callable[[], Shard] | None:
+    def set_batches_per_step(self, count: int) -> None:
+        """Sets the nominal count of ``balance``. Raises ConfigError if the run has another one."""
+        self._step.set_batches_per_step(count)
+
+    def declare_micro_batches(self, count: int) -> None:
+        """With ``balance``: the integration gives this process ``count`` micro-batches in this step."""
+        self._step.declare_batches(count, count)
+
+    def batches_before(self, batches_per_step: int) -> int:
+        """Returns this process's micro-batches in all earlier steps, given the nominal count."""
+        return self.shares.own_before(self.step) if self.shares else self.step * batches_per_step
+
+    def divide_data(self, loader: Any, used_batches: Callable[[], int]) -> Callable[[], Shard] | None:
         """Gives this standalone member its own part of a data loader. Call it once per loader.
 
         Args:
             loader: Any iterable of batches. If it samples at random, it is reseeded.
-            batches_per_step: Returns how many of its batches one optimizer step consumes.
+            used_batches: Returns how many of its batches this member has consumed; see ``batches_before()``.
 
         Returns:
             For a loader that must be sharded, a function that returns the batches from the current step on.
@@ -330,6 +351,8 @@ class FrameworkGossip(DdpGossip):
         sampler = (samplers_of(loader) or [None])[-1]
         if reseed(sampler, self.data_seed(), next(self._loader_indices)):
             self.warn_about_reshuffling()
+            if self.shares:  # unless the script says otherwise, every member draws from the whole dataset
+                self.shares.has_common_data = self.shard_data
             return None
         if not self.shard_data:
             return None
@@ -343,7 +366,7 @@ class FrameworkGossip(DdpGossip):
                 "the absent ones; shuffle the data, or lower membership.max_peers",
                 stacklevel=2,
             )
-        return lambda: Shard(self.step * batches_per_step() * count + index, count)
+        return lambda: Shard(used_batches() * count + index, count)
 
     def warn_about_reshuffling(self) -> None:
         """Call for a standalone member whose sampler gets a new seed whenever it starts."""

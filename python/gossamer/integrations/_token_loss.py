@@ -23,6 +23,11 @@ class TokenLoss:
         self._current: tuple[Tensor, Tensor, Tensor] | None = None
         self._steps: list[Tensor] = []  # for each step, the summed loss and the number of labels
 
+    @property
+    def measures(self) -> bool:
+        """Whether ``measure()`` divides by this process's own number of labels."""
+        return self._current is not None
+
     def begin_step(self, count: Tensor, estimate: Tensor, processes: int) -> Tensor:
         """Returns the divisor for the model.
 

@@ -27,6 +27,7 @@ from ._common import (
     training_passes,
 )
 from ._data import shard_in_place
+from ._dealing import collective_in_micro_batch
 
 __all__ = ["GossipAccelerator"]
 
@@ -51,6 +52,8 @@ class GossipAccelerator(Accelerator):
         ConfigError: Accelerate is configured for anything other than plain data parallelism.
     """
 
+    step: int  # the batches that accumulate() has counted
+
     def __init__(self, *args: Any, gossip: Mapping[str, Any] | None = None, **kwargs: Any) -> None:
         self.gossip: FrameworkGossip | None = None
         self._trained_models: list[nn.Module] = []
@@ -72,7 +75,7 @@ class GossipAccelerator(Accelerator):
         finally:
             self._preparing = False
         self._join()
-        self._prepare_standalone()
+        self._prepare_loaders()
         return prepared
 
     def prepare_training_data(self, loader: Any) -> Any:
@@ -89,7 +92,7 @@ class GossipAccelerator(Accelerator):
         prepared = loader if loader in self._dataloaders else self.prepare(loader)
         if prepared not in self._training_loaders:
             self._training_loaders.append(prepared)
-        self._prepare_standalone()
+        self._prepare_loaders()
         return prepared
 
     def prepare_model(
@@ -102,7 +105,7 @@ class GossipAccelerator(Accelerator):
             self._trained_models.append(prepared)
         if not self._preparing:
             self._join()
-            self._prepare_standalone()
+            self._prepare_loaders()
         return prepared
 
     def _join(self) -> None:
@@ -128,12 +131,20 @@ class GossipAccelerator(Accelerator):
         )
         self.gossip.on_loop = self._register_for_loop
         self.gossip.wrap_epochs = self._windows.epochs
+        self._windows.balanced = self.gossip if self.gossip.shares else None
         self._joined_models = len(models)
 
-    def _prepare_standalone(self) -> None:
+    def _prepare_loaders(self) -> None:
         gossip = self.gossip
-        if not (gossip and gossip.active and gossip.standalone):
+        if not (gossip and gossip.active):
             return
+        if gossip.standalone:
+            self._prepare_standalone(gossip)
+            return
+        for loader in self._dataloaders:
+            self._windows.adopt(loader, loader in self._training_loaders)
+
+    def _prepare_standalone(self, gossip: FrameworkGossip) -> None:
         # Accelerate would step a scheduler once per process, which a joining node could not catch up with.
         repeats = self.num_processes > 1 and self.step_scheduler_with_optimizer and not self.split_batches
         gossip.require_for_standalone(
@@ -141,7 +152,7 @@ class GossipAccelerator(Accelerator):
         )
         self._register_state(gossip)
         for loader in self._training_loaders[self._divided_loaders :]:
-            divide_data(gossip, self, loader, lambda: self.gradient_accumulation_steps)
+            divide_data(gossip, self, loader, lambda: gossip.batches_before(self.gradient_accumulation_steps))
         self._divided_loaders = len(self._training_loaders)
 
     def _register_state(self, gossip: FrameworkGossip) -> None:
@@ -202,11 +213,39 @@ class GossipAccelerator(Accelerator):
     def accumulate(self, *models: nn.Module) -> Iterator[None]:
         """Accumulates the gradients of one batch. In ``gossip.epochs()``, call it once for each."""
         self._windows.begin_batch()
-        if self.gossip and self.gossip.active:
-            self.gossip.leave_accumulation_to_no_sync()
         # Accelerate itself would reduce each batch if it gets no models, or with sync_each_batch.
         with super().accumulate(*models), no_sync(None if self.sync_gradients else self.gossip):
+            if self.gossip and self.gossip.active:
+                self.gossip.leave_accumulation_to_no_sync()
             yield
+
+    @property
+    def _is_balanced(self) -> bool:
+        return bool(self.gossip and self.gossip.active and self.gossip.shares)
+
+    def _do_sync(self) -> None:
+        """Decides whether the batch of ``accumulate()`` ends its step."""
+        if not self._is_balanced:
+            super()._do_sync()
+            return
+        state, count = self.gradient_state, self._windows.declare_count()
+        ends_data = state.sync_with_dataloader and state.end_of_dataloader
+        self.step = 0 if ends_data else (self.step + 1) % count
+        state._set_sync_gradients(self.step == 0)
+
+    def gather(self, *args: Any, **kwargs: Any) -> Any:
+        """Like ``Accelerator.gather()``. With ``balance``, only the last batch of a step may call it."""
+        self._reject_in_micro_batch("gather()")
+        return super().gather(*args, **kwargs)
+
+    def reduce(self, *args: Any, **kwargs: Any) -> Any:
+        """Like ``Accelerator.reduce()``. With ``balance``, only the last batch of a step may call it."""
+        self._reject_in_micro_batch("reduce()")
+        return super().reduce(*args, **kwargs)
+
+    def _reject_in_micro_batch(self, name: str) -> None:
+        if self.gossip and self._is_balanced and not (self.sync_gradients or self.gossip.standalone):
+            raise collective_in_micro_batch(name, "call it only `if accelerator.sync_gradients`")
 
     def no_sync(self, model: nn.Module) -> contextlib.AbstractContextManager[None]:
         """Suspends gradient reduction for all prepared models."""
@@ -234,6 +273,8 @@ class GossipAccelerator(Accelerator):
                 )
             gossip.attach(*self._optimizers)
             gossip.log_loss(loss)
+            if gossip.shares:
+                self._windows.note_training()
         with training_passes(gossip), one_backward_pass(gossip):
             super().backward(loss, **kwargs)
 
@@ -358,14 +399,14 @@ def divide_data(
     gossip: FrameworkGossip,
     accelerator: Accelerator,
     loader: Any,
-    accumulation_steps: Callable[[], int],
+    used_batches: Callable[[], int],
 ) -> None:
     """Gives a standalone member its own part of a data loader."""
     base = getattr(loader, "base_dataloader", loader)
     # A dispatcher fetches the batches of all processes from one loader.
     dispatches = isinstance(loader, DataLoaderDispatcher) and not loader.split_batches
     fetches = accelerator.num_processes if dispatches else 1
-    if not (shard := gossip.divide_data(base, lambda: fetches * accumulation_steps())):
+    if not (shard := gossip.divide_data(base, lambda: fetches * used_batches())):
         return
     if not isinstance(base, DataLoader):
         raise ConfigError(

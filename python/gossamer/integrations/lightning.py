@@ -376,6 +376,7 @@ class GossipStrategy(DDPStrategy):
                 "set Trainer(devices=..., num_nodes=...) to match the launcher",
                 "turn off sync_batchnorm, use sync_dist only for values per epoch, and replace max_time and "
                 "train_time_interval with numbers of steps",
+                balance_obstacle="Lightning derives its steps and validations from equal numbers of batches",
             )
         if not self._job:
             directory = "out" if "://" in trainer.default_root_dir else trainer.default_root_dir
@@ -445,7 +446,8 @@ class GossipStrategy(DDPStrategy):
         ):
             gossip.warn_about_reshuffling()
             return dataloader
-        if not (shard := gossip.divide_data(dataloader, lambda: trainer.accumulate_grad_batches)):
+        shard = gossip.divide_data(dataloader, lambda: gossip.batches_before(trainer.accumulate_grad_batches))
+        if not shard:
             return dataloader
         if not isinstance(dataloader, DataLoader):
             return ShardedBatches(dataloader, shard, [dataloader])

@@ -172,7 +172,13 @@ class GossipTrainer(Trainer):
         if self.engine.num_completed_steps:
             settings[CONTINUES] = True
         self.gossip = gossip = FrameworkGossip(
-            self.engine.model_parts[0], settings, None, "", "increase validator.freq", shards_model=True
+            self.engine.model_parts[0],
+            settings,
+            None,
+            "",
+            "increase validator.freq",
+            shards_model=True,
+            balance_obstacle="torchtitan gives every node the same number of tokens per step",
         )
         if gossip.num_nodes == 1:
             raise ConfigError(

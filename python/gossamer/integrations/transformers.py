@@ -22,6 +22,7 @@ from .._core import JOURNAL_NAME
 from .._runtime.errors import ConfigError
 from .._runtime.peer import TOKENIZER, logger
 from .._runtime.versions import check_version
+from ._balanced_steps import BalancedSteps, check_unbalanced_resume, save_position, saved_position
 from ._common import (
     PEER_STATE,
     FrameworkGossip,
@@ -77,6 +78,8 @@ class GossipTrainer(Trainer):
         self.gossip: FrameworkGossip | None = None
         self._job: Job | None = None
         self._shared: SharedSteps | None = None
+        self._balanced: BalancedSteps | None = None
+        self._saved_position: dict[str, Any] = {}  # of the checkpoint that the latest train() call resumed
         if local_metrics not in (False, True, "gather"):
             raise ConfigError(f"local_metrics must be False, True or 'gather', got {local_metrics!r}")
         self._local_metrics = local_metrics
@@ -128,7 +131,7 @@ class GossipTrainer(Trainer):
 
         A job that saves checkpoints continues from the newest one in ``output_dir``.
         """
-        self._job = self._shared = None
+        self._job = self._shared = self._balanced = None
         self._token_loss = TokenLoss(keeps_steps=self.args.logging_strategy != "no")
         if (
             self.args.save_strategy != "no"
@@ -139,6 +142,7 @@ class GossipTrainer(Trainer):
             resume_from_checkpoint = self._job.checkpoint or resume_from_checkpoint
         if resume_from_checkpoint is True:  # Trainer reports the error if there is none
             resume_from_checkpoint = get_last_checkpoint(self.args.output_dir) or True
+        self._saved_position = saved_position(resume_from_checkpoint)
         callback = _RunCallback(self, resume_from_checkpoint)
         self.callback_handler.callbacks.insert(0, callback)  # the others then see the final average
         try:
@@ -217,6 +221,7 @@ class GossipTrainer(Trainer):
         """Runs one forward and backward pass. Only the last pass of a step reduces gradients."""
         if self.gossip:
             self.gossip.before_training_forward()
+            self.gossip.leave_accumulation_to_no_sync()
         accumulating = None if self.accelerator.sync_gradients else self.gossip
         with no_sync(accumulating), self._metric_scope():
             with training_passes(self.gossip):
@@ -224,7 +229,7 @@ class GossipTrainer(Trainer):
                 if self.gossip:  # a subclass may leave all passes to compute_loss()
                     self.gossip.backward_hooks.end_merged_pass()
         loss = self._token_loss.measure(loss, self._backward_scale(loss))
-        if self.gossip and self.gossip.active:
+        if self.gossip and self.gossip.active and not self._balanced:  # which logs whole steps
             self.gossip.log(loss.detach().mean() * self.current_gradient_accumulation_steps)
         return loss
 
@@ -329,13 +334,25 @@ class GossipTrainer(Trainer):
 
     # Trainer has no public hooks for the following methods.
 
+    def _init_training_state(self, *args: Any, **kwargs: Any) -> tuple[int, int]:
+        epochs, batches = super()._init_training_state(*args, **kwargs)
+        if self.args.max_steps <= 0:  # with balance, the epochs may have had more steps than Trainer assumes
+            epochs = min(epochs, self._saved_position.get("epoch", epochs))
+        return epochs, batches
+
     def _run_epoch(self, *args: Any, **kwargs: Any) -> None:
+        self._run_one_epoch(args, kwargs)
+        while self._balanced and self._balanced.decides_epochs and not self.control.should_training_stop:
+            self.control = self.callback_handler.on_epoch_begin(self.args, self.state, self.control)
+            self._run_one_epoch(args, kwargs)
+
+    def _run_one_epoch(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         job = self._job
         if self._had_finished:  # Trainer checks for the end only after a step
             self.control.should_training_stop = True
             return
-        if self._shared:
-            self._shared.run_epoch(functools.partial(super()._run_epoch, *args), kwargs)
+        if steps := self._shared or self._balanced:
+            steps.run_epoch(functools.partial(super()._run_epoch, *args), kwargs)
         else:
             super()._run_epoch(*args, **kwargs)
         if job and self.control.should_training_stop:  # also after early stopping
@@ -436,11 +453,14 @@ class GossipTrainer(Trainer):
                     states[name].append(callback.state())
                 else:
                     states[name] = callback.state()
+        save_position(Path(directory), self._balanced)
         self.state.save_to_json(str(Path(directory, TRAINER_STATE_NAME)))
 
     def _save_checkpoint(self, model: nn.Module, trial: Any) -> None:
         # The new checkpoint must be complete by the time that Trainer deletes older ones.
         checkpoint = Path(self._get_output_dir(trial), f"{PREFIX_CHECKPOINT_DIR}-{self.state.global_step}")
+        if self.args.should_save:
+            save_position(checkpoint, self._balanced)
         if self.gossip and not self.args.save_only_model:
             self.gossip.save_peer_state(checkpoint / PEER_STATE)
         else:
@@ -484,6 +504,7 @@ class _RunCallback(TrainerCallback):
                 "pass use_cpu=True to TrainingArguments when training without GPUs",
                 trainer._collectives_remedy(),
                 shards_model=trainer.is_fsdp_enabled,
+                accumulation_steps=args.gradient_accumulation_steps,
             )
         if not trainer._can_save_alone():
             remedy = "increase timeouts.stop" if trainer._job else "set save_strategy in TrainingArguments"
@@ -496,9 +517,17 @@ class _RunCallback(TrainerCallback):
             trainer._token_loss = TokenLoss(keeps_steps=False)  # the peers have no common steps
         if self._checkpoint:
             gossip.resume_on_any_mesh(Path(self._checkpoint, PEER_STATE), state.global_step)
+        if gossip.shares and state.global_step and not gossip.has_peer_state:
+            gossip.continue_at(state.global_step)  # a replayed history of shares names the job's steps
         gossip.set_remaining_steps(state.max_steps - state.global_step)
         if shares_steps:
             trainer._shared = SharedSteps(trainer, gossip, objects["train_dataloader"])
+        if gossip.shares:
+            trainer._balanced = BalancedSteps(
+                trainer, gossip, objects["train_dataloader"], trainer._saved_position
+            )
+        else:
+            check_unbalanced_resume(args, trainer._saved_position)
         if trainer._job and not trainer._job.complete:
             gossip.stop_if_requested(trainer._save_to_stop)
         trainer._had_finished = bool(trainer._job and trainer._job.complete)
@@ -513,9 +542,14 @@ class _RunCallback(TrainerCallback):
             )
             gossip.register_schedulers([objects["lr_scheduler"]])
             loader = objects["train_dataloader"]
-            divide_data(gossip, trainer.accelerator, loader, lambda: args.gradient_accumulation_steps)
-            self.on_step_end(args, state, control, **objects)
+            divide_data(gossip, trainer.accelerator, loader, lambda: self._used_batches(gossip))
+            self._follow_job(args, state, loader)
             trainer._had_finished = gossip.loop_has_ended
+
+    def _used_batches(self, gossip: FrameworkGossip) -> int:
+        trainer = self._trainer
+        in_this_step = trainer._balanced.fetched if trainer._balanced else 0
+        return gossip.batches_before(trainer.args.gradient_accumulation_steps) + in_this_step
 
     def on_step_begin(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
         gossip = self._trainer.gossip
@@ -523,6 +557,11 @@ class _RunCallback(TrainerCallback):
             control.should_training_stop = True
 
     def on_step_end(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
+        if self._trainer._balanced:
+            self._trainer._balanced.data.end_step(state, control)
+        self._follow_job(args, state, objects["train_dataloader"])
+
+    def _follow_job(self, args: Any, state: Any, loader: Any) -> None:
         trainer = self._trainer
         if trainer.gossip and trainer.gossip.standalone:
             trainer.gossip.next_step(state.max_steps)
@@ -530,7 +569,7 @@ class _RunCallback(TrainerCallback):
             state.global_step += skipped
             trainer._initial_global_step = getattr(trainer, "_initial_global_step", 0) + skipped
             trainer._globalstep_last_logged += skipped
-            state.epoch = state.global_step / _steps_per_epoch(args, objects["train_dataloader"])
+            state.epoch = state.global_step / _steps_per_epoch(args, loader)
 
     def on_train_end(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
         if self._trainer.gossip:

@@ -11,6 +11,7 @@
 #include "base/reserved_port.h"
 #include "runtime/checkpoint/identity.h"
 #include "runtime/config/check_run.h"
+#include "runtime/control/rendezvous/node_size.h"
 #include "runtime/launcher/restart_policy.h"
 #include "runtime/monitoring/collector/output_dir.h"
 #include "runtime/monitoring/dashboard/watch.h"
@@ -173,7 +174,7 @@ std::pair<std::string, Overrides> config_sources(const ScriptOptions& options) {
 }  // namespace
 
 ConfigField node_size_field(std::size_t processes) {
-  return {"the number of processes per node (--nproc-per-node)", std::to_string(processes)};
+  return {std::string(kNodeSizeField), std::to_string(processes)};
 }
 
 Result<RunConfig> load_script_config(const ScriptOptions& options, std::size_t peers) {

@@ -460,7 +460,11 @@ class Node:
         listeners_by_node = [NodeListeners.parse(message).addresses for message in messages]
         sizes = [len(listeners) for listeners in listeners_by_node]
         if len(set(sizes)) > 1:
-            raise ConfigError(f"the nodes have {sizes} processes; start equally many on each")
+            raise ConfigError(
+                f"the nodes have {sizes} processes; start equally many on each, and run a machine with more "
+                "GPUs as several nodes, each with its own GOSSAMER_RANK and CUDA_VISIBLE_DEVICES; each of "
+                "those counts toward an elastic run's quorum, which the others may lose with that machine"
+            )
         self._number_processes(node_rank, len(sizes))
 
         root_host, _ = listeners_by_node[0][0]

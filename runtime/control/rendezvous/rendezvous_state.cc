@@ -5,6 +5,8 @@
 #include <algorithm>
 #include <set>
 
+#include "runtime/control/rendezvous/node_size.h"
+
 namespace gossamer::control {
 namespace {
 
@@ -29,6 +31,16 @@ const wire::ConfigField* find_field(const wire::Join& join, const std::string& n
 std::string describe_mismatch(std::string_view setting, const auto& value, const auto& expected,
                               std::string_view other) {
   return fmt::format("{} is {} on the joining peer but {} on {}", setting, value, expected, other);
+}
+
+// Returns the mismatch if both peers have stated their numbers of processes, and these differ.
+std::optional<std::string> node_size_difference(const wire::Join& own, const wire::Join& join,
+                                                std::string_view other) {
+  const std::string name(kNodeSizeField);
+  const wire::ConfigField* const expected = find_field(own, name);
+  const wire::ConfigField* const actual = find_field(join, name);
+  if (expected == nullptr || actual == nullptr || expected->value() == actual->value()) return std::nullopt;
+  return describe_mismatch(name, actual->value(), expected->value(), other);
 }
 
 // Describes the first difference between the configurations of two peers.
@@ -83,6 +95,8 @@ std::optional<wire::Rejection> check_compatibility(const wire::Join& own, const 
         describe_mismatch("the launcher's job", quoted(join.launch()), quoted(own.launch()), other) +
             "; give each job its own rendezvous address, or set GOSSAMER_RANK to add a peer to another job");
   if (!join.failure().empty() && join.run_hash() == 0) return std::nullopt;  // it may have no config
+  if (const auto mismatch = node_size_difference(own, join, other))
+    return rejection(wire::Rejection::RUN, fmt::format("{}; {}", *mismatch, kNodeSizeRemedy));
   if (join.run_hash() != own.run_hash())
     return rejection(
         wire::Rejection::RUN,

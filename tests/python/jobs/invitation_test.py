@@ -1,6 +1,7 @@
 """Invitations on one host. tests/network/across_sites_test.py has separate machines."""
 
 import contextlib
+import json
 import os
 import re
 import shlex
@@ -242,7 +243,50 @@ def test_wrong_number_of_processes_is_named_at_both_ends(start, host_size, guest
         for machine in guest, host:
             output = read_until(machine, "on the joining peer")
             assert f"(--nproc-per-node) is {guest_size} on the joining peer but {host_size} on" in output
+            assert "joins several times" in output and "quorum" in output
     assert guest.wait() != 0 and host.poll() is None
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("processes", "balance"), [(1, "auto"), (2, "[1,2,3]")])
+def test_machine_with_more_gpus_joins_several_times(start, processes, balance):
+    Path("train.py").write_text("""
+import json, time, torch, gossamer
+from torch.utils.data import DataLoader, DistributedSampler
+model = torch.nn.Linear(8, 8)
+optimizer = torch.optim.AdamW(model.parameters())
+with gossamer.join(model, optimizer, exact_steps=2) as gossip:
+    sampler = DistributedSampler(range(600), gossip.world_size, gossip.rank)
+    used = []
+    for _, lists in gossip.epochs(DataLoader(range(600), sampler=sampler), 1, batches_per_step=4):
+        for batches in lists:
+            for batch in batches:
+                time.sleep(0.1 if gossip.node_rank == 0 else 0.01)
+                model(batch.sin().expand(8)).square().mean().div(4).backward()
+                used.append(batch.item())
+            optimizer.step()
+            optimizer.zero_grad()
+json.dump([used, model.weight.tolist()], open(f"result-{gossip.rank}", "w"))
+""")
+    guide = (Path(__file__).parents[3] / "docs/sites.md").read_text()
+    commands = re.findall(r"^(CUDA_VISIBLE_DEVICES=.* train.py)", guide, re.M)
+    with reserve_port() as holder:
+        replacements = {
+            "KEY@203.0.113.1:29700": f"{KEY}@127.0.0.1:{holder.getsockname()[1]}",
+            "--nproc-per-node 2": f"--nproc-per-node {processes} --set balance={balance}",
+        }
+        peers = []
+        for command in f"GOSSAMER_RANK=0 {commands[0].replace('job-a', 'job')}", *commands:
+            for old, new in replacements.items():
+                command = command.replace(old, new)
+            peers.append(start(command))
+            read_until(peers[-1], "this machine is peer")
+        outputs = [peer.stdout.read() for peer in peers]
+        assert [peer.wait() for peer in peers] == [0] * 3, outputs
+    results = [json.loads(Path(f"result-{rank}").read_text()) for rank in range(3 * processes)]
+    assert sorted(sample for used, _ in results for sample in used) == list(range(600))
+    assert all(weights == results[0][1] for _, weights in results)
+    assert len(results[0][0]) < len(results[-1][0])
 
 
 def test_launcher_removes_its_invitation_file(start):

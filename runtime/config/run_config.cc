@@ -310,13 +310,16 @@ bool is_invited_script(const Overrides& overrides) {
          !overrides.either_loop && !overrides.simulated;
 }
 
-// Gives an elastic job room for as many machines again. A graph of the user's may not have that room.
+// Gives an elastic job room for as many machines again. A graph of the user's may not have that room,
+// and a list of proportions has no share for them.
 void leave_room_for_later_machines(YamlDocument& document) {
   const YamlValue mode = value_at(document.root(), "membership.mode");
   const YamlValue peers = value_at(document.root(), "topology.peers");
   if (!mode.present() || mode.text() != "elastic" || !peers.present() || !peers.is_scalar() ||
       value_at(document.root(), "membership.max_peers").present() || describes_graph(document.root()))
     return;
+  const YamlValue balance = document.root().find("balance");
+  if (balance.is_list() && !balance.items().empty() && balance.items().front().is_scalar()) return;
   (void)document.set("membership.max_peers", std::to_string(2 * peers.count()), "the invitation",
                      mode.layer());
 }

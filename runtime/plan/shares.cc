@@ -63,10 +63,14 @@ class MicroBatchDealer {
 };
 
 std::vector<ShareChange> configured_shares(const BalanceOptions& balance, std::size_t peers,
-                                           std::uint32_t nominal) {
+                                           std::uint32_t nominal, std::size_t spare_ranks) {
   constexpr auto kCause = ShareChange::Cause::configured;
   if (!balance.proportions.empty()) return {{0, nominal, divide_batch(balance.proportions, nominal), kCause}};
-  if (balance.replayed.empty()) return {{0, nominal, std::vector<std::uint32_t>(peers, nominal)}};
+  if (balance.replayed.empty()) {
+    std::vector<std::uint32_t> counts(peers - spare_ranks, nominal);
+    counts.resize(peers, 0);
+    return {{0, nominal, std::move(counts)}};
+  }
   std::vector<ShareChange> changes;
   for (const ReplayedShares& entry : balance.replayed)
     changes.push_back({entry.step, nominal, entry.counts, kCause});
@@ -177,13 +181,14 @@ Result<> check_nominal_count(const BalanceOptions& balance, std::uint64_t nomina
 }
 
 std::vector<ShareChange> initial_shares(const BalanceOptions& balance, std::size_t peers,
-                                        std::uint32_t nominal, const EarlierShares& earlier) {
+                                        std::uint32_t nominal, const EarlierShares& earlier,
+                                        std::size_t spare_ranks) {
   const std::uint64_t first_step = earlier.resumed_step;
-  const ShareHistory configured(configured_shares(balance, peers, nominal));
+  const ShareHistory configured(configured_shares(balance, peers, nominal, spare_ranks));
   if (first_step == 0) return configured.changes();
 
   std::vector<ShareChange> changes = earlier.changes;
-  if (changes.empty()) changes = configured_shares({}, peers, nominal);
+  if (changes.empty()) changes = configured_shares({}, peers, nominal, spare_ranks);
   std::erase_if(changes,
                 [&](const ShareChange& change) { return change.step > first_step + kAnnouncedSteps; });
   const std::uint64_t current_since = ShareHistory(changes).at(first_step).step;

@@ -82,9 +82,10 @@ struct EarlierShares {
 
 // Returns the history that is known when a job of `peers` ranks begins. The steps before `resumed_step` keep
 // their counts. The later ones follow `balance`, except that `auto` continues with the earlier counts if they
-// suit this job.
+// suit this job. The last `spare_ranks` of the peers begin without a share.
 std::vector<ShareChange> initial_shares(const BalanceOptions& balance, std::size_t peers,
-                                        std::uint32_t nominal, const EarlierShares& earlier = {});
+                                        std::uint32_t nominal, const EarlierShares& earlier = {},
+                                        std::size_t spare_ranks = 0);
 
 // Says why the run has made `change`.
 std::string explain_change(const ShareChange& change);

@@ -28,6 +28,8 @@ Result<EarlierShares> read_earlier_shares(const wire::ShareState& state) {
   return EarlierShares{state.resumed_step(), std::move(*changes)};
 }
 
+std::size_t spare_ranks_of(const RunConfig& run) { return run.topology.peers - run.topology.regular_peers(); }
+
 Failure nominal_counts_differ(std::uint32_t own, std::uint32_t other, std::string_view who) {
   return fail(Errc::invalid_argument,
               fmt::format("this peer has a nominal count of {} micro-batches per step, but {} has {}; with "
@@ -42,7 +44,7 @@ Balancer::Balancer(WorkerEnv env, std::size_t ranks, const LifeCycle& life, cons
       ranks_(ranks),
       life_(life),
       connection_(connection),
-      history_(initial_shares(env.config.balance, ranks, nominal_)) {}
+      history_(initial_shares(env.config.balance, ranks, nominal_, {}, spare_ranks_of(env.config))) {}
 
 Balancer::~Balancer() = default;
 
@@ -78,7 +80,8 @@ double Balancer::weight() const { return enabled() ? history_.at(life_.steps()).
 std::uint64_t Balancer::count_before() const { return history_.count_before(life_.steps(), rank_); }
 
 void Balancer::rebuild() {
-  std::vector<ShareChange> changes = initial_shares(env_.config.balance, ranks_, nominal_, earlier_);
+  std::vector<ShareChange> changes =
+      initial_shares(env_.config.balance, ranks_, nominal_, earlier_, spare_ranks_of(env_.config));
   if (!agreed_.empty())
     std::erase_if(changes, [this](const ShareChange& change) { return change.step >= agreed_.front().step; });
   changes.insert(changes.end(), agreed_.begin(), agreed_.end());

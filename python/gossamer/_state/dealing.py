@@ -18,6 +18,7 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 
 from .._comm.communicator import Communicator
 from .._runtime.classes import loaded_class
+from . import later_share
 from .epochs import samplers_of, set_epoch
 
 _LOADING_OPTIONS = (
@@ -46,7 +47,7 @@ class Shares:
         self._worker, self._progress = comm.peer.worker, comm.progress
         self.peer, self.rank, self.ranks_by_peer = comm.group.rank, comm.rank, comm.ranks_by_node
         self.has_common_data = False
-        self._must_warn = comm.rank == 0
+        self._comm, self._must_warn = comm, True
 
     @property
     def step(self) -> int:
@@ -66,8 +67,8 @@ class Shares:
         return sum(sum(self.counts(earlier)[self.peer : self.peer + 1]) for earlier in range(step))
 
     def warn_about_weights(self, step: int) -> None:
-        """Says once, on rank 0, that unequal counts in this step favour the data of some peers."""
-        if not self._must_warn or self.has_common_data:
+        """Says once, in the main process, that unequal counts in this step favour some peers' data."""
+        if not self._must_warn or self.has_common_data or not self._comm.is_main:
             return
         counts = [count for count in self.counts(step) if count]
         if len(set(counts)) > 1:
@@ -254,11 +255,11 @@ class _DistributedSamples(DealtLoader):
         super().__init__(loader, deal, shares)
 
     def describe_order(self) -> list[Any]:
-        return [len(self._sampler.dataset), self._sampler.shuffle, self._sampler.seed]
+        return [len(self._sampler.dataset), *later_share.order_of(self._sampler)]
 
     def _draw_order(self, epoch: int) -> list[Any]:
-        own = self._sampler
-        whole: DistributedSampler[Any] = DistributedSampler(own.dataset, 1, 0, own.shuffle, own.seed)
+        shuffle, seed = later_share.order_of(self._sampler)
+        whole: DistributedSampler[Any] = DistributedSampler(self._sampler.dataset, 1, 0, shuffle, seed)
         whole.set_epoch(epoch)
         return list(whole)
 
@@ -278,6 +279,7 @@ def deal_samples(loader: Any, world_size: int, shares: Shares) -> DealtLoader | 
         kinds: list[Any] = [plain, loaded_class(f"torchdata.stateful_dataloader.{stateful}") or plain]
         if not any(type(part).__iter__ is kind.__iter__ for kind in kinds):
             return None
+    later_share.adapt(parts[-1], shares.rank, world_size)
     if parts[-1].num_replicas != world_size:
         return None
     return _DistributedSamples(loader, shares)

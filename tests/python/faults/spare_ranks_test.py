@@ -103,6 +103,42 @@ def test_later_machine_has_epochs_of_the_same_length_with_its_own_samples(job, a
         assert len(own) == SAMPLES // 2 and own not in (first[max(later)][1], second[max(later)][1])
 
 
+def test_later_machine_gets_its_share_of_a_balanced_epoch(job):
+    samples = 240
+
+    def train():
+        model = mlp()
+        optimizer = sgd(model)
+        settings = {"membership": "elastic", "balance": "auto", "exact_steps": 0, "timeouts": TIMEOUTS}
+        with gossamer.join(model, optimizer, out=None, **settings) as gossip:
+            sampler = DistributedSampler(range(samples), gossip.world_size, gossip.rank)
+            loader = DataLoader(range(samples), BATCH_SIZE, sampler=sampler)
+            for epoch, lists in gossip.epochs(loader, 10**6, batches_per_step=4):
+                used = []
+                for batches in lists:
+                    optimizer.zero_grad()
+                    for batch in batches:
+                        used += batch.tolist()
+                        model(torch.randn(4, 6)).square().mean().div(4).backward()
+                        time.sleep(0.005)
+                    optimizer.step()
+                with open(f"epochs-{gossip.rank}", "a") as file:
+                    file.write(json.dumps([epoch, used]) + "\n")
+                if any(gossip.all_gather(Path("done").exists())):
+                    break
+
+    job.function = train
+    add_third_machine(job)
+    wait_until(lambda: len(records("epochs-2")) >= 6)
+    Path("done").touch()
+    assert job.exit_codes() == [0, 0, 0]
+
+    first, second, later = (dict(records(f"epochs-{rank}")) for rank in range(3))
+    assert sorted(first[0] + second[0]) == list(range(samples))
+    last = max(later)
+    assert later[last] and sorted(first[last] + second[last] + later[last]) == list(range(samples))
+
+
 @pytest.mark.long
 def test_later_machine_with_shorter_epochs_is_refused(job, capfd):
     job.function = lambda: train_in_epochs(

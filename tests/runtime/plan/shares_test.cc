@@ -211,5 +211,12 @@ TEST(SharePolicy, FollowsTheMembersAndRemembersTheirSpeeds) {
   EXPECT_THAT(job.latest.counts, ElementsAre(12, 6, 3));
 }
 
+TEST(InitialShares, SpareRanksHaveNone) {
+  const ShareHistory history(initial_shares({.automatic = true}, 6, 4, {}, /*spare_ranks=*/3));
+  EXPECT_EQ(history.at(0).counts, (std::vector<std::uint32_t>{4, 4, 4, 0, 0, 0}));
+  EXPECT_EQ(history.total_before(10), 120u);
+  EXPECT_EQ(history.at(0).weight_of(1), 1);
+}
+
 }  // namespace
 }  // namespace gossamer::shares_test

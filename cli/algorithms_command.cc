@@ -13,7 +13,7 @@
 #include "base/nearest.h"
 #include "cli/commands.h"
 #include "runtime/config/combinations.h"
-#include "runtime/config/presets.h"
+#include "runtime/options/presets.h"
 
 namespace gossamer {
 namespace {

@@ -17,7 +17,7 @@
 #include "runtime/config/check_run.h"
 #include "runtime/config/option_list.h"
 #include "runtime/config/placement.h"
-#include "runtime/config/presets.h"
+#include "runtime/config/run_config.h"
 #include "runtime/config/shorthands.h"
 #include "runtime/launcher/exit_code.h"
 #include "runtime/monitoring/collector/output_dir.h"

@@ -7,7 +7,7 @@
 #include <optional>
 #include <string>
 
-#include "runtime/config/options.h"
+#include "runtime/options/options.h"
 #include "runtime/session/data_plane/world.h"
 #include "transports/channel.h"
 

@@ -4,12 +4,14 @@
 # templates again.
 subdir('control')
 
-subdir('config')
+subdir('options')
 subdir('plan')
+subdir('config')
 subdir('session')
 subdir('node')
 session_deps = [control_dep, gossip_dep, cuda_dep]
-session_lib = static_library('gossamer_session', config_sources, plan_sources, session_sources, node_sources,
+session_lib = static_library('gossamer_session',
+  option_sources, plan_sources, config_sources, session_sources, node_sources,
   dependencies: [session_deps, xxhash_dep], override_options: control_code)
 session_dep = declare_dependency(link_with: session_lib, dependencies: session_deps)
 

@@ -34,7 +34,7 @@
 #include "base/memory.h"
 #include "base/result.h"
 #include "gossip/algorithms.h"
-#include "runtime/config/options.h"
+#include "runtime/options/options.h"
 #include "topologies/topology.h"
 
 namespace gossamer {

@@ -1,16 +1,13 @@
-# Configuration structs, and their YAML parser and validation.
+# The config file's parser, and the validation of settings.
 config_sources = files(
   'buffer_plan.cc',
   'check_graph.cc',
   'check_run.cc',
   'combinations.cc',
-  'composition.cc',
   'exchange_profile.cc',
   'launch_info.cc',
   'option_list.cc',
-  'options.cc',
   'placement.cc',
-  'presets.cc',
   'reference.cc',
   'remedies.cc',
   'run_config.cc',

@@ -8,9 +8,9 @@
 
 #include "base/check.h"
 #include "kernels/quantizer.h"
-#include "runtime/config/composition.h"
 #include "runtime/config/option_values.h"
-#include "runtime/config/presets.h"
+#include "runtime/options/composition.h"
+#include "runtime/options/presets.h"
 #include "topologies/family.h"
 #include "topologies/topology_file.h"
 

@@ -21,8 +21,8 @@
 #include "base/ids.h"
 #include "base/result.h"
 #include "gossip/conflict.h"
-#include "runtime/config/options.h"
 #include "runtime/config/trainer_options.h"
+#include "runtime/options/options.h"
 
 namespace gossamer {
 
@@ -146,6 +146,10 @@ Result<ChangedConfig> reload_with_changes(const RunConfig& run, const Remedy& ch
 // `algorithm: auto` may then select another algorithm, or other hops.
 // REQUIRES: `run` was loaded from a file or from text, and `graph` has as many peers.
 Result<ChangedConfig> reload_with_graph(const RunConfig& run, const TopologySpec& graph);
+
+// Whether neither the config file at `path`, which may be empty, nor an override describes a graph or lists
+// the peers. Errors: those of load_run_config().
+Result<bool> leaves_graph_to_preset(const std::string& path, const Overrides& overrides);
 
 // Reads only the settings that help to determine this process's rank and the number of peers: the topology's
 // peers, the membership mode and limit, and control.port. Everything else depends on that number, and keeps

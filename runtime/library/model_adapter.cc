@@ -8,8 +8,8 @@
 #include <set>
 
 #include "runtime/checkpoint/safetensors.h"
-#include "runtime/config/composition.h"
 #include "runtime/node/node.h"
+#include "runtime/options/composition.h"
 #include "runtime/session/data_plane/update_guard.h"
 #include "runtime/worker/combine_models.h"
 

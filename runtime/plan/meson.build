@@ -1,4 +1,4 @@
-# The choices that fit a run to its links and its computation, as pure functions.
+# The choices that the user leaves to a run, as pure functions.
 plan_sources = files(
   'fragment_policy.cc',
   'link_model.cc',

@@ -3,7 +3,7 @@
 #include <algorithm>
 #include <utility>
 
-#include "runtime/config/composition.h"
+#include "runtime/options/composition.h"
 #include "topologies/family.h"
 
 namespace gossamer {
@@ -173,8 +173,7 @@ bool has_slow_link(const ExchangeOptions& settings, const Measurements& measured
 }
 
 LinkFacts link_facts(const ExchangeOptions& settings, const Measurements& measured, std::size_t peers) {
-  LinkFacts facts{.has_slow_link = has_slow_link(settings, measured),
-                  .uplinks = std::vector<double>(peers)};
+  LinkFacts facts{.has_slow_link = has_slow_link(settings, measured), .uplinks = std::vector<double>(peers)};
   // A link may also be slow because of its receiver, so a peer's best one describes its uplink.
   for (const ProbedLink& link : measured.network.links)
     if (link.from < peers) facts.uplinks[link.from] = std::max(facts.uplinks[link.from], link.throughput);

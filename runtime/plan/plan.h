@@ -19,7 +19,7 @@
 #include "base/layout.h"
 #include "base/result.h"
 #include "gossip/fragment_schedule.h"
-#include "runtime/config/options.h"
+#include "runtime/options/options.h"
 #include "runtime/plan/link_model.h"
 
 namespace gossamer {
@@ -90,7 +90,7 @@ struct ExchangePlan {
 // job that resumes has new links.
 struct LinkFacts {
   bool has_slow_link = false;
-  std::vector<double> uplinks = {};     // see NetworkFacts
+  std::vector<double> uplinks = {};  // see NetworkFacts
 };
 
 // Returns the best choices for what is known so far.

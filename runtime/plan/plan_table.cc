@@ -6,8 +6,8 @@
 #include <algorithm>
 #include <bit>
 
-#include "runtime/config/composition.h"
-#include "runtime/config/presets.h"
+#include "runtime/options/composition.h"
+#include "runtime/options/presets.h"
 #include "runtime/plan/settings.h"
 
 namespace gossamer {
@@ -178,8 +178,8 @@ std::optional<std::string> describe_default(const ExchangeOptions& options) {
         "using {} over {} on {} peers (synchronization.local_steps: {}, compression: {}, outer.lr: {:g}, "
         "outer.momentum: {:g}, overlap: {})",
         options.algorithm, flow.pattern == TrafficPlan::Pattern::graph ? "gossip" : "all-reduce",
-        options.topology.regular_peers(), options.synchronization.local_steps, name(options.compression.codec),
-        options.outer.lr, options.outer.momentum, name(options.overlap));
+        options.topology.regular_peers(), options.synchronization.local_steps,
+        name(options.compression.codec), options.outer.lr, options.outer.momentum, name(options.overlap));
   }
   std::string hops;
   if (find_algorithm(options.algorithm)->find_option("hops"))

@@ -9,8 +9,8 @@
 #include "gossip/algorithms.h"
 #include "gossip/collectives/pipelined_all_reduce.h"
 #include "gossip/requirements.h"
-#include "runtime/config/composition.h"
-#include "runtime/config/presets.h"
+#include "runtime/options/composition.h"
+#include "runtime/options/presets.h"
 
 namespace gossamer {
 namespace {

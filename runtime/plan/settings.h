@@ -6,7 +6,7 @@
 
 #include <string>
 
-#include "runtime/config/options.h"
+#include "runtime/options/options.h"
 
 namespace gossamer {
 

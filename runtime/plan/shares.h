@@ -14,7 +14,7 @@
 
 #include "base/ids.h"
 #include "base/result.h"
-#include "runtime/config/options.h"
+#include "runtime/options/options.h"
 
 namespace gossamer {
 

@@ -7,7 +7,7 @@
 #include "base/random.h"
 #include "kernels/buffer.h"
 #include "kernels/vector.h"
-#include "runtime/config/composition.h"
+#include "runtime/options/composition.h"
 #include "runtime/session/data_plane/handshake.h"
 #include "runtime/session/data_plane/memory_check.h"
 #include "runtime/session/data_plane/stream_guard.h"

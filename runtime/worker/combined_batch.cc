@@ -9,7 +9,7 @@
 
 #include "base/message.h"
 #include "base/random.h"
-#include "runtime/config/composition.h"
+#include "runtime/options/composition.h"
 #include "runtime/statistics/async_all_reduce.h"
 #include "runtime/statistics/norm_exchange.h"
 #include "runtime/statistics/statistics.pb.h"

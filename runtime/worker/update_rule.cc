@@ -6,8 +6,8 @@
 
 #include "gossip/algorithms.h"
 #include "runtime/config/check_run.h"
-#include "runtime/config/composition.h"
 #include "runtime/node/node_group.h"
+#include "runtime/options/composition.h"
 #include "runtime/statistics/async_all_reduce.h"
 #include "runtime/worker/balancer.h"
 #include "runtime/worker/job_progress.h"

@@ -12,9 +12,9 @@
 #include "base/text.h"
 #include "gossip/algorithms.h"
 #include "runtime/config/check_run.h"
-#include "runtime/config/composition.h"
 #include "runtime/monitoring/collector/output_dir.h"
 #include "runtime/monitoring/metrics/bottleneck.h"
+#include "runtime/options/composition.h"
 #include "runtime/plan/link_model.h"
 #include "runtime/session/exchange/planner.h"
 

@@ -5,7 +5,7 @@
 #include <numeric>
 
 #include "gossip/chunked_mixer.h"
-#include "runtime/config/composition.h"
+#include "runtime/options/composition.h"
 
 namespace gossamer {
 

@@ -18,7 +18,7 @@
 #include "gossip/fusion.h"
 #include "gossip/outer_optimizer.h"
 #include "runtime/config/buffer_plan.h"
-#include "runtime/config/options.h"
+#include "runtime/options/options.h"
 #include "runtime/session/data_plane/world.h"
 
 namespace gossamer {

@@ -9,7 +9,7 @@
 #include "base/random.h"
 #include "kernels/convert.h"
 #include "kernels/device/stream.h"
-#include "runtime/config/composition.h"
+#include "runtime/options/composition.h"
 #include "runtime/session/data_plane/handshake.h"
 #include "topologies/broken_links.h"
 #include "topologies/family.h"

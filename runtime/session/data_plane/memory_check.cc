@@ -5,7 +5,7 @@
 #include <algorithm>
 
 #include "base/text.h"
-#include "runtime/config/presets.h"
+#include "runtime/options/presets.h"
 #include "runtime/session/data_plane/handshake.h"
 
 namespace gossamer {

@@ -9,7 +9,7 @@
 #include <string_view>
 
 #include "base/result.h"
-#include "runtime/config/options.h"
+#include "runtime/options/options.h"
 
 namespace gossamer {
 

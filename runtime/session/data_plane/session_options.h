@@ -18,8 +18,8 @@
 #include "base/result.h"
 #include "base/serial.h"
 #include "gossip/conflict.h"
-#include "runtime/config/options.h"
 #include "runtime/control/control.h"
+#include "runtime/options/options.h"
 #include "runtime/plan/links.h"
 #include "runtime/session/data_plane/vector.h"
 

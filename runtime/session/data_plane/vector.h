@@ -19,7 +19,7 @@ struct Vector {
   // orders its work on that stream without blocking the host. Null is the default stream.
   void* stream = nullptr;
   // Replaces `data` for a vector that consists of separate tensors or has 16-bit elements, which are
-  // converted one chunk at a time. Requires supports_segments() (runtime/config/composition.h).
+  // converted one chunk at a time. Requires supports_segments() (runtime/options/composition.h).
   std::span<const VectorSegment> segments = {};
 
   Vector() = default;

@@ -16,7 +16,7 @@
 #include <string_view>
 
 #include "base/layout.h"
-#include "runtime/config/options.h"
+#include "runtime/options/options.h"
 #include "runtime/session/data_plane/position.h"
 #include "runtime/session/data_plane/vector.h"
 

@@ -13,7 +13,7 @@
 #include "kernels/buffer.h"
 #include "kernels/convert.h"
 #include "kernels/vector.h"
-#include "runtime/config/composition.h"
+#include "runtime/options/composition.h"
 #include "runtime/session/exchange/exact_step_status.h"
 #include "runtime/session/exchange/gradient_copy.h"
 #include "runtime/session/exchange/planner.h"

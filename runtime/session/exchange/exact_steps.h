@@ -54,7 +54,7 @@
 
 #include "base/ids.h"
 #include "base/layout.h"
-#include "runtime/config/options.h"
+#include "runtime/options/options.h"
 #include "runtime/session/data_plane/position.h"
 #include "runtime/session/data_plane/vector.h"
 

@@ -4,7 +4,7 @@
 #include <cmath>
 
 #include "base/message.h"
-#include "runtime/config/composition.h"
+#include "runtime/options/composition.h"
 #include "runtime/session/exchange/exchange.pb.h"
 #include "topologies/family.h"
 

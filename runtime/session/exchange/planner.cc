@@ -11,7 +11,7 @@
 #include "base/message.h"
 #include "gossip/view_schedule.h"
 #include "kernels/device/stream.h"
-#include "runtime/config/composition.h"
+#include "runtime/options/composition.h"
 #include "runtime/session/exchange/exchange.pb.h"
 #include "runtime/session/exchange/fragment_tuner.h"
 #include "runtime/session/exchange/plan_message.h"

@@ -8,7 +8,7 @@
 #include <vector>
 
 #include "kernels/convert.h"
-#include "runtime/config/composition.h"
+#include "runtime/options/composition.h"
 #include "runtime/session/data_plane/data_plane.h"
 
 namespace gossamer {

@@ -7,7 +7,7 @@
 
 #include "base/random.h"
 #include "runtime/config/check_run.h"
-#include "runtime/config/composition.h"
+#include "runtime/options/composition.h"
 #include "runtime/session/data_plane/config_fields.h"
 #include "runtime/session/exchange/exchange.pb.h"
 #include "topologies/family.h"

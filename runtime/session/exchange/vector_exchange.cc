@@ -9,7 +9,7 @@
 #include "kernels/convert.h"
 #include "kernels/device/stream.h"
 #include "kernels/vector.h"
-#include "runtime/config/composition.h"
+#include "runtime/options/composition.h"
 
 namespace gossamer {
 namespace {

@@ -7,7 +7,7 @@
 
 #include "base/random.h"
 #include "runtime/config/check_run.h"
-#include "runtime/config/composition.h"
+#include "runtime/options/composition.h"
 #include "runtime/session/exchange/plan_message.h"
 #include "runtime/session/group/link_probe.h"
 #include "topologies/repair.h"

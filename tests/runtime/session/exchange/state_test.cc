@@ -9,8 +9,8 @@
 
 #include "gossip/algorithms.h"
 #include "runtime/config/check_run.h"
-#include "runtime/config/composition.h"
 #include "runtime/config/run_config.h"
+#include "runtime/options/composition.h"
 #include "tests/runtime/session/sessions.h"
 
 namespace gossamer::state_test {

@@ -7,13 +7,11 @@
 #include <string_view>
 
 #include "base/ids.h"
-#include "base/result.h"
 
 namespace gossamer {
 
 struct Algorithm;
 struct ExchangeOptions;
-struct Overrides;
 struct TopologySpec;
 
 // The algorithms of `algorithm: auto`: one-bit gossip wherever it is possible, and otherwise D-PSGD.
@@ -26,10 +24,6 @@ TopologySpec preset_graph(const Algorithm& algorithm, bool tuned);
 // Applies the tuned preset if `options.tuned` is set, and otherwise the paper's. REQUIRES: the algorithm has
 // that preset, and the other options are default-initialized.
 void apply_preset(const Algorithm& algorithm, ExchangeOptions& options);
-
-// Whether neither the config file at `path`, which may be empty, nor an override describes a graph or lists
-// the peers. Errors: those of load_run_config().
-Result<bool> leaves_graph_to_preset(const std::string& path, const Overrides& overrides);
 
 // Returns a warning if a run has ended without using the graph or the codec that it chose. `steps` and
 // `rounds` are the largest counts of any peer. `had_neighbours` is for scripts, which can replace an empty

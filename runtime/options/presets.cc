@@ -1,11 +1,11 @@
-#include "runtime/config/presets.h"
+#include "runtime/options/presets.h"
 
 #include <fmt/format.h>
 
 #include <algorithm>
 
 #include "gossip/algorithms.h"
-#include "runtime/config/options.h"
+#include "runtime/options/options.h"
 
 namespace gossamer {
 namespace {

@@ -1,4 +1,4 @@
-#include "runtime/config/composition.h"
+#include "runtime/options/composition.h"
 
 #include <algorithm>
 #include <cmath>
@@ -9,7 +9,7 @@
 #include "gossip/periodic_average.h"
 #include "gossip/ratio_warmup.h"
 #include "kernels/device/codecs.h"
-#include "runtime/config/presets.h"
+#include "runtime/options/presets.h"
 
 namespace gossamer {
 

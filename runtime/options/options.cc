@@ -1,4 +1,4 @@
-#include "runtime/config/options.h"
+#include "runtime/options/options.h"
 
 #include <fmt/format.h>
 #include <fmt/ranges.h>

@@ -1,7 +1,7 @@
 // Turns the settings of a run (ExchangeOptions) into the parts of its gossip engine: buckets, codec and
 // mixer.
 //
-// The predicates say which features these settings allow. The config loader chooses its defaults with them,
+// The predicates say which features these settings allow. The plan chooses its defaults with them,
 // the validator rejects settings with them, and the session relies on them, so that the three cannot
 // disagree.
 //
@@ -19,7 +19,7 @@
 #include "base/layout.h"
 #include "gossip/algorithms.h"
 #include "gossip/fragment_schedule.h"
-#include "runtime/config/options.h"
+#include "runtime/options/options.h"
 
 namespace gossamer {
 

@@ -243,3 +243,18 @@ def test_contradicting_groups_are_errors():
         torch.distributed.barrier()  # the others may still need rank 0's store to create their groups
 
     launch(run, 4)
+
+
+@pytest.mark.long
+def test_balanced_nodes_take_the_steps_of_hsdp():
+    """Each step has the same samples, and the loss is divided by their tokens."""
+
+    def run():
+        reference = train(create("hsdp", None, save_strategy="no"))
+        settings = {"algorithm": "all-reduce", "balance": [3, 1]}
+        return reference, train(create("out", settings, save_strategy="no"))
+
+    reference, balanced = launch(run, 4)[0]
+    assert_close(balanced.final, reference.final)
+    for step, row in reference.logs.items():
+        assert balanced.logs[step]["loss"] == pytest.approx(row["loss"], rel=1e-3)

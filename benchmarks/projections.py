@@ -92,6 +92,8 @@ METHODS: dict[str, dict[str, Any]] = {
 # The simulated columns of --unequal. All are charged the default's work within a node.
 UNEQUAL_METHODS: dict[str, dict[str, Any]] = {
     "Default": METHODS["Default"],
+    "Default with `balance`": METHODS["Default"]
+    | {"balance": "auto", "trainer": {"batch_size": 16, "gradient_accumulation_steps": 4}},
     "Tuned AD-PSGD": {"algorithm": "ad-psgd", "preset": "tuned", "exact_steps": 0},
 }
 # Clipping waits only for gradient spikes, which tiny batches would make far too common.
@@ -244,17 +246,19 @@ def simulated_step_time(model: Model, network: Network, nodes: int, name: str) -
 
 
 def sustained_step_time(cluster: dict[str, Any], nodes: int, settings: dict[str, Any]) -> float:
-    """Returns the seconds in which the nodes of a job that clips take one step each, on average.
+    """Returns the seconds in which the nodes of a job that clips do one step's work each, on average.
 
     It adds up their rates, because asynchronous nodes do not end a short job at the same time.
     """
     settings = settings | {"trainer": CLIPPING_TRAINER | settings.get("trainer", {})}
     lengths = UNEQUAL_WARM_UP_STEPS, UNEQUAL_WARM_UP_STEPS + UNEQUAL_STEPS
-    short, long = (simulate(cluster, nodes, settings, steps)["peers"] for steps in lengths)
-    rates = (
-        (after["steps"] - before["steps"]) / (after["wall_s"] - before["wall_s"])
-        for before, after in zip(short, long, strict=True)
-    )
+    short, long = (simulate(cluster, nodes, settings, steps) for steps in lengths)
+    nominal = settings["trainer"].get("gradient_accumulation_steps", 1)
+    rates = []
+    for peer in range(nodes):
+        before, after = (run["job"]["machines"][peer]["micro_batches"] for run in (short, long))
+        seconds = long["peers"][peer]["wall_s"] - short["peers"][peer]["wall_s"]
+        rates.append((after - before) / nominal / seconds)
     return nodes / math.fsum(rates)
 
 

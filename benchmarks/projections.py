@@ -227,14 +227,15 @@ def simulate(cluster: dict[str, Any], nodes: int, settings: dict[str, Any], step
             str(config_path),
             f"--network={network_path}",
             f"--peers={nodes}",
+            f"--out={directory}/out",
         ]
-        result = subprocess.run([*command, "--json"], capture_output=True, text=True, check=False)
-    # The run of one step is meant to end before DiLoCo's first round, which the command warns about.
-    if steps > 1 or result.returncode:
-        sys.stderr.write(result.stderr)
-    result.check_returncode()
-    [run] = json.loads(result.stdout)
-    return dict(run["summary"])
+        result = subprocess.run(command, capture_output=True, text=True, check=False)
+        # The run of one step is meant to end before DiLoCo's first round, which the command warns about.
+        if steps > 1 or result.returncode:
+            lines = result.stderr.splitlines(keepends=True)
+            sys.stderr.writelines(line for line in lines if not line.startswith("gossamer: results in"))
+        result.check_returncode()
+        return dict(json.loads(Path(directory, "out/summary.json").read_text()))
 
 
 def simulated_step_time(model: Model, network: Network, nodes: int, name: str) -> float:

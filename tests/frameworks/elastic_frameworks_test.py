@@ -329,6 +329,14 @@ def test_balanced_members_read_their_shards_at_their_own_pace(options, tmp_path,
         assert batches_by_member() == [shards[0][3 * first : 3 * last], shards[1][first:last]]
 
 
+def test_balanced_members_of_an_invited_job_ignore_its_spare_ranks(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("GOSSAMER_INVITED", "1")
+    monkeypatch.setitem(SETTINGS, "balance", [[0, [3, 1, 0, 0]]])
+    gossamer.launch(run_member, 2, with_trainer, {}, max_steps=5, gradient_accumulation_steps=2)
+    assert [len(batches) for batches in batches_by_member()] == [15, 5]
+
+
 def test_rejoining_member_does_not_replay_ordered_data(tmp_path, monkeypatch):
     def supervise():
         if os.environ["RANK"] == "1":

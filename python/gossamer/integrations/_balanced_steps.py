@@ -118,10 +118,11 @@ class _OwnData:
         assert gossip.shares
         args = trainer.args
         self._loader, self._shares = loader, gossip.shares
-        self._read = [trainer.state.global_step * args.gradient_accumulation_steps] * gossip.num_nodes
+        ranks = len(gossip.shares.ranks_by_peer)  # including the spare ones
+        self._read = [trainer.state.global_step * args.gradient_accumulation_steps] * ranks
         if args.ignore_data_skip or gossip.standalone:  # the loader of a standalone member finds its position
-            self._read = [0] * gossip.num_nodes
-        elif len(saved.get("read", ())) == gossip.num_nodes:
+            self._read = [0] * ranks
+        elif len(saved.get("read", ())) == ranks:
             self._read = saved["read"]
         elif saved:
             raise _changed_data()

@@ -91,6 +91,9 @@ std::optional<Conflict> balance_conflict(const ExchangeOptions& run) {
                     {set_key("balance", "auto")},
                     "give each rank one entry"};
   };
+  if (!run.balance.proportions.empty() && run.topology.regular_peers() < run.topology.peers)
+    return Conflict{"fixed shares would leave out the data of the ranks that are kept for later machines",
+                    {set_key("balance", "auto"), remove_key("membership.max_peers")}};
   if (const std::size_t length = run.balance.proportions.size(); length > 0 && length != run.topology.peers)
     return wrong_length(length);
   for (const ReplayedShares& entry : run.balance.replayed)

@@ -476,6 +476,9 @@ RunConfig read(YamlDocument& document, const Paths& paths, const ConfigSources& 
 
   read_other_options(top, paths, options, ineffective);
   if (!top.has("balance")) run.balance.proportions = shares_of(run.topology);
+  for (ReplayedShares& entry : run.balance.replayed) {  // the replayed run may have had no spare ranks
+    if (entry.counts.size() == run.topology.regular_peers()) entry.counts.resize(run.topology.peers, 0);
+  }
   static_cast<ExchangeOptions&>(run) = resolve(Settings{run, given, run.external_loop});
   check_automatic_values(top, run, ineffective);
   run.membership.initial_peers = initial_peers;

@@ -60,6 +60,21 @@ TEST(RunConfig, OnlyAnInvitedElasticJobHasSpareRanks) {
   EXPECT_EQ(ranks(""), Counts(3, 3));
   EXPECT_EQ(ranks("membership: {mode: elastic}", {}), Counts(3, 3));
   EXPECT_EQ(ranks("membership: {mode: elastic, max_peers: 4}", {}), Counts(4, 4));
+  EXPECT_EQ(ranks("membership: {mode: elastic}\nbalance: auto"), Counts(3, 6));
+  EXPECT_EQ(ranks("membership: {mode: elastic}\nbalance: [4, 2, 1]"), Counts(3, 3));
+}
+
+TEST(RunConfig, SpareRanksGetNoFixedShare) {
+  const auto load = [](const std::string& balance) {
+    const Overrides invited{
+        .peers = 2, .environment = Environment{{kInvitedVariable, "1"}}, .external_loop = true};
+    return parse_run_config("membership: {mode: elastic, max_peers: 4}\nbalance: " + balance, "run", invited)
+        .value();
+  };
+  EXPECT_TRUE(find_conflict(load("[3, 1, 2, 2]")));
+  const RunConfig replay = load("[[0, [6, 2]]]");
+  EXPECT_FALSE(find_conflict(replay));
+  EXPECT_EQ(replay.balance.replayed.front().counts, (std::vector<std::uint32_t>{6, 2, 0, 0}));
 }
 
 TEST(RunConfig, ParsesAllSections) {

@@ -61,7 +61,7 @@ TEST(TransferPacer, TakesWhatTrainingLeavesAndKeepsTheQueueShort) {
   for (const double rate : {1e5, 5e6, 1e8})
     for (const double round_trip : {0.002, 0.04, 0.1})
       for (const double load : {0., 0.1, 0.4, 0.6}) {
-        SCOPED_TRACE(testing::Message() << rate << " B/s, " << round_trip << " s, load " << load);
+        SCOPED_TRACE(::testing::Message() << rate << " B/s, " << round_trip << " s, load " << load);
         const Outcome outcome = share_link({rate, round_trip, load});
         EXPECT_GT(outcome.share, 0.7 * (1 - load));
         EXPECT_LT(outcome.longest_wait, 0.1 + round_trip);

@@ -80,7 +80,7 @@ class Cluster final : private sim::Simulation {
 
     // Lets the time of a step pass, and only then takes the messages that have arrived.
     Result<> compute() {
-      cluster_.compute(peer_, now() + cluster_.draw_step(peer_));
+      cluster_.compute(peer_, now() + cluster_.draw_step(peer_, /*workload=*/1));
       return session_->poll();
     }
 

@@ -92,7 +92,8 @@ std::vector<PeerId> ViewSchedule::neighbours() const {
 Neighbourhood ViewSchedule::edges(const Entry& entry, Round round, std::uint32_t hop) const {
   const Topology& graph = entry.graph.get();
   const std::uint32_t hops = used_hops(topology_, graph, traits_.hops);
-  if (hop >= hops) return {};
+  // An asynchronous peer also asks for the graphs after its round, so only the unused hops rest.
+  if (hop >= hops && hop < traits_.hops) return {};
   return graph.at(fragments_.sweep_of(round) * hops + hop, self_);
 }
 

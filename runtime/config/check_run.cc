@@ -88,7 +88,7 @@ std::optional<Conflict> balance_conflict(const ExchangeOptions& run) {
   const Remedy turn_off = set_key("balance", "off");
   const auto wrong_length = [&](std::size_t length) {
     return Conflict{fmt::format("balance lists {} peers, but the run has {}", length, run.topology.peers),
-                    {set_key("balance", "auto")},
+                    {set_key("balance", "auto"), turn_off},
                     "give each rank one entry"};
   };
   if (!run.balance.proportions.empty() && run.topology.regular_peers() < run.topology.peers)

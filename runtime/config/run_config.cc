@@ -433,6 +433,16 @@ void check_automatic_values(const YamlMap& top, const RunConfig& run, Ineffectiv
   }
 }
 
+// The replayed job may have had another number of spare ranks. The validator rejects all other differences.
+void fit_replayed_shares(ExchangeOptions& run) {
+  for (ReplayedShares& entry : run.balance.replayed) {
+    std::vector<std::uint32_t>& counts = entry.counts;
+    while (counts.size() > run.topology.peers && counts.back() == 0) counts.pop_back();
+    if (counts.size() >= run.topology.regular_peers() && counts.size() < run.topology.peers)
+      counts.resize(run.topology.peers, 0);
+  }
+}
+
 void apply_default_timeouts(const YamlMap& top, const Overrides& overrides, RunConfig& run) {
   // Nobody can take the place of a fixed member, so training waits for it as long as NCCL does. Tools that
   // only inspect a config do not train.
@@ -476,9 +486,7 @@ RunConfig read(YamlDocument& document, const Paths& paths, const ConfigSources& 
 
   read_other_options(top, paths, options, ineffective);
   if (!top.has("balance")) run.balance.proportions = shares_of(run.topology);
-  for (ReplayedShares& entry : run.balance.replayed) {  // the replayed run may have had no spare ranks
-    if (entry.counts.size() == run.topology.regular_peers()) entry.counts.resize(run.topology.peers, 0);
-  }
+  fit_replayed_shares(run);
   static_cast<ExchangeOptions&>(run) = resolve(Settings{run, given, run.external_loop});
   check_automatic_values(top, run, ineffective);
   run.membership.initial_peers = initial_peers;

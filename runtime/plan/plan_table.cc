@@ -152,10 +152,12 @@ class PlanRows {
 
 PlanRow shares_row(const ShareChange& latest) {
   constexpr std::size_t kMaxListedPeers = 8;
-  const auto [fewest, most] = std::ranges::minmax(latest.counts);
+  std::vector<std::uint32_t> counts = latest.counts;
+  while (counts.size() > 1 && counts.back() == 0) counts.pop_back();  // spare ranks
+  const auto [fewest, most] = std::ranges::minmax(counts);
   return {"micro-batches",
-          latest.counts.size() <= kMaxListedPeers ? fmt::format("{}", fmt::join(latest.counts, " : "))
-                                                  : fmt::format("{} to {}", fewest, most),
+          counts.size() <= kMaxListedPeers ? fmt::format("{}", fmt::join(counts, " : "))
+                                           : fmt::format("{} to {}", fewest, most),
           fmt::format("from step {} on, because {}", latest.step, explain_change(latest))};
 }
 

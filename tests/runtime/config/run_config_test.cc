@@ -75,6 +75,9 @@ TEST(RunConfig, SpareRanksGetNoFixedShare) {
   const RunConfig replay = load("[[0, [6, 2]]]");
   EXPECT_FALSE(find_conflict(replay));
   EXPECT_EQ(replay.balance.replayed.front().counts, (std::vector<std::uint32_t>{6, 2, 0, 0}));
+  EXPECT_FALSE(find_conflict(load("[[0, [6, 2, 0, 0, 0, 0]]]")));
+  EXPECT_TRUE(find_conflict(load("[[0, [6, 2, 0, 0, 0, 4]]]")));
+  EXPECT_TRUE(find_conflict(load("[[0, [4]]]")));
 }
 
 TEST(RunConfig, ParsesAllSections) {

@@ -495,6 +495,7 @@ Result<> Worker::confirm_step_in_node(bool& stop_requested) {
 Result<> Worker::count_step(double loss, Duration compute_time, bool in_loop) {
   const double batch_share = progress_->balancer().weight();
   const std::uint32_t own_micro_batches = micro_batches();
+  const std::uint64_t shares_since = progress_->balancer().history().at(steps()).step;
   life_->count_step();
   const Result<> status = progress_->count_step(compute_time, in_loop);
   reporter_->count_step(progress_->step(), progress_->steps_taken(), loss, compute_time, own_micro_batches);
@@ -506,7 +507,7 @@ Result<> Worker::count_step(double loss, Duration compute_time, bool in_loop) {
   const bool has_ended_start = steps() == exact_steps || (logs_plan && steps() == exact_steps + 1);
   if (has_ended_start && exact_steps > 0 && connection_->is_root())
     env_.log.info("step {}: the exact start has ended; gossip begins", exact_steps);
-  if (env_.node.is_leader()) reporter_->time_step(member_count());
+  if (env_.node.is_leader()) reporter_->time_step(member_count(), shares_since);
   return status;
 }
 

@@ -252,8 +252,9 @@ void Reporter::count_step(std::uint64_t step, std::uint64_t taken, double loss, 
   update_phase();
 }
 
-void Reporter::time_step(std::size_t members) {
+void Reporter::time_step(std::size_t members, std::uint64_t shares_since) {
   if (!speedup_estimate_) return;
+  speedup_estimate_->set_shares(shares_since);
   speedup_estimate_->set_exact_steps(session_->schedule().exact_steps);
   if (session_->has_slow_link())
     speedup_estimate_->set_predicted_all_reduce(

@@ -25,7 +25,7 @@
 //   for (...) {
 //     ...                                       // train for one step
 //     reporter.count_step(step, taken, loss, computed, micro_batches);
-//     reporter.time_step(members);
+//     reporter.time_step(members, shares_since);
 //     reporter.log(name, value);                // optional
 //     if (reporter.due(step)) {
 //       reporter.record(step, learning_rate);
@@ -136,7 +136,8 @@ class Reporter final : public SessionObserver {
   // compares the speed of gossip (averaging models with neighbouring peers) with that of all-reduce
   // (averaging the gradients of all peers). `members` is the current number of members. Call it in one
   // process of each peer. Does nothing if the run has one peer or does not exchange models.
-  void time_step(std::size_t members);
+  // `shares_since` is the first step with the shares of micro-batches that this one has had.
+  void time_step(std::size_t members, std::uint64_t shares_since);
 
   // Closes the open record (see record()) and makes `step` the current step, without counting any work by
   // this peer. Does nothing unless `step` is later than the current step.

@@ -57,10 +57,15 @@ void SpeedupEstimate::count_step(std::uint64_t step, double seconds, double comp
     count_gossip_step(members, period);
 }
 
+void SpeedupEstimate::continue_or_begin(std::optional<Stretch>& stretch, std::size_t members) const {
+  if (stretch && stretch->members == members && stretch->shares_since == shares_since_) return;
+  stretch = Stretch{members, shares_since_, now_, now_, read_()};
+}
+
 void SpeedupEstimate::count_exact_step(std::size_t members) {
   const std::uint64_t warm_at = (*first_step_ + exact_steps_) / 2;
   if (exact_bytes_ || now_.step < warm_at) return;
-  if (!exact_ || exact_->members != members) exact_ = Stretch{members, now_, now_, read_()};
+  continue_or_begin(exact_, members);
   exact_->extend(now_, 1);
   if (now_.step != exact_steps_) return;
   const Counters counters = read_();
@@ -71,7 +76,7 @@ void SpeedupEstimate::count_exact_step(std::size_t members) {
 
 void SpeedupEstimate::count_gossip_step(std::size_t members, std::uint64_t period) {
   if (now_.step < std::max(*first_step_, exact_steps_) + kGossipWarmUp) return;
-  if (!gossip_ || gossip_->members != members) gossip_ = Stretch{members, now_, now_, read_()};
+  continue_or_begin(gossip_, members);
   gossip_->extend(now_, period);
 }
 
@@ -93,7 +98,9 @@ std::string SpeedupEstimate::obstacle() const {
                        2 * kFewestTimes);
   if (!exact_bytes_ || exact_->times.size() < kFewestTimes)
     return "too few of the initial all-reduce steps were timed since the last restart or change of members";
-  return exact_->members == gossip_->members ? "" : "the number of members has changed";
+  if (exact_->members != gossip_->members) return "the number of members has changed";
+  if (exact_->shares_since != gossip_->shares_since) return "the shares of the micro-batches have changed";
+  return "";
 }
 
 std::string SpeedupEstimate::conclusion() const {

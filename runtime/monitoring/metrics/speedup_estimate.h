@@ -6,7 +6,8 @@
 // To keep the comparison fair:
 //   - It uses median times, so that compilation, checkpoints and pauses of the script count for neither.
 //   - It omits the first half of the all-reduce steps and the first steps of gossip, which warm up.
-//   - It compares only times of this process with equally many members; a resumed job may have other hosts.
+//   - It compares only times of this process with equally many members and the same shares of the
+//     micro-batches; a resumed job may have other hosts.
 //   - The load of a host may change, so a gain must also hold at equal compute times.
 //
 // Not thread-safe.
@@ -46,6 +47,8 @@ class SpeedupEstimate {
   // Call before count_step() with the current number of fragments. A change makes earlier times obsolete.
   // Returns whether the number has changed.
   bool set_fragments(std::uint32_t fragments);
+  // Call before count_step() with the first step of the current shares (runtime/plan/shares.h).
+  void set_shares(std::uint64_t since) { shares_since_ = since; }
   // Call when the next step does not continue the last one, as after loading a checkpoint.
   void interrupt();
   // Sets the similarity of the update's direction to that of DDP (1 is the same), which text() mentions.
@@ -66,6 +69,7 @@ class SpeedupEstimate {
   // Consecutive steps of one kind.
   struct Stretch {
     std::size_t members = 0;
+    std::uint64_t shares_since = 0;
     Moment first;
     Moment last;
     Counters before;
@@ -76,6 +80,8 @@ class SpeedupEstimate {
     double bytes_per_step(const Counters& after, std::uint64_t step) const;
   };
 
+  // Begins `stretch` anew unless the current step is comparable to its earlier ones.
+  void continue_or_begin(std::optional<Stretch>& stretch, std::size_t members) const;
   void count_exact_step(std::size_t members);
   void count_gossip_step(std::size_t members, std::uint64_t period);
   // Why the two kinds cannot be compared, or an empty string.
@@ -87,6 +93,7 @@ class SpeedupEstimate {
   const std::function<Counters()> read_;
   double predicted_all_reduce_s_ = 0;
   std::uint32_t fragments_ = 1;
+  std::uint64_t shares_since_ = 0;
   Moment now_;
   std::optional<std::uint64_t> first_step_;  // since the last interruption
   std::optional<Stretch> exact_;

@@ -42,6 +42,14 @@ TEST(SpeedupEstimate, StatesTheGainOnce) {
   EXPECT_EQ(job.due, std::vector<std::uint64_t>{49});
 }
 
+TEST(SpeedupEstimate, GivesGossipNoCreditForBetterShares) {
+  Job job(20);
+  job.train(24, 1.5);
+  job.estimate.set_shares(24);
+  job.train(100, 1);
+  EXPECT_THAT(job.estimate.text(), HasSubstr("no comparison with all-reduce, because the shares"));
+}
+
 TEST(SpeedupEstimate, ComparesThePredictedAllReduceWithTheFinalFragments) {
   Job job(25);
   job.estimate.set_exact_steps(1);

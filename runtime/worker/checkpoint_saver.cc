@@ -98,9 +98,10 @@ std::optional<std::uint64_t> CheckpointSaver::healthy_step() const {
 }
 
 Error CheckpointSaver::with_way_back(Error error) const {
-  if (error.code != Errc::diverged || !connection_.is_open() || !healthy_step()) return error;
-  const std::uint64_t healthy = *healthy_step();
-  error.message += fmt::format("; the run was healthy until step {}", healthy);
+  if (error.code != Errc::diverged || !connection_.is_open()) return error;
+  // A single bad update can end the run before any alarm.
+  const std::uint64_t healthy = healthy_step().value_or(life_.steps());
+  if (healthy_step()) error.message += fmt::format("; the run was healthy until step {}", healthy);
   for (const std::string& root : {directory_.path(), last_directory_}) {
     if (root.empty()) continue;
     const auto step = last_healthy(list_checkpoints(root).manifests, identity_.run_id(), healthy);

@@ -347,6 +347,7 @@ Result<> ExchangeSession::finish(Vector model, double lr, bool* stopped) {
   GOSSAMER_TRY(wait_->for_control([this](Engine& engine) {
     return engine.drained() && (!peers_->elastic() || peers_->elastic()->close());
   }));
+  admission_->announce_closing();
   TrainingEnd own{.is_stopped = stopped && *stopped};
   if (!own.is_stopped) own.healthy_step = exchange_->stability().judge_final_model();
   GOSSAMER_TRY_ASSIGN(const std::uint64_t code, collectives_->all_max(own.code()));

@@ -13,6 +13,8 @@
 namespace gossamer {
 namespace {
 
+constexpr std::string_view kClosedTopic = "admission-closed";
+
 // Expires once no data has moved for the given time, however slow the link is.
 class ProgressTimeout {
  public:
@@ -137,6 +139,10 @@ Result<> Admission::admit_former_members() {
   return status;
 }
 
+void Admission::announce_closing() {
+  if (peers_.is_elastic()) group_.greet_joiners(kClosedTopic, "closed");
+}
+
 Result<> Admission::wait_for_admission() {
   Elastic& elastic = *peers_.elastic();
   const TimeoutOptions& timeouts = options_.exchange.timeouts;
@@ -145,6 +151,7 @@ Result<> Admission::wait_for_admission() {
   ProgressTimeout timeout(clock_, limit);
   const Time began = clock_.now();
   bool is_awaited = false;
+  bool is_closed = false;
   if (in_dry_run() && !peers_.missed_run()) GOSSAMER_TRY(peers_.poll());  // sends the request
   const Result<> status = wait_.for_control([&] {
     // The donor replies only between steps, and may be in a long evaluation, so that time does not count. But
@@ -153,6 +160,9 @@ Result<> Admission::wait_for_admission() {
     if (!group_.receive(kPausedTopic).empty()) is_awaited = true;
     const bool may_be_blocked = is_awaited && clock_.now() - began > timeouts.hang;
     if (elastic.awaits_offer() && !may_be_blocked) timeout.restart();
+    // Nor does the members' final average count, after which this peer learns that it has missed the run.
+    if (!group_.receive(kClosedTopic).empty()) is_closed = true;
+    if (is_closed) timeout.restart();
     return peers_.missed_run() || elastic.member() || elastic.defers_admission() ||
            (options_.slice && elastic.has_state()) || timeout.expired(data_.transport());
   });

@@ -51,6 +51,8 @@ class Admission {
 
   // Whether a transfer may have changed this peer's state, even though start() has failed.
   bool overwrote_model() const;
+  // Tells the peers that are still joining that the members admit nobody any more.
+  void announce_closing();
   // For a member: whether a live peer is not a member yet.
   bool has_joining_peer() const;
   // The seconds in which the fastest of the other peers could send this many bytes for each parameter of the

@@ -169,8 +169,14 @@ def test_member_may_fail_and_return_during_a_change(algorithm, peer, steps_befor
     calm = run(110, algorithm, **settings)
     change = calm.fragments.index(calm.choices()[1]) + 1
     crash = {"peer": peer, "at": f"{calm.seconds[change - steps_before]} s", "restart_after": "2 s"}
-    outcome = run(220, algorithm, faults={"crashes": [crash]}, **settings)
+    outcome = run(320, algorithm, faults={"crashes": [crash]}, **settings)
     assert outcome.fragments[-1] == calm.fragments[-1]
+
+
+def test_peer_whose_download_outlasts_the_job_leaves_without_an_error():
+    crash = {"peer": 0, "at": "90 s", "restart_after": "2 s"}
+    outcome = run(130, network={"changes": [SLOWER_LINKS]}, faults={"crashes": [crash]}, membership="elastic")
+    assert len(outcome.fragments) == 130
 
 
 def test_late_site_gets_fragments():

@@ -315,7 +315,8 @@ def test_default_values_override_the_plan_of_a_checkpoint():
 def test_returning_peer_gets_the_plan(crash_at):
     faults = {"crashes": [{"peer": 2, "at": crash_at, "restart_after": "2 s"}]}
     exact_steps = 1 if crash_at == "30 s" else "auto"
-    result = run(SLOW, 4, steps=200, faults=faults, membership="elastic", exact_steps=exact_steps)
+    steps = 500 if crash_at == "140 s" else 200  # the download yields to gossip
+    result = run(SLOW, 4, steps=steps, faults=faults, membership="elastic", exact_steps=exact_steps)
     assert result["exact_steps"][0] == (exact_steps == 1)
     assert len(set(result["weights"])) == 1
     assert result["bytes"] == pytest.approx([result["bytes"][0]] * 4, rel=0.2)

@@ -308,7 +308,7 @@ def test_evicted_peer_rejoins():
     os.kill(int(Path("pid").read_text()), signal.SIGCONT)
     output = output_of(process)
     assert "rejoining" in output
-    assert_only_the_transfer_is_lost(output, 39)  # the sender may be one step behind rank 0
+    assert_only_the_transfer_is_lost(output, 20)  # after so short an absence, it may keep its own model
 
 
 @pytest.mark.long

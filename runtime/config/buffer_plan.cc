@@ -12,7 +12,6 @@
 #include "gossip/snapshot_store.h"
 #include "runtime/options/composition.h"
 #include "runtime/options/presets.h"
-#include "runtime/plan/plan.h"
 #include "topologies/topology_spec.h"
 
 namespace gossamer {
@@ -342,11 +341,7 @@ BufferLimits BufferPlan::round_limits(std::size_t payload_bytes, std::size_t sca
   const std::size_t slots = scale * budget_ / std::max<std::size_t>(payload_bytes, 1);
 
   // With room for the current and the next round, and for a straggler's lag, a sender never waits for credit.
-  // The window stays when a plan cuts the model into more chunks, which should not wait for credit either.
-  std::size_t chunks = chunk_count_;
-  if (options_.open.fragments && static_cast<double>(model_bytes_ / sizeof(float)) >= kSmallestPlannedModel)
-    chunks = std::max<std::size_t>(chunks, FragmentSchedule::kMaxGradualCount);
-  const std::size_t per_round = max_concurrent_exchanges(options_, chunks);
+  const std::size_t per_round = max_concurrent_exchanges(options_, chunk_count_);
   std::size_t window = std::min((2 + max_lag(options_)) * per_round, kMaxWindow);
   BufferLimits limits{.mailboxes = kUnlimited, .active_chunks = kUnlimited};
   if (streams_ && direct_) {

@@ -4,7 +4,7 @@
 #include <memory>
 
 #include "cli/commands.h"
-#include "runtime/worker/job_stop.h"
+#include "runtime/worker/connection/job_stop.h"
 
 namespace gossamer {
 

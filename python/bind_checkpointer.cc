@@ -1,6 +1,7 @@
-// Binds _core.Checkpointer: saving and resuming. runtime/worker/checkpointer.h lists the errors of each call.
+// Binds _core.Checkpointer: saving and resuming. runtime/worker/recovery/checkpointer.h lists the errors of
+// each call.
 #include "python/python_worker.h"
-#include "runtime/worker/checkpointer.h"
+#include "runtime/worker/recovery/checkpointer.h"
 
 namespace gossamer {
 namespace {

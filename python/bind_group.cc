@@ -3,7 +3,7 @@
 
 #include "python/python_worker.h"
 #include "runtime/session/group/average_base.h"
-#include "runtime/worker/combine_models.h"
+#include "runtime/worker/averaging/combine_models.h"
 
 namespace gossamer {
 namespace {

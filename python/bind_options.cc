@@ -9,7 +9,7 @@
 #include "kernels/cuda/cuda.h"
 #include "python/python_worker.h"
 #include "runtime/options/composition.h"
-#include "runtime/worker/host_discovery.h"
+#include "runtime/worker/jobs/host_discovery.h"
 
 namespace gossamer {
 namespace {
@@ -42,7 +42,7 @@ std::string python_stack_trace(int signal, int fd) {
 }  // namespace
 
 void bind_options(nb::module_& module) {
-  nb::class_<HostDiscovery>(module, "HostDiscovery", "See runtime/worker/host_discovery.h.")
+  nb::class_<HostDiscovery>(module, "HostDiscovery", "See runtime/worker/jobs/host_discovery.h.")
       .def_ro("rank", &HostDiscovery::rank)
       .def_ro("local_world_size", &HostDiscovery::local_world_size)
       .def_ro("obstacle", &HostDiscovery::obstacle)
@@ -60,7 +60,7 @@ void bind_options(nb::module_& module) {
   nb::enum_<ScriptApi>(module, "ScriptApi", "The front end, which determines the supported settings.")
       .value("PYTORCH", ScriptApi::pytorch)
       .value("NUMPY", ScriptApi::numpy);
-  nb::class_<Options>(module, "Options", "The arguments for joining a run. See runtime/worker/script.h.")
+  nb::class_<Options>(module, "Options", "The arguments for joining a run. See runtime/worker/jobs/script.h.")
       .def(nb::init<>())
       .def_rw("api", &Options::api)
       .def_rw("name", &Options::name)

@@ -1,7 +1,7 @@
 // Binds _core.Progress: how far this process and its job have come.
 #include "python/python_worker.h"
-#include "runtime/worker/job_progress.h"
-#include "runtime/worker/loop_follower.h"
+#include "runtime/worker/progress/job_progress.h"
+#include "runtime/worker/recovery/loop_follower.h"
 
 namespace gossamer {
 namespace {

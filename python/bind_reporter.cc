@@ -2,8 +2,8 @@
 #include <cmath>
 
 #include "python/python_worker.h"
-#include "runtime/worker/evaluator.h"
-#include "runtime/worker/job_progress.h"
+#include "runtime/worker/averaging/evaluator.h"
+#include "runtime/worker/progress/job_progress.h"
 
 namespace gossamer {
 namespace {

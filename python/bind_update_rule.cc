@@ -2,7 +2,7 @@
 #include "kernels/device/stream.h"
 #include "kernels/gradient_sketch.h"
 #include "python/python_worker.h"
-#include "runtime/worker/update_rule.h"
+#include "runtime/worker/update/update_rule.h"
 
 namespace gossamer {
 namespace {
@@ -171,7 +171,7 @@ void bind_rule_results(nb::module_& module) {
       .def_ro("warning", &UpdateReport::warning, "A message for the user, which appears only once.");
 
   nb::class_<StatisticCall>(module, "StatisticCall",
-                            "A request for a statistic. See runtime/worker/combined_batch.h.")
+                            "A request for a statistic. See runtime/worker/update/combined_batch.h.")
       .def_ro("is_exact", &StatisticCall::is_exact, "Whether the result needs no estimate.")
       .def_ro("needs_value", &StatisticCall::needs_value, "Whether ``observe_statistic()`` records anything.")
       .def_prop_ro(
@@ -396,7 +396,7 @@ void bind_update_rule(nb::module_& module) {
 
   nb::class_<PythonUpdateRule> rule(
       module, "UpdateRule",
-      "Clipping, multipliers, damping and lookahead. See runtime/worker/update_rule.h.");
+      "Clipping, multipliers, damping and lookahead. See runtime/worker/update/update_rule.h.");
   rule.def(nb::init<PythonWorker&, std::vector<ParameterTensor>>(), "worker"_a, "tensors"_a,
            nb::keep_alive<1, 2>());
   bind_combined_batch(rule);

@@ -1,7 +1,7 @@
 // Binds _core.Worker: the life cycle of a training process. runtime/worker/worker.h describes each call.
 #include "python/python_worker.h"
-#include "runtime/worker/checkpointer.h"
-#include "runtime/worker/state_guard.h"
+#include "runtime/worker/recovery/checkpointer.h"
+#include "runtime/worker/state/state_guard.h"
 
 namespace gossamer {
 namespace {

@@ -13,7 +13,7 @@
 #include "runtime/launcher/exit_code.h"
 #include "runtime/launcher/stop_signals.h"
 #include "runtime/node/node_group.h"
-#include "runtime/worker/script.h"
+#include "runtime/worker/jobs/script.h"
 
 namespace gossamer {
 namespace {

@@ -7,7 +7,7 @@
 #include "kernels/buffer.h"
 #include "python/binding.h"
 #include "runtime/checkpoint/safetensors.h"
-#include "runtime/worker/training_state.h"
+#include "runtime/worker/state/training_state.h"
 
 namespace gossamer {
 

@@ -14,7 +14,7 @@
 
 #include "python/binding.h"
 #include "python/python_state.h"
-#include "runtime/worker/script.h"
+#include "runtime/worker/jobs/script.h"
 
 namespace gossamer {
 

@@ -14,9 +14,9 @@
 #include <utility>
 
 #include "runtime/session/data_plane/config_fields.h"
-#include "runtime/worker/balancer.h"
-#include "runtime/worker/evaluator.h"
-#include "runtime/worker/job_progress.h"
+#include "runtime/worker/averaging/evaluator.h"
+#include "runtime/worker/progress/balancer.h"
+#include "runtime/worker/progress/job_progress.h"
 #include "simulator/event_loop.h"
 
 namespace gossamer::sim {

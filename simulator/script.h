@@ -1,4 +1,5 @@
-// Simulates a run whose peers are training scripts (runtime/worker/script.h) instead of the built-in trainer.
+// Simulates a run whose peers are training scripts (runtime/worker/jobs/script.h) instead of the built-in
+// trainer.
 //
 // Interpreters and frameworks keep state per thread, so each process of the run gets a thread. Only one of
 // them runs at a time, in the order of the event queue, which makes the simulation deterministic. A script
@@ -14,7 +15,7 @@
 #include <memory>
 #include <optional>
 
-#include "runtime/worker/script.h"
+#include "runtime/worker/jobs/script.h"
 #include "simulator/network_options.h"
 
 namespace gossamer::sim {

@@ -8,9 +8,9 @@
 #include "kernels/vector.h"
 #include "runtime/session/data_plane/config_fields.h"
 #include "runtime/session/data_plane/update_guard.h"
-#include "runtime/worker/balancer.h"
-#include "runtime/worker/checkpointer.h"
-#include "runtime/worker/job_progress.h"
+#include "runtime/worker/progress/balancer.h"
+#include "runtime/worker/progress/job_progress.h"
+#include "runtime/worker/recovery/checkpointer.h"
 #include "topologies/topology_spec.h"
 
 namespace gossamer {

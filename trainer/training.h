@@ -13,7 +13,7 @@
 #include "gossip/update/update_statistics.h"
 #include "kernels/buffer.h"
 #include "runtime/config/run_config.h"
-#include "runtime/worker/vector_update.h"
+#include "runtime/worker/update/vector_update.h"
 #include "runtime/worker/worker.h"
 #include "trainer/tasks.h"
 #include "trainer/trainer.h"

@@ -16,7 +16,8 @@
 // A turn that is lost, as in a change of the membership, is not repeated. The processes of a node that each
 // hold the whole optimizer divide the first two stages among them, and all apply the same corrections.
 //
-// UpdateRule (runtime/worker/update_rule.h) decides when to share. Nothing here does I/O or is thread-safe.
+// UpdateRule (runtime/worker/update/update_rule.h) decides when to share. Nothing here does I/O or is
+// thread-safe.
 #pragma once
 
 #include <cstddef>

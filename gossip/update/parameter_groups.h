@@ -2,7 +2,7 @@
 // description: which elements are sampled, predicted, damped and scaled.
 //
 // Tensors are identified by their index in the model's list of parameters. Nothing here communicates or
-// changes after construction, so all of it is thread-safe. runtime/worker/update_rule.h is the user.
+// changes after construction, so all of it is thread-safe. runtime/worker/update/update_rule.h is the user.
 #pragma once
 
 #include <cstddef>

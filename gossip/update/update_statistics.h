@@ -1,4 +1,4 @@
-// All that the update rule (runtime/worker/update_rule.h) remembers about past gradients.
+// All that the update rule (runtime/worker/update/update_rule.h) remembers about past gradients.
 //
 // A front end keeps one instance as part of its training state, and includes save() in its checkpoints. The
 // UpdateRule adds this peer's observations, and the Worker exchanges them with the other peers.

@@ -11,7 +11,7 @@
 #include "runtime/node/node.h"
 #include "runtime/options/composition.h"
 #include "runtime/session/data_plane/update_guard.h"
-#include "runtime/worker/combine_models.h"
+#include "runtime/worker/averaging/combine_models.h"
 
 namespace gossamer {
 namespace {

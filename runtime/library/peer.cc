@@ -11,11 +11,11 @@
 #include "runtime/library/gradient_reducer.h"
 #include "runtime/library/model_adapter.h"
 #include "runtime/library/signal_handler.h"
-#include "runtime/worker/checkpointer.h"
-#include "runtime/worker/job_progress.h"
-#include "runtime/worker/loop_follower.h"
-#include "runtime/worker/script.h"
-#include "runtime/worker/vector_update.h"
+#include "runtime/worker/jobs/script.h"
+#include "runtime/worker/progress/job_progress.h"
+#include "runtime/worker/recovery/checkpointer.h"
+#include "runtime/worker/recovery/loop_follower.h"
+#include "runtime/worker/update/vector_update.h"
 
 namespace gossamer {
 namespace {

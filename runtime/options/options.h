@@ -206,7 +206,7 @@ struct ExchangeOptions {
   std::string control_advertise;   // the host or host:port at which other peers reach this one
   TimeoutOptions timeouts;
   MembershipOptions membership;
-  std::uint32_t max_weight_growth = 20;  // see update_guard.h and runtime/worker/state_guard.h
+  std::uint32_t max_weight_growth = 20;  // see update_guard.h and runtime/worker/state/state_guard.h
   Seeds seeds;
   NetworkFacts network;
   // Only in a simulation: the model for which the trained one stands, and whose buffer plan it follows.

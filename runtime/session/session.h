@@ -249,7 +249,7 @@ class ExchangeSession {
   // fp32 all-reduce, and may round once per peer. The mean of equal values is still exact.
   //
   // Unless `base` is empty, it sends 8-bit differences from these values, which are in host memory, and must
-  // be bitwise equal on all members. See combine_models() (runtime/worker/combine_models.h).
+  // be bitwise equal on all members. See combine_models() (runtime/worker/averaging/combine_models.h).
   Result<> average_weights(Vector own, Vector mean, std::span<const float> base = {});
   // Like average_weights(), in place and in host memory, and also valid before start(). This peer's values
   // are the mean of `count` vectors, which may be 0. If every peer has one vector, all may omit the argument.

@@ -59,9 +59,9 @@
 #include "runtime/monitoring/collector/reporter.h"
 #include "runtime/node/local_group.h"
 #include "runtime/session/session.h"
-#include "runtime/worker/finish_options.h"
-#include "runtime/worker/training_state.h"
-#include "runtime/worker/worker_env.h"
+#include "runtime/worker/averaging/finish_options.h"
+#include "runtime/worker/connection/worker_env.h"
+#include "runtime/worker/state/training_state.h"
 
 namespace gossamer {
 

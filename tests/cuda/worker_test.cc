@@ -12,7 +12,7 @@
 #include "kernels/buffer.h"
 #include "kernels/cuda/cuda.h"
 #include "kernels/vector.h"
-#include "runtime/worker/script.h"
+#include "runtime/worker/jobs/script.h"
 #include "tests/base/timeout_scale.h"
 #include "tests/cuda/fake_cuda.h"
 #include "transports/factory/transports.h"

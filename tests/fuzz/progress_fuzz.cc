@@ -1,4 +1,5 @@
-// Parses the messages of runtime/worker/worker.proto, and those with which peers commit their checkpoints.
+// Parses the messages of runtime/worker/protocol/worker.proto, and those with which peers commit their
+// checkpoints.
 //
 // Input: pairs of a position and a byte, which overwrite valid step counts and a valid commit report. The
 // whole input is also used as a message. Whatever a peer accepts, it must be able to pass on.
@@ -7,8 +8,8 @@
 
 #include "base/message.h"
 #include "runtime/checkpoint/committer.h"
-#include "runtime/worker/messages.h"
-#include "runtime/worker/step_counts.h"
+#include "runtime/worker/protocol/messages.h"
+#include "runtime/worker/protocol/step_counts.h"
 
 using namespace gossamer;
 

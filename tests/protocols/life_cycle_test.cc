@@ -6,9 +6,9 @@
 #include <cstring>
 #include <filesystem>
 
-#include "runtime/worker/checkpointer.h"
-#include "runtime/worker/job_progress.h"
-#include "runtime/worker/loop_follower.h"
+#include "runtime/worker/progress/job_progress.h"
+#include "runtime/worker/recovery/checkpointer.h"
+#include "runtime/worker/recovery/loop_follower.h"
 #include "runtime/worker/worker.h"
 #include "tests/base/temp_dir.h"
 #include "tests/protocols/cluster.h"

@@ -1,6 +1,6 @@
 """Makes each host one peer if the script has not chosen.
 
-runtime/worker/host_discovery.h decides which runs qualify.
+runtime/worker/jobs/host_discovery.h decides which runs qualify.
 
 The groups are private. They need no ``init_process_group()``, and the script may call it, or
 ``destroy_process_group()``, at any time.

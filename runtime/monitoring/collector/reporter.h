@@ -41,7 +41,8 @@
 //
 // `taken` is the number of steps that this peer has completed, and `step` is the progress of the whole run.
 // They are equal unless the run is asynchronous. There, `step` may follow the mean count of all peers, so
-// that a fast peer repeats some values and a slow peer skips some. See runtime/worker/job_progress.h.
+// that a fast peer repeats some values and a slow peer skips some. See
+// runtime/worker/progress/job_progress.h.
 //
 // Not thread-safe. The session calls waiting() and event() on the thread that is inside a session call.
 #pragma once

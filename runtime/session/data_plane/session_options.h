@@ -124,7 +124,8 @@ struct ViewStart {
 
 // A node is a group of processes that act as one peer. Each process exchanges one slice of the model, in its
 // own session. These options make the sessions of a node enter an elastic run together; see
-// runtime/worker/node_membership.h. Such a session sends its state only in Admission::send_state().
+// runtime/worker/connection/node_membership.h. Such a session sends its state only in
+// Admission::send_state().
 struct SliceOptions {
   // Whether this is the session of the node's leader, whose views decide when other nodes enter. Those views
   // start one step late, which gives the node's other sessions time to follow.

@@ -139,7 +139,7 @@ class Group {
 
   // Sets the offset that is added to this peer's number of steps when it is compared with those of other
   // peers, as in the collectives of an elastic run. This lets asynchronous peers, which take steps at their
-  // own pace, use a common step number (see runtime/worker/job_progress.h). start() resets it to 0.
+  // own pace, use a common step number (see runtime/worker/progress/job_progress.h). start() resets it to 0.
   void set_step_offset(std::int64_t offset);
   // Optional, but all peers must do the same. Declares that the next step begins, and that the collectives
   // which follow the previous one are over. An elastic run admits a peer only at a step that no member has

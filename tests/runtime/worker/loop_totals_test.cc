@@ -1,4 +1,4 @@
-#include "runtime/worker/loop_totals.h"
+#include "runtime/worker/progress/loop_totals.h"
 
 #include <gtest/gtest.h>
 

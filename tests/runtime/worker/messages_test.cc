@@ -1,4 +1,4 @@
-#include "runtime/worker/messages.h"
+#include "runtime/worker/protocol/messages.h"
 
 #include <gtest/gtest.h>
 

@@ -1,4 +1,4 @@
-#include "runtime/worker/transferred_state.h"
+#include "runtime/worker/state/transferred_state.h"
 
 #include <gtest/gtest.h>
 

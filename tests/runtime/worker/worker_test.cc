@@ -12,7 +12,7 @@
 
 #include "base/reserved_port.h"
 #include "runtime/monitoring/metrics/jsonl.h"
-#include "runtime/worker/checkpointer.h"
+#include "runtime/worker/recovery/checkpointer.h"
 #include "runtime/worker/worker.h"
 #include "tests/base/temp_dir.h"
 #include "transports/loopback.h"

@@ -6,7 +6,7 @@
 #include <tuple>
 #include <vector>
 
-#include "runtime/worker/state_guard.h"
+#include "runtime/worker/state/state_guard.h"
 
 namespace gossamer::update_guard_test {
 namespace {

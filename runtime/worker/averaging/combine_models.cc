@@ -1,0 +1,99 @@
+#include "runtime/worker/averaging/combine_models.h"
+
+#include <algorithm>
+#include <string>
+#include <vector>
+
+#include "gossip/collectives/difference_format.h"
+#include "kernels/convert.h"
+#include "kernels/vector.h"
+#include "runtime/session/group/average_base.h"
+
+namespace gossamer {
+namespace {
+
+// Group::broadcast() takes host memory.
+Result<> broadcast_floats(ExchangeSession& session, Stream& stream, std::span<const float> own,
+                          std::span<float> result, PeerId source) {
+  if (stream.kind() == MemoryKind::host) {
+    copy(own, result);
+    return session.group().broadcast(std::as_writable_bytes(result), source);
+  }
+  const OnHost<float> on_host(&stream, own);
+  std::vector<float> values(on_host.span().begin(), on_host.span().end());
+  GOSSAMER_TRY(session.group().broadcast(std::as_writable_bytes(std::span(values)), source));
+  from_host<float>(&stream, values, result);
+  return {};
+}
+
+// Collective. Whether all members have this base. One that has returned since the last average does not.
+Result<bool> is_shared_base(Group& group, const AverageBase& base, std::size_t size) {
+  const std::optional<std::uint64_t> digest = base.digest(size);
+  const std::string own = digest ? std::to_string(*digest) : "none";
+  GOSSAMER_TRY_ASSIGN(const std::vector<std::string> all, group.all_gather(own));
+  const auto is_absent_or_equal = [&](const std::string& theirs) { return theirs.empty() || theirs == own; };
+  return digest.has_value() && std::ranges::all_of(all, is_absent_or_equal);
+}
+
+// Returns the elements per chunk. All chunks have about that many.
+std::size_t chunk_size_to_combine(std::size_t size) {
+  constexpr std::size_t kMinChunk = 1 << 18;
+  constexpr std::size_t kMaxChunk = 1 << 22;
+  const std::size_t limit = std::clamp(size / 32, kMinChunk, kMaxChunk);
+  const std::size_t chunks = std::max<std::size_t>((size + limit - 1) / limit, 1);
+  return (size + chunks - 1) / chunks;
+}
+
+}  // namespace
+
+Result<double> combine_models(ExchangeSession& session, Stream* device, Vector model, Vector result,
+                              std::optional<PeerId> source, AverageBase* base) {
+  bool sends_differences = false;
+  if (base && !source && session.has_slow_link()) {
+    GOSSAMER_TRY_ASSIGN(sends_differences, is_shared_base(session.group(), *base, model.size));
+  }
+  const bool keeps_base = base && !source && session.keeps_bases();
+  if (keeps_base) base->begin_writing(model.size);
+  const auto bytes_of = [&](std::size_t count) {
+    return sends_differences ? difference_payload_size(count) : count * sizeof(float);
+  };
+  Stream host;
+  Stream& stream = device ? *device : host;
+  const auto wait_for_caller = [&] {
+    if (device) static_cast<DeviceStream&>(*device).wait_for_stream(model.stream);
+  };
+  const std::size_t chunk = chunk_size_to_combine(model.size);
+  // These buffers add to the peak memory of the whole run, so an fp32 array on the host is read where it is.
+  const bool copies = device != nullptr || !model.view().is_flat();
+  Buffer<float> own_buffer(device, copies ? chunk : 0);
+  Buffer<float> common_buffer(device, chunk);
+  double squared = 0;
+  TransferTracker::Scope transfer(session.group().transfer_tracker(),
+                                  source ? "copying the model" : "averaging the model", bytes_of(model.size));
+  wait_for_caller();
+  for (std::size_t offset = 0; offset < model.size; offset += chunk) {
+    const std::size_t count = std::min(chunk, model.size - offset);
+    transfer.begin_part(bytes_of(count));
+    const VectorView part = model.view().subspan(offset, count);
+    const std::span<float> own = copies ? own_buffer.span().first(count) : part.flat();
+    const std::span<float> common = common_buffer.span().first(count);
+    if (copies) read_view(stream, part, own);
+    GOSSAMER_TRY(stream.finish());
+    if (source) {
+      GOSSAMER_TRY(broadcast_floats(session, stream, own, common, *source));
+    } else {
+      const auto origin = sends_differences ? base->values(offset, count) : std::span<const float>();
+      GOSSAMER_TRY(session.average_weights({own.data(), count, model.kind, model.stream},
+                                           {common.data(), count, model.kind, model.stream}, origin));
+      wait_for_caller();
+    }
+    if (keeps_base) base->append(stream, common);
+    squared += squared_distance(stream, own, common);
+    write_view(stream, common, result.view().subspan(offset, count));
+  }
+  if (base && !keeps_base) base->clear();
+  GOSSAMER_TRY(stream.finish());
+  return squared;
+}
+
+}  // namespace gossamer

@@ -1,0 +1,67 @@
+#include "runtime/worker/connection/job_stop.h"
+
+#include <fmt/format.h>
+#include <unistd.h>
+
+#include <filesystem>
+#include <thread>
+#include <utility>
+
+#include "base/file.h"
+#include "runtime/monitoring/collector/output_dir.h"
+
+namespace gossamer {
+namespace {
+
+constexpr std::string_view kJobStopTopic = "job-stop";
+// All peers may look at the same file system.
+constexpr Duration kStopFileInterval = std::chrono::seconds(2);
+
+std::string stop_file_in(const std::string& directory) { return directory + "/" + kStopRequestFile; }
+
+}  // namespace
+
+void JobStop::watch(const std::string& directory, const Group& group) {
+  if (!env_.elastic() || env_.config.simulated || directory.empty()) return;
+  file_ = stop_file_in(directory);
+  if (!group.joining()) ::unlink(file_.c_str());  // an interrupted command may have left it
+}
+
+bool JobStop::takes_request() {
+  if (file_.empty() || env_.clock.now() < next_look_) return false;
+  next_look_ = env_.clock.now() + kStopFileInterval;
+  return ::access(file_.c_str(), F_OK) == 0 && ::unlink(file_.c_str()) == 0;
+}
+
+void JobStop::poll(Group& group) {
+  if (!env_.elastic()) return;
+  const auto lock = group.exclude_background();
+  const bool was_told = !group.receive(kJobStopTopic).empty();
+  const bool has_request = takes_request();
+  if (has_request) (void)group.send(kAllPeers, kJobStopTopic, "stop").has_value();  // it is small enough
+  if (!(was_told || has_request) || std::exchange(is_stopping_, true)) return;
+  env_.log.info("the whole job was asked to stop");
+  // A peer that a launcher restarts while this one completes its step must not continue the job.
+  group.greet_joiners(kJobStopTopic, "stop");
+  life_.request_stop(env_.clock.now());
+}
+
+Result<> request_job_stop(const std::string& directory, const Clock& clock) {
+  std::error_code ignored;
+  if (!std::filesystem::is_directory(directory, ignored))
+    return fail(Errc::not_found, fmt::format("{} is not a directory; name the job's --out", directory));
+  const std::string file = stop_file_in(directory);
+  GOSSAMER_TRY(write_file_atomically(file, std::string_view()));
+  const Time deadline = clock.now() + 5 * kStopFileInterval;
+  while (clock.now() < deadline && std::filesystem::exists(file, ignored))
+    std::this_thread::sleep_for(std::chrono::milliseconds(50));
+  // Whoever removes the file decides, so a request that has failed cannot take effect later.
+  if (!std::filesystem::remove(file, ignored)) return {};
+  return fail(
+      Errc::not_found,
+      fmt::format("no peer of an elastic job is training in {}; run this command on a machine that is "
+                  "in the job, or stop a job with fixed membership with Ctrl-C or SIGTERM",
+                  directory));
+}
+
+}  // namespace gossamer

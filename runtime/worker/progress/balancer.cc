@@ -1,0 +1,335 @@
+#include "runtime/worker/progress/balancer.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <limits>
+#include <utility>
+
+#include "base/message.h"
+#include "kernels/cuda/stopwatch.h"
+#include "runtime/session/exchange/plan_message.h"
+#include "runtime/session/exchange/planner.h"
+#include "runtime/worker/connection/life_cycle.h"
+#include "runtime/worker/connection/run_connection.h"
+#include "runtime/worker/protocol/messages.h"
+
+namespace gossamer {
+namespace {
+
+constexpr std::string_view kSharesFormat = "gossamer shares 1";
+constexpr std::string_view kSpeedTopic = "speeds";
+constexpr const char* kMalformedShares = "the shares of a peer or a checkpoint are malformed";
+
+Result<EarlierShares> read_earlier_shares(const wire::ShareState& state) {
+  std::optional<std::vector<ShareChange>> changes = decode_shares(state.earlier());
+  if (!changes || (!changes->empty() && changes->front().step != 0))
+    return fail(Errc::corrupt, kMalformedShares);
+  return EarlierShares{state.resumed_step(), std::move(*changes)};
+}
+
+std::size_t spare_ranks_of(const RunConfig& run) { return run.topology.peers - run.topology.regular_peers(); }
+
+Failure nominal_counts_differ(std::uint32_t own, std::uint32_t other, std::string_view who) {
+  return fail(Errc::invalid_argument,
+              fmt::format("this peer has a nominal count of {} micro-batches per step, but {} has {}; with "
+                          "balance, use the same gradient accumulation on all peers",
+                          own, who, other));
+}
+
+}  // namespace
+
+Balancer::Balancer(WorkerEnv env, std::size_t ranks, const LifeCycle& life, const RunConnection& connection)
+    : env_(env),
+      ranks_(ranks),
+      life_(life),
+      connection_(connection),
+      history_(initial_shares(env.config.balance, ranks, nominal_, {}, spare_ranks_of(env.config))) {}
+
+Balancer::~Balancer() = default;
+
+Result<> Balancer::set_nominal(std::uint64_t count) {
+  GOSSAMER_TRY(check_nominal_count(env_.config.balance, count));
+  if (count == nominal_) return {};
+  if (enabled() && life_.has_stepped())
+    return fail(Errc::invalid_argument,
+                fmt::format("with balance, the micro-batches per step cannot change from {} to {} after the "
+                            "first step; keep their number, or resume from a checkpoint with the new one",
+                            nominal_, count));
+  nominal_ = static_cast<std::uint32_t>(count);
+  rebuild();
+  return {};
+}
+
+Result<> Balancer::check_nominal() const {
+  if (!enabled() || has_ended_step_) return {};
+  if (members_nominal_.value_or(nominal_) != nominal_)
+    return nominal_counts_differ(nominal_, *members_nominal_, "the run");
+  return check_nominal_count(env_.config.balance, nominal_);
+}
+
+std::uint64_t Balancer::last_announced_step() const {
+  if (!is_automatic()) return std::numeric_limits<std::int64_t>::max();
+  return life_.steps() + kAnnouncedSteps;
+}
+
+std::uint32_t Balancer::count() const { return history_.at(life_.steps()).count_of(rank_); }
+
+double Balancer::weight() const { return enabled() ? history_.at(life_.steps()).weight_of(rank_) : 1; }
+
+std::uint64_t Balancer::count_before() const { return history_.count_before(life_.steps(), rank_); }
+
+void Balancer::rebuild() {
+  std::vector<ShareChange> changes =
+      initial_shares(env_.config.balance, ranks_, nominal_, earlier_, spare_ranks_of(env_.config));
+  if (!agreed_.empty())
+    std::erase_if(changes, [this](const ShareChange& change) { return change.step >= agreed_.front().step; });
+  changes.insert(changes.end(), agreed_.begin(), agreed_.end());
+  history_ = ShareHistory(std::move(changes));
+}
+
+Result<> Balancer::adopt(std::vector<ShareChange> agreed) {
+  for (const ShareChange& change : agreed)
+    if (!is_automatic() || change.counts.size() != ranks_) return fail(Errc::corrupt, kMalformedShares);
+  agreed_ = std::move(agreed);
+  rebuild();
+  return {};
+}
+
+void Balancer::session_opened() {
+  group_ = &connection_.group();
+  rank_ = group_->rank();
+  has_ended_step_ = false;
+  if (enabled()) connection_.session().planner().show_shares(history_);
+  if (!is_automatic() || !env_.node.is_leader()) return;
+  unreported_ = {};
+  policy_.emplace(ranks_);
+  revised_view_.reset();
+  agreement_.emplace(env_.elastic(), group_->joining());
+  vote_status_ = {};
+  group_->serve_in_background([this] { (void)poll().has_value(); });  // the next call repeats an error
+}
+
+Result<> Balancer::use_device(int device) {
+  if (!is_automatic() || env_.config.simulated) return {};
+  GOSSAMER_TRY_ASSIGN(cuda::PrimaryContext context, cuda::PrimaryContext::open(device));
+  stopwatch_ = std::make_unique<CudaStopwatch>(std::move(context));
+  return {};
+}
+
+void Balancer::save(Writer& to) const {
+  if (!enabled() && earlier_.changes.empty()) return;
+  wire::ShareState state;
+  state.set_resumed_step(life_.steps());
+  state.set_earlier(encode_shares(history_.changes()));
+  to.text(kSharesFormat);
+  to.text(state.SerializeAsString());
+}
+
+Result<> Balancer::restore(Reader& from) {
+  wire::WorkerMessage own;
+  wire::ShareState& saved = *own.mutable_saved_shares();
+  if (Reader ahead = from; ahead.text() == kSharesFormat) {
+    const std::optional<wire::ShareState> state = parse_message<wire::ShareState>(ahead.text());
+    if (!state || !ahead.ok()) return fail(Errc::corrupt, kMalformedShares);
+    saved = *state;
+    from = ahead;
+  }
+  if (has_ended_step_ || group_->joining()) return {};
+  if (is_automatic()) {
+    // Peers that have saved on their own may know different changes. All take those of the most recent one.
+    GOSSAMER_TRY_ASSIGN(const auto all, worker_messages::gather_from_peers(*group_, own));
+    const auto recency = [](const worker_messages::Received& each) {
+      const wire::ShareState& state = each.message.saved_shares();
+      return std::pair(state.resumed_step(), state.earlier().size());
+    };
+    saved = std::ranges::max_element(all, {}, recency)->message.saved_shares();
+  }
+  GOSSAMER_TRY_ASSIGN(earlier_, read_earlier_shares(saved));
+  is_restored_ = true;
+  return adopt({});
+}
+
+void Balancer::step_restored() {
+  const auto turn = group_->exclude_background();
+  next_step_ = life_.steps();
+  if (has_ended_step_ || !is_restored_) return;
+  earlier_.resumed_step = life_.steps();
+  rebuild();
+}
+
+void Balancer::save(wire::TrainingStateHeader& header) const {
+  if (!enabled() && earlier_.changes.empty()) return;
+  wire::ShareState& state = *header.mutable_shares();
+  state.set_resumed_step(earlier_.resumed_step);
+  state.set_earlier(encode_shares(earlier_.changes));
+  state.set_agreed(encode_shares(agreed_));
+  if (life_.has_stepped()) state.set_nominal(nominal_);
+}
+
+Result<> Balancer::load(const wire::TrainingStateHeader& header) {
+  const wire::ShareState& state = header.shares();
+  std::optional<std::vector<ShareChange>> agreed = decode_shares(state.agreed());
+  if (!agreed) return fail(Errc::corrupt, kMalformedShares);
+  GOSSAMER_TRY_ASSIGN(earlier_, read_earlier_shares(state));
+  is_restored_ = false;
+  if (state.has_nominal()) members_nominal_ = state.nominal();
+  return adopt(std::move(*agreed));
+}
+
+Result<> Balancer::admitted() {
+  if (!is_automatic()) return {};
+  step_restored();
+  GOSSAMER_TRY(await_announcement());
+  // The processes may have received their states at different times.
+  GOSSAMER_TRY(share_with_node(/*has_news=*/true, std::nullopt));
+  return {};
+}
+
+Result<> Balancer::poll() {
+  if (!agreement_) return {};
+  const auto turn = group_->exclude_background();
+  if (vote_status_) vote_status_ = handle_votes();
+  return vote_status_;
+}
+
+Result<> Balancer::handle_votes() {
+  const std::optional<View> view = group_->latest_view();
+  if (!view) return {};
+  agreement_->advance(*view, next_step_);
+  for (const auto& [peer, bytes] : group_->receive(ShareAgreement::kTopic))
+    GOSSAMER_TRY(agreement_->receive(peer, bytes));
+  for (auto& [peer, bytes] : agreement_->take_messages())
+    GOSSAMER_TRY(group_->send(peer, ShareAgreement::kTopic, std::move(bytes)));
+  return {};
+}
+
+// Makes the history final as far as the next step announces it. Returns whether it has changed.
+Result<bool> Balancer::await_announcement() {
+  if (!agreement_) return false;
+  const auto turn = group_->exclude_background();
+  const auto is_settled = [this] { return !poll() || agreement_->is_decided(next_step_ + kAnnouncedSteps); };
+  if (!is_settled()) GOSSAMER_TRY(group_->wait(is_settled));
+  GOSSAMER_TRY(vote_status_);
+  // Within a session, the members only ever add changes. A joining peer's first list is that of its donor.
+  if (has_ended_step_ ? agreement_->changes().size() == agreed_.size() : agreement_->changes() == agreed_)
+    return false;
+  GOSSAMER_TRY(adopt(agreement_->changes()));
+  return true;
+}
+
+// Gives all processes the leader's changes if it has news. Returns the node's time for the step.
+Result<std::optional<double>> Balancer::share_with_node(bool has_news, std::optional<double> seconds) {
+  if (env_.node.size == 1) return seconds;
+  wire::WorkerMessage own;
+  wire::NodeShares& body = *own.mutable_node_shares();
+  body.set_seconds(seconds.value_or(0));
+  if (has_news && env_.node.is_leader()) body.set_agreed(encode_shares(agreed_));
+  GOSSAMER_TRY_ASSIGN(const auto all, worker_messages::gather_in_node(env_.node, own));
+
+  if (const wire::NodeShares& leader = all.front().node_shares(); leader.has_agreed()) {
+    std::optional<std::vector<ShareChange>> agreed = decode_shares(leader.agreed());
+    if (!agreed) return fail(Errc::corrupt, kMalformedShares);
+    GOSSAMER_TRY(adopt(std::move(*agreed)));
+  }
+  // A process whose slice arrives early waits for the others, which looks like computation. The shortest time
+  // is therefore the true one.
+  double shortest = body.seconds();
+  for (const wire::WorkerMessage& message : all)
+    shortest = std::min(shortest, message.node_shares().seconds());
+  return shortest > 0 ? std::optional(shortest) : std::nullopt;
+}
+
+void Balancer::toggle_wait() {
+  if (stopwatch_) stopwatch_->toggle_pause();
+}
+
+// Returns the seconds of a recent step with the current count. A GPU may not have completed one yet.
+Result<std::optional<double>> Balancer::time_step(Duration compute_time, void* stream) {
+  if (!stopwatch_) return std::optional(seconds(compute_time));
+  GOSSAMER_TRY_ASSIGN(const auto lap, stopwatch_->lap(stream, count()));
+  return lap && lap->label == count() ? std::optional(lap->seconds) : std::nullopt;
+}
+
+// Every peer of a new job also sends an empty report after its first step, so that its nominal count is
+// checked.
+Result<> Balancer::report(std::optional<double> seconds) {
+  if (unreported_.count != count()) unreported_ = {.count = count()};
+  if (seconds && *seconds >= worker_messages::kShortestStepSeconds) unreported_.seconds.push_back(*seconds);
+  const bool is_complete = unreported_.seconds.size() == SpeedReport::kSteps;
+  const bool introduces = !has_ended_step_ && !group_->joining();
+  if (!is_complete && !introduces) return {};
+
+  wire::WorkerMessage message;
+  wire::StepTimes& times = *message.mutable_step_times();
+  times.set_nominal(nominal_);
+  times.set_count(unreported_.count);
+  if (is_complete)
+    for (const double each : std::exchange(unreported_.seconds, {})) times.add_seconds(each);
+  return group_->send(group_->aggregator().value_or(rank_), kSpeedTopic, message.SerializeAsString());
+}
+
+// Returns whether the policy has new times.
+Result<bool> Balancer::receive_reports() {
+  GOSSAMER_TRY_ASSIGN(const auto reports,
+                      worker_messages::receive(*group_, kSpeedTopic, wire::WorkerMessage::kStepTimes));
+  bool has_times = false;
+  for (const auto& [sender, message] : reports) {
+    const wire::StepTimes& times = message.step_times();
+    if (times.nominal() != nominal_)
+      return nominal_counts_differ(nominal_, times.nominal(), fmt::format("peer {}", sender));
+    if (!policy_ || times.seconds().empty()) continue;
+    policy_->add(sender, {times.count(), {times.seconds().begin(), times.seconds().end()}});
+    has_times = true;
+  }
+  return has_times;
+}
+
+// A proposal fails if another agreement is in progress or the view changes, so the policy is asked again
+// until it is content with the members.
+Result<> Balancer::revise_shares(bool has_reports) {
+  if (group_->aggregator() != rank_ || (!has_reports && revised_view_ == group_->view())) return {};
+  const auto turn = group_->exclude_background();
+  const std::optional<ShareChange> change = policy_->decide(history_.changes().back(), group_->members());
+  if (!change) {
+    revised_view_ = group_->view();
+    return {};
+  }
+  revised_view_.reset();
+  // The background thread may have received a change that the history lacks.
+  if (agreement_->changes().size() == agreed_.size()) agreement_->propose(*change);
+  return poll();
+}
+
+void Balancer::log_change() {
+  const ShareChange& change = history_.at(life_.steps());
+  if (std::exchange(logged_step_, change.step) == change.step) return;
+  const bool is_listed = rank_ < change.counts.size() && change.counts[rank_] > 0;
+  if (change.cause == ShareChange::Cause::equal || !is_listed) return;
+  env_.log.info("step {}: this peer now takes {} of the {} micro-batches of each step, because {}",
+                life_.steps(), count(), change.total(), explain_change(change));
+}
+
+Result<> Balancer::end_step(Duration compute_time, void* stream) {
+  if (!enabled()) return {};
+  std::optional<double> step_seconds;
+  if (is_automatic()) {
+    GOSSAMER_TRY_ASSIGN(step_seconds, time_step(compute_time, stream));
+    {
+      const auto turn = group_->exclude_background();
+      next_step_ = life_.steps() + 1;
+    }
+    GOSSAMER_TRY_ASSIGN(const bool has_news, await_announcement());
+    GOSSAMER_TRY_ASSIGN(step_seconds, share_with_node(has_news, step_seconds));
+  }
+  if (env_.node.is_leader()) {
+    log_change();
+    GOSSAMER_TRY(report(step_seconds));
+    GOSSAMER_TRY_ASSIGN(const bool has_reports, receive_reports());
+    if (is_automatic()) GOSSAMER_TRY(revise_shares(has_reports));
+  }
+  has_ended_step_ = true;
+  return {};
+}
+
+}  // namespace gossamer

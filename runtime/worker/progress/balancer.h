@@ -1,0 +1,133 @@
+// Keeps the history of shares (runtime/plan/shares.h), which says how many micro-batches each peer takes.
+//
+// Fixed shares follow from the settings. With `balance: auto`, each peer times its computation and reports it
+// to the aggregator, which asks its SharePolicy and proposes any change through a ShareAgreement. Nobody
+// waits for a report. A step waits only if the members are still agreeing on the counts of a step that is
+// about to be announced. In a node, only the leader takes part in that, and tells the other processes after
+// each step.
+//
+// The history outlives the session: it is a part of checkpoints, and of the state that a joining peer
+// receives.
+//
+// Obtain it from JobProgress::balancer(). Not thread-safe.
+#pragma once
+
+#include <cstdint>
+#include <memory>
+#include <optional>
+#include <string>
+#include <vector>
+
+#include "base/serial.h"
+#include "runtime/plan/share_policy.h"
+#include "runtime/session/exchange/change_agreement.h"
+#include "runtime/worker/connection/worker_env.h"
+
+namespace gossamer {
+
+class CudaStopwatch;
+class Group;
+class LifeCycle;
+class RunConnection;
+
+namespace wire {
+class ShareState;
+class TrainingStateHeader;
+}  // namespace wire
+
+class Balancer {
+ public:
+  // `ranks` includes the absent ones. The references must outlive this object.
+  Balancer(WorkerEnv env, std::size_t ranks, const LifeCycle& life, const RunConnection& connection);
+  ~Balancer();
+
+  // For the training loop; see the Worker's methods for micro-batches.
+
+  bool enabled() const { return env_.config.balance.enabled(); }
+  std::uint32_t nominal() const { return nominal_; }
+  Result<> set_nominal(std::uint64_t count);
+  const ShareHistory& history() const { return history_; }
+  std::uint64_t last_announced_step() const;
+  // These describe this peer in its current step; see ShareChange.
+  std::uint32_t count() const;
+  double weight() const;
+  double workload() const { return static_cast<double>(count()) / nominal_; }  // relative to a nominal step
+  // The sum of its counts in the earlier steps.
+  std::uint64_t count_before() const;
+
+  // For starting and resuming. Errors: corrupt for malformed data; those of the session.
+
+  // Call before each ExchangeSession::start().
+  void session_opened();
+  // Times the steps on this GPU instead of the host. Errors: those of cuda::PrimaryContext::open().
+  Result<> use_device(int device);
+  // Writes the history for a checkpoint, or nothing if the run has never used `balance`.
+  void save(Writer& to) const;
+  // Collective. Continues the saved history, unless this session has one of its own already. Call
+  // step_restored() afterwards.
+  Result<> restore(Reader& from);
+  // Call when the step has been set by anything but a joining peer's state.
+  void step_restored();
+  // These transfer the history from a member to a joining peer.
+  void save(wire::TrainingStateHeader& header) const;
+  Result<> load(const wire::TrainingStateHeader& header);
+  // Collective in the node. Call on a joining peer once it is a member. Waits for the members' latest
+  // changes.
+  Result<> admitted();
+
+  // For each step.
+
+  // Fails with invalid_argument if the nominal count does not suit the settings or the other peers.
+  Result<> check_nominal() const;
+  // Collective in the node. Call after the exchange, and before the step is counted. `compute_time` excludes
+  // all waits, and `stream` is that of the model. Errors: as above; invalid_argument if a peer has another
+  // nominal count.
+  Result<> end_step(Duration compute_time, void* stream);
+  // Answers the other peers. Call it periodically while the session blocks.
+  Result<> poll();
+  // Call whenever the session begins or ends a wait.
+  void toggle_wait();
+
+ private:
+  bool is_automatic() const { return env_.config.balance.automatic; }
+  void rebuild();
+  Result<> adopt(std::vector<ShareChange> agreed);
+  Result<> handle_votes();
+  Result<bool> await_announcement();
+  Result<std::optional<double>> share_with_node(bool has_news, std::optional<double> seconds);
+  Result<std::optional<double>> time_step(Duration compute_time, void* stream);
+  Result<> report(std::optional<double> seconds);
+  Result<bool> receive_reports();
+  Result<> revise_shares(bool has_reports);
+  void log_change();
+
+  const WorkerEnv env_;
+  const std::size_t ranks_;
+  const LifeCycle& life_;
+  const RunConnection& connection_;
+
+  // The history consists of the initial shares, which depend on the first two, and of the agreed changes.
+  std::uint32_t nominal_ = 1;
+  EarlierShares earlier_;
+  std::vector<ShareChange> agreed_;
+  ShareHistory history_;
+
+  bool is_restored_ = false;                      // `earlier_` is from a checkpoint
+  std::optional<std::uint32_t> members_nominal_;  // on a peer that has joined
+  std::optional<std::uint64_t> logged_step_;      // of the latest change that has been logged
+  std::unique_ptr<CudaStopwatch> stopwatch_;      // null on the host
+
+  // Of the current session.
+  Group* group_ = nullptr;
+  PeerId rank_ = 0;
+  bool has_ended_step_ = false;
+  SpeedReport unreported_;
+  std::optional<SharePolicy> policy_;
+  std::optional<std::uint32_t> revised_view_;  // the shares are known to suit its members
+  // The background thread uses these too, so they require Group::exclude_background().
+  std::optional<ShareAgreement> agreement_;  // only in the leader of an automatic run
+  std::uint64_t next_step_ = 0;
+  Result<> vote_status_;
+};
+
+}  // namespace gossamer

@@ -1,0 +1,1 @@
+worker_proto = custom_target(input: 'worker.proto', kwargs: compile_proto)

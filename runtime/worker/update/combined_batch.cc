@@ -1,0 +1,252 @@
+#include "runtime/worker/update/combined_batch.h"
+
+#include <fmt/format.h>
+#include <fmt/ranges.h>
+
+#include <algorithm>
+#include <cmath>
+#include <utility>
+
+#include "base/message.h"
+#include "base/random.h"
+#include "runtime/options/composition.h"
+#include "runtime/statistics/async_all_reduce.h"
+#include "runtime/statistics/norm_exchange.h"
+#include "runtime/statistics/statistics.pb.h"
+#include "runtime/worker/progress/balancer.h"
+#include "runtime/worker/progress/job_progress.h"
+#include "runtime/worker/worker.h"
+
+namespace gossamer {
+namespace {
+
+constexpr double kClippingEpsilon = 1e-6;  // as in torch.nn.utils.clip_grad_norm_()
+// In units of timeouts.stall. That is a minute by default, well below the timeouts of NCCL and Gloo.
+constexpr int kSpikeTimeoutStalls = 12;
+
+// Identifies a set of tensors, whatever their order.
+std::uint32_t hash_of_subset(std::span<const std::uint32_t> tensors) {
+  std::uint32_t hash = 0;
+  for (const std::uint32_t tensor : tensors) hash += static_cast<std::uint32_t>(mix_seed(1, tensor));
+  return hash;
+}
+
+// The calls of an evaluation must not shift the numbers of those in the next training step.
+std::string series_of_calls(const std::string& statistic, bool evaluating) {
+  if (evaluating) return "evaluation/" + statistic;
+  return statistic;
+}
+
+std::string name_of_call(const std::string& series, std::uint32_t number) {
+  return fmt::format("{}/{}", series, number);
+}
+
+// Returns the constant that `estimate` gives for a usual value of this peer. Its pieces begin at such values.
+BatchStatistics::Estimate usual_result_of(const BatchStatistics::Estimate& estimate) {
+  if (estimate.pieces.size() == 1) return estimate;
+  const double usual = std::nextafter(estimate.pieces[estimate.pieces.size() / 2].start, 0.);
+  return {{{.weight = 0, .offset = estimate.at(usual)}}};
+}
+
+bool reduces_gradients_without_state(const RunConfig& config) {
+  return averages_gradients(config) || config.overlap == Overlap::layerwise;
+}
+
+}  // namespace
+
+CombinedBatch::CombinedBatch(Worker& worker, UpdateStatistics& statistics, ClippingOptions options)
+    : worker_(worker),
+      statistics_(statistics),
+      options_(std::move(options)),
+      algorithm_reduces_(reduces_gradients_without_state(worker.environment().config)) {}
+
+bool CombinedBatch::in_exact_start() const { return worker_.session().exact_steps().in_exact_start(); }
+
+bool CombinedBatch::clips_after_reduction() const { return algorithm_reduces_ || in_exact_start(); }
+
+bool CombinedBatch::is_exact() const {
+  return clips_after_reduction() || worker_.session().group().size() == 1;
+}
+
+// Whether this process has the history of its peer's gradient norms.
+bool CombinedBatch::keeps_norms() const {
+  const LocalGroup& node = worker_.environment().node;
+  return !node.sharded || node.is_leader();
+}
+
+// Steps with other shares have other values, just like those with other parameters.
+std::uint32_t CombinedBatch::tag_of_shares() const {
+  const std::uint64_t since = worker_.progress().balancer().history().at(worker_.steps()).step;
+  return since == 0 ? 0 : static_cast<std::uint32_t>(mix_seed(2, since));
+}
+
+// The factor by which the latest change has multiplied this peer's count. A sum over its micro-batches grows
+// by as much.
+double CombinedBatch::growth_of_share() const {
+  const ShareHistory& history = worker_.progress().balancer().history();
+  const ShareChange& current = history.at(worker_.steps());
+  if (current.step == 0) return 1;
+  const PeerId rank = worker_.session().group().rank();
+  return current.weight_of(rank) / history.at(current.step - 1).weight_of(rank);
+}
+
+// A gradient without noise grows with the count. The limit for spikes allows for that until it rests on steps
+// with the new count.
+double CombinedBatch::spike_allowance() const {
+  const std::uint64_t since = worker_.progress().balancer().history().at(worker_.steps()).step;
+  if (worker_.steps() > since + BatchStatistics::kStepsPerSubset) return 1;  // the statistics lag by a step
+  const double growth = std::max(growth_of_share(), 1.);
+  return growth * growth;
+}
+
+ClippingCall CombinedBatch::begin_clipping(std::span<const std::uint32_t> tensors, double max_norm,
+                                           bool evaluating) {
+  // Calls that only measure are often periodic, so they must not shift the numbers of the others.
+  const bool only_measures = std::isinf(max_norm);
+  const std::string series = series_of_calls(only_measures ? "norm/measured" : "norm/clipped", evaluating);
+  const std::string name = name_of_call(series, statistics_.count_call(series));
+  const std::uint32_t subset = hash_of_subset(tensors) + tag_of_shares();
+
+  ClippingCall call;
+  call.max_norm = max_norm;
+  call.is_exact = is_exact();
+  call.observation = {
+      .name = name, .subset = subset, .is_averaged = call.is_exact, .is_replicated = !evaluating};
+  if (call.is_exact) {
+    // The last norm of the exact start is the first estimate under gossip.
+    call.needs_value = keeps_norms() && in_exact_start();
+    return call;
+  }
+
+  const ExchangeSession& session = worker_.session();
+  if (options_.clips_sent_gradients_locally && session.exchanges_gradients()) {
+    call.estimate.pieces.front().weight = static_cast<double>(session.group().size());
+    return call;
+  }
+
+  call.needs_value = keeps_norms();
+  call.estimate = statistics_.batch().squared_norm(name, sampling_members(session).size(), subset);
+  // Other shares leave the mean gradient as it was, but change this peer's by a factor that depends on its
+  // noise.
+  if (growth_of_share() != 1 && !statistics_.batch().has_history(name, subset))
+    call.estimate = usual_result_of(call.estimate);
+  call.watches_spikes = !only_measures && !evaluating;
+  if (call.watches_spikes)
+    call.spike_limit = statistics_.batch().spike_limit(name, max_norm, subset) * spike_allowance();
+  return call;
+}
+
+Result<Clipping> CombinedBatch::clip(const ClippingCall& call, std::span<const std::uint32_t> tensors,
+                                     const HostValues& sketch) {
+  observe(call, sketch);
+  if (call.watches_spikes) GOSSAMER_TRY(offer(call, sketch.span));
+
+  const double own = sketch.span.front();
+  double squared_norm = call.node_estimate.value_or(call.estimate.at(own));
+  const bool is_spike = own > call.spike_limit;
+  if (is_spike) {
+    GOSSAMER_TRY_ASSIGN(squared_norm, measure_spike(squared_norm));
+    statistics_.add_spike(tensors, squared_norm / own);
+  }
+
+  Clipping result{.norm = std::sqrt(squared_norm), .is_spike = is_spike};
+  if (std::isinf(call.max_norm)) return result;
+  result.factor = call.max_norm / (result.norm + kClippingEpsilon);
+  if (result.factor > 1) result.factor = 1;
+  return result;
+}
+
+// Keeps a summary of this gradient for the peers that have a spike in the same call.
+Result<> CombinedBatch::offer(const ClippingCall& call, std::span<const float> sketch) {
+  // After an overflow, the front end has already ended the step, and the next one has not begun.
+  if (options_.before_offer && std::isfinite(sketch.front())) options_.before_offer();
+  if (!keeps_norms() || worker_.session().admission().in_dry_run()) return {};
+  return worker_.norm_exchange().offer(worker_.steps() + 1, call.observation.name,
+                                       BatchStatistics::summarize(sketch.front(), sketch.subspan(1)));
+}
+
+// Returns the squared norm of this step's mean gradient, or `estimate` if no other peer has a gradient.
+Result<double> CombinedBatch::measure_spike(double estimate) {
+  const LocalGroup& node = worker_.environment().node;
+  if (!node.sharded) return wait_for_other_peers(estimate);
+
+  wire::MeasuredNorm own;
+  if (node.is_leader()) {
+    GOSSAMER_TRY_ASSIGN(const double measured, wait_for_other_peers(estimate));
+    own.set_squared_norm(measured);
+  }
+  GOSSAMER_TRY_ASSIGN(const std::string bytes, node.from_leader(own.SerializeAsString()));
+  const auto shared = parse_message<wire::MeasuredNorm>(bytes);
+  if (!shared || !shared->has_squared_norm()) {
+    return fail(
+        Errc::invalid_argument,
+        "local rank 0 did not send the gradient's norm; all processes of a sharded node must clip together");
+  }
+  return shared->squared_norm();
+}
+
+Result<double> CombinedBatch::wait_for_other_peers(double estimate) {
+  const WorkerEnv& environment = worker_.environment();
+  if (worker_.session().admission().in_dry_run()) return estimate;
+  // With too few members, the others may have stopped before this step.
+  if (worker_.member_count() < environment.config.membership.min_peers) return estimate;
+
+  NormExchange::Outcome outcome;
+  const auto wait = [&]() -> Result<> {
+    const Duration timeout = kSpikeTimeoutStalls * environment.config.timeouts.stall;
+    GOSSAMER_TRY_ASSIGN(outcome, worker_.norm_exchange().wait(environment.clock, timeout));
+    return {};
+  };
+  GOSSAMER_TRY(worker_.wait_within_step(wait));
+  if (!outcome.timed_out.empty()) {
+    environment.log.warn(
+        "step {}: clipping without the gradient of peer {}, so this run may not be reproducible; clip on all "
+        "peers before any collective of the script, or raise timeouts.stall if a peer is only slow",
+        worker_.steps() + 1, fmt::join(outcome.timed_out, ", "));
+  }
+  return outcome.squared_norm.value_or(estimate);
+}
+
+Result<StatisticCall> CombinedBatch::begin_mean(const std::string& name, bool evaluating) {
+  const WorkerEnv& environment = worker_.environment();
+  const std::string series = series_of_calls("mean/" + name, evaluating);
+  const std::uint32_t number = statistics_.count_call(series);
+  if (number > 1 && !evaluating && worker_.balanced())
+    return fail(Errc::invalid_argument,
+                fmt::format("with balance, the peers have different numbers of micro-batches, so the mean of "
+                            "'{}' can be estimated only once per step; pass the sum over the step's "
+                            "micro-batches, or give different quantities different names",
+                            name));
+
+  StatisticCall call;
+  call.observation.name = name_of_call(series, number);
+  call.observation.subset = evaluating ? 0 : tag_of_shares();
+  // A member that joins an elastic run would miss the all-reduce.
+  call.is_exact = is_exact() && !environment.elastic();
+  if (!environment.node.is_leader()) return call;
+  call.needs_value = in_exact_start() || !call.is_exact;
+
+  // A step has more calls than usual if it has more micro-batches. Until a call has a history of its own, it
+  // uses that of the call before it.
+  const std::size_t peers = sampling_members(worker_.session()).size();
+  for (std::uint32_t earlier = number; earlier > 0; --earlier) {
+    call.estimate = statistics_.batch().mean(name_of_call(series, earlier), peers, call.observation.subset);
+    const bool has_history = call.estimate.pieces.front().weight < 1;
+    if (has_history) break;
+  }
+  const bool is_outdated = !statistics_.batch().has_history(call.observation.name, call.observation.subset);
+  if (is_outdated && !evaluating) call.estimate.stretch(growth_of_share());
+  return call;
+}
+
+void CombinedBatch::observe(const StatisticCall& call, HostValues values) {
+  GOSSAMER_CHECK(!values.span.empty(), "expected a value, followed by its sketch");
+  if (!call.needs_value) return;
+  BatchObservation observation = call.observation;
+  observation.values = std::move(values);
+  statistics_.add_statistic(std::move(observation));
+}
+
+Result<> CombinedBatch::enter_barrier() { return worker_.norm_exchange().enter_barrier(); }
+
+}  // namespace gossamer

@@ -112,7 +112,7 @@ endif
 if missing.length() > 0
   error('these dependencies are missing:\n  ' + '\n  '.join(missing) +
     '\nInstall them, or run tools/build in the source tree. It gets them with apt or, without root, from ' +
-    'conda-forge (environment.yml). See docs/installation.md.')
+    'conda-forge (environment.yml). See docs/guides/installation.md.')
 endif
 
 # Headers only: transports/ucx/ucx_library.cc loads the library at run time.

@@ -4,61 +4,61 @@ strict: true
 
 nav:
   - Home: index.md
-  - when-to-use.md
-  - installation.md
+  - concepts/when-to-use.md
+  - guides/installation.md
   - Guides:
-      - tutorial-pytorch.md
-      - migrating-from-ddp.md
-      - frameworks.md
-      - topology-file.md
-      - infiniband.md
-      - sites.md
-      - large-models.md
-      - unreliable-machines.md
-      - unequal-machines.md
-      - experiments.md
-      - cpp.md
+      - guides/tutorial-pytorch.md
+      - guides/migrating-from-ddp.md
+      - guides/frameworks.md
+      - guides/topology-file.md
+      - guides/infiniband.md
+      - guides/sites.md
+      - guides/large-models.md
+      - guides/unreliable-machines.md
+      - guides/unequal-machines.md
+      - guides/experiments.md
+      - guides/cpp.md
   - API reference:
-      - api.md
+      - reference/api.md
       - C++ API: cpp-api/index.html
-      - commands.md
-      - configuration.md
+      - reference/commands.md
+      - reference/configuration.md
   - Training reference:
-      - python.md
-      - differences-from-ddp.md
-      - optimizers.md
-      - update-rule.md
-      - slow-links.md
-      - integrations.md
-      - sharding.md
-      - checkpoints.md
-      - fault-tolerance.md
-      - returning-peers.md
-      - stragglers.md
-      - monitoring.md
+      - reference/python.md
+      - concepts/differences-from-ddp.md
+      - reference/optimizers.md
+      - concepts/update-rule.md
+      - concepts/slow-links.md
+      - reference/integrations.md
+      - reference/sharding.md
+      - reference/checkpoints.md
+      - concepts/fault-tolerance.md
+      - concepts/returning-peers.md
+      - concepts/stragglers.md
+      - reference/monitoring.md
   - Cluster reference:
-      - clusters.md
-      - gpu.md
-      - memory.md
-      - transports.md
-      - security.md
+      - reference/clusters.md
+      - reference/gpu.md
+      - concepts/memory.md
+      - reference/transports.md
+      - concepts/security.md
   - Research reference:
-      - algorithms.md
-      - topologies.md
-      - compression.md
-      - simulator.md
-      - sweep.md
-      - extending.md
-      - tasks-and-data.md
+      - concepts/algorithms.md
+      - reference/topologies.md
+      - concepts/compression.md
+      - reference/simulator.md
+      - reference/sweep.md
+      - guides/extending.md
+      - reference/tasks-and-data.md
       - Topology notebook: examples/torch/topologies.md
-      - benchmark.md
-      - survey.md
+      - concepts/benchmark.md
+      - concepts/survey.md
   - Development:
       - CONTRIBUTING.md
-      - architecture.md
-      - testing.md
-      - control-plane.md
-      - kernels.md
+      - development/architecture.md
+      - development/testing.md
+      - development/control-plane.md
+      - development/kernels.md
       - Wire protocol: gossip/PROTOCOL.md
       - CHANGELOG.md
 

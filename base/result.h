@@ -12,7 +12,8 @@
 
 namespace gossamer {
 
-// These values appear in reports and determine the CLI exit code (docs/commands.md). Do not renumber them.
+// These values appear in reports and determine the CLI exit code (docs/reference/commands.md). Do not
+// renumber them.
 enum class [[nodiscard]] Errc{
     ok = 0,
     would_block = 1,       // the operation was not started; drive progress and retry

@@ -135,7 +135,7 @@ nlohmann::ordered_json to_json(const Algorithm& algorithm) {
   return one;
 }
 
-// Generates the matrix in docs/algorithms.md. A test finds it by the enclosing HTML comments.
+// Generates the matrix in docs/concepts/algorithms.md. A test finds it by the enclosing HTML comments.
 std::string to_markdown() {
   const std::vector<Names> rows = compatibility_matrix();
   std::string text = fmt::format(

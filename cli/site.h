@@ -1,7 +1,7 @@
 // Runs across sites: `gossamer run --invite` on the first machine, and its invitation on the others.
 //
 // Each machine has its own launcher, which starts the command once, as one peer. The launchers do not depend
-// on each other, so any machine of an elastic run may fail. See docs/sites.md.
+// on each other, so any machine of an elastic run may fail. See docs/guides/sites.md.
 #pragma once
 
 #include <memory>

@@ -10,7 +10,7 @@
 namespace gossamer {
 
 bool is_harmless_variable(std::string_view name, std::string_view value) {
-  // docs/security.md has the same list.
+  // docs/concepts/security.md has the same list.
   constexpr std::string_view kHarmless[] = {
       "CUDA_VISIBLE_DEVICES", "GLOO_SOCKET_IFNAME", "MKL_NUM_THREADS",      "NCCL_DEBUG",     "NCCL_IB_HCA",
       "NCCL_SOCKET_IFNAME",   "OMP_NUM_THREADS",    "OPENBLAS_NUM_THREADS", "UCX_NET_DEVICES"};

@@ -1,4 +1,4 @@
-// Configuration of the simulated network, hosts and faults. docs/simulator.md documents every key.
+// Configuration of the simulated network, hosts and faults. docs/reference/simulator.md documents every key.
 #pragma once
 
 #include <cstddef>

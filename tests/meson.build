@@ -1,4 +1,5 @@
-# The directories mirror the source tree. docs/testing.md explains the suites `quick`, `full` and `long`.
+# The directories mirror the source tree. docs/development/testing.md explains the suites `quick`,
+# `full` and `long`.
 
 # The GoogleTest suites that `tests/run` runs without arguments. Compiling takes most of its time, so these
 # are a few programs. Pytest suites with the label `quick` cover the other components.

@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
-"""Prints docs/api.md, the reference of the Python API, from the docstrings.
+"""Prints docs/reference/api.md, the reference of the Python API, from the docstrings.
 
 The page is committed, so that it can be read in the repository. After changing a public docstring, run:
 
-    build/python/bin/python tools/api_reference.py >docs/api.md
+    build/python/bin/python tools/api_reference.py >docs/reference/api.md
 """
 
 import re
@@ -37,8 +37,8 @@ ALIASES = ["_experiments.statistics.Source", "_runtime.peer.StrPath", "_experime
 OTHER_TYPES = ["_state.epochs.EpochBatches", "integrations._common.FrameworkGossip", "_state.state.Stateful"]
 # Docstrings cannot contain links, so they name the guides.
 GUIDES = {
-    "fault tolerance guide": "unreliable-machines.md",
-    "migration guide": "migrating-from-ddp.md",
+    "fault tolerance guide": "../guides/unreliable-machines.md",
+    "migration guide": "../guides/migrating-from-ddp.md",
     "topology guide": "topologies.md",
 }
 STYLE = {

@@ -59,4 +59,5 @@ def on_page_markdown(markdown, page, **_):
     """Adjusts links that enter or leave docs/, which the site merges with the repository root."""
     if page.file.generated_by:
         return re.sub(r"(\]\((?:\.\./)*)docs/", r"\1", markdown)
-    return markdown.replace("](../", "](").replace(".ipynb)", ".md)")
+    inside_docs = "../" * page.file.src_uri.count("/")
+    return markdown.replace(f"]({inside_docs}../", f"]({inside_docs}").replace(".ipynb)", ".md)")

@@ -1,6 +1,6 @@
 // Reads and writes topology files, and imports graphs from other programs.
 //
-// docs/topologies.md describes every key and format. Errors read "file:line:column: cause; remedy".
+// docs/reference/topologies.md describes every key and format. Errors read "file:line:column: cause; remedy".
 #pragma once
 
 #include <array>

@@ -3,7 +3,7 @@
 // A loaded Dataset is immutable and may be shared between threads. Loading depends only on the files and the
 // seed, so all peers get the same sample order and the same train/test split.
 //
-// See docs/tasks-and-data.md for the file formats and options.
+// See docs/reference/tasks-and-data.md for the file formats and options.
 #pragma once
 
 #include <cstddef>

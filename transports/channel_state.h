@@ -66,7 +66,7 @@ Result<std::uint32_t> payload_checksum(PayloadBytes<const std::byte> bytes);
 
 // Size of a mailbox slot or send buffer, in bytes. Large sizes are rounded up to an odd multiple of 8 KiB:
 // regions tend to be adjacent, and mixing runs at half speed when its inputs are a multiple of 256 MiB apart
-// (see docs/benchmark.md).
+// (see docs/concepts/benchmark.md).
 inline std::size_t slot_size(std::size_t payload_size) {
   constexpr std::size_t kLine = 64, kTwoPages = 8192, kLarge = std::size_t{1} << 20;
   const std::size_t payload = std::max<std::size_t>(payload_size, 1);

@@ -1,1 +1,1 @@
-"""Compares training with Gossamer, DDP and their alternatives; see docs/benchmark.md."""
+"""Compares training with Gossamer, DDP and their alternatives; see docs/concepts/benchmark.md."""

@@ -1,5 +1,5 @@
-// Trains a convolutional network with LibTorch on several peers. docs/cpp.md explains how to build and run
-// it.
+// Trains a convolutional network with LibTorch on several peers. docs/guides/cpp.md explains how to build and
+// run it.
 //
 //   train IMAGES LABELS CHECKPOINT_DIR [STEPS]
 //

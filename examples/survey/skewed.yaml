@@ -1,4 +1,5 @@
-# Reproduces the ranking on non-IID data from Vogels et al. (RelaySGD, NeurIPS 2021). See docs/survey.md.
+# Reproduces the ranking on non-IID data from Vogels et al. (RelaySGD, NeurIPS 2021).
+# See docs/concepts/survey.md.
 base: task.yaml
 budget: {steps: 400}
 points: 4

@@ -1,7 +1,8 @@
 // Decides how the model is split into chunks, and how many buffers their exchange may use.
 //
 // A peer receives payloads in preallocated buffers, which together should fit into a budget (`buffer_mib`).
-// A model that is too large for it is streamed, a few chunks at a time. docs/memory.md has measurements.
+// A model that is too large for it is streamed, a few chunks at a time. docs/concepts/memory.md has
+// measurements.
 //
 //   bucket     consecutive tensors that are exchanged together; the whole model unless overlap is layerwise
 //   chunk      the part of a bucket that is encoded, sent and mixed as one unit

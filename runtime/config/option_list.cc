@@ -169,19 +169,20 @@ void add_run(RunConfig& run, Options& options) {
               "the config file's name");
   options.add("algorithm", algorithm(run.algorithm),
               "training algorithm; also selects its preset. `auto` selects the "
-              "[default](algorithms.md#the-default) for the number of peers",
+              "[default](../concepts/algorithms.md#the-default) for the number of peers",
               {}, "auto");
-  options.add(
-      "preset", choice<bool>(run.tuned, {{"paper", false}, {"tuned", true}}),
-      "`paper` is the algorithm as published; `tuned` selects [settings](algorithms.md#tuned-presets) "
-      "that come close to DDP's quality with little traffic",
-      {when_algorithm([](const Algorithm& each) { return each.tuned.has_value(); })},
-      "`tuned` with `algorithm: auto`, otherwise `paper`");
+  options.add("preset", choice<bool>(run.tuned, {{"paper", false}, {"tuned", true}}),
+              "`paper` is the algorithm as published; `tuned` selects "
+              "[settings](../concepts/algorithms.md#tuned-presets) "
+              "that come close to DDP's quality with little traffic",
+              {when_algorithm([](const Algorithm& each) { return each.tuned.has_value(); })},
+              "`tuned` with `algorithm: auto`, otherwise `paper`");
   options.add(
       "exact_steps",
       planned_or(count(run.synchronization.exact_steps, {.min = 0, .max = kStepsMax}), run.open.exact_steps),
-      "number of initial steps that [average gradients](algorithms.md#the-exact-start), as DDP does; "
-      "25 with `algorithm: auto` or `preset: tuned`, unless the [link is slow](slow-links.md)",
+      "number of initial steps that [average gradients](../concepts/algorithms.md#the-exact-start), as DDP "
+      "does; "
+      "25 with `algorithm: auto` or `preset: tuned`, unless the [link is slow](../concepts/slow-links.md)",
       {{{"algorithm"}, "if the algorithm mixes models", [&run] {
           const Algorithm* algorithm = find_algorithm(run.algorithm);
           return !algorithm || algorithm->exchanges == Exchanges::model;
@@ -193,45 +194,51 @@ void add_run(RunConfig& run, Options& options) {
                 [&run] { return run.synchronization.exact_steps > 0 || run.topology.peers == 1; }}},
               "`fp32`");
   options.add("lr_scale", number_or_auto(run.trainer.optimizer.lr_scale, kPositive),
-              "[learning-rate multiplier](optimizers.md#the-learning-rate-multiplier) that compensates for "
+              "[learning-rate multiplier](../reference/optimizers.md#the-learning-rate-multiplier) that "
+              "compensates for "
               "the small per-peer batch; `auto` measures it for each tensor",
               {{{"trainer.optimizer.name"},
                 "with an adaptive optimizer",
                 [&run] { return run.external_loop || run.trainer.optimizer.name == "adamw"; }}},
               "`auto` with `algorithm: auto` or `preset: tuned`, otherwise 1");
-  options.add("balance", balance_value(run),
-              "[divide the micro-batches](unequal-machines.md) of each step by the peers' measured speeds "
-              "(`auto`), or by a list with one proportion per peer. A list of steps and counts replays an "
-              "earlier run",
-              {}, "the `share`s of the topology's peers, or `off`");
+  options.add(
+      "balance", balance_value(run),
+      "[divide the micro-batches](../guides/unequal-machines.md) of each step by the peers' measured speeds "
+      "(`auto`), or by a list with one proportion per peer. A list of steps and counts replays an "
+      "earlier run",
+      {}, "the `share`s of the topology's peers, or `off`");
   options.add("seed",
               {"integer", [&seeds](const YamlValue& value, const Paths&) { seeds = Seeds(value.count()); },
                [&seeds] { return fmt::format("{}", seeds.exchange); }},
               "default for all `seeds`; does not affect `topology.seed`");
+  options.add("overlap", choice(run.overlap),
+              "overlap of communication and computation. `delayed` applies each result one exchange late; "
+              "`layerwise` sends each bucket during the backward pass, as soon as its gradients are ready; "
+              "`backward` [does that](../concepts/algorithms.md#overlap-with-the-backward-pass) for any "
+              "backward pass, and is "
+              "the default of a script's plain `all-reduce`; `none` blocks");
   options.add(
-      "overlap", choice(run.overlap),
-      "overlap of communication and computation. `delayed` applies each result one exchange late; "
-      "`layerwise` sends each bucket during the backward pass, as soon as its gradients are ready; "
-      "`backward` [does that](algorithms.md#overlap-with-the-backward-pass) for any backward pass, and is "
-      "the default of a script's plain `all-reduce`; `none` blocks");
-  options.add("bucket_mib", number_or_auto(run.bucket_mib, {.min = 0, .max = 65536, .exclusive_min = true}),
-              "minimum bucket size in MiB. Tensors are not split, there are at most 32 buckets, and all "
-              "buffers have the size of the largest. Small buckets are sent earlier, large ones have less "
-              "overhead; `auto` [tunes the size](algorithms.md#tensor-fusion) in the first rounds",
-              {when("overlap", "layerwise")});
+      "bucket_mib", number_or_auto(run.bucket_mib, {.min = 0, .max = 65536, .exclusive_min = true}),
+      "minimum bucket size in MiB. Tensors are not split, there are at most 32 buckets, and all "
+      "buffers have the size of the largest. Small buckets are sent earlier, large ones have less "
+      "overhead; `auto` [tunes the size](../concepts/algorithms.md#tensor-fusion) in the first rounds",
+      {when("overlap", "layerwise")});
   options.add(
       "buffer_mib", number_or_auto(run.buffer_mib, {.min = 0, .max = 65536, .exclusive_min = true}),
       "size in MiB of the receive buffers that all neighbours share; `auto` is a quarter of the fp32 model, "
-      "between 16 and 256, and up to four times that on links with high latency ([details](memory.md))");
+      "between 16 and 256, and up to four times that on links with high latency "
+      "([details](../concepts/memory.md))");
   options.add("check_memory", flag(run.check_memory),
-              "fail at start-up if the exchange [would not fit](memory.md#start-up-check) into host memory");
+              "fail at start-up if the exchange [would not fit](../concepts/memory.md#start-up-check) into "
+              "host memory");
   options.add("priority_scheduling", flag(run.priority_scheduling),
               "send queued buckets of the first layers first, and [start the next forward "
-              "pass](algorithms.md#priority-scheduling) as soon as they are exchanged",
+              "pass](../concepts/algorithms.md#priority-scheduling) as soon as they are exchanged",
               {when("overlap", "layerwise")});
   options.add(
       "max_weight_growth", count(run.max_weight_growth, {.min = 0, .max = 1'000'000'000}),
-      "an update is [rejected](fault-tolerance.md#bad-updates) if it makes a weight this many times larger "
+      "an update is [rejected](../concepts/fault-tolerance.md#bad-updates) if it makes a weight this many "
+      "times larger "
       "than the "
       "scale of its tensor. The limits for buffers and optimizer state follow from it; 0 rejects only "
       "NaN and infinite weights");
@@ -262,7 +269,7 @@ void add_topology(Options& options) {
   };
   add_key("topology.file", "path", "",
           "topology file; a graph next to it replaces the file's graph and keeps its peers");
-  add_key("topology.family", "a family of [topologies](topologies.md)", "from the preset",
+  add_key("topology.family", "a family of [topologies](../reference/topologies.md)", "from the preset",
           "graph or schedule family; its options go in this section");
   add_key("topology.peers", "integer, or a list of peers", "from the preset",
           "number of peers; `--peers` overrides it");
@@ -324,7 +331,7 @@ void add_exchange(RunConfig& run, Options& options) {
               "`max_skips`");
   options.add("synchronization.stale", count(synchronization.stale, kUpToMillion),
               "number of rounds by which a neighbour may lag. Larger values reduce the mixing step of "
-              "`d-psgd` ([details](algorithms.md#implementation-notes))",
+              "`d-psgd` ([details](../concepts/algorithms.md#implementation-notes))",
               {when("synchronization.mode", "stale")});
   options.add(
       "synchronization.max_skips", count(synchronization.max_skips, kUpToMillion),
@@ -335,7 +342,7 @@ void add_exchange(RunConfig& run, Options& options) {
               count(synchronization.backup_workers, {.min = 0, .max = 1'000'000}),
               "number of neighbours that a round does not wait for; it always waits for at least one. Late "
               "payloads are dropped, so transient stragglers do not delay other peers "
-              "([details](algorithms.md#backup-workers))");
+              "([details](../concepts/algorithms.md#backup-workers))");
   options.add(
       "synchronization.max_lag", count(synchronization.max_lag, {.min = 1, .max = 62}),
       "rounds by which a neighbour may lag before peers wait for it; each costs a model-sized buffer per "
@@ -345,18 +352,19 @@ void add_exchange(RunConfig& run, Options& options) {
         }}});
   options.add("synchronization.local_steps", count(synchronization.local_steps, kUpToMillion),
               "optimizer steps per gossip round; larger values reduce traffic and increase drift");
-  options.add(
-      "synchronization.fragments",
-      or_fragment_history(planned_or(count(synchronization.fragments, kUpToMillion), run.open.fragments),
-                          run),
-      "split the model into this many [parts](update-rule.md#fragments), which take turns. The default or a "
-      "tuned preset exchanges one of 2, 4, 8 or 16 per step, and DiLoCo one every `local_steps` / "
-      "`fragments` steps. A list [replays](slow-links.md#reproducibility) the choices of an earlier run",
-      {when_algorithm([](const Algorithm& each) { return each.own_outer_optimizer || each.tuned; }),
-       {{"preset"}, "with DiLoCo, one-bit gossip or `preset: tuned`", [&run] {
-          return run.tuned || run.algorithm == kDefaultAlgorithm ||
-                 find_algorithm(run.algorithm)->own_outer_optimizer;
-        }}});
+  options.add("synchronization.fragments",
+              or_fragment_history(
+                  planned_or(count(synchronization.fragments, kUpToMillion), run.open.fragments), run),
+              "split the model into this many [parts](../concepts/update-rule.md#fragments), which take "
+              "turns. The default or a "
+              "tuned preset exchanges one of 2, 4, 8 or 16 per step, and DiLoCo one every `local_steps` / "
+              "`fragments` steps. A list [replays](../concepts/slow-links.md#reproducibility) the choices of "
+              "an earlier run",
+              {when_algorithm([](const Algorithm& each) { return each.own_outer_optimizer || each.tuned; }),
+               {{"preset"}, "with DiLoCo, one-bit gossip or `preset: tuned`", [&run] {
+                  return run.tuned || run.algorithm == kDefaultAlgorithm ||
+                         find_algorithm(run.algorithm)->own_outer_optimizer;
+                }}});
   options.add("synchronization.mixing_steps", count(synchronization.mixing_steps, kUpToMillion),
               "number of consecutive steps with an exchange after `local_steps` - 1 steps without one (I2 "
               "and I1 in PD-SGD and LD-SGD)");
@@ -367,10 +375,10 @@ void add_exchange(RunConfig& run, Options& options) {
   options.add("synchronization.average_every",
               count(synchronization.average_every, {.min = 0, .max = 1'000'000}),
               "replace every Nth round with an exact, uncompressed global average (Gossip-PGA); 0 disables "
-              "it ([details](algorithms.md#local-steps-and-exact-averages))");
+              "it ([details](../concepts/algorithms.md#local-steps-and-exact-averages))");
 
   options.add("compression.codec", choice(codec.codec),
-              "payload encoding (see [compression](compression.md))");
+              "payload encoding (see [compression](../concepts/compression.md))");
   options.add("compression.scope", choice(codec.scope),
               "whether blocks and the budget k apply per tensor or to the whole model",
               {when("compression.codec",
@@ -413,24 +421,24 @@ void add_exchange(RunConfig& run, Options& options) {
   options.add("mixing.optimizer_state_every",
               count(mixing.optimizer_state_every, {.min = 0, .max = 1'000'000}),
               "average the optimizer's moments over all peers every N steps; 0 keeps them local "
-              "([details](optimizers.md#optimizer-state))",
+              "([details](../reference/optimizers.md#optimizer-state))",
               {has_moments(run)});
   add_algorithm_options(run, options);
   options.add("mixing.blocking_hops", count(mixing.blocking_hops, {.min = 0, .max = 7}),
               "how many of `mixing.hops` a step waits for; the others overlap with the next step",
               {when_algorithm([](const Algorithm& each) { return each.find_option("hops") != nullptr; }),
                when("overlap", "delayed")});
-  options.add(
-      "mixing.lookahead", flag(mixing.lookahead),
-      "send the model that the optimizer's momentum [predicts](algorithms.md#lookahead) for the next step",
-      {when_algorithm([](const Algorithm& each) { return each.looks_ahead; }),
-       when("overlap", "delayed"),
-       {{"mixing.blocking_hops", "mixing.order", "synchronization.local_steps",
-         "synchronization.average_every", "outer.lr", "outer.momentum", "outer.pull"},
-        "if every step starts a wholly delayed round of plain gossip",
-        [&run] { return supports_lookahead(run); }},
-       has_moments(run)},
-      "true with `algorithm: auto` or `preset: tuned`, otherwise false");
+  options.add("mixing.lookahead", flag(mixing.lookahead),
+              "send the model that the optimizer's momentum [predicts](../concepts/algorithms.md#lookahead) "
+              "for the next step",
+              {when_algorithm([](const Algorithm& each) { return each.looks_ahead; }),
+               when("overlap", "delayed"),
+               {{"mixing.blocking_hops", "mixing.order", "synchronization.local_steps",
+                 "synchronization.average_every", "outer.lr", "outer.momentum", "outer.pull"},
+                "if every step starts a wholly delayed round of plain gossip",
+                [&run] { return supports_lookahead(run); }},
+               has_moments(run)},
+              "true with `algorithm: auto` or `preset: tuned`, otherwise false");
 
   options.add("outer.lr", number(run.outer.lr, {.min = 0, .max = 10, .exclusive_min = true}),
               "learning rate of the outer optimizer, applied to the model's change since the previous round. "
@@ -503,12 +511,12 @@ void add_trainer(RunConfig& run, Options& options) {
               built_in);
   options.add("trainer.device", choice(trainer.device, {"cpu", "cuda"}),
               "training device; with `cuda`, each peer selects a GPU by its local rank (see [tasks and "
-              "data](tasks-and-data.md))",
+              "data](../reference/tasks-and-data.md))",
               {with_dataset(), in_real_runs(run)});
   options.add("trainer.start_from", directory(trainer.start_from),
               "checkpoint directory of another run; a run that has no checkpoint of its own begins at step 0 "
               "with the weights of its "
-              "latest one (see [checkpoints](checkpoints.md#start-from-another-runs-weights))",
+              "latest one (see [checkpoints](../reference/checkpoints.md#start-from-another-runs-weights))",
               {built_in_trainer(run), in_real_runs(run)});
   options.add("trainer.min_step_time", duration(trainer.min_step_time, {.min = 0, .max = 3600}),
               "minimum duration of a step, enforced by sleeping; emulates the compute time of a larger model",
@@ -598,11 +606,11 @@ void add_process(RunConfig& run, Options& options) {
   options.add(
       "transport.backend", choice(transport.backend, {"auto", "tcp", "ucx", "libfabric"}),
       "`auto` selects `ucx` or `libfabric` if all hosts have RDMA, and otherwise the built-in, encrypted "
-      "`tcp` (see [transports](transports.md))",
+      "`tcp` (see [transports](../reference/transports.md))",
       {real});
   options.add("transport.interface", text(transport.interface, "interface, subnet or address"),
               "network for model traffic, e.g. `eth0`, `10.1.0.0/16`, or a device name such as `mlx5_0:1`",
-              {real}, "the fastest (see [clusters](clusters.md))");
+              {real}, "the fastest (see [clusters](../reference/clusters.md))");
   options.add("transport.ucx_tls", text(transport.ucx_tls), "UCX transport list (UCX_TLS), e.g. `tcp,self`",
               {when("transport.backend", "ucx, auto")}, "chosen by UCX");
   options.add(
@@ -611,15 +619,16 @@ void add_process(RunConfig& run, Options& options) {
       {when("transport.backend", "libfabric, auto")}, "chosen by libfabric");
   options.add("transport.gpu_memory", choice(transport.gpu_memory, {"auto", "direct", "staged"}),
               "`direct` transfers payloads straight from GPU memory; `staged` copies them through host "
-              "memory; `auto` uses `direct` if supported (see [GPUs](gpu.md))",
+              "memory; `auto` uses `direct` if supported (see [GPUs](../reference/gpu.md))",
               {real, on_gpu(run)});
 
   options.add("control.interface", text(run.control_interface, "interface, subnet or address"),
-              "network for the [control plane](control-plane.md)", {real}, "the rendezvous network");
+              "network for the [control plane](../development/control-plane.md)", {real},
+              "the rendezvous network");
   options.add(
       "control.port", count(run.control_port, {.min = 0, .max = 65535}),
       "TCP port for the control plane and the `tcp` backend; 0 selects a free port. The processes of a "
-      "host share it (see [firewalls and NAT](clusters.md#firewalls-and-nat))",
+      "host share it (see [firewalls and NAT](../reference/clusters.md#firewalls-and-nat))",
       {real});
   options.add("control.advertise", text(run.control_advertise, "host or host:port"),
               "address at which the other peers reach this one, e.g. a forwarded port of a NAT gateway",
@@ -627,13 +636,14 @@ void add_process(RunConfig& run, Options& options) {
 
   options.add("membership.mode", choice(membership.mode),
               "`fixed`: a peer failure ends the run (exit code 5). `elastic`: the other peers continue, and "
-              "a restarted peer rejoins ([details](algorithms.md#elastic-membership))");
+              "a restarted peer rejoins ([details](../concepts/algorithms.md#elastic-membership))");
   options.add("membership.min_peers", count(membership.min_peers, {.min = 0, .max = 100'000}),
               "the run can start with this many peers, and pauses while it has fewer. With 0, it starts with "
               "all launched peers and never pauses",
               {elastic});
   options.add("membership.max_peers", count(membership.max_peers, {.min = 0, .max = 100'000}),
-              "the run can grow to this many peers ([details](fault-tolerance.md#membership)); 0 means the "
+              "the run can grow to this many peers ([details](../concepts/fault-tolerance.md#membership)); 0 "
+              "means the "
               "number of launched peers",
               {elastic}, "0, or twice `--peers` with an invitation");
   options.add("membership.last_call", duration(membership.last_call, {.min = 0, .max = 86'400}),
@@ -641,10 +651,10 @@ void add_process(RunConfig& run, Options& options) {
               {elastic, {{"membership.min_peers"}, "with `membership.min_peers`", [&membership] {
                            return membership.min_peers > 0;
                          }}});
-  options.add(
-      "membership.force_restart", flag(membership.force_restart),
-      "start even if the newest checkpoint is damaged, or if missing former members could still "
-      "be training or have newer state ([details](fault-tolerance.md#restarts-with-missing-members))");
+  options.add("membership.force_restart", flag(membership.force_restart),
+              "start even if the newest checkpoint is damaged, or if missing former members could still "
+              "be training or have newer state "
+              "([details](../concepts/fault-tolerance.md#restarts-with-missing-members))");
   options.add("membership.restarts", count(membership.restarts, {.min = 0, .max = 1'000'000}),
               "maximum number of times that `gossamer run` restarts each peer", {real, elastic});
   options.add("membership.restart_after", duration(membership.restart_after, {.min = 0, .max = 86'400}),
@@ -664,11 +674,11 @@ void add_process(RunConfig& run, Options& options) {
       {}, "10 min, or 10 s if elastic");
   options.add("timeouts.stall", duration(timeouts.stall, kTimeoutRange),
               "after this long, log which peer the others are waiting for");
-  options.add(
-      "timeouts.hang", duration(timeouts.hang, kTimeoutRange),
-      "a peer whose training thread makes no progress for this long, while other peers are waiting "
-      "or training, reports its stack and exits ([details](fault-tolerance.md#hangs)). Also limits how "
-      "long all peers may wait for each other");
+  options.add("timeouts.hang", duration(timeouts.hang, kTimeoutRange),
+              "a peer whose training thread makes no progress for this long, while other peers are waiting "
+              "or training, reports its stack and exits ([details](../concepts/fault-tolerance.md#hangs)). "
+              "Also limits how "
+              "long all peers may wait for each other");
   options.add("timeouts.rejoin", duration(timeouts.rejoin, kTimeoutRange),
               "how long a peer waits for a network partition to end, or for the run to have a quorum or "
               "`membership.min_peers` members again",
@@ -682,7 +692,7 @@ void add_process(RunConfig& run, Options& options) {
   options.add("checkpoint.every", checkpoint_interval(run.checkpoint),
               "checkpoint interval; `auto` is 10 min, except in a plain training loop. Unless it is `never`, "
               "a stop request also saves one (see "
-              "[checkpoints](checkpoints.md))",
+              "[checkpoints](../reference/checkpoints.md))",
               {saves});
   options.add("checkpoint.keep", count(run.checkpoint.keep, {.min = 1, .max = 1'000'000}),
               "number of recent checkpoints to keep",
@@ -697,7 +707,7 @@ void add_process(RunConfig& run, Options& options) {
   options.add("report.save_models", flag(run.report.save_models),
               "save each peer's local model in addition to the final one");
   options.add("report.watch", text(run.report.watch, "off, port, or address:port"),
-              "address of the live dashboard (see [monitoring](monitoring.md))", {real},
+              "address of the live dashboard (see [monitoring](../reference/monitoring.md))", {real},
               "a free port on 127.0.0.1");
 }
 

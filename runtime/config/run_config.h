@@ -1,4 +1,4 @@
-// Loads and writes the YAML configuration of a run. docs/configuration.md lists the keys.
+// Loads and writes the YAML configuration of a run. docs/reference/configuration.md lists the keys.
 //
 // Precedence: --set flags > GOSSAMER_* variables > program arguments > file > algorithm preset > default. An
 // unknown key is an error that gives its line and column and suggests the closest valid key. So is a key that

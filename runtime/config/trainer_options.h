@@ -1,4 +1,4 @@
-// The settings of the built-in trainer (trainer/). docs/tasks-and-data.md describes each of them.
+// The settings of the built-in trainer (trainer/). docs/reference/tasks-and-data.md describes each of them.
 #pragma once
 
 #include <cstddef>

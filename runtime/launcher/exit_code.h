@@ -1,4 +1,4 @@
-// Exit codes of the CLI. They are documented in docs/commands.md, and scripts depend on them.
+// Exit codes of the CLI. They are documented in docs/reference/commands.md, and scripts depend on them.
 #pragma once
 
 #include <iterator>

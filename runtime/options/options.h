@@ -1,7 +1,7 @@
 // The communication options of an ExchangeSession, as plain structs.
 //
-// Set them directly or load them from a config file (runtime/config/run_config.h). docs/configuration.md
-// lists valid ranges.
+// Set them directly or load them from a config file (runtime/config/run_config.h).
+// docs/reference/configuration.md lists valid ranges.
 #pragma once
 
 #include <cstddef>

@@ -1,4 +1,4 @@
-// How the micro-batches of each step are divided among the peers (docs/unequal-machines.md).
+// How the micro-batches of each step are divided among the peers (docs/guides/unequal-machines.md).
 //
 // A training loop divides its loss by the *nominal* count, which is the number of micro-batches that every
 // peer takes without the setting `balance`. With it, each rank has a count of its own, and the *history* says

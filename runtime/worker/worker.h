@@ -41,7 +41,8 @@
 //     unless checkpoints().enabled() and the state is valid; see CheckpointSaver::can_save_emergency().
 //   - A "collective" method must be called by all members, in the same order.
 //
-// Names such as timeouts.rejoin are settings in RunConfig. docs/checkpoints.md describes the life cycle.
+// Names such as timeouts.rejoin are settings in RunConfig. docs/reference/checkpoints.md describes the life
+// cycle.
 //
 // Errors: if a call fails, pass the error to abort() and stop training, or pass it to rejoin() if
 // can_rejoin() is true. The names after "Errors:" below are values of Errc; the lists are not exhaustive.

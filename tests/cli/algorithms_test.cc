@@ -39,7 +39,7 @@ ProcessResult algorithms_command(const std::string& arguments) {
 TEST(Algorithms, DocumentedTableIsCurrent) {
   const char* root = std::getenv("SOURCE_ROOT");
   ASSERT_NE(root, nullptr) << "SOURCE_ROOT must point to the source tree";
-  const std::string path = std::string(root) + "/docs/algorithms.md";
+  const std::string path = std::string(root) + "/docs/concepts/algorithms.md";
   const auto page = read_file(path);
   ASSERT_TRUE(page) << page.error().message;
   const std::string begin = "<!-- combinations", end = "<!-- end of combinations -->\n";

@@ -223,26 +223,26 @@ std::string page(const char* name) {
 }
 
 TEST_F(Command, EveryCommandAndFlagIsDocumented) {
-  const std::string text = page("commands.md");
+  const std::string text = page("reference/commands.md");
   std::string help = gossamer("--help-all").output;
   help += gossamer("simulate --help-all").output;
   const std::regex flag("--[a-z][a-z-]+"), command("\n([a-z]+)\n");
   std::set<std::string> flags, commands;
   for (std::sregex_iterator at(help.begin(), help.end(), flag), end; at != end; ++at) flags.insert(at->str());
   for (const std::string& each : flags)
-    EXPECT_NE(text.find("`" + each), std::string::npos) << each << " is not in docs/commands.md";
+    EXPECT_NE(text.find("`" + each), std::string::npos) << each << " is not in docs/reference/commands.md";
   EXPECT_TRUE(flags.contains("--rendezvous") && flags.contains("--json") && flags.contains("--force"))
       << help;
   for (std::sregex_iterator at(help.begin(), help.end(), command), end; at != end; ++at)
     commands.insert((*at)[1]);
   for (const std::string& each : commands)
     EXPECT_TRUE(std::regex_search(text, std::regex("\n##+ `gossamer " + each)))
-        << each << " is not in docs/commands.md";
+        << each << " is not in docs/reference/commands.md";
   EXPECT_TRUE(commands.contains("run") && commands.contains("peer") && commands.contains("doctor")) << help;
 }
 
 TEST(Docs, ListExitCodesAndVariables) {
-  const std::string text = page("commands.md");
+  const std::string text = page("reference/commands.md");
   std::set<int> codes = {126, kSavedExitCode};
   for (int code = 0; code <= static_cast<int>(Errc::internal); ++code)
     codes.insert(exit_code(static_cast<Errc>(code)));
@@ -255,18 +255,18 @@ TEST(Docs, ListExitCodesAndVariables) {
 }
 
 TEST(Docs, KeyReferenceIsCurrent) {
-  for (const auto& [group, file] : {std::pair(KeyGroup::general, "configuration.md"),
-                                    {KeyGroup::algorithms, "algorithms.md"},
-                                    {KeyGroup::trainer, "tasks-and-data.md"}})
+  for (const auto& [group, file] : {std::pair(KeyGroup::general, "reference/configuration.md"),
+                                    {KeyGroup::algorithms, "concepts/algorithms.md"},
+                                    {KeyGroup::trainer, "reference/tasks-and-data.md"}})
     EXPECT_NE(page(file).find(options_as_markdown(group)), std::string::npos)
         << file << ": the key reference is out of date; replace it with the output of `gossamer keys`";
 }
 
 TEST(Docs, ExampleConfigIsValid) {
-  const std::string text = page("configuration.md");
+  const std::string text = page("reference/configuration.md");
   const std::size_t begin = text.find("```yaml\n"), end = text.find("```", begin + 8);
   ASSERT_NE(end, std::string::npos);
-  const auto run = parse_run_config(text.substr(begin + 8, end - begin - 8), "configuration.md",
+  const auto run = parse_run_config(text.substr(begin + 8, end - begin - 8), "reference/configuration.md",
                                     {.environment = Environment{}});
   ASSERT_TRUE(run) << run.error().message;
   EXPECT_EQ(run->algorithm, "choco-sgd");

@@ -202,7 +202,7 @@ def test_only_harmless_variables_need_no_flag(command, name, value):
 
 
 def test_check_shows_hosts_and_variables():
-    page = (LOCALHOST.parents[2] / "docs/security.md").read_text()
+    page = (LOCALHOST.parents[2] / "docs/concepts/security.md").read_text()
     documented = re.findall(r"`([A-Z_]+)`", re.search(r"\| Threads \|.*?\n\n", page, re.S)[0])
     peer = {"host": "n1", "env": dict.fromkeys([*documented, "LD_PRELOAD"], "1")}
     Path("placed.yaml").write_text(json.dumps({"peers": [peer, "b"], "family": "ring"}))

@@ -16,7 +16,7 @@ RECIPE, SCRIPT = ROOT / "examples/slurm/requeue.sbatch", ROOT / "examples/torch/
 
 
 def test_guide_shows_the_recipe():
-    assert RECIPE.read_text() in (ROOT / "docs/unreliable-machines.md").read_text()
+    assert RECIPE.read_text() in (ROOT / "docs/guides/unreliable-machines.md").read_text()
 
 
 @pytest.mark.long

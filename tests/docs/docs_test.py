@@ -10,7 +10,7 @@ import pytest
 from page_runner import run_page, skip_reasons
 
 ROOT = Path(__file__).resolve().parents[2]
-API_REFERENCE = ROOT / "docs/api.md"
+API_REFERENCE = ROOT / "docs/reference/api.md"
 NOT_COPIED = shutil.ignore_patterns(".*", "__pycache__", "build*", "corpus", "out", "*_test.*", "*.cc", "*.h")
 # The files that a page's commands write, and their copies in docs/pictures.
 PICTURES = {"topologies": {"design.svg": "two-racks.svg", "one-peer-hypercube.svg": "one-peer-hypercube.svg"}}
@@ -66,7 +66,7 @@ def test_page(page, gossamer_cli, console_script, tmp_path, monkeypatch):
 
 def test_api_reference_is_current():
     generated = subprocess.check_output([sys.executable, ROOT / "tools/api_reference.py"], text=True)
-    assert API_REFERENCE.read_text() == generated, "run: python tools/api_reference.py >docs/api.md"
+    assert API_REFERENCE.read_text() == generated, "run: python tools/api_reference.py >docs/reference/api.md"
 
 
 def test_site_builds_without_warnings(tmp_path):

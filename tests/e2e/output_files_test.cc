@@ -1,5 +1,5 @@
-// Checks that a run writes the files listed in docs/monitoring.md, and that its traffic matches the wire
-// formats.
+// Checks that a run writes the files listed in docs/reference/monitoring.md, and that its traffic matches the
+// wire formats.
 #include <gtest/gtest.h>
 
 #include <algorithm>
@@ -134,7 +134,7 @@ TEST_F(OutputFiles, AreComplete) {
 }
 
 TEST_F(OutputFiles, RecordsAreMonotonicAndDocumented) {
-  const std::string page = contents(source_root() + "/docs/monitoring.md");
+  const std::string page = contents(source_root() + "/docs/reference/monitoring.md");
   for (std::size_t peer = 0; peer < 8; ++peer) {
     const auto all = rows(out(), peer);
     ASSERT_EQ(all.size(), 5u);  // steps 2, 4, .. 10

@@ -18,7 +18,7 @@ FRAMEWORKS = ["accelerate", "lightning", "transformers"]  # tests/titan installs
 
 
 def test_extras_and_documentation_have_the_tested_ranges():
-    extras, page = ((ROOT / path).read_text() for path in ("pyproject.toml", "docs/frameworks.md"))
+    extras, page = ((ROOT / path).read_text() for path in ("pyproject.toml", "docs/guides/frameworks.md"))
     assert all(f'"{requirement(name)}"' in extras for name in TESTED)
     for name in FRAMEWORKS:
         oldest, newest = TESTED[name]

@@ -39,8 +39,8 @@ TEST(MakeCompressor, RejectsInvalidOptions) {
   EXPECT_NE(rejection({.codec = static_cast<CodecId>(99)}).find("99"), std::string::npos);
 }
 
-// Golden payload hashes, computed by an independent implementation of docs/compression.md. A mismatch means
-// that the wire format has changed and kCodecVersion must be incremented.
+// Golden payload hashes, computed by an independent implementation of docs/concepts/compression.md. A
+// mismatch means that the wire format has changed and kCodecVersion must be incremented.
 TEST(WireFormat, MatchesVersionOne) {
   std::vector<float> x(300);
   for (std::size_t i = 0; i < x.size(); ++i) x[i] = (static_cast<float>(i * 37 % 101) - 50) / 64;

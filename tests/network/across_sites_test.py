@@ -1,4 +1,7 @@
-"""Follows docs/sites.md on a VM behind 1:1 NAT, a container with one mapped port, and an outbound-only PC."""
+"""Follows docs/guides/sites.md on three machines.
+
+They are a VM behind 1:1 NAT, a container with one mapped port, and an outbound-only PC.
+"""
 
 import re
 import time
@@ -11,7 +14,8 @@ import yaml
 from internet import PORTS, PRIVATE, Internet
 
 HERE = Path(__file__).resolve().parent
-GUIDE = re.findall(r"^```\w+\n(.*?)\n```", (HERE.parents[1] / "docs/sites.md").read_text(), re.M | re.S)
+GUIDE_PAGE = (HERE.parents[1] / "docs/guides/sites.md").read_text()
+GUIDE = re.findall(r"^```\w+\n(.*?)\n```", GUIDE_PAGE, re.M | re.S)
 SITES = ["vm", "container", "pc"]
 LINE, FILE = "--peers 3 --invite", "--topology sites.yaml"
 

@@ -14,7 +14,7 @@ import pytest
 import safetensors.numpy
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGE = (ROOT / "docs/cpp.md").read_text()
+PAGE = (ROOT / "docs/guides/cpp.md").read_text()
 STRICT = ["-Wall", "-Wextra", "-Wpedantic", "-Werror"]
 
 

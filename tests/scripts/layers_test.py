@@ -1,4 +1,4 @@
-"""Checks the include graph against docs/architecture.md, and header rules that compilers miss."""
+"""Checks the include graph against docs/development/architecture.md, and header rules that compilers miss."""
 
 import re
 from pathlib import Path
@@ -8,7 +8,7 @@ import pytest
 pytestmark = pytest.mark.quick
 
 ROOT = Path(__file__).resolve().parents[2]
-ARCHITECTURE = (ROOT / "docs/architecture.md").read_text()
+ARCHITECTURE = (ROOT / "docs/development/architecture.md").read_text()
 DIRECTORY_ROW = re.compile(r"^\| `([\w/]+)/` \|", re.M)
 
 # A directory may include itself and the directories before it.
@@ -79,7 +79,7 @@ def layer_of(path: str) -> int | None:
 def layering_violations(sources):
     for path, text in sources.items():
         if layer_of(path) is None:
-            yield f"{path}: its directory is not a layer in docs/architecture.md"
+            yield f"{path}: its directory is not a layer in docs/development/architecture.md"
             continue
         component = path.split("/")[0]
         allowed = ALLOWED_COMPONENTS.get(component)

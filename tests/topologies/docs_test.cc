@@ -1,4 +1,4 @@
-// Checks that docs/topologies.md covers every family, option, weight rule and report key.
+// Checks that docs/reference/topologies.md covers every family, option, weight rule and report key.
 #include <gtest/gtest.h>
 
 #include <fstream>
@@ -14,7 +14,7 @@ namespace {
 
 std::string page() {
   std::ostringstream text;
-  text << std::ifstream(GOSSAMER_DOCS "/topologies.md").rdbuf();
+  text << std::ifstream(GOSSAMER_DOCS "/reference/topologies.md").rdbuf();
   EXPECT_FALSE(text.str().empty());
   return text.str();
 }

@@ -13,7 +13,7 @@ import time
 
 OUT = "/run/vm"
 ADDRESS = "10.66.0.1"
-# Settings that Soft-RoCE needs; docs/transports.md explains them.
+# Settings that Soft-RoCE needs; docs/reference/transports.md explains them.
 os.environ.update({"UCX_UD_VERBS_ETH_DGID_CHECK": "n", "UCX_RC_RETRY_COUNT": "6", "FI_UNIVERSE_SIZE": "16"})
 PEERS = 4
 TRANSPORTS = {  # the transport config, and the arguments for fabric_process

@@ -2,7 +2,8 @@
 
 The processes of a node hold the same model, or shards of it. Each exchanges one slice with the processes that
 have the same local rank on the other nodes. torch.distributed may span the whole job, or only one node. See
-docs/gpu.md and docs/large-models.md, and runtime/worker/connection/node_membership.h for how a node enters an elastic
+docs/reference/gpu.md and docs/guides/large-models.md, and
+runtime/worker/connection/node_membership.h for how a node enters an elastic
 run.
 """
 

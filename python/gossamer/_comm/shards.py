@@ -2,7 +2,7 @@
 
 Each process exchanges its own shards with the processes that have its local rank on the other nodes. Several
 processes may hold the same shard, as those of a tensor-parallel group do with the weights of a normalization
-layer. The one with the lowest local rank is then the shard's owner. See docs/large-models.md.
+layer. The one with the lowest local rank is then the shard's owner. See docs/guides/large-models.md.
 """
 
 import bisect

@@ -1,4 +1,7 @@
-"""The interface of the estimators that make a peer's update resemble DDP's. See docs/optimizers.md."""
+"""The interface of the estimators that make a peer's update resemble DDP's.
+
+See docs/reference/optimizers.md.
+"""
 
 import dataclasses
 from typing import Any, Generic, NamedTuple, TypeVar

@@ -1,4 +1,4 @@
-"""Parameters and embedding rows that few batches use. See docs/optimizers.md."""
+"""Parameters and embedding rows that few batches use. See docs/reference/optimizers.md."""
 
 import dataclasses
 import functools

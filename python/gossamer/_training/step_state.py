@@ -1,6 +1,6 @@
 """The phases of a training step. This module imports neither torch nor the runtime, and does no I/O.
 
-docs/architecture.md has a picture of the transitions.
+docs/development/architecture.md has a picture of the transitions.
 """
 
 import enum

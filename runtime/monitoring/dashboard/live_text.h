@@ -1,5 +1,5 @@
-// Renders a LiveRun as JSON, Prometheus metrics and HTML charts. docs/monitoring.md documents the keys and
-// metric names.
+// Renders a LiveRun as JSON, Prometheus metrics and HTML charts. docs/reference/monitoring.md documents the
+// keys and metric names.
 //
 // All functions are pure.
 #pragma once

@@ -18,7 +18,7 @@
 
 namespace gossamer {
 
-// Every second of a machine has exactly one use. docs/monitoring.md defines them.
+// Every second of a machine has exactly one use. docs/reference/monitoring.md defines them.
 enum class TimeUse : std::uint8_t { computing, waiting, start, evaluation, absence, finish };
 
 inline constexpr std::array<std::string_view, 6> kTimeUseNames = {"computing",  "waiting", "start",

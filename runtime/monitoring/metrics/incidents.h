@@ -16,7 +16,7 @@ namespace gossamer {
 inline constexpr const char* kIncidentFile = "incidents.jsonl";
 
 struct Incident {
-  // docs/monitoring.md describes the kinds.
+  // docs/reference/monitoring.md describes the kinds.
   enum class Kind : std::uint8_t {
     failure,
     departure,

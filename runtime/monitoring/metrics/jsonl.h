@@ -1,7 +1,7 @@
 // Reads and writes peer-<rank>.jsonl, which has one IntervalRecord per line.
 //
 // NaN is written as null, and infinities as strings. Each row is appended with one system call, so that
-// readers see complete rows even after a crash. docs/monitoring.md describes the keys.
+// readers see complete rows even after a crash. docs/reference/monitoring.md describes the keys.
 #pragma once
 
 #include <cstdint>

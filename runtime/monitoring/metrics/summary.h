@@ -1,4 +1,5 @@
-// Reads and writes summary.json, the results of a run. docs/monitoring.md describes the keys. Thread-safe.
+// Reads and writes summary.json, the results of a run. docs/reference/monitoring.md describes the keys.
+// Thread-safe.
 #pragma once
 
 #include <span>

@@ -17,7 +17,7 @@ namespace {
 
 constexpr int kChecksPerTimeout = 10;
 constexpr std::size_t kProbedPeers = 3;
-constexpr int kTimeoutExitCode = 6;  // see docs/commands.md
+constexpr int kTimeoutExitCode = 6;  // see docs/reference/commands.md
 constexpr auto kReportTimeout = std::chrono::seconds(10);
 
 // Captures another thread's stack from a signal handler. The handler stays installed, so the process must

@@ -3,7 +3,7 @@
 //   ready ──▶ training ──▶ finished ──▶ saved ──▶ left
 //
 // A process that stops early or fails goes straight to `left`. Only rejoining an elastic run moves it
-// backwards. docs/checkpoints.md describes the transitions.
+// backwards. docs/reference/checkpoints.md describes the transitions.
 //
 // This class does no I/O. The methods for stop requests are safe on any thread and in signal handlers. The
 // others are not thread-safe.

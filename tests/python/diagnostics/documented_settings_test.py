@@ -52,7 +52,7 @@ def simulate_command(cli, directory, settings):
 
 def join_arguments():
     """Yields the Python literals of each row. A word that only names an algorithm belongs to the text."""
-    for argument, examples in table("python.md", "Argument", "Examples"):
+    for argument, examples in table("reference/python.md", "Argument", "Examples"):
         [key] = code(argument)
         for text in code(examples.partition(" replaces ")[0]):
             if not text.endswith("()"):
@@ -107,7 +107,7 @@ def test_arguments_of_join(key, value, tmp_path, monkeypatch):
     "cell",
     [
         pytest.param(cell, id=name.split(" (")[0])
-        for name, cell in table("algorithms.md", "method", "settings")
+        for name, cell in table("concepts/algorithms.md", "method", "settings")
     ],
 )
 def test_published_methods(cell, gossamer_cli, tmp_path):
@@ -151,7 +151,7 @@ WEIGHTS = {
 
 
 @pytest.mark.long_except("max-degree")
-@pytest.mark.parametrize("rule", [code(row[0])[0] for row in table("topologies.md", "`weights`")])
+@pytest.mark.parametrize("rule", [code(row[0])[0] for row in table("reference/topologies.md", "`weights`")])
 def test_weight_rules(rule, gossamer_cli, tmp_path):
     graph = networkx.lollipop_graph(4, PEERS - 4)
     graph = graph.to_directed() if rule.endswith("stochastic") else graph
@@ -176,7 +176,7 @@ def test_defaults_of_the_network_file():
 
         return gossamer.simulate(run, network=network).runs.seconds[0]
 
-    rows = table("simulator.md", "Key", "Default", "Meaning")
+    rows = table("reference/simulator.md", "Key", "Default", "Meaning")
     stated = {code(key)[0]: value.strip("`") for key, value, _ in rows if re.match(r"`?(\d|true|\{)", value)}
     assert len(stated) >= 7
     defaults = {key: yaml.safe_load(text) for key, text in stated.items()}
@@ -187,7 +187,7 @@ def test_defaults_of_the_network_file():
 
 @pytest.mark.long_except("method: {SlowMo: examples/survey/slowmo.yaml}")
 @pytest.mark.parametrize(
-    "axis", [code(cell)[0] for _, cell in table("sweep.md", "Form", "Example") if ": " in cell]
+    "axis", [code(cell)[0] for _, cell in table("reference/sweep.md", "Form", "Example") if ": " in cell]
 )
 def test_axes_of_a_sweep(axis, console_script, tmp_path):
     (tmp_path / "examples").symlink_to(ROOT / "examples")

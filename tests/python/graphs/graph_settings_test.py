@@ -24,7 +24,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:all peers appear to train on ide
 ROUNDS = 3
 FAMILIES = re.findall(
     r"^\| `([a-z-]+)`.*\|.*\|.*\|.*\|$",
-    (Path(__file__).resolve().parents[3] / "docs/topologies.md")
+    (Path(__file__).resolve().parents[3] / "docs/reference/topologies.md")
     .read_text()
     .split("## Families")[1]
     .split("###")[0],

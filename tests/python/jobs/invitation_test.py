@@ -268,7 +268,7 @@ with gossamer.join(model, optimizer, exact_steps=2) as gossip:
             optimizer.zero_grad()
 json.dump([used, model.weight.tolist()], open(f"result-{gossip.rank}", "w"))
 """)
-    guide = (Path(__file__).parents[3] / "docs/sites.md").read_text()
+    guide = (Path(__file__).parents[3] / "docs/guides/sites.md").read_text()
     commands = re.findall(r"^(CUDA_VISIBLE_DEVICES=.* train.py)", guide, re.M)
     with reserve_port() as holder:
         replacements = {

@@ -33,7 +33,7 @@ PATHS = {
 
 def documented_transitions():
     """Reads the table in the architecture overview. A dash marks an event that must not happen."""
-    text = (Path(__file__).parents[3] / "docs/architecture.md").read_text()
+    text = (Path(__file__).parents[3] / "docs/development/architecture.md").read_text()
     header, _, *rows = (
         re.search(r"^\| Phase \|.*?\n\n", text, re.MULTILINE | re.DOTALL)[0].strip().splitlines()
     )

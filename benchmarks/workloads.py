@@ -210,8 +210,11 @@ def tiny_gpt() -> Workload:
 
 
 def unequal_gpt() -> Workload:
-    """The same GPT, with a batch that three hosts can divide as 4 : 2 : 1."""
-    return _gpt(width=64, layers=1, context=32, validation_stride=4, batch_size=7, warmup=30)
+    """A GPT with 0.4M parameters, and a batch that three hosts can divide as 4 : 2 : 1.
+
+    A much smaller model would get no plan for the slow link, unlike any that users train.
+    """
+    return _gpt(width=128, layers=2, context=32, validation_stride=16, batch_size=7, warmup=30)
 
 
 def _fashion_mnist(split: str) -> tuple[Tensor, ...]:

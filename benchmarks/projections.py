@@ -1,7 +1,8 @@
 """Projects the step time of 1B and 8B parameter models on large clusters, and prints Markdown tables.
 
 Gossip runs in the simulator, and all-reduce is an analytical lower bound. The work within a node comes from
-gpu_counts.json, which gpu_counts.py has counted on fake GPUs. docs/concepts/when-to-use.md explains the model.
+gpu_counts.json, which gpu_counts.py has counted on fake GPUs. docs/concepts/when-to-use.md explains the
+model.
 """
 
 import argparse

@@ -6,7 +6,6 @@ directory after changing its code. Timing requires root, iproute2 and an idle ma
 
 import argparse
 import dataclasses
-import importlib
 import itertools
 import json
 import math
@@ -19,7 +18,7 @@ from tests.network.namespaces import missing
 
 from . import report
 from .cache import Cache
-from .methods import METHODS
+from .methods import METHODS, import_package
 from .quality import CASES, SEEDS, Case, Quality, QualityBenchmark
 from .stopwatch import SCENARIOS, Stopwatch
 from .timing import Setup, time_steps
@@ -32,7 +31,7 @@ def installed(methods: list[str]) -> list[str]:
     names = []
     for name in dict.fromkeys(methods):
         try:
-            importlib.import_module(METHODS[name].package)
+            import_package(METHODS[name].package)
             names.append(name)
         except ImportError as error:
             print(f"skipping {name}: {error}", file=sys.stderr)

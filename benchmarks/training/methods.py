@@ -1,10 +1,13 @@
 """The training methods under comparison. Each is a context manager that yields a training loop."""
 
 import contextlib
+import dataclasses
 import functools
+import importlib
 import math
 import os
 import socket
+import tempfile
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -19,10 +22,21 @@ from torch.optim import Optimizer
 import gossamer
 
 ALONE_UPDATES = 2
+HIVEMIND_INTERVAL = 24  # global batches between two averages
+HIVEMIND_MATCHMAKING_SECONDS = 0.5  # its default of 15 s is meant for steps that take minutes
+HIVEMIND_TIMEOUT_SECONDS = 4  # of an average, for which a host may wait after the others have finished
 POWERSGD_RANK = 4
 POWERSGD_START = 2  # uncompressed steps; the least that the hook accepts
 # Both DiLoCo implementations use the settings of Gossamer's recipe.
 DILOCO_PERIOD, DILOCO_BETA1, DILOCO_MOMENTUM, DILOCO_WARMUP = 12, 0.5, 0.8, 32
+
+
+def import_package(name: str) -> Any:
+    """Imports the package of a method, or raises ImportError."""
+    if name == "hivemind" and not hasattr(torch.jit, "script"):
+        # PyTorch has removed this decorator, which hivemind 1.1 applies to layers that we do not use.
+        setattr(torch.jit, "script", lambda function: function)  # noqa: B010
+    return importlib.import_module(name)
 
 
 @dataclass(frozen=True)
@@ -167,6 +181,62 @@ def _torchft(rank: Rank, interval: int = DILOCO_PERIOD) -> Iterator[Loop]:
 
 
 @contextlib.contextmanager
+def _hivemind(rank: Rank, interval: int = HIVEMIND_INTERVAL) -> Iterator[Loop]:
+    """Each host updates its model at its own pace, and the hosts average their models in the background.
+
+    hivemind's other mode averages gradients, and must then find a group for every step. That alone takes
+    longer than ten of our steps.
+    """
+    hivemind = import_package("hivemind")
+    dist.init_process_group("gloo")  # only to find the first peer and to exit together
+    peers, index = dist.get_world_size(), dist.get_rank()
+    with socket.socket(type=socket.SOCK_DGRAM) as probe:
+        probe.connect((os.environ["MASTER_ADDR"], 1))
+        addresses = [f"/ip4/{probe.getsockname()[0]}/tcp/0"]
+
+    with tempfile.TemporaryDirectory() as directory:
+        first_peer: list[Any] = [None, None]
+        if index == 0:
+            table = hivemind.DHT(host_maddrs=addresses, start=True)
+            first_peer = [[str(address) for address in table.get_visible_maddrs()], directory]
+        dist.broadcast_object_list(first_peer)
+        first_addresses, first_directory = first_peer
+        if index != 0:
+            table = hivemind.DHT(host_maddrs=addresses, initial_peers=first_addresses, start=True)
+
+        optimizer = hivemind.Optimizer(
+            dht=table,
+            run_id="stopwatch",
+            optimizer=rank.optimizers[0],
+            batch_size_per_step=rank.batch_size,
+            target_batch_size=interval * peers * rank.batch_size,
+            use_local_updates=True,
+            state_averaging_compression=hivemind.compression.Float16Compression(),
+            matchmaking_time=HIVEMIND_MATCHMAKING_SECONDS,
+            averaging_timeout=HIVEMIND_TIMEOUT_SECONDS,
+            averager_opts={"request_timeout": HIVEMIND_MATCHMAKING_SECONDS / 2},
+            tracker_opts={"min_refresh_period": 0.1, "default_refresh_period": 0.5},
+        )
+        # hivemind counts only whole intervals. A file gives it the exact progress for the schedule, for free.
+        progress = dist.FileStore(f"{first_directory}/progress", -1)
+
+        def steps(total: int) -> Iterator[int]:
+            while (step := (progress.add("batches", 1) - 1) // peers) < total:
+                yield step
+
+        loop = _loop(dataclasses.replace(rank, optimizers=[optimizer]))
+
+        def step(batch: list[Tensor], lr: float) -> None:
+            rank.optimizers[0].param_groups[0]["lr"] = lr  # the groups of hivemind's optimizer are copies
+            loop.step(batch, lr)
+
+        yield Loop(step, steps)
+        dist.barrier()
+        optimizer.shutdown()
+        table.shutdown()
+
+
+@contextlib.contextmanager
 def _gossamer(rank: Rank, **settings: Any) -> Iterator[Loop]:
     if settings.get("algorithm") == "diloco":
         _use_diloco_betas(rank)
@@ -211,6 +281,7 @@ class Method:
     configurable: bool = False  # the command's settings apply to it
     exact_start: bool = False  # it takes Gossamer's setting ``exact_steps``
     alone: bool = False  # in the stopwatch, only the first host trains, on the batches of all
+    follows_clock: bool = False  # when it communicates depends on wall time, and so on the hosts and links
     period: int = 1  # steps between exchanges
     option: TrafficOption | None = None  # with its default value, at which the stopwatch's search starts
     settings: dict[str, Any] = field(default_factory=dict)  # arguments of gossamer.join()
@@ -237,6 +308,13 @@ METHODS = {
         "torchft",
         period=DILOCO_PERIOD,
         option=TrafficOption("interval", DILOCO_PERIOD),
+    ),
+    "hivemind": Method(
+        "hivemind, local updates",
+        _hivemind,
+        "hivemind",
+        follows_clock=True,
+        option=TrafficOption("interval", HIVEMIND_INTERVAL),
     ),
     "local": Method("No communication", _local),
     "alone": Method("Fastest host alone", _alone, alone=True, option=TrafficOption("updates", ALONE_UPDATES)),

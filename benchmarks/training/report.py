@@ -19,6 +19,7 @@ COLORS = {  # distinguishable with colour blindness
     "fp8": "#cc79a7",
     "streaming": "#d55e00",
     "torchft": "#e69f00",
+    "hivemind": "#cc79a7",
     "powersgd": "#009e73",
     "ddp-bf16": "#555555",
     "ddp": "#000000",

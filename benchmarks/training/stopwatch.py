@@ -79,7 +79,7 @@ SCENARIOS = {  # in the order in which they run
     "pauses": Scenario(CASES["tiny-gpt"], _PACED_METHODS, paced=True, pause_interval=20, reference="pauses"),
     "unequal": Scenario(
         CASES["unequal-gpt"],
-        ("balance", "alone", "torchft", "default", "ddp-bf16"),
+        ("balance", "alone", "torchft", "hivemind", "default", "ddp-bf16"),
         megabits=None,
         searches_option=True,
         paced=True,
@@ -378,13 +378,17 @@ class Stopwatch:
         visited = set()
         while best not in visited:
             visited.add(best)
-            best = self._with_best_lr(scenario.reference, method, best)
+            best = self._with_best_lr(self._tuning_scenario(name, method), method, best)
             if scenario.searches_option:
                 best = self._with_best_option(name, method, best)
         return best
 
+    def _tuning_scenario(self, name: str, method: str) -> str:
+        """Returns the fastest scenario in which a method needs as many steps as in ``name``."""
+        return name if METHODS[method].follows_clock else self.scenarios[name].reference
+
     def _with_best_lr(self, reference: str, method: str, start: Hyperparameters) -> Hyperparameters:
-        """Minimizes the steps to the target, or else the final loss. Neither depends on the link."""
+        """Minimizes the steps to the target, or else the final loss."""
 
         def score(lr: float) -> float:
             run = self._run_to_target(reference, method, start._replace(lr=lr))
@@ -409,10 +413,13 @@ class Stopwatch:
         def score(value: float) -> float:
             if value != int(value):
                 return math.inf
-            whole = self._run_to_target(self.scenarios[name].reference, method, with_value(value))
+            tuning_scenario = self._tuning_scenario(name, method)
+            whole = self._run_to_target(tuning_scenario, method, with_value(value))
             reached = whole.reach(target)
             if not reached:
                 return NOT_REACHED + whole.final.loss
+            if tuning_scenario == name:
+                return reached[1]
             trial = self._cached_run(name, method, with_value(value), min(TRIAL_STEPS, whole.final.step))
             return reached[0] * trial.step_seconds()
 
@@ -424,7 +431,7 @@ class Stopwatch:
         scenario = self.scenarios[name]
         steps = scenario.case.steps
         # Gossip fits itself to the link, so its run on the fast link does not predict its steps.
-        if name == scenario.reference or METHODS[method].exact_start:
+        if name == self._tuning_scenario(name, method) or METHODS[method].exact_start:
             return self._cached_run(name, method, chosen, steps)
         target = self.target(name)
         whole = self._cached_run(scenario.reference, method, chosen, steps)

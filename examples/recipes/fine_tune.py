@@ -1,0 +1,170 @@
+#!/usr/bin/env python3
+"""Fine-tunes a Hugging Face language model on a text file, on one machine, under Slurm or across homes.
+
+    python fine_tune.py book.txt
+    srun --nodes=4 --ntasks-per-node=8 --gpus-per-node=8 python fine_tune.py book.txt
+    gossamer run --peers 3 --invite 203.0.113.1:29700 --out out/job -- python fine_tune.py book.txt
+
+Faster machines take more of each step's batch. An interrupted job continues when you repeat its command. In
+the end, each machine has a directory `model` for `from_pretrained()` in its output directory.
+"""
+
+import argparse
+import os
+import tempfile
+from pathlib import Path
+
+import numpy
+import torch
+import transformers
+from torch import Tensor
+from torch.nn import functional
+
+import gossamer
+
+
+def parse_args() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("text", type=Path, help="a UTF-8 text file")
+    parser.add_argument("--model", default="distilbert/distilgpt2", help="a name on the Hub, or a directory")
+    parser.add_argument("--out", default="out/fine-tune", help="ignored if `gossamer run` has an --out")
+    parser.add_argument("--steps", type=int, default=1000, help="optimizer steps of the whole job")
+    parser.add_argument("--lr", type=float, default=1e-4, help="peak learning rate")
+    parser.add_argument("--context", type=int, default=512, help="tokens per sequence")
+    parser.add_argument("--micro-batch-size", type=int, default=2, help="sequences per forward pass")
+    parser.add_argument(
+        "--micro-batches", type=int, default=8, help="forward passes per step, as a mean over the processes"
+    )
+    parser.add_argument("--evaluate-every", type=int, default=200, help="steps between evaluations")
+    parser.add_argument("--validation-size", type=int, default=64, help="sequences held out from the end")
+    parser.add_argument("--seed", type=int, default=0)
+    return parser.parse_args()
+
+
+def choose_device() -> torch.device:
+    """Returns this process's GPU, or the CPU if there is none."""
+    if not torch.cuda.is_available():
+        return torch.device("cpu")
+    local_rank = int(os.environ.get("LOCAL_RANK", os.environ.get("SLURM_LOCALID", "0")))
+    # With --gpus-per-task, Slurm shows each process only its own GPU.
+    device = torch.device("cuda", local_rank % torch.cuda.device_count())
+    torch.cuda.set_device(device)
+    return device
+
+
+def read_tokens(
+    args: argparse.Namespace, tokenizer: transformers.PreTrainedTokenizerBase
+) -> tuple[Tensor, Tensor]:
+    """Returns the training tokens, and the validation sequences with shape (count, context)."""
+    text = args.text.read_text(encoding="utf-8")
+    tokens = torch.tensor(tokenizer(text, add_special_tokens=False, verbose=False)["input_ids"])
+    held_out = args.validation_size * args.context
+    if len(tokens) < 2 * held_out:
+        raise SystemExit(
+            f"{args.text} has {len(tokens)} tokens, but the validation alone needs {held_out}; "
+            "use a longer text, or lower --validation-size or --context"
+        )
+    return tokens[:-held_out], tokens[-held_out:].view(-1, args.context)
+
+
+def draw_micro_batches(
+    args: argparse.Namespace, tokens: Tensor, gossip: gossamer.Gossip, step: int
+) -> Tensor:
+    """Returns this process's sequences for a step, with shape (micro-batches, sequences, context).
+
+    Every process draws from the whole text, so no part of it is left out while a machine is away. The draw
+    depends only on the rank and the step, so a resumed job needs no position in the data.
+    """
+    generator = numpy.random.default_rng([args.seed, gossip.rank, step])
+    shape = gossip.micro_batches, args.micro_batch_size, 1
+    starts = torch.from_numpy(generator.integers(len(tokens) - args.context + 1, size=shape))
+    return tokens[starts + torch.arange(args.context)]
+
+
+def next_token_loss(model: transformers.PreTrainedModel, sequences: Tensor) -> Tensor:
+    """Returns the mean cross-entropy. On GPUs that support it, the forward pass runs in bfloat16."""
+    sequences = sequences.to(model.device)
+    use_bf16 = model.device.type == "cuda" and torch.cuda.is_bf16_supported(including_emulation=False)
+    with torch.autocast(model.device.type, torch.bfloat16, enabled=use_bf16):
+        logits = model(sequences[:, :-1], use_cache=False).logits
+    return functional.cross_entropy(logits.flatten(0, 1).float(), sequences[:, 1:].flatten())
+
+
+@torch.no_grad()
+def summed_loss(model: transformers.PreTrainedModel, sequences: Tensor) -> float:
+    """Returns the sum of the sequences' mean losses."""
+    model.eval()
+    total = sum(next_token_loss(model, sequence[None]).item() for sequence in sequences)
+    model.train()
+    return total
+
+
+def evaluate_together(
+    model: transformers.PreTrainedModel, validation: Tensor, gossip: gossamer.Gossip, step: int
+) -> None:
+    """Logs the loss of the averaged model. The processes divide the sequences as they divide a step."""
+    with gossip.averaged_model():
+        owners = []
+        for rank, count in gossip.all_gather((gossip.rank, gossip.micro_batches)):
+            owners += [rank] * count
+        own = [index for index in range(len(validation)) if owners[index % len(owners)] == gossip.rank]
+        own_totals = torch.tensor([summed_loss(model, validation[own]), len(own)])
+        total, count = gossip.all_reduce(own_totals, "sum").tolist()
+        gossip.log(test_loss=total / count)
+    if gossip.local_rank == 0:
+        print(f"step {step}: validation loss {total / count:.4f}", flush=True)
+
+
+def save_pretrained(
+    model: transformers.PreTrainedModel, tokenizer: transformers.PreTrainedTokenizerBase, directory: Path
+) -> None:
+    """Replaces each file atomically, because the nodes of a cluster all write to the same directory."""
+    directory.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=directory.parent) as staging:
+        model.save_pretrained(staging)
+        tokenizer.save_pretrained(staging)
+        for file in Path(staging).iterdir():
+            file.replace(directory / file.name)
+
+
+def main() -> None:
+    args = parse_args()
+    transformers.logging.disable_progress_bar()
+    tokenizer = transformers.AutoTokenizer.from_pretrained(args.model)
+    training, validation = read_tokens(args, tokenizer)
+    # Small updates would be rounded away in the bfloat16 in which many models are published.
+    model = transformers.AutoModelForCausalLM.from_pretrained(args.model, dtype=torch.float32)
+    model.to(choose_device()).train()
+    optimizer = torch.optim.AdamW(model.parameters(), lr=args.lr, fused=True)
+    scheduler = transformers.get_cosine_schedule_with_warmup(optimizer, args.steps // 20, args.steps)
+
+    with gossamer.join(
+        model, optimizer, gradient_accumulation_steps=args.micro_batches, balance="auto", out=args.out
+    ) as gossip:
+        gossip.register_state(scheduler=scheduler)
+        torch.manual_seed(args.seed + gossip.rank)  # for dropout
+        for step in gossip.steps(args.steps):
+            # A machine that returns takes one trial step by itself, before it has the others' model.
+            if step % args.evaluate_every == 0 and not gossip.in_dry_run:
+                evaluate_together(model, validation, gossip, step)
+            for sequences in draw_micro_batches(args, training, gossip, step):
+                loss = next_token_loss(model, sequences)
+                (loss / args.micro_batches).backward()
+                gossip.log(loss=loss)
+            gossip.clip_grad_norm_(1.0)
+            optimizer.step()
+            scheduler.step()
+            optimizer.zero_grad()
+
+    # All processes now have the same, averaged model.
+    if gossip.local_rank == 0:
+        directory = Path(gossip.output_dir) / "model"
+        save_pretrained(model, tokenizer, directory)
+        print(f"saved the model in {directory}", flush=True)
+        print(f"step {args.steps}: validation loss {summed_loss(model, validation) / len(validation):.4f}")
+
+
+if __name__ == "__main__":
+    main()

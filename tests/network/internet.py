@@ -136,6 +136,9 @@ class Internet(contextlib.ExitStack):
         """Makes a machine's router discard what an nftables expression matches."""
         run(self._routers[name], "nft", f"add rule ip router faults {packets} drop")
 
+    def stop_dropping(self, name: str) -> None:
+        run(self._routers[name], "nft", "flush chain ip router faults")
+
     def limit_uplink(self, name: str, megabits: int) -> None:
         limit = f"tbf rate {megabits}mbit burst 32kb latency 200ms"
         run(self._routers[name], "tc", "qdisc", "replace", "dev", "eth0", "root", *limit.split())
@@ -146,8 +149,11 @@ class Internet(contextlib.ExitStack):
         ip(old, f"link set lan netns {self._routers[name]}")
         self._configure_router(name)
 
-    def start(self, name: str, command: str) -> Terminal:
-        """Runs a shell command on a machine. Its output is printed at the end, for a failed test."""
+    def start(self, name: str, command: str, control_group: Path | None = None) -> Terminal:
+        """Runs a shell command on a machine. Its output is printed at the end, for a failed test.
+
+        `control_group` is the file `cgroup.procs` of the group in which it runs.
+        """
         disk, mount = self.disk(name), self._directory / "mount"
         script = f"""set -e; hostname ubuntu; mount -t tmpfs none /dev/shm
             mount --bind {disk.parent} {mount}; cd {mount / disk.name}; export HOME=$PWD
@@ -156,7 +162,10 @@ class Internet(contextlib.ExitStack):
             unset XDG_CONFIG_HOME GOSSAMER_KEY_FILE
             {command}; exit"""
         isolate = "unshare --ipc --uts --pid --mount-proc --kill-child".split()
-        terminal = Terminal(["ip", "netns", "exec", self._namespace(name), *isolate, "sh", "-c", script])
+        words = ["ip", "netns", "exec", self._namespace(name), *isolate, "sh", "-c", script]
+        if control_group:
+            words = ["sh", "-c", 'echo $$ >"$0" && exec "$@"', str(control_group), *words]
+        terminal = Terminal(words)
         self.callback(lambda: print(f"--- {name}: {command}\n{terminal.output}"))
         self.callback(terminal.kill)
         return terminal

@@ -77,6 +77,10 @@ validation:
   anchors: warn
 
 markdown_extensions:
+  - pymdownx.arithmatex:  # only marks the equations; tools/mkdocs_hooks.py converts them
+      generic: true
+      inline_syntax: [dollar]
+      block_syntax: [dollar]
   - pymdownx.superfences
   - toc:
       permalink: true

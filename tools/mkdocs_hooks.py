@@ -1,12 +1,15 @@
 """Publishes the C++ API reference, and files from outside docs/, so that the same links work on the site and
-in the repository.
+in the repository. Also typesets the equations.
 """
 
+import html
 import re
 import subprocess
 import tempfile
 from pathlib import Path
 
+from latex2mathml.converter import convert
+from mkdocs.exceptions import PluginError
 from mkdocs.structure.files import File
 from nbconvert import MarkdownExporter
 
@@ -21,6 +24,8 @@ PUBLISHED = [
     "examples/*/*.py",
     "examples/*/*.yaml",
 ]
+# An equation as the extension arithmatex marks it: a span for $...$, and a div for $$...$$.
+EQUATION = re.compile(r'<(span|div) class="arithmatex">\\[(\[](.*?)\\[)\]]</\1>', re.DOTALL)
 
 
 def cpp_reference(config):
@@ -61,3 +66,16 @@ def on_page_markdown(markdown, page, **_):
         return re.sub(r"(\]\((?:\.\./)*)docs/", r"\1", markdown)
     inside_docs = "../" * page.file.src_uri.count("/")
     return markdown.replace(f"]({inside_docs}../", f"]({inside_docs}").replace(".ipynb)", ".md)")
+
+
+def on_page_content(content, page, **_):
+    """Converts the equations to MathML, which browsers render without scripts or downloads."""
+
+    def typeset(match):
+        tag, latex = match[1], html.unescape(match[2])
+        mathml = convert(latex, display="block" if tag == "div" else "inline")
+        if "\\" in mathml:  # the converter copies the commands that it does not know
+            raise PluginError(f"{page.file.src_uri}: unknown LaTeX command in {latex}")
+        return f'<{tag} class="arithmatex">{mathml}</{tag}>'
+
+    return EQUATION.sub(typeset, content)

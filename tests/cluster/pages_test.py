@@ -399,11 +399,3 @@ def test_nodes_as_peers():
 @pytest.mark.long
 def test_several_networks():
     run("Several networks")
-
-
-def test_troubleshooting_quotes_real_messages():
-    program = Path(GOSSAMER).read_bytes()
-    messages = re.findall(r"^\|[^|`]*`([^`]+)`", PAGE[PAGE.index("\n## Troubleshooting") :], re.M)
-    assert len(messages) > 5
-    for message in messages:
-        assert message.encode() in program, message

@@ -1,6 +1,7 @@
 """Runs the code blocks of README.md and docs/, and builds the documentation site."""
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -67,6 +68,18 @@ def test_page(page, gossamer_cli, console_script, tmp_path, monkeypatch):
 def test_api_reference_is_current():
     generated = subprocess.check_output([sys.executable, ROOT / "tools/api_reference.py"], text=True)
     assert API_REFERENCE.read_text() == generated, "run: python tools/api_reference.py >docs/reference/api.md"
+
+
+def test_troubleshooting_quotes_real_messages():
+    """The parts of each quote, between which the page writes an ellipsis, occur in one line of the code."""
+    directories = ["base", "cli", "gossip", "python", "runtime", "transports"]
+    files = [path for name in directories for path in (ROOT / name).rglob("*")]
+    source = "\n".join(path.read_text() for path in files if path.suffix in (".cc", ".h", ".py"))
+    source = re.sub(r'"\n\s*f?"', "", source)  # joins the literals of a message that spans several lines
+    quotes = re.findall(r"^> (.+)", (ROOT / "docs/guides/troubleshooting.md").read_text(), re.M)
+    assert quotes
+    patterns = {quote: ".*".join(map(re.escape, quote.strip("… ").split("…"))) for quote in quotes}
+    assert [quote for quote, pattern in patterns.items() if not re.search(pattern, source)] == []
 
 
 def test_site_builds_without_warnings(tmp_path):

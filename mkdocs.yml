@@ -4,9 +4,8 @@ strict: true
 
 nav:
   - Home: index.md
-  - concepts/when-to-use.md
-  - guides/installation.md
   - Guides:
+      - guides/installation.md
       - guides/tutorial-pytorch.md
       - guides/migrating-from-ddp.md
       - guides/frameworks.md
@@ -17,42 +16,47 @@ nav:
       - guides/unreliable-machines.md
       - guides/unequal-machines.md
       - guides/experiments.md
+      - Topology notebook: examples/torch/topologies.md
+      - guides/extending.md
       - guides/cpp.md
-  - API reference:
+      - guides/troubleshooting.md
+  - Concepts:
+      - concepts/when-to-use.md
+      - concepts/how-the-default-works.md
+      - concepts/differences-from-ddp.md
+      - concepts/update-rule.md
+      - concepts/slow-links.md
+      - concepts/fault-tolerance.md
+      - concepts/returning-peers.md
+      - concepts/stragglers.md
+      - concepts/memory.md
+      - concepts/security.md
+      - concepts/algorithms.md
+      - concepts/compression.md
+      - concepts/benchmark.md
+      - concepts/survey.md
+  - Reference:
+      - reference/glossary.md
       - reference/api.md
       - C++ API: cpp-api/index.html
       - reference/commands.md
       - reference/configuration.md
-  - Training reference:
-      - reference/python.md
-      - concepts/differences-from-ddp.md
-      - reference/optimizers.md
-      - concepts/update-rule.md
-      - concepts/slow-links.md
-      - reference/integrations.md
-      - reference/sharding.md
-      - reference/checkpoints.md
-      - concepts/fault-tolerance.md
-      - concepts/returning-peers.md
-      - concepts/stragglers.md
-      - reference/monitoring.md
-  - Cluster reference:
-      - reference/clusters.md
-      - reference/gpu.md
-      - concepts/memory.md
-      - reference/transports.md
-      - concepts/security.md
-  - Research reference:
-      - concepts/algorithms.md
-      - reference/topologies.md
-      - concepts/compression.md
-      - reference/simulator.md
-      - reference/sweep.md
-      - guides/extending.md
-      - reference/tasks-and-data.md
-      - Topology notebook: examples/torch/topologies.md
-      - concepts/benchmark.md
-      - concepts/survey.md
+      - Training:
+          - reference/python.md
+          - reference/optimizers.md
+          - reference/integrations.md
+          - reference/sharding.md
+          - reference/checkpoints.md
+          - reference/monitoring.md
+      - Clusters:
+          - reference/clusters.md
+          - reference/gpu.md
+          - reference/transports.md
+      - Experiments:
+          - reference/topologies.md
+          - reference/simulator.md
+          - reference/sweep.md
+          - reference/tasks-and-data.md
   - Development:
       - CONTRIBUTING.md
       - development/architecture.md

@@ -167,10 +167,11 @@ void add_run(RunConfig& run, Options& options) {
   options.add("name", text(run.name, "text without /"),
               "prefix of the output directory name; must be equal on all peers", {},
               "the config file's name");
-  options.add("algorithm", algorithm(run.algorithm),
-              "training algorithm; also selects its preset. `auto` selects the "
-              "[default](../concepts/algorithms.md#the-default) for the number of peers",
-              {}, "auto");
+  options.add(
+      "algorithm", algorithm(run.algorithm),
+      "training algorithm; also selects its preset. `auto` is "
+      "[the default](../concepts/how-the-default-works.md), which is tuned one-bit gossip on most graphs",
+      {}, "auto");
   options.add("preset", choice<bool>(run.tuned, {{"paper", false}, {"tuned", true}}),
               "`paper` is the algorithm as published; `tuned` selects "
               "[settings](../concepts/algorithms.md#tuned-presets) "
@@ -181,8 +182,8 @@ void add_run(RunConfig& run, Options& options) {
       "exact_steps",
       planned_or(count(run.synchronization.exact_steps, {.min = 0, .max = kStepsMax}), run.open.exact_steps),
       "number of initial steps that [average gradients](../concepts/algorithms.md#the-exact-start), as DDP "
-      "does; "
-      "25 with `algorithm: auto` or `preset: tuned`, unless the [link is slow](../concepts/slow-links.md)",
+      "does. With `algorithm: auto` or `preset: tuned`, there are 25, or as few as possible on a "
+      "[slow link](../concepts/slow-links.md). An algorithm as published has none",
       {{{"algorithm"}, "if the algorithm mixes models", [&run] {
           const Algorithm* algorithm = find_algorithm(run.algorithm);
           return !algorithm || algorithm->exchanges == Exchanges::model;
@@ -192,7 +193,7 @@ void add_run(RunConfig& run, Options& options) {
               {{{"exact_steps", "algorithm", "preset"},
                 "with an exact start",
                 [&run] { return run.synchronization.exact_steps > 0 || run.topology.peers == 1; }}},
-              "`fp32`");
+              "`fp32`, or `bf16` if the [plan](../concepts/slow-links.md) finds the link slow");
   options.add("lr_scale", number_or_auto(run.trainer.optimizer.lr_scale, kPositive),
               "[learning-rate multiplier](../reference/optimizers.md#the-learning-rate-multiplier) that "
               "compensates for "
@@ -216,7 +217,8 @@ void add_run(RunConfig& run, Options& options) {
               "`layerwise` sends each bucket during the backward pass, as soon as its gradients are ready; "
               "`backward` [does that](../concepts/algorithms.md#overlap-with-the-backward-pass) for any "
               "backward pass, and is "
-              "the default of a script's plain `all-reduce`; `none` blocks");
+              "the default of a script's plain `all-reduce`; `none` makes each step wait for its exchange",
+              {}, "`delayed` with `algorithm: auto` or tuned `d-psgd`, otherwise `none`");
   options.add(
       "bucket_mib", number_or_auto(run.bucket_mib, {.min = 0, .max = 65536, .exclusive_min = true}),
       "minimum bucket size in MiB. Tensors are not split, there are at most 32 buckets, and all "
@@ -269,9 +271,10 @@ void add_topology(Options& options) {
   };
   add_key("topology.file", "path", "",
           "topology file; a graph next to it replaces the file's graph and keeps its peers");
-  add_key("topology.family", "a family of [topologies](../reference/topologies.md)", "from the preset",
+  add_key("topology.family", "a family of [topologies](../reference/topologies.md)",
+          "`matchings` with `algorithm: auto`, otherwise from the preset",
           "graph or schedule family; its options go in this section");
-  add_key("topology.peers", "integer, or a list of peers", "from the preset",
+  add_key("topology.peers", "integer, or a list of peers", "the number that was launched, or else 4",
           "number of peers; `--peers` overrides it");
   add_key("topology.name", "text", "the family name", "display name");
   add_key("topology.edges", "list", "", "explicit edge list");
@@ -328,7 +331,8 @@ void add_exchange(RunConfig& run, Options& options) {
   options.add("synchronization.mode", choice(synchronization.mode),
               "`sync` waits for the current round's neighbours (there is no global barrier) and is bitwise "
               "reproducible; `stale` allows bounded staleness; `async` only waits when an exchange exceeds "
-              "`max_skips`");
+              "`max_skips`",
+              {}, "`sync`, or `async` for an asynchronous algorithm");
   options.add("synchronization.stale", count(synchronization.stale, kUpToMillion),
               "number of rounds by which a neighbour may lag. Larger values reduce the mixing step of "
               "`d-psgd` ([details](../concepts/algorithms.md#implementation-notes))",
@@ -351,15 +355,17 @@ void add_exchange(RunConfig& run, Options& options) {
           return synchronization.backup_workers > 0;
         }}});
   options.add("synchronization.local_steps", count(synchronization.local_steps, kUpToMillion),
-              "optimizer steps per gossip round; larger values reduce traffic and increase drift");
+              "optimizer steps per gossip round; larger values reduce traffic, and let the models drift "
+              "further apart",
+              {}, "1, or 12 for `diloco`");
   options.add("synchronization.fragments",
               or_fragment_history(
                   planned_or(count(synchronization.fragments, kUpToMillion), run.open.fragments), run),
               "split the model into this many [parts](../concepts/update-rule.md#fragments), which take "
               "turns. The default or a "
               "tuned preset exchanges one of 2, 4, 8 or 16 per step, and DiLoCo one every `local_steps` / "
-              "`fragments` steps. A list [replays](../concepts/slow-links.md#reproducibility) the choices of "
-              "an earlier run",
+              "`fragments` steps. `auto` exchanges the whole model unless the link is slow. A list "
+              "[replays](../concepts/slow-links.md#reproducibility) the choices of an earlier run",
               {when_algorithm([](const Algorithm& each) { return each.own_outer_optimizer || each.tuned; }),
                {{"preset"}, "with DiLoCo, one-bit gossip or `preset: tuned`", [&run] {
                   return run.tuned || run.algorithm == kDefaultAlgorithm ||
@@ -378,9 +384,10 @@ void add_exchange(RunConfig& run, Options& options) {
               "it ([details](../concepts/algorithms.md#local-steps-and-exact-averages))");
 
   options.add("compression.codec", choice(codec.codec),
-              "payload encoding (see [compression](../concepts/compression.md))");
+              "how the exchanged values are [compressed](../concepts/compression.md)", {},
+              "`sign` with `algorithm: auto`, otherwise from the preset");
   options.add("compression.scope", choice(codec.scope),
-              "whether blocks and the budget k apply per tensor or to the whole model",
+              "whether each tensor is compressed separately, or the whole model as one vector",
               {when("compression.codec",
                     "fp16, fp8, int8, int4, qsgd, sign, terngrad, natural, top-k, threshold, random-k")});
   options.add("compression.ratio", number(codec.ratio, kPositiveFraction), "fraction of the elements to send",
@@ -425,7 +432,8 @@ void add_exchange(RunConfig& run, Options& options) {
               {has_moments(run)});
   add_algorithm_options(run, options);
   options.add("mixing.blocking_hops", count(mixing.blocking_hops, {.min = 0, .max = 7}),
-              "how many of `mixing.hops` a step waits for; the others overlap with the next step",
+              "how many of `mixing.hops` a step waits for; the others overlap with the next step. Tuned "
+              "`d-psgd` waits for one if it has more than eight peers",
               {when_algorithm([](const Algorithm& each) { return each.find_option("hops") != nullptr; }),
                when("overlap", "delayed")});
   options.add("mixing.lookahead", flag(mixing.lookahead),

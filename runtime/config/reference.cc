@@ -8,12 +8,19 @@
 namespace gossamer {
 namespace {
 
+// The name of a choice, such as "top-k", speaks for itself. A number needs its key.
+std::string describe(const Condition& condition) {
+  const bool is_number = condition.where.find_first_not_of("0123456789") == std::string::npos;
+  if (!is_number) return condition.where;
+  return fmt::format("with `{}: {}`", condition.keys.front(), condition.where);
+}
+
 // Returns a prefix such as "top-k, random-k: " for a conditional option.
 std::string condition_prefix(const Option& option) {
-  std::vector<std::string_view> parts;
+  std::vector<std::string> parts;
   for (const Condition& condition : option.conditions)
     // That trainer keys belong to the built-in trainer goes without saying.
-    if (!condition.keys.empty() || !option.key.starts_with("trainer.")) parts.push_back(condition.where);
+    if (!condition.keys.empty() || !option.key.starts_with("trainer.")) parts.push_back(describe(condition));
   return parts.empty() ? "" : fmt::format("*{}*: ", fmt::join(parts, "; "));
 }
 
@@ -27,8 +34,6 @@ std::string key_table(bool trainer) {
   // These keys show what a script without any settings gets.
   const RunConfig script =
       parse_run_config("", "", {.environment = Environment(), .external_loop = true}).value();
-  run.compression.codec = script.compression.codec;
-  run.overlap = script.overlap;
   run.open = script.open;
   std::string text = "| key | type | default | description |\n|---|---|---|---|\n";
   for (const Option& option : options_of(run))
@@ -38,12 +43,20 @@ std::string key_table(bool trainer) {
   return text;
 }
 
+// Most tuned presets leave an option at its default, but some choose their hops (runtime/plan/settings.cc).
+std::string algorithm_default_text(const Algorithm& algorithm, const AlgorithmOption& option) {
+  if (option.name != "hops" || !algorithm.tuned || !algorithm.tuned->adapts_to_peers)
+    return option.default_text();
+  return fmt::format("[by the number of peers](../concepts/algorithms.md#hops) if tuned, otherwise {}",
+                     option.default_text());
+}
+
 std::string algorithm_option_table() {
   std::string text = "| algorithm | key | type | default | description |\n|---|---|---|---|---|\n";
   for (const Algorithm& algorithm : algorithms())
     for (const AlgorithmOption& option : algorithm.options)
       text += fmt::format("|`{}`|`mixing.{}`|{}|{}|{}{}|\n", algorithm.name, option.name,
-                          option.valid_values(), option.default_text(),
+                          option.valid_values(), algorithm_default_text(algorithm, option),
                           option.applies ? fmt::format("*with {}*: ", option.applies_to) : "", option.help);
   return text;
 }

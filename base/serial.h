@@ -1,5 +1,5 @@
-// Little-endian binary serialization for payload headers, streamed tensors and checkpoints. All lengths are
-// 64-bit. Control messages use base/message.h instead.
+// Little-endian binary serialization for payload headers and streamed tensors. All lengths are 64-bit.
+// Control messages use base/message.h instead, and checkpoints use base/state_archive.h.
 //
 // Reader is bounds-checked and its errors are sticky: after a failed read, ok() is false and later reads
 // return zero or empty values. Check ok() once, after the last read and before using any value.

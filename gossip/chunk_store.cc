@@ -3,6 +3,7 @@
 #include <cstdint>
 #include <utility>
 
+#include "gossip/engine_state.pb.h"
 #include "gossip/vector_io.h"
 #include "kernels/convert.h"
 #include "kernels/vector.h"
@@ -111,19 +112,21 @@ void ChunkStore::apply(VectorView values, std::optional<std::uint64_t> rounding)
   recycle(std::move(correction_));
 }
 
-void ChunkStore::save(Writer& to) const {
-  to.put<std::uint8_t>(pending());
-  if (!pending()) return;
-  to.put(a_);
-  write_array(&stream_, correction_.span().first(stored_size_), to);
+void ChunkStore::save(const StateWriter& to) const {
+  stored::Correction state;
+  state.set_is_pending(pending());
+  if (pending()) state.set_factor(a_);
+  to.message("correction", state);
+  if (pending()) write_tensor(&stream_, to, "addend", correction_.span().first(stored_size_));
 }
 
-void ChunkStore::load(Reader& from) {
+Result<> ChunkStore::load(const StateReader& from) {
+  GOSSAMER_TRY_ASSIGN(const auto state, from.message<stored::Correction>("correction"));
   recycle(std::move(correction_));
-  if (from.get<std::uint8_t>() == 0) return;
-  a_ = from.get<double>();
+  if (!state.is_pending()) return {};
+  a_ = state.factor();
   correction_ = allocate();
-  read_array(&stream_, from, correction_.span().first(stored_size_));
+  return read_tensor(&stream_, from, "addend", correction_.span().first(stored_size_));
 }
 
 }  // namespace gossamer

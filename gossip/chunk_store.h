@@ -14,7 +14,7 @@
 #include <vector>
 
 #include "base/layout.h"
-#include "base/serial.h"
+#include "base/state_archive.h"
 #include "base/vector_view.h"
 #include "gossip/scratch.h"
 #include "kernels/buffer.h"
@@ -59,8 +59,8 @@ class ChunkStore {
   VectorView correction() { return view(correction_); }
   Buffer<float> take_correction() { return std::move(correction_); }
 
-  void save(Writer& to) const;
-  void load(Reader& from);
+  void save(const StateWriter& to) const;
+  Result<> load(const StateReader& from);
 
  private:
   struct Pool {

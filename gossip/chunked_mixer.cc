@@ -53,11 +53,11 @@ class ChunkedMixer final : public Mixer {
   void view(const View& view, const Topology& graph, std::span<const PeerId> changed) override {
     for (const auto& mixer : mixers_) mixer->view(view, graph, changed);
   }
-  void save(Writer& writer) const override {
-    for (const auto& mixer : mixers_) mixer->save(writer);
+  void save(const StateWriter& writer) const override {
+    for (std::size_t i = 0; i < mixers_.size(); ++i) mixers_[i]->save(writer.scope("chunk", i));
   }
-  Result<> load(Reader& reader) override {
-    for (const auto& mixer : mixers_) GOSSAMER_TRY(mixer->load(reader));
+  Result<> load(const StateReader& reader) override {
+    for (std::size_t i = 0; i < mixers_.size(); ++i) GOSSAMER_TRY(mixers_[i]->load(reader.scope("chunk", i)));
     return {};
   }
 

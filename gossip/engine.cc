@@ -187,12 +187,15 @@ void Engine::cancel() {
 
 void Engine::apply(std::size_t bucket, VectorView range) { engines_[bucket]->apply(range); }
 
-void Engine::save_corrections(Writer& to) const {
-  for (const auto& engine : engines_) engine->snapshots().save_corrections(to);
+void Engine::save_corrections(const StateWriter& to) const {
+  for (std::size_t i = 0; i < engines_.size(); ++i)
+    engines_[i]->snapshots().save_corrections(to.scope("bucket", i));
 }
 
-void Engine::load_corrections(Reader& from) {
-  for (const auto& engine : engines_) engine->snapshots().load_corrections(from);
+Result<> Engine::load_corrections(const StateReader& from) {
+  for (std::size_t i = 0; i < engines_.size(); ++i)
+    GOSSAMER_TRY(engines_[i]->snapshots().load_corrections(from.scope("bucket", i)));
+  return {};
 }
 
 void Engine::average(AverageTask task) {

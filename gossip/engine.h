@@ -252,9 +252,9 @@ class Engine {
   // Likewise for one bucket. `range` holds only that bucket's elements.
   void apply(std::size_t bucket, VectorView range);
 
-  // Save and restore the pending corrections. Malformed input makes the reader fail.
-  void save_corrections(Writer& to) const;
-  void load_corrections(Reader& from);
+  // Save and restore the pending corrections. Errors: corrupt.
+  void save_corrections(const StateWriter& to) const;
+  Result<> load_corrections(const StateReader& from);
 
   // Call when the trainer gives up waiting for a round or an average. If mixes_in_place(), the round stops
   // accessing the vector, and step() fails with `interrupted` from then on. Other rounds are not cancelled.

@@ -2,6 +2,7 @@
 
 #include <algorithm>
 
+#include "gossip/engine_state.pb.h"
 #include "gossip/vector_io.h"
 #include "kernels/convert.h"
 #include "kernels/vector.h"
@@ -84,28 +85,34 @@ void FragmentMomentum::step(VectorView model, std::span<const MomentumRange> ran
     started_ = true;
 }
 
-void FragmentMomentum::save(Writer& to) const {
-  to.put<std::uint8_t>(started_);
-  if (!started_) return;
-  write_array(&stream_, displacement_.span(), to);
-  to.put<std::uint64_t>(mixed_.size());
+void FragmentMomentum::save(const StateWriter& to) const {
+  stored::FragmentMomentumState state;
+  state.set_started(started_);
   for (const auto& [offset, size] : mixed_) {
-    to.put<std::uint64_t>(offset);
-    to.put<std::uint64_t>(size);
+    stored::FragmentMomentumState::Range& range = *state.add_mixed();
+    range.set_offset(offset);
+    range.set_size(size);
   }
+  to.message("fragment_momentum", state);
+  if (started_) write_tensor(&stream_, to, "displacement", displacement_.span());
 }
 
-void FragmentMomentum::load(Reader& from) {
+Result<> FragmentMomentum::load(const StateReader& from) {
+  GOSSAMER_TRY_ASSIGN(const auto state, from.message<stored::FragmentMomentumState>("fragment_momentum"));
   mixed_.clear();
-  started_ = from.get<std::uint8_t>() != 0;
-  if (!started_) return clear(stream_, displacement_.span());
-  read_array(&stream_, from, displacement_.span());
-  for (auto left = from.get<std::uint64_t>(); left > 0 && from.ok(); --left) {
-    const auto offset = from.get<std::uint64_t>();
-    const auto size = from.get<std::uint64_t>();
-    if (offset > displacement_.size() || size > displacement_.size() - offset) return from.fail();
-    mixed_[offset] = size;
+  started_ = state.started();
+  if (!started_) {
+    clear(stream_, displacement_.span());
+    return {};
   }
+  for (const stored::FragmentMomentumState::Range& range : state.mixed()) {
+    if (range.offset() > displacement_.size() || range.size() > displacement_.size() - range.offset())
+      return from.invalid("fragment_momentum");
+    mixed_[range.offset()] = range.size();
+  }
+  return read_tensor(&stream_, from, "displacement", displacement_.span());
 }
+
+bool FragmentMomentum::is_saved_in(const StateReader& from) { return from.contains("fragment_momentum"); }
 
 }  // namespace gossamer

@@ -23,7 +23,7 @@
 #include <span>
 #include <vector>
 
-#include "base/serial.h"
+#include "base/state_archive.h"
 #include "base/vector_view.h"
 #include "gossip/update/lookahead.h"
 #include "gossip/update/tensor_update.h"
@@ -49,9 +49,11 @@ class FragmentMomentum {
   // and elements outside them stay as they are. `rounding` seeds the rounding of 16-bit weights.
   void step(VectorView model, std::span<const MomentumRange> ranges, std::uint64_t rounding);
 
-  // Malformed input makes the reader fail.
-  void save(Writer& to) const;
-  void load(Reader& from);
+  // Save and restore the state for a checkpoint. Errors: corrupt.
+  void save(const StateWriter& to) const;
+  Result<> load(const StateReader& from);
+  // Whether `from` has the output of save().
+  static bool is_saved_in(const StateReader& from);
 
  private:
   Stream& stream_;

@@ -2,6 +2,7 @@ subdir('update')
 subdir('mixers')
 
 gossip_proto = custom_target(input: 'gossip.proto', kwargs: compile_proto)
+engine_state_proto = custom_target(input: 'engine_state.proto', kwargs: compile_proto)
 
 gossip_lib = static_library('gossamer_gossip',
   'algorithm_option.cc',
@@ -40,6 +41,7 @@ gossip_lib = static_library('gossamer_gossip',
   'update/host_values.cc',
   'update/lr_scale.cc',
   'update/moment_sharing.cc',
+  'update/moment_weight.cc',
   'update/parameter_groups.cc',
   'update/parameter_usage.cc',
   'update/row_overlap.cc',
@@ -47,8 +49,11 @@ gossip_lib = static_library('gossamer_gossip',
   'update/stabilizer.cc',
   'update/update_statistics.cc',
   update_proto,
+  update_state_proto,
   mixer_files,
+  mixer_state_proto,
   gossip_proto,
+  engine_state_proto,
   include_directories: root_inc,
   dependencies: [base_dep, topologies_dep, kernels_dep, transports_dep, xxhash_dep],
   override_options: control_code)

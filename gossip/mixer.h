@@ -61,7 +61,7 @@
 #include "base/layout.h"
 #include "base/memory.h"
 #include "base/result.h"
-#include "base/serial.h"
+#include "base/state_archive.h"
 #include "base/vector_view.h"
 #include "gossip/view.h"
 #include "kernels/compressor.h"
@@ -147,7 +147,7 @@ struct Affine {
 enum class Exchanges : std::uint8_t { model, gradient };
 
 // A *replica* is an approximation of a peer's vector, of which that peer and a neighbour keep bitwise
-// identical copies. This enum selects one of the two replicas of an edge.
+// identical copies. This enum selects one of the two replicas of an edge. Checkpoints store its numbers.
 enum class Replica : std::uint8_t {
   own,     // replica of this peer's vector
   theirs,  // replica of the neighbour's vector
@@ -274,13 +274,13 @@ class Mixer {
   // (outer_optimizer.h), or null if it has none. The mixer retains ownership.
   virtual OuterOptimizer* outer_optimizer() { return nullptr; }
 
-  // Writes the algorithm's state for a checkpoint.
+  // Writes the algorithm's state for a checkpoint, as records that mixers/mixer_state.proto describes.
   // REQUIRES: no round is open.
-  virtual void save(Writer&) const {}
+  virtual void save(const StateWriter&) const {}
   // Restores the state that save() wrote with the same configuration. Called before the first round, and
   // possibly after start(). Returns an error if the data is invalid; the state may then be partly
   // overwritten.
-  virtual Result<> load(Reader&) { return {}; }
+  virtual Result<> load(const StateReader&) { return {}; }
 };
 
 }  // namespace gossamer

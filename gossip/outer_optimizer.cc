@@ -2,6 +2,7 @@
 
 #include <utility>
 
+#include "gossip/engine_state.pb.h"
 #include "gossip/mixers/mixers.h"
 #include "kernels/vector.h"
 
@@ -78,12 +79,12 @@ class OuterMixer final : public Mixer {
   }
 
   OuterOptimizer* outer_optimizer() override { return &outer_; }
-  void save(Writer& writer) const override {
-    outer_.save(writer);
+  void save(const StateWriter& writer) const override {
+    outer_.save(writer.scope("outer"));
     inner_->save(writer);
   }
-  Result<> load(Reader& reader) override {
-    GOSSAMER_TRY(outer_.load(reader));
+  Result<> load(const StateReader& reader) override {
+    GOSSAMER_TRY(outer_.load(reader.scope("outer")));
     return inner_->load(reader);
   }
 
@@ -143,18 +144,19 @@ Affine OuterOptimizer::result(Stream& stream, std::span<float> add) const {
   return move_to(stream, slow_.span(), trained_, setup_.trainer_waits, add);
 }
 
-void OuterOptimizer::save(Writer& writer) const {
-  writer.put<std::uint8_t>(started_);
-  save_vector(setup_, writer, slow_);
-  save_vector(setup_, writer, momentum_);
+void OuterOptimizer::save(const StateWriter& writer) const {
+  stored::OuterOptimizerState state;
+  state.set_started(started_);
+  writer.message("optimizer", state);
+  save_vector(setup_, writer, "slow_weights", slow_);
+  save_vector(setup_, writer, "momentum", momentum_);
 }
 
-Result<> OuterOptimizer::load(Reader& reader) {
-  started_ = reader.get<std::uint8_t>() != 0;
-  load_vector(setup_, reader, slow_);
-  load_vector(setup_, reader, momentum_);
-  if (!reader.ok()) return fail(Errc::corrupt, "the checkpoint has invalid state for the outer optimizer");
-  return {};
+Result<> OuterOptimizer::load(const StateReader& reader) {
+  GOSSAMER_TRY_ASSIGN(const auto state, reader.message<stored::OuterOptimizerState>("optimizer"));
+  started_ = state.started();
+  GOSSAMER_TRY(load_vector(setup_, reader, "slow_weights", slow_));
+  return load_vector(setup_, reader, "momentum", momentum_);
 }
 
 std::unique_ptr<Mixer> with_outer_optimizer(std::unique_ptr<Mixer> mixer, const MixerSetup& setup) {

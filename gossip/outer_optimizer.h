@@ -48,8 +48,8 @@ class OuterOptimizer {
   // Sets the number of steps that preceded round 0, which count towards OuterOptions::warmup.
   void set_earlier_rounds(Round rounds) { earlier_rounds_ = rounds; }
 
-  void save(Writer& writer) const;
-  Result<> load(Reader& reader);
+  void save(const StateWriter& writer) const;
+  Result<> load(const StateReader& reader);
 
  private:
   const MixerSetup& setup_;

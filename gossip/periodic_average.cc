@@ -57,13 +57,13 @@ class PeriodicAverage final : public Mixer {
     return mixer_->replica(peer, which);
   }
 
-  void save(Writer& writer) const override {
+  void save(const StateWriter& writer) const override {
     mixer_->save(writer);
-    average_->save(writer);
+    average_->save(writer.scope("average"));
   }
-  Result<> load(Reader& reader) override {
+  Result<> load(const StateReader& reader) override {
     GOSSAMER_TRY(mixer_->load(reader));
-    return average_->load(reader);
+    return average_->load(reader.scope("average"));
   }
 
  private:

@@ -66,8 +66,8 @@ class WarmupMixer final : public Mixer {
   std::span<const float> replica(PeerId peer, Replica which) const override {
     return inner_->replica(peer, which);
   }
-  void save(Writer& writer) const override { inner_->save(writer); }
-  Result<> load(Reader& reader) override { return inner_->load(reader); }
+  void save(const StateWriter& writer) const override { inner_->save(writer); }
+  Result<> load(const StateReader& reader) override { return inner_->load(reader); }
 
  private:
   std::unique_ptr<Mixer> inner_;

@@ -383,18 +383,19 @@ void SnapshotStore::apply_adjacent_together(VectorView vector, std::uint64_t pub
   }
 }
 
-void SnapshotStore::save_corrections(Writer& to) const {
-  for (const Chunk& chunk : chunks_) chunk.store.save(to);
-  if (setup_.fragments.history) to.put<std::uint8_t>(outer_.has_value());
+void SnapshotStore::save_corrections(const StateWriter& to) const {
+  for (std::size_t i = 0; i < chunks_.size(); ++i) chunks_[i].store.save(to.scope("chunk", i));
   if (outer_) outer_->save(to);
 }
 
-void SnapshotStore::load_corrections(Reader& from) {
-  for (Chunk& chunk : chunks_) chunk.store.load(from);
-  const bool had_momentum = setup_.fragments.history && from.get<std::uint8_t>() != 0;
+Result<> SnapshotStore::load_corrections(const StateReader& from) {
+  for (std::size_t i = 0; i < chunks_.size(); ++i)
+    GOSSAMER_TRY(chunks_[i].store.load(from.scope("chunk", i)));
+  const bool had_momentum = setup_.fragments.history && FragmentMomentum::is_saved_in(from);
   if (had_momentum && !outer_) outer_.emplace(stream_, size_);
-  if (outer_) outer_->load(from);
+  if (outer_) GOSSAMER_TRY(outer_->load(from));
   correction_ready_ = std::ranges::any_of(chunks_, [](const Chunk& chunk) { return chunk.store.pending(); });
+  return {};
 }
 
 std::vector<VectorSegment> SnapshotStore::prepare_lookahead(VectorView vector,

@@ -30,7 +30,7 @@
 #include <vector>
 
 #include "base/layout.h"
-#include "base/serial.h"
+#include "base/state_archive.h"
 #include "base/vector_view.h"
 #include "gossip/chunk_store.h"
 #include "gossip/engine_setup.h"
@@ -127,9 +127,9 @@ class SnapshotStore {
   bool correction_ready() const { return correction_ready_; }
   // Applies the pending corrections, if any, to `vector`.
   void apply(VectorView vector, std::uint64_t published);
-  // Save and restore the pending corrections. Malformed input makes the reader fail.
-  void save_corrections(Writer& to) const;
-  void load_corrections(Reader& from);
+  // Save and restore the pending corrections. Errors: corrupt.
+  void save_corrections(const StateWriter& to) const;
+  Result<> load_corrections(const StateReader& from);
 
   // --- Lookahead: a delayed round mixes the vector that the optimizer's momentum predicts ---
 

@@ -3,8 +3,9 @@
 
 #include <algorithm>
 #include <span>
+#include <string_view>
 
-#include "base/serial.h"
+#include "base/state_archive.h"
 #include "kernels/buffer.h"
 
 namespace gossamer {
@@ -25,10 +26,9 @@ inline Result<> copy_bytes(Stream& stream, std::span<const std::byte> from, std:
   return stream.finish();
 }
 
-// Like Writer::array(). A null stream selects host memory.
+// Appends the bytes of `values` to the record that `to` is writing. A null stream selects host memory.
 template <class T>
-void write_array(Stream* stream, std::span<const T> values, Writer& to) {
-  to.put<std::uint64_t>(values.size());
+void append_tensor(Stream* stream, Writer& to, std::span<const T> values) {
   for (auto rest = std::as_bytes(values); !rest.empty();) {
     const auto block = rest.first(std::min(kVectorIoBlockBytes, rest.size()));
     to.bytes(OnHost<std::byte>(stream, block).span());
@@ -36,15 +36,21 @@ void write_array(Stream* stream, std::span<const T> values, Writer& to) {
   }
 }
 
-// Like Reader::array(). A null stream selects host memory.
+// Saves `values` as the record `name`.
 template <class T>
-void read_array(Stream* stream, Reader& from, std::span<T> values) {
-  if (from.get<std::uint64_t>() != values.size()) return from.fail();
-  for (auto rest = std::as_writable_bytes(values); !rest.empty() && from.ok();) {
-    const auto block = from.bytes(std::min(kVectorIoBlockBytes, rest.size()));
-    from_host(stream, block, rest.first(block.size()));
-    rest = rest.subspan(block.size());
+void write_tensor(Stream* stream, const StateWriter& to, std::string_view name, std::span<const T> values) {
+  append_tensor(stream, to.begin_record(name, values.size_bytes()), values);
+}
+
+// Fills `values` from the record `name`. Errors: corrupt if that is missing or has another size.
+template <class T>
+Result<> read_tensor(Stream* stream, const StateReader& from, std::string_view name, std::span<T> values) {
+  GOSSAMER_TRY_ASSIGN(const std::span<const std::byte> saved, from.bytes(name, values.size_bytes()));
+  for (std::size_t offset = 0; offset < saved.size(); offset += kVectorIoBlockBytes) {
+    const auto block = saved.subspan(offset, std::min(kVectorIoBlockBytes, saved.size() - offset));
+    from_host(stream, block, std::as_writable_bytes(values).subspan(offset, block.size()));
   }
+  return {};
 }
 
 }  // namespace gossamer

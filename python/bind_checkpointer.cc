@@ -127,8 +127,8 @@ void bind_custom_formats(nb::class_<PythonCheckpointer>& type) {
   type.def(
       "load_algorithm_state",
       [](PythonCheckpointer& self, const HostBytes& state) {
-        Reader reader(std::as_bytes(std::span(state.data(), state.size())));
-        self.call([&](Checkpointer& checkpoints) { return checkpoints.load_algorithm_state(reader); });
+        const auto saved = std::as_bytes(std::span(state.data(), state.size()));
+        self.call([&](Checkpointer& checkpoints) { return checkpoints.load_algorithm_state(saved); });
       },
       "state"_a.noconvert(), "Collective: restores the result of ``save_algorithm_state()``.");
 }

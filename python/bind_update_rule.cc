@@ -325,14 +325,15 @@ void bind_statistics_state(nb::class_<PythonUpdateStatistics>& type) {
       "save",
       [](Statistics& self) {
         Writer writer;
-        self.unchecked().save(writer);
+        self.unchecked().save(StateWriter(writer));
         return to_bytes(writer.string());
       },
       "Returns the whole state. All arrays must be complete.");
   type.def(
       "load",
       [](Statistics& self, const nb::bytes& state, bool own) {
-        Reader reader(std::string_view(state.c_str(), state.size()));
+        const StateReader reader =
+            value_or_raise(StateReader::open(std::string_view(state.c_str(), state.size())));
         value_or_raise(self.unchecked().load(reader, own));
       },
       "state"_a, "own"_a, "Restores ``save()``. Unless ``own`` is set, the state is another peer's.");
@@ -340,14 +341,15 @@ void bind_statistics_state(nb::class_<PythonUpdateStatistics>& type) {
       "save_for_node",
       [](Statistics& self) {
         Writer writer;
-        self.checked().save_for_node(writer);
+        self.checked().save_for_node(StateWriter(writer));
         return to_bytes(writer.string());
       },
       "Returns what a process of the same node needs if it has missed this step's update.");
   type.def(
       "load_from_node",
       [](Statistics& self, const nb::bytes& state) {
-        Reader reader(std::string_view(state.c_str(), state.size()));
+        const StateReader reader =
+            value_or_raise(StateReader::open(std::string_view(state.c_str(), state.size())));
         value_or_raise(self.checked().load_from_node(reader));
       },
       "state"_a, "Takes another process's ``save_for_node()``.");

@@ -1,5 +1,7 @@
 # The built-in trainer, which is a client of the runtime.
 
+trainer_state_proto = custom_target(input: 'trainer_state.proto', kwargs: compile_proto)
+
 # The forward pass, the backward pass and the optimizers are fully optimized.
 trainer_loops_lib = static_library('gossamer_trainer_loops',
   'losses.cc',
@@ -7,6 +9,7 @@ trainer_loops_lib = static_library('gossamer_trainer_loops',
   'network.cc',
   'optimizer.cc',
   'quadratic.cc',
+  trainer_state_proto[1],
   dependencies: [kernels_dep, hwy_dep], override_options: unity)
 trainer_lib = static_library('gossamer_trainer',
   'batches.cc',
@@ -18,6 +21,7 @@ trainer_lib = static_library('gossamer_trainer',
   'tasks.cc',
   'trainer.cc',
   'training.cc',
+  trainer_state_proto,
   link_whole: trainer_loops_lib, dependencies: [runtime_dep, zlib_dep, xxhash_dep],
   override_options: control_code)
 trainer_dep = declare_dependency(link_with: trainer_lib, dependencies: runtime_dep)

@@ -6,15 +6,17 @@
 #include <numbers>
 
 #include "base/check.h"
+#include "gossip/vector_io.h"
 #include "kernels/buffer.h"
 #include "kernels/device/training_kernels.h"
 #include "kernels/vector.h"
+#include "trainer/trainer_state.pb.h"
 
 namespace gossamer {
 namespace {
 
 // Tags the serialized state so that loading it into a different optimizer fails.
-enum class StateKind : std::uint32_t { sgd = 1, adamw = 2 };
+using StateKind = stored::OptimizerState::Kind;
 
 // Base class that owns the per-parameter state buffers and the step count.
 class OptimizerBase : public Optimizer {
@@ -26,42 +28,29 @@ class OptimizerBase : public Optimizer {
     return moments;
   }
 
-  // Format: optimizer tag, parameter count, step count and buffers.
-  void save(Writer& writer, bool with_moments) const final {
-    writer.put(kind_);
-    writer.put<std::uint64_t>(count_);
-    writer.put(steps_);
+  void save(const StateWriter& writer, bool with_moments) const final {
+    stored::OptimizerState state;
+    state.set_kind(kind_);
+    state.set_parameters(count_);
+    state.set_steps(steps_);
+    writer.message("optimizer", state);
     if (!with_moments) return;
-    for (const auto& buffer : buffers_) writer.array(OnHost<float>(stream_, buffer.span()).span());
+    for (std::size_t i = 0; i < buffers_.size(); ++i)
+      write_tensor(stream_, writer.scope("moment", i), "values", buffers_[i].span());
   }
 
-  Result<> load(Reader& reader, bool with_moments) final {
-    const auto kind = reader.get<StateKind>();
-    const auto count = reader.get<std::uint64_t>();
-    const auto steps = reader.get<std::uint64_t>();
-    const Failure truncated =
-        fail(Errc::corrupt, "the optimizer state is truncated; the checkpoint is incomplete");
-    if (!reader.ok()) return truncated;
-    if (kind != kind_)
+  Result<> load(const StateReader& reader, bool with_moments) final {
+    GOSSAMER_TRY_ASSIGN(const auto state, reader.message<stored::OptimizerState>("optimizer"));
+    if (state.kind() != kind_)
       return fail(Errc::invalid_argument,
                   "the checkpoint was written by a different optimizer; restore the original "
                   "trainer.optimizer or start a new run");
-    if (count != count_)
+    if (state.parameters() != count_)
       return fail(Errc::invalid_argument, fmt::format("the checkpoint's optimizer has {} parameters but the "
                                                       "model has {}; use the original model config",
-                                                      count, count_));
-    std::vector<AlignedBuffer<float>> buffers;
-    if (with_moments) {
-      for (const auto& buffer : buffers_) reader.array(buffers.emplace_back(buffer.size()).span());
-    }
-    if (!reader.ok() && kind_ == StateKind::sgd)
-      return fail(Errc::invalid_argument,
-                  "the checkpoint's momentum buffer has the wrong size: momentum was enabled or "
-                  "disabled since it was written, or the file is incomplete");
-    if (!reader.ok()) return truncated;
-    for (std::size_t i = 0; i < buffers.size(); ++i)
-      from_host<float>(stream_, buffers[i].span(), buffers_[i].span());
-    steps_ = steps;
+                                                      state.parameters(), count_));
+    if (with_moments) GOSSAMER_TRY(load_moments(reader));
+    steps_ = state.steps();
     return {};
   }
 
@@ -90,13 +79,27 @@ class OptimizerBase : public Optimizer {
   Stream* const stream_;
   std::vector<Buffer<float>> buffers_;
   std::uint64_t steps_ = 0;
+
+ private:
+  Result<> load_moments(const StateReader& reader) {
+    for (std::size_t i = 0; i < buffers_.size(); ++i) {
+      const StateReader moment = reader.scope("moment", i);
+      GOSSAMER_TRY_ASSIGN(const std::span<const std::byte> saved, moment.bytes("values"));
+      if (saved.empty() != (buffers_[i].size() == 0))
+        return fail(Errc::invalid_argument,
+                    "momentum was enabled or disabled since the checkpoint was written; restore the original "
+                    "trainer.optimizer or start a new run");
+      GOSSAMER_TRY(read_tensor(stream_, moment, "values", buffers_[i].span()));
+    }
+    return {};
+  }
 };
 
 // SGD with momentum as in torch.optim.SGD: unlike Sutskever et al. 2013, the buffer omits the learning rate.
 class Sgd final : public OptimizerBase {
  public:
   Sgd(const OptimizerOptions& options, std::size_t count, Stream* stream)
-      : OptimizerBase(StateKind::sgd, count, stream),
+      : OptimizerBase(stored::OptimizerState::SGD, count, stream),
         step_{.decay = static_cast<float>(options.weight_decay),
               .momentum = static_cast<float>(options.momentum),
               .nesterov = options.nesterov} {
@@ -137,7 +140,7 @@ class Sgd final : public OptimizerBase {
 class AdamW final : public OptimizerBase {
  public:
   AdamW(const OptimizerOptions& options, std::size_t count, Stream* stream)
-      : OptimizerBase(StateKind::adamw, count, stream),
+      : OptimizerBase(stored::OptimizerState::ADAMW, count, stream),
         options_(options),
         step_{.beta1 = static_cast<float>(kAdamBeta1), .beta2 = static_cast<float>(kAdamBeta2)} {
     add_buffer(count);

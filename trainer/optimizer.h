@@ -12,7 +12,7 @@
 
 #include "base/memory.h"
 #include "base/result.h"
-#include "base/serial.h"
+#include "base/state_archive.h"
 #include "gossip/update/fragment_rule.h"
 #include "runtime/config/trainer_options.h"
 
@@ -40,8 +40,8 @@ class Optimizer {
 
   // Serialize and restore the optimizer state (momentum buffers and step count).
   // Unless `with_moments`, the caller transfers moments() itself.
-  virtual void save(Writer& writer, bool with_moments = true) const = 0;
-  virtual Result<> load(Reader& reader, bool with_moments = true) = 0;
+  virtual void save(const StateWriter& writer, bool with_moments = true) const = 0;
+  virtual Result<> load(const StateReader& reader, bool with_moments = true) = 0;
 };
 
 // The defaults of torch.optim.AdamW.

@@ -4,6 +4,7 @@
 
 #include "base/check.h"
 #include "kernels/vector.h"
+#include "trainer/trainer_state.pb.h"
 
 namespace gossamer {
 
@@ -74,18 +75,18 @@ double Trainer::learning_rate() const {
   return learning_rate_at(schedule_, options_.learning_rate, epoch, epochs_);
 }
 
-void Trainer::save(Writer& writer, bool with_moments) const {
+void Trainer::save(const StateWriter& writer, bool with_moments) const {
   GOSSAMER_CHECK(can_save(), "cannot save during an update");
-  writer.put(step_);
+  stored::TrainerState state;
+  state.set_step(step_);
+  writer.message("trainer", state);
   optimizer_.save(writer, with_moments);
 }
 
-Result<> Trainer::load(Reader& reader, bool with_moments) {
-  const auto step = reader.get<std::uint64_t>();
-  if (!reader.ok())
-    return fail(Errc::corrupt, "the trainer state is truncated; the checkpoint is incomplete");
+Result<> Trainer::load(const StateReader& reader, bool with_moments) {
+  GOSSAMER_TRY_ASSIGN(const auto state, reader.message<stored::TrainerState>("trainer"));
   GOSSAMER_TRY(optimizer_.load(reader, with_moments));
-  set_step(step);
+  set_step(state.step());
   return {};
 }
 

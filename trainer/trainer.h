@@ -10,6 +10,7 @@
 #include <span>
 
 #include "base/memory.h"
+#include "base/state_archive.h"
 #include "kernels/buffer.h"
 #include "trainer/optimizer.h"
 #include "trainer/task.h"
@@ -56,10 +57,10 @@ class Trainer {
 
   // Saves the step count and optimizer state, but not the model, for load(). REQUIRES: can_save().
   // `with_moments` is as in Optimizer::save().
-  void save(Writer& writer, bool with_moments = true) const;
+  void save(const StateWriter& writer, bool with_moments = true) const;
   // False while an update is partially applied or deferred. Computing a gradient alone changes no state.
   bool can_save() const { return applied_ == 0 && !deferred_; }
-  Result<> load(Reader& reader, bool with_moments = true);
+  Result<> load(const StateReader& reader, bool with_moments = true);
 
  private:
   Task& task_;

@@ -12,6 +12,7 @@
 #include "runtime/worker/progress/job_progress.h"
 #include "runtime/worker/recovery/checkpointer.h"
 #include "topologies/topology_spec.h"
+#include "trainer/trainer_state.pb.h"
 
 namespace gossamer {
 namespace {
@@ -222,10 +223,14 @@ Result<> TrainingPeer::load_moments(const StateDict& state) {
 }
 
 Result<StateDict> TrainingPeer::save(bool with_parameters) {
-  trainer_->save(saved_, /*with_moments=*/with_parameters);
-  statistics_.save(saved_);
-  saved_.put(first_loss_);
-  saved_.put(losses_);
+  saved_ = {};
+  const StateWriter archive(saved_);
+  statistics_.save(archive);
+  stored::AdaptiveLocalSteps losses;
+  losses.set_first_loss(first_loss_);
+  losses.set_loss_sum(losses_);
+  archive.message("adaptive_local_steps", losses);
+  trainer_->save(archive, /*with_moments=*/with_parameters);
   StateDict state{.metadata = saved_.view()};
   if (!with_parameters) {
     state.tensors = moment_tensors();
@@ -253,7 +258,7 @@ Result<> TrainingPeer::load(const StateDict& state, StateSource source) {
     GOSSAMER_TRY(stream_.finish());
   }
   if (source == StateSource::weights) return {};
-  Reader reader(state.metadata);
+  GOSSAMER_TRY_ASSIGN(const StateReader reader, StateReader::open(state.metadata));
   GOSSAMER_TRY(trainer_->load(reader, /*with_moments=*/source != StateSource::peer));
   if (!state.is_outline) {
     if (source == StateSource::peer) GOSSAMER_TRY(load_moments(state));
@@ -261,13 +266,10 @@ Result<> TrainingPeer::load(const StateDict& state, StateSource source) {
       clear(stream_, moments.front());  // the second moment only scales the updates
   }
   GOSSAMER_TRY(statistics_.load(reader, source == StateSource::exact));
-  const auto first_loss = reader.get<double>();
-  const auto losses = reader.get<double>();
-  if (!reader.ok())
-    return fail(Errc::corrupt, "the trainer state is truncated; the checkpoint is incomplete");
+  GOSSAMER_TRY_ASSIGN(const auto losses, reader.message<stored::AdaptiveLocalSteps>("adaptive_local_steps"));
   if (source == StateSource::exact) {
-    first_loss_ = first_loss;
-    losses_ = losses;
+    first_loss_ = losses.first_loss();
+    losses_ = losses.loss_sum();
   }
   return {};
 }

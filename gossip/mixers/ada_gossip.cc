@@ -15,6 +15,7 @@
 #include "gossip/algorithms.h"
 #include "gossip/mixers/aggregate.h"
 #include "gossip/mixers/choco.h"
+#include "gossip/mixers/mixer_state.pb.h"
 #include "gossip/mixers/mixers.h"
 #include "kernels/vector.h"
 
@@ -62,16 +63,18 @@ class AdaGossip final : public Mixer {
     return Affine{};
   }
 
-  void save(Writer& writer) const override {
-    writer.put(rounds_);
-    save_vector(setup_, writer, square_);
-    models_.save(writer);
+  void save(const StateWriter& writer) const override {
+    stored::AdaGossipState state;
+    state.set_rounds(rounds_);
+    writer.message("ada_gossip", state);
+    save_vector(setup_, writer, "second_moment", square_);
+    models_.save(writer.scope("models"));
   }
-  Result<> load(Reader& reader) override {
-    rounds_ = reader.get<std::uint64_t>();
-    load_vector(setup_, reader, square_);
-    models_.load(reader);
-    return check_loaded_state(reader, name());
+  Result<> load(const StateReader& reader) override {
+    GOSSAMER_TRY_ASSIGN(const auto state, reader.message<stored::AdaGossipState>("ada_gossip"));
+    rounds_ = state.rounds();
+    GOSSAMER_TRY(load_vector(setup_, reader, "second_moment", square_));
+    return models_.load(reader.scope("models"));
   }
 
  private:

@@ -63,13 +63,13 @@ class Aggregate {
   std::span<const float> own() const { return own_.span(); }   // h
   std::span<const double> sum() const { return sum_.span(); }  // r
 
-  void save(Writer& writer) const {
-    save_vector(setup_, writer, own_);
-    save_vector(setup_, writer, sum_);
+  void save(const StateWriter& writer) const {
+    save_vector(setup_, writer, "own", own_);
+    save_vector(setup_, writer, "sum", sum_);
   }
-  void load(Reader& reader) {
-    load_vector(setup_, reader, own_);
-    load_vector(setup_, reader, sum_);
+  Result<> load(const StateReader& reader) {
+    GOSSAMER_TRY(load_vector(setup_, reader, "own", own_));
+    return load_vector(setup_, reader, "sum", sum_);
   }
 
  private:

@@ -89,14 +89,13 @@ class AllGather final : public Mixer {
     return Affine{.a = 0};
   }
 
-  void save(Writer& writer) const override {
-    save_vector(setup_, writer, velocity_);
-    save_vector(setup_, writer, residual_);
+  void save(const StateWriter& writer) const override {
+    save_vector(setup_, writer, "velocity", velocity_);
+    save_vector(setup_, writer, "residual", residual_);
   }
-  Result<> load(Reader& reader) override {
-    load_vector(setup_, reader, velocity_);
-    load_vector(setup_, reader, residual_);
-    return check_loaded_state(reader, name());
+  Result<> load(const StateReader& reader) override {
+    GOSSAMER_TRY(load_vector(setup_, reader, "velocity", velocity_));
+    return load_vector(setup_, reader, "residual", residual_);
   }
 
  private:

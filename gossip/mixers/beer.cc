@@ -20,6 +20,7 @@
 #include "gossip/algorithms.h"
 #include "gossip/mixers/aggregate.h"
 #include "gossip/mixers/choco.h"
+#include "gossip/mixers/mixer_state.pb.h"
 #include "gossip/mixers/mixers.h"
 #include "kernels/vector.h"
 
@@ -115,20 +116,22 @@ class Motef final : public Mixer {
     return Affine{.squared_norm = narrow(stream, step_size_, models_.sum(), add)};
   }
 
-  void save(Writer& writer) const override {
-    writer.put<std::uint8_t>(started_);
-    save_vector(setup_, writer, tracker_);
-    save_vector(setup_, writer, mean_);
-    models_.save(writer);
-    trackers_.save(writer);
+  void save(const StateWriter& writer) const override {
+    stored::BeerState state;
+    state.set_started(started_);
+    writer.message("beer", state);
+    save_vector(setup_, writer, "tracker", tracker_);
+    save_vector(setup_, writer, "mean", mean_);
+    models_.save(writer.scope("models"));
+    trackers_.save(writer.scope("trackers"));
   }
-  Result<> load(Reader& reader) override {
-    started_ = reader.get<std::uint8_t>() != 0;
-    load_vector(setup_, reader, tracker_);
-    load_vector(setup_, reader, mean_);
-    models_.load(reader);
-    trackers_.load(reader);
-    return check_loaded_state(reader, name());
+  Result<> load(const StateReader& reader) override {
+    GOSSAMER_TRY_ASSIGN(const auto state, reader.message<stored::BeerState>("beer"));
+    started_ = state.started();
+    GOSSAMER_TRY(load_vector(setup_, reader, "tracker", tracker_));
+    GOSSAMER_TRY(load_vector(setup_, reader, "mean", mean_));
+    GOSSAMER_TRY(models_.load(reader.scope("models")));
+    return trackers_.load(reader.scope("trackers"));
   }
 
  private:

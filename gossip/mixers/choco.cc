@@ -191,11 +191,8 @@ class ChocoPerEdge final : public Choco {
     return replicas_.storage({peer, which});
   }
 
-  void save(Writer& writer) const override { replicas_.save(writer); }
-  Result<> load(Reader& reader) override {
-    replicas_.load(reader);
-    return check_loaded_state(reader, name());
-  }
+  void save(const StateWriter& writer) const override { replicas_.save(writer); }
+  Result<> load(const StateReader& reader) override { return replicas_.load(reader); }
 
  private:
   bool is_incomplete(ReplicaStore::Key key) const {
@@ -378,11 +375,8 @@ class ChocoAggregate final : public Choco {
                        {.step = step_size_, .x = vector, .out = vector, .squared_norm = info.squared_norm});
   }
 
-  void save(Writer& writer) const override { models_.save(writer); }
-  Result<> load(Reader& reader) override {
-    models_.load(reader);
-    return check_loaded_state(reader, name());
-  }
+  void save(const StateWriter& writer) const override { models_.save(writer.scope("models")); }
+  Result<> load(const StateReader& reader) override { return models_.load(reader.scope("models")); }
 
  private:
   Aggregate models_;

@@ -140,11 +140,6 @@ void copy(const MixerSetup& setup, std::span<const float> from, std::span<float>
   copy(setup.stream ? *setup.stream : host, from, to);
 }
 
-Result<> check_loaded_state(const Reader& reader, std::string_view algorithm) {
-  if (reader.ok()) return {};
-  return fail(Errc::corrupt, fmt::format("the checkpoint has invalid state for {}", algorithm));
-}
-
 Affine move_to(Stream& stream, std::span<const float> target, std::span<const float> snapshot, bool overwrite,
                std::span<float> add) {
   const double moved = squared_distance(stream, target, snapshot);

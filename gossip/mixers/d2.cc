@@ -53,10 +53,11 @@ class D2 final : public Mixer {
     return additive_correction(stream, correction_.span(), add);
   }
 
-  void save(Writer& writer) const override { save_vector(setup_, writer, correction_); }
-  Result<> load(Reader& reader) override {
-    load_vector(setup_, reader, correction_);
-    return check_loaded_state(reader, name());
+  void save(const StateWriter& writer) const override {
+    save_vector(setup_, writer, "correction", correction_);
+  }
+  Result<> load(const StateReader& reader) override {
+    return load_vector(setup_, reader, "correction", correction_);
   }
 
  private:

@@ -60,11 +60,8 @@ class DcdPsgd final : public Mixer {
     return Affine{};
   }
 
-  void save(Writer& writer) const override { models_.save(writer); }
-  Result<> load(Reader& reader) override {
-    models_.load(reader);
-    return check_loaded_state(reader, name());
-  }
+  void save(const StateWriter& writer) const override { models_.save(writer.scope("models")); }
+  Result<> load(const StateReader& reader) override { return models_.load(reader.scope("models")); }
 
  private:
   MixerSetup setup_;

@@ -81,11 +81,8 @@ class DeepSqueeze final : public Mixer {
     clear(setup_.stream ? *setup_.stream : host, error_.span());
   }
 
-  void save(Writer& writer) const override { save_vector(setup_, writer, error_); }
-  Result<> load(Reader& reader) override {
-    load_vector(setup_, reader, error_);
-    return check_loaded_state(reader, name());
-  }
+  void save(const StateWriter& writer) const override { save_vector(setup_, writer, "error", error_); }
+  Result<> load(const StateReader& reader) override { return load_vector(setup_, reader, "error", error_); }
 
  private:
   MixerSetup setup_;

@@ -31,8 +31,8 @@ class Diloco : public Mixer {
 
   void start(std::span<const float> common) override { outer_.start(common); }
   OuterOptimizer* outer_optimizer() override { return &outer_; }
-  void save(Writer& writer) const override { outer_.save(writer); }
-  Result<> load(Reader& reader) override { return outer_.load(reader); }
+  void save(const StateWriter& writer) const override { outer_.save(writer.scope("diloco")); }
+  Result<> load(const StateReader& reader) override { return outer_.load(reader.scope("diloco")); }
 
  protected:
   const MixerSetup setup_;
@@ -150,13 +150,13 @@ class GossipDiloco final : public Diloco {
   std::span<const float> replica(PeerId peer, Replica which) const override {
     return gossip_->replica(peer, which);
   }
-  void save(Writer& writer) const override {
+  void save(const StateWriter& writer) const override {
     Diloco::save(writer);
-    gossip_->save(writer);
+    gossip_->save(writer.scope("gossip"));
   }
-  Result<> load(Reader& reader) override {
+  Result<> load(const StateReader& reader) override {
     GOSSAMER_TRY(Diloco::load(reader));
-    return gossip_->load(reader);
+    return gossip_->load(reader.scope("gossip"));
   }
 
  private:

@@ -15,6 +15,7 @@
 
 #include "base/random.h"
 #include "gossip/algorithms.h"
+#include "gossip/mixers/mixer_state.pb.h"
 #include "gossip/mixers/mixers.h"
 #include "kernels/vector.h"
 
@@ -71,18 +72,20 @@ class EcdPsgd final : public Mixer {
     return additive_correction(stream, move_.span(), add);
   }
 
-  void save(Writer& writer) const override {
-    writer.put(t_);
-    save_vector(setup_, writer, model_);
-    save_vector(setup_, writer, estimate_);
+  void save(const StateWriter& writer) const override {
+    stored::EcdPsgdState state;
+    state.set_iteration(t_);
+    writer.message("ecd_psgd", state);
+    save_vector(setup_, writer, "model", model_);
+    save_vector(setup_, writer, "estimate", estimate_);
   }
-  Result<> load(Reader& reader) override {
-    t_ = reader.get<std::uint64_t>();
-    load_vector(setup_, reader, model_);
-    load_vector(setup_, reader, estimate_);
-    const bool is_valid = t_ >= 1;
-    if (!is_valid) reader.fail();
-    return check_loaded_state(reader, name());
+  Result<> load(const StateReader& reader) override {
+    GOSSAMER_TRY_ASSIGN(const auto state, reader.message<stored::EcdPsgdState>("ecd_psgd"));
+    const bool is_valid = state.iteration() >= 1;
+    if (!is_valid) return reader.invalid("ecd_psgd");
+    t_ = state.iteration();
+    GOSSAMER_TRY(load_vector(setup_, reader, "model", model_));
+    return load_vector(setup_, reader, "estimate", estimate_);
   }
 
  private:

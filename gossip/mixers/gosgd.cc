@@ -13,6 +13,7 @@
 
 #include "base/random.h"
 #include "gossip/algorithms.h"
+#include "gossip/mixers/mixer_state.pb.h"
 #include "gossip/mixers/mixers.h"
 #include "kernels/vector.h"
 
@@ -76,12 +77,17 @@ class Gosgd final : public Mixer {
     return take_correction(stream, delta_, add);
   }
 
-  void save(Writer& writer) const override { writer.put(weight_); }
-  Result<> load(Reader& reader) override {
-    weight_ = reader.get<double>();
-    const bool is_valid = weight_ >= 0;
-    if (!is_valid) reader.fail();
-    return check_loaded_state(reader, name());
+  void save(const StateWriter& writer) const override {
+    stored::GoSgdState state;
+    state.set_weight(weight_);
+    writer.message("gosgd", state);
+  }
+  Result<> load(const StateReader& reader) override {
+    GOSSAMER_TRY_ASSIGN(const auto state, reader.message<stored::GoSgdState>("gosgd"));
+    const bool is_valid = state.weight() >= 0;
+    if (!is_valid) return reader.invalid("gosgd");
+    weight_ = state.weight();
+    return {};
   }
 
  private:

@@ -10,6 +10,7 @@
 // instead during one out of every kPeriods periods of the topology. With 2^k peers, one period of
 // one-peer-exponential averages the models exactly.
 #include "gossip/algorithms.h"
+#include "gossip/mixers/mixer_state.pb.h"
 #include "gossip/mixers/mixers.h"
 #include "kernels/vector.h"
 
@@ -54,14 +55,16 @@ class GossipGrad final : public Mixer {
     return correction;
   }
 
-  void save(Writer& writer) const override {
-    writer.put(rounds_);
-    save_vector(setup_, writer, model_);
+  void save(const StateWriter& writer) const override {
+    stored::GossipGradState state;
+    state.set_rounds(rounds_);
+    writer.message("gossip_grad", state);
+    save_vector(setup_, writer, "model", model_);
   }
-  Result<> load(Reader& reader) override {
-    rounds_ = reader.get<std::uint64_t>();
-    load_vector(setup_, reader, model_);
-    return check_loaded_state(reader, name());
+  Result<> load(const StateReader& reader) override {
+    GOSSAMER_TRY_ASSIGN(const auto state, reader.message<stored::GossipGradState>("gossip_grad"));
+    rounds_ = state.rounds();
+    return load_vector(setup_, reader, "model", model_);
   }
 
  private:

@@ -75,15 +75,14 @@ class GradientTracking final : public Mixer {
     copy(setup_, old_.span(), tracker_.span());
   }
 
-  void save(Writer& writer) const override {
-    save_vector(setup_, writer, tracker_);
-    save_vector(setup_, writer, old_);
+  void save(const StateWriter& writer) const override {
+    save_vector(setup_, writer, "tracker", tracker_);
+    save_vector(setup_, writer, "previous_gradient", old_);
   }
 
-  Result<> load(Reader& reader) override {
-    load_vector(setup_, reader, tracker_);
-    load_vector(setup_, reader, old_);
-    return check_loaded_state(reader, name());
+  Result<> load(const StateReader& reader) override {
+    GOSSAMER_TRY(load_vector(setup_, reader, "tracker", tracker_));
+    return load_vector(setup_, reader, "previous_gradient", old_);
   }
 
  private:

@@ -6,6 +6,7 @@ algorithms = [
   'beer', 'motef', 'ada_gossip', 'moniqua', 'decentlam', 'saps_psgd', 'gosgd', 'gossip_grad',
 ]
 
+mixer_state_proto = custom_target(input: 'mixer_state.proto', kwargs: compile_proto)
 mixer_files = files('common.cc', 'momentum_mixer.cc', 'replica_store.cc')
 algorithm_lines = []
 foreach name : algorithms

@@ -107,18 +107,17 @@ Result<T> get_number(Stream& stream, std::span<const std::byte> bytes) {
 // Copies on the mixer's stream, for methods without a Stream argument.
 void copy(const MixerSetup& setup, std::span<const float> from, std::span<float> to);
 
-// Serializes a state vector for Mixer::save().
+// Save and restore a state vector as the record `name`, for Mixer::save() and Mixer::load().
 template <class T>
-void save_vector(const MixerSetup& setup, Writer& writer, const Buffer<T>& vector) {
-  write_array(setup.stream, vector.span(), writer);
+void save_vector(const MixerSetup& setup, const StateWriter& writer, std::string_view name,
+                 const Buffer<T>& vector) {
+  write_tensor(setup.stream, writer, name, vector.span());
 }
 template <class T>
-void load_vector(const MixerSetup& setup, Reader& reader, Buffer<T>& vector) {
-  read_array(setup.stream, reader, vector.span());
+Result<> load_vector(const MixerSetup& setup, const StateReader& reader, std::string_view name,
+                     Buffer<T>& vector) {
+  return read_tensor(setup.stream, reader, name, vector.span());
 }
-
-// Ends Mixer::load(). Fails with corrupt if the reader has failed, with a message that names `algorithm`.
-Result<> check_loaded_state(const Reader& reader, std::string_view algorithm);
 
 // Implements result() for a round that moves the model from `snapshot` to `target`. With `overwrite` the
 // model becomes exactly `target`; otherwise the steps taken since the snapshot are kept.

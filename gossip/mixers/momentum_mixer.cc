@@ -2,6 +2,7 @@
 
 #include <utility>
 
+#include "gossip/mixers/mixer_state.pb.h"
 #include "kernels/vector.h"
 
 namespace gossamer {
@@ -48,17 +49,19 @@ std::optional<Affine> MomentumMixer::result(Stream& stream, const RoundInfo&, st
   return affine;
 }
 
-void MomentumMixer::save(Writer& writer) const {
-  save_vector(setup_, writer, momentum_);
-  save_vector(setup_, writer, since_round_.updates);
-  writer.put(since_round_.learning_rates);
+void MomentumMixer::save(const StateWriter& writer) const {
+  stored::MomentumMixerState state;
+  state.set_learning_rates(since_round_.learning_rates);
+  writer.message("momentum_mixer", state);
+  save_vector(setup_, writer, "momentum", momentum_);
+  save_vector(setup_, writer, "updates_since_round", since_round_.updates);
 }
 
-Result<> MomentumMixer::load(Reader& reader) {
-  load_vector(setup_, reader, momentum_);
-  load_vector(setup_, reader, since_round_.updates);
-  since_round_.learning_rates = reader.get<double>();
-  return check_loaded_state(reader, name());
+Result<> MomentumMixer::load(const StateReader& reader) {
+  GOSSAMER_TRY_ASSIGN(const auto state, reader.message<stored::MomentumMixerState>("momentum_mixer"));
+  since_round_.learning_rates = state.learning_rates();
+  GOSSAMER_TRY(load_vector(setup_, reader, "momentum", momentum_));
+  return load_vector(setup_, reader, "updates_since_round", since_round_.updates);
 }
 
 }  // namespace gossamer

@@ -42,8 +42,8 @@ class MomentumMixer : public Mixer {
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) final;
   std::optional<Affine> result(Stream& stream, const RoundInfo& info, std::span<float> add) final;
 
-  void save(Writer& writer) const final;
-  Result<> load(Reader& reader) final;
+  void save(const StateWriter& writer) const final;
+  Result<> load(const StateReader& reader) final;
 
  protected:
   MomentumMixer(const MixerSetup& setup, double beta, double gain);

@@ -24,12 +24,14 @@
 
 #include <algorithm>
 #include <cmath>
+#include <limits>
 #include <map>
 #include <optional>
 #include <set>
 
 #include "gossip/mixers/choco.h"
 #include "gossip/mixers/hops.h"
+#include "gossip/mixers/mixer_state.pb.h"
 #include "gossip/mixers/mixers.h"
 #include "kernels/convert.h"
 #include "kernels/edge_reference.h"
@@ -197,24 +199,27 @@ class EdgeReferences {
     found->second.version = kNew;
   }
 
-  void save(Writer& writer) const {
-    writer.put<std::uint64_t>(references_.size());
+  void save(const StateWriter& writer) const {
+    stored::OneBitState state;
     for (const auto& [peer, reference] : references_) {
-      writer.put(peer);
-      writer.put(reference.version);
-      save_vector(setup_, writer, reference.values);
+      stored::OneBitState::Edge& edge = *state.add_edges();
+      edge.set_peer(peer);
+      edge.set_version(reference.version);
+      save_vector(setup_, writer.scope("peer", peer), "reference", reference.values);
     }
+    writer.message("one_bit", state);
   }
-  void load(Reader& reader) {
-    for (auto left = reader.get<std::uint64_t>(); left > 0 && reader.ok(); --left) {
-      const auto peer = reader.get<PeerId>();
-      const auto version = reader.get<std::uint16_t>();
-      if (peer >= setup_.peers) return reader.fail();
-      Reference& reference = references_[peer];
-      if (reference.values.size() == 0) reference.values = allocate(peer);
-      read_array(setup_.stream, reader, reference.values.span());
-      reference.version = version;
+  Result<> load(const StateReader& reader) {
+    GOSSAMER_TRY_ASSIGN(const auto state, reader.message<stored::OneBitState>("one_bit"));
+    for (const stored::OneBitState::Edge& edge : state.edges()) {
+      if (edge.peer() >= setup_.peers || edge.version() > std::numeric_limits<std::uint16_t>::max())
+        return reader.invalid("one_bit");
+      Reference& reference = references_[edge.peer()];
+      if (reference.values.size() == 0) reference.values = allocate(edge.peer());
+      GOSSAMER_TRY(load_vector(setup_, reader.scope("peer", edge.peer()), "reference", reference.values));
+      reference.version = static_cast<std::uint16_t>(edge.version());
     }
+    return {};
   }
 
  private:
@@ -341,11 +346,8 @@ class OneBitGossip final : public Mixer {
     references_.change_view(own_stream(), view, graph, changed);
   }
 
-  void save(Writer& writer) const override { references_.save(writer); }
-  Result<> load(Reader& reader) override {
-    references_.load(reader);
-    return check_loaded_state(reader, name());
-  }
+  void save(const StateWriter& writer) const override { references_.save(writer); }
+  Result<> load(const StateReader& reader) override { return references_.load(reader); }
 
  private:
   Stream& own_stream() { return setup_.stream ? *setup_.stream : host_; }

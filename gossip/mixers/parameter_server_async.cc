@@ -21,6 +21,7 @@
 #include <set>
 
 #include "gossip/algorithms.h"
+#include "gossip/mixers/mixer_state.pb.h"
 #include "gossip/mixers/mixers.h"
 #include "kernels/vector.h"
 
@@ -113,14 +114,16 @@ class AsyncParameterServer final : public Mixer {
     for (const PeerId peer : changed) requests_.erase(peer);
   }
 
-  void save(Writer& writer) const override {
-    writer.put<std::uint8_t>(started_);
-    save_vector(setup_, writer, base_);
+  void save(const StateWriter& writer) const override {
+    stored::AsyncServerState state;
+    state.set_started(started_);
+    writer.message("parameter_server_async", state);
+    save_vector(setup_, writer, "base", base_);
   }
-  Result<> load(Reader& reader) override {
-    started_ = reader.get<std::uint8_t>() != 0;
-    load_vector(setup_, reader, base_);
-    return check_loaded_state(reader, name());
+  Result<> load(const StateReader& reader) override {
+    GOSSAMER_TRY_ASSIGN(const auto state, reader.message<stored::AsyncServerState>("parameter_server_async"));
+    started_ = state.started();
+    return load_vector(setup_, reader, "base", base_);
   }
 
  private:

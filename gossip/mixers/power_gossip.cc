@@ -20,6 +20,7 @@
 
 #include "base/random.h"
 #include "gossip/algorithms.h"
+#include "gossip/mixers/mixer_state.pb.h"
 #include "gossip/mixers/mixers.h"
 #include "kernels/low_rank.h"
 #include "kernels/vector.h"
@@ -144,27 +145,37 @@ class PowerGossip final : public Mixer {
     for (const PeerId peer : changed) links_.erase(peer);
   }
 
-  void save(Writer& writer) const override {
-    writer.put<std::uint64_t>(links_.size());
+  void save(const StateWriter& writer) const override {
+    stored::PowerGossipState state;
     for (const auto& [peer, link] : links_) {
-      writer.put(peer);
-      writer.put(link.iterations);
+      stored::PowerGossipState::Edge& edge = *state.add_edges();
+      edge.set_peer(peer);
+      edge.set_iterations(link.iterations);
       const OnHost<float> body(setup_.stream, link.body.span());
-      for (const LowRankChunk& matrix : matrices_) writer.array(basis_of(link, matrix, body.span()));
+      for (std::size_t i = 0; i < matrices_.size(); ++i) {
+        const StateWriter matrix = writer.scope("peer", peer).scope("matrix", i);
+        write_tensor(nullptr, matrix, "basis", basis_of(link, matrices_[i], body.span()));
+      }
     }
+    writer.message("power_gossip", state);
   }
 
-  Result<> load(Reader& reader) override {
+  Result<> load(const StateReader& reader) override {
+    GOSSAMER_TRY_ASSIGN(const auto state, reader.message<stored::PowerGossipState>("power_gossip"));
     links_.clear();
-    for (auto left = reader.get<std::uint64_t>(); left > 0 && reader.ok(); --left) {
-      Link& link = links_[reader.get<PeerId>()];
-      link.iterations = reader.get<std::uint64_t>();
+    for (const stored::PowerGossipState::Edge& edge : state.edges()) {
+      if (edge.peer() >= setup_.peers) return reader.invalid("power_gossip");
+      Link& link = links_[edge.peer()];
+      link.iterations = edge.iterations();
       std::vector<float> body(whole_ + left_ + right_);
-      for (const LowRankChunk& matrix : matrices_) reader.array(basis_of(link, matrix, std::span(body)));
+      for (std::size_t i = 0; i < matrices_.size(); ++i) {
+        const StateReader matrix = reader.scope("peer", edge.peer()).scope("matrix", i);
+        GOSSAMER_TRY(read_tensor(nullptr, matrix, "basis", basis_of(link, matrices_[i], std::span(body))));
+      }
       link.body = Buffer<float>(setup_.stream, body.size());
       from_host<float>(setup_.stream, body, link.body.span());
     }
-    return check_loaded_state(reader, name());
+    return {};
   }
 
  private:

@@ -16,6 +16,7 @@
 #include <map>
 
 #include "gossip/algorithms.h"
+#include "gossip/mixers/mixer_state.pb.h"
 #include "gossip/mixers/mixers.h"
 #include "kernels/vector.h"
 
@@ -99,19 +100,24 @@ class RelaySgd final : public Mixer {
     reset_neighbours(graph);
   }
 
-  void save(Writer& writer) const override {
+  void save(const StateWriter& writer) const override {
     for (const auto& [from, received] : received_) {
-      writer.put(received.count);
-      save_vector(setup_, writer, received.sum);
+      const StateWriter neighbour = writer.scope("peer", from);
+      stored::RelayedSum state;
+      state.set_count(received.count);
+      neighbour.message("relay_sgd", state);
+      save_vector(setup_, neighbour, "sum", received.sum);
     }
   }
 
-  Result<> load(Reader& reader) override {
+  Result<> load(const StateReader& reader) override {
     for (auto& [from, received] : received_) {
-      received.count = reader.get<std::uint64_t>();
-      load_vector(setup_, reader, received.sum);
+      const StateReader neighbour = reader.scope("peer", from);
+      GOSSAMER_TRY_ASSIGN(const auto state, neighbour.message<stored::RelayedSum>("relay_sgd"));
+      received.count = state.count();
+      GOSSAMER_TRY(load_vector(setup_, neighbour, "sum", received.sum));
     }
-    return check_loaded_state(reader, name());
+    return {};
   }
 
  private:

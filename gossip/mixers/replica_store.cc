@@ -3,6 +3,7 @@
 #include <set>
 
 #include "base/check.h"
+#include "gossip/mixers/mixer_state.pb.h"
 #include "gossip/mixers/mixers.h"
 #include "kernels/device/codecs.h"
 #include "kernels/vector.h"
@@ -142,29 +143,35 @@ std::span<const float> ReplicaStore::storage(Key key) const {
   return found == replicas_.end() ? std::span<const float>() : found->second.span();
 }
 
-void ReplicaStore::save(Writer& writer) const {
-  writer.put<std::uint8_t>(initial_.size() > 0);
-  save_vector(setup_, writer, initial_);
-  writer.put<std::uint64_t>(replicas_.size());
+void ReplicaStore::save(const StateWriter& writer) const {
+  stored::ReplicaState state;
+  state.set_has_initial(initial_.size() > 0);
+  save_vector(setup_, writer, "initial_replica", initial_);
   for (const auto& [key, replica] : replicas_) {
-    writer.put(key.first);
-    writer.put(key.second);
-    save_vector(setup_, writer, replica);
+    stored::ReplicaState::Key& saved = *state.add_keys();
+    saved.set_peer(key.first);
+    saved.set_kind(static_cast<std::uint32_t>(key.second));
+    save_vector(setup_, writer.scope("peer", saved.peer()).scope("replica", saved.kind()), "values", replica);
   }
+  writer.message("replicas", state);
 }
 
-void ReplicaStore::load(Reader& reader) {
+Result<> ReplicaStore::load(const StateReader& reader) {
+  GOSSAMER_TRY_ASSIGN(const auto state, reader.message<stored::ReplicaState>("replicas"));
   replicas_.clear();
-  if (reader.get<std::uint8_t>() == 0)
+  if (!state.has_initial())
     initial_ = {};
   else if (initial_.size() == 0)
     initial_ = allocate();
-  load_vector(setup_, reader, initial_);
-  for (auto left = reader.get<std::uint64_t>(); left > 0 && reader.ok(); --left) {
-    const Key key{reader.get<PeerId>(), reader.get<Replica>()};
-    replicas_[key] = allocate();
-    load_vector(setup_, reader, replicas_[key]);
+  GOSSAMER_TRY(load_vector(setup_, reader, "initial_replica", initial_));
+  for (const stored::ReplicaState::Key& saved : state.keys()) {
+    if (saved.kind() > static_cast<std::uint32_t>(Replica::theirs)) return reader.invalid("replicas");
+    Buffer<float>& replica = replicas_[{saved.peer(), static_cast<Replica>(saved.kind())}];
+    replica = allocate();
+    const StateReader scope = reader.scope("peer", saved.peer()).scope("replica", saved.kind());
+    GOSSAMER_TRY(load_vector(setup_, scope, "values", replica));
   }
+  return {};
 }
 
 }  // namespace gossamer

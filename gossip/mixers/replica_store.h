@@ -54,8 +54,8 @@ class ReplicaStore {
   std::span<const float> storage(Key key) const;
   std::size_t storage_size() const;
 
-  void save(Writer& writer) const;
-  void load(Reader& reader);
+  void save(const StateWriter& writer) const;
+  Result<> load(const StateReader& reader);
 
  private:
   Stream& stream() { return setup_.stream ? *setup_.stream : host_; }

@@ -28,6 +28,7 @@
 #include <cmath>
 
 #include "gossip/algorithms.h"
+#include "gossip/mixers/mixer_state.pb.h"
 #include "gossip/mixers/mixers.h"
 #include "kernels/vector.h"
 
@@ -121,21 +122,23 @@ class Sgp final : public Mixer {
     weight_ = 1;
   }
 
-  void save(Writer& writer) const override {
-    writer.put<std::uint8_t>(started_);
-    writer.put(weight_);
-    save_vector(setup_, writer, x_);
-    save_vector(setup_, writer, expected_);
+  void save(const StateWriter& writer) const override {
+    stored::SgpState state;
+    state.set_started(started_);
+    state.set_weight(weight_);
+    writer.message("sgp", state);
+    save_vector(setup_, writer, "numerator", x_);
+    save_vector(setup_, writer, "expected_model", expected_);
   }
 
-  Result<> load(Reader& reader) override {
-    started_ = reader.get<std::uint8_t>() != 0;
-    weight_ = reader.get<double>();
-    load_vector(setup_, reader, x_);
-    load_vector(setup_, reader, expected_);
-    const bool is_valid = weight_ > 0;
-    if (!is_valid) reader.fail();
-    return check_loaded_state(reader, name());
+  Result<> load(const StateReader& reader) override {
+    GOSSAMER_TRY_ASSIGN(const auto state, reader.message<stored::SgpState>("sgp"));
+    const bool is_valid = state.weight() > 0;
+    if (!is_valid) return reader.invalid("sgp");
+    started_ = state.started();
+    weight_ = state.weight();
+    GOSSAMER_TRY(load_vector(setup_, reader, "numerator", x_));
+    return load_vector(setup_, reader, "expected_model", expected_);
   }
 
  private:

@@ -7,6 +7,7 @@
 #include <numeric>
 
 #include "base/message.h"
+#include "gossip/update/stored_values.h"
 #include "gossip/update/update.pb.h"
 
 namespace gossamer {
@@ -383,45 +384,66 @@ void BatchStatistics::complete(std::string_view others, std::size_t training, st
   }
 }
 
-void BatchStatistics::save(Writer& to) const {
-  to.put<std::uint64_t>(quantities_.size());
-  for (const auto& [name, quantity] : quantities_) {
-    to.text(name);
-    to.put<std::uint64_t>(quantity.latest.size());
-    for (const Sum& own : quantity.latest) {
-      to.put(own.value);
-      to.put(own.subset);
-      to.put(own.level);
-      to.array<double>(own.sketch);
-    }
-    to.array<Record>(quantity.history);
-    to.array<Size>(quantity.recent);
-    to.put(quantity.averaged);
-    for (const std::uint64_t number : {quantity.count, quantity.idle, quantity.training}) to.put(number);
+void BatchStatistics::Quantity::save(stored::BatchQuantityState& to) const {
+  for (const Sum& own : latest) {
+    stored::BatchQuantityState::Value& saved = *to.add_latest();
+    saved.set_value(own.value);
+    saved.set_subset(own.subset);
+    saved.set_level(own.level);
+    save_list<double>(own.sketch, *saved.mutable_sketch());
   }
-  save_pending(pending_, to);
+  for (const Record& record : history) {
+    stored::BatchQuantityState::Record& saved = *to.add_history();
+    saved.set_own(record.own);
+    saved.set_others(record.others);
+    saved.set_coherence(record.coherence);
+    saved.set_subset(record.subset);
+    saved.set_level(record.level);
+  }
+  for (const Size& size : recent) {
+    stored::BatchQuantityState::Size& saved = *to.add_recent();
+    saved.set_logarithm(size.logarithm);
+    saved.set_subset(size.subset);
+  }
+  to.set_averaged(averaged);
+  to.set_count(count);
+  to.set_idle(idle);
+  to.set_training(training);
 }
 
-BatchStatistics BatchStatistics::load(Reader& from, bool own) {
-  BatchStatistics loaded;
-  for (auto left = from.get<std::uint64_t>(); left > 0 && from.ok(); --left) {
-    Quantity& quantity = loaded.quantities_[from.text()];
-    for (auto values = from.get<std::uint64_t>(); values > 0 && from.ok(); --values) {
-      const auto value = from.get<double>();
-      const auto subset = from.get<std::uint32_t>();
-      const auto level = from.get<double>();
-      quantity.latest.push_back({value, from.vector<double>(), 1, subset, level});
-    }
-    quantity.history = from.vector<Record>();
-    quantity.recent = from.vector<Size>();
-    if (quantity.latest.size() > kValuesPerMessage || quantity.history.size() > kHistory) from.fail();
-    quantity.averaged = from.get<double>();
-    for (std::uint64_t* number : {&quantity.count, &quantity.idle, &quantity.training})
-      *number = from.get<std::uint64_t>();
-    if (!own) quantity = {.history = std::move(quantity.history), .averaged = quantity.averaged};
+BatchStatistics::Quantity BatchStatistics::Quantity::load(const stored::BatchQuantityState& from) {
+  Quantity loaded;
+  for (const auto& own : from.latest())
+    loaded.latest.push_back({own.value(), load_list(own.sketch()), /*peers=*/1, own.subset(), own.level()});
+  for (const auto& record : from.history())
+    loaded.history.push_back(
+        {record.own(), record.others(), record.coherence(), record.subset(), record.level()});
+  for (const auto& size : from.recent()) loaded.recent.push_back({size.logarithm(), size.subset()});
+  loaded.averaged = from.averaged();
+  loaded.count = from.count();
+  loaded.idle = from.idle();
+  loaded.training = from.training();
+  return loaded;
+}
+
+void BatchStatistics::save(stored::BatchState& to) const {
+  for (const auto& [name, quantity] : quantities_) {
+    stored::BatchQuantityState& saved = *to.add_quantities();
+    saved.set_name(name);
+    quantity.save(saved);
   }
-  loaded.pending_ = load_pending(from);
-  if (!own) loaded.pending_.clear();
+  save_pending(pending_, *to.mutable_pending());
+}
+
+std::optional<BatchStatistics> BatchStatistics::load(const stored::BatchState& from, bool own) {
+  BatchStatistics loaded;
+  for (const stored::BatchQuantityState& saved : from.quantities()) {
+    Quantity quantity = Quantity::load(saved);
+    if (quantity.latest.size() > kValuesPerMessage || quantity.history.size() > kHistory) return std::nullopt;
+    if (!own) quantity = {.history = std::move(quantity.history), .averaged = quantity.averaged};
+    loaded.quantities_[saved.name()] = std::move(quantity);
+  }
+  if (own) loaded.pending_ = load_pending(from.pending());
   return loaded;
 }
 

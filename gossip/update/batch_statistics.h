@@ -33,10 +33,14 @@
 #include <utility>
 #include <vector>
 
-#include "base/serial.h"
 #include "gossip/update/reducible.h"
 
 namespace gossamer {
+
+namespace stored {
+class BatchState;
+class BatchQuantityState;
+}  // namespace stored
 
 namespace wire {
 class BatchSum;
@@ -104,10 +108,10 @@ class BatchStatistics final : public Reducible {
   void complete(std::string_view others, std::size_t training, std::size_t peers) override;
   void abandon() override { pending_.erase(pending_.begin()); }
 
-  void save(Writer& to) const;
-  // The result is valid only if from.ok() afterwards. `own` is false for the state of another peer or run,
+  void save(stored::BatchState& to) const;
+  // Returns nullopt if the state is invalid. `own` is false for the state of another peer or run,
   // whose history is then used only until the first sum arrives.
-  static BatchStatistics load(Reader& from, bool own);
+  static std::optional<BatchStatistics> load(const stored::BatchState& from, bool own);
 
  private:
   // The values of one or more peers in one step.
@@ -156,6 +160,8 @@ class BatchStatistics final : public Reducible {
     double trend_exponent() const;
     const Record& draw(double own, std::uint32_t subset) const;
     Estimate estimate(std::size_t peers, bool is_norm, std::uint32_t subset) const;
+    void save(stored::BatchQuantityState& to) const;
+    static Quantity load(const stored::BatchQuantityState& from);
   };
 
   static std::string encode(const Message& message);

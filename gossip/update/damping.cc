@@ -4,6 +4,7 @@
 #include <functional>
 #include <numeric>
 
+#include "gossip/update/update_state.pb.h"
 #include "gossip/vector_io.h"
 #include "kernels/vector.h"
 
@@ -99,23 +100,27 @@ void UpdateAdjuster::adjust(Stream& stream, std::span<const TensorUpdate> update
   adjust_matrices(stream, matrices, before, model, rounding, workspace_);
 }
 
-void UpdateAdjuster::save(Stream& stream, Writer& to) const {
-  to.put<std::uint64_t>(states_.size());
+void UpdateAdjuster::save(Stream& stream, const StateWriter& to) const {
+  stored::DampingState saved;
   for (const auto& [offset, state] : states_) {
-    to.put<std::uint64_t>(offset);
-    write_array(&stream, state.span(), to);
+    saved.add_offsets(offset);
+    write_tensor(&stream, to.scope("matrix", offset), "damping_state", state.span());
   }
+  to.message("damping", saved);
 }
 
-void UpdateAdjuster::load(Stream& stream, Reader& from) {
+Result<> UpdateAdjuster::load(Stream& stream, const StateReader& from) {
+  GOSSAMER_TRY_ASSIGN(const auto saved, from.message<stored::DampingState>("damping"));
   states_.clear();
-  for (auto left = from.get<std::uint64_t>(); left > 0 && from.ok(); --left) {
-    Buffer<float>& state = states_[from.get<std::uint64_t>()];
-    const auto size = Reader(from).get<std::uint64_t>();
-    if (size > from.left() / sizeof(float)) return from.fail();
-    state = Buffer<float>(&stream, size);
-    read_array(&stream, from, state.span());
+  for (const std::uint64_t offset : saved.offsets()) {
+    // The shapes are not known yet. adjust() replaces a state that does not fit its matrix.
+    const StateReader matrix = from.scope("matrix", offset);
+    GOSSAMER_TRY_ASSIGN(const std::span<const std::byte> bytes, matrix.bytes("damping_state"));
+    Buffer<float>& state = states_[offset];
+    state = Buffer<float>(&stream, bytes.size() / sizeof(float));
+    GOSSAMER_TRY(read_tensor(&stream, matrix, "damping_state", state.span()));
   }
+  return {};
 }
 
 }  // namespace gossamer

@@ -16,7 +16,7 @@
 #include <set>
 #include <span>
 
-#include "base/serial.h"
+#include "base/state_archive.h"
 #include "gossip/update/tensor_update.h"
 #include "kernels/damping.h"
 
@@ -38,8 +38,8 @@ class UpdateAdjuster {
   void adjust(Stream& stream, std::span<const TensorUpdate> updates, VectorView before, VectorView model,
               std::uint64_t rounding);
 
-  void save(Stream& stream, Writer& to) const;
-  void load(Stream& stream, Reader& from);
+  void save(Stream& stream, const StateWriter& to) const;
+  Result<> load(Stream& stream, const StateReader& from);
 
  private:
   const bool damps_;

@@ -3,6 +3,8 @@
 #include <algorithm>
 #include <utility>
 
+#include "gossip/update/stored_values.h"
+
 namespace gossamer {
 namespace {
 
@@ -66,17 +68,23 @@ std::optional<std::uint64_t> Doublings::first_above(double value) const {
   return std::nullopt;
 }
 
-void Doublings::save(Writer& to) const {
-  to.put(peak_);
-  to.put(mark_);
-  to.array<Doubling>(recent_);
+void Doublings::save(stored::DoublingsState& to) const {
+  to.set_peak(peak_);
+  to.set_mark(mark_);
+  for (const Doubling& doubling : recent_) {
+    stored::DoublingsState::Doubling& saved = *to.add_recent();
+    saved.set_step(doubling.step);
+    saved.set_value(doubling.value);
+  }
 }
 
-void Doublings::load(Reader& from) {
-  peak_ = from.get<double>();
-  mark_ = from.get<double>();
-  recent_ = from.vector<Doubling>();
-  if (recent_.size() > kSteadyDoublings) from.fail();
+std::optional<Doublings> Doublings::load(const stored::DoublingsState& from) {
+  Doublings loaded;
+  loaded.peak_ = from.peak();
+  loaded.mark_ = from.mark();
+  for (const auto& doubling : from.recent()) loaded.recent_.push_back({doubling.step(), doubling.value()});
+  if (loaded.recent_.size() > kSteadyDoublings) return std::nullopt;
+  return loaded;
 }
 
 void DivergenceMonitor::observe(const Round& round, bool has_remedies, const MeasureModel& measure) {
@@ -188,35 +196,60 @@ bool DivergenceMonitor::is_ruined() const {
   return has_diverged_ || weight_growth_ > (has_outgrown_model() ? kRuinWhileApart : kRuinDuringAlarm);
 }
 
-void DivergenceMonitor::save(Writer& to) const {
-  for (const std::uint64_t count : {step_, drifting_windows_, calm_steps_, ruined_steps_}) to.put(count);
-  for (const double size : {distance_, norm_, weight_growth_}) to.put(size);
-  doublings_.save(to);
-  to.array<Window>({&window_, 1});
-  for (const Reference* const sizes : {&candidate_, &reference_}) {
-    to.put(sizes->norm);
-    to.put(sizes->distance);
-    to.put(sizes->step);
-    to.array<double>(sizes->scales);
-  }
-  to.put<std::uint8_t>(healthy_step_.has_value());
-  if (healthy_step_) to.put(*healthy_step_);
+void DivergenceMonitor::save(const StateWriter& to) const {
+  using State = stored::DivergenceMonitorState;
+  const auto save_sizes = [](const Reference& sizes, State::Sizes& saved) {
+    saved.set_norm(sizes.norm);
+    saved.set_distance(sizes.distance);
+    saved.set_step(sizes.step);
+    save_list<double>(sizes.scales, *saved.mutable_scales());
+  };
+  State state;
+  state.set_step(step_);
+  state.set_distance(distance_);
+  state.set_norm(norm_);
+  state.set_weight_growth(weight_growth_);
+  state.set_drifting_windows(drifting_windows_);
+  state.set_calm_steps(calm_steps_);
+  state.set_ruined_steps(ruined_steps_);
+  if (healthy_step_) state.set_healthy_step(*healthy_step_);
+  doublings_.save(*state.mutable_doublings());
+  save_sizes(candidate_, *state.mutable_candidate());
+  save_sizes(reference_, *state.mutable_reference());
+  State::Window& window = *state.mutable_window();
+  window.set_steps(window_.steps);
+  window.set_rounds(window_.rounds);
+  window.set_sum(window_.sum);
+  window.set_largest(window_.largest);
+  to.message("divergence_monitor", state);
 }
 
-void DivergenceMonitor::load(Reader& from) {
+Result<> DivergenceMonitor::load(const StateReader& from) {
+  using State = stored::DivergenceMonitorState;
+  const auto load_sizes = [](const State::Sizes& saved) {
+    return Reference{saved.norm(), saved.distance(), saved.step(), load_list(saved.scales())};
+  };
+  GOSSAMER_TRY_ASSIGN(const State state, from.message<State>("divergence_monitor"));
+  const std::optional<Doublings> doublings = Doublings::load(state.doublings());
+  if (!doublings) return from.invalid("divergence_monitor");
+
   *this = {};
-  for (std::uint64_t* const count : {&step_, &drifting_windows_, &calm_steps_, &ruined_steps_})
-    *count = from.get<std::uint64_t>();
-  for (double* const size : {&distance_, &norm_, &weight_growth_}) *size = from.get<double>();
-  doublings_.load(from);
-  from.array<Window>({&window_, 1});
-  for (Reference* const sizes : {&candidate_, &reference_}) {
-    sizes->norm = from.get<double>();
-    sizes->distance = from.get<double>();
-    sizes->step = from.get<std::uint64_t>();
-    sizes->scales = from.vector<double>();
-  }
-  if (from.get<std::uint8_t>() != 0) healthy_step_ = from.get<std::uint64_t>();
+  step_ = state.step();
+  distance_ = state.distance();
+  norm_ = state.norm();
+  weight_growth_ = state.weight_growth();
+  drifting_windows_ = state.drifting_windows();
+  calm_steps_ = state.calm_steps();
+  ruined_steps_ = state.ruined_steps();
+  if (state.has_healthy_step()) healthy_step_ = state.healthy_step();
+  doublings_ = *doublings;
+  candidate_ = load_sizes(state.candidate());
+  reference_ = load_sizes(state.reference());
+  window_.steps = state.window().steps();
+  window_.rounds = state.window().rounds();
+  window_.sum = state.window().sum();
+  window_.largest = state.window().largest();
+  return {};
 }
 
 }  // namespace gossamer

@@ -22,9 +22,13 @@
 #include <optional>
 #include <vector>
 
-#include "base/serial.h"
+#include "base/state_archive.h"
 
 namespace gossamer {
+
+namespace stored {
+class DoublingsState;
+}
 
 // Records when a series has doubled without falling back. A jump counts only once, whatever its size.
 class Doublings {
@@ -36,8 +40,9 @@ class Doublings {
   // The step of the first of the last five that has exceeded `value`.
   std::optional<std::uint64_t> first_above(double value) const;
 
-  void save(Writer& to) const;
-  void load(Reader& from);
+  void save(stored::DoublingsState& to) const;
+  // Returns nullopt if the state is invalid.
+  static std::optional<Doublings> load(const stored::DoublingsState& from);
 
  private:
   struct Doubling {
@@ -97,8 +102,8 @@ class DivergenceMonitor {
   bool has_diverged() const { return has_diverged_; }
 
   // A resumed run judges again whether it has diverged, because its settings may have changed.
-  void save(Writer& to) const;
-  void load(Reader& from);
+  void save(const StateWriter& to) const;
+  Result<> load(const StateReader& from);
 
  private:
   // The sizes of the run while it was last known to be healthy.

@@ -4,6 +4,7 @@
 #include <vector>
 
 #include "base/message.h"
+#include "gossip/update/stored_values.h"
 #include "gossip/update/update.pb.h"
 
 namespace gossamer {
@@ -47,24 +48,30 @@ void LrScaleEstimator::update(std::span<const std::string> statistics) {
   moments_.update(of_moments);
 }
 
-void LrScaleEstimator::save(Writer& to) const {
-  shadow_.save(to);
-  for (const bool flag : {active_, has_news_}) to.put<std::uint8_t>(flag);
-  save_pending(pending_, to);
-  usage_.save(to);
-  moments_.save(to);
-  moment_weight_.save(to);
+void LrScaleEstimator::save(stored::LrScaleState& to) const {
+  shadow_.save(*to.mutable_shadow());
+  usage_.save(*to.mutable_usage());
+  moments_.save(*to.mutable_moments());
+  moment_weight_.save(*to.mutable_moment_weight());
+  save_pending(pending_, *to.mutable_pending());
+  to.set_active(active_);
+  to.set_has_news(has_news_);
 }
 
-LrScaleEstimator LrScaleEstimator::load(Reader& from, bool own) {
+std::optional<LrScaleEstimator> LrScaleEstimator::load(const stored::LrScaleState& from, bool own) {
+  std::optional<ShadowOptimizer> shadow = ShadowOptimizer::load(from.shadow(), own);
+  std::optional<ParameterUsage> usage = ParameterUsage::load(from.usage());
+  const std::optional<MomentWeight> moment_weight = MomentWeight::load(from.moment_weight());
+  if (!shadow || !usage || !moment_weight) return std::nullopt;
+
   LrScaleEstimator loaded;
-  loaded.shadow_ = ShadowOptimizer::load(from, own);
-  for (bool* const flag : {&loaded.active_, &loaded.has_news_}) *flag = from.get<std::uint8_t>() != 0;
-  loaded.pending_ = load_pending(from);
-  loaded.usage_ = ParameterUsage::load(from);
-  loaded.moments_ = MomentSharing::load(from, own);
-  loaded.moment_weight_ = MomentWeight::load(from);
-  if (!own) loaded.pending_.clear();
+  loaded.shadow_ = std::move(*shadow);
+  loaded.usage_ = std::move(*usage);
+  loaded.moments_ = MomentSharing::load(from.moments(), own);
+  loaded.moment_weight_ = *moment_weight;
+  if (own) loaded.pending_ = load_pending(from.pending());
+  loaded.active_ = from.active();
+  loaded.has_news_ = from.has_news();
   return loaded;
 }
 

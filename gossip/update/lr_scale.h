@@ -9,17 +9,21 @@
 
 #include <cstdint>
 #include <map>
+#include <optional>
 #include <span>
 #include <string>
 #include <string_view>
 
-#include "base/serial.h"
 #include "gossip/update/moment_sharing.h"
 #include "gossip/update/moment_weight.h"
 #include "gossip/update/parameter_usage.h"
 #include "gossip/update/shadow_optimizer.h"
 
 namespace gossamer {
+
+namespace stored {
+class LrScaleState;
+}
 
 class LrScaleEstimator {
  public:
@@ -50,10 +54,10 @@ class LrScaleEstimator {
   std::string statistics(bool is_replicated) const;
   void update(std::span<const std::string> statistics);
 
-  void save(Writer& to) const;
-  // `own` is false for the state of another peer or run, whose pending messages are dropped. The result is
-  // valid only if from.ok() afterwards.
-  static LrScaleEstimator load(Reader& from, bool own);
+  void save(stored::LrScaleState& to) const;
+  // `own` is false for the state of another peer or run, whose pending messages are dropped. Returns nullopt
+  // if the state is invalid.
+  static std::optional<LrScaleEstimator> load(const stored::LrScaleState& from, bool own);
 
  private:
   ShadowOptimizer shadow_;

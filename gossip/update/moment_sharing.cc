@@ -6,6 +6,7 @@
 
 #include "base/check.h"
 #include "base/message.h"
+#include "gossip/update/stored_values.h"
 #include "gossip/update/update.pb.h"
 #include "kernels/factored_moments.h"
 
@@ -212,19 +213,24 @@ void MomentSharing::update(std::span<const std::string> arrivals) {
 }
 
 // All values are rounded to bfloat16 before their next use anyway.
-void MomentSharing::save(Writer& to) const {
-  for (const Blocks* blocks : {&current_, &previous_, &ready_, &arrivals_, &corrections_})
-    to.text(encode(*blocks));
-  save_pending(pending_, to);
+void MomentSharing::save(stored::MomentSharingState& to) const {
+  to.set_current(encode(current_));
+  to.set_previous(encode(previous_));
+  to.set_ready(encode(ready_));
+  to.set_arrivals(encode(arrivals_));
+  to.set_corrections(encode(corrections_));
+  save_pending(pending_, *to.mutable_pending());
 }
 
-MomentSharing MomentSharing::load(Reader& from, bool own) {
-  MomentSharing loaded;
-  for (Blocks* blocks :
-       {&loaded.current_, &loaded.previous_, &loaded.ready_, &loaded.arrivals_, &loaded.corrections_})
-    *blocks = decode(from.text());
-  loaded.pending_ = load_pending(from);
+MomentSharing MomentSharing::load(const stored::MomentSharingState& from, bool own) {
   if (!own) return {};
+  MomentSharing loaded;
+  loaded.current_ = decode(from.current());
+  loaded.previous_ = decode(from.previous());
+  loaded.ready_ = decode(from.ready());
+  loaded.arrivals_ = decode(from.arrivals());
+  loaded.corrections_ = decode(from.corrections());
+  loaded.pending_ = load_pending(from.pending());
   return loaded;
 }
 

@@ -30,13 +30,16 @@
 #include <vector>
 
 #include "base/memory.h"
-#include "base/serial.h"
 #include "base/vector_view.h"
 #include "gossip/update/host_values.h"
 #include "gossip/update/parameter_groups.h"
 #include "gossip/update/reducible.h"
 
 namespace gossamer {
+
+namespace stored {
+class MomentSharingState;
+}
 
 struct MomentBlock {
   std::size_t offset = 0;  // of its first element within the tensor
@@ -120,10 +123,9 @@ class MomentSharing final : public Reducible {
   void copy_corrections(const MomentSharing& source) { corrections_ = source.corrections_; }
 
   // The results of observe() must be complete.
-  void save(Writer& to) const;
-  // `own` is false for the state of another peer or run, all of which is dropped. The result is valid only if
-  // from.ok() afterwards.
-  static MomentSharing load(Reader& from, bool own);
+  void save(stored::MomentSharingState& to) const;
+  // `own` is false for the state of another peer or run, all of which is dropped.
+  static MomentSharing load(const stored::MomentSharingState& from, bool own);
 
  private:
   struct Factors {

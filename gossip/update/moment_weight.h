@@ -13,11 +13,14 @@
 
 #include <cmath>
 #include <cstdint>
+#include <optional>
 #include <utility>
 
-#include "base/serial.h"
-
 namespace gossamer {
+
+namespace stored {
+class MomentWeightState;
+}
 
 class MomentWeight {
  public:
@@ -36,20 +39,9 @@ class MomentWeight {
   // The factor for the update. It is exactly 1 as long as all weights are.
   double factor() const { return unweighted_ > 0 ? std::sqrt(weighted_ / unweighted_) : 1; }
 
-  void save(Writer& to) const {
-    to.put(last_step_);
-    to.put(weighted_);
-    to.put(unweighted_);
-  }
-  // The result is valid only if from.ok() afterwards.
-  static MomentWeight load(Reader& from) {
-    MomentWeight loaded;
-    loaded.last_step_ = from.get<std::uint64_t>();
-    loaded.weighted_ = from.get<double>();
-    loaded.unweighted_ = from.get<double>();
-    if (!(loaded.weighted_ >= 0) || !std::isfinite(loaded.weighted_ + loaded.unweighted_)) from.fail();
-    return loaded;
-  }
+  void save(stored::MomentWeightState& to) const;
+  // Returns nullopt if the state is invalid.
+  static std::optional<MomentWeight> load(const stored::MomentWeightState& from);
 
  private:
   std::uint64_t last_step_ = 0;  // counted from 1

@@ -3,9 +3,11 @@
 #include <algorithm>
 #include <bit>
 #include <cmath>
+#include <utility>
 
 #include "base/message.h"
 #include "gossip/update/update.pb.h"
+#include "gossip/update/update_state.pb.h"
 
 namespace gossamer {
 namespace {
@@ -106,34 +108,33 @@ void ParameterUsage::update(std::string_view statistics) {
   rows_.update(encoded->rows());
 }
 
-void ParameterUsage::save(Writer& to) const {
-  to.text(message());
-  to.put<std::uint64_t>(counts_.size());
+void ParameterUsage::save(stored::UsageState& to) const {
+  to.set_history(message());
   for (const auto& [parameter, counts] : counts_) {
-    to.put(parameter);
-    to.put(counts.own);
-    to.put(counts.both);
+    stored::UsageState::Counts& saved = *to.add_counts();
+    saved.set_parameter(parameter);
+    saved.set_own(counts.own);
+    saved.set_both(counts.both);
   }
-  to.put<std::uint64_t>(estimates_.size());
   for (const auto& [parameter, estimate] : estimates_) {
-    to.put(parameter);
-    for (const double value : {estimate.overlap, estimate.updates, estimate.owed}) to.put(value);
+    stored::UsageState::Estimate& saved = *to.add_estimates();
+    saved.set_parameter(parameter);
+    saved.set_overlap(estimate.overlap);
+    saved.set_updates(estimate.updates);
+    saved.set_owed(estimate.owed);
   }
-  rows_.save(to);
+  rows_.save(*to.mutable_rows());
 }
 
-ParameterUsage ParameterUsage::load(Reader& from) {
+std::optional<ParameterUsage> ParameterUsage::load(const stored::UsageState& from) {
+  std::optional<RowOverlap> rows = RowOverlap::load(from.rows());
+  if (!rows) return std::nullopt;
   ParameterUsage loaded;
-  loaded.history_ = History::decode(from.text());
-  for (auto left = from.get<std::uint64_t>(); left > 0 && from.ok(); --left) {
-    Counts& counts = loaded.counts_[from.get<std::uint32_t>()];
-    counts = {from.get<double>(), from.get<double>()};
-  }
-  for (auto left = from.get<std::uint64_t>(); left > 0 && from.ok(); --left) {
-    Estimate& estimate = loaded.estimates_[from.get<std::uint32_t>()];
-    estimate = {from.get<double>(), from.get<double>(), from.get<double>()};
-  }
-  loaded.rows_ = RowOverlap::load(from);
+  loaded.history_ = History::decode(from.history());
+  for (const auto& counts : from.counts()) loaded.counts_[counts.parameter()] = {counts.own(), counts.both()};
+  for (const auto& estimate : from.estimates())
+    loaded.estimates_[estimate.parameter()] = {estimate.overlap(), estimate.updates(), estimate.owed()};
+  loaded.rows_ = std::move(*rows);
   return loaded;
 }
 

@@ -9,14 +9,18 @@
 
 #include <cstdint>
 #include <map>
+#include <optional>
 #include <span>
 #include <string>
 #include <string_view>
 
-#include "base/serial.h"
 #include "gossip/update/row_overlap.h"
 
 namespace gossamer {
+
+namespace stored {
+class UsageState;
+}
 
 class ParameterUsage {
  public:
@@ -48,9 +52,9 @@ class ParameterUsage {
   // The same for the rows of sparse gradients. message() and statistics() include theirs.
   RowOverlap& rows() { return rows_; }
 
-  void save(Writer& to) const;
-  // The result is valid only if from.ok() afterwards.
-  static ParameterUsage load(Reader& from);
+  void save(stored::UsageState& to) const;
+  // Returns nullopt if the state is invalid.
+  static std::optional<ParameterUsage> load(const stored::UsageState& from);
 
  private:
   // Bit i of a mask stands for `step - i`.

@@ -11,30 +11,10 @@
 #include <string>
 #include <string_view>
 
-#include "base/serial.h"
-
 namespace gossamer {
 
 // A peer's own messages that await those of the others, by step.
 using PendingMessages = std::map<std::uint64_t, std::string>;
-
-inline void save_pending(const PendingMessages& pending, Writer& to) {
-  to.put<std::uint64_t>(pending.size());
-  for (const auto& [step, message] : pending) {
-    to.put(step);
-    to.text(message);
-  }
-}
-
-// Malformed input makes the reader fail.
-inline PendingMessages load_pending(Reader& from) {
-  PendingMessages pending;
-  for (auto left = from.get<std::uint64_t>(); left > 0 && from.ok(); --left) {
-    const auto step = from.get<std::uint64_t>();
-    pending[step] = from.text();
-  }
-  return pending;
-}
 
 class Reducible {
  public:

@@ -9,6 +9,7 @@
 #include <utility>
 
 #include "base/message.h"
+#include "gossip/update/stored_values.h"
 #include "gossip/update/update.pb.h"
 
 namespace gossamer {
@@ -30,17 +31,24 @@ bool covers_row(const RowOverlap::Sample& sample, std::uint64_t entry) {
   return sample.size() < RowOverlap::kSampleSize || hash_of_row(entry) <= hash_of_row(sample.back());
 }
 
-void write_rows(std::uint64_t step, const RowOverlap::Sample& sample, Writer& to) {
-  to.put(step);
-  to.array<std::uint64_t>(sample);
+using RowSamplesByStep = std::map<std::uint64_t, RowOverlap::Sample>;
+using StoredRowSamples = google::protobuf::RepeatedPtrField<stored::RowOverlapState::Sample>;
+
+void save_row_samples(const RowSamplesByStep& samples, StoredRowSamples& to) {
+  for (const auto& [step, sample] : samples) {
+    stored::RowOverlapState::Sample& saved = *to.Add();
+    saved.set_step(step);
+    save_list<std::uint64_t>(sample, *saved.mutable_rows());
+  }
 }
 
-std::pair<std::uint64_t, RowOverlap::Sample> read_rows(Reader& from) {
-  const auto step = from.get<std::uint64_t>();
-  RowOverlap::Sample sample(
-      std::min<std::uint64_t>(Reader(from).get<std::uint64_t>(), RowOverlap::kSampleSize));
-  from.array(std::span(sample));
-  return {step, std::move(sample)};
+// Returns false if a sample is too large.
+bool load_row_samples(const StoredRowSamples& from, RowSamplesByStep& samples) {
+  for (const stored::RowOverlapState::Sample& saved : from) {
+    if (std::cmp_greater(saved.rows_size(), RowOverlap::kSampleSize)) return false;
+    samples[saved.step()] = load_list(saved.rows());
+  }
+  return true;
 }
 
 }  // namespace
@@ -139,30 +147,33 @@ std::map<std::uint32_t, RowOverlap::Estimate> RowOverlap::estimates() const {
   return estimates;
 }
 
-void RowOverlap::save(Writer& to) const {
-  to.put<std::uint64_t>(tables_.size());
-  for (const auto& [number, table] : tables_) {
-    to.put(number);
-    for (const auto* samples : {&table.own, &table.waiting}) {
-      to.put<std::uint64_t>(samples->size());
-      for (const auto& [step, sample] : *samples) write_rows(step, sample, to);
-    }
-    for (const double value : {table.shared, table.rows, table.different_signs, table.signs,
-                               table.estimate.shared, table.estimate.correlation})
-      to.put(value);
+void RowOverlap::save(stored::RowOverlapState& to) const {
+  for (const auto& [key, table] : tables_) {
+    stored::RowOverlapState::Table& saved = *to.add_tables();
+    saved.set_key(key);
+    save_row_samples(table.own, *saved.mutable_own());
+    save_row_samples(table.waiting, *saved.mutable_waiting());
+    saved.set_shared(table.shared);
+    saved.set_rows(table.rows);
+    saved.set_different_signs(table.different_signs);
+    saved.set_signs(table.signs);
+    saved.set_estimated_share(table.estimate.shared);
+    saved.set_estimated_correlation(table.estimate.correlation);
   }
 }
 
-RowOverlap RowOverlap::load(Reader& from) {
+std::optional<RowOverlap> RowOverlap::load(const stored::RowOverlapState& from) {
   RowOverlap loaded;
-  for (auto tables = from.get<std::uint64_t>(); tables > 0 && from.ok(); --tables) {
-    Table& table = loaded.tables_[from.get<std::uint32_t>()];
-    for (auto* samples : {&table.own, &table.waiting})
-      for (auto left = from.get<std::uint64_t>(); left > 0 && from.ok(); --left)
-        samples->insert(read_rows(from));
-    for (double* value : {&table.shared, &table.rows, &table.different_signs, &table.signs,
-                          &table.estimate.shared, &table.estimate.correlation})
-      *value = from.get<double>();
+  for (const stored::RowOverlapState::Table& saved : from.tables()) {
+    Table& table = loaded.tables_[saved.key()];
+    if (!load_row_samples(saved.own(), table.own)) return std::nullopt;
+    if (!load_row_samples(saved.waiting(), table.waiting)) return std::nullopt;
+    table.shared = saved.shared();
+    table.rows = saved.rows();
+    table.different_signs = saved.different_signs();
+    table.signs = saved.signs();
+    table.estimate.shared = saved.estimated_share();
+    table.estimate.correlation = saved.estimated_correlation();
   }
   return loaded;
 }

@@ -11,13 +11,16 @@
 #include <cstddef>
 #include <cstdint>
 #include <map>
+#include <optional>
 #include <string>
 #include <string_view>
 #include <vector>
 
-#include "base/serial.h"
-
 namespace gossamer {
+
+namespace stored {
+class RowOverlapState;
+}
 
 class RowOverlap {
  public:
@@ -47,9 +50,9 @@ class RowOverlap {
   void update(std::string_view statistics);
   std::map<std::uint32_t, Estimate> estimates() const;
 
-  void save(Writer& to) const;
-  // The result is valid only if from.ok() afterwards.
-  static RowOverlap load(Reader& from);
+  void save(stored::RowOverlapState& to) const;
+  // Returns nullopt if the state is invalid.
+  static std::optional<RowOverlap> load(const stored::RowOverlapState& from);
 
  private:
   struct Table {

@@ -11,6 +11,7 @@
 #include "base/message.h"
 #include "base/random.h"
 #include "gossip/update/host_values.h"
+#include "gossip/update/stored_values.h"
 #include "gossip/update/update.pb.h"
 
 namespace gossamer {
@@ -541,66 +542,100 @@ std::optional<std::string> ShadowOptimizer::take_agreement_warning(bool has_reme
       agreement_.value_or(0));
 }
 
-void ShadowOptimizer::Tensor::save(Writer& to) const {
-  for (const std::uint64_t count : {size, steps, compared}) to.put(count);
-  for (const double value :
-       {normalization.momentum, normalization.second_moment, normalization.epsilon, local.weight,
-        global.weight, ratio, staleness, deviation_power, lasting_power, share_factor})
-    to.put(value);
-  for (const bool flag : {normalization.factored, inherits}) to.put<std::uint8_t>(flag);
-  to.array<Powers>({&powers, 1});
-  to.array<float>(sample);
-  to.array<double>(deviation);
-  for (const auto* values : {&local.squares, &global.squares, &ideal, &actual}) to.array<double>(*values);
+void ShadowOptimizer::Tensor::save(stored::ShadowTensorState& to) const {
+  to.set_size(size);
+  to.set_steps(steps);
+  to.set_inherits(inherits);
+  to.set_compared(compared);
+  to.set_ratio(ratio);
+  to.set_staleness(staleness);
+  to.set_share_factor(share_factor);
+  to.set_deviation_power(deviation_power);
+  to.set_lasting_power(lasting_power);
+  save_normalization(normalization, *to.mutable_normalization());
+
+  save_list<float>(sample, *to.mutable_sample());
+  save_list<double>(ideal, *to.mutable_ideal());
+  save_list<double>(actual, *to.mutable_actual());
+  save_list<double>(deviation, *to.mutable_deviation());
+  save_list<double>(local.squares, *to.mutable_local_moment()->mutable_squares());
+  to.mutable_local_moment()->set_weight(local.weight);
+  save_list<double>(global.squares, *to.mutable_global_moment()->mutable_squares());
+  to.mutable_global_moment()->set_weight(global.weight);
+
+  stored::ShadowTensorState::Powers& saved = *to.mutable_powers();
+  saved.set_ideal(powers.ideal);
+  saved.set_actual(powers.actual);
+  saved.set_independent(powers.independent);
+  saved.set_single(powers.single);
+  saved.set_smooth_ideal(powers.smooth_ideal);
+  saved.set_smooth_actual(powers.smooth_actual);
+  saved.set_smooth_product(powers.smooth_product);
 }
 
-void ShadowOptimizer::Tensor::load(Reader& from) {
-  for (std::uint64_t* count : {&size, &steps, &compared}) *count = from.get<std::uint64_t>();
-  for (double* value :
-       {&normalization.momentum, &normalization.second_moment, &normalization.epsilon, &local.weight,
-        &global.weight, &ratio, &staleness, &deviation_power, &lasting_power, &share_factor})
-    *value = from.get<double>();
-  for (bool* flag : {&normalization.factored, &inherits}) *flag = from.get<std::uint8_t>() != 0;
-  from.array<Powers>({&powers, 1});
-  sample = from.vector<float>();
-  deviation = from.vector<double>();
-  for (auto* values : {&local.squares, &global.squares, &ideal, &actual}) {
-    values->resize(sample.size());
-    from.array<double>(*values);
-  }
+bool ShadowOptimizer::Tensor::load(const stored::ShadowTensorState& from) {
+  size = from.size();
+  steps = from.steps();
+  inherits = from.inherits();
+  compared = from.compared();
+  ratio = from.ratio();
+  staleness = from.staleness();
+  share_factor = from.share_factor();
+  deviation_power = from.deviation_power();
+  lasting_power = from.lasting_power();
+  normalization = load_normalization(from.normalization());
+
+  sample = load_list(from.sample());
+  ideal = load_list(from.ideal());
+  actual = load_list(from.actual());
+  deviation = load_list(from.deviation());
+  local = {load_list(from.local_moment().squares()), from.local_moment().weight()};
+  global = {load_list(from.global_moment().squares()), from.global_moment().weight()};
+
+  powers.ideal = from.powers().ideal();
+  powers.actual = from.powers().actual();
+  powers.independent = from.powers().independent();
+  powers.single = from.powers().single();
+  powers.smooth_ideal = from.powers().smooth_ideal();
+  powers.smooth_actual = from.powers().smooth_actual();
+  powers.smooth_product = from.powers().smooth_product();
+
+  for (const std::vector<double>* values : {&local.squares, &global.squares, &ideal, &actual})
+    if (values->size() != sample.size()) return false;
+  return true;
 }
 
-void ShadowOptimizer::save(Writer& to) const {
-  to.put<std::uint64_t>(tensors_.size());
+void ShadowOptimizer::save(stored::ShadowState& to) const {
   for (const auto& [key, tensor] : tensors_) {
-    to.put(key);
-    tensor.save(to);
+    stored::ShadowTensorState& saved = *to.add_tensors();
+    saved.set_key(key);
+    tensor.save(saved);
   }
-  save_pending(pending_, to);
-  to.text(latest_.encode());
-  to.put<std::uint8_t>(publishes_);
-  to.put(compared_step_);
-  to.put<double>(agreement_.value_or(NAN));
-  to.put(poor_comparisons_);
-  for (const bool flag : {agrees_poorly_, heard_of_skew_, is_skewed_}) to.put<std::uint8_t>(flag);
+  save_pending(pending_, *to.mutable_pending());
+  to.set_latest(latest_.encode());
+  if (agreement_) to.set_agreement(*agreement_);
+  to.set_publishes(publishes_);
+  to.set_compared_step(compared_step_);
+  to.set_poor_comparisons(poor_comparisons_);
+  to.set_agrees_poorly(agrees_poorly_);
+  to.set_heard_of_skew(heard_of_skew_);
+  to.set_is_skewed(is_skewed_);
 }
 
-ShadowOptimizer ShadowOptimizer::load(Reader& from, bool own) {
+std::optional<ShadowOptimizer> ShadowOptimizer::load(const stored::ShadowState& from, bool own) {
   ShadowOptimizer loaded;
-  for (auto left = from.get<std::uint64_t>(); left > 0 && from.ok(); --left)
-    loaded.tensors_[from.get<std::uint32_t>()].load(from);
-  loaded.pending_ = load_pending(from);
-  loaded.latest_ = Message::decode(from.text());
-  loaded.publishes_ = from.get<std::uint8_t>() != 0;
-  loaded.compared_step_ = from.get<std::uint64_t>();
-  if (const auto agreement = from.get<double>(); !std::isnan(agreement)) loaded.agreement_ = agreement;
-  loaded.poor_comparisons_ = from.get<std::uint64_t>();
-  for (bool* flag : {&loaded.agrees_poorly_, &loaded.heard_of_skew_, &loaded.is_skewed_})
-    *flag = from.get<std::uint8_t>() != 0;
-  if (own) return loaded;
-  loaded.pending_.clear();
-  loaded.latest_ = {};
-  loaded.publishes_ = false;
+  for (const stored::ShadowTensorState& saved : from.tensors())
+    if (!loaded.tensors_[saved.key()].load(saved)) return std::nullopt;
+  if (from.has_agreement() && !std::isnan(from.agreement())) loaded.agreement_ = from.agreement();
+  loaded.compared_step_ = from.compared_step();
+  loaded.poor_comparisons_ = from.poor_comparisons();
+  loaded.agrees_poorly_ = from.agrees_poorly();
+  loaded.heard_of_skew_ = from.heard_of_skew();
+  loaded.is_skewed_ = from.is_skewed();
+  if (!own) return loaded;
+  loaded.pending_ = load_pending(from.pending());
+  loaded.latest_ = Message::decode(from.latest());
+  loaded.publishes_ = from.publishes();
   return loaded;
 }
 

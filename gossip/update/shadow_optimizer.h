@@ -29,10 +29,14 @@
 #include <string_view>
 #include <vector>
 
-#include "base/serial.h"
 #include "gossip/update/reducible.h"
 
 namespace gossamer {
+
+namespace stored {
+class ShadowState;
+class ShadowTensorState;
+}  // namespace stored
 
 // The elements first, first + stride, ... of a tensor, in the order of its memory.
 struct SamplePositions {
@@ -135,10 +139,10 @@ class ShadowOptimizer final : public Reducible {
   // Says that the agreement has stayed poor, and why. With `has_remedy`, it gets more time to recover.
   std::optional<std::string> take_agreement_warning(bool has_remedy = false);
 
-  void save(Writer& to) const;
-  // `own` is false for the state of another peer or run, whose pending messages are dropped. The result is
-  // valid only if from.ok() afterwards.
-  static ShadowOptimizer load(Reader& from, bool own);
+  void save(stored::ShadowState& to) const;
+  // `own` is false for the state of another peer or run, whose pending messages are dropped. Returns nullopt
+  // if the state is invalid.
+  static std::optional<ShadowOptimizer> load(const stored::ShadowState& from, bool own);
 
  private:
   // The samples of one tensor, summed over some peers.
@@ -209,8 +213,8 @@ class ShadowOptimizer final : public Reducible {
     void inherit_second_moment(double share);
     void compare(const Sum& sum, double peers, double elapsed);
     void track_deviation(const Sum& own, const Sum& all, double peers);
-    void save(Writer& to) const;
-    void load(Reader& from);
+    void save(stored::ShadowTensorState& to) const;
+    bool load(const stored::ShadowTensorState& from);  // false if the state is invalid
   };
 
   bool sees_skew() const;

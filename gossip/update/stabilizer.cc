@@ -3,6 +3,8 @@
 #include <algorithm>
 #include <cmath>
 
+#include "gossip/update/update_state.pb.h"
+
 namespace gossamer {
 namespace {
 
@@ -74,17 +76,27 @@ void Stabilizer::enter(int stage, double distance) {
   remedied_distance_ = distance;
 }
 
-void Stabilizer::save(Writer& to) const {
-  to.put(stage_);
-  to.put(rounds_in_stage_);
-  for (const double value : {first_distance_, largest_distance_, remedied_distance_, lr_}) to.put(value);
+void Stabilizer::save(const StateWriter& to) const {
+  stored::StabilizerState state;
+  state.set_stage(stage_);
+  state.set_rounds_in_stage(rounds_in_stage_);
+  state.set_first_distance(first_distance_);
+  state.set_largest_distance(largest_distance_);
+  state.set_remedied_distance(remedied_distance_);
+  state.set_learning_rate(lr_);
+  to.message("stabilizer", state);
 }
 
-void Stabilizer::load(Reader& from) {
-  stage_ = from.get<std::uint8_t>();
-  rounds_in_stage_ = from.get<std::uint64_t>();
-  for (double* const value : {&first_distance_, &largest_distance_, &remedied_distance_, &lr_})
-    *value = from.get<double>();
+Result<> Stabilizer::load(const StateReader& from) {
+  GOSSAMER_TRY_ASSIGN(const auto state, from.message<stored::StabilizerState>("stabilizer"));
+  if (state.stage() > std::numeric_limits<std::uint8_t>::max()) return from.invalid("stabilizer");
+  stage_ = static_cast<std::uint8_t>(state.stage());
+  rounds_in_stage_ = state.rounds_in_stage();
+  first_distance_ = state.first_distance();
+  largest_distance_ = state.largest_distance();
+  remedied_distance_ = state.remedied_distance();
+  lr_ = state.learning_rate();
+  return {};
 }
 
 }  // namespace gossamer

@@ -26,7 +26,7 @@
 #include <cstdint>
 #include <limits>
 
-#include "base/serial.h"
+#include "base/state_archive.h"
 #include "gossip/update/divergence_monitor.h"
 
 namespace gossamer {
@@ -49,8 +49,8 @@ class Stabilizer {
   // 0 if the remedy is never suspended, because the rate is unknown or tiny. REQUIRES: stage() > 0.
   double stable_lr() const;
 
-  void save(Writer& to) const;
-  void load(Reader& from);
+  void save(const StateWriter& to) const;
+  Result<> load(const StateReader& from);
 
  private:
   static constexpr int kRemedies = 4;

@@ -1,90 +1,82 @@
 #include "gossip/update/update_statistics.h"
 
 #include <algorithm>
+#include <optional>
 #include <string_view>
 #include <utility>
+
+#include "gossip/update/stored_values.h"
 
 namespace gossamer {
 namespace {
 
-constexpr std::string_view kUpdateStatisticsFormat = "gossamer update statistics 3";
+constexpr std::string_view kUpdateStatisticsRecord = "update_statistics";
 
-void write_observations(const std::vector<UpdateObservation>& updates, Writer& to) {
-  to.put<std::uint64_t>(updates.size());
+using StoredUpdates = google::protobuf::RepeatedPtrField<stored::ObservedUpdate>;
+using StoredStatistics = google::protobuf::RepeatedPtrField<stored::ObservedStatistic>;
+
+void save_observations(const std::vector<UpdateObservation>& updates, StoredUpdates& to) {
   for (const UpdateObservation& update : updates) {
-    to.put<std::uint64_t>(update.tensors.size());
+    stored::ObservedUpdate& saved = *to.Add();
     for (const UpdateObservation::Entry& tensor : update.tensors) {
-      to.put(tensor.key);
-      to.put(tensor.size);
-      to.put(tensor.sample_size);
-      to.put<std::uint8_t>(tensor.is_matrix);
-      to.put<std::uint8_t>(tensor.is_used);
+      stored::ObservedUpdate::Entry& entry = *saved.add_tensors();
+      entry.set_key(tensor.key);
+      entry.set_size(tensor.size);
+      entry.set_sample_size(tensor.sample_size);
+      entry.set_is_matrix(tensor.is_matrix);
+      entry.set_is_used(tensor.is_used);
     }
-    to.array(update.samples.span);
-    to.array(update.steps.span);
-    to.put(update.normalization.momentum);
-    to.put(update.normalization.second_moment);
-    to.put(update.normalization.epsilon);
-    to.put<std::uint8_t>(update.normalization.factored);
-    to.put<std::uint8_t>(update.normalization.adam);
-    to.put(update.used.lr_scale);
-    to.put(update.used.second_moment);
-    to.put(update.used.share_factor);
-    to.put<std::uint8_t>(update.is_averaged);
+    save_list(update.samples.span, *saved.mutable_samples());
+    save_list(update.steps.span, *saved.mutable_steps());
+    save_normalization(update.normalization, *saved.mutable_normalization());
+    saved.set_lr_scale(update.used.lr_scale);
+    saved.set_second_moment(update.used.second_moment);
+    saved.set_share_factor(update.used.share_factor);
+    saved.set_is_averaged(update.is_averaged);
   }
 }
 
-std::vector<UpdateObservation> read_update_observations(Reader& from) {
-  std::vector<UpdateObservation> updates;
-  for (auto left = from.get<std::uint64_t>(); left > 0 && from.ok(); --left) {
+// Returns false if an observation is invalid.
+bool load_observations(const StoredUpdates& from, std::vector<UpdateObservation>& updates) {
+  for (const stored::ObservedUpdate& saved : from) {
     UpdateObservation& update = updates.emplace_back();
-    for (auto tensors = from.get<std::uint64_t>(); tensors > 0 && from.ok(); --tensors) {
-      UpdateObservation::Entry& tensor = update.tensors.emplace_back();
-      tensor.key = from.get<std::uint32_t>();
-      tensor.size = from.get<std::uint64_t>();
-      tensor.sample_size = from.get<std::uint32_t>();
-      tensor.is_matrix = from.get<std::uint8_t>() != 0;
-      tensor.is_used = from.get<std::uint8_t>() != 0;
-    }
-    update.samples = HostValues::of(from.vector<float>());
-    update.steps = HostValues::of(from.vector<float>());
-    update.normalization.momentum = from.get<double>();
-    update.normalization.second_moment = from.get<double>();
-    update.normalization.epsilon = from.get<double>();
-    update.normalization.factored = from.get<std::uint8_t>() != 0;
-    update.normalization.adam = from.get<std::uint8_t>() != 0;
-    update.used.lr_scale = from.get<double>();
-    update.used.second_moment = from.get<double>();
-    update.used.share_factor = from.get<double>();
-    update.is_averaged = from.get<std::uint8_t>() != 0;
-    if (!update.has_consistent_sizes()) from.fail();
+    for (const stored::ObservedUpdate::Entry& entry : saved.tensors())
+      update.tensors.push_back(
+          {entry.key(), entry.size(), entry.sample_size(), entry.is_matrix(), entry.is_used()});
+    update.samples = HostValues::of(load_list(saved.samples()));
+    update.steps = HostValues::of(load_list(saved.steps()));
+    update.normalization = load_normalization(saved.normalization());
+    update.used.lr_scale = saved.lr_scale();
+    update.used.second_moment = saved.second_moment();
+    update.used.share_factor = saved.share_factor();
+    update.is_averaged = saved.is_averaged();
+    if (!update.has_consistent_sizes()) return false;
   }
-  return updates;
+  return true;
 }
 
-void write_observations(const std::vector<BatchObservation>& observations, Writer& to) {
-  to.put<std::uint64_t>(observations.size());
+void save_observations(const std::vector<BatchObservation>& observations, StoredStatistics& to) {
   for (const BatchObservation& observation : observations) {
-    to.text(observation.name);
-    to.array(observation.values.span);
-    to.put(observation.subset);
-    to.put<std::uint8_t>(observation.is_averaged);
-    to.put<std::uint8_t>(observation.is_replicated);
+    stored::ObservedStatistic& saved = *to.Add();
+    save_list(observation.values.span, *saved.mutable_values());
+    saved.set_name(observation.name);
+    saved.set_subset(observation.subset);
+    saved.set_is_averaged(observation.is_averaged);
+    saved.set_is_replicated(observation.is_replicated);
   }
 }
 
-std::vector<BatchObservation> read_batch_observations(Reader& from) {
-  std::vector<BatchObservation> observations;
-  for (auto left = from.get<std::uint64_t>(); left > 0 && from.ok(); --left) {
-    BatchObservation& observation = observations.emplace_back();
-    observation.name = from.text();
-    observation.values = HostValues::of(from.vector<float>());
-    observation.subset = from.get<std::uint32_t>();
-    observation.is_averaged = from.get<std::uint8_t>() != 0;
-    observation.is_replicated = from.get<std::uint8_t>() != 0;
-    if (observation.values.span.empty()) from.fail();
+// Returns false if an observation is invalid.
+bool load_observations(const StoredStatistics& from, std::vector<BatchObservation>& observations) {
+  for (const stored::ObservedStatistic& saved : from) {
+    if (saved.values().empty()) return false;
+    observations.push_back({.name = saved.name(),
+                            .values = HostValues::of(load_list(saved.values())),
+                            .subset = saved.subset(),
+                            .is_averaged = saved.is_averaged(),
+                            .is_replicated = saved.is_replicated()});
   }
-  return observations;
+  return true;
 }
 
 }  // namespace
@@ -159,24 +151,30 @@ void UpdateStatistics::end_step() {
   spike_shares_.clear();
 }
 
-void UpdateStatistics::save_for_node(Writer& to) const {
-  lr_scale_.save(to);
-  write_observations(previous_updates_, to);  // end_updates() has moved this step's there
-  write_observations(statistics_, to);
+void UpdateStatistics::save_for_node(const StateWriter& to) const {
+  stored::UpdateStatisticsState state;
+  lr_scale_.save(*state.mutable_lr_scale());
+  save_observations(previous_updates_,
+                    *state.mutable_previous_updates());  // this step's, since end_updates()
+  save_observations(statistics_, *state.mutable_statistics());
+  to.message(kUpdateStatisticsRecord, state);
 }
 
-Result<> UpdateStatistics::load_from_node(Reader& from) {
-  LrScaleEstimator estimator = LrScaleEstimator::load(from, true);
-  const std::vector<UpdateObservation> updates = read_update_observations(from);
-  const std::vector<BatchObservation> statistics = read_batch_observations(from);
-  if (!from.ok()) return fail(Errc::corrupt, "another process of this node sent malformed statistics");
+Result<> UpdateStatistics::load_from_node(const StateReader& from) {
+  GOSSAMER_TRY_ASSIGN(const auto state, from.message<stored::UpdateStatisticsState>(kUpdateStatisticsRecord));
+  std::optional<LrScaleEstimator> estimator = LrScaleEstimator::load(state.lr_scale(), true);
+  std::vector<UpdateObservation> updates;
+  std::vector<BatchObservation> statistics;
+  const bool is_valid = estimator && load_observations(state.previous_updates(), updates) &&
+                        load_observations(state.statistics(), statistics);
+  if (!is_valid) return fail(Errc::corrupt, "another process of this node sent malformed statistics");
 
   // Each process samples other elements, so this one keeps its shadow. It must still count the updates,
   // because the processes gather their statistics only once there has been one.
-  estimator.shadow() = std::move(lr_scale_.shadow());
-  lr_scale_.moments().copy_corrections(estimator.moments());
-  estimator.moments() = std::move(lr_scale_.moments());
-  lr_scale_ = std::move(estimator);
+  estimator->shadow() = std::move(lr_scale_.shadow());
+  lr_scale_.moments().copy_corrections(estimator->moments());
+  estimator->moments() = std::move(lr_scale_.moments());
+  lr_scale_ = std::move(*estimator);
   for (const UpdateObservation& update : updates)
     previous_updates_.push_back({.is_averaged = update.is_averaged});
 
@@ -188,45 +186,38 @@ Result<> UpdateStatistics::load_from_node(Reader& from) {
   return {};
 }
 
-void UpdateStatistics::save(Writer& to) const {
-  to.text(kUpdateStatisticsFormat);
-  lr_scale_.save(to);
-  batch_.save(to);
-  write_observations(previous_updates_, to);
-  write_observations(updates_, to);
-  write_observations(previous_statistics_, to);
-  write_observations(statistics_, to);
-  to.put<std::uint64_t>(calls_.size());
+void UpdateStatistics::save(const StateWriter& to) const {
+  stored::UpdateStatisticsState state;
+  lr_scale_.save(*state.mutable_lr_scale());
+  batch_.save(*state.mutable_batch());
+  save_observations(previous_updates_, *state.mutable_previous_updates());
+  save_observations(updates_, *state.mutable_updates());
+  save_observations(previous_statistics_, *state.mutable_previous_statistics());
+  save_observations(statistics_, *state.mutable_statistics());
   for (const auto& [series, count] : calls_) {
-    to.text(series);
-    to.put(count);
+    stored::UpdateStatisticsState::Calls& calls = *state.add_calls();
+    calls.set_series(series);
+    calls.set_count(count);
   }
+  to.message(kUpdateStatisticsRecord, state);
 }
 
-Result<> UpdateStatistics::load(Reader& from, bool own) {
-  if (from.text() != kUpdateStatisticsFormat) from.fail();
+Result<> UpdateStatistics::load(const StateReader& from, bool own) {
+  GOSSAMER_TRY_ASSIGN(const auto state, from.message<stored::UpdateStatisticsState>(kUpdateStatisticsRecord));
+  std::optional<LrScaleEstimator> lr_scale = LrScaleEstimator::load(state.lr_scale(), own);
+  std::optional<BatchStatistics> batch = BatchStatistics::load(state.batch(), own);
+  if (!lr_scale || !batch) return from.invalid(kUpdateStatisticsRecord);
+
   UpdateStatistics loaded(arrival_);
-  loaded.lr_scale_ = LrScaleEstimator::load(from, own);
-  loaded.batch_ = BatchStatistics::load(from, own);
-  loaded.previous_updates_ = read_update_observations(from);
-  loaded.updates_ = read_update_observations(from);
-  loaded.previous_statistics_ = read_batch_observations(from);
-  loaded.statistics_ = read_batch_observations(from);
-  for (auto left = from.get<std::uint64_t>(); left > 0 && from.ok(); --left) {
-    const std::string series = from.text();
-    loaded.calls_[series] = from.get<std::uint32_t>();
-  }
-  if (!from.ok()) {
-    return fail(Errc::corrupt,
-                "the saved state of the update rule is truncated, or from another version of Gossamer; "
-                "resume from another checkpoint, or take only its weights with start_from");
-  }
-  if (!own) {
-    loaded.previous_updates_.clear();
-    loaded.updates_.clear();
-    loaded.previous_statistics_.clear();
-    loaded.statistics_.clear();
-    loaded.calls_.clear();
+  loaded.lr_scale_ = std::move(*lr_scale);
+  loaded.batch_ = std::move(*batch);
+  if (own) {
+    const bool is_valid = load_observations(state.previous_updates(), loaded.previous_updates_) &&
+                          load_observations(state.updates(), loaded.updates_) &&
+                          load_observations(state.previous_statistics(), loaded.previous_statistics_) &&
+                          load_observations(state.statistics(), loaded.statistics_);
+    if (!is_valid) return from.invalid(kUpdateStatisticsRecord);
+    for (const auto& calls : state.calls()) loaded.calls_[calls.series()] = calls.count();
   }
   *this = std::move(loaded);
   return {};

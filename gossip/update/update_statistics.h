@@ -17,7 +17,7 @@
 #include <vector>
 
 #include "base/result.h"
-#include "base/serial.h"
+#include "base/state_archive.h"
 #include "gossip/update/batch_statistics.h"
 #include "gossip/update/host_values.h"
 #include "gossip/update/lr_scale.h"
@@ -88,13 +88,13 @@ class UpdateStatistics {
 
   // If only some processes of a node have made an update, the others take over the model of one that has, and
   // with these its statistics. Call them between end_updates() and end_step(). Errors: corrupt.
-  void save_for_node(Writer& to) const;
-  Result<> load_from_node(Reader& from);
+  void save_for_node(const StateWriter& to) const;
+  Result<> load_from_node(const StateReader& from);
 
-  void save(Writer& to) const;
+  void save(const StateWriter& to) const;
   // `own` is false for the state of another peer or run, whose unfinished observations are dropped.
   // Errors: corrupt, in which case nothing has changed.
-  Result<> load(Reader& from, bool own);
+  Result<> load(const StateReader& from, bool own);
 
  private:
   void apply(const UpdateObservation& update);

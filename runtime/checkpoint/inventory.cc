@@ -4,6 +4,7 @@
 #include "base/message.h"
 #include "runtime/checkpoint/checkpoint.pb.h"
 #include "runtime/checkpoint/identity.h"
+#include "runtime/checkpoint/worker_state.pb.h"
 
 namespace gossamer {
 namespace {
@@ -47,14 +48,17 @@ Result<MemberRecord> decode_members(const WireInventory::Members& from) {
 
 }  // namespace
 
-void SavedPosition::save(Writer& to) const {
-  to.put(job_step);
-  to.put(own_step);
-  to.put(collectives);
+void SavedPosition::save(const StateWriter& to) const {
+  stored::Position position;
+  position.set_job_step(job_step);
+  position.set_own_step(own_step);
+  position.set_collectives(collectives);
+  to.message("position", position);
 }
 
-SavedPosition SavedPosition::load(Reader& from) {
-  return {from.get<std::uint64_t>(), from.get<std::uint64_t>(), from.get<std::uint64_t>()};
+Result<SavedPosition> SavedPosition::load(const StateReader& from) {
+  GOSSAMER_TRY_ASSIGN(const auto position, from.message<stored::Position>("position"));
+  return SavedPosition{position.job_step(), position.own_step(), position.collectives()};
 }
 
 Inventory read_inventory(const CheckpointSource& source, Log& log) {

@@ -6,7 +6,7 @@
 
 #include <map>
 
-#include "base/serial.h"
+#include "base/state_archive.h"
 #include "runtime/checkpoint/manifest.h"
 #include "runtime/checkpoint/member_list.h"
 
@@ -16,14 +16,14 @@ namespace gossamer {
 // Each line "RUN TOTAL UNIT" gives the planned length of such a loop, which a restart must not continue.
 inline constexpr const char* kEarlyEndFile = "early-end";
 
-// The progress of a peer when it saved. It is stored at the beginning of the algorithm state in its file.
+// The progress of a peer when it saved. It is stored with the algorithm state in its file.
 struct SavedPosition {
   std::uint64_t job_step = 0;     // the step of the job, as that peer knew it
   std::uint64_t own_step = 0;     // the steps that it had computed; differs if peers share the job's steps
   std::uint64_t collectives = 0;  // the number of collective calls that the program had completed
 
-  void save(Writer& to) const;
-  static SavedPosition load(Reader& from);
+  void save(const StateWriter& to) const;
+  static Result<SavedPosition> load(const StateReader& from);  // Errors: corrupt.
 };
 
 struct Inventory {

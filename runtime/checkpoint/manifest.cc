@@ -12,6 +12,7 @@
 
 #include "base/file.h"
 #include "base/json.h"
+#include "base/state_archive.h"
 #include "runtime/checkpoint/identity.h"
 #include "runtime/checkpoint/order.h"
 
@@ -78,6 +79,8 @@ void list_step(const std::string& directory, std::optional<std::uint64_t> step, 
     auto manifest = text ? parse_manifest(*text) : Failure(text.error());
     if (manifest && (!step || manifest->step == *step) && !manifest->files.empty())
       add(std::move(*manifest));
+    else if (text && !manifest && manifest.error().code == Errc::invalid_argument)  // of a later release
+      listing.errors.push_back(fmt::format("{}: {}", path, manifest.error().message));
     else
       listing.errors.push_back(text ? fmt::format("{} is damaged", path) : text.error().message);
   }
@@ -141,7 +144,8 @@ std::string to_json(const Manifest& manifest) {
                      {"name", file.name},
                      {"bytes", file.size},
                      {"xxh3", fmt::format("{:016x}", file.hash)}});
-  nlohmann::json object = {{"run", manifest.run},
+  nlohmann::json object = {{"format_version", kCheckpointVersion},
+                           {"run", manifest.run},
                            {"job", manifest.job},
                            {"step", manifest.step},
                            {"sequence", manifest.sequence},
@@ -151,7 +155,7 @@ std::string to_json(const Manifest& manifest) {
                            {"local_world_size", manifest.local_world_size},
                            {"sharded", manifest.sharded},
                            {"elastic", manifest.elastic},
-                           {"settings", manifest.settings},
+                           {"algorithm_settings", manifest.settings},
                            {"data", manifest.data},
                            {"files", files}};
   if (!manifest.replaces.empty()) object["replaces"] = manifest.replaces;
@@ -160,13 +164,17 @@ std::string to_json(const Manifest& manifest) {
   if (manifest.healthy_step) object["healthy_step"] = *manifest.healthy_step;
   if (manifest.attempt != 0) object["attempt"] = manifest.attempt;
   if (manifest.independent_since) object["independent_since"] = *manifest.independent_since;
-  return object.dump(1) + "\n";
+  // A setting may contain a name from the user, which need not be valid UTF-8.
+  return object.dump(1, ' ', false, nlohmann::json::error_handler_t::replace) + "\n";
 }
 
 Result<Manifest> parse_manifest(std::string_view json) {
   GOSSAMER_TRY_ASSIGN(const nlohmann::json object, parse_json_object(json));
   Manifest manifest;
   ObjectReader reader(object);
+  std::uint32_t version = kCheckpointVersion;
+  reader("format_version", version);
+  GOSSAMER_TRY(check_checkpoint_version(version));
   reader("run", manifest.run);
   reader("job", manifest.job);
   if (const auto* const replaced = reader.array("replaces"))
@@ -185,7 +193,12 @@ Result<Manifest> parse_manifest(std::string_view json) {
   reader("local_world_size", manifest.local_world_size);
   reader("sharded", manifest.sharded);
   reader("elastic", manifest.elastic);
-  reader("settings", manifest.settings);
+  if (const auto* const settings = reader.object("algorithm_settings")) {
+    for (const auto& [name, value] : settings->items()) {
+      if (!value.is_string()) return fail(Errc::corrupt, "'algorithm_settings' must contain strings");
+      manifest.settings[name] = value.get<std::string>();
+    }
+  }
   reader("data", manifest.data);
   if (object.contains("healthy_step")) reader("healthy_step", manifest.healthy_step.emplace());
   if (object.contains("independent_since")) reader("independent_since", manifest.independent_since.emplace());

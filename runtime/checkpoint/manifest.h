@@ -13,6 +13,7 @@
 // and a copy of the manifest, so any one host can restart the job.
 #pragma once
 
+#include <map>
 #include <optional>
 #include <set>
 #include <string>
@@ -49,8 +50,9 @@ struct Manifest {
   std::uint32_t local_world_size = 1;
   bool sharded = false;
   bool elastic = false;  // of the algorithm state, elastic runs save only the outer momentum
-  std::string settings;  // fingerprint of the config
-  std::string data;      // fingerprint of the dataset
+  // Those that the algorithm state depends on, by name. Compare them with find_changed_setting().
+  std::map<std::string, std::string> settings;
+  std::string data;  // fingerprint of the dataset
   std::vector<CheckpointFile> files;
   // Set if one peer saved independently. The state may be averaged with others saved after this step.
   std::optional<std::uint64_t> independent_since;
@@ -70,6 +72,7 @@ struct Manifest {
 };
 
 std::string to_json(const Manifest& manifest);
+// Ignores unknown fields. Errors: corrupt; those of check_checkpoint_version().
 Result<Manifest> parse_manifest(std::string_view json);
 
 // The checkpoint root inside a run's output directory.

@@ -1,5 +1,6 @@
 # Checkpoint files, commit protocol and resume.
 checkpoint_proto = custom_target(input: 'checkpoint.proto', kwargs: compile_proto)
+worker_state_proto = custom_target(input: 'worker_state.proto', kwargs: compile_proto)
 checkpoint_sources = files(
   'committer.cc',
   'coordinator.cc',
@@ -15,4 +16,4 @@ checkpoint_sources = files(
   'start_plan.cc',
   'state_file.cc',
 )
-checkpoint_sources += checkpoint_proto
+checkpoint_sources += [checkpoint_proto, worker_state_proto]

@@ -352,18 +352,27 @@ class StartReader {
     return replica.files[node_.rank % replica.files.size()];
   }
 
+  // Adds this process's file of a replica to `files_`, and returns the position at which it was saved.
+  Result<SavedPosition> open_replica(std::uint64_t id, const SavedReplica& replica) {
+    const std::string directory = request_.source.directory_of(replica.step);
+    GOSSAMER_TRY_ASSIGN(const StateFile file, StateFile::open(directory, entry_of(replica)));
+    const Result<SavedPosition> position = StateReader::open(file.algorithm()).and_then(SavedPosition::load);
+    file.release_pages();  // those around the names of the records
+    if (!position) return fail(directory + entry_of(replica).name, position.error());
+    files_[id] = file;
+    return position;
+  }
+
   // Opens the replicas. One that any process of the node cannot read is unreadable for all of them.
   Result<> verify(const std::map<std::uint64_t, SavedReplica>& replicas) {
     Inventory found;
     for (const auto& [id, replica] : replicas) {
-      if (const auto file = StateFile::open(request_.source.directory_of(replica.step), entry_of(replica))) {
-        Reader algorithm(file->algorithm());
-        found.intact[id] = SavedPosition::load(algorithm);
-        files_[id] = *file;
+      if (const Result<SavedPosition> position = open_replica(id, replica)) {
+        found.intact[id] = *position;
       } else {
         // A local disk lacks the files of most peers. Omit those errors to keep the inventory small.
-        const bool absent = file.error().code == Errc::not_found && node_.is_leader();
-        found.unreadable[id] = absent ? "" : file.error().message;
+        const bool absent = position.error().code == Errc::not_found && node_.is_leader();
+        found.unreadable[id] = absent ? "" : position.error().message;
       }
     }
     GOSSAMER_TRY_ASSIGN(const auto messages, node_.all_gather(pack_inventory(found)));

@@ -11,6 +11,7 @@
 #include "base/text.h"
 #include "gossip/algorithms.h"
 #include "runtime/checkpoint/order.h"
+#include "runtime/session/data_plane/config_fields.h"
 
 namespace gossamer {
 namespace {
@@ -344,7 +345,7 @@ class StartPlanner {
 
   bool same_config(const Manifest& saved) const {
     return !only_model() && saved.peers == job_.peers && saved.local_world_size == job_.local_world_size &&
-           saved.settings == job_.settings;
+           !find_changed_setting(saved.settings, job_.settings);
   }
 
   // Whether every rank that has saved is there to continue on its own.
@@ -581,7 +582,7 @@ class StartPlanner {
   }
 
   void describe_average(const Manifest& newest, std::size_t count) {
-    if (newest.settings != job_.settings)
+    if (find_changed_setting(newest.settings, job_.settings))
       plan_.notes.push_back(
           "the communication settings or batch size differ from the checkpoint; discarding the algorithm "
           "state");

@@ -1,7 +1,10 @@
 // The safetensors file that holds the state of one process.
 //
 // Model tensors keep their names, and other tensors are prefixed with "gossamer.state.". Three U8 tensors
-// hold the caller's metadata, the worker's counters and the algorithm state.
+// hold the rest. Archives have the format of base/state_archive.h:
+//   gossamer.training  the caller's metadata: JSON from Python, and otherwise an archive
+//   gossamer.counters  an archive with the worker's counters (worker_state.proto)
+//   gossamer.exchange  an archive with the position, the history and the algorithm state (likewise)
 #pragma once
 
 #include <memory>

@@ -17,6 +17,7 @@ namespace gossamer {
 namespace {
 
 constexpr const char* kCopiedTensors = "copied_tensors";  // see StateTensor::is_model
+constexpr std::string_view kProgramRecord = "program";    // holds the output of Model::save_state
 
 // The name in safetensors files.
 const char* dtype_of(const TensorView& tensor) {
@@ -197,11 +198,13 @@ Result<std::vector<StateMagnitude>> ModelAdapter::measure() {
 
 Result<StateDict> ModelAdapter::save(bool with_parameters) {
   if (copy_is_current_) parameters_.write();
-  Writer statistics;
-  statistics_.save(statistics);
-  saved_ = statistics.string();
-  if (model_.save_state) GOSSAMER_TRY(call_program([&] { saved_ += model_.save_state(); }));
-  StateDict state{.metadata = std::as_bytes(std::span(saved_))};
+  std::string own;
+  if (model_.save_state) GOSSAMER_TRY(call_program([&] { own = model_.save_state(); }));
+  saved_ = {};
+  const StateWriter archive(saved_);
+  statistics_.save(archive);
+  archive.text(kProgramRecord, own);
+  StateDict state{.metadata = saved_.view()};
   copied_names_.clear();
   for (const TensorView& buffer : model_.buffers) {
     GOSSAMER_TRY_ASSIGN(const bool copied, is_copied(memory_, buffer));
@@ -251,11 +254,13 @@ Result<> ModelAdapter::load(const StateDict& state, StateSource source) {
     return {};
   };
   if (only_model) return copy_tensors();
-  Reader metadata(state.metadata);
+  const Result<StateReader> archive = StateReader::open(state.metadata);
+  if (!archive && archive.error().code != Errc::corrupt) return Failure(archive.error());
+  if (!archive || !archive->contains(kProgramRecord))
+    return invalid_model("the state was not saved by the C++ library; {}", kRemedy);
   UpdateStatistics statistics = statistics_;  // nothing may change before the whole state is known to fit
-  if (!statistics.load(metadata, source == StateSource::exact))
-    return invalid_model("the state was not saved by the C++ library of this version; {}", kRemedy);
-  const std::span<const std::byte> own = metadata.bytes(metadata.left());
+  GOSSAMER_TRY(statistics.load(*archive, source == StateSource::exact));
+  GOSSAMER_TRY_ASSIGN(const std::span<const std::byte> own, archive->bytes(kProgramRecord));
   if (!own.empty() && !model_.load_state)
     return invalid_model("the state was saved with Model::save_state; set Model::load_state");
 

@@ -62,7 +62,7 @@ class ModelAdapter final : public TrainingState {
   const bool uses_copy_;
   bool copy_is_current_ = false;
   UpdateStatistics statistics_{UpdateStatistics::SampleArrival::at_once};
-  std::string saved_;         // the statistics, followed by the program's state
+  Writer saved_;              // an archive with the statistics and the program's state
   std::string copied_names_;  // of the buffers that a resume must not average, one per line
   std::exception_ptr exception_;
 };

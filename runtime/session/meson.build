@@ -50,4 +50,4 @@ session_sources = files(
   'group/wait_loop.cc',
   'group/watchdog.cc',
 )
-session_sources += [data_plane_proto, group_proto, exchange_proto]
+session_sources += [data_plane_proto, session_state_proto, group_proto, exchange_proto]

@@ -261,7 +261,7 @@ Result<> Worker::start(TrainingState& state, const std::string& resume_from) {
   }
   GOSSAMER_TRY(saver_->start_clocks());
   if (!continues_metrics) return {};
-  Reader counters(point->file.counters());
+  GOSSAMER_TRY_ASSIGN(const StateReader counters, StateReader::open(point->file.counters()));
   return reporter_->load(counters);
 }
 

@@ -10,6 +10,7 @@ fuzz_deps = {
   'notification': [transports_dep],
   'progress': [runtime_dep],
   'ring': [transports_dep],
+  'state': [gossip_dep],
   'statistics': [gossip_dep],
   'tcp': [transports_dep],
   'config': [session_dep],

@@ -137,7 +137,7 @@ Outcome simulate(const Kind& kind, EngineGroupOptions options) {
   for (PeerId id = 0; id < kind.peers; ++id) {
     outcome.models.push_back(group[id].values());
     Writer writer;
-    group[id].mixer->save(writer);
+    group[id].mixer->save(StateWriter(writer));
     outcome.saved.push_back(writer.take());
     means.emplace_back(group[id].stream.get(), options.dimension);
     group[id].engine->average({.vector = group[id].at, .mean = means.back().span(), .means = partial});

@@ -6,6 +6,8 @@
 #include <iterator>
 #include <map>
 
+#include "gossip/mixers/mixer_state.pb.h"
+#include "tests/base/saved_state.h"
 #include "tests/gossip/training.h"
 #include "topologies/analysis/check.h"
 
@@ -274,17 +276,13 @@ struct Bases {
 };
 
 std::map<PeerId, Bases> bases_of(const Mixer& mixer) {
-  Writer writer;
-  mixer.save(writer);
-  Reader reader(writer.view());
+  const SavedState saved(mixer);
+  const StateReader reader = saved.reader();
+  const auto state = reader.message<stored::PowerGossipState>("power_gossip").value();
   std::map<PeerId, Bases> all;
-  for (auto left = reader.get<std::uint64_t>(); left > 0 && reader.ok(); --left) {
-    Bases& bases = all[reader.get<PeerId>()];
-    bases.iterations = reader.get<std::uint64_t>();
-    bases.basis.resize(reader.get<std::uint64_t>());
-    for (float& value : bases.basis) value = reader.get<float>();
-  }
-  EXPECT_TRUE(reader.ok());
+  for (const auto& edge : state.edges())
+    all[edge.peer()] = {edge.iterations(),
+                        saved_tensor<float>(reader.scope("peer", edge.peer()), "matrix.0/basis")};
   return all;
 }
 

@@ -8,6 +8,7 @@
 #include "base/random.h"
 #include "gossip/snapshot_store.h"
 #include "gossip/update/damping.h"
+#include "tests/base/saved_state.h"
 
 namespace gossamer::fragments_test {
 namespace {
@@ -88,12 +89,10 @@ TEST(Fragments, FollowTheEquationsAcrossCheckpointsAndOutsideChanges) {
 
       if (number % 3 == 0) store.apply(model, number + 1);
       if (number % 7 == 0) {
-        Writer saved;
-        store.save_corrections(saved);
+        SavedState saved;
+        store.save_corrections(saved.writer());
         store.set_chunks(chunks);
-        Reader reader(saved.view());
-        store.load_corrections(reader);
-        ASSERT_TRUE(reader.ok());
+        ASSERT_TRUE(store.load_corrections(saved.reader()));
       }
     }
   }

@@ -19,6 +19,7 @@ engine_test = executable('engine_test',
   'update/divergence_monitor_test.cc',
   'update/stabilizer_test.cc',
   'update/update_statistics_test.cc',
+  update_state_proto[1],
   cuda_found ? 'device_test.cc' : [],
   link_with: fabric_backends, override_options: unoptimized, dependencies: [cuda_dep, gossip_dep, gtest_dep])
 # In device memory, on the fake CUDA driver and on a GPU if there is one.
@@ -52,6 +53,7 @@ mixers_test = executable('mixers_test',
   'robust_test.cc',
   'tracking_test.cc',
   'tree_test.cc',
+  mixer_state_proto[1],
   override_options: optimized, dependencies: [gossip_dep, gtest_dep])
 gtests += {'program': mixers_test, 'tests': {
   'consensus-over-ucx': ['*/ConsensusOverUcx.*', {'env': through_fabrics}],

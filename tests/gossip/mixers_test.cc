@@ -6,6 +6,7 @@
 #include <numeric>
 #include <thread>
 
+#include "tests/base/saved_state.h"
 #include "tests/gossip/network.h"
 #include "topologies/analysis/check.h"
 #include "topologies/topology_spec.h"
@@ -211,12 +212,9 @@ TEST(Choco, AggregateMatchesReplicas) {
   std::vector<std::vector<float>> replica(n, std::vector<float>(d));
   std::vector<std::vector<double>> sum(n, std::vector<double>(d));
   for (PeerId i = 0; i < n; ++i) {
-    Writer writer;
-    network.mixer(i).save(writer);
-    Reader reader(writer.view());
-    reader.array(std::span(replica[i]));
-    reader.array(std::span(sum[i]));
-    ASSERT_TRUE(reader.ok());
+    const SavedState saved(network.mixer(i));
+    replica[i] = saved_tensor<float>(saved.reader(), "models/own");
+    sum[i] = saved_tensor<double>(saved.reader(), "models/sum");
   }
   for (PeerId i = 0; i < n; ++i)
     for (std::size_t k = 0; k < d; ++k)
@@ -325,11 +323,11 @@ TEST(Choco, DetectsCorruptReplica) {
                   {.algorithm = "choco-sgd", .per_edge = true, .verify_replicas = true, .dimension = 16});
   network.randomise(1);
   ASSERT_TRUE(network.round());
-  Writer writer;
-  network.mixer(2).save(writer);
-  std::vector<std::byte> bytes = writer.take();
-  bytes.back() ^= std::byte{1};  // the last float of a replica of a neighbour's model
-  Reader reader(bytes);
+  const SavedState saved(network.mixer(2));
+  std::string bytes = saved.bytes();
+  const StateReader reader = StateReader::open(bytes).value();
+  const std::span<const std::byte> theirs = reader.bytes("peer.3/replica.1/values").value();
+  bytes[reinterpret_cast<const char*>(&theirs.back()) - bytes.data()] ^= 1;
   ASSERT_TRUE(network.mixer(2).load(reader));
   const auto result = network.round();
   ASSERT_FALSE(result);
@@ -345,14 +343,11 @@ TEST(Choco, ReplicasSurviveSaveAndLoad) {
     a.randomise(1);
     for (int round = 0; round < 5; ++round) ASSERT_TRUE(a.round());
     for (PeerId i = 0; i < 4; ++i) {
-      Writer writer, again;
-      a.mixer(i).save(writer);
-      Reader reader(writer.view());
+      const SavedState saved(a.mixer(i));
+      const StateReader reader = saved.reader();
       ASSERT_TRUE(b.mixer(i).load(reader));
-      b.mixer(i).save(again);
-      EXPECT_TRUE(
-          std::equal(writer.view().begin(), writer.view().end(), again.view().begin(), again.view().end()));
-      Reader cut(writer.view().first(writer.view().size() - 1));
+      EXPECT_EQ(SavedState(b.mixer(i)).bytes(), saved.bytes());
+      const StateReader cut = saved.truncated().back();
       EXPECT_FALSE(b.mixer(i).load(cut));
     }
   }

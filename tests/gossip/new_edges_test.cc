@@ -6,8 +6,8 @@
 #include <utility>
 #include <vector>
 
-#include "base/serial.h"
 #include "gossip/mixers/choco.h"
+#include "tests/base/saved_state.h"
 #include "tests/gossip/network.h"
 #include "topologies/topology_spec.h"
 
@@ -165,9 +165,8 @@ TEST(NewEdges, WarmUpContinuesBitwiseFromASavedState) {
   original.renew_edge(0.01);
   for (int round = 0; round < 3; ++round) ASSERT_EQ(original.step(0.01), 1);
   for (PeerId peer = 0; peer < 2; ++peer) {
-    Writer saved;
-    original.network().mixer(peer).save(saved);
-    Reader reader(saved.view());
+    const SavedState saved(original.network().mixer(peer));
+    const StateReader reader = saved.reader();
     ASSERT_TRUE(resumed.network().mixer(peer).load(reader));
     resumed.network().engine(peer).resume(original.network().engine(peer).next_round());
     resumed.network().model(peer) = original.network().model(peer);

@@ -1,6 +1,7 @@
 // The asynchronous parameter server: its equations, and its invariant under any order of events.
 #include <gtest/gtest.h>
 
+#include "tests/base/saved_state.h"
 #include "tests/gossip/free_running.h"
 #include "tests/gossip/training.h"
 
@@ -146,15 +147,11 @@ TEST(AsyncServer, SavesAndLoadsState) {
   start_from(network, 1);
   network.model(1)[0] += 3;
   flush(network);
-  Writer writer;
-  network.mixer(1).save(writer);
-  Reader reader(writer.view());
+  const SavedState saved(network.mixer(1));
+  const StateReader reader = saved.reader();
   ASSERT_TRUE(other.mixer(1).load(reader));
-  Writer again;
-  other.mixer(1).save(again);
-  EXPECT_TRUE(
-      std::equal(writer.view().begin(), writer.view().end(), again.view().begin(), again.view().end()));
-  Reader cut(writer.view().first(writer.view().size() - 1));
+  EXPECT_EQ(SavedState(other.mixer(1)).bytes(), saved.bytes());
+  const StateReader cut = saved.truncated().back();
   EXPECT_FALSE(other.mixer(1).load(cut));
 }
 

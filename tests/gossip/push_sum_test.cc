@@ -3,6 +3,8 @@
 
 #include <cstring>
 
+#include "gossip/mixers/mixer_state.pb.h"
+#include "tests/base/saved_state.h"
 #include "tests/gossip/training.h"
 
 namespace gossamer::push_sum_test {
@@ -31,17 +33,12 @@ struct State {
 };
 
 State state_of(const Mixer& mixer, std::size_t d) {
-  Writer writer;
-  mixer.save(writer);
-  Reader reader(writer.view());
-  State state;
-  state.x.resize(d);
-  state.expected.resize(d);
-  reader.get<std::uint8_t>();
-  state.weight = reader.get<double>();
-  reader.array(std::span(state.x));
-  reader.array(std::span(state.expected));
-  EXPECT_TRUE(reader.ok());
+  const SavedState saved(mixer);
+  const StateReader reader = saved.reader();
+  const State state{.weight = reader.message<stored::SgpState>("sgp").value().weight(),
+                    .x = saved_tensor<float>(reader, "numerator"),
+                    .expected = saved_tensor<float>(reader, "expected_model")};
+  EXPECT_EQ(state.x.size(), d);
   return state;
 }
 
@@ -129,7 +126,7 @@ class Counted final : public Mixer {
   std::optional<Affine> result(Stream& stream, const RoundInfo& info, std::span<float> add) override {
     return inner_->result(stream, info, add);
   }
-  void save(Writer& writer) const override { inner_->save(writer); }
+  void save(const StateWriter& writer) const override { inner_->save(writer); }
 
  private:
   void count(const std::byte* payload, double share) {
@@ -234,12 +231,11 @@ TEST(Sgp, ResumesBitwise) {
   straight.randomise(8);
   train(straight, 12, 0.1);
   for (PeerId p = 0; p < 6; ++p) {
-    Writer writer;
-    straight.mixer(p).save(writer);
-    Reader reader(writer.view());
+    const SavedState saved(straight.mixer(p));
+    const StateReader reader = saved.reader();
     ASSERT_TRUE(resumed.mixer(p).load(reader));
     resumed.model(p) = straight.model(p);
-    Reader cut(writer.view().first(writer.view().size() - 1));
+    const StateReader cut = saved.truncated().back();
     Network other(*topology, {.algorithm = "sgp", .dimension = 8});
     EXPECT_FALSE(other.mixer(p).load(cut));
   }

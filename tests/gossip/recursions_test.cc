@@ -8,6 +8,8 @@
 #include <numeric>
 #include <vector>
 
+#include "gossip/mixers/mixer_state.pb.h"
+#include "tests/base/saved_state.h"
 #include "tests/gossip/training.h"
 
 namespace gossamer::recursions_test {
@@ -326,10 +328,9 @@ TEST(Gosgd, MatchesReference) {
     }
   x = models(network);
   for (PeerId p = 0; p < kPeers; ++p) {
-    Writer writer;
-    network.mixer(p).save(writer);
-    Reader reader(writer.view());
-    a[p] = reader.get<double>();
+    const SavedState saved(network.mixer(p));
+    const StateReader reader = saved.reader();
+    a[p] = reader.message<stored::GoSgdState>("gosgd").value().weight();
   }
   EXPECT_NEAR(std::accumulate(a.begin(), a.end(), 0.), kPeers, 1e-12);
   for (int t = 0; t < kSteps; ++t) {

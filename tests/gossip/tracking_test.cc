@@ -3,6 +3,7 @@
 
 #include <algorithm>
 
+#include "tests/base/saved_state.h"
 #include "tests/gossip/training.h"
 
 namespace gossamer::tracking_test {
@@ -13,14 +14,8 @@ using namespace testing_support;
 constexpr double kRate = 0.2;
 constexpr std::size_t kDimension = 4;
 
-std::vector<float> vector_of(const Mixer& mixer, std::size_t d, int which) {
-  Writer writer;
-  mixer.save(writer);
-  Reader reader(writer.view());
-  std::vector<float> values(d);
-  for (int i = 0; i <= which; ++i) reader.array(std::span(values));
-  EXPECT_TRUE(reader.ok());
-  return values;
+std::vector<float> vector_of(const Mixer& mixer, std::string_view name) {
+  return saved_tensor<float>(SavedState(mixer).reader(), name);
 }
 
 // x' = W (x - eta y),  y' = W y + g(x') - g(x)
@@ -51,8 +46,8 @@ TEST(GradientTracking, TrackersSumToGradients) {
     for (std::size_t i = 0; i < kDimension; ++i) {
       double trackers = 0, gradients = 0;
       for (PeerId p = 0; p < 6; ++p) {
-        trackers += vector_of(network.mixer(p), kDimension, 0)[i];
-        gradients += vector_of(network.mixer(p), kDimension, 1)[i];
+        trackers += vector_of(network.mixer(p), "tracker")[i];
+        gradients += vector_of(network.mixer(p), "previous_gradient")[i];
       }
       ASSERT_NEAR(trackers, gradients, 1e-4) << t;
     }
@@ -178,9 +173,9 @@ TEST(QuasiGlobal, ZeroLrKeepsMomentum) {
   Network network(*ring, {.algorithm = "qg-dsgdm", .dimension = kDimension});
   network.randomise(7);
   train(network, 3, 0.1);
-  const auto before = vector_of(network.mixer(0), kDimension, 0);
+  const auto before = vector_of(network.mixer(0), "momentum");
   train(network, 1, 0);
-  EXPECT_EQ(vector_of(network.mixer(0), kDimension, 0), before);
+  EXPECT_EQ(vector_of(network.mixer(0), "momentum"), before);
   for (const double momentum : {-0.1, 1., std::nan("")})
     EXPECT_NE(
         rejection("qg-dsgdm", *ring, {}, [&](MixerSetup& setup) { setup.options["momentum"] = momentum; }),
@@ -207,12 +202,10 @@ TEST_P(Resumed, ResumesBitwise) {
   // A resumed run continues to count rounds. Here the engine starts at 0, which makes no difference on a
   // static graph.
   for (PeerId p = 0; p < 5; ++p) {
-    Writer writer;
-    straight.mixer(p).save(writer);
-    Reader reader(writer.view());
+    const SavedState saved(straight.mixer(p));
+    const StateReader reader = saved.reader();
     ASSERT_TRUE(resumed.mixer(p).load(reader));
-    EXPECT_EQ(reader.left(), 0u);
-    Reader cut(writer.view().first(writer.view().size() - 1));
+    const StateReader cut = saved.truncated().back();
     EXPECT_FALSE(cut_off.mixer(p).load(cut));
     resumed.model(p) = straight.model(p);
   }

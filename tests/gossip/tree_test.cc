@@ -4,6 +4,8 @@
 #include <algorithm>
 #include <cstring>
 
+#include "gossip/mixers/mixer_state.pb.h"
+#include "tests/base/saved_state.h"
 #include "tests/gossip/training.h"
 
 namespace gossamer::tree_test {
@@ -28,17 +30,11 @@ std::vector<std::vector<int>> distances(const Topology& tree) {
   return distance;
 }
 
-std::uint64_t received_count(const Mixer& mixer, std::size_t neighbours, std::size_t d) {
-  Writer writer;
-  mixer.save(writer);
-  Reader reader(writer.view());
+std::uint64_t received_count(const Mixer& mixer, const Neighbourhood& neighbours) {
+  const SavedState saved(mixer);
   std::uint64_t count = 0;
-  std::vector<float> sum(d);
-  for (std::size_t i = 0; i < neighbours; ++i) {
-    count += reader.get<std::uint64_t>();
-    reader.array(std::span(sum));
-  }
-  EXPECT_TRUE(reader.ok());
+  for (const Edge& edge : neighbours.in)
+    count += saved.reader().scope("peer", edge.peer).message<stored::RelayedSum>("relay_sgd").value().count();
   return count;
 }
 
@@ -71,8 +67,7 @@ TEST_P(Trees, IsExactAfterDiameterRounds) {
     for (PeerId p = 0; p < n; ++p) {
       const auto near =
           std::count_if(distance[p].begin(), distance[p].end(), [&](int k) { return k >= 1 && k <= t; });
-      EXPECT_EQ(received_count(network.mixer(p), tree->at(0, p).in.size(), d),
-                static_cast<std::uint64_t>(near))
+      EXPECT_EQ(received_count(network.mixer(p), tree->at(0, p)), static_cast<std::uint64_t>(near))
           << "round " << t;
     }
     if (t < diameter) {

@@ -368,8 +368,7 @@ class LifeCycle : public testing::TestWithParam<Scenario> {
     for (const Manifest& manifest : list_checkpoints(disk).manifests)
       if (const CheckpointFile* const entry = manifest.find(rank, 0)) {
         const StateFile file = StateFile::open(disk, manifest.step, *entry).value();
-        Reader algorithm(file.algorithm());
-        return SavedPosition::load(algorithm).own_step;
+        return SavedPosition::load(StateReader::open(file.algorithm()).value()).value().own_step;
       }
     return 0;
   }

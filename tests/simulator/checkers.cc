@@ -444,8 +444,8 @@ class WatchedMixer final : public Mixer {
     return inner_->replica(peer, which);
   }
   std::optional<Mass> mass() const override { return inner_->mass(); }
-  void save(Writer& writer) const override { inner_->save(writer); }
-  Result<> load(Reader& reader) override { return inner_->load(reader); }
+  void save(const StateWriter& writer) const override { inner_->save(writer); }
+  Result<> load(const StateReader& reader) override { return inner_->load(reader); }
 
  private:
   static std::uint64_t hash(std::span<const float> replica) {
@@ -498,8 +498,12 @@ class WatchedOptimizer final : public Optimizer {
                               model.subspan(at, chunk.count));
     }
   }
-  void save(Writer& writer, bool with_moments) const override { inner_->save(writer, with_moments); }
-  Result<> load(Reader& reader, bool with_moments) override { return inner_->load(reader, with_moments); }
+  void save(const StateWriter& writer, bool with_moments) const override {
+    inner_->save(writer, with_moments);
+  }
+  Result<> load(const StateReader& reader, bool with_moments) override {
+    return inner_->load(reader, with_moments);
+  }
 
  private:
   std::unique_ptr<Optimizer> inner_;

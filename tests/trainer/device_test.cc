@@ -1,6 +1,7 @@
 // Unit tests for GPU training. See tests/e2e/device_training_test.cc for end-to-end tests.
 #include "kernels/buffer.h"
 #include "kernels/cuda/cuda.h"
+#include "tests/base/saved_state.h"
 #include "tests/cuda/fake_cuda.h"
 #include "tests/trainer/testing.h"
 #include "trainer/cublas.h"
@@ -37,11 +38,11 @@ TEST(DeviceOptimizers, MatchHostAcrossCheckpoint) {
       Buffer<float> model(&stream, kCount), grad(&stream, kCount);
       from_host<float>(&stream, start, model.span());
       from_host<float>(&stream, gradient, grad.span());
-      Writer state;
+      SavedState state;
       for (int part = 0; part < 2; ++part) {
         const auto optimizer = make_optimizer(options, kCount, &stream).value();
         if (part == 1) {
-          Reader reader(state.view());
+          const StateReader reader = state.reader();
           EXPECT_TRUE(optimizer->load(reader));
         }
         for (int step = 0; step < 2; ++step) {
@@ -50,7 +51,7 @@ TEST(DeviceOptimizers, MatchHostAcrossCheckpoint) {
             optimizer->apply(stream, begin, grad.span().subspan(begin, count),
                              model.span().subspan(begin, count));
         }
-        if (part == 0) optimizer->save(state);
+        if (part == 0) optimizer->save(state.writer());
       }
       const OnHost<float> last(&stream, model.span());
       return std::vector<float>(last.span().begin(), last.span().end());

@@ -1,4 +1,5 @@
 #include "trainer/optimizer.h"
+#include "tests/base/saved_state.h"
 
 #include <cmath>
 
@@ -116,12 +117,9 @@ TEST_P(Checkpoint, ResumesBitwiseIdentically) {
   ASSERT_TRUE(straight && resumed);
   std::vector<float> model(kCount, 1.0f);
   for (int i = 0; i < 5; ++i) step(**straight, model, random);
-  Writer writer;
-  (*straight)->save(writer);
-  const auto bytes = writer.take();
-  Reader reader(bytes);
+  const SavedState saved(**straight);
+  const StateReader reader = saved.reader();
   ASSERT_TRUE((*resumed)->load(reader));
-  EXPECT_EQ(reader.left(), 0u);
   std::vector<float> copy = model;
   Random fork = random;
   for (int i = 0; i < 5; ++i) {
@@ -133,26 +131,20 @@ TEST_P(Checkpoint, ResumesBitwiseIdentically) {
 
 TEST_P(Checkpoint, TruncatedStateIsRejected) {
   auto optimizer = make_optimizer(GetParam(), 4);
-  Writer writer;
-  (*optimizer)->save(writer);
-  const auto bytes = writer.take();
-  for (std::size_t size = 0; size < bytes.size(); ++size) {
-    Reader reader(std::span<const std::byte>(bytes).first(size));
-    EXPECT_FALSE((*optimizer)->load(reader)) << size << " of " << bytes.size() << " bytes";
-  }
+  const SavedState saved(**optimizer);
+  for (const StateReader& reader : saved.truncated()) EXPECT_FALSE((*optimizer)->load(reader));
 }
 
 INSTANTIATE_TEST_SUITE_P(Optimizer, Checkpoint,
                          testing::Values(sgd(), sgd(0.9), sgd(0.9, true, 1e-4), adamw(), adamw(0.1)));
 
 TEST(Optimizer, RejectsIncompatibleState) {
-  Writer writer;
-  (*make_optimizer(sgd(0.9), 4))->save(writer);
-  const auto bytes = writer.take();
-  Reader one(bytes), two(bytes), three(bytes);
-  expect_failure((*make_optimizer(adamw(), 4))->load(one), Errc::invalid_argument, {"different optimizer"});
-  expect_failure((*make_optimizer(sgd(0.9), 5))->load(two), Errc::invalid_argument, {"4 parameters", "5"});
-  expect_failure((*make_optimizer(sgd(), 4))->load(three), Errc::invalid_argument, {"momentum"});
+  const SavedState saved(**make_optimizer(sgd(0.9), 4));
+  const StateReader reader = saved.reader();
+  expect_failure((*make_optimizer(adamw(), 4))->load(reader), Errc::invalid_argument,
+                 {"different optimizer"});
+  expect_failure((*make_optimizer(sgd(0.9), 5))->load(reader), Errc::invalid_argument, {"4 parameters", "5"});
+  expect_failure((*make_optimizer(sgd(), 4))->load(reader), Errc::invalid_argument, {"momentum"});
 }
 
 TEST(Optimizer, BadOptionsAreRejected) {

@@ -1,4 +1,5 @@
 // Tests for Trainer, including convergence on real data.
+#include "tests/base/saved_state.h"
 #include "trainer/trainer.h"
 
 #include <algorithm>
@@ -109,11 +110,9 @@ TEST(Trainer, ResumesBitwiseIdentically) {
   };
   Training straight = make(), resumed = make();
   straight.run(20);
-  Writer writer;
-  straight.trainer->save(writer);
-  const auto bytes = writer.take();
+  const SavedState saved(*straight.trainer);
   std::copy(straight.model.begin(), straight.model.end(), resumed.model.begin());
-  Reader reader(bytes);
+  const StateReader reader = saved.reader();
   ASSERT_TRUE(resumed.trainer->load(reader));
   EXPECT_EQ(resumed.trainer->steps(), 20u);
   EXPECT_EQ(resumed.trainer->learning_rate(), straight.trainer->learning_rate());
@@ -121,10 +120,7 @@ TEST(Trainer, ResumesBitwiseIdentically) {
   resumed.run(20);
   EXPECT_EQ(straight.model, resumed.model);
 
-  for (std::size_t size = 0; size < bytes.size(); size += 7) {
-    Reader cut(std::span<const std::byte>(bytes).first(size));
-    EXPECT_FALSE(resumed.trainer->load(cut));
-  }
+  for (const StateReader& cut : saved.truncated()) EXPECT_FALSE(resumed.trainer->load(cut));
 }
 
 TEST(Trainer, AppliesModifiedGradient) {

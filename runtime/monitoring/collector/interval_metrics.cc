@@ -4,6 +4,8 @@
 #include <bit>
 #include <utility>
 
+#include "runtime/checkpoint/worker_state.pb.h"
+
 namespace gossamer {
 namespace {
 
@@ -185,22 +187,26 @@ std::vector<messages::Record> IntervalMetrics::take_ready() {
   return ready;
 }
 
-void IntervalMetrics::save(Writer& to) const {
-  to.put(interval_start_.step);
-  to.put(interval_start_.steps_taken);
-  to.put(interval_start_.seconds);
-  to.put(loss_sum_);
-  to.put(loss_count_);
+void IntervalMetrics::save(const StateWriter& to) const {
+  stored::MetricsInterval interval;
+  interval.set_step(interval_start_.step);
+  interval.set_steps_taken(interval_start_.steps_taken);
+  interval.set_seconds(interval_start_.seconds);
+  interval.set_loss_sum(loss_sum_);
+  interval.set_loss_count(loss_count_);
+  to.message("interval", interval);
 }
 
-void IntervalMetrics::load(Reader& from) {
-  interval_start_.step = from.get<std::uint64_t>();
+Result<> IntervalMetrics::load(const StateReader& from) {
+  GOSSAMER_TRY_ASSIGN(const auto interval, from.message<stored::MetricsInterval>("interval"));
+  interval_start_.step = interval.step();
   // The checkpoint may come from another peer, which had taken more steps.
-  interval_start_.steps_taken = std::min(from.get<std::uint64_t>(), steps_taken_);
-  interval_start_.seconds = from.get<double>();
+  interval_start_.steps_taken = std::min(interval.steps_taken(), steps_taken_);
+  interval_start_.seconds = interval.seconds();
   record_start_ = interval_start_;
-  loss_sum_ = from.get<double>();
-  loss_count_ = from.get<std::uint64_t>();
+  loss_sum_ = interval.loss_sum();
+  loss_count_ = interval.loss_count();
+  return {};
 }
 
 }  // namespace gossamer

@@ -20,7 +20,7 @@
 #include <string>
 #include <vector>
 
-#include "base/serial.h"
+#include "base/state_archive.h"
 #include "runtime/monitoring/metrics/messages.h"
 
 namespace gossamer {
@@ -78,9 +78,9 @@ class IntervalMetrics {
   // Removes and returns the closed records, in step order, up to the first that lacks its sketch.
   std::vector<messages::Record> take_ready();
 
-  // Write and read the current interval in a checkpoint. Call load() after start(), and check `from.ok()`.
-  void save(Writer& to) const;
-  void load(Reader& from);
+  // Write and read the current interval in a checkpoint. Call load() after start(). Errors: corrupt.
+  void save(const StateWriter& to) const;
+  Result<> load(const StateReader& from);
 
  private:
   using ValuesByStep = std::map<std::uint64_t, std::vector<double>>;

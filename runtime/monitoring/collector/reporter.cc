@@ -216,16 +216,15 @@ void Reporter::detach() {
   update_phase();
 }
 
-void Reporter::save(Writer& to) const {
+void Reporter::save(const StateWriter& to) const {
   counters_.save(to);
   intervals_.save(to);
 }
 
-Result<> Reporter::load(Reader& from) {
-  counters_.load(from);
-  intervals_.load(from);
+Result<> Reporter::load(const StateReader& from) {
+  GOSSAMER_TRY(counters_.load(from));
+  GOSSAMER_TRY(intervals_.load(from));
   progress_.restart(intervals_.step());  // the counters have jumped
-  if (!from.ok()) return fail(Errc::corrupt, "the metrics counters in the checkpoint are truncated");
   return {};
 }
 

@@ -56,6 +56,7 @@
 #include "base/clock.h"
 #include "base/layout.h"
 #include "base/log.h"
+#include "base/state_archive.h"
 #include "runtime/config/run_config.h"
 #include "runtime/monitoring/collector/accountant.h"
 #include "runtime/monitoring/collector/aggregator_role.h"
@@ -120,9 +121,9 @@ class Reporter final : public SessionObserver {
 
   // Write and read this object's part of a checkpoint: the total time and traffic, and the start and the
   // accumulated loss of the current interval. Other logged values and unsent records are not saved. Call
-  // load() after started(). It returns Errc::corrupt if the data is truncated.
-  void save(Writer& to) const;
-  Result<> load(Reader& from);
+  // load() after started(). It returns Errc::corrupt if the data is invalid.
+  void save(const StateWriter& to) const;
+  Result<> load(const StateReader& from);
 
   // ---- Steps and records.
 

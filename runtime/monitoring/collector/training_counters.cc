@@ -3,6 +3,8 @@
 #include <algorithm>
 #include <utility>
 
+#include "runtime/checkpoint/worker_state.pb.h"
+
 namespace gossamer {
 
 void TrainingCounters::attach(std::function<SessionStats()> read_session) {
@@ -102,17 +104,29 @@ Result<> TrainingCounters::untimed(const std::function<Result<>()>& work) {
   return status;
 }
 
-void TrainingCounters::save(Writer& to) const {
+void TrainingCounters::save(const StateWriter& to) const {
   const Totals until_now = totals();
-  to.array(std::span(&until_now, 1));
-  to.put(counted_from_);
-  to.put(compute_time_.count());
+  stored::TrainingTotals saved;
+  saved.set_seconds(until_now.seconds);
+  saved.set_rounds(until_now.rounds);
+  saved.set_bytes_sent(until_now.bytes_sent);
+  saved.set_bytes_received(until_now.bytes_received);
+  saved.set_waited_ns(until_now.waited.count());
+  saved.set_compute_ns(compute_time_.count());
+  saved.set_counted_from(counted_from_);
+  to.message("totals", saved);
 }
 
-void TrainingCounters::load(Reader& from) {
-  from.array(std::span(&earlier_, 1));
-  counted_from_ = from.get<std::uint64_t>();
-  compute_time_ = Duration(from.get<Duration::rep>());
+Result<> TrainingCounters::load(const StateReader& from) {
+  GOSSAMER_TRY_ASSIGN(const auto saved, from.message<stored::TrainingTotals>("totals"));
+  earlier_.seconds = saved.seconds();
+  earlier_.rounds = saved.rounds();
+  earlier_.bytes_sent = saved.bytes_sent();
+  earlier_.bytes_received = saved.bytes_received();
+  earlier_.waited = Duration(saved.waited_ns());
+  compute_time_ = Duration(saved.compute_ns());
+  counted_from_ = saved.counted_from();
+  return {};
 }
 
 }  // namespace gossamer

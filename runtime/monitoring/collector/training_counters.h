@@ -14,7 +14,7 @@
 
 #include "base/clock.h"
 #include "base/result.h"
-#include "base/serial.h"
+#include "base/state_archive.h"
 #include "runtime/session/data_plane/session_options.h"
 
 namespace gossamer {
@@ -68,12 +68,11 @@ class TrainingCounters {
   // Calls `work`, whose duration counts neither as training nor as waiting, and returns its result.
   Result<> untimed(const std::function<Result<>()>& work);
 
-  // Write and read the totals in a checkpoint. The caller checks `from.ok()`.
-  void save(Writer& to) const;
-  void load(Reader& from);
+  // Write and read the totals in a checkpoint. Errors: corrupt.
+  void save(const StateWriter& to) const;
+  Result<> load(const StateReader& from);
 
  private:
-  // Checkpoints contain the bytes of this struct.
   struct Totals {
     double seconds = 0;
     std::uint64_t rounds = 0;

@@ -8,8 +8,28 @@
 #include <sstream>
 
 #include "gossip/fragment_schedule.h"
+#include "runtime/config/option_list.h"
 
 namespace gossamer {
+namespace {
+
+// Returns the default of a config key, or an empty string if it has none. Algorithms have their own `mixing`
+// keys.
+std::string default_of_setting(const std::string& algorithm, const std::string& key) {
+  RunConfig config;
+  config.algorithm = algorithm;
+  for (const Option& option : options_of(config))
+    if (option.key == key && option.value.text) return option.value.text();
+  return "";
+}
+
+std::string value_of_setting(const SavedSettings& settings, const std::string& name) {
+  const auto found = settings.find(name);
+  if (found == settings.end()) return "";
+  return found->second;
+}
+
+}  // namespace
 
 std::vector<ConfigField> settings_of(RunConfig run) {
   run.name.clear();
@@ -77,6 +97,25 @@ std::vector<ConfigField> algorithm_fields(ExchangeOptions options, const Layout&
   if (options.fragment_history)
     fields.push_back({"the limit of the planned fragments", std::to_string(options.fragment_history->limit)});
   return fields;
+}
+
+SavedSettings by_name(const std::vector<ConfigField>& fields) {
+  SavedSettings settings;
+  for (const ConfigField& field : fields) settings[field.name] = field.value;
+  return settings;
+}
+
+std::optional<ChangedSetting> find_changed_setting(const SavedSettings& saved, const SavedSettings& current) {
+  const std::string algorithm = value_of_setting(current, "algorithm");
+  SavedSettings all = current;
+  all.insert(saved.begin(), saved.end());
+  for (const auto& entry : all) {
+    const std::string& name = entry.first;
+    const ChangedSetting setting{name, value_of_setting(saved, name), value_of_setting(current, name)};
+    if (setting.saved == setting.current) continue;
+    if (saved.contains(name) || setting.current != default_of_setting(algorithm, name)) return setting;
+  }
+  return std::nullopt;
 }
 
 ConfigField fingerprint(std::string name, std::string_view content) {

@@ -23,14 +23,14 @@ Result<> ModelGuard::name_cause(Result<> status) {
   return data_.update_guard().name_cause(std::move(status));
 }
 
-void ModelGuard::save_scales(Writer& to) {
+void ModelGuard::save_scales(const StateWriter& to) {
   const auto guard = data_.lock();
   data_.update_guard().save(to);
 }
 
-void ModelGuard::load_scales(Reader& from) {
+Result<> ModelGuard::load_scales(const StateReader& from) {
   const auto guard = data_.lock();
-  data_.update_guard().load(from);
+  return data_.update_guard().load(from);
 }
 
 }  // namespace gossamer

@@ -9,7 +9,7 @@
 
 #include "base/layout.h"
 #include "base/result.h"
-#include "base/serial.h"
+#include "base/state_archive.h"
 #include "runtime/session/data_plane/position.h"
 #include "runtime/session/data_plane/vector.h"
 
@@ -31,9 +31,9 @@ class ModelGuard {
   // If a check of other state has failed after a peer's bad gradient, makes its error name that peer.
   Result<> name_cause(Result<> status);
 
-  // Save and restore the scales, for checkpoints. Malformed input fails the reader.
-  void save_scales(Writer& to);
-  void load_scales(Reader& from);
+  // Save and restore the scales, for checkpoints. Errors: corrupt.
+  void save_scales(const StateWriter& to);
+  Result<> load_scales(const StateReader& from);
 
  private:
   const Layout& layout_;

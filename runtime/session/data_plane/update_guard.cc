@@ -8,6 +8,7 @@
 #include <utility>
 
 #include "kernels/convert.h"
+#include "runtime/session/data_plane/session_state.pb.h"
 
 namespace gossamer {
 namespace {
@@ -137,9 +138,17 @@ void UpdateGuard::raise_scales(std::span<const double> scales) {
   for (std::size_t i = 0; i < scales.size(); ++i) history_[i].scale = std::fmax(history_[i].scale, scales[i]);
 }
 
-void UpdateGuard::save(Writer& to) const { to.array<double>(scales()); }
+void UpdateGuard::save(const StateWriter& to) const {
+  stored::WeightScales state;
+  for (const double scale : scales()) state.add_scales(scale);
+  to.message("weight_scales", state);
+}
 
-void UpdateGuard::load(Reader& from) { raise_scales(from.vector<double>()); }
+Result<> UpdateGuard::load(const StateReader& from) {
+  GOSSAMER_TRY_ASSIGN(const auto state, from.message<stored::WeightScales>("weight_scales"));
+  raise_scales(std::vector<double>(state.scales().begin(), state.scales().end()));
+  return {};
+}
 
 Result<> UpdateGuard::check(double mixed) {
   if (checked_ == ready_) return status_;

@@ -19,7 +19,7 @@
 
 #include "base/layout.h"
 #include "base/result.h"
-#include "base/serial.h"
+#include "base/state_archive.h"
 #include "base/vector_view.h"
 #include "kernels/buffer.h"
 
@@ -49,8 +49,8 @@ class UpdateGuard {
   std::vector<double> scales() const;
   void raise_scales(std::span<const double> scales);
   // The same for a checkpoint.
-  void save(Writer& to) const;
-  void load(Reader& from);
+  void save(const StateWriter& to) const;
+  Result<> load(const StateReader& from);
 
   // Whether check() must make room before the next measurement.
   bool full() const { return measured_ - checked_ == capacity_; }

@@ -3,7 +3,6 @@
 #include <fmt/format.h>
 
 #include <algorithm>
-#include <map>
 
 #include "kernels/convert.h"
 #include "kernels/vector.h"
@@ -13,25 +12,13 @@
 #include "runtime/session/exchange/exact_steps.h"
 #include "runtime/session/exchange/exchange.pb.h"
 #include "runtime/session/exchange/momentum_checkpoint.h"
+#include "runtime/session/exchange/stored_settings.h"
 #include "runtime/session/exchange/topology_updater.h"
 #include "runtime/session/exchange/vector_exchange.h"
 #include "runtime/session/group/group.h"
 #include "runtime/session/group/state_transfer.h"
 
 namespace gossamer {
-namespace {
-
-constexpr std::string_view kStateFormat = "gossamer algorithm state 8";
-constexpr std::string_view kStabilityFormat = "gossamer stability 1";
-
-Failure truncated_state() { return fail(Errc::corrupt, "the saved algorithm state is truncated or corrupt"); }
-
-Failure incompatible_state() {
-  return fail(Errc::invalid_argument,
-              "the algorithm state was saved by an incompatible Gossamer version; load only the model");
-}
-
-}  // namespace
 
 AlgorithmState::AlgorithmState(const ExchangeOptions& options, const Layout& layout, Parts parts,
                                Group& group, PeerTracker& peers, CallChecker& calls, WaitLoop& wait,
@@ -72,7 +59,7 @@ Result<> AlgorithmState::flush(Vector model, double lr) {
   return status;
 }
 
-Result<> AlgorithmState::save(Vector model, double lr, Writer& to) {
+Result<> AlgorithmState::save(Vector model, double lr, const StateWriter& to) {
   const auto turn = peers_.exclude_background();
   if (peers_.is_elastic()) return save_momentum(options_, layout_, data_, to);
   GOSSAMER_TRY(check_call("save()", model));
@@ -97,7 +84,7 @@ Result<bool> AlgorithmState::settle(Vector model, double lr, Time deadline) {
   return exchange_.settle(lr, deadline);
 }
 
-Result<> AlgorithmState::save_settled(Vector model, Writer& to) {
+Result<> AlgorithmState::save_settled(Vector model, const StateWriter& to) {
   const auto turn = peers_.exclude_background();
   GOSSAMER_TRY(check_call("save_settled()", model));
   const StreamGuard stream(data_, model);
@@ -106,7 +93,7 @@ Result<> AlgorithmState::save_settled(Vector model, Writer& to) {
   return write(to);
 }
 
-Result<> AlgorithmState::load(Reader& from) {
+Result<> AlgorithmState::load(const StateReader& from) {
   const auto turn = peers_.exclude_background();
   GOSSAMER_TRY(position_.require(SessionStage::training, "load()"));
   if (position_.mixers_used || group_.joining())
@@ -148,15 +135,10 @@ Result<> AlgorithmState::offer(Vector model) {
   return exchange_.offer_model();
 }
 
-void AlgorithmState::save_stability(Writer& to) const {
-  to.text(kStabilityFormat);
-  stability().save_history(to);
-}
+void AlgorithmState::save_stability(const StateWriter& to) const { stability().save_history(to); }
 
-Result<> AlgorithmState::load_stability(Reader& from, bool same_algorithm) {
-  if (from.text() != kStabilityFormat && from.ok()) return incompatible_state();
-  stability().load_history(from, same_algorithm);
-  return {};
+Result<> AlgorithmState::load_stability(const StateReader& from, bool same_algorithm) {
+  return stability().load_history(from, same_algorithm);
 }
 
 Stability& AlgorithmState::stability() const { return exchange_.stability(); }
@@ -199,57 +181,47 @@ std::vector<ConfigField> AlgorithmState::fingerprint() const {
   return fields;
 }
 
-Result<> AlgorithmState::check_fingerprint(Reader& from) const {
-  const std::string format = from.text();
-  if (format == kMomentumFormat)
+// Fails unless this peer can continue the saved state.
+Result<stored::SessionState> AlgorithmState::read_session(const StateReader& from) const {
+  if (is_elastic_state(from))
     return fail(
         Errc::invalid_argument,
         "the state was saved by an elastic run; use membership.mode: elastic, or load only the model");
-  if (format != kStateFormat && from.ok()) return incompatible_state();
-  std::map<std::string, std::pair<std::string, std::string>> fields;  // saved and current value
-  for (auto count = from.get<std::uint64_t>(); count > 0 && from.ok(); --count) {
-    const std::string name = from.text();
-    fields[name].first = from.text();
-  }
-  if (!from.ok()) return truncated_state();
-  for (const ConfigField& field : fingerprint()) fields[field.name].second = field.value;
-  for (const auto& [name, values] : fields)
-    if (values.first != values.second)
-      return fail(Errc::invalid_argument,
-                  fmt::format("the algorithm state was saved with a different configuration ({} was '{}' and "
-                              "is now '{}'); restore that setting, or load only the model",
-                              name, values.first, values.second));
-  return {};
+  GOSSAMER_TRY_ASSIGN(const auto state, from.message<stored::SessionState>("session"));
+  if (const auto changed = find_changed_setting(load_settings(state.settings()), by_name(fingerprint())))
+    return fail(Errc::invalid_argument,
+                fmt::format("the algorithm state was saved with a different configuration ({} was '{}' and "
+                            "is now '{}'); restore that setting, or load only the model",
+                            changed->name, changed->saved, changed->current));
+  if (state.local_steps() == 0) return from.invalid("session");
+  return state;
 }
 
 // REQUIRES: no round is open on any peer.
-Result<> AlgorithmState::write(Writer& to) {
-  const std::vector<ConfigField> fields = fingerprint();
-  to.text(kStateFormat);
-  to.put<std::uint64_t>(fields.size());
-  for (const ConfigField& field : fields) {
-    to.text(field.name);
-    to.text(field.value);
-  }
+Result<> AlgorithmState::write(const StateWriter& to) {
+  stored::SessionState state;
+  save_settings(fingerprint(), *state.mutable_settings());
   const LockedEngine engine = data_.lock();
-  to.put<std::uint64_t>(engine->next_round());
-  to.put(position_.step);
+  state.set_round(engine->next_round());
+  state.set_step(position_.step);
   const SynchronizationOptions schedule = position_.schedule(options_.synchronization);
-  to.put(schedule.local_steps);
-  to.put(schedule.local_sgd_start_step);
-  to.text(topology_.saved());
-  to.put<std::uint8_t>(exact_.optimizers_agree());
-  for (std::size_t i = 0; i < data_.mixers().buckets().size(); ++i) data_.mixers().mixer(i).save(to);
+  state.set_local_steps(schedule.local_steps);
+  state.set_local_sgd_start_step(schedule.local_sgd_start_step);
+  state.set_topology(topology_.saved());
+  state.set_optimizers_agree(exact_.optimizers_agree());
+  to.message("session", state);
+  for (std::size_t i = 0; i < data_.mixers().buckets().size(); ++i)
+    data_.mixers().mixer(i).save(to.scope("mixers").scope("bucket", i));
   exchange_.save(*engine, to);
   return data_.stream().finish();
 }
 
-// Fails on all peers unless each has a `valid` state, and the states belong together.
-Result<> AlgorithmState::agree_on_round(const Result<>& valid, Round round) {
+// Fails on all peers unless each has a valid state, and the states belong together.
+Result<> AlgorithmState::agree_on_round(const Result<stored::SessionState>& state) {
   wire::SavedRound own;
-  if (valid) own.set_round(round);
+  if (state) own.set_round(state->round());
   GOSSAMER_TRY_ASSIGN(const auto saved, collectives_.all_gather_messages(own));
-  GOSSAMER_TRY(valid);
+  GOSSAMER_TRY(state);
   for (PeerId peer = 0; peer < saved.size(); ++peer) {
     if (!saved[peer].has_round())
       return fail(Errc::invalid_argument,
@@ -263,34 +235,25 @@ Result<> AlgorithmState::agree_on_round(const Result<>& valid, Round round) {
   return {};
 }
 
-Result<> AlgorithmState::read(Reader& from) {
-  Result<> valid = check_fingerprint(from);
-  const auto round = from.get<std::uint64_t>();
-  const auto step = from.get<std::uint64_t>();
-  const auto local_steps = from.get<std::uint32_t>();
-  const auto local_sgd_start_step = from.get<std::uint64_t>();
-  const std::string graph = from.text();
-  const bool optimizers_agree = from.get<std::uint8_t>() != 0;
-  if (valid && (!from.ok() || local_steps == 0)) valid = truncated_state();
-
+Result<> AlgorithmState::read(const StateReader& from) {
+  const Result<stored::SessionState> state = read_session(from);
   // Agree before changing anything, so that either all peers load their state or none does.
-  GOSSAMER_TRY(agree_on_round(valid, round));
-  GOSSAMER_TRY(topology_.restore(graph));
-  const bool rebuild = !graph.empty() && topology_.restarts_mixers();
+  GOSSAMER_TRY(agree_on_round(state));
+  GOSSAMER_TRY(topology_.restore(state->topology()));
+  const bool rebuild = !state->topology().empty() && topology_.restarts_mixers();
   {
     const LockedEngine engine = data_.lock();
     if (rebuild) GOSSAMER_TRY(rebuild_mixers(*engine));
     position_.mixers_used = true;
     for (std::size_t i = 0; i < data_.mixers().buckets().size(); ++i)
-      if (!data_.mixers().mixer(i).load(from)) return truncated_state();
-    exchange_.load(*engine, from);
-    if (!from.ok()) return truncated_state();
-    engine->resume(round);
+      GOSSAMER_TRY(data_.mixers().mixer(i).load(from.scope("mixers").scope("bucket", i)));
+    GOSSAMER_TRY(exchange_.load(*engine, from));
+    engine->resume(state->round());
   }
   GOSSAMER_TRY(collectives_.barrier());
-  position_.step = step;
-  if (optimizers_agree) exact_.set_optimizers_agree();
-  position_.own_local_steps = {local_steps, local_sgd_start_step};
+  position_.step = state->step();
+  if (state->optimizers_agree()) exact_.set_optimizers_agree();
+  position_.own_local_steps = {state->local_steps(), state->local_sgd_start_step()};
   return {};
 }
 

@@ -22,10 +22,15 @@
 #include <vector>
 
 #include "base/layout.h"
+#include "base/state_archive.h"
 #include "runtime/session/data_plane/position.h"
 #include "runtime/session/data_plane/session_options.h"
 
 namespace gossamer {
+
+namespace stored {
+class SessionState;
+}
 
 class BucketExchange;
 class CallChecker;
@@ -65,18 +70,18 @@ class AlgorithmState {
   // Collective. Flushes, and writes the state with a fingerprint of the configuration. In sync mode, a
   // resumed run is bitwise identical to an uninterrupted one. A peer of an elastic run writes only its outer
   // momentum, and does not communicate.
-  Result<> save(Vector model, double lr, Writer& to);
+  Result<> save(Vector model, double lr, const StateWriter& to);
   // The first half of save() for an asynchronous algorithm with fixed membership. Neither half is collective,
   // so the caller can give up on a slow peer, and both may change the model. Completes this peer's exchanges,
   // or returns false if they last beyond `deadline`.
   Result<bool> settle(Vector model, double lr, Time deadline);
   // The second half. REQUIRES: all peers have settled, and none takes a step until all have returned.
-  Result<> save_settled(Vector model, Writer& to);
+  Result<> save_settled(Vector model, const StateWriter& to);
 
   // Collective, between ExchangeSession::start() and the first step. Restores the output of save(). An
   // elastic run calls it after reset(), and gets the mean of the saved momenta. Errors: invalid_argument if
   // the state is from another rank or configuration; corrupt.
-  Result<> load(Reader& from);
+  Result<> load(const StateReader& from);
   // Collective. Call it after replacing the weights. Discards unapplied results and initializes the state
   // from the new models, which may differ and are not modified. `step` replaces the number of completed
   // steps. Errors: unsupported in an elastic run after the first step.
@@ -88,9 +93,9 @@ class AlgorithmState {
 
   // Save and restore what the run knows of an instability, and does against it. A job that resumes with
   // reset() should restore it before its first step, or its models must drift apart again before it reacts.
-  // Neither call is collective. Errors: invalid_argument if another version has saved it.
-  void save_stability(Writer& to) const;
-  Result<> load_stability(Reader& from, bool same_algorithm);
+  // Neither call is collective. Errors: corrupt.
+  void save_stability(const StateWriter& to) const;
+  Result<> load_stability(const StateReader& from, bool same_algorithm);
   Stability& stability() const;
 
   // For ExchangeSession only.
@@ -105,14 +110,14 @@ class AlgorithmState {
  private:
   Result<> check_call(std::string_view call, Vector model) const;
   Result<> complete_exchanges(double lr);
-  Result<> write(Writer& to);
-  Result<> read(Reader& from);
-  Result<> agree_on_round(const Result<>& valid, Round round);
+  Result<> write(const StateWriter& to);
+  Result<> read(const StateReader& from);
+  Result<> agree_on_round(const Result<stored::SessionState>& state);
   Result<> restart_mixers(bool rebuild);
   Result<> rebuild_mixers(Engine& engine);
   Result<> start_from_mean();
   std::vector<ConfigField> fingerprint() const;
-  Result<> check_fingerprint(Reader& from) const;
+  Result<stored::SessionState> read_session(const StateReader& from) const;
 
   const ExchangeOptions& options_;
   const Layout& layout_;

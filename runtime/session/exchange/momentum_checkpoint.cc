@@ -8,6 +8,7 @@
 #include "kernels/vector.h"
 #include "runtime/session/data_plane/config_fields.h"
 #include "runtime/session/exchange/exchange.pb.h"
+#include "runtime/session/exchange/stored_settings.h"
 
 namespace gossamer {
 namespace {
@@ -33,29 +34,44 @@ Result<> average_momentum(DataPlane& data, Collectives& collectives, std::span<c
   return stream.finish();
 }
 
+// Returns the bytes of the saved momentum, or none if this job cannot use it.
+Result<std::span<const std::byte>> find_saved_momentum(const ExchangeOptions& options, const Layout& layout,
+                                                       const StateReader& from) {
+  const std::span<const std::byte> none;
+  if (!is_elastic_state(from)) return none;
+  GOSSAMER_TRY_ASSIGN(const auto state, from.message<stored::ElasticState>("elastic"));
+  if (!state.has_outer_momentum()) return none;
+  if (find_changed_setting(load_settings(state.settings()), by_name(algorithm_fields(options, layout))))
+    return none;
+  return from.bytes("outer_momentum", layout.size() * sizeof(float));
+}
+
 }  // namespace
 
-Result<> save_momentum(const ExchangeOptions& options, const Layout& layout, DataPlane& data, Writer& to) {
-  to.text(kMomentumFormat);
-  to.put(hash_of(algorithm_fields(options, layout)));
+bool is_elastic_state(const StateReader& from) { return from.contains("elastic"); }
+
+Result<> save_momentum(const ExchangeOptions& options, const Layout& layout, DataPlane& data,
+                       const StateWriter& to) {
   const auto guard = data.lock();
   const auto& chunks = data.mixers().outer_optimizers();
-  if (std::ranges::any_of(chunks, [](const auto& chunk) { return chunk.second->momentum().empty(); }))
-    return {};
+  std::size_t size = 0;
+  for (const auto& [offset, optimizer] : chunks) size += optimizer->momentum().size_bytes();
+  stored::ElasticState state;
+  save_settings(algorithm_fields(options, layout), *state.mutable_settings());
+  state.set_has_outer_momentum(size > 0);
+  to.message("elastic", state);
+  if (size == 0) return {};
   // One flat vector, because the chunks can depend on the number of peers.
+  Writer& record = to.begin_record("outer_momentum", size);
   for (const auto& [offset, optimizer] : chunks)
-    to.bytes(OnHost<std::byte>(&data.stream(), std::as_bytes(optimizer->momentum())).span());
+    append_tensor<float>(&data.stream(), record, optimizer->momentum());
   return data.stream().finish();
 }
 
 Result<> load_momentum(const ExchangeOptions& options, const Layout& layout, DataPlane& data,
-                       Collectives& collectives, Reader& from) {
+                       Collectives& collectives, const StateReader& from) {
   if (options.outer.momentum == 0) return {};
-  const bool compatible = from.text() == kMomentumFormat &&
-                          from.get<std::uint64_t>() == hash_of(algorithm_fields(options, layout));
-  const auto saved = from.bytes(compatible ? from.left() : 0);
-  if (!saved.empty() && saved.size() != layout.size() * sizeof(float))
-    return fail(Errc::corrupt, "the saved outer momentum has the wrong size; resume from another checkpoint");
+  GOSSAMER_TRY_ASSIGN(const std::span<const std::byte> saved, find_saved_momentum(options, layout, from));
 
   // Over all-reduce the peers usually have the same values already, which saves traffic on a slow link.
   wire::SavedMomentum own;

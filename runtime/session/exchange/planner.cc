@@ -23,7 +23,6 @@ namespace gossamer {
 namespace {
 
 constexpr const char* kPlanningCall = "the planning of the run";
-constexpr std::string_view kPlanFormat = "gossamer plan 1";
 
 // The partners of `self` in at most four turns, whose links connect all peers. They are its neighbours in the
 // default graph, so a fast network needs no additional connections.
@@ -538,20 +537,15 @@ std::string Planner::describe(const LabelPeer& label) const {
   return plan_table(settings_, plan_, data_.topology(), label, shares_);
 }
 
-void Planner::save(Writer& to) const {
-  if (plan_.empty()) return;
+void Planner::save(const StateWriter& to) const {
+  if (plan_.empty()) return to.text("plan", "");
   ExchangePlan saved = plan_;
   saved.measured.network = {};
-  to.text(kPlanFormat);
-  to.text(encode_plan(saved));
+  to.text("plan", encode_plan(saved));
 }
 
-Result<> Planner::restore(Reader& from) {
-  std::string own;
-  if (Reader ahead = from; ahead.text() == kPlanFormat) {
-    own = ahead.text();
-    from = ahead;
-  }
+Result<> Planner::restore(const StateReader& from) {
+  GOSSAMER_TRY_ASSIGN(const std::string own, from.text("plan"));
   if (!is_enabled() || position_.mixers_used || peers_.roster().started) return {};
   const auto turn = peers_.exclude_background();
   const CallChecker::Scope call(calls_, kPlanningCall);

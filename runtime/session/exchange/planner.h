@@ -31,6 +31,7 @@
 #include <vector>
 
 #include "base/layout.h"
+#include "base/state_archive.h"
 #include "gossip/fragment_schedule.h"
 #include "runtime/plan/plan_table.h"
 #include "runtime/session/data_plane/position.h"
@@ -112,11 +113,11 @@ class Planner {
   // See plan_table().
   std::string describe(const LabelPeer& label) const;
 
-  // Writes the plan for a checkpoint, or nothing if there is none.
-  void save(Writer& to) const;
+  // Writes the plan for a checkpoint, or an empty record if there is none.
+  void save(const StateWriter& to) const;
   // Collective. Replaces this job's choices with the saved ones, unless training has begun. The caller must
   // then load or reset the algorithm state. Errors: corrupt.
-  Result<> restore(Reader& from);
+  Result<> restore(const StateReader& from);
   // Collective, after restore(), if no saved state is going to be loaded. Orders the peers for their new
   // links, and begins a new ramp to the last number of fragments.
   Result<> start_anew();

@@ -4,12 +4,14 @@
 
 #include <algorithm>
 #include <cmath>
+#include <limits>
 #include <utility>
 #include <vector>
 
 #include "kernels/convert.h"
 #include "runtime/options/composition.h"
 #include "runtime/session/data_plane/data_plane.h"
+#include "runtime/session/data_plane/session_state.pb.h"
 
 namespace gossamer {
 namespace {
@@ -199,46 +201,54 @@ void Stability::forget_model() {
   pending_.reset();
 }
 
-void Stability::save(Writer& to) const {
+void Stability::save(const StateWriter& to) const {
   monitor_.save(to);
   stabilizer_.save(to);
-  to.put(next_sample_step_);
-  to.put(model_norm_);
-  const bool has_round = pending_ && pending_->is_read;
-  to.put<std::uint8_t>(has_round);
-  if (!has_round) return;
-  to.put(pending_->round.step);
-  to.put(pending_->round.distance);
-  to.put(pending_->round.fragments);
-  to.put(pending_->lr);
-  to.put(pending_->heard_stage);
+  stored::StabilityState state;
+  state.set_next_sample_step(next_sample_step_);
+  state.set_model_norm(model_norm_);
+  if (pending_ && pending_->is_read) {
+    stored::StabilityState::Round& round = *state.mutable_pending_round();
+    round.set_step(pending_->round.step);
+    round.set_distance(pending_->round.distance);
+    round.set_fragments(pending_->round.fragments);
+    round.set_learning_rate(pending_->lr);
+    round.set_heard_stage(pending_->heard_stage);
+  }
+  to.message("stability", state);
 }
 
-void Stability::load(Reader& from) {
-  monitor_.load(from);
-  stabilizer_.load(from);
-  next_sample_step_ = from.get<std::uint64_t>();
-  model_norm_ = from.get<double>();
+Result<> Stability::load(const StateReader& from) {
+  GOSSAMER_TRY(monitor_.load(from));
+  GOSSAMER_TRY(stabilizer_.load(from));
+  GOSSAMER_TRY_ASSIGN(const auto state, from.message<stored::StabilityState>("stability"));
+  next_sample_step_ = state.next_sample_step();
+  model_norm_ = state.model_norm();
   pending_.reset();
-  if (from.get<std::uint8_t>() == 0) return;
-  pending_ = PendingRound{.round = {.step = from.get<std::uint64_t>(),
-                                    .distance = from.get<double>(),
-                                    .fragments = from.get<std::uint32_t>()},
-                          .lr = from.get<double>(),
-                          .heard_stage = from.get<std::uint8_t>(),
-                          .is_read = true};
+  if (!state.has_pending_round()) return {};
+  const stored::StabilityState::Round& round = state.pending_round();
+  if (round.heard_stage() > std::numeric_limits<std::uint8_t>::max()) return from.invalid("stability");
+  pending_ = PendingRound{
+      .round = {.step = round.step(), .distance = round.distance(), .fragments = round.fragments()},
+      .lr = round.learning_rate(),
+      .heard_stage = static_cast<std::uint8_t>(round.heard_stage()),
+      .is_read = true};
+  return {};
 }
 
-void Stability::save_history(Writer& to) const {
-  to.put<std::uint64_t>(data_.model().size());
+void Stability::save_history(const StateWriter& to) const {
+  stored::StabilityHistory history;
+  history.set_model_size(data_.model().size());
+  to.message("stability_history", history);
   monitor_.save(to);
   stabilizer_.save(to);
 }
 
-void Stability::load_history(Reader& from, bool same_algorithm) {
-  const bool same_slice = from.get<std::uint64_t>() == data_.model().size();
-  monitor_.load(from);
-  stabilizer_.load(from);
+Result<> Stability::load_history(const StateReader& from, bool same_algorithm) {
+  GOSSAMER_TRY_ASSIGN(const auto history, from.message<stored::StabilityHistory>("stability_history"));
+  const bool same_slice = history.model_size() == data_.model().size();
+  GOSSAMER_TRY(monitor_.load(from));
+  GOSSAMER_TRY(stabilizer_.load(from));
   if (!same_algorithm) stabilizer_ = {};
   if (log_ && is_damaged())
     log_->warn("this checkpoint was saved while the run was diverging; prefer one from step {} or earlier",
@@ -251,6 +261,7 @@ void Stability::load_history(Reader& from, bool same_algorithm) {
         "the run was unstable when it saved, so each step waits for its exchange; {} would let it overlap "
         "with the computation",
         describe_stable_lr(stabilizer_));
+  return {};
 }
 
 }  // namespace gossamer

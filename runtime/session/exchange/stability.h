@@ -11,6 +11,7 @@
 #include <optional>
 #include <string>
 
+#include "base/state_archive.h"
 #include "gossip/update/stabilizer.h"
 #include "kernels/buffer.h"
 #include "runtime/session/data_plane/position.h"
@@ -59,11 +60,11 @@ class Stability {
   void forget_model();
 
   // The whole state, for a run that continues exactly. These four do not take the lock.
-  void save(Writer& to) const;
-  void load(Reader& from);
+  void save(const StateWriter& to) const;
+  Result<> load(const StateReader& from);
   // What also holds for a run that restarts from averaged models.
-  void save_history(Writer& to) const;
-  void load_history(Reader& from, bool same_algorithm);
+  void save_history(const StateWriter& to) const;
+  Result<> load_history(const StateReader& from, bool same_algorithm);
 
  private:
   // The last round, until it has been judged.

@@ -10,6 +10,7 @@
 #include "kernels/device/stream.h"
 #include "kernels/vector.h"
 #include "runtime/options/composition.h"
+#include "runtime/session/data_plane/session_state.pb.h"
 
 namespace gossamer {
 namespace {
@@ -256,22 +257,28 @@ Result<> VectorExchange::prepare_save() {
   return wait_.for_delivery();
 }
 
-void VectorExchange::save(Engine& engine, Writer& to) const {
-  to.put<std::uint8_t>(delayed_gradient_.size() > 0);
-  if (delayed_gradient_.size() > 0) write_array(&data_.stream(), delayed_gradient_.span(), to);
+void VectorExchange::save(Engine& engine, const StateWriter& to) const {
+  stored::ExchangeState state;
+  state.set_has_delayed_gradient(delayed_gradient_.size() > 0);
+  to.message("exchange", state);
+  if (state.has_delayed_gradient())
+    write_tensor(&data_.stream(), to, "delayed_gradient", delayed_gradient_.span());
   adjuster_.save(data_.stream(), to);
   stability_.save(to);
-  if (keeps_correction()) engine.save_corrections(to);
+  if (keeps_correction()) engine.save_corrections(to.scope("corrections"));
 }
 
-void VectorExchange::load(Engine& engine, Reader& from) {
-  if (from.get<std::uint8_t>() != 0) read_array(&data_.stream(), from, delayed_gradient_.span());
-  adjuster_.load(data_.stream(), from);
-  stability_.load(from);
+Result<> VectorExchange::load(Engine& engine, const StateReader& from) {
+  GOSSAMER_TRY_ASSIGN(const auto state, from.message<stored::ExchangeState>("exchange"));
+  if (state.has_delayed_gradient())
+    GOSSAMER_TRY(read_tensor(&data_.stream(), from, "delayed_gradient", delayed_gradient_.span()));
+  GOSSAMER_TRY(adjuster_.load(data_.stream(), from));
+  GOSSAMER_TRY(stability_.load(from));
   engine.announce_stage(0);  // the checkpoint may be from before the instability
-  if (!keeps_correction()) return;
-  engine.load_corrections(from);
+  if (!keeps_correction()) return {};
+  GOSSAMER_TRY(engine.load_corrections(from.scope("corrections")));
   outstanding_ = engine.correction_ready();
+  return {};
 }
 
 void VectorExchange::discard_pending() {

@@ -17,6 +17,7 @@
 #include <algorithm>
 #include <utility>
 
+#include "base/state_archive.h"
 #include "gossip/chunk_store.h"
 #include "gossip/update/damping.h"
 #include "kernels/buffer.h"
@@ -82,8 +83,8 @@ class VectorExchange {
   // training.
   Result<> prepare_save();
   // Save, restore or drop the delayed results. REQUIRES: the engine's lock is held and no round is open.
-  void save(Engine& engine, Writer& to) const;
-  void load(Engine& engine, Reader& from);
+  void save(Engine& engine, const StateWriter& to) const;
+  Result<> load(Engine& engine, const StateReader& from);
   void discard_pending();  // Engine::set_buckets() drops the engine's corrections
 
   Stability& stability() { return stability_; }

@@ -6,7 +6,6 @@
 #include <limits>
 #include <utility>
 
-#include "base/message.h"
 #include "kernels/cuda/stopwatch.h"
 #include "runtime/session/exchange/plan_message.h"
 #include "runtime/session/exchange/planner.h"
@@ -17,7 +16,6 @@
 namespace gossamer {
 namespace {
 
-constexpr std::string_view kSharesFormat = "gossamer shares 1";
 constexpr std::string_view kSpeedTopic = "speeds";
 constexpr const char* kMalformedShares = "the shares of a peer or a checkpoint are malformed";
 
@@ -117,24 +115,19 @@ Result<> Balancer::use_device(int device) {
   return {};
 }
 
-void Balancer::save(Writer& to) const {
-  if (!enabled() && earlier_.changes.empty()) return;
+void Balancer::save(const StateWriter& to) const {
   wire::ShareState state;
-  state.set_resumed_step(life_.steps());
-  state.set_earlier(encode_shares(history_.changes()));
-  to.text(kSharesFormat);
-  to.text(state.SerializeAsString());
+  if (enabled() || !earlier_.changes.empty()) {
+    state.set_resumed_step(life_.steps());
+    state.set_earlier(encode_shares(history_.changes()));
+  }
+  to.message("shares", state);
 }
 
-Result<> Balancer::restore(Reader& from) {
+Result<> Balancer::restore(const StateReader& from) {
   wire::WorkerMessage own;
   wire::ShareState& saved = *own.mutable_saved_shares();
-  if (Reader ahead = from; ahead.text() == kSharesFormat) {
-    const std::optional<wire::ShareState> state = parse_message<wire::ShareState>(ahead.text());
-    if (!state || !ahead.ok()) return fail(Errc::corrupt, kMalformedShares);
-    saved = *state;
-    from = ahead;
-  }
+  GOSSAMER_TRY_ASSIGN(saved, from.message<wire::ShareState>("shares"));
   if (has_ended_step_ || group_->joining()) return {};
   if (is_automatic()) {
     // Peers that have saved on their own may know different changes. All take those of the most recent one.

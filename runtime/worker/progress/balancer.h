@@ -18,7 +18,7 @@
 #include <string>
 #include <vector>
 
-#include "base/serial.h"
+#include "base/state_archive.h"
 #include "runtime/plan/share_policy.h"
 #include "runtime/session/exchange/change_agreement.h"
 #include "runtime/worker/connection/worker_env.h"
@@ -61,11 +61,11 @@ class Balancer {
   void session_opened();
   // Times the steps on this GPU instead of the host. Errors: those of cuda::PrimaryContext::open().
   Result<> use_device(int device);
-  // Writes the history for a checkpoint, or nothing if the run has never used `balance`.
-  void save(Writer& to) const;
+  // Writes the history for a checkpoint. It is empty if the run has never used `balance`.
+  void save(const StateWriter& to) const;
   // Collective. Continues the saved history, unless this session has one of its own already. Call
   // step_restored() afterwards.
-  Result<> restore(Reader& from);
+  Result<> restore(const StateReader& from);
   // Call when the step has been set by anything but a joining peer's state.
   void step_restored();
   // These transfer the history from a member to a joining peer.

@@ -8,6 +8,7 @@
 #include <utility>
 
 #include "runtime/checkpoint/order.h"
+#include "runtime/session/data_plane/config_fields.h"
 #include "runtime/session/exchange/planner.h"
 #include "runtime/worker/progress/balancer.h"
 #include "runtime/worker/progress/job_progress.h"
@@ -132,13 +133,13 @@ Result<> CheckpointLoader::remove_finished_run(const std::string& directory) {
 }
 
 Result<> CheckpointLoader::restore_algorithm(const ResumePoint& point) {
-  Reader algorithm(point.file.algorithm());
+  GOSSAMER_TRY_ASSIGN(const StateReader archive, StateReader::open(point.file.algorithm()));
   if (point.exact)
-    GOSSAMER_TRY(read_algorithm_state(algorithm));
+    GOSSAMER_TRY(read_algorithm_state(archive));
   else
-    GOSSAMER_TRY(restart_algorithm(point, algorithm));
-  if (env_.elastic() && point.manifest.settings == saver_.describe_run().settings)
-    GOSSAMER_TRY(connection_.session().algorithm_state().load(algorithm));
+    GOSSAMER_TRY(restart_algorithm(point, archive));
+  if (env_.elastic() && !find_changed_setting(point.manifest.settings, saver_.describe_run().settings))
+    GOSSAMER_TRY(connection_.session().algorithm_state().load(archive.scope("algorithm")));
   GOSSAMER_TRY(model_.accept_weights_and_state());
 
   if (connection_.is_root()) {
@@ -152,20 +153,21 @@ Result<> CheckpointLoader::restore_algorithm(const ResumePoint& point) {
 
 // Restores the scales of the weights, the plan, the shares, and any instability that the same algorithm has
 // shown. The caller decides whether the position applies.
-Result<SavedPosition> CheckpointLoader::read_history(Reader& from, bool same_algorithm) {
-  const SavedPosition position = SavedPosition::load(from);
-  connection_.session().model_guard().load_scales(from);
-  GOSSAMER_TRY(connection_.session().algorithm_state().load_stability(from, same_algorithm));
-  GOSSAMER_TRY(connection_.session().planner().restore(from));
-  GOSSAMER_TRY(progress_.balancer().restore(from));
+Result<SavedPosition> CheckpointLoader::read_history(const StateReader& from, bool same_algorithm) {
+  GOSSAMER_TRY_ASSIGN(const SavedPosition position, SavedPosition::load(from));
+  const StateReader history = from.scope("history");
+  GOSSAMER_TRY(connection_.session().model_guard().load_scales(history));
+  GOSSAMER_TRY(connection_.session().algorithm_state().load_stability(history, same_algorithm));
+  GOSSAMER_TRY(connection_.session().planner().restore(history));
+  GOSSAMER_TRY(progress_.balancer().restore(history));
   return position;
 }
 
-Result<> CheckpointLoader::read_algorithm_state(Reader& from) {
+Result<> CheckpointLoader::read_algorithm_state(const StateReader& from) {
   GOSSAMER_TRY_ASSIGN(const SavedPosition saved, read_history(from, /*same_algorithm=*/true));
   if (env_.elastic())
     GOSSAMER_TRY(connection_.session().algorithm_state().reset(model_.slice(), saved.own_step));
-  GOSSAMER_TRY(connection_.session().algorithm_state().load(from));
+  GOSSAMER_TRY(connection_.session().algorithm_state().load(from.scope("algorithm")));
   model_.restore_step(saved.own_step);
   saver_.restore_collectives(saved.collectives);
   progress_.set_step(saved.job_step);
@@ -174,7 +176,7 @@ Result<> CheckpointLoader::read_algorithm_state(Reader& from) {
 }
 
 // Reads only the history, and starts the algorithm afresh from the loaded model.
-Result<> CheckpointLoader::restart_algorithm(const ResumePoint& point, Reader& from) {
+Result<> CheckpointLoader::restart_algorithm(const ResumePoint& point, const StateReader& from) {
   const bool same_algorithm = point.manifest.algorithm == saver_.describe_run().algorithm;
   GOSSAMER_TRY_ASSIGN(const SavedPosition saved, read_history(from, same_algorithm));
   // No state depends on the saved order of the peers, and the machines may have other ranks now.
@@ -216,21 +218,26 @@ Result<> CheckpointLoader::continue_at(std::uint64_t step) {
   return saver_.start_clocks();
 }
 
-Result<> CheckpointLoader::load_algorithm_state(Reader& from) {
+Result<> CheckpointLoader::load_algorithm_state(std::span<const std::byte> saved) {
   Group& group = connection_.group();
+  const Result<StateReader> archive = StateReader::open(saved);
+  const Result<std::string> run = archive.and_then([](const StateReader& from) { return from.text("run"); });
   wire::WorkerMessage own;
-  own.set_loaded_run(from.text());
+  own.set_loaded_run(run.value_or(""));
   GOSSAMER_TRY_ASSIGN(const auto all, worker_messages::gather_from_peers(group, own));
+  GOSSAMER_TRY(run);
   for (const auto& [peer, message] : all) {
-    // A peer that has no ID has a damaged state, which it reports by itself.
-    if (message.loaded_run().empty() || message.loaded_run() == own.loaded_run()) continue;
+    if (message.loaded_run() == own.loaded_run()) continue;
+    if (message.loaded_run().empty())
+      return fail(Errc::invalid_argument,
+                  fmt::format("peer {} rejected its saved algorithm state; see its error", peer));
     return fail(
         Errc::invalid_argument,
         fmt::format(
             "peers {} and {} are loading states of different runs; load the files that were saved together",
             group.rank(), peer));
   }
-  return read_algorithm_state(from);
+  return read_algorithm_state(*archive);
 }
 
 void CheckpointLoader::reset_step() {

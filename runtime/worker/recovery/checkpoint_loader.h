@@ -51,7 +51,7 @@ class CheckpointLoader {
   Result<> continue_at(std::uint64_t step);
   // Reads the output of CheckpointSaver::save_algorithm_state(). Errors: invalid_argument if the peers'
   // states come from different runs.
-  Result<> load_algorithm_state(Reader& from);
+  Result<> load_algorithm_state(std::span<const std::byte> saved);
 
   // Returns to step 0 after a failed call, so that it can be repeated.
   void reset_step();
@@ -68,9 +68,9 @@ class CheckpointLoader {
   Result<> load_training_state(const CheckpointSource& from, const ResumePoint& point);
   Result<> take_over_run(const std::string& directory, const StartPlan& plan);
   Result<> remove_finished_run(const std::string& directory);
-  Result<SavedPosition> read_history(Reader& from, bool same_algorithm);
-  Result<> read_algorithm_state(Reader& from);
-  Result<> restart_algorithm(const ResumePoint& point, Reader& from);
+  Result<SavedPosition> read_history(const StateReader& from, bool same_algorithm);
+  Result<> read_algorithm_state(const StateReader& from);
+  Result<> restart_algorithm(const ResumePoint& point, const StateReader& from);
 
   const WorkerEnv env_;
   const RunLength length_;

@@ -86,7 +86,7 @@ Manifest CheckpointSaver::describe_run() const {
           .local_world_size = static_cast<std::uint32_t>(env_.node.size),
           .sharded = env_.node.sharded,
           .elastic = env_.elastic(),
-          .settings = fmt::format("{:x}", hash_of(settings)),
+          .settings = by_name(settings),
           .data = options_.data_fingerprint,
           .job = identity_.job_id(),
           .exact_steps = connection_.session().schedule().exact_steps,
@@ -154,7 +154,9 @@ Result<> CheckpointSaver::save_automatic() {
 Result<> CheckpointSaver::try_to_save_cut() {
   ExchangeSession& session = connection_.session();
   const double lr = life_.last_lr().value_or(0);
-  Writer algorithm;
+  Writer captured;
+  const StateWriter archive(captured);
+  const StateWriter algorithm = archive.scope("algorithm");
   const CheckpointCoordinator::Cut cut{
       .settle = [&](Time deadline) { return session.algorithm_state().settle(model_.slice(), lr, deadline); },
       .capture = [&] { return session.algorithm_state().save_settled(model_.slice(), algorithm); }};
@@ -163,7 +165,8 @@ Result<> CheckpointSaver::try_to_save_cut() {
   if (!complete) return model_.state().model_changed();
   return submit(directory_.path(), directory_.keep(), [&](StateFileWriter& file) -> Result<> {
     GOSSAMER_TRY(write_training_state(file));
-    file.append(algorithm.view());
+    write_history(archive);
+    file.append(captured.view());
     return {};
   });
 }
@@ -229,24 +232,28 @@ bool CheckpointSaver::submit_alone(const std::string& directory, std::string_vie
 }
 
 Result<> CheckpointSaver::save_algorithm_state(Writer& to) {
-  to.text(identity_.run_id());
-  write_history(to);
-  return connection_.session().algorithm_state().save(model_.slice(), life_.last_lr().value_or(0), to);
+  const StateWriter archive(to);
+  archive.text("run", identity_.run_id());
+  write_history(archive);
+  const double lr = life_.last_lr().value_or(0);
+  return connection_.session().algorithm_state().save(model_.slice(), lr, archive.scope("algorithm"));
 }
 
 Result<> CheckpointSaver::write_state(StateFileWriter& file, bool with_algorithm) {
   const double lr = life_.last_lr().value_or(0);
   if (with_algorithm && !env_.elastic()) GOSSAMER_TRY(model_.flush(lr));
   GOSSAMER_TRY(write_training_state(file));
+  Writer stream(file);
+  const StateWriter archive(stream);
+  write_history(archive);
   if (!with_algorithm) return {};
-  Writer algorithm(file);
-  return connection_.session().algorithm_state().save(model_.slice(), lr, algorithm);
+  return connection_.session().algorithm_state().save(model_.slice(), lr, archive.scope("algorithm"));
 }
 
-// Writes everything that precedes the algorithm state.
+// Writes everything that precedes the archive with the history and the algorithm state.
 Result<> CheckpointSaver::write_training_state(StateFileWriter& file) {
   Writer counters;
-  reporter_.save(counters);
+  reporter_.save(StateWriter(counters));
   GOSSAMER_TRY_ASSIGN(const StateDict state, model_.state().save(/*with_parameters=*/true));
   std::uint64_t total = 0;
   for (const StateTensor& tensor : state.tensors) total += tensor.bytes.size();
@@ -254,20 +261,18 @@ Result<> CheckpointSaver::write_training_state(StateFileWriter& file) {
   const auto show_progress = [&](std::size_t bytes) { transfer.begin_local_part(bytes); };
   const Result<> written = file.write(state, counters.view(), model_.synchronized_device(), show_progress);
   model_.state().release();
-  GOSSAMER_TRY(written);
-  Writer history(file);
-  write_history(history);
-  return {};
+  return written;
 }
 
-void CheckpointSaver::write_history(Writer& to) const {
+void CheckpointSaver::write_history(const StateWriter& to) const {
   const SavedPosition position{
       .job_step = progress_.step(), .own_step = life_.steps(), .collectives = collectives_};
   position.save(to);
-  connection_.session().model_guard().save_scales(to);
-  connection_.session().algorithm_state().save_stability(to);
-  connection_.session().planner().save(to);
-  progress_.balancer().save(to);
+  const StateWriter history = to.scope("history");
+  connection_.session().model_guard().save_scales(history);
+  connection_.session().algorithm_state().save_stability(history);
+  connection_.session().planner().save(history);
+  progress_.balancer().save(history);
 }
 
 // The calls before the first step boundary do not count, because every job repeats them.

@@ -81,7 +81,7 @@ class CheckpointSaver {
   bool save_shards(const std::string& directory);
   // Whether the state of this process is complete and has no bad values. Does not communicate.
   bool has_valid_state();
-  // Collective. Writes the run's ID, the history and the algorithm state to `to` instead of a file.
+  // Collective. Writes an archive with the run's ID, the history and the algorithm state to `to`.
   Result<> save_algorithm_state(Writer& to);
   // Adds to the error of a run that has diverged after an alarm how to continue from before it. Returns any
   // other error as it is.
@@ -112,7 +112,7 @@ class CheckpointSaver {
   bool submit_alone(const std::string& directory, std::string_view kind);
   Result<> write_state(StateFileWriter& file, bool with_algorithm);
   Result<> write_training_state(StateFileWriter& file);
-  void write_history(Writer& to) const;
+  void write_history(const StateWriter& to) const;
 
   const WorkerEnv env_;
   const Options options_;

@@ -253,7 +253,9 @@ Result<bool> Checkpointer::agree_to_stop() {
 
 Result<> Checkpointer::save_algorithm_state(Writer& to) { return saver_.save_algorithm_state(to); }
 
-Result<> Checkpointer::load_algorithm_state(Reader& from) { return loader_.load_algorithm_state(from); }
+Result<> Checkpointer::load_algorithm_state(std::span<const std::byte> saved) {
+  return loader_.load_algorithm_state(saved);
+}
 
 Result<CheckpointStatus> Checkpointer::wait() { return saver_.coordinator().wait(); }
 

@@ -192,7 +192,7 @@ class Checkpointer {
   // elastic run, restore the model first. Errors: invalid_argument if the peers load states of different
   // runs, or if a state does not fit this rank or configuration.
   Result<> save_algorithm_state(Writer& to);
-  Result<> load_algorithm_state(Reader& from);
+  Result<> load_algorithm_state(std::span<const std::byte> saved);
 
   // The outcome of saving.
 

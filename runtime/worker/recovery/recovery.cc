@@ -205,10 +205,10 @@ Result<> Recovery::reconnect(const FormerSession& former) {
     return options_.start();
   }
   saver_.record_no_members(former.rank, former.members);
-  return form_run_again(Reader(former.algorithm_state.view()));
+  return form_run_again(former.algorithm_state.view());
 }
 
-Result<> Recovery::form_run_again(Reader algorithm_state) {
+Result<> Recovery::form_run_again(std::span<const std::byte> algorithm_state) {
   env_.log.warn("no member is left; waiting for the former members, to continue from step {}",
                 progress_.step());
   GOSSAMER_TRY(start_session());

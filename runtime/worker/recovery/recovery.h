@@ -120,7 +120,7 @@ class Recovery final : public ModelState {
   FormerSession leave_failed_session(const Error& cause, FormerRun run);
   Result<> reconnect_until_timeout(FormerSession former);
   Result<> reconnect(const FormerSession& former);
-  Result<> form_run_again(Reader algorithm_state);
+  Result<> form_run_again(std::span<const std::byte> algorithm_state);
 
   std::uint64_t max_staleness() const;
   Result<> agree_on_kept_state();

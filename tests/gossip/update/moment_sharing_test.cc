@@ -1,4 +1,5 @@
 #include "gossip/update/moment_sharing.h"
+#include "gossip/update/update_state.pb.h"
 
 #include <gtest/gtest.h>
 
@@ -45,11 +46,9 @@ struct Member {
   }
 
   void reload() {
-    Writer saved;
+    stored::MomentSharingState saved;
     sharing.save(saved);
-    Reader reader(saved.view());
-    sharing = MomentSharing::load(reader, true);
-    ASSERT_TRUE(reader.ok());
+    sharing = MomentSharing::load(saved, true);
   }
 };
 

@@ -1,4 +1,5 @@
 #include "gossip/update/parameter_usage.h"
+#include "gossip/update/update_state.pb.h"
 
 #include <gtest/gtest.h>
 
@@ -81,10 +82,9 @@ TEST(RowOverlap, MeasuresSharingBeyondChanceOnPeersThatAreApart) {
     for (const std::uint64_t other : {5, 20, 150}) {
       RowOverlap own = rows_after({}, 0, 20, 0, shared);
       own.compare(rows_after({}, 0, other, 1, shared).message());
-      Writer saved;
+      stored::RowOverlapState saved;
       own.save(saved);
-      Reader from(saved.view());
-      own = rows_after(RowOverlap::load(from), 20, 160, 0, shared);
+      own = rows_after(RowOverlap::load(saved).value(), 20, 160, 0, shared);
       own.compare("malformed");
       EXPECT_EQ(own.estimates().at(7).shared, 1);
       own.update(own.statistics());

@@ -8,6 +8,7 @@
 #include <set>
 
 #include "base/random.h"
+#include "gossip/update/update_state.pb.h"
 
 namespace gossamer::shadow_optimizer_test {
 namespace {
@@ -188,19 +189,18 @@ TEST(Shadow, Resumes) {
   Peers original{{0.5}, kAdam};
   original.run(10);
   original.observe();
-  Writer saved;
+  stored::ShadowState saved;
   original.shadows[0].save(saved);
-  Reader own(saved.view()), foreign(saved.view()), truncated(saved.view().first(saved.view().size() - 1));
   Peers resumed = original;
-  resumed.shadows[0] = ShadowOptimizer::load(own, true);
+  resumed.shadows[0] = ShadowOptimizer::load(saved, true).value();
   for (Peers* const peers : {&original, &resumed}) {
     peers->complete(peers->shadows[1].pending().at(11));
     peers->run(3);
   }
   EXPECT_EQ(resumed.scale(), original.scale());
-  EXPECT_TRUE(ShadowOptimizer::load(foreign, false).pending().empty());
-  ShadowOptimizer::load(truncated, true);
-  EXPECT_FALSE(truncated.ok());
+  EXPECT_TRUE(ShadowOptimizer::load(saved, false).value().pending().empty());
+  saved.mutable_tensors(0)->mutable_ideal()->RemoveLast();
+  EXPECT_FALSE(ShadowOptimizer::load(saved, true));
 }
 
 }  // namespace

@@ -1,4 +1,5 @@
 #include "gossip/update/stabilizer.h"
+#include "tests/base/saved_state.h"
 
 #include <gtest/gtest.h>
 
@@ -137,15 +138,14 @@ TEST(Stabilizer, DecidesAlikeIfItIsRestoredInEveryRound) {
   Peer restored;
   for (int round = 0; !steady.monitor.has_diverged(); ++round) {
     ASSERT_LT(round, 500);
-    Writer saved;
-    restored.monitor.save(saved);
-    restored.stabilizer.save(saved);
+    SavedState saved;
+    restored.monitor.save(saved.writer());
+    restored.stabilizer.save(saved.writer());
     steady.lr = round < 80 ? 1 : 0.125;
     restored = {.distance = steady.distance, .lr = steady.lr, .step = steady.step};
-    Reader reader(saved.view());
-    restored.monitor.load(reader);
-    restored.stabilizer.load(reader);
-    ASSERT_TRUE(reader.ok());
+    const StateReader reader = saved.reader();
+    ASSERT_TRUE(restored.monitor.load(reader));
+    ASSERT_TRUE(restored.stabilizer.load(reader));
 
     steady.run(1, 1.2);
     restored.run(1, 1.2);

@@ -1,4 +1,6 @@
 #include "gossip/update/update_statistics.h"
+#include "gossip/update/update_state.pb.h"
+#include "tests/base/saved_state.h"
 
 #include <gtest/gtest.h>
 
@@ -34,21 +36,37 @@ TEST(UpdateStatistics, ReadsValuesAtTheEndOfTheNextStep) {
   }
 }
 
+TEST(UpdateStatistics, IgnoresUnknownFieldsAndRejectsInconsistentSizes) {
+  UpdateStatistics original(SampleArrival::next_step);
+  observe(original, HostValues::of({7}));
+  const SavedState saved(original);
+
+  SavedState extended;
+  const std::string field_1000 = "\xc0\x3e\x01";
+  extended.writer().text("update_statistics", saved.reader().text("update_statistics").value() + field_1000);
+  UpdateStatistics loaded(SampleArrival::next_step);
+  ASSERT_TRUE(loaded.load(extended.reader(), true));
+  EXPECT_EQ(SavedState(loaded).bytes(), saved.bytes());
+
+  SavedState inconsistent;
+  stored::UpdateStatisticsState state;
+  state.add_updates()->add_tensors()->set_sample_size(1000);
+  inconsistent.writer().message("update_statistics", state);
+  EXPECT_FALSE(loaded.load(inconsistent.reader(), true));
+  EXPECT_EQ(SavedState(loaded).bytes(), saved.bytes());
+}
+
 TEST(UpdateStatistics, ResumesOnlyItsOwnObservationsAndRejectsTruncatedState) {
   UpdateStatistics original(SampleArrival::next_step);
   observe(original, HostValues::of({7}));
   end_step(original);
   original.count_call("norm");
-  Writer saved;
-  original.save(saved);
+  const SavedState saved(original);
   for (const bool own : {false, true}) {
     UpdateStatistics loaded(SampleArrival::next_step);
-    Reader whole(saved.view());
+    const StateReader whole = saved.reader();
     ASSERT_TRUE(loaded.load(whole, own));
-    for (std::size_t size = 0; size < saved.view().size(); ++size) {
-      Reader truncated(saved.view().first(size));
-      EXPECT_FALSE(loaded.load(truncated, own)) << size;
-    }
+    EXPECT_FALSE(loaded.load(saved.truncated().back(), own));
     EXPECT_EQ(loaded.count_call("norm"), own ? 2u : 1u);
     end_step(loaded);
     EXPECT_EQ(known_norm(loaded), own ? 7 : 0);
@@ -60,12 +78,12 @@ TEST(UpdateStatistics, ProcessThatMissedAnUpdateFollowsItsNode) {
   UpdateStatistics source(SampleArrival::next_step);
   observe(source, HostValues::of({7}));
   source.end_updates();
-  Writer saved;
-  source.save_for_node(saved);
+  SavedState saved;
+  source.save_for_node(saved.writer());
 
   UpdateStatistics behind(SampleArrival::next_step);
   behind.end_updates();
-  Reader reader(saved.view());
+  const StateReader reader = saved.reader();
   ASSERT_TRUE(behind.load_from_node(reader));
   behind.end_step();
   end_step(behind);

@@ -87,6 +87,18 @@ TEST_F(CheckpointFiles, RequireIntactManifest) {
   }
 }
 
+TEST_F(CheckpointFiles, IgnoreUnknownFieldsAndNameLaterVersion) {
+  write(1);
+  std::string text = contents(dir_ / "1/manifest.json");
+  text.insert(1, R"("added_later": [1],)");
+  put(dir_ / "1/manifest.json", text);
+  EXPECT_THAT(steps(), ElementsAre(1));
+
+  put(dir_ / "1/manifest.json", std::string_view(R"({"format_version": 1000, "files": "another layout"})"));
+  EXPECT_THAT(steps(), testing::IsEmpty());
+  EXPECT_THAT(list_checkpoints(root_).errors, ElementsAre(HasSubstr("upgrade Gossamer")));
+}
+
 TEST_F(CheckpointFiles, DetectAnyCorruption) {
   const Manifest manifest = write(3);
   const std::string path = dir_ / "3/peer-0.safetensors", original = contents(path);

@@ -1,4 +1,5 @@
 #include "runtime/monitoring/collector/interval_metrics.h"
+#include "tests/base/saved_state.h"
 
 #include <gtest/gtest.h>
 
@@ -85,13 +86,12 @@ TEST(IntervalMetrics, CheckpointContinuesTheInterval) {
   for (std::uint64_t saved = 10; saved < 20; ++saved) {
     IntervalMetrics before(options, counters_at);
     train(before, saved, 1);
-    Writer checkpoint;
-    before.save(checkpoint);
+    const SavedState checkpoint(before);
 
     IntervalMetrics after(options, counters_at);
     after.start(saved, saved);
-    Reader reader(checkpoint.view());
-    after.load(reader);
+    const StateReader reader = checkpoint.reader();
+    ASSERT_TRUE(after.load(reader));
     train(after, 20, 1);
     const IntervalRecord record = after.take_ready().at(0).record;
     EXPECT_EQ(record.loss, 15.5);

@@ -1,4 +1,5 @@
 #include "runtime/monitoring/collector/training_counters.h"
+#include "tests/base/saved_state.h"
 
 #include <gtest/gtest.h>
 
@@ -48,12 +49,11 @@ TEST(TrainingCounters, CountOnlyTrainingInAnySequenceOfEvents) {
       counters->detach(/*is_member=*/false);
       start_session();
     } else {
-      Writer checkpoint;
-      counters->save(checkpoint);
+      const SavedState checkpoint(*counters);
       counters.emplace(clock);
       start_session();
-      Reader reader(checkpoint.view());
-      counters->load(reader);
+      const StateReader reader = checkpoint.reader();
+      ASSERT_TRUE(counters->load(reader));
     }
     const SessionStats totals = counters->total_stats();
     ASSERT_NEAR(counters->elapsed(), 2.0 * static_cast<double>(steps), 1e-9);

@@ -7,6 +7,7 @@
 #include <vector>
 
 #include "runtime/worker/state/state_guard.h"
+#include "tests/base/saved_state.h"
 
 namespace gossamer::update_guard_test {
 namespace {
@@ -98,15 +99,13 @@ TEST_F(UpdateGuardTest, AcceptsLoadedAndMixedWeights) {
 
 TEST_F(UpdateGuardTest, LoadsOnlyScalesOfSameTensors) {
   load({1, 1});
-  Writer saved;
-  guard_.save(saved);
+  const SavedState saved(guard_);
   for (const Layout& layout : {layout_, Layout::flat(2)}) {
     UpdateGuard resumed(layout, stream_, 100);
     std::vector<float> model{1e-4f, 1e-4f};
     ASSERT_TRUE(resumed.accept(model, true));
-    Reader reader(saved.view());
-    resumed.load(reader);
-    EXPECT_TRUE(reader.ok() && reader.left() == 0);
+    const StateReader reader = saved.reader();
+    EXPECT_TRUE(resumed.load(reader));
     model = {1, 1};
     resumed.measure(model);
     EXPECT_EQ(resumed.check(0).has_value(), layout.tensors().size() == 2);

@@ -11,6 +11,8 @@
 #include "runtime/config/check_run.h"
 #include "runtime/config/run_config.h"
 #include "runtime/options/composition.h"
+#include "runtime/session/data_plane/config_fields.h"
+#include "tests/base/saved_state.h"
 #include "tests/runtime/session/sessions.h"
 
 namespace gossamer::state_test {
@@ -54,7 +56,7 @@ void expect_bitwise_resume(const ExchangeOptions& exchange) {
     GOSSAMER_TRY(session.start(model));
     GOSSAMER_TRY(train(session, model, 0, 7));
     Writer writer;
-    GOSSAMER_TRY(session.algorithm_state().save(std::span(model), kStateLr, writer));
+    GOSSAMER_TRY(session.algorithm_state().save(std::span(model), kStateLr, StateWriter(writer)));
     saved[session.group().rank()] = {model, writer.string()};
     GOSSAMER_TRY(train(session, model, 7, 16));
     return end(session, model);
@@ -63,9 +65,8 @@ void expect_bitwise_resume(const ExchangeOptions& exchange) {
     std::vector<float>& model = resumed[session.group().rank()].model;
     GOSSAMER_TRY(session.start(model));
     model = saved[session.group().rank()].model;
-    Reader reader(saved[session.group().rank()].state);
+    GOSSAMER_TRY_ASSIGN(const StateReader reader, StateReader::open(saved[session.group().rank()].state));
     GOSSAMER_TRY(session.algorithm_state().load(reader));
-    EXPECT_EQ(reader.left(), 0u);
     GOSSAMER_TRY(train(session, model, 7, 16));
     return end(session, model);
   });
@@ -216,7 +217,7 @@ TEST(SavedStateOfAsynchronousPeers, PreservesMean) {
     GOSSAMER_TRY(session.start(model));
     GOSSAMER_TRY(train(session, model, 0, 50));
     Writer writer;
-    GOSSAMER_TRY(session.algorithm_state().save(std::span(model), kStateLr, writer));
+    GOSSAMER_TRY(session.algorithm_state().save(std::span(model), kStateLr, StateWriter(writer)));
     saved[session.group().rank()] = {model, writer.string()};
     GOSSAMER_TRY(session.average(std::span(model), std::span(now)));
     if (session.group().rank() == 0) mean = now;
@@ -226,7 +227,7 @@ TEST(SavedStateOfAsynchronousPeers, PreservesMean) {
     std::vector<float> model(kFloats), now(kFloats);
     GOSSAMER_TRY(session.start(model));
     model = saved[session.group().rank()].model;
-    Reader reader(saved[session.group().rank()].state);
+    GOSSAMER_TRY_ASSIGN(const StateReader reader, StateReader::open(saved[session.group().rank()].state));
     GOSSAMER_TRY(session.algorithm_state().load(reader));
     for (int step = 0; step < 50; ++step) GOSSAMER_TRY(session.exchange(std::span(model), kStateLr));
     GOSSAMER_TRY(session.finish(std::span(model), kStateLr));
@@ -293,13 +294,15 @@ TEST(AlgorithmStateLoad, RejectsOtherTopologyWithoutEffect) {
       std::vector<float> model(kFloats);
       GOSSAMER_TRY(session.start(model));
       if (family == "path") {
-        Reader reader(states[session.group().rank()].view());
+        GOSSAMER_TRY_ASSIGN(const StateReader reader,
+                            StateReader::open(states[session.group().rank()].view()));
         const auto loaded = session.algorithm_state().load(reader);
         EXPECT_TRUE(!loaded && loaded.error().message.find("is now '{family: path}'") != std::string::npos);
       }
       GOSSAMER_TRY(train(session, model, 0, 3));
-      GOSSAMER_TRY(
-          session.algorithm_state().save(std::span(model), kStateLr, states[session.group().rank()]));
+      Writer& saved = states[session.group().rank()];
+      saved = {};
+      GOSSAMER_TRY(session.algorithm_state().save(std::span(model), kStateLr, StateWriter(saved)));
       return end(session, model);
     });
   }
@@ -314,9 +317,9 @@ TEST(AlgorithmStateLoad, RejectsOtherRoundOrModel) {
     for (auto* states : {&early, &late}) {
       GOSSAMER_TRY(train(session, model, 0, 2));
       Writer writer;
-      GOSSAMER_TRY(session.algorithm_state().save(std::span(model), kStateLr, writer));
+      GOSSAMER_TRY(session.algorithm_state().save(std::span(model), kStateLr, StateWriter(writer)));
       (*states)[session.group().rank()] = writer.string();
-      Reader reader(early[session.group().rank()]);
+      GOSSAMER_TRY_ASSIGN(const StateReader reader, StateReader::open(early[session.group().rank()]));
       EXPECT_EQ(session.algorithm_state().load(reader).error().code, Errc::invalid_argument)
           << "after the first step";
     }
@@ -328,7 +331,7 @@ TEST(AlgorithmStateLoad, RejectsOtherRoundOrModel) {
            std::vector<float> model(floats);
            GOSSAMER_TRY(session.start(model));
            const std::string bytes = state(session.group().rank());
-           Reader reader(bytes);
+           GOSSAMER_TRY_ASSIGN(const StateReader reader, StateReader::open(bytes));
            GOSSAMER_TRY(session.algorithm_state().load(reader));
            return session.average(std::span(model), std::span(model));
          }))
@@ -340,7 +343,20 @@ TEST(AlgorithmStateLoad, RejectsOtherRoundOrModel) {
             std::string::npos);
   EXPECT_NE(load(kFloats + 1, [&](PeerId p) { return late[p]; }).find("saved with a different configuration"),
             std::string::npos);
-  EXPECT_NE(load(kFloats, [&](PeerId) { return std::string("short"); }).find("truncated"), std::string::npos);
+  const std::string errors = load(kFloats, [&](PeerId p) { return p == 1 ? SavedState().bytes() : late[p]; });
+  EXPECT_NE(errors.find("'session' is missing"), std::string::npos);
+  EXPECT_NE(errors.find("peer 1 rejected its saved algorithm state"), std::string::npos);
+}
+
+TEST(SavedSettings, KeyThatTheCheckpointLacksHadItsDefault) {
+  const SavedSettings saved{{"algorithm", "d-psgd"}};
+  EXPECT_FALSE(find_changed_setting(saved, {{"algorithm", "d-psgd"}, {"synchronization.local_steps", "1"}}));
+  const auto changed =
+      find_changed_setting(saved, {{"algorithm", "d-psgd"}, {"synchronization.local_steps", "2"}});
+  ASSERT_TRUE(changed);
+  EXPECT_EQ(changed->name, "synchronization.local_steps");
+  EXPECT_TRUE(find_changed_setting(saved, {{"algorithm", "sgp"}}));
+  EXPECT_TRUE(find_changed_setting(saved, {}));
 }
 
 }  // namespace

@@ -1,7 +1,7 @@
 # Moves bytes between peers. Backends implement fabric.h; channel.h sends payloads over any backend.
-transports_sources = ['channel.cc', 'channel_notifications.cc', 'cuda_memory.cc', 'common/doorbell.cc',
+transports_sources = ['channel/channels.cc', 'channel/notifications.cc', 'cuda_memory.cc', 'common/doorbell.cc',
   'loopback.cc', 'common/shm_transport.cc', 'common/shared_memory.cc', 'factory/transports.cc',
-  'common/stager.cc', 'common/waiter.cc', 'common/wire.cc', 'channel_reconnect.cc', 'tcp/tcp.cc']
+  'common/stager.cc', 'common/waiter.cc', 'common/wire.cc', 'channel/link_monitor.cc', 'tcp/tcp.cc']
 transports_backend_deps = []
 if ucx_dep.found()
   transports_sources += ['ucx/ucx.cc', 'ucx/ucx_core.cc', 'ucx/ucx_endpoints.cc', 'ucx/ucx_library.cc',

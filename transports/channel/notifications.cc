@@ -5,7 +5,7 @@
 #include <utility>
 
 #include "base/check.h"
-#include "transports/channel_state.h"
+#include "transports/channel/peer.h"
 
 namespace gossamer {
 

@@ -9,7 +9,7 @@
 #include <utility>
 
 #include "base/check.h"
-#include "transports/channel_state.h"
+#include "transports/channel/peer.h"
 #include "transports/device_memory.h"
 
 namespace gossamer {

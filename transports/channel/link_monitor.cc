@@ -1,7 +1,7 @@
 // Recovery of a Channels object from broken links; see "Reconnection" in gossip/PROTOCOL.md.
 #include <limits>
 
-#include "transports/channel_state.h"
+#include "transports/channel/peer.h"
 
 namespace gossamer {
 namespace {

@@ -31,7 +31,6 @@
 // All calls are non-blocking. Use a Channels object only on the thread that polls its fabric.
 #pragma once
 
-#include <atomic>
 #include <cstddef>
 #include <cstdint>
 #include <limits>
@@ -55,6 +54,21 @@
 namespace gossamer {
 
 class Reader;  // base/serial.h
+
+// The parts of a Channels object, in transports/channel/.
+namespace channel {
+struct Environment;
+class Handshake;
+class LinkMonitor;
+class MailboxPool;
+class Pacer;
+struct Peer;
+class PeerTable;
+struct Prefix;
+class Receiver;
+class SendBufferPool;
+class Sender;
+}  // namespace channel
 
 inline constexpr std::size_t kZeroCopyDisabled = std::numeric_limits<std::size_t>::max();
 
@@ -180,7 +194,7 @@ class Channels {
   void set_excluded(PeerId peer, bool excluded);
   // Returns the outages since the last call. has_outages() may be called from any thread.
   std::vector<Outage> take_outages();
-  bool has_outages() const { return has_outages_; }
+  bool has_outages() const;
 
   // Connects to a peer and, if `receive` is set, allocates a mailbox for it. Idempotent. Sending becomes
   // possible once the peer has granted a mailbox in return (see has_credit()).
@@ -215,8 +229,8 @@ class Channels {
   void return_buffer(SendBuffer buffer);
 
   // Sends the first header.used bytes of the buffer to each peer in `to`. Do not modify the buffer
-  // afterwards. The caller sets the header's codec, phase, kind, round, view, count and used fields; the
-  // Channels sets the rest.
+  // afterwards. The caller sets the header's codec, phase, kind, round, view, count and used fields;
+  // send() sets the rest.
   // If `last` is true, the buffer returns to the pool once all sends have completed and all zero-copy
   // receivers have released it. Otherwise call send() again, or return_buffer().
   //
@@ -252,7 +266,7 @@ class Channels {
   // The fabric's traffic counters, plus zero-copy payloads.
   Traffic traffic() const;
   // Payload bytes passed to send() for each receiver, excluding headers.
-  const std::map<PeerId, std::uint64_t>& sent_to() const { return sent_to_; }
+  const std::map<PeerId, std::uint64_t>& sent_to() const;
   // Restarts the byte counts of traffic() and sent_to() at zero.
   void reset_traffic();
   // The bytes that traffic() leaves out because of reset_traffic().
@@ -270,113 +284,31 @@ class Channels {
   std::uint64_t unacknowledged_bytes(PeerId to, std::uint32_t bucket) const;
 
  private:
-  struct Prefix;
-  struct Peer;
-  struct Buffer;
-  struct Unacked;
-  struct MappedBuffer;
-  struct StoredPayload;
-  struct PutInFlight {
-    PeerId peer = 0;
-    std::uint64_t generation = 0;
-    Sequence sequence = 0;
-    std::uint32_t buffer = 0;
-    std::size_t size = 0;  // bytes; 0 for zero-copy, which uses no network bandwidth
-    Round round = 0;
-    Time ready;              // time of the send() call
-    bool overtaken = false;  // a later round's put has timed out waiting for this one
-  };
-  // The mailbox and mapped buffers of a dropped peer, kept until their arrivals are released.
-  struct Retired {
-    std::unique_ptr<Region> mailbox;
-    std::map<std::string, MappedBuffer> mapped_buffers;
-    std::size_t held = 0;
-    std::vector<std::unique_ptr<Region>> replaced_mailboxes;
-  };
-
-  Result<> check_memory() const;
-  Result<std::unique_ptr<Region>> allocate(std::size_t size);
-  PayloadBytes<std::byte> bytes_of(const Region& region) const;
-  Peer* find(PeerId peer) const;
-  void send_hello(Peer& peer);
-  void acknowledge(Peer& peer);
-  std::size_t assigned_mailboxes() const;
-  Result<> grant_mailbox(Peer& peer);
-  Result<> replace_small_mailbox(Peer& peer);
-  bool is_enlarged(const Buffer& buffer) const;
-  void reassign_mailboxes();
-  void send_grant(Peer& peer);
-  Time grant_deadline(const Peer& peer) const;
-  bool open_target(Peer& peer, const RemoteRegion& mailbox, TransportEvents* events);
-  void on_grant(Peer& peer, Reader& reader, TransportEvents* events);
-  void on_grant_ack(Peer& peer, Reader& reader, TransportEvents* events);
-  static std::size_t count_in_flight(const Peer& peer);
-  static void update_pipeline_depth(Peer& peer, Duration elapsed);
-  void fail_sends(Peer& peer, std::vector<Delivery>* deliveries);
-  bool put(Peer& peer, Unacked& sent);
-  Time earliest_start(const Unacked& sent) const;
-  Time previous_hop_deadline(PeerId to, const Unacked& payload) const;
-  void hop_arrived(Peer& peer, Unacked& payload);
-  bool report_unreadable(Peer& peer, Unacked& sent, std::string_view cause);
-  Result<std::uint32_t> checksum_of(std::uint32_t buffer, std::size_t size) const;
-  bool can_zero_copy(const Peer& peer, const Buffer& buffer, std::size_t size) const;
-  void pin_zero_copy(Peer& peer, Sequence sequence, std::uint32_t buffer);
-  void unpin_zero_copy(Peer& peer, Sequence consumed);
-  void unpin_zero_copy(std::uint32_t buffer);
-  MappedBuffer* map_buffer(Peer& peer, const RemoteRegion& region, Error* error);
-  void evict_mappings(Peer& peer);
-  Duration retry_interval(unsigned repeated) const;
-  void send_pending(Peer& peer);
-  bool needs_probe(const Peer& peer) const;
-  void unpin(std::uint32_t buffer);
-  void release_retained(Unacked& sent);
-  void drop_acknowledged(Peer& peer);
-  void count_sending_time(Peer& peer);
-  void fault(PeerId peer, Errc code, std::string text, TransportEvents* events) const;
+  void send_pending(channel::Peer& peer);
+  void poll_fabric(TransportEvents* events);
   void on_notification(std::span<const std::byte> notification, TransportEvents* events);
-  void on_hello(const Prefix& prefix, Reader& reader, TransportEvents* events);
-  void on_ack(Peer& peer, Reader& reader, TransportEvents* events);
-  void on_zero_copy(const Prefix& prefix, Reader& reader, TransportEvents* events);
-  void on_declined(Peer& peer, Reader& reader, TransportEvents* events);
-  void on_request(Peer& peer, Reader& reader, TransportEvents* events);
-  void ping(Peer& peer, std::int64_t time, bool is_reply);
-  void on_ping(Peer& peer, Reader& reader, TransportEvents* events);
-  Peer* check_payload(const PayloadHeader& header, TransportEvents* events);
-  void arrive(Peer& peer, const StoredPayload& payload, TransportEvents* events);
-  void deliver(Peer& peer, const StoredPayload& payload, TransportEvents* events);
-  std::optional<Fault> checksum_fault(const Arrival& arrival) const;
-  bool may_lose_messages(const Peer& peer) const;
-  void on_link_down(Peer& peer, TransportEvents* events);
-  void reconnect(Peer& peer, TransportEvents* events);
-  void report_outage(const Peer& peer, bool restored);
-  void end_outage(Peer& peer);
-  Time ping_deadline(const Peer& peer) const;
-  void mark_lost(Peer& peer, TransportEvents* events);
+  void on_control(const channel::Prefix& prefix, Reader& reader, TransportEvents* events);
+  void on_hello(const channel::Prefix& prefix, Reader& reader, TransportEvents* events);
+  void on_zero_copy(const channel::Prefix& prefix, Reader& reader, TransportEvents* events);
+  void on_request(PeerId sender, Reader& reader, TransportEvents* events);
+  void deliver_arrivals(channel::Peer& peer, TransportEvents* events);
 
   ChannelsSetup setup_;
-  Fabric& fabric_;
-  const Clock& clock_;
-  bool reliable_;
-  std::map<PeerId, std::unique_ptr<Peer>> peers_;
-  std::vector<std::unique_ptr<Buffer>> buffers_;
-  std::vector<std::uint32_t> free_buffers_;
-  std::map<std::uint32_t, PeerId> links_;      // fabric link id -> peer
-  std::map<std::uint64_t, PutInFlight> puts_;  // by token
-  std::uint64_t next_token_ = 1;
-  std::uint64_t next_generation_ = 1;
-  std::size_t zero_copy_buffers_ = 0;
-  std::uint64_t zero_copy_bytes_sent_ = 0, zero_copy_bytes_received_ = 0;
+  // Each part uses only those before it.
+  std::unique_ptr<channel::Environment> environment_;
+  std::unique_ptr<channel::PeerTable> peers_;
+  std::unique_ptr<channel::SendBufferPool> buffers_;
+  std::unique_ptr<channel::MailboxPool> mailboxes_;
+  std::unique_ptr<channel::Pacer> pacer_;
+  std::unique_ptr<channel::Sender> sender_;
+  std::unique_ptr<channel::Receiver> receiver_;
+  std::unique_ptr<channel::LinkMonitor> link_monitor_;
+  std::unique_ptr<channel::Handshake> handshake_;
+
+  std::vector<Delivery> dropped_;  // sends to dropped peers, reported by the next poll()
+  FabricEvents fabric_events_;     // a member, so that poll() reuses its memory
   Traffic traffic_at_reset_;
-  std::map<PeerId, std::uint64_t> sent_to_;
   std::optional<Time> last_moved_;
-  std::vector<std::unique_ptr<Region>> free_mailboxes_;
-  std::vector<PeerId> awaiting_mailbox_;  // active senders whose mailbox was revoked
-  std::vector<Retired> retired_;
-  std::vector<Delivery> dropped_;     // sends to dropped peers, reported by the next poll()
-  std::vector<Fault> device_faults_;  // local device errors, reported by the next poll()
-  std::vector<Outage> outages_;
-  std::atomic<bool> has_outages_ = false;
-  FabricEvents fabric_events_;
 };
 
 }  // namespace gossamer

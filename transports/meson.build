@@ -1,7 +1,10 @@
 # Moves bytes between peers. Backends implement fabric.h; channel.h sends payloads over any backend.
-transports_sources = ['channel/channels.cc', 'channel/notifications.cc', 'cuda_memory.cc', 'common/doorbell.cc',
-  'loopback.cc', 'common/shm_transport.cc', 'common/shared_memory.cc', 'factory/transports.cc',
-  'common/stager.cc', 'common/waiter.cc', 'common/wire.cc', 'channel/link_monitor.cc', 'tcp/tcp.cc']
+transports_sources = ['channel/channels.cc', 'channel/environment.cc', 'channel/handshake.cc',
+  'channel/link_monitor.cc', 'channel/mailbox_pool.cc', 'channel/notifications.cc', 'channel/pacer.cc',
+  'channel/peer.cc', 'channel/receiver.cc', 'channel/send_buffer_pool.cc', 'channel/sender.cc',
+  'common/doorbell.cc', 'common/shared_memory.cc', 'common/shm_transport.cc', 'common/stager.cc',
+  'common/waiter.cc', 'common/wire.cc', 'cuda_memory.cc', 'factory/transports.cc', 'loopback.cc',
+  'tcp/tcp.cc']
 transports_backend_deps = []
 if ucx_dep.found()
   transports_sources += ['ucx/ucx.cc', 'ucx/ucx_core.cc', 'ucx/ucx_endpoints.cc', 'ucx/ucx_library.cc',

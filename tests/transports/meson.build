@@ -64,7 +64,7 @@ transports_test = executable('transports_test', backend_sources,
   'common/ring_test.cc', 'common/shared_memory_test.cc', 'common/shm_transport_test.cc',
   'common/wire_test.cc', 'cuda_memory_test.cc', 'fabric_wireup_test.cc', 'tcp/tcp_test.cc',
   cpp_args: backend_args, link_with: fabric_backends, override_options: unoptimized,
-  dependencies: [libfabric_dep, transports_dep, gtest_dep, gmock_dep])
+  dependencies: [libfabric_dep, ucx_dep, transports_dep, gtest_dep, gmock_dep])
 gtests += {'program': transports_test, 'common': backend_options, 'tests': backend_tests + {
   'cuda-memory': ['*/CudaMemory.*:FakeCuda*:NoCuda.*'],
   'fabric-wire-up': ['*/FabricWireUp.*'],

@@ -71,7 +71,8 @@ struct UcxOptions {
 Result<std::string> load_ucx();
 
 // Errors: unsupported if UCX is unavailable or finds no usable transport or cannot open a selected device;
-// invalid_argument if UCX rejects a setting.
+// invalid_argument if UCX rejects a setting. This function and Fabric::connect() also fail with unsupported
+// if UCX describes its transports in an unknown format.
 Result<std::unique_ptr<Fabric>> make_ucx(const UcxOptions& options = {});
 
 // For example "1.13.1"; empty if UCX is unavailable.

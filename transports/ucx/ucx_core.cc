@@ -80,8 +80,9 @@ Result<std::shared_ptr<Core>> Core::make(const UcxOptions& options) {
   clear_errors();
   std::shared_ptr<Core> core(new Core(options));
   GOSSAMER_TRY(core->open_context());
-  const std::vector<Lane> resources = parse_resources(
-      capture_output([&](FILE* to) { api().ucp_context_print_info(core->context_->handle, to); }));
+  const std::string description =
+      capture_output([&](FILE* to) { api().ucp_context_print_info(core->context_->handle, to); });
+  GOSSAMER_TRY_ASSIGN(const std::vector<Lane> resources, parse_resources(description));
   core->uses_rdma_ = std::ranges::any_of(resources, &Lane::is_rdma);
   GOSSAMER_TRY(core->check_devices(resources));
   if (options.device.allows_direct()) GOSSAMER_TRY(core->probe_device(resources));

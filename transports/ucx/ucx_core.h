@@ -309,7 +309,10 @@ class Core : public CoreState<Endpoint, RegionState, UcxOptions> {
   void recycle(Outgoing* outgoing);
 
   std::string transport_summary() const;
-  std::shared_ptr<Endpoint> open_endpoint(const Address& address, std::uint64_t answers = 0);
+  // Returns null if the peer cannot be reached. Errors: see parse_lanes().
+  Result<std::shared_ptr<Endpoint>> open_endpoint(const Address& address, std::uint64_t answers = 0);
+  void abandon(const std::shared_ptr<Endpoint>& endpoint);
+  void choose_protocol(Endpoint& endpoint, bool is_local, const std::string& remote_device_key);
   bool create_endpoint(const std::string& worker, Endpoint* endpoint, bool detects_failures);
   void send_hello(Endpoint& endpoint);
   void advance_connections();

@@ -41,11 +41,13 @@ Result<std::shared_ptr<LinkState>> Core::connect(const Address& address, std::ui
             tls_ +
             "' include neither TCP nor an RDMA device of this host; check the RDMA "
             "ports with `gossamer doctor`, or set transport.ucx_tls to tcp,self on all peers");
-  const auto known = endpoints_.find(address.nonce);
-  return new_link(id, known != endpoints_.end() ? known->second : open_endpoint(address));
+  if (const auto known = endpoints_.find(address.nonce); known != endpoints_.end())
+    return new_link(id, known->second);
+  GOSSAMER_TRY_ASSIGN(auto endpoint, open_endpoint(address));
+  return new_link(id, std::move(endpoint));
 }
 
-std::shared_ptr<Endpoint> Core::open_endpoint(const Address& address, std::uint64_t answers) {
+Result<std::shared_ptr<Endpoint>> Core::open_endpoint(const Address& address, std::uint64_t answers) {
   Reader reader(address.endpoint);
   const std::string worker = reader.text(), remote_device_key = reader.text();
   if (!reader.ok() || worker.empty()) return nullptr;
@@ -59,33 +61,18 @@ std::shared_ptr<Endpoint> Core::open_endpoint(const Address& address, std::uint6
   const bool is_local = machine_ != 0 && address.machine == machine_;
   // UCX does not detect a dead peer over shared memory, so watch its process instead.
   if (is_local && !waiter_.watch(address.process, address.nonce)) return nullptr;
-  if (!create_endpoint(worker, endpoint.get(), !is_local) &&
-      (is_local || !create_endpoint(worker, endpoint.get(), false)))
-    return nullptr;
+  const bool detects_failures = !is_local && create_endpoint(worker, endpoint.get(), true);
+  if (!detects_failures && !create_endpoint(worker, endpoint.get(), false)) return nullptr;
+
+  auto lanes = parse_lanes(capture_output([&](FILE* to) { api().ucp_ep_print_info(endpoint->handle, to); }));
+  if (!lanes) {
+    abandon(endpoint);
+    return Failure(lanes.error());
+  }
+  endpoint->lanes = std::move(*lanes);
+  choose_protocol(*endpoint, is_local, remote_device_key);
+
   endpoints_.emplace(address.nonce, endpoint);
-  endpoint->direct = is_local && sends_inline_;
-  endpoint->lanes =
-      parse_lanes(capture_output([&](FILE* to) { api().ucp_ep_print_info(endpoint->handle, to); }));
-  RouteFacts facts{.lanes = endpoint->lanes,
-                   .is_local = is_local,
-                   .old_protocols = old_protocols_,
-                   .writes_over_tcp = options_.writes_over_tcp,
-                   .staging_cause = staging_cause_,
-                   .can_unpack = can_unpack};
-  endpoint->writes_host_memory = choose_route(facts).one_sided;
-  facts.device_key = device_key_;
-  facts.remote_device_key = remote_device_key;
-  endpoint->route = choose_route(facts);
-  const auto sends_over = [&](const char* transport) {
-    return !is_local && std::ranges::any_of(endpoint->lanes, [&](const Lane& lane) {
-      return lane.sends && lane.transport == transport;
-    });
-  };
-  must_poll_ |= sends_over("srd");
-  const bool over_tcp = sends_over("tcp");
-  endpoint->wires_up = !over_tcp && endpoint->detects_failures &&
-                       std::ranges::any_of(endpoint->lanes, &Lane::is_connected_rdma);
-  endpoint->needs_handshake = is_local || over_tcp || endpoint->wires_up;
   if (endpoint->wires_up) add_rdma_endpoint();
   if (endpoint->needs_handshake) {
     ++unsent_hellos_;
@@ -94,6 +81,41 @@ std::shared_ptr<Endpoint> Core::open_endpoint(const Address& address, std::uint6
     send_control(Kind::hello, *endpoint, 0);
   }
   return endpoint;
+}
+
+// Gives up a new endpoint whose lanes are unknown. It may be in a wire-up, during which UCX would abort if it
+// were closed; see Endpoint.
+void Core::abandon(const std::shared_ptr<Endpoint>& endpoint) {
+  endpoint->failed = true;
+  endpoint->wires_up = true;
+  waiter_.forget(endpoint->nonce);
+  failed_.push_back(endpoint);
+}
+
+// Decides from an endpoint's lanes how its puts travel, and which handshake it needs.
+void Core::choose_protocol(Endpoint& endpoint, bool is_local, const std::string& remote_device_key) {
+  endpoint.direct = is_local && sends_inline_;
+  RouteFacts facts{.lanes = endpoint.lanes,
+                   .is_local = is_local,
+                   .old_protocols = old_protocols_,
+                   .writes_over_tcp = options_.writes_over_tcp,
+                   .staging_cause = staging_cause_,
+                   .can_unpack = can_unpack};
+  endpoint.writes_host_memory = choose_route(facts).one_sided;
+  facts.device_key = device_key_;
+  facts.remote_device_key = remote_device_key;
+  endpoint.route = choose_route(facts);
+
+  const auto sends_over = [&](const char* transport) {
+    return !is_local && std::ranges::any_of(endpoint.lanes, [&](const Lane& lane) {
+      return lane.sends && lane.transport == transport;
+    });
+  };
+  if (sends_over("srd")) must_poll_ = true;
+  const bool over_tcp = sends_over("tcp");
+  endpoint.wires_up =
+      !over_tcp && endpoint.detects_failures && std::ranges::any_of(endpoint.lanes, &Lane::is_connected_rdma);
+  endpoint.needs_handshake = is_local || over_tcp || endpoint.wires_up;
 }
 
 void Core::send_hello(Endpoint& endpoint) {
@@ -152,8 +174,10 @@ void Core::advance_connections() {
       fail_endpoint(address->nonce);
       found = endpoints_.end();
     }
+    // An error is reported when this side connects to the peer in turn.
     const std::shared_ptr<Endpoint> endpoint =
-        found != endpoints_.end() ? found->second : open_endpoint(*address, hello.generation + 1);
+        found != endpoints_.end() ? found->second
+                                  : open_endpoint(*address, hello.generation + 1).value_or(nullptr);
     if (!endpoint || !endpoint->needs_handshake || std::exchange(endpoint->hello_received, true)) continue;
     endpoint->remote_generation = hello.generation;
     // Our hello may have gone to the peer's previous endpoint, so repeat it.

@@ -40,40 +40,72 @@ bool allows_connected_rdma(std::string_view tls) {
          selects(tls, {"dc_mlx5", "dc_x", "dc", "ib"});
 }
 
+// The lines of UCX's output that begin with `prefix`, without their leading "#" and indentation.
+std::vector<std::string> lines_starting_with(const std::string& text, std::string_view prefix) {
+  std::vector<std::string> found;
+  std::istringstream lines(text);
+  for (std::string line; std::getline(lines, line);) {
+    line.erase(0, line.find_first_not_of("# "));
+    if (line.starts_with(prefix)) found.push_back(line);
+  }
+  return found;
+}
+
+Failure unknown_format(std::string_view problem) {
+  return fail(Errc::unsupported,
+              fmt::format("cannot tell which transports UCX {} uses, because {}; install another version of "
+                          "UCX, or set transport.backend to tcp or libfabric",
+                          ucx_version(), problem));
+}
+
+Failure unknown_line(const std::string& line) {
+  return unknown_format("its description `" + line + "` has an unknown format");
+}
+
 }  // namespace
 
 bool Lane::is_rdma() const { return mentions_rdma_transport(transport); }
 
-// "#      resource 1  :  md 1  dev 1  flags -- tcp/lo"
-std::vector<Lane> parse_resources(const std::string& text) {
+// A resource looks like "#      resource 1  :  md 1  dev 1  flags -- tcp/lo".
+Result<std::vector<Lane>> parse_resources(const std::string& text) {
   std::vector<Lane> resources;
-  std::istringstream lines(text);
-  for (std::string line; std::getline(lines, line);) {
-    char transport[64], device[64];
+  for (const std::string& line : lines_starting_with(text, "resource ")) {
+    char transport[64];
+    char device[64];
     unsigned domain = 0;
-    if (std::sscanf(line.c_str(), "# resource %*u : md %u dev %*u flags %*s %63[^/]/%63s", &domain, transport,
-                    device) == 3)
-      resources.push_back({transport, device, domain});
+    const int fields = std::sscanf(line.c_str(), "resource %*u : md %u dev %*u flags %*s %63[^/]/%63s",
+                                   &domain, transport, device);
+    if (fields != 3) return unknown_line(line);
+    resources.push_back({.transport = transport, .device = device, .domain = domain});
   }
+  if (resources.empty()) return unknown_format("its description of the context lists no resource");
   return resources;
 }
 
-// "#  lane[0]:  1:tcp/lo.0 md[1]  -> md[1]/tcp/sysdev[255] rma_bw#0 am". The number after the device is a
-// path.
-std::vector<Lane> parse_lanes(const std::string& text) {
+// A lane looks like "#  lane[0]:  1:tcp/lo.0 md[1]  -> md[1]/tcp/sysdev[255] rma_bw#0 am". The number after
+// the device selects one of its paths, and "am" marks the lane for active messages.
+Result<std::vector<Lane>> parse_lanes(const std::string& text) {
   std::vector<Lane> lanes;
-  std::istringstream lines(text);
-  for (std::string line; std::getline(lines, line);) {
-    char transport[64], device[64], component[64];
-    unsigned domain = 0, remote_domain = 0;
-    if (std::sscanf(line.c_str(), "# lane[%*u]: %*u:%63[^/]/%63s md[%u] -> md[%u]/%63[^/]", transport, device,
-                    &domain, &remote_domain, component) != 5)
-      continue;
+  for (const std::string& line : lines_starting_with(text, "lane[")) {
+    char transport[64];
+    char device[64];
+    char component[64];
+    unsigned domain = 0;
+    unsigned remote_domain = 0;
+    const int fields = std::sscanf(line.c_str(), "lane[%*u]: %*u:%63[^/]/%63s md[%u] -> md[%u]/%63[^/]",
+                                   transport, device, &domain, &remote_domain, component);
+    if (fields != 5) return unknown_line(line);
     const std::string path = device;
-    lanes.push_back({transport, path.substr(0, path.rfind('.')), domain, remote_domain, component,
-                     line.find(" rma_bw#") != std::string::npos,
-                     (line + ' ').find(" am ") != std::string::npos});
+    lanes.push_back({.transport = transport,
+                     .device = path.substr(0, path.rfind('.')),
+                     .domain = domain,
+                     .remote_domain = remote_domain,
+                     .component = component,
+                     .writes = line.find(" rma_bw#") != std::string::npos,
+                     .sends = (line + ' ').find(" am ") != std::string::npos});
   }
+  if (std::ranges::none_of(lanes, &Lane::sends))
+    return unknown_format("its description of a connection lists no lane for messages");
   return lanes;
 }
 

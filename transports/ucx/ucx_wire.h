@@ -40,9 +40,10 @@ struct Lane {
 };
 
 // Parse the output of ucp_context_print_info() and ucp_ep_print_info(). UCX's query functions do not report
-// memory domains or the purpose of a lane.
-std::vector<Lane> parse_resources(const std::string& text);
-std::vector<Lane> parse_lanes(const std::string& text);
+// memory domains or the purpose of a lane. Errors: unsupported if the text has an unknown format. The
+// protocol of a connection depends on every lane, so none is skipped.
+Result<std::vector<Lane>> parse_resources(const std::string& text);
+Result<std::vector<Lane>> parse_lanes(const std::string& text);
 
 // The parts of a key from ucp_rkey_pack(), by the memory domain that has registered the memory. The format is
 // part of UCX's wire protocol. Returns nullopt if the key is truncated.

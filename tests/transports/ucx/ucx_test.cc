@@ -4,9 +4,12 @@
 #include <gmock/gmock.h>
 #include <gtest/gtest.h>
 
+#include <cstdio>
 #include <functional>
+#include <utility>
 
 #include "tests/transports/fabric_harness.h"
+#include "transports/ucx/ucx_library.h"
 #include "transports/ucx/ucx_wire.h"
 
 namespace gossamer::testing::ucx_test {
@@ -172,7 +175,7 @@ TEST(Ucx, RejectsTruncatedKeys) {
 TEST(Ucx, DecidesDirectFromLanesAndRegistrations) {
   const auto route = [](const std::string& lanes, const std::string& own, const std::string& remote,
                         bool is_local = false, bool has_peer_access = true) {
-    return describe(ucx::choose_route({.lanes = ucx::parse_lanes(lanes),
+    return describe(ucx::choose_route({.lanes = ucx::parse_lanes(lanes).value(),
                                        .is_local = is_local,
                                        .device_key = own,
                                        .remote_device_key = remote,
@@ -198,6 +201,44 @@ TEST(Ucx, DecidesDirectFromLanesAndRegistrations) {
   EXPECT_EQ(route(local, ipc, ipc, true), "cuda_ipc, one-sided writes, directly from device memory");
   EXPECT_THAT(route(local, ipc, ipc, true, false),
               StartsWith("posix, staged through host memory because CUDA IPC"));
+}
+
+TEST(Ucx, RejectsDescriptionsInUnknownFormats) {
+  using ::testing::HasSubstr;
+  const auto problem = [](const Result<std::vector<ucx::Lane>>& parsed) {
+    return parsed ? "" : parsed.error().message;
+  };
+  const std::string sends = "#   lane[0]:  1:tcp/eth0.0 md[1]   -> md[1]/tcp/sysdev[255] am\n";
+  const std::string writes = "#   lane[1]:  4:rc_mlx5/mlx5_3:1.0 md[2] -> md[9]/ib/sysdev[3] rma_bw#0\n";
+  EXPECT_EQ(ucx::parse_lanes("#\n# UCP endpoint\n" + sends + writes).value().size(), 2u);
+  // Without its second lane, this connection would still work, but over TCP.
+  EXPECT_THAT(problem(ucx::parse_lanes(sends + "#   lane[1]: rc_mlx5 on mlx5_3:1\n")),
+              HasSubstr("`lane[1]: rc_mlx5 on mlx5_3:1` has an unknown format"));
+  EXPECT_THAT(problem(ucx::parse_lanes(writes)), HasSubstr("no lane for messages"));
+  EXPECT_THAT(problem(ucx::parse_lanes("")), HasSubstr("no lane for messages"));
+
+  const std::string resource = "#      resource 1  :  md 1  dev 1  flags -- tcp/lo\n";
+  EXPECT_EQ(ucx::parse_resources(resource).value().at(0).device, "lo");
+  EXPECT_THAT(problem(ucx::parse_resources(resource + "#      resource 2: rc_mlx5\n")),
+              HasSubstr("`resource 2: rc_mlx5` has an unknown format"));
+  EXPECT_THAT(problem(ucx::parse_resources("")), HasSubstr("no resource"));
+}
+
+TEST(Ucx, RefusesToConnectWithUnknownLanes) {
+  const UcxOptions options{.tls = "tcp,self", .interface = "lo"};
+  const auto sender = make_ucx(options).value();
+  const auto receiver = make_ucx(options).value();
+
+  auto& print_info = const_cast<ucx::Api&>(ucx::api()).ucp_ep_print_info;
+  const auto real_print_info =
+      std::exchange(print_info, [](ucp_ep_h, FILE* to) { std::fputs("#  lane[0]: tcp on lo\n", to); });
+  const auto link = sender->connect(receiver->address());
+  print_info = real_print_info;
+
+  ASSERT_FALSE(link);
+  EXPECT_EQ(link.error().code, Errc::unsupported);
+  EXPECT_THAT(link.error().message, ::testing::HasSubstr("`lane[0]: tcp on lo` has an unknown format"));
+  EXPECT_THAT(link.error().message, ::testing::HasSubstr("set transport.backend"));
 }
 
 TEST(Ucx, ExplainsMissingRdma) {

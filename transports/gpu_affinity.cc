@@ -20,7 +20,8 @@ namespace gossamer {
 namespace {
 
 #ifdef GOSSAMER_HAVE_HWLOC
-constexpr unsigned kNvidia = 0x10de, kDisplay = 0x03;  // PCI vendor ID and base class
+constexpr unsigned kNvidia = 0x10de;  // PCI vendor ID
+constexpr unsigned kDisplay = 0x03;   // PCI base class
 
 // Describes a NIC's location relative to a GPU. `common` is their lowest common ancestor, and `below` is its
 // child on the GPU's side.
@@ -34,11 +35,29 @@ const char* nic_location(hwloc_obj_t common, hwloc_obj_t below) {
   return sockets ? "on another socket" : "on its socket";
 }
 
+bool is_ancestor(hwloc_obj_t ancestor, hwloc_obj_t object) {
+  for (hwloc_obj_t above = object->parent; above != nullptr; above = above->parent)
+    if (above == ancestor) return true;
+  return false;
+}
+
+// The closest NICs are those under the lowest ancestor of the GPU that has any.
+void find_closest_nics(hwloc_obj_t device, const std::vector<hwloc_obj_t>& nics, Gpu& gpu) {
+  for (hwloc_obj_t below = device; gpu.nics.empty() && below->parent != nullptr; below = below->parent) {
+    for (const hwloc_obj_t nic : nics) {
+      if (!is_ancestor(below->parent, nic)) continue;
+      gpu.nics.emplace_back(nic->name);
+      gpu.nic_location = nic_location(below->parent, below);
+    }
+  }
+}
+
 #define GOSSAMER_HWLOC(name) hwloc->find<decltype(::name)>(#name)
 #endif
 
 struct RdmaPort {
-  std::string adapter, name;  // "mlx5_0" and "mlx5_0:1"
+  std::string adapter;  // such as "mlx5_0"
+  std::string name;     // such as "mlx5_0:1"
   bool active = false, infiniband = false;
 };
 
@@ -75,7 +94,8 @@ bool is_allowed(const RdmaPort& port, const std::string& allowed) {
 // The ports that are closest to one GPU, and the GPUs that have the same ones.
 struct PortGroup {
   std::vector<std::string> ports;
-  std::size_t gpus = 0, position = 0;
+  std::size_t gpus = 0;
+  std::size_t position = 0;  // of that GPU among them, by PCI address
 };
 
 // Returns an empty group if the topology is unknown.
@@ -96,6 +116,18 @@ PortGroup closest_group(const AdapterRequest& request, const std::vector<RdmaPor
     if (gpu.bus < own->bus) ++group.position;
   }
   return group;
+}
+
+// Returns a warning if the request allows InfiniBand ports. REQUIRES: none of them is active.
+std::string warn_about_ethernet(const AdapterRequest& request, const std::vector<RdmaPort>& ports) {
+  std::vector<std::string> inactive;
+  for (const RdmaPort& port : ports)
+    if (port.infiniband && is_allowed(port, request.allowed)) inactive.push_back(port.name);
+  if (inactive.empty()) return {};
+  return fmt::format(
+      "no InfiniBand port is active ({}), so RDMA uses Ethernet; check `ibstat`, or list the Ethernet ports "
+      "in UCX_NET_DEVICES",
+      fmt::join(inactive, ", "));
 }
 
 }  // namespace
@@ -120,14 +152,13 @@ std::optional<std::vector<Gpu>> gpus_on_bus(const std::string& lstopo_xml, const
   const auto next = GOSSAMER_HWLOC(hwloc_get_obj_by_depth);
   // Prefer RDMA devices, and fall back to physical network interfaces.
   std::vector<hwloc_obj_t> nics;
-  for (const auto type : {HWLOC_OBJ_OSDEV_OPENFABRICS, HWLOC_OBJ_OSDEV_NETWORK})
-    for (unsigned i = 0; nics.empty() || nics.front()->attr->osdev.type == type; ++i) {
-      const hwloc_obj_t nic = next(topology, HWLOC_TYPE_DEPTH_OS_DEVICE, i);
-      if (nic == nullptr) break;
-      if (nic->attr->osdev.type == type && nic->parent->type == HWLOC_OBJ_PCI_DEVICE &&
-          (!usable || usable(nic->name)))
-        nics.push_back(nic);
+  for (const auto type : {HWLOC_OBJ_OSDEV_OPENFABRICS, HWLOC_OBJ_OSDEV_NETWORK}) {
+    for (unsigned i = 0; hwloc_obj_t nic = next(topology, HWLOC_TYPE_DEPTH_OS_DEVICE, i); ++i) {
+      if (nic->attr->osdev.type != type || nic->parent->type != HWLOC_OBJ_PCI_DEVICE) continue;
+      if (!usable || usable(nic->name)) nics.push_back(nic);
     }
+    if (!nics.empty()) break;
+  }
 
   std::vector<Gpu> found;
   for (unsigned i = 0; hwloc_obj_t device = next(topology, HWLOC_TYPE_DEPTH_PCI_DEVICE, i); ++i) {
@@ -135,14 +166,7 @@ std::optional<std::vector<Gpu>> gpus_on_bus(const std::string& lstopo_xml, const
     if (pci.vendor_id != kNvidia || pci.class_id >> 8 != kDisplay) continue;
     Gpu& gpu = found.emplace_back(
         Gpu{.bus = fmt::format("{:04x}:{:02x}:{:02x}.{:x}", pci.domain, pci.bus, pci.dev, pci.func)});
-    // The closest NICs are under the lowest ancestor that has any.
-    for (hwloc_obj_t below = device, above; gpu.nics.empty() && (above = below->parent); below = above)
-      for (const hwloc_obj_t nic : nics)
-        for (hwloc_obj_t each = nic->parent; each != nullptr; each = each->parent)
-          if (each == above) {
-            gpu.nics.emplace_back(nic->name);
-            gpu.nic_location = nic_location(above, below);
-          }
+    find_closest_nics(device, nics, gpu);
   }
   return found;
 }
@@ -157,15 +181,7 @@ AdapterChoice choose_adapters(const AdapterRequest& request) {
   if (usable.empty()) return {};
   // On a host that has both, the Ethernet ports usually serve storage or management.
   const bool infiniband = std::ranges::any_of(usable, &RdmaPort::infiniband);
-  std::vector<std::string> dead;
-  for (const RdmaPort& port : all)
-    if (!infiniband && port.infiniband && is_allowed(port, request.allowed)) dead.push_back(port.name);
-  const std::string fallback =
-      dead.empty() ? ""
-                   : fmt::format(
-                         "no InfiniBand port is active ({}), so RDMA uses Ethernet; check `ibstat`, or list "
-                         "the Ethernet ports in UCX_NET_DEVICES",
-                         fmt::join(dead, ", "));
+  const std::string fallback = infiniband ? "" : warn_about_ethernet(request, all);
   for (auto* ports : {&all, &usable})
     std::erase_if(*ports, [&](const RdmaPort& port) { return port.infiniband != infiniband; });
 

@@ -225,8 +225,8 @@ class LoopbackLink final : public Link {
       const std::shared_lock lock(target->region().mutex);
       const std::byte* const from = source->memory().data + put.source_offset;
       std::byte* const to = target->region().memory.data + put.target_offset;
-      DeviceMemory* const device =
-          (target->region().device ? target->region() : *source->shared()).device.get();
+      DeviceMemory* device = target->region().device.get();
+      if (device == nullptr) device = source->shared()->device.get();
       if (target->region().retired) {
         status = Errc::peer_gone;  // a network adapter would also break the link after an access error
       } else if (device == nullptr) {

@@ -143,13 +143,16 @@ class CoreFabric final : public Fabric {
       const auto lock = shared_.lock();
       if (down()) return gone();
       GOSSAMER_TRY_ASSIGN(const wire::RegionKey key, wire::check_key(remote, address_.nonce));
-      if (shm_link_ && key.memory.size != 0 && !(key.on_device && shared_.core->options().device.is_direct()))
-        if (SharedMemory mapped = shared_.shm->map(key); !mapped.bytes().empty()) {
-          shared_.core->routes().insert(
-              {.transport = "shared memory",
-               .staging_cause = key.on_device ? shared_.core->staging_cause() : ""});
+      const bool must_be_direct = key.on_device && shared_.core->options().device.is_direct();
+      if (shm_link_ && key.memory.size != 0 && !must_be_direct) {
+        SharedMemory mapped = shared_.shm->map(key);
+        if (!mapped.bytes().empty()) {
+          FabricRoute route{.transport = "shared memory"};
+          if (key.on_device) route.staging_cause = shared_.core->staging_cause();
+          shared_.core->routes().insert(route);
           return std::make_unique<CoreTarget>(*this, Destination{.key = key, .mapped = std::move(mapped)});
         }
+      }
       if (!library_) {
         const DeviceScope scope = shared_.core->select_device();
         GOSSAMER_TRY_ASSIGN(library_, shared_.core->connect(address_, id()));
@@ -181,10 +184,10 @@ class CoreFabric final : public Fabric {
     Errc put(const Put& put) override {
       const CoreRegion* source = nullptr;
       const CoreTarget* target = nullptr;
-      if (!downcast(put.source, &source) || !downcast(put.target, &target) ||
-          (source && source->core() != shared_.core.get()) || (target && target->link() != this) ||
-          !within_bounds(put))
-        return Errc::invalid_argument;
+      if (!downcast(put.source, &source) || !downcast(put.target, &target)) return Errc::invalid_argument;
+      if (source && source->core() != shared_.core.get()) return Errc::invalid_argument;
+      if (target && target->link() != this) return Errc::invalid_argument;
+      if (!within_bounds(put)) return Errc::invalid_argument;
       const auto lock = shared_.lock();
       const Destination* const to = target ? target->destination().get() : nullptr;
       if (shared_.stager) {
@@ -202,8 +205,8 @@ class CoreFabric final : public Fabric {
     Errc notify(std::span<const std::byte> notification) override {
       if (notification.size() > kNotificationSizeMax) return Errc::invalid_argument;
       const auto lock = shared_.lock();
-      return shm_link_ ? shared_.shm->notify(shm_link_, notification)
-                       : shared_.core->notify(library_, notification);
+      if (shm_link_) return shared_.shm->notify(shm_link_, notification);
+      return shared_.core->notify(library_, notification);
     }
 
     bool can_reset() const override { return !shm_link_; }
@@ -222,11 +225,14 @@ class CoreFabric final : public Fabric {
     Errc send(const Put& put, const std::shared_ptr<RegionState>& source, const Destination* to,
               const std::shared_ptr<std::byte[]>& staged) {
       if (down()) return Errc::peer_gone;
-      if (!uses_library(put, to))
-        return shared_.shm->put(shm_link_, put, data_of(put, source.get(), staged), to ? to->key.region : 0,
-                                to ? to->mapped.bytes() : std::span<std::byte>());
+      if (!uses_library(put, to)) {
+        const std::byte* const data = data_of(put, source.get(), staged);
+        if (!to) return shared_.shm->put(shm_link_, put, data, 0, {});
+        return shared_.shm->put(shm_link_, put, data, to->key.region, to->mapped.bytes());
+      }
+      const RemoteState* const remote = to && to->remote ? &*to->remote : nullptr;
       const DeviceScope scope = shared_.core->select_device();
-      return shared_.core->put(library_, put, source, to && to->remote ? &*to->remote : nullptr, staged);
+      return shared_.core->put(library_, put, source, remote, staged);
     }
 
     Staging staging_for(const Put& put, RegionState& source, const std::shared_ptr<Destination>& to) {
@@ -244,7 +250,7 @@ class CoreFabric final : public Fabric {
       const Staging staging = staging_for(put, *source, to);
       if (!staging) return staging.error().code;
       if (!*staging) return send(put, source, to.get(), nullptr);
-      // By then, the objects that `put` refers to may be gone.
+      // This runs after the download, when the objects that `put` refers to may be gone.
       const auto send_staged = [this, put, source, to, staged = *staging,
                                 notification = Notification(put.notification)] {
         Put own = put;
@@ -406,7 +412,11 @@ class CoreFabric final : public Fabric {
       for (const auto& [nonce, died] : shm_->take_departures()) core_->on_peer_left(nonce, died);
       // Polling the library costs more than polling all rings. While it has no connections, poll it only
       // occasionally to accept new ones.
-      if (!std::exchange(armed_, false) && !core_->busy() && ++polls_ % kPollsPerLibrary != 0) return;
+      const bool has_slept = std::exchange(armed_, false);
+      if (!has_slept && !core_->busy()) {
+        ++polls_;
+        if (polls_ % kPollsPerLibrary != 0) return;
+      }
     }
     const auto known = static_cast<std::ptrdiff_t>(events->down.size());
     const DeviceScope scope = core_->select_device();

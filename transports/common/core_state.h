@@ -223,9 +223,10 @@ class CoreState {
   std::string device_text() const {
     const Device& device = options_.device;
     if (!device.memory) return {};
-    return "; device memory on " + device.memory->name() +
-           (staging_cause_.empty() ? "" : " (staged through host memory)") +
-           (device_error_.empty() ? "" : " (last device error: " + device_error_ + ")");
+    std::string text = "; device memory on " + device.memory->name();
+    if (!staging_cause_.empty()) text += " (staged through host memory)";
+    if (!device_error_.empty()) text += " (last device error: " + device_error_ + ")";
+    return text;
   }
 
   const Options options_;

@@ -46,9 +46,10 @@ static_assert(sizeof(Message) == 32 && std::has_unique_object_representations_v<
 // Identifies the writer and the reader. Written before the ring is announced.
 struct RingHeader {
   std::uint64_t magic = kMagic;
-  std::uint64_t from = 0, to = 0;  // nonces of the fabrics
-  wire::Process process;           // the writer's process
-  DoorbellHandle bell;             // the writer's doorbell
+  std::uint64_t from = 0;  // the nonce of the writer's fabric
+  std::uint64_t to = 0;    // the nonce of the reader's fabric
+  wire::Process process;   // the writer's process
+  DoorbellHandle bell;     // the writer's doorbell
 
   static constexpr std::uint64_t kMagic = 0x3147'4e49'5246'5347;  // "GSFRING1"
 };

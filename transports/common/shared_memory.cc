@@ -117,9 +117,10 @@ Result<SharedMemory> SharedMemory::open(const SharedHandle& handle, Access acces
   if (::fstat(file.number(), &file_stat) != 0) return system_failure(what, errno);
   const int seals = ::fcntl(file.number(), F_GET_SEALS);
   if (!same_file(file_stat, handle) || seals < 0 || (seals & F_SEAL_SHRINK) == 0) return corrupt();
-  GOSSAMER_TRY_ASSIGN(SharedMemory memory,
-                      map(static_cast<std::size_t>(handle.size), writes ? PROT_READ | PROT_WRITE : PROT_READ,
-                          MAP_SHARED, file.number(), what));
+  int protection = PROT_READ;
+  if (writes) protection |= PROT_WRITE;
+  GOSSAMER_TRY_ASSIGN(SharedMemory memory, map(static_cast<std::size_t>(handle.size), protection, MAP_SHARED,
+                                               file.number(), what));
   memory.handle_ = handle;
   return memory;
 }

@@ -413,43 +413,51 @@ const ShmTransport::Destination* ShmTransport::destination(const ring::Message& 
   return inside ? &last_region_.second : nullptr;
 }
 
+// Copies the data of a put from the ring to its target. Returns false as deliver() does.
+bool ShmTransport::store_inline_put(const ring::Message& message, std::span<const std::byte> body) {
+  if (message.size != body.size()) return false;
+  if (body.empty()) return true;
+  const Destination* const to = destination(message);
+  if (!to) return false;
+  if (!to->on_device) {
+    std::memcpy(to->memory.data + message.offset, body.data(), body.size());
+    return true;
+  }
+  // The ring's slot is reused before the upload is complete.
+  const std::shared_ptr<std::byte[]> staged = to->on_device->device->staging_buffer(body.size());
+  std::memcpy(staged.get(), body.data(), body.size());
+  return to->on_device->upload(staged, message.offset, body.size(), &device_error_);
+}
+
+// The sender has copied a put to its target or, for device memory, to the target's staging area. In that case
+// this starts the upload. Returns false as deliver() does.
+bool ShmTransport::finish_written_put(const ring::Message& message) {
+  const Destination* const to = destination(message);
+  if (!to) return false;
+  if (!to->on_device) return true;
+  const std::span<std::byte> staging = to->on_device->shared.bytes();
+  // Pinning commits the pages, which regions that only remote peers write do not need.
+  const auto [pin, is_first] = pins_.try_emplace(message.region);
+  if (is_first) pin->second = to->on_device->device->pin(staging);
+  return to->on_device->upload({pin->second, staging.data() + message.offset}, message.offset, message.size,
+                               &device_error_);
+}
+
 // Returns false if the message is invalid or addresses an unknown region, or if the device fails.
 bool ShmTransport::deliver(const ring::Message& message, std::span<const std::byte> bytes,
                            FabricEvents* events) {
-  const auto notification = bytes.first(message.notification_size),
-             body = bytes.subspan(message.notification_size);
-  const auto store_body = [&](const Destination& to) {
-    if (!to.on_device) {
-      std::memcpy(to.memory.data + message.offset, body.data(), body.size());
-      return true;
-    }
-    // The ring's slot is reused before the upload is complete.
-    const std::shared_ptr<std::byte[]> staged = to.on_device->device->staging_buffer(body.size());
-    std::memcpy(staged.get(), body.data(), body.size());
-    return to.on_device->upload(staged, message.offset, body.size(), &device_error_);
-  };
+  const auto notification = bytes.first(message.notification_size);
+  const auto body = bytes.subspan(message.notification_size);
   switch (message.kind) {
     case wire::Kind::notification:
       if (!body.empty() || message.size != 0) return false;
       break;
-    case wire::Kind::written: {
-      const Destination* const to = destination(message);
-      if (!body.empty() || !to) return false;
-      if (!to->on_device) break;
-      const std::span<std::byte> staging = to->on_device->shared.bytes();
-      // Pinning commits the pages, which regions that only remote peers write do not need.
-      const auto [pin, is_first] = pins_.try_emplace(message.region);
-      if (is_first) pin->second = to->on_device->device->pin(staging);
-      if (!to->on_device->upload({pin->second, staging.data() + message.offset}, message.offset, message.size,
-                                 &device_error_))
-        return false;
+    case wire::Kind::written:
+      if (!body.empty() || !finish_written_put(message)) return false;
       break;
-    }
     case wire::Kind::put:
-      if (message.size != body.size()) return false;
-      if (body.empty()) break;
-      if (const Destination* const to = destination(message); to && store_body(*to)) break;
-      return false;
+      if (!store_inline_put(message, body)) return false;
+      break;
     default: return false;
   }
   traffic_.bytes_received += message.size + notification.size();

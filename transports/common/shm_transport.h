@@ -154,6 +154,8 @@ class ShmTransport {
   }
   void read_ring(LocalPeer& peer, FabricEvents* events);
   bool deliver(const ring::Message& message, std::span<const std::byte> bytes, FabricEvents* events);
+  bool store_inline_put(const ring::Message& message, std::span<const std::byte> body);
+  bool finish_written_put(const ring::Message& message);
   const Destination* destination(const ring::Message& message);
   void reject(LocalPeer& peer, ring::ReaderStatus reader_status);
   void check(LocalPeer& peer, FabricEvents* events);
@@ -183,7 +185,8 @@ class ShmTransport {
   std::unordered_map<std::uint64_t, std::shared_ptr<LocalPeer>> peers_;  // by nonce
   std::vector<std::shared_ptr<LocalPeer>> poll_order_;  // the same peers, for round-robin polling
   std::array<LocalPeer*, 8> active_{};                  // recently active peers, read by every poll
-  std::size_t next_active_ = 0, next_ = 0;
+  std::size_t next_active_ = 0;                         // the entry of active_ that is replaced next
+  std::size_t next_ = 0;                                // the entry of poll_order_ that is checked next
   bool any_gone_ = false;
 
   std::unordered_map<std::uint64_t, Destination> regions_;

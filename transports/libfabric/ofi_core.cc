@@ -24,11 +24,13 @@ namespace {
 // Number of posted receive buffers. Further messages are queued by the provider or the sender.
 constexpr std::size_t kReceives = 128;
 constexpr std::size_t kBodyMax = 8 << 10;  // below the providers' eager threshold
+constexpr std::size_t kMessageOverhead = sizeof(wire::Header) + kNotificationSizeMax;
 constexpr std::size_t kNameMax = 512;
 // Number of destroyed regions that stay registered, so that late writes are harmless. A rejected write would
 // affect more than one link: in libfabric 1.17, tcp resets the connection and shm hangs.
 constexpr std::size_t kRetired = 256;
-constexpr int kFlushRounds = 50, kFlushIntervalMs = 4;  // bound the flush at shutdown
+// These bound the flush at shutdown.
+constexpr int kFlushRounds = 50, kFlushIntervalMs = 4;
 constexpr int kDrainPollsMax = 1024, kDrainIdlePolls = 32;
 constexpr long kSleepMinNs = 50'000;  // initial sleep; doubles while idle
 constexpr long kSleepMaxNs = 10'000'000;
@@ -147,7 +149,6 @@ Result<> Core::open_rail(fi_info& info, Rail& rail) {
 
 Result<> Core::open() {
   const fi_info* const info = &provider_.info();
-  const std::string provider = provider_.name();
   GOSSAMER_TRY_ASSIGN(waiter_, Waiter::make());
   for (const Info& rail : provider_.rails) GOSSAMER_TRY(open_rail(*rail, rails_.emplace_back()));
   if (can_wait_) {
@@ -157,37 +158,46 @@ Result<> Core::open() {
     GOSSAMER_TRY(waiter_.watch(bell_->fd()));
   }
 
-  // Messages up to the provider's inject size complete immediately, so use it as the limit if it leaves room
-  // for data.
-  const std::size_t overhead = sizeof(wire::Header) + kNotificationSizeMax;
-  body_max_ = info->tx_attr->inject_size >= 2 * overhead
-                  ? std::min(info->tx_attr->inject_size - overhead, kBodyMax)
-                  : kBodyMax;
-  body_max_ = std::min(body_max_, std::max(info->ep_attr->max_msg_size, overhead) - overhead);
-  if (body_max_ == 0)
-    return fail(Errc::unsupported, "libfabric provider " + provider + " limits messages to " +
-                                       std::to_string(info->ep_attr->max_msg_size) +
-                                       " bytes, which is too small; choose another transport.provider");
-  chunk_ = info->ep_attr->max_msg_size;
-  protocol_id_ = "libfabric " + ofi_version() + " " + provider + ", protocol " +
+  GOSSAMER_TRY(choose_message_size());
+  protocol_id_ = "libfabric " + ofi_version() + " " + provider_.name() + ", protocol " +
                  std::to_string(info->ep_attr->protocol) + "." +
                  std::to_string(info->ep_attr->protocol_version) + ", messages of " +
-                 std::to_string(overhead + body_max_) + " bytes";
-  if (info->addr_format == FI_SOCKADDR_IN || info->addr_format == FI_SOCKADDR_IN6 ||
-      info->addr_format == FI_SOCKADDR) {
-    sockaddr_storage where{};
-    const std::string& name = rails_.front().name;
-    std::memcpy(&where, name.data(), std::min(name.size(), sizeof where));
-    const NetworkAddress network = network_address(reinterpret_cast<const sockaddr*>(&where));
-    own_network_ = network.text;
-    provider_.loopback = network.loopback;
-  }
+                 std::to_string(kMessageOverhead + body_max_) + " bytes";
+  read_own_network();
   if (accesses_device()) GOSSAMER_TRY(check_device_support());
   GOSSAMER_TRY(post_all_receives());
   nonce_ = wire::new_nonce();
   machine_ = wire::this_machine();
   open_ = true;
   return {};
+}
+
+// Sets the largest body of a message and the largest write.
+Result<> Core::choose_message_size() {
+  const std::size_t inject_size = provider_.info().tx_attr->inject_size;
+  const std::size_t message_size_max = provider_.info().ep_attr->max_msg_size;
+  if (message_size_max <= kMessageOverhead)
+    return fail(Errc::unsupported, "libfabric provider " + provider_.name() + " limits messages to " +
+                                       std::to_string(message_size_max) +
+                                       " bytes, which is too small; choose another transport.provider");
+  body_max_ = std::min(kBodyMax, message_size_max - kMessageOverhead);
+  // Messages up to the provider's inject size complete immediately, so use it as the limit if it leaves room
+  // for data.
+  if (inject_size >= 2 * kMessageOverhead) body_max_ = std::min(body_max_, inject_size - kMessageOverhead);
+  chunk_ = message_size_max;
+  return {};
+}
+
+// Records the IP address of the first rail, if the provider uses IP addresses.
+void Core::read_own_network() {
+  const std::uint32_t format = provider_.info().addr_format;
+  if (format != FI_SOCKADDR_IN && format != FI_SOCKADDR_IN6 && format != FI_SOCKADDR) return;
+  sockaddr_storage address{};
+  const std::string& name = rails_.front().name;
+  std::memcpy(&address, name.data(), std::min(name.size(), sizeof address));
+  const NetworkAddress network = network_address(reinterpret_cast<const sockaddr*>(&address));
+  own_network_ = network.text;
+  provider_.loopback = network.loopback;
 }
 
 // Opens the completion queue, with a descriptor that reports arrivals if the provider has one. Otherwise
@@ -214,7 +224,7 @@ Result<> Core::open_queue(Rail& rail) {
 
 Result<> Core::post_all_receives() {
   const std::size_t count = std::min(kReceives, std::max<std::size_t>(provider_.info().rx_attr->size, 1));
-  const std::size_t size = sizeof(wire::Header) + kNotificationSizeMax + body_max_;
+  const std::size_t size = kMessageOverhead + body_max_;
   GOSSAMER_TRY_ASSIGN(receive_memory_, SharedMemory::create_unshared(count * size));
   std::byte* const bytes = receive_memory_.bytes().data();
   GOSSAMER_TRY_ASSIGN(receive_memory_registered_,
@@ -275,7 +285,8 @@ Result<Registration> Core::register_memory(Rail& rail, MemoryView memory, std::u
 }
 
 Result<> Core::register_region(RegionState& region) {
-  const std::uint64_t access = FI_SEND | FI_WRITE | (provider_.writes ? FI_REMOTE_WRITE : 0);
+  std::uint64_t access = FI_SEND | FI_WRITE;
+  if (provider_.writes) access |= FI_REMOTE_WRITE;
   for (Rail& rail : rails_) {
     GOSSAMER_TRY_ASSIGN(region.registered.emplace_back(), register_memory(rail, region.memory, access));
   }
@@ -324,8 +335,8 @@ Result<> Core::check_device_writes(std::size_t rail_index) {
   fi_context2 context{};
   const fi_msg_rma write{&from, &descriptor, 1, self, &to, 1, &context, 0};
   if (const long error = write_and_wait(rail, write)) {
-    // The write may still be in flight, and must end before its memory is freed. See shutdown() for the
-    // order.
+    // The write may still be in flight, and must end before its memory is freed. See close_rails() for
+    // the order.
     if ((mode & FI_MR_ENDPOINT) != 0) registered->region.reset();
     rail.endpoint.reset();
     return unusable(format_error("fi_writemsg", error));
@@ -411,15 +422,17 @@ std::string Core::description() const {
     text += std::string(", domain ") + (rail->domain_attr->name != nullptr ? rail->domain_attr->name : "?");
   if (!own_network_.empty())
     text += "; advertises " + own_network_ + (provider_.loopback ? " (loopback: this host only)" : "");
-  text += provider_.writes ? "; large puts use one-sided writes, with the notification sent "
-                           : "; puts use messages";
-  if (provider_.writes) text += provider_.ordered ? "immediately" : "after delivery";
+  if (provider_.writes) {
+    text += "; large puts use one-sided writes, with the notification sent ";
+    text += provider_.ordered ? "immediately" : "after delivery";
+  } else {
+    text += "; puts use messages";
+  }
   if (!connect_error_.empty()) text += " (last connection error: " + connect_error_ + ")";
   text += device_text();
-  text += can_wait_              ? "; waits on the provider's descriptor"
-          : provider_.local_only ? "; waits on a doorbell"
-                                 : "; polls at least once per millisecond";
-  return text;
+  if (can_wait_) return text + "; waits on the provider's descriptor";
+  if (provider_.local_only) return text + "; waits on a doorbell";
+  return text + "; polls at least once per millisecond";
 }
 
 bool Core::has_blocked_work() const {
@@ -457,20 +470,31 @@ bool Core::arm() {
       if (fid* queue = &rail.completions->fid; fi_trywait(rail.domain->fabric.get(), &queue, 1) != FI_SUCCESS)
         return false;
   }
+  set_wake_up_timer();
+  slept_ = true;
+  return true;
+}
+
+// Limits the next sleep if an event could fail to end it.
+void Core::set_wake_up_timer() {
   // Some descriptors stay readable with nothing to read (the net provider in libfabric 1.17). Replace such a
   // descriptor with short sleeps until the next event. Delay the backoff, because a large transfer also
   // causes many empty wake-ups.
   const bool unwatched = can_wait_ && empty_wakes_ >= kEmptyWakesMax;
   if (unwatched) watch_queue_fd(false);
   const bool must_poll = !can_wait_ && !provider_.local_only;
-  const bool timed_sleep = unwatched || must_poll || has_blocked_work();
+  if (!unwatched && !must_poll && !has_blocked_work()) return waiter_.wake_after(0);
+
+  long longest = kSleepMaxNs;
+  if (unwatched) longest = kSleepMaxUnwatchedNs;
+  if (must_poll) longest = kSleepMaxPollingNs;
   // A network without a descriptor is polled at the shortest interval for as long as a round is active.
-  const bool grows = !(unwatched || must_poll) || empty_wakes_ >= kEmptyWakesMax + kShortSleepsMax;
-  const long longest = unwatched ? kSleepMaxUnwatchedNs : must_poll ? kSleepMaxPollingNs : kSleepMaxNs;
-  if (timed_sleep) sleep_ns_ = std::clamp(grows ? 2 * sleep_ns_ : kSleepMinNs, kSleepMinNs, longest);
-  waiter_.wake_after(timed_sleep ? sleep_ns_ : 0);
-  slept_ = true;
-  return true;
+  if ((unwatched || must_poll) && empty_wakes_ < kEmptyWakesMax + kShortSleepsMax) {
+    sleep_ns_ = kSleepMinNs;
+  } else {
+    sleep_ns_ = std::clamp(2 * sleep_ns_, kSleepMinNs, longest);
+  }
+  waiter_.wake_after(sleep_ns_);
 }
 
 void Core::watch_queue_fd(bool watched) {
@@ -482,8 +506,8 @@ void Core::watch_queue_fd(bool watched) {
   }
 }
 
-void Core::shutdown() {
-  if (!open_) return;
+// Tells the peers about the shutdown, and waits for a bounded time until all accepted messages have left.
+void Core::flush_endpoints() {
   std::vector<std::shared_ptr<Endpoint>> all;
   for (const auto& [nonce, endpoint] : endpoints_) all.push_back(endpoint);
   (void)progress();  // handle bye messages received since the last poll
@@ -491,7 +515,6 @@ void Core::shutdown() {
   for (const auto& endpoint : all)
     if (!endpoint->failed) (void)send(prepare(endpoint, {.kind = wire::Kind::bye}, {}));
   if (bell_) bell_->close();
-  // Flush accepted messages, for a bounded time, before closing the connections.
   for (int round = 0; round < kFlushRounds; ++round) {
     (void)progress();
     post_queued();
@@ -503,9 +526,14 @@ void Core::shutdown() {
   }
   // Closing a socket that has unread data resets it, and the peer's provider may then discard the bye. One
   // poll reads only a part of that data, and need not report it.
-  for (int polls = 0, idle = 0; polls < kDrainPollsMax && idle < kDrainIdlePolls; ++polls)
-    idle = progress() > 0 ? 0 : idle + 1;
-  open_ = false;
+  int idle_polls = 0;
+  for (int polls = 0; polls < kDrainPollsMax && idle_polls < kDrainIdlePolls; ++polls) {
+    ++idle_polls;
+    if (progress() > 0) idle_polls = 0;
+  }
+}
+
+void Core::close_rails() {
   const auto deregister = [&] {
     for (const auto& [id, region] : regions_) region->exposed().registered.clear();
     for (const auto& region : retired_) region->registered.clear();
@@ -519,6 +547,13 @@ void Core::shutdown() {
   for (Rail& rail : rails_) rail.endpoint.reset();
   deregister();
   rails_.clear();
+}
+
+void Core::shutdown() {
+  if (!open_) return;
+  flush_endpoints();
+  open_ = false;
+  close_rails();
 
   for (const auto& [id, link] : links_) link->down = true;
   pending_.discard_completions();

@@ -85,9 +85,10 @@ struct Endpoint {
   bool accesses_device = false;        // the peer does not stage its device memory
   std::optional<RemoteDoorbell> bell;  // set if the provider cannot wake a sleeping peer
   bool failed = false;
-  std::uint64_t first_sequence = 0;      // greater than all numbers used by earlier connections
-  std::uint64_t sent = 0, received = 0;  // last sequence numbers
-  std::deque<Outgoing*> queue;           // messages that libfabric has not fully accepted, in order
+  std::uint64_t first_sequence = 0;  // greater than all numbers used by earlier connections
+  std::uint64_t sent = 0;            // the sequence number of the last message sent
+  std::uint64_t received = 0;        // the sequence number of the last message received
+  std::deque<Outgoing*> queue;       // messages that libfabric has not fully accepted, in order
 };
 
 using LinkState = LinkTo<Endpoint>;
@@ -196,6 +197,8 @@ class Core : public CoreState<Endpoint, RegionState, OfiOptions> {
 
   // ofi_core.cc
   Result<> open();
+  Result<> choose_message_size();
+  void read_own_network();
   Result<> open_rail(fi_info& info, Rail& rail);
   Result<> open_queue(Rail& rail);
   Result<> post_all_receives();
@@ -205,7 +208,10 @@ class Core : public CoreState<Endpoint, RegionState, OfiOptions> {
   Result<> check_device_support();
   Result<> check_device_writes(std::size_t rail_index);
   bool has_blocked_work() const;
+  void set_wake_up_timer();
   void watch_queue_fd(bool watched);
+  void flush_endpoints();
+  void close_rails();
 
   // ofi_endpoints.cc
   std::shared_ptr<Endpoint> open_endpoint(const wire::Address& address);
@@ -218,6 +224,7 @@ class Core : public CoreState<Endpoint, RegionState, OfiOptions> {
   // ofi_messages.cc
   int progress();
   int progress(fid_cq* queue);
+  void on_error(const fi_cq_err_entry& error);
   void on_completion(Operation& operation, bool succeeded);
   void on_receive(Operation& operation, std::size_t size);
   bool handle_message(std::span<const std::byte> message, std::uint64_t position, bool may_wait);
@@ -230,6 +237,8 @@ class Core : public CoreState<Endpoint, RegionState, OfiOptions> {
   bool uses_writes(const Put& put, const RegionState& source, const RemoteState& remote) const;
   void load_data(Outgoing& outgoing, const Put& put);
 
+  // Allocates and registers more message buffers.
+  Result<> add_slab();
   // Returns null if no message buffer is free and libfabric cannot register more.
   Outgoing* prepare(std::shared_ptr<Endpoint> endpoint, wire::Header header,
                     std::span<const std::byte> notification);

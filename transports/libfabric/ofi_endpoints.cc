@@ -42,7 +42,10 @@ std::shared_ptr<Endpoint> Core::open_endpoint(const wire::Address& address) {
   auto endpoint = std::make_shared<Endpoint>();
   endpoint->accesses_device = peer_accesses_device;
   endpoint->nonce = address.nonce;
-  endpoint->first_sequence = endpoint->sent = connections_++ << 40;
+  constexpr unsigned kSequenceBitsPerConnection = 40;
+  endpoint->first_sequence = connections_ << kSequenceBitsPerConnection;
+  endpoint->sent = endpoint->first_sequence;
+  ++connections_;
   endpoint->is_local = machine_ != 0 && address.machine == machine_;
   if (endpoint->is_local && !waiter_.watch(address.process, address.nonce)) return nullptr;
   if (endpoint->is_local && has_doorbell && bell_) {
@@ -126,7 +129,8 @@ void Core::forget(const std::shared_ptr<LinkState>& link) {
 void Core::abort(const Closing& closing) {
   for (const auto& outgoing : outgoing_) {
     if (!outgoing->endpoint || outgoing->abandoned) continue;
-    if (closing.endpoint ? outgoing->endpoint != closing.endpoint : outgoing->link != closing.link) continue;
+    if (closing.endpoint && outgoing->endpoint != closing.endpoint) continue;
+    if (closing.link && outgoing->link != closing.link) continue;
     if (outgoing->queued) {
       // The message was never posted and has no sequence number, so dropping it leaves no gap.
       auto& queue = outgoing->endpoint->queue;

@@ -26,32 +26,32 @@ constexpr auto kEarlyMessageTimeout = std::chrono::seconds(60);
 
 // --- Sending.
 
+Result<> Core::add_slab() {
+  const std::size_t size = sizeof(wire::Header) + kNotificationSizeMax + body_max_;
+  Slab slab;
+  GOSSAMER_TRY_ASSIGN(slab.memory, SharedMemory::create_unshared(kSlabMessages * size));
+  std::byte* const bytes = slab.memory.bytes().data();
+  GOSSAMER_TRY_ASSIGN(slab.registered,
+                      register_memory(rails_.front(), {bytes, kSlabMessages * size}, FI_SEND));
+  for (std::size_t i = 0; i < kSlabMessages; ++i) {
+    Outgoing* outgoing = outgoing_.emplace_back(std::make_unique<Outgoing>()).get();
+    outgoing->message.type = Operation::Type::message;
+    outgoing->message.owner = outgoing;
+    outgoing->message.bytes = bytes + i * size;
+    outgoing->message.descriptor = slab.registered.descriptor();
+    spare_.push_back(outgoing);
+  }
+  slabs_.push_back(std::move(slab));
+  return {};
+}
+
 Outgoing* Core::prepare(std::shared_ptr<Endpoint> endpoint, wire::Header header,
                         std::span<const std::byte> notification) {
   if (spare_.empty()) {
-    const std::size_t size = sizeof(wire::Header) + kNotificationSizeMax + body_max_;
-    auto memory = SharedMemory::create_unshared(kSlabMessages * size);
-    if (!memory) {
-      registration_error_ = memory.error().message;
+    if (const Result<> added = add_slab(); !added) {
+      registration_error_ = added.error().message;
       return nullptr;
     }
-    Slab slab{std::move(*memory), {}};
-    auto registered =
-        register_memory(rails_.front(), {slab.memory.bytes().data(), kSlabMessages * size}, FI_SEND);
-    if (!registered) {
-      registration_error_ = registered.error().message;
-      return nullptr;
-    }
-    slab.registered = std::move(*registered);
-    for (std::size_t i = 0; i < kSlabMessages; ++i) {
-      Outgoing* outgoing = outgoing_.emplace_back(std::make_unique<Outgoing>()).get();
-      outgoing->message.type = Operation::Type::message;
-      outgoing->message.owner = outgoing;
-      outgoing->message.bytes = slab.memory.bytes().data() + i * size;
-      outgoing->message.descriptor = slab.registered.descriptor();
-      spare_.push_back(outgoing);
-    }
-    slabs_.push_back(std::move(slab));
   }
   Outgoing* outgoing = spare_.back();
   spare_.pop_back();
@@ -69,7 +69,10 @@ void Core::recycle(Outgoing* outgoing) {
   outgoing->endpoint.reset();
   outgoing->link.reset();
   outgoing->source.reset();
-  outgoing->message_posted = outgoing->by_writes = outgoing->queued = outgoing->abandoned = false;
+  outgoing->message_posted = false;
+  outgoing->by_writes = false;
+  outgoing->queued = false;
+  outgoing->abandoned = false;
   outgoing->data = nullptr;
   outgoing->staged.reset();
   outgoing->size = outgoing->posted = 0;
@@ -96,12 +99,10 @@ Errc Core::put(const std::shared_ptr<LinkState>& link, const Put& put,
   if (link->down || !open_) return Errc::peer_gone;
   if (link->puts >= options_.puts_in_flight_max) return Errc::would_block;
   const bool by_writes = put.size > 0 && uses_writes(put, *source, *remote);
-  Outgoing* outgoing = prepare(link->endpoint,
-                               {.kind = by_writes ? wire::Kind::written : wire::Kind::put,
-                                .region = remote != nullptr ? remote->region : 0,
-                                .offset = put.target_offset,
-                                .size = put.size},
-                               put.notification);
+  wire::Header header{.kind = wire::Kind::put, .offset = put.target_offset, .size = put.size};
+  if (by_writes) header.kind = wire::Kind::written;
+  if (remote != nullptr) header.region = remote->region;
+  Outgoing* outgoing = prepare(link->endpoint, header, put.notification);
   if (outgoing == nullptr) return Errc::would_block;
   outgoing->link = link;
   outgoing->source = source;
@@ -230,7 +231,8 @@ Core::Step Core::post_writes(Outgoing& outgoing) {
     message.rma_iov = &to;
     message.rma_iov_count = 1;
     message.context = &write.context;
-    const std::uint64_t flags = FI_COMPLETION | (provider_.ordered ? 0 : FI_DELIVERY_COMPLETE);
+    std::uint64_t flags = FI_COMPLETION;
+    if (!provider_.ordered) flags |= FI_DELIVERY_COMPLETE;
     const Step step = record_post(fi_writemsg(rails_[rail].endpoint.get(), &message, flags), outgoing);
     if (step != Step::posted) return step;
     write.owner = &outgoing;
@@ -353,28 +355,17 @@ int Core::progress(fid_cq* queue) {
     const ssize_t read = fi_cq_read(queue, entries.data(), entries.size());
     if (read == -FI_EAVAIL) {
       Extended<fi_cq_err_entry> entry;
-      fi_cq_err_entry& error = entry.fields;
-      if (fi_cq_readerr(queue, &error, 0) != 1) break;
+      if (fi_cq_readerr(queue, &entry.fields, 0) != 1) break;
       ++count;
-      if (error.op_context == nullptr) continue;
-      auto& operation = *static_cast<Operation*>(error.op_context);
-      if (operation.type != Operation::Type::receive) {
-        on_completion(operation, false);
-        continue;
-      }
-      operation.position = 0;
-      if (error.err != FI_ECANCELED) {  // for example a message that is too long
-        ++rejected_;
-        if (!post_receive(operation)) unposted_.push_back(&operation);
-      }
+      on_error(entry.fields);
       continue;
     }
     if (read <= 0) break;
     count += static_cast<int>(read);
-    for (ssize_t i = 0; i < read; ++i) {
-      auto& operation = *static_cast<Operation*>(entries[static_cast<std::size_t>(i)].op_context);
+    for (const fi_cq_msg_entry& entry : std::span(entries).first(static_cast<std::size_t>(read))) {
+      auto& operation = *static_cast<Operation*>(entry.op_context);
       if (operation.type == Operation::Type::receive) {
-        on_receive(operation, entries[static_cast<std::size_t>(i)].len);
+        on_receive(operation, entry.len);
       } else {
         on_completion(operation, true);
       }
@@ -382,6 +373,16 @@ int Core::progress(fid_cq* queue) {
     if (static_cast<std::size_t>(read) < entries.size()) break;
   }
   return count;
+}
+
+void Core::on_error(const fi_cq_err_entry& error) {
+  if (error.op_context == nullptr) return;
+  auto& operation = *static_cast<Operation*>(error.op_context);
+  if (operation.type != Operation::Type::receive) return on_completion(operation, false);
+  operation.position = 0;
+  if (error.err == FI_ECANCELED) return;
+  ++rejected_;  // for example a message that is too long
+  if (!post_receive(operation)) unposted_.push_back(&operation);
 }
 
 void Core::on_receive(Operation& operation, std::size_t size) {
@@ -436,7 +437,8 @@ bool Core::handle_message(std::span<const std::byte> message, std::uint64_t posi
   const auto body = message.subspan(sizeof header + notification.size());
   const bool has_body = header.kind == wire::Kind::put || header.kind == wire::Kind::fragment ||
                         header.kind == wire::Kind::hello;
-  if (has_body ? header.size != body.size() : !body.empty()) {
+  const std::size_t expected_body_size = has_body ? header.size : 0;
+  if (body.size() != expected_body_size) {
     ++rejected_;
     return true;
   }

@@ -37,8 +37,9 @@ struct Features {
 Info query_providers(const std::string& provider, const Features& features) {
   const Info hints(fi_allocinfo());
   if (!hints) return nullptr;
-  hints->caps =
-      FI_MSG | (features.writes ? FI_RMA : 0) | (features.device ? FI_HMEM : 0) | features.extra_capabilities;
+  hints->caps = FI_MSG | features.extra_capabilities;
+  if (features.writes) hints->caps |= FI_RMA;
+  if (features.device) hints->caps |= FI_HMEM;
   hints->mode = FI_CONTEXT | FI_CONTEXT2;
   hints->ep_attr->type = FI_EP_RDM;
   hints->domain_attr->threading = FI_THREAD_DOMAIN;
@@ -83,9 +84,10 @@ bool matches_network(const fi_info& info, const std::string& wanted,
 const fi_info* pick(const fi_info* all, const std::string& wanted) {
   const auto interfaces = network_addresses();
   const fi_info* best = nullptr;
+  // A loopback address is the worst choice, and a link-local one the second worst.
   const auto score = [](const fi_info& info) {
     const NetworkAddress address = network_of(info);
-    return (address.loopback ? 0 : 2) + (address.link_local ? 0 : 1);
+    return std::pair(!address.loopback, !address.link_local);
   };
   for (const fi_info* info = all; info != nullptr; info = info->next) {
     // libfabric lists its preferred provider first; compare only the networks of that provider.
@@ -97,7 +99,10 @@ const fi_info* pick(const fi_info* all, const std::string& wanted) {
   return best;
 }
 
-constexpr Features kFeatureSets[] = {{true, true}, {true, false}, {false, false}};
+// Best first.
+constexpr Features kFeatureSets[] = {{.writes = true, .ordered = true},
+                                     {.writes = true, .ordered = false},
+                                     {.writes = false, .ordered = false}};
 
 std::set<std::string> names_of(const fi_info* all) {
   std::set<std::string> names;

@@ -122,6 +122,21 @@ void Connection::send(OutgoingMessage message) {
   write();
 }
 
+// Sets header_ for the next frame of a message.
+void Connection::prepare_header(const OutgoingMessage& message) {
+  const bool is_last = message.body.size() <= kFrameBodyMax;
+  if (message.id == 0) {
+    header_.kind = wire::Kind::hello;
+  } else {
+    header_.kind = is_last ? wire::Kind::put : wire::Kind::fragment;
+    header_.sequence = message.retransmission ? kRetransmission : 0;
+  }
+  header_.notification_size = is_last ? message.notification.size : 0;
+  header_.region = message.region;
+  header_.offset = message.offset;
+  header_.size = std::min(message.body.size(), kFrameBodyMax);
+}
+
 void Connection::write() {
   if (writing_) return;
   while (closed_ && !queue_.empty()) complete_front(Errc::peer_gone);
@@ -132,14 +147,11 @@ void Connection::write() {
     return;
   }
   const OutgoingMessage& message = queue_.front();
-  const bool last = message.body.size() <= kFrameBodyMax;
-  header_.kind = message.id == 0 ? wire::Kind::hello : last ? wire::Kind::put : wire::Kind::fragment;
-  header_.notification_size = last ? message.notification.size : 0;
-  if (message.id != 0) header_.sequence = message.retransmission ? kRetransmission : 0;
-  header_.region = message.region;
-  header_.offset = message.offset;
-  header_.size = std::min(message.body.size(), kFrameBodyMax);
-  if (header_.size > largest_frame_) limit_unsent_bytes(largest_frame_ = header_.size);
+  prepare_header(message);
+  if (header_.size > largest_frame_) {
+    largest_frame_ = header_.size;
+    limit_unsent_bytes(largest_frame_);
+  }
   const std::array<asio::const_buffer, 3> buffers{
       {{&header_, sizeof header_},
        {message.notification.data.data(), header_.notification_size},

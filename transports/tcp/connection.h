@@ -67,6 +67,7 @@ class Connection : public std::enable_shared_from_this<Connection> {
   void schedule_tick();
   bool failed(const boost::system::error_code& error);
   void handshake(SocketStream::Encrypted::handshake_type side);
+  void prepare_header(const OutgoingMessage& message);
   void write();
   void limit_unsent_bytes(std::size_t frame_size);
   void complete_front(Errc status);

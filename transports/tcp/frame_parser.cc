@@ -11,7 +11,9 @@ Result<> FrameParser::advance(std::size_t size) {
 
 bool FrameParser::is_valid_header() const {
   if (header_.magic != wire::kMagic || header_.to != nonce_ || header_.size > kFrameBodyMax) return false;
-  if (hello_ ? header_.from != hello_->from : header_.kind != wire::Kind::hello) return false;
+  // The first frame is a hello, and all others come from its sender.
+  if (!hello_ && header_.kind != wire::Kind::hello) return false;
+  if (hello_ && header_.from != hello_->from) return false;
   switch (header_.kind) {
     case wire::Kind::hello: return header_.notification_size == 0 && header_.size == 0;
     case wire::Kind::fragment: return header_.notification_size == 0;

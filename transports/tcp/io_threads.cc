@@ -206,8 +206,11 @@ class AsioThreads final : public IoThreads {
     const auto closed = [this, number](const std::string& reason) {
       const std::lock_guard lock(mutex_);
       const auto found = outbound_.find(number);
-      if (found != outbound_.end() && (!found->second.finishing || --found->second.open == 0))
-        end_link(number, reason);
+      if (found == outbound_.end()) return;
+      // A link that is being flushed ends with its last lane, and any other with its first.
+      OutboundLink& affected = found->second;
+      --affected.open;
+      if (!affected.finishing || affected.open == 0) end_link(number, reason);
     };
     OutboundLink& link = outbound_.at(number);
     try {

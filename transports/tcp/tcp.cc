@@ -175,8 +175,10 @@ class Core : public CoreState<Endpoint, RegionMemory, TcpOptions> {
                       .shm_address = std::move(shm_address)});
   }
   std::string description() const {
-    return std::string(options_.key.empty() ? "no encryption" : "TLS 1.3") + " over tcp" +
-           (source_ ? "/" + source_->interface : "") + device_text();
+    std::string text = options_.key.empty() ? "no encryption" : "TLS 1.3";
+    text += " over tcp";
+    if (source_) text += "/" + source_->interface;
+    return text + device_text();
   }
   std::string tcp_fallback_cause() const { return options_.fallback_cause; }
   std::string last_error() const { return device_error_.empty() ? connection_error_ : device_error_; }

@@ -40,8 +40,8 @@ bool supports_cuda(ucp_context_h context) {
 std::uint64_t memory_types(ucp_context_h context) {
   ucp_context_attr_t attributes{};
   attributes.field_mask = UCP_ATTR_FIELD_MEMORY_TYPES;
-  const bool known = api().ucp_context_query(context, &attributes) == UCS_OK;
-  return (known ? attributes.memory_types : 0) | UCS_BIT(UCS_MEMORY_TYPE_HOST);
+  if (api().ucp_context_query(context, &attributes) != UCS_OK) return UCS_BIT(UCS_MEMORY_TYPE_HOST);
+  return attributes.memory_types | UCS_BIT(UCS_MEMORY_TYPE_HOST);
 }
 
 std::string explain_missing_cuda(ucp_context_h context, const std::string& tls) {
@@ -91,7 +91,7 @@ UcxResources ucx_resources() {
     uct_component_attr_t attributes{};
     attributes.field_mask = UCT_COMPONENT_ATTR_FIELD_NAME;
     if (ucx::api().uct_component_query(components[i], &attributes) != UCS_OK) continue;
-    resources.has_verbs |= std::string_view(attributes.name) == "ib";
+    if (std::string_view(attributes.name) == "ib") resources.has_verbs = true;
     attributes.field_mask = UCT_COMPONENT_ATTR_FIELD_MD_RESOURCE_COUNT;
     if (ucx::api().uct_component_query(components[i], &attributes) != UCS_OK ||
         attributes.md_resource_count == 0)

@@ -13,9 +13,8 @@
 // Failure detection:
 // - Over a network, UCX detects a dead peer. Its links go down, and in-flight puts complete with peer_gone.
 // - Over shared memory, watch_process() reports the exit. Puts to a stopped peer eventually return
-// would_block;
-//   destroy the link to complete them with peer_gone. UCX may still read their sources, so the fabric keeps
-//   that memory mapped.
+//   would_block; destroy the link to complete them with peer_gone. UCX may still read their sources, so the
+//   fabric keeps that memory mapped.
 // - Destroying a fabric notifies its peers, so their links go down immediately.
 //
 // Each fabric owns one UCX context and one worker. A process may use several fabrics on different threads.

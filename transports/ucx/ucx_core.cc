@@ -47,6 +47,7 @@ const char* shared_memory_hint() {
   return "; /dev/shm is almost full: remove stale files, or start the container with --shm-size=1g";
 }
 
+// Returns the value of UCX_<name> in the output of ucp_config_print(), or an empty string.
 std::string setting(const std::string& config, std::string_view name) {
   const std::string key = "UCX_" + std::string(name) + "=";
   const std::size_t at = config.starts_with(key) ? 0 : config.find("\n" + key);
@@ -67,10 +68,29 @@ void await_carrier(const std::string& interface) {
   const FileDescriptor socket(::socket(AF_INET, SOCK_DGRAM | SOCK_CLOEXEC, 0));
   ifreq request{};
   interface.copy(request.ifr_name, IFNAMSIZ - 1);
-  for (int i = 0; i < kAttempts && ::ioctl(socket.number(), SIOCGIFFLAGS, &request) == 0 &&
-                  (request.ifr_flags & (IFF_UP | IFF_RUNNING)) == IFF_UP;
-       ++i)
+  for (int attempt = 0; attempt < kAttempts; ++attempt) {
+    if (::ioctl(socket.number(), SIOCGIFFLAGS, &request) != 0) return;
+    const bool lacks_carrier = (request.ifr_flags & (IFF_UP | IFF_RUNNING)) == IFF_UP;
+    if (!lacks_carrier) return;
     (void)::poll(nullptr, 0, kIntervalMs);
+  }
+}
+
+// Replaces some of UCX's defaults. UcxOptions::settings can override these.
+void apply_defaults(ucp_config_t* config) {
+  // Without this setting, connecting to a host that is switched off blocks for minutes. UCX 1.13 needs the
+  // first name; 1.22 rejects it and needs the second.
+  for (const char* name : {"CONN_NB", "TCP_CONN_NB"}) (void)api().ucp_config_modify(config, name, "y");
+  // UCX opens a peer's segments through /proc/PID/fd, which another user namespace may not. Its names for
+  // this setting differ as above. Named segments are not the default because a killed process leaves them
+  // behind.
+  if (in_user_namespace() && std::getenv("UCX_POSIX_USE_PROC_LINK") == nullptr)
+    for (const char* name : {"USE_PROC_LINK", "POSIX_USE_PROC_LINK"})
+      (void)api().ucp_config_modify(config, name, "n");
+  // System V segments are writable by the user's group, which could then modify a peer's memory.
+  if (std::getenv("UCX_TLS") == nullptr) (void)api().ucp_config_modify(config, "TLS", "^sysv");
+  // Defer UCX's wire-up until the first message; see Endpoint.
+  (void)api().ucp_config_modify(config, "RESOLVE_REMOTE_EP_ID", "n");
 }
 
 }  // namespace
@@ -98,17 +118,14 @@ Result<> Core::open_context() {
   if (const ucs_status_t status = api().ucp_config_read(nullptr, nullptr, &raw_config); status != UCS_OK)
     return fail(Errc::invalid_argument, "invalid UCX_* environment variable: " + status_text(status));
   const Config config(raw_config);
-  // Without this setting, connecting to a host that is switched off blocks for minutes. UCX 1.13 needs the
-  // first name; 1.22 rejects it and needs the second.
-  for (const char* name : {"CONN_NB", "TCP_CONN_NB"}) (void)api().ucp_config_modify(config.get(), name, "y");
-  // UCX opens a peer's segments through /proc/PID/fd, which another user namespace may not. Its names for
-  // this setting differ as above. Named segments are not the default because a killed process leaves them
-  // behind.
-  if (in_user_namespace() && std::getenv("UCX_POSIX_USE_PROC_LINK") == nullptr)
-    for (const char* name : {"USE_PROC_LINK", "POSIX_USE_PROC_LINK"})
-      (void)api().ucp_config_modify(config.get(), name, "n");
-  // System V segments are writable by the user's group, which could then modify a peer's memory.
-  if (std::getenv("UCX_TLS") == nullptr) (void)api().ucp_config_modify(config.get(), "TLS", "^sysv");
+  apply_defaults(config.get());
+  GOSSAMER_TRY(apply_settings(config.get()));
+  adapt_to_transports(config.get());
+  return create_context(config.get());
+}
+
+// Passes the user's options to UCX.
+Result<> Core::apply_settings(ucp_config_t* config) const {
   std::vector<std::pair<std::string, std::string>> settings = options_.settings;
   if (!options_.tls.empty()) settings.emplace_back("TLS", options_.tls);
   if (!options_.interface.empty()) {
@@ -119,29 +136,33 @@ Result<> Core::open_context() {
                       "` (transport.interface); list the interfaces with `ip -brief address`");
     settings.emplace_back("NET_DEVICES", fmt::format("{}", fmt::join(interfaces, ",")));
   }
-  // Defer UCX's wire-up until the first message; see Endpoint.
-  (void)api().ucp_config_modify(config.get(), "RESOLVE_REMOTE_EP_ID", "n");
-  for (const auto& [key, value] : settings)
-    if (const ucs_status_t status = api().ucp_config_modify(config.get(), key.c_str(), value.c_str());
-        status != UCS_OK)
+  for (const auto& [key, value] : settings) {
+    const ucs_status_t status = api().ucp_config_modify(config, key.c_str(), value.c_str());
+    if (status != UCS_OK)
       return fail(Errc::invalid_argument,
                   "invalid UCX setting UCX_" + key + "=" + value + ": " + status_text(status));
+  }
+  return {};
+}
+
+// Records which transports and devices the settings select, and configures UCX for them.
+void Core::adapt_to_transports(ucp_config_t* config) {
   // A shared-memory queue element must fit any message without a body; see Endpoint.
-  (void)api().ucp_config_modify(config.get(), "MM_FIFO_ELEM_SIZE", kQueueElementSize);
-  const std::string effective = capture_output(
-      [&](FILE* to) { api().ucp_config_print(config.get(), to, nullptr, UCS_CONFIG_PRINT_CONFIG); });
+  (void)api().ucp_config_modify(config, "MM_FIFO_ELEM_SIZE", kQueueElementSize);
+  const std::string effective =
+      capture_output([&](FILE* to) { api().ucp_config_print(config, to, nullptr, UCS_CONFIG_PRINT_CONFIG); });
   tls_ = setting(effective, "TLS");
   if (options_.device.allows_direct()) {
     tls_ = with_cuda(tls_);
-    (void)api().ucp_config_modify(config.get(), "TLS", tls_.c_str());
+    (void)api().ucp_config_modify(config, "TLS", tls_.c_str());
   }
   // wire_up_timeout replaces the UCX timeout; see Endpoint.
-  if (may_wire_up(tls_) &&
-      std::ranges::none_of(settings, [](const auto& one) { return one.first == "UD_TIMEOUT"; }))
-    (void)api().ucp_config_modify(config.get(), "UD_TIMEOUT", kNever);
+  const auto is_ud_timeout = [](const auto& entry) { return entry.first == "UD_TIMEOUT"; };
+  if (may_wire_up(tls_) && std::ranges::none_of(options_.settings, is_ud_timeout))
+    (void)api().ucp_config_modify(config, "UD_TIMEOUT", kNever);
   // With peer failure detection, UCX would use only those lanes for bulk data on which it can cancel a
   // rendezvous. That excludes CUDA IPC and several adapters.
-  (void)api().ucp_config_modify(config.get(), "RNDV_THRESH", "inf");
+  (void)api().ucp_config_modify(config, "RNDV_THRESH", "inf");
   devices_ = setting(effective, "NET_DEVICES");
   shared_memory_ = allows_shared_memory(tls_);
   loopback_only_ = are_loopback(devices_);
@@ -149,9 +170,13 @@ Result<> Core::open_context() {
   const std::vector<std::string> selected = expected_devices(devices_, tls_);
   for (const std::string& device : selected) await_carrier(device);
   // The default is one lane per write, but UCX opens two for a 400 Gbit/s adapter.
-  if (std::getenv("UCX_MAX_RMA_RAILS") == nullptr)
-    (void)api().ucp_config_modify(config.get(), "MAX_RMA_RAILS",
-                                  std::to_string(std::max<std::size_t>(selected.size(), 2)).c_str());
+  if (std::getenv("UCX_MAX_RMA_RAILS") == nullptr) {
+    const std::string rails = std::to_string(std::max<std::size_t>(selected.size(), 2));
+    (void)api().ucp_config_modify(config, "MAX_RMA_RAILS", rails.c_str());
+  }
+}
+
+Result<> Core::create_context(const ucp_config_t* config) {
   const bool may_write = may_use_rdma(tls_) || options_.device.allows_direct() || options_.writes_over_tcp;
   // Version numbers with two digits after the point compare like strings.
   if (may_write && old_protocols_ && protocol_id() >= "UCX 1.16")
@@ -165,7 +190,7 @@ Result<> Core::open_context() {
   if (may_write) params.features |= UCP_FEATURE_RMA;
   ucp_context_h context = nullptr;
   if (const ucs_status_t status =
-          api().ucp_init_version(UCP_API_MAJOR, UCP_API_MINOR, &params, config.get(), &context);
+          api().ucp_init_version(UCP_API_MAJOR, UCP_API_MINOR, &params, config, &context);
       status != UCS_OK)
     return fail(Errc::unsupported, "cannot initialize UCX with transports '" + tls_ + "' on devices '" +
                                        devices_ + "': " + status_text(status) +
@@ -279,7 +304,10 @@ Result<> Core::write_to_self(const RegionState& region, std::size_t size) {
   const auto complete = [&](void* request) {
     if (!UCS_PTR_IS_PTR(request)) return UCS_PTR_RAW_STATUS(request);
     ucs_status_t status = UCS_INPROGRESS;
-    const auto is_done = [&] { return (status = api().ucp_request_check_status(request)) != UCS_INPROGRESS; };
+    const auto is_done = [&] {
+      status = api().ucp_request_check_status(request);
+      return status != UCS_INPROGRESS;
+    };
     while (!progress_until(1, is_done) && std::chrono::steady_clock::now() < deadline) {
     }
     api().ucp_request_free(request);
@@ -369,13 +397,14 @@ std::string Core::address(std::string shm_address) const {
   Writer endpoint;
   endpoint.text(worker);
   endpoint.text(device_key_);
-  return pack(Address{.nonce = nonce_,
-                      .machine = machine_,
-                      .network = loopback_only_ ? wire::this_network() : 0,
-                      .process = machine_ != 0 ? wire::this_process() : wire::Process{},
-                      .protocol_id = protocol_id(),
-                      .endpoint = endpoint.string(),
-                      .shm_address = std::move(shm_address)});
+  Address address{.nonce = nonce_,
+                  .machine = machine_,
+                  .protocol_id = protocol_id(),
+                  .endpoint = endpoint.string(),
+                  .shm_address = std::move(shm_address)};
+  if (loopback_only_) address.network = wire::this_network();
+  if (machine_ != 0) address.process = wire::this_process();
+  return pack(address);
 }
 
 // Summarizes the transports in use, for example " over rc_mlx5/mlx5_0:1, tcp/eth0".
@@ -546,12 +575,17 @@ bool Core::arm() {
   return true;
 }
 
+// Drives UCX for as long as it has events, up to a limit.
+void Core::make_progress() {
+  for (int i = 0; i < kProgressMax; ++i)
+    if (api().ucp_worker_progress(worker_) == 0) return;
+}
+
 // Drives UCX until done() returns true. Returns false after `rounds` waits of up to 1 ms.
 template <class Done>
 bool Core::progress_until(int rounds, Done&& done) {
   for (int round = 0;; ++round) {
-    for (int i = 0; i < kProgressMax && api().ucp_worker_progress(worker_) != 0; ++i) {
-    }
+    make_progress();
     sweep_requests();
     if (done()) return true;
     if (round >= rounds) return false;
@@ -568,8 +602,8 @@ bool Core::any_wiring() const {
   return std::ranges::any_of(endpoints_, [](const auto& one) { return one.second->is_wiring(); });
 }
 
-void Core::shutdown() {
-  if (worker_ == nullptr) return;
+// Tells the peers about the shutdown, and waits for a bounded time until all accepted messages have left.
+void Core::flush_endpoints() {
   // Handle pending bye messages, and wait for writes and for connections that are still opening. A very
   // recent hello from a local peer may be missed, because UCX polls an unconnected interface only after its
   // async thread wakes. That peer detects the shutdown when this process exits.
@@ -583,7 +617,6 @@ void Core::shutdown() {
     if (!endpoint->detects_failures || (endpoint->wires_up && endpoint->is_open()))
       send_control(Kind::bye, *endpoint, 0);
 
-  // Flush accepted messages, for a bounded time, before closing the connections.
   const auto flush = [&](ucp_ep_h endpoint) {
     ucp_request_param_t params{};
     void* request = api().ucp_ep_flush_nbx(endpoint, &params);
@@ -596,6 +629,10 @@ void Core::shutdown() {
     return requests_.empty() && all_sent();
   });
   sweep_failures();
+}
+
+// Closes the endpoints that can be closed. Returns whether it is safe to destroy the worker.
+bool Core::close_endpoints() {
   bool quiescent = progress_until(kQuiesceRounds, [&] { return is_quiescent(); });
   for (const auto& [nonce, endpoint] : std::unordered_map(endpoints_)) {
     if (endpoint->is_wiring()) {
@@ -604,10 +641,15 @@ void Core::shutdown() {
       force_close(std::exchange(endpoint->handle, nullptr));
     }
   }
-  for (const auto& endpoint : failed_) quiescent = quiescent && !endpoint->is_wiring();
+  for (const auto& endpoint : failed_)
+    if (endpoint->is_wiring()) quiescent = false;
   for (void* request : requests_) api().ucp_request_free(request);
   requests_.clear();
-  if (quiescent) {
+  return quiescent;
+}
+
+void Core::release_worker(bool may_destroy) {
+  if (may_destroy) {
     // Destroy the worker immediately. If UCX made more progress, it would answer wire-up requests on new
     // endpoints, and these replies would wait for a connection (see Endpoint).
     release_keys();
@@ -617,13 +659,18 @@ void Core::shutdown() {
     // wire-up reply aborts the process (UCX 1.13.1, ucp_worker_destroy: "got REP message"). This worker is
     // therefore leaked: without progress it runs no callbacks, and its sockets and queues end with the
     // process.
-    for (int i = 0; i < kProgressMax && api().ucp_worker_progress(worker_) != 0;
-         ++i) {  // let pending endpoint closes finish
-    }
+    make_progress();  // lets pending endpoint closes finish
     release_keys();
     context_->abandoned = true;
   }
   worker_ = nullptr;
+}
+
+void Core::shutdown() {
+  if (worker_ == nullptr) return;
+  flush_endpoints();
+  const bool may_destroy_worker = close_endpoints();
+  release_worker(may_destroy_worker);
 
   for (const auto& [id, link] : links_) link->down = true;
   abort([](const LinkState&) { return true; });

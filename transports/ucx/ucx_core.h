@@ -251,9 +251,18 @@ class Core : public CoreState<Endpoint, RegionState, UcxOptions> {
  private:
   // Counts the fragments received for a peer's latest fragmented put.
   struct ReceivedFragments {
-    std::uint64_t put = 0, fragments = 0;
+    std::uint64_t put = 0;  // the Header::sequence of its fragments
+    std::uint64_t fragments = 0;
   };
 
+  struct ReceivedHello {
+    std::uint64_t from = 0;
+    std::uint64_t generation = 0;
+    std::uint64_t answers = 0;  // see Endpoint::answers
+    std::string address;
+  };
+
+  // A destroyed link, whose puts are abandoned unless they complete within `polls_left` polls.
   struct Closing {
     std::shared_ptr<LinkState> link;
     std::size_t polls_left = 0;
@@ -262,6 +271,9 @@ class Core : public CoreState<Endpoint, RegionState, UcxOptions> {
   explicit Core(UcxOptions options) : CoreState(std::move(options)) {}
 
   Result<> open_context();
+  Result<> apply_settings(ucp_config_t* config) const;
+  void adapt_to_transports(ucp_config_t* config);
+  Result<> create_context(const ucp_config_t* config);
   Result<> check_devices(const std::vector<Lane>& resources) const;
   Result<> probe_device(const std::vector<Lane>& resources);
   Result<> check_device_writes(const std::vector<Lane>& resources, const DomainKeys& domains) const;
@@ -287,6 +299,10 @@ class Core : public CoreState<Endpoint, RegionState, UcxOptions> {
   static void on_sent(void* request, ucs_status_t status, void* user_data);
   static void on_error(void* arg, ucp_ep_h endpoint, ucs_status_t status);
 
+  ucs_status_t handle_message(const Header& header, std::span<const std::byte> notification, void* data,
+                              std::size_t size, const ucp_am_recv_param_t& param);
+  ucs_status_t receive_written(const Header& header, std::span<const std::byte> notification,
+                               const ucp_am_recv_param_t& param);
   ucs_status_t receive_put(const Header& header, std::span<const std::byte> notification, void* data,
                            std::size_t size, const ucp_am_recv_param_t& param);
   void receive_fragment(const Header& header);
@@ -316,6 +332,8 @@ class Core : public CoreState<Endpoint, RegionState, UcxOptions> {
   bool create_endpoint(const std::string& worker, Endpoint* endpoint, bool detects_failures);
   void send_hello(Endpoint& endpoint);
   void advance_connections();
+  void receive_hello(const ReceivedHello& hello);
+  void retry_waiting_endpoints();
   void send_held(Endpoint& endpoint);
   void fail_held(Endpoint& endpoint, const LinkState* link);
   void fail_endpoint(std::uint64_t nonce);
@@ -330,6 +348,10 @@ class Core : public CoreState<Endpoint, RegionState, UcxOptions> {
   bool progress_until(int rounds, Done&& done);
   bool is_quiescent();
   bool any_wiring() const;
+  void make_progress();
+  void flush_endpoints();
+  bool close_endpoints();
+  void release_worker(bool may_destroy);
 
   std::shared_ptr<Context> context_;
   ucp_worker_h worker_ = nullptr;
@@ -341,25 +363,21 @@ class Core : public CoreState<Endpoint, RegionState, UcxOptions> {
   bool must_poll_ = false;      // a lane has no event descriptor
   bool sends_inline_ = false;   // UCX can complete small messages immediately
   bool loopback_only_ = false;  // its addresses are valid on this host only
-  std::string tls_, devices_;
+  std::string tls_;             // the effective UCX_TLS
+  std::string devices_;         // the effective UCX_NET_DEVICES
   // A small device region, if UCX can access device memory. Its key is part of the fabric's address, so that
   // a peer knows on connecting which of its lanes can write to this device.
   std::shared_ptr<RegionState> probe_;
   std::string device_key_;
 
   std::vector<std::shared_ptr<Endpoint>> failed_;  // waiting to be closed
-  struct ReceivedHello {
-    std::uint64_t from = 0;
-    std::uint64_t generation = 0;
-    std::uint64_t answers = 0;  // see Endpoint::answers
-    std::string address;
-  };
-  std::vector<ReceivedHello> received_hellos_;  // received hellos; handled after UCX's callbacks
-  std::size_t unsent_hellos_ = 0;               // endpoints whose hello was not sent
-  std::size_t rdma_endpoints_ = 0;              // the number of endpoints_ that use an RDMA device
-  FileDescriptor rdma_timer_;                   // a timer that ticks while there are such endpoints
+  std::vector<ReceivedHello> received_hellos_;     // handled after UCX's callbacks
+  std::size_t unsent_hellos_ = 0;                  // endpoints whose hello was not sent
+  std::size_t rdma_endpoints_ = 0;                 // the number of endpoints_ that use an RDMA device
+  FileDescriptor rdma_timer_;                      // a timer that ticks while there are such endpoints
   struct Rejection {
-    std::uint64_t from = 0, to = 0;  // sender and receiver of the rejected message
+    std::uint64_t from = 0;  // the sender of the rejected message
+    std::uint64_t to = 0;    // the fabric that it addressed
   };
   std::vector<Rejection> rejections_;  // to be sent after UCX's callbacks
   std::unordered_map<std::uint64_t, ReceivedFragments> received_fragments_;  // by nonce

@@ -155,41 +155,49 @@ void Core::send_hello(Endpoint& endpoint) {
   if (endpoint.is_open()) send_held(endpoint);
 }
 
-void Core::advance_connections() {
-  for (const ReceivedHello& hello : std::exchange(received_hellos_, {})) {
-    const auto address = wire::unpack(hello.address);
-    if (!address || !wire::check_reachable(*address, protocol_id())) {
-      ++rejected_;
-      continue;
-    }
-    auto found = endpoints_.find(address->nonce);
-    // The peer has connected again, so its old connection is broken, although UCX has not reported it yet.
-    if (found != endpoints_.end() && found->second->hello_received && found->second->detects_failures &&
-        hello.generation > found->second->remote_generation) {
-      // Unless it only reacted to this endpoint: the two sides would then replace theirs in turn forever.
-      if (hello.answers == found->second->generation + 1) {
-        found->second->remote_generation = hello.generation;
-        continue;
-      }
-      fail_endpoint(address->nonce);
-      found = endpoints_.end();
-    }
-    // An error is reported when this side connects to the peer in turn.
-    const std::shared_ptr<Endpoint> endpoint =
-        found != endpoints_.end() ? found->second
-                                  : open_endpoint(*address, hello.generation + 1).value_or(nullptr);
-    if (!endpoint || !endpoint->needs_handshake || std::exchange(endpoint->hello_received, true)) continue;
-    endpoint->remote_generation = hello.generation;
-    // Our hello may have gone to the peer's previous endpoint, so repeat it.
-    if (hello.generation > 0 && endpoint->over_tcp() && !endpoint->failed &&
-        std::exchange(endpoint->hello_sent, false))
-      ++unsent_hellos_;
-    if (endpoint->is_open()) send_held(*endpoint);
+// Opens the reverse connection for a peer's hello, or completes its handshake.
+void Core::receive_hello(const ReceivedHello& hello) {
+  const auto address = wire::unpack(hello.address);
+  if (!address || !wire::check_reachable(*address, protocol_id())) {
+    ++rejected_;
+    return;
   }
+  std::shared_ptr<Endpoint> endpoint;
+  if (const auto found = endpoints_.find(address->nonce); found != endpoints_.end()) endpoint = found->second;
+  // The peer has connected again, so its old connection is broken, although UCX has not reported it yet.
+  if (endpoint && endpoint->hello_received && endpoint->detects_failures &&
+      hello.generation > endpoint->remote_generation) {
+    // Unless it only reacted to this endpoint: the two sides would then replace theirs in turn forever.
+    if (hello.answers == endpoint->generation + 1) {
+      endpoint->remote_generation = hello.generation;
+      return;
+    }
+    fail_endpoint(address->nonce);
+    endpoint.reset();
+  }
+  // An error is reported when this side connects to the peer in turn.
+  if (!endpoint) endpoint = open_endpoint(*address, hello.generation + 1).value_or(nullptr);
+  if (!endpoint || !endpoint->needs_handshake || endpoint->hello_received) return;
+  endpoint->hello_received = true;
+  endpoint->remote_generation = hello.generation;
+  // Our hello may have gone to the peer's previous endpoint, so repeat it.
+  if (hello.generation > 0 && endpoint->over_tcp() && !endpoint->failed && endpoint->hello_sent) {
+    endpoint->hello_sent = false;
+    ++unsent_hellos_;
+  }
+  if (endpoint->is_open()) send_held(*endpoint);
+}
+
+// Does the work that UCX's callbacks have deferred, and retries what could not be sent.
+void Core::advance_connections() {
+  for (const ReceivedHello& hello : std::exchange(received_hellos_, {})) receive_hello(hello);
   for (const Rejection& rejection : std::exchange(rejections_, {}))
     if (const auto found = endpoints_.find(rejection.from); found != endpoints_.end())
       send_control(Kind::rejected, *std::shared_ptr(found->second), rejection.to);
-  if (unsent_hellos_ == 0 && waiting_for_room_ == 0) return;
+  if (unsent_hellos_ > 0 || waiting_for_room_ > 0) retry_waiting_endpoints();
+}
+
+void Core::retry_waiting_endpoints() {
   std::vector<std::shared_ptr<Endpoint>> waiting;  // a copy, because sending may remove endpoints
   for (const auto& [nonce, endpoint] : endpoints_)
     if ((endpoint->needs_handshake && !endpoint->hello_sent) || !endpoint->held.empty())
@@ -221,7 +229,8 @@ void Core::check_rdma_endpoints() {
     if (endpoint->wires_up) all.push_back(endpoint);
   for (const auto& endpoint : all) {
     if (endpoint->is_wiring()) {
-      if ((endpoint->wire_up_ticks += static_cast<unsigned>(ticks)) > kTicks) fail_endpoint(endpoint->nonce);
+      endpoint->wire_up_ticks += static_cast<unsigned>(ticks);
+      if (endpoint->wire_up_ticks > kTicks) fail_endpoint(endpoint->nonce);
     } else if (endpoint->is_open() && !endpoint->failed && !*endpoint->ping_in_flight) {
       // An empty hello serves as the keepalive.
       Outgoing* const ping = prepare({.kind = Kind::hello, .to = endpoint->nonce}, {});

@@ -21,6 +21,10 @@ bool writes_from_host(const Endpoint& endpoint, const Put& put) {
   return put.size >= kWriteSizeMin && endpoint.writes_host_memory;
 }
 
+bool may_have_body(Kind kind) {
+  return kind == Kind::put || kind == Kind::fragment || kind == Kind::hello || kind == Kind::key;
+}
+
 }  // namespace
 
 Outgoing* Core::prepare(Header header, std::span<const std::byte> notification) {
@@ -245,10 +249,11 @@ ucs_status_t Core::on_message(void* arg, const void* message, std::size_t messag
   std::memcpy(&header, message, sizeof header);
   const std::span notification(static_cast<const std::byte*>(message) + sizeof header,
                                message_size - sizeof header);
-  if (header.magic != wire::kMagic || header.notification_size != notification.size() ||
-      notification.size() > kNotificationSizeMax || (param->recv_attr & UCP_AM_RECV_ATTR_FLAG_RNDV) != 0 ||
-      (header.kind != Kind::put && header.kind != Kind::fragment && header.kind != Kind::hello &&
-       header.kind != Kind::key && size != 0)) {
+  const bool has_valid_notification =
+      header.notification_size == notification.size() && notification.size() <= kNotificationSizeMax;
+  const bool has_valid_body =
+      (param->recv_attr & UCP_AM_RECV_ATTR_FLAG_RNDV) == 0 && (size == 0 || may_have_body(header.kind));
+  if (header.magic != wire::kMagic || !has_valid_notification || !has_valid_body) {
     ++core.rejected_;
     return UCS_OK;
   }
@@ -257,50 +262,61 @@ ucs_status_t Core::on_message(void* arg, const void* message, std::size_t messag
     return UCS_OK;
   }
   try {
-    if (header.to != core.nonce_) return core.reject(header, *param);
-    if (header.kind == Kind::key) {  // valid on every connection
-      core.receive_key(header, {static_cast<const char*>(data), size});
-      return UCS_OK;
-    }
-    // A delayed put from a connection that the sender has replaced could overwrite memory that was reused.
-    const std::uint64_t generation = header.sequence >> kGenerationShift;
-    std::uint64_t& newest = core.generations_[header.from].newest_remote;
-    if (generation < newest) return UCS_OK;
-    newest = generation;
-    switch (header.kind) {
-      case Kind::put:
-      case Kind::fragment: return core.receive_put(header, notification, data, size, *param);
-      case Kind::written:
-      case Kind::staged: {
-        const RegionState* const region = core.target_of(header);
-        const RegionState* const shadow =
-            region && header.kind == Kind::staged ? region->shadow.get() : nullptr;
-        if (!region || (header.kind == Kind::staged && !shadow) ||
-            !core.finish_write(*region, shadow, header.offset, header.size))
-          return core.reject(header, *param);
-        core.deliver(notification, header.size);
-        return UCS_OK;
-      }
-      case Kind::key_request: core.answer_key_request(header, *param); return UCS_OK;
-      case Kind::notification: core.deliver(notification, 0); return UCS_OK;
-      case Kind::hello:
-        if (size > 0 && header.size <= size)
-          core.received_hellos_.push_back({header.from, generation, header.region,
-                                           std::string(static_cast<const char*>(data), header.size)});
-        return UCS_OK;
-      case Kind::bye:
-        // The peer may have sent both hello and bye since the last poll.
-        std::erase_if(core.received_hellos_,
-                      [&](const ReceivedHello& hello) { return hello.from == header.from; });
-        core.fail_endpoint(header.from);
-        return UCS_OK;
-      case Kind::key:
-      case Kind::rejected: break;
-    }
+    return core.handle_message(header, notification, data, size, *param);
   } catch (const std::bad_alloc&) {
     return core.reject(header, *param);
   }
-  ++core.rejected_;  // an unknown kind
+}
+
+// Acts on a well-formed message, whose body is `size` bytes at `data`.
+ucs_status_t Core::handle_message(const Header& header, std::span<const std::byte> notification, void* data,
+                                  std::size_t size, const ucp_am_recv_param_t& param) {
+  if (header.to != nonce_) return reject(header, param);
+  if (header.kind == Kind::key) {  // valid on every connection
+    receive_key(header, {static_cast<const char*>(data), size});
+    return UCS_OK;
+  }
+  // A delayed put from a connection that the sender has replaced could overwrite memory that was reused.
+  const std::uint64_t generation = header.sequence >> kGenerationShift;
+  std::uint64_t& newest = generations_[header.from].newest_remote;
+  if (generation < newest) return UCS_OK;
+  newest = generation;
+  switch (header.kind) {
+    case Kind::put:
+    case Kind::fragment: return receive_put(header, notification, data, size, param);
+    case Kind::written:
+    case Kind::staged: return receive_written(header, notification, param);
+    case Kind::key_request: answer_key_request(header, param); return UCS_OK;
+    case Kind::notification: deliver(notification, 0); return UCS_OK;
+    case Kind::hello:
+      if (size > 0 && header.size <= size)
+        received_hellos_.push_back({header.from, generation, header.region,
+                                    std::string(static_cast<const char*>(data), header.size)});
+      return UCS_OK;
+    case Kind::bye:
+      // The peer may have sent both hello and bye since the last poll.
+      std::erase_if(received_hellos_, [&](const ReceivedHello& hello) { return hello.from == header.from; });
+      fail_endpoint(header.from);
+      return UCS_OK;
+    case Kind::key:
+    case Kind::rejected: break;
+  }
+  ++rejected_;  // an unknown kind
+  return UCS_OK;
+}
+
+// Handles the notification of a one-sided put, whose data is already in a region or in its shadow.
+ucs_status_t Core::receive_written(const Header& header, std::span<const std::byte> notification,
+                                   const ucp_am_recv_param_t& param) {
+  const RegionState* const region = target_of(header);
+  if (region == nullptr) return reject(header, param);
+  const RegionState* shadow = nullptr;
+  if (header.kind == Kind::staged) {
+    shadow = region->shadow.get();
+    if (shadow == nullptr) return reject(header, param);
+  }
+  if (!finish_write(*region, shadow, header.offset, header.size)) return reject(header, param);
+  deliver(notification, header.size);
   return UCS_OK;
 }
 

@@ -170,15 +170,18 @@ std::vector<std::string> expected_devices(std::string_view devices, std::string_
   std::vector<std::string> expected;
   if (devices == "all" || devices.starts_with('^')) return expected;
   std::istringstream entries{std::string(devices)};
-  for (std::string device; std::getline(entries, device, ',');)
-    if (device.find(':') == std::string::npos ? selects(tls, {"tcp"}) : may_use_rdma(tls))
-      expected.push_back(device);
+  for (std::string device; std::getline(entries, device, ',');) {
+    const bool is_rdma_port = device.find(':') != std::string::npos;
+    const bool is_allowed = is_rdma_port ? may_use_rdma(tls) : selects(tls, {"tcp"});
+    if (is_allowed) expected.push_back(device);
+  }
   return expected;
 }
 
 std::string with_cuda(std::string_view tls) {
   const bool decided = tls.starts_with('^') || selects(tls, {"cuda_copy", "cuda"});
-  return std::string(tls) + (decided ? "" : ",cuda_copy,cuda_ipc");
+  if (decided) return std::string(tls);
+  return std::string(tls) + ",cuda_copy,cuda_ipc";
 }
 
 bool allows_shared_memory(std::string_view tls) {

@@ -27,8 +27,9 @@ std::string protocol_id();
 
 // A transport on one device: a resource of a context, or a lane of an endpoint.
 struct Lane {
-  std::string transport, device;  // "rc_mlx5" and "mlx5_0:1"
-  unsigned domain = 0;            // index of the memory domain
+  std::string transport;  // such as "rc_mlx5"
+  std::string device;     // such as "mlx5_0:1"
+  unsigned domain = 0;    // index of the memory domain
   // The remaining fields are set only for the lanes of an endpoint.
   unsigned remote_domain = 0;
   std::string component;  // of the memory domain: "ib", "cuda_ipc", ...

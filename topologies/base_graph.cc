@@ -32,12 +32,12 @@ std::optional<std::vector<std::size_t>> fewest_factors(
   if (n <= max_factor) return std::vector<std::size_t>{n};
   if (const auto found = cache->find(n); found != cache->end()) return found->second;
   std::optional<std::vector<std::size_t>> best;
-  for (std::size_t f = std::min(max_factor, n); f >= 2; --f) {
-    if (n % f != 0) continue;
-    auto rest = fewest_factors(n / f, max_factor, cache);
+  for (std::size_t factor = std::min(max_factor, n); factor >= 2; --factor) {
+    if (n % factor != 0) continue;
+    auto rest = fewest_factors(n / factor, max_factor, cache);
     if (rest && (!best || rest->size() + 1 < best->size())) {
       best = std::move(rest);
-      best->push_back(f);
+      best->push_back(factor);
     }
   }
   (*cache)[n] = best;
@@ -111,23 +111,34 @@ class SimpleBase {
   // Returns the edges of `self`. Local index x corresponds to rank offset + x.
   Neighbourhood at(std::size_t round, std::size_t self, std::size_t offset) const {
     if (parts_.empty()) return whole_.at(round, self, offset, 1);
-    std::size_t l = 0;
-    while (self >= parts_[l].start + parts_[l].size()) ++l;
-    const Part& part = parts_[l];
+    std::size_t index = 0;  // of the part that contains `self`
+    while (self >= parts_[index].start + parts_[index].size()) ++index;
+    const Part& part = parts_[index];
     const std::size_t position = self - part.start;
     if (round < warm_up_) return part.self.at(round, position, offset + part.start, 1);
-    std::size_t stage = round - warm_up_;
-    if (stage < l) return to_blocks(parts_[stage], peers_after(part) + position, offset);
-    if (l + 1 < parts_.size() && stage-- == l) return to_smaller(part, position, offset);
+
+    // The part exchanges with each larger part, and then once with all smaller parts, if there are any.
+    const std::size_t stage = round - warm_up_;
+    if (stage < index) return to_blocks(parts_[stage], peers_after(part) + position, offset);
+    std::size_t exchanges = index;
+    if (index + 1 < parts_.size()) {
+      if (stage == index) return to_smaller(part, position, offset);
+      ++exchanges;
+    }
+
     if (part.power == 1) return part.self.at(0, position, offset + part.start, 1);
     const std::size_t block = position / part.power;
-    return part.block.at(stage - l, position % part.power, offset + part.start + block * part.power, 1);
+    return part.block.at(stage - exchanges, position % part.power, offset + part.start + block * part.power,
+                         1);
   }
 
  private:
   struct Part {
-    std::size_t start, digit, power;
-    HyperHypercube self, block;
+    std::size_t start;     // its first peer
+    std::size_t digit;     // the number of its blocks
+    std::size_t power;     // the peers in each block
+    HyperHypercube self;   // averages the whole part
+    HyperHypercube block;  // averages one block
     std::size_t size() const { return digit * power; }
   };
   // Returns the edge weight between `part` and the smaller parts that gives each block their combined mean.
@@ -171,7 +182,8 @@ class SimpleBase {
     return local;
   }
 
-  std::size_t k_, peers_ = 0, rounds_ = 0, warm_up_ = 0;
+  std::size_t k_, peers_ = 0, rounds_ = 0;
+  std::size_t warm_up_ = 0;  // the rounds of the first phase
   HyperHypercube whole_;     // used if no prime factor of n exceeds k+1
   std::vector<Part> parts_;  // used for all other n
 };
@@ -182,9 +194,10 @@ class SimpleBase {
 class Base final : public Topology {
  public:
   Base(std::size_t peers, std::size_t k) : peers_(peers), group_(peers), inner_(peers, k) {
-    std::size_t rough = peers, smooth = 1;
-    for (std::size_t f = 2; f <= k + 1; ++f)
-      for (; rough % f == 0; rough /= f) smooth *= f;
+    std::size_t rough = peers;  // q
+    std::size_t smooth = 1;     // p
+    for (std::size_t factor = 2; factor <= k + 1; ++factor)
+      for (; rough % factor == 0; rough /= factor) smooth *= factor;
     if (smooth == 1 || rough == 1) return;
     std::map<std::size_t, std::optional<std::vector<std::size_t>>> cache;
     HyperHypercube across(*fewest_factors(smooth, k + 1, &cache));
@@ -201,9 +214,15 @@ class Base final : public Topology {
   Neighbourhood at(Round round, PeerId self) const override {
     GOSSAMER_CHECK(self < peers_, "peer rank is out of range for the topology");
     if (peers_ == 1) return {};
-    const std::size_t r = round % period(), group = self / group_;
-    Neighbourhood local = r < inner_.rounds() ? inner_.at(r, self % group_, group * group_)
-                                              : across_.at(r - inner_.rounds(), group, self % group_, group_);
+    round %= period();
+    const std::size_t group = self / group_;
+    const std::size_t position = self % group_;
+    Neighbourhood local;
+    if (round < inner_.rounds()) {
+      local = inner_.at(round, position, group * group_);
+    } else {
+      local = across_.at(round - inner_.rounds(), group, position, group_);
+    }
     std::sort(local.in.begin(), local.in.end(), [](const Edge& a, const Edge& b) { return a.peer < b.peer; });
     local.out = local.in;
     return local;
@@ -220,13 +239,13 @@ class Base final : public Topology {
   HyperHypercube across_;
 };
 
-Result<std::unique_ptr<Topology>> make_base(const FamilyRequest& r) {
-  const auto k = static_cast<std::size_t>(r.number("k", 1));
-  if (k >= r.peers && r.peers > 1)
+Result<std::unique_ptr<Topology>> make_base(const FamilyRequest& request) {
+  const auto k = static_cast<std::size_t>(request.number("k", 1));
+  if (k >= request.peers && request.peers > 1)
     return fail(Errc::invalid_argument, fmt::format("base: k = {} is too large for {} peers; use at most {}",
-                                                    k, r.peers, r.peers - 1));
-  GOSSAMER_TRY(reject_weight_rule("base", r.weights, "required for exact averaging"));
-  return std::make_unique<Base>(r.peers, k);
+                                                    k, request.peers, request.peers - 1));
+  GOSSAMER_TRY(reject_weight_rule("base", request.weights, "required for exact averaging"));
+  return std::make_unique<Base>(request.peers, k);
 }
 
 }  // namespace

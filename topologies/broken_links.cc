@@ -116,8 +116,12 @@ class ReroutedTopology final : public Topology {
       }
     }
     // A link may find a third peer only through the replacement of another.
-    for (bool has_grown = true; std::exchange(has_grown, false);)
-      for (const auto& [from, to] : used) has_grown |= replace(from, to, successors);
+    bool has_grown = true;
+    while (has_grown) {
+      has_grown = false;
+      for (const auto& [from, to] : used)
+        if (replace(from, to, successors)) has_grown = true;
+    }
     for (const auto& [from, to] : used)
       if (std::ranges::count(reachable(successors, from), to) == 0) return false;
     for (Round round = 0; round < rounds; ++round)
@@ -167,22 +171,28 @@ class ReroutedTopology final : public Topology {
       if (forward == 0 && backward == 0) continue;
       matrix[a].self_weight += columns ? forward : backward;
       matrix[b].self_weight += columns ? backward : forward;
-      if (rows && columns && std::abs(forward - backward) > kWeightTolerance)
-        complete &= forward > backward ? detour(matrix, a, b, forward - backward)
-                                       : detour(matrix, b, a, backward - forward);
-      for (const auto& [p, q] : replacements) {
-        // If each new edge of a peer took half of its self weight, the last would get almost none.
-        const double weight = std::min(matrix[p].self_weight / (new_edges_[p] + 1),
-                                       matrix[q].self_weight / (new_edges_[q] + 1));
-        complete &= weight > 0;
-        if (weight <= 0) continue;
-        for (const auto& [from, to] : {Pair(p, q), Pair(q, p)}) {
-          matrix.add(from, to, weight);
-          matrix[from].self_weight -= weight;
-        }
+      if (rows && columns) {
+        const double excess = forward - backward;
+        if (excess > kWeightTolerance && !detour(matrix, a, b, excess)) complete = false;
+        if (-excess > kWeightTolerance && !detour(matrix, b, a, -excess)) complete = false;
       }
+      for (const auto& [near, far] : replacements)
+        if (!add_replacement(matrix, near, far)) complete = false;
     }
     return complete;
+  }
+
+  // Adds an undirected edge at the expense of its ends' self weights. Returns false if one of them has none.
+  bool add_replacement(MatrixEdit& matrix, PeerId a, PeerId b) const {
+    // If each new edge of a peer took half of its self weight, the last would get almost none.
+    const double weight =
+        std::min(matrix[a].self_weight / (new_edges_[a] + 1), matrix[b].self_weight / (new_edges_[b] + 1));
+    if (weight <= 0) return false;
+    for (const auto& [from, to] : {Pair(a, b), Pair(b, a)}) {
+      matrix.add(from, to, weight);
+      matrix[from].self_weight -= weight;
+    }
+    return true;
   }
 
   // Moves `weight` from the self weight of `from` to paths through other peers.

@@ -21,7 +21,7 @@ class CirculantRule final : public GraphRule {
       : GraphRule(peers, hops.size()), hops_(std::move(hops)) {
     regular_ = edges_reach_max_degree_ = true;
     for (const std::size_t h : hops_)
-      directed_ |= !std::binary_search(hops_.begin(), hops_.end(), peers_ - h);
+      if (!std::binary_search(hops_.begin(), hops_.end(), peers_ - h)) directed_ = true;
   }
 
   void senders(PeerId self, std::vector<PeerId>* peers) const override { shifted(self, true, peers); }
@@ -39,8 +39,8 @@ class CirculantRule final : public GraphRule {
     return ends;
   }
 
-  TopologyProperties properties(double w) const override {
-    TopologyProperties properties = directed_ ? TopologyProperties{} : GraphRule::properties(w);
+  TopologyProperties properties(double edge_weight) const override {
+    TopologyProperties properties = directed_ ? TopologyProperties{} : GraphRule::properties(edge_weight);
     properties.degree = max_degree();
     if (peers_ < 2) return properties;
     properties.connected = is_connected();
@@ -51,7 +51,7 @@ class CirculantRule final : public GraphRule {
     double max_modulus = 0;
     for (std::size_t k = 1; k <= peers_ / 2; ++k) {
       const auto [real, imaginary] = symbol(k);
-      max_modulus = std::max(max_modulus, std::hypot(1 - w * real, w * imaginary));
+      max_modulus = std::max(max_modulus, std::hypot(1 - edge_weight * real, edge_weight * imaginary));
     }
     if (!is_connected()) max_modulus = 1;
     properties.beta = properties.second_modulus = max_modulus;  // circulant matrices are normal
@@ -72,9 +72,9 @@ class CirculantRule final : public GraphRule {
     for (const std::size_t h : hops_) {
       const double half =
           std::numbers::pi * static_cast<double>(k * h % peers_) / static_cast<double>(peers_);
-      const double s = std::sin(half);
-      real += 2 * s * s;
-      imaginary += 2 * s * std::cos(half);
+      const double sine = std::sin(half);
+      real += 2 * sine * sine;
+      imaginary += 2 * sine * std::cos(half);
     }
     return {real, imaginary};
   }
@@ -97,36 +97,38 @@ std::unique_ptr<GraphRule> circulant(std::size_t peers, std::vector<std::size_t>
   return std::make_unique<CirculantRule>(peers, std::move(hops));
 }
 
-Result<std::unique_ptr<Topology>> make_ring(const FamilyRequest& r) {
+Result<std::unique_ptr<Topology>> make_ring(const FamilyRequest& request) {
   std::vector<std::size_t> hops;
-  if (r.peers > 1) hops = {1};
-  return apply_weights("ring", circulant(r.peers, hops, !r.flag("directed")), r.weights);
+  if (request.peers > 1) hops = {1};
+  return apply_weights("ring", circulant(request.peers, hops, !request.flag("directed")), request.weights);
 }
 
-Result<std::unique_ptr<Topology>> make_static_exponential(const FamilyRequest& r) {
+Result<std::unique_ptr<Topology>> make_static_exponential(const FamilyRequest& request) {
   std::vector<std::size_t> hops;
-  for (std::size_t h = 1; h < r.peers; h *= 2) hops.push_back(h);
-  return apply_weights("static-exponential", circulant(r.peers, hops, r.flag("symmetric")), r.weights);
+  for (std::size_t h = 1; h < request.peers; h *= 2) hops.push_back(h);
+  return apply_weights("static-exponential", circulant(request.peers, hops, request.flag("symmetric")),
+                       request.weights);
 }
 
-Result<std::unique_ptr<Topology>> make_circulant(const FamilyRequest& r) {
-  const auto found = r.options->find("hops");
-  if (found == r.options->end() || found->second.empty())
+Result<std::unique_ptr<Topology>> make_circulant(const FamilyRequest& request) {
+  const auto found = request.options->find("hops");
+  if (found == request.options->end() || found->second.empty())
     return fail(Errc::invalid_argument, "circulant needs hops, for example hops: [1, 4]");
   std::vector<std::size_t> hops;
   for (const double h : found->second) {
-    if (h >= static_cast<double>(r.peers))
+    if (h >= static_cast<double>(request.peers))
       return fail(Errc::invalid_argument,
-                  fmt::format("circulant: hop {} is out of range for {} peers; use 1 to {}", h, r.peers,
-                              r.peers - 1));
+                  fmt::format("circulant: hop {} is out of range for {} peers; use 1 to {}", h, request.peers,
+                              request.peers - 1));
     hops.push_back(static_cast<std::size_t>(h));
   }
-  return apply_weights("circulant", circulant(r.peers, hops, !r.flag("directed")), r.weights);
+  return apply_weights("circulant", circulant(request.peers, hops, !request.flag("directed")),
+                       request.weights);
 }
 
-Result<std::unique_ptr<Topology>> make_empty(const FamilyRequest& r) {
-  GOSSAMER_TRY(reject_weight_rule("empty", r.weights, "every self weight is 1"));
-  return apply_weights("empty", circulant(r.peers, {}, false), r.weights);
+Result<std::unique_ptr<Topology>> make_empty(const FamilyRequest& request) {
+  GOSSAMER_TRY(reject_weight_rule("empty", request.weights, "every self weight is 1"));
+  return apply_weights("empty", circulant(request.peers, {}, false), request.weights);
 }
 
 constexpr auto kFlag = FamilyOption::Kind::flag;

@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 #include <algorithm>
 #include <cmath>
+#include <iterator>
 #include <numeric>
 
 #include "base/nearest.h"
@@ -28,13 +29,13 @@ class Schedule final : public Topology {
  public:
   Schedule(std::vector<std::unique_ptr<Topology>> graphs, const std::vector<std::size_t>& rounds)
       : graphs_(std::move(graphs)) {
-    for (const std::size_t count : rounds) ends_.push_back((ends_.empty() ? 0 : ends_.back()) + count);
+    std::partial_sum(rounds.begin(), rounds.end(), std::back_inserter(ends_));
   }
   std::string_view name() const override { return "schedule"; }
   std::size_t peer_count() const override { return graphs_.front()->peer_count(); }
   std::size_t period() const override {
     const bool repeats =
-        std::all_of(graphs_.begin(), graphs_.end(), [](const auto& g) { return g->period(); });
+        std::all_of(graphs_.begin(), graphs_.end(), [](const auto& graph) { return graph->period() != 0; });
     return repeats ? ends_.back() : 0;
   }
   Neighbourhood at(Round round, PeerId self) const override {
@@ -112,7 +113,7 @@ Result<std::unique_ptr<Topology>> make_graph(const TopologySpec& spec, const Gra
   const Family* family = find_family(graph.family);
   if (family == nullptr) {
     std::vector<std::string> known;
-    for (const auto& f : families()) known.emplace_back(f.name);
+    for (const Family& other : families()) known.emplace_back(other.name);
     return fail(Errc::invalid_argument,
                 fmt::format("unknown topology family {}; {}", graph.family, suggestion(graph.family, known)));
   }
@@ -237,11 +238,10 @@ TopologyProperties exact_schedule_properties(const Topology& topology, std::stri
 
 Result<> check_options(const Family& family, const FamilyOptions& options) {
   for (const auto& [key, values] : options) {
-    const auto option = std::find_if(family.options.begin(), family.options.end(),
-                                     [&key = key](const auto& o) { return o.key == key; });
+    const auto option = std::ranges::find(family.options, std::string_view(key), &FamilyOption::key);
     if (option == family.options.end()) {
       std::vector<std::string> known;
-      for (const auto& o : family.options) known.emplace_back(o.key);
+      for (const FamilyOption& other : family.options) known.emplace_back(other.key);
       return fail(Errc::invalid_argument,
                   fmt::format("{} has no option {}; {}", family.name, key,
                               known.empty() ? "this family takes no options" : suggestion(key, known)));
@@ -249,11 +249,11 @@ Result<> check_options(const Family& family, const FamilyOptions& options) {
     if (values.empty() || (values.size() > 1 && option->kind != FamilyOption::Kind::counts))
       return fail(Errc::invalid_argument,
                   fmt::format("{}: {} takes one value, not {}", family.name, key, values.size()));
-    for (const double v : values) {
-      const bool valid_type = option->kind == FamilyOption::Kind::real || v == std::floor(v);
-      if (!(v >= option->min && v <= option->max) || !valid_type)
+    for (const double value : values) {
+      const bool valid_type = option->kind == FamilyOption::Kind::real || value == std::floor(value);
+      if (!(value >= option->min && value <= option->max) || !valid_type)
         return fail(Errc::invalid_argument,
-                    fmt::format("{}: {} is {}, but must be {} from {} to {}", family.name, key, v,
+                    fmt::format("{}: {} is {}, but must be {} from {} to {}", family.name, key, value,
                                 option->kind == FamilyOption::Kind::real ? "a number" : "an integer",
                                 option->min, option->max));
     }
@@ -292,10 +292,8 @@ Result<std::unique_ptr<Topology>> make_topology(const TopologySpec& spec) {
   std::vector<std::size_t> rounds;
   for (std::size_t i = 0; i < spec.schedule.size(); ++i) {
     auto graph = make_graph(spec, spec.schedule[i], i);
-    if (!graph)
-      return spec.schedule.size() == 1
-                 ? std::move(graph)
-                 : Failure(fail(fmt::format("graph {} of the schedule", i + 1), graph.error()));
+    if (!graph && spec.schedule.size() == 1) return graph;
+    if (!graph) return fail(fmt::format("graph {} of the schedule", i + 1), graph.error());
     const std::size_t period = (*graph)->period();
     const std::size_t duration = spec.schedule[i].rounds == 0 ? period : spec.schedule[i].rounds;
     if (spec.schedule.size() == 1 && (duration == period || period == 0)) return annotated(std::move(*graph));

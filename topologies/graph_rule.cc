@@ -68,8 +68,10 @@ AdjacencyRule::AdjacencyRule(std::size_t peers, const std::vector<std::pair<Peer
     : GraphRule(peers, 0), out_(rows(peers, edges, false, !directed)) {
   directed_ = directed;
   if (directed) in_ = rows(peers, edges, true, false);
-  for (PeerId i = 0; i < peers; ++i)
-    max_degree_ = std::max({max_degree_, out_.of(i).size(), directed ? in_.of(i).size() : 0});
+  for (PeerId i = 0; i < peers; ++i) {
+    max_degree_ = std::max(max_degree_, out_.of(i).size());
+    if (directed) max_degree_ = std::max(max_degree_, in_.of(i).size());
+  }
 }
 
 void AdjacencyRule::receivers(PeerId self, std::vector<PeerId>* peers) const {
@@ -140,7 +142,7 @@ class WeightedGraph final : public Topology {
       case WeightRule::column_stochastic:
       case WeightRule::metropolis:
       case WeightRule::lazy:
-        if (!(graph_->directed() ? graph_->regular() : graph_->edges_reach_max_degree())) return structure();
+        if (!has_equal_standard_weights()) return structure();
         w = 1.0 / static_cast<double>(1 + graph_->max_degree());
         if (rule_ == WeightRule::lazy) w /= 2;
         break;
@@ -153,6 +155,10 @@ class WeightedGraph final : public Topology {
       case WeightRule::given: w = constant_; break;
     }
     return graph_->properties(w);
+  }
+
+  bool has_equal_standard_weights() const {
+    return graph_->directed() ? graph_->regular() : graph_->edges_reach_max_degree();
   }
 
   // Returns true if weights depend only on the sender's degree, as with uniform weights and directed graphs.

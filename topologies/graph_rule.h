@@ -103,7 +103,8 @@ class AdjacencyRule final : public GraphRule {
   static Rows rows(std::size_t peers, const std::vector<std::pair<PeerId, PeerId>>& edges, bool backwards,
                    bool both);
 
-  Rows out_, in_;  // in_ stays empty when undirected
+  Rows out_;
+  Rows in_;  // empty if the graph is undirected
 };
 
 // Assigns weights according to `rule`. Returns Errc::invalid_argument if the rule does not apply to the

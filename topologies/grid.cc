@@ -29,8 +29,8 @@ class CompleteRule final : public GraphRule {
     if (peers_ < 2) return std::nullopt;
     return LaplacianExtremes{static_cast<double>(peers_), static_cast<double>(peers_)};
   }
-  TopologyProperties properties(double w) const override {
-    auto properties = GraphRule::properties(w);
+  TopologyProperties properties(double edge_weight) const override {
+    auto properties = GraphRule::properties(edge_weight);
     properties.bipartite = peers_ <= 2;
     return properties;
   }
@@ -59,8 +59,8 @@ class StarRule final : public GraphRule {
 };
 
 double half_sine(std::size_t k, std::size_t n, double turn) {
-  const double s = std::sin(turn * static_cast<double>(k) / static_cast<double>(n));
-  return 4 * s * s;  // 2 - 2 cos(2 x), without cancellation
+  const double sine = std::sin(turn * static_cast<double>(k) / static_cast<double>(n));
+  return 4 * sine * sine;  // 2 - 2 cos(2 x), without cancellation
 }
 
 class PathRule final : public GraphRule {
@@ -75,7 +75,10 @@ class PathRule final : public GraphRule {
     if (self + 1 < peers_) peers->push_back(self + 1);
   }
   std::size_t out_degree(PeerId self) const override {
-    return (self > 0 ? 1 : 0) + (self + 1 < peers_ ? 1 : 0);
+    std::size_t degree = 0;
+    if (self > 0) ++degree;
+    if (self + 1 < peers_) ++degree;
+    return degree;
   }
   std::optional<LaplacianExtremes> laplacian() const override {
     if (peers_ < 2) return std::nullopt;
@@ -125,47 +128,47 @@ class TorusRule final : public GraphRule {
   std::vector<std::size_t> shape_;
 };
 
-Result<std::unique_ptr<Topology>> make_complete(const FamilyRequest& r) {
-  return apply_weights("complete", std::make_unique<CompleteRule>(r.peers), r.weights);
+Result<std::unique_ptr<Topology>> make_complete(const FamilyRequest& request) {
+  return apply_weights("complete", std::make_unique<CompleteRule>(request.peers), request.weights);
 }
-Result<std::unique_ptr<Topology>> make_star(const FamilyRequest& r) {
-  return apply_weights("star", std::make_unique<StarRule>(r.peers), r.weights);
+Result<std::unique_ptr<Topology>> make_star(const FamilyRequest& request) {
+  return apply_weights("star", std::make_unique<StarRule>(request.peers), request.weights);
 }
-Result<std::unique_ptr<Topology>> make_path(const FamilyRequest& r) {
-  return apply_weights("path", std::make_unique<PathRule>(r.peers), r.weights);
+Result<std::unique_ptr<Topology>> make_path(const FamilyRequest& request) {
+  return apply_weights("path", std::make_unique<PathRule>(request.peers), request.weights);
 }
 
 // Returns the `shape` option, defaulting to the most square rectangle. For a prime peer count, the error
 // suggests the family `alternative`.
-Result<std::vector<std::size_t>> read_shape(std::string_view family, const FamilyRequest& r,
+Result<std::vector<std::size_t>> read_shape(std::string_view family, const FamilyRequest& request,
                                             std::string_view alternative) {
   std::vector<std::size_t> shape;
-  if (const auto found = r.options->find("shape"); found != r.options->end()) {
+  if (const auto found = request.options->find("shape"); found != request.options->end()) {
     double product = 1;
     for (const double side : found->second) {
       shape.push_back(static_cast<std::size_t>(side));
       product *= side;
     }
-    if (product == static_cast<double>(r.peers)) return shape;
+    if (product == static_cast<double>(request.peers)) return shape;
     return fail(
         Errc::invalid_argument,
         fmt::format("{}: shape {} has {:.0f} positions, but there are {} peers; change shape or peers",
-                    family, fmt::join(shape, "x"), product, r.peers));
+                    family, fmt::join(shape, "x"), product, request.peers));
   }
-  auto rows = static_cast<std::size_t>(std::sqrt(static_cast<double>(r.peers)));
-  while (rows > 1 && r.peers % rows != 0) --rows;
-  if (rows == 1 && r.peers > 3)
+  auto rows = static_cast<std::size_t>(std::sqrt(static_cast<double>(request.peers)));
+  while (rows > 1 && request.peers % rows != 0) --rows;
+  if (rows == 1 && request.peers > 3)
     return fail(
         Errc::invalid_argument,
         fmt::format(
             "{}: cannot arrange a prime number of peers ({}) in a grid; use {} or {} peers, or family: {}",
-            family, r.peers, r.peers - 1, r.peers + 1, alternative));
-  return std::vector<std::size_t>{rows, r.peers / std::max<std::size_t>(rows, 1)};
+            family, request.peers, request.peers - 1, request.peers + 1, alternative));
+  return std::vector<std::size_t>{rows, request.peers / std::max<std::size_t>(rows, 1)};
 }
 
-Result<std::unique_ptr<Topology>> make_torus(const FamilyRequest& r) {
-  GOSSAMER_TRY_ASSIGN(auto shape, read_shape("torus", r, "ring"));
-  return apply_weights("torus", std::make_unique<TorusRule>(std::move(shape)), r.weights);
+Result<std::unique_ptr<Topology>> make_torus(const FamilyRequest& request) {
+  GOSSAMER_TRY_ASSIGN(auto shape, read_shape("torus", request, "ring"));
+  return apply_weights("torus", std::make_unique<TorusRule>(std::move(shape)), request.weights);
 }
 
 // Ryabinin et al., "Moshpit SGD" (NeurIPS 2021). Peers form a d-dimensional grid, and round t averages along
@@ -208,17 +211,17 @@ class GridGroups final : public Topology {
   std::size_t peers_ = 1;
 };
 
-Result<std::unique_ptr<Topology>> make_grid_groups(const FamilyRequest& r) {
-  GOSSAMER_TRY(reject_weight_rule("grid-groups", r.weights, "uniform within each group"));
-  GOSSAMER_TRY_ASSIGN(auto shape, read_shape("grid-groups", r, "base"));
+Result<std::unique_ptr<Topology>> make_grid_groups(const FamilyRequest& request) {
+  GOSSAMER_TRY(reject_weight_rule("grid-groups", request.weights, "uniform within each group"));
+  GOSSAMER_TRY_ASSIGN(auto shape, read_shape("grid-groups", request, "base"));
   return std::make_unique<GridGroups>(std::move(shape));
 }
 
-Result<std::unique_ptr<Topology>> make_hypercube(const FamilyRequest& r) {
-  GOSSAMER_TRY(require_power_of_two("hypercube", r.peers, "static-exponential"));
-  const auto bits = static_cast<std::size_t>(std::countr_zero(r.peers));
+Result<std::unique_ptr<Topology>> make_hypercube(const FamilyRequest& request) {
+  GOSSAMER_TRY(require_power_of_two("hypercube", request.peers, "static-exponential"));
+  const auto bits = static_cast<std::size_t>(std::countr_zero(request.peers));
   return apply_weights("hypercube", std::make_unique<TorusRule>(std::vector<std::size_t>(bits, 2)),
-                       r.weights);
+                       request.weights);
 }
 
 }  // namespace

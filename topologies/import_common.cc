@@ -93,10 +93,10 @@ Result<TopologySpec> finish_import(TopologySpec spec, std::vector<std::size_t> e
   }
   // A graph built from an adjacency matrix has weight 1 on every edge, which is not a mixing weight.
   if (rule != WeightRule::given &&
-      std::ranges::all_of(edges, [](const EdgeSpec& e) { return e.weight.value_or(1) == 1; }))
+      std::ranges::all_of(edges, [](const EdgeSpec& edge) { return edge.weight.value_or(1) == 1; }))
     for (EdgeSpec& edge : edges) edge.weight.reset();
   const auto weighted =
-      std::count_if(edges.begin(), edges.end(), [](const EdgeSpec& e) { return e.weight.has_value(); });
+      std::count_if(edges.begin(), edges.end(), [](const EdgeSpec& edge) { return edge.weight.has_value(); });
   if (weighted > 0 && static_cast<std::size_t>(weighted) == edges.size()) spec.weights = WeightRule::given;
   if (rule) spec.weights = *rule;
   if (const auto problem = check_edges(spec.schedule[0], spec.peers, spec.weights, spec.members))

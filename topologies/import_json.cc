@@ -37,7 +37,7 @@ Result<Located> parse(std::string_view text, const std::string& origin) {
   bool too_deep = false;
   try {
     out.json = Json::parse(stream, [&](int depth, Json::parse_event_t event, Json& parsed) {
-      too_deep |= depth > kMaxDepth;
+      if (depth > kMaxDepth) too_deep = true;
       if (event == Json::parse_event_t::key && depth == 1) key = parsed.get<std::string>();
       if (event == Json::parse_event_t::object_start && depth == 2) out.entries[key].push_back(reached() - 1);
       return !too_deep;
@@ -76,7 +76,7 @@ Result<> place_nodes(const Json& nodes, const std::vector<PeerId>& ranks, Topolo
     for (const char* key : kPlacementKeys)
       if (nodes[i].contains(key)) peer[key] = nodes[i][key];
     peer.erase("slots");  // it has the default value
-    is_placed |= !peer.empty();
+    if (!peer.empty()) is_placed = true;
     if (!spec->members.empty()) peer["name"] = spec->members[i].name;
   }
   if (!is_placed) return {};
@@ -89,6 +89,126 @@ Result<> place_nodes(const Json& nodes, const std::vector<PeerId>& ranks, Topolo
   return fail(status.error().code, message.substr(message.find_first_not_of(":0123456789 ")));
 }
 
+// Converts a parsed node-link document.
+class NodeLinkReader {
+ public:
+  NodeLinkReader(const Located& located, std::string_view text, const std::string& origin)
+      : located_(located), json_(located.json), text_(text), origin_(origin) {}
+
+  Result<TopologySpec> read(RequestedRule rule) {
+    GOSSAMER_TRY(check_layout());
+    GOSSAMER_TRY(read_nodes());
+    GOSSAMER_TRY(read_edges(edge_list_key()));
+    if (json_.contains("graph") && json_["graph"].is_object() && json_["graph"].contains("name") &&
+        json_["graph"]["name"].is_string())
+      spec_.name = json_["graph"]["name"].get<std::string>();
+    return finish_import(std::move(spec_), edge_offsets_, text_, origin_, rule);
+  }
+
+ private:
+  std::string edge_list_key() const { return json_.contains("links") ? "links" : "edges"; }
+
+  // The position in the text of an entry of a top-level list, or 0 if it is unknown.
+  std::size_t offset_of(const std::string& list, std::size_t index) const {
+    const auto found = located_.entries.find(list);
+    if (found == located_.entries.end() || index >= found->second.size()) return 0;
+    return found->second[index];
+  }
+
+  Failure invalid(const std::string& reason) const {
+    return fail(Errc::invalid_argument, fmt::format("{}: {}", origin_, reason));
+  }
+
+  Failure invalid_at(const std::string& list, std::size_t index, const std::string& reason) const {
+    return fail(
+        Errc::invalid_argument,
+        fmt::format("{}: {}[{}]: {}", position(origin_, text_, offset_of(list, index)), list, index, reason));
+  }
+
+  Result<> check_layout() const {
+    if (!json_.is_object())
+      return invalid("the document is not an object; expected {\"nodes\": [...], \"links\": [...]}");
+    if (!json_.contains("nodes") || !json_["nodes"].is_array())
+      return invalid("\"nodes\" is missing or not a list");
+    if (json_.contains("links") && json_.contains("edges"))
+      return invalid("the document has both \"links\" and \"edges\"; remove one");
+    const std::string list = edge_list_key();
+    if (!json_.contains(list)) return invalid("the document has neither \"links\" nor \"edges\"; add one");
+    if (!json_[list].is_array()) return invalid(fmt::format("\"{}\" is not a list", list));
+    for (const auto* key : {"directed", "multigraph"})
+      if (json_.contains(key) && !json_[key].is_boolean())
+        return invalid(fmt::format("\"{}\" must be true or false", key));
+    return {};
+  }
+
+  Result<> read_nodes() {
+    const Json& nodes = json_["nodes"];
+    std::vector<std::string> ids;
+    for (std::size_t i = 0; i < nodes.size(); ++i) {
+      const Json& node = nodes[i];
+      if (!node.is_object() || !node.contains("id") || node["id"].is_null())
+        return invalid_at("nodes", i, "expected an object with an \"id\"");
+      ids.push_back(id_text(node["id"]));
+    }
+    spec_.peers = ids.size();
+    const auto ranks = assign_ranks(ids, &spec_.members);
+    if (!ranks) return fail(origin_, ranks.error());
+    if (const auto placed = place_nodes(nodes, *ranks, &spec_); !placed) return fail(origin_, placed.error());
+    for (std::size_t i = 0; i < ids.size(); ++i) ranks_.emplace(ids[i], (*ranks)[i]);
+    return {};
+  }
+
+  Result<EdgeSpec> read_edge(const std::string& list, std::size_t index) const {
+    const Json& entry = json_[list][index];
+    if (!entry.is_object() || !entry.contains("source") || !entry.contains("target"))
+      return invalid_at(list, index, "expected an object with \"source\" and \"target\"");
+    const auto rank_of = [&](const char* end) -> Result<PeerId> {
+      const std::string id = id_text(entry[end]);
+      if (const auto found = ranks_.find(id); found != ranks_.end()) return found->second;
+      return invalid_at(list, index,
+                        fmt::format("no node has the id {}; add it to \"nodes\" or correct the edge", id));
+    };
+    EdgeSpec edge;
+    GOSSAMER_TRY_ASSIGN(edge.from, rank_of("source"));
+    GOSSAMER_TRY_ASSIGN(edge.to, rank_of("target"));
+    if (entry.contains("weight") && !entry["weight"].is_null()) {
+      if (!entry["weight"].is_number()) return invalid_at(list, index, "\"weight\" is not a number");
+      edge.weight = entry["weight"].get<double>();
+    }
+    return edge;
+  }
+
+  Result<> read_edges(const std::string& list) {
+    GraphSpec& graph = spec_.schedule.emplace_back();
+    graph.directed = json_.value("directed", false);
+    const bool is_multigraph = json_.value("multigraph", false);
+    std::set<std::pair<PeerId, PeerId>> unweighted;
+    for (std::size_t i = 0; i < json_[list].size(); ++i) {
+      GOSSAMER_TRY_ASSIGN(const EdgeSpec edge, read_edge(list, i));
+      if (is_multigraph && edge.weight.value_or(1) == 1) {
+        // Parallel links and loops in a physical network do not change which peers are neighbours.
+        std::pair ends(edge.from, edge.to);
+        if (!graph.directed && ends.first > ends.second) std::swap(ends.first, ends.second);
+        if (edge.from == edge.to || !unweighted.insert(ends).second) continue;
+      } else if (is_multigraph && json_[list][i].contains("key") && json_[list][i]["key"] != 0) {
+        return invalid_at(list, i,
+                          "the multigraph has weighted parallel edges; convert it with networkx.Graph(G)");
+      }
+      graph.edges.push_back(edge);
+      edge_offsets_.push_back(offset_of(list, i));
+    }
+    return {};
+  }
+
+  const Located& located_;
+  const Json& json_;
+  std::string_view text_;
+  const std::string& origin_;
+  TopologySpec spec_;
+  std::unordered_map<std::string, PeerId> ranks_;  // by node id
+  std::vector<std::size_t> edge_offsets_;
+};
+
 }  // namespace
 
 Result<TopologySpec> import_node_link(std::string_view text, const std::string& origin) {
@@ -97,85 +217,7 @@ Result<TopologySpec> import_node_link(std::string_view text, const std::string& 
 
 Result<TopologySpec> read_node_link(std::string_view text, const std::string& origin, RequestedRule rule) {
   GOSSAMER_TRY_ASSIGN(const Located located, parse(text, origin));
-  const Json& json = located.json;
-  const auto invalid = [&](const std::string& reason) {
-    return fail(Errc::invalid_argument, fmt::format("{}: {}", origin, reason));
-  };
-  if (!json.is_object())
-    return invalid("the document is not an object; expected {\"nodes\": [...], \"links\": [...]}");
-  const bool has_links = json.contains("links"), has_edges = json.contains("edges");
-  if (!json.contains("nodes") || !json["nodes"].is_array())
-    return invalid("\"nodes\" is missing or not a list");
-  if (has_links == has_edges)
-    return invalid(has_links ? "the document has both \"links\" and \"edges\"; remove one"
-                             : "the document has neither \"links\" nor \"edges\"; add one");
-  const std::string list = has_links ? "links" : "edges";
-  if (!json[list].is_array()) return invalid(fmt::format("\"{}\" is not a list", list));
-  for (const auto* key : {"directed", "multigraph"})
-    if (json.contains(key) && !json[key].is_boolean())
-      return invalid(fmt::format("\"{}\" must be true or false", key));
-  const auto at = [&](const std::string& key, std::size_t index) {
-    const auto found = located.entries.find(key);
-    return found != located.entries.end() && index < found->second.size() ? found->second[index] : 0;
-  };
-  const auto invalid_at = [&](const std::string& key, std::size_t index, const std::string& reason) {
-    return fail(Errc::invalid_argument,
-                fmt::format("{}: {}[{}]: {}", position(origin, text, at(key, index)), key, index, reason));
-  };
-  std::vector<std::string> ids;
-  for (std::size_t i = 0; i < json["nodes"].size(); ++i) {
-    const Json& node = json["nodes"][i];
-    if (!node.is_object() || !node.contains("id") || node["id"].is_null())
-      return invalid_at("nodes", i, "expected an object with an \"id\"");
-    ids.push_back(id_text(node["id"]));
-  }
-  TopologySpec spec;
-  spec.peers = ids.size();
-  auto ranks = assign_ranks(ids, &spec.members);
-  if (!ranks) return fail(origin, ranks.error());
-  if (const auto placed = place_nodes(json["nodes"], *ranks, &spec); !placed)
-    return fail(origin, placed.error());
-  std::unordered_map<std::string_view, PeerId> peer;
-  for (std::size_t i = 0; i < ids.size(); ++i) peer.emplace(ids[i], (*ranks)[i]);
-  spec.schedule.resize(1);
-  spec.schedule[0].directed = json.value("directed", false);
-  std::vector<std::size_t> offsets;
-  std::set<std::pair<PeerId, PeerId>> unweighted;
-  for (std::size_t i = 0; i < json[list].size(); ++i) {
-    const Json& edge = json[list][i];
-    if (!edge.is_object() || !edge.contains("source") || !edge.contains("target"))
-      return invalid_at(list, i, "expected an object with \"source\" and \"target\"");
-    PeerId ends[2];
-    for (const int side : {0, 1}) {
-      const std::string id = id_text(edge[side == 0 ? "source" : "target"]);
-      const auto found = peer.find(id);
-      if (found == peer.end())
-        return invalid_at(list, i,
-                          fmt::format("no node has the id {}; add it to \"nodes\" or correct the edge", id));
-      ends[side] = found->second;
-    }
-    EdgeSpec entry{ends[0], ends[1], std::nullopt};
-    if (edge.contains("weight") && !edge["weight"].is_null()) {
-      if (!edge["weight"].is_number()) return invalid_at(list, i, "\"weight\" is not a number");
-      entry.weight = edge["weight"].get<double>();
-    }
-    if (json.value("multigraph", false)) {
-      // Parallel links and loops in a physical network do not change which peers are neighbours.
-      if (!spec.schedule[0].directed && ends[0] > ends[1]) std::swap(ends[0], ends[1]);
-      if (entry.weight.value_or(1) == 1) {
-        if (ends[0] == ends[1] || !unweighted.emplace(ends[0], ends[1]).second) continue;
-      } else if (edge.contains("key") && edge["key"] != 0) {
-        return invalid_at(list, i,
-                          "the multigraph has weighted parallel edges; convert it with networkx.Graph(G)");
-      }
-    }
-    spec.schedule[0].edges.push_back(entry);
-    offsets.push_back(at(list, i));
-  }
-  if (json.contains("graph") && json["graph"].is_object() && json["graph"].contains("name") &&
-      json["graph"]["name"].is_string())
-    spec.name = json["graph"]["name"].get<std::string>();
-  return finish_import(std::move(spec), offsets, text, origin, rule);
+  return NodeLinkReader(located, text, origin).read(rule);
 }
 
 }  // namespace gossamer

@@ -58,7 +58,10 @@ std::vector<double> activation(const std::vector<Pairs>& matchings, std::size_t 
     for (std::size_t j = 0; j < m; ++j) add_laplacian(matchings[j], active[j], &mean);
     const Eigen::SelfAdjointEigenSolver<Dense> solved(mean);
     const auto& values = solved.eigenvalues();
-    if (values[1] > best_value + 1e-6) best_value = values[1], best = active;
+    if (values[1] > best_value + 1e-6) {
+      best_value = values[1];
+      best = active;
+    }
     const double width = std::max(values[1], 1e-3) * (0.1 + 2.0 / (step + 2));
     std::fill(gain.begin(), gain.end(), 0.0);
     for (Eigen::Index k = 1; k < values.size(); ++k) {
@@ -79,19 +82,13 @@ std::vector<double> activation(const std::vector<Pairs>& matchings, std::size_t 
       active[j] += length * (corner - active[j]);
     }
   }
-  for (double& p : best) p = rounded(p);
+  for (double& probability : best) probability = rounded(probability);
   return best;
 }
 
-}  // namespace
-
-Result<MatchaPlan> plan_matcha(const Topology& graph, double budget) {
+// Returns each edge once. Errors: invalid_argument unless the graph is static, undirected and connected.
+Result<Pairs> edges_to_decompose(const Topology& graph) {
   const std::size_t n = graph.peer_count();
-  if (n > kMaxMatchaPeers)
-    return fail(
-        Errc::invalid_argument,
-        fmt::format("matcha supports at most {} peers, but there are {}; use family: random-matching instead",
-                    kMaxMatchaPeers, n));
   Pairs edges;
   for (PeerId i = 0; i < n; ++i) {
     const Neighbourhood local = graph.at(0, i);
@@ -110,12 +107,13 @@ Result<MatchaPlan> plan_matcha(const Topology& graph, double budget) {
     return fail(
         Errc::invalid_argument,
         fmt::format("matcha requires a connected graph, but {} is disconnected; add edges", graph.name()));
-  MatchaPlan plan;
-  if (n == 1) return plan;
-  plan.matchings = decompose(n, edges);
-  plan.active = activation(plan.matchings, n, budget);
-  // E[W^T W] - J = I - J - 2 w L + w^2 (L^2 + 2 V), where L is the mean and V the variance of the sampled
-  // Laplacian. Its largest eigenvalue is convex in the weight w, so ternary search finds the minimum.
+  return edges;
+}
+
+// Sets the weight that minimizes rho, the largest eigenvalue of E[W^T W] - J = I - J - 2 w L + w^2 (L^2 + 2
+// V). L is the mean and V the variance of the sampled Laplacian. That eigenvalue is convex in the weight w,
+// so ternary search finds the minimum.
+void choose_weight(std::size_t n, MatchaPlan& plan) {
   const auto size = static_cast<Eigen::Index>(n);
   Dense mean = Dense::Zero(size, size), variance = Dense::Zero(size, size);
   for (std::size_t j = 0; j < plan.matchings.size(); ++j) {
@@ -138,6 +136,23 @@ Result<MatchaPlan> plan_matcha(const Topology& graph, double budget) {
   }
   plan.weight = rounded(low);
   plan.rho = rho(plan.weight);
+}
+
+}  // namespace
+
+Result<MatchaPlan> plan_matcha(const Topology& graph, double budget) {
+  const std::size_t n = graph.peer_count();
+  if (n > kMaxMatchaPeers)
+    return fail(
+        Errc::invalid_argument,
+        fmt::format("matcha supports at most {} peers, but there are {}; use family: random-matching instead",
+                    kMaxMatchaPeers, n));
+  GOSSAMER_TRY_ASSIGN(const Pairs edges, edges_to_decompose(graph));
+  MatchaPlan plan;
+  if (n == 1) return plan;
+  plan.matchings = decompose(n, edges);
+  plan.active = activation(plan.matchings, n, budget);
+  choose_weight(n, plan);
   return plan;
 }
 
@@ -149,8 +164,12 @@ class Matcha final : public Topology {
          std::uint64_t stream)
       : name_(std::move(name)), plan_(plan), seed_(seed), stream_(stream), partner_(peers) {
     for (auto& row : partner_) row.resize(plan.matchings.size(), kNone);
-    for (std::size_t j = 0; j < plan.matchings.size(); ++j)
-      for (const auto& [a, b] : plan.matchings[j]) partner_[a][j] = b, partner_[b][j] = a;
+    for (std::size_t j = 0; j < plan.matchings.size(); ++j) {
+      for (const auto& [a, b] : plan.matchings[j]) {
+        partner_[a][j] = b;
+        partner_[b][j] = a;
+      }
+    }
   }
   std::string_view name() const override { return name_; }
   std::size_t peer_count() const override { return partner_.size(); }

@@ -97,21 +97,21 @@ class OnePeerHypercube final : public Topology {
   std::size_t bits_;
 };
 
-Result<std::unique_ptr<Topology>> make_exponential(const FamilyRequest& r) {
-  GOSSAMER_TRY(reject_weight_rule("one-peer-exponential",
-                                  r.weights == WeightRule::uniform ? WeightRule::standard : r.weights,
-                                  "1/2 each for the local and the received model"));
-  return std::make_unique<OnePeerExponential>(r.peers);
+Result<std::unique_ptr<Topology>> make_exponential(const FamilyRequest& request) {
+  GOSSAMER_TRY(reject_weight_rule(
+      "one-peer-exponential", request.weights == WeightRule::uniform ? WeightRule::standard : request.weights,
+      "1/2 each for the local and the received model"));
+  return std::make_unique<OnePeerExponential>(request.peers);
 }
 
-Result<std::unique_ptr<Topology>> make_one_peer_hypercube(const FamilyRequest& r) {
-  GOSSAMER_TRY(require_power_of_two("one-peer-hypercube", r.peers, "base"));
+Result<std::unique_ptr<Topology>> make_one_peer_hypercube(const FamilyRequest& request) {
+  GOSSAMER_TRY(require_power_of_two("one-peer-hypercube", request.peers, "base"));
   // For pairs, all these rules give the weight 1/2.
-  const bool same = r.weights == WeightRule::uniform || r.weights == WeightRule::metropolis ||
-                    r.weights == WeightRule::max_degree || r.weights == WeightRule::best_constant;
-  GOSSAMER_TRY(reject_weight_rule("one-peer-hypercube", same ? WeightRule::standard : r.weights,
+  const bool same = request.weights == WeightRule::uniform || request.weights == WeightRule::metropolis ||
+                    request.weights == WeightRule::max_degree || request.weights == WeightRule::best_constant;
+  GOSSAMER_TRY(reject_weight_rule("one-peer-hypercube", same ? WeightRule::standard : request.weights,
                                   "1/2 each for the local and the received model"));
-  return std::make_unique<OnePeerHypercube>(r.peers);
+  return std::make_unique<OnePeerHypercube>(request.peers);
 }
 
 }  // namespace

@@ -27,21 +27,21 @@ std::uint64_t key(PeerId a, PeerId b) { return std::uint64_t{std::min(a, b)} << 
 
 // Returns the first connected sample. `draw` returns no edges if an attempt fails.
 template <class Draw>
-Result<std::unique_ptr<Topology>> first_connected(const char* family, const FamilyRequest& r, Draw draw,
+Result<std::unique_ptr<Topology>> first_connected(const char* family, const FamilyRequest& request, Draw draw,
                                                   const std::string& remedy) {
-  GOSSAMER_TRY(check_stored_size(family, r.peers));
-  if (r.peers == 1)
-    return apply_weights(family, std::make_unique<AdjacencyRule>(1, Pairs{}, false), r.weights);
+  GOSSAMER_TRY(check_stored_size(family, request.peers));
+  if (request.peers == 1)
+    return apply_weights(family, std::make_unique<AdjacencyRule>(1, Pairs{}, false), request.weights);
   for (std::uint64_t attempt = 0; attempt < kAttempts; ++attempt) {
-    Random random(r.seed, Purpose::topology, r.stream, attempt);
+    Random random(request.seed, Purpose::topology, request.stream, attempt);
     const Pairs edges = draw(random);
-    if (edges.size() + 1 < r.peers) continue;
-    auto graph = std::make_unique<AdjacencyRule>(r.peers, edges, false);
-    if (graph->connected()) return apply_weights(family, std::move(graph), r.weights);
+    if (edges.size() + 1 < request.peers) continue;
+    auto graph = std::make_unique<AdjacencyRule>(request.peers, edges, false);
+    if (graph->connected()) return apply_weights(family, std::move(graph), request.weights);
   }
   return fail(Errc::invalid_argument,
               fmt::format("{}: found no connected graph in {} attempts with seed {} and {} peers; {}", family,
-                          kAttempts, r.seed, r.peers, remedy));
+                          kAttempts, request.seed, request.peers, remedy));
 }
 
 // Configuration model: gives every peer `degree` half-edges and pairs them at random, then removes self-loops
@@ -93,54 +93,55 @@ Pairs complement(std::size_t n, const Pairs& edges) {
   return rest;
 }
 
-Result<std::unique_ptr<Topology>> make_regular(const FamilyRequest& r) {
-  const auto degree = static_cast<std::size_t>(r.number("degree", r.peers % 2 == 0 ? 3 : 4));
-  if (r.peers > 1 && degree >= r.peers)
+Result<std::unique_ptr<Topology>> make_regular(const FamilyRequest& request) {
+  const auto degree = static_cast<std::size_t>(request.number("degree", request.peers % 2 == 0 ? 3 : 4));
+  if (request.peers > 1 && degree >= request.peers)
     return fail(Errc::invalid_argument,
                 fmt::format("random-regular: degree {} is too large for {} peers; use at most {}", degree,
-                            r.peers, r.peers - 1));
-  if (r.peers * degree % 2 != 0 && r.peers > 1)
+                            request.peers, request.peers - 1));
+  if (request.peers * degree % 2 != 0 && request.peers > 1)
     return fail(
         Errc::invalid_argument,
         fmt::format(
             "random-regular: the product of peers ({}) and degree ({}) must be even; change one of them",
-            r.peers, degree));
+            request.peers, degree));
   // For dense graphs, sample the complement, because edge swaps would rarely succeed.
-  const std::size_t missing = r.peers - 1 - std::min(degree, r.peers - 1);
+  const std::size_t missing = request.peers - 1 - std::min(degree, request.peers - 1);
   return first_connected(
-      "random-regular", r,
+      "random-regular", request,
       [&](Random& random) {
-        if (degree <= missing) return regular_graph(r.peers, degree, random);
-        const auto gaps = regular_graph(r.peers, missing, random);
-        return gaps.size() == r.peers * missing / 2 ? complement(r.peers, gaps) : Pairs{};
+        if (degree <= missing) return regular_graph(request.peers, degree, random);
+        const auto gaps = regular_graph(request.peers, missing, random);
+        return gaps.size() == request.peers * missing / 2 ? complement(request.peers, gaps) : Pairs{};
       },
       "increase degree (3 or more is almost always connected)");
 }
 
-Result<std::unique_ptr<Topology>> make_erdos_renyi(const FamilyRequest& r) {
-  const auto n = static_cast<double>(r.peers);
-  const double threshold = r.peers > 1 ? std::log(n) / n : 0;
-  const double p = r.number("probability", std::min(1.0, 2 * threshold));
+Result<std::unique_ptr<Topology>> make_erdos_renyi(const FamilyRequest& request) {
+  const auto n = static_cast<double>(request.peers);
+  const double threshold = request.peers > 1 ? std::log(n) / n : 0;
+  const double p = request.number("probability", std::min(1.0, 2 * threshold));
   return first_connected(
-      "erdos-renyi", r,
+      "erdos-renyi", request,
       [&](Random& random) {
         // Skip non-edges with geometrically distributed jumps, so that the cost is proportional to the edge
         // count.
         Pairs edges;
-        if (p >= 1) return complement(r.peers, edges);
+        if (p >= 1) return complement(request.peers, edges);
         if (p <= 0) return edges;
         const double scale = 1 / std::log1p(-p);
-        std::uint64_t row = 1, column = 0;  // pair (row, column), column < row
+        // The pairs of peers are the entries below the diagonal of a matrix, in row-major order.
+        std::uint64_t row = 1, column = 0;
         double jump = std::floor(std::log(1 - random.uniform()) * scale);
         for (;;) {
           if (jump > 1e18) return edges;
           std::uint64_t left = static_cast<std::uint64_t>(jump);
-          while (row < r.peers && left >= row - column) {
+          while (row < request.peers && left >= row - column) {
             left -= row - column;
             ++row;
             column = 0;
           }
-          if (row >= r.peers) return edges;
+          if (row >= request.peers) return edges;
           column += left;
           edges.emplace_back(static_cast<PeerId>(column), static_cast<PeerId>(row));
           jump = std::floor(std::log(1 - random.uniform()) * scale) + 1;
@@ -151,31 +152,34 @@ Result<std::unique_ptr<Topology>> make_erdos_renyi(const FamilyRequest& r) {
 
 // Watts and Strogatz 1998. Connects each peer to its k nearest ring neighbours, then rewires each edge with
 // probability p.
-Result<std::unique_ptr<Topology>> make_small_world(const FamilyRequest& r) {
-  const auto k = static_cast<std::size_t>(r.number("nearest", r.peers > 4 ? 4 : 2));
-  const double p = r.number("rewire", 0.3);
+Result<std::unique_ptr<Topology>> make_small_world(const FamilyRequest& request) {
+  const auto k = static_cast<std::size_t>(request.number("nearest", request.peers > 4 ? 4 : 2));
+  const double p = request.number("rewire", 0.3);
   if (k % 2 != 0)
     return fail(Errc::invalid_argument, fmt::format("small-world: nearest must be even, but is {}", k));
-  if (k >= r.peers && r.peers > 2)
+  if (k >= request.peers && request.peers > 2)
     return fail(Errc::invalid_argument,
-                fmt::format("small-world: nearest = {} is too large for {} peers; use at most {}", k, r.peers,
-                            (r.peers - 1) / 2 * 2));
+                fmt::format("small-world: nearest = {} is too large for {} peers; use at most {}", k,
+                            request.peers, (request.peers - 1) / 2 * 2));
   return first_connected(
-      "small-world", r,
+      "small-world", request,
       [&](Random& random) {
         Pairs edges;
         std::unordered_set<std::uint64_t> seen;
         for (std::size_t hop = 1; hop <= k / 2; ++hop)
-          for (std::size_t i = 0; i < r.peers; ++i) {
-            const auto a = static_cast<PeerId>(i), b = static_cast<PeerId>((i + hop) % r.peers);
+          for (std::size_t i = 0; i < request.peers; ++i) {
+            const auto a = static_cast<PeerId>(i), b = static_cast<PeerId>((i + hop) % request.peers);
             if (a != b && seen.insert(key(a, b)).second) edges.emplace_back(a, b);
           }
-        std::vector<std::size_t> degree(r.peers, 0);
-        for (const auto& [a, b] : edges) ++degree[a], ++degree[b];
+        std::vector<std::size_t> degree(request.peers, 0);
+        for (const auto& [a, b] : edges) {
+          ++degree[a];
+          ++degree[b];
+        }
         for (auto& [a, b] : edges) {
-          if (random.uniform() >= p || degree[a] + 1 >= r.peers) continue;
+          if (random.uniform() >= p || degree[a] + 1 >= request.peers) continue;
           PeerId to = a;
-          while (to == a || seen.contains(key(a, to))) to = static_cast<PeerId>(random.below(r.peers));
+          while (to == a || seen.contains(key(a, to))) to = static_cast<PeerId>(random.below(request.peers));
           seen.erase(key(a, b));
           seen.insert(key(a, to));
           --degree[b];
@@ -188,19 +192,22 @@ Result<std::unique_ptr<Topology>> make_small_world(const FamilyRequest& r) {
 }
 
 // Gilbert 1961. Places the peers uniformly in the unit square and connects those within `radius`.
-Result<std::unique_ptr<Topology>> make_geometric(const FamilyRequest& r) {
-  const auto n = static_cast<double>(r.peers);
+Result<std::unique_ptr<Topology>> make_geometric(const FamilyRequest& request) {
+  const auto n = static_cast<double>(request.peers);
   const double threshold = std::sqrt(std::log(n) / (std::numbers::pi * n));
-  const double radius = r.number("radius", 1.5 * threshold);
+  const double radius = request.number("radius", 1.5 * threshold);
   return first_connected(
-      "geometric", r,
+      "geometric", request,
       [&](Random& random) {
-        std::vector<std::pair<double, double>> points(r.peers);
-        for (auto& [x, y] : points) x = random.uniform(), y = random.uniform();
+        std::vector<std::pair<double, double>> points(request.peers);
+        for (auto& [x, y] : points) {
+          x = random.uniform();
+          y = random.uniform();
+        }
         std::ranges::sort(points);  // so that only the next few points are candidates
         Pairs edges;
-        for (PeerId a = 0; a < r.peers; ++a)
-          for (PeerId b = a + 1; b < r.peers && points[b].first - points[a].first <= radius; ++b) {
+        for (PeerId a = 0; a < request.peers; ++a)
+          for (PeerId b = a + 1; b < request.peers && points[b].first - points[a].first <= radius; ++b) {
             const double dx = points[b].first - points[a].first, dy = points[b].second - points[a].second;
             if (dx * dx + dy * dy <= radius * radius) edges.emplace_back(a, b);
           }
@@ -212,23 +219,24 @@ Result<std::unique_ptr<Topology>> make_geometric(const FamilyRequest& r) {
 // Song et al., "Communication-Efficient Topologies for Decentralized Learning with O(1) Consensus Rate"
 // (NeurIPS 2022). D-EquiStatic is the mean of I/n + (n-1)/n P over random shifts P, and U-EquiStatic is its
 // symmetric part.
-Result<std::unique_ptr<Topology>> make_equistatic(const FamilyRequest& r) {
-  GOSSAMER_TRY(reject_weight_rule("equistatic", r.weights, "equal for all offsets"));
-  GOSSAMER_TRY(check_stored_size("equistatic", r.peers));
-  const std::size_t n = r.peers;
-  const double draws = r.number("offsets", static_cast<double>(2 * std::bit_width(n - 1)));
+Result<std::unique_ptr<Topology>> make_equistatic(const FamilyRequest& request) {
+  GOSSAMER_TRY(reject_weight_rule("equistatic", request.weights, "equal for all offsets"));
+  GOSSAMER_TRY(check_stored_size("equistatic", request.peers));
+  const std::size_t n = request.peers;
+  const double draws = request.number("offsets", static_cast<double>(2 * std::bit_width(n - 1)));
   const double weight = static_cast<double>(n - 1) / static_cast<double>(n) / draws;
   std::map<std::size_t, double> weights;  // by offset
   // The graph is connected if the offsets have no common divisor with n.
-  for (std::size_t attempt = 0, divisor = n; divisor > 1; ++attempt) {
-    Random random(r.seed, Purpose::topology, r.stream, attempt);
+  std::size_t divisor = n;
+  for (std::size_t attempt = 0; divisor > 1; ++attempt) {
+    Random random(request.seed, Purpose::topology, request.stream, attempt);
     weights.clear();
     divisor = n;
     for (std::size_t i = 0; i < static_cast<std::size_t>(draws); ++i) {
       const std::size_t offset = 1 + random.below(n - 1);
       divisor = std::gcd(divisor, offset);
       weights[offset] += weight / 2;
-      weights[r.flag("directed") ? offset : n - offset] += weight / 2;
+      weights[request.flag("directed") ? offset : n - offset] += weight / 2;
     }
   }
   GraphSpec graph{.directed = true};
@@ -254,13 +262,17 @@ class TreeRule final : public GraphRule {
       peers->push_back(static_cast<PeerId>(child));
   }
   std::size_t out_degree(PeerId self) const override {
-    const std::size_t first = 2 * std::size_t{self} + 1;
-    return (self > 0 ? 1 : 0) + (first < peers_ ? 1 : 0) + (first + 1 < peers_ ? 1 : 0);
+    const std::size_t first_child = 2 * std::size_t{self} + 1;
+    std::size_t degree = 0;
+    if (self > 0) ++degree;
+    if (first_child < peers_) ++degree;
+    if (first_child + 1 < peers_) ++degree;
+    return degree;
   }
 };
 
-Result<std::unique_ptr<Topology>> make_tree(const FamilyRequest& r) {
-  return apply_weights("binary-tree", std::make_unique<TreeRule>(r.peers), r.weights);
+Result<std::unique_ptr<Topology>> make_tree(const FamilyRequest& request) {
+  return apply_weights("binary-tree", std::make_unique<TreeRule>(request.peers), request.weights);
 }
 
 constexpr auto kCount = FamilyOption::Kind::count;

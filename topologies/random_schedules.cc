@@ -116,18 +116,19 @@ Neighbourhood equidyn(const Shape& shape, Random random, std::size_t self) {
   const std::size_t start = random.below(n), position = (self + n - start) % n;
   const bool second = position / hop % 2 == 1;
   if (!second && position + hop >= n) return {};
-  return undirected_edges({(start + (second ? position - hop : position + hop)) % n}, equidyn_weight(shape));
+  const std::size_t partner = second ? position - hop : position + hop;
+  return undirected_edges({(start + partner) % n}, equidyn_weight(shape));
 }
 
 class RandomSchedule final : public Topology {
  public:
   using Rule = Neighbourhood (*)(const Shape& shape, Random random, std::size_t self);
 
-  RandomSchedule(std::string_view name, const FamilyRequest& r, Shape shape, Rule rule,
+  RandomSchedule(std::string_view name, const FamilyRequest& request, Shape shape, Rule rule,
                  TopologyProperties properties)
       : name_(name),
-        seed_(r.seed),
-        stream_(r.stream),
+        seed_(request.seed),
+        stream_(request.stream),
         shape_(shape),
         rule_(rule),
         properties_(std::move(properties)) {
@@ -154,59 +155,62 @@ class RandomSchedule final : public Topology {
   TopologyProperties properties_;
 };
 
-Result<std::unique_ptr<Topology>> make_random_schedule(std::string_view name, const FamilyRequest& r,
+Result<std::unique_ptr<Topology>> make_random_schedule(std::string_view name, const FamilyRequest& request,
                                                        RandomSchedule::Rule rule, Shape shape,
                                                        TopologyProperties properties) {
-  GOSSAMER_TRY(reject_weight_rule(name, r.weights, "equal on all edges"));
-  return std::make_unique<RandomSchedule>(name, r, shape, rule, std::move(properties));
+  GOSSAMER_TRY(reject_weight_rule(name, request.weights, "equal on all edges"));
+  return std::make_unique<RandomSchedule>(name, request, shape, rule, std::move(properties));
 }
 
-Result<std::unique_ptr<Topology>> make_groups(std::string_view name, const FamilyRequest& r,
+Result<std::unique_ptr<Topology>> make_groups(std::string_view name, const FamilyRequest& request,
                                               std::size_t size) {
-  if (size > r.peers && r.peers > 1)
-    return fail(Errc::invalid_argument,
-                fmt::format("{}: group size {} is too large for {} peers; reduce size", name, size, r.peers));
+  if (size > request.peers && request.peers > 1)
+    return fail(
+        Errc::invalid_argument,
+        fmt::format("{}: group size {} is too large for {} peers; reduce size", name, size, request.peers));
   TopologyProperties properties{.symmetric = true};
-  if (r.peers % size == 0) properties.degree = size - 1;
-  return make_random_schedule(name, r, random_groups,
-                              {.peers = r.peers, .groups = (r.peers + size - 1) / size}, properties);
+  if (request.peers % size == 0) properties.degree = size - 1;
+  return make_random_schedule(name, request, random_groups,
+                              {.peers = request.peers, .groups = (request.peers + size - 1) / size},
+                              properties);
 }
-Result<std::unique_ptr<Topology>> make_random_matching(const FamilyRequest& r) {
-  return make_groups("random-matching", r, 2);
+Result<std::unique_ptr<Topology>> make_random_matching(const FamilyRequest& request) {
+  return make_groups("random-matching", request, 2);
 }
-Result<std::unique_ptr<Topology>> make_random_groups(const FamilyRequest& r) {
-  const double fallback = static_cast<double>(std::min<std::size_t>(r.peers, 4));
-  return make_groups("random-groups", r, static_cast<std::size_t>(r.number("size", fallback)));
+Result<std::unique_ptr<Topology>> make_random_groups(const FamilyRequest& request) {
+  const double fallback = static_cast<double>(std::min<std::size_t>(request.peers, 4));
+  return make_groups("random-groups", request, static_cast<std::size_t>(request.number("size", fallback)));
 }
-Result<std::unique_ptr<Topology>> make_random_ring(const FamilyRequest& r) {
-  return make_random_schedule("random-ring", r, random_ring, {r.peers},
-                              {.degree = std::min<std::size_t>(r.peers - 1, 2), .symmetric = true});
+Result<std::unique_ptr<Topology>> make_random_ring(const FamilyRequest& request) {
+  return make_random_schedule("random-ring", request, random_ring, {request.peers},
+                              {.degree = std::min<std::size_t>(request.peers - 1, 2), .symmetric = true});
 }
-Result<Shape> epidemic_shape(std::string_view name, const FamilyRequest& r) {
-  const auto fallback = static_cast<double>(std::bit_width(r.peers - 1));
-  const auto fanout = static_cast<std::size_t>(r.number("fanout", fallback));
-  if (fanout >= r.peers && r.peers > 1)
+Result<Shape> epidemic_shape(std::string_view name, const FamilyRequest& request) {
+  const auto fallback = static_cast<double>(std::bit_width(request.peers - 1));
+  const auto fanout = static_cast<std::size_t>(request.number("fanout", fallback));
+  if (fanout >= request.peers && request.peers > 1)
     return fail(Errc::invalid_argument, fmt::format("{}: fanout {} is too large for {} peers; use at most {}",
-                                                    name, fanout, r.peers, r.peers - 1));
-  return Shape{r.peers, fanout};
+                                                    name, fanout, request.peers, request.peers - 1));
+  return Shape{request.peers, fanout};
 }
-Result<std::unique_ptr<Topology>> make_epidemic(const FamilyRequest& r) {
-  GOSSAMER_TRY_ASSIGN(const Shape shape, epidemic_shape("epidemic", r));
-  return make_random_schedule("epidemic", r, epidemic, shape, {.degree = shape.fanout});
+Result<std::unique_ptr<Topology>> make_epidemic(const FamilyRequest& request) {
+  GOSSAMER_TRY_ASSIGN(const Shape shape, epidemic_shape("epidemic", request));
+  return make_random_schedule("epidemic", request, epidemic, shape, {.degree = shape.fanout});
 }
-Result<std::unique_ptr<Topology>> make_epidemic_local(const FamilyRequest& r) {
+Result<std::unique_ptr<Topology>> make_epidemic_local(const FamilyRequest& request) {
   constexpr std::size_t kMaxPeers = 1024;  // every peer samples the whole graph in every round
-  if (r.peers > kMaxPeers)
+  if (request.peers > kMaxPeers)
     return fail(Errc::invalid_argument,
                 fmt::format("epidemic-local supports at most {} peers; use family: epidemic", kMaxPeers));
-  GOSSAMER_TRY_ASSIGN(const Shape shape, epidemic_shape("epidemic-local", r));
-  return make_random_schedule("epidemic-local", r, epidemic_local, shape,
-                              {.doubly_stochastic = shape.fanout + 1 >= r.peers});
+  GOSSAMER_TRY_ASSIGN(const Shape shape, epidemic_shape("epidemic-local", request));
+  return make_random_schedule("epidemic-local", request, epidemic_local, shape,
+                              {.doubly_stochastic = shape.fanout + 1 >= request.peers});
 }
-Result<std::unique_ptr<Topology>> make_equidyn(const FamilyRequest& r) {
-  if (!r.flag("directed")) return make_random_schedule("equidyn", r, equidyn, {r.peers}, {.symmetric = true});
-  return make_random_schedule("equidyn", r, equidyn_directed, {r.peers},
-                              {.degree = std::min<std::size_t>(r.peers - 1, 1)});
+Result<std::unique_ptr<Topology>> make_equidyn(const FamilyRequest& request) {
+  if (!request.flag("directed"))
+    return make_random_schedule("equidyn", request, equidyn, {request.peers}, {.symmetric = true});
+  return make_random_schedule("equidyn", request, equidyn_directed, {request.peers},
+                              {.degree = std::min<std::size_t>(request.peers - 1, 1)});
 }
 
 }  // namespace

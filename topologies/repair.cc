@@ -39,7 +39,7 @@ struct Gap {
   bool preserves_columns() const { return columns || balanced(); }
 };
 
-bool before(const Edge& e, PeerId peer) { return e.peer < peer; }
+bool before(const Edge& edge, PeerId peer) { return edge.peer < peer; }
 
 double weight_of(const std::vector<Edge>& edges, PeerId peer) {
   const auto at = std::lower_bound(edges.begin(), edges.end(), peer, before);
@@ -48,7 +48,7 @@ double weight_of(const std::vector<Edge>& edges, PeerId peer) {
 
 double total(const std::vector<Edge>& edges) {
   return std::accumulate(edges.begin(), edges.end(), 0.0,
-                         [](double sum, const Edge& e) { return sum + e.weight; });
+                         [](double sum, const Edge& edge) { return sum + edge.weight; });
 }
 
 // Sorts edges by peer and merges duplicates, summing their weights in list order.
@@ -56,11 +56,11 @@ void merge(std::vector<Edge>* edges) {
   std::stable_sort(edges->begin(), edges->end(),
                    [](const Edge& a, const Edge& b) { return a.peer < b.peer; });
   std::size_t kept = 0;
-  for (const Edge& e : *edges) {
-    if (kept > 0 && (*edges)[kept - 1].peer == e.peer) {
-      (*edges)[kept - 1].weight += e.weight;
+  for (const Edge& edge : *edges) {
+    if (kept > 0 && (*edges)[kept - 1].peer == edge.peer) {
+      (*edges)[kept - 1].weight += edge.weight;
     } else {
-      (*edges)[kept++] = e;
+      (*edges)[kept++] = edge;
     }
   }
   edges->resize(kept);
@@ -85,7 +85,8 @@ std::vector<Flow> chain(const Gap& gap, PeerId self) {
   const auto index =
       static_cast<std::size_t>(std::lower_bound(around.begin(), around.end(), self, before) - around.begin());
   const auto offer = [](const std::vector<Edge>& edges, std::size_t k) {
-    return edges[k].weight / (k == 0 || k + 1 == edges.size() ? 1 : 2);
+    const bool is_end_of_chain = k == 0 || k + 1 == edges.size();
+    return is_end_of_chain ? edges[k].weight : edges[k].weight / 2;
   };
   const bool both = symmetric(gap);
   const auto weight = [&](std::size_t from, std::size_t to) {
@@ -102,7 +103,8 @@ std::vector<Flow> chain(const Gap& gap, PeerId self) {
   return flows;
 }
 
-// Applies the north-west corner rule, then connects the resulting components.
+// Matches the senders to the receivers in rank order: each flow takes as much weight as both have left (the
+// north-west corner rule). Then connects the resulting components.
 std::vector<Flow> transport(const Gap& gap) {
   std::vector<Flow> flows;
   std::vector<std::size_t> cuts;  // flows that exhaust both endpoints and therefore end a component
@@ -126,11 +128,12 @@ std::vector<Flow> transport(const Gap& gap) {
   std::vector<Flow> crossing;
   std::vector<double> redirected(flows.size(), 0);
   for (const std::size_t cut : cuts) {
-    const Flow &a = flows[cut], &b = flows[cut + 1];
-    if (a.to == b.from || a.from == b.to) continue;  // connected already
-    const double weight = std::min(a.weight, b.weight) / 3;
-    crossing.push_back({a.from, b.to, weight});
-    crossing.push_back({b.from, a.to, weight});
+    const Flow& last = flows[cut];
+    const Flow& next = flows[cut + 1];
+    if (last.to == next.from || last.from == next.to) continue;  // connected already
+    const double weight = std::min(last.weight, next.weight) / 3;
+    crossing.push_back({last.from, next.to, weight});
+    crossing.push_back({next.from, last.to, weight});
     redirected[cut] += weight;
     redirected[cut + 1] += weight;
   }
@@ -161,11 +164,13 @@ std::string describe(const Topology& base, const std::vector<bool>& absent) {
   if (count > kMaxListed) {
     ranks = fmt::format("{} peers", count);
   } else {
-    for (std::size_t r = 0, named = 0; r < absent.size(); ++r)
-      if (absent[r]) {
-        ranks += fmt::format("{}{}", named == 0 ? "" : named + 1 == count ? " and " : ", ", r);
-        ++named;
-      }
+    std::size_t named = 0;
+    for (std::size_t rank = 0; rank < absent.size(); ++rank) {
+      if (!absent[rank]) continue;
+      if (named > 0) ranks += named + 1 == count ? " and " : ", ";
+      ranks += std::to_string(rank);
+      ++named;
+    }
   }
   return fmt::format("{} of {} without {}", base.name(), absent.size(), ranks);
 }
@@ -234,7 +239,10 @@ class Pairings {
   }
 
   PeerId component(PeerId peer) {
-    while (components_[peer] != peer) peer = components_[peer] = components_[components_[peer]];
+    while (components_[peer] != peer) {
+      components_[peer] = components_[components_[peer]];  // shortens the path for later calls
+      peer = components_[peer];
+    }
     return peer;
   }
 
@@ -278,8 +286,9 @@ Pairings pairings_among(const Topology& graph, const std::vector<PeerId>& live, 
   return pairings;
 }
 
-// `resized` is base.resized(live), which sets the standard. Further pairs only add traffic, whereas a new
-// graph interrupts the mixing of all peers, so the latter takes a larger deficit.
+// Returns the first of the three repairs in repair.h whose spectral gap is large enough, compared with that
+// of `resized`, the graph that base.resized(live) builds anew. Further pairs only add traffic, whereas a new
+// graph interrupts the mixing of all peers, so the gap must be smaller to justify it.
 Pairings repair_matchings(const Topology& base, const Topology& resized, const std::vector<PeerId>& live) {
   std::vector<PeerId> all(live.size());
   std::iota(all.begin(), all.end(), PeerId{0});
@@ -351,7 +360,7 @@ class RepairedTopology final : public Topology {
     Neighbourhood local = base_.at(round, self);
     const auto gaps = adjacent_gaps(round, local);
     if (gaps.empty()) return local;
-    const auto is_absent = [this](const Edge& e) { return static_cast<bool>(absent_[e.peer]); };
+    const auto is_absent = [this](const Edge& edge) { return static_cast<bool>(absent_[edge.peer]); };
     std::erase_if(local.in, is_absent);
     std::erase_if(local.out, is_absent);
     for (const Gap& gap : gaps) bridge(gap, self, &local);
@@ -374,15 +383,16 @@ class RepairedTopology final : public Topology {
     std::vector<Gap> gaps;
     std::unordered_set<PeerId> seen;
     for (const auto* edges : {&local.in, &local.out})
-      for (const Edge& e : *edges)
-        if (absent_[e.peer] && seen.insert(e.peer).second) gaps.push_back(gap_of(round, e.peer, &seen));
+      for (const Edge& edge : *edges)
+        if (absent_[edge.peer] && seen.insert(edge.peer).second)
+          gaps.push_back(gap_of(round, edge.peer, &seen));
     std::sort(gaps.begin(), gaps.end(), [](const Gap& a, const Gap& b) { return a.first < b.first; });
     return gaps;
   }
 
   Gap gap_of(Round round, PeerId member, std::unordered_set<PeerId>* seen) const {
-    using Shared = std::tuple<PeerId, PeerId,
-                              double>;  // (live peer, absent peer, weight), sorted before summation
+    // An edge as (live peer, absent peer, weight). These are sorted before their weights are summed.
+    using Shared = std::tuple<PeerId, PeerId, double>;
     std::vector<Shared> inflow, outflow;
     std::vector<PeerId> to_visit{member};
     Gap gap;
@@ -394,14 +404,17 @@ class RepairedTopology final : public Topology {
       const Neighbourhood visited_edges = base_.at(round, visited);
       if (std::abs(visited_edges.self_weight + total(visited_edges.out) - 1) > kWeightTolerance)
         gap.columns = false;
-      for (const auto* edges : {&visited_edges.in, &visited_edges.out})
-        for (const Edge& e : *edges) {
-          if (!absent_[e.peer]) {
-            (edges == &visited_edges.in ? inflow : outflow).emplace_back(e.peer, visited, e.weight);
-          } else if (seen->insert(e.peer).second) {
-            to_visit.push_back(e.peer);
+      const auto follow = [&](const std::vector<Edge>& edges, std::vector<Shared>& boundary) {
+        for (const Edge& edge : edges) {
+          if (!absent_[edge.peer]) {
+            boundary.emplace_back(edge.peer, visited, edge.weight);
+          } else if (seen->insert(edge.peer).second) {
+            to_visit.push_back(edge.peer);
           }
         }
+      };
+      follow(visited_edges.in, inflow);
+      follow(visited_edges.out, outflow);
     }
     const auto per_peer = [](std::vector<Shared>* shared) {
       std::sort(shared->begin(), shared->end());

@@ -17,8 +17,8 @@ using Sparse = Eigen::SparseMatrix<double>;
 using Vector = Eigen::VectorXd;
 
 constexpr std::size_t kLanczosSteps = 240;
-constexpr double kConvergenceRatio =
-    0.02;  // threshold on residual / gap; the eigenvalue error is about its square
+// The threshold on residual / gap. The error of the eigenvalue is about its square.
+constexpr double kConvergenceRatio = 0.02;
 constexpr std::size_t kFillPerRow = 60;  // maximum mean non-zeros per row of the Cholesky factor
 
 Eigen::Map<const Vector> view(std::span<const double> x) {
@@ -80,10 +80,10 @@ RitzValues lanczos(std::size_t n, const Operator& apply, std::size_t max_steps,
     if (exhausted || step == max_steps || step % 20 == 0) {
       const auto size = static_cast<Eigen::Index>(step);
       Eigen::SelfAdjointEigenSolver<Eigen::MatrixXd> small;
-      const Vector d = Eigen::Map<const Vector>(diagonal.data(), size);
-      const Vector e =
-          step > 1 ? Vector(Eigen::Map<const Vector>(off.data(), size - 1)) : Vector(Vector::Zero(0));
-      small.computeFromTridiagonal(d, e);
+      const Vector main_diagonal = Eigen::Map<const Vector>(diagonal.data(), size);
+      Vector off_diagonal;
+      if (step > 1) off_diagonal = Eigen::Map<const Vector>(off.data(), size - 1);
+      small.computeFromTridiagonal(main_diagonal, off_diagonal);
       ritz.steps = step;
       ritz.smallest = small.eigenvalues()(0);
       ritz.largest = small.eigenvalues()(size - 1);
@@ -100,69 +100,79 @@ RitzValues lanczos(std::size_t n, const Operator& apply, std::size_t max_steps,
   return ritz;
 }
 
+namespace {
+
+// These two implement extreme_values(). `v` is the unit eigenvector of the eigenvalue `known`.
+ExtremeValues dense_extreme_values(const std::vector<SparseEntry>& entries, double known, const Vector& v) {
+  const Eigen::Index size = v.size();
+  Eigen::MatrixXd a = Eigen::MatrixXd::Zero(size, size);
+  for (const SparseEntry& entry : entries) a(entry.row, entry.column) += entry.value;
+  // Shift the known eigenvalue below all others so that it can be skipped.
+  const double bound = a.cwiseAbs().rowwise().sum().maxCoeff();
+  a -= (known + 2 * bound + 1) * v * v.transpose();
+  const Eigen::SelfAdjointEigenSolver<Eigen::MatrixXd> solver(a);
+  const auto residual = [&](Eigen::Index k) {
+    const Vector x = solver.eigenvectors().col(k);
+    return (a * x - solver.eigenvalues()(k) * x).norm();
+  };
+  return {.largest = solver.eigenvalues()(size - 1),
+          .smallest = solver.eigenvalues()(1),
+          .largest_residual = residual(size - 1),
+          .smallest_residual = residual(1),
+          .method = "dense symmetric eigenvalues"};
+}
+
+ExtremeValues sparse_extreme_values(const std::vector<SparseEntry>& entries, double known, const Vector& v) {
+  std::vector<Eigen::Triplet<double>> triplets;
+  triplets.reserve(entries.size());
+  for (const SparseEntry& entry : entries)
+    triplets.emplace_back(static_cast<int>(entry.row), static_cast<int>(entry.column), entry.value);
+  Sparse a(v.size(), v.size());
+  a.setFromTriplets(triplets.begin(), triplets.end());
+  triplets = {};
+
+  // Deflate the known eigenvalue to 0, between the two extremes.
+  const auto apply_deflated = [&](std::span<const double> x, std::span<double> y) {
+    view(y).noalias() = a * view(x);
+    view(y) -= known * v.dot(view(x)) * v;
+  };
+  const auto has_converged = [&](const RitzValues& ritz) {
+    return ritz.largest_residual <= kConvergenceRatio / 4 * (known - ritz.largest) &&
+           ritz.smallest_residual <= 1e-3 * std::max(std::abs(known), std::abs(ritz.smallest));
+  };
+  const RitzValues ritz =
+      lanczos(static_cast<std::size_t>(v.size()), apply_deflated, kLanczosSteps, has_converged);
+  ExtremeValues values{.largest = ritz.largest,
+                       .smallest = ritz.smallest,
+                       .largest_residual = ritz.largest_residual,
+                       .smallest_residual = ritz.smallest_residual,
+                       .method = fmt::format("Lanczos, {} steps", ritz.steps)};
+  const double gap = known - ritz.largest;
+  if (ritz.largest_residual <= kConvergenceRatio * gap) return values;
+
+  // Shift just above the known eigenvalue: enough to make the matrix positive definite, but by less than any
+  // gap.
+  const double shift = known + 1e-9 * std::max(1.0, std::abs(known));
+  const auto inverse = nearest_below(a, shift, v);
+  if (!inverse) {
+    values.method += " (not converged; the Cholesky factor is too large for shift-invert)";
+    return values;
+  }
+  values.largest = shift - 1 / inverse->largest;
+  // Propagate the residual through lambda = shift - 1/nu, whose derivative is 1/nu^2.
+  values.largest_residual = inverse->largest_residual / (inverse->largest * inverse->largest);
+  values.method = fmt::format("shift-invert Lanczos on a sparse Cholesky factor, {} steps", inverse->steps);
+  return values;
+}
+
+}  // namespace
+
 Result<ExtremeValues> extreme_values(std::size_t n, const std::vector<SparseEntry>& entries, double known,
                                      std::span<const double> vector) {
-  const auto size = static_cast<Eigen::Index>(n);
   const Vector v = view(vector);
-  ExtremeValues values;
   try {
-    if (n <= kMaxDensePeers) {
-      // Shift the known eigenvalue below all others so that it can be skipped.
-      Eigen::MatrixXd a = Eigen::MatrixXd::Zero(size, size);
-      for (const auto& e : entries) a(e.row, e.column) += e.value;
-      const double bound = a.cwiseAbs().rowwise().sum().maxCoeff();
-      a -= (known + 2 * bound + 1) * v * v.transpose();
-      const Eigen::SelfAdjointEigenSolver<Eigen::MatrixXd> solver(a);
-      values.smallest = solver.eigenvalues()(1);
-      values.largest = solver.eigenvalues()(size - 1);
-      const auto residual = [&](Eigen::Index k) {
-        const Vector x = solver.eigenvectors().col(k);
-        return (a * x - solver.eigenvalues()(k) * x).norm();
-      };
-      values.smallest_residual = residual(1);
-      values.largest_residual = residual(size - 1);
-      values.method = "dense symmetric eigenvalues";
-      return values;
-    }
-    std::vector<Eigen::Triplet<double>> triplets;
-    triplets.reserve(entries.size());
-    for (const auto& e : entries)
-      triplets.emplace_back(static_cast<int>(e.row), static_cast<int>(e.column), e.value);
-    Sparse a(size, size);
-    a.setFromTriplets(triplets.begin(), triplets.end());
-    triplets = {};
-    // Deflate the known eigenvalue to 0, between the two extremes.
-    const auto ritz = lanczos(
-        n,
-        [&](std::span<const double> x, std::span<double> y) {
-          view(y).noalias() = a * view(x);
-          view(y) -= known * v.dot(view(x)) * v;
-        },
-        kLanczosSteps,
-        [&](const RitzValues& r) {
-          return r.largest_residual <= kConvergenceRatio / 4 * (known - r.largest) &&
-                 r.smallest_residual <= 1e-3 * std::max(std::abs(known), std::abs(r.smallest));
-        });
-    values.largest = ritz.largest;
-    values.smallest = ritz.smallest;
-    values.largest_residual = ritz.largest_residual;
-    values.smallest_residual = ritz.smallest_residual;
-    values.method = fmt::format("Lanczos, {} steps", ritz.steps);
-    const double gap = known - ritz.largest;
-    if (ritz.largest_residual <= kConvergenceRatio * gap) return values;
-    // Shift just above the known eigenvalue: enough to make the matrix positive definite, but by less than
-    // any gap.
-    const double shift = known + 1e-9 * std::max(1.0, std::abs(known));
-    const auto inverse = nearest_below(a, shift, v);
-    if (!inverse) {
-      values.method += " (not converged; the Cholesky factor is too large for shift-invert)";
-      return values;
-    }
-    values.largest = shift - 1 / inverse->largest;
-    // Propagate the residual through lambda = shift - 1/nu, whose derivative is 1/nu^2.
-    values.largest_residual = inverse->largest_residual / (inverse->largest * inverse->largest);
-    values.method = fmt::format("shift-invert Lanczos on a sparse Cholesky factor, {} steps", inverse->steps);
-    return values;
+    if (n <= kMaxDensePeers) return dense_extreme_values(entries, known, v);
+    return sparse_extreme_values(entries, known, v);
   } catch (const std::exception& error) {
     return fail(Errc::internal,
                 fmt::format("cannot compute the eigenvalues of a matrix with {} rows: {}", n, error.what()));
@@ -194,9 +204,10 @@ double second_modulus_dense(std::size_t n, const std::vector<double>& row_major)
 
 double beta_dense(std::size_t n, const std::vector<double>& row_major) {
   const auto size = static_cast<Eigen::Index>(n);
-  const Eigen::MatrixXd b =
+  const Eigen::MatrixXd deviation =
       dense(n, row_major) - Eigen::MatrixXd::Constant(size, size, 1.0 / static_cast<double>(n));
-  const Eigen::SelfAdjointEigenSolver<Eigen::MatrixXd> solver(b.transpose() * b, Eigen::EigenvaluesOnly);
+  const Eigen::SelfAdjointEigenSolver<Eigen::MatrixXd> solver(deviation.transpose() * deviation,
+                                                              Eigen::EigenvaluesOnly);
   return std::sqrt(std::max(0.0, solver.eigenvalues()(size - 1)));
 }
 

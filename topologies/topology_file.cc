@@ -178,7 +178,7 @@ void read_family(const YamlMap& map, GraphSpec* graph) {
   const Family* family = find_family(graph->family);
   if (family == nullptr) {
     std::vector<std::string> names;
-    for (const auto& f : families()) names.emplace_back(f.name);
+    for (const Family& other : families()) names.emplace_back(other.name);
     value.fail(
         fmt::format("unknown topology family {}; {}", graph->family, suggestion(graph->family, names)));
     return;
@@ -201,8 +201,7 @@ void read_family(const YamlMap& map, GraphSpec* graph) {
   }
   for (const auto& other : families())
     for (const auto& option : other.options) {
-      const auto own = std::find_if(family->options.begin(), family->options.end(),
-                                    [&](const auto& o) { return o.key == option.key; });
+      const auto own = std::ranges::find(family->options, option.key, &FamilyOption::key);
       if (own != family->options.end()) continue;
       map.inapplicable(
           option.key, "family",
@@ -238,6 +237,18 @@ bool leaves_directory(const std::filesystem::path& path) {
   return path.is_absolute() || std::find(path.begin(), path.end(), "..") != path.end();
 }
 
+using Import = Result<TopologySpec> (*)(std::string_view, const std::string&, RequestedRule);
+
+// Returns null if no importer reads files with this extension.
+Import importer_for(const std::string& extension) {
+  if (extension == ".json") return read_node_link;
+  if (extension == ".edges") return read_edge_list;
+  if (extension == ".gml") return read_gml;
+  if (extension == ".graphml") return read_graphml;
+  if (extension == ".npy") return read_matrices;
+  return nullptr;
+}
+
 Result<TopologySpec> load_yaml(const std::string& path) {
   GOSSAMER_TRY_ASSIGN(const std::string text, read_file(path));
   return parse_topology_yaml(text, path, std::filesystem::path(path).parent_path().string());
@@ -264,13 +275,7 @@ Result<TopologySpec> load_with_rule(const std::string& path, RequestedRule rule)
         fmt::format("{}: a Slurm topology describes the network, not the gossip graph; refer to it from "
                     "a network file, and pass that to `gossamer topology design --network`",
                     path));
-  using Import = Result<TopologySpec> (*)(std::string_view, const std::string&, RequestedRule);
-  const Import import = extension == ".json"      ? read_node_link
-                        : extension == ".edges"   ? read_edge_list
-                        : extension == ".gml"     ? read_gml
-                        : extension == ".graphml" ? read_graphml
-                        : extension == ".npy"     ? read_matrices
-                                                  : nullptr;
+  const Import import = importer_for(extension);
   if (import == nullptr)
     return fail(Errc::invalid_argument, fmt::format("{}: unsupported topology file extension {}; use .yaml, "
                                                     ".gml, .graphml, .npy, .json (networkx.node_link_data) "
@@ -280,6 +285,7 @@ Result<TopologySpec> load_with_rule(const std::string& path, RequestedRule rule)
   return import(text, path, rule);
 }
 
+// Returns a family and its options as a YAML flow mapping, without the closing brace.
 std::string flow(const GraphSpec& graph, const Family& family) {
   std::string text = "{family: " + graph.family;
   for (const auto& option : family.options) {
@@ -318,9 +324,9 @@ void write_graph(const GraphSpec& graph, const std::string& indent, std::string*
   if (graph.rounds != 0) key(fmt::format("rounds: {}", graph.rounds));
   if (graph.edges.empty()) key("edges: []");
   if (!graph.edges.empty()) key("edges:");
-  for (const auto& e : graph.edges)
-    *text += fmt::format("{}  - [{}, {}{}]\n", indent, e.from, e.to,
-                         e.weight ? ", " + yaml_number(*e.weight) : "");
+  for (const auto& edge : graph.edges)
+    *text += fmt::format("{}  - [{}, {}{}]\n", indent, edge.from, edge.to,
+                         edge.weight ? ", " + yaml_number(*edge.weight) : "");
 }
 
 }  // namespace
@@ -425,7 +431,10 @@ TopologySpec read_topology(const YamlMap& map, const std::string& directory) {
   spec.name = map.text("name", "");
   spec.seed = map.count("seed", 1);
   read_requests(map, 0, &spec);
-  const int forms = map.has("graph") + map.has("schedule") + (map.has("family") || map.has("edges"));
+  int forms = 0;
+  if (map.has("graph")) ++forms;
+  if (map.has("schedule")) ++forms;
+  if (map.has("family") || map.has("edges")) ++forms;
   if (forms == 0) map.require("graph", "add graph: {family: ring}, edges or a schedule");
   if (forms > 1) {
     map.fail("graph, schedule and a top-level family or edges are mutually exclusive; keep one");

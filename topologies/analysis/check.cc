@@ -23,34 +23,35 @@ std::size_t sample_size(const Topology& topology) {
   return std::clamp(kEntries / per_round, kMinRounds, kMaxRounds);
 }
 
+// The mixing matrices of consecutive rounds. forward() multiplies by their product P, and backward() by P^T.
 struct Rounds {
   std::size_t peers = 0;
   std::vector<MixingMatrix> matrices;
 
   void forward(std::vector<double>* x) const {
     std::vector<double> y;
-    for (const auto& m : matrices) {
-      m.apply(*x, &y);
+    for (const MixingMatrix& matrix : matrices) {
+      matrix.apply(*x, &y);
       std::swap(*x, y);
     }
   }
   void backward(std::vector<double>* x) const {
     std::vector<double> y;
-    for (auto m = matrices.rbegin(); m != matrices.rend(); ++m) {
-      m->apply_transposed(*x, &y);
+    for (auto matrix = matrices.rbegin(); matrix != matrices.rend(); ++matrix) {
+      matrix->apply_transposed(*x, &y);
       std::swap(*x, y);
     }
   }
   std::vector<double> dense() const {  // row-major product
-    std::vector<double> p(peers * peers);
+    std::vector<double> product(peers * peers);
     std::vector<double> column(peers);
     for (std::size_t j = 0; j < peers; ++j) {
       std::fill(column.begin(), column.end(), 0.0);
       column[j] = 1;
       forward(&column);
-      for (std::size_t i = 0; i < peers; ++i) p[i * peers + j] = column[i];
+      for (std::size_t i = 0; i < peers; ++i) product[i * peers + j] = column[i];
     }
-    return p;
+    return product;
   }
 };
 
@@ -64,10 +65,11 @@ double norm(const std::vector<double>& x) {
 }
 
 bool is_bipartite(const std::vector<std::vector<PeerId>>& adjacency) {
-  std::vector<char> colour(adjacency.size(), 2);
+  constexpr char kUnvisited = 2;  // the colours are 0 and 1
+  std::vector<char> colour(adjacency.size(), kUnvisited);
   std::vector<PeerId> stack;
   for (PeerId from = 0; from < adjacency.size(); ++from) {
-    if (colour[from] != 2) continue;
+    if (colour[from] != kUnvisited) continue;
     colour[from] = 0;
     stack.push_back(from);
     while (!stack.empty()) {
@@ -75,7 +77,7 @@ bool is_bipartite(const std::vector<std::vector<PeerId>>& adjacency) {
       stack.pop_back();
       for (const PeerId next : adjacency[at]) {
         if (colour[next] == colour[at]) return false;
-        if (colour[next] != 2) continue;
+        if (colour[next] != kUnvisited) continue;
         colour[next] = static_cast<char>(1 - colour[at]);
         stack.push_back(next);
       }
@@ -89,6 +91,13 @@ void sort_unique(std::vector<std::vector<PeerId>>* lists) {
     std::sort(list.begin(), list.end());
     list.erase(std::unique(list.begin(), list.end()), list.end());
   }
+}
+
+// Returns the entry W[row][column] off the diagonal, or null if there is no such edge.
+const Edge* find_entry(const MixingMatrix& matrix, PeerId row, PeerId column) {
+  const std::span<const Edge> edges = matrix.row(row);
+  const auto found = std::ranges::lower_bound(edges, column, {}, &Edge::peer);
+  return found != edges.end() && found->peer == column ? &*found : nullptr;
 }
 
 class TopologyChecker {
@@ -125,7 +134,8 @@ class TopologyChecker {
     const bool doubly = report_.row_stochastic && report_.column_stochastic;
     if (doubly && n_ > 1 && !rounds_.matrices.empty())
       report_.prediction = predict_mixing(rounds_.matrices, options_.eta);
-    report_.spectral_gap = n_ == 1 ? 1 : 1 - (doubly ? report_.beta : report_.second_eigenvalue_modulus);
+    const double contraction = doubly ? report_.beta : report_.second_eigenvalue_modulus;
+    report_.spectral_gap = n_ == 1 ? 1 : 1 - contraction;
     const auto period = static_cast<double>(std::max<std::size_t>(report_.period, 1));
     report_.per_round_gap = 1 - std::pow(std::max(0.0, 1 - report_.spectral_gap), 1 / period);
     return std::move(report_);
@@ -160,29 +170,29 @@ class TopologyChecker {
     rounds_.peers = n_;
     std::size_t edges = 0;
     std::size_t senders = 0;
-    for (Round r = 0; r < report_.window; ++r) {
-      MixingMatrix m;
-      m.self.reserve(n_);
+    for (Round round = 0; round < report_.window; ++round) {
+      MixingMatrix matrix;
+      matrix.self.reserve(n_);
       for (PeerId i = 0; i < n_; ++i) {
-        const auto local = topology_.at(r, i);
-        m.self.push_back(local.self_weight);
-        m.entry.insert(m.entry.end(), local.in.begin(), local.in.end());
-        m.start.push_back(m.entry.size());
-        if (m.entry.size() + edges > kMaxEdges) return too_large();
+        const auto local = topology_.at(round, i);
+        matrix.self.push_back(local.self_weight);
+        matrix.entry.insert(matrix.entry.end(), local.in.begin(), local.in.end());
+        matrix.start.push_back(matrix.entry.size());
+        if (matrix.entry.size() + edges > kMaxEdges) return too_large();
         max_out_degree_ = std::max(max_out_degree_, local.out.size());
         min_out_degree_ = std::min(min_out_degree_, local.out.size());
         if (!local.out.empty()) ++senders;
         out_edges_ += local.out.size();
         out_weight_ += std::accumulate(local.out.begin(), local.out.end(), 0.0,
-                                       [](double sum, const Edge& e) { return sum + e.weight; });
+                                       [](double sum, const Edge& edge) { return sum + edge.weight; });
       }
-      edges += m.entry.size();
-      rounds_.matrices.push_back(std::move(m));
+      edges += matrix.entry.size();
+      rounds_.matrices.push_back(std::move(matrix));
     }
     report_.senders = static_cast<double>(senders) / static_cast<double>(report_.window);
     double in_weight = 0;
-    for (const auto& m : rounds_.matrices)
-      for (const auto& e : m.entry) in_weight += e.weight;
+    for (const auto& matrix : rounds_.matrices)
+      for (const auto& edge : matrix.entry) in_weight += edge.weight;
     if (edges != out_edges_ ||
         std::abs(in_weight - out_weight_) > kWeightTolerance * static_cast<double>(edges + 1))
       return fail(Errc::invalid_argument,
@@ -197,29 +207,40 @@ class TopologyChecker {
     set_traffic(static_cast<double>(out_edges_) / static_cast<double>(n_ * report_.window), max_out_degree_);
     report_.self_weight_min = 1;
     report_.symmetric = report_.row_stochastic = report_.column_stochastic = true;
-    std::vector<std::vector<PeerId>> out(n_), in(n_), adjacency(n_);
-    std::vector<double> column(n_);
-    for (const auto& m : rounds_.matrices) {
-      std::copy(m.self.begin(), m.self.end(), column.begin());
-      for (PeerId i = 0; i < n_; ++i) {
-        report_.self_weight_min = std::min(report_.self_weight_min, m.self[i]);
-        double row = m.self[i];
-        for (std::size_t e = m.start[i]; e < m.start[i + 1]; ++e) {
-          const auto [j, w] = m.entry[e];
-          row += w;
-          column[j] += w;
-          in[i].push_back(j);
-          out[j].push_back(i);
-          if (!report_.symmetric) continue;
-          const auto first = m.entry.begin() + static_cast<std::ptrdiff_t>(m.start[j]);
-          const auto last = m.entry.begin() + static_cast<std::ptrdiff_t>(m.start[j + 1]);
-          const auto back =
-              std::lower_bound(first, last, i, [](const Edge& x, PeerId p) { return x.peer < p; });
-          report_.symmetric = back != last && back->peer == i && std::abs(back->weight - w) <= 1e-12;
-        }
-        report_.row_stochastic &= std::abs(row - 1) <= kWeightTolerance;
+    for (const MixingMatrix& matrix : rounds_.matrices) analyse_weights(matrix);
+    analyse_connectivity();
+  }
+
+  // Clears the properties in the report that one round's matrix lacks.
+  void analyse_weights(const MixingMatrix& matrix) {
+    std::vector<double> column_sums = matrix.self;
+    for (PeerId i = 0; i < n_; ++i) {
+      report_.self_weight_min = std::min(report_.self_weight_min, matrix.self[i]);
+      double row_sum = matrix.self[i];
+      for (const auto& [j, weight] : matrix.row(i)) {
+        row_sum += weight;
+        column_sums[j] += weight;
+        if (!report_.symmetric) continue;
+        const Edge* const reverse = find_entry(matrix, j, i);
+        report_.symmetric = reverse != nullptr && std::abs(reverse->weight - weight) <= 1e-12;
       }
-      for (const double sum : column) report_.column_stochastic &= std::abs(sum - 1) <= kWeightTolerance;
+      if (!is_one(row_sum)) report_.row_stochastic = false;
+    }
+    if (!std::ranges::all_of(column_sums, is_one)) report_.column_stochastic = false;
+  }
+
+  static bool is_one(double sum) { return std::abs(sum - 1) <= kWeightTolerance; }
+
+  // Examines the union of all rounds.
+  void analyse_connectivity() {
+    std::vector<std::vector<PeerId>> out(n_), in(n_), adjacency(n_);
+    for (const MixingMatrix& matrix : rounds_.matrices) {
+      for (PeerId i = 0; i < n_; ++i) {
+        for (const Edge& edge : matrix.row(i)) {
+          in[i].push_back(edge.peer);
+          out[edge.peer].push_back(i);
+        }
+      }
     }
     sort_unique(&in);
     sort_unique(&out);
@@ -287,22 +308,25 @@ class TopologyChecker {
   void find_exact_round() {
     if (!report_.column_stochastic || !report_.row_stochastic) return;
     Random random(0x65786163, Purpose::topology);
-    std::vector<double> a(n_), b(n_), y;
-    for (std::size_t i = 0; i < n_; ++i) a[i] = random.uniform() - 0.5, b[i] = random.uniform() - 0.5;
-    remove_mean(&a);
-    remove_mean(&b);
+    std::vector<double> first(n_), second(n_), mixed;
+    for (std::size_t i = 0; i < n_; ++i) {
+      first[i] = random.uniform() - 0.5;
+      second[i] = random.uniform() - 0.5;
+    }
+    remove_mean(&first);
+    remove_mean(&second);
     const auto largest = [](const std::vector<double>& x) {
       double maximum = 0;
       for (const double value : x) maximum = std::max(maximum, std::abs(value));
       return maximum;
     };
-    for (std::size_t r = 0; r < rounds_.matrices.size(); ++r) {
-      rounds_.matrices[r].apply(a, &y);
-      std::swap(a, y);
-      rounds_.matrices[r].apply(b, &y);
-      std::swap(b, y);
-      if (largest(a) <= 1e-12 && largest(b) <= 1e-12) {
-        report_.rounds_to_consensus = r + 1;
+    for (std::size_t round = 0; round < rounds_.matrices.size(); ++round) {
+      rounds_.matrices[round].apply(first, &mixed);
+      std::swap(first, mixed);
+      rounds_.matrices[round].apply(second, &mixed);
+      std::swap(second, mixed);
+      if (largest(first) <= 1e-12 && largest(second) <= 1e-12) {
+        report_.rounds_to_consensus = round + 1;
         return;
       }
     }
@@ -312,13 +336,8 @@ class TopologyChecker {
   // a similarity transform. A solution exists for symmetric weights and for uniform weights on undirected
   // graphs. Returns an empty vector otherwise.
   std::vector<double> symmetrizing_scale() const {
-    const MixingMatrix& m = rounds_.matrices.front();
+    const MixingMatrix& matrix = rounds_.matrices.front();
     std::vector<double> pi(n_, report_.symmetric ? 1 : 0);
-    const auto weight = [&](PeerId i, PeerId j) {
-      const auto first = m.entry.begin() + static_cast<std::ptrdiff_t>(m.start[i]);
-      const auto last = m.entry.begin() + static_cast<std::ptrdiff_t>(m.start[i + 1]);
-      return std::lower_bound(first, last, j, [](const Edge& x, PeerId p) { return x.peer < p; })->weight;
-    };
     if (!report_.symmetric) {
       if (!report_.column_stochastic || !report_.connected) return {};
       std::vector<PeerId> stack{0};
@@ -326,9 +345,8 @@ class TopologyChecker {
       while (!stack.empty()) {
         const PeerId i = stack.back();
         stack.pop_back();
-        for (std::size_t e = m.start[i]; e < m.start[i + 1]; ++e) {
-          const PeerId j = m.entry[e].peer;
-          const double expected = pi[i] * weight(j, i) / m.entry[e].weight;
+        for (const auto& [j, weight] : matrix.row(i)) {
+          const double expected = pi[i] * find_entry(matrix, j, i)->weight / weight;
           if (pi[j] == 0) {
             pi[j] = expected;
             stack.push_back(j);
@@ -344,15 +362,12 @@ class TopologyChecker {
   }
 
   Result<> reversible_spectrum(const std::vector<double>& scale) {
-    const MixingMatrix& m = rounds_.matrices.front();
+    const MixingMatrix& matrix = rounds_.matrices.front();
     std::vector<SparseEntry> entries;
-    entries.reserve(m.entry.size() + n_);
+    entries.reserve(matrix.entry.size() + n_);
     for (PeerId i = 0; i < n_; ++i) {
-      entries.push_back({i, i, m.self[i]});
-      for (std::size_t e = m.start[i]; e < m.start[i + 1]; ++e) {
-        const PeerId j = m.entry[e].peer;
-        entries.push_back({i, j, m.entry[e].weight * scale[j] / scale[i]});
-      }
+      entries.push_back({i, i, matrix.self[i]});
+      for (const auto& [j, weight] : matrix.row(i)) entries.push_back({i, j, weight * scale[j] / scale[i]});
     }
     GOSSAMER_TRY_ASSIGN(const auto values, extreme_values(n_, entries, 1, scale));
     report_.second_eigenvalue_modulus = std::max(std::abs(values.largest), std::abs(values.smallest));
@@ -388,27 +403,29 @@ class TopologyChecker {
     report_.beta = std::sqrt(std::max(0.0, ritz.largest));
     const double residual = report_.beta > 0 ? ritz.largest_residual / (2 * report_.beta) : 0;
     report_.residual = std::max(report_.residual, residual);
-    report_.method +=
-        fmt::format("{}singular value by Lanczos, {} steps", report_.method.empty() ? "" : "; ", ritz.steps);
+    if (!report_.method.empty()) report_.method += "; ";
+    report_.method += fmt::format("singular value by Lanczos, {} steps", ritz.steps);
     return {};
   }
 
   Result<> general_spectrum() {
-    if (n_ <= kMaxDensePeers) {
-      const auto p = rounds_.dense();
-      report_.beta = report_.rounds_to_consensus ? 0 : beta_dense(n_, p);
-      report_.second_eigenvalue_modulus = report_.rounds_to_consensus ? 0 : second_modulus_dense(n_, p);
-      report_.method = report_.rounds_to_consensus ? "exact consensus on two random vectors"
-                                                   : "dense eigenvalues of the product";
-      return {};
-    }
-    if (report_.rounds_to_consensus) {
+    if (report_.rounds_to_consensus) {  // P = J, so both values remain 0
       report_.method = "exact consensus on two random vectors";
-      return {};
+    } else if (n_ <= kMaxDensePeers) {
+      const std::vector<double> product = rounds_.dense();
+      report_.beta = beta_dense(n_, product);
+      report_.second_eigenvalue_modulus = second_modulus_dense(n_, product);
+      report_.method = "dense eigenvalues of the product";
+    } else {
+      GOSSAMER_TRY(beta_by_lanczos());
+      modulus_by_power_iteration();
     }
-    GOSSAMER_TRY(beta_by_lanczos());
-    // Power iteration on a zero-sum vector, which has no component along the eigenvalue 1. P preserves the
-    // sum if it is column stochastic, and its transpose does if P is row stochastic.
+    return {};
+  }
+
+  // Iterates on a zero-sum vector, which has no component along the eigenvalue 1. P preserves the sum if it
+  // is column stochastic, and its transpose does if P is row stochastic.
+  void modulus_by_power_iteration() {
     Random random(0x6d6f6475, Purpose::topology);
     std::vector<double> x(n_);
     for (auto& value : x) value = random.uniform() - 0.5;
@@ -438,7 +455,6 @@ class TopologyChecker {
     report_.residual =
         std::max(report_.residual, std::abs(rate(end / 2, end * 3 / 4) - rate(end * 3 / 4, end)));
     report_.method += fmt::format("; modulus by power iteration, {} periods", end);
-    return {};
   }
 
   const Topology& topology_;

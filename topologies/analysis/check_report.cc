@@ -8,86 +8,89 @@
 
 namespace gossamer {
 
-std::string to_json(const TopologyReport& r) {
+std::string to_json(const TopologyReport& report) {
   // JSON cannot represent infinity or NaN.
   const auto number = [](double value) {
     return std::isfinite(value) ? nlohmann::ordered_json(value) : nullptr;
   };
   nlohmann::ordered_json json;
-  json["name"] = r.name;
-  json["peers"] = r.peers;
-  json["period"] = r.period;
-  json["window"] = r.window;
-  json["degree_min"] = r.degree_min;
-  json["degree_max"] = r.degree_max;
-  json["self_weight_min"] = number(r.self_weight_min);
-  json["symmetric"] = r.symmetric;
-  json["row_stochastic"] = r.row_stochastic;
-  json["column_stochastic"] = r.column_stochastic;
-  json["connected"] = r.connected;
-  json["bipartite"] = r.bipartite;
-  json["tree"] = r.tree;
-  json["beta"] = number(r.beta);
-  json["second_eigenvalue_modulus"] = number(r.second_eigenvalue_modulus);
-  json["spectral_gap"] = number(r.spectral_gap);
-  json["per_round_gap"] = number(r.per_round_gap);
-  json["lambda_min"] = r.lambda_min ? number(*r.lambda_min) : nullptr;
+  json["name"] = report.name;
+  json["peers"] = report.peers;
+  json["period"] = report.period;
+  json["window"] = report.window;
+  json["degree_min"] = report.degree_min;
+  json["degree_max"] = report.degree_max;
+  json["self_weight_min"] = number(report.self_weight_min);
+  json["symmetric"] = report.symmetric;
+  json["row_stochastic"] = report.row_stochastic;
+  json["column_stochastic"] = report.column_stochastic;
+  json["connected"] = report.connected;
+  json["bipartite"] = report.bipartite;
+  json["tree"] = report.tree;
+  json["beta"] = number(report.beta);
+  json["second_eigenvalue_modulus"] = number(report.second_eigenvalue_modulus);
+  json["spectral_gap"] = number(report.spectral_gap);
+  json["per_round_gap"] = number(report.per_round_gap);
+  json["lambda_min"] = report.lambda_min ? number(*report.lambda_min) : nullptr;
   json["rounds_to_consensus"] =
-      r.rounds_to_consensus ? nlohmann::ordered_json(*r.rounds_to_consensus) : nullptr;
+      report.rounds_to_consensus ? nlohmann::ordered_json(*report.rounds_to_consensus) : nullptr;
   const auto predicted = [&](double MixingPrediction::*value) {
-    return r.prediction ? number((*r.prediction).*value) : nullptr;
+    return report.prediction ? number((*report.prediction).*value) : nullptr;
   };
   json["consensus_factor"] = predicted(&MixingPrediction::consensus_factor);
   json["expected_consensus"] = predicted(&MixingPrediction::expected_consensus);
   json["effective_neighbours"] = predicted(&MixingPrediction::effective_neighbours);
-  json["bytes_per_peer_per_round"] = number(r.bytes_per_peer_per_round);
-  json["busiest_bytes_per_round"] = number(r.busiest_bytes_per_round);
-  json["method"] = r.method;
-  json["residual"] = number(r.residual);
-  json["lambda_min_residual"] = number(r.lambda_min_residual);
+  json["bytes_per_peer_per_round"] = number(report.bytes_per_peer_per_round);
+  json["busiest_bytes_per_round"] = number(report.busiest_bytes_per_round);
+  json["method"] = report.method;
+  json["residual"] = number(report.residual);
+  json["lambda_min_residual"] = number(report.lambda_min_residual);
   return json.dump(2, ' ', false, nlohmann::ordered_json::error_handler_t::replace) + "\n";
 }
 
-std::string to_text(const TopologyReport& r) {
+std::string to_text(const TopologyReport& report) {
   const auto yes = [](bool value) { return value ? "yes" : "no"; };
   std::string text;
   const auto line = [&](std::string_view key, const std::string& value) {
     text += fmt::format("{:<28}{}\n", key, value);
   };
-  line("topology", r.name);
-  line("peers", fmt::format("{}", r.peers));
-  line("period",
-       r.period == 0 ? fmt::format("none ({} rounds analysed)", r.window) : fmt::format("{}", r.period));
-  line("degree", r.degree_min == r.degree_max ? fmt::format("{}", r.degree_min)
-                                              : fmt::format("{} to {}", r.degree_min, r.degree_max));
-  line("symmetric", yes(r.symmetric));
-  line("row stochastic", yes(r.row_stochastic));
-  line("column stochastic", yes(r.column_stochastic));
-  line("connected", yes(r.connected));
-  line("bipartite", yes(r.bipartite));
-  line("smallest self weight", fmt::format("{:.6g}", r.self_weight_min));
-  line("beta = ||W - J||", fmt::format("{:.10g}", r.beta));
-  line("second eigenvalue modulus", fmt::format("{:.10g}", r.second_eigenvalue_modulus));
-  line("spectral gap",
-       fmt::format("{:.6g}{}", r.spectral_gap,
-                   r.period > 1 ? fmt::format(" over {} rounds, {:.6g} per round", r.period, r.per_round_gap)
-                   : r.period == 0 ? " per round"
-                                   : ""));
-  if (r.spectral_gap < 1e-12)
+  line("topology", report.name);
+  line("peers", fmt::format("{}", report.peers));
+  line("period", report.period == 0 ? fmt::format("none ({} rounds analysed)", report.window)
+                                    : fmt::format("{}", report.period));
+  line("degree", report.degree_min == report.degree_max
+                     ? fmt::format("{}", report.degree_min)
+                     : fmt::format("{} to {}", report.degree_min, report.degree_max));
+  line("symmetric", yes(report.symmetric));
+  line("row stochastic", yes(report.row_stochastic));
+  line("column stochastic", yes(report.column_stochastic));
+  line("connected", yes(report.connected));
+  line("bipartite", yes(report.bipartite));
+  line("smallest self weight", fmt::format("{:.6g}", report.self_weight_min));
+  line("beta = ||W - J||", fmt::format("{:.10g}", report.beta));
+  line("second eigenvalue modulus", fmt::format("{:.10g}", report.second_eigenvalue_modulus));
+  std::string gap = fmt::format("{:.6g}", report.spectral_gap);
+  if (report.period == 0) gap += " per round";
+  if (report.period > 1)
+    gap += fmt::format(" over {} rounds, {:.6g} per round", report.period, report.per_round_gap);
+  line("spectral gap", gap);
+  if (report.spectral_gap < 1e-12)
     line("", fmt::format("the peers never reach consensus; {}",
-                         r.connected ? "use weights: lazy" : "connect the graph"));
-  line("smallest eigenvalue", r.lambda_min ? fmt::format("{:.6g}", *r.lambda_min) : "-");
+                         report.connected ? "use weights: lazy" : "connect the graph"));
+  line("smallest eigenvalue", report.lambda_min ? fmt::format("{:.6g}", *report.lambda_min) : "-");
   line("exact average after",
-       r.rounds_to_consensus ? fmt::format("{} rounds", *r.rounds_to_consensus) : "never");
-  if (r.prediction) {
-    line("consensus factor", fmt::format("{:.4g} per round", r.prediction->consensus_factor));
+       report.rounds_to_consensus ? fmt::format("{} rounds", *report.rounds_to_consensus) : "never");
+  if (report.prediction) {
+    line("consensus factor", fmt::format("{:.4g} per round", report.prediction->consensus_factor));
     line("expected consensus distance",
-         fmt::format("{:.4g} x eta sigma sqrt(D)", r.prediction->expected_consensus));
-    line("effective neighbours", fmt::format("{:.4g}", r.prediction->effective_neighbours));
+         fmt::format("{:.4g} x eta sigma sqrt(D)", report.prediction->expected_consensus));
+    line("effective neighbours", fmt::format("{:.4g}", report.prediction->effective_neighbours));
   }
-  line("float32 per peer per round", fmt::format("{} (busiest {})", format_bytes(r.bytes_per_peer_per_round),
-                                                 format_bytes(r.busiest_bytes_per_round)));
-  line("method", r.residual > 0 ? fmt::format("{}, residual {:.1e}", r.method, r.residual) : r.method);
+  line("float32 per peer per round",
+       fmt::format("{} (busiest {})", format_bytes(report.bytes_per_peer_per_round),
+                   format_bytes(report.busiest_bytes_per_round)));
+  line("method", report.residual > 0 ? fmt::format("{}, residual {:.1e}", report.method, report.residual)
+                                     : report.method);
   return text;
 }
 

@@ -16,7 +16,28 @@ using Peers = std::vector<PeerId>;
 
 constexpr std::size_t kMaxExactPeers = 64;  // larger searches estimate the noise of their candidates
 
-// Builds a travelling-salesman tour with the nearest-neighbour heuristic, then improves it with 2-opt.
+// Shortens a closed tour with the 2-opt heuristic: replaces the edges a-b and c-d by a-c and b-d for as long
+// as that helps. cost(a, b) is the length of an edge.
+template <class Cost>
+void shorten_tour(Peers& path, const Cost& cost) {
+  const std::size_t n = path.size();
+  bool has_improved = true;
+  while (has_improved) {
+    has_improved = false;
+    for (std::size_t i = 0; i + 2 < n; ++i) {
+      const std::size_t end = i == 0 ? n - 1 : n;  // the last edge touches the first
+      for (std::size_t j = i + 2; j < end; ++j) {
+        const PeerId a = path[i], b = path[i + 1], c = path[j], d = path[(j + 1) % n];
+        if (cost(a, c) + cost(b, d) >= cost(a, b) + cost(c, d) - 1e-12) continue;
+        std::reverse(path.begin() + static_cast<std::ptrdiff_t>(i) + 1,
+                     path.begin() + static_cast<std::ptrdiff_t>(j) + 1);
+        has_improved = true;
+      }
+    }
+  }
+}
+
+// Builds a travelling-salesman tour with the nearest-neighbour heuristic, and then shortens it.
 Peers tour_from(const std::vector<double>& round_trips, std::size_t n, PeerId start) {
   Peers path{start}, unvisited(n);
   std::iota(unvisited.begin(), unvisited.end(), PeerId{0});
@@ -29,17 +50,7 @@ Peers tour_from(const std::vector<double>& round_trips, std::size_t n, PeerId st
     path.push_back(*next);
     unvisited.erase(next);
   }
-  for (bool better = true; better;) {
-    better = false;
-    for (std::size_t i = 0; i + 2 < n; ++i)
-      for (std::size_t j = i + 2; j < n - (i == 0); ++j) {
-        const PeerId a = path[i], b = path[i + 1], c = path[j], d = path[(j + 1) % n];
-        if (cost(a, c) + cost(b, d) >= cost(a, b) + cost(c, d) - 1e-12) continue;
-        std::reverse(path.begin() + static_cast<std::ptrdiff_t>(i) + 1,
-                     path.begin() + static_cast<std::ptrdiff_t>(j) + 1);
-        better = true;
-      }
-  }
+  shorten_tour(path, cost);
   return path;
 }
 
@@ -86,32 +97,43 @@ std::vector<EdgeSpec> minimum_spanning_tree(const NetworkTimes& times) {
   return edges;
 }
 
-// Groups peers by rack. Without racks, clusters them by cutting the long edges of the minimum spanning tree.
-std::vector<Peers> find_groups(const NetworkTimes& times) {
-  std::vector<std::size_t> group = times.rack;
-  if (std::all_of(group.begin(), group.end(), [&](std::size_t r) { return r == group[0]; })) {
-    auto edges = minimum_spanning_tree(times);
-    const auto length = [&](const EdgeSpec& e) { return times.transfer_time(e.from, e.to); };
-    std::sort(edges.begin(), edges.end(),
-              [&](const auto& a, const auto& b) { return length(a) < length(b); });
-    std::size_t kept = edges.size();
-    double largest_ratio = 2;  // minimum ratio of edge lengths that separates groups
-    for (std::size_t i = 1; i < edges.size(); ++i)
-      if (length(edges[i]) > largest_ratio * length(edges[i - 1]))
-        largest_ratio = length(edges[kept = i]) / length(edges[i - 1]);
-    std::iota(group.begin(), group.end(), std::size_t{0});
-    for (std::size_t i = 0; i < kept; ++i) {
-      const std::size_t from = group[edges[i].from], to = group[edges[i].to];
-      std::replace(group.begin(), group.end(), from, to);
+// Clusters the peers by cutting the long edges of the minimum spanning tree. Returns a label for each peer.
+std::vector<std::size_t> cluster_by_distance(const NetworkTimes& times) {
+  std::vector<EdgeSpec> edges = minimum_spanning_tree(times);
+  const auto length = [&](const EdgeSpec& edge) { return times.transfer_time(edge.from, edge.to); };
+  std::sort(edges.begin(), edges.end(), [&](const auto& a, const auto& b) { return length(a) < length(b); });
+  // Cut at the largest jump in length, if the length more than doubles there.
+  std::size_t kept = edges.size();
+  double largest_ratio = 2;
+  for (std::size_t i = 1; i < edges.size(); ++i) {
+    if (length(edges[i]) > largest_ratio * length(edges[i - 1])) {
+      largest_ratio = length(edges[i]) / length(edges[i - 1]);
+      kept = i;
     }
   }
+  std::vector<std::size_t> labels(times.peers);
+  std::iota(labels.begin(), labels.end(), std::size_t{0});
+  for (std::size_t i = 0; i < kept; ++i) {
+    const std::size_t from = labels[edges[i].from], to = labels[edges[i].to];
+    std::replace(labels.begin(), labels.end(), from, to);
+  }
+  return labels;
+}
+
+// Groups the peers by rack or, if there is only one, by distance.
+std::vector<Peers> find_groups(const NetworkTimes& times) {
+  const bool has_one_rack =
+      std::ranges::all_of(times.rack, [&](std::size_t rack) { return rack == times.rack[0]; });
+  const std::vector<std::size_t> labels = has_one_rack ? cluster_by_distance(times) : times.rack;
   std::vector<Peers> groups;
-  std::vector<std::size_t> known;
   for (PeerId peer = 0; peer < times.peers; ++peer) {
-    const auto at = std::find(known.begin(), known.end(), group[peer]);
-    if (at == known.end()) known.push_back(group[peer]), groups.emplace_back();
-    groups[static_cast<std::size_t>(std::find(known.begin(), known.end(), group[peer]) - known.begin())]
-        .push_back(peer);
+    const auto group = std::ranges::find_if(
+        groups, [&](const Peers& members) { return labels[members[0]] == labels[peer]; });
+    if (group == groups.end()) {
+      groups.push_back({peer});
+    } else {
+      group->push_back(peer);
+    }
   }
   return groups;
 }
@@ -119,7 +141,7 @@ std::vector<Peers> find_groups(const NetworkTimes& times) {
 GraphSpec graph_of(const Topology& topology, Round round, const Peers& positions) {
   GraphSpec graph;
   for (PeerId i = 0; i < topology.peer_count(); ++i)
-    graph.directed |= topology.at(round, i).in != topology.at(round, i).out;
+    if (topology.at(round, i).in != topology.at(round, i).out) graph.directed = true;
   for (PeerId i = 0; i < topology.peer_count(); ++i)
     for (const Edge& edge : topology.at(round, i).out)
       if (graph.directed || edge.peer > i)
@@ -135,7 +157,8 @@ Result<TopologySpec> relabel(const TopologySpec& family, const Topology& topolog
   TopologySpec spec;
   spec.peers = positions.size();
   spec.weights = WeightRule::given;
-  for (Round r = 0; r < topology.period(); ++r) spec.schedule.push_back(graph_of(topology, r, positions));
+  for (Round round = 0; round < topology.period(); ++round)
+    spec.schedule.push_back(graph_of(topology, round, positions));
   return spec;
 }
 
@@ -153,21 +176,26 @@ TopologySpec hierarchical_schedule(const std::vector<Peers>& groups, std::size_t
   Round mixed = 0;
   const auto mix = [&](GraphSpec graph) {
     std::vector<char> busy(spec.peers, 0);
-    for (const EdgeSpec& e : graph.edges) busy[e.from] = busy[e.to] = 1;
-    for (std::size_t g = 0; g < groups.size(); ++g)
-      for (const EdgeSpec& e : graph_of(*intra_group[g], mixed % intra_group[g]->period(), groups[g]).edges)
-        if (!busy[e.from] && !busy[e.to]) graph.edges.push_back(e);
+    for (const EdgeSpec& edge : graph.edges) busy[edge.from] = busy[edge.to] = 1;
+    for (std::size_t group = 0; group < groups.size(); ++group)
+      for (const EdgeSpec& edge :
+           graph_of(*intra_group[group], mixed % intra_group[group]->period(), groups[group]).edges)
+        if (!busy[edge.from] && !busy[edge.to]) graph.edges.push_back(edge);
     ++mixed;
     spec.schedule.push_back(std::move(graph));
   };
-  for (Round r = 0; r < inter_group->period(); ++r) {
+  for (Round round = 0; round < inter_group->period(); ++round) {
     for (std::size_t i = 0; i < inside; ++i) mix({});
     GraphSpec across;
-    for (PeerId g = 0; g < groups.size(); ++g)
-      for (const Edge& edge : inter_group->at(r, g).out)
-        for (std::size_t i = 0;
-             edge.peer > g && i < std::min({pairs, groups[g].size(), groups[edge.peer].size()}); ++i)
-          across.edges.push_back({groups[g][i], groups[edge.peer][i], edge.weight});
+    for (PeerId group = 0; group < groups.size(); ++group) {
+      for (const Edge& edge : inter_group->at(round, group).out) {
+        if (edge.peer <= group) continue;  // each undirected edge is listed once
+        const Peers& from = groups[group];
+        const Peers& to = groups[edge.peer];
+        for (std::size_t i = 0; i < std::min({pairs, from.size(), to.size()}); ++i)
+          across.edges.push_back({from[i], to[i], edge.weight});
+      }
+    }
     mix(std::move(across));
   }
   return spec;
@@ -175,11 +203,11 @@ TopologySpec hierarchical_schedule(const std::vector<Peers>& groups, std::size_t
 
 bool same_schedule(std::span<const MixingMatrix> a, std::span<const MixingMatrix> b) {
   constexpr double kTolerance = 1e-9;
-  return std::equal(a.begin(), a.end(), b.begin(), b.end(), [](const MixingMatrix& x, const MixingMatrix& y) {
-    return x.start == y.start &&
-           std::equal(x.entry.begin(), x.entry.end(), y.entry.begin(), [](const Edge& e, const Edge& f) {
-             return e.peer == f.peer && std::abs(e.weight - f.weight) < kTolerance;
-           });
+  const auto same_edge = [](const Edge& left, const Edge& right) {
+    return left.peer == right.peer && std::abs(left.weight - right.weight) < kTolerance;
+  };
+  return std::ranges::equal(a, b, [&](const MixingMatrix& left, const MixingMatrix& right) {
+    return left.start == right.start && std::ranges::equal(left.entry, right.entry, same_edge);
   });
 }
 
@@ -315,7 +343,7 @@ class TopologySearch {
       try_one(name, spec);
       for (const auto* flag : {"directed", "symmetric"})
         if (std::any_of(family.options.begin(), family.options.end(),
-                        [&](const auto& o) { return o.key == flag; }))
+                        [&](const FamilyOption& option) { return option.key == flag; }))
           try_one(name + ", " + flag, family_spec(name, times_.peers, {{flag, {1}}}));
       if (family.own_weights) continue;
       spec.weights = WeightRule::best_constant;
@@ -332,11 +360,14 @@ class TopologySearch {
     std::size_t largest_group = 0;
     for (const Peers& group : groups) largest_group = std::max(largest_group, group.size());
     if (groups.size() < 2 || largest_group < 2) return;
-    for (const std::size_t inside : {1, 2, 3, 4, 6, 8, 12, 16, 24, 32})
-      for (std::size_t pairs = largest_group; pairs > 0; pairs /= 2)
-        add(fmt::format("{} {} inside, 1 across with {}", inside, inside == 1 ? "round" : "rounds",
-                        pairs == 1 ? "1 pair" : fmt::format("up to {} pairs", pairs)),
+    for (const std::size_t inside : {1, 2, 3, 4, 6, 8, 12, 16, 24, 32}) {
+      const std::string rounds = inside == 1 ? "1 round" : fmt::format("{} rounds", inside);
+      for (std::size_t pairs = largest_group; pairs > 0; pairs /= 2) {
+        const std::string across = pairs == 1 ? "1 pair" : fmt::format("up to {} pairs", pairs);
+        add(fmt::format("{} inside, 1 across with {}", rounds, across),
             hierarchical_schedule(groups, inside, pairs), true);
+      }
+    }
     for (std::size_t pairs = largest_group / 2; pairs > 0; pairs /= 2)
       add(fmt::format("matchings inside, 1 across with up to {} peers", 2 * pairs),
           sparse_hierarchical_schedule(groups, pairs), true);

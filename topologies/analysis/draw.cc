@@ -22,7 +22,7 @@ struct Line {
 std::vector<Line> lines_of(const Topology& topology, Round round) {
   std::map<std::pair<PeerId, PeerId>, double> edges;
   for (PeerId i = 0; i < topology.peer_count(); ++i)
-    for (const auto& e : topology.at(round, i).out) edges[{i, e.peer}] = e.weight;
+    for (const auto& edge : topology.at(round, i).out) edges[{i, edge.peer}] = edge.weight;
   std::vector<Line> lines;
   for (const auto& [ends, weight] : edges) {
     const auto back = edges.find({ends.second, ends.first});
@@ -40,9 +40,40 @@ struct Panel {
   std::vector<Line> lines;
 };
 
+// The bounds of a square panel, in pixels.
 struct Frame {
-  double x, y, size;  // panel bounds in pixels
+  double x, y, size;
 };
+
+// The more lines a panel has, the fainter and thinner they are.
+double line_opacity(std::size_t lines) {
+  if (lines > 4000) return 0.12;
+  if (lines > 600) return 0.3;
+  if (lines > 150) return 0.5;
+  return 0.85;
+}
+
+double full_line_width(std::size_t lines) {
+  if (lines > 600) return 1;
+  if (lines > 150) return 2;
+  return 4;
+}
+
+// Larger graphs get fewer and larger panels per row.
+std::size_t max_panel_columns(std::size_t peers) {
+  if (peers <= 16) return 4;
+  if (peers <= 40) return 3;
+  return 2;
+}
+
+double panel_size(std::size_t peers, std::size_t columns) {
+  if (columns == 1) return 640;
+  if (peers > 40) return 576;
+  if (peers > 16 || columns == 2) return 378;
+  return 280;
+}
+
+const char* arrow_attribute(bool directed) { return directed ? " marker-end=\"url(#gossamer-tip)\"" : ""; }
 
 class TopologyRenderer {
  public:
@@ -63,47 +94,15 @@ class TopologyRenderer {
     }
     const std::size_t period =
         topology.period() != 0 ? topology.period() : std::max<std::size_t>(options.max_rounds, 1);
-    // Bound the work spent on finding duplicate rounds in large schedules.
-    constexpr std::size_t kMaxComparedEdges = 200'000;
-    std::size_t compared = 0;
-    for (; covered_rounds_ < period && (covered_rounds_ < options.max_rounds || compared < kMaxComparedEdges);
-         ++covered_rounds_) {
-      Panel panel{.first = covered_rounds_, .lines = lines_of(topology, covered_rounds_)};
-      compared += panel.lines.size() + n_;
-      if (const auto same = std::ranges::find(panels_, panel.lines, &Panel::lines); same != panels_.end())
-        ++same->times;
-      else if (panels_.empty() || panels_.size() < options.max_rounds)
-        panels_.push_back(std::move(panel));
-      else
-        break;
-    }
-    panel_count_ = panels_.size();
-    for (const Panel& panel : panels_) {
-      for (const auto& line : panel.lines) {
-        min_weight_ = std::min(min_weight_, line.weight);
-        max_weight_ = std::max(max_weight_, line.weight);
-        directed_ |= line.directed;
-      }
-    }
-    for (std::size_t i = 0; i < n_; ++i)
-      for (std::size_t j = 0; j < i; ++j)
-        nearest_ = std::min(nearest_,
-                            std::hypot(positions_[i].x - positions_[j].x, positions_[i].y - positions_[j].y));
-    // The caption describes the whole period, including the rounds that are not drawn.
-    constexpr std::size_t kMaxCountedEdges = 10'000'000;
-    for (std::size_t round = 0, counted = 0; round < period && counted < kMaxCountedEdges; ++round)
-      for (PeerId i = 0; i < n_; ++i) {
-        const Neighbourhood edges = topology.at(round, i);
-        degree_ = std::max(degree_, edges.out.size());
-        counted += 1 + edges.out.size();
-      }
+    collect_panels(period);
+    measure_panels();
+    find_degree(period);
   }
 
   std::string draw() {
-    // Larger graphs get fewer and larger panels per row.
-    const std::size_t columns = std::min<std::size_t>(panel_count_, n_ <= 16 ? 4 : n_ <= 40 ? 3 : 2);
+    const std::size_t columns = std::min(panel_count_, max_panel_columns(n_));
     const std::size_t rows = (panel_count_ + columns - 1) / columns;
-    const double cell = columns == 1 ? 640 : n_ > 40 ? 576 : n_ > 16 || columns == 2 ? 378 : 280;
+    const double cell = panel_size(n_, columns);
     const double gap = 16, head = 74, foot = options_.legend ? 64 : 16;
     const double width = std::max(560.0, static_cast<double>(columns) * (cell + gap) + gap);
     const double bottom = head + static_cast<double>(rows) * (cell + gap);
@@ -113,9 +112,9 @@ class TopologyRenderer {
     const double height = bottom + key_height + foot;
     begin(width, height);
     const double left = (width - static_cast<double>(columns) * (cell + gap) + gap) / 2;
-    for (std::size_t r = 0; r < panel_count_; ++r)
-      panel(panels_[r], {left + static_cast<double>(r % columns) * (cell + gap),
-                         head + static_cast<double>(r / columns) * (cell + gap), cell});
+    for (std::size_t i = 0; i < panel_count_; ++i)
+      panel(panels_[i], {left + static_cast<double>(i % columns) * (cell + gap),
+                         head + static_cast<double>(i / columns) * (cell + gap), cell});
     out_ += key;
     if (options_.legend) legend(height - 40, width);
     out_ += "</svg>\n";
@@ -123,16 +122,64 @@ class TopologyRenderer {
   }
 
  private:
-  static constexpr double kMargin = 46, kNameSize = 11;  // pixels
+  static constexpr double kMargin = 46;    // pixels
+  static constexpr double kNameSize = 11;  // pixels
   // Centres text vertically, in font sizes. Some SVG converters ignore dominant-baseline.
   static constexpr double kBaseline = 0.35;
   static constexpr std::size_t kMaxLabelledEdges = 16;
   static constexpr std::size_t kMaxRoutingWork = 20'000;  // edges times peers
 
+  // Gives each distinct round a panel, until there are DrawOptions::max_rounds of them.
+  void collect_panels(std::size_t period) {
+    // Bound the work spent on finding duplicate rounds in large schedules.
+    constexpr std::size_t kMaxComparedEdges = 200'000;
+    std::size_t compared = 0;
+    for (; covered_rounds_ < period; ++covered_rounds_) {
+      if (covered_rounds_ >= options_.max_rounds && compared >= kMaxComparedEdges) break;
+      Panel panel{.first = covered_rounds_, .lines = lines_of(topology_, covered_rounds_)};
+      compared += panel.lines.size() + n_;
+      if (const auto same = std::ranges::find(panels_, panel.lines, &Panel::lines); same != panels_.end()) {
+        ++same->times;
+      } else if (panels_.empty() || panels_.size() < options_.max_rounds) {
+        panels_.push_back(std::move(panel));
+      } else {
+        break;
+      }
+    }
+    panel_count_ = panels_.size();
+  }
+
+  // Finds the range of the weights and the distance of the closest peers, which determine the scales.
+  void measure_panels() {
+    for (const Panel& panel : panels_) {
+      for (const Line& line : panel.lines) {
+        min_weight_ = std::min(min_weight_, line.weight);
+        max_weight_ = std::max(max_weight_, line.weight);
+        if (line.directed) directed_ = true;
+      }
+    }
+    for (std::size_t i = 0; i < n_; ++i)
+      for (std::size_t j = 0; j < i; ++j)
+        nearest_ = std::min(nearest_,
+                            std::hypot(positions_[i].x - positions_[j].x, positions_[i].y - positions_[j].y));
+  }
+
+  // The caption describes the whole period, including the rounds that are not drawn.
+  void find_degree(std::size_t period) {
+    constexpr std::size_t kMaxCountedEdges = 10'000'000;
+    std::size_t counted = 0;
+    for (std::size_t round = 0; round < period && counted < kMaxCountedEdges; ++round) {
+      for (PeerId i = 0; i < n_; ++i) {
+        const Neighbourhood edges = topology_.at(round, i);
+        degree_ = std::max(degree_, edges.out.size());
+        counted += 1 + edges.out.size();
+      }
+    }
+  }
+
   void begin(double width, double height) {
-    const std::string title = options_.title.empty()
-                                  ? fmt::format("{}, {} {}", topology_.name(), n_, n_ == 1 ? "peer" : "peers")
-                                  : options_.title;
+    std::string title = options_.title;
+    if (title.empty()) title = fmt::format("{}, {} {}", topology_.name(), n_, n_ == 1 ? "peer" : "peers");
     out_ = fmt::format(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" class=\"gossamer-topology\" role=\"img\" viewBox=\"0 0 "
         "{:.0f} {:.0f}\" "
@@ -145,10 +192,9 @@ class TopologyRenderer {
           "L10 5 L0 9 L2.5 5 z\"/>"
           "</marker></defs>\n";
     std::string note = fmt::format("{}, degree up to {}", directed_ ? "directed" : "undirected", degree_);
-    if (topology_.period() != 1)
-      note += topology_.period() == 0
-                  ? fmt::format(", never repeats (the first {} rounds are shown)", covered_rounds_)
-                  : fmt::format(", repeats after {} rounds", topology_.period());
+    if (topology_.period() == 0)
+      note += fmt::format(", never repeats (the first {} rounds are shown)", covered_rounds_);
+    if (topology_.period() > 1) note += fmt::format(", repeats after {} rounds", topology_.period());
     if (topology_.period() > covered_rounds_)
       note += fmt::format(" (the first {} are shown)", covered_rounds_);
     else if (topology_.period() > panel_count_)
@@ -180,8 +226,10 @@ class TopologyRenderer {
   }
   // Returns the centre of a label beside a peer, on the side that faces away from the middle.
   Position beside(PeerId i, const Frame& frame) const {
-    const Position p = position(i, frame);
-    return {p.x, p.y + (positions_[i].y < 0.49 ? -1 : 1) * (radius_ + kNameSize * 0.8)};
+    const Position centre = position(i, frame);
+    const double distance = radius_ + kNameSize * 0.8;
+    const bool is_in_upper_half = positions_[i].y < 0.49;
+    return {centre.x, is_in_upper_half ? centre.y - distance : centre.y + distance};
   }
 
   // Returns true if every name stays in the panel and is clear of the other names and peers.
@@ -224,11 +272,9 @@ class TopologyRenderer {
 
   double width_of(double weight) const {
     const double share = max_weight_ > 0 ? weight / max_weight_ : 1;
-    // Use thinner lines for dense graphs.
     std::size_t lines = 0;
     for (const Panel& panel : panels_) lines = std::max(lines, panel.lines.size());
-    const double full = lines > 600 ? 1.0 : lines > 150 ? 2.0 : 4.0;
-    return std::max(0.35, full * share);
+    return std::max(0.35, full_line_width(lines) * share);
   }
 
   void panel(const Panel& panel, const Frame& frame) {
@@ -239,11 +285,15 @@ class TopologyRenderer {
       out_ += fmt::format(
           "<text class=\"note\" x=\"{:.1f}\" y=\"{:.1f}\" font-size=\"12\">round {}{}</text>\n", frame.x + 14,
           frame.y + 22, panel.first, panel.times > 1 ? fmt::format(", {} times", panel.times) : "");
+    draw_areas(frame);
+    draw_lines(panel, frame);
+    draw_peers(panel, frame);
+    for (PeerId i = 0; i < n_; ++i) label(i, frame);
+    out_ += "</g>\n";
+  }
+
+  void draw_areas(const Frame& frame) {
     const double span = frame.size - 2 * kMargin;
-    const double opacity = panel.lines.size() > 4000  ? 0.12
-                           : panel.lines.size() > 600 ? 0.3
-                           : panel.lines.size() > 150 ? 0.5
-                                                      : 0.85;
     for (const Area& area : areas_) {
       const double x = frame.x + kMargin + area.corner.x * span, y = frame.y + kMargin + area.corner.y * span;
       out_ += fmt::format(
@@ -253,11 +303,12 @@ class TopologyRenderer {
           x, y, area.width * span, area.height * span, x + area.width * span / 2, y + area.height * span - 6,
           panel_count_ == 1 ? 12 : 9, escape_html(area.group.label));
     }
-    std::vector<char> busy(n_, 0);
-    out_ += fmt::format("<g opacity=\"{}\">\n", opacity);
+  }
+
+  void draw_lines(const Panel& panel, const Frame& frame) {
+    out_ += fmt::format("<g opacity=\"{}\">\n", line_opacity(panel.lines.size()));
     std::string weights;
-    for (const auto& line : panel.lines) {
-      busy[line.from] = busy[line.to] = 1;
+    for (const Line& line : panel.lines) {
       const Position at = edge(line, frame, panel.lines.size() * n_ <= kMaxRoutingWork);
       if (min_weight_ < max_weight_ * (1 - 1e-9) && panel.lines.size() <= kMaxLabelledEdges && n_ <= 12)
         weights +=
@@ -265,28 +316,37 @@ class TopologyRenderer {
                         at.x, at.y + kBaseline * kNameSize, line.weight);
     }
     out_ += "</g>\n" + weights;
-    for (PeerId i = 0; i < n_; ++i) {
-      const Position p = position(i, frame);
-      const bool hub = n_ > 3 && topology_.period() == 1 && topology_.family() == "star" && i == 0;
-      out_ += fmt::format("<circle class=\"node{}\" cx=\"{:.1f}\" cy=\"{:.1f}\" r=\"{:.1f}\"/>\n",
-                          hub       ? " hub"
-                          : busy[i] ? ""
-                                    : " idle",
-                          p.x, p.y, radius_);
+  }
+
+  void draw_peers(const Panel& panel, const Frame& frame) {
+    std::vector<const char*> styles(n_, "node idle");
+    for (const Line& line : panel.lines) {
+      styles[line.from] = "node";
+      styles[line.to] = "node";
     }
-    for (PeerId i = 0; i < n_; ++i) label(i, frame);
-    out_ += "</g>\n";
+    if (n_ > 3 && topology_.period() == 1 && topology_.family() == "star") styles[0] = "node hub";
+    for (PeerId i = 0; i < n_; ++i) {
+      const Position centre = position(i, frame);
+      out_ += fmt::format("<circle class=\"{}\" cx=\"{:.1f}\" cy=\"{:.1f}\" r=\"{:.1f}\"/>\n", styles[i],
+                          centre.x, centre.y, radius_);
+    }
   }
 
   void label(PeerId i, const Frame& frame) {
-    if (const Position p = position(i, frame); fits_inside(std::to_string(n_ - 1)))
+    if (fits_inside(std::to_string(n_ - 1))) {
+      const Position centre = position(i, frame);
       out_ += fmt::format("<text class=\"id\" x=\"{:.1f}\" y=\"{:.1f}\" font-size=\"{:.1f}\">{}</text>\n",
-                          p.x, p.y + kBaseline * id_size(), id_size(), i);
-    if (const Position p = beside(i, frame); names_fit_)
-      out_ += fmt::format("<text class=\"name\" x=\"{:.1f}\" y=\"{:.1f}\" font-size=\"{}\">{}</text>\n", p.x,
-                          p.y + kBaseline * kNameSize, kNameSize, escape_html(options_.labels[i]));
+                          centre.x, centre.y + kBaseline * id_size(), id_size(), i);
+    }
+    if (names_fit_) {
+      const Position centre = beside(i, frame);
+      out_ +=
+          fmt::format("<text class=\"name\" x=\"{:.1f}\" y=\"{:.1f}\" font-size=\"{}\">{}</text>\n", centre.x,
+                      centre.y + kBaseline * kNameSize, kNameSize, escape_html(options_.labels[i]));
+    }
   }
 
+  // Returns the point at parameter t of the quadratic Bezier curve from a to b.
   static Position on_curve(const Position& a, const Position& control, const Position& b, double t) {
     const double s = 1 - t;
     return {s * s * a.x + 2 * s * t * control.x + t * t * b.x,
@@ -300,8 +360,8 @@ class TopologyRenderer {
     for (int sample = 1; sample < samples; ++sample) {
       const Position at = on_curve(a, control, b, static_cast<double>(sample) / samples);
       for (PeerId i = 0; i < n_; ++i) {
-        const Position p = position(i, frame);
-        const double dx = p.x - at.x, dy = p.y - at.y;
+        const Position centre = position(i, frame);
+        const double dx = centre.x - at.x, dy = centre.y - at.y;
         if (dx * dx + dy * dy < clearance * clearance && i != line.from && i != line.to) return true;
       }
     }
@@ -310,11 +370,11 @@ class TopologyRenderer {
 
   // Edges curve towards the centre in circular layouts, and wrap-around edges curve past their row or column
   // in grids. Elsewhere, directed edges curve to one side so that opposite edges do not overlap. With
-  // `avoid_peers`, an edge bends further until no peer hides it. Returns the position for its weight.
-  Position edge(const Line& line, const Frame& frame, bool avoid_peers) {
+  // `avoid_peers`, an edge bends further until no peer hides it. Returns the curve's control point.
+  // REQUIRES: the ends of the line do not coincide.
+  Position control_point(const Line& line, const Frame& frame, bool avoid_peers) const {
     const Position a = position(line.from, frame), b = position(line.to, frame);
     const double dx = b.x - a.x, dy = b.y - a.y, length = std::hypot(dx, dy);
-    if (length < 1e-9) return a;
     Position control{(a.x + b.x) / 2, (a.y + b.y) / 2};
     const Position middle{frame.x + frame.size / 2, frame.y + frame.size / 2};
     if (circular_) {
@@ -337,21 +397,28 @@ class TopologyRenderer {
     for (int attempt = 0; avoid_peers && attempt < 8; ++attempt) {
       const double bend = inward * attempt * radius_ / length;
       const Position moved{control.x + dy * bend, control.y - dx * bend};
-      if (passes_under_peer(line, moved, frame)) continue;
-      control = moved;
-      break;
+      if (!passes_under_peer(line, moved, frame)) return moved;
     }
+    return control;
+  }
+
+  // Draws an edge, and returns the position for its weight.
+  Position edge(const Line& line, const Frame& frame, bool avoid_peers) {
+    const Position a = position(line.from, frame), b = position(line.to, frame);
+    const double dx = b.x - a.x, dy = b.y - a.y, length = std::hypot(dx, dy);
+    if (length < 1e-9) return a;
+    const Position control = control_point(line, frame, avoid_peers);
     // The line begins and ends at the rim of a node.
     const auto towards = [](const Position& from, const Position& to, double by) -> Position {
-      const double l = std::max(1e-9, std::hypot(to.x - from.x, to.y - from.y));
-      return {from.x + (to.x - from.x) / l * by, from.y + (to.y - from.y) / l * by};
+      const double distance = std::max(1e-9, std::hypot(to.x - from.x, to.y - from.y));
+      return {from.x + (to.x - from.x) / distance * by, from.y + (to.y - from.y) / distance * by};
     };
     const Position start = towards(a, control, radius_),
                    end = towards(b, control, radius_ + (line.directed ? 2.5 : 0));
     out_ += fmt::format(
         "<path class=\"edge\" stroke-width=\"{:.2f}\" d=\"M{:.1f} {:.1f}Q{:.1f} {:.1f} {:.1f} {:.1f}\"{}/>\n",
         width_of(line.weight), start.x, start.y, control.x, control.y, end.x, end.y,
-        line.directed ? " marker-end=\"url(#gossamer-tip)\"" : "");
+        arrow_attribute(line.directed));
     const Position at = on_curve(a, control, b, 0.4);  // off-centre, because edges often cross in the middle
     const double away = 8 + 8 * std::abs(dy) / length;
     return {at.x + dy / length * away, at.y - dx / length * away};
@@ -364,7 +431,7 @@ class TopologyRenderer {
       out_ += fmt::format(
           "<path class=\"edge\" stroke-width=\"{:.2f}\" d=\"M{:.1f} {:.1f}h36\"{}/>\n"
           "<text class=\"note\" x=\"{:.1f}\" y=\"{:.1f}\" font-size=\"12\">weight {:.4g}</text>\n",
-          width_of(weight), x, y, tip ? " marker-end=\"url(#gossamer-tip)\"" : "", x + 46, y + 4, weight);
+          width_of(weight), x, y, arrow_attribute(tip), x + 46, y + 4, weight);
       x += 150;
     };
     sample(max_weight_, directed_);

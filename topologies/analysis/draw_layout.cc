@@ -17,13 +17,25 @@ namespace {
 using std::numbers::pi;
 using Adjacency = std::vector<std::vector<PeerId>>;
 
-Adjacency union_of_rounds(const Topology& t) {
-  const std::size_t n = t.peer_count();
+// Adds `scale` times (dx, dy) to a position.
+void move_by(Position& position, double dx, double dy, double scale) {
+  position.x += dx * scale;
+  position.y += dy * scale;
+}
+
+// Returns the undirected graph of all edges in the first 64 rounds.
+Adjacency union_of_rounds(const Topology& topology) {
+  const std::size_t n = topology.peer_count();
   std::vector<std::set<PeerId>> sets(n);
-  const Round rounds = std::min<Round>(std::max<std::size_t>(t.period(), 1), 64);
-  for (Round r = 0; r < rounds; ++r)
-    for (PeerId i = 0; i < n; ++i)
-      for (const auto& e : t.at(r, i).in) sets[i].insert(e.peer), sets[e.peer].insert(i);
+  const Round rounds = std::min<Round>(std::max<std::size_t>(topology.period(), 1), 64);
+  for (Round round = 0; round < rounds; ++round) {
+    for (PeerId i = 0; i < n; ++i) {
+      for (const Edge& edge : topology.at(round, i).in) {
+        sets[i].insert(edge.peer);
+        sets[edge.peer].insert(i);
+      }
+    }
+  }
   Adjacency adjacency(n);
   for (std::size_t i = 0; i < n; ++i) adjacency[i].assign(sets[i].begin(), sets[i].end());
   return adjacency;
@@ -86,9 +98,9 @@ std::vector<Position> cube(std::size_t n) {
       double distance = 1e300, diameter = 0;
       for (std::size_t i = 0; i < n; ++i)
         for (std::size_t j = 0; j < i; ++j) {
-          const double d = std::hypot(positions[i].x - positions[j].x, positions[i].y - positions[j].y);
-          distance = std::min(distance, d);
-          diameter = std::max(diameter, d);
+          const double apart = std::hypot(positions[i].x - positions[j].x, positions[i].y - positions[j].y);
+          distance = std::min(distance, apart);
+          diameter = std::max(diameter, apart);
         }
       if (distance / diameter <= widest) continue;
       widest = distance / diameter;
@@ -106,20 +118,22 @@ std::vector<Position> layers(const Adjacency& adjacency, PeerId root) {
   struct Frame {
     PeerId peer, parent;
     double depth;
-    std::size_t child;
-    double first, last;
+    std::size_t child;  // the index of the next neighbour to visit
+    double first;       // the x of the first child
+    double last;        // the x of the last child so far
   };
   std::vector<Frame> stack{{root, root, 0, 0, 0, 0}};
   while (!stack.empty()) {
-    Frame& f = stack.back();
-    if (f.child < adjacency[f.peer].size()) {
-      const PeerId child = adjacency[f.peer][f.child++];
-      if (child != f.parent) stack.push_back({child, f.peer, f.depth + 1, 0, -1, -1});
+    Frame& frame = stack.back();
+    if (frame.child < adjacency[frame.peer].size()) {
+      const PeerId child = adjacency[frame.peer][frame.child++];
+      if (child != frame.parent) stack.push_back({child, frame.peer, frame.depth + 1, 0, -1, -1});
       continue;
     }
-    const bool leaf = adjacency[f.peer].size() == (f.peer == root ? 0u : 1u);
-    const double x = leaf ? next_leaf++ : (f.first + f.last) / 2;
-    positions[f.peer] = {x, f.depth};
+    const std::size_t parents = frame.peer == root ? 0 : 1;
+    const bool is_leaf = adjacency[frame.peer].size() == parents;
+    const double x = is_leaf ? next_leaf++ : (frame.first + frame.last) / 2;
+    positions[frame.peer] = {x, frame.depth};
     stack.pop_back();
     if (stack.empty()) break;
     Frame& parent = stack.back();
@@ -131,38 +145,48 @@ std::vector<Position> layers(const Adjacency& adjacency, PeerId root) {
   return positions;
 }
 
+// Each step takes quadratic time, so larger graphs get fewer.
+int force_directed_steps(std::size_t peers) {
+  if (peers <= 200) return 300;
+  if (peers <= 700) return 80;
+  return 25;
+}
+
 // Force-directed layout (Fruchterman and Reingold 1991).
 std::vector<Position> force_directed(const Adjacency& adjacency) {
   const std::size_t n = adjacency.size();
   auto positions = circle(n);
   Random random(0x64726177, Purpose::topology, n);
-  for (auto& p : positions) p.x += 0.4 * (random.uniform() - 0.5), p.y += 0.4 * (random.uniform() - 0.5);
+  for (Position& position : positions) {
+    position.x += 0.4 * (random.uniform() - 0.5);
+    position.y += 0.4 * (random.uniform() - 0.5);
+  }
   const double ideal = 2 / std::sqrt(static_cast<double>(n));
-  const int steps = n <= 200 ? 300 : n <= 700 ? 80 : 25;
+  const int steps = force_directed_steps(n);
   std::vector<Position> force(n);
   for (int step = 0; step < steps; ++step) {
     const double heat = 0.15 * (1 - static_cast<double>(step) / steps) + 0.002;
-    for (auto& f : force) f = {};
+    std::ranges::fill(force, Position{});
     for (std::size_t i = 0; i < n; ++i)
       for (std::size_t j = i + 1; j < n; ++j) {
         const double dx = positions[i].x - positions[j].x, dy = positions[i].y - positions[j].y;
         const double push = ideal * ideal / (dx * dx + dy * dy + 1e-6);
-        force[i].x += dx * push, force[i].y += dy * push;
-        force[j].x -= dx * push, force[j].y -= dy * push;
+        move_by(force[i], dx, dy, push);
+        move_by(force[j], dx, dy, -push);
       }
     for (std::size_t i = 0; i < n; ++i) {
       for (const PeerId j : adjacency[i]) {
         const double dx = positions[i].x - positions[j].x, dy = positions[i].y - positions[j].y;
         const double pull = std::sqrt(dx * dx + dy * dy) / ideal;
-        force[i].x -= dx * pull, force[i].y -= dy * pull;
+        move_by(force[i], dx, dy, -pull);
       }
       // Weak gravity keeps disconnected components in view.
-      force[i].x -= 0.3 * positions[i].x, force[i].y -= 0.3 * positions[i].y;
+      move_by(force[i], positions[i].x, positions[i].y, -0.3);
     }
     for (std::size_t i = 0; i < n; ++i) {
       const double size = std::hypot(force[i].x, force[i].y);
       const double move = size > 0 ? std::min(size, heat) / size : 0;
-      positions[i].x += force[i].x * move, positions[i].y += force[i].y * move;
+      move_by(positions[i], force[i].x, force[i].y, move);
     }
   }
   return positions;
@@ -179,17 +203,24 @@ bool is_tree(const Adjacency& adjacency) {
 // Centres the positions in the unit square, preserving the aspect ratio unless it is extreme.
 void fit(std::vector<Position>* positions) {
   double left = 1e300, right = -1e300, top = 1e300, bottom = -1e300;
-  for (const auto& p : *positions) {
-    left = std::min(left, p.x), right = std::max(right, p.x);
-    top = std::min(top, p.y), bottom = std::max(bottom, p.y);
+  for (const Position& position : *positions) {
+    left = std::min(left, position.x);
+    right = std::max(right, position.x);
+    top = std::min(top, position.y);
+    bottom = std::max(bottom, position.y);
   }
   const double extent = std::max({right - left, bottom - top, 1e-9});
-  const bool flat_x = right - left < 0.6 * extent && right > left,
-             flat_y = bottom - top < 0.6 * extent && bottom > top;
-  const double sx = (flat_x ? 0.6 / (right - left) : 1 / extent),
-               sy = (flat_y ? 0.6 / (bottom - top) : 1 / extent);
-  for (auto& p : *positions)
-    p = {0.5 + (p.x - (left + right) / 2) * sx, 0.5 + (p.y - (top + bottom) / 2) * sy};
+  const auto scale_for = [extent](double length) {
+    constexpr double kMinShare = 0.6;  // a shorter side is stretched to this
+    const bool is_flat = length > 0 && length < kMinShare * extent;
+    return is_flat ? kMinShare / length : 1 / extent;
+  };
+  const double scale_x = scale_for(right - left);
+  const double scale_y = scale_for(bottom - top);
+  for (Position& position : *positions) {
+    position.x = 0.5 + (position.x - (left + right) / 2) * scale_x;
+    position.y = 0.5 + (position.y - (top + bottom) / 2) * scale_y;
+  }
 }
 
 }  // namespace
@@ -226,8 +257,8 @@ std::vector<Position> layout_map(std::size_t peers, const std::vector<double>& d
                                   ? Position{dx / distance, dy / distance}
                                   : on_circle(static_cast<double>(i) / static_cast<double>(peers));
         const double push = (min_distance - distance) / 2;
-        positions[i].x += away.x * push, positions[i].y += away.y * push;
-        positions[j].x -= away.x * push, positions[j].y -= away.y * push;
+        move_by(positions[i], away.x, away.y, push);
+        move_by(positions[j], away.x, away.y, -push);
       }
   fit(&positions);
   return positions;

@@ -35,8 +35,10 @@ class Probes {
     Random random(0x70726f6265, Purpose::topology);
     scale_ = 1 / static_cast<double>(count_);
     std::vector<double> mean(count_, 0);
-    for (std::size_t at = 0; at < values_.size(); ++at)
-      mean[at % count_] += (values_[at] = random() % 2 == 0 ? 1 : -1) / n;
+    for (std::size_t at = 0; at < values_.size(); ++at) {
+      values_[at] = random() % 2 == 0 ? 1 : -1;
+      mean[at % count_] += values_[at] / n;
+    }
     for (std::size_t at = 0; at < values_.size(); ++at) values_[at] -= mean[at % count_];
   }
   std::size_t count() const { return count_; }
@@ -92,9 +94,9 @@ MixingPrediction predict_mixing(std::span<const MixingMatrix> rounds, double eta
   constexpr std::size_t kMaxStarts = 512;
   const std::size_t starts = std::min({rounds.size(), affordable, kMaxStarts});
   double sum = 0;
-  for (std::size_t s = 0; s < starts; ++s) {
+  for (std::size_t start = 0; start < starts; ++start) {
     Probes probes = fresh;
-    std::size_t round = s * rounds.size() / starts * hops % rounds.size();
+    std::size_t round = start * rounds.size() / starts * hops % rounds.size();
     double own = 0;  // the contribution of this start
     for (double weight = 1; weight > 1e-9; weight *= keep) {
       for (std::size_t hop = 0; hop < hops; ++hop) {

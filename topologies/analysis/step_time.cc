@@ -69,7 +69,8 @@ double link_time(const NetworkTimes& times, const ExchangeProfile& profile, Peer
   return std::max(sending, windows * acknowledged - latency);
 }
 
-// Max-plus recurrence that maps the peers' start times in one round to those in the next.
+// Maps the times at which the peers start one round to those for the next. A peer starts when the last of its
+// waits has ended, which makes this a max-plus recurrence.
 class Recurrence {
  public:
   // Adds the round's load to `total`, and that of the link from i to j to total_links[i * peers + j].
@@ -134,6 +135,7 @@ class Recurrence {
   }
 
  private:
+  // Peer `to` starts the next round no earlier than `time` after peer `from` has started this one.
   struct Wait {
     PeerId from, to;
     double time;

@@ -9,20 +9,36 @@
 namespace gossamer::sim {
 namespace {
 
-std::vector<double> mean_of(const std::vector<float>& models, std::size_t peers, std::size_t d) {
-  std::vector<double> mean(d);
-  for (std::size_t p = 0; p < peers; ++p)
-    for (std::size_t i = 0; i < d; ++i) mean[i] += models[p * d + i];
+std::vector<double> mean_of(const std::vector<float>& models, std::size_t peers, std::size_t dimension) {
+  std::vector<double> mean(dimension);
+  for (std::size_t peer = 0; peer < peers; ++peer)
+    for (std::size_t i = 0; i < dimension; ++i) mean[i] += models[peer * dimension + i];
   for (double& value : mean) value /= static_cast<double>(peers);
   return mean;
 }
 
 double distance(const std::vector<float>& models, const std::vector<double>& mean, std::size_t peers) {
-  const std::size_t d = mean.size();
+  const std::size_t dimension = mean.size();
   double sum = 0;
-  for (std::size_t p = 0; p < peers; ++p)
-    for (std::size_t i = 0; i < d; ++i) sum += (models[p * d + i] - mean[i]) * (models[p * d + i] - mean[i]);
+  for (std::size_t peer = 0; peer < peers; ++peer)
+    for (std::size_t i = 0; i < dimension; ++i)
+      sum += (models[peer * dimension + i] - mean[i]) * (models[peer * dimension + i] - mean[i]);
   return std::sqrt(sum / static_cast<double>(peers));
+}
+
+Result<> check_sums(const Topology& topology, Round round, std::size_t peer, const Neighbourhood& edges) {
+  double row = edges.self_weight;
+  double column = edges.self_weight;
+  for (const Edge& edge : edges.in) row += edge.weight;
+  for (const Edge& edge : edges.out) column += edge.weight;
+  if (std::abs(row - 1) > 1e-9 || std::abs(column - 1) > 1e-9)
+    return fail(
+        Errc::invalid_argument,
+        fmt::format(
+            "in round {} of {} the weights of peer {} do not sum to 1 (row {:.6g}, column {:.6g}), so "
+            "mixing would not preserve the mean; use a graph with doubly stochastic weights",
+            round, topology.name(), peer, row, column));
+  return {};
 }
 
 }  // namespace
@@ -34,43 +50,35 @@ void consensus_start(std::uint64_t seed, PeerId peer, std::span<float> model) {
 
 Result<ConsensusOutcome> run_consensus(const ConsensusSetup& setup) {
   const Topology& topology = *setup.topology;
-  const std::size_t n = topology.peer_count(), d = setup.dimension;
+  const std::size_t n = topology.peer_count(), dimension = setup.dimension;
   ConsensusOutcome outcome;
-  std::vector<float> now(n * d), next(n * d), sum(d);
-  for (std::size_t p = 0; p < n; ++p)
-    consensus_start(setup.seed, static_cast<PeerId>(p), std::span(now).subspan(p * d, d));
-  const std::vector<double> mean = mean_of(now, n, d);
+  std::vector<float> now(n * dimension), next(n * dimension), sum(dimension);
+  for (std::size_t peer = 0; peer < n; ++peer)
+    consensus_start(setup.seed, static_cast<PeerId>(peer),
+                    std::span(now).subspan(peer * dimension, dimension));
+  const std::vector<double> mean = mean_of(now, n, dimension);
   outcome.distance.push_back(distance(now, mean, n));
   for (Round round = 0; round < setup.rounds; ++round) {
-    for (std::size_t p = 0; p < n; ++p) {
-      const Neighbourhood edges = topology.at(round, static_cast<PeerId>(p));
-      double row = edges.self_weight, column = edges.self_weight;
-      for (const Edge& edge : edges.in) row += edge.weight;
-      for (const Edge& edge : edges.out) column += edge.weight;
-      if (std::abs(row - 1) > 1e-9 || std::abs(column - 1) > 1e-9)
-        return fail(
-            Errc::invalid_argument,
-            fmt::format(
-                "in round {} of {} the weights of peer {} do not sum to 1 (row {:.6g}, column {:.6g}), so "
-                "mixing would not preserve the mean; use a graph with doubly stochastic weights",
-                round, topology.name(), p, row, column));
+    for (std::size_t peer = 0; peer < n; ++peer) {
+      const Neighbourhood edges = topology.at(round, static_cast<PeerId>(peer));
+      GOSSAMER_TRY(check_sums(topology, round, peer, edges));
       outcome.payloads += edges.out.size();
-      const float* own = now.data() + p * d;
+      const float* own = now.data() + peer * dimension;
       std::fill(sum.begin(), sum.end(), 0.f);
       for (const Edge& edge : edges.in) {
         const auto weight = static_cast<float>(edge.weight);
-        const float* theirs = now.data() + edge.peer * d;
-        for (std::size_t i = 0; i < d; ++i) sum[i] += weight * (theirs[i] - own[i]);
+        const float* theirs = now.data() + edge.peer * dimension;
+        for (std::size_t i = 0; i < dimension; ++i) sum[i] += weight * (theirs[i] - own[i]);
       }
-      const std::span<float> to = std::span(next).subspan(p * d, d);
-      copy({own, d}, to);
+      const std::span<float> to = std::span(next).subspan(peer * dimension, dimension);
+      copy({own, dimension}, to);
       axpy(1, sum, to);
     }
     now.swap(next);
     outcome.distance.push_back(distance(now, mean, n));
   }
-  const std::vector<double> end = mean_of(now, n, d);
-  for (std::size_t i = 0; i < d; ++i) outcome.mean_drift += (end[i] - mean[i]) * (end[i] - mean[i]);
+  const std::vector<double> end = mean_of(now, n, dimension);
+  for (std::size_t i = 0; i < dimension; ++i) outcome.mean_drift += (end[i] - mean[i]) * (end[i] - mean[i]);
   outcome.mean_drift = std::sqrt(outcome.mean_drift);
   outcome.models = std::move(now);
   return outcome;

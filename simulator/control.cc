@@ -47,8 +47,8 @@ void SimControlBus::start_with(std::size_t min_peers) {
 
 void SimControlBus::relaunch_with(std::size_t min_peers) {
   if (!over() || partitioned() || count_arrived() < min_peers) return;
-  for (PeerId one = 0; one < arrived_.size(); ++one)
-    if (arrived_[one] && former_[one]) return;
+  for (PeerId peer = 0; peer < arrived_.size(); ++peer)
+    if (arrived_[peer] && former_[peer]) return;
   ++relaunches_;
   std::ranges::fill(now_, State());
   for (PeerState& inbox : peer_states_) inbox.departed.clear();
@@ -69,12 +69,12 @@ void SimControlBus::deliver_at(Time when, std::function<void()> deliver) {
 // Makes the registered peers the members.
 void SimControlBus::launch() {
   begun_ = true;
-  for (PeerId one = 0; one < arrived_.size(); ++one) now_[one].alive = arrived_[one].has_value();
-  for (PeerId one = 0; one < arrived_.size(); ++one) {
-    if (!arrived_[one]) continue;
-    peer_states_[one].known = peer_states_[one].notified = now_;
-    addresses_[{one, 1}] = *arrived_[one];
-    queue_.at(arrival(update_wire(one, one), {}), [this, one] { wake_(one); });
+  for (PeerId peer = 0; peer < arrived_.size(); ++peer) now_[peer].alive = arrived_[peer].has_value();
+  for (PeerId peer = 0; peer < arrived_.size(); ++peer) {
+    if (!arrived_[peer]) continue;
+    peer_states_[peer].known = peer_states_[peer].notified = now_;
+    addresses_[{peer, 1}] = *arrived_[peer];
+    queue_.at(arrival(update_wire(peer, peer), {}), [this, peer] { wake_(peer); });
   }
 }
 
@@ -210,7 +210,8 @@ void SimControlBus::admit(PeerId peer) {
   inbox.updates.clear();
   inbox.messages.clear();
   inbox.departed.clear();
-  queue_.trace().record({7, static_cast<std::uint64_t>(queue_.now().ns), peer, now_[peer].incarnation});
+  queue_.trace().record(
+      {Trace::kPeerAdmitted, static_cast<std::uint64_t>(queue_.now().ns), peer, now_[peer].incarnation});
   announce({peer, now_[peer].incarnation, UpdateKind::returned}, {});
   // Deliver the updates that the admitting peer had not yet received.
   for (PeerId other = 0; other < now_.size(); ++other) {
@@ -247,12 +248,12 @@ void SimControlBus::notify(PeerId to, const MembershipUpdate& update) {
   PeerState& inbox = peer_states_[to];
   State& notified = inbox.notified[update.peer];
   const bool returned = update.what == UpdateKind::returned;
-  if (update.incarnation < notified.incarnation ||
-      (update.incarnation == notified.incarnation && returned >= notified.alive))
-    return;
+  if (update.incarnation < notified.incarnation) return;
+  // The only news about a known incarnation is that it has ended.
+  if (update.incarnation == notified.incarnation && (returned || !notified.alive)) return;
   notified = {update.incarnation, returned};
-  queue_.trace().record(
-      {5, static_cast<std::uint64_t>(queue_.now().ns), to, update.peer, update.incarnation, returned});
+  queue_.trace().record({Trace::kMembershipNoticed, static_cast<std::uint64_t>(queue_.now().ns), to,
+                         update.peer, update.incarnation, returned});
   if (!returned && random_.below(2) == 0) {
     const auto untaken =
         std::find_if(inbox.updates.begin(), inbox.updates.end(), [&](const MembershipUpdate& other) {
@@ -275,7 +276,10 @@ bool SimControlBus::send(PeerId from, PeerId to, std::string topic, std::string 
     return true;
   }
   if (!transmit(from, to, std::move(topic), std::move(bytes))) return false;
-  if (to != from) peer_states_[from].connected.insert(to), peer_states_[to].connected.insert(from);
+  if (to != from) {
+    peer_states_[from].connected.insert(to);
+    peer_states_[to].connected.insert(from);
+  }
   return true;
 }
 
@@ -292,7 +296,8 @@ bool SimControlBus::transmit(PeerId from, PeerId to, std::string topic, std::str
   for (const PartitionFault* cut : partitions_)
     if (cut->separates(from, to)) line.last = std::max(line.last, EventQueue::kStart + cut->until);
   const std::uint64_t number = line.sent++;
-  queue_.trace().record({6, static_cast<std::uint64_t>(queue_.now().ns), from, to, bytes.size()});
+  queue_.trace().record(
+      {Trace::kControlMessageSent, static_cast<std::uint64_t>(queue_.now().ns), from, to, bytes.size()});
   deliver_at(arrival(line, {}), [this, from, to, incarnation, number, &line, receiver = known.incarnation,
                                  message = Message{from, std::move(topic), std::move(bytes)}]() mutable {
     if (line.cut && number >= *line.cut) return;

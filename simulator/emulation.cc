@@ -19,10 +19,12 @@ namespace {
 // Returns the elements of each chunk, by PayloadHeader::bucket.
 std::map<std::uint32_t, std::size_t> elements_per_chunk(const BufferPlan& plan) {
   std::map<std::uint32_t, std::size_t> sizes;
-  for (std::uint32_t bucket = 0, seen = 0; seen < plan.chunk_count(); ++bucket) {
+  std::size_t seen = 0;
+  for (std::uint32_t bucket = 0; seen < plan.chunk_count(); ++bucket) {
     const std::vector<Bucket>& chunks = plan.chunks(bucket);
-    for (std::uint32_t chunk = 0; chunk < chunks.size(); ++chunk, ++seen)
+    for (std::uint32_t chunk = 0; chunk < chunks.size(); ++chunk)
       sizes[chunk << kBucketBits | bucket] = chunks[chunk].layout.size();
+    seen += chunks.size();
   }
   return sizes;
 }

@@ -104,7 +104,7 @@ void Simulation::occupy(Peer& peer, Peer::State state, Time until) {
     schedule(peer, peer.turn_due);
   peer.fiber->pause();
   const std::uint64_t steps = peer.training ? peer.training->steps() : 0;
-  queue_.trace().record({3, static_cast<std::uint64_t>(queue_.now().ns), peer.id, steps});
+  queue_.trace().record({Trace::kPeerResumed, static_cast<std::uint64_t>(queue_.now().ns), peer.id, steps});
 }
 
 Result<> Simulation::step(Peer& peer) {
@@ -135,7 +135,11 @@ void Simulation::write_model(Peer& writer, bool is_final) {
   const auto fault = std::ranges::find(setup_.export_faults, is_final, &ExportFault::final_model);
   if (fault == setup_.export_faults.end()) return;
   queue_.at(queue_.now(), [this, victim = fault->peer.value_or(writer.id), length = fault->pause] {
-    length > Duration{} ? pause(victim, {.length = length}) : crash(victim, kDisconnectDelay, std::nullopt);
+    if (length > Duration{}) {
+      pause(victim, {.length = length});
+    } else {
+      crash(victim, kDisconnectDelay, std::nullopt);
+    }
   });
   setup_.export_faults.erase(fault);
   compute(writer, queue_.now() + kMinSleep);
@@ -152,7 +156,7 @@ void Simulation::stop(Peer& peer) {
 
 // Called when an elastic peer aborts its session, which it destroys next if it rejoins.
 void Simulation::disconnect(Peer& peer) {
-  late_change_ |= peer.finished || others_finished(peer);
+  if (peer.finished || others_finished(peer)) late_change_ = true;
   network_->crash(peer.id, kDisconnectDelay);
   observer_.died(peer.id);
   peer.outcome.bytes_sent += peer.fabric->traffic().bytes_sent;
@@ -165,7 +169,7 @@ void Simulation::disconnect(Peer& peer) {
 // Handles the result of a peer's training loop.
 void Simulation::ended(Peer& peer, const Result<>& result) {
   const Time now = queue_.now();
-  queue_.trace().record({4, static_cast<std::uint64_t>(now.ns), peer.id,
+  queue_.trace().record({Trace::kPeerEnded, static_cast<std::uint64_t>(now.ns), peer.id,
                          result ? 0 : static_cast<std::uint64_t>(result.error().code)});
   if (peer.outcome.finished_s == 0) peer.outcome.finished_s = seconds(now - EventQueue::kStart);
   peer.outcome.succeeded = result.has_value();
@@ -203,7 +207,7 @@ void Simulation::crash(PeerId id, std::optional<Duration> noticed_after,
   Peer& peer = *peers_[id];
   if (restart_after) schedule_restart(id, *restart_after);
   if (peer.state == Peer::State::ended) return;
-  late_change_ |= peer.finished || others_finished(peer);
+  if (peer.finished || others_finished(peer)) late_change_ = true;
   peer.outcome.crashed = true;
   if (peer.outcome.finished_s == 0) peer.outcome.finished_s = seconds(queue_.now() - EventQueue::kStart);
   if (bus_->begun())  // otherwise its replacement can still become the first incarnation
@@ -247,7 +251,7 @@ void Simulation::evict_if_silent(Peer& peer) {
     if (timeout < peer.frozen_until) queue_.at(timeout, [this, &peer] { evict_if_silent(peer); });
     return;
   }
-  late_change_ |= peer.finished || others_finished(peer);
+  if (peer.finished || others_finished(peer)) late_change_ = true;
   bus_->died(peer.id, {}, Death::Cause::heartbeat_timeout);
   peer.outcome.evicted = true;
   observer_.died(peer.id);
@@ -345,29 +349,29 @@ bool Simulation::made_progress() {
   for (const auto& peer : peers_) {
     if (const ExchangeSession* session = peer->training ? peer->training->session() : nullptr)
       work += peer->training->steps() + session->stats().rounds + session->group().view();
-    busy |= peer->state == Peer::State::computes || peer->state == Peer::State::sleeps ||
-            peer->frozen_until > queue_.now();
+    const bool is_occupied = peer->state == Peer::State::computes || peer->state == Peer::State::sleeps;
+    if (is_occupied || peer->frozen_until > queue_.now()) busy = true;
   }
   for (const PartitionFault& cut : setup_.faults.partitions)
-    busy |= EventQueue::kStart + cut.until > queue_.now();
+    if (EventQueue::kStart + cut.until > queue_.now()) busy = true;
   return std::exchange(work_, work) != work || busy;
 }
 
 void Simulation::schedule_faults() {
   std::uint64_t number = 0xBA0000;  // distinct from the incarnation numbers, which seed the same stream
-  for (const PauseOptions& one : setup_.faults.pauses) {
+  for (const PauseOptions& fault : setup_.faults.pauses) {
     ++number;
-    if (one.every == Duration{}) {
-      queue_.at(EventQueue::kStart + one.at, [this, &one] { pause(*one.peer, one); });
+    if (fault.every == Duration{}) {
+      queue_.at(EventQueue::kStart + fault.at, [this, &fault] { pause(*fault.peer, fault); });
       continue;
     }
     for (const auto& peer : peers_)
-      if (one.peer.value_or(peer->id) == peer->id)
-        schedule_random_pause(peer->id, one, Random(setup_.seed, Purpose::faults, peer->id, number));
+      if (fault.peer.value_or(peer->id) == peer->id)
+        schedule_random_pause(peer->id, fault, Random(setup_.seed, Purpose::faults, peer->id, number));
   }
-  for (const CrashOptions& one : setup_.faults.crashes)
-    queue_.at(EventQueue::kStart + one.at,
-              [this, &one] { crash(one.peer, one.noticed_after, one.restart_after); });
+  for (const CrashOptions& fault : setup_.faults.crashes)
+    queue_.at(EventQueue::kStart + fault.at,
+              [this, &fault] { crash(fault.peer, fault.noticed_after, fault.restart_after); });
   for (const PartitionFault& cut : setup_.faults.partitions)
     if (cut.control)
       queue_.at(EventQueue::kStart + cut.from,

@@ -60,7 +60,8 @@ struct Peer {
   Time busy_until;                        // when it stops computing or sleeping
   Time turn_due;                          // of background_turn
   bool listens = true;                    // the result of the last background_turn
-  Time frozen_since, frozen_until;        // the latest pauses without a gap
+  Time frozen_since;                      // the start of the latest pauses that had no gap between them
+  Time frozen_until;                      // their end
   std::optional<Duration> restart_after;  // of the latest pause; see PauseOptions
   Time wake_at = EventQueue::kNever;
   std::uint64_t wake_number = 0;
@@ -101,7 +102,10 @@ class Simulation {
   // Creates the peer's coroutine and schedules it.
   virtual Result<> begin(Peer& peer);
   Result<std::unique_ptr<ExchangeSession>> join(Peer& peer, SessionOptions options, Layout layout);
+  std::unique_ptr<SimControl> make_control(Peer& peer, const std::optional<FormerRun>& former_run);
+  void on_view(Peer& peer, const View& view);
   Result<> emulate(const Layout& trained);
+  void collect_peer(Peer& peer, bool is_at_rest, SimulationOutcome& outcome);
   Duration progress_bound() const;
   RunSummary summarize(const SimulationOutcome& outcome, std::span<const float> model) const;
 

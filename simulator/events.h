@@ -19,6 +19,17 @@ namespace gossamer::sim {
 // Order-dependent hash of the recorded events.
 class Trace {
  public:
+  // The first word of a record.
+  enum Kind : std::uint64_t {
+    kMessageSent = 1,
+    kMessageDelivered = 2,
+    kPeerResumed = 3,
+    kPeerEnded = 4,
+    kMembershipNoticed = 5,
+    kControlMessageSent = 6,
+    kPeerAdmitted = 7,
+  };
+
   void record(std::initializer_list<std::uint64_t> words) {
     for (const std::uint64_t word : words) {
       hash_ = (hash_ ^ word) * 0x9E3779B97F4A7C15u;

@@ -27,6 +27,9 @@ std::string pack(std::uint64_t a, std::uint64_t b) {
   return writer.string();
 }
 
+// Draws an event of this probability. An impossible one uses no random number.
+bool happens(Random& random, double probability) { return probability > 0 && random.uniform() < probability; }
+
 struct Memory {
   AlignedBuffer<std::byte> owned;
   MemoryView view;
@@ -64,6 +67,7 @@ struct Network::Endpoint {
       : peer(rank), incarnation(number), rejections(seed, Purpose::faults, rank, number) {}
 };
 
+// A put or a notification on its way.
 struct Network::Transfer {
   std::shared_ptr<Endpoint> from;
   std::shared_ptr<Endpoint> to;
@@ -78,15 +82,21 @@ struct Network::Transfer {
   std::vector<std::byte> notification;
   bool lost = false;
   bool broken = false;
-  bool over = false;                  // completed or cancelled
-  std::size_t lands = 0;              // bytes written by a lost put
-  std::size_t unsent = 0, burst = 0;  // bytes not sent by the NIC; size of its last burst
-  Time link_free;                     // when the link has finished transmitting it
-  Duration latency{}, held{};         // held: extra delay that causes reordering
-  Duration back{};                    // delay from delivery to the sender's completion
-  std::optional<Duration> again;      // delay of the duplicate notification
+  bool over = false;              // completed or cancelled
+  std::size_t lands = 0;          // bytes written by a lost put
+  std::size_t unsent = 0;         // bytes that the NIC has yet to send
+  std::size_t burst = 0;          // bytes in its latest burst
+  Time link_free;                 // when the link has finished transmitting it
+  Duration latency{};             // from the sender's NIC to the receiver's
+  Duration held{};                // extra delay that causes reordering
+  Duration back{};                // delay from delivery to the sender's completion
+  std::optional<Duration> again;  // delay of the duplicate notification
 
   bool moves_data() const { return size > 0 && !lost; }
+  std::size_t written_bytes() const {
+    if (broken) return 0;
+    return lost ? lands : size;
+  }
 };
 
 namespace {
@@ -302,7 +312,8 @@ Network::Network(EventQueue& queue, const NetworkOptions& options, const FaultPl
       router_(options_, peers),
       shared_idle_(router_.shared_bandwidths().size()) {
   bool lossy = faults.loss > 0 || !faults.partitions.empty();
-  for (const LinkOptions& link : options.links) lossy |= link.loss.value_or(0) > 0;
+  for (const LinkOptions& link : options.links)
+    if (link.loss.value_or(0) > 0) lossy = true;
   reliable_ = !lossy || !faults.repair;
 }
 
@@ -377,57 +388,70 @@ void Network::report_reset(const Transfer& transfer, Duration delay) {
   });
 }
 
+// Decides whether a message is lost, alone or with its link, and whether a put fails to write its data.
+void Network::draw_loss(Transfer& transfer, Path& route) {
+  Endpoint& from = *transfer.from;
+  const PeerId to = transfer.to->peer;
+  Random& random = route.random;
+  transfer.lost = happens(random, route.link.loss.value_or(faults_.loss)) || partitioned(from.peer, to);
+  if (broken(from.peer, to)) {
+    transfer.lost = true;
+    from.reset.insert(transfer.link);
+    report_reset(transfer, link_timeout_);
+  } else if (from.reset.contains(transfer.link) || happens(random, faults_.reset)) {
+    transfer.lost = true;
+    const bool first = from.reset.insert(transfer.link).second;
+    if (first) ++counts_.resets;
+    // Half of the resets leave the link half-open: its sender notices only with the next message.
+    if (!first || happens(random, 0.5)) report_reset(transfer, route.link.draw_latency(random));
+  }
+  if (transfer.lost) {
+    ++counts_.lost;
+    transfer.lands = random.below(transfer.size + 1);
+  }
+  transfer.broken = transfer.is_put && transfer.size > 0 && happens(random, faults_.broken_puts);
+  if (transfer.broken) ++counts_.broken;
+}
+
+// Draws the latencies of a message and its completion, and whether it is held back or duplicated.
+void Network::draw_delays(Transfer& transfer, Path& route) {
+  Random& random = route.random;
+  const bool twice = happens(random, faults_.duplicate);
+  const bool late = happens(random, faults_.reorder);
+  transfer.latency = route.link.draw_latency(random);
+  transfer.back = route.link.draw_latency(random);
+  if (late) {
+    ++counts_.reordered;
+    transfer.held = Duration(
+        static_cast<std::int64_t>(random.uniform() * static_cast<double>(faults_.reorder_delay.count())));
+  }
+  if (twice && !transfer.lost) {
+    ++counts_.duplicated;
+    transfer.again = route.link.draw_latency(random);
+  }
+}
+
 // Samples the message's faults and delays in a fixed order, then starts sending it.
 void Network::launch(std::shared_ptr<Transfer> transfer) {
   Endpoint& from = *transfer->from;
   Path& route = path(from.peer, transfer->to->peer);
-  Random& random = route.random;
-  const double loss = route.link.loss.value_or(faults_.loss);
-  const double bandwidth = route.link.bandwidth;
-  const auto happens = [&](double probability) { return probability > 0 && random.uniform() < probability; };
-
-  const std::size_t bytes = transfer->counted = counted(*transfer) + transfer->notification.size();
+  const std::size_t bytes = counted(*transfer) + transfer->notification.size();
+  transfer->counted = bytes;
   from.traffic.bytes_sent += bytes;
-  transfer->lost = happens(loss) || partitioned(from.peer, transfer->to->peer);
-  if (broken(from.peer, transfer->to->peer)) {
-    transfer->lost = true;
-    from.reset.insert(transfer->link);
-    report_reset(*transfer, link_timeout_);
-  } else if (from.reset.contains(transfer->link) || happens(faults_.reset)) {
-    transfer->lost = true;
-    const bool first = from.reset.insert(transfer->link).second;
-    counts_.resets += first;
-    // Half of the resets leave the link half-open: its sender notices only with the next message.
-    if (!first || happens(0.5)) report_reset(*transfer, route.link.draw_latency(random));
-  }
-  if (transfer->lost) {
-    ++counts_.lost;
-    transfer->lands = random.below(transfer->size + 1);
-  }
-  transfer->broken = transfer->is_put && transfer->size > 0 && happens(faults_.broken_puts);
-  if (transfer->broken) ++counts_.broken;
-  const bool twice = happens(faults_.duplicate);
-  const bool late = happens(faults_.reorder);
+  draw_loss(*transfer, route);
+  draw_delays(*transfer, route);
 
-  route.free = std::max(queue_.now(), route.free) + time_for(bytes, bandwidth);
+  route.free = std::max(queue_.now(), route.free) + time_for(bytes, route.link.bandwidth);
   transfer->link_free = route.free;
-  transfer->latency = route.link.draw_latency(random);
-  transfer->back = route.link.draw_latency(random);
-  if (late) {
-    ++counts_.reordered;
-    transfer->held = Duration(
-        static_cast<std::int64_t>(random.uniform() * static_cast<double>(faults_.reorder_delay.count())));
-  }
-  if (twice && !transfer->lost) {
-    ++counts_.duplicated;
-    transfer->again = route.link.draw_latency(random);
-  }
   ++in_flight_;
   if (transfer->moves_data()) {
     ++from.moving_puts;
     ++transfer->to->moving_puts;
   }
-  if (transfer->is_put) from.puts.emplace(transfer->number = counts_.puts, transfer);
+  if (transfer->is_put) {
+    transfer->number = counts_.puts;
+    from.puts.emplace(transfer->number, transfer);
+  }
   if (options_.nic_bandwidth <= 0 && options_.per_message == Duration{}) {
     transfer->link_free = std::max(transfer->link_free, cross_shared_links(route, bytes));
     return leave(transfer);
@@ -439,6 +463,7 @@ void Network::launch(std::shared_ptr<Transfer> transfer) {
   if (!from.nic_busy) send_burst(transfer->from);
 }
 
+// Lets the NIC send one burst for the link whose turn it is, and continues until it has nothing left.
 void Network::send_burst(const std::shared_ptr<Endpoint>& from) {
   from->nic_busy = !from->turns.empty();
   if (!from->nic_busy) return;
@@ -483,8 +508,9 @@ void Network::leave(const std::shared_ptr<Transfer>& transfer) {
     arrival = std::max(arrival, route.last_arrival);
     route.last_arrival = arrival;
   }
-  queue_.trace().record({1, static_cast<std::uint64_t>(now.ns), transfer->from->peer, transfer->to->peer,
-                         transfer->counted, static_cast<std::uint64_t>(arrival.ns), transfer->lost});
+  queue_.trace().record({Trace::kMessageSent, static_cast<std::uint64_t>(now.ns), transfer->from->peer,
+                         transfer->to->peer, transfer->counted, static_cast<std::uint64_t>(arrival.ns),
+                         transfer->lost});
   queue_.at(arrival, [this, transfer] { reach(transfer); });
 }
 
@@ -497,6 +523,7 @@ void Network::reach(const std::shared_ptr<Transfer>& transfer) {
   queue_.at(nic, [this, transfer] { land(transfer); });
 }
 
+// Writes a message's data and delivers its notification, and schedules the completion of a put.
 void Network::land(const std::shared_ptr<Transfer>& transfer) {
   --in_flight_;
   if (transfer->moves_data()) {
@@ -508,9 +535,8 @@ void Network::land(const std::shared_ptr<Transfer>& transfer) {
   if (transfer->source) {
     const std::byte* bytes = transfer->source->view.data + transfer->source_offset;
     if (XXH3_64bits(bytes, transfer->size) != transfer->source_hash) ++sources_modified_;
-    const std::size_t lands = transfer->broken ? 0 : transfer->lost ? transfer->lands : transfer->size;
     if (reachable && !transfer->target->retired)
-      std::memcpy(transfer->target->view.data + transfer->target_offset, bytes, lands);
+      std::memcpy(transfer->target->view.data + transfer->target_offset, bytes, transfer->written_bytes());
   }
   if (!transfer->lost)
     deliver(transfer->to->peer, transfer->to->incarnation, transfer->notification, transfer->counted);
@@ -531,6 +557,7 @@ void Network::land(const std::shared_ptr<Transfer>& transfer) {
   });
 }
 
+// Reports the completion of a put to its sender.
 void Network::end(Transfer& transfer) {
   Endpoint& sender = *transfer.from;
   transfer.over = true;
@@ -540,6 +567,7 @@ void Network::end(Transfer& transfer) {
       {transfer.token, sender.down.contains(transfer.link) || !sender.alive ? Errc::peer_gone : Errc::ok});
 }
 
+// Completes all puts of an endpoint at once.
 void Network::abandon(Endpoint& endpoint) {
   for (const auto& [number, transfer] : std::exchange(endpoint.puts, {})) end(*transfer);
 }
@@ -561,7 +589,7 @@ void Network::deliver(PeerId to, std::uint64_t incarnation, std::span<const std:
   arrived.size = static_cast<std::uint16_t>(notification.size());
   std::copy(notification.begin(), notification.end(), arrived.data.begin());
   there.traffic.bytes_received += bytes;
-  queue_.trace().record({2, static_cast<std::uint64_t>(queue_.now().ns), to, bytes,
+  queue_.trace().record({Trace::kMessageDelivered, static_cast<std::uint64_t>(queue_.now().ns), to, bytes,
                          XXH3_64bits(notification.data(), notification.size())});
   wake_(to);
 }

@@ -90,7 +90,10 @@ class Network {
   Duration time_for(std::size_t bytes, double bandwidth) const;
   Time cross_shared_links(const Path& route, std::size_t bytes);
   void report_reset(const Transfer& transfer, Duration delay);
+  // A message passes through these stages in order. send_burst() is skipped if the NIC has no limit.
   void launch(std::shared_ptr<Transfer> transfer);
+  void draw_loss(Transfer& transfer, Path& route);
+  void draw_delays(Transfer& transfer, Path& route);
   void send_burst(const std::shared_ptr<Endpoint>& from);
   void leave(const std::shared_ptr<Transfer>& transfer);
   void reach(const std::shared_ptr<Transfer>& transfer);

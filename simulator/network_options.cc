@@ -65,13 +65,23 @@ double read_bandwidth(const YamlMap& map, std::string_view key) {
   return value.present() ? static_cast<double>(value.rate()) : 0;
 }
 
+// Returns 0 for an unknown suffix.
+double factor_of_suffix(std::string_view suffix) {
+  if (suffix.empty()) return 1;
+  if (suffix == "k") return 1e3;
+  if (suffix == "M") return 1e6;
+  if (suffix == "G") return 1e9;
+  return 0;
+}
+
 // Parses a count such as "25.6 M".
 double read_size(const YamlValue& value) {
   const std::string text = value.text();
   char* end = nullptr;
   const double number = std::strtod(text.c_str(), &end);
-  const std::string_view unit = std::string_view(end).substr(*end == ' ' ? 1 : 0);
-  const double factor = unit.empty() ? 1 : unit == "k" ? 1e3 : unit == "M" ? 1e6 : unit == "G" ? 1e9 : 0;
+  std::string_view suffix = end;
+  if (suffix.starts_with(' ')) suffix.remove_prefix(1);
+  const double factor = factor_of_suffix(suffix);
   if (!(number * factor >= 1)) value.fail("is not a valid parameter count; expected a value such as 25.6 M");
   return number * factor;
 }
@@ -99,7 +109,8 @@ std::vector<PeerId> read_peers(const YamlValue& value, const std::vector<PeerSpe
   }
   const std::string text = value.text();
   constexpr std::size_t kMaxRange = 1 << 20;
-  const char *at = text.data(), *end = at + text.size();
+  const char* at = text.data();
+  const char* const end = at + text.size();
   for (bool more = true; more;) {
     PeerId first = 0;
     auto read = std::from_chars(at, end, first);
@@ -146,8 +157,107 @@ void read_slurm(const YamlMap& map, const std::string& directory, NetworkOptions
           fmt::format("has no bandwidth for switch level {}; list one per level, starting with the "
                       "leaf switches, for example [400 Gbit/s, 800 Gbit/s]",
                       entry.level));
-    (entry.level == 0 ? network.racks : network.pods).push_back({entry.peers, uplinks[entry.level], latency});
+    std::vector<RackOptions>& level = entry.level == 0 ? network.racks : network.pods;
+    level.push_back({entry.peers, uplinks[entry.level], latency});
   }
+}
+
+// Reads the size of the emulated model and the time of a step.
+void read_workload(const YamlMap& top, NetworkOptions& network) {
+  const YamlMap emulated_model = top.map("emulated_model");
+  if (const YamlValue size = emulated_model.find("parameters"); size.present())
+    network.parameters = read_size(size);
+  if (const YamlValue own = emulated_model.find("compute"); own.present() && top.has("compute"))
+    own.fail("conflicts with the top-level `compute`; keep one of them");
+  network.compute = read_delay(emulated_model, "compute", read_delay(top, "compute", network.compute));
+}
+
+void add_speed_change(const YamlMap& map, NetworkOptions& network) {
+  constexpr NumberRange kFactor{.min = 1e-6, .max = 1e6};
+  const SpeedChange change{.at = map.require("at").duration(),
+                           .bandwidth_factor = map.number("bandwidth_factor", 1, kFactor),
+                           .compute_factor = map.number("compute_factor", 1, kFactor)};
+  if (!network.changes.empty() && change.at <= network.changes.back().at)
+    map.fail("is not later than the previous change; sort the changes by `at`");
+  network.changes.push_back(change);
+}
+
+void add_rack(const YamlMap& map, NetworkOptions& network) {
+  RackOptions rack;
+  rack.peers = read_peers(map.require("peers"), network.members);
+  for (const PeerId peer : rack.peers)
+    if (network.rack_of(peer) < network.racks.size())
+      map.find("peers").fail(fmt::format("peer {} is already in another rack; remove it from one",
+                                         peer_label(network.members, peer)));
+  rack.uplink = read_bandwidth(map, "uplink");
+  if (map.has("latency")) rack.latency = read_delay(map, "latency", {});
+  network.racks.push_back(std::move(rack));
+}
+
+void add_link(const YamlMap& map, NetworkOptions& network) {
+  LinkOptions link;
+  link.from = read_peer(map.require("from"), network.members);
+  link.to = read_peer(map.require("to"), network.members);
+  if (link.from == link.to) map.fail("connects a peer to itself, which has no effect; remove it");
+  link.both_ways = map.boolean("both_ways", true);
+  if (map.has("latency")) link.latency = read_delay(map, "latency", {});
+  if (map.has("bandwidth")) link.bandwidth = read_bandwidth(map, "bandwidth");
+  if (map.has("loss")) link.loss = map.number("loss", 0, kLoss);
+  network.links.push_back(std::move(link));
+}
+
+void add_partition(const YamlMap& map, FaultPlan& faults) {
+  PartitionFault cut;
+  cut.from = map.duration("from", {});
+  cut.until = map.require("until").duration(kPositive);
+  for (const std::uint64_t peer : map.counts("peers", {}, kPeers))
+    cut.peers.push_back(static_cast<PeerId>(peer));
+  cut.one_way = map.boolean("one_way", false);
+  cut.control = map.boolean("control", false);
+  cut.isolated = map.boolean("isolated", false);
+  if (cut.peers.empty())
+    map.fail("lists no peers; specify one side of the partition, for example peers: [0, 1]");
+  if (cut.until <= cut.from) map.fail("ends before it begins; `until` must be later than `from`");
+  faults.partitions.push_back(std::move(cut));
+}
+
+void add_broken_link(const YamlMap& map, FaultPlan& faults) {
+  const std::vector<PeerId> ends = read_peers(map.require("peers"));
+  const Duration from = map.duration("from", {}), until = map.require("until").duration(kPositive);
+  const bool one_way = map.boolean("one_way", false);
+  if (until <= from) map.fail("ends before it begins; `until` must be later than `from`");
+  if (ends.size() == 2 && ends[0] != ends[1])
+    faults.broken_links.push_back({ends[0], ends[1], from, until, one_way});
+  else
+    map.fail("needs two peers, for example peers: [2, 3]");
+}
+
+void add_pause(const YamlMap& map, FaultPlan& faults) {
+  PauseOptions pause{.length = map.require("length").duration(kPositive), .restart_after = read_restart(map)};
+  if (map.has("every")) {
+    pause.every = map.duration("every", {}, kPositive);
+    if (map.has("at")) map.find("at").fail("conflicts with `every`; keep one of them");
+  } else {
+    pause.at = map.require("at").duration();
+  }
+  if (map.has("peer") || !map.has("every"))
+    pause.peer = static_cast<PeerId>(map.require("peer").count(kPeers));
+  faults.pauses.push_back(pause);
+}
+
+void add_crash(const YamlMap& map, FaultPlan& faults) {
+  CrashOptions crash;
+  crash.peer = static_cast<PeerId>(map.require("peer").count(kPeers));
+  crash.at = map.require("at").duration();
+  const YamlValue noticed = map.find("noticed_after");
+  if (noticed.present()) {
+    if (noticed.is_scalar() && noticed.text() == "never")
+      crash.noticed_after.reset();
+    else
+      crash.noticed_after = noticed.duration();
+  }
+  crash.restart_after = read_restart(map);
+  faults.crashes.push_back(crash);
 }
 
 // Routing is the default if `links` sets a latency or bandwidth that has no top-level value. Otherwise
@@ -198,9 +308,14 @@ Duration Delay::mean() const {
 
 LinkOptions NetworkOptions::link(PeerId from, PeerId to) const {
   LinkOptions link{.from = from, .to = to, .both_ways = false};
-  for (const LinkOptions& other : links)
-    if ((other.from == from && other.to == to) || (other.both_ways && other.from == to && other.to == from))
-      link.latency = other.latency, link.bandwidth = other.bandwidth, link.loss = other.loss;
+  for (const LinkOptions& other : links) {
+    const bool is_forward = other.from == from && other.to == to;
+    const bool is_backward = other.both_ways && other.from == to && other.to == from;
+    if (!is_forward && !is_backward) continue;
+    link.latency = other.latency;
+    link.bandwidth = other.bandwidth;
+    link.loss = other.loss;
+  }
   const std::size_t rack = rack_of(from);
   if (!link.latency && rack < racks.size() && rack != rack_of(to)) link.latency = racks[rack].latency;
   if (!link.latency) link.latency = latency;
@@ -248,50 +363,17 @@ Result<NetworkOptions> parse_network(std::string_view yaml, const std::string& o
   network.puts_in_flight_max =
       top.count("puts_in_flight", network.puts_in_flight_max, {.min = 1, .max = 1 << 20});
   network.resend_after = top.duration("resend_after", network.resend_after, kPositive);
-  const YamlMap emulated_model = top.map("emulated_model");
-  if (const YamlValue size = emulated_model.find("parameters"); size.present())
-    network.parameters = read_size(size);
-  if (const YamlValue own = emulated_model.find("compute"); own.present() && top.has("compute"))
-    own.fail("conflicts with the top-level `compute`; keep one of them");
-  network.compute = read_delay(emulated_model, "compute", read_delay(top, "compute", network.compute));
+  read_workload(top, network);
   if (top.has("control")) network.control = read_delay(top, "control", {});
   for (const YamlMap& map : top.maps("stragglers"))
     network.stragglers.push_back(
         {read_peer(map.require("peer"), network.members), map.require("factor").number(kPositive)});
-  for (const YamlMap& map : top.maps("changes")) {
-    constexpr NumberRange kFactor{.min = 1e-6, .max = 1e6};
-    const SpeedChange change{.at = map.require("at").duration(),
-                             .bandwidth_factor = map.number("bandwidth_factor", 1, kFactor),
-                             .compute_factor = map.number("compute_factor", 1, kFactor)};
-    if (!network.changes.empty() && change.at <= network.changes.back().at)
-      map.fail("is not later than the previous change; sort the changes by `at`");
-    network.changes.push_back(change);
-  }
+  for (const YamlMap& map : top.maps("changes")) add_speed_change(map, network);
   const YamlMap clocks = top.map("clocks");
   network.clock_offset = clocks.duration("offset", network.clock_offset);
   network.clock_drift = clocks.number("drift", network.clock_drift, {.min = 0, .max = 0.1});
-  for (const YamlMap& map : top.maps("racks")) {
-    RackOptions rack;
-    rack.peers = read_peers(map.require("peers"), network.members);
-    for (const PeerId peer : rack.peers)
-      if (network.rack_of(peer) < network.racks.size())
-        map.find("peers").fail(fmt::format("peer {} is already in another rack; remove it from one",
-                                           peer_label(network.members, peer)));
-    rack.uplink = read_bandwidth(map, "uplink");
-    if (map.has("latency")) rack.latency = read_delay(map, "latency", {});
-    network.racks.push_back(std::move(rack));
-  }
-  for (const YamlMap& map : top.maps("links")) {
-    LinkOptions link;
-    link.from = read_peer(map.require("from"), network.members);
-    link.to = read_peer(map.require("to"), network.members);
-    if (link.from == link.to) map.fail("connects a peer to itself, which has no effect; remove it");
-    link.both_ways = map.boolean("both_ways", true);
-    if (map.has("latency")) link.latency = read_delay(map, "latency", {});
-    if (map.has("bandwidth")) link.bandwidth = read_bandwidth(map, "bandwidth");
-    if (map.has("loss")) link.loss = map.number("loss", 0, kLoss);
-    network.links.push_back(std::move(link));
-  }
+  for (const YamlMap& map : top.maps("racks")) add_rack(map, network);
+  for (const YamlMap& map : top.maps("links")) add_link(map, network);
   if (top.has("slurm")) {
     if (top.has("racks")) top.find("racks").fail("conflicts with `slurm`; keep one of them");
     if (top.has("peers")) top.find("peers").fail("conflicts with `slurm`, which implies it; remove it");
@@ -322,60 +404,13 @@ Result<FaultPlan> parse_faults(std::string_view yaml, const std::string& origin)
   faults.reset = top.number("reset", faults.reset, kLoss);
   faults.broken_puts = top.number("broken_puts", faults.broken_puts, kProbability);
   faults.repair = top.boolean("repair", faults.repair);
-  for (const YamlMap& map : top.maps("partitions")) {
-    PartitionFault cut;
-    cut.from = map.duration("from", {});
-    cut.until = map.require("until").duration(kPositive);
-    for (const std::uint64_t peer : map.counts("peers", {}, kPeers))
-      cut.peers.push_back(static_cast<PeerId>(peer));
-    cut.one_way = map.boolean("one_way", false);
-    cut.control = map.boolean("control", false);
-    cut.isolated = map.boolean("isolated", false);
-    if (cut.peers.empty())
-      map.fail("lists no peers; specify one side of the partition, for example peers: [0, 1]");
-    if (cut.until <= cut.from) map.fail("ends before it begins; `until` must be later than `from`");
-    faults.partitions.push_back(std::move(cut));
-  }
-  for (const YamlMap& map : top.maps("broken_links")) {
-    const std::vector<PeerId> ends = read_peers(map.require("peers"));
-    const Duration from = map.duration("from", {}), until = map.require("until").duration(kPositive);
-    const bool one_way = map.boolean("one_way", false);
-    if (until <= from) map.fail("ends before it begins; `until` must be later than `from`");
-    if (ends.size() == 2 && ends[0] != ends[1])
-      faults.broken_links.push_back({ends[0], ends[1], from, until, one_way});
-    else
-      map.fail("needs two peers, for example peers: [2, 3]");
-  }
+  for (const YamlMap& map : top.maps("partitions")) add_partition(map, faults);
+  for (const YamlMap& map : top.maps("broken_links")) add_broken_link(map, faults);
   for (const YamlMap& map : top.maps("late_starts"))
     faults.late_starts.push_back(
         {static_cast<PeerId>(map.require("peer").count(kPeers)), map.require("at").duration(kPositive)});
-  for (const YamlMap& map : top.maps("pauses")) {
-    PauseOptions pause{.length = map.require("length").duration(kPositive),
-                       .restart_after = read_restart(map)};
-    if (map.has("every")) {
-      pause.every = map.duration("every", {}, kPositive);
-      if (map.has("at")) map.find("at").fail("conflicts with `every`; keep one of them");
-    } else {
-      pause.at = map.require("at").duration();
-    }
-    if (map.has("peer") || !map.has("every"))
-      pause.peer = static_cast<PeerId>(map.require("peer").count(kPeers));
-    faults.pauses.push_back(pause);
-  }
-  for (const YamlMap& map : top.maps("crashes")) {
-    CrashOptions crash;
-    crash.peer = static_cast<PeerId>(map.require("peer").count(kPeers));
-    crash.at = map.require("at").duration();
-    const YamlValue noticed = map.find("noticed_after");
-    if (noticed.present()) {
-      if (noticed.is_scalar() && noticed.text() == "never")
-        crash.noticed_after.reset();
-      else
-        crash.noticed_after = noticed.duration();
-    }
-    crash.restart_after = read_restart(map);
-    faults.crashes.push_back(crash);
-  }
+  for (const YamlMap& map : top.maps("pauses")) add_pause(map, faults);
+  for (const YamlMap& map : top.maps("crashes")) add_crash(map, faults);
   GOSSAMER_TRY(document.finish());
   return faults;
 }

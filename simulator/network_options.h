@@ -93,7 +93,8 @@ struct NetworkOptions {
 };
 
 struct PartitionFault {
-  Duration from{}, until{};   // since the start of the run
+  Duration from{};            // since the start of the run
+  Duration until{};           // since the start of the run
   std::vector<PeerId> peers;  // on one side; all other peers are on the other side
   bool one_way = false;       // only messages from `peers` to the others are lost
   // Also cuts the control plane, in both directions. After timeouts.heartbeat, each side declares the other
@@ -131,8 +132,8 @@ struct PauseOptions {
 struct CrashOptions {
   PeerId peer = 0;
   Duration at{};
-  std::optional<Duration> noticed_after =
-      std::chrono::milliseconds(10);      // until the links go down; unset: never
+  // The time until the links go down; unset: never.
+  std::optional<Duration> noticed_after = std::chrono::milliseconds(10);
   std::optional<Duration> restart_after;  // restart delay in elastic runs; unset: never
 };
 

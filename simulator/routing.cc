@@ -41,7 +41,8 @@ Route Router::switched_route(PeerId from, PeerId to) const {
   const LinkOptions link = network_.link(from, to);
   Route route{.latencies = {*link.latency}, .bandwidth = *link.bandwidth, .loss = link.loss};
   // Traffic climbs to the lowest common switch and descends from there.
-  const std::vector<std::size_t>&up = uplinks_[from], &down = uplinks_[to];
+  const std::vector<std::size_t>& up = uplinks_[from];
+  const std::vector<std::size_t>& down = uplinks_[to];
   for (const std::size_t uplink : up)
     if (!std::ranges::binary_search(down, uplink)) route.shared.push_back(uplink);
   for (auto uplink = down.rbegin(); uplink != down.rend(); ++uplink)

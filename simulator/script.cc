@@ -255,7 +255,7 @@ class ScriptedSimulation::Process final : public ScriptProcess, private Evaluati
         return simulation_->cancel();
       }
       const bool too_late = !result && result.error().code == Errc::finished && !peer_.trains;
-      peer_.trains |= result.has_value();
+      if (result) peer_.trains = true;
       simulation_->ended(peer_, too_late ? Result<>() : result);
     });
   }
@@ -309,7 +309,11 @@ class ScriptedSimulation::Process final : public ScriptProcess, private Evaluati
   void before_update() override { compute_and_wait_for_rounds(); }
 
   void before_step() override {
-    session_->next_step_exchanges() ? compute_and_wait_for_rounds() : compute(1);
+    if (session_->next_step_exchanges()) {
+      compute_and_wait_for_rounds();
+    } else {
+      compute(1);
+    }
     computed_ = 0;
     peer_.trains = true;
     ++simulation_->steps_;

@@ -107,6 +107,7 @@ class SimThrottle final : public StepThrottle {
   Duration length_{};
 };
 
+// Returns the root-mean-square distance of the peers' models from their mean, which it stores in `mean`.
 double consensus(const std::vector<const Peer*>& peers, std::vector<double>* mean) {
   if (peers.empty()) return 0;
   const std::size_t size = peers.front()->model().size();
@@ -207,8 +208,8 @@ Result<> Simulation::compose() {
 void Simulation::build_host(Peer& peer) {
   peer.compute.emplace(peer.incarnation == 1 ? setup_.seed : mix_seed(setup_.seed, peer.incarnation),
                        Purpose::link, peer.id, 0xC0);
-  for (const StragglerOptions& one : setup_.network.stragglers)
-    if (one.peer == peer.id) peer.factor = one.factor;
+  for (const StragglerOptions& straggler : setup_.network.stragglers)
+    if (straggler.peer == peer.id) peer.factor = straggler.factor;
   Random clock(setup_.seed, Purpose::link, peer.id, 0xC1);
   const double offset = seconds(setup_.network.clock_offset) * clock.uniform();
   const double drift = setup_.network.clock_drift * (2 * clock.uniform() - 1);
@@ -250,6 +251,43 @@ Result<> Simulation::begin(Peer& peer) {
   return {};
 }
 
+std::unique_ptr<SimControl> Simulation::make_control(Peer& peer, const std::optional<FormerRun>& former_run) {
+  ControlOptions control{.rank = peer.id,
+                         .peers = topology_->peer_count(),
+                         .run_hash = run_id_,
+                         .elastic = run_.membership.mode == MembershipMode::elastic,
+                         .former_run = former_run,
+                         .initial_peers = topology_->peer_count(),
+                         .min_peers = run_.membership.min_peers,
+                         .last_call = run_.membership.last_call,
+                         .join_timeout = former_run ? run_.timeouts.rejoin : run_.timeouts.join,
+                         .heartbeat_interval = run_.timeouts.heartbeat_interval};
+  allow_start_without_peers(run_.membership, control);
+  SimControl::Host host{.can_relaunch = can_relaunch_};
+  host.wait = [this, &peer](Duration at_most) { wait(peer, queue_.now() + at_most); };
+  host.awaits_evicted_peer = [this] { return awaits_evicted_peer(); };
+  host.on_abort = [this, &peer] {
+    if (run_.membership.mode == MembershipMode::elastic) disconnect(peer);
+  };
+  return std::make_unique<SimControl>(*bus_, std::move(control), std::move(host));
+}
+
+// Called when a peer installs a view, which is a new set of members.
+void Simulation::on_view(Peer& peer, const View& view) {
+  if (bus_->alive(peer.id)) peer.outcome.evicted = false;
+  if (view.number == 0) return;
+  if (peer.finished && others_finished(peer)) late_change_ = true;
+  observer_.view_installed(peer, view);
+  // Peers on the other side of a partition may still run, but must not install a view of their own.
+  for (PeerId other = 0; other < peers_.size(); ++other)
+    if (!view.has(other) && (bus_->separated(peer.id, other) || !bus_->alive(other))) observer_.died(other);
+  if (peer.incarnation > 1 && !peer.trains) {
+    peer.trains = true;
+    observer_.model_replaced(peer);
+  }
+}
+
+// Joins the run with a production session, whose clock, network and threads are simulated.
 Result<std::unique_ptr<ExchangeSession>> Simulation::join(Peer& peer, SessionOptions options, Layout layout) {
   options.exchange.emulated_model = run_.emulated_model;
   SessionWorld world{.clock = peer.clock,
@@ -264,24 +302,7 @@ Result<std::unique_ptr<ExchangeSession>> Simulation::join(Peer& peer, SessionOpt
   for (const LateStart& late : setup_.faults.late_starts)
     if (const Time start = EventQueue::kStart + late.at; late.peer == peer.id && queue_.now() < start)
       sleep(peer, start - queue_.now());
-  ControlOptions control{.rank = peer.id,
-                         .peers = topology_->peer_count(),
-                         .run_hash = run_id_,
-                         .elastic = run_.membership.mode == MembershipMode::elastic,
-                         .former_run = options.former_run,
-                         .initial_peers = topology_->peer_count(),
-                         .min_peers = run_.membership.min_peers,
-                         .last_call = run_.membership.last_call,
-                         .join_timeout = options.former_run ? run_.timeouts.rejoin : run_.timeouts.join,
-                         .heartbeat_interval = run_.timeouts.heartbeat_interval};
-  allow_start_without_peers(run_.membership, control);
-  SimControl::Host host{.can_relaunch = can_relaunch_};
-  host.wait = [this, &peer](Duration at_most) { wait(peer, queue_.now() + at_most); };
-  host.awaits_evicted_peer = [this] { return awaits_evicted_peer(); };
-  host.on_abort = [this, &peer] {
-    if (run_.membership.mode == MembershipMode::elastic) disconnect(peer);
-  };
-  world.control = std::make_unique<SimControl>(*bus_, std::move(control), std::move(host));
+  world.control = make_control(peer, options.former_run);
   world.replace_background_thread = [&peer](BackgroundTurn turn) { peer.background_turn = std::move(turn); };
   world.make_driver = [this, &peer](const DriverSetup& setup) {
     peer.engine = &setup.engine;
@@ -295,16 +316,7 @@ Result<std::unique_ptr<ExchangeSession>> Simulation::join(Peer& peer, SessionOpt
     if (setup_.wrap) mixer = setup_.wrap(peer.id, std::move(mixer));
     return observer_.wrap_mixer(peer, std::move(mixer), of, chunk);
   };
-  world.on_view = [this, &peer](const View& view) {
-    if (bus_->alive(peer.id)) peer.outcome.evicted = false;
-    if (view.number == 0) return;
-    late_change_ |= peer.finished && others_finished(peer);
-    observer_.view_installed(peer, view);
-    // Peers on the other side of a partition may still run, but must not install a view of their own.
-    for (PeerId other = 0; other < peers_.size(); ++other)
-      if (!view.has(other) && (bus_->separated(peer.id, other) || !bus_->alive(other))) observer_.died(other);
-    if (peer.incarnation > 1 && !std::exchange(peer.trains, true)) observer_.model_replaced(peer);
-  };
+  world.on_view = [this, &peer](const View& view) { on_view(peer, view); };
   const bool rejoins = options.former_run.has_value();
   auto session = ExchangeSession::join(std::move(options), std::move(layout), std::move(world));
   if (!session) {
@@ -357,20 +369,23 @@ bool Simulation::reached_sample(const std::vector<const Peer*>& peers) {
     smallest = std::min(smallest, peer->begun);
     sum += peer->begun;
   }
-  const auto points = static_cast<std::int64_t>(setup_.curve_points);
-  const bool shares_work = run_.synchronization.mode == Synchronization::async;
-  const std::uint64_t now =
-      sample_every_ > 0
-          ? (shares_work ? sum / peers.size() : smallest) / sample_every_
-          : static_cast<std::uint64_t>((queue_.now() - *started_) / (run_.trainer.time / points));
-  if (now < samples_) return false;
+  std::uint64_t index = 0;  // of the latest point that is due
+  if (sample_every_ > 0) {
+    const bool shares_work = run_.synchronization.mode == Synchronization::async;
+    const std::uint64_t steps = shares_work ? sum / peers.size() : smallest;
+    index = steps / sample_every_;
+  } else {
+    const Duration interval = run_.trainer.time / static_cast<std::int64_t>(setup_.curve_points);
+    index = static_cast<std::uint64_t>((queue_.now() - *started_) / interval);
+  }
+  if (index < samples_) return false;
   // Sample only after an exchange, because local models drift apart in between.
   const bool settled = sample_every_ == 0 || !setup_.evaluate_curve ||
                        run_.synchronization.mode != Synchronization::sync || run_.trainer.adapt_every > 0 ||
                        smallest <= run_.synchronization.exact_steps ||
                        run_.synchronization.exchanges_after(smallest);
   if (!settled && !std::ranges::all_of(peers, &Peer::finished)) return false;
-  samples_ = now + 1;
+  samples_ = index + 1;
   sampled_ = run_.synchronization.mode == Synchronization::sync ? smallest : sum / peers.size();
   return true;
 }
@@ -409,6 +424,37 @@ void Simulation::sample(Peer& sampling) {
   curve_.push_back(point);
 }
 
+// Adds one peer's results to `outcome`. `is_at_rest` says whether the observer may inspect its final state.
+void Simulation::collect_peer(Peer& peer, bool is_at_rest, SimulationOutcome& outcome) {
+  PeerOutcome& result = peer.outcome;
+  result.control_connections = bus_->connections(peer.id);
+  if (const ExchangeSession* session = peer.training->session()) {
+    if (is_at_rest && !result.crashed && !result.error) observer_.at_rest(peer);
+    const PeerSummary summary = peer.training->summary();
+    result.steps = summary.steps;
+    result.rounds = summary.rounds;
+    result.compute_s = summary.compute_s;
+    result.wait_s = summary.wait_s;
+    result.finished_s = summary.wall_s;
+    if (peer.fabric) {  // otherwise disconnect() has counted the traffic
+      result.bytes_sent += summary.bytes_sent;
+      result.bytes_received += summary.bytes_received;
+    }
+    result.cut_short = session->stats().cut_short;
+    result.dropped = session->stats().dropped;
+    outcome.seconds = std::max(outcome.seconds, result.finished_s);
+    outcome.view = std::max(outcome.view, session->group().view());
+  }
+  const std::span<const float> model = peer.training->local_model();
+  const Evaluation evaluation = evaluator_->evaluate(stream_, model, 0);
+  result.loss = evaluation.loss;
+  result.accuracy = evaluation.accuracy;
+  result.peak_memory = network_->peak_memory(peer.id);
+  outcome.models_hash = mix_seed(outcome.models_hash, XXH3_64bits(model.data(), model.size_bytes()));
+  outcome.models.emplace_back(model.begin(), model.end());
+  outcome.peers.push_back(result);
+}
+
 Result<SimulationOutcome> Simulation::collect_results() {
   SimulationOutcome outcome;
   for (auto& peer : peers_) peer->whole.clear();
@@ -418,40 +464,14 @@ Result<SimulationOutcome> Simulation::collect_results() {
   outcome.error = error_;
   outcome.curve = std::move(curve_);
   const bool elastic = run_.membership.mode == MembershipMode::elastic;
-  const bool whole = !error_ && (elastic || setup_.faults.crashes.empty());
+  const bool is_at_rest = !error_ && (elastic || setup_.faults.crashes.empty());
   Round rounds = 0;
   for (auto& peer : peers_) {
-    PeerOutcome& one = peer->outcome;
-    one.control_connections = bus_->connections(peer->id);
-    if (const ExchangeSession* session = peer->training->session()) {
-      if (whole && !one.crashed && !one.error) observer_.at_rest(*peer);
-      const PeerSummary words = peer->training->summary();
-      one.steps = words.steps;
-      one.rounds = words.rounds;
-      one.compute_s = words.compute_s;
-      one.wait_s = words.wait_s;
-      one.finished_s = words.wall_s;
-      if (peer->fabric) {  // otherwise disconnect() has counted the traffic
-        one.bytes_sent += words.bytes_sent;
-        one.bytes_received += words.bytes_received;
-      }
-      one.cut_short = session->stats().cut_short;
-      one.dropped = session->stats().dropped;
-      rounds = std::max(rounds, one.rounds);
-      outcome.seconds = std::max(outcome.seconds, one.finished_s);
-      outcome.view = std::max(outcome.view, session->group().view());
-    }
-    const std::span<const float> model = peer->training->local_model();
-    const Evaluation evaluation = evaluator_->evaluate(stream_, model, 0);
-    one.loss = evaluation.loss;
-    one.accuracy = evaluation.accuracy;
-    one.peak_memory = network_->peak_memory(peer->id);
-    outcome.models_hash = mix_seed(outcome.models_hash, XXH3_64bits(model.data(), model.size_bytes()));
-    outcome.models.emplace_back(model.begin(), model.end());
-    outcome.peers.push_back(one);
+    collect_peer(*peer, is_at_rest, outcome);
+    rounds = std::max(rounds, peer->outcome.rounds);
   }
   GOSSAMER_CHECK(network_->sources_modified() == 0, "a transport modified a buffer during a put");
-  if (whole && !late_change_) observer_.settled();
+  if (is_at_rest && !late_change_) observer_.settled();
   outcome.seconds_per_round = rounds ? outcome.seconds / static_cast<double>(rounds) : 0;
   std::vector<double> mean;
   const std::vector<const Peer*> peers = present();

@@ -58,9 +58,10 @@ struct SimulationSetup {
 struct CurvePoint {
   std::uint64_t step = 0;  // steps completed by every peer
   double seconds = 0;
-  double loss = 0;                     // training loss, mean over the peers' last steps
-  double test_loss = 0, accuracy = 0;  // of the averaged model
-  double local_accuracy = 0;           // mean over the local models, on a subset of the test set
+  double loss = 0;            // training loss, mean over the peers' last steps
+  double test_loss = 0;       // of the averaged model
+  double accuracy = 0;        // of the averaged model
+  double local_accuracy = 0;  // mean over the local models, on a subset of the test set
   double consensus_distance = 0;
   double bytes_per_peer = 0;  // sent so far
 };
@@ -70,8 +71,9 @@ struct PeerOutcome {
   Round rounds = 0;
   double finished_s = 0;  // time at which it finished, failed or crashed
   double compute_s = 0;
-  double wait_s = 0;              // time spent blocked
-  double loss = 0, accuracy = 0;  // of the final local model, on the test set
+  double wait_s = 0;    // time spent blocked
+  double loss = 0;      // of the final local model, on the test set
+  double accuracy = 0;  // of the same model
   std::uint64_t bytes_sent = 0, bytes_received = 0;
   std::size_t peak_memory = 0;   // registered bytes
   bool crashed = false;          // crashed and did not rejoin
@@ -91,7 +93,8 @@ struct SimulationOutcome {
   std::uint64_t models_hash = 0;
   double seconds_per_round = 0;  // 0 if no round was closed
   // The following metrics cover the final members.
-  double loss = 0, accuracy = 0;  // of the averaged model, or the parameter server's
+  double loss = 0;                // of the averaged model, or the parameter server's
+  double accuracy = 0;            // of the same model
   double train_loss = 0;          // mean over the peers' last steps
   double consensus_distance = 0;  // sqrt of the mean over peers of |x_i - mean|^2
   NetworkCounts network;

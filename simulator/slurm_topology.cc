@@ -245,8 +245,9 @@ Result<std::vector<SlurmSwitch>> resolve_switches(std::vector<SwitchEntry> pendi
   const auto is_resolved = [&](const std::string& name) { return resolved.contains(name); };
   std::vector<SlurmSwitch> switches;
   while (!pending.empty()) {
-    const auto entry = std::ranges::find_if(
-        pending, [&](const SwitchEntry& e) { return std::ranges::all_of(e.children, is_resolved); });
+    const auto entry = std::ranges::find_if(pending, [&](const SwitchEntry& candidate) {
+      return std::ranges::all_of(candidate.children, is_resolved);
+    });
     if (entry == pending.end())
       return invalid_at(
           pending[0].location,
@@ -312,8 +313,8 @@ Result<std::vector<SlurmSwitch>> parse_slurm_topology(std::string_view text, con
     for (std::size_t i = 0; i < peers_per_node; ++i) ranks[node].push_back(peers++);
   }
   GOSSAMER_TRY_ASSIGN(std::vector<SlurmSwitch> switches, resolve_switches(entries, ranks));
-  if (!entries[0].block &&
-      std::ranges::none_of(switches, [&](const SlurmSwitch& s) { return s.peers.size() == peers; }))
+  const auto connects_all = [&](const SlurmSwitch& candidate) { return candidate.peers.size() == peers; };
+  if (!entries[0].block && std::ranges::none_of(switches, connects_all))
     return invalid_at(
         origin, "the nodes have no switch in common; select nodes of one fabric, or add a top-level switch");
   return switches;

@@ -50,9 +50,12 @@ void consensus_start(std::uint64_t seed, PeerId peer, std::span<float> model) {
 
 Result<ConsensusOutcome> run_consensus(const ConsensusSetup& setup) {
   const Topology& topology = *setup.topology;
-  const std::size_t n = topology.peer_count(), dimension = setup.dimension;
+  const std::size_t n = topology.peer_count();
+  const std::size_t dimension = setup.dimension;
   ConsensusOutcome outcome;
-  std::vector<float> now(n * dimension), next(n * dimension), sum(dimension);
+  std::vector<float> now(n * dimension);
+  std::vector<float> next(n * dimension);
+  std::vector<float> sum(dimension);
   for (std::size_t peer = 0; peer < n; ++peer)
     consensus_start(setup.seed, static_cast<PeerId>(peer),
                     std::span(now).subspan(peer * dimension, dimension));

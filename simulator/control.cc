@@ -10,7 +10,8 @@ namespace gossamer::sim {
 namespace {
 
 // Random streams distinct from those of the data plane.
-constexpr std::uint64_t kMessages = std::uint64_t{0xC3} << 32, kUpdates = std::uint64_t{0xC4} << 32;
+constexpr std::uint64_t kMessages = std::uint64_t{0xC3} << 32;
+constexpr std::uint64_t kUpdates = std::uint64_t{0xC4} << 32;
 
 }  // namespace
 
@@ -215,7 +216,8 @@ void SimControlBus::admit(PeerId peer) {
   announce({peer, now_[peer].incarnation, UpdateKind::returned}, {});
   // Deliver the updates that the admitting peer had not yet received.
   for (PeerId other = 0; other < now_.size(); ++other) {
-    const State notified = inbox.notified[other], now = now_[other];
+    const State notified = inbox.notified[other];
+    const State now = now_[other];
     if (other == peer || (notified.incarnation == now.incarnation && notified.alive == now.alive)) continue;
     const auto later = [&](const MembershipUpdate& update) {
       deliver_at(arrival(update_wire(other, peer), std::chrono::milliseconds(10)),

@@ -123,7 +123,8 @@ class SimControlBus {
     explicit Wire(Random stream) : random(stream) {}
     Random random;
     Time last{};
-    std::uint64_t sent = 0, arrived = 0;
+    std::uint64_t sent = 0;
+    std::uint64_t arrived = 0;
     std::optional<std::uint64_t> cut;  // messages from this number on never arrive
   };
 

@@ -96,10 +96,14 @@ struct Fiber::Context {
 
   std::function<void()> function;
   void* stack = nullptr;
-  ucontext_t inside{}, outside{};
+  ucontext_t inside{};
+  ucontext_t outside{};
   const void* outside_stack = nullptr;
   std::size_t outside_size = 0;
-  bool running = false, begun = false, ended = false, unwinding = false;
+  bool running = false;
+  bool begun = false;
+  bool ended = false;
+  bool unwinding = false;
 #if defined(__SANITIZE_THREAD__)
   void* tsan_inside = nullptr;
   void* tsan_outside = nullptr;

@@ -54,7 +54,8 @@ struct Network::Endpoint {
   Time nic_receive_idle;  // when the NIC's receive side becomes idle
   std::map<std::uint64_t, std::shared_ptr<Memory>> regions;
   std::uint64_t next_region = 1;
-  std::size_t memory = 0, peak_memory = 0;
+  std::size_t memory = 0;
+  std::size_t peak_memory = 0;
   std::uint32_t next_link = 0;
   std::map<std::uint32_t, std::uint64_t> links;    // open links and their remote incarnations
   std::map<std::uint32_t, std::size_t> in_flight;  // puts per link
@@ -75,8 +76,11 @@ struct Network::Transfer {
   bool is_put = false;
   std::uint64_t token = 0;
   std::uint64_t number = 0;
-  std::shared_ptr<Memory> source, target;
-  std::size_t source_offset = 0, target_offset = 0, size = 0;
+  std::shared_ptr<Memory> source;
+  std::shared_ptr<Memory> target;
+  std::size_t source_offset = 0;
+  std::size_t target_offset = 0;
+  std::size_t size = 0;
   std::size_t counted = 0;  // scaled bytes, including the notification
   std::uint64_t source_hash = 0;
   std::vector<std::byte> notification;
@@ -117,7 +121,8 @@ class SimRegion final : public Region {
   const std::shared_ptr<Memory>& shared() const { return memory_; }
 
  private:
-  std::uint64_t incarnation_, id_;
+  std::uint64_t incarnation_;
+  std::uint64_t id_;
   std::shared_ptr<Memory> memory_;
   std::function<void()> release_;
 };
@@ -226,7 +231,8 @@ class SimLink final : public Link {
   }
 
   Network& network_;
-  std::shared_ptr<Network::Endpoint> from_, to_;
+  std::shared_ptr<Network::Endpoint> from_;
+  std::shared_ptr<Network::Endpoint> to_;
   std::uint32_t id_;
 };
 

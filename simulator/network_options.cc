@@ -132,7 +132,8 @@ std::vector<PeerId> read_peers(const YamlValue& value, const std::vector<PeerSpe
 
 // Fills in racks and pods from the `slurm` section.
 void read_slurm(const YamlMap& map, const std::string& directory, NetworkOptions& network) {
-  const YamlValue file = map.require("file"), uplink = map.require("uplink");
+  const YamlValue file = map.require("file");
+  const YamlValue uplink = map.require("uplink");
   const std::string nodes = map.text("nodes", "");
   const std::string topology = map.text("topology", "");
   const std::size_t peers_per_node = map.count("peers_per_node", 1, {.min = 1, .max = 1024});
@@ -223,7 +224,8 @@ void add_partition(const YamlMap& map, FaultPlan& faults) {
 
 void add_broken_link(const YamlMap& map, FaultPlan& faults) {
   const std::vector<PeerId> ends = read_peers(map.require("peers"));
-  const Duration from = map.duration("from", {}), until = map.require("until").duration(kPositive);
+  const Duration from = map.duration("from", {});
+  const Duration until = map.require("until").duration(kPositive);
   const bool one_way = map.boolean("one_way", false);
   if (until <= from) map.fail("ends before it begins; `until` must be later than `from`");
   if (ends.size() == 2 && ends[0] != ends[1])
@@ -387,7 +389,8 @@ Result<NetworkOptions> parse_network(std::string_view yaml, const std::string& o
 }
 
 bool PartitionFault::separates(PeerId a, PeerId b) const {
-  const bool has_a = std::ranges::count(peers, a) > 0, has_b = std::ranges::count(peers, b) > 0;
+  const bool has_a = std::ranges::count(peers, a) > 0;
+  const bool has_b = std::ranges::count(peers, b) > 0;
   return has_a != has_b || (isolated && has_a && a != b);
 }
 

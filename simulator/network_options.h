@@ -109,8 +109,10 @@ struct PartitionFault {
 // A data link that loses all messages. Its connections time out after timeouts.heartbeat, and other peers
 // relay the control messages.
 struct LinkFault {
-  PeerId a = 0, b = 0;
-  Duration from{}, until{};
+  PeerId a = 0;
+  PeerId b = 0;
+  Duration from{};
+  Duration until{};
   bool one_way = false;  // only messages from `a` to `b` are lost
 };
 

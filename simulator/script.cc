@@ -107,8 +107,11 @@ class ThreadCoroutine final : public Coroutine {
   std::function<void(ThreadCoroutine&)> start_thread_;
   std::size_t index_;
   std::atomic<std::int64_t>& running_;
-  Turn inside_, outside_;
-  bool started_ = false, ended_ = false, unwinding_ = false;
+  Turn inside_;
+  Turn outside_;
+  bool started_ = false;
+  bool ended_ = false;
+  bool unwinding_ = false;
 };
 
 // The settings that the rendezvous of a real run compares.

@@ -31,7 +31,8 @@ constexpr std::uint64_t kMinEvalSamples = 250;
 // Maximum sleep. Events wake a peer, so this delays only time-driven work such as status reports, without
 // which a waiting peer would look stalled. Elastic runs use the production interval, because joining peers
 // retry at each wake-up.
-constexpr Duration kWaitMax = std::chrono::seconds(2), kWaitMaxElastic = std::chrono::milliseconds(100);
+constexpr Duration kWaitMax = std::chrono::seconds(2);
+constexpr Duration kWaitMaxElastic = std::chrono::milliseconds(100);
 
 // A Driver that yields to the event queue instead of blocking.
 class SimDriver final : public Driver {
@@ -364,7 +365,8 @@ bool Simulation::reached_sample(const std::vector<const Peer*>& peers) {
   const auto trains = [](const Peer* peer) { return peer->trains; };
   if (setup_.curve_points == 0 || !std::ranges::all_of(peers, trains)) return false;
   if (!started_) started_ = queue_.now();
-  std::uint64_t smallest = std::numeric_limits<std::uint64_t>::max(), sum = 0;
+  std::uint64_t smallest = std::numeric_limits<std::uint64_t>::max();
+  std::uint64_t sum = 0;
   for (const Peer* peer : peers) {
     smallest = std::min(smallest, peer->begun);
     sum += peer->begun;

@@ -74,7 +74,8 @@ struct PeerOutcome {
   double wait_s = 0;    // time spent blocked
   double loss = 0;      // of the final local model, on the test set
   double accuracy = 0;  // of the same model
-  std::uint64_t bytes_sent = 0, bytes_received = 0;
+  std::uint64_t bytes_sent = 0;
+  std::uint64_t bytes_received = 0;
   std::size_t peak_memory = 0;   // registered bytes
   bool crashed = false;          // crashed and did not rejoin
   bool succeeded = false;        // exited with code 0, if only because it came too late

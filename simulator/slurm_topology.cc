@@ -18,8 +18,10 @@ namespace gossamer::sim {
 namespace {
 
 struct SwitchEntry {
-  std::string name, location;
-  std::vector<std::string> nodes, children;
+  std::string name;
+  std::string location;
+  std::vector<std::string> nodes;
+  std::vector<std::string> children;
   bool block = false;  // blocks are connected to each other without a switch that says so
 };
 
@@ -126,7 +128,9 @@ Result<std::vector<SwitchEntry>> parse_conf_entries(std::string_view text, const
 
 // Where topology.yaml lists the units of each of Slurm's topology plugins.
 struct SlurmPlugin {
-  std::string_view section, list, name;
+  std::string_view section;
+  std::string_view list;
+  std::string_view name;
 };
 constexpr SlurmPlugin kSlurmPlugins[] = {{"tree", "switches", "switch"},
                                          {"block", "blocks", "block"},

@@ -58,7 +58,8 @@ class HyperHypercube {
     round %= factors_.size();
     std::size_t stride = 1;
     for (std::size_t m = 0; m < round; ++m) stride *= factors_[m];
-    const std::size_t size = factors_[round], digit = self / stride % size;
+    const std::size_t size = factors_[round];
+    const std::size_t digit = self / stride % size;
     Neighbourhood local;
     local.self_weight = 1.0 / static_cast<double>(size);
     for (std::size_t d = 0; d < size; ++d)
@@ -83,13 +84,15 @@ class SimpleBase {
       rounds_ = whole_.rounds();
       return;
     }
-    std::size_t power = 1, exponent = 0;
+    std::size_t power = 1;
+    std::size_t exponent = 0;
     while (power <= n / (k + 1)) {
       power *= k + 1;
       ++exponent;
     }
     std::size_t start = 0;
-    for (std::size_t rest = n; rest > 0; power /= k + 1, --exponent) {
+    std::size_t rest = n;
+    while (rest > 0) {
       const std::size_t digit = rest / power;
       if (digit > 0) {
         Part part{start, digit, power, {}, {}};
@@ -100,6 +103,8 @@ class SimpleBase {
       }
       rest -= digit * power;
       if (power == 1) break;
+      power /= k + 1;
+      --exponent;
     }
     peers_ = n;
     warm_up_ = parts_.front().self.rounds();
@@ -170,7 +175,8 @@ class SimpleBase {
   Neighbourhood among_unmatched(const Part& part, std::size_t position, std::size_t offset) const {
     const std::size_t per_block = part.power - peers_after(part);
     const std::size_t self = position / part.power * per_block + position % part.power;
-    const std::size_t first = self - self % (k_ + 1), end = std::min(first + k_ + 1, part.digit * per_block);
+    const std::size_t first = self - self % (k_ + 1);
+    const std::size_t end = std::min(first + k_ + 1, part.digit * per_block);
     Neighbourhood local;
     local.self_weight = 1 / static_cast<double>(end - first);
     for (std::size_t i = first; i < end; ++i)
@@ -182,7 +188,9 @@ class SimpleBase {
     return local;
   }
 
-  std::size_t k_, peers_ = 0, rounds_ = 0;
+  std::size_t k_;
+  std::size_t peers_ = 0;
+  std::size_t rounds_ = 0;
   std::size_t warm_up_ = 0;  // the rounds of the first phase
   HyperHypercube whole_;     // used if no prime factor of n exceeds k+1
   std::vector<Part> parts_;  // used for all other n

@@ -105,7 +105,8 @@ class ReroutedTopology final : public Topology {
     std::vector<std::set<PeerId>> successors(peer_count());
     std::set<Pair> used;  // directed edges of `base_` on broken links
     for (Round round = 0; round < rounds; ++round) {
-      MatrixEdit before(base_, round), after(base_, round);
+      MatrixEdit before(base_, round);
+      MatrixEdit after(base_, round);
       for (const auto& [link, replacements] : broken_)
         for (const auto& [from, to] : {link, Pair(link.second, link.first)})
           if (before.remove(from, to) != 0) used.emplace(from, to);
@@ -167,7 +168,8 @@ class ReroutedTopology final : public Topology {
           matrix.sums_to_one(a, &Neighbourhood::in) && matrix.sums_to_one(b, &Neighbourhood::in);
       const bool columns =
           matrix.sums_to_one(a, &Neighbourhood::out) && matrix.sums_to_one(b, &Neighbourhood::out);
-      const double forward = matrix.remove(a, b), backward = matrix.remove(b, a);
+      const double forward = matrix.remove(a, b);
+      const double backward = matrix.remove(b, a);
       if (forward == 0 && backward == 0) continue;
       matrix[a].self_weight += columns ? forward : backward;
       matrix[b].self_weight += columns ? backward : forward;

@@ -68,7 +68,8 @@ class CirculantRule final : public GraphRule {
   // Returns the k-th Laplacian eigenvalue as (real, imaginary): the sum of 1 - exp(-2 pi i k h / n) over the
   // hops h. The half-angle formula avoids cancellation in 1 - cos(x) for small x.
   std::pair<double, double> symbol(std::size_t k) const {
-    double real = 0, imaginary = 0;
+    double real = 0;
+    double imaginary = 0;
     for (const std::size_t h : hops_) {
       const double half =
           std::numbers::pi * static_cast<double>(k * h % peers_) / static_cast<double>(peers_);

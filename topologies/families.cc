@@ -72,7 +72,8 @@ class Annotated final : public Topology {
 
  private:
   std::string name_;
-  std::unique_ptr<Topology> graph_, regular_;
+  std::unique_ptr<Topology> graph_;
+  std::unique_ptr<Topology> regular_;
 };
 
 // Returns the graph that the run would have without its spare ranks, given the `whole` one. Returns null if

@@ -51,8 +51,11 @@ class GraphRule {
   GraphRule(std::size_t peers, std::size_t max_degree) : peers_(peers), max_degree_(max_degree) {}
 
   // Subclasses override these defaults in their constructors.
-  std::size_t peers_, max_degree_;
-  bool directed_ = false, regular_ = false, edges_reach_max_degree_ = false;
+  std::size_t peers_;
+  std::size_t max_degree_;
+  bool directed_ = false;
+  bool regular_ = false;
+  bool edges_reach_max_degree_ = false;
 };
 
 // Counts the peers reachable from peer 0. successors(peer) returns the range of its out-neighbours.

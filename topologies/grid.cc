@@ -205,7 +205,8 @@ class GridGroups final : public Topology {
 
  private:
   struct Line {
-    std::size_t side, stride;
+    std::size_t side;
+    std::size_t stride;
   };
   std::vector<Line> lines_;
   std::size_t peers_ = 1;

@@ -20,7 +20,8 @@ namespace {
 std::optional<std::vector<std::string_view>> split_fields(std::string_view text, std::string_view separators,
                                                           bool nested) {
   std::vector<std::string_view> fields;
-  std::size_t start = 0, i = 0;
+  std::size_t start = 0;
+  std::size_t i = 0;
   int depth = 0;
   char quote = 0;
   for (; i < text.size(); ++i) {
@@ -58,9 +59,11 @@ class EdgeListReader {
   EdgeListReader(std::string_view text, const std::string& origin) : text_(text), origin_(origin) {}
 
   Result<TopologySpec> read(RequestedRule rule) {
-    for (std::size_t start = 0, end = 0; start < text_.size(); start = end + 1) {
-      end = std::min(text_.find('\n', start), text_.size());
+    std::size_t start = 0;
+    while (start < text_.size()) {
+      const std::size_t end = std::min(text_.find('\n', start), text_.size());
       GOSSAMER_TRY(read_line(text_.substr(start, end - start)));
+      start = end + 1;
     }
     TopologySpec spec{.peers = peer_count_};
     if (peer_count_ == 0) {

@@ -48,8 +48,11 @@ double rounded(double value) { return std::round(value * 1e6) / 1e6; }
 // method. The objective is smoothed over nearby eigenvalues because it is not differentiable at a repeated
 // eigenvalue.
 std::vector<double> activation(const std::vector<Pairs>& matchings, std::size_t peers, double budget) {
-  const auto m = matchings.size(), n = peers;
-  std::vector<double> active(m, budget), best = active, gain(m);
+  const std::size_t m = matchings.size();
+  const std::size_t n = peers;
+  std::vector<double> active(m, budget);
+  std::vector<double> best = active;
+  std::vector<double> gain(m);
   std::vector<std::size_t> order(m);
   double best_value = -1;
   constexpr int kSteps = 200;
@@ -115,7 +118,8 @@ Result<Pairs> edges_to_decompose(const Topology& graph) {
 // so ternary search finds the minimum.
 void choose_weight(std::size_t n, MatchaPlan& plan) {
   const auto size = static_cast<Eigen::Index>(n);
-  Dense mean = Dense::Zero(size, size), variance = Dense::Zero(size, size);
+  Dense mean = Dense::Zero(size, size);
+  Dense variance = Dense::Zero(size, size);
   for (std::size_t j = 0; j < plan.matchings.size(); ++j) {
     add_laplacian(plan.matchings[j], plan.active[j], &mean);
     add_laplacian(plan.matchings[j], plan.active[j] * (1 - plan.active[j]), &variance);
@@ -126,7 +130,8 @@ void choose_weight(std::size_t n, MatchaPlan& plan) {
     const Dense expected = rest - 2 * w * mean + w * w * square;
     return Eigen::SelfAdjointEigenSolver<Dense>(expected, Eigen::EigenvaluesOnly).eigenvalues()[size - 1];
   };
-  double low = 0, high = 1;
+  double low = 0;
+  double high = 1;
   for (int i = 0; i < 60; ++i) {
     const double third = (high - low) / 3;
     if (rho(low + third) < rho(high - third))
@@ -194,7 +199,8 @@ class Matcha final : public Topology {
   static constexpr PeerId kNone = static_cast<PeerId>(-1);
   std::string name_;
   MatchaPlan plan_;
-  std::uint64_t seed_, stream_;
+  std::uint64_t seed_;
+  std::uint64_t stream_;
   std::vector<std::vector<PeerId>> partner_;  // indexed by [peer][matching]
 };
 

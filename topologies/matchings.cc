@@ -15,9 +15,11 @@
 namespace gossamer {
 namespace {
 
-constexpr std::size_t kMaxMatchings = 4, kRingMatchings = 2;
+constexpr std::size_t kMaxMatchings = 4;
+constexpr std::size_t kRingMatchings = 2;
 // With more peers than this, random matchings rarely close a short cycle, so all choices are equally good.
-constexpr std::size_t kMaxSearchedPeers = 64, kCandidates = 32;
+constexpr std::size_t kMaxSearchedPeers = 64;
+constexpr std::size_t kCandidates = 32;
 
 class Matchings final : public Topology {
  public:
@@ -103,7 +105,8 @@ class Matchings final : public Topology {
     return sum;
   }
 
-  std::size_t peers_, count_;
+  std::size_t peers_;
+  std::size_t count_;
   std::vector<RandomPermutation> orders_;  // neighbours in each order form a matching
 };
 

@@ -72,12 +72,14 @@ void balance_flows(std::vector<Neighbourhood>& peers) {
 }  // namespace
 
 void normalize_weights(std::vector<Neighbourhood>& peers) {
-  double row_error = 0, column_error = 0;
+  double row_error = 0;
+  double column_error = 0;
   for (const Neighbourhood& peer : peers) {
     row_error = std::max(row_error, std::abs(peer.self_weight + weight_sum(peer.in) - 1));
     column_error = std::max(column_error, std::abs(peer.self_weight + weight_sum(peer.out) - 1));
   }
-  const bool rows = row_error <= kInputTolerance, columns = column_error <= kInputTolerance;
+  const bool rows = row_error <= kInputTolerance;
+  const bool columns = column_error <= kInputTolerance;
   if (!(rows && row_error > kWeightTolerance) && !(columns && column_error > kWeightTolerance)) return;
   if (rows && columns && !symmetrize(peers)) balance_flows(peers);
 

@@ -63,10 +63,14 @@ Pairs regular_graph(std::size_t n, std::size_t degree, Random& random) {
     if (!good[e]) bad.push_back(e);
   }
   for (std::size_t tries = 200 * (bad.size() + 1); !bad.empty() && tries > 0; --tries) {
-    const std::size_t e = bad.back(), other = random.below(count);
+    const std::size_t e = bad.back();
+    const std::size_t other = random.below(count);
     if (other == e || !good[other]) continue;
     // The bad edge (a,b) and the good edge (c,d) become (a,d) and (c,b), if both are new.
-    const PeerId a = first(e), b = second(e), c = first(other), d = second(other);
+    const PeerId a = first(e);
+    const PeerId b = second(e);
+    const PeerId c = first(other);
+    const PeerId d = second(other);
     if (a == d || c == b || key(a, d) == key(c, b) || seen.contains(key(a, d)) || seen.contains(key(c, b)))
       continue;
     seen.erase(key(c, d));
@@ -131,7 +135,8 @@ Result<std::unique_ptr<Topology>> make_erdos_renyi(const FamilyRequest& request)
         if (p <= 0) return edges;
         const double scale = 1 / std::log1p(-p);
         // The pairs of peers are the entries below the diagonal of a matrix, in row-major order.
-        std::uint64_t row = 1, column = 0;
+        std::uint64_t row = 1;
+        std::uint64_t column = 0;
         double jump = std::floor(std::log(1 - random.uniform()) * scale);
         for (;;) {
           if (jump > 1e18) return edges;
@@ -168,7 +173,8 @@ Result<std::unique_ptr<Topology>> make_small_world(const FamilyRequest& request)
         std::unordered_set<std::uint64_t> seen;
         for (std::size_t hop = 1; hop <= k / 2; ++hop)
           for (std::size_t i = 0; i < request.peers; ++i) {
-            const auto a = static_cast<PeerId>(i), b = static_cast<PeerId>((i + hop) % request.peers);
+            const auto a = static_cast<PeerId>(i);
+            const auto b = static_cast<PeerId>((i + hop) % request.peers);
             if (a != b && seen.insert(key(a, b)).second) edges.emplace_back(a, b);
           }
         std::vector<std::size_t> degree(request.peers, 0);
@@ -208,7 +214,8 @@ Result<std::unique_ptr<Topology>> make_geometric(const FamilyRequest& request) {
         Pairs edges;
         for (PeerId a = 0; a < request.peers; ++a)
           for (PeerId b = a + 1; b < request.peers && points[b].first - points[a].first <= radius; ++b) {
-            const double dx = points[b].first - points[a].first, dy = points[b].second - points[a].second;
+            const double dx = points[b].first - points[a].first;
+            const double dy = points[b].second - points[a].second;
             if (dx * dx + dy * dy <= radius * radius) edges.emplace_back(a, b);
           }
         return edges;

@@ -39,7 +39,8 @@ class RandomPermutation {
 
  private:
   std::uint64_t step(std::size_t i, std::uint64_t at) const {
-    const std::uint64_t low = at & ((std::uint64_t{1} << low_bits_) - 1), high = at >> low_bits_;
+    const std::uint64_t low = at & ((std::uint64_t{1} << low_bits_) - 1);
+    const std::uint64_t high = at >> low_bits_;
     if (i % 2 == 0) return (high ^ (mix(keys_[i], low) >> (64 - high_bits_))) << low_bits_ | low;
     return high << low_bits_ | (low ^ (mix(keys_[i], high) >> (64 - low_bits_)));
   }
@@ -52,7 +53,8 @@ class RandomPermutation {
   }
 
   std::size_t count_;
-  int low_bits_, high_bits_;
+  int low_bits_;
+  int high_bits_;
   // One key per Feistel round. With only 12 rounds, pairings of 5 or 6 peers were measurably non-uniform.
   std::array<std::uint64_t, 24> keys_;
 };

@@ -37,7 +37,8 @@ Neighbourhood undirected_edges(std::vector<std::size_t> peers, double weight) {
 // odd.
 Neighbourhood random_groups(const Shape& shape, Random random, std::size_t self) {
   const RandomPermutation order(shape.peers, random);
-  const std::size_t position = order.position_of(self), group = position * shape.groups / shape.peers;
+  const std::size_t position = order.position_of(self);
+  const std::size_t group = position * shape.groups / shape.peers;
   const auto first = [&](std::size_t of) { return (of * shape.peers + shape.groups - 1) / shape.groups; };
   std::vector<std::size_t> others;
   for (std::size_t at = first(group); at < first(group + 1); ++at)
@@ -112,8 +113,11 @@ Neighbourhood equidyn_directed(const Shape& shape, Random random, std::size_t se
 // Starting at a random rank, pairs each unmatched peer with the one `hop` positions ahead. In effect,
 // consecutive blocks of `hop` peers are paired.
 Neighbourhood equidyn(const Shape& shape, Random random, std::size_t self) {
-  const std::size_t n = shape.peers, draw = 1 + random.below(n - 1), hop = std::min(draw, n - draw);
-  const std::size_t start = random.below(n), position = (self + n - start) % n;
+  const std::size_t n = shape.peers;
+  const std::size_t draw = 1 + random.below(n - 1);
+  const std::size_t hop = std::min(draw, n - draw);
+  const std::size_t start = random.below(n);
+  const std::size_t position = (self + n - start) % n;
   const bool second = position / hop % 2 == 1;
   if (!second && position + hop >= n) return {};
   const std::size_t partner = second ? position - hop : position + hop;
@@ -149,7 +153,8 @@ class RandomSchedule final : public Topology {
 
  private:
   std::string_view name_;
-  std::uint64_t seed_, stream_;
+  std::uint64_t seed_;
+  std::uint64_t stream_;
   Shape shape_;
   Rule rule_;
   TopologyProperties properties_;

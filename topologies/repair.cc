@@ -111,13 +111,15 @@ std::vector<Flow> transport(const Gap& gap) {
   const double epsilon = kSumTolerance * gap.inflow;
   auto from = gap.senders.begin();
   auto to = gap.receivers.begin();
-  double remaining = from->weight, demand = to->weight;
+  double remaining = from->weight;
+  double demand = to->weight;
   for (;;) {
     const double weight = std::min(remaining, demand);
     flows.push_back({from->peer, to->peer, weight});
     remaining -= weight;
     demand -= weight;
-    const bool emptied = remaining <= epsilon, filled = demand <= epsilon;
+    const bool emptied = remaining <= epsilon;
+    const bool filled = demand <= epsilon;
     if (emptied && ++from == gap.senders.end()) break;
     if (filled && ++to == gap.receivers.end()) break;
     if (emptied && filled) cuts.push_back(flows.size() - 1);
@@ -146,7 +148,8 @@ std::vector<Flow> transport(const Gap& gap) {
 std::vector<Flow> all_to_all(const Gap& gap, PeerId self) {
   std::vector<Flow> flows;
   const double all = gap.preserves_columns() ? gap.outflow : gap.inflow;
-  const double sends = weight_of(gap.senders, self), receives = weight_of(gap.receivers, self);
+  const double sends = weight_of(gap.senders, self);
+  const double receives = weight_of(gap.receivers, self);
   if (sends > 0)
     for (const Edge& to : gap.receivers) flows.push_back({self, to.peer, sends * to.weight / all});
   if (receives > 0)
@@ -189,7 +192,8 @@ class Pairings {
   void pair(std::size_t round, PeerId a, PeerId b) {
     partners_[round][a] = b;
     partners_[round][b] = a;
-    const PeerId first = component(a), second = component(b);
+    const PeerId first = component(a);
+    const PeerId second = component(b);
     if (first != second) --component_count_;
     components_[first] = second;
   }
@@ -393,7 +397,8 @@ class RepairedTopology final : public Topology {
   Gap gap_of(Round round, PeerId member, std::unordered_set<PeerId>* seen) const {
     // An edge as (live peer, absent peer, weight). These are sorted before their weights are summed.
     using Shared = std::tuple<PeerId, PeerId, double>;
-    std::vector<Shared> inflow, outflow;
+    std::vector<Shared> inflow;
+    std::vector<Shared> outflow;
     std::vector<PeerId> to_visit{member};
     Gap gap;
     gap.first = member;
@@ -440,7 +445,8 @@ class RepairedTopology final : public Topology {
 
   // Adds the edges of `self` across the gap. Leftover weight goes to the self weight.
   void bridge(const Gap& gap, PeerId self, Neighbourhood* local) const {
-    double sent = 0, received = 0;
+    double sent = 0;
+    double received = 0;
     for (const Flow& flow : flows_of(gap, self)) {
       if (flow.from == flow.to) continue;
       if (flow.from == self) {

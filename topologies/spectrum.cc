@@ -61,13 +61,17 @@ RitzValues lanczos(std::size_t n, const Operator& apply, std::size_t max_steps,
                    const std::function<bool(const RitzValues&)>& converged) {
   // Three-term recurrence without reorthogonalization. Converged values may be duplicated, but the extreme
   // values and their residual estimates remain valid (Paige 1980).
-  Vector q = Vector::Zero(static_cast<Eigen::Index>(n)), before = q, next = q;
+  Vector q = Vector::Zero(static_cast<Eigen::Index>(n));
+  Vector before = q;
+  Vector next = q;
   Random random(0x6c616e63, Purpose::topology);
   for (auto& x : q) x = random.uniform() - 0.5;
   q.normalize();
-  std::vector<double> diagonal, off;
+  std::vector<double> diagonal;
+  std::vector<double> off;
   RitzValues ritz;
-  double beta = 0, scale = 0;
+  double beta = 0;
+  double scale = 0;
   max_steps = std::min(max_steps, 2 * n);
   for (std::size_t step = 1; step <= max_steps; ++step) {
     apply({q.data(), n}, {next.data(), n});

@@ -96,7 +96,8 @@ RequestedRule requested_rule(const YamlMap& map, const YamlValue& file) {
 
 // Loads `file`, and applies the peer count next to it.
 std::optional<TopologySpec> read_referenced_file(const YamlMap& map, const std::string& directory) {
-  const YamlValue file = map.find("file"), peers = map.find("peers");
+  const YamlValue file = map.find("file");
+  const YamlValue peers = map.find("peers");
   auto loaded =
       load_with_rule((std::filesystem::path(directory) / file.text()).string(), requested_rule(map, file));
   if (!loaded) {
@@ -380,7 +381,8 @@ std::string peer_list_yaml(std::span<const PeerSpec> members) {
     text += fmt::format("  - {{name: {}", yaml_text(peer.name));
     if (!peer.host.empty()) text += fmt::format(", host: {}", yaml_text(peer.host));
     if (peer.port != 0) text += fmt::format(", port: {}", peer.port);
-    std::vector<std::string> gpus, env;
+    std::vector<std::string> gpus;
+    std::vector<std::string> env;
     for (const std::string& gpu : peer.gpus) gpus.push_back(is_numeric(gpu) ? gpu : yaml_text(gpu));
     for (const auto& [variable, value] : peer.env)
       env.push_back(yaml_text(variable) + ": " + yaml_text(value));

@@ -116,7 +116,8 @@ class CudaCopyQueue final : public CopyQueue {
   cuda::StreamHandle stream_ = nullptr;  // created by the first copy
   std::deque<Copy> in_flight_;
   std::vector<cuda::EventHandle> idle_events_;
-  Ticket started_ = 0, completed_ = 0;
+  Ticket started_ = 0;
+  Ticket completed_ = 0;
   std::optional<Error> failure_;  // permanent, like the failure of a CUDA context
 };
 

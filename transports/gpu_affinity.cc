@@ -58,7 +58,8 @@ void find_closest_nics(hwloc_obj_t device, const std::vector<hwloc_obj_t>& nics,
 struct RdmaPort {
   std::string adapter;  // such as "mlx5_0"
   std::string name;     // such as "mlx5_0:1"
-  bool active = false, infiniband = false;
+  bool active = false;
+  bool infiniband = false;
 };
 
 // In natural order, so that mlx5_2 precedes mlx5_10.
@@ -175,7 +176,8 @@ std::optional<std::vector<Gpu>> gpus_on_bus(const std::string&, const NicFilter&
 #endif
 
 AdapterChoice choose_adapters(const AdapterRequest& request) {
-  std::vector<RdmaPort> all = rdma_ports(request.sysfs), usable = all;
+  std::vector<RdmaPort> all = rdma_ports(request.sysfs);
+  std::vector<RdmaPort> usable = all;
   std::erase_if(usable,
                 [&](const RdmaPort& port) { return !port.active || !is_allowed(port, request.allowed); });
   if (usable.empty()) return {};

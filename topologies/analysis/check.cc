@@ -18,7 +18,9 @@ constexpr std::size_t kMaxEdges = 40'000'000;
 // Returns how many rounds of an aperiodic schedule to sample. Small graphs vary most between rounds, and can
 // afford the most.
 std::size_t sample_size(const Topology& topology) {
-  constexpr std::size_t kEntries = 1'000'000, kMinRounds = 32, kMaxRounds = 8192;
+  constexpr std::size_t kEntries = 1'000'000;
+  constexpr std::size_t kMinRounds = 32;
+  constexpr std::size_t kMaxRounds = 8192;
   const std::size_t per_round = topology.peer_count() * (2 + topology.at(0, 0).in.size());
   return std::clamp(kEntries / per_round, kMinRounds, kMaxRounds);
 }
@@ -233,7 +235,9 @@ class TopologyChecker {
 
   // Examines the union of all rounds.
   void analyse_connectivity() {
-    std::vector<std::vector<PeerId>> out(n_), in(n_), adjacency(n_);
+    std::vector<std::vector<PeerId>> out(n_);
+    std::vector<std::vector<PeerId>> in(n_);
+    std::vector<std::vector<PeerId>> adjacency(n_);
     for (const MixingMatrix& matrix : rounds_.matrices) {
       for (PeerId i = 0; i < n_; ++i) {
         for (const Edge& edge : matrix.row(i)) {
@@ -281,7 +285,9 @@ class TopologyChecker {
   // A random schedule is characterized by the worst-case contraction of one round in mean square: the largest
   // eigenvalue of E[A^T A] for A = (I - J) W (I - J). See Boyd et al., "Randomized Gossip Algorithms" (2006).
   Result<> mean_square_spectrum() {
-    std::vector<double> centred, mixed, back;
+    std::vector<double> centred;
+    std::vector<double> mixed;
+    std::vector<double> back;
     const auto rounds = static_cast<double>(rounds_.matrices.size());
     const auto apply = [&](std::span<const double> x, std::span<double> y) {
       centred.assign(x.begin(), x.end());
@@ -308,7 +314,9 @@ class TopologyChecker {
   void find_exact_round() {
     if (!report_.column_stochastic || !report_.row_stochastic) return;
     Random random(0x65786163, Purpose::topology);
-    std::vector<double> first(n_), second(n_), mixed;
+    std::vector<double> first(n_);
+    std::vector<double> second(n_);
+    std::vector<double> mixed;
     for (std::size_t i = 0; i < n_; ++i) {
       first[i] = random.uniform() - 0.5;
       second[i] = random.uniform() - 0.5;
@@ -464,7 +472,9 @@ class TopologyChecker {
   TopologyReport report_;
   Rounds rounds_;
   bool undirected_ = true;  // the union of all rounds is undirected
-  std::size_t min_out_degree_ = static_cast<std::size_t>(-1), max_out_degree_ = 0, out_edges_ = 0;
+  std::size_t min_out_degree_ = static_cast<std::size_t>(-1);
+  std::size_t max_out_degree_ = 0;
+  std::size_t out_edges_ = 0;
   double out_weight_ = 0;
 };
 

@@ -27,7 +27,10 @@ void shorten_tour(Peers& path, const Cost& cost) {
     for (std::size_t i = 0; i + 2 < n; ++i) {
       const std::size_t end = i == 0 ? n - 1 : n;  // the last edge touches the first
       for (std::size_t j = i + 2; j < end; ++j) {
-        const PeerId a = path[i], b = path[i + 1], c = path[j], d = path[(j + 1) % n];
+        const PeerId a = path[i];
+        const PeerId b = path[i + 1];
+        const PeerId c = path[j];
+        const PeerId d = path[(j + 1) % n];
         if (cost(a, c) + cost(b, d) >= cost(a, b) + cost(c, d) - 1e-12) continue;
         std::reverse(path.begin() + static_cast<std::ptrdiff_t>(i) + 1,
                      path.begin() + static_cast<std::ptrdiff_t>(j) + 1);
@@ -39,7 +42,8 @@ void shorten_tour(Peers& path, const Cost& cost) {
 
 // Builds a travelling-salesman tour with the nearest-neighbour heuristic, and then shortens it.
 Peers tour_from(const std::vector<double>& round_trips, std::size_t n, PeerId start) {
-  Peers path{start}, unvisited(n);
+  Peers path{start};
+  Peers unvisited(n);
   std::iota(unvisited.begin(), unvisited.end(), PeerId{0});
   unvisited.erase(unvisited.begin() + start);
   const auto cost = [&](PeerId a, PeerId b) { return round_trips[a * n + b]; };
@@ -114,7 +118,8 @@ std::vector<std::size_t> cluster_by_distance(const NetworkTimes& times) {
   std::vector<std::size_t> labels(times.peers);
   std::iota(labels.begin(), labels.end(), std::size_t{0});
   for (std::size_t i = 0; i < kept; ++i) {
-    const std::size_t from = labels[edges[i].from], to = labels[edges[i].to];
+    const std::size_t from = labels[edges[i].from];
+    const std::size_t to = labels[edges[i].to];
     std::replace(labels.begin(), labels.end(), from, to);
   }
   return labels;

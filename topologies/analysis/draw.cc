@@ -12,7 +12,8 @@ namespace gossamer {
 namespace {
 
 struct Line {
-  PeerId from, to;
+  PeerId from;
+  PeerId to;
   double weight;
   bool directed;
   bool operator==(const Line&) const = default;
@@ -42,7 +43,9 @@ struct Panel {
 
 // The bounds of a square panel, in pixels.
 struct Frame {
-  double x, y, size;
+  double x;
+  double y;
+  double size;
 };
 
 // The more lines a panel has, the fainter and thinner they are.
@@ -103,7 +106,9 @@ class TopologyRenderer {
     const std::size_t columns = std::min(panel_count_, max_panel_columns(n_));
     const std::size_t rows = (panel_count_ + columns - 1) / columns;
     const double cell = panel_size(n_, columns);
-    const double gap = 16, head = 74, foot = options_.legend ? 64 : 16;
+    const double gap = 16;
+    const double head = 74;
+    const double foot = options_.legend ? 64 : 16;
     const double width = std::max(560.0, static_cast<double>(columns) * (cell + gap) + gap);
     const double bottom = head + static_cast<double>(rows) * (cell + gap);
     radius_ = node_radius(cell);
@@ -295,7 +300,8 @@ class TopologyRenderer {
   void draw_areas(const Frame& frame) {
     const double span = frame.size - 2 * kMargin;
     for (const Area& area : areas_) {
-      const double x = frame.x + kMargin + area.corner.x * span, y = frame.y + kMargin + area.corner.y * span;
+      const double x = frame.x + kMargin + area.corner.x * span;
+      const double y = frame.y + kMargin + area.corner.y * span;
       out_ += fmt::format(
           "<rect class=\"rack\" x=\"{:.1f}\" y=\"{:.1f}\" width=\"{:.1f}\" height=\"{:.1f}\" rx=\"10\"/>\n"
           "<text class=\"note\" x=\"{:.1f}\" y=\"{:.1f}\" font-size=\"{}\" "
@@ -354,14 +360,16 @@ class TopologyRenderer {
   }
 
   bool passes_under_peer(const Line& line, const Position& control, const Frame& frame) const {
-    const Position a = position(line.from, frame), b = position(line.to, frame);
+    const Position a = position(line.from, frame);
+    const Position b = position(line.to, frame);
     const int samples = 2 + static_cast<int>(2 * std::hypot(b.x - a.x, b.y - a.y) / radius_);
     const double clearance = radius_ + 3;
     for (int sample = 1; sample < samples; ++sample) {
       const Position at = on_curve(a, control, b, static_cast<double>(sample) / samples);
       for (PeerId i = 0; i < n_; ++i) {
         const Position centre = position(i, frame);
-        const double dx = centre.x - at.x, dy = centre.y - at.y;
+        const double dx = centre.x - at.x;
+        const double dy = centre.y - at.y;
         if (dx * dx + dy * dy < clearance * clearance && i != line.from && i != line.to) return true;
       }
     }
@@ -373,8 +381,11 @@ class TopologyRenderer {
   // `avoid_peers`, an edge bends further until no peer hides it. Returns the curve's control point.
   // REQUIRES: the ends of the line do not coincide.
   Position control_point(const Line& line, const Frame& frame, bool avoid_peers) const {
-    const Position a = position(line.from, frame), b = position(line.to, frame);
-    const double dx = b.x - a.x, dy = b.y - a.y, length = std::hypot(dx, dy);
+    const Position a = position(line.from, frame);
+    const Position b = position(line.to, frame);
+    const double dx = b.x - a.x;
+    const double dy = b.y - a.y;
+    const double length = std::hypot(dx, dy);
     Position control{(a.x + b.x) / 2, (a.y + b.y) / 2};
     const Position middle{frame.x + frame.size / 2, frame.y + frame.size / 2};
     if (circular_) {
@@ -404,8 +415,11 @@ class TopologyRenderer {
 
   // Draws an edge, and returns the position for its weight.
   Position edge(const Line& line, const Frame& frame, bool avoid_peers) {
-    const Position a = position(line.from, frame), b = position(line.to, frame);
-    const double dx = b.x - a.x, dy = b.y - a.y, length = std::hypot(dx, dy);
+    const Position a = position(line.from, frame);
+    const Position b = position(line.to, frame);
+    const double dx = b.x - a.x;
+    const double dy = b.y - a.y;
+    const double length = std::hypot(dx, dy);
     if (length < 1e-9) return a;
     const Position control = control_point(line, frame, avoid_peers);
     // The line begins and ends at the rim of a node.
@@ -413,8 +427,8 @@ class TopologyRenderer {
       const double distance = std::max(1e-9, std::hypot(to.x - from.x, to.y - from.y));
       return {from.x + (to.x - from.x) / distance * by, from.y + (to.y - from.y) / distance * by};
     };
-    const Position start = towards(a, control, radius_),
-                   end = towards(b, control, radius_ + (line.directed ? 2.5 : 0));
+    const Position start = towards(a, control, radius_);
+    const Position end = towards(b, control, radius_ + (line.directed ? 2.5 : 0));
     out_ += fmt::format(
         "<path class=\"edge\" stroke-width=\"{:.2f}\" d=\"M{:.1f} {:.1f}Q{:.1f} {:.1f} {:.1f} {:.1f}\"{}/>\n",
         width_of(line.weight), start.x, start.y, control.x, control.y, end.x, end.y,
@@ -451,10 +465,13 @@ class TopologyRenderer {
   std::size_t panel_count_ = 1;     // number of panels
   std::size_t covered_rounds_ = 0;  // number of leading rounds that the panels cover
   std::size_t degree_ = 0;
-  bool circular_ = false, grid_ = false, directed_ = false;
+  bool circular_ = false;
+  bool grid_ = false;
+  bool directed_ = false;
   bool names_fit_ = false;  // beside their peers
   double radius_ = 0;
-  double min_weight_ = 1e300, max_weight_ = 0;
+  double min_weight_ = 1e300;
+  double max_weight_ = 0;
   double nearest_ = 1;  // minimum distance between two peers
   std::string out_;
 };

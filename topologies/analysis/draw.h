@@ -46,7 +46,8 @@ std::vector<Position> layout_map(std::size_t peers, const std::vector<double>& d
 struct Area {
   DrawOptions::Group group;
   Position corner;
-  double width = 0, height = 0;
+  double width = 0;
+  double height = 0;
 };
 // Lays out disjoint groups side by side. Ungrouped peers go into a final, unlabelled area.
 std::vector<Area> layout_groups(std::size_t peers, const std::vector<DrawOptions::Group>& groups,

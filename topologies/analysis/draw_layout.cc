@@ -62,7 +62,8 @@ std::vector<Position> star(std::size_t n) {
 std::vector<Position> grid(std::size_t n, std::size_t columns, bool serpentine) {
   std::vector<Position> positions(n);
   for (std::size_t i = 0; i < n; ++i) {
-    const std::size_t row = i / columns, column = i % columns;
+    const std::size_t row = i / columns;
+    const std::size_t column = i % columns;
     positions[i] = {static_cast<double>(serpentine && row % 2 == 1 ? columns - 1 - column : column),
                     static_cast<double>(row)};
   }
@@ -91,11 +92,13 @@ std::vector<Position> cube(std::size_t n) {
       for (std::size_t i = 0; i < n; ++i)
         for (int b = 0; b < bits; ++b) {
           if ((i >> b & 1) == 0) continue;
-          const double angle = pi * (b + skew * b * b / bits) / bits, length = 1 / (1 + shrink * b);
+          const double angle = pi * (b + skew * b * b / bits) / bits;
+          const double length = 1 / (1 + shrink * b);
           positions[i].x += length * std::cos(angle);
           positions[i].y -= length * std::sin(angle);
         }
-      double distance = 1e300, diameter = 0;
+      double distance = 1e300;
+      double diameter = 0;
       for (std::size_t i = 0; i < n; ++i)
         for (std::size_t j = 0; j < i; ++j) {
           const double apart = std::hypot(positions[i].x - positions[j].x, positions[i].y - positions[j].y);
@@ -116,7 +119,8 @@ std::vector<Position> layers(const Adjacency& adjacency, PeerId root) {
   std::vector<Position> positions(n);
   double next_leaf = 0;
   struct Frame {
-    PeerId peer, parent;
+    PeerId peer;
+    PeerId parent;
     double depth;
     std::size_t child;  // the index of the next neighbour to visit
     double first;       // the x of the first child
@@ -169,14 +173,16 @@ std::vector<Position> force_directed(const Adjacency& adjacency) {
     std::ranges::fill(force, Position{});
     for (std::size_t i = 0; i < n; ++i)
       for (std::size_t j = i + 1; j < n; ++j) {
-        const double dx = positions[i].x - positions[j].x, dy = positions[i].y - positions[j].y;
+        const double dx = positions[i].x - positions[j].x;
+        const double dy = positions[i].y - positions[j].y;
         const double push = ideal * ideal / (dx * dx + dy * dy + 1e-6);
         move_by(force[i], dx, dy, push);
         move_by(force[j], dx, dy, -push);
       }
     for (std::size_t i = 0; i < n; ++i) {
       for (const PeerId j : adjacency[i]) {
-        const double dx = positions[i].x - positions[j].x, dy = positions[i].y - positions[j].y;
+        const double dx = positions[i].x - positions[j].x;
+        const double dy = positions[i].y - positions[j].y;
         const double pull = std::sqrt(dx * dx + dy * dy) / ideal;
         move_by(force[i], dx, dy, -pull);
       }
@@ -202,7 +208,10 @@ bool is_tree(const Adjacency& adjacency) {
 
 // Centres the positions in the unit square, preserving the aspect ratio unless it is extreme.
 void fit(std::vector<Position>* positions) {
-  double left = 1e300, right = -1e300, top = 1e300, bottom = -1e300;
+  double left = 1e300;
+  double right = -1e300;
+  double top = 1e300;
+  double bottom = -1e300;
   for (const Position& position : *positions) {
     left = std::min(left, position.x);
     right = std::max(right, position.x);
@@ -250,8 +259,9 @@ std::vector<Position> layout_map(std::size_t peers, const std::vector<double>& d
   for (int step = 0; step < 100; ++step)
     for (std::size_t i = 0; i < peers; ++i)
       for (std::size_t j = 0; j < i; ++j) {
-        const double dx = positions[i].x - positions[j].x, dy = positions[i].y - positions[j].y,
-                     distance = std::hypot(dx, dy);
+        const double dx = positions[i].x - positions[j].x;
+        const double dy = positions[i].y - positions[j].y;
+        const double distance = std::hypot(dx, dy);
         if (distance >= min_distance) continue;
         const Position away = distance > 1e-6
                                   ? Position{dx / distance, dy / distance}

@@ -65,7 +65,8 @@ class Probes {
  private:
   std::size_t count_;
   double scale_ = 1;
-  std::vector<double> values_, next_;
+  std::vector<double> values_;
+  std::vector<double> next_;
 };
 
 }  // namespace

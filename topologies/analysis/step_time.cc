@@ -137,7 +137,8 @@ class Recurrence {
  private:
   // Peer `to` starts the next round no earlier than `time` after peer `from` has started this one.
   struct Wait {
-    PeerId from, to;
+    PeerId from;
+    PeerId to;
     double time;
   };
   std::vector<Wait> waits_;
@@ -169,7 +170,8 @@ double cycle_mean(const NetworkTimes& times, std::span<const MixingMatrix> graph
     // The cycle mean lies between the slowest and the fastest peer's pace over any number of steps. These
     // bounds usually meet long before step n.
     for (std::size_t steps = 1; steps <= std::min<std::size_t>(k, 2); ++steps) {
-      double low = std::numeric_limits<double>::infinity(), high = 0;
+      double low = std::numeric_limits<double>::infinity();
+      double high = 0;
       for (std::size_t peer = 0; peer < n; ++peer) {
         const double pace = (begin[k][peer] - begin[k - steps][peer]) / static_cast<double>(steps);
         low = std::min(low, pace);

@@ -18,7 +18,8 @@ namespace gossamer {
 struct DoorbellHandle {
   SharedHandle word;             // shared memory that holds the Doorbell::State
   std::uint64_t descriptor = 0;  // write end of the pipe in the owner's process
-  std::uint64_t device = 0, inode = 0;
+  std::uint64_t device = 0;
+  std::uint64_t inode = 0;
 };
 static_assert(std::has_unique_object_representations_v<DoorbellHandle>, "wire structs must have no padding");
 
@@ -40,7 +41,8 @@ class Doorbell {
   }
 
   SharedMemory memory_;
-  FileDescriptor read_, write_;
+  FileDescriptor read_;
+  FileDescriptor write_;
   bool byte_pending_ = false;  // a wake-up byte was announced but is not in the pipe yet
 };
 

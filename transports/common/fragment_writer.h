@@ -57,7 +57,8 @@ class FragmentWriter {
     std::shared_ptr<std::byte[]> buffer;
     std::size_t capacity = 0;
     std::uint64_t region = 0;
-    std::size_t offset = 0, size = 0;
+    std::size_t offset = 0;
+    std::size_t size = 0;
   };
   std::unordered_map<std::uint64_t, Batch> batches_;  // by sender
 };

@@ -124,7 +124,8 @@ class Writer {
   }
 
   Layout* layout_;
-  std::uint64_t written_ = 0, read_count_ = 0;
+  std::uint64_t written_ = 0;
+  std::uint64_t read_count_ = 0;
 };
 
 class Reader {

@@ -23,7 +23,8 @@ namespace gossamer {
 struct SharedHandle {
   std::uint64_t process = 0;  // the owner's PID
   std::uint64_t descriptor = 0;
-  std::uint64_t device = 0, inode = 0;
+  std::uint64_t device = 0;
+  std::uint64_t inode = 0;
   std::uint64_t size = 0;  // 0 for an empty handle
 };
 static_assert(std::has_unique_object_representations_v<SharedHandle>, "wire structs must have no padding");

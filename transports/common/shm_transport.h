@@ -172,7 +172,8 @@ class ShmTransport {
 
   std::uint64_t nonce_;
   std::size_t puts_in_flight_max_;
-  std::uint64_t user_ = 0, machine_ = 0;
+  std::uint64_t user_ = 0;
+  std::uint64_t machine_ = 0;
   bool open_ = true;
   Doorbell bell_;
   SharedMemory registry_;
@@ -180,7 +181,8 @@ class ShmTransport {
   bool asleep_ = false;  // asleep, or going to sleep
   bool slept_ = false;   // arm() was called since the last poll
   unsigned polls_ = 0;
-  std::string mapping_error_, device_error_;
+  std::string mapping_error_;
+  std::string device_error_;
 
   std::unordered_map<std::uint64_t, std::shared_ptr<LocalPeer>> peers_;  // by nonce
   std::vector<std::shared_ptr<LocalPeer>> poll_order_;  // the same peers, for round-robin polling

@@ -16,7 +16,8 @@ namespace {
 
 // The interval between the thread's checks doubles while nothing completes. A copy of 1 MiB takes about
 // 50 us. Waiting in the driver instead would spin, and could cover only one of the two directions.
-constexpr std::chrono::microseconds kCopyCheckMin(25), kCopyCheckMax(1000);
+constexpr std::chrono::microseconds kCopyCheckMin(25);
+constexpr std::chrono::microseconds kCopyCheckMax(1000);
 
 template <class T>
 void append_events(std::vector<T>& to, const std::vector<T>& from) {

@@ -88,7 +88,9 @@ class Stager {
   std::vector<Completion> failed_;  // of puts that never reached their backend
   std::deque<Held> held_;
   std::string error_;
-  bool signalled_ = false, lost_uploads_ = false, closed_ = false;
+  bool signalled_ = false;
+  bool lost_uploads_ = false;
+  bool closed_ = false;
   bool idle_ = false;  // the thread sleeps until it is notified
   std::thread thread_;
 };

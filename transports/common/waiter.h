@@ -34,7 +34,9 @@ class Waiter {
   std::vector<std::uint64_t> take_exited();
 
  private:
-  FileDescriptor epoll_, timer_, processes_;
+  FileDescriptor epoll_;
+  FileDescriptor timer_;
+  FileDescriptor processes_;
   bool timer_set_ = false;
   std::unordered_map<std::uint64_t, FileDescriptor> watched_;
 };

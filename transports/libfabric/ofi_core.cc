@@ -30,11 +30,14 @@ constexpr std::size_t kNameMax = 512;
 // affect more than one link: in libfabric 1.17, tcp resets the connection and shm hangs.
 constexpr std::size_t kRetired = 256;
 // These bound the flush at shutdown.
-constexpr int kFlushRounds = 50, kFlushIntervalMs = 4;
-constexpr int kDrainPollsMax = 1024, kDrainIdlePolls = 32;
+constexpr int kFlushRounds = 50;
+constexpr int kFlushIntervalMs = 4;
+constexpr int kDrainPollsMax = 1024;
+constexpr int kDrainIdlePolls = 32;
 constexpr long kSleepMinNs = 50'000;  // initial sleep; doubles while idle
 constexpr long kSleepMaxNs = 10'000'000;
-constexpr unsigned kEmptyWakesMax = 64, kShortSleepsMax = 256;
+constexpr unsigned kEmptyWakesMax = 64;
+constexpr unsigned kShortSleepsMax = 256;
 constexpr long kSleepMaxUnwatchedNs = 5'000'000;
 constexpr long kSleepMaxPollingNs = 1'000'000;  // for providers that must be polled
 
@@ -319,7 +322,8 @@ Result<> Core::check_device_writes(std::size_t rail_index) {
                     "; check the GPUDirect RDMA drivers, or try FI_HMEM_CUDA_USE_DMABUF=0)");
   };
   DeviceMemory& device = *probe->device;
-  std::vector<std::byte> sent(kSize), arrived(kSize);
+  std::vector<std::byte> sent(kSize);
+  std::vector<std::byte> arrived(kSize);
   for (std::size_t i = 0; i < kSize; ++i) sent[i] = static_cast<std::byte>(1 + i % 251);
   GOSSAMER_TRY(device.copy(sent.data(), probe->memory.data, kSize));
 

@@ -117,7 +117,8 @@ struct Outgoing {
 
   // Data to send before the message, as one-sided writes to `remote` or as fragments.
   const std::byte* data = nullptr;
-  std::size_t size = 0, posted = 0;
+  std::size_t size = 0;
+  std::size_t posted = 0;
   std::shared_ptr<std::byte[]> staged;  // owns `data` if the bytes were downloaded from a device
   bool by_writes = false;
   RemoteState remote;

@@ -29,7 +29,8 @@ constexpr std::uint64_t kMessagesBehindWrites = FI_ORDER_SAS | FI_ORDER_SAW;
 
 // The features to ask a provider for.
 struct Features {
-  bool writes = true, ordered = true;
+  bool writes = true;
+  bool ordered = true;
   bool device = false;  // support for device memory
   std::uint64_t extra_capabilities = 0;
 };

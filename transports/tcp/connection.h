@@ -88,7 +88,10 @@ class Connection : public std::enable_shared_from_this<Connection> {
 
   std::deque<OutgoingMessage> queue_;
   wire::Header header_;  // of the frame that is being written
-  bool established_ = false, writing_ = false, finishing_ = false, closed_ = false;
+  bool established_ = false;
+  bool writing_ = false;
+  bool finishing_ = false;
+  bool closed_ = false;
 };
 
 }  // namespace gossamer::tcp

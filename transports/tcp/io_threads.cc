@@ -153,7 +153,8 @@ class AsioThreads final : public IoThreads {
     std::uint64_t link = 0;  // from its newest hello
     std::bitset<kLanes> lanes;
     std::vector<std::uint64_t> connections;  // keys in inbound_
-    std::weak_ptr<Generation> generation, previous;
+    std::weak_ptr<Generation> generation;
+    std::weak_ptr<Generation> previous;
   };
 
   // The following methods require mutex_, except for those that lock it.
@@ -327,7 +328,8 @@ class AsioThreads final : public IoThreads {
 
   const std::uint64_t nonce_;
   IoState& state_;
-  const std::shared_ptr<SharedPort> shared_port_, dialer_;
+  const std::shared_ptr<SharedPort> shared_port_;
+  const std::shared_ptr<SharedPort> dialer_;
   const Duration timeout_;
   const std::unique_ptr<Tls> tls_;
   std::uint16_t port_;

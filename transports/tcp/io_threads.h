@@ -17,7 +17,8 @@ inline constexpr std::size_t kStripedPutMin = 160 << 10;
 struct OutgoingMessage {
   std::uint64_t id = 0;  // 0 for a hello, whose completion is not reported
   bool wake = false;     // its completion wakes the fabric
-  std::uint64_t region = 0, offset = 0;
+  std::uint64_t region = 0;
+  std::uint64_t offset = 0;
   std::span<const std::byte> body;  // must stay valid until the completion
   Notification notification;
   bool retransmission = false;  // see Put::retransmission

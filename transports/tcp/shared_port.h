@@ -53,7 +53,8 @@ class SharedPort {
   }
 
  private:
-  std::mutex mutex_, dialer_mutex_;
+  std::mutex mutex_;
+  std::mutex dialer_mutex_;
   Dial dialer_;
   std::function<void(FileDescriptor)> receiver_;
 };

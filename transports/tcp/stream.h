@@ -82,11 +82,14 @@ class RecordBatcher {
   }
 
  private:
-  static constexpr std::size_t kBatchSize = 128 << 10, kReadSize = 256 << 10;
+  static constexpr std::size_t kBatchSize = 128 << 10;
+  static constexpr std::size_t kReadSize = 256 << 10;
 
   Socket& socket_;
-  boost::asio::streambuf batch_, input_;
-  bool more_ = false, reads_ahead_ = false;
+  boost::asio::streambuf batch_;
+  boost::asio::streambuf input_;
+  bool more_ = false;
+  bool reads_ahead_ = false;
 };
 
 // Meets the requirements of Asio's AsyncReadStream and AsyncWriteStream. Write with

@@ -222,7 +222,8 @@ class Core : public CoreState<Endpoint, RegionMemory, TcpOptions> {
 
   IoState state_;
   std::unordered_map<std::uint64_t, InFlight> in_flight_;  // by message ID
-  std::uint64_t messages_ = 0, connections_ = 0;
+  std::uint64_t messages_ = 0;
+  std::uint64_t connections_ = 0;
   std::optional<NetworkAddress> source_;  // the local end of the route to other hosts
   std::string connection_error_;
   std::unique_ptr<IoThreads> io_;  // null after shutdown()

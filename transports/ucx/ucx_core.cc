@@ -30,7 +30,8 @@ constexpr int kQuiesceRounds = 20;
 constexpr auto kTestWriteTimeout = std::chrono::seconds(10);
 // Sleep duration while messages are queued; doubles while idle.
 constexpr long kBlockedSleepMinNs = 100'000;
-constexpr long kBlockedSleepMaxNs = 10'000'000, kPollingSleepMaxNs = 1'000'000;
+constexpr long kBlockedSleepMaxNs = 10'000'000;
+constexpr long kPollingSleepMaxNs = 1'000'000;
 
 std::string status_text(ucs_status_t status) {
   const std::string details = recent_errors();
@@ -58,13 +59,16 @@ std::string setting(const std::string& config, std::string_view name) {
 
 // True in a rootless container, where each task may have its own user namespace.
 bool in_user_namespace() {
-  std::uint64_t inside = 0, outside = 0, count = 0;
+  std::uint64_t inside = 0;
+  std::uint64_t outside = 0;
+  std::uint64_t count = 0;
   return std::ifstream("/proc/self/uid_map") >> inside >> outside >> count && count != 0xffffffff;
 }
 
 // UCX ignores an interface without a carrier, and one that has just been set up may need a moment to get it.
 void await_carrier(const std::string& interface) {
-  constexpr int kAttempts = 100, kIntervalMs = 50;
+  constexpr int kAttempts = 100;
+  constexpr int kIntervalMs = 50;
   const FileDescriptor socket(::socket(AF_INET, SOCK_DGRAM | SOCK_CLOEXEC, 0));
   ifreq request{};
   interface.copy(request.ifr_name, IFNAMSIZ - 1);
@@ -259,7 +263,8 @@ Result<> Core::probe_device(const std::vector<Lane>& resources) {
 // An adapter may register device memory that it cannot reach. UCX would serve a write within this process
 // without the adapter, so the test uses a context that has no other transports.
 Result<> Core::check_device_writes(const std::vector<Lane>& resources, const DomainKeys& domains) const {
-  std::set<std::string> transports, adapters;
+  std::set<std::string> transports;
+  std::set<std::string> adapters;
   for (const Lane& resource : resources) {
     const bool stands_in = options_.writes_over_tcp && resource.transport == "tcp";
     if (!stands_in && !(resource.is_rdma() && domains.contains(resource.domain))) continue;
@@ -288,7 +293,8 @@ Result<> Core::write_test_pattern() {
   GOSSAMER_TRY_ASSIGN(const auto region, new_region(2 * kSize, MemoryKind::cuda));
   GOSSAMER_TRY(map(*region));
   DeviceMemory& device = *region->device;
-  std::vector<std::byte> sent(kSize), arrived(kSize);
+  std::vector<std::byte> sent(kSize);
+  std::vector<std::byte> arrived(kSize);
   for (std::size_t i = 0; i < kSize; ++i) sent[i] = static_cast<std::byte>(1 + i % 251);
   GOSSAMER_TRY(device.copy(sent.data(), region->memory.data, kSize));
   GOSSAMER_TRY(write_to_self(*region, kSize));
@@ -315,14 +321,16 @@ Result<> Core::write_to_self(const RegionState& region, std::size_t size) {
   };
   Endpoint self;
   self.core = this;
-  const std::string worker = worker_address(), packed = packed_key(region);
+  const std::string worker = worker_address();
+  const std::string packed = packed_key(region);
   // cuda_copy reaches its own worker, and would serve the write without the adapter. It cannot detect
   // failures, so requiring that keeps it out of the endpoint's lanes.
   if (worker.empty() || packed.empty() || !create_endpoint(worker, &self, /*detects_failures=*/true))
     return fail(Errc::io, "the adapter cannot address itself with failure detection: " + recent_errors());
 
   RemoteKey key;
-  ucp_request_param_t put{}, flush{};
+  ucp_request_param_t put{};
+  ucp_request_param_t flush{};
   put.op_attr_mask = UCP_OP_ATTR_FIELD_MEMORY_TYPE | UCP_OP_ATTR_FIELD_MEMH;
   put.memory_type = UCS_MEMORY_TYPE_CUDA;
   put.memh = region.handle;

@@ -382,7 +382,8 @@ class Core : public CoreState<Endpoint, RegionState, UcxOptions> {
   std::vector<Rejection> rejections_;  // to be sent after UCX's callbacks
   std::unordered_map<std::uint64_t, ReceivedFragments> received_fragments_;  // by nonce
   struct Generations {
-    std::uint64_t next_local = 0, newest_remote = 0;
+    std::uint64_t next_local = 0;
+    std::uint64_t newest_remote = 0;
   };
   std::unordered_map<std::uint64_t, Generations> generations_;  // by nonce
   std::vector<Closing> closing_;

@@ -49,7 +49,8 @@ Result<std::shared_ptr<LinkState>> Core::connect(const Address& address, std::ui
 
 Result<std::shared_ptr<Endpoint>> Core::open_endpoint(const Address& address, std::uint64_t answers) {
   Reader reader(address.endpoint);
-  const std::string worker = reader.text(), remote_device_key = reader.text();
+  const std::string worker = reader.text();
+  const std::string remote_device_key = reader.text();
   if (!reader.ok() || worker.empty()) return nullptr;
   auto endpoint = std::make_shared<Endpoint>();
   endpoint->core = this;

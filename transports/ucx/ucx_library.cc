@@ -29,7 +29,9 @@ constexpr const char* kInstallHint =
 
 bool is_supported(const DynamicLibrary& library) {
   const auto get_version = library.find<decltype(::ucp_get_version)>("ucp_get_version");
-  unsigned major = 0, minor = 0, release = 0;
+  unsigned major = 0;
+  unsigned minor = 0;
+  unsigned release = 0;
   if (get_version != nullptr) get_version(&major, &minor, &release);
   return std::pair(major, minor) >= std::pair(1u, 13u);
 }
@@ -60,7 +62,8 @@ ErrorLog& error_log() {
 // peer to standard output, so messages are printed only if they are fatal or UCX_LOG_LEVEL is set.
 int on_log(const char* /*file*/, unsigned /*line*/, const char* /*function*/, ucs_log_level_t level,
            const void* /*component*/, const char* format, va_list arguments) {
-  constexpr int kStop = 0, kContinue = 1;
+  constexpr int kStop = 0;
+  constexpr int kContinue = 1;
   if (level != UCS_LOG_LEVEL_ERROR && level != UCS_LOG_LEVEL_WARN) return kContinue;
   std::array<char, 400> text{};
   std::vsnprintf(text.data(), text.size(), format, arguments);

@@ -59,7 +59,8 @@ struct RouteFacts {
   bool writes_over_tcp = false;  // see UcxOptions
   std::string staging_cause;     // see CoreState
   // Keys of device memory on both sides; empty for a side that stages it or has no device.
-  std::string device_key, remote_device_key;
+  std::string device_key;
+  std::string remote_device_key;
   // True if this process can use one of the peer's DomainKeys. For CUDA IPC, that needs peer-to-peer access.
   std::function<bool(const std::string& component, std::string_view key)> can_unpack;
 };

@@ -369,7 +369,8 @@ void Core::retire(const std::shared_ptr<RegionState>& region) {
   const bool pinned = (provider_.info().domain_attr->mr_mode & FI_MR_ALLOCATED) != 0 || region->device;
   // Free the pages now unless the provider pins them. Zero-copy readers keep their own mappings.
   if (!pinned) region->shared.stop_sharing();
-  keep_registered(region->shadow ? region->shadow : region, pinned ? kRetiredPinned : kRetired);
+  const std::size_t kept_regions = pinned ? kRetiredPinned : kRetired;
+  keep_registered(region->shadow ? region->shadow : region, kept_regions);
 }
 
 wire::RegionKey Core::key(const RegionState& region) const {

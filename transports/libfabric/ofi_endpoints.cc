@@ -11,6 +11,31 @@
 
 namespace gossamer::ofi {
 
+namespace {
+
+// The contents of wire::Address::endpoint, as Core::address() writes them.
+struct PeerAddress {
+  std::vector<std::string> names;  // libfabric's address of each rail
+  bool accesses_device = false;
+  std::optional<DoorbellHandle> bell;
+};
+
+// Returns nullopt if the bytes are truncated.
+std::optional<PeerAddress> unpack_peer_address(std::string_view bytes) {
+  Reader reader(bytes);
+  PeerAddress address;
+  address.names.push_back(reader.text());
+  const auto rails = reader.get<std::uint8_t>();
+  while (address.names.size() < rails) address.names.push_back(reader.text());
+  address.accesses_device = reader.get<std::uint8_t>() != 0;
+  const bool has_doorbell = reader.get<std::uint8_t>() != 0;
+  if (has_doorbell) reader.array(std::span(&address.bell.emplace(), 1));
+  if (!reader.ok()) return std::nullopt;
+  return address;
+}
+
+}  // namespace
+
 void remove_stale_shm_file(const std::string& name) {
   constexpr std::string_view kScheme = "fi_shm://";
   if (name.starts_with(kScheme))
@@ -25,22 +50,17 @@ Result<std::shared_ptr<LinkState>> Core::connect(const wire::Address& address, s
 
 // Connects to a peer. Returns null if it has died, or its address is not valid for the provider.
 std::shared_ptr<Endpoint> Core::open_endpoint(const wire::Address& address) {
-  const auto* text = reinterpret_cast<const std::byte*>(address.endpoint.data());
-  Reader reader(std::span(text, address.endpoint.size()));
-  std::vector<std::string> names = {reader.text()};
-  for (const auto rails = reader.get<std::uint8_t>(); names.size() < rails;) names.push_back(reader.text());
-  const bool peer_accesses_device = reader.get<std::uint8_t>() != 0;
-  DoorbellHandle bell;
-  const bool has_doorbell = reader.get<std::uint8_t>() != 0;
-  if (has_doorbell) reader.array(std::span(&bell, 1));
+  std::optional<PeerAddress> peer = unpack_peer_address(address.endpoint);
+  if (!peer) return nullptr;
+  std::vector<std::string>& names = peer->names;
   // The provider does not validate addresses, and assumes that binary ones are as long as its own.
   const auto is_valid = [&](const std::string& name) {
     return provider_.info().addr_format == FI_ADDR_STR ? name.ends_with('\0')
                                                        : name.size() == rails_.front().name.size();
   };
-  if (!reader.ok() || !std::ranges::all_of(names, is_valid)) return nullptr;
+  if (!std::ranges::all_of(names, is_valid)) return nullptr;
   auto endpoint = std::make_shared<Endpoint>();
-  endpoint->accesses_device = peer_accesses_device;
+  endpoint->accesses_device = peer->accesses_device;
   endpoint->nonce = address.nonce;
   constexpr unsigned kSequenceBitsPerConnection = 40;
   endpoint->first_sequence = connections_ << kSequenceBitsPerConnection;
@@ -48,8 +68,8 @@ std::shared_ptr<Endpoint> Core::open_endpoint(const wire::Address& address) {
   ++connections_;
   endpoint->is_local = machine_ != 0 && address.machine == machine_;
   if (endpoint->is_local && !waiter_.watch(address.process, address.nonce)) return nullptr;
-  if (endpoint->is_local && has_doorbell && bell_) {
-    auto opened = RemoteDoorbell::open(bell);
+  if (endpoint->is_local && peer->bell && bell_) {
+    auto opened = RemoteDoorbell::open(*peer->bell);
     if (!opened) {
       connect_error_ = opened.error().message;
       return nullptr;

@@ -17,6 +17,11 @@ static_assert(sizeof(Header) + kNotificationSizeMax + 256 <= 1024);
 // A write needs a round trip before its notification, so smaller puts from host memory are messages.
 constexpr std::size_t kWriteSizeMin = 16 << 10;
 
+// The parts of Header::sequence below kGenerationShift.
+constexpr unsigned kPutNumberShift = 16;
+constexpr std::uint64_t kPutNumberMask = 0xffffff;
+constexpr std::uint64_t kFragmentCountMask = 0xffff;
+
 bool writes_from_host(const Endpoint& endpoint, const Put& put) {
   return put.size >= kWriteSizeMin && endpoint.writes_host_memory;
 }
@@ -160,7 +165,7 @@ Errc Core::send_data(Outgoing* outgoing, const Put& put) {
 Errc Core::send_fragments(Outgoing* parent, const std::byte* data, std::size_t fragment) {
   const std::shared_ptr<LinkState> link = parent->link;
   Header& last = parent->message.header;
-  const std::uint64_t number = (++link->endpoint->fragmented_puts & 0xffffff) << 16;
+  const std::uint64_t number = (++link->endpoint->fragmented_puts & kPutNumberMask) << kPutNumberShift;
   parent->in_flight = 1;
   std::size_t at = 0;
   for (; last.size - at > fragment; at += fragment) {
@@ -361,7 +366,7 @@ void Core::receive_fragment(const Header& header) {
 // Checks that all fragments of a put arrived before its final message. This only fails if UCX violates its
 // per-endpoint ordering guarantee.
 bool Core::has_all_fragments(const Header& header) const {
-  if (header.kind == Kind::fragment || (header.sequence & 0xffff) == 0) return true;
+  if (header.kind == Kind::fragment || (header.sequence & kFragmentCountMask) == 0) return true;
   const auto count = received_fragments_.find(header.from);
   return count != received_fragments_.end() &&
          (count->second.put | count->second.fragments) == header.sequence;

@@ -148,7 +148,7 @@ void SimControlBus::died(PeerId peer, Duration noticed_after, Death::Cause how) 
 }
 
 void SimControlBus::left(PeerId peer, bool run_ended) {
-  run_ended_ |= run_ended;
+  if (run_ended) run_ended_ = true;
   end({peer, now_[peer].incarnation, UpdateKind::left}, {});
 }
 

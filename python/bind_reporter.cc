@@ -18,12 +18,12 @@ struct PythonReporter {
 
   bool record_due() const {
     Worker& worker = owner.worker();
-    return worker.reporter().due(worker.progress().step());
+    return worker.reporter().records().due(worker.progress().step());
   }
 
   nb::dict stats() const {
     Worker& worker = owner.worker();
-    const SessionStats training = worker.reporter().training_stats();
+    const SessionStats training = worker.reporter().counters().session_stats();
     nb::dict result;
     result["step"] = worker.progress().step();
     result["steps_taken"] = worker.progress().steps_taken();

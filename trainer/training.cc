@@ -322,7 +322,8 @@ bool TrainingPeer::is_done() {
   const std::uint64_t step = worker_->progress().step();
   if (length_.steps > 0 && step >= length_.steps) return true;
   if (run_.trainer.time == Duration::zero()) return false;
-  const double time = seconds(run_.trainer.time), passed = worker_->reporter().elapsed();
+  const double time = seconds(run_.trainer.time);
+  const double passed = worker_->reporter().counters().elapsed();
   const double epochs = passed > 0 && step > 0 ? worker_->reporter().epoch(step) * time / passed
                                                : std::numeric_limits<double>::infinity();
   trainer_->set_epochs(length_.steps > 0 ? std::min(length_.epochs, epochs) : epochs);
@@ -366,7 +367,8 @@ bool TrainingPeer::evaluation_due() const {
   const auto evaluations = [&](std::uint64_t step) {
     return std::floor(worker_->reporter().epoch(step) / every + 1e-9);
   };
-  return every > 0 && evaluations(worker_->progress().step()) > evaluations(worker_->reporter().last_row());
+  return every > 0 &&
+         evaluations(worker_->progress().step()) > evaluations(worker_->reporter().records().last_row());
 }
 
 void TrainingPeer::log_evaluation() {
@@ -420,7 +422,7 @@ Result<> TrainingPeer::finish() {
 }
 
 const std::string& TrainingPeer::speedup_estimate() const {
-  return worker_->reporter().final_speedup_estimate();
+  return worker_->reporter().advisor().final_speedup_estimate();
 }
 
 void TrainingPeer::scale_optimizer() {

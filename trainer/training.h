@@ -80,8 +80,8 @@ class TrainingPeer final : private TrainingState {
   std::span<const float> local_model() const { return trainer_->model(); }
   std::uint64_t steps() const { return trainer_->steps(); }
   // This peer's totals up to its last step.
-  PeerSummary summary() const { return worker_->reporter().summary(); }
-  const std::string& speedup_estimate() const;  // see Reporter::final_speedup_estimate()
+  PeerSummary summary() const { return worker_->reporter().results().summary(); }
+  const std::string& speedup_estimate() const;  // see SpeedAdvisor::final_speedup_estimate()
   const ExchangeSession* session() const {
     return worker_ && worker_->joined() ? &worker_->session() : nullptr;
   }

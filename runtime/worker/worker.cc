@@ -213,7 +213,7 @@ Result<> Worker::enter_run() {
   GOSSAMER_TRY(connect());
   GOSSAMER_TRY(identity_->create());
   if (!options_.choose_output_dir) return {};
-  return reporter_->share_directory(session(), options_.choose_output_dir);
+  return reporter_->output().share(session(), options_.choose_output_dir);
 }
 
 Result<> Worker::connect() {
@@ -448,7 +448,7 @@ Result<> Worker::step(double lr, double loss, const StepOptions& options) {
 
   // Do the periodic work. It may fail in only some processes of a node, which voids the confirmation.
   const bool checks = optimizer_average_due() || steps() % StateGuard::kInterval == 0;
-  node_confirmed_step_ = confirms && in_loop && !checks && !reporter_->due(progress_->step());
+  node_confirmed_step_ = confirms && in_loop && !checks && !reporter_->records().due(progress_->step());
   if (status && options.after_exchange) status = options.after_exchange();
   if (status) status = check_and_record(lr, options);
   if (status && !in_loop) status = poll();
@@ -499,7 +499,7 @@ Result<> Worker::count_step(double loss, Duration compute_time, bool in_loop) {
   life_->count_step();
   const Result<> status = progress_->count_step(compute_time, in_loop);
   reporter_->count_step(progress_->step(), progress_->steps_taken(), loss, compute_time, own_micro_batches);
-  if (balanced()) reporter_->log(kBatchShareMetric, batch_share);
+  if (balanced()) reporter_->records().log(kBatchShareMetric, batch_share);
   const std::uint64_t exact_steps = session().schedule().exact_steps;
   const bool logs_plan = !has_logged_plan_ && steps() >= exact_steps;
   if (logs_plan) log_plan();
@@ -507,11 +507,11 @@ Result<> Worker::count_step(double loss, Duration compute_time, bool in_loop) {
   const bool has_ended_start = steps() == exact_steps || (logs_plan && steps() == exact_steps + 1);
   if (has_ended_start && exact_steps > 0 && connection_->is_root())
     env_.log.info("step {}: the exact start has ended; gossip begins", exact_steps);
-  if (env_.node.is_leader()) reporter_->time_step(member_count(), shares_since);
+  if (env_.node.is_leader()) reporter_->advisor().time_step(member_count(), shares_since);
   return status;
 }
 
-std::string Worker::describe_plan() const { return reporter_->describe_plan(session()); }
+std::string Worker::describe_plan() const { return reporter_->results().describe_plan(session()); }
 
 void Worker::log_plan() {
   has_logged_plan_ = true;
@@ -536,7 +536,7 @@ Result<> Worker::check_and_record(double lr, const StepOptions& options) {
     GOSSAMER_TRY(model_->check_weights_and_state());
   else if (steps() % StateGuard::kInterval == 0)
     GOSSAMER_TRY(model_->check_recent_state());
-  if (!reporter_->due(progress_->step())) return {};
+  if (!reporter_->records().due(progress_->step())) return {};
   return options.record ? options.record() : record(lr);
 }
 
@@ -546,7 +546,7 @@ std::uint64_t Worker::rejoins() const { return recovery_->rejoins(); }
 
 bool Worker::next_step_reads_model() const {
   if (session().next_step_exchanges() || env_.elastic()) return true;
-  const bool records = reporter_->due(progress_->step() + 1);
+  const bool records = reporter_->records().due(progress_->step() + 1);
   const bool checks_weights =
       averages_optimizer_after(env_.config, steps() + 1) || steps() < UpdateGuard::kCalibrationStepsMax;
   return records || checks_weights;
@@ -555,7 +555,7 @@ bool Worker::next_step_reads_model() const {
 Result<> Worker::record(double lr) { return metrics_->record(lr); }
 
 void Worker::log(std::string_view name, double value) {
-  if (!connection_->in_dry_run()) reporter_->log(name, value);
+  if (!connection_->in_dry_run()) reporter_->records().log(name, value);
 }
 
 Result<> Worker::check_model() {
@@ -623,7 +623,7 @@ Result<FinalModel> Worker::finish(const FinishOptions& options) {
 
 Result<> Worker::leave() {
   const Result<> status = finalizer_->leave();
-  reporter_->end_display();
+  reporter_->status().end_display();
   return status;
 }
 

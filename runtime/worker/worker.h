@@ -183,10 +183,10 @@ class Worker {
   LoopFollower& follower() const { return *follower_; }
   JobProgress& progress() const { return *progress_; }
   const Reporter& reporter() const { return *reporter_; }
-  // See Reporter::set_planned_steps().
-  void set_planned_steps(std::uint64_t steps) { reporter_->set_planned_steps(steps); }
-  // See Reporter::set_shares_dataset().
-  void set_shares_dataset(bool shares) { reporter_->set_shares_dataset(shares); }
+  // See StatusPublisher::set_planned_steps().
+  void set_planned_steps(std::uint64_t steps) { reporter_->status().set_planned_steps(steps); }
+  // See ResultsWriter::set_shares_dataset().
+  void set_shares_dataset(bool shares) { reporter_->results().set_shares_dataset(shares); }
   // Returns a stream on the model's GPU. Null before join(), or if SessionOptions::device is not set.
   Stream* device() const;
   const std::string& output_dir() const { return reporter().directory(); }

@@ -39,7 +39,7 @@ struct ReporterSetup {
 
   // If set, each record is sent at the next step instead of immediately, so that it includes the log() calls
   // that the training loop makes in between. Values of other steps then get records of their own, and those
-  // that are logged after Reporter::stop_counters() go into the summary.
+  // that are logged after PeerTotals::stop_counters() go into the summary.
   bool defer_records = false;
   std::function<Result<>(const DirectoryLock& lock)> prepare_out;  // optional; runs once `out` is locked
   ProgressOutput output = ProgressOutput::none;
@@ -47,7 +47,7 @@ struct ReporterSetup {
   std::function<Result<>()> on_wait;  // optional; called periodically while the session blocks
   MakeObservers observe = {};         // optional; called when this peer becomes the aggregator
   // For hosts whose paths differ from those of rank 0: the directory to use instead of the one that
-  // Reporter::share_directory() receives. An empty string selects a directory of the same name in out/,
+  // OutputLocation::share() receives. An empty string selects a directory of the same name in out/,
   // except in an invited job, where each member chooses as rank 0 does.
   std::optional<std::string> own_out = {};
 };

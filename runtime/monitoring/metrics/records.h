@@ -182,7 +182,7 @@ struct PeerSummary {
   std::map<std::string, double> scalars = {};  // the other results of the final models
   std::map<std::string, double> phases = {};   // seconds that the process has spent in each RunPhase
   std::string name = {};                       // from the topology file; may be empty
-  bool shares_dataset = false;                 // see Reporter::set_shares_dataset(); not in the file
+  bool shares_dataset = false;                 // see ResultsWriter::set_shares_dataset(); not in the file
   Accounts accounts = {};                      // the sender's own; not in the file
 
   // Calls `use(key, member)` for each member before `scalars`, in file order.

@@ -73,12 +73,12 @@ Result<> Evaluator::gather_participants() {
     if (peer != group.rank()) participants_[peer] = message.evaluations_ended();
   is_awaited_ = !participants_.empty();
   // Once all peers are here, nobody needs this one's payloads any more, so later traffic is the evaluation's.
-  if (is_awaited_) reporter_.begin_evaluation_traffic();
+  if (is_awaited_) reporter_.counters().begin_evaluation_traffic();
   return {};
 }
 
 Result<> Evaluator::end(bool wait) {
-  const bool jointly = wait && joint_ && reporter_.evaluating();  // rejoining ends the evaluation
+  const bool jointly = wait && joint_ && reporter_.counters().evaluating();  // rejoining ends the evaluation
   GOSSAMER_TRY(announce_end());
   if (jointly) GOSSAMER_TRY(wait_for_participants());
   reporter_.end_evaluation();

@@ -122,7 +122,7 @@ Result<> Finalizer::last_rounds(const FinishOptions& options) {
     GOSSAMER_TRY(leave_with_stopped_peers());
     return fail(Errc::interrupted, "asked to stop");
   }
-  reporter_.stop_counters();
+  reporter_.totals().stop_counters();
   // The callbacks have collectives of their own, so first find out whether another process has failed.
   GOSSAMER_TRY(env_.node.agree(Result<>()));
   GOSSAMER_TRY(model_.gather());
@@ -237,14 +237,14 @@ Result<> Finalizer::write_results(const FinishOptions& options, const FinalModel
     const Evaluation result = evaluate(options, ModelKind::final);
     results.evaluate_averaged = [result] { return result; };
     if (metrics_.defers_records()) {  // the aggregator averages these over the peers
-      reporter_.log("averaged_test_loss", result.loss);
-      reporter_.log("averaged_accuracy", result.accuracy);
+      reporter_.records().log("averaged_test_loss", result.loss);
+      reporter_.records().log("averaged_accuracy", result.accuracy);
     }
   } else {
     results.evaluate_averaged = [&] { return evaluate(options, ModelKind::final); };
   }
   GOSSAMER_TRY(evaluation_status_);
-  if (session_status_ && env_.node.is_leader()) session_status_ = reporter_.write_results(results);
+  if (session_status_ && env_.node.is_leader()) session_status_ = reporter_.results().write(results);
   GOSSAMER_TRY(evaluation_status_);  // the reporter may have evaluated only now
   return check_session();
 }
@@ -287,7 +287,7 @@ Result<> Finalizer::leave_stopped() {
 
   // The other members of an elastic run must not wait for this peer's disk, so it leaves first.
   if (stopping && env_.elastic()) {
-    reporter_.failed(reason);
+    reporter_.incidents().failed(reason);
     session.abort(reason);
   }
 
@@ -304,7 +304,7 @@ Result<> Finalizer::leave_stopped() {
 
   if (stopping && !env_.elastic()) {
     GOSSAMER_TRY(send_last_record());
-    reporter_.failed(reason);
+    reporter_.incidents().failed(reason);
   }
   if (coordinator.saves_alone()) {
     // Tells the peers that have finished, which are waiting for this one, that the job is saved.
@@ -318,7 +318,7 @@ Result<> Finalizer::leave_stopped() {
     coordinator.record_exit(/*run_finished=*/false);
   } else {
     GOSSAMER_TRY(leave_session());
-    reporter_.write_last_records();
+    reporter_.results().write_last_records();
   }
   report_saved_stop();
   return saved;
@@ -338,9 +338,9 @@ Result<> Finalizer::leave_with_stopped_peers() {
     saver_.set_saved_for_exit(std::ranges::any_of(all, &wire::WorkerMessage::checkpoint_saved));
   }
   life_.mark_left();
-  reporter_.send_row();
+  reporter_.records().send_row();
   GOSSAMER_TRY(leave_session());
-  reporter_.write_last_records();
+  reporter_.results().write_last_records();
   report_saved_stop();
   return {};
 }
@@ -356,9 +356,10 @@ Result<> Finalizer::leave_session() {
 // The values that a script has logged since its last record are not part of the checkpoint.
 Result<> Finalizer::send_last_record() {
   if (!metrics_.defers_records() || !life_.has_stepped()) return {};
-  if (reporter_.last_row() < progress_.step()) GOSSAMER_TRY(metrics_.record(life_.last_lr().value_or(0)));
+  if (reporter_.records().last_row() < progress_.step())
+    GOSSAMER_TRY(metrics_.record(life_.last_lr().value_or(0)));
   GOSSAMER_TRY(metrics_.report_all_sketches());
-  reporter_.send_row();
+  reporter_.records().send_row();
   return {};
 }
 
@@ -444,7 +445,7 @@ Error Finalizer::abort(const Error& cause) {
   // The session still works after an error of the program, so a checkpoint in progress can be committed. In a
   // node, that would need a collective which the other processes may never enter.
   if (saver_.attached() && is_program_error && is_single_process) checkpoints_.drain();
-  reporter_.failed(error);
+  reporter_.incidents().failed(error);
   if (!connection_.is_open()) return error;
 
   if (saves_after(error)) saver_.save_emergency();

@@ -41,9 +41,9 @@ Result<> RunConnection::open(const std::function<void()>& on_open) {
 Result<> RunConnection::open_session(SessionOptions options) {
   // Members that have finished and exited look the same as ones that have crashed, except for their results.
   const Error finished{Errc::finished, "the run has finished without this peer"};
-  if (reporter_.run_finished()) return Failure(finished);
+  if (reporter_.output().run_finished()) return Failure(finished);
   auto joined = options_.join(std::move(options), options_.layout);
-  if (!joined) return Failure(reporter_.run_finished() ? finished : joined.error());
+  if (!joined) return Failure(reporter_.output().run_finished() ? finished : joined.error());
   session_ = std::move(*joined);
   options_.session.rank = group().rank();  // in case the rendezvous has assigned it
   samples_ = std::make_unique<SampleExchange>(*session_, env_.node, env_.elastic());

@@ -66,11 +66,11 @@ std::uint64_t MetricsRecorder::sketch_seed() const {
 Result<> MetricsRecorder::record(double lr) {
   GOSSAMER_TRY(report_node_sketches());
   // A second record of the same step replaces the first one, which must have received its sketch by then.
-  const bool replaces_record = reporter_.last_row() >= progress_.step();
+  const bool replaces_record = reporter_.records().last_row() >= progress_.step();
   GOSSAMER_TRY(report_own_sketches(/*wait=*/replaces_record || sketches_->full()));
   GOSSAMER_TRY(sketches_->push(model_.slice(), sketch_seed()));
   if (model_.is_sliced()) return record_sliced(lr);
-  reporter_.record(progress_.step(), lr);
+  reporter_.records().record(progress_.step(), lr);
   return report_own_sketches(/*wait=*/life_.finished());
 }
 
@@ -78,38 +78,40 @@ Result<> MetricsRecorder::record_sliced(double lr) {
   // If the record stays open until the next step anyway, there is no need to wait for the GPU now.
   if (model_.device() && defers_records_ && !life_.finished()) {
     GOSSAMER_TRY(count_node_traffic());
-    reporter_.record(progress_.step(), lr);
+    reporter_.records().record(progress_.step(), lr);
     return {};
   }
   GOSSAMER_TRY_ASSIGN(auto ready, sketches_->take(/*wait=*/true));
   std::vector<double>& sketch = ready.front();
-  GOSSAMER_TRY_ASSIGN(const NodeCounts others, combine_slices(env_.node, reporter_.stats(), sketch));
-  reporter_.set_node_counts(others);
-  reporter_.record(progress_.step(), lr);
-  reporter_.add_sketch(std::move(sketch));
+  GOSSAMER_TRY_ASSIGN(const NodeCounts others, combine_slices(env_.node, reporter_.totals().stats(), sketch));
+  reporter_.totals().set_node_counts(others);
+  reporter_.records().record(progress_.step(), lr);
+  reporter_.records().add_sketch(std::move(sketch));
   return {};
 }
 
 Result<> MetricsRecorder::count_node_traffic() {
   if (!model_.is_sliced()) return {};
   std::vector<double> no_sketch;
-  GOSSAMER_TRY_ASSIGN(const NodeCounts others, combine_slices(env_.node, reporter_.stats(), no_sketch));
-  reporter_.set_node_counts(others);
+  GOSSAMER_TRY_ASSIGN(const NodeCounts others,
+                      combine_slices(env_.node, reporter_.totals().stats(), no_sketch));
+  reporter_.totals().set_node_counts(others);
   return {};
 }
 
 Result<> MetricsRecorder::count_final_traffic() {
   if (!model_.is_sliced()) return {};
   std::vector<double> no_sketch;
-  GOSSAMER_TRY_ASSIGN(const NodeCounts others, combine_slices(env_.node, reporter_.stats(), no_sketch));
-  reporter_.account_for_node(others);
+  GOSSAMER_TRY_ASSIGN(const NodeCounts others,
+                      combine_slices(env_.node, reporter_.totals().stats(), no_sketch));
+  reporter_.totals().account_for_node(others);
   return {};
 }
 
 Result<> MetricsRecorder::report_own_sketches(bool wait) {
   if (model_.is_sliced()) return {};
   GOSSAMER_TRY_ASSIGN(auto ready, sketches_->take(wait));
-  for (std::vector<double>& sketch : ready) reporter_.add_sketch(std::move(sketch));
+  for (std::vector<double>& sketch : ready) reporter_.records().add_sketch(std::move(sketch));
   return {};
 }
 
@@ -118,7 +120,7 @@ Result<> MetricsRecorder::report_node_sketches() {
   GOSSAMER_TRY_ASSIGN(auto ready, sketches_->take(/*wait=*/true));
   for (std::vector<double>& sketch : ready) {
     GOSSAMER_TRY(combine_slices(env_.node, SessionStats(), sketch));
-    reporter_.add_sketch(std::move(sketch));
+    reporter_.records().add_sketch(std::move(sketch));
   }
   return {};
 }

@@ -285,7 +285,7 @@ Result<> JobProgress::update() {
   }
   GOSSAMER_TRY_ASSIGN(const auto leader, worker_messages::from_leader(env_.node, own));
   set_step(leader.job_step());
-  reporter_.advance_to(step());
+  reporter_.records().advance_to(step());
 
   if (!exchanges_counts() || step() < *total_) return {};
   Group& group = connection_.group();

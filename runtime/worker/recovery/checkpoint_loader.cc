@@ -48,7 +48,7 @@ CheckpointLoader::CheckpointLoader(WorkerEnv env, RunLength length, const LifeCy
       saver_(saver) {}
 
 Result<std::optional<ResumePoint>> CheckpointLoader::load(const std::string& directory, StartMode mode) {
-  const Reporter::PhaseScope phase(reporter_, RunPhase::loading);
+  const PhaseTracker::Scope phase(reporter_.phases(), RunPhase::loading);
   CheckpointSource from{directory};
   if (mode == StartMode::reads) from = CheckpointSource::locate(directory);
   GOSSAMER_TRY_ASSIGN(PreparedStart start, prepare(from, mode));
@@ -146,7 +146,7 @@ Result<> CheckpointLoader::restore_algorithm(const ResumePoint& point) {
     const std::string total = length_.steps > 0 ? fmt::format(" of {}", length_.steps) : "";
     env_.log.info("resuming from step {}{}", progress_.step(), total);
   }
-  reporter_.resumed(progress_.step());
+  reporter_.incidents().resumed(progress_.step());
   resumed_step_ = life_.steps();
   return {};
 }
@@ -212,7 +212,7 @@ Result<> CheckpointLoader::continue_at(std::uint64_t step) {
   GOSSAMER_TRY(model_.accept_weights_and_state());
   if (connection_.is_root())
     env_.log.info("continuing from step {} with the state that the script has loaded", step);
-  reporter_.resumed(step);
+  reporter_.incidents().resumed(step);
   resumed_step_ = step;
   loops_.set_checks_total(true);
   return saver_.start_clocks();

@@ -52,8 +52,9 @@ void CheckpointSaver::attach() {
                                                          env_.clock, env_.log);
   coordinator_->answer_in_background(life_.stop_flag());
   if (options_.synchronous) coordinator_->make_synchronous();
-  coordinator_->on_complete(
-      [this](const CheckpointStatus& status) { reporter_.checkpoint_completed(status.step, status.error); });
+  coordinator_->on_complete([this](const CheckpointStatus& status) {
+    reporter_.incidents().checkpoint_completed(status.step, status.error);
+  });
 }
 
 void CheckpointSaver::detach() {
@@ -180,7 +181,7 @@ Result<> CheckpointSaver::save(const std::string& directory, std::uint32_t keep)
 
 Result<> CheckpointSaver::submit(const std::string& directory, std::uint32_t keep,
                                  const CheckpointCoordinator::WriteState& write) {
-  const Reporter::PhaseScope phase(reporter_, RunPhase::saving);
+  const PhaseTracker::Scope phase(reporter_.phases(), RunPhase::saving);
   GOSSAMER_TRY(metrics_.report_own_sketches(/*wait=*/true));
   count_collectives();
   GOSSAMER_TRY(coordinator_->save(directory, keep, describe_run(), write));
@@ -224,7 +225,7 @@ bool CheckpointSaver::save_shards(const std::string& directory) {
 
 // `kind` describes the checkpoint in the log. Returns whether it is committed.
 bool CheckpointSaver::submit_alone(const std::string& directory, std::string_view kind) {
-  const Reporter::PhaseScope phase(reporter_, RunPhase::saving);
+  const PhaseTracker::Scope phase(reporter_.phases(), RunPhase::saving);
   const auto write = [this](StateFileWriter& file) {
     return write_state(file, /*with_algorithm=*/env_.elastic());
   };

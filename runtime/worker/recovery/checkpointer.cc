@@ -207,7 +207,7 @@ Result<> Checkpointer::end_loop(std::uint64_t completed, std::uint64_t total, st
   if (has_ended_here_before || !enabled()) return {};
   allow_rerun();
   // This checkpoint does not count as training time, because it would distort the comparison of short runs.
-  const Result<> status = env_.node.agree(reporter_.untimed([this] { return save_loop_end(); }));
+  const Result<> status = env_.node.agree(reporter_.counters().untimed([this] { return save_loop_end(); }));
   if (status || !env_.elastic()) return status;
   // Worker::finish() runs into these errors again, and repairs them by rejoining.
   const bool is_repairable = status.error().code == Errc::evicted || status.error().code == Errc::diverged;

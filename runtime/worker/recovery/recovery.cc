@@ -119,8 +119,9 @@ Result<> Recovery::report_bad_update(const Error& cause) {
   ++recoveries_;
   if (recoveries_ > kMaxRecoveries)
     return fail(fmt::format("giving up after {} recoveries", kMaxRecoveries), cause);
-  reporter_.event({Event::Kind::bad_update, connection_.group().rank(),
-                   fmt::format("rejected the update of step {}: {}", life_.steps() + 1, cause.message)});
+  reporter_.incidents().event(
+      {Event::Kind::bad_update, connection_.group().rank(),
+       fmt::format("rejected the update of step {}: {}", life_.steps() + 1, cause.message)});
   return {};
 }
 
@@ -401,7 +402,7 @@ Result<> Recovery::wait_for_min_peers() {
                   connection_.member_count(), env_.config.membership.min_peers);
   saver_.save_emergency();
   if (connection_.is_aggregator())
-    reporter_.event({Event::Kind::quorum_lost, group.rank(), problem + "; waiting for more"});
+    reporter_.incidents().event({Event::Kind::quorum_lost, group.rank(), problem + "; waiting for more"});
   if (!pause_deadline_) pause_deadline_ = env_.clock.now() + env_.config.timeouts.rejoin;
   wire::WorkerMessage notice;
   notice.set_paused(true);
@@ -446,7 +447,7 @@ void Recovery::describe_progress(Part part, wire::TrainingStateHeader& header) c
   identity_.save(header);
   progress_.save(header);
   follower_.save(header);
-  header.set_counted_from(reporter_.counted_from());
+  header.set_counted_from(reporter_.counters().counted_from());
   if (is_taking_steps()) header.set_training_members(connection_.member_count());
 }
 
@@ -493,7 +494,7 @@ Result<> Recovery::adopt(Reader& from, const SpillBuffer& buffer) {
   GOSSAMER_TRY(identity_.load(header));
   GOSSAMER_TRY(progress_.load(header));
   follower_.load(header);
-  reporter_.set_counted_from(header.counted_from());
+  reporter_.counters().set_counted_from(header.counted_from());
   connection_.set_training_members(header.training_members());
 
   const auto contains = [&](Part part) { return header.part() == static_cast<std::uint32_t>(part); };

@@ -1,0 +1,75 @@
+#include "runtime/monitoring/collector/results_writer.h"
+
+#include "runtime/monitoring/metrics/messages.h"
+#include "runtime/session/exchange/planner.h"
+
+namespace gossamer {
+
+ResultsWriter::ResultsWriter(const RunConfig& run, const AttachedSession& session,
+                             const Accountant& accountant, PeerTotals& totals,
+                             const IntervalMetrics& intervals, const ProgressTracker& progress,
+                             MetricsDelivery& delivery, AggregatorRole& aggregator, StatusPublisher& status,
+                             const SpeedAdvisor& advisor, RecordKeeper& records)
+    : run_(run),
+      session_(session),
+      accountant_(accountant),
+      totals_(totals),
+      intervals_(intervals),
+      progress_(progress),
+      delivery_(delivery),
+      aggregator_(aggregator),
+      status_(status),
+      advisor_(advisor),
+      records_(records) {}
+
+PeerSummary ResultsWriter::summary() const {
+  if (!session_.attached()) return {};  // the peer has failed before Reporter::begin()
+  PeerSummary summary = totals_.summary();
+  summary.steps = intervals_.steps_taken();
+  summary.phases = progress_.seconds_by_phase();
+  summary.shares_dataset = shares_dataset_;
+  return summary;
+}
+
+std::string ResultsWriter::describe_plan(const ExchangeSession& session) const {
+  return session.planner().describe(
+      [this](PeerId peer) { return describe_peer(peer, session_.peer_names()); });
+}
+
+Result<> ResultsWriter::write(const FinalResults& results) {
+  records_.send_row();
+  PeerSummary own = summary();
+  own.loss = results.local.loss;
+  own.accuracy = results.local.accuracy;
+  own.distance = results.distance;
+  own.scalars = records_.final_scalars();
+  totals_.update_account_traffic();
+  own.accounts = accountant_.own();
+  GOSSAMER_TRY(delivery_.send_summary(own));
+
+  // Any peer may become the aggregator during this wait.
+  GOSSAMER_TRY(session_->group().wait([this] {
+    if (!results_written_) results_written_ = !session_->group().receive(messages::kWritten).empty();
+    return results_written_ || (aggregator_.active() && aggregator_.has_all_summaries());
+  }));
+  if (results_written_) return {};
+
+  status_.finish_display();
+  const std::string plan = run_.open.measures_links ? describe_plan(*session_) : "";
+  aggregator_.write_results(results, session_->group().server(), advisor_.final_speedup_estimate(), plan,
+                            advisor_.final_imbalance());
+  results_written_ = true;
+  return announce_written();
+}
+
+Result<> ResultsWriter::announce_written() {
+  for (PeerId peer = 0; peer < session_->group().size(); ++peer)
+    if (peer != session_.rank()) GOSSAMER_TRY(session_->group().send(peer, messages::kWritten, ""));
+  return {};
+}
+
+void ResultsWriter::write_last_records() {
+  if (aggregator_.active()) aggregator_.write_last_records();
+}
+
+}  // namespace gossamer

@@ -1,3 +1,4 @@
+// `gossamer algorithms`: lists the algorithms, and the settings that each of them supports.
 #include <fmt/format.h>
 #include <fmt/ranges.h>
 
@@ -50,6 +51,7 @@ std::string describe_preset(const Algorithm& algorithm, bool tuned = false) {
 
 // Returns the algorithm's properties and requirements as (heading, text) pairs.
 std::vector<std::pair<std::string, std::string>> properties(const Algorithm& algorithm) {
+  // In the order of the enumerators of Algorithm::weights and Algorithm::shape.
   constexpr std::string_view kWeights[] = {"any", "column stochastic",
                                            "doubly stochastic, or row stochastic on request",
                                            "doubly stochastic", "doubly stochastic and symmetric"};
@@ -66,7 +68,7 @@ std::vector<std::pair<std::string, std::string>> properties(const Algorithm& alg
           {"optimizer", algorithm.own_momentum ? "sgd without momentum" : "any"},
           {"options", options.empty() ? "none" : fmt::format("{}", fmt::join(options, ", "))},
           {"preset", describe_preset(algorithm)},
-          {"tuned", describe_preset(algorithm, true)}};
+          {"tuned", describe_preset(algorithm, /*tuned=*/true)}};
 }
 
 // Summarizes which values of one setting are supported.
@@ -79,16 +81,28 @@ std::string matrix_cell(const Names& supported, const Names& rejected) {
 
 // Returns the compatibility matrix: a header row, then one row per algorithm with one cell per setting.
 std::vector<Names> compatibility_matrix() {
-  const std::vector<Choice> all = choices();
-  std::vector<Names> rows{{"algorithm", "preset"}};
+  const std::vector<Choice> all = choices();  // the values of one setting are adjacent
+  Names settings;
+  for (const Choice& choice : all)
+    if (settings.empty() || settings.back() != choice.knob) settings.emplace_back(choice.knob);
+
+  Names header = {"algorithm", "preset"};
+  header.insert(header.end(), settings.begin(), settings.end());
+  std::vector<Names> rows = {header};
   for (const Algorithm& algorithm : algorithms()) {
     const Names errors = rejections(algorithm, all);
-    Names row{std::string(algorithm.name), describe_preset(algorithm)}, supported, rejected;
-    for (std::size_t i = 0; i < all.size(); ++i) {
-      (errors[i].empty() ? supported : rejected).emplace_back(all[i].value);
-      if (i + 1 < all.size() && all[i + 1].knob == all[i].knob) continue;
-      if (rows.size() == 1) rows[0].emplace_back(all[i].knob);
-      row.push_back(matrix_cell(std::exchange(supported, {}), std::exchange(rejected, {})));
+    Names row = {std::string(algorithm.name), describe_preset(algorithm)};
+    for (const std::string& setting : settings) {
+      Names supported;
+      Names rejected;
+      for (std::size_t i = 0; i < all.size(); ++i) {
+        if (all[i].knob != setting) continue;
+        if (errors[i].empty())
+          supported.emplace_back(all[i].value);
+        else
+          rejected.emplace_back(all[i].value);
+      }
+      row.push_back(matrix_cell(supported, rejected));
     }
     rows.push_back(std::move(row));
   }
@@ -147,34 +161,43 @@ std::string to_markdown() {
   return text + "<!-- end of combinations -->\n";
 }
 
+struct AlgorithmsFlags {
+  std::string name;  // empty selects all algorithms
+  bool json = false;
+  bool markdown = false;
+};
+
+std::string describe_all_algorithms(const AlgorithmsFlags& flags) {
+  if (flags.markdown) return to_markdown();
+  if (!flags.json) return to_text();
+  nlohmann::ordered_json all = nlohmann::ordered_json::array();
+  for (const Algorithm& algorithm : algorithms()) all.push_back(to_json(algorithm));
+  return all.dump(2) + "\n";
+}
+
+Result<std::string> describe_algorithms(const AlgorithmsFlags& flags) {
+  if (flags.name.empty()) return describe_all_algorithms(flags);
+  const Algorithm* algorithm =
+      find_algorithm(flags.name == "auto" ? kDefaultAlgorithm : std::string_view(flags.name));
+  if (!algorithm) {
+    Names known;
+    for (const Algorithm& each : algorithms()) known.emplace_back(each.name);
+    return fail(Errc::invalid_argument,
+                fmt::format("unknown algorithm {}; {}", flags.name, suggestion(flags.name, known)));
+  }
+  if (flags.markdown) return fail(Errc::invalid_argument, "--markdown covers all algorithms; omit the name");
+  if (flags.json) return to_json(*algorithm).dump(2) + "\n";
+  return to_text(*algorithm);
+}
+
 }  // namespace
 
 Command algorithms_command() {
-  struct Flags {
-    std::string name;
-    bool json = false, markdown = false;
-  };
-  const auto flags = std::make_shared<Flags>();
+  const auto flags = std::make_shared<AlgorithmsFlags>();
   const auto run = [flags] {
-    const auto rejected = [](const std::string& message) {
-      return reject("gossamer algorithms", {Errc::invalid_argument, message});
-    };
-    const Algorithm* one =
-        find_algorithm(flags->name == "auto" ? kDefaultAlgorithm : std::string_view(flags->name));
-    if (!flags->name.empty() && !one) {
-      Names known;
-      for (const Algorithm& algorithm : algorithms()) known.emplace_back(algorithm.name);
-      return rejected(fmt::format("unknown algorithm {}; {}", flags->name, suggestion(flags->name, known)));
-    }
-    if (one && flags->markdown) return rejected("--markdown covers all algorithms; omit the name");
-    if (flags->json) {
-      nlohmann::ordered_json all = nlohmann::ordered_json::array();
-      if (!one)
-        for (const Algorithm& algorithm : algorithms()) all.push_back(to_json(algorithm));
-      fmt::print("{}\n", (one ? to_json(*one) : all).dump(2));
-    } else {
-      fmt::print("{}", flags->markdown ? to_markdown() : one ? to_text(*one) : to_text());
-    }
+    const Result<std::string> text = describe_algorithms(*flags);
+    if (!text) return reject("gossamer algorithms", text.error());
+    fmt::print("{}", *text);
     return 0;
   };
   return {.name = "algorithms",

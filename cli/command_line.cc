@@ -36,10 +36,11 @@ bool convert(const Argument& argument, const std::string& arg, Number* value) {
   if (error != std::errc() || stop != end) return false;
   const auto number = static_cast<double>(*value);
   if (number >= argument.min && number <= argument.max) return true;
+  if (std::isinf(argument.max))
+    throw CLI::ValidationError(argument.name,
+                               fmt::format("{} is less than the minimum of {}", arg, argument.min));
   throw CLI::ValidationError(
-      argument.name, std::isinf(argument.max)
-                         ? fmt::format("{} is less than the minimum of {}", arg, argument.min)
-                         : fmt::format("{} is outside the range [{}, {}]", arg, argument.min, argument.max));
+      argument.name, fmt::format("{} is outside the range [{}, {}]", arg, argument.min, argument.max));
 }
 
 bool convert(const Argument& argument, const std::string& arg, std::pair<std::string, std::string>* setting) {
@@ -55,6 +56,7 @@ bool convert(const Argument& argument, const std::string& arg, std::optional<std
   return convert(argument, arg, &value->emplace());
 }
 
+// The store() overloads convert all occurrences of an argument, and return false if one cannot be parsed.
 template <class Value>
 bool store(const Argument& argument, const std::vector<std::string>& args, Value* value) {
   return convert(argument, args.back(), value);
@@ -68,7 +70,10 @@ bool store(const Argument& argument, const std::vector<std::string>& args, std::
   return true;
 }
 
-bool store(const Argument&, const std::vector<std::string>&, bool* flag) { return *flag = true; }
+bool store(const Argument&, const std::vector<std::string>&, bool* flag) {
+  *flag = true;
+  return true;
+}
 
 template <class Value>
 bool is_vector(const std::vector<Value>*) {
@@ -124,7 +129,23 @@ std::vector<std::string> known_names(const CLI::App& command, bool flags) {
   return args;
 }
 
-int report_usage_error(const CLI::App& app, const CLI::ParseError& error, bool takes_rest) {
+// `lacks_rest` says whether `command` expects a program after "--", which the user has not given.
+std::string describe_unknown_argument(const CLI::App& command, const std::string& text, bool lacks_rest) {
+  const std::string arg = text.substr(0, text.find('='));
+  const bool is_flag = arg.starts_with("-");
+  const std::vector<std::string> known = known_names(command, is_flag);
+  std::string_view kind = "command";
+  if (is_flag)
+    kind = "flag";
+  else if (known.empty())
+    kind = "argument";
+  std::string message = fmt::format("unknown {} {}", kind, arg);
+  if (!known.empty()) message += "; " + suggestion(arg, known);
+  if (lacks_rest && !is_flag) message += "; put the command to launch after --, e.g. -- python train.py";
+  return message;
+}
+
+int report_usage_error(const CLI::App& app, const CLI::ParseError& error, bool lacks_rest) {
   // An unknown argument belongs to the innermost recognized subcommand.
   const CLI::App* command = &app;
   std::string name = app.get_name();
@@ -133,34 +154,42 @@ int report_usage_error(const CLI::App& app, const CLI::ParseError& error, bool t
     name += " " + command->get_name();
   }
   std::string message = error.what();
-  if (const auto rest = app.remaining(true); !rest.empty()) {
-    const std::string arg = rest.front().substr(0, rest.front().find('='));
-    const bool flag = arg.starts_with("-");
-    const auto known = known_names(*command, flag);
-    message = fmt::format("unknown {} {}", flag ? "flag" : known.empty() ? "argument" : "command", arg);
-    if (!known.empty()) message += "; " + suggestion(arg, known);
-    if (takes_rest && !flag) message += "; put the command to launch after --, e.g. -- python train.py";
-  }
+  if (const auto unknown = app.remaining(true); !unknown.empty())
+    message = describe_unknown_argument(*command, unknown.front(), lacks_rest);
   fmt::print(stderr, "{}: {}\n{:{}}see: {} --help\n", name, message, "", name.size() + 2, name);
   return exit_code(Errc::invalid_argument);
+}
+
+// Moves the arguments after "--" from `args` to Command::rest, so that CLI11 does not interpret them. Returns
+// whether there was a "--". REQUIRES: `command.rest` is set.
+bool take_rest(const Command& command, std::vector<std::string>& args) {
+  const auto dashes = std::ranges::find(args, "--");
+  if (dashes == args.end()) return false;
+  command.rest->assign(dashes + 1, args.end());
+  args.erase(dashes, args.end());
+  return true;
+}
+
+// Returns the innermost subcommand of `program` that `parsed` has found.
+const Command& selected_command(const Command& program, const CLI::App& parsed) {
+  if (parsed.get_subcommands().empty()) return program;
+  const CLI::App& inner = *parsed.get_subcommands().front();
+  return selected_command(*std::ranges::find(program.commands, inner.get_name(), &Command::name), inner);
 }
 
 }  // namespace
 
 int run_command_line(const Command& program, std::vector<std::string> args) {
-  bool takes_rest = false;
+  bool lacks_rest = false;
   for (const Command& command : program.commands) {
     if (args.empty() || args[0] != command.name) continue;
-    if (!command.unavailable.empty())
-      return reject(program.name + " " + command.name, {Errc::unsupported, command.unavailable});
-    const auto dashes = std::ranges::find(args, "--");
-    takes_rest = command.rest != nullptr && dashes == args.end();
-    if (command.rest == nullptr || dashes == args.end()) continue;
-    command.rest->assign(dashes + 1, args.end());
-    args.erase(dashes, args.end());
-    if (command.rest->empty())
-      return reject(program.name + " " + command.name,
-                    {Errc::invalid_argument, "expected a command after --, e.g. -- python train.py"});
+    const std::string name = program.name + " " + command.name;
+    if (!command.unavailable.empty()) return reject(name, {Errc::unsupported, command.unavailable});
+    if (command.rest == nullptr) continue;
+    if (!take_rest(command, args))
+      lacks_rest = true;
+    else if (command.rest->empty())
+      return reject(name, {Errc::invalid_argument, "expected a command after --, e.g. -- python train.py"});
   }
   CLI::App app{program.help, program.name};
   if (!program.version.empty()) app.set_version_flag("--version", program.version);
@@ -172,14 +201,9 @@ int run_command_line(const Command& program, std::vector<std::string> args) {
   } catch (const CLI::Success& success) {  // --help, --help-all, --version
     return app.exit(success);
   } catch (const CLI::ParseError& error) {
-    return report_usage_error(app, error, takes_rest);
+    return report_usage_error(app, error, lacks_rest);
   }
-  const Command* command = &program;
-  for (const CLI::App* at = &app; !at->get_subcommands().empty();) {
-    at = at->get_subcommands().front();
-    command = &*std::ranges::find(command->commands, at->get_name(), &Command::name);
-  }
-  return command->run();
+  return selected_command(program, app).run();
 }
 
 int reject(std::string_view command, const Error& error) {
@@ -189,9 +213,11 @@ int reject(std::string_view command, const Error& error) {
 
 int run_program(const Command& program, int argc, char** argv) {
   // Occupy descriptors 0 to 2, or a file opened later would be mistaken for a standard stream.
-  for (int number = 0; number <= 2; ++number)
-    if (::fcntl(number, F_GETFD) < 0 && ::open("/dev/null", number == 0 ? O_RDONLY : O_WRONLY) < 0)
-      return exit_code(Errc::io);
+  for (const int descriptor : {STDIN_FILENO, STDOUT_FILENO, STDERR_FILENO}) {
+    const bool is_open = ::fcntl(descriptor, F_GETFD) >= 0;
+    const int mode = descriptor == STDIN_FILENO ? O_RDONLY : O_WRONLY;
+    if (!is_open && ::open("/dev/null", mode) < 0) return exit_code(Errc::io);
+  }
   // Peers are started from /proc/self/exe and would otherwise appear as `exe` in ps.
   ::prctl(PR_SET_NAME, "gossamer");
   return run_command_line(program, {argv + std::min(argc, 1), argv + argc});

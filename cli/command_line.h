@@ -28,9 +28,12 @@ struct Argument {
   std::string help;       // empty hides the argument
   std::string type = "";  // placeholder in the help, e.g. "N"
   bool required = false;
-  double min = 0, max = std::numeric_limits<double>::infinity();  // valid range for numbers
-  std::vector<std::string> choices = {};                          // allowed values; empty allows any
-  std::string needs = "", excludes = "";  // name of a required or conflicting argument
+  // The valid range of a number.
+  double min = 0;
+  double max = std::numeric_limits<double>::infinity();
+  std::vector<std::string> choices = {};  // allowed values; empty allows any
+  std::string needs = "";                 // the name of an argument that must be given with this one
+  std::string excludes = "";              // the name of an argument that must not be given with this one
 };
 
 struct Command {

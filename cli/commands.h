@@ -1,4 +1,5 @@
-// The subcommands of `gossamer`. Each is defined in the file of the same name.
+// The subcommands of `gossamer`. Each is defined in the file of the same name. For `run` and `peer`, see
+// run_command.h.
 #pragma once
 
 #include "cli/command_line.h"

@@ -53,7 +53,8 @@ Finding find_cores() {
   Finding finding{.name = "cores", .detail = fmt::format("{} usable", usable_cores())};
   // cgroup v2 format: "<quota> <period>" in microseconds; the quota is "max" if unlimited.
   if (const auto quota = read_file("/sys/fs/cgroup/cpu.max", 256)) {
-    double time = 0, period = 0;
+    double time = 0;
+    double period = 0;
     if (std::sscanf(quota->c_str(), "%lf %lf", &time, &period) == 2 && period > 0)
       finding.items.push_back(fmt::format("cgroup limit {:g}", time / period));
   }
@@ -115,17 +116,18 @@ Finding find_shared_memory() {
 
 Finding find_interfaces() {
   std::map<std::string, std::string> found;  // the addresses of each interface
-  bool others = false;
+  bool reaches_other_hosts = false;
   for (const NetworkAddress& address : network_addresses()) {
     std::string& addresses = found[address.interface];
-    addresses += (addresses.empty() ? "" : " ") + address.text;
-    others |= !address.loopback;
+    if (!addresses.empty()) addresses += " ";
+    addresses += address.text;
+    if (!address.loopback) reaches_other_hosts = true;
   }
   Finding finding{.name = "network",
                   .detail = fmt::format("{} interface{} up", found.size(), found.size() == 1 ? "" : "s")};
   for (const auto& [interface, addresses] : found)
     finding.items.push_back(fmt::format("{} ({})", interface, addresses));
-  if (!others) {
+  if (!reaches_other_hosts) {
     finding.state = State::missing;
     finding.remedy = "only loopback is up; multi-host runs need another network interface";
   }
@@ -147,6 +149,62 @@ std::string sysfs_value(const std::filesystem::path& file) {
   return colon == line.npos ? line : line.substr(colon + 2);
 }
 
+// The RDMA ports of this host.
+struct RdmaPorts {
+  std::vector<std::string> descriptions;
+  std::size_t active = 0;
+  bool accessible = false;  // this process may open the device file of an adapter
+};
+
+bool is_accessible_device(const std::filesystem::path& file) {
+  return ::access(file.c_str(), R_OK | W_OK) == 0;
+}
+
+// Adds the ports of InfiniBand and RoCE adapters. See find_rdma() for the directories.
+void add_verbs_ports(const std::string& classes, const std::string& devices, RdmaPorts& ports) {
+  namespace fs = std::filesystem;
+  std::error_code ignored;
+  for (const auto& adapter : fs::directory_iterator(classes + "/infiniband", ignored)) {
+    const std::string name = adapter.path().filename();
+    const std::string firmware = sysfs_value(adapter.path() / "fw_ver");
+    for (const auto& port : fs::directory_iterator(adapter.path() / "ports", ignored)) {
+      const std::string state = sysfs_value(port.path() / "state");
+      if (state == "ACTIVE") ++ports.active;
+      std::vector<std::string> parts = {name + ":" + port.path().filename().string(), state,
+                                        sysfs_value(port.path() / "link_layer"),
+                                        sysfs_value(port.path() / "rate")};
+      if (!firmware.empty()) parts.push_back("firmware " + firmware);
+      std::erase(parts, "");
+      ports.descriptions.push_back(fmt::format("{}", fmt::join(parts, ", ")));
+    }
+  }
+  for (const auto& file : fs::directory_iterator(devices + "/infiniband", ignored))
+    if (file.path().filename().string().starts_with("uverbs") && is_accessible_device(file.path()))
+      ports.accessible = true;
+}
+
+// Slingshot adapters have no ports in sysfs, so each adapter counts as one active port.
+void add_slingshot_ports(const std::string& classes, const std::string& devices, RdmaPorts& ports) {
+  std::error_code ignored;
+  for (const auto& adapter : std::filesystem::directory_iterator(classes + "/cxi", ignored)) {
+    ports.descriptions.push_back(adapter.path().filename());
+    if (is_accessible_device(devices / adapter.path().filename())) ports.accessible = true;
+    ++ports.active;
+  }
+}
+
+// Returns the first warning that a run would give about the adapters of `gpus`, or "" if there is none.
+std::string first_adapter_warning(std::vector<Gpu> gpus, const std::string& classes) {
+  if (gpus.empty()) gpus.emplace_back();  // an empty PCI address stands for a process without a GPU
+  const std::string allowed(value_of(process_environment(), "UCX_NET_DEVICES"));
+  for (const Gpu& gpu : gpus) {
+    const std::string warning =
+        choose_adapters({.gpu_bus = gpu.bus, .allowed = allowed, .sysfs = classes + "/infiniband"}).warning;
+    if (!warning.empty()) return warning;
+  }
+  return "";
+}
+
 // Working ports are of no use unless UCX or libfabric can drive them.
 void check_rdma_libraries(Finding& rdma) {
   std::vector<std::string> causes;
@@ -166,8 +224,8 @@ Result<std::string> open_transport(const ExchangeOptions& exchange, const Enviro
   // Under a launcher, the processes of a host take the GPUs that their peers would.
   options.device = gpu_of(local_rank(environment).value_or(0));
   GOSSAMER_TRY_ASSIGN(const SessionWorld world, open_world(options, Layout::flat(1024)));
-  const std::string description =
-      (world.preferred_fabric ? world.preferred_fabric : world.fabric)->description();
+  const Fabric& fabric = world.preferred_fabric ? *world.preferred_fabric : *world.fabric;
+  const std::string description = fabric.description();
   return description.substr(0, description.find("; "));
 }
 
@@ -177,7 +235,8 @@ bool Diagnosis::ready() const { return std::ranges::count(findings, State::probl
 
 std::optional<int> gpu_of(std::size_t local_rank) {
   const auto gpus = cuda_devices();
-  return gpus ? std::optional(static_cast<int>(local_rank % gpus->size())) : std::nullopt;
+  if (!gpus) return std::nullopt;
+  return static_cast<int>(local_rank % gpus->size());
 }
 
 Finding find_settings(const Result<ExchangeOptions>& exchange, const Environment& environment) {
@@ -198,42 +257,13 @@ Finding find_settings(const Result<ExchangeOptions>& exchange, const Environment
 }
 
 Finding find_rdma(const std::vector<Gpu>& gpus, const std::string& classes, const std::string& devices) {
-  namespace fs = std::filesystem;
-  Finding finding{.name = "RDMA ports"};
-  std::size_t active = 0;
-  bool accessible = false;
-  std::error_code ignored;
-  for (const auto& adapter : fs::directory_iterator(classes + "/infiniband", ignored)) {
-    const std::string name = adapter.path().filename();
-    for (const auto& port : fs::directory_iterator(adapter.path() / "ports", ignored)) {
-      const std::string state = sysfs_value(port.path() / "state");
-      active += state == "ACTIVE";
-      std::vector<std::string> parts = {
-          name + ":" + port.path().filename().string(), state, sysfs_value(port.path() / "link_layer"),
-          sysfs_value(port.path() / "rate"), sysfs_value(adapter.path() / "fw_ver")};
-      if (!parts.back().empty()) parts.back().insert(0, "firmware ");
-      std::erase(parts, "");
-      finding.items.push_back(fmt::format("{}", fmt::join(parts, ", ")));
-    }
-  }
-  for (const auto& node : fs::directory_iterator(devices + "/infiniband", ignored))
-    accessible |= node.path().filename().string().starts_with("uverbs") &&
-                  ::access(node.path().c_str(), R_OK | W_OK) == 0;
-  // Slingshot adapters have no ports in sysfs.
-  for (const auto& adapter : fs::directory_iterator(classes + "/cxi", ignored)) {
-    finding.items.push_back(adapter.path().filename());
-    accessible |= ::access((devices / adapter.path().filename()).c_str(), R_OK | W_OK) == 0;
-    ++active;
-  }
+  RdmaPorts ports;
+  add_verbs_ports(classes, devices, ports);
+  add_slingshot_ports(classes, devices, ports);
+  Finding finding{.name = "RDMA ports", .items = ports.descriptions};
   std::ranges::sort(finding.items);
-  finding.detail = fmt::format("{} of {} active", active, finding.items.size());
-  // What a run would warn about. An empty PCI address stands for a process without a GPU.
-  std::string degraded;
-  const std::string allowed(value_of(process_environment(), "UCX_NET_DEVICES"));
-  for (const Gpu& gpu : gpus.empty() ? std::vector<Gpu>(1) : gpus)
-    if (degraded.empty())
-      degraded =
-          choose_adapters({.gpu_bus = gpu.bus, .allowed = allowed, .sysfs = classes + "/infiniband"}).warning;
+  finding.detail = fmt::format("{} of {} active", ports.active, finding.items.size());
+  const std::string degraded = first_adapter_warning(gpus, classes);
   finding.state = State::problem;
   if (finding.items.empty()) {
     finding.state = State::missing;
@@ -241,10 +271,10 @@ Finding find_rdma(const std::vector<Gpu>& gpus, const std::string& classes, cons
     finding.remedy =
         "for InfiniBand or RoCE, install rdma-core and the adapter's driver; in a container, pass "
         "/dev/infiniband";
-  } else if (active == 0) {
+  } else if (ports.active == 0) {
     finding.remedy =
         "runs would fall back to TCP; check the cables, and the subnet manager if a port is in INIT";
-  } else if (!accessible) {
+  } else if (!ports.accessible) {
     finding.remedy =
         "cannot open /dev/infiniband/uverbs*; load ib_uverbs, or pass /dev/infiniband to the container";
   } else if (!degraded.empty()) {
@@ -267,7 +297,7 @@ Diagnosis diagnose() {
   Finding gpus = describe_gpus(visible, on_bus, local_rank(environment).value_or(0));
   if (const auto hidden = environment.find("CUDA_VISIBLE_DEVICES");
       hidden != environment.end() && hidden->second.empty())
-    gpus.state = State::missing;  // on purpose
+    gpus.state = State::missing;  // the user has hidden them, so this is no problem
   return {{find_build(), find_kernel(), find_cores(), find_cpu_kernels(),
            find_locked_memory(!rdma.items.empty()), find_open_files(), find_shared_memory(),
            find_interfaces(), rdma, find_tcp(), find_ucx(), find_libfabric(), driver, gpus,
@@ -296,13 +326,15 @@ Environment network_variables(const Environment& environment) {
                                             "OMPI_COMM_WORLD_",
                                             "LD_LIBRARY_PATH"};
   constexpr std::string_view kSecrets[] = {"_KEY", "TOKEN", "SECRET", "PASS", "AUTH", "CRED"};
-  Environment selected = environment;
-  std::erase_if(selected, [&](const auto& variable) {
+  Environment selected;
+  for (const auto& variable : environment) {
     const std::string& name = variable.first;
-    return std::ranges::none_of(kPrefixes,
-                                [&](std::string_view prefix) { return name.starts_with(prefix); }) ||
-           std::ranges::any_of(kSecrets, [&](std::string_view word) { return name.find(word) != name.npos; });
-  });
+    const bool is_relevant =
+        std::ranges::any_of(kPrefixes, [&](std::string_view prefix) { return name.starts_with(prefix); });
+    const bool may_be_secret =
+        std::ranges::any_of(kSecrets, [&](std::string_view word) { return name.find(word) != name.npos; });
+    if (is_relevant && !may_be_secret) selected.insert(variable);
+  }
   return selected;
 }
 
@@ -320,10 +352,8 @@ std::string to_text(const Diagnosis& diagnosis) {
     text += '\n';
     if (!finding.remedy.empty()) text += fmt::format("{}-> {}\n", indent, finding.remedy);
   }
-  text += diagnosis.ready()
-              ? "\nReady: peers on this machine can reach each other.\n"
-              : "\nNot ready: training would fail or be slow; see the entries marked `problem`.\n";
-  return text;
+  if (diagnosis.ready()) return text + "\nReady: peers on this machine can reach each other.\n";
+  return text + "\nNot ready: training would fail or be slow; see the entries marked `problem`.\n";
 }
 
 std::string to_json(const Diagnosis& diagnosis) {

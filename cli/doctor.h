@@ -58,7 +58,8 @@ Finding find_cuda_driver(std::vector<Gpu>* gpus);
 Finding find_cuda_toolkit();
 Finding find_nccl();
 
-// `visible` lists the GPUs that CUDA reports to this process, in CUDA's order.
+// `visible` lists the GPUs that CUDA reports to this process, in CUDA's order. `on_bus` lists those on the
+// PCI bus with their closest NICs, and has no value if hwloc is missing.
 Finding describe_gpus(std::vector<Gpu> visible, const std::optional<std::vector<Gpu>>& on_bus,
                       std::size_t local_rank);
 

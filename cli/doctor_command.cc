@@ -27,8 +27,14 @@ namespace gossamer {
 namespace {
 
 struct DoctorFlags {
-  bool json = false, fabric = false;
-  std::string file, hosts, min_bandwidth, network, collect, run;
+  bool json = false;
+  bool fabric = false;
+  std::string file;  // a config or topology file
+  std::string hosts;
+  std::string min_bandwidth;
+  std::string network;                    // the network file to write
+  std::string collect;                    // the file to write for a bug report
+  std::string run;                        // an output directory to add to that file
   std::vector<std::string> destinations;  // the ssh destination of each rank, from the launching process
   std::vector<std::string> allowed_variables;
   Overrides overrides{.external_loop = true, .either_loop = true};
@@ -71,7 +77,8 @@ Result<RunConfig> load_job_config(DoctorFlags flags, const Environment& environm
   GOSSAMER_TRY(check_other_variables(environment));
   GOSSAMER_TRY(recognize_topology_file(&flags.file, &flags.overrides));
   if (flags.file.empty()) flags.file = value_of(environment, "GOSSAMER_RUN");
-  const bool has_file = !flags.file.empty();  // which replaces the script's arguments
+  // A file replaces the script's arguments, so only with a file can all variables be checked together.
+  const bool has_file = !flags.file.empty();
   flags.overrides.environment = has_file ? environment : fabric_variables(environment);
   // Without a peer count, only the run can resolve its graph, so the check covers the links of any graph.
   // A file without a graph stays as it is, because its algorithm may not accept the complete one.
@@ -125,6 +132,32 @@ std::vector<std::size_t> count_gpus(const std::vector<Host>& hosts, const Enviro
   return counts;
 }
 
+// Gives each host one rank per GPU, but at least one, and returns the total. `gpus` is from count_gpus().
+std::size_t assign_rank_per_gpu(const std::vector<std::size_t>& gpus, std::vector<Host>& hosts) {
+  std::size_t total = 0;
+  for (std::size_t i = 0; i < gpus.size(); ++i) {
+    const std::size_t ranks = std::max<std::size_t>(gpus[i], 1);
+    if (!hosts.empty()) hosts[i].peers = ranks;
+    total += ranks;
+  }
+  return total;
+}
+
+// Returns how many ranks stand for each peer of an explicit topology. Unless the topology lists their GPUs,
+// the peers of a host divide its GPUs among them. A peer with a fixed port is a single process.
+std::size_t choose_ranks_per_peer(const TopologySpec& topology, const std::vector<Host>& hosts,
+                                  const std::vector<std::size_t>& gpus) {
+  std::size_t ranks = std::numeric_limits<std::size_t>::max();
+  for (std::size_t i = 0; i < gpus.size(); ++i) {
+    const std::size_t peers_on_host = hosts.empty() ? topology.peers : hosts[i].peers;
+    ranks = std::min(ranks, gpus[i] / peers_on_host);
+  }
+  if (ranks == 0 || std::ranges::any_of(topology.members, &PeerSpec::port)) ranks = 1;
+  for (const PeerSpec& peer : topology.members)
+    if (!peer.gpus.empty()) ranks = peer.gpus.size();
+  return ranks;
+}
+
 // Fills in `hosts`, which stays empty for this machine, and returns the number of ranks.
 Result<std::size_t> place_ranks(const DoctorFlags& flags, const RunConfig& run,
                                 const Environment& environment, std::vector<Host>* hosts) {
@@ -134,37 +167,22 @@ Result<std::size_t> place_ranks(const DoctorFlags& flags, const RunConfig& run,
   }
   GOSSAMER_TRY(take_hosts_from_topology(run, 1, environment, hosts));
   if (requested) return *requested;
-  const bool has_nodes = is_explicit(run.topology);
-  if (!hosts->empty()) distribute_peers(*hosts, has_nodes ? run.topology.peers : hosts->size());
+  const bool has_fixed_peers = is_explicit(run.topology);
+  if (!hosts->empty()) distribute_peers(*hosts, has_fixed_peers ? run.topology.peers : hosts->size());
   const std::vector<std::size_t> gpus = count_gpus(*hosts, environment);
-  if (!has_nodes) {
-    std::size_t ranks = 0;
-    for (std::size_t i = 0; i < gpus.size(); ++i) {
-      ranks += std::max<std::size_t>(gpus[i], 1);
-      if (!hosts->empty()) (*hosts)[i].peers = std::max<std::size_t>(gpus[i], 1);
-    }
-    return ranks;
-  }
-  // The nodes of a host share its GPUs. A node with a port is a single process.
-  std::size_t each = std::numeric_limits<std::size_t>::max();
-  for (std::size_t i = 0; i < gpus.size(); ++i)
-    each = std::min(each, gpus[i] / (hosts->empty() ? run.topology.peers : (*hosts)[i].peers));
-  if (each == 0 || std::ranges::any_of(run.topology.members, &PeerSpec::port)) each = 1;
-  for (const PeerSpec& peer : run.topology.members)
-    if (!peer.gpus.empty()) each = peer.gpus.size();
-  for (Host& host : *hosts) host.peers *= each;
+  if (!has_fixed_peers) return assign_rank_per_gpu(gpus, *hosts);
+
+  const std::size_t ranks_per_peer = choose_ranks_per_peer(run.topology, *hosts, gpus);
+  for (Host& host : *hosts) host.peers *= ranks_per_peer;
   if (places_peers(run.topology)) {
     hosts->clear();
-    GOSSAMER_TRY(take_hosts_from_topology(run, each, environment, hosts));
+    GOSSAMER_TRY(take_hosts_from_topology(run, ranks_per_peer, environment, hosts));
   }
-  return each * run.topology.peers;
+  return ranks_per_peer * run.topology.peers;
 }
 
-Result<int> start_ranks(const DoctorFlags& flags, const RunConfig& run, const Environment& environment) {
-  GOSSAMER_TRY(check_topology_variables(run.topology, flags.allowed_variables));
-  std::vector<Host> hosts;
-  GOSSAMER_TRY_ASSIGN(const std::size_t ranks, place_ranks(flags, run, environment, &hosts));
-  GOSSAMER_TRY_ASSIGN(const RendezvousPoint rendezvous, choose_rendezvous(hosts, run));
+// Returns the command line of each rank.
+std::vector<std::string> rank_arguments(const DoctorFlags& flags) {
   std::vector<std::string> arguments = {"doctor", "--fabric"};
   if (!flags.file.empty()) arguments.push_back(flags.file);
   for (const auto& [flag, value] : {std::pair("--topology", flags.overrides.topology),
@@ -175,13 +193,23 @@ Result<int> start_ranks(const DoctorFlags& flags, const RunConfig& run, const En
     if (!value.empty()) arguments.insert(arguments.end(), {flag, value});
   for (const auto& [key, value] : flags.overrides.sets)
     arguments.insert(arguments.end(), {"--set", key + "=" + value});
+  return arguments;
+}
+
+// Acts as the launcher, and returns the exit code of the ranks.
+Result<int> start_ranks(const DoctorFlags& flags, const RunConfig& run, const Environment& environment) {
+  GOSSAMER_TRY(check_topology_variables(run.topology, flags.allowed_variables));
+  std::vector<Host> hosts;
+  GOSSAMER_TRY_ASSIGN(const std::size_t ranks, place_ranks(flags, run, environment, &hosts));
+  GOSSAMER_TRY_ASSIGN(const RendezvousPoint rendezvous, choose_rendezvous(hosts, run));
   LaunchOptions options;
-  options.arguments.assign(ranks, arguments);
+  options.arguments.assign(ranks, rank_arguments(flags));
   if (!flags.network.empty())
     for (const std::string& host : hosts_by_rank(hosts))
       options.arguments.front().push_back("--destination=" + host);
-  const std::size_t each = std::max<std::size_t>(ranks / run.topology.peers, 1);
-  GOSSAMER_TRY_ASSIGN(options.own_variables, variables_of_processes(run.topology, each, ranks, hosts));
+  const std::size_t ranks_per_peer = std::max<std::size_t>(ranks / run.topology.peers, 1);
+  GOSSAMER_TRY_ASSIGN(options.own_variables,
+                      variables_of_processes(run.topology, ranks_per_peer, ranks, hosts));
   options.environment = {fmt::format("GOSSAMER_PEERS={}", ranks),
                          "GOSSAMER_RENDEZVOUS=" + rendezvous.address()};
   for (const auto& [name, value] : config_variables(environment))
@@ -206,9 +234,9 @@ Result<> write_collected(const DoctorFlags& flags, const std::string& details) {
 
 // Prints the report, writes the requested files and returns the exit code.
 Result<int> publish_result(const DoctorFlags& flags, const RunConfig& run, FabricResult result) {
-  const Result<std::string> network = to_network_file(
-      result.report, places_peers(run.topology) ? run.topology.members : std::vector<PeerSpec>(),
-      flags.destinations);
+  std::vector<PeerSpec> peers;
+  if (places_peers(run.topology)) peers = run.topology.members;
+  const Result<std::string> network = to_network_file(result.report, peers, flags.destinations);
   if (!flags.network.empty() && !network) result.report.problems.push_back(network.error().message);
   fmt::print("{}", to_text(result.report));
   std::fflush(stdout);
@@ -217,27 +245,38 @@ Result<int> publish_result(const DoctorFlags& flags, const RunConfig& run, Fabri
   return result.report.problems.empty() ? 0 : exit_code(Errc::unsupported);
 }
 
-Result<int> run_rank(const DoctorFlags& flags, const RunConfig& run, std::size_t each, double min_bandwidth,
-                     const Environment& environment) {
+// Returns the pairs of ranks that the edges of `topology` connect: the n-th rank of one peer with the n-th
+// rank of the other.
+std::vector<std::pair<PeerId, PeerId>> links_of_topology(const TopologySpec& topology,
+                                                         std::size_t ranks_per_peer) {
+  std::vector<std::pair<PeerId, PeerId>> links;
+  for (const GraphSpec& graph : topology.schedule) {
+    for (const EdgeSpec& edge : graph.edges) {
+      for (std::size_t rail = 0; rail < ranks_per_peer; ++rail) {
+        const auto from = static_cast<PeerId>(edge.from * ranks_per_peer + rail);
+        const auto to = static_cast<PeerId>(edge.to * ranks_per_peer + rail);
+        links.emplace_back(from, to);
+        if (!graph.directed) links.emplace_back(to, from);
+      }
+    }
+  }
+  return links;
+}
+
+// Takes part in the check as one of the ranks that a launcher has started.
+Result<int> run_rank(const DoctorFlags& flags, const RunConfig& run, std::size_t ranks_per_peer,
+                     double min_bandwidth, const Environment& environment) {
   LaunchDefaults defaults = launch_defaults(run);
-  defaults.processes_per_peer = each;
+  defaults.processes_per_peer = ranks_per_peer;
   defaults.may_grow = false;
   GOSSAMER_TRY_ASSIGN(LaunchInfo launch, detect_launch_info({}, environment, defaults));
-  if (is_explicit(run.topology) && launch.peers != each * run.topology.peers)
+  if (is_explicit(run.topology) && launch.peers != ranks_per_peer * run.topology.peers)
     return wrong_peer_count(run.topology.peers, launch.peers, launch.source);
   GOSSAMER_TRY(find_rendezvous(launch, environment, run.control_interface, run.timeouts.join, {}));
 
   ExchangeOptions exchange = network_options(run, launch.peers);
-  if (each == 1) exchange.topology.members = run.topology.members;
-  std::vector<std::pair<PeerId, PeerId>> edges;
-  for (const GraphSpec& graph : run.topology.schedule)
-    for (const EdgeSpec& edge : graph.edges)
-      for (std::size_t rail = 0; rail < each; ++rail) {
-        const auto from = static_cast<PeerId>(edge.from * each + rail),
-                   to = static_cast<PeerId>(edge.to * each + rail);
-        edges.emplace_back(from, to);
-        if (!graph.directed) edges.emplace_back(to, from);
-      }
+  if (ranks_per_peer == 1) exchange.topology.members = run.topology.members;
+  const auto edges = links_of_topology(run.topology, ranks_per_peer);
   return check_fabric(launch, exchange, edges, min_bandwidth, [&](FabricResult result) {
     const Result<int> code = publish_result(flags, run, std::move(result));
     return code ? *code : reject("gossamer doctor", code.error());
@@ -268,9 +307,9 @@ Result<int> examine_fabric(const DoctorFlags& flags) {
       detect_launch_info({.rank = 0, .rendezvous = "localhost:1"}, environment, {.peers = 1})
           .value_or(LaunchInfo())
           .peers;
-  const std::size_t each =
+  const std::size_t ranks_per_peer =
       is_explicit(run.topology) ? std::max<std::size_t>(ranks / run.topology.peers, 1) : 1;
-  return run_rank(flags, run, each, min_bandwidth, environment);
+  return run_rank(flags, run, ranks_per_peer, min_bandwidth, environment);
 }
 
 }  // namespace

@@ -1,3 +1,4 @@
+// The checks of `gossamer doctor` that load a library: the transports, CUDA and NCCL.
 #include "cli/doctor.h"
 
 #include <fmt/format.h>
@@ -28,6 +29,17 @@ template <class F>
 F* function_of(std::initializer_list<const char*> libraries, const char* name) {
   const auto library = DynamicLibrary::open(std::vector<std::string>(libraries.begin(), libraries.end()));
   return library ? library->find<F>(name) : nullptr;
+}
+
+// CUDA encodes version 12.4 as 12040.
+std::string format_cuda_version(int version) {
+  return fmt::format("{}.{}", version / 1000, version % 1000 / 10);
+}
+
+// NCCL encodes version 2.8.4 as 2804, but from 2.9 on uses a further digit, as in 21403 for 2.14.3.
+std::string format_nccl_version(int version) {
+  const int major_unit = version < 10000 ? 1000 : 10000;
+  return fmt::format("{}.{}.{}", version / major_unit, version % major_unit / 100, version % 100);
 }
 
 }  // namespace
@@ -113,11 +125,13 @@ Finding find_cuda_driver(std::vector<Gpu>* gpus) {
             .state = State::missing,
             .detail = "no libcuda.so.1",
             .remedy = "to use GPUs, install the NVIDIA driver; start containers with --gpus all"};
-  int version = 0, devices = 0;
+  int version = 0;
+  int devices = 0;
   get_version(&version);
-  const std::string cuda = fmt::format("CUDA {}.{}", version / 1000, version % 1000 / 10);
+  const std::string cuda = "CUDA " + format_cuda_version(version);
   const int error = init(0);
-  constexpr int kStubLibrary = 34, kNoDevice = 100;
+  constexpr int kStubLibrary = 34;  // CUDA_ERROR_STUB_LIBRARY
+  constexpr int kNoDevice = 100;    // CUDA_ERROR_NO_DEVICE
   if (error != 0 && error != kStubLibrary && error != kNoDevice)
     return {.name = "CUDA driver",
             .state = State::problem,
@@ -129,7 +143,8 @@ Finding find_cuda_driver(std::vector<Gpu>* gpus) {
             .detail = fmt::format("{}, no usable device (error {})", cuda, error),
             .remedy = "check nvidia-smi and CUDA_VISIBLE_DEVICES"};
   for (int device = 0; device < devices; ++device) {
-    char name[256] = {}, bus[64] = {};
+    char name[256] = {};
+    char bus[64] = {};
     if (get_name(name, sizeof name, device) != 0 || get_bus(bus, sizeof bus, device) != 0) continue;
     std::ranges::transform(bus, bus, [](unsigned char c) { return static_cast<char>(std::tolower(c)); });
     gpus->push_back({.name = name, .bus = bus, .nics = {}, .nic_location = {}});
@@ -146,7 +161,7 @@ Finding find_cuda_toolkit() {
       {"libcudart.so", "libcudart.so.13", "libcudart.so.12", "/usr/local/cuda/lib64/libcudart.so"},
       "cudaRuntimeGetVersion");
   if (get_version != nullptr && get_version(&version) == 0)
-    finding.items.push_back(fmt::format("runtime {}.{}", version / 1000, version % 1000 / 10));
+    finding.items.push_back("runtime " + format_cuda_version(version));
   std::error_code ignored;
   if (std::filesystem::exists("/usr/local/cuda/bin/nvcc", ignored)) {
     finding.items.push_back("compiler /usr/local/cuda/bin/nvcc");
@@ -171,12 +186,9 @@ Finding find_nccl() {
             .state = State::missing,
             .detail = "no libnccl.so.2",
             .remedy = "for multi-GPU nodes, install libnccl2; CUDA builds of PyTorch include it"};
-  // The version encoding changed in NCCL 2.9.
-  const int major = version < 10000 ? 1000 : 10000;
-  Finding finding{
-      .name = "NCCL",
-      .detail = fmt::format("{}.{}.{}", version / major, version / 100 % (major / 100), version % 100)};
-  if (version < 21400) {
+  Finding finding{.name = "NCCL", .detail = format_nccl_version(version)};
+  constexpr int kFirstVersionThatAborts = 21400;
+  if (version < kFirstVersionThatAborts) {
     finding.state = State::missing;
     finding.remedy = "this version cannot abort a collective after a failure; install 2.14 or later";
   }

@@ -64,7 +64,8 @@ void exit_if_stuck_for(Duration limit) {
 // Returns how long this thread has been runnable without getting a core, or 0 if the kernel does not say.
 double cpu_wait_seconds() {
   std::istringstream fields(read_file("/proc/thread-self/schedstat").value_or(""));
-  double running_ns = 0, waiting_ns = 0;
+  double running_ns = 0;
+  double waiting_ns = 0;
   fields >> running_ns >> waiting_ns;
   return waiting_ns * 1e-9;
 }
@@ -195,23 +196,7 @@ class FabricAgent {
   // On ranks other than 0. Returns the exit code of rank 0, once that has finished.
   Result<int> follow() {
     for (;;) {
-      std::vector<Message> messages;
-      bool lost = false;
-      const auto has_command = [&] {
-        for (const Death& death : world_.control->deaths())
-          if (death.rank == 0) lost = true;
-        messages = world_.control->receive();
-        std::erase_if(messages, [](const Message& message) { return message.topic != kDoctorTopic; });
-        return lost || !messages.empty() || !world_.control->membership_status();
-      };
-      wait(has_command, 2 * step_timeout());
-      std::vector<DoctorCommand> commands;
-      for (const Message& message : messages) {
-        const auto command = parse_message<DoctorCommand>(message.bytes);
-        if (!command || !is_valid(*command))
-          return fail(Errc::corrupt, "rank 0 sent a malformed command; run the same build on all hosts");
-        commands.push_back(*command);
-      }
+      GOSSAMER_TRY_ASSIGN(const std::vector<DoctorCommand> commands, receive_commands());
       // The launcher may be stopping this rank because another one has already exited with the verdict.
       for (const DoctorCommand& command : commands)
         if (command.action() == DoctorCommand::LEAVE) return leave_with(command.exit_code());
@@ -227,8 +212,11 @@ class FabricAgent {
     std::vector<DoctorReply> replies(commands.size());
     if (stop_) return replies;
     std::set<PeerId> pending;
-    for (PeerId rank = 1; rank < commands.size(); ++rank)
-      if (!lost_.contains(rank) && pending.insert(rank).second) send(rank, commands[rank]);
+    for (PeerId rank = 1; rank < commands.size(); ++rank) {
+      if (lost_.contains(rank)) continue;
+      pending.insert(rank);
+      send(rank, commands[rank]);
+    }
     replies[0] = execute(commands[0]);
     const auto complete = [&] {
       for (const Message& message : world_.control->receive()) {
@@ -264,6 +252,28 @@ class FabricAgent {
   }
 
  private:
+  // Waits for commands from rank 0. Returns none if that is lost, or if this rank is asked to stop.
+  Result<std::vector<DoctorCommand>> receive_commands() {
+    std::vector<Message> messages;
+    bool lost = false;
+    const auto has_command = [&] {
+      for (const Death& death : world_.control->deaths())
+        if (death.rank == 0) lost = true;
+      messages = world_.control->receive();
+      std::erase_if(messages, [](const Message& message) { return message.topic != kDoctorTopic; });
+      return lost || !messages.empty() || !world_.control->membership_status();
+    };
+    wait(has_command, 2 * step_timeout());
+    std::vector<DoctorCommand> commands;
+    for (const Message& message : messages) {
+      const auto command = parse_message<DoctorCommand>(message.bytes);
+      if (!command || !is_valid(*command))
+        return fail(Errc::corrupt, "rank 0 sent a malformed command; run the same build on all hosts");
+      commands.push_back(*command);
+    }
+    return commands;
+  }
+
   int leave_with(int code) {
     // One line for each host that does not show the report.
     if (code != 0 && roster_.self != 0 && is_first_on_host())
@@ -363,6 +373,26 @@ class FabricAgent {
     return reply;
   }
 
+  // Says why this rank makes less use of its RDMA devices than the settings imply, or returns "".
+  std::string find_rdma_problem() const {
+    const TransportOptions& transport = options_.exchange.transport;
+    const auto is_remote = [&](const Roster::Entry& peer) {
+      return peer.host != roster_.peers[roster_.self].host;
+    };
+    const bool expects_rdma = !rdma_devices().empty() && transport.backend != "tcp" &&
+                              std::ranges::any_of(roster_.peers, is_remote);
+    if (!expects_rdma) return "";
+    if (const std::string cause = world_.fabric->tcp_fallback_cause(); !cause.empty())
+      return "uses TCP although it has RDMA devices: " + cause;
+    if (!options_.device || transport.gpu_memory != "auto") return "";
+    std::string problem;
+    for (const FabricRoute& route : world_.fabric->routes())
+      if (!route.direct)
+        problem = fmt::format("no GPUDirect RDMA: {}; to accept that, set transport.gpu_memory to staged",
+                              route.staging_cause);
+    return problem;
+  }
+
   DoctorReply summarize() const {
     const Fabric& fabric = *world_.fabric;
     const std::string description = fabric.description();
@@ -370,25 +400,13 @@ class FabricAgent {
     reply.set_fabric(description);
     reply.set_log(read_file(log_file_).value_or(""));
     reply.set_short_of_cpu(cpu_wait_s_ > 0.1 * sending_s_);
-    const auto is_remote = [&](const Roster::Entry& peer) {
-      return peer.host != roster_.peers[roster_.self].host;
-    };
-    const bool expects_rdma = !rdma_devices().empty() && options_.exchange.transport.backend != "tcp" &&
-                              std::ranges::any_of(roster_.peers, is_remote);
+    if (const std::string problem = find_rdma_problem(); !problem.empty()) reply.add_problems(problem);
     std::vector<std::string> routes;
     std::set<std::string> adapters;
-    std::string problem;
     for (const FabricRoute& route : fabric.routes()) {
       routes.push_back(describe(route));
       adapters.insert(route.adapters.begin(), route.adapters.end());
-      if (expects_rdma && options_.device && !route.direct &&
-          options_.exchange.transport.gpu_memory == "auto")
-        problem = fmt::format("no GPUDirect RDMA: {}; to accept that, set transport.gpu_memory to staged",
-                              route.staging_cause);
     }
-    if (const std::string cause = fabric.tcp_fallback_cause(); expects_rdma && !cause.empty())
-      problem = "uses TCP although it has RDMA devices: " + cause;
-    if (!problem.empty()) reply.add_problems(problem);
     for (const std::string& name : adapters) {
       DoctorReply::Adapter& adapter = *reply.add_adapters();
       adapter.set_name(name);
@@ -406,7 +424,8 @@ class FabricAgent {
   const std::atomic<bool>& stop_;
   LinkTester tester_{world_, roster_, options_.exchange};
   std::map<PeerId, std::string> lost_;
-  double sending_s_ = 0, cpu_wait_s_ = 0;  // during bandwidth tests
+  double sending_s_ = 0;   // the duration of all bandwidth tests
+  double cpu_wait_s_ = 0;  // the part of it in which this thread waited for a core
 };
 
 // Runs on rank 0 and decides what the agents do.
@@ -427,30 +446,10 @@ class FabricCheck {
     explain_broken_links();
     test_all_reduces();
     ask_all(DoctorCommand::SUMMARIZE);
-    for (PeerId i = 0; i < details_.size(); ++i) {
-      RankReport& rank = report_.ranks[i];
-      const DoctorReply& details = details_[i];
-      rank.gpu = details.gpu();
-      rank.route = details.route().empty() ? "-" : details.route();
-      rank.ports.assign(details.ports().begin(), details.ports().end());
-    }
+    copy_details_to_report();
     share_port_rates();
-    for (const auto& [rank, how] : agent_.lost())
-      add_problem(fmt::format("broken node: rank {} on {} {}; see its output and dmesg", rank,
-                              report_.ranks[rank].host, how));
-    if (agent_.stopped()) add_problem("the check was stopped by a signal before it had finished");
-    if (report_.ranks.size() == 1)
-      add_problem(
-          "no link was tested, because there is only one rank; start several with srun, mpirun or --hosts, "
-          "or omit --fabric to check only this host");
-    std::set<std::string> busy;
-    for (PeerId i = 0; i < report_.ranks.size(); ++i)
-      if (details_[i].short_of_cpu()) busy.insert(report_.ranks[i].host);
-    if (!busy.empty())
-      report_.notes.push_back(
-          fmt::format("{}: the ranks had to wait for a CPU core, which makes links appear slow; repeat the "
-                      "check on idle hosts, with a core per rank",
-                      fmt::join(busy, ", ")));
+    report_incomplete_check();
+    note_busy_hosts();
     add_problems(report_);
     return to_result(report_, details_);
   }
@@ -507,6 +506,39 @@ class FabricCheck {
     }
   }
 
+  void copy_details_to_report() {
+    for (PeerId i = 0; i < details_.size(); ++i) {
+      RankReport& rank = report_.ranks[i];
+      const DoctorReply& details = details_[i];
+      rank.gpu = details.gpu();
+      rank.route = details.route().empty() ? "-" : details.route();
+      rank.ports.assign(details.ports().begin(), details.ports().end());
+    }
+  }
+
+  void report_incomplete_check() {
+    for (const auto& [rank, how] : agent_.lost())
+      add_problem(fmt::format("broken node: rank {} on {} {}; see its output and dmesg", rank,
+                              report_.ranks[rank].host, how));
+    if (agent_.stopped()) add_problem("the check was stopped by a signal before it had finished");
+    if (report_.ranks.size() == 1)
+      add_problem(
+          "no link was tested, because there is only one rank; start several with srun, mpirun or --hosts, "
+          "or omit --fabric to check only this host");
+  }
+
+  void note_busy_hosts() {
+    std::set<std::string> busy;
+    for (PeerId i = 0; i < report_.ranks.size(); ++i)
+      if (details_[i].short_of_cpu()) busy.insert(report_.ranks[i].host);
+    if (!busy.empty())
+      report_.notes.push_back(
+          fmt::format("{}: the ranks had to wait for a CPU core, which makes links appear slow; repeat the "
+                      "check on idle hosts, with a core per rank",
+                      fmt::join(busy, ", ")));
+  }
+
+  // Divides the rate of each adapter among the ranks that use it.
   void share_port_rates() {
     std::map<std::pair<std::string, std::string>, double> users;  // by host and adapter
     for (PeerId i = 0; i < details_.size(); ++i)
@@ -584,10 +616,10 @@ class FabricCheck {
     // If ranks share an adapter, every link is faster alone. A typical link shows by how much.
     double gain = 1;
     if (report_.min_bandwidth == 0) {
-      const auto typical = static_cast<std::size_t>(
-          std::ranges::find(links, report_.expected_bandwidth, &LinkReport::bandwidth) - links.begin());
-      gain = std::max(
-          gain, measure(DoctorCommand::BANDWIDTH, {{typical}}, length)[typical] / report_.expected_bandwidth);
+      const auto found = std::ranges::find(links, report_.expected_bandwidth, &LinkReport::bandwidth);
+      const auto typical = static_cast<std::size_t>(found - links.begin());
+      const double rate_alone = measure(DoctorCommand::BANDWIDTH, {{typical}}, length)[typical];
+      gain = std::max(gain, rate_alone / report_.expected_bandwidth);
     }
     for (const auto& [index, rate] : measure(DoctorCommand::BANDWIDTH, steps, length))
       links[index].bandwidth = std::max(links[index].bandwidth, rate / gain);
@@ -605,10 +637,9 @@ class FabricCheck {
     return "";
   }
 
-  void test_all_reduces() {
-    std::map<std::string, std::vector<PeerId>> hosts;
-    for (PeerId rank = 0; rank < report_.ranks.size(); ++rank)
-      hosts[report_.ranks[rank].host].push_back(rank);
+  // Returns the command of each rank, and adds a note about the hosts that cannot be tested completely.
+  // `hosts` has the ranks of each host.
+  std::vector<DoctorCommand> plan_all_reduces(const std::map<std::string, std::vector<PeerId>>& hosts) {
     std::map<std::string, std::vector<std::string>> notes;  // the hosts to which each one applies
     std::vector<DoctorCommand> commands = to_all(DoctorCommand::NOTHING);
     for (const auto& [host, ranks] : hosts) {
@@ -630,7 +661,14 @@ class FabricCheck {
     }
     for (const auto& [note, affected] : notes)
       report_.notes.push_back(fmt::format("{}: {}", fmt::join(affected, ", "), note));
-    const std::vector<DoctorReply> replies = agent_.run_step(commands);
+    return commands;
+  }
+
+  void test_all_reduces() {
+    std::map<std::string, std::vector<PeerId>> hosts;
+    for (PeerId rank = 0; rank < report_.ranks.size(); ++rank)
+      hosts[report_.ranks[rank].host].push_back(rank);
+    const std::vector<DoctorReply> replies = agent_.run_step(plan_all_reduces(hosts));
     for (const auto& [host, ranks] : hosts) {
       report_.ranks[ranks[0]].all_reduce = replies[ranks[0]].value();
       for (const PeerId rank : ranks)
@@ -646,6 +684,16 @@ class FabricCheck {
   std::set<std::string> known_problems_;
   std::map<std::pair<PeerId, PeerId>, std::string> broken_;  // errors by lower and higher rank
 };
+
+// Without the other ranks, rank 0 can report only on its own host.
+FabricResult describe_failure_to_join(const Error& error, const std::string& log_file) {
+  DoctorReply host = describe_host();
+  host.set_log(read_file(log_file).value_or(""));
+  FabricReport report{.problems = {"the ranks cannot join: " + error.message}};
+  for (const std::string& problem : host.problems())
+    report.problems.push_back(control::machine_name() + ": " + problem);
+  return FabricCheck::to_result(report, {host});
+}
 
 }  // namespace
 
@@ -676,16 +724,11 @@ Result<int> check_fabric(const LaunchInfo& launch, const ExchangeOptions& exchan
   };
   const auto agent = join();
   if (!agent && launch.rank != 0) return Failure(agent.error());
-  if (!agent) {
-    DoctorReply host = describe_host();
-    host.set_log(read_file(log_file.path()).value_or(""));
-    FabricReport report{.problems = {"the ranks cannot join: " + agent.error().message}};
-    for (const std::string& problem : host.problems())
-      report.problems.push_back(control::machine_name() + ": " + problem);
-    return publish(FabricCheck::to_result(report, {host}));
-  }
+  if (!agent) return publish(describe_failure_to_join(agent.error(), log_file.path()));
   if (launch.rank != 0) return (*agent)->follow();
-  return (*agent)->finish(publish(FabricCheck(**agent, min_bandwidth).run(required)));
+  FabricCheck check(**agent, min_bandwidth);
+  const int code = publish(check.run(required));
+  return (*agent)->finish(code);
 }
 
 }  // namespace gossamer

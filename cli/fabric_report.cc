@@ -27,8 +27,8 @@ double quantile_of(std::vector<double> values, double fraction) {
 std::string bit_rate(double bytes_per_second) {
   if (bytes_per_second == 0) return "-";
   const double megabits = bytes_per_second * 8e-6;
-  return megabits < 1000 ? fmt::format("{:.4g} Mbit/s", megabits)
-                         : fmt::format("{:.4g} Gbit/s", megabits / 1000);
+  if (megabits < 1000) return fmt::format("{:.4g} Mbit/s", megabits);
+  return fmt::format("{:.4g} Gbit/s", megabits / 1000);
 }
 
 std::string latency_text(double seconds) {
@@ -55,23 +55,29 @@ std::vector<std::vector<std::size_t>> schedule_by(const std::vector<std::size_t>
   return steps;
 }
 
+// The measurements of a set of links.
 struct LinkSamples {
-  std::vector<double> bandwidths, latencies;
-  std::size_t slow = 0, broken = 0;
+  std::vector<double> bandwidths;
+  std::vector<double> latencies;
+  std::size_t slow = 0;
+  std::size_t broken = 0;
 
   void add(const LinkReport& link, const FabricReport& report) {
     bandwidths.push_back(link.bandwidth);
     latencies.push_back(link.latency);
-    broken += !link.error.empty();
-    slow += is_slow(link, report);
+    if (!link.error.empty()) ++broken;
+    if (is_slow(link, report)) ++slow;
   }
   double bandwidth() const { return quantile_of(bandwidths, 0.5); }
   double latency() const { return quantile_of(latencies, 0.5); }
   bool all_bad() const { return bandwidths.size() > 1 && slow + broken == bandwidths.size(); }
 };
 
+// The measurements of the links from and to one rank.
 struct RankSamples {
-  LinkSamples out, in;
+  LinkSamples out;
+  LinkSamples in;
+
   bool at_fault() const { return out.all_bad() || in.all_bad(); }
   bool isolated() const {
     return at_fault() && out.broken + in.broken == out.bandwidths.size() + in.bandwidths.size();
@@ -91,19 +97,265 @@ std::string rank_name(const FabricReport& report, PeerId rank) {
   return fmt::format("{} (rank {}, rail {})", report.ranks[rank].host, rank, report.ranks[rank].rail);
 }
 
+// On a rail of `size` ranks, each rank tests its links to the ranks that are these many places ahead.
+std::vector<std::size_t> tested_distances(std::size_t size) {
+  constexpr std::size_t kAllPairsMax = 16;
+  std::vector<std::size_t> distances;
+  if (size <= kAllPairsMax) {
+    for (std::size_t distance = 1; distance < size; ++distance) distances.push_back(distance);
+  } else {
+    for (std::size_t distance = 1; distance < size; distance *= 2) distances.push_back(distance);
+  }
+  return distances;
+}
+
+// ---- Problems.
+
+std::string expected_rate(const FabricReport& report) {
+  if (report.min_bandwidth > 0) return "at least " + bit_rate(report.min_bandwidth);
+  return bit_rate(report.expected_bandwidth);
+}
+
+void add_rank_problems(const std::vector<RankSamples>& samples, FabricReport& report) {
+  for (PeerId rank = 0; rank < samples.size(); ++rank) {
+    const RankSamples& links = samples[rank];
+    if (links.isolated()) {
+      const auto broken = std::ranges::find_if(report.links, [&](const LinkReport& link) {
+        return (link.from == rank || link.to == rank) && !link.error.empty();
+      });
+      report.problems.push_back(
+          fmt::format("broken node: {} reaches no other rank: {}; check its port, cable and firewall",
+                      rank_name(report, rank), broken->error));
+    } else if (links.at_fault()) {
+      report.problems.push_back(fmt::format(
+          "slow node: {} sends {} and receives {} instead of {}; check its port rate, cable and PCIe link",
+          rank_name(report, rank), bit_rate(links.out.bandwidth()), bit_rate(links.in.bandwidth()),
+          expected_rate(report)));
+    }
+  }
+}
+
+std::string_view link_remedy(const LinkReport& link, const FabricReport& report) {
+  if (report.ranks[link.from].host == report.ranks[link.to].host)
+    return "check the host's load, its shared memory and `nvidia-smi topo -m`";
+  return "check the routes and switches between them, or avoid the link with `gossamer topology design`";
+}
+
+// Omits the links that the problem of a rank already explains.
+void add_link_problems(const std::vector<RankSamples>& samples, FabricReport& report) {
+  std::set<std::pair<PeerId, PeerId>> listed;  // a broken link is listed in only one direction
+  for (const LinkReport& link : report.links) {
+    const std::string from = rank_name(report, link.from);
+    const std::string to = rank_name(report, link.to);
+    if (!link.error.empty()) {
+      if (samples[link.from].isolated() || samples[link.to].isolated()) continue;
+      if (!listed.insert(std::minmax(link.from, link.to)).second) continue;
+      report.problems.push_back(fmt::format("broken link: between {} and {}: {}; {}", from, to, link.error,
+                                            link_remedy(link, report)));
+    } else if (is_slow(link, report) && !samples[link.from].at_fault() && !samples[link.to].at_fault()) {
+      report.problems.push_back(fmt::format("slow link: from {} to {}: {} instead of {}; {}", from, to,
+                                            bit_rate(link.bandwidth), expected_rate(report),
+                                            link_remedy(link, report)));
+    }
+  }
+}
+
+// Not a problem, because switches, cloud providers and TCP often limit a healthy link below the port's rate.
+void note_unused_port_rate(FabricReport& report) {
+  std::vector<double> port_rates;
+  for (const RankReport& rank : report.ranks) port_rates.push_back(rank.port_rate);
+  const double rate = quantile_of(port_rates, 0.5);
+  if (!falls_short(report.expected_bandwidth, rate)) return;
+  report.notes.push_back(fmt::format(
+      "a typical link reaches {}, but the ports allow {} per rank; --min-bandwidth sets the rate to require",
+      bit_rate(report.expected_bandwidth), bit_rate(rate)));
+}
+
+void add_all_reduce_problems(FabricReport& report) {
+  std::vector<double> all_reduces;
+  for (const RankReport& rank : report.ranks) all_reduces.push_back(rank.all_reduce);
+  const double typical = quantile_of(all_reduces, 0.75);
+  for (const RankReport& rank : report.ranks)
+    if (falls_short(rank.all_reduce, typical))
+      report.problems.push_back(fmt::format(
+          "slow node: the NCCL all-reduce on {} reaches {} instead of {}; check `nvidia-smi nvlink -s`",
+          rank.host, bit_rate(rank.all_reduce), bit_rate(typical)));
+}
+
+// ---- The sections of the printed report.
+
+std::string table_section(const std::vector<std::string>& head, const TableRows& rows) {
+  if (rows.empty()) return "";
+  return text_table(head, rows) + "\n";
+}
+
+// Hosts with identical ports share an entry.
+std::string ports_section(const FabricReport& report) {
+  std::map<std::vector<std::string>, std::vector<std::string>> hosts_by_ports;
+  for (const RankReport& rank : report.ranks)
+    if (!rank.ports.empty()) hosts_by_ports[rank.ports].push_back(rank.host);
+  std::string text;
+  for (const auto& [ports, hosts] : hosts_by_ports)
+    text += fmt::format("RDMA ports of {}:\n  {}\n\n", fmt::join(hosts, ", "), fmt::join(ports, "\n  "));
+  return text;
+}
+
+std::string ranks_section(const FabricReport& report) {
+  const std::vector<RankSamples> samples = samples_by_rank(report);
+  TableRows rows;
+  for (PeerId i = 0; i < report.ranks.size(); ++i) {
+    const RankReport& rank = report.ranks[i];
+    rows.push_back({rank.host, std::to_string(i), std::to_string(rank.rail),
+                    rank.gpu.empty() ? "none" : rank.gpu, bit_rate(samples[i].out.bandwidth()),
+                    bit_rate(samples[i].in.bandwidth()), rank.route});
+  }
+  return table_section({"host", "rank", "rail", "GPU", "sends", "receives", "route"}, rows);
+}
+
+std::string rails_section(const FabricReport& report) {
+  std::map<std::size_t, LinkSamples> by_rail;
+  for (const LinkReport& link : report.links) by_rail[report.ranks[link.from].rail].add(link, report);
+  TableRows rows;
+  for (const auto& [rail, links] : by_rail)
+    rows.push_back({std::to_string(rail), std::to_string(links.bandwidths.size()),
+                    bit_rate(links.bandwidth()), bit_rate(quantile_of(links.bandwidths, 0)),
+                    latency_text(links.latency())});
+  return table_section({"rail", "links", "median bandwidth", "lowest", "median latency"}, rows);
+}
+
+std::string all_reduces_section(const FabricReport& report) {
+  TableRows rows;
+  for (const RankReport& rank : report.ranks)
+    if (rank.all_reduce > 0) rows.push_back({rank.host, bit_rate(rank.all_reduce)});
+  return table_section({"host", "NCCL all-reduce bus bandwidth"}, rows);
+}
+
+std::string conclusion_section(const FabricReport& report) {
+  const std::size_t problems = report.problems.size();
+  if (problems > 0)
+    return fmt::format("Not ready: {} problem{} found.\n", problems, problems == 1 ? "" : "s");
+  const std::size_t ranks = report.ranks.size();
+  return fmt::format(
+      "Tested {} of the {} directed links between these {} ranks, but no other ports, and no storage.\n"
+      "Ready: no problems found.\n",
+      report.links.size(), ranks * (ranks - 1), ranks);
+}
+
+// ---- The network file.
+
+// The measurements from one peer to another, each of which may consist of several ranks.
+struct MeasuredPeerLink {
+  std::size_t from = 0;
+  std::size_t to = 0;
+  double bandwidth = 0;  // bytes per second, over all rails; 0 if it was not measured
+  double latency = 0;    // seconds; 0 if it was not measured
+  bool is_broken = false;
+};
+
+// Returns the index of each rank's peer. If `peers` is empty, adds one to it for each host.
+std::vector<std::size_t> assign_ranks_to_peers(const FabricReport& report,
+                                               const std::vector<std::string>& destinations,
+                                               std::vector<PeerSpec>& peers) {
+  const std::size_t ranks = report.ranks.size();
+  std::vector<std::size_t> peer_of_rank;
+  if (!peers.empty()) {
+    for (std::size_t rank = 0; rank < ranks; ++rank) peer_of_rank.push_back(rank * peers.size() / ranks);
+    return peer_of_rank;
+  }
+  std::map<std::string, std::size_t> peer_of_host;
+  for (std::size_t rank = 0; rank < ranks; ++rank) {
+    const auto [entry, is_new] = peer_of_host.emplace(report.ranks[rank].host, peers.size());
+    if (is_new)
+      peers.push_back({.name = fmt::format("peer-{}", peers.size()),
+                       .host = rank < destinations.size() ? destinations[rank] : entry->first});
+    peer_of_rank.push_back(entry->second);
+  }
+  return peer_of_rank;
+}
+
+std::vector<MeasuredPeerLink> links_between_peers(const FabricReport& report,
+                                                  const std::vector<std::size_t>& peer_of_rank) {
+  constexpr double kBrokenBandwidth = 125;  // the format has no missing links, but no design chooses 1 kbit/s
+  std::map<std::pair<std::size_t, std::size_t>, LinkSamples> by_ends;
+  for (const LinkReport& link : report.links) {
+    const std::size_t from = peer_of_rank.at(link.from);
+    const std::size_t to = peer_of_rank.at(link.to);
+    if (from != to) by_ends[{from, to}].add(link, report);
+  }
+  std::vector<MeasuredPeerLink> links;
+  for (const auto& [ends, samples] : by_ends) {
+    // A peer sends an equal slice on each rail, so the slowest one sets the pace.
+    const auto rails = static_cast<double>(std::ranges::count(peer_of_rank, ends.first));
+    const bool is_broken = samples.broken > 0;
+    links.push_back({.from = ends.first,
+                     .to = ends.second,
+                     .bandwidth = is_broken ? kBrokenBandwidth : rails * quantile_of(samples.bandwidths, 0),
+                     .latency = samples.latency(),
+                     .is_broken = is_broken});
+  }
+  return links;
+}
+
+// Returns the bandwidth and the latency that the file gives to all links which it does not list.
+MeasuredPeerLink typical_peer_link(const std::vector<MeasuredPeerLink>& links) {
+  std::vector<double> bandwidths;
+  std::vector<double> latencies;
+  for (const MeasuredPeerLink& link : links) {
+    if (!link.is_broken) bandwidths.push_back(link.bandwidth);
+    latencies.push_back(link.latency);
+  }
+  return {.bandwidth = quantile_of(bandwidths, 0.75), .latency = quantile_of(latencies, 0.5)};
+}
+
+// A slow peer limits its untested links too. The file expresses that as a rack with a slow uplink.
+std::string racks_yaml(const std::vector<MeasuredPeerLink>& links, const std::set<std::size_t>& slow_peers) {
+  if (slow_peers.empty()) return "";
+  std::string text = "racks:\n";
+  for (const std::size_t peer : slow_peers) {
+    std::vector<double> bandwidths;
+    for (const MeasuredPeerLink& link : links)
+      if (link.from == peer || link.to == peer) bandwidths.push_back(link.bandwidth);
+    text += fmt::format("  - {{peers: [{}], uplink: {}}}\n", peer, bit_rate(quantile_of(bandwidths, 0.25)));
+  }
+  return text;
+}
+
+bool differs_from_typical(const MeasuredPeerLink& link, const MeasuredPeerLink& typical) {
+  if (link.bandwidth == 0) return false;
+  if (falls_short(link.bandwidth, typical.bandwidth)) return true;
+  return link.latency > 2 * typical.latency || (link.latency > 0 && link.latency < typical.latency / 2);
+}
+
+// Lists the broken links, and the unusual ones that no slow peer explains.
+std::string unusual_links_yaml(const std::vector<MeasuredPeerLink>& links, const MeasuredPeerLink& typical,
+                               const std::set<std::size_t>& slow_peers) {
+  std::string text;
+  for (const MeasuredPeerLink& link : links) {
+    const bool has_slow_end = slow_peers.contains(link.from) || slow_peers.contains(link.to);
+    const bool is_unusual = !has_slow_end && differs_from_typical(link, typical);
+    if (!link.is_broken && !is_unusual) continue;
+    const double latency = link.latency > 0 ? link.latency : typical.latency;
+    text += fmt::format("  - {{from: {}, to: {}, both_ways: {}, bandwidth: {}, latency: {}}}\n", link.from,
+                        link.to, link.is_broken, bit_rate(link.bandwidth), latency_text(latency));
+  }
+  return text.empty() ? "" : "links:\n" + text;
+}
+
 }  // namespace
 
 void assign_rails(std::vector<RankReport>& ranks) {
   std::map<std::string, std::size_t> on_host;
   std::vector<std::size_t> sizes(ranks.size());
-  for (RankReport& rank : ranks) ++sizes[rank.rail = on_host[rank.host]++];
+  for (RankReport& rank : ranks) {
+    rank.rail = on_host[rank.host]++;
+    ++sizes[rank.rail];
+  }
   for (RankReport& rank : ranks)
     while (rank.rail > 0 && sizes[rank.rail] == 1) --rank.rail;
 }
 
 std::vector<LinkReport> plan_links(const std::vector<RankReport>& ranks,
                                    const std::vector<std::pair<PeerId, PeerId>>& required) {
-  constexpr std::size_t kAllPairsMax = 16;
   std::map<std::size_t, std::vector<PeerId>> rails;
   for (PeerId rank = 0; rank < ranks.size(); ++rank) rails[ranks[rank].rail].push_back(rank);
   const bool one_host =
@@ -116,7 +368,7 @@ std::vector<LinkReport> plan_links(const std::vector<RankReport>& ranks,
   };
   for (const auto& [rail, members] : rails) {
     const std::size_t size = members.size();
-    for (std::size_t distance = 1; distance < size; distance += size <= kAllPairsMax ? 1 : distance)
+    for (const std::size_t distance : tested_distances(size))
       for (std::size_t i = 0; i < size; ++i) add(members[i], members[(i + distance) % size]);
   }
   for (const auto& [from, to] : required) add(from, to);
@@ -125,6 +377,7 @@ std::vector<LinkReport> plan_links(const std::vector<RankReport>& ranks,
 
 std::vector<std::vector<std::size_t>> schedule_links(const std::vector<LinkReport>& links,
                                                      const std::vector<std::size_t>& selected) {
+  // Rank r sends with resource 2r, and receives with resource 2r + 1.
   return schedule_by(selected, [&](std::size_t index) {
     return std::pair<std::size_t, std::size_t>(2 * links[index].from, 2 * links[index].to + 1);
   });
@@ -148,164 +401,43 @@ double typical_bandwidth(const std::vector<LinkReport>& links) {
 
 bool is_slow(const LinkReport& link, const FabricReport& report) {
   if (!link.error.empty() || link.bandwidth == 0) return false;
-  return report.min_bandwidth > 0 ? link.bandwidth < report.min_bandwidth
-                                  : falls_short(link.bandwidth, report.expected_bandwidth);
+  if (report.min_bandwidth > 0) return link.bandwidth < report.min_bandwidth;
+  return falls_short(link.bandwidth, report.expected_bandwidth);
 }
 
 void add_problems(FabricReport& report) {
-  const std::string expected = report.min_bandwidth > 0 ? "at least " + bit_rate(report.min_bandwidth)
-                                                        : bit_rate(report.expected_bandwidth);
   const std::vector<RankSamples> samples = samples_by_rank(report);
-  for (PeerId rank = 0; rank < samples.size(); ++rank) {
-    const auto& [out, in] = samples[rank];
-    if (!samples[rank].at_fault()) continue;
-    const auto broken = std::ranges::find_if(report.links, [&](const LinkReport& link) {
-      return (link.from == rank || link.to == rank) && !link.error.empty();
-    });
-    report.problems.push_back(
-        samples[rank].isolated()
-            ? fmt::format("broken node: {} reaches no other rank: {}; check its port, cable and firewall",
-                          rank_name(report, rank), broken->error)
-            : fmt::format("slow node: {} sends {} and receives {} instead of {}; check its port rate, cable "
-                          "and PCIe link",
-                          rank_name(report, rank), bit_rate(out.bandwidth()), bit_rate(in.bandwidth()),
-                          expected));
-  }
-  std::set<std::pair<PeerId, PeerId>> listed;
-  for (const LinkReport& link : report.links) {
-    const std::string from = rank_name(report, link.from), to = rank_name(report, link.to);
-    const bool local = report.ranks[link.from].host == report.ranks[link.to].host;
-    const char* const remedy =
-        local
-            ? "check the host's load, its shared memory and `nvidia-smi topo -m`"
-            : "check the routes and switches between them, or avoid the link with `gossamer topology design`";
-    if (!link.error.empty()) {
-      if (!samples[link.from].isolated() && !samples[link.to].isolated() &&
-          listed.insert(std::minmax(link.from, link.to)).second)
-        report.problems.push_back(
-            fmt::format("broken link: between {} and {}: {}; {}", from, to, link.error, remedy));
-    } else if (is_slow(link, report) && !samples[link.from].at_fault() && !samples[link.to].at_fault()) {
-      report.problems.push_back(fmt::format("slow link: from {} to {}: {} instead of {}; {}", from, to,
-                                            bit_rate(link.bandwidth), expected, remedy));
-    }
-  }
-  std::vector<double> all_reduces, port_rates;
-  for (const RankReport& rank : report.ranks) {
-    all_reduces.push_back(rank.all_reduce);
-    port_rates.push_back(rank.port_rate);
-  }
-  // Not a problem, because switches, cloud providers and TCP often limit a healthy link below this rate.
-  if (const double rate = quantile_of(port_rates, 0.5); falls_short(report.expected_bandwidth, rate))
-    report.notes.push_back(
-        fmt::format("a typical link reaches {}, but the ports allow {} per rank; --min-bandwidth sets the "
-                    "rate to require",
-                    bit_rate(report.expected_bandwidth), bit_rate(rate)));
-  const double typical = quantile_of(all_reduces, 0.75);
-  for (const RankReport& rank : report.ranks)
-    if (falls_short(rank.all_reduce, typical))
-      report.problems.push_back(fmt::format(
-          "slow node: the NCCL all-reduce on {} reaches {} instead of {}; check `nvidia-smi nvlink -s`",
-          rank.host, bit_rate(rank.all_reduce), bit_rate(typical)));
+  add_rank_problems(samples, report);
+  add_link_problems(samples, report);
+  add_all_reduce_problems(report);
+  note_unused_port_rate(report);
 }
 
 std::string to_text(const FabricReport& report) {
-  std::string text;
-  const auto add_table = [&](const std::vector<std::string>& head, const TableRows& rows) {
-    if (!rows.empty()) text += text_table(head, rows) + "\n";
-  };
-  std::map<std::vector<std::string>, std::vector<std::string>> hosts_by_ports;
-  const std::vector<RankSamples> samples = samples_by_rank(report);
-  TableRows ranks, rails, all_reduces;
-  for (PeerId i = 0; i < report.ranks.size(); ++i) {
-    const RankReport& rank = report.ranks[i];
-    if (!rank.ports.empty()) hosts_by_ports[rank.ports].push_back(rank.host);
-    if (rank.all_reduce > 0) all_reduces.push_back({rank.host, bit_rate(rank.all_reduce)});
-    ranks.push_back({rank.host, std::to_string(i), std::to_string(rank.rail),
-                     rank.gpu.empty() ? "none" : rank.gpu, bit_rate(samples[i].out.bandwidth()),
-                     bit_rate(samples[i].in.bandwidth()), rank.route});
-  }
-  for (const auto& [ports, hosts] : hosts_by_ports)
-    text += fmt::format("RDMA ports of {}:\n  {}\n\n", fmt::join(hosts, ", "), fmt::join(ports, "\n  "));
-  add_table({"host", "rank", "rail", "GPU", "sends", "receives", "route"}, ranks);
-
-  std::map<std::size_t, LinkSamples> by_rail;
-  for (const LinkReport& link : report.links) by_rail[report.ranks[link.from].rail].add(link, report);
-  for (const auto& [rail, links] : by_rail)
-    rails.push_back({std::to_string(rail), std::to_string(links.bandwidths.size()),
-                     bit_rate(links.bandwidth()), bit_rate(quantile_of(links.bandwidths, 0)),
-                     latency_text(links.latency())});
-  add_table({"rail", "links", "median bandwidth", "lowest", "median latency"}, rails);
-  add_table({"host", "NCCL all-reduce bus bandwidth"}, all_reduces);
-
+  std::string text =
+      ports_section(report) + ranks_section(report) + rails_section(report) + all_reduces_section(report);
   for (const std::string& note : report.notes) text += "note: " + note + "\n";
   for (const std::string& problem : report.problems) text += problem + "\n";
-  const std::size_t count = report.problems.size();
-  if (const std::size_t size = report.ranks.size(); count == 0)
-    text += fmt::format(
-        "Tested {} of the {} directed links between these {} ranks, but no other ports, and no storage.\n",
-        report.links.size(), size * (size - 1), size);
-  text += count == 0 ? "Ready: no problems found.\n"
-                     : fmt::format("Not ready: {} problem{} found.\n", count, count == 1 ? "" : "s");
+  text += conclusion_section(report);
   return escape_controls(text);  // other ranks have written much of it
 }
 
 Result<std::string> to_network_file(const FabricReport& report, std::vector<PeerSpec> peers,
                                     const std::vector<std::string>& destinations) {
-  const std::size_t ranks = report.ranks.size(), listed = peers.size();
-  std::vector<std::size_t> peer_of_rank;
-  std::map<std::string, std::size_t> peer_of_host;
-  for (std::size_t rank = 0; rank < ranks; ++rank) {
-    const auto [entry, is_new] = peer_of_host.emplace(report.ranks[rank].host, peers.size());
-    if (is_new && listed == 0)
-      peers.push_back({.name = fmt::format("peer-{}", peers.size()),
-                       .host = rank < destinations.size() ? destinations[rank] : entry->first});
-    peer_of_rank.push_back(listed > 0 ? rank * listed / ranks : entry->second);
-  }
-  const auto peer = [&](PeerId rank) { return peer_of_rank.at(rank); };
-  std::map<std::pair<std::size_t, std::size_t>, LinkSamples> pairs;
-  for (const LinkReport& link : report.links)
-    if (peer(link.from) != peer(link.to)) pairs[{peer(link.from), peer(link.to)}].add(link, report);
-  // A node sends an equal slice on each rail, so the slowest one sets the pace.
-  const auto bandwidth_of = [&](std::size_t from, const LinkSamples& links) {
-    constexpr double kBroken = 125;  // the format has no missing links, but no design chooses 1 kbit/s
-    return links.broken > 0 ? kBroken
-                            : quantile_of(links.bandwidths, 0) *
-                                  static_cast<double>(std::ranges::count(peer_of_rank, from));
-  };
-  std::vector<double> bandwidths, latencies;
-  for (const auto& [ends, links] : pairs) {
-    if (links.broken == 0) bandwidths.push_back(bandwidth_of(ends.first, links));
-    latencies.push_back(links.latency());
-  }
-  const double bandwidth = quantile_of(bandwidths, 0.75), latency = quantile_of(latencies, 0.5);
-  if (bandwidth == 0)
+  const std::vector<std::size_t> peer_of_rank = assign_ranks_to_peers(report, destinations, peers);
+  const std::vector<MeasuredPeerLink> links = links_between_peers(report, peer_of_rank);
+  const MeasuredPeerLink typical = typical_peer_link(links);
+  if (typical.bandwidth == 0)
     return fail(Errc::unsupported,
                 "--network needs a working link between two hosts; check several hosts, or remove the flag");
-  std::string text =
-      fmt::format("# Measured by `gossamer doctor --fabric`.\n{}latency: {}\nnic_bandwidth: {}\n",
-                  peer_list_yaml(peers), latency_text(latency), bit_rate(bandwidth));
 
-  // A slow host limits its untested links too, which a rack of its own expresses.
   const std::vector<RankSamples> samples = samples_by_rank(report);
-  std::map<std::size_t, std::vector<double>> slow_hosts;
+  std::set<std::size_t> slow_peers;
   for (PeerId rank = 0; rank < samples.size(); ++rank)
-    if (samples[rank].at_fault()) slow_hosts[peer(rank)];
-  std::string links;
-  for (const auto& [ends, measured] : pairs) {
-    const double own = bandwidth_of(ends.first, measured), delay = measured.latency();
-    bool explained = false;
-    for (const std::size_t end : {ends.first, ends.second})
-      if (slow_hosts.contains(end)) slow_hosts[end].push_back(own), explained = true;
-    const bool other_latency = delay > 2 * latency || (delay > 0 && delay < latency / 2);
-    if (measured.broken > 0 || (!explained && own > 0 && (falls_short(own, bandwidth) || other_latency)))
-      links += fmt::format("  - {{from: {}, to: {}, both_ways: {}, bandwidth: {}, latency: {}}}\n",
-                           ends.first, ends.second, measured.broken > 0, bit_rate(own),
-                           latency_text(delay > 0 ? delay : latency));
-  }
-  if (!slow_hosts.empty()) text += "racks:\n";
-  for (const auto& [host, measured] : slow_hosts)
-    text += fmt::format("  - {{peers: [{}], uplink: {}}}\n", host, bit_rate(quantile_of(measured, 0.25)));
-  return links.empty() ? text : text + "links:\n" + links;
+    if (samples[rank].at_fault()) slow_peers.insert(peer_of_rank[rank]);
+  return fmt::format("# Measured by `gossamer doctor --fabric`.\n{}latency: {}\nnic_bandwidth: {}\n{}{}",
+                     peer_list_yaml(peers), latency_text(typical.latency), bit_rate(typical.bandwidth),
+                     racks_yaml(links, slow_peers), unusual_links_yaml(links, typical, slow_peers));
 }
 
 }  // namespace gossamer

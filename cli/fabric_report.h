@@ -1,4 +1,7 @@
 // What `gossamer doctor --fabric` measures, and what it concludes from the measurements.
+//
+// A rank is one process of the check, usually one per GPU. The n-th ranks of all hosts form rail n. Training
+// sends only along rails, because each process of a host exchanges its own slice of the model.
 #pragma once
 
 #include <cstddef>
@@ -18,13 +21,14 @@ struct RankReport {
   std::string gpu;                 // name and PCI address; empty for host memory
   std::string route;               // the transport, adapters and transfer mode of its connections
   std::vector<std::string> ports;  // state and rate of the host's RDMA ports; only on its first rank
-  double all_reduce = 0;           // bus bandwidth within the host in bytes per second; likewise
+  double all_reduce = 0;           // NCCL's bus bandwidth in bytes per second; only on the first rank
   double port_rate = 0;            // its share of its adapters' rates, in bytes per second; 0 if unknown
 };
 
 // One direction of a link.
 struct LinkReport {
-  PeerId from = 0, to = 0;
+  PeerId from = 0;
+  PeerId to = 0;
   double latency = 0;    // seconds
   double bandwidth = 0;  // bytes per second; 0 if it was not measured
   std::string error;     // empty unless the link is broken
@@ -33,9 +37,10 @@ struct LinkReport {
 struct FabricReport {
   std::vector<RankReport> ranks;
   std::vector<LinkReport> links;
-  double expected_bandwidth = 0;  // see typical_bandwidth()
-  double min_bandwidth = 0;       // if positive, links are judged by this instead of `expected_bandwidth`
-  std::vector<std::string> problems, notes;
+  double expected_bandwidth = 0;      // see typical_bandwidth()
+  double min_bandwidth = 0;           // if positive, links are judged by this instead of `expected_bandwidth`
+  std::vector<std::string> problems;  // any of these fails the check
+  std::vector<std::string> notes;
 };
 
 // Puts the n-th rank of each host on rail n. A rank that would be alone on its rail joins the previous one.

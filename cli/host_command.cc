@@ -27,10 +27,11 @@ namespace {
 // Returns the local address of the ssh connection, or "" outside an ssh session.
 std::string ssh_server_address(const Environment& environment) {
   const std::string_view connection = value_of(environment, "SSH_CONNECTION");  // client port server port
-  const std::size_t end = connection.rfind(' '), begin = connection.rfind(' ', end - 1);
-  return end == connection.npos || begin == connection.npos
-             ? ""
-             : std::string(connection.substr(begin + 1, end - begin - 1));
+  const std::size_t end = connection.rfind(' ');
+  if (end == connection.npos) return "";
+  const std::size_t begin = connection.rfind(' ', end - 1);
+  if (begin == connection.npos) return "";
+  return std::string(connection.substr(begin + 1, end - begin - 1));
 }
 
 // Finds an address and free ports for a rendezvous on this host.
@@ -51,14 +52,7 @@ Result<ProbeReply> probe(const LaunchRequest& request) {
   return reply;
 }
 
-Result<int> launch_local_peers(const LaunchRequest& request) {
-  Environment environment = process_environment();
-  for (const auto& [name, value] : request.environment) environment[name] = value;
-  std::optional<FileInMemory> key;
-  if (!request.key.empty()) {
-    GOSSAMER_TRY_ASSIGN(key, FileInMemory::make(request.key));
-    environment["GOSSAMER_KEY_FILE"] = key->path();
-  }
+LaunchOptions launch_options_of(const LaunchRequest& request) {
   LaunchOptions options;
   options.executable = request.executable;
   options.name = request.name;
@@ -74,12 +68,30 @@ Result<int> launch_local_peers(const LaunchRequest& request) {
   options.restart_after = request.policy.restart_after;
   options.stop_timeout = request.policy.stop_timeout;
   options.parent_fd = STDIN_FILENO;
-  GOSSAMER_TRY_ASSIGN(const LaunchReport report, launch_on({}, options, environment, request.run_config));
+  return options;
+}
+
+// The launcher on the other host sees only this process's exit code. If a signal has ended a peer, the code
+// therefore names that signal, as that of a shell does, unless it would be mistaken for kSavedExitCode.
+int exit_code_of_host(const LaunchReport& report) {
+  if (!report.failed || report.exit_code != exit_code(Errc::peer_gone)) return report.exit_code;
+  const int signal = report.statuses[*report.failed].signal;
+  if (signal == 0 || kSignalCode + signal == kSavedExitCode) return report.exit_code;
+  return kSignalCode + signal;
+}
+
+Result<int> launch_local_peers(const LaunchRequest& request) {
+  Environment environment = process_environment();
+  for (const auto& [name, value] : request.environment) environment[name] = value;
+  std::optional<FileInMemory> key;
+  if (!request.key.empty()) {
+    GOSSAMER_TRY_ASSIGN(key, FileInMemory::make(request.key));
+    environment["GOSSAMER_KEY_FILE"] = key->path();
+  }
+  GOSSAMER_TRY_ASSIGN(const LaunchReport report,
+                      launch_on({}, launch_options_of(request), environment, request.run_config));
   if (!report.message.empty()) fmt::print(stderr, "{}{}\n", kReportMark, report.message);
-  const int signal = report.failed ? report.statuses[*report.failed].signal : 0;
-  const bool passes_signal =
-      signal != 0 && kSignalCode + signal != kSavedExitCode && report.exit_code == exit_code(Errc::peer_gone);
-  return passes_signal ? kSignalCode + signal : report.exit_code;
+  return exit_code_of_host(report);
 }
 
 Result<int> handle_request() {

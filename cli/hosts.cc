@@ -8,7 +8,6 @@
 #include <charconv>
 #include <csignal>
 #include <filesystem>
-#include <iterator>
 #include <map>
 #include <numeric>
 #include <set>
@@ -31,7 +30,7 @@ namespace {
 
 // Includes the time that ssh needs to connect.
 constexpr Duration kReplyTimeout = std::chrono::seconds(30);
-// The launcher decides when a silent host is lost, because the limit depends on the run's settings.
+// The options of ssh. Its keepalives are off, because the run's settings say when a silent host is lost.
 constexpr const char* kSsh = "-T -o BatchMode=yes -o ConnectTimeout=10 -o ServerAliveInterval=0";
 
 // Whether a variable is specific to a login session or machine. All others are forwarded to each host.
@@ -56,7 +55,8 @@ std::string executable_path() {
 LaunchOptions connections(const std::vector<Host>& hosts, const std::vector<LaunchRequest>& requests) {
   ::signal(SIGPIPE, SIG_IGN);  // the hosts must be stopped in order even if our output is closed
   const Environment environment = process_environment();
-  std::string local_command = shell_quote(executable_path()) + " host", remote_command = local_command;
+  const std::string local_command = shell_quote(executable_path()) + " host";
+  std::string remote_command = local_command;
   // The remote executable may need this variable to find its libraries.
   if (const std::string_view libraries = value_of(environment, "LD_LIBRARY_PATH"); !libraries.empty())
     remote_command = "env LD_LIBRARY_PATH=" + shell_quote(libraries) + " " + remote_command;
@@ -128,6 +128,9 @@ void warn_about_differing_files(const std::vector<Host>& hosts, const std::vecto
 
 // Explains why a host did not reply.
 Error connection_error(const std::string& host, const ExitStatus& end) {
+  constexpr int kShellCannotExecute = 126;
+  constexpr int kShellFindsNoCommand = 127;
+  constexpr int kSshFailed = 255;
   const std::string line = end.last_line.substr(0, end.last_line.find('\r'));  // ssh ends lines with CRLF
   if (end.killed || end.signal != 0)
     return {Errc::timed_out,
@@ -138,85 +141,271 @@ Error connection_error(const std::string& host, const ExitStatus& end) {
         Errc::unsupported,
         fmt::format("cannot start ssh ({}); install openssh-client, or set GOSSAMER_SSH to another program",
                     line)};
-  if (end.code == 126 || end.code == 127)
+  if (end.code == kShellCannotExecute || end.code == kShellFindsNoCommand)
     return {Errc::unsupported, fmt::format("{} cannot start gossamer ({}); install the same version there at "
                                            "{}, or use a shared file system",
                                            host, line, executable_path())};
   // Versions without the `host` command print a hint about --help.
   if (end.code == exit_code(Errc::version) || line.find("--help") != line.npos)
     return {Errc::version, fmt::format("{}: {}; install the same version on all hosts", host, line)};
-  if (end.code == 255)
+  if (end.code == kSshFailed)
     return {Errc::unsupported,
             fmt::format("cannot reach {} ({}); `ssh {} true` must work without a prompt", host, line, host)};
   return {end.code == exit_code(Errc::not_found) ? Errc::not_found : Errc::unsupported,
           fmt::format("{}: {}", host, line)};
 }
 
-}  // namespace
+// ---- Parsing --hosts.
 
-std::string shell_quote(std::string_view word) {
-  std::string text = "'";
-  for (const char letter : word) text += letter == '\'' ? std::string("'\\''") : std::string(1, letter);
-  return text + "'";
-}
-
-Result<std::vector<Host>> parse_hosts(const std::string& text, std::optional<std::size_t>* peers) {
+// Returns the entries of `text`, or of the hostfile that it names, without comments and blank entries.
+Result<std::vector<std::string>> read_host_entries(const std::string& text) {
   std::error_code error;
   std::string all = text;
   if (std::filesystem::is_regular_file(text, error)) {
     GOSSAMER_TRY_ASSIGN(all, read_file(text, std::size_t{1} << 24));
   }
-  std::vector<Host> hosts;
   std::istringstream lines(all);
   std::vector<std::string> entries;
-  for (std::string line; std::getline(lines, line);)
-    std::ranges::move(expand_hosts(std::string_view(line).substr(0, line.find('#'))),
-                      std::back_inserter(entries));
+  for (std::string line; std::getline(lines, line);) {
+    for (const std::string& entry : expand_hosts(std::string_view(line).substr(0, line.find('#'))))
+      if (entry.find_first_not_of(" \t\n\v\f\r") != entry.npos) entries.push_back(entry);
+  }
+  return entries;
+}
+
+std::optional<std::size_t> parse_slot_count(const std::string& text) {
+  constexpr std::size_t kMaxSlots = 100'000;
+  std::size_t slots = 0;
+  const char* const end = text.data() + text.size();
+  if (std::from_chars(text.data(), end, slots).ptr != end || slots == 0 || slots > kMaxSlots)
+    return std::nullopt;
+  return slots;
+}
+
+// Parses "n1", "n1:4", "[::1]:4" or "n1 slots=4". Returns no value if the entry is invalid.
+std::optional<Host> parse_host_entry(const std::string& entry) {
+  std::istringstream fields(entry);
+  std::string name;
+  fields >> name;
+  std::string slots;
+  const std::size_t colon = name.rfind(':');
+  // An IPv6 address has several colons, so it needs brackets to take a slot count.
+  if (colon != name.npos && (name.find(':') == colon || name[colon - 1] == ']')) {
+    slots = name.substr(colon + 1);
+    name.erase(colon);
+  }
+  if (name.starts_with('[') && name.ends_with(']')) name = name.substr(1, name.size() - 2);
+  if (name.empty() || !is_ssh_destination(name)) return std::nullopt;
+
+  // The hostfiles of Open MPI may have other key=value fields, which are ignored.
+  constexpr std::string_view kSlotsField = "slots=";
+  for (std::string field; fields >> field;) {
+    if (field.find('=') == field.npos) return std::nullopt;
+    if (field.starts_with(kSlotsField)) slots = field.substr(kSlotsField.size());
+  }
+  if (slots.empty()) return Host{name, 0};
+  const std::optional<std::size_t> peers = parse_slot_count(slots);
+  if (!peers) return std::nullopt;
+  return Host{name, *peers};
+}
+
+// Returns 0 if no host has a slot count. Fails if only some have one.
+Result<std::size_t> sum_of_slots(const std::vector<Host>& hosts) {
+  const bool has_counts = hosts.front().peers > 0;
+  std::size_t sum = 0;
+  for (const Host& host : hosts) {
+    const bool has_count = host.peers > 0;
+    if (has_count != has_counts)
+      return fail(Errc::invalid_argument,
+                  fmt::format("--hosts: specify a peer count for all hosts or for none; {} has {}", host.name,
+                              has_count ? "one" : "none"));
+    sum += host.peers;
+  }
+  return sum;
+}
+
+// ---- Placing the peers.
+
+// Returns "0 to 3" or "0, 2". `ranks` is sorted.
+std::string describe_rank_range(const std::vector<std::size_t>& ranks) {
+  const bool is_range = ranks.size() > 1 && ranks.back() - ranks.front() + 1 == ranks.size();
+  if (is_range) return fmt::format("{} to {}", ranks.front(), ranks.back());
+  return fmt::format("{}", fmt::join(ranks, ", "));
+}
+
+// Returns the GPU that the topology gives to each of `ranks`, which are the processes of one host. Returns
+// an empty list if it gives none to any of them.
+Result<std::vector<std::string>> gpus_by_local_rank(const TopologySpec& topology,
+                                                    std::size_t processes_per_peer,
+                                                    const std::vector<std::size_t>& ranks,
+                                                    const std::string& host) {
+  const auto peer_of = [&](std::size_t rank) -> const PeerSpec& {
+    return topology.members.at(rank / processes_per_peer);
+  };
+  std::vector<std::string> gpus;
+  if (std::ranges::all_of(ranks, [&](std::size_t rank) { return peer_of(rank).gpus.empty(); })) return gpus;
+  for (const std::size_t rank : ranks) {
+    const PeerSpec& peer = peer_of(rank);
+    if (peer.gpus.size() != processes_per_peer)
+      return fail(
+          Errc::invalid_argument,
+          fmt::format("peer {} on {} has {} GPUs in the topology, but needs {}, one per process; correct "
+                      "its `gpu` or `slots`, or remove `gpu` from all peers of that host",
+                      peer.name, host, peer.gpus.size(), processes_per_peer));
+    const std::string& gpu = peer.gpus[rank % processes_per_peer];
+    if (std::ranges::count(gpus, gpu) > 0)
+      return fail(
+          Errc::invalid_argument,
+          fmt::format("the topology assigns GPU {0} on {1} twice; to share it, replace `gpu` with env: "
+                      "{{CUDA_VISIBLE_DEVICES: {0}}} for the peers of that host",
+                      gpu, host));
+    gpus.push_back(gpu);
+  }
+  return gpus;
+}
+
+// ---- Choosing the rendezvous.
+
+// `fixed_port` is 0 unless the user has chosen the port.
+Result<RendezvousPoint> local_rendezvous(std::uint16_t fixed_port) {
+  RendezvousPoint point{"127.0.0.1"};
+  for (std::uint16_t* number : {&point.port, &point.master_port}) {
+    GOSSAMER_TRY_ASSIGN(ReservedPort port, reserve_port());
+    *number = port.number;
+    point.reservations.push_back(std::move(port));
+  }
+  if (fixed_port != 0) point.port = fixed_port;
+  return point;
+}
+
+// Fails with the messages of all replies that are errors, and with the code of the first.
+Result<> check_host_replies(const std::vector<Result<std::string>>& replies) {
+  std::vector<std::string> problems;
+  Errc code = Errc::ok;
+  for (const Result<std::string>& reply : replies) {
+    if (reply) continue;
+    if (reply.error().code == Errc::interrupted) return Failure(reply.error());
+    if (problems.empty()) code = reply.error().code;
+    problems.push_back(reply.error().message);
+  }
+  if (problems.empty()) return {};
+  return fail(code, fmt::format("{}", fmt::join(problems, "\n          ")));  // aligned after "gossamer: "
+}
+
+// Asks each host for its address in `network`, for free ports, and for the hashes of `files`.
+Result<std::vector<ProbeReply>> probe_hosts(const std::vector<Host>& hosts, const std::string& network,
+                                            const std::vector<std::string>& files) {
+  const auto replies =
+      query_hosts(hosts, {.kind = LaunchRequest::Kind::probe, .network = network, .files = files});
+  GOSSAMER_TRY(check_host_replies(replies));
+  std::vector<ProbeReply> probes;
+  for (std::size_t i = 0; i < hosts.size(); ++i) {
+    auto probed = parse_probe_reply(*replies[i]);
+    if (!probed)
+      return fail(probed.error().code, fmt::format("{}: {}", hosts[i].name, probed.error().message));
+    probes.push_back(*std::move(probed));
+  }
+  return probes;
+}
+
+// Returns the address at which all hosts reach the first one, which has sent `reply`.
+Result<std::string> address_of_first_host(const std::vector<Host>& hosts, const ProbeReply& reply) {
+  if (hosts.size() == 1) return std::string("127.0.0.1");
+  if (!reply.address.empty()) return reply.address;
+  // Other hosts reach this machine by its name on the command line, unless that is a loopback address.
+  const std::string& name = hosts.front().name;
+  if (loopback_host(control::format_host_port(name, 1)).empty()) return name;
+  return advertised_address("");
+}
+
+// ---- Launching.
+
+Result<LaunchReport> launch_on_this_host(LaunchOptions options, const Environment& environment,
+                                         const std::string& run_config) {
+  std::optional<FileInMemory> file;  // must exist while the peers run
+  if (!run_config.empty()) {
+    GOSSAMER_TRY_ASSIGN(file, attach_run_config(run_config, &options.arguments));
+  }
+  // User programs get torchrun's default thread count; built-in trainers divide the cores evenly.
+  const auto cores = options.user_program ? std::nullopt : std::optional(usable_cores());
+  const auto all = child_environment(environment, cores, options.arguments.size());
+  options.environment.insert(options.environment.begin(), all.begin(), all.end());
+  return launch(options, SteadyClock());
+}
+
+// Returns the part of `options` and `environment` that all hosts get.
+LaunchRequest common_launch_request(const LaunchOptions& options, const Environment& environment) {
+  std::error_code error;
+  LaunchRequest request{
+      .kind = LaunchRequest::Kind::launch,
+      .directory = std::filesystem::current_path(error),
+      .executable = options.executable,
+      .name = options.name,
+      .variables = options.environment,
+      .user_program = options.user_program,
+      .policy = {options.elastic, options.restarts, options.restart_after, options.stop_timeout},
+      .torchrun = options.torchrun};
+  for (const auto& [name, value] : environment)
+    if (!is_host_specific(name)) request.environment.emplace(name, value);
+  return request;
+}
+
+// Returns a copy of `common` for each host, with the ranks of that host and their part of `options`.
+std::vector<LaunchRequest> requests_by_host(const std::vector<Host>& hosts, const LaunchRequest& common,
+                                            const LaunchOptions& options) {
+  std::vector<LaunchRequest> requests;
+  std::size_t placed = 0;
+  for (const Host& host : hosts) {
+    LaunchRequest request = common;
+    request.ranks = ranks_on(host, placed);
+    for (const std::size_t rank : request.ranks) {
+      request.arguments.push_back(options.arguments[rank]);
+      if (!options.own_variables.empty()) request.own_variables.push_back(options.own_variables[rank]);
+    }
+    request.variables.push_back("GOSSAMER_HOST=" + host.name);  // the name may be known only to ssh
+    if (hosts.size() > 1) request.host = host.name;
+    request.torchrun.num_nodes = hosts.size();
+    request.torchrun.node_rank = requests.size();
+    requests.push_back(std::move(request));
+    placed += host.peers;
+  }
+  return requests;
+}
+
+}  // namespace
+
+std::string shell_quote(std::string_view word) {
+  std::string text = "'";
+  for (const char letter : word) {
+    if (letter == '\'')
+      text += "'\\''";  // ends the quotation, adds an escaped quote, and begins another
+    else
+      text += letter;
+  }
+  return text + "'";
+}
+
+Result<std::vector<Host>> parse_hosts(const std::string& text, std::optional<std::size_t>* peers) {
+  GOSSAMER_TRY_ASSIGN(const std::vector<std::string> entries, read_host_entries(text));
+  std::vector<Host> hosts;
   for (const std::string& entry : entries) {
-    std::istringstream fields(entry);
-    std::string name, extra, number;
-    if (!(fields >> name)) continue;
-    const std::size_t colon = name.rfind(':');
-    // An IPv6 address has several colons, so it needs brackets to take a slot count.
-    if (colon != name.npos && (name.find(':') == colon || name[colon - 1] == ']')) {
-      number = name.substr(colon + 1);
-      name.erase(colon);
-    }
-    if (name.starts_with('[') && name.ends_with(']')) name = name.substr(1, name.size() - 2);
-    bool invalid = false;
-    while (fields >> extra) {
-      if (extra.starts_with("slots="))
-        number = extra.substr(6);
-      else  // ignore other key=value fields of Open MPI hostfiles
-        invalid = invalid || extra.find('=') == extra.npos;
-    }
-    Host host{name, 0};
-    const char* const end = number.data() + number.size();
-    invalid = invalid || (!number.empty() && (std::from_chars(number.data(), end, host.peers).ptr != end ||
-                                              host.peers == 0 || host.peers > 100'000));
-    if (invalid || name.empty() || !is_ssh_destination(name))
+    std::optional<Host> host = parse_host_entry(entry);
+    if (!host)
       return fail(Errc::invalid_argument,
                   fmt::format("--hosts: invalid entry `{}`; expected HOST or HOST:PEERS, e.g. n1:4", entry));
-    hosts.push_back(std::move(host));
+    hosts.push_back(std::move(*host));
   }
   if (hosts.empty())
     return fail(Errc::invalid_argument, fmt::format("--hosts: no hosts found in `{}`", text));
-  std::size_t sum = 0;
-  for (const Host& host : hosts) {
-    if ((host.peers == 0) != (hosts.front().peers == 0))
-      return fail(Errc::invalid_argument,
-                  fmt::format("--hosts: specify a peer count for all hosts or for none; {} has {}", host.name,
-                              host.peers == 0 ? "none" : "one"));
-    sum += host.peers;
-  }
-  if (sum > 0 && peers->value_or(sum) != sum)
+
+  GOSSAMER_TRY_ASSIGN(const std::size_t sum, sum_of_slots(hosts));
+  if (sum == 0) return hosts;
+  if (peers->value_or(sum) != sum)
     return fail(
         Errc::invalid_argument,
         fmt::format("--hosts specifies {} peers but --peers is {}; remove one of them", sum, **peers));
-  if (sum > 0) {
-    *peers = sum;
-    merge_repeated_names(hosts);
-  }
+  *peers = sum;
+  merge_repeated_names(hosts);
   return hosts;
 }
 
@@ -263,19 +452,23 @@ Result<std::vector<Host>> load_hosts(const std::string& out, std::optional<std::
 Result<> save_hosts(const std::string& out, const std::vector<Host>& hosts) {
   const std::string file = fmt::format("{}/{}", out, kHostsFile);
   std::error_code error;
-  if (hosts.empty()) std::filesystem::remove(file, error);  // left by an earlier run
-  if (hosts.empty()) return {};
+  if (hosts.empty()) {
+    std::filesystem::remove(file, error);  // left by an earlier run
+    return {};
+  }
   std::string text;
-  for (const Host& host : hosts)
-    text += fmt::format("{}:{}\n", host.name.find(':') == host.name.npos ? host.name : "[" + host.name + "]",
-                        host.peers);
+  for (const Host& host : hosts) {
+    const bool is_ipv6 = host.name.find(':') != host.name.npos;
+    text += fmt::format("{}:{}\n", is_ipv6 ? "[" + host.name + "]" : host.name, host.peers);
+  }
   return write_file_atomically(file, std::string_view(text));
 }
 
 void distribute_peers(std::vector<Host>& hosts, std::size_t peers) {
   if (hosts.front().peers > 0) return;
-  const std::size_t each = peers / hosts.size(), extra = peers % hosts.size();
-  for (std::size_t i = 0; i < hosts.size(); ++i) hosts[i].peers = each + (i < extra ? 1 : 0);
+  const std::size_t remainder = peers % hosts.size();
+  for (Host& host : hosts) host.peers = peers / hosts.size();
+  for (std::size_t i = 0; i < remainder; ++i) ++hosts[i].peers;
   std::erase_if(hosts, [](const Host& host) { return host.peers == 0; });
   merge_repeated_names(hosts);
 }
@@ -284,11 +477,8 @@ std::string to_text(const std::vector<Host>& hosts) {
   std::string text;
   std::size_t first = 0;
   for (const Host& host : hosts) {
-    const std::vector<std::size_t> ranks = ranks_on(host, first);
-    const bool is_range = ranks.size() > 1 && ranks.back() - ranks.front() + 1 == ranks.size();
-    text += fmt::format("{}{} ({})", text.empty() ? " on " : ", ", host.name,
-                        is_range ? fmt::format("{} to {}", ranks.front(), ranks.back())
-                                 : fmt::format("{}", fmt::join(ranks, ", ")));
+    text += text.empty() ? " on " : ", ";
+    text += fmt::format("{} ({})", host.name, describe_rank_range(ranks_on(host, first)));
     first += host.peers;
   }
   return text;
@@ -316,36 +506,17 @@ Result<std::vector<Environment>> variables_of_processes(const TopologySpec& topo
                                                         const std::vector<Host>& hosts) {
   std::vector<Environment> variables(processes);
   if (processes > topology.members.size() * processes_per_peer) return variables;  // the peers are not listed
-  const auto peer_of = [&](std::size_t rank) -> const PeerSpec& {
-    return topology.members.at(rank / processes_per_peer);
-  };
   std::size_t placed = 0;
   for (const Host& host : hosts.empty() ? std::vector<Host>{{"this host", processes}} : hosts) {
     const std::vector<std::size_t> ranks = ranks_on(host, placed);
     placed += host.peers;
-    for (const std::size_t rank : ranks)
-      variables[rank].insert(peer_of(rank).env.begin(), peer_of(rank).env.end());
-    if (std::ranges::all_of(ranks, [&](std::size_t rank) { return peer_of(rank).gpus.empty(); })) continue;
-    std::vector<std::string> gpus;
+    GOSSAMER_TRY_ASSIGN(const std::vector<std::string> gpus,
+                        gpus_by_local_rank(topology, processes_per_peer, ranks, host.name));
     for (const std::size_t rank : ranks) {
-      const PeerSpec& peer = peer_of(rank);
-      if (peer.gpus.size() != processes_per_peer)
-        return fail(
-            Errc::invalid_argument,
-            fmt::format("peer {} on {} has {} GPUs in the topology, but needs {}, one per process; correct "
-                        "its `gpu` or `slots`, or remove `gpu` from all peers of that host",
-                        peer.name, host.name, peer.gpus.size(), processes_per_peer));
-      const std::string& gpu = peer.gpus[rank % processes_per_peer];
-      if (std::ranges::count(gpus, gpu) > 0)
-        return fail(
-            Errc::invalid_argument,
-            fmt::format("the topology assigns GPU {0} on {1} twice; to share it, replace `gpu` with env: "
-                        "{{CUDA_VISIBLE_DEVICES: {0}}} for the peers of that host",
-                        gpu, host.name));
-      gpus.push_back(gpu);
+      const PeerSpec& peer = topology.members.at(rank / processes_per_peer);
+      variables[rank].insert(peer.env.begin(), peer.env.end());
+      if (!gpus.empty()) variables[rank]["CUDA_VISIBLE_DEVICES"] = fmt::format("{}", fmt::join(gpus, ","));
     }
-    for (const std::size_t rank : ranks)
-      variables[rank]["CUDA_VISIBLE_DEVICES"] = fmt::format("{}", fmt::join(gpus, ","));
   }
   return variables;
 }
@@ -400,106 +571,36 @@ std::string RendezvousPoint::address() const { return control::format_host_port(
 
 Result<RendezvousPoint> choose_rendezvous(std::vector<Host>& hosts, const ExchangeOptions& run,
                                           std::vector<std::string> files) {
-  const std::string& network = run.control_interface;
-  const std::uint16_t assigned = assigned_port(run.topology, 0);
-  const std::uint16_t fixed_port = assigned != 0 ? assigned : run.control_port;
-  if (hosts.empty()) {
-    RendezvousPoint point{"127.0.0.1"};
-    for (std::uint16_t* number : {&point.port, &point.master_port}) {
-      GOSSAMER_TRY_ASSIGN(ReservedPort port, reserve_port());
-      *number = port.number;
-      point.reservations.push_back(std::move(port));
-    }
-    if (fixed_port != 0) point.port = fixed_port;
-    return point;
-  }
+  std::uint16_t fixed_port = assigned_port(run.topology, 0);
+  if (fixed_port == 0) fixed_port = run.control_port;
+  if (hosts.empty()) return local_rendezvous(fixed_port);
+
   std::erase_if(files, [](const std::string& file) { return hash_of_script(file) == 0; });
-  const auto replies =
-      query_hosts(hosts, {.kind = LaunchRequest::Kind::probe, .network = network, .files = files});
-  std::string problems;
-  Errc code = Errc::ok;
-  for (const auto& reply : replies) {
-    if (reply) continue;
-    if (reply.error().code == Errc::interrupted) return Failure(reply.error());
-    problems += (problems.empty() ? "" : "\n          ") + reply.error().message;
-    if (code == Errc::ok) code = reply.error().code;
-  }
-  if (!problems.empty()) return fail(code, problems);
-  std::vector<ProbeReply> probes;
-  for (std::size_t i = 0; i < hosts.size(); ++i) {
-    auto probed = parse_probe_reply(*replies[i]);
-    if (!probed)
-      return fail(probed.error().code, fmt::format("{}: {}", hosts[i].name, probed.error().message));
-    probes.push_back(*std::move(probed));
-  }
+  GOSSAMER_TRY_ASSIGN(const std::vector<ProbeReply> probes, probe_hosts(hosts, run.control_interface, files));
   warn_about_differing_files(hosts, probes, files);
   merge_hosts(hosts, [&](std::size_t i) { return probes[i].machine_id; });
-  std::string host = hosts.size() == 1 ? "127.0.0.1" : probes.front().address;
-  if (host.empty()) {
-    // Other hosts reach this machine by its name on the command line, unless that is a loopback address.
-    host = hosts.front().name;
-    if (!loopback_host(control::format_host_port(host, 1)).empty()) {
-      GOSSAMER_TRY_ASSIGN(host, advertised_address(""));
-    }
-  }
-  return RendezvousPoint{host, fixed_port != 0 ? fixed_port : probes.front().rendezvous_port,
-                         probes.front().master_port};
+
+  const ProbeReply& first = probes.front();
+  GOSSAMER_TRY_ASSIGN(const std::string host, address_of_first_host(hosts, first));
+  return RendezvousPoint{host, fixed_port != 0 ? fixed_port : first.rendezvous_port, first.master_port};
 }
 
 Result<LaunchReport> launch_on(const std::vector<Host>& hosts, LaunchOptions options,
                                const Environment& environment, std::string run_config) {
-  const SteadyClock clock;
-  if (hosts.empty()) {
-    std::optional<FileInMemory> file;
-    if (!run_config.empty()) {
-      GOSSAMER_TRY_ASSIGN(file, attach_run_config(run_config, &options.arguments));
-    }
-    // User programs get torchrun's default thread count; built-in trainers divide the cores evenly.
-    const auto cores = options.user_program ? std::nullopt : std::optional(usable_cores());
-    const auto all = child_environment(environment, cores, options.arguments.size());
-    options.environment.insert(options.environment.begin(), all.begin(), all.end());
-    return launch(options, clock);
-  }
-  auto key = load_or_create_key();
+  if (hosts.empty()) return launch_on_this_host(std::move(options), environment, run_config);
+
+  const auto key = load_or_create_key();
   if (!key && hosts.size() > 1) return Failure(key.error());
-  std::error_code error;
-  LaunchRequest request{
-      .kind = LaunchRequest::Kind::launch,
-      .directory = std::filesystem::current_path(error),
-      .key = key ? key->secret : "",
-      .run_config = std::move(run_config),
-      .executable = options.executable,
-      .name = options.name,
-      .variables = options.environment,
-      .user_program = options.user_program,
-      .policy = {options.elastic, options.restarts, options.restart_after, options.stop_timeout},
-      .torchrun = options.torchrun};
-  request.torchrun.num_nodes = hosts.size();
-  for (const auto& [name, value] : environment)
-    if (!is_host_specific(name)) request.environment.emplace(name, value);
-  std::vector<LaunchRequest> requests;
-  std::size_t placed = 0;
-  request.variables.emplace_back();
-  for (const Host& host : hosts) {
-    request.ranks = ranks_on(host, placed);
-    request.arguments.clear();
-    request.own_variables.clear();
-    for (const std::size_t rank : request.ranks) {
-      request.arguments.push_back(options.arguments[rank]);
-      if (!options.own_variables.empty()) request.own_variables.push_back(options.own_variables[rank]);
-    }
-    request.variables.back() = "GOSSAMER_HOST=" + host.name;  // the name may be known only to ssh
-    if (hosts.size() > 1) request.host = host.name;
-    request.torchrun.node_rank = requests.size();
-    requests.push_back(request);
-    placed += host.peers;
-  }
-  LaunchOptions all = connections(hosts, requests);
+  LaunchRequest common = common_launch_request(options, environment);
+  if (key) common.key = key->secret;
+  common.run_config = std::move(run_config);
+
+  LaunchOptions all = connections(hosts, requests_by_host(hosts, common, options));
   all.user_program = options.user_program;
   all.elastic = options.elastic;
   // Wait longer than the per-host launchers, so that they can kill and report their own peers.
   all.stop_timeout = options.stop_timeout + kRemoteStopMargin;
-  return launch(all, clock);
+  return launch(all, SteadyClock());
 }
 
 }  // namespace gossamer

@@ -5,6 +5,8 @@
 
 #include <algorithm>
 #include <limits>
+#include <set>
+#include <vector>
 
 #include "base/random.h"
 #include "runtime/session/data_plane/handshake.h"
@@ -27,11 +29,12 @@ std::vector<std::byte> test_pattern(const PayloadHeader& header) {
 }
 
 bool matches_pattern(const Arrival& arrival) {
+  if (arrival.header.used == 0) return true;
   std::vector<std::byte> received(arrival.header.used);
   std::string error;
-  return received.empty() || (copy_bytes(arrival.bytes.device(), arrival.bytes.address(), received.data(),
-                                         received.size(), &error) &&
-                              received == test_pattern(arrival.header));
+  if (!copy_bytes(arrival.bytes.device(), arrival.bytes.address(), received.data(), received.size(), &error))
+    return false;
+  return received == test_pattern(arrival.header);
 }
 
 }  // namespace
@@ -72,7 +75,8 @@ Result<> LinkTester::connect(std::optional<PeerId> to, std::optional<PeerId> fro
 Result<double> LinkTester::latency(PeerId to) {
   constexpr int kAttempts = 20;
   GOSSAMER_TRY(time_burst(to, 0));  // waits for the connection
-  double shortest = std::numeric_limits<double>::infinity(), total = 0;
+  double shortest = std::numeric_limits<double>::infinity();
+  double total = 0;
   for (int attempt = 0; attempt < kAttempts && total < 1; ++attempt) {
     GOSSAMER_TRY_ASSIGN(const double trip, time_burst(to, 0));
     shortest = std::min(shortest, trip);
@@ -85,17 +89,23 @@ Result<double> LinkTester::latency(PeerId to) {
 Result<double> LinkTester::bandwidth(PeerId to, double latency, double length, double estimate) {
   const double long_enough =
       std::max(std::min(length, seconds(options_.timeouts.heartbeat) / 8), 16 * latency);
-  double bytes = estimate > 0 ? std::max(1.1 * estimate * long_enough, 1.0) : 64 << 10, best = 0;
-  for (int samples = 0; samples < (estimate > 0 ? 1 : 2);) {
+  double bytes = 64 << 10;
+  std::size_t samples_needed = 2;
+  if (estimate > 0) {
+    bytes = std::max(1.1 * estimate * long_enough, 1.0);
+    samples_needed = 1;
+  }
+  std::vector<double> samples;  // bytes per second
+  while (samples.size() < samples_needed) {
     GOSSAMER_TRY_ASSIGN(const double elapsed, time_burst(to, static_cast<std::size_t>(bytes)));
     if (elapsed < long_enough) {
       bytes *= std::min(1.5 * long_enough / elapsed, 8.0);
-      samples = 0;  // any earlier one was a delay, not the speed of the link
+      samples.clear();  // any earlier one was a delay, not the speed of the link
       continue;
     }
-    best = std::max(samples++ > 0 ? best : 0, bytes / (elapsed - 2 * latency));
+    samples.push_back(bytes / (elapsed - 2 * latency));
   }
-  return best;
+  return std::ranges::max(samples);
 }
 
 // Returns the seconds from the first payload until the reply.
@@ -111,7 +121,8 @@ Result<double> LinkTester::time_burst(PeerId to, std::size_t bytes) {
           try_send(to, {.kind = size == bytes ? kEndOfBurst : kFiller, .count = seed, .used = size});
       if (!accepted) faults_.emplace(to, accepted.error());
       if (!accepted.value_or(false)) break;
-      sent = (bytes -= size) == 0;
+      bytes -= size;
+      sent = bytes == 0;
     }
     return faults_.contains(to) || (replies_.contains(to) && replies_.at(to).count == seed);
   };
@@ -159,6 +170,7 @@ bool LinkTester::poll() {
       replies_[arrival.from] = header;
     transport_.release(arrival);
   }
+  // A reply that fails is dropped, and the other rank then times out.
   std::erase_if(replies_due_,
                 [&](const auto& reply) { return try_send(reply.first, reply.second).value_or(true); });
   for (const Fault& fault : events.faults) faults_.emplace(fault.peer, fault.error);

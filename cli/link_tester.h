@@ -41,7 +41,8 @@ class LinkTester {
   const ExchangeOptions& options_;
   Channels transport_;
   std::uint64_t bursts_ = 0;
-  std::map<PeerId, PayloadHeader> replies_due_, replies_;
+  std::map<PeerId, PayloadHeader> replies_due_;  // to the bursts of other ranks; not yet sent
+  std::map<PeerId, PayloadHeader> replies_;      // the latest that each rank has sent to this one
   std::map<PeerId, Error> faults_;
 };
 

@@ -12,7 +12,7 @@
 namespace gossamer {
 namespace {
 
-Command keys() {
+Command keys_command() {
   return {.name = "keys", .help = "List all config keys", .run = [] {
             for (const KeyGroup group : {KeyGroup::general, KeyGroup::algorithms, KeyGroup::trainer})
               fmt::print("{}\n", options_as_markdown(group));
@@ -21,7 +21,7 @@ Command keys() {
 }
 
 // The Python package's console script handles this command (python/gossamer/__main__.py).
-Command sweep() {
+Command sweep_command() {
   return {.name = "sweep",
           .help = "Run a grid of settings and seeds, and compare the results",
           .unavailable =
@@ -43,10 +43,10 @@ int main(int argc, char** argv) {
                                    topology_command(),
                                    report_command(),
                                    algorithms_command(),
-                                   keys(),
+                                   keys_command(),
                                    doctor_command(),
                                    simulate_command(),
-                                   sweep(),
+                                   sweep_command(),
                                    {.name = "host", .help = "", .run = host_command}},
                       .version = fmt::format("gossamer {}", gossamer_version())},
                      argc, argv);

@@ -1,4 +1,6 @@
+// One process of the built-in trainer: loads its task, and trains it with the other peers.
 #include <fmt/format.h>
+
 #include <algorithm>
 #include <thread>
 #include <utility>
@@ -28,8 +30,8 @@ class StragglerThrottle final : public StepThrottle {
   void reach(double share) override {
     constexpr Duration kMaxSleep = std::chrono::milliseconds(50);
     const double busy = seconds(clock_.now() - step_start_ - slept_);
-    const Time until =
-        step_start_ + from_seconds(factor_ * std::max(share * workload_ * seconds(min_step_time_), busy));
+    const double unslowed = std::max(share * workload_ * seconds(min_step_time_), busy);
+    const Time until = step_start_ + from_seconds(factor_ * unslowed);
     for (Time now = clock_.now(); now < until; now = clock_.now()) {
       const bool stopping = stop_ && *stop_;
       std::this_thread::sleep_for(std::min<Duration>(until - now, kMaxSleep));
@@ -63,13 +65,14 @@ Result<> with_memory_remedy(const std::function<Result<>()>& work) {
 // Selects this peer's GPU by local rank.
 Result<> select_gpu(const LaunchInfo& launch, TrainingSetup* setup, Log& log) {
   GOSSAMER_TRY_ASSIGN(const std::vector<CudaDevice> devices, training_gpus());
-  const std::size_t number = launch.local_rank_known ? launch.local_rank : launch.rank,
-                    device = number % devices.size();
-  if (number == devices.size())
+  const std::size_t local_rank = launch.local_rank_known ? launch.local_rank : launch.rank;
+  const std::size_t device = local_rank % devices.size();
+  const bool is_first_to_share = local_rank == devices.size();
+  if (is_first_to_share)
     log.info(
         "only {} GPU{} visible to at least {} peers on this host; peers share GPUs unless each has its own "
         "CUDA_VISIBLE_DEVICES",
-        devices.size(), devices.size() == 1 ? "" : "s", number + 1);
+        devices.size(), devices.size() == 1 ? "" : "s", local_rank + 1);
   if (launch.rank == 0)
     log.info("training on GPU {}, {}", device, devices[device].name);
   else

@@ -26,11 +26,10 @@ void disambiguate_names(std::vector<ReportRun>& runs, const std::vector<std::str
     if (names.count(runs[i].name) > 1) runs[i].name = directories[i];
 }
 
-}  // namespace
-
-Result<ReportOutput> make_report(const ReportRequest& request) {
+// Returns the output directories in or below the `given` ones, each once.
+Result<std::vector<std::string>> find_runs_to_report(const std::vector<std::string>& given) {
   std::vector<std::string> directories;
-  for (const std::string& directory : request.directories) {
+  for (const std::string& directory : given) {
     std::error_code ignored;
     if (std::filesystem::exists(directory + "/summary.csv", ignored) &&
         std::filesystem::exists(directory + "/trials", ignored))
@@ -38,10 +37,28 @@ Result<ReportOutput> make_report(const ReportRequest& request) {
                   fmt::format("{0} contains a sweep; its report is {0}/report.html", directory));
     GOSSAMER_TRY_ASSIGN(const std::vector<std::string> found, find_output_dirs(directory));
     for (const std::string& one : found)
-      if (std::find(directories.begin(), directories.end(), one) == directories.end())
-        directories.push_back(one);
+      if (std::ranges::count(directories, one) == 0) directories.push_back(one);
   }
   if (directories.empty()) return fail(Errc::invalid_argument, "specify at least one output directory");
+  return directories;
+}
+
+std::string report_title(const ReportRequest& request, const std::vector<ReportRun>& runs) {
+  if (!request.title.empty()) return request.title;
+  if (runs.size() == 1) return runs.front().name;
+  return fmt::format("Comparison of {} runs", runs.size());
+}
+
+std::string report_page_path(const ReportRequest& request) {
+  if (!request.output.empty()) return request.output;
+  if (request.directories.size() > 1) return "report.html";
+  return (std::filesystem::path(request.directories.front()) / "report.html").string();
+}
+
+}  // namespace
+
+Result<ReportOutput> make_report(const ReportRequest& request) {
+  GOSSAMER_TRY_ASSIGN(const std::vector<std::string> directories, find_runs_to_report(request.directories));
   ReportInput input;
   ReportOutput report;
   std::vector<std::string> shown;
@@ -58,16 +75,11 @@ Result<ReportOutput> make_report(const ReportRequest& request) {
   }
   if (shown.empty()) return fail(Errc::not_found, report.omitted.front());
   disambiguate_names(input.runs, shown);
-  input.title = !request.title.empty()   ? request.title
-                : input.runs.size() == 1 ? input.runs[0].name
-                                         : fmt::format("Comparison of {} runs", input.runs.size());
+  input.title = report_title(request, input.runs);
   std::vector<std::pair<std::string, RunSummary>> summaries;
   for (const ReportRun& run : input.runs) summaries.emplace_back(run.name, run.summary);
 
-  report.page = !request.output.empty() ? request.output
-                : request.directories.size() == 1
-                    ? (std::filesystem::path(request.directories[0]) / "report.html").string()
-                    : "report.html";
+  report.page = report_page_path(request);
   report.table = comparison_text(summaries);
   report.json = to_json(summaries);
   GOSSAMER_TRY(write_file_atomically(report.page, report_html(input)));

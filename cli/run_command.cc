@@ -136,15 +136,13 @@ Result<int> run_built_in_trainer(RunArguments arguments, const Environment& envi
   GOSSAMER_TRY_ASSIGN(const int code, start_command(trainer_command(arguments, run.initial_peers()), run,
                                                     *placement, environment));
   if (code == 0 && !arguments.quiet) print_report_location(arguments.out, placement->hosts);
-  std::fputs(resume_hint("run", arguments.out, code).c_str(), stderr);  // which may have lost its reader
+  // fmt::print() would throw if the stop signal has also ended the terminal or the reader of a pipe.
+  std::fputs(resume_hint("run", arguments.out, code).c_str(), stderr);
   return code;
 }
 
-Result<int> start_run(RunArguments arguments) {
-  const Environment environment = process_environment();
-  GOSSAMER_TRY(log_level(arguments.quiet, arguments.verbose, environment));  // or every peer would fail
-  warn_about_misspelled_variables(environment);
-  GOSSAMER_TRY(recognize_topology_file(&arguments.file, &arguments.overrides));
+// Rejects flags that do not work together.
+Result<> check_run_flags(const RunArguments& arguments, const Environment& environment) {
   if (uses_invitation(arguments, environment) && !arguments.hosts.empty())
     return fail(Errc::invalid_argument,
                 "with an invitation, each machine starts its own peer; remove --hosts");
@@ -156,16 +154,30 @@ Result<int> start_run(RunArguments arguments) {
   if (arguments.node_size && arguments.command.empty())
     return fail(Errc::invalid_argument,
                 "--nproc-per-node needs a command after --, such as `python train.py`");
-  std::vector<Host> hosts;
-  if (!arguments.hosts.empty()) {
-    GOSSAMER_TRY_ASSIGN(hosts, parse_hosts(arguments.hosts, &arguments.overrides.peers));
-    const auto& peers = arguments.overrides.peers;
-    for (const auto& [key, value] : arguments.overrides.sets)
-      if (key == "topology.peers" && peers && value != std::to_string(*peers))
-        return fail(Errc::invalid_argument, fmt::format("--hosts or --peers specifies {} peers, which "
-                                                        "conflicts with {} from --set {}; remove one of them",
-                                                        *peers, value, key));
-  }
+  return {};
+}
+
+// Returns the hosts of --hosts, if any. Their slot counts set the number of peers in `arguments`.
+Result<std::vector<Host>> read_hosts_flag(RunArguments& arguments) {
+  if (arguments.hosts.empty()) return std::vector<Host>();
+  GOSSAMER_TRY_ASSIGN(std::vector<Host> hosts, parse_hosts(arguments.hosts, &arguments.overrides.peers));
+  const auto& peers = arguments.overrides.peers;
+  for (const auto& [key, value] : arguments.overrides.sets)
+    if (key == "topology.peers" && peers && value != std::to_string(*peers))
+      return fail(Errc::invalid_argument, fmt::format("--hosts or --peers specifies {} peers, which "
+                                                      "conflicts with {} from --set {}; remove one of them",
+                                                      *peers, value, key));
+  return hosts;
+}
+
+Result<int> start_run(RunArguments arguments) {
+  const Environment environment = process_environment();
+  // Checks the level here, because every peer would otherwise print the same error.
+  GOSSAMER_TRY(log_level(arguments.quiet, arguments.verbose, environment));
+  warn_about_misspelled_variables(environment);
+  GOSSAMER_TRY(recognize_topology_file(&arguments.file, &arguments.overrides));
+  GOSSAMER_TRY(check_run_flags(arguments, environment));
+  GOSSAMER_TRY_ASSIGN(std::vector<Host> hosts, read_hosts_flag(arguments));
   if (arguments.command.empty()) return run_built_in_trainer(arguments, environment, std::move(hosts));
   if (arguments.resume)
     return fail(Errc::invalid_argument,
@@ -196,11 +208,8 @@ std::optional<std::size_t> peers_from_launcher(const PeerArguments& arguments,
   return launch->peers;
 }
 
-Result<> start_peer(PeerArguments arguments, const PeerMain& peer_main, PeerProcess& process) {
-  const Environment environment = process_environment();
-  GOSSAMER_TRY_ASSIGN(process.log, log_level(arguments.quiet, arguments.verbose, environment));
-  process.status_line = !arguments.quiet;
-  warn_about_misspelled_variables(environment);
+// Sets `process.run` and `process.launch`, and checks them.
+Result<> configure_peer(PeerArguments& arguments, const Environment& environment, PeerProcess& process) {
   const bool in_directory = arguments.resume && resume_in_directory(&arguments.file, &arguments.out);
   GOSSAMER_TRY(recognize_topology_file(&arguments.file, &arguments.overrides));
   Overrides overrides = arguments.overrides;
@@ -211,12 +220,52 @@ Result<> start_peer(PeerArguments arguments, const PeerMain& peer_main, PeerProc
   if (process.launch.rank == 0) warn_about_unused_keys(process.run);
   if (in_directory && process.launch.rank == 0) warn_about_retained_codec(process.run, arguments.overrides);
   GOSSAMER_TRY(check_dashboard_setting(process.run.report.watch));
+  return {};
+}
+
+// The launcher must have started as many peers as the config has. An elastic run may start with fewer, and
+// keeps the other ranks for peers that join later.
+Result<> match_peer_count(PeerProcess& process) {
+  if (process.launch.peers < process.run.membership.max_peers) {
+    process.run.membership.initial_peers = process.launch.peers;
+    process.launch.peers = process.run.topology.peers;
+  }
+  if (process.run.topology.peers == process.launch.peers) return {};
+  return wrong_peer_count(process.run.topology.peers, process.launch.peers, process.launch.source);
+}
+
+// Creates the directory of --out, or else lets rank 0 choose one when the peers have met. `previous_out` is
+// the directory of this job's earlier attempts.
+Result<> set_peer_output(const PeerArguments& arguments, const std::string& previous_out,
+                         PeerProcess& process) {
+  process.out = arguments.out;
+  if (!process.out.empty()) return make_output_directory(process.out);
+  if (process.resume && process.launch.job.empty())
+    return fail(Errc::invalid_argument,
+                "--resume needs an output directory; pass it with --out or instead of the config file");
+  process.choose_out = [&process, previous_out, quiet = arguments.quiet]() -> Result<std::string> {
+    if (process.resume) {  // a requeued Slurm job keeps its ID
+      process.out = previous_out;
+    } else {
+      GOSSAMER_TRY_ASSIGN(process.out, make_new_directory(process.run.name, process.launch.job));
+    }
+    if (!quiet) fmt::print(stderr, "gossamer: output in {}\n", process.out);
+    return process.out;
+  };
+  return {};
+}
+
+// Fills in `process` and calls `peer_main`. After an error, `process` has whatever was known by then.
+Result<> start_peer(PeerArguments arguments, const PeerMain& peer_main, PeerProcess& process) {
+  const Environment environment = process_environment();
+  GOSSAMER_TRY_ASSIGN(process.log, log_level(arguments.quiet, arguments.verbose, environment));
+  process.status_line = !arguments.quiet;
+  warn_about_misspelled_variables(environment);
+  GOSSAMER_TRY(configure_peer(arguments, environment, process));
   GOSSAMER_TRY(find_rendezvous(process.launch, environment, process.run.control_interface,
                                process.run.timeouts.join, {}));
-  if (process.launch.peers < process.run.membership.max_peers)
-    process.run.membership.initial_peers = std::exchange(process.launch.peers, process.run.topology.peers);
-  if (process.run.topology.peers != process.launch.peers)
-    return wrong_peer_count(process.run.topology.peers, process.launch.peers, process.launch.source);
+  GOSSAMER_TRY(match_peer_count(process));
+
   process.resume = arguments.resume || process.launch.requeued ||
                    (!arguments.force && has_checkpoints_of(arguments.out, process.run));
   const std::string previous_out =
@@ -227,23 +276,7 @@ Result<> start_peer(PeerArguments arguments, const PeerMain& peer_main, PeerProc
       fmt::print(stderr, "gossamer: the run in {} has already finished\n", previous_out);
     return {};
   }
-  process.out = arguments.out;
-  if (!process.out.empty()) {
-    GOSSAMER_TRY(make_output_directory(process.out));
-  } else {
-    if (process.resume && process.launch.job.empty())
-      return fail(Errc::invalid_argument,
-                  "--resume needs an output directory; pass it with --out or instead of the config file");
-    process.choose_out = [&]() -> Result<std::string> {
-      if (process.resume) {  // a requeued Slurm job keeps its ID
-        process.out = previous_out;
-      } else {
-        GOSSAMER_TRY_ASSIGN(process.out, make_new_directory(process.run.name, process.launch.job));
-      }
-      if (!arguments.quiet) fmt::print(stderr, "gossamer: output in {}\n", process.out);
-      return process.out;
-    };
-  }
+  GOSSAMER_TRY(set_peer_output(arguments, previous_out, process));
   // Only the initial metrics aggregator calls this. A rejoining peer must leave the directory unchanged.
   process.prepare_out = [&](const DirectoryLock& lock) {
     return prepare_directory(lock, process.run, process.resume, arguments.force);
@@ -270,6 +303,16 @@ void report_startup_failure(const PeerArguments& arguments, const PeerProcess& p
   options.exchange = process.run;
   options.exchange.topology.peers = std::max(info.peers, process.run.membership.max_peers);
   ExchangeSession::decline(options, error);
+}
+
+// Launchers such as srun merge the output of all ranks, so only rank 0 prints an error that all of them have.
+// Peers that the user has started by hand, with flags, have separate terminals.
+bool is_reported_by_rank_0(const PeerProcess& process, const Error& error) {
+  if (process.launch.rank == 0 || process.launch.source == "flags") return false;
+  if (error.code == Errc::interrupted) return true;
+  const bool has_lost_a_peer = error.code == Errc::peer_gone || error.code == Errc::aborted;
+  const bool has_lost_rank_0 = error.message.starts_with("peer 0 ");
+  return has_lost_a_peer && !has_lost_rank_0 && process.run.membership.mode == MembershipMode::fixed;
 }
 
 }  // namespace
@@ -304,12 +347,14 @@ Result<> recognize_topology_file(std::string* file, Overrides* overrides) {
                                                     *file, overrides->topology));
   // Only YAML can be mistaken for a config. Other formats are checked later, together with their weight rule.
   const bool is_yaml = file->ends_with(".yaml") || file->ends_with(".yml");
-  if (const auto loaded = is_yaml ? load_topology(*file) : TopologySpec{}; !loaded)
-    return fail(
-        loaded.error().code,
-        fmt::format("{}\n          {} was read as a topology file; in a config file, `peers` belongs in "
-                    "the `topology` section",
-                    loaded.error().message, *file));
+  if (is_yaml) {
+    if (const auto loaded = load_topology(*file); !loaded)
+      return fail(
+          loaded.error().code,
+          fmt::format("{}\n          {} was read as a topology file; in a config file, `peers` belongs in "
+                      "the `topology` section",
+                      loaded.error().message, *file));
+  }
   overrides->topology = std::exchange(*file, "");
   return {};
 }
@@ -344,14 +389,12 @@ int peer_command(const PeerArguments& arguments, const PeerMain& peer_main) {
   PeerProcess process;
   bool started = false;
   std::atomic<bool> saved = false;
-  const auto done = start_peer(
-      arguments,
-      [&](PeerProcess ready) {
-        ready.saved = &saved;
-        started = true;
-        return peer_main(ready);
-      },
-      process);
+  const auto run_trainer = [&](PeerProcess ready) {
+    ready.saved = &saved;
+    started = true;
+    return peer_main(ready);
+  };
+  const Result<> done = start_peer(arguments, run_trainer, process);
   if (done) return 0;
   if (!started) report_startup_failure(arguments, process, done.error());
   const int status = exit_code(done.error().code, saved);
@@ -360,14 +403,7 @@ int peer_command(const PeerArguments& arguments, const PeerMain& peer_main) {
     reject("gossamer", done.error());
     return status;
   }
-  // Other launchers merge the output of all ranks, so only rank 0 prints an error that all of them share.
-  const Errc code = done.error().code;
-  const bool lost = (code == Errc::peer_gone || code == Errc::aborted) &&
-                    process.run.membership.mode == MembershipMode::fixed &&
-                    !done.error().message.starts_with("peer 0 ");
-  const bool reported_by_rank0 = started && (lost || code == Errc::interrupted) &&
-                                 process.launch.source != "flags" && process.launch.rank != 0;
-  if (reported_by_rank0) return status;
+  if (started && is_reported_by_rank_0(process, done.error())) return status;
   reject(fmt::format("[peer {}] gossamer", process.launch.rank), done.error());
   if (process.launch.rank == 0) std::fputs(resume_hint("peer", process.out, status).c_str(), stderr);
   return status;

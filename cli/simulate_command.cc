@@ -1,3 +1,4 @@
+// `gossamer simulate`: runs the built-in trainer, or only the averaging, on a modelled network.
 #include <fmt/format.h>
 
 #include <cstdio>
@@ -25,7 +26,10 @@ namespace gossamer {
 namespace {
 
 struct SimulateFlags {
-  std::string run, network, faults, out;
+  std::string run;  // a config or topology file
+  std::string network;
+  std::string faults;
+  std::string out;
   Overrides overrides;
   std::optional<std::size_t> seed;
   bool force = false;
@@ -67,6 +71,30 @@ Result<int> simulate_consensus(const SimulateFlags& flags, const RunConfig& run)
   return 0;
 }
 
+Result<int> simulate_training(const SimulateFlags& flags, const RunConfig& run) {
+  sim::SimulationSetup setup{.run = run, .seed = run.seeds.network, .out = flags.out, .curve_points = 0};
+  if (!flags.network.empty()) {
+    GOSSAMER_TRY_ASSIGN(setup.network, sim::load_network(flags.network));
+  }
+  if (!flags.faults.empty()) {
+    GOSSAMER_TRY_ASSIGN(setup.faults, sim::load_faults(flags.faults));
+  }
+  if (!flags.out.empty()) {
+    GOSSAMER_TRY_ASSIGN(const DirectoryLock lock, DirectoryLock::take(flags.out));
+    GOSSAMER_TRY(prepare_directory(lock, run, false, flags.force));
+  }
+  GOSSAMER_TRY_ASSIGN(const auto outcome, sim::simulate(setup));
+  if (!flags.out.empty()) fmt::print(stderr, "gossamer: results in {}\n", flags.out);
+  const auto steps = std::ranges::max(outcome.peers, {}, &sim::PeerOutcome::steps).steps;
+  const auto rounds = std::ranges::max(outcome.peers, {}, &sim::PeerOutcome::rounds).rounds;
+  if (const auto warning = unused_gossip_warning(run, steps, rounds))
+    fmt::print(stderr, "gossamer: {}\n", *warning);
+  const std::vector<std::pair<std::string, RunSummary>> runs = {{run.name, outcome.summary}};
+  fmt::print("{}", flags.json ? to_json(runs) : comparison_text(runs));
+  if (outcome.error) return Failure(*outcome.error);
+  return 0;
+}
+
 Result<int> simulate(const SimulateFlags& flags) {
   const std::pair<const char*, bool> training_flags[] = {{"--network", !flags.network.empty()},
                                                          {"--faults", !flags.faults.empty()},
@@ -82,27 +110,7 @@ Result<int> simulate(const SimulateFlags& flags) {
   GOSSAMER_TRY_ASSIGN(const RunConfig run, load_trainer_config(file, overrides));
   warn_about_unused_keys(run);
   if (flags.consensus) return simulate_consensus(flags, run);
-  sim::SimulationSetup setup{.run = run, .seed = run.seeds.network, .out = flags.out, .curve_points = 0};
-  if (!flags.network.empty()) {
-    GOSSAMER_TRY_ASSIGN(setup.network, sim::load_network(flags.network));
-  }
-  if (!flags.faults.empty()) {
-    GOSSAMER_TRY_ASSIGN(setup.faults, sim::load_faults(flags.faults));
-  }
-  if (!flags.out.empty()) {
-    GOSSAMER_TRY_ASSIGN(const DirectoryLock lock, DirectoryLock::take(flags.out));
-    GOSSAMER_TRY(prepare_directory(lock, run, false, flags.force));
-  }
-  GOSSAMER_TRY_ASSIGN(const auto outcome, sim::simulate(setup));
-  if (!flags.out.empty()) fmt::print(stderr, "gossamer: results in {}\n", flags.out);
-  if (const auto warning =
-          unused_gossip_warning(run, std::ranges::max(outcome.peers, {}, &sim::PeerOutcome::steps).steps,
-                                std::ranges::max(outcome.peers, {}, &sim::PeerOutcome::rounds).rounds))
-    fmt::print(stderr, "gossamer: {}\n", *warning);
-  const std::vector<std::pair<std::string, RunSummary>> runs = {{run.name, outcome.summary}};
-  fmt::print("{}", flags.json ? to_json(runs) : comparison_text(runs));
-  if (outcome.error) return Failure(*outcome.error);
-  return 0;
+  return simulate_training(flags, run);
 }
 
 }  // namespace

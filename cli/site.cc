@@ -22,8 +22,9 @@
 namespace gossamer {
 namespace {
 
-// The key lasts as long as the job's directory. That holds only a random ID, because people share their
-// results. The path counts too, so that a copy of the directory is another job.
+// Returns the secret of the job's invitation, which stays the same when the job resumes in its output
+// directory. People share that directory, so it holds only a random ID, from which the user's own key derives
+// the secret. The path is an input too, so that a copy of the directory is another job.
 Result<std::string> job_key(const RunArguments& arguments) {
   if (arguments.out.empty()) return random_key();
   GOSSAMER_TRY_ASSIGN(const Key user_key, load_or_create_key());
@@ -121,8 +122,8 @@ std::filesystem::path rank_file(const RunArguments& arguments) {
   return std::filesystem::path(arguments.out) / kLatestRankFile;
 }
 
-// `peers` is the number of machines according to this one's settings. If that has been lowered to exclude the
-// rank, the machine has to fill a gap. It would otherwise keep its rank as a spare one.
+// Returns the rank that this machine had last, if any. `peers` is the number of machines according to its
+// settings. If the user has lowered that number to exclude the rank, the machine must take a free lower one.
 std::optional<PeerId> former_rank(const RunArguments& arguments, std::optional<std::size_t> peers) {
   std::istringstream note(read_file(rank_file(arguments), 64).value_or(""));
   PeerId rank = 0;
@@ -196,14 +197,14 @@ Result<OfferedRank> wait_for_rank(const Invitation& invitation, std::optional<Pe
       next_reminder = clock.now() + kReminderInterval;
     }
     Error last;
-    bool may_work = false;
-    bool has_answer = false;
+    bool may_work = false;    // a later attempt may succeed
+    bool has_answer = false;  // the run exists, but offers no rank yet
     for (const std::string& address : invitation.addresses) {
       auto offer = request_rank_at(address, invitation, preferred);
       if (offer || offer.error().code == Errc::unsupported) return offer;
       last = offer.error();
-      may_work |= last.code == Errc::not_found || last.code == Errc::would_block;
-      has_answer |= last.code == Errc::would_block;
+      if (last.code == Errc::not_found || last.code == Errc::would_block) may_work = true;
+      if (last.code == Errc::would_block) has_answer = true;
       if (may_work && shown.insert(last.message).second)
         fmt::print(stderr, "gossamer: waiting for the run: {}\n", last.message);
     }
@@ -216,6 +217,35 @@ Result<OfferedRank> wait_for_rank(const Invitation& invitation, std::optional<Pe
   }
 }
 
+// Asks the run for a rank.
+Result<OfferedRank> obtain_any_rank(const Invitation& invitation, const RunArguments& arguments,
+                                    const RunConfig& run, std::optional<std::size_t> peers) {
+  const std::optional<PeerId> rank = former_rank(arguments, peers);
+  GOSSAMER_TRY_ASSIGN(OfferedRank offer, wait_for_rank(invitation, rank, run.timeouts.rendezvous(),
+                                                       former_place(invitation, rank, run, peers)));
+  // An elastic run may have more ranks.
+  if (peers && *peers > offer.peers)
+    return fail(Errc::invalid_argument,
+                fmt::format("the run has {} peers, but this command specifies {}; use the flags and the "
+                            "files of the first machine",
+                            offer.peers, *peers));
+  return offer;
+}
+
+// Takes the rank `name`, which is a number or a name from the topology, without asking the run.
+Result<OfferedRank> take_named_rank(const std::string& name, const Invitation& invitation,
+                                    const RunConfig& run, std::optional<std::size_t> peers,
+                                    const Environment& environment) {
+  const bool has_spare_ranks = peers && *peers < run.topology.peers;
+  const LaunchFlags flags{.peers = has_spare_ranks ? run.topology.peers : peers,
+                          .rendezvous = invitation.addresses.front()};
+  const Environment variables = {{"GOSSAMER_RANK", name},
+                                 {"GOSSAMER_PEERS", std::string(value_of(environment, "GOSSAMER_PEERS"))}};
+  GOSSAMER_TRY_ASSIGN(const LaunchInfo launch, detect_launch_info(flags, variables, launch_defaults(run)));
+  if (has_spare_ranks) return own_place(launch.rank, invitation, run);
+  return OfferedRank{.rank = launch.rank, .peers = launch.peers, .addresses = invitation.addresses};
+}
+
 Result<OfferedRank> choose_rank(const Invitation& invitation, const RunArguments& arguments,
                                 const RunConfig& run, std::optional<std::size_t> peers,
                                 const Environment& environment) {
@@ -226,29 +256,11 @@ Result<OfferedRank> choose_rank(const Invitation& invitation, const RunArguments
     return fail(Errc::invalid_argument,
                 fmt::format("the topology places its peers, so name this one, as in GOSSAMER_RANK={}",
                             run.topology.members.back().name));
-  if (name.empty()) {
-    const std::optional<PeerId> rank = former_rank(arguments, peers);
-    GOSSAMER_TRY_ASSIGN(OfferedRank offer, wait_for_rank(invitation, rank, run.timeouts.rendezvous(),
-                                                         former_place(invitation, rank, run, peers)));
-    // An elastic run may have more ranks.
-    if (peers && *peers > offer.peers)
-      return fail(Errc::invalid_argument,
-                  fmt::format("the run has {} peers, but this command specifies {}; use the flags and the "
-                              "files of the first machine",
-                              offer.peers, *peers));
-    return offer;
-  }
-  const bool has_room = peers && *peers < run.topology.peers;
-  GOSSAMER_TRY_ASSIGN(
-      const LaunchInfo launch,
-      detect_launch_info(
-          {.peers = has_room ? run.topology.peers : peers, .rendezvous = invitation.addresses.front()},
-          {{"GOSSAMER_RANK", name}, {"GOSSAMER_PEERS", std::string(value_of(environment, "GOSSAMER_PEERS"))}},
-          launch_defaults(run)));
-  if (invites && launch.rank != 0)
+  if (name.empty()) return obtain_any_rank(invitation, arguments, run, peers);
+  GOSSAMER_TRY_ASSIGN(OfferedRank place, take_named_rank(name, invitation, run, peers, environment));
+  if (invites && place.rank != 0)
     return fail(Errc::invalid_argument, "--invite makes this machine the first peer; unset GOSSAMER_RANK");
-  if (has_room) return own_place(launch.rank, invitation, run);
-  return OfferedRank{.rank = launch.rank, .peers = launch.peers, .addresses = invitation.addresses};
+  return place;
 }
 
 // Unless the user says otherwise, all machines listen on the port of the first, so that one firewall rule
@@ -260,6 +272,37 @@ Environment port_variables(const Invitation& invitation, const OfferedRank& plac
   if (run.control_port == 0)
     variables[env_var_name("control.port")] = std::to_string(control::parse_host_port(first)->port);
   if (place.rank == 0 && !place.reservation) variables[env_var_name("control.advertise")] = first;
+  return variables;
+}
+
+// The number of peers that this machine's command is told about. It excludes the spare ranks above its own.
+std::size_t launched_peers(const OfferedRank& place) {
+  if (place.initial_peers == 0) return place.peers;
+  return std::max<std::size_t>(place.initial_peers, place.rank + 1);
+}
+
+// Returns the variables that tell the command its `place` in the run.
+Result<Environment> site_variables(const Invitation& invitation, const OfferedRank& place,
+                                   const RunArguments& arguments, const RunConfig& run,
+                                   const Environment& environment) {
+  const std::size_t launched = launched_peers(place);
+  Environment variables = {{"GOSSAMER_PEERS", std::to_string(launched)},
+                           {"GOSSAMER_RENDEZVOUS", fmt::format("{}", fmt::join(place.addresses, ","))},
+                           {kInvitedVariable, arguments.allow_unencrypted ? kAllowsUnencrypted : "1"}};
+  if (place.initial_peers > 0 && launched > place.initial_peers)
+    variables[kInitialPeersVariable] = std::to_string(place.initial_peers);
+  // Only the run itself knows its size for certain, because the script may set that.
+  const bool has_offered_room =
+      place.reservation && place.initial_peers > 0 && place.initial_peers < place.peers;
+  if (const std::string limit = env_var_name("membership.max_peers");
+      has_offered_room && !environment.contains(limit))
+    variables[limit] = std::to_string(place.peers);
+  if (place.rank < run.topology.members.size())  // the user has said which peer this machine is
+    variables["GOSSAMER_HOST"] = run.topology.members[place.rank].host;
+  GOSSAMER_TRY_ASSIGN(Environment of_topology,
+                      variables_of_node(run.topology, place.rank, arguments.node_size));
+  variables.merge(of_topology);
+  variables.merge(port_variables(invitation, place, run));
   return variables;
 }
 
@@ -287,29 +330,12 @@ Result<Site> find_site(const RunArguments& arguments, const RunConfig& run, std:
   } else {
     remember_rank(arguments, place.rank, peers);
   }
-  std::size_t launched = place.peers;
-  if (place.initial_peers > 0) launched = std::max<std::size_t>(place.initial_peers, place.rank + 1);
-  if (!arguments.quiet) fmt::print(stderr, "gossamer: this machine is peer {} of {}\n", place.rank, launched);
+  if (!arguments.quiet)
+    fmt::print(stderr, "gossamer: this machine is peer {} of {}\n", place.rank, launched_peers(place));
 
   GOSSAMER_TRY_ASSIGN(FileInMemory key, FileInMemory::make(invitation.secret));
-  Environment variables = {{"GOSSAMER_PEERS", std::to_string(launched)},
-                           {"GOSSAMER_RENDEZVOUS", fmt::format("{}", fmt::join(place.addresses, ","))},
-                           {"GOSSAMER_KEY_FILE", key.path()},
-                           {kInvitedVariable, arguments.allow_unencrypted ? kAllowsUnencrypted : "1"}};
-  if (place.initial_peers > 0 && launched > place.initial_peers)
-    variables[kInitialPeersVariable] = std::to_string(place.initial_peers);
-  // Only the run itself knows its size for certain, because the script may set that.
-  const bool has_offered_room =
-      place.reservation && place.initial_peers > 0 && place.initial_peers < place.peers;
-  if (const std::string limit = env_var_name("membership.max_peers");
-      has_offered_room && !environment.contains(limit))
-    variables[limit] = std::to_string(place.peers);
-  if (place.rank < run.topology.members.size())  // the user has said which peer this machine is
-    variables["GOSSAMER_HOST"] = run.topology.members[place.rank].host;
-  GOSSAMER_TRY_ASSIGN(Environment of_topology,
-                      variables_of_node(run.topology, place.rank, arguments.node_size));
-  variables.merge(of_topology);
-  variables.merge(port_variables(invitation, place, run));
+  GOSSAMER_TRY_ASSIGN(Environment variables, site_variables(invitation, place, arguments, run, environment));
+  variables["GOSSAMER_KEY_FILE"] = key.path();
   return Site{place.rank, std::move(variables), std::move(key), place.reservation, std::move(file)};
 }
 

@@ -20,19 +20,18 @@ namespace {
 Result<std::string> find_program(const std::string& name, std::string_view path) {
   if (name.find('/') != std::string::npos) return name;
   if (path.empty()) path = "/bin:/usr/bin";
-  for (std::size_t end = 0; end != path.npos; path.remove_prefix(std::min(end + 1, path.size()))) {
-    end = path.find(':');
-    const std::string directory(path.substr(0, end)),
-        file = (directory.empty() ? "." : directory) + "/" + name;
-    std::error_code error;
-    if (::access(file.c_str(), X_OK) == 0 && std::filesystem::is_regular_file(file, error)) return file;
-  }
   std::error_code error;
-  return fail(Errc::not_found,
-              fmt::format("program {} not found in PATH; {}", name,
-                          std::filesystem::exists(name, error)
-                              ? fmt::format("use ./{} for the file in the current directory", name)
-                              : "check the spelling, or give the full path"));
+  for (std::size_t begin = 0; begin <= path.size();) {
+    const std::size_t end = std::min(path.find(':', begin), path.size());
+    const std::string_view directory = path.substr(begin, end - begin);
+    const std::string file = fmt::format("{}/{}", directory.empty() ? "." : directory, name);
+    if (::access(file.c_str(), X_OK) == 0 && std::filesystem::is_regular_file(file, error)) return file;
+    begin = end + 1;
+  }
+  std::string remedy = "check the spelling, or give the full path";
+  if (std::filesystem::exists(name, error))
+    remedy = fmt::format("use ./{} for the file in the current directory", name);
+  return fail(Errc::not_found, fmt::format("program {} not found in PATH; {}", name, remedy));
 }
 
 // Checks that `key` can be passed to a user program with --set.
@@ -63,6 +62,18 @@ Result<> export_overrides(Overrides& overrides, Environment& environment) {
   return {};
 }
 
+// Passes --topology to the command. Flags take precedence over the variables of the calling shell, so this
+// removes the topology's variables, except those that export_overrides() has set.
+void export_topology_file(const Overrides& overrides, Environment& environment) {
+  std::erase_if(environment, [&](const auto& variable) {
+    const auto sets_variable = [&](const auto& set) { return env_var_name(set.first) == variable.first; };
+    return variable.first.starts_with(env_var_name("topology")) &&
+           std::ranges::none_of(overrides.sets, sets_variable);
+  });
+  const std::string path = std::filesystem::absolute(overrides.topology).string();
+  environment[env_var_name("topology")] = fmt::format("{{file: {}}}", yaml_text(path));
+}
+
 // Without a config file, applies only the overrides that the launcher needs. The others may be valid only in
 // combination with the program's own arguments, which a file replaces.
 Result<RunConfig> load_for_launcher(const RunArguments& arguments, const Environment& environment) {
@@ -91,8 +102,8 @@ Result<RunConfig> load_for_launcher(const RunArguments& arguments, const Environ
   if (arguments.file.empty() && std::ranges::any_of(environment, is_membership) &&
       !environment.contains(env_var_name("membership.mode")))
     overrides.sets.emplace_back("membership.mode", "elastic");
-  return arguments.file.empty() ? parse_run_config("", "", overrides)
-                                : load_run_config(arguments.file, overrides);
+  if (arguments.file.empty()) return parse_run_config("", "", overrides);
+  return load_run_config(arguments.file, overrides);
 }
 
 bool sets_peer_count(const RunArguments& arguments, const Environment& environment) {
@@ -214,8 +225,9 @@ Result<int> launch_site(const RunArguments& arguments, RunConfig run, const Envi
     options.ranks = {site.rank};
     options.own_variables = {site.variables};
     GOSSAMER_TRY_ASSIGN(const LaunchReport report, launch_on({}, options, environment));
-    // Only a new process can take part in the start of a job. The first machine would begin one unasked,
-    // unless it has found only the remains of the last one.
+    // A peer is stranded if the run has no members left. Only a new process can take part in a restart of the
+    // job, so the command is started again. On the first machine, that would itself restart the job. This is
+    // what the user has asked for only if its process has never entered the run.
     const bool is_first = site.rank == 0 && !site.reservation;
     if (!report.stranded || (is_first && report.has_entered)) return conclude_job(report);
     const char* const next =
@@ -267,16 +279,7 @@ Result<int> run_user_program(RunArguments arguments, Environment environment, st
   GOSSAMER_TRY(check_topology_variables(run.topology, arguments.allowed_variables));
   if (arguments.quiet) environment["GOSSAMER_LOG"] = "warn";
   if (arguments.verbose) environment["GOSSAMER_LOG"] = "debug";
-  // Flags take precedence over the variables of the calling shell.
-  if (!overrides.topology.empty()) {
-    std::erase_if(environment, [&](const auto& variable) {
-      return variable.first.starts_with(env_var_name("topology")) &&
-             std::ranges::none_of(overrides.sets,
-                                  [&](const auto& set) { return env_var_name(set.first) == variable.first; });
-    });
-    environment[env_var_name("topology")] =
-        fmt::format("{{file: {}}}", yaml_text(std::filesystem::absolute(overrides.topology).string()));
-  }
+  if (!overrides.topology.empty()) export_topology_file(overrides, environment);
   if (uses_invitation(arguments, environment)) return launch_site(arguments, run, environment);
   if (arguments.node_size && environment.contains("GOSSAMER_RANK"))
     return launch_named_node(arguments, run, environment);

@@ -1,3 +1,4 @@
+// `gossamer topology`, with its subcommands `make`, `check` and `draw`. For `design`, see topology_design.h.
 #include <fmt/format.h>
 
 #include <charconv>
@@ -30,25 +31,26 @@
 namespace gossamer {
 namespace {
 
-constexpr const char* kFile =
+constexpr const char* kTopologyFileHelp =
     "Topology file (.yaml, .json, .edges, .gml, .graphml or .npy), or - for YAML on standard input";
 
-Result<TopologySpec> load(const std::string& path) {
+Result<TopologySpec> load_topology_argument(const std::string& path) {
   if (path != "-") return load_topology(path);
   const std::string text(std::istreambuf_iterator<char>(std::cin), {});
   return parse_topology_yaml(text, "standard input", ".");
 }
 
-Result<> write(const std::string& path, std::string_view text) {
+// Writes to standard output if `path` is empty or "-".
+Result<> write_output(const std::string& path, std::string_view text) {
   if (!path.empty() && path != "-") return write_file_atomically(path, text);
   std::cout << text << std::flush;
   return {};
 }
 
-int end(const Result<>& result) { return result ? 0 : reject("gossamer", result.error()); }
+int topology_exit_code(const Result<>& result) { return result ? 0 : reject("gossamer", result.error()); }
 
 // Parses "4x8", "4,8" or "3".
-Result<std::vector<double>> numbers(const std::string& key, const std::string& text) {
+Result<std::vector<double>> parse_option_numbers(const std::string& key, const std::string& text) {
   std::vector<double> values;
   for (std::size_t start = 0; start <= text.size();) {
     const std::size_t stop = std::min(text.find_first_of("x,", start), text.size());
@@ -63,84 +65,98 @@ Result<std::vector<double>> numbers(const std::string& key, const std::string& t
   return values;
 }
 
-struct Make {
-  std::string family, weights, out;
+struct MakeFlags {
+  std::string family;
+  std::string weights;
+  std::string out;
   std::size_t peers = 0;
   std::optional<std::size_t> seed;
   double matcha = 0;
   std::map<std::string, std::string> options;  // unparsed values by key
-  std::map<std::string, bool> flags;
+  std::map<std::string, bool> switches;        // the options that take no value
 };
 
-Result<> make(const Make& m) {
-  GOSSAMER_TRY(check_extension(m.out, {".yaml", ".yml"}));
-  TopologySpec spec = family_spec(m.family, m.peers);
-  if (m.seed && !uses_seed(spec))
+Result<> generate_topology_file(const MakeFlags& flags) {
+  GOSSAMER_TRY(check_extension(flags.out, {".yaml", ".yml"}));
+  TopologySpec spec = family_spec(flags.family, flags.peers);
+  if (flags.seed && !uses_seed(spec))
     return fail(Errc::invalid_argument, "--seed applies only to random families; remove it");
-  spec.seed = m.seed.value_or(1);
-  spec.schedule[0].matcha = m.matcha;
-  for (const auto& [key, text] : m.options) {
+  spec.seed = flags.seed.value_or(1);
+  spec.schedule[0].matcha = flags.matcha;
+  for (const auto& [key, text] : flags.options) {
     if (text.empty()) continue;
-    GOSSAMER_TRY_ASSIGN(spec.schedule[0].options[key], numbers(key, text));
+    GOSSAMER_TRY_ASSIGN(spec.schedule[0].options[key], parse_option_numbers(key, text));
   }
-  for (const auto& [key, set] : m.flags)
+  for (const auto& [key, set] : flags.switches)
     if (set) spec.schedule[0].options[key] = {1};
-  if (!m.weights.empty()) {
-    const auto rule = weight_rule(m.weights);
-    if (!rule)
+  if (!flags.weights.empty()) {
+    const auto rule = weight_rule(flags.weights);
+    if (!rule) {
+      const std::vector<std::string> known = {"metropolis", "uniform",       "max-degree",
+                                              "lazy",       "best-constant", "row-stochastic"};
       return fail(Errc::invalid_argument,
-                  fmt::format("--weights {}: {}", m.weights,
-                              suggestion(m.weights, std::vector<std::string>{
-                                                        "metropolis", "uniform", "max-degree", "lazy",
-                                                        "best-constant", "row-stochastic"})));
+                  fmt::format("--weights {}: {}", flags.weights, suggestion(flags.weights, known)));
+    }
     spec.weights = *rule;
   }
   GOSSAMER_TRY_ASSIGN(const std::string yaml, to_yaml(spec));
-  return write(m.out, yaml);
+  return write_output(flags.out, yaml);
 }
 
-Command make() {
-  const auto m = std::make_shared<Make>();
-  Command command{.name = "make",
-                  .help = "Generate a topology file from a graph family",
-                  .arguments = {{"FAMILY", &m->family, "Graph family (listed below)", "", true},
-                                {"--peers", &m->peers, "Number of peers", "N", true},
-                                {"-o,--out", &m->out, "Output file; default standard output", "FILE"},
-                                {"--weights", &m->weights,
-                                 "Mixing weights; default metropolis, or uniform on directed edges", "RULE"},
-                                {"--seed", &m->seed, "Seed for random families; default 1", "N"},
-                                {"--matcha", &m->matcha,
-                                 "MATCHA: fraction of the edges that is active in each round", "SHARE"}},
-                  .run = [m] { return end(make(*m)); }};
-  // Accept the options of all families. make_topology() rejects those that do not apply.
-  std::map<std::string_view, std::pair<FamilyOption::Kind, std::string>> options;  // key -> (kind, help)
-  command.footer = "Families:\n";
+std::string option_placeholder(FamilyOption::Kind kind) {
+  if (kind == FamilyOption::Kind::counts) return "N,N,...";
+  if (kind == FamilyOption::Kind::real) return "P";
+  return "N";
+}
+
+// Accepts the options of all families. make_topology() rejects those that do not apply.
+void add_family_options(MakeFlags& flags, std::vector<Argument>& arguments) {
+  struct MergedOption {
+    FamilyOption::Kind kind{};
+    std::string help;  // of all families that have this option
+  };
+  std::map<std::string, MergedOption> options;
   for (const auto& family : families()) {
-    command.footer += fmt::format("  {:<21} {}\n", family.name, family.summary);
     for (const auto& option : family.options) {
-      auto& [kind, help] = options[option.key];
-      help += fmt::format("{}{}: {}", help.empty() ? "" : "; ", family.name, option.help);
-      kind = option.kind;
+      MergedOption& merged = options[std::string(option.key)];
+      merged.kind = option.kind;
+      if (!merged.help.empty()) merged.help += "; ";
+      merged.help += fmt::format("{}: {}", family.name, option.help);
     }
   }
-  for (const auto& [name, option] : options) {
-    const auto& [kind, help] = option;
-    const std::string key(name);
-    if (kind == FamilyOption::Kind::flag)
-      command.arguments.push_back({"--" + key, &m->flags[key], help});
+  for (const auto& [key, option] : options) {
+    if (option.kind == FamilyOption::Kind::flag)
+      arguments.push_back({"--" + key, &flags.switches[key], option.help});
     else
-      command.arguments.push_back({"--" + key, &m->options[key], help,
-                                   kind == FamilyOption::Kind::counts ? "N,N,..."
-                                   : kind == FamilyOption::Kind::real ? "P"
-                                                                      : "N"});
+      arguments.push_back({"--" + key, &flags.options[key], option.help, option_placeholder(option.kind)});
   }
+}
+
+Command topology_make_command() {
+  const auto flags = std::make_shared<MakeFlags>();
+  Command command{.name = "make",
+                  .help = "Generate a topology file from a graph family",
+                  .arguments = {{"FAMILY", &flags->family, "Graph family (listed below)", "", true},
+                                {"--peers", &flags->peers, "Number of peers", "N", true},
+                                {"-o,--out", &flags->out, "Output file; default standard output", "FILE"},
+                                {"--weights", &flags->weights,
+                                 "Mixing weights; default metropolis, or uniform on directed edges", "RULE"},
+                                {"--seed", &flags->seed, "Seed for random families; default 1", "N"},
+                                {"--matcha", &flags->matcha,
+                                 "MATCHA: fraction of the edges that is active in each round", "SHARE"}},
+                  .run = [flags] { return topology_exit_code(generate_topology_file(*flags)); }};
+  command.footer = "Families:\n";
+  for (const auto& family : families())
+    command.footer += fmt::format("  {:<21} {}\n", family.name, family.summary);
+  add_family_options(*flags, command.arguments);
   return command;
 }
 
-struct Check {
+struct CheckFlags {
   PredictedRun run;
   std::string file;
-  bool json = false, compute = false;
+  bool json = false;
+  bool compute = false;
   std::size_t parameters = CheckOptions{}.parameters;
   double eta = CheckOptions{}.eta;
 };
@@ -214,21 +230,30 @@ nlohmann::ordered_json variables_json(const TopologySpec& spec) {
   return variables;
 }
 
-Result<> check(const Check& c) {
-  GOSSAMER_TRY_ASSIGN(const TopologySpec spec, load(c.file));
+// Returns a run of `algorithm` on `graph`, with the settings of its paper.
+RunConfig published_run(const Algorithm& algorithm, const TopologySpec& graph) {
+  RunConfig run;
+  run.algorithm = algorithm.name;
+  apply_preset(algorithm, run);
+  run.topology = graph;
+  return run;
+}
+
+Result<> print_topology_check(const CheckFlags& flags) {
+  GOSSAMER_TRY_ASSIGN(const TopologySpec spec, load_topology_argument(flags.file));
   GOSSAMER_TRY_ASSIGN(const auto topology, make_topology(spec));
-  GOSSAMER_TRY_ASSIGN(
-      const TopologyReport report,
-      check_topology(*topology, {.parameters = c.parameters, .eta = c.eta, .use_theory = !c.compute}));
+  GOSSAMER_TRY_ASSIGN(const TopologyReport report, check_topology(*topology, {.parameters = flags.parameters,
+                                                                              .eta = flags.eta,
+                                                                              .use_theory = !flags.compute}));
   std::string text = to_text(report) + "\n" + placement_text(spec);
   auto json = nlohmann::ordered_json::parse(to_json(report));
   json["variables"] = variables_json(spec);
-  const Layout model = typical_layout(c.parameters);
+  const Layout model = typical_layout(flags.parameters);
 
-  GOSSAMER_TRY_ASSIGN(const RunConfig settings, c.run.load(spec.peers));
+  GOSSAMER_TRY_ASSIGN(const RunConfig settings, flags.run.load(spec.peers));
   GOSSAMER_TRY_ASSIGN(const ChangedConfig selected, reload_with_graph(settings, spec));
   const Result<RunCost> selected_cost = cost_of(selected.run, *topology, report, model);
-  const bool has_settings = !c.run.config.empty() || !c.run.sets.empty();
+  const bool has_settings = !flags.run.config.empty() || !flags.run.sets.empty();
   text += cost_line(has_settings ? "your settings" : "auto", selected_cost);
   text += fmt::format("{:<28}{}\n\n", "",
                       describe_default(selected.run).value_or("using " + selected.run.algorithm));
@@ -236,85 +261,84 @@ Result<> check(const Check& c) {
   json["run"]["algorithm"] = selected.run.algorithm;
 
   for (const Algorithm& algorithm : algorithms()) {
-    RunConfig published;
-    published.algorithm = algorithm.name;
-    apply_preset(algorithm, published);
-    published.topology = spec;
-    const Result<RunCost> cost = cost_of(published, *topology, report, model);
+    const Result<RunCost> cost = cost_of(published_run(algorithm, spec), *topology, report, model);
     text += cost_line(algorithm.name, cost);
-    json["algorithms"][published.algorithm] = cost_json(cost);
+    json["algorithms"][std::string(algorithm.name)] = cost_json(cost);
   }
   constexpr auto replace = nlohmann::ordered_json::error_handler_t::replace;
-  fmt::print("{}", c.json ? json.dump(2, ' ', false, replace) + "\n" : text);
+  fmt::print("{}", flags.json ? json.dump(2, ' ', false, replace) + "\n" : text);
   return {};
 }
 
-Command check() {
-  const auto c = std::make_shared<Check>();
+Command topology_check_command() {
+  const auto flags = std::make_shared<CheckFlags>();
   return {
       .name = "check",
       .help = "Report a topology's mixing rate, communication cost and compatible algorithms",
-      .arguments = {{"FILE", &c->file, kFile, "", true},
-                    {"--json", &c->json, "Print JSON"},
-                    c->run.config_argument(),
-                    c->run.set_argument(),
-                    {"--parameters", &c->parameters,
+      .arguments = {{"FILE", &flags->file, kTopologyFileHelp, "", true},
+                    {"--json", &flags->json, "Print JSON"},
+                    flags->run.config_argument(),
+                    flags->run.set_argument(),
+                    {"--parameters", &flags->parameters,
                      "Model size for the traffic and memory estimates; default 1000000", "N", false, 1},
                     {.name = "--eta",
-                     .value = &c->eta,
+                     .value = &flags->eta,
                      .help = "Learning rate times curvature, for the convergence prediction; default 0.01",
                      .type = "X",
                      .min = 1e-4,
                      .max = 0.9},
-                    {"--compute", &c->compute,
+                    {"--compute", &flags->compute,
                      "Compute all values numerically, even if a closed form is known"}},
-      .run = [c] { return end(check(*c)); }};
+      .run = [flags] { return topology_exit_code(print_topology_check(*flags)); }};
 }
 
-struct Draw {
-  std::string file, out, title, network;
+struct DrawFlags {
+  std::string file;
+  std::string out;
+  std::string title;
+  std::string network;
   std::size_t rounds = DrawOptions{}.max_rounds;
 };
 
-Result<> draw(const Draw& d) {
-  GOSSAMER_TRY(check_extension(d.out, {".svg"}));
-  GOSSAMER_TRY_ASSIGN(const TopologySpec spec, load(d.file));
+Result<> draw_topology_file(const DrawFlags& flags) {
+  GOSSAMER_TRY(check_extension(flags.out, {".svg"}));
+  GOSSAMER_TRY_ASSIGN(const TopologySpec spec, load_topology_argument(flags.file));
   GOSSAMER_TRY_ASSIGN(const auto topology, make_topology(spec));
   if (topology->peer_count() > kMaxDrawnPeers)
     return fail(
         Errc::invalid_argument,
         fmt::format("{}: cannot draw {} peers (the limit is {}); use `gossamer topology check` instead",
-                    d.file, topology->peer_count(), kMaxDrawnPeers));
+                    flags.file, topology->peer_count(), kMaxDrawnPeers));
   DrawOptions options;
-  options.title = d.title;
-  options.max_rounds = d.rounds;
+  options.title = flags.title;
+  options.max_rounds = flags.rounds;
   for (const auto& member : spec.members) options.labels.push_back(member.name);
-  if (!d.network.empty()) {
-    GOSSAMER_TRY_ASSIGN(const auto network, sim::load_network(d.network));
+  if (!flags.network.empty()) {
+    GOSSAMER_TRY_ASSIGN(const auto network, sim::load_network(flags.network));
     GOSSAMER_TRY(sim::validate(network, {}, topology->peer_count()));
     draw_on(network, topology->peer_count(), &options);
   }
   const std::string svg = draw_svg(*topology, options);
-  return write(d.out, svg);
+  return write_output(flags.out, svg);
 }
 
-Command draw() {
-  const auto d = std::make_shared<Draw>();
+Command topology_draw_command() {
+  const auto flags = std::make_shared<DrawFlags>();
   return {
       .name = "draw",
       .help = "Draw a topology as SVG",
-      .arguments = {{"FILE", &d->file, kFile, "", true},
-                    {"-o,--out", &d->out, "SVG file, or - for standard output", "FILE", true},
-                    {"--title", &d->title, "Title; default: the topology's name and the number of peers"},
-                    {"--network", &d->network,
+      .arguments = {{"FILE", &flags->file, kTopologyFileHelp, "", true},
+                    {"-o,--out", &flags->out, "SVG file, or - for standard output", "FILE", true},
+                    {"--title", &flags->title, "Title; default: the topology's name and the number of peers"},
+                    {"--network", &flags->network,
                      "Network file (see `gossamer simulate`) whose racks are drawn behind the graph", "FILE"},
                     {.name = "--rounds",
-                     .value = &d->rounds,
+                     .value = &flags->rounds,
                      .help = "Number of rounds of a schedule to draw; default 12",
                      .type = "N",
                      .min = 1,
                      .max = 100}},
-      .run = [d] { return end(draw(*d)); }};
+      .run = [flags] { return topology_exit_code(draw_topology_file(*flags)); }};
 }
 
 }  // namespace
@@ -322,7 +346,8 @@ Command draw() {
 Command topology_command() {
   return {.name = "topology",
           .help = "Make, check, draw and design topologies",
-          .commands = {make(), check(), draw(), topology_design_command()}};
+          .commands = {topology_make_command(), topology_check_command(), topology_draw_command(),
+                       topology_design_command()}};
 }
 
 }  // namespace gossamer

@@ -22,10 +22,14 @@
 namespace gossamer {
 namespace {
 
-struct Design {
+struct DesignFlags {
   PredictedRun run;
-  std::string network, compute, out, picture;
-  std::size_t peers = 0, shown = 12;
+  std::string network;
+  std::string compute;
+  std::string out;
+  std::string picture;
+  std::size_t peers = 0;  // if 0, uses the network file's value
+  std::size_t shown = 12;
   std::size_t parameters = 0;  // if 0, uses the network file's value
   double eta = CheckOptions{}.eta;
   bool json = false;
@@ -33,67 +37,76 @@ struct Design {
 
 constexpr std::size_t kDesignPeersMax = 2048;
 
-Result<> design(Design d) {
-  GOSSAMER_TRY(check_extension(d.out, {".yaml", ".yml"}));
-  GOSSAMER_TRY(check_extension(d.picture, {".svg"}));
-  GOSSAMER_TRY_ASSIGN(auto network, sim::load_network(d.network));
-  if (!d.compute.empty()) {
-    GOSSAMER_TRY_ASSIGN(const auto given, sim::parse_network("compute: " + d.compute, "--compute"));
+// Returns the model of --network, with the compute time of --compute.
+Result<sim::NetworkOptions> load_network_to_design_for(const DesignFlags& flags) {
+  GOSSAMER_TRY_ASSIGN(sim::NetworkOptions network, sim::load_network(flags.network));
+  if (!flags.compute.empty()) {
+    GOSSAMER_TRY_ASSIGN(const auto given, sim::parse_network("compute: " + flags.compute, "--compute"));
     network.compute = given.compute;
   }
-  if (d.peers == 0) d.peers = network.peers;
-  if (d.peers < 2 || d.peers > kDesignPeersMax)
-    return fail(Errc::invalid_argument,
-                fmt::format("{} does not describe 2 to {} peers; set `peers` there, or pass --peers",
-                            d.network, kDesignPeersMax));
-  GOSSAMER_TRY(sim::validate(network, {}, d.peers));
-  const std::size_t default_parameters =
-      network.parameters > 0 ? static_cast<std::size_t>(network.parameters) : CheckOptions{}.parameters;
-  const std::size_t parameters = d.parameters > 0 ? d.parameters : default_parameters;
-  GOSSAMER_TRY_ASSIGN(const RunConfig run, d.run.load(d.peers));
-  GOSSAMER_TRY(sim::validate(network, {}, run.topology.peers));  // an elastic run may reserve more ranks
-  GOSSAMER_TRY_ASSIGN(const auto found, sim::design_for_run(run, network, parameters, d.eta));
-  const Candidate& best = found.front();
+  return network;
+}
+
+std::size_t parameters_to_design_for(const DesignFlags& flags, const sim::NetworkOptions& network) {
+  if (flags.parameters > 0) return flags.parameters;
+  if (network.parameters > 0) return static_cast<std::size_t>(network.parameters);
+  return CheckOptions{}.parameters;
+}
+
+// Says with which settings to use the `best` graph for `run`.
+Result<std::string> describe_design_purpose(const RunConfig& run, const Candidate& best) {
   GOSSAMER_TRY_ASSIGN(const ChangedConfig designed, reload_with_graph(run, best.spec));
-  std::string purpose = "run this graph with --set algorithm=" + designed.run.algorithm;
+  std::string settings = "--set algorithm=" + designed.run.algorithm;
   if (designed.run.algorithm == kDefaultAlgorithm && run.tuned)
-    purpose = "run this graph with the default algorithm";
+    settings = "the default algorithm";
   else if (run.tuned)
-    purpose += " --set preset=tuned";
-  purpose += ", for which it was designed";
-  if (!d.out.empty()) {
+    settings += " --set preset=tuned";
+  return fmt::format("run this graph with {}, for which it was designed", settings);
+}
+
+// Writes the files of --out and --draw.
+Result<> write_design(const DesignFlags& flags, const sim::NetworkOptions& network, const Candidate& best,
+                      const std::string& purpose) {
+  if (!flags.out.empty()) {
     TopologySpec placed = best.spec;
     placed.members = network.members;
     GOSSAMER_TRY_ASSIGN(const std::string yaml, to_yaml(placed));
-    GOSSAMER_TRY(write_file_atomically(d.out, fmt::format("# {}\n{}", purpose, yaml)));
+    GOSSAMER_TRY(write_file_atomically(flags.out, fmt::format("# {}\n{}", purpose, yaml)));
   }
-  if (!d.picture.empty()) {
+  if (!flags.picture.empty()) {
     GOSSAMER_TRY_ASSIGN(const auto topology, make_topology(best.spec));
     DrawOptions options;
     draw_on(network, best.spec.peers, &options);
-    GOSSAMER_TRY(write_file_atomically(d.picture, draw_svg(*topology, options)));
+    GOSSAMER_TRY(write_file_atomically(flags.picture, draw_svg(*topology, options)));
   }
-  if (d.json) {
-    auto all = nlohmann::ordered_json::array();
-    for (const Candidate& one : found)
-      all.push_back({{"name", one.name},
-                     {"baseline", one.baseline},
-                     {"seconds_per_step", one.step_time},
-                     {"bytes_per_step", one.bytes_per_step},
-                     {"effective_neighbours", one.prediction.effective_neighbours},
-                     {"expected_consensus", one.prediction.expected_consensus},
-                     {"noise", one.noise},
-                     {"relative_time", one.noise / best.noise}});
-    fmt::print("{}\n", all.dump(2));
-    return {};
-  }
+  return {};
+}
+
+// `found` begins with the best candidate.
+void print_candidates_as_json(const std::vector<Candidate>& found) {
+  auto all = nlohmann::ordered_json::array();
+  for (const Candidate& one : found)
+    all.push_back({{"name", one.name},
+                   {"baseline", one.baseline},
+                   {"seconds_per_step", one.step_time},
+                   {"bytes_per_step", one.bytes_per_step},
+                   {"effective_neighbours", one.prediction.effective_neighbours},
+                   {"expected_consensus", one.prediction.expected_consensus},
+                   {"noise", one.noise},
+                   {"relative_time", one.noise / found.front().noise}});
+  fmt::print("{}\n", all.dump(2));
+}
+
+// Prints the first `shown` candidates and the baseline. `found` begins with the best one.
+void print_candidates_as_table(const std::vector<Candidate>& found, std::size_t shown) {
+  const Candidate& best = found.front();
   std::vector<std::vector<std::string>> rows;
   // Searched schedules are similar to each other, so reserve half of the rows for standard families.
   std::size_t searched = 0;
   for (const Candidate& one : found) {
-    searched += one.searched;
-    if (rows.size() >= d.shown && !one.baseline) continue;
-    if (one.searched && searched > (d.shown + 1) / 2 && d.shown < found.size()) continue;
+    if (one.searched) ++searched;
+    if (rows.size() >= shown && !one.baseline) continue;
+    if (one.searched && searched > (shown + 1) / 2 && shown < found.size()) continue;
     rows.push_back({one.baseline ? one.name + " (baseline)" : one.name,
                     fmt::format("{:.4g} ms", one.step_time * 1e3), format_bytes(one.bytes_per_step),
                     fmt::format("{:.1f}", one.prediction.effective_neighbours),
@@ -106,7 +119,31 @@ Result<> design(Design d) {
   if (found.size() > rows.size())
     fmt::print("and {} more; --show {} lists all\n", found.size() - rows.size(), found.size());
   if (best.baseline) fmt::print("no graph is clearly better than the algorithm's own without longer steps\n");
-  fmt::print("{}\n", purpose);
+}
+
+Result<> run_design_command(const DesignFlags& flags) {
+  GOSSAMER_TRY(check_extension(flags.out, {".yaml", ".yml"}));
+  GOSSAMER_TRY(check_extension(flags.picture, {".svg"}));
+  GOSSAMER_TRY_ASSIGN(const sim::NetworkOptions network, load_network_to_design_for(flags));
+  const std::size_t peers = flags.peers > 0 ? flags.peers : network.peers;
+  if (peers < 2 || peers > kDesignPeersMax)
+    return fail(Errc::invalid_argument,
+                fmt::format("{} does not describe 2 to {} peers; set `peers` there, or pass --peers",
+                            flags.network, kDesignPeersMax));
+  GOSSAMER_TRY(sim::validate(network, {}, peers));
+  GOSSAMER_TRY_ASSIGN(const RunConfig run, flags.run.load(peers));
+  GOSSAMER_TRY(sim::validate(network, {}, run.topology.peers));  // an elastic run may reserve more ranks
+
+  const std::size_t parameters = parameters_to_design_for(flags, network);
+  GOSSAMER_TRY_ASSIGN(const auto found, sim::design_for_run(run, network, parameters, flags.eta));
+  GOSSAMER_TRY_ASSIGN(const std::string purpose, describe_design_purpose(run, found.front()));
+  GOSSAMER_TRY(write_design(flags, network, found.front(), purpose));
+  if (flags.json) {
+    print_candidates_as_json(found);
+  } else {
+    print_candidates_as_table(found, flags.shown);
+    fmt::print("{}\n", purpose);
+  }
   return {};
 }
 
@@ -150,43 +187,43 @@ void draw_on(const sim::NetworkOptions& network, std::size_t peers, DrawOptions*
 }
 
 Command topology_design_command() {
-  const auto d = std::make_shared<Design>();
+  const auto flags = std::make_shared<DesignFlags>();
   return {
       .name = "design",
       .help = "Find a topology for a network: graph, schedule and weights",
       .arguments =
-          {{"--network", &d->network, "Network file in the format of `gossamer simulate`", "FILE", true},
-           d->run.config_argument(),
-           d->run.set_argument(),
+          {{"--network", &flags->network, "Network file in the format of `gossamer simulate`", "FILE", true},
+           flags->run.config_argument(),
+           flags->run.set_argument(),
            {.name = "--peers",
-            .value = &d->peers,
+            .value = &flags->peers,
             .help = "Number of peers; default: from the network file",
             .type = "N",
             .min = 2,
             .max = kDesignPeersMax},
-           {"--parameters", &d->parameters,
+           {"--parameters", &flags->parameters,
             "Model size, which determines the payload size; default: `emulated_model` in the network file, "
             "or 1000000",
             "N"},
-           {"--compute", &d->compute, "Duration of a local step, e.g. 25 ms; default: from the network file",
-            "TIME"},
+           {"--compute", &flags->compute,
+            "Duration of a local step, e.g. 25 ms; default: from the network file", "TIME"},
            {.name = "--eta",
-            .value = &d->eta,
+            .value = &flags->eta,
             .help = "Learning rate times curvature, for the candidate with the fastest steps; default 0.01",
             .type = "X",
             .min = 1e-4,
             .max = 0.9},
-           {"-o,--out", &d->out, "Write the best candidate to this topology file", "FILE"},
-           {"--draw", &d->picture, "Draw the best candidate and the network's racks to this SVG file",
+           {"-o,--out", &flags->out, "Write the best candidate to this topology file", "FILE"},
+           {"--draw", &flags->picture, "Draw the best candidate and the network's racks to this SVG file",
             "FILE"},
            {.name = "--show",
-            .value = &d->shown,
+            .value = &flags->shown,
             .help = "Number of candidates to list; default 12",
             .type = "N",
             .min = 1},
-           {"--json", &d->json, "Print all candidates as JSON"}},
-      .run = [d] {
-        const auto result = design(*d);
+           {"--json", &flags->json, "Print all candidates as JSON"}},
+      .run = [flags] {
+        const auto result = run_design_command(*flags);
         return result ? 0 : reject("gossamer", result.error());
       }};
 }

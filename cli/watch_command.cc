@@ -1,3 +1,4 @@
+// `gossamer watch`: shows a running job in the terminal, from the event stream of its dashboard.
 #include <fmt/format.h>
 #include <fmt/ranges.h>
 #include <poll.h>
@@ -10,7 +11,9 @@
 #include <filesystem>
 #include <memory>
 #include <nlohmann/json.hpp>
+#include <numeric>
 #include <set>
+#include <sstream>
 #include <thread>
 
 #include "base/clock.h"
@@ -57,16 +60,20 @@ std::string sparkline(const std::vector<double>& values) {
   const auto height = [&](double value) { return log ? std::log(value) : value; };
   const double span = height(*high) - height(*low);
   std::string line;
-  for (const double value : values)
-    line += kBlocks[span > 0 ? std::lround(7 * (height(value) - height(*low)) / span) : 0];
+  for (const double value : values) {
+    long level = 0;
+    if (span > 0) level = std::lround(7 * (height(value) - height(*low)) / span);
+    line += kBlocks[level];
+  }
   return line;
 }
 
 // Formats the result of a successful run.
-std::string format_result(const std::string& text, double loss, double accuracy, const std::string& report) {
-  return fmt::format("{}{}{}{}", text, std::isnan(loss) ? "" : ", loss " + format_number(loss),
-                     std::isnan(accuracy) ? "" : ", accuracy " + format_percent(accuracy),
-                     report.empty() ? "" : "\nreport: " + report);
+std::string format_result(std::string text, double loss, double accuracy, const std::string& report) {
+  if (!std::isnan(loss)) text += ", loss " + format_number(loss);
+  if (!std::isnan(accuracy)) text += ", accuracy " + format_percent(accuracy);
+  if (!report.empty()) text += "\nreport: " + report;
+  return text;
 }
 
 // The state of a run, built from the dashboard's event stream.
@@ -123,16 +130,24 @@ class RunState {
     if (state == "waiting")
       return fmt::format("waiting {:.0f} s for {}", number(peer, "waiting_s"),
                          peer.at("waiting_for").empty() ? "other peers" : joined(peer.at("waiting_for"), 3));
-    return state == "silent" ? fmt::format("no report for {:.0f} s", number(peer, "heard_s")) : state;
+    if (state == "silent") return fmt::format("no report for {:.0f} s", number(peer, "heard_s"));
+    return state;
   }
 
-  Json run_, now_;
-  Json log_ = Json::array();
+  std::vector<std::string> header_lines(const std::string& page, std::size_t width) const;
+  std::vector<std::size_t> peers_to_show(std::size_t max_rows) const;
+  std::vector<std::string> peer_table_lines(std::size_t max_rows) const;
+  std::vector<std::string> recent_event_lines() const;
+
+  // The latest event of each name.
+  Json run_;                  // the facts that do not change
+  Json now_;                  // the progress of the run and of each peer
+  Json log_ = Json::array();  // the incidents
   std::set<std::string> printed_;
 };
 
-std::vector<std::string> RunState::screen(const std::string& page, std::size_t width,
-                                          std::size_t height) const {
+// The lines above the table, which describe the run as a whole.
+std::vector<std::string> RunState::header_lines(const std::string& page, std::size_t width) const {
   Status figures = status();
   figures.activity.clear();  // the transfers get lines of their own
   std::vector<std::string> lines = {
@@ -156,24 +171,29 @@ std::vector<std::string> RunState::screen(const std::string& page, std::size_t w
     lines.push_back(fmt::format("peer {} is {}", peer, activity));
     ++transfers;
   }
-  lines.emplace_back();
+  return lines;
+}
 
-  const std::size_t events = std::min(log_.size(), kEventsShown);
-  const std::size_t taken = lines.size() + 3 + (events > 0 ? events + 1 : 0);
-  const std::size_t max_rows = std::max<std::size_t>(height > taken ? height - taken : 0, 1);
-  // If not all peers fit, show those that need attention first.
-  constexpr std::string_view kOrder[] = {"gone",    "silent",   "waiting", "joining",
-                                         "unheard", "training", "stopped", "finished"};
-  std::vector<std::pair<std::size_t, std::size_t>> order;
-  for (std::size_t peer = 0; peer < peers.size(); ++peer) {
+// If not all peers fit, those that need attention come first.
+std::vector<std::size_t> RunState::peers_to_show(std::size_t max_rows) const {
+  static constexpr std::string_view kOrder[] = {"gone",    "silent",   "waiting", "joining",
+                                                "unheard", "training", "stopped", "finished"};
+  const Json& peers = now_.at("peers");
+  std::vector<std::size_t> shown(peers.size());
+  std::iota(shown.begin(), shown.end(), std::size_t{0});
+  if (shown.size() <= max_rows) return shown;
+  std::ranges::stable_sort(shown, {}, [&](std::size_t peer) {
     const std::string state = peers[peer].at("state");
-    order.emplace_back(peers.size() <= max_rows ? 0 : std::ranges::find(kOrder, state) - std::begin(kOrder),
-                       peer);
-  }
-  std::ranges::sort(order);
+    return std::ranges::find(kOrder, state) - std::begin(kOrder);
+  });
+  shown.resize(max_rows);
+  return shown;
+}
+
+std::vector<std::string> RunState::peer_table_lines(std::size_t max_rows) const {
+  const Json& peers = now_.at("peers");
   std::vector<std::vector<std::string>> rows;
-  for (const auto& [priority, peer] : order) {
-    if (rows.size() == max_rows) break;
+  for (const std::size_t peer : peers_to_show(max_rows)) {
     const Json& one = peers[peer];
     rows.push_back({std::to_string(peer), one.at("name"), format_state(one), one.at("step").dump(),
                     format_number(number(one, "loss")), format_duration(number(one, "step_s")),
@@ -181,13 +201,35 @@ std::vector<std::string> RunState::screen(const std::string& page, std::size_t w
                     format_bytes(number(one, "bytes_per_s")) + "/s",
                     format_bytes(number(one, "bytes_sent"))});
   }
-  std::string table = text_table(
-      {"peer", "name", "state", "step", "loss", "step time", "waiting", "send rate", "sent"}, rows);
-  for (std::size_t begin = 0; begin < table.size(); begin = table.find('\n', begin) + 1)
-    lines.push_back(table.substr(begin, table.find('\n', begin) - begin));
+  std::istringstream table(text_table(
+      {"peer", "name", "state", "step", "loss", "step time", "waiting", "send rate", "sent"}, rows));
+  std::vector<std::string> lines;
+  for (std::string line; std::getline(table, line);) lines.push_back(line);
   if (rows.size() < peers.size()) lines.push_back(fmt::format("and {} more", peers.size() - rows.size()));
-  if (events > 0) lines.emplace_back();
-  for (std::size_t i = log_.size() - events; i < log_.size(); ++i) lines.push_back(line_of(log_[i]));
+  return lines;
+}
+
+// Begins with a blank line, unless there are no events.
+std::vector<std::string> RunState::recent_event_lines() const {
+  if (log_.empty()) return {};
+  std::vector<std::string> lines = {""};
+  const std::size_t first = log_.size() - std::min(log_.size(), kEventsShown);
+  for (std::size_t i = first; i < log_.size(); ++i) lines.push_back(line_of(log_[i]));
+  return lines;
+}
+
+std::vector<std::string> RunState::screen(const std::string& page, std::size_t width,
+                                          std::size_t height) const {
+  std::vector<std::string> lines = header_lines(page, width);
+  lines.emplace_back();
+  const std::vector<std::string> events = recent_event_lines();
+
+  constexpr std::size_t kTableLinesWithoutPeer = 3;  // the heading, its rule, and "and N more"
+  const std::size_t taken = lines.size() + kTableLinesWithoutPeer + events.size();
+  const std::vector<std::string> table = peer_table_lines(height > taken ? height - taken : 1);
+  lines.insert(lines.end(), table.begin(), table.end());
+  lines.insert(lines.end(), events.begin(), events.end());
+
   lines.resize(std::min(lines.size(), height));
   for (std::string& line : lines) {
     // Names and errors are untrusted, so keep escape sequences away from the terminal.
@@ -203,9 +245,12 @@ class Screen {
  public:
   void show(const RunState& run, const std::string& page) {
     winsize size = {};
-    const bool known = ::ioctl(STDOUT_FILENO, TIOCGWINSZ, &size) == 0 && size.ws_col > 0 && size.ws_row > 0;
-    const std::vector<std::string> lines =
-        run.screen(page, known ? size.ws_col - 1 : 79, known ? size.ws_row - 1 : 23);
+    const bool is_known =
+        ::ioctl(STDOUT_FILENO, TIOCGWINSZ, &size) == 0 && size.ws_col > 0 && size.ws_row > 0;
+    if (!is_known) size = {.ws_row = 24, .ws_col = 80};
+    // Using the last column or row would make the terminal wrap or scroll.
+    const std::vector<std::string> lines = run.screen(page, size.ws_col - 1, size.ws_row - 1);
+    // The escape sequences move the cursor up (A), and erase the rest of a line (K) and of the screen (J).
     std::string text = shown_ > 0 ? fmt::format("\x1b[{}A\r", shown_) : "";
     for (const std::string& line : lines) text += line + "\x1b[K\n";
     fmt::print("{}\x1b[J", text);
@@ -215,6 +260,22 @@ class Screen {
 
  private:
   std::size_t shown_ = 0;
+};
+
+// Takes the place of a Screen in a file or pipe, where it appends only what is new.
+class Transcript {
+ public:
+  void show(RunState& run, const std::string& page, Time now) {
+    if (page != printed_page_) fmt::print("{}\n", page);
+    printed_page_ = page;
+    for (const std::string& line : run.new_log_lines()) fmt::print("{}\n", line);
+    status_.update(run.status(), now);
+    std::fflush(stdout);
+  }
+
+ private:
+  StatusLine status_{StatusLine::Mode::lines, [](std::string_view text) { fmt::print("{}", text); }, {}};
+  std::string printed_page_;
 };
 
 // Whether the reader of stdout has exited, as in `gossamer watch | head`.
@@ -278,15 +339,24 @@ Result<> follow(const std::string& address, std::string* page,
       fmt::format("{} rejected the access token; set GOSSAMER_KEY_FILE to the key of that run", address));
 }
 
+// Explains why the dashboard at `address`, which belongs to `target`, has never answered.
+Error explain_missing_dashboard(const std::string& target, const std::string& address, const Error& cause) {
+  if (address == target)
+    return {Errc::not_found,
+            fmt::format("no run found: {}; if it has finished, specify its output directory", cause.message)};
+  return {Errc::peer_gone, fmt::format("the run in {} terminated unexpectedly: {}", target, cause.message)};
+}
+
+// Follows the run in the output directory or at the address `target` to its end, and returns the exit code.
 Result<int> watch(const std::string& target) {
   const bool terminal = ::isatty(STDOUT_FILENO) == 1;
-  StatusLine status(StatusLine::Mode::lines, [](std::string_view text) { fmt::print("{}", text); }, {});
   const SteadyClock clock;
   Screen screen;
+  Transcript transcript;
   RunState run;
-  std::string printed_url;
   Time last_event = clock.now();
-  for (bool rejected = false;;) {
+  bool was_refused = false;
+  for (;;) {
     GOSSAMER_TRY_ASSIGN(const std::string end, finished_result(target));
     if (!end.empty()) {
       fmt::print("{}\n", end);
@@ -299,14 +369,10 @@ Result<int> watch(const std::string& target) {
       last_event = clock.now();
       run.take(event);
       if (!run.known() || event.name != "now") return true;
-      if (terminal) {
+      if (terminal)
         screen.show(run, page);
-      } else {
-        if (page != printed_url) fmt::print("{}\n", printed_url = page);
-        for (const std::string& line : run.new_log_lines()) fmt::print("{}\n", line);
-        status.update(run.status(), clock.now());
-        std::fflush(stdout);
-      }
+      else
+        transcript.show(run, page, clock.now());
       return !run.ended();
     });
     if (!client && client.error().code != Errc::peer_gone) return Failure(client.error());
@@ -316,13 +382,10 @@ Result<int> watch(const std::string& target) {
       return run.succeeded() ? 0 : exit_code(Errc::peer_gone);
     }
     // Retry: the run may have just finished, or another peer may take over as metrics aggregator.
-    if (!run.known() && !client && std::exchange(rejected, true))
-      return address == target
-                 ? fail(Errc::not_found,
-                        fmt::format("no run found: {}; if it has finished, specify its output directory",
-                                    client.error().message))
-                 : fail(Errc::peer_gone, fmt::format("the run in {} terminated unexpectedly: {}", target,
-                                                     client.error().message));
+    if (!run.known() && !client) {
+      if (was_refused) return Failure(explain_missing_dashboard(target, address, client.error()));
+      was_refused = true;
+    }
     if (clock.now() - last_event > kTimeout)
       return fail(Errc::peer_gone, client ? "the dashboard stopped responding" : client.error().message);
     std::this_thread::sleep_for(std::chrono::milliseconds(500));

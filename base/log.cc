@@ -4,6 +4,7 @@
 #include <spdlog/sinks/stdout_sinks.h>
 #include <spdlog/spdlog.h>
 #include <unistd.h>
+#include <mutex>
 #include <utility>
 
 #include "base/text.h"
@@ -31,6 +32,7 @@ std::string pattern(const std::string& tag) {
 struct Log::Sink {
   std::string tag;
   std::shared_ptr<spdlog::logger> logger;
+  std::mutex mutex;  // keeps the lines of a message together
 };
 
 Log::Log(std::string tag, LogLevel min_level) : min_level_(min_level) {
@@ -39,7 +41,9 @@ Log::Log(std::string tag, LogLevel min_level) : min_level_(min_level) {
   // On a terminal, first erase the current line: it may hold the status line, which is redrawn later.
   logger->set_pattern((::isatty(STDERR_FILENO) == 1 ? "\r\x1b[K" : "") + pattern(tag));
   logger->flush_on(spdlog::level::info);
-  sink_ = std::make_unique<Sink>(Sink{std::move(tag), std::move(logger)});
+  sink_ = std::make_unique<Sink>();
+  sink_->tag = std::move(tag);
+  sink_->logger = std::move(logger);
 }
 
 Log Log::silent() { return Log("", LogLevel::off); }
@@ -60,8 +64,13 @@ void Log::add_file_sink(const std::string& path) {
 }
 
 // Messages quote other peers, exceptions and files.
-void Log::write(LogLevel level, const std::string& line) {
-  sink_->logger->log(level_of(level), escape_controls(line));
+void Log::write(LogLevel level, const std::string& message) {
+  const std::lock_guard lock(sink_->mutex);
+  std::string indent;
+  for (const std::string& line : split_lines(escape_controls(message))) {
+    sink_->logger->log(level_of(level), indent + line);
+    indent = "  ";
+  }
 }
 
 }  // namespace gossamer

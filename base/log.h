@@ -1,6 +1,9 @@
 // Thread-safe logger for human-readable messages.
 //
 // There is no global logger; callers pass a Log explicitly.
+//
+// A message should read at a glance. If it has several facts, put the result first, and each further fact and
+// the remedy on a line of its own. Every line gets the prefix, and those after the first are indented.
 #pragma once
 
 #include <fmt/format.h>

@@ -6,6 +6,7 @@
 #include <cstddef>
 #include <string>
 #include <string_view>
+#include <vector>
 
 namespace gossamer {
 
@@ -26,6 +27,9 @@ std::string escape_controls(std::string_view text, std::string_view kept = "\n\t
 
 // Whether `text` has only ASCII letters, digits and characters of `punctuation`.
 bool is_alphanumeric_or(std::string_view text, std::string_view punctuation);
+
+// Returns the lines of `text` without their line feeds. A final line feed begins no further line.
+std::vector<std::string> split_lines(std::string_view text);
 
 // Returns the width of `text` in terminal columns, assuming one column per code point.
 std::size_t display_width(std::string_view text);

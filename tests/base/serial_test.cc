@@ -2,6 +2,8 @@
 
 #include <gtest/gtest.h>
 
+#include <sstream>
+
 #include "base/layout.h"
 #include "base/log.h"
 #include "base/memory.h"
@@ -88,6 +90,17 @@ TEST(AlignedBuffer, IsAlignedZeroedAndMovable) {
   AlignedBuffer<float> b(std::move(a));
   EXPECT_EQ(b[1], 2.f);
   EXPECT_EQ(a.size(), 0u);
+}
+
+TEST(Log, GivesEachLineOfAMessageThePrefix) {
+  Log log("peer 3");
+  testing::internal::CaptureStderr();
+  log.warn("result\nremedy");
+  std::istringstream output(testing::internal::GetCapturedStderr());
+  std::vector<std::string> lines;
+  for (std::string line; std::getline(output, line);) lines.push_back(line.substr(line.find(' ') + 1));
+  EXPECT_EQ(lines, (std::vector<std::string>{"[peer 3] warning result", "[peer 3] warning   remedy"}));
+  EXPECT_EQ(log.problems(), 1u);
 }
 
 TEST(Log, CountsWarningsAndErrors) {

@@ -60,25 +60,33 @@ void SpeedAdvisor::time_step(std::size_t members, std::uint64_t shares_since) {
                                 seconds(counters_.last_compute_time()), members,
                                 timing_period(session_->schedule()));
   if (!speedup_estimate_->take_due()) return;
-  log_advice(speedup_text());
+  log_speedup_estimate();
   log_advice(imbalance_text());
 }
 
 void SpeedAdvisor::finish() {
   final_imbalance_ = imbalance_text();
-  if (speedup_estimate_) final_speedup_estimate_ = speedup_text();
-  log_advice(final_speedup_estimate_);
+  final_speedup_estimate_ = speedup_estimate_ ? speedup_estimate_->summary() : "";
+  if (final_speedup_estimate_.empty()) return;
+  if (const std::string bottleneck = bottleneck_text(); !bottleneck.empty())
+    final_speedup_estimate_ += "\n" + bottleneck;
+  final_speedup_estimate_ += "\n" + speedup_estimate_->details();
+  log_speedup_estimate();
 }
 
-std::string SpeedAdvisor::speedup_text() const {
-  const std::string estimate = speedup_estimate_->text();
-  if (estimate.empty() || !aggregator_.active()) return estimate;
+void SpeedAdvisor::log_speedup_estimate() {
+  const std::string summary = speedup_estimate_->summary();
+  if (summary.empty()) return;
+  log_advice(summary);
+  log_advice(bottleneck_text());
+}
+
+std::string SpeedAdvisor::bottleneck_text() const {
+  if (!aggregator_.active()) return "";
   const bool is_asynchronous = session_->schedule().mode == Synchronization::async;
-  const std::string bottleneck = describe_bottleneck(
-      status_.reports().latest(), session_->uplinks(), session_.peer_names(), is_asynchronous,
-      /*advises_smaller_batch=*/!run_.balance.enabled() && imbalance_text().empty());
-  if (bottleneck.empty()) return estimate;
-  return estimate + "; " + bottleneck;
+  const bool advises_smaller_batch = !run_.balance.enabled() && imbalance_text().empty();
+  return describe_bottleneck(status_.reports().latest(), session_->uplinks(), session_.peer_names(),
+                             is_asynchronous, advises_smaller_batch);
 }
 
 std::string SpeedAdvisor::imbalance_text() const {

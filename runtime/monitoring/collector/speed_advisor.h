@@ -44,14 +44,16 @@ class SpeedAdvisor {
 
   // Captures and logs the final advice. REQUIRES: a session is attached.
   void finish();
-  // The speedup estimate and the bottleneck. Empty before finish(), or if too few steps of gossip were timed.
+  // The speedup estimate, the bottleneck and the details for the report, with one fact per line. Empty before
+  // finish(), or if too few steps of gossip were timed.
   const std::string& final_speedup_estimate() const { return final_speedup_estimate_; }
   // The result of describe_imbalance() at finish().
   const std::string& final_imbalance() const { return final_imbalance_; }
 
  private:
-  std::string speedup_text() const;
+  std::string bottleneck_text() const;
   std::string imbalance_text() const;
+  void log_speedup_estimate();
   void log_advice(const std::string& text);
 
   const RunConfig& run_;

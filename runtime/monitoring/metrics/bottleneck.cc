@@ -31,9 +31,9 @@ std::string describe_limiting_link(PeerId from, PeerId to, std::span<const doubl
   if (std::max(from, to) < uplinks.size()) {
     const PeerId slower = uplinks[to] < uplinks[from] ? to : from;
     if (uplinks[slower] > 0 && std::isfinite(uplinks[slower]))
-      text += fmt::format(", with an uplink of {:.3g} Mbit/s at peer {}", 8e-6 * uplinks[slower], slower);
+      text += fmt::format("\nthe uplink of peer {} has {:.3g} Mbit/s", slower, 8e-6 * uplinks[slower]);
   }
-  return text + ", so accumulate more batches per step";
+  return text;
 }
 
 }  // namespace
@@ -59,21 +59,25 @@ std::string describe_bottleneck(const std::map<PeerId, StatusReport>& reports,
   const bool has_slow_peer = computing(slowest) > kNoticeablySlowerCompute * computing(fastest) &&
                              explained_waiting >= waiting(fastest) / 2;
   const bool all_wait_for_links = least_waiting >= kNoticeableWaitingShare && links_explain_waiting;
-  if (has_slow_peer && !all_wait_for_links)
-    return fmt::format("{} limits the job, with {} of computation per step against {} on the fastest peer{}",
-                       describe_peer(slowest, names), format_step_time(computing(slowest)),
-                       format_step_time(computing(fastest)),
-                       advises_smaller_batch ? ", so give it a smaller batch" : "");
+  if (has_slow_peer && !all_wait_for_links) {
+    const std::string text =
+        fmt::format("{} limits the job\nit computes for {} per step, and the fastest peer for {}",
+                    describe_peer(slowest, names), format_step_time(computing(slowest)),
+                    format_step_time(computing(fastest)));
+    return advises_smaller_batch ? text + "\ngive it a smaller batch" : text;
+  }
 
   const PeerId sender = std::ranges::max(peers, {}, busiest_link);
   const std::string link = describe_limiting_link(sender, reports.at(sender).busiest_link, uplinks, names);
-  if (all_wait_for_links) return link;
-  // The rest of the speedup line describes one peer, which may not be among those that wait.
+  const std::string remedy = "to hide the exchange, accumulate more batches per step";
+  if (all_wait_for_links) return fmt::format("{}\n{}", link, remedy);
+  // The speedup estimate describes one peer, which may not be among those that wait.
   if (is_asynchronous && sending(sender) >= most_waiting)
-    return fmt::format("some peers wait up to {:.0f} % of the time, because {}", 100 * most_waiting, link);
+    return fmt::format("{}\nsome peers wait up to {:.0f} % of the time\n{}", link, 100 * most_waiting,
+                       remedy);
   return fmt::format(
-      "no single machine or link limits the job, but peers wait up to {:.0f} % of the time because their "
-      "step times vary",
+      "no single machine or link limits the job\n"
+      "peers wait up to {:.0f} % of the time, because their step times vary",
       100 * most_waiting);
 }
 
@@ -107,7 +111,7 @@ std::string describe_imbalance(const std::map<PeerId, StatusReport>& reports, st
   if (setting.empty()) return "";
   const std::string split =
       parts == micro_batches ? "" : fmt::format("accumulate each batch in {} micro-batches, and ", parts);
-  return fmt::format("steps would be about {:.1f} times as fast if faster machines took larger shares: {}{}",
+  return fmt::format("steps would be about {:.1f} times as fast if faster machines took larger shares\n{}{}",
                      gain, split, setting);
 }
 

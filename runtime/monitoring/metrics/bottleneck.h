@@ -14,16 +14,16 @@
 
 namespace gossamer {
 
-// Returns a clause that names the bottleneck and a remedy, or "" unless at least two peers have timed their
-// steps after the exact start. `uplinks` has the measured bytes per second by rank, and may be empty. A slow
-// peer is named without a remedy unless `advises_smaller_batch`.
+// Returns lines with the bottleneck, the evidence and a remedy, or "" unless at least two peers have timed
+// their steps after the exact start. `uplinks` has the measured bytes per second by rank, and may be empty. A
+// slow peer is named without a remedy unless `advises_smaller_batch`.
 std::string describe_bottleneck(const std::map<PeerId, StatusReport>& reports,
                                 std::span<const double> uplinks, const PeerNames& names, bool is_asynchronous,
                                 bool advises_smaller_batch);
 
-// For a synchronous run in which every peer computes `micro_batches` per step: returns a line that names the
-// setting `balance` and its expected gain. Returns "" unless that exceeds a tenth, and `recommend` accepts
-// the setting.
+// For a synchronous run in which every peer computes `micro_batches` per step: returns lines with the
+// expected gain of the setting `balance`, and how to get it. Returns "" unless that exceeds a tenth, and
+// `recommend` accepts the setting.
 std::string describe_imbalance(const std::map<PeerId, StatusReport>& reports, std::uint64_t micro_batches,
                                const Recommend& recommend);
 

@@ -222,7 +222,7 @@ struct RunSummary {
   double wall_s = 0;
   double samples_per_s = 0;  // summed over peers
   std::vector<PeerSummary> peers;
-  std::string speedup_estimate = {};  // see SpeedupEstimate::text()
+  std::string speedup_estimate = {};  // one fact per line; see SpeedAdvisor
   std::string plan = {};              // see plan_table(); empty unless a script uses a tuned preset
   std::uint64_t first_step = 0;       // the time, traffic and records lack the steps up to this one
   JobSummary job = {};                // has no machines if the run has no accounts

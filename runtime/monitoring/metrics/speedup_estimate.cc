@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <cmath>
 #include <vector>
 
 #include "runtime/monitoring/metrics/wording.h"
@@ -93,17 +94,14 @@ bool SpeedupEstimate::take_due() {
 }
 
 std::string SpeedupEstimate::obstacle() const {
-  if (exact_steps_ < 2 * kFewestTimes)
-    return fmt::format("the run starts with fewer than {} all-reduce steps (the setting exact_steps)",
-                       2 * kFewestTimes);
-  if (!exact_bytes_ || exact_->times.size() < kFewestTimes)
-    return "too few of the initial all-reduce steps were timed since the last restart or change of members";
+  if (exact_steps_ < 2 * kFewestTimes) return fmt::format("exact_steps is less than {}", 2 * kFewestTimes);
+  if (!exact_bytes_ || exact_->times.size() < kFewestTimes) return "too few of the exact steps were timed";
   if (exact_->members != gossip_->members) return "the number of members has changed";
   if (exact_->shares_since != gossip_->shares_since) return "the shares of the micro-batches have changed";
   return "";
 }
 
-std::string SpeedupEstimate::conclusion() const {
+std::string SpeedupEstimate::compare_measured_times() const {
   const double exact = median_time(exact_->times);
   const double gossip = median_time(gossip_->times);
   // A loop that times its own computation may include the all-reduce of its backward pass.
@@ -112,47 +110,60 @@ std::string SpeedupEstimate::conclusion() const {
   const double gossip_compute = median_time(gossip_->compute_times);
   const double measured = exact / gossip;
   const double at_equal_load = (exact - exact_compute + gossip_compute) / gossip;
-  if (std::max(measured, at_equal_load) < kSmallestGain)
-    return "gossip brings no clear gain here, so keep DDP";
+  const auto [least, most] = std::minmax(measured, at_equal_load);
 
+  const std::string times = fmt::format("a step takes {} with all-reduce and {} with gossip",
+                                        format_step_time(exact), format_step_time(gossip));
   const std::string change = fmt::format("the computation alone went from {} to {}",
                                          format_step_time(exact_compute), format_step_time(gossip_compute));
-  const double gain = std::min(measured, at_equal_load);
-  if (gain < kSmallestGain) return "gossip cannot be judged from this run, because " + change;
-  const std::string text = fmt::format("gossip makes steps {:.1f} times as fast", gain);
-  if (measured < kSmallestGain * gain) return text;
-  return fmt::format("{}, not counting that {}", text, change);
+  if (least >= kSmallestGain) {
+    const std::string text = fmt::format("gossip makes steps {:.1f} times as fast\n{}", least, times);
+    if (measured < kSmallestGain * least) return text;
+    return fmt::format("{}\n{}, which is not counted as a gain", text, change);
+  }
+  // The two estimates always differ a little. That is no reason to withhold the result.
+  const bool has_load_changed = most >= kSmallestGain * least;
+  if (most < kSmallestGain || !has_load_changed)
+    return "gossip brings no clear gain here, so keep DDP\n" + times;
+  return fmt::format("the gain of gossip is unclear: steps are {:.1f} to {:.1f} times as fast\n{}\n{}", least,
+                     most, times, change);
 }
 
-std::string SpeedupEstimate::text() const {
-  if (!gossip_ || gossip_->times.size() < kFewestTimes) return "";
+bool SpeedupEstimate::has_estimate() const {
+  if (!gossip_ || gossip_->times.size() < kFewestTimes) return false;
+  return median_time(gossip_->times) > 0;  // a simulation may take no time
+}
+
+std::string SpeedupEstimate::summary() const {
+  if (!has_estimate()) return "";
+  const std::string reason = obstacle();
+  if (reason.empty()) return compare_measured_times();
   const double gossip = median_time(gossip_->times);
-  if (!(gossip > 0)) return "";  // a simulation may take no time
+  if (predicted_all_reduce_s_ > kSmallestGain * gossip) {
+    return fmt::format(
+        "gossip makes steps about {:.1f} times as fast\n"
+        "on these links, a step would take {} with all-reduce, and it takes {} with gossip",
+        predicted_all_reduce_s_ / gossip, format_step_time(predicted_all_reduce_s_),
+        format_step_time(gossip));
+  }
+  return fmt::format("a step takes {} with gossip\nno comparison with all-reduce, because {}",
+                     format_step_time(gossip), reason);
+}
+
+std::string SpeedupEstimate::details() const {
+  if (!has_estimate()) return "";
   const Counters counters = read_();
   const double waiting =
       (counters.waited_s - gossip_->before.waited_s) / (now_.seconds - gossip_->first.seconds);
-  const std::string cost = fmt::format("{} with gossip, which waits {:.0f} % of the time",
-                                       format_step_time(gossip), 100 * std::clamp(waiting, 0.0, 1.0));
-  std::string agreement;
-  if (agreement_)
-    agreement =
-        fmt::format("; the agreement with DDP's update is {:.2f} (1 is the same direction)", *agreement_);
-  const std::string reason = obstacle();
-  if (!reason.empty() && predicted_all_reduce_s_ > kSmallestGain * gossip) {
-    return fmt::format(
-        "gossip makes steps about {:.1f} times as fast: on the measured links, a step would take {} with "
-        "all-reduce, and it takes {}{}",
-        predicted_all_reduce_s_ / gossip, format_step_time(predicted_all_reduce_s_), cost, agreement);
+  std::string text = fmt::format("gossip waits {:.0f} % of the time", 100 * std::clamp(waiting, 0.0, 1.0));
+  if (obstacle().empty()) {
+    const double saved = 1 - gossip_->bytes_per_step(counters, now_.step) / std::max(*exact_bytes_, 1.0);
+    text += fmt::format("\ngossip sends {:.0f} % {} than all-reduce", 100 * std::abs(saved),
+                        saved < 0 ? "more" : "less");
   }
-  if (!reason.empty())
-    return fmt::format("no comparison with all-reduce, because {}: a step takes {}{}", reason, cost,
-                       agreement);
-
-  const double exact = median_time(exact_->times);
-  const double saved = 1 - gossip_->bytes_per_step(counters, now_.step) / std::max(*exact_bytes_, 1.0);
-  return fmt::format("{}: a step takes {} with all-reduce and {} and sends {:.0f} % {}{}", conclusion(),
-                     format_step_time(exact), cost, 100 * std::max(saved, -saved),
-                     saved < 0 ? "more" : "less", agreement);
+  if (agreement_)
+    text += fmt::format("\nthe agreement with DDP's update is {:.2f} (1 is the same direction)", *agreement_);
+  return text;
 }
 
 }  // namespace gossamer

@@ -1,7 +1,7 @@
 // Estimates how much faster gossip makes the steps of a run than all-reduce would.
 //
 // A run begins with `exact_steps` steps that all-reduce their gradients, so it can time both methods. Call
-// count_step() after every step, and text() for a sentence that states the result.
+// count_step() after every step, and summary() for the result.
 //
 // To keep the comparison fair:
 //   - It uses median times, so that compilation, checkpoints and pauses of the script count for neither.
@@ -51,13 +51,15 @@ class SpeedupEstimate {
   void set_shares(std::uint64_t since) { shares_since_ = since; }
   // Call when the next step does not continue the last one, as after loading a checkpoint.
   void interrupt();
-  // Sets the similarity of the update's direction to that of DDP (1 is the same), which text() mentions.
+  // Sets the similarity of the update's direction to that of DDP (1 is the same), for details().
   void set_agreement(double agreement) { agreement_ = agreement; }
 
   // Returns true once, as soon as enough steps of gossip have been timed.
   bool take_due();
-  // One line. It is empty if too few steps of gossip have been timed.
-  std::string text() const;
+  // Both return one fact per line, or an empty string if too few steps of gossip have been timed. summary()
+  // has the result and the times on which it rests. details() has the waiting, the traffic and the agreement.
+  std::string summary() const;
+  std::string details() const;
 
  private:
   struct Moment {
@@ -84,10 +86,11 @@ class SpeedupEstimate {
   void continue_or_begin(std::optional<Stretch>& stretch, std::size_t members) const;
   void count_exact_step(std::size_t members);
   void count_gossip_step(std::size_t members, std::uint64_t period);
+  bool has_estimate() const;
   // Why the two kinds cannot be compared, or an empty string.
   std::string obstacle() const;
   // REQUIRES: there is no obstacle.
-  std::string conclusion() const;
+  std::string compare_measured_times() const;
 
   std::uint64_t exact_steps_;
   const std::function<Counters()> read_;

@@ -353,6 +353,12 @@ std::string peer_table(const ReportRun& run, const Detail& detail) {
   return out;
 }
 
+std::string list_items(const std::vector<std::string>& lines) {
+  std::string items;
+  for (const std::string& line : lines) items += "<li>" + escape_html(line) + "</li>";
+  return items;
+}
+
 // One bar per machine, whose segments add up to the wall time of the job.
 std::string job_section(const ReportRun& run, const Detail& detail) {
   const JobSummary& job = run.summary.job;
@@ -380,8 +386,8 @@ std::string job_section(const ReportRun& run, const Detail& detail) {
 
   constexpr std::size_t kMaxLength = 800;
   std::string out = "<ul class=\"differences\">";
-  for (const std::string& line : describe_job(job))
-    out += "<li>" + escape_html(clip(line, kMaxLength)) + "</li>";
+  for (const std::string& message : describe_job(job))
+    out += list_items(split_lines(clip(message, kMaxLength)));
   std::string legend = "Wall time:";
   for (std::size_t use = 0; use < kTimeUseNames.size(); ++use)
     legend += fmt::format("<span class=\"key u{}\"></span>{}", use, kTimeUseNames[use]);
@@ -434,11 +440,18 @@ std::string quality_text(const RunSummary& s) {
   return "";
 }
 
+// The first line of `estimate` is the result, and the others support it.
+std::string speedup_section(const std::string& estimate) {
+  constexpr std::size_t kMaxLength = 1600;
+  const std::vector<std::string> lines = split_lines(clip(estimate, kMaxLength));
+  const std::string result = "<p><b>Speedup estimate:</b> " + escape_html(lines.front()) + ".</p>\n";
+  if (lines.size() == 1) return result;
+  return result + "<ul class=\"differences\">" + list_items({lines.begin() + 1, lines.end()}) + "</ul>\n";
+}
+
 // Runs that have no speedup estimate, such as those of all-reduce, state their result instead.
 std::string headline(const RunSummary& s) {
-  constexpr std::size_t kMaxLength = 800;
-  if (!s.speedup_estimate.empty())
-    return "<p><b>Speedup estimate:</b> " + escape_html(clip(s.speedup_estimate, kMaxLength)) + ".</p>\n";
+  if (!s.speedup_estimate.empty()) return speedup_section(s.speedup_estimate);
   if (!s.ended) return "<p><b>Result:</b> the run has not finished. These are its latest metrics.</p>\n";
   const std::string quality = quality_text(s);
   const bool has_job = !s.job.machines.empty();

@@ -123,7 +123,7 @@ def test_advice_predicts_the_gain_of_balance(tmp_path):
 
     equal, balanced = job("equal"), job("balanced", balance=[4, 2, 1])
     assert re.fullmatch(
-        r"steps would be about 2.3 times as fast .*: set `balance: auto`", equal["job"]["advice"]
+        r"steps would be about 2.3 times as fast .*\nset `balance: auto`", equal["job"]["advice"]
     )
     assert "smaller batch" not in equal["verdict"] and "advice" not in balanced["job"]
     assert equal["job"]["wall_s"] / balanced["job"]["wall_s"] == pytest.approx(2.3, rel=0.05)

@@ -154,7 +154,7 @@ def test_link_is_not_blamed_for_the_steps_with_fewer_fragments(tmp_path):
 
 def test_accumulating_batches_hides_a_slow_link(tmp_path):
     before, _ = simulate_sites(tmp_path / "before", "auto", 20, compute="1 s", links=slow_uplink(1))
-    assert "at peer 1, so accumulate more batches per step" in before["verdict"]
+    assert re.search(r"the uplink of peer 1 .*\n.*accumulate more batches per step", before["verdict"])
     after, _ = simulate_sites(tmp_path / "after", "auto", 20, compute="32 s", links=slow_uplink(1))
     assert "only the computation limits the job" in after["verdict"]
     assert step_seconds(after) / 32 < step_seconds(before) / 8
@@ -173,7 +173,7 @@ def test_smaller_batch_relieves_a_slow_machine(algorithm, peer, tmp_path):
         return summary["verdict"], (3 * 12 + batch) / step_seconds(summary)
 
     verdict, before = run(batch=12)
-    assert re.search(rf"peer {peer} .*limits the job, with 12.00 s .* 3.00 s .* smaller batch", verdict)
+    assert re.search(rf"peer {peer} .*limits the job\n.* 12.00 s .* 3.00 s\n.* smaller batch", verdict)
     verdict, after = run(batch=3)
     assert "only the computation limits the job" in verdict
     assert after > 3 * before

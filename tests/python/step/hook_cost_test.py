@@ -356,9 +356,11 @@ def test_speedup_estimate_has_the_simulated_times(algorithm, latency_ms, tmp_pat
     exact, gossip = map(float, re.findall(r"([\d.]+) ms with", estimate))
     expected = 20 + latency_ms * (algorithm == "choco-sgd")  # which waits for its exchange
     assert exact >= 20 + latency_ms and gossip == pytest.approx(expected, rel=0.05), estimate
-    assert ("keep DDP" in estimate) == (latency_ms == 0) and "% less; the agreement" in estimate
+    assert ("keep DDP" in estimate) == (latency_ms == 0)
+    assert "% less than all-reduce\nthe agreement" in estimate
     assert (
-        f"<main><p><b>Speedup estimate:</b> {estimate[:60]}" in summary.with_name("report.html").read_text()
+        f"<main><p><b>Speedup estimate:</b> {estimate.splitlines()[0]}"
+        in summary.with_name("report.html").read_text()
     )
 
 
@@ -390,4 +392,4 @@ def test_one_process_logs_the_speedup_estimate_twice(capsys, monkeypatch):
                 optimizer.step()
 
     on_hosts("aabb", run)
-    assert re.findall(r"step (\d+): gossip .* with all-reduce", capsys.readouterr().out) == ["39", "41"]
+    assert re.findall(r"step (\d+): .*gossip.*\n.* with all-reduce", capsys.readouterr().out) == ["39", "41"]

@@ -134,7 +134,7 @@ TEST(Imbalance, NamesTheGainThatWholeMicroBatchesAndTheLinksAllow) {
   // Shares of 12, 6 and 3 take 12/7 s instead of 4 s.
   EXPECT_EQ(
       describe_imbalance(reports_of({1, 2, 4}), 7, accepts),
-      "steps would be about 2.3 times as fast if faster machines took larger shares: set `balance: auto`");
+      "steps would be about 2.3 times as fast if faster machines took larger shares\nset `balance: auto`");
   EXPECT_THAT(describe_imbalance(reports_of({1, 2, 4}, /*link_s=*/2.5), 7, accepts),
               HasSubstr("about 1.6 times"));
   EXPECT_EQ(describe_imbalance(reports_of({1, 2, 4}, /*link_s=*/5), 7, accepts), "");
@@ -144,7 +144,7 @@ TEST(Imbalance, NamesTheGainThatWholeMicroBatchesAndTheLinksAllow) {
   EXPECT_EQ(describe_imbalance(reports_of({1, 1.15}), 100, accepts), "");
   EXPECT_THAT(
       describe_imbalance(reports_of({1, 3}), 1, accepts),
-      HasSubstr("2.0 times as fast if faster machines took larger shares: accumulate each batch in 8"));
+      HasSubstr("2.0 times as fast if faster machines took larger shares\naccumulate each batch in 8"));
 
   const Recommend rejects = [](const std::string& advice, const std::vector<Remedy>&) { return advice; };
   EXPECT_EQ(describe_imbalance(reports_of({1, 2, 4}), 7, rejects), "");

@@ -32,13 +32,16 @@ struct Job {
 TEST(SpeedupEstimate, StatesTheGainOnce) {
   Job job(20);
   job.train(20, 1.5);
-  EXPECT_EQ(job.estimate.text(), "");
+  EXPECT_EQ(job.estimate.summary(), "");
   job.train(2000, 0.5, 5, 0.05);
   job.estimate.set_agreement(0.934);
-  EXPECT_EQ(job.estimate.text(),
-            "gossip makes steps 3.0 times as fast: a step takes 1.50 s with all-reduce and 500 ms with "
-            "gossip, which waits 10 % of the time and sends 95 % less; the agreement with DDP's update is "
-            "0.93 (1 is the same direction)");
+  EXPECT_EQ(job.estimate.summary(),
+            "gossip makes steps 3.0 times as fast\n"
+            "a step takes 1.50 s with all-reduce and 500 ms with gossip");
+  EXPECT_EQ(job.estimate.details(),
+            "gossip waits 10 % of the time\n"
+            "gossip sends 95 % less than all-reduce\n"
+            "the agreement with DDP's update is 0.93 (1 is the same direction)");
   EXPECT_EQ(job.due, std::vector<std::uint64_t>{49});
 }
 
@@ -47,7 +50,7 @@ TEST(SpeedupEstimate, GivesGossipNoCreditForBetterShares) {
   job.train(24, 1.5);
   job.estimate.set_shares(24);
   job.train(100, 1);
-  EXPECT_THAT(job.estimate.text(), HasSubstr("no comparison with all-reduce, because the shares"));
+  EXPECT_THAT(job.estimate.summary(), HasSubstr("no comparison with all-reduce, because the shares"));
 }
 
 TEST(SpeedupEstimate, ComparesThePredictedAllReduceWithTheFinalFragments) {
@@ -62,8 +65,8 @@ TEST(SpeedupEstimate, ComparesThePredictedAllReduceWithTheFinalFragments) {
   EXPECT_TRUE(job.due.empty());
   job.train(4, 1);
   EXPECT_EQ(job.due.size(), 1u);
-  EXPECT_THAT(job.estimate.text(), HasSubstr("100.0 times as fast: on the measured links, a step would take "
-                                             "100.00 s with all-reduce, and it takes 1.00 s"));
+  EXPECT_THAT(job.estimate.summary(), HasSubstr("100.0 times as fast\non these links, a step would take "
+                                                "100.00 s with all-reduce, and it takes 1.00 s"));
 }
 
 TEST(SpeedupEstimate, WarmUpAndPausesAreNoGain) {
@@ -72,8 +75,8 @@ TEST(SpeedupEstimate, WarmUpAndPausesAreNoGain) {
   job.train(7, 0.1);
   job.train(1, 600);
   job.train(50, 0.098, 150);
-  EXPECT_THAT(job.estimate.text(), HasSubstr("keep DDP: a step takes 100 ms with all-reduce and 98 ms"));
-  EXPECT_THAT(job.estimate.text(), HasSubstr("50 % more"));
+  EXPECT_THAT(job.estimate.summary(), HasSubstr("keep DDP\na step takes 100 ms with all-reduce and 98 ms"));
+  EXPECT_THAT(job.estimate.details(), HasSubstr("50 % more"));
 }
 
 TEST(SpeedupEstimate, ChangeOfLoadIsNeitherGainNorLoss) {
@@ -82,12 +85,19 @@ TEST(SpeedupEstimate, ChangeOfLoadIsNeitherGainNorLoss) {
     const char* start;
   };
   const Case cases[] = {
-      {0.4, 0.01, 0.2, 0,
-       "gossip cannot be judged from this run, because the computation alone went from 400 ms to 200 ms"},
-      {0.2, 0.2, 0.4, 0, "gossip cannot be judged"},
-      {0.4, 0.2, 0.2, 0, "gossip makes steps 2.0 times as fast, not counting that"},
-      {0.1, 0.5, 0.2, 0, "gossip makes steps 3.0 times as fast:"},
-      {0.2, 0.2, 0.2, 0, "gossip makes steps 2.0 times as fast:"},
+      {0.4, 0.016, 0.2, 0,
+       "the gain of gossip is unclear: steps are 1.1 to 2.1 times as fast\n"
+       "a step takes 416 ms with all-reduce and 200 ms with gossip\n"
+       "the computation alone went from 400 ms to 200 ms"},
+      {0.2, 0.2, 0.4, 0, "the gain of gossip is unclear: steps are 1.0 to 1.5 times as fast"},
+      {0.4, 0.2, 0.2, 0,
+       "gossip makes steps 2.0 times as fast\n"
+       "a step takes 600 ms with all-reduce and 200 ms with gossip\n"
+       "the computation alone went from 400 ms to 200 ms, which is not counted as a gain"},
+      {0.1, 0.5, 0.2, 0, "gossip makes steps 3.0 times as fast\n"},
+      {0.2, 0.2, 0.2, 0, "gossip makes steps 2.0 times as fast\n"},
+      // The gain is 1.104 as measured, and 1.098 at equal load.
+      {0.0309, 0.003, 0.0307, 0, "gossip brings no clear gain"},
       {0.2, 0.01, 0.4, 0, "gossip brings no clear gain"},
       {0.2, 0.1, 0.2, 0.1, "gossip brings no clear gain"}};
   for (const Case& one : cases)
@@ -97,7 +107,7 @@ TEST(SpeedupEstimate, ChangeOfLoadIsNeitherGainNorLoss) {
       job.train(20, one.exact_compute + one.exact_wait, 100, one.exact_wait);
       job.computed = one.gossip_compute;
       job.train(50, one.gossip_compute + one.gossip_overhead);
-      EXPECT_THAT(job.estimate.text(), testing::StartsWith(one.start));
+      EXPECT_THAT(job.estimate.summary(), testing::StartsWith(one.start));
     }
 }
 
@@ -109,7 +119,7 @@ TEST(SpeedupEstimate, LocalStepsShareTheTimeOfTheirExchange) {
     job.train(3, 0.1);
     job.train(1, 0.9);
   }
-  EXPECT_THAT(job.estimate.text(), HasSubstr("300 ms with gossip"));
+  EXPECT_THAT(job.estimate.summary(), HasSubstr("300 ms with gossip"));
 }
 
 TEST(SpeedupEstimate, DoesNotCompareWhatItHasNotMeasured) {
@@ -120,9 +130,9 @@ TEST(SpeedupEstimate, DoesNotCompareWhatItHasNotMeasured) {
   shrunk.members = 3;
   for (Job* job : {&without, &resumed, &resumed_early, &shrunk}) {
     job->train(50, 0.1);
-    EXPECT_THAT(job->estimate.text(), HasSubstr("no comparison with all-reduce"));
-    EXPECT_THAT(job->estimate.text(), HasSubstr("100 ms with gossip"));
-    EXPECT_EQ(job->due.size(), 1u) << "the line also names the bottleneck";
+    EXPECT_THAT(job->estimate.summary(), HasSubstr("no comparison with all-reduce"));
+    EXPECT_THAT(job->estimate.summary(), HasSubstr("100 ms with gossip"));
+    EXPECT_EQ(job->due.size(), 1u) << "the log also names the bottleneck";
   }
 }
 

@@ -184,8 +184,9 @@ TEST(Report, SingleRunStartsWithSpeedupEstimateOrResult) {
       HasSubstr("<main><p><b>Result:</b> the run ended after 1 min 40 s with an accuracy of 93.75 %"));
   run.summary.ended = false;
   EXPECT_THAT(report_html({"", {run}}), HasSubstr("<main><p><b>Result:</b> the run has not finished"));
-  run.summary.speedup_estimate = "keep DDP";
+  run.summary.speedup_estimate = "keep DDP\n1 < 2";
   EXPECT_THAT(report_html({"", {run}}), HasSubstr("<main><p><b>Speedup estimate:</b> keep DDP."));
+  EXPECT_THAT(report_html({"", {run}}), HasSubstr("<li>1 &lt; 2</li>"));
 }
 
 TEST(Report, SaysWhichStepsItCovers) {

@@ -18,6 +18,7 @@
 #include "runtime/launcher/stop_signals.h"
 #include "runtime/monitoring/collector/output_dir.h"
 #include "runtime/monitoring/dashboard/watch.h"
+#include "runtime/plan/plan_table.h"
 #include "runtime/session/session.h"
 #include "topologies/topology_file.h"
 
@@ -92,6 +93,8 @@ void announce_trainer(const RunArguments& arguments, const RunConfig& run, const
   const std::size_t peers = run.initial_peers();
   fmt::print(stderr, "gossamer: {} peer{}{}, {}, transport {}; output in {}\n", peers, peers == 1 ? "" : "s",
              where, run.algorithm, run.transport.backend, output);
+  // The peers cannot say this, because the config that they get names the algorithm.
+  if (!run.fallback_reason.empty()) fmt::print(stderr, "gossamer: {}\n", explain_fallback(run));
   if (arguments.file.empty())
     fmt::print(stderr, "gossamer: no config file or command was given, so the peers train the {} task\n",
                run.trainer.task.kind);

@@ -255,8 +255,9 @@ Result<> print_topology_check(const CheckFlags& flags) {
   const Result<RunCost> selected_cost = cost_of(selected.run, *topology, report, model);
   const bool has_settings = !flags.run.config.empty() || !flags.run.sets.empty();
   text += cost_line(has_settings ? "your settings" : "auto", selected_cost);
-  text += fmt::format("{:<28}{}\n\n", "",
-                      describe_default(selected.run).value_or("using " + selected.run.algorithm));
+  const std::string choice = describe_default(selected.run).value_or("using " + selected.run.algorithm);
+  for (const std::string& line : split_lines(choice)) text += fmt::format("{:<28}{}\n", "", line);
+  text += "\n";
   json["run"] = cost_json(selected_cost);
   json["run"]["algorithm"] = selected.run.algorithm;
 

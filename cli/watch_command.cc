@@ -13,7 +13,6 @@
 #include <nlohmann/json.hpp>
 #include <numeric>
 #include <set>
-#include <sstream>
 #include <thread>
 
 #include "base/clock.h"
@@ -201,10 +200,8 @@ std::vector<std::string> RunState::peer_table_lines(std::size_t max_rows) const 
                     format_bytes(number(one, "bytes_per_s")) + "/s",
                     format_bytes(number(one, "bytes_sent"))});
   }
-  std::istringstream table(text_table(
+  std::vector<std::string> lines = split_lines(text_table(
       {"peer", "name", "state", "step", "loss", "step time", "waiting", "send rate", "sent"}, rows));
-  std::vector<std::string> lines;
-  for (std::string line; std::getline(table, line);) lines.push_back(line);
   if (rows.size() < peers.size()) lines.push_back(fmt::format("and {} more", peers.size() - rows.size()));
   return lines;
 }

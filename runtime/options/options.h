@@ -184,6 +184,8 @@ struct BalanceOptions {
 struct ExchangeOptions {
   std::string algorithm = "d-psgd";  // see gossip/algorithms.h
   bool tuned = false;                // the other options started from Algorithm::tuned
+  // Why `algorithm: auto` has not chosen one-bit gossip. Empty if it has, or if the user named the algorithm.
+  std::string fallback_reason;
   TopologySpec topology;
   SynchronizationOptions synchronization;
   std::string

@@ -6,6 +6,7 @@
 #include <algorithm>
 #include <bit>
 
+#include "base/text.h"
 #include "runtime/options/composition.h"
 #include "runtime/options/presets.h"
 #include "runtime/plan/settings.h"
@@ -19,7 +20,7 @@ constexpr const char* kReasonResumed = "kept from the checkpoint";
 struct PlanRow {
   std::string name;
   std::string value;
-  std::string reason;
+  std::string reason;  // may have several lines
 };
 
 class PlanRows {
@@ -87,10 +88,9 @@ class PlanRows {
   }
 
   std::string algorithm_reason() const {
-    if (!settings_.tuned) return kReasonConfigured;
-    if (settings_.algorithm == kDefaultAlgorithm) return "the default";
-    const std::string obstacle = explain_fallback(settings_);
-    return obstacle.empty() ? kReasonConfigured : obstacle;
+    if (!settings_.fallback_reason.empty()) return explain_fallback(settings_);
+    if (settings_.tuned && settings_.algorithm == kDefaultAlgorithm) return "the default";
+    return kReasonConfigured;
   }
 
   std::string topology_reason() const {
@@ -107,7 +107,7 @@ class PlanRows {
     if (!plan_.has_links() || !compute_) return origin(/*equals_preset=*/true);
     std::string text = fmt::format("an all-reduce takes {:.3g} s, and the computation {:.3g} s",
                                    network_.exact_step_seconds, *compute_);
-    if (plan_.choices.exact_steps > 0u) text += "; the run took only what it needed to time a step";
+    if (plan_.choices.exact_steps > 0u) text += "\nthe run took only what it needed to time a step";
     return text;
   }
 
@@ -120,9 +120,9 @@ class PlanRows {
     const bool is_limit = schedule.count == find_algorithm(used_.algorithm)->tuned->max_planned_fragments;
     const auto doublings = static_cast<Round>(std::countr_zero(schedule.count / schedule.count_in(0)));
     return fmt::format(
-        "{}the whole model takes {:.3g} s; they trade some loss for time, with full effect after {} gossip "
-        "steps",
-        is_limit ? "the limit; " : "", network_.exchange.transfer,
+        "sending the whole model takes {:.3g} s{}\n"
+        "fragments trade some loss for time, with full effect after {} gossip steps",
+        network_.exchange.transfer, is_limit ? "; this is the limit" : "",
         doublings * FragmentSchedule::kRoundsPerDoubling);
   }
 
@@ -132,7 +132,7 @@ class PlanRows {
     PlanRow row{"expected step", fmt::format("{:.3g} s", step),
                 fmt::format("with {:.3g} s of computation", *compute_)};
     if (step <= kNoticeablySlower * *compute_) return row;
-    row.reason += "; the link still limits the job, so ";
+    row.reason += "\nthe link still limits the job, so ";
     const std::uint32_t better = choose_fragments(settings_, network_.exchange, *compute_);
     if (supports_gossip_fragments(used_) && better > used_.synchronization.fragments)
       row.reason += fmt::format("set synchronization.fragments to {}", better);
@@ -169,6 +169,11 @@ std::string explicit_balance(const ShareHistory& shares) {
 
 }  // namespace
 
+std::string explain_fallback(const ExchangeOptions& options) {
+  if (options.fallback_reason.empty()) return "";
+  return "one-bit gossip does not apply, because " + options.fallback_reason;
+}
+
 std::optional<std::string> describe_default(const ExchangeOptions& options) {
   const bool has_outer_optimizer = find_algorithm(options.algorithm)->own_outer_optimizer;
   if (options.topology.peers == 1 || !(options.tuned || has_outer_optimizer)) return std::nullopt;
@@ -177,26 +182,27 @@ std::optional<std::string> describe_default(const ExchangeOptions& options) {
   const TrafficPlan flow = traffic(options, **topology);
   if (has_outer_optimizer) {
     return fmt::format(
-        "using {} over {} on {} peers (synchronization.local_steps: {}, compression: {}, outer.lr: {:g}, "
-        "outer.momentum: {:g}, overlap: {})",
+        "using {} over {} on {} peers\n"
+        "synchronization.local_steps: {}, compression: {}, overlap: {}\n"
+        "outer.lr: {:g}, outer.momentum: {:g}",
         options.algorithm, flow.pattern == TrafficPlan::Pattern::graph ? "gossip" : "all-reduce",
         options.topology.regular_peers(), options.synchronization.local_steps,
-        name(options.compression.codec), options.outer.lr, options.outer.momentum, name(options.overlap));
+        name(options.compression.codec), name(options.overlap), options.outer.lr, options.outer.momentum);
   }
-  std::string hops;
+
+  std::vector<std::string> lines = {
+      fmt::format("using {} on {} peers", options.algorithm, options.topology.regular_peers())};
+  if (!options.fallback_reason.empty()) lines.push_back(explain_fallback(options));
+  if (const std::uint64_t steps = options.synchronization.exact_steps; steps > 0)
+    lines.push_back(fmt::format("exact start: all-reduce until step {}{}", steps,
+                                options.open.exact_steps ? ", unless the link is slow" : ""));
+  lines.push_back(fmt::format("topology: {}, compression: {}, overlap: {}", (*topology)->name(),
+                              name(options.compression.codec), name(options.overlap)));
   if (find_algorithm(options.algorithm)->find_option("hops"))
-    hops = fmt::format(", mixing.hops: {}", flow.hops);
-  std::string blocking_hops;
+    lines.back() += fmt::format(", mixing.hops: {}", flow.hops);
   if (options.mixing.blocking_hops > 0)
-    blocking_hops = fmt::format(", mixing.blocking_hops: {}", options.mixing.blocking_hops);
-  std::string exact_steps = std::to_string(options.synchronization.exact_steps);
-  if (options.open.exact_steps) exact_steps += " unless the link is slow";
-  std::string fallback = explain_fallback(options);
-  if (!fallback.empty()) fallback = "; " + fallback;
-  return fmt::format(
-      "using {} on {} peers (exact_steps: {}, topology: {}, compression: {}{}, overlap: {}{}){}",
-      options.algorithm, options.topology.regular_peers(), exact_steps, (*topology)->name(),
-      name(options.compression.codec), hops, name(options.overlap), blocking_hops, fallback);
+    lines.push_back(fmt::format("mixing.blocking_hops: {}", options.mixing.blocking_hops));
+  return fmt::format("{}", fmt::join(lines, "\n"));
 }
 
 std::string explain_change(const FragmentChange& change) {
@@ -221,14 +227,18 @@ std::string plan_table(const ExchangeOptions& settings, const ExchangePlan& plan
     value_width = std::max(value_width, row.value.size());
   }
   std::vector<std::string> lines;
-  for (const PlanRow& row : rows)
-    lines.push_back(
-        fmt::format("{:{}}  {:{}}  {}", row.name, name_width, row.value, value_width, row.reason));
+  for (PlanRow& row : rows) {
+    for (const std::string& reason : split_lines(row.reason)) {
+      lines.push_back(fmt::format("{:{}}  {:{}}  {}", row.name, name_width, row.value, value_width, reason));
+      row.name.clear();  // further lines only continue the reason
+      row.value.clear();
+    }
+  }
   if (plan.has_links() && plan.measured.steps.empty() && !settings.replays_fragments()) {
-    lines.push_back(fmt::format(
-        "no exact step has timed the computation; exchanging the whole model takes {:.3g} s, which "
-        "synchronization.fragments divides",
-        plan.measured.network.exchange.transfer));
+    lines.push_back("no exact step has timed the computation");
+    lines.push_back(
+        fmt::format("exchanging the whole model takes {:.3g} s, which synchronization.fragments divides",
+                    plan.measured.network.exchange.transfer));
   }
   std::vector<std::string> choices;
   if (!plan.empty()) choices.push_back(table.explicit_settings());

@@ -19,8 +19,12 @@ using LabelPeer = std::function<std::string(PeerId)>;
 std::string plan_table(const ExchangeOptions& settings, const ExchangePlan& plan, const Topology& graph,
                        const LabelPeer& label, const ShareHistory* shares = nullptr);
 
-// Describes the settings in one line if the algorithm has its own outer optimizer, or if they come from a
-// tuned preset.
+// Says why `algorithm: auto` has not chosen one-bit gossip. Returns "" if it has, or if the user has named
+// the algorithm.
+std::string explain_fallback(const ExchangeOptions& options);
+
+// Describes the settings in a few lines if the algorithm has its own outer optimizer, or if they come from a
+// tuned preset. The first line names the algorithm.
 std::optional<std::string> describe_default(const ExchangeOptions& options);
 
 // Says why the run has made `change`.

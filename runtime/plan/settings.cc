@@ -97,12 +97,12 @@ std::string graph_against_one_bit(const TopologySpec& spec) {
   return {};
 }
 
-std::string_view choose_algorithm(const Settings& settings) {
+std::string reason_against_one_bit(const Settings& settings) {
   ExchangeOptions options = settings.options;
   if (!settings.given.codec) options.compression = find_algorithm(kDefaultAlgorithm)->tuned->compression;
-  if (!settings_against_one_bit(options).empty()) return kFallbackAlgorithm;
-  if (settings.given.graph && !graph_against_one_bit(options.topology).empty()) return kFallbackAlgorithm;
-  return kDefaultAlgorithm;
+  const std::string reason = settings_against_one_bit(options);
+  if (!reason.empty() || !settings.given.graph) return reason;
+  return graph_against_one_bit(options.topology);
 }
 
 // For the presets whose hops depend on the number of peers.
@@ -143,7 +143,11 @@ OpenChoices open_choices_of(const GivenKeys& given, const ExchangeOptions& optio
 ExchangeOptions resolve(const Settings& settings) {
   const GivenKeys& given = settings.given;
   ExchangeOptions options = settings.options;
-  if (!given.algorithm) options.algorithm = choose_algorithm(settings);
+  options.fallback_reason.clear();
+  if (!given.algorithm) {
+    options.fallback_reason = reason_against_one_bit(settings);
+    options.algorithm = options.fallback_reason.empty() ? kDefaultAlgorithm : kFallbackAlgorithm;
+  }
   const Algorithm& algorithm = *find_algorithm(options.algorithm);
   if (!given.preset) options.tuned = !given.algorithm;
   if (!algorithm.tuned) options.tuned = false;
@@ -168,16 +172,6 @@ ExchangeOptions resolve(const Settings& settings) {
   options.open = {};
   if (settings.is_script && options.tuned && has_neighbours) options.open = open_choices_of(given, options);
   return options;
-}
-
-std::string explain_fallback(ExchangeOptions options) {
-  const Preset& fallback = *find_algorithm(kFallbackAlgorithm)->tuned;
-  if (options.algorithm != kFallbackAlgorithm || options.compression.codec != fallback.compression.codec)
-    return {};
-  options.compression = find_algorithm(kDefaultAlgorithm)->tuned->compression;
-  std::string reason = settings_against_one_bit(options);
-  if (reason.empty()) reason = graph_against_one_bit(options.topology);
-  return reason.empty() ? "" : "one-bit gossip does not apply, because " + reason;
 }
 
 }  // namespace gossamer

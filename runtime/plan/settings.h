@@ -40,8 +40,4 @@ struct Settings {
 // The function is pure.
 ExchangeOptions resolve(const Settings& settings);
 
-// Says what keeps a run with 8-bit models from using one-bit gossip, apart from its algorithm and codec.
-// Returns an empty string for other runs, and if nothing does.
-std::string explain_fallback(ExchangeOptions options);
-
 }  // namespace gossamer

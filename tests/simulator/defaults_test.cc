@@ -38,29 +38,46 @@ TEST(Defaults, DependOnPeerCount) {
   for (const auto& [peers, hops] : {std::pair(2, 1), {3, 2}, {4, 2}, {8, 3}, {9, 4}, {100, 4}}) {
     const RunConfig run = default_run(static_cast<std::size_t>(peers), "algorithm: auto");
     EXPECT_EQ(describe_default(run),
-              fmt::format("using one-bit-gossip on {} peers (exact_steps: 2, topology: matchings, "
-                          "compression: sign, mixing.hops: {}, overlap: delayed)",
+              fmt::format("using one-bit-gossip on {} peers\n"
+                          "exact start: all-reduce until step 2\n"
+                          "topology: matchings, compression: sign, overlap: delayed, mixing.hops: {}",
                           peers, hops));
     EXPECT_TRUE(run.mixing.lookahead);
   }
 }
 
 TEST(Defaults, OfWholeModelsDependOnPeerCount) {
-  for (const auto& [peers, hops] : {std::pair(2, "1, overlap: delayed"),
-                                    {8, "2, overlap: delayed"},
-                                    {9, "2, overlap: delayed, mixing.blocking_hops: 1"},
-                                    {100, "2, overlap: delayed, mixing.blocking_hops: 1"}}) {
+  for (const auto& [peers, hops] : {std::pair(2, "1"),
+                                    {8, "2"},
+                                    {9, "2\nmixing.blocking_hops: 1"},
+                                    {100, "2\nmixing.blocking_hops: 1"}}) {
     const std::string expected = fmt::format(
-        "using d-psgd on {} peers (exact_steps: 2, topology: one-peer-exponential, compression: dither8, "
-        "mixing.hops: {})",
+        "using d-psgd on {} peers\n"
+        "one-bit gossip does not apply, because the codec dither8 sends whole models\n"
+        "exact start: all-reduce until step 2\n"
+        "topology: one-peer-exponential, compression: dither8, overlap: delayed, mixing.hops: {}",
         peers, hops);
     const RunConfig run = default_run(static_cast<std::size_t>(peers), "compression: {codec: dither8}");
-    EXPECT_EQ(describe_default(run).value().substr(0, expected.size()), expected);
+    EXPECT_EQ(describe_default(run), expected);
   }
 }
 
 TEST(Defaults, DescribeOnlySettingsThatApply) {
   EXPECT_EQ(describe_default(default_run(4, "algorithm: ad-psgd\npreset: tuned")).value().find("hops"),
+            std::string::npos);
+}
+
+TEST(Defaults, ExplainOnlyAnAlgorithmThatTheUserHasNotNamed) {
+  const std::string graph = "topology: {family: ring, directed: true}\n";
+  const auto algorithm_row = [](const RunConfig& run) {
+    const std::string table =
+        plan_table(run, {}, *make_topology(run.topology).value(), [](PeerId) { return std::string(); });
+    return table.substr(0, table.find('\n'));
+  };
+  const RunConfig named = default_run(4, graph + "algorithm: d-psgd\npreset: tuned");
+  EXPECT_TRUE(algorithm_row(named).ends_with("as configured")) << algorithm_row(named);
+  EXPECT_EQ(describe_default(named).value().find("one-bit"), std::string::npos);
+  EXPECT_NE(algorithm_row(default_run(4, graph)).find("does not apply, because the graph is directed"),
             std::string::npos);
 }
 
@@ -88,8 +105,9 @@ TEST(Defaults, DilocoUsesAllReduceOnAnyCompleteGraph) {
        {"algorithm: diloco", "algorithm: diloco\ntopology: {edges: [[0, 1], [0, 2], [1, 2]]}",
         "algorithm: diloco\ntopology: {schedule: [{edges: [[0, 1], [0, 2], [1, 2]]}]}"})
     EXPECT_EQ(describe_default(default_run(3, yaml)),
-              "using diloco over all-reduce on 3 peers (synchronization.local_steps: 12, compression: int4, "
-              "outer.lr: 1, outer.momentum: 0.8, overlap: none)");
+              "using diloco over all-reduce on 3 peers\n"
+              "synchronization.local_steps: 12, compression: int4, overlap: none\n"
+              "outer.lr: 1, outer.momentum: 0.8");
   EXPECT_TRUE(describe_default(default_run(3, "algorithm: diloco\ntopology: {family: path}"))
                   ->starts_with("using diloco over gossip"));
 }

@@ -390,8 +390,9 @@ class StartPlanner {
       const std::map<PeerId, SavedReplica> replicas = replicas_of(saved);
       if (&group == &groups.front() && ranks_have_moved(group, replicas))
         return warn(
-            "the files of step {} are on other hosts than their ranks, so the job continues from the average "
-            "of the models; for an exact resume, give each host its former rank, as with GOSSAMER_RANK",
+            "the files of step {} are on other hosts than their ranks, so the job continues from the "
+            "average of the models\n"
+            "for an exact resume, give each host its former rank, as with GOSSAMER_RANK",
             saved.step);
       ResumePlan resume{.manifest = saved, .same_config = true, .exact = true};
       for (const PeerId rank : living_) {
@@ -614,8 +615,9 @@ class StartPlanner {
         absent.push_back(peer);
     if (absent.empty()) return;
     warn(
-        "continuing from step {} without the files of {}; if a later job has run on their hosts, it has "
-        "left a newer checkpoint there, so restart on those hosts to use it",
+        "continuing from step {} without the files of {}\n"
+        "if a later job has run on their hosts, it has left a newer checkpoint there, so restart on "
+        "those hosts to use it",
         newest.step, name_ranks("peer", absent));
   }
 
@@ -636,7 +638,8 @@ class StartPlanner {
       remedy = fmt::format("remove the directories after step {} from {}", common->front().step, root_);
     warn(
         "{} of {} peers saved step {}, each on its own, so this job may skip or repeat a few batches "
-        "around that step; to use each sample exactly once, {}",
+        "around that step\n"
+        "to use each sample exactly once, {}",
         peers_of(current).size(), newest.peers, newest.step, remedy);
   }
 

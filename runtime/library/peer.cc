@@ -107,8 +107,9 @@ class __attribute__((visibility("hidden"))) Peer::Impl {
     if (!signals || has_warned_about_step || computed <= config().timeouts.stop) return;
     has_warned_about_step = true;
     script->log->warn(
-        "a step took {:.1f} s, which is longer than timeouts.stop, so a stopped job may be killed before it "
-        "saves; increase both that setting and the scheduler's grace period",
+        "a step took {:.1f} s, which is longer than timeouts.stop, so a stopped job may be killed "
+        "before it saves\n"
+        "increase both that setting and the scheduler's grace period",
         seconds(computed));
   }
 

@@ -312,9 +312,10 @@ Result<> check_ports_of_invited_job(const SessionOptions& options) {
     static std::once_flag warned;
     std::call_once(warned, [&] {
       log_of(options).warn(
-          "the store of torch.distributed (MASTER_PORT {}) listens on all addresses without a key, so "
-          "anybody who reaches it could run code on this machine; start the processes with `gossamer run "
-          "--nproc-per-node N` instead of torchrun or another launcher",
+          "the store of torch.distributed (MASTER_PORT {}) listens on all addresses without a key\n"
+          "anybody who reaches it could run code on this machine\n"
+          "start the processes with `gossamer run --nproc-per-node N` instead of torchrun or another "
+          "launcher",
           value_of(environment, "MASTER_PORT"));
     });
   }

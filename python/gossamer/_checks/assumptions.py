@@ -96,12 +96,14 @@ class PerStepCollectiveCheck(StepCheck):
             # On a GPU, a collective blocks the stream instead of the process.
             cost = ""
             if share >= 0.01:
-                cost = f"They take at least {share:.0%} of the step time. "
+                cost = f"they take at least {share:.0%} of the step time\n"
             warnings.warn(
                 f"the script or a library runs {(count - self._counts[0]) / self._STEPS:.3g} "
-                f"torch.distributed collectives per step. {cost}Each makes all {self._comm.world_size} "
-                "processes wait for the slowest, which cancels the benefit of gossip and is not included in "
-                f"waited_s; {self._remedy}",
+                "torch.distributed collectives per step\n"
+                f"{cost}each makes all {self._comm.world_size} processes wait for the slowest, which "
+                "cancels the benefit of gossip\n"
+                "waited_s does not include that time\n"
+                f"{self._remedy}",
                 stacklevel=1,
             )
 

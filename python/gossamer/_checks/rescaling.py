@@ -127,10 +127,12 @@ class LocalRescalingCheck(StepCheck):
         if any(self._is_unexplained(series, list(divisors.values())) for series in factors.values()):
             self._active = False
             warnings.warn(
-                "the loop rescales most gradients by a factor that depends on this peer's batch, as clipping "
-                "by norm or by value does, so it learns a different model than with DDP, for example one "
-                "that rarely predicts rare classes; clip with gossip.clip_grad_norm_() instead, and get "
-                "token counts from gossip.estimate_mean()",
+                "the loop rescales most gradients by a factor that depends on this peer's batch, as "
+                "clipping by norm or by value does\n"
+                "it learns a different model than with DDP, for example one that rarely predicts rare "
+                "classes\n"
+                "clip with gossip.clip_grad_norm_() instead, and get token counts from "
+                "gossip.estimate_mean()",
                 stacklevel=1,
             )
 

@@ -127,9 +127,10 @@ class UndeclaredAccumulationCheck(StepCheck):
             self._active = False
             steps = "each step of the exact start" if self._comm.mixes_models else "each step"
             warnings.warn(
-                f"the script accumulates gradients without declaring it, so {steps} sends them over the "
-                "network after every backward pass instead of once; set gradient_accumulation_steps to the "
-                "number of passes per step, or run all but the last under no_sync()",
+                "the script accumulates gradients without declaring it\n"
+                f"{steps} sends them over the network after every backward pass instead of once\n"
+                "set gradient_accumulation_steps to the number of passes per step, or run all but the last "
+                "under no_sync()",
                 stacklevel=1,
             )
         self._has_crossed = True
@@ -226,8 +227,9 @@ class IdenticalBatchCheck(StepCheck):
         self._receiving = len(self._received) < self._peers
         if not self._receiving and len(set(self._received.values())) == 1:
             warnings.warn(
-                "all peers appear to train on identical batches; shard the data with "
-                "DistributedSampler(dataset, gossip.world_size, gossip.rank), or seed each rank differently; "
+                "all peers appear to train on identical batches\n"
+                "shard the data with DistributedSampler(dataset, gossip.world_size, gossip.rank), or seed "
+                "each rank differently\n"
                 "with Trainer, Accelerate or Lightning, use gossamer.integrations",
                 stacklevel=2,
             )

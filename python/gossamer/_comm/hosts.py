@@ -84,9 +84,11 @@ class HostGrouping:
         """Warns on one peer if hosts with several processes could not be grouped."""
         if self._obstacle and group.rank == group.aggregator and 1 < self._per_host < group.size:
             warnings.warn(
-                f"the {self._per_host} processes of a host are separate peers, so its network link carries "
-                f"up to {self._per_host} times the traffic of one peer, which can be more than with DDP. "
-                f"They cannot act as one peer: {self._obstacle}. To accept the cost, pass node_group=False",
+                f"the {self._per_host} processes of a host are separate peers\n"
+                f"its network link carries up to {self._per_host} times the traffic of one peer, which can "
+                "be more than with DDP\n"
+                f"they cannot act as one peer: {self._obstacle}\n"
+                "to accept the cost, pass node_group=False",
                 stacklevel=1,
             )
 

@@ -128,9 +128,11 @@ def simulate(
         results = read_run(directory, name if out is None else directory.name, values)
     if network and _has_interruptions(results):
         warnings.warn(
-            "the simulated times are approximate, because the peers waited for each other in "
-            "averaged_model() or in a collective of `evaluate`, while queued payloads kept moving; for exact "
-            "times, use join(evaluate=..., evaluate_every=...) with a function that does not communicate",
+            "the simulated times are approximate\n"
+            "the peers waited for each other in averaged_model() or in a collective of `evaluate`, while "
+            "queued payloads kept moving\n"
+            "for exact times, use join(evaluate=..., evaluate_every=...) with a function that does not "
+            "communicate",
             stacklevel=2,
         )
     return results

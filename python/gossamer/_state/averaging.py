@@ -169,10 +169,10 @@ class TensorCombiner:
         if masks:
             self._warned_about_masks = True
             warnings.warn(
-                f"the mask {masks[0]} differs between peers, so the averaged model has that of rank "
-                f"{root}; compute masks from the same weights, for example by pruning inside "
-                "averaged_model() on all ranks. To prune a tensor again, pass its `_orig` parameter as "
-                "importance_scores",
+                f"the mask {masks[0]} differs between peers, so the averaged model has that of rank {root}\n"
+                "compute masks from the same weights, for example by pruning inside averaged_model() on "
+                "all ranks\n"
+                "to prune a tensor again, pass its `_orig` parameter as importance_scores",
                 stacklevel=1,
             )
 

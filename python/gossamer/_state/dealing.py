@@ -75,9 +75,9 @@ class Shares:
             self._must_warn = False
             warnings.warn(
                 f"with balance, each peer reads its data at its own pace ({min(counts)} to {max(counts)} "
-                "batches per step), so faster peers' data weighs more. That is harmless if all draw from the "
-                "same distribution; to use each sample once per epoch, pass a DataLoader with a "
-                "DistributedSampler to epochs()",
+                "batches per step)\n"
+                "faster peers' data weighs more, which is harmless if all draw from the same distribution\n"
+                "to use each sample once per epoch, pass a DataLoader with a DistributedSampler to epochs()",
                 stacklevel=1,
             )
 

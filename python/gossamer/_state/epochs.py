@@ -588,9 +588,9 @@ class Epochs:
         restores = is_reachable and _is_stateful(loader)
         if position and not self._random and not self._elastic and _distributed_sampler(self._loader) is None:
             logger.warning(
-                "the checkpoint has no data position of rank %d, which skips %d batches; if the loader "
-                "shuffles, this epoch repeats some samples and misses others, which a DistributedSampler "
-                "would avoid",
+                "the checkpoint has no data position of rank %d, which skips %d batches\n"
+                "if the loader shuffles, this epoch repeats some samples and misses others, which a "
+                "DistributedSampler would avoid",
                 self._rank,
                 position * size,
             )

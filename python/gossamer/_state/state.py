@@ -447,8 +447,8 @@ class TrainingState:
         if owners:
             warnings.warn(
                 f"{_listed(owners)} keeps its own extra state, because set_extra_state() may unpickle what "
-                "another machine sends; to share that state, store it in buffers, or in a separate object "
-                "for register_state()",
+                "another machine sends\n"
+                "to share that state, store it in buffers, or in a separate object for register_state()",
                 stacklevel=2,
             )
 

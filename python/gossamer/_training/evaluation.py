@@ -171,9 +171,10 @@ class Evaluations:
         known = {parameter for module in modules for parameter in module.parameters()}
         if any(isinstance(p, nn.Parameter) and p not in known for p in parameters_of(optimizer)):
             warnings.warn(
-                f"this {type(optimizer).__name__} trains a module outside the joined model. If `evaluate` "
-                "uses that module, it may change its training, and simulations may evaluate its later "
-                "weights; pass the module to gossip.register_state() before the training loop",
+                f"this {type(optimizer).__name__} trains a module outside the joined model\n"
+                "if `evaluate` uses that module, it may change its training, and simulations may evaluate "
+                "its later weights\n"
+                "pass the module to gossip.register_state() before the training loop",
                 stacklevel=1,
             )
 

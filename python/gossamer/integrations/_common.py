@@ -367,8 +367,9 @@ class FrameworkGossip(DdpGossip):
         elif len(self._initial_ranks) < self.world_size and self._initial_ranks[:1] == [self.rank]:
             warnings.warn(
                 f"the data is sharded for {count} members, but the run started with "
-                f"{len(self._initial_ranks) * count // self.world_size}, so each pass skips the batches of "
-                "the absent ones; shuffle the data, or lower membership.max_peers",
+                f"{len(self._initial_ranks) * count // self.world_size}\n"
+                "each pass skips the batches of the absent ones\n"
+                "shuffle the data, or lower membership.max_peers",
                 stacklevel=2,
             )
         return lambda: Shard(used_batches() * count + index, count)
@@ -377,10 +378,10 @@ class FrameworkGossip(DdpGossip):
         """Call for a standalone member whose sampler gets a new seed whenever it starts."""
         if self.step and (self.rejoined or self._initial_ranks[:1] == [self.rank]):
             warnings.warn(
-                f"each member shuffles its data anew when it starts, so continuing at step {self.step} "
-                "repeats some samples of the epoch and misses others; to keep the position, shuffle the data "
-                "set once and read it in order, with shuffle=False or Trainer's "
-                "train_sampling_strategy='sequential'",
+                "each member shuffles its data anew when it starts\n"
+                f"continuing at step {self.step} repeats some samples of the epoch and misses others\n"
+                "to keep the position, shuffle the data set once and read it in order\n"
+                "use shuffle=False or Trainer's train_sampling_strategy='sequential'",
                 stacklevel=2,
             )
 

@@ -235,9 +235,9 @@ class GossipStrategy(DDPStrategy):
             versions = {path.parent for path in place.parent.parent.glob(f"*/checkpoints/{JOURNAL_NAME}")}
             if versions - {place} and not (job.checkpoint or trainer.global_step) and self.is_global_zero:
                 logger.warning(
-                    "gossamer: starting at step 0 in %s, because each logger version is a new job; pass "
-                    "ckpt_path to continue an earlier one, or give ModelCheckpoint a dirpath, so that the "
-                    "same command continues",
+                    "gossamer: starting at step 0 in %s, because each logger version is a new job\n"
+                    "pass ckpt_path to continue an earlier one, or give ModelCheckpoint a dirpath, so that "
+                    "the same command continues",
                     place,
                 )
         return job

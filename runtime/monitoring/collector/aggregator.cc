@@ -137,15 +137,17 @@ std::string uneven_steps_warning(const RunConfig& run, const std::vector<PeerSum
     double percent = 0;
     for (const PeerSummary& peer : peers) percent += static_cast<double>(peer.steps) / 100;
     return fmt::format(
-        "peer {} took {:.3g} % of all steps and peer {} only {:.3g} %, so their data has those weights in "
-        "the model; {}let every peer draw from the whole dataset, or use a synchronous algorithm",
+        "peer {} took {:.3g} % of all steps and peer {} only {:.3g} %, so their data has those weights "
+        "in the model\n"
+        "{}let every peer draw from the whole dataset, or use a synchronous algorithm",
         last.peer, static_cast<double>(last.steps) / percent, first.peer,
         static_cast<double>(first.steps) / percent,
         run.external_loop ? "unless each peer has a random sample of the data, " : "");
   }
   return fmt::format(
-      "peer {} took {} steps, but peer {} only {}; a peer that trains on alone pulls all models toward its "
-      "own data, so give all peers the same number of steps, for example with equal-dirichlet shards",
+      "peer {} took {} steps, but peer {} only {}\n"
+      "a peer that trains on alone pulls all models toward its own data\n"
+      "give all peers the same number of steps, for example with equal-dirichlet shards",
       last.peer, last.steps, first.peer, first.steps);
 }
 

@@ -147,7 +147,8 @@ void Stability::report_remedy() const {
     case Stabilizer::Remedy::waiting:
       if (applies_late(options_))
         log_->warn(
-            "the distances between the peers' models keep growing, so each step now waits for its exchange; "
+            "the distances between the peers' models keep growing, so each step now waits for its "
+            "exchange\n"
             "normalized inputs or {} would let it overlap with the computation",
             describe_stable_lr(stabilizer_));
       else
@@ -156,8 +157,8 @@ void Stability::report_remedy() const {
       break;
     case Stabilizer::Remedy::midpoints:
       log_->warn(
-          "the peers' models stay far apart although each step waits for its exchange, so the result may be "
-          "much worse than DDP's; lower the learning rate");
+          "the peers' models stay far apart although each step waits for its exchange\n"
+          "the result may be much worse than DDP's; lower the learning rate");
       break;
     case Stabilizer::Remedy::waiting_again:
       log_->warn(
@@ -172,8 +173,8 @@ std::optional<std::string> Stability::take_drift_warning(double consensus_distan
   monitor_.observe_consensus(consensus_distance * std::sqrt(slice_share));
   if (!monitor_.is_drifting() || std::exchange(reported_drift_, true)) return std::nullopt;
   return fmt::format(
-      "the local models are drifting apart, which costs quality: up to step {}, their distance has stayed "
-      "above a fifth of the model's norm; {}",
+      "the local models are drifting apart, which costs quality\n"
+      "up to step {}, their distance has stayed above a fifth of the model's norm\n{}",
       position_.job_step(), advice_against_distance());
 }
 

@@ -204,8 +204,10 @@ void VectorExchange::watch_skipped_exchanges() {
     smaller_exchanges.push_back(set_key("preset", "tuned"));
   reported_skips_ = true;
   log_->warn(
-      "this peer skipped {} of its last {} exchanges, because the network or a neighbour needs more than a "
-      "step for one; the models drift further apart, which may raise the loss; {}",
+      "this peer skipped {} of its last {} exchanges, because the network or a neighbour needs more "
+      "than a step for one\n"
+      "the models drift further apart, which may raise the loss\n"
+      "{}",
       skipped, steps, recommend_("use larger batches", smaller_exchanges));
 }
 

@@ -298,8 +298,9 @@ Result<> Finalizer::leave_stopped() {
     saved = fail(Errc::io, fmt::format("stopped, but step {} was not saved: {}", last.step, last.error));
   if (logs && saved)
     env_.log.info(
-        "stopped after saving a checkpoint at step {} in {}; to continue from it, start the job with the "
-        "same output directory (--out) or checkpoint directory",
+        "stopped after saving a checkpoint at step {} in {}\n"
+        "to continue from it, start the job with the same output directory (--out) or checkpoint "
+        "directory",
         last.step, checkpoints_.directory());
 
   if (stopping && !env_.elastic()) {
@@ -425,8 +426,9 @@ void Finalizer::save_weights() {
       return env_.log.warn("cannot save the weights: {}", written.error().message);
   }
   env_.log.warn(
-      "stopped at step {}, and saved this peer's weights in {}; to use them, {}; for full checkpoints, from "
-      "which a job resumes, {}",
+      "stopped at step {}, and saved this peer's weights in {}\n"
+      "to use them, {}\n"
+      "for full checkpoints, from which a job resumes, {}",
       progress_.step(), path, usage, weights.remedy);
 }
 

@@ -232,7 +232,7 @@ Result<std::unique_ptr<ScriptWorker>> configure_script(const ScriptOptions& opti
   if (rank == 0) warn_about_unused_settings(*script);
   if (const auto& node = options.node; node && rank == 0 && node->group.is_leader() && !node->group.sharded)
     script->log->info(
-        "each of the {} nodes is one peer, whose {} processes average their gradients in every step; "
+        "each of the {} nodes is one peer, whose {} processes average their gradients in every step\n"
         "node_group=False makes each process a peer",
         config.topology.regular_peers(), node->group.size);
   return script;

@@ -339,8 +339,8 @@ Result<> JobProgress::finish() {
 void JobProgress::warn_not_shared(std::string_view cause, std::string_view remedy) {
   if (has_warned_ || !connection_.is_root() || connection_.group().size() == 1) return;
   has_warned_ = true;
-  env_.log.warn("{}, and the slowest peer will decide the duration of the job and dominate the model; {}",
-                cause, remedy);
+  env_.log.warn("the slowest peer will decide the duration of the job and dominate the model\n{}\n{}", cause,
+                remedy);
 }
 
 }  // namespace gossamer

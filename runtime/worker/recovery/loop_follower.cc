@@ -165,8 +165,9 @@ Result<> LoopFollower::session_started() {
 
   if (has_own_steps && progress_.steps_taken() < progress_.step() && env_.node.is_leader())
     env_.log.warn(
-        "this peer continues at step {} of the run, but has taken only {} steps, and no other peer makes up "
-        "for the rest; to let them, iterate with the same steps(N) on all peers, or shuffle in every epoch",
+        "this peer continues at step {} of the run, but has taken only {} steps, and no other peer "
+        "makes up for the rest\n"
+        "to let them, iterate with the same steps(N) on all peers, or shuffle in every epoch",
         progress_.step(), progress_.steps_taken());
   return {};
 }

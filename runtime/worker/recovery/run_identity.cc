@@ -106,8 +106,8 @@ Result<> RunIdentity::check_joiner_directory(const std::string& directory, std::
   for (const Manifest& saved : list_checkpoints(directory).manifests) {
     if (saved.run != run_id_ || saved.attempt == attempt_ || saved.step <= job_step) continue;
     env_.log.warn(
-        "{} has a checkpoint at step {}, but the run started without it and is at step {}; the "
-        "checkpoint is kept until the run passes it, so restart the job with this peer to use it",
+        "{} has a checkpoint at step {}, but the run started without it and is at step {}\n"
+        "the checkpoint is kept until the run passes it, so restart the job with this peer to use it",
         directory, saved.step, job_step);
     break;
   }

@@ -200,8 +200,9 @@ Result<double> CombinedBatch::wait_for_other_peers(double estimate) {
   GOSSAMER_TRY(worker_.wait_within_step(wait));
   if (!outcome.timed_out.empty()) {
     environment.log.warn(
-        "step {}: clipping without the gradient of peer {}, so this run may not be reproducible; clip on all "
-        "peers before any collective of the script, or raise timeouts.stall if a peer is only slow",
+        "step {}: clipping without the gradient of peer {}, so this run may not be reproducible\n"
+        "clip on all peers before any collective of the script, or raise timeouts.stall if a peer is "
+        "only slow",
         worker_.steps() + 1, fmt::join(outcome.timed_out, ", "));
   }
   return outcome.squared_norm.value_or(estimate);

@@ -142,15 +142,15 @@ Result<MomentWork> UpdateRule::take_moment_work(const ScaledUpdate& update) {
   const std::uint64_t step = worker_.steps() + 1;
   if (!std::exchange(has_announced_sharing_, true) && reports_for_run()) {
     worker_.environment().log.info(
-        "the peers' updates have agreed poorly with DDP's, as with skewed shards; from step {} on, they "
-        "share "
-        "Adam's second moments every {} steps, in the background",
+        "the peers' updates have agreed poorly with DDP's, as with skewed shards\n"
+        "from step {} on, they share Adam's second moments every {} steps, in the background",
         step, period * schedule.local_steps);
     if (schedule.fragments > 1 && schedule.local_steps == 1)
       worker_.environment().log.warn(
           "the peers' shards seem to be skewed, and {} fragments then cost far more quality than with "
-          "shuffled data; give every peer a random sample of all data, or lower `synchronization.fragments`, "
-          "which sends more per step",
+          "shuffled data\n"
+          "give every peer a random sample of all data, or lower `synchronization.fragments`, which "
+          "sends more per step",
           schedule.fragments);
   }
   return estimator.moments().take_work(moment_schedule_, update, schedule.exchanges_in(step),

@@ -4,6 +4,7 @@ import re
 
 import numpy
 import pytest
+from helpers.logs import log_messages
 from helpers.training import raises
 
 import gossamer
@@ -88,8 +89,8 @@ def test_asynchronous_mode_asks_for_an_algorithm():
 def test_slow_network_is_reported_until_the_remedies_are_followed(settings, remedy, capfd):
     network = {"compute": "100 ms", "nic_bandwidth": "1 Mbit/s"}  # 12,500 bytes per step
     results = gossamer.simulate(lambda: mix(320, (64, 256), **settings), 2, network=network)
-    warnings = [line for line in capfd.readouterr().err.splitlines() if "this peer skipped" in line]
+    warnings = log_messages(capfd.readouterr().err, "this peer skipped")
     assert len(warnings) == (2 if remedy else 0)
-    assert all(remedy in line for line in warnings)
+    assert all(remedy in warning for warning in warnings)
     for _, stats in results.values:
         assert (stats["skipped"] > 160) == bool(remedy)

@@ -122,7 +122,7 @@ def test_warns_about_collectives_in_every_step(every, exact_steps, count):
             loss_of(model, gossip.step).backward()
 
         wait = vars(dist.Work)["wait"]
-        with messages("3 torch.distributed collectives per step. They take at least") as found:
+        with messages("3 torch.distributed collectives per step\nthey take at least") as found:
             with join(model, optimizer, exact_steps=exact_steps) as gossip:
                 for _ in range(40):
                     optimizer.step(closure)

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import numpy
 import pytest
+from helpers.logs import log_messages
 
 import gossamer
 
@@ -236,7 +237,7 @@ def test_remedy_ends_the_warning(job, fragment, remedies, tmp_path_factory, monk
     def messages(remedy):
         monkeypatch.chdir(tmp_path_factory.mktemp("job"))
         job(remedy)
-        return [line for line in "".join(capfd.readouterr()).splitlines() if fragment in line]
+        return log_messages("".join(capfd.readouterr()), fragment)
 
     [message, *_] = messages(None)
     for remedy in remedies:

@@ -222,7 +222,7 @@ def test_evaluation_leaves_personal_heads_alone(how, every):
 
 
 def test_warns_about_unregistered_personal_heads():
-    with pytest.warns(UserWarning, match="outside the joined model.*register_state"):
+    with pytest.warns(UserWarning, match="(?s)outside the joined model.*register_state"):
         gossamer.simulate(train_with_head, 2, params={"how": "forward", "registers": False})
 
 

@@ -611,7 +611,7 @@ def test_only_mixing_has_a_correction_norm(algorithm, mixes_models):
 @pytest.mark.full
 def test_logs_default(capfd):
     launch(lambda: join(mlp()).finish(), 2)
-    assert capfd.readouterr().out.count("compression: sign, mixing.hops: 1, overlap: delayed") == 1
+    assert capfd.readouterr().out.count("compression: sign, overlap: delayed, mixing.hops: 1") == 1
 
 
 @pytest.mark.parametrize("outlier", [200, -1e4, -1e9])

@@ -58,7 +58,7 @@ Result<std::optional<ResumePoint>> CheckpointLoader::load(const std::string& dir
   GOSSAMER_TRY(take_over_run(directory, start.plan));
   // The first step is not known yet, because the program may still read the checkpoint of another run.
   if (!start.point && connection_.is_root())
-    env_.log.info("this job has no checkpoint of its own yet in {}", directory);
+    env_.log.info("found no checkpoint to continue from in {}", directory);
   return std::move(start.point);
 }
 

@@ -3,7 +3,7 @@
 import re
 
 # A line with the log's prefix, in which the level is padded to seven columns, and with an indented text.
-CONTINUATION = re.compile(r"(\[peer \d+\] )(?:debug  |info   |warning|error  )   (.*)")
+CONTINUATION = re.compile(r"(\[(?:peer|node) [\d.]+\] )(?:debug  |info   |warning|error  )   (.*)")
 
 
 def log_messages(output, fragment):

@@ -48,6 +48,16 @@ def test_first_single_peer():
 
 
 @pytest.mark.long
+def test_first_logs_short_lines():
+    """Runs the README's first example."""
+    output = run("first.py", DEVICE, peers=4)
+    assert re.search(r"step \d+: .*gossip.*\n.* with all-reduce", output), output
+    for line in output.splitlines():
+        without_paths = re.sub(r"(?<= )/\S+", "/", line)  # whose length depends on the machine
+        assert len(without_paths) <= 120, line
+
+
+@pytest.mark.long
 def test_fashion():
     """Uses synthetic images in which each class has two different bright rows."""
     with tempfile.TemporaryDirectory() as directory:

@@ -18,7 +18,7 @@ constexpr std::string_view kFirstCollectiveTopic = "loop-call";
 constexpr std::string_view kLoopTopic = "loop-range";
 constexpr std::string_view kLoopsDifferTopic = "loops-differ";
 
-// How many steps a peer's own count may differ from the mean before it follows the mean. This is about the
+// How many steps a count may differ from the mean before a peer follows the mean. This is about the
 // error of the estimated mean, which equally fast peers must not mistake for a difference in speed.
 constexpr double kToleratedLead = 4;
 
@@ -295,8 +295,13 @@ Result<> JobProgress::update() {
 
 std::uint64_t JobProgress::step_from_mean() {
   if (step() >= *total_ || loops_differ_) return step();
-  const double mean = counts_.mean(connection_.group());
-  if (std::abs(mean - static_cast<double>(step())) > kToleratedLead) follows_mean_ = true;
+  const Group& group = connection_.group();
+  const double mean = counts_.mean(group);
+  // One slow peer among many hardly moves the mean. If the others went by their own counts, they would end
+  // the loop without its steps, and it would have to take all of those by itself.
+  const double difference =
+      std::max(std::abs(mean - static_cast<double>(step())), counts_.largest_lag(group));
+  if (difference > kToleratedLead) follows_mean_ = true;
   if (!follows_mean_) return step();
   // The next iteration may repeat the number of the previous one, and must not skip that of the final one.
   const std::uint64_t previous_iteration = step() - 1;

@@ -4,9 +4,9 @@
 // Unless the run is asynchronous, that is simply the number of steps that this peer has taken, its "own
 // count". Asynchronous peers share the work instead, so that fast peers take over from slow ones: a loop of N
 // steps ends when the peers have taken N steps each on average. A peer uses its own count for as long as that
-// is within a few steps of the mean count of all peers. From then on it follows the mean, so a fast peer
-// repeats a step number now and then, and a slow one skips some. Every peer runs exactly one iteration with
-// the number N - 1, and ends at N.
+// is within a few steps of the mean count of all peers, and no member is far behind. From then on it follows
+// the mean, so a fast peer repeats a step number now and then, and a slow one skips some. Every peer runs
+// exactly one iteration with the number N - 1, and ends at N.
 //
 // In two cases, the peers cannot share the work. They then log a warning, and count their own steps:
 //

@@ -46,19 +46,28 @@ void StepCounts::reset(const std::vector<std::uint64_t>& steps) {
   window_ = {};
 }
 
-// Adds the steps that each member has probably taken since its entry was made, but at most `horizon`. An
-// entry that is older than counts need to spread means that its peer is not taking steps.
+// The most steps that a member is assumed to have taken since its entry was made. An entry that is older than
+// counts need to spread means that its peer is not taking steps.
+float StepCounts::horizon() const { return static_cast<float>(2 * counting_hops(entries_.size())); }
+
+// Adds the steps that each member has probably taken since its entry was made.
 double StepCounts::mean(const Group& group) const {
-  const auto horizon = static_cast<float>(2 * counting_hops(entries_.size()));
   double sum = 0;
   for (PeerId peer = 0; peer < entries_.size(); ++peer) {
     const Entry& entry = entries_[peer];
     const float step_time = entry.step_time > 0 ? entry.step_time : step_time_;
     sum += static_cast<double>(entry.steps);
     if (step_time > 0 && entry.age > 0 && group.member(peer))
-      sum += std::fmin(entry.age / step_time, horizon);
+      sum += std::fmin(entry.age / step_time, horizon());
   }
   return std::max(sum / static_cast<double>(entries_.size()), static_cast<double>(reached_));
+}
+
+double StepCounts::largest_lag(const Group& group) const {
+  std::uint64_t fewest = steps_of(group.rank());
+  for (PeerId peer = 0; peer < entries_.size(); ++peer)
+    if (group.member(peer)) fewest = std::min(fewest, steps_of(peer));
+  return mean(group) - (static_cast<double>(fewest) + horizon());
 }
 
 void StepCounts::count_step(const Group& group, Duration compute_time) {

@@ -41,6 +41,8 @@ class StepCounts {
   std::uint64_t steps_of(PeerId peer) const { return entries_.at(peer).steps; }
   // Estimates the mean over all ranks, including absent ones.
   double mean(const Group& group) const;
+  // A lower bound of the number of steps by which the slowest member is behind mean(). It may be negative.
+  double largest_lag(const Group& group) const;
 
   // Counts a step of this peer, which has computed for `compute_time`.
   void count_step(const Group& group, Duration compute_time);
@@ -75,6 +77,7 @@ class StepCounts {
   };
 
   static Entry entry_of(const wire::StepCountTable& table, PeerId peer);
+  float horizon() const;
   bool merge(const wire::StepCountTable& table, bool stopped);
   Duration time_to_wait(const Group& group, std::uint64_t total);
   Result<> send_to_all_partners(Group& group) const;

@@ -66,6 +66,21 @@ def test_fast_peers_take_over_from_a_straggler(capfd):
     assert "and peer 7 only 6." in log and "whole dataset" in log and SLOWEST_DECIDES not in log
 
 
+@pytest.mark.long_except("16-slow")
+@pytest.mark.parametrize("trouble", ["slow", "frozen"])
+@pytest.mark.parametrize("peers", [16, 32])
+def test_one_slow_peer_among_many_does_not_delay_the_end(peers, trouble):
+    """It misses half of its steps, which keeps the mean within a few steps of the others' counts."""
+    total, step_s = 6 * peers, 0.1
+    settings = {"network": with_straggler(5)}
+    if trouble == "frozen":
+        pause = {"peer": 5, "at": "2 s", "length": f"{total * step_s / 2:g} s"}
+        settings = {"network": {"compute": "100 ms"}, "faults": {"pauses": [pause]}}
+    results = simulate_counting(total, peers, timeouts={"heartbeat": "1 min"}, **settings)
+    assert results.runs.seconds.item() == pytest.approx(total * step_s * peers / (peers - 0.5), rel=0.03)
+    assert results.peers.steps.mean() == pytest.approx(total, rel=0.01)
+
+
 @pytest.mark.parametrize("peers", [2, 5, 16])
 def test_equally_fast_peers_take_every_step(peers, capfd):
     results = simulate_counting(30, peers)

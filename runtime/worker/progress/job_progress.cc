@@ -45,7 +45,7 @@ JobProgress::JobProgress(WorkerEnv env, std::size_t peers, const LifeCycle& life
       connection_(connection),
       reporter_(reporter),
       balancer_(std::make_unique<Balancer>(env, peers, life, connection)),
-      counts_(env.clock) {
+      counts_(env.clock, peers - env.config.topology.regular_peers()) {
   counts_.reset(std::vector<std::uint64_t>(peers));
 }
 
@@ -151,7 +151,8 @@ Result<> JobProgress::resume() {
   if (!shares_work() || life_.has_stepped()) return {};
   Group& group = connection_.group();
   // The members of an elastic run resume at a common step, which also stands for the absent ranks.
-  std::vector<std::uint64_t> steps(group.size(), step());
+  std::vector<std::uint64_t> steps(env_.config.topology.regular_peers(), step());
+  steps.resize(group.size());  // that step includes the work of the spare ranks
   if (!env_.elastic()) {
     wire::WorkerMessage own;
     own.set_own_steps(life_.steps());

@@ -60,7 +60,7 @@ double StepCounts::mean(const Group& group) const {
     if (step_time > 0 && entry.age > 0 && group.member(peer))
       sum += std::fmin(entry.age / step_time, horizon());
   }
-  return std::max(sum / static_cast<double>(entries_.size()), static_cast<double>(reached_));
+  return std::max(sum / static_cast<double>(entries_.size() - spare_ranks_), static_cast<double>(reached_));
 }
 
 double StepCounts::largest_lag(const Group& group) const {

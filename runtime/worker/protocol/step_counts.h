@@ -32,14 +32,16 @@ class StepCounts {
   static constexpr float kMaxStepTime = 1e6;  // seconds; keeps multiples of it within a Duration
   static constexpr float kStoppedStepTime = std::numeric_limits<float>::infinity();
 
-  // `clock` must outlive this object.
-  explicit StepCounts(const Clock& clock) : clock_(clock) {}
+  // `clock` must outlive this object. `spare_ranks` is the number of ranks that are kept for later machines.
+  explicit StepCounts(const Clock& clock, std::size_t spare_ranks = 0)
+      : clock_(clock), spare_ranks_(spare_ranks) {}
 
   // Sets the count of each rank.
   void reset(const std::vector<std::uint64_t>& steps);
 
   std::uint64_t steps_of(PeerId peer) const { return entries_.at(peer).steps; }
-  // Estimates the mean over all ranks, including absent ones.
+  // Estimates the mean over all ranks, including absent ones. A spare rank has no share of the work, so its
+  // steps only add to those of the others.
   double mean(const Group& group) const;
   // A lower bound of the number of steps by which the slowest member is behind mean(). It may be negative.
   double largest_lag(const Group& group) const;
@@ -85,6 +87,7 @@ class StepCounts {
   Result<> send_to(Group& group, PeerId partner, bool is_query = false) const;
 
   const Clock& clock_;
+  const std::size_t spare_ranks_;
   std::vector<Entry> entries_;  // by rank
   std::uint64_t reached_ = 0;   // the largest lower bound that a peer has announced
   float step_time_ = 0;         // of this peer

@@ -55,6 +55,24 @@ def test_unused_room_changes_nothing(algorithm, peers):
     assert not numpy.allclose(with_room[0][2], with_room[1][2], atol=0.1)
 
 
+def test_asynchronous_peers_do_not_make_up_the_steps_of_unused_room():
+    def train(total):
+        model = numpy.zeros(8, "float32")
+        settings = {"membership": "elastic", "exact_steps": 2, "timeouts": TIMEOUTS, "out": None}
+        session = gossamer.Session(model, algorithm="ad-psgd", **settings)
+        session.resume("saved")
+        taken = 0
+        for _ in session.steps(total):
+            time.sleep(0.005)
+            session.exchange(model, 0.1)
+            taken += 1
+        session.finish(model)
+        return taken
+
+    for total in 60, 120:  # the second job resumes
+        assert numpy.mean(gossamer.launch(train, 3, total)) == pytest.approx(60, abs=6)
+
+
 def train_in_epochs(make_loader, algorithm="auto"):
     """Records the samples of each epoch and its members, until the file "done" exists."""
     model = mlp()

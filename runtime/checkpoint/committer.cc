@@ -210,11 +210,12 @@ void CheckpointCommitter::complete(Report outcome) {
       if (!job.manifest.independent_since && !write_manifest(job.root, outcome.manifest)) return;
       std::optional<PeerId> independent_peer;
       if (job.manifest.independent_since) independent_peer = rank;
-      PendingFiles pending{.step = undecided, .of_other_peers = job.only_peer.has_value()};
+      PendingFiles pending{.step = undecided, .only_peer = job.only_peer};
       if (job.asynchronous) pending.unless_of = rank;
       prune_checkpoints(job.root, job.keep, job.manifest.step, independent_peer, pending);
     }
-    if (job.manifest.step != undecided) remove_uncommitted_files(job.root, job.manifest.step, rank);
+    if (job.manifest.step != undecided)
+      remove_uncommitted_files(job.root, job.manifest.step, {rank, job.manifest.local_world_size});
   });
 }
 

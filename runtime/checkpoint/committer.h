@@ -42,12 +42,12 @@ Result<CheckpointStatus> share_outcome(const LocalGroup& node, const CheckpointS
 class CheckpointCommitter {
  public:
   struct Job {
-    std::string root;                      // the checkpoint directory
-    std::uint32_t keep = 1;                // the number of checkpoints to retain
-    Manifest manifest;                     // the file list is filled in at commit time
-    std::uint64_t least_sequence = 0;      // lower bound for manifest.sequence, which is chosen if it is 0
-    bool asynchronous = false;             // other peers may later save at earlier steps
-    std::optional<PeerId> only_peer = {};  // this peer, if another looks after the rest of `root`
+    std::string root;                  // the checkpoint directory
+    std::uint32_t keep = 1;            // the number of checkpoints to retain
+    Manifest manifest;                 // the file list is filled in at commit time
+    std::uint64_t least_sequence = 0;  // lower bound for manifest.sequence, which is chosen if it is 0
+    bool asynchronous = false;         // other peers may later save at earlier steps
+    std::optional<SavingPeer> only_peer = {};  // this peer, if another looks after the rest of `root`
     PeerId leader = 0;
     std::vector<PeerId> writers;  // peers that must report a file; used by the leader only
   };

@@ -409,14 +409,24 @@ void CheckpointCoordinator::write_members() {
   writing_members_ = std::async(std::launch::async, std::move(write));
 }
 
-// Returns this peer's rank if it can ignore the checkpoints of the others in `root`. On a shared disk, only
-// the metrics aggregator reads all manifests, and removes what former members and earlier runs have left.
-std::optional<PeerId> CheckpointCoordinator::only_peer_in(const std::string& root) const {
+// Lists the processes of the disk only if the answer of the last call no longer holds.
+bool CheckpointCoordinator::shares_disk_with_lower_rank(const std::string& root) {
   const Group& group = session_.group();
-  const PeerId aggregator = group.aggregator().value_or(group.rank());
-  const bool shares_disk =
-      aggregator != group.rank() && has_process_file(root, process_name(group, aggregator));
-  if (elastic_ && (shares_disk || !node_.is_leader())) return group.rank();
+  if (disk_partner_ && group.member(*disk_partner_) &&
+      has_process_file(root, process_name(group, *disk_partner_)))
+    return true;
+  disk_partner_.reset();
+  const std::vector<std::string> names = read_process_files(root);
+  for (PeerId peer = 0; peer < group.rank() && !disk_partner_; ++peer)
+    if (group.member(peer) && std::ranges::binary_search(names, process_name(group, peer)))
+      disk_partner_ = peer;
+  return disk_partner_.has_value();
+}
+
+// Returns this peer if it can ignore the checkpoints of the others in `root`. Of the members that share a
+// disk, only the first reads all manifests, and removes what former members and earlier runs have left.
+std::optional<SavingPeer> CheckpointCoordinator::only_peer_in(const std::string& root) {
+  if (elastic_ && (!node_.is_leader() || shares_disk_with_lower_rank(root))) return saving_peer();
   return std::nullopt;
 }
 
@@ -752,7 +762,7 @@ bool CheckpointCoordinator::save_emergency(const std::string& root, std::uint32_
   manifest.independent_since = oldest_similar_step(manifest.step);
   list_training_members(manifest);
   // A common checkpoint of the same step takes precedence, because it has the algorithm state.
-  const std::optional<PeerId> only_peer = only_peer_in(root);
+  const std::optional<SavingPeer> only_peer = only_peer_in(root);
   place_manifest(root, manifest, sequence_, only_peer);
   if (is_committed(root, manifest)) return true;
   const auto save = [&]() -> Result<> {
@@ -774,17 +784,17 @@ bool CheckpointCoordinator::save_emergency(const std::string& root, std::uint32_
     }
     log_.info("saved {} checkpoint at step {} in {}", kind, manifest.step, root);
     prune_checkpoints(root, std::max(keep, 1u), manifest.step, session_.group().rank(),
-                      {.step = undecided, .of_other_peers = only_peer.has_value()});
+                      {.step = undecided, .only_peer = only_peer});
   } else {
     log_.warn("cannot save {} checkpoint: {}", kind, saved.error().message);
   }
-  if (manifest.step != undecided) remove_uncommitted_files(root, manifest.step, session_.group().rank());
+  if (manifest.step != undecided) remove_uncommitted_files(root, manifest.step, saving_peer());
   return is_committed(root, manifest);
 }
 
 bool CheckpointCoordinator::is_committed(const std::string& root, const Manifest& manifest) const {
   const PeerId rank = session_.group().rank();
-  return std::ranges::any_of(list_checkpoints(root, rank).manifests, [&](const Manifest& saved) {
+  return std::ranges::any_of(list_checkpoints(root, saving_peer()).manifests, [&](const Manifest& saved) {
     return saved.run == manifest.run && (saved.sequence == manifest.sequence || !elastic_) &&
            saved.attempt == manifest.attempt && saved.step == manifest.step && saved.find(rank, 0);
   });

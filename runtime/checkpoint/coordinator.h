@@ -201,7 +201,9 @@ class CheckpointCoordinator {
   void list_training_members(Manifest& manifest);
   bool receive_process_files();
   void write_members();
-  std::optional<PeerId> only_peer_in(const std::string& root) const;
+  SavingPeer saving_peer() const { return {session_.group().rank(), node_.size}; }
+  bool shares_disk_with_lower_rank(const std::string& root);
+  std::optional<SavingPeer> only_peer_in(const std::string& root);
 
   Result<> submit(const std::string& root, std::uint32_t keep, Manifest manifest, const WriteState& write);
 
@@ -265,6 +267,7 @@ class CheckpointCoordinator {
   MemberList member_list_;
   std::set<std::string> on_disk_;  // the processes that are known to have written their process file
   std::future<void> writing_members_;
+  std::optional<PeerId> disk_partner_;  // what shares_disk_with_lower_rank() has last found
 };
 
 }  // namespace gossamer

@@ -36,7 +36,7 @@ void remove_run_id(const std::string& root) {
 }
 
 void place_manifest(const std::string& root, Manifest& manifest, std::uint64_t least_sequence,
-                    std::optional<PeerId> only_peer) {
+                    std::optional<SavingPeer> only_peer) {
   if (manifest.sequence == 0) only_peer.reset();  // the number must exceed those of all peers
   const std::vector<Manifest> existing = list_checkpoints(root, only_peer).manifests;
   if (manifest.sequence == 0) manifest.sequence = std::max(next_sequence(existing, manifest), least_sequence);

@@ -22,7 +22,7 @@ inline bool has_run_id(const std::string& root) { return !read_run_id(root).empt
 // Sets the fields of a new manifest that depend on the contents of `root`: `replaces`, and `sequence` if it
 // is 0. That becomes at least `least_sequence`. For `only_peer`, see list_checkpoints().
 void place_manifest(const std::string& root, Manifest& manifest, std::uint64_t least_sequence,
-                    std::optional<PeerId> only_peer);
+                    std::optional<SavingPeer> only_peer);
 
 // For a peer that joins `run` in progress. Errors: invalid_argument if `root` has checkpoints of another run.
 Result<> check_run_id(const std::string& root, const std::string& run);

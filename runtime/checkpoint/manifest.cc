@@ -14,6 +14,7 @@
 #include "base/json.h"
 #include "base/state_archive.h"
 #include "runtime/checkpoint/identity.h"
+#include "runtime/checkpoint/inventory.h"
 #include "runtime/checkpoint/order.h"
 
 namespace gossamer {
@@ -51,10 +52,50 @@ bool is_manifest_of(PeerId peer, const std::string& name) {
   return name.starts_with(fmt::format("manifest-{}.", peer));
 }
 
+std::string independent_manifest_name(PeerId peer, std::size_t local_rank) {
+  if (local_rank == 0) return fmt::format("manifest-{}.json", peer);
+  return fmt::format("manifest-{}.local-{}.json", peer, local_rank);
+}
+
+// Returns the names in `directory` that concern `peer`, or no value if there may be some that it cannot
+// predict: those in a common checkpoint, or the versions of a step that was saved more than once.
+std::optional<std::set<std::string>> look_up_names(const std::string& directory, SavingPeer peer) {
+  std::set<std::string> names;
+  std::error_code error;
+  bool has_failed = false;
+  const auto look_up = [&](const std::string& name) {
+    const bool exists = fs::exists(directory + name, error);
+    if (error) has_failed = true;
+    if (exists) names.insert(name);
+    return exists;
+  };
+  if (look_up(kManifestName)) return std::nullopt;
+  look_up(kEarlyEndFile);
+  // A commit creates the manifest before it removes the marker, so this order cannot miss both.
+  look_up(incomplete_marker(peer.rank));
+  for (std::size_t local_rank = 0;; ++local_rank) {
+    const bool has_manifest = look_up(independent_manifest_name(peer.rank, local_rank));
+    const bool has_state = look_up(state_file_name(peer.rank, local_rank));
+    const bool has_versions =
+        look_up(state_file_name(peer.rank, local_rank, 2)) || (has_manifest && !has_state);
+    if (has_versions || has_failed) return std::nullopt;
+    if (local_rank >= peer.processes && !has_state) return names;  // an earlier job may have had larger nodes
+  }
+}
+
+// `directory` ends with a slash. With `only_peer`, the result may omit the names of the other peers.
+std::set<std::string> names_in_step(const std::string& directory, std::optional<SavingPeer> only_peer,
+                                    std::vector<std::string>* errors = nullptr) {
+  if (only_peer) {
+    if (auto names = look_up_names(directory, *only_peer)) return std::move(*names);
+  }
+  return list_names(directory, errors);
+}
+
 // Adds the checkpoints in `directory`, which ends with a slash. If `step` is set, they must be of that step.
 void list_step(const std::string& directory, std::optional<std::uint64_t> step, CheckpointListing& listing,
-               std::optional<PeerId> only_peer = {}) {
-  const std::set<std::string> names = list_names(directory, &listing.errors);
+               std::optional<SavingPeer> only_peer = {}) {
+  const std::set<std::string> names = names_in_step(directory, only_peer, &listing.errors);
   if (std::ranges::any_of(names, is_state_file) && std::ranges::none_of(names, is_manifest) &&
       std::ranges::none_of(names, is_marker))
     listing.errors.push_back(fmt::format("the manifest of {} is missing", directory));
@@ -73,7 +114,7 @@ void list_step(const std::string& directory, std::optional<std::uint64_t> step, 
   };
   for (const std::string& name : names) {
     if (!is_manifest(name)) continue;
-    if (only_peer && name != kManifestName && !is_manifest_of(*only_peer, name)) continue;
+    if (only_peer && name != kManifestName && !is_manifest_of(only_peer->rank, name)) continue;
     const std::string path = directory + name;
     const auto text = read_file(path, kManifestSizeMax);
     auto manifest = text ? parse_manifest(*text) : Failure(text.error());
@@ -100,25 +141,26 @@ fs::path without_trailing_slash(const fs::path& path) {
   return path.has_filename() ? path : path.parent_path();
 }
 
-bool is_listed(const CheckpointListing& listing, std::uint64_t step, const std::string& name) {
-  return std::ranges::any_of(listing.manifests, [&](const Manifest& manifest) {
-    return manifest.step == step && std::ranges::count(manifest.files, name, &CheckpointFile::name) > 0;
-  });
-}
-
-// Whether `name` is a manifest of a peer that has a complete checkpoint at `step`.
-bool has_committed(const CheckpointListing& listing, std::uint64_t step, const std::string& name) {
-  const auto matches = [&](const CheckpointFile& file) { return is_manifest_of(file.peer, name); };
-  return std::ranges::any_of(listing.manifests, [&](const Manifest& manifest) {
-    return manifest.step == step && std::ranges::any_of(manifest.files, matches);
-  });
+// Returns the state files of the complete checkpoints at `step`, and the manifests that their processes write
+// if they save alone.
+std::set<std::string> committed_names(const CheckpointListing& listing, std::uint64_t step) {
+  std::set<std::string> names;
+  for (const Manifest& manifest : listing.manifests) {
+    if (manifest.step != step) continue;
+    for (const CheckpointFile& file : manifest.files) {
+      names.insert(file.name);
+      names.insert(independent_manifest_name(file.peer, file.local_rank));
+    }
+  }
+  return names;
 }
 
 // Also removes the step's directory if it becomes empty.
 template <class Predicate>
-void remove_files_if(const std::string& root, std::uint64_t step, Predicate matches) {
+void remove_files_if(const std::string& root, std::uint64_t step, const std::set<std::string>& names,
+                     Predicate matches) {
   std::error_code ignored;
-  for (const std::string& name : list_names(checkpoint_path(root, step)))
+  for (const std::string& name : names)
     if (matches(name)) fs::remove(checkpoint_path(root, step, name), ignored);
   fs::remove(checkpoint_path(root, step), ignored);
 }
@@ -235,7 +277,14 @@ std::string checkpoint_path(const std::string& root, std::uint64_t step, const s
 
 std::string incomplete_marker(PeerId peer) { return fmt::format("peer-{}.incomplete", peer); }
 
-CheckpointListing list_checkpoints(const std::string& root, std::optional<PeerId> only_peer) {
+std::string state_file_name(PeerId peer, std::size_t local_rank, int version) {
+  std::string name = fmt::format("peer-{}", peer);
+  if (local_rank > 0) name += fmt::format(".local-{}", local_rank);
+  if (version > 1) name += fmt::format(".v{}", version);
+  return name + ".safetensors";
+}
+
+CheckpointListing list_checkpoints(const std::string& root, std::optional<SavingPeer> only_peer) {
   CheckpointListing listing;
   const std::set<std::string> names = list_names(root, &listing.errors);
   if (!listing.errors.empty()) listing.error_step = UINT64_MAX;
@@ -295,8 +344,7 @@ Result<> write_manifest(const std::string& root, const Manifest& manifest) {
   std::string name = kManifestName;
   if (manifest.independent_since) {
     const CheckpointFile& file = manifest.files.front();
-    name = file.local_rank == 0 ? fmt::format("manifest-{}.json", file.peer)
-                                : fmt::format("manifest-{}.local-{}.json", file.peer, file.local_rank);
+    name = independent_manifest_name(file.peer, file.local_rank);
   }
   const std::string path = checkpoint_path(root, manifest.step, name);
   const std::string text = to_json(manifest);
@@ -311,8 +359,7 @@ Result<> write_manifest(const std::string& root, const Manifest& manifest) {
 
 void prune_checkpoints(const std::string& root, std::size_t keep, std::uint64_t step,
                        std::optional<PeerId> independent_peer, const PendingFiles& pending) {
-  const CheckpointListing listing =
-      list_checkpoints(root, pending.of_other_peers ? independent_peer : std::nullopt);
+  const CheckpointListing listing = list_checkpoints(root, pending.only_peer);
   // An elastic run may have restarted without this host, or from before a damaged checkpoint.
   const auto is_ahead = [&](std::uint64_t other) { return independent_peer && other > step; };
   std::set<std::uint64_t> kept;
@@ -349,29 +396,34 @@ void prune_checkpoints(const std::string& root, std::size_t keep, std::uint64_t 
     if (!old || *old == step || kept.contains(*old) || is_ahead(*old) ||
         (*old > step && !committed.contains(*old)))
       continue;
+    const std::set<std::string> names = names_in_step(checkpoint_path(root, *old), pending.only_peer);
+    const std::set<std::string> complete = committed_names(listing, *old);
     // Remove the manifests first, so that a crash cannot leave a committed checkpoint without its files.
     // Files that stay keep their manifests: the other processes of their peer may be about to commit.
-    remove_files_if(root, *old, [&](const std::string& name) {
-      if (name == kManifestName || name == "early-end") return true;
+    remove_files_if(root, *old, names, [&](const std::string& name) {
+      if (name == kManifestName || name == kEarlyEndFile) return true;
       const bool is_own = !owner || is_manifest_of(*owner, name);
-      return is_manifest(name) && ((*old < step && is_own) || has_committed(listing, *old, name));
+      return is_manifest(name) && ((*old < step && is_own) || complete.contains(name));
     });
-    remove_files_if(root, *old, [&](const std::string& name) {
+    remove_files_if(root, *old, names, [&](const std::string& name) {
       return (is_state_file(name) || is_marker(name)) &&
-             ((*old < step && name.starts_with(own_prefix)) || is_listed(listing, *old, name));
+             ((*old < step && name.starts_with(own_prefix)) || complete.contains(name));
     });
   }
 }
 
-void remove_uncommitted_files(const std::string& root, std::uint64_t step, PeerId peer) {
+void remove_uncommitted_files(const std::string& root, std::uint64_t step, SavingPeer peer) {
   CheckpointListing listing;
   list_step(checkpoint_path(root, step), step, listing, peer);
   if (!listing.errors.empty()) return;  // an unreadable manifest may list them
-  remove_files_if(root, step, [&](const std::string& name) {
-    return name.starts_with(fmt::format("peer-{}.", peer)) && is_state_file(name) &&
-           !is_listed(listing, step, name);
+  const std::set<std::string> names = names_in_step(checkpoint_path(root, step), peer);
+  const std::set<std::string> complete = committed_names(listing, step);
+  const std::string own_prefix = fmt::format("peer-{}.", peer.rank);
+  remove_files_if(root, step, names, [&](const std::string& name) {
+    return name.starts_with(own_prefix) && is_state_file(name) && !complete.contains(name);
   });
-  remove_files_if(root, step, [&](const std::string& name) { return name == incomplete_marker(peer); });
+  remove_files_if(root, step, names,
+                  [&](const std::string& name) { return name == incomplete_marker(peer.rank); });
 }
 
 }  // namespace gossamer

@@ -79,6 +79,15 @@ Result<Manifest> parse_manifest(std::string_view json);
 std::string checkpoint_root(const std::string& output_dir);
 std::string checkpoint_path(const std::string& root, std::uint64_t step, const std::string& file = {});
 std::string incomplete_marker(PeerId peer);
+// A process that saves the same step again must not overwrite its file, and takes the next `version`.
+std::string state_file_name(PeerId peer, std::size_t local_rank, int version = 1);
+
+// Restricts a function to the files of one peer. It looks those up by their names, because listing the
+// directory of a step takes time in proportion to the number of peers.
+struct SavingPeer {
+  PeerId rank = 0;
+  std::size_t processes = 1;
+};
 
 struct CheckpointListing {
   std::vector<Manifest> manifests;  // newest first; see order.h
@@ -89,7 +98,7 @@ struct CheckpointListing {
 };
 // Reads the manifests in `root`, which need not exist. Does not verify the state files. With `only_peer`,
 // skips the checkpoints that other peers have saved alone.
-CheckpointListing list_checkpoints(const std::string& root, std::optional<PeerId> only_peer = {});
+CheckpointListing list_checkpoints(const std::string& root, std::optional<SavingPeer> only_peer = {});
 
 // Where a job looks for checkpoints: in all steps of a checkpoint root, or in the directory of one step.
 struct CheckpointSource {
@@ -119,7 +128,8 @@ Result<> write_manifest(const std::string& root, const Manifest& manifest);
 struct PendingFiles {
   std::optional<std::uint64_t> step = {};  // all files of this step, unless it has a common checkpoint
   std::optional<PeerId> unless_of = {};    // the files of all peers but this one
-  bool of_other_peers = false;             // even the checkpoints that the others have committed alone
+  std::optional<SavingPeer> only_peer =
+      {};  // likewise, and even the checkpoints that they have committed alone
 };
 
 // Removes old checkpoints after the one at `step` has been committed. It keeps:
@@ -133,6 +143,6 @@ struct PendingFiles {
 void prune_checkpoints(const std::string& root, std::size_t keep, std::uint64_t step,
                        std::optional<PeerId> independent_peer = {}, const PendingFiles& pending = {});
 // Removes the files of `peer` at `step` that no manifest lists.
-void remove_uncommitted_files(const std::string& root, std::uint64_t step, PeerId peer);
+void remove_uncommitted_files(const std::string& root, std::uint64_t step, SavingPeer peer);
 
 }  // namespace gossamer

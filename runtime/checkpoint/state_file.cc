@@ -100,10 +100,7 @@ StateFileWriter::StateFileWriter(const std::string& root, std::uint64_t step, Pe
   for (int version = 1; status_ && !file_;) {
     std::error_code error;
     std::filesystem::create_directories(checkpoint_path(root, step), error);
-    entry_.name = fmt::format("peer-{}", peer);
-    if (local_rank > 0) entry_.name += fmt::format(".local-{}", local_rank);
-    if (version > 1) entry_.name += fmt::format(".v{}", version);
-    entry_.name += ".safetensors";
+    entry_.name = state_file_name(peer, local_rank, version);
     path_ = checkpoint_path(root, step, entry_.name);
     const std::string marker = checkpoint_path(root, step, incomplete_marker(peer));
     const FileDescriptor marked(::open(marker.c_str(), O_WRONLY | O_CREAT | O_CLOEXEC, 0666));

@@ -196,6 +196,33 @@ TEST_F(CheckpointFiles, PruningLetsAnotherNodeCompleteItsCheckpoint) {
     }
 }
 
+TEST_F(CheckpointFiles, PeerThatLooksUpItsFilesByNameRemovesAllOfThemAndNoOthers) {
+  const auto interrupt = [&](std::uint64_t step, std::size_t local_rank) {
+    const StateFileWriter file(root_, step, 1, local_rank);
+  };
+  write(1, 1, 0);
+  interrupt(2, 0);
+  write(3, 1, 2);  // and again, in a job that has gone back
+  interrupt(3, 0);
+  interrupt(4, 0);  // only the third version is left
+  interrupt(4, 0);
+  write(4, 1, 3);
+  remove_uncommitted_files(root_, 4, {.rank = 1});
+  ASSERT_TRUE(std::filesystem::exists(dir_ / "4/peer-1.v3.safetensors"));
+  for (const std::size_t local_rank : {1, 2, 3}) interrupt(5, local_rank);  // in a job with larger nodes
+  for (const std::uint64_t step : {1, 2, 3, 4, 5}) write(step, 10, step - 1);
+  write(6, 1, 5);
+
+  prune_checkpoints(root_, 1, 6, 1, {.only_peer = SavingPeer{.rank = 1}});
+  std::set<std::string> expected = {"6/manifest-1.json", "6/peer-1.safetensors"};
+  for (const std::string step : {"1", "2", "3", "4", "5"})
+    expected.insert({step + "/manifest-10.json", step + "/peer-10.safetensors"});
+  std::set<std::string> left;
+  for (const auto& entry : std::filesystem::recursive_directory_iterator(root_))
+    if (entry.is_regular_file()) left.insert(entry.path().lexically_relative(root_));
+  EXPECT_EQ(left, expected);
+}
+
 TEST_F(CheckpointFiles, KeepCheckpointsThatAreAheadOfElasticRun) {
   for (const std::uint64_t step : {100, 200, 11, 12, 13}) write(step, 0, step - 1);
   prune_checkpoints(root_, 2, 13, 0);
@@ -271,7 +298,7 @@ TEST_F(CheckpointFiles, FullDiskKeepsCommittedCheckpoint) {
     const auto entry = file.finish();
     ASSERT_FALSE(entry);
     EXPECT_EQ(entry.error().code, Errc::io);
-    remove_uncommitted_files(root_, step, 0);
+    remove_uncommitted_files(root_, step, {.rank = 0});
   }
   EXPECT_TRUE(StateFile::open(root_, 1, committed.files[0]));
   EXPECT_THAT(steps(), ElementsAre(1));

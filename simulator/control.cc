@@ -143,8 +143,8 @@ Time SimControlBus::arrival(Wire& wire, Duration after) {
   return wire.last;
 }
 
-void SimControlBus::died(PeerId peer, Duration noticed_after, Death::Cause how) {
-  end({peer, now_[peer].incarnation, UpdateKind::died, how}, noticed_after);
+void SimControlBus::died(PeerId peer, Duration noticed_after, Death::Cause how, Duration silent) {
+  end({peer, now_[peer].incarnation, UpdateKind::died, how, silent + noticed_after}, noticed_after);
 }
 
 void SimControlBus::left(PeerId peer, bool run_ended) {
@@ -175,12 +175,13 @@ void SimControlBus::partition(const PartitionFault& cut, Duration timeout) {
   partitions_.push_back(&cut);
   queue_.at(EventQueue::kStart + cut.until, [this, &cut] { std::erase(partitions_, &cut); });
   if (cut.until - cut.from <= timeout) return;
-  queue_.at(queue_.now() + timeout, [this, &cut] {
+  queue_.at(queue_.now() + timeout, [this, &cut, timeout] {
     for (PeerId to = 0; begun_ && to < now_.size(); ++to) {
       for (PeerId lost = 0; lost < now_.size(); ++lost) {
         if (!alive(to) || !alive(lost) || !cut.separates(lost, to)) continue;
         separated_.insert({lost, incarnation(lost), to, incarnation(to)});
-        notify_after(to, {lost, incarnation(lost), UpdateKind::died, Death::Cause::heartbeat_timeout}, {});
+        notify_after(
+            to, {lost, incarnation(lost), UpdateKind::died, Death::Cause::heartbeat_timeout, timeout}, {});
       }
     }
   });
@@ -327,6 +328,7 @@ std::vector<Death> SimControlBus::take_deaths(PeerId peer) {
       taken.push_back({.rank = update.peer,
                        .host = "simulated",
                        .pid = update.peer + 1,
+                       .silent = update.silent,
                        .cause = update.how,
                        .incarnation = update.incarnation});
     }

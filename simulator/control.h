@@ -62,8 +62,9 @@ class SimControlBus {
     return begun_ && std::none_of(now_.begin(), now_.end(), [](const State& one) { return one.alive; });
   }
 
-  // Declares the peer's current incarnation dead. The others are notified after at least `noticed_after`.
-  void died(PeerId peer, Duration noticed_after, Death::Cause how);
+  // Declares the peer's current incarnation dead. The others are notified after at least `noticed_after`, and
+  // the peer has been silent for `silent` until now.
+  void died(PeerId peer, Duration noticed_after, Death::Cause how, Duration silent = {});
   // Records a graceful departure, at or before the end of the run.
   void left(PeerId peer, bool run_ended);
 
@@ -106,6 +107,7 @@ class SimControlBus {
     Incarnation incarnation;
     UpdateKind what;
     Death::Cause how = Death::Cause::connection_reset;
+    Duration silent{};  // see Death
   };
   struct Envelope {
     Message message;

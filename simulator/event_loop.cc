@@ -252,7 +252,7 @@ void Simulation::evict_if_silent(Peer& peer) {
     return;
   }
   if (peer.finished || others_finished(peer)) late_change_ = true;
-  bus_->died(peer.id, {}, Death::Cause::heartbeat_timeout);
+  bus_->died(peer.id, {}, Death::Cause::heartbeat_timeout, queue_.now() - peer.frozen_since);
   peer.outcome.evicted = true;
   observer_.died(peer.id);
 }

@@ -124,7 +124,8 @@ TEST_P(Termination, ManuallyStartedPeersReportKilledPeer) {
     const ProcessResult result = peers[static_cast<std::size_t>(rank)]->wait(kTimeout / 3);
     if (rank == 3) continue;
     EXPECT_EQ(result.code, 5) << result.err;
-    const std::regex pattern("gossamer: peer 3 on \\S+ \\(pid \\d+\\) is gone: .*, silent for \\d");
+    const std::regex pattern(
+        "gossamer: peer 3 on \\S+ \\(pid \\d+\\) is gone: (connection reset|process exited)");
     EXPECT_TRUE(std::regex_search(result.err, pattern)) << "peer " << rank << ":\n" << result.err;
   }
   expect_nothing_unfinished();

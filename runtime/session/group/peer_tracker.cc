@@ -27,8 +27,12 @@ constexpr std::string_view kAbortedTopic = "aborted";  // the sender was stopped
 std::string describe_death(const Death& death) {
   if (death.pid == 0)
     return fmt::format("peer {} is gone: {} (before its start was reported)", death.rank, name(death.cause));
-  return fmt::format("peer {} on {} (pid {}) is gone: {}, silent for {:.1f} s", death.rank, death.host,
-                     death.pid, name(death.cause), seconds(death.silent));
+  std::string text =
+      fmt::format("peer {} on {} (pid {}) is gone: {}", death.rank, death.host, death.pid, name(death.cause));
+  // A lost connection is often noticed at once.
+  if (death.silent >= std::chrono::milliseconds(100))
+    text += fmt::format(", silent for {:.1f} s", seconds(death.silent));
+  return text;
 }
 
 std::string_view failure_topic(Errc code) {

@@ -149,3 +149,20 @@ def test_no_combination_of_faults_hangs_or_ends_silently(algorithm, peers, seed,
     results = simulate(peers, steps, faults, latency="20 ms", checkpoints=tmp_path, **settings)
     assert_all_completed(results)
     assert max(taken[-1] for taken, _ in results.values if taken) >= steps - 2
+
+
+@pytest.mark.parametrize(
+    ("faults", "cause"),
+    [
+        ({"crashes": [{"peer": 2, "at": "5 s"}]}, "connection reset"),
+        ({"pauses": [{"peer": 2, "at": "5 s", "length": "8 s"}]}, "heartbeat timeout, silent for 4.0 s"),
+        (
+            {"partitions": [{"peers": [2], "from": "5 s", "until": "13 s", "control": True}]},
+            "heartbeat timeout, silent for 4.0 s",
+        ),
+    ],
+    ids=["crash", "pause", "partition"],
+)
+def test_lost_peer_is_reported_with_the_length_of_its_silence(faults, cause, capfd):
+    simulate(3, 30, faults, timeouts={"heartbeat": "4 s"}, **ELASTIC, **ALGORITHMS["auto"])
+    assert f"peer 2 on simulated (pid 3) is gone: {cause}; continuing" in capfd.readouterr().err

@@ -75,7 +75,7 @@ Roster MembershipReporter::report_joined(bool started) {
   event_queue_.initialize(std::move(incarnations), std::move(departed), run_ended);
 
   const wire::Member& local = members_.local();
-  if (started) log_.info("control: rejoined the run as rank {}", local.rank());
+  if (started) log_.info("control: joined the run in progress as rank {}", local.rank());
   log_.debug("control: rank {} of {} peers, reachable at {}", local.rank(), members_.size(),
              format_host_port(local.address(), local.control_port()));
   return roster;

@@ -379,7 +379,7 @@ void Rendezvous::on_announcement(const wire::RunAnnouncement& announcement) {
   if (!address || !is_own_run(announcement) || !coordinating)
     return log_.debug("control: ignoring an announcement from {}", announcement.address());
 
-  log_.info("control: the run is already in progress; rejoining through {}", announcement.address());
+  log_.info("control: the run is already in progress; joining through {}", announcement.address());
   target_ = {.address = *address, .loopback = is_loopback_literal(address->host)};
   client_.set_fallbacks(announcement.fallback_addresses());
   start_as_coordinator_ = false;

@@ -370,6 +370,7 @@ void PeerTracker::handle_restart(Engine& engine, const Roster::Entry& peer) {
   // A rejoin can overtake the report of a departure, but not that of a death.
   if (is_alive(peer.rank)) remove(engine, peer.rank, Presence::left);
   const bool first_time = roster_.peers[peer.rank].pid == 0;
+  if (first_time) newcomers_.insert(peer.rank);
   roster_.peers[peer.rank] = peer;
   presence_[peer.rank] = Presence::alive;
   crashed_.erase(peer.rank);
@@ -516,8 +517,8 @@ Result<> PeerTracker::advance_elastic(bool between_steps) {
   for (const auto& [peer, incarnation] : elastic_->take_joining_peers()) {
     GOSSAMER_TRY(data_.add_peer(roster_.peers[peer], incarnation));
     // In a joining peer's first view every member is new, which is not worth an event.
-    if (view_)
-      events_.push_back({Event::Kind::entered, peer, fmt::format("peer {} is a member again", peer)});
+    const char* const role = newcomers_.erase(peer) > 0 ? "a new member" : "a member again";
+    if (view_) events_.push_back({Event::Kind::entered, peer, fmt::format("peer {} is {}", peer, role)});
   }
   if (const View& view = elastic_->view(); elastic_->member() && view_ != view.number) {
     view_ = view.number;

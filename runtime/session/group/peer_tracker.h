@@ -165,6 +165,7 @@ class PeerTracker {
   std::map<std::string, std::string> greetings_;  // by topic
   std::optional<Error> withdrawal_;
   std::set<PeerId> crashed_;       // members whose program has failed, and that have not returned
+  std::set<PeerId> newcomers_;     // joining peers whose rank has never been a member
   std::vector<Event> events_;      // delivered after the lock is released
   bool failure_reported_ = false;  // an error that names the failed peer was returned
   bool shutting_down_ = false;     // a peer has left after the final barrier

@@ -303,7 +303,7 @@ def test_survivor_waits_for_restarted_majority(job, capfd, in_step):
     lost_at = history(0)[-1][0]
     job.start(0, 1, peers=3)
     if in_step:
-        wait_for_log("rejoined the run")
+        wait_for_log("joined the run in progress")
         Path("pause-2").unlink()
     job.wait_for_members(0, 1, 2)
     job.finish()

@@ -135,6 +135,8 @@ def test_later_machine_does_not_take_the_place_of_a_sleeping_member(sites, room)
     sites.expect("a", "of [0, 2, 3]")
     sites.signal("b", signal.SIGCONT)
     sites.expect("a", "of [0, 1, 2, 3]")
+    assert "peer 3 is a new member" in read("a.log") and "peer 1 is a member again" in read("a.log")
+    assert "rejoin" not in read("d.log")
 
     sites.signal("d", signal.SIGKILL)
     sites.exit_codes("d")

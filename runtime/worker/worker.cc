@@ -99,6 +99,11 @@ Worker::Worker(const RunConfig& config, WorkerOptions options, std::unique_ptr<T
   options_.session.recommend = std::bind_front(recommend, std::cref(config));
   options_.session.leads_node = options_.local_group.is_leader();
   options_.session.on_wait_toggled = [this] { progress_->balancer().toggle_wait(); };
+  options_.session.is_stopping = [this] {
+    // The request to stop the job may have arrived together with the first departure.
+    if (connection_->is_open()) job_stop_->poll(connection_->group());
+    return life_->stop_requested();
+  };
 
   life_ = std::make_unique<LifeCycle>();
   job_stop_ = std::make_unique<JobStop>(env_, *life_);

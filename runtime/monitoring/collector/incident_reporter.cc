@@ -80,7 +80,7 @@ void IncidentReporter::log_membership_change(const Event& event) {
   const bool is_own_join = event.kind == Event::Kind::joined;
   if (!aggregator_.active() && !status_.has_own_output() && !is_own_join)
     log_.debug("{}", event.text);
-  else if (!is_departure(event))
+  else if (!is_departure(event) || event.is_expected)
     log_.info("{}", event.text);
   else if (!event.text.empty())
     log_.warn("{}", event.text);

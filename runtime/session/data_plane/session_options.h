@@ -88,8 +88,9 @@ struct Event {
   };
   Kind kind;
   PeerId peer = 0;
-  std::string text;       // human-readable description
-  std::string host = {};  // for `returned`: the peer's host, which may have changed
+  std::string text;          // human-readable description
+  std::string host = {};     // for `returned`: the peer's host, which may have changed
+  bool is_expected = false;  // for `left` and `aborted`: this peer is stopping too
 };
 
 // Callbacks run on the thread that is inside an ExchangeSession call.
@@ -168,6 +169,8 @@ struct SessionOptions {
   Log* log = nullptr;                   // optional; outlives the session
   // Optional. Called on the caller's thread whenever it begins or ends a wait. It must not use the session.
   std::function<void()> on_wait_toggled = {};
+  // Optional. Whether this peer is about to leave on request. It is called like SessionObserver::waiting().
+  std::function<bool()> is_stopping = {};
   std::size_t local_world_size = 1;  // processes per peer that have a session; for the memory check
   bool leads_node = true;            // false in all but the first of these processes
   std::optional<SliceOptions> slice = {};

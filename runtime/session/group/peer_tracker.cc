@@ -47,12 +47,16 @@ std::string_view failure_topic(Errc code) {
 }
 
 // Only once all events of a poll are known is it clear whether this peer continues after a loss.
-std::vector<Event> with_consequences(std::vector<Event> events) {
+std::vector<Event> with_consequences(std::vector<Event> events, const SessionOptions& options) {
   if (std::ranges::count(events, Event::Kind::quorum_lost, &Event::kind) > 0) return events;
-  for (Event& event : events)
-    if (event.kind == Event::Kind::died || event.kind == Event::Kind::left ||
-        event.kind == Event::Kind::aborted)
+  for (Event& event : events) {
+    const bool is_announced = event.kind == Event::Kind::left || event.kind == Event::Kind::aborted;
+    if (!is_announced && event.kind != Event::Kind::died) continue;
+    if (options.is_stopping && options.is_stopping())
+      event.is_expected = is_announced;
+    else
       event.text += "; continuing without it";
+  }
   return events;
 }
 
@@ -302,7 +306,7 @@ Result<> PeerTracker::poll(bool between_steps) {
   messenger_.flush();
   if (status && engine->transfers().has_detached()) status = engine.progress();
   engine.unlock();
-  for (const Event& event : with_consequences(std::exchange(events_, {}))) notify(event);
+  for (const Event& event : with_consequences(std::exchange(events_, {}), options_)) notify(event);
   if (status && listener_) return listener_();
   return status;
 }

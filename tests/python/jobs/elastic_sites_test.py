@@ -174,6 +174,7 @@ def test_one_command_stops_all_machines_for_good(sites):
     for name in "ab":
         saved = [int(path.parent.name) for path in Path(name).glob("job/checkpoints/*/manifest*")]
         assert max(saved) > sites.steps(name)[-1]
+        assert "continuing without" not in read(f"{name}.log")
 
 
 @pytest.mark.long

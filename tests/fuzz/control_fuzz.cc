@@ -151,6 +151,7 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
     return 0;
   }
   if (data[0] == 'a') {
+    if (const auto accounts = messages::unpack_accounts(bytes)) require(summarize_job(*accounts).wall_s >= 0);
     Time saved_at;
     if (const auto accounts = messages::unpack_saved_accounts(bytes, saved_at))
       require(summarize_job(*accounts).wall_s >= 0);

@@ -359,6 +359,17 @@ Result<std::vector<PeerId>> unpack_awaited(std::string_view bytes) {
   return std::vector<PeerId>(message.peers().begin(), message.peers().end());
 }
 
+std::string pack(const Accounts& accounts) {
+  wire::Accounts message;
+  encode_accounts(accounts, &message);
+  return message.SerializeAsString();
+}
+
+Result<Accounts> unpack_accounts(std::string_view bytes) {
+  GOSSAMER_TRY_ASSIGN(const auto message, parse_metrics<wire::Accounts>(bytes, "list of accounts"));
+  return decode_accounts(message);
+}
+
 std::string pack_saved_accounts(const Accounts& accounts, Time saved_at) {
   wire::SavedAccounts message;
   encode_accounts(accounts, message.mutable_accounts());

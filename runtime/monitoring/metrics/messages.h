@@ -23,7 +23,7 @@ inline constexpr std::string_view kSummary = "summary";      // PeerSummary
 inline constexpr std::string_view kIncident = "incident";    // IncidentReport
 
 // Topics from the aggregator to the other peers.
-inline constexpr std::string_view kWritten = "written";   // no body: the results are on disk
+inline constexpr std::string_view kWritten = "written";   // the results are on disk; Accounts, or empty
 inline constexpr std::string_view kDirectory = "outdir";  // the output directory
 inline constexpr std::string_view kAwaited = "awaited";   // the peers that cause the receiver's wait
 
@@ -72,6 +72,9 @@ Result<IncidentReport> unpack_incident_report(std::string_view bytes);
 
 std::string pack_awaited(const std::vector<PeerId>& peers);
 Result<std::vector<PeerId>> unpack_awaited(std::string_view bytes);
+
+std::string pack(const Accounts& accounts);
+Result<Accounts> unpack_accounts(std::string_view bytes);
 
 // The contents of the accounts file. `saved_at` is a calendar time.
 std::string pack_saved_accounts(const Accounts& accounts, Time saved_at);

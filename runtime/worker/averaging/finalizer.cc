@@ -5,6 +5,7 @@
 #include <algorithm>
 #include <cmath>
 
+#include "base/input_limits.h"
 #include "gossip/algorithms.h"
 #include "runtime/launcher/exit_code.h"
 #include "runtime/launcher/restart_policy.h"
@@ -281,8 +282,8 @@ Result<> Finalizer::leave_stopped() {
   ExchangeSession& session = connection_.session();
   CheckpointCoordinator& coordinator = saver_.coordinator();
   const bool stopping = checkpoints_.stopping();
-  const bool logs =
-      stopping && checkpoints_.enabled() && env_.node.is_leader() && connection_.is_aggregator();
+  const bool logs = stopping && checkpoints_.enabled() && env_.node.is_leader() &&
+                    (connection_.is_aggregator() || has_foreign_members());
   const Error reason{Errc::interrupted, "asked to stop"};
 
   // The other members of an elastic run must not wait for this peer's disk, so it leaves first.

@@ -1,6 +1,7 @@
 """Elastic jobs whose machines each have a launcher, a directory and a port, all on one host."""
 
 import contextlib
+import json
 import os
 import re
 import shlex
@@ -175,6 +176,19 @@ def test_one_command_stops_all_machines_for_good(sites):
         saved = [int(path.parent.name) for path in Path(name).glob("job/checkpoints/*/manifest*")]
         assert max(saved) > sites.steps(name)[-1]
         assert "continuing without" not in read(f"{name}.log")
+        assert f"stopped after saving a checkpoint at step {max(saved)}" in read(f"{name}.log")
+
+
+def test_every_machine_logs_the_results(sites):
+    sites.start("ab", "--peers 2")
+    sites.expect("b", "step 3 of [0, 1]", since=0)
+    Path("done").touch()
+    assert sites.exit_codes("ab") == [0, 0]
+    utilization = json.loads(read("a/job/summary.json"))["job"]["utilization"]
+    for name in "ab":
+        shown = re.search(r"utilization: (\d+) %", read(f"{name}.log"))
+        assert int(shown[1]) == pytest.approx(100 * utilization, abs=2)
+    assert f"output is in {Path('b/job').resolve()}, and peer 0 writes the report" in read("b.log")
 
 
 @pytest.mark.long

@@ -228,7 +228,7 @@ Result<OfferedRank> obtain_any_rank(const Invitation& invitation, const RunArgum
     return fail(Errc::invalid_argument,
                 fmt::format("the run has {} peers, but this command specifies {}; use the flags and the "
                             "files of the first machine",
-                            offer.peers, *peers));
+                            offer.initial_peers > 0 ? offer.initial_peers : offer.peers, *peers));
   return offer;
 }
 

@@ -204,6 +204,7 @@ std::string to_json(const Manifest& manifest) {
   if (!manifest.training.empty()) object["training"] = manifest.training;
   if (manifest.exact_steps != 0) object["exact_steps"] = manifest.exact_steps;
   if (manifest.healthy_step) object["healthy_step"] = *manifest.healthy_step;
+  if (manifest.spare_ranks != 0) object["spare_ranks"] = manifest.spare_ranks;
   if (manifest.attempt != 0) object["attempt"] = manifest.attempt;
   if (manifest.independent_since) object["independent_since"] = *manifest.independent_since;
   // A setting may contain a name from the user, which need not be valid UTF-8.
@@ -232,6 +233,7 @@ Result<Manifest> parse_manifest(std::string_view json) {
   reader("epoch", manifest.epoch);
   reader("algorithm", manifest.algorithm);
   reader("peers", manifest.peers);
+  reader("spare_ranks", manifest.spare_ranks);
   reader("local_world_size", manifest.local_world_size);
   reader("sharded", manifest.sharded);
   reader("elastic", manifest.elastic);
@@ -246,7 +248,7 @@ Result<Manifest> parse_manifest(std::string_view json) {
   if (object.contains("independent_since")) reader("independent_since", manifest.independent_since.emplace());
   const auto* const files = reader.array("files");
   GOSSAMER_TRY(reader.done());
-  if (files == nullptr || manifest.local_world_size == 0)
+  if (files == nullptr || manifest.local_world_size == 0 || manifest.spare_ranks > manifest.peers)
     return fail(Errc::corrupt, "the manifest has missing or invalid fields");
   for (const nlohmann::json& entry : *files) {
     if (!entry.is_object()) return fail(Errc::corrupt, "'files' must contain objects");

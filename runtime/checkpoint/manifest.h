@@ -64,7 +64,11 @@ struct Manifest {
   std::uint64_t exact_steps = 0;
   // Set if the run seemed to be diverging: the last step at which its model is taken to have been intact.
   std::optional<std::uint64_t> healthy_step = {};
+  // How many of the `peers` are kept for machines that join later. They are the highest ranks.
+  std::uint32_t spare_ranks = 0;
 
+  // The number of peers that the user has asked for.
+  std::uint32_t regular_peers() const { return peers - spare_ranks; }
   // Takes the healthy step of another part of the checkpoint, if that is earlier.
   void merge_healthy_step(const Manifest& other);
   const CheckpointFile* find(PeerId peer, std::size_t local_rank) const;

@@ -591,7 +591,7 @@ class StartPlanner {
       plan_.notes.push_back("membership.mode differs from the checkpoint; discarding the algorithm state");
     const auto models = count == 1 ? "one saved model" : fmt::format("the average of {} saved models", count);
     plan_.notes.push_back(fmt::format("starting from {} (step {} of a {} run with {} peers)", models,
-                                      newest.step, newest.algorithm, newest.peers));
+                                      newest.step, newest.algorithm, newest.regular_peers()));
   }
 
   // Step counts of different sequences may not be comparable, so only the user can tell which is better.
@@ -640,7 +640,8 @@ class StartPlanner {
         "{} of {} peers saved step {}, each on its own, so this job may skip or repeat a few batches "
         "around that step\n"
         "to use each sample exactly once, {}",
-        peers_of(current).size(), newest.peers, newest.step, remedy);
+        peers_of(current).size(), std::max<std::size_t>(newest.regular_peers(), peers_of(chosen).size()),
+        newest.step, remedy);
   }
 
   // Peers that had left an elastic run do not hold back its `members`.

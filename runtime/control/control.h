@@ -59,6 +59,9 @@ struct ConfigField {
   std::string value;
 };
 
+// The field of a job that keeps spare ranks. Its value is the number of the other ranks.
+inline constexpr std::string_view kRegularPeersField = "the job's --peers";
+
 // Checksums of what peers should have in common. A difference may be intended, as with a local path in the
 // script, so it causes only a warning. Zero means unknown.
 struct Fingerprints {

@@ -220,7 +220,7 @@ std::vector<ConfigField> consistency_fields_of(const SessionOptions& options, co
   }
   fields.push_back({"number of parameters", std::to_string(layout.size())});
   if (const TopologySpec& graph = options.exchange.topology; graph.regular_peers() < graph.peers)
-    fields.push_back({"the job's --peers", std::to_string(graph.regular_peers())});
+    fields.push_back({std::string(kRegularPeersField), std::to_string(graph.regular_peers())});
   if (!options.name.empty()) fields.push_back({"the job's name", options.name});
   return fields;
 }

@@ -5,6 +5,7 @@
 #include <algorithm>
 #include <set>
 
+#include "runtime/control/control.h"
 #include "runtime/control/rendezvous/node_size.h"
 
 namespace gossamer::control {
@@ -33,10 +34,10 @@ std::string describe_mismatch(std::string_view setting, const auto& value, const
   return fmt::format("{} is {} on the joining peer but {} on {}", setting, value, expected, other);
 }
 
-// Returns the mismatch if both peers have stated their numbers of processes, and these differ.
-std::optional<std::string> node_size_difference(const wire::Join& own, const wire::Join& join,
-                                                std::string_view other) {
-  const std::string name(kNodeSizeField);
+// Returns the mismatch if both peers have stated `field`, and its values differ.
+std::optional<std::string> field_difference(std::string_view field, const wire::Join& own,
+                                            const wire::Join& join, std::string_view other) {
+  const std::string name(field);
   const wire::ConfigField* const expected = find_field(own, name);
   const wire::ConfigField* const actual = find_field(join, name);
   if (expected == nullptr || actual == nullptr || expected->value() == actual->value()) return std::nullopt;
@@ -82,6 +83,9 @@ std::optional<wire::Rejection> check_compatibility(const wire::Join& own, const 
                      describe_mismatch("the Gossamer version", quoted(join.software_version()),
                                        quoted(own.software_version()), other) +
                          "; install the same version on every host");
+  // This comes first, because the numbers of ranks below include the spare ones.
+  if (const auto mismatch = field_difference(kRegularPeersField, own, join, other))
+    return rejection(wire::Rejection::RUN, *mismatch + "; use the same flags on all machines");
   if (join.rank() >= own.peers())
     return rejection(wire::Rejection::RANK, "rank " + std::to_string(join.rank()) +
                                                 " does not exist in a run of " + std::to_string(own.peers()) +
@@ -95,7 +99,7 @@ std::optional<wire::Rejection> check_compatibility(const wire::Join& own, const 
         describe_mismatch("the launcher's job", quoted(join.launch()), quoted(own.launch()), other) +
             "; give each job its own rendezvous address, or set GOSSAMER_RANK to add a peer to another job");
   if (!join.failure().empty() && join.run_hash() == 0) return std::nullopt;  // it may have no config
-  if (const auto mismatch = node_size_difference(own, join, other))
+  if (const auto mismatch = field_difference(kNodeSizeField, own, join, other))
     return rejection(wire::Rejection::RUN, fmt::format("{}; {}", *mismatch, kNodeSizeRemedy));
   if (join.run_hash() != own.run_hash())
     return rejection(

@@ -77,6 +77,7 @@ Manifest CheckpointSaver::describe_run() const {
   const TrainerOptions& trainer = env_.config.trainer;
   settings.push_back(
       {"batch size", std::to_string(trainer.batch_size * trainer.gradient_accumulation_steps)});
+  const TopologySpec& graph = env_.config.topology;
   return {.run = identity_.run_id(),
           .step = progress_.step(),
           .sequence = identity_.sequence(),
@@ -91,7 +92,8 @@ Manifest CheckpointSaver::describe_run() const {
           .data = options_.data_fingerprint,
           .job = identity_.job_id(),
           .exact_steps = connection_.session().schedule().exact_steps,
-          .healthy_step = healthy_step()};
+          .healthy_step = healthy_step(),
+          .spare_ranks = static_cast<std::uint32_t>(graph.peers - graph.regular_peers())};
 }
 
 std::optional<std::uint64_t> CheckpointSaver::healthy_step() const {

@@ -43,7 +43,7 @@ class Sites:
         self.launchers = {}
         Path("train.py").write_text(SCRIPT)
 
-    def start(self, names, flags):
+    def start(self, names, flags, rank=None):
         addresses = ",".join(f"127.0.0.1:{port}" for port in self._ports.values())
         for name in names:
             Path(name).mkdir(exist_ok=True)
@@ -51,8 +51,8 @@ class Sites:
                 "GOSSAMER_JOIN": f"{'5a' * 32}@{addresses}",
                 "GOSSAMER_CONTROL_PORT": str(self._ports[name]),
             }
-            if name == "a":
-                variables["GOSSAMER_RANK"] = "0"
+            if name == "a" or rank is not None:
+                variables["GOSSAMER_RANK"] = str(rank or 0)
             command = f"gossamer run --out job --set membership.mode=elastic {flags} -- python ../train.py"
             with open(f"{name}.log", "w") as log:
                 launcher = subprocess.Popen(
@@ -157,10 +157,18 @@ def test_later_machine_keeps_its_rank_in_a_restart_unless_the_job_shrinks(sites)
     sites.start("adcb", "--peers 3")
     sites.expect("d", "of [0, 1, 2, 3]")
     assert "rank 3, world size 4" in read("d.log") and sites.steps("d")[0] > 0
+    assert "run with 3 peers" in read("a.log")
     assert stop("a/job").returncode == 0 and sites.exit_codes("abcd") == [130] * 4
 
     sites.start("ad", "--peers 2 --set membership.force_restart=true")
     sites.expect("d", "of [0, 1]")
+
+
+@pytest.mark.long
+def test_machine_with_another_number_of_peers_is_told_the_number_without_spare_ranks(sites):
+    sites.start("a", "--peers 3")
+    sites.start("b", "--peers 4", rank=1)
+    sites.expect("b", "--peers is 4 on the joining peer but 3 on the coordinator", since=0)
 
 
 def stop(directory):

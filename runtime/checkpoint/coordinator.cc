@@ -66,6 +66,7 @@ CheckpointCoordinator::CheckpointCoordinator(const RunConfig& config, ExchangeSe
       stop_timeout_(config.timeouts.stop),
       heartbeat_(config.timeouts.heartbeat),
       min_peers_(config.membership.min_peers),
+      regular_peers_(config.topology.regular_peers()),
       committer_(session.group(), node, log),
       safepoints_(session.group().rank(), session.group().size(), stall_) {}
 
@@ -380,15 +381,22 @@ void CheckpointCoordinator::record_members(const std::string& root, std::uint64_
   write_members();
 }
 
-// The processes stay on the list, because the run may continue on the disk of any one of them.
-void CheckpointCoordinator::record_exit(bool run_finished) {
+// The processes stay on the list, because the run may continue on the disk of any one of them. But a restart
+// does not wait for spare ranks, so it must not need the disk of one that stops with this peer.
+void CheckpointCoordinator::record_exit(const Exit& exit) {
   if (member_list_root_.empty()) return;
   forget_former_members();
   member_list_ = list_members(member_list_.attempt);
-  std::erase_if(member_list_.ranks, [&](PeerId peer) {
-    return run_finished || peer == session_.group().rank() || (heard_from(peer).wants & kStop) != 0;
+  const PeerId self = session_.group().rank();
+  const auto exits = [&](PeerId peer) {
+    return exit.run_finished || peer == self || exit.stopping.contains(peer) ||
+           (heard_from(peer).wants & kStop) != 0;
+  };
+  std::erase_if(member_list_.ranks, exits);
+  std::erase_if(member_list_.processes, [&](const auto& process) {
+    const PeerId peer = process.first;
+    return exit.run_finished || (exit.is_saved && peer >= regular_peers_ && peer != self && exits(peer));
   });
-  if (run_finished) member_list_.processes.clear();
   write_members();
   writing_members_.wait();
 }

@@ -53,6 +53,13 @@ class CheckpointCoordinator {
     std::function<Result<>()> capture;
   };
 
+  // How a member of an elastic run exits.
+  struct Exit {
+    bool run_finished = false;
+    bool is_saved = false;           // this peer has committed a checkpoint of its last step
+    std::set<PeerId> stopping = {};  // members that are about to stop, even if they have not announced a step
+  };
+
   // The references must outlive this object.
   CheckpointCoordinator(const RunConfig& config, ExchangeSession& session, const LocalGroup& node,
                         const Clock& clock, Log& log);
@@ -158,7 +165,7 @@ class CheckpointCoordinator {
   // REQUIRES: this process has called write_process_file() there.
   void record_members(const std::string& root, std::uint64_t attempt);
   // Removes this peer and the other exiting members from the list, and waits until it is on disk.
-  void record_exit(bool run_finished);
+  void record_exit(const Exit& exit);
 
  private:
   // The schedule.
@@ -219,6 +226,7 @@ class CheckpointCoordinator {
   const Duration stop_timeout_;
   const Duration heartbeat_;
   const std::size_t min_peers_;
+  const std::size_t regular_peers_;  // the ranks from here on are spare ones
   CheckpointCommitter committer_;
 
   // Shared with the session's background thread, and guarded by Group::exclude_background().

@@ -26,8 +26,8 @@ struct MemberList {
   std::uint64_t attempt = 0;       // see Manifest::attempt
   std::uint32_t view = 0;          // increases with each membership change of that attempt
   std::vector<PeerId> ranks = {};  // omits the members that are known to be exiting
-  // The names of the processes whose disks may have or get newer state than the writer's, by rank. Empty once
-  // the run has finished.
+  // The names of the processes whose disks may have or get newer state than the writer's, by rank. Omits the
+  // spare ranks that have stopped together with the writer, and is empty once the run has finished.
   std::map<PeerId, std::string> processes = {};
 };
 

@@ -176,12 +176,21 @@ class StartPlanner {
     const std::string problem =
         fmt::format("the job is restarting without its {}", name_ranks("former member", missing));
     if (may_train && has_vacancy && !is_forced())
-      return fail(Errc::peer_gone,
-                  problem +
-                      ", which may still be training behind a network partition; restore the network or "
-                      "start more of them, or set membership.force_restart if they are gone for good");
+      return fail(
+          Errc::peer_gone,
+          fmt::format("{}, which no machine here has seen stop, and which may have trained on without the "
+                      "others; {}, or make sure that nothing trains there and set "
+                      "membership.force_restart, which gives up any later progress",
+                      problem, how_to_include(missing)));
     warn("{}", problem);
     return {};
+  }
+
+  // `missing` is sorted. The rendezvous ends as soon as the regular ranks have joined.
+  std::string_view how_to_include(const std::vector<PeerId>& missing) const {
+    if (job_.spare_ranks == 0 || missing.back() < job_.regular_peers())
+      return "restart with all former members";
+    return "start the machines that joined later before the others, because the job does not wait for them";
   }
 
   // Requires the disk of every former member, because any of them may have saved after the others.

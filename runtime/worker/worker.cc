@@ -143,9 +143,9 @@ Worker::Worker(const RunConfig& config, WorkerOptions options, std::unique_ptr<T
 
   const Finalizer::Options finishing{.caller_rejoins = options_.caller_rejoins,
                                      .prints_results = options_.reporter.output == ProgressOutput::exclusive};
-  finalizer_ =
-      std::make_unique<Finalizer>(env_, finishing, *life_, *connection_, *model_, *progress_, *reporter_,
-                                  *metrics_, *identity_, *saver_, *follower_, *recovery_, *checkpoints_);
+  finalizer_ = std::make_unique<Finalizer>(env_, finishing, *life_, *connection_, *model_, *progress_,
+                                           *reporter_, *metrics_, *identity_, *saver_, *follower_, *recovery_,
+                                           *checkpoints_, *job_stop_);
   evaluator_ = std::make_unique<Evaluator>(env_, options_.evaluation_observer, *life_, *connection_, *model_,
                                            *reporter_, *saver_);
 }

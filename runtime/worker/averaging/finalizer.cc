@@ -13,6 +13,7 @@
 #include "runtime/statistics/sample_exchange.h"
 #include "runtime/worker/averaging/combine_models.h"
 #include "runtime/worker/averaging/model_export.h"
+#include "runtime/worker/connection/job_stop.h"
 #include "runtime/worker/connection/node_planning.h"
 #include "runtime/worker/metrics/metrics_recorder.h"
 #include "runtime/worker/progress/job_progress.h"
@@ -29,7 +30,7 @@ namespace gossamer {
 Finalizer::Finalizer(WorkerEnv env, Options options, LifeCycle& life, RunConnection& connection,
                      LocalModel& model, JobProgress& progress, Reporter& reporter, MetricsRecorder& metrics,
                      RunIdentity& identity, CheckpointSaver& saver, LoopFollower& follower,
-                     Recovery& recovery, Checkpointer& checkpoints)
+                     Recovery& recovery, Checkpointer& checkpoints, JobStop& job_stop)
     : env_(env),
       options_(options),
       life_(life),
@@ -42,7 +43,8 @@ Finalizer::Finalizer(WorkerEnv env, Options options, LifeCycle& life, RunConnect
       saver_(saver),
       follower_(follower),
       recovery_(recovery),
-      checkpoints_(checkpoints) {}
+      checkpoints_(checkpoints),
+      job_stop_(job_stop) {}
 
 Result<FinalModel> Finalizer::finish(const FinishOptions& options) {
   progress_.end_iteration();
@@ -288,6 +290,7 @@ Result<> Finalizer::leave_stopped() {
 
   // The other members of an elastic run must not wait for this peer's disk, so it leaves first.
   if (stopping && env_.elastic()) {
+    job_stop_.wait_for_confirmations(session.group());
     reporter_.incidents().failed(reason);
     session.abort(reason);
   }
@@ -317,7 +320,7 @@ Result<> Finalizer::leave_stopped() {
   }
   if (env_.elastic()) {
     session.abort(reason);
-    coordinator.record_exit(/*run_finished=*/false);
+    record_early_exit();
   } else {
     GOSSAMER_TRY(leave_session());
     reporter_.results().write_last_records();
@@ -363,6 +366,11 @@ Result<> Finalizer::send_last_record() {
   GOSSAMER_TRY(metrics_.report_all_sketches());
   reporter_.records().send_row();
   return {};
+}
+
+void Finalizer::record_early_exit() {
+  saver_.coordinator().record_exit(
+      {.is_saved = saver_.saved_for_exit(), .stopping = job_stop_.confirmed(connection_.group())});
 }
 
 // The exit code says the same, but a wrapper such as torchrun hides it from the launcher.
@@ -461,7 +469,7 @@ Error Finalizer::abort(const Error& cause) {
   Error reported = error;
   if (is_program_error && identity_.may_be_foreign()) reported.code = Errc::version;
   connection_.session().abort(reported);
-  saver_.coordinator().record_exit(/*run_finished=*/false);
+  record_early_exit();
   life_.mark_left();
   return error;
 }

@@ -24,6 +24,7 @@ namespace gossamer {
 class Checkpointer;
 class CheckpointSaver;
 class JobProgress;
+class JobStop;
 class LifeCycle;
 class LocalModel;
 class LoopFollower;
@@ -42,7 +43,8 @@ class Finalizer {
   // The references must outlive this object.
   Finalizer(WorkerEnv env, Options options, LifeCycle& life, RunConnection& connection, LocalModel& model,
             JobProgress& progress, Reporter& reporter, MetricsRecorder& metrics, RunIdentity& identity,
-            CheckpointSaver& saver, LoopFollower& follower, Recovery& recovery, Checkpointer& checkpoints);
+            CheckpointSaver& saver, LoopFollower& follower, Recovery& recovery, Checkpointer& checkpoints,
+            JobStop& job_stop);
 
   // These implement the Worker methods of the same names, which list their errors.
   Result<FinalModel> finish(const FinishOptions& options);
@@ -74,6 +76,7 @@ class Finalizer {
   Result<> leave_with_stopped_peers();
   Result<> leave_session();
   Result<> send_last_record();
+  void record_early_exit();
   void report_saved_stop() const;
   bool saves_after(const Error& error) const;
   bool is_caused_by_stop(const Error& error) const;
@@ -93,6 +96,7 @@ class Finalizer {
   LoopFollower& follower_;
   Recovery& recovery_;
   Checkpointer& checkpoints_;
+  JobStop& job_stop_;
 
   std::optional<WeightsOnStop> weights_on_stop_;
   std::optional<PrunedWeights> pruned_;  // from the last rounds on, in a run with a tuned preset

@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 #include <unistd.h>
 
+#include <algorithm>
 #include <filesystem>
 #include <thread>
 #include <utility>
@@ -36,14 +37,35 @@ bool JobStop::takes_request() {
 void JobStop::poll(Group& group) {
   if (!env_.elastic()) return;
   const auto lock = group.exclude_background();
-  const bool was_told = !group.receive(kJobStopTopic).empty();
+  for (const auto& [peer, bytes] : group.receive(kJobStopTopic)) confirmed_.insert(peer);
   const bool has_request = takes_request();
-  if (has_request) (void)group.send(kAllPeers, kJobStopTopic, "stop").has_value();  // it is small enough
-  if (!(was_told || has_request) || std::exchange(is_stopping_, true)) return;
+  if ((confirmed_.empty() && !has_request) || std::exchange(is_stopping_, true)) return;
+  if (has_request || is_spare(group.rank()))
+    (void)group.send(kAllPeers, kJobStopTopic, "stop").has_value();  // it is small enough
   env_.log.info("the whole job was asked to stop");
   // A peer that a launcher restarts while this one completes its step must not continue the job.
   group.greet_joiners(kJobStopTopic, "stop");
   life_.request_stop(env_.clock.now());
+}
+
+void JobStop::wait_for_confirmations(Group& group) {
+  const auto has_all = [&] {
+    const auto lock = group.exclude_background();
+    poll(group);
+    const auto is_awaited = [&](PeerId peer) {
+      return is_spare(peer) && peer != group.rank() && !confirmed_.contains(peer);
+    };
+    return !is_stopping_ || std::ranges::none_of(group.members(), is_awaited);
+  };
+  if (has_all()) return;
+  // This peer is about to leave, so an error only means that a restart needs those machines.
+  const TimeoutOptions& timeouts = env_.config.timeouts;
+  (void)group.wait(has_all, env_.clock.now() + std::min(timeouts.stall, timeouts.stop / 4)).has_value();
+}
+
+std::set<PeerId> JobStop::confirmed(const Group& group) const {
+  const auto lock = group.exclude_background();
+  return confirmed_;
 }
 
 Result<> request_job_stop(const std::string& directory, const Clock& clock) {

@@ -294,7 +294,7 @@ void Checkpointer::save_end_of_run() {
 }
 
 void Checkpointer::record_finished() {
-  saver_.coordinator().record_exit(/*run_finished=*/true);
+  saver_.coordinator().record_exit({.run_finished = true});
   // The previous job may have failed between its last checkpoint and the final model. This one has then taken
   // no step, and so has not marked the run itself.
   if (loader_.resumed_step() && is_after_loop()) identity_.inherit_run_marker();

@@ -164,6 +164,48 @@ def test_later_machine_keeps_its_rank_in_a_restart_unless_the_job_shrinks(sites)
     sites.expect("d", "of [0, 1]")
 
 
+def grow(sites):
+    sites.start("ab", "--peers 2")
+    sites.expect("b", "of [0, 1]")
+    sites.start("cd", "--peers 2")
+    sites.expect("a", "of [0, 1, 2, 3]")
+
+
+@pytest.mark.long
+def test_stopped_job_restarts_without_its_later_machines(sites):
+    grow(sites)
+    assert stop("a/job").returncode == 0 and sites.exit_codes("abcd") == [130] * 4
+    last = sites.steps("a")[-1]
+
+    sites.start("ab", "--peers 2")
+    sites.expect("a", "of [0, 1]")
+    assert sites.steps("a")[0] > last
+    sites.start("c", "--peers 2")
+    sites.expect("c", "of [0, 1, 2]")
+
+
+@pytest.mark.long
+def test_restart_needs_later_machines_that_have_trained_on(sites):
+    grow(sites)
+    for name, rest in ("a", "[1, 2, 3]"), ("b", "[2, 3]"):
+        sites.signal(name, signal.SIGTERM)
+        sites.expect("c", f"of {rest}")
+    for _ in range(3):
+        sites.expect("c", "of [2, 3]")
+    assert stop("c/job").returncode == 0 and sites.exit_codes("abcd") == [130] * 4
+    last = sites.steps("c")[-1]
+
+    sites.start("ab", "--peers 2")
+    assert sites.exit_codes("ab") == [5, 5]
+    for name in "ab":
+        assert "former members 2, 3, which no machine here has seen stop" in read(f"{name}.log")
+        assert "start the machines that joined later before the others" in read(f"{name}.log")
+
+    sites.start("acdb", "--peers 2")
+    sites.expect("a", "of [0, 1, 2, 3]")
+    assert sites.steps("a")[0] > last
+
+
 @pytest.mark.long
 def test_machine_with_another_number_of_peers_is_told_the_number_without_spare_ranks(sites):
     sites.start("a", "--peers 3")

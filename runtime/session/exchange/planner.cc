@@ -171,6 +171,10 @@ Result<NetworkCosts> Planner::costs_of(std::vector<ProbedLink> links, bool reord
                         model_size());
 }
 
+double Planner::exact_average_seconds() const {
+  return estimate_all_reduce(plan_.measured.network.links, peers_.size(), model_size() * sizeof(float));
+}
+
 std::shared_ptr<const Topology> Planner::graph() {
   const auto turn = peers_.exclude_background();
   if (std::exchange(graph_view_, peers_.view()) == peers_.view()) return graph_;

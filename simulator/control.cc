@@ -16,13 +16,15 @@ constexpr std::uint64_t kUpdates = std::uint64_t{0xC4} << 32;
 }  // namespace
 
 SimControlBus::SimControlBus(EventQueue& queue, Delay delay, std::size_t peers, std::uint64_t seed,
-                             std::function<void(PeerId)> wake, Duration round_trip, double bandwidth)
+                             std::function<void(PeerId)> wake, Duration round_trip, double bandwidth,
+                             std::set<PeerId> closed_ports)
     : queue_(queue),
       delay_(delay),
       seed_(seed),
       wake_(std::move(wake)),
       round_trip_(round_trip),
       bandwidth_(bandwidth),
+      closed_ports_(std::move(closed_ports)),
       now_(peers),
       peer_states_(peers),
       random_(seed, Purpose::faults, 0, 0xC2),
@@ -117,12 +119,15 @@ Roster SimControlBus::roster(PeerId peer, bool started) {
 
 Roster::Entry SimControlBus::entry(PeerId peer, Incarnation incarnation, bool alive) const {
   const auto address = addresses_.find({peer, incarnation});
+  const bool is_closed = closed_ports_.contains(peer);
   return {.rank = peer,
           .host = "simulated",
           .pid = peer + 1,
           .incarnation = incarnation,
           .transport_address = address == addresses_.end() ? std::string() : address->second,
-          .alive = alive};
+          .alive = alive,
+          .machine = is_closed ? peer : 0,  // the processes of one machine would reach each other
+          .outbound_only = is_closed};
 }
 
 SimControlBus::Wire& SimControlBus::wire(PeerId from, Incarnation incarnation, PeerId to) {
@@ -187,8 +192,15 @@ void SimControlBus::partition(const PartitionFault& cut, Duration timeout) {
   });
 }
 
+bool SimControlBus::has_member_with_open_port() const {
+  for (PeerId peer = 0; peer < now_.size(); ++peer)
+    if (alive(peer) && !closed_ports_.contains(peer)) return true;
+  return false;
+}
+
 bool SimControlBus::admits(PeerId peer) const {
   if (now_[peer].alive || !partitions_.empty()) return false;
+  if (closed_ports_.contains(peer) && !has_member_with_open_port()) return false;
   // The bus numbers incarnations globally, so it waits until only one side of a partition is left.
   for (const auto& [a, first, b, second] : separated_)
     if (alive(a) && alive(b) && separated(a, b)) return false;

@@ -36,7 +36,8 @@ class SimControlBus {
  public:
   // `wake` is called when a peer has pending events. `round_trip` and `bandwidth` are those of the roster.
   SimControlBus(EventQueue& queue, Delay delay, std::size_t peers, std::uint64_t seed,
-                std::function<void(PeerId)> wake, Duration round_trip, double bandwidth);
+                std::function<void(PeerId)> wake, Duration round_trip, double bandwidth,
+                std::set<PeerId> closed_ports);
 
   // Registers a join request. The run starts when all peers have registered. Later, a peer may rejoin once
   // its previous incarnation is known to be gone.
@@ -137,7 +138,9 @@ class SimControlBus {
   Wire& wire(PeerId from, Incarnation incarnation, PeerId to);
   Wire& update_wire(PeerId about, PeerId to);
   Time arrival(Wire& wire, Duration after);
-  // Whether the lowest live rank knows that the previous incarnation is gone.
+  bool has_member_with_open_port() const;
+  // Whether the peer can connect to a member, and the lowest live rank knows that the previous incarnation is
+  // gone.
   bool admits(PeerId peer) const;
   void admit(PeerId peer);
   Roster roster(PeerId peer, bool started);
@@ -153,7 +156,8 @@ class SimControlBus {
   std::function<void(PeerId)> wake_;
   Duration round_trip_;
   double bandwidth_;
-  std::vector<State> now_;  // true current state of each rank
+  std::set<PeerId> closed_ports_;  // see FaultPlan
+  std::vector<State> now_;         // true current state of each rank
   std::vector<PeerState> peer_states_;
   std::map<std::tuple<PeerId, Incarnation, PeerId>, Wire> wires_;
   std::map<std::pair<PeerId, PeerId>, Wire> update_wires_;  // keyed by (subject, receiver)

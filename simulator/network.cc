@@ -206,6 +206,8 @@ class SimLink final : public Link {
   }
 
   bool can_reset() const override {
+    // Such a link is down although its peer has not exited.
+    if (to_ && network_.have_closed_ports(from_->peer, to_->peer)) return true;
     return network_.faults_.reset > 0 || !network_.faults_.broken_links.empty();
   }
   std::uint32_t id() const override { return id_; }
@@ -269,7 +271,8 @@ class SimFabric final : public Fabric {
     const auto& there = network_.endpoints_[peer];
     const std::uint32_t id = self_->next_link++;
     self_->links.emplace(id, incarnation);
-    if (!there || there->incarnation != incarnation || !there->alive) {
+    const bool is_running = there && there->incarnation == incarnation && there->alive;
+    if (!is_running || network_.have_closed_ports(self_->peer, there->peer)) {
       self_->down.insert(id);
       self_->events.down.push_back(id);
       network_.wake_(self_->peer);
@@ -358,6 +361,10 @@ bool Network::broken(PeerId from, PeerId to) const {
     return link.from <= now && now < link.until &&
            ((link.a == from && link.b == to) || (link.a == to && link.b == from && !link.one_way));
   });
+}
+
+bool Network::have_closed_ports(PeerId a, PeerId b) const {
+  return faults_.closed_ports.contains(a) && faults_.closed_ports.contains(b);
 }
 
 // `bandwidth` is the configured rate, or 0 for no limit.

@@ -87,6 +87,7 @@ class Network {
   std::size_t counted(const Transfer& put) const;  // size in bytes after scaling
   bool partitioned(PeerId from, PeerId to) const;
   bool broken(PeerId from, PeerId to) const;
+  bool have_closed_ports(PeerId a, PeerId b) const;
   Duration time_for(std::size_t bytes, double bandwidth) const;
   Time cross_shared_links(const Path& route, std::size_t bytes);
   void report_reset(const Transfer& transfer, Duration delay);

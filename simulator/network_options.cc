@@ -409,6 +409,11 @@ Result<FaultPlan> parse_faults(std::string_view yaml, const std::string& origin)
   faults.repair = top.boolean("repair", faults.repair);
   for (const YamlMap& map : top.maps("partitions")) add_partition(map, faults);
   for (const YamlMap& map : top.maps("broken_links")) add_broken_link(map, faults);
+  if (const YamlValue closed = top.find("closed_ports"); closed.present()) {
+    for (const PeerId peer : read_peers(closed)) faults.closed_ports.insert(peer);
+    if (faults.closed_ports.contains(0))
+      closed.fail("includes rank 0, at whose port the peers meet; remove it");
+  }
   for (const YamlMap& map : top.maps("late_starts"))
     faults.late_starts.push_back(
         {static_cast<PeerId>(map.require("peer").count(kPeers)), map.require("at").duration(kPositive)});
@@ -464,6 +469,7 @@ Result<> validate(const NetworkOptions& network, const FaultPlan& faults, std::s
     for (const PeerId peer : cut.peers) GOSSAMER_TRY(check("faults: partitions", peer));
   for (const LinkFault& link : faults.broken_links)
     GOSSAMER_TRY(check("faults: broken_links", std::max(link.a, link.b)));
+  for (const PeerId peer : faults.closed_ports) GOSSAMER_TRY(check("faults: closed_ports", peer));
   for (const PauseOptions& pause : faults.pauses)
     GOSSAMER_TRY(check("faults: pauses", pause.peer.value_or(0)));
   for (const LateStart& start : faults.late_starts) GOSSAMER_TRY(check("faults: late_starts", start.peer));

@@ -4,6 +4,7 @@
 #include <cstddef>
 #include <cstdint>
 #include <optional>
+#include <set>
 #include <string>
 #include <string_view>
 #include <vector>
@@ -155,6 +156,8 @@ struct FaultPlan {
   std::vector<CrashOptions> crashes;
   std::vector<LateStart> late_starts;
   std::vector<LinkFault> broken_links;
+  // The peers that accept no connections, as behind NAT. Two of them cannot send models to each other.
+  std::set<PeerId> closed_ports = {};
 };
 
 // Paths in `yaml` are relative to `directory`.

@@ -178,7 +178,8 @@ Result<> Simulation::build_network() {
   round_trip_ = 2 * longest.mean_latency();
   run_.network.bandwidth_delay = bandwidth_delay(run_, round_trip_, bandwidth);
   bus_ = std::make_unique<SimControlBus>(queue_, setup_.network.control.value_or(setup_.network.latency), n,
-                                         setup_.seed, wake_up, round_trip_, bandwidth);
+                                         setup_.seed, wake_up, round_trip_, bandwidth,
+                                         setup_.faults.closed_ports);
   return {};
 }
 

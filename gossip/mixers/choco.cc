@@ -29,8 +29,8 @@
 //  * An edge that is new in a view starts with an exact copy of the sender's model, because the compression
 //    error of whole weights would be far larger than the distance between the models. The copy is cut into
 //    slices of the size of a payload. They take the place of the first differences, one per exchange, and the
-//    edge mixes once a difference has brought the copy up to date. An aperiodic graph may not repeat an edge
-//    for long, so it sends all slices in successive phases of one round, and mixes at once.
+//    edge mixes once a difference has brought the copy up to date, or at once if there is only one slice.
+//    This needs a periodic graph, which repeats each edge within a known number of rounds.
 //  * While slices may be on their way, only edges with both directions mix. The others preserve the mean only
 //    as whole cycles, and a peer does not know whether its cycle has a new edge.
 #include "gossip/mixers/choco.h"
@@ -123,7 +123,6 @@ class ChocoPerEdge final : public Choco {
 
   Plan begin(Stream&, const RoundInfo& info, std::span<const float> snapshot) override {
     snapshot_ = snapshot;
-    phase_ = 0;
     if (rounds_of_copying_ > 0) copying_until_ = info.round + std::exchange(rounds_of_copying_, 0);
     return plan(*info.edges);
   }
@@ -147,13 +146,11 @@ class ChocoPerEdge final : public Choco {
   }
 
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {
-    if (phase_ == 0) {
-      // The replicas of these edges are now up to date.
-      unmatched_ = info.edges->out;
-      if (!copies_at_once_)
-        std::erase_if(unmatched_, [this](const Edge& out) { return new_receivers_.contains(out.peer); });
-      mixes_only_pairs_ = info.round < copying_until_;
-    }
+    // The replicas of these edges are now up to date.
+    unmatched_ = info.edges->out;
+    if (!copies_at_once_)
+      std::erase_if(unmatched_, [this](const Edge& out) { return new_receivers_.contains(out.peer); });
+    mixes_only_pairs_ = info.round < copying_until_;
     for (const Arrival& arrival : arrivals) {
       const ReplicaStore::Key key{arrival.from, Replica::theirs};
       const bool is_new = is_incomplete(key);
@@ -168,8 +165,7 @@ class ChocoPerEdge final : public Choco {
       else
         GOSSAMER_TRY(receive_difference(stream, arrival, in));
     }
-    ++phase_;
-    return plan(*info.edges);
+    return Plan{};
   }
 
   std::optional<Affine> result(Stream& stream, const RoundInfo&, std::span<float> add) override {
@@ -216,25 +212,17 @@ class ChocoPerEdge final : public Choco {
     return rest.first(std::min(slice_size_, rest.size()));
   }
 
-  // All edges take part in phase 0, and only new ones in any later phases.
   Plan plan(const Neighbourhood& edges) {
     Plan plan;
-    if (phase_ > 0 && !copies_at_once_) return plan;
     new_receivers_.clear();
     for (const Edge& edge : edges.out) {
       const ReplicaStore::Key key{edge.peer, Replica::own};
       const bool is_new = is_incomplete(key);
-      if (phase_ > 0 && !is_new) continue;
-      plan.send.push_back({.id = edge.peer,
-                           .phase = phase_,
-                           .kind = is_new ? next_slice_kind(key) : kind(),
-                           .to = {edge.peer}});
+      plan.send.push_back(
+          {.id = edge.peer, .kind = is_new ? next_slice_kind(key) : kind(), .to = {edge.peer}});
       if (is_new) new_receivers_.insert(edge.peer);
     }
-    plan.continues = !new_receivers_.empty();
-    for (const Edge& edge : edges.in)
-      if (phase_ == 0 || is_incomplete({edge.peer, Replica::theirs}))
-        plan.await.push_back({edge.peer, phase_});
+    for (const Edge& edge : edges.in) plan.await.push_back({edge.peer});
     return plan;
   }
 
@@ -328,15 +316,14 @@ class ChocoPerEdge final : public Choco {
   ReplicaStore replicas_;
   const std::size_t slice_size_ = payload_capacity() / sizeof(float);
   const std::size_t slice_count_ = (replicas_.storage_size() + slice_size_ - 1) / slice_size_;
-  const bool copies_at_once_ = slice_count_ == 1 || setup_.topology->period() == 0;
+  const bool copies_at_once_ = slice_count_ == 1;
   std::map<ReplicaStore::Key, std::size_t> slices_done_;  // of the replicas that are being copied
   Round rounds_of_copying_ = 0;  // from a change of view until its first round begins
   Round copying_until_ = 0;      // the first round in which all edges of all members are complete
   Scratch sum_;
   // The state of the current round.
-  Phase phase_ = 0;
   bool mixes_only_pairs_ = false;
-  std::set<PeerId> new_receivers_;  // those that get a slice in this phase
+  std::set<PeerId> new_receivers_;  // those that get a slice
   std::vector<Edge> unmatched_;     // the outgoing edges, with the weights that have not been subtracted yet
 };
 
@@ -391,6 +378,16 @@ double choco_state_vectors(const MixerSetup& setup) {
   return 3;  // an Aggregate has one fp32 and one fp64 vector
 }
 
+std::optional<Conflict> choco_conflict(const MixerSetup& setup) {
+  if (!setup.elastic || setup.topology->period() > 0) return std::nullopt;
+  return Conflict{
+      fmt::format(
+          "CHOCO-SGD's replicas need a graph that repeats in an elastic run, but {} does not, so each "
+          "change of the members would make steps wait for whole models",
+          setup.topology->name()),
+      {set_key("topology.family", "matchings"), set_key("membership.mode", "fixed")}};
+}
+
 Result<std::unique_ptr<Mixer>> make_choco(const MixerSetup& setup) {
   if (uses_edge_replicas(setup)) return std::make_unique<ChocoPerEdge>(setup);
   return std::make_unique<ChocoAggregate>(setup);
@@ -436,6 +433,7 @@ Algorithm choco_algorithm() {
                 return TrafficPlan{.converts_state = has_bf16_replicas(setup), .holds_only_payloads = true};
               },
           .graph_state_vectors = choco_state_vectors,
+          .find_conflict = choco_conflict,
           .make = make_choco};
 }
 

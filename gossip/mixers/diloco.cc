@@ -195,9 +195,11 @@ double diloco_replica_vectors(const MixerSetup& setup) {
 }
 
 std::optional<Conflict> diloco_conflict(const MixerSetup& setup) {
-  if (setup.outer.pull == 1) return std::nullopt;
-  return Conflict{"diloco does not support outer.pull",
-                  {remove_key("outer.pull"), set_key("algorithm", "d-psgd")}};
+  if (setup.outer.pull != 1)
+    return Conflict{"diloco does not support outer.pull",
+                    {remove_key("outer.pull"), set_key("algorithm", "d-psgd")}};
+  if (diloco_uses_choco(setup)) return choco_algorithm().find_conflict(setup);
+  return std::nullopt;
 }
 
 Result<std::unique_ptr<Mixer>> make_diloco(const MixerSetup& setup) {

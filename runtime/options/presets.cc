@@ -18,11 +18,21 @@ std::string_view simplest_family(Shape shape) {
   return "ring";
 }
 
+std::string_view tuned_family(const Algorithm& algorithm, const ExchangeOptions& options) {
+  // Backup workers need several neighbours per round, which the graphs of the tuned presets do not have.
+  if (options.synchronization.backup_workers > 0) return "ring";
+  // If the members change, most matchings keep their edges, and so the state of those. On a directed graph,
+  // mixing would pause until all new edges have theirs.
+  const bool has_state_per_edge = algorithm.graph_state_vectors != nullptr;
+  if (has_state_per_edge && options.membership.mode == MembershipMode::elastic) return "matchings";
+  return algorithm.tuned->family;
+}
+
 }  // namespace
 
-TopologySpec preset_graph(const Algorithm& algorithm, bool tuned) {
-  const Preset& preset = tuned ? *algorithm.tuned : algorithm.preset;
-  std::string_view family = preset.family;
+TopologySpec preset_graph(const Algorithm& algorithm, const ExchangeOptions& options) {
+  const Preset& preset = options.tuned ? *algorithm.tuned : algorithm.preset;
+  std::string_view family = options.tuned ? tuned_family(algorithm, options) : preset.family;
   if (family.empty()) family = simplest_family(algorithm.shape);
   TopologySpec graph = family_spec(std::string(family), kPeers);
   graph.weights = preset.weights;
@@ -31,7 +41,7 @@ TopologySpec preset_graph(const Algorithm& algorithm, bool tuned) {
 
 void apply_preset(const Algorithm& algorithm, ExchangeOptions& options) {
   const Preset& preset = options.tuned ? *algorithm.tuned : algorithm.preset;
-  options.topology = preset_graph(algorithm, options.tuned);
+  options.topology = preset_graph(algorithm, options);
   if (algorithm.asynchronous) options.synchronization.mode = Synchronization::async;
   options.synchronization.local_steps = preset.local_steps;
   options.synchronization.exact_steps = preset.exact_steps;
@@ -68,11 +78,8 @@ std::optional<std::string> unused_gossip_warning(const ExchangeOptions& options,
         steps);
   }
   if (options.tuned) {  // a warning about the preset's own graph or codec would not help the user
-    ExchangeOptions preset;
-    preset.tuned = true;
-    apply_preset(algorithm, preset);
-    if (options.topology.schedule == preset.topology.schedule) chose_graph = false;
-    if (options.compression.codec == preset.compression.codec) chose_codec = false;
+    if (options.topology.schedule == preset_graph(algorithm, options).schedule) chose_graph = false;
+    if (options.compression.codec == algorithm.tuned->compression.codec) chose_codec = false;
   }
   if (cause.empty()) return std::nullopt;
   if (chose_graph && chose_codec) return "the codec and the topology had no effect, because " + cause;

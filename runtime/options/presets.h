@@ -18,8 +18,9 @@ struct TopologySpec;
 inline constexpr std::string_view kDefaultAlgorithm = "one-bit-gossip";
 inline constexpr std::string_view kFallbackAlgorithm = "d-psgd";
 
-// The graph of the tuned preset or of the paper, for a few peers. REQUIRES: the algorithm has that preset.
-TopologySpec preset_graph(const Algorithm& algorithm, bool tuned);
+// The graph of the preset that `options.tuned` selects, for a few peers. That of a tuned preset also suits
+// the backup workers and the membership mode of `options`. REQUIRES: the algorithm has that preset.
+TopologySpec preset_graph(const Algorithm& algorithm, const ExchangeOptions& options);
 
 // Applies the tuned preset if `options.tuned` is set, and otherwise the paper's. REQUIRES: the algorithm has
 // that preset, and the other options are default-initialized.

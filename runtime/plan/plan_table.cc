@@ -95,7 +95,8 @@ class PlanRows {
 
   std::string topology_reason() const {
     const std::vector<PeerId>& order = plan_.choices.order;
-    if (order.empty()) return origin(settings_.topology.schedule == preset_.topology.schedule);
+    const TopologySpec preset = preset_graph(*find_algorithm(settings_.algorithm), settings_);
+    if (order.empty()) return origin(settings_.topology.schedule == preset.schedule);
     if (order != resolved_.order) return fmt::format("with the order of the peers {}", kReasonResumed);
     return "with the peers in an order that spares the slowest links";
   }

@@ -152,10 +152,7 @@ ExchangeOptions resolve(const Settings& settings) {
   if (!given.preset) options.tuned = !given.algorithm;
   if (!algorithm.tuned) options.tuned = false;
   if (options.topology.peers == 0) {
-    options.topology = preset_graph(algorithm, options.tuned);
-    // Backup workers need several neighbours per round, which the graphs of the tuned presets do not have.
-    if (options.tuned && options.synchronization.backup_workers > 0)
-      options.topology.schedule = family_spec("ring", options.topology.peers).schedule;
+    options.topology = preset_graph(algorithm, options);
     return options;
   }
 

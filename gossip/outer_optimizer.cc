@@ -40,7 +40,7 @@ class OuterMixer final : public Mixer {
   }
 
   Plan begin(Stream& stream, const RoundInfo& info, std::span<const float> snapshot) override {
-    has_state_ = outer_.begin(stream, snapshot);
+    outer_.begin(stream, snapshot);
     setup_.pool->staging().owner = nullptr;
     return inner_->begin(stream, info, stage(stream));
   }
@@ -61,7 +61,9 @@ class OuterMixer final : public Mixer {
     if (mixed->a != 0) blend(stream, mixed->a, sent, 1, add, 1, add);
     const std::span<float> slow = outer_.slow_weights();
     const double pull = setup_.outer.pull;
-    if (has_state_ && !outer_.momentum().empty()) {
+    if (!outer_.momentum().empty()) {
+      // This includes the first round of a joining peer. Its stale model enters the momentum of its
+      // neighbours, where it would be amplified unless the opposite correction entered its own.
       add_difference(stream, 0, 1, add, slow, add);
       outer_.step(stream, info.round, pull, add);
     } else {
@@ -106,7 +108,6 @@ class OuterMixer final : public Mixer {
   std::unique_ptr<Mixer> inner_;
   const MixerSetup setup_;
   OuterOptimizer outer_{setup_};
-  bool has_state_ = false;  // false during the first round of a joining peer
 };
 
 }  // namespace

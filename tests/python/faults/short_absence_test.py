@@ -99,3 +99,71 @@ def test_absence_is_short_while_a_download_would_take_longer(absence, is_kept):
     network = {"nic_bandwidth": "40 Mbit/s", "emulated_model": {"parameters": 124_000_000, "compute": "4 s"}}
     results = gossamer.simulate(run, 3, network=network, faults=suspension(absence, at=150))
     assert (results.values[1] == 1) == is_kept
+
+
+OUTER = {"lr": 1, "momentum": 0.8, "nesterov": False, "warmup": 0}
+OUTER_RECIPES = {
+    "diloco": {"algorithm": "diloco"},
+    "diloco on a ring": {"algorithm": "diloco", "topology": "ring"},
+    "slowmo": {"algorithm": "d-psgd", "topology": "complete"},
+    "slowmo on a ring": {"algorithm": "d-psgd", "topology": "ring"},
+}
+
+
+@pytest.mark.long_except("slowmo")
+@pytest.mark.parametrize("recipe", OUTER_RECIPES)
+def test_outer_momentum_does_not_amplify_a_stale_model(recipe):
+    """With constant updates, the members lose the peer's share of its missed steps and of its momentum."""
+    peers, steps, local_steps, momentum = 4, 140, 2, OUTER["momentum"]
+
+    def run():
+        model, origin = numpy.zeros(64, numpy.float32), numpy.zeros(2048)
+        settings = {"outer": OUTER, "synchronization": {"local_steps": local_steps}, **OUTER_RECIPES[recipe]}
+        session = gossamer.Session(model, state={"origin": origin}, compression=None, **settings, **ELASTIC)
+        origin += session.rank
+        missed = steps
+        for _ in session.steps(steps):
+            model += 1
+            session.exchange(model, 0.01)
+            missed -= 1
+        session.finish(model)
+        return model[0], missed, origin[0]
+
+    position, missed, origin = gossamer.simulate(
+        run, peers, network=NETWORK, faults=suspension(35, 60.5)
+    ).values[1]
+    assert origin == 1 and missed > 20, "it has not kept its state, or was not evicted"
+
+    undisturbed = velocity = 0
+    for _ in range(steps // local_steps):
+        velocity = momentum * velocity + local_steps
+        undisturbed += velocity
+    lost_steps = (undisturbed - position) / (velocity / local_steps)
+    steps_in_momentum = local_steps / (1 - momentum)
+    assert 0 <= lost_steps + 0.01 <= (missed + local_steps + steps_in_momentum) / peers
+
+
+@pytest.mark.parametrize("absence", [20, *(pytest.param(each, marks=pytest.mark.long) for each in (21, 22))])
+def test_returning_peer_takes_part_in_the_averages_of_the_moments(absence):
+    """The absences end at each position between two averages."""
+
+    def run():
+        model = torch.nn.Linear(64, 32, bias=False)
+        optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
+        moments = {}
+        with gossamer.join(model, optimizer, exact_steps=3, mixing={"optimizer_state_every": 3}) as gossip:
+            for step in gossip.steps(42):
+                optimizer.zero_grad()
+                ((1 + gossip.rank) * model.weight.sum()).backward()
+                optimizer.step()
+                moments[step + 1] = optimizer.state[model.weight]["exp_avg"][0, 0].item()
+        return moments, int(optimizer.state[model.weight]["step"])
+
+    values = gossamer.simulate(run, 3, network=NETWORK, faults=suspension(absence), **ELASTIC).values
+    moments, updates = values[1]
+    assert updates == len(moments) < 38, "it has not kept its state, or was not evicted"
+    returned = min(step for step in moments if step > 3 and step - 1 not in moments)
+    averages = range(returned + 1, 43)
+    for step in (step for step in averages if step % 3 == 0):
+        assert moments[step] == values[0][0][step] == values[2][0][step], step
+    assert 1.7 < moments[42] < 2.1  # near the mean of the gradients 1, 2 and 3

@@ -1,5 +1,8 @@
 """What one peer's absence costs the others, if sending a model takes as long as a hundred steps."""
 
+import functools
+import itertools
+import math
 import random
 
 import numpy
@@ -22,12 +25,27 @@ HEARTBEAT_SECONDS = 10
 NOISE = 1e-4 * numpy.random.default_rng(0).standard_normal(SIZE + 999, numpy.float32)
 FRAGMENTS = {"auto": 16, "d-psgd": 16, "ad-psgd": 8, "choco-sgd": 8}  # the most that each would choose
 INTERVAL = 16  # steps; the mean over fewer would depend on the fragments
+PEERS = [2, 3, 4, 7, 16]
+KINDS = ["suspension", "crash", "power cut", "late join"]
+CLOSED_SHARES = {"all open": 0, "some open": 2 / 3, "one open": 1}  # of the ports besides that of rank 0
+
+
+def generate_cases():
+    """The ports take turns, so that each of their values meets every pair of the other factors' values."""
+    for numbered in itertools.product(enumerate(FRAGMENTS), enumerate(PEERS), enumerate(KINDS)):
+        numbers, values = zip(*numbered, strict=True)
+        yield *values, list(CLOSED_SHARES)[sum(numbers) % len(CLOSED_SHARES)]
 
 
 def seconds_by_step(algorithm, peers, steps, faults, min_peers):
-    """Returns the times at which each peer has recorded its steps."""
+    """Returns the times at which each peer has recorded its steps, on the clock of the faults.
+
+    The run ends early, four intervals after a new process has become a member.
+    """
+    last_step = steps
 
     def train():
+        nonlocal last_step
         model = 1e3 * NOISE[:SIZE]
         session = gossamer.Session(
             model,
@@ -38,21 +56,36 @@ def seconds_by_step(algorithm, peers, steps, faults, min_peers):
             checkpoint={"every": "never"},
         )
         offsets = numpy.random.default_rng(session.rank)
-        for _ in session.steps(steps + 8):
+        taken = []
+        for step in session.steps(steps + 8):
             model += NOISE[offsets.integers(999) :][:SIZE]
             session.exchange(model, 0.01)
+            taken.append(step)
+            if taken[0] >= INTERVAL and len(taken) == 2:  # the first iteration was a dry run
+                last_step = min(last_step, (step // INTERVAL + 4) * INTERVAL)
+            if step + 1 >= last_step + 8:
+                break
         session.finish(model)
 
-    membership = {"mode": "elastic", "min_peers": min_peers, "last_call": "1 s"}
-    metrics = gossamer.simulate(
+    results = gossamer.simulate(
         train,
         peers,
         network=NETWORK,
         faults=faults,
-        membership=membership,
+        membership={"mode": "elastic", "min_peers": min_peers, "last_call": "1 s"},
         report={"interval_steps": INTERVAL},
-    ).metrics
+    )
+    metrics = results.metrics.assign(seconds=results.metrics.seconds + results.peers.job_start_s[0])
     return [metrics[metrics.peer == peer].set_index("step").seconds for peer in range(peers)]
+
+
+@functools.cache
+def time_without_fault(algorithm, peers, closed_ports, step):
+    """Returns when rank 0 reaches `step`, and the seconds per step before that."""
+    faults = {"closed_ports": [peer for peer in closed_ports if peer < peers]}
+    times = seconds_by_step(algorithm, peers, step, faults, min_peers=peers)[0]
+    before, after = times.index[-3:-1]  # the last record is that of the finish
+    return times[after], (times[after] - times[before]) / (after - before)
 
 
 def draw_fault(generator, kind, peer, at):
@@ -69,26 +102,28 @@ def draw_fault(generator, kind, peer, at):
     return {"crashes": [event | {"noticed_after": "never"}]}, HEARTBEAT_SECONDS
 
 
-@pytest.mark.long_except("auto-3-suspension", "auto-2-crash")
-@pytest.mark.parametrize("kind", ["suspension", "crash", "power cut", "late join"])
-@pytest.mark.parametrize("peers", [2, 3, 4, 7, 16])
-@pytest.mark.parametrize("algorithm", FRAGMENTS)
-def test_fault_costs_the_survivors_its_detection_and_twenty_steps(algorithm, peers, kind):
+@pytest.mark.long_except("auto-3-suspension-some open", "auto-2-crash-some open")
+@pytest.mark.parametrize(("algorithm", "peers", "kind", "ports"), list(generate_cases()))
+def test_fault_costs_the_survivors_its_detection_and_twenty_steps(algorithm, peers, kind, ports):
     generator = random.Random(f"{algorithm} {peers} {kind}")
     victim = generator.randrange(1, peers)
+    closed_count = math.ceil(CLOSED_SHARES[ports] * (peers - 1))
+    closed_ports = sorted(random.Random(peers).sample(range(1, peers), closed_count))
     # The fragments take full effect after 32 exchanges. Until then, an asynchronous peer skips most of them.
     steady = 288 if algorithm == "ad-psgd" else 48
     initial = peers - 1 if kind == "late join" else peers
-    undisturbed = seconds_by_step(algorithm, initial, steady, None, min_peers=initial)[0]
-    at = undisturbed.loc[steady:].iloc[0] + generator.uniform(30, 40)  # the records' times omit the start
+    steady_at, step_length = time_without_fault(algorithm, initial, tuple(closed_ports), steady)
+    at = steady_at + step_length * generator.uniform(1, INTERVAL)
     faults, detection = draw_fault(generator, kind, victim, at)
-    steps = steady + (112 if kind == "suspension" else 400)
-    times = seconds_by_step(algorithm, peers, steps, faults, min_peers=peers - 1)
+    # A download gets at least a quarter of a link.
+    steps = steady + (112 if kind == "suspension" else 528)
+    times = seconds_by_step(algorithm, peers, steps, faults | {"closed_ports": closed_ports}, peers - 1)
+    survivor = times[0].loc[steady:].iloc[:-1]
     present = times[victim].index
-    assert (present[0] <= steady) != (kind == "late join"), "the fault precedes the measured steps"
-    assert present[-3] >= steps - 4 * INTERVAL, "the peer has not returned in time"
+    assert survivor.iloc[0] < at, "the fault precedes the measured steps"
+    assert (present[0] <= steady) != (kind == "late join")
+    assert present[-3] >= survivor.index[-1] - 4 * INTERVAL, "the peer has not returned in time"
 
-    survivor = times[0].loc[steady:steps]
     lengths = numpy.diff(survivor.index)
     step_seconds = numpy.diff(survivor) / lengths
     usual = numpy.median(step_seconds[-3:])  # with all members

@@ -62,13 +62,25 @@ class MicroBatchDealer {
   double step_time_ = 0;
 };
 
-std::vector<ShareChange> configured_shares(const BalanceOptions& balance, std::size_t peers,
-                                           std::uint32_t nominal, std::size_t spare_ranks) {
+std::vector<PeerId> ranks_with_a_share(const ShareChange& change) {
+  std::vector<PeerId> ranks;
+  for (PeerId rank = 0; rank < change.counts.size(); ++rank)
+    if (change.counts[rank] > 0) ranks.push_back(rank);
+  return ranks;
+}
+
+std::vector<ShareChange> configured_shares(const BalanceOptions& balance, const InitialRanks& ranks,
+                                           std::uint32_t nominal) {
   constexpr auto kCause = ShareChange::Cause::configured;
   if (!balance.proportions.empty()) return {{0, nominal, divide_batch(balance.proportions, nominal), kCause}};
+  if (balance.automatic && !ranks.present.empty()) {
+    std::vector<std::uint32_t> counts(ranks.size, 0);
+    for (const PeerId rank : ranks.present) counts[rank] = nominal;
+    return {{0, nominal, std::move(counts)}};
+  }
   if (balance.replayed.empty()) {
-    std::vector<std::uint32_t> counts(peers - spare_ranks, nominal);
-    counts.resize(peers, 0);
+    std::vector<std::uint32_t> counts(ranks.size - ranks.spare, nominal);
+    counts.resize(ranks.size, 0);
     return {{0, nominal, std::move(counts)}};
   }
   std::vector<ShareChange> changes;
@@ -180,20 +192,21 @@ Result<> check_nominal_count(const BalanceOptions& balance, std::uint64_t nomina
   return {};
 }
 
-std::vector<ShareChange> initial_shares(const BalanceOptions& balance, std::size_t peers,
-                                        std::uint32_t nominal, const EarlierShares& earlier,
-                                        std::size_t spare_ranks) {
+std::vector<ShareChange> initial_shares(const BalanceOptions& balance, const InitialRanks& ranks,
+                                        std::uint32_t nominal, const EarlierShares& earlier) {
   const std::uint64_t first_step = earlier.resumed_step;
-  const ShareHistory configured(configured_shares(balance, peers, nominal, spare_ranks));
+  const ShareHistory configured(configured_shares(balance, ranks, nominal));
   if (first_step == 0) return configured.changes();
 
   std::vector<ShareChange> changes = earlier.changes;
-  if (changes.empty()) changes = configured_shares({}, peers, nominal, spare_ranks);
+  if (changes.empty()) changes = configured_shares({}, ranks, nominal);
   std::erase_if(changes,
                 [&](const ShareChange& change) { return change.step > first_step + kAnnouncedSteps; });
   const std::uint64_t current_since = ShareHistory(changes).at(first_step).step;
   const auto suits_job = [&](const ShareChange& change) {
-    return change.step < current_since || (change.nominal == nominal && change.counts.size() == peers);
+    if (change.step < current_since) return true;
+    const bool has_same_members = ranks.present.empty() || ranks_with_a_share(change) == ranks.present;
+    return change.nominal == nominal && change.counts.size() == ranks.size && has_same_members;
   };
   if (balance.automatic && std::ranges::all_of(changes, suits_job)) return changes;
 

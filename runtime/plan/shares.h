@@ -80,12 +80,18 @@ struct EarlierShares {
   std::vector<ShareChange> changes = {};  // empty if the shares were equal
 };
 
-// Returns the history that is known when a job of `peers` ranks begins. The steps before `resumed_step` keep
-// their counts. The later ones follow `balance`, except that `auto` continues with the earlier counts if they
-// suit this job. The last `spare_ranks` of the peers begin without a share.
-std::vector<ShareChange> initial_shares(const BalanceOptions& balance, std::size_t peers,
-                                        std::uint32_t nominal, const EarlierShares& earlier = {},
-                                        std::size_t spare_ranks = 0);
+// The ranks with which a job begins.
+struct InitialRanks {
+  std::size_t size = 1;              // including the absent ones
+  std::size_t spare = 0;             // the last ones, which an invited job keeps for later machines
+  std::vector<PeerId> present = {};  // in increasing order, and below `size`; empty if they are unknown
+};
+
+// Returns the history that is known when a job begins. The steps before `resumed_step` keep their counts. The
+// later ones follow `balance`, except that `auto` continues with the earlier counts if they suit this job.
+// With `auto`, exactly the present ranks have a share. If those are unknown, all but the spare ones have.
+std::vector<ShareChange> initial_shares(const BalanceOptions& balance, const InitialRanks& ranks,
+                                        std::uint32_t nominal, const EarlierShares& earlier = {});
 
 // Says why the run has made `change`.
 std::string explain_change(const ShareChange& change);

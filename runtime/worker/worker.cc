@@ -217,6 +217,7 @@ Result<> Worker::join() {
 Result<> Worker::enter_run() {
   GOSSAMER_TRY(connect());
   GOSSAMER_TRY(identity_->create());
+  if (!session().group().joining()) progress_->balancer().set_first_members(identity_->launched_ranks());
   if (!options_.choose_output_dir) return {};
   return reporter_->output().share(session(), options_.choose_output_dir);
 }

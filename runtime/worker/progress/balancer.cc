@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <functional>
 #include <limits>
 #include <utility>
 
@@ -26,7 +27,13 @@ Result<EarlierShares> read_earlier_shares(const wire::ShareState& state) {
   return EarlierShares{state.resumed_step(), std::move(*changes)};
 }
 
-std::size_t spare_ranks_of(const RunConfig& run) { return run.topology.peers - run.topology.regular_peers(); }
+Result<std::vector<PeerId>> read_first_members(const wire::ShareState& state, std::size_t ranks) {
+  std::vector<PeerId> members(state.first_members().begin(), state.first_members().end());
+  const bool is_ordered = std::ranges::adjacent_find(members, std::greater_equal()) == members.end();
+  if (!is_ordered || (!members.empty() && members.back() >= ranks))
+    return fail(Errc::corrupt, kMalformedShares);
+  return members;
+}
 
 Failure nominal_counts_differ(std::uint32_t own, std::uint32_t other, std::string_view who) {
   return fail(Errc::invalid_argument,
@@ -39,10 +46,10 @@ Failure nominal_counts_differ(std::uint32_t own, std::uint32_t other, std::strin
 
 Balancer::Balancer(WorkerEnv env, std::size_t ranks, const LifeCycle& life, const RunConnection& connection)
     : env_(env),
-      ranks_(ranks),
       life_(life),
       connection_(connection),
-      history_(initial_shares(env.config.balance, ranks, nominal_, {}, spare_ranks_of(env.config))) {}
+      ranks_{.size = ranks, .spare = env.config.topology.peers - env.config.topology.regular_peers()},
+      history_(initial_shares(env.config.balance, ranks_, nominal_)) {}
 
 Balancer::~Balancer() = default;
 
@@ -78,8 +85,7 @@ double Balancer::weight() const { return enabled() ? history_.at(life_.steps()).
 std::uint64_t Balancer::count_before() const { return history_.count_before(life_.steps(), rank_); }
 
 void Balancer::rebuild() {
-  std::vector<ShareChange> changes =
-      initial_shares(env_.config.balance, ranks_, nominal_, earlier_, spare_ranks_of(env_.config));
+  std::vector<ShareChange> changes = initial_shares(env_.config.balance, ranks_, nominal_, earlier_);
   if (!agreed_.empty())
     std::erase_if(changes, [this](const ShareChange& change) { return change.step >= agreed_.front().step; });
   changes.insert(changes.end(), agreed_.begin(), agreed_.end());
@@ -88,7 +94,7 @@ void Balancer::rebuild() {
 
 Result<> Balancer::adopt(std::vector<ShareChange> agreed) {
   for (const ShareChange& change : agreed)
-    if (!is_automatic() || change.counts.size() != ranks_) return fail(Errc::corrupt, kMalformedShares);
+    if (!is_automatic() || change.counts.size() != ranks_.size) return fail(Errc::corrupt, kMalformedShares);
   agreed_ = std::move(agreed);
   rebuild();
   return {};
@@ -98,14 +104,21 @@ void Balancer::session_opened() {
   group_ = &connection_.group();
   rank_ = group_->rank();
   has_ended_step_ = false;
+  // A run that forms again begins with one member, but keeps its shares for those that are about to follow.
+  ranks_.present.clear();
   if (enabled()) connection_.session().planner().show_shares(history_);
   if (!is_automatic() || !env_.node.is_leader()) return;
   unreported_ = {};
-  policy_.emplace(ranks_);
+  policy_.emplace(ranks_.size);
   revised_view_.reset();
   agreement_.emplace(env_.elastic(), group_->joining());
   vote_status_ = {};
   group_->serve_in_background([this] { (void)poll().has_value(); });  // the next call repeats an error
+}
+
+void Balancer::set_first_members(std::vector<PeerId> ranks) {
+  ranks_.present = std::move(ranks);
+  rebuild();
 }
 
 Result<> Balancer::use_device(int device) {
@@ -157,6 +170,7 @@ void Balancer::save(wire::TrainingStateHeader& header) const {
   state.set_resumed_step(earlier_.resumed_step);
   state.set_earlier(encode_shares(earlier_.changes));
   state.set_agreed(encode_shares(agreed_));
+  state.mutable_first_members()->Add(ranks_.present.begin(), ranks_.present.end());
   if (life_.has_stepped()) state.set_nominal(nominal_);
 }
 
@@ -165,6 +179,7 @@ Result<> Balancer::load(const wire::TrainingStateHeader& header) {
   std::optional<std::vector<ShareChange>> agreed = decode_shares(state.agreed());
   if (!agreed) return fail(Errc::corrupt, kMalformedShares);
   GOSSAMER_TRY_ASSIGN(earlier_, read_earlier_shares(state));
+  GOSSAMER_TRY_ASSIGN(ranks_.present, read_first_members(state, ranks_.size));
   is_restored_ = false;
   if (state.has_nominal()) members_nominal_ = state.nominal();
   return adopt(std::move(*agreed));

@@ -59,6 +59,8 @@ class Balancer {
 
   // Call before each ExchangeSession::start().
   void session_opened();
+  // Call next, if the session is the one with which the job begins. `ranks` must be the same on all of them.
+  void set_first_members(std::vector<PeerId> ranks);
   // Times the steps on this GPU instead of the host. Errors: those of cuda::PrimaryContext::open().
   Result<> use_device(int device);
   // Writes the history for a checkpoint. It is empty if the run has never used `balance`.
@@ -102,11 +104,11 @@ class Balancer {
   void log_change();
 
   const WorkerEnv env_;
-  const std::size_t ranks_;
   const LifeCycle& life_;
   const RunConnection& connection_;
 
-  // The history consists of the initial shares, which depend on the first two, and of the agreed changes.
+  // The history consists of the initial shares, which depend on the first three, and of the agreed changes.
+  InitialRanks ranks_;
   std::uint32_t nominal_ = 1;
   EarlierShares earlier_;
   std::vector<ShareChange> agreed_;

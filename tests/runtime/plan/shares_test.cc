@@ -86,12 +86,13 @@ TEST(InitialShares, KeepThePastOfAResumedRun) {
                            Case{automatic, 2, 8, {8, 8}, {8, 8}}, Case{{}, 2, 4, {4, 4}, {4, 4}},
                            Case{{.proportions = {1, 3}}, 2, 4, {2, 6}, {2, 6}},
                            Case{{.replayed = {{0, {1, 7}}, {30, {3, 5}}}}, 2, 4, {1, 7}, {3, 5}}}) {
-    const ShareHistory history(initial_shares(each.balance, each.peers, each.nominal, earlier));
+    const ShareHistory history(initial_shares(each.balance, {.size = each.peers}, each.nominal, earlier));
     EXPECT_EQ(history.count_before(20, 0), 15u * 4 + 5 * 6);
     EXPECT_EQ(history.at(20).counts, each.at_resume);
     EXPECT_EQ(history.at(99).counts, each.later);
   }
-  const ShareHistory after_equal(initial_shares({.proportions = {1, 3}}, 2, 4, {.resumed_step = 20}));
+  const ShareHistory after_equal(
+      initial_shares({.proportions = {1, 3}}, {.size = 2}, 4, {.resumed_step = 20}));
   EXPECT_EQ(after_equal.count_before(21, 0), 20u * 4 + 2);
 }
 
@@ -212,7 +213,7 @@ TEST(SharePolicy, FollowsTheMembersAndRemembersTheirSpeeds) {
 }
 
 TEST(InitialShares, SpareRanksHaveNone) {
-  const ShareHistory history(initial_shares({.automatic = true}, 6, 4, {}, /*spare_ranks=*/3));
+  const ShareHistory history(initial_shares({.automatic = true}, {.size = 6, .spare = 3}, 4));
   EXPECT_EQ(history.at(0).counts, (std::vector<std::uint32_t>{4, 4, 4, 0, 0, 0}));
   EXPECT_EQ(history.total_before(10), 120u);
   EXPECT_EQ(history.at(0).weight_of(1), 1);

@@ -40,6 +40,9 @@ void bind_ranks(nb::class_<PythonGroup>& type) {
       "member_count", [](PythonGroup& self) { return self.group().member_count(); },
       "The number of ranks that take part in the run now.");
   type.def_prop_ro(
+      "members", [](PythonGroup& self) { return self.group().members(); },
+      "Those ranks, in increasing order.");
+  type.def_prop_ro(
       "aggregator", [](PythonGroup& self) { return self.group().aggregator(); },
       "The rank that aggregates the metrics, or None while this peer is joining.");
   type.def(

@@ -1,5 +1,7 @@
 // Binds _core.Worker: the life cycle of a training process. runtime/worker/worker.h describes each call.
 #include "python/python_worker.h"
+#include "runtime/worker/progress/balancer.h"
+#include "runtime/worker/progress/job_progress.h"
 #include "runtime/worker/recovery/checkpointer.h"
 #include "runtime/worker/state/state_guard.h"
 
@@ -123,6 +125,18 @@ void bind_shares(nb::class_<PythonWorker>& type) {
   type.def(
       "last_announced_step", [](PythonWorker& self) { return self.worker().last_announced_step(); },
       "The last step whose counts are final. It is at least 4 steps after the current one.");
+  type.def(
+      "shares_follow_members", [](PythonWorker& self) { return self.config().balance.automatic; },
+      "Whether the others take over the share of an absent peer.");
+  type.def(
+      "missed_since",
+      [](PythonWorker& self, std::uint64_t step) -> std::optional<std::uint64_t> {
+        const ShareChange& change = self.worker().progress().balancer().history().at(step);
+        if (change.step != step) return std::nullopt;
+        return change.missed_since;
+      },
+      "step"_a,
+      "If lost peers have no share from this very step on: the first step that they may have missed.");
 }
 
 void bind_end(nb::class_<PythonWorker>& type) {

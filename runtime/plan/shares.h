@@ -8,6 +8,7 @@
 #pragma once
 
 #include <cstdint>
+#include <optional>
 #include <span>
 #include <string>
 #include <vector>
@@ -30,6 +31,9 @@ struct ShareChange {
   std::uint32_t nominal = 1;
   std::vector<std::uint32_t> counts = {};  // by rank; 0 for one that is absent
   Cause cause = Cause::equal;
+  // If this change takes the share of a lost peer away: the first step whose micro-batches that peer may not
+  // have contributed. A loop that deals out a common dataset should deal those again.
+  std::optional<std::uint64_t> missed_since = {};
 
   std::uint64_t total() const;
   // The count of a peer that takes part although it may still be listed as absent. It is at least 1.

@@ -68,6 +68,7 @@ std::string encode_shares(const std::vector<ShareChange>& changes) {
     added.set_step(change.step);
     added.set_nominal(change.nominal);
     added.mutable_counts()->Add(change.counts.begin(), change.counts.end());
+    if (change.missed_since) added.set_missed_since(*change.missed_since);
     added.set_cause(static_cast<std::uint32_t>(change.cause));
   }
   return message.SerializeAsString();
@@ -86,6 +87,8 @@ std::optional<std::vector<ShareChange>> decode_shares(std::string_view bytes) {
                        entry.nominal(),
                        {entry.counts().begin(), entry.counts().end()},
                        static_cast<ShareChange::Cause>(entry.cause())});
+    if (entry.missed_since() > entry.step()) return std::nullopt;
+    if (entry.has_missed_since()) changes.back().missed_since = entry.missed_since();
     const std::uint64_t total = changes.back().total();
     if (total == 0 || total > 2 * changes.back().counts.size() * entry.nominal()) return std::nullopt;
   }

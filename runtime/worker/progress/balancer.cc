@@ -110,6 +110,7 @@ void Balancer::session_opened() {
   if (!is_automatic() || !env_.node.is_leader()) return;
   unreported_ = {};
   policy_.emplace(ranks_.size);
+  missed_since_.clear();
   revised_view_.reset();
   agreement_.emplace(env_.elastic(), group_->joining());
   vote_status_ = {};
@@ -293,16 +294,40 @@ Result<bool> Balancer::receive_reports() {
   return has_times;
 }
 
+// Nobody knows exactly where a lost peer has stopped. Its exchange runs during the following steps, so the
+// others may miss it one round late, and its last update may not have left it. Going back two rounds repeats
+// a few samples instead of skipping them.
+void Balancer::note_absences() {
+  const std::uint64_t unconfirmed_steps = std::uint64_t{2} * connection_.session().schedule().local_steps;
+  for (PeerId rank = 0; rank < ranks_.size; ++rank) {
+    if (group_->member(rank))
+      missed_since_.erase(rank);
+    else
+      missed_since_.try_emplace(rank, life_.steps() - std::min(life_.steps(), unconfirmed_steps));
+  }
+}
+
+// Returns ShareChange::missed_since for a change that would follow the latest one.
+std::optional<std::uint64_t> Balancer::first_missed_step(const ShareChange& change) const {
+  std::optional<std::uint64_t> first;
+  for (const auto& [rank, step] : missed_since_) {
+    const bool loses_share = history_.changes().back().counts[rank] > 0 && change.counts[rank] == 0;
+    if (loses_share) first = std::min(step, first.value_or(step));
+  }
+  return first;
+}
+
 // A proposal fails if another agreement is in progress or the view changes, so the policy is asked again
 // until it is content with the members.
 Result<> Balancer::revise_shares(bool has_reports) {
   if (group_->aggregator() != rank_ || (!has_reports && revised_view_ == group_->view())) return {};
   const auto turn = group_->exclude_background();
-  const std::optional<ShareChange> change = policy_->decide(history_.changes().back(), group_->members());
+  std::optional<ShareChange> change = policy_->decide(history_.changes().back(), group_->members());
   if (!change) {
     revised_view_ = group_->view();
     return {};
   }
+  change->missed_since = first_missed_step(*change);
   revised_view_.reset();
   // The background thread may have received a change that the history lacks.
   if (agreement_->changes().size() == agreed_.size()) agreement_->propose(*change);
@@ -334,7 +359,10 @@ Result<> Balancer::end_step(Duration compute_time, void* stream) {
     log_change();
     GOSSAMER_TRY(report(step_seconds));
     GOSSAMER_TRY_ASSIGN(const bool has_reports, receive_reports());
-    if (is_automatic()) GOSSAMER_TRY(revise_shares(has_reports));
+    if (is_automatic()) {
+      note_absences();
+      GOSSAMER_TRY(revise_shares(has_reports));
+    }
   }
   has_ended_step_ = true;
   return {};

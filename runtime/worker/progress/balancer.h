@@ -13,6 +13,7 @@
 #pragma once
 
 #include <cstdint>
+#include <map>
 #include <memory>
 #include <optional>
 #include <string>
@@ -100,6 +101,8 @@ class Balancer {
   Result<std::optional<double>> time_step(Duration compute_time, void* stream);
   Result<> report(std::optional<double> seconds);
   Result<bool> receive_reports();
+  void note_absences();
+  std::optional<std::uint64_t> first_missed_step(const ShareChange& change) const;
   Result<> revise_shares(bool has_reports);
   void log_change();
 
@@ -125,7 +128,8 @@ class Balancer {
   bool has_ended_step_ = false;
   SpeedReport unreported_;
   std::optional<SharePolicy> policy_;
-  std::optional<std::uint32_t> revised_view_;  // the shares are known to suit its members
+  std::map<PeerId, std::uint64_t> missed_since_;  // for each absent rank; see ShareChange
+  std::optional<std::uint32_t> revised_view_;     // the shares are known to suit its members
   // The background thread uses these too, so they require Group::exclude_background().
   std::optional<ShareAgreement> agreement_;  // only in the leader of an automatic run
   std::uint64_t next_step_ = 0;

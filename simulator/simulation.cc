@@ -415,9 +415,11 @@ void Simulation::sample(Peer& sampling) {
   // Evaluating all local models should cost about as much as evaluating the averaged model.
   const std::uint64_t eval_samples =
       data_.test ? std::max<std::uint64_t>(data_.test->samples / peers.size(), kMinEvalSamples) : 0;
+  double loss_weights = 0;
+  for (const Peer* peer : peers) loss_weights += peer->training->last_weight();
   for (const Peer* peer : peers) {
     point.local_accuracy += evaluator_->evaluate(stream_, peer->model(), eval_samples).accuracy * share;
-    point.loss += peer->training->last_loss() * share;
+    point.loss += peer->training->last_loss() * (peer->training->last_weight() / loss_weights);
   }
   std::vector<double> mean;
   point.consensus_distance = consensus(peers, &mean);

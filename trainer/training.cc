@@ -296,6 +296,7 @@ Result<> TrainingPeer::train() {
     bucket_wait_ = {};
     if (!worker_->session().layerwise().active()) GOSSAMER_TRY(wait_pending_buckets());
     if (setup_.throttle && pending_buckets_ == 0) setup_.throttle->model_ready();
+    last_weight_ = balancer.weight();
     if (worker_->session().layerwise().active())
       GOSSAMER_TRY(compute_bucketed());
     else
@@ -345,7 +346,7 @@ Result<> TrainingPeer::average_optimizer_state() {
 Result<> TrainingPeer::adapt_local_steps() {
   const std::uint64_t every = run_.trainer.adapt_every;
   if (every == 0) return {};
-  losses_ += last_loss_;
+  losses_ += last_weight_ * last_loss_;
   if (trainer_->steps() % every != 0 || trainer_->steps() >= length_.steps) return {};
   GOSSAMER_TRY(wait_pending_buckets());
   const float own = static_cast<float>(std::exchange(losses_, 0.) / static_cast<double>(every));

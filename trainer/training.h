@@ -86,7 +86,8 @@ class TrainingPeer final : private TrainingState {
     return worker_ && worker_->joined() ? &worker_->session() : nullptr;
   }
   double last_loss() const { return last_loss_; }
-  bool saved_for_exit() const;  // see Checkpointer
+  double last_weight() const { return last_weight_; }  // of that loss in a mean over the peers
+  bool saved_for_exit() const;                         // see Checkpointer
   const Task& task() const { return *setup_.task; }
 
  private:
@@ -152,6 +153,7 @@ class TrainingPeer final : private TrainingState {
   Writer saved_;  // backs the result of save()
   std::optional<Time> stop_requested_;
   double last_loss_ = 0;
+  double last_weight_ = 1;
   std::size_t pending_buckets_ = 0;  // unfinished buckets of the last step; see BucketExchange::wait_bucket()
   Duration bucket_wait_{};           // time spent in wait_bucket() during this step
   bool record_deferred_ = false;     // record once the pending buckets are complete

@@ -87,22 +87,17 @@ double accuracy_to_show(const IntervalRecord& row) {
   return std::isnan(averaged) ? row.accuracy : averaged;
 }
 
-double batch_share_of(const IntervalRecord& row) {
-  const auto logged = row.scalars.find(kBatchShareMetric);
-  return logged == row.scalars.end() ? 1 : logged->second;
-}
-
 // Averages the rows of one step.
 Status mean_of(const std::vector<const IntervalRecord*>& rows) {
   Status all{.step = rows.front()->step, .loss = 0, .accuracy = 0};
   all.consensus_distance = rows.front()->consensus_distance;
   const double share = 1.0 / static_cast<double>(rows.size());
-  double batch_shares = 0;
-  for (const IntervalRecord* row : rows) batch_shares += batch_share_of(*row);
+  double loss_weights = 0;
+  for (const IntervalRecord* row : rows) loss_weights += loss_weight_of(*row);
   for (const IntervalRecord* row : rows) {
     all.epoch += row->epoch * share;
     all.elapsed_s = std::max(all.elapsed_s, row->seconds);
-    all.loss += row->loss * (batch_share_of(*row) / batch_shares);
+    all.loss += row->loss * (loss_weight_of(*row) / loss_weights);
     all.min_loss = std::fmin(all.min_loss, row->loss);
     all.max_loss = std::fmax(all.max_loss, row->loss);
     all.accuracy += accuracy_to_show(*row) * share;

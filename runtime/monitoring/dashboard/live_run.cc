@@ -270,7 +270,7 @@ std::vector<LiveEdge> LiveRun::edges(Time now) const {
 LiveSample LiveRun::mean() const {
   LiveSample mean;
   double count = 0;
-  double losses = 0;
+  double loss_weights = 0;
   double loss = 0;
   for (const PeerState& peer : peers_) {
     if (!peer.status_report || !peer.present || peer.joining) continue;
@@ -279,8 +279,8 @@ LiveSample LiveRun::mean() const {
     mean.bytes += static_cast<double>(peer.sent_before + peer.status_report->bytes_sent);
     mean.seconds = std::max(mean.seconds, peer.status_report->seconds);
     if (std::isnan(peer.loss)) continue;
-    ++losses;
-    loss += peer.loss;
+    loss_weights += peer.status_report->loss_weight;
+    loss += peer.status_report->loss_weight * peer.loss;
     mean.min_loss = std::fmin(mean.min_loss, peer.loss);
     mean.max_loss = std::fmax(mean.max_loss, peer.loss);
   }
@@ -288,7 +288,7 @@ LiveSample LiveRun::mean() const {
     mean.step /= count;
     mean.bytes /= count;
   }
-  if (losses > 0) mean.loss = loss / losses;
+  if (loss_weights > 0) mean.loss = loss / loss_weights;
   for (double LiveSample::*value : {&LiveSample::accuracy, &LiveSample::consensus_distance})
     for (auto at = samples_.rbegin(); at != samples_.rend() && std::isnan(mean.*value); ++at)
       mean.*value = (*at).*value;

@@ -237,6 +237,7 @@ std::string pack(const StatusReport& report) {
   message.set_sending_share(report.sending_share);
   message.set_busiest_share(report.busiest_share);
   message.set_busiest_link(report.busiest_link);
+  message.set_loss_weight(report.loss_weight);
   encode_accounts(report.accounts, message.mutable_accounts());
   return message.SerializeAsString();
 }
@@ -272,6 +273,7 @@ Result<StatusReport> unpack_status_report(std::string_view bytes) {
   report.sending_share = message.sending_share();
   report.busiest_share = message.busiest_share();
   report.busiest_link = message.busiest_link();
+  report.loss_weight = message.loss_weight();
   GOSSAMER_TRY_ASSIGN(report.accounts, decode_accounts(message.accounts()));
   return report;
 }

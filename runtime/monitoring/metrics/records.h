@@ -85,8 +85,15 @@ struct IntervalRecord {
 };
 
 // With the setting `balance`, each record has this scalar: the peer's micro-batches over the mean of all
-// peers. It is the weight of the record's loss in a mean over the peers.
+// peers.
 inline constexpr char kBatchShareMetric[] = "batch_share";
+
+// Returns the weight of the record's loss in a mean over the peers. It is positive and finite.
+inline double loss_weight_of(const IntervalRecord& record) {
+  const auto share = record.scalars.find(kBatchShareMetric);
+  if (share == record.scalars.end() || !std::isfinite(share->second) || share->second <= 0) return 1;
+  return share->second;
+}
 
 // What a peer is doing. It is in exactly one phase at a time.
 enum class RunPhase : std::uint8_t {
@@ -136,6 +143,10 @@ struct StatusReport {
   double busiest_share = 0;         // the largest term of that sum
   PeerId busiest_link = 0;          // the receiver on that link
 
+  // The weight of `loss` in a mean over the peers: the micro-batches of the last step with `balance`, or
+  // else 1.
+  std::uint32_t loss_weight = 1;
+
   Accounts accounts = {};  // the sender's own, or all that the aggregator knows
 
   // How long the peer has been waiting while no data has moved.
@@ -162,6 +173,7 @@ struct StatusReport {
     use("sending_share", status_report.sending_share);
     use("busiest_share", status_report.busiest_share);
     use("busiest_link", status_report.busiest_link);
+    use("loss_weight", status_report.loss_weight);
   }
 };
 

@@ -58,7 +58,8 @@ std::vector<PeerLine> peer_lines(std::span<const IntervalRecord> records, ChartM
                                  bool positive, std::span<const Incident> incidents) {
   std::map<PeerId, std::vector<std::pair<Point, double>>> timed_points;
   for (const IntervalRecord& record : records) {
-    const Point point{progress(record, x_axis), metric_of(record, metric)};
+    Point point{progress(record, x_axis), metric_of(record, metric)};
+    if (metric == ChartMetric::loss) point.weight = loss_weight_of(record);
     if (std::isfinite(point.x) && std::isfinite(point.y) && (!positive || point.y > 0))
       timed_points[record.peer].emplace_back(point, record.seconds);
   }
@@ -86,15 +87,18 @@ Envelope envelope(std::span<const PeerLine> lines) {
   const std::vector<double> grid = common_grid(lines);
   struct Cell {
     double sum = 0;
+    double weights = 0;
     double low = 0;
     double high = 0;
     std::size_t count = 0;
-    void add(double y) {
+    void add(double y, double weight) {
       if (count == 0 || y < low) low = y;
       if (count == 0 || y > high) high = y;
-      sum += y;
+      sum += weight * y;
+      weights += weight;
       ++count;
     }
+    double mean() const { return sum / weights; }
   };
   std::vector<Cell> cells(grid.size());
   const bool same = same_x_values(lines);
@@ -103,23 +107,23 @@ Envelope envelope(std::span<const PeerLine> lines) {
     std::size_t next = 0;  // the first point at or after grid[i]
     for (std::size_t i = 0; i < grid.size(); ++i) {
       if (same) {
-        cells[i].add(points[i].y);
+        cells[i].add(points[i].y, points[i].weight);
         continue;
       }
       while (next < points.size() && points[next].x < grid[i]) ++next;
       if (next == points.size()) break;
       if (points[next].x == grid[i]) {
-        cells[i].add(points[next].y);
+        cells[i].add(points[next].y, points[next].weight);
       } else if (next > 0 && !points[next].after_gap) {
         const Point a = points[next - 1];
         const Point b = points[next];
-        cells[i].add(a.y + (b.y - a.y) * (grid[i] - a.x) / (b.x - a.x));
+        cells[i].add(a.y + (b.y - a.y) * (grid[i] - a.x) / (b.x - a.x), b.weight);
       }
     }
   }
   for (std::size_t i = 0; i < grid.size(); ++i) {
     if (cells[i].count * 2 < lines.size() || cells[i].count == 0) continue;
-    out.mean.push_back({grid[i], cells[i].sum / static_cast<double>(cells[i].count)});
+    out.mean.push_back({grid[i], cells[i].mean()});
     out.low.push_back({grid[i], cells[i].low});
     out.high.push_back({grid[i], cells[i].high});
   }
@@ -127,11 +131,11 @@ Envelope envelope(std::span<const PeerLine> lines) {
     Cell all;
     double x = 0;
     for (const PeerLine& line : lines) {
-      all.add(line.line.back().y);
+      all.add(line.line.back().y, line.line.back().weight);
       x += line.line.back().x;
     }
     x /= static_cast<double>(lines.size());
-    out.mean = {{x, all.sum / static_cast<double>(all.count)}};
+    out.mean = {{x, all.mean()}};
     out.low = {{x, all.low}};
     out.high = {{x, all.high}};
   }

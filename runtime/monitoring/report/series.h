@@ -18,6 +18,7 @@ struct Point {
   double x = 0;
   double y = 0;
   bool after_gap = false;  // the line is undefined between the previous point and this one
+  double weight = 1;       // in a mean of several lines; it applies from the previous point on
 };
 using Line = std::vector<Point>;  // ascending in x, all values finite
 
@@ -37,8 +38,8 @@ struct PeerLine {
 std::vector<PeerLine> peer_lines(std::span<const IntervalRecord> records, ChartMetric metric, XAxis x_axis,
                                  bool positive, std::span<const Incident> incidents = {});
 
-// The pointwise mean, minimum and maximum of several lines. Lines with different x values are interpolated on
-// a uniform grid, over the range that at least half of them cover. Gaps are not interpolated.
+// The pointwise weighted mean, minimum and maximum of several lines. Lines with different x values are
+// interpolated on a uniform grid, over the range that at least half of them cover. Gaps are not interpolated.
 struct Envelope {
   Line mean;
   Line low;

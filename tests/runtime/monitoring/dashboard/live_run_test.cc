@@ -68,6 +68,15 @@ TEST_F(LiveRunTest, ComputesRecentRates) {
   EXPECT_NEAR(run_.seconds_left(), 81, 1);
 }
 
+TEST_F(LiveRunTest, WeightsTheMeanLossByTheMicroBatches) {
+  until(3);
+  StatusReport fast = training_report(2, seconds_);
+  fast.loss = 9;
+  fast.loss_weight = 5;
+  run_.status_report(2, fast, now());
+  EXPECT_EQ(run_.mean().loss, (3 * 1 + 5 * 9) / 8.);
+}
+
 TEST_F(LiveRunTest, TracksSilentAndDeadPeers) {
   until(20);
   until(30, 3);

@@ -92,6 +92,17 @@ TEST(Series, MeanAndRangeAtCommonSteps) {
   EXPECT_EQ(all.high[1].y, 4);
 }
 
+TEST(Series, WeightsOnlyTheLossByTheShares) {
+  std::vector<IntervalRecord> records = {at(0, 10, 2), at(0, 20, 2), at(1, 10, 10), at(1, 20, 10)};
+  for (IntervalRecord& record : records) {
+    record.scalars[kBatchShareMetric] = record.peer == 0 ? 1.5 : 0.5;
+    record.accuracy = record.peer;
+  }
+  EXPECT_EQ(envelope(peer_lines(records, ChartMetric::loss, XAxis::step, false)).mean.at(1).y,
+            (3 * 2 + 10) / 4.);
+  EXPECT_EQ(envelope(peer_lines(records, ChartMetric::accuracy, XAxis::step, false)).mean.back().y, 0.5);
+}
+
 TEST(Series, InterpolatesDifferentXValues) {
   std::vector<IntervalRecord> records;
   for (std::uint64_t step = 1; step <= 100; ++step)

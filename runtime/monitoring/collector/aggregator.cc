@@ -468,6 +468,7 @@ Result<RunSummary> MetricsAggregator::finish(const std::optional<Evaluation>& re
   summary.speedup_estimate = speedup_estimate;
   summary.plan = plan;
   summary.hub = hub;
+  summary.balanced = run_.balance.enabled();
   summary.algorithm = run_.algorithm;
   summary.topology = topology_.name();
   summary.codec = describe_codec(run_.compression);

@@ -238,6 +238,7 @@ struct RunSummary {
   std::string plan = {};              // see plan_table(); empty unless a script uses a tuned preset
   std::uint64_t first_step = 0;       // the time, traffic and records lack the steps up to this one
   JobSummary job = {};                // has no machines if the run has no accounts
+  bool balanced = false;              // whether the setting `balance` has divided the steps
 };
 
 }  // namespace gossamer

@@ -65,6 +65,14 @@ Result<JobSummary> parse_job(const nlohmann::json& object) {
   return job;
 }
 
+// What a peer has contributed to the model: its steps, or its micro-batches if steps differ in weight.
+double contribution_of(const PeerSummary& peer, const RunSummary& summary) {
+  if (!summary.balanced) return static_cast<double>(peer.steps);
+  const auto machine = std::ranges::find(summary.job.machines, peer.peer, &Account::peer);
+  if (machine == summary.job.machines.end()) return 0;
+  return static_cast<double>(machine->micro_batches - machine->discarded_micro_batches);
+}
+
 // The JSON library writes numbers that are not finite as null, which would lose an infinite result.
 nlohmann::ordered_json summary_json(const RunSummary& summary) {
   nlohmann::ordered_json object = {
@@ -89,13 +97,14 @@ nlohmann::ordered_json summary_json(const RunSummary& summary) {
   if (summary.first_step > 0) object["first_step"] = summary.first_step;
   if (!summary.job.machines.empty()) object["job"] = job_json(summary.job);
   if (summary.hub) object["mean_model"]["hub"] = *summary.hub;
-  double all_steps = 0;
-  for (const PeerSummary& peer : summary.peers) all_steps += static_cast<double>(peer.steps);
+  if (summary.balanced) object["balanced"] = true;
+  double contributions = 0;
+  for (const PeerSummary& peer : summary.peers) contributions += contribution_of(peer, summary);
   for (const PeerSummary& peer : summary.peers) {
     nlohmann::ordered_json& item = object["peers"].emplace_back();
     PeerSummary::each_member(peer, [&](const char* key, const auto& value) { item[key] = value; });
     item["loss"] = real_to_json(peer.loss);
-    item["step_share"] = static_cast<double>(peer.steps) / all_steps;
+    item["step_share"] = contribution_of(peer, summary) / contributions;
     for (const auto& [name, value] : peer.scalars) item["scalars"][name] = real_to_json(value);
     if (!peer.phases.empty()) item["phases"] = peer.phases;
     if (!peer.name.empty()) item["name"] = peer.name;
@@ -154,6 +163,7 @@ Result<RunSummary> parse_summary(std::string_view json) {
   reader("verdict", summary.speedup_estimate);
   reader("plan", summary.plan);
   reader("first_step", summary.first_step);
+  reader("balanced", summary.balanced);
   reader("algorithm", summary.algorithm);
   reader("topology", summary.topology);
   reader("codec", summary.codec);

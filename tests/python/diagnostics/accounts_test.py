@@ -129,3 +129,4 @@ def test_advice_predicts_the_gain_of_balance(tmp_path):
     assert equal["job"]["wall_s"] / balanced["job"]["wall_s"] == pytest.approx(2.3, rel=0.05)
     assert balanced["job"]["utilization"] > 0.95
     assert [machine["micro_batches"] for machine in balanced["job"]["machines"]] == [480, 240, 120]
+    assert [peer["step_share"] for peer in balanced["peers"]] == pytest.approx([4 / 7, 2 / 7, 1 / 7])

@@ -245,6 +245,9 @@ void bind_multipliers(nb::class_<PythonUpdateRule>& type) {
       "Whether ``scale()`` depends on the peer's share. If not, it changes nothing at a ``nominal_lr_scale`` "
       "of 1.");
   type.def_prop_ro(
+      "gradient_weight", [](Rule& self) { return self.rule().gradient_weight(); },
+      "With ``weighs_updates``, this peer's micro-batches over the mean of all peers. Otherwise 1.");
+  type.def_prop_ro(
       "measures_local_gradients", [](Rule& self) { return self.rule().measures_local_gradients(); },
       "Whether this step's multipliers are measured from gradients that differ between the peers.");
   type.def_prop_ro(

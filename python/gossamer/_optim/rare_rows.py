@@ -72,6 +72,10 @@ class SparseRowScale(Estimator):
     That holds if the peers choose their rows independently. For each table, they measure c and the
     probability s that another peer has the same row beyond chance. It takes the place of p if d > 1, and
     limits u to n / (1 + (n - 1) s), which is its smallest mean however the peers share rows.
+
+    With ``balance``, this peer's batch is that of w average peers, and p describes one of those. It stands
+    for fewer updates, at most n / (w + (n - w) s), and its squares add up to w (1 + (w - 1) p c) times
+    theirs. The state estimates DDP's whatever the shares were, so only the current w matters.
     """
 
     def __init__(self, comm: Communicator) -> None:
@@ -101,7 +105,7 @@ class SparseRowScale(Estimator):
         assert update.keys is not None and update.traits is not None
         flat, statistics = self._comm.flat, self._comm.statistics
         parameter, key = flat.parameters[index], update.keys[index]
-        traits, peers = update.traits, update.peers
+        traits, peers, weight = update.traits, update.peers, self._comm.rule.gradient_weight
         weights, gradient = local(parameter), original.coalesce()
         rows, values = tuple(gradient.indices()), gradient.values()
 
@@ -120,7 +124,7 @@ class SparseRowScale(Estimator):
         # Other peers may use the table in steps that its clock does not count.
         overlap, table_updates, _ = statistics.usage.get(key, (1.0, 1.0, False))
         shared, correlation = statistics.row_overlaps.get(key, (1.0, 1.0))
-        limit = max(peers / (1 + (peers - 1) * overlap * shared), table_updates)
+        limit = max(peers / (weight + (peers - weight) * overlap * shared), table_updates)
         use = TableUse(
             flat.names[index], table.clock, table.last_use, shared, limit / table_updates, key == index
         )
@@ -133,8 +137,9 @@ class SparseRowScale(Estimator):
         table.last_use[numbers] = table.clock
         gaps = (table.clock - last_use).float()
         updates = (gaps * table_updates).clamp(max=limit)
-        others = (peers - 1) * overlap * torch.where(gaps == 1, 1.0, shared)
-        power = (1 + others * correlation) / (peers * updates)
+        common = overlap * torch.where(gaps == 1, 1.0, shared) * correlation
+        own_squares = weight * (1 + (weight - 1) * common)
+        power = (1 + (peers - 1) * common) / (peers * updates * own_squares)
         # A row's first use may be DDP's first, too.
         first, second = traits.first_moment_of(group), traits.second_moment_of(group)
         further_updates = (updates - 1).masked_fill_(last_use != 0, 0)

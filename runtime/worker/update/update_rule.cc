@@ -60,10 +60,13 @@ bool UpdateRule::weighs_updates() const {
   return worker_.balanced() && !worker_.session().exchanges_gradients();
 }
 
+double UpdateRule::gradient_weight() const {
+  return weighs_updates() ? worker_.progress().balancer().weight() : 1;
+}
+
 // This also runs without `balance`, because a later job may begin or cease to use that.
 double UpdateRule::share_factor(const ScaledUpdate& update) {
-  const bool is_local = !update.is_averaged && weighs_updates();
-  const double weight = is_local ? worker_.progress().balancer().weight() : 1;
+  const double weight = update.is_averaged ? 1 : gradient_weight();
   if (update.normalization.second_moment == 0) return std::sqrt(weight);  // it divides by the current size
 
   MomentWeight& remembered = statistics_.lr_scale().moment_weight();

@@ -125,6 +125,10 @@ class UpdateRule {
   // gossip/update/moment_weight.h. An averaged gradient, and an optimizer such as SGD, need no such factor.
   bool weighs_updates() const;
 
+  // Returns the weight of this step's gradient: this peer's micro-batches over the mean of all peers if
+  // weighs_updates(), and otherwise 1.
+  double gradient_weight() const;
+
   // Returns true if scale() derives this step's multipliers from gradient samples. That is the case after the
   // exact start if there is no fixed_lr_scale() and nominal_lr_scale() is greater than 1.
   bool measures_local_gradients() const;

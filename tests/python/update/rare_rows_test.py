@@ -253,6 +253,37 @@ def test_rare_parameter_in_a_group_with_clean_gradients_moves_as_under_ddp(on_on
     assert sum("'1' in different" in str(warning.message) for warning in recwarn) == on_one_peer
 
 
+@pytest.mark.long_except("SparseAdam")
+@pytest.mark.parametrize("name", ["SparseAdam", "Adagrad", "Adagrad, large sum"])
+def test_every_micro_batch_of_unequal_shares_moves_rows_as_under_ddp(name):
+    """The rows' gradients are mostly noise, and in each half of the columns only one peer has a signal."""
+    steps, nominal, counts = 120, 8, [14, 2]
+    generator = torch.Generator().manual_seed(0)
+    frequencies = torch.tensor([0.5, 0.002]).repeat_interleave(512)  # per micro-batch
+    used = torch.rand(steps, 2 * nominal, len(frequencies), 1, generator=generator) < frequencies[:, None]
+    signal = torch.eye(2).repeat_interleave(torch.tensor(counts), 0).repeat_interleave(8, 1)[:, None]
+    signal = signal * torch.where(frequencies > 0.1, 0.1, 0.5)[:, None]
+    gradients = used * (signal + torch.randn(*used.shape[:3], 16, generator=generator)) / nominal
+
+    def fit(distributed):
+        model = nn.ParameterList([torch.zeros(gradients.shape[2:])])
+        optimizer = SETTINGS[name](model.parameters())
+        options = {"gradient_accumulation_steps": nominal, "exact_steps": 0}
+        gossip = distributed and gossamer.join(model, optimizer, **options)
+        for step in range(steps):
+            gradient = gradients[step].sum(0) / 2
+            if gossip:
+                gradient = gradients[step, gossip.rank * counts[0] :][: gossip.micro_batches].sum(0)
+            model[0].grad = gradient.to_sparse(1)
+            optimizer.step()
+        if gossip:
+            gossip.finish()
+        return model[0].detach().view(2, 512, 2, 8).mean((1, 3))
+
+    ratios = gossamer.simulate(lambda: fit(True), 2, balance=counts).values[0] / fit(False)
+    assert ratios.flatten().tolist() == pytest.approx([1] * 4, abs=0.25)
+
+
 def test_gradient_with_two_sparse_dimensions():
     gradients = random_gradients([(0.05, 0.05)], 3, noise=0, steps=100)
     names = ["SparseAdam", "Adagrad"]

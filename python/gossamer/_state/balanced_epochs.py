@@ -99,6 +99,7 @@ class BalancedEpochs(Epochs):
         self._shares = shares
         self._dealt: DealtLoader | None = None
         self._seed: int | None = None  # of that loader
+        self._repeats: list[tuple[int, list[int]]] = []  # likewise; both use this very list
         # The data that the job has used before this step: `_offset` dealt items, or each peer's own batches.
         # Since both are saved, a resumed job does not depend on the earlier shares.
         self._counted = 0
@@ -112,18 +113,26 @@ class BalancedEpochs(Epochs):
     def state_dict(self) -> dict[str, Any]:
         own = {
             "seed": self._seed,
+            "framework_seeds": list(self._shares.seeds),
+            "offset": self._offset,
+            "repeats": [[start, positions] for start, positions in self._repeats],
             "counted": self._counted,
             "read": list(self._read.items()),
             "reader": self._reader_before or self._reader.state_dict(),
         }
-        return {**super().state_dict(), "balance": own}
+        # A job without balance continues in the epoch's plain order.
+        plain_offset = max(self._offset - sum(len(positions) for _, positions in self._repeats), 0)
+        return {**super().state_dict(), "offset": plain_offset, "balance": own}
 
     def load_state_dict(self, state: Mapping[str, Any], *, own: bool) -> None:
         super().load_state_dict(state, own=own)
         self._random, self._saved_loader, self._reader_before, self._pending = {}, {}, {}, {}
         self._counted, self._read = self._first_step or 0, {}
+        self._repeats.clear()
         if saved := state.get("balance"):
-            self._seed, self._counted = saved["seed"], saved["counted"]
+            self._seed, self._counted, self._offset = saved["seed"], saved["counted"], saved["offset"]
+            self._shares.seeds[: len(saved["framework_seeds"])] = saved["framework_seeds"]
+            self._repeats += [(start, list(positions)) for start, positions in saved["repeats"]]
             if state["process"][1] == self._world_size:
                 self._read = dict(saved["read"])
                 if own:
@@ -137,6 +146,8 @@ class BalancedEpochs(Epochs):
         step = self._shares.step
         self._shares.warn_about_weights(max(step - 1, 0))
         if self._in_batch:
+            if self._dealt is not None and self._counted == step - 1:  # a rejoin may have moved the step
+                self._dealt.note_absences(self._offset, self._counted)
             self._catch_up(step)
         elif self.in_use:
             self._counted += 1
@@ -155,6 +166,8 @@ class BalancedEpochs(Epochs):
             self._dealt = loader
             if not isinstance(loader, DealtLoader):
                 self._dealt = deal_samples(loader, self._world_size, self._shares)
+            if self._dealt is not None:
+                self._dealt.repeats = self._repeats
             self._shares.has_common_data = self._dealt is not None
         return super().run(loop, loader, total, group, repeat)
 
@@ -205,6 +218,7 @@ class BalancedEpochs(Epochs):
             self._start_at(loop.step)
         elif repeat:
             self._repeat(loop)
+            self._repeats.clear()
             self._read, self._reader = {}, self._create_reader()
         else:
             raise self._cannot_divide(old)
@@ -213,7 +227,10 @@ class BalancedEpochs(Epochs):
         self._catch_up(next_step)  # a peer that has joined may skip the epoch
         super()._end(next_step)
         self._counted = next_step
-        if self._dealt is None and not exact_length(self._loader):
+        self._repeats.clear()
+        if self._dealt is not None:
+            self._dealt.report_skipped()
+        elif not exact_length(self._loader):
             self._read, self._pending = {}, {}
             self._reader.begin_pass(self._epoch)
 

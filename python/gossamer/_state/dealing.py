@@ -1,10 +1,12 @@
 """Deals the samples of one dataset out to peers that take different numbers of micro-batches per step.
 
 All processes draw the same order of the epoch's samples, and know each other's counts. Each step takes the
-next part of that order, so the position of the whole job is one number, and no process communicates.
+next part of that order, so the position of the whole job is one number, and no process communicates. Once
+the members have taken over the share of a lost peer, they insert what it has missed at that position.
 """
 
 import collections
+import copy
 import dataclasses
 import itertools
 import math
@@ -18,6 +20,7 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler
 
 from .._comm.communicator import Communicator
 from .._runtime.classes import loaded_class
+from .._runtime.peer import logger
 from . import later_share
 from .epochs import samplers_of, set_epoch
 
@@ -41,12 +44,18 @@ class Shares:
         rank: That of this process.
         ranks_by_peer: The processes of each peer.
         has_common_data: Whether a sample's weight is independent of the shares, as in a dealt dataset.
+        common_data_remedy: What the script has to do for that.
+        follow_members: Whether the others take over the share of an absent peer.
+        seeds: Those of the loaders that a framework deals out. They are part of the training state.
     """
 
     def __init__(self, comm: Communicator) -> None:
         self._worker, self._progress = comm.peer.worker, comm.progress
         self.peer, self.rank, self.ranks_by_peer = comm.group.rank, comm.rank, comm.ranks_by_node
         self.has_common_data = False
+        self.common_data_remedy = "pass a DataLoader with a DistributedSampler to epochs()"
+        self.follow_members = self._worker.shares_follow_members()
+        self.seeds: list[int] = []
         self._comm, self._must_warn = comm, True
 
     @property
@@ -66,6 +75,22 @@ class Shares:
         """Returns the sum of this peer's counts in the earlier steps."""
         return sum(sum(self.counts(earlier)[self.peer : self.peer + 1]) for earlier in range(step))
 
+    def missed_since(self, step: int) -> int | None:
+        """If lost peers have no share from ``step`` on, returns the first step that they may have missed."""
+        return self._worker.missed_since(step) if step <= self._worker.last_announced_step() else None
+
+    def absent(self, step: int) -> list[int]:
+        """Returns the peers that have a share in ``step``, but are not members now."""
+        if not self._comm.run.elastic or self._progress.in_dry_run:
+            return []
+        members = set(self._comm.group.members)
+        return [peer for peer, count in enumerate(self.counts(step)) if count and peer not in members]
+
+    def warn_in_main_process(self, message: str) -> None:
+        """Logs what concerns the whole job."""
+        if self._comm.is_main:
+            logger.warning("%s", message)
+
     def warn_about_weights(self, step: int) -> None:
         """Says once, in the main process, that unequal counts in this step favour some peers' data."""
         if not self._must_warn or self.has_common_data or not self._comm.is_main:
@@ -77,7 +102,7 @@ class Shares:
                 f"with balance, each peer reads its data at its own pace ({min(counts)} to {max(counts)} "
                 "batches per step)\n"
                 "faster peers' data weighs more, which is harmless if all draw from the same distribution\n"
-                "to use each sample once per epoch, pass a DataLoader with a DistributedSampler to epochs()",
+                f"to use each sample once per epoch, {self.common_data_remedy}",
                 stacklevel=1,
             )
 
@@ -105,11 +130,16 @@ class Deal:
     def _node_size(self) -> int:
         return len(self.ranks_by_peer[0])
 
+    @property
+    def items_per_count(self) -> int:
+        """The items of one full batch in each process of a peer."""
+        return self.batch_size * self._node_size
+
     def remaining(self, used: int) -> int:
         """Returns how many items are still to be dealt after the first ``used`` ones."""
         rest = max(self.items - used, 0)
         if self.drop_last:
-            return rest - rest % (self.batch_size * self._node_size)
+            return rest - rest % self.items_per_count
         return rest + -rest % self._node_size
 
     def divide(self, used: int, counts: Sequence[int]) -> tuple[list[int], int]:
@@ -119,7 +149,7 @@ class Deal:
         would otherwise leave too little for another step, in which every peer needs a batch.
         """
         rest = self.remaining(used)
-        per_count = self.batch_size * self._node_size
+        per_count = self.items_per_count
         least = per_count if self.drop_last else self._node_size
         if rest >= sum(counts) * per_count + len(counts) * least:
             return list(counts), sum(counts) * per_count
@@ -144,22 +174,30 @@ class Deal:
             start = stop
         return batches
 
+    def positions_of(self, used: int, counts: Sequence[int], peer: int) -> list[int]:
+        """Returns the positions of all items that the processes of a peer take in that step."""
+        batches = (self.batches(used, counts, peer, rank) for rank in self.ranks_by_peer[peer])
+        return [position for of_rank in batches for batch in of_rank for position in batch]
+
 
 class _Requests:
     """The batch sampler of a ``DealtLoader``. It remembers which batches the workers are loading."""
 
     def __init__(self) -> None:
-        self.planned: Iterator[tuple[range, list[Any]]] = iter(())  # positions, and the dataset's indices
-        self.loading: collections.deque[range] = collections.deque()
+        self.planned: Iterator[tuple[list[int], list[Any]]] = iter(())  # places, and the dataset's indices
+        self.loading: collections.deque[list[int]] = collections.deque()
 
     def __iter__(self) -> Iterator[list[Any]]:
-        for positions, indices in self.planned:
-            self.loading.append(positions)
+        for places, indices in self.planned:
+            self.loading.append(places)
             yield indices
 
 
 class DealtLoader:
     """Loads this process's part of each step, with the dataset and the workers' options of a data loader.
+
+    A *position* counts the items that the job has dealt, and a *place* is an index in the epoch's order. They
+    are equal until a lost peer's items are dealt again.
 
     Args:
         loader: The script's loader, which is not iterated.
@@ -167,12 +205,16 @@ class DealtLoader:
         shares: Those of the run.
 
     Attributes:
-        deal: That argument.
         seed: Determines the order if the sampler's own arguments do not. Checkpoints must keep it.
+        repeats: For each loss of peers in this epoch: the position at which their items are inserted, and the
+            earlier positions of those. Checkpoints must keep it too.
     """
 
     def __init__(self, loader: Any, deal: Deal, shares: Shares) -> None:
-        self.deal, self.seed = deal, 0
+        self._plain_deal, self.seed = deal, 0
+        self.repeats: list[tuple[int, list[int]]] = []
+        self._skipped: collections.Counter[int] = collections.Counter()  # unreported items, by absent peer
+        self._announced: set[int] = set()  # the peers whose fixed share is known to be skipped
         self._source, self._shares = loader, shares
         self._epoch = 0
         self._order: list[Any] = []
@@ -187,6 +229,12 @@ class DealtLoader:
     def __len__(self) -> int:
         return len(self._source)
 
+    @property
+    def deal(self) -> Deal:
+        """Divides the epoch's items, including those that are dealt again."""
+        repeated = sum(len(positions) for _, positions in self.repeats)
+        return dataclasses.replace(self._plain_deal, items=self._plain_deal.items + repeated)
+
     def describe_order(self) -> list[Any]:
         """Returns values that are equal whenever a position means the same samples."""
         raise NotImplementedError
@@ -195,8 +243,11 @@ class DealtLoader:
         """Returns the epoch's items, which must be the same in all processes."""
         raise NotImplementedError
 
-    def _indices(self, items: list[Any]) -> list[Any]:
-        """Returns the dataset's indices for a batch of items."""
+    def _indices(self, places: list[int]) -> list[Any]:
+        """Returns the dataset's indices for a batch. Places beyond the end wrap around."""
+        return [self._order[place % len(self._order)] for place in places]
+
+    def _count_samples(self, items: int) -> int:
         return items
 
     def begin(self, epoch: int) -> None:
@@ -205,14 +256,66 @@ class DealtLoader:
         self._epoch, self._order, self._batches = epoch, self._draw_order(epoch), iter(())
 
     def advance(self, used: int, step: int) -> int:
-        """Returns how many items the job has used after ``step``, given the number before it."""
-        return used + self.deal.divide(used, self._shares.counts(step))[1]
+        """Returns how many items the job has used after ``step``, given the number before it.
+
+        Call it once for each step, in their order, because it may add to ``repeats``.
+        """
+        used += self.deal.divide(used, self._shares.counts(step))[1]
+        since = self._shares.missed_since(step + 1)
+        if since is not None and self.deal.remaining(used):
+            self._deal_again(used, range(since, step + 1))
+        return used
+
+    def _deal_again(self, used: int, steps: range) -> None:
+        """Inserts the items that were dealt in ``steps`` to the peers that have no share after those."""
+        deal, shares = self.deal, self._shares
+        before, after = shares.counts(steps.stop - 1), shares.counts(steps.stop)
+        if not len(before) == len(after) == len(deal.ranks_by_peer):  # an earlier job had other ranks
+            return
+        lost = [peer for peer, count in enumerate(before) if count and not after[peer]]
+        start, missed = used, []
+        for step in reversed(steps):
+            counts = shares.counts(step)
+            start -= sum(counts) * deal.items_per_count
+            if start < 0 or len(counts) != len(after):  # a step of an earlier epoch or job
+                break
+            for peer in lost:
+                missed += deal.positions_of(start, counts, peer)
+        self.repeats.append((used, sorted(missed)))
+        for peer in lost:
+            del self._skipped[peer]
+
+    def note_absences(self, used: int, step: int) -> None:
+        """Counts what the current step deals to absent peers, and reports it when their absence is over."""
+        absent = self._shares.absent(step)
+        if not absent:
+            self.report_skipped()
+        for peer in absent:
+            items = len(self.deal.positions_of(used, self._shares.counts(step), peer))
+            if not (self._shares.follow_members or peer in self._announced):
+                self._announced.add(peer)
+                self._shares.warn_in_main_process(
+                    f"step {step}: peer {peer} is absent, so each step skips its {self._count_samples(items)} "
+                    "samples; with `balance: auto`, the others would take them over"
+                )
+            self._skipped[peer] += items
+
+    def report_skipped(self) -> None:
+        """Says how many samples absent peers have missed. Call it when those can no longer be dealt again."""
+        for peer, items in sorted(self._skipped.items()):
+            self._shares.warn_in_main_process(
+                f"step {self._shares.step}: the job has skipped at least {self._count_samples(items)} samples, "
+                f"which were dealt to peer {peer} while it was absent"
+            )
+        self._skipped.clear()
 
     def steps_from(self, used: int, step: int) -> Iterator[tuple[int, int]]:
         """Yields the same two values for each step up to the epoch's end, if the shares stay as announced."""
-        while self.deal.remaining(used):
+        ahead = copy.copy(self)  # looking ahead must change nothing
+        ahead.repeats, ahead._skipped = list(self.repeats), collections.Counter()
+        while ahead.deal.remaining(used):
             yield used, step
-            used, step = self.advance(used, step), step + 1
+            used, step = ahead.advance(used, step), step + 1
 
     def positions(self, used: int, step: int) -> list[range]:
         """Returns the positions of this process's batches in ``step``."""
@@ -226,20 +329,27 @@ class DealtLoader:
         for index, positions in enumerate(self.positions(used, step)):
             loaded = list(itertools.islice(self._batches, 1))
             # Workers may load further ahead than the shares are announced, and the step may have jumped.
-            if not loaded or self._requests.loading.popleft() != positions:
+            if not loaded or self._requests.loading.popleft() != self._places(positions):
                 steps = itertools.starmap(self.positions, self.steps_from(used, step))
                 self._restart(itertools.islice(itertools.chain.from_iterable(steps), index, None), positions)
                 loaded = [next(self._batches)]
                 self._requests.loading.popleft()
             yield loaded.pop()
 
+    def _places(self, positions: range) -> list[int]:
+        places = list(positions)
+        for start, earlier in reversed(self.repeats):
+            for index, position in enumerate(places):
+                if position >= start + len(earlier):
+                    places[index] = position - len(earlier)
+                elif position >= start:
+                    places[index] = earlier[position - start]
+        return places
+
     def _restart(self, planned: Iterable[range], first: range) -> None:
-        order = self._order
         self._batches = iter(())  # ends the previous workers before the next ones start
         self._requests.loading.clear()
-        self._requests.planned = (
-            (batch, self._indices([order[position % len(order)] for position in batch])) for batch in planned
-        )
+        self._requests.planned = ((places, self._indices(places)) for places in map(self._places, planned))
         self._generator.manual_seed(zlib.crc32(f"{torch.initial_seed()} {self._epoch} {first}".encode()))
         self._batches = iter(self._loader)
 

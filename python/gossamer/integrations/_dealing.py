@@ -42,16 +42,20 @@ class DealtBatches(DealtLoader):
         self.seed_sampler(epoch)
         return list(self._samplers[0])
 
-    def _indices(self, items: list[Any]) -> list[Any]:
-        return items[0]
+    def _indices(self, places: list[int]) -> list[Any]:
+        return super()._indices(places)[0]
 
     def load(self, used: int, step: int) -> Iterator[Any]:
-        source = self._source
-        for batch in super().load(used, step):
-            if source.device is None:
-                yield batch
-            else:
-                yield send_to_device(batch, source.device, non_blocking=source._non_blocking)
+        return on_device(super().load(used, step), self._source)
+
+
+def on_device(batches: Iterator[Any], loader: Any) -> Iterator[Any]:
+    """Moves batches to where a prepared loader would."""
+    for batch in batches:
+        if loader.device is None:
+            yield batch
+        else:
+            yield send_to_device(batch, loader.device, non_blocking=loader._non_blocking)
 
 
 def can_deal(loader: Any, world_size: int) -> bool:

@@ -7,6 +7,7 @@ import json
 import multiprocessing
 import os
 import random
+import re
 import warnings
 from pathlib import Path
 
@@ -293,10 +294,98 @@ def test_epochs_needs_the_nominal_count(per_step, problem):
         gossamer.simulate(run, 2)
 
 
+def simulate_elastic(samples, faults, balance="auto", stop_at=None, membership=(), **settings):
+    """Trains three peers for one epoch. Returns the samples of each peer's completed steps."""
+    used = collections.defaultdict(list)
+
+    def run():
+        model = new_model()
+        optimizer = sgd(model, 0.01)
+        with contextlib.suppress(SystemExit), gossamer.join(model, optimizer, exact_steps=2) as gossip:
+            loader = make_loader(gossip, "sampler", samples)
+            for _, lists in gossip.epochs(loader, 1, batches_per_step=NOMINAL):
+                for batches in lists:
+                    optimizer.zero_grad()
+                    for batch in batches:
+                        (loss_of(model, batch.float()) / NOMINAL).backward()
+                    optimizer.step()
+                    used[gossip.rank] += torch.cat(batches).tolist()
+                    if gossip.step == stop_at:
+                        gossip.request_stop()
+
+    membership = {"mode": "elastic", **dict(membership)}
+    network = {"compute": "1 s"}
+    gossamer.simulate(
+        run, 3, network=network, faults=faults, balance=balance, membership=membership, **settings
+    )
+    return used
+
+
+WITHOUT_PEER_1 = {
+    "faults": {"late_starts": [{"peer": 1, "at": "1000 s"}]},
+    "membership": {"min_peers": 2, "last_call": "1 s"},
+}
+PER_STEP = NOMINAL * BATCH  # samples of one peer
+
+
+def test_rank_that_is_absent_at_the_start_gets_no_samples():
+    used = simulate_elastic(240, **WITHOUT_PEER_1)
+    assert sorted(used[0] + used[2]) == list(range(240))
+
+
+@pytest.mark.long
+def test_rank_that_is_absent_at_a_resume_gets_no_samples(tmp_path):
+    first = simulate_elastic(400, None, stop_at=3, out=tmp_path / "out")
+    second = simulate_elastic(400, **WITHOUT_PEER_1, out=tmp_path / "out")
+    assert first[1] and second[0]
+    assert sorted(itertools.chain(*first.values(), *second.values())) == list(range(400))
+
+
+def assert_all_used_despite_crashes(used, samples, lost):
+    """Only the last two steps of a lost peer are repeated, because its updates may not have left it."""
+    uses = collections.Counter(itertools.chain(*used.values()))
+    assert sorted(uses) == list(range(samples)) and max(uses.values()) <= 2
+    repeated = {sample for sample, count in uses.items() if count > 1}
+    assert repeated <= {sample for peer in lost for sample in used[peer][-2 * PER_STEP :]}
+
+
+@pytest.mark.long_except("0-auto")
+@pytest.mark.parametrize("algorithm", ["auto", "all-reduce"])
+@pytest.mark.parametrize("lost", [0, 2])
+def test_samples_of_a_crashed_peer_are_dealt_again(lost, algorithm, caplog):
+    """Peer 0 is the one that proposes the changes."""
+    used = simulate_elastic(480, {"crashes": [{"peer": lost, "at": "5.5 s"}]}, algorithm=algorithm)
+    assert 0 < len(used[lost]) <= 6 * PER_STEP
+    assert_all_used_despite_crashes(used, 480, [lost])
+    assert "skipped" not in caplog.text
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("stop_at", [13, 14, 15, 17])
+def test_samples_that_are_dealt_again_survive_a_resume(stop_at, tmp_path):
+    settings = {"membership": WITHOUT_PEER_1["membership"], "out": tmp_path / "out"}
+    used = simulate_elastic(640, {"crashes": [{"peer": 1, "at": "3.5 s"}]}, stop_at=stop_at, **settings)
+    used["later"] = list(
+        itertools.chain(*simulate_elastic(640, WITHOUT_PEER_1["faults"], **settings).values())
+    )
+    assert used["later"]
+    assert_all_used_despite_crashes(used, 640, [1])
+
+
+@pytest.mark.long_except("auto")
+@pytest.mark.parametrize("balance", ["auto", [[0, [5, 3, 4]]]], ids=["auto", "fixed"])
+def test_run_says_how_many_samples_it_has_skipped(balance, caplog):
+    """The epoch ends before new shares could apply."""
+    used = simulate_elastic(240, {"crashes": [{"peer": 2, "at": "4.5 s"}]}, balance)
+    skipped = 240 - len(set(itertools.chain(*used.values())))
+    [reported] = re.findall(r"skipped at least (\d+) samples, which were dealt to peer 2", caplog.text)
+    assert 0 < skipped - 2 * PER_STEP <= int(reported) <= skipped
+    assert caplog.text.count(f"each step skips its {PER_STEP} samples") == (balance != "auto")
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("kind", ["sampler", "shard"])
 def test_automatic_shares_follow_a_peer_that_fails_and_returns(kind):
-    """Samples are lost only from the crash until the others have taken over its share."""
     records = collections.defaultdict(list)
 
     def run():
@@ -325,7 +414,5 @@ def test_automatic_shares_follow_a_peer_that_fails_and_returns(kind):
             lists = (batches for steps in records.values() for _, other, batches in steps if other == epoch)
             used = torch.cat([torch.cat(batches) for batches in lists]).tolist()
             lost, repeated = 1200 - len(set(used)), len(used) - len(set(used))
-            # The crash and the return are in the first two epochs, and each takes a few steps to announce.
-            assert lost <= (10 * 6 * BATCH if epoch < 2 else 0) and repeated <= (
-                10 * BATCH if epoch == 1 else 0
-            )
+            # The returning peer repeats a batch in each step until its share is announced.
+            assert lost == 0 and repeated <= (10 * BATCH if epoch == 1 else 0)

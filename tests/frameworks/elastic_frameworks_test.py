@@ -309,11 +309,110 @@ def test_shards_ordered_data_and_continues_after_restart(train, options, tmp_pat
         assert batches_by_member() == [shard[first * per_step : last * per_step] for shard in shards]
 
 
-@pytest.mark.long
+def with_accumulation(model, max_steps, sampler):
+    """Each member seeds its script in another way, and has a loader with batches of one sample."""
+    torch.seed()
+    model.owner = accelerator = GossipAccelerator(cpu=True, gradient_accumulation_steps=2, gossip=SETTINGS)
+    model, optimizer = accelerator.prepare(model, model.optimizer)
+    gossip = accelerator.gossip
+    options = {"shuffle": True}
+    if sampler == "distributed":
+        options = {"sampler": DistributedSampler(SAMPLES, gossip.world_size, gossip.rank), "num_workers": 1}
+    loader = accelerator.prepare_training_data(DataLoader(SAMPLES, **options))
+    next(iter(loader))  # looking at a batch must not use it up
+    batches = itertools.chain.from_iterable(itertools.repeat(loader))
+    for _ in gossip.steps(max_steps):
+        for batch in itertools.islice(batches, gossip.micro_batches):
+            with accelerator.accumulate(model):
+                accelerator.backward(model(**batch)["loss"])
+                optimizer.step()
+                optimizer.zero_grad()
+    accelerator.end_training()
+
+
+ONE_SAMPLE_PER_BATCH = {"gradient_accumulation_steps": 2, "per_device_train_batch_size": 1}
+
+
+def dealt_batches():
+    """Returns the training batches in the log, in the order of their steps."""
+    records = [json.loads(line) for line in Path("log.jsonl").read_text().splitlines()]
+    return [r["batch"] for r in sorted((r for r in records if "lr" in r), key=lambda r: r["step"])]
+
+
+@pytest.mark.long_except("with_accumulation-options2")
 @pytest.mark.parametrize(
-    "options", [{"train_sampling_strategy": "sequential"}, {"data": Stream()}], ids=["sequential", "stream"]
+    ("train", "options"),
+    [
+        (with_trainer, ONE_SAMPLE_PER_BATCH),
+        (with_trainer, {**ONE_SAMPLE_PER_BATCH, "train_sampling_strategy": "sequential"}),
+        (with_accumulation, {"sampler": "random"}),
+        (with_accumulation, {"sampler": "distributed"}),
+    ],
 )
-def test_balanced_members_read_their_shards_at_their_own_pace(options, tmp_path, monkeypatch):
+def test_balanced_members_use_each_sample_once(train, options, tmp_path, monkeypatch):
+    """An epoch has 14 steps, and the job is continued in the middle of the first."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setitem(SETTINGS, "checkpoint", {"every": "5 steps"})
+    monkeypatch.setitem(SETTINGS, "balance", [[0, [3, 1]], [7, [1, 3]]])
+    for last in 5, 28:
+        gossamer.launch(run_member, 2, train, {}, max_steps=last, **options)
+    batches = dealt_batches()
+    first, second = batches[: len(SAMPLES)], batches[len(SAMPLES) :]
+    assert sorted(first) == sorted(second) and len(set(first)) == len(SAMPLES)
+    if "train_sampling_strategy" not in options:
+        assert set(first[:28]) != set(second[:28])
+    assert [len(own) for own in batches_by_member()] == [7 * 3 + 21, 7 + 21 * 3]
+
+
+@pytest.mark.long
+def test_balanced_trainer_takes_over_the_samples_of_a_crashed_member(tmp_path, monkeypatch):
+    def supervise():
+        faults = {3: signal.SIGKILL} if os.environ["RANK"] == "1" else {}
+        options = {
+            **ONE_SAMPLE_PER_BATCH,
+            "data": data,
+            "max_steps": 24,
+            "train_sampling_strategy": "sequential",
+        }
+        fork = multiprocessing.get_context("fork")
+        process = fork.Process(target=run_member, args=[with_trainer, faults], kwargs=options)
+        process.start()
+        process.join()
+        return process.exitcode
+
+    data = [{"labels": torch.tensor([index / 100])} for index in range(100)]
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setitem(SETTINGS, "membership", {"mode": "elastic"})
+    monkeypatch.setitem(SETTINGS, "balance", "auto")
+    assert gossamer.launch(supervise, 2) == [0, -signal.SIGKILL]
+    used = set(dealt_batches())
+    assert len(used) >= 2 * 24 and used == {str(sample["labels"][None]) for sample in data[: len(used)]}
+
+
+@pytest.mark.long
+def test_balanced_member_cannot_read_more_than_its_share(tmp_path, monkeypatch):
+    def train(model):
+        model.owner = accelerator = GossipAccelerator(
+            cpu=True, gradient_accumulation_steps=2, gossip=SETTINGS
+        )
+        accelerator.prepare(model, model.optimizer)
+        with pytest.raises(gossamer.ConfigError, match="has asked for more"):
+            list(accelerator.prepare_training_data(DataLoader(SAMPLES)))
+        accelerator.end_training()
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setitem(SETTINGS, "balance", [3, 1])
+    gossamer.launch(run_member, 2, train, {})
+
+
+@pytest.mark.long
+def test_balanced_members_read_a_stream_at_their_own_pace_and_say_so(tmp_path, monkeypatch):
+    def count_warnings(max_steps):
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            run_member(with_trainer, {}, max_steps=max_steps, gradient_accumulation_steps=2, data=Stream())
+        return sum("at its own pace" in str(w.message) and "epochs()" not in str(w.message) for w in caught)
+
     monkeypatch.chdir(tmp_path)
     monkeypatch.setitem(SETTINGS, "checkpoint", {"every": "5 steps"})
     monkeypatch.setitem(SETTINGS, "balance", [3, 1])
@@ -323,9 +422,7 @@ def test_balanced_members_read_their_shards_at_their_own_pace(options, tmp_path,
         for r in range(2)
     ]
     for first, last in (0, 5), (5, 14):
-        gossamer.launch(
-            run_member, 2, with_trainer, {}, max_steps=last, gradient_accumulation_steps=2, **options
-        )
+        assert gossamer.launch(count_warnings, 2, last) == [1, 0]
         assert batches_by_member() == [shards[0][3 * first : 3 * last], shards[1][first:last]]
 
 

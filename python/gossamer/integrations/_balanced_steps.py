@@ -22,6 +22,7 @@ from .._state.dealing import Shares
 from .._state.epochs import exact_length, set_epoch
 from ._common import FrameworkGossip
 from ._dealing import DealtBatches, can_deal, collective_in_micro_batch, prepare_own_pace
+from ._member_batches import MemberBatches, deal_to_members
 
 _POSITION = "gossamer_data_position.json"
 
@@ -111,6 +112,25 @@ class _DealtData:
             state.max_steps = max(self._max_steps, state.global_step + 1)
 
 
+class _MemberData:
+    """A dataset that all standalone members share. Epochs have their nominal steps."""
+
+    def __init__(self, batches: MemberBatches, shares: Shares) -> None:
+        self._batches, self._shares = batches, shares
+
+    def position(self) -> dict[str, Any]:
+        return {}  # it follows from the job's step
+
+    def run_epoch(self, run: Callable[..., None], arguments: dict[str, Any]) -> None:
+        run(**arguments)
+
+    def take(self) -> tuple[list[Any], list[int]]:
+        return list(self._batches.of_current_step()), self._shares.counts(self._shares.step)
+
+    def end_step(self, state: Any, control: Any) -> None:
+        pass
+
+
 class _OwnData:
     """A loader that this peer reads again and again at its own pace. Epochs have their nominal steps."""
 
@@ -192,8 +212,10 @@ class BalancedSteps:
                 "samples the weight of a fast peer's many; set average_tokens_across_devices=True"
             )
         self._trainer, self._gossip = trainer, gossip
-        self.data: _DealtData | _OwnData
-        if can_deal(loader, gossip.world_size):
+        self.data: _DealtData | _MemberData | _OwnData
+        if batches := deal_to_members(gossip, loader):
+            self.data = _MemberData(batches, gossip.shares)
+        elif can_deal(loader, gossip.world_size):
             gossip.shares.has_common_data = True
             self.data = _DealtData(trainer, loader, gossip.shares, saved)
         else:
@@ -209,6 +231,11 @@ class BalancedSteps:
     def decides_epochs(self) -> bool:
         """Whether the job needs further epochs until it stops, whatever number the Trainer has planned."""
         return isinstance(self.data, _DealtData)
+
+    @property
+    def has_own_pace(self) -> bool:
+        """Whether this peer reads the loader by itself, instead of taking its part of the job's batches."""
+        return isinstance(self.data, _OwnData)
 
     @property
     def fetched(self) -> int:

@@ -339,6 +339,11 @@ class FrameworkGossip(DdpGossip):
         """With ``balance``: the integration gives this process ``count`` micro-batches in this step."""
         self._step.declare_batches(count, count)
 
+    @property
+    def steps_of_process(self) -> int:
+        """The steps that this process has ended, including that of a dry run."""
+        return self._step.taken
+
     def batches_before(self, batches_per_step: int) -> int:
         """Returns this process's micro-batches in all earlier steps, given the nominal count."""
         return self.shares.own_before(self.step) if self.shares else self.step * batches_per_step
@@ -356,8 +361,6 @@ class FrameworkGossip(DdpGossip):
         sampler = (samplers_of(loader) or [None])[-1]
         if reseed(sampler, self.data_seed(), next(self._loader_indices)):
             self.warn_about_reshuffling()
-            if self.shares:  # unless the script says otherwise, every member draws from the whole dataset
-                self.shares.has_common_data = self.shard_data
             return None
         if not self.shard_data:
             return None

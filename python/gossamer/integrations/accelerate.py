@@ -28,6 +28,7 @@ from ._common import (
 )
 from ._data import shard_in_place
 from ._dealing import collective_in_micro_batch
+from ._member_batches import deal_to_members
 
 __all__ = ["GossipAccelerator"]
 
@@ -63,6 +64,7 @@ class GossipAccelerator(Accelerator):
         self._saved_to: set[Path] = set()
         self._training_loaders: list[Any] = []
         self._divided_loaders = 0  # how many of those have been divided between the members
+        self._dealt_loaders = 0  # and of those, how many by their shares
         super().__init__(*args, **kwargs)
         self._gossip_settings = settings_for(self, gossip)
         self._windows = AccumulationWindows(self)
@@ -152,7 +154,13 @@ class GossipAccelerator(Accelerator):
         )
         self._register_state(gossip)
         for loader in self._training_loaders[self._divided_loaders :]:
-            divide_data(gossip, self, loader, lambda: gossip.batches_before(self.gradient_accumulation_steps))
+            if batches := deal_to_members(gossip, loader, self._dealt_loaders):
+                batches.take_over()
+                self._dealt_loaders += 1
+            else:
+                divide_data(
+                    gossip, self, loader, lambda: gossip.batches_before(self.gradient_accumulation_steps)
+                )
         self._divided_loaders = len(self._training_loaders)
 
     def _register_state(self, gossip: FrameworkGossip) -> None:
@@ -341,7 +349,7 @@ class GossipAccelerator(Accelerator):
         """Collective: finishes the run and releases the prepared objects."""
         self._finish()
         self.gossip = None
-        self._training_loaders, self._divided_loaders = [], 0
+        self._training_loaders, self._divided_loaders, self._dealt_loaders = [], 0, 0
         return super().free_memory(*objects)
 
     def end_training(self) -> None:

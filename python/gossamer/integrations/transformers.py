@@ -577,7 +577,8 @@ class _RunCallback(TrainerCallback):
             )
             gossip.register_schedulers([objects["lr_scheduler"]])
             loader = objects["train_dataloader"]
-            divide_data(gossip, trainer.accelerator, loader, lambda: self._used_batches(gossip))
+            if not trainer._balanced or trainer._balanced.has_own_pace:
+                divide_data(gossip, trainer.accelerator, loader, lambda: self._used_batches(gossip))
             self._follow_job(args, state, loader)
             trainer._had_finished = gossip.loop_has_ended
 

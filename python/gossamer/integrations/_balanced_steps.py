@@ -5,7 +5,6 @@ placeholders in each step, and the last of them runs this peer's batches.
 """
 
 import contextlib
-import functools
 import itertools
 import json
 import os
@@ -20,7 +19,7 @@ from torch import Tensor, nn
 from .._runtime.errors import ConfigError
 from .._state.dealing import Shares
 from .._state.epochs import exact_length, set_epoch
-from ._common import FrameworkGossip
+from ._common import FrameworkGossip, wrapping
 from ._dealing import DealtBatches, can_deal, collective_in_micro_batch, prepare_own_pace
 from ._member_batches import MemberBatches, deal_to_members
 
@@ -247,8 +246,8 @@ class BalancedSteps:
         trainer = self._trainer
         # The methods of a subclass must get the real batches too, so these take precedence over them.
         with (
-            _wrapping(trainer, "get_batch_samples", self._get_placeholders),
-            _wrapping(trainer, "training_step", self._train),
+            wrapping(trainer, "get_batch_samples", self._get_placeholders),
+            wrapping(trainer, "training_step", self._train),
         ):
             self.data.run_epoch(run, arguments)
 
@@ -293,7 +292,7 @@ class BalancedSteps:
             if not accelerator.gradient_state.plugin_kwargs.get("sync_each_batch"):
                 scope.enter_context(accelerator.no_sync(model))  # for FSDP2 within the node
             if not self._gossip.standalone and self._trainer._local_metrics != "gather":
-                scope.enter_context(_wrapping(accelerator, "gather", _reject_gather))
+                scope.enter_context(wrapping(accelerator, "gather", _reject_gather))
             yield
 
 
@@ -311,16 +310,3 @@ def _reject_gather(*_: Any, **__: Any) -> NoReturn:
         "pass local_metrics=True if the trainer calls gather_for_metrics(), or local_metrics='gather' if it "
         "calls gather() only to log",
     )
-
-
-@contextlib.contextmanager
-def _wrapping(owner: Any, name: str, wrapper: Callable[..., Any]) -> Iterator[None]:
-    """Replaces a method of an object within the block. ``wrapper`` receives the original first."""
-    own = vars(owner).get(name)
-    setattr(owner, name, functools.partial(wrapper, getattr(owner, name)))
-    try:
-        yield
-    finally:
-        delattr(owner, name)
-        if own is not None:
-            setattr(owner, name, own)

@@ -1,6 +1,7 @@
 """Behaviour that all framework integrations share."""
 
 import contextlib
+import functools
 import itertools
 import math
 import os
@@ -553,3 +554,16 @@ def no_sync(gossip: Gossip | None) -> contextlib.AbstractContextManager[None]:
     if gossip and gossip.active:
         return gossip.no_sync()
     return contextlib.nullcontext()
+
+
+@contextlib.contextmanager
+def wrapping(owner: Any, name: str, wrapper: Callable[..., Any]) -> Iterator[None]:
+    """Replaces a method of an object within the block. ``wrapper`` receives the original first."""
+    own = vars(owner).get(name)
+    setattr(owner, name, functools.partial(wrapper, getattr(owner, name)))
+    try:
+        yield
+    finally:
+        delattr(owner, name)
+        if own is not None:
+            setattr(owner, name, own)

@@ -295,8 +295,8 @@ class DealtLoader:
             if not (self._shares.follow_members or peer in self._announced):
                 self._announced.add(peer)
                 self._shares.warn_in_main_process(
-                    f"step {step}: peer {peer} is absent, so each step skips its {self._count_samples(items)} "
-                    "samples; with `balance: auto`, the others would take them over"
+                    f"step {step}: peer {peer} is absent, so each step skips its "
+                    f"{self._count_samples(items)} samples; with `balance: auto`, the others would take them"
                 )
             self._skipped[peer] += items
 
@@ -304,8 +304,8 @@ class DealtLoader:
         """Says how many samples absent peers have missed. Call it when those can no longer be dealt again."""
         for peer, items in sorted(self._skipped.items()):
             self._shares.warn_in_main_process(
-                f"step {self._shares.step}: the job has skipped at least {self._count_samples(items)} samples, "
-                f"which were dealt to peer {peer} while it was absent"
+                f"step {self._shares.step}: the job has skipped at least {self._count_samples(items)} "
+                f"samples, which were dealt to peer {peer} while it was absent"
             )
         self._skipped.clear()
 

@@ -145,7 +145,7 @@ class _MemberLoader(DataLoaderShard):
                     break
             else:
                 raise ConfigError(
-                    f"with balance, the training data has {gossip.micro_batches} batches for this peer in this "
-                    "step, but the script has asked for more; read accelerator.gossip.micro_batches of them "
-                    "in each step, and prepare another loader for any other purpose"
+                    f"with balance, the training data has {gossip.micro_batches} batches for this peer in "
+                    "this step, but the script has asked for more; read accelerator.gossip.micro_batches of "
+                    "them in each step, and prepare another loader for any other purpose"
                 )

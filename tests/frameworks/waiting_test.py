@@ -155,3 +155,47 @@ def test_code_of_the_script_gets_each_loss_in_its_own_step(tmp_path, kind):
         return observer.seen
 
     assert launch(peer)[1] == [7, 14, 21, 24]
+
+
+def test_local_metrics_let_code_of_the_script_log_without_waiting(tmp_path):
+    class Measuring(Trainer):
+        """Like TRL's trainers, it adds what it has measured since the last entry."""
+
+        def training_step(self, *args, **kwargs):
+            self.measured = [*getattr(self, "measured", []), self.state.global_step]
+            return super().training_step(*args, **kwargs)
+
+        def log(self, logs, start_time=None):
+            measured, self.measured = self.measured, []
+            super().log({**logs, "measured": sum(measured)}, start_time)
+
+    class Combined(GossipTrainer, Measuring):
+        pass
+
+    class Lagging(TrainerCallback):
+        def on_step_end(self, args, state, control, **objects):
+            if (rank(), state.global_step) == (1, 10):
+                assert has_gone_on.wait(60)
+
+        def on_step_begin(self, args, state, control, **objects):
+            if (rank(), state.global_step) == (0, 10):
+                has_gone_on.set()
+
+    def fit(trainer_class, *callbacks, **arguments):
+        class Recorder(TrainerCallback):
+            def on_log(self, args, state, control, logs, **objects):
+                seen.append([state.global_step, logs.get("loss"), logs["measured"]])
+
+        seen = []
+        callbacks = [Recorder(), *callbacks]
+        trainer = create(trainer_class, tmp_path, {"logging_steps": 10}, callbacks=callbacks, **arguments)
+        trainer.train()
+        assert seen == [[row["step"], row.get("loss"), row["measured"]] for row in trainer.state.log_history]
+        return seen
+
+    def peer():
+        return fit(Measuring), fit(Combined, Lagging(), gossip={"exact_steps": 0}, local_metrics=True)
+
+    has_gone_on = multiprocessing.Event()
+    for expected, actual in launch(peer):
+        assert len(actual) == 3 and actual == [pytest.approx(row, rel=1e-5) for row in expected]

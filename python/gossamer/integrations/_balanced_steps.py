@@ -225,6 +225,7 @@ class BalancedSteps:
         self._batches: list[Any] = []
         self._mean_count = 0.0
         self._divisor: float = 0
+        self._unlogged_weight = 0.0
 
     @property
     def decides_epochs(self) -> bool:
@@ -280,9 +281,15 @@ class BalancedSteps:
             trainer.current_flos += float(trainer.floating_point_ops(inputs))
         if _divides_by_count(trainer, labels):
             loss = loss * (self._divisor / self._mean_count)
-        is_own_mean = trainer._token_loss.measures
-        self._gossip.log(loss if is_own_mean else loss * (self._mean_count / len(batches)))
+        weight = 1 if trainer._token_loss.measures else len(batches) / self._mean_count
+        self._unlogged_weight += weight
+        self._gossip.log(loss / weight)
         return loss
+
+    def take_unlogged_weight(self) -> float:
+        """Returns what to divide the Trainer's sum of losses since the last call by, to get their mean."""
+        weight, self._unlogged_weight = self._unlogged_weight, 0.0
+        return weight
 
     @contextlib.contextmanager
     def _accumulating(self, model: nn.Module) -> Iterator[None]:

@@ -6,43 +6,55 @@ number of steps later, on all ranks alike, and under the step and the epoch that
 """
 
 import collections
+from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 from transformers import Trainer
 
-from ._common import FrameworkGossip
+from ._common import FrameworkGossip, wrapping
 from ._token_loss import loss_correction
 
 # It covers the way to peer 0 and back, even from an asynchronous peer that is a few times slower.
 DELAY_STEPS = 5
-_LOGGING_METHODS = ("log", "store_flos", "_maybe_log_save_evaluate")
 
 
-def can_defer_logs(trainer: Trainer, gossip: FrameworkGossip) -> bool:
-    """Collective: returns whether logging is all that makes the peers wait, and a delay changes no value.
+def _definitions(trainer: Trainer, *names: str) -> list[Any]:
+    owners = trainer, *type(trainer).__mro__
+    return [vars(owner)[name] for owner in owners for name in names if name in vars(owner)]
 
-    Other code that takes part in logging may add measurements of its own, or act on the loss at once.
+
+def _are_known(hooks: Iterable[Any]) -> bool:
+    packages = {str(getattr(hook, "__module__", "")).partition(".")[0] for hook in hooks}
+    return packages <= {"transformers", "gossamer"}
+
+
+def can_defer_logs(trainer: Trainer, gossip: FrameworkGossip, local_metrics: bool) -> bool:
+    """Collective: returns whether logging is all that makes the peers wait, and the entries may be late.
+
+    Other code that receives the entries may act on the loss at once. Only the script knows whether it does,
+    and says with ``local_metrics`` that nothing needs the other peers' values in their own step.
     """
     if gossip.standalone or gossip.num_nodes == 1 or not gossip.mixes_models:
         return False
     if trainer.args.include_num_input_tokens_seen not in (False, "no"):  # gathered in every step
         return False
-    hooks = [callback.on_log for callback in trainer.callback_handler.callbacks]
-    for owner in trainer, *type(trainer).__mro__:
-        hooks += [vars(owner)[name] for name in _LOGGING_METHODS if name in vars(owner)]
-    packages = {str(getattr(hook, "__module__", "")).partition(".")[0] for hook in hooks}
-    return all(gossip.all_gather(packages <= {"transformers", "gossamer"}))  # ranks may differ in callbacks
+    receivers = [callback.on_log for callback in trainer.callback_handler.callbacks]
+    receivers += _definitions(trainer, "log")
+    has_usual_entries = _are_known(_definitions(trainer, "store_flos", "_maybe_log_save_evaluate"))
+    may_be_late = local_metrics or _are_known(receivers)
+    return all(gossip.all_gather(has_usual_entries and may_be_late))  # ranks may differ in callbacks
 
 
 class _Entry(NamedTuple):
-    """A log entry that still lacks its loss."""
+    """What a step has logged, still with this process's loss instead of the mean."""
 
     step: int
     epoch: float | None
     steps: int  # of the job, since the previous entry
-    values: dict[str, float]
+    own_loss: float
+    rows: list[dict[str, float]]  # one, unless a subclass's log() decides otherwise
 
 
 class DeferredLogs:
@@ -60,22 +72,49 @@ class DeferredLogs:
         self._entries: collections.deque[_Entry] = collections.deque()
         self._last_loss = 0.0
 
-    def begin(self, summed: Tensor, own_steps: int, labels: Tensor, values: dict[str, float]) -> None:
+    def begin(
+        self,
+        summed: Tensor,
+        own_steps: int,
+        own_weight: float,
+        labels: Tensor,
+        values: dict[str, float],
+        start_time: float | None,
+    ) -> None:
         """Begins the entry of the current step.
 
         Args:
             summed: This process's losses since the last entry. It is reset.
             own_steps: The number of steps that this process has taken since then.
+            own_weight: The sum of their weights in ``summed``.
             labels: The result of ``TokenLoss.take()``.
             values: The rest of the entry.
+            start_time: The argument of ``Trainer.log()``.
         """
         trainer, state = self._trainer, self._trainer.state
-        self._sums.begin([summed.item(), own_steps, trainer.current_flos, *labels.tolist()])
+        own_sum = summed.item()
+        self._sums.begin([own_sum, own_steps, trainer.current_flos, *labels.tolist()])
         steps = state.global_step - trainer._globalstep_last_logged
-        self._entries.append(_Entry(state.global_step, state.epoch, steps, values))
+        own_loss = own_sum / own_weight if own_weight else self._last_loss
         summed.zero_()
         trainer.current_flos = 0
         trainer._globalstep_last_logged = state.global_step
+        rows = self._hold_back({"loss": own_loss, **values}, start_time)
+        self._entries.append(_Entry(state.global_step, state.epoch, steps, own_loss, rows))
+
+    def _hold_back(self, values: dict[str, float], start_time: float | None) -> list[dict[str, float]]:
+        """Calls ``log()``, to which a subclass may add this step's metrics. Returns what it would publish."""
+        rows = []
+
+        def keep(_: Any, args: Any, state: Any, control: Any, logs: dict[str, float], **__: Any) -> Any:
+            if state.log_history[-1:] == [{**logs, "step": state.global_step}]:
+                state.log_history.pop()
+            rows.append(dict(logs))
+            return control
+
+        with wrapping(self._trainer.callback_handler, "on_log", keep):
+            self._trainer.log(values, start_time)
+        return rows
 
     def log_due(self) -> None:
         """Call after each step. It waits only if a peer is about ``DELAY_STEPS`` steps behind."""
@@ -105,6 +144,9 @@ class DeferredLogs:
         now = state.global_step, state.epoch, trainer.control.should_log
         state.global_step, state.epoch = entry.step, entry.epoch
         try:
-            Trainer.log(trainer, {"loss": self._last_loss, **entry.values})
+            for row in entry.rows:
+                if row.get("loss") is entry.own_loss:
+                    row["loss"] = self._last_loss
+                Trainer.log(trainer, row)
         finally:
             state.global_step, state.epoch, trainer.control.should_log = now

@@ -59,7 +59,9 @@ class GossipTrainer(Trainer):
         local_metrics: TRL's trainers gather metrics in every step, which makes all peers wait for each other.
             With True, ``accelerator.gather_for_metrics()`` returns only this process's values during training
             steps. With ``"gather"``, so does ``accelerator.gather()`` inside ``compute_loss()``. Use that
-            only if the loss does not depend on the gathered values, as in ``DPOTrainer``.
+            only if the loss does not depend on the gathered values, as in ``DPOTrainer``. Both
+            values also let log entries reach the script's callbacks a few steps late, and give a subclass's
+            ``log()`` this process's loss, which the mean replaces afterwards.
         **kwargs: Arguments of ``Trainer``.
 
     Attributes:
@@ -278,7 +280,10 @@ class GossipTrainer(Trainer):
         if self.args.include_num_input_tokens_seen not in (False, "no"):
             remedies.append("turn off include_num_input_tokens_seen")
         if not self._local_metrics:
-            remedies.append("pass local_metrics=True if the trainer calls gather_for_metrics(), as TRL's do")
+            remedies.append(
+                "pass local_metrics=True if the trainer calls gather_for_metrics(), as TRL's do, or if a "
+                "callback's on_log() may run a few steps late"
+            )
         if self._local_metrics != "gather":
             remedies.append(
                 "pass local_metrics='gather' if its compute_loss() calls gather() only to log, as "
@@ -420,18 +425,26 @@ class GossipTrainer(Trainer):
             gossip.stop_if_requested(self._save_to_stop)
 
     def _log_without_waiting(
-        self, tr_loss: Tensor, grad_norm: Any, *_: Any, learning_rate: float | None = None, **__: Any
+        self,
+        tr_loss: Tensor,
+        grad_norm: Any,
+        model: Any,
+        trial: Any,
+        epoch: Any,
+        ignore_keys_for_eval: Any,
+        start_time: float,
+        learning_rate: float | None = None,
     ) -> None:
         """Does the logging of ``Trainer._maybe_log_save_evaluate()``, and takes its arguments."""
-        assert self.gossip and self._deferred_logs
+        assert self._deferred_logs
         steps = self.state.global_step - self._globalstep_last_logged
         if self.control.should_log and steps > 0:
             self.control.should_log = False
-            values = {} if grad_norm is None else {self._norm_name: float(grad_norm)}
+            values = {} if grad_norm is None else {"grad_norm": float(grad_norm)}
             values["learning_rate"] = self._get_learning_rate() if learning_rate is None else learning_rate
-            values |= self.gossip.logger_metrics()
             own_steps = self._shared.take_unlogged_steps() if self._shared else steps
-            self._deferred_logs.begin(tr_loss, own_steps, self._token_loss.take(), values)
+            weight = self._balanced.take_unlogged_weight() if self._balanced else own_steps
+            self._deferred_logs.begin(tr_loss, own_steps, weight, self._token_loss.take(), values, start_time)
         self._deferred_logs.log_due()
 
     def _finalize_training(self, *args: Any, **kwargs: Any) -> Any:
@@ -561,7 +574,7 @@ class _RunCallback(TrainerCallback):
             )
         else:
             check_unbalanced_resume(args, trainer._saved_position)
-        if can_defer_logs(trainer, gossip):
+        if can_defer_logs(trainer, gossip, bool(trainer._local_metrics)):
             trainer._deferred_logs = DeferredLogs(trainer, gossip)
         if trainer._job and not trainer._job.complete:
             gossip.stop_if_requested(trainer._save_to_stop)

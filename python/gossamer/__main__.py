@@ -30,7 +30,8 @@ def main() -> None:
 
 def _expose_nccl() -> None:
     """Lets the native executable load the NCCL that pip has installed for PyTorch, which training uses."""
-    installed = [str(path) for entry in sys.path if (path := Path(entry, "nvidia/nccl/lib")).is_dir()]
+    candidates = [Path(entry, "nvidia/nccl/lib") for entry in sys.path]
+    installed = [str(path) for path in candidates if path.is_dir()]
     if installed:
         directories = [os.environ.get("LD_LIBRARY_PATH"), installed[0]]
         os.environ["LD_LIBRARY_PATH"] = os.pathsep.join(filter(None, directories))

@@ -11,4 +11,5 @@ def loaded_class(path: str) -> type | None:
 
 def is_instance(value: object, path: str) -> bool:
     """Like ``isinstance()``, for the class with this import path."""
-    return (kind := loaded_class(path)) is not None and isinstance(value, kind)
+    kind = loaded_class(path)
+    return kind is not None and isinstance(value, kind)

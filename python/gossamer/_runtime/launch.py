@@ -33,12 +33,23 @@ _STOP_TIMEOUT_S = 30  # the default of timeouts.stop
 
 @dataclasses.dataclass
 class _Outcome:
+    """How a child has ended."""
+
     value: Any = None
     failed: bool = False
     traceback: str = ""
     lost_peer: bool = False
     stopped: bool = False
     saved: bool = False
+
+
+@dataclasses.dataclass
+class _Pipe:
+    """What the parent has read from a child's output, or from the pipe that carries its ``_Outcome``."""
+
+    rank: int
+    is_output: bool
+    buffer: bytearray = dataclasses.field(default_factory=bytearray)
 
 
 def launch(function: Callable[..., T], peers: int = 4, *args: Any, **kwargs: Any) -> list[T]:
@@ -81,40 +92,53 @@ def launch(function: Callable[..., T], peers: int = 4, *args: Any, **kwargs: Any
     pids: list[int] = []
     outcomes: dict[int, _Outcome] = {}
     with reserve_port() as rendezvous, reserve_port() as store, selectors.DefaultSelector() as pipes:
-        environment = {
-            "GOSSAMER_RENDEZVOUS": f"127.0.0.1:{rendezvous.getsockname()[1]}",
-            "OMP_NUM_THREADS": "1",  # Accelerate would otherwise raise the thread count again
-            "MASTER_ADDR": "127.0.0.1",
-            "MASTER_PORT": str(store.getsockname()[1]),
-            **dict.fromkeys(["GOSSAMER_PEERS", "WORLD_SIZE", "LOCAL_WORLD_SIZE"], str(peers)),
-        }
+        environment = _peer_environment(peers, rendezvous.getsockname()[1], store.getsockname()[1])
         try:
             for rank in range(peers):
-                output, result = os.pipe(), os.pipe()
+                output_reader, output_writer = os.pipe()
+                result_reader, result_writer = os.pipe()
                 child: Callable[[], NoReturn] = functools.partial(
-                    _run_child, task, serialize, rank, output[1], result[1]
+                    _run_child, task, serialize, rank, output_writer, result_writer
                 )
                 if not forks:
                     child = in_new_interpreter(child)
                 pids.append(_fork(child, rank, environment))
-                for pipe in output, result:
-                    os.close(pipe[1])
-                    pipes.register(pipe[0], selectors.EVENT_READ, (rank, pipe is output, bytearray()))
+                os.close(output_writer)
+                os.close(result_writer)
+                pipes.register(output_reader, selectors.EVENT_READ, _Pipe(rank, is_output=True))
+                pipes.register(result_reader, selectors.EVENT_READ, _Pipe(rank, is_output=False))
+
             outcomes = _collect(pipes)
-            if len(outcomes) < peers:
+            if len(outcomes) < peers:  # one has failed, so ask the others to save and stop
                 for pid in pids:
                     os.kill(pid, signal.SIGTERM)
                 _collect(pipes, time.monotonic() + _STOP_TIMEOUT_S, peers - len(outcomes))
         finally:
             if len(outcomes) < peers or any(outcome.failed for outcome in outcomes.values()):
-                for pid in pids:
-                    with contextlib.suppress(ProcessLookupError):
-                        os.killpg(pid, signal.SIGKILL)  # includes DataLoader workers
+                _kill_groups(pids)
             for key in pipes.get_map().values():
                 os.close(key.fd)
             exit_codes = [os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) for pid in pids]
     _raise_unless_finished(outcomes, exit_codes)
     return [outcomes[rank].value for rank in range(peers)]
+
+
+def _peer_environment(peers: int, rendezvous_port: int, store_port: int) -> dict[str, str]:
+    """Returns the environment variables that all peers share."""
+    return {
+        "GOSSAMER_RENDEZVOUS": f"127.0.0.1:{rendezvous_port}",
+        "OMP_NUM_THREADS": "1",  # Accelerate would otherwise raise the thread count again
+        "MASTER_ADDR": "127.0.0.1",
+        "MASTER_PORT": str(store_port),
+        **dict.fromkeys(["GOSSAMER_PEERS", "WORLD_SIZE", "LOCAL_WORLD_SIZE"], str(peers)),
+    }
+
+
+def _kill_groups(pids: list[int]) -> None:
+    """Kills the children along with their own processes, such as DataLoader workers."""
+    for pid in pids:
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(pid, signal.SIGKILL)
 
 
 def _raise_unless_finished(outcomes: dict[int, _Outcome], exit_codes: list[int]) -> None:
@@ -131,7 +155,8 @@ def _raise_unless_finished(outcomes: dict[int, _Outcome], exit_codes: list[int])
 
 
 def prepare_to_fork() -> None:
-    if torch := sys.modules.get("torch"):
+    torch = sys.modules.get("torch")
+    if torch:
         torch.optim.SGD([torch.zeros(1)], lr=1)  # triggers slow imports once instead of in every child
     sys.stdout.flush()
     sys.stderr.flush()
@@ -160,24 +185,28 @@ def _collect(
     while pipes.get_map() and (deadline is None or time.monotonic() < deadline):
         timeout = None if deadline is None else deadline - time.monotonic()
         for key, _ in pipes.select(timeout):
-            rank, is_output, buffer = key.data
+            pipe: _Pipe = key.data
             data = os.read(key.fd, 1 << 16)
-            buffer += data
-            if is_output:
-                _forward_output(buffer, is_complete=not data)
+            pipe.buffer += data
+            if pipe.is_output:
+                _forward_output(pipe.buffer, is_complete=not data)
             if data:
                 continue
+
+            # The child has closed this pipe.
             pipes.unregister(key.fd)
             os.close(key.fd)
-            if not is_output:
-                outcome = outcomes[rank] = _read_outcome(buffer)
-                if stopping:
-                    if len(outcomes) >= stopping:
-                        deadline = time.monotonic()
-                elif outcome.lost_peer:
-                    deadline = deadline or time.monotonic() + _ROOT_CAUSE_TIMEOUT_S
-                elif outcome.failed:
+            if pipe.is_output:
+                continue
+            outcome = _read_outcome(pipe.buffer)
+            outcomes[pipe.rank] = outcome
+            if stopping:
+                if len(outcomes) >= stopping:
                     deadline = time.monotonic()
+            elif outcome.lost_peer:
+                deadline = deadline or time.monotonic() + _ROOT_CAUSE_TIMEOUT_S
+            elif outcome.failed:
+                deadline = time.monotonic()
     return outcomes
 
 
@@ -199,7 +228,8 @@ def _read_outcome(buffer: bytearray) -> _Outcome:
 
 def _fork(child: Callable[[], NoReturn], rank: int, environment: dict[str, str]) -> int:
     """Starts a peer in its own process group, and returns its process ID."""
-    if pid := os.fork():
+    pid = os.fork()
+    if pid:
         with contextlib.suppress(PermissionError):  # the child has set it and replaced its program
             os.setpgid(pid, pid)  # also set here, in case the child is killed before it runs
         return pid
@@ -224,7 +254,8 @@ def _run_script(function: Callable[[], Any]) -> Any:
     try:
         return function()
     except Exception as error:
-        if peer := WorkerHandle.current():
+        peer = WorkerHandle.current()
+        if peer:
             peer.abort_or_exit(error)
         raise
 
@@ -238,7 +269,8 @@ def _run_child(
         os.dup2(output_fd, 2)
         sys.stdout = sys.stderr = os.fdopen(output_fd, "w", buffering=1)
         sys.last_value = None  # an earlier error in the notebook is not this peer's
-        if torch := sys.modules.get("torch"):
+        torch = sys.modules.get("torch")
+        if torch:
             torch.set_num_threads(1)  # OpenMP's thread pool does not survive a fork
         rng.branch(rank)  # forks would otherwise all draw the same batches
         try:

@@ -16,7 +16,11 @@ _Item = TypeVar("_Item")
 
 
 class ExplicitLoop:
-    """Runs the worker's step boundary between iterations, each of which is one training step.
+    """The loop behind ``steps()`` and ``epochs()``, in which each iteration is one training step.
+
+    Between two iterations, it runs the worker's *step boundary*, at which checkpoints are saved, peers rejoin
+    and stop requests take effect. A *plain loop* is one that the script writes without these methods, and
+    that therefore has no boundary.
 
     Args:
         peer: A peer that has started.
@@ -175,7 +179,8 @@ class ExplicitLoop:
             self._own_source = self._load(lambda: self._peer.resume(directory))
             return self._own_source
         self._check_source(directory)
-        if (source := self._continue_run()) != StateSource.NONE:
+        source = self._continue_run()
+        if source != StateSource.NONE:
             return source
         if self._own_source != StateSource.NONE and self._checkpointer.is_at_resumed_step:
             return self._own_source
@@ -350,7 +355,8 @@ class ExplicitLoop:
 
     def iteration(self, item: _Item) -> Iterator[_Item]:
         """Yields ``item`` to the script, and then completes the step."""
-        iteration = self._iteration = object()
+        iteration = object()
+        self._iteration = iteration
         self._stepped = False
         self._peer.worker.begin_step()
         self._begin_iteration()
@@ -375,7 +381,9 @@ class ExplicitLoop:
             )
         if self._stepped is not None:
             self._stepped = True
-        elif requirement := self._peer.worker.loop_requirement:
+            return
+        requirement = self._peer.worker.loop_requirement
+        if requirement:
             raise ConfigError(f"{requirement} has no effect in this training loop; {self._remedy}")
 
 

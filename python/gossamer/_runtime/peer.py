@@ -501,7 +501,8 @@ class WorkerHandle:
                 raise
         finally:
             self.finishing = False
-        if failure := ending.failure or self._deferred_abort:
+        failure = ending.failure or self._deferred_abort
+        if failure:
             raise failure
         ending.export()
         self.leave()
@@ -562,8 +563,10 @@ class WorkerHandle:
         """
         if not self.active or isinstance(error, Error) or not isinstance(error, RuntimeError):
             return None
-        if self._node and (lost := self._node.explain_failure(error)):
-            return lost
+        if self._node:
+            lost = self._node.explain_failure(error)
+            if lost:
+                return lost
         deadline = time.monotonic() + _LOSS_DETECTION_S
         try:
             while self.group.size > 1 and time.monotonic() < deadline:
@@ -579,7 +582,8 @@ class WorkerHandle:
             self._node.begin_leaving()
 
     def _report_missing_finish(self) -> None:
-        if (directory := self.reporter.output_dir) and not WorkerHandle.simulated:
+        directory = self.reporter.output_dir
+        if directory and not WorkerHandle.simulated:
             logger.error(
                 "the script exited without finish(), so %s has no model; call finish() after training",
                 directory,
@@ -599,7 +603,10 @@ class WorkerHandle:
 
 
 class Guard:
-    """See ``WorkerHandle.guard()``. Every step enters several, and a generator would take far longer."""
+    """The result of ``WorkerHandle.guard()``.
+
+    It is a class because every step enters several guards, and ``contextlib.contextmanager`` is far slower.
+    """
 
     def __init__(self, peer: WorkerHandle, recoverable: bool) -> None:
         self._peer = peer
@@ -615,7 +622,8 @@ class Guard:
 
 def close_at_exit(error: BaseException | None = None) -> None:
     """Aborts a run that the process is about to abandon."""
-    if peer := WorkerHandle.current():
+    peer = WorkerHandle.current()
+    if peer:
         peer.abort(error or getattr(sys, "last_value", None) or SystemExit())
 
 
@@ -631,10 +639,12 @@ class _ExceptHook:
 
     def __call__(self, kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
         peer = WorkerHandle.current()
-        if peer and peer._node and (lost := peer._node.explain_failure(error)):
-            with contextlib.redirect_stderr(sys.__stderr__):  # the script's own error may be the cause
-                sys.__excepthook__(kind, error, trace)
-            error = lost
+        if peer and peer._node:
+            lost = peer._node.explain_failure(error)
+            if lost:
+                with contextlib.redirect_stderr(sys.__stderr__):  # the script's own error may be the cause
+                    sys.__excepthook__(kind, error, trace)
+                error = lost
         close_at_exit(error)
         if peer and peer.has_stopped:
             sys.exit(exit_code(ErrorCode.INTERRUPTED, peer.saved_for_exit))

@@ -23,7 +23,8 @@ def get_state(gpu: int | None = None, *, with_gpu: bool = True) -> dict[str, Any
         "torch": None,
         "cuda": None,
     }
-    if torch := sys.modules.get("torch"):
+    torch = sys.modules.get("torch")
+    if torch:
         state["torch"] = torch.get_rng_state()
         if with_gpu and torch.cuda.is_initialized():
             state["cuda"] = torch.cuda.get_rng_state("cuda" if gpu is None else gpu)
@@ -36,7 +37,8 @@ def set_state(state: dict[str, Any], gpu: int | None = None) -> None:
 
     random.setstate(state["python"])
     numpy.random.set_state(state["numpy"])
-    if state["torch"] is not None and (torch := sys.modules.get("torch")):
+    torch = sys.modules.get("torch")
+    if torch and state["torch"] is not None:
         torch.set_rng_state(state["torch"].cpu())
         if state["cuda"] is not None and torch.cuda.is_available():
             torch.cuda.set_rng_state(state["cuda"].cpu(), "cuda" if gpu is None else gpu)
@@ -45,18 +47,22 @@ def set_state(state: dict[str, Any], gpu: int | None = None) -> None:
 def seed(value: int) -> None:
     """Seeds each imported generator."""
     random.seed(value)
-    if numpy := sys.modules.get("numpy"):
+    numpy = sys.modules.get("numpy")
+    if numpy:
         numpy.random.seed(value % 2**32)
-    if torch := sys.modules.get("torch"):
+    torch = sys.modules.get("torch")
+    if torch:
         torch.manual_seed(value)
 
 
 def branch(key: int) -> None:
     """Reseeds each imported generator from its own next value and ``key``."""
     random.seed(random.getrandbits(64) + key)
-    if numpy := sys.modules.get("numpy"):
+    numpy = sys.modules.get("numpy")
+    if numpy:
         numpy.random.seed((numpy.random.randint(2**31) + key) % 2**32)
-    if torch := sys.modules.get("torch"):
+    torch = sys.modules.get("torch")
+    if torch:
         torch.manual_seed(int(torch.randint(2**62, (), device="cpu")) + key)
 
 

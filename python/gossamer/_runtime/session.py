@@ -91,6 +91,7 @@ class Session:
         )
         if WorkerHandle.simulated:
             WorkerHandle.simulated.claim([model])
+
         options.add_tensor("model", model.shape)
         self._peer = WorkerHandle(options)
         self._rule = UpdateRule(self._peer.worker, [ParameterTensor(0, model.shape, model.size)])
@@ -98,17 +99,23 @@ class Session:
             self._state = _State(self._peer, model, state or {})
             worker.set_model([model])
             worker.start(self._state)
+
         self.rank = self._peer.group.rank
         self.world_size = self._peer.group.world_size
         self.local_rank = self._peer.run.local_rank
         self.output_dir = self._peer.reporter.output_dir
         self.config = self._peer.run.config
-        self._received = self._state.checksum() if self._peer.progress.rejoined else None
+
+        self._received: list[int] | None = None  # the checksum of a state that a member has sent
         if self._peer.progress.rejoined:
+            self._received = self._state.checksum()
             rng.branch(self._peer.progress.steps)  # do not replay the first batches
+        self._loop = self._create_loop()
+
+    def _create_loop(self) -> ExplicitLoop:
         remedy = "iterate with `for step in session.steps(N)`"
         changes = _ChangeDetector(self._state)
-        self._loop = ExplicitLoop(
+        loop = ExplicitLoop(
             self._peer,
             self.output_dir,
             remedy,
@@ -118,7 +125,8 @@ class Session:
             begin_iteration=changes.begin_iteration,
             is_unchanged=changes.is_unchanged,
         )
-        self._loop.keep_weights_on_stop(self.output_dir, "call safetensors.numpy.load_file(path)['model']")
+        loop.keep_weights_on_stop(self.output_dir, "call safetensors.numpy.load_file(path)['model']")
+        return loop
 
     def steps(self, total: int) -> Iterator[int]:
         """Yields the number of completed steps until it reaches ``total``. See ``Gossip.steps()``.
@@ -311,13 +319,14 @@ class Session:
 
 
 class _ChangeDetector:
-    """Tells an overdue stop whether an iteration has begun its update, of which a checkpoint must hold none.
+    """Tells whether the current iteration has begun to change the arrays.
 
-    That takes a checksum per iteration. Short iterations end in time by themselves, so it is left out where
-    it would slow them down.
+    An overdue stop needs to know that, because a checkpoint must not contain half of an update. The answer
+    costs a checksum per iteration. Short iterations skip it, because they end in time by themselves.
     """
 
-    # After a checksum, the next one waits this long for each whole block of the state. They then take 2 %.
+    # After a checksum, the next one waits this long for each whole block of the state. That limits the
+    # checksums to about 2 % of the time.
     _PAUSE_PER_BLOCK_S = 0.003
     _BLOCK_BYTES = 1 << 16
 

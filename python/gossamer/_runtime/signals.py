@@ -35,13 +35,13 @@ class StopSignalHandler:
     Args:
         request: Called for each signal.
         grace_period_s: The time that the process has to exit after the first one.
-        can_interrupt: Whether the script can save at a place. Once two thirds of that time have passed,
-            another thread calls it until it can.
-        interrupt: Then called once at such a place, like a signal handler.
+        can_interrupt: Returns whether the script can save if it is interrupted at a given place. Once two
+            thirds of the grace period have passed, another thread polls this function.
+        interrupt: Called once in the main thread, like a signal handler, when that function returns True.
 
     Attributes:
         received: Whether a signal has arrived.
-        expects_kill: Whether one other than SIGUSR1 has, which is only a scheduler's advance notice.
+        expects_kill: Whether one other than SIGUSR1 has. SIGUSR1 is only a scheduler's advance notice.
     """
 
     def __init__(
@@ -105,7 +105,7 @@ class StopSignalHandler:
         self.note_signal(number)
 
     def _signal_when_overdue(self) -> None:
-        """Only a signal makes the main thread leave what it is doing."""
+        """Signals the main thread once the stop is overdue, because nothing else can interrupt it."""
         main = threading.main_thread().ident
         assert main is not None
         self._done.wait(self._delay_s)
@@ -119,7 +119,10 @@ class StopSignalHandler:
 
 
 def _place_of(frame: FrameType | None) -> Place:
-    """The innermost call of a module or of this package decides. ``launch()`` only starts a script."""
+    """Classifies a stack by its innermost call of a PyTorch module or of this package.
+
+    ``launch()`` does not count as such a call, because it only starts the script.
+    """
     while frame:
         module = frame.f_globals.get("__name__", "")
         if module == f"{__package__}.launch":
@@ -144,6 +147,7 @@ def _discard_closed_output() -> None:
 
 
 def _protect_worker(_: object) -> None:
+    """Runs in a new ``multiprocessing`` child, and makes it ignore stop signals except from its peer."""
     parent = multiprocessing.parent_process()
     peer_pid = int(os.environ.pop(_PEER_PID, 0))
     if parent is None or parent.pid != peer_pid:
@@ -163,7 +167,8 @@ def _protect_worker(_: object) -> None:
     filter_signals()
     threading.Thread(target=exit_with_parent, daemon=True).start()
     # A DataLoader worker is about to replace the handler of SIGTERM, and has no hook that runs after that.
-    if loader := sys.modules.get("torch.utils.data._utils.signal_handling"):
+    loader = sys.modules.get("torch.utils.data._utils.signal_handling")
+    if loader:
         install = loader._set_worker_signal_handlers
 
         def install_and_filter() -> None:

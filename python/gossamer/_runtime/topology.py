@@ -226,14 +226,16 @@ class Topology:
     def __str__(self) -> str:
         """Returns a short label: the name, the file's stem, the family with its options, or a hash."""
         config = self.to_config()
-        if label := config.pop("name", self._label):
+        label = config.pop("name", self._label)
+        if label:
             return str(label)
         graphs = config.pop("schedule", [{}])
         keys = {**graphs[0], **config}
         if any("family" in graph for graph in graphs) and len(graphs) > 1:
             return f"schedule({self._digest()})"
         if "family" not in keys:
-            return f"graph({sum(len(g.get('edges', ())) for g in graphs)} edges, {self._digest()})"
+            edges = sum(len(graph.get("edges", ())) for graph in graphs)
+            return f"graph({edges} edges, {self._digest()})"
         family = keys.pop("family")
         options = [f"{k}={v}" for k, v in sorted(keys.items()) if k != "peers" and (k, v) != ("seed", 1)]
         if not options:
@@ -268,7 +270,9 @@ class Links(NamedTuple):
 
 
 def measure_links(group: Group) -> Links:
-    return Links(*numpy.array(group.measure_links()).T.reshape(2, group.size, group.size))
+    """Collective: measures all links of a run."""
+    latency, throughput = numpy.array(group.measure_links()).T.reshape(2, group.size, group.size)
+    return Links(latency, throughput)
 
 
 def to_native(topology: Any, peers: int) -> NativeTopology:
@@ -401,7 +405,10 @@ def _split_rounds(source: Any) -> list[Any]:
     if _is_graph(source):
         return [source]
     if isinstance(source, list) and all(_is_graph(item) or _to_array(item).ndim == 2 for item in source):
-        return [item for entry in source for item in _split_rounds(entry)]
+        rounds = []
+        for entry in source:
+            rounds += _split_rounds(entry)
+        return rounds
     array = _to_array(source)
     if array.ndim not in (2, 3) or array.dtype.kind not in "biuf":
         raise TypeError(

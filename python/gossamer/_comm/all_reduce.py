@@ -45,7 +45,8 @@ def _reduce_in_ring(comm: Communicator, tensor: Tensor, op: str) -> Tensor:
     """Sends about twice the tensor per peer, whatever their number, and rounds no integer."""
     _require_same_shape(list(comm.all_gather(tuple(tensor.shape)).values()))
     reduction = _REDUCTIONS["sum" if op == "mean" else op]
-    result = torch.empty(tensor.shape, dtype=reduction(tensor.new_zeros(1), 0).dtype, device=tensor.device)
+    result_dtype = reduction(tensor.new_zeros(1), 0).dtype  # a sum promotes small integers
+    result = torch.empty(tensor.shape, dtype=result_dtype, device=tensor.device)
     chunks = zip(tensor.reshape(-1).split(CHUNK_SIZE), result.view(-1).split(CHUNK_SIZE), strict=True)
     for chunk, target in chunks:
         values = chunk.to("cpu", result.dtype)

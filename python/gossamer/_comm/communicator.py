@@ -81,42 +81,11 @@ class Communicator:
         if WorkerHandle.simulated:
             WorkerHandle.simulated.claim(trainable_parameters(model).values())
         with reserve_port() as holder:
-            port = holder.getsockname()[1]
-            if not node and has_process_group() and "GOSSAMER_RENDEZVOUS" not in os.environ:
-                use_world_as_run(options, port)
-            hosts = None
-            if groups_hosts and not WorkerHandle.simulated:
-                hosts = HostGrouping(options, model, port)
-                if hosts.assignment:
-                    node = Node(hosts.assignment, model)
-            self.node = node
-            padded_size: Callable[[int], int] = int
-            if node:
-                node.configure(options, port)
-                padded_size = node.padded_size
-
+            hosts = self._form_peer(options, model, node, groups_hosts, port=holder.getsockname()[1])
             # The layout depends on the algorithm, which is known only now that the number of peers is.
-            self.header: GradientHeader | None = None
-            header_size = 0
-            if options.reduces_exactly():
-                packing = BufferPacking(model if broadcast_buffers else None)
-                self.header = GradientHeader(num_parameters, HeaderBuffers(packing))
-                header_size = self.header.size
-            self.flat = flat = FlatParameters(model, header_size, padded_size, options.supports_segments())
-            self.cuda_device = options.device = _select_device(flat.device)
-            if self.cuda_device is not None:
-                _share_allocator(options, flat.device)
-            options.consistency += flat.consistency_fields()
-            layout = flat.layout()
-            if node:
-                layout = node.split_layout(options, layout)
-            options.header_size = header_size
-            if node and node.sharded:  # each shard has its own header
-                options.header_size = sum(node.all_gather(header_size))
-            bf16 = flat.bfloat16_segments()
-            for name, shape in layout:
-                options.add_tensor(name, shape, name in bf16)
-            self.peer = WorkerHandle(options, node)
+            self._lay_out_vector(options, model, num_parameters, broadcast_buffers)
+            self.peer = WorkerHandle(options, self.node)
+        node, flat = self.node, self.flat
         self.run = self.peer.run
         self.group = self.peer.group
         self.exchange = self.peer.exchange
@@ -130,16 +99,8 @@ class Communicator:
         self.mixes_models = not self.exchange.exchanges_gradients
         self.has_local_model = self.mixes_models and self.group.size > 1
         self.algorithm_mode = SyncMode.of_algorithm(self.run, self.exchange)
-        if node:
-            self.ranks_by_node = node.ranks_by_node
-            self.rank = node.ranks_by_node[self.group.rank][node.local_rank]
-        else:
-            self.ranks_by_node = [[rank] for rank in range(self.group.size)]
-            self.rank = self.group.rank
-        self.world_size = sum(map(len, self.ranks_by_node))
-        self.node_size = node.size if node else 1
-        self.regular_size = self.group.regular_size * self.node_size
-        self.is_node_leader = not node or node.local_rank == 0
+        self._number_ranks()
+
         self._runtime_device = flat.device
         if self.cuda_device is None:
             self._runtime_device = torch.device("cpu")
@@ -147,6 +108,73 @@ class Communicator:
         self._host_gradient: Tensor | None = None
         self._peer_rank, self.aggregator = self.group.rank, self.group.aggregator
         self._bind_model()
+
+    def _form_peer(
+        self, options: Options, model: torch.nn.Module, node: Node | None, groups_hosts: bool, port: int
+    ) -> HostGrouping | None:
+        """Collective: decides which processes act as this peer, and sets ``node``.
+
+        ``port`` is a free port on this host. Returns the attempt to group the processes by host, if any.
+        """
+        if not node and has_process_group() and "GOSSAMER_RENDEZVOUS" not in os.environ:
+            use_world_as_run(options, port)
+        hosts = None
+        if groups_hosts and not WorkerHandle.simulated:
+            hosts = HostGrouping(options, model, port)
+            if hosts.assignment:
+                node = Node(hosts.assignment, model)
+        self.node: Node | None = node
+        if node:
+            node.configure(options, port)
+        return hosts
+
+    def _lay_out_vector(
+        self, options: Options, model: torch.nn.Module, num_parameters: int, broadcast_buffers: bool
+    ) -> None:
+        """Collective in a node: maps the model to a vector, and describes that vector in ``options``."""
+        node = self.node
+        self.header: GradientHeader | None = None
+        header_size = 0
+        if options.reduces_exactly():
+            packing = BufferPacking(model if broadcast_buffers else None)
+            self.header = GradientHeader(num_parameters, HeaderBuffers(packing))
+            header_size = self.header.size
+
+        padded_size: Callable[[int], int] = int  # a single process needs no padding
+        if node:
+            padded_size = node.padded_size
+        flat = FlatParameters(model, header_size, padded_size, options.supports_segments())
+        self.flat: FlatParameters = flat
+
+        self.cuda_device: int | None = _select_device(flat.device)
+        options.device = self.cuda_device
+        if self.cuda_device is not None:
+            _share_allocator(options, flat.device)
+
+        options.consistency += flat.consistency_fields()
+        layout = flat.layout()
+        if node:
+            layout = node.split_layout(options, layout)
+        options.header_size = header_size
+        if node and node.sharded:  # each shard has its own header
+            options.header_size = sum(node.all_gather(header_size))
+        bf16 = flat.bfloat16_segments()
+        for name, shape in layout:
+            options.add_tensor(name, shape, name in bf16)
+
+    def _number_ranks(self) -> None:
+        """Derives the ranks of the processes from those of the peers."""
+        node = self.node
+        if node:
+            self.ranks_by_node: list[list[int]] = node.ranks_by_node
+            self.rank: int = node.ranks_by_node[self.group.rank][node.local_rank]
+        else:
+            self.ranks_by_node = [[rank] for rank in range(self.group.size)]
+            self.rank = self.group.rank
+        self.world_size = sum(map(len, self.ranks_by_node))
+        self.node_size = node.size if node else 1
+        self.regular_size = self.group.regular_size * self.node_size
+        self.is_node_leader = not node or node.local_rank == 0
 
     @property
     def is_main(self) -> bool:
@@ -406,7 +434,7 @@ class Communicator:
                 failure = str(error)
         if self.node and self.node.elastic:  # the source may have failed after serving some processes
             self._share_eviction()
-            failure = max(self.node.all_gather(failure))
+            failure = max(self.node.all_gather(failure))  # empty only if all have succeeded
         else:
             self._confirm_in_node()
         if failure:
@@ -454,12 +482,12 @@ class Communicator:
             if self.node:  # each process has heard only from those with its own local rank
                 self.group.share_eviction()
                 by_local_rank = self.node.all_gather(messages)
-        by_rank = sorted(
-            (rank, by_local_rank[local_rank][node])
-            for node, ranks in enumerate(self.ranks_by_node)
-            if all(heard[node] for heard in by_local_rank)  # a node that fails is absent as a whole
-            for local_rank, rank in enumerate(ranks)
-        )
+        by_rank: list[tuple[int, bytes]] = []
+        for node, ranks in enumerate(self.ranks_by_node):
+            of_node = [heard[node] for heard in by_local_rank]
+            if all(of_node):  # a node that fails is absent as a whole
+                by_rank.extend(zip(ranks, of_node))
+        by_rank.sort()
         decode: Callable[[bytes], Any] = loads
         if not copies:
             decode = functools.cache(loads)

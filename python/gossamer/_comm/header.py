@@ -133,7 +133,7 @@ class GradientHeader:
         flags, position, buffers = self._split(vector)
         flags.copy_(usage.view(-1))
         if is_first is not None:
-            position[int(is_first)] = 1
+            position[1 if is_first else 0] = 1
         self._buffers.write(buffers, is_root)
 
     def usage(self, vector: Tensor) -> Tensor:

@@ -57,11 +57,11 @@ class HostGrouping:
             discovery = options.discover_hosts(size, world_size, own.serialize())
             self._obstacle, self._per_host = discovery.obstacle, discovery.local_world_size
             if has_foreign_members():
-                return  # one that claimed to be on this host would choose a local port for us to connect to
+                # Such a member could claim to be on this host, and make us connect to a local port of its
+                # choice.
+                return
             processes = [HostProcess.parse(message) for message in discovery.messages]
-            ranks_by_host: dict[str, list[int]] = {}
-            for rank, process in enumerate(processes):
-                ranks_by_host.setdefault(process.host, []).append(rank)
+            ranks_by_host = _ranks_by_host(processes)
             nodes = list(ranks_by_host.values())
 
             if not 1 < len(nodes) < len(processes):
@@ -111,6 +111,13 @@ def is_launched_as_node() -> bool:
 def _host_identity() -> str:
     """Returns a value that is equal for processes that reach each other over the loopback interface."""
     return f"{machine_identity()} {os.stat('/proc/self/ns/net').st_ino}"
+
+
+def _ranks_by_host(processes: list[HostProcess]) -> dict[str, list[int]]:
+    ranks: dict[str, list[int]] = {}
+    for rank, process in enumerate(processes):
+        ranks.setdefault(process.host, []).append(rank)
+    return ranks
 
 
 def _layout_checksum(parameters: dict[str, nn.Parameter]) -> int:

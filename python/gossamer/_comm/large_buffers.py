@@ -22,22 +22,22 @@ def header_buffers(comm: Communicator, packing: BufferPacking) -> HeaderBuffers:
 class _ChangedBuffers(HeaderBuffers):
     """Puts a flag in the place of each large buffer, and sends the flagged ones in a second average.
 
-    Every process keeps what it has last received. It sets the flag if it has nothing, and the root also does
-    if its buffer has changed since. Unlike a broadcast, an average includes the peers that have finished.
+    The root is the process that provides the buffers. Every process keeps the contents that it has last
+    received. It sets a buffer's flag if it has none, and the root also sets it if the buffer has changed
+    since. The contents travel in an average instead of a broadcast, because peers that have finished
+    training still take part in averages.
 
-    One more flag tells whether other peers than the root's have contributed. If not, they have finished, or
-    one has skipped the step, so that nothing was averaged.
+    One more flag tells whether any peer besides the root's has contributed. If none has, they have finished
+    or one has skipped the step, and nothing was averaged.
     """
 
     def __init__(self, comm: Communicator, packing: BufferPacking) -> None:
         super().__init__(packing)
         self._comm = comm
         self._large = [index for index, words in enumerate(packing.words) if words > LARGE_WORDS]
-        self._sizes = [
-            1,
-            len(packing.words),
-            *(1 if words > LARGE_WORDS else words for words in packing.words),
-        ]
+        # That one flag, a flag per buffer that the root has, and a slot per buffer.
+        slot_sizes = [1 if words > LARGE_WORDS else words for words in packing.words]
+        self._sizes = [1, len(packing.words), *slot_sizes]
         self.size = sum(self._sizes)
         self._received: dict[int, Tensor] = {}  # in int16, by the index of the buffer
         self._own: list[Tensor] = []  # the root's contents, between write() and read()

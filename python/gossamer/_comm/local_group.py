@@ -83,7 +83,10 @@ class NodeBarrier(NamedTuple):
 
 
 class _Section(NamedTuple):
-    """The arguments of ``NodeCollectives.enter_section()``."""
+    """A part of the step in which this process runs no collective of its own accord.
+
+    See ``NodeCollectives.enter_section()``.
+    """
 
     call: Call
     while_late: WhileLate
@@ -95,8 +98,9 @@ _NO_SECTION = _Section(Call.COLLECTIVE, contextlib.nullcontext)
 class _StopNotices:
     """Tells the processes of a host that one of them leaves on request, and has not failed.
 
-    A collective cannot carry that, because they may be in one of the script. A datagram is in the receiver's
-    queue when sending returns, and thus before any connection closes.
+    A collective cannot carry that notice, because the other processes may be blocked in one of the script's
+    own collectives. A datagram is in the receiver's queue when sending returns, so it arrives before any
+    connection closes.
 
     Attributes:
         address: Where this process receives notices, in the abstract socket namespace.
@@ -124,9 +128,9 @@ class _StopNotices:
 class NodeCollectives:
     """Runs the collectives of a node, and turns the failure of one of its processes into an error.
 
-    Messages travel through host memory, so that they never wait for a GPU. So does the node barrier that
-    precedes each exchange of tensors. It turns mismatched calls and dead processes into errors, where NCCL
-    would hang.
+    Each exchange of tensors begins with a *node barrier*, at which the processes tell each other which call
+    they are in. That turns mismatched calls and dead processes into errors, where NCCL would hang. Barriers
+    and other messages travel through host memory, so that they never wait for a GPU.
 
     Args:
         tensors: The process group or backend for tensors on an accelerator.
@@ -177,11 +181,13 @@ class NodeCollectives:
             _disconnect(self._message_backend)
 
     def enter_section(self, call: Call, while_late: WhileLate = contextlib.nullcontext) -> None:
-        """Begins a part of the step that needs no node barrier. Its first one, if any, announces it.
+        """Begins a part of the step that usually needs no node barrier.
+
+        If it needs one after all, that barrier also tells the other processes which part this one is in.
 
         Args:
-            call: The part. A collective in it matches only those of processes in the same one.
-            while_late: The context in which that first collective waits for late processes.
+            call: The part. A collective in it matches only those of processes in the same part.
+            while_late: The context in which the part's first collective waits for late processes.
         """
         self._section = _Section(call, while_late)
 
@@ -249,7 +255,8 @@ class NodeCollectives:
             rows = barrier.rows.numpy().reshape(self.size, -1)[:, _HEADER.size :]
         else:
             whole = torch.empty(self.size, max(sizes), dtype=torch.uint8, device="cpu")
-            self._wait(lambda: _gather(self._messages, whole.view(-1), _to_tensor(message.ljust(max(sizes)))))
+            own = _to_tensor(message.ljust(max(sizes)))
+            self._wait(lambda: _gather(self._messages, whole.view(-1), own))
             rows = whole.numpy()
         return [row[:size].tobytes() for row, size in zip(rows, sizes, strict=True)]
 
@@ -309,7 +316,8 @@ class NodeCollectives:
         while time.monotonic() < deadline:
             if self.other_has_stopped:
                 return PeerLostError("another process of this node has stopped on request")
-            if lost := self.find_exited():
+            lost = self.find_exited()
+            if lost:
                 return lost
             time.sleep(0.05)
         return None
@@ -332,7 +340,8 @@ class NodeCollectives:
         calls, sizes = self.complete_barrier(barrier, while_late)
         if set(calls) == {own}:
             return barrier, sizes
-        if max(calls) == Call.BOUNDARY:  # those that have finished training now enter it too
+        # Processes that have finished training still take part in step boundaries, and will now enter it.
+        if max(calls) == Call.BOUNDARY:
             return self._begin_collective(message)
         raise self.mismatch(calls)
 
@@ -399,7 +408,8 @@ class NodeCollectives:
         try:
             yield
         except RuntimeError as error:
-            if lost := self.explain_failure(error):
+            lost = self.explain_failure(error)
+            if lost:
                 raise lost from error
             raise
 

@@ -32,7 +32,10 @@ def sketch_gradients(comm: Communicator, gradients: Mapping[int, Tensor], seed: 
     """
     flat = comm.flat
     device = torch.device("cpu") if comm.stages_on_host else flat.device
-    fields, alive = array.array("q", [0] * _PART_FIELDS), []  # a table must not be empty
+
+    # The kernel gets a table with the address, offset, size and type of each contiguous part of a gradient.
+    fields = array.array("q", [0] * _PART_FIELDS)  # starts with an empty part, because it must have one
+    alive = []  # keeps converted copies from being freed before the kernel has started
     for index in sorted(gradients):
         gradient, offset = gradients[index], flat.offsets[index]
         if gradient.dtype not in FLOAT_TYPES:
@@ -49,12 +52,14 @@ def sketch_gradients(comm: Communicator, gradients: Mapping[int, Tensor], seed: 
             fields.extend((values.data_ptr(), offset, values.numel(), FLOAT_TYPES[values.dtype]))
         alive.append(values)
 
-    size, (address, _) = flat.offsets[-1], fields.buffer_info()
+    size = flat.offsets[-1]
+    address, _ = fields.buffer_info()
     if comm.cuda_device is None:
         sums = torch.empty(1 + UpdateRule.SKETCH_SIZE, dtype=torch.float32, device="cpu")
     else:
         table = torch.frombuffer(fields, dtype=torch.int64).pin_memory().to(flat.device, non_blocking=True)
-        address, warps = table.data_ptr(), min(size // _ELEMENTS_PER_WARP + 1, _MAX_WARPS)
+        address = table.data_ptr()
+        warps = min(size // _ELEMENTS_PER_WARP + 1, _MAX_WARPS)  # each writes its own row of sums
         sums = table.new_empty(warps, 1 + UpdateRule.SKETCH_SIZE, dtype=torch.float32)
     comm.follow_current_stream()
     parts = address, len(fields) // _PART_FIELDS
@@ -119,9 +124,9 @@ class SampleReader:
         pairs = list(zip(tensors, positions, strict=True))
         # On a CPU, torch.cat() would copy each sample with an operator call of its own.
         on_host = [
-            (tensor.data_ptr(), FLOAT_TYPES[dtype], sample)
+            (tensor.data_ptr(), FLOAT_TYPES[tensor.dtype], sample)
             for tensor, sample in pairs
-            if type(tensor) is Tensor and tensor.is_cpu and (dtype := tensor.dtype) in FLOAT_TYPES
+            if type(tensor) is Tensor and tensor.is_cpu and tensor.dtype in FLOAT_TYPES
         ]
         if len(on_host) == len(pairs):
             values = read_strided(on_host)
@@ -145,7 +150,8 @@ def _strided_view(tensor: Tensor, positions: SamplePositions) -> Tensor:
 
 def are_finite(gradients: Sequence[Tensor | None]) -> list[bool]:
     """Checks each gradient with one pass over the data, and waits for the device."""
-    magnitudes, groups = [0.0] * len(gradients), {}
+    magnitudes = [0.0] * len(gradients)
+    groups = {}  # the gradients that PyTorch has to measure, by index
     for index, gradient in enumerate(gradients):
         if gradient is None:
             continue
@@ -153,7 +159,8 @@ def are_finite(gradients: Sequence[Tensor | None]) -> list[bool]:
             magnitudes[index] = _host_magnitude(gradient)
         else:
             groups[index] = [stored_values(gradient)]
-    for index, magnitude in zip(groups, measure_magnitudes(list(groups.values()))(), strict=True):
+    wait = measure_magnitudes(list(groups.values()))
+    for index, magnitude in zip(groups, wait(), strict=True):
         magnitudes[index] = magnitude
     return list(map(math.isfinite, magnitudes))
 
@@ -173,10 +180,12 @@ def measure_magnitudes(groups: Sequence[Sequence[Tensor]]) -> Callable[[], list[
                 continue
             for part in _float_parts(local(tensor)):
                 batches.setdefault((part.device, part.dtype), []).append((index, part))
-    count, downloads = len(groups), []
+    count = len(groups)
+    downloads = []
     for batch in batches.values():
         indices, parts = zip(*batch, strict=True)
-        downloads.append((indices, start_download(torch.stack(torch._foreach_norm(parts, math.inf)))))
+        norms = torch.stack(torch._foreach_norm(parts, math.inf))
+        downloads.append((indices, start_download(norms)))
 
     def wait() -> list[float]:
         for indices, download in downloads:

@@ -2,9 +2,8 @@
 
 The processes of a node hold the same model, or shards of it. Each exchanges one slice with the processes that
 have the same local rank on the other nodes. torch.distributed may span the whole job, or only one node. See
-docs/reference/gpu.md and docs/guides/large-models.md, and
-runtime/worker/connection/node_membership.h for how a node enters an elastic
-run.
+docs/reference/gpu.md and docs/guides/large-models.md. runtime/worker/connection/node_membership.h explains
+how a node enters an elastic run.
 """
 
 import contextlib
@@ -206,7 +205,8 @@ def share_address(port: int, root: int) -> str:
     host, root_port = result["roots"][str(root)]
     if host == result["first host"]:
         # The launcher's address is known to be reachable, whereas a host name may not resolve.
-        if launcher_host := _master_host or os.environ.get("MASTER_ADDR"):
+        launcher_host = _master_host or os.environ.get("MASTER_ADDR")
+        if launcher_host:
             host = launcher_host
         elif result["is one host"]:
             host = "127.0.0.1"
@@ -583,9 +583,9 @@ class Node:
 
     def _gather_segments(self, vector: list[Tensor], after_barrier: bool) -> None:
         """Gathers through a buffer of at most 256 MiB, in 16-bit words, so that no value is converted."""
-        slices = [
-            [part.view(torch.int16) for part in self.slice(vector, owner)] for owner in range(self.size)
-        ]
+        slices = []
+        for owner in range(self.size):
+            slices.append([part.view(torch.int16) for part in self.slice(vector, owner)])
         longest = max(sum(map(len, parts)) for parts in slices)
         # Up to 8 calls keep the buffer small, unless that would make them too short to be efficient.
         width = max(math.ceil(longest / 8), 2 * CHUNK_SIZE // self.size)

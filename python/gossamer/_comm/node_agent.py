@@ -33,7 +33,7 @@ Processes = list[subprocess.Popen[bytes]]
 
 
 def main() -> NoReturn:
-    """Runs the command in ``sys.argv``, and ends as the process does that has caused the node to end."""
+    """Runs the command in ``sys.argv``, and exits in the same way as the process that has ended the node."""
     signal.signal(signal.SIGINT, signal.SIG_DFL)  # no traceback while PyTorch loads
     try:
         from .store import serve_store
@@ -88,17 +88,24 @@ def _wait(processes: Processes) -> list[int]:
     while len(codes) < len(processes):
         time.sleep(_POLL_INTERVAL_S)
         for rank, process in enumerate(processes):
-            if (code := process.poll()) is not None:
-                if not codes and code == 0:
-                    notice_at = time.monotonic() + _NOTICE_AFTER_S
-                codes.setdefault(rank, code)
+            code = process.poll()
+            if code is None:
+                continue
+            if not codes and code == 0:
+                notice_at = time.monotonic() + _NOTICE_AFTER_S
+            codes.setdefault(rank, code)
+
         if time.monotonic() > notice_at:
             notice_at = math.inf
             _say(f"local ranks {sorted(codes)} have exited; waiting for the other processes of this node")
+
         if set(codes.values()) - {0, _SAVED}:
             failed_at = min(failed_at, time.monotonic())
-        if escalation and time.monotonic() - failed_at > escalation[0][0]:
-            _send(processes, escalation.pop(0)[1])
+        if escalation:
+            delay_s, number = escalation[0]
+            if time.monotonic() - failed_at > delay_s:
+                escalation.pop(0)
+                _send(processes, number)
     return list(codes.values())
 
 

@@ -20,7 +20,7 @@ class _Sent:
 
     means: dict[int, Tensor]  # by parameter
     sum: PendingSum
-    flags: Tensor  # which follow them in the buffer
+    flags: Tensor  # these follow the means in the same buffer
 
 
 class NodeReducer:
@@ -111,17 +111,16 @@ class NodeReducer:
 
         # The flags tell which parameters have a gradient anywhere, and which buckets must be sent again.
         gradients = [parameter.grad for parameter in self._parameters]
-        flags = self._send_last_bucket(
-            [gradient is not None and not gradient.is_sparse for gradient in gradients]
-            + [gradient is not None and gradient.is_sparse for gradient in gradients]
-            + [self._ready.any_outdated(bucket) for bucket in self._buckets[:-1]]
-        )
+        has_dense = [gradient is not None and not gradient.is_sparse for gradient in gradients]
+        has_sparse = [gradient is not None and gradient.is_sparse for gradient in gradients]
+        has_changed = [self._ready.any_outdated(bucket) for bucket in self._buckets[:-1]]
+        flags = self._send_last_bucket(has_dense + has_sparse + has_changed)
         sent = self._sent
         self._sent = []
         self.started = False
         dense = flags[: len(gradients)]
         sparse = flags[len(gradients) : 2 * len(gradients)]
-        outdated = [*flags[2 * len(gradients) :], 0]
+        outdated = [*flags[2 * len(gradients) :], 0]  # the last bucket has only just been sent
 
         revised = {index for index in range(len(gradients)) if sparse[index] and not dense[index]}
         for bucket, is_outdated in zip(self._buckets, outdated, strict=True):
@@ -182,7 +181,8 @@ class NodeReducer:
         share = 1 if self._sum_divides else 1 / self._group.size  # a plain sum could overflow
         offset = 0
         for index, parameter, size in zip(bucket, parameters, sizes, strict=True):
-            mean = means[index] = buffer.as_strided(parameter.shape, self._strides[index], offset)
+            mean = buffer.as_strided(parameter.shape, self._strides[index], offset)
+            means[index] = mean
             offset += size
             gradient = self._ready.take(index)
             if gradient is None:

@@ -99,8 +99,9 @@ class FlatParameters:
 
         # These parameters cannot alias a float32 array, either at all or on this device.
         immovable = [i for i, meta in enumerate(self._formats) if self.sharded or meta.dtype != torch.float32]
-        on_gpu = self.device.type == "cuda"
-        misaligned = [i for i, offset in enumerate(self.offsets[:-1]) if on_gpu and offset % _ALIGNMENT]
+        misaligned = []
+        if self.device.type == "cuda":
+            misaligned = [i for i, offset in enumerate(self.offsets[:-1]) if offset % _ALIGNMENT]
         self.segmented = allow_segments and bool(immovable or misaligned) and self._are_disjoint_arrays()
         self._converts_in_place = self.segmented and bool(immovable)
         self._addresses: list[int] = []
@@ -149,16 +150,20 @@ class FlatParameters:
 
     def layout(self) -> list[tuple[str, tuple[int, ...]]]:
         """Returns the names and shapes of the vector's non-empty tensors."""
-        tensors = [(name, tuple(view.shape)) for name, view in zip(self.names, self.views, strict=True)]
-        return [item for item in [("gradient header", (self.offsets[0],)), *tensors] if 0 not in item[1]]
+        tensors = [("gradient header", (self.offsets[0],))]
+        tensors += [(name, tuple(view.shape)) for name, view in zip(self.names, self.views, strict=True)]
+        return [(name, shape) for name, shape in tensors if 0 not in shape]
 
     def bfloat16_segments(self) -> set[str]:
         """Returns the names of the parameters whose values and gradients reach the runtime as bfloat16."""
-        return {
-            name
-            for name, p in zip(self.names, self.parameters, strict=True)
-            if self.segmented and p.dtype == getattr(p, "grad_dtype", p.dtype) == torch.bfloat16
-        }
+        if not self.segmented:
+            return set()
+        names = set()
+        for name, parameter in zip(self.names, self.parameters, strict=True):
+            gradient_dtype = getattr(parameter, "grad_dtype", parameter.dtype)
+            if parameter.dtype == torch.bfloat16 and gradient_dtype == torch.bfloat16:
+                names.add(name)
+        return names
 
     def consistency_fields(self) -> list[tuple[str, str]]:
         """Returns the properties, besides the layout, that must be equal on all peers."""
@@ -192,6 +197,7 @@ class FlatParameters:
             self._bound_addresses = list(map(Tensor.data_ptr, self.views))
 
     def _adopt_moved(self) -> None:
+        """Moves the parameters back into the vector after the script has given them other memory."""
         array = self.segments[0]
         start, element_size = array.data_ptr(), array.element_size()
         for index, (parameter, view) in enumerate(zip(self.parameters, self.views, strict=True)):
@@ -208,8 +214,9 @@ class FlatParameters:
                     f"{self.names[index]} changed to {parameter.dtype} {list(parameter.shape)} on "
                     f"{parameter.device}; convert, move or resize the model before joining"
                 )
-            if index not in self._copied and not (self._spares_aliases and storage_users(view) > 1):
-                parameter.data = view.copy_(parameter.data)
+            if index in self._copied or (self._spares_aliases and storage_users(view) > 1):
+                continue
+            parameter.data = view.copy_(parameter.data)
 
     @contextlib.contextmanager
     def sparing_aliases(self) -> Iterator[None]:
@@ -231,9 +238,11 @@ class FlatParameters:
                 continue
             # The vector keeps what rounding to 16 bits has cut off. Chunks bound the temporary memory.
             rows = max(1, CHUNK_SIZE // max(1, view.shape[1:].numel()))
-            for old, new in zip(*(torch.atleast_1d(t).split(rows) for t in (view, value)), strict=True):
+            old_chunks = torch.atleast_1d(view).split(rows)
+            new_chunks = torch.atleast_1d(value).split(rows)
+            for old, new in zip(old_chunks, new_chunks, strict=True):
                 rounded = old.to(new.dtype)
-                is_pruned = (new == 0) & (rounded != 0)
+                is_pruned = (new == 0) & (rounded != 0)  # a weight that the script has zeroed stays zero
                 old.sub_(rounded).add_(new).masked_fill_(is_pruned, 0)
 
     def write(self) -> None:

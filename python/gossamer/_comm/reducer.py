@@ -166,10 +166,10 @@ class Reducer:
     def _holds_discarded_gradient(self) -> bool:
         """Whether the script refers to a part of the vector that is no longer a parameter's ``grad``."""
         for parameter, view in zip(self._flat.parameters, self._views, strict=True):
+            if storage_users(view) <= 1:
+                continue
             gradient = parameter.grad
-            if storage_users(view) > 1 and (
-                gradient is None or gradient.is_sparse or local(gradient).data_ptr() != view.data_ptr()
-            ):
+            if gradient is None or gradient.is_sparse or local(gradient).data_ptr() != view.data_ptr():
                 return True
         return False
 
@@ -263,9 +263,8 @@ class Reducer:
 
     def _distribute(self, usage: Tensor) -> None:
         """Makes the vector's values the parameters' gradients."""
-        for parameter, view, (dense, sparse) in zip(
-            self._flat.parameters, self._views, usage.tolist(), strict=True
-        ):
+        flags = usage.tolist()
+        for parameter, view, (dense, sparse) in zip(self._flat.parameters, self._views, flags, strict=True):
             gradient = parameter.grad
             if dense and (gradient is None or gradient.is_sparse):
                 parameter.grad = shard_like(parameter, view.detach().to(parameter.dtype))

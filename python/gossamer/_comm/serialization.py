@@ -41,7 +41,7 @@ class MalformedError(Error):
 
 @contextlib.contextmanager
 def _rejecting_malformed() -> Iterator[None]:
-    """The libraries that validate the data raise many kinds of exceptions."""
+    """Turns any exception of the libraries that validate the data into MalformedError."""
     try:
         yield
     except (Error, MemoryError, torch.OutOfMemoryError):
@@ -85,22 +85,12 @@ def encode(value: Any, path: str, tensors: dict[str, Tensor]) -> Any:
     if value is None or isinstance(value, bool | int | float | str):
         return value
     if isinstance(value, Tensor) and is_opaque(value):
-        wrapper: Any = value
-        if is_sharded(value):
-            wrapper = local(value)
-        kind = f"{type(wrapper).__module__}.{type(wrapper).__qualname__}"
-        if _tensor_subclass(kind) is not type(wrapper):
-            raise ConfigError(
-                f"cannot serialize {path} of type {kind}; a tensor subclass must be defined at the top level "
-                "of a module, with __tensor_flatten__() and __tensor_unflatten__()"
-            )
-        names, context = wrapper.__tensor_flatten__()
-        parts = [{name: getattr(wrapper, name) for name in names}, context, wrapper.shape, wrapper.stride()]
-        return ["subclass", kind, encode(parts, path, tensors)]
+        return _encode_subclass(value, path, tensors)
     if isinstance(value, Tensor) and value.layout == torch.strided:
         while path in tensors:
             path += "_"
-        tensor = tensors[path] = local(value)
+        tensor = local(value)
+        tensors[path] = tensor
         return ["tensor", path, str(tensor.dtype), list(tensor.shape), tensor.device.type]
     if isinstance(value, Tensor) and str(value.layout) in _SPARSE_LAYOUTS:
         coo = value.detach().to_sparse_coo().coalesce()
@@ -126,6 +116,22 @@ def encode(value: Any, path: str, tensors: dict[str, Tensor]) -> Any:
         f"cannot serialize {path} of type {type(value).__name__}; convert it to tensors, numbers, strings, "
         "lists and dicts, for example with its state_dict()"
     )
+
+
+def _encode_subclass(value: Tensor, path: str, tensors: dict[str, Tensor]) -> Any:
+    """Encodes a tensor with its own data format, such as a quantized one, through the tensors inside it."""
+    wrapper: Any = value
+    if is_sharded(value):
+        wrapper = local(value)
+    kind = f"{type(wrapper).__module__}.{type(wrapper).__qualname__}"
+    if _tensor_subclass(kind) is not type(wrapper):
+        raise ConfigError(
+            f"cannot serialize {path} of type {kind}; a tensor subclass must be defined at the top level "
+            "of a module, with __tensor_flatten__() and __tensor_unflatten__()"
+        )
+    names, context = wrapper.__tensor_flatten__()
+    inner = {name: getattr(wrapper, name) for name in names}
+    return ["subclass", kind, encode([inner, context, wrapper.shape, wrapper.stride()], path, tensors)]
 
 
 class Decoder:

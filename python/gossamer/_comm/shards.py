@@ -153,7 +153,9 @@ def _check_fsdp_covers(model: nn.Module) -> None:
     modules = [m for m in model.modules() if is_instance(m, "torch.distributed.fsdp.FSDPModule")]
     if not modules:
         return
-    managed = {id(p) for module in modules for p in module.parameters() if is_sharded(p)}
+    managed: set[int] = set()
+    for module in modules:
+        managed.update(map(id, filter(is_sharded, module.parameters())))
     for name, parameter in model.named_parameters():
         if id(parameter) not in managed:
             raise ConfigError(f"{name} is not sharded; call fully_shard(model) on the root module too")
@@ -162,7 +164,8 @@ def _check_fsdp_covers(model: nn.Module) -> None:
 def _check_meshes(model: nn.Module, node_ranks: list[int]) -> None:
     """Requires the model to be spread over all processes of the node, and over no others."""
     parameters: list[Any] = list(filter(is_sharded, model.parameters()))
-    meshes = [set(mesh.mesh.flatten().tolist()) for mesh in {p.device_mesh for p in parameters}]
+    distinct = {parameter.device_mesh for parameter in parameters}
+    meshes = [set(mesh.mesh.flatten().tolist()) for mesh in distinct]
     for ranks in meshes:
         if not ranks <= set(node_ranks):
             raise ConfigError(

@@ -69,14 +69,10 @@ def flatten(tensor: Tensor) -> Tensor:
 
 def has_strides_of(tensor: Tensor, other: Tensor) -> bool:
     """Returns whether two tensors of the same shape store their elements in the same order."""
-    return (
-        tensor.stride() == other.stride()
-        or not tensor.numel()
-        or all(
-            size == 1 or a == b
-            for size, a, b in zip(tensor.shape, tensor.stride(), other.stride(), strict=True)
-        )
-    )
+    if tensor.stride() == other.stride() or not tensor.numel():
+        return True
+    dimensions = zip(tensor.shape, tensor.stride(), other.stride(), strict=True)
+    return all(size == 1 or stride == other_stride for size, stride, other_stride in dimensions)
 
 
 def in_order_of(tensor: Tensor, other: Tensor) -> Tensor:
@@ -210,8 +206,10 @@ def storage_users(tensor: Tensor) -> int:
 
 def find_overlapping(tensors: Sequence[Tensor]) -> list[int]:
     """Returns the indices of dense tensors without which the others share no memory."""
-    found, end = [], 0
-    for start, index in sorted((t.data_ptr(), i) for i, t in enumerate(tensors) if t.numel()):
+    by_address = sorted((tensor.data_ptr(), index) for index, tensor in enumerate(tensors) if tensor.numel())
+    found = []
+    end = 0  # of the memory of the last tensor that is kept
+    for start, index in by_address:
         if start < end:
             found.append(index)
         else:

@@ -37,7 +37,10 @@ class Mean(NamedTuple):
 
 
 def _evaluate(pieces: Tensor, own: Tensor) -> Tensor:
-    """Does what the C++ ``Estimate::at()`` does, without waiting for the device."""
+    """Evaluates a piecewise linear estimate at this peer's value, without waiting for the device.
+
+    Each row of ``pieces`` has a start, a slope and an offset. This mirrors the C++ ``Estimate::at()``.
+    """
     index = (pieces[1:, 0] <= own).sum(0, keepdim=True)
     _, weight, offset = pieces.index_select(0, index)[0]
     return own * weight + offset
@@ -107,7 +110,11 @@ class BatchStatistics:
         """Clips gradients by the norm of their average over all processes. They must have been reduced."""
         comm = self._comm
         parameters = comm.flat.parameters
-        gradients = {index: grad for index in indices if (grad := parameters[index].grad) is not None}
+        gradients = {}
+        for index in indices:
+            gradient = parameters[index].grad
+            if gradient is not None:
+                gradients[index] = gradient
         if comm.flat.sharded:
             gradients = {index: grad if grad.is_sparse else local(grad) for index, grad in gradients.items()}
         trained = [index for index in indices if index in gradients or parameters[index].requires_grad]

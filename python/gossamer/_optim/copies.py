@@ -25,7 +25,10 @@ class WeightCopies:
 
     def pairs(self) -> list[tuple[Tensor, Tensor]]:
         """Returns each parameter that has a copy, with that copy."""
-        return [pair for item in self._optimizers.updaters for pair in weight_copies_of(item).items()]
+        pairs: list[tuple[Tensor, Tensor]] = []
+        for optimizer in self._optimizers.updaters:
+            pairs += weight_copies_of(optimizer).items()
+        return pairs
 
     def by_name(self) -> dict[str, Tensor]:
         """Returns the copies under names that are the same on all peers."""
@@ -62,7 +65,10 @@ class WeightCopies:
             local(copy).add_(local(parameter))
 
     def modes(self) -> list[Mode]:
-        """Returns the optimizers' flags. A schedule-free one records there which point the weights hold."""
+        """Returns the boolean entries of the parameter groups of optimizers that have copies.
+
+        A schedule-free optimizer uses one to record whether the weights are those for training or evaluation.
+        """
         modes: list[Mode] = []
         for optimizer in self._optimizers.updaters:
             if not weight_copies_of(optimizer):

@@ -21,9 +21,9 @@ class TableUse(NamedTuple):
     """How an update has treated a parameter with a sparse gradient."""
 
     name: str
-    clock: int  # the number of its gradients since the exact start
-    last_use: Tensor  # the clock's value for each row, or 0
-    shared: float  # the probability that another peer has the same row beyond chance
+    clock: int  # the number of gradients that it has had since the exact start
+    last_use: Tensor  # for each row, the value of `clock` when it was last used, or 0
+    shared: float  # the probability, beyond chance, that another peer uses the same row in a step
     excess: float  # how many times too far a row can move if the peers always share it
     is_first_owner: bool  # whether no earlier optimizer has the same parameter
 
@@ -34,7 +34,7 @@ class ParameterUse(NamedTuple):
     name: str
     key: int
     has_own_gradient: bool
-    updates: float  # under DDP, per local gradient
+    updates: float  # how many updates DDP would make for each local gradient
 
 
 @dataclasses.dataclass(eq=False)
@@ -43,16 +43,17 @@ class Update:
 
     Attributes:
         optimizer: An optimizer that changes the parameters itself, and not a container.
-        keys: Numbers the pairs of this optimizer and its parameters, by the parameter's index. It is None
-            unless the multiplier is measured from local gradients.
-        traits: The optimizer's, if it has a multiplier.
-        dense: The dense gradients by the parameter's index, during ``before_update()`` with multipliers.
-        sparse: Likewise, the sparse ones.
+        keys: The result of ``OptimizerSet.usage_keys()``. It is None unless the learning-rate multiplier is
+            measured from local gradients.
+        traits: The description of the optimizer, if it gets a multiplier.
+        dense: The dense gradients by the parameter's index. It is filled only during ``before_update()``, and
+            only if there are multipliers.
+        sparse: Likewise, the sparse gradients.
         scaled_groups: The parameter groups with their multipliers.
         scaled: The results of ``UpdateRule.scale()``.
         peers: The number of members that the multiplier assumes.
-        tables: For the checks.
-        parameters: Those that the peers use in different steps.
+        tables: How the parameters with sparse gradients were treated, for the checks.
+        parameters: How the dense parameters that the peers use in different steps were treated.
         has_fragments: Whether the rule sees this update, and its step exchanges only a part of the model.
     """
 

@@ -24,7 +24,7 @@ def known_groups(
             indices = flat.positions(group["params"])
             lr = None
             frozen = []
-            if has_fragments:  # otherwise nothing needs them, and a rate on a GPU would be waited for
+            if has_fragments:  # only fragments need these values, and reading a rate waits for the GPU
                 if group.get("lr") is not None:
                     lr = float(group["lr"])
                 frozen = [index for index in indices if _is_frozen(flat.parameters[index])]
@@ -40,7 +40,7 @@ def updated_groups(flat: FlatParameters, update: Update) -> list[ParameterGroup]
     traits = traits_of(update.optimizer)
     if traits is None:
         return []
-    # The gradients of these may be gone by now.
+    # The optimizer may have freed its gradients, but those that were sampled are known to have been dense.
     sampled = {index for scaled in update.scaled for index in scaled.tensors}
     groups = []
     for group in update.optimizer.param_groups:

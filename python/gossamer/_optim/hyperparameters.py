@@ -30,7 +30,8 @@ def hyperparameters(owner: Any) -> dict[str, str]:
     values = {}
     if isinstance(owner, LRScheduler):
         for name in _argument_names(owner):
-            if text := _format(getattr(owner, name, None)):
+            text = _format(getattr(owner, name, None))
+            if text:
                 values[name] = text
     # SequentialLR and ChainedScheduler contain schedulers, as does Accelerate's wrapper.
     parts = list(getattr(owner, "_schedulers", []))
@@ -39,7 +40,9 @@ def hyperparameters(owner: Any) -> dict[str, str]:
     for part in parts:
         for name, text in hyperparameters(part).items():
             key = f"{type(part).__name__}.{name}"
-            values[key] = f"{values.get(key, '')}, {text}".removeprefix(", ")
+            if values.get(key):  # several parts have the same class
+                text = f"{values[key]}, {text}"
+            values[key] = text
     return values
 
 

@@ -78,12 +78,12 @@ class _Sampler:
     def read(self, indices: list[int], tensors: list[Any]) -> Tensor:
         """Concatenates float32 samples of dense tensors that have the shapes of these parameters."""
         orders, views = self._flat.orders, self._flat.views
-        stored = [
-            tensor
-            if type(tensor) is Tensor and (tensor.shape, tensor.stride()) == orders[index]
-            else in_order_of(local(tensor), views[index])
-            for index, tensor in zip(indices, tensors, strict=True)
-        ]
+        stored = []
+        for index, tensor in zip(indices, tensors, strict=True):
+            if type(tensor) is Tensor and (tensor.shape, tensor.stride()) == orders[index]:
+                stored.append(tensor)
+            else:
+                stored.append(in_order_of(local(tensor), views[index]))
         return self._reader.read(stored, [self._positions[index] for index in indices])
 
 
@@ -151,7 +151,8 @@ class LrScale(Estimator):
             problem = _why_not_scalable(optimizer, traits, self._comm)
             if problem:
                 raise ConfigError(f"lr_scale cannot be applied: {problem[0]}; {problem[1]}")
-            has_effect |= bool(traits and traits.adaptive)
+            if traits and traits.adaptive:
+                has_effect = True
         if not has_effect:
             raise ConfigError(
                 "lr_scale only applies to adaptive optimizers such as Adam; change the learning rate instead"
@@ -193,7 +194,8 @@ class LrScale(Estimator):
         traits = update.traits
         if traits is None:
             return
-        running = self._running[update] = _RunningUpdate()
+        running = _RunningUpdate()
+        self._running[update] = running
         for unit in _scaling_units(update.optimizer, traits):
             keys = self._sampled_keys(update, unit)
             states = self._states(update.optimizer, keys)
@@ -363,13 +365,10 @@ def _scale_group(group: dict[str, Any], traits: Traits, scale: float) -> list[_O
     decay = traits.decay_of(group)
     if decay and LR_POWERS[decay]:
         scaled["weight_decay"] = group["weight_decay"] / scale ** LR_POWERS[decay]
-    if traits.compiled:
-        scaled = {
-            key: value
-            if isinstance(value, Tensor)
-            else torch.tensor(value, dtype=torch.float32, device="cpu")
-            for key, value in scaled.items()
-        }
+    if traits.compiled:  # a new number would make it compile its step again
+        for key, value in scaled.items():
+            if not isinstance(value, Tensor):
+                scaled[key] = torch.tensor(value, dtype=torch.float32, device="cpu")
     return [_Override(group, key, value, scale) for key, value in scaled.items()]
 
 

@@ -89,7 +89,9 @@ def average_moments(comm: Communicator, optimizers: OptimizerSet) -> None:
             )
         moments.update(found)
     # A parameter has no state on a peer where it has not received a gradient yet.
-    for name in sorted(set(moments).intersection(*comm.all_gather(list(moments)).values())):
+    names_by_rank = comm.all_gather(list(moments))
+    common = set(moments).intersection(*names_by_rank.values())
+    for name in sorted(common):
         own, mean = local(moments[name]), comm.average(moments[name])
         # A second moment can overflow while the weights stay finite, which must not spread.
         own.copy_(mean.where(mean.isfinite(), own))

@@ -18,14 +18,14 @@ from .turns import OptimizerTurns
 class OptimizerSet:
     """The optimizers that train the model.
 
-    A container is an optimizer that leaves its updates to others, its parts. It takes one turn per step, but
-    the parts have the learning rates, the multipliers and usually the state.
+    Some optimizers, called *containers* here, leave their updates to other optimizers, their *parts*. The
+    script steps the container, but the parts have the learning rates, the multipliers and usually the state.
 
     Attributes:
         turns: The optimizers that a step waits for.
-        updaters: Those that change the parameters themselves.
-        attached: Those whose state dicts are part of a checkpoint.
-        settings: The hyperparameters with which each of those began the run.
+        updaters: The optimizers that change the parameters themselves, which excludes containers.
+        attached: The optimizers whose state dicts are part of a checkpoint.
+        settings: The hyperparameters with which each attached optimizer began the run.
         manual_lr: The learning rate of the last hand-written update.
         on_attach: Called after an optimizer was added.
         on_discover: Called before an optimizer is added at its first step.
@@ -90,7 +90,7 @@ class OptimizerSet:
         return True
 
     def _add_turn(self, optimizer: Optimizer) -> None:
-        """A container takes over the turns of its parts, and a part that steps alone its container's."""
+        """Makes steps wait for an optimizer, instead of for its parts or for a container that holds it."""
         replaced = self._descendants(optimizer)
         for container in list(self._parts):
             if optimizer in self._descendants(container):
@@ -116,10 +116,8 @@ class OptimizerSet:
     def _forget_predecessor(self, updater: Optimizer) -> None:
         """An optimizer that the script creates anew replaces one with the same class and parameters."""
         for old in [other for other in self.updaters if self.key(other) == self.key(updater)]:
-            dropped = [
-                old,
-                *(container for container in list(self._parts) if old in self._descendants(container)),
-            ]
+            containers = [container for container in list(self._parts) if old in self._descendants(container)]
+            dropped = [old, *containers]
             self.updaters.remove(old)
             self.attached = [other for other in self.attached if other not in dropped]
             self.turns.remove(dropped)
@@ -187,7 +185,11 @@ class OptimizerSet:
         return named
 
     def usage_keys(self, updater: Optimizer) -> dict[int, int]:
-        """Numbers the pairs of an updater and a parameter, because each pair has its own steps of use."""
+        """Returns a key for each of an optimizer's parameters, by the parameter's index.
+
+        The update rule keeps its statistics under these keys. Two optimizers that share a parameter may use
+        it in different steps, so they get different keys for it.
+        """
         keys = {index: index for index in self.indices(updater)}
         for earlier in self.updaters[: self.updaters.index(updater)]:
             for index in keys.keys() & self.indices(earlier):
@@ -196,8 +198,10 @@ class OptimizerSet:
 
     def lr(self) -> float:
         """Returns the largest learning rate, or NaN if there is none."""
-        rates = [group.get("lr") for optimizer in self.updaters for group in optimizer.param_groups]
-        return max((float(rate) for rate in rates if rate is not None), default=self.manual_lr)
+        rates = []
+        for optimizer in self.updaters:
+            rates += [float(group["lr"]) for group in optimizer.param_groups if group.get("lr") is not None]
+        return max(rates, default=self.manual_lr)
 
     def relative_lrs(self, lr: float) -> list[tuple[int, float]]:
         """Returns (index, learning rate / ``lr``) for the parameters with a smaller learning rate."""

@@ -311,14 +311,21 @@ def unwrap_optimizers(optimizer: Any) -> list[Optimizer]:
             f"expected a torch.optim.Optimizer, got {type(optimizer).__name__}; if it wraps one, pass that "
             "instead"
         )
-    return [inner for part in parts for inner in unwrap_optimizers(part)]
+    return _unwrap_all(parts)
+
+
+def _unwrap_all(optimizers: list[Optimizer]) -> list[Optimizer]:
+    found = []
+    for optimizer in optimizers:
+        found += unwrap_optimizers(optimizer)
+    return found
 
 
 def parts_of(optimizer: Optimizer) -> list[Optimizer]:
     """Returns the optimizers to which a container leaves all its parameters, or nothing for any other."""
     if traits_of(optimizer):  # the entry describes the whole update, however it comes about
         return []
-    parts = [inner for held in _held_optimizers(optimizer) for inner in unwrap_optimizers(held)]
+    parts = _unwrap_all(_held_optimizers(optimizer))
     covered = {parameter for part in parts for parameter in parameters_of(part)}
     if optimizer in parts or not covered.issuperset(parameters_of(optimizer)):
         return []
@@ -328,7 +335,7 @@ def parts_of(optimizer: Optimizer) -> list[Optimizer]:
 def nested_optimizers(optimizer: Optimizer) -> list[Optimizer]:
     """Returns the optimizer and all those inside it, at any depth."""
     found = [optimizer]
-    for owner in found:
+    for owner in found:  # also visits those that the loop appends
         found += [held for held in _held_optimizers(owner) if held not in found]
     return found
 

@@ -30,19 +30,17 @@ class _Rewind:
     def __init__(self, scheduler: LRScheduler, position: Mapping[str, Any] | None = None) -> None:
         self.scheduler = scheduler
         if not position:
-            groups = [
-                {key: copy.deepcopy(group[key]) for key in self._SCHEDULED if key in group}
-                for group in scheduler.optimizer.param_groups
-            ]
+            groups = []
+            for group in scheduler.optimizer.param_groups:
+                groups.append({key: copy.deepcopy(group[key]) for key in self._SCHEDULED if key in group})
             position = {"last_epoch": _calls_of(scheduler), "state": scheduler.state_dict(), "groups": groups}
         self.position: Mapping[str, Any] = position
         self.last_epoch: int = self.position["last_epoch"]
 
     def apply(self) -> None:
         self.scheduler.load_state_dict(self.position["state"])
-        for group, values in zip(
-            self.scheduler.optimizer.param_groups, self.position["groups"], strict=False
-        ):
+        groups = self.scheduler.optimizer.param_groups
+        for group, values in zip(groups, self.position["groups"], strict=False):
             for key, value in values.items():
                 if isinstance(group[key], Tensor):  # a captured graph refers to its memory
                     group[key].copy_(value)
@@ -64,17 +62,20 @@ class SchedulerSync:
 
     def __init__(self, elastic: bool, shares_steps: bool = False) -> None:
         self.step = 0
-        self._elastic, self._shares_steps = elastic, shares_steps
-        self._restored: list[str] = []  # until the step count after loading is known
-        self._missed: dict[str, int] = {}
-        self._advances: dict[str, int | None] = {}  # of last_epoch in every step so far; None if they differ
-        self._before: dict[str, int] = {}  # last_epoch at the start of this iteration
-        self._began = 0  # the step count then
-        self._unmade: dict[str, int] = {}  # by the job that saved the state
-        self._surplus: dict[str, int] = {}  # calls that have yet to be undone
-        self._rewinds: dict[str, list[_Rewind]] = {}  # to the last two positions
-        self._saved_positions: dict[str, list[Mapping[str, Any]]] = {}  # of restored schedulers
+        self._elastic = elastic
+        self._shares_steps = shares_steps
+        self._began = 0  # the step count at the start of this iteration
+        self._restored: list[str] = []  # the objects that were loaded since the last catch_up()
         self._advanced: set[str] = set()  # the schedulers that some iteration has advanced
+
+        # The following are keyed by the name of a scheduler.
+        self._missed: dict[str, int] = {}  # the steps that it has missed
+        self._advances: dict[str, int | None] = {}  # its calls per step so far, or None if they vary
+        self._before: dict[str, int] = {}  # its last_epoch at the start of this iteration
+        self._unmade: dict[str, int] = {}  # the calls that it lacked when its state was saved
+        self._surplus: dict[str, int] = {}  # the calls that have yet to be undone
+        self._rewinds: dict[str, list[_Rewind]] = {}  # ways back to its last two positions
+        self._saved_positions: dict[str, list[Mapping[str, Any]]] = {}  # those positions, as loaded
 
     def check(self, name: str, value: object, of_rank: bool) -> None:
         """Raises ConfigError if ``value`` is a scheduler that could not follow the step of this run."""
@@ -108,24 +109,28 @@ class SchedulerSync:
         return calls
 
     def state_dict(self, unmade_calls: Mapping[str, int]) -> dict[str, Any]:
+        # The boundary that saves this state may repeat the step, which the next job then has to undo.
+        positions = {}
+        for name, rewinds in self._rewinds.items():
+            positions[name] = [rewind.position for rewind in rewinds]
         return {
             "step": self.step,
             "missed": dict(self._missed),
             "advances": dict(self._advances),
             "unmade": {**self._unmade, **unmade_calls},
             "surplus": dict(self._surplus),
-            # The boundary that saves this state may repeat the step, which the next job then has to undo.
-            "positions": {
-                name: [each.position for each in rewinds] for name, rewinds in self._rewinds.items()
-            },
+            "positions": positions,
         }
 
     def load_state_dict(self, state: Mapping[str, Any], names: Iterable[str]) -> None:
-        """``names`` are those of the objects that were saved with ``state``."""
+        """Loads the state. ``names`` are those of the registered objects that were saved with it."""
         self.step = state["step"]
-        self._missed, self._advances = dict(state["missed"]), dict(state["advances"])
-        self._restored, self._unmade = list(names), dict(state["unmade"])
-        self._surplus, self._rewinds = dict(state["surplus"]), {}
+        self._restored = list(names)
+        self._missed = dict(state["missed"])
+        self._advances = dict(state["advances"])
+        self._unmade = dict(state["unmade"])
+        self._surplus = dict(state["surplus"])
+        self._rewinds = {}
         self._saved_positions = dict(state["positions"])
 
     def forget_positions(self, names: Iterable[str]) -> None:
@@ -154,34 +159,44 @@ class SchedulerSync:
         if step > self.step:
             for name in self._restored:
                 self._missed[name] = self._missed.get(name, 0) + step - self.step
-        self.step, self._began, self._restored = step, step, []
+        self.step = step
+        self._began = step
+        self._restored = []
         for name, scheduler in _schedulers_in(objects).items():
-            calls = self._unmade.pop(name, 0)
-            if positions := self._saved_positions.pop(name, None):
-                self._rewinds[name] = [_Rewind(scheduler, position) for position in positions]
-            if name in self._missed and name in self._advances:
-                missed, advance = self._missed.pop(name), self._advances[name]
-                if advance is None:
-                    raise ConfigError(
-                        f"this peer skipped {missed} steps, and cannot know which of them advanced '{name}'; "
-                        f"{_REMEDY}"
-                    )
-                calls += advance * missed
-            if jump and name in self._advanced and self._advances.get(name, 0) is None:
+            self._catch_up_one(name, scheduler, jump)
+
+    def _catch_up_one(self, name: str, scheduler: LRScheduler, jump: int) -> None:
+        """Makes or undoes calls of a scheduler. ``jump`` is how far other peers have moved the job's step."""
+        positions = self._saved_positions.pop(name, None)
+        if positions:
+            self._rewinds[name] = [_Rewind(scheduler, position) for position in positions]
+
+        calls = self._unmade.pop(name, 0)
+        if name in self._missed and name in self._advances:
+            missed, advance = self._missed.pop(name), self._advances[name]
+            if advance is None:
                 raise ConfigError(
-                    f"the job's step has jumped to {step}, and the scheduler '{name}' cannot follow it, "
-                    f"because only some steps advance it; {_REMEDY}"
+                    f"this peer skipped {missed} steps, and cannot know which of them advanced '{name}'; "
+                    f"{_REMEDY}"
                 )
-            if self._shares_steps:
-                calls_per_step = self._advances.get(name) or 0
-                calls = self._remove_surplus(name, scheduler, calls + jump * calls_per_step)
-            for _ in range(calls):
-                _repeat_call(scheduler)
-            self._before[name] = _calls_of(scheduler)
-            if self._shares_steps:
-                self._remember(name, scheduler)
+            calls += advance * missed
+        if jump and name in self._advanced and self._advances.get(name, 0) is None:
+            raise ConfigError(
+                f"the job's step has jumped to {self.step}, and the scheduler '{name}' cannot follow it, "
+                f"because only some steps advance it; {_REMEDY}"
+            )
+        if self._shares_steps:
+            calls_per_step = self._advances.get(name) or 0
+            calls = self._remove_surplus(name, scheduler, calls + jump * calls_per_step)
+
+        for _ in range(calls):
+            _repeat_call(scheduler)
+        self._before[name] = _calls_of(scheduler)
+        if self._shares_steps:
+            self._remember(name, scheduler)
 
     def _remember(self, name: str, scheduler: LRScheduler) -> None:
+        """Adds the scheduler's present position to those that it can be rewound to, and keeps two."""
         last = [rewind for rewind in self._rewinds.get(name, [])[-1:] if rewind.scheduler is scheduler]
         if not last or last[0].last_epoch != _calls_of(scheduler):
             self._rewinds[name] = [*last, _Rewind(scheduler)]

@@ -136,7 +136,9 @@ class TensorCombiner:
 
     def _choose_copied(self, tensors: dict[str, Tensor], singular: set[str]) -> tuple[set[str], int]:
         """Returns the names for which ``is_copied()`` holds on the first peer, and the lowest live rank."""
-        own = "".join(str(int(is_copied(local(value), name in singular))) for name, value in tensors.items())
+        own = ""  # one character per tensor
+        for name, value in tensors.items():
+            own += "1" if is_copied(local(value), name in singular) else "0"
         verdicts = self._comm.all_gather(own)
         root = min(verdicts)
         node = next(ranks for ranks in self._comm.ranks_by_node if root in ranks)
@@ -245,7 +247,11 @@ class TensorCombiner:
         groups = [tuple(digests)]
         if sharded:  # shards are comparable only between processes with the same local rank
             groups = list(zip(*self._comm.ranks_by_node, strict=True))
-        return any(len({digests[rank][name] for rank in ranks if rank in digests}) > 1 for ranks in groups)
+        for ranks in groups:
+            distinct = {digests[rank][name] for rank in ranks if rank in digests}
+            if len(distinct) > 1:
+                return True
+        return False
 
     def _fetch_from_survivor(self, batch: dict[str, Tensor], root: int) -> tuple[dict[str, Tensor], int]:
         """Like ``_fetch()``, but turns to the lowest live rank if the root fails. Also returns the root."""

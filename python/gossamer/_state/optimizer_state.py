@@ -104,9 +104,8 @@ class OptimizerStates:
 
     def restore_groups(self, optimizer: Optimizer) -> None:
         """Undoes changes of the parameter groups since they were loaded, unless a step has followed."""
-        for group, values in zip(
-            optimizer.param_groups, self._loaded_groups.get(optimizer, []), strict=False
-        ):
+        loaded = self._loaded_groups.get(optimizer, [])
+        for group, values in zip(optimizer.param_groups, loaded, strict=False):
             group.update(_copy_values(values))
 
     def end_step(self) -> None:
@@ -172,7 +171,8 @@ def _check_bitsandbytes(optimizer: Any) -> None:
     block_size = levels = 256
     momenta = 2 if optimizer.optimizer_name == "ademamix" else 1
     for parameter in parameters_of(optimizer):
-        if not (state := optimizer.state.get(parameter)):
+        state = optimizer.state.get(parameter)
+        if not state:
             continue
         size, dtype = parameter.numel(), state["state1"].dtype
         blocks = math.ceil(size / block_size)

@@ -17,7 +17,7 @@ def is_loader(value: object) -> bool:
 
 
 class RankFile:
-    """Keeps that state for a process that continues from a neighbour's state or another rank's checkpoint.
+    """Stores a rank's own state, for a process that takes the rest from a neighbour or another rank.
 
     The rank's own checkpoints would not do: they are rare, and are removed while the rank is absent.
     An elastic run writes the file after every step. Modules and optimizers are too large for that, and have a
@@ -27,7 +27,9 @@ class RankFile:
     WEIGHTS_INTERVAL = 10  # steps
 
     def __init__(self, directory: str, run: str, rank: int, *, weights: bool = False) -> None:
-        self._path, self._run = Path(directory, "ranks", f"{rank}-weights" if weights else str(rank)), run
+        name = f"{rank}-weights" if weights else str(rank)
+        self._path = Path(directory, "ranks", name)
+        self._run = run
 
     def write(self, step: int, states: Mapping[str, Any]) -> None:
         """Replaces the file. Like a failed checkpoint, a failure does not end training."""

@@ -200,12 +200,14 @@ class ModelReplica:
         Yields:
             A set that receives the indices of the modified parameters when the block ends.
         """
-        flat, modified = self._flat, set[int]()
+        flat = self._flat
+        modified: set[int] = set()
         if not (self._comm.has_local_model or self.copies.pairs()):
             yield modified
             return
         with torch.inference_mode(False):
-            self._backup = backup = Backup(flat.views)
+            backup = Backup(flat.views)
+            self._backup = backup
             swapped = self._swap(self._parameter_aliases())
         state_dicts = _StateDictViews(flat.model)
         self._modes = self.copies.modes()
@@ -381,12 +383,11 @@ def _buffers_kept_in_place(model: nn.Module, tracked: set[int]) -> Iterator[None
 
     It also undoes their conversion, as by ``model.half()`` or ``model.cpu()`` before an export.
     """
-    slots = [
-        (module, name, buffer)
-        for module in model.modules()
-        for name, buffer in module.named_buffers(recurse=False)
-        if id(buffer) in tracked
-    ]
+    slots = []
+    for module in model.modules():
+        for name, buffer in module.named_buffers(recurse=False):
+            if id(buffer) in tracked:
+                slots.append((module, name, buffer))
     try:
         yield
     finally:
@@ -431,7 +432,8 @@ class _StateDictViews:
 
     def _record(self, module: nn.Module, state: dict[str, Any], prefix: str, _: object) -> None:
         for name, parameter in module.named_parameters(recurse=False, remove_duplicate=False):
-            if (view := state.get(prefix + name, parameter)) is not parameter:
+            view = state.get(prefix + name, parameter)
+            if view is not parameter:
                 self._views.append(weakref.ref(view))
 
     def detach(self, parameters: Iterable[Tensor]) -> None:
@@ -441,8 +443,9 @@ class _StateDictViews:
         sources = {parameter.data_ptr(): parameter for parameter in parameters}
         copy_of = functools.cache(lambda address: sources[address].clone())
         for reference in self._views:
-            if (view := reference()) is not None and view.data_ptr() in sources:
-                # NumPy arrays of the view still point to the old memory.
+            view = reference()
+            if view is not None and view.data_ptr() in sources:
+                # NumPy arrays of the view still point to the old memory, so keep that alive with the view.
                 weakref.finalize(view, id, view.untyped_storage())
                 with torch.inference_mode(view.is_inference()):
                     view.data = copy_of(view.data_ptr()).as_strided(view.shape, view.stride())

@@ -84,9 +84,12 @@ class StatePart(Protocol):
 class TrainingState:
     """The model, optimizers, registered objects and random number generators of one process.
 
-    Saved state whose owner is not yet known is kept until that owner is attached or registered. A registered
-    object belongs to the job, so that any peer's copy will do, or to this rank, which never loads another's.
-    A pending state whose name is in ``_of_rank`` has always come from this rank, whatever other peers claim.
+    Loaded state is *pending* until the script attaches or registers its owner.
+
+    A registered object belongs either to the job or to this rank. For an object of the job, such as a
+    scheduler, any peer's copy will do. An object of the rank, such as its data loader, never loads another
+    rank's state. A pending state whose name is in ``_of_rank`` has therefore always come from this rank,
+    whatever other peers claim.
 
     Attributes:
         user_values: The keyword arguments of the last ``save()``, or those that were loaded.
@@ -256,8 +259,10 @@ class TrainingState:
         step, (data_file, weights_file) = self._schedulers.step, self._rank_files
         large = self._rank_weights()
         states = dict(data_states)
-        if self._elastic and (position := self.epochs.position(step)):
-            states[_EPOCHS] = position
+        if self._elastic:
+            position = self.epochs.position(step)
+            if position:
+                states[_EPOCHS] = position
         if states:
             data_file.write(step, states)
         if large and with_weights:
@@ -571,13 +576,7 @@ class TrainingState:
             names = bytearray("\n".join(copied).encode())
             tensors["copied_tensors"] = torch.frombuffer(names, dtype=torch.uint8)
 
-        roles: dict[int, TensorRole] = {}  # by address
-        for optimizer in self._optimizers.by_name().values():
-            for moment in known_moments(optimizer):
-                roles[local(moment).data_ptr()] = TensorRole.MOMENT
-            for moment in map(local, known_momentum(optimizer)):
-                if is_dense(moment):
-                    roles[moment.data_ptr()] = TensorRole.MOMENTUM
+        roles = self._roles_of_moments()
         entries = []
         for name, tensor in tensors.items():
             role = TensorRole.ESSENTIAL
@@ -588,6 +587,17 @@ class TrainingState:
             if tensor.numel():
                 entries.append(self._entry(name, tensor, name in in_model, role))
         return to_json(saved), entries
+
+    def _roles_of_moments(self) -> dict[int, TensorRole]:
+        """Returns the roles of the optimizers' moving averages, by their addresses."""
+        roles: dict[int, TensorRole] = {}
+        for optimizer in self._optimizers.by_name().values():
+            for moment in known_moments(optimizer):
+                roles[local(moment).data_ptr()] = TensorRole.MOMENT
+            for moment in map(local, known_momentum(optimizer)):
+                if is_dense(moment):
+                    roles[moment.data_ptr()] = TensorRole.MOMENTUM
+        return roles
 
     def _entry(self, name: str, tensor: Tensor, in_model: bool, role: TensorRole) -> _Entry:
         data = as_bytes(tensor)
@@ -665,7 +675,8 @@ class TrainingState:
             omitted = set.intersection(*self._comm.node.all_gather(omitted))
         self._flat.reshard()
         seen = {id(self._flat.frozen[name]) for name in omitted}
-        headers, tensors = [], list[Any]()
+        headers = []
+        tensors: list[Tensor] = []
         for name, value in self._flat.model.state_dict(keep_vars=True).items():
             if not isinstance(value, Tensor) or id(value) in seen:
                 continue
@@ -696,7 +707,8 @@ class TrainingState:
 
     def warn_about_unused(self) -> None:
         """Warns if loaded state never found its owner."""
-        if unused := [*self._optimizer_states.pending, *self._pending_objects]:
+        unused = [*self._optimizer_states.pending, *self._pending_objects]
+        if unused:
             warnings.warn(
                 f"the saved state of {printable(', '.join(unused))} has not been restored; use the same "
                 "optimizers and register_state() calls as the run that saved it",
@@ -764,12 +776,13 @@ class TrainingState:
         return {**dict(zip(self._flat.names, self._flat.parameters, strict=True)), **self._flat.frozen}
 
     def _persistent_buffers(self) -> dict[str, Tensor]:
-        return {
-            clean_name(name): buffer
-            for path, module in self._flat.model.named_modules()
-            for name, buffer in module.named_buffers(path, recurse=False)
-            if name.rpartition(".")[2] not in module._non_persistent_buffers_set
-        }
+        buffers = {}
+        for path, module in self._flat.model.named_modules():
+            for name, buffer in module.named_buffers(path, recurse=False):
+                attribute = name.rpartition(".")[2]
+                if attribute not in module._non_persistent_buffers_set:
+                    buffers[clean_name(name)] = buffer
+        return buffers
 
     def _stateful_modules(self) -> dict[str, nn.Module]:
         return {
@@ -801,7 +814,7 @@ def _drop_incomplete(state: dict[str, Any], absent: set[str]) -> None:
 
 
 def _drop_replica(state: dict[str, Any]) -> None:
-    """Leaves only the progress of the job. What belongs to the weights stays with them, however small."""
+    """Drops the weights from a state, along with everything that fits only them. The job's progress stays."""
     state["model"], state["parts"] = {}, {}
     for entry in state["optimizers"].values():
         if "state_dict" in entry:

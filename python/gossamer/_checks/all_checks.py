@@ -21,19 +21,22 @@ from .setup import (
     UndeclaredAccumulationCheck,
 )
 
-INSPECTED_STEPS, INSPECTION_PERIOD = 16, 256
+INSPECTED_STEPS = 16  # all checks watch this many steps at the start of each period
+INSPECTION_PERIOD = 256  # steps
 
 
 class Checks:
     """The observers of one peer. Iterating over it yields those that watch the current step.
 
-    A script that passes the checks is likely to keep passing them. All of them therefore watch only the first
-    steps of each period, which begins anew with gossip and with each new optimizer. Warnings about
-    the whole run come from the main process, which is rank 0 unless that is absent.
+    A script that passes the checks is likely to keep passing them. To save time, all of them watch only the
+    first few steps of each period, and the rest is left to those whose ``keeps_watching()`` is true. A new
+    period also begins when the exact start ends, and when an optimizer takes its first step.
+
+    Warnings about the whole run come from the main process, which is rank 0 unless that is absent.
 
     Args:
         comm: The peer's communicator.
-        optimizers: Those of the model.
+        optimizers: The optimizers that update the model.
         collectives_remedy: What to do about ``torch.distributed`` collectives in every step.
 
     Attributes:
@@ -78,7 +81,7 @@ class Checks:
             self._inspect()
 
     def _inspect(self) -> None:
-        """Begins a period."""
+        """Begins a period, in whose first steps all checks watch."""
         self._steps = 0
         self._watching = self.everyone
 
@@ -97,6 +100,7 @@ class Checks:
         self._follow_aggregator()
 
     def _follow_aggregator(self) -> None:
+        """Tells the checks if this process has taken over from a main process that has failed."""
         was_main, self._comm.aggregator = self._comm.is_main, self._comm.group.aggregator
         if self._comm.is_main and not was_main:
             for check in self.everyone:

@@ -32,7 +32,8 @@ class CommunicatingOptimizerCheck(StepCheck):
 
     def keeps_watching(self) -> bool:
         # An unknown optimizer may begin to communicate at any step, as after a warm-up.
-        return not self._optimizers.are_built_in() or any(map(any, self._recent.values()))
+        has_communicated = any(map(any, self._recent.values()))
+        return has_communicated or not self._optimizers.are_built_in()
 
     def optimizer_starts(self, optimizer: Optimizer) -> None:
         if self._comm.has_local_model:
@@ -92,20 +93,22 @@ class PerStepCollectiveCheck(StepCheck):
         elif len(self._counts) > self._STEPS:
             self._active = False
             self._timer.close()
-            share = self._blocked_s / (time.perf_counter() - self._timed_since)
-            # On a GPU, a collective blocks the stream instead of the process.
-            cost = ""
-            if share >= 0.01:
-                cost = f"they take at least {share:.0%} of the step time\n"
-            warnings.warn(
-                f"the script or a library runs {(count - self._counts[0]) / self._STEPS:.3g} "
-                "torch.distributed collectives per step\n"
-                f"{cost}each makes all {self._comm.world_size} processes wait for the slowest, which "
-                "cancels the benefit of gossip\n"
-                "waited_s does not include that time\n"
-                f"{self._remedy}",
-                stacklevel=1,
-            )
+            self._warn(per_step=(count - self._counts[0]) / self._STEPS)
+
+    def _warn(self, per_step: float) -> None:
+        share = self._blocked_s / (time.perf_counter() - self._timed_since)
+        # The share is a lower bound, because on a GPU a collective blocks the stream instead of the process.
+        cost = ""
+        if share >= 0.01:
+            cost = f"they take at least {share:.0%} of the step time\n"
+        warnings.warn(
+            f"the script or a library runs {per_step:.3g} torch.distributed collectives per step\n"
+            f"{cost}each makes all {self._comm.world_size} processes wait for the slowest, which "
+            "cancels the benefit of gossip\n"
+            "waited_s does not include that time\n"
+            f"{self._remedy}",
+            stacklevel=1,
+        )
 
     def _start_timer(self) -> None:
         """Times ``Work.wait()``, in which collectives block.
@@ -212,7 +215,8 @@ class LocalModelCheck(StepCheck):
     def _saving(self, *_: object) -> None:
         if self._peer.aborting:  # a stop saves the local weights on purpose
             return
-        self._copies_every_step |= self._last_reads.get("state_dict() returns") == self._steps - 1
+        if self._last_reads.get("state_dict() returns") == self._steps - 1:
+            self._copies_every_step = True
         self._read("state_dict() returns")
 
     def _forward(self, module: nn.Module, _: object) -> None:
@@ -220,7 +224,9 @@ class LocalModelCheck(StepCheck):
             self._read("the script is evaluating")
 
     def _read(self, action: str) -> None:
-        previous, self._last_reads[action] = self._last_reads.get(action, 0), self._steps
+        """Warns about a read of the model, unless the script made the same one in the previous step."""
+        previous = self._last_reads.get(action, 0)
+        self._last_reads[action] = self._steps
         if self._active and previous < self._steps - 1:
             self._active = False
             warnings.warn(

@@ -134,7 +134,7 @@ class LearningRateCheck(_DecisionCheck):
 
     def _rates_to_compare(self, theirs: StepRate) -> list[StepRate]:
         """Returns this peer's rates around that step, or nothing if they do not show what it had there."""
-        matching = [own for own in self._history if 0 in _lead(own, theirs)]
+        matching = [own for own in self._history if 0 in _lead(own, theirs)]  # by either way of counting
         if not self._slack:
             return matching
         # A slow peer omits step numbers, so the interval extends to the nearest ones that it has had.
@@ -151,7 +151,10 @@ class LearningRateCheck(_DecisionCheck):
 
 
 def _lead(own: StepRate, theirs: StepRate) -> tuple[int, int]:
-    """Some loops advance their scheduler in a step that GradScaler skips, and others do not."""
+    """Returns how far ``own`` is ahead of ``theirs``, counted in steps and counted in updates.
+
+    Both matter, because only some loops advance their scheduler in a step that GradScaler skips.
+    """
     return own.step - theirs.step, own.updates - theirs.updates
 
 
@@ -208,7 +211,9 @@ class LockstepStopCheck(_DecisionCheck):
         while self._their_exits and self._their_exits[0][0] < self._position:
             position, rank = self._their_exits.pop(0)
             if position not in self._own_exits:
-                step = position.iteration + position.has_stepped
+                step = position.iteration
+                if position.has_stepped:
+                    step += 1
                 self._warn(
                     f"rank {rank} left its training loop at step {step}, but rank {self._rank} goes on, "
                     "and has to wait until that rank calls finish(); to stop early, decide from a value that "
@@ -256,6 +261,7 @@ class LooseStopCheck(_DecisionCheck):
             self._announce()
 
     def _announce(self) -> None:
+        """Sends the message about an exit that ``loop_left()`` has held back."""
         if self._unsent:
             self._send(self._unsent)
             self._unsent = None
@@ -272,5 +278,8 @@ class LooseStopCheck(_DecisionCheck):
                 )
 
     def _has_left_too(self, theirs: LoopExit) -> bool:
-        """A member that has joined late has left fewer loops than the others."""
+        """Returns whether this peer has made the same exit.
+
+        The exits are matched by their count or by their step, because a late joiner has left fewer loops.
+        """
         return theirs.number <= len(self._own_exits) or theirs.iteration in self._own_exits

@@ -19,11 +19,11 @@ from .observer import StepCheck
 class _Evidence:
     """What ``DiscardedMixingCheck`` knows about one optimizer."""
 
-    exchanges_left: int = 256
-    stepped: Tensor | None = None  # the sample after the previous step
-    probe: float = 0.0  # the size of the next probe, if the optimizer is suspected
-    lost_probes: int = 0
-    support: int = 0  # not negative if three quarters of the moves went in the direction of their shift
+    exchanges_left: int = 256  # how many more exchanges to watch; 0 once the optimizer has passed
+    stepped: Tensor | None = None  # the sampled weights after the previous update
+    probe: float = 0.0  # how far the next probe shifts the weights; 0 unless the optimizer is suspected
+    lost_probes: int = 0  # the number of probes so far
+    support: int = 0  # not negative if at least three quarters of the weights have followed their shift
 
 
 class _Sample(NamedTuple):
@@ -38,14 +38,17 @@ class _Sample(NamedTuple):
 class DiscardedMixingCheck(StepCheck):
     """Rejects an optimizer that overwrites the weights from a private copy, which undoes the mixing.
 
-    It samples the optimizer's largest parameter after the first exchanges. A step that returns to the values
-    from before the mixing is only a suspicion, because the gradient of skewed data can do the same. The next
-    steps then start from shifted values, which the gradient has not seen. An ordinary update keeps the shift,
-    which is removed again. Clipping, rounding or strong decay may erase most of it, but unlike with a private
-    copy, the weights then still move in its direction.
+    The check compares a sample of the optimizer's largest parameter before and after each update. If an
+    update moves the weights back to where they were before the exchange, the optimizer becomes a suspect.
+    That is no proof, because the gradient of skewed data can do the same.
 
-    The shift can change the rounding. This is the only check with any effect on training, and it leaves the
-    optimizers of the built-in table alone.
+    The check then probes the optimizer: it shifts the sampled weights between the backward pass and the
+    update. An ordinary update keeps that shift, and the check removes it afterwards. Clipping, rounding or
+    strong weight decay may erase most of it, but the weights still move in its direction. Only an optimizer
+    with a private copy ignores it altogether.
+
+    A probe can change the rounding, so this is the only check with any effect on training. It skips the
+    optimizers that Gossamer knows; see ``is_built_in()``.
     """
 
     _SAMPLE_SIZE = 256
@@ -72,7 +75,9 @@ class DiscardedMixingCheck(StepCheck):
         before = self._sample(parameter).clone()
         shift = None
         if evidence.probe:
-            signs = 1 - 2 * ((torch.arange(len(before), device=before.device) + evidence.lost_probes) % 2)
+            # The signs alternate between neighbouring weights, and from one probe to the next.
+            positions = torch.arange(len(before), device=before.device) + evidence.lost_probes
+            signs = 1 - 2 * (positions % 2)
             shift = (evidence.probe * signs).to(before.dtype)
             self._sample(parameter).add_(shift)
         self._running = _Sample(evidence, parameter, before, shift)
@@ -91,10 +96,17 @@ class DiscardedMixingCheck(StepCheck):
         sample = self._sample(parameter)
         if shift is None:
             self._observe(evidence, before.float().cpu(), sample.to("cpu", torch.float32, copy=True))
-            return
+        else:
+            self._judge_probe(optimizer, evidence, sample, before, shift)
+
+    def _judge_probe(
+        self, optimizer: Optimizer, evidence: _Evidence, sample: Tensor, before: Tensor, shift: Tensor
+    ) -> None:
+        """Removes the shift from the updated ``sample``, and raises if the optimizer keeps ignoring it."""
         move = sample - before
         kept = (move - shift).abs() < evidence.probe / 4
         sample.copy_(torch.where(kept, sample - shift, before))
+
         direction = move.sign() * shift.sign()
         evidence.support += int((direction > 0).sum() - 3 * (direction < 0).sum())
         evidence.lost_probes += 1
@@ -119,6 +131,7 @@ class DiscardedMixingCheck(StepCheck):
         self._evidence = {name: _Evidence(**values) for name, values in state.items()}
 
     def _observe(self, evidence: _Evidence, before: Tensor, after: Tensor) -> None:
+        """Suspects an optimizer whose update has mostly undone the exchange that preceded it."""
         unmixed, evidence.stepped = evidence.stepped, after
         if unmixed is None or unmixed.shape != before.shape or torch.equal(unmixed, before):
             return
@@ -144,4 +157,5 @@ class DiscardedMixingCheck(StepCheck):
 
     def _sample(self, parameter: Tensor) -> Tensor:
         values = flatten(local(parameter))
-        return values[:: len(values) // self._SAMPLE_SIZE | 1]  # an odd stride visits different columns
+        stride = (len(values) // self._SAMPLE_SIZE) | 1  # an odd stride visits different columns
+        return values[::stride]

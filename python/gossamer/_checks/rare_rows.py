@@ -18,12 +18,13 @@ from .observer import StepCheck
 class UnevenRowsCheck(StepCheck):
     """Warns if the peers use different rows of a table. No peer waits for the comparison.
 
-    Each peer sends rows that it has used in a second period. With shuffled data, the main process has used
-    as many of them in the first period as the sender has.
+    The check looks at two consecutive periods of updates. Each peer sends the main process a sample of the
+    rows that it has used in the second period, and says how many of them it had also used in the first. With
+    shuffled data, the main process has used about as many of those rows in its own first period.
     """
 
     _TOPIC = "sparse-rows"
-    _FIRST_END, _SECOND_END = 24, 48  # by the table's clock
+    _FIRST_END, _SECOND_END = 24, 48  # where the periods end, in the unit of ``TableUse.clock``
     _SAMPLE_SIZE = 1024
     _MIN_SHARE = 0.7  # above 1/2, because one table may hold both users and items
 
@@ -61,7 +62,8 @@ class UnevenRowsCheck(StepCheck):
             self._theirs[name] += message.reused
             self._ours[name] += int(self._seen[name][message.rows].sum())
             theirs, ours = self._theirs[name], self._ours[name]
-            if ours < self._MIN_SHARE * theirs and theirs - ours > 3 * math.sqrt(theirs + ours):
+            is_significant = theirs - ours > 3 * math.sqrt(theirs + ours)  # three standard deviations
+            if ours < self._MIN_SHARE * theirs and is_significant:
                 self._active = False
                 advice = self._comm.run.or_all_reduce("shuffle the data across the peers")
                 warnings.warn(
@@ -76,7 +78,7 @@ class PartlySharedRowsCheck(StepCheck):
     """Warns if one estimate of how the peers share rows may not fit all rows of a table."""
 
     _STEPS = 48  # longer than the estimate takes to follow a change
-    _MIN_SHARED = 0.15  # above its noise
+    _MIN_SHARED = 0.15  # above the noise of that estimate
     _MAX_EXCESS = 1.4
 
     def __init__(self, comm: Communicator) -> None:
@@ -144,10 +146,12 @@ class RareParameterCheck(StepCheck):
         if len(self._windows[use.key]) < self._WINDOW:
             return
         steps, uses = zip(*self._windows.pop(use.key), strict=True)
-        if math.sqrt(use.updates * sum(uses) / len(uses)) <= self._MAX_SHORTFALL:
+        shortfall = math.sqrt(use.updates * sum(uses) / len(uses))
+        if shortfall <= self._MAX_SHORTFALL:
             return
         remedy = "shuffle the data across the peers"
-        if all(uses) and steps[-1] - steps[0] >= len(steps):  # there was no chance for the additional updates
+        has_skipped_steps = steps[-1] - steps[0] >= len(steps)
+        if all(uses) and has_skipped_steps:  # the additional updates can only happen in a call of step()
             remedy = "keep it trainable and call its optimizer's step() in every iteration"
         self._warn(
             f"the peers have gradients for '{use.name}' in different steps, so it gets fewer updates and "
@@ -194,7 +198,8 @@ class DenseTableCheck(StepCheck):
         dense = [local(gradient) for gradient in gradients if gradient is not None and not gradient.is_sparse]
         if sum(map(Tensor.numel, dense)) < self._MODEL_SHARE * self._size:
             return
-        used = sum(int(gradient.any(1).sum()) for gradient in dense) / sum(map(len, dense))
+        used_rows = sum(int(gradient.any(1).sum()) for gradient in dense)
+        used = used_rows / sum(map(len, dense))
         if 0 < used < self._USED_SHARE:
             advice = self._comm.run.or_all_reduce("use sparse=True with SparseAdam or Adagrad")
             warnings.warn(

@@ -22,7 +22,7 @@ class LocalRescalingCheck(StepCheck):
     and so are the powers of two of a loss scaler and factors that come from statistics of the combined batch.
     """
 
-    _STEPS = 16  # it reads their factors a step later
+    _STEPS = 16  # per inspection; their factors are read a step later, so that nothing waits for the GPU
     _TENSORS = 4  # per backward pass; each takes a dozen kernel launches
     _TOLERANCE = 0.02  # in the logarithm to base 2; it exceeds the rounding error of bfloat16
 
@@ -32,10 +32,11 @@ class LocalRescalingCheck(StepCheck):
         self._active = comm.is_main and comm.group.size > 1
         self._steps = self._inspections = 0
         self._chosen: set[int] = set()
-        # By position: the row and column of the element, and the value that the optimizer should get. The row
-        # of a sparse gradient is a column of its indices.
+        # By the index of a parameter: the row and column of the watched element, and the value that the
+        # optimizer should get. For a sparse gradient, the row is given as a column of its indices.
         self._watched: dict[int, tuple[Tensor, Tensor, Tensor]] = {}
-        # By step and either the position of a parameter, for its factor, or the name or call of a mean.
+        # The measurements of this inspection. The key (step, index) holds the factor by which the script has
+        # rescaled a parameter's gradient, and (step, name) holds a result of estimate_mean().
         self._values: dict[tuple[int, int | str], Tensor] = {}
         self._download: Callable[[], Tensor] | None = None
 
@@ -54,7 +55,8 @@ class LocalRescalingCheck(StepCheck):
             return
         if indices and self._chosen.isdisjoint(indices):
             stride = math.ceil(len(indices) / self._TENSORS)
-            self._chosen.update(sorted(indices, reverse=True)[self._inspections % stride :: stride])
+            first = self._inspections % stride  # each inspection takes other gradients
+            self._chosen.update(sorted(indices, reverse=True)[first::stride])
         for index in self._chosen.intersection(indices):
             self._watch(index)
 
@@ -63,6 +65,7 @@ class LocalRescalingCheck(StepCheck):
             self._watch(index)
 
     def _watch(self, index: int) -> None:
+        """Remembers the position and the value of the largest element of a gradient."""
         gradient = self._gradient(index)
         if gradient is None:
             return
@@ -78,7 +81,7 @@ class LocalRescalingCheck(StepCheck):
             self._watched[index][2].mul_(clipping.factor)
 
     def mean_estimated(self, mean: Mean) -> None:
-        """A loop may divide by the result, or by the sum of a step's results."""
+        """Records the result, and the sum of the step's results, because a loop may divide by either."""
         if self._watches:
             value = mean.value.to(self._flat.device, non_blocking=self._flat.device.type == "cuda")
             for key in (self._steps, mean.call), (self._steps, f"sum/{mean.name}"):
@@ -109,7 +112,8 @@ class LocalRescalingCheck(StepCheck):
             self._chosen.clear()
         download, self._download = self._download, None
         if download:
-            values, self._values = dict(zip(self._values, download().tolist(), strict=True)), {}
+            values = dict(zip(self._values, download().tolist(), strict=True))
+            self._values = {}
             self._judge(values)
         if self._steps == self._STEPS and self._values:
             self._download = start_download(torch.stack([value.float() for value in self._values.values()]))
@@ -140,18 +144,20 @@ class LocalRescalingCheck(StepCheck):
         """Returns whether factors vary, with or without any of the divisors. All are logarithms by step."""
         for divisor in [{}, *divisors]:
             for age in (0, 1):  # a loop may count the tokens of its next batch
-                if not self._varies(
-                    [factor + divisor.get(step - age, 0) for step, factor in factors.items()]
-                ):
+                corrected = [factor + divisor.get(step - age, 0) for step, factor in factors.items()]
+                if not self._varies(corrected):
                     return False
         return True
 
     def _varies(self, logarithms: list[float]) -> bool:
-        changes = sum(
-            abs(math.remainder(a - b, 1)) > self._TOLERANCE for a, b in itertools.pairwise(logarithms)
-        )
-        rescaled = sum(abs(math.remainder(value, 1)) > self._TOLERANCE for value in logarithms)
-        return rescaled > self._STEPS // 2 and changes >= self._STEPS // 4
+        """Returns whether most factors are not powers of two, and they often change between steps."""
+        rescaled = [value for value in logarithms if self._is_fractional(value)]
+        differences = [a - b for a, b in itertools.pairwise(logarithms)]
+        changes = [difference for difference in differences if self._is_fractional(difference)]
+        return len(rescaled) > self._STEPS // 2 and len(changes) >= self._STEPS // 4
+
+    def _is_fractional(self, logarithm: float) -> bool:
+        return abs(math.remainder(logarithm, 1)) > self._TOLERANCE
 
     def _gradient(self, index: int) -> Tensor | None:
         gradient = self._flat.parameters[index].grad

@@ -85,8 +85,8 @@ class BufferSync:
         self._changes: _BufferChanges | None = None  # from that reduction until the next forward pass
         self._changed: set[int] = set()  # by the script during that time, so that a broadcast is due
         self._has_seen_forward = False  # in the current step
-        self._last_forward_in_eval = False  # of those with gradients
-        self._trains_in_eval = False  # that held at the last reduction, as when BatchNorm is frozen
+        self._last_forward_in_eval = False  # whether the last pass with gradients ran in eval() mode
+        self._trains_in_eval = False  # whether that was so at the last reduction, as with a frozen BatchNorm
         self._needs_hooks = enabled and comm.world_size > 1 and any(True for _ in model.buffers())
         self._pauses = 0  # the depth of paused()
         self._hooks = comm.peer.cleanup.enter_context(contextlib.ExitStack())

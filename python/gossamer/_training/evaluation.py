@@ -125,7 +125,9 @@ class Evaluations:
                 return
             is_due = step // self._every > last // self._every
         self._last_step = step
-        if (self._snapshots and self._simulate(self._function, self._snapshots, is_due)) or not is_due:
+        if self._snapshots and self._simulate(self._function, self._snapshots, is_due):
+            return
+        if not is_due:
             return
         with self._peer.evaluation(Attendance.OPTIONAL) as is_joint:
             with self._local_model_check.paused():
@@ -225,16 +227,19 @@ class Evaluations:
                 ) from None
 
     def _warn_about_local_models(self, step: int) -> None:
-        # In a simulation, only the first peer that reaches the step may notice.
-        if self._warns and (
-            not WorkerHandle.simulated or WorkerHandle.simulated.shared.setdefault(Evaluations, self) is self
-        ):
-            self._warns = False
-            warnings.warn(
-                f"from step {step} on, evaluate_every covers only the local models, because the run is not "
-                "synchronous or a peer has finished; finish() evaluates the averaged model",
-                stacklevel=1,
-            )
+        if not self._warns:
+            return
+        # In a simulation, any peer may be the first to notice, and only that one warns.
+        if WorkerHandle.simulated:
+            first = WorkerHandle.simulated.shared.setdefault(Evaluations, self)
+            if first is not self:
+                return
+        self._warns = False
+        warnings.warn(
+            f"from step {step} on, evaluate_every covers only the local models, because the run is not "
+            "synchronous or a peer has finished; finish() evaluates the averaged model",
+            stacklevel=1,
+        )
 
     def _try_once(self) -> None:
         """Makes a faulty function fail now instead of after training."""

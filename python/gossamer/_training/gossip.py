@@ -25,7 +25,7 @@ from .._comm.node import Node, ddp_wrappers
 from .._comm.parameters import reshard
 from .._comm.serialization import deep_copy, dumps, encode, loads
 from .._comm.tensors import float_chunks, is_sharded
-from .._core import ScriptApi, StateSource
+from .._core import Options, ScriptApi, StateSource
 from .._optim.copies import WeightCopies
 from .._optim.estimators import Estimators
 from .._optim.optimizer_set import OptimizerSet
@@ -185,16 +185,7 @@ class Gossip:
         **settings: Any,
     ) -> None:
         check_version(torch)
-        if not isinstance(model, nn.Module):
-            raise TypeError(
-                f"model must be a torch.nn.Module, got {type(model).__name__}; combine several models in a "
-                "torch.nn.ModuleList"
-            )
-        check_count("gradient_accumulation_steps", gradient_accumulation_steps)
-        if evaluate_every is not None:
-            check_count("evaluate_every", evaluate_every)
-            if evaluate is None:
-                raise ConfigError("evaluate_every needs a function to call; pass evaluate=")
+        _check_arguments(model, gradient_accumulation_steps, evaluate, evaluate_every)
         test = None
         if evaluate is not None:
             test = EvaluationFunction(evaluate, model)
@@ -211,74 +202,44 @@ class Gossip:
         )
         if evaluate_every:
             options.consistency = [("evaluate_every", str(evaluate_every))]
+
+        # Join the run.
         reshard(model)
-        if node_group is None and options.is_elastic() and shares_rank_with_siblings():
-            node_group = True
-        if is_launched_as_node():
-            if node_group is False:
-                raise ConfigError(
-                    "an invitation or --nproc-per-node makes these processes one peer; "
-                    "remove node_group=False"
-                )
-            node_group = node_group or True
-        if not node_group and any(map(is_sharded, model.parameters())):
-            raise ConfigError("the model is sharded; pass its process group to join(node_group=...)")
-        if not node_group and any(part.process_group.size() > 1 for part in ddp_wrappers(model)):
-            raise ConfigError(
-                "the model is wrapped in DistributedDataParallel; remove the wrapper, or restrict it to one "
-                "node and pass its process group to join(node_group=...)"
-            )
-        node: Node | None = None
-        if node_group:
-            node = Node(node_group, model)
+        node = _choose_node(model, node_group, options)
+        groups_hosts = node is None and node_group is None
         module = model
         if isinstance(model, DistributedDataParallel):
             module = model.module
-
         self.model = model
-        self._broadcasts_in_forward &= not options.is_elastic()  # rank 0 may be absent
+        if options.is_elastic():  # rank 0 may be absent
+            self._broadcasts_in_forward = False
         buffers_with_gradients = broadcast_buffers is not False and not self._broadcasts_in_forward
-        self._comm = comm = Communicator(options, module, node, buffers_with_gradients, node_group is None)
-        node = comm.node
+        comm = Communicator(options, module, node, buffers_with_gradients, groups_hosts)
         if broadcast_buffers and comm.mixes_models and any(True for _ in module.buffers()):
             warnings.warn(
                 "broadcast_buffers=True applies only while gradients are all-reduced; under gossip, buffers "
                 "stay local until averaged_model() or finish() averages them. Remove the argument",
                 stacklevel=3,
             )
+        self._comm = comm
         self._peer = comm.peer
         self._checkpointer = self._peer.checkpointer
-        self._finished = self._lacks_data_position = False
+        self._finished = False
+        self._lacks_data_position = False
+
+        # Prepare to train. From here on, a failure must be reported to the other peers.
         with comm.guard(recoverable=False):
-            self.node_rank, self.num_nodes = comm.group.rank, comm.group.world_size
-            self.rank, self.world_size = comm.rank, self.num_nodes * comm.node_size
-            self.local_rank, self.local_world_size = comm.run.local_rank, comm.run.local_world_size
-            if node:
-                self.local_rank, self.local_world_size = node.local_rank, node.size
+            self._describe_run()
             if gradient_accumulation_steps > 1:
                 self._peer.worker.set_nominal_micro_batches(gradient_accumulation_steps)
-            self.algorithm = comm.run.algorithm
-            self.config = comm.run.config
-            self.mixes_models = comm.mixes_models
             if comm.run.elastic and not broadcast_buffers:
                 buffers_with_gradients = False  # one member's bad statistics must not reach all members
-
-            self._optimizers = OptimizerSet(comm)
-            self._replica = ModelReplica(comm, WeightCopies(self._optimizers))
-            self._loads = WeightLoadTracker(comm)
-            self._estimators = Estimators(comm, self._optimizers)
-            self._checks = Checks(comm, self._optimizers, self._collectives_remedy)
-            self._buffers = BufferSync(comm, model, buffers_with_gradients)
-            parts: dict[str, StatePart] = {
-                "estimators": self._estimators,
-                "buffers": self._buffers,
-                "mixing_check": self._checks.mixing,
-            }
-            self._state = TrainingState(comm, self._checkpointer, self._replica, self._optimizers, parts)
+            self._create_state(buffers_with_gradients)
             self.attach(*optimizers)
+
             self.output_dir: str = self._peer.reporter.output_dir
-            if node:  # only the leader has one
-                self.output_dir = node.all_gather(self.output_dir)[0]
+            if comm.node:  # only the leader has one
+                self.output_dir = comm.node.all_gather(self.output_dir)[0]
             self._steps = StepBoundaries(
                 comm,
                 self._optimizers,
@@ -301,11 +262,47 @@ class Gossip:
             if self._keeps_weights:
                 self._keep_weights_on_stop(self.output_dir)
 
+    def _describe_run(self) -> None:
+        """Sets the public attributes that tell the script its place in the run."""
+        comm = self._comm
+        self.node_rank = comm.group.rank
+        self.num_nodes = comm.group.world_size
+        self.rank = comm.rank
+        self.world_size = self.num_nodes * comm.node_size
+        if comm.node:
+            self.local_rank = comm.node.local_rank
+            self.local_world_size = comm.node.size
+        else:
+            self.local_rank = comm.run.local_rank
+            self.local_world_size = comm.run.local_world_size
+        self.algorithm = comm.run.algorithm
+        self.config = comm.run.config
+        self.mixes_models = comm.mixes_models
+
+    def _create_state(self, buffers_with_gradients: bool) -> None:
+        """Creates the objects that follow the model and its optimizers, and that checkpoints save."""
+        comm = self._comm
+        self._optimizers: OptimizerSet = OptimizerSet(comm)
+        self._replica: ModelReplica = ModelReplica(comm, WeightCopies(self._optimizers))
+        self._loads: WeightLoadTracker = WeightLoadTracker(comm)
+        self._estimators: Estimators = Estimators(comm, self._optimizers)
+        self._checks: Checks = Checks(comm, self._optimizers, self._collectives_remedy)
+        self._buffers: BufferSync = BufferSync(comm, self.model, buffers_with_gradients)
+        parts: dict[str, StatePart] = {
+            "estimators": self._estimators,
+            "buffers": self._buffers,
+            "mixing_check": self._checks.mixing,
+        }
+        self._state: TrainingState = TrainingState(
+            comm, self._checkpointer, self._replica, self._optimizers, parts
+        )
+
     def _keep_weights_on_stop(self, directory: str, remedy: str = "") -> None:
         usage = "call safetensors.torch.load_model(model, path, strict=False)"  # a frozen base is left out
         self._loop.keep_weights_on_stop(directory, usage, remedy)
 
     def _start(self) -> None:
+        """Collective: gives all processes rank 0's model, or gives this one the state of a running job."""
         flat, node = self._comm.flat, self._comm.node
         flat.bind()
         if node and not node.sharded:
@@ -991,7 +988,8 @@ class Gossip:
                 has no checkpoint.
         """
         read_only = read_only or self._loop.names_step(directory)
-        self._steps.resumes |= not read_only
+        if not read_only:
+            self._steps.resumes = True
         source = self._loop.resume(directory, read_only)
         if source == StateSource.NONE:
             return {}
@@ -1038,7 +1036,8 @@ class Gossip:
         """
         check_count("step", step, minimum=0)
         starts = self._loop.start_at(step)
-        self._lacks_data_position |= starts and step > 0
+        if starts and step > 0:
+            self._lacks_data_position = True
         return starts
 
     @_collective
@@ -1139,7 +1138,7 @@ class Gossip:
         """Lets a subclass save the final model in another format before this peer leaves the run."""
 
     def _run_evaluation(self, modes: contextlib.ExitStack) -> tuple[float, float]:
-        """``modes`` holds ``in_training_mode()``, which the script must not notice."""
+        """Evaluates the final model. ``modes`` holds ``in_training_mode()``, which is left meanwhile."""
         if not self._steps.evaluations.enabled:
             return math.nan, math.nan
         try:
@@ -1167,11 +1166,57 @@ class Gossip:
         return f"<Gossip {text}>"
 
 
+def _check_arguments(model: Any, accumulation_steps: int, evaluate: Any, evaluate_every: int | None) -> None:
+    if not isinstance(model, nn.Module):
+        raise TypeError(
+            f"model must be a torch.nn.Module, got {type(model).__name__}; combine several models in a "
+            "torch.nn.ModuleList"
+        )
+    check_count("gradient_accumulation_steps", accumulation_steps)
+    if evaluate_every is not None:
+        check_count("evaluate_every", evaluate_every)
+        if evaluate is None:
+            raise ConfigError("evaluate_every needs a function to call; pass evaluate=")
+
+
+def _choose_node(
+    model: nn.Module, node_group: torch.distributed.ProcessGroup | bool | None, options: Options
+) -> Node | None:
+    """Collective: returns the processes that the script or the launcher has made one peer, if any.
+
+    Raises:
+        ConfigError: ``node_group`` contradicts the launcher, or the model's parallelism needs one.
+    """
+    if node_group is None and options.is_elastic() and shares_rank_with_siblings():
+        node_group = True
+    if is_launched_as_node():
+        if node_group is False:
+            raise ConfigError(
+                "an invitation or --nproc-per-node makes these processes one peer; remove node_group=False"
+            )
+        node_group = node_group or True
+    if node_group:
+        return Node(node_group, model)
+
+    if any(map(is_sharded, model.parameters())):
+        raise ConfigError("the model is sharded; pass its process group to join(node_group=...)")
+    if any(part.process_group.size() > 1 for part in ddp_wrappers(model)):
+        raise ConfigError(
+            "the model is wrapped in DistributedDataParallel; remove the wrapper, or restrict it to one "
+            "node and pass its process group to join(node_group=...)"
+        )
+    return None
+
+
 def _list_optimizers(given: Any) -> list[Optimizer]:
     """Takes None, an optimizer, a wrapper, or a list or tuple of those."""
     if not isinstance(given, list | tuple):
         given = [given]
-    return [optimizer for item in given if item is not None for optimizer in unwrap_optimizers(item)]
+    optimizers = []
+    for item in given:
+        if item is not None:
+            optimizers += unwrap_optimizers(item)
+    return optimizers
 
 
 def _to_device_of(reference: Any, value: Any) -> Any:

@@ -117,11 +117,11 @@ class GradientSync:
         self._early = EarlyGradients(comm, self._ready, self._exact_reducer.header_size)
         self.node = NodeBarriers(comm, guard, self._ready, self._early, estimators, self._reduce_for_others)
 
-        self._sends = False  # the running backward pass
-        self._exchanged = False  # the algorithm has had this step's gradients; see SyncMode.exchanges_in_step
-        self._reported: set[Optimizer] = set()  # whose current gradients the runtime has compared
+        self._sends = False  # whether the running backward pass sends gradients before its end
+        self._exchanged = False  # whether the algorithm has had this step's gradients; see SyncMode
+        self._reported: set[Optimizer] = set()  # the optimizers whose gradients the runtime has compared
         self._unapplied: set[int] = set()  # the parameters whose reduced gradients still await their update
-        self._clipped_leftovers = False  # the script has clipped what the previous step has left behind
+        self._clipped_leftovers = False  # whether the script has clipped the previous step's gradients
 
     @property
     def _reducer(self) -> Reducer:
@@ -242,7 +242,7 @@ class GradientSync:
         self.history.remember()
 
     def _reject_clipped_leftovers(self) -> None:
-        """An optimizer is about to apply them, so they were new after all, and were clipped too early."""
+        """Raises ConfigError if gradients that were clipped as those of the last step turn out to be new."""
         if not (self._clipped_leftovers and self.communicates and self._comm.world_size > 1):
             return
         if self.history.present() - self.history.cleared():

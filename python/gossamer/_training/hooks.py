@@ -45,14 +45,14 @@ class BackwardHooks:
         self._step = step
         self._task: int | None = None  # the pass that has reported the latest gradient
         self._reports_gradients = False
-        self._indices: set[int] = set()
-        self._tasks: set[int] = set()
-        self._callbacks: dict[int, weakref.ref[Any]] = {}  # of the tasks that have not reached their end
+        self._indices: set[int] = set()  # of the parameters that have received a gradient in this pass
+        self._tasks: set[int] = set()  # autograd's graph tasks, one per pass, whose end will be reported
+        self._callbacks: dict[int, weakref.ref[Any]] = {}  # by task, until it has reached its end
         self._steps_before_pass = 0
         self._merging_blocks = 0  # the depth of merging_passes()
-        self._merged_passes = 0  # that have ended in such blocks, and are not yet reported
-        self._has_merged = False  # a merged pass has been reported
-        self._accumulates_twice = False  # a parameter has had several gradients in one of them
+        self._merged_passes = 0  # how many have ended in such blocks, and are not yet reported
+        self._has_merged = False  # whether a merged pass has ever been reported
+        self._accumulates_twice = False  # whether a parameter has had several gradients in a merged pass
         self._deferred = cleanup.enter_context(contextlib.ExitStack())
         for index, parameter in enumerate(flat.parameters):
             hook = functools.partial(self._accumulated, index)
@@ -110,7 +110,7 @@ class BackwardHooks:
 
     @property
     def _is_last_pass(self) -> bool:
-        """Whether no part is expected to follow, which would waste the gradients that were sent early."""
+        """Whether no further part of a merged pass is expected. One would waste what has been sent early."""
         return not self._merging_blocks or (self._has_merged and not self._accumulates_twice)
 
     # Dynamo also traces the hooks of an ordinary backward pass that a compiled function starts.

@@ -115,14 +115,15 @@ class NodeBarriers:
             self._group.all_gather(name)
 
     def all_update(self, share_corrections: Callable[[], None], is_last: bool) -> bool:
-        """Call before a lookahead. Returns whether all processes are about to make the same update.
+        """Returns whether all processes are about to make the same update. Call it before a lookahead.
 
-        Otherwise none may look ahead. The copy of the model in ``end_step()`` would erase its correction, and
-        it would wait for other nodes while the rest of its own does not answer them.
+        If they are not, none of them may look ahead. ``end_step()`` then copies one process's model to the
+        others, which would erase their corrections. A process would also wait for other nodes, while those
+        wait for the rest of its own node.
 
         Args:
-            share_corrections: Gathers the slices. It is called if the step has another reduction, because a
-                process that misses that one causes such a copy too.
+            share_corrections: Gathers the corrected slices in all processes. It is called if the step has
+                another reduction, because a process that misses that one causes such a copy too.
             is_last: Whether the step ends with this update. If it does for all, no further barrier follows.
         """
         if not self._follows:
@@ -142,7 +143,8 @@ class NodeBarriers:
 
     def end_step(self, has_updated: bool) -> None:
         """Call before the exchange. Afterwards, all processes of the node have the same model."""
-        if self._follows and self._group.leave_section():  # what they have agreed on before the update holds
+        # If the section is still open, all processes have agreed before the update that it ends the step.
+        if self._follows and self._group.leave_section():
             self._share_corrections = None
         elif self._follows:
             if not has_updated:
@@ -174,7 +176,7 @@ class NodeBarriers:
             self._group.leave_section()
 
     def follow(self, own: Call) -> Iterator[Call]:
-        """Yields each call that this process must make for others, until none is short of call ``own``."""
+        """Yields each call that this process must make for the others, until all have reached ``own``."""
         self._finishing = True
         while self._follows:
             calls, statuses = self._barrier(own)
@@ -247,7 +249,10 @@ class NodeBarriers:
         return self._comm.peer.extend_timeout(math.inf)
 
     def _complete(self, barrier: NodeBarrier) -> tuple[list[Call], list[_Status]]:
-        """Returns all calls, of which the greatest comes first. Raises ConfigError for a mismatch."""
+        """Returns the call and the status of each process. Raises ConfigError if the calls cannot be matched.
+
+        The greatest call leads: it runs first, and the processes with other calls wait for it.
+        """
         calls, values = self._group.complete_barrier(barrier, self._without_timeout)
         statuses = [_Status(value) for value in values]
         leading = max(calls)

@@ -74,7 +74,10 @@ def observe_failed_steps(before_step: Callable[[], Callable[[], None] | None]) -
     @functools.wraps(original_exit)
     def exit_scope(scope: Any, kind: Any, error: Any, trace: Any) -> None:
         original_exit(scope, kind, error, trace)
-        if kind is not None and (on_failure := getattr(scope, "gossamer_on_failure", None)):
+        if kind is None:
+            return
+        on_failure = getattr(scope, "gossamer_on_failure", None)
+        if on_failure:
             on_failure()
 
     with (

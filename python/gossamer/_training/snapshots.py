@@ -136,10 +136,11 @@ class Snapshots:
         if self.asynchronous:
             progress = statistics.fmean(peer._step for peer in members if peer._step is not None)
             due = int(progress) // self._every * self._every
-        mean = None  # keeps a new one alive
+        mean = None  # keeps a new mean alive until a snapshot refers to it, because `_means` is weak
         # A peer that rejoins may reach a step whose mean the others have already evaluated.
         if due % self._every == 0 and due not in self._means and all(p._passed < due for p in members):
-            mean = self._means[due] = _Mean(due)
+            mean = _Mean(due)
+            self._means[due] = mean
             for peer in members:
                 if peer._has_finished and self.asynchronous:
                     peer._add(due)
@@ -182,6 +183,7 @@ class Snapshots:
         return [peer for peer in self._all if peer is self or not peer._host.crashed]
 
     def _add(self, due: int) -> list[_Mean]:
+        """Adds this peer's model to the open means up to step ``due`` that lack it, and returns those."""
         first = self._passed + 1
         if not self.asynchronous:  # its model belongs only to the mean of its own step
             first = max(first, due)
@@ -193,13 +195,14 @@ class Snapshots:
         return means
 
     def _copy_other_modules(self) -> list[tuple[Tensor, Tensor]]:
+        """Returns the tensors outside the model that an evaluation may use, each with a copy."""
         model = self._comm.flat.model
-        tensors = {
-            tensor
-            for module in self._used_modules
-            for tensor in (*module.parameters(recurse=False), *module.buffers(recurse=False))
-            if tensor.requires_grad or not isinstance(tensor, nn.Parameter)
-        }
+        tensors: set[Tensor] = set()
+        for module in self._used_modules:
+            for tensor in (*module.parameters(recurse=False), *module.buffers(recurse=False)):
+                is_frozen = isinstance(tensor, nn.Parameter) and not tensor.requires_grad
+                if not is_frozen:
+                    tensors.add(tensor)
         for module in self._registered_modules():  # a function can use their tensors without running them
             tensors.update(module.parameters(), module.buffers())
         return [(t, t.detach().clone()) for t in tensors - {*model.parameters(), *model.buffers()}]

@@ -329,7 +329,9 @@ class TrainingStep:
         update = Update(optimizer, has_fragments=self.state.shows_updates and self._comm.rule.fragments > 1)
         try:
             self._estimators.before_update(update)
-            for check in self._checks.everyone if update.tables or update.parameters else self._checks:
+            # Rarely used rows and parameters may appear in any step, so all checks must see them.
+            observers = self._checks.everyone if update.tables or update.parameters else self._checks
+            for check in observers:
                 check.update_prepared(update)
         except BaseException:
             self._estimators.cancel_update(update)
@@ -612,9 +614,9 @@ class TrainingStep:
         if self.state.overflowed:  # GradScaler has unscaled them since, but they are not new
             return True
         active = self.state.turns.awaited()  # the gradients of the others are for a late update
-        owned = {
-            index for optimizer in active for index in self._optimizers.indices(cast(Optimizer, optimizer))
-        }
+        owned: set[int] = set()
+        for optimizer in active:
+            owned.update(self._optimizers.indices(cast(Optimizer, optimizer)))
         return bool(active) and owned.isdisjoint(indices)
 
     # Metrics

@@ -39,7 +39,8 @@ class StepState:
         has_backward: Whether the step has had a backward pass. If not, any gradients were assigned.
         reductions: How often the step has reduced gradients.
         has_updated: Whether an optimizer has begun its update in this step.
-        shows_updates: Whether the runtime has the model from before the first update, and gets each one.
+        shows_updates: Whether the update rule has seen the model before the step's first update, and so has
+            to be shown each update, for damping and lookahead.
         overflowed: The optimizers whose turn was counted in advance, because GradScaler is going to skip
             them. None stands for an optimizer that is not yet known.
     """
@@ -84,11 +85,13 @@ class StepState:
             is_training: Whether it counts toward an accumulation window.
             defers: Whether it would have been reduced if it had completed that window.
         """
-        is_deferred = defers if is_training else self.phase is Phase.DEFERRED
-        self.phase = Phase.DEFERRED if is_deferred else Phase.ACCUMULATING
-        self.has_backward = True
         if is_training:
             self.passes += 1
+            is_deferred = defers
+        else:  # another kind of pass does not change whether the window is open
+            is_deferred = self.phase is Phase.DEFERRED
+        self.phase = Phase.DEFERRED if is_deferred else Phase.ACCUMULATING
+        self.has_backward = True
 
     def assign_gradients(self) -> None:
         """Records gradients that no backward pass has produced."""

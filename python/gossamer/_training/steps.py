@@ -32,7 +32,8 @@ class StepBoundaries:
     """Owns the explicit loop, and everything that needs the model while no step is in progress.
 
     Args:
-        evaluate: See ``Evaluations``, as for ``evaluate_every``.
+        evaluate: The script's evaluation function, if any.
+        evaluate_every: The number of steps between its calls, or None for only the final ones.
         accumulation_steps: See ``TrainingStep``, which also takes the remaining arguments.
 
     Attributes:
@@ -177,7 +178,8 @@ class StepBoundaries:
             source = call()
         if source == StateSource.NONE and self.step.taken:
             return source
-        self.resumes |= source in (StateSource.EXACT, StateSource.AVERAGED)
+        if source in (StateSource.EXACT, StateSource.AVERAGED):
+            self.resumes = True
         self._loads.mark(verify=source == StateSource.NONE)
         self._state.catch_up()
         if source in (StateSource.AVERAGED, StateSource.PEER):

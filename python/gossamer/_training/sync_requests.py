@@ -21,7 +21,8 @@ class SyncRequests:
     instead. With plain ``join()``, every pass counts as training.
 
     Attributes:
-        forward_called: Set by the wrapper. It reads nothing, so one compiled graph serves both modes.
+        forward_called: Set by the wrapper's ``forward()``. That reads no state of this object, so that one
+            compiled graph serves with and without ``no_sync()``.
         only_marked: Whether passes outside of ``marked()`` are for other purposes. Its first use sets this.
         was_disabled: Whether the script has entered ``no_sync()`` since the last step ended.
     """
@@ -92,7 +93,8 @@ class SyncRequests:
             return
         self.forward_called = False
         self._has_wrapper = True
-        self._requested |= self._enabled
+        if self._enabled:
+            self._requested = True
         if self._requested:
             self._by_wrapper = PassKind.SYNCED
         else:

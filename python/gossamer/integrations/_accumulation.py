@@ -199,7 +199,8 @@ class AccumulationWindows:
         """Call when the script trains on a batch. Raises ConfigError if its loader does not suit that."""
         gossip = self.balanced
         assert gossip and gossip.shares
-        if (nominal := self._accelerator.gradient_accumulation_steps) > 1:  # the script may have changed it
+        nominal = self._accelerator.gradient_accumulation_steps  # the script may have changed it
+        if nominal > 1:
             gossip.set_batches_per_step(nominal)
         active = self._accelerator.gradient_state.active_dataloader
         if isinstance(active, _SharedLoader):

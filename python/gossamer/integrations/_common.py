@@ -125,20 +125,26 @@ class FrameworkGossip(DdpGossip):
             self.standalone = self.elastic or self._was_started_separately(world_size)
             if self.standalone:
                 self._start_standalone(world_size, checkpoint_dir)
-            elif not has_loop and (
-                checkpoint_dir or "checkpoint" in settings or self._checkpointer.requested
-            ):
-                raise ConfigError(
-                    "checkpoint_dir and the checkpoint settings are for elastic runs; use the framework's "
-                    "checkpoints"
-                )
-            elif "shard_data" in settings:
-                raise ConfigError("shard_data is for elastic runs; remove it, because the framework shards")
-            elif world_size not in (None, self.world_size):
-                raise ConfigError(
-                    f"the run has {self.world_size} processes, but the framework shards the data over "
-                    f"{world_size}; {sharding_remedy}"
-                )
+            else:
+                self._check_common_job(settings, world_size, sharding_remedy, has_loop)
+
+    def _check_common_job(
+        self, settings: Mapping[str, Any], world_size: int | None, sharding_remedy: str, has_loop: bool
+    ) -> None:
+        """Raises ConfigError if the settings do not suit a run whose peers are all in one framework job."""
+        wants_checkpoints = self.checkpoint_dir or "checkpoint" in settings or self._checkpointer.requested
+        if wants_checkpoints and not has_loop:
+            raise ConfigError(
+                "checkpoint_dir and the checkpoint settings are for elastic runs; use the framework's "
+                "checkpoints"
+            )
+        if "shard_data" in settings:
+            raise ConfigError("shard_data is for elastic runs; remove it, because the framework shards")
+        if world_size not in (None, self.world_size):
+            raise ConfigError(
+                f"the run has {self.world_size} processes, but the framework shards the data over "
+                f"{world_size}; {sharding_remedy}"
+            )
 
     def _was_started_separately(self, world_size: int | None) -> bool:
         """Returns whether the framework spans this peer only, and has not just overlooked its launcher."""
@@ -294,9 +300,12 @@ class FrameworkGossip(DdpGossip):
         self.finish()
 
     def _export(self) -> None:
+        """Lets one node after the other try to write the final model, until all know that it is saved."""
         if not self._exports:
             return
-        write, writer, has_written = self._write_export, None, False
+        write = self._write_export
+        writer = None
+        has_written = False
         while True:
             try:
                 reports = self._comm.all_gather((self.node_rank, write is not None, has_written)).values()
@@ -359,7 +368,8 @@ class FrameworkGossip(DdpGossip):
         Returns:
             For a loader that must be sharded, a function that returns the batches from the current step on.
         """
-        sampler = (samplers_of(loader) or [None])[-1]
+        samplers = samplers_of(loader)
+        sampler = samplers[-1] if samplers else None
         if reseed(sampler, self.data_seed(), next(self._loader_indices)):
             self.warn_about_reshuffling()
             return None
@@ -391,7 +401,8 @@ class FrameworkGossip(DdpGossip):
 
     def require_for_standalone(self, settings: Mapping[str, object]) -> None:
         """Raises ConfigError unless each of the named framework settings is in effect."""
-        if missing := [name for name, in_effect in settings.items() if not in_effect]:
+        missing = [name for name, in_effect in settings.items() if not in_effect]
+        if missing:
             raise ConfigError(
                 "each member of this run is a separate framework job, so they share only their step count "
                 "and Gossamer's checkpoints (the setting checkpoint_dir); use " + " and ".join(missing)

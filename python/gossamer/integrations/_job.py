@@ -77,7 +77,10 @@ class Job:
         """
         complete = False
         try:
-            if self.complete or not (path := self._core.begin_alone(step, epoch, division)):
+            path = None
+            if not self.complete:
+                path = self._core.begin_alone(step, epoch, division)
+            if not path:
                 return os.path.exists(self._journal)  # otherwise, this host does not see rank 0's disk
             try:
                 write(path)

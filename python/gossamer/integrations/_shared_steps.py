@@ -48,7 +48,10 @@ class SharedSteps:
         # The loader would broadcast its random state at the start of each pass, also of an extra one.
         self._rng_types = getattr(loader, "rng_types", None)
         loader.rng_types = None
-        self._epoch = self._first = self._length = self._batches = 0  # the current epoch, and its steps
+        self._epoch = 0
+        self._first = 0  # the job's step at which that epoch began
+        self._length = 0  # its number of steps
+        self._batches = 0  # its number of batches per peer
         self._shares = True
         self._collectives = 0  # their number before this step's batches were fetched
         self._is_announced = False  # the callbacks have seen the current step begin
@@ -87,8 +90,10 @@ class SharedSteps:
                 self._pass_steps = 0
                 run_pass(**arguments)
                 self._end_pass()
-                self._is_extra_pass, arguments["resume_from_checkpoint"] = True, None
-                arguments["epoch"] += is_stream
+                self._is_extra_pass = True
+                arguments["resume_from_checkpoint"] = None
+                if is_stream:
+                    arguments["epoch"] += 1
 
     def resume_with(self, loader: Any) -> None:
         """Takes the loader with which the Trainer continues an interrupted epoch."""
@@ -170,7 +175,8 @@ class SharedSteps:
         self._pass_steps += 1
         self._unlogged_steps += 1
         # All peers must take a step that has a collective, as for TRL's metrics or dispatched batches.
-        self._shares &= self._gossip.count_collectives() == self._collectives
+        if self._gossip.count_collectives() != self._collectives:
+            self._shares = False
         self._pass_boundary()
         self._pending = self._end_steps
         return self._trainer.control
@@ -200,7 +206,8 @@ class SharedSteps:
             state.global_step += 1
             self._set_epoch()
             self._notify("on_step_end")
-            self._trainer.control.should_epoch_stop |= state.global_step == self._end
+            if state.global_step == self._end:
+                self._trainer.control.should_epoch_stop = True
             yield
 
     def _end_epoch(self) -> Iterator[None]:

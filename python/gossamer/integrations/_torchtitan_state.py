@@ -124,7 +124,8 @@ class Checkpoints:
 
     def _keep_own_data_position(self) -> None:
         manager, step = self._manager, self._engine.num_completed_steps
-        position = manager.states[DATALOADER] = self._loader.state_dict()
+        position = self._loader.state_dict()
+        manager.states[DATALOADER] = position
         if not filesystem.is_remote(manager.folder):
             file = _position_file(manager._create_checkpoint_id(step), self._gossip.rank)
             file.write(step, {DATALOADER: position})

@@ -72,7 +72,9 @@ class _Boundary:
         self._loop = trainer.fit_loop.epoch_loop.state_dict(prefix="epoch_loop.")
         self._loop["epoch_progress"] = trainer.fit_loop.epoch_progress.state_dict()
         self._schedulers = [config.scheduler.state_dict() for config in trainer.lr_scheduler_configs]
-        self._groups = [[dict(group) for group in item.param_groups] for item in trainer.optimizers]
+        self._groups = []
+        for optimizer in trainer.optimizers:
+            self._groups.append([dict(group) for group in optimizer.param_groups])
 
     def rewind(self, checkpoint: dict[str, Any]) -> None:
         """Moves a later checkpoint to this boundary, except for its tensors."""
@@ -114,12 +116,12 @@ class GossipStrategy(DDPStrategy):
         self._loaded_path: StrPath = ""
         self._in_signal_handler = False
         self._job: Job | None = None
-        self._unnamed: list[ModelCheckpoint] = []  # those that the script has given no dirpath
-        self._has_directory = False  # for those; a later fit() of the trainer keeps it
-        self._resumed_random: tuple[int, dict[str, Any]] | None = None  # within that epoch
+        self._unnamed: list[ModelCheckpoint] = []  # the callbacks that the script has given no dirpath
+        self._has_directory = False  # whether they have been given one, which a later fit() keeps
+        self._resumed_random: tuple[int, dict[str, Any]] | None = None  # a resumed epoch and its generators
         self._overrides = contextlib.ExitStack()
         self._boundary: _Boundary | None = None
-        self._has_loader_states = False  # in the checkpoint that was loaded last
+        self._has_loader_states = False  # whether the checkpoint that was loaded last has any
 
     @property
     def _running(self) -> FrameworkGossip | None:
@@ -130,7 +132,8 @@ class GossipStrategy(DDPStrategy):
 
     def _configure_launcher(self) -> None:
         super()._configure_launcher()
-        if isinstance(script := self._launcher, _SubprocessScriptLauncher):
+        script = self._launcher
+        if isinstance(script, _SubprocessScriptLauncher):
             self._launcher = _ScriptLauncher(
                 script.cluster_environment, script.num_processes, script.num_nodes
             )
@@ -178,6 +181,10 @@ class GossipStrategy(DDPStrategy):
             )
         if trainer.state.fn != "fit" or not savers or tunes or has_own_checkpoints(self._settings):
             return
+        self._make_resumable(trainer, savers)
+
+    def _make_resumable(self, trainer: Any, savers: list[ModelCheckpoint]) -> None:
+        """Overrides the parts of ``fit()`` that choose a checkpoint, run the loop, and begin a step."""
         named = None if savers[0] in self._unnamed else savers[0].dirpath
         if not named and trainer.default_root_dir != os.getcwd():
             named = trainer.default_root_dir
@@ -196,9 +203,6 @@ class GossipStrategy(DDPStrategy):
             else:
                 original()
 
-        self._override(trainer._checkpoint_connector, "restore_callbacks", self._restore_callbacks)
-        self._override(trainer._checkpoint_connector, "_restore_modules_and_callbacks", restore)
-
         def advance(original: Any, fetcher: Any) -> None:
             used = trainer.fit_loop.epoch_loop.batch_progress.current.ready
             if self._job and self.gossip and used % trainer.accumulate_grad_batches == 0:
@@ -206,6 +210,8 @@ class GossipStrategy(DDPStrategy):
                 self.gossip.stop_if_requested(lambda: self._save_to_stop(trainer))
             original(fetcher)
 
+        self._override(trainer._checkpoint_connector, "restore_callbacks", self._restore_callbacks)
+        self._override(trainer._checkpoint_connector, "_restore_modules_and_callbacks", restore)
         self._override(trainer.fit_loop, "run", run)
         self._override(trainer.fit_loop.epoch_loop, "advance", advance)
         self._override(trainer.fit_loop.epoch_loop, "on_run_start", self._begin_epoch)
@@ -331,7 +337,9 @@ class GossipStrategy(DDPStrategy):
         self._job.record(path, trainer.global_step, _epochs_done(trainer), self._division(trainer))
 
     def _save_alone(self, trainer: Any) -> bool:
-        if not (boundary := self._boundary):
+        """Saves the start of the interrupted step after another peer has failed. Returns whether it has."""
+        boundary = self._boundary
+        if not boundary:
             return False
         if not self._job:  # it has saved the end of its loop
             return True
@@ -358,7 +366,8 @@ class GossipStrategy(DDPStrategy):
 
     def _end_job(self, trainer: Any) -> None:
         """Collective: saves the end of the loop, unless a callback has done so."""
-        if job := self._job:
+        job = self._job
+        if job:
             if job.saved_step != trainer.global_step and not job.complete:
                 self._save_job(trainer)
             job.finish()
@@ -391,7 +400,8 @@ class GossipStrategy(DDPStrategy):
 
     def _clip_grad_by_norm(self, optimizer: Any, clip_val: float) -> None:
         plugin = self.precision_plugin
-        if gossip := self._running:
+        gossip = self._running
+        if gossip:
             gossip.clip_grad_norm_(clip_val, parameters=plugin.main_params(optimizer))
         else:
             type(plugin).clip_grad_by_norm(plugin, optimizer, clip_val)
@@ -399,7 +409,8 @@ class GossipStrategy(DDPStrategy):
     def setup_optimizers(self, trainer: Trainer) -> None:
         """Creates the optimizers and attaches them to the run."""
         super().setup_optimizers(trainer)
-        if gossip := self._running:
+        gossip = self._running
+        if gossip:
             gossip.attach(*(optimizer for optimizer in self.optimizers if optimizer.param_groups))
             if gossip.standalone:
                 self._prepare_standalone(gossip, trainer)
@@ -429,7 +440,8 @@ class GossipStrategy(DDPStrategy):
     def distributed_sampler_kwargs(self) -> dict[str, Any]:
         """Arguments of the sampler. Standalone members each shuffle the whole data set differently."""
         arguments = super().distributed_sampler_kwargs
-        if (gossip := self._running) and gossip.standalone:
+        gossip = self._running
+        if gossip and gossip.standalone:
             arguments["seed"] = int(os.environ.get("PL_GLOBAL_SEED", 0)) + gossip.data_seed()
         return arguments
 
@@ -440,10 +452,8 @@ class GossipStrategy(DDPStrategy):
         if not (gossip and gossip.standalone and trainer.training):
             return dataloader
         seed = self.distributed_sampler_kwargs["seed"]
-        if any(
-            isinstance(s, DistributedSampler) and s.shuffle and s.seed == seed
-            for s in samplers_of(dataloader)
-        ):
+        distributed = [item for item in samplers_of(dataloader) if isinstance(item, DistributedSampler)]
+        if any(sampler.shuffle and sampler.seed == seed for sampler in distributed):
             gossip.warn_about_reshuffling()
             return dataloader
         shard = gossip.divide_data(dataloader, lambda: gossip.batches_before(trainer.accumulate_grad_batches))
@@ -474,7 +484,8 @@ class GossipStrategy(DDPStrategy):
         """Starts a standalone loop, and prepares for the checkpoint that Slurm's signal triggers."""
         if not self._running:  # tuners run the training loop several times in one fit()
             self.configure_ddp()
-        if gossip := self._running:
+        gossip = self._running
+        if gossip:
             trainer: Any = gossip.model.trainer
             gossip.set_remaining_steps(trainer.estimated_stepping_batches - trainer.global_step)
         if gossip and gossip.standalone:
@@ -482,6 +493,10 @@ class GossipStrategy(DDPStrategy):
             if gossip.loop_has_ended:
                 trainer.should_stop = True
                 trainer.fit_loop.min_epochs = 0  # an earlier job has run them
+        self._wrap_requeue_handler()
+
+    def _wrap_requeue_handler(self) -> None:
+        """Keeps the checkpoint that Lightning saves on Slurm's signal from running collectives."""
         slurm = self.cluster_environment
         if not (isinstance(slurm, SLURMEnvironment) and slurm.auto_requeue and slurm.requeue_signal):
             return
@@ -544,14 +559,16 @@ class GossipStrategy(DDPStrategy):
         checkpoint = super().load_checkpoint(checkpoint_path, *args, **kwargs)
         fit_loop = checkpoint.get("loops", {}).get("fit_loop", {})
         self._has_loader_states = bool(fit_loop.get("state_dict", {}).get("combined_loader"))
-        if len(states := checkpoint.get(_LOADER_STATES, ())) == self.world_size:
+        states = checkpoint.get(_LOADER_STATES, ())
+        if len(states) == self.world_size:
             checkpoint["loops"]["fit_loop"]["state_dict"]["combined_loader"] = states[self.global_rank]
         return checkpoint
 
     def load_optimizer_state_dict(self, checkpoint: Mapping[str, Any]) -> None:
         """Collective: restores rank 0's optimizers, and then this peer's own state if it was saved."""
         super().load_optimizer_state_dict(checkpoint)
-        if gossip := self._running:
+        gossip = self._running
+        if gossip:
             gossip.load_peer_state(_peer_state_dir(self._loaded_path) / checkpoint.get(PEER_STATE, ""))
             trainer: Any = gossip.model.trainer
             epochs = trainer.fit_loop.epoch_progress.current
@@ -572,13 +589,7 @@ class GossipStrategy(DDPStrategy):
             return
         trainer: Any = gossip.model.trainer
         for callback in trainer.callbacks:
-            if (
-                any(
-                    is_instance(callback, f"lightning.pytorch.callbacks.{name}")
-                    for name in _AVERAGING_CALLBACKS
-                )
-                and callback._average_model is not None
-            ):
+            if _averages_weights(callback) and callback._average_model is not None:
                 gossip.average_module(callback._average_model)
 
     def _finish(self) -> None:
@@ -601,7 +612,8 @@ class _RunCallback(Callback):
     def on_train_batch_end(
         self, trainer: Any, pl_module: Any, outputs: Any, batch: Any, batch_idx: int
     ) -> None:
-        if not (gossip := self._strategy._running):
+        gossip = self._strategy._running
+        if not gossip:
             return
         if isinstance(outputs, Mapping) and outputs.get("loss") is not None:
             gossip.log_loss(outputs["loss"] * trainer.accumulate_grad_batches)
@@ -628,6 +640,10 @@ class _RunCallback(Callback):
         # Leaving first releases the neighbours, and keeps an emergency checkpoint from waiting for them.
         if self._strategy.gossip:
             self._strategy.gossip.abort_and_save(exception, lambda: self._strategy._save_alone(trainer))
+
+
+def _averages_weights(callback: Callback) -> bool:
+    return any(is_instance(callback, f"lightning.pytorch.callbacks.{name}") for name in _AVERAGING_CALLBACKS)
 
 
 def _shuffles_anew(loader: Any) -> bool:

@@ -171,7 +171,7 @@ class GossipTrainer(Trainer):
         settings[TOKENIZER] = vocabulary_checksum(self.tokenizer)
         if self.engine.num_completed_steps:
             settings[CONTINUES] = True
-        self.gossip = gossip = FrameworkGossip(
+        gossip = FrameworkGossip(
             self.engine.model_parts[0],
             settings,
             None,
@@ -180,6 +180,7 @@ class GossipTrainer(Trainer):
             shards_model=True,
             balance_obstacle="torchtitan gives every node the same number of tokens per step",
         )
+        self.gossip = gossip
         if gossip.num_nodes == 1:
             raise ConfigError(
                 "torchtitan shards the model over its whole torch.distributed world, so this job has only "

@@ -58,7 +58,8 @@ class PrivateCall:
 
     def __call__(self) -> Any:
         memory = memoryview(b"")
-        if size := self._file.tell():
+        size = self._file.tell()
+        if size:
             memory = memoryview(mmap.mmap(self._file.fileno(), size, access=mmap.ACCESS_COPY))
         storages: dict[int, Any] = {}
 
@@ -67,10 +68,12 @@ class PrivateCall:
             if dtype is None:
                 return self._objects[position]
             torch = sys.modules["torch"]
-            if position not in storages and (part := self._storage_ranges.get(position)):
-                storages[position] = torch.frombuffer(memory[part], dtype=torch.uint8).untyped_storage()
-            elif position not in storages:
-                storages[position] = self._objects[position].clone()
+            if position not in storages:
+                part = self._storage_ranges.get(position)
+                if part:
+                    storages[position] = torch.frombuffer(memory[part], dtype=torch.uint8).untyped_storage()
+                else:
+                    storages[position] = self._objects[position].clone()
             return torch.TypedStorage(wrap_storage=storages[position], dtype=dtype, _internal=True)
 
         unpickler = _Unpickler(self._pickle, resolve, [memory[part] for part in self._array_ranges])
@@ -85,7 +88,8 @@ class PrivateCall:
         """Returns the position of an object that stays out of the pickle, and the dtype of a storage."""
         if isinstance(value, _CODE) or type(value) is object:
             return self._position(id(value), value), None
-        if not ((torch := sys.modules.get("torch")) and torch.is_storage(value)):
+        torch = sys.modules.get("torch")
+        if not (torch and torch.is_storage(value)):
             return None
         is_typed = isinstance(value, torch.TypedStorage)
         storage = value._untyped_storage if is_typed else value
@@ -109,7 +113,9 @@ class PrivateCall:
         return False
 
     def _append(self, data: memoryview) -> slice:
-        start = self._file.seek(-self._file.tell() % mmap.PAGESIZE, os.SEEK_CUR)
+        """Writes data at the next page boundary of the file, and returns its range."""
+        padding = -self._file.tell() % mmap.PAGESIZE
+        start = self._file.seek(padding, os.SEEK_CUR)
         return slice(start, start + self._file.write(data))
 
 

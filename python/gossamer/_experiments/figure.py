@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import math
 from typing import Any
 
 try:
@@ -36,19 +37,21 @@ class Figure(matplotlib.figure.Figure):
             super().savefig(*args, **kwargs)
 
     def _repr_png_(self) -> bytes:
-        self.savefig(buffer := io.BytesIO(), format="png", dpi=100)
+        buffer = io.BytesIO()
+        self.savefig(buffer, format="png", dpi=100)
         return buffer.getvalue()
 
     def add_legend(self, entries: dict[str, int], lines: bool) -> None:
         """Lists the name of each style above the panels."""
         changes: dict[str, Any] = {} if lines else {"linestyle": ""}
-        columns = max(1, int(self.get_figwidth() / (0.65 + 0.075 * max(map(len, entries)))))
-        rows = -(-len(entries) // columns)
+        entry_width = 0.65 + 0.075 * max(map(len, entries))  # inches
+        columns = max(1, int(self.get_figwidth() / entry_width))
+        rows = math.ceil(len(entries) / columns)
         self.legend(
             [Line2D([], [], **style(index) | changes) for index in entries.values()],
             [literal(name) for name in entries],
             loc="outside upper center",
-            ncols=-(-len(entries) // rows),
+            ncols=math.ceil(len(entries) / rows),  # fills the rows evenly
             frameon=False,
             fontsize=9,
         )

@@ -48,21 +48,22 @@ def lines(
         ConfigError: An axis, value or metric does not exist.
         ImportError: matplotlib is not installed.
     """
-    from .figure import format_axis, literal, style
+    from .figure import format_axis, literal
 
     runs = Runs(results, only)
     xs = [x] if isinstance(x, str) else list(x)
     swept = [name for name in xs if name in runs.axes]
     if swept and len(xs) > 1:
         raise ConfigError(f"x: the setting `{swept[0]}` needs a figure of its own; pass only that name")
-    y, line = y or runs.main_metric(curve=not swept), runs.axis(line, swept)
+    y = y or runs.main_metric(curve=not swept)
+    line = runs.axis(line, swept)
+
     groups = _group(runs, runs.other_axes([line, *swept]))
     panels = [(title, name) for title in groups for name in xs]
     columns = len(xs)
     if columns <= 1:
         columns = _columns(runs, [line, *swept])
     figure, grid = _panels(y, [title for title, _ in panels], columns)
-    shown = runs.shown(line)
     for axes, (title, name) in zip(grid, panels):
         x_metric = Metric(name) if swept else runs.metric(name)
         y_metric = runs.metric(y)
@@ -76,18 +77,7 @@ def lines(
         axes.set_xscale(_scale(_spans_decade(ends)))
         axes.set_yscale(_scale(y == "consensus_distance" and runs.rows[y].max() > 0))
         for value, (at, seeds) in curves.items():
-            at, seeds = _visible_points(axes, at, seeds)
-            if not len(at):
-                continue
-            if swept:
-                marks = numpy.arange(len(at))
-            else:
-                marks = _staggered_marks(len(at), shown.index(value), len(shown))
-            look = style(runs.axes[line].index(value))
-            axes.plot(at, seeds.mean(axis=0), markevery=list(marks), label=value, **look)
-            if len(seeds) > 1:
-                low, high = seeds.min(axis=0), seeds.max(axis=0)
-                axes.vlines(at[marks], low[marks], high[marks], color=look["color"], linewidth=0.8, alpha=0.7)
+            _draw_curve(axes, runs, line, value, at, seeds, marks_every_point=bool(swept))
         format_axis(axes.xaxis, x_metric)
         if swept:
             axes.set_xticks(list(positions.values()), list(map(literal, positions)))
@@ -120,8 +110,12 @@ def dots(
     from .figure import format_axis, literal, style
 
     runs = Runs(results, only)
-    x, row = x or runs.main_metric(), runs.axis(row)
-    line, metric, names = runs.axis(line or row), runs.metric(x), runs.shown(row)
+    x = x or runs.main_metric()
+    row = runs.axis(row)
+    line = runs.axis(line or row)
+    metric = runs.metric(x)
+    names = runs.shown(row)
+
     groups = _group(runs, runs.other_axes([row, line]))
     colours = runs.shown(line) if line != row else []
     height = 0.9 + len(names) * max(0.22, 0.12 * len(colours))
@@ -136,7 +130,7 @@ def dots(
             if metric.unit == "%":
                 ends = ends.clip(0, 1)
             position: float = names.index(each.labels[row])
-            if colours:
+            if colours:  # spreads the dots of one row over 70 % of its height
                 position += 0.7 * ((colours.index(each.labels[line]) + 0.5) / len(colours) - 0.5)
             look = style(runs.axes[line].index(each.labels[line])) | {"linestyle": ""}
             axes.plot(mean, position, **look)
@@ -183,16 +177,47 @@ def scatter(
         axes.set_xscale(_scale(is_wide))
         for each in combinations:
             point = each.values(x).mean(skipna=False), each.values(y).mean(skipna=False)
-            axes.plot(
-                *point, **style(runs.axes[line].index(each.labels[line])) | {"linestyle": "", "markersize": 6}
-            )
-            if text := literal(_title(runs, each, others)):
+            look = style(runs.axes[line].index(each.labels[line])) | {"linestyle": "", "markersize": 6}
+            axes.plot(*point, **look)
+            text = literal(_title(runs, each, others))
+            if text:
                 axes.annotate(text, point, (4, 3), textcoords="offset points", fontsize=7)
         axes.margins(0.12)
         format_axis(axes.xaxis, x_metric)
         format_axis(axes.yaxis, y_metric, titled=axes.get_subplotspec().is_first_col())
     _add_legend(figure, runs, line, lines=False)
     return figure
+
+
+def _draw_curve(
+    axes: Any,
+    runs: Runs,
+    line: str,
+    value: str,
+    at: numpy.ndarray,
+    seeds: numpy.ndarray,
+    marks_every_point: bool,
+) -> None:
+    """Draws the mean of the seeds for one ``value`` of the axis ``line``, with bars for their range.
+
+    ``seeds`` has one row per seed, and one column per x coordinate in ``at``.
+    """
+    from .figure import style
+
+    at, seeds = _visible_points(axes, at, seeds)
+    if not len(at):
+        return
+    if marks_every_point:
+        marks = numpy.arange(len(at))
+    else:
+        shown = runs.shown(line)
+        marks = _staggered_marks(len(at), shown.index(value), len(shown))
+
+    look = style(runs.axes[line].index(value))
+    axes.plot(at, seeds.mean(axis=0), markevery=list(marks), label=value, **look)
+    if len(seeds) > 1:
+        low, high = seeds.min(axis=0), seeds.max(axis=0)
+        axes.vlines(at[marks], low[marks], high[marks], color=look["color"], linewidth=0.8, alpha=0.7)
 
 
 def _visible_points(
@@ -229,7 +254,8 @@ def _final_results(
     points: dict[str, dict[float, pandas.Series]] = {}
     for each in combinations:
         owner = combinations[0] if line == setting else each
-        points.setdefault(owner.labels[line], {})[positions[each.labels[setting]]] = each.values(y)
+        line_points = points.setdefault(owner.labels[line], {})
+        line_points[positions[each.labels[setting]]] = each.values(y)
     tables = {name: pandas.DataFrame(values).sort_index(axis=1) for name, values in points.items()}
     return {name: (rows.columns.to_numpy(float), rows.to_numpy(float)) for name, rows in tables.items()}
 

@@ -125,10 +125,9 @@ class Results:
         import pandas
 
         parts = list(results)
-        runs, peers, metrics = (
-            pandas.concat([getattr(part, name) for part in parts], ignore_index=True)
-            for name in ("runs", "peers", "metrics")
-        )
+        runs = pandas.concat([part.runs for part in parts], ignore_index=True)
+        peers = pandas.concat([part.peers for part in parts], ignore_index=True)
+        metrics = pandas.concat([part.metrics for part in parts], ignore_index=True)
         labels = tuple(label for part in parts for label in part.labels)
         return Results(runs, peers, metrics, labels)._with_labels_first()
 
@@ -198,10 +197,7 @@ def read_run(directory: Path, name: str, values: Mapping[int, Any] | None = None
 
     summary = json.loads(read_summary(str(directory)), object_hook=_decode_numbers)
     config = dict(_flatten(yaml.safe_load(_read_text(directory / "run.yaml")) or {}))
-    finished = summary.get("ended", True)
     by_rank = {peer["peer"]: peer for peer in summary["peers"]}
-    job = summary.get("job", {})
-    machines = {machine["peer"]: machine for machine in job.get("machines", [])}
     size = _count_peers(config, by_rank)
     labels = {
         "run": name,
@@ -211,44 +207,71 @@ def read_run(directory: Path, name: str, values: Mapping[int, Any] | None = None
         "peers": size,
         "seed": summary["seed"],
     }
-    run = {
-        "steps": max((peer["steps"] for peer in by_rank.values()), default=0),
+    run = _run_totals(summary, config)
+    peers = _peer_totals(summary, size, values or {})
+
+    reserved = {*labels, *_LOCAL.values(), "final"}  # columns of the curves
+    rows: list[dict[str, Any]] = []
+    for rank in range(size):
+        rows += _read_rows(directory / f"peer-{rank}.jsonl", reserved)
+    metrics = pandas.DataFrame(rows)
+    for cost in _EVALUATION_COSTS:
+        totals = metrics.groupby("peer")[cost].sum() if cost in metrics else {}
+        peers[cost] = peers.peer.map(totals).fillna(0.0)
+
+    # The final results of the script's own `evaluate` function.
+    taken = {*reserved, *peers.columns, *COLUMNS, *_COUNTERS}
+    finals = pandas.DataFrame([by_rank.get(rank, {}).get("scalars", {}) for rank in range(size)])
+    peers = peers.join(finals.rename(columns=lambda column: unique_name(column, taken, "_logged")))
+    run |= {column: finals[column].mean() for column in finals if column.startswith(AVERAGED_PREFIX)}
+
+    labels |= json.loads(_read_text(directory / LABELS_FILE) or "{}")
+    return Results(pandas.DataFrame([run]), peers, metrics).assign(**labels)
+
+
+def _run_totals(summary: dict[str, Any], config: dict[str, Any]) -> dict[str, Any]:
+    """Returns the row of ``Results.runs`` for the contents of a summary.json."""
+    import pandas
+
+    job = summary.get("job", {})
+    bytes_by_machine = [machine["bytes_sent"] for machine in job.get("machines", [])]
+    return {
+        "steps": max((peer["steps"] for peer in summary["peers"]), default=0),
         "seconds": summary["wall_s"],
         "bytes_sent": summary["bytes_sent_per_peer"],
         "test_loss": summary["mean_model"]["loss"],
         "accuracy": summary["mean_model"]["accuracy"],
         "consensus_distance": summary["consensus_distance"],
         "parameters": summary["parameters"] or math.nan,
-        "finished": finished,
+        "finished": summary.get("ended", True),
         "job_seconds": job.get("wall_s", math.nan),
-        "job_bytes_sent": pandas.Series([one["bytes_sent"] for one in machines.values()], dtype=float).mean(),
+        "job_bytes_sent": pandas.Series(bytes_by_machine, dtype=float).mean(),
         "utilization": job.get("utilization", math.nan),
         "speed_vs_fastest": job.get("speed_vs_fastest", math.nan),
         "config": config,
     }
+
+
+def _peer_totals(summary: dict[str, Any], size: int, values: Mapping[int, Any]) -> pandas.DataFrame:
+    """Returns the rows of ``Results.peers``. A peer that is missing from the summary has NaN."""
+    import pandas
+
+    by_rank = {peer["peer"]: peer for peer in summary["peers"]}
+    machines = {machine["peer"]: machine for machine in summary.get("job", {}).get("machines", [])}
+    has_ended = summary.get("ended", True)
     records = []
     for rank in range(size):
         reported = by_rank.get(rank, {})
+        machine = machines.get(rank, {})
         columns = {column: reported.get(key, math.nan) for column, key in _PEER_COLUMNS.items()}
-        columns |= {column: machines.get(rank, {}).get(key, math.nan) for column, key in _JOB_COLUMNS.items()}
-        records.append({"peer": rank, **columns, "finished": finished and rank in by_rank})
+        columns |= {column: machine.get(key, math.nan) for column, key in _JOB_COLUMNS.items()}
+        records.append({"peer": rank, **columns, "finished": has_ended and rank in by_rank})
+
     peers = pandas.DataFrame(records)
     peers["value"] = pandas.Series([None] * size, dtype=object)
-    for rank, value in (values or {}).items():
+    for rank, value in values.items():
         peers["value"].array[rank] = value  # other ways of assigning would unpack lists and arrays
-    reserved = {*labels, *_LOCAL.values(), "final"}  # columns of the curves
-    metrics = pandas.DataFrame(
-        row for rank in range(size) for row in _read_rows(directory / f"peer-{rank}.jsonl", reserved)
-    )
-    for name in _EVALUATION_COSTS:
-        totals = metrics.groupby("peer")[name].sum() if name in metrics else {}
-        peers[name] = peers.peer.map(totals).fillna(0.0)
-    taken = {*reserved, *peers.columns, *COLUMNS, *_COUNTERS}
-    finals = pandas.DataFrame([by_rank.get(rank, {}).get("scalars", {}) for rank in range(size)])
-    peers = peers.join(finals.rename(columns=lambda name: unique_name(name, taken, "_logged")))
-    run |= {name: finals[name].mean() for name in finals if name.startswith(AVERAGED_PREFIX)}
-    labels |= json.loads(_read_text(directory / LABELS_FILE) or "{}")
-    return Results(pandas.DataFrame([run]), peers, metrics).assign(**labels)
+    return peers
 
 
 def unique_name(name: str, taken: Container[str], suffix: str) -> str:
@@ -418,16 +441,18 @@ def _mean_of_peers(records: pandas.DataFrame, finished: set[int]) -> pandas.Data
     common = {*PROGRESS, *_COUNTERS, *_AVERAGED.values(), "consensus_distance"}
     for name in rows:
         if name not in common and not name.startswith(AVERAGED_PREFIX):
-            rows[name] = records[name].unstack().ffill().mask(has_left).mean(axis=1).where(rows[name].notna())
+            latest = records[name].unstack().ffill().mask(has_left)  # one column per peer
+            rows[name] = latest.mean(axis=1).where(rows[name].notna())
     if _BATCH_SHARE in records and "loss" in records:
         losses = records["loss"].unstack().ffill().mask(has_left)
         shares = records[_BATCH_SHARE].unstack().ffill().fillna(1).where(losses.notna())
-        rows["loss"] = ((losses * shares).sum(axis=1) / shares.sum(axis=1)).where(rows["loss"].notna())
+        weighted_mean = (losses * shares).sum(axis=1) / shares.sum(axis=1)
+        rows["loss"] = weighted_mean.where(rows["loss"].notna())
     return rows
 
 
 def _mean_by_step(metrics: pandas.DataFrame, finished: pandas.DataFrame, last_step: int) -> pandas.DataFrame:
-    """``finished`` has the totals of the peers that have finished, indexed by rank."""
+    """Averages the peers' records of each step. ``finished`` has the totals of finished peers, by rank."""
     by_step = metrics.groupby(["step", "peer"])
     records = by_step.mean()
     evaluated = records.columns.intersection([*_LOCAL, *_LOCAL.values()])

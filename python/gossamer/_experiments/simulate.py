@@ -91,8 +91,7 @@ def simulate(
         Error: A peer failed, in which case its exception is the cause, or the peers are deadlocked.
         ImportError: pandas or PyYAML is not installed.
     """
-    # This imports NumPy, which the `gossamer` command does not need.
-    from .._runtime.topology import size_of, topology_label
+    from .._runtime.topology import size_of  # imports NumPy, which the `gossamer` command does not need
 
     reject_in_simulation("simulate()", "start one simulation after the other")
     require_pandas("simulate()")
@@ -102,13 +101,10 @@ def simulate(
         raise ConfigError(f"seed must be a non-negative integer, got {seed!r}")
     params = dict(params or {})
     name = getattr(function, "__name__", type(function).__name__)
-    labels = _labels(
-        {"network": network or "default", "faults": faults, "config": config} | params | settings
-    )
-    if settings.get("topology") is not None:  # the run's summary has one name for all custom graphs
-        labels["topology"] = topology_label(settings["topology"])
+    labels = _label_run(network, faults, config, params, settings)
     if seed is not None:
-        settings["seed"] = labels["seed"] = seed = int(seed)
+        settings["seed"] = int(seed)
+        labels["seed"] = int(seed)
     if out is None:
         settings["report.save_models"] = False
     core = Simulation.create(peers, load_network(network, faults))
@@ -154,7 +150,7 @@ def _has_interruptions(results: Results) -> bool:
 
 
 def _count_peers(peers: int | None, size: int | None) -> int:
-    """``size`` is the number that the topology states."""
+    """Returns the number of peers, from the argument ``peers`` and the ``size`` that the topology states."""
     if peers is None:
         peers = size or _DEFAULT_PEERS
     if not isinstance(peers, numbers.Integral) or peers < 1:
@@ -233,13 +229,13 @@ class SimulatedProcess:
 
     def activate(self) -> None:
         """Saves the global state of the process that ran last, and installs this one's."""
-        if (previous := WorkerHandle.simulated) is self:
+        previous = WorkerHandle.simulated
+        if previous is self:
             return
         if isinstance(previous, SimulatedProcess):
             previous._state = rng.get_state(), WorkerHandle._current, sys.stdout, sys.stderr
-        generators, WorkerHandle._current, sys.stdout, sys.stderr = (
-            self._state or self._simulation.initial_state
-        )
+        state = self._state or self._simulation.initial_state
+        generators, WorkerHandle._current, sys.stdout, sys.stderr = state
         WorkerHandle.simulated = self
         rng.set_state(generators)
         if self._state is None:
@@ -249,7 +245,8 @@ class SimulatedProcess:
     def _run(self) -> tuple[ErrorCode, bytes] | None:
         try:
             try:
-                if torch := sys.modules.get("torch"):
+                torch = sys.modules.get("torch")
+                if torch:
                     # All peers share a GPU's autograd thread, so none may block in it.
                     torch.autograd.set_multithreading_enabled(False)
                 self.value = self._simulation.call()
@@ -303,8 +300,10 @@ class _Simulation:
             while not self._done.wait(_POLL_INTERVAL_S):
                 status.update()
         except BaseException as interrupt:
-            if scheduler.ident and (location := self._interrupt()):
-                raise interrupt from Error(location)
+            if scheduler.ident:  # it has started
+                location = self._interrupt()
+                if location:
+                    raise interrupt from Error(location)
             raise
         finally:
             status.clear()
@@ -344,7 +343,8 @@ class _Simulation:
         if self._done.wait(_POLL_INTERVAL_S) or running is None or self.core.running != running:
             self._done.wait()
             return None
-        process = self._processes[running]  # it computes, and may not call the runtime for a long time
+        # The peer is computing, and may not call the runtime for a long time, so raise in its thread.
+        process = self._processes[running]
         ctypes.pythonapi.PyThreadState_SetAsyncExc(
             ctypes.c_ulong(process.thread.ident or 0), ctypes.py_object(Terminated)
         )
@@ -380,11 +380,17 @@ class _Simulation:
 
     def _misplaced_parameters(self, error: BaseException) -> str:
         """Returns a remedy if a setting that may have caused ``error`` is a parameter of the function."""
-        if isinstance(error, ConfigError | TypeError):
-            with contextlib.suppress(ValueError):  # built-in functions have no signature
-                if names := self.settings.keys() & inspect.signature(self.function).parameters.keys():
-                    return f"; to pass {min(names)} to the function, use params={{{min(names)!r}: ...}}"
-        return ""
+        if not isinstance(error, ConfigError | TypeError):
+            return ""
+        try:
+            parameters = inspect.signature(self.function).parameters
+        except ValueError:  # built-in functions have no signature
+            return ""
+        names = self.settings.keys() & parameters.keys()
+        if not names:
+            return ""
+        name = min(names)
+        return f"; to pass {name} to the function, use params={{{name!r}: ...}}"
 
 
 class _StatusLine:
@@ -462,19 +468,8 @@ def _isolate(peers: int, settings: Iterable[str]) -> Iterator[None]:
             (sys, "stderr"),
         ):
             restore.callback(setattr, owner, name, getattr(owner, name))
-        # Hides the variables of the caller's launcher, and those that would override the settings.
-        hidden = ["RUN", "OUT", "FORCE", *(key.upper().replace(".", "_") for key in settings)]
-        prefixes = tuple(f"GOSSAMER_{name}_" for name in hidden)
-        environment = {
-            **dict.fromkeys(name for name in os.environ if f"{name}_".startswith(prefixes)),
-            **dict.fromkeys(["RANK", "GOSSAMER_RANK", "LOCAL_RANK", "GOSSAMER_LOCAL_RANK"], "0"),
-            **dict.fromkeys(["WORLD_SIZE", "GOSSAMER_PEERS"], str(peers)),
-            "LOCAL_WORLD_SIZE": "1",  # every peer is a host
-            # Frameworks ask for these before they call init_process_group(), which explains the problem.
-            "MASTER_ADDR": "127.0.0.1",
-            "MASTER_PORT": "0",
-            "OMP_NUM_THREADS": "1",
-        }
+
+        environment = _peer_environment(peers, settings)
         restore.callback(_set_environment, {name: os.environ.get(name) for name in environment})
         _set_environment(environment)
         if torch:
@@ -486,6 +481,23 @@ def _isolate(peers: int, settings: Iterable[str]) -> Iterator[None]:
             restore.callback(handlers.update, dict(handlers))
             handlers.update(dict.fromkeys(handlers, _reject_process_group))
         yield
+
+
+def _peer_environment(peers: int, settings: Iterable[str]) -> dict[str, str | None]:
+    """Returns the changes to the environment that a simulated peer needs. None removes a variable."""
+    # Hides the variables of the caller's launcher, and those that would override the settings.
+    hidden = ["RUN", "OUT", "FORCE", *(key.upper().replace(".", "_") for key in settings)]
+    prefixes = tuple(f"GOSSAMER_{name}_" for name in hidden)
+    return {
+        **dict.fromkeys(name for name in os.environ if f"{name}_".startswith(prefixes)),
+        **dict.fromkeys(["RANK", "GOSSAMER_RANK", "LOCAL_RANK", "GOSSAMER_LOCAL_RANK"], "0"),
+        **dict.fromkeys(["WORLD_SIZE", "GOSSAMER_PEERS"], str(peers)),
+        "LOCAL_WORLD_SIZE": "1",  # every peer is a host
+        # Frameworks ask for these before they call init_process_group(), which explains the problem.
+        "MASTER_ADDR": "127.0.0.1",
+        "MASTER_PORT": "0",
+        "OMP_NUM_THREADS": "1",
+    }
 
 
 def _set_environment(variables: Mapping[str, str | None]) -> None:
@@ -524,6 +536,23 @@ def _user_location(error: BaseException) -> str:
     frames = traceback.extract_tb(error.__traceback__)
     own = [frame for frame in frames if not frame.filename.startswith((package, *libraries))] or frames
     return f"{own[-1].filename}:{own[-1].lineno}: {own[-1].line}"
+
+
+def _label_run(
+    network: StrPath | Mapping[str, Any] | None,
+    faults: StrPath | Mapping[str, Any] | None,
+    config: StrPath | None,
+    params: dict[str, Any],
+    settings: dict[str, Any],
+) -> dict[str, Any]:
+    """Returns the labels that tell a run from those with other arguments of ``simulate()``."""
+    from .._runtime.topology import topology_label
+
+    files = {"network": network or "default", "faults": faults, "config": config}
+    labels = _labels(files | params | settings)
+    if settings.get("topology") is not None:  # the run's summary has one name for all custom graphs
+        labels["topology"] = topology_label(settings["topology"])
+    return labels
 
 
 def _labels(arguments: dict[str, Any]) -> dict[str, Any]:

@@ -117,7 +117,10 @@ class Combination:
         points = [each[each[:, 0].argsort(kind="stable")] for each in points]
         if all(numpy.array_equal(each[:, 0], points[0][:, 0]) for each in points):
             return points[0][:, 0], numpy.array(points)[:, :, 1]
-        first, last = max(each[0, 0] for each in points), min(each[-1, 0] for each in points)
+
+        # The seeds were measured at different x, so interpolate within the range that all of them cover.
+        first = max(each[0, 0] for each in points)
+        last = min(each[-1, 0] for each in points)
         grid = numpy.unique(points[0][:, 0].clip(first, last))
         return grid, numpy.array([numpy.interp(grid, *each.T) for each in points])
 
@@ -146,10 +149,10 @@ class Runs:
             check_names(labels, self.axes[name], f"only.{name}")
             rows = rows[rows[name].isin(labels)]
         self.rows = rows
-        self.combinations = [
-            Combination(dict(zip(names, key)), dict(list(part.groupby("seed"))), first_text(part, "error"))
-            for key, part in rows.groupby(names, sort=False)
-        ]
+        self.combinations: list[Combination] = []
+        for key, part in rows.groupby(names, sort=False):
+            by_seed = dict(list(part.groupby("seed")))
+            self.combinations.append(Combination(dict(zip(names, key)), by_seed, first_text(part, "error")))
 
     def shown(self, axis: str) -> list[str]:
         return list(self.rows[axis].unique())
@@ -177,7 +180,8 @@ class Runs:
         return f"{axis} {value}"
 
     def metric(self, name: str) -> Metric:
-        measured = self.rows.loc[:, "seed":].select_dtypes("number").dropna(axis=1, how="all").columns[1:]
+        numeric = self.rows.loc[:, "seed":].select_dtypes("number")
+        measured = numeric.dropna(axis=1, how="all").columns[1:]  # without the seed itself
         if name not in measured:
             raise ConfigError(f"no run has measured `{name}`; the metrics are {', '.join(measured)}")
         metric = _METRICS.get(name, Metric(name))
@@ -234,6 +238,11 @@ def _direction(column: str, first: float, target: float) -> float:
 
 
 def _value(run: pandas.DataFrame, name: str, at: tuple[str, float] | None) -> float:
+    """Returns a run's last value of the column ``name``, or its value when ``at`` is first reached.
+
+    ``at`` is another column and its target. The result is NaN if it cannot be determined.
+    """
+
     def measured(column: str) -> tuple[numpy.ndarray, numpy.ndarray]:
         known = run[run[column].notna()]
         steps, values = known["step"].to_numpy(float), known[column].to_numpy(float)
@@ -256,7 +265,7 @@ def _value(run: pandas.DataFrame, name: str, at: tuple[str, float] | None) -> fl
         if column in PROGRESS:  # the run ended earlier
             return float(values[-1])
         return math.nan
-    pair = slice(max(after[0] - 1, 0), after[0] + 1)
+    pair = slice(max(after[0] - 1, 0), after[0] + 1)  # the measurements just before and after the target
     step = numpy.interp(sign * target, sign * reached[pair], target_steps[pair])
     # Models improve fastest at first, so interpolating from step 0 would underestimate them.
     if column in PROGRESS and name not in PROGRESS and step > 0:

@@ -54,11 +54,11 @@ class Table:
         return "\n".join([*lines, "", *self._notes])
 
     def _repr_html_(self) -> str:
-        rows = [
-            "".join(f'<th colspan="{count}">{html.escape(text)}</th>' for text, count in spans)
-            for spans in self._spans()
-        ]
-        rows += ["".join(f"<td>{html.escape(text)}</td>" for text in row) for row in self._body]
+        rows = []
+        for spans in self._spans():
+            rows.append("".join(f'<th colspan="{count}">{html.escape(text)}</th>' for text, count in spans))
+        for cells in self._body:
+            rows.append("".join(f"<td>{html.escape(text)}</td>" for text in cells))
         table = "".join(f"<tr>{row}</tr>\n" for row in rows)
         return (
             f'<table style="text-align: right">{table}</table>'
@@ -76,14 +76,11 @@ class Table:
         lines = [f"% {escape(note)}" for note in self._notes]
         lines += [rf"\begin{{tabular}}{{l{'r' * (len(self._head[0]) - 1)}}}", r"\toprule"]
         for spans in self._spans()[:-1]:
-            ends = list(itertools.accumulate(count for _, count in spans))
-            lines.append(
-                "".join(rf" & \multicolumn{{{count}}}{{c}}{{{escape(text)}}}" for text, count in spans[1:])
-                + r" \\"
-            )
-            lines.append(
-                "".join(rf"\cmidrule(lr){{{start + 1}-{end}}}" for start, end in itertools.pairwise(ends))
-            )
+            headings = [rf" & \multicolumn{{{count}}}{{c}}{{{escape(text)}}}" for text, count in spans[1:]]
+            lines.append("".join(headings) + r" \\")
+            ends = itertools.accumulate(count for _, count in spans)
+            rules = [rf"\cmidrule(lr){{{start + 1}-{end}}}" for start, end in itertools.pairwise(ends)]
+            lines.append("".join(rules))
         lines += [" & ".join(map(escape, self._head[-1])) + r" \\", r"\midrule"]
         for r, row in enumerate(self._body):
             cells = [escape(text) for text in row]
@@ -145,21 +142,16 @@ def table(
     name = f"{value}{when}"
     if baseline:
         name = f"{value} difference{when}"
-    cells = {
-        (each.labels[rows], tuple(each.labels[axis] for axis in axes)): each for each in runs.combinations
-    }
-
-    def order(key: tuple[str, ...]) -> list[int]:
-        return [runs.axes[axis].index(label) for axis, label in zip(axes, key)]
-
-    keys = sorted({key for _, key in cells}, key=order)
+    cells, keys = _arrange(runs, rows, axes)
     head = _headings(runs, rows, axes, keys, name)
     title = metric.title
     if metric.unit == "%":
         title += " in %"
     notes = [_caption(runs, f"{title}{when}", baseline, confidence)]
-    everything = Runs(results) if baseline else runs
-    body, means = [], {}
+    everything = Runs(results) if baseline else runs  # `only` may hide the baseline
+
+    body = []
+    scores = {}  # by row and column, for the cells that may be marked as the best
     numbers: list[dict[str, Any]] = []
     for r, row in enumerate(runs.shown(rows)):
         body.append([row])
@@ -167,7 +159,8 @@ def table(
         for c, key in enumerate(keys, 1):
             mean, width = math.nan, math.nan
             markers = {}
-            if cell := cells.get((row, key)):
+            cell = cells.get((row, key))
+            if cell:
                 mean, width = interval(_values(everything, cell, value, target, baseline), confidence)
                 if not math.isnan(mean):
                     markers = _markers(runs, cell, rows, value, target)
@@ -179,8 +172,26 @@ def table(
             column = ", ".join(line[c] for line in head)
             numbers[-1] |= {column: mean, f"{column} interval": width}
             if metric.sign and not math.isnan(mean) and (not baseline or metric.sign * mean > 0):
-                means[r, c] = metric.sign * mean
-    return Table(name, pandas.DataFrame(numbers), head, body, list(dict.fromkeys(notes)), _best_cells(means))
+                scores[r, c] = metric.sign * mean
+    return Table(name, pandas.DataFrame(numbers), head, body, list(dict.fromkeys(notes)), _best_cells(scores))
+
+
+def _arrange(
+    runs: Runs, rows: str, axes: Sequence[str]
+) -> tuple[dict[tuple[str, tuple[str, ...]], Combination], list[tuple[str, ...]]]:
+    """Returns the combinations by their row and column, and the columns from left to right.
+
+    A row is a value of the axis ``rows``, and a column has one value for each of the ``axes``.
+    """
+    cells = {}
+    for each in runs.combinations:
+        column = tuple(each.labels[axis] for axis in axes)
+        cells[each.labels[rows], column] = each
+
+    def order(column: tuple[str, ...]) -> list[int]:
+        return [runs.axes[axis].index(label) for axis, label in zip(axes, column)]
+
+    return cells, sorted({column for _, column in cells}, key=order)
 
 
 def summary(results: Source, baseline: Mapping[str, Any] | None, until: Mapping[str, Any] | None) -> Table:
@@ -189,6 +200,7 @@ def summary(results: Source, baseline: Mapping[str, Any] | None, until: Mapping[
     main = runs.main_metric()
     axes = [axis for axis in runs.axes if len(runs.axes[axis]) > 1] or list(runs.axes)[:1]
     measured = runs.rows.loc[:, "step":].select_dtypes("number").dropna(axis=1, how="all").columns
+    # By title: the metric, the target at which it is read, and the baseline that is subtracted.
     columns: dict[str, tuple[str, Any, Any]] = {name: (name, None, None) for name in measured}
     preferred = [main, "local_accuracy", "consensus_distance", "bytes_sent", "seconds"]
     shown = [name for name in dict.fromkeys(preferred) if name in measured]
@@ -200,7 +212,10 @@ def summary(results: Source, baseline: Mapping[str, Any] | None, until: Mapping[
     shown += list(columns)[len(measured) :]
     metrics = {title: runs.metric(columns[title][0]) for title in shown}
     has_tuned = bool("tuned" in runs.rows and runs.rows["tuned"].notna().any())
-    body, numbers, notes = [], [], [_caption(runs, "final results, with accuracies in %", None, 0.95)]
+
+    body = []
+    numbers = []
+    notes = [_caption(runs, "final results, with accuracies in %", None, 0.95)]
     for each in runs.combinations:
         found = {title: interval(_values(runs, each, *column), 0.95) for title, column in columns.items()}
         names = [each.labels[axis] for axis in axes]
@@ -283,31 +298,42 @@ def _values(
 def _markers(
     runs: Runs, cell: Combination, rows: str, name: str, at: tuple[str, float] | None
 ) -> dict[str, str]:
+    """Returns the footnotes of a cell, by their signs."""
     markers = {}
     if at and at[0] in PROGRESS and (cell.values(at[0]) < _ENDED_EARLY * at[1]).any():
         markers["*"] = "the run ended earlier; its final value is shown"
     for axis in runs.other_axes([rows]):
-        same = [
-            other
-            for other in runs.combinations
-            if other.labels | {axis: ""} == cell.labels | {axis: ""} and other is not cell
-        ]
-        columns = runs.rows.columns.intersection([name, runs.main_metric(), *METRICS, *PROGRESS])
-        if same and all(other.values(each).equals(cell.values(each)) for other in same for each in columns):
+        if _is_independent_of(axis, runs, cell, name):
             markers["†"] = f"{rows} {cell.labels[rows]} does not depend on {axis}"
-    if "accuracy" in (name, at and at[0]) and runs.metric("accuracy").unit == "%":
-        if (
-            cell.values("local_accuracy", at).mean()
-            < cell.values("accuracy", at).mean() - _LOCAL_ACCURACY_GAP
-        ):
+    uses_accuracy = name == "accuracy" or (at is not None and at[0] == "accuracy")
+    if uses_accuracy and runs.metric("accuracy").unit == "%":
+        of_local_models = cell.values("local_accuracy", at).mean()
+        of_averaged_model = cell.values("accuracy", at).mean()
+        if of_local_models < of_averaged_model - _LOCAL_ACCURACY_GAP:
             markers["‡"] = f"the local models are worse by more than {100 * _LOCAL_ACCURACY_GAP:g} points"
     return markers
+
+
+def _is_independent_of(axis: str, runs: Runs, cell: Combination, name: str) -> bool:
+    """Returns whether there are cells that differ only on ``axis``, and all have this cell's results."""
+    other_labels = cell.labels | {axis: ""}
+    neighbours = [
+        other
+        for other in runs.combinations
+        if other is not cell and other.labels | {axis: ""} == other_labels
+    ]
+    columns = runs.rows.columns.intersection([name, runs.main_metric(), *METRICS, *PROGRESS])
+    for other, column in itertools.product(neighbours, columns):
+        if not other.values(column).equals(cell.values(column)):
+            return False
+    return bool(neighbours)
 
 
 def _caption(runs: Runs, what: str, baseline: Mapping[str, Any] | None, confidence: float) -> str:
     if baseline:
         what += f", difference from {', '.join(map(label, baseline.values()))} paired by seed"
-    if (seeds := runs.rows["seed"].nunique()) > 1:
+    seeds = runs.rows["seed"].nunique()
+    if seeds > 1:
         what += f": mean and {100 * confidence:g} % confidence interval over {seeds} seeds"
     return f"{what[0].upper()}{what[1:]}."
 

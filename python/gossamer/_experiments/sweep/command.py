@@ -23,7 +23,7 @@ from ..results import PROGRESS
 from ..statistics import Runs, label, one_or_more, read_target
 from ..table import Table, summary
 from .driver import Sweep, log
-from .grid import read_yaml
+from .grid import Variant, read_yaml
 
 _FIGURES: dict[str, Callable[..., Any]] = {"lines": plot.lines, "dots": plot.dots, "scatter": plot.scatter}
 _PAGE = """<!doctype html>
@@ -62,40 +62,54 @@ def run_file(
         os.chdir(Path(file).parent)
         if "function" in keys:
             keys["function"] = _import_function(keys["function"])
-        report = _Report(
-            {key: keys.pop(key) for key in ("compare", "until", "figures", "tables") if key in keys}
-        )
+
+        report_keys = [key for key in ("compare", "until", "figures", "tables") if key in keys]
+        report = _Report({key: keys.pop(key) for key in report_keys})
         sweep = Sweep(**keys)
-        report.check({axis: [variant.label for variant in variants] for axis, variants in sweep.axes.items()})
+        report.check(sweep.axes)
         if shard:
             sweep.select_shard(*_parse_shard(shard))
         sweep.start(directory, jobs, force, log)
+
         if dry_run:
-            lines = [sweep.plan(estimate=True)]
-            lines += dict.fromkeys(f"rejected: {cell}: {error}" for cell, error in sweep.errors.items())
+            lines = _describe_plan(sweep)
         elif shard:
-            succeeded = sweep.run().query("final").error.isna().sum()
-            lines = [
-                f"shard {shard}: {succeeded} of {len(sweep.cells)} runs succeeded; once all shards have "
-                "finished, repeat the command without --shard to write the results"
-            ]
+            lines = _run_shard(sweep, shard)
         else:
-            rows = sweep.run()
-            sweep.save(rows)
-            sweep.check_any_succeeded(rows)
-            lines = [
-                report.write(rows, directory, name, sweep.warnings()),
-                f"report: {directory}/report.html",
-            ]
-        sys.stdout.writelines(
-            f"{line}\n" for line in [*lines, *(f"warning: {text}" for text in sweep.warnings())]
-        )
+            lines = _run_and_report(sweep, report, directory, name)
+        lines += [f"warning: {text}" for text in sweep.warnings()]
+        sys.stdout.writelines(f"{line}\n" for line in lines)
     except Error as error:
         sys.stderr.write(f"gossamer sweep: {error}\n")
         sys.exit(error.exit_code)
     except KeyboardInterrupt:
         log("interrupted; repeat the command to continue")
         sys.exit(exit_code(ErrorCode.INTERRUPTED))
+
+
+def _describe_plan(sweep: Sweep) -> list[str]:
+    """Returns the lines that ``--dry-run`` prints."""
+    plan = sweep.plan(estimate=True)
+    rejections = [f"rejected: {cell}: {error}" for cell, error in sweep.errors.items()]
+    return [plan, *dict.fromkeys(rejections)]  # the seeds of a combination would repeat its line
+
+
+def _run_shard(sweep: Sweep, shard: str) -> list[str]:
+    """Fills the cache with one shard's runs, and returns the lines to print."""
+    succeeded = sweep.run().query("final").error.isna().sum()
+    return [
+        f"shard {shard}: {succeeded} of {len(sweep.cells)} runs succeeded; once all shards have "
+        "finished, repeat the command without --shard to write the results"
+    ]
+
+
+def _run_and_report(sweep: Sweep, report: _Report, directory: Path, title: str) -> list[str]:
+    """Runs the whole sweep, writes its results and its report, and returns the lines to print."""
+    rows = sweep.run()
+    sweep.save(rows)
+    sweep.check_any_succeeded(rows)
+    overview = report.write(rows, directory, title, sweep.warnings())
+    return [overview, f"report: {directory}/report.html"]
 
 
 def _read_file(file: str) -> dict[str, Any]:
@@ -107,8 +121,9 @@ def _read_file(file: str) -> dict[str, Any]:
         keys["command"] = document["command"]  # its words stay as they are written
     if isinstance(keys.get("depends"), list):
         keys["depends"] = [Path(path) for path in document["depends"]]
-        if missing := [path for path in keys["depends"] if not (Path(file).parent / path).exists()]:
-            raise ConfigError(f"depends: {missing[0]} does not exist; paths are relative to the sweep file")
+        for path in keys["depends"]:
+            if not (Path(file).parent / path).exists():
+                raise ConfigError(f"depends: {path} does not exist; paths are relative to the sweep file")
     return dict(keys)
 
 
@@ -127,7 +142,8 @@ def _import_function(name: Any) -> Callable[..., Any]:
 
 
 def _parse_shard(text: str) -> tuple[int, int]:
-    if not (match := re.fullmatch(r"(\d+)/(\d+)", text)) or int(match[1]) >= int(match[2]):
+    match = re.fullmatch(r"(\d+)/(\d+)", text)
+    if not match or int(match[1]) >= int(match[2]):
         raise ConfigError(
             f"invalid shard `{text}`; use INDEX/COUNT with a zero-based index, such as 0/8 to 7/8"
         )
@@ -141,9 +157,11 @@ class _Report:
         self._baseline, self._until = keys.get("compare"), keys.get("until")
         self._figures, self._tables = keys.get("figures"), keys.get("tables", [{}])
 
-    def check(self, axes: dict[str, list[Any]]) -> None:
+    def check(self, axes: dict[str, list[Variant]]) -> None:
         """Finds the mistakes that can be found before the sweep runs."""
-        labels = {axis: [label(value) for value in values] for axis, values in axes.items()}
+        labels = {}
+        for axis, variants in axes.items():
+            labels[axis] = [label(variant.label) for variant in variants]
 
         def check_selection(selection: Any, origin: str) -> None:
             if not isinstance(selection, Mapping):

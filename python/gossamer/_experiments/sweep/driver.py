@@ -226,6 +226,7 @@ class Sweep:
         return text
 
     def _seconds_per_run(self, cells: list[Cell]) -> float:
+        """Estimates the duration of a run by extrapolating from short runs of up to four cells."""
         sample = cells[:: math.ceil(len(cells) / 4)]
         elapsed = []
         for divisor in 20, 10:  # two lengths separate out the cost of starting
@@ -235,7 +236,8 @@ class Sweep:
             quiet = Runner(self._runner.directory, self._runner.jobs, lambda line: None)
             quiet.run(trials)
             elapsed.append(statistics.mean(quiet[trial].elapsed_s for trial in trials))
-        return elapsed[0] + 19 * max(elapsed[1] - elapsed[0], 0)
+        seconds_per_twentieth = max(elapsed[1] - elapsed[0], 0)
+        return elapsed[0] + 19 * seconds_per_twentieth
 
     def _trials(self, cells: Sequence[Cell]) -> list[Trial]:
         return self.workload.trials([(cell, None) for cell in cells], self._runner)
@@ -257,8 +259,10 @@ class Sweep:
                 trial = trials[cell]
                 rows += self._rows_of(cell, self._runner[trial], f"trials/{trial.key}/run")
         table = pandas.DataFrame(rows)
-        first, last = [*self.axes, "seed", *PROGRESS, *METRICS], ["final", "tuned", "error", "directory"]
-        return table.reindex(columns=[*first, *table.columns.drop([*first, *last], errors="ignore"), *last])
+        first = [*self.axes, "seed", *PROGRESS, *METRICS]
+        last = ["final", "tuned", "error", "directory"]
+        others = table.columns.drop([*first, *last], errors="ignore")
+        return table.reindex(columns=[*first, *others, *last])
 
     def _tuned(self, cell: Cell) -> tuple[Cell, str]:
         """Returns the cell with its best values, and an error if it cannot run."""

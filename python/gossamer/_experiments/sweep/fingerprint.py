@@ -68,10 +68,12 @@ class _Pickler(pickle.Pickler):
         if isinstance(value, Path):
             return _hash_path(value)
         if isinstance(value, Topology):
-            return fingerprint([config := value.to_config(), named_files(config)])
+            config = value.to_config()
+            return fingerprint([config, named_files(config)])
         if isinstance(value, set | frozenset):
             return str(sorted(map(fingerprint, value)))
-        if (torch := sys.modules.get("torch")) and isinstance(value, torch.Tensor):
+        torch = sys.modules.get("torch")
+        if torch and isinstance(value, torch.Tensor):
             data = value.detach().cpu().contiguous().flatten().view(torch.uint8).numpy()
             return f"{value.dtype} {value.shape} {hashlib.sha256(data).hexdigest()}"
         if isinstance(value, FunctionType | type | ModuleType):
@@ -86,6 +88,7 @@ class _Pickler(pickle.Pickler):
 
 
 def _describe_code(code: Any) -> list[Any]:
+    """Returns values that change whenever a function, class or module does."""
     module = code if isinstance(code, ModuleType) else sys.modules.get(code.__module__)
     name = getattr(code, "__qualname__", code.__name__)
     parts: list[Any] = [name]
@@ -100,15 +103,16 @@ def _describe_code(code: Any) -> list[Any]:
         return [*parts, module.__name__, file and _loaded_source(file)]
     # The main script or notebook also holds the grid and the figures, which must not invalidate the cache.
     if isinstance(code, type):
-        members = {
-            key: getattr(member, "__func__", getattr(member, "fget", member))
-            for key, member in vars(code).items()
-            if isinstance(member, FunctionType) or not key.startswith(("__", "_abc_"))
-        }
+        members = {}
+        for key, member in vars(code).items():
+            if isinstance(member, FunctionType) or not key.startswith(("__", "_abc_")):
+                getter = getattr(member, "fget", member)  # of a property
+                members[key] = getattr(member, "__func__", getter)  # of a static or class method
         return [*parts, code.__bases__, members]
     try:
-        if os.path.isfile(file := inspect.getfile(code)):
-            _loaded_source(file)
+        file = inspect.getfile(code)
+        if os.path.isfile(file):
+            _loaded_source(file)  # raises if the file was edited after it was loaded
         return [*parts, inspect.getsource(code)]
     except (OSError, TypeError):
         raise UnknownCodeError(f"the source of {name} is not available") from None
@@ -116,7 +120,8 @@ def _describe_code(code: Any) -> list[Any]:
 
 def _loaded_source(file: str) -> Path:
     """Returns a source file, if it is certain to contain the code that this process has loaded."""
-    start_ticks = int(Path("/proc/self/stat").read_text().rpartition(")")[2].split()[19]) + 1
+    fields = Path("/proc/self/stat").read_text().rpartition(")")[2].split()  # those after the command's name
+    start_ticks = int(fields[19]) + 1  # `starttime` in proc(5), rounded up
     age = time.clock_gettime(time.CLOCK_BOOTTIME) - start_ticks / os.sysconf("SC_CLK_TCK")
     if os.stat(file).st_mtime > time.time() - age:
         raise UnknownCodeError(f"{file} has changed since Python started; restart Python")
@@ -137,6 +142,6 @@ def _hash_path(path: Path) -> str:
 def _hash_file(path: Path, version: tuple[int, ...]) -> str:
     digest = hashlib.sha256()
     with path.open("rb") as file:
-        while block := file.read(1 << 20):
+        for block in iter(lambda: file.read(1 << 20), b""):
             digest.update(block)
     return digest.hexdigest()

@@ -93,7 +93,7 @@ class Keys:
         if section and len(sections) == 1:
             return sections.pop()
         matches = self._matches(name)
-        # Nobody means outer.lr or trainer.schedule.kind by these.
+        # "lr" and "kind" match only outer.lr and trainer.schedule.kind, which is not what users mean.
         if len(matches) == 1 and not sections and name not in ("lr", "kind"):
             return matches[0]
         return None
@@ -101,9 +101,11 @@ class Keys:
     def require(self, name: str, origin: str, section: bool = False) -> str:
         if name == "seed":
             raise ConfigError(f"{origin}: a sweep sets the seed itself; use `seeds`")
-        if key := self.find(name, section):
+        key = self.find(name, section)
+        if key:
             return key
-        if matches := self._matches(name):
+        matches = self._matches(name)
+        if matches:
             hint = "specify one of " + ", ".join(f"`{key}`" for key in matches)
         else:
             hint = suggest(name, [*self._parameters, *self._keys]) or "run `gossamer keys` to list the keys"
@@ -119,9 +121,8 @@ class Keys:
         """Flattens a nested mapping of names."""
         result: Settings = {}
         for name, value in values.items():
-            result |= self.assign(
-                self.require(f"{prefix}{name}", origin, isinstance(value, Mapping)), value, origin
-            )
+            key = self.require(f"{prefix}{name}", origin, section=isinstance(value, Mapping))
+            result |= self.assign(key, value, origin)
         return result
 
     def assign(self, key: str, value: Any, origin: str) -> Settings:
@@ -133,13 +134,13 @@ class Keys:
             value = to_config(value)
         if key == "compression" and value is None:
             value = "none"
-        if isinstance(value, str | os.PathLike) and (leaf := shorthand_key(key, os.fspath(value))):
-            value = {leaf: os.fspath(value)}
-        if (
-            not isinstance(value, Mapping)
-            or key == "topology.graph"
-            or _SELECTORS.get(key, set()) & set(value)
-        ):
+        if isinstance(value, str | os.PathLike):
+            leaf = shorthand_key(key, os.fspath(value))  # as when `topology: ring` sets topology.family
+            if leaf:
+                value = {leaf: os.fspath(value)}
+        if not isinstance(value, Mapping) or key == "topology.graph":
+            return {key: value}
+        if _SELECTORS.get(key, set()) & set(value):  # it replaces the whole section
             return {key: value}
         return self.settings(value, origin, f"{key}.")
 
@@ -290,7 +291,8 @@ def _read_named_variant(keys: Keys, axis: str, label: Any, value: Any) -> Varian
         )
     value = dict(value)
     settings: Settings = {}
-    if path := value.pop("base", None):
+    path = value.pop("base", None)
+    if path:
         # The sweep's base replaces the file's, so that all variants train the same task.
         config = {key: item for key, item in typed(read_yaml(path)).items() if key not in ("base", "name")}
         settings = keys.settings(config, os.fspath(path))
@@ -300,6 +302,5 @@ def _read_named_variant(keys: Keys, axis: str, label: Any, value: Any) -> Varian
 
 def expand(fixed: Settings, axes: Iterable[list[Variant]], seeds: Iterable[int]) -> list[Cell]:
     """Returns all cells. The last axis varies fastest, apart from the seed."""
-    return [
-        Cell(fixed, variants, seed) for variants, seed in itertools.product(itertools.product(*axes), seeds)
-    ]
+    combinations = itertools.product(*axes)
+    return [Cell(fixed, variants, seed) for variants, seed in itertools.product(combinations, seeds)]

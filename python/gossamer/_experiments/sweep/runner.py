@@ -65,12 +65,9 @@ class Runner:
         """Loads cached outcomes, and returns the distinct trials that have none."""
         missing: dict[str, Trial] = {}
         for trial in trials:
-            if (
-                trial.key not in self._outcomes
-                and trial.reuse
-                and (outcome := _load(self.directory / trial.key))
-            ):
-                if trial.keep_failure or not outcome.error:
+            if trial.key not in self._outcomes and trial.reuse:
+                outcome = _load(self.directory / trial.key)
+                if outcome and (trial.keep_failure or not outcome.error):
                     self._outcomes[trial.key] = outcome
             if trial.key not in self._outcomes:
                 missing.setdefault(trial.key, trial)
@@ -89,35 +86,45 @@ class Runner:
             while pending or running:
                 while pending and len(running) < self.jobs:
                     trial = pending.pop(0)
-                    trial.before_fork()
-                    scratch = self.directory / f"unfinished-{uuid.uuid4().hex}"
-                    child: Callable[[], None] = functools.partial(_run_child, trial, scratch)
-                    if trial.uses_torch and not forks_suffice():
-                        child = in_new_interpreter(child)
-                    scratch.mkdir()
-                    process = multiprocessing.get_context("fork").Process(target=child)
-                    process.start()
+                    scratch, process = self._start(trial)
                     running[process.sentinel] = trial, scratch, process
                 # A process that the trial has left behind may keep the sentinel open, hence the timeout.
                 multiprocessing.connection.wait(list(running), timeout=1)
-                for sentinel in [key for key, (_, _, process) in running.items() if not process.is_alive()]:
+                ended = [sentinel for sentinel, (_, _, process) in running.items() if not process.is_alive()]
+                for sentinel in ended:
                     trial, scratch, process = running.pop(sentinel)
-                    outcome = self._outcomes[trial.key] = self._collect(trial, scratch, process.exitcode)
+                    self._outcomes[trial.key] = self._collect(trial, scratch, process.exitcode)
                     left = len(pending) + len(running)
-                    message = f"{total - left}/{total} {trial.label}"
-                    if outcome.error:
-                        message += f": failed: {outcome.error}"
-                    if left:
-                        seconds_per_trial = (time.monotonic() - started) / (total - left)
-                        message += f"; {format_duration(seconds_per_trial * left)} left"
-                    self._log(message)
+                    self._log_progress(trial, total - left, left, time.monotonic() - started)
         finally:
             for _, scratch, process in running.values():
                 process.kill()
                 process.join()
                 shutil.rmtree(scratch, ignore_errors=True)
 
+    def _start(self, trial: Trial) -> tuple[Path, Any]:
+        """Starts a trial. Returns the directory that it writes to, and its process."""
+        trial.before_fork()
+        scratch = self.directory / f"unfinished-{uuid.uuid4().hex}"
+        child: Callable[[], None] = functools.partial(_run_child, trial, scratch)
+        if trial.uses_torch and not forks_suffice():
+            child = in_new_interpreter(child)
+        scratch.mkdir()
+        process = multiprocessing.get_context("fork").Process(target=child)
+        process.start()
+        return scratch, process
+
+    def _log_progress(self, trial: Trial, done: int, left: int, elapsed_s: float) -> None:
+        message = f"{done}/{done + left} {trial.label}"
+        if self[trial].error:
+            message += f": failed: {self[trial].error}"
+        if left:
+            seconds_per_trial = elapsed_s / done
+            message += f"; {format_duration(seconds_per_trial * left)} left"
+        self._log(message)
+
     def _collect(self, trial: Trial, scratch: Path, exit_code: int) -> Outcome:
+        """Moves the directory of a trial that has ended into the cache, and returns its outcome."""
         target = self.directory / trial.key
         outcome = _load(scratch) or Outcome(error=f"the process exited with code {exit_code}")
         exception = (scratch / "traceback").read_text() if (scratch / "traceback").exists() else ""

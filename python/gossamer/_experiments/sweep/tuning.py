@@ -53,7 +53,16 @@ def _make_group(cell: Cell, space: dict[str, list[Any]], workload: Workload) -> 
     space = {key: values for key, values in space.items() if accepts_any(key, values)}
     combinations = (dict(zip(space, values)) for values in itertools.product(*space.values()))
     candidates = [_Candidate(values, rejection(values)) for values in combinations]
-    return _Group(cell, space, candidates, sum(not candidate.error for candidate in candidates))
+    accepted = [candidate for candidate in candidates if not candidate.error]
+    return _Group(cell, space, candidates, len(accepted))
+
+
+def _own_search_space(cell: Cell) -> dict[str, list[Any]]:
+    """Returns the candidates that the cell's named variants list under their own ``tune`` keys."""
+    space: dict[str, list[Any]] = {}
+    for variant in cell.variants:
+        space |= variant.search_space
+    return space
 
 
 class Tuning:
@@ -64,38 +73,49 @@ class Tuning:
     ) -> None:
         self._workload = workload
         options = {name: value for name, value in tune.items() if name in _OPTIONS}
-        space = keys.search_space(
-            {name: value for name, value in tune.items() if name not in _OPTIONS}, "tune"
-        )
+        tuned = {name: value for name, value in tune.items() if name not in _OPTIONS}
+        space = keys.search_space(tuned, "tune")
         per = options.get("per", list(cells[0].labels))
         self._per = [per] if isinstance(per, str) else per
         check_names(self._per, cells[0].labels, "tune.per")
         self._groups: dict[tuple[Any, ...], _Group] = {}
-        unused = set(space)
-        for cell in cells:
-            if self._group_key(cell) not in self._groups:
-                fixed = cell.settings()
-                own = {
-                    key: values for variant in cell.variants for key, values in variant.search_space.items()
-                }
-                shared = {key: values for key, values in space.items() if key not in fixed}
-                self._groups[self._group_key(cell)] = _make_group(cell, shared | own, workload)
-                unused |= set(own)
-        self._groups = {key: group for key, group in self._groups.items() if group.space}
-        if unused := unused.difference(*(group.space for group in self._groups.values())):
-            raise ConfigError(
-                f"tune: every method sets or rejects {min(unused)}, so it cannot be tuned; remove it"
-            )
+        self._create_groups(cells, space)
         if not self._groups:
             if tune:
                 raise ConfigError("tune: nothing is tuned; list the candidates of a key")
             return
+
         self._read_options(options, {cell.seed for cell in cells})
         sizes = [group.size for group in self._groups.values() if group.size > 1]
         self._trials = check_count(options.get("trials", min(sizes, default=1)), "tune.trials")
+        # Each stage of successive halving keeps one in `halving` candidates for the next, longer one.
         self._stages = 1
         while self._halving and self._trials // self._halving ** (self._stages - 1) > self._halving:
             self._stages += 1
+        self._sample_candidates()
+
+    def _create_groups(self, cells: Sequence[Cell], space: dict[str, list[Any]]) -> None:
+        """Creates the searches that have anything to tune. Raises ConfigError if a key is in none."""
+        unused = set(space)
+        for cell in cells:
+            if self._group_key(cell) in self._groups:
+                continue
+            fixed = cell.settings()
+            own = _own_search_space(cell)
+            shared = {key: values for key, values in space.items() if key not in fixed}
+            self._groups[self._group_key(cell)] = _make_group(cell, shared | own, self._workload)
+            unused |= set(own)
+
+        self._groups = {key: group for key, group in self._groups.items() if group.space}
+        for group in self._groups.values():
+            unused -= set(group.space)
+        if unused:
+            raise ConfigError(
+                f"tune: every method sets or rejects {min(unused)}, so it cannot be tuned; remove it"
+            )
+
+    def _sample_candidates(self) -> None:
+        """Limits all searches to the same number of trials. Rejected candidates stay at the end."""
         for group in self._groups.values():
             accepted = [candidate for candidate in group.candidates if not candidate.error]
             rejected = [candidate for candidate in group.candidates if candidate.error]
@@ -141,7 +161,8 @@ class Tuning:
 
     def shard_key(self, cell: Cell) -> Any:
         """Returns equal keys for cells that may share tuning trials."""
-        if (key := self._group_key(cell)) not in self._groups:
+        key = self._group_key(cell)
+        if key not in self._groups:
             return cell
         return tuple(each for each in key if each.axis not in SIMULATOR_KEYS)
 
@@ -161,29 +182,40 @@ class Tuning:
         factor = self._halving or 1
         for stage in range(self._stages):
             count = max(1, self._trials // factor**stage)
-            entries = []
-            for group in self._groups.values():
-                cells = [
-                    (candidate, dataclasses.replace(group.cell, seed=seed, tuned=candidate.values))
-                    for candidate in group.candidates[:count]
-                    if not candidate.error
-                    for seed in self._seeds
-                ]
-                period = max((self._workload.period(cell) for _, cell in cells), default=1)
-                divisor = factor ** (self._stages - 1 - stage)
-                shortening = Shortening(self._steps, divisor, period, self._validation)
-                entries += [(candidate, cell, shortening) for candidate, cell in cells]
-            trials = self._workload.trials([entry[1:] for entry in entries], runner)
-            if only_cached and (missing := runner.missing(trials)):
-                return missing
+            divisor = factor ** (self._stages - 1 - stage)
+            candidates, runs = self._plan_stage(count, divisor)
+            trials = self._workload.trials(runs, runner)
+            if only_cached:
+                missing = runner.missing(trials)
+                if missing:
+                    return missing
             runner.run(dataclasses.replace(trial, label=f"tuning {trial.label}") for trial in trials)
-            for first in range(0, len(trials), len(self._seeds)):
-                self._score(
-                    entries[first][0], [runner[trial] for trial in trials[first : first + len(self._seeds)]]
-                )
+
+            seeds = len(self._seeds)
+            for index, candidate in enumerate(candidates):
+                own_trials = trials[index * seeds : (index + 1) * seeds]
+                self._score(candidate, [runner[trial] for trial in own_trials])
             for group in self._groups.values():
                 group.candidates[:count] = sorted(group.candidates[:count], key=lambda each: -each.score)
         return []
+
+    def _plan_stage(self, count: int, divisor: int) -> tuple[list[_Candidate], list[tuple[Cell, Shortening]]]:
+        """Returns the best ``count`` candidates of every search, and their runs, with one per seed.
+
+        The runs are ``divisor`` times shorter than those of the last stage.
+        """
+        candidates: list[_Candidate] = []
+        runs: list[tuple[Cell, Shortening]] = []
+        for group in self._groups.values():
+            best = [candidate for candidate in group.candidates[:count] if not candidate.error]
+            cells = []
+            for candidate, seed in itertools.product(best, self._seeds):
+                cells.append(dataclasses.replace(group.cell, seed=seed, tuned=candidate.values))
+            period = max(map(self._workload.period, cells), default=1)
+            shortening = Shortening(self._steps, divisor, period, self._validation)
+            candidates += best
+            runs += [(cell, shortening) for cell in cells]
+        return candidates, runs
 
     def _score(self, candidate: _Candidate, outcomes: list[Outcome]) -> None:
         candidate.error = next((outcome.error for outcome in outcomes if outcome.error), "")
@@ -209,12 +241,13 @@ class Tuning:
 
     def apply(self, cell: Cell) -> tuple[Cell, str]:
         """Returns the cell with the best values, and an error if it cannot run."""
-        if not (group := self._groups.get(self._group_key(cell))):
+        group = self._groups.get(self._group_key(cell))
+        if not group:
             return cell, ""
         best, fixed = group.candidates[0], cell.settings()
         if best.error:
             return cell, f"every tuning trial failed: {best.error}"
-        own = {key for variant in cell.variants for key in variant.search_space}
+        own = _own_search_space(cell)
         tuned = {key: value for key, value in best.values.items() if key in own or key not in fixed}
         cell = dataclasses.replace(cell, tuned=tuned)
         return cell, self._workload.rejection(cell)
@@ -227,7 +260,8 @@ class Tuning:
         problems: dict[str, list[str]] = {}
         for key, group in self._groups.items():
             found = []
-            if (tried := min(group.size, self._trials)) < group.size:
+            tried = min(group.size, self._trials)
+            if tried < group.size:
                 found.append(
                     f"only {tried} of {group.size} combinations are tried; set tune: {{trials: {group.size}}}"
                 )
@@ -261,10 +295,11 @@ class Tuning:
 
 
 def _boundary_problem(group: _Group, key: str) -> str:
+    """Returns a warning if the best value of a key is its smallest or largest, or else an empty string."""
     if not all(isinstance(value, numbers.Real) for value in group.space[key]):
         return ""
-    # With two values, the best is always at an end.
-    if len(tried := {candidate.values[key] for candidate in group.candidates}) < 3:
+    tried = {candidate.values[key] for candidate in group.candidates}
+    if len(tried) < 3:  # with two values, the best is always at an end
         return ""
     best = group.candidates[0].values[key]
     for extreme, word, direction in (min, "smallest", "smaller"), (max, "largest", "larger"):

@@ -62,7 +62,9 @@ class Shortening:
     validation: float = 0
 
     def apply(self, steps: int) -> int:
-        steps = min(steps or self.steps, self.steps or steps)
+        """Returns the steps of a tuning trial, given those of a reported run. 0 means no limit."""
+        if self.steps:
+            steps = min(steps, self.steps) if steps else self.steps
         return max(steps // self.divisor, min(self.min_steps, steps))
 
 
@@ -147,7 +149,8 @@ class Workload:
         except UnknownCodeError as error:
             key = fingerprint([self._unique, _label(cell), repr(cell.tuned), repr(shortening)])
             reason = str(error)
-        if (warning := f"results of earlier sweeps are not reused, because {reason}") not in self.warnings:
+        warning = f"results of earlier sweeps are not reused, because {reason}"
+        if warning not in self.warnings:
             self.warnings.append(warning)
         return key, False
 
@@ -215,7 +218,8 @@ class SimulatedTrainer(Workload):
         evaluate: bool = True,
         keep: bool = False,
     ) -> Trial:
-        network, inputs = read_network(settings), [settings.get(key) for key in SIMULATOR_KEYS]
+        network = read_network(settings)
+        inputs = [settings.get(key) for key in SIMULATOR_KEYS]
         text, files = _describe(config)
         key = fingerprint([self._runtime, text, files, inputs, named_files(inputs), points, evaluate, keep])
         load = functools.partial(config.with_data, fingerprint(files))
@@ -247,7 +251,11 @@ class Processes(Workload):
         # A placeholder for a config key or for named variants only receives the label.
         keys = Keys((), built_in=False)
         named = {name for name, values in grid.items() if isinstance(values, Mapping) and "key" not in values}
-        self._config_keys = {name: key for name in self._placeholders if (key := keys.find(name))}
+        self._config_keys: dict[str, str] = {}  # by placeholder
+        for name in self._placeholders:
+            key = keys.find(name)
+            if key:
+                self._config_keys[name] = key
         self.parameters = self._placeholders - named - set(self._config_keys)
         if command:
             self._check_budget("add the placeholder {steps} to the command")
@@ -272,12 +280,15 @@ class Processes(Workload):
         if self.built_in:
             if shortening:
                 _shorten(config, shortening)
-            key, reuse, words = fingerprint([self._runtime, "run", _describe(config)]), True, []
+            key = fingerprint([self._runtime, "run", _describe(config)])
+            reuse = True
+            words = []
         else:
             settings = cell.settings()
             values = {name: settings[key] for name, key in self._config_keys.items() if key in settings}
             values |= cell.labels | _arguments(cell, self.options.budget, shortening) | {"seed": cell.seed}
-            if unknown := self._placeholders - set(values):
+            unknown = self._placeholders - set(values)
+            if unknown:
                 raise ConfigError(
                     f"command: nothing sets {{{min(unknown)}}} for {cell}; add it to `grid` or `tune`"
                 )
@@ -335,28 +346,43 @@ class Function(Workload):
         if "steps" not in self.parameters:
             raise ConfigError("tune: `steps` and `halving` need a parameter `steps` in the function")
 
-    def _trial(self, cell: Cell, shortening: Shortening | None) -> Trial:
+    def _settings_for(self, cell: Cell) -> tuple[int, Settings]:
+        """Returns the number of peers, and the other settings to pass to ``simulate()``."""
         settings = {key: value for key, value in cell.settings().items() if not key.startswith(PARAMETER)}
         settings.setdefault("report.save_models", False)  # the averaged model is still saved
         settings.setdefault("report.interval_steps", 1)  # a longer one would average logged values
-        peers, topology = settings.pop("topology.peers", None), settings.get("topology")
+
+        peers = settings.pop("topology.peers", None)
+        topology = settings.get("topology")
         if has_peers(topology) and peers is None:
             peers = _load_topology({"topology": topology}).peers
         if peers is None:
             raise ConfigError(f"the number of peers is not known for {cell}; set `peers`")
+
         graph = {key: value for key, value in settings.items() if key.partition(".")[0] == "topology"}
         if graph and not callable(topology) and not _sets(settings, "topology.seed"):
             with contextlib.suppress(Error):  # only random graphs accept a seed
                 _load_topology(graph | {"topology.peers": peers} | {"topology.seed": cell.seed})
                 settings["topology.seed"] = cell.seed
+        return peers, settings
+
+    def _arguments_for(self, cell: Cell, shortening: Shortening | None, peers: int) -> dict[str, Any]:
+        """Returns the function's keyword arguments. Raises ConfigError if it cannot be called with them."""
         arguments = _arguments(cell, self.options.budget, shortening, self._defaults.get("steps"))
-        arguments |= {
-            name: value for name, value in (("seed", cell.seed), ("peers", peers)) if name in self._defaults
-        }
+        if "seed" in self._defaults:
+            arguments["seed"] = cell.seed
+        if "peers" in self._defaults:
+            arguments["peers"] = peers
         try:
             self._signature.bind(**arguments)
         except TypeError as error:
             raise ConfigError(f"cannot call the function for {cell}: {error}; set it in the sweep") from None
+        return arguments
+
+    def _trial(self, cell: Cell, shortening: Shortening | None) -> Trial:
+        peers, settings = self._settings_for(cell)
+        arguments = self._arguments_for(cell, shortening, peers)
+
         # Different objects can have the same source, such as two lambdas on one line, but not the same label.
         names = [str(each) for each in cell.variants if any(map(callable, each.settings.values()))]
         names += [str(id(value)) for value in cell.tuned.values() if callable(value)]
@@ -376,9 +402,8 @@ class Function(Workload):
 def check_values(cell: Cell) -> None:
     """Raises if a value is invalid by itself, such as a typo."""
     for origin, layer in cell.layers():
-        native_check_values(
-            origin, _to_sets({key: value for key, value in layer.items() if not callable(value)})
-        )
+        values = {key: value for key, value in layer.items() if not callable(value)}
+        native_check_values(origin, _to_sets(values))
 
 
 def read_network(settings: Settings) -> Network:
@@ -403,6 +428,7 @@ def _load_topology(settings: Settings) -> TrialConfig:
 
 
 def _sets(settings: Settings, key: str) -> bool:
+    """Returns whether the settings give a value to a key, by its dotted name or within its section."""
     section, _, name = key.partition(".")
     return key in settings or (isinstance(settings.get(section), Mapping) and name in settings[section])
 
@@ -450,31 +476,33 @@ def _shorten(config: TrialConfig, shortening: Shortening) -> None:
 
 
 def _steps_within(budget: Budget, probe: list[dict[str, float]], local_steps: int, exact_steps: int) -> int:
-    """Returns the steps that fit the budget. Unless its step limit applies, the run ends with an exchange."""
+    """Returns the steps that fit the budget. Unless its step limit applies, the run ends with an exchange.
+
+    ``probe`` has the records of a short run, with its time and traffic up to each step.
+    """
     limit = budget.steps or math.inf
+    steps = numpy.array([row["step"] for row in probe])
+    first = max(int(numpy.searchsorted(steps, exact_steps, "right")), 1)  # the exact start has other costs
     for column, amount in ("bytes_sent", budget.bytes), ("seconds", budget.seconds):
-        steps, costs = (numpy.array([row[name] for row in probe]) for name in ("step", column))
-        first = max(int(numpy.searchsorted(steps, exact_steps, "right")), 1)  # the start has other costs
+        costs = numpy.array([row[column] for row in probe])
         if amount and amount <= costs[-1]:
             limit = min(limit, numpy.interp(amount, costs, steps))
-        elif amount and costs[-1] > costs[first]:
-            limit = min(
-                limit,
-                steps[-1] + (amount - costs[-1]) * (steps[-1] - steps[first]) / (costs[-1] - costs[first]),
-            )
+        elif amount and costs[-1] > costs[first]:  # extrapolates beyond the probe
+            further_steps = (amount - costs[-1]) * (steps[-1] - steps[first]) / (costs[-1] - costs[first])
+            limit = min(limit, steps[-1] + further_steps)
     if limit == math.inf:
         raise ConfigError(
             "budget: a method sends nothing or takes no time, so it would never end; add `steps`"
         )
     if limit == budget.steps or (exact_steps and limit <= exact_steps):
         return max(int(limit), 1)
-    return max(
-        exact_steps + (int(limit) - exact_steps) // local_steps * local_steps, exact_steps or local_steps
-    )
+    rounds = (int(limit) - exact_steps) // local_steps
+    shortest = exact_steps or local_steps
+    return max(exact_steps + rounds * local_steps, shortest)
 
 
 def _read_run(out: Path, values: Sequence[Any] = ()) -> Outcome:
-    """``values`` are those that the peers returned."""
+    """Reads a run's output directory. The means of the peers' return ``values`` join its final results."""
     if not (out / "summary.json").exists():
         return Outcome(error="the training code wrote no results; it must join the run and call finish()")
     rows = curves(results(out)).loc[:, "step":].drop(columns="final").to_dict("records")

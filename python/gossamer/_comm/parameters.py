@@ -150,7 +150,7 @@ class FlatParameters:
 
     def layout(self) -> list[tuple[str, tuple[int, ...]]]:
         """Returns the names and shapes of the vector's non-empty tensors."""
-        tensors = [("gradient header", (self.offsets[0],))]
+        tensors: list[tuple[str, tuple[int, ...]]] = [("gradient header", (self.offsets[0],))]
         tensors += [(name, tuple(view.shape)) for name, view in zip(self.names, self.views, strict=True)]
         return [(name, shape) for name, shape in tensors if 0 not in shape]
 

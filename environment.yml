@@ -18,21 +18,21 @@ dependencies:
   - sysroot_linux-64=2.28  # the glibc of RHEL 8
   - ninja
   - pkg-config
-  # Libraries. A wheel bundles fmt and Protocol Buffers, and their later packages need a newer libstdc++ than
-  # manylinux_2_28 allows.
+  # Libraries. A wheel bundles fmt, Highway and Protocol Buffers, and tools/wheel_libraries.py adapts their imports to
+  # manylinux_2_28. After raising one of these versions, check that tools/wheel still succeeds.
   - cli11
   - cpp-expected
   - eigen=3.4
-  - fmt=9.1
+  - fmt=12
   - libboost-headers
   - libfabric=1.22  # later packages have no headers
   - libhwloc
-  - libhwy=1.4  # tools/wheel depends on its imports
-  - libprotobuf=3.21.9
+  - libhwy=1.4
+  - libprotobuf=7.35
   - libxml2-devel  # without it, pkg-config does not find hwloc
   - nlohmann_json
   - openssl
-  - spdlog
+  - spdlog>=1.17  # otherwise, the solver may choose an old one that has its own copy of fmt
   - ucx
   - xxhash
   - yaml-cpp=0.8

@@ -23,6 +23,7 @@ PACKAGES = [
     "cpp-expected",
     "eigen",
     "fmt",
+    "libabseil",
     "libboost-headers",
     "libhwy",
     "libprotobuf",
@@ -34,8 +35,19 @@ PACKAGES = [
 ]
 NOTICE = """\
 These libraries are part of this wheel. conda-forge and PyPI say where to get their sources.
-Two binaries were modified: one import of Highway is optional, and OpenSSL has other default directories.
+Some binaries were modified: one import of Highway is optional, Protocol Buffers and Abseil import older
+equivalents of two functions of libstdc++, and OpenSSL has other default directories.
 """
+# Functions for which conda-forge's packages ask a newer libstdc++ than manylinux_2_28 has, and what they get
+# instead.
+OLDER_IMPORTS = {
+    # An impossibly large allocation threw std::bad_alloc before GCC 11, and now throws a subclass of it.
+    "_ZSt28__throw_bad_array_new_lengthv": "_ZSt17__throw_bad_allocv",
+    # GCC 12 gave std::condition_variable::wait() a new version, from which a thread can be cancelled.
+    "_ZNSt18condition_variable4waitERSt11unique_lockISt5mutexE": (
+        "_ZNSt18condition_variable4waitERSt11unique_lockISt5mutexE"
+    ),
+}
 
 
 def patch_highway(directory: Path) -> None:
@@ -49,6 +61,42 @@ def patch_highway(directory: Path) -> None:
     symbol.symbol_version.as_global()
     library.find_version_requirement("libgcc_s.so.1").remove_aux_requirement("GCC_12.0.0")
     library.write(str(directory / "libhwy.so.1"))
+
+
+def patch_protobuf(directory: Path) -> None:
+    """Lets Protocol Buffers and the libraries that it loads work with the libstdc++ of manylinux_2_28.
+
+    All of them are copied, because each looks for the others in its own directory.
+    """
+    for pattern in "libprotobuf.so", "libutf8_*.so", "libabsl_*.so":
+        for path in PREFIX.glob(f"lib/{pattern}"):
+            library = lief.ELF.parse(path)
+            target = directory / library.get(lief.ELF.DynamicEntry.TAG.SONAME).name
+            if use_older_imports(library):
+                library.write(str(target))
+            else:
+                shutil.copy(path, target)
+
+
+def use_older_imports(library: lief.ELF.Binary) -> bool:
+    """Applies ``OLDER_IMPORTS``, and returns whether the library has any of them.
+
+    Any other import that is too new keeps its version, for which auditwheel then rejects the wheel.
+    """
+    symbols = [symbol for symbol in library.imported_symbols if symbol.name in OLDER_IMPORTS]
+    previous_versions = imported_versions(library)
+    for symbol in symbols:
+        symbol.name = OLDER_IMPORTS[symbol.name]
+        symbol.symbol_version.as_global()  # accepts whichever version the host's library has
+    for version in previous_versions - imported_versions(library):
+        library.find_version_requirement("libstdc++.so.6").remove_aux_requirement(version)
+    return bool(symbols)
+
+
+def imported_versions(library: lief.ELF.Binary) -> set[str]:
+    """Returns the symbol versions that the library's imports ask for, such as GLIBCXX_3.4.29."""
+    versions = [symbol.symbol_version for symbol in library.imported_symbols if symbol.has_version]
+    return {version.symbol_version_auxiliary.name for version in versions if version.has_auxiliary_version}
 
 
 def patch_openssl(directory: Path) -> None:
@@ -66,6 +114,7 @@ def patch_openssl(directory: Path) -> None:
 def patch(directory: Path) -> None:
     patch_highway(directory)
     patch_openssl(directory)
+    patch_protobuf(directory)
 
 
 def read_licenses() -> dict[str, bytes]:

@@ -1,0 +1,35 @@
+# The static checks that tests/run does not include.
+name: Lint
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.ref }}
+  cancel-in-progress: true
+
+jobs:
+  clang-tidy:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    container: buildpack-deps:bookworm-scm
+    steps:
+      - uses: actions/checkout@v4
+      - run: tools/tidy
+
+  actionlint:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 10
+    steps:
+      - uses: actions/checkout@v4
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          environment-name: lint
+          create-args: --channel conda-forge actionlint shellcheck
+      - run: actionlint
+        shell: bash -el {0}  # a login shell activates the environment

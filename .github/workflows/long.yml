@@ -4,8 +4,7 @@ name: Long tests
 on:
   schedule:
     - cron: "23 1 * * *"
-  push:
-    tags: ["v*"]
+  workflow_call:
   workflow_dispatch:
 
 permissions:

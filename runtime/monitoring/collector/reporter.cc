@@ -45,8 +45,8 @@ Reporter::Reporter(const RunConfig& run, const Topology& topology, const Layout&
       advisor_(run, topology.peer_count(), session_, counters_, totals_, intervals_, progress_, aggregator_,
                status_, log),
       records_(setup_, session_, counters_, totals_, intervals_, progress_, delivery_, advisor_),
-      results_(run, session_, accountant_, totals_, intervals_, progress_, delivery_, aggregator_, status_,
-               advisor_, records_) {
+      results_(run, setup_, session_, accountant_, totals_, intervals_, progress_, delivery_, aggregator_,
+               status_, advisor_, records_, log) {
   progress_.set_total(setup_.length.steps);
 }
 
@@ -147,7 +147,7 @@ void Reporter::count_step(std::uint64_t step, std::uint64_t taken, double loss, 
   const bool is_exact = step <= schedule.exact_steps;
   progress_.count_step(step, seconds(counters_.last_compute_time()), is_exact ? 1 : timing_period(schedule));
   if (step >= schedule.exact_steps && progress_.phase() == RunPhase::exact_start) progress_.restart(step);
-  status_.count_step();
+  status_.count_step(micro_batches);
   phases_.update();
 }
 

@@ -1,16 +1,20 @@
 #include "runtime/monitoring/collector/results_writer.h"
 
+#include <utility>
+
+#include "base/input_limits.h"
 #include "runtime/monitoring/metrics/messages.h"
 #include "runtime/session/exchange/planner.h"
 
 namespace gossamer {
 
-ResultsWriter::ResultsWriter(const RunConfig& run, const AttachedSession& session,
+ResultsWriter::ResultsWriter(const RunConfig& run, const ReporterSetup& setup, const AttachedSession& session,
                              const Accountant& accountant, PeerTotals& totals,
                              const IntervalMetrics& intervals, const ProgressTracker& progress,
                              MetricsDelivery& delivery, AggregatorRole& aggregator, StatusPublisher& status,
-                             const SpeedAdvisor& advisor, RecordKeeper& records)
+                             const SpeedAdvisor& advisor, RecordKeeper& records, Log& log)
     : run_(run),
+      setup_(setup),
       session_(session),
       accountant_(accountant),
       totals_(totals),
@@ -20,7 +24,8 @@ ResultsWriter::ResultsWriter(const RunConfig& run, const AttachedSession& sessio
       aggregator_(aggregator),
       status_(status),
       advisor_(advisor),
-      records_(records) {}
+      records_(records),
+      log_(log) {}
 
 PeerSummary ResultsWriter::summary() const {
   if (!session_.attached()) return {};  // the peer has failed before Reporter::begin()
@@ -49,7 +54,7 @@ Result<> ResultsWriter::write(const FinalResults& results) {
 
   // Any peer may become the aggregator during this wait.
   GOSSAMER_TRY(session_->group().wait([this] {
-    if (!results_written_) results_written_ = !session_->group().receive(messages::kWritten).empty();
+    receive_written();
     return results_written_ || (aggregator_.active() && aggregator_.has_all_summaries());
   }));
   if (results_written_) return {};
@@ -62,10 +67,26 @@ Result<> ResultsWriter::write(const FinalResults& results) {
   return announce_written();
 }
 
+// The owner of each machine of an invited job sees only its log, so that gets the results too.
 Result<> ResultsWriter::announce_written() {
+  const std::string accounts = has_foreign_members() ? messages::pack(accountant_.all()) : "";
   for (PeerId peer = 0; peer < session_->group().size(); ++peer)
-    if (peer != session_.rank()) GOSSAMER_TRY(session_->group().send(peer, messages::kWritten, ""));
+    if (peer != session_.rank()) GOSSAMER_TRY(session_->group().send(peer, messages::kWritten, accounts));
   return {};
+}
+
+void ResultsWriter::receive_written() {
+  for (const auto& [peer, bytes] : session_->group().receive(messages::kWritten)) {
+    if (std::exchange(results_written_, true) || !has_foreign_members()) continue;
+    if (const Result<Accounts> accounts = messages::unpack_accounts(bytes)) {
+      for (const std::string& line : describe_job(summarize_job(*accounts))) log_.info("{}", line);
+    } else {
+      log_.warn("{}", accounts.error().message);  // the job is complete all the same
+    }
+    if (!setup_.out.empty())
+      log_.info("the job has finished; this machine's output is in {}, and peer {} writes the report",
+                setup_.out, peer);
+  }
 }
 
 void ResultsWriter::write_last_records() {

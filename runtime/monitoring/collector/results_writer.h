@@ -16,10 +16,10 @@ namespace gossamer {
 class ResultsWriter {
  public:
   // The references must outlive this object.
-  ResultsWriter(const RunConfig& run, const AttachedSession& session, const Accountant& accountant,
-                PeerTotals& totals, const IntervalMetrics& intervals, const ProgressTracker& progress,
-                MetricsDelivery& delivery, AggregatorRole& aggregator, StatusPublisher& status,
-                const SpeedAdvisor& advisor, RecordKeeper& records);
+  ResultsWriter(const RunConfig& run, const ReporterSetup& setup, const AttachedSession& session,
+                const Accountant& accountant, PeerTotals& totals, const IntervalMetrics& intervals,
+                const ProgressTracker& progress, MetricsDelivery& delivery, AggregatorRole& aggregator,
+                StatusPublisher& status, const SpeedAdvisor& advisor, RecordKeeper& records, Log& log);
 
   // Declares whether one dataset is dealt out to all peers. Unequal numbers of steps then deserve no warning.
   void set_shares_dataset(bool shares) { shares_dataset_ = shares; }
@@ -49,7 +49,10 @@ class ResultsWriter {
   Result<> announce_written();
 
  private:
+  void receive_written();
+
   const RunConfig& run_;
+  const ReporterSetup& setup_;
   const AttachedSession& session_;
   const Accountant& accountant_;
   PeerTotals& totals_;
@@ -60,6 +63,7 @@ class ResultsWriter {
   StatusPublisher& status_;
   const SpeedAdvisor& advisor_;
   RecordKeeper& records_;
+  Log& log_;
 
   bool shares_dataset_ = false;
   bool results_written_ = false;

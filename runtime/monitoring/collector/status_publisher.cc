@@ -6,7 +6,6 @@
 #include <cmath>
 #include <utility>
 
-#include "runtime/plan/link_model.h"
 #include "runtime/session/exchange/planner.h"
 
 namespace gossamer {
@@ -14,13 +13,13 @@ namespace {
 
 double mean_reported_loss(const std::map<PeerId, StatusReport>& reports) {
   double sum = 0;
-  double count = 0;
+  double weights = 0;
   for (const auto& [peer, report] : reports) {
     if (std::isnan(report.loss)) continue;
-    sum += report.loss;
-    ++count;
+    sum += report.loss_weight * report.loss;
+    weights += report.loss_weight;
   }
-  return count > 0 ? sum / count : kUnknown;
+  return weights > 0 ? sum / weights : kUnknown;
 }
 
 std::unique_ptr<ProgressDisplay> make_display(ProgressOutput output, Log& log) {
@@ -66,7 +65,8 @@ void StatusPublisher::training_started() {
   has_stepped_ = false;
 }
 
-void StatusPublisher::count_step() {
+void StatusPublisher::count_step(std::uint64_t micro_batches) {
+  micro_batches_ = micro_batches;
   // However short the steps are, the aggregator must know this peer's speed before it names the bottleneck.
   constexpr std::uint64_t kStepsUntilSpeedIsKnown = 16;
   if (!has_stepped_ || progress_.counted_steps() == kStepsUntilSpeedIsKnown) make_due();
@@ -110,6 +110,7 @@ StatusReport StatusPublisher::take_status() {
   report.left_s += final_average_seconds();
   accountant_.set_session_traffic({stats.all_bytes_sent, stats.all_bytes_received});
   report.accounts = aggregator_.active() ? accountant_.all() : accountant_.own();
+  if (run_.balance.enabled()) report.loss_weight = static_cast<std::uint32_t>(micro_batches_);
   report.round = stats.next_round;
   if (!stats.waiting_for.empty() && report.round > 0) --report.round;  // the last round is still open
   report.seconds = aggregator_.run_seconds();
@@ -137,10 +138,7 @@ StatusReport StatusPublisher::take_status() {
 
 // The final average sends at most the bytes of a float32 all-reduce. Returns 0 unless the links are measured.
 double StatusPublisher::final_average_seconds() const {
-  const std::vector<ProbedLink>& links = session_->planner().plan().measured.network.links;
-  if (links.empty() || session_->exchanges_gradients()) return 0;
-  const auto bytes = static_cast<double>(session_->model_size() * sizeof(float));
-  return estimate_all_reduce(links, session_->group().size(), bytes);
+  return session_->exchanges_gradients() ? 0 : session_->planner().exact_average_seconds();
 }
 
 // Of the peers that share an output, the aggregator speaks for all, except about what concerns only one.

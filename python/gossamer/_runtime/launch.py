@@ -28,6 +28,7 @@ _PR_SET_PDEATHSIG = 1
 _SAVED, _UNSAVED = exit_code(ErrorCode.INTERRUPTED, saved=True), exit_code(ErrorCode.INTERRUPTED)
 # A peer can report the loss of another before that peer reports its own error.
 _ROOT_CAUSE_TIMEOUT_S = 2
+_POLL_INTERVAL_S = 0.1
 _STOP_TIMEOUT_S = 30  # the default of timeouts.stop
 
 
@@ -108,11 +109,11 @@ def launch(function: Callable[..., T], peers: int = 4, *args: Any, **kwargs: Any
                 pipes.register(output_reader, selectors.EVENT_READ, _Pipe(rank, is_output=True))
                 pipes.register(result_reader, selectors.EVENT_READ, _Pipe(rank, is_output=False))
 
-            outcomes = _collect(pipes)
+            outcomes = _collect(pipes, pids)
             if len(outcomes) < peers:  # one has failed, so ask the others to save and stop
                 for pid in pids:
                     os.kill(pid, signal.SIGTERM)
-                _collect(pipes, time.monotonic() + _STOP_TIMEOUT_S, peers - len(outcomes))
+                _collect(pipes, pids, time.monotonic() + _STOP_TIMEOUT_S, peers - len(outcomes))
         finally:
             if len(outcomes) < peers or any(outcome.failed for outcome in outcomes.values()):
                 _kill_groups(pids)
@@ -175,7 +176,7 @@ def reserve_port() -> socket.socket:
 
 
 def _collect(
-    pipes: selectors.BaseSelector, deadline: float | None = None, stopping: int = 0
+    pipes: selectors.BaseSelector, pids: list[int], deadline: float | None = None, stopping: int = 0
 ) -> dict[int, _Outcome]:
     """Forwards the children's output until all have exited or one has failed.
 
@@ -183,17 +184,15 @@ def _collect(
     """
     outcomes: dict[int, _Outcome] = {}
     while pipes.get_map() and (deadline is None or time.monotonic() < deadline):
-        timeout = None if deadline is None else deadline - time.monotonic()
-        for key, _ in pipes.select(timeout):
+        for key, data in _read_pipes(pipes, pids):
             pipe: _Pipe = key.data
-            data = os.read(key.fd, 1 << 16)
             pipe.buffer += data
             if pipe.is_output:
                 _forward_output(pipe.buffer, is_complete=not data)
             if data:
                 continue
 
-            # The child has closed this pipe.
+            # The child has finished with this pipe.
             pipes.unregister(key.fd)
             os.close(key.fd)
             if pipe.is_output:
@@ -208,6 +207,23 @@ def _collect(
             elif outcome.failed:
                 deadline = time.monotonic()
     return outcomes
+
+
+def _read_pipes(pipes: selectors.BaseSelector, pids: list[int]) -> list[tuple[selectors.SelectorKey, bytes]]:
+    """Waits briefly, and returns what the pipes contain. No bytes mean that a pipe has ended.
+
+    The processes that a child has forked keep its pipes open. An empty pipe therefore also ends once the
+    child has exited.
+    """
+    has_exited = [os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None for pid in pids]
+    readable = {key.fd for key, _ in pipes.select(_POLL_INTERVAL_S)}
+    contents = []
+    for key in pipes.get_map().values():
+        if key.fd in readable:
+            contents.append((key, os.read(key.fd, 1 << 16)))
+        elif has_exited[key.data.rank]:
+            contents.append((key, b""))
+    return contents
 
 
 def _forward_output(buffer: bytearray, is_complete: bool) -> None:

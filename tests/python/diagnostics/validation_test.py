@@ -224,6 +224,31 @@ def test_launch_reports_the_root_cause():
         launch(run, 3)
 
 
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_launch_does_not_wait_for_the_children_of_a_peer(is_killed):
+    """A fork inherits the pipes from which launch() reads the peer's output and result."""
+    reader, writer = os.pipe()
+
+    def run():
+        os.close(writer)
+        if os.fork() == 0:
+            os.read(reader, 1)  # blocks until the test has ended
+            os._exit(0)
+        if is_killed:
+            os.kill(os.getpid(), signal.SIGKILL)
+        return "done"
+
+    try:
+        if is_killed:
+            with raises("exited without a result"):
+                launch(run, 2)
+        else:
+            assert launch(run, 2) == ["done", "done"]
+    finally:
+        os.close(reader)
+        os.close(writer)
+
+
 def test_forked_child_cannot_use_the_peer():
     with join(mlp()) as gossip:
         with raises("forked process"):

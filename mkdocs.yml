@@ -7,6 +7,7 @@ nav:
   - Guides:
       - guides/installation.md
       - guides/tutorial-pytorch.md
+      - guides/fine-tuning.md
       - guides/migrating-from-ddp.md
       - guides/frameworks.md
       - guides/topology-file.md
@@ -41,6 +42,7 @@ nav:
       - C++ API: cpp-api/index.html
       - reference/commands.md
       - reference/configuration.md
+      - reference/stability.md
       - Training:
           - reference/python.md
           - reference/optimizers.md

@@ -13,6 +13,7 @@ import pydoc_data.topics
 import random
 import re
 import runpy
+import sys
 import zlib
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -32,7 +33,10 @@ CONTEXT = 16
 def read_text() -> str:
     """Returns $GOSSAMER_DATA/tinyshakespeare.txt, or the Python reference manual if that file is missing."""
     path = Path(os.environ.get("GOSSAMER_DATA", ".")) / "tinyshakespeare.txt"
-    return path.read_text() if path.exists() else "".join(pydoc_data.topics.topics.values())
+    if path.exists():
+        return path.read_text()
+    print(f"{path} is missing, so the losses are not comparable with the published ones", file=sys.stderr)
+    return "".join(pydoc_data.topics.topics.values())
 
 
 class Corpus:

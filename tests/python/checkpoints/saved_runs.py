@@ -62,6 +62,11 @@ class PortableAdam(torch.optim.Adam):
         weight.sub_(state["exp_avg"] * (group["lr"] / (1 - beta1**steps)) / divisor)
 
 
+gossamer.register_optimizer(
+    PortableAdam, adaptive=True, weight_decay="decoupled", second_moment="betas", epsilon="eps"
+)
+
+
 def draw_gradient(weight, is_asynchronous):
     """Returns multiples of 1/32, whose sum of squares is exact in any order."""
     gradient = torch.rand(SHAPE) - 0.25

@@ -206,7 +206,7 @@ class GossipAccelerator(Accelerator):
             return
         if not any(directory.glob(pattern)):
             return
-        if not (self._gossip_settings.get("force") or os.environ.get("GOSSAMER_FORCE")):
+        if not (self._gossip_settings.get("force") or os.environ.get("GOSSAMER_FORCE") == "1"):
             raise ConfigError(
                 f"{directory} has the state of an earlier job, which this one has not loaded; continue it "
                 "with load_state(), choose another directory, or replace it with the setting force=True"

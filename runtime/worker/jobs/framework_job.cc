@@ -104,7 +104,7 @@ Result<FrameworkJob::Start> FrameworkJob::begin(std::string requested, bool late
   const bool foreign = !known && !existing.empty();  // another program has saved here
   const bool several = saved.number > 0;             // the previous job ran several loops here
   const bool replaceable = foreign || saved.finished || (several && saved.entries.empty());
-  if (!value_of(process_environment(), "GOSSAMER_FORCE").empty()) overwrite = true;
+  if (value_of(process_environment(), "GOSSAMER_FORCE") == "1") overwrite = true;
   if (overwrite && replaceable) {
     GOSSAMER_TRY(remove_earlier_run(saved, existing));
     return start_over(fmt::format(

@@ -284,7 +284,10 @@ Result<> join_script(ScriptWorker& script, const ScriptOptions& options, Layout 
   else if (!script.host &&
            (config.membership.mode == MembershipMode::elastic || !launched || launched->launch.empty()))
     identify_by_directory(options, output_dir.value_or(""), environment, worker);
-  worker.overwrite = options.force || !value_of(environment, "GOSSAMER_FORCE").empty();
+  const std::string_view force = value_of(environment, "GOSSAMER_FORCE");
+  if (!force.empty() && force != "0" && force != "1")
+    return fail(Errc::invalid_argument, fmt::format("GOSSAMER_FORCE is '{}'; set it to 0 or 1", force));
+  worker.overwrite = options.force || force == "1";
   worker.starts_with_dry_run = true;
   worker.has_slow_first_step = !script.host;  // a simulated first step is no slower than the others
   if (worker.local_group.is_leader()) {

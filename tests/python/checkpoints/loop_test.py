@@ -369,6 +369,27 @@ def test_numpy_session_resumes_bitwise():
         gossamer.Session(numpy.zeros((2, 3), "float32"), "choco-sgd", out=None).resume("resumed")
 
 
+def test_only_an_explicit_force_variable_discards_a_finished_run(tmp_path, monkeypatch):
+    def run():
+        model = mlp()
+        optimizer, taken = sgd(model), 0
+        with join(model, optimizer, out=tmp_path) as gossip:
+            for _ in gossip.steps(3):
+                train(model, optimizer, 1)
+                taken += 1
+        return taken
+
+    assert launch(run, 1) == [3]
+    monkeypatch.setenv("GOSSAMER_FORCE", "false")
+    with raises("GOSSAMER_FORCE is 'false'", "0 or 1"):
+        launch(run, 1)
+    monkeypatch.setenv("GOSSAMER_FORCE", "0")
+    with raises("has finished"):
+        launch(run, 1)
+    monkeypatch.setenv("GOSSAMER_FORCE", "1")
+    assert launch(run, 1) == [3]
+
+
 def test_rejects_unsavable_optimizer_before_the_first_checkpoint(tmp_path):
     def run(**settings):
         model = mlp()

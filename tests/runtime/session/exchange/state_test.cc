@@ -343,7 +343,8 @@ TEST(AlgorithmStateLoad, RejectsOtherRoundOrModel) {
             std::string::npos);
   EXPECT_NE(load(kFloats + 1, [&](PeerId p) { return late[p]; }).find("saved with a different configuration"),
             std::string::npos);
-  const std::string errors = load(kFloats, [&](PeerId p) { return p == 1 ? SavedState().bytes() : late[p]; });
+  const std::string errors =
+      load(kFloats, [&](PeerId p) { return p == 1 ? gossamer::SavedState().bytes() : late[p]; });
   EXPECT_NE(errors.find("'session' is missing"), std::string::npos);
   EXPECT_NE(errors.find("peer 1 rejected its saved algorithm state"), std::string::npos);
 }

@@ -227,7 +227,6 @@ Result<> Simulation::begin(Peer& peer) {
                       .resume = !setup_.disks.empty(),
                       .synchronous_checkpoints = true,
                       .out = setup_.disks.empty() ? setup_.out : setup_.disks.at(peer.id),
-                      .observe = setup_.observe,
                       .throttle = std::make_unique<SimThrottle>(*this, peer)};
   GOSSAMER_TRY_ASSIGN(setup.task, make_task(training.task, data_, shards_[peer.id], training.batch_size,
                                             peer.id, topology_->peer_count(), run_.seeds.batches));

@@ -19,7 +19,6 @@
 #include "base/result.h"
 #include "gossip/mixer.h"
 #include "runtime/config/run_config.h"
-#include "runtime/monitoring/collector/run_observer.h"
 #include "runtime/monitoring/metrics/records.h"
 #include "simulator/network.h"
 #include "simulator/network_options.h"
@@ -54,7 +53,6 @@ struct SimulationSetup {
   // Test hook that wraps each mixer. The observer sees the wrapper.
   std::function<std::unique_ptr<Mixer>(PeerId, std::unique_ptr<Mixer>)> wrap;
   Observer* observer = nullptr;  // optional; not owned
-  MakeObservers observe = {};    // test hook that receives what the dashboard of a real run would
 };
 
 struct CurvePoint {

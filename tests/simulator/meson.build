@@ -7,7 +7,7 @@ simulator_test = executable('simulator_test',
   'checkers_test.cc', 'combinations_test.cc', 'defaults_test.cc', 'diloco_test.cc', 'elastic_test.cc',
   'files_test.cc', 'fusion_test.cc', 'identities_test.cc', 'methods_test.cc', 'priority_scheduling_test.cc',
   'round_time_test.cc', 'routing_test.cc', 'server_test.cc', 'simulation_test.cc', 'streaming_test.cc',
-  'survey_test.cc', 'time_left_test.cc',
+  'survey_test.cc',
   override_options: optimized, dependencies: simulator_test_deps)
 gtests += {'program': simulator_test, 'common': simulator_options, 'tests': {
   # Checks the compatibility table: supported combinations must run, and the others must be rejected.

@@ -15,13 +15,14 @@ from .optimizer_set import OptimizerSet
 
 
 @functools.lru_cache(maxsize=16)
-def _first_use_slope(momentum: float, peers: int) -> float:
+def _first_use_slope(momentum: float, most_updates: int) -> float:
     """Returns by what share a row's first squares must grow per further update that they stand for.
 
-    DDP's divisor grows during its first updates, whereas one local update divides by the final value.
+    DDP's divisor grows during its first updates, whereas one local update divides by the final value. The
+    result is exact for ``most_updates``, and must not be extrapolated beyond that.
     """
-    distance = sum((1 - momentum**k) / math.sqrt(k) for k in range(1, peers + 1))
-    return (peers * ((1 - momentum**peers) / distance) ** 2 - 1) / max(peers - 1, 1)
+    distance = sum((1 - momentum**k) / math.sqrt(k) for k in range(1, most_updates + 1))
+    return (most_updates * ((1 - momentum**most_updates) / distance) ** 2 - 1) / max(most_updates - 1, 1)
 
 
 @dataclasses.dataclass
@@ -143,7 +144,8 @@ class SparseRowScale(Estimator):
         # A row's first use may be DDP's first, too.
         first, second = traits.first_moment_of(group), traits.second_moment_of(group)
         further_updates = (updates - 1).masked_fill_(last_use != 0, 0)
-        power = power * (1 + further_updates * _first_use_slope(first, round(peers)))
+        most_updates = math.ceil(peers / weight)
+        power = power * (1 + further_updates * _first_use_slope(first, most_updates))
 
         # The moments are prepared so that the optimizer's one update of them has the effect of all.
         state = update.optimizer.state[parameter]

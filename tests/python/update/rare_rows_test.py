@@ -254,7 +254,7 @@ def test_rare_parameter_in_a_group_with_clean_gradients_moves_as_under_ddp(on_on
 
 
 @pytest.mark.long_except("SparseAdam")
-@pytest.mark.parametrize("name", ["SparseAdam", "Adagrad", "Adagrad, large sum"])
+@pytest.mark.parametrize("name", ["SparseAdam", "Adagrad, small sum", "Adagrad, large sum"])
 def test_every_micro_batch_of_unequal_shares_moves_rows_as_under_ddp(name):
     """The rows' gradients are mostly noise, and in each half of the columns only one peer has a signal."""
     steps, nominal, counts = 120, 8, [14, 2]

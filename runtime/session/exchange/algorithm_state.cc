@@ -220,8 +220,10 @@ Result<> AlgorithmState::write(const StateWriter& to) {
 Result<> AlgorithmState::agree_on_round(const Result<stored::SessionState>& state) {
   wire::SavedRound own;
   if (state) own.set_round(state->round());
-  GOSSAMER_TRY_ASSIGN(const auto saved, collectives_.all_gather_messages(own));
-  GOSSAMER_TRY(state);
+  const auto gathered = collectives_.all_gather_messages(own);
+  GOSSAMER_TRY(state);  // comes first, because the others may already have left because of it
+  GOSSAMER_TRY(gathered);
+  const std::vector<wire::SavedRound>& saved = *gathered;
   for (PeerId peer = 0; peer < saved.size(); ++peer) {
     if (!saved[peer].has_round())
       return fail(Errc::invalid_argument,

@@ -345,7 +345,7 @@ TEST(AlgorithmStateLoad, RejectsOtherRoundOrModel) {
             std::string::npos);
   const std::string errors =
       load(kFloats, [&](PeerId p) { return p == 1 ? gossamer::SavedState().bytes() : late[p]; });
-  EXPECT_NE(errors.find("'session' is missing"), std::string::npos);
+  EXPECT_NE(errors.find("'session' is missing"), std::string::npos) << errors;
   EXPECT_NE(errors.find("peer 1 rejected its saved algorithm state"), std::string::npos);
 }
 

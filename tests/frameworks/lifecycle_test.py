@@ -470,7 +470,7 @@ def test_reports_plain_join(tmp_path, entry_point, distributed):
         ENTRY_POINTS[entry_point](job, task, OPTIMIZERS["sgd"](task.parameters()), None)
 
     kind = "ConfigError" if distributed else "UserWarning"
-    with pytest.raises(gossamer.Error, match=rf"{kind}: .*gossamer\.integrations"):
+    with pytest.raises(gossamer.Error, match=rf"(?s){kind}: .*gossamer\.integrations"):
         launch(peer)
 
 

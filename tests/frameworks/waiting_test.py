@@ -184,13 +184,15 @@ def test_local_metrics_let_code_of_the_script_log_without_waiting(tmp_path):
     def fit(trainer_class, *callbacks, **arguments):
         class Recorder(TrainerCallback):
             def on_log(self, args, state, control, logs, **objects):
-                seen.append([state.global_step, logs.get("loss"), logs["measured"]])
+                seen.append([state.global_step, logs.get("loss", 0), logs["measured"]])
 
         seen = []
         callbacks = [Recorder(), *callbacks]
         trainer = create(trainer_class, tmp_path, {"logging_steps": 10}, callbacks=callbacks, **arguments)
         trainer.train()
-        assert seen == [[row["step"], row.get("loss"), row["measured"]] for row in trainer.state.log_history]
+        assert seen == [
+            [row["step"], row.get("loss", 0), row["measured"]] for row in trainer.state.log_history
+        ]
         return seen
 
     def peer():

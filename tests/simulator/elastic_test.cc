@@ -263,8 +263,9 @@ TEST(ElasticSimulation, RestartRequiresElasticMode) {
 // waits for its reply.
 TEST(ElasticSimulation, LateJoinerStillReplies) {
   SimulationSetup setup = jittery_setup(elastic("ad-psgd", "complete", 4, 20), 1);
-  setup.network.stragglers = {{.peer = 3, .factor = 4}};
-  setup.faults.crashes = {{.peer = 1, .at = milliseconds(200), .restart_after = milliseconds(30)}};
+  // The others have taken over most of its steps and ended their loops while it still computes.
+  setup.network.stragglers = {{.peer = 3, .factor = 50}};
+  setup.faults.crashes = {{.peer = 1, .at = milliseconds(400), .restart_after = milliseconds(30)}};
   const auto outcome = must_simulate(setup);
   EXPECT_TRUE(outcome.good()) << describe(outcome);
   EXPECT_EQ(outcome.peers[1].incarnations, 2u);

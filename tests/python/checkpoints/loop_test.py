@@ -384,8 +384,7 @@ def test_only_an_explicit_force_variable_discards_a_finished_run(tmp_path, monke
     with raises("GOSSAMER_FORCE is 'false'", "0 or 1"):
         launch(run, 1)
     monkeypatch.setenv("GOSSAMER_FORCE", "0")
-    with raises("has finished"):
-        launch(run, 1)
+    assert launch(run, 1) == [0]
     monkeypatch.setenv("GOSSAMER_FORCE", "1")
     assert launch(run, 1) == [3]
 

@@ -84,7 +84,7 @@ def score(model):
 
 
 def train_and_measure(how=None, every=3, steps=lambda rank: 8, **settings):
-    """Returns the local weights and buffers after each step."""
+    """Returns the local weights after each step, the last local buffer, and the final weights."""
     model = nn.Sequential(mlp(norm=True), nn.Dropout(0.2))
     optimizer, history = sgd(model), [flat(model)]
     if how == "periodic":
@@ -96,7 +96,8 @@ def train_and_measure(how=None, every=3, steps=lambda rank: 8, **settings):
             if how == "block" and gossip.step % every == 0:
                 with gossip.averaged_model():
                     gossip.log(accuracy=gossip.all_reduce(flat(model).sum()))
-        return torch.stack(history), model[0][1].running_mean.clone()
+        running_mean = model[0][1].running_mean.clone()
+    return torch.stack(history), running_mean, flat(model)
 
 
 def assert_same_run(measured, plain):
@@ -132,7 +133,7 @@ def test_evaluation_is_free_in_simulations(settings, network, peers, every):
         for params in ({}, {"how": "periodic", "every": every})
     )
     assert_same_run(measured, plain)
-    sums = torch.stack([history for history, _ in plain.values]).sum(2)
+    sums = torch.stack([history for history, *_ in plain.values]).sum(2)
     steps = list(range(0, 9, every))
     for name, expected in ("accuracy", sums), ("averaged_accuracy", sums.mean(0).expand_as(sums)):
         logged = measured.metrics.pivot(index="peer", columns="step", values=name).dropna(axis=1)
@@ -149,7 +150,7 @@ def test_blocks_do_not_count_as_training(settings, network, peers):
     with pytest.warns(UserWarning, match="times are approximate"):
         measured = simulate(params={"how": "block"})
     assert_same_training(measured, plain)
-    sums = torch.stack([history for history, _ in plain.values]).sum(2).mean(0)
+    sums = torch.stack([history for history, *_ in plain.values]).sum(2).mean(0)
     assert measured.curves.set_index("step").accuracy.dropna().to_dict() == pytest.approx(
         {step: sums[step].item() for step in (3, 6)}, abs=1e-4
     )
@@ -258,8 +259,8 @@ def test_asynchronous_simulations_have_an_averaged_curve():
     assert len(by_mean) == 5 and (by_mean.nunique() == 1).all()
     assert by_mean.first().iloc[0] == pytest.approx(measured.values[0][0][0].sum().item(), abs=1e-4)
     # The final model also has the exchanges that were in flight when the loops ended.
-    last = statistics.fmean(history[-1].sum().item() for history, _ in measured.values)
-    assert by_mean.first().iloc[-1] == pytest.approx(last, abs=0.05)
+    final_weights = measured.values[0][2]
+    assert by_mean.first().iloc[-1] == pytest.approx(final_weights.sum().item(), abs=0.05)
 
 
 def test_final_results_of_unequal_shards_belong_to_the_last_step():

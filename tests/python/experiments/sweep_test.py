@@ -195,7 +195,7 @@ def test_survey_accepts_all_cells(name, monkeypatch):
     keys = command._read_file(f"{name}.yaml")
     report = command._Report({key: keys.pop(key) for key in ("compare", "figures", "tables") if key in keys})
     sweep = Sweep(**keys)
-    report.check({axis: [each.label for each in variants] for axis, variants in sweep.axes.items()})
+    report.check(sweep.axes)
     assert not sweep.errors
     limited = ("Gradient tracking", "BEER")  # these have no momentum
     assert all(

@@ -301,7 +301,8 @@ def simulate_elastic(samples, faults, balance="auto", stop_at=None, membership=(
     def run():
         model = new_model()
         optimizer = sgd(model, 0.01)
-        with contextlib.suppress(SystemExit), gossamer.join(model, optimizer, exact_steps=2) as gossip:
+        with contextlib.suppress(SystemExit), gossamer.join(model, optimizer) as gossip:
+            gossip.resume("checkpoints")
             loader = make_loader(gossip, "sampler", samples)
             for _, lists in gossip.epochs(loader, 1, batches_per_step=NOMINAL):
                 for batches in lists:
@@ -313,6 +314,8 @@ def simulate_elastic(samples, faults, balance="auto", stop_at=None, membership=(
                     if gossip.step == stop_at:
                         gossip.request_stop()
 
+    if settings.get("algorithm") != "all-reduce":
+        settings["exact_steps"] = 2
     membership = {"mode": "elastic", **dict(membership)}
     network = {"compute": "1 s"}
     gossamer.simulate(
@@ -334,9 +337,9 @@ def test_rank_that_is_absent_at_the_start_gets_no_samples():
 
 
 @pytest.mark.long
-def test_rank_that_is_absent_at_a_resume_gets_no_samples(tmp_path):
-    first = simulate_elastic(400, None, stop_at=3, out=tmp_path / "out")
-    second = simulate_elastic(400, **WITHOUT_PEER_1, out=tmp_path / "out")
+def test_rank_that_is_absent_at_a_resume_gets_no_samples():
+    first = simulate_elastic(400, None, stop_at=3)
+    second = simulate_elastic(400, **WITHOUT_PEER_1)
     assert first[1] and second[0]
     assert sorted(itertools.chain(*first.values(), *second.values())) == list(range(400))
 
@@ -362,8 +365,8 @@ def test_samples_of_a_crashed_peer_are_dealt_again(lost, algorithm, caplog):
 
 @pytest.mark.long
 @pytest.mark.parametrize("stop_at", [13, 14, 15, 17])
-def test_samples_that_are_dealt_again_survive_a_resume(stop_at, tmp_path):
-    settings = {"membership": WITHOUT_PEER_1["membership"], "out": tmp_path / "out"}
+def test_samples_that_are_dealt_again_survive_a_resume(stop_at):
+    settings = {"membership": WITHOUT_PEER_1["membership"]}
     used = simulate_elastic(640, {"crashes": [{"peer": 1, "at": "3.5 s"}]}, stop_at=stop_at, **settings)
     used["later"] = list(
         itertools.chain(*simulate_elastic(640, WITHOUT_PEER_1["faults"], **settings).values())
@@ -404,7 +407,8 @@ def test_automatic_shares_follow_a_peer_that_fails_and_returns(kind):
             return gossip.step
 
     network = {"compute": "1 s", "stragglers": [{"peer": 1, "factor": 3}]}
-    faults = {"crashes": [{"peer": 2, "at": "90 s", "restart_after": "30 s"}]}
+    # The first epoch has enough steps left to deal the lost samples again. The return is in the second one.
+    faults = {"crashes": [{"peer": 2, "at": "60 s", "restart_after": "70 s"}]}
     results = gossamer.simulate(run, 3, network=network, faults=faults)
     assert len(set(results.values)) == 1 and len(records[2]) < len(records[0])
     assert len({(step, epoch) for steps in records.values() for step, epoch, _ in steps}) == len(records[0])
@@ -414,5 +418,8 @@ def test_automatic_shares_follow_a_peer_that_fails_and_returns(kind):
             lists = (batches for steps in records.values() for _, other, batches in steps if other == epoch)
             used = torch.cat([torch.cat(batches) for batches in lists]).tolist()
             lost, repeated = 1200 - len(set(used)), len(used) - len(set(used))
-            # The returning peer repeats a batch in each step until its share is announced.
-            assert lost == 0 and repeated <= (10 * BATCH if epoch == 1 else 0)
+            # The step of the crash and the two before it are dealt again. The returning peer repeats a batch
+            # in each step until its share is announced.
+            before_crash = [batches for _, other, batches in records[2] if other == 0][-3:]
+            allowed = [sum(map(len, before_crash)) * BATCH, 10 * BATCH, 0]
+            assert lost == 0 and repeated <= allowed[epoch]

@@ -80,10 +80,11 @@ def seconds_by_step(algorithm, peers, steps, faults, min_peers):
 
 
 @functools.cache
-def time_without_fault(algorithm, peers, closed_ports, step):
-    """Returns when rank 0 reaches `step`, and the seconds per step before that."""
-    faults = {"closed_ports": [peer for peer in closed_ports if peer < peers]}
-    times = seconds_by_step(algorithm, peers, step, faults, min_peers=peers)[0]
+def time_without_fault(algorithm, peers, closed_ports, absent, step):
+    """Returns when rank 0 reaches `step` without the `absent` ranks, and the seconds per step before that."""
+    late_starts = [{"peer": peer, "at": "100000 s"} for peer in absent]
+    faults = {"closed_ports": list(closed_ports), "late_starts": late_starts}
+    times = seconds_by_step(algorithm, peers, step, faults, min_peers=peers - len(absent))[0]
     before, after = times.index[-3:-1]  # the last record is that of the finish
     return times[after], (times[after] - times[before]) / (after - before)
 
@@ -111,8 +112,8 @@ def test_fault_costs_the_survivors_its_detection_and_twenty_steps(algorithm, pee
     closed_ports = sorted(random.Random(peers).sample(range(1, peers), closed_count))
     # The fragments take full effect after 32 exchanges. Until then, an asynchronous peer skips most of them.
     steady = 288 if algorithm == "ad-psgd" else 48
-    initial = peers - 1 if kind == "late join" else peers
-    steady_at, step_length = time_without_fault(algorithm, initial, tuple(closed_ports), steady)
+    absent = (victim,) if kind == "late join" else ()
+    steady_at, step_length = time_without_fault(algorithm, peers, tuple(closed_ports), absent, steady)
     at = steady_at + step_length * generator.uniform(1, INTERVAL)
     faults, detection = draw_fault(generator, kind, victim, at)
     # A download gets at least a quarter of a link.

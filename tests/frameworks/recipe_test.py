@@ -96,4 +96,4 @@ def test_benchmark_of_three_homes(home):
     assert result.returncode == 0, result.stdout
     assert re.search(r"^\| 3000 \|", result.stdout, re.M) and (home / "out/homes.svg").exists()
     terminal = (home / "out/together/vm.txt").read_text()
-    assert "GOSSAMER_JOIN=KEY@" in terminal
+    assert "KEY@203.0.113.1" in terminal

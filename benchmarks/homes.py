@@ -44,6 +44,7 @@ MICRO_BATCHES = 4  # the mean over the homes
 CPU_PERIOD_US = 20_000
 POLL_SECONDS = 0.2
 LOSS_LINE = re.compile(r"step (\d+): validation loss ([\d.]+)\n")
+ERASE_LINE = "\x1b[K"  # precedes each log line on a terminal
 SAVED_LINE = "saved the model in"
 TIME_COLUMNS = "computing", "waiting", "start", "evaluation", "absence", "finish"
 
@@ -134,7 +135,7 @@ class Job(contextlib.ExitStack):
             if terminal.wait() != 0 or not (self.internet.disk(home.name) / out / "model").is_dir():
                 raise RuntimeError(f"the machine {home.name} has failed")
             without_key = re.sub(r"[0-9a-f]{64}@", "KEY@", terminal.output)
-            (self.directory / f"{home.name}.txt").write_text(without_key)
+            (self.directory / f"{home.name}.txt").write_text(without_key.replace(ERASE_LINE, ""))
         self.watch(POLL_SECONDS)
         summary = json.loads((self.internet.disk(FIRST.name) / out / "summary.json").read_text())
         return {"curve": self.curve, "events": self.events, "machines": summary["job"]["machines"]}

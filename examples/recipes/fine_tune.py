@@ -12,6 +12,7 @@ the end, each machine has a directory `model` for `from_pretrained()` in its out
 import argparse
 import os
 import tempfile
+import warnings
 from pathlib import Path
 
 import numpy
@@ -132,6 +133,8 @@ def save_pretrained(
 def main() -> None:
     args = parse_args()
     transformers.logging.disable_progress_bar()
+    # All machines draw from the whole text, so it does not matter that the faster ones draw more.
+    warnings.filterwarnings("ignore", "with balance, each peer reads its data at its own pace")
     tokenizer = transformers.AutoTokenizer.from_pretrained(args.model)
     training, validation = read_tokens(args, tokenizer)
     # Small updates would be rounded away in the bfloat16 in which many models are published.
@@ -162,7 +165,7 @@ def main() -> None:
     if gossip.local_rank == 0:
         directory = Path(gossip.output_dir) / "model"
         save_pretrained(model, tokenizer, directory)
-        print(f"saved the model in {directory}", flush=True)
+        print(f"saved the model in {os.path.relpath(directory)}", flush=True)
         print(f"step {args.steps}: validation loss {summed_loss(model, validation) / len(validation):.4f}")
 
 

@@ -56,6 +56,8 @@ Result<> save_momentum(const ExchangeOptions& options, const Layout& layout, Dat
   const auto& chunks = data.mixers().outer_optimizers();
   std::size_t size = 0;
   for (const auto& [offset, optimizer] : chunks) size += optimizer->momentum().size_bytes();
+  // A peer that has joined gets the momentum of each fragment only in that fragment's first round.
+  if (size != layout.size() * sizeof(float)) size = 0;
   stored::ElasticState state;
   save_settings(algorithm_fields(options, layout), *state.mutable_settings());
   state.set_has_outer_momentum(size > 0);

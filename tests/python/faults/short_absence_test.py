@@ -1,5 +1,7 @@
 """An evicted peer continues with its own state, unless that is too stale, or replicas must be identical."""
 
+import contextlib
+
 import numpy
 import pytest
 import torch
@@ -141,6 +143,33 @@ def test_outer_momentum_does_not_amplify_a_stale_model(recipe):
     lost_steps = (undisturbed - position) / (velocity / local_steps)
     steps_in_momentum = local_steps / (1 - momentum)
     assert 0 <= lost_steps + 0.01 <= (missed + local_steps + steps_in_momentum) / peers
+
+
+@pytest.mark.parametrize("stop_at", [18, *(pytest.param(step, marks=pytest.mark.long) for step in (20, 22))])
+def test_checkpoint_soon_after_a_join_resumes_with_fragments(stop_at, tmp_path):
+    """The new member has the outer momentum of only some fragments."""
+
+    def run(stop_at=None):
+        model = numpy.zeros(4096, numpy.float32)
+        settings = {"outer": OUTER, "synchronization": {"local_steps": 8, "fragments": 4}}
+        session = gossamer.Session(model, "diloco", compression=None, membership="elastic", **settings)
+        session.resume(tmp_path / "saved")
+        taken = []
+        with contextlib.suppress(SystemExit):
+            for step in session.steps(48):
+                model += 1
+                session.exchange(model, 0.01)
+                taken.append(step)
+                if step == stop_at:
+                    session.request_stop()
+            session.finish(model)
+        return taken
+
+    crash = {"crashes": [{"peer": 1, "at": "10 s", "restart_after": "5 s"}]}
+    first = gossamer.simulate(lambda: run(stop_at), 3, network=NETWORK, faults=crash).values
+    assert 0 < len(first[1]) < 8, "the returned peer has had no turn, or that of every fragment"
+    for taken in gossamer.simulate(run, 3, network=NETWORK).values:
+        assert taken[0] > stop_at and taken[-1] == 47
 
 
 @pytest.mark.parametrize("absence", [20, *(pytest.param(each, marks=pytest.mark.long) for each in (21, 22))])

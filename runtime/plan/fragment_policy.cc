@@ -62,8 +62,9 @@ std::optional<FragmentChange> FragmentPolicy::decide(const FragmentSchedule& sch
   };
 
   std::uint32_t needed = revise_fragments(settings_, typical_step(reports), current);
-  // A download of the state delays the rounds only while it lasts, whereas more fragments might stay.
-  if (std::ranges::any_of(reports, &BlockReport::sent_state)) needed = std::min(needed, current);
+  // A download of the state delays the rounds only while it lasts, whereas more fragments might stay. It
+  // takes less than half of a full link, so it explains one doubling at most.
+  if (needed > current && std::ranges::any_of(reports, &BlockReport::sent_state)) needed /= 2;
   // The first choice may rest on a time that includes the setup of the script, so one block refutes it.
   if (round < FragmentSchedule::kRoundsPerDoubling) last_needed_ = needed;
   const std::uint32_t confirmed = std::min(needed, std::exchange(last_needed_, needed).value_or(current));

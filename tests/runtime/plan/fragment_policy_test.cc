@@ -82,9 +82,16 @@ TEST(FragmentPolicy, IgnoresWhatFragmentsCannotCure) {
 
 TEST(FragmentPolicy, DownloadOfTheStateRaisesNothing) {
   ModelRun run(1);
-  run.run(8, {.transfer = 4, .sends_state = true});
+  run.run(8, {.transfer = 1.9, .sends_state = true});
   EXPECT_EQ(run.run(1, {.transfer = 4}), 1u) << "the download's blocks confirm no rise";
   EXPECT_EQ(run.run(3, {.transfer = 4}), 4u);
+}
+
+// On a link that has become slow, a download may take hundreds of steps.
+TEST(FragmentPolicy, DownloadOfTheStateDoesNotHideASlowLink) {
+  ModelRun run(1);
+  EXPECT_EQ(run.run(8, {.transfer = 8, .sends_state = true}), 4u);
+  EXPECT_EQ(run.run(3, {.transfer = 8}), 8u);
 }
 
 TEST(FragmentPolicy, WrongEstimateIsTriedEverMoreRarely) {

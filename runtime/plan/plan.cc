@@ -11,8 +11,9 @@ namespace {
 
 // In units of a step's computation. The whole exact start then lengthens a job of 1,000 steps by 5 %.
 constexpr double kAffordableExactStep = 2;
-// The transfers for which a step may wait, in the same unit. Halving them would save less than a tenth.
-constexpr double kAffordableWait = 1. / 6;
+// The transfers for which a step may wait, in the same unit. A slightly slower link may halve them and skip
+// the exact start, and both together must save less than a tenth.
+constexpr double kAffordableWait = 1. / 9;
 // Shorter times depend on the load of the host, which should not decide whether a link counts as slow.
 constexpr double kShortestComputeSeconds = 0.03;
 // Stands for the computation until a step has been timed.

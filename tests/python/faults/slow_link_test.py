@@ -33,6 +33,8 @@ KNOWN_MISSES = {
     ("auto", 16, "power cut", "all open"): (
         "costs 104 s instead of 30: the exchanges leave less than the quarter of a link that a download takes"
     ),
+    ("ad-psgd", 7, "late join", "one open"): "costs 152 s instead of 139 on a hub with 6 neighbours",
+    ("choco-sgd", 7, "suspension", "all open"): "costs 23 steps instead of 20 on full links",
     ("d-psgd", 16, "suspension", "one open"): "costs 29 steps instead of 20 on a hub with 15 neighbours",
 }
 

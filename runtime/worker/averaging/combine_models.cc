@@ -1,5 +1,7 @@
 #include "runtime/worker/averaging/combine_models.h"
 
+#include <xxhash.h>
+
 #include <algorithm>
 #include <string>
 #include <vector>
@@ -26,13 +28,26 @@ Result<> broadcast_floats(ExchangeSession& session, Stream& stream, std::span<co
   return {};
 }
 
-// Collective. Whether all members have this base. One that has returned since the last average does not.
-Result<bool> is_shared_base(Group& group, const AverageBase& base, std::size_t size) {
-  const std::optional<std::uint64_t> digest = base.digest(size);
+// Collective. Whether all members have passed the same digest.
+Result<bool> is_shared_digest(Group& group, std::optional<std::uint64_t> digest) {
   const std::string own = digest ? std::to_string(*digest) : "none";
   GOSSAMER_TRY_ASSIGN(const std::vector<std::string> all, group.all_gather(own));
   const auto is_absent_or_equal = [&](const std::string& theirs) { return theirs.empty() || theirs == own; };
   return digest.has_value() && std::ranges::all_of(all, is_absent_or_equal);
+}
+
+std::uint64_t digest_of_weights(Stream& stream, VectorView weights) {
+  constexpr std::size_t kPartSize = std::size_t{1}
+                                    << 18;  // elements; a device's weights pass through the host
+  std::uint64_t digest = 0;
+  for (std::size_t offset = 0; offset < weights.size(); offset += kPartSize) {
+    const VectorView part = weights.subspan(offset, std::min(kPartSize, weights.size() - offset));
+    part.for_each_segment([&](const VectorSegment& segment) {
+      const OnHost<std::byte> bytes(&stream, segment.bytes());
+      digest = XXH3_64bits_withSeed(bytes.span().data(), bytes.span().size(), digest);
+    });
+  }
+  return digest;
 }
 
 // Returns the elements per chunk. All chunks have about that many.
@@ -48,19 +63,25 @@ std::size_t chunk_size_to_combine(std::size_t size) {
 
 Result<double> combine_models(ExchangeSession& session, Stream* device, Vector model, Vector result,
                               std::optional<PeerId> source, AverageBase* base) {
+  Stream host;
+  Stream& stream = device ? *device : host;
+  const auto wait_for_caller = [&] {
+    if (device) static_cast<DeviceStream&>(*device).wait_for_stream(model.stream);
+  };
+  wait_for_caller();
+
+  bool are_identical = false;  // as before the first step, and during the exact start
   bool sends_differences = false;
   if (base && !source && session.has_slow_link()) {
-    GOSSAMER_TRY_ASSIGN(sends_differences, is_shared_base(session.group(), *base, model.size));
+    Group& group = session.group();
+    GOSSAMER_TRY_ASSIGN(are_identical, is_shared_digest(group, digest_of_weights(stream, model.view())));
+    // A peer that has returned since the last average has another base, or none.
+    GOSSAMER_TRY_ASSIGN(sends_differences, is_shared_digest(group, base->digest(model.size)));
   }
   const bool keeps_base = base && !source && session.keeps_bases();
   if (keeps_base) base->begin_writing(model.size);
   const auto bytes_of = [&](std::size_t count) {
     return sends_differences ? difference_payload_size(count) : count * sizeof(float);
-  };
-  Stream host;
-  Stream& stream = device ? *device : host;
-  const auto wait_for_caller = [&] {
-    if (device) static_cast<DeviceStream&>(*device).wait_for_stream(model.stream);
   };
   const std::size_t chunk = chunk_size_to_combine(model.size);
   // These buffers add to the peak memory of the whole run, so an fp32 array on the host is read where it is.
@@ -70,7 +91,6 @@ Result<double> combine_models(ExchangeSession& session, Stream* device, Vector m
   double squared = 0;
   TransferTracker::Scope transfer(session.group().transfer_tracker(),
                                   source ? "copying the model" : "averaging the model", bytes_of(model.size));
-  wait_for_caller();
   for (std::size_t offset = 0; offset < model.size; offset += chunk) {
     const std::size_t count = std::min(chunk, model.size - offset);
     transfer.begin_part(bytes_of(count));
@@ -79,7 +99,9 @@ Result<double> combine_models(ExchangeSession& session, Stream* device, Vector m
     const std::span<float> common = common_buffer.span().first(count);
     if (copies) read_view(stream, part, own);
     GOSSAMER_TRY(stream.finish());
-    if (source) {
+    if (are_identical) {
+      copy(stream, own, common);
+    } else if (source) {
       GOSSAMER_TRY(broadcast_floats(session, stream, own, common, *source));
     } else {
       const auto origin = sends_differences ? base->values(offset, count) : std::span<const float>();

@@ -15,6 +15,7 @@ namespace gossamer {
 // With a `base`, which all members or none must pass, the mean may be approximate: if the link is slow and
 // all have the same base, they send 8-bit differences from it. If session.keeps_bases(), the mean then
 // replaces the base, so the errors of successive averages do not add up. Otherwise the base is freed.
+// On such a link, members whose models are identical send only digests.
 Result<double> combine_models(ExchangeSession& session, Stream* device, Vector model, Vector result,
                               std::optional<PeerId> source, AverageBase* base = nullptr);
 

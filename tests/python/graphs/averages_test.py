@@ -52,6 +52,24 @@ def relative_error(actual, exact, start):
     return numpy.linalg.norm(actual - exact) / numpy.linalg.norm(exact - start)
 
 
+@pytest.mark.parametrize(("membership", "steps_before"), [("elastic", 0), ("fixed", 0), ("fixed", 2)])
+def test_identical_models_are_not_sent(membership, steps_before):
+    """Scripts often evaluate before the first step. The models are also identical during the exact start."""
+
+    def run():
+        model = pretrained()
+        session = gossamer.Session(model, membership={"mode": membership}, exact_steps=3)
+        for step in session.steps(5):
+            if step == steps_before:
+                with session.averaged_model() as mean:
+                    assert numpy.array_equal(mean, model)
+            learn(model, 0.01, step, session.rank if step >= 3 else 0)
+            session.exchange(model, 0.01)
+        session.finish(model)
+
+    assert traffic_share(gossamer.simulate(run, 3, network=SLOW), peers=3, averages=1) < 0.01
+
+
 @pytest.mark.parametrize(
     ("peers", "membership", "lr", "exact_steps"),
     [

@@ -149,7 +149,7 @@ def run_together(job: Job) -> dict[str, Any]:
         job.start(home, invitation, MICRO_BATCHES)
         job.terminals[home].expect("this machine is peer")
 
-    job.watch_until_step(job.args.evaluate_every)
+    job.watch_until_step(2 * job.args.evaluate_every)
     job.watch(job.args.absence)
     job.events["failure"] = job.seconds()
     job.internet.drop(FAILING.name, "")  # a machine without power does not close its connections
@@ -206,7 +206,7 @@ def main() -> int:
     parser.add_argument("text", type=Path)
     parser.add_argument("--model", default="distilbert/distilgpt2")
     parser.add_argument("--steps", type=int, default=140)
-    parser.add_argument("--context", type=int, default=128)
+    parser.add_argument("--context", type=int, default=64)
     parser.add_argument("--evaluate-every", type=int, default=50)
     parser.add_argument("--absence", type=float, default=30, help="seconds without power")
     args = parser.parse_args()

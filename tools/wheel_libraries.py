@@ -50,6 +50,12 @@ OLDER_IMPORTS = {
 }
 
 
+def without_prefix(binary: bytes) -> bytes:
+    """Replaces the path of the environment with /usr."""
+    old = bytes(PREFIX)
+    return binary.replace(old, b"/usr".ljust(len(old), b"/"))  # the offsets in the binary must not change
+
+
 def patch_highway(directory: Path) -> None:
     """Makes an import from the libgcc of GCC 12 optional, because manylinux_2_28 lacks it.
 
@@ -76,6 +82,7 @@ def patch_protobuf(directory: Path) -> None:
                 library.write(str(target))
             else:
                 shutil.copy(path, target)
+            target.write_bytes(without_prefix(target.read_bytes()))  # log messages name header files
 
 
 def use_older_imports(library: lief.ELF.Binary) -> bool:
@@ -104,10 +111,8 @@ def patch_openssl(directory: Path) -> None:
 
     Its configuration can load modules, so whoever owns that path could run code in the jobs of all users.
     """
-    old = bytes(PREFIX)
-    new = b"/usr".ljust(len(old), b"/")  # the offsets in the binary must not change
     library = (PREFIX / "lib/libcrypto.so.3").read_bytes()
-    (directory / "libcrypto.so.3").write_bytes(library.replace(old, new))
+    (directory / "libcrypto.so.3").write_bytes(without_prefix(library))
     shutil.copy(PREFIX / "lib/libssl.so.3", directory)  # it uses the libcrypto of its own directory
 
 

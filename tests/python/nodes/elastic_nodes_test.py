@@ -315,7 +315,8 @@ def test_node_on_another_host_downloads_after_its_dry_run(nodes, algorithm, shar
         optimizer, initial, seen = adamw(model), checksum(model.weight), []
         assert ctypes.CDLL(None).unshare(CLONE_NEWUTS) == 0
         socket.sethostname(f"127.0.0.{1 + int(os.environ['GOSSAMER_RANK'])}")
-        settings = TUNED[algorithm] | {"exact_steps": 2, "membership": {"mode": "elastic"}}
+        # A tuned preset would measure the link, and find it fast.
+        settings = {"exact_steps": 2, "membership": {"mode": "elastic"}}
         with gossamer.join(model, optimizer, algorithm, node_group=True, out=None, **settings) as gossip:
             torch.manual_seed(gossip.rank)
             for step in gossip.steps(sys.maxsize):

@@ -1,12 +1,12 @@
 #!/usr/bin/env python3
 """Fine-tunes a Hugging Face language model on a text file, on one machine, under Slurm or across homes.
 
-    python fine_tune.py book.txt
+    gossamer run --peers 1 --out out/job -- python fine_tune.py book.txt
     srun --nodes=4 --ntasks-per-node=8 --gpus-per-node=8 python fine_tune.py book.txt
     gossamer run --peers 3 --invite 203.0.113.1:29700 --out out/job -- python fine_tune.py book.txt
 
-Faster machines take more of each step's batch. An interrupted job continues when you repeat its command. In
-the end, each machine has a directory `model` for `from_pretrained()` in its output directory.
+Faster machines take more of each step's batch. A job that was stopped continues when you repeat its command.
+In the end, each machine has a directory `model` for `from_pretrained()` in its output directory.
 """
 
 import argparse
@@ -44,13 +44,17 @@ def parse_args() -> argparse.Namespace:
     return parser.parse_args()
 
 
+def local_rank() -> int:
+    """Returns this process's number among those that one launcher has started on this machine."""
+    return int(os.environ.get("LOCAL_RANK", os.environ.get("SLURM_LOCALID", "0")))
+
+
 def choose_device() -> torch.device:
     """Returns this process's GPU, or the CPU if there is none."""
     if not torch.cuda.is_available():
         return torch.device("cpu")
-    local_rank = int(os.environ.get("LOCAL_RANK", os.environ.get("SLURM_LOCALID", "0")))
     # With --gpus-per-task, Slurm shows each process only its own GPU.
-    device = torch.device("cuda", local_rank % torch.cuda.device_count())
+    device = torch.device("cuda", local_rank() % torch.cuda.device_count())
     torch.cuda.set_device(device)
     return device
 
@@ -64,7 +68,7 @@ def read_tokens(
     held_out = args.validation_size * args.context
     if len(tokens) < 2 * held_out:
         raise SystemExit(
-            f"{args.text} has {len(tokens)} tokens, but the validation alone needs {held_out}; "
+            f"{args.text} has {len(tokens)} tokens, but needs {2 * held_out}, half of them for validation; "
             "use a longer text, or lower --validation-size or --context"
         )
     return tokens[:-held_out], tokens[-held_out:].view(-1, args.context)
@@ -114,7 +118,7 @@ def evaluate_together(
         own_totals = torch.tensor([summed_loss(model, validation[own]), len(own)])
         total, count = gossip.all_reduce(own_totals, "sum").tolist()
         gossip.log(test_loss=total / count)
-    if gossip.local_rank == 0:
+    if local_rank() == 0:
         print(f"step {step}: validation loss {total / count:.4f}", flush=True)
 
 
@@ -139,6 +143,9 @@ def main() -> None:
     training, validation = read_tokens(args, tokenizer)
     # Small updates would be rounded away in the bfloat16 in which many models are published.
     model = transformers.AutoModelForCausalLM.from_pretrained(args.model, dtype=torch.float32)
+    positions = getattr(model.config, "max_position_embeddings", args.context)
+    if args.context > positions:
+        raise SystemExit(f"{args.model} has only {positions} positions; lower --context")
     model.to(choose_device()).train()
     optimizer = torch.optim.AdamW(model.parameters(), lr=args.lr, fused=True)
     scheduler = transformers.get_cosine_schedule_with_warmup(optimizer, args.steps // 20, args.steps)
@@ -162,7 +169,7 @@ def main() -> None:
             optimizer.zero_grad()
 
     # All processes now have the same, averaged model.
-    if gossip.local_rank == 0:
+    if local_rank() == 0:
         directory = Path(gossip.output_dir) / "model"
         save_pretrained(model, tokenizer, directory)
         print(f"saved the model in {os.path.relpath(directory)}", flush=True)

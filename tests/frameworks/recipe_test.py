@@ -76,6 +76,13 @@ def test_leaves_the_model_whose_loss_it_reports(home, launcher, out):
 
 
 @pytest.mark.long
+def test_rejects_a_context_that_the_model_lacks(home):
+    command = [sys.executable, RECIPE, "book.txt", *OPTIONS.split(), "--context", str(2 * CONTEXT)]
+    result = subprocess.run(command, capture_output=True, text=True)
+    assert result.returncode == 1 and f"only {CONTEXT} positions; lower --context" in result.stderr
+
+
+@pytest.mark.long
 def test_continues_after_ctrl_c(home):
     launcher, steps = "gossamer run --peers 2 --out out/job --", 600
     process = start(launcher, steps)

@@ -212,7 +212,7 @@ def test_stall_is_logged_once():
             until(lambda: "for peer 4 " in run.output(), "the stall warning")
             until(lambda: run.state()["now"]["peers"][4]["heard_s"] > 6, "further stall checks")
         until(lambda: " continued after " in run.output(), "the end of the stall")
-        stalls = [line for line in run.output().splitlines() if "for peer 4 " in line]
+        stalls = [line for line in run.output().splitlines() if "waiting for peer 4 " in line]
         assert len(stalls) == 1 and re.search(
             r"step \d+: peers 3 and 5 are waiting for peer 4 \(.+\), last seen \d s ago(;|$)", stalls[0]
         ), stalls

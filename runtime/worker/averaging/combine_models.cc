@@ -37,8 +37,8 @@ Result<bool> is_shared_digest(Group& group, std::optional<std::uint64_t> digest)
 }
 
 std::uint64_t digest_of_weights(Stream& stream, VectorView weights) {
-  constexpr std::size_t kPartSize = std::size_t{1}
-                                    << 18;  // elements; a device's weights pass through the host
+  // A device's weights pass through host memory, so many elements at a time.
+  constexpr std::size_t kPartSize = std::size_t{1} << 18;
   std::uint64_t digest = 0;
   for (std::size_t offset = 0; offset < weights.size(); offset += kPartSize) {
     const VectorView part = weights.subspan(offset, std::min(kPartSize, weights.size() - offset));

@@ -11,7 +11,6 @@ namespace {
 constexpr Duration kTargetQueueDelay = std::chrono::milliseconds(50);
 // Payloads to a peer that has stopped never arrive, and leave the link idle.
 constexpr Duration kLongestYield = std::chrono::seconds(4);
-constexpr std::uint64_t kOtherBytesPerByte = 3;
 // One slice is sent while the other is acknowledged.
 constexpr std::size_t kSlicesPerWindow = 2;
 // Spares a small message the round trips in which the window grows.

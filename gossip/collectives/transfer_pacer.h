@@ -20,6 +20,9 @@ namespace gossamer {
 
 class TransferPacer {
  public:
+  // So many bytes of other payloads entitle the message to one.
+  static constexpr std::uint64_t kOtherBytesPerByte = 3;
+
   // What the sender knows about its uplink.
   struct Uplink {
     Time now;

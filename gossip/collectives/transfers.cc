@@ -245,10 +245,16 @@ Result<> Transfers::advance() {
     if (may_send(to, message)) GOSSAMER_TRY(send_slices(to, message));
   }
   std::erase_if(sends_, [this](const auto& entry) {
-    const Message& message = entry.second;
-    return message.is_detached() && message.status && (message.status != Errc::ok || channels_.drained());
+    return entry.second.is_detached() && has_ended(entry.first, entry.second);
   });
   return {};
+}
+
+// On a full link, the channels are never drained. That condition only covers a receiver that is out of use.
+bool Transfers::has_ended(PeerId to, const Message& message) const {
+  if (!message.status) return false;
+  if (message.status != Errc::ok) return true;
+  return channels_.unacknowledged_bytes(to, bucket_) == 0 || channels_.drained();
 }
 
 std::size_t Transfers::scaled_down(std::size_t bytes) const {

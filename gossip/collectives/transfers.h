@@ -119,6 +119,7 @@ class Transfers {
   Result<> store(PeerId from, Message& message, std::size_t size, MemoryView slice);
   void request_if_due(PeerId from, Message& message);
   bool may_send(PeerId to, const Message& message) const;
+  bool has_ended(PeerId to, const Message& message) const;
   std::size_t scaled_down(std::size_t bytes) const;
   TransferPacer::Uplink observe_uplink(PeerId to) const;
   Result<> send_slices(PeerId to, Message& message);

@@ -4,6 +4,7 @@
 #include <cmath>
 #include <utility>
 
+#include "gossip/collectives/transfer_pacer.h"
 #include "runtime/plan/plan.h"
 
 namespace gossamer {
@@ -11,6 +12,8 @@ namespace {
 
 // As a share of the model's norm. Runs that stay above it diverge, or lose much of their quality.
 constexpr double kLargestSafeDistance = 0.4;
+constexpr double kShareBesideDownload =
+    TransferPacer::kOtherBytesPerByte / (TransferPacer::kOtherBytesPerByte + 1.);
 
 double median_time(BlockReport::Times times) {
   std::ranges::sort(times);
@@ -43,6 +46,8 @@ GossipStep typical_step(std::span<const BlockReport> reports) {
   BlockReport::Times waits;
   for (std::size_t i = 0; i < waits.size(); ++i) waits[i] = network_wait(reports, i);
   step.waiting = median_time(waits);
+  // A download of the state delays the rounds only while it lasts, whereas more fragments might stay.
+  if (std::ranges::any_of(reports, &BlockReport::sent_state)) step.link_share = kShareBesideDownload;
   return step;
 }
 
@@ -61,10 +66,7 @@ std::optional<FragmentChange> FragmentPolicy::decide(const FragmentSchedule& sch
     return count;
   };
 
-  std::uint32_t needed = revise_fragments(settings_, typical_step(reports), current);
-  // A download of the state delays the rounds only while it lasts, whereas more fragments might stay. It
-  // takes less than half of a full link, so it explains one doubling at most.
-  if (needed > current && std::ranges::any_of(reports, &BlockReport::sent_state)) needed /= 2;
+  const std::uint32_t needed = revise_fragments(settings_, typical_step(reports), current);
   // The first choice may rest on a time that includes the setup of the script, so one block refutes it.
   if (round < FragmentSchedule::kRoundsPerDoubling) last_needed_ = needed;
   const std::uint32_t confirmed = std::min(needed, std::exchange(last_needed_, needed).value_or(current));

@@ -213,7 +213,7 @@ std::uint32_t revise_fragments(const ExchangeOptions& settings, const GossipStep
   constexpr double kSmallestSendingShare = 0.2;
   const double compute = std::max(step.computing, kShortestComputeSeconds);
   const auto best_for = [&](double round_seconds) {
-    const double transfer = std::max(round_seconds - step.latency, 0.) * fragments;
+    const double transfer = std::max(round_seconds - step.latency, 0.) * step.link_share * fragments;
     if (transfer <= kShortestComputeSeconds) return 1u;
     return choose_fragments(settings, {.transfer = transfer, .latency = step.latency}, compute);
   };

@@ -52,6 +52,8 @@ struct GossipStep {
   double waiting = 0;    // for the network
   double sending = 0;    // on the busiest peer
   double latency = 0;    // see ExchangeTime
+  // The share of the links that the exchange has had at least. It gets the rest back later.
+  double link_share = 1;
 };
 
 struct Measurements {

@@ -84,6 +84,22 @@ TEST_F(TransfersTest, IgnoresRestOfCancelledMessage) {
   EXPECT_FALSE(at(0).has_detached());
 }
 
+// On a full link, some other payload is always on its way.
+TEST_F(TransfersTest, DetachedMessageEndsWhileOtherPayloadsAreUnacknowledged) {
+  std::string received, unread;
+  at(1).receive(0, 7, into(received));
+  at(2).receive(0, 7, into(unread));
+  ASSERT_TRUE(step_all(20));
+  at(0).send(2, 7, {view(data_)});
+  ASSERT_TRUE(step_all(4));
+  at(0).send_detached(1, 7, {view(data_)}, {});
+  for (int turn = 0; turn < 200; ++turn)  // peer 2 acknowledges nothing more
+    for (const PeerId peer : {0, 1}) ASSERT_TRUE(group_[peer].engine->step());
+  ASSERT_FALSE(group_[0].node.transport->drained());
+  EXPECT_EQ(received, data_);
+  EXPECT_FALSE(at(0).has_detached());
+}
+
 // The receive() comes before the first slice, between two slices, and after the last.
 TEST_F(TransfersTest, EagerMessageArrivesWheneverItIsReceived) {
   Transfers::Tag tag = 0;

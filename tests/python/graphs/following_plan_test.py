@@ -166,15 +166,13 @@ def test_finished_peer_serves_the_changed_rounds():
 @pytest.mark.parametrize("steps_before", [7, 5, 0])
 @pytest.mark.parametrize("peer", [0, 2])
 @pytest.mark.parametrize("algorithm", SYNCHRONOUS)
-def test_member_may_fail_and_return_during_a_change(algorithm, peer, steps_before, request):
-    if (algorithm, peer, steps_before) == ("auto", 0, 7):
-        request.applymarker(pytest.mark.xfail(reason="the fragments rise to 4 instead of 8"))
+def test_member_may_fail_and_return_during_a_change(algorithm, peer, steps_before):
     settings = {"network": {"changes": [SLOWER_LINKS]}, "membership": "elastic"}
     calm = run(110, algorithm, **settings)
     change = calm.fragments.index(calm.choices()[1]) + 1
     crash = {"peer": peer, "at": f"{calm.seconds[change - steps_before]} s", "restart_after": "2 s"}
     outcome = run(320, algorithm, faults={"crashes": [crash]}, **settings)
-    assert outcome.fragments[-1] == calm.fragments[-1]
+    assert outcome.fragments[change + 64] == outcome.fragments[-1] == calm.fragments[-1]
 
 
 def test_peer_whose_download_outlasts_the_job_leaves_without_an_error():

@@ -82,7 +82,7 @@ TEST(FragmentPolicy, IgnoresWhatFragmentsCannotCure) {
 
 TEST(FragmentPolicy, DownloadOfTheStateRaisesNothing) {
   ModelRun run(1);
-  run.run(8, {.transfer = 1.9, .sends_state = true});
+  run.run(8, {.transfer = 0.99 * 4 / 3, .sends_state = true});
   EXPECT_EQ(run.run(1, {.transfer = 4}), 1u) << "the download's blocks confirm no rise";
   EXPECT_EQ(run.run(3, {.transfer = 4}), 4u);
 }
@@ -90,8 +90,8 @@ TEST(FragmentPolicy, DownloadOfTheStateRaisesNothing) {
 // On a link that has become slow, a download may take hundreds of steps.
 TEST(FragmentPolicy, DownloadOfTheStateDoesNotHideASlowLink) {
   ModelRun run(1);
-  EXPECT_EQ(run.run(8, {.transfer = 8, .sends_state = true}), 4u);
-  EXPECT_EQ(run.run(3, {.transfer = 8}), 8u);
+  EXPECT_EQ(run.run(8, {.transfer = 6, .sends_state = true}), 8u);
+  EXPECT_EQ(run.run(8, {.transfer = 6}), 8u);
 }
 
 TEST(FragmentPolicy, WrongEstimateIsTriedEverMoreRarely) {

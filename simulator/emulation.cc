@@ -5,6 +5,7 @@
 #include <algorithm>
 #include <cmath>
 
+#include "gossip/collectives/transfers.h"
 #include "gossip/engine.h"
 #include "gossip/inbox.h"
 #include "runtime/config/buffer_plan.h"
@@ -104,6 +105,7 @@ double EmulatedPayloads::unrounded_elements(const PayloadHeader& header) const {
 // bytes.
 double EmulatedPayloads::bytes(const PayloadHeader& header) const {
   const auto used = static_cast<double>(header.used);
+  if (header.bucket == Engine::kTransferBucket && header.kind == Transfers::kMetadataSlice) return used;
   if (header.bucket == Engine::kAverageBucket || header.bucket == Engine::kTransferBucket)
     return used * scale_;
 

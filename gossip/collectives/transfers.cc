@@ -18,8 +18,6 @@ constexpr Duration kFirstRequestInterval = std::chrono::milliseconds(10);
 constexpr Duration kLastRequestInterval = std::chrono::seconds(1);
 // The header of a smaller slice would be a large part of it.
 constexpr std::size_t kDetachedSliceMin = 512;
-// The PayloadHeader::kind of a slice that may arrive before its receive().
-constexpr std::uint16_t kEagerSlice = 1;
 
 std::size_t total_size(const Transfers::Buffers& buffers) {
   std::size_t size = 0;
@@ -60,11 +58,13 @@ void Transfers::send_eagerly(PeerId to, Tag tag, Buffers data) {
   sends_[to].previous = previous;
 }
 
-void Transfers::send_detached(PeerId to, Tag tag, Buffers data, Release release) {
+void Transfers::send_detached(PeerId to, Tag tag, Buffers data, Release release, Content content) {
   send(to, tag, std::move(data));
-  const std::size_t slice_max = std::min(channels_.payload_size_max(), scaled_down(kTransferSliceMax));
-  sends_[to].pacer.emplace(scaled_down(kDetachedSliceMin), slice_max, channels_.window());
+  const std::size_t slice_max =
+      std::min(channels_.payload_size_max(), scaled_down(kTransferSliceMax, content));
+  sends_[to].pacer.emplace(scaled_down(kDetachedSliceMin, content), slice_max, channels_.window());
   sends_[to].release = std::move(release);
+  sends_[to].content = content;
 }
 
 void Transfers::receive(PeerId from, Tag tag, Allocate allocate, Release release) {
@@ -257,7 +257,8 @@ bool Transfers::has_ended(PeerId to, const Message& message) const {
   return channels_.unacknowledged_bytes(to, bucket_) == 0 || channels_.drained();
 }
 
-std::size_t Transfers::scaled_down(std::size_t bytes) const {
+std::size_t Transfers::scaled_down(std::size_t bytes, Content content) const {
+  if (content == Content::metadata) return bytes;
   return std::max<std::size_t>(1, static_cast<std::size_t>(static_cast<double>(bytes) / size_multiplier_));
 }
 
@@ -294,6 +295,7 @@ Result<> Transfers::send_slices(PeerId to, Message& message) {
     GOSSAMER_TRY(copy_slice(message, {buffer->bytes.address(), size, stream_.kind()}, true));
     PayloadHeader header{.round = message.tag, .count = message.size, .used = size, .bucket = bucket_};
     if (message.previous) header.kind = kEagerSlice;
+    if (message.content == Content::metadata) header.kind = kMetadataSlice;
     channels_.send(*buffer, header, {&to, 1}, true);
     if (message.pacer) {
       message.pacer->count_slice(size);

@@ -37,6 +37,12 @@ class Transfers {
   using Release = std::function<void(MemoryView)>;
   // Returns the destination of a message of `size` bytes. Any other total size is a protocol violation.
   using Allocate = std::function<Buffers(std::size_t size)>;
+  // The size of metadata does not grow with the model, which matters if a simulation emulates a larger one.
+  enum class Content : std::uint8_t { tensors, metadata };
+
+  // The PayloadHeader::kind of a slice that may arrive before its receive(), and that of a slice of metadata.
+  static constexpr std::uint16_t kEagerSlice = 1;
+  static constexpr std::uint16_t kMetadataSlice = 2;
 
   // `bucket` is the ID used in payload headers. All references must outlive this object.
   Transfers(std::uint32_t bucket, const Clock& clock, Channels& channels, Stream& stream)
@@ -52,9 +58,10 @@ class Transfers {
   void send_eagerly(PeerId to, Tag tag, Buffers data);
   // Sends a message in the background. The `release` callback must keep the buffers alive. The message takes
   // what training leaves of the link, and at least a quarter; see transfer_pacer.h.
-  void send_detached(PeerId to, Tag tag, Buffers data, Release release);
+  void send_detached(PeerId to, Tag tag, Buffers data, Release release, Content content = Content::tensors);
 
-  // For simulations in which each byte stands for `multiplier` bytes: paces detached messages accordingly.
+  // For simulations in which each byte of tensors stands for `multiplier` bytes: paces detached messages
+  // accordingly.
   void set_size_multiplier(double multiplier) { size_multiplier_ = multiplier; }
 
   // Empty while in progress, then ok, or peer_gone if the peer was lost or cancel() was called.
@@ -94,6 +101,7 @@ class Transfers {
     std::optional<PeerId> source = {};
     std::optional<Tag> previous = {};         // of an eager message: a request for this tag also starts it
     std::optional<TransferPacer> pacer = {};  // of a detached message
+    Content content = Content::tensors;
     // Receives only.
     Allocate allocate = {};  // cleared by the first slice
     bool was_requested = false;
@@ -120,7 +128,7 @@ class Transfers {
   void request_if_due(PeerId from, Message& message);
   bool may_send(PeerId to, const Message& message) const;
   bool has_ended(PeerId to, const Message& message) const;
-  std::size_t scaled_down(std::size_t bytes) const;
+  std::size_t scaled_down(std::size_t bytes, Content content) const;
   TransferPacer::Uplink observe_uplink(PeerId to) const;
   Result<> send_slices(PeerId to, Message& message);
   Result<> copy_slice(Message& message, MemoryView slice, bool to_slice);

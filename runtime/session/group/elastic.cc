@@ -285,7 +285,7 @@ Result<> Elastic::serve_state(std::span<const PeerId> peers) {
       GOSSAMER_TRY(data_.check_model());  // a GPU may not have checked the last step yet
     }
     GOSSAMER_TRY(data_.add_peer(peer, peer.incarnation));
-    send_snapshot(engine_.transfers(), rank, ++offers_, snapshots.at(part));
+    send_snapshot(engine_.transfers(), rank, ++offers_, snapshots.at(part), part);
     wire::StateOffer offer;
     wire::StateOffer::Transfer& transfer = *offer.mutable_transfer();
     transfer.set_tag(offers_);

@@ -38,11 +38,12 @@ Result<SpillBuffer> snapshot_state(ModelState& state, VectorView model, Stream& 
   return snapshot.finish();
 }
 
-void send_snapshot(Transfers& transfers, PeerId to, Transfers::Tag tag, const SpillBuffer& snapshot) {
-  transfers.send_detached(to, tag, {MemoryView{snapshot.bytes().data(), snapshot.bytes().size()}},
-                          [snapshot](MemoryView range) {
-                            snapshot.release({range.data, range.size});
-                          });
+void send_snapshot(Transfers& transfers, PeerId to, Transfers::Tag tag, const SpillBuffer& snapshot,
+                   ModelState::Part part) {
+  using Content = Transfers::Content;
+  const auto release = [snapshot](MemoryView range) { snapshot.release({range.data, range.size}); };
+  transfers.send_detached(to, tag, {MemoryView{snapshot.bytes().data(), snapshot.bytes().size()}}, release,
+                          part == ModelState::Part::outline ? Content::metadata : Content::tensors);
 }
 
 void receive_snapshot(Transfers& transfers, PeerId from, Transfers::Tag tag, Transfers::Buffers model,

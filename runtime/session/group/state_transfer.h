@@ -20,7 +20,8 @@ Result<SpillBuffer> snapshot_state(ModelState& state, VectorView model, Stream& 
                                    ModelState::Part part);
 
 // Starts sending a snapshot, which the caller need not keep.
-void send_snapshot(Transfers& transfers, PeerId to, Transfers::Tag tag, const SpillBuffer& snapshot);
+void send_snapshot(Transfers& transfers, PeerId to, Transfers::Tag tag, const SpillBuffer& snapshot,
+                   ModelState::Part part);
 
 // Starts receiving a snapshot. `saved` receives the input of ModelState::load(), and must outlive the
 // transfer.

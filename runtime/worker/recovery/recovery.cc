@@ -4,8 +4,10 @@
 
 #include <algorithm>
 #include <utility>
+#include <vector>
 
 #include "runtime/launcher/restart_policy.h"
+#include "runtime/monitoring/collector/speed_advisor.h"
 #include "runtime/session/exchange/planner.h"
 #include "runtime/session/exchange/stability.h"
 #include "runtime/worker/progress/job_progress.h"
@@ -173,7 +175,7 @@ void Recovery::disconnect(const Error& cause) {
   connection_.close();
   missing_part_ = Part::everything;
   is_training_ = false;
-  first_gossip_.reset();
+  recent_steps_.clear();
 }
 
 Result<> Recovery::reconnect_until_timeout(FormerSession former) {
@@ -220,6 +222,33 @@ Result<> Recovery::form_run_again(std::span<const std::byte> algorithm_state) {
   return reporter_.waiting();
 }
 
+// The median ignores the step during which this process was suspended. Returns 0 if no step has been timed.
+double Recovery::steps_per_second() const {
+  std::vector<double> rates;
+  for (std::size_t i = 1; i < recent_steps_.size(); ++i) {
+    const TimedStep& before = recent_steps_[i - 1];
+    const TimedStep& after = recent_steps_[i];
+    rates.push_back(static_cast<double>(after.step - before.step) / seconds(after.time - before.time));
+  }
+  if (rates.empty()) return 0;
+  std::ranges::sort(rates);
+  return rates[rates.size() / 2];
+}
+
+// Each interval covers an exchange. The step of an asynchronous job advances unevenly, so those cover
+// several.
+void Recovery::time_gossip_step() {
+  constexpr std::size_t kRememberedIntervals = 8;
+  const TimedStep now{env_.clock.now(), progress_.step()};
+  if (!recent_steps_.empty()) {
+    const TimedStep& last = recent_steps_.back();
+    const std::uint64_t period = timing_period(connection_.session().schedule());
+    if (now.step < last.step + period || now.time <= last.time) return;
+  }
+  recent_steps_.push_back(now);
+  if (recent_steps_.size() > kRememberedIntervals + 1) recent_steps_.pop_front();
+}
+
 // Mixing with a model that has missed m steps sets n members back by about m / n steps. A downloaded model
 // has missed those of its transfer, so it is the better one only after an absence that has taken longer.
 std::uint64_t Recovery::max_staleness() const {
@@ -227,12 +256,8 @@ std::uint64_t Recovery::max_staleness() const {
   constexpr double kMostSteps = 1e6;
   constexpr double kStateBytes = 6;  // per parameter, with Adam
   constexpr double kShareOfLink = 0.5;
-  double steps = 0;
-  if (first_gossip_ && last_gossip_.step > first_gossip_->step && last_gossip_.time > first_gossip_->time) {
-    const double steps_per_second = static_cast<double>(last_gossip_.step - first_gossip_->step) /
-                                    seconds(last_gossip_.time - first_gossip_->time);
-    steps = steps_per_second * connection_.session().admission().download_seconds(kStateBytes) / kShareOfLink;
-  }
+  const double download = connection_.session().admission().download_seconds(kStateBytes) / kShareOfLink;
+  const double steps = steps_per_second() * download;
   return static_cast<std::uint64_t>(std::clamp(steps, kHarmlessSteps, kMostSteps));
 }
 
@@ -351,10 +376,7 @@ Result<> Recovery::end_dry_run() {
 void Recovery::exchanged(const Result<>& status) {
   exchange_failed_ = !status && status.error().code == Errc::evicted;
   if (status) ++steps_since_recovery_;
-  if (status && life_.steps() >= connection_.session().schedule().exact_steps) {
-    last_gossip_ = {env_.clock.now(), progress_.step()};
-    if (!first_gossip_) first_gossip_ = last_gossip_;
-  }
+  if (status && life_.steps() >= connection_.session().schedule().exact_steps) time_gossip_step();
   is_training_ = true;
   needs_dry_run_ = false;
 }

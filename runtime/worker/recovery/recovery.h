@@ -21,6 +21,7 @@
 #pragma once
 
 #include <cstdint>
+#include <deque>
 #include <functional>
 #include <optional>
 
@@ -122,6 +123,8 @@ class Recovery final : public ModelState {
   Result<> reconnect(const FormerSession& former);
   Result<> form_run_again(std::span<const std::byte> algorithm_state);
 
+  void time_gossip_step();
+  double steps_per_second() const;
   std::uint64_t max_staleness() const;
   Result<> agree_on_kept_state();
   bool accepts(const Kept& kept) const;
@@ -155,10 +158,9 @@ class Recovery final : public ModelState {
   bool is_seeking_data_ = false;
   bool iterates_alone_ = false;  // the dry run is known to include an iteration
   bool has_outline_ = false;     // the last state that this process has received was only for a dry run
-  Part missing_part_ = Part::everything;   // differs only after a dry run in this session
-  std::optional<Kept> kept_;               // only while this process is rejoining
-  std::optional<TimedStep> first_gossip_;  // in this session
-  TimedStep last_gossip_;
+  Part missing_part_ = Part::everything;  // differs only after a dry run in this session
+  std::optional<Kept> kept_;              // only while this process is rejoining
+  std::deque<TimedStep> recent_steps_;    // of gossip, in this session
 
   bool needs_dry_run_;                  // until this process has run its first iteration
   bool is_training_ = false;            // from the first step of this session to Worker::finish()

@@ -85,7 +85,7 @@ def test_peer_downloads_a_state_if_replicas_are_identical(settings):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("absence, is_kept", [(200, True), (400, False)])
+@pytest.mark.parametrize("absence, is_kept", [(200, True), (280, True), (400, False)])
 def test_absence_is_short_while_a_download_would_take_longer(absence, is_kept):
     def run():
         model, origin = numpy.zeros(2**14, numpy.float32), numpy.zeros(2048)
@@ -101,6 +101,15 @@ def test_absence_is_short_while_a_download_would_take_longer(absence, is_kept):
     network = {"nic_bandwidth": "40 Mbit/s", "emulated_model": {"parameters": 124_000_000, "compute": "4 s"}}
     results = gossamer.simulate(run, 3, network=network, faults=suspension(absence, at=150))
     assert (results.values[1] == 1) == is_kept
+
+
+def test_short_absence_from_a_large_emulated_model_costs_only_its_length():
+    network = NETWORK | {"nic_bandwidth": "400 kbit/s", "emulated_model": {"parameters": 1_000_000}}
+    results = gossamer.simulate(
+        train, 3, params={"steps": 150}, network=network, faults=suspension(25, at=150), **ELASTIC
+    )
+    taken, updates, _ = results.values[1]
+    assert 150 - 25 <= updates == len(taken) < 150 - 10
 
 
 OUTER = {"lr": 1, "momentum": 0.8, "nesterov": False, "warmup": 0}

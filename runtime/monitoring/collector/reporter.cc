@@ -139,15 +139,15 @@ void Reporter::count_step(std::uint64_t step, std::uint64_t taken, double loss, 
   records_.advance_to(step);
   intervals_.set_steps_taken(taken);
   counters_.add_compute_time(computed);
+  counters_.set_last_micro_batches(micro_batches);
   accountant_.count_step(step, micro_batches, counters_.last_compute_time());
-  advisor_.set_micro_batches(micro_batches);
   records_.log("loss", loss);
 
   const SynchronizationOptions schedule = session_->schedule();
   const bool is_exact = step <= schedule.exact_steps;
   progress_.count_step(step, seconds(counters_.last_compute_time()), is_exact ? 1 : timing_period(schedule));
   if (step >= schedule.exact_steps && progress_.phase() == RunPhase::exact_start) progress_.restart(step);
-  status_.count_step(micro_batches);
+  status_.count_step();
   phases_.update();
 }
 

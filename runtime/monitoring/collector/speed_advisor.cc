@@ -92,7 +92,7 @@ std::string SpeedAdvisor::bottleneck_text() const {
 std::string SpeedAdvisor::imbalance_text() const {
   const bool is_asynchronous = session_->schedule().mode == Synchronization::async;
   if (!aggregator_.active() || is_asynchronous || run_.balance.enabled()) return "";
-  return describe_imbalance(status_.reports().latest(), micro_batches_,
+  return describe_imbalance(status_.reports().latest(), counters_.last_micro_batches(),
                             std::bind_front(recommend, std::cref(run_)));
 }
 

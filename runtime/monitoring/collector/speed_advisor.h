@@ -31,8 +31,6 @@ class SpeedAdvisor {
 
   // Call when the next step does not continue the last one, as after loading a checkpoint.
   void interrupt();
-  // Sets the number of micro-batches that this peer has computed in the last step.
-  void set_micro_batches(std::uint64_t count) { micro_batches_ = count; }
   // See SpeedupEstimate::set_agreement().
   void set_agreement(double agreement);
 
@@ -67,7 +65,6 @@ class SpeedAdvisor {
   Log& log_;
 
   std::optional<SpeedupEstimate> speedup_estimate_;  // set if the run gossips
-  std::uint64_t micro_batches_ = 1;
   std::string final_speedup_estimate_;
   std::string final_imbalance_;
 };

@@ -65,8 +65,7 @@ void StatusPublisher::training_started() {
   has_stepped_ = false;
 }
 
-void StatusPublisher::count_step(std::uint64_t micro_batches) {
-  micro_batches_ = micro_batches;
+void StatusPublisher::count_step() {
   // However short the steps are, the aggregator must know this peer's speed before it names the bottleneck.
   constexpr std::uint64_t kStepsUntilSpeedIsKnown = 16;
   if (!has_stepped_ || progress_.counted_steps() == kStepsUntilSpeedIsKnown) make_due();
@@ -110,7 +109,7 @@ StatusReport StatusPublisher::take_status() {
   report.left_s += final_average_seconds();
   accountant_.set_session_traffic({stats.all_bytes_sent, stats.all_bytes_received});
   report.accounts = aggregator_.active() ? accountant_.all() : accountant_.own();
-  if (run_.balance.enabled()) report.loss_weight = static_cast<std::uint32_t>(micro_batches_);
+  if (run_.balance.enabled()) report.loss_weight = static_cast<std::uint32_t>(counters_.last_micro_batches());
   report.round = stats.next_round;
   if (!stats.waiting_for.empty() && report.round > 0) --report.round;  // the last round is still open
   report.seconds = aggregator_.run_seconds();

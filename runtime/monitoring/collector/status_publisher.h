@@ -46,7 +46,7 @@ class StatusPublisher {
 
   // Call when training begins in a session, and after each step.
   void training_started();
-  void count_step(std::uint64_t micro_batches);
+  void count_step();
   // Whether training_started() has ever been called.
   bool has_started() const { return has_started_; }
 
@@ -80,8 +80,7 @@ class StatusPublisher {
   std::unique_ptr<ProgressDisplay> display_;     // null unless this process has a status line
   bool has_separate_output_ = false;
   bool has_started_ = false;
-  bool has_stepped_ = false;         // since training_started()
-  std::uint64_t micro_batches_ = 1;  // of the latest step
+  bool has_stepped_ = false;  // since training_started()
   Time next_status_;
 };
 

@@ -56,6 +56,9 @@ class TrainingCounters {
   void add_compute_time(Duration time);
   Duration compute_time() const { return compute_time_; }
   Duration last_compute_time() const { return last_compute_time_; }
+  // The number of micro-batches that this peer has computed in its last step.
+  std::uint64_t last_micro_batches() const { return last_micro_batches_; }
+  void set_last_micro_batches(std::uint64_t count) { last_micro_batches_ = count; }
 
   // Stops the clock. Traffic still counts as training, because earlier exchanges may be in flight.
   void begin_evaluation();
@@ -97,6 +100,7 @@ class TrainingCounters {
   std::optional<Totals> detached_;  // set from detach() until the next start()
   Duration compute_time_{};
   Duration last_compute_time_{};
+  std::uint64_t last_micro_batches_ = 1;
 
   std::optional<OpenEvaluation> evaluation_;
   Totals excluded_;             // what evaluations have added to the current session's counters

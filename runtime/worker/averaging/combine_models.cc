@@ -1,5 +1,6 @@
 #include "runtime/worker/averaging/combine_models.h"
 
+#include <fmt/format.h>
 #include <xxhash.h>
 
 #include <algorithm>
@@ -28,12 +29,24 @@ Result<> broadcast_floats(ExchangeSession& session, Stream& stream, std::span<co
   return {};
 }
 
-// Collective. Whether all members have passed the same digest.
-Result<bool> is_shared_digest(Group& group, std::optional<std::uint64_t> digest) {
-  const std::string own = digest ? std::to_string(*digest) : "none";
-  GOSSAMER_TRY_ASSIGN(const std::vector<std::string> all, group.all_gather(own));
-  const auto is_absent_or_equal = [&](const std::string& theirs) { return theirs.empty() || theirs == own; };
-  return digest.has_value() && std::ranges::all_of(all, is_absent_or_equal);
+// What all members have in common.
+struct SharedWeights {
+  bool model = false;  // as before the first step, and during the exact start
+  bool base = false;   // a peer that has returned since the last average has another base, or none
+};
+
+// Collective. Compares the members' digests.
+Result<SharedWeights> compare_digests(Group& group, std::uint64_t model, std::optional<std::uint64_t> base) {
+  const std::string model_part = fmt::format("{:016x}", model);
+  const std::string base_part = base ? fmt::format("/{:016x}", *base) : "/none";
+  GOSSAMER_TRY_ASSIGN(const std::vector<std::string> all, group.all_gather(model_part + base_part));
+  SharedWeights shared{.model = true, .base = base.has_value()};
+  for (const std::string& theirs : all) {
+    if (theirs.empty()) continue;  // an absent peer
+    if (!theirs.starts_with(model_part)) shared.model = false;
+    if (!theirs.ends_with(base_part)) shared.base = false;
+  }
+  return shared;
 }
 
 std::uint64_t digest_of_weights(Stream& stream, VectorView weights) {
@@ -70,18 +83,15 @@ Result<double> combine_models(ExchangeSession& session, Stream* device, Vector m
   };
   wait_for_caller();
 
-  bool are_identical = false;  // as before the first step, and during the exact start
-  bool sends_differences = false;
+  SharedWeights shared;
   if (base && !source && session.has_slow_link()) {
-    Group& group = session.group();
-    GOSSAMER_TRY_ASSIGN(are_identical, is_shared_digest(group, digest_of_weights(stream, model.view())));
-    // A peer that has returned since the last average has another base, or none.
-    GOSSAMER_TRY_ASSIGN(sends_differences, is_shared_digest(group, base->digest(model.size)));
+    const std::uint64_t digest = digest_of_weights(stream, model.view());
+    GOSSAMER_TRY_ASSIGN(shared, compare_digests(session.group(), digest, base->digest(model.size)));
   }
   const bool keeps_base = base && !source && session.keeps_bases();
   if (keeps_base) base->begin_writing(model.size);
   const auto bytes_of = [&](std::size_t count) {
-    return sends_differences ? difference_payload_size(count) : count * sizeof(float);
+    return shared.base ? difference_payload_size(count) : count * sizeof(float);
   };
   const std::size_t chunk = chunk_size_to_combine(model.size);
   // These buffers add to the peak memory of the whole run, so an fp32 array on the host is read where it is.
@@ -99,12 +109,12 @@ Result<double> combine_models(ExchangeSession& session, Stream* device, Vector m
     const std::span<float> common = common_buffer.span().first(count);
     if (copies) read_view(stream, part, own);
     GOSSAMER_TRY(stream.finish());
-    if (are_identical) {
+    if (shared.model) {
       copy(stream, own, common);
     } else if (source) {
       GOSSAMER_TRY(broadcast_floats(session, stream, own, common, *source));
     } else {
-      const auto origin = sends_differences ? base->values(offset, count) : std::span<const float>();
+      const auto origin = shared.base ? base->values(offset, count) : std::span<const float>();
       GOSSAMER_TRY(session.average_weights({own.data(), count, model.kind, model.stream},
                                            {common.data(), count, model.kind, model.stream}, origin));
       wait_for_caller();

@@ -264,7 +264,9 @@ Result<std::optional<double>> Balancer::time_step(Duration compute_time, void* s
 // checked.
 Result<> Balancer::report(std::optional<double> seconds) {
   if (unreported_.count != count()) unreported_ = {.count = count()};
-  if (seconds && *seconds >= worker_messages::kShortestStepSeconds) unreported_.seconds.push_back(*seconds);
+  // The first step includes allocations and compilation. As an outlier, it would hide how fast this peer is.
+  if (has_ended_step_ && seconds && *seconds >= worker_messages::kShortestStepSeconds)
+    unreported_.seconds.push_back(*seconds);
   const bool is_complete = unreported_.seconds.size() == SpeedReport::kSteps;
   const bool introduces = !has_ended_step_ && !group_->joining();
   if (!is_complete && !introduces) return {};

@@ -200,6 +200,12 @@ def test_auto_follows_the_speeds_and_can_be_replayed(algorithm):
     assert_identical(replayed[0]["weights"], peers[0]["weights"])
 
 
+def test_slow_first_step_does_not_hide_the_speeds():
+    changes = [{"at": "0 s", "compute_factor": 8}, {"at": "50 ms"}]
+    peers = simulate(20, params={"nominal": 7}, network=SLOW_PEERS | {"changes": changes}, balance="auto")
+    assert {tuple(counts) for counts in peers[0]["history"]} == {(7, 7, 7), (12, 6, 3)}
+
+
 @pytest.mark.long
 def test_auto_keeps_equal_shares_on_equal_machines():
     def run():

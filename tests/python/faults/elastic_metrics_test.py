@@ -52,10 +52,7 @@ def draw_faults(seed):
 @pytest.mark.long_except("choco-sgd-0")
 @pytest.mark.parametrize("seed", [*range(3), *long(*range(3, 20))])
 @pytest.mark.parametrize("algorithm", ["auto", "ad-psgd", "choco-sgd"])
-def test_records_continue_after_any_failure(algorithm, seed, tmp_path, request):
-    if (algorithm, seed) == ("ad-psgd", 9):
-        request.applymarker(pytest.mark.xfail(reason="two peers record a step on either side of a stall"))
-
+def test_records_continue_after_any_failure(algorithm, seed, tmp_path):
     def run():
         session = gossamer.Session(model := numpy.zeros(64, numpy.float32))
         last = {"rounds": math.inf}
@@ -79,11 +76,16 @@ def test_records_continue_after_any_failure(algorithm, seed, tmp_path, request):
     # Peer 3 never fails, so it has the run's clock.
     for peer in range(PEERS):
         seconds = column(peer, "seconds")
-        expected = numpy.interp(column(peer, "step"), column(3, "step"), column(3, "seconds"))
         assert (numpy.diff(seconds) >= 0).all(), peer
+        # Two peers may record the same step on either side of a stall, so the adjacent records bound its time.
+        earliest, latest = (
+            numpy.interp(column(peer, "step") + offset, column(3, "step"), column(3, "seconds"))
+            for offset in (-INTERVAL, INTERVAL)
+        )
         # A peer may complete a step only after a pause of 2 s, and a new aggregator may know the time only
         # from the last record.
-        numpy.testing.assert_allclose(seconds, expected, atol=2 + 2 * INTERVAL * STEP_SECONDS)
+        slack = 2 + INTERVAL * STEP_SECONDS
+        assert (earliest - slack <= seconds).all() and (seconds <= latest + slack).all(), peer
         for key in "bytes_sent", "bytes_received":
             assert (numpy.diff(column(peer, key)) >= 0).all(), (peer, key)
         # A failure loses the traffic since the last record. The script misses that of the step that fails.

@@ -1,6 +1,7 @@
 """The number of fragments follows the links, the computation, the members and the models' distance."""
 
 import gzip
+import itertools
 import re
 from dataclasses import dataclass
 from pathlib import Path
@@ -69,16 +70,26 @@ def run(steps, algorithm="auto", *, peers=4, network=None, faults=None, prepare=
 @pytest.mark.parametrize("factor", [0.25, 4])
 @pytest.mark.parametrize("key", ["bandwidth_factor", "compute_factor"])
 @pytest.mark.parametrize("algorithm", SYNCHRONOUS)
-def test_lasting_change_ends_like_a_fresh_plan(algorithm, key, factor, request):
+def test_lasting_change_ends_like_a_fresh_plan(algorithm, key, factor):
     changed = run(145, algorithm, network={"changes": [{"at": "40 s", key: factor}]})
     fresh = run(80, algorithm, network={"changes": [{"at": "0 s", key: factor}]})
     first_step = (changed.seconds < 40).sum()
     assert changed.step_time(first_step + 100) <= 1.15 * fresh.step_time(79)
-    if (algorithm, key, factor) == ("d-psgd", "compute_factor", 0.25):
-        request.applymarker(pytest.mark.xfail(reason="the first plan counts too few round trips"))
-    assert len(fresh.choices()) == 1
     assert changed.choices() == sorted(changed.choices(), reverse=factor > 1)
     assert changed.fragments[0] != changed.fragments[-1] == fresh.fragments[-1]
+
+
+def first_plan_cases():
+    for case in itertools.product(SYNCHRONOUS, ["bandwidth_factor", "compute_factor"], [0.25, 4]):
+        is_known = case == ("d-psgd", "compute_factor", 0.25)
+        reason = "the peers get out of phase, and then wait for round trips that the plan does not predict"
+        yield pytest.param(*case, marks=pytest.mark.xfail(is_known, reason=reason))
+
+
+@pytest.mark.long_except("auto-bandwidth_factor-0.25")
+@pytest.mark.parametrize(("algorithm", "key", "factor"), list(first_plan_cases()))
+def test_first_plan_needs_no_correction_on_a_steady_network(algorithm, key, factor):
+    assert len(run(80, algorithm, network={"changes": [{"at": "0 s", key: factor}]}).choices()) == 1
 
 
 @pytest.mark.long_except("auto")

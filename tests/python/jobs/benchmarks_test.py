@@ -32,6 +32,15 @@ def test_frozen_peer(capsys):
     assert [(row[0], len(row)) for row in rows] == [("| 2", 8), ("| 2", 8), ("| 0", 8)]
 
 
+@pytest.mark.long
+def test_stale_model_has_absences_on_either_side_of_the_limit(capsys, monkeypatch):
+    monkeypatch.syspath_prepend(BENCHMARKS)
+    run_script("stale_model.py", "--seeds=1")
+    rows = [line.split(" | ") for line in capsys.readouterr().out.splitlines() if line.endswith(") |")]
+    (_, short, _), (_, long, _) = rows[1:]
+    assert 0 < int(short) <= 32 < int(long)
+
+
 def test_projections_measure_the_host(capsys):
     run_script("projections.py", "--measure-host")
     assert float(capsys.readouterr().out.removesuffix(" us per chunk and hop\n").split()[-1]) > 0

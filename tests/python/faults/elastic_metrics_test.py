@@ -77,7 +77,7 @@ def test_records_continue_after_any_failure(algorithm, seed, tmp_path):
     for peer in range(PEERS):
         seconds = column(peer, "seconds")
         assert (numpy.diff(seconds) >= 0).all(), peer
-        # Two peers may record the same step on either side of a stall, so the adjacent records bound its time.
+        # Two peers may record the same step on either side of a stall, so adjacent records bound its time.
         earliest, latest = (
             numpy.interp(column(peer, "step") + offset, column(3, "step"), column(3, "seconds"))
             for offset in (-INTERVAL, INTERVAL)

@@ -411,6 +411,18 @@ void BufferPlan::widen_for_averages(BufferLimits& limits) const {
   }
 }
 
+// A plan may later cut the model into more chunks, which should not wait for each other's round trips. The
+// slots keep their size, so their number grows only as far as the budget of an average allows.
+void BufferPlan::widen_for_fragments(BufferLimits& limits) const {
+  // If the whole model may be in flight already, more of its smaller chunks take no more temporaries.
+  if (limits.active_chunks < chunk_count_) return;
+  const std::size_t slots_per_chunk = large_chunks_ && !large_chunks_->repeats_edges ? 1 : 2;
+  const std::size_t wanted = slots_per_chunk * FragmentSchedule::kMaxGradualCount;
+  const std::size_t fit = average_budget(window_scale(options_, model_bytes_)) / limits.payload_size;
+  limits.window = std::max(limits.window, static_cast<std::uint32_t>(std::min(wanted, fit)));
+  if (large_chunks_) limits.active_chunks = std::max(limits.active_chunks, limits.window / slots_per_chunk);
+}
+
 // Lets the same share of the model be in flight as the emulated plan does, even if this one has fewer chunks.
 BufferLimits BufferPlan::emulated_limits(std::size_t payload_bytes, std::size_t min_window_bytes) const {
   const auto scaled = [](std::size_t value, double factor) {
@@ -457,12 +469,7 @@ BufferLimits BufferPlan::limits(std::size_t payload_bytes, std::size_t min_windo
   BufferLimits limits = round_limits(payload_bytes, scale);
   limits.payload_size = std::max<std::size_t>(payload_bytes, 1);
   widen_for_averages(limits);
-  // A plan may later cut the model into more chunks, which should not wait for each other's round trips. If
-  // the whole model may be in flight already, letting them fill the window takes no more memory.
-  if (large_chunks_ && options_.open.fragments && limits.active_chunks >= chunk_count_) {
-    const std::size_t slots_per_chunk = large_chunks_->repeats_edges ? 2 : 1;
-    limits.active_chunks = std::max(limits.active_chunks, limits.window / slots_per_chunk);
-  }
+  if (options_.open.fragments) widen_for_fragments(limits);
   // Exact averages and broadcasts are not compressed, so the small payloads of a codec must not limit them.
   const std::size_t window = limits.window;
   const std::size_t slot =

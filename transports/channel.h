@@ -276,6 +276,8 @@ class Channels {
   std::optional<Time> last_moved() const { return last_moved_; }
   // For each receiver: the total time in which a payload was on its way there, as of the last poll().
   std::map<PeerId, Duration> sending_times() const;
+  // The total time in which a payload was on its way to any receiver, as of the last poll().
+  Duration sending_time() const { return sending_time_; }
   // Whether a payload is on its way to this peer over a working link.
   bool is_sending_to(PeerId to) const;
   // The shortest round trip to this peer so far, or zero if none has been measured.
@@ -309,6 +311,7 @@ class Channels {
   FabricEvents fabric_events_;     // a member, so that poll() reuses its memory
   Traffic traffic_at_reset_;
   std::optional<Time> last_moved_;
+  Duration sending_time_{};
 };
 
 }  // namespace gossamer

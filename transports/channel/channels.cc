@@ -194,15 +194,17 @@ void Channels::poll(TransportEvents* events) {
   dropped_.clear();
   poll_fabric(events);
   if (shares_mailboxes()) mailboxes_->reassign();
+  Duration longest_sending{};  // these intervals all end now, so the longest contains the others
   for (const auto& [id, peer] : *peers_) {
     if (peer->reconnection && !peer->gone) link_monitor_->reconnect(*peer, events);
     if (peer->mailbox.is_too_small() && peer->mailbox.is_wanted && !peer->gone) {
       const Result<> replaced = mailboxes_->replace_small_mailbox(*peer);
       if (!replaced) events->faults.push_back({setup_.self, replaced.error()});
     }
-    pacer_->count_sending_time(*peer);
+    longest_sending = std::max(longest_sending, pacer_->count_sending_time(*peer));
     send_pending(*peer);
   }
+  sending_time_ += longest_sending;
   sender_->take_device_faults(&events->faults);
 }
 

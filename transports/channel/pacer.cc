@@ -96,17 +96,19 @@ void Pacer::on_arrival(Peer& peer, Unacked& payload) const {
 
 // A put over a socket completes once the kernel has its bytes, so there the acknowledgement marks the
 // arrival.
-void Pacer::count_sending_time(Peer& peer) const {
+Duration Pacer::count_sending_time(Peer& peer) const {
   PacingState& pacing = peer.pacing;
-  if (!pacing.sending_since) return;
+  if (!pacing.sending_since) return Duration::zero();
   const Time now = environment_.clock.now();
-  pacing.sending_time += now - *pacing.sending_since;
+  const Duration added = now - *pacing.sending_since;
+  pacing.sending_time += added;
   const auto is_on_its_way = [](const Unacked& payload) { return payload.in_flight || payload.awaits_ack; };
   if (std::ranges::any_of(peer.outgoing.unacked, is_on_its_way)) {
     pacing.sending_since = now;
   } else {
     pacing.sending_since.reset();
   }
+  return added;
 }
 
 }  // namespace gossamer::channel

@@ -40,8 +40,9 @@ class Pacer {
   static void update_pipeline_depth(Peer& peer, Duration elapsed);
   // Lets the next hop start, and updates the link's transfer time. Further calls for a payload do nothing.
   void on_arrival(Peer& peer, Unacked& payload) const;
-  // Adds the time since the last call to PacingState::sending_time, if a payload was on its way.
-  void count_sending_time(Peer& peer) const;
+  // Adds the time since the last call to PacingState::sending_time, if a payload was on its way. Returns
+  // the added time.
+  Duration count_sending_time(Peer& peer) const;
 
  private:
   const Environment& environment_;

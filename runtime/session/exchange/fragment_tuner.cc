@@ -6,7 +6,6 @@
 #include "base/message.h"
 #include "runtime/options/composition.h"
 #include "runtime/session/exchange/exchange.pb.h"
-#include "topologies/family.h"
 
 namespace gossamer {
 namespace {
@@ -65,7 +64,7 @@ void FragmentTuner::end_step(double latency, double distance) {
   const Round place = round % FragmentSchedule::kRoundsPerDoubling;
   if (place > BlockReport::kSteps) counters_.reset();
   if (place > 0 && !counters_) return;
-  const Counters after{clock_.now(), wait_.completed_waits(), data_.transport().sending_times()};
+  const Counters after{clock_.now(), wait_.completed_waits(), data_.transport().sending_time()};
   const std::optional<Counters> before = std::exchange(counters_, after);
   if (place == 0) own_ = {};
   if (engine->transfers().has_detached()) own_.sent_state = true;
@@ -74,7 +73,7 @@ void FragmentTuner::end_step(double latency, double distance) {
   const Duration waited = after.waited - before->waited;
   own_.waiting[place - 1] = seconds(waited);
   own_.computing[place - 1] = std::max(seconds(after.now - before->now - waited), 0.);
-  own_.sending[place - 1] = sending_seconds(*before, after);
+  own_.sending[place - 1] = seconds(after.sending - before->sending);
   if (place == BlockReport::kSteps / 2) halfway_distance_ = distance;
   if (place < BlockReport::kSteps) return;
 
@@ -88,22 +87,6 @@ void FragmentTuner::end_step(double latency, double distance) {
   }
   own_.distance = distance;
   messenger_.send(engine->view().aggregator, kBlockReportTopic, encode_block_report(round, own_));
-}
-
-// The neighbours of one hop receive at the same time, whereas the hops follow each other.
-double FragmentTuner::sending_seconds(const Counters& before, const Counters& after) const {
-  double longest = 0;
-  double total = 0;
-  for (const auto& [peer, time] : after.sending) {
-    const auto earlier = before.sending.find(peer);
-    const double added = seconds(earlier == before.sending.end() ? time : time - earlier->second);
-    longest = std::max(longest, added);
-    total += added;
-  }
-  const Topology& graph = data_.topology();
-  if (graph.name() == kFunctionFamily) return std::max(longest, total);
-  const std::size_t neighbours = std::max<std::size_t>(graph.at(0, peers_.rank()).out.size(), 1);
-  return std::max(longest, total / static_cast<double>(neighbours));
 }
 
 Result<> FragmentTuner::poll() {

@@ -42,10 +42,9 @@ class FragmentTuner {
   struct Counters {
     Time now = {};
     Duration waited = {};
-    std::map<PeerId, Duration> sending = {};
+    Duration sending = {};
   };
 
-  double sending_seconds(const Counters& before, const Counters& after) const;
   Result<> handle_messages();
   Result<> receive_report(PeerId from, std::string_view bytes, const View& view);
 

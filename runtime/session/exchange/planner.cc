@@ -48,6 +48,17 @@ std::vector<PeerId> remaining_probe_partners(PeerId self, std::size_t peers,
   return partners;
 }
 
+// Whether the links form a path between any two of the `peers`. REQUIRES: `peers` is not empty.
+bool connect_all(const std::vector<ProbedLink>& links, const std::set<PeerId>& peers) {
+  std::set<PeerId> reached = {*peers.begin()};
+  for (std::size_t before = 0; reached.size() > before;) {
+    before = reached.size();
+    for (const ProbedLink& link : links)
+      if (reached.contains(link.from) || reached.contains(link.to)) reached.insert({link.from, link.to});
+  }
+  return std::ranges::includes(reached, peers);
+}
+
 bool has_peer_on_other_host(const Roster& roster) {
   return std::ranges::any_of(roster.peers, [&](const Roster::Entry& peer) {
     return peer.alive && peer.machine != roster.peers[roster.self].machine;
@@ -148,6 +159,17 @@ Result<> Planner::probe(const std::vector<PeerId>& partners, std::vector<ProbedL
   return {};
 }
 
+// Collective. If ranks are absent or ports are closed, the first probes may miss the only slow link.
+Result<bool> Planner::connect_members(const std::vector<ProbedLink>& links) {
+  std::set<PeerId> members;
+  for (PeerId peer = 0; peer < peers_.size(); ++peer) members.insert(peer);
+  if (connect_all(links, members)) return true;
+  // Unlike the views of the peers, the result of a collective is the same on all of them.
+  GOSSAMER_TRY_ASSIGN(const auto answers, collectives_.all_gather("present"));
+  std::erase_if(members, [&](PeerId peer) { return answers[peer].empty(); });
+  return members.empty() || connect_all(links, members);
+}
+
 // The graph of peers that cannot all reach each other has already been adapted to that.
 bool Planner::can_reorder() const {
   const ExchangeOptions& exchange = options_.exchange;
@@ -193,6 +215,9 @@ Result<std::string> Planner::propose() {
   std::vector<ProbedLink> links;
   GOSSAMER_TRY_ASSIGN(const auto partners, first_probe_partners(peers_.rank(), peers_.size()));
   GOSSAMER_TRY(probe(partners, links));
+  const std::vector<PeerId> remaining = remaining_probe_partners(peers_.rank(), peers_.size(), partners);
+  GOSSAMER_TRY_ASSIGN(const bool are_connected, connect_members(links));
+  if (!are_connected) GOSSAMER_TRY(probe(remaining, links));
   std::set<PeerId> senders;
   for (const ProbedLink& link : links) senders.insert(link.from);
   ExchangePlan plan;
@@ -201,8 +226,7 @@ Result<std::string> Planner::propose() {
     // The rendezvous does not notice if only some peers have named the default graph, so they have to agree.
     GOSSAMER_TRY_ASSIGN(const bool any_objects,
                         collectives_.any(!settings_.open.peer_order || !can_reorder()));
-    if (peers_.size() <= kMaxFullyProbedPeers)
-      GOSSAMER_TRY(probe(remaining_probe_partners(peers_.rank(), peers_.size(), partners), links));
+    if (are_connected && peers_.size() <= kMaxFullyProbedPeers) GOSSAMER_TRY(probe(remaining, links));
     GOSSAMER_TRY_ASSIGN(plan.measured.network, costs_of(std::move(links), !any_objects));
   }
   GOSSAMER_TRY(wait_.for_delivery());

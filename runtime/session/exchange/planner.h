@@ -162,6 +162,7 @@ class Planner {
  private:
   double model_size() const;
   bool is_enabled() const;
+  Result<bool> connect_members(const std::vector<ProbedLink>& links);
   bool can_reorder() const;
   Result<std::vector<ExchangePlan>> gather(std::string_view own);
   Result<> probe(const std::vector<PeerId>& partners, std::vector<ProbedLink>& links);

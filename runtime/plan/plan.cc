@@ -175,6 +175,11 @@ bool has_slow_link(const ExchangeOptions& settings, const Measurements& measured
 
 LinkFacts link_facts(const ExchangeOptions& settings, const Measurements& measured, std::size_t peers) {
   LinkFacts facts{.has_slow_link = has_slow_link(settings, measured), .uplinks = std::vector<double>(peers)};
+  // Without an exact start, no step is ever timed. Fragments then say that the exchange outlasts a step, as
+  // it did in the run whose choices these settings may repeat.
+  const bool has_fragments = settings.replays_fragments() || settings.synchronization.fragments > 1;
+  if (settings.synchronization.exact_steps == 0 && has_fragments && !measured.network.links.empty())
+    facts.has_slow_link = true;
   // A link may also be slow because of its receiver, so a peer's best one describes its uplink.
   for (const ProbedLink& link : measured.network.links)
     if (link.from < peers) facts.uplinks[link.from] = std::max(facts.uplinks[link.from], link.throughput);

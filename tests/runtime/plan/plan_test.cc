@@ -160,6 +160,22 @@ TEST(RunPlan, ReplayIgnoresTheMeasurements) {
   EXPECT_EQ(replayed_changes(script(to_yaml(run)).value()), replayed_changes(run));
 }
 
+// The precision of its averages depends on that.
+TEST(RunPlan, ReplayFindsTheSameLinkSlow) {
+  const std::vector<double> uplinks(4, 2.5e6);
+  const RunConfig original = script().value();
+  ASSERT_TRUE(link_facts(original, measure(original, uplinks, 450e3, {0.05}), 4).has_slow_link);
+  for (const std::string fragments : {"4", "[[0, 1], [32, 4]]"}) {
+    const RunConfig replay =
+        script("{exact_steps: 0, synchronization: {fragments: " + fragments + "}}").value();
+    const auto is_slow = [&](const std::vector<double>& links) {
+      return link_facts(replay, {.network = measure(replay, links, 450e3, {0.05}).network}, 4).has_slow_link;
+    };
+    EXPECT_TRUE(is_slow(uplinks)) << fragments;
+    EXPECT_FALSE(is_slow(std::vector(4, 1e9))) << fragments;
+  }
+}
+
 TEST(RunPlan, RejectsHistoriesThatNoRunCanHave) {
   for (const std::string history :
        {"[]", "[2, 4]", "[[16, 2]]", "[[0, 2], [8, 4]]", "[[0, 2], [32, 4], [32, 8]]", "[[0, 3]]", "[[0, 0]]",

@@ -58,6 +58,9 @@ class Stability {
   Failure give_up(std::uint64_t healthy_step);
   // Call when the program replaces the weights, which makes their earlier sizes meaningless.
   void forget_model();
+  // Continues with the output of another member's DivergenceMonitor::save(). A joining peer would otherwise
+  // take weights that are already ruined for healthy ones. Does not take the lock. Errors: corrupt.
+  Result<> adopt_monitor(const StateReader& from) { return monitor_.load(from); }
 
   // The whole state, for a run that continues exactly. These four do not take the lock.
   void save(const StateWriter& to) const;

@@ -471,6 +471,9 @@ void Recovery::describe_progress(Part part, wire::TrainingStateHeader& header) c
   follower_.save(header);
   header.set_counted_from(reporter_.counters().counted_from());
   if (is_taking_steps()) header.set_training_members(connection_.member_count());
+  Writer monitor;
+  connection_.session().algorithm_state().stability().monitor().save(StateWriter(monitor));
+  header.set_divergence_monitor(monitor.view().data(), monitor.view().size());
 }
 
 Result<> Recovery::save_part(Part part, Writer& to) {
@@ -518,6 +521,8 @@ Result<> Recovery::adopt(Reader& from, const SpillBuffer& buffer) {
   follower_.load(header);
   reporter_.counters().set_counted_from(header.counted_from());
   connection_.set_training_members(header.training_members());
+  GOSSAMER_TRY_ASSIGN(const StateReader monitor, StateReader::open(header.divergence_monitor()));
+  GOSSAMER_TRY(connection_.session().algorithm_state().stability().adopt_monitor(monitor));
 
   const auto contains = [&](Part part) { return header.part() == static_cast<std::uint32_t>(part); };
   const bool keeps_state = kept_ && contains(Part::outline);

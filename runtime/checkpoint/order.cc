@@ -66,12 +66,19 @@ std::vector<Manifest> last_positions(std::span<const CheckpointGroup> groups) {
 std::optional<std::uint64_t> last_healthy(std::span<const Manifest> manifests, const std::string& run,
                                           std::uint64_t healthy_step) {
   std::optional<std::uint64_t> oldest;
+  std::optional<std::uint64_t> from_earlier_alarm;
   for (const Manifest& manifest : manifests) {
     if (manifest.run != run) continue;
-    if (manifest.step <= healthy_step) return manifest.step;
-    if (!manifest.healthy_step) oldest = manifest.step;
+    const bool is_suspect = manifest.healthy_step && *manifest.healthy_step < manifest.step;
+    if (manifest.step > healthy_step) {
+      if (!is_suspect) oldest = manifest.step;
+    } else if (!is_suspect) {
+      return manifest.step;
+    } else if (!from_earlier_alarm) {
+      from_earlier_alarm = manifest.step;
+    }
   }
-  return oldest;
+  return from_earlier_alarm ? from_earlier_alarm : oldest;
 }
 
 std::uint64_t next_sequence(std::vector<Manifest> existing, const Manifest& next) {

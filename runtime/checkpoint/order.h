@@ -26,7 +26,7 @@ std::vector<Manifest> comparable_checkpoints(std::span<const CheckpointGroup> gr
 
 // Returns the step of the checkpoint that `run` should go back to if it has diverged after `healthy_step`:
 // its newest up to that step or, if those were removed before the alarm, its oldest from before the alarm.
-// `manifests` are ordered newest first.
+// It passes over those that were saved during an earlier alarm. `manifests` are ordered newest first.
 std::optional<std::uint64_t> last_healthy(std::span<const Manifest> manifests, const std::string& run,
                                           std::uint64_t healthy_step);
 

@@ -198,6 +198,11 @@ Result<> Group::require_fixed(std::string_view operation, Errc code) const {
               fmt::format("{} is not supported in an elastic run; use membership.mode: fixed", operation));
 }
 
+bool Group::ended_by_divergence() const {
+  const auto turn = peers_.exclude_background();
+  return peers_.ended_by_divergence();
+}
+
 Result<> Group::leave_if_run_missed() {
   const auto turn = peers_.exclude_background();
   if (!peers_.missed_run()) return {};

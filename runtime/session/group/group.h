@@ -83,6 +83,8 @@ class Group {
   // If the run has finished while this peer was waiting to be admitted, ends the session and fails with
   // Errc::finished. Otherwise does nothing. start() and wait() make this check themselves.
   Result<> leave_if_run_missed();
+  // Whether the run has failed because the training of another peer has diverged.
+  bool ended_by_divergence() const;
 
   bool member(PeerId peer) const;  // whether the peer is currently a member
   std::vector<PeerId> members() const;

@@ -20,9 +20,10 @@
 namespace gossamer {
 namespace {
 
-constexpr std::string_view kCrashedTopic = "crashed";  // the sender's program failed, as with an exception
-constexpr std::string_view kFailedTopic = "failed";    // the sender failed with another local error
-constexpr std::string_view kAbortedTopic = "aborted";  // the sender was stopped or lost another peer
+constexpr std::string_view kCrashedTopic = "crashed";    // the sender's program failed, as with an exception
+constexpr std::string_view kDivergedTopic = "diverged";  // the sender's training diverged
+constexpr std::string_view kFailedTopic = "failed";      // the sender failed with another local error
+constexpr std::string_view kAbortedTopic = "aborted";    // the sender was stopped or lost another peer
 
 std::string describe_death(const Death& death) {
   if (death.pid == 0)
@@ -38,6 +39,7 @@ std::string describe_death(const Death& death) {
 std::string_view failure_topic(Errc code) {
   switch (code) {
     case Errc::internal: return kCrashedTopic;
+    case Errc::diverged: return kDivergedTopic;
     case Errc::peer_gone:
     case Errc::interrupted:
     case Errc::timed_out:
@@ -425,12 +427,13 @@ Result<> PeerTracker::check_admission_possible() const {
 }
 
 Result<> PeerTracker::handle_aborts(Engine& engine) {
-  for (const std::string_view topic : {kCrashedTopic, kFailedTopic, kAbortedTopic}) {
+  for (const std::string_view topic : {kCrashedTopic, kDivergedTopic, kFailedTopic, kAbortedTopic}) {
     for (const auto& [peer, bytes] : messenger_.take(topic)) {
       const std::string reason = decode_failure_report(bytes);
       const char* const verb = topic == kAbortedTopic ? "stopped" : "aborted";
       if (is_required(peer)) {
         failure_reported_ = true;
+        if (topic == kDivergedTopic) ended_by_divergence_ = true;
         return fail(topic == kAbortedTopic ? Errc::peer_gone : Errc::aborted,
                     fmt::format("peer {} on {} {}: {}", peer, roster_.peers[peer].host, verb, reason));
       }

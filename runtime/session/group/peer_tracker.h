@@ -108,6 +108,8 @@ class PeerTracker {
   Barrier& barrier() { return barrier_; }
   // Whether this peer is still joining although the run has finished.
   bool missed_run() const;
+  // Whether the run has failed because the training of another peer has diverged.
+  bool ended_by_divergence() const { return ended_by_divergence_; }
   // Whether the final barrier is complete, or the aggregator has exited after completing it.
   bool may_leave() const { return barrier_.released() || (shutting_down_ && !is_alive(*aggregator_)); }
 
@@ -169,6 +171,7 @@ class PeerTracker {
   std::vector<Event> events_;      // delivered after the lock is released
   bool failure_reported_ = false;  // an error that names the failed peer was returned
   bool shutting_down_ = false;     // a peer has left after the final barrier
+  bool ended_by_divergence_ = false;
 
   Known known_;  // only the caller's thread uses it
   mutable std::recursive_mutex turn_;

@@ -2,6 +2,7 @@
 
 #include <fmt/format.h>
 
+#include <algorithm>
 #include <utility>
 
 #include "runtime/checkpoint/inventory.h"
@@ -97,11 +98,17 @@ Manifest CheckpointSaver::describe_run() const {
 }
 
 std::optional<std::uint64_t> CheckpointSaver::healthy_step() const {
-  return connection_.session().algorithm_state().stability().monitor().healthy_step();
+  const auto own = connection_.session().algorithm_state().stability().monitor().healthy_step();
+  if (own || !connection_.group().ended_by_divergence()) return own;
+  // The cause may have been that peer's hardware, or a learning rate that is about to ruin this one too.
+  return std::max<std::uint64_t>(progress_.step(), 1) - 1;
 }
 
 Error CheckpointSaver::with_way_back(Error error) const {
   if (error.code != Errc::diverged || !connection_.is_open()) return error;
+  // A checkpoint that is about to be committed could replace the one that the error names. In a node, waiting
+  // for it would need a collective which the other processes may never enter.
+  if (coordinator_ && env_.node.size == 1) coordinator_->drain(env_.config.timeouts.stop);
   // A single bad update can end the run before any alarm.
   const std::uint64_t healthy = healthy_step().value_or(life_.steps());
   if (healthy_step()) error.message += fmt::format("; the run was healthy until step {}", healthy);
@@ -110,6 +117,7 @@ Error CheckpointSaver::with_way_back(Error error) const {
     const auto step = last_healthy(list_checkpoints(root).manifests, identity_.run_id(), healthy);
     if (!step) continue;
     const std::string command = rollback_command(env_.config, fmt::format("{}/{}", root, *step));
+    if (*step > healthy) error.message += "; no checkpoint is that old, so even the oldest may be damaged";
     error.message += fmt::format("; to continue from step {}, {}", *step, command);
     break;
   }
@@ -231,7 +239,9 @@ bool CheckpointSaver::submit_alone(const std::string& directory, std::string_vie
   const auto write = [this](StateFileWriter& file) {
     return write_state(file, /*with_algorithm=*/env_.elastic());
   };
-  return coordinator_->save_emergency(directory, directory_.keep(), describe_run(), write, kind);
+  // The error of a peer that has diverged names one of the existing checkpoints.
+  const std::uint32_t keep = directory_.keep() + (connection_.group().ended_by_divergence() ? 1 : 0);
+  return coordinator_->save_emergency(directory, keep, describe_run(), write, kind);
 }
 
 Result<> CheckpointSaver::save_algorithm_state(Writer& to) {

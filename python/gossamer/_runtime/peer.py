@@ -659,3 +659,5 @@ class _ExceptHook:
                 logger.error("gossamer: %s", error)
             sys.exit(error.exit_code)
         self.previous(kind, error, trace)
+        if isinstance(error, Error) and error.code == ErrorCode.DIVERGED:
+            sys.exit(error.exit_code)  # tells a batch script that a restart does not help

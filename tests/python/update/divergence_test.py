@@ -2,6 +2,7 @@
 
 import re
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -57,6 +58,62 @@ def test_ruined_run_fails_and_names_an_intact_checkpoint(run, steps, tmp_path):
     saved = [load_file(path)["3"] for path in source.glob("*.safetensors")]
     assert max((weights - 1).abs().max() for weights in saved) < 2
     assert gossamer.simulate(lambda: train(source, 200, 0.3, settings, read_only=True), 4).values[0] < 0.1
+
+
+def test_restarts_after_a_rejected_update_keep_the_checkpoint_that_the_error_has_named(tmp_path):
+    """Each job fails one step later than the last, and its other peers save an emergency checkpoint."""
+
+    def run(bad_step):
+        model = torch.nn.ParameterList([torch.ones(64)])
+        optimizer = torch.optim.SGD(model.parameters(), 0.01)
+        with gossamer.join(model, optimizer, exact_steps=3, checkpoint={"every": "20 steps"}) as gossip:
+            gossip.resume(tmp_path)
+            for step in gossip.steps(60):
+                model[0].grad = torch.full((64,), 1e9 if (step, gossip.rank) == (bad_step, 1) else 1.0)
+                optimizer.step()
+
+    for bad_step in 45, 48, 51, 54:
+        with pytest.raises(gossamer.Error, match="to continue from step 40,"):
+            gossamer.launch(run, 3, bad_step)
+    assert len(list(tmp_path.glob("40/*.safetensors"))) == 3
+    assert max(int(path.name) for path in tmp_path.glob("[0-9]*")) >= 53
+
+
+@pytest.mark.long_except("pauses-15")
+@pytest.mark.parametrize(("kind", "seconds"), [("pauses", 15), ("pauses", 50), ("crashes", 15)])
+def test_ruined_run_fails_although_every_peer_has_been_away_since(kind, seconds, tmp_path):
+    def run():
+        model = torch.nn.ParameterList([torch.ones(128, 256)])
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
+        settings = ELASTIC | {"preset": "tuned", "checkpoint": {"every": "20 steps"}}
+        with gossamer.join(model, optimizer, "choco-sgd", **settings) as gossip:
+            gossip.resume(tmp_path)
+            target = 2 + 0.01 * torch.arange(128 * 256).view(128, 256).mul(1 + gossip.rank).sin()
+            for step in gossip.steps(280):
+                # The weights explode during a spike of the learning rate, and stay as they are afterwards.
+                optimizer.param_groups[0]["lr"] = 0.01 if step < 60 else 3.9 if step < 76 else 1e-5
+                model[0].grad = model[0].detach() - target
+                optimizer.step()
+
+    length = {"length" if kind == "pauses" else "restart_after": f"{seconds} s"}
+    faults = {kind: [{"peer": peer, "at": f"{130 + 60 * peer} s", **length} for peer in range(3)]}
+    network = {"nic_bandwidth": "10 Mbit/s", "latency": "10 ms", "compute": "1 s"}
+    network["emulated_model"] = {"parameters": 500_000}
+    with pytest.raises(gossamer.Error, match="diverged.*to continue from step [46]0,"):
+        gossamer.simulate(run, 3, network=network, faults=faults)
+    assert min(int(path.name) for path in tmp_path.glob("[0-9]*")) <= 60
+
+
+def test_script_exits_with_the_code_for_a_divergence(tmp_path):
+    script = """if True:
+        import gossamer, numpy
+        session = gossamer.Session(model := numpy.ones(8, "float32"), algorithm="d-psgd")
+        model *= numpy.nan
+        session.exchange(model, 0.1)
+    """
+    command = ["gossamer", "run", "--peers", "2", "--out", "out", "--", sys.executable, "-c", script]
+    failed = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert failed.returncode == 10 and "training diverged" in failed.stdout + failed.stderr
 
 
 def test_built_in_trainer_continues_with_the_commands_of_its_error(tmp_path):

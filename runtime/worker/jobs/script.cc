@@ -221,7 +221,8 @@ Result<std::unique_ptr<ScriptWorker>> configure_script(const ScriptOptions& opti
                        environment);
 
   GOSSAMER_TRY_ASSIGN(LogLevel level, log_level(environment));
-  if (options.host && level == LogLevel::info) level = LogLevel::warn;  // all peers share one terminal
+  // All peers of a simulation share one terminal.
+  if (options.host && value_of(environment, "GOSSAMER_LOG").empty()) level = LogLevel::warn;
   const PeerId rank = script->launch.rank;
   std::string name = fmt::format("peer {}", rank);
   if (options.node) name = fmt::format("node {}.{}", rank, options.node->group.rank);

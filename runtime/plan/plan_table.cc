@@ -48,7 +48,7 @@ class PlanRows {
       const FragmentChange& last = plan_.changes.back();
       rows.back().value = std::to_string(last.count);
       rows.back().reason =
-          fmt::format("changed after {} gossip steps, because {}", last.round, explain_change(last));
+          fmt::format("changed after {} exchanges, because {}", last.round, explain_change(last));
       return rows;  // the first measurements are out of date
     }
     if (!plan_.has_links()) return rows;

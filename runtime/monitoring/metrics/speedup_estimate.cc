@@ -124,7 +124,7 @@ std::string SpeedupEstimate::compare_measured_times() const {
   // The two estimates always differ a little. That is no reason to withhold the result.
   const bool has_load_changed = most >= kSmallestGain * least;
   if (most < kSmallestGain || !has_load_changed)
-    return "gossip brings no clear gain here, so keep DDP\n" + times;
+    return "gossip brings no clear gain in speed here, so keep DDP unless your machines fail\n" + times;
   return fmt::format("the gain of gossip is unclear: steps are {:.1f} to {:.1f} times as fast\n{}\n{}", least,
                      most, times, change);
 }
@@ -155,7 +155,8 @@ std::string SpeedupEstimate::details() const {
   const Counters counters = read_();
   const double waiting =
       (counters.waited_s - gossip_->before.waited_s) / (now_.seconds - gossip_->first.seconds);
-  std::string text = fmt::format("gossip waits {:.0f} % of the time", 100 * std::clamp(waiting, 0.0, 1.0));
+  std::string text = fmt::format("gossip has waited {:.0f} % of the time since step {}",
+                                 100 * std::clamp(waiting, 0.0, 1.0), gossip_->first.step);
   if (obstacle().empty()) {
     const double saved = 1 - gossip_->bytes_per_step(counters, now_.step) / std::max(*exact_bytes_, 1.0);
     text += fmt::format("\ngossip sends {:.0f} % {} than all-reduce", 100 * std::abs(saved),

@@ -39,7 +39,7 @@ TEST(SpeedupEstimate, StatesTheGainOnce) {
             "gossip makes steps 3.0 times as fast\n"
             "a step takes 1.50 s with all-reduce and 500 ms with gossip");
   EXPECT_EQ(job.estimate.details(),
-            "gossip waits 10 % of the time\n"
+            "gossip has waited 10 % of the time since step 24\n"
             "gossip sends 95 % less than all-reduce\n"
             "the agreement with DDP's update is 0.93 (1 is the same direction)");
   EXPECT_EQ(job.due, std::vector<std::uint64_t>{49});
@@ -75,7 +75,8 @@ TEST(SpeedupEstimate, WarmUpAndPausesAreNoGain) {
   job.train(7, 0.1);
   job.train(1, 600);
   job.train(50, 0.098, 150);
-  EXPECT_THAT(job.estimate.summary(), HasSubstr("keep DDP\na step takes 100 ms with all-reduce and 98 ms"));
+  EXPECT_THAT(job.estimate.summary(),
+              HasSubstr("keep DDP unless your machines fail\na step takes 100 ms with all-reduce and 98 ms"));
   EXPECT_THAT(job.estimate.details(), HasSubstr("50 % more"));
 }
 

@@ -144,6 +144,68 @@ def test_logged_settings_replay_the_changes_on_any_network(algorithm):
     assert run(150, algorithm, prepare=resume, **settings).weights == planned.weights
 
 
+@pytest.mark.long_except("450000-ring")
+@pytest.mark.parametrize("topology", ["ring", "matchings"])
+@pytest.mark.parametrize("parameters", [450_000, 2_500_000, 20_000_000])
+def test_room_for_more_fragments_costs_no_round_trips(parameters, topology):
+    network = {
+        "emulated_model": {"parameters": parameters},
+        "nic_bandwidth": f"{20 * parameters / 450_000} Mbit/s",
+        "compute": "50 ms",
+    }
+    planned = run(80, topology=topology, network=network)
+    (fragments,) = planned.choices()
+    by_hand = run(
+        80, topology=topology, network=network, exact_steps=0, synchronization={"fragments": fragments}
+    )
+    assert planned.step_time(79) < 1.05 * by_hand.step_time(79)
+    if (
+        parameters < 10_000_000
+    ):  # the budget of the buffers allows for all chunks, so also the ramp is as fast
+        assert planned.seconds[79] - planned.seconds[2] < 1.1 * (by_hand.seconds[79] - by_hand.seconds[2])
+
+
+def test_simulation_logs_each_change_on_request(monkeypatch, capfd):
+    monkeypatch.setenv("GOSSAMER_LOG", "info")
+    assert run(110, network={"changes": [SLOWER_LINKS]}).choices() == [2, 8]
+    assert "".join(capfd.readouterr()).count("the number of fragments is now 8") == 4
+
+
+@pytest.mark.long_except("4-10")
+@pytest.mark.parametrize(("peers", "latency"), [(3, 10), (4, 10), (4, 25), (6, 10)])
+def test_fragments_return_to_one_after_a_slowdown(peers, latency):
+    network = {
+        "latency": f"{latency} ms",
+        "emulated_model": {"parameters": 2_800_000 if peers == 4 else 1_400_000},
+        "changes": [{"at": "60 s", "bandwidth_factor": 0.125}, {"at": "250 s"}],
+    }
+    choices = run(330, peers=peers, network=network).choices()
+    assert choices[0] == choices[-1] == 1 < max(choices)
+
+
+def absent_ranks():
+    for peers in 3, 4, 5:
+        for count in range(1, peers - 1):
+            for absent in itertools.combinations(range(1, peers), count):
+                yield pytest.param(peers, absent, id=f"{peers}-{''.join(map(str, absent))}")
+
+
+@pytest.mark.long_except("3-1", "4-12")
+@pytest.mark.parametrize(("peers", "absent"), list(absent_ranks()))
+def test_only_slow_member_is_found_whichever_ranks_are_absent(peers, absent):
+    slow = max(set(range(peers)) - set(absent))
+    others = [peer for peer in range(peers) if peer != slow]
+    racks = [{"peers": others, "uplink": "100 Gbit/s"}, {"peers": [slow], "uplink": "10 Mbit/s"}]
+    outcome = run(
+        80,
+        peers=peers,
+        network={"nic_bandwidth": "100 Gbit/s", "racks": racks},
+        faults={"late_starts": [{"peer": peer, "at": "100000 s"} for peer in absent]},
+        membership={"mode": "elastic", "min_peers": 2, "last_call": "2 s"},
+    )
+    assert re.search(r"\nexact_steps +0 ", outcome.plan)
+
+
 def test_explicit_fragments_stay():
     outcome = run(100, network={"changes": [SLOWER_LINKS]}, synchronization={"fragments": 2})
     assert outcome.choices() == [2]

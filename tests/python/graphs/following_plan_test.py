@@ -1,5 +1,6 @@
 """The number of fragments follows the links, the computation, the members and the models' distance."""
 
+import functools
 import gzip
 import itertools
 import re
@@ -66,30 +67,41 @@ def run(steps, algorithm="auto", *, peers=4, network=None, faults=None, prepare=
     return Outcome(fragments, results.metrics.groupby("step").seconds.max(), weights, plan)
 
 
-@pytest.mark.long_except("auto-bandwidth_factor-0.25")
-@pytest.mark.parametrize("factor", [0.25, 4])
-@pytest.mark.parametrize("key", ["bandwidth_factor", "compute_factor"])
-@pytest.mark.parametrize("algorithm", SYNCHRONOUS)
-def test_lasting_change_ends_like_a_fresh_plan(algorithm, key, factor):
+@functools.cache
+def changed_and_fresh(algorithm, key, factor):
+    """Returns a run during which the network changes, and one that begins with the changed network."""
     changed = run(145, algorithm, network={"changes": [{"at": "40 s", key: factor}]})
     fresh = run(80, algorithm, network={"changes": [{"at": "0 s", key: factor}]})
+    return changed, fresh
+
+
+LASTING_CHANGES = list(itertools.product(SYNCHRONOUS, ["bandwidth_factor", "compute_factor"], [0.25, 4]))
+OUT_OF_PHASE = pytest.mark.xfail(
+    reason="the fresh run's peers get out of phase on a link that is nearly full, so it doubles once more"
+)
+
+
+@pytest.mark.long_except("auto-bandwidth_factor-0.25")
+@pytest.mark.parametrize(("algorithm", "key", "factor"), LASTING_CHANGES)
+def test_lasting_change_ends_as_fast_as_a_fresh_plan(algorithm, key, factor):
+    changed, fresh = changed_and_fresh(algorithm, key, factor)
     first_step = (changed.seconds < 40).sum()
     assert changed.step_time(first_step + 100) <= 1.15 * fresh.step_time(79)
     assert changed.choices() == sorted(changed.choices(), reverse=factor > 1)
-    assert changed.fragments[0] != changed.fragments[-1] == fresh.fragments[-1]
-
-
-def first_plan_cases():
-    for case in itertools.product(SYNCHRONOUS, ["bandwidth_factor", "compute_factor"], [0.25, 4]):
-        is_known = case == ("d-psgd", "compute_factor", 0.25)
-        reason = "the peers get out of phase, and then wait for round trips that the plan does not predict"
-        yield pytest.param(*case, marks=pytest.mark.xfail(is_known, reason=reason))
+    assert changed.fragments[0] != changed.fragments[-1]
 
 
 @pytest.mark.long_except("auto-bandwidth_factor-0.25")
-@pytest.mark.parametrize(("algorithm", "key", "factor"), list(first_plan_cases()))
-def test_first_plan_needs_no_correction_on_a_steady_network(algorithm, key, factor):
-    assert len(run(80, algorithm, network={"changes": [{"at": "0 s", key: factor}]}).choices()) == 1
+@pytest.mark.parametrize(
+    ("algorithm", "key", "factor"),
+    [
+        pytest.param(*case, marks=[OUT_OF_PHASE] if case == ("d-psgd", "compute_factor", 0.25) else [])
+        for case in LASTING_CHANGES
+    ],
+)
+def test_lasting_change_ends_with_the_first_choice_of_a_fresh_plan(algorithm, key, factor):
+    changed, fresh = changed_and_fresh(algorithm, key, factor)
+    assert fresh.choices() == changed.fragments[-1:]
 
 
 @pytest.mark.long_except("auto")

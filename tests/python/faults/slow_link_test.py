@@ -31,11 +31,11 @@ CLOSED_SHARES = {"all open": 0, "some open": 2 / 3, "one open": 1}  # of the por
 
 KNOWN_MISSES = {
     ("auto", 16, "power cut", "all open"): (
-        "costs 104 s instead of 30: the exchanges leave less than the quarter of a link that a download takes"
+        "costs 93 s instead of 30: the exchanges leave less than the quarter of a link that a download takes"
     ),
-    ("ad-psgd", 7, "late join", "one open"): "costs 152 s instead of 139 on a hub with 6 neighbours",
-    ("choco-sgd", 7, "suspension", "all open"): "costs 23 steps instead of 20 on full links",
-    ("d-psgd", 16, "suspension", "one open"): "costs 29 steps instead of 20 on a hub with 15 neighbours",
+    ("ad-psgd", 7, "late join", "one open"): "costs a fraction of a step too much on a hub with 6 neighbours",
+    ("choco-sgd", 7, "suspension", "all open"): "costs 21 steps instead of 20 on full links",
+    ("d-psgd", 16, "suspension", "one open"): "costs 27 steps instead of 20 on a hub with 15 neighbours",
 }
 
 

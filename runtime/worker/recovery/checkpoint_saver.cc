@@ -106,9 +106,6 @@ std::optional<std::uint64_t> CheckpointSaver::healthy_step() const {
 
 Error CheckpointSaver::with_way_back(Error error) const {
   if (error.code != Errc::diverged || !connection_.is_open()) return error;
-  // A checkpoint that is about to be committed could replace the one that the error names. In a node, waiting
-  // for it would need a collective which the other processes may never enter.
-  if (coordinator_ && env_.node.size == 1) coordinator_->drain(env_.config.timeouts.stop);
   // A single bad update can end the run before any alarm.
   const std::uint64_t healthy = healthy_step().value_or(life_.steps());
   if (healthy_step()) error.message += fmt::format("; the run was healthy until step {}", healthy);

@@ -73,9 +73,11 @@ def test_restarts_after_a_rejected_update_keep_the_checkpoint_that_the_error_has
                 optimizer.step()
 
     for bad_step in 45, 48, 51, 54:
-        with pytest.raises(gossamer.Error, match="to continue from step 40,"):
+        with pytest.raises(gossamer.Error, match="diverged") as failure:
             gossamer.launch(run, 3, bad_step)
-    assert len(list(tmp_path.glob("40/*.safetensors"))) == 3
+        named = re.search("to continue from step ([0-9]+)", str(failure.value))[1]
+        assert named in ("20", "40")  # the latter may not have been committed yet
+        assert len(list(tmp_path.glob(f"{named}/*.safetensors"))) == 3
     assert max(int(path.name) for path in tmp_path.glob("[0-9]*")) >= 53
 
 

@@ -632,6 +632,7 @@ def test_processes_finish_the_job_of_a_stopped_one(tmp_path):
 
     def run():
         settings = {"checkpoint": {"every": "100 steps"}, "timeouts": {"stall": "10 min"}, "out": None}
+        settings["max_weight_growth"] = 0  # the weights count the steps, so they grow a hundredfold meanwhile
         session = gossamer.Session(model := numpy.zeros(100_000, numpy.float32), **AD_PSGD, **settings)
         session.resume(tmp_path)
         for _ in session.steps(300):

@@ -171,9 +171,8 @@ def test_room_for_more_fragments_costs_no_round_trips(parameters, topology):
         80, topology=topology, network=network, exact_steps=0, synchronization={"fragments": fragments}
     )
     assert planned.step_time(79) < 1.05 * by_hand.step_time(79)
-    if (
-        parameters < 10_000_000
-    ):  # the budget of the buffers allows for all chunks, so also the ramp is as fast
+    # If the budget of the buffers allows for all chunks, the ramp is as fast too.
+    if parameters < 10_000_000:
         assert planned.seconds[79] - planned.seconds[2] < 1.1 * (by_hand.seconds[79] - by_hand.seconds[2])
 
 

@@ -61,7 +61,7 @@ def test_ruined_run_fails_and_names_an_intact_checkpoint(run, steps, tmp_path):
 
 
 def test_restarts_after_a_rejected_update_keep_the_checkpoint_that_the_error_has_named(tmp_path):
-    """Each job fails one step later than the last, and its other peers save an emergency checkpoint."""
+    """Each job fails a few steps later than the last, and its other peers save an emergency checkpoint."""
 
     def run(bad_step):
         model = torch.nn.ParameterList([torch.ones(64)])

@@ -13,10 +13,13 @@
 #include <cxxabi.h>
 #include <pthread.h>
 #include <sys/syscall.h>
+#include <unistd.h>
 
 #include <algorithm>
 #include <condition_variable>
 #include <cstdio>
+#include <cstdlib>
+#include <cstring>
 #include <ctime>
 #include <deque>
 #include <mutex>
@@ -87,6 +90,17 @@ constexpr Status kInvalidValue = 1, kInvalidContext = 201, kNoBinaryForGpu = 209
                  kInvalidHandle = 400, kNotFound = 500, kLaunchFailed = 719, kNotSupported = 801;
 constexpr int kGpus = 4;
 constexpr std::size_t kGpuMemory = std::size_t{1} << 30;
+constexpr int kFirstBus = 0x1b;
+
+// Returns the index that a GPU has without CUDA_VISIBLE_DEVICES.
+int physical_index(int device) {
+  const char* entry = std::getenv("CUDA_VISIBLE_DEVICES");
+  for (int skipped = 0; entry != nullptr && skipped < device; ++skipped) {
+    entry = std::strchr(entry, ',');
+    if (entry != nullptr) ++entry;
+  }
+  return entry != nullptr ? std::atoi(entry) : device;
+}
 
 struct OperationTotals {
   std::uint64_t count = 0, bytes_read = 0, bytes_written = 0;
@@ -438,11 +452,16 @@ Status cuDeviceGetName(char* name, int size, int) {
   return kSuccess;
 }
 Status cuDeviceGetPCIBusId(char* id, int size, int device) {
-  std::snprintf(id, static_cast<std::size_t>(size), "0000:%02X:00.0", 0x1b + device);
+  std::snprintf(id, static_cast<std::size_t>(size), "0000:%02X:00.0", kFirstBus + physical_index(device));
   return kSuccess;
 }
+// As in a real cluster, all hosts have the same PCI addresses, but different UUIDs.
 Status cuDeviceGetUuid(char* uuid, int device) {
-  std::fill_n(uuid, 16, static_cast<char>('a' + device));
+  char host[256] = {};
+  ::gethostname(host, sizeof host - 1);
+  const std::size_t host_hash = std::hash<std::string_view>()(host);
+  std::fill_n(uuid, 16, static_cast<char>('a' + physical_index(device)));
+  std::copy_n(reinterpret_cast<const char*>(&host_hash), sizeof host_hash, uuid);
   return kSuccess;
 }
 Status cuDeviceGetUuid_v2(char* uuid, int device) { return cuDeviceGetUuid(uuid, device); }
@@ -450,7 +469,7 @@ Status cuDeviceTotalMem_v2(std::size_t* size, int) { return store(size, kGpuMemo
 // All other attributes are 0, so RDMA writes need a flush.
 Status cuDeviceGetAttribute(int* value, int attribute, int device) {
   constexpr int kPciBus = 33;
-  if (attribute == kPciBus) return store(value, 0x1b + device);
+  if (attribute == kPciBus) return store(value, kFirstBus + physical_index(device));
   return store(value, attribute == cuda::kCapabilityMajor ? 9 : 0);
 }
 

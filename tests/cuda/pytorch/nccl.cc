@@ -1,4 +1,5 @@
-// The NCCL collectives of PyTorch's process group, over shared memory.
+// The NCCL collectives of PyTorch's process group, over a mapped file. Emulated hosts each have their own
+// /dev/shm, but share /tmp.
 //
 // They take their place on the stream, but unlike the real ones they also block the calling thread until all
 // ranks have called them. tests/runtime/node/fake_nccl.cc models the non-blocking calls of the C++ library.
@@ -28,13 +29,13 @@ struct UniqueId {
 class Communicator {
  public:
   Communicator(int size, const UniqueId& id, int rank) : size(size), rank(rank) {
-    const int file = ::shm_open(id.name, O_CREAT | O_RDWR, 0600);
+    const int file = ::open(id.name, O_CREAT | O_RDWR | O_NOFOLLOW, 0600);
     if (file < 0 || ::ftruncate(file, sizeof(Shared)) != 0) std::abort();
     shared_ =
         static_cast<Shared*>(::mmap(nullptr, sizeof(Shared), PROT_READ | PROT_WRITE, MAP_SHARED, file, 0));
     ::close(file);
     barrier();
-    ::shm_unlink(id.name);
+    ::unlink(id.name);
   }
 
   // Returns the `count` values of each rank.
@@ -165,16 +166,18 @@ int ncclCommAbort(Communicator* communicator) {
 
 int ncclGetUniqueId(UniqueId* id) {
   *id = {};
-  std::snprintf(id->name, sizeof id->name, "/fake-nccl-%d-%u", ::getpid(), std::random_device()());
+  std::snprintf(id->name, sizeof id->name, "/tmp/fake-nccl-%d-%u", ::getpid(), std::random_device()());
   return kSuccess;
 }
 int ncclCommInitRank(Communicator** made, int size, UniqueId id, int rank) {
   *made = new Communicator(size, id, rank);
   int device = 0;
   char bus[32];
+  char host[256] = {};
   cudaGetDevice(&device);
   cudaDeviceGetPCIBusId(bus, sizeof bus, device);
-  const std::size_t gpu = std::hash<std::string>()(bus);
+  ::gethostname(host, sizeof host - 1);
+  const std::size_t gpu = std::hash<std::string>()(std::string(host) + bus);
   const std::vector<std::size_t> gpus = (*made)->gather(&gpu, 1);
   return std::set(gpus.begin(), gpus.end()).size() == gpus.size() ? kSuccess : fail("Duplicate GPU detected");
 }

@@ -61,14 +61,6 @@ cudaError_t call(CUresult (*function)(Parameters...), Arguments... arguments) {
 
 CUdeviceptr address(const void* pointer) { return reinterpret_cast<CUdeviceptr>(pointer); }
 
-// Returns the index that a GPU has without CUDA_VISIBLE_DEVICES.
-int physical(int device) {
-  const char* list = std::getenv("CUDA_VISIBLE_DEVICES");
-  if (list == nullptr) return device;
-  for (; device > 0; --device) list = std::strchr(list, ',') + 1;
-  return std::atoi(list);
-}
-
 CUresult unsupported() { return CUDA_ERROR_NOT_SUPPORTED; }
 
 }  // namespace
@@ -127,7 +119,7 @@ cudaError_t cudaSetDevice(int device) {
 cudaError_t cudaGetDeviceProperties(cudaDeviceProp* properties, int device) {
   *properties = {.warpSize = 32, .maxThreadsPerBlock = 1024, .multiProcessorCount = 132};
   cuDeviceGetName(properties->name, sizeof properties->name, device);
-  cuDeviceGetUuid(&properties->uuid, physical(device));
+  cuDeviceGetUuid(&properties->uuid, device);
   cuDeviceTotalMem(&properties->totalGlobalMem, device);
   return cudaDeviceGetAttribute(&properties->major, cudaDevAttrComputeCapabilityMajor, device);
 }
@@ -135,7 +127,7 @@ cudaError_t cudaDeviceGetAttribute(int* value, cudaDeviceAttr attribute, int dev
   return result(cuDeviceGetAttribute(value, static_cast<CUdevice_attribute>(attribute), device));
 }
 cudaError_t cudaDeviceGetPCIBusId(char* id, int size, int device) {
-  return result(cuDeviceGetPCIBusId(id, size, physical(device)));
+  return result(cuDeviceGetPCIBusId(id, size, device));
 }
 cudaError_t cudaDeviceCanAccessPeer(int* can, int, int) { return store(can, 0); }
 cudaError_t cudaDeviceGetStreamPriorityRange(int* lowest, int* highest) {

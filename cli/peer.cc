@@ -67,12 +67,6 @@ Result<> select_gpu(const LaunchInfo& launch, TrainingSetup* setup, Log& log) {
   GOSSAMER_TRY_ASSIGN(const std::vector<CudaDevice> devices, training_gpus());
   const std::size_t local_rank = launch.local_rank_known ? launch.local_rank : launch.rank;
   const std::size_t device = local_rank % devices.size();
-  const bool is_first_to_share = local_rank == devices.size();
-  if (is_first_to_share)
-    log.info(
-        "only {} GPU{} visible to at least {} peers on this host; peers share GPUs unless each has its own "
-        "CUDA_VISIBLE_DEVICES",
-        devices.size(), devices.size() == 1 ? "" : "s", local_rank + 1);
   if (launch.rank == 0)
     log.info("training on GPU {}, {}", device, devices[device].name);
   else

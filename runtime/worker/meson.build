@@ -7,6 +7,7 @@ worker_sources = files(
   'averaging/finalizer.cc',
   'averaging/model_export.cc',
   'averaging/pruned_weights.cc',
+  'connection/gpu_claim.cc',
   'connection/job_stop.cc',
   'connection/node_membership.cc',
   'connection/node_planning.cc',

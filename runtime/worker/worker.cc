@@ -22,6 +22,7 @@
 #include "runtime/worker/averaging/combine_models.h"
 #include "runtime/worker/averaging/evaluator.h"
 #include "runtime/worker/averaging/finalizer.h"
+#include "runtime/worker/connection/gpu_claim.h"
 #include "runtime/worker/connection/job_stop.h"
 #include "runtime/worker/connection/node_planning.h"
 #include "runtime/worker/metrics/metrics_recorder.h"
@@ -205,6 +206,7 @@ Result<> Worker::join() {
   log_limits_of_membership(env_, *connection_);
   job_stop_->watch(output_dir(), connection_->group());
   if (options_.session.device) {
+    gpu_claim_ = std::make_unique<GpuClaim>(*options_.session.device, identity_->job_id(), env_.log);
     GOSSAMER_TRY_ASSIGN(auto stream,
                         make_cuda_stream(*options_.session.device, {options_.session.allocator}));
     model_->set_device(std::move(stream));

@@ -73,6 +73,7 @@ class CheckpointSaver;
 class EvaluationObserver;
 class Evaluator;
 class Finalizer;
+class GpuClaim;
 class JobProgress;
 class JobStop;
 class LifeCycle;
@@ -427,6 +428,8 @@ class Worker {
   std::unique_ptr<Checkpointer> checkpoints_;
   std::unique_ptr<Finalizer> finalizer_;
   std::unique_ptr<Evaluator> evaluator_;
+
+  std::unique_ptr<GpuClaim> gpu_claim_;  // null without a GPU
 
   std::optional<Time> in_step_since_;  // set while a stop request may interrupt a wait
   Result<> update_status_;             // the error that wait_within_step() has stored, if any

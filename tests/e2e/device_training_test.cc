@@ -119,7 +119,7 @@ TEST_F(DeviceTraining, LogsGpuSharing) {
                scratch_, {{"CUDA_VISIBLE_DEVICES", "0"}});
   EXPECT_EQ(result.code, 0);
   for (const char* part :
-       {"[peer 0] info    training on GPU 0, ", "only 1 GPU visible to at least 2 peers on this host"})
+       {"[peer 0] info    training on GPU 0, ", "warning several processes of this job share a GPU"})
     EXPECT_NE(result.err.find(part), std::string::npos) << "no `" << part << "` in: " << result.err;
 }
 

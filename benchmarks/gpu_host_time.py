@@ -23,7 +23,7 @@ WARM_UP_STEPS = 18  # the script's first steps are checked more thoroughly
 
 def run_rank(tensors: int, steps: int) -> list[float]:
     """Returns the median seconds before and after the launch of the optimizer's kernel."""
-    torch.cuda.set_device(int(os.environ["RANK"]))
+    gossamer.local_device("cuda")
     model = nn.ParameterList(torch.randn(2, 2) for _ in range(tensors)).cuda()
     optimizer = torch.optim.AdamW(model.parameters(), fused=True)
     marks: dict[str, float] = {}

@@ -31,7 +31,7 @@ METHODS: dict[str, dict[str, Any] | None] = {
 
 def run_rank(settings: dict[str, Any] | None, args: argparse.Namespace) -> float:
     """Returns the seconds per step."""
-    torch.cuda.set_device(int(os.environ["RANK"]))
+    gossamer.local_device("cuda")
     model: nn.Module = nn.Linear(8, 8).cuda()
     optimizer, batch = torch.optim.SGD(model.parameters(), 1e-3), torch.randn(4, 8).cuda()
     gossip = None if settings is None else gossamer.join(model, optimizer, out=None, **settings)

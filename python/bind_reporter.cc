@@ -56,6 +56,12 @@ void bind_reporter(nb::module_& module) {
       "log",
       [](PythonReporter& self, std::string_view name, double value) { self.owner.worker().log(name, value); },
       "name"_a, "value"_a, "Records a scalar at the last step. NaN is ignored.");
+  type.def(
+      "info", [](PythonReporter& self, std::string_view text) { self.owner.script().log->info("{}", text); },
+      "text"_a, "Writes a message to the run's log.");
+  type.def(
+      "warn", [](PythonReporter& self, std::string_view text) { self.owner.script().log->warn("{}", text); },
+      "text"_a, "Writes a warning to the run's log.");
   type.def_prop_ro("record_due", &PythonReporter::record_due, "Whether the last step has a metrics record.");
   type.def(
       "record",

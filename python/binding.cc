@@ -38,6 +38,52 @@ void bind_error_codes(nb::module_& module) {
       .value("ABORTED", Errc::aborted);
 }
 
+// The port of the result stays reserved until the next call.
+const LaunchInfo& launch_with_rendezvous(const Environment& environment) {
+  static LaunchInfo info;
+  call_runtime([&]() -> Result<> {
+    GOSSAMER_TRY_ASSIGN(info, detect_launch_info({}, environment, {.alone = true}));
+    const std::string network(value_of(environment, "GOSSAMER_CONTROL_INTERFACE"));
+    return find_rendezvous(info, environment, network, TimeoutOptions().join, signal_raised);
+  });
+  return info;
+}
+
+// A peer that was started by hand has no local rank. Like the built-in trainer, it then uses its rank.
+std::size_t local_rank_before_joining() {
+  const Environment environment = process_environment();
+  if (const auto rank = local_rank(environment)) return *rank;
+  const auto info = detect_launch_info({}, environment, {.alone = true});
+  return info ? info->rank : 0;  // the rest may be in a topology file, and joining reports any error
+}
+
+using ClusterLaunch = std::tuple<std::size_t, std::size_t, std::size_t, std::size_t, std::string>;
+
+std::optional<ClusterLaunch> cluster_launch() {
+  Environment environment = process_environment();
+  environment.erase("GOSSAMER_RENDEZVOUS");  // the run needs that address for itself
+  const auto detected = detect_launch_info({}, environment, {.alone = true});
+  if (!detected || detected->peers == 1) return std::nullopt;  // joining reports any error
+  if (detected->source != "Slurm" && detected->source != "Open MPI" && detected->source != "PMI")
+    return std::nullopt;
+  const LaunchInfo& info = launch_with_rendezvous(environment);
+  return ClusterLaunch(info.rank, info.peers, info.local_rank, info.local_world_size, info.rendezvous);
+}
+
+void bind_launcher(nb::module_& module) {
+  module.def(
+      "launch_info",
+      [] {
+        const LaunchInfo& info = launch_with_rendezvous(process_environment());
+        return std::tuple(info.rank, info.peers, info.rendezvous);
+      },
+      "Returns the rank, world size and rendezvous address that the launcher provides.");
+  module.def("local_rank", &local_rank_before_joining, "Returns the rank that selects this process's GPU.");
+  module.def("cluster_launch", &cluster_launch,
+             "Returns the rank, world size, local rank, local world size and an address on the host of rank "
+             "0, if srun or mpirun has directly started several processes.");
+}
+
 void bind_functions(nb::module_& module) {
   module.def("version", [] { return std::string(gossamer_version()); });
   module.def("exit_code", &exit_code, nb::arg("code"), nb::arg("saved") = false);
@@ -58,19 +104,6 @@ void bind_functions(nb::module_& module) {
   module.def(
       "check_device", [](int device) { call_runtime([&] { return make_cuda_stream(device); }); }, "device"_a,
       "Raises an error if the runtime cannot use this CUDA device.");
-  module.def(
-      "launch_info",
-      [] {
-        static LaunchInfo info;  // keeps the rendezvous port reserved
-        const Environment environment = process_environment();
-        call_runtime([&]() -> Result<> {
-          GOSSAMER_TRY_ASSIGN(info, detect_launch_info({}, environment, {.alone = true}));
-          const std::string network(value_of(environment, "GOSSAMER_CONTROL_INTERFACE"));
-          return find_rendezvous(info, environment, network, TimeoutOptions().join, signal_raised);
-        });
-        return std::tuple(info.rank, info.peers, info.rendezvous);
-      },
-      "Returns the rank, world size and rendezvous address that the launcher provides.");
   module.def("has_foreign_members", &has_foreign_members, "Whether an invitation has formed this job.");
   module.def(
       "check_json_depth",
@@ -104,6 +137,7 @@ NB_MODULE(_core, module) {
   // Autograd keeps hooks, and through them a closed Worker, alive beyond interpreter shutdown.
   nanobind::set_leak_warnings(false);
   bind_error_codes(module);
+  bind_launcher(module);
   bind_functions(module);
   bind_checkpointer(module);
   bind_exchange(module);

@@ -44,21 +44,6 @@ def parse_args() -> argparse.Namespace:
     return parser.parse_args()
 
 
-def local_rank() -> int:
-    """Returns this process's number among those that one launcher has started on this machine."""
-    return int(os.environ.get("LOCAL_RANK", os.environ.get("SLURM_LOCALID", "0")))
-
-
-def choose_device() -> torch.device:
-    """Returns this process's GPU, or the CPU if there is none."""
-    if not torch.cuda.is_available():
-        return torch.device("cpu")
-    # With --gpus-per-task, Slurm shows each process only its own GPU.
-    device = torch.device("cuda", local_rank() % torch.cuda.device_count())
-    torch.cuda.set_device(device)
-    return device
-
-
 def read_tokens(
     args: argparse.Namespace, tokenizer: transformers.PreTrainedTokenizerBase
 ) -> tuple[Tensor, Tensor]:
@@ -118,7 +103,7 @@ def evaluate_together(
         own_totals = torch.tensor([summed_loss(model, validation[own]), len(own)])
         total, count = gossip.all_reduce(own_totals, "sum").tolist()
         gossip.log(test_loss=total / count)
-    if local_rank() == 0:
+    if gossip.local_rank == 0:
         print(f"step {step}: validation loss {total / count:.4f}", flush=True)
 
 
@@ -142,11 +127,14 @@ def main() -> None:
     tokenizer = transformers.AutoTokenizer.from_pretrained(args.model)
     training, validation = read_tokens(args, tokenizer)
     # Small updates would be rounded away in the bfloat16 in which many models are published.
-    model = transformers.AutoModelForCausalLM.from_pretrained(args.model, dtype=torch.float32)
+    # On a GPU, Transformers would fetch kernels from the Hub, which fails on a node without internet.
+    model = transformers.AutoModelForCausalLM.from_pretrained(
+        args.model, dtype=torch.float32, use_kernels=False
+    )
     positions = getattr(model.config, "max_position_embeddings", args.context)
     if args.context > positions:
         raise SystemExit(f"{args.model} has only {positions} positions; lower --context")
-    model.to(choose_device()).train()
+    model.to(gossamer.local_device()).train()
     optimizer = torch.optim.AdamW(model.parameters(), lr=args.lr, fused=True)
     scheduler = transformers.get_cosine_schedule_with_warmup(optimizer, args.steps // 20, args.steps)
 
@@ -169,7 +157,7 @@ def main() -> None:
             optimizer.zero_grad()
 
     # All processes now have the same, averaged model.
-    if local_rank() == 0:
+    if gossip.local_rank == 0:
         directory = Path(gossip.output_dir) / "model"
         save_pretrained(model, tokenizer, directory)
         print(f"saved the model in {os.path.relpath(directory)}", flush=True)

@@ -30,10 +30,8 @@ parser.add_argument("--width", type=int, default=1024)
 parser.add_argument("--layers", type=int, default=12)
 args = parser.parse_args()
 
+device = gossamer.local_device()
 node = gossamer.node_group()
-device = torch.device("cuda", dist.get_rank(node)) if torch.cuda.is_available() else torch.device("cpu")
-if device.type == "cuda":
-    torch.cuda.set_device(device)
 
 torch.manual_seed(0)  # the processes of a node must shard the same model
 layers = [

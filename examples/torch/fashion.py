@@ -8,7 +8,6 @@ DIRECTORY contains the data set's four files. The default is that of the Debian 
 
 import argparse
 import gzip
-import os
 import sys
 from pathlib import Path
 
@@ -44,21 +43,20 @@ def main():
     parser.add_argument("--epochs", type=int, default=3)
     parser.add_argument("--device", default="cpu", choices=["cpu", "cuda"])
     options = parser.parse_args()
-    if options.device == "cuda":
-        torch.cuda.set_device(int(os.environ.get("LOCAL_RANK", 0)) % torch.cuda.device_count())
+    device = gossamer.local_device(options.device)
     try:
         training, test = load_dataset(options.directory, "train"), load_dataset(options.directory, "t10k")
     except FileNotFoundError as error:
         sys.exit(f"{error.filename} is missing: `apt install dataset-fashion-mnist` installs it")
 
     model = nn.Sequential(layer(1, 16), layer(16, 32), nn.Flatten(), nn.Linear(32 * 7 * 7, 10))
-    model.to(options.device)
+    model.to(device)
     optimizer = torch.optim.AdamW(model.parameters(), lr=2e-3)
 
     @torch.no_grad()
     def evaluate():
         model.eval()
-        images, labels = (tensor.to(options.device) for tensor in test.tensors)
+        images, labels = (tensor.to(device) for tensor in test.tensors)
         logits = torch.cat([model(batch) for batch in images.split(500)])
         model.train()
         return nn.functional.cross_entropy(logits, labels), (logits.argmax(1) == labels).float().mean()
@@ -68,7 +66,7 @@ def main():
     loader = DataLoader(training, batch_size=64, sampler=sampler)
     for epoch, batches in gossip.epochs(loader, options.epochs):
         for images, labels in batches:
-            loss = nn.functional.cross_entropy(model(images.to(options.device)), labels.to(options.device))
+            loss = nn.functional.cross_entropy(model(images.to(device)), labels.to(device))
             optimizer.zero_grad()
             loss.backward()
             optimizer.step()

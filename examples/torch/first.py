@@ -3,7 +3,6 @@
 Usage: gossamer run --peers 4 -- python first.py [cpu|cuda]
 """
 
-import os
 import pydoc_data.topics
 import sys
 
@@ -24,9 +23,7 @@ class Model(nn.Module):
         return self.out(self.rnn(self.embed(tokens))[0])
 
 
-device = sys.argv[1] if len(sys.argv) > 1 else "cpu"
-if device == "cuda":
-    torch.cuda.set_device(int(os.environ.get("LOCAL_RANK", 0)) % torch.cuda.device_count())
+device = gossamer.local_device(sys.argv[1] if len(sys.argv) > 1 else "cpu")  # each process gets its own GPU
 manual = torch.tensor(list("".join(pydoc_data.topics.topics.values()).encode()), device=device)
 model = Model().to(device)
 optimizer = torch.optim.AdamW(model.parameters(), lr=4e-3)

@@ -18,6 +18,8 @@ import torch
 from torch import nn
 from torch.nn import functional
 
+import gossamer
+
 CONTEXT, HEADS = 64, 4
 
 
@@ -95,13 +97,12 @@ def main():
     parser.add_argument("--every", type=int, default=200, help="steps between evaluations")
     parser.add_argument("--device", default="cpu", choices=["cpu", "cuda"])
     options = parser.parse_args()
-    if options.device == "cuda":
-        torch.cuda.set_device(int(os.environ.get("LOCAL_RANK", 0)) % torch.cuda.device_count())
+    device = gossamer.local_device(options.device)
 
     training, validation, vocab = read(options.text)
-    training, validation = training.to(options.device), validation.to(options.device)
+    training, validation = training.to(device), validation.to(device)
     torch.manual_seed(options.seed)
-    module = model = GPT(vocab).to(options.device)
+    module = model = GPT(vocab).to(device)
     optimizer = torch.optim.AdamW(model.parameters(), lr=options.lr, betas=(0.9, 0.99), weight_decay=0.1)
     warmup = min(100, options.steps // 10)
 
@@ -113,8 +114,6 @@ def main():
     schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lr_factor)
 
     if options.method == "gossip":
-        import gossamer
-
         gossip = gossamer.join(
             model,
             optimizer,

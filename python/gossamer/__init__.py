@@ -22,6 +22,7 @@ from ._runtime.launch import launch
 
 if TYPE_CHECKING:
     from . import plot
+    from ._comm.device import local_device
     from ._comm.node import node_group
     from ._experiments.sweep.driver import sweep
     from ._optim.optimizers import register_optimizer
@@ -45,6 +46,7 @@ __all__ = [
     "Topology",
     "join",
     "launch",
+    "local_device",
     "node_group",
     "partition",
     "plot",
@@ -64,6 +66,7 @@ _LAZY_MODULES = {
     "Session": "._runtime.session",
     "Topology": "._runtime.topology",
     "join": "._training.gossip",
+    "local_device": "._comm.device",
     "node_group": "._comm.node",
     "register_optimizer": "._optim.optimizers",
     "sweep": "._experiments.sweep.driver",

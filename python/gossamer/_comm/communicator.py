@@ -94,6 +94,7 @@ class Communicator:
         self.statistics = UpdateStatistics(self.peer.worker)
         if node:
             self.peer.cleanup.callback(lambda: node.close(self.peer.aborting))
+            node.log_backend(self.peer.reporter, flat.device)
         elif hosts:
             hosts.warn_about_cost(self.group)
         self.mixes_models = not self.exchange.exchanges_gradients

@@ -78,7 +78,8 @@ class HostGrouping:
             store = _open_store(listener, processes[ranks[0]].store_port, local_rank)
         counterpart = processes[nodes[0][local_rank]]  # on the host of rank 0
         rendezvous = f"{discovery.root_prefix}{counterpart.rendezvous_port}"
-        self.assignment = NodeAssignment(_connect(store, ranks, local_rank, device), nodes, rendezvous)
+        group, nccl_obstacle = _connect(store, ranks, local_rank, device)
+        self.assignment = NodeAssignment(group, nodes, rendezvous, nccl_obstacle=nccl_obstacle)
 
     def warn_about_cost(self, group: Group) -> None:
         """Warns on one peer if hosts with several processes could not be grouped."""
@@ -169,13 +170,35 @@ def _connect_nccl(store: dist.Store, local_rank: int, size: int, device: torch.d
     return nccl(*arguments)
 
 
-def _connect(store: dist.Store, ranks: list[int], local_rank: int, device: torch.device) -> NodeCollectives:
-    """Collective in a host: uses NCCL for tensors where that is possible, and otherwise Gloo."""
+def _connect(
+    store: dist.Store, ranks: list[int], local_rank: int, device: torch.device
+) -> tuple[NodeCollectives, str]:
+    """Collective in a host: uses NCCL for tensors where that is possible, and otherwise Gloo.
+
+    Also returns why processes on GPUs have to use Gloo, or an empty string.
+    """
     tensors = messages = _connect_gloo(store, local_rank, len(ranks))
     gpu = None
-    if device.type == "cuda" and dist.is_nccl_available():
+    if device.type == "cuda":
         gpu = str(torch.cuda.get_device_properties(device).uuid)
     gpus = NodeCollectives(messages, messages, ranks, owned=False).all_gather(gpu)
-    if None not in gpus and len(set(gpus)) == len(gpus):  # NCCL rejects processes that share a GPU
-        tensors = _connect_nccl(store, local_rank, len(ranks), device)
-    return NodeCollectives(tensors, messages, ranks, owned=True)
+    obstacle = ""
+    if any(gpus):
+        obstacle = _find_nccl_obstacle(ranks, gpus)
+        if not obstacle:
+            tensors = _connect_nccl(store, local_rank, len(ranks), device)
+    return NodeCollectives(tensors, messages, ranks, owned=True), obstacle
+
+
+def _find_nccl_obstacle(ranks: list[int], gpus: list[str | None]) -> str:
+    """Takes the UUID of each process's GPU. Returns why NCCL cannot connect them, or an empty string."""
+    remedy = "put the model on gossamer.local_device()"
+    if None in gpus:
+        return f"rank {ranks[gpus.index(None)]} trains on the CPU; {remedy}"
+    for rank, gpu in zip(ranks, gpus, strict=True):
+        first = ranks[gpus.index(gpu)]
+        if first != rank:
+            return f"ranks {first} and {rank} share a GPU; start one process per GPU, and {remedy}"
+    if not dist.is_nccl_available():
+        return "this build of PyTorch has no NCCL; install one that has"
+    return ""

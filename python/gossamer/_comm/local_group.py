@@ -290,6 +290,13 @@ class NodeCollectives:
         """Returns whether ``start_sum()`` can divide each term by the number of processes."""
         return device.type != "cpu" and "nccl" in _backend_for(self._tensors, device).name().lower()
 
+    def backend_name(self, device: torch.device) -> str:
+        """Returns the library that carries the tensors of a device, such as "NCCL" or "Gloo"."""
+        name: str = _backend_for(self._group_for(device), device).name()
+        if "nccl" in name.lower():  # PyTorch has several implementations
+            return "NCCL"
+        return "Gloo" if name == "gloo" else name
+
     def average(self, tensor: Tensor) -> None:
         """Replaces a tensor with its mean over the processes."""
         self._begin_collective()
@@ -345,10 +352,13 @@ class NodeCollectives:
             return self._begin_collective(message)
         raise self.mismatch(calls)
 
+    def _group_for(self, device: torch.device) -> Any:
+        # With FSDP2's CPU offload, the parameters are on the host although the script's group has only NCCL.
+        return self._messages if device.type == "cpu" else self._tensors
+
     def _start(self, tensor: Tensor, start: Callable[[Any], Any]) -> PendingSum:
         """Calls ``start`` with the group for the tensor's device, and tracks the work that it returns."""
-        # With FSDP2's CPU offload, the parameters are on the host although the script's group has only NCCL.
-        group = self._messages if tensor.device.type == "cpu" else self._tensors
+        group = self._group_for(tensor.device)
         with self._explain_failures():
             work = start(group)
         backend = _backend_for(group, tensor.device)

@@ -26,7 +26,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from .._core import Group, NodeListeners, Options, Worker, launch_info, slice_size
+from .._core import Group, NodeListeners, Options, Reporter, Worker, launch_info, slice_size
 from .._runtime.classes import is_instance
 from .._runtime.errors import ConfigError, PeerLostError
 from .._runtime.peer import reject_in_simulation
@@ -272,12 +272,14 @@ class NodeAssignment:
         rendezvous: "host:port" for the processes that have this local rank. Empty if the script has supplied
             the group, in which case the node agrees on an address later.
         has_own_world: Whether torch.distributed spans only this node, so that the others are not yet known.
+        nccl_obstacle: Why a group that Gossamer has created for GPUs uses Gloo, with the remedy.
     """
 
     group: NodeCollectives
     ranks_by_node: list[list[int]]
     rendezvous: str = ""
     has_own_world: bool = False
+    nccl_obstacle: str = ""
 
 
 def _assignment_of(group: object) -> NodeAssignment:
@@ -341,6 +343,7 @@ class Node:
             self.wrappers = ddp_wrappers(model)
         self.group, self.ranks_by_node = assignment.group, assignment.ranks_by_node
         self._rendezvous, self._has_own_world = assignment.rendezvous, assignment.has_own_world
+        self._nccl_obstacle = assignment.nccl_obstacle
         self.local_rank, self.size = self.group.rank, self.group.size
         self.node_rank = self.ranks_by_node.index(self.group.ranks)
         self._hooks = contextlib.ExitStack()
@@ -496,6 +499,22 @@ class Node:
         if self.shards:
             self.shards.add_hooks(self._hooks)
         return worker
+
+    def log_backend(self, reporter: Reporter, device: torch.device) -> None:
+        """Says what carries the tensors within a node. Each node warns if its GPUs do not use NCCL."""
+        if self.local_rank > 0 or self.size == 1:
+            return
+        backend = self.group.backend_name(device)
+        obstacle = self._nccl_obstacle
+        if not obstacle and device.type == "cuda" and backend == "Gloo":
+            obstacle = 'its process group has only Gloo; call init_process_group("nccl")'
+        if obstacle:
+            reporter.warn(
+                "this node uses Gloo instead of NCCL, which copies every gradient through host memory\n"
+                + obstacle
+            )
+        elif self.node_rank == 0:
+            reporter.info(f"within a node, tensors travel over {backend}")
 
     def begin_leaving(self) -> None:
         """From now on, the other processes of the node may exit."""

@@ -28,11 +28,14 @@ from ._common import (
 )
 from ._data import shard_in_place
 from ._dealing import collective_in_micro_batch
+from ._launcher import export_torchrun_variables, sharding_remedy
 from ._member_batches import deal_to_members
 
 __all__ = ["GossipAccelerator"]
 
 check_version(accelerate)
+# TrainingArguments sets up the device and the process group, before a script calls any code of Gossamer.
+export_torchrun_variables()
 
 
 class GossipAccelerator(Accelerator):
@@ -122,7 +125,7 @@ class GossipAccelerator(Accelerator):
             models[0] if len(models) == 1 else nn.ModuleList(models),
             settings,
             self.num_processes,
-            "pass cpu=True to GossipAccelerator when training without GPUs",
+            sharding_remedy("cpu=True to GossipAccelerator"),
             "gather and log less often, and set dispatch_batches=False for iterable datasets",
             has_loop=True,
             accumulation_steps=self.gradient_accumulation_steps,

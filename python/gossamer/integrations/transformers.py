@@ -35,6 +35,7 @@ from ._common import (
 from ._deferred_logs import DeferredLogs, can_defer_logs
 from ._fsdp import saving_from_first_node, shard_within, sharding_group
 from ._job import Job, continued, has_own_checkpoints
+from ._launcher import sharding_remedy
 from ._shared_steps import SharedSteps, can_share_steps
 from ._token_loss import TokenLoss, loss_correction
 from ._tokenizer import vocabulary_checksum
@@ -547,7 +548,7 @@ class _RunCallback(TrainerCallback):
                 objects["model"],
                 {**settings, TOKENIZER: vocabulary_checksum(_tokenizer_of(trainer))},
                 args.world_size,
-                "pass use_cpu=True to TrainingArguments when training without GPUs",
+                sharding_remedy("use_cpu=True to TrainingArguments"),
                 trainer._collectives_remedy(),
                 shards_model=trainer.is_fsdp_enabled,
                 accumulation_steps=args.gradient_accumulation_steps,

@@ -1,8 +1,12 @@
 """Times an NCCL all-reduce, or the steps of a GPT with DDP or Gossamer, with one process per GPU.
 
-Start it with torchrun or through tests/gpu/cluster. The model has the size of GPT-2 medium, 355M parameters,
-and trains under bf16 autocast. DDP uses its bf16 hook. The second half of the steps is timed, and
-rank 0 then profiles three more. `fsdp2` is the default with a model that is sharded within each node.
+Start it with srun, mpirun or torchrun, as tests/gpu/cluster does. The model has the size of GPT-2 medium,
+355M parameters, and trains under bf16 autocast. DDP uses its bf16 hook. The second half of the steps is
+timed, and rank 0 then profiles three more. `fsdp2` is the default with a model that is sharded within each
+node.
+
+`resume` times nothing. It trains two layers with bf16 weights on the batches of DataLoader workers, and stops
+halfway with exit code 130, as before Slurm's time limit. The same command then continues from the checkpoint.
 """
 
 import argparse
@@ -10,6 +14,7 @@ import contextlib
 import functools
 import math
 import os
+import signal
 import sys
 import time
 from collections.abc import Callable
@@ -21,6 +26,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook
 from torch.distributed.fsdp import fully_shard
+from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 import gossamer
 
@@ -68,7 +74,13 @@ def shard_within_node(model: gpt.GPT) -> dist.ProcessGroup:
     return node
 
 
-def time_all_reduce(args: argparse.Namespace, rank: int, ranks: int) -> str:
+def print_result(text: str, rank: int, ranks: int) -> None:
+    if rank == 0:
+        print(f"result: {text}, {ranks} GPUs")
+
+
+def time_all_reduce(args: argparse.Namespace) -> None:
+    rank, ranks = dist.get_rank(), dist.get_world_size()
     pattern = (torch.arange(args.vocab * args.width) % 251).float().cuda()  # as large as the embedding
     values = pattern + rank
     dist.all_reduce(values)
@@ -76,11 +88,11 @@ def time_all_reduce(args: argparse.Namespace, rank: int, ranks: int) -> str:
         sys.exit("NCCL's all-reduce returned a wrong sum; check the cluster with nccl-tests")
     seconds = mean_seconds(lambda _: dist.all_reduce(values), range(10))
     gigabits = 2 * (ranks - 1) / ranks * values.nbytes * 8 / 1e9
-    return f"bus bandwidth {gigabits / seconds:.4g} Gbit/s for {values.nbytes / 1e6:.3g} MB"
+    result = f"bus bandwidth {gigabits / seconds:.4g} Gbit/s for {values.nbytes / 1e6:.3g} MB"
+    print_result(result, rank, ranks)
 
 
-def time_training(args: argparse.Namespace, rank: int) -> str:
-    gpt.CONTEXT, gpt.HEADS = args.context, max(1, args.width // 64)
+def time_training(args: argparse.Namespace) -> None:
     training, validation, _ = gpt.read(None)
     torch.manual_seed(0)
     with torch.device("cuda"):
@@ -95,9 +107,11 @@ def time_training(args: argparse.Namespace, rank: int) -> str:
         model = nn.parallel.DistributedDataParallel(module, gradient_as_bucket_view=True)
         model.register_comm_hook(None, bf16_compress_hook)
         clip = functools.partial(nn.utils.clip_grad_norm_, list(module.parameters()))
+        rank, ranks = dist.get_rank(), dist.get_world_size()
     else:
         gossip = gossamer.join(module, optimizer, out=None, **settings)
         clip = gossip.clip_grad_norm_
+        rank, ranks = gossip.rank, gossip.world_size
 
     generator = torch.Generator().manual_seed(rank)
 
@@ -137,15 +151,57 @@ def time_training(args: argparse.Namespace, rank: int) -> str:
     if not loss < math.log(args.vocab):
         sys.exit(f"the validation loss is {loss}, which is no better than guessing")
     parameters = sum(parameter.numel() for parameter in module.parameters())
-    return (
+    result = (
         f"{1000 * seconds:.1f} ms per step, validation loss {loss:.3f}, {memory / 1e9:.1f} GB of tensors, "
         f"{parameters:,} parameters, {args.batch * args.context} tokens per GPU"
     )
+    print_result(result, rank, ranks)
+
+
+def stop_or_resume(args: argparse.Namespace) -> None:
+    training, validation, _ = gpt.read(None)
+    torch.manual_seed(0)
+    with torch.device("cuda"):
+        model = gpt.GPT(args.vocab, args.width, min(args.layers, 2)).bfloat16()
+    optimizer = torch.optim.AdamW(model.parameters(), 1e-3, betas=(0.9, 0.95), fused=True)
+    held_out = [part.cuda() for part in gpt.windows(validation, torch.arange(args.batch))]
+
+    @torch.no_grad()
+    def validation_loss() -> float:
+        return model(*held_out).item()
+
+    untrained_loss = validation_loss()
+    gossip = gossamer.join(model, optimizer, out=args.out, exact_steps=3)
+    windows = training.unfold(0, args.context + 1, 1)[: args.steps * args.batch * gossip.world_size]
+    dataset = TensorDataset(windows[:, :-1], windows[:, 1:])
+    sampler: DistributedSampler[Any] = DistributedSampler(dataset, gossip.world_size, gossip.rank)
+    loader = DataLoader(dataset, args.batch, sampler=sampler, num_workers=2, pin_memory=True)
+    first_step = None
+    for _, batches in gossip.epochs(loader, 1):
+        for batch in batches:
+            if first_step is None:
+                first_step = gossip.step
+                if first_step > 0 and not validation_loss() < untrained_loss:
+                    sys.exit(f"the checkpoint of step {first_step} is no better than the untrained model")
+            if first_step == 0 and gossip.step == args.steps // 2:
+                signal.raise_signal(signal.SIGUSR1)
+            optimizer.zero_grad()
+            model(*(part.cuda(non_blocking=True) for part in batch)).backward()
+            gossip.clip_grad_norm_(1.0)
+            optimizer.step()
+    gossip.finish()
+    if not first_step:
+        sys.exit("the run has not continued from a checkpoint")
+    loss = validation_loss()
+    if not loss < untrained_loss:
+        sys.exit(f"the validation loss is {loss}, which is no better than before training")
+    result = f"continued from step {first_step} to {gossip.step}, validation loss {loss:.3f}"
+    print_result(result, gossip.rank, gossip.world_size)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("method", choices=["nccl", "ddp", "default", *SHORT_RUNS])
+    parser.add_argument("method", choices=["nccl", "ddp", "default", *SHORT_RUNS, "resume"])
     parser.add_argument("--width", type=int, default=1024)
     parser.add_argument("--layers", type=int, default=24)
     parser.add_argument("--vocab", type=int, default=50304)
@@ -154,20 +210,24 @@ def main() -> None:
     parser.add_argument(
         "--steps", type=int, help=f"default: {STEPS} for ddp and default, otherwise {SHORT_STEPS}"
     )
+    parser.add_argument("--out", default="out/resume", help="of `resume`, on a shared file system")
     args = parser.parse_args()
     if args.steps is None:
-        args.steps = SHORT_STEPS if args.method in SHORT_RUNS else STEPS
-    rank, ranks = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
-    torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
-    print(f"PyTorch {torch.__version__} on {torch.cuda.get_device_name()}")
+        args.steps = STEPS if args.method in ("ddp", "default") else SHORT_STEPS
+    gpt.CONTEXT, gpt.HEADS = args.context, max(1, args.width // 64)
+    device = gossamer.local_device("cuda")
+    print(f"PyTorch {torch.__version__} on {device}, {torch.cuda.get_device_name()}")
 
     if args.method == "nccl":
         os.environ["NCCL_DEBUG"] = "INFO"  # names the network that NCCL has chosen
     if args.method in ("nccl", "ddp"):
-        dist.init_process_group("nccl")
-    result = time_all_reduce(args, rank, ranks) if args.method == "nccl" else time_training(args, rank)
-    if rank == 0:
-        print(f"result: {result}, {ranks} GPUs")
+        gossamer.node_group()  # unlike init_process_group(), it also sets up torch.distributed under srun
+    if args.method == "nccl":
+        time_all_reduce(args)
+    elif args.method == "resume":
+        stop_or_resume(args)
+    else:
+        time_training(args)
     if dist.is_initialized():
         dist.destroy_process_group()
 

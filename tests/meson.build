@@ -109,7 +109,11 @@ if build_binding
     'packaging': {'args': ['packaging'], 'suite': ['full', 'packaging'], 'long': true, 'needs': gossamer_lib},
   }
   if has_fake_gpus
-    pytest_suites += {'cluster-device': on_fake_gpus + {'args': ['cluster', '-m', 'gpu'], 'suite': 'long'}}
+    on_gpu_cluster = on_fake_gpus + {'needs': [on_fake_gpus['needs'], libcublas, fake_nccl]}
+    pytest_suites += {
+      'cluster-device': on_gpu_cluster + {'args': ['cluster'], 'suite': ['full', 'cluster']},
+      'cluster-device-long': on_gpu_cluster + {'args': ['cluster', '-m', 'gpu and long'], 'suite': 'long'},
+    }
   endif
 endif
 

@@ -31,13 +31,19 @@ ReturnToService=2
 SchedulerParameters=sched_interval=1,batch_sched_delay=0,bf_interval=1
 MinJobAge=300
 KillWait=5
-NodeName=n[1-{nodes}] CPUs=16 State=UNKNOWN
+GresTypes=gpu
+NodeName=n[1-{nodes}] CPUs=16 Gres=gpu:{gpus} State=UNKNOWN
 PartitionName=all Nodes=ALL Default=YES MaxTime=INFINITE State=UP
 """
+GPUS_PER_HOST = 2
 
 
 class Slurm:
-    """A Slurm cluster. Client commands run on the first host: slurm.run('srun', '-n', '2', 'hostname')."""
+    """A Slurm cluster. Client commands run on the first host: slurm.run('srun', '-n', '2', 'hostname').
+
+    Jobs may request GPUs, for which Slurm sets CUDA_VISIBLE_DEVICES. Only tests/cuda/pytorch/run supplies
+    a driver for them.
+    """
 
     def __init__(self, cluster):
         require(("slurmctld", "slurm-wlm"), ("munged", "munge"))
@@ -51,8 +57,12 @@ class Slurm:
             directory.mkdir()
             directory.chmod(0o755)
         (self.directory / "slurm.conf").write_text(
-            CONFIGURATION.format(directory=self.directory, nodes=len(self.cluster.hosts))
+            CONFIGURATION.format(directory=self.directory, nodes=len(self.cluster.hosts), gpus=GPUS_PER_HOST)
         )
+        for index in range(GPUS_PER_HOST):  # Slurm needs device files, but does not open them
+            (self.directory / f"nvidia{index}").symlink_to(["/dev/null", "/dev/zero"][index])
+        devices = f"{self.directory}/nvidia[0-{GPUS_PER_HOST - 1}]"
+        (self.directory / "gres.conf").write_text(f"Name=gpu File={devices} Flags=nvidia_gpu_env\n")
         (self.directory / "cgroup.conf").write_text("CgroupPlugin=cgroup/v1\n")  # required by slurmd
         (munge / "key").write_bytes(b"a key for tests only" * 4)
         (munge / "key").chmod(0o600)

@@ -22,12 +22,12 @@ jobs:
     env:
       TEST_HOST_LACKS: nvcc datasets cgroup-v1
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@11d5960a326750d5838078e36cf38b85af677262  # v4.4.0
       # The sanitizers of Debian 12 crash with the 32 bits of address randomization that the runner's kernel uses.
       - run: echo 28 > /proc/sys/vm/mmap_rnd_bits
       - run: tests/run --sanitize ${{ matrix.sanitizer }}
       - if: failure()
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02  # v4.6.2
         with:
           name: ${{ matrix.sanitizer }}
           path: |
@@ -41,12 +41,12 @@ jobs:
       image: buildpack-deps:bookworm-scm
       options: --privileged --init
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@11d5960a326750d5838078e36cf38b85af677262  # v4.4.0
       - run: echo 28 > /proc/sys/vm/mmap_rnd_bits
       - run: tools/setup test
       - run: tests/fuzz/run --seconds 600
       - if: failure()
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02  # v4.6.2
         with:
           name: crashes
           path: build/fuzz/found

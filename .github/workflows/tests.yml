@@ -25,16 +25,16 @@ jobs:
       CCACHE_DIR: /ccache
       TEST_HOST_LACKS: nvcc datasets cgroup-v1
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@11d5960a326750d5838078e36cf38b85af677262  # v4.4.0
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - uses: actions/cache@v4
+      - uses: actions/cache@0057852bfaa89a56745cba8c7296529d2fc39830  # v4.3.0
         with:
           path: /ccache
           key: ccache-tests-${{ github.sha }}
           restore-keys: ccache-tests-
       - run: .ci/run
       - if: failure()
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02  # v4.6.2
         with:
           name: logs
           path: |
@@ -46,5 +46,5 @@ jobs:
     timeout-minutes: 30
     container: buildpack-deps:bookworm-scm
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@11d5960a326750d5838078e36cf38b85af677262  # v4.4.0
       - run: tests/aarch64/run

@@ -96,10 +96,11 @@ def evaluate_together(
 ) -> None:
     """Logs the loss of the averaged model. The processes divide the sequences as they divide a step."""
     with gossip.averaged_model():
-        owners = []
-        for rank, count in gossip.all_gather((gossip.rank, gossip.micro_batches)):
-            owners += [rank] * count
-        own = [index for index in range(len(validation)) if owners[index % len(owners)] == gossip.rank]
+        # Other members choose their counts, so those must not decide how much memory this process takes.
+        counts = dict(gossip.all_gather((gossip.rank, gossip.micro_batches)))
+        first = sum(count for rank, count in counts.items() if rank < gossip.rank)
+        places, period = range(first, first + gossip.micro_batches), sum(counts.values())
+        own = [index for index in range(len(validation)) if index % period in places]
         own_totals = torch.tensor([summed_loss(model, validation[own]), len(own)])
         total, count = gossip.all_reduce(own_totals, "sum").tolist()
         gossip.log(test_loss=total / count)

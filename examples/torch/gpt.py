@@ -5,6 +5,7 @@
     torchrun --nproc-per-node 4 gpt.py tinyshakespeare.txt --method ddp
 
 The default text is the Python reference manual. --method selects a PyTorch baseline for comparison.
+Use torchrun only behind a firewall, because anybody who reaches its ports can run code as you.
 """
 
 import argparse

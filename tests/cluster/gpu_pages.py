@@ -21,7 +21,7 @@ RUN = {
     "with_trainer.py": ("docs/guides/frameworks.md", "# with_trainer.py"),
     "with_accelerate.py": ("docs/guides/frameworks.md", "# with_accelerate.py"),
     "recipe job": ("docs/guides/fine-tuning.md", "train.sbatch python examples/recipes/fine_tune.py"),
-    "recipe with torchrun": ("docs/guides/fine-tuning.md", "torchrun --nproc-per-node 4"),
+    "recipe on one machine": ("docs/guides/fine-tuning.md", "--peers 1 --nproc-per-node 4"),
     "large.py": ("docs/guides/large-models.md", "# large.py"),
     "nodes.py": ("docs/reference/gpu.md", "# nodes.py"),
     "cluster check": ("docs/development/testing.md", "tests/gpu/cluster"),

@@ -270,8 +270,8 @@ def test_recipe_without_internet(downloaded_model):
 
 
 @pytest.mark.long
-def test_recipe_with_torchrun(downloaded_model):
-    line = command("recipe with torchrun")
+def test_recipe_on_one_machine(downloaded_model):
+    line = command("recipe on one machine")
     log = run_script(f"{line} {SMALL_RECIPE}", HF_HUB_OFFLINE=1, **downloaded_model)
     assert used_gpus(log) == ["n1:0", "n1:1"], log
     assert_recipe_has_learnt(log)

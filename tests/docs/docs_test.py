@@ -22,6 +22,8 @@ TABLES = {
         "python benchmarks/projections.py --unequal --nodes 8",
     ]
 }
+# The launchers whose store listens on all addresses.
+OPENS_STORE = re.compile(r"\b(torchrun|accelerate launch|torch\.distributed\.(run|launch))\s")
 # Each peer of these pages spends seconds on importing PyTorch, so they run only in the suite `long`.
 LONG_PAGES = {
     "experiments",
@@ -80,6 +82,30 @@ def test_troubleshooting_quotes_real_messages():
     assert quotes
     patterns = {quote: ".*".join(map(re.escape, quote.strip("… ").split("…"))) for quote in quotes}
     assert [quote for quote, pattern in patterns.items() if not re.search(pattern, source)] == []
+
+
+def commands_by_page():
+    """Returns the lines in the code blocks of each page, without their comments."""
+    commands = {}
+    for page in [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")]:
+        blocks = re.findall(r"^ *```.*?\n(.*?)^ *```", page.read_text(), re.M | re.S)
+        lines = "".join(blocks).replace("\\\n", " ").splitlines()
+        commands[page] = [line.partition("#")[0] for line in lines]
+    return commands
+
+
+def test_pages_with_a_torchrun_command_link_to_the_warning():
+    pages = [page for page, lines in commands_by_page().items() if any(map(OPENS_STORE.search, lines))]
+    assert pages
+    assert [page for page in pages if "#torchrun-and-torchdistributed)" not in page.read_text()] == []
+
+
+def test_no_command_with_an_invitation_opens_a_store():
+    lines = [line for lines in commands_by_page().values() for line in lines]
+    lines += [line for path in (ROOT / "examples").rglob("*.py") for line in path.read_text().splitlines()]
+    invited = [line for line in lines if re.search(r"--invite|--join|GOSSAMER_JOIN", line)]
+    assert invited
+    assert list(filter(OPENS_STORE.search, invited)) == []
 
 
 def test_site_builds_without_warnings(tmp_path):

@@ -1,11 +1,14 @@
 """Runs the fine-tuning recipe with a tiny GPT-2, alone and on several peers."""
 
+import contextlib
 import os
 import re
+import runpy
 import signal
 import subprocess
 import sys
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import tokenizers
@@ -64,8 +67,12 @@ def validation_loss(directory):
 @pytest.mark.long_except("two peers")
 @pytest.mark.parametrize(
     ("launcher", "out"),
-    [("", "out/fine-tune"), ("gossamer run --peers 2 --out out/job --", "out/job")],
-    ids=["alone", "two peers"],
+    [
+        ("", "out/fine-tune"),
+        ("gossamer run --peers 2 --out out/job --", "out/job"),
+        ("gossamer run --peers 1 --nproc-per-node 2 --out out/job --", "out/job"),
+    ],
+    ids=["alone", "two peers", "one machine"],
 )
 def test_leaves_the_model_whose_loss_it_reports(home, launcher, out):
     losses = finish(start(launcher, steps=60))
@@ -80,6 +87,17 @@ def test_rejects_a_context_that_the_model_lacks(home):
     command = [sys.executable, RECIPE, "book.txt", *OPTIONS.split(), "--context", str(2 * CONTEXT)]
     result = subprocess.run(command, capture_output=True, text=True)
     assert result.returncode == 1 and f"only {CONTEXT} positions; lower --context" in result.stderr
+
+
+@pytest.mark.parametrize(("count", "sequences"), [(1, [0, 1, 3, 4]), (2**62, [0, 1])])
+def test_count_of_another_member_sizes_no_allocation(count, sequences):
+    evaluate, seen = runpy.run_path(str(RECIPE))["evaluate_together"], []
+    evaluate.__globals__["summed_loss"] = lambda _, own: seen.extend(own.tolist()) or 0.0
+    gossip = mock.MagicMock(rank=0, micro_batches=2, all_reduce=lambda totals, _: totals)
+    gossip.averaged_model = contextlib.nullcontext
+    gossip.all_gather = lambda own: [own, (1, count)]
+    evaluate(None, torch.arange(6), gossip, 0)
+    assert seen == sequences
 
 
 @pytest.mark.long

@@ -2,9 +2,17 @@
 
 import contextlib
 import random
+import struct
 import sys
 from collections.abc import Iterator
 from typing import Any
+
+from .._core import ErrorCode
+from .errors import from_core
+
+_MERSENNE_WORDS = 624  # the size of the state of NumPy's and PyTorch's generator
+# The start of PyTorch's state: the seed, the draws until the next refill, a flag, and the next word's index.
+_TORCH_HEADER = struct.Struct("=QiiQ")
 
 
 def get_state(gpu: int | None = None, *, with_gpu: bool = True) -> dict[str, Any]:
@@ -32,16 +40,31 @@ def get_state(gpu: int | None = None, *, with_gpu: bool = True) -> dict[str, Any
 
 
 def set_state(state: dict[str, Any], gpu: int | None = None) -> None:
-    """Restores the result of ``get_state()``."""
-    import numpy
-
+    """Restores the result of ``get_state()``. Raises Error if a generator would read beyond its state."""
     random.setstate(state["python"])
-    numpy.random.set_state(state["numpy"])
+    set_numpy_state(state["numpy"])
     torch = sys.modules.get("torch")
     if torch and state["torch"] is not None:
+        _, left, _, index = _TORCH_HEADER.unpack(bytes(state["torch"][: _TORCH_HEADER.size].tolist()))
+        _check_position(index + left - 1)
         torch.set_rng_state(state["torch"].cpu())
         if state["cuda"] is not None and torch.cuda.is_available():
             torch.cuda.set_rng_state(state["cuda"].cpu(), "cuda" if gpu is None else gpu)
+
+
+def set_numpy_state(state: Any) -> None:
+    """Restores NumPy's generator from a list or tuple. Raises Error as ``set_state()`` does."""
+    import numpy
+
+    kind, keys, position, has_gauss, gauss = state
+    _check_position(position)
+    numpy.random.set_state((kind, keys, position, has_gauss, gauss))
+
+
+def _check_position(position: int) -> None:
+    """The libraries use it as an index without checking it, and a checkpoint may come from another member."""
+    if not 0 <= position <= _MERSENNE_WORDS:
+        raise from_core(ErrorCode.CORRUPT, b"the loaded state of a random number generator is corrupt")
 
 
 def seed(value: int) -> None:

@@ -437,7 +437,7 @@ class _State:
         if source == StateSource.EXACT:
             (version, words, gauss), numpy_state = saved["generators"]
             random.setstate((version, tuple(words), gauss))
-            numpy.random.set_state(tuple(numpy_state))
+            rng.set_numpy_state(numpy_state)
 
 
 def _magnitude(array: NDArray[Any]) -> float:

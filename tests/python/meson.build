@@ -14,6 +14,7 @@ python_directories = {
   'graphs': with_quick_cases,
   'jobs': with_quick_cases + {'needs': gossamer_bench_exe},
   'nodes': with_quick_cases,
+  'security': {},
   'step': with_quick_cases,
   'update': with_quick_cases + {'needs': noisy_line},
 }

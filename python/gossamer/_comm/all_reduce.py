@@ -8,7 +8,8 @@ from torch import Tensor
 
 from .._runtime.errors import ConfigError
 from .communicator import Communicator
-from .serialization import dumps, loads
+from .forms import receive
+from .serialization import dumps
 from .tensors import CHUNK_SIZE, local
 
 # Smaller tensors are gathered on the control plane, which has a lower latency than a ring.
@@ -79,7 +80,7 @@ def _reduce_over_peers(comm: Communicator, values: Tensor, reduction: _Reduction
     def pass_on(index: int) -> Tensor:
         with comm.guard():
             received = comm.group.send_receive(dumps(parts[index % peers]), [successor], [predecessor])
-        part: Tensor = loads(received[predecessor])
+        part: Tensor = receive(received[predecessor], like=parts[(index - 1) % peers])
         return part
 
     # Each part travels around the ring once and collects the values of all peers.

@@ -25,13 +25,14 @@ from .._core import (
 from .._runtime.errors import ConfigError, Error, SourceLostError
 from .._runtime.launch import reserve_port
 from .._runtime.peer import Guard, WorkerHandle, logger
+from .forms import receive
 from .header import BufferPacking, GradientHeader, HeaderBuffers
 from .hosts import HostGrouping
 from .node import Node, has_process_group, use_world_as_run
 from .parameters import FlatParameters, trainable_parameters
 from .serialization import dumps, loads
 from .sync_mode import SyncMode
-from .tensors import CHUNK_SIZE, as_bytes, is_sharded, local
+from .tensors import CHUNK_SIZE, as_bytes, from_bytes, is_sharded, local
 
 
 class IsolatedError(BaseException):
@@ -440,11 +441,11 @@ class Communicator:
             self._confirm_in_node()
         if failure:
             raise SourceLostError(failure)
-        if data.numel() and data.data_ptr() != target.data_ptr():
-            target.copy_(data.view(target.dtype).view(target.shape))
+        if data.numel() and (data.data_ptr() != target.data_ptr() or target.dtype == torch.bool):
+            target.copy_(from_bytes(data, target.dtype, target.shape))
 
-    def broadcast(self, value: Any, src: int) -> Any:
-        """Returns the value of rank ``src``."""
+    def broadcast(self, value: Any, src: int, like: Tensor | None = None) -> Any:
+        """Returns the value of rank ``src``. Another member's must have the form of ``like``, if given."""
         message = b""
         if self.rank == src:
             message = dumps(value)
@@ -454,7 +455,7 @@ class Communicator:
             check_announced_size(int(size), f"the value of rank {src}")
         data = bytearray(message) or bytearray(int(size))
         self.broadcast_tensor(torch.frombuffer(data, dtype=torch.uint8), src)
-        return loads(bytes(data))
+        return receive(bytes(data), like)
 
     def substitute_broadcast(self, value: Any, src: int) -> Any:
         """Returns the value of the process of this node that has the local rank of ``src``."""
@@ -489,9 +490,9 @@ class Communicator:
             if all(of_node):  # a node that fails is absent as a whole
                 by_rank.extend(zip(ranks, of_node))
         by_rank.sort()
-        decode: Callable[[bytes], Any] = loads
+        decode: Callable[[bytes], Any] = receive
         if not copies:
-            decode = functools.cache(loads)
+            decode = functools.cache(receive)
         return {rank: decode(message) for rank, message in by_rank}
 
     def barrier(self) -> None:

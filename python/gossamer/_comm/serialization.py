@@ -4,6 +4,7 @@ import base64
 import collections
 import contextlib
 import copy
+import dataclasses
 import json
 import math
 import pathlib
@@ -19,7 +20,7 @@ from torch.utils._pytree import tree_leaves
 
 from .._core import ErrorCode, check_announced_size, check_json_depth
 from .._runtime.errors import ConfigError, Error, printable
-from .tensors import as_bytes, is_opaque, is_sharded, local
+from .tensors import as_bytes, from_bytes, is_opaque, is_sharded, local
 
 _SEQUENCES: dict[str, Any] = {"list": list, "tuple": tuple, "set": set}
 _MAPPINGS: dict[str, Any] = {
@@ -37,6 +38,19 @@ class MalformedError(Error):
     """Data from a peer or a file is not what this module writes."""
 
     code = ErrorCode.CORRUPT
+
+
+@dataclasses.dataclass(eq=False)
+class PackedTensor:
+    """The parts of a tensor subclass that another member has sent. Only ``Forms`` builds a tensor from them.
+
+    A subclass can report any shape, whatever memory it has, so the sender must not choose the class.
+    """
+
+    kind: str
+    inner: dict[str, Any]
+    context: Any
+    shape: torch.Size
 
 
 @contextlib.contextmanager
@@ -84,6 +98,8 @@ def encode(value: Any, path: str, tensors: dict[str, Tensor]) -> Any:
         value = value.item()
     if value is None or isinstance(value, bool | int | float | str):
         return value
+    if isinstance(value, PackedTensor):  # it stays packed in this process's own checkpoints
+        return ["packed", value.kind, encode([value.inner, value.context, value.shape, None], path, tensors)]
     if isinstance(value, Tensor) and is_opaque(value):
         return _encode_subclass(value, path, tensors)
     if isinstance(value, Tensor) and value.layout == torch.strided:
@@ -118,12 +134,17 @@ def encode(value: Any, path: str, tensors: dict[str, Tensor]) -> Any:
     )
 
 
+def class_path(value: object) -> str:
+    """Returns the name under which the class of a tensor is stored."""
+    return f"{type(value).__module__}.{type(value).__qualname__}"
+
+
 def _encode_subclass(value: Tensor, path: str, tensors: dict[str, Tensor]) -> Any:
     """Encodes a tensor with its own data format, such as a quantized one, through the tensors inside it."""
     wrapper: Any = value
     if is_sharded(value):
         wrapper = local(value)
-    kind = f"{type(wrapper).__module__}.{type(wrapper).__qualname__}"
+    kind = class_path(wrapper)
     if _tensor_subclass(kind) is not type(wrapper):
         raise ConfigError(
             f"cannot serialize {path} of type {kind}; a tensor subclass must be defined at the top level "
@@ -139,10 +160,13 @@ class Decoder:
 
     Args:
         read: Returns the bytes of a named tensor, on the CPU, or None for a tensor of zeros.
+        is_foreign: Whether another member of an invited job has sent the data. Each tensor subclass then
+            becomes a ``PackedTensor``.
     """
 
-    def __init__(self, read: Callable[[str], Tensor | None]) -> None:
+    def __init__(self, read: Callable[[str], Tensor | None], is_foreign: bool = False) -> None:
         self._read = read
+        self._is_foreign = is_foreign
         self._used_names: set[str] = set()
 
     def decode(self, node: Any, devices: Mapping[str, torch.device]) -> Any:
@@ -168,6 +192,9 @@ class Decoder:
             case ["sparse", layout, parts]:
                 indices, values, shape = self._value(parts, devices)
                 return _sparse_tensor(indices, values, torch.Size(shape), _SPARSE_LAYOUTS[layout])
+            case ["subclass" | "packed" as tag, str(kind), parts] if self._is_foreign or tag == "packed":
+                inner, context, shape, _ = self._value(parts, devices)
+                return PackedTensor(kind, dict(inner), context, torch.Size(shape))
             case ["subclass", str(kind), parts]:
                 subclass = _tensor_subclass(kind)
                 if not subclass:
@@ -202,7 +229,7 @@ class Decoder:
         self._used_names.add(name)
         data = self._read(name)
         if data is not None:
-            return data.view(dtype).view(shape).to(device)
+            return from_bytes(data, dtype, shape).to(device)
         if device.type == "cpu":
             check_announced_size(math.prod(shape) * dtype.itemsize, f"tensor '{name}'")
         return torch.zeros(shape, dtype=dtype, device=device)
@@ -245,6 +272,12 @@ def check_text(value: Any) -> None:
         )
 
 
+def check_counts(*counts: Any) -> None:
+    """Raises MalformedError unless all are natural numbers. A loop that starts far below 0 would not end."""
+    if not all(isinstance(count, int) and count >= 0 for count in counts):
+        raise MalformedError(f"the loaded state is corrupt: it has the counts {counts!r:.80}")
+
+
 def dumps(value: Any) -> bytes:
     """Serializes a value for a collective."""
     tensors: dict[str, Tensor] = {}
@@ -256,14 +289,14 @@ def dumps(value: Any) -> bytes:
     return message
 
 
-def loads(message: bytes) -> Any:
-    """Reverses ``dumps()``. Tensors are returned on the CPU. Raises Error as ``Decoder.decode()`` does."""
+def loads(message: bytes, is_foreign: bool = False) -> Any:
+    """Reverses ``dumps()``. Tensors are returned on the CPU. See ``Decoder`` for the flag and the errors."""
     header, _, data = message.partition(b"\n")
     tensors = {}
     if data:
         with _rejecting_malformed():
             tensors = safetensors.torch.load(data)
-    return Decoder(lambda name: tensors[name].clone()).decode(from_json(header), {})
+    return Decoder(lambda name: tensors[name].clone(), is_foreign).decode(from_json(header), {})
 
 
 def deep_copy(value: Any) -> Any:

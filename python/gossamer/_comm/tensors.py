@@ -24,6 +24,13 @@ def local(tensor: Any) -> Tensor:
     return tensor.data
 
 
+def sharding_of(tensor: Any) -> tuple[Any, ...] | None:
+    """Returns what decides which part of a DTensor each process holds, and None for any other tensor."""
+    if not is_sharded(tensor):
+        return None
+    return tensor.shape, tensor.device_mesh, tuple(tensor.placements)
+
+
 def shard_like(parameter: Any, tensor: Tensor) -> Tensor:
     """Wraps ``tensor`` as the local shard of a DTensor if ``parameter`` is one."""
     if not is_sharded(parameter):
@@ -60,6 +67,13 @@ def is_opaque(tensor: Tensor) -> bool:
 def as_bytes(tensor: Tensor) -> Tensor:
     """Returns a dense tensor's bytes in row-major order. Copies only if the tensor is not contiguous."""
     return flatten(local(tensor).resolve_conj().contiguous()).view(torch.uint8)
+
+
+def from_bytes(data: Tensor, dtype: torch.dtype, shape: Sequence[int]) -> Tensor:
+    """Reverses ``as_bytes()`` for data that another peer has sent. Copies only booleans."""
+    if dtype == torch.bool:  # kernels that count and then select elements assume that each byte is 0 or 1
+        return data.view(torch.uint8).ne(0).view(shape)
+    return data.view(dtype).view(shape)
 
 
 def flatten(tensor: Tensor) -> Tensor:

@@ -53,10 +53,15 @@ def stored_moments(state: State) -> Any:
     return stored if type(stored) is Tensor else local(stored)
 
 
+def _is_of_bitsandbytes(state: State) -> bool:
+    """The keys alone would not do, because another member could add them to the state of a plain Adam."""
+    return "absmax2" in state and stored_moments(state).dtype == torch.uint8
+
+
 def block_codes(state: State) -> BlockCodes | None:
     """Describes the second moments if they are quantized in a known format."""
     stored = stored_moments(state)
-    if "absmax2" in state:
+    if _is_of_bitsandbytes(state):
         return BlockCodes(stored, state["absmax2"], _BITSANDBYTES_BLOCK_SIZE, state["qmap2"])
     if type(stored) is Tensor:
         return None
@@ -72,7 +77,7 @@ def block_codes(state: State) -> BlockCodes | None:
 def read_moments(state: State) -> Tensor:
     """Returns the second moments themselves, or a decoded copy if they are quantized."""
     stored = stored_moments(state)
-    if "absmax2" in state:
+    if _is_of_bitsandbytes(state):
         scales = state["absmax2"]
         return sys.modules["bitsandbytes.functional"].dequantize_blockwise(
             stored.to(scales.device), absmax=scales, code=state["qmap2"], blocksize=_BITSANDBYTES_BLOCK_SIZE
@@ -85,7 +90,7 @@ def read_moments(state: State) -> Tensor:
 def write_moments(state: State, values: Tensor) -> None:
     """Replaces the second moments in place."""
     stored = stored_moments(state)
-    if "absmax2" in state:
+    if _is_of_bitsandbytes(state):
         scales = state["absmax2"]
         codes, quantization = sys.modules["bitsandbytes.functional"].quantize_blockwise(
             values.to(scales.device).contiguous(), code=state["qmap2"], blocksize=_BITSANDBYTES_BLOCK_SIZE

@@ -16,8 +16,10 @@ from .._runtime.errors import printable
 
 # An optimizer that contains others has their settings, but not their constructors.
 _COMMON_SETTINGS = ("lr", "weight_decay", "betas", "eps", "momentum")
-# Constructor arguments that hold progress or select an implementation.
-_NOT_SETTINGS = {"params", "last_epoch", "verbose", "foreach", "fused", "capturable", "differentiable"}
+# Constructor arguments that select an optimizer's kernels.
+IMPLEMENTATION_OPTIONS = ("foreach", "fused", "capturable", "differentiable")
+# Those, and the ones that hold progress.
+_NOT_SETTINGS = {"params", "last_epoch", "verbose", *IMPLEMENTATION_OPTIONS}
 
 
 def hyperparameters(owner: Any) -> dict[str, str]:
@@ -29,7 +31,7 @@ def hyperparameters(owner: Any) -> dict[str, str]:
         return _of_optimizer(owner)
     values = {}
     if isinstance(owner, LRScheduler):
-        for name in _argument_names(owner):
+        for name in argument_names(owner):
             text = _format(getattr(owner, name, None))
             if text:
                 values[name] = text
@@ -71,7 +73,7 @@ def reporting_replaced(owners: Iterable[Any], remedy: str, enabled: bool) -> Ite
 
 def _of_optimizer(optimizer: Optimizer) -> dict[str, str]:
     # Accelerate's wrapper has the groups of the optimizer inside it, but not its constructor.
-    names = [*_COMMON_SETTINGS, *_argument_names(getattr(optimizer, "optimizer", optimizer))]
+    names = [*_COMMON_SETTINGS, *argument_names(getattr(optimizer, "optimizer", optimizer))]
     groups = [_unscheduled(group) for group in optimizer.param_groups]
     values = {}
     for name in names:
@@ -92,8 +94,8 @@ def _unscheduled(group: Mapping[str, Any]) -> dict[str, Any]:
     return values
 
 
-def _argument_names(owner: Any) -> list[str]:
-    """Includes the arguments of base classes, to which a subclass may pass ``**kwargs``."""
+def argument_names(owner: Any) -> list[str]:
+    """Returns the names of the constructor's settings, and of those that it may pass to base classes."""
     names: list[str] = []
     for kind in type(owner).__mro__:
         constructor = vars(kind).get("__init__")

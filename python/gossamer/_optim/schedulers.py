@@ -14,12 +14,16 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import ChainedScheduler, LRScheduler, ReduceLROnPlateau
 
+from .._comm.forms import Forms
+from .._comm.serialization import MalformedError
 from .._runtime.errors import ConfigError
 
 _REMEDY = (
     "call its step() in every iteration, or only between the epochs of gossip.epochs(); SequentialLR and "
     "LambdaLR express schedules with several phases"
 )
+# Far more than a peer can miss while it joins, yet few enough that a dishonest count cannot make it hang.
+_MAX_FOREIGN_CALLS = 10**6
 
 
 class _Rewind:
@@ -41,11 +45,11 @@ class _Rewind:
         self.scheduler.load_state_dict(self.position["state"])
         groups = self.scheduler.optimizer.param_groups
         for group, values in zip(groups, self.position["groups"], strict=False):
-            for key, value in values.items():
+            for key in values.keys() & self._SCHEDULED:
                 if isinstance(group[key], Tensor):  # a captured graph refers to its memory
-                    group[key].copy_(value)
+                    group[key].copy_(values[key])
                 else:
-                    group[key] = value
+                    group[key] = values[key]
 
 
 class SchedulerSync:
@@ -76,6 +80,7 @@ class SchedulerSync:
         self._surplus: dict[str, int] = {}  # the calls that have yet to be undone
         self._rewinds: dict[str, list[_Rewind]] = {}  # ways back to its last two positions
         self._saved_positions: dict[str, list[Mapping[str, Any]]] = {}  # those positions, as loaded
+        self._forms: Forms | None = None  # set if the loaded state was another member's
 
     def check(self, name: str, value: object, of_rank: bool) -> None:
         """Raises ConfigError if ``value`` is a scheduler that could not follow the step of this run."""
@@ -122,8 +127,17 @@ class SchedulerSync:
             "positions": positions,
         }
 
-    def load_state_dict(self, state: Mapping[str, Any], names: Iterable[str]) -> None:
-        """Loads the state. ``names`` are those of the registered objects that were saved with it."""
+    def load_state_dict(
+        self, state: Mapping[str, Any], names: Iterable[str], forms: Forms | None = None
+    ) -> None:
+        """Loads the state.
+
+        Args:
+            state: The result of ``state_dict()``.
+            names: Those of the registered objects that were saved with it.
+            forms: Checks the state, if it is from another member of an invited job.
+        """
+        self._forms = forms
         self.step = state["step"]
         self._restored = list(names)
         self._missed = dict(state["missed"])
@@ -168,6 +182,9 @@ class SchedulerSync:
     def _catch_up_one(self, name: str, scheduler: LRScheduler, jump: int) -> None:
         """Makes or undoes calls of a scheduler. ``jump`` is how far other peers have moved the job's step."""
         positions = self._saved_positions.pop(name, None)
+        if positions and self._forms:
+            own = _Rewind(scheduler).position
+            positions = [self._forms.conform(position, own, name) for position in positions]
         if positions:
             self._rewinds[name] = [_Rewind(scheduler, position) for position in positions]
 
@@ -189,6 +206,10 @@ class SchedulerSync:
             calls_per_step = self._advances.get(name) or 0
             calls = self._remove_surplus(name, scheduler, calls + jump * calls_per_step)
 
+        if self._forms and calls > _MAX_FOREIGN_CALLS:
+            raise MalformedError(
+                f"another member claims that the scheduler '{name}' has missed {calls} calls; join again"
+            )
         for _ in range(calls):
             _repeat_call(scheduler)
         self._before[name] = _calls_of(scheduler)

@@ -15,7 +15,7 @@ from torch.nn.utils.parametrizations import _SpectralNorm
 from torch.nn.utils.spectral_norm import SpectralNorm
 
 from .._comm.communicator import Communicator
-from .._comm.tensors import CHUNK_SIZE, as_bytes, is_dense, is_sharded, local
+from .._comm.tensors import CHUNK_SIZE, as_bytes, from_bytes, is_dense, is_sharded, local
 from .._core import AverageBase
 from .._runtime.errors import ConfigError, SourceLostError
 
@@ -265,7 +265,7 @@ class TensorCombiner:
         """Returns the values that rank ``root`` has for one of the ``_batches()``."""
         first_name, first = next(iter(batch.items()))
         if not is_dense(first):  # it is alone in its batch
-            return {first_name: self._comm.broadcast(first, root).to(first.device)}
+            return {first_name: self._comm.broadcast(first, root, like=first).to(first.device)}
 
         values = {name: local(tensor).clone() for name, tensor in batch.items()}
         if len(values) == 1:  # it may be large, so it is not copied again
@@ -276,7 +276,7 @@ class TensorCombiner:
         self._comm.broadcast_tensor(data, root, is_sharded(first))
         parts = data.split([value.nbytes for value in values.values()])
         for value, part in zip(values.values(), parts, strict=True):
-            value.copy_(part.clone().view(value.dtype).view(value.shape))  # the clone is aligned
+            value.copy_(from_bytes(part.clone(), value.dtype, value.shape))  # the clone is aligned
         return values
 
 

@@ -5,6 +5,7 @@ import math
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, cast
 
+from .._comm.serialization import check_counts
 from .._runtime.errors import ConfigError
 from .._runtime.loop import ExplicitLoop
 from .dealing import DealtLoader, Shares, deal_samples
@@ -127,9 +128,10 @@ class BalancedEpochs(Epochs):
     def load_state_dict(self, state: Mapping[str, Any], *, own: bool) -> None:
         super().load_state_dict(state, own=own)
         self._random, self._saved_loader, self._reader_before, self._pending = {}, {}, {}, {}
-        self._counted, self._read = self._first_step or 0, {}
+        self._counted, self._read = max(self._first_step or 0, 0), {}
         self._repeats.clear()
         if saved := state.get("balance"):
+            check_counts(saved["counted"], saved["offset"])
             self._seed, self._counted, self._offset = saved["seed"], saved["counted"], saved["offset"]
             self._shares.seeds[: len(saved["framework_seeds"])] = saved["framework_seeds"]
             self._repeats += [(start, list(positions)) for start, positions in saved["repeats"]]

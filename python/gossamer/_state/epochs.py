@@ -14,7 +14,7 @@ import numpy as np
 import torch
 from torch.utils.data import BatchSampler, DataLoader, Dataset, DistributedSampler, IterableDataset
 
-from .._comm.serialization import encode
+from .._comm.serialization import check_counts, encode
 from .._runtime import rng
 from .._runtime.errors import ConfigError
 from .._runtime.loop import ExplicitLoop, check_total
@@ -204,6 +204,7 @@ class Epochs:
 
         Two ranks would otherwise draw the same batches, and a loader may unpickle its state.
         """
+        check_counts(state["epoch"], state["offset"])
         self._epoch, self._first_step, self._length = state["epoch"], state["first_step"], state["length"]
         self._division, self._offset, self._served = state["division"], state["offset"], None
         self._short_length, self._regular_steps = state["short_length"], state["regular_steps"]

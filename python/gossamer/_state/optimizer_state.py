@@ -1,26 +1,21 @@
 """Saves and restores the optimizers. Their state dicts are opaque, and may have any form."""
 
-import math
 import weakref
 from collections.abc import Callable, Mapping
 from typing import Any
 
-import torch
 from torch import Tensor
-from torch.optim import SGD, Adagrad, Adam, AdamW, Optimizer
+from torch.optim import Optimizer
 
-from .._comm.serialization import MalformedError, encode
-from .._comm.tensors import checksum, is_sharded, local, shard_like
-from .._core import has_foreign_members
+from .._comm.forms import Forms
+from .._comm.serialization import PackedTensor, encode
+from .._comm.tensors import checksum, is_sharded, shard_like, sharding_of
 from .._optim.hyperparameters import warn_about_replaced
 from .._optim.moments import reset_momentum
 from .._optim.optimizer_set import OptimizerSet
-from .._optim.optimizers import is_built_in, nested_optimizers, parameters_of
-from .._runtime.classes import is_instance
+from .._optim.optimizers import parameters_of
 from .._runtime.errors import ConfigError
-
-# The state of PyTorch's fused optimizers that has one element per weight.
-_FUSED_STATE = {"exp_avg", "exp_avg_sq", "max_exp_avg_sq", "momentum_buffer", "sum"}
+from .optimizer_form import keeping_form, load_foreign
 
 
 class OptimizerStates:
@@ -30,8 +25,9 @@ class OptimizerStates:
         pending: Loaded entries by name, until the script attaches their optimizers.
     """
 
-    def __init__(self, optimizers: OptimizerSet) -> None:
+    def __init__(self, optimizers: OptimizerSet, forms: Forms) -> None:
         self._optimizers = optimizers
+        self._forms = forms
         self.pending: dict[str, Any] = {}
         # The values in the parameter groups that were loaded since the last step.
         self._loaded_groups: weakref.WeakKeyDictionary[Optimizer, list[Any]] = weakref.WeakKeyDictionary()
@@ -92,15 +88,24 @@ class OptimizerStates:
             self._optimizers.idle.discard(optimizer)
         if entry["stepped"]:
             self._optimizers.stepped.add(optimizer)
-        if "state_dict" in entry:
-            optimizer.load_state_dict(_restore_shards(optimizer, entry["state_dict"], entry["shards"]))
-            check_sizes(optimizer)
-        else:  # see keep_only_groups()
-            for group, saved in zip(optimizer.param_groups, entry["param_groups"], strict=False):
-                group.update(_copy_values(saved))
+        self._load_state(optimizer, entry)
         if entry.get("reset_momentum"):
             reset_momentum(optimizer)
         self._loaded_groups[optimizer] = [_copy_values(group) for group in optimizer.param_groups]
+
+    def _load_state(self, optimizer: Optimizer, entry: Mapping[str, Any]) -> None:
+        forms = self._forms if entry.get("is_foreign") else None
+        if "state_dict" not in entry:  # see keep_only_groups()
+            with keeping_form(optimizer, forms):
+                for group, saved in zip(optimizer.param_groups, entry["param_groups"], strict=False):
+                    group.update(_copy_values(saved))
+            return
+        state_dict = _restore_shards(optimizer, entry["state_dict"], entry["shards"])
+        if forms:
+            load_foreign(optimizer, state_dict, type(optimizer).__name__, forms)
+        else:
+            with keeping_form(optimizer, None):
+                optimizer.load_state_dict(state_dict)
 
     def restore_groups(self, optimizer: Optimizer) -> None:
         """Undoes changes of the parameter groups since they were loaded, unless a step has followed."""
@@ -138,62 +143,6 @@ def state_checksums(optimizer: Optimizer) -> list[int]:
     return [checksum(tensor) for tensor in tensors.values() if tensor.data_ptr() not in hyperparameters]
 
 
-def check_sizes(owner: Any) -> None:
-    """Raises MalformedError if loaded state would overrun a kernel of ``owner`` or an optimizer inside it."""
-    for optimizer in nested_optimizers(owner):
-        _check_shapes(optimizer)
-        _check_bitsandbytes(optimizer)
-
-
-def _check_shapes(optimizer: Optimizer) -> None:
-    """Loaded state can select PyTorch's fused kernels, which write past the end of a tensor that is short."""
-    if not isinstance(optimizer, SGD | Adagrad | Adam | AdamW):
-        return
-    # A subclass with its own step() may use other shapes, but it may also call those kernels.
-    if not (is_built_in(optimizer) or has_foreign_members()):
-        return
-    for parameter in parameters_of(optimizer):
-        state = optimizer.state.get(parameter, {})
-        for key in state.keys() & _FUSED_STATE:
-            if isinstance(state[key], Tensor) and local(state[key]).shape != local(parameter).shape:
-                optimizer.state.clear()
-                raise MalformedError(
-                    f"the loaded '{key}' of {type(optimizer).__name__} has the shape {list(state[key].shape)}"
-                    f", but its parameter has {list(parameter.shape)}; pass the same parameters, in the same "
-                    "order, as the process that saved it"
-                )
-
-
-def _check_bitsandbytes(optimizer: Any) -> None:
-    """Its kernels receive bare pointers, and derive all sizes from the parameter."""
-    if not (has_foreign_members() and is_instance(optimizer, "bitsandbytes.optim.optimizer.Optimizer8bit")):
-        return
-    block_size = levels = 256
-    momenta = 2 if optimizer.optimizer_name == "ademamix" else 1
-    for parameter in parameters_of(optimizer):
-        state = optimizer.state.get(parameter)
-        if not state:
-            continue
-        size, dtype = parameter.numel(), state["state1"].dtype
-        blocks = math.ceil(size / block_size)
-        expected = {
-            "state1": (momenta * size, dtype),
-            "state2": (size, dtype),
-            "absmax1": (momenta * blocks, torch.float32),
-            "absmax2": (blocks, torch.float32),
-            "qmap1": (levels, torch.float32),
-            "qmap2": (levels, torch.float32),
-            "unorm_vec": (1, torch.float32),
-        }
-        for key in state.keys() & expected.keys():
-            if (state[key].numel(), state[key].dtype) != expected[key]:
-                optimizer.state.clear()
-                raise MalformedError(
-                    f"the loaded '{key}' of {type(optimizer).__name__} does not fit its parameter; use the "
-                    "same parameters and a current version of bitsandbytes on all machines"
-                )
-
-
 def _copy_values(group: Mapping[str, Any]) -> dict[str, Any]:
     values = {}
     for key, value in group.items():
@@ -204,13 +153,13 @@ def _copy_values(group: Mapping[str, Any]) -> dict[str, Any]:
     return values
 
 
-def _map_tensors(value: Any, function: Callable[[Tensor], Any], path: str) -> Any:
+def _map_tensors(value: Any, function: Callable[[Any], Any], path: str) -> Any:
     """Applies a function to the tensors of a state dict, in an order that a checkpoint preserves.
 
     Raises:
         ConfigError: The state dict has a container that a checkpoint would not give back as it was.
     """
-    if isinstance(value, Tensor):
+    if isinstance(value, Tensor | PackedTensor):
         return function(value)
     if isinstance(value, Mapping):
         if any(isinstance(key, Tensor) for key in value):
@@ -240,14 +189,14 @@ def _locate_shards(optimizer: Optimizer, state_dict: Any, name: str) -> list[int
     layouts = {}
     for index, parameter in enumerate(parameters_of(optimizer)):
         if is_sharded(parameter):
-            layouts[_layout(parameter)] = index
+            layouts[sharding_of(parameter)] = index
     shards: list[int | None] = []
 
     def locate(tensor: Tensor) -> None:
         if not is_sharded(tensor):
             shards.append(None)
-        elif _layout(tensor) in layouts:
-            shards.append(layouts[_layout(tensor)])
+        elif sharding_of(tensor) in layouts:
+            shards.append(layouts[sharding_of(tensor)])
         else:
             raise ConfigError(
                 f"cannot save {name}, because it has a DTensor of shape {list(tensor.shape)} that is sharded "
@@ -264,14 +213,12 @@ def _restore_shards(optimizer: Optimizer, state_dict: Any, shards: list[int | No
         return state_dict
     parameters, indices = parameters_of(optimizer), iter(shards)
 
-    def restore(tensor: Tensor) -> Tensor:
+    def restore(tensor: Tensor | PackedTensor) -> Tensor | PackedTensor:
         index = next(indices)
+        if isinstance(tensor, PackedTensor):  # it will be sharded like the tensor that it replaces
+            return tensor
         if index is None or is_sharded(tensor):  # Gossip.state_dict() keeps DTensors as they are
             return tensor
         return shard_like(parameters[index], tensor.to(parameters[index].device))
 
     return _map_tensors(state_dict, restore, type(optimizer).__name__)
-
-
-def _layout(tensor: Any) -> tuple[Any, ...]:
-    return tensor.shape, tensor.device_mesh, tuple(tensor.placements)

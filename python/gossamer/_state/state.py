@@ -4,7 +4,7 @@ import contextlib
 import math
 import warnings
 import weakref
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Protocol
 
 import torch
@@ -14,6 +14,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader
 
 from .._comm.communicator import Communicator
+from .._comm.forms import Forms, reject_packed
 from .._comm.measures import measure_magnitudes
 from .._comm.serialization import Decoder, MalformedError, check_text, deep_copy, encode, from_json, to_json
 from .._comm.tensors import (
@@ -24,7 +25,7 @@ from .._comm.tensors import (
     local,
     unshard,
 )
-from .._core import STATE_CHECK_INTERVAL, Checkpointer, StateSource, TensorRole, has_foreign_members
+from .._core import STATE_CHECK_INTERVAL, Checkpointer, StateSource, TensorRole
 from .._optim.hyperparameters import reporting_replaced
 from .._optim.moments import known_moments, known_momentum
 from .._optim.optimizer_set import OptimizerSet
@@ -35,7 +36,8 @@ from . import extra_state
 from .balanced_epochs import BalancedEpochs
 from .dealing import Shares
 from .epochs import Epochs
-from .optimizer_state import OptimizerStates, check_sizes, keep_only_groups, state_checksums
+from .optimizer_form import load_foreign
+from .optimizer_state import OptimizerStates, keep_only_groups, state_checksums
 from .rank_state import RankFile, is_loader
 from .replica import ModelReplica, assign
 
@@ -91,6 +93,9 @@ class TrainingState:
     rank's state. A pending state whose name is in ``_of_rank`` has therefore always come from this rank,
     whatever other peers claim.
 
+    State from another member of an invited job is *foreign*, and must have the form of its owner's own. While
+    it is pending, it remains foreign, also in this process's checkpoints.
+
     Attributes:
         user_values: The keyword arguments of the last ``save()``, or those that were loaded.
         reports_changes: Whether to warn if loaded hyperparameters replace those of the script.
@@ -108,6 +113,7 @@ class TrainingState:
         replica: ModelReplica,
         optimizers: OptimizerSet,
         parts: Mapping[str, StatePart],
+        resizable: Sequence[str],
     ) -> None:
         self._comm, self._flat = comm, comm.flat
         self._checkpointer = checkpointer
@@ -124,6 +130,8 @@ class TrainingState:
         self._random_in_loop: dict[str, Any] | None = None  # loaded, until that loop continues
         self._objects: dict[str, Stateful] = {}
         self._pending_objects: dict[str, Any] = {}
+        self._foreign: set[str] = set()  # the names of the pending objects that another member has sent
+        self._forms = Forms(resizable)
         self._of_rank: set[str] = set()  # the names of the objects that belong to this rank
         self._awaited: set[str] = set()  # those whose state must come from the rank's file
         self._has_rank_state = False  # this process has trained, or has loaded a state
@@ -135,7 +143,7 @@ class TrainingState:
         self._filed_at: int | None = None
         self._in_dry_run = False  # as of the last catch_up(); the worker's callbacks cannot ask it
         self._saved_processes = comm.regular_size  # of the job that saved the pending objects
-        self._optimizer_states = OptimizerStates(optimizers)
+        self._optimizer_states = OptimizerStates(optimizers, self._forms)
         # Checksums of the weights (under None) and the optimizers, while the script must not change them.
         self._guarded: dict[Optimizer | None, list[int]] = {}
         self._measurement: Callable[[], list[tuple[str, float, bool]]] | None = None  # in flight on a GPU
@@ -164,6 +172,7 @@ class TrainingState:
                     self._schedulers.forget_positions([name])
                     if name in self._pending_objects:
                         del self._pending_objects[name]
+                        self._foreign.discard(name)
                         self._awaited.add(name)
                 self._of_rank.add(name)
             else:
@@ -340,6 +349,7 @@ class TrainingState:
             "modules": {name: module.get_extra_state() for name, module in self._stateful_modules().items()},
             "optimizers": self._optimizer_states.collect(),
             "objects": self._object_states(names),
+            "foreign": sorted(self._foreign),
             "of_rank": sorted(self._of_rank - set(loaders)),
             "loaders": loaders,
             "schedulers": self._schedulers.state_dict(self._unmade_scheduler_calls()),
@@ -405,7 +415,7 @@ class TrainingState:
             is_partial: Whether the owners of missing entries are meant to keep their own state.
         """
         with self._replica.in_training_mode(always=True):
-            self._restore_model(state["model"], source, read)
+            self._restore_model(state["model"], source, read, is_foreign)
         if source != StateSource.PEER:  # a rejoining peer's worker has received the parameters itself
             self._comm.push_model()
         self._restore_extra_states(state, is_foreign)
@@ -413,10 +423,15 @@ class TrainingState:
             return
 
         self._optimizer_states.pending = dict(state["optimizers"])
+        if is_foreign:
+            for entry in self._optimizer_states.pending.values():
+                entry["is_foreign"] = True
         saved_rank, self._saved_processes = state["epochs"]["process"]
         is_of_rank = source != StateSource.PEER and not is_foreign and saved_rank == self._comm.rank
         self._resumed_step = None if source == StateSource.PEER else int(state["schedulers"]["step"])
         self._take_objects(state, is_of_rank)
+        foreign = state["objects"] if is_foreign else state.get("foreign", ())
+        self._foreign = (self._pending_objects.keys() & foreign) - self._of_rank
         self._optimizers.stepped.clear()
         self.epochs.load_state_dict(state["epochs"], own=is_of_rank)
         # If the script has yet to end an older epoch, its end-of-epoch code would advance the new state.
@@ -436,7 +451,9 @@ class TrainingState:
         self._random_in_loop = None
         if is_own and state["in_loop"]:
             self._random_in_loop = state["rng"]
-        self._schedulers.load_state_dict(state["schedulers"], state["objects"])
+        self._schedulers.load_state_dict(
+            state["schedulers"], state["objects"], self._forms if is_foreign else None
+        )
         self._schedulers.forget_positions(self._of_rank - set(state["of_rank"] if is_of_rank else ()))
 
     def _restore_extra_states(self, state: Mapping[str, Any], is_foreign: bool) -> None:
@@ -483,7 +500,7 @@ class TrainingState:
             warnings.warn(f"the checkpoint has no state for {', '.join(sorted(missing))}", stacklevel=3)
 
     def _restore_model(
-        self, model: Mapping[str, Any], source: StateSource, read: Callable[[Any], Tensor]
+        self, model: Mapping[str, Any], source: StateSource, read: Callable[[Any], Tensor], is_foreign: bool
     ) -> None:
         targets = self._model_tensors(with_parameters=True)
         modules = {clean_name(f"{name}."): module for name, module in self._flat.model.named_modules()}
@@ -493,11 +510,16 @@ class TrainingState:
             if name in targets:
                 value = read(entry)
                 # validate() has seen only the announced shapes, and native code relies on the real ones.
-                if name in parameters and value.shape != local(targets[name]).shape:
+                if name in parameters and getattr(value, "shape", None) != local(targets[name]).shape:
                     raise MalformedError(f"the loaded state is corrupt: '{name}' has the wrong shape")
+                if is_foreign:
+                    value = self._forms.conform(value, local(targets[name]), name)
                 assign(targets[name], value)
             elif f"{path}." in modules:  # a buffer that the module creates on first use
-                modules[f"{path}."].register_buffer(attribute, read(entry).to(self._flat.device))
+                value = read(entry)
+                if is_foreign:
+                    value = self._forms.conform(value, None, name, implied=lambda _: False)
+                modules[f"{path}."].register_buffer(attribute, value.to(self._flat.device))
         self._replica.unique_frozen.update(self._flat.frozen.keys() & model.keys())
         if source != StateSource.PEER:
             self._flat.write()
@@ -617,14 +639,24 @@ class TrainingState:
         is_foreign: bool,
     ) -> None:
         """Called by the worker with the result of ``export_state()``."""
-        absent = set(omitted)
+        with _rejecting_foreign() if is_foreign else contextlib.nullcontext():
+            self._import_state(metadata, source, reset_momentum, set(omitted), is_outline, is_foreign)
 
+    def _import_state(
+        self,
+        metadata: bytes,
+        source: StateSource,
+        reset_momentum: bool,
+        absent: set[str],
+        is_outline: bool,
+        is_foreign: bool,
+    ) -> None:
         def read_bytes(name: str) -> Tensor | None:
             if name in absent:
                 return None
             return torch.frombuffer(self._checkpointer.read_tensor(name), dtype=torch.uint8).clone()
 
-        decoder = Decoder(read_bytes)
+        decoder = Decoder(read_bytes, is_foreign)
         keeps_own = is_outline and self._steps_taken > 0  # an outline for a dry run precedes the first step
         if source == StateSource.PEER:
             self._replica.copies.stop_following()
@@ -642,6 +674,8 @@ class TrainingState:
             ) from error
         if is_foreign:
             check_text([list(state["model"]), state["optimizers"], state["parts"], state["schedulers"]])
+            for key in state.keys() - {"model", "modules", "optimizers", "objects"}:
+                reject_packed(state[key], key)
         self.validate(state)
         self.is_outline = is_outline and not keeps_own
         if is_outline:
@@ -759,13 +793,15 @@ class TrainingState:
         if isinstance(value, DataLoader) and getattr(value, "_iterator", None) is not None:
             stale = weakref.ref(value._iterator)
         state = self._pending_objects.pop(name)
-        may_be_foreign = has_foreign_members() and name not in self._of_rank
-        if may_be_foreign and isinstance(value, nn.Module | Optimizer | LRScheduler):
+        is_foreign = name in self._foreign
+        self._foreign.discard(name)
+        if is_foreign and isinstance(value, nn.Module | Optimizer | LRScheduler):
             check_text(state)
         extra_state.fill_in(state, value)
-        value.load_state_dict(state)
-        if may_be_foreign:
-            check_sizes(value)
+        if is_foreign:
+            load_foreign(value, state, name, self._forms)
+        else:
+            value.load_state_dict(state)
         if stale and stale() not in (None, getattr(value, "_iterator", None)):
             raise ConfigError(
                 f"the script holds an iterator of '{name}' from before its position was restored, which "
@@ -791,6 +827,20 @@ class TrainingState:
             if type(module).get_extra_state is not nn.Module.get_extra_state
             and not isinstance(module, torch.jit.ScriptModule)
         }
+
+
+@contextlib.contextmanager
+def _rejecting_foreign() -> Iterator[None]:
+    """Explains the errors that a missing field or one of the wrong type causes while a state is loaded."""
+    try:
+        yield
+    except ConfigError:
+        raise
+    except (LookupError, TypeError, ValueError, AttributeError) as error:
+        raise MalformedError(
+            f"cannot load the state that another member has sent: {error!r:.200}; use the same script and "
+            "version of Gossamer on all machines"
+        ) from error
 
 
 def _listed(names: set[str]) -> str:

@@ -20,10 +20,11 @@ from torch.utils._pytree import tree_map_only
 from .._checks.all_checks import Checks
 from .._comm.all_reduce import all_reduce
 from .._comm.communicator import Communicator
+from .._comm.forms import receive
 from .._comm.hosts import is_launched_as_node, shares_rank_with_siblings
 from .._comm.node import Node, ddp_wrappers
 from .._comm.parameters import reshard
-from .._comm.serialization import deep_copy, dumps, encode, loads
+from .._comm.serialization import deep_copy, dumps, encode
 from .._comm.tensors import float_chunks, is_sharded
 from .._core import Options, ScriptApi, StateSource
 from .._optim.copies import WeightCopies
@@ -142,6 +143,11 @@ class Gossip:
             --nproc-per-node`` and, in an elastic run, each torchrun that has a ``GOSSAMER_RANK``. False makes
             each process a peer, and True always groups them. For DDP or FSDP2 within the node, pass the
             result of ``gossamer.node_group()``.
+        resizable: The state that the script creates or resizes during training, as names or patterns, such
+            as ``["*.min_val", "*.max_val"]``. In a job with an invitation, another member may choose its
+            shapes, so list only what no kernel uses unchecked. Any other buffer, optimizer state or
+            registered state must have the form that it has in this process, or that its parameter implies.
+            The error for such state gives its name. Other jobs accept any shape.
         **settings: Any other config key, such as ``balance="auto"`` or ``mixing={"step_size": 0.4}``.
 
     Attributes:
@@ -182,10 +188,13 @@ class Gossip:
         broadcast_buffers: bool | None = None,
         check_overflow: bool | None = None,
         node_group: torch.distributed.ProcessGroup | bool | None = None,
+        resizable: Sequence[str] = (),
         **settings: Any,
     ) -> None:
         check_version(torch)
         _check_arguments(model, gradient_accumulation_steps, evaluate, evaluate_every)
+        if not (isinstance(resizable, list | tuple) and all(isinstance(name, str) for name in resizable)):
+            raise ConfigError(f"resizable must be a list of names or patterns, got {resizable!r:.80}")
         test = None
         if evaluate is not None:
             test = EvaluationFunction(evaluate, model)
@@ -234,7 +243,7 @@ class Gossip:
                 self._peer.worker.set_nominal_micro_batches(gradient_accumulation_steps)
             if comm.run.elastic and not broadcast_buffers:
                 buffers_with_gradients = False  # one member's bad statistics must not reach all members
-            self._create_state(buffers_with_gradients)
+            self._create_state(buffers_with_gradients, resizable)
             self.attach(*optimizers)
 
             self.output_dir: str = self._peer.reporter.output_dir
@@ -279,7 +288,7 @@ class Gossip:
         self.config = comm.run.config
         self.mixes_models = comm.mixes_models
 
-    def _create_state(self, buffers_with_gradients: bool) -> None:
+    def _create_state(self, buffers_with_gradients: bool, resizable: Sequence[str]) -> None:
         """Creates the objects that follow the model and its optimizers, and that checkpoints save."""
         comm = self._comm
         self._optimizers: OptimizerSet = OptimizerSet(comm)
@@ -294,7 +303,7 @@ class Gossip:
             "mixing_check": self._checks.mixing,
         }
         self._state: TrainingState = TrainingState(
-            comm, self._checkpointer, self._replica, self._optimizers, parts
+            comm, self._checkpointer, self._replica, self._optimizers, parts, resizable
         )
 
     def _keep_weights_on_stop(self, directory: str, remedy: str = "") -> None:
@@ -818,7 +827,7 @@ class Gossip:
         self._step.script_exchanged()
         device = self._comm.flat.device
         return {
-            rank: tree_map_only(Tensor, lambda t: t.to(device), loads(data))
+            rank: tree_map_only(Tensor, lambda t: t.to(device), receive(data))
             for rank, data in received.items()
         }
 

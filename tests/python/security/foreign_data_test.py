@@ -2,7 +2,6 @@
 
 import contextlib
 import os
-import sys
 from pathlib import Path
 
 import pytest
@@ -188,28 +187,6 @@ def test_parameter_keeps_its_shape(is_trainable):
         gossamer.simulate(run, 1)
 
 
-class Optimizer8bit(torch.optim.SGD):
-    """Stands in for the base class of bitsandbytes' optimizers."""
-
-    optimizer_name = "adam"
-
-
-@pytest.mark.parametrize("short", [None, "state1", "state2", "absmax1", "absmax2", "qmap1", "qmap2"])
-def test_short_state_does_not_reach_bitsandbytes(short, monkeypatch):
-    def run():
-        model = torch.nn.Linear(1, 600, bias=False)
-        optimizer = Optimizer8bit(model.parameters())
-        for name, size in {"state": 600, "absmax": 3, "qmap": 256}.items():
-            for key in f"{name}1", f"{name}2":
-                optimizer.state[model.weight][key] = torch.zeros(size - 1 if key == short else size)
-        with gossamer.join(model, optimizer) as gossip:
-            gossip.load_state_dict(gossip.state_dict())
-
-    monkeypatch.setitem(sys.modules, "bitsandbytes.optim.optimizer", sys.modules[__name__])
-    with raises(f"'{short}' of Optimizer8bit does not fit") if short else contextlib.nullcontext():
-        gossamer.simulate(run, 1)
-
-
 class CustomSGD(torch.optim.SGD):
     def step(self, closure=None):
         return super().step(closure)
@@ -345,7 +322,7 @@ def test_short_moment_does_not_reach_a_registered_optimizer(monkeypatch, wrap):
         state["objects"]["critic"]["state"][0] = {"momentum_buffer": torch.zeros(1)}
 
     forge_state(monkeypatch, forge)
-    with raises("'momentum_buffer' of SGD has the shape [1]"):
+    with raises("'SGD.momentum_buffer' is a Tensor of torch.float32 [1]"):
         resume_on_other_disks(register)
 
 

@@ -23,6 +23,7 @@ RUN = {
     "recipe job": ("docs/guides/fine-tuning.md", "train.sbatch python examples/recipes/fine_tune.py"),
     "recipe on one machine": ("docs/guides/fine-tuning.md", "--peers 1 --nproc-per-node 4"),
     "large.py": ("docs/guides/large-models.md", "# large.py"),
+    "Trainer with FSDP2": ("docs/guides/large-models.md", "fsdp=True"),
     "nodes.py": ("docs/reference/gpu.md", "# nodes.py"),
     "cluster check": ("docs/development/testing.md", "tests/gpu/cluster"),
 }
@@ -33,11 +34,6 @@ NOT_RUN = [
         "docs/guides/large-models.md",
         "python large.py 8",
         "nodes of one host would share its GPUs; the elastic job runs such nodes on two hosts",
-    ),
-    (
-        "docs/guides/large-models.md",
-        "fsdp=True",
-        "a fragment without a model; tests/frameworks/fsdp_trainer_test.py completes it on CPUs",
     ),
     ("docs/guides/large-models.md", "llama3_8b", "the model is too large; tests/titan runs a small one"),
     ("docs/guides/sites.md", "--nproc-per-node", "needs the sites of tests/network, which runs it on CPUs"),

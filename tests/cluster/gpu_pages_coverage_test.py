@@ -1,5 +1,6 @@
 """Checks that each GPU command of the documentation runs on the fake GPUs, or has a reason why not."""
 
+import re
 from pathlib import Path
 
 import pytest
@@ -34,6 +35,4 @@ def test_each_entry_is_on_its_page():
 def test_each_listed_command_has_a_test():
     names = "gpu_pages_test.py", "gpu_cluster_test.py"
     tests = "".join(Path(__file__).with_name(name).read_text() for name in names)
-    assert [
-        name for name in RUN if f'command("{name}")' not in tests and f'save("{name}")' not in tests
-    ] == []
+    assert set(re.findall(r'\b(?:command|script|save)\("(.+?)"\)', tests)) == set(RUN)

@@ -196,6 +196,16 @@ def test_trainer(directory, gpus):
 
 
 @pytest.mark.long
+def test_trainer_with_fsdp(directory):
+    """The guide's fragment gets the imports, the model and the data of the other guide's script."""
+    beginning, _, _ = script("with_trainer.py").partition("args = ")
+    (directory / "with_trainer.py").write_text(beginning + script("Trainer with FSDP2"))
+    log = BatchJob(command("Trainer job")).wait()
+    assert_own_gpus(log)
+    assert NCCL in log and (directory / "out/trainer/model.safetensors").exists(), log
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("launcher", ["sbatch", "mpirun"])
 def test_accelerate(directory, launcher):
     save("with_accelerate.py")

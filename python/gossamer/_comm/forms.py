@@ -55,14 +55,15 @@ class Forms:
     def __init__(self, resizable: Sequence[str] = ()) -> None:
         self._patterns = [*resizable, *(f"{pattern}.*" for pattern in resizable)]
 
-    def conform(self, value: Any, own: Any, name: str, implied: Implied = is_scalar) -> Any:
+    def conform(self, value: Any, own: Any, name: str, implied: Implied = lambda _: False) -> Any:
         """Returns a received value, whose tensors have the classes, types and devices of those in ``own``.
 
         Args:
             value: The result of a ``Decoder`` for foreign data.
             own: What this process has in the same place, or None.
             name: The value's name.
-            implied: Decides about the tensors for which ``own`` has no counterpart.
+            implied: Decides about the tensors for which ``own`` has no counterpart. By default, even a
+                scalar is refused, because it might become the state of an optimizer that nobody has checked.
 
         Raises:
             MalformedError: The value has another form.
@@ -71,9 +72,11 @@ class Forms:
             return value
         if isinstance(own, Tensor):
             return self._conform_tensor(value, own, name)
+        if isinstance(own, pathlib.PurePath):  # the sender's refers to its own machine
+            return own
         if isinstance(value, PackedTensor):
             raise _unknown_class(value, own, name)
-        if isinstance(value, Tensor | numpy.ndarray):
+        if isinstance(value, Tensor | numpy.ndarray | pathlib.PurePath):
             if not _fits(value, own, implied):
                 self._require_resizable(value, own, name)
             return value
@@ -179,10 +182,12 @@ def receive(message: bytes, like: Tensor | None = None) -> Any:
     return value
 
 
-def _fits(value: Tensor | numpy.ndarray, own: Any, implied: Implied) -> bool:
+def _fits(value: Tensor | numpy.ndarray | pathlib.PurePath, own: Any, implied: Implied) -> bool:
     if isinstance(value, numpy.ndarray):
         return isinstance(own, numpy.ndarray) and (value.shape, value.dtype) == (own.shape, own.dtype)
-    return _kind(own) in ("missing", "a number") and implied(value)
+    if not isinstance(value, Tensor):
+        return False
+    return implied(value) if own is None else _kind(own) == "a number" and is_scalar(value)
 
 
 def _holds_arrays(value: Any) -> bool:

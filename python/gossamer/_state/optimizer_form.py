@@ -143,7 +143,7 @@ class _Snapshot:
                 value, own_value = group.get(key, own.get(key)), own.get(key)
                 if isinstance(own_value, int | float) and isinstance(value, Tensor) and is_scalar(value):
                     value = value.item()
-                group[key] = value = Forms().conform(value, own_value, f"{self._name}.{key}")
+                group[key] = value = Forms().conform(value, own_value, f"{self._name}.{key}", is_scalar)
                 if key in arguments and not _is_same_variant(value, own_value):
                     raise MalformedError(
                         f"another member's {self._name} has {key}={value!r:.80}, but this machine's has "
@@ -154,7 +154,7 @@ class _Snapshot:
         state = self.optimizer.state
         parameters = set(parameters_of(self.optimizer))
         for key in state.keys() - parameters:  # values that belong to no parameter
-            state[key] = forms.conform(state[key], self._state.get(key), f"{self._name}.{key}")
+            state[key] = forms.conform(state[key], self._state.get(key), f"{self._name}.{key}", is_scalar)
         for group_index, group in enumerate(self.optimizer.param_groups):
             for index, parameter in enumerate(group["params"]):
                 loaded, own = state.get(parameter, {}), self._state.get(parameter, {})

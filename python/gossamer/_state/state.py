@@ -518,7 +518,7 @@ class TrainingState:
             elif f"{path}." in modules:  # a buffer that the module creates on first use
                 value = read(entry)
                 if is_foreign:
-                    value = self._forms.conform(value, None, name, implied=lambda _: False)
+                    value = self._forms.conform(value, None, name)
                 modules[f"{path}."].register_buffer(attribute, value.to(self._flat.device))
         self._replica.unique_frozen.update(self._flat.frozen.keys() & model.keys())
         if source != StateSource.PEER:

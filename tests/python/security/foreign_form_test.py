@@ -4,6 +4,8 @@ import copy
 import importlib
 import shutil
 import struct
+import types
+from pathlib import Path
 
 import numpy
 import pytest
@@ -322,6 +324,21 @@ def test_pending_state_stays_foreign_in_the_receivers_own_checkpoint():
         gossamer.simulate(lambda: run("ba", 5, {}), 2)
     with raises("'box.value'"):
         gossamer.simulate(lambda: run("ba", 7, {"box": Box(torch.ones(8))}), 2)
+
+
+def test_scalar_does_not_reach_an_optimizer_that_is_hidden_in_an_object():
+    optimizer = create("torch.optim.AdamW")
+    holder = types.SimpleNamespace(state_dict=optimizer.state_dict, load_state_dict=optimizer.load_state_dict)
+    state = sent(trained_state("torch.optim.AdamW", fused=True))
+    state["state"] = {0: dict.fromkeys(["step", "exp_avg", "exp_avg_sq"], torch.zeros(()))}
+    with raises("'holder.state.0.step'"):
+        load_foreign(holder, state, "holder", Forms())
+
+
+def test_paths_are_the_receivers():
+    assert Forms().conform({"log": Path("/etc")}, {"log": Path("log")}, "box") == {"log": Path("log")}
+    with raises("'box.log' is a path"):
+        Forms().conform({"log": Path("/etc")}, {}, "box")
 
 
 def test_hint_matches_only_the_refused_name():

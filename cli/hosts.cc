@@ -15,6 +15,7 @@
 
 #include "base/file.h"
 #include "base/file_descriptor.h"
+#include "base/shell.h"
 #include "cli/run_command.h"
 #include "runtime/config/placement.h"
 #include "runtime/control/control.h"
@@ -373,17 +374,6 @@ std::vector<LaunchRequest> requests_by_host(const std::vector<Host>& hosts, cons
 }
 
 }  // namespace
-
-std::string shell_quote(std::string_view word) {
-  std::string text = "'";
-  for (const char letter : word) {
-    if (letter == '\'')
-      text += "'\\''";  // ends the quotation, adds an escaped quote, and begins another
-    else
-      text += letter;
-  }
-  return text + "'";
-}
 
 Result<std::vector<Host>> parse_hosts(const std::string& text, std::optional<std::size_t>* peers) {
   GOSSAMER_TRY_ASSIGN(const std::vector<std::string> entries, read_host_entries(text));

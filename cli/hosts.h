@@ -24,9 +24,6 @@ struct Host {
   std::vector<std::size_t> ranks = {};  // if empty, the ranks continue those of the previous host
 };
 
-// Returns `word` in a form that a shell passes on unchanged.
-std::string shell_quote(std::string_view word);
-
 // Parses "n1:4,n2:4", or the path of a hostfile with lines such as "n1", "n1:4" or "n1 slots=4". `peers`
 // holds the value of --peers, if any. If the hosts have slot counts, it is checked against their sum and set
 // to it.

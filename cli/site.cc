@@ -12,7 +12,7 @@
 #include <thread>
 
 #include "base/file.h"
-#include "cli/hosts.h"
+#include "base/shell.h"
 #include "runtime/config/placement.h"
 #include "runtime/control/net/addresses.h"
 #include "runtime/control/rendezvous/invitation.h"
@@ -255,7 +255,7 @@ Result<OfferedRank> choose_rank(const Invitation& invitation, const RunArguments
   if (name.empty() && places_peers(run.topology))
     return fail(Errc::invalid_argument,
                 fmt::format("the topology places its peers, so name this one, as in GOSSAMER_RANK={}",
-                            run.topology.members.back().name));
+                            shell_quote(run.topology.members.back().name)));
   if (name.empty()) return obtain_any_rank(invitation, arguments, run, peers);
   GOSSAMER_TRY_ASSIGN(OfferedRank place, take_named_rank(name, invitation, run, peers, environment));
   if (invites && place.rank != 0)

@@ -4,8 +4,8 @@
 
 #include <algorithm>
 
+#include "base/shell.h"
 #include "base/text.h"
-#include "cli/hosts.h"
 
 namespace gossamer {
 

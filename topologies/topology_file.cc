@@ -234,8 +234,15 @@ std::string extension_of(const std::string& path) {
   return extension;
 }
 
-bool leaves_directory(const std::filesystem::path& path) {
-  return path.is_absolute() || std::find(path.begin(), path.end(), "..") != path.end();
+// Whether `path` leads out of `directory`, by its own parts or through a symbolic link.
+bool leaves_directory(const std::filesystem::path& directory, const std::filesystem::path& path) {
+  if (path.is_absolute() || std::find(path.begin(), path.end(), "..") != path.end()) return true;
+  std::error_code error;
+  const std::filesystem::path root = std::filesystem::canonical(directory.empty() ? "." : directory, error);
+  if (error) return true;
+  // The rest of a path that does not exist stays as it is, and reading it reports that.
+  const std::filesystem::path target = std::filesystem::weakly_canonical(root / path, error);
+  return error || std::mismatch(root.begin(), root.end(), target.begin(), target.end()).first != root.end();
 }
 
 using Import = Result<TopologySpec> (*)(std::string_view, const std::string&, RequestedRule);
@@ -462,9 +469,10 @@ Result<TopologySpec> parse_topology_yaml(std::string_view text, const std::strin
   GOSSAMER_TRY_ASSIGN(const YamlDocument document, YamlDocument::parse(text, origin));
   const YamlMap map = document.root();
   TopologySpec spec;
-  if (const YamlValue file = map.find("file"); file.present() && leaves_directory(file.text()))
+  if (const YamlValue file = map.find("file"); file.present() && leaves_directory(directory, file.text()))
     file.fail(
-        "a topology file may refer only to files in its own directory or below it; copy the graph there");
+        "a topology file may refer only to files in its own directory or below it, also through symbolic "
+        "links; copy the graph there");
   else
     spec = read_topology(map, directory);
   GOSSAMER_TRY(document.finish());

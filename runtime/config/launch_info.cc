@@ -19,6 +19,7 @@
 #include "base/file_descriptor.h"
 #include "base/interfaces.h"
 #include "base/nearest.h"
+#include "base/shell.h"
 #include "runtime/config/placement.h"
 #include "runtime/control/control.h"
 #include "runtime/control/net/addresses.h"
@@ -506,7 +507,7 @@ Result<LaunchInfo> detect_launch_info(const LaunchFlags& flags, const Environmen
         Errc::invalid_argument,
         fmt::format("the rank is not set; name this peer, as in GOSSAMER_RANK={}, or start all peers with "
                     "`gossamer run --topology FILE`, srun or mpirun",
-                    defaults.members.front().name));
+                    shell_quote(defaults.members.front().name)));
   if (!rank)
     return fail(Errc::invalid_argument,
                 "the rank is not set; use --rank, set GOSSAMER_RANK, or launch with srun (also inside a "

@@ -222,6 +222,40 @@ def test_topology_file_reads_nothing_outside_its_directory(path):
     assert "its own directory" in gossamer("topology", "check", "download/graph.yaml", status=2).stderr
 
 
+@pytest.mark.parametrize("directory", [".", "download"])
+@pytest.mark.parametrize(
+    ("link", "target", "file", "stays_inside"),
+    [
+        ("ring.yaml", "../download-2/ring.yaml", "ring.yaml", False),
+        ("others", "../download-2", "others/ring.yaml", False),
+        ("graphs/nested.yaml", "../../download-2/ring.yaml", "graphs/nested.yaml", False),
+        ("ring.yaml", "graphs/ring.yaml", "ring.yaml", True),
+    ],
+    ids=["file", "directory", "below", "inside"],
+)
+def test_symbolic_links_stay_in_the_directory(monkeypatch, directory, link, target, file, stays_inside):
+    for graphs in Path("download/graphs"), Path("download-2"):
+        graphs.mkdir(parents=True)
+        (graphs / "ring.yaml").write_text("{peers: 3, family: ring}")
+    Path("download", link).symlink_to(target)
+    Path("download/graph.yaml").write_text(f"file: {file}")
+    path = Path("download/graph.yaml").relative_to(directory)
+    monkeypatch.chdir(directory)
+    result = gossamer("topology", "check", str(path), status=0 if stays_inside else 2)
+    assert ("its own directory" in result.stderr) != stays_inside
+
+
+@pytest.mark.parametrize("command", ["run --join invitation --topology names.yaml -- true", "peer run.yaml"])
+def test_hint_quotes_the_name_of_a_peer(command):
+    names = [f"{letter}'$(touch injected); x" for letter in "ab"]
+    peers = [{"name": name, "host": "127.0.0.1"} for name in names]
+    Path("names.yaml").write_text(json.dumps({"peers": peers, "family": "ring"}))
+    Path("run.yaml").write_text("{topology: {file: names.yaml}, trainer: {task: quadratic, steps: 1}}")
+    Path("invitation").write_text("0" * 64 + "@127.0.0.1:9")
+    hint = re.search(r"GOSSAMER_RANK=[^,\n]*", gossamer(*command.split(), status=2).stderr)[0]
+    assert subprocess.check_output(f"{hint} printenv GOSSAMER_RANK", shell=True, text=True).strip() in names
+
+
 @pytest.mark.quick
 def test_design_keeps_the_peers_of_the_network():
     Path("network.yaml").write_text(PLACED.replace("family: ring", "latency: 1 ms"))

@@ -359,6 +359,8 @@ void BucketEngine::serve_early_requests() {
 
 // Passes a request to an asynchronous mixer and queues the reply.
 Result<> BucketEngine::serve_request(const Arrival& arrival) {
+  // An early request may have arrived before replace_mixer() has changed the chunks.
+  if (chunk_of(arrival.header) >= snapshots_.chunk_count()) return unexpected_payload(arrival);
   ChunkExchange reply;
   reply.info = {.round = arrival.header.round,
                 .self = setup_.self,
@@ -550,6 +552,11 @@ void BucketEngine::stage(ChunkExchange& exchange) {
 
 // Encodes the payload into its buffer and fills in its header.
 Result<> BucketEngine::encode(ChunkExchange& exchange, UnsentPayload& payload) {
+  // The buffers keep their size when the mixers are replaced, and every mixer relies on this check.
+  if (mixer_->payload_capacity() > payload.buffer->bytes.size())
+    return fail(Errc::internal,
+                fmt::format("the payloads of {} may take {} bytes, but the send buffers hold only {}",
+                            mixer_->name(), mixer_->payload_capacity(), payload.buffer->bytes.size()));
   stage(exchange);
   const RoundInfo& info = exchange.info;
   GOSSAMER_TRY_ASSIGN(const Encoded encoded,

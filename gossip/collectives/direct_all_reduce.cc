@@ -115,7 +115,7 @@ Result<std::size_t> DirectAllReduce::encode_slice(Stream& stream, std::size_t sl
                                                   std::span<std::byte> out) {
   const std::span<const float> values = range(slice);
   if (!input_.compress) {
-    copy(stream, values, {reinterpret_cast<float*>(out.data()), values.size()});
+    copy(stream, values, floats_in(out, values.size()));
     return values.size_bytes();
   }
   const auto used = setup_.compressor->encode(stream, values, slices_[slice].layout, seed, out);

@@ -61,7 +61,7 @@ class AdPsgd final : public Mixer {
   Result<Encoded> encode(Stream& stream, const RoundInfo& info, const Outgoing& what,
                          std::span<std::byte> out) override {
     const PeerId receiver = what.to.front();
-    const std::span<float> words(reinterpret_cast<float*>(out.data()), payload_capacity() / sizeof(float));
+    const std::span<float> words = floats_in(out, payload_capacity() / sizeof(float));
     if (what.kind == kRequest) {
       GOSSAMER_TRY_ASSIGN(Scratch request, encode_model(stream, snapshot_, info.round, info.self));
       copy(stream, request.span(), words);

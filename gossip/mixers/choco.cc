@@ -229,7 +229,7 @@ class ChocoPerEdge final : public Choco {
   Result<Encoded> encode_slice(Stream& stream, ReplicaStore::Key key, std::span<std::byte> out) {
     if (next_slice(key) == 0) GOSSAMER_TRY(replicas_.create(key, snapshot_));
     const std::span<const float> slice = slice_of(key);
-    copy(stream, slice, {reinterpret_cast<float*>(out.data()), slice.size()});
+    copy(stream, slice, floats_in(out, slice.size()));
     count_slice(key);
     return Encoded{slice.size_bytes(), CodecId::none, slice.size()};
   }

@@ -82,6 +82,12 @@ class NeighbourSum {
 // Seeds the codec for this sender, round and payload. Receivers need no seed.
 std::uint64_t codec_seed(const MixerSetup& setup, const RoundInfo& info, std::uint32_t payload);
 
+// Returns room for `count` floats at the start of a payload. REQUIRES: they fit.
+inline std::span<float> floats_in(std::span<std::byte> payload, std::size_t count) {
+  GOSSAMER_CHECK(count <= payload.size() / sizeof(float), "a mixer exceeds its payload_capacity()");
+  return {reinterpret_cast<float*>(payload.data()), count};
+}
+
 // Size of a scalar field (count, size or hash) in a payload. put_number() and get_number() access such fields
 // in host or device memory.
 inline constexpr std::size_t kNumberSize = sizeof(std::uint64_t);

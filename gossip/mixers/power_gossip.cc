@@ -100,7 +100,7 @@ class PowerGossip final : public Mixer {
     GOSSAMER_TRY(multiply(stream, matrices_, rank_, link->other(), snapshot_, sum_.span(), body));
     const std::size_t before = what.phase == 0 ? whole_ : 0;
     const std::size_t count = before + product.size();
-    const std::span<float> payload(reinterpret_cast<float*>(out.data()), count);
+    const std::span<float> payload = floats_in(out, count);
     copy(stream, whole.first(before), payload.first(before));
     copy(stream, product, payload.subspan(before));
     return Encoded{payload.size_bytes(), CodecId::none, count};

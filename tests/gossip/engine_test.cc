@@ -76,6 +76,26 @@ TEST(EngineInPlace, ZeroCopyLeavesMailboxesUntouched) {
   }
 }
 
+TEST(EngineBuffers, MixerWithLargerPayloadsFailsBeforeItWrites) {
+  constexpr std::size_t kSize = 1 << 16;
+  const auto topology = graph("complete", 2);
+  for (const char* const algorithm : {"d-psgd", "ad-psgd", "choco-sgd"}) {
+    EngineGroup whole(*topology, {.algorithm = algorithm, .dimension = kSize});
+    EngineGroup group(*topology, {.algorithm = algorithm, .dimension = kSize, .chunk = kSize / 16});
+    for (PeerId id = 0; id < group.size(); ++id) {
+      const EngineBucket unsplit{0, kSize, whole[id].mixer.get()};
+      group[id].engine->replace_mixers({}, {&unsplit, 1});
+      group[id].engine->start(group[0].at);
+      group[id].engine->publish(group[id].at, 0);
+    }
+    Result<> status;
+    for (PeerId turn = 0; turn < 100 && status; ++turn) status = group[turn % 2].engine->step();
+    ASSERT_FALSE(status) << algorithm;
+    EXPECT_NE(status.error().message.find("the send buffers hold only"), std::string::npos)
+        << status.error().message;
+  }
+}
+
 TEST(EngineInPlace, NanErrorNamesSender) {
   const auto topology = graph("ring", 3);
   EngineGroup group(*topology, {.dimension = 100, .trainer_waits = true, .zero_copy_min_bytes = 1});

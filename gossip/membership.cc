@@ -521,6 +521,9 @@ Result<> Membership::on_invite(PeerId from, const wire::MembershipInvite& messag
     return malformed_message(from);
 
   if (member_ || view->number <= view_.number || !view->has(setup_.self, setup_.incarnation)) return {};
+  // This peer asks only once it has the members' model.
+  if (!join_requested_)
+    return fail(Errc::corrupt, fmt::format("peer {} admitted this peer before it had asked to join", from));
   before_.assign(previous.begin(), previous.end());
   admitted_by_ = before_;
   installed(*view, read_ballot(message.ballot()));

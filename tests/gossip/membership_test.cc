@@ -348,6 +348,20 @@ TEST(Membership, EveryMessageValidatesItsView) {
           << "view " << i << ", body " << message.body_case();
 }
 
+// The peer would otherwise become a member with its own initial model.
+TEST(Membership, InviteRequiresRequest) {
+  wire::MembershipMessage invite = messages_with(View::first(3)).back();
+  invite.mutable_invite()->mutable_view()->set_number(1);
+  invite.set_version(10);
+  const std::string bytes = invite.SerializeAsString();
+  for (const bool has_asked : {false, true}) {
+    Membership joining({.alive = {1, 1, 1}, .member = false});
+    if (has_asked) joining.request_join(0, 0);
+    EXPECT_EQ(joining.receive(1, std::as_bytes(std::span(bytes)), 0).has_value(), has_asked);
+    EXPECT_EQ(joining.take_views().size(), has_asked ? 1u : 0u);
+  }
+}
+
 TEST(Membership, MissingAndInconsistentFieldsAreRejected) {
   const std::vector<wire::MembershipMessage> valid = messages_with(View::first(3));
   std::vector<wire::MembershipMessage> invalid = valid;

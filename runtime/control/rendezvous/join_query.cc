@@ -106,7 +106,10 @@ Result<OfferedRank> request_rank(const std::string& address, const Key& key,
   if (preferred) request.set_preferred(*preferred);
   GOSSAMER_TRY_ASSIGN(const control::wire::Frame reply, join_query->ask(question));
   const control::wire::RankOffer& offer = reply.rank_offer();
-  if (offer.rank() >= offer.peers()) return control::join_query_failure(address, reply);
+  // The size of the run determines that of many tables. This is also the limit of membership.max_peers.
+  constexpr std::uint32_t kMaxOfferedPeers = 100'000;
+  if (offer.rank() >= offer.peers() || offer.peers() > kMaxOfferedPeers)
+    return control::join_query_failure(address, reply);
   OfferedRank offered{.rank = offer.rank(),
                       .peers = offer.peers(),
                       .reservation = join_query,

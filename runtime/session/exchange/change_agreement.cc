@@ -88,10 +88,17 @@ Result<> ChangeAgreement<Rules>::receive(PeerId from, std::string_view bytes) {
     return {};
   }
   auto changes = Rules::decode(message->commit());
-  if (!changes || !promised_) return malformed_topic(from, kTopic);
+  if (!changes || !promised_ || !keeps_promise(*changes)) return malformed_topic(from, kTopic);
   changes_ = std::move(*changes);
   promised_.reset();
   return {};
+}
+
+// Rounds before the promised one may be in progress, so a commit must not change their plan.
+template <class Rules>
+bool ChangeAgreement<Rules>::keeps_promise(const std::vector<Change>& committed) const {
+  const auto [known, added] = std::ranges::mismatch(changes_, committed);
+  return known == changes_.end() && (added == committed.end() || (*added).*Rules::kStart >= *promised_);
 }
 
 template <class Rules>

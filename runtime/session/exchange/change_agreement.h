@@ -70,7 +70,7 @@ class ChangeAgreement {
 
   // Call before receive() and propose(). `next_round` is the first that this peer has not started.
   void advance(const View& view, Round next_round);
-  // Errors: corrupt if the message is malformed.
+  // Errors: corrupt if the message is malformed, or changes rounds that this peer may have begun.
   Result<> receive(PeerId from, std::string_view bytes);
   // On the coordinator: begins to agree on `change`, which may take effect later than it says, or never. Does
   // nothing during another agreement.
@@ -97,6 +97,7 @@ class ChangeAgreement {
   };
 
   void promise();
+  bool keeps_promise(const std::vector<Change>& committed) const;
   void commit_if_complete();
   void send_to_members(const std::string& bytes);
 

@@ -5,10 +5,12 @@
 #include <algorithm>
 #include <bit>
 #include <cmath>
+#include <limits>
 #include <optional>
 #include <utility>
 #include <vector>
 
+#include "base/input_limits.h"
 #include "base/random.h"
 #include "kernels/buffer.h"
 #include "kernels/convert.h"
@@ -98,6 +100,7 @@ Result<ExactSteps::Status> ExactSteps::agree(const Flags& own, VectorView gradie
   GOSSAMER_TRY_ASSIGN(const std::string summary,
                       collectives_.all_reduce(report.SerializeAsString(), summarize));
   GOSSAMER_TRY_ASSIGN(Status status, parse_exact_step_summary(summary, peers_.size()));
+  GOSSAMER_TRY(check_summary(status, flags, gradient.size()));
   GOSSAMER_TRY(check_calls_match(status.any));
   if (status.difference.empty()) {
     if (!status.compute_seconds) return status;
@@ -110,6 +113,23 @@ Result<ExactSteps::Status> ExactSteps::agree(const Flags& own, VectorView gradie
   std::uint64_t step = position_.step;             // the digests describe the weights after the previous step
   if (status.any.optimizers_may_differ()) ++step;  // or the gradients of this one
   return diverged(step, status.difference);
+}
+
+// The coordinator must not make this peer do what its own report rules out, such as use a copy that it lacks.
+Result<> ExactSteps::check_summary(const Status& status, const Flags& own, std::size_t own_size) const {
+  Flags with_own = status.any;
+  with_own.MergeFrom(own);
+  if (with_own.SerializeAsString() != status.any.SerializeAsString())
+    return result_omits_this_peer(peers_.is_elastic());
+  if (status.any.admits() && !peers_.is_elastic()) return malformed_result();
+  if (own.has_gradient()) return status.gradient_size == own_size ? Result<>() : malformed_result();
+
+  // This peer contributes as many zeros. A framework may send buffers and flags with the gradient.
+  constexpr std::size_t kPlausibleModels = 16;
+  if (status.gradient_size <= kPlausibleModels * data_.model().size()) return {};
+  if (status.gradient_size > std::numeric_limits<std::uint64_t>::max() / sizeof(float))
+    return malformed_result();
+  return check_announced_size(status.gradient_size * sizeof(float), "the gradient of the other peers");
 }
 
 Result<> ExactSteps::check_calls_match(const Flags& any) const {

@@ -144,6 +144,7 @@ class ExactSteps {
   std::uint64_t length() const { return options_.synchronization.exact_steps; }
   GradientFormat format_to_send(VectorView gradient) const;
   Result<Status> agree(const Flags& own, VectorView gradient = {}, float magnitude = 0);
+  Result<> check_summary(const Status& status, const Flags& own, std::size_t own_size) const;
   Result<> check_calls_match(const Flags& any) const;
   Result<Status> agree_on_gradient(VectorView gradient, float magnitude, bool has_copy);
   void record(const Status& status);

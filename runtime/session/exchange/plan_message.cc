@@ -1,5 +1,7 @@
 #include "runtime/session/exchange/plan_message.h"
 
+#include <fmt/format.h>
+
 #include <algorithm>
 #include <bit>
 #include <cmath>
@@ -9,6 +11,7 @@
 #include "gossip/fragment_schedule.h"
 #include "runtime/plan/link_model.h"
 #include "runtime/session/exchange/exchange.pb.h"
+#include "topologies/topology_spec.h"
 
 namespace gossamer {
 namespace {
@@ -154,6 +157,30 @@ Result<ExchangePlan> decode_plan(std::string_view bytes) {
   plan.changes = std::move(*changes);
   if (!is_valid_plan(plan)) return fail(Errc::corrupt, kMalformed);
   return plan;
+}
+
+// The other choices need no check, because apply_choices() ignores them unless the settings leave them open.
+Result<> check_plan(const ExchangeOptions& settings, const ExchangePlan& plan) {
+  const auto reject = [](std::string_view problem) {
+    return fail(Errc::corrupt, fmt::format("the plan of a peer or a checkpoint {}; use the same settings and "
+                                           "the same release of Gossamer on all peers",
+                                           problem));
+  };
+  if (plan.choices.max_fragments && !settings.open.fragments)
+    return reject("changes the number of fragments, which this peer's settings fix");
+
+  const std::size_t peers = settings.topology.peers;
+  const NetworkCosts& network = plan.measured.network;
+  for (const std::vector<PeerId>* const order : {&plan.choices.order, &network.best_order}) {
+    if (order->empty()) continue;
+    if (settings.topology.schedule != family_spec("matchings", peers).schedule)
+      return reject("reorders the peers, which this peer's graph does not allow");
+    if (order->size() != peers)
+      return reject(fmt::format("orders {} peers instead of {}", order->size(), peers));
+  }
+  for (const ProbedLink& link : network.links)
+    if (link.from >= peers || link.to >= peers) return reject("names a rank that the run does not have");
+  return {};
 }
 
 }  // namespace gossamer

@@ -1,4 +1,4 @@
-// Converts a plan to and from a PlanMessage (exchange.proto).
+// Converts a plan to and from a PlanMessage (exchange.proto), and validates it.
 #pragma once
 
 #include <string>
@@ -26,5 +26,9 @@ std::string encode_plan(const ExchangePlan& plan);
 
 // Errors: corrupt. The plan may be one for any number of peers.
 Result<ExchangePlan> decode_plan(std::string_view bytes);
+
+// Checks that a run with `settings` can follow `plan`, which may come from another peer. The buffers, which
+// are allocated for the settings, suit only such plans. Errors: corrupt.
+Result<> check_plan(const ExchangeOptions& settings, const ExchangePlan& plan);
 
 }  // namespace gossamer

@@ -285,6 +285,7 @@ Result<> Planner::apply(ExchangePlan plan) {
     plan.choices.fragments = replayed.fragments;
     plan.choices.max_fragments = replayed.max_fragments;
   }
+  GOSSAMER_TRY(check_plan(settings_, plan));
   const bool rebuilds = needs_new_mixers(plan.choices);
   const ExchangeOptions planned = apply_choices(settings_, plan.choices);
   if (plan.choices.order != plan_.choices.order) {

@@ -248,7 +248,8 @@ Result<> Collectives::broadcast_parts(std::span<const Transfers::Buffers> parts,
     if (!plan) return malformed_result();
     std::vector<PeerId> chain = {root};
     for (const PeerId receiver : plan->receivers()) chain.push_back(receiver);
-    if (std::ranges::max(chain) >= peers_.size()) return malformed_result();
+    const std::set<PeerId> distinct(chain.begin(), chain.end());
+    if (distinct.size() != chain.size() || *distinct.rbegin() >= peers_.size()) return malformed_result();
     if (plan->receivers().empty()) return {};
     if (!plan->has_root()) return lost_in_collective(root, calls_.name());
     equal_parts.insert(plan->equal_parts().begin(), plan->equal_parts().end());
@@ -389,6 +390,8 @@ Result<std::vector<std::string>> Collectives::all_gather(std::string_view bytes)
   GOSSAMER_TRY_ASSIGN(const std::string result, all_reduce(own.SerializeAsString(), concatenate_entries));
   const auto table = parse_message<wire::GatheredValues>(result);
   if (!table) return malformed_result();
+  if (std::ranges::count(table->entries(), peers_.rank(), &wire::GatheredValues::Entry::rank) == 0)
+    return result_omits_this_peer(peers_.is_elastic());
 
   std::vector<std::string> gathered(peers_.size());
   for (const wire::GatheredValues::Entry& entry : table->entries()) {
@@ -408,7 +411,7 @@ Result<std::vector<std::string>> Collectives::all_gather(std::string_view bytes)
     value.resize(entry.size());
     const Result<> status = broadcast({view_of(value)}, peer);
     if (!status && status.error().code != Errc::not_found) return Failure(status.error());
-    if (!status) value.clear();
+    if (!status && peer != peers_.rank()) value.clear();
   }
   return gathered;
 }

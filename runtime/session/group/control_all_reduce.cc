@@ -13,6 +13,11 @@ Failure malformed_contribution(PeerId sender) {
 
 Failure malformed_result() { return fail(Errc::corrupt, "received a malformed collective result"); }
 
+Failure result_omits_this_peer(bool is_elastic) {
+  if (!is_elastic) return malformed_result();
+  return fail(Errc::evicted, "the other peers have completed a collective call without this peer");
+}
+
 void ControlAllReduce::begin(CallId id, std::vector<Incarnation> participants, std::string value) {
   if (calls_.size() == 2) calls_.pop_front();
   values_[self_] = {id, value};

@@ -26,6 +26,8 @@ namespace gossamer {
 // The errors, with Errc::corrupt, for an invalid input or output of a collective.
 Failure malformed_contribution(PeerId sender);
 Failure malformed_result();
+// In an elastic run, that is also the result of a coordinator that has given this peer up.
+Failure result_omits_this_peer(bool is_elastic);
 
 class ControlAllReduce {
  public:

@@ -415,6 +415,10 @@ void Elastic::advance() {
       enter(view);
       continue;
     }
+    if (!engine_.traits().asynchronous && view.first_round < engine_.next_round()) {
+      error_ = Error{Errc::corrupt, "a peer has changed the members of an exchange that has already begun"};
+      return;
+    }
     for (const PeerId peer : changed(engine_.view(), view)) admitted_at_[peer] = view.first_step;
     engine_.install(view);
   }

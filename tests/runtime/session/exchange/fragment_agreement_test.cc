@@ -6,6 +6,7 @@
 #include <deque>
 
 #include "base/random.h"
+#include "runtime/session/exchange/exchange.pb.h"
 
 namespace gossamer::fragment_agreement_test {
 namespace {
@@ -100,6 +101,22 @@ TEST(FragmentAgreement, LiveMembersUseOneScheduleAndNeverStayBlocked) {
     changes += members.changes();
   }
   EXPECT_GT(changes, 1000u);
+}
+
+TEST(FragmentAgreement, CommitCannotChangeRoundsThatMayHaveBegun) {
+  const auto accepts = [](const std::vector<FragmentChange>& committed) {
+    FragmentAgreement member(/*elastic=*/true, /*is_joining=*/false);
+    member.restore({{16, 2}});
+    member.advance(View::first(2), /*next_round=*/40);  // promises not to enter round 48
+    wire::ChangeVote vote;
+    vote.set_commit(FragmentChangeRules::encode(committed));
+    return member.receive(0, vote.SerializeAsString()).has_value();
+  };
+  EXPECT_TRUE(accepts({{16, 2}}));
+  EXPECT_TRUE(accepts({{16, 2}, {48, 4}}));
+  EXPECT_FALSE(accepts({{16, 2}, {32, 4}}));
+  EXPECT_FALSE(accepts({{16, 4}}));
+  EXPECT_FALSE(accepts({}));
 }
 
 }  // namespace

@@ -196,11 +196,15 @@ class Cluster final : private sim::Simulation {
   bool has_begun_ = false;
 };
 
+// The number of generated cases that each test should run.
+inline std::uint64_t count_cases() {
+  const char* const requested = std::getenv("GOSSAMER_PROTOCOL_CASES");
+  return requested != nullptr ? std::stoull(requested) : 50;
+}
+
 // Calls `test` with the choices of each seed, until one fails.
 inline void for_each_case(const std::function<void(Choices&)>& test) {
-  const char* const requested = std::getenv("GOSSAMER_PROTOCOL_CASES");
-  const std::uint64_t cases = requested != nullptr ? std::stoull(requested) : 50;
-  for (std::uint64_t seed = 1; seed <= cases && !testing::Test::HasFailure(); ++seed) {
+  for (std::uint64_t seed = 1; seed <= count_cases() && !testing::Test::HasFailure(); ++seed) {
     SCOPED_TRACE("seed " + std::to_string(seed));
     Choices choices(seed);
     test(choices);

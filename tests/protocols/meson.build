@@ -26,3 +26,17 @@ gtests += {'program': life_cycle_test, 'tests': {
   'life-cycles-choco-sgd': ['*/chocosgd_*', long_life_cycles],
   'life-cycles-default': ['*', long_life_cycles],
 }}
+
+# The test takes the place of MessageLite::ParseFromArray(), through which all peers parse their messages.
+dishonest_member_test = executable('dishonest_member_test', 'dishonest_member_test.cc',
+  cpp_args: ['-DGOSSAMER_SOURCE_ROOT="@0@"'.format(meson.project_source_root()),
+    '-DGOSSAMER_PROTOC="@0@"'.format(protoc.full_path())],
+  link_args: '-Wl,--wrap=_ZN6google8protobuf11MessageLite14ParseFromArrayEPKvi',
+  override_options: 'optimization=1', dependencies: [simulator_dep, gtest_dep])
+gtests += {'program': dishonest_member_test, 'tests': {
+  'dishonest-member': ['*', {'timeout': 600, 'env': in_memory}],
+}}
+gtests += {'program': dishonest_member_test, 'tests': {
+  'every-lie': ['*', {'suite': 'long', 'timeout': 3600,
+    'env': in_memory + {'GOSSAMER_PROTOCOL_CASES': '1000000'}}],
+}}

@@ -11,8 +11,10 @@ In the end, each machine has a directory `model` for `from_pretrained()` in its 
 
 import argparse
 import os
+import re
 import tempfile
 import warnings
+from collections.abc import Iterator
 from pathlib import Path
 
 import numpy
@@ -22,6 +24,8 @@ from torch import Tensor
 from torch.nn import functional
 
 import gossamer
+
+PIECE_CHARACTERS = 50_000
 
 
 def parse_args() -> argparse.Namespace:
@@ -41,26 +45,67 @@ def parse_args() -> argparse.Namespace:
     parser.add_argument("--evaluate-every", type=int, default=200, help="steps between evaluations")
     parser.add_argument("--validation-size", type=int, default=64, help="sequences held out from the end")
     parser.add_argument("--seed", type=int, default=0)
-    return parser.parse_args()
-
-
-def read_tokens(
-    args: argparse.Namespace, tokenizer: transformers.PreTrainedTokenizerBase
-) -> tuple[Tensor, Tensor]:
-    """Returns the training tokens, and the validation sequences with shape (count, context)."""
-    text = args.text.read_text(encoding="utf-8")
-    tokens = torch.tensor(tokenizer(text, add_special_tokens=False, verbose=False)["input_ids"])
-    held_out = args.validation_size * args.context
-    if len(tokens) < 2 * held_out:
-        raise SystemExit(
-            f"{args.text} has {len(tokens)} tokens, but needs {2 * held_out}, half of them for validation; "
-            "use a longer text, or lower --validation-size or --context"
+    args = parser.parse_args()
+    if args.text.suffix.lower() == ".jsonl":
+        parser.error(
+            f"{args.text} holds JSON records, whose syntax this recipe would learn as text; to fine-tune on "
+            "chats, use examples/recipes/fine_tune_chat.py"
         )
-    return tokens[:-held_out], tokens[-held_out:].view(-1, args.context)
+    return args
+
+
+def read_pieces(path: Path) -> Iterator[str]:
+    """Yields the text in pieces, because a tokenizer needs about 200 times the memory of its input.
+
+    A piece ends before a space between two words, where a tokenizer would split the text anyway.
+    """
+    rest = ""
+    with path.open(encoding="utf-8") as file:
+        while more := file.read(PIECE_CHARACTERS):
+            piece = rest + more
+            before_last_space = re.match(r"(?s).*\S(?= \S)", piece)
+            end = before_last_space.end() if before_last_space else len(piece)
+            yield piece[:end]
+            rest = piece[end:]
+    if rest:
+        yield rest
+
+
+class Corpus:
+    """The tokens of a text file, whose end is held out for validation."""
+
+    def __init__(self, args: argparse.Namespace, tokenizer: transformers.PreTrainedTokenizerBase) -> None:
+        pieces = [
+            torch.tensor(tokenizer.encode(piece, add_special_tokens=False, verbose=False), dtype=torch.int32)
+            for piece in read_pieces(args.text)
+        ]
+        count = sum(len(piece) for piece in pieces)
+        needed = 2 * args.validation_size * args.context
+        if count < needed:
+            raise SystemExit(
+                f"{args.text} has {count} tokens, but needs {needed}, half of them for validation; "
+                "use a longer text, or lower --validation-size or --context"
+            )
+
+        # Models such as Llama have seen a start token before every sequence, and predict badly without it.
+        sample = tokenizer(next(read_pieces(args.text)), return_special_tokens_mask=True, verbose=False)
+        has_start_token = sample["special_tokens_mask"][0] == 1
+        self._start = torch.tensor(sample["input_ids"][:1] if has_start_token else [], dtype=torch.int64)
+        self._length = args.context - len(self._start)  # the tokens of the text in each sequence
+
+        self._tokens = torch.cat(pieces)
+        first_held_out = count - args.validation_size * self._length
+        self.training_offsets = first_held_out - self._length + 1  # any smaller offset is a training sequence
+        self.validation = self.sequences(torch.arange(first_held_out, count, self._length))
+
+    def sequences(self, offsets: Tensor) -> Tensor:
+        """Returns the sequences that begin at these tokens, with shape (*offsets.shape, context)."""
+        text = self._tokens[offsets[..., None] + torch.arange(self._length)].long()
+        return torch.cat([self._start.expand(*offsets.shape, -1), text], dim=-1)
 
 
 def draw_micro_batches(
-    args: argparse.Namespace, tokens: Tensor, gossip: gossamer.Gossip, step: int
+    args: argparse.Namespace, corpus: Corpus, gossip: gossamer.Gossip, step: int
 ) -> Tensor:
     """Returns this process's sequences for a step, with shape (micro-batches, sequences, context).
 
@@ -68,9 +113,8 @@ def draw_micro_batches(
     depends only on the rank and the step, so a resumed job needs no position in the data.
     """
     generator = numpy.random.default_rng([args.seed, gossip.rank, step])
-    shape = gossip.micro_batches, args.micro_batch_size, 1
-    starts = torch.from_numpy(generator.integers(len(tokens) - args.context + 1, size=shape))
-    return tokens[starts + torch.arange(args.context)]
+    shape = gossip.micro_batches, args.micro_batch_size
+    return corpus.sequences(torch.from_numpy(generator.integers(corpus.training_offsets, size=shape)))
 
 
 def next_token_loss(model: transformers.PreTrainedModel, sequences: Tensor) -> Tensor:
@@ -126,7 +170,8 @@ def main() -> None:
     # All machines draw from the whole text, so it does not matter that the faster ones draw more.
     warnings.filterwarnings("ignore", "with balance, each peer reads its data at its own pace")
     tokenizer = transformers.AutoTokenizer.from_pretrained(args.model)
-    training, validation = read_tokens(args, tokenizer)
+    corpus = Corpus(args, tokenizer)
+    validation = corpus.validation
     # Small updates would be rounded away in the bfloat16 in which many models are published.
     # On a GPU, Transformers would fetch kernels from the Hub, which fails on a node without internet.
     model = transformers.AutoModelForCausalLM.from_pretrained(
@@ -148,7 +193,7 @@ def main() -> None:
             # A machine that returns takes one trial step by itself, before it has the others' model.
             if step % args.evaluate_every == 0 and not gossip.in_dry_run:
                 evaluate_together(model, validation, gossip, step)
-            for sequences in draw_micro_batches(args, training, gossip, step):
+            for sequences in draw_micro_batches(args, corpus, gossip, step):
                 loss = next_token_loss(model, sequences)
                 (loss / args.micro_batches).backward()
                 gossip.log(loss=loss)

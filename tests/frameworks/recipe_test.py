@@ -1,6 +1,8 @@
 """Runs the fine-tuning recipe with a tiny GPT-2, alone and on several peers."""
 
+import argparse
 import contextlib
+import json
 import os
 import re
 import runpy
@@ -17,6 +19,7 @@ import transformers
 
 ROOT = Path(__file__).resolve().parents[2]
 RECIPE = ROOT / "examples/recipes/fine_tune.py"
+CHAT_RECIPE = RECIPE.with_name("fine_tune_chat.py")
 WORDS = "the quick brown fox jumps over a lazy dog".split()
 CONTEXT, VALIDATION_SIZE = 16, 5
 OPTIONS = f"--model base --lr 0.01 --context {CONTEXT} --validation-size {VALIDATION_SIZE} --micro-batches 2"
@@ -98,6 +101,76 @@ def test_count_of_another_member_sizes_no_allocation(count, sequences):
     gossip.all_gather = lambda own: [own, (1, count)]
     evaluate(None, torch.arange(6), gossip, 0)
     assert seen == sequences
+
+
+def load_corpus(text, tokenizer, piece_characters):
+    recipe = runpy.run_path(RECIPE)
+    recipe["read_pieces"].__globals__["PIECE_CHARACTERS"] = piece_characters
+    args = argparse.Namespace(text=text, context=CONTEXT, validation_size=VALIDATION_SIZE)
+    return recipe["Corpus"](args, tokenizer)
+
+
+@pytest.mark.parametrize("has_start_token", [False, True])
+@pytest.mark.parametrize("piece_characters", [200, 1000, 10**6])
+def test_pieces_yield_the_tokens_of_the_whole_text(tmp_path, has_start_token, piece_characters):
+    text = (ROOT / "CONTRIBUTING.md").read_text() + "Zoë  said:\n\n\t 你好 " * 20
+    (tmp_path / "book.txt").write_text(text, encoding="utf-8")
+    pairs = tokenizers.Tokenizer(tokenizers.models.BPE())
+    pairs.pre_tokenizer = tokenizers.pre_tokenizers.ByteLevel(add_prefix_space=False)
+    pairs.train_from_iterator([text], tokenizers.trainers.BpeTrainer(vocab_size=600, special_tokens=["<s>"]))
+    if has_start_token:
+        pairs.post_processor = tokenizers.processors.TemplateProcessing("<s> $A", special_tokens=[("<s>", 0)])
+    tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_object=pairs, bos_token="<s>")
+
+    corpus = load_corpus(tmp_path / "book.txt", tokenizer, piece_characters)
+    whole = tokenizer.encode(text, add_special_tokens=False)
+    start = [0] if has_start_token else []
+    length = CONTEXT - len(start)
+    training, held_out = whole[: -VALIDATION_SIZE * length], whole[-VALIDATION_SIZE * length :]
+    assert corpus.validation.tolist() == [
+        start + held_out[first : first + length] for first in range(0, len(held_out), length)
+    ]
+    assert corpus.sequences(torch.arange(corpus.training_offsets)).tolist() == [
+        start + training[first : first + length] for first in range(len(training) - length + 1)
+    ]
+
+
+@pytest.mark.parametrize(
+    "text", ["a b " * 5000, "x" * 20_000, "a " + "x" * 20_000, "\n" * 20_000], ids=range(4)
+)
+def test_no_piece_is_long(tmp_path, text):
+    (tmp_path / "book.txt").write_text(text)
+    read_pieces = runpy.run_path(RECIPE)["read_pieces"]
+    read_pieces.__globals__["PIECE_CHARACTERS"] = 100
+    pieces = list(read_pieces(tmp_path / "book.txt"))
+    assert "".join(pieces) == text and max(map(len, pieces)) <= 200
+
+
+def test_points_to_the_example_for_chats(monkeypatch, capsys):
+    monkeypatch.setattr(sys, "argv", ["fine_tune.py", "chats.jsonl"])
+    with pytest.raises(SystemExit):
+        runpy.run_path(RECIPE, run_name="__main__")
+    assert str(CHAT_RECIPE.relative_to(ROOT)) in capsys.readouterr().err
+
+
+@pytest.mark.long
+def test_example_for_chats_trains_an_adapter_past_the_exact_start(home):
+    tokenizer = transformers.AutoTokenizer.from_pretrained("base")
+    tokenizer.chat_template = "{% for message in messages %}{{ message.content }} dog {% endfor %}"
+    tokenizer.eos_token = tokenizer.pad_token = "dog"
+    tokenizer.save_pretrained("base")
+    chat = [{"role": "user", "content": "the quick"}, {"role": "assistant", "content": "brown fox jumps"}]
+    Path("chats.jsonl").write_text(100 * (json.dumps({"messages": chat}) + "\n"))
+    launcher = "gossamer run --peers 2 --out out/chat --".split()
+    options = "chats.jsonl --model base --steps 40 --lr 0.02".split()
+    subprocess.run([*launcher, sys.executable, CHAT_RECIPE, *options], check=True)
+
+    tokens = torch.tensor([tokenizer.encode("the quick dog brown fox jumps dog")])
+    before, after = (
+        transformers.AutoModelForCausalLM.from_pretrained(name)(tokens, labels=tokens).loss
+        for name in ("base", "out/chat-adapter")
+    )
+    assert after < before - 0.1
 
 
 @pytest.mark.long

@@ -2,7 +2,7 @@
 
     python examples/frameworks/lora_trainer.py
 
-The model learns to rewrite dates in ISO format. Requires `gossamer[transformers]` and peft. Runs on the CPU.
+The model learns to rewrite dates in ISO format. Requires transformers, accelerate and peft. Runs on the CPU.
 """
 
 import argparse

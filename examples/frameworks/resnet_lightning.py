@@ -2,7 +2,7 @@
 
     python examples/frameworks/resnet_lightning.py
 
-The model learns to classify handwritten digits. Requires `gossamer[lightning]` and timm. Runs on the CPU.
+The model learns to classify handwritten digits. Requires lightning and timm. Runs on the CPU.
 """
 
 import argparse

@@ -2,6 +2,7 @@
 
 import os
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -106,6 +107,22 @@ def test_no_command_with_an_invitation_opens_a_store():
     invited = [line for line in lines if re.search(r"--invite|--join|GOSSAMER_JOIN", line)]
     assert invited
     assert list(filter(OPENS_STORE.search, invited)) == []
+
+
+def test_nothing_installs_an_unpublished_package():
+    """Until the first release, anybody could upload a package with our name."""
+    patterns = "*.md", "docs/**/*.md", "examples/**/*.py", "examples/**/*.ipynb", "python/**/*.py"
+    by_name = re.compile(r"(pip install|uv add)\b[^`\n]*(?<![\w/.-])gossamer(?![\w/.-])|`gossamer\[")
+    files = [path for pattern in patterns for path in ROOT.glob(pattern)]
+    assert [path for path in files if by_name.search(path.read_text())] == []
+
+
+def test_installation_guide_lists_the_packages_of_each_extra():
+    tomllib = pytest.importorskip("tomllib")  # Python 3.11 and later
+    extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
+    commands = re.findall(r"`pip install (.*)` \|", (ROOT / "docs/guides/installation.md").read_text())
+    del extras["torch"]
+    assert sorted(map(shlex.split, commands)) == sorted(extras.values())
 
 
 def test_site_builds_without_warnings(tmp_path):

@@ -2,5 +2,5 @@
 
 The framework keeps its process group, which it uses to shard data and gather metrics. Gossamer only takes the
 place of the DistributedDataParallel wrapper, or of FSDP2's replication over the nodes. Each submodule imports
-its framework and has an extra of the same name, such as ``gossamer[lightning]``.
+its framework, whose tested versions the installation guide lists.
 """

@@ -51,11 +51,12 @@ void Transfers::send(PeerId to, Tag tag, Buffers data, std::optional<PeerId> sou
                 .source = source};
 }
 
-void Transfers::send_eagerly(PeerId to, Tag tag, Buffers data) {
+void Transfers::send_eagerly(PeerId to, Tag tag, Buffers data, std::size_t slices) {
   std::optional<Tag> previous;
   if (const auto last = sends_.find(to); last != sends_.end()) previous = last->second.tag;
   send(to, tag, std::move(data));
   sends_[to].previous = previous;
+  sends_[to].slices_min = slices;
 }
 
 void Transfers::send_detached(PeerId to, Tag tag, Buffers data, Release release, Content content) {
@@ -284,6 +285,7 @@ Result<> Transfers::send_slices(PeerId to, Message& message) {
   std::size_t slice_max = channels_.payload_size_to(to);
   const bool fills_slots = message.previous || slice_max > channels_.payload_size_max();
   if (!fills_slots) slice_max = std::min(channels_.payload_size_max(), kTransferSliceMax);
+  if (message.size > 0) slice_max = std::min(slice_max, (message.size - 1) / message.slices_min + 1);
   while (!message.status && channels_.has_credit(to)) {
     if (message.pacer) slice_max = message.pacer->next_slice();
     if (slice_max == 0) break;

@@ -54,8 +54,8 @@ class Transfers {
   void send(PeerId to, Tag tag, Buffers data, std::optional<PeerId> source = {});
   void receive(PeerId from, Tag tag, Allocate allocate, Release release = {});
   // Like send(), but starts as soon as the receiver has requested the previous message. A receiver thus holds
-  // at most one early message per sender.
-  void send_eagerly(PeerId to, Tag tag, Buffers data);
+  // at most one early message per sender. The message is divided into at least `slices` payloads.
+  void send_eagerly(PeerId to, Tag tag, Buffers data, std::size_t slices = 1);
   // Sends a message in the background. The `release` callback must keep the buffers alive. The message takes
   // what training leaves of the link, and at least a quarter; see transfer_pacer.h.
   void send_detached(PeerId to, Tag tag, Buffers data, Release release, Content content = Content::tensors);
@@ -102,6 +102,7 @@ class Transfers {
     std::optional<Tag> previous = {};         // of an eager message: a request for this tag also starts it
     std::optional<TransferPacer> pacer = {};  // of a detached message
     Content content = Content::tensors;
+    std::size_t slices_min = 1;
     // Receives only.
     Allocate allocate = {};  // cleared by the first slice
     bool was_requested = false;

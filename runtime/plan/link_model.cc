@@ -229,6 +229,10 @@ double estimate_all_reduce(std::span<const ProbedLink> links, std::size_t peers,
   return 2 * (count - 1) / count * bytes / slowest;
 }
 
+bool knows_slowest_link(std::span<const ProbedLink> links) {
+  return !links.empty() && !std::ranges::min(links, {}, &ProbedLink::throughput).is_lower_bound;
+}
+
 std::vector<PeerId> best_peer_order(std::span<const ProbedLink> links, const Topology& graph,
                                     std::uint32_t hops, bool elastic) {
   const ExchangeModel model(links, graph, hops, /*payload_bytes=*/1);  // only ratios matter

@@ -26,6 +26,10 @@ ExchangeTime estimate_exchange(std::span<const ProbedLink> links, const Topology
 // Returns the seconds for which a ring all-reduce of `bytes` among `peers` ranks occupies its slowest link.
 double estimate_all_reduce(std::span<const ProbedLink> links, std::size_t peers, double bytes);
 
+// Whether the rate of the slowest link is known, and not only a lower bound on it. A lower bound suffices to
+// choose settings, but not to tell the user how long something would take.
+bool knows_slowest_link(std::span<const ProbedLink> links);
+
 // Returns the rank for each place of `graph`, or nothing unless that is clearly better than ascending ranks.
 // The order for an `elastic` run also leaves room for the absent ranks to join.
 std::vector<PeerId> best_peer_order(std::span<const ProbedLink> links, const Topology& graph,

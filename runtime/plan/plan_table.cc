@@ -53,8 +53,10 @@ class PlanRows {
     }
     if (!plan_.has_links()) return rows;
     const ProbedLink slowest = std::ranges::min(network_.links, {}, &ProbedLink::throughput);
-    rows.push_back({"slowest link", fmt::format("{:.4g} Mbit/s", slowest.throughput * 8e-6),
-                    fmt::format("from {} to {}", label(slowest.from), label(slowest.to))});
+    rows.push_back(
+        {"slowest link",
+         fmt::format("{}{:.4g} Mbit/s", slowest.is_lower_bound ? "at least " : "", slowest.throughput * 8e-6),
+         fmt::format("from {} to {}", label(slowest.from), label(slowest.to))});
     if (compute_) rows.push_back(step_row());
     return rows;
   }

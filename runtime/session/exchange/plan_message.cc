@@ -107,6 +107,7 @@ std::string encode_plan(const ExchangePlan& plan) {
     added.set_receiver(link.to);
     added.set_latency(link.latency);
     added.set_throughput(link.throughput);
+    added.set_is_lower_bound(link.is_lower_bound);
   }
   for (const PeerId rank : network.best_order) message.add_best_order(rank);
   message.set_exchange_transfer(network.exchange.transfer);
@@ -138,7 +139,8 @@ Result<ExchangePlan> decode_plan(std::string_view bytes) {
   ExchangePlan plan{.is_final = message->is_final()};
   NetworkCosts& network = plan.measured.network;
   for (const wire::PlanMessage::Link& link : message->links())
-    network.links.push_back({link.sender(), link.receiver(), link.latency(), link.throughput()});
+    network.links.push_back(
+        {link.sender(), link.receiver(), link.latency(), link.throughput(), link.is_lower_bound()});
   network.best_order.assign(message->best_order().begin(), message->best_order().end());
   network.exchange = {.transfer = message->exchange_transfer(), .latency = message->exchange_latency()};
   network.exact_step_seconds = message->exact_step_seconds();

@@ -194,6 +194,7 @@ Result<NetworkCosts> Planner::costs_of(std::vector<ProbedLink> links, bool reord
 }
 
 double Planner::exact_average_seconds() const {
+  if (!knows_slowest_link(plan_.measured.network.links)) return 0;
   return estimate_all_reduce(plan_.measured.network.links, peers_.size(), model_size() * sizeof(float));
 }
 

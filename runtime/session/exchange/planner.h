@@ -103,7 +103,7 @@ class Planner {
   // Whether sending the model may take long. Only tuned presets measure their links. For the others, that
   // applies whenever a peer is on another host.
   bool transfers_may_be_slow() const;
-  // The predicted time of one exact average of the whole model. 0 unless the plan has measured links.
+  // The predicted time of one exact average of the whole model. 0 unless knows_slowest_link().
   double exact_average_seconds() const;
   // The graph on which the members mix: in the plan's order, and without absent ranks and broken links. Null
   // if none of these applies. Each new graph has a new owner, and may be used only while this object exists.

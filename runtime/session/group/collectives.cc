@@ -312,7 +312,7 @@ Result<bool> Collectives::relay(const Transfers::Buffers& buffers, const std::ve
 Result<std::map<PeerId, std::string>> Collectives::send_receive(std::string_view bytes,
                                                                 std::span<const PeerId> send_to,
                                                                 std::span<const PeerId> receive_from,
-                                                                bool enlarges_mailboxes) {
+                                                                bool enlarges_mailboxes, std::size_t slices) {
   GOSSAMER_TRY(wait_for_view());
   send_receive_id_ = send_receive_id_.next(peers_.is_elastic() ? position_.loop_position() : 0);
   const Transfers::Tag tag = tag_of(send_receive_id_, 1);
@@ -329,7 +329,7 @@ Result<std::map<PeerId, std::string>> Collectives::send_receive(std::string_view
   std::map<PeerId, std::string> received;
   Result<> fits;
   for (const PeerId peer : send_to)
-    if (is_present(participants, peer)) transfers.send_eagerly(peer, tag, {view_of(bytes)});
+    if (is_present(participants, peer)) transfers.send_eagerly(peer, tag, {view_of(bytes)}, slices);
   for (const PeerId peer : receive_from)
     if (is_present(participants, peer))
       transfers.receive(peer, tag, [&, peer, &to = received[peer]](std::size_t size) {

@@ -66,10 +66,10 @@ class Collectives {
   // fail. REQUIRES: the ranks are valid, distinct and not this peer's, and the lists of all peers match.
   //
   // With `enlarges_mailboxes`, later messages of the same size take one network trip, whatever the model's
-  // size.
+  // size. The message is sent in at least `slices` payloads.
   Result<std::map<PeerId, std::string>> send_receive(std::string_view bytes, std::span<const PeerId> send_to,
                                                      std::span<const PeerId> receive_from,
-                                                     bool enlarges_mailboxes = false);
+                                                     bool enlarges_mailboxes = false, std::size_t slices = 1);
 
   // Gathers one Protocol Buffers message per rank. Those of absent peers have no fields set.
   template <class Proto>

@@ -18,36 +18,63 @@ std::size_t largest_probe(const Channels& channels) {
   return std::min(kLinkProbeBytesMax, (channels.window() - 1) * channels.payload_size_max());
 }
 
-// The round trips of measure_link(). Their number is fixed, because it numbers the calls.
-constexpr int kEmptyProbes = 3;
-constexpr int kLoadedProbes = 9;
-// With their final size, the probes are full, full, half, full and half. The first only empties any token
-// bucket.
-constexpr int kProbesPerSize = 5;
+// The TCP backend spreads large payloads over four connections. A probe in one payload would get each of them
+// in turn, and would time its handshake or its slow start. A long transfer keeps them all busy, and so does a
+// probe of this many payloads.
+std::size_t payloads_per_probe(const Channels& channels) {
+  constexpr std::size_t kConnections = 4;
+  return std::clamp<std::size_t>(channels.window() - 1, 1, kConnections);
+}
 
-Result<> answer_probes(Collectives& collectives, std::span<const PeerId> partner) {
-  for (int probe = 0; probe < kEmptyProbes + kLoadedProbes; ++probe) {
-    GOSSAMER_TRY(collectives.send_receive("", {}, partner));
-    GOSSAMER_TRY(collectives.send_receive("", partner, {}));
-  }
+constexpr int kEmptyProbes = 3;
+// The probes of the final size. The first may still open connections, or empty a token bucket.
+constexpr int kFullProbes = 3;
+constexpr int kHalfProbes = 2;
+// The probes before those, which find the size.
+constexpr int kTrialProbesMax = 8;
+
+// The calls of Collectives::send_receive() in one direction of a link: two for each round trip, and one for
+// the last message. All peers must make equally many, because they are numbered.
+constexpr int kCallsPerDirection = 2 * (kEmptyProbes + kTrialProbesMax + kFullProbes + kHalfProbes) + 1;
+constexpr std::string_view kLastProbeMessage = "end";  // the probes consist of zeros
+
+Result<> skip_probe_calls(Collectives& collectives, int calls) {
+  for (int call = 0; call < calls; ++call) GOSSAMER_TRY(collectives.send_receive("", {}, {}));
   return {};
 }
 
-// Returns nullopt unless the partner has answered all probes. `largest` is in bytes.
-Result<std::optional<LinkEstimate>> send_probes(const SessionWorld& world, Collectives& collectives,
-                                                std::span<const PeerId> partner, std::size_t largest) {
+Result<> answer_probes(Collectives& collectives, std::span<const PeerId> partner) {
+  int calls_left = kCallsPerDirection;
+  while (calls_left > 0) {
+    GOSSAMER_TRY_ASSIGN(const auto probes, collectives.send_receive("", {}, partner));
+    --calls_left;
+    if (calls_left == 0 || probes.empty() || probes.begin()->second == kLastProbeMessage) break;
+    GOSSAMER_TRY(collectives.send_receive("", partner, {}));
+    --calls_left;
+  }
+  return skip_probe_calls(collectives, calls_left);
+}
+
+// Returns nullopt unless the partner has answered all probes.
+Result<std::optional<LinkEstimate>> send_probes(const SessionWorld& world, const Channels& channels,
+                                                Collectives& collectives, std::span<const PeerId> partner) {
   constexpr double kFirstBytes = 64 << 10;
   bool answered = true;
+  int calls_left = kCallsPerDirection;
   const auto round_trip = [&](std::size_t bytes) -> Result<double> {
     const std::string probe(answered ? bytes : 0, '\0');
     const Time start = world.clock->now();
-    GOSSAMER_TRY(collectives.send_receive(probe, partner, {}));
+    GOSSAMER_TRY(collectives.send_receive(probe, partner, {}, /*enlarges_mailboxes=*/false,
+                                          payloads_per_probe(channels)));
     GOSSAMER_TRY_ASSIGN(const auto replies, collectives.send_receive("", {}, partner));
+    calls_left -= 2;
     if (replies.empty()) answered = false;
     return seconds(world.clock->now() - start);
   };
   const auto first = static_cast<std::size_t>(std::ceil(kFirstBytes / world.size_multiplier));
-  GOSSAMER_TRY_ASSIGN(LinkEstimate link, measure_link(round_trip, first, largest));
+  GOSSAMER_TRY_ASSIGN(LinkEstimate link, measure_link(round_trip, first, largest_probe(channels)));
+  GOSSAMER_TRY(collectives.send_receive(kLastProbeMessage, partner, {}));
+  GOSSAMER_TRY(skip_probe_calls(collectives, calls_left - 1));
   if (!answered) return std::optional<LinkEstimate>();
   link.throughput *= world.size_multiplier;
   return std::optional(link);
@@ -60,8 +87,7 @@ Result<std::optional<LinkEstimate>> probe_both_ways(const SessionWorld& world, c
   const std::span<const PeerId> target(&partner, partner == self ? 0 : 1);
   const bool sends_first = self < partner;
   if (!sends_first) GOSSAMER_TRY(answer_probes(collectives, target));
-  GOSSAMER_TRY_ASSIGN(const auto link,
-                      send_probes(world, collectives, target, largest_probe(data.transport())));
+  GOSSAMER_TRY_ASSIGN(const auto link, send_probes(world, data.transport(), collectives, target));
   if (sends_first) GOSSAMER_TRY(answer_probes(collectives, target));
   return link;
 }
@@ -70,7 +96,8 @@ Result<std::optional<LinkEstimate>> probe_both_ways(const SessionWorld& world, c
 
 // Each time is the shortest of several, which excludes the waits for a busy partner.
 Result<LinkEstimate> measure_link(const ProbeRoundTrip& round_trip, std::size_t first, std::size_t largest) {
-  constexpr double kLongEnough = 0.1;  // seconds; jitter distorts shorter probes
+  constexpr double kLongEnough = 0.1;   // seconds; jitter distorts shorter probes
+  constexpr double kHostCopies = 0.01;  // seconds; a shorter probe mostly times the copies and wake-ups
 
   double empty = HUGE_VAL;
   for (int probe = 0; probe < kEmptyProbes; ++probe) {
@@ -78,35 +105,35 @@ Result<LinkEstimate> measure_link(const ProbeRoundTrip& round_trip, std::size_t 
     if (probe > 0) empty = std::min(empty, time);  // the first may connect and allocate
   }
 
-  // Even half a probe must exceed what a token bucket gains during a round trip.
-  const double wanted = std::max(kLongEnough, empty);
+  // Even half a probe must fill the path, and exceed what a token bucket gains during a round trip.
+  const double wanted = std::max(kLongEnough, 2 * empty);
   std::size_t bytes = std::min(first, largest);
   double full = HUGE_VAL;
+  bool has_queued = false;
+  int trials = 0;
+  // A congestion window that is still growing lengthens a probe, so any of them may show that the size is too
+  // small.
+  for (int sent = 1; sent <= kFullProbes; ++sent) {
+    GOSSAMER_TRY_ASSIGN(const double time, round_trip(bytes));
+    // A token bucket may shorten a probe, unless the previous one has had to wait for it.
+    if (sent > 1 || has_queued) full = std::min(full, time);
+    has_queued = time - empty >= wanted / 2;
+    if (time - empty >= wanted || bytes == largest || trials + sent > kTrialProbesMax) continue;
+    const std::size_t growth = has_queued ? 2 : 4;
+    bytes = std::min(largest, growth * bytes);
+    full = HUGE_VAL;
+    trials += std::exchange(sent, 0);
+  }
   double half = HUGE_VAL;
-  int sent = 0;  // probes since the last change of `bytes`
-  for (int left = kLoadedProbes; left > 0; --left) {
-    ++sent;
-    if (sent > kProbesPerSize) {
-      GOSSAMER_TRY(round_trip(0));
-    } else if (sent > 1 && sent % 2 == 1) {
-      GOSSAMER_TRY_ASSIGN(const double time, round_trip(bytes / 2));
-      half = std::min(half, time);
-    } else {
-      GOSSAMER_TRY_ASSIGN(const double time, round_trip(bytes));
-      if (sent > 1) full = std::min(full, time);
-      if (time - empty >= wanted || bytes == largest || left <= kProbesPerSize) continue;
-      const std::size_t growth = time - empty < wanted / 2 ? 4 : 2;
-      bytes = std::min(largest, growth * bytes);
-      full = HUGE_VAL;
-      half = HUGE_VAL;
-      sent = 0;
-    }
+  for (int probe = 0; probe < kHalfProbes; ++probe) {
+    GOSSAMER_TRY_ASSIGN(const double time, round_trip(bytes / 2));
+    half = std::min(half, time);
   }
 
   // A token bucket refills while the reply travels, so the start of each probe passes at once. The difference
   // between the two sizes is free of that, but noisy. The refill is worth at most one round trip.
   const double transfer = std::clamp(2 * (full - half), full - empty, full);
-  LinkEstimate link{.latency = empty / 2};
+  LinkEstimate link{.latency = empty / 2, .is_lower_bound = transfer < std::max(empty, kHostCopies)};
   if (transfer > 0) link.throughput = static_cast<double>(bytes) / transfer;
   return link;
 }
@@ -150,7 +177,7 @@ Result<std::optional<ProbedLink>> probe_partner(const SessionWorld& world, const
   if (std::ranges::binary_search(data.separated(), pair)) partner = self;
   GOSSAMER_TRY_ASSIGN(const auto link, probe_both_ways(world, data, collectives, self, partner));
   if (!link) return std::optional<ProbedLink>();
-  return std::optional(ProbedLink{self, partner, link->latency, link->throughput});
+  return std::optional(ProbedLink{self, partner, link->latency, link->throughput, link->is_lower_bound});
 }
 
 }  // namespace gossamer

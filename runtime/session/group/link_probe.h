@@ -12,7 +12,7 @@ namespace gossamer {
 // Sends this many bytes, and returns the seconds until an empty reply has arrived.
 using ProbeRoundTrip = std::function<Result<double>(std::size_t bytes)>;
 
-// Measures a link's latency and sustained throughput in a fixed number of round trips. The probes grow from
+// Measures a link's latency and sustained throughput in at most 16 round trips. The probes grow from
 // `first` to at most `largest` bytes, but only until they take long enough, so a slow link costs little time.
 Result<LinkEstimate> measure_link(const ProbeRoundTrip& round_trip, std::size_t first, std::size_t largest);
 

@@ -268,6 +268,36 @@ TEST(LinkProbe, MeasuresTheSustainedRateOfATokenBucket) {
       }
 }
 
+// Each size first takes further round trips, as it does while TCP connects and opens its window.
+TEST(LinkProbe, IgnoresTheSlowStartOfEachSize) {
+  for (const double rate : {1.25e6, 2.5e6, 6e6, 1.25e7})
+    for (const double delay : {0.01, 0.04, 0.1})
+      for (const double slow_trips : {1, 2, 5}) {
+        std::size_t warm_bytes = 0;
+        int trips = 0;
+        const auto round_trip = [&](std::size_t bytes) -> Result<double> {
+          ++trips;
+          const bool is_cold = bytes > warm_bytes;
+          warm_bytes = std::max(warm_bytes, bytes);
+          return static_cast<double>(bytes) / rate + delay * (is_cold ? 1 + slow_trips : 1);
+        };
+        const LinkEstimate link = measure_link(round_trip, 64 << 10, 4 << 20).value();
+        EXPECT_NEAR(link.throughput / rate, 1, 0.02) << rate << " " << delay << " " << slow_trips;
+        EXPECT_FALSE(link.is_lower_bound);
+        EXPECT_LE(trips, 16);
+      }
+}
+
+TEST(LinkProbe, SaysIfItCannotFillTheLink) {
+  const auto round_trip = [](std::size_t bytes) -> Result<double> {
+    return static_cast<double>(bytes) / 1.25e7 + 0.1;
+  };
+  EXPECT_TRUE(measure_link(round_trip, 64 << 10, 256 << 10).value().is_lower_bound);
+  const ProbedLink known{.throughput = 1e6};
+  EXPECT_TRUE(knows_slowest_link(std::vector{known, ProbedLink{.throughput = 2e6, .is_lower_bound = true}}));
+  EXPECT_FALSE(knows_slowest_link(std::vector{known, ProbedLink{.throughput = 5e5, .is_lower_bound = true}}));
+}
+
 TEST(RunPlan, RejectsInvalidMessagesAndOrders) {
   EXPECT_TRUE(decode_plan(encode_plan({.choices = {.order = {1, 0, 2}, .fragments = 16}})));
   for (const PlanChoices& choices : {PlanChoices{.order = {1, 1, 2}}, PlanChoices{.fragments = 3},

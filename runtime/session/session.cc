@@ -77,7 +77,7 @@ ExchangeSession::ExchangeSession(SessionOptions options, Layout layout, SessionW
                                          *calls_, *wait_, *collectives_, *topology_)),
       exact_(std::make_unique<ExactSteps>(options_.exchange, layout_, position_, *data_, *peers_, *calls_,
                                           *wait_, *collectives_, *planner_)),
-      exchange_(std::make_unique<VectorExchange>(options_, position_, *data_, *wait_)),
+      exchange_(std::make_unique<VectorExchange>(options_, *world_->clock, position_, *data_, *wait_)),
       layerwise_(std::make_unique<BucketExchange>(options_.exchange, position_, *data_, *peers_, *wait_,
                                                   *topology_)),
       group_(std::make_unique<Group>(*world_, position_, *messenger_, *data_, *peers_, *calls_, *wait_,

@@ -22,9 +22,10 @@ void negate(Stream& stream, VectorView vector) { update_view(stream, -2, vector,
 
 }  // namespace
 
-VectorExchange::VectorExchange(const SessionOptions& session, const SessionPosition& position,
-                               DataPlane& data, WaitLoop& wait)
+VectorExchange::VectorExchange(const SessionOptions& session, const Clock& clock,
+                               const SessionPosition& position, DataPlane& data, WaitLoop& wait)
     : options_(session.exchange),
+      clock_(clock),
       data_(data),
       wait_(wait),
       log_(session.log),
@@ -185,7 +186,12 @@ void VectorExchange::end_update(std::span<const TensorUpdate> updates, std::uint
 void VectorExchange::watch_skipped_exchanges() {
   constexpr Round kLongestWindow = 640;
   constexpr double kShareToReport = 0.45;  // an exchange that outlasts one step skips every second one
-  if (reported_skips_ || !log_ || ++skip_window_.steps < skip_window_.length) return;
+  // A shorter exchange outlasts only steps so small that the host's scheduler decides how many it skips.
+  constexpr double kShortestSlowExchangeSeconds = 0.03;
+  if (reported_skips_ || !log_) return;
+  if (skip_window_.steps == 0) skip_window_.first_step = clock_.now();
+  if (++skip_window_.steps < skip_window_.length) return;
+  const double elapsed = seconds(clock_.now() - skip_window_.first_step);
   const SessionStats stats = data_.stats();
   const Round steps = skip_window_.steps;
   const Round skipped = stats.skipped - skip_window_.skipped_before;
@@ -196,6 +202,7 @@ void VectorExchange::watch_skipped_exchanges() {
   if (fragments.count_in(first_round) < most) return;  // the run may still make its exchanges smaller
   skip_window_.length = std::min(2 * steps, kLongestWindow);
   if (static_cast<double>(skipped) < kShareToReport * static_cast<double>(steps)) return;
+  if (elapsed < kShortestSlowExchangeSeconds * static_cast<double>(steps - std::min(steps, skipped))) return;
 
   std::vector<Remedy> smaller_exchanges;
   if (options_.tuned)

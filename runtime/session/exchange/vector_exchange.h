@@ -29,8 +29,8 @@ namespace gossamer {
 class VectorExchange {
  public:
   // The arguments must outlive this object.
-  VectorExchange(const SessionOptions& session, const SessionPosition& position, DataPlane& data,
-                 WaitLoop& wait);
+  VectorExchange(const SessionOptions& session, const Clock& clock, const SessionPosition& position,
+                 DataPlane& data, WaitLoop& wait);
   ~VectorExchange();
 
   // Allocates the buffers for vectors with this layout. Call it once, after DataPlane::open().
@@ -99,6 +99,7 @@ class VectorExchange {
   Stabilizer::Remedy remedy() const { return stability_.remedy(); }
 
   const ExchangeOptions& options_;
+  const Clock& clock_;
   DataPlane& data_;
   WaitLoop& wait_;
   Log* const log_;
@@ -124,6 +125,7 @@ class VectorExchange {
     Round length = 20;
     Round steps = 0;
     Round skipped_before = 0;  // EngineStats::skipped at its start
+    Time first_step = {};
   };
   SkipWindow skip_window_;
   bool reported_skips_ = false;

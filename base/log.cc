@@ -24,7 +24,10 @@ spdlog::level::level_enum level_of(LogLevel level) {
 }
 
 std::string pattern(const std::string& tag) {
-  return tag.empty() ? "%H:%M:%S.%e %-7l %v" : "%H:%M:%S.%e [" + tag + "] %-7l %v";
+  if (tag.empty()) return "%H:%M:%S.%e %-7l %v";
+  std::string literal;  // the tag may hold a name from a file
+  for (const char letter : tag) literal.append(letter == '%' ? 2 : 1, letter);
+  return "%H:%M:%S.%e [" + literal + "] %-7l %v";
 }
 
 }  // namespace
@@ -49,7 +52,10 @@ Log::Log(std::string tag, LogLevel min_level) : min_level_(min_level) {
 Log Log::silent() { return Log("", LogLevel::off); }
 
 Log::Log(Log&& other) noexcept
-    : sink_(std::move(other.sink_)), min_level_(other.min_level_), problems_(other.problems_.load()) {}
+    : sink_(std::move(other.sink_)),
+      min_level_(other.min_level_),
+      peer_names_(std::move(other.peer_names_)),
+      problems_(other.problems_.load()) {}
 
 Log::~Log() = default;
 
@@ -67,7 +73,7 @@ void Log::add_file_sink(const std::string& path) {
 void Log::write(LogLevel level, const std::string& message) {
   const std::lock_guard lock(sink_->mutex);
   std::string indent;
-  for (const std::string& line : split_lines(escape_controls(message))) {
+  for (const std::string& line : split_lines(escape_controls(peer_names_.apply(message)))) {
     sink_->logger->log(level_of(level), indent + line);
     indent = "  ";
   }

@@ -13,6 +13,8 @@
 #include <string>
 #include <string_view>
 
+#include "base/peer_names.h"
+
 namespace gossamer {
 
 enum class LogLevel : std::uint8_t { debug = 0, info = 1, warn = 2, error = 3, off = 4 };
@@ -29,6 +31,10 @@ class Log {
 
   // Additionally logs to `path`, which is created or truncated. Logs a warning if the file cannot be opened.
   void add_file_sink(const std::string& path);
+
+  // Makes all messages call the peers by these names. Call it before another thread uses this object.
+  void set_peer_names(PeerNames names) { peer_names_ = std::move(names); }
+  const PeerNames& peer_names() const { return peer_names_; }
 
   template <class... A>
   void debug(fmt::format_string<A...> text, A&&... a) {
@@ -62,6 +68,7 @@ class Log {
   struct Sink;
   std::unique_ptr<Sink> sink_;
   LogLevel min_level_;
+  PeerNames peer_names_;
   std::atomic<std::uint64_t> problems_{0};
 };
 

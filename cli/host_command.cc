@@ -61,6 +61,7 @@ LaunchOptions launch_options_of(const LaunchRequest& request) {
   options.own_variables = request.own_variables;
   options.torchrun = request.torchrun;
   options.ranks = request.ranks;
+  options.peer_names = request.peer_names;
   options.host = request.host;
   options.user_program = request.user_program;
   options.elastic = request.policy.elastic;

@@ -343,6 +343,7 @@ LaunchRequest common_launch_request(const LaunchOptions& options, const Environm
       .executable = options.executable,
       .name = options.name,
       .variables = options.environment,
+      .peer_names = options.peer_names,
       .user_program = options.user_program,
       .policy = {options.elastic, options.restarts, options.restart_after, options.stop_timeout},
       .torchrun = options.torchrun};

@@ -6,6 +6,7 @@
 #include <utility>
 
 #include "cli/run_command.h"
+#include "runtime/config/placement.h"
 #include "runtime/launcher/restart_policy.h"
 #include "runtime/monitoring/dashboard/watch.h"
 #include "trainer/partition.h"
@@ -134,7 +135,9 @@ Result<std::vector<CudaDevice>> training_gpus() {
 }
 
 Result<> run_peer(const PeerProcess& process) {
-  Log log(fmt::format("peer {}", process.launch.rank), process.log);
+  PeerNames names = given_names(process.run.topology);
+  Log log("peer " + names.label(process.launch.rank), process.log);
+  log.set_peer_names(std::move(names));
   const MembershipOptions& membership = process.run.membership;
   report_to_launcher(PeerState::starting,
                      {membership.mode == MembershipMode::elastic, membership.restarts,

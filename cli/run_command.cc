@@ -300,7 +300,9 @@ void report_startup_failure(const PeerArguments& arguments, const PeerProcess& p
     constexpr Duration kTimeout = std::chrono::seconds(10);
     if (!find_rendezvous(info, environment, process.run.control_interface, kTimeout, {})) return;
   }
-  Log log(fmt::format("peer {}", info.rank), process.log);
+  PeerNames names = given_names(process.run.topology);
+  Log log("peer " + names.label(info.rank), process.log);
+  log.set_peer_names(std::move(names));
   SessionOptions options = session_options_for(info);
   options.log = &log;
   options.exchange = process.run;
@@ -401,13 +403,15 @@ int peer_command(const PeerArguments& arguments, const PeerMain& peer_main) {
   if (done) return 0;
   if (!started) report_startup_failure(arguments, process, done.error());
   const int status = exit_code(done.error().code, saved);
+  const PeerNames names = given_names(process.run.topology);
+  const Error shown = names.apply(done).error();
   // Under `gossamer run`, which sets this variable, the launcher adds the rank prefix and the resume hint.
   if (process.launch.source.empty() || process_environment().contains("GOSSAMER_RANK")) {
-    reject("gossamer", done.error());
+    reject("gossamer", shown);
     return status;
   }
   if (started && is_reported_by_rank_0(process, done.error())) return status;
-  reject(fmt::format("[peer {}] gossamer", process.launch.rank), done.error());
+  reject(fmt::format("[peer {}] gossamer", names.label(process.launch.rank)), shown);
   if (process.launch.rank == 0) std::fputs(resume_hint("peer", process.out, status).c_str(), stderr);
   return status;
 }

@@ -11,6 +11,7 @@
 #include "base/yaml.h"
 #include "cli/site.h"
 #include "cli/topology_variables.h"
+#include "runtime/config/placement.h"
 #include "runtime/config/shorthands.h"
 
 namespace gossamer {
@@ -142,7 +143,8 @@ Result<LaunchOptions> command_options(const RunArguments& arguments, const Envir
   return options;
 }
 
-void set_restart_policy(const RunConfig& run, LaunchOptions& options) {
+void apply_run_settings(const RunConfig& run, LaunchOptions& options) {
+  options.peer_names = given_names(run.topology);
   options.elastic = run.membership.mode == MembershipMode::elastic;
   options.restarts = run.membership.restarts;
   options.restart_after = run.membership.restart_after;
@@ -209,7 +211,7 @@ Result<int> launch_named_node(const RunArguments& arguments, const RunConfig& ru
                       variables_of_node(run.topology, launch.rank, arguments.node_size));
   options.ranks = {launch.rank};
   options.whole_machine = true;
-  set_restart_policy(run, options);
+  apply_run_settings(run, options);
   GOSSAMER_TRY_ASSIGN(const LaunchReport report, launch_on({}, options, environment));
   return conclude_job(report);
 }
@@ -217,7 +219,7 @@ Result<int> launch_named_node(const RunArguments& arguments, const RunConfig& ru
 // torch.distributed cannot span sites, so only a node's agent sets torchrun's variables.
 Result<int> launch_site(const RunArguments& arguments, RunConfig run, const Environment& environment) {
   GOSSAMER_TRY_ASSIGN(LaunchOptions options, command_options(arguments, environment, 1));
-  set_restart_policy(run, options);
+  apply_run_settings(run, options);
   const std::optional<std::size_t> peers = peer_count(arguments, run, environment);
   options.whole_machine = true;
   for (;;) {
@@ -261,7 +263,7 @@ Result<PeerPlacement> place_peers(const RunConfig& run, const Environment& envir
 
 Result<int> start_command(LaunchOptions command, const RunConfig& run, const PeerPlacement& placement,
                           const Environment& environment) {
-  set_restart_policy(run, command);
+  apply_run_settings(run, command);
   command.own_variables = placement.variables;
   command.environment.push_back(fmt::format("GOSSAMER_PEERS={}", run.initial_peers()));
   command.environment.push_back("GOSSAMER_RENDEZVOUS=" + placement.rendezvous.address());

@@ -42,9 +42,10 @@ double number(const Json& object, const char* key) {
   return value.is_number() ? value.get<double>() : kUnknown;
 }
 
-std::string joined(const Json& peers, std::size_t limit) {
+// `labels` has the name or the rank of each peer.
+std::string joined(const Json& peers, const Json& labels, std::size_t limit) {
   std::vector<std::string> names;
-  for (const Json& peer : peers) names.push_back(peer.dump());
+  for (const Json& peer : peers) names.push_back(labels.at(peer.get<std::size_t>()));
   const bool more = names.size() > limit;
   names.resize(std::min(names.size(), limit));
   return fmt::format("{}{}", fmt::join(names, ", "), more ? ", ..." : "");
@@ -128,7 +129,9 @@ class RunState {
     if (state == "training") return peer.at("phase");
     if (state == "waiting")
       return fmt::format("waiting {:.0f} s for {}", number(peer, "waiting_s"),
-                         peer.at("waiting_for").empty() ? "other peers" : joined(peer.at("waiting_for"), 3));
+                         peer.at("waiting_for").empty()
+                             ? "other peers"
+                             : joined(peer.at("waiting_for"), run_.at("labels"), 3));
     if (state == "silent") return fmt::format("no report for {:.0f} s", number(peer, "heard_s"));
     return state;
   }
@@ -159,15 +162,16 @@ std::vector<std::string> RunState::header_lines(const std::string& page, std::si
   if (losses.size() > 1) lines.push_back("loss " + sparkline(losses));
   if (const std::string stalled = now_.at("stalled"); !stalled.empty()) lines.push_back(stalled);
   const Json& peers = now_.at("peers");
+  const auto label = [this](std::size_t peer) { return run_.at("labels").at(peer).get<std::string>(); };
   if (const Json& aggregator = peers.at(run_.at("recorder").get<std::size_t>());
       aggregator.at("state") == "silent")
     lines.push_back(fmt::format("peer {} (metrics aggregator) has been in the same step for {:.0f} s",
-                                run_.at("recorder").dump(), number(aggregator, "heard_s")));
+                                label(run_.at("recorder")), number(aggregator, "heard_s")));
   std::size_t transfers = 0;
   for (std::size_t peer = 0; peer < peers.size() && transfers < kTransfersShown; ++peer) {
     const std::string activity = peers[peer].at("activity");
     if (activity.empty()) continue;
-    lines.push_back(fmt::format("peer {} is {}", peer, activity));
+    lines.push_back(fmt::format("peer {} is {}", label(peer), activity));
     ++transfers;
   }
   return lines;

@@ -114,7 +114,7 @@ class PythonWorker {
     busy_ = true;
     const auto clear = [](bool* flag) { *flag = false; };
     const std::unique_ptr<bool, decltype(clear)> guard(&busy_, clear);
-    return call_runtime([&] { return function(target); });
+    return call_runtime([&] { return script_->log->peer_names().apply(function(target)); });
   }
 
   // Runs Python code that may make calls of its own, from inside a call that allows it.

@@ -11,6 +11,7 @@
 #include "gossip/algorithms.h"
 #include "gossip/requirements.h"
 #include "runtime/config/check_graph.h"
+#include "runtime/config/placement.h"
 #include "runtime/config/remedies.h"
 #include "runtime/options/composition.h"
 #include "runtime/options/presets.h"
@@ -635,7 +636,8 @@ Result<> check_compatibility(const RunConfig& run) {
 }
 
 Result<> check_run(const RunConfig& run) {
-  if (const Result<> status = check_compatibility(run); !status) return fail(run.name, status.error());
+  const Result<> status = given_names(run.topology).apply(check_compatibility(run));
+  if (!status) return fail(run.name, status.error());
   return {};
 }
 

@@ -63,6 +63,15 @@ Result<> check_variables(std::span<const PeerSpec> peers, PeerId rank, const Env
 
 }  // namespace
 
+PeerNames given_names(const TopologySpec& topology) {
+  std::vector<std::string> names;
+  for (PeerId rank = 0; rank < topology.members.size(); ++rank) {
+    const std::string label = peer_label(topology.members, rank);
+    names.push_back(label == std::to_string(rank) ? "" : label);
+  }
+  return PeerNames(std::move(names));
+}
+
 std::string without_user(const std::string& host) { return host.substr(host.rfind('@') + 1); }
 
 std::vector<PeerId> peers_on_this_host(std::span<const PeerSpec> peers, const Environment& environment) {

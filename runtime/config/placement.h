@@ -1,4 +1,4 @@
-// Interprets the hosts and ports of a topology's peers.
+// Interprets the names, hosts and ports of a topology's peers.
 #pragma once
 
 #include <cstdint>
@@ -8,12 +8,17 @@
 
 #include "base/environment.h"
 #include "base/ids.h"
+#include "base/peer_names.h"
 #include "base/result.h"
 #include "topologies/topology_spec.h"
 
 namespace gossamer {
 
 struct ExchangeOptions;
+
+// Returns the names that the topology gives to its peers. Those that it has made up, as in "peer-3", are
+// empty.
+PeerNames given_names(const TopologySpec& topology);
 
 // Removes the user from an ssh destination: "me@n1" gives "n1".
 std::string without_user(const std::string& host);

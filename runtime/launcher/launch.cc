@@ -220,7 +220,7 @@ class Launcher {
   void print(const std::string& text);
   std::string name_of(std::size_t index) const {
     if (!options_.hosts.empty()) return options_.hosts[index].name;
-    return fmt::format("peer {}", options_.rank_of(index));
+    return "peer " + options_.peer_names.label(options_.rank_of(index));
   }
   std::string name_with_host(std::size_t index) const {
     if (options_.host.empty()) return name_of(index);
@@ -593,11 +593,10 @@ void Launcher::forward_line(std::size_t index, std::string_view line) {
     if (line.size() == 1) return;  // only an acknowledgement
     if (line[1] == kReportMark) return read_remote_status(line.substr(2));
   }
-  // Remote launchers have already added the peer prefix.
+  // Remote launchers have already added the peer prefix, and so has a peer's log, after its timestamp. That
+  // may have a name from a topology that only the program knows.
   const std::string name = fmt::format("[{}]", name_of(index));
-  const std::string prefix = options_.hosts.empty() ? name : "[peer ";
-  // Log lines start with a timestamp, so the prefix need not be at the start.
-  const bool named = line.substr(0, 40).find(prefix) != std::string_view::npos;
+  const bool named = line.substr(0, 40).find("[peer ") != std::string_view::npos;
   // Track the last line for the exit report. For a remote launcher, ignore lines that its peers printed.
   if (!line.empty() && (options_.hosts.empty() || !named || is_report(line)))
     children_[index].status.last_line = line;

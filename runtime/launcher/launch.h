@@ -37,6 +37,7 @@
 
 #include "base/clock.h"
 #include "base/environment.h"
+#include "base/peer_names.h"
 #include "base/result.h"
 
 namespace gossamer {
@@ -84,6 +85,7 @@ struct LaunchOptions {
   std::optional<Duration> timeout;  // stop the children after this time
   int error_descriptor = 2;         // receives the children's output
   std::vector<std::size_t> ranks;   // per child; defaults to 0, 1, ...
+  PeerNames peer_names;             // of all ranks in the run
   std::vector<HostLink> hosts;      // one per child; empty if the children are peers
   std::string host;                 // this host's name in messages; empty in single-host runs
   int parent_fd = -1;               // remote launcher: receives the HostLink's signals

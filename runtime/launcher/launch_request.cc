@@ -80,6 +80,7 @@ wire::HostRequest encode_request(const LaunchRequest& request) {
     if (!request.own_variables.empty())
       encode_variables(request.own_variables.at(i), child.mutable_variables());
   }
+  for (const std::string& name : request.peer_names.all()) message.add_peer_names(name);
   message.set_host(request.host);
   message.set_user_program(request.user_program);
   *message.mutable_policy() = encode_policy(request.policy);
@@ -112,6 +113,7 @@ LaunchRequest decode_request(const wire::HostRequest& message) {
     request.arguments.emplace_back(child.arguments().begin(), child.arguments().end());
     request.own_variables.push_back(decode_variables(child.variables()));
   }
+  request.peer_names = PeerNames({message.peer_names().begin(), message.peer_names().end()});
   request.host = message.host();
   request.user_program = message.user_program();
   request.policy = decode_policy(message.policy());

@@ -34,6 +34,7 @@ struct LaunchRequest {
   std::vector<std::string> variables;
   std::vector<Environment> own_variables;
   std::vector<std::size_t> ranks;
+  PeerNames peer_names;
   std::string host;
   bool user_program = false;
   RestartPolicy policy;

@@ -92,6 +92,7 @@ class __attribute__((visibility("hidden"))) Peer::Impl {
     else if (exception)
       abort({Errc::internal, "a callback of the model threw an exception"});
     if (exception) std::rethrow_exception(exception);
+    result = script->log->peer_names().apply(std::move(result));
     if (!result && result.error().code == Errc::interrupted)
       throw Exception(ErrorCode::interrupted, result.error().message, saved_for_exit);
     return value_or_throw(std::move(result));

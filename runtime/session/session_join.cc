@@ -548,7 +548,7 @@ Result<Roster> discover_processes(const SessionOptions& options, const Layout& l
     while (!done()) {
       if (interrupted && interrupted()) return fail(Errc::interrupted, "interrupted while joining the run");
       if (const std::vector<Death> deaths = control->deaths(); !deaths.empty())
-        return fail(Errc::peer_gone, fmt::format("rank {} on {} exited while joining the run",
+        return fail(Errc::peer_gone, fmt::format("peer {} on {} exited while joining the run",
                                                  deaths.front().rank, deaths.front().host));
       GOSSAMER_TRY(control->membership_status());
       reports += control->receive(kTopic, std::chrono::milliseconds(10)).size();

@@ -115,7 +115,7 @@ TEST_F(Joining, TimeoutNamesMissingRank) {
     EXPECT_EQ(result.code, 6) << result.err;
     // Peers that time out simultaneously may also list each other as missing.
     EXPECT_TRUE(std::regex_search(
-        result.err, std::regex("gossamer: rendezvous timed out after .*missing: ranks? ([^;]*2|1-3)")))
+        result.err, std::regex("gossamer: rendezvous timed out after .*missing: peers? ([^;]*2|1-3)")))
         << result.err;
   }
   EXPECT_EQ(names_in(scratch_ / "out"), std::vector<std::string>{})
@@ -127,7 +127,7 @@ TEST_F(Joining, RejectsDuplicateRank) {
   const Args patient = {"timeouts.join=60 min"};
   const auto coordinator = start(peer(0, port.address(), patient));
   const auto first = start(peer(1, port.address(), patient));
-  ASSERT_TRUE(coordinator->wait_for_stderr("rank 1 (host ")) << coordinator->err();
+  ASSERT_TRUE(coordinator->wait_for_stderr("peer 1 (host ")) << coordinator->err();
   const ProcessResult second = start(peer(1, port.address(), patient))->wait();
   EXPECT_EQ(second.code, 2) << second.err;
   EXPECT_NE(second.err.find("rank 1"), std::string::npos) << second.err;
@@ -145,7 +145,7 @@ TEST_F(Joining, RejectsConfigMismatch) {
       << other.err;
   // The rejected peer is not listed as missing.
   const ProcessResult result = coordinator->wait();
-  EXPECT_NE(result.err.find("1 of 4 peers joined; missing: ranks 2 and 3; rejected: rank 1 (host "),
+  EXPECT_NE(result.err.find("1 of 4 peers joined; missing: peers 2 and 3; rejected: peer 1 (host "),
             std::string::npos)
       << result.err;
 }
@@ -268,7 +268,7 @@ TEST_F(Joining, ConfigMismatchUnderLauncherFailsAllPeers) {
   for (auto& process : peers) {
     const ProcessResult result = process->wait();
     EXPECT_EQ(result.code, 9) << result.err;
-    EXPECT_NE(result.err.find("rank 2 (host "), std::string::npos) << result.err;
+    EXPECT_NE(result.err.find("peer 2 (host "), std::string::npos) << result.err;
     EXPECT_NE(result.err.find("trainer.steps is 21 on the joining peer but 20 on the coordinator"),
               std::string::npos)
         << result.err;

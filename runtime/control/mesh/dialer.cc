@@ -72,7 +72,7 @@ void Dialer::dial(const SharedPort::Request& request, ConnectCallback done) {
     if (!error) return done(error, std::move(socket));
     if (avoided_until_.insert_or_assign(rank, steady_now() + kAvoidNetworkFor).second)
       log_.warn(
-          "control: rank {} does not answer at {} ({}), so models use the network of the rendezvous; "
+          "control: peer {} does not answer at {} ({}), so models use the network of the rendezvous; "
           "transport.interface selects a network",
           rank, request.host, error.message());
     dial(rank, request.timeout, done);
@@ -166,7 +166,7 @@ void Dialer::learn_address(PeerId rank, const Tcp::socket& from_member) {
   const std::uint64_t instance = members_[rank].instance();
   Connector::start(io_, std::move(route), [this, rank, instance, source](error_code error, const SocketPtr&) {
     if (error || members_[rank].instance() != instance || members_[rank].address() == source) return;
-    log_.info("control: rank {} has moved from {} to {}", rank, members_[rank].address(), source);
+    log_.info("control: peer {} has moved from {} to {}", rank, members_[rank].address(), source);
     members_.set_address(rank, source);
   });
 }

@@ -45,9 +45,9 @@ void GracefulShutdown::on_timeout() {
   connections_.announce_leave(kind_, timer_.expiry());
   std::string message = "timed out while leaving the run";
   if (!undelivered.empty())
-    message += "; ranks " + list_ranks(undelivered) + " did not acknowledge all messages";
+    message += "; peers " + list_ranks(undelivered) + " did not acknowledge all messages";
   if (!unconfirmed.empty())
-    message += "; ranks " + list_ranks(unconfirmed) + " did not confirm the leave message";
+    message += "; peers " + list_ranks(unconfirmed) + " did not confirm the leave message";
   finish(fail(Errc::timed_out, message));
 }
 

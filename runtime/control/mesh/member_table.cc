@@ -118,7 +118,7 @@ void MemberTable::apply(const wire::Departure& departure) {
   if (departure.incarnation() < known) return;
   if (rank == self_) {
     if (is_graceful(departure.kind()) && departure.incarnation() == known) return;
-    return evict_self(fmt::format("rank {} declared this peer dead: {} after {} ms", departure.detected_by(),
+    return evict_self(fmt::format("peer {} declared this peer dead: {} after {} ms", departure.detected_by(),
                                   describe(departure.kind()), departure.silent_ns() / 1'000'000));
   }
   if (alive(rank)) remove(rank, departure);

@@ -70,12 +70,12 @@ Roster MembershipReporter::report_joined(bool started) {
     if (departure->kind() == wire::Departure::LEFT) run_ended = true;
     send_window_.close(
         rank, incarnations[rank],
-        {Errc::peer_gone, fmt::format("rank {} {} before this peer joined", rank, left ? "left" : "died")});
+        {Errc::peer_gone, fmt::format("peer {} {} before this peer joined", rank, left ? "left" : "died")});
   }
   event_queue_.initialize(std::move(incarnations), std::move(departed), run_ended);
 
   const wire::Member& local = members_.local();
-  if (started) log_.info("control: joined the run in progress as rank {}", local.rank());
+  if (started) log_.info("control: joined the run in progress as peer {}", local.rank());
   log_.debug("control: rank {} of {} peers, reachable at {}", local.rank(), members_.size(),
              format_host_port(local.address(), local.control_port()));
   return roster;
@@ -84,7 +84,7 @@ Roster MembershipReporter::report_joined(bool started) {
 void MembershipReporter::report_departure(const wire::Departure& departure) {
   const PeerId rank = departure.rank();
   const wire::Member& member = members_[rank];
-  const std::string peer = fmt::format("rank {} (host {})", rank, member.host());
+  const std::string peer = fmt::format("peer {} (host {})", rank, member.host());
   if (is_graceful(departure.kind())) {
     log_.debug("control: {} left", peer);
     send_window_.close(rank, departure.incarnation(), {Errc::peer_gone, peer + " has left"});

@@ -172,11 +172,11 @@ bool PeerConnections::check_hello(ControlLink& link, const wire::Hello& hello) {
   if (hello.incarnation() < known.incarnation())
     return reject(
         wire::Rejection::EVICTED,
-        fmt::format("rank {} was declared dead and replaced by another process (pid {})", rank, known.pid()));
+        fmt::format("peer {} was declared dead and replaced by another process (pid {})", rank, known.pid()));
   if (hello.incarnation() > known.incarnation())
     return reject(wire::Rejection::RANK, fmt::format("unknown process with rank {}", rank));
   if (members_.status(rank) == MemberTable::Status::dead)
-    return reject(wire::Rejection::EVICTED, fmt::format("rank {} was declared dead", rank));
+    return reject(wire::Rejection::EVICTED, fmt::format("peer {} was declared dead", rank));
   return true;
 }
 
@@ -187,10 +187,10 @@ void PeerConnections::accept(ControlLink& link, const wire::Hello& hello) {
   if (leave_) send_changes(link);
   // The sender connected to deliver its leave message, which a third peer has already forwarded.
   if (!members_.alive(rank))
-    return send_rejection(link, wire::Rejection::STARTED, fmt::format("rank {} has left", rank));
+    return send_rejection(link, wire::Rejection::STARTED, fmt::format("peer {} has left", rank));
   Peer& peer = peers_[rank];
   if (peer.inbound && hello.attempt() <= peer.inbound_attempt)
-    return links_.reject(link, wire::Rejection::DUPLICATE, fmt::format("rank {} is already connected", rank));
+    return links_.reject(link, wire::Rejection::DUPLICATE, fmt::format("peer {} is already connected", rank));
   if (peer.inbound) links_.abort(peer.inbound);  // only the sender has noticed that it broke
   peer.inbound_attempt = hello.attempt();
   peer.hung_up = false;

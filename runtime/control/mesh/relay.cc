@@ -177,9 +177,9 @@ void PathFinder::on_frame(ControlLink& link, wire::Frame& frame, std::string&) {
     return link.finish(kCloseTimeout);
   paths_[to].relayed = via != to;
   if (via == to)
-    log_.info("control: rank {} is reachable directly again", to);
+    log_.info("control: peer {} is reachable directly again", to);
   else
-    log_.warn("control: rank {} does not answer directly; reaching it through rank {}", to, via);
+    log_.warn("control: peer {} does not answer directly; reaching it through peer {}", to, via);
 }
 
 void PathFinder::on_closed(ControlLink& link, ControlLink::CloseReason) {

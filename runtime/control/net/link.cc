@@ -80,7 +80,7 @@ std::chrono::microseconds ControlLink::round_trip() {
 
 std::string ControlLink::remote_name() const {
   const std::string address = format_host_port(unmap_v4(remote_.address()).to_string(), remote_.port());
-  return peer ? "rank " + std::to_string(*peer) + " (" + address + ")" : address;
+  return peer ? "peer " + std::to_string(*peer) + " (" + address + ")" : address;
 }
 
 void ControlLink::start(Router* router) {

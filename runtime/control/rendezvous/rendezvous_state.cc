@@ -63,7 +63,7 @@ std::string difference(const wire::Join& own, const wire::Join& join, const std:
 }  // namespace
 
 std::string describe(const wire::Join& join) {
-  return fmt::format("rank {} (host {}, pid {})", join.rank(), join.host(), join.pid());
+  return fmt::format("peer {} (host {}, pid {})", join.rank(), join.host(), join.pid());
 }
 
 std::string describe_failure(const wire::Join& join) {
@@ -202,7 +202,7 @@ std::string RendezvousState::missing() const {
   for (PeerId rank = 0; rank < std::min(initial_peers_, taken.size()); ++rank)
     if (!taken[rank]) ranks.push_back(rank);
   if (ranks.empty()) return {};
-  return (ranks.size() == 1 ? "rank " : "ranks ") + list_ranks(ranks);
+  return (ranks.size() == 1 ? "peer " : "peers ") + list_ranks(ranks);
 }
 
 std::string RendezvousState::status() const {

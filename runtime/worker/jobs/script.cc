@@ -12,6 +12,7 @@
 #include "base/reserved_port.h"
 #include "runtime/checkpoint/identity.h"
 #include "runtime/config/check_run.h"
+#include "runtime/config/placement.h"
 #include "runtime/control/rendezvous/node_size.h"
 #include "runtime/launcher/restart_policy.h"
 #include "runtime/monitoring/collector/output_dir.h"
@@ -224,12 +225,15 @@ Result<std::unique_ptr<ScriptWorker>> configure_script(const ScriptOptions& opti
   // All peers of a simulation share one terminal.
   if (options.host && value_of(environment, "GOSSAMER_LOG").empty()) level = LogLevel::warn;
   const PeerId rank = script->launch.rank;
-  std::string name = fmt::format("peer {}", rank);
-  if (options.node) name = fmt::format("node {}.{}", rank, options.node->group.rank);
+  PeerNames names = given_names(config.topology);
+  // With a node size, the rank is that of the process, which has no name.
+  std::string name = "peer " + (options.node_size > 1 ? std::to_string(rank) : names.label(rank));
+  if (options.node) name = fmt::format("node {}.{}", names.label(rank), options.node->group.rank);
   if (options.make_log)
     script->log = options.make_log(name, level);
   else
     script->log = std::make_unique<Log>(name, level);
+  script->log->set_peer_names(std::move(names));
   if (rank == 0) warn_about_unused_settings(*script);
   if (const auto& node = options.node; node && rank == 0 && node->group.is_leader() && !node->group.sharded)
     script->log->info(
@@ -316,7 +320,7 @@ Result<> join_script(ScriptWorker& script, const ScriptOptions& options, Layout 
   if (status && output_dir == "")
     status = mark_default_directory(script.worker->output_dir(), RestartableJob(environment, number));
   if (!status) script.worker->abort(status.error());
-  return status;
+  return script.log->peer_names().apply(std::move(status));
 }
 
 }  // namespace gossamer

@@ -115,30 +115,30 @@ TEST(RendezvousState, RejectsLoopbackOnlyPeerInMultiHostRun) {
 
 TEST(RendezvousState, ListsMissingAndRejectedPeers) {
   RendezvousState state(join_of(1, 1, 6));
-  EXPECT_EQ(state.missing(), "ranks 0 and 2-5");
+  EXPECT_EQ(state.missing(), "peers 0 and 2-5");
   ASSERT_FALSE(state.add(join_of(2, 2, 6), kLocal));
   const auto rejection = state.add(join_of(2, 3, 6), kLocal);
   ASSERT_TRUE(rejection);
   EXPECT_EQ(rejection->code(), wire::Rejection::DUPLICATE);
-  EXPECT_NE(state.timeout_report().find("rejected: rank 2 (host h3"), std::string::npos)
+  EXPECT_NE(state.timeout_report().find("rejected: peer 2 (host h3"), std::string::npos)
       << state.timeout_report();
   ASSERT_FALSE(state.add(join_of(4, 4, 6), kLocal));
-  EXPECT_EQ(state.missing(), "ranks 0, 3 and 5");
+  EXPECT_EQ(state.missing(), "peers 0, 3 and 5");
   state.remove(2);
-  EXPECT_EQ(state.status().find("missing: ranks 0, 3 and 5; rejected: rank 2 (host h3"), 0u);
-  EXPECT_TRUE(state.status().ends_with("; disconnected: rank 2 (host h2, pid 0)")) << state.status();
+  EXPECT_EQ(state.status().find("missing: peers 0, 3 and 5; rejected: peer 2 (host h3"), 0u);
+  EXPECT_TRUE(state.status().ends_with("; disconnected: peer 2 (host h2, pid 0)")) << state.status();
   ASSERT_FALSE(state.add(join_of(2, 5, 6), kLocal)) << "the rank must be free again";
 }
 
 TEST(RendezvousState, RejectedPeerIsNotMissing) {
   RendezvousState state(join_of(0, 1, 4));
   ASSERT_FALSE(state.add(join_of(1, 2, 4), kLocal));
-  EXPECT_EQ(state.status(), "missing: ranks 2 and 3");
+  EXPECT_EQ(state.status(), "missing: peers 2 and 3");
   wire::Join other = join_of(2, 3, 4);
   other.set_run_hash(99);
   for (int times = 0; times < 3; ++times) ASSERT_TRUE(state.add(other, kLocal));
-  const std::string rejected = "rejected: rank 2 (host h3, pid 0): mismatch in configuration or model";
-  EXPECT_EQ(state.status().find("missing: rank 3; " + rejected), 0u) << state.status();
+  const std::string rejected = "rejected: peer 2 (host h3, pid 0): mismatch in configuration or model";
+  EXPECT_EQ(state.status().find("missing: peer 3; " + rejected), 0u) << state.status();
   ASSERT_FALSE(state.add(join_of(3, 4, 4), kLocal));
   EXPECT_EQ(state.status().find(rejected), 0u) << state.status();
   ASSERT_FALSE(state.add(join_of(2, 5, 4), kLocal));
@@ -153,7 +153,7 @@ TEST(RendezvousState, DeduplicatesAndBoundsRejections) {
     state.record_rejection(std::nullopt, "a process at 192.0.2." + std::to_string(times), "wrong key");
   }
   const std::string text = state.status();
-  EXPECT_EQ(text.find("missing: rank 1; rejected: a process at 192.0.2.7: wrong key; "), 0u) << text;
+  EXPECT_EQ(text.find("missing: peer 1; rejected: a process at 192.0.2.7: wrong key; "), 0u) << text;
   EXPECT_EQ(text.find("192.0.2.7:"), text.rfind("192.0.2.7:")) << text;
   EXPECT_LT(text.size(), 500u);
 }

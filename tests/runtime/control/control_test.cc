@@ -126,8 +126,8 @@ TEST(Join, TimeoutListsMissingRanks) {
     EXPECT_EQ(result.error().code, Errc::timed_out) << result.error().message;
   }
   for (const auto& result : results)
-    EXPECT_NE(error_of(result).find("missing: ranks 2 and 4"), std::string::npos) << error_of(result);
-  EXPECT_NE(error_of(results[1]).find("; disconnected: rank 3 (host "), std::string::npos)
+    EXPECT_NE(error_of(result).find("missing: peers 2 and 4"), std::string::npos) << error_of(result);
+  EXPECT_NE(error_of(results[1]).find("; disconnected: peer 3 (host "), std::string::npos)
       << error_of(results[1]);
 }
 

@@ -185,7 +185,7 @@ TEST(ControlNetwork, CallsAConnectedPeerWhoseAddressRefuses) {
     options.launch = "Slurm 1.0";  // the port counts as open
   });
   expect_all_connected(run);
-  run.log.wait_for("rank 1 has moved from 127.0.0.2 to 127.0.0.1");
+  run.log.wait_for("peer 1 has moved from 127.0.0.2 to 127.0.0.1");
 }
 
 TEST(ControlNetwork, DetectsTheCrashOfAPeerWithAClosedPort) {

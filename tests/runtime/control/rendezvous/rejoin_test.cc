@@ -180,7 +180,7 @@ TEST(Rejoin, RosterMarksDepartedPeers) {
   const auto sent = run[2].send(1, "note", "hello?");
   ASSERT_FALSE(sent);
   EXPECT_EQ(sent.error().code, Errc::peer_gone);
-  EXPECT_EQ(run[2].send(4, "note", "hello?").error().message, "rank 4 left before this peer joined");
+  EXPECT_EQ(run[2].send(4, "note", "hello?").error().message, "peer 4 left before this peer joined");
 }
 
 TEST(Rejoin, WaitsForPreviousIncarnation) {

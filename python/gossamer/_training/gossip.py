@@ -834,8 +834,8 @@ class Gossip:
     def links(self) -> Links:
         """Collective: measures the latency and throughput between all pairs of peers.
 
-        Each peer exchanges probes of at most 4 MiB with one partner after another, which takes 24 round trips
-        per partner and counts as traffic. In ``simulate()``, it measures the simulated network.
+        Each peer exchanges probes of at most 4 MiB with one partner after another, which takes up to 32 round
+        trips per partner and counts as traffic. In ``simulate()``, it measures the simulated network.
 
         Returns:
             The same measurements on all peers, so that they can derive the same graph.
@@ -857,10 +857,11 @@ class Gossip:
                 those of micro-batches, are averaged. Without ``steps()`` or ``epochs()``, a number that is
                 logged between a step and the next backward pass belongs to the earlier step, unless one was
                 logged before the very first backward pass. A loss tensor goes with its own backward pass.
-            **scalars: Any other values for the last step. The report plots ``test_loss`` and ``accuracy``.
-                Like the loss, a value that is logged in all or at least 32 steps of a longer reporting
-                interval (``report.interval_steps``) is recorded once, as its mean or, for these two, its last
-                value. Otherwise all values are kept, even several of one step.
+            **scalars: Any other values for the last step. The report and the dashboard plot each of them,
+                beginning with ``test_loss``. Like the loss, a value that is logged in all or at least 32
+                steps of a longer reporting interval (``report.interval_steps``) is recorded once, as its mean
+                or, for ``test_loss`` and ``accuracy``, its last value. Otherwise all values are kept, even
+                several of one step.
                 Inside ``averaged_model()``, every value is kept, and its name gets the prefix ``averaged_``.
         """
         averaged = self._replica.is_averaged or self._steps.evaluations.is_final

@@ -8,7 +8,6 @@
 #include "gossip/algorithms.h"
 #include "runtime/monitoring/collector/output_dir.h"
 #include "runtime/monitoring/metrics/summary.h"
-#include "runtime/monitoring/metrics/wording.h"
 #include "runtime/monitoring/report/html.h"
 #include "runtime/monitoring/report/series.h"
 #include "runtime/options/presets.h"
@@ -83,7 +82,7 @@ Result<> check_replicas(const RunConfig& run, const std::map<PeerId, messages::R
 
 // Prefers the averaged model, which is the result of the run.
 double accuracy_to_show(const IntervalRecord& row) {
-  const double averaged = metric_of(row, ChartMetric::averaged_accuracy);
+  const double averaged = metric_of(row, kAveragedAccuracyMetric);
   return std::isnan(averaged) ? row.accuracy : averaged;
 }
 
@@ -121,13 +120,14 @@ int qsgd_bits(const CompressionOptions& options) {
 
 // Returns a warning if some peers took so many more steps that their data dominates the model, or else "".
 std::string uneven_steps_warning(const RunConfig& run, const std::vector<PeerSummary>& peers) {
-  constexpr std::uint64_t kToleratedPercent = 10;
   const bool asynchronous = run.synchronization.mode == Synchronization::async;
+  // Asynchronous peers are meant to go at their own pace, so only a weight of less than half is remarkable.
+  const std::uint64_t tolerated_percent = asynchronous ? 50 : 10;
   if (peers.empty() || (asynchronous && has_interchangeable_data(run, peers)) ||
       find_algorithm(run.algorithm)->exchanges != Exchanges::model)
     return {};
   const auto [first, last] = std::ranges::minmax(peers, {}, &PeerSummary::steps);
-  if (last.steps - first.steps <= std::max<std::uint64_t>(1, last.steps * kToleratedPercent / 100)) return {};
+  if (last.steps - first.steps <= std::max<std::uint64_t>(1, last.steps * tolerated_percent / 100)) return {};
   if (asynchronous) {
     double percent = 0;
     for (const PeerSummary& peer : peers) percent += static_cast<double>(peer.steps) / 100;
@@ -321,7 +321,7 @@ Result<> MetricsAggregator::add_record(PeerId from, messages::Record record) {
 
 Result<> MetricsAggregator::add_summary(PeerId from, PeerSummary summary) {
   summary.peer = from;
-  summary.name = given_name(run_.topology, from);
+  summary.name = log_.peer_names().name(from);
   summary.bytes_sent += before_[from].bytes_sent;
   summary.bytes_received += before_[from].bytes_received;
   summaries_[from] = std::move(summary);
@@ -453,6 +453,11 @@ std::vector<Status> MetricsAggregator::intervals() {
   return std::exchange(completed_, {});
 }
 
+std::vector<IntervalRecord> MetricsAggregator::take_new_records() {
+  const auto first = static_cast<std::ptrdiff_t>(std::exchange(taken_records_, records_.size()));
+  return {records_.begin() + first, records_.end()};
+}
+
 bool MetricsAggregator::complete() const {
   for (PeerId peer = 0; peer < peers_; ++peer)
     if (!absent_.contains(peer) && !summaries_.contains(peer)) return false;
@@ -465,7 +470,7 @@ Result<RunSummary> MetricsAggregator::finish(const std::optional<Evaluation>& re
                                              const std::string& plan, const Accounts& accounts,
                                              const std::string& advice) {
   RunSummary summary;
-  summary.speedup_estimate = speedup_estimate;
+  summary.speedup_estimate = log_.peer_names().apply(speedup_estimate);
   summary.plan = plan;
   summary.hub = hub;
   summary.balanced = run_.balance.enabled();
@@ -484,9 +489,10 @@ Result<RunSummary> MetricsAggregator::finish(const std::optional<Evaluation>& re
   }
   for (const auto& [peer, one] : summaries_) summary.peers.push_back(one);
   // A script's peers may evaluate the final model on different data.
-  summary.mean_model_loss = take_mean(summary.peers, "averaged_test_loss").value_or(summary.mean_model_loss);
+  summary.mean_model_loss =
+      take_mean(summary.peers, kAveragedTestLossMetric).value_or(summary.mean_model_loss);
   summary.mean_model_accuracy =
-      take_mean(summary.peers, "averaged_accuracy").value_or(summary.mean_model_accuracy);
+      take_mean(summary.peers, kAveragedAccuracyMetric).value_or(summary.mean_model_accuracy);
   double duration = 0;
   for (const auto& [peer, one] : summaries_) duration = std::max(duration, run_seconds(peer, one.wall_s));
   compute_totals(summary, batch_size, first_covered_step(from), duration);

@@ -73,6 +73,8 @@ class MetricsAggregator {
 
   // Returns the steps that all peers have reported since the last call, averaged over the peers.
   std::vector<Status> intervals();
+  // Returns the records that have been written since the last call, or that open() has found on disk.
+  std::vector<IntervalRecord> take_new_records();
 
   // Writes the steps that only some peers have reported, because a stopped run gets no summaries.
   void flush();
@@ -130,6 +132,7 @@ class MetricsAggregator {
   std::map<PeerId, messages::Record> latest_;
   std::size_t async_rows_ = 0;           // records received since the last completed interval
   std::vector<IntervalRecord> records_;  // all rows, kept for the HTML report
+  std::size_t taken_records_ = 0;        // see take_new_records()
   std::vector<Incident> incidents_;
   std::vector<Status> completed_;
   std::map<PeerId, double> accuracies_;  // logged in the middle of an interval; shown at its end

@@ -123,10 +123,10 @@ RunInfo AggregatorRole::describe_run() const {
                .epochs = setup_.length.epochs,
                .aggregator = rank_,
                .out = setup_.out,
-               .stall = run_.timeouts.stall};
+               .stall = run_.timeouts.stall,
+               .names = log_.peer_names()};
   for (PeerId peer = 0; peer < group_->size(); ++peer) {
     info.hosts.push_back(group_->host(peer));
-    info.names.push_back(given_name(run_.topology, peer));
     info.present.push_back(group_->member(peer));
   }
   return info;
@@ -198,6 +198,9 @@ void AggregatorRole::show_intervals() {
     latest_ = status;
     for (const auto& observer : observers_) observer->interval(status);
   }
+  if (observers_.empty()) return;
+  if (const std::vector<IntervalRecord> records = aggregator_->take_new_records(); !records.empty())
+    for (const auto& observer : observers_) observer->records(records);
 }
 
 Result<> AggregatorRole::receive_incidents() {
@@ -215,6 +218,7 @@ void AggregatorRole::record_incident(Incident incident, Duration age) {
   const double now = run_seconds();
   const double estimate = std::max(incident.seconds, now - seconds(age));
   incident.seconds = std::min(now, estimate);
+  incident.text = log_.peer_names().apply(incident.text);
   aggregator_->add_incident(incident);
   for (const auto& observer : observers_) observer->incident(incident);
 }
@@ -267,7 +271,7 @@ void AggregatorRole::write_last_records() {
 }
 
 void AggregatorRole::failed(const Error& reason, const Incident& stop) {
-  for (const auto& observer : observers_) observer->failed(reason.message);
+  for (const auto& observer : observers_) observer->failed(log_.peer_names().apply(reason.message));
   save_accounts();
 
   // Leaving after a stop request and then aborting is one incident. An elastic peer commits its checkpoint

@@ -13,9 +13,6 @@ namespace gossamer {
 
 class AttachedSession {
  public:
-  // `topology` must outlive this object.
-  explicit AttachedSession(const TopologySpec& topology) : topology_(topology) {}
-
   // `session` must remain valid until detach(), or until the last use of this object.
   void attach(ExchangeSession& session) {
     session_ = &session;
@@ -31,17 +28,15 @@ class AttachedSession {
   // This peer's rank in the latest session, or 0 before the first.
   PeerId rank() const { return rank_; }
 
-  // What the user calls the peers. The result must not outlive this object.
-  PeerNames peer_names() const {
-    return [this](PeerId peer) {
-      const std::string name = given_name(topology_, peer);
-      if (!name.empty() || !session_ || peer >= session_->group().size()) return name;
+  // The result must not outlive this object.
+  PeerHosts peer_hosts() const {
+    return [this](PeerId peer) -> std::string {
+      if (!session_ || peer >= session_->group().size()) return "";
       return session_->group().host(peer);
     };
   }
 
  private:
-  const TopologySpec& topology_;
   ExchangeSession* session_ = nullptr;
   PeerId rank_ = 0;
 };

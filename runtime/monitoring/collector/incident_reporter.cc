@@ -136,8 +136,8 @@ void IncidentReporter::resumed(std::uint64_t step) {
 void IncidentReporter::failed(const Error& reason) {
   status_.end_display();
   const PeerId rank = session_.rank();
-  const Incident stop{Incident::Kind::stop, rank, fmt::format("peer {} stopped: {}", rank, reason.message),
-                      intervals_.step(), aggregator_.run_seconds()};
+  const std::string text = log_.peer_names().apply(fmt::format("peer {} stopped: {}", rank, reason.message));
+  const Incident stop{Incident::Kind::stop, rank, text, intervals_.step(), aggregator_.run_seconds()};
   if (aggregator_.active()) {
     aggregator_.failed(reason, stop);
     return;

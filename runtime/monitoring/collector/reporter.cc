@@ -22,7 +22,6 @@ Reporter::Reporter(const RunConfig& run, const Topology& topology, const Layout&
     : setup_(std::move(setup)),
       clock_(clock),
       log_(log),
-      session_(run.topology),
       output_(run, setup_, clock),
       counters_(clock),
       accountant_(clock),
@@ -80,6 +79,8 @@ Result<> Reporter::begin(ExchangeSession& session, std::optional<std::uint64_t> 
   incidents_.report_early_changes();
 
   status_.begin_display(log_);
+  if (status_.has_own_output() && !session.group().joining() && session.group().size() > 1)
+    log_.info("joined the job as peer {}", session_.rank());
   if (session.group().joining())
     phases_.enter(RunPhase::joining);
   else

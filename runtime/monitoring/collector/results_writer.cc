@@ -37,8 +37,8 @@ PeerSummary ResultsWriter::summary() const {
 }
 
 std::string ResultsWriter::describe_plan(const ExchangeSession& session) const {
-  return session.planner().describe(
-      [this](PeerId peer) { return describe_peer(peer, session_.peer_names()); });
+  const auto describe = [this](PeerId peer) { return describe_peer(peer, session_.peer_hosts()); };
+  return log_.peer_names().apply(session.planner().describe(describe));
 }
 
 Result<> ResultsWriter::write(const FinalResults& results) {
@@ -64,6 +64,8 @@ Result<> ResultsWriter::write(const FinalResults& results) {
   aggregator_.write_results(results, session_->group().server(), advisor_.final_speedup_estimate(), plan,
                             advisor_.final_imbalance());
   results_written_ = true;
+  if (status_.has_own_output() && run_.topology.peers > 1)
+    log_.info("the job has finished at step {}", intervals_.step());
   return announce_written();
 }
 
@@ -77,15 +79,17 @@ Result<> ResultsWriter::announce_written() {
 
 void ResultsWriter::receive_written() {
   for (const auto& [peer, bytes] : session_->group().receive(messages::kWritten)) {
-    if (std::exchange(results_written_, true) || !has_foreign_members()) continue;
+    if (std::exchange(results_written_, true) || !status_.has_own_output()) continue;
     if (const Result<Accounts> accounts = messages::unpack_accounts(bytes)) {
       for (const std::string& line : describe_job(summarize_job(*accounts))) log_.info("{}", line);
     } else {
       log_.warn("{}", accounts.error().message);  // the job is complete all the same
     }
-    if (!setup_.out.empty())
+    if (has_foreign_members() && !setup_.out.empty())
       log_.info("the job has finished; this machine's output is in {}, and peer {} writes the report",
                 setup_.out, peer);
+    else
+      log_.info("the job has finished at step {}; peer {} has the results", intervals_.step(), peer);
   }
 }
 

@@ -6,6 +6,7 @@
 #include <string>
 #include <vector>
 
+#include "base/peer_names.h"
 #include "runtime/monitoring/metrics/incidents.h"
 #include "runtime/monitoring/metrics/records.h"
 #include "runtime/monitoring/report/status_line.h"
@@ -25,11 +26,11 @@ struct RunInfo {
   std::uint64_t steps = 0;  // per peer; 0 if unknown
   double epochs = 0;        // 0 if unknown
   PeerId aggregator = 0;
-  std::vector<std::string> hosts;       // by rank
-  std::vector<bool> present;            // by rank; whether the peer is a member
-  std::string out;                      // output directory; may be empty
-  Duration stall{};                     // timeouts.stall
-  std::vector<std::string> names = {};  // by rank; see given_name()
+  std::vector<std::string> hosts;  // by rank
+  std::vector<bool> present;       // by rank; whether the peer is a member
+  std::string out;                 // output directory; may be empty
+  Duration stall{};                // timeouts.stall
+  PeerNames names = {};
 };
 
 // Whether `event` says that its peer is no longer a member of the run.
@@ -46,6 +47,8 @@ class RunObserver {
   virtual void status_report(PeerId peer, const StatusReport& status_report) = 0;
   // All peers have reported a step.
   virtual void interval(const Status& mean) = 0;
+  // Further records of any peers, which hold the numbers that they have logged.
+  virtual void records(const std::vector<IntervalRecord>& records) = 0;
   // The membership has changed.
   virtual void event(const Event& event) = 0;
   // The members now mix on `graph` instead of RunInfo::topology. It is valid only during this call.

@@ -47,9 +47,9 @@ void SpeedAdvisor::time_step(std::size_t members, std::uint64_t shares_since) {
   if (!speedup_estimate_) return;
   speedup_estimate_->set_shares(shares_since);
   speedup_estimate_->set_exact_steps(session_->schedule().exact_steps);
-  if (session_->has_slow_link())
-    speedup_estimate_->set_predicted_all_reduce(
-        session_->planner().plan().measured.network.exact_step_seconds);
+  const NetworkCosts& network = session_->planner().plan().measured.network;
+  if (session_->has_slow_link() && knows_slowest_link(network.links))
+    speedup_estimate_->set_predicted_all_reduce(network.exact_step_seconds);
   if (const FragmentSchedule fragments = session_->planner().fragments();
       fragments.gradual || fragments.history) {
     // The waits for larger fragments must not count towards the time left or the bottleneck.
@@ -85,7 +85,7 @@ std::string SpeedAdvisor::bottleneck_text() const {
   if (!aggregator_.active()) return "";
   const bool is_asynchronous = session_->schedule().mode == Synchronization::async;
   const bool advises_smaller_batch = !run_.balance.enabled() && imbalance_text().empty();
-  return describe_bottleneck(status_.reports().latest(), session_->uplinks(), session_.peer_names(),
+  return describe_bottleneck(status_.reports().latest(), session_->uplinks(), session_.peer_hosts(),
                              is_asynchronous, advises_smaller_batch);
 }
 

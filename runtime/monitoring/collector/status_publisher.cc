@@ -47,12 +47,13 @@ StatusPublisher::StatusPublisher(const RunConfig& run, const ReporterSetup& setu
       clock_(clock) {}
 
 void StatusPublisher::connect() {
-  status_reports_.emplace(*session_, clock_, run_.timeouts.stall, session_.peer_names());
+  status_reports_.emplace(*session_, clock_, run_.timeouts.stall, session_.peer_hosts());
 }
 
 void StatusPublisher::begin_display(Log& log) {
   if (setup_.output == ProgressOutput::none || display_) return;
   display_ = make_display(setup_.output, log);
+  peer_names_ = log.peer_names();
   has_separate_output_ = has_separate_output(process_environment());
 }
 
@@ -159,7 +160,7 @@ void StatusPublisher::show_status(const StatusReport& report) {
   status.left_s = report.left_s;
   StatusReport shown = report;
   if (status_reports_) shown.waiting_for = status_reports_->causes_of_wait(report);
-  status.activity = describe_activity(shown, session_.peer_names());
+  status.activity = peer_names_.apply(describe_activity(shown, session_.peer_hosts()));
   display_->set(std::move(status));
 }
 

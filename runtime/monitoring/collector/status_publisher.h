@@ -78,6 +78,7 @@ class StatusPublisher {
 
   std::optional<StatusReports> status_reports_;  // set while there is a session
   std::unique_ptr<ProgressDisplay> display_;     // null unless this process has a status line
+  PeerNames peer_names_;
   bool has_separate_output_ = false;
   bool has_started_ = false;
   bool has_stepped_ = false;  // since training_started()

@@ -11,11 +11,11 @@ Duration status_report_interval(std::size_t peers) {
   return std::max<Duration>(std::chrono::seconds(1), std::chrono::milliseconds(10) * peers);
 }
 
-StatusReports::StatusReports(ExchangeSession& session, const Clock& clock, Duration stall, PeerNames names)
+StatusReports::StatusReports(ExchangeSession& session, const Clock& clock, Duration stall, PeerHosts hosts)
     : session_(session),
       clock_(clock),
       stalls_(session.group().rank(), stall, status_report_interval(session.group().size()),
-              std::move(names)) {}
+              std::move(hosts)) {}
 
 Duration StatusReports::deadlock_time(std::size_t min_peers) const {
   const Duration time = stalls_.deadlock_time(clock_.now());

@@ -24,7 +24,7 @@ Duration status_report_interval(std::size_t peers);
 class StatusReports {
  public:
   // The references must outlive this object. A peer that has waited for `stall` is stalled.
-  StatusReports(ExchangeSession& session, const Clock& clock, Duration stall, PeerNames names);
+  StatusReports(ExchangeSession& session, const Clock& clock, Duration stall, PeerHosts hosts);
 
   // Sends this peer's report. Call it every status_report_interval().
   void send(const StatusReport& report, PeerId aggregator);

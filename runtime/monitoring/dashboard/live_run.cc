@@ -47,15 +47,12 @@ LiveGraph lay_out_graph(const Topology& graph) {
 LiveRun::LiveRun(RunInfo info)
     : info_(std::move(info)),
       peers_(info_.hosts.size()),
-      stalls_(info_.aggregator, info_.stall, status_report_interval(peers_.size()), peer_names()) {
+      stalls_(info_.aggregator, info_.stall, status_report_interval(peers_.size()), peer_hosts()) {
   for (std::size_t peer = 0; peer < peers_.size(); ++peer) peers_[peer].present = info_.present[peer];
 }
 
-PeerNames LiveRun::peer_names() const {
-  return [this](PeerId peer) -> std::string {
-    if (peer < info_.names.size() && !info_.names[peer].empty()) return info_.names[peer];
-    return peer < info_.hosts.size() ? info_.hosts[peer] : "";
-  };
+PeerHosts LiveRun::peer_hosts() const {
+  return [this](PeerId peer) { return peer < info_.hosts.size() ? info_.hosts[peer] : ""; };
 }
 
 void LiveRun::status_report(PeerId id, const StatusReport& report, Time now) {
@@ -103,6 +100,11 @@ void LiveRun::interval(const Status& mean, Time now) {
     sample.max_loss = mean.max_loss;
   }
   add(sample, now);
+}
+
+void LiveRun::records(const std::vector<IntervalRecord>& records) {
+  for (const IntervalRecord& record : records) logged_.add(record);
+  ++samples_version_;
 }
 
 void LiveRun::add(const LiveSample& sample, Time now) {
@@ -213,7 +215,7 @@ void LiveRun::add_report(LivePeer& peer, PeerId id, Time now) const {
   } else {
     peer.state = LivePeer::State::training;
     if (gossamer::seconds(now - known.last_report) < kActivityLifetime)
-      peer.activity = describe_activity(report, peer_names());
+      peer.activity = info_.names.apply(describe_activity(report, peer_hosts()));
   }
 
   const bool is_outdated = gossamer::seconds(ended_.value_or(now) - known.last_report) > timeout;
@@ -230,10 +232,10 @@ void LiveRun::add_report(LivePeer& peer, PeerId id, Time now) const {
 }
 
 std::vector<LivePeer> LiveRun::peers(Time now) const {
-  const PeerNames names = peer_names();
   std::vector<LivePeer> all;
   for (PeerId id = 0; id < peers_.size(); ++id) {
-    LivePeer& peer = all.emplace_back(LivePeer{.host = info_.hosts[id], .name = names(id)});
+    LivePeer& peer = all.emplace_back(LivePeer{.host = info_.hosts[id], .name = info_.names.name(id)});
+    if (peer.name.empty()) peer.name = peer.host;
     if (peers_[id].status_report) add_report(peer, id, now);
     if (!peers_[id].present)
       peer.state = LivePeer::State::gone;
@@ -309,7 +311,7 @@ double LiveRun::seconds_left() const { return ended_ ? kUnknown : job_status().l
 std::string LiveRun::stalled(Time now) const {
   if (ended_) return {};
   const auto stall = stalls_.current(known_until(now));
-  return stall ? stall->text : std::string();
+  return stall ? info_.names.apply(stall->text) : std::string();
 }
 
 }  // namespace gossamer

@@ -13,6 +13,7 @@
 
 #include "base/clock.h"
 #include "runtime/monitoring/collector/run_observer.h"
+#include "runtime/monitoring/dashboard/logged_curves.h"
 #include "runtime/monitoring/metrics/stalls.h"
 #include "topologies/analysis/draw.h"
 
@@ -85,6 +86,7 @@ class LiveRun {
   // Inputs, which mirror the RunObserver methods.
   void status_report(PeerId peer, const StatusReport& status_report, Time now);
   void interval(const Status& mean, Time now);
+  void records(const std::vector<IntervalRecord>& records);
   void event(const Event& event);
   void set_graph(LiveGraph graph) { graph_ = std::move(graph); }
   void incident(const Incident& incident);
@@ -104,7 +106,8 @@ class LiveRun {
   double checkpoint_step() const { return checkpoint_ ? static_cast<double>(checkpoint_->step) : kUnknown; }
   double checkpoint_age(Time now) const;
   const std::vector<LiveSample>& samples() const { return samples_; }
-  // Changes whenever samples() does.
+  const LoggedCurves& logged() const { return logged_; }
+  // Changes whenever samples() or logged() does.
   std::uint64_t samples_version() const { return samples_version_; }
 
   // Returns the mean over the current members, with the latest known accuracy and consensus distance.
@@ -113,7 +116,7 @@ class LiveRun {
   double seconds_left() const;     // kUnknown if the number of steps is unknown
   // The latest report of the aggregator, whose status line the dashboard repeats.
   StatusReport job_status() const;
-  PeerNames peer_names() const;
+  PeerHosts peer_hosts() const;
   // Returns the time up to which the reports are complete.
   Time known_until(Time now) const;
   // Describes the current stall, or returns "" if there is none.
@@ -155,6 +158,7 @@ class LiveRun {
   std::optional<Time> polled_;  // when the aggregator last looked for the reports of the others
   std::optional<Time> ended_;
   std::vector<LiveSample> samples_;
+  LoggedCurves logged_;
   std::size_t points_per_sample_ = 1;
   std::size_t points_in_last_sample_ = 0;
   std::uint64_t samples_version_ = 1;

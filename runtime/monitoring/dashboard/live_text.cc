@@ -14,6 +14,7 @@
 
 #include "base/random.h"
 #include "runtime/monitoring/report/chart.h"
+#include "runtime/monitoring/report/chart_style.h"
 #include "runtime/monitoring/report/html.h"
 #include "topologies/analysis/draw.h"
 
@@ -63,17 +64,6 @@ OrderedJson peer_json(const LivePeer& peer) {
 
 // ---- Charts
 
-struct LiveChart {
-  const char* title;
-  const char* explanation;
-  Unit unit;
-  double LiveSample::*value;
-};
-constexpr LiveChart kLiveCharts[] = {
-    {"Training loss", "mean and range", Unit::number, &LiveSample::loss},
-    {"Consensus distance", "logarithmic", Unit::number, &LiveSample::consensus_distance},
-    {"Accuracy", "on the test set", Unit::fraction, &LiveSample::accuracy}};
-
 Line line_of(const std::vector<LiveSample>& samples, double LiveSample::*x, double LiveSample::*y,
              bool positive) {
   Line line;
@@ -81,6 +71,39 @@ Line line_of(const std::vector<LiveSample>& samples, double LiveSample::*x, doub
     if (std::isfinite(sample.*y) && (!positive || sample.*y > 0)) line.push_back({sample.*x, sample.*y});
   std::stable_sort(line.begin(), line.end(), [](const Point& a, const Point& b) { return a.x < b.x; });
   return line;
+}
+
+// The training loss and the consensus distance, which have a chart from the start.
+Chart sampled_chart(const LiveRun& run, const ChartStyle& style) {
+  const bool is_loss = style.metric == kLossMetric;
+  double LiveSample::*const value = is_loss ? &LiveSample::loss : &LiveSample::consensus_distance;
+  const Line values = line_of(run.samples(), &LiveSample::step, value, false);
+  Chart chart{.title = style.title,
+              .explanation = is_loss ? "mean and range" : "logarithmic",
+              .log = !is_loss,
+              .empty_text = values.empty() ? "No data yet." : "All models are identical."};
+  if (is_loss && !values.empty()) {
+    const auto [lowest, highest] = std::ranges::minmax(values, {}, &Point::y);
+    chart.log = lowest.y > 0 && highest.y > 50 * lowest.y;
+    if (chart.log) chart.explanation += ", logarithmic";
+  }
+  constexpr double LiveSample::*kXValues[] = {&LiveSample::step, &LiveSample::seconds, &LiveSample::bytes};
+  for (std::size_t i = 0; i < chart.plots.size(); ++i) {
+    Plot& plot = chart.plots[i];
+    plot.lines.push_back({kMeanName, kMeanColour, line_of(run.samples(), kXValues[i], value, chart.log)});
+    if (!is_loss || run.info().hosts.size() < 2) continue;
+    plot.low = line_of(run.samples(), kXValues[i], &LiveSample::min_loss, chart.log);
+    plot.high = line_of(run.samples(), kXValues[i], &LiveSample::max_loss, chart.log);
+    if (plot.low.size() != plot.high.size()) plot.low = plot.high = {};
+  }
+  return chart;
+}
+
+Chart logged_chart(const LiveRun& run, const ChartStyle& style) {
+  Chart chart{.title = style.title, .explanation = style.explanation, .unit = style.unit};
+  for (std::size_t i = 0; i < chart.plots.size(); ++i)
+    chart.plots[i].lines.push_back({kMeanName, kMeanColour, run.logged().line(style.metric, kXAxes[i])});
+  return chart;
 }
 
 // ---- Metrics
@@ -114,6 +137,8 @@ std::string run_json(const LiveRun& run) {
                       {"out", info.out},
                       {"period", graph.period},
                       {"hosts", info.hosts}};
+  for (std::size_t peer = 0; peer < info.hosts.size(); ++peer)
+    json["labels"].push_back(info.names.label(peer));
   if (!graph.places.empty()) {
     json["circle"] = graph.is_circular;
     for (const Position& position : graph.places) json["places"].push_back({position.x, position.y});
@@ -188,34 +213,9 @@ std::string dashboard_html() {
 
 std::string charts_html(const LiveRun& run) {
   std::string html;
-  for (const LiveChart& each : kLiveCharts) {
-    const Line values = line_of(run.samples(), &LiveSample::step, each.value, false);
-    Chart chart{.title = each.title,
-                .explanation = each.explanation,
-                .unit = each.unit,
-                .empty_text = values.empty() ? "No data yet." : "All models are identical."};
-    if (each.value == &LiveSample::accuracy && values.empty()) continue;
-    double minimum = kUnknown;
-    double maximum = kUnknown;
-    for (const Point& point : values) {
-      minimum = std::fmin(minimum, point.y);
-      maximum = std::fmax(maximum, point.y);
-    }
-    const bool loss = each.value == &LiveSample::loss;
-    chart.log =
-        each.value == &LiveSample::consensus_distance || (loss && minimum > 0 && maximum > 50 * minimum);
-    if (loss && chart.log) chart.explanation += ", logarithmic";
-    constexpr double LiveSample::*kXValues[] = {&LiveSample::step, &LiveSample::seconds, &LiveSample::bytes};
-    for (std::size_t i = 0; i < chart.plots.size(); ++i) {
-      Plot& plot = chart.plots[i];
-      plot.lines.push_back(
-          {kMeanName, kMeanColour, line_of(run.samples(), kXValues[i], each.value, chart.log)});
-      if (!loss || run.info().hosts.size() < 2) continue;
-      plot.low = line_of(run.samples(), kXValues[i], &LiveSample::min_loss, chart.log);
-      plot.high = line_of(run.samples(), kXValues[i], &LiveSample::max_loss, chart.log);
-      if (plot.low.size() != plot.high.size()) plot.low = plot.high = {};
-    }
-    html += chart_figure(chart, kChartPoints);
+  for (const ChartStyle& style : chart_styles(run.logged().names())) {
+    const bool is_sampled = style.metric == kLossMetric || style.metric == kConsensusMetric;
+    html += chart_figure(is_sampled ? sampled_chart(run, style) : logged_chart(run, style), kChartPoints);
   }
   return html;
 }

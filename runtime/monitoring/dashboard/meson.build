@@ -4,6 +4,7 @@ dashboard_sources = files(
   'http_server.cc',
   'live_run.cc',
   'live_text.cc',
+  'logged_curves.cc',
   'watch.cc',
 )
 dashboard_sources += embed.process('assets/dashboard.css', 'assets/dashboard.html', 'assets/dashboard.js')

@@ -110,6 +110,9 @@ class Dashboard final : public RunObserver, private HttpServer::Site {
   void interval(const Status& mean) override {
     post_update([=, this](Time now) { run_.interval(mean, now); });
   }
+  void records(const std::vector<IntervalRecord>& records) override {
+    post_update([=, this](Time) { run_.records(records); });
+  }
   void event(const Event& event) override {
     post_update([=, this](Time) {
       run_.event(event);

@@ -43,6 +43,16 @@ void rate_job(JobSummary& job) {
   job.speed_vs_fastest = trained / (highest_speed * job.wall_s);
 }
 
+// The speed of a shorter job says more about its fixed costs and the host's load than about training.
+bool is_long_enough_to_judge(const JobSummary& job) {
+  static constexpr double kShortestTrainingSeconds = 5;
+  return std::ranges::any_of(job.machines, [](const Account& machine) {
+    const double training_s = machine.seconds_of(TimeUse::computing) + machine.seconds_of(TimeUse::waiting);
+    const double fixed_s = machine.seconds_of(TimeUse::start) + machine.seconds_of(TimeUse::finish);
+    return training_s >= std::max(kShortestTrainingSeconds, fixed_s);
+  });
+}
+
 }  // namespace
 
 double Account::total_seconds() const { return std::accumulate(seconds.begin(), seconds.end(), 0.0); }
@@ -85,11 +95,16 @@ JobSummary summarize_job(const Accounts& accounts) {
 }
 
 std::vector<std::string> describe_job(const JobSummary& job) {
-  if (std::isnan(job.utilization)) return {};
+  if (std::isnan(job.utilization) || !is_long_enough_to_judge(job)) return {};
   std::vector<std::string> lines;
-  if (job.machines.size() > 1)
-    lines.push_back(fmt::format("the job was {:.2f} times as fast as its fastest machine (peer {}) alone",
-                                job.speed_vs_fastest, job.fastest_peer));
+  if (job.machines.size() > 1) {
+    // Two decimals would round a job that mostly waits to zero.
+    const std::string speed = job.speed_vs_fastest < 0.1 ? format_number(job.speed_vs_fastest, 2)
+                                                         : fmt::format("{:.2f}", job.speed_vs_fastest);
+    lines.push_back(
+        fmt::format("the job was an estimated {} times as fast as its fastest machine (peer {}) alone", speed,
+                    job.fastest_peer));
+  }
   lines.push_back(fmt::format("utilization: {:.0f} % of what the machines could compute in the job's {}",
                               100 * job.utilization, format_duration(job.wall_s)));
   if (!job.advice.empty()) lines.push_back(job.advice);

@@ -69,7 +69,9 @@ void discard_steps_after(std::uint64_t step, Account& account);
 // A machine counts as absent for as long as it has had no process.
 JobSummary summarize_job(const Accounts& accounts);
 
-// Returns the results of `job` in words, with one fact per line and the most important one first.
+// Returns the results of `job` in words, with one fact per line and the most important one first. Returns
+// nothing for a job that has trained for only a few seconds, or for less time than it took to start and
+// finish.
 std::vector<std::string> describe_job(const JobSummary& job);
 
 }  // namespace gossamer

@@ -25,9 +25,9 @@ std::vector<PeerId> timed_peers(const std::map<PeerId, StatusReport>& reports) {
 // Acknowledgements queue behind the data of a slow uplink, so both directions of its links look busy. Only a
 // measurement can tell which end is the slow one.
 std::string describe_limiting_link(PeerId from, PeerId to, std::span<const double> uplinks,
-                                   const PeerNames& names) {
-  std::string text = fmt::format("the link between {} and {} limits the job", describe_peer(from, names),
-                                 describe_peer(to, names));
+                                   const PeerHosts& hosts) {
+  std::string text = fmt::format("the link between {} and {} limits the job", describe_peer(from, hosts),
+                                 describe_peer(to, hosts));
   if (std::max(from, to) < uplinks.size()) {
     const PeerId slower = uplinks[to] < uplinks[from] ? to : from;
     if (uplinks[slower] > 0 && std::isfinite(uplinks[slower]))
@@ -39,7 +39,7 @@ std::string describe_limiting_link(PeerId from, PeerId to, std::span<const doubl
 }  // namespace
 
 std::string describe_bottleneck(const std::map<PeerId, StatusReport>& reports,
-                                std::span<const double> uplinks, const PeerNames& names, bool is_asynchronous,
+                                std::span<const double> uplinks, const PeerHosts& hosts, bool is_asynchronous,
                                 bool advises_smaller_batch) {
   const std::vector<PeerId> peers = timed_peers(reports);
   if (peers.size() < 2) return "";
@@ -62,13 +62,13 @@ std::string describe_bottleneck(const std::map<PeerId, StatusReport>& reports,
   if (has_slow_peer && !all_wait_for_links) {
     const std::string text =
         fmt::format("{} limits the job\nit computes for {} per step, and the fastest peer for {}",
-                    describe_peer(slowest, names), format_step_time(computing(slowest)),
+                    describe_peer(slowest, hosts), format_step_time(computing(slowest)),
                     format_step_time(computing(fastest)));
     return advises_smaller_batch ? text + "\ngive it a smaller batch" : text;
   }
 
   const PeerId sender = std::ranges::max(peers, {}, busiest_link);
-  const std::string link = describe_limiting_link(sender, reports.at(sender).busiest_link, uplinks, names);
+  const std::string link = describe_limiting_link(sender, reports.at(sender).busiest_link, uplinks, hosts);
   const std::string remedy = "to hide the exchange, accumulate more batches per step";
   if (all_wait_for_links) return fmt::format("{}\n{}", link, remedy);
   // The speedup estimate describes one peer, which may not be among those that wait.

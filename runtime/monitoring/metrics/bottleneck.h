@@ -18,7 +18,7 @@ namespace gossamer {
 // their steps after the exact start. `uplinks` has the measured bytes per second by rank, and may be empty. A
 // slow peer is named without a remedy unless `advises_smaller_batch`.
 std::string describe_bottleneck(const std::map<PeerId, StatusReport>& reports,
-                                std::span<const double> uplinks, const PeerNames& names, bool is_asynchronous,
+                                std::span<const double> uplinks, const PeerHosts& hosts, bool is_asynchronous,
                                 bool advises_smaller_batch);
 
 // For a synchronous run in which every peer computes `micro_batches` per step: returns lines with the

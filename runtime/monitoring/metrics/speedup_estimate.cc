@@ -117,7 +117,8 @@ std::string SpeedupEstimate::compare_measured_times() const {
   const std::string change = fmt::format("the computation alone went from {} to {}",
                                          format_step_time(exact_compute), format_step_time(gossip_compute));
   if (least >= kSmallestGain) {
-    const std::string text = fmt::format("gossip makes steps {:.1f} times as fast\n{}", least, times);
+    const std::string text =
+        fmt::format("gossip makes steps {:.1f} times as fast as all-reduce\n{}", least, times);
     if (measured < kSmallestGain * least) return text;
     return fmt::format("{}\n{}, which is not counted as a gain", text, change);
   }
@@ -125,8 +126,9 @@ std::string SpeedupEstimate::compare_measured_times() const {
   const bool has_load_changed = most >= kSmallestGain * least;
   if (most < kSmallestGain || !has_load_changed)
     return "gossip brings no clear gain in speed here, so keep DDP unless your machines fail\n" + times;
-  return fmt::format("the gain of gossip is unclear: steps are {:.1f} to {:.1f} times as fast\n{}\n{}", least,
-                     most, times, change);
+  return fmt::format(
+      "the gain of gossip is unclear: steps are {:.1f} to {:.1f} times as fast as all-reduce\n{}\n{}", least,
+      most, times, change);
 }
 
 bool SpeedupEstimate::has_estimate() const {
@@ -141,7 +143,7 @@ std::string SpeedupEstimate::summary() const {
   const double gossip = median_time(gossip_->times);
   if (predicted_all_reduce_s_ > kSmallestGain * gossip) {
     return fmt::format(
-        "gossip makes steps about {:.1f} times as fast\n"
+        "gossip makes steps about {:.1f} times as fast as all-reduce\n"
         "on these links, a step would take {} with all-reduce, and it takes {} with gossip",
         predicted_all_reduce_s_ / gossip, format_step_time(predicted_all_reduce_s_),
         format_step_time(gossip));

@@ -20,8 +20,8 @@ std::uint64_t first_blocked_step(const std::map<PeerId, std::uint64_t>& waiting)
 
 }  // namespace
 
-StallDetector::StallDetector(PeerId self, Duration timeout, Duration report_interval, PeerNames names)
-    : self_(self), timeout_(timeout), report_interval_(report_interval), names_(std::move(names)) {}
+StallDetector::StallDetector(PeerId self, Duration timeout, Duration report_interval, PeerHosts hosts)
+    : self_(self), timeout_(timeout), report_interval_(report_interval), hosts_(std::move(hosts)) {}
 
 void StallDetector::update(PeerId peer, const StatusReport& status_report, Time now) {
   peers_[peer] = {status_report, now};
@@ -173,7 +173,7 @@ Duration StallDetector::deadlock_time(Time now) const {
 }
 
 std::string StallDetector::describe(PeerId peer, Time now) const {
-  const std::string text = describe_peer(peer, names_);
+  const std::string text = describe_peer(peer, hosts_);
   const auto found = peers_.find(peer);
   if (found == peers_.end()) return text + ", which has not reported yet";
   return text + fmt::format(", last seen {:.0f} s ago", seconds(now - found->second.at));

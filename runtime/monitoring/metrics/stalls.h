@@ -26,7 +26,7 @@ class StallDetector {
  public:
   // A peer is stalled once it has waited for `timeout`. `self` is never reported as a straggler, because it
   // must be running to process reports.
-  StallDetector(PeerId self, Duration timeout, Duration report_interval, PeerNames names);
+  StallDetector(PeerId self, Duration timeout, Duration report_interval, PeerHosts hosts);
 
   void update(PeerId peer, const StatusReport& status_report, Time now);
   bool has_report(PeerId peer) const { return peers_.contains(peer); }
@@ -71,7 +71,7 @@ class StallDetector {
   PeerId self_;
   Duration timeout_;
   Duration report_interval_;
-  PeerNames names_;
+  PeerHosts hosts_;
   std::map<PeerId, Received> peers_;
   std::optional<Stall> reported_;
   std::optional<Time> members_changed_;

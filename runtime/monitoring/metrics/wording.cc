@@ -10,32 +10,27 @@ namespace {
 constexpr std::size_t kPeersNamed = 4;
 constexpr std::size_t kTransfersNamed = 2;
 
-std::string describe_transfer(const TransferStatus& transfer, const PeerNames& names) {
+std::string describe_transfer(const TransferStatus& transfer, const PeerHosts& hosts) {
   std::string text = transfer.name;
-  if (transfer.peer) text += " " + describe_peer(*transfer.peer, names);
+  if (transfer.peer) text += " " + describe_peer(*transfer.peer, hosts);
   text += ": " + format_bytes(static_cast<double>(transfer.done));
   if (transfer.total > 0) text += " of " + format_bytes(static_cast<double>(transfer.total));
   if (std::isfinite(transfer.left_s)) text += ", " + format_duration(transfer.left_s) + " left";
   return text;
 }
 
-std::string describe_awaited_peers(const std::vector<PeerId>& peers, const PeerNames& names) {
+std::string describe_awaited_peers(const std::vector<PeerId>& peers, const PeerHosts& hosts) {
   if (peers.empty()) return "other peers";
-  if (peers.size() == 1) return describe_peer(peers.front(), names);
+  if (peers.size() == 1) return describe_peer(peers.front(), hosts);
   return peer_list({peers.begin(), peers.end()});
 }
 
 }  // namespace
 
-std::string given_name(const TopologySpec& topology, PeerId peer) {
-  if (peer >= topology.members.size() || topology.members[peer].name == std::to_string(peer)) return "";
-  return topology.members[peer].name;
-}
-
-std::string describe_peer(PeerId peer, const PeerNames& names) {
-  const std::string name = names(peer);
-  if (name.empty()) return fmt::format("peer {}", peer);
-  return fmt::format("peer {} ({})", peer, escape_controls(name, ""));
+std::string describe_peer(PeerId peer, const PeerHosts& hosts) {
+  const std::string host = hosts(peer);
+  if (host.empty()) return fmt::format("peer {}", peer);
+  return fmt::format("peer {} ({})", peer, escape_controls(host, ""));
 }
 
 std::string peer_list(const std::set<PeerId>& peers) {
@@ -62,14 +57,14 @@ std::string format_step_time(double seconds) {
   return fmt::format("{:.2f} s", seconds);
 }
 
-std::string describe_activity(const StatusReport& report, const PeerNames& names) {
+std::string describe_activity(const StatusReport& report, const PeerHosts& hosts) {
   if (report.blocked_s() >= kLongWaitSeconds)
     return fmt::format("waiting {} for {}", format_duration(report.blocked_s()),
-                       describe_awaited_peers(report.waiting_for, names));
+                       describe_awaited_peers(report.waiting_for, hosts));
   std::string text;
   for (std::size_t i = 0; i < report.transfers.size() && i < kTransfersNamed; ++i) {
     if (i > 0) text += "; ";
-    text += describe_transfer(report.transfers[i], names);
+    text += describe_transfer(report.transfers[i], hosts);
   }
   if (report.transfers.size() > kTransfersNamed)
     text += fmt::format("; {} more", report.transfers.size() - kTransfersNamed);

@@ -6,18 +6,14 @@
 #include <string>
 
 #include "runtime/monitoring/metrics/records.h"
-#include "topologies/topology_spec.h"
 
 namespace gossamer {
 
-// Returns what the user calls a peer: its given_name(), or else its host. Returns "" for an unknown rank.
-using PeerNames = std::function<std::string(PeerId)>;
+// Returns the host of a peer, or "" if it is unknown.
+using PeerHosts = std::function<std::string(PeerId)>;
 
-// Returns the name of a peer in the topology file, or "" if it has none.
-std::string given_name(const TopologySpec& topology, PeerId peer);
-
-// "peer 3 (office)", or "peer 3" if it has no name.
-std::string describe_peer(PeerId peer, const PeerNames& names);
+// "peer 3 (office)", or "peer 3" if its host is unknown.
+std::string describe_peer(PeerId peer, const PeerHosts& hosts);
 
 // "peer 3", "peers 3 and 5" or "peers 1, 2, 3 and 60 others".
 std::string peer_list(const std::set<PeerId>& peers);
@@ -34,6 +30,6 @@ inline constexpr double kLongWaitSeconds = 5;
 
 // Says what holds up a peer, as in "sending to peer 2 (pc): 120 MB of 992 MB, 5 min 49 s left" or "waiting
 // 12.0 s for peer 1 (vm)". Returns "" if it has neither a long transfer nor a long wait.
-std::string describe_activity(const StatusReport& report, const PeerNames& names);
+std::string describe_activity(const StatusReport& report, const PeerHosts& hosts);
 
 }  // namespace gossamer

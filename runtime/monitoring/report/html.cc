@@ -16,8 +16,10 @@
 #include <set>
 #include <span>
 
+#include "base/peer_names.h"
 #include "base/text.h"
 #include "runtime/monitoring/report/chart.h"
+#include "runtime/monitoring/report/chart_style.h"
 
 namespace gossamer {
 namespace {
@@ -31,28 +33,28 @@ struct Detail {
   std::size_t drawing_bytes;  // maximum size of an embedded topology image
   std::size_t runs;           // maximum runs with their own section
   std::size_t rows;           // maximum rows in the comparison table
+  std::size_t charts;         // maximum charts of a run, or of the comparison
 };
-constexpr std::array<Detail, 4> kDetails = {{{240, 12, 1000, 65536, 400'000, 24, 300},
-                                             {120, 8, 200, 32768, 120'000, 12, 200},
-                                             {60, 6, 64, 16384, 50'000, 6, 150},
-                                             {30, 0, 24, 4096, 10'000, 3, 100}}};
+constexpr std::array<Detail, 4> kDetails = {{{240, 12, 1000, 65536, 400'000, 24, 300, 64},
+                                             {120, 8, 200, 32768, 120'000, 12, 200, 64},
+                                             {60, 6, 64, 16384, 50'000, 6, 150, 64},
+                                             {30, 0, 24, 4096, 10'000, 3, 100, 24}}};
 
 constexpr std::size_t kMaxNameLength = 120;
 constexpr std::size_t kCompareLines = 2 * kColours;  // the number of distinct line styles
 
-struct MetricStyle {
-  ChartMetric metric;
-  const char* title;
-  const char* explanation;
-  Unit unit;
-};
-constexpr std::array<MetricStyle, 4> kMetricStyles = {
-    {{ChartMetric::loss, "Training loss", "mean of each interval", Unit::number},
-     {ChartMetric::accuracy, "Accuracy", "each peer's own model, on the test set", Unit::fraction},
-     {ChartMetric::averaged_accuracy, "Accuracy of the averaged model", "on the test set", Unit::fraction},
-     {ChartMetric::consensus, "Consensus distance", "how far apart the peers' models are", Unit::number}}};
-
 std::string name_of(const std::string& name) { return escape_html(clip(name, kMaxNameLength)); }
+
+PeerNames names_in(const RunSummary& summary) {
+  constexpr PeerId kMaxNamedRank = 1'000'000;  // the summary may come from any file
+  std::vector<std::string> names;
+  for (const PeerSummary& peer : summary.peers) {
+    if (peer.name.empty() || peer.peer > kMaxNamedRank) continue;
+    names.resize(std::max<std::size_t>(names.size(), peer.peer + 1));
+    names[peer.peer] = clip(peer.name, kMaxNameLength);
+  }
+  return PeerNames(std::move(names));
+}
 
 // A cell and the heading of its column.
 struct TableCell {
@@ -128,8 +130,32 @@ bool spans_decades(const std::vector<IntervalRecord>& records) {
 
 // Returns the mean loss in the last interval that has one.
 double last_training_loss(const std::vector<IntervalRecord>& records) {
-  const Line mean = envelope(peer_lines(records, ChartMetric::loss, XAxis::step, false)).mean;
+  const Line mean = envelope(peer_lines(records, kLossMetric, XAxis::step, false)).mean;
   return mean.empty() ? kUnknown : mean.back().y;
+}
+
+// Returns the last point, by step, of the averaged model's validation loss, or else of the peers' own.
+std::optional<Point> last_validation_loss(const std::vector<IntervalRecord>& records) {
+  for (const char* const metric : {kAveragedTestLossMetric, "test_loss"}) {
+    const Line mean = envelope(peer_lines(records, metric, XAxis::step, false)).mean;
+    if (!mean.empty()) return mean.back();
+  }
+  return std::nullopt;
+}
+
+// Returns the mean over the peers of each number that was logged after the last step, and so has no curve.
+std::map<std::string, double> final_values(const RunSummary& summary) {
+  constexpr std::size_t kMaxValues = 24;
+  std::map<std::string, double> sums;
+  std::map<std::string, double> counts;
+  for (const PeerSummary& peer : summary.peers)
+    for (const auto& [name, value] : peer.scalars) {
+      if (sums.size() == kMaxValues && !sums.contains(name)) continue;
+      sums[name] += value;
+      ++counts[name];
+    }
+  for (auto& [name, sum] : sums) sum /= counts[name];
+  return sums;
 }
 
 // Unknown values have no tile.
@@ -141,9 +167,11 @@ std::string tiles(const ReportRun& run) {
     out += fmt::format("<div class=\"tile\"><b>{}</b><span>{}</span></div>", value, escape_html(description));
   };
   std::string model = "the averaged model";
-  if (s.hub) model = fmt::format("the parameter server (peer {})", *s.hub);
+  if (s.hub) model = fmt::format("the parameter server (peer {})", names_in(s).label(*s.hub));
   tile(format_percent(s.mean_model_accuracy), "accuracy of " + model);
   tile(format_number(s.mean_model_loss), "loss of " + model);
+  for (const auto& [name, value] : final_values(s))
+    tile(format_number(value), "final " + clip(name, kMaxNameLength));
   if (std::isnan(s.mean_model_loss))
     tile(format_number(last_training_loss(run.records)), "last finite training loss");
   if (!s.job.machines.empty()) {
@@ -215,7 +243,7 @@ std::string loss_note(const std::vector<IntervalRecord>& records) {
 
 std::string consensus_note(const std::vector<IntervalRecord>& records) {
   const auto zeros = std::ranges::count_if(
-      records, [](const IntervalRecord& record) { return metric_of(record, ChartMetric::consensus) == 0; });
+      records, [](const IntervalRecord& record) { return metric_of(record, kConsensusMetric) == 0; });
   if (zeros == 0) return "";
   return fmt::format("The models are identical in {} records, so their consensus distance is not drawn.",
                      zeros);
@@ -239,25 +267,43 @@ std::string drawing(const std::string& svg, std::size_t size_max) {
       base64(svg));
 }
 
-std::string peer_name(PeerId peer) { return fmt::format("peer {}", peer); }
 int peer_colour(PeerId peer) { return static_cast<int>(peer % (2 * kColours)); }
+
+void add_logged_names(const std::vector<IntervalRecord>& records, std::set<std::string>& names) {
+  for (const IntervalRecord& record : records)
+    for (const auto& [name, value] : logged_values(record)) names.insert(name);
+}
+
+// Keeps the first charts that the page has room for. Returns a note about the others, if there are any.
+std::string limit_charts(std::vector<ChartStyle>& styles, const Detail& detail) {
+  const std::size_t all = styles.size();
+  if (all <= detail.charts) return "";
+  styles.resize(detail.charts);
+  return note(
+      fmt::format("Showing {} of {} charts. The files peer-*.jsonl have all numbers.", detail.charts, all));
+}
 
 // Renders the charts and legend of one run: the mean, plus one line per peer or a band over all peers.
 std::string run_charts(const ReportRun& run, const Detail& detail) {
   std::string figures;
-  std::string notes;
+  std::set<std::string> logged;
+  add_logged_names(run.records, logged);
+  std::vector<ChartStyle> styles = chart_styles(logged);
+  std::string notes = limit_charts(styles, detail);
+  const PeerNames names = names_in(run.summary);
+  const auto peer_name = [&](PeerId peer) { return "peer " + names.label(peer); };
   bool banded = false;
   bool averaged = false;
   std::set<PeerId> peers;
-  for (const MetricStyle& text : kMetricStyles) {
-    Chart chart{.title = text.title, .explanation = text.explanation, .unit = text.unit};
+  for (const ChartStyle& style : styles) {
+    Chart chart{.title = style.title, .explanation = style.explanation, .unit = style.unit};
     widen(chart, run.records);
-    const bool consensus = text.metric == ChartMetric::consensus;
-    chart.log = consensus || (text.metric == ChartMetric::loss && spans_decades(run.records));
+    const bool consensus = style.metric == kConsensusMetric;
+    chart.log = consensus || (style.metric == kLossMetric && spans_decades(run.records));
     if (chart.log) chart.explanation += "; logarithmic";
     for (std::size_t i = 0; i < chart.plots.size(); ++i) {
       Plot& plot = chart.plots[i];
-      const auto lines = peer_lines(run.records, text.metric, kXAxes[i], consensus, run.incidents);
+      const auto lines = peer_lines(run.records, style.metric, kXAxes[i], consensus, run.incidents);
       Envelope all = envelope(lines);
       if (lines.size() > std::max<std::size_t>(detail.peer_lines, 1)) {
         plot.low = std::move(all.low);
@@ -274,7 +320,7 @@ std::string run_charts(const ReportRun& run, const Detail& detail) {
         averaged = true;
       }
     }
-    if (text.metric == ChartMetric::loss) chart.note = loss_note(run.records);
+    if (style.metric == kLossMetric) chart.note = loss_note(run.records);
     if (consensus) chart.note = consensus_note(run.records);
     if (!chart.plots[0].lines.empty())
       figures += chart_figure(chart, detail.points);
@@ -387,7 +433,7 @@ std::string job_section(const ReportRun& run, const Detail& detail) {
   constexpr std::size_t kMaxLength = 800;
   std::string out = "<ul class=\"differences\">";
   for (const std::string& message : describe_job(job))
-    out += list_items(split_lines(clip(message, kMaxLength)));
+    out += list_items(split_lines(clip(names_in(run.summary).apply(message), kMaxLength)));
   std::string legend = "Wall time:";
   for (std::size_t use = 0; use < kTimeUseNames.size(); ++use)
     legend += fmt::format("<span class=\"key u{}\"></span>{}", use, kTimeUseNames[use]);
@@ -433,27 +479,31 @@ std::string run_config(const std::string& yaml, const Detail& detail) {
                           truncated ? "\n... truncated; see run.yaml" : ""));
 }
 
-// Returns the final accuracy or test loss in words, or "" if the model was not evaluated.
-std::string quality_text(const RunSummary& s) {
+// Returns the final accuracy or loss in words, or "" if the run has logged neither.
+std::string quality_text(const ReportRun& run) {
+  const RunSummary& s = run.summary;
   if (std::isfinite(s.mean_model_accuracy)) return "an accuracy of " + format_percent(s.mean_model_accuracy);
-  if (std::isfinite(s.mean_model_loss)) return "a test loss of " + format_number(s.mean_model_loss);
-  return "";
+  if (std::isfinite(s.mean_model_loss)) return "a validation loss of " + format_number(s.mean_model_loss);
+  if (const std::optional<Point> last = last_validation_loss(run.records))
+    return fmt::format("a validation loss of {} at step {:.0f}", format_number(last->y), last->x);
+  const double loss = last_training_loss(run.records);
+  return std::isfinite(loss) ? "a training loss of " + format_number(loss) : "";
 }
 
-// The first line of `estimate` is the result, and the others support it.
+// `estimate` has one fact per line; see SpeedAdvisor.
 std::string speedup_section(const std::string& estimate) {
   constexpr std::size_t kMaxLength = 1600;
-  const std::vector<std::string> lines = split_lines(clip(estimate, kMaxLength));
-  const std::string result = "<p><b>Speedup estimate:</b> " + escape_html(lines.front()) + ".</p>\n";
-  if (lines.size() == 1) return result;
-  return result + "<ul class=\"differences\">" + list_items({lines.begin() + 1, lines.end()}) + "</ul>\n";
+  if (estimate.empty()) return "";
+  const std::string items = list_items(split_lines(clip(estimate, kMaxLength)));
+  return fold("Speed of the steps", "an estimate, compared with all-reduce on the same machines",
+              "<ul class=\"differences\">" + items + "</ul>", /*open=*/true);
 }
 
-// Runs that have no speedup estimate, such as those of all-reduce, state their result instead.
-std::string headline(const RunSummary& s) {
-  if (!s.speedup_estimate.empty()) return speedup_section(s.speedup_estimate);
+// States only what was measured.
+std::string headline(const ReportRun& run) {
+  const RunSummary& s = run.summary;
   if (!s.ended) return "<p><b>Result:</b> the run has not finished. These are its latest metrics.</p>\n";
-  const std::string quality = quality_text(s);
+  const std::string quality = quality_text(run);
   const bool has_job = !s.job.machines.empty();
   return fmt::format("<p><b>Result:</b> the run ended after {}{}, and sent {} per peer.</p>\n",
                      format_duration(has_job ? s.job.wall_s : s.wall_s),
@@ -471,9 +521,9 @@ std::string coverage_line(const RunSummary& s) {
 }
 
 std::string run_body(const ReportRun& run, const Detail& detail) {
-  return headline(run.summary) + coverage_line(run.summary) + tiles(run) + job_section(run, detail) +
-         run_charts(run, detail) + incident_table(run.incidents, detail) +
-         plan_section(run.summary.plan, detail) +
+  return headline(run) + coverage_line(run.summary) + tiles(run) + run_charts(run, detail) +
+         job_section(run, detail) + speedup_section(run.summary.speedup_estimate) +
+         incident_table(run.incidents, detail) + plan_section(run.summary.plan, detail) +
          fold("Peers", "results, traffic and waiting time of each", peer_table(run, detail)) +
          fold("Phases", "the time of each peer's last process", phase_table(run, detail)) +
          fold("Topology", name_of(run.summary.topology), drawing(run.topology_svg, detail.drawing_bytes)) +
@@ -490,7 +540,7 @@ struct NoisyResult {
   std::string (*format)(double);
 };
 constexpr NoisyResult kTestAccuracy = {&RunSummary::mean_model_accuracy, "accuracy", format_percent};
-constexpr NoisyResult kTestLoss = {&RunSummary::mean_model_loss, "test loss",
+constexpr NoisyResult kTestLoss = {&RunSummary::mean_model_loss, "validation loss",
                                    [](double loss) { return format_number(loss); }};
 constexpr NoisyResult kRunTime = {&RunSummary::wall_s, "time", format_duration};
 
@@ -528,7 +578,7 @@ std::string quality_difference(const RunSummary& run, const RunSummary& referenc
     return fmt::format("an accuracy of {} instead of {}", accuracy, reference_accuracy);
   }
   if (std::isfinite(run.mean_model_loss) && std::isfinite(reference.mean_model_loss))
-    return fmt::format("a test loss of {} instead of {}", format_number(run.mean_model_loss),
+    return fmt::format("a validation loss of {} instead of {}", format_number(run.mean_model_loss),
                        format_number(reference.mean_model_loss));
   return "no test result to compare";
 }
@@ -668,16 +718,20 @@ std::string comparison_charts(const std::vector<ReportRun>& runs, const Detail& 
     entries.push_back({clip(runs[r].name, kMaxNameLength), static_cast<int>(r)});
   const bool log_loss = std::ranges::all_of(std::span(runs).first(shown), spans_decades, &ReportRun::records);
   std::string figures;
-  for (const MetricStyle& text : kMetricStyles) {
-    Chart chart{.title = text.title, .explanation = text.explanation, .unit = text.unit};
+  std::set<std::string> logged;
+  for (const ReportRun& run : std::span(runs).first(shown)) add_logged_names(run.records, logged);
+  std::vector<ChartStyle> styles = chart_styles(logged);
+  const std::string omitted_charts = limit_charts(styles, detail);
+  for (const ChartStyle& style : styles) {
+    Chart chart{.title = style.title, .explanation = style.explanation, .unit = style.unit};
     for (std::size_t r = 0; r < shown; ++r) widen(chart, runs[r].records);
-    const bool consensus = text.metric == ChartMetric::consensus;
-    chart.log = consensus || (text.metric == ChartMetric::loss && log_loss);
+    const bool consensus = style.metric == kConsensusMetric;
+    chart.log = consensus || (style.metric == kLossMetric && log_loss);
     if (chart.log) chart.explanation += "; logarithmic";
     for (std::size_t i = 0; i < chart.plots.size(); ++i)
       for (std::size_t r = 0; r < shown; ++r) {
         Line mean =
-            envelope(peer_lines(runs[r].records, text.metric, kXAxes[i], consensus, runs[r].incidents)).mean;
+            envelope(peer_lines(runs[r].records, style.metric, kXAxes[i], consensus, runs[r].incidents)).mean;
         if (!mean.empty())
           chart.plots[i].lines.push_back({entries[r].name, entries[r].colour, std::move(mean)});
       }
@@ -686,7 +740,7 @@ std::string comparison_charts(const std::vector<ReportRun>& runs, const Detail& 
   if (figures.empty()) return "";
   std::string out =
       "<section class=\"cmp\">" + axis_bar(entries) + "<div class=\"charts\">" + figures + "</div>";
-  out += note("Each line is the mean of a run's peers.");
+  out += note("Each line is the mean of a run's peers.") + omitted_charts;
   if (shown < runs.size()) out += note(fmt::format("The charts show the first {} runs.", shown));
   return out + "</section>\n";
 }

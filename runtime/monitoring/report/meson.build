@@ -3,6 +3,7 @@
 report_sources = files(
   'axis.cc',
   'chart.cc',
+  'chart_style.cc',
   'html.cc',
   'progress_display.cc',
   'series.cc',

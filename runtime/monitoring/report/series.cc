@@ -41,11 +41,22 @@ std::vector<double> common_grid(std::span<const PeerLine> lines) {
 
 }  // namespace
 
-double metric_of(const IntervalRecord& record, ChartMetric metric) {
-  if (metric == ChartMetric::loss) return record.loss;
-  if (metric == ChartMetric::accuracy) return record.accuracy;
-  if (metric == ChartMetric::consensus) return record.consensus_distance;
-  const auto logged = record.scalars.find("averaged_accuracy");
+std::map<std::string, double> logged_values(const IntervalRecord& record) {
+  std::map<std::string, double> values = record.scalars;
+  values["test_loss"] = record.test_loss;
+  values["accuracy"] = record.accuracy;
+  for (const char* const bookkeeping : {"evaluation_seconds", "evaluation_bytes", "averaged_step"})
+    values.erase(bookkeeping);
+  std::erase_if(values, [](const auto& entry) { return !std::isfinite(entry.second); });
+  return values;
+}
+
+double metric_of(const IntervalRecord& record, const std::string& metric) {
+  if (metric == kLossMetric) return record.loss;
+  if (metric == kConsensusMetric) return record.consensus_distance;
+  if (metric == "test_loss") return record.test_loss;
+  if (metric == "accuracy") return record.accuracy;
+  const auto logged = record.scalars.find(metric);
   return logged == record.scalars.end() ? kUnknown : logged->second;
 }
 
@@ -54,12 +65,12 @@ double progress(const IntervalRecord& record, XAxis x_axis) {
   return static_cast<double>(x_axis == XAxis::step ? record.step : record.bytes_sent);
 }
 
-std::vector<PeerLine> peer_lines(std::span<const IntervalRecord> records, ChartMetric metric, XAxis x_axis,
-                                 bool positive, std::span<const Incident> incidents) {
+std::vector<PeerLine> peer_lines(std::span<const IntervalRecord> records, const std::string& metric,
+                                 XAxis x_axis, bool positive, std::span<const Incident> incidents) {
   std::map<PeerId, std::vector<std::pair<Point, double>>> timed_points;
   for (const IntervalRecord& record : records) {
     Point point{progress(record, x_axis), metric_of(record, metric)};
-    if (metric == ChartMetric::loss) point.weight = loss_weight_of(record);
+    if (metric == kLossMetric) point.weight = loss_weight_of(record);
     if (std::isfinite(point.x) && std::isfinite(point.y) && (!positive || point.y > 0))
       timed_points[record.peer].emplace_back(point, record.seconds);
   }

@@ -97,7 +97,7 @@ def test_job_that_starts_over_counts_its_first_attempt_as_lost(tmp_path):
 def test_report_states_the_result_and_draws_a_bar_per_machine(tmp_path):
     results, _ = simulate(tmp_path)
     page = (tmp_path / "report.html").read_text()
-    assert "the job was 0.75 times as fast as its fastest machine (peer 0) alone" in page
+    assert "the job was an estimated 0.75 times as fast as its fastest machine (peer 0) alone" in page
     assert "utilization: 43 %" in page
     bars = re.findall(r'<span class="meter whole">(.*?)</span>', page)
     widths = [[float(width) for width in re.findall(r"width:([\d.]+)%", bar)] for bar in bars]

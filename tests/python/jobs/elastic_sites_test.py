@@ -231,7 +231,7 @@ def test_one_command_stops_all_machines_for_good(sites):
 
 def test_every_machine_logs_the_results(sites):
     sites.start("ab", "--peers 2")
-    sites.expect("b", "step 3 of [0, 1]", since=0)
+    sites.expect("b", "step 80 of [0, 1]", since=0)  # a shorter job is not rated
     Path("done").touch()
     assert sites.exit_codes("ab") == [0, 0]
     utilization = json.loads(read("a/job/summary.json"))["job"]["utilization"]

@@ -358,10 +358,9 @@ def test_speedup_estimate_has_the_simulated_times(algorithm, latency_ms, tmp_pat
     assert exact >= 20 + latency_ms and gossip == pytest.approx(expected, rel=0.05), estimate
     assert ("keep DDP" in estimate) == (latency_ms == 0)
     assert "% less than all-reduce\nthe agreement" in estimate
-    assert (
-        f"<main><p><b>Speedup estimate:</b> {estimate.splitlines()[0]}"
-        in summary.with_name("report.html").read_text()
-    )
+    page = summary.with_name("report.html").read_text()
+    assert "<main><p><b>Result:</b> the run ended after" in page
+    assert re.search(f"compared with all-reduce.*<li>{re.escape(estimate.splitlines()[0])}</li>", page)
 
 
 @pytest.mark.parametrize("algorithm", ["auto", "all-reduce"])

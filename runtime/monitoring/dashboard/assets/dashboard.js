@@ -21,9 +21,12 @@
   const formatAge = (s) => (s < 60 ? Math.round(s) + " s" : format.seconds(s));
   const formatShare = (v) => Math.round(100 * v) + " %";
   const formatCount = (v) => Math.round(v).toLocaleString("en");
-  const joinRanks = (peers, max = 4) =>
-    peers.slice(0, max).join(", ") + (peers.length > max ? ", \u2026" : "");
-  const formatPeers = (peers, max) => (peers.length > 1 ? "peers " : "peer ") + joinRanks(peers, max);
+  const joinLabels = (peers, max = 4) =>
+    peers
+      .slice(0, max)
+      .map((peer) => run.labels[peer])
+      .join(", ") + (peers.length > max ? ", \u2026" : "");
+  const formatPeers = (peers, max) => (peers.length > 1 ? "peers " : "peer ") + joinLabels(peers, max);
   const mean = (peers, key) => {
     const values = peers.map((p) => p[key]).filter((v) => v !== null);
     return values.length ? values.reduce((a, b) => a + b) / values.length : null;
@@ -287,9 +290,9 @@
       $("selection"),
       peer
         ? "Peer " +
-            selected +
+            run.labels[selected] +
             " (" +
-            peer.name +
+            peer.host +
             "), step " +
             formatCount(peer.step) +
             ": " +
@@ -512,7 +515,7 @@
         "wait",
         [
           "Peer " +
-            run.recorder +
+            run.labels[run.recorder] +
             " (the metrics aggregator) has been in the same step for " +
             format.seconds(now.behind_s) +
             ". Data for the other peers is delayed.",
@@ -541,7 +544,7 @@
     const items = [];
     now.peers.forEach((peer, i) => {
       if (!peer.activity || items.length === MAX_TRANSFERS) return;
-      const textContent = "Peer " + i + " (" + peer.name + ") is " + peer.activity;
+      const textContent = "Peer " + run.labels[i] + " (" + peer.host + ") is " + peer.activity;
       items.push(Object.assign(document.createElement("li"), { textContent }));
     });
     $("transfers").replaceChildren(...items);

@@ -96,9 +96,21 @@ TEST(JobSummary, RatesTheJobByTheSpeedsOfItsMachines) {
   const JobSummary read = parse_summary(to_json(summary)).value().job;
   EXPECT_THAT(
       describe_job(read),
-      ElementsAre("the job was 0.50 times as fast as its fastest machine (peer 1) alone",
+      ElementsAre("the job was an estimated 0.50 times as fast as its fastest machine (peer 1) alone",
                   "utilization: 40 % of what the machines could compute in the job's 6 min 40 s", "advice"));
   EXPECT_EQ(read.machines.at(1).seconds, summary.job.machines[1].seconds);
+}
+
+TEST(JobSummary, SaysNothingAboutAJobThatIsTooShortToJudge) {
+  const auto describe = [](double computing_s, double waiting_s, double start_s) {
+    const Account first{.peer = 0, .seconds = {computing_s, waiting_s, start_s}, .micro_batches = 100};
+    Account second = first;
+    second.peer = 1;
+    return describe_job(summarize_job({first.total_seconds(), {first, second}}));
+  };
+  EXPECT_THAT(describe(0.01, 1, 0.1), testing::IsEmpty());
+  EXPECT_THAT(describe(20, 10, 40), testing::IsEmpty());
+  EXPECT_THAT(describe(1, 999, 0).front(), testing::HasSubstr(" 0.002 times as fast"));
 }
 
 TEST(Accounts, InvalidOnesAreRejected) {

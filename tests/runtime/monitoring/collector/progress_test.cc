@@ -87,7 +87,7 @@ TEST(Bottleneck, BusyLinkLimitsASynchronousRunOnlyIfAllPeersWait) {
         report.busiest_share = 0.8;
         report.busiest_link = 1 - peer;
       }
-      const PeerNames unnamed = [](PeerId) { return std::string(); };
+      const PeerHosts unnamed = [](PeerId) { return std::string(); };
       const std::string text = describe_bottleneck(reports, /*uplinks=*/{}, unnamed, is_asynchronous,
                                                    /*advises_smaller_batch=*/true);
       const bool all_wait = least_waiting > 0.1;
@@ -109,7 +109,7 @@ TEST(Bottleneck, SlowPeerLimitsTheJobOnlyIfItExplainsTheWaiting) {
       report.busiest_share = 0;
       report.busiest_link = 1 - peer;
     }
-    const PeerNames unnamed = [](PeerId) { return std::string(); };
+    const PeerHosts unnamed = [](PeerId) { return std::string(); };
     const std::string text = describe_bottleneck(reports, /*uplinks=*/{}, unnamed, /*is_asynchronous=*/false,
                                                  /*advises_smaller_batch=*/true);
     EXPECT_EQ(text.find("smaller batch") != text.npos, step_s < 3) << text;

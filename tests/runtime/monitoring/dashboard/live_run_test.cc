@@ -183,6 +183,23 @@ TEST_F(LiveRunTest, BoundsSampleCount) {
   EXPECT_LT(charts_html(run_).size(), 100'000u);
 }
 
+TEST_F(LiveRunTest, DrawsTheMeanOfEveryLoggedNumber) {
+  for (std::uint64_t step = 0; step < 10'000; ++step) {
+    const auto value = static_cast<double>(step);
+    run_.records({{.peer = 0, .step = step, .scalars = {{"averaged_test_loss", value}, {"norm", 1}}},
+                  {.peer = 1, .step = step, .scalars = {{"averaged_test_loss", value + 2}}}});
+  }
+  const Line line = run_.logged().line("averaged_test_loss", XAxis::step);
+  EXPECT_THAT(line.size(), testing::AllOf(testing::Ge(256u), testing::Le(LoggedCurves::kMaxPoints)));
+  for (const Point& point : line) EXPECT_DOUBLE_EQ(point.y, point.x + 1);
+  const std::string charts = charts_html(run_);
+  EXPECT_LT(charts.find("<b>Validation loss</b>"), charts.find("<b>Training loss</b>"));
+  EXPECT_THAT(charts, testing::HasSubstr("<b>norm</b>"));
+
+  for (int name = 0; name < 1000; ++name) run_.records({{.scalars = {{std::to_string(name), 1}}}});
+  EXPECT_EQ(run_.logged().names().size(), LoggedCurves::kMaxCurves);
+}
+
 // Names are untrusted input.
 TEST_F(LiveRunTest, EscapesNames) {
   until(3);

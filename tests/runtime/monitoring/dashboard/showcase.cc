@@ -102,6 +102,11 @@ int main(int argc, char** argv) {
                        0.9 * std::exp(-at / 500) * (1 + 0.15 * noise(step, 2)) * std::min(1.0, at / 60),
                    .bytes_per_peer = at * 60'000,
                    .elapsed_s = at * kStep});
+    if (step % 100 == 0)
+      page.records({{.step = step,
+                     .seconds = at * kStep,
+                     .bytes_sent = step * 60'000,
+                     .scalars = {{"averaged_test_loss", 1.1 * loss_at(at)}}}});
   }
   const auto status_reports = [&](double seconds, bool stalled) {
     const PeerId slow = static_cast<PeerId>(spec.peers / 3), dead = static_cast<PeerId>(spec.peers * 5 / 8);

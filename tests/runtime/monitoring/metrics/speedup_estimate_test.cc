@@ -36,7 +36,7 @@ TEST(SpeedupEstimate, StatesTheGainOnce) {
   job.train(2000, 0.5, 5, 0.05);
   job.estimate.set_agreement(0.934);
   EXPECT_EQ(job.estimate.summary(),
-            "gossip makes steps 3.0 times as fast\n"
+            "gossip makes steps 3.0 times as fast as all-reduce\n"
             "a step takes 1.50 s with all-reduce and 500 ms with gossip");
   EXPECT_EQ(job.estimate.details(),
             "gossip has waited 10 % of the time since step 24\n"
@@ -65,8 +65,9 @@ TEST(SpeedupEstimate, ComparesThePredictedAllReduceWithTheFinalFragments) {
   EXPECT_TRUE(job.due.empty());
   job.train(4, 1);
   EXPECT_EQ(job.due.size(), 1u);
-  EXPECT_THAT(job.estimate.summary(), HasSubstr("100.0 times as fast\non these links, a step would take "
-                                                "100.00 s with all-reduce, and it takes 1.00 s"));
+  EXPECT_THAT(job.estimate.summary(),
+              HasSubstr("100.0 times as fast as all-reduce\non these links, a step would take "
+                        "100.00 s with all-reduce, and it takes 1.00 s"));
 }
 
 TEST(SpeedupEstimate, WarmUpAndPausesAreNoGain) {
@@ -87,16 +88,16 @@ TEST(SpeedupEstimate, ChangeOfLoadIsNeitherGainNorLoss) {
   };
   const Case cases[] = {
       {0.4, 0.016, 0.2, 0,
-       "the gain of gossip is unclear: steps are 1.1 to 2.1 times as fast\n"
+       "the gain of gossip is unclear: steps are 1.1 to 2.1 times as fast as all-reduce\n"
        "a step takes 416 ms with all-reduce and 200 ms with gossip\n"
        "the computation alone went from 400 ms to 200 ms"},
       {0.2, 0.2, 0.4, 0, "the gain of gossip is unclear: steps are 1.0 to 1.5 times as fast"},
       {0.4, 0.2, 0.2, 0,
-       "gossip makes steps 2.0 times as fast\n"
+       "gossip makes steps 2.0 times as fast as all-reduce\n"
        "a step takes 600 ms with all-reduce and 200 ms with gossip\n"
        "the computation alone went from 400 ms to 200 ms, which is not counted as a gain"},
-      {0.1, 0.5, 0.2, 0, "gossip makes steps 3.0 times as fast\n"},
-      {0.2, 0.2, 0.2, 0, "gossip makes steps 2.0 times as fast\n"},
+      {0.1, 0.5, 0.2, 0, "gossip makes steps 3.0 times as fast as all-reduce\n"},
+      {0.2, 0.2, 0.2, 0, "gossip makes steps 2.0 times as fast as all-reduce\n"},
       // The gain is 1.104 as measured, and 1.098 at equal load.
       {0.0309, 0.003, 0.0307, 0, "gossip brings no clear gain"},
       {0.2, 0.01, 0.4, 0, "gossip brings no clear gain"},

@@ -81,7 +81,7 @@ IntervalRecord at(PeerId peer, std::uint64_t step, double loss) {
 TEST(Series, MeanAndRangeAtCommonSteps) {
   const std::vector<IntervalRecord> records = {at(1, 20, 4), at(0, 10, 1), at(0, 20, 2), at(1, 10, 3),
                                                at(2, 10, kUnknown)};
-  const auto lines = peer_lines(records, ChartMetric::loss, XAxis::step, false);
+  const auto lines = peer_lines(records, kLossMetric, XAxis::step, false);
   ASSERT_EQ(lines.size(), 2u);
   EXPECT_EQ(lines[1].peer, 1u);
   EXPECT_EQ(lines[1].line[0].y, 3);
@@ -98,9 +98,8 @@ TEST(Series, WeightsOnlyTheLossByTheShares) {
     record.scalars[kBatchShareMetric] = record.peer == 0 ? 1.5 : 0.5;
     record.accuracy = record.peer;
   }
-  EXPECT_EQ(envelope(peer_lines(records, ChartMetric::loss, XAxis::step, false)).mean.at(1).y,
-            (3 * 2 + 10) / 4.);
-  EXPECT_EQ(envelope(peer_lines(records, ChartMetric::accuracy, XAxis::step, false)).mean.back().y, 0.5);
+  EXPECT_EQ(envelope(peer_lines(records, kLossMetric, XAxis::step, false)).mean.at(1).y, (3 * 2 + 10) / 4.);
+  EXPECT_EQ(envelope(peer_lines(records, "accuracy", XAxis::step, false)).mean.back().y, 0.5);
 }
 
 TEST(Series, InterpolatesDifferentXValues) {
@@ -109,7 +108,7 @@ TEST(Series, InterpolatesDifferentXValues) {
     for (PeerId peer = 0; peer < 2; ++peer)
       records.push_back(at(peer, step, static_cast<double>(step * (1 + peer))));
   // Plotted against time, both lines are y = x, and so is their mean.
-  const Envelope all = envelope(peer_lines(records, ChartMetric::loss, XAxis::seconds, false));
+  const Envelope all = envelope(peer_lines(records, kLossMetric, XAxis::seconds, false));
   ASSERT_GT(all.mean.size(), 50u);
   for (const Point& point : all.mean) EXPECT_NEAR(point.y, point.x, 1e-9);
   EXPECT_EQ(all.mean.back().x, 200);
@@ -117,7 +116,7 @@ TEST(Series, InterpolatesDifferentXValues) {
 
 TEST(Series, AveragesDisjointPoints) {
   const std::vector<IntervalRecord> records = {at(0, 10, 1), at(1, 11, 3), at(2, 15, 8)};
-  const Envelope all = envelope(peer_lines(records, ChartMetric::loss, XAxis::step, false));
+  const Envelope all = envelope(peer_lines(records, kLossMetric, XAxis::step, false));
   ASSERT_EQ(all.mean.size(), 1u);
   EXPECT_EQ(all.mean[0].y, 4);
   EXPECT_EQ(all.mean[0].x, 12);

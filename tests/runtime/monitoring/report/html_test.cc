@@ -157,7 +157,7 @@ TEST(Report, ComparisonStartsWithConclusion) {
 
   runs[1].summary.mean_model_accuracy = kUnknown;
   runs[1].summary.mean_model_loss = 0.5;
-  EXPECT_THAT(conclusion_of(runs), HasSubstr("The test loss ranges from 0.25 to 0.5."));
+  EXPECT_THAT(conclusion_of(runs), HasSubstr("The validation loss ranges from 0.25 to 0.5."));
   runs[1].summary.mean_model_loss = kUnknown;
   EXPECT_THAT(conclusion_of(runs), HasSubstr("gossip: no test result to compare"));
 }
@@ -177,16 +177,76 @@ TEST(Report, ConclusionNamesTiesAndUnfairComparisons) {
   EXPECT_THAT(conclusion_of(runs), HasSubstr("none yet"));
 }
 
-TEST(Report, SingleRunStartsWithSpeedupEstimateOrResult) {
+TEST(Report, SingleRunStartsWithItsResult) {
   ReportRun run = sample_run("run", 2, 5);
   EXPECT_THAT(
       report_html({"", {run}}),
       HasSubstr("<main><p><b>Result:</b> the run ended after 1 min 40 s with an accuracy of 93.75 %"));
+  run.summary.speedup_estimate = "keep DDP\n1 < 2";
+  run.summary.mean_model_accuracy = run.summary.mean_model_loss = kUnknown;
+  for (IntervalRecord& record : run.records)
+    if (record.step == 40) record.scalars["averaged_test_loss"] = 1 + record.peer;
+  const std::string page = report_html({"", {run}});
+  EXPECT_THAT(page, HasSubstr("<main><p><b>Result:</b> the run ended after 1 min 40 s with a validation loss "
+                              "of 1.5 at step 40"));
+  EXPECT_THAT(page, testing::ContainsRegex("an estimate, compared with all-reduce.*<li>keep DDP</li>"));
+  EXPECT_THAT(page, HasSubstr("<li>1 &lt; 2</li>"));
   run.summary.ended = false;
   EXPECT_THAT(report_html({"", {run}}), HasSubstr("<main><p><b>Result:</b> the run has not finished"));
-  run.summary.speedup_estimate = "keep DDP\n1 < 2";
-  EXPECT_THAT(report_html({"", {run}}), HasSubstr("<main><p><b>Speedup estimate:</b> keep DDP."));
-  EXPECT_THAT(report_html({"", {run}}), HasSubstr("<li>1 &lt; 2</li>"));
+}
+
+std::vector<std::string> chart_captions(const std::string& page) {
+  constexpr std::string_view kStart = "<figcaption>";
+  std::vector<std::string> captions;
+  for (std::size_t at = page.find(kStart); at != page.npos; at = page.find(kStart, at)) {
+    at += kStart.size();
+    captions.push_back(page.substr(at, page.find("</figcaption>", at) - at));
+  }
+  return captions;
+}
+
+TEST(Report, DrawsEveryLoggedNumber) {
+  ReportRun run = sample_run("run", 2, 4);
+  for (IntervalRecord& record : run.records) {
+    record.test_loss = 1;
+    record.scalars = {{"<norm>", -1},
+                      {"averaged_bleu", 30},
+                      {"averaged_test_loss", 2},
+                      {"lr_scale", 1},
+                      {"evaluation_seconds", 1}};
+  }
+  run.summary.peers[0].scalars["perplexity"] = 12;
+  for (const std::size_t runs : {1u, 2u}) {
+    const std::string page = report_html({"", std::vector(runs, run)});
+    expect_valid_page(page);
+    EXPECT_THAT(chart_captions(page.substr(0, page.find("<details"))),
+                testing::ElementsAre("<b>Validation loss</b> <span>of the averaged model</span>",
+                                     HasSubstr("Validation loss</b> <span>of each peer"),
+                                     HasSubstr("Training loss"), HasSubstr("<b>&lt;norm&gt;</b>"),
+                                     "<b>bleu</b> <span>of the averaged model</span>",
+                                     HasSubstr("Consensus distance"), HasSubstr("Learning-rate multiplier")));
+    EXPECT_THAT(page, HasSubstr("<b>12</b><span>final perplexity</span>"));
+  }
+}
+
+TEST(Report, BoundsTheChartsOfAPeerThatLogsManyNames) {
+  ReportRun run = sample_run("run", 2, 2);
+  for (int name = 0; name < 1000; ++name) run.records[0].scalars[std::to_string(name)] = 1;
+  const std::string page = report_html({"", {run}});
+  EXPECT_LE(page.size(), kMaxReportBytes);
+  EXPECT_THAT(page, HasSubstr("Showing 64 of 1002 charts"));
+}
+
+TEST(Report, CallsPeersByTheirNames) {
+  ReportRun run = sample_run("run", 2, 5);
+  run.summary.peers[1].name = "office";
+  run.summary.job = summarize_job({400,
+                                   {{.peer = 0, .seconds = {400}, .micro_batches = 100},
+                                    {.peer = 1, .seconds = {100, 300}, .micro_batches = 100}}});
+  const std::string page = report_html({"", {run}});
+  EXPECT_THAT(page, HasSubstr("<li data-name=\"peer office\">"));
+  EXPECT_THAT(page, HasSubstr("its fastest machine (peer office)"));
+  EXPECT_THAT(page, Not(HasSubstr("peer 1")));
 }
 
 TEST(Report, SaysWhichStepsItCovers) {
@@ -313,7 +373,7 @@ TEST(Incidents, DeadPeerIsNotInterpolated) {
   run.incidents = {{Incident::Kind::join, 1, "", 75, 7.5}};
   std::vector<double> means;
   for (const Point& point :
-       envelope(peer_lines(run.records, ChartMetric::loss, XAxis::step, false, run.incidents)).mean)
+       envelope(peer_lines(run.records, kLossMetric, XAxis::step, false, run.incidents)).mean)
     means.push_back(point.y);
   EXPECT_THAT(means, testing::ElementsAre(2, 2, 2, 1, 1, 1, 1, 2, 2, 2));
   EXPECT_THAT(report_html({.runs = {run}}),

@@ -1,0 +1,95 @@
+"""Checks what the peers of a topology file log, and that they are called by their names."""
+
+import json
+import os
+import re
+import socket
+import subprocess
+import sys
+from pathlib import Path
+
+import numpy
+import pytest
+
+import gossamer
+
+NAMES = ["alice", "bob", "carol", "dave"]
+NUMBERED_PEER = re.compile(r"\b(peers?|ranks?) \d")
+
+
+@pytest.fixture
+def named_ring(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        port = listener.getsockname()[1]
+    peers = [{"name": name, "host": "localhost"} for name in NAMES]
+    peers[0]["port"] = port
+    edges = [[name, NAMES[index - 1]] for index, name in enumerate(NAMES)]
+    Path("ring.yaml").write_text(json.dumps({"peers": peers, "edges": edges}))
+    Path("train.py").write_text(
+        "import os, sys, numpy, gossamer\n"
+        "model = numpy.zeros(10, 'float32')\n"
+        "with gossamer.Session(model, algorithm='d-psgd') as session:\n"
+        "    for step in session.steps(40):\n"
+        "        if step == 35 and sys.argv[1:] == [str(session.rank)]:\n"
+        "            os._exit(3)\n"
+        "        session.log(loss=1 / (1 + step))\n"
+        "        session.exchange(model, 0.1)\n"
+        "    session.finish(model)\n"
+    )
+    return "ring.yaml"
+
+
+@pytest.mark.parametrize("algorithm", ["d-psgd", "ad-psgd", "choco-sgd"])
+def test_log_and_report_name_the_peers(named_ring, algorithm):
+    Path("config.yaml").write_text("trainer: {task: quadratic, steps: 100, heterogeneity: 0}")
+    flags = f"--topology {named_ring} --set algorithm={algorithm} --out run"
+    command = ["gossamer", "run", "config.yaml", *flags.split()]
+    log = subprocess.run(command, stderr=subprocess.PIPE, text=True, check=True).stderr
+    assert "[peer alice]" in log and not NUMBERED_PEER.search(log), log
+    report = Path("run/report.html").read_text()
+    assert "peer dave" in report and not NUMBERED_PEER.search(report.partition("<main>")[2])
+
+
+@pytest.mark.parametrize("algorithm", ["d-psgd", "ad-psgd", "choco-sgd"])
+def test_healthy_run_logs_no_warning(named_ring, algorithm, capfd):
+    """As on one host, an exchange outlasts a small model's step, and the peers' speeds differ a little."""
+
+    def train():
+        model = numpy.ones(10, "float32")
+        with gossamer.Session(model, algorithm=algorithm) as session:
+            for _ in session.steps(200):
+                model -= 0.001 * (model - session.rank)
+                session.exchange(model, 0.001)
+            session.finish(model)
+
+    network = {"compute": "1 ms", "latency": "1.5 ms", "stragglers": [{"peer": 1, "factor": 1.5}]}
+    gossamer.simulate(train, len(NAMES), topology={"file": named_ring}, network=network)
+    assert capfd.readouterr().err == ""
+
+
+def test_failure_names_the_peer(named_ring):
+    command = ["gossamer", "run", named_ring, "--out", "run", "--", sys.executable, "train.py", "2"]
+    log = subprocess.run(command, stderr=subprocess.PIPE, text=True).stderr
+    assert "gossamer: peer carol exited with code 3" in log
+    assert re.search(r"\[peer alice\] gossamer: peer carol on .* is gone", log), log
+    assert not NUMBERED_PEER.search(log + Path("run/incidents.jsonl").read_text()), log
+
+
+def test_peers_that_are_started_by_hand_say_what_happens(named_ring):
+    environment = os.environ | {"GOSSAMER_TOPOLOGY": named_ring}
+    peers = {
+        name: subprocess.Popen(
+            [sys.executable, "train.py"],
+            env=environment | {"GOSSAMER_RANK": name},
+            stderr=subprocess.PIPE,
+            text=True,
+        )
+        for name in NAMES
+    }
+    for name, peer in peers.items():
+        log = peer.communicate()[1]
+        assert peer.returncode == 0, log
+        assert f"joined the job as peer {name}" in log
+        assert "the job has finished at step 40" in log
+        assert not NUMBERED_PEER.search(log), log

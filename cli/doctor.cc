@@ -193,16 +193,18 @@ void add_slingshot_ports(const std::string& classes, const std::string& devices,
   }
 }
 
-// Returns the first warning that a run would give about the adapters of `gpus`, or "" if there is none.
-std::string first_adapter_warning(std::vector<Gpu> gpus, const std::string& classes) {
+// Returns a run's choice for the first of `gpus` that would cause a warning, or else for the last.
+AdapterChoice worst_adapter_choice(std::vector<Gpu> gpus, const std::string& classes) {
   if (gpus.empty()) gpus.emplace_back();  // an empty PCI address stands for a process without a GPU
-  const std::string allowed(value_of(process_environment(), "UCX_NET_DEVICES"));
+  const Environment environment = process_environment();
+  std::string allowed(value_of(environment, env_var_name("transport.interface")));
+  if (allowed.empty()) allowed = value_of(environment, "UCX_NET_DEVICES");
+  AdapterChoice choice;
   for (const Gpu& gpu : gpus) {
-    const std::string warning =
-        choose_adapters({.gpu_bus = gpu.bus, .allowed = allowed, .sysfs = classes + "/infiniband"}).warning;
-    if (!warning.empty()) return warning;
+    choice = choose_adapters({.gpu_bus = gpu.bus, .allowed = allowed, .sysfs = classes + "/infiniband"});
+    if (!choice.warning.empty()) break;
   }
-  return "";
+  return choice;
 }
 
 // Working ports are of no use unless UCX or libfabric can drive them.
@@ -263,7 +265,7 @@ Finding find_rdma(const std::vector<Gpu>& gpus, const std::string& classes, cons
   Finding finding{.name = "RDMA ports", .items = ports.descriptions};
   std::ranges::sort(finding.items);
   finding.detail = fmt::format("{} of {} active", ports.active, finding.items.size());
-  const std::string degraded = first_adapter_warning(gpus, classes);
+  const AdapterChoice choice = worst_adapter_choice(gpus, classes);
   finding.state = State::problem;
   if (finding.items.empty()) {
     finding.state = State::missing;
@@ -277,10 +279,11 @@ Finding find_rdma(const std::vector<Gpu>& gpus, const std::string& classes, cons
   } else if (!ports.accessible) {
     finding.remedy =
         "cannot open /dev/infiniband/uverbs*; load ib_uverbs, or pass /dev/infiniband to the container";
-  } else if (!degraded.empty()) {
-    finding.remedy = degraded;
+  } else if (!choice.warning.empty()) {
+    finding.remedy = choice.warning;
   } else {
     finding.state = State::found;
+    finding.remedy = choice.doubt;
   }
   return finding;
 }

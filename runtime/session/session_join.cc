@@ -47,13 +47,12 @@ bool uses_library_selection(const TransportOptions& transport) {
          rdma("ud") || rdma("dc") || (!provider.empty() && provider.find("tcp") == std::string::npos);
 }
 
-// Slingshot adapters are not verbs devices, so rdma_devices() does not list them.
 bool has_slingshot() {
   std::error_code error;
   return !std::filesystem::is_empty("/sys/class/cxi", error) && !error;
 }
 
-bool has_rdma_adapter() { return !rdma_devices().empty() || has_slingshot(); }
+bool has_rdma_adapter() { return !rdma_devices().empty(); }
 
 std::string loopback_interface() {
   for (const NetworkAddress& address : network_addresses())
@@ -256,15 +255,16 @@ Result<std::unique_ptr<Fabric>> make_fabric_near(int gpu, const FabricOptions& f
         gpu);
     return make_fabric(fabric);
   }
-  const char* const variable = std::getenv(is_ucx ? "UCX_NET_DEVICES" : "FI_EFA_IFACE");
+  const char* const libfabric_variable = has_slingshot() ? "FI_CXI_DEVICE_NAME" : "FI_EFA_IFACE";
+  const char* const variable = std::getenv(is_ucx ? "UCX_NET_DEVICES" : libfabric_variable);
   std::string allowed = fabric.ucx.interface;
   if (allowed.empty() && variable) allowed = variable;
   GOSSAMER_TRY_ASSIGN(const auto context, cuda::PrimaryContext::open(gpu));
-  AdapterChoice choice = choose_adapters(
-      {.gpu_bus = context.pci_bus_id(),
-       .allowed = allowed,
-       .local_rank = local_rank(process_environment()).value_or(static_cast<std::size_t>(gpu))});
+  const std::size_t position = local_rank(process_environment()).value_or(static_cast<std::size_t>(gpu));
+  AdapterChoice choice =
+      choose_adapters({.gpu_bus = context.pci_bus_id(), .allowed = allowed, .local_rank = position});
   if (choice.ports.empty()) return make_fabric(fabric);
+  if (!choice.doubt.empty() && position == 0) log.warn("{}", choice.doubt);
   FabricOptions near = fabric;
   near.ucx.interface = fmt::format("{}", fmt::join(choice.ports, ","));
   std::vector<std::string> adapters;

@@ -7,6 +7,7 @@
 #include "base/random.h"
 #include "kernels/buffer.h"
 #include "kernels/vector.h"
+#include "runtime/control/rendezvous/preflight.h"
 #include "runtime/options/composition.h"
 #include "runtime/session/data_plane/handshake.h"
 #include "runtime/session/data_plane/memory_check.h"
@@ -114,6 +115,8 @@ Result<> ExchangeSession::connect() {
   network.bandwidth_delay =
       bandwidth_delay(options_.exchange, peers_->roster().round_trip, peers_->roster().bandwidth);
   auto status = select_fabric(*world_, peers_->roster(), options_.log, messenger_.get());
+  if (options_.log && !options_.hub)
+    transport_log_ = std::make_unique<TransportLog>(*world_->fabric, rdma_devices(), *options_.log);
   if (status) status = check_connectivity(*world_, peers_->roster(), options_.log);
   if (status) status = allocate();
   if (status) status = planner_->connected();
@@ -233,13 +236,13 @@ Result<> ExchangeSession::exchange(Vector model, double lr) {
   const auto turn = peers_->exclude_background();
   GOSSAMER_TRY(position_.require(SessionStage::training, "exchange()"));
   GOSSAMER_TRY(data_->check_vector(model, layout_.size()));
+  log_transport();
   if (exact_->in_exact_start()) return end_exact_step(model);
   const bool has_reduction = exchange_->take_reduction();
   if (needs_gradients() && !std::exchange(position_.has_gradient, false) && !has_reduction)
     return fail(Errc::invalid_argument,
                 fmt::format("{} needs the gradients; call gradient() before the optimizer in every step",
                             options_.exchange.algorithm));
-  if (logs_transport_) log_transport();
   data_->set_model(model.view());
   exchanged_ = false;
   const bool mixes = next_step_exchanges();
@@ -356,7 +359,7 @@ Result<> ExchangeSession::finish(Vector model, double lr, bool* stopped) {
   if (stopped) *stopped = end.is_stopped;
   // Asynchronous neighbours could start exchanges until they reached the barrier.
   if (!exchanges_gradients()) exchange_->apply(data_->model());
-  if (logs_transport_) log_transport();
+  log_transport();
   position_.stage = SessionStage::finished;
   return {};
 }
@@ -545,7 +548,6 @@ Result<> ExchangeSession::start(Vector model, ModelState* state) {
     if (options_.former_run) GOSSAMER_TRY(admission_->wait_for_former_members());
   }
   world_->probe_listener = {};  // all peers have finished their connectivity checks
-  logs_transport_ = !group_->joining() && !options_.former_run && options_.log && !options_.hub;
   position_.stage = SessionStage::training;
   position_.step = state ? state->step() : 0;
   // A dry run may have set these.
@@ -620,12 +622,12 @@ Result<> ExchangeSession::serve_remaining_rounds(double lr) {
   return {};
 }
 
-// The fabric knows which transports it uses only after the first round.
+// The fabric knows a route only once it has been used, so this runs in every step.
 void ExchangeSession::log_transport() {
+  if (!transport_log_) return;
   const LockedEngine engine = data_->lock();
   if (engine->rounds_closed() + exact_->all_reduce_rounds() == 0) return;
-  logs_transport_ = false;
-  log_transport_choice(*world_->fabric, peers_->roster(), group_->rank(), *options_.log);
+  transport_log_->update(peers_->roster(), group_->rank());
 }
 
 }  // namespace gossamer

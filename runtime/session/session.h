@@ -89,8 +89,9 @@
 
 namespace gossamer {
 
-class AverageBase;  // runtime/session/group/average_base.h
-class Planner;      // runtime/session/exchange/planner.h
+class AverageBase;   // runtime/session/group/average_base.h
+class Planner;       // runtime/session/exchange/planner.h
+class TransportLog;  // runtime/session/data_plane/transport_log.h
 class VectorExchange;
 struct SessionWorld;  // runtime/session/data_plane/world.h
 
@@ -306,13 +307,13 @@ class ExchangeSession {
   const Layout layout_;
   SessionPosition position_;
   bool exchanged_ = false;
-  bool logs_transport_ = false;
 
   // Each component may refer to those declared before it, which outlive it. The exception is tuner_, which
   // chooses the bucket size. It refers to later components, but must outlive data_, which may use its
   // objects.
   const std::unique_ptr<SessionWorld> world_;
-  std::unique_ptr<BucketTuner> tuner_;  // null unless bucket_mib is `auto`
+  std::unique_ptr<BucketTuner> tuner_;           // null unless bucket_mib is `auto`
+  std::unique_ptr<TransportLog> transport_log_;  // null without a log
   const std::unique_ptr<Messenger> messenger_;
   const std::unique_ptr<DataPlane> data_;
   const std::unique_ptr<PeerTracker> peers_;

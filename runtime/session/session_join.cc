@@ -274,7 +274,7 @@ Result<std::unique_ptr<Fabric>> make_fabric_near(int gpu, const FabricOptions& f
   auto made = make_fabric(near);
   if (const std::string cause = rdma_failure_of(made); !cause.empty()) {
     made = make_fabric(fabric);
-    if (!made || !(*made)->tcp_fallback_cause().empty()) return made;  // see log_transport_choice()
+    if (!made || !(*made)->tcp_fallback_cause().empty()) return made;  // see TransportLog
     choice.warning = fmt::format("GPU {} cannot use its closest adapters ({}), so {} chooses others: {}",
                                  context.pci_bus_id(), near.ucx.interface, fabric.kind, cause);
   }

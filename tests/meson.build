@@ -93,7 +93,8 @@ if ucx_dep.found() and cuda_found and not sanitized
 endif
 if ucx_dep.found() and libfabric_dep.found() and not sanitized
   pytest_suites += {'conda-forge': {'args': ['transports', '-m', 'long'], 'suite': 'long',
-    'needs': [channel_test, fabric_test, fabric_process, fake_cuda_driver]}}
+    'needs': [channel_test, fabric_test, fabric_process, fake_cuda_driver, fake_efa, gossamer_exe, libcuda,
+      libnvml] + (cuda_found ? [cuda_test] : [])}}
 endif
 under_test = [gossamer_exe]
 if build_binding

@@ -27,7 +27,7 @@ fake_cuda_dep = declare_dependency(dependencies: fake_kernels_dep, link_with: fa
 # driver_api_test.cc comes last, because cuda.h defines macros with the names of the driver's functions.
 cuda_test = executable('cuda_test',
   nvtx_found ? ['nvtx_test.cc'] : [],
-  'ptx_test.cc', 'stream_test.cc', 'ucx_probe_test.cc', 'worker_test.cc',
+  'ptx_test.cc', 'stream_test.cc', 'ucx_keys_test.cc', 'ucx_probe_test.cc', 'worker_test.cc',
   'driver_api_test.cc',
   link_with: ptx_lib, override_options: unoptimized,
   dependencies: [fake_cuda_dep, cuda_headers, runtime_dep, gtest_dep])

@@ -12,6 +12,7 @@ import sys
 import time
 
 OUT = "/run/vm"
+TRACING = "/sys/kernel/tracing"
 ADDRESS = "10.66.0.1"
 # Settings that Soft-RoCE needs; docs/reference/transports.md explains them.
 os.environ.update({"UCX_UD_VERBS_ETH_DGID_CHECK": "n", "UCX_RC_RETRY_COUNT": "6", "FI_UNIVERSE_SIZE": "16"})
@@ -30,7 +31,7 @@ DIGITS = {  # the config file, and overrides for --set
 ENDLESS = """\
 algorithm: d-psgd
 topology: {{family: ring, peers: {peers}}}
-trainer: {{task: quadratic, dimension: 200000, steps: 1000000, min_step_time: 50 ms, batch_size: 1}}
+trainer: {{task: quadratic, dimension: {dimension}, steps: 1000000, min_step_time: 50 ms, batch_size: 1}}
 timeouts: {{heartbeat_interval: 1 s, heartbeat: {heartbeat} s}}
 transport: {transport}
 report: {{save_models: false, evaluate_every_epochs: 0}}
@@ -134,6 +135,13 @@ def packets():
         return int(file.read())
 
 
+def registrations():
+    """How often any process has registered memory. tests/transports/channel_rdma_test.cc reads this too."""
+    with open(f"{TRACING}/kprobe_profile") as file:
+        _, hits, misses = file.read().split()
+    return int(hits) + int(misses)
+
+
 # --- Test stages.
 
 
@@ -147,6 +155,11 @@ def device():
     run_checked("rdma", "link", "add", "rxe0", "type", "rxe", "netdev", "veth0")
     if "state ACTIVE" not in run_checked("rdma", "link"):
         raise Failed("the device is not active")
+    run_checked("mount", "-t", "tracefs", "none", TRACING)
+    with open(f"{TRACING}/kprobe_events", "w") as file:
+        file.write("p:registration rdma_rxe:rxe_reg_user_mr\n")
+    with open(f"{TRACING}/events/kprobes/registration/enable", "w") as file:
+        file.write("1")
 
 
 def pair(name, server, client):
@@ -308,13 +321,47 @@ def doctor(wire):
     return report
 
 
+def steady(wire, dimension):
+    """Counts the registrations of a job before and after it has warmed up."""
+    log = f"steady-{wire}-{dimension}"
+    transport = TRANSPORTS[wire][0]
+    with open(f"/tmp/{log}.yaml", "w") as file:
+        file.write(
+            ENDLESS.format(peers=PEERS, dimension=dimension, heartbeat=minutes(1), transport=transport)
+        )
+    deadline = time.monotonic() + minutes(4)
+    # Each peer sends its model to two neighbours, and each message needs a few more packets.
+    packets_per_step = PEERS * 2 * (4 * dimension // 4096 + 8)
+    at_start = registrations()
+    with ProcessGroup() as group:
+        all_peers = peers(group, log, f"/tmp/{log}.yaml", "--out", f"/tmp/{log}")
+
+        def registrations_after(steps):
+            target = packets() + steps * packets_per_step
+            while packets() < target:
+                if time.monotonic() > deadline or any(process.poll() is not None for process in all_peers):
+                    raise Failed(f"training does not progress\n{read_log(f'{log}-0')[-3000:]}")
+                time.sleep(0.2)
+            return registrations()
+
+        # The libraries' buffer pools grow for a while, but a registration per message would never end.
+        counts = [registrations_after(20)]
+        for _ in range(4):
+            counts.append(registrations_after(30))
+            if counts[-1] == counts[-2] > at_start:
+                return f"{counts[-1] - at_start} registrations at the start, and then none"
+    raise Failed(f"after every 30 steps, the registrations totalled {[count - at_start for count in counts]}")
+
+
 def kill_one(wire):
     import fabrics
 
     heartbeat = 5 * settings["timeout_scale"]
     log, victim = f"killed-{wire}", 2
     with open(f"/tmp/{log}.yaml", "w") as file:
-        file.write(ENDLESS.format(peers=PEERS, heartbeat=heartbeat, transport=TRANSPORTS[wire][0]))
+        file.write(
+            ENDLESS.format(peers=PEERS, dimension=200000, heartbeat=heartbeat, transport=TRANSPORTS[wire][0])
+        )
     deadline = time.monotonic() + minutes(1)
     with ProcessGroup() as group:
         all_peers = peers(group, log, f"/tmp/{log}.yaml", "--out", f"/tmp/{log}")
@@ -351,6 +398,8 @@ def main():
         settings.update(json.load(file))
     os.chdir(settings["root"])
     os.environ["TEST_TIMEOUT_SCALE"] = str(settings["timeout_scale"])
+    if settings["libraries"]:
+        os.environ["LD_LIBRARY_PATH"] = settings["libraries"]
     sys.path.insert(0, os.path.join(settings["root"], "tests/network"))
     wanted = settings["parts"].__contains__
     if not case("device", "a Soft-RoCE device comes up", device):
@@ -371,6 +420,9 @@ def main():
         results = {}
         for wire in TRANSPORTS:
             case(f"{method} of {PEERS} peers", wire, train, method, wire, results)
+    for wire in OVER_RDMA if wanted("steady") else ():
+        for dimension in (3000, 50000):  # messages, and one-sided writes
+            case(f"steady steps of {dimension} weights register no memory", wire, steady, wire, dimension)
     for wire in OVER_RDMA if wanted("doctor") else ():
         case("gossamer doctor --fabric", wire, doctor, wire)
     for wire in OVER_RDMA if wanted("killed") else ():

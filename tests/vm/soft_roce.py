@@ -5,6 +5,7 @@ Runs these stages over UCX rc and libfabric verbs:
 
     stress       two processes exchange puts of varying sizes and verify every byte
     training     four peers train on digits; the result must be bitwise identical to TCP
+    steady       once a job has warmed up, its steps must register no memory
     doctor       `gossamer doctor --fabric` must find no problem
     killed       a peer is killed, and the others must report it
     conformance  the RDMA variants of each GoogleTest suite
@@ -29,7 +30,7 @@ from machine import EXITED, Kernel, Machine, Unavailable
 
 HERE = os.path.dirname(os.path.abspath(__file__))
 ROOT = os.path.dirname(os.path.dirname(HERE))
-STAGES = ["device", "stress", "training", "doctor", "killed", "conformance"]
+STAGES = ["device", "stress", "training", "steady", "doctor", "killed", "conformance"]
 EMULATION_SLOWDOWN = 8  # how much slower an emulated machine is
 MIN_RUN_SECONDS = 120  # reserved for the tests when waiting for the boot
 
@@ -78,6 +79,7 @@ def boot_and_watch(options, out, report):
         "parts": options.only,
         "filter": options.filter,
         "epochs": options.epochs,
+        "libraries": options.libraries and os.path.abspath(options.libraries),
         "gossamer": os.path.abspath(options.gossamer),
         "fabric_process": os.path.abspath(options.fabric_process),
         "suites": [os.path.abspath(suite) for suite in options.suites],
@@ -155,6 +157,7 @@ def main():
         help="GoogleTest filter",
     )
     parser.add_argument("--epochs", type=int, default=2, help="training epochs")
+    parser.add_argument("--libraries", help="directory of another UCX or libfabric than the system's")
     parser.add_argument("--out", default=os.path.join(ROOT, "build/vm/out"))
     parser.add_argument("--deadline", type=int, default=5400, help="overall timeout in seconds")
     parser.add_argument(

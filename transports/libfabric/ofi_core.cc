@@ -17,6 +17,7 @@
 #include "base/interfaces.h"
 #include "base/serial.h"
 #include "transports/common/core_fabric.h"
+#include "transports/common/registration.h"
 
 namespace gossamer::ofi {
 namespace {
@@ -281,10 +282,11 @@ Result<Registration> Core::register_memory(Rail& rail, MemoryView memory, std::u
     if (error == 0) error = fi_mr_enable(registered);
   }
   if (error == 0) return owned;
-  return fail(Errc::io, format_error("libfabric cannot register " + std::to_string(memory.size) + " bytes" +
-                                         (on_device ? " of device memory" : ""),
-                                     error) +
-                            "; check free memory and the locked-memory limit (ulimit -l)");
+  std::string remedy = on_device ? explain_missing_cuda() : "";
+  if (remedy.empty()) remedy = registration_remedy(memory.kind);
+  const std::string what = "libfabric provider " + provider_.name() + " cannot register " +
+                           std::to_string(memory.size) + " bytes" + (on_device ? " of device memory" : "");
+  return fail(Errc::io, format_error(what, error) + "; " + remedy);
 }
 
 Result<> Core::register_region(RegionState& region) {
@@ -309,10 +311,7 @@ Result<> Core::check_device_writes(std::size_t rail_index) {
   Rail& rail = rails_[rail_index];
   GOSSAMER_TRY_ASSIGN(const auto probe, new_region(2 * kSize, MemoryKind::cuda));
   auto registered = register_memory(rail, probe->memory, FI_SEND | FI_WRITE | FI_REMOTE_WRITE);
-  if (!registered)
-    return fail(Errc::unsupported, "libfabric provider " + provider_.name() +
-                                       " cannot register device memory (that needs a libfabric configured "
-                                       "--with-cuda, and dma-buf or nvidia-peermem)");
+  if (!registered) return fail(Errc::unsupported, registered.error().message);
   if (provider_.local_only) return {};  // it uses CUDA IPC, which does not work within one process
 
   const auto unusable = [&](const std::string& cause) {

@@ -1,8 +1,10 @@
 // Forwards the non-inline libfabric functions to a library that is loaded on first use, so that Gossamer
 // starts on hosts without libfabric.
+#include <dlfcn.h>
 #include <rdma/fabric.h>
 #include <rdma/fi_errno.h>
 
+#include <algorithm>
 #include <cstdint>
 #include <cstdlib>
 #include <cstring>
@@ -10,6 +12,7 @@
 
 #include "base/dynamic_library.h"
 #include "transports/gpu_affinity.h"
+#include "transports/libfabric/ofi_provider.h"
 
 namespace {
 
@@ -31,7 +34,37 @@ Function* in_libfabric(const char* name) {
   return libfabric() ? libfabric()->find<Function>(name) : nullptr;
 }
 
+// True if libfabric lists its settings, and those of its CUDA support are not among them.
+bool is_built_without_cuda() {
+  const auto get_settings = in_libfabric<decltype(fi_getparams)>("fi_getparams");
+  const auto free_settings = in_libfabric<decltype(fi_freeparams)>("fi_freeparams");
+  fi_param* settings = nullptr;
+  int count = 0;
+  if (get_settings == nullptr || free_settings == nullptr || get_settings(&settings, &count) != 0)
+    return false;
+  const bool has_cuda = std::any_of(settings, settings + count, [](const fi_param& setting) {
+    return std::strcmp(setting.name, "FI_HMEM_CUDA_USE_GDRCOPY") == 0;
+  });
+  if (settings != nullptr) free_settings(settings);
+  return !has_cuda;
+}
+
 }  // namespace
+
+std::string gossamer::ofi::explain_missing_cuda() {
+  if (!libfabric()) return {};
+  const char* const kinds = std::getenv("FI_HMEM");
+  if (kinds != nullptr && *kinds != '\0' && std::strstr(kinds, "cuda") == nullptr)
+    return "FI_HMEM does not list cuda";
+  if (is_built_without_cuda())
+    return libfabric()->path() +
+           " was not configured --with-cuda; use the libfabric of the EFA installer, of HPE or of your site";
+  // Unless it is linked with the CUDA runtime, libfabric opens it under this name, with the loader's search.
+  if (in_libfabric<void()>("cudaMemcpy") != nullptr || ::dlopen("libcudart.so", RTLD_NOW) != nullptr)
+    return {};
+  return std::string("libfabric cannot load the CUDA runtime: ") + ::dlerror() +
+         "; pip does not install it under that name, so add a CUDA toolkit's libraries to LD_LIBRARY_PATH";
+}
 
 extern "C" {
 

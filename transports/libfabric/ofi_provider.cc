@@ -223,10 +223,11 @@ Result<Provider> select_provider(const OfiOptions& options, bool direct) {
     if (auto selected = select_features(name, networks, direct)) return std::move(*selected);
   const std::string no_provider = "libfabric " + ofi_version() + " has no provider" +
                                   (options.provider.empty() ? "" : " `" + options.provider + "`");
-  if (direct)
-    return fail(Errc::unsupported, no_provider +
-                                       " that can access device memory (that needs a libfabric configured "
-                                       "--with-cuda, and verbs, efa or cxi with dma-buf or nvidia-peermem)");
+  if (direct) {
+    std::string cause = explain_missing_cuda();
+    if (cause.empty()) cause = "that needs verbs, efa or cxi with dma-buf or nvidia-peermem";
+    return fail(Errc::unsupported, no_provider + " that can access device memory (" + cause + ")");
+  }
   const std::string available =
       "; available providers: " + fmt::format("{}", fmt::join(ofi_providers(), ", "));
   if (!candidates.empty())

@@ -56,6 +56,9 @@ std::string adapter_of(const fi_info& info);
 // Implements Fabric::tcp_fallback_cause() for the `selected` provider. `available` is ofi_providers().
 std::string explain_socket_provider(const std::string& selected, const std::vector<std::string>& available);
 
+// Returns why no provider of the loaded libfabric can use CUDA memory, with a remedy, or an empty string.
+std::string explain_missing_cuda();
+
 // Formats a libfabric error code as "<what>: Invalid argument (22)".
 std::string format_error(const std::string& what, long error);
 

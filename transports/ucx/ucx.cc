@@ -2,10 +2,12 @@
 
 #include <fmt/format.h>
 
+#include <filesystem>
 #include <string_view>
 #include <utility>
 #include <vector>
 
+#include "base/dynamic_library.h"
 #include "transports/common/core_fabric.h"
 #include "transports/ucx/ucx_core.h"
 
@@ -50,6 +52,15 @@ std::string explain_missing_cuda(ucp_context_h context, const std::string& tls) 
   if (ucx_supports_cuda("all"))
     return what + " with transports '" + tls +
            "' (allow cuda_copy and cuda_ipc in transport.ucx_tls or UCX_TLS)";
+  // UCX silently skips a module that lacks one of its libraries.
+  const auto module = std::filesystem::path(*load_ucx()).parent_path() / "ucx" / "libuct_cuda.so.0";
+  if (std::error_code error; std::filesystem::exists(module, error)) {
+    const auto loaded = DynamicLibrary::open({module.string()});
+    if (loaded)
+      return what + " on this host (its CUDA module finds no GPU; check nvidia-smi and UCX_MODULES)";
+    return what + " on this host (its CUDA module cannot be loaded: " + loaded.error().message +
+           "; add the directory of that library to LD_LIBRARY_PATH)";
+  }
   return what +
          " on this host (install a UCX built --with-cuda, such as conda-forge's or the package ucx-cuda)";
 }

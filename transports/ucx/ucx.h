@@ -17,6 +17,8 @@
 //   fabric keeps that memory mapped.
 // - Destroying a fabric notifies its peers, so their links go down immediately.
 //
+// All memory is registered when it is allocated, and UCX's registration cache is turned off.
+//
 // Each fabric owns one UCX context and one worker. A process may use several fabrics on different threads.
 #pragma once
 

@@ -17,6 +17,7 @@
 
 #include "base/interfaces.h"
 #include "base/serial.h"
+#include "transports/common/registration.h"
 
 namespace gossamer::ucx {
 namespace {
@@ -97,6 +98,20 @@ void apply_defaults(ucp_config_t* config) {
   (void)api().ucp_config_modify(config, "RESOLVE_REMOTE_EP_ID", "n");
 }
 
+// UCX's registration cache learns about GPU memory through hooks in the CUDA runtime. If that library is
+// missing, UCX silently omits them. Registrations then fail or, with UCX_MEMTYPE_CACHE=n, return the key of a
+// freed buffer at the same address. Every transfer passes the handle of its region, so no cache is needed.
+void disable_registration_cache(ucp_config_t* config, bool may_use_adapters) {
+  (void)api().ucp_config_modify(config, "RCACHE_ENABLE", "n");
+  if (!may_use_adapters) return;
+  // UCX would otherwise add the time of a registration to each RDMA transfer when it compares lanes and
+  // protocols. The names differ between its versions as in apply_defaults().
+  for (const char* name : {"MEM_REG_OVERHEAD", "IB_MEM_REG_OVERHEAD"})
+    (void)api().ucp_config_modify(config, name, "180ns");
+  for (const char* name : {"MEM_REG_GROWTH", "IB_MEM_REG_GROWTH"})
+    (void)api().ucp_config_modify(config, name, "0ns");
+}
+
 }  // namespace
 
 Result<std::shared_ptr<Core>> Core::make(const UcxOptions& options) {
@@ -167,6 +182,7 @@ void Core::adapt_to_transports(ucp_config_t* config) {
   // With peer failure detection, UCX would use only those lanes for bulk data on which it can cancel a
   // rendezvous. That excludes CUDA IPC and several adapters.
   (void)api().ucp_config_modify(config, "RNDV_THRESH", "inf");
+  disable_registration_cache(config, may_use_rdma(tls_));
   devices_ = setting(effective, "NET_DEVICES");
   shared_memory_ = allows_shared_memory(tls_);
   loopback_only_ = are_loopback(devices_);
@@ -446,12 +462,13 @@ Result<> Core::map(RegionState& region) {
   params.address = region.memory.data;
   params.length = region.memory.size;
   params.memory_type = region.device ? UCS_MEMORY_TYPE_CUDA : UCS_MEMORY_TYPE_HOST;
+  clear_errors();  // earlier ones would be quoted as the cause
   const ucs_status_t status = api().ucp_mem_map(context_->handle, &params, &region.handle);
   if (status == UCS_OK) return {};
   region.handle = nullptr;
   return fail(Errc::io, "UCX cannot register " + std::to_string(params.length) + " bytes" +
-                            (region.device ? " of device memory: " : ": ") + status_text(status) +
-                            "; check free memory and the locked-memory limit (ulimit -l)");
+                            (region.device ? " of device memory: " : ": ") + status_text(status) + "; " +
+                            registration_remedy(region.memory.kind));
 }
 
 Result<std::shared_ptr<RegionState>> Core::allocate(std::size_t size, MemoryKind kind) {
@@ -463,7 +480,7 @@ Result<std::shared_ptr<RegionState>> Core::allocate(std::size_t size, MemoryKind
 
 void Core::retire(const std::shared_ptr<RegionState>& region) {
   regions_.erase(region->id);
-  // UCX caches registrations, so the key of host memory that is reused could stay valid.
+  // UCX 1.13 has a second registration cache, so the key of host memory that is reused could stay valid.
   const std::shared_ptr<RegionState>& on_host = region->device ? region->shadow : region;
   if (worker_ != nullptr && on_host && on_host->exposed) keep_registered(on_host, kRetiredPinned);
 }

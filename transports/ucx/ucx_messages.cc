@@ -26,6 +26,16 @@ bool writes_from_host(const Endpoint& endpoint, const Put& put) {
   return put.size >= kWriteSizeMin && endpoint.writes_host_memory;
 }
 
+// Returns the registration that covers the body of a message, or null. UCX would register it again otherwise.
+ucp_mem_h handle_of_body(const Outgoing& outgoing, const void* data) {
+  const RegionState* region = (outgoing.parent != nullptr ? outgoing.parent : &outgoing)->source.get();
+  if (region != nullptr && region->device) region = region->shadow.get();
+  if (region == nullptr) return nullptr;
+  const auto offset =
+      reinterpret_cast<std::uintptr_t>(data) - reinterpret_cast<std::uintptr_t>(region->memory.data);
+  return offset < region->memory.size ? region->handle : nullptr;
+}
+
 bool may_have_body(Kind kind) {
   return kind == Kind::put || kind == Kind::fragment || kind == Kind::hello || kind == Kind::key;
 }
@@ -85,6 +95,8 @@ Errc Core::send_now(Outgoing* outgoing, ucp_ep_h endpoint, const void* data, std
     params.memory_type = UCS_MEMORY_TYPE_HOST;
     // Lets the receiver reject the message even if it has no link to this fabric.
     params.flags = UCP_AM_SEND_FLAG_REPLY | UCP_AM_SEND_FLAG_EAGER;
+    params.memh = size > 0 ? handle_of_body(*outgoing, data) : nullptr;
+    if (params.memh != nullptr) params.op_attr_mask |= UCP_OP_ATTR_FIELD_MEMH;
   }
   void* request =
       api().ucp_am_send_nbx(endpoint, kMessageId, &outgoing->message,
@@ -114,7 +126,8 @@ void Core::send_control(Kind kind, Endpoint& endpoint, std::uint64_t value) {
 
 Staging Core::staging_for(const LinkState& link, const Put& put, RegionState& source, const RemoteState&) {
   if (link.endpoint->route.direct) return nullptr;
-  if (!writes_from_host(*link.endpoint, put)) return source.device->staging_buffer(put.size);
+  // An adapter may also read the body of a message in place, and only the shadow is registered.
+  if (!uses_rdma_ && !writes_from_host(*link.endpoint, put)) return source.device->staging_buffer(put.size);
   const RegionState* const shadow = shadow_of(source);
   if (shadow == nullptr) return fail(Errc::io, device_error_);
   return shadow->pinned_from(put.source_offset);

@@ -227,6 +227,14 @@ void fi_freeinfo(fi_info* info) { REAL(fi_freeinfo)(info); }
 fi_info* fi_dupinfo(const fi_info* info) { return REAL(fi_dupinfo)(info); }
 const char* fi_strerror(int error) { return REAL(fi_strerror)(error); }
 
+int fi_getparams(fi_param** settings, int* count) {
+  static fi_param cuda_setting{.name = "FI_HMEM_CUDA_USE_GDRCOPY"};
+  *settings = &cuda_setting;
+  *count = efa.is_built_with_cuda ? 1 : 0;
+  return 0;
+}
+void fi_freeparams(fi_param*) {}
+
 int fi_getinfo(std::uint32_t version, const char* node, const char* service, std::uint64_t flags,
                const fi_info* hints, fi_info** info) {
   api_version = version;

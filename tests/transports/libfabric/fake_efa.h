@@ -15,6 +15,7 @@ struct FakeEfa {
   std::string provider = {};    // "efa", "cxi", or empty if there is no adapter
   bool is_listed_first = true;  // otherwise the provider follows the installed ones
   bool has_wait_descriptor = true;
+  bool is_built_with_cuda = true;
   bool has_gpudirect = true;
   bool has_peermem = true;  // otherwise device memory can be registered only as a dma-buf
 

@@ -174,6 +174,19 @@ TEST_F(Efa, StagesWholePutsWithoutGpuDirect) {
   EXPECT_THAT(make(DevicePath::direct).error().message, ::testing::HasSubstr("no GPUDirect RDMA access"));
 }
 
+TEST_F(Efa, NamesCauseOfFailedRegistration) {
+  efa.has_peermem = device_->exports = false;
+  const auto error = [&] { return make(DevicePath::direct).error().message; };
+  EXPECT_THAT(error(), ::testing::HasSubstr("bytes of device memory: Bad address (14)"));
+  EXPECT_THAT(error(), ::testing::Not(::testing::HasSubstr("--with-cuda")));
+  EXPECT_THAT(error(), ::testing::Not(::testing::HasSubstr("ulimit")));
+  efa.is_built_with_cuda = false;
+  EXPECT_THAT(error(), ::testing::HasSubstr("was not configured --with-cuda"));
+  ::setenv("FI_HMEM", "system", 1);
+  EXPECT_THAT(error(), ::testing::HasSubstr("FI_HMEM does not list cuda"));
+  ::unsetenv("FI_HMEM");
+}
+
 TEST_F(Efa, DirectFailsIfPeerStages) {
   const auto sender = make(DevicePath::direct).value(), receiver = make(DevicePath::staged).value();
   const auto sink = receiver->allocate_device(kSize).value();

@@ -2,7 +2,7 @@
 transports_sources = ['channel/channels.cc', 'channel/environment.cc', 'channel/handshake.cc',
   'channel/link_monitor.cc', 'channel/mailbox_pool.cc', 'channel/notifications.cc', 'channel/pacer.cc',
   'channel/peer.cc', 'channel/receiver.cc', 'channel/send_buffer_pool.cc', 'channel/sender.cc',
-  'common/doorbell.cc', 'common/registration.cc', 'common/shared_memory.cc',
+  'common/doorbell.cc', 'common/idle_poller.cc', 'common/registration.cc', 'common/shared_memory.cc',
   'common/shm_transport.cc', 'common/stager.cc', 'common/waiter.cc', 'common/wire.cc', 'cuda_memory.cc',
   'factory/transports.cc', 'loopback.cc', 'tcp/tcp.cc']
 transports_backend_deps = []

@@ -70,8 +70,10 @@ class ChannelBackendsFixture : public ::testing::TestWithParam<Backend> {
     ChannelWorld::introduce_both(a, b);
     must(a.transport->open(b.id, true));
     must(b.transport->open(a.id, true));
-    ASSERT_TRUE(
-        until({&a, &b}, [&] { return a.transport->has_credit(b.id) && b.transport->has_credit(a.id); }));
+    const auto is_open = [&] { return a.transport->has_credit(b.id) && b.transport->has_credit(a.id); };
+    // Without ChannelsSetup::reconnect_timeout, a handshake that fails is reported instead of retried.
+    (void)until({&a, &b}, [&] { return is_open() || !a.events.gone.empty() || !b.events.gone.empty(); });
+    ASSERT_TRUE(is_open()) << a.fabric->last_error() << '\n' << b.fabric->last_error();
   }
   // Sends one payload, and waits until it has been released and acknowledged.
   void exchange(Node& from, Node& to, std::uint64_t number, std::size_t size) {

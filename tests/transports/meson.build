@@ -26,9 +26,10 @@ gtests += {'program': fabric_test, 'common': fabric_options, 'tests': {
 
 channel_test = executable('channel_test',
   'channel_backends_test.cc', 'channel_device_test.cc', 'channel_hostile_test.cc',
-  'channel_order_test.cc', 'channel_peer_changes_test.cc', 'channel_pool_test.cc',
+  'channel_order_test.cc', 'channel_peer_changes_test.cc', 'channel_pool_test.cc', 'channel_rdma_test.cc',
   'channel_reconnect_test.cc', 'channel_stress_test.cc', 'channel_test.cc', 'channel_zero_copy_test.cc',
-  link_with: fabric_backends, override_options: optimized, dependencies: [transports_dep, gtest_dep])
+  link_with: fabric_backends, override_options: optimized,
+  dependencies: [transports_dep, gtest_dep, gmock_dep])
 gtests += {'program': channel_test, 'common': fabric_options, 'tests': {
   'channel-backends': ['Every/ChannelBackends.*'],
   'channel-stress': ['Every/ChannelLong.*', {'suite': 'long', 'timeout': 600}],

@@ -23,6 +23,7 @@
 
 #include "base/check.h"
 #include "transports/common/core_state.h"
+#include "transports/common/idle_poller.h"
 #include "transports/common/shared_memory.h"
 #include "transports/common/shm_transport.h"
 #include "transports/common/stager.h"
@@ -42,10 +43,12 @@ class CoreFabric final : public Fabric {
     std::shared_ptr<Core> core;
     std::shared_ptr<ShmTransport> shm;  // null if all puts go through the library
     std::shared_ptr<Stager> stager;     // null if there is no device
+    std::shared_ptr<std::mutex> mutex;  // set if there is an IdlePoller, but no stager with its own mutex
 
-    // Hold the result while using any member. The stager's thread also sends puts.
+    // Hold the result while using any member. The threads of the stager and the IdlePoller use them too.
     std::unique_lock<std::mutex> lock() const {
-      return stager ? stager->lock() : std::unique_lock<std::mutex>();
+      if (stager) return stager->lock();
+      return mutex ? std::unique_lock(*mutex) : std::unique_lock<std::mutex>();
     }
   };
 
@@ -298,9 +301,15 @@ class CoreFabric final : public Fabric {
       GOSSAMER_TRY_ASSIGN(stager, Stager::make(*device, core->uploads()));
       GOSSAMER_TRY(core->watch(stager->fd()));
     }
-    return std::unique_ptr<Fabric>(new CoreFabric({std::move(core), std::move(shm), std::move(stager)}));
+    const auto patience = core->idle_poll_after();
+    const auto mutex = patience && !stager ? std::make_shared<std::mutex>() : nullptr;
+    std::unique_ptr<CoreFabric> fabric(
+        new CoreFabric({std::move(core), std::move(shm), std::move(stager), mutex}));
+    if (patience) GOSSAMER_TRY(fabric->start_idle_poller(*patience));
+    return std::unique_ptr<Fabric>(std::move(fabric));
   }
   ~CoreFabric() override {
+    idle_poller_.reset();
     if (stager_) stager_->close();
     if (shm_) shm_->close();
     const DeviceScope scope = core_->select_device();
@@ -380,18 +389,15 @@ class CoreFabric final : public Fabric {
   }
 
   void poll(FabricEvents* events) override {
-    if (!stager_) return poll_backends(events);
     const auto lock = shared_.lock();
-    stager_->poll([this](FabricEvents* polled) { poll_backends(polled); }, events);
-    // Dropping a put without a failure would violate exactly-once delivery.
-    if (!stager_->lost_uploads()) return;
-    core_->lose_links();
-    if (shm_) shm_->lose_links();
+    if (idle_poller_) idle_poller_->hand_over(events);
+    poll_all(events);
   }
   int wait_fd() const override { return core_->wait_fd(); }
   bool arm() override {
     const auto lock = shared_.lock();
     armed_ = true;
+    if (idle_poller_ && idle_poller_->has_polled()) return false;
     if (stager_ && stager_->has_events()) return false;
     if (shm_ && !shm_->arm()) return false;
     const DeviceScope scope = core_->select_device();
@@ -404,6 +410,26 @@ class CoreFabric final : public Fabric {
   static constexpr unsigned kPollsPerLibrary = 256;
 
   explicit CoreFabric(Shared shared) : shared_(std::move(shared)) {}
+
+  Result<> start_idle_poller(std::chrono::milliseconds patience) {
+    const auto poll_for_owner = [this](FabricEvents* events) {
+      armed_ = true;  // so that the library is not skipped
+      poll_all(events);
+    };
+    GOSSAMER_TRY_ASSIGN(idle_poller_,
+                        IdlePoller::make({patience, [this] { return shared_.lock(); }, poll_for_owner}));
+    const auto lock = shared_.lock();
+    return core_->watch(idle_poller_->fd());
+  }
+
+  void poll_all(FabricEvents* events) {
+    if (!stager_) return poll_backends(events);
+    stager_->poll([this](FabricEvents* polled) { poll_backends(polled); }, events);
+    // Dropping a put without a failure would violate exactly-once delivery.
+    if (!stager_->lost_uploads()) return;
+    core_->lose_links();
+    if (shm_) shm_->lose_links();
+  }
 
   void poll_backends(FabricEvents* events) {
     if (shm_) {
@@ -442,6 +468,7 @@ class CoreFabric final : public Fabric {
   std::uint32_t next_link_ = 0;  // ShmTransport uses the upper half of the ID range
   unsigned polls_ = 0;
   bool armed_ = false;
+  std::unique_ptr<IdlePoller> idle_poller_;  // null unless the core needs one
 };
 
 }  // namespace gossamer

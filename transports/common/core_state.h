@@ -1,10 +1,12 @@
 // State shared by the TCP, UCX and libfabric backends. Internal; see core_fabric.h.
 #pragma once
 
+#include <chrono>
 #include <cstddef>
 #include <cstdint>
 #include <deque>
 #include <memory>
+#include <optional>
 #include <set>
 #include <string>
 #include <unordered_map>
@@ -109,6 +111,8 @@ class CoreState {
   std::uint64_t nonce() const { return nonce_; }
   const Traffic& traffic() const { return traffic_; }
   std::set<FabricRoute>& routes() { return routes_; }
+  // IdlePoller::Setup::patience, if the core's connections can fail because its owner does not poll.
+  std::optional<std::chrono::milliseconds> idle_poll_after() const { return std::nullopt; }
   // Hold the result during every call into the library.
   DeviceScope select_device() const { return DeviceScope(options_.device); }
   int wait_fd() const { return waiter_.fd(); }

@@ -58,6 +58,8 @@ struct UcxOptions {
   Device device;
   // Timeout for establishing an RDMA connection, after which its links go down.
   std::chrono::milliseconds wire_up_timeout = std::chrono::seconds(30);
+  // With RDMA, a background thread answers new connections once poll() has not been called for this long.
+  std::chrono::milliseconds idle_poll_after = std::chrono::seconds(1);
   // Number of poll() calls after which the puts of a destroyed link complete with peer_gone, on transports
   // where UCX does not detect failures.
   std::size_t abandon_polls = 1000;

@@ -448,6 +448,12 @@ std::string Core::tcp_fallback_cause() const {
   return {};
 }
 
+std::string Core::last_error() const {
+  if (!device_error_.empty()) return device_error_;
+  const std::string logged = recent_errors();
+  return handshake_error_ + (handshake_error_.empty() || logged.empty() ? "" : "; ") + logged;
+}
+
 std::string Core::description() const {
   return "UCX " + ucx_version() + transport_summary() + "; transports " + tls_ + ", devices " + devices_ +
          (loopback_only_ ? " (loopback: this host only)" : "") + "; advertises " + advertised(devices_) +
@@ -572,12 +578,12 @@ void Core::poll(FabricEvents* events) {
     blocked_sleep_ns_ = 0;
     if (!pending_.empty()) break;  // over TCP, checking for more events costs a system call
   }
-  if (std::exchange(slept_, false) || ++polls_ % kPollsPerProcessCheck == 0) {
+  const bool checks_peers = std::exchange(slept_, false) || ++polls_ % kPollsPerProcessCheck == 0;
+  if (checks_peers)
     for (const std::uint64_t nonce : waiter_.take_exited()) fail_endpoint(nonce);
-    if (rdma_endpoints_ > 0) check_rdma_endpoints();
-  }
   sweep_failures();
   advance_connections();
+  if (checks_peers && rdma_endpoints_ > 0) check_rdma_endpoints();  // a hello that has arrived is in time
   sweep_closing();
   sweep_requests();
   pending_.flush_events(events);
@@ -598,6 +604,11 @@ bool Core::arm() {
   waiter_.wake_after(blocked ? blocked_sleep_ns_ : 0);
   slept_ = true;
   return true;
+}
+
+std::optional<std::chrono::milliseconds> Core::idle_poll_after() const {
+  if (!uses_rdma_ && !options_.writes_over_tcp) return std::nullopt;
+  return options_.idle_poll_after;
 }
 
 // Drives UCX for as long as it has events, up to a limit.

@@ -3,8 +3,7 @@
 // See core_fabric.h for the lifetime of a Core. A region stays mapped until neither its Region nor an
 // in-flight message refers to it.
 //
-// UCX runs callbacks only from ucp_worker_progress(), that is, in poll(), arm() and shutdown() on the
-// fabric's thread.
+// UCX runs callbacks only from ucp_worker_progress(), that is, in poll(), arm() and shutdown().
 #pragma once
 
 #include <array>
@@ -228,6 +227,7 @@ class Core : public CoreState<Endpoint, RegionState, UcxOptions> {
 
   void poll(FabricEvents* events);
   bool arm();
+  std::optional<std::chrono::milliseconds> idle_poll_after() const;
   // True if there are connections or events, so that poll() must not be skipped.
   bool busy() const {
     return !endpoints_.empty() || !failed_.empty() || !closing_.empty() || !requests_.empty() ||
@@ -245,7 +245,7 @@ class Core : public CoreState<Endpoint, RegionState, UcxOptions> {
   // Returns this fabric's packed wire::Address, which includes `shm_address`.
   std::string address(std::string shm_address = {}) const;
   std::string description() const;
-  std::string last_error() const { return device_error_.empty() ? recent_errors() : device_error_; }
+  std::string last_error() const;
   std::string tcp_fallback_cause() const;
 
  private:
@@ -374,6 +374,7 @@ class Core : public CoreState<Endpoint, RegionState, UcxOptions> {
   std::vector<ReceivedHello> received_hellos_;     // handled after UCX's callbacks
   std::size_t unsent_hellos_ = 0;                  // endpoints whose hello was not sent
   std::size_t rdma_endpoints_ = 0;                 // the number of endpoints_ that use an RDMA device
+  std::string handshake_error_;                    // set from a timeout until a handshake succeeds
   FileDescriptor rdma_timer_;                      // a timer that ticks while there are such endpoints
   struct Rejection {
     std::uint64_t from = 0;  // the sender of the rejected message

@@ -1,4 +1,5 @@
 // Connection management of ucx::Core. See Endpoint for the rationale.
+#include <fmt/format.h>
 #include <sys/timerfd.h>
 #include <unistd.h>
 
@@ -180,9 +181,11 @@ void Core::receive_hello(const ReceivedHello& hello) {
   if (!endpoint) endpoint = open_endpoint(*address, hello.generation + 1).value_or(nullptr);
   if (!endpoint || !endpoint->needs_handshake || endpoint->hello_received) return;
   endpoint->hello_received = true;
+  handshake_error_.clear();
   endpoint->remote_generation = hello.generation;
   // Our hello may have gone to the peer's previous endpoint, so repeat it.
-  if (hello.generation > 0 && endpoint->over_tcp() && !endpoint->failed && endpoint->hello_sent) {
+  const bool may_repeat = endpoint->over_tcp() || (endpoint->wires_up && !*endpoint->hello_in_flight);
+  if (hello.generation > 0 && may_repeat && !endpoint->failed && endpoint->hello_sent) {
     endpoint->hello_sent = false;
     ++unsent_hellos_;
   }
@@ -229,10 +232,14 @@ void Core::check_rdma_endpoints() {
   for (const auto& [nonce, endpoint] : endpoints_)
     if (endpoint->wires_up) all.push_back(endpoint);
   for (const auto& endpoint : all) {
-    if (endpoint->is_wiring()) {
-      endpoint->wire_up_ticks += static_cast<unsigned>(ticks);
-      if (endpoint->wire_up_ticks > kTicks) fail_endpoint(endpoint->nonce);
-    } else if (endpoint->is_open() && !endpoint->failed && !*endpoint->ping_in_flight) {
+    if (endpoint->is_wiring() || !endpoint->is_open()) {
+      // Ticks that this process has missed do not count, because the peer could not reach it meanwhile.
+      if (++endpoint->wire_up_ticks <= kTicks) continue;
+      handshake_error_ =
+          fmt::format("the RDMA handshake over {} did not complete within {:g} s", endpoint->route.transport,
+                      std::chrono::duration<double>(options_.wire_up_timeout).count());
+      fail_endpoint(endpoint->nonce);
+    } else if (!endpoint->failed && !*endpoint->ping_in_flight) {
       // An empty hello serves as the keepalive.
       Outgoing* const ping = prepare({.kind = Kind::hello, .to = endpoint->nonce}, {});
       *endpoint->ping_in_flight = true;

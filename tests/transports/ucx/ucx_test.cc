@@ -118,6 +118,34 @@ TEST(Ucx, FallsBackToMessagesOnInvalidSize) {
   pair.exchange(region);
 }
 
+// A write needs the receiver's hello and its key. TCP stands in for RDMA, whose handshake has a timeout.
+TEST(Ucx, AnswersWhileOwnerIsBusy) {
+  Pair pair({.tls = "tcp,self",
+             .interface = "lo",
+             .writes_over_tcp = true,
+             .idle_poll_after = std::chrono::milliseconds(1)});
+  auto target = std::move(*pair.link->open(pair.sink->remote()));
+  constexpr std::size_t kWritten = 20'000;
+  fill(pair.source->memory().bytes(), 1);
+  ASSERT_EQ(pair.link->put({.source = pair.source.get(),
+                            .size = kWritten,
+                            .target = target.get(),
+                            .notification = as_notification(7)}),
+            Errc::ok);
+  ASSERT_TRUE(wait_until({&pair.sender}, [&] { return !pair.sender.events.completions.empty(); }));
+  EXPECT_EQ(pair.sender.events.completions[0].status, Errc::ok);
+
+  // What the background thread has received ends a sleep, and is returned by the next poll.
+  pollfd descriptor{pair.receiver.fabric->wait_fd(), POLLIN, 0};
+  EXPECT_EQ(::poll(&descriptor, 1, 0), 1);
+  EXPECT_FALSE(pair.receiver.fabric->arm());
+  ASSERT_TRUE(wait_until({&pair.sender, &pair.receiver},
+                         [&] { return !pair.receiver.events.notifications.empty(); }));
+  ASSERT_EQ(pair.receiver.events.notifications.size(), 1u);
+  EXPECT_EQ(from_notification<int>(pair.receiver.events.notifications[0]), 7);
+  EXPECT_EQ(first_difference(pair.sink->memory().bytes().first(kWritten), 1), kWritten);
+}
+
 // All puts wait for the target's key, which the receiver sends only when it polls.
 TEST(Ucx, DeliversManyWrites) {
   Pair pair({.tls = "tcp,self", .interface = "lo", .writes_over_tcp = true});

@@ -9,11 +9,14 @@
 #include <filesystem>
 #include <initializer_list>
 #include <nlohmann/json.hpp>
+#include <numeric>
 #include <set>
 
 #include "base/dynamic_library.h"
 #include "base/file.h"
+#include "cli/trial_round.h"
 #include "kernels/cuda/cuda.h"
+#include "runtime/config/launch_info.h"
 #include "transports/device_memory.h"
 #include "transports/libfabric/ofi.h"
 #include "transports/tcp/tcp.h"
@@ -40,6 +43,23 @@ std::string format_cuda_version(int version) {
 std::string format_nccl_version(int version) {
   const int major_unit = version < 10000 ? 1000 : 10000;
   return fmt::format("{}.{}.{}", version / major_unit, version % major_unit / 100, version % 100);
+}
+
+// Under a launcher, the other GPUs belong to other processes, and may accept only one context.
+std::vector<int> gpus_to_test(int count) {
+  if (const auto rank = local_rank(process_environment())) return {gpu_of(*rank).value_or(0)};
+  std::vector<int> all(static_cast<std::size_t>(count));
+  std::iota(all.begin(), all.end(), 0);
+  return all;
+}
+
+// Compresses and mixes a model on a GPU, and compares the result with the CPU's.
+Result<> test_kernels(int gpu) {
+  GOSSAMER_TRY_ASSIGN(const auto stream, make_cuda_stream(gpu));
+  const Result<> round = run_local_trial_round(*stream);
+  if (round) return {};
+  return fail(round.error().code, fmt::format("GPU {} cannot run the kernels: {}; {}", gpu,
+                                              round.error().message, kBrokenGpuRemedy));
 }
 
 }  // namespace
@@ -149,9 +169,14 @@ Finding find_cuda_driver(std::vector<Gpu>* gpus) {
     std::ranges::transform(bus, bus, [](unsigned char c) { return static_cast<char>(std::tolower(c)); });
     gpus->push_back({.name = name, .bus = bus, .nics = {}, .nic_location = {}});
   }
-  if (const auto stream = make_cuda_stream(0); !stream)
-    return {.name = "CUDA driver", .state = State::problem, .detail = cuda, .remedy = stream.error().message};
-  return {.name = "CUDA driver", .detail = cuda};
+  const std::vector<int> tested = gpus_to_test(devices);
+  for (const int gpu : tested)
+    if (const Result<> works = test_kernels(gpu); !works)
+      return {
+          .name = "CUDA driver", .state = State::problem, .detail = cuda, .remedy = works.error().message};
+  return {.name = "CUDA driver",
+          .detail = cuda,
+          .items = {fmt::format("the kernels give the CPU's results on GPU {}", fmt::join(tested, ","))}};
 }
 
 Finding find_cuda_toolkit() {

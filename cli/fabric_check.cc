@@ -18,6 +18,7 @@
 #include "cli/doctor.h"
 #include "cli/doctor.pb.h"
 #include "cli/link_tester.h"
+#include "cli/trial_round.h"
 #include "kernels/buffer.h"
 #include "kernels/cuda/cuda.h"
 #include "runtime/control/net/addresses.h"
@@ -35,8 +36,8 @@ namespace gossamer {
 
 NLOHMANN_DEFINE_TYPE_NON_INTRUSIVE(RankReport, host, rail, gpu, route, ports, all_reduce, port_rate)
 NLOHMANN_DEFINE_TYPE_NON_INTRUSIVE(LinkReport, from, to, latency, bandwidth, error)
-NLOHMANN_DEFINE_TYPE_NON_INTRUSIVE(FabricReport, ranks, links, expected_bandwidth, min_bandwidth, problems,
-                                   notes)
+NLOHMANN_DEFINE_TYPE_NON_INTRUSIVE(FabricReport, ranks, links, expected_bandwidth, min_bandwidth,
+                                   proven_rounds, problems, notes)
 
 namespace {
 
@@ -75,8 +76,10 @@ DoctorReply describe_host() {
   const Diagnosis diagnosis = diagnose();
   DoctorReply reply;
   for (const Finding& finding : diagnosis.findings) {
-    if (finding.name == "RDMA ports")
+    if (finding.name == "RDMA ports") {
       reply.mutable_ports()->Assign(finding.items.begin(), finding.items.end());
+      if (finding.state == Finding::State::found && !finding.remedy.empty()) reply.add_notes(finding.remedy);
+    }
     if (finding.state == Finding::State::problem)
       reply.add_problems(fmt::format("{}: {}; {}", finding.name, finding.detail, finding.remedy));
   }
@@ -316,6 +319,7 @@ class FabricAgent {
     switch (command.action()) {
       case DoctorCommand::DESCRIBE: return describe_rank();
       case DoctorCommand::LATENCY:
+      case DoctorCommand::GOSSIP:
       case DoctorCommand::BANDWIDTH: return reply_with(test_link(command));
       case DoctorCommand::EXPLAIN: return explain_link(command.to());
       case DoctorCommand::ALL_REDUCE: return reply_with(test_all_reduce(command));
@@ -331,6 +335,11 @@ class FabricAgent {
       reply.add_problems(reached.error().message);
     if (!options_.device) return reply;
     if (const auto gpu = cuda::PrimaryContext::open(*options_.device)) reply.set_gpu(gpu->pci_bus_id());
+    if (const Result<> round = run_local_trial_round(*world_.stream); !round) {
+      reply.set_has_broken_gpu(true);
+      reply.add_problems(fmt::format("GPU {} cannot run the kernels: {}; {}", reply.gpu(),
+                                     round.error().message, kBrokenGpuRemedy));
+    }
     reply.set_visible_gpus(cuda_devices().value_or(std::vector<CudaDevice>()).size());
     if (const auto library = nccl::load(); !library) reply.set_nccl_error(library.error().message);
     return reply;
@@ -344,6 +353,7 @@ class FabricAgent {
     GOSSAMER_TRY(tester_.connect(to, from));
     if (!to) return 0;
     if (command.action() == DoctorCommand::LATENCY) return tester_.latency(*to);
+    if (command.action() == DoctorCommand::GOSSIP) return tester_.gossip(*to).map([] { return 1.0; });
     const Time start = world_.clock->now();
     const double waited = cpu_wait_seconds();
     const Result<double> bandwidth =
@@ -401,6 +411,10 @@ class FabricAgent {
     reply.set_log(read_file(log_file_).value_or(""));
     reply.set_short_of_cpu(cpu_wait_s_ > 0.1 * sending_s_);
     if (const std::string problem = find_rdma_problem(); !problem.empty()) reply.add_problems(problem);
+    for (const auto& [sender, error] : tester_.mixing_errors())
+      reply.add_problems(fmt::format(
+          "rank {} cannot mix the model of rank {}: {}; {}", roster_.self, sender, error.message,
+          options_.device ? "check its GPU, or try transport.gpu_memory: staged" : "check its memory"));
     std::vector<std::string> routes;
     std::set<std::string> adapters;
     for (const FabricRoute& route : fabric.routes()) {
@@ -441,6 +455,7 @@ class FabricCheck {
     details_.resize(report_.ranks.size());
     ask_all(DoctorCommand::DESCRIBE);
     note_blocked_ports();
+    add_notes_of_hosts();
     report_.links = plan_links(report_.ranks, required);
     test_links();
     explain_broken_links();
@@ -481,6 +496,14 @@ class FabricCheck {
         report_.notes.push_back(
             fmt::format("port {} of {} ({}) is blocked, so that host reaches only those with an open port",
                         peer.control_port, peer.address, peer.host));
+  }
+
+  void add_notes_of_hosts() {
+    std::map<std::string, std::vector<std::string>> notes;  // the hosts to which each one applies
+    for (PeerId rank = 0; rank < details_.size(); ++rank)
+      for (const std::string& note : details_[rank].notes()) notes[note].push_back(report_.ranks[rank].host);
+    for (const auto& [note, hosts] : notes)
+      report_.notes.push_back(fmt::format("{}: {}", fmt::join(hosts, ", "), note));
   }
 
   // Each rank examines one of its broken links, which bounds the time.
@@ -597,7 +620,19 @@ class FabricCheck {
       links[index].bandwidth = rate;
     report_.expected_bandwidth = typical_bandwidth(links);
     for (const double length : {0.25, 0.5, 1.0}) retest_slow_links(length);
+    test_gossip_rounds();
     std::erase_if(links, [&](const LinkReport& link) { return is_lost(link); });
+  }
+
+  // The links of a GPU whose kernels fail are left out, because they would wrongly be reported as broken.
+  void test_gossip_rounds() {
+    const std::vector<LinkReport>& links = report_.links;
+    std::vector<std::size_t> selected;
+    for (std::size_t i = 0; i < links.size(); ++i)
+      if (!details_[links[i].from].has_broken_gpu() && !details_[links[i].to].has_broken_gpu())
+        selected.push_back(i);
+    for (const auto& [index, is_correct] : measure(DoctorCommand::GOSSIP, schedule_links(links, selected)))
+      if (is_correct > 0) ++report_.proven_rounds;
   }
 
   // A link may have been slow only because it shared an adapter, a switch or a core with other tests, or
@@ -631,7 +666,8 @@ class FabricCheck {
     for (const PeerId rank : ranks) {
       const DoctorReply& details = details_[rank];
       if (!details.nccl_error().empty()) return details.nccl_error();
-      if (details.gpu().empty() || agent_.lost().contains(rank) || !gpus.insert(details.gpu()).second)
+      if (details.gpu().empty() || details.has_broken_gpu() || agent_.lost().contains(rank) ||
+          !gpus.insert(details.gpu()).second)
         return "it needs one working rank per GPU";
     }
     return "";

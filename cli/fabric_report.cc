@@ -235,10 +235,14 @@ std::string conclusion_section(const FabricReport& report) {
   if (problems > 0)
     return fmt::format("Not ready: {} problem{} found.\n", problems, problems == 1 ? "" : "s");
   const std::size_t ranks = report.ranks.size();
+  const auto gpus =
+      std::ranges::count_if(report.ranks, [](const RankReport& rank) { return !rank.gpu.empty(); });
+  const std::string processors = gpus == 0 ? "CPUs" : fmt::format("the GPUs of {} ranks", gpus);
   return fmt::format(
+      "Gossip rounds over {} links compressed, sent and mixed a model on {}, with the expected result.\n"
       "Tested {} of the {} directed links between these {} ranks, but no other ports, and no storage.\n"
       "Ready: no problems found.\n",
-      report.links.size(), ranks * (ranks - 1), ranks);
+      report.proven_rounds, processors, report.links.size(), ranks * (ranks - 1), ranks);
 }
 
 // ---- The network file.

@@ -39,6 +39,7 @@ struct FabricReport {
   std::vector<LinkReport> links;
   double expected_bandwidth = 0;      // see typical_bandwidth()
   double min_bandwidth = 0;           // if positive, links are judged by this instead of `expected_bandwidth`
+  std::size_t proven_rounds = 0;      // links over which a gossip round has given the result of the CPU
   std::vector<std::string> problems;  // any of these fails the check
   std::vector<std::string> notes;
 };

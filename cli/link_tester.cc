@@ -9,6 +9,7 @@
 #include <vector>
 
 #include "base/random.h"
+#include "cli/trial_round.h"
 #include "runtime/session/data_plane/handshake.h"
 #include "transports/device_memory.h"
 
@@ -16,10 +17,11 @@ namespace gossamer {
 namespace {
 
 constexpr std::size_t kTestPayloadSize = std::size_t{1} << 20;
+static_assert(kTestPayloadSize >= kTrialPayloadSize);
 
 // Values of PayloadHeader::kind. A burst ends with a payload whose contents follow from the seed in
-// PayloadHeader::count. The reply repeats the seed.
-enum TestPayload : std::uint16_t { kFiller, kEndOfBurst, kIntact, kCorrupt };
+// PayloadHeader::count. The reply to it, or to a model, repeats the seed.
+enum TestPayload : std::uint16_t { kFiller, kEndOfBurst, kIntact, kCorrupt, kTrialModel };
 
 std::vector<std::byte> test_pattern(const PayloadHeader& header) {
   std::vector<std::uint64_t> words((header.used + 7) / 8);
@@ -108,53 +110,92 @@ Result<double> LinkTester::bandwidth(PeerId to, double latency, double length, d
   return std::ranges::max(samples);
 }
 
+Result<> LinkTester::gossip(PeerId to) {
+  const std::uint64_t seed = mix_seed(roster_.self, ++bursts_);
+  GOSSAMER_TRY_ASSIGN(const bool is_correct, await_verdict(to, seed, [&] {
+                        return try_send(to, {.kind = kTrialModel, .count = seed});
+                      }));
+  if (is_correct) return {};
+  return fail(Errc::corrupt, "a gossip round does not give the result of the CPU");
+}
+
 // Returns the seconds from the first payload until the reply.
 Result<double> LinkTester::time_burst(PeerId to, std::size_t bytes) {
   const std::uint64_t seed = mix_seed(roster_.self, ++bursts_);
   const Time start = world_.clock->now();
-  bool sent = false;
-  const auto advance = [&] {
-    while (!sent && !faults_.contains(to)) {
+  const auto send_burst = [&]() -> Result<bool> {
+    do {
       // The remainder goes first, so that the verified payload is a full one.
       const std::size_t size = bytes == 0 ? 0 : (bytes - 1) % kTestPayloadSize + 1;
-      const auto accepted =
-          try_send(to, {.kind = size == bytes ? kEndOfBurst : kFiller, .count = seed, .used = size});
-      if (!accepted) faults_.emplace(to, accepted.error());
-      if (!accepted.value_or(false)) break;
+      GOSSAMER_TRY_ASSIGN(
+          const bool accepted,
+          try_send(to, {.kind = size == bytes ? kEndOfBurst : kFiller, .count = seed, .used = size}));
+      if (!accepted) return false;
       bytes -= size;
-      sent = bytes == 0;
+    } while (bytes > 0);
+    return true;
+  };
+  GOSSAMER_TRY_ASSIGN(const bool has_arrived, await_verdict(to, seed, send_burst));
+  if (has_arrived) return seconds(world_.clock->now() - start);
+  return fail(Errc::corrupt, "the received data differs from the data that was sent");
+}
+
+// Calls `send` until it returns true, and waits for the reply with this seed. Returns whether the receiver
+// has found what it expected.
+Result<bool> LinkTester::await_verdict(PeerId to, std::uint64_t seed,
+                                       const std::function<Result<bool>()>& send) {
+  bool sent = false;
+  const auto advance = [&] {
+    if (!sent && !faults_.contains(to)) {
+      const Result<bool> finished = send();
+      if (!finished) faults_.emplace(to, finished.error());
+      sent = finished.value_or(false);
     }
     return faults_.contains(to) || (replies_.contains(to) && replies_.at(to).count == seed);
   };
-  if (!serve(advance, start + options_.timeouts.heartbeat)) {
+  if (!serve(advance, world_.clock->now() + options_.timeouts.heartbeat)) {
     const std::string cause = world_.fabric->last_error();
     faults_[to] = {Errc::timed_out,
                    fmt::format("no reply within {:g} s{}", seconds(options_.timeouts.heartbeat),
                                cause.empty() ? "" : " (" + cause + ")")};
-  } else if (!faults_.contains(to) && replies_.at(to).kind == kCorrupt) {
-    faults_[to] = {Errc::corrupt, "the received data differs from the data that was sent"};
   }
-  if (!faults_.contains(to)) return seconds(world_.clock->now() - start);
+  if (!faults_.contains(to)) return replies_.at(to).kind == kIntact;
   transport_.drop_peer(to);
   return Failure(faults_.at(to));
 }
 
 // Returns false if the payload must wait for credit or for a buffer.
-Result<bool> LinkTester::try_send(PeerId to, const PayloadHeader& header) {
+Result<bool> LinkTester::try_send(PeerId to, PayloadHeader header) {
   if (!transport_.has_credit(to)) return false;
   const auto buffer = transport_.lease();
   if (!buffer && buffer.error().code == Errc::would_block) return false;
   GOSSAMER_TRY(buffer);
-  if (header.kind == kEndOfBurst && header.used > 0) {
-    std::string error;
-    if (!copy_bytes(buffer->bytes.device(), test_pattern(header).data(), buffer->bytes.address(), header.used,
-                    &error)) {
-      transport_.return_buffer(*buffer);
-      return fail(Errc::io, error);
-    }
+  if (const Result<> filled = fill(*buffer, header); !filled) {
+    transport_.return_buffer(*buffer);
+    return Failure(filled.error());
   }
   transport_.send(*buffer, header, {&to, 1}, true);
   return true;
+}
+
+// Writes the contents that the receiver expects for this kind of payload. Sets the size of a model.
+Result<> LinkTester::fill(const SendBuffer& buffer, PayloadHeader& header) {
+  if (header.kind == kTrialModel) {
+    GOSSAMER_TRY_ASSIGN(header.used, compress_trial_model(stream(), roster_.self, buffer.bytes.range()));
+  } else if (header.kind == kEndOfBurst && header.used > 0) {
+    std::string error;
+    if (!copy_bytes(buffer.bytes.device(), test_pattern(header).data(), buffer.bytes.address(), header.used,
+                    &error))
+      return fail(Errc::io, error);
+  }
+  return {};
+}
+
+bool LinkTester::is_intact(const Arrival& arrival) {
+  if (arrival.header.kind == kEndOfBurst) return matches_pattern(arrival);
+  const Result<> mixed = mix_trial_model(stream(), roster_.self, arrival.from, arrival.bytes.range());
+  if (!mixed) mixing_errors_.emplace(arrival.from, mixed.error());
+  return mixed.has_value();
 }
 
 // Returns whether anything happened.
@@ -163,9 +204,8 @@ bool LinkTester::poll() {
   transport_.poll(&events);
   for (const Arrival& arrival : events.arrivals) {
     const PayloadHeader& header = arrival.header;
-    if (header.kind == kEndOfBurst)
-      replies_due_[arrival.from] = {.kind = matches_pattern(arrival) ? kIntact : kCorrupt,
-                                    .count = header.count};
+    if (header.kind == kEndOfBurst || header.kind == kTrialModel)
+      replies_due_[arrival.from] = {.kind = is_intact(arrival) ? kIntact : kCorrupt, .count = header.count};
     else if (header.kind != kFiller)
       replies_[arrival.from] = header;
     transport_.release(arrival);

@@ -20,7 +20,7 @@ def main() -> None:
     if sys.argv[1:2] == ["sweep"]:
         return _sweep(sys.argv[2:])
     if sys.argv[1:2] == ["doctor"]:
-        _expose_nccl()
+        _expose_cuda_libraries()
     # Python ignores these signals, and ignored signals are inherited across exec.
     for number in (signal.SIGPIPE, signal.SIGXFSZ):
         signal.signal(number, signal.SIG_DFL)
@@ -28,12 +28,16 @@ def main() -> None:
     os.execv(str(executable), ["gossamer", *sys.argv[1:]])
 
 
-def _expose_nccl() -> None:
-    """Lets the native executable load the NCCL that pip has installed for PyTorch, which training uses."""
-    candidates = [Path(entry, "nvidia/nccl/lib") for entry in sys.path]
-    installed = [str(path) for path in candidates if path.is_dir()]
-    if installed:
-        directories = [os.environ.get("LD_LIBRARY_PATH"), installed[0]]
+def _expose_cuda_libraries() -> None:
+    """Lets the native executable load the NCCL and the CUDA runtime that pip has installed for PyTorch.
+
+    A training script has loaded them by importing PyTorch, so UCX and libfabric find them there too.
+    """
+    directories = [os.environ.get("LD_LIBRARY_PATH", "")]
+    for package in ("nccl", "cuda_runtime", "cu13"):  # the runtimes of CUDA 12 and 13
+        candidates = [Path(entry, "nvidia", package, "lib") for entry in sys.path]
+        directories += [str(path) for path in candidates if path.is_dir()][:1]
+    if any(directories):
         os.environ["LD_LIBRARY_PATH"] = os.pathsep.join(filter(None, directories))
 
 

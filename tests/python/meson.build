@@ -8,7 +8,7 @@ python_directories = {
   'asynchrony': {},
   'checkpoints': with_quick_cases + {'needs': noisy_line},
   'ddp': with_quick_cases,
-  'diagnostics': with_quick_cases,
+  'diagnostics': with_quick_cases + {'needs': fake_cuda_driver},
   'experiments': with_quick_cases,
   'faults': with_quick_cases,
   'graphs': with_quick_cases,

@@ -3,6 +3,7 @@
 import contextlib
 import json
 import os
+import re
 import socket
 import subprocess
 import sys
@@ -12,6 +13,22 @@ import pytest
 
 # Starts as any training script does, without the time that importing PyTorch takes.
 JOB = "import gossamer, numpy; x = numpy.zeros(4, 'float32'); gossamer.Session(x, out=None).finish(x)"
+# Wraps the fake CUDA driver. After GOOD_LAUNCHES launches, the others do nothing and return LAUNCH_STATUS.
+FAULTY_DRIVER = """
+#include <dlfcn.h>
+#include <cstdio>
+#include <cstdlib>
+extern "C" int cuLaunchKernel(void* kernel, unsigned a, unsigned b, unsigned c, unsigned d, unsigned e,
+                              unsigned f, unsigned shared, void* stream, void** arguments, void** extra) {
+  static int launches = 0;
+  std::fputs("launch\\n", stderr);
+  if (++launches > std::atoi(std::getenv("GOOD_LAUNCHES"))) return std::atoi(std::getenv("LAUNCH_STATUS"));
+  void* const symbol = dlsym(dlopen(FAKE, RTLD_NOW), "cuLaunchKernel");
+  const auto real = reinterpret_cast<decltype(&cuLaunchKernel)>(symbol);
+  return real(kernel, a, b, c, d, e, f, shared, stream, arguments, extra);
+}
+"""
+ROOT = Path(__file__).resolve().parents[3]
 UNREACHABLE_SPEED = "--min-bandwidth=1000000Gbit/s"
 ANY_SPEED = "--min-bandwidth=1kbit/s"
 
@@ -133,3 +150,78 @@ def test_all_ranks_exit_with_the_verdict(flags):
     # A problem of this machine, such as a low limit, may also fail the check.
     verdict = 0 if text.endswith("Ready: no problems found.\n") else 7
     assert codes == [3 if "--collect" in flags[-1] else verdict] * 2, text
+
+
+@pytest.fixture
+def faulty_driver(build_dir, monkeypatch):
+    """Provides two fake GPUs, whose kernels work until a test changes GOOD_LAUNCHES."""
+    if not (build_dir / "kernels/cuda/kernels.ptx").exists():
+        pytest.skip("this build has no CUDA support")
+    fake = build_dir / "tests/cuda/libfake_cuda_driver.so"
+    command = [
+        "c++",
+        "-shared",
+        "-fPIC",
+        f'-DFAKE="{fake}"',
+        "-o",
+        "libcuda.so.1",
+        "-Wl,--no-as-needed",
+        fake,
+    ]
+    subprocess.run(
+        [*command, f"-Wl,-rpath,{fake.parent}", "-xc++", "-"], input=FAULTY_DRIVER.encode(), check=True
+    )
+    monkeypatch.setenv("LD_LIBRARY_PATH", str(Path.cwd()), prepend=":")
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,1")
+    monkeypatch.setenv("GOOD_LAUNCHES", "1000000")
+    monkeypatch.setenv("LAUNCH_STATUS", "0")
+    Path("libnccl.so.2").symlink_to(fake)  # lacks NCCL's functions, so that the real library is not loaded
+
+
+def launches_per_gpu():
+    result = run("gossamer", "doctor", GOSSAMER_LOCAL_RANK="0", GOSSAMER_LOCAL_WORLD_SIZE="2")
+    assert "the kernels give the CPU's results on GPU 0\n" in result.stdout, result.stdout
+    return result.stderr.count("launch\n")
+
+
+@pytest.mark.long_except("0")
+@pytest.mark.parametrize("status", ["0", "719"])
+def test_finds_the_gpu_whose_kernels_fail_or_compute_nothing(faulty_driver, status):
+    result = run("gossamer", "doctor", GOOD_LAUNCHES=str(launches_per_gpu()), LAUNCH_STATUS=status)
+    assert result.returncode == 7 and "GPU 1 cannot run the kernels" in result.stdout, result.stdout
+
+
+@pytest.mark.long_except("none")
+@pytest.mark.parametrize("fault", ["none", "kernels", "round"])
+def test_fabric_check_proves_a_gossip_round(faulty_driver, monkeypatch, fault):
+    if fault != "none":
+        # Each rank first tests its GPU alone, and the first of a host does so twice.
+        monkeypatch.setenv("GOOD_LAUNCHES", str(2 * launches_per_gpu() if fault == "round" else 0))
+    report = run("gossamer", "doctor", "--fabric", ANY_SPEED, "--collect=all.json").stdout
+    assert json.loads(Path("all.json").read_text())["proven_rounds"] == (2 if fault == "none" else 0), report
+    assert ("cannot run the kernels" in report) == (fault == "kernels"), report
+    assert ("a gossip round does not give the result of the CPU" in report) == (fault == "round"), report
+    assert fault == "none" or "Not ready" in report, report
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("script", ["train", "fsdp"])
+@pytest.mark.parametrize(
+    ("variables", "expected"),
+    [
+        ({}, "rc,sm,self"),
+        ({"GOSSAMER_TRANSPORT_BACKEND": "ucx"}, "rc,sm,self"),
+        ({"GOSSAMER_TRANSPORT_BACKEND": "libfabric"}, "would use libfabric"),
+        ({"GOSSAMER_TRANSPORT": "libfabric"}, "would use libfabric"),
+        ({"GOSSAMER_TRANSPORT_PROVIDER": "tcp"}, "would use libfabric"),
+        ({"GOSSAMER_TRANSPORT_BACKEND": "tcp"}, "would use"),
+    ],
+    ids=str,
+)
+def test_batch_scripts_keep_the_selected_transport(monkeypatch, script, variables, expected):
+    Path("srun").write_text("#!/bin/sh\ngossamer doctor\nexit 1\n")
+    Path("srun").chmod(0o755)
+    monkeypatch.setenv("PATH", str(Path.cwd()), prepend=":")
+    output = run("bash", ROOT / f"examples/slurm/{script}.sbatch", **variables).stdout
+    [settings] = re.findall(r"^settings .*", output, re.M)
+    assert expected in settings, output

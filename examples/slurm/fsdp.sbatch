@@ -14,8 +14,11 @@
 #SBATCH --propagate=NONE
 
 export SRUN_CPUS_PER_TASK=$SLURM_CPUS_PER_TASK  # some versions of srun do not inherit it
-# Omitting tcp makes the job fail if RDMA is unavailable, instead of running slowly.
-export GOSSAMER_TRANSPORT_UCX_TLS=${GOSSAMER_TRANSPORT_UCX_TLS:-rc,sm,self}
+# Omitting tcp makes the job fail if RDMA is unavailable, instead of running slowly. This setting selects UCX,
+# so it is left out if the environment selects another backend or a provider of libfabric, such as efa or cxi.
+case ${GOSSAMER_TRANSPORT_BACKEND:-${GOSSAMER_TRANSPORT:-auto}}$GOSSAMER_TRANSPORT_PROVIDER in
+  auto | ucx) export GOSSAMER_TRANSPORT_UCX_TLS=${GOSSAMER_TRANSPORT_UCX_TLS:-rc,sm,self} ;;
+esac
 
 srun gossamer doctor --fabric --collect "doctor-$SLURM_JOB_ID.json" || exit
 

@@ -7,6 +7,13 @@
 #include "base/dynamic_library.h"
 
 namespace gossamer::cuda {
+namespace {
+
+thread_local int pushed_contexts = 0;
+// While a context is pushed, this is the mode that the thread had before.
+thread_local int other_capture_mode = kRelaxedCapture;
+
+}  // namespace
 
 std::string Api::describe(Status status) const {
   const char* text = nullptr;
@@ -70,7 +77,14 @@ int PrimaryContext::attribute(int attribute) const {
   return api_.cuDeviceGetAttribute(&value, attribute, device_handle_) == kSuccess ? value : -1;
 }
 
+bool PrimaryContext::push() const {
+  if (api_.cuCtxPushCurrent_v2(handle_) != kSuccess) return false;
+  if (pushed_contexts++ == 0) (void)api_.cuThreadExchangeStreamCaptureMode(&other_capture_mode);
+  return true;
+}
+
 void PrimaryContext::pop() const {
+  if (--pushed_contexts == 0) (void)api_.cuThreadExchangeStreamCaptureMode(&other_capture_mode);
   ContextHandle popped = nullptr;
   (void)api_.cuCtxPopCurrent_v2(&popped);
 }

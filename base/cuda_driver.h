@@ -36,7 +36,6 @@ inline constexpr const char* kDriverLibrary = "libcuda.so.1";
 #define GOSSAMER_CUDA_FUNCTIONS(FUNCTION)                                                                \
   FUNCTION(cuCtxPopCurrent_v2, (ContextHandle*))                                                         \
   FUNCTION(cuCtxPushCurrent_v2, (ContextHandle))                                                         \
-  FUNCTION(cuCtxSynchronize, ())                                                                         \
   FUNCTION(cuDeviceGet, (DeviceHandle*, int index))                                                      \
   FUNCTION(cuDeviceGetAttribute, (int* value, int attribute, DeviceHandle))                              \
   FUNCTION(cuDeviceGetCount, (int* count))                                                               \
@@ -105,7 +104,11 @@ class PrimaryContext {
   int attribute(int attribute) const;  // -1 if unknown
 
   // Make the context current on the calling thread, and restore the previous one.
-  bool push() const { return api_.cuCtxPushCurrent_v2(handle_) == kSuccess; }
+  //
+  // In between, the thread's capture mode is relaxed. By default, a query, wait or allocation in any thread,
+  // including those of UCX, would invalidate a CUDA graph that the training thread is capturing on a stream
+  // of its own. Synchronizing the whole context does so in every mode, which is why Api lacks that function.
+  bool push() const;
   void pop() const;
 
   // Sleeps until the work that `stream` has so far is complete. cuStreamSynchronize() would spin instead, and
@@ -127,16 +130,10 @@ class PrimaryContext {
 };
 
 // Makes a context current for the lifetime of this object. If that fails, so do the calls in its scope.
-//
-// The scope also relaxes the thread's capture mode. By default, a query, wait or allocation in any thread
-// would invalidate a CUDA graph that the training thread is capturing on a stream of its own.
 class ContextScope {
  public:
-  explicit ContextScope(const PrimaryContext& context) : context_(context), pushed_(context.push()) {
-    (void)context_.api().cuThreadExchangeStreamCaptureMode(&capture_mode_);
-  }
+  explicit ContextScope(const PrimaryContext& context) : context_(context), pushed_(context.push()) {}
   ~ContextScope() {
-    (void)context_.api().cuThreadExchangeStreamCaptureMode(&capture_mode_);
     if (pushed_) context_.pop();
   }
   ContextScope(const ContextScope&) = delete;
@@ -145,7 +142,6 @@ class ContextScope {
  private:
   const PrimaryContext& context_;
   const bool pushed_;
-  int capture_mode_ = kRelaxedCapture;
 };
 
 }  // namespace gossamer::cuda

@@ -75,11 +75,10 @@ void bind_options(nb::module_& module) {
       .def_rw("device", &Options::device, nb::for_setter(nb::arg().none()))
       .def(
           "use_torch_allocator",
-          [](Options& options, const std::string& library, int device) {
-            options.allocator = call_runtime([&] { return make_torch_allocator(library, device); });
+          [](Options& options, int device) {
+            options.allocator = call_runtime([&] { return make_torch_allocator(device); });
           },
-          "library"_a, "device"_a,
-          "Takes device memory from PyTorch. ``library`` is libtorch_cpu.so, and device -1 is the CPU.")
+          "device"_a, "Takes the memory of this GPU from PyTorch.")
       .def(
           "add_tensor",
           [](Options& options, const std::string& name, const TensorShape& shape, bool bf16) {

@@ -32,14 +32,16 @@ Result<std::vector<CudaDevice>> cuda_devices();
 class DeviceAllocator {
  public:
   virtual ~DeviceAllocator() = default;
-  // Returns `size` bytes that are freed with the last reference, or null if memory is exhausted. Work that
-  // was enqueued earlier on any stream may still be using them.
-  virtual std::shared_ptr<std::byte> allocate(std::size_t size) = 0;
+
+  struct Allocation {
+    std::shared_ptr<std::byte> memory = {};  // freed with the last reference; null if memory is exhausted
+    cuda::StreamHandle stream = nullptr;     // work that is already enqueued on it may still use the memory
+  };
+  virtual Allocation allocate(std::size_t size) = 0;
 };
 
-// Returns PyTorch's allocator for a GPU, or for the CPU if `device` is negative. `library` is the name or
-// path of libtorch_cpu.so. Errors: unsupported.
-Result<std::shared_ptr<DeviceAllocator>> make_torch_allocator(const std::string& library, int device);
+// Returns the allocator for a GPU of the PyTorch that this process has loaded. Errors: unsupported.
+Result<std::shared_ptr<DeviceAllocator>> make_torch_allocator(int device);
 
 struct CudaStreamOptions {
   std::shared_ptr<DeviceAllocator> allocator = {};  // default: the driver

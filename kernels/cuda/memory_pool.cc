@@ -39,9 +39,10 @@ Result<MemoryPool::Block> MemoryPool::new_block(std::size_t size) {
   Block block{.size = size};
   Status status = kSuccess;
   if (allocator_) {
-    block.memory = allocator_->allocate(size);
-    // A caching allocator may return a block that pending work on its own stream still uses.
-    status = block.memory ? api.cuCtxSynchronize() : kOutOfMemory;
+    DeviceAllocator::Allocation allocation = allocator_->allocate(size);
+    block.memory = std::move(allocation.memory);
+    // Ordering this pool's stream would not be enough, because transports use the block on other streams.
+    status = block.memory ? context_.synchronize(allocation.stream) : kOutOfMemory;
   } else {
     void* memory = nullptr;
     status = api.cuMemAlloc_v2(&memory, size);

@@ -4,58 +4,43 @@ namespace gossamer {
 
 CudaStopwatch::~CudaStopwatch() {
   const cuda::ContextScope scope(context_);
-  for (const RecordedLap& lap : laps_)
-    spare_events_.insert(spare_events_.end(), lap.events.begin(), lap.events.end());
-  for (const cuda::EventHandle event : spare_events_)
-    if (event != nullptr) (void)context_.api().cuEventDestroy_v2(event);
+  for (const cuda::EventHandle event : marks_) (void)context_.api().cuEventDestroy_v2(event);
+  for (const cuda::EventHandle event : spare_events_) (void)context_.api().cuEventDestroy_v2(event);
 }
 
 void CudaStopwatch::check(cuda::Status status) {
   if (status_) status_ = context_.check(status, "timing a step", Errc::internal);
 }
 
-void CudaStopwatch::record() {
-  if (spare_events_.empty()) check(context_.api().cuEventCreate(&spare_events_.emplace_back(), 0));
-  const cuda::EventHandle event = laps_.back().events.emplace_back(spare_events_.back());
+void CudaStopwatch::mark(cuda::StreamHandle stream) {
+  const cuda::ContextScope scope(context_);
+  if (status_ && spare_events_.empty()) {
+    cuda::EventHandle event = nullptr;
+    check(context_.api().cuEventCreate(&event, 0));
+    if (status_) spare_events_.push_back(event);
+  }
+  if (!status_) return;
+  marks_.push_back(spare_events_.back());
   spare_events_.pop_back();
-  if (status_) check(context_.api().cuEventRecord(event, stream_));
+  check(context_.api().cuEventRecord(marks_.back(), stream));
 }
 
-void CudaStopwatch::toggle_pause() {
-  if (laps_.empty()) return;
+std::optional<double> CudaStopwatch::take_lap() {
+  if (!status_ || marks_.size() < 2) return std::nullopt;
   const cuda::ContextScope scope(context_);
-  record();
+  float milliseconds = 0;
+  const cuda::Status status = context_.api().cuEventElapsedTime(&milliseconds, marks_[0], marks_[1]);
+  if (status == cuda::kNotReady) return std::nullopt;
+  check(status);
+  if (!status_) return std::nullopt;
+  spare_events_.push_back(marks_.front());
+  marks_.pop_front();
+  return 1e-3 * static_cast<double>(milliseconds);
 }
 
-void CudaStopwatch::read_completed_laps() {
-  const cuda::Api& api = context_.api();
-  for (; status_ && laps_.size() > 1; laps_.pop_front()) {
-    const std::vector<cuda::EventHandle>& events = laps_.front().events;
-    const cuda::Status reached = api.cuEventQuery(events.back());
-    if (reached == cuda::kNotReady) return;
-    check(reached);
-    latest_ = Lap{.label = laps_.front().label};
-    for (std::size_t i = 0; i + 1 < events.size(); i += 2) {
-      float milliseconds = 0;
-      check(api.cuEventElapsedTime(&milliseconds, events[i], events[i + 1]));
-      latest_->seconds += milliseconds / 1e3;
-    }
-    spare_events_.insert(spare_events_.end(), events.begin(), events.end());
-  }
-}
-
-Result<std::optional<CudaStopwatch::Lap>> CudaStopwatch::lap(cuda::StreamHandle stream, std::uint32_t label) {
+void CudaStopwatch::synchronize(cuda::StreamHandle stream) {
   const cuda::ContextScope scope(context_);
-  if (!laps_.empty()) {
-    laps_.back().label = label;
-    record();
-  }
-  stream_ = stream;
-  laps_.emplace_back();
-  record();
-  read_completed_laps();
-  GOSSAMER_TRY(status_);
-  return latest_;
+  check(context_.synchronize(stream));
 }
 
 }  // namespace gossamer

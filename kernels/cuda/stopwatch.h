@@ -1,13 +1,11 @@
-// Times the work of a training loop on its own CUDA stream, without ever waiting for the GPU.
+// Measures time on a CUDA stream with events, without waiting for the GPU.
 //
-// The host's clock misjudges that work: the host may be far ahead of the GPU, which also keeps computing
-// while the host waits for other peers. This class therefore puts events into the stream. A *lap* lasts from
-// one call of lap() to the next, without the time in which the GPU has had nothing to do during a pause.
+// Each call of mark() ends a *lap* and begins the next. The GPU reaches a mark once it has completed the work
+// that was enqueued before, or at once if it is idle. The duration of a lap is therefore known only later.
 //
 // Not thread-safe.
 #pragma once
 
-#include <cstdint>
 #include <deque>
 #include <optional>
 #include <utility>
@@ -19,38 +17,28 @@ namespace gossamer {
 
 class CudaStopwatch {
  public:
-  struct Lap {
-    std::uint32_t label = 0;
-    double seconds = 0;
-  };
-
   explicit CudaStopwatch(cuda::PrimaryContext context) : context_(std::move(context)) {}
   ~CudaStopwatch();
   CudaStopwatch(const CudaStopwatch&) = delete;
   CudaStopwatch& operator=(const CudaStopwatch&) = delete;
 
-  // Ends the current lap, if there is one, and gives it `label`. Begins the next one on `stream`. Returns the
-  // latest lap that the GPU has completed, which may be that of an earlier call.
-  // Errors: internal if this or an earlier call of the driver has failed. REQUIRES: no pause is in progress.
-  Result<std::optional<Lap>> lap(cuda::StreamHandle stream, std::uint32_t label);
-  // Call at the beginning and at the end of each pause.
-  void toggle_pause();
+  // Ends the current lap, if there is one, and begins the next one on `stream`.
+  void mark(cuda::StreamHandle stream);
+  // Removes the oldest lap and returns its seconds, if the GPU has completed it. They may be negative if the
+  // lap has begun and ended on different streams.
+  std::optional<double> take_lap();
+  // Blocks until the GPU has completed the work that `stream` has so far.
+  void synchronize(cuda::StreamHandle stream);
+
+  // Errors: internal if a call of the driver has failed. No further laps complete then.
+  const Result<>& status() const { return status_; }
 
  private:
-  struct RecordedLap {
-    std::uint32_t label = 0;
-    std::vector<cuda::EventHandle> events = {};  // the beginning and the end of each stretch between pauses
-  };
-
   void check(cuda::Status status);
-  void record();
-  void read_completed_laps();
 
   const cuda::PrimaryContext context_;
-  cuda::StreamHandle stream_ = nullptr;
-  std::deque<RecordedLap> laps_;  // the last one is in progress
+  std::deque<cuda::EventHandle> marks_;  // from the beginning of the oldest lap
   std::vector<cuda::EventHandle> spare_events_;
-  std::optional<Lap> latest_;
   Result<> status_;
 };
 

@@ -99,7 +99,7 @@ Worker::Worker(const RunConfig& config, WorkerOptions options, std::unique_ptr<T
   options_.session.model_size = full_layout_.size();
   options_.session.recommend = std::bind_front(recommend, std::cref(config));
   options_.session.leads_node = options_.local_group.is_leader();
-  options_.session.on_wait_toggled = [this] { progress_->balancer().toggle_wait(); };
+  options_.session.on_wait_toggled = [this] { reporter_->device_timer().toggle_wait(); };
   options_.session.is_stopping = [this] {
     // The request to stop the job may have arrived together with the first departure.
     if (connection_->is_open()) job_stop_->poll(connection_->group());
@@ -210,7 +210,7 @@ Result<> Worker::join() {
     GOSSAMER_TRY_ASSIGN(auto stream,
                         make_cuda_stream(*options_.session.device, {options_.session.allocator}));
     model_->set_device(std::move(stream));
-    GOSSAMER_TRY(progress_->balancer().use_device(*options_.session.device));
+    if (!env_.config.simulated) GOSSAMER_TRY(reporter_->device_timer().enable(*options_.session.device));
   }
   metrics_->start();
   return {};
@@ -284,6 +284,7 @@ Result<> Worker::start_session(bool resumes) {
     GOSSAMER_TRY(progress_->balancer().admitted());
   }
   session().reset_model_base(model_->slice());
+  reporter_->device_timer().set_stream(model_->slice().stream);
   // A process that resumes or joins has already been given the number of the attempt.
   if (env_.elastic() && !resumes && !session().group().joining()) return identity_->begin_attempt();
   return {};
@@ -337,6 +338,7 @@ std::string_view Worker::loop_requirement() const {
 }
 
 Result<bool> Worker::between_steps() {
+  const DeviceTimer::Pause pause(reporter_->device_timer());
   const Duration computed = reporter_->compute_clock() - life_->step_started();
   const bool is_repeated = std::exchange(passed_boundary_, true);
   const bool is_fixed_node = env_.node.size > 1 && !env_.elastic();
@@ -404,6 +406,7 @@ NormExchange& Worker::norm_exchange() const { return connection_->samples().norm
 
 Result<> Worker::wait_within_step(const std::function<Result<>()>& wait) {
   if (step_has_failed()) return {};
+  const DeviceTimer::Pause pause(reporter_->device_timer());
   const Time entered = reporter_->compute_clock();
   in_step_since_ = env_.clock.now();
   const Result<> status = wait();
@@ -429,8 +432,12 @@ Result<> Worker::step(double lr, double loss, const StepOptions& options) {
   }
   in_step_since_ = env_.clock.now();
   const Duration waited = std::exchange(update_wait_, {});
-  const Duration compute_time =
+  Duration compute_time =
       options.compute_time.value_or(reporter_->compute_clock() - life_->step_started() - waited);
+  DeviceTimer& device_timer = reporter_->device_timer();
+  const DeviceTimer::Pause pause(device_timer);
+  // A GPU is still busy with this step, so an earlier one stands in for it.
+  if (device_timer.latest()) compute_time = device_timer.latest()->computed;
 
   // Exchange the model. From here on, an error skips the remaining stages, and is repaired at the end.
   Result<> status = std::exchange(update_status_, {});
@@ -484,7 +491,15 @@ Result<> Worker::exchange(double lr, Duration compute_time) {
   GOSSAMER_TRY(share_fragments(env_.node, session()));
   if (session().exchanged()) GOSSAMER_TRY(model_->gather());
   if (statistics) GOSSAMER_TRY(connection_->samples().after_exchange(*statistics, step));
-  return progress_->balancer().end_step(compute_time, model_->slice().stream);
+
+  DeviceTimer& device_timer = reporter_->device_timer();
+  if (!device_timer.enabled()) return progress_->balancer().end_step(compute_time);
+  device_timer.set_stream(model_->slice().stream);
+  GOSSAMER_TRY(device_timer.status());
+  const std::optional<ComputedStep>& latest = device_timer.latest();
+  if (!latest || latest->micro_batches != micro_batches())
+    return progress_->balancer().end_step(std::nullopt);
+  return progress_->balancer().end_step(latest->computed);
 }
 
 // Fails unless all processes of the node have got here. It also shares their stop requests, because the

@@ -7,7 +7,10 @@
 //   reported as complete later, also on the default stream, and a race checker (fake_timeline.h) finds
 //   missing synchronization.
 // - Calls fail without a current context, and modules fail to load if their PTX version is too new.
-// - Contexts, allocations, copies and synchronizations are counted.
+// - Contexts, allocations, copies and synchronizations are counted, and so are the calls that would break the
+//   capture of a CUDA graph.
+// - An event holds the time at which its stream has reached it. On eager streams, only the kernels of
+//   fake_cuda_occupy() take time.
 #include "tests/cuda/fake_driver.h"
 
 #include <cxxabi.h>
@@ -22,6 +25,7 @@
 #include <cstring>
 #include <ctime>
 #include <deque>
+#include <memory>
 #include <mutex>
 #include <optional>
 #include <vector>
@@ -53,6 +57,8 @@ struct Marker {
 // event therefore fail. Only a loop that needs the completion gets past them.
 constexpr int kQueriesPerCollective = 200;
 
+using Timestamp = std::chrono::steady_clock::time_point;
+
 struct Event {
   Gpu* gpu = nullptr;
   bool is_blocking = false;
@@ -60,6 +66,8 @@ struct Event {
   Clock clock;  // replaces the marker's position if streams are eager
   bool queried = false;
   int failing_queries = 0;  // see kQueriesPerCollective
+  bool is_timed = false;
+  std::shared_ptr<Timestamp> time;  // of the last record, if the event is timed
 };
 
 struct WorkQueue {  // a stream
@@ -88,6 +96,7 @@ namespace {
 
 constexpr Status kInvalidValue = 1, kInvalidContext = 201, kNoBinaryForGpu = 209, kUnsupportedPtx = 222,
                  kInvalidHandle = 400, kNotFound = 500, kLaunchFailed = 719, kNotSupported = 801;
+constexpr int kGlobalCapture = 0;  // the only mode in which the captures of other threads restrict a thread
 constexpr int kGpus = 4;
 constexpr std::size_t kGpuMemory = std::size_t{1} << 30;
 constexpr int kFirstBus = 0x1b;
@@ -120,7 +129,6 @@ struct DriverState {
   bool only_counts = false;
   int running = 0;  // nesting depth of run_until()
   Marker stall;     // its stream does not advance beyond it
-  std::uint64_t capture_hazards = 0;
   bool eager = false;
   Timeline timeline;  // of eager streams, the first of which are the GPUs' default streams
   std::map<std::string, OperationTotals> operations;  // on eager streams, by name
@@ -131,7 +139,7 @@ DriverState& state = *new DriverState;
 thread_local Gpu* context_stack[32];
 thread_local std::size_t context_depth = 0;
 thread_local std::uint64_t thread_synchronizations = 0;
-thread_local int capture_mode = 0;
+thread_local int capture_mode = kGlobalCapture;
 thread_local bool in_pytorch = false;
 thread_local bool releases_at_once = false;  // no event was queried since fake_cuda_begin_release()
 thread_local int emulation_depth = 0;
@@ -195,14 +203,19 @@ void record(void* stream, const char* name, std::vector<ptx::Access> accesses, C
   state.timeline.add(by, resolve(stream), name, merged);
 }
 
+// PyTorch itself keeps NCCL's watchdog from disturbing a capture.
+bool is_background_thread() {
+  const int thread = caller().thread;
+  return thread != Caller::kMainThread && thread != Caller::kWatchdog;
+}
+
 // Call in the functions that the default capture mode forbids while any thread captures a graph.
 void count_capture_hazard() {
-  state.capture_hazards += capture_mode != cuda::kRelaxedCapture && ::syscall(SYS_gettid) != ::getpid();
+  state.counters.capture_hazards += capture_mode == kGlobalCapture && is_background_thread();
 }
 
 // A real kernel does not finish at once, so the first query of new work fails.
 Status query(const Clock& work, bool first) {
-  count_capture_hazard();
   if (first && !state.timeline.was_seen(caller(), work)) return cuda::kNotReady;
   return state.timeline.observe(caller(), work, Observation::query) ? kSuccess : cuda::kNotReady;
 }
@@ -254,6 +267,18 @@ Status submit(WorkQueue* stream, std::function<void()> work, Marker dependency =
 Status query(Marker marker) {
   run_until(marker);
   return is_reached(marker) ? kSuccess : cuda::kNotReady;
+}
+
+// Notes when a stream reaches a timed event that has just been recorded on it.
+void stamp(Event& event, WorkQueue* stream) {
+  event.time = std::make_shared<Timestamp>(std::max(std::chrono::steady_clock::now(), event.clock.end));
+  if (!state.eager) submit(stream, [time = event.time] { *time = std::chrono::steady_clock::now(); });
+}
+
+// Unlike a query, this neither runs deferred work nor orders any, so timing cannot hide a race.
+bool has_time(const Event& event) {
+  if (!state.eager) return is_reached(event.marker);
+  return !state.timeline.is_stalled(event.clock) && *event.time <= std::chrono::steady_clock::now();
 }
 
 void count_synchronization() {
@@ -397,10 +422,6 @@ void fake_cuda_occupy(void* stream, double seconds) {
   end = std::max(end, std::chrono::steady_clock::now()) +
         std::chrono::ceil<std::chrono::nanoseconds>(std::chrono::duration<double>(seconds));
 }
-std::uint64_t fake_cuda_capture_hazards() {
-  const std::lock_guard lock(state.mutex);
-  return state.capture_hazards;
-}
 double fake_cuda_host_seconds() { return thread_cpu_seconds() - emulation_seconds; }
 void fake_cuda_begin_emulation() {
   if (emulation_depth++ == 0) emulation_seconds -= thread_cpu_seconds();
@@ -510,6 +531,9 @@ Status cuCtxGetApiVersion(Gpu* context, unsigned* version) {
   return context || current() ? store(version, 3020) : kInvalidContext;
 }
 Status cuCtxSynchronize() {
+  // It waits for a capturing stream too, so the other capture modes do not help.
+  if (const std::lock_guard lock(state.mutex); capture_mode != kGlobalCapture)
+    state.counters.capture_hazards += is_background_thread();
   if (state.eager && current()) return wait_for_gpu();
   GOSSAMER_REQUIRE_CONTEXT();
   count_synchronization();
@@ -532,11 +556,15 @@ Status cuStreamCreateWithPriority(WorkQueue** stream, unsigned flags, int priori
 }
 Status cuStreamQuery(WorkQueue* stream) {
   const std::lock_guard lock(state.mutex);
+  count_capture_hazard();
   if (!state.eager) return query(end_of(stream));
   const Clock& work = clock_of(stream);
   return query(work, std::exchange(resolve(stream)->queried, work).ticks != work.ticks);
 }
-Status cuStreamDestroy_v2(WorkQueue* stream) { return state.eager ? kSuccess : cuStreamQuery(stream); }
+Status cuStreamDestroy_v2(WorkQueue* stream) {
+  const std::lock_guard lock(state.mutex);
+  return state.eager ? kSuccess : query(end_of(stream));
+}
 Status cuStreamSynchronize(WorkQueue* stream) {
   std::unique_lock lock(state.mutex);
   if (state.eager) stream = resolve(stream);
@@ -563,7 +591,9 @@ Status cuThreadExchangeStreamCaptureMode(int* mode) {
 }
 Status cuEventCreate(Event** event, unsigned flags) {
   GOSSAMER_REQUIRE_CONTEXT();
-  return store(event, new Event{current(), (flags & cuda::kEventBlockingSync) != 0});
+  return store(event, new Event{.gpu = current(),
+                                .is_blocking = (flags & cuda::kEventBlockingSync) != 0,
+                                .is_timed = (flags & cuda::kEventDisableTiming) == 0});
 }
 Status cuEventDestroy_v2(Event* event) {
   delete event;
@@ -577,6 +607,7 @@ Status cuEventRecord(Event* event, WorkQueue* stream) {
     event->clock = state.timeline.enqueue(caller(), stream);
     event->failing_queries = std::exchange(stream->has_new_collective, false) ? kQueriesPerCollective : 0;
   }
+  if (event->is_timed) stamp(*event, stream);
   event->marker = end_of(stream);
   event->queried = false;
   return kSuccess;
@@ -584,6 +615,7 @@ Status cuEventRecord(Event* event, WorkQueue* stream) {
 Status cuEventQuery(Event* event) {
   const std::lock_guard lock(state.mutex);
   if (state.event_status != kSuccess) return state.event_status;
+  count_capture_hazard();
   releases_at_once = false;
   const bool first = !std::exchange(event->queried, true);
   if (event->failing_queries > 0 && !state.timeline.was_awaited(event->clock)) {
@@ -602,7 +634,17 @@ Status cuEventSynchronize(Event* event) {
   state.counters.spinning_waits += !event->is_blocking;
   return state.eager ? wait_for(lock, event->clock) : wait_for(lock, event->marker);
 }
-Status cuEventElapsedTime(float* milliseconds, Event*, Event*) { return store(milliseconds, 1); }
+Status cuEventElapsedTime(float* milliseconds, Event* begin, Event* end) {
+  const std::lock_guard lock(state.mutex);
+  if (!begin->time || !end->time) return kInvalidHandle;
+  if (state.event_status != kSuccess) return state.event_status;
+  count_capture_hazard();
+  if (!has_time(*begin) || !has_time(*end)) return cuda::kNotReady;
+  return store(milliseconds, std::chrono::duration<double, std::milli>(*end->time - *begin->time).count());
+}
+Status cuEventElapsedTime_v2(float* milliseconds, Event* begin, Event* end) {
+  return cuEventElapsedTime(milliseconds, begin, end);
+}
 
 // --- Kernels.
 
@@ -687,6 +729,7 @@ Status cuMemFree_v2(void* memory) {
 }
 Status cuMemHostRegister_v2(void* memory, std::size_t size, unsigned) {
   GOSSAMER_REQUIRE_CONTEXT();
+  count_capture_hazard();
   state.memory.pin(memory, size);
   return kSuccess;
 }

@@ -27,6 +27,8 @@ struct Counters {
   std::uint64_t stalled_threads = 0;  // currently blocked by set_stalled()
   std::uint64_t context_depth = 0;    // current size of the reading thread's context stack
   std::uint64_t spinning_waits = 0;   // for a stream or an event, during which a real driver occupies a core
+  // Calls of background threads that would have invalidated a CUDA graph, if one had been under capture.
+  std::uint64_t capture_hazards = 0;
 };
 
 extern "C" {

@@ -26,8 +26,6 @@ void fake_cuda_begin_release();
 void fake_cuda_end_release(const ptx::Access& block);
 // Enqueues a kernel that takes this long, without using the CPU.
 void fake_cuda_occupy(void* stream, double seconds);
-// Returns how many calls of background threads would have invalidated the capture of a CUDA graph.
-std::uint64_t fake_cuda_capture_hazards();
 // Returns the CPU seconds of the calling thread, except those between these two calls, which may be nested.
 double fake_cuda_host_seconds();
 void fake_cuda_begin_emulation();

@@ -3,6 +3,7 @@
 
 #include <cmath>
 #include <numeric>
+#include <thread>
 
 #include "kernels/buffer.h"
 #include "kernels/cuda/cuda.h"
@@ -18,6 +19,15 @@ using fake_cuda::counters;
 
 std::unique_ptr<DeviceStream> open_stream(std::shared_ptr<DeviceAllocator> allocator = {}) {
   return make_cuda_stream(0, {std::move(allocator), fake_cuda::driver()}).value();
+}
+
+void* handle_of(DeviceStream& stream) {
+  void* handle = nullptr;
+  stream.call([&](void* own) {
+    handle = own;
+    return Result<>();
+  });
+  return handle;
 }
 
 TEST(CudaStream, CopiesAnySize) {
@@ -45,25 +55,29 @@ TEST(CudaStream, ReusesMemoryWithoutSynchronizing) {
   EXPECT_EQ(counters().synchronizations, before.synchronizations);
 }
 
-// On the fake driver, any two events are a millisecond apart.
-TEST(CudaStopwatch, AddsTheStretchesBetweenPausesWithoutWaiting) {
+TEST(CudaStopwatch, TimesLapsOnceTheStreamHasReachedTheirEnds) {
+  const auto stream = open_stream();
+  void* const handle = handle_of(*stream);
   CudaStopwatch stopwatch(cuda::PrimaryContext::open(0, fake_cuda::driver()).value());
   const auto before = counters();
-  EXPECT_FALSE(stopwatch.lap(nullptr, 0).value());
-  {
-    const fake_cuda::HeldCopies unfinished;
-    EXPECT_FALSE(stopwatch.lap(nullptr, 1).value());
-  }
-  for (int toggle = 0; toggle < 4; ++toggle) stopwatch.toggle_pause();
-  const CudaStopwatch::Lap lap = stopwatch.lap(nullptr, 2).value().value();
-  EXPECT_EQ(lap.label, 2u);
-  EXPECT_DOUBLE_EQ(lap.seconds, 3e-3);
+  stopwatch.mark(handle);
+  fake_cuda::enqueue(handle, [] { std::this_thread::sleep_for(std::chrono::milliseconds(20)); });
+  stopwatch.mark(handle);
+  stopwatch.mark(handle);
+  EXPECT_FALSE(stopwatch.take_lap());
   EXPECT_EQ(counters().synchronizations, before.synchronizations);
 
+  stopwatch.synchronize(handle);
+  EXPECT_GE(stopwatch.take_lap().value(), 0.0199);
+  EXPECT_TRUE(stopwatch.take_lap());
+  EXPECT_FALSE(stopwatch.take_lap());
+  EXPECT_TRUE(stopwatch.status());
+
   const fake_cuda::HeldCopies unfinished;
-  EXPECT_EQ(stopwatch.lap(nullptr, 3).value().value().label, 2u);
   unfinished.fail();
-  EXPECT_FALSE(stopwatch.lap(nullptr, 4));
+  stopwatch.mark(handle);
+  EXPECT_FALSE(stopwatch.take_lap());
+  EXPECT_FALSE(stopwatch.status());
 }
 
 TEST(CudaStream, KernelsUsePinnedMemory) {
@@ -75,17 +89,51 @@ TEST(CudaStream, KernelsUsePinnedMemory) {
   EXPECT_EQ(squared_norm(*stream, pinned.span()), 4000);
 }
 
-TEST(CudaStream, ReturnsCachedMemoryToExhaustedAllocator) {
-  struct SingleBlockAllocator : DeviceAllocator {
-    std::shared_ptr<std::byte> allocate(std::size_t size) override {
-      if (!block.expired()) return nullptr;
-      const std::shared_ptr<std::byte> memory(fake_cuda::device()->allocate(size).value(),
-                                              [](std::byte* data) { fake_cuda::device()->release(data); });
-      block = memory;
-      return memory;
-    }
-    std::weak_ptr<std::byte> block;
+struct SingleBlockAllocator : DeviceAllocator {
+  Allocation allocate(std::size_t size) override {
+    if (!block.expired()) return {};
+    const std::shared_ptr<std::byte> memory(fake_cuda::device()->allocate(size).value(),
+                                            [](std::byte* data) { fake_cuda::device()->release(data); });
+    block = memory;
+    return {memory, stream};
+  }
+  std::weak_ptr<std::byte> block;
+  void* stream = nullptr;
+};
+
+TEST(CudaStream, AllocationWaitsForTheAllocatorsStreamWithoutBreakingACapture) {
+  const auto training = open_stream();
+  const auto allocator = std::make_shared<SingleBlockAllocator>();
+  allocator->stream = handle_of(*training);
+  bool is_block_free = false;
+  fake_cuda::enqueue(allocator->stream, [&] { is_block_free = true; });
+
+  const auto stream = open_stream(allocator);
+  const auto before = counters();
+  std::thread([&] { stream->release(stream->allocate(4096).value()); }).join();
+  EXPECT_TRUE(is_block_free);
+  EXPECT_EQ(counters().capture_hazards, before.capture_hazards);
+}
+
+TEST(CudaContext, LetsLibrariesQueryDuringACaptureOnlyWithinItsScope) {
+  const auto stream = open_stream();
+  const auto context = cuda::PrimaryContext::open(0, fake_cuda::driver()).value();
+  const auto hazards_of_query = [&, handle = handle_of(*stream)] {
+    const std::uint64_t before = counters().capture_hazards;
+    EXPECT_EQ(context.api().cuStreamQuery(handle), cuda::kSuccess);
+    return counters().capture_hazards - before;
   };
+  std::thread([&] {
+    {
+      const DeviceScope scope({fake_cuda::device(), DevicePath::direct});
+      { const cuda::ContextScope nested(context); }
+      EXPECT_EQ(hazards_of_query(), 0u);
+    }
+    EXPECT_EQ(hazards_of_query(), 1u);
+  }).join();
+}
+
+TEST(CudaStream, ReturnsCachedMemoryToExhaustedAllocator) {
   const auto allocator = std::make_shared<SingleBlockAllocator>();
   auto stream = open_stream(allocator);
   stream->release(stream->allocate(4096).value());

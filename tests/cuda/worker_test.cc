@@ -182,6 +182,7 @@ std::vector<Outcome> check_job(const Job& job, const std::string& gpu_memory) {
     EXPECT_EQ(peer.at_exit.calls_without_context, 0u);
     EXPECT_EQ(peer.at_exit.context_depth, 0u);
     EXPECT_EQ(peer.at_exit.bytes_in_use, 0u);
+    EXPECT_EQ(peer.at_exit.capture_hazards, peer.at_fork.capture_hazards);
     EXPECT_EQ(peer.steady(&Counters::allocations), 0u);
     if (job.overlapped) {
       EXPECT_EQ(peer.steady(&Counters::thread_synchronizations), 0u);

@@ -151,7 +151,7 @@ class Communicator:
         self.cuda_device: int | None = _select_device(flat.device)
         options.device = self.cuda_device
         if self.cuda_device is not None:
-            _share_allocator(options, flat.device)
+            options.use_torch_allocator(self.cuda_device)  # so that both share one cache
 
         options.consistency += flat.consistency_fields()
         layout = flat.layout()
@@ -567,14 +567,6 @@ def _select_device(device: torch.device) -> int | None:
         warnings.warn(f"every exchange will copy the model through host memory: {error}", stacklevel=2)
         return None
     return device.index
-
-
-def _share_allocator(options: Options, device: torch.device) -> None:
-    """Makes the runtime take its device memory from PyTorch, so that both share one cache."""
-    index = -1
-    if device.type == "cuda":
-        index = device.index
-    options.use_torch_allocator("libtorch_cpu.so", index)  # the loader finds the copy that torch has loaded
 
 
 def _current_stream(device: int) -> int:

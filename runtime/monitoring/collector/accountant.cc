@@ -51,9 +51,11 @@ void Accountant::spend_on(TimeUse use) {
 
 void Accountant::count_step(std::uint64_t step, std::uint64_t micro_batches, Duration computed) {
   settle();
-  const double computing_s = std::clamp(seconds(computed), 0.0, step_waiting_s_);
+  double& waiting_s = own_.seconds_of(TimeUse::waiting);
+  waiting_s += std::exchange(step_waiting_s_, 0);
+  const double computing_s = std::clamp(seconds(computed), 0.0, waiting_s);
   own_.seconds_of(TimeUse::computing) += computing_s;
-  own_.seconds_of(TimeUse::waiting) += std::exchange(step_waiting_s_, 0) - computing_s;
+  waiting_s -= computing_s;
   if (own_.micro_batches == 0) own_.first_step = std::max<std::uint64_t>(step, 1) - 1;
   own_.last_step = step;
   own_.micro_batches += micro_batches;

@@ -45,7 +45,8 @@ class Accountant {
   void set_rank(PeerId rank) { own_.peer = rank; }
   // Charges the time from now on to `use`. While training, pass TimeUse::waiting.
   void spend_on(TimeUse use);
-  // Counts the job's step `step`, and declares `computed` of the waiting since the last one as computing.
+  // Counts the job's step `step`, and declares `computed` of the waiting so far as computing. A GPU's steps
+  // are counted late, and sometimes several at once.
   void count_step(std::uint64_t step, std::uint64_t micro_batches, Duration computed);
   // Sets the traffic so far of the current session, and of the other processes of this node.
   void set_session_traffic(Bytes traffic) { session_ = traffic; }

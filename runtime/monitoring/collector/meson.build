@@ -3,6 +3,7 @@ collector_sources = files(
   'accountant.cc',
   'aggregator.cc',
   'aggregator_role.cc',
+  'device_timer.cc',
   'incident_reporter.cc',
   'interval_metrics.cc',
   'metrics_delivery.cc',

@@ -23,7 +23,8 @@ Reporter::Reporter(const RunConfig& run, const Topology& topology, const Layout&
       clock_(clock),
       log_(log),
       output_(run, setup_, clock),
-      counters_(clock),
+      device_timer_([this](const ComputedStep& step) { count_computation(step); }),
+      counters_(clock, device_timer_),
       accountant_(clock),
       totals_(setup_, session_, counters_, accountant_),
       intervals_(interval_options(run, setup_),
@@ -139,9 +140,11 @@ void Reporter::count_step(std::uint64_t step, std::uint64_t taken, double loss, 
   if (aggregator_.active()) aggregator_.continue_job(counters_.counted_from());
   records_.advance_to(step);
   intervals_.set_steps_taken(taken);
-  counters_.add_compute_time(computed);
   counters_.set_last_micro_batches(micro_batches);
-  accountant_.count_step(step, micro_batches, counters_.last_compute_time());
+  if (device_timer_.enabled())
+    device_timer_.end_step(step, micro_batches);
+  else
+    count_computation({step, micro_batches, computed});
   records_.log("loss", loss);
 
   const SynchronizationOptions schedule = session_->schedule();
@@ -150,6 +153,11 @@ void Reporter::count_step(std::uint64_t step, std::uint64_t taken, double loss, 
   if (step >= schedule.exact_steps && progress_.phase() == RunPhase::exact_start) progress_.restart(step);
   status_.count_step();
   phases_.update();
+}
+
+void Reporter::count_computation(const ComputedStep& step) {
+  counters_.add_compute_time(step.computed);
+  accountant_.count_step(step.step, step.micro_batches, counters_.last_compute_time());
 }
 
 void Reporter::begin_evaluation() {
@@ -165,6 +173,8 @@ void Reporter::end_evaluation() {
 }
 
 void Reporter::stop_clock() {
+  device_timer_.synchronize();
+  device_timer_.stop();
   totals_.stop_clock();
   status_.make_due();
   phases_.enter(RunPhase::finishing);
@@ -188,6 +198,7 @@ Result<> Reporter::waiting() {
   }
 
   const bool has_published = status_.publish_if_due();
+  if (has_published) device_timer_.split_wait();
   if (const std::optional<PeerId> aggregator = delivery_.aggregator()) {
     GOSSAMER_TRY(receiver_.poll(*aggregator, has_published));
     if (session_->group().member(*aggregator)) {

@@ -62,6 +62,7 @@
 #include "runtime/monitoring/collector/accountant.h"
 #include "runtime/monitoring/collector/aggregator_role.h"
 #include "runtime/monitoring/collector/attached_session.h"
+#include "runtime/monitoring/collector/device_timer.h"
 #include "runtime/monitoring/collector/incident_reporter.h"
 #include "runtime/monitoring/collector/interval_metrics.h"
 #include "runtime/monitoring/collector/metrics_delivery.h"
@@ -89,6 +90,7 @@ class Reporter final : public SessionObserver {
   // ---- Parts.
 
   OutputLocation& output() { return output_; }
+  DeviceTimer& device_timer() { return device_timer_; }
   TrainingCounters& counters() { return counters_; }
   const TrainingCounters& counters() const { return counters_; }
   PeerTotals& totals() { return totals_; }
@@ -144,7 +146,7 @@ class Reporter final : public SessionObserver {
   // Counts a completed step, which `step` and `taken` already include, and adds `loss` to the interval's mean
   // unless it is NaN. `computed` is the step's compute time, without session calls. This method subtracts
   // from it the time of any evaluations since the previous step. `micro_batches` is the number that this peer
-  // has computed in the step.
+  // has computed in the step. If device_timer() is enabled, its time replaces `computed`.
   void count_step(std::uint64_t step, std::uint64_t taken, double loss, Duration computed,
                   std::uint64_t micro_batches);
 
@@ -179,6 +181,7 @@ class Reporter final : public SessionObserver {
   bool interrupted() override { return setup_.interrupted && setup_.interrupted(); }
   void working() override { status_.publish_if_due(); }
 
+  void count_computation(const ComputedStep& step);
   Result<> take_over_as_aggregator();
   void start_aggregator();
 
@@ -189,6 +192,7 @@ class Reporter final : public SessionObserver {
   // Each part holds references only to earlier ones.
   AttachedSession session_;
   OutputLocation output_;       // agrees on the output directory
+  DeviceTimer device_timer_;    // times the GPU, if there is one
   TrainingCounters counters_;   // measures time and traffic
   Accountant accountant_;       // accounts for the whole job
   PeerTotals totals_;           // adds the other processes of the node

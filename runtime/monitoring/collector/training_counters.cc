@@ -10,16 +10,20 @@ namespace gossamer {
 void TrainingCounters::attach(std::function<SessionStats()> read_session) {
   read_session_ = std::move(read_session);
   started_ = clock_.now();
+  earlier_device_wait_ = device_.waited();
   if (detached_) earlier_ = *detached_;
 }
 
 void TrainingCounters::start() {
   started_ = clock_.now();
   excluded_.waited = read_session_().waited;
+  device_.start();
+  earlier_device_wait_ = device_.waited();
   detached_.reset();
 }
 
 void TrainingCounters::detach(bool is_member) {
+  device_.stop();
   if (read_session_ && (is_member || !detached_)) detached_ = totals();
   excluded_ = {};
   read_session_ = nullptr;
@@ -41,6 +45,12 @@ Duration TrainingCounters::training_wait(Duration session_wait) const {
 }
 
 SessionStats TrainingCounters::session_stats() const {
+  SessionStats stats = host_stats();
+  if (read_session_ && device_.enabled()) stats.waited = device_.waited() - earlier_device_wait_;
+  return stats;
+}
+
+SessionStats TrainingCounters::host_stats() const {
   if (!read_session_) return {};
   SessionStats stats = read_session_();
   stats.bytes_sent -= excluded_.bytes_sent;
@@ -73,16 +83,19 @@ void TrainingCounters::add_compute_time(Duration time) {
   compute_time_ += last_compute_time_;
 }
 
-void TrainingCounters::begin_evaluation() { evaluation_ = OpenEvaluation{clock_.now(), session_stats()}; }
+void TrainingCounters::begin_evaluation() {
+  if (!evaluating()) device_.suspend();
+  evaluation_ = OpenEvaluation{clock_.now(), host_stats()};
+}
 
 void TrainingCounters::begin_evaluation_traffic() {
-  evaluation_->frozen = session_stats();
+  evaluation_->frozen = host_stats();
   evaluation_->has_traffic = true;
 }
 
 TrainingCounters::EvaluationCost TrainingCounters::end_evaluation() {
   const SessionStats all = read_session_();
-  const SessionStats training = session_stats();
+  const SessionStats training = host_stats();
   const Totals excluded{.bytes_sent = all.bytes_sent - training.bytes_sent,
                         .bytes_received = all.bytes_received - training.bytes_received,
                         .waited = all.waited - training.waited};
@@ -90,15 +103,18 @@ TrainingCounters::EvaluationCost TrainingCounters::end_evaluation() {
                             .bytes_sent = excluded.bytes_sent - excluded_.bytes_sent};
   excluded_ = excluded;
   started_ = started_ + cost.time;
-  evaluation_time_ += cost.time;
+  if (!device_.enabled()) evaluation_time_ += cost.time;
   evaluation_.reset();
+  device_.resume();
   return cost;
 }
 
 Result<> TrainingCounters::untimed(const std::function<Result<>()>& work) {
+  device_.suspend();
   const Totals before = totals();
   const Result<> status = work();
   const Totals after = totals();
+  device_.resume();
   earlier_.seconds -= after.seconds - before.seconds;
   earlier_.waited -= after.waited - before.waited;
   return status;

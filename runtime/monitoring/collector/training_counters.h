@@ -2,7 +2,8 @@
 //
 // The counters of a session (the process's connection to the other peers) are not enough for that. They
 // restart at zero when the process rejoins the run or resumes from a checkpoint, and they include the cost of
-// evaluating the model. This class carries the totals over, and subtracts evaluations.
+// evaluating the model. This class carries the totals over, and subtracts evaluations. If the model is on a
+// GPU, the waiting time is that of the GPU.
 //
 // For each session, call attach(), then start() when training begins, and detach() if the session is lost.
 //
@@ -15,6 +16,7 @@
 #include "base/clock.h"
 #include "base/result.h"
 #include "base/state_archive.h"
+#include "runtime/monitoring/collector/device_timer.h"
 #include "runtime/session/data_plane/session_options.h"
 
 namespace gossamer {
@@ -26,8 +28,8 @@ class TrainingCounters {
     std::uint64_t bytes_sent = 0;
   };
 
-  // `clock` must outlive this object.
-  explicit TrainingCounters(const Clock& clock) : clock_(clock) {}
+  // The references must outlive this object.
+  TrainingCounters(const Clock& clock, DeviceTimer& device) : clock_(clock), device_(device) {}
 
   // `read_session` returns the counters of the new session, and must stay callable until detach().
   void attach(std::function<SessionStats()> read_session);
@@ -46,13 +48,14 @@ class TrainingCounters {
   SessionStats session_stats() const;
   // The same, plus the totals of earlier sessions and of a loaded checkpoint.
   SessionStats total_stats() const;
-  // Returns session_stats().waited, given the session's own total.
+  // Returns how long the host has waited during training, given the session's own total.
   Duration training_wait(Duration session_wait) const;
   // The step from which the totals count. It is not 0 if the run has resumed without its counters.
   std::uint64_t counted_from() const { return counted_from_; }
   void set_counted_from(std::uint64_t step) { counted_from_ = step; }
 
-  // Adds the compute time of a step, minus the time of the evaluations since the previous step.
+  // Adds the compute time of a step. If the host has measured it, subtracts the time of the evaluations since
+  // the previous step.
   void add_compute_time(Duration time);
   Duration compute_time() const { return compute_time_; }
   Duration last_compute_time() const { return last_compute_time_; }
@@ -60,7 +63,8 @@ class TrainingCounters {
   std::uint64_t last_micro_batches() const { return last_micro_batches_; }
   void set_last_micro_batches(std::uint64_t count) { last_micro_batches_ = count; }
 
-  // Stops the clock. Traffic still counts as training, because earlier exchanges may be in flight.
+  // Stops the clock once the GPU has completed the steps so far. Traffic still counts as training, because
+  // earlier exchanges may be in flight.
   void begin_evaluation();
   // Attributes all further traffic to the evaluation. REQUIRES: evaluating().
   void begin_evaluation_traffic();
@@ -86,13 +90,16 @@ class TrainingCounters {
 
   struct OpenEvaluation {
     Time since;
-    SessionStats frozen;  // session_stats() when the evaluation or its traffic began
+    SessionStats frozen;  // host_stats() when the evaluation or its traffic began
     bool has_traffic = false;
   };
 
+  SessionStats host_stats() const;
   Totals totals() const;
 
   const Clock& clock_;
+  DeviceTimer& device_;
+  Duration earlier_device_wait_{};              // DeviceTimer::waited() at the start of the session
   std::function<SessionStats()> read_session_;  // empty without a session
   Time started_;                                // moves forward by the duration of each evaluation
   std::uint64_t counted_from_ = 0;

@@ -7,7 +7,6 @@
 #include <limits>
 #include <utility>
 
-#include "kernels/cuda/stopwatch.h"
 #include "runtime/session/exchange/plan_message.h"
 #include "runtime/session/exchange/planner.h"
 #include "runtime/worker/connection/life_cycle.h"
@@ -50,8 +49,6 @@ Balancer::Balancer(WorkerEnv env, std::size_t ranks, const LifeCycle& life, cons
       connection_(connection),
       ranks_{.size = ranks, .spare = env.config.topology.peers - env.config.topology.regular_peers()},
       history_(initial_shares(env.config.balance, ranks_, nominal_)) {}
-
-Balancer::~Balancer() = default;
 
 Result<> Balancer::set_nominal(std::uint64_t count) {
   GOSSAMER_TRY(check_nominal_count(env_.config.balance, count));
@@ -120,13 +117,6 @@ void Balancer::session_opened() {
 void Balancer::set_first_members(std::vector<PeerId> ranks) {
   ranks_.present = std::move(ranks);
   rebuild();
-}
-
-Result<> Balancer::use_device(int device) {
-  if (!is_automatic() || env_.config.simulated) return {};
-  GOSSAMER_TRY_ASSIGN(cuda::PrimaryContext context, cuda::PrimaryContext::open(device));
-  stopwatch_ = std::make_unique<CudaStopwatch>(std::move(context));
-  return {};
 }
 
 void Balancer::save(const StateWriter& to) const {
@@ -249,17 +239,6 @@ Result<std::optional<double>> Balancer::share_with_node(bool has_news, std::opti
   return shortest > 0 ? std::optional(shortest) : std::nullopt;
 }
 
-void Balancer::toggle_wait() {
-  if (stopwatch_) stopwatch_->toggle_pause();
-}
-
-// Returns the seconds of a recent step with the current count. A GPU may not have completed one yet.
-Result<std::optional<double>> Balancer::time_step(Duration compute_time, void* stream) {
-  if (!stopwatch_) return std::optional(seconds(compute_time));
-  GOSSAMER_TRY_ASSIGN(const auto lap, stopwatch_->lap(stream, count()));
-  return lap && lap->label == count() ? std::optional(lap->seconds) : std::nullopt;
-}
-
 // Every peer of a new job also sends an empty report after its first step, so that its nominal count is
 // checked.
 Result<> Balancer::report(std::optional<double> seconds) {
@@ -345,11 +324,11 @@ void Balancer::log_change() {
                 life_.steps(), count(), change.total(), explain_change(change));
 }
 
-Result<> Balancer::end_step(Duration compute_time, void* stream) {
+Result<> Balancer::end_step(std::optional<Duration> compute_time) {
   if (!enabled()) return {};
   std::optional<double> step_seconds;
   if (is_automatic()) {
-    GOSSAMER_TRY_ASSIGN(step_seconds, time_step(compute_time, stream));
+    if (compute_time) step_seconds = seconds(*compute_time);
     {
       const auto turn = group_->exclude_background();
       next_step_ = life_.steps() + 1;

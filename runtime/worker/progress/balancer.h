@@ -14,7 +14,6 @@
 
 #include <cstdint>
 #include <map>
-#include <memory>
 #include <optional>
 #include <string>
 #include <vector>
@@ -26,7 +25,6 @@
 
 namespace gossamer {
 
-class CudaStopwatch;
 class Group;
 class LifeCycle;
 class RunConnection;
@@ -40,7 +38,6 @@ class Balancer {
  public:
   // `ranks` includes the absent ones. The references must outlive this object.
   Balancer(WorkerEnv env, std::size_t ranks, const LifeCycle& life, const RunConnection& connection);
-  ~Balancer();
 
   // For the training loop; see the Worker's methods for micro-batches.
 
@@ -62,8 +59,6 @@ class Balancer {
   void session_opened();
   // Call next, if the session is the one with which the job begins. `ranks` must be the same on all of them.
   void set_first_members(std::vector<PeerId> ranks);
-  // Times the steps on this GPU instead of the host. Errors: those of cuda::PrimaryContext::open().
-  Result<> use_device(int device);
   // Writes the history for a checkpoint. It is empty if the run has never used `balance`.
   void save(const StateWriter& to) const;
   // Collective. Continues the saved history, unless this session has one of its own already. Call
@@ -82,14 +77,12 @@ class Balancer {
 
   // Fails with invalid_argument if the nominal count does not suit the settings or the other peers.
   Result<> check_nominal() const;
-  // Collective in the node. Call after the exchange, and before the step is counted. `compute_time` excludes
-  // all waits, and `stream` is that of the model. Errors: as above; invalid_argument if a peer has another
-  // nominal count.
-  Result<> end_step(Duration compute_time, void* stream);
+  // Collective in the node. Call after the exchange, and before the step is counted. `compute_time` is that
+  // of a recent step with the current count(), without waits. A GPU may not have completed one yet. Errors:
+  // as above; invalid_argument if a peer has another nominal count.
+  Result<> end_step(std::optional<Duration> compute_time);
   // Answers the other peers. Call it periodically while the session blocks.
   Result<> poll();
-  // Call whenever the session begins or ends a wait.
-  void toggle_wait();
 
  private:
   bool is_automatic() const { return env_.config.balance.automatic; }
@@ -98,7 +91,6 @@ class Balancer {
   Result<> handle_votes();
   Result<bool> await_announcement();
   Result<std::optional<double>> share_with_node(bool has_news, std::optional<double> seconds);
-  Result<std::optional<double>> time_step(Duration compute_time, void* stream);
   Result<> report(std::optional<double> seconds);
   Result<bool> receive_reports();
   void note_absences();
@@ -120,7 +112,6 @@ class Balancer {
   bool is_restored_ = false;                      // `earlier_` is from a checkpoint
   std::optional<std::uint32_t> members_nominal_;  // on a peer that has joined
   std::optional<std::uint64_t> logged_step_;      // of the latest change that has been logged
-  std::unique_ptr<CudaStopwatch> stopwatch_;      // null on the host
 
   // Of the current session.
   Group* group_ = nullptr;

@@ -189,6 +189,7 @@ Result<> CheckpointSaver::save(const std::string& directory, std::uint32_t keep)
 Result<> CheckpointSaver::submit(const std::string& directory, std::uint32_t keep,
                                  const CheckpointCoordinator::WriteState& write) {
   const PhaseTracker::Scope phase(reporter_.phases(), RunPhase::saving);
+  const DeviceTimer::Pause pause(reporter_.device_timer());
   GOSSAMER_TRY(metrics_.report_own_sketches(/*wait=*/true));
   count_collectives();
   GOSSAMER_TRY(coordinator_->save(directory, keep, describe_run(), write));

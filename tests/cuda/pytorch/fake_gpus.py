@@ -15,7 +15,7 @@ _WAIT_LIMIT_S = 120
 # The fields of Counters in fake_driver.h.
 _COUNTERS = """contexts calls_without_context allocations pinned_allocations bytes_in_use synchronizations
 thread_synchronizations session_synchronizations session_launches host_copies pageable_copies downloaded_bytes
-ipc_copies ipc_bytes flushes stalled_threads context_depth spinning_waits""".split()
+ipc_copies ipc_bytes flushes stalled_threads context_depth spinning_waits capture_hazards""".split()
 # The operators whose CUDA implementations launch no kernel of their own.
 _KEPT = """empty empty_strided resize_ set_ is_set_to as_strided view _reshape_alias unfold view_as_real
 view_as_complex _local_scalar_dense record_stream is_pinned _pin_memory _efficientzerotensor _fused_sdp_choice
@@ -27,8 +27,7 @@ def counters() -> collections.Counter[str]:
     """Returns the driver's totals for this process."""
     values = (ctypes.c_uint64 * 64)()
     _driver.fake_cuda_counters(values)
-    hazards = _driver.fake_cuda_capture_hazards()
-    return collections.Counter(dict(zip(_COUNTERS, values)), capture_hazards=hazards)
+    return collections.Counter(dict(zip(_COUNTERS, values)))
 
 
 def launches() -> collections.Counter[str]:

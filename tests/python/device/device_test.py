@@ -5,6 +5,7 @@ import ctypes
 import json
 import math
 import os
+import re
 import runpy
 import shutil
 import signal
@@ -800,14 +801,102 @@ def test_launches_do_not_depend_on_number_of_tensors(size, settings, chunks):
 
 
 @needs_fake_gpus
-def test_background_threads_do_not_disturb_graph_capture():
-    def run():
+@pytest.mark.parametrize(
+    ("peers", "settings"),
+    [
+        scenario("default", 2, exact_steps=2),
+        scenario("tuned-ad-psgd", 2, algorithm="ad-psgd", preset="tuned", exact_steps=2),
+        scenario("ad-psgd", 2, algorithm="ad-psgd", long=True),
+        scenario("choco-sgd", 2, algorithm="choco-sgd", overlap="delayed", long=True),
+        scenario("tuned-choco-sgd", 2, algorithm="choco-sgd", preset="tuned", exact_steps=2, long=True),
+        scenario("diloco", 2, algorithm="diloco", overlap="delayed", long=True),
+        scenario("elastic", 3, membership="elastic", transport="tcp", long=True),
+        scenario("node", 4, node=2, exact_steps=2, long=True),
+    ],
+)
+def test_background_threads_do_not_disturb_graph_capture(tmp_path, peers, settings):
+    def run(node=0, **settings):
         model = mlp()
-        with join(model, optimizer := sgd(model)):
-            train(model, optimizer, 3)
+        if node:
+            settings["node_group"] = gossamer.node_group(node)
+        with join(model, optimizer := adamw(model), out=tmp_path, **settings) as gossip:
+            for step in gossip.steps(14):
+                optimizer.zero_grad()
+                loss_of(model, step).backward()
+                optimizer.step()
         return fake_gpus.counters()["capture_hazards"]
 
-    assert launch(run, 2) == [0, 0]
+    assert launch(run, peers, **settings) == [0] * peers
+
+
+@needs_fake_gpus
+@pytest.mark.parametrize(
+    ("peers", "settings"),
+    [
+        scenario("default", 2, exact_steps=2),
+        scenario("side-stream", 2, side=True, long=True),
+        scenario("ad-psgd", 2, algorithm="ad-psgd", long=True),
+        scenario("choco-sgd", 2, algorithm="choco-sgd", long=True),
+        scenario("all-reduce", 2, algorithm="all-reduce", long=True),
+        scenario("diloco", 2, algorithm="diloco", long=True),
+        scenario("node", 4, node=2, long=True),
+    ],
+)
+def test_wait_for_own_gpu_counts_as_computing(tmp_path, peers, settings):
+    """The host runs ahead of the GPU, also into the evaluations. No bound depends on the host's speed."""
+    steps, step_s, evaluation_s = 12, 0.1, 0.2
+
+    def run(node=0, side=False, **settings):
+        if side:
+            torch.cuda.set_stream(torch.cuda.Stream())
+        if node:
+            settings["node_group"] = gossamer.node_group(node)
+        model, (x, _) = mlp(), batch(rank(), 0)
+        optimizer, start = adamw(model, fused=True), time.monotonic()
+        with join(model, optimizer, out=tmp_path, **settings) as gossip:
+            for step in range(steps):
+                optimizer.zero_grad()
+                fake_gpus.occupy(step_s)
+                model(x).square().mean().backward()
+                optimizer.step()
+                if step in (3, 7):
+                    with gossip.averaged_model():
+                        fake_gpus.occupy(evaluation_s)
+                        torch.cuda.synchronize()
+            torch.cuda.synchronize()
+            idle_s = time.monotonic() - start - steps * step_s - 2 * evaluation_s
+            assert gossip.stats()["waited_s"] <= idle_s
+
+    launch(run, peers, **settings)
+    for machine in json.loads((tmp_path / "summary.json").read_text())["job"]["machines"]:
+        assert machine["micro_batches"] == steps
+        assert machine["computing_s"] > 0.999 * steps * step_s
+        assert machine["evaluation_s"] >= 2 * evaluation_s
+
+
+@pytest.mark.long
+@needs_fake_gpus
+@pytest.mark.parametrize("balance", ["off", "auto"])
+def test_slow_gpu_is_named_or_gets_a_smaller_share(tmp_path, balance):
+    def run():
+        model, (x, _) = mlp(), batch(rank(), 0)
+        optimizer = adamw(model, fused=True)
+        with join(model, optimizer, gradient_accumulation_steps=2, balance=balance, out=tmp_path) as gossip:
+            for _ in gossip.steps(40):
+                optimizer.zero_grad()
+                for _ in range(gossip.micro_batches):
+                    fake_gpus.occupy([0.1, 0.4][rank()])
+                    model(x).square().mean().backward()
+                optimizer.step()
+            return gossip.micro_batches
+
+    counts = launch(run, 2)
+    if balance == "auto":
+        assert counts == [3, 1]
+    else:
+        report = (tmp_path / "report.html").read_text()
+        assert re.search(r"peer 1\b[^\n]* limits the job", report, re.IGNORECASE)
+        assert json.loads((tmp_path / "summary.json").read_text())["job"]["fastest_peer"] == 0
 
 
 @pytest.mark.long

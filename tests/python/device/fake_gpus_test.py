@@ -1,5 +1,6 @@
 """Checks that the fake GPUs accept correct CUDA code and notice wrong code."""
 
+import ctypes
 import sys
 import threading
 import time
@@ -150,6 +151,37 @@ def test_race_ends_the_process(function):
     launch(function, 1, ordered=True)
     with raises("exit code -6"):
         launch(function, 1, ordered=False)
+
+
+def test_events_include_the_kernels_between_them():
+    def run():
+        begin, end = (torch.cuda.Event(enable_timing=True) for _ in range(2))
+        begin.record()
+        fake_gpus.occupy(0.05)
+        end.record()
+        end.synchronize()
+        return begin.elapsed_time(end)
+
+    assert launch(run, 1)[0] > 49.9
+
+
+def test_calls_that_would_break_a_graph_capture_are_counted():
+    def hazards_in_thread(mode, function):
+        def call():
+            ctypes.CDLL("libcuda.so.1").cuThreadExchangeStreamCaptureMode(ctypes.byref(ctypes.c_int(mode)))
+            function()
+
+        before = fake_gpus.counters()
+        (thread := threading.Thread(target=call)).start()
+        thread.join()
+        return (fake_gpus.counters() - before)["capture_hazards"]
+
+    def run():
+        functions = torch.cuda.Stream().synchronize, torch.cuda.synchronize
+        global_mode, relaxed_mode = 0, 2
+        return [[hazards_in_thread(mode, each) for each in functions] for mode in (global_mode, relaxed_mode)]
+
+    assert launch(run, 1)[0] == [[1, 1], [0, 1]]
 
 
 def test_waiting_for_stalled_work_is_reported():

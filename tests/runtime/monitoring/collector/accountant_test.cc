@@ -47,6 +47,15 @@ TEST(Accountant, GivesEverySecondOneUse) {
   EXPECT_EQ(job.machines[0].bytes_received, 222u);
 }
 
+TEST(Accountant, CountsStepsThatAGpuReportsTogether) {
+  ManualClock clock;
+  Accountant accountant(clock);
+  accountant.spend_on(TimeUse::waiting);
+  clock.advance(seconds(10));
+  for (std::uint64_t step = 1; step <= 3; ++step) accountant.count_step(step, 1, seconds(3));
+  EXPECT_DOUBLE_EQ(summarize_job(accountant.all()).utilization, 0.9);
+}
+
 TEST(Accountant, ResumedJobCountsTheOutageButNotTheLostSteps) {
   const test::TempDir directory;
   ManualClock clock;

@@ -11,7 +11,8 @@ namespace {
 TEST(TrainingCounters, CountOnlyTrainingInAnySequenceOfEvents) {
   ManualClock clock;
   SessionStats session;
-  std::optional<TrainingCounters> counters(std::in_place, clock);
+  DeviceTimer no_gpu([](const ComputedStep&) {});
+  std::optional<TrainingCounters> counters(std::in_place, clock, no_gpu);
   const auto work = [&] {
     clock.advance(std::chrono::seconds(2));
     session.bytes_sent += 10;
@@ -50,7 +51,7 @@ TEST(TrainingCounters, CountOnlyTrainingInAnySequenceOfEvents) {
       start_session();
     } else {
       const SavedState checkpoint(*counters);
-      counters.emplace(clock);
+      counters.emplace(clock, no_gpu);
       start_session();
       const StateReader reader = checkpoint.reader();
       ASSERT_TRUE(counters->load(reader));

@@ -1,5 +1,7 @@
 """Counts what a step asks of a GPU beyond training alone: traffic, instructions, launches and collectives.
 
+It also counts the barriers of a node, which are its collectives in host memory.
+
 Run it on the fake GPUs: ``tests/cuda/pytorch/run python -m benchmarks.gpu_counts``. It prints the content of
 gpu_counts.json, from which projections.py takes its costs. The loop clips its gradients and uses fused AdamW.
 """
@@ -10,6 +12,7 @@ import contextlib
 import json
 import os
 import sys
+import tempfile
 import time
 from collections.abc import Iterator
 from typing import Any, NamedTuple
@@ -19,6 +22,7 @@ import torch
 import torch.distributed as dist
 from tests.python.helpers.devices import ForkServer
 from torch import nn
+from torch.distributed.fsdp import fully_shard
 
 import gossamer
 
@@ -39,6 +43,7 @@ class Job(NamedTuple):
     method: str
     nodes: int
     gpus: int  # per node
+    sharded: bool = False  # with FSDP2, whose own work then counts as training alone
     parameters: int = 2**17  # the fake GPUs are slow, and fixed costs hardly count at this size
     tensors: int = 8
     warm_up_steps: int = 20
@@ -65,56 +70,69 @@ def totals() -> collections.Counter[str]:
     return counts
 
 
-class Matrices(nn.ParameterList):
-    def __call__(self, target: int) -> torch.Tensor:  # type: ignore[override]
-        return (torch.stack(list(self)) - target).square().sum()
+class Matrices(nn.Module):
+    def __init__(self, count: int, rows: int) -> None:
+        super().__init__()
+        self.matrices = nn.ParameterList(torch.randn(rows, 512) for _ in range(count))
+
+    def forward(self, target: int) -> torch.Tensor:
+        return (torch.stack(list(self.matrices)) - target).square().sum()
 
 
-def node_of(gpus: int) -> Any:
-    """The nodes share the fake GPUs, so NCCL must not span them."""
-    if gpus == 1:
-        return False
-    dist.init_process_group("gloo")
-    return dist.new_subgroups(gpus, backend="cpu:gloo,cuda:nccl")[0]
+def node_of(job: Job) -> Any:
+    """Returns the argument ``node_group``. The nodes share the fake GPUs, so NCCL must not span them."""
+    if job.method == "DDP":
+        dist.init_process_group("nccl")
+    elif job.gpus > 1:
+        dist.init_process_group("gloo")
+        return dist.new_subgroups(job.gpus, backend="cpu:gloo,cuda:nccl")[0]
+    return False
 
 
-def count_steps(job: Job, communicates: bool) -> collections.Counter[str]:
+def barriers_of(node: Any) -> int:
+    """Returns the number of Gloo's collectives so far."""
+    if not node:
+        return 0
+    return int(node._get_backend(torch.device("cpu"))._get_sequence_number_for_group())
+
+
+def count_steps(job: Job, node: Any, out: str, communicates: bool) -> collections.Counter[str]:
     """Returns the counts of the steps after the warm-up."""
     torch.manual_seed(0)
-    rows = job.parameters // job.tensors // 512
-    model: nn.Module = Matrices(torch.randn(rows, 512) for _ in range(job.tensors)).cuda()
+    model: nn.Module = Matrices(job.tensors, rows=job.parameters // job.tensors // 512).cuda()
+    if job.sharded:
+        fully_shard(model, mesh=dist.DeviceMesh.from_group(node, "cuda"))
     optimizer, settings = torch.optim.AdamW(model.parameters(), fused=True), METHODS[job.method]
     gossip = None
     if communicates and settings is None:
-        dist.init_process_group("nccl")
         model = nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=True)
     elif communicates and settings is not None:
         gossip = gossamer.join(
             model,
             optimizer,
-            node_group=node_of(job.gpus),
-            out=None,
+            node_group=node,
+            out=out,
             report={"interval_steps": 1000},
             transport={"backend": "tcp"},
             timeouts={"join": "10 min", "stall": "10 min", "heartbeat": "10 min"},
             **settings,
         )
-    marks = []
-    for steps in job.warm_up_steps, job.steps:
-        for _ in range(steps):
-            optimizer.zero_grad()
-            model(int(os.environ["RANK"])).backward()
-            if gossip:
-                gossip.clip_grad_norm_(1.0)
-            else:
-                nn.utils.clip_grad_norm_(model.parameters(), 1.0)
-            optimizer.step()
-        with between_rounds(gossip if job.method == "Default" else None):
-            marks.append(totals())
+    marks, own_barriers, total = [], 0, job.warm_up_steps + job.steps
+    for step in gossip.steps(total) if gossip else range(total):
+        optimizer.zero_grad()
+        model(int(os.environ["RANK"])).backward()
+        if gossip:
+            gossip.clip_grad_norm_(1.0)
+        else:
+            nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+        optimizer.step()
+        if step + 1 in (job.warm_up_steps, total):
+            before = barriers_of(node)
+            with between_rounds(gossip if job.method == "Default" else None):
+                marks.append(totals() + collections.Counter(barriers=before - own_barriers))
+            own_barriers += barriers_of(node) - before  # they belong to no step
     if gossip:
         gossip.finish()
-    if dist.is_initialized():
-        dist.destroy_process_group()
     return marks[1] - marks[0]
 
 
@@ -130,13 +148,17 @@ def between_rounds(gossip: gossamer.Gossip | None) -> Iterator[None]:
         gossip.barrier()
 
 
-def run_rank(job: Job) -> dict[str, float]:
-    """Returns the launches per step, and the bytes and instructions per step and parameter."""
-    alone = count_steps(job._replace(warm_up_steps=1, steps=1), communicates=False)
-    return {
-        name: round((count / job.steps - alone[name]) / (1 if "launches" in name else job.parameters), 1)
-        for name, count in sorted(count_steps(job, communicates=True).items())
-    }
+def run_rank(job: Job, out: str) -> dict[str, float]:
+    """Returns the launches and barriers per step, and the bytes and instructions per step and parameter."""
+    node = node_of(job)
+    alone = count_steps(job._replace(warm_up_steps=1, steps=1), node, out, communicates=False)
+    counts = {}
+    for name, count in sorted(count_steps(job, node, out, communicates=True).items()):
+        divisor = 1 if name.endswith(("launches", "barriers")) else job.parameters
+        counts[name] = round((count / job.steps - alone[name]) / divisor, 1) + 0.0  # avoids -0.0
+    if dist.is_initialized():
+        dist.destroy_process_group()
+    return counts
 
 
 def main() -> None:
@@ -144,12 +166,15 @@ def main() -> None:
     os.environ.setdefault("GOSSAMER_LOG", "error")
     # Two sizes of a node tell the work on a slice from that on the whole model. More nodes add hops.
     jobs = [Job(method, 1 if method == "DDP" else 2, gpus) for method in METHODS for gpus in (2, 4)]
-    jobs += [Job("Default", nodes, 1, 2**15, warm_up_steps=5, steps=2) for nodes in (2, 4, 8, 16)]
+    jobs += [Job("Default", 2, gpus, sharded=True) for gpus in (2, 4)]
+    jobs += [Job("Default", nodes, 1, parameters=2**15, warm_up_steps=5, steps=2) for nodes in (2, 4, 8, 16)]
     server, lines = ForkServer(), []
     server.start()
     for job in jobs:
-        counts = server.launch(run_rank, job.nodes * job.gpus, job)[0]
-        lines.append(f'  "{job.method}, {job.nodes} x {job.gpus}": {json.dumps(counts)}')
+        with tempfile.TemporaryDirectory() as out:  # with checkpoints, a step has more barriers
+            counts = server.launch(run_rank, job.nodes * job.gpus, job, out)[0]
+        name = f"{job.method} with FSDP2" if job.sharded else job.method
+        lines.append(f'  "{name}, {job.nodes} x {job.gpus}": {json.dumps(counts)}')
         print(lines[-1], file=sys.stderr)  # shows the progress
     server.stop()
     print("{", ",\n".join(lines), "}", sep="\n")

@@ -14,17 +14,32 @@ from unittest import mock
 
 import fake_gpus
 import torch
+import torch.distributed as dist
 from torch import nn
+from torch.distributed.fsdp import fully_shard
 
 import gossamer
 
 WARM_UP_STEPS = 18  # the script's first steps are checked more thoroughly
 
 
-def run_rank(tensors: int, steps: int) -> list[float]:
+class Matrices(nn.Module):
+    def __init__(self, count: int) -> None:
+        super().__init__()
+        self.matrices = nn.ParameterList(torch.randn(2, 2) for _ in range(count))
+
+    def forward(self, target: int) -> torch.Tensor:
+        return (torch.stack(list(self.matrices)) - target).square().sum()
+
+
+def run_rank(tensors: int, steps: int, sharded: bool) -> list[float]:
     """Returns the median seconds before and after the launch of the optimizer's kernel."""
     gossamer.local_device("cuda")
-    model = nn.ParameterList(torch.randn(2, 2) for _ in range(tensors)).cuda()
+    model = Matrices(tensors).cuda()
+    settings: dict[str, Any] = {"exact_steps": 0, "out": None, "report": {"interval_steps": 1000}}
+    if sharded:
+        settings["node_group"] = gossamer.node_group(2)
+        fully_shard(model, mesh=dist.DeviceMesh.from_group(settings["node_group"], "cuda"))
     optimizer = torch.optim.AdamW(model.parameters(), fused=True)
     marks: dict[str, float] = {}
 
@@ -40,13 +55,13 @@ def run_rank(tensors: int, steps: int) -> list[float]:
 
     before, after = [], []
     with (
-        gossamer.join(model, optimizer, exact_steps=0, out=None, report={"interval_steps": 1000}) as gossip,
+        gossamer.join(model, optimizer, **settings) as gossip,
         marking(torch.cuda.Event, "synchronize"),
         marking(torch, "_fused_adamw_"),
     ):
         for _ in range(WARM_UP_STEPS + steps):
             optimizer.zero_grad()
-            (torch.stack(list(model)) - gossip.rank).square().sum().backward()
+            model(gossip.rank).backward()
             marks.clear()
             gossip.clip_grad_norm_(1.0)
             optimizer.step()
@@ -59,9 +74,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--tensors", type=int, default=292, help="default: those of GPT-2 medium")
     parser.add_argument("--steps", type=int, default=15)
+    parser.add_argument("--fsdp", action="store_true", help="shard the model over nodes of two processes")
     args = parser.parse_args()
     os.environ.setdefault("GOSSAMER_LOG", "error")
-    before, after = gossamer.launch(run_rank, 2, args.tensors, args.steps)[0]
+    before, after = gossamer.launch(run_rank, 4 if args.fsdp else 2, args.tensors, args.steps, args.fsdp)[0]
     print(f"{1000 * before:.1f} ms before the optimizer's kernel, and {1000 * after:.1f} ms after it")
 
 

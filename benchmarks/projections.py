@@ -24,6 +24,7 @@ from typing import Any, NamedTuple
 class Model(NamedTuple):
     parameters: int
     tokens: int  # per node and step
+    sharded: bool = False  # with FSDP2 within each node; otherwise each GPU has a copy
 
     @property
     def compute_s(self) -> float:
@@ -67,7 +68,9 @@ INSTRUCTIONS_PER_S = 132 * 128 * 1.98e9  # of an H100's threads, if every issue 
 MACHINE_PER_PTX_INSTRUCTION = 1.2  # assumed; the fake GPUs count PTX
 OPTIMIZER_BYTES = 28  # per parameter, of fused AdamW
 # The host's work after clipping's wait, before and after it launches the optimizer; from gpu_host_time.py.
-BEFORE_UPDATE_SECONDS, AFTER_UPDATE_SECONDS = 6e-3, 9e-3
+HOST_UPDATE_SECONDS = 5.9e-3, 14.5e-3
+SHARDED_HOST_UPDATE_SECONDS = 22.4e-3, 27.7e-3  # with its option --fsdp
+BARRIER_SECONDS = 1.3e-3  # between a node's processes, from --measure-barrier
 NVLINK_BYTES_PER_S = 370e9  # per GPU and direction
 LAUNCH_SECONDS = 3e-6  # assumed for a kernel or a copy
 HOST_SECONDS = 5e-6  # per chunk and hop, from --measure-host
@@ -79,7 +82,9 @@ UNEQUAL_SPEEDS = {
     "Lengths vary": Speeds(sigma=0.094),
     "One node is also slow": Speeds(sigma=0.094, slowdown=2.26),
 }
-MODELS = {"1B": Model(10**9, 131072), "8B": Model(8 * 10**9, 32768)}
+# With AdamW in float32, a copy of 8B parameters takes 128 GB, which is too much for one GPU.
+REPLICATED_MODEL = Model(10**9, 131072)
+SHARDED_MODELS = {"1B": Model(10**9, 131072, sharded=True), "8B": Model(8 * 10**9, 32768, sharded=True)}
 INFINIBAND = Network(3200, 5, rdma=True)
 NETWORKS = {
     "InfiniBand, 8 x 400 Gbit/s": INFINIBAND,
@@ -126,7 +131,8 @@ def counts_per_gpu(method: str, model: Model, nodes: int) -> dict[str, float]:
     are counted separately, because these kernels compute the most per byte.
     """
     counted_nodes = 1 if method == "DDP" else 2
-    two, four = (collections.defaultdict(float, COUNTS[f"{method}, {counted_nodes} x {n}"]) for n in (2, 4))
+    job = f"{method} with FSDP2" if model.sharded else method
+    two, four = (collections.defaultdict(float, COUNTS[f"{job}, {counted_nodes} x {n}"]) for n in (2, 4))
     counts = four.copy()
     # A pass covers either the whole model or one slice.
     for name in "runtime bytes", "runtime instructions", "torch bytes":
@@ -153,19 +159,22 @@ def idle_seconds(method: str, model: Model) -> float:
     """Returns how long the GPU waits for the host in a step. Only DDP clips without draining its queue."""
     if method == "DDP":
         return 0.0
-    optimizer = OPTIMIZER_BYTES * model.parameters / MEMORY_BYTES_PER_S
-    return BEFORE_UPDATE_SECONDS + max(0, AFTER_UPDATE_SECONDS - optimizer)
+    before, after = SHARDED_HOST_UPDATE_SECONDS if model.sharded else HOST_UPDATE_SECONDS
+    own_parameters = model.parameters / GPUS if model.sharded else model.parameters
+    return before + max(0, after - OPTIMIZER_BYTES * own_parameters / MEMORY_BYTES_PER_S)
 
 
 def node_seconds(method: str, model: Model, nodes: int) -> float:
-    """Returns what a method's passes, launches, host work and collectives within a node add to a step."""
+    """Returns what a method's passes, launches, host work, barriers and collectives add to a node's step."""
     counts = counts_per_gpu(method, model, nodes)
     passes = sum(pass_seconds(counts, source, model) for source in SOURCES)
     launches = (counts["runtime launches"] + counts["torch launches"]) * LAUNCH_SECONDS
     ring = (GPUS - 1) / GPUS * model.parameters / NVLINK_BYTES_PER_S
     # The sum of the gradients overlaps with the backward pass, whereas nothing hides an all-gather.
     reduction = max(0, 2 * counts["reduced bytes"] * ring - 2 / 3 * model.compute_s)
-    return passes + launches + idle_seconds(method, model) + reduction + counts["gathered bytes"] * ring
+    # This is an upper bound, because the GPU still has work during some of the barriers.
+    idle = idle_seconds(method, model) + counts["barriers"] * BARRIER_SECONDS
+    return passes + launches + idle + reduction + counts["gathered bytes"] * ring
 
 
 def all_reduce_step_time(
@@ -287,26 +296,52 @@ def measure_host_seconds() -> float:
     return max(gossamer.launch(run_peer, 2))
 
 
-def print_node_costs(model: Model, nodes: int) -> None:
+def measure_barrier_seconds() -> float:
+    """Returns a process's CPU time for the all-gather of 4 KiB with which Gloo carries a node's barrier.
+
+    Its messages follow each other around a ring, so this is about its duration if each process has a core.
+    """
+    import torch
+    import torch.distributed as dist
+
+    import gossamer
+
+    def run_process() -> float:
+        dist.init_process_group("gloo")
+        rows, times = [torch.zeros(4096, dtype=torch.uint8) for _ in range(GPUS)], []
+        for _ in range(200):
+            start = time.process_time()
+            dist.all_gather(rows, torch.ones(4096, dtype=torch.uint8))
+            times.append(time.process_time() - start)
+        dist.destroy_process_group()
+        return statistics.median(times)
+
+    return max(gossamer.launch(run_process, GPUS))
+
+
+def print_node_costs(nodes: int) -> None:
     columns = (
         "Memory traffic",
         "Instructions",
         "All-reduced",
         "All-gathered",
         "Launches and copies",
+        "Barriers",
         "Added time, ms",
     )
     print("\n| Method |", " | ".join(columns), "|\n" + "|---" * (1 + len(columns)) + "|")
-    for method in "DDP", *METHODS, "Exact start":
+    rows = {method: (method, REPLICATED_MODEL) for method in ("DDP", *METHODS, "Exact start")}
+    rows |= {f"Default with FSDP2, {size}": ("Default", model) for size, model in SHARDED_MODELS.items()}
+    for name, (method, model) in rows.items():
         counts = counts_per_gpu(method, model, nodes)
         traffic, instructions, launches = (
             sum(counts[f"{source} {kind}"] for source in SOURCES)
             for kind in ("bytes", "instructions", "launches")
         )
         print(
-            f"| {method} | {traffic:.0f} | {instructions:.0f} |",
+            f"| {name} | {traffic:.0f} | {instructions:.0f} |",
             f"{counts['reduced bytes']:.1f} | {counts['gathered bytes']:.1f} |",
-            f"{launches:.0f} | {1000 * node_seconds(method, model, nodes):.0f} |",
+            f"{launches:.0f} | {counts['barriers']:.0f} | {1000 * node_seconds(method, model, nodes):.0f} |",
         )
 
 
@@ -325,6 +360,23 @@ def print_unequal_speeds(model: Model, node_counts: list[int]) -> None:
         print_row([name, f"{nodes:,}"], times)
 
 
+def print_sharded_nodes(node_counts: list[int]) -> None:
+    """Prints the seconds per step of FSDP2 nodes. HSDP is charged no work beyond FSDP2's own."""
+    methods = "Default", "Default with `balance`"
+    columns = ["Model", "Network", "Step times", "Nodes", "HSDP, fp32", "HSDP, bf16", *methods]
+    print("|", " | ".join(columns), "|\n" + "|---" * len(columns) + "|")
+    for (size, model), (network_name, network) in itertools.product(SHARDED_MODELS.items(), NETWORKS.items()):
+        situations = {"Even": Speeds(sigma=0)} | (UNEQUAL_SPEEDS if network == INFINIBAND else {})
+        for (name, speeds), nodes in itertools.product(situations.items(), node_counts):
+            times = [
+                all_reduce_step_time(model, network, nodes, width, overlap=True, speeds=speeds, steps=2000)
+                for width in (4, 2)
+            ]
+            cluster = simulated_cluster(model, network, nodes, "Default", speeds)
+            times += [sustained_step_time(cluster, nodes, UNEQUAL_METHODS[method]) for method in methods]
+            print_row([size, network_name, name, f"{nodes:,}"], times)
+
+
 def print_row(labels: list[str], times: list[float]) -> None:
     print("|", " | ".join([*labels, *(f"{seconds:.3f}" for seconds in times)]), "|", flush=True)
 
@@ -336,26 +388,33 @@ def main() -> None:
     parser.add_argument(
         "--unequal", action="store_true", help="only project unequal step times on InfiniBand"
     )
+    parser.add_argument("--fsdp", action="store_true", help="only project FSDP2 nodes against HSDP")
+    parser.add_argument("--measure-barrier", action="store_true", help="only measure a node's barrier")
     args = parser.parse_args()
+    if args.measure_barrier:
+        print(f"{1e6 * measure_barrier_seconds():.0f} us per barrier")
+        return
     if args.measure_host:
         print(f"{1e6 * measure_host_seconds():.1f} us per chunk and hop")
         return
     if args.unequal:
-        print_unequal_speeds(MODELS["1B"], args.nodes)
+        print_unequal_speeds(REPLICATED_MODEL, args.nodes)
         return
-    columns = ["Model", "Network", "Nodes", "DDP, fp32", "DDP, bf16", *METHODS, "Exact start"]
+    if args.fsdp:
+        print_sharded_nodes(args.nodes)
+        return
+    model = REPLICATED_MODEL
+    columns = ["Network", "Nodes", "DDP, fp32", "DDP, bf16", *METHODS, "Exact start"]
     print("|", " | ".join(columns), "|\n" + "|---" * len(columns) + "|")
-    for (size, model), (name, network), nodes in itertools.product(
-        MODELS.items(), NETWORKS.items(), args.nodes
-    ):
+    for (name, network), nodes in itertools.product(NETWORKS.items(), args.nodes):
         ddp = node_seconds("DDP", model, nodes)
         times = [ddp + all_reduce_step_time(model, network, nodes, width, overlap=True) for width in (4, 2)]
         times += [simulated_step_time(model, network, nodes, method) for method in METHODS]
         usable = network._replace(gbit_per_s=network.usable_gbit_per_s)
         exact = all_reduce_step_time(model, usable, nodes, 4, overlap=False)
         times.append(exact + node_seconds("Exact start", model, nodes))
-        print_row([size, name, f"{nodes:,}"], times)
-    print_node_costs(MODELS["1B"], args.nodes[0])
+        print_row([name, f"{nodes:,}"], times)
+    print_node_costs(args.nodes[0])
 
 
 if __name__ == "__main__":

@@ -21,6 +21,7 @@ TABLES = {
     "when-to-use": [
         "python benchmarks/projections.py --nodes 8",
         "python benchmarks/projections.py --unequal --nodes 8",
+        "python benchmarks/projections.py --fsdp --nodes 8",
     ]
 }
 # The launchers whose store listens on all addresses.

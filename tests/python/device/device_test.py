@@ -618,9 +618,10 @@ def test_single_core_causes_a_warning(cores, capfd, monkeypatch):
 
 
 @needs_fake_gpus
-def test_host_time_benchmark_measures_both_parts():
+@pytest.mark.parametrize("sharded", [False, pytest.param(True, marks=pytest.mark.long)])
+def test_host_time_benchmark_measures_both_parts(sharded):
     benchmark = runpy.run_path(str(Path(__file__).parents[3] / "benchmarks/gpu_host_time.py"))
-    for before, after in launch(benchmark["run_rank"], 2, 2, 1):
+    for before, after in launch(benchmark["run_rank"], 4 if sharded else 2, 2, 1, sharded):
         assert before > 0 and after > 0
 
 

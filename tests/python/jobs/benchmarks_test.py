@@ -46,6 +46,12 @@ def test_projections_measure_the_host(capsys):
     assert float(capsys.readouterr().out.removesuffix(" us per chunk and hop\n").split()[-1]) > 0
 
 
+@pytest.mark.long
+def test_projections_measure_a_barrier(capsys):
+    run_script("projections.py", "--measure-barrier")
+    assert float(capsys.readouterr().out.removesuffix(" us per barrier\n").split()[-1]) > 0
+
+
 def test_memory_of_all_reduce_stays_within_its_limit(capsys):
     """It comes closest to its limit, which holds from the default size of the model on."""
     with pytest.raises(SystemExit) as status:
@@ -79,3 +85,13 @@ def test_projections_count_instructions_and_host_time():
     assert script["counts_per_gpu"]("Default", large, 8)["hop instructions"] > 0
     idle = script["idle_seconds"]
     assert 0 == idle("DDP", large) < idle("Default", large) < idle("Default", empty)
+
+
+def test_projections_charge_a_sharded_node_for_barriers_but_not_for_gathering_the_model():
+    script = runpy.run_path(str(BENCHMARKS / "projections.py"))
+    model, node_seconds = script["SHARDED_MODELS"]["8B"], script["node_seconds"]
+    counts = script["counts_per_gpu"]("Default", model, 8)
+    assert counts["barriers"] >= 1 and counts["gathered bytes"] == counts["reduced bytes"] == 0
+    before = node_seconds("Default", model, 8)
+    node_seconds.__globals__["BARRIER_SECONDS"] += 1
+    assert node_seconds("Default", model, 8) - before == pytest.approx(counts["barriers"])

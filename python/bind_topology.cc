@@ -4,6 +4,7 @@
 #include "simulator/routing.h"
 #include "topologies/analysis/check.h"
 #include "topologies/analysis/draw.h"
+#include "topologies/import_common.h"
 #include "topologies/topology_file.h"
 
 namespace gossamer {
@@ -33,6 +34,22 @@ Result<TopologySpec> parse_topology_section(const std::string& yaml) {
   return spec;
 }
 
+using ListedEdges = std::vector<std::tuple<PeerId, PeerId, std::optional<double>>>;
+
+// An unknown `rule` is reported when the topology is built.
+ListedEdges interpret_listed_weights(const ListedEdges& edges, bool directed, std::size_t peers,
+                                     const std::optional<std::string>& rule) {
+  GraphSpec graph;
+  graph.directed = directed;
+  for (const auto& [from, to, weight] : edges) graph.edges.push_back({from, to, weight});
+  RequestedRule requested;
+  if (rule) requested = weight_rule(*rule).value_or(WeightRule::standard);
+  value_or_raise(interpret_weights(&graph, peers, requested));
+  ListedEdges interpreted;
+  for (const EdgeSpec& edge : graph.edges) interpreted.emplace_back(edge.from, edge.to, edge.weight);
+  return interpreted;
+}
+
 }  // namespace
 
 PythonTopology::PythonTopology(const std::string& yaml)
@@ -40,6 +57,10 @@ PythonTopology::PythonTopology(const std::string& yaml)
 
 void bind_topology(nb::module_& module) {
   module.attr("PLACEMENT_KEYS") = std::vector<std::string>(kPlacementKeys.begin(), kPlacementKeys.end());
+  std::vector<std::string> rules;
+  for (int rule = 0; rule <= static_cast<int>(WeightRule::given); ++rule)
+    rules.emplace_back(name(static_cast<WeightRule>(rule)));
+  module.attr("WEIGHT_RULES") = rules;
   nb::class_<PythonTopology> type(module, "Topology");
   type.def(nb::init<const std::string&>(), "yaml"_a);
   type.def_static(
@@ -85,6 +106,10 @@ void bind_topology(nb::module_& module) {
       },
       "network"_a, "payload_bytes"_a);
 
+  module.def("interpret_weights", interpret_listed_weights, "edges"_a, "directed"_a, "peers"_a,
+             "rule"_a.none(),
+             "Returns the (sender, receiver, weight) of a graph or matrix, with None unless they are mixing "
+             "weights under ``rule``.");
   module.def(
       "set_topology_function",
       [](Options& options, Callback<PythonTopology(Round, std::size_t)> function) {

@@ -128,7 +128,7 @@ Result<std::unique_ptr<Topology>> make_circulant(const FamilyRequest& request) {
 }
 
 Result<std::unique_ptr<Topology>> make_empty(const FamilyRequest& request) {
-  GOSSAMER_TRY(reject_weight_rule("empty", request.weights, "every self weight is 1"));
+  GOSSAMER_TRY(reject_weight_rule("empty", request.weights, "every self weight is 1", kEqualShareRules));
   return apply_weights("empty", circulant(request.peers, {}, false), request.weights);
 }
 

@@ -42,16 +42,6 @@ void set_weight(std::vector<Edge>* edges, PeerId peer, double weight) {
   std::ranges::lower_bound(*edges, peer, {}, &Edge::peer)->weight = weight;
 }
 
-// Gives each edge the weight 1 / (1 + in-degree of its receiver).
-void weigh_by_in_degree(std::vector<Neighbourhood>& nodes) {
-  for (PeerId i = 0; i < nodes.size(); ++i) {
-    for (Edge& edge : nodes[i].in) {
-      edge.weight = 1 / static_cast<double>(1 + nodes[i].in.size());
-      set_weight(&nodes[edge.peer].out, i, edge.weight);
-    }
-  }
-}
-
 // Copies the weights that the graph lists to `nodes`. Returns for each peer whether it got a self weight.
 std::vector<char> apply_given_weights(const GraphSpec& graph, std::vector<Neighbourhood>& nodes) {
   std::vector<char> self_given(nodes.size(), 0);
@@ -62,6 +52,7 @@ std::vector<char> apply_given_weights(const GraphSpec& graph, std::vector<Neighb
       self_given[edge.to] = 1;
       continue;
     }
+    if (*edge.weight == 0) continue;  // there is no such edge
     set_weight(&nodes[edge.to].in, edge.from, *edge.weight);
     set_weight(&nodes[edge.from].out, edge.to, *edge.weight);
     if (graph.directed) continue;
@@ -100,7 +91,8 @@ Result<> check_stochastic(const std::string& name, const std::vector<Neighbourho
   return fail(
       Errc::invalid_argument,
       fmt::format("{}: the weights are not stochastic: the {} weights of peer {}, including its self "
-                  "weight, differ from a sum of 1 by {:.3g}; correct them, or remove the self weights",
+                  "weight, differ from a sum of 1 by {:.3g}; correct them, remove the self weights, or "
+                  "pass a graph without any weights to derive them from a rule",
                   name, by_columns ? "outgoing" : "incoming", peer_label(members, worst.peer), worst.error));
 }
 
@@ -111,7 +103,6 @@ Result<std::unique_ptr<Topology>> make_weighted(std::string name, const GraphSpe
   const bool by_columns = rule == WeightRule::column_stochastic;
   std::vector<Neighbourhood> nodes(by_rule.peer_count());
   for (PeerId i = 0; i < nodes.size(); ++i) nodes[i] = by_rule.at(0, i);
-  if (rule == WeightRule::row_stochastic && graph.directed) weigh_by_in_degree(nodes);
   const std::vector<char> self_given = apply_given_weights(graph, nodes);
 
   for (PeerId i = 0; i < nodes.size(); ++i) {
@@ -131,12 +122,19 @@ Result<std::unique_ptr<Topology>> make_weighted(std::string name, const GraphSpe
     }
     nodes[i].self_weight = std::max(0.0, 1 - sum);
   }
-  normalize_weights(nodes);
+  normalize_weights(nodes, by_columns);
   GOSSAMER_TRY(check_stochastic(name, nodes, rule, members));
   return std::make_unique<StoredGraph>(std::move(name), std::move(nodes));
 }
 
 }  // namespace
+
+bool declares_weights(WeightRule rule) {
+  return rule == WeightRule::given || rule == WeightRule::row_stochastic ||
+         rule == WeightRule::column_stochastic;
+}
+
+bool replaces_weights(WeightRule rule) { return rule != WeightRule::standard && !declares_weights(rule); }
 
 std::string describe(const EdgeSpec& edge, std::span<const PeerSpec> members) {
   const std::string ends = peer_label(members, edge.from) + ", " + peer_label(members, edge.to);
@@ -145,6 +143,10 @@ std::string describe(const EdgeSpec& edge, std::span<const PeerSpec> members) {
 
 std::optional<EdgeError> check_edges(const GraphSpec& graph, std::size_t peers, WeightRule weights,
                                      std::span<const PeerSpec> members) {
+  // Single edges may override this rule, as they may the standard one, if it still applies to another.
+  const auto lacks_weight = [](const EdgeSpec& edge) { return !edge.weight; };
+  const bool completes_weights =
+      weights == WeightRule::metropolis && std::ranges::any_of(graph.edges, lacks_weight);
   std::unordered_map<std::uint64_t, std::size_t> seen;
   seen.reserve(graph.edges.size() * 2);
   for (std::size_t i = 0; i < graph.edges.size(); ++i) {
@@ -169,20 +171,17 @@ std::optional<EdgeError> check_edges(const GraphSpec& graph, std::size_t peers, 
         message += ", because an edge connects both ways unless the graph has `directed: true`";
       return EdgeError{i, std::move(message)};
     }
-    if (edge.weight &&
-        !(std::isfinite(*edge.weight) && (*edge.weight > 0 || (*edge.weight == 0 && edge.from == edge.to))))
-      return EdgeError{
-          i, fmt::format(
-                 "the weight of edge {} must be positive and finite; use a mixing weight between 0 and 1",
-                 describe(edge, members))};
+    if (edge.weight && !std::isfinite(*edge.weight))
+      return EdgeError{i,
+                       fmt::format("the weight of edge {} must be finite; use a mixing weight such as 0.25",
+                                   describe(edge, members))};
     if (!edge.weight && weights == WeightRule::given)
       return EdgeError{
           i,
           fmt::format("edge {} has no weight, which weights: explicit requires; write [{}, {}, weight], or "
                       "remove `weights`",
                       describe(edge, members), peer_label(members, edge.from), peer_label(members, edge.to))};
-    if (edge.weight && weights != WeightRule::given && weights != WeightRule::standard &&
-        weights != WeightRule::metropolis && !only_completes_weights(weights))
+    if (edge.weight && replaces_weights(weights) && !completes_weights)
       return EdgeError{
           i, fmt::format("edge {} has a weight, which weights: {} does not allow; remove it, or remove "
                          "`weights`",
@@ -200,13 +199,14 @@ Result<std::unique_ptr<Topology>> make_explicit(std::string name, const GraphSpe
   pairs.reserve(graph.edges.size());
   bool has_weights = false;
   for (const auto& edge : graph.edges) {
-    if (edge.from != edge.to) pairs.emplace_back(edge.from, edge.to);
+    if (edge.from != edge.to && edge.weight != 0.0) pairs.emplace_back(edge.from, edge.to);
     if (edge.weight) has_weights = true;
   }
   auto rule = std::make_unique<AdjacencyRule>(peers, pairs, graph.directed);
+  // Explicit weights leave nothing of the underlying ones.
   const WeightRule underlying = weights == WeightRule::given ? WeightRule::standard : weights;
   GOSSAMER_TRY_ASSIGN(auto by_rule, apply_weights(name, std::move(rule), underlying));
-  if (!has_weights && !(graph.directed && weights == WeightRule::row_stochastic)) return by_rule;
+  if (!has_weights) return by_rule;
   return make_weighted(std::move(name), graph, weights, *by_rule, members);
 }
 

@@ -18,8 +18,13 @@ struct EdgeError {
   std::string message;
 };
 
-// Returns the first edge that has an endpoint out of range, is a duplicate, or has a missing or non-positive
-// weight. A self-loop sets a self weight, so it must have a weight, which may be zero.
+// Whether a rule states that the numbers of a graph or matrix are mixing weights.
+bool declares_weights(WeightRule rule);
+// Whether a rule derives all weights, and so leaves no room for given ones. The other rules complete them.
+bool replaces_weights(WeightRule rule);
+
+// Returns the first edge that has an endpoint out of range, is a duplicate, or has a missing or infinite
+// weight. A self-loop sets a self weight, so it must have a weight. The weight zero stands for no edge.
 std::optional<EdgeError> check_edges(const GraphSpec& graph, std::size_t peers, WeightRule weights,
                                      std::span<const PeerSpec> members);
 

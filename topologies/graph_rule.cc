@@ -104,6 +104,7 @@ class WeightedGraph final : public Topology {
 
   Neighbourhood at(Round, PeerId self) const override {
     GOSSAMER_CHECK(self < peer_count(), "peer rank is out of range for the topology");
+    if (rule_ == WeightRule::row_stochastic) return equal_shares_of_receivers(self);
     std::vector<PeerId> peers;
     graph_->senders(self, &peers);
     Neighbourhood local;
@@ -134,12 +135,24 @@ class WeightedGraph final : public Topology {
   }
 
  private:
+  Neighbourhood equal_shares_of_receivers(PeerId self) const {
+    Neighbourhood local;
+    local.self_weight = share_of_receiver(self);
+    std::vector<PeerId> peers;
+    graph_->senders(self, &peers);
+    for (const PeerId peer : peers) local.in.push_back({peer, local.self_weight});
+    graph_->receivers(self, &peers);
+    for (const PeerId peer : peers) local.out.push_back({peer, share_of_receiver(peer)});
+    return local;
+  }
+  double share_of_receiver(PeerId peer) const {
+    return 1.0 / static_cast<double>(1 + graph_->in_degree(peer));
+  }
+
   TopologyProperties compute_properties() const {
     double w = 0;
     switch (rule_) {
       case WeightRule::standard:
-      case WeightRule::row_stochastic:
-      case WeightRule::column_stochastic:
       case WeightRule::metropolis:
       case WeightRule::lazy:
         if (!has_equal_standard_weights()) return structure();
@@ -147,6 +160,8 @@ class WeightedGraph final : public Topology {
         if (rule_ == WeightRule::lazy) w /= 2;
         break;
       case WeightRule::uniform:
+      case WeightRule::row_stochastic:
+      case WeightRule::column_stochastic:
         if (!graph_->regular()) return structure();
         w = 1.0 / static_cast<double>(1 + graph_->max_degree());
         break;
@@ -163,7 +178,7 @@ class WeightedGraph final : public Topology {
 
   // Returns true if weights depend only on the sender's degree, as with uniform weights and directed graphs.
   bool uses_sender_degree() const {
-    return rule_ == WeightRule::uniform ||
+    return rule_ == WeightRule::uniform || rule_ == WeightRule::column_stochastic ||
            (graph_->directed() && (rule_ == WeightRule::standard || rule_ == WeightRule::lazy));
   }
   double self_weight(std::size_t self_degree) const {
@@ -200,8 +215,6 @@ class WeightedGraph final : public Topology {
 
 Result<std::unique_ptr<Topology>> apply_weights(std::string name, std::unique_ptr<GraphRule> graph,
                                                 WeightRule rule) {
-  // The directed families are regular, so their standard weights are doubly stochastic.
-  if (only_completes_weights(rule)) rule = WeightRule::standard;
   const bool undirected_only =
       rule == WeightRule::metropolis || rule == WeightRule::max_degree || rule == WeightRule::best_constant;
   if (graph->directed() && undirected_only)
@@ -234,8 +247,9 @@ Result<std::unique_ptr<Topology>> apply_weights(std::string name, std::unique_pt
   return std::make_unique<WeightedGraph>(std::move(name), std::move(graph), rule, constant);
 }
 
-Result<> reject_weight_rule(std::string_view family, WeightRule rule, std::string_view reason) {
-  if (rule == WeightRule::standard || only_completes_weights(rule)) return {};
+Result<> reject_weight_rule(std::string_view family, WeightRule rule, std::string_view reason,
+                            std::span<const WeightRule> equivalent) {
+  if (rule == WeightRule::standard || std::ranges::count(equivalent, rule) > 0) return {};
   return fail(Errc::invalid_argument, fmt::format("{} defines its own weights ({}); remove weights: {}",
                                                   family, reason, gossamer::name(rule)));
 }

@@ -33,6 +33,7 @@ class GraphRule {
   virtual void senders(PeerId self, std::vector<PeerId>* peers) const = 0;
   virtual void receivers(PeerId self, std::vector<PeerId>* peers) const { senders(self, peers); }
   virtual std::size_t out_degree(PeerId) const { return max_degree_; }
+  virtual std::size_t in_degree(PeerId self) const { return out_degree(self); }
   // Returns a value only for undirected graphs with a closed-form spectrum.
   virtual std::optional<LaplacianExtremes> laplacian() const { return std::nullopt; }
   // Returns the known properties of the mixing matrix that has `edge_weight` on every edge.
@@ -92,6 +93,7 @@ class AdjacencyRule final : public GraphRule {
   void senders(PeerId self, std::vector<PeerId>* peers) const override;
   void receivers(PeerId self, std::vector<PeerId>* peers) const override;
   std::size_t out_degree(PeerId self) const override { return out_.of(self).size(); }
+  std::size_t in_degree(PeerId self) const override { return (directed_ ? in_ : out_).of(self).size(); }
   // Returns true if the graph is (strongly) connected.
   bool connected() const;
 
@@ -115,12 +117,13 @@ class AdjacencyRule final : public GraphRule {
 Result<std::unique_ptr<Topology>> apply_weights(std::string name, std::unique_ptr<GraphRule> graph,
                                                 WeightRule rule);
 
-// Returns true for the rules that leave doubly stochastic graphs unchanged, and therefore suit any family.
-inline bool only_completes_weights(WeightRule rule) {
-  return rule == WeightRule::row_stochastic || rule == WeightRule::column_stochastic;
-}
+// The rules that give each peer equal shares of itself and its neighbours. They agree on a regular graph.
+inline constexpr WeightRule kEqualShareRules[] = {WeightRule::uniform, WeightRule::row_stochastic,
+                                                  WeightRule::column_stochastic};
 
-// Rejects the rules that would change the weights of a family that defines its own.
-Result<> reject_weight_rule(std::string_view family, WeightRule rule, std::string_view reason);
+// For a family that defines its own weights: rejects all rules but the default and the `equivalent` ones,
+// which would give the same weights.
+Result<> reject_weight_rule(std::string_view family, WeightRule rule, std::string_view reason,
+                            std::span<const WeightRule> equivalent = {});
 
 }  // namespace gossamer

@@ -213,7 +213,8 @@ class GridGroups final : public Topology {
 };
 
 Result<std::unique_ptr<Topology>> make_grid_groups(const FamilyRequest& request) {
-  GOSSAMER_TRY(reject_weight_rule("grid-groups", request.weights, "uniform within each group"));
+  GOSSAMER_TRY(
+      reject_weight_rule("grid-groups", request.weights, "uniform within each group", kEqualShareRules));
   GOSSAMER_TRY_ASSIGN(auto shape, read_shape("grid-groups", request, "base"));
   return std::make_unique<GridGroups>(std::move(shape));
 }

@@ -23,11 +23,52 @@ bool is_address(const std::string& name) {
          !name.ends_with('.');
 }
 
+bool has_only_zeros_and_ones(const GraphSpec& graph) {
+  return std::ranges::all_of(graph.edges, [](const EdgeSpec& edge) {
+    const double weight = edge.weight.value_or(1);
+    return weight == 0 || weight == 1;
+  });
+}
+
+// Whether each row, or each column, has the weight 1 exactly once. The identity does not count, because it
+// means the same as an adjacency matrix.
+bool is_also_stochastic(const GraphSpec& graph, std::size_t peers) {
+  std::unordered_map<PeerId, std::size_t> in_rows;
+  std::unordered_map<PeerId, std::size_t> in_columns;
+  bool has_edges = false;
+  for (const EdgeSpec& edge : graph.edges) {
+    if (!edge.weight) return false;
+    if (*edge.weight == 0) continue;
+    ++in_rows[edge.to];
+    ++in_columns[edge.from];
+    if (edge.from == edge.to) continue;
+    has_edges = true;
+    if (graph.directed) continue;
+    ++in_rows[edge.from];
+    ++in_columns[edge.to];
+  }
+  const auto has_one_each = [peers](const auto& counts) {
+    return counts.size() == peers &&
+           std::ranges::all_of(counts, [](const auto& ones) { return ones.second == 1; });
+  };
+  return has_edges && (has_one_each(in_rows) || has_one_each(in_columns));
+}
+
 }  // namespace
 
-bool replaces_weights(WeightRule rule) {
-  return rule != WeightRule::given && rule != WeightRule::standard && rule != WeightRule::row_stochastic &&
-         rule != WeightRule::column_stochastic;
+Result<> interpret_weights(GraphSpec* graph, std::size_t peers, RequestedRule rule) {
+  if (rule && declares_weights(*rule)) return {};
+  if (!rule || !replaces_weights(*rule)) {
+    if (!has_only_zeros_and_ones(*graph)) return {};
+    if (!rule && is_also_stochastic(*graph, peers))
+      return fail(Errc::invalid_argument,
+                  "a matrix of zeros and ones whose rows or columns sum to 1 could hold mixing weights, or "
+                  "only say where the edges are; set `weights` to row-stochastic, column-stochastic or "
+                  "explicit to mix with it as it is, or to standard to read it as an adjacency matrix");
+    std::erase_if(graph->edges, [](const EdgeSpec& edge) { return edge.weight == 0.0; });
+  }
+  remove_edge_weights(graph);
+  return {};
 }
 
 void remove_edge_weights(GraphSpec* graph) {
@@ -84,17 +125,16 @@ Result<TopologySpec> finish_import(TopologySpec spec, std::vector<std::size_t> e
                       "`host` attribute in node-link JSON, GraphML or GML",
                       origin, peer.name));
   auto& edges = spec.schedule[0].edges;
-  if (rule && replaces_weights(*rule)) {
-    std::vector<std::size_t> remaining;
-    for (std::size_t i = 0; i < edges.size(); ++i)
-      if (edges[i].from != edges[i].to) remaining.push_back(edge_offsets[i]);
-    edge_offsets = std::move(remaining);
-    remove_edge_weights(&spec.schedule[0]);
+  const std::vector<EdgeSpec> listed = edges;
+  if (const auto read = interpret_weights(&spec.schedule[0], spec.peers, rule); !read)
+    return fail(origin, read.error());
+  // The remaining edges are in their original order.
+  std::vector<std::size_t> remaining;
+  for (std::size_t i = 0; i < listed.size() && remaining.size() < edges.size(); ++i) {
+    const EdgeSpec& next = edges[remaining.size()];
+    if (listed[i].from == next.from && listed[i].to == next.to) remaining.push_back(edge_offsets[i]);
   }
-  // A graph built from an adjacency matrix has weight 1 on every edge, which is not a mixing weight.
-  if (rule != WeightRule::given &&
-      std::ranges::all_of(edges, [](const EdgeSpec& edge) { return edge.weight.value_or(1) == 1; }))
-    for (EdgeSpec& edge : edges) edge.weight.reset();
+  edge_offsets = std::move(remaining);
   const auto weighted =
       std::count_if(edges.begin(), edges.end(), [](const EdgeSpec& edge) { return edge.weight.has_value(); });
   if (weighted > 0 && static_cast<std::size_t>(weighted) == edges.size()) spec.weights = WeightRule::given;

@@ -24,8 +24,11 @@ Result<TopologySpec> read_gml(std::string_view text, const std::string& origin, 
 Result<TopologySpec> read_graphml(std::string_view text, const std::string& origin, RequestedRule rule);
 Result<TopologySpec> read_matrices(std::string_view data, const std::string& origin, RequestedRule rule);
 
-// Whether a rule derives all weights, and so replaces those of a file. The other rules complete them.
-bool replaces_weights(WeightRule rule);
+// Decides what the numbers of an imported graph or matrix mean, and removes them unless they are mixing
+// weights. Without a declaration (see declares_weights()), zeros and ones only say where the edges are.
+//
+// Errors: invalid_argument if there is no rule, and the zeros and ones also form a stochastic matrix.
+Result<> interpret_weights(GraphSpec* graph, std::size_t peers, RequestedRule rule);
 
 // Removes the weights of an edge list, and the self loops, which only carry a weight.
 void remove_edge_weights(GraphSpec* graph);

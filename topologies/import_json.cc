@@ -102,10 +102,19 @@ class NodeLinkReader {
     if (json_.contains("graph") && json_["graph"].is_object() && json_["graph"].contains("name") &&
         json_["graph"]["name"].is_string())
       spec_.name = json_["graph"]["name"].get<std::string>();
-    return finish_import(std::move(spec_), edge_offsets_, text_, origin_, rule);
+    return finish_import(std::move(spec_), edge_offsets_, text_, origin_, rule ? rule : rule_of_graph());
   }
 
  private:
+  // The graph's attribute `weights`, if it names a rule.
+  RequestedRule rule_of_graph() const {
+    const auto graph = json_.find("graph");
+    if (graph == json_.end() || !graph->is_object()) return std::nullopt;
+    const auto weights = graph->find("weights");
+    if (weights == graph->end() || !weights->is_string()) return std::nullopt;
+    return weight_rule(weights->get<std::string>());
+  }
+
   std::string edge_list_key() const { return json_.contains("links") ? "links" : "edges"; }
 
   // The position in the text of an entry of a top-level list, or 0 if it is unknown.
@@ -189,7 +198,8 @@ class NodeLinkReader {
         // Parallel links and loops in a physical network do not change which peers are neighbours.
         std::pair ends(edge.from, edge.to);
         if (!graph.directed && ends.first > ends.second) std::swap(ends.first, ends.second);
-        if (edge.from == edge.to || !unweighted.insert(ends).second) continue;
+        const bool is_plain_loop = edge.from == edge.to && !edge.weight;
+        if (is_plain_loop || !unweighted.insert(ends).second) continue;
       } else if (is_multigraph && json_[list][i].contains("key") && json_[list][i]["key"] != 0) {
         return invalid_at(list, i,
                           "the multigraph has weighted parallel edges; convert it with networkx.Graph(G)");

@@ -75,12 +75,6 @@ Result<TopologySpec> import_with_networkx(const char* format, std::string_view t
               fmt::format("{}: {}", origin, message.substr(message.find_first_not_of(":0123456789 "))));
 }
 
-bool is_adjacency_matrix(const GraphSpec& graph) {
-  return std::ranges::all_of(graph.edges, [](const EdgeSpec& edge) {
-    return edge.weight == 1 || (edge.from == edge.to && edge.weight == 0);
-  });
-}
-
 }  // namespace
 
 Result<TopologySpec> import_gml(std::string_view text, const std::string& origin) {
@@ -114,8 +108,8 @@ Result<TopologySpec> read_matrices(std::string_view data, const std::string& ori
     graph.directed = round["directed"].get<bool>();
     for (const auto& edge : round["edges"])
       graph.edges.push_back({edge[0].get<PeerId>(), edge[1].get<PeerId>(), edge[2].get<double>()});
-    if (replaces_weights(spec.weights) || (spec.weights != WeightRule::given && is_adjacency_matrix(graph)))
-      remove_edge_weights(&graph);
+    if (const auto read = interpret_weights(&graph, spec.peers, rule); !read)
+      return fail(origin, read.error());
   }
   if (const auto made = make_topology(spec); !made) return fail(origin, made.error());
   return spec;

@@ -147,8 +147,8 @@ class OrderedMatchings final : public Topology {
 };
 
 Result<std::unique_ptr<Topology>> make_matchings(const FamilyRequest& request) {
-  const WeightRule rule = request.weights == WeightRule::uniform ? WeightRule::standard : request.weights;
-  GOSSAMER_TRY(reject_weight_rule("matchings", rule, "1/2 each for the local and the received model"));
+  GOSSAMER_TRY(reject_weight_rule("matchings", request.weights,
+                                  "1/2 each for the local and the received model", kEqualShareRules));
   if (!request.options || !request.options->contains("order")) return Matchings::best(request.peers);
   std::vector<PeerId> order;
   for (const double rank : request.options->at("order")) order.push_back(static_cast<PeerId>(rank));

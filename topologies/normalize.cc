@@ -2,6 +2,7 @@
 
 #include <algorithm>
 #include <cmath>
+#include <optional>
 #include <queue>
 #include <tuple>
 
@@ -37,30 +38,33 @@ bool symmetrize(std::vector<Neighbourhood>& peers) {
 // spanning tree. Unlike Sinkhorn iteration, this is exact after one pass even if the graph mixes slowly.
 // Changes nothing if a weight would move by more than 1 %, because the imbalance is then not rounding error.
 void balance_flows(std::vector<Neighbourhood>& peers) {
-  using TreeEdge = std::tuple<double, PeerId, PeerId, bool>;  // weight, child, parent, child is the sender
+  // The magnitude of the weight, the weight, the child, the parent, and whether the child is the sender.
+  using TreeEdge = std::tuple<double, double, PeerId, PeerId, bool>;
   std::vector<TreeEdge> tree;
   std::priority_queue<TreeEdge> frontier;
   std::vector<bool> visited(peers.size());
   const auto visit = [&](PeerId peer) {
     visited[peer] = true;
-    for (const Edge& edge : peers[peer].in) frontier.emplace(edge.weight, edge.peer, peer, true);
-    for (const Edge& edge : peers[peer].out) frontier.emplace(edge.weight, edge.peer, peer, false);
+    for (const Edge& edge : peers[peer].in)
+      frontier.emplace(std::abs(edge.weight), edge.weight, edge.peer, peer, true);
+    for (const Edge& edge : peers[peer].out)
+      frontier.emplace(std::abs(edge.weight), edge.weight, edge.peer, peer, false);
   };
   for (PeerId root = 0; root < peers.size(); ++root) {
     if (!visited[root]) visit(root);
     while (!frontier.empty()) {
       const TreeEdge edge = frontier.top();
       frontier.pop();
-      if (visited[std::get<1>(edge)]) continue;
+      if (visited[std::get<2>(edge)]) continue;
       tree.push_back(edge);
-      visit(std::get<1>(edge));
+      visit(std::get<2>(edge));
     }
   }
   std::vector<Neighbourhood> balanced = peers;
   for (auto edge = tree.rbegin(); edge != tree.rend(); ++edge) {
-    const auto [weight, child, parent, child_sends] = *edge;
+    const auto [magnitude, weight, child, parent, child_sends] = *edge;
     const double excess = weight_sum(balanced[child].in) - weight_sum(balanced[child].out);
-    if (std::abs(excess) > 0.01 * weight) return;
+    if (std::abs(excess) > 0.01 * magnitude) return;
     if (child_sends)
       update_edge(balanced, child, parent, weight + excess);
     else
@@ -71,7 +75,7 @@ void balance_flows(std::vector<Neighbourhood>& peers) {
 
 }  // namespace
 
-void normalize_weights(std::vector<Neighbourhood>& peers) {
+void normalize_weights(std::vector<Neighbourhood>& peers, bool prefers_columns) {
   double row_error = 0;
   double column_error = 0;
   for (const Neighbourhood& peer : peers) {
@@ -83,14 +87,19 @@ void normalize_weights(std::vector<Neighbourhood>& peers) {
   if (!(rows && row_error > kWeightTolerance) && !(columns && column_error > kWeightTolerance)) return;
   if (rows && columns && !symmetrize(peers)) balance_flows(peers);
 
-  // Self weights absorb the remaining error. Scaling all edges first keeps them from becoming negative.
-  const auto edges = rows ? &Neighbourhood::in : &Neighbourhood::out;
-  double scale = 1;
-  for (const Neighbourhood& peer : peers) scale = std::max(scale, weight_sum(peer.*edges));
+  // Self weights absorb the remaining error. Scaling all edges first keeps those that are zero from becoming
+  // negative, and at zero if all peers have the same error.
+  const bool by_columns = columns && (prefers_columns || !rows);
+  const auto edges = by_columns ? &Neighbourhood::out : &Neighbourhood::in;
+  const auto is_zero = [](double weight) { return std::abs(weight) <= kInputTolerance; };
+  std::optional<double> scale;
+  for (const Neighbourhood& peer : peers)
+    if (is_zero(peer.self_weight)) scale = std::max(scale, std::optional(weight_sum(peer.*edges)));
   for (Neighbourhood& peer : peers) {
     for (auto* list : {&peer.in, &peer.out})
-      for (Edge& edge : *list) edge.weight /= scale;
-    peer.self_weight = std::max(0.0, 1 - weight_sum(peer.*edges));
+      for (Edge& edge : *list) edge.weight /= scale.value_or(1);
+    const double rest = 1 - weight_sum(peer.*edges);
+    peer.self_weight = is_zero(peer.self_weight) ? std::max(0.0, rest) : rest;
   }
 }
 

@@ -98,19 +98,19 @@ class OnePeerHypercube final : public Topology {
 };
 
 Result<std::unique_ptr<Topology>> make_exponential(const FamilyRequest& request) {
-  GOSSAMER_TRY(reject_weight_rule(
-      "one-peer-exponential", request.weights == WeightRule::uniform ? WeightRule::standard : request.weights,
-      "1/2 each for the local and the received model"));
+  GOSSAMER_TRY(reject_weight_rule("one-peer-exponential", request.weights,
+                                  "1/2 each for the local and the received model", kEqualShareRules));
   return std::make_unique<OnePeerExponential>(request.peers);
 }
 
 Result<std::unique_ptr<Topology>> make_one_peer_hypercube(const FamilyRequest& request) {
   GOSSAMER_TRY(require_power_of_two("one-peer-hypercube", request.peers, "base"));
   // For pairs, all these rules give the weight 1/2.
-  const bool same = request.weights == WeightRule::uniform || request.weights == WeightRule::metropolis ||
-                    request.weights == WeightRule::max_degree || request.weights == WeightRule::best_constant;
-  GOSSAMER_TRY(reject_weight_rule("one-peer-hypercube", same ? WeightRule::standard : request.weights,
-                                  "1/2 each for the local and the received model"));
+  constexpr WeightRule kEquivalent[] = {WeightRule::uniform,           WeightRule::row_stochastic,
+                                        WeightRule::column_stochastic, WeightRule::metropolis,
+                                        WeightRule::max_degree,        WeightRule::best_constant};
+  GOSSAMER_TRY(reject_weight_rule("one-peer-hypercube", request.weights,
+                                  "1/2 each for the local and the received model", kEquivalent));
   return std::make_unique<OnePeerHypercube>(request.peers);
 }
 

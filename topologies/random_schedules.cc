@@ -160,10 +160,10 @@ class RandomSchedule final : public Topology {
   TopologyProperties properties_;
 };
 
-Result<std::unique_ptr<Topology>> make_random_schedule(std::string_view name, const FamilyRequest& request,
-                                                       RandomSchedule::Rule rule, Shape shape,
-                                                       TopologyProperties properties) {
-  GOSSAMER_TRY(reject_weight_rule(name, request.weights, "equal on all edges"));
+Result<std::unique_ptr<Topology>> make_random_schedule(
+    std::string_view name, const FamilyRequest& request, RandomSchedule::Rule rule, Shape shape,
+    TopologyProperties properties, std::span<const WeightRule> equivalent = kEqualShareRules) {
+  GOSSAMER_TRY(reject_weight_rule(name, request.weights, "equal on all edges", equivalent));
   return std::make_unique<RandomSchedule>(name, request, shape, rule, std::move(properties));
 }
 
@@ -208,14 +208,16 @@ Result<std::unique_ptr<Topology>> make_epidemic_local(const FamilyRequest& reque
     return fail(Errc::invalid_argument,
                 fmt::format("epidemic-local supports at most {} peers; use family: epidemic", kMaxPeers));
   GOSSAMER_TRY_ASSIGN(const Shape shape, epidemic_shape("epidemic-local", request));
+  constexpr WeightRule kEquivalent[] = {WeightRule::row_stochastic};
   return make_random_schedule("epidemic-local", request, epidemic_local, shape,
-                              {.doubly_stochastic = shape.fanout + 1 >= request.peers});
+                              {.doubly_stochastic = shape.fanout + 1 >= request.peers}, kEquivalent);
 }
 Result<std::unique_ptr<Topology>> make_equidyn(const FamilyRequest& request) {
   if (!request.flag("directed"))
-    return make_random_schedule("equidyn", request, equidyn, {request.peers}, {.symmetric = true});
+    return make_random_schedule("equidyn", request, equidyn, {request.peers}, {.symmetric = true},
+                                /*equivalent=*/{});
   return make_random_schedule("equidyn", request, equidyn_directed, {request.peers},
-                              {.degree = std::min<std::size_t>(request.peers - 1, 1)});
+                              {.degree = std::min<std::size_t>(request.peers - 1, 1)}, /*equivalent=*/{});
 }
 
 }  // namespace

@@ -26,8 +26,7 @@ enum class WeightRule : std::uint8_t {
   max_degree,     // 1 / (1 + largest degree of the graph): the same for every edge; needs undirected edges
   lazy,           // (I + W) / 2 of the standard rule: no eigenvalue below 0
   best_constant,  // I - a L for the Laplacian L and the optimal a; self weights may be <= 0; undirected only
-  // These two equal `standard` on undirected graphs. On directed ones, they choose the omitted edge and self
-  // weights so that each row or column sums to 1.
+  // These two keep given weights, and choose the omitted self weights so that each row or column sums to 1.
   row_stochastic,     // 1 / (1 + in-degree of the receiver); also permits averaging that shifts the mean
   column_stochastic,  // 1 / (1 + out-degree of the sender)
   given,              // `weights: explicit` in files: each edge is [from, to, weight]

@@ -287,8 +287,10 @@ class ChocoPerEdge final : public Choco {
     std::vector<Edge> counterparts;
     for (Edge& out : unmatched_) {
       if (mixes_only_pairs_ && out.peer != in.peer) continue;
-      const double weight = std::min(in.weight, out.weight);
-      if (weight <= kWeightTolerance) continue;
+      // Negative weights occur only in symmetric matrices, where the reverse edge matches them.
+      const double weight =
+          in.weight < 0 ? std::clamp(out.weight, in.weight, 0.0) : std::clamp(out.weight, 0.0, in.weight);
+      if (std::abs(weight) <= kWeightTolerance) continue;
       counterparts.push_back({out.peer, weight});
       in.weight -= weight;
       out.weight -= weight;

@@ -9,6 +9,7 @@
 #include "gossip/algorithms.h"
 #include "gossip/requirements.h"
 #include "topologies/analysis/check.h"
+#include "topologies/normalize.h"
 #include "topologies/repair.h"
 
 namespace gossamer {
@@ -22,13 +23,10 @@ Weights required_weights(const Algorithm& algorithm, WeightRule rule) {
   return algorithm.weights;
 }
 
-// Returns a round and a peer whose edges do not meet `required`.
-std::optional<std::pair<Round, PeerId>> find_violation(const Topology& topology, Weights required) {
+// Returns the first round and peer for whose edges `matches` is true.
+template <class Predicate>
+std::optional<std::pair<Round, PeerId>> find_first(const Topology& topology, const Predicate& matches) {
   constexpr std::size_t kAperiodicRounds = 64;
-  if (required == Weights::any) return {};
-  const TopologyProperties known = topology.properties();
-  if (known.doubly_stochastic == true && (required != Weights::symmetric || known.symmetric == true))
-    return {};
   const std::size_t rounds = topology.period() != 0 ? topology.period() : kAperiodicRounds;
   // An aperiodic family may sample its whole graph for every peer.
   const std::size_t cost = topology.period() != 0 ? 1 : topology.peer_count();
@@ -36,11 +34,20 @@ std::optional<std::pair<Round, PeerId>> find_violation(const Topology& topology,
   for (Round round = 0; round < rounds; ++round)
     for (PeerId peer = 0; peer < topology.peer_count(); ++peer) {
       const Neighbourhood edges = topology.at(round, peer);
-      if (!satisfies(edges, required)) return std::pair(round, peer);
+      if (matches(edges)) return std::pair(round, peer);
       work += cost * (1 + edges.in.size());
       if (work > kMaxGraphWork) return {};
     }
   return {};
+}
+
+// Returns a round and a peer whose edges do not meet `required`.
+std::optional<std::pair<Round, PeerId>> find_violation(const Topology& topology, Weights required) {
+  if (required == Weights::any) return {};
+  const TopologyProperties known = topology.properties();
+  if (known.doubly_stochastic == true && (required != Weights::symmetric || known.symmetric == true))
+    return {};
+  return find_first(topology, [required](const Neighbourhood& edges) { return !satisfies(edges, required); });
 }
 
 struct MissingPath {
@@ -122,6 +129,55 @@ std::vector<Remedy> graph_remedies(const ExchangeOptions& run, const Algorithm& 
   return remedies;
 }
 
+// Only a listed edge can have a negative weight.
+bool has_negative_edge(const TopologySpec& spec) {
+  for (const GraphSpec& graph : spec.schedule)
+    for (const EdgeSpec& edge : graph.edges)
+      if (edge.from != edge.to && edge.weight.value_or(0) < 0) return true;
+  return false;
+}
+
+std::optional<Conflict> negative_edge_conflict(const ExchangeOptions& run, const Algorithm& algorithm,
+                                               const Topology& topology) {
+  if (algorithm.weights == Weights::any || !has_negative_edge(run.topology)) return {};
+  const auto reason = [&](std::string_view why) {
+    return fmt::format("topology {} has negative weights on edges, {}", topology.name(), why);
+  };
+  if (run.membership.mode == MembershipMode::elastic)
+    return Conflict{reason("which cannot be passed on when a peer leaves an elastic run"),
+                    {set_key("membership.mode", "fixed")}};
+  if (run.synchronization.backup_workers > 0)
+    return Conflict{reason("which cannot be rescaled when backup workers drop a model"),
+                    {remove_key("synchronization.backup_workers")}};
+  if (algorithm.weights == Weights::doubly && find_violation(topology, Weights::symmetric))
+    return Conflict{reason(fmt::format("which {} supports only in a symmetric matrix", algorithm.name)),
+                    {set_key("algorithm", "d-psgd")}};
+  return {};
+}
+
+// Push-sum divides by a weight that starts at 1, and is mixed like a model. It stays there if the rows sum to
+// 1. Otherwise it stays positive only if no weight is negative and no row is empty.
+std::optional<Conflict> push_sum_weight_conflict(const ExchangeOptions& run, const Algorithm& algorithm,
+                                                 const Topology& topology) {
+  const auto lists_edges = [](const GraphSpec& graph) { return !graph.edges.empty(); };
+  if (algorithm.weights != Weights::columns || std::ranges::none_of(run.topology.schedule, lists_edges) ||
+      !find_violation(topology, Weights::doubly))
+    return {};
+  const auto violation = find_first(topology, [](const Neighbourhood& edges) {
+    const auto is_negative = [](const Edge& edge) { return edge.weight < 0; };
+    if (edges.self_weight < -kInputTolerance || std::ranges::any_of(edges.in, is_negative)) return true;
+    return edges.in.empty() && edges.self_weight <= 0;
+  });
+  if (!violation) return {};
+  return Conflict{
+      .reason =
+          fmt::format("{} divides each model by its push-sum weight, which may reach 0, because in round "
+                      "{} of {} the incoming weights of peer {} are all zero or partly negative",
+                      algorithm.name, violation->first, topology.name(),
+                      peer_label(run.topology.members, violation->second)),
+      .advice = "give that peer a positive self weight and no negative weights, or make the rows sum to 1"};
+}
+
 }  // namespace
 
 std::optional<Conflict> mixing_weights_conflict(const ExchangeOptions& run, const Topology& topology) {
@@ -129,7 +185,10 @@ std::optional<Conflict> mixing_weights_conflict(const ExchangeOptions& run, cons
   if (algorithm == nullptr) return {};
   const Weights required = required_weights(*algorithm, run.topology.weights);
   const auto violation = find_violation(topology, required);
-  if (!violation) return {};
+  if (!violation) {
+    if (auto conflict = negative_edge_conflict(run, *algorithm, topology)) return conflict;
+    return push_sum_weight_conflict(run, *algorithm, topology);
+  }
   const auto [round, peer] = *violation;
   const Neighbourhood edges = topology.at(round, peer);
   double incoming = edges.self_weight;

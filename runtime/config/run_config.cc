@@ -228,6 +228,7 @@ void drop_unused_weights(TopologySpec& topology, IneffectiveKeys& ineffective) {
   bool weighted = topology.weights != WeightRule::standard;
   topology.weights = WeightRule::standard;
   for (GraphSpec& graph : topology.schedule) {
+    std::erase_if(graph.edges, [](const EdgeSpec& edge) { return edge.weight == 0.0; });
     for (EdgeSpec& edge : graph.edges) {
       if (edge.weight) weighted = true;
       edge.weight.reset();

@@ -147,7 +147,7 @@ TEST(TopologyYaml, ReportsErrorLocations) {
       {"peers: 4\ngraph:\n  edges:\n    - [0, 1]\n    - [1, 4]\n", "t.yaml:5:", "valid ranks are 0 to 3"},
       {"peers: 4\ngraph:\n  edges:\n    - [0, 1]\n    - [1, 0]\n", "t.yaml:5:", "duplicates edge 1"},
       {"peers: 4\ngraph:\n  edges:\n    - [2, 2]\n", "t.yaml:4:", "itself"},
-      {"peers: 4\ngraph: {edges: [[0, 1, -1]]}\nweights: explicit\n", "t.yaml:2:", "positive and finite"},
+      {"peers: 4\ngraph: {edges: [[0, 1, 0.25]]}\nweights: metropolis\n", "t.yaml:2:", "does not allow"},
       {"peers: 4\ngraph: {edges: [[0, 1]]}\nweights: explicit\n", "t.yaml:2:", "has no weight"},
       {"peers: 4\ngraph: {edges: [[0]]}\n", "t.yaml:2:", "[from, to]"},
       {"peers: 4\ngraph: {edges: 3}\n", "t.yaml:2:", "list of [from, to]"},
@@ -304,7 +304,7 @@ TEST(EdgeList, RejectsMalformedLines) {
       {"0 1 0.5\n1 0 0.25\n", "f:2:1:", "opposite direction"},
       {"0 99999999999\n", "f:1:3:", "not a valid rank"},
       {"959075021\n0 1\n", "f:", "exceed the limit"},
-      {"0 1 nan\n", "f:1:1:", "positive and finite"},
+      {"0 1 nan\n", "f:1:1:", "must be finite"},
   };
   for (const auto& bad : cases) rejects(import_edge_list, bad);
 }

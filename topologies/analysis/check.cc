@@ -2,12 +2,14 @@
 
 #include <fmt/format.h>
 #include <algorithm>
+#include <array>
 #include <cmath>
 #include <numeric>
 #include <vector>
 
 #include "base/random.h"
 #include "topologies/analysis/prediction.h"
+#include "topologies/normalize.h"
 #include "topologies/spectrum.h"
 
 namespace gossamer {
@@ -25,16 +27,27 @@ std::size_t sample_size(const Topology& topology) {
   return std::clamp(kEntries / per_round, kMinRounds, kMaxRounds);
 }
 
+// Returns the mean.
+double remove_mean(std::vector<double>* x) {
+  const double mean = std::accumulate(x->begin(), x->end(), 0.0) / static_cast<double>(x->size());
+  for (auto& value : *x) value -= mean;
+  return mean;
+}
+
 // The mixing matrices of consecutive rounds. forward() multiplies by their product P, and backward() by P^T.
 struct Rounds {
   std::size_t peers = 0;
   std::vector<MixingMatrix> matrices;
+  // Each doubly stochastic matrix W stands for J + gain (W - J). Over many rounds, P - J would otherwise
+  // vanish in the rounding error of J.
+  double gain = 1;
 
   void forward(std::vector<double>* x) const {
     std::vector<double> y;
     for (const MixingMatrix& matrix : matrices) {
       matrix.apply(*x, &y);
       std::swap(*x, y);
+      amplify(x);
     }
   }
   void backward(std::vector<double>* x) const {
@@ -42,7 +55,13 @@ struct Rounds {
     for (auto matrix = matrices.rbegin(); matrix != matrices.rend(); ++matrix) {
       matrix->apply_transposed(*x, &y);
       std::swap(*x, y);
+      amplify(x);
     }
+  }
+  void amplify(std::vector<double>* x) const {
+    if (gain == 1) return;
+    const double mean = remove_mean(x);
+    for (double& value : *x) value = mean + gain * value;
   }
   std::vector<double> dense() const {  // row-major product
     std::vector<double> product(peers * peers);
@@ -56,11 +75,6 @@ struct Rounds {
     return product;
   }
 };
-
-void remove_mean(std::vector<double>* x) {
-  const double mean = std::accumulate(x->begin(), x->end(), 0.0) / static_cast<double>(x->size());
-  for (auto& value : *x) value -= mean;
-}
 
 double norm(const std::vector<double>& x) {
   return std::sqrt(std::inner_product(x.begin(), x.end(), x.begin(), 0.0));
@@ -137,9 +151,14 @@ class TopologyChecker {
     if (doubly && n_ > 1 && !rounds_.matrices.empty())
       report_.prediction = predict_mixing(rounds_.matrices, options_.eta);
     const double contraction = doubly ? report_.beta : report_.second_eigenvalue_modulus;
-    report_.spectral_gap = n_ == 1 ? 1 : 1 - contraction;
     const auto period = static_cast<double>(std::max<std::size_t>(report_.period, 1));
-    report_.per_round_gap = 1 - std::pow(std::max(0.0, 1 - report_.spectral_gap), 1 / period);
+    // So far, the spectrum includes Rounds::gain.
+    const double amplification = std::pow(rounds_.gain, period);
+    report_.beta /= amplification;
+    report_.second_eigenvalue_modulus /= amplification;
+    report_.residual /= amplification;
+    report_.spectral_gap = n_ == 1 ? 1 : 1 - contraction / amplification;
+    report_.per_round_gap = n_ == 1 ? 1 : 1 - std::pow(contraction, 1 / period) / rounds_.gain;
     return std::move(report_);
   }
 
@@ -222,6 +241,7 @@ class TopologyChecker {
       for (const auto& [j, weight] : matrix.row(i)) {
         row_sum += weight;
         column_sums[j] += weight;
+        if (weight < 0) has_negative_edge_ = true;
         if (!report_.symmetric) continue;
         const Edge* const reverse = find_entry(matrix, j, i);
         report_.symmetric = reverse != nullptr && std::abs(reverse->weight - weight) <= 1e-12;
@@ -276,7 +296,8 @@ class TopologyChecker {
     }
     if (report_.period == 0) return mean_square_spectrum();
     find_exact_round();
-    if (report_.window == 1 && report_.period == 1 && undirected_) {
+    // With negative edges, 1 need not be the largest eigenvalue, as reversible_spectrum() assumes.
+    if (report_.window == 1 && report_.period == 1 && undirected_ && !has_negative_edge_) {
       if (const auto scale = symmetrizing_scale(); !scale.empty()) return reversible_spectrum(scale);
     }
     return general_spectrum();
@@ -309,35 +330,45 @@ class TopologyChecker {
     return {};
   }
 
-  // Finds the first round after which two random vectors are constant. Unless the product is J, this happens
-  // with probability zero, so two vectors are a sufficient test.
+  // Follows two random vectors through a period, and finds the first round after which they are constant.
+  // Unless the product is J, this happens with probability zero, so two vectors are a sufficient test. If
+  // they only become very small, sets Rounds::gain instead.
+  //
+  // Weights may have been rounded, so "constant" allows for kInputTolerance. Any mixing gets there in the
+  // end, so the vectors must do it in one jump.
   void find_exact_round() {
+    constexpr double kSmall = 100 * kInputTolerance;
     if (!report_.column_stochastic || !report_.row_stochastic) return;
     Random random(0x65786163, Purpose::topology);
-    std::vector<double> first(n_);
-    std::vector<double> second(n_);
-    std::vector<double> mixed;
-    for (std::size_t i = 0; i < n_; ++i) {
-      first[i] = random.uniform() - 0.5;
-      second[i] = random.uniform() - 0.5;
-    }
-    remove_mean(&first);
-    remove_mean(&second);
-    const auto largest = [](const std::vector<double>& x) {
-      double maximum = 0;
-      for (const double value : x) maximum = std::max(maximum, std::abs(value));
-      return maximum;
+    std::array<std::vector<double>, 2> vectors;
+    for (std::vector<double>& x : vectors)
+      for (std::size_t i = 0; i < n_; ++i) x.push_back(random.uniform() - 0.5);
+    // Returns the distance from consensus, and scales it to 1.
+    const auto rescale = [&vectors] {
+      for (std::vector<double>& x : vectors) remove_mean(&x);
+      const double distance = std::hypot(norm(vectors[0]), norm(vectors[1]));
+      for (std::vector<double>& x : vectors)
+        for (double& value : x) value /= distance;
+      return distance;
     };
+    rescale();
+    double log_distance = 0;  // relative to the start
+    std::vector<double> mixed;
     for (std::size_t round = 0; round < rounds_.matrices.size(); ++round) {
-      rounds_.matrices[round].apply(first, &mixed);
-      std::swap(first, mixed);
-      rounds_.matrices[round].apply(second, &mixed);
-      std::swap(second, mixed);
-      if (largest(first) <= 1e-12 && largest(second) <= 1e-12) {
+      for (std::vector<double>& x : vectors) {
+        rounds_.matrices[round].apply(x, &mixed);
+        std::swap(x, mixed);
+      }
+      const double before = std::exp(log_distance);
+      const double factor = rescale();
+      if (factor <= kInputTolerance || (before >= kSmall && before * factor <= kInputTolerance)) {
         report_.rounds_to_consensus = round + 1;
         return;
       }
+      log_distance += std::log(factor);
     }
+    const auto rounds = static_cast<double>(rounds_.matrices.size());
+    if (rounds > 1) rounds_.gain = std::max(1.0, std::exp((std::log(kSmall) - log_distance) / rounds));
   }
 
   // Solves the detailed balance equations W_ij pi_j = W_ji pi_i and returns sqrt(pi), which symmetrizes W by
@@ -387,6 +418,7 @@ class TopologyChecker {
       report_.lambda_min = values.smallest;
       report_.lambda_min_residual = values.smallest_residual;
       if (!report_.connected) report_.beta = report_.second_eigenvalue_modulus = 1;
+      if (report_.rounds_to_consensus) report_.beta = report_.second_eigenvalue_modulus = 0;
     } else {
       GOSSAMER_TRY(beta_by_lanczos());
     }
@@ -472,6 +504,7 @@ class TopologyChecker {
   TopologyReport report_;
   Rounds rounds_;
   bool undirected_ = true;  // the union of all rounds is undirected
+  bool has_negative_edge_ = false;
   std::size_t min_out_degree_ = static_cast<std::size_t>(-1);
   std::size_t max_out_degree_ = 0;
   std::size_t out_edges_ = 0;

@@ -37,7 +37,7 @@ def to_node_link(graph: "nx.Graph") -> dict:
     return {
         "directed": graph.is_directed(),
         "multigraph": graph.is_multigraph(),
-        "graph": {"name": graph.name},
+        "graph": {"name": graph.name, "weights": str(graph.graph.get("weights"))},
         "nodes": [
             {"id": node} | {key: data[key] for key in ("host", "port", "gpu", "env", "slots") if key in data}
             for node, data in graph.nodes(data=True)

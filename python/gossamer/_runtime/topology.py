@@ -9,24 +9,23 @@ import copy
 import functools
 import hashlib
 import json
+import math
 import os
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy
 from numpy.typing import NDArray
 
-from .._core import PLACEMENT_KEYS, Group, parse_yaml
+from .._core import PLACEMENT_KEYS, WEIGHT_RULES, Group, interpret_weights, parse_yaml
 from .._core import Topology as NativeTopology
 from .errors import ConfigError
 from .validate import load_network, to_json, to_plain, typed
 
 if TYPE_CHECKING:
     import networkx
-
-_RULES_THAT_KEEP_WEIGHTS = (None, "standard", "explicit", "row-stochastic", "column-stochastic")
 
 
 class Topology:
@@ -47,17 +46,22 @@ class Topology:
       other nodes are ranked in insertion order. Strings become the peers' names, and the node
       attributes ``host``, ``port``, ``gpu`` and ``env`` place the peers, as in a topology file.
       The edge attribute ``weight`` is the mixing weight; a rule such as ``weights="metropolis"``
-      replaces it. Results show the graph's ``name`` with a hash of its edges, unless you pass
-      ``name``.
+      replaces it, and may also be an attribute of the graph. Results show the graph's ``name`` with
+      a hash of its edges, unless you pass ``name``.
     - A matrix of shape ``(peers, peers)``, as an array, tensor, sparse array or nested list.
-      ``W[i, j]`` is the weight that peer ``i`` gives to peer ``j``. If all weights are 1, it is an
-      adjacency matrix and gets the standard weights, unless you pass ``weights="explicit"``.
+      ``W[i, j]`` is the weight that peer ``i`` gives to peer ``j``. A matrix of zeros and ones is
+      an adjacency matrix and gets the standard weights, unless ``weights`` is ``"explicit"``,
+      ``"row-stochastic"`` or ``"column-stochastic"``. If it is also stochastic, you must pass one of
+      these or a rule such as ``"standard"``.
     - A sequence of graphs or matrices, one per round, which repeats.
+    - A function that takes the number of a round, and returns any of these. The result is the schedule
+      of its first ``rounds`` graphs, which repeats.
     - Another ``Topology``.
 
     Args:
         source: The graph, in one of the forms above.
         peers: The number of peers. A family without it adapts to the run, but cannot be analysed.
+        rounds: For a function, and required there: the number of rounds to evaluate.
         **options: Further keys of a topology file, such as ``weights``, ``seed``, ``name`` or the options of
             the family.
 
@@ -66,8 +70,17 @@ class Topology:
         TypeError: ``source`` has an unsupported type.
     """
 
-    def __init__(self, source: Any, peers: int | None = None, **options: Any) -> None:
-        section = _to_section(source, options.get("weights"))
+    def __init__(
+        self, source: Any, peers: int | None = None, *, rounds: int | None = None, **options: Any
+    ) -> None:
+        if callable(source):
+            of_schedule = {key: options.pop(key) for key in ("name", "allow_disconnected") if key in options}
+            section = _evaluate(source, peers, rounds, options)
+            options = of_schedule
+        elif rounds is not None:
+            raise ConfigError("`rounds` applies only to a topology function; remove it")
+        else:
+            section = _to_section(source, options.get("weights"))
         self._label = ""
         if "file" in section:
             self._label = Path(section["file"]).stem
@@ -87,6 +100,8 @@ class Topology:
         if _is_graph(source) and source.name:
             # networkx keeps the name when a graph is edited, so the name alone would merge different runs.
             self._label = f"{source.name} ({self._digest()})"
+        elif callable(source):
+            self._label = f"{topology_label(source)} ({self._digest()})"
 
     def _digest(self) -> str:
         return hashlib.sha256(_to_json(self._config).encode()).hexdigest()[:6]
@@ -168,7 +183,8 @@ class Topology:
         """Returns the graph of one round, with the ranks as nodes and the edge attribute ``weight``.
 
         It is a ``DiGraph`` unless the weights are symmetric. Self weights that follow from the other weights
-        are left out. Listed peers have their ``name``, ``host``, ``port``, ``gpu`` and ``env`` as attributes.
+        are left out, unless they are negative. Listed peers have their ``name``, ``host``, ``port``, ``gpu``
+        and ``env`` as attributes. The graph has the attribute ``weights`` if its weights need a declaration.
         """
         import networkx
 
@@ -177,6 +193,10 @@ class Topology:
         row_sums = numpy.bincount([v for _, v in edges], list(edges.values()))
         graph_type = networkx.DiGraph if directed else networkx.Graph
         graph = graph_type(name=str(self))
+        if self._config.get("weights") == "row-stochastic":
+            graph.graph["weights"] = "row-stochastic"
+        elif {weight for (u, v), weight in edges.items() if u != v} == {1}:
+            graph.graph["weights"] = "explicit"
         listed = self.to_config()["peers"]
         if isinstance(listed, list):
             graph.add_nodes_from(enumerate(listed))
@@ -184,7 +204,9 @@ class Topology:
             graph.add_nodes_from(range(self.peers))
         # Importers infer a missing self weight from the row sum, which is wrong for a push-sum matrix.
         graph.add_weighted_edges_from(
-            (u, v, weight) for (u, v), weight in edges.items() if u != v or abs(row_sums[v] - 1) > 1e-9
+            (u, v, weight)
+            for (u, v), weight in edges.items()
+            if u != v or weight < 0 or abs(row_sums[v] - 1) > 1e-9
         )
         return graph
 
@@ -351,9 +373,44 @@ def _to_section(source: Any, weights: str | None = None) -> dict[str, Any]:
         raise ConfigError(
             "all rounds of a topology must have the same peers; add idle peers as isolated nodes"
         )
-    schedule = [_round_section(item, ranks, weights) for item in rounds]
     graphs = [item for item in rounds if _is_graph(item)]
-    return {"peers": _list_peers(graphs, ranks) or len(ranks), "schedule": schedule}
+    section: dict[str, Any] = {"peers": _list_peers(graphs, ranks) or len(ranks)}
+    if weights is None and (weights := _rule_of_graphs(graphs)):
+        section["weights"] = weights
+    section["schedule"] = [_round_section(item, ranks, weights) for item in rounds]
+    return section
+
+
+def _evaluate(
+    function: Callable[[int], Any], peers: int | None, rounds: int | None, options: dict[str, Any]
+) -> dict[str, Any]:
+    """Returns the keys of a topology file with the weights that a run gets from a topology function."""
+    if rounds is None or rounds < 1:
+        raise ConfigError("a topology function never ends; pass a positive number of `rounds` to Topology()")
+    schedule = []
+    rule = "explicit"
+    for round in range(rounds):
+        try:
+            graph = Topology(function(round), peers, **options)
+            edges = graph._native.edges(round)
+        except ConfigError as error:
+            raise ConfigError(f"round {round} of the topology function: {error}") from None
+        peers = graph.peers
+        if graph._config.get("weights") == "row-stochastic":
+            rule = "row-stochastic"
+        schedule.append({"edges": sorted(map(list, edges)), "directed": True})
+    return {"peers": peers, "schedule": schedule, "weights": rule}
+
+
+def _rule_of_graphs(graphs: list[Any]) -> str | None:
+    """Returns the weight rule that networkx graphs have as their attribute ``weights``, if any."""
+    attributes = {str(graph.graph.get("weights")) for graph in graphs}
+    rules = sorted(attributes.intersection(WEIGHT_RULES))
+    if len(rules) > 1:
+        raise ConfigError(
+            f"the rounds differ in their attribute `weights`: {rules}; pass `weights` to choose"
+        )
+    return rules[0] if rules else None
 
 
 def _round_section(item: Any, ranks: dict[Any, int], weights: str | None) -> dict[str, Any]:
@@ -362,15 +419,10 @@ def _round_section(item: Any, ranks: dict[Any, int], weights: str | None) -> dic
         edges, directed = _graph_edges(item, ranks)
     else:
         edges, directed = _matrix_edges(item)
-    is_adjacency = all(w in (None, 1) or (u == v and w == 0) for u, v, w in edges)
-    if weights not in _RULES_THAT_KEEP_WEIGHTS or (is_adjacency and weights != "explicit"):
-        edges = list({(u, v, None) for u, v, _ in edges if u != v})
-    entries: list[list[float]] = []
-    for sender, receiver, weight in edges:
-        if weight is None:
-            entries.append([sender, receiver])
-        else:
-            entries.append([sender, receiver, float(weight)])
+    edges = interpret_weights(edges, directed, len(ranks), weights and str(weights))
+    # The parallel links of a multigraph are one edge.
+    entries: list[list[float]] = [list(ends) for ends in {(u, v) for u, v, w in edges if w is None}]
+    entries += [[u, v, w] for u, v, w in edges if w is not None]
     # Sorting makes the config identical on peers that inserted the edges in different orders.
     return {"edges": sorted(entries), "directed": directed}
 
@@ -449,10 +501,20 @@ def _assign_ranks(item: Any) -> dict[Any, int]:
 
 def _graph_edges(graph: Any, ranks: dict[Any, int]) -> tuple[list[tuple[int, int, Any]], bool]:
     """Returns ``(sender, receiver, weight)`` for each edge, and whether the edges are directed."""
-    edges = [(ranks[u], ranks[v], weight) for u, v, weight in graph.edges(data="weight")]
+    edges = [(ranks[u], ranks[v], _to_weight(weight)) for u, v, weight in graph.edges(data="weight")]
     if not graph.is_directed():
         edges = [(min(u, v), max(u, v), weight) for u, v, weight in edges]
     return edges, graph.is_directed()
+
+
+def _to_weight(attribute: Any) -> float | None:
+    """An attribute that is not a number becomes NaN, which is an error unless a rule replaces it."""
+    if attribute is None:
+        return None
+    try:
+        return float(attribute)
+    except (TypeError, ValueError):
+        return math.nan
 
 
 def _matrix_edges(matrix: NDArray[Any]) -> tuple[list[tuple[int, int, Any]], bool]:
@@ -462,5 +524,5 @@ def _matrix_edges(matrix: NDArray[Any]) -> tuple[list[tuple[int, int, Any]], boo
     if not directed:
         used = numpy.tril(used)
     receivers, senders = numpy.nonzero(used)
-    weights = matrix[receivers, senders]
+    weights = matrix[receivers, senders].astype(float)
     return list(zip(senders.tolist(), receivers.tolist(), weights.tolist(), strict=True)), directed

@@ -246,7 +246,7 @@ class TestTopology:
 
     def test_unit_weights_can_be_explicit(self):
         shift = np.roll(np.eye(3), 1, axis=0)
-        assert_close(Topology(shift).matrices(), [(shift + np.eye(3)) / 2])
+        assert_close(Topology(shift, weights="standard").matrices(), [(shift + np.eye(3)) / 2])
         assert_close(Topology(shift, weights="explicit").matrices(), [shift])
 
     def test_edges_can_be_sets_and_views(self):
@@ -258,7 +258,7 @@ class TestTopology:
     def test_adjacency_matrix_ignores_the_weight_attribute(self):
         karate, cycle = nx.karate_club_graph(), nx.cycle_graph(3, nx.DiGraph)
         assert_close(Topology(nx.to_numpy_array(karate, weight=None).T).matrices(), [metropolis(karate)])
-        assert Topology(nx.to_numpy_array(cycle, weight=None).T) == Topology(cycle)
+        assert Topology(nx.to_numpy_array(cycle, weight=None).T, weights="standard") == Topology(cycle)
 
     def test_is_a_value(self, tmp_path):
         base = Topology("base", 9, k=2)

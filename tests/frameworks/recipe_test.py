@@ -104,7 +104,7 @@ def test_count_of_another_member_sizes_no_allocation(count, sequences):
 
 
 def load_corpus(text, tokenizer, piece_characters):
-    recipe = runpy.run_path(RECIPE)
+    recipe = runpy.run_path(str(RECIPE))
     recipe["read_pieces"].__globals__["PIECE_CHARACTERS"] = piece_characters
     args = argparse.Namespace(text=text, context=CONTEXT, validation_size=VALIDATION_SIZE)
     return recipe["Corpus"](args, tokenizer)
@@ -140,7 +140,7 @@ def test_pieces_yield_the_tokens_of_the_whole_text(tmp_path, has_start_token, pi
 )
 def test_no_piece_is_long(tmp_path, text):
     (tmp_path / "book.txt").write_text(text)
-    read_pieces = runpy.run_path(RECIPE)["read_pieces"]
+    read_pieces = runpy.run_path(str(RECIPE))["read_pieces"]
     read_pieces.__globals__["PIECE_CHARACTERS"] = 100
     pieces = list(read_pieces(tmp_path / "book.txt"))
     assert "".join(pieces) == text and max(map(len, pieces)) <= 200
@@ -149,7 +149,7 @@ def test_no_piece_is_long(tmp_path, text):
 def test_points_to_the_example_for_chats(monkeypatch, capsys):
     monkeypatch.setattr(sys, "argv", ["fine_tune.py", "chats.jsonl"])
     with pytest.raises(SystemExit):
-        runpy.run_path(RECIPE, run_name="__main__")
+        runpy.run_path(str(RECIPE), run_name="__main__")
     assert str(CHAT_RECIPE.relative_to(ROOT)) in capsys.readouterr().err
 
 

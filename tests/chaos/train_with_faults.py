@@ -24,7 +24,9 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 BUILD_DIR = Path(os.environ.get("BUILD_UNDER_TEST", ROOT / "build/release"))
-sys.path[1:1] = map(str, [BUILD_DIR / "tests/python/site", ROOT / "tests/network", ROOT / "benchmarks"])
+sys.path[1:1] = map(
+    str, [BUILD_DIR / "tests/python/site", ROOT / "tests/network", ROOT / "benchmarks", ROOT / "tests"]
+)
 
 import peer  # noqa: E402
 import safetensors.torch  # noqa: E402
@@ -32,8 +34,7 @@ import sites  # noqa: E402
 import torch  # noqa: E402
 import workloads  # noqa: E402
 from cluster import PROCESS_FAULTS, Cluster  # noqa: E402
-
-import gossamer  # noqa: E402
+from launching import launch  # noqa: E402
 
 MIN_PEERS, MAX_PEERS = 4, 8
 ELASTIC = {
@@ -160,7 +161,7 @@ def undisturbed_losses(recipe: peer.Recipe, corpus: workloads.Corpus) -> list[fl
     losses = []
     for seed in range(REFERENCE_SEEDS):
         own = dataclasses.replace(recipe, seed=seed, directory=recipe.directory / f"undisturbed-{seed}")
-        losses.append(gossamer.launch(peer.train, MAX_PEERS, own, corpus)[0])
+        losses.append(launch(peer.train, MAX_PEERS, own, corpus)[0])
     return losses
 
 
@@ -186,7 +187,7 @@ def main() -> int:
     torch.set_num_threads(1)
     corpus, rng = workloads.Corpus(), random.Random(args.seed)
     peer.save_foreign_run(corpus, directory / "warm-up")  # triggers slow imports, so that forks need not
-    gossamer.launch(peer.save_foreign_run, args.node_size, corpus, directory / "foreign", args.node_size)
+    launch(peer.save_foreign_run, args.node_size, corpus, directory / "foreign", args.node_size)
     gc.freeze()
 
     steps, settings = round(60 * args.minutes / args.step_time), {"algorithm": args.algorithm}

@@ -9,12 +9,12 @@ import pytest
 import torch
 from accelerate import Accelerator
 from accelerate.utils import GradientAccumulationPlugin
+from launching import launch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 from transformers import Trainer, TrainingArguments
 
-from gossamer import launch
 from gossamer.integrations.accelerate import GossipAccelerator
 from gossamer.integrations.lightning import GossipStrategy
 from gossamer.integrations.transformers import GossipTrainer

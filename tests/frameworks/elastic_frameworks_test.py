@@ -16,6 +16,7 @@ import psutil
 import pytest
 import torch
 from accelerate.data_loader import BatchSamplerShard
+from launching import launch
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 from transformers import TrainerCallback, TrainingArguments
 
@@ -139,11 +140,11 @@ def test_survives_crash_and_preemption(train, tmp_path, monkeypatch):
 
     monkeypatch.chdir(tmp_path)
     crash, preemption = {12: signal.SIGKILL}, {23: signal.SIGTERM}
-    assert gossamer.launch(supervise, 2, [[preemption], [crash, preemption]]) == [
+    assert launch(supervise, 2, [[preemption], [crash, preemption]]) == [
         [130],
         [-signal.SIGKILL, 130],
     ]
-    assert gossamer.launch(supervise, 2, [[{}], [{}]]) == [[0], [0]]
+    assert launch(supervise, 2, [[{}], [{}]]) == [[0], [0]]
 
     records = [json.loads(line) for line in Path("log.jsonl").read_text().splitlines()]
     steps = [record for record in records if "lr" in record]
@@ -178,8 +179,8 @@ def test_fixed_members_may_be_separate_jobs(train, algorithm, tmp_path, monkeypa
     monkeypatch.chdir(tmp_path)
     monkeypatch.delitem(SETTINGS, "membership")
     monkeypatch.setitem(SETTINGS, "algorithm", algorithm)
-    assert gossamer.launch(attempt, 2, {3: signal.SIGTERM}) == [130, 130]
-    assert gossamer.launch(attempt, 2, {}) == [0, 0]
+    assert launch(attempt, 2, {3: signal.SIGTERM}) == [130, 130]
+    assert launch(attempt, 2, {}) == [0, 0]
     assert torch.load("weight-0") == torch.load("weight-1")
     log = Path("log.jsonl").read_text()
     steps = [record for record in map(json.loads, log.splitlines()) if "lr" in record]
@@ -187,7 +188,7 @@ def test_fixed_members_may_be_separate_jobs(train, algorithm, tmp_path, monkeypa
     assert len({record["batch"] for record in steps}) == len(steps)
     if algorithm != "ad-psgd":  # whose peers share the steps
         assert sorted(record["step"] for record in steps) == sorted(2 * list(range(12)))
-    assert gossamer.launch(attempt, 2, {}) == [0, 0]
+    assert launch(attempt, 2, {}) == [0, 0]
     assert Path("log.jsonl").read_text().count('"lr"') == len(steps)
 
 
@@ -195,7 +196,7 @@ def test_fixed_members_may_be_separate_jobs(train, algorithm, tmp_path, monkeypa
 def test_requires_max_steps(train, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     with pytest.raises(gossamer.Error, match=r"ConfigError: .*use max_steps"):
-        gossamer.launch(run_member, 2, train, {}, max_steps=-1)
+        launch(run_member, 2, train, {}, max_steps=-1)
 
 
 @pytest.mark.long_except("with_trainer")
@@ -204,7 +205,7 @@ def test_resuming_at_max_steps_does_not_train(train, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setitem(SETTINGS, "checkpoint", {"every": "3 steps"})
     for _ in range(2):
-        gossamer.launch(run_member, 2, train, {}, max_steps=3)
+        launch(run_member, 2, train, {}, max_steps=3)
         assert Path("log.jsonl").read_text().count('"lr"') == 2 * 3
 
 
@@ -227,8 +228,8 @@ def test_warns_if_resuming_shuffles_anew(train, options, warns, tmp_path, monkey
         return sum("shuffles its data anew" in str(item.message) for item in caught)
 
     monkeypatch.chdir(tmp_path)
-    assert gossamer.launch(count_warnings, 2, 2) == [0, 0]
-    assert gossamer.launch(count_warnings, 2, 4) == [warns, 0]
+    assert launch(count_warnings, 2, 2) == [0, 0]
+    assert launch(count_warnings, 2, 4) == [warns, 0]
 
 
 @pytest.mark.parametrize("kind", ["plateau", "frequency"])
@@ -244,7 +245,7 @@ def test_rejects_schedules_that_members_could_disagree_on(kind, tmp_path, monkey
     monkeypatch.chdir(tmp_path)
     remedy = "depends only on the step" if kind == "plateau" else "frequency=1"
     with pytest.raises(gossamer.Error, match=f"ConfigError: .*{remedy}"):
-        gossamer.launch(run_member, 2, train, {})
+        launch(run_member, 2, train, {})
 
 
 @pytest.mark.long
@@ -256,7 +257,7 @@ def test_trainer_continues_epoch_after_resuming(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setitem(SETTINGS, "checkpoint", {"every": "3 steps"})
     for steps in 3, 5:
-        gossamer.launch(run_member, 2, train, {}, steps=steps)
+        launch(run_member, 2, train, {}, steps=steps)
 
 
 class Stream(IterableDataset):
@@ -305,7 +306,7 @@ def test_shards_ordered_data_and_continues_after_restart(train, options, tmp_pat
         for r in range(2)
     ]
     for first, last in (0, 5), (5, 14):
-        gossamer.launch(run_member, 2, train, {}, max_steps=last, **options)
+        launch(run_member, 2, train, {}, max_steps=last, **options)
         assert batches_by_member() == [shard[first * per_step : last * per_step] for shard in shards]
 
 
@@ -355,7 +356,7 @@ def test_balanced_members_use_each_sample_once(train, options, tmp_path, monkeyp
     monkeypatch.setitem(SETTINGS, "checkpoint", {"every": "5 steps"})
     monkeypatch.setitem(SETTINGS, "balance", [[0, [3, 1]], [7, [1, 3]]])
     for last in 5, 28:
-        gossamer.launch(run_member, 2, train, {}, max_steps=last, **options)
+        launch(run_member, 2, train, {}, max_steps=last, **options)
     batches = dealt_batches()
     first, second = batches[: len(SAMPLES)], batches[len(SAMPLES) :]
     assert sorted(first) == sorted(second) and len(set(first)) == len(SAMPLES)
@@ -384,7 +385,7 @@ def test_balanced_trainer_takes_over_the_samples_of_a_crashed_member(tmp_path, m
     monkeypatch.chdir(tmp_path)
     monkeypatch.setitem(SETTINGS, "membership", {"mode": "elastic"})
     monkeypatch.setitem(SETTINGS, "balance", "auto")
-    assert gossamer.launch(supervise, 2) == [0, -signal.SIGKILL]
+    assert launch(supervise, 2) == [0, -signal.SIGKILL]
     used = set(dealt_batches())
     assert len(used) >= 2 * 24 and used == {str(sample["labels"][None]) for sample in data[: len(used)]}
 
@@ -402,7 +403,7 @@ def test_balanced_member_cannot_read_more_than_its_share(tmp_path, monkeypatch):
 
     monkeypatch.chdir(tmp_path)
     monkeypatch.setitem(SETTINGS, "balance", [3, 1])
-    gossamer.launch(run_member, 2, train, {})
+    launch(run_member, 2, train, {})
 
 
 @pytest.mark.long
@@ -422,7 +423,7 @@ def test_balanced_members_read_a_stream_at_their_own_pace_and_say_so(tmp_path, m
         for r in range(2)
     ]
     for first, last in (0, 5), (5, 14):
-        assert gossamer.launch(count_warnings, 2, last) == [1, 0]
+        assert launch(count_warnings, 2, last) == [1, 0]
         assert batches_by_member() == [shards[0][3 * first : 3 * last], shards[1][first:last]]
 
 
@@ -430,7 +431,7 @@ def test_balanced_members_of_an_invited_job_ignore_its_spare_ranks(tmp_path, mon
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("GOSSAMER_INVITED", "1")
     monkeypatch.setitem(SETTINGS, "balance", [[0, [3, 1, 0, 0]]])
-    gossamer.launch(run_member, 2, with_trainer, {}, max_steps=5, gradient_accumulation_steps=2)
+    launch(run_member, 2, with_trainer, {}, max_steps=5, gradient_accumulation_steps=2)
     assert [len(batches) for batches in batches_by_member()] == [15, 5]
 
 
@@ -446,7 +447,7 @@ def test_rejoining_member_does_not_replay_ordered_data(tmp_path, monkeypatch):
 
     monkeypatch.chdir(tmp_path)
     options = {"shuffle": False, "max_steps": 9, "data": [{"labels": x} for x in torch.rand(200, 1)]}
-    gossamer.launch(supervise, 2)
+    launch(supervise, 2)
     first, second = batches_by_member()
     assert len(second) > 3 and len({*first, *second}) == len(first) + len(second)
 
@@ -500,7 +501,7 @@ def test_member_trains_while_a_replacement_reads_its_stream(train, tmp_path, mon
 
     monkeypatch.chdir(tmp_path)
     monkeypatch.setitem(SETTINGS, "membership", {"mode": "elastic"})
-    gossamer.launch(supervise, 2)
+    launch(supervise, 2)
 
 
 @pytest.mark.long_except("distributed", "unsharded")
@@ -519,7 +520,7 @@ def test_custom_samplers(kind, tmp_path, monkeypatch):
 
     monkeypatch.chdir(tmp_path)
     monkeypatch.setitem(SETTINGS, "shard_data", kind != "unsharded")
-    gossamer.launch(run, 2)
+    launch(run, 2)
     batches = batches_by_member()
     if kind == "generator":
         assert not set(batches[0]) & set(batches[1])
@@ -548,7 +549,7 @@ def test_accelerate_shards_only_the_stated_training_data(tmp_path, monkeypatch):
         accelerator.end_training()
 
     monkeypatch.chdir(tmp_path)
-    gossamer.launch(run_member, 2, train, {})
+    launch(run_member, 2, train, {})
 
 
 @pytest.mark.parametrize("exact_length", [False, True])
@@ -588,7 +589,7 @@ def test_warns_about_absent_members(max_peers, shuffle, warns, tmp_path, monkeyp
     monkeypatch.setitem(
         SETTINGS, "membership", {**SETTINGS["membership"], "max_peers": max_peers, "last_call": "1s"}
     )
-    gossamer.launch(run_member, 2, train, {})
+    launch(run_member, 2, train, {})
 
 
 def test_shuffled_loaders_are_independent_unless_seeded_alike(tmp_path, monkeypatch):
@@ -602,7 +603,7 @@ def test_shuffled_loaders_are_independent_unless_seeded_alike(tmp_path, monkeypa
         accelerator.end_training()
 
     monkeypatch.chdir(tmp_path)
-    gossamer.launch(run_member, 2, train, {})
+    launch(run_member, 2, train, {})
 
 
 @pytest.mark.parametrize("intended", [False, True])
@@ -627,7 +628,7 @@ def test_setup_code_after_automatic_resume(intended, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setitem(SETTINGS, "membership", {"mode": "elastic"})
     for _ in range(2):
-        gossamer.launch(run_member, 1, train, {})
+        launch(run_member, 1, train, {})
 
 
 class TrainerStopper(TrainerCallback):
@@ -654,7 +655,7 @@ def test_job_that_stopped_early_is_finished(train, options, membership, algorith
     def trained_steps(total):
         log = Path("log.jsonl")
         log.write_text("")
-        gossamer.launch(lambda: run_member(train, {}, max_steps=total, **options), 2)
+        launch(lambda: run_member(train, {}, max_steps=total, **options), 2)
         return {record["step"] for record in map(json.loads, log.read_text().splitlines()) if "lr" in record}
 
     monkeypatch.chdir(tmp_path)
@@ -674,7 +675,7 @@ def test_finished_trainer_job_keeps_its_results(tmp_path, monkeypatch):
             model.owner.save_state()
 
     def run_job(total, saves=True):
-        gossamer.launch(lambda: run_member(train, {}, total=total, saves=saves), 2)
+        launch(lambda: run_member(train, {}, total=total, saves=saves), 2)
         return {path.name: json.loads(path.read_text()) for path in Path("out").glob("*.json")}
 
     monkeypatch.chdir(tmp_path)
@@ -693,7 +694,7 @@ def test_lightning_member_saves_to_its_own_path(tmp_path, monkeypatch):
 
     monkeypatch.chdir(tmp_path)
     monkeypatch.delitem(SETTINGS, "membership")
-    gossamer.launch(lambda: run_member(with_lightning, {}, max_steps=2, callbacks=[Saver()]), 2)
+    launch(lambda: run_member(with_lightning, {}, max_steps=2, callbacks=[Saver()]), 2)
     assert sorted(path.name for path in Path().glob("member-*")) == ["member-0.ckpt", "member-1.ckpt"]
 
 
@@ -706,7 +707,7 @@ def test_invited_lightning_member_keeps_its_store_on_loopback(tmp_path, monkeypa
         return {each.laddr.ip for each in psutil.Process().net_connections() if each.status == "LISTEN"}
 
     monkeypatch.chdir(tmp_path)
-    assert gossamer.launch(run, 2) == [{"127.0.0.1"}] * 2
+    assert launch(run, 2) == [{"127.0.0.1"}] * 2
     assert "listens on all addresses" not in "".join(capfd.readouterr())
 
 
@@ -718,7 +719,7 @@ def test_member_with_another_tokenizer_is_named(tmp_path, monkeypatch, capfd):
 
     monkeypatch.chdir(tmp_path)
     monkeypatch.setitem(SETTINGS, "membership", {"mode": "elastic"})
-    gossamer.launch(run, 3)
+    launch(run, 3)
     pairs = re.findall(
         r"peer (\d)\].*tokenizer differs between this peer and peer (\d)", capfd.readouterr().out
     )

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
+import launching
 import lightning
 import timm.optim
 import torch
@@ -82,7 +83,7 @@ def rank():
 
 def launch(function, peers=2):
     gc.freeze()  # a collection in a forked peer would otherwise copy the pages of all imported libraries
-    return gossamer.launch(function, peers)
+    return launching.launch(function, peers)
 
 
 def run(job, peers=2):

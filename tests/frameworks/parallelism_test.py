@@ -7,6 +7,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from accelerate import DistributedType, PartialState
+from launching import launch
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor.parallel import ColwiseParallel, parallelize_module
 from torch.nn.parallel import DistributedDataParallel
@@ -78,7 +79,7 @@ def test_rejects_the_parallelism_of_the_script(tmp_path):
                 with pytest.raises(gossamer.ConfigError, match=message):
                     start(model)
 
-    gossamer.launch(run, 2)
+    launch(run, 2)
 
 
 def test_fixed_run_rejects_a_framework_that_has_overlooked_its_launcher():
@@ -91,4 +92,4 @@ def test_fixed_run_rejects_a_framework_that_has_overlooked_its_launcher():
         accelerator.prepare(torch.nn.Linear(4, 4))
 
     with pytest.raises(gossamer.Error, match=r"ConfigError: the run has 2 processes, but the framework"):
-        gossamer.launch(run, 2)
+        launch(run, 2)

@@ -13,10 +13,9 @@ from pathlib import Path
 
 import pytest
 import stopped_job
+from launching import launch
 from safetensors.torch import load_file
 from stopped_job import LR, SIGNAL_AFTER, TOTAL, Job
-
-from gossamer import launch
 
 for name in "accelerate", "lightning", "transformers":  # once, and not in every fork
     importlib.import_module(f"gossamer.integrations.{name}")

@@ -9,12 +9,11 @@ pytest.register_assert_rewrite("helpers")
 ON_GPU = os.environ.get("TEST_DEVICE") == "cuda"
 
 if ON_GPU:
+    import launching
     from helpers import devices
 
-    import gossamer
-
     server = devices.ForkServer()
-    gossamer.launch = server.launch
+    launching.launch = server.launch
 
 
 @pytest.fixture

@@ -15,6 +15,8 @@ import time
 import warnings
 from pathlib import Path
 
+from launching import launch
+
 import on_cpus  # isort: skip
 import pytest
 import safetensors.torch
@@ -123,7 +125,7 @@ def on_nodes(function, size=2, nodes=NODES):
 
     with contextlib.ExitStack() as holders:
         ports = [str(holders.enter_context(reserve_port()).getsockname()[1]) for _ in range(nodes)]
-        return gossamer.launch(run, nodes * size, ports)
+        return launch(run, nodes * size, ports)
 
 
 def assert_close(actual, expected, atol=1e-5):
@@ -151,7 +153,7 @@ def test_trains_like_hsdp_then_gossips_resumes_and_exports():
         return train(config)
 
     runs, resumed = on_nodes(lambda: train(recipe("out"))), on_nodes(resume)
-    references = gossamer.launch(lambda: train(with_hsdp(recipe("hsdp"))), 4)
+    references = launch(lambda: train(with_hsdp(recipe("hsdp"))), 4)
     first, last = runs[0], runs[-1]
     assert_starts_like_hsdp(runs, references)
 
@@ -206,7 +208,7 @@ def test_resumes_with_another_number_of_processes_per_node(mode):
         return train(config)
 
     on_nodes(save)
-    references = gossamer.launch(lambda: train(with_hsdp(continued("hsdp", "saved"))), 4)
+    references = launch(lambda: train(with_hsdp(continued("hsdp", "saved"))), 4)
     runs = on_nodes(lambda: resume("out"), size=1, nodes=4)
     for run, reference in zip(runs, references, strict=True):
         assert_close(run.batches, reference.batches, atol=0)
@@ -239,7 +241,7 @@ def test_invited_nodes_keep_their_data_positions_to_themselves(monkeypatch):
 @pytest.mark.long
 def test_checkpoints_are_interchangeable_with_those_of_hsdp():
     on_nodes(lambda: train(recipe("gossip")))
-    references = gossamer.launch(lambda: train(with_hsdp(continued("hsdp", "gossip"))), 4)
+    references = launch(lambda: train(with_hsdp(continued("hsdp", "gossip"))), 4)
     assert list(references[0].weights) == list(range(SAVED_STEP + 1, STEPS + 1))
     shutil.rmtree(f"gossip/checkpoint/step-{SAVED_STEP}/gossamer_peer_state")
 
@@ -278,7 +280,7 @@ def test_other_meshes_start_like_hsdp(monkeypatch, size, tensor_parallel, replic
     initialize = dist.init_process_group  # with offload, torchtitan would name the CPU's backend twice
     monkeypatch.setattr(dist, "init_process_group", lambda backend, **options: initialize("gloo", **options))
     runs = on_nodes(lambda: train(configured("out")), size)
-    references = gossamer.launch(lambda: train(with_hsdp(configured("hsdp"))), NODES * size)
+    references = launch(lambda: train(with_hsdp(configured("hsdp"))), NODES * size)
     assert_starts_like_hsdp(runs, references)
     assert_close(runs[0].final, runs[-1].final, atol=0)
 
@@ -442,7 +444,7 @@ def test_final_checkpoint_has_the_data_position_of_an_absent_node():
         return config
 
     on_nodes(train_and_lose_node_1, size=1)
-    _, returned = gossamer.launch(lambda: train(with_hsdp(resume())), NODES)
+    _, returned = launch(lambda: train(with_hsdp(resume())), NODES)
     assert_close(returned.batches[total + 1], torch.load("batches")[saved_at + 1], atol=0)
 
 
@@ -529,7 +531,7 @@ def test_unsupported_recipes_are_errors():
             train(recipe("out"))
 
     on_nodes(run, size=1)
-    gossamer.launch(run_in_one_world, 2)
+    launch(run_in_one_world, 2)
 
 
 def test_installed_release_is_the_newest_tested_one():
@@ -554,7 +556,7 @@ def test_command_of_the_example():
     Path("main.py").write_text(SCRIPT)
     launcher = ["gossamer", "run", "--peers=2", "--nproc-per-node=1", "--"]
     command = [*launcher, sys.executable, "main.py", "--module=main", "--config=small"]
-    path = os.pathsep.join([os.environ["PYTHONPATH"], str(Path(__file__).parent)])
+    path = os.pathsep.join([os.environ["PYTHONPATH"], *map(str, Path(__file__).parents[:2])])
     subprocess.run(command, env={**os.environ, "PYTHONPATH": path}, check=True)
     _, report = transformers.AutoModelForCausalLM.from_pretrained(
         f"outputs/checkpoint/step-{STEPS}", output_loading_info=True

@@ -16,6 +16,7 @@ import numpy
 import pytest
 import torch
 from helpers.training import long, scalar_model, sgd
+from launching import launch
 from safetensors.numpy import load_file
 from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader, DistributedSampler
@@ -135,7 +136,7 @@ def test_total_is_accurate_with_processes_that_hardly_compute():
         session.finish(model)
         return session.stats()["steps_taken"]
 
-    assert sum(gossamer.launch(run, 4)) == pytest.approx(4 * 1000, rel=0.01)
+    assert sum(launch(run, 4)) == pytest.approx(4 * 1000, rel=0.01)
 
 
 @pytest.mark.long
@@ -649,7 +650,7 @@ def test_processes_finish_the_job_of_a_stopped_one(tmp_path):
         session.finish(model)
         return session.stats()["steps_taken"], float(model.mean())
 
-    taken, weights = zip(*gossamer.launch(run, 4), strict=True)
+    taken, weights = zip(*launch(run, 4), strict=True)
     assert taken[2] < 30 and sum(taken) >= 4 * (300 - 6)
     assert weights == pytest.approx([sum(taken) / 4] * 4, rel=1e-4)
 
@@ -672,7 +673,7 @@ def test_processes_of_a_node_follow_the_job_together(mode):
         return numbers
 
     ahead = multiprocessing.Event()
-    fast, fast_twin, slow, slow_twin = gossamer.launch(run, 4)
+    fast, fast_twin, slow, slow_twin = launch(run, 4)
     assert (fast, slow) == (fast_twin, slow_twin) and fast[-1] == slow[-1] == 39
     assert len(set(fast)) < len(fast) and len(fast) + len(slow) >= 2 * (40 - 2)
 
@@ -734,7 +735,7 @@ def test_nodes_give_up_a_checkpoint_if_one_process_blocks(tmp_path, monkeypatch)
         return gossip.stats()["steps_taken"], model.weight.detach().numpy()
 
     monkeypatch.setattr(TrainingState, "update_model", block_once)
-    steps, weights = zip(*gossamer.launch(run, 4), strict=True)
+    steps, weights = zip(*launch(run, 4), strict=True)
     assert blocked.is_set()
     numpy.testing.assert_allclose(weights, (steps[0] + 2 * steps[2]) / 2, atol=1e-3)
 

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 import torch
 from helpers.training import assert_close, flat, raises, sgd
+from launching import launch
 from pairwise import pairwise
 from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
@@ -21,7 +22,6 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 from torchdata.stateful_dataloader.sampler import StatefulDistributedSampler
 
 import gossamer
-from gossamer import launch
 from gossamer._state.dealing import Deal
 
 NOMINAL, EPOCHS, BATCH = 4, 2, 2

@@ -34,10 +34,11 @@ from helpers.training import (
     sgd,
     train,
 )
+from launching import launch
 from torch import nn
 from torch.utils.data import DataLoader
 
-from gossamer import Error, GossipDataParallel, launch, node_group, simulate
+from gossamer import Error, GossipDataParallel, node_group, simulate
 
 FORCED = {"membership": {"force_restart": True}}
 

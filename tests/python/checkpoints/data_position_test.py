@@ -12,13 +12,13 @@ import pytest
 import torch
 from helpers.processes import LOST, run_peers
 from helpers.training import raises, sgd
+from launching import launch
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
 from torchdata.stateful_dataloader import StatefulDataLoader
 from torchdata.stateful_dataloader.sampler import StatefulDistributedSampler
 
 import gossamer
-from gossamer import launch
 
 SAMPLES, EPOCHS, PEERS = 24, 2, 2  # 6 batches of 2 per peer and epoch
 

@@ -22,11 +22,11 @@ from helpers.training import (
     train,
     train_in_loop,
 )
+from launching import launch
 from torch import nn
 from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDataset
 
 import gossamer
-from gossamer import launch
 
 both_modes = pytest.mark.parametrize("mode", ["fixed", "elastic"])
 

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import numpy
 import pytest
+from launching import launch
 
 import gossamer
 
@@ -35,7 +36,7 @@ def run(prepare=lambda session: None, out="branch", total=12, peers=2, **setting
             session.finish(model)
         return history
 
-    return gossamer.launch(train, peers)
+    return launch(train, peers)
 
 
 def reading(path):

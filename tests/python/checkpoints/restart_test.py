@@ -19,6 +19,7 @@ import pytest
 import safetensors.numpy
 import torch
 from helpers.training import adamw, assert_close, assert_identical, flat, join, mlp, raises, rank, sgd, train
+from launching import launch
 from pairwise import pairwise
 from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
@@ -26,7 +27,6 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 from torchdata.stateful_dataloader.sampler import StatefulDistributedSampler
 
 import gossamer
-from gossamer import launch
 
 SAMPLES, BATCH, EPOCHS, PEERS = 24, 2, 3, 2
 EPOCH_STEPS = SAMPLES // BATCH // PEERS

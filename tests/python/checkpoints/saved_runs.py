@@ -2,7 +2,7 @@
 
 Add a generation for each release, and whenever checkpoints gain state. After `tests/run`:
 
-    PYTHONPATH=build/release/tests/python/site build/python/bin/python \
+    PYTHONPATH=build/release/tests/python/site:tests build/python/bin/python \
         tests/python/checkpoints/saved_runs.py NAME
 
 Never change or remove a generation, or change what this script computes: they stand for the users' runs.
@@ -20,6 +20,7 @@ from pathlib import Path
 
 import numpy
 import torch
+from launching import launch
 from torch import nn
 
 import gossamer
@@ -120,7 +121,7 @@ def main():
 
     for case in SETTINGS:
         with tempfile.TemporaryDirectory() as directory:
-            uninterrupted = gossamer.launch(train, PEERS, case, directory, resumes=False)
+            uninterrupted = launch(train, PEERS, case, directory, resumes=False)
             (manifest,) = Path(directory).glob("*/manifest.json")
             shutil.copytree(manifest.parent, generation / case)
         (generation / case / "expected.json").write_text(json.dumps(uninterrupted, indent=1) + "\n")

@@ -18,10 +18,10 @@ from helpers.training import (
     train,
     train_in_loop,
 )
+from launching import launch
 from torch import nn
 
 import gossamer
-from gossamer import launch
 
 pytestmark = pytest.mark.quick
 

@@ -16,6 +16,7 @@ from helpers.elastic_job import wait_until
 from helpers.nodes import needs_fsdp, on_nodes, replicate, shard, unwrapped
 from helpers.processes import FORK, TIMEOUT_S, run_peers
 from helpers.training import join, loss_of, mlp, rank, sgd, train
+from launching import launch
 
 import gossamer
 from gossamer import _core
@@ -117,7 +118,7 @@ def test_plain_loop_saves_during_a_long_evaluation():
         time.sleep(TIMEOUT_S)
 
     with pytest.raises(SystemExit, match="143"):
-        gossamer.launch(run, 1)
+        launch(run, 1)
     assert safetensors.numpy.load_file("out/model-0-step-1.safetensors")["model"].all()
 
 
@@ -143,8 +144,8 @@ def test_epoch_loop_saves_during_a_long_evaluation():
         return rates
 
     with pytest.raises(SystemExit, match="130"):
-        gossamer.launch(run, 2, True)
-    assert gossamer.launch(run, 2, False) == [[0.05] * 3] * 2
+        launch(run, 2, True)
+    assert launch(run, 2, False) == [[0.05] * 3] * 2
 
 
 @pytest.mark.parametrize("call", ["gradient", "finish"])
@@ -247,8 +248,8 @@ def test_long_numpy_step_is_cut_short_only_before_its_update():
         return steps, model[0]
 
     with pytest.raises(SystemExit, match="130"):
-        gossamer.launch(run, 1, True)
-    assert gossamer.launch(run, 1, False) == [([3, 4], 1 + 2 + 3 + 4 + 5)]
+        launch(run, 1, True)
+    assert launch(run, 1, False) == [([3, 4], 1 + 2 + 3 + 4 + 5)]
 
 
 def call_afterwards(owner, name, action):
@@ -345,8 +346,8 @@ def test_process_saves_if_a_stop_fails_a_collective_of_its_script(is_plain):
             for _ in range(5) if is_plain else gossip.steps(5):
                 train(model, optimizer, 1)
 
-    gossamer.launch(run, 2)
-    loaded = gossamer.launch(lambda: load_stopped(gossamer.node_group(2), shard, is_plain), 2)
+    launch(run, 2)
+    loaded = launch(lambda: load_stopped(gossamer.node_group(2), shard, is_plain), 2)
     torch.testing.assert_close(loaded, [whole(mlp())] * 2)
 
 

@@ -5,6 +5,7 @@ import subprocess
 
 import numpy
 import pytest
+from launching import launch
 
 import gossamer
 
@@ -41,4 +42,4 @@ def test_named_job_uses_the_working_directory_of_each_host(tmp_path):
             session.finish(model)
             return str(session.output_dir)
 
-    assert gossamer.launch(train, 2) == [str(tmp_path / f"{rank}/out") for rank in range(2)]
+    assert launch(train, 2) == [str(tmp_path / f"{rank}/out") for rank in range(2)]

@@ -5,9 +5,8 @@ import shutil
 
 import pytest
 from helpers.training import raises
+from launching import launch
 from saved_runs import GENERATIONS, PEERS, SETTINGS, train
-
-from gossamer import launch
 
 pytestmark = pytest.mark.quick
 

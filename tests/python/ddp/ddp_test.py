@@ -27,13 +27,14 @@ from helpers.training import (
     sgd,
     train,
 )
+from launching import launch
 from torch import nn
 from torch.distributed.checkpoint import state_dict as dcp
 from torch.distributed.device_mesh import init_device_mesh
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
 
-from gossamer import Error, GossipDataParallel, launch
+from gossamer import Error, GossipDataParallel
 
 EXACT_START = {"algorithm": "auto"}
 overlaps = pytest.mark.parametrize(

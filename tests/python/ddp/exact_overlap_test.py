@@ -11,11 +11,11 @@ from helpers.ddp import compare_with_ddp
 from helpers.devices import DEVICE
 from helpers.hosts import move_to
 from helpers.training import assert_close, assert_identical, flat, join, long, rank, sgd
+from launching import launch
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 import gossamer
-from gossamer import launch
 from gossamer._comm import local_group, node_reducer
 
 WIDTH = 512

@@ -19,10 +19,10 @@ from helpers.training import (
     sgd,
     train,
 )
+from launching import launch
 from torch import nn
 
 import gossamer
-from gossamer import launch
 
 
 def test_default_switches_to_gossip_after_25_steps():

@@ -29,11 +29,11 @@ from helpers.training import (
     sgd,
     train,
 )
+from launching import launch
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import gossamer
-from gossamer import launch
 
 
 def train_peer(steps=10, make_optimizer=sgd, **settings):
@@ -373,7 +373,7 @@ def test_values_between_records_keep_their_steps(tmp_path, algorithm):
                 if step in (3, 4, 40, 75) and rank() == 1:
                     gossip.log(accuracy=step, rare=-step)
 
-    gossamer.launch(run, 2)
+    launch(run, 2)
     first, second = (rows.set_index("step") for _, rows in gossamer.results(tmp_path).metrics.groupby("peer"))
     assert list(first.index) == [0, 40, 80, 85] and list(second.index) == [0, 3, 4, 40, 75, 80, 85]
     assert second.test_loss.dropna().to_dict() == {0: 9}

@@ -6,6 +6,7 @@ import time
 import pytest
 import torch
 from helpers.devices import FAKE_GPUS
+from launching import launch
 from torch import nn
 
 import gossamer
@@ -41,7 +42,7 @@ def cost_of_a_step(size, tensors, dtype, runs_kernels):
         )
         return calls, (read + written) / size
 
-    return gossamer.launch(run, 8)[0]
+    return launch(run, 8)[0]
 
 
 @pytest.mark.long
@@ -82,6 +83,6 @@ def test_bf16_chunks_with_a_blocking_and_a_delayed_hop_take_at_most_six_launches
                 gossip.barrier()
             return totals[-1] - totals[-2], torch.cat([parameter.detach().cpu() for parameter in model])
 
-    (launches, weights), (_, expected) = (gossamer.launch(run, 2, device)[0] for device in ("cuda", "cpu"))
+    (launches, weights), (_, expected) = (launch(run, 2, device)[0] for device in ("cuda", "cpu"))
     assert torch.equal(weights, expected)
     assert 4 * chunks < launches <= 6 * chunks

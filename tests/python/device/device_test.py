@@ -37,11 +37,11 @@ from helpers.training import (
     sgd,
     train,
 )
+from launching import launch
 from torch import nn
 from torch.distributed.fsdp import CPUOffloadPolicy, fully_shard
 
 import gossamer
-from gossamer import launch
 from gossamer._comm import measures, node_reducer
 from gossamer._comm.ready_gradients import ReadyGradients
 from gossamer._runtime import launch as launcher

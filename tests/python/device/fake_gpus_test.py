@@ -9,8 +9,8 @@ import pytest
 import torch
 from helpers.devices import FAKE_GPUS
 from helpers.training import join, loss_of, mlp, raises, sgd
+from launching import launch
 
-from gossamer import launch
 from gossamer._comm import communicator
 
 pytestmark = [pytest.mark.gpu, pytest.mark.skipif(not FAKE_GPUS, reason="needs the fake GPUs")]

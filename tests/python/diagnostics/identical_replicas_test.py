@@ -24,11 +24,12 @@ from helpers.training import (
     sgd,
     train,
 )
+from launching import launch
 from torch import nn
 from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.nn.utils import prune
 
-from gossamer import GossipDataParallel, launch, node_group, register_optimizer
+from gossamer import GossipDataParallel, node_group, register_optimizer
 
 
 @contextlib.contextmanager

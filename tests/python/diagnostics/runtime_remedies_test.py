@@ -9,6 +9,7 @@ from pathlib import Path
 import numpy
 import pytest
 from helpers.logs import log_messages
+from launching import launch
 
 import gossamer
 
@@ -119,7 +120,7 @@ def survivor_of_a_failure(remedy):
                 step()
 
     train(2, 2, directory="checkpoints")
-    gossamer.launch(fail, 2)
+    launch(fail, 2)
     for path in Path("checkpoints").glob("[0-9]*"):
         if remedy and int(path.name.split("-")[0]) > 2:
             shutil.rmtree(path)
@@ -141,7 +142,7 @@ def members_of_two_jobs(remedy):
             session.resume(f"{job}-checkpoints")
 
     with pytest.raises(gossamer.Error, match="the job's") if remedy else contextlib.nullcontext():
-        gossamer.launch(run, 2)
+        launch(run, 2)
 
 
 @warns("from an earlier run", "remove the other checkpoints")
@@ -158,13 +159,13 @@ def longer_earlier_run(remedy):
             return numbers[0]
 
     for total in 2, 6:
-        gossamer.launch(run, 2, total, ELASTIC)
+        launch(run, 2, total, ELASTIC)
     os.rename("checkpoints/6", "missing")
-    gossamer.launch(run, 2, 3, {})
+    launch(run, 2, 3, {})
     os.rename("missing", "checkpoints/6")
     for name in ("2", "3") if remedy else ():
         shutil.rmtree(f"checkpoints/{name}")
-    assert gossamer.launch(run, 2, 7, ELASTIC) == [6 if remedy else 3] * 2
+    assert launch(run, 2, 7, ELASTIC) == [6 if remedy else 3] * 2
 
 
 @warns("to use each sample exactly once", "use fixed membership")

@@ -14,9 +14,8 @@ from pathlib import Path
 import pytest
 import torch
 from helpers.training import LAYERWISE, join, loss_of, mlp, raises, rank, sgd, train
+from launching import launch
 from torch import nn
-
-from gossamer import launch
 
 
 @pytest.mark.quick

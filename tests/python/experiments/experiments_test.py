@@ -27,6 +27,7 @@ from helpers.training import (
     train,
 )
 from hypothesis import strategies as st
+from launching import launch
 from torch import nn
 from torch.nn.utils import vector_to_parameters
 
@@ -177,7 +178,7 @@ def test_simulated_evaluations_equal_real_ones(communicates, tmp_path):
                 train(model, shared, 1, step)
                 personal.step()
 
-    gossamer.launch(run, 4, tmp_path)
+    launch(run, 4, tmp_path)
     columns = ["peer", "step", "test_loss", "averaged_test_loss", "averaged_at"]
     real, simulated = gossamer.results(tmp_path), gossamer.simulate(run, 4, network=NETWORKS[1])
     assert simulated.metrics.averaged_test_loss.count() == 16
@@ -302,7 +303,7 @@ def test_real_runs_account_for_evaluation_separately(tmp_path):
                             raise OSError
 
     for evaluates in False, True:
-        gossamer.launch(run, 3, tmp_path / str(evaluates), evaluates)
+        launch(run, 3, tmp_path / str(evaluates), evaluates)
     plain, measured = (gossamer.results(tmp_path / str(evaluates)) for evaluates in (False, True))
     assert list(measured.peers.bytes_sent) == pytest.approx(list(plain.peers.bytes_sent), rel=0.01)
     assert (measured.peers.evaluation_bytes > 3 * 40_000).all() and not plain.peers.evaluation_bytes.any()
@@ -319,7 +320,7 @@ def test_collective_of_one_rank_in_the_block_is_reported():
             train(model, sgd(model), 2)
 
     with raises("called barrier()", "same collective calls"):
-        gossamer.launch(run, 2)
+        launch(run, 2)
 
 
 def test_numpy_sessions_evaluate_the_averaged_model():

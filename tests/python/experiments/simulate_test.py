@@ -29,6 +29,7 @@ from helpers.training import (
     sgd,
     train,
 )
+from launching import launch
 from torch import nn
 from torch.optim.optimizer import _global_optimizer_post_hooks
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
@@ -100,7 +101,7 @@ def use_everything(**settings):
     ids=["default", "choco-sgd", "sgp-delayed", "all-reduce"],
 )
 def test_equals_real_processes(settings):
-    real = gossamer.launch(use_everything, 3, **settings)
+    real = launch(use_everything, 3, **settings)
     network = {"latency": {"uniform": ["1 ms", "20 ms"]}, "stragglers": [{"peer": 1, "factor": 3}]}
     faults = {"loss": 0.05, "duplicate": 0.05}
     simulated = gossamer.simulate(use_everything, 3, network=network, faults=faults, **settings)
@@ -156,7 +157,7 @@ def test_results_keep_settings_and_metrics(tmp_path):
     )
     numpy.testing.assert_allclose(pickle.loads(pickle.dumps(ring)).values, [[2, 2]] * 5, 1e-6)
 
-    gossamer.launch(average, 3, topology="star", out=tmp_path / "b" / "c" / "star")
+    launch(average, 3, topology="star", out=tmp_path / "b" / "c" / "star")
     loaded = gossamer.results(tmp_path)
     runs = loaded.runs[["run", "topology", "peers", "seed", "steps", "finished"]]
     assert runs.values.tolist() == [["a/ring", "ring", 5, 7, 3, True], ["b/c/star", "star", 3, 1, 10, True]]
@@ -392,7 +393,6 @@ SHARED_MODEL = nn.Linear(1, 1)
         (lambda: FrameworkGossip(mlp(), {}, 4, "", ""), {}, ["framework integration", "join()"]),
         (print, {"params": {"end": threading.Lock()}}, ["argument `end`", "inside the function"]),
         (average, {"mixing": {"hops": threading.Lock()}}, ["mixing: a lock"]),
-        (lambda: gossamer.launch(print), {}, ["launch()"]),
         (lambda: gossamer.simulate(print), {}, ["one simulation after the other"]),
         (lambda: gossamer.Session(SHARED), {}, ["peers 0 and 1", "inside the function"]),
         (lambda: gossamer.join(SHARED_MODEL), {}, ["peers 0 and 1", "inside the function"]),

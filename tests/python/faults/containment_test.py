@@ -25,9 +25,10 @@ from helpers.training import (
     train,
     train_in_loop,
 )
+from launching import launch
 from torch import nn
 
-from gossamer import Session, launch, node_group, simulate
+from gossamer import Session, node_group, simulate
 
 ELASTIC = {"mode": "elastic"}
 both_kinds = pytest.mark.parametrize("algorithm", ["d-psgd", "all-reduce"])

@@ -29,10 +29,10 @@ from helpers.training import (
     train,
     train_in_loop,
 )
+from launching import launch
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 import gossamer
-from gossamer import launch
 from gossamer._optim.schedulers import SchedulerSync
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(180)]

@@ -15,6 +15,7 @@ from pathlib import Path
 import numpy
 import pytest
 from helpers.processes import ABORTED, FORK, LOST, MISMATCH, STOPPED, TIMEOUT_S, run_peers
+from launching import launch
 
 import gossamer
 
@@ -67,7 +68,7 @@ def resumed(peers, algorithm="d-psgd", exact_steps=0, counter="step"):
             session.finish(model)
         return state
 
-    states = set(gossamer.launch(run, peers))
+    states = set(launch(run, peers))
     assert len(states) == 1 or algorithm == "ad-psgd"  # asynchronous peers keep their own progress
     return max(states)
 
@@ -117,7 +118,7 @@ def test_launch_lets_survivors_save():
             raise_error()
 
     with pytest.raises(gossamer.Error, match="LookupError"):
-        gossamer.launch(train, 3, 100, before_step)
+        launch(train, 3, 100, before_step)
     assert set(saved_alone()) == {0, 2}
 
 

@@ -30,6 +30,7 @@ from helpers.training import (
     train,
     train_in_loop,
 )
+from launching import launch
 from torch.nn.parallel import DistributedDataParallel
 
 import gossamer
@@ -171,8 +172,8 @@ def test_new_run_supersedes_checkpoints_of_earlier_run():
             gossip.save("checkpoints", steps=steps)
 
     for steps in 6, 3:
-        gossamer.launch(run, 2, steps)
-    assert gossamer.launch(run, 2, 0) == [(3, 3)] * 2
+        launch(run, 2, steps)
+    assert launch(run, 2, 0) == [(3, 3)] * 2
 
 
 def test_restart_keeps_checkpoint_of_missing_host(job, capfd):
@@ -203,7 +204,7 @@ def test_restart_keeps_checkpoint_of_missing_host(job, capfd):
             gossip.save(f"disk-{rank()}", keep=1)
         assert gossip.step < 200
 
-    gossamer.launch(run, 2, save_at_different_steps)
+    launch(run, 2, save_at_different_steps)
     shutil.rmtree("disk-0/200")  # saved by finish(); only the missing host shall have that step
     job.function = lambda: run(save_after_rank_1_has_joined)
     job.start(0, peers=1)
@@ -211,7 +212,7 @@ def test_restart_keeps_checkpoint_of_missing_host(job, capfd):
     job.start(1, peers=2)
     assert job.exit_codes() == [0, 0]
     assert "has a checkpoint at step 200" in capfd.readouterr().err
-    assert gossamer.launch(run, 2, lambda gossip, _: gossip.step) == [200, 200]
+    assert launch(run, 2, lambda gossip, _: gossip.step) == [200, 200]
     assert "has a checkpoint at step" not in capfd.readouterr().err
 
 
@@ -235,10 +236,10 @@ def test_restart_needs_only_the_disks_of_members_that_stopped_together():
                         gossip.request_stop()
                         gossip.barrier()
 
-    gossamer.launch(run, 3, True)
+    launch(run, 3, True)
     for peer in 1, 2:
         shutil.copytree(f"disk-{peer}", "disk-0", dirs_exist_ok=True)
-    assert gossamer.launch(run, 1, False) == [1]
+    assert launch(run, 1, False) == [1]
 
 
 needs_sites = pytest.mark.skipif(bool(sites.missing()), reason=str(sites.missing()))
@@ -575,9 +576,9 @@ def test_elastic_nodes_match_fixed_nodes_and_resume():
             with gossip.averaged_model():
                 return flat(model)
 
-    expected = gossamer.launch(run, 4, "fixed", 5)
-    assert_close(gossamer.launch(run, 4, "elastic", 5), expected)
-    assert_close(gossamer.launch(run, 4, "elastic", 0), expected)
+    expected = launch(run, 4, "fixed", 5)
+    assert_close(launch(run, 4, "elastic", 5), expected)
+    assert_close(launch(run, 4, "elastic", 0), expected)
 
 
 def hang_holding_the_gil():
@@ -639,7 +640,7 @@ def test_long_evaluation_is_not_a_hang():
             train(model, optimizer, 1)
             return gossip.step
 
-    assert gossamer.launch(run, 2) == [2, 2]
+    assert launch(run, 2) == [2, 2]
 
 
 def run_cli(config, *arguments):

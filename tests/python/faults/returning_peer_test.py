@@ -13,6 +13,7 @@ import pytest
 import torch
 from helpers.elastic_job import wait_until
 from helpers.training import join, rank
+from launching import launch
 from torch import nn
 
 import gossamer
@@ -66,7 +67,7 @@ def launch_with_replacement(run):
             assert process.exitcode == -signal.SIGKILL
         return run()
 
-    return gossamer.launch(supervise, 2)
+    return launch(supervise, 2)
 
 
 def test_dry_run_has_the_whole_state_on_a_fast_link():

@@ -10,6 +10,7 @@ import pytest
 import torch
 from helpers.elastic_job import Job, read, records, wait_until
 from helpers.training import mlp, sgd
+from launching import launch
 from torch.utils.data import DataLoader, DistributedSampler
 
 import gossamer
@@ -48,7 +49,7 @@ def test_unused_room_changes_nothing(algorithm, peers):
         session.finish(model)
         return f"max_peers: {2 * peers}" in session.config, session.world_size, local
 
-    with_room, without = (gossamer.launch(train, peers, membership) for membership in ({}, {"max_peers": 0}))
+    with_room, without = (launch(train, peers, membership) for membership in ({}, {"max_peers": 0}))
     for own, expected in zip(with_room, without, strict=True):
         assert own[:2] == (True, peers) and expected[:2] == (False, peers)
         numpy.testing.assert_allclose(own[2], expected[2], atol=1e-5)  # a hop without edges may round again
@@ -70,7 +71,7 @@ def test_asynchronous_peers_do_not_make_up_the_steps_of_unused_room():
         return taken
 
     for total in 60, 120:  # the second job resumes
-        assert numpy.mean(gossamer.launch(train, 3, total)) == pytest.approx(60, abs=6)
+        assert numpy.mean(launch(train, 3, total)) == pytest.approx(60, abs=6)
 
 
 def train_in_epochs(make_loader, algorithm="auto"):

@@ -12,6 +12,7 @@ import pytest
 import safetensors.torch
 import torch
 from helpers.training import assert_identical, flat, long, rank, sgd
+from launching import launch
 from torch import nn
 
 import gossamer
@@ -356,7 +357,7 @@ def test_every_site_of_an_invited_job_saves_the_final_model(monkeypatch):
             model.weight.data.fill_(rank())
 
     monkeypatch.setenv("GOSSAMER_INVITED", "1")
-    gossamer.launch(run, 3)
+    launch(run, 3)
     saved = [
         safetensors.torch.load_file(path)["weight"].item() for path in Path().glob("*/model.safetensors")
     ]

@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 import torch
 from helpers.training import assert_identical, flat, join, mlp, raises, sgd, train
+from launching import launch
 
 import gossamer
 from gossamer import ConfigError, Topology
@@ -50,7 +51,7 @@ def assert_close(actual, expected):
 
 
 class TestFunction:
-    @pytest.mark.parametrize("start", [gossamer.launch, simulate])
+    @pytest.mark.parametrize("start", [launch, simulate])
     def test_mixes_with_the_matrix_of_each_round(self, start):
         assert_close(start(lambda: mix(12, topology=matching), PEERS), product(map(matching, range(12))))
 
@@ -127,7 +128,7 @@ class TestFunction:
 
 
 class TestSetTopology:
-    @pytest.mark.parametrize("start", [gossamer.launch, simulate])
+    @pytest.mark.parametrize("start", [launch, simulate])
     def test_keeps_the_models_and_the_round(self, start):
         def switch(session, step):
             if step == 1:
@@ -270,7 +271,7 @@ class TestExchange:
         return {"values": values.bfloat16().T, "mask": values > 0, "more": (torch.tensor(rank), call)}
 
     @pytest.mark.long_except("simulate")
-    @pytest.mark.parametrize("start", [gossamer.launch, simulate])
+    @pytest.mark.parametrize("start", [launch, simulate])
     def test_any_tensors_between_any_peers_during_training(self, start):
         def run(exchanges):
             model = mlp()
@@ -452,6 +453,6 @@ def test_links_of_a_tiny_model():
 
 
 def test_links_between_processes():
-    first, *others = gossamer.launch(measure_links, 3)
+    first, *others = launch(measure_links, 3)
     assert np.array_equal(first.latency > 0, ~np.eye(3, dtype=bool)) and (first.throughput > 0).all()
     assert all(np.array_equal(other, first) for other in others)

@@ -15,6 +15,7 @@ import yaml
 from helpers.training import adamw, assert_close, assert_identical, flat, mix, mlp, train
 from hypothesis import HealthCheck, Phase, assume, given, settings
 from hypothesis import strategies as st
+from launching import launch
 
 import gossamer
 from gossamer import ConfigError, Topology
@@ -135,7 +136,7 @@ def in_command(peers, section, graph, directory):
 
 
 def in_launch(peers, section, graph, directory):
-    assert_mixes_like(graph, gossamer.launch(mix_with_numpy, peers, peers, topology=section))
+    assert_mixes_like(graph, launch(mix_with_numpy, peers, peers, topology=section))
 
 
 def in_sweep(peers, section, graph, directory):
@@ -192,7 +193,7 @@ def with_unequal_shards(peers, section, graph, directory):
         )
         for more in ({}, {"evaluates": True})
     )
-    real = gossamer.launch(train_shard, peers, steps, True, True, topology=section, out=directory)
+    real = launch(train_shard, peers, steps, True, True, topology=section, out=directory)
     assert_identical(measured.values, plain.values)
     assert_identical(real, plain.values)
     assert measured.peers[["seconds", "bytes_sent"]].equals(plain.peers[["seconds", "bytes_sent"]])

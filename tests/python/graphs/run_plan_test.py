@@ -13,6 +13,7 @@ import numpy
 import pytest
 import torch
 import yaml
+from launching import launch
 from torch import nn
 
 import gossamer
@@ -498,4 +499,4 @@ def test_statistics_and_metrics_add_at_most_a_tenth_to_sixteen_fragments(tmp_pat
         return sent / max(counted, seconds)
 
     signs = 4 * 34 / 256 * sum(map(math.prod, shapes)) / 16  # three peers send four payloads per step
-    assert 0 < sum(gossamer.launch(train, 3)) < signs / 10
+    assert 0 < sum(launch(train, 3)) < signs / 10

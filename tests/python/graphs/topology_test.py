@@ -8,6 +8,7 @@ import subprocess
 import networkx as nx
 import numpy as np
 import pytest
+from launching import launch
 
 import gossamer
 from gossamer import Topology
@@ -370,7 +371,7 @@ class TestTopology:
             return mixed
 
         expected = (metropolis(nx.path_graph(3)) + np.eye(3)) / 2 @ np.arange(3)
-        assert_close(gossamer.launch(run, 3), expected, 1e-6)
+        assert_close(launch(run, 3), expected, 1e-6)
 
 
 @pytest.mark.long_except("json")
@@ -387,7 +388,7 @@ def test_trains_on_file_given_by_path(tmp_path, suffix):
             session.finish(model)
         return mixed
 
-    mixed = gossamer.launch(run, 3, write(graph, tmp_path, suffix))
+    mixed = launch(run, 3, write(graph, tmp_path, suffix))
     np.testing.assert_allclose(mixed, metropolis(graph) @ np.arange(3), rtol=1e-6)
 
 
@@ -397,7 +398,7 @@ def test_rejects_graph_of_wrong_size(nodes):
         with pytest.raises(gossamer.ConfigError, match=f"has {nodes} nodes, but the run has 3 peers"):
             gossamer.Session(np.zeros(1, np.float32), topology=nx.path_graph(nodes), out=None)
 
-    gossamer.launch(run, 3)
+    launch(run, 3)
 
 
 EVEN_RING = nx.to_numpy_array(nx.cycle_graph(4)) / 2
@@ -424,7 +425,7 @@ def test_rejects_graph_without_consensus(algorithm, topology, message):
             settings = {"algorithm": algorithm, "topology": topology, "compression": None}
             gossamer.Session(np.zeros(1, np.float32), out=None, **settings)
 
-    gossamer.launch(run, 4)
+    launch(run, 4)
 
 
 @pytest.mark.long_except("matrix1-settings1")
@@ -447,7 +448,7 @@ def test_reaches_consensus_without_self_weights(matrix, settings):
             session.finish(model)
         return mixed
 
-    assert_close(gossamer.launch(run, 4), [1.5] * 4, 1e-3)
+    assert_close(launch(run, 4), [1.5] * 4, 1e-3)
 
 
 def test_rejects_oscillation_with_stale_rounds():
@@ -456,7 +457,7 @@ def test_rejects_oscillation_with_stale_rounds():
             settings = {"algorithm": "d-psgd", "topology": EVEN_RING, "synchronization": {"mode": "stale"}}
             gossamer.Session(np.zeros(1, np.float32), out=None, **settings)
 
-    gossamer.launch(run, 4)
+    launch(run, 4)
 
 
 @pytest.mark.parametrize(
@@ -483,7 +484,7 @@ def test_directed_schedule_runs_as_written(algorithm, rule, axis):
         for sender, receiver, weight in edges:
             matrix[receiver, sender] = weight
         product = (matrix + np.diag(1 - matrix.sum(axis))) @ product
-    assert_close(gossamer.launch(run, 4), product @ [0, 1, 4, 9] / product.sum(1), 1e-5)
+    assert_close(launch(run, 4), product @ [0, 1, 4, 9] / product.sum(1), 1e-5)
 
 
 def test_hosts_in_argument_are_not_ignored():
@@ -493,7 +494,7 @@ def test_hosts_in_argument_are_not_ignored():
         with pytest.raises(gossamer.ConfigError, match=r"places peer . on 203\.0\.113"):
             gossamer.Session(np.zeros(1, np.float32), topology={"peers": peers, "family": "ring"}, out=None)
 
-    gossamer.launch(run, 2)
+    launch(run, 2)
 
 
 def test_saving_keeps_the_text_of_environment_variables(tmp_path):

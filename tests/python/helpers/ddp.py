@@ -1,9 +1,10 @@
 """Runs a script under real DDP and under all-reduce, and compares the results."""
 
 import torch.distributed as dist
+from launching import launch
 from torch.nn.parallel import DistributedDataParallel
 
-from gossamer import GossipDataParallel, launch
+from gossamer import GossipDataParallel
 from helpers.training import assert_close, assert_identical, flat
 
 

@@ -39,7 +39,7 @@ def needs_gpus(count):
 
 
 class ForkServer:
-    """Replaces gossamer.launch(), which on a host with GPUs spends seconds on starting each interpreter.
+    """Replaces launching.launch(), which on a host with GPUs spends seconds on starting each interpreter.
 
     The server is a copy of the test process from before it used CUDA or autograd, so it can fork the peers.
     """

@@ -3,7 +3,8 @@
 import os
 import socket
 
-from gossamer import launch
+from launching import launch
+
 from helpers.training import rank
 
 

@@ -2,12 +2,12 @@
 
 import pytest
 import torch
+from launching import launch
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 import gossamer
-from gossamer import launch
 from helpers.devices import DEVICE
 
 

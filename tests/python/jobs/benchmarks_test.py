@@ -8,8 +8,7 @@ from pathlib import Path
 
 import pytest
 import torch  # noqa: F401 (imported once instead of in every fork)
-
-import gossamer
+from launching import launch
 
 BENCHMARKS = Path(__file__).parents[3] / "benchmarks"
 
@@ -20,7 +19,7 @@ def run_script(name, *arguments):
 
 
 def test_exchange(capsys):
-    gossamer.launch(run_script, 4, "exchange.py", "--parameters", "1000", "--rounds", "2")
+    launch(run_script, 4, "exchange.py", "--parameters", "1000", "--rounds", "2")
     output = capsys.readouterr().out
     assert "1.00 x Gossamer" in output and "Gloo all-reduce" in output
 
@@ -70,7 +69,7 @@ def test_kernels_have_rows_for_torch_equivalents(build_dir, capsys):
     for kernel in "sketch gradient", "adjust matrices", "encode hop 3", "finish round":
         assert rows[f"fp32 step: {kernel}"]["bytes"] > rows[f"bf16 step: {kernel}"]["bytes"]
 
-    gossamer.launch(run_script, 1, "torch_kernels.py", "--elements", "10000")
+    launch(run_script, 1, "torch_kernels.py", "--elements", "10000")
     names = {line[:40].strip() for line in capsys.readouterr().out.splitlines() if line.endswith(" ms")}
     assert len(names) == 5 and names <= set(rows)
 

@@ -10,9 +10,8 @@ from pathlib import Path
 import pytest
 import torch
 from helpers.training import assert_close, assert_identical, flat, join, mlp, rank, sgd, train
+from launching import launch
 from torch import nn
-
-from gossamer import launch
 
 BENCHMARK = Path(__file__).parents[3] / "benchmarks/torch_memory.py"
 half_dtypes = pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16], ids=str)

@@ -7,9 +7,9 @@ import pytest
 import safetensors.torch
 import torch
 from helpers.training import assert_close, long, raises, rank
+from launching import launch
 
 import gossamer
-from gossamer import launch
 
 
 @pytest.mark.quick

@@ -9,6 +9,7 @@ import time
 import numpy
 import psutil
 import pytest
+from launching import launch
 
 import gossamer
 
@@ -38,7 +39,7 @@ def train_around(disturb, peers, **settings):
             session.finish(model)
         return sockets, model
 
-    sockets, models = zip(*gossamer.launch(run, peers))
+    sockets, models = zip(*launch(run, peers))
     numpy.testing.assert_allclose(models, 4 * (peers - 1) / 2, rtol=1e-5)
     # At most two connections per overlay neighbour and coordinator. Ranks 0 and 1 coordinate.
     assert max(sockets[2:]) <= 4 * math.log2(peers) + 10, sockets

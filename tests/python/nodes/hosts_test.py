@@ -27,11 +27,12 @@ from helpers.training import (
     sgd,
     train,
 )
+from launching import launch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
 
-from gossamer import GossipDataParallel, PeerLostError, launch, node_group
+from gossamer import GossipDataParallel, PeerLostError, node_group
 from gossamer._comm import local_group, node_reducer
 from gossamer._training.node_barriers import NodeBarriers
 

@@ -17,6 +17,7 @@ import torch.distributed.checkpoint as dcp
 from helpers.devices import DEVICE, init_node_world, needs_gpus
 from helpers.nodes import needs_fsdp
 from helpers.training import adamw, assert_close, assert_identical, flat, join, long, raises, rank, sgd
+from launching import launch
 from torch import nn
 from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 from torch.distributed.device_mesh import init_device_mesh
@@ -73,7 +74,7 @@ def on_nodes(layout, size, function, *args, nodes=NODES):
 
     with contextlib.ExitStack() as holders:
         ports = [str(holders.enter_context(reserve_port()).getsockname()[1]) for _ in range(nodes)]
-        return gossamer.launch(run, nodes * size, ports)
+        return launch(run, nodes * size, ports)
 
 
 def node_mesh(**sizes):
@@ -176,7 +177,7 @@ def test_nodes_equal_one_process(mode, layout, size):
             return gossip.rank, flat(job.model), norms
 
     results = on_nodes(layout, size, lambda: {kind: train(kind) for kind in kinds})
-    weights, norms = gossamer.launch(train_one_process, 1, max_norms)[0]
+    weights, norms = launch(train_one_process, 1, max_norms)[0]
     assert min(norms) > 0.1
     for kind in kinds:
         for process, result in enumerate(results):
@@ -214,7 +215,7 @@ def test_elastic_nodes_start_like_one_process_and_then_gossip(nodes, kind):
         return [train_one_process([max_norm] * count, create_optimizer) for count in (exact_steps, steps)]
 
     models, norms, final_models = zip(*on_nodes("peer", size, train, nodes=nodes), strict=True)
-    (exact_model, exact_norms), (last_model, _) = gossamer.launch(train_alone, 1)[0]
+    (exact_model, exact_norms), (last_model, _) = launch(train_alone, 1)[0]
     assert min(exact_norms) > max_norm
     for process in range(nodes * size):
         assert_close(models[process][exact_steps - 1], exact_model)
@@ -268,7 +269,7 @@ def test_peer_may_span_hosts():
                 optimizer.step()
         return flat(job.model)
 
-    weights, _ = gossamer.launch(train_one_process, 1, [math.inf] * 3)[0]
+    weights, _ = launch(train_one_process, 1, [math.inf] * 3)[0]
     assert_close(on_nodes("peer", 2, lambda: [train("fixed"), train("elastic")]), [[weights] * 2] * 4)
 
 
@@ -365,7 +366,7 @@ def test_distributed_checkpoint_resumes_with_another_number_of_processes(layout,
         return flat(model)
 
     on_nodes(layout, 2, train, 2, 2)
-    expected = gossamer.launch(train_alone, 1)[0]
+    expected = launch(train_alone, 1)[0]
     assert_close(on_nodes(layout, 1, train, 1, 4), [(True, [2, 3], expected)] * NODES)
     # The requeued job prefers its own checkpoint.
     assert [result[:2] for result in on_nodes(layout, 1, train, 1, 5)] == [(False, [4])] * NODES
@@ -394,9 +395,9 @@ def test_start_at_with_each_algorithm_and_its_errors():
             gossip.start_at(5)
 
     with raises("start_at() must be called before the first step"):
-        gossamer.launch(run, 2)
+        launch(run, 2)
     with raises("another one at step", "load the same checkpoint"):
-        gossamer.launch(lambda: join(build()).start_at(rank()), 2)
+        launch(lambda: join(build()).start_at(rank()), 2)
 
 
 @pytest.mark.parametrize("layout", ["job", *long("peer")])
@@ -488,7 +489,7 @@ def test_elastic_run_warns_if_torch_distributed_takes_its_address(has_own_addres
             join(build(), node_group=gossamer.node_group(1), membership={"mode": "elastic"}).finish()
         return sum("cannot find this run" in str(warning.message) for warning in caught)
 
-    assert gossamer.launch(run, 2) == [int(not has_own_address), 0]
+    assert launch(run, 2) == [int(not has_own_address), 0]
 
 
 SCRIPT = """

@@ -34,13 +34,13 @@ from helpers.training import (
     sgd,
     train,
 )
+from launching import launch
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 import gossamer
-from gossamer import launch
 from gossamer._comm.communicator import Communicator
 from gossamer._comm.node import Node, share_address
 from gossamer._comm.tensors import local

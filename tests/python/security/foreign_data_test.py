@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 import torch
 from helpers.training import join, raises, rank, scalar_model, sgd
+from launching import launch
 
 import gossamer
 from gossamer._state.state import TrainingState
@@ -215,7 +216,7 @@ def test_first_member_does_not_name_the_directory_of_another():
         with gossamer.join(scalar_model(), **settings) as gossip:
             return Path(gossip.output_dir)
 
-    directory = gossamer.launch(run, 2)[1]
+    directory = launch(run, 2)[1]
     assert directory.parent == Path("machine-1/out").absolute() and directory.name != "private"
 
 
@@ -228,7 +229,7 @@ def test_announced_size_is_not_allocated():
                 gossip.broadcast(None)
 
     with raises("the value of rank 0 would take"):
-        gossamer.launch(run, 2)
+        launch(run, 2)
 
 
 def resume_on_other_disks(register, **settings):

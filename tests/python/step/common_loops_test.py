@@ -14,6 +14,7 @@ import torch
 import torch.distributed as dist
 from helpers.hosts import move_to, on_hosts
 from helpers.training import batch, flat, long, raises, rank
+from launching import launch
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.nn.parallel import DistributedDataParallel
@@ -540,7 +541,7 @@ def test_weights_and_reductions_are_those_of_ddp(hosts, selection):
                     )
         return differences
 
-    differences = sum(gossamer.launch(compare, len(hosts)), [])
+    differences = sum(launch(compare, len(hosts)), [])
     assert not differences, "\n".join(sorted(set(differences)))
 
 
@@ -569,7 +570,7 @@ def test_gossiping_nodes_count_every_step(selection):
             if case[0] not in ONLY_FOR_SINGLE_PROCESSES:
                 assert run(*case, GOSSIP[0], alone=True)[2] == STEPS, describe(*case)
 
-    gossamer.launch(count, 4)
+    launch(count, 4)
 
 
 @pytest.mark.long_except("aabb-{'exact_steps': 1}")

@@ -12,12 +12,13 @@ import torch.distributed as dist
 from helpers.hosts import move_to
 from helpers.loop_parts import Container, Model
 from helpers.training import assert_close, batch, flat, long, rank
+from launching import launch
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.nn.parallel import DistributedDataParallel
 
 import gossamer
-from gossamer import GossipDataParallel, launch
+from gossamer import GossipDataParallel
 from gossamer._checks.all_checks import Checks
 
 WINDOWS = [3, 2, 3, 1, 3, 3]  # the micro-batches of each step, if the loop accumulates

@@ -6,6 +6,7 @@ import numpy
 import pytest
 import torch
 from helpers.training import assert_identical, flat, raises
+from launching import launch
 from torch import nn
 
 import gossamer
@@ -110,7 +111,7 @@ def test_fragments_add_one_vector():
             heap = mallinfo2()
         return (heap.mapped + heap.allocated) / (4 * size)
 
-    added = gossamer.launch(vectors_in_use, 2, 4)[1] - gossamer.launch(vectors_in_use, 2, 1)[1]
+    added = launch(vectors_in_use, 2, 4)[1] - launch(vectors_in_use, 2, 1)[1]
     assert 0 < added < 1.05
 
 

@@ -14,6 +14,7 @@ from helpers.devices import DEVICE
 from helpers.hosts import on_hosts
 from helpers.sketches import sketches
 from helpers.training import adamw, assert_close, flat, join, loss_of, mlp, raises, rank, sgd
+from launching import launch
 from torch import nn
 from torch.distributed._functional_collectives import AsyncCollectiveTensor
 from torch.nn.parallel import DistributedDataParallel
@@ -64,7 +65,7 @@ def test_operator_calls_do_not_depend_on_the_number_of_tensors(algorithm):
                     optimizer.step()
         return count.calls
 
-    for few, many in gossamer.launch(lambda: (run(8), run(48)), 2):
+    for few, many in launch(lambda: (run(8), run(48)), 2):
         assert few == many and many.total() <= 18 * 32
 
 
@@ -176,7 +177,7 @@ def test_optimizer_that_begins_to_communicate_late_is_rejected(attached_at):
                     optimizer.step()
 
     with raises("runs torch.distributed collectives"):
-        gossamer.launch(run, 2)
+        launch(run, 2)
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16], ids=str)
@@ -199,7 +200,7 @@ def test_sketch_preserves_inner_products(dtype):
     whole = [[0 * n if t is None else t.to_dense() for t, n in zip(g, noise, strict=True)] for g in gradients]
     vectors = torch.stack([torch.cat([t.flatten() for t in g]) for g in whole]).to(dtype).double()
     norms = vectors.norm(dim=1, keepdim=True)
-    results = gossamer.launch(sketches, 1, DEVICE, dtype, gradients)[0].double()
+    results = launch(sketches, 1, DEVICE, dtype, gradients)[0].double()
     assert_close(results[:, :1] / norms**2, torch.ones_like(norms), 1e-5)
     directions, projected = vectors / norms, results[:, 1:] / norms
     assert_close(projected @ projected.T, directions @ directions.T, 4 * math.sqrt(2 / 512))
@@ -262,7 +263,7 @@ def test_barriers_of_a_node(algorithm, tmp_path):
     job_step = algorithm == "ad-psgd"  # which the leader decides
     flags = DEVICE != "cpu"  # which cannot be read from the last bucket
     expected = [count + job_step for count in (1, 2, 3 + flags, 4 + flags)]
-    assert gossamer.launch(run, 4) == [expected] * 4
+    assert launch(run, 4) == [expected] * 4
 
 
 def test_new_gradients_of_a_node_are_views_and_older_ones_keep_their_memory():

@@ -7,10 +7,11 @@ import pytest
 import torch
 import torch.distributed as dist
 from helpers.training import raises, rank, sgd
+from launching import launch
 from torch import nn
 from torch.nn.utils import parametrizations
 
-from gossamer import GossipDataParallel, launch, node_group
+from gossamer import GossipDataParallel, node_group
 
 
 class Model(nn.Module):

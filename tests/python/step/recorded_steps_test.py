@@ -1,7 +1,7 @@
 """Pins the calls of the worker and the final weights of common training loops.
 
 Each run takes two steps of the exact start and three of gossip. After an intended change of behaviour, run
-this file as a script, with tests/python on PYTHONPATH, to rewrite recorded_steps.json.
+this file as a script, with tests and tests/python on PYTHONPATH, to rewrite recorded_steps.json.
 """
 
 import json

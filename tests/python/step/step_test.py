@@ -25,6 +25,7 @@ from helpers.training import (
     scalar_model,
     sgd,
 )
+from launching import launch
 from torch import nn
 
 import gossamer
@@ -357,7 +358,7 @@ def test_failed_steps_and_profiler_scopes_under_torch_compile():
         with join(model, sgd(model)):
             assert torch.compile(double, backend="eager", fullgraph=True)(torch.ones(1)).item() == 2
 
-    gossamer.launch(run, 1)  # compiling in this process would break autograd in the forks of later tests
+    launch(run, 1)  # compiling in this process would break autograd in the forks of later tests
 
 
 @pytest.mark.parametrize("settings", [{"algorithm": "all-reduce"}, {"exact_steps": 9}], ids=str)
@@ -551,7 +552,7 @@ def test_stopping_alone_is_reported_by_a_peer_that_already_waits(settings):
                     break
             assert has_warned.wait(120)
 
-    gossamer.launch(run, 2)
+    launch(run, 2)
 
 
 def with_straggler(factor):

@@ -22,6 +22,7 @@ from helpers.training import (
     rank,
     sgd,
 )
+from launching import launch
 from safetensors.torch import load_file
 from torch import nn
 
@@ -525,7 +526,7 @@ def test_spike_while_another_peer_does_not_clip(barrier, capfd):
                 optimizer.step()
         return norm
 
-    assert gossamer.launch(run, 3)[0] == pytest.approx(3 * (10 + 1 + 1) / 3)
+    assert launch(run, 3)[0] == pytest.approx(3 * (10 + 1 + 1) / 3)
     assert ("clipping without the gradient of peer 2" in capfd.readouterr().out) == (barrier == "torch")
 
 
@@ -620,7 +621,7 @@ def test_peer_without_a_value_passes_on_those_of_the_others():
                 torch.distributed.barrier()
         return mean.item()
 
-    assert gossamer.launch(run, 4)[1:] == [2, 2, 2]
+    assert launch(run, 4)[1:] == [2, 2, 2]
 
 
 @pytest.mark.long_except("2-0")
@@ -640,7 +641,7 @@ def test_one_peer_measures_while_the_others_wait_in_a_collective_of_the_script(p
                 torch.distributed.barrier()
         return norm
 
-    assert gossamer.launch(run, peers)[0] == pytest.approx(3)
+    assert launch(run, peers)[0] == pytest.approx(3)
 
 
 @pytest.mark.long

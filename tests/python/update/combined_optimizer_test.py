@@ -5,6 +5,7 @@ import warnings
 
 import torch
 from helpers.training import flat, join, mlp
+from launching import launch
 
 import gossamer
 
@@ -59,4 +60,4 @@ def test_suggested_call_treats_each_group_like_an_optimizer_of_its_own():
         assert "not a known" not in warning and not torch.allclose(unknown, expected, atol=1e-3)
         torch.testing.assert_close(described, expected)
 
-    gossamer.launch(run, 2)
+    launch(run, 2)

@@ -21,10 +21,11 @@ from helpers.training import (
     sgd,
     train,
 )
+from launching import launch
 from torch import nn
 
 import gossamer
-from gossamer import launch, register_optimizer
+from gossamer import register_optimizer
 from gossamer._optim.optimizers import _BUILT_IN, has_no_known_correction, traits_of
 
 

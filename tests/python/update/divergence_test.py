@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from launching import launch
 from safetensors.torch import load_file
 
 import gossamer
@@ -74,7 +75,7 @@ def test_restarts_after_a_rejected_update_keep_the_checkpoint_that_the_error_has
 
     for bad_step in 45, 48, 51, 54:
         with pytest.raises(gossamer.Error, match="diverged") as failure:
-            gossamer.launch(run, 3, bad_step)
+            launch(run, 3, bad_step)
         named = re.search("to continue from step ([0-9]+)", str(failure.value))[1]
         assert named in ("20", "40")  # the latter may not have been committed yet
         assert len(list(tmp_path.glob(f"{named}/*.safetensors"))) == 3

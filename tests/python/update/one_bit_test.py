@@ -20,6 +20,7 @@ from helpers.training import (
     sgd,
     train,
 )
+from launching import launch
 from torch import nn
 from torch.distributed.optim import ZeroRedundancyOptimizer
 
@@ -178,7 +179,7 @@ def test_set_topology_on_nodes_loses_no_correction():
         return flat(model)
 
     # The gradients do not depend on the weights, so every run that preserves the mean has the same result.
-    assert_close(gossamer.launch(run, 4, True), gossamer.launch(run, 4, False))
+    assert_close(launch(run, 4, True), launch(run, 4, False))
 
 
 @pytest.mark.long
@@ -419,9 +420,9 @@ def test_resumes_bitwise(tmp_path, dtype):
             gossip.save(directory)
             return flat(model)
 
-    expected = gossamer.launch(run, 3, tmp_path / "whole", 12)
-    gossamer.launch(run, 3, tmp_path / "parts", 7)
-    assert_identical(gossamer.launch(run, 3, tmp_path / "parts", 12), expected)
+    expected = launch(run, 3, tmp_path / "whole", 12)
+    launch(run, 3, tmp_path / "parts", 7)
+    assert_identical(launch(run, 3, tmp_path / "parts", 12), expected)
 
 
 @pytest.mark.long
@@ -441,7 +442,7 @@ def test_sharded_optimizer_within_a_node_keeps_the_corrections():
             train(model, optimizer, 8)
             return flat(model)
 
-    assert_identical(gossamer.launch(run, 4, True), gossamer.launch(run, 4, False))
+    assert_identical(launch(run, 4, True), launch(run, 4, False))
 
 
 @pytest.mark.long
@@ -460,7 +461,7 @@ def test_process_that_runs_out_of_data_loses_no_correction(leaving):
         return flat(model)
 
     # The gradients do not depend on the weights, so every run that preserves the mean has the same result.
-    assert_close(gossamer.launch(run, 6, True)[1], gossamer.launch(run, 6, False)[1])
+    assert_close(launch(run, 6, True)[1], launch(run, 6, False)[1])
 
 
 def test_process_that_misses_the_second_update_of_a_step_loses_no_correction():
@@ -480,7 +481,7 @@ def test_process_that_misses_the_second_update_of_a_step_loses_no_correction():
                     optimizer.step()
         return flat(model)
 
-    assert_close(*gossamer.launch(lambda: [run(True), run(False)], 4)[0])
+    assert_close(*launch(lambda: [run(True), run(False)], 4)[0])
 
 
 def test_rejects_an_invalid_momentum():
@@ -491,4 +492,4 @@ def test_rejects_an_invalid_momentum():
                 session.begin_update(model, 1.5)
             session.finish(model)
 
-    gossamer.launch(run, 2)
+    launch(run, 2)

@@ -5,6 +5,7 @@ import torch
 from helpers.devices import DEVICE
 from helpers.nodes import needs_fsdp, on_nodes, shard, unwrapped
 from helpers.training import assert_close, assert_identical, flat, join, long
+from launching import launch
 from torch import nn
 
 import gossamer
@@ -61,7 +62,7 @@ def fit(
 
 @pytest.mark.parametrize("dtype", [torch.float32, *long(torch.bfloat16)], ids=str)
 def test_skewed_shards_reach_the_optimum_of_ddp(dtype, capfd):
-    weights, _ = gossamer.launch(lambda: fit(dtype=dtype), 2)[0]
+    weights, _ = launch(lambda: fit(dtype=dtype), 2)[0]
     assert weights.mean().item() == pytest.approx(1 / 9, abs=0.03)
     assert capfd.readouterr().out.count(ANNOUNCEMENT) == 1
 
@@ -72,7 +73,7 @@ def test_skewed_shards_reach_the_optimum_of_ddp(dtype, capfd):
     ids=str,
 )
 def test_other_runs_do_not_share(settings, capfd):
-    gossamer.launch(lambda: fit(**settings), 2)
+    launch(lambda: fit(**settings), 2)
     assert ANNOUNCEMENT not in capfd.readouterr().out
 
 
@@ -159,4 +160,4 @@ def test_gpu_matches_the_cpu():
         weights, squares = fit(steps=105, device=device)
         return weights.mean(), squares.mean().log()
 
-    assert_close(gossamer.launch(run, 2, "cuda"), gossamer.launch(run, 2, "cpu"), 0.01)
+    assert_close(launch(run, 2, "cuda"), launch(run, 2, "cpu"), 0.01)

@@ -8,6 +8,7 @@ from typing import NamedTuple
 import pytest
 import torch
 from helpers.devices import DEVICE
+from launching import launch
 from pairwise import pairwise
 
 import gossamer
@@ -131,7 +132,7 @@ def test_peers_that_stay_apart_mix_the_midpoints_of_their_updates(algorithm, dty
             return set(model[0].tolist())
 
     # The last updates are 6 and 2. With midpoints, each peer keeps its own second half.
-    assert gossamer.launch(run, 2) == ([{2 + 3}, {2 + 1}] if steps_apart else [{4}, {4}])
+    assert launch(run, 2) == ([{2 + 3}, {2 + 1}] if steps_apart else [{4}, {4}])
 
 
 @pytest.mark.parametrize(("batch_size", "lr"), [(16, 0.8), (4, 0.3)])
@@ -221,7 +222,7 @@ def test_waiting_depends_neither_on_timing_nor_on_restarts(tmp_path, capfd):
     expected = gossamer.simulate(lambda: solve(problem, settings, 20), 3, network=slow).values[0]
     assert WAITS in "".join(capfd.readouterr())
     for steps in 6, 9, 10, 11, 15, 20:
-        weights = gossamer.launch(solve, 3, problem, settings, steps, tmp_path)[0]
+        weights = launch(solve, 3, problem, settings, steps, tmp_path)[0]
     assert torch.equal(weights, expected)
 
 
@@ -327,8 +328,8 @@ def test_models_that_have_drifted_apart_save_no_emergency_checkpoint(algorithm, 
                 optimizer.step()
 
     with pytest.raises(gossamer.Error, match="the loss is too high"):
-        gossamer.launch(run, 2, True)
-    assert gossamer.launch(run, 2, False) == [2, 2]
+        launch(run, 2, True)
+    assert launch(run, 2, False) == [2, 2]
     assert "saves no emergency checkpoint" in "".join(capfd.readouterr())
 
 

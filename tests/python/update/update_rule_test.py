@@ -10,10 +10,11 @@ import torch
 from helpers.devices import DEVICE
 from helpers.nodes import needs_fsdp, shard
 from helpers.training import assert_close, assert_identical, flat
+from launching import launch
 from torch import nn
 
 import gossamer
-from gossamer import launch, simulate
+from gossamer import simulate
 
 TUNED = [{}, {"algorithm": "choco-sgd", "preset": "tuned"}, {"algorithm": "ad-psgd", "preset": "tuned"}]
 tuned = pytest.mark.parametrize("settings", TUNED, ids=["default", "choco-sgd", "ad-psgd"])

@@ -14,6 +14,7 @@ namespace gossamer {
 #define GOSSAMER_ALGORITHM(name) Algorithm name##_algorithm();
 #include "gossip/mixers/list.inc"
 #undef GOSSAMER_ALGORITHM
+Algorithm custom_algorithm();
 
 namespace {
 
@@ -58,6 +59,8 @@ void register_algorithm(const Algorithm& algorithm) { algorithm_registry().push_
 const Algorithm* find_algorithm(std::string_view name) {
   for (const Algorithm& algorithm : algorithms())
     if (algorithm.name == name) return &algorithm;
+  static const Algorithm custom = custom_algorithm();
+  if (name == custom.name) return &custom;
   return nullptr;
 }
 

@@ -144,6 +144,8 @@ struct Algorithm {
   bool reads_segments = false;
   // Applies MixerSetup::outer itself instead of being wrapped, and supports synchronization.fragments.
   bool own_outer_optimizer = false;
+  // Its first round relies on all peers having the same model, for example as the value of their replicas.
+  bool needs_common_start = false;
   std::span<const AlgorithmOption> options = {};
   Preset preset = {};                // as published
   std::optional<Preset> tuned = {};  // for `preset: tuned`
@@ -165,6 +167,10 @@ struct Algorithm {
 bool is_lossy(CodecId codec);
 // Whether every peer is known to be a neighbour of all others in every round.
 bool is_complete(const Topology& topology);
+
+// The algorithm that leaves all mixing to the training script. find_algorithm() knows it, but algorithms()
+// lists only those that mix.
+inline constexpr std::string_view kCustomAlgorithm = "custom";
 
 std::span<const Algorithm> algorithms();
 

@@ -7,6 +7,7 @@
 
 #include "base/check.h"
 #include "gossip/bucket_engine.h"
+#include "gossip/collectives/message_queues.h"
 #include "gossip/collectives/transfers.h"
 #include "kernels/buffer.h"
 
@@ -23,6 +24,9 @@ Engine::Engine(EngineSetup setup, const Clock& clock, const Topology& topology,
   make_buckets(buckets);
   average_ = std::make_unique<PipelinedAllReduce>(setup.self, kAverageBucket, clock, channels, stream);
   transfers_ = std::make_unique<Transfers>(kTransferBucket, clock, channels, stream);
+  if (setup.has_messages)
+    messages_ = std::make_unique<MessageQueues>(kMessageBucket, setup.vector_size * sizeof(float), clock,
+                                                channels, stream);
 }
 
 void Engine::make_buckets(std::span<const EngineBucket> buckets) {
@@ -237,6 +241,8 @@ Result<> Engine::step_buckets() {
       average_->take(request);
     } else if (request.bucket == kTransferBucket) {
       transfers_->take(request);
+    } else if (request.bucket == kMessageBucket && messages_) {
+      GOSSAMER_TRY(messages_->take(request));
     }
   for (const Arrival& arrival : events_.arrivals) {
     if (arrival.header.bucket == kAverageBucket) {
@@ -245,6 +251,10 @@ Result<> Engine::step_buckets() {
     }
     if (arrival.header.bucket == kTransferBucket) {
       GOSSAMER_TRY(transfers_->take(arrival));
+      continue;
+    }
+    if (arrival.header.bucket == kMessageBucket && messages_) {
+      GOSSAMER_TRY(messages_->take(arrival));
       continue;
     }
     const std::uint32_t bucket = bucket_of(arrival.header);
@@ -257,6 +267,7 @@ Result<> Engine::step_buckets() {
   GOSSAMER_TRY(transfers_->advance());  // first, because the caller is waiting for them
   GOSSAMER_TRY(advance_buckets());
   GOSSAMER_TRY(average_->advance());
+  if (messages_) GOSSAMER_TRY(messages_->advance());
   return {};
 }
 
@@ -289,11 +300,13 @@ Result<> Engine::advance_buckets() {
 
 Time Engine::next_deadline() const {
   Time next = std::min({channels_.next_deadline(), average_->next_deadline(), transfers_->next_deadline()});
+  if (messages_) next = std::min(next, messages_->next_deadline());
   for (const auto& engine : engines_) next = std::min(next, engine->next_deadline());
   return next;
 }
 
 bool Engine::drained() const {
+  if (messages_ && !messages_->all_sent()) return false;
   return channels_.drained() && std::all_of(engines_.begin(), engines_.end(),
                                             [](const auto& engine) { return engine->requests_served(); });
 }

@@ -82,6 +82,7 @@
 namespace gossamer {
 
 class BucketEngine;
+class MessageQueues;
 class Transfers;
 
 // A contiguous range of the vector that is exchanged independently.
@@ -98,6 +99,7 @@ class Engine {
   // PayloadHeader::bucket of the payloads that belong to no round.
   static constexpr std::uint32_t kAverageBucket = ~std::uint32_t{0};
   static constexpr std::uint32_t kTransferBucket = kAverageBucket - 1;
+  static constexpr std::uint32_t kMessageBucket = kAverageBucket - 2;
 
   // All references must outlive the engine. The first overload uses a single bucket. REQUIRES: the buckets
   // cover the vector in order without gaps, and all use the same algorithm.
@@ -294,6 +296,8 @@ class Engine {
 
   // Bulk transfers between peers (transfers.h), which step() drives.
   Transfers& transfers() const { return *transfers_; }
+  // One-sided messages (message_queues.h), which step() also drives. Null unless EngineSetup::has_messages.
+  MessageQueues* messages() const { return messages_.get(); }
 
   // Whether an average or a transfer is in progress, not counting Transfers::send_detached().
   bool in_collective() const;
@@ -358,6 +362,7 @@ class Engine {
   std::vector<std::unique_ptr<BucketEngine>> engines_;
   std::unique_ptr<PipelinedAllReduce> average_;
   std::unique_ptr<Transfers> transfers_;
+  std::unique_ptr<MessageQueues> messages_;
   EngineStats before_;  // totals before the last set_buckets()
   bool held_ = false;
   TransportEvents events_;

@@ -51,7 +51,8 @@ struct EngineSetup {
   bool orders_hops = false;
   // step() fails with timed_out if a round stays open for this long.
   Duration round_timeout = std::chrono::seconds(60);
-  bool elastic = false;  // a lost peer is not an error; rounds wait for the next view
+  bool elastic = false;       // a lost peer is not an error; rounds wait for the next view
+  bool has_messages = false;  // see Engine::messages()
   // Optional. Runs at the start of step(), so an error prevents published vectors from being sent.
   std::function<Result<>()> before_step = {};
 };

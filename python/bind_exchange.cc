@@ -1,5 +1,6 @@
 // Binds _core.Exchange: what the algorithm does with gradients and models. See runtime/session/session.h.
 #include "python/python_worker.h"
+#include "runtime/session/exchange/script_messages.h"
 
 namespace gossamer {
 namespace {
@@ -137,8 +138,60 @@ void bind_model_exchange(nb::class_<PythonExchange>& type) {
         self.owner.call([&](Worker& worker) {
           return worker.session().set_topology(topology.spec, worker.model_slice());
         });
+        self.owner.worker().log(kTopologyChangedMetric, 1);
       },
       "topology"_a, "Collective: replaces the graph from the next round on.");
+}
+
+void bind_custom_rules(nb::class_<PythonExchange>& type) {
+  type.def(
+      "neighbours",
+      [](PythonExchange& self, Round round) {
+        const Neighbourhood edges =
+            self.owner.call([&](Worker& worker) { return worker.session().neighbours(round); });
+        std::map<PeerId, double> in;
+        std::map<PeerId, double> out;
+        for (const Edge& edge : edges.in) in[edge.peer] = edge.weight;
+        for (const Edge& edge : edges.out) out[edge.peer] = edge.weight;
+        return std::tuple(out, in, static_cast<double>(edges.self_weight));
+      },
+      "round"_a, "Returns the weights of the outgoing and incoming edges by rank, and the self weight.");
+  type.def(
+      "send",
+      [](PythonExchange& self, PeerId to, const nb::bytes& message) {
+        const std::string_view bytes(message.c_str(), message.size());
+        self.owner.call([&, host = self.owner.simulated_host()](Worker& worker) {
+          const Result<> queued = worker.session().messages().send(to, std::string(bytes));
+          if (!queued && queued.error().code == Errc::would_block && host) host->before_poll();
+          return queued;
+        });
+      },
+      "to"_a, "message"_a, "Queues a message on the data transport without waiting.");
+  type.def(
+      "receive",
+      [](PythonExchange& self, std::optional<PeerId> source, std::optional<double> timeout_s) {
+        std::optional<Duration> timeout;
+        if (timeout_s) timeout = from_seconds(*timeout_s);
+        const auto arrived = self.owner.call([&, host = self.owner.simulated_host()](Worker& worker) {
+          if (host) host->before_poll();
+          return worker.session().messages().receive(source, timeout);
+        });
+        std::vector<std::pair<PeerId, nb::bytes>> messages;
+        for (const MessageQueues::Message& message : arrived)
+          messages.emplace_back(message.from, to_bytes(message.bytes));
+        return messages;
+      },
+      "source"_a.none(), "timeout_s"_a.none(),
+      "Returns the messages that have arrived, each with its sender. Waits for the first one.");
+  type.def(
+      "exclude",
+      [](PythonExchange& self, const std::vector<PeerId>& ranks) {
+        self.owner.call([&](Worker& worker) { return worker.session().exclude(ranks); });
+      },
+      "ranks"_a, "Leaves these peers out of the averaged model, the metrics and the checks for divergence.");
+  type.def_prop_ro(
+      "excluded", [](PythonExchange& self) { return self.session().group().excluded(); },
+      "The sorted ranks of the last ``exclude()``.");
 }
 
 }  // namespace
@@ -149,6 +202,7 @@ void bind_exchange(nb::module_& module) {
   bind_gradient_exchange(type);
   bind_exact_steps(type);
   bind_model_exchange(type);
+  bind_custom_rules(type);
 }
 
 }  // namespace gossamer

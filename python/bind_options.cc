@@ -71,6 +71,7 @@ void bind_options(nb::module_& module) {
       .def_rw("output_dir", &Options::output_dir, nb::for_setter(nb::arg().none()))
       .def_rw("force", &Options::force)
       .def_rw("continues", &Options::continues)
+      .def_rw("init_sync", &Options::init_sync)
       .def_rw("header_size", &Options::header_size)
       .def_rw("device", &Options::device, nb::for_setter(nb::arg().none()))
       .def(

@@ -70,6 +70,15 @@ void bind_reporter(nb::module_& module) {
       },
       "lr"_a, "Makes the metrics record of the last step from the current model.");
   type.def("stats", &PythonReporter::stats, "Returns this peer's counters, without its evaluations.");
+  type.def(
+      "seconds",
+      [](PythonReporter& self) {
+        return self.owner.call([host = self.owner.simulated_host()](Worker& worker) -> Result<double> {
+          if (host) host->before_poll();
+          return worker.reporter().counters().elapsed();
+        });
+      },
+      "Returns the training time of this peer, as in its records.");
 
   type.def(
       "begin_evaluation",

@@ -40,8 +40,12 @@ void bind_run_settings(nb::module_& module) {
       "stop_timeout_s", [](RunSettings& self) { return seconds(self.config().timeouts.stop); },
       "The seconds that a process has to save and exit after a stop request.");
   type.def_prop_ro(
-      "asynchronous", [](RunSettings& self) { return self.algorithm().asynchronous; },
+      "asynchronous",
+      [](RunSettings& self) { return self.config().synchronization.mode == Synchronization::async; },
       "Whether each peer steps at its own pace.");
+  type.def_prop_ro(
+      "needs_common_start", [](RunSettings& self) { return needs_common_start(self.config()); },
+      "Whether all peers must begin with the same model.");
   type.def_prop_ro(
       "requires_plain_sgd", [](RunSettings& self) { return self.algorithm().own_momentum; },
       "Whether the algorithm applies a momentum of its own.");

@@ -106,7 +106,8 @@ double EmulatedPayloads::unrounded_elements(const PayloadHeader& header) const {
 double EmulatedPayloads::bytes(const PayloadHeader& header) const {
   const auto used = static_cast<double>(header.used);
   if (header.bucket == Engine::kTransferBucket && header.kind == Transfers::kMetadataSlice) return used;
-  if (header.bucket == Engine::kAverageBucket || header.bucket == Engine::kTransferBucket)
+  if (header.bucket == Engine::kAverageBucket || header.bucket == Engine::kTransferBucket ||
+      header.bucket == Engine::kMessageBucket)
     return used * scale_;
 
   const auto codec = static_cast<CodecId>(header.codec);

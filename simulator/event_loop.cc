@@ -350,7 +350,7 @@ bool Simulation::made_progress() {
     if (const ExchangeSession* session = peer->training ? peer->training->session() : nullptr)
       work += peer->training->steps() + session->stats().rounds + session->group().view();
     const bool is_occupied = peer->state == Peer::State::computes || peer->state == Peer::State::sleeps;
-    if (is_occupied || peer->frozen_until > queue_.now()) busy = true;
+    if (is_occupied || peer->has_timeout || peer->frozen_until > queue_.now()) busy = true;
   }
   for (const PartitionFault& cut : setup_.faults.partitions)
     if (EventQueue::kStart + cut.until > queue_.now()) busy = true;

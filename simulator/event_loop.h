@@ -52,6 +52,7 @@ struct Peer {
   Engine* engine = nullptr;  // set by join()
   Fabric* fabric = nullptr;
   bool beside = false;                    // the engine runs in the background
+  bool has_timeout = false;               // it waits for messages, but only until a deadline
   bool finished = false;                  // its last step is done
   bool trains = false;                    // included in the metrics
   std::uint64_t begun = 0;                // completed steps at the last sample() call

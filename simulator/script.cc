@@ -311,6 +311,14 @@ class ScriptedSimulation::Process final : public ScriptProcess, private Evaluati
 
   void before_update() override { compute_and_wait_for_rounds(); }
 
+  // A loop that polls would otherwise keep virtual time from advancing. Occasional calls remain free.
+  void before_poll() override {
+    constexpr int kPollsPerMillisecond = 100;
+    const Time now = simulation_->queue_.now();
+    if (std::exchange(polled_at_, now) != now) polls_ = 0;
+    if (++polls_ >= kPollsPerMillisecond) simulation_->compute(peer_, now + std::chrono::milliseconds(1));
+  }
+
   void before_step() override {
     if (session_->next_step_exchanges()) {
       compute_and_wait_for_rounds();
@@ -372,6 +380,8 @@ class ScriptedSimulation::Process final : public ScriptProcess, private Evaluati
   Time rounds_until_ = EventQueue::kStart;
   Duration step_time_{};
   double computed_ = 0;  // share of the current step
+  Time polled_at_;
+  int polls_ = 0;  // at that time
 };
 
 Result<> ScriptedSimulation::begin(Peer& peer) {

@@ -45,11 +45,14 @@ class SimDriver final : public Driver {
 
   Result<> progress(std::unique_lock<std::mutex>&) override { return simulation_.step(peer_); }
 
-  Result<> wait(std::unique_lock<std::mutex>& guard) override {
+  Result<> wait(std::unique_lock<std::mutex>& guard, std::optional<Time> deadline) override {
     const Progress progress(*peer_.engine);
     GOSSAMER_TRY(simulation_.step(peer_));
     if (progress) return {};
-    return pause(guard, std::nullopt);
+    peer_.has_timeout = deadline.has_value();
+    const Result<> status = pause(guard, deadline);
+    peer_.has_timeout = false;
+    return status;
   }
 
   Result<> pause(std::unique_lock<std::mutex>& guard, std::optional<Time> deadline) override {

@@ -100,6 +100,7 @@ Algorithm ada_gossip_algorithm() {
           .weights = Weights::symmetric,
           .shape = Shape::fixed,
           .lossy_codecs = true,
+          .needs_common_start = true,
           .options = {&kAdaStepSize, 1},
           .preset = {.compression = kChocoCodec},
           .state_vectors = 4,

@@ -424,6 +424,7 @@ Algorithm choco_algorithm() {
           .lossy_codecs = true,
           .elastic = true,
           .looks_ahead = true,
+          .needs_common_start = true,
           .options = kChocoOptions,
           .preset = {.compression = kChocoCodec},
           .tuned = Preset{.family = "one-peer-exponential",

@@ -42,7 +42,11 @@ class ClippedGossip final : public Mixer {
 
   Result<Encoded> encode(Stream& stream, const RoundInfo&, const Outgoing&,
                          std::span<std::byte> out) override {
-    return encode_vector(stream, setup_, snapshot_, 0, out, decoded_.span());
+    auto encoded = encode_vector(stream, setup_, snapshot_, 0, out, decoded_.span());
+    if (encoded || std::isfinite(squared_distance(stream, snapshot_, snapshot_))) return encoded;
+    // Only a peer that the run excludes, such as an attacker, gets here with a model that is not finite. The
+    // codec cannot represent it, and the neighbours would ignore it just as they ignore an empty payload.
+    return Encoded{0, setup_.compressor->codec(), setup_.layout->size()};
   }
 
   Result<Plan> arrived(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals) override {

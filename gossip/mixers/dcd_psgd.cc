@@ -90,6 +90,7 @@ Algorithm dcd_psgd_algorithm() {
           .weights = Weights::symmetric,
           .shape = Shape::fixed,
           .lossy_codecs = true,
+          .needs_common_start = true,
           // The paper reports lower accuracy with fewer than 8 bits.
           .preset = {.compression = {.codec = CodecId::qsgd, .levels = 127}},
           .state_vectors = 4,

@@ -223,6 +223,7 @@ Algorithm diloco_algorithm() {
       .codecs = kCodecs,
       .elastic = true,
       .own_outer_optimizer = true,
+      .needs_common_start = true,
       .options = kDilocoOptions,
       // The recipe for slow links.
       .preset = {.family = "complete",

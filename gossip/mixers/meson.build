@@ -7,7 +7,7 @@ algorithms = [
 ]
 
 mixer_state_proto = custom_target(input: 'mixer_state.proto', kwargs: compile_proto)
-mixer_files = files('common.cc', 'momentum_mixer.cc', 'replica_store.cc')
+mixer_files = files('common.cc', 'custom.cc', 'momentum_mixer.cc', 'replica_store.cc')
 algorithm_lines = []
 foreach name : algorithms
   algorithm_lines += 'GOSSAMER_ALGORITHM(@0@)'.format(name)

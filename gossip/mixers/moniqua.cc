@@ -117,6 +117,7 @@ Algorithm moniqua_algorithm() {
           .drops_late = true,
           .codecs = kMoniquaCodecs,
           .elastic = true,
+          .needs_common_start = true,
           .options = {&kMoniquaBound, 1},
           .preset = {.compression = {.codec = CodecId::int8}},
           .state_vectors = 2,

@@ -571,6 +571,7 @@ Algorithm one_bit_algorithm() {
           .elastic = true,
           .looks_ahead = true,
           .reads_segments = true,
+          .needs_common_start = true,
           .options = kOneBitOptions,
           .preset = {.family = kFamily, .compression = kSigns},
           // This is `algorithm: auto`.

@@ -170,6 +170,7 @@ Algorithm parameter_server_async_algorithm() {
           .shape = Shape::star,
           .asynchronous = true,
           .elastic = true,
+          .needs_common_start = true,
           .state_vectors = 3,
           .make = make_parameter_server_async};
 }

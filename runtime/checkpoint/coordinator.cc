@@ -6,7 +6,6 @@
 #include <thread>
 
 #include "base/message.h"
-#include "gossip/algorithms.h"
 #include "kernels/buffer.h"
 #include "runtime/checkpoint/checkpoint.pb.h"
 #include "runtime/checkpoint/identity.h"
@@ -59,7 +58,7 @@ CheckpointCoordinator::CheckpointCoordinator(const RunConfig& config, ExchangeSe
       clock_(clock),
       log_(log),
       elastic_(config.membership.mode == MembershipMode::elastic),
-      asynchronous_(find_algorithm(config.algorithm)->asynchronous),
+      asynchronous_(config.synchronization.mode == Synchronization::async),
       simulated_(config.simulated),
       schedule_(config.checkpoint),
       stall_(config.timeouts.stall),

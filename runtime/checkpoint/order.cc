@@ -45,7 +45,9 @@ std::vector<Manifest> last_positions(std::span<const CheckpointGroup> groups) {
   if (groups.empty()) return manifests;
   const Manifest& newest = groups[0][0];
   const Algorithm* const algorithm = find_algorithm(newest.algorithm);
-  if (!algorithm || !algorithm->asynchronous) return manifests;
+  const auto mode = newest.settings.find("synchronization.mode");  // a custom algorithm can have either
+  const bool has_async_mode = mode != newest.settings.end() && mode->second == "async";
+  if (!algorithm || !(algorithm->asynchronous || has_async_mode)) return manifests;
   std::set<PeerId> members;
   std::set<PeerId> seen;
   for (const Manifest& manifest : groups[0]) {

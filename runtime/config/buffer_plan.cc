@@ -423,6 +423,15 @@ void BufferPlan::widen_for_fragments(BufferLimits& limits) const {
   if (large_chunks_) limits.active_chunks = std::max(limits.active_chunks, limits.window / slots_per_chunk);
 }
 
+// The slots carry the script's own messages, whose header must not take a further slot. Each message takes at
+// least one, and several may be sent within a round trip.
+void BufferPlan::widen_for_messages(BufferLimits& limits) {
+  constexpr std::size_t kHeaderBytes = 16 << 10;
+  constexpr std::size_t kMailboxBytes = 512 << 10;
+  limits.payload_size += kHeaderBytes;
+  limits.window = std::max(limits.window, static_cast<std::uint32_t>(kMailboxBytes / limits.payload_size));
+}
+
 // Lets the same share of the model be in flight as the emulated plan does, even if this one has fewer chunks.
 BufferLimits BufferPlan::emulated_limits(std::size_t payload_bytes, std::size_t min_window_bytes) const {
   const auto scaled = [](std::size_t value, double factor) {
@@ -476,10 +485,7 @@ BufferLimits BufferPlan::limits(std::size_t payload_bytes, std::size_t min_windo
       std::max(limits.payload_size, std::min(average_window(scale) / window, largest_chunk_ * sizeof(float)));
   min_window_bytes = std::min(min_window_bytes, budget_ / std::max<std::size_t>(topology_.peer_count(), 4));
   limits.payload_size = std::max(slot, min_window_bytes / window);
-  // Without edges, the slots carry the program's own messages, whose header must not take a further slot.
-  constexpr std::size_t kMessageHeaderBytes = 16 << 10;
-  const bool has_no_edges = partners_ == 0 && count_senders(busiest_) == 0;
-  if (has_no_edges && topology_.peer_count() > 1) limits.payload_size += kMessageHeaderBytes;
+  if (is_custom(options_)) widen_for_messages(limits);
   if (senders_vary_)
     limits.mailboxes = std::max(mailboxes_needed() + partners_, scale * budget_ / slot / window);
   const bool is_split = chunk_count_ > chunks_.size();
@@ -488,7 +494,7 @@ BufferLimits BufferPlan::limits(std::size_t payload_bytes, std::size_t min_windo
     receivers = senders_;
   else if (is_split || traffic_.hops > 1)
     receivers = 2;  // one window may still be in flight when the next one fills
-  limits.send_buffers = window * receivers;
+  limits.send_buffers = limits.window * receivers;
   return limits;
 }
 

@@ -128,6 +128,7 @@ class BufferPlan {
   std::size_t average_budget(std::size_t scale) const;
   void widen_for_averages(BufferLimits& limits) const;
   void widen_for_fragments(BufferLimits& limits) const;
+  static void widen_for_messages(BufferLimits& limits);
   std::size_t count_senders(PeerId rank) const;
   std::size_t mailboxes_needed() const;
   BufferLimits large_chunk_limits(std::size_t payload_bytes, std::size_t scale) const;

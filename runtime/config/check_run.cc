@@ -185,7 +185,7 @@ std::optional<Conflict> synchronization_conflict(const ExchangeOptions& run, con
   if (traits.asynchronous && mode != Synchronization::async)
     return cannot_use(setting, run.algorithm, "the algorithm is asynchronous and has no common rounds",
                       {use_mode(Synchronization::async), use_algorithm("d-psgd")});
-  if (!traits.asynchronous && mode == Synchronization::async)
+  if (!traits.asynchronous && !is_custom(run) && mode == Synchronization::async)
     // The user may not have named the algorithm, so the message does not either.
     return Conflict{
         setting + " requires an asynchronous algorithm",
@@ -380,6 +380,28 @@ std::optional<Conflict> optimizer_state_conflict(const ExchangeOptions& run, con
   return std::nullopt;
 }
 
+// A script that mixes the models itself has no rounds, so it would ignore the settings that shape them.
+std::optional<Conflict> custom_rule_conflict(const ExchangeOptions& run) {
+  if (!is_custom(run)) return std::nullopt;
+  const SynchronizationOptions& schedule = run.synchronization;
+  const std::pair<std::string_view, bool> settings[] = {
+      {"compression", run.compression.codec != CodecId::none},
+      {"overlap", run.overlap != Overlap::none},
+      {"outer", run.outer.active()},
+      {"mixing.order", run.mixing.order != MixingOrder::adapt_then_combine},
+      {"synchronization.mode", schedule.mode == Synchronization::stale},
+      {"synchronization.local_steps", schedule.local_steps > 1},
+      {"synchronization.average_every", schedule.average_every > 0},
+      {"synchronization.backup_workers", schedule.backup_workers > 0},
+      {"synchronization.max_skips", schedule.max_skips != SynchronizationOptions().max_skips}};
+  for (const auto& [key, is_set] : settings) {
+    if (!is_set) continue;
+    return cannot_use(fmt::format("this value of {}", key), "algorithm: custom",
+                      "it applies to the built-in mixing, which the script replaces", {remove_key(key)});
+  }
+  return std::nullopt;
+}
+
 // Applies the rules that depend on how the algorithm's mixer behaves with these settings.
 std::optional<Conflict> mixer_conflict(const ExchangeOptions& run, const Algorithm& algorithm,
                                        const MixerTraits& traits) {
@@ -428,6 +450,7 @@ std::optional<Conflict> exchange_conflict(const RunConfig& run) {
 
   const Layout typical_model = Layout::flat(4096);  // automatic options depend on the model's size
   const MixerSetup typical_setup = mixer_setup(run, 0, topology, compressor, typical_model);
+  if (auto conflict = custom_rule_conflict(run)) return conflict;
   if (auto conflict = balance_conflict(run)) return conflict;
   if (auto conflict = fragments_conflict(run, *algorithm)) return conflict;
   if (auto conflict = algorithm_options_conflict(run, *algorithm, typical_setup)) return conflict;
@@ -517,6 +540,9 @@ std::optional<Conflict> accumulation_conflict(const RunConfig& run) {
 }
 
 std::optional<Conflict> trainer_conflict(const RunConfig& run, const Algorithm& algorithm) {
+  if (is_custom(run))
+    return cannot_use("algorithm: custom", "the built-in trainer", "it leaves the mixing to a PyTorch script",
+                      {use_algorithm("d-psgd")});
   if (run.overlap == Overlap::backward)
     return cannot_use("overlap: backward", "the built-in trainer", "it is only for scripts",
                       other_overlaps(run));
@@ -550,6 +576,9 @@ std::optional<Conflict> slices_conflict(const RunConfig& run, const Algorithm& a
 
 // A NumPy Session sees neither the script's optimizer nor its backward pass.
 std::optional<Conflict> numpy_conflict(const RunConfig& run) {
+  if (is_custom(run))
+    return cannot_use("algorithm: custom", "a Session", "only the handle of join() can send values",
+                      {use_algorithm("d-psgd")});
   if (run.balance.enabled())
     return Conflict{
         "balance needs the backward passes and the optimizer of join(), which a Session does not see",

@@ -164,13 +164,16 @@ void add_run(RunConfig& run, Options& options) {
               "config file to inherit from. Selecting a graph or codec replaces that whole section of the "
               "base, except for the number of peers",
               {}, "none");
-  options.add("name", text(run.name, "text without /"),
-              "prefix of the output directory name; must be equal on all peers", {},
-              "the config file's name");
+  options.add(
+      "name", text(run.name, "text without /"),
+      "prefix of the output directory name, and the name of a `custom` algorithm in the results; must "
+      "be equal on all peers",
+      {}, "the config file's name");
   options.add(
       "algorithm", algorithm(run.algorithm),
       "training algorithm; also selects its preset. `auto` is "
-      "[the default](../concepts/how-the-default-works.md), which is tuned one-bit gossip on most graphs",
+      "[the default](../concepts/how-the-default-works.md), which is tuned one-bit gossip on most graphs. "
+      "`custom` [leaves the mixing to a PyTorch script](../guides/extending.md#write-a-mixing-rule)",
       {}, "auto");
   options.add("preset", choice<bool>(run.tuned, {{"paper", false}, {"tuned", true}}),
               "`paper` is the algorithm as published; `tuned` selects "

@@ -114,6 +114,7 @@ OptionValue choice(E& field) {
 inline OptionValue algorithm(std::string& field) {
   std::vector<std::pair<std::string_view, std::string>> choices;
   for (const Algorithm& each : algorithms()) choices.emplace_back(each.name, each.name);
+  choices.emplace_back(kCustomAlgorithm, kCustomAlgorithm);
   choices.emplace_back("auto", ExchangeOptions{}.algorithm);
   OptionValue value = choice(field, std::move(choices));
   value.type = "see `gossamer algorithms`";

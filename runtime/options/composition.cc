@@ -217,6 +217,18 @@ bool is_elastic_all_reduce(const ExchangeOptions& options) {
          options.algorithm == all_reduce_algorithm().name;
 }
 
+bool is_custom(const ExchangeOptions& options) { return options.algorithm == kCustomAlgorithm; }
+
+// Averaged gradients and the steps of an outer optimizer would never bring different models together.
+bool needs_common_start(const ExchangeOptions& options) {
+  const Algorithm& algorithm = *find_algorithm(options.algorithm);
+  const bool averages_late =
+      options.synchronization.average_every > 0 &&
+      (options.overlap == Overlap::delayed || options.mixing.order == MixingOrder::combine_then_adapt);
+  return algorithm.needs_common_start || algorithm.exchanges == Exchanges::gradient ||
+         options.synchronization.exact_steps > 0 || options.outer.active() || averages_late;
+}
+
 bool supports_segments(const ExchangeOptions& options) {
   const Algorithm* const algorithm = find_algorithm(options.algorithm);
   if (!algorithm) return false;

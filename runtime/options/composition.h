@@ -102,6 +102,12 @@ bool supports_backward_overlap(const ExchangeOptions& options);
 // every step as the exact start does, and has no rounds.
 bool is_elastic_all_reduce(const ExchangeOptions& options);
 
+// Whether the script mixes the models itself, so that the run has no rounds.
+bool is_custom(const ExchangeOptions& options);
+
+// Whether the run would go wrong if the peers began with different models.
+bool needs_common_start(const ExchangeOptions& options);
+
 // Whether an ExchangeSession accepts Vector::segments. Most algorithms with state about earlier vectors do
 // not.
 bool supports_segments(const ExchangeOptions& options);

@@ -53,6 +53,7 @@ std::optional<std::string> unused_gossip_warning(const ExchangeOptions& options,
                                                  Round rounds, bool had_neighbours,
                                                  std::uint64_t first_step) {
   if (steps <= first_step || options.topology.peers == 1) return std::nullopt;
+  if (options.algorithm == kCustomAlgorithm) return std::nullopt;  // the script decides what has an effect
   const Algorithm& algorithm = *find_algorithm(options.algorithm);
   const std::uint64_t exact_steps = options.synchronization.exact_steps;
   bool chose_graph = algorithm.uses_graph;

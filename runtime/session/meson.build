@@ -30,6 +30,7 @@ session_sources = files(
   'exchange/plan_message.cc',
   'exchange/planner.cc',
   'exchange/replica_check.cc',
+  'exchange/script_messages.cc',
   'exchange/stability.cc',
   'exchange/topology_updater.cc',
   'exchange/vector_exchange.cc',

@@ -16,6 +16,7 @@
 #include "runtime/session/exchange/bucket_tuner.h"
 #include "runtime/session/exchange/momentum_checkpoint.h"
 #include "runtime/session/exchange/planner.h"
+#include "runtime/session/exchange/script_messages.h"
 #include "runtime/session/exchange/topology_updater.h"
 #include "runtime/session/group/average_base.h"
 #include "runtime/session/group/state_transfer.h"
@@ -90,6 +91,8 @@ ExchangeSession::ExchangeSession(SessionOptions options, Layout layout, SessionW
           AlgorithmState::Parts{position_, *data_, *exact_, *exchange_, *layerwise_, *topology_}, *group_,
           *peers_, *calls_, *wait_, *collectives_)),
       model_guard_(std::make_unique<ModelGuard>(layout_, position_, *data_)),
+      messages_(
+          std::make_unique<ScriptMessages>(*world_->clock, position_, *messenger_, *data_, *peers_, *wait_)),
       model_base_(std::make_unique<AverageBase>()) {}
 
 ExchangeSession::~ExchangeSession() { peers_->stop_background(); }
@@ -136,8 +139,9 @@ SynchronizationOptions ExchangeSession::schedule() const {
 }
 
 bool ExchangeSession::next_step_exchanges() const {
-  return exact_->in_exact_start() ||
-         (!exchanges_gradients() && schedule().exchanges_after(position_.step + 1));
+  if (exact_->in_exact_start()) return true;
+  if (exchanges_gradients() || is_custom(options_.exchange)) return false;
+  return schedule().exchanges_after(position_.step + 1);
 }
 
 bool ExchangeSession::exchanges_gradients() const { return data_->exchanges_gradients(); }
@@ -274,7 +278,7 @@ Result<> ExchangeSession::end_regular_step(double lr, bool offers_model) {
   if (next_step_exchanges() && !layerwise_->in_step()) GOSSAMER_TRY(topology_->prepare_round());
   position_.mixers_used = true;
   ++position_.step;
-  exchanged_ = schedule().exchanges_after(position_.step);
+  exchanged_ = !is_custom(options_.exchange) && schedule().exchanges_after(position_.step);
   if (layerwise_->in_step()) {
     GOSSAMER_TRY(layerwise_->end_step(data_->model()));
     GOSSAMER_TRY(exchange_->stability().begin_round(lr));
@@ -323,6 +327,42 @@ Result<> ExchangeSession::set_topology(const TopologySpec& topology, Vector mode
   return {};
 }
 
+Result<Neighbourhood> ExchangeSession::neighbours(Round round) {
+  GOSSAMER_TRY(group_->require_fixed("neighbours()", Errc::invalid_argument));
+  if (!data_->traits().uses_graph)
+    return fail(
+        Errc::invalid_argument,
+        fmt::format("{} does not use the topology, so a peer has no neighbours; set algorithm: custom",
+                    options_.exchange.algorithm));
+  return topology_->neighbours(round);
+}
+
+Result<> ExchangeSession::exclude(std::vector<PeerId> ranks) {
+  const auto turn = peers_->exclude_background();
+  GOSSAMER_TRY(position_.require(SessionStage::training, "exclude()"));
+  GOSSAMER_TRY(group_->require_fixed("exclude()", Errc::invalid_argument));
+  if (exchanges_gradients() || group_->server())
+    return fail(
+        Errc::invalid_argument,
+        fmt::format("cannot use exclude() with {}: its result is one model that all peers have trained, "
+                    "and not an average; use a gossip algorithm",
+                    options_.exchange.algorithm));
+  std::ranges::sort(ranks);
+  ranks.erase(std::unique(ranks.begin(), ranks.end()), ranks.end());
+  if (!ranks.empty() && ranks.back() >= group_->size())
+    return fail(Errc::invalid_argument,
+                fmt::format("rank {} is out of range for {} peers", ranks.back(), group_->size()));
+  if (ranks.size() == group_->size())
+    return fail(Errc::invalid_argument, "exclude() would leave no peer to average; keep at least one");
+  calls_->record_exclusion(ranks);
+  {
+    const auto guard = data_->lock();
+    GOSSAMER_TRY(data_->set_excluded(std::move(ranks)));
+  }
+  if (data_->is_excluded()) exchange_->stability().forget_model();
+  return {};
+}
+
 Result<> ExchangeSession::poll() {
   const auto turn = peers_->exclude_background();
   GOSSAMER_TRY(position_.require(SessionStage::training, "poll()"));
@@ -340,12 +380,15 @@ Result<> ExchangeSession::finish(Vector model, double lr, bool* stopped) {
   if (exact_->averages_exactly()) GOSSAMER_TRY(exact_->finish());
   position_.stage = SessionStage::finishing;
   calls_->neighbours().close();
+  calls_->exclusions().close();
+  GOSSAMER_TRY(messages_->finish());
   GOSSAMER_TRY(peers_->poll());
   GOSSAMER_TRY(exchange_->offer_model());
   GOSSAMER_TRY(exchange_->drain(lr));
   GOSSAMER_TRY(serve_remaining_rounds(lr));
   GOSSAMER_TRY(wait_->for_confirmation(calls_->graphs()));
   GOSSAMER_TRY(wait_->for_confirmation(calls_->neighbours()));
+  GOSSAMER_TRY(wait_->for_confirmation(calls_->exclusions()));
   // Wait for delivery so that stats() is final, and stop admitting peers, which would change the models.
   GOSSAMER_TRY(wait_->for_control([this](Engine& engine) {
     return engine.drained() && (!peers_->elastic() || peers_->elastic()->close());
@@ -399,7 +442,15 @@ Result<> ExchangeSession::average_weights(Vector own, Vector mean, std::span<con
   GOSSAMER_TRY(check_average(own, mean));
   GOSSAMER_CHECK(base.empty() || base.size() == own.size, "the base must have the size of the vector");
   std::optional<PartialMeans> means;
-  if (!base.empty()) means = PartialMeans{.base = base};
+  if (!base.empty() || !data_->excluded().empty()) means = PartialMeans{.base = base};
+  if (data_->is_excluded()) {
+    // A weight of zero would not remove values that are not finite.
+    means->weight = 0;
+    const StreamGuard stream(*data_, mean);
+    const auto guard = data_->lock();
+    clear(data_->stream(), mean.span());
+    own = mean;
+  }
   return run_average(own, mean,
                      [&] { return collectives_->average_weights(own.span(), mean.span(), means); });
 }
@@ -544,7 +595,10 @@ Result<> ExchangeSession::start(Vector model, ModelState* state) {
       continue_momentum_warmup(options_.exchange, *data_, elastic.base_step());
     }
   } else {
-    GOSSAMER_TRY(state_->broadcast_initial_model(peers_->root()));
+    if (options_.init_sync || options_.former_run)
+      GOSSAMER_TRY(state_->broadcast_initial_model(peers_->root()));
+    else
+      GOSSAMER_TRY(state_->keep_initial_model());
     if (options_.former_run) GOSSAMER_TRY(admission_->wait_for_former_members());
   }
   world_->probe_listener = {};  // all peers have finished their connectivity checks

@@ -89,9 +89,10 @@
 
 namespace gossamer {
 
-class AverageBase;   // runtime/session/group/average_base.h
-class Planner;       // runtime/session/exchange/planner.h
-class TransportLog;  // runtime/session/data_plane/transport_log.h
+class AverageBase;     // runtime/session/group/average_base.h
+class Planner;         // runtime/session/exchange/planner.h
+class ScriptMessages;  // runtime/session/exchange/script_messages.h
+class TransportLog;    // runtime/session/data_plane/transport_log.h
 class VectorExchange;
 struct SessionWorld;  // runtime/session/data_plane/world.h
 
@@ -132,6 +133,8 @@ class ExchangeSession {
   Planner& planner() const { return *planner_; }
   // Detects weights that are non-finite or have exploded.
   ModelGuard& model_guard() const { return *model_guard_; }
+  // Sends and receives the messages of an algorithm that the program implements (`algorithm: custom`).
+  ScriptMessages& messages() const { return *messages_; }
 
   // Call before the first step. `state` gives access to the caller's model, step count and other training
   // state, and must outlive the session.
@@ -216,6 +219,18 @@ class ExchangeSession {
   // Errors: invalid_argument, without any change, if the run is elastic or asynchronous, the peers pass
   // different graphs or are in different rounds, or the algorithm cannot switch to this graph.
   Result<> set_topology(const TopologySpec& topology, Vector model);
+  // This peer's edges and their weights in a round of the current graph. Errors: invalid_argument if the run
+  // is elastic, the algorithm uses no graph, or the topology function returns an invalid one.
+  Result<Neighbourhood> neighbours(Round round);
+
+  // Leaves `ranks`, instead of those of the previous call, out of average_weights(), the metrics and the
+  // checks for divergence. They still take part in all rounds and collectives. All peers must make each call,
+  // between the same steps. It does not wait for them, so a mismatch fails a later call, at the latest
+  // finish().
+  //
+  // Errors: invalid_argument, without any change, if a rank is out of range, no peer would remain, the run is
+  // elastic, or its result is not the average of the models.
+  Result<> exclude(std::vector<PeerId> ranks);
 
   // Handles failures, departures and arrivals of peers, and sends the training state to peers that are
   // joining. In an elastic run, call it between steps; otherwise they wait until this peer calls finish().
@@ -247,7 +262,8 @@ class ExchangeSession {
   // On a peer that has been evicted or is not yet a member, it may succeed with a copy of `own`.
   Result<> average(Vector own, Vector mean);
   // Like average(), for weights. That method sums in fp64, whereas this one sends at most the bytes of an
-  // fp32 all-reduce, and may round once per peer. The mean of equal values is still exact.
+  // fp32 all-reduce, and may round once per peer. The mean of equal values is still exact. It leaves out the
+  // peers of exclude().
   //
   // Unless `base` is empty, it sends 8-bit differences from these values, which are in host memory, and must
   // be bitwise equal on all members. See combine_models() (runtime/worker/averaging/combine_models.h).
@@ -329,6 +345,7 @@ class ExchangeSession {
   const std::unique_ptr<Admission> admission_;
   const std::unique_ptr<AlgorithmState> state_;
   const std::unique_ptr<ModelGuard> model_guard_;
+  const std::unique_ptr<ScriptMessages> messages_;
   const std::unique_ptr<AverageBase> model_base_;
 };
 

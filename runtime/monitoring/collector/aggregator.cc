@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 #include <algorithm>
 #include <cmath>
+#include <span>
 
 #include "base/file.h"
 #include "gossip/algorithms.h"
@@ -18,31 +19,35 @@ namespace {
 
 // Estimates the consensus distance as sqrt(mean_i |s_i - mean(s)|^2), where s_i is peer i's model sketch.
 double distance_of_sketches(const std::map<PeerId, messages::Record>& records) {
-  const std::size_t size = records.begin()->second.sketch.size();
-  if (size == 0) return kUnknown;
+  std::vector<std::span<const double>> sketches;
+  for (const auto& [peer, record] : records)
+    if (!record.record.excluded) sketches.emplace_back(record.sketch);
+  if (sketches.empty() || sketches.front().empty()) return kUnknown;
   // The mean of equal values has a rounding error, which would flatten a chart with a logarithmic axis.
-  const auto equals_first = [&](const auto& entry) {
-    return entry.second.sketch == records.begin()->second.sketch;
+  const auto equals_first = [&](std::span<const double> sketch) {
+    return std::ranges::equal(sketch, sketches.front());
   };
-  if (std::ranges::all_of(records, equals_first)) return 0;
+  if (std::ranges::all_of(sketches, equals_first)) return 0;
+  const std::size_t size = sketches.front().size();
+  const auto count = static_cast<double>(sketches.size());
   std::vector<double> mean(size);
-  for (const auto& [peer, record] : records) {
-    if (record.sketch.size() != size) return kUnknown;
-    for (std::size_t i = 0; i < size; ++i) mean[i] += record.sketch[i] / static_cast<double>(records.size());
+  for (const std::span<const double> sketch : sketches) {
+    if (sketch.size() != size) return kUnknown;
+    for (std::size_t i = 0; i < size; ++i) mean[i] += sketch[i] / count;
   }
   double sum = 0;
-  for (const auto& [peer, record] : records)
-    for (std::size_t i = 0; i < size; ++i) sum += (record.sketch[i] - mean[i]) * (record.sketch[i] - mean[i]);
-  return std::sqrt(sum / static_cast<double>(records.size()));
+  for (const std::span<const double> sketch : sketches)
+    for (std::size_t i = 0; i < size; ++i) sum += (sketch[i] - mean[i]) * (sketch[i] - mean[i]);
+  return std::sqrt(sum / count);
 }
 
-// Removes a scalar from the peers' summaries. Returns its mean over those that have it.
+// Removes a scalar from the peers' summaries. Returns its mean over those that have it and count.
 std::optional<double> take_mean(std::vector<PeerSummary>& peers, const std::string& name) {
   std::optional<double> mean;
   double count = 0;
   for (PeerSummary& peer : peers) {
     const auto entry = peer.scalars.extract(name);
-    if (entry.empty()) continue;
+    if (entry.empty() || peer.excluded) continue;
     const double value = entry.mapped();
     ++count;
     if (!mean || *mean == value)
@@ -91,16 +96,23 @@ Status mean_of(const std::vector<const IntervalRecord*>& rows) {
   Status all{.step = rows.front()->step, .loss = 0, .accuracy = 0};
   all.consensus_distance = rows.front()->consensus_distance;
   const double share = 1.0 / static_cast<double>(rows.size());
+  double counted = 0;
   double loss_weights = 0;
-  for (const IntervalRecord* row : rows) loss_weights += loss_weight_of(*row);
+  for (const IntervalRecord* row : rows) {
+    if (row->excluded) continue;
+    ++counted;
+    loss_weights += loss_weight_of(*row);
+  }
+  if (counted == 0) all.loss = all.accuracy = kUnknown;
   for (const IntervalRecord* row : rows) {
     all.epoch += row->epoch * share;
     all.elapsed_s = std::max(all.elapsed_s, row->seconds);
+    all.bytes_per_peer += static_cast<double>(row->bytes_sent) * share;
+    if (row->excluded) continue;
     all.loss += row->loss * (loss_weight_of(*row) / loss_weights);
     all.min_loss = std::fmin(all.min_loss, row->loss);
     all.max_loss = std::fmax(all.max_loss, row->loss);
-    all.accuracy += accuracy_to_show(*row) * share;
-    all.bytes_per_peer += static_cast<double>(row->bytes_sent) * share;
+    all.accuracy += accuracy_to_show(*row) * (1 / counted);
   }
   return all;
 }
@@ -158,6 +170,18 @@ void add_times_of_earlier_processes(const Accounts& accounts, RunSummary& summar
 }
 
 }  // namespace
+
+std::string describe_algorithm(const RunConfig& run) {
+  return run.algorithm == kCustomAlgorithm ? run.name : run.algorithm;
+}
+
+std::string describe_graph(const Topology& first, const std::vector<IntervalRecord>& records) {
+  const auto has_change = [](const IntervalRecord& row) {
+    return row.scalars.contains(kTopologyChangedMetric);
+  };
+  if (std::ranges::any_of(records, has_change)) return fmt::format("{} (changed)", first.name());
+  return std::string(first.name());
+}
 
 std::string describe_codec(const CompressionOptions& options) {
   const auto compressor = make_compressor(options);
@@ -390,6 +414,7 @@ void MetricsAggregator::write(IntervalRecord& row) {
       log_.error("{}", written.error().message);
     }
   records_.push_back(row);
+  if (row.excluded) return;
   if (const double accuracy = accuracy_to_show(row); row.logged_only && !std::isnan(accuracy))
     accuracies_[row.peer] = accuracy;
 }
@@ -474,8 +499,8 @@ Result<RunSummary> MetricsAggregator::finish(const std::optional<Evaluation>& re
   summary.plan = plan;
   summary.hub = hub;
   summary.balanced = run_.balance.enabled();
-  summary.algorithm = run_.algorithm;
-  summary.topology = topology_.name();
+  summary.algorithm = describe_algorithm(run_);
+  summary.topology = describe_graph(topology_, records_);
   summary.codec = describe_codec(run_.compression);
   summary.transport = transport_;
   summary.seed = run_.seeds.exchange;

@@ -32,6 +32,10 @@
 
 namespace gossamer {
 
+// Returns the algorithm's name. That of a custom one is the name of the run.
+std::string describe_algorithm(const RunConfig& run);
+// Returns the name of the run's first graph, and adds " (changed)" if the script has replaced it.
+std::string describe_graph(const Topology& first, const std::vector<IntervalRecord>& records);
 // Returns the codec's name and main parameter, such as "top-k, 1 %".
 std::string describe_codec(const CompressionOptions& options);
 

@@ -72,8 +72,9 @@ RunSummary partial_summary(const std::string& run_yaml, const std::vector<Interv
   const auto run = parse_run_config(
       run_yaml, kRunConfig, {.environment = Environment(), .external_loop = true, .either_loop = true});
   if (run) {
-    summary.algorithm = run->algorithm;
-    if (const auto topology = make_topology(run->topology)) summary.topology = (*topology)->name();
+    summary.algorithm = describe_algorithm(*run);
+    if (const auto topology = make_topology(run->topology))
+      summary.topology = describe_graph(**topology, records);
     summary.codec = describe_codec(run->compression);
     summary.transport = run->transport.backend;
     summary.seed = run->seeds.exchange;
@@ -93,6 +94,7 @@ RunSummary partial_summary(const std::string& run_yaml, const std::vector<Interv
     peer.bytes_received = row.bytes_received;
     peer.wall_s = row.seconds;
     peer.compute_s = peer.wait_s = kUnknown;
+    peer.excluded = row.excluded;
     summary.consensus_distance = row.consensus_distance;
     summary.wall_s = std::max(summary.wall_s, row.seconds);
   }

@@ -37,7 +37,8 @@ std::optional<IntervalRecord> PeerTotals::read_counters(std::uint64_t step) cons
                         .samples_per_s = kUnknown,
                         .bytes_sent = totals.bytes_sent + node_counts_.bytes_sent,
                         .bytes_received = totals.bytes_received + node_counts_.bytes_received,
-                        .staleness = totals.staleness};
+                        .staleness = totals.staleness,
+                        .excluded = session_->group().is_excluded()};
   if (totals.rounds > 0)
     record.correction_norm = std::hypot(totals.correction_norm, node_counts_.correction_norm);
   return record;
@@ -58,7 +59,8 @@ PeerSummary PeerTotals::summary() const {
                       .bytes_received = totals.bytes_received + node_counts_.bytes_received,
                       .wall_s = counters_.elapsed(),
                       .compute_s = seconds(counters_.compute_time()),
-                      .wait_s = seconds(totals.waited)};
+                      .wait_s = seconds(totals.waited),
+                      .excluded = session_->group().is_excluded()};
   if (final_stats_) {
     summary.wall_s = final_seconds_;
     summary.wait_s = seconds(final_waited_);

@@ -111,6 +111,7 @@ StatusReport StatusPublisher::take_status() {
   accountant_.set_session_traffic({stats.all_bytes_sent, stats.all_bytes_received});
   report.accounts = aggregator_.active() ? accountant_.all() : accountant_.own();
   if (run_.balance.enabled()) report.loss_weight = static_cast<std::uint32_t>(counters_.last_micro_batches());
+  if (session_->group().is_excluded()) report.loss = kUnknown;
   report.round = stats.next_round;
   if (!stats.waiting_for.empty() && report.round > 0) --report.round;  // the last round is still open
   report.seconds = aggregator_.run_seconds();

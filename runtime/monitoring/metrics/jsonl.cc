@@ -66,6 +66,7 @@ std::string to_json_line(const IntervalRecord& record) {
     if (!object->empty())
       line += fmt::format(",\"{}\":{}", key,
                           object->dump(-1, ' ', false, nlohmann::json::error_handler_t::replace));
+  if (record.excluded) line += ",\"excluded\":true";
   return line + (record.logged_only ? ",\"logged_only\":true}" : "}");
 }
 
@@ -75,6 +76,7 @@ Result<IntervalRecord> parse_record(std::string_view line) {
   ObjectReader reader(object);
   IntervalRecord::each_member(record, reader);
   reader("logged_only", record.logged_only);
+  reader("excluded", record.excluded);
   if (const auto* staleness = reader.object("staleness")) {
     for (const auto& [key, value] : staleness->items()) {
       GOSSAMER_TRY_ASSIGN(const PeerId peer, parse_peer(key));

@@ -122,6 +122,7 @@ void encode_record(const Record& from, wire::MetricsRecord* to) {
   to->set_bytes_received(record.bytes_received);
   to->set_correction_norm(record.correction_norm);
   to->set_consensus_distance(record.consensus_distance);
+  to->set_excluded(record.excluded);
   encode_counts(record.staleness, to->mutable_staleness());
   encode_scalars(record.scalars, to->mutable_scalars());
   for (const auto& [name, values] : record.earlier) {
@@ -148,6 +149,7 @@ Result<Record> decode_record(const wire::MetricsRecord& from) {
   record.bytes_received = from.bytes_received();
   record.correction_norm = from.correction_norm();
   record.consensus_distance = from.consensus_distance();
+  record.excluded = from.excluded();
   GOSSAMER_TRY_ASSIGN(record.staleness, decode_counts(from.staleness()));
   GOSSAMER_TRY_ASSIGN(record.scalars, decode_scalars(from.scalars()));
   GOSSAMER_TRY(check_length(from.earlier_size()));
@@ -294,6 +296,7 @@ std::string pack(const PeerSummary& summary) {
   message.set_compute_s(summary.compute_s);
   message.set_wait_s(summary.wait_s);
   message.set_shares_dataset(summary.shares_dataset);
+  message.set_excluded(summary.excluded);
   encode_scalars(summary.scalars, message.mutable_scalars());
   encode_scalars(summary.phases, message.mutable_phases());
   encode_accounts(summary.accounts, message.mutable_accounts());
@@ -317,6 +320,7 @@ Result<PeerSummary> unpack_summary(std::string_view bytes) {
   summary.compute_s = message.compute_s();
   summary.wait_s = message.wait_s();
   summary.shares_dataset = message.shares_dataset();
+  summary.excluded = message.excluded();
   GOSSAMER_TRY_ASSIGN(summary.scalars, decode_scalars(message.scalars()));
   GOSSAMER_TRY_ASSIGN(summary.phases, decode_scalars(message.phases()));
   GOSSAMER_TRY_ASSIGN(summary.accounts, decode_accounts(message.accounts()));

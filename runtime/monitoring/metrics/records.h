@@ -49,6 +49,7 @@ struct IntervalRecord {
   bool logged_only = false;                    // holds values that were logged in the middle of an interval
   // If a name was logged several times in this step: the values before the last one.
   std::map<std::string, std::vector<double>> earlier = {};
+  bool excluded = false;  // the means over the peers leave it out; see ExchangeSession::exclude()
 
   // Returns the member or the entry of `scalars` that holds the logged value `name`. A new entry is NaN.
   double& logged_value(const std::string& name) {
@@ -87,6 +88,9 @@ struct IntervalRecord {
 // With the setting `balance`, each record has this scalar: the peer's micro-batches over the mean of all
 // peers.
 inline constexpr char kBatchShareMetric[] = "batch_share";
+
+// The record of a step has this scalar, with the value 1, if the script has replaced the graph.
+inline constexpr char kTopologyChangedMetric[] = "topology_changed";
 
 // Returns the weight of the record's loss in a mean over the peers. It is positive and finite.
 inline double loss_weight_of(const IntervalRecord& record) {
@@ -196,6 +200,7 @@ struct PeerSummary {
   std::string name = {};                       // from the topology file; may be empty
   bool shares_dataset = false;                 // see ResultsWriter::set_shares_dataset(); not in the file
   Accounts accounts = {};                      // the sender's own; not in the file
+  bool excluded = false;                       // as in IntervalRecord, at the end of the run
 
   // Calls `use(key, member)` for each member before `scalars`, in file order.
   template <class Summary, class Use>

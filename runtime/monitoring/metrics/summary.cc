@@ -108,6 +108,7 @@ nlohmann::ordered_json summary_json(const RunSummary& summary) {
     for (const auto& [name, value] : peer.scalars) item["scalars"][name] = real_to_json(value);
     if (!peer.phases.empty()) item["phases"] = peer.phases;
     if (!peer.name.empty()) item["name"] = peer.name;
+    if (peer.excluded) item["excluded"] = true;
   }
   return object;
 }
@@ -117,6 +118,7 @@ nlohmann::ordered_json summary_json(const RunSummary& summary) {
 void compute_totals(RunSummary& summary, std::size_t batch_size, std::uint64_t first_step,
                     double run_seconds) {
   const double n = static_cast<double>(summary.peers.size());
+  const auto counted = static_cast<double>(std::ranges::count(summary.peers, false, &PeerSummary::excluded));
   double spread = 0;
   std::uint64_t all_steps = 0;
   summary.first_step = first_step;
@@ -125,7 +127,7 @@ void compute_totals(RunSummary& summary, std::size_t batch_size, std::uint64_t f
   for (const PeerSummary& peer : summary.peers) {
     const std::uint64_t steps = peer.steps - std::min(first_step, peer.steps);
     summary.bytes_sent_per_peer += static_cast<double>(peer.bytes_sent) / n;
-    spread += peer.distance * peer.distance / n;
+    if (!peer.excluded) spread += peer.distance * peer.distance / counted;
     all_steps += steps;
     summary.wall_s = std::max(summary.wall_s, peer.wall_s);
   }
@@ -193,6 +195,7 @@ Result<RunSummary> parse_summary(std::string_view json) {
       members("scalars", summary.peers.back().scalars);
       members("phases", summary.peers.back().phases);
       members("name", summary.peers.back().name);
+      members("excluded", summary.peers.back().excluded);
       GOSSAMER_TRY(members.done());
     }
   }

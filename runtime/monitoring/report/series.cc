@@ -69,6 +69,7 @@ std::vector<PeerLine> peer_lines(std::span<const IntervalRecord> records, const 
                                  XAxis x_axis, bool positive, std::span<const Incident> incidents) {
   std::map<PeerId, std::vector<std::pair<Point, double>>> timed_points;
   for (const IntervalRecord& record : records) {
+    if (record.excluded) continue;
     Point point{progress(record, x_axis), metric_of(record, metric)};
     if (metric == kLossMetric) point.weight = loss_weight_of(record);
     if (std::isfinite(point.x) && std::isfinite(point.y) && (!positive || point.y > 0))

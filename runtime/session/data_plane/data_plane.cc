@@ -82,7 +82,8 @@ Result<> DataPlane::open(const Layout& layout, const Roster& roster) {
   const ExchangeOptions& exchange = options_.exchange;
   const std::size_t peers = roster.peers.size();
   const bool elastic = exchange.membership.mode == MembershipMode::elastic;
-  const bool background = is_free_running(exchange) || exchange.overlap != Overlap::none;
+  const bool background =
+      is_free_running(exchange) || exchange.overlap != Overlap::none || is_custom(exchange);
 
   self_ = roster.peers[roster.self];
   separated_ = separated_pairs(roster);
@@ -138,6 +139,7 @@ Result<> DataPlane::open(const Layout& layout, const Roster& roster) {
                   .orders_hops = background,
                   .round_timeout = std::chrono::hours(100'000),  // only a peer failure ends a wait
                   .elastic = elastic,
+                  .has_messages = is_custom(exchange),
                   .before_step = [this] { return complete_update_check(); }},
       *world_.clock, *topology_, mixers_->groups(), *transport_, stream());
 
@@ -190,9 +192,10 @@ Result<> DataPlane::add_initial_peers(const Roster& roster) {
   std::vector<PeerId> needed(roster.started ? 0 : roster.peers.size());
   std::iota(needed.begin(), needed.end(), PeerId{0});
   if (options_.exchange.membership.mode != MembershipMode::elastic) {
-    if (traits().uses_graph) needed = potential_neighbours(*topology_, roster.self);
-    // This mode uses only collectives, which route around missing links.
-    if (options_.exchange.overlap == Overlap::backward)
+    const bool hears_from_all = is_custom(options_.exchange);  // a script may send to any peer
+    if (traits().uses_graph && !hears_from_all) needed = potential_neighbours(*topology_, roster.self);
+    // Overlap::backward uses only collectives, which route around missing links.
+    if (options_.exchange.overlap == Overlap::backward || hears_from_all)
       std::erase_if(needed, [&](PeerId peer) { return are_separated(self_, roster.peers[peer]); });
   }
   for (const PeerId peer : needed)
@@ -308,6 +311,13 @@ Result<> DataPlane::accept_model(VectorView model, bool trained) {
   const auto guard = lock();
   GOSSAMER_TRY(complete_all_checks());  // or an earlier bad update would be accepted, too
   return update_guard_->accept(model, trained);
+}
+
+Result<> DataPlane::set_excluded(std::vector<PeerId> ranks) {
+  GOSSAMER_TRY(complete_all_checks());
+  excluded_ = std::move(ranks);
+  update_guard_->set_enforced(!is_excluded());
+  return {};
 }
 
 void DataPlane::reset_traffic() {

@@ -47,7 +47,7 @@ class LockedEngine {
 
   // See Driver.
   Result<> progress() { return driver_->progress(guard_); }
-  Result<> wait() { return driver_->wait(guard_); }
+  Result<> wait(std::optional<Time> deadline = {}) { return driver_->wait(guard_, deadline); }
   Result<> pause(std::optional<Time> deadline) { return driver_->pause(guard_, deadline); }
 
  private:
@@ -128,6 +128,12 @@ class DataPlane {
   // Tells the checks that other peers have moved the model by `norm` outside of a round. Requires the lock.
   void record_correction(double norm) { largest_correction_ = std::max(largest_correction_, norm); }
 
+  // The sorted ranks of ExchangeSession::exclude(), and whether they include this peer. These need no lock.
+  const std::vector<PeerId>& excluded() const { return excluded_; }
+  bool is_excluded() const { return std::ranges::binary_search(excluded_, self_.rank); }
+  // Requires the lock. Errors: diverged, for an update from before the call.
+  Result<> set_excluded(std::vector<PeerId> ranks);
+
   // Acquires the lock itself. The wait times are left at zero for the session to fill in.
   SessionStats stats() const;
   // Excludes the traffic so far from stats(), which reports training traffic. Acquires the lock itself.
@@ -150,6 +156,7 @@ class DataPlane {
   std::unique_ptr<TransferTracker> transfer_tracker_;
   Roster::Entry self_;
   std::vector<std::pair<PeerId, PeerId>> separated_;
+  std::vector<PeerId> excluded_;
   VectorView model_;
   double largest_correction_ = 0;
   std::unique_ptr<UpdateGuard> update_guard_;

@@ -10,6 +10,7 @@
 
 #include "base/clock.h"
 #include "base/result.h"
+#include "gossip/collectives/message_queues.h"
 #include "gossip/engine.h"
 #include "transports/fabric.h"
 
@@ -30,8 +31,9 @@ class Driver {
   // Drives the engine without blocking. Call it after publishing.
   virtual Result<> progress(std::unique_lock<std::mutex>& guard) = 0;
 
-  // Blocks until a round may have completed, the control plane has events, or a short timeout expires.
-  virtual Result<> wait(std::unique_lock<std::mutex>& guard) = 0;
+  // Blocks until the engine may have made Progress, the control plane has events, a short timeout expires, or
+  // `deadline` has come.
+  virtual Result<> wait(std::unique_lock<std::mutex>& guard, std::optional<Time> deadline) = 0;
 
   // Blocks until the control plane has events, a short timeout expires, or `deadline` has come. The engine
   // keeps serving neighbours.
@@ -51,8 +53,8 @@ struct DriverSetup {
   DeviceStream* await_stream = nullptr;
 };
 
-// Converts to true if, since construction, a round, its blocking hops or a collective has completed or
-// Engine::can_publish() has changed.
+// Converts to true if, since construction, a round, its blocking hops or a collective has completed, a
+// message has arrived, or Engine::can_publish() has changed.
 class Progress {
  public:
   explicit Progress(const Engine& engine)
@@ -60,18 +62,23 @@ class Progress {
         open_(engine.open_rounds()),
         free_(engine.can_publish()),
         in_collective_(engine.in_collective()),
-        in_place_(engine.mixes_in_place()) {}
+        in_place_(engine.mixes_in_place()),
+        messages_(count_messages()) {}
   explicit operator bool() const {
     return engine_.open_rounds() < open_ || engine_.can_publish() != free_ ||
-           engine_.in_collective() != in_collective_ || (in_place_ && !engine_.mixes_in_place());
+           engine_.in_collective() != in_collective_ || (in_place_ && !engine_.mixes_in_place()) ||
+           count_messages() > messages_;
   }
 
  private:
+  std::uint64_t count_messages() const { return engine_.messages() ? engine_.messages()->arrivals() : 0; }
+
   const Engine& engine_;
   std::size_t open_;
   bool free_;
   bool in_collective_;
   bool in_place_;
+  std::uint64_t messages_;
 };
 
 using MakeDriver = std::function<std::unique_ptr<Driver>(const DriverSetup&)>;

@@ -69,9 +69,9 @@ Result<> EngineDriver::progress(std::unique_lock<std::mutex>&) {
   return {};
 }
 
-Result<> EngineDriver::wait(std::unique_lock<std::mutex>& guard) {
+Result<> EngineDriver::wait(std::unique_lock<std::mutex>& guard, std::optional<Time> deadline) {
   if (running_) {
-    if (!error_) wait_for_background(guard);
+    if (!error_) wait_for_background(guard, deadline);
     if (error_) return Failure(*error_);
     return {};
   }
@@ -81,17 +81,20 @@ Result<> EngineDriver::wait(std::unique_lock<std::mutex>& guard) {
   if (engine_.waits_for_device())
     sleep_between_device_polls(fabric_);
   else if (fabric_.arm())
-    sleep(engine_.next_deadline(), wake_fd_);
+    sleep(std::min(engine_.next_deadline(), deadline.value_or(engine_.next_deadline())), wake_fd_);
   return engine_.step();
 }
 
 // A condition variable would miss control events, and a round may not complete until the caller has handled
 // them, as during a membership change.
-void EngineDriver::wait_for_background(std::unique_lock<std::mutex>& guard) {
+void EngineDriver::wait_for_background(std::unique_lock<std::mutex>& guard, std::optional<Time> deadline) {
+  Duration left = kSleepMax;
+  if (deadline) left = std::clamp(*deadline - clock_.now(), Duration(), left);
+  const auto timeout = std::chrono::ceil<std::chrono::milliseconds>(left);
   caller_waits_ = true;
   guard.unlock();
   std::array<pollfd, 2> descriptors{{{wake_caller_fd_, POLLIN, 0}, {wake_fd_, POLLIN, 0}}};
-  ::poll(descriptors.data(), descriptors.size(), static_cast<int>(kSleepMax.count()));
+  ::poll(descriptors.data(), descriptors.size(), static_cast<int>(timeout.count()));
   guard.lock();
   caller_waits_ = false;
   eventfd_t count;

@@ -22,13 +22,13 @@ class EngineDriver final : public Driver {
 
   std::unique_lock<std::mutex> lock() override { return std::unique_lock(mutex_); }
   Result<> progress(std::unique_lock<std::mutex>& guard) override;
-  Result<> wait(std::unique_lock<std::mutex>& guard) override;
+  Result<> wait(std::unique_lock<std::mutex>& guard, std::optional<Time> deadline) override;
   Result<> pause(std::unique_lock<std::mutex>& guard, std::optional<Time> deadline) override;
   void sleep(Duration length) override { std::this_thread::sleep_for(length); }
 
  private:
   void sleep(Time deadline, int wake_fd);
-  void wait_for_background(std::unique_lock<std::mutex>& guard);
+  void wait_for_background(std::unique_lock<std::mutex>& guard, std::optional<Time> deadline);
   void start_thread();
   void run();
 

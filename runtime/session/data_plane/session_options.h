@@ -160,6 +160,9 @@ struct SessionOptions {
   // an ExchangeSession call. If the peers' results differ, a later call fails, at the latest save() or
   // finish().
   TopologyFunction topology_function;
+  // Whether start() copies rank 0's model to all peers. If not, it fails with invalid_argument if the models
+  // differ although the run needs_common_start(). Must be equal on all peers.
+  bool init_sync = true;
   // The CUDA device that holds all vectors. Default: host memory.
   std::optional<int> device;
   // Provides device memory for the algorithm state and snapshots. Default: the CUDA driver.

@@ -188,6 +188,10 @@ Result<> UpdateGuard::check_step(const float* magnitudes, double mixed) {
     History& history = history_[i];
     const float magnitude = magnitudes[i];
     if (magnitude == 0) continue;  // includes the tensors that were not measured
+    if (!enforced_) {
+      if (std::isfinite(magnitude)) history.scale = std::max<double>(history.scale, magnitude);
+      continue;
+    }
     // Several corrections may have been applied since the last check, so `mixed` gets a margin.
     const double explained = 4 * mixed;
     double limit = history.scale;  // infinity passes only if the tensor contained it when it was accepted

@@ -70,6 +70,9 @@ class UpdateGuard {
     return std::span(magnitudes_).subspan(row_of(checked_ - 1), history_.size());
   }
 
+  // While this is false, check() accepts all weights, and the scales follow the finite ones.
+  void set_enforced(bool enforced) { enforced_ = enforced; }
+
   // Declares that every update applies the gradients of all peers.
   void share_gradients() { shares_gradients_ = true; }
   // Declares that the next update includes an implausible gradient, whose largest element is `magnitude`.
@@ -103,6 +106,7 @@ class UpdateGuard {
   std::uint64_t ready_ = 0;     // later work on `stream_` sees their results
   std::uint64_t measured_ = 0;  // enqueued on any stream
   bool calibrating_ = true;
+  bool enforced_ = true;
   Result<> status_;
   bool shares_gradients_ = false;
   std::string cause_;                // describes the latest bad gradient

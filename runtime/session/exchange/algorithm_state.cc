@@ -6,12 +6,14 @@
 
 #include "kernels/convert.h"
 #include "kernels/vector.h"
+#include "runtime/options/composition.h"
 #include "runtime/session/data_plane/config_fields.h"
 #include "runtime/session/data_plane/stream_guard.h"
 #include "runtime/session/exchange/bucket_exchange.h"
 #include "runtime/session/exchange/exact_steps.h"
 #include "runtime/session/exchange/exchange.pb.h"
 #include "runtime/session/exchange/momentum_checkpoint.h"
+#include "runtime/session/exchange/script_messages.h"
 #include "runtime/session/exchange/stored_settings.h"
 #include "runtime/session/exchange/topology_updater.h"
 #include "runtime/session/exchange/vector_exchange.h"
@@ -72,6 +74,7 @@ Result<> AlgorithmState::save(Vector model, double lr, const StateWriter& to) {
   GOSSAMER_TRY(write(to));
   GOSSAMER_TRY(collectives_.barrier());  // no peer may start a round while another is still saving
   GOSSAMER_TRY(wait_.for_confirmation(calls_.graphs()));
+  GOSSAMER_TRY(wait_.for_confirmation(calls_.exclusions()));
   saved_step_ = position_.step;
   return {};
 }
@@ -154,6 +157,23 @@ Result<> AlgorithmState::broadcast_initial_model(PeerId root) {
   return {};
 }
 
+Result<> AlgorithmState::keep_initial_model() {
+  if (needs_common_start(options_)) {
+    GOSSAMER_TRY_ASSIGN(const bool equal,
+                        collectives_.all_equal(buffers_of(data_.model(), data_.stream().kind())));
+    if (!equal)
+      return fail(
+          Errc::invalid_argument,
+          fmt::format("init_sync=False has left the peers with different weights, but {} needs a common "
+                      "start with these settings; remove the argument, or use an algorithm such as "
+                      "d-psgd, without exact steps or an outer optimizer",
+                      options_.algorithm));
+  }
+  const auto guard = data_.lock();
+  data_.start_mixers();
+  return {};
+}
+
 Result<> AlgorithmState::complete_exchanges(double lr) {
   if (!is_free_running(options_) || data_.exchanges_gradients()) return {};
   if (data_.traits().asynchronous) {
@@ -194,6 +214,10 @@ Result<stored::SessionState> AlgorithmState::read_session(const StateReader& fro
                             "is now '{}'); restore that setting, or load only the model",
                             changed->name, changed->saved, changed->current));
   if (state.local_steps() == 0) return from.invalid("session");
+  const std::vector<PeerId> excluded(state.excluded().begin(), state.excluded().end());
+  const bool are_ranks = excluded.empty() || excluded.back() < group_.size();
+  if (!std::ranges::is_sorted(excluded) || !are_ranks || excluded.size() >= group_.size())
+    return from.invalid("session");
   return state;
 }
 
@@ -209,10 +233,12 @@ Result<> AlgorithmState::write(const StateWriter& to) {
   state.set_local_sgd_start_step(schedule.local_sgd_start_step);
   state.set_topology(topology_.saved());
   state.set_optimizers_agree(exact_.optimizers_agree());
+  state.mutable_excluded()->Add(data_.excluded().begin(), data_.excluded().end());
   to.message("session", state);
   for (std::size_t i = 0; i < data_.mixers().buckets().size(); ++i)
     data_.mixers().mixer(i).save(to.scope("mixers").scope("bucket", i));
   exchange_.save(*engine, to);
+  if (engine->messages()) ScriptMessages::save(*engine->messages(), to);
   return data_.stream().finish();
 }
 
@@ -250,6 +276,8 @@ Result<> AlgorithmState::read(const StateReader& from) {
     for (std::size_t i = 0; i < data_.mixers().buckets().size(); ++i)
       GOSSAMER_TRY(data_.mixers().mixer(i).load(from.scope("mixers").scope("bucket", i)));
     GOSSAMER_TRY(exchange_.load(*engine, from));
+    if (engine->messages()) GOSSAMER_TRY(ScriptMessages::load(*engine->messages(), group_.size(), from));
+    GOSSAMER_TRY(data_.set_excluded({state->excluded().begin(), state->excluded().end()}));
     engine->resume(state->round());
   }
   GOSSAMER_TRY(collectives_.barrier());

@@ -102,6 +102,8 @@ class AlgorithmState {
 
   // Collective. Copies the model of `root` to all peers and initializes the mixers with it.
   Result<> broadcast_initial_model(PeerId root);
+  // Collective. Takes its place without SessionOptions::init_sync.
+  Result<> keep_initial_model();
   // Collective. Applies the last round to the model, and rebuilds the mixers for the current graph.
   Result<> restart_on_new_graph();
   // Whether a collective save() has completed since the last step.

@@ -99,6 +99,7 @@ DivergenceMonitor::ModelSize Stability::measure_model() const {
 }
 
 Result<> Stability::begin_round(double lr) {
+  if (data_.is_excluded()) return {};
   judge_round();
   if (monitor_.has_diverged()) return divergence();
   const LockedEngine engine = data_.lock();

@@ -118,6 +118,16 @@ Result<> TopologyUpdater::prepare_round() {
   return calls_.check();
 }
 
+Result<Neighbourhood> TopologyUpdater::neighbours(Round round) {
+  if (!uses_function_) {
+    const auto guard = data_.lock();
+    return data_.topology().at(round, peers_.rank());
+  }
+  const auto graph = evaluate(round);
+  if (!graph) return fail(fmt::format("round {} of the topology function", round), graph.error());
+  return (*graph)->at(round, peers_.rank());
+}
+
 // Mixers that were built for a periodic graph may rely on its edges. The others expect any edge.
 bool TopologyUpdater::restarts_mixers() const {
   return find_algorithm(options_.exchange.algorithm)->graph_state_vectors && data_.topology().period() != 0;

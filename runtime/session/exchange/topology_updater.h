@@ -27,6 +27,9 @@ class TopologyUpdater {
   // Further calls in the same round do nothing.
   Result<> prepare_round();
 
+  // See ExchangeSession::neighbours().
+  Result<Neighbourhood> neighbours(Round round);
+
   // Whether the mixers keep state for the edges of one graph, and so must start again on another.
   bool restarts_mixers() const;
   // Collective. See ExchangeSession::set_topology(). The caller restarts the mixers.

@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 
 #include "base/message.h"
+#include "base/random.h"
 #include "runtime/session/group/group.pb.h"
 
 namespace gossamer {
@@ -31,6 +32,7 @@ CallChecker::Scope::Scope(CallChecker& checker, std::string name) : checker_(che
 void CallChecker::announce(PeerId peer) {
   graphs_.flush();
   neighbours_.flush();
+  exclusions_.flush();
   if (!active_) return;
   wire::StalledCall call;
   call.set_call_step(latest_.id.step);
@@ -93,12 +95,22 @@ std::string_view CallChecker::advice_for_conflicts() const {
 }
 
 // If any two peers disagree, so do two that are adjacent in rank.
-void CallChecker::record_graph(Round round, std::uint64_t hash) {
+std::map<PeerId, std::uint64_t> CallChecker::for_adjacent_ranks(std::uint64_t hash) const {
   std::map<PeerId, std::uint64_t> values;
   const std::uint64_t nonzero_hash = hash | 1;  // zero would mean that there is no value
   if (self_ > 0) values[self_ - 1] = nonzero_hash;
   if (self_ + 1 < peers_) values[self_ + 1] = nonzero_hash;
-  graphs_.record(round, values);
+  return values;
+}
+
+void CallChecker::record_graph(Round round, std::uint64_t hash) {
+  graphs_.record(round, for_adjacent_ranks(hash));
+}
+
+void CallChecker::record_exclusion(std::span<const PeerId> ranks) {
+  std::uint64_t hash = mix_seed(lockstep_ ? position_.step : 0, ranks.size());
+  for (const PeerId rank : ranks) hash = mix_seed(hash, rank);
+  exclusions_.record(++exclusion_calls_, for_adjacent_ranks(hash));
 }
 
 void CallChecker::record_neighbours(std::span<const PeerId> send_to, std::span<const PeerId> receive_from) {
@@ -111,6 +123,13 @@ void CallChecker::record_neighbours(std::span<const PeerId> send_to, std::span<c
 Result<> CallChecker::check_choices() {
   GOSSAMER_TRY(graphs_.receive());
   GOSSAMER_TRY(neighbours_.receive());
+  GOSSAMER_TRY(exclusions_.receive());
+  if (const auto conflict = exclusions_.find_conflict())
+    return fail(
+        Errc::invalid_argument,
+        fmt::format("peers {} and {} disagree in call number {} of exclude(); all peers must make each "
+                    "call, with the same ranks and after the same step",
+                    self_, conflict->peer, conflict->number));
   if (const auto conflict = graphs_.find_conflict())
     return fail(
         Errc::invalid_argument,

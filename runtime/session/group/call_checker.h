@@ -75,8 +75,10 @@ class CallChecker {
   // Record this peer's choices for check() to compare.
   void record_graph(Round round, std::uint64_t hash);
   void record_neighbours(std::span<const PeerId> send_to, std::span<const PeerId> receive_from);
+  void record_exclusion(std::span<const PeerId> ranks);
   ChoiceChecker& graphs() { return graphs_; }
   ChoiceChecker& neighbours() { return neighbours_; }
+  ChoiceChecker& exclusions() { return exclusions_; }
 
  private:
   struct Call {
@@ -88,6 +90,7 @@ class CallChecker {
 
   std::string describe_conflict(const Call& other) const;
   std::string_view advice_for_conflicts() const;
+  std::map<PeerId, std::uint64_t> for_adjacent_ranks(std::uint64_t hash) const;
   Result<> check_choices();
   Result<> check_blocked();
 
@@ -106,9 +109,11 @@ class CallChecker {
   CallId could_reply_;                // the latest call in or after which this peer could reply
   ChoiceChecker graphs_{messenger_, "graphs"};
   ChoiceChecker neighbours_{messenger_, "neighbours"};
+  ChoiceChecker exclusions_{messenger_, "exclusions"};
   PeerId self_ = 0;
   std::size_t peers_ = 0;
   std::uint64_t neighbour_calls_ = 0;
+  std::uint64_t exclusion_calls_ = 0;
 };
 
 }  // namespace gossamer

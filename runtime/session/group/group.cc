@@ -52,6 +52,10 @@ std::size_t Group::member_count() const {
   return peers_.known().peers.size() - static_cast<std::size_t>(absent);
 }
 
+const std::vector<PeerId>& Group::excluded() const { return data_.excluded(); }
+
+bool Group::is_excluded() const { return data_.is_excluded(); }
+
 Incarnation Group::incarnation(PeerId peer) const {
   const PeerTracker::Known::Peer& known = peers_.known().peers[peer];
   return member(peer) ? known.admitted : known.incarnation;
@@ -101,6 +105,8 @@ Result<> Group::barrier() {
   const auto turn = peers_.exclude_background();
   GOSSAMER_TRY(check_collective("barrier()"));
   const CallChecker::Scope call(calls_, "barrier()");
+  const bool has_messages = data_.lock()->messages() != nullptr;
+  if (has_messages) GOSSAMER_TRY(wait_.for_delivery());
   const Result<> status = collectives_.barrier();
   if (is_isolated(status)) return {};
   return status;

@@ -89,6 +89,9 @@ class Group {
   bool member(PeerId peer) const;  // whether the peer is currently a member
   std::vector<PeerId> members() const;
   std::size_t member_count() const;
+  // The sorted ranks of the last ExchangeSession::exclude(), and whether they include this peer.
+  const std::vector<PeerId>& excluded() const;
+  bool is_excluded() const;
   // An incarnation numbers the successive sessions that have had a rank, starting at 1. Returns the one that
   // is a member, even if its successor has already connected. If none is, returns the latest known one.
   Incarnation incarnation(PeerId peer) const;
@@ -121,7 +124,7 @@ class Group {
   // peer that joins a run in progress is the only participant in its own calls until its first step begins.
   // The same holds for a peer that is evicted during training; see isolation().
 
-  // Blocks until all participants have called it.
+  // Blocks until all participants have called it, and their earlier ScriptMessages have arrived.
   Result<> barrier();
   // Copies the bytes of peer `root` into the equally sized buffers of all other participants, using constant
   // extra memory. In an elastic run, fails with not_found if the root is not a participant, or fails before

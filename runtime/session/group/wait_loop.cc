@@ -77,7 +77,7 @@ Result<> WaitLoop::block(Source source, const EngineCondition& done, const Condi
       if (source == Source::control || engine->held())
         status = engine.pause(deadline);
       else
-        status = engine.wait();
+        status = engine.wait(deadline);
     }
     engine.unlock();
     if (!status) return Failure(peers_.diagnose(std::move(status).error()));

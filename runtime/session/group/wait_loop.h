@@ -30,7 +30,10 @@ class WaitLoop {
       : options_(options), clock_(clock), data_(data), peers_(peers), calls_(calls) {}
 
   // Block until `done` is true. for_engine() wakes on engine progress, for_control() on control messages.
-  Result<> for_engine(const EngineCondition& done) { return wait(Source::engine, done, {}); }
+  // The former also returns at `deadline`.
+  Result<> for_engine(const EngineCondition& done, std::optional<Time> deadline = {}) {
+    return wait(Source::engine, done, {}, deadline);
+  }
   Result<> for_control(const EngineCondition& done) { return wait(Source::control, done, {}); }
   Result<> for_control(const Condition& done) {
     return for_control([&](Engine&) { return done(); });

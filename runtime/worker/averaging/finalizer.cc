@@ -6,7 +6,6 @@
 #include <cmath>
 
 #include "base/input_limits.h"
-#include "gossip/algorithms.h"
 #include "runtime/launcher/exit_code.h"
 #include "runtime/launcher/restart_policy.h"
 #include "runtime/monitoring/collector/output_dir.h"
@@ -334,7 +333,7 @@ Result<> Finalizer::leave_stopped() {
 Result<> Finalizer::leave_with_stopped_peers() {
   saver_.set_saved_for_exit(true);
   // An asynchronous peer resumes at its own step, which is not in the checkpoints of the others.
-  if (find_algorithm(env_.config.algorithm)->asynchronous) {
+  if (env_.config.synchronization.mode == Synchronization::async) {
     saver_.save_emergency();
     // Only the last process of a node to write its file sees the complete checkpoint, so it tells the others.
     wire::WorkerMessage own;
@@ -387,7 +386,7 @@ bool Finalizer::saves_after(const Error& error) const {
   if (env_.node.elastic && error.code == Errc::peer_gone) return false;
   if (life_.finished()) return true;
   // An asynchronous peer has not saved at the end of its loop.
-  if (find_algorithm(env_.config.algorithm)->asynchronous && checkpoints_.is_after_loop()) return true;
+  if (env_.config.synchronization.mode == Synchronization::async && checkpoints_.is_after_loop()) return true;
   // If the cause lies with other peers, the state of this one is intact.
   if (is_secondary_failure(error.code) || error.code == Errc::evicted) return true;
   // A stop request has interrupted a call before the final checkpoint was saved.

@@ -62,6 +62,7 @@ std::vector<ConfigField> consistency_fields(const ScriptOptions& options, const 
     if (!options.node && fields.size() < kNamedShapesMax)
       fields.push_back(
           {fmt::format("shape of {}", tensor.name), fmt::format("[{}]", fmt::join(tensor.shape, ","))});
+  if (!options.init_sync) fields.push_back({"init_sync", "false"});
   for (const auto& [name, value] : options.consistency) fields.push_back(fingerprint(name, value));
   return fields;
 }
@@ -264,6 +265,7 @@ Result<> join_script(ScriptWorker& script, const ScriptOptions& options, Layout 
   worker.session.config_fields = consistency_fields(options, worker.layout);
   worker.session.watchdog.stack_trace = options.stack_trace;
   worker.session.topology_function = options.topology_function;
+  worker.session.init_sync = options.init_sync;
   worker.session.device = options.device;
   worker.session.allocator = options.allocator;
   if (options.node) {

@@ -46,6 +46,8 @@ class ScriptHost {
   // The same for ExactSteps::begin_gradient() and add_gradient(). `missing` is the share of the gradient
   // that does not exist yet.
   virtual void before_part(double missing) = 0;
+  // Call before the script looks for messages or reads the clock, which it may do in a loop.
+  virtual void before_poll() = 0;
 };
 
 // List it before all other fields, because their values depend on it and only the first mismatch is reported.
@@ -64,6 +66,7 @@ struct ScriptOptions {
   std::optional<std::string> output_dir = {};
   bool force = false;       // overwrite results in the output directory
   bool continues = false;   // a framework resumes the run, so the metrics there are an earlier attempt
+  bool init_sync = true;    // see SessionOptions
   LaunchFlags launch = {};  // overrides the launcher's environment
   // At most one of these: a node whose collectives the script runs, or the number of consecutive ranks that
   // form ScriptWorker::node.

@@ -6,7 +6,6 @@
 #include <filesystem>
 
 #include "base/file.h"
-#include "gossip/algorithms.h"
 #include "runtime/worker/progress/job_progress.h"
 #include "runtime/worker/progress/loop_totals.h"
 #include "runtime/worker/protocol/messages.h"
@@ -218,7 +217,7 @@ Result<> Checkpointer::end_loop(std::uint64_t completed, std::uint64_t total, st
 
 Result<> Checkpointer::save_loop_end() {
   // Asynchronous peers need each other until the slowest one has finished.
-  if (find_algorithm(env_.config.algorithm)->asynchronous) return {};
+  if (env_.config.synchronization.mode == Synchronization::async) return {};
   bool saves = saver_.has_unsaved_steps();
   if (saves && !env_.elastic()) {
     GOSSAMER_TRY_ASSIGN(saves, loops_end_together());

@@ -39,8 +39,11 @@ Stream* LocalModel::synchronized_device() {
   return device_.get();
 }
 
+bool LocalModel::is_excluded() const { return connection_.is_open() && connection_.group().is_excluded(); }
+
 Result<> LocalModel::check_state() {
   if (has_pending_state()) return {};  // the current state is about to be replaced
+  if (is_excluded()) return {};
   GOSSAMER_TRY_ASSIGN(const auto magnitudes, state_->measure());
   return guard_.check(magnitudes, life_.steps());
 }
@@ -51,7 +54,7 @@ Result<> LocalModel::check_weights_and_state() {
 }
 
 Result<> LocalModel::check_recent_state() {
-  if (has_pending_state()) return {};
+  if (has_pending_state() || is_excluded()) return {};
   GOSSAMER_TRY_ASSIGN(const auto magnitudes, state_->measure_recent());
   return connection_.session().model_guard().name_cause(guard_.check(magnitudes, life_.steps()));
 }

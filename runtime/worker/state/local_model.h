@@ -84,6 +84,8 @@ class LocalModel {
   Result<> load_pending_state();
 
  private:
+  bool is_excluded() const;
+
   const RunConfig& config_;
   const Options options_;
   LifeCycle& life_;

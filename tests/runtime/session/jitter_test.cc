@@ -165,7 +165,7 @@ Invariants exchange(const Kind& kind, std::uint64_t wanted, bool drops_one = fal
       auto guard = driver.lock();
       while (!holds()) {
         if (failed || std::chrono::steady_clock::now() > until) return fail(Errc::timed_out, "no progress");
-        GOSSAMER_TRY(driver.wait(guard));
+        GOSSAMER_TRY(driver.wait(guard, std::nullopt));
       }
       return {};
     };

@@ -95,7 +95,7 @@ TEST(EngineDriver, ControlEventEndsWaitForBackgroundThread) {
   constexpr int kWaits = 100;
   auto guard = driver.lock();
   const auto before = times_slept();
-  for (int i = 0; i < kWaits; ++i) ASSERT_TRUE(driver.wait(guard));
+  for (int i = 0; i < kWaits; ++i) ASSERT_TRUE(driver.wait(guard, std::nullopt));
   // A wait that missed the event would always sleep. Others sleep only if they contend for the lock.
   EXPECT_LT(times_slept() - before, kWaits / 2);
   ::close(pending_event);

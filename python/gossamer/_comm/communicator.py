@@ -495,6 +495,10 @@ class Communicator:
             decode = functools.cache(receive)
         return {rank: decode(message) for rank, message in by_rank}
 
+    def excluded_ranks(self) -> set[int]:
+        """Returns the ranks of the processes that the averaged model leaves out."""
+        return {rank for peer in self.exchange.excluded for rank in self.ranks_by_node[peer]}
+
     def barrier(self) -> None:
         with self.guard():
             self.group.barrier()

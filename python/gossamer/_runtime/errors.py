@@ -1,5 +1,7 @@
 """Exceptions raised by Gossamer."""
 
+from typing import Any
+
 from .._core import ErrorCode, exit_code
 
 _ESCAPES = {code: f"\\x{code:02x}" for code in [*range(0x20), *range(0x7F, 0xA0)] if chr(code) not in "\n\t"}
@@ -11,9 +13,15 @@ def printable(text: str) -> str:
 
 
 class Error(RuntimeError):
-    """Base class of Gossamer's exceptions."""
+    """Base class of Gossamer's exceptions.
+
+    Attributes:
+        results: If ``simulate()`` or ``launch()`` raises because training has diverged: the ``Results`` until
+            then, provided that a step was recorded. Otherwise None.
+    """
 
     code = ErrorCode.INTERNAL
+    results: Any = None
 
     def __str__(self) -> str:
         return printable(super().__str__())
@@ -42,7 +50,16 @@ class SourceLostError(Error):
     code = ErrorCode.NOT_FOUND
 
 
-for _class in Error, ConfigError, PeerLostError, SourceLostError:
+class QueueFullError(Error):
+    """``send()`` has sent nothing, because the queue to that peer is full. Training can continue."""
+
+    code = ErrorCode.WOULD_BLOCK
+
+
+# After these errors, a peer remains part of the run.
+RECOVERABLE = ConfigError, QueueFullError, SourceLostError
+
+for _class in Error, ConfigError, PeerLostError, QueueFullError, SourceLostError:
     _class.__module__ = "gossamer"  # tracebacks show the name under which scripts catch it
 
 _TYPES: dict[ErrorCode, type[Error]] = {
@@ -67,7 +84,7 @@ def from_core(code: ErrorCode, message: bytes) -> Error:
 
 def to_core(error: BaseException) -> tuple[ErrorCode, bytes]:
     """Returns the code and message with which a peer reports the exception that ended it."""
-    if isinstance(error, Error) and not isinstance(error, ConfigError | SourceLostError):
+    if isinstance(error, Error) and not isinstance(error, RECOVERABLE):
         code, message = error.code, str(error)
     else:
         code = ErrorCode.INTERNAL if isinstance(error, Exception) else ErrorCode.INTERRUPTED

@@ -5,10 +5,11 @@ from __future__ import annotations
 import contextlib
 import json
 import math
+import operator
 import random
 import time
 import zlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, SupportsFloat
 
 import numpy
@@ -49,6 +50,7 @@ class Session:
         state: Other arrays that checkpoints and rejoining peers need, such as the momentum. They are restored
             in place, as is the model that was last passed to the session. Floating-point arrays that start
             finite are checked for bad updates, like optimizer state.
+        init_sync: With False, each peer keeps its own ``model``, unless the algorithm needs a common start.
         algorithm: See ``Gossip``, which also describes the remaining arguments.
 
     Attributes:
@@ -70,6 +72,7 @@ class Session:
         compression: str | dict[str, Any] | None = "auto",
         *,
         state: Mapping[str, NDArray[Any]] | None = None,
+        init_sync: bool = True,
         config: StrPath | None = None,
         out: StrPath | None = "",
         force: bool = False,
@@ -92,6 +95,7 @@ class Session:
         if WorkerHandle.simulated:
             WorkerHandle.simulated.claim([model])
 
+        options.init_sync = init_sync
         options.add_tensor("model", model.shape)
         self._peer = WorkerHandle(options)
         self._rule = UpdateRule(self._peer.worker, [ParameterTensor(0, model.shape, model.size)])
@@ -283,6 +287,16 @@ class Session:
         with self._peer.guard() as worker:
             worker.check_model()
             self._peer.exchange.set_topology(graph)
+
+    def exclude(self, ranks: Iterable[int]) -> None:
+        """Leaves peers out of the averaged model, the metrics and the checks. See ``Gossip.exclude()``."""
+        peers = [operator.index(rank) for rank in ranks]
+        if min(peers, default=0) < 0:
+            raise ConfigError(
+                f"excluded peers must be ranks from 0 to {self.world_size - 1}, got {min(peers)}"
+            )
+        with self._peer.guard():
+            self._peer.exchange.exclude(peers)
 
     def links(self) -> Links:
         """Measures the latency and throughput between all pairs of peers. See ``Gossip.links()``."""

@@ -291,6 +291,20 @@ class Links(NamedTuple):
     throughput: NDArray[numpy.float64]
 
 
+class Neighbours(NamedTuple):
+    """The edges of peer ``i`` in one round of a graph with the mixing matrix ``W``.
+
+    Attributes:
+        send_to: For each rank ``j`` that mixes this peer's model into its own, the weight ``W[j, i]``.
+        receive_from: For each rank ``j`` whose model this peer mixes into its own, the weight ``W[i, j]``.
+        self_weight: ``W[i, i]``.
+    """
+
+    send_to: dict[int, float]
+    receive_from: dict[int, float]
+    self_weight: float
+
+
 def measure_links(group: Group) -> Links:
     """Collective: measures all links of a run."""
     latency, throughput = numpy.array(group.measure_links()).T.reshape(2, group.size, group.size)

@@ -92,6 +92,11 @@ class TensorCombiner:
         for batch in _batches(tensors, names):
             yield from self._fetch(batch, root).items()
 
+    def find_differing(self, tensors: dict[str, Tensor]) -> list[str]:
+        """Returns the names that ``copy_from_lowest_rank()`` would yield, or raises as it does."""
+        names, _ = self._find_differences(tensors, strict=True)
+        return names
+
     def combine(
         self,
         tensors: dict[str, Tensor],
@@ -135,12 +140,12 @@ class TensorCombiner:
                 yield from zip(batch.values(), means, strict=True)
 
     def _choose_copied(self, tensors: dict[str, Tensor], singular: set[str]) -> tuple[set[str], int]:
-        """Returns the names for which ``is_copied()`` holds on the first peer, and the lowest live rank."""
+        """Returns the names for which ``is_copied()`` holds on the first rank that counts, and that rank."""
         own = ""  # one character per tensor
         for name, value in tensors.items():
             own += "1" if is_copied(local(value), name in singular) else "0"
         verdicts = self._comm.all_gather(own)
-        root = min(verdicts)
+        root = min(verdicts.keys() - self._comm.excluded_ranks())
         node = next(ranks for ranks in self._comm.ranks_by_node if root in ranks)
         copied = set()
         for index, (name, tensor) in enumerate(tensors.items()):
@@ -193,8 +198,9 @@ class TensorCombiner:
         del differences
 
         means = self._comm.average(difference, sharded)
-        if not means.isfinite().all():  # all processes see the same means, so all of them take this branch
-            finite = difference.isfinite()
+        excluded = self._comm.excluded_ranks()
+        if excluded or not means.isfinite().all():  # all processes agree on both, so all take this branch
+            finite = difference.isfinite() & (self._comm.rank not in excluded)
             means = self._comm.average(difference.where(finite, 0), sharded)
             means /= self._comm.average(finite.float(), sharded)
 

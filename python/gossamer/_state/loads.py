@@ -41,6 +41,11 @@ class WeightLoadTracker:
         for module in self._visits:
             self._watch(module)
 
+    @property
+    def _has_state(self) -> bool:
+        """Whether a load makes state stale. Not if gradients are exchanged, or the script mixes by itself."""
+        return self._comm.mixes_models and self._comm.run.algorithm != "custom"
+
     def _watch(self, module: nn.Module) -> None:
         trainable = any(parameter.requires_grad for parameter in module.parameters(recurse=False))
         if not trainable or isinstance(module, torch.jit.ScriptModule):  # TorchScript has no such hooks
@@ -50,7 +55,7 @@ class WeightLoadTracker:
         cleanup.enter_context(add_local_hook(module.register_load_state_dict_pre_hook, self._before_load))
 
     def _before_load(self, *_: object) -> None:
-        if self._comm.mixes_models and not self._loads and self._before_loads is None:
+        if self._has_state and not self._loads and self._before_loads is None:
             self._before_loads = self._current_checksum()
 
     def _after_load(self, module: nn.Module, _: object) -> None:
@@ -58,7 +63,7 @@ class WeightLoadTracker:
 
     def mark(self, *, verify: bool = False) -> None:
         """Records that the state fits the weights. With ``verify``, the next check compares them again."""
-        if self._comm.mixes_models:
+        if self._has_state:
             self.clear()
             self._checksum, self._verify = self._current_checksum(), verify
 
@@ -68,7 +73,7 @@ class WeightLoadTracker:
 
     def needs_collective(self) -> bool:
         """Returns whether ``check()`` may have to wait for the other peers."""
-        return self._comm.mixes_models and (self._verify or bool(self._loads))
+        return self._has_state and (self._verify or bool(self._loads))
 
     def forget_undone_loads(self) -> None:
         """Ignores weights that were loaded only temporarily, which one rank may do alone to evaluate them."""
@@ -80,7 +85,7 @@ class WeightLoadTracker:
     def check(self) -> None:
         """Resets the algorithm if the weights were replaced. Collective, but only after they were loaded."""
         self.forget_undone_loads()
-        if self._loads and not self._comm.mixes_models:  # only gradients are exchanged, so no state is stale
+        if self._loads and not self._has_state:
             self._comm.accept_model()
         elif (self._verify or self._loads) and self._changed_on_any_process():
             self.reset()

@@ -24,6 +24,7 @@ from .._comm.tensors import (
 )
 from .._optim.copies import Mode, WeightCopies, swap_modes
 from .._runtime.classes import is_instance
+from .._runtime.errors import ConfigError
 from .averaging import Bases, TensorCombiner, is_copied, is_mask, singular_vectors
 from .backup import Backup
 from .local_hook import add_local_hook
@@ -70,6 +71,21 @@ class ModelReplica:
                 assign(tensors[name], value)
                 if name in self._flat.frozen:  # it differed, so the script initializes it at random
                     self.unique_frozen.add(name)
+        self.frozen_checksums = {name: checksum(value) for name, value in self._flat.frozen.items()}
+
+    def keep_initial_state(self) -> None:
+        """Collective: takes the place of ``broadcast_initial_state()`` if each peer keeps its own values.
+
+        Raises:
+            ConfigError: Frozen parameters differ, although the algorithm needs a common start.
+        """
+        if not self._comm.progress.rejoined:
+            self.unique_frozen.update(self._combiner.find_differing(dict(self._flat.frozen)))
+        if self.unique_frozen and self._comm.run.needs_common_start:
+            raise ConfigError(
+                f"init_sync=False has left the peers with different values of {min(self.unique_frozen)}, but "
+                f"{self._comm.run.algorithm} needs a common start with these settings; remove the argument"
+            )
         self.frozen_checksums = {name: checksum(value) for name, value in self._flat.frozen.items()}
 
     def omitted_parameters(self) -> set[str]:

@@ -85,11 +85,11 @@ class DdpGossip(Gossip):
                 for call in "forward()", UNNAMED_COLLECTIVE:
                     self._peer.mismatch_remedies[call] = _FORWARD_REMEDY
 
-    def _start(self) -> None:
+    def _start(self, init_sync: bool) -> None:
         before = []
         if not self._init_sync:
             before = list(map(checksum, self.model.parameters()))
-        super()._start()
+        super()._start(init_sync)
         if before and self.step == 0 and before != list(map(checksum, self.model.parameters())):
             raise ConfigError(
                 f"init_sync=False needs equal parameters on all ranks, but those of rank {self.rank} differ "

@@ -18,6 +18,7 @@ from torch.optim import Optimizer
 from torch.utils._pytree import tree_map_only
 
 from .._checks.all_checks import Checks
+from .._comm import messages
 from .._comm.all_reduce import all_reduce
 from .._comm.communicator import Communicator
 from .._comm.forms import receive
@@ -26,16 +27,16 @@ from .._comm.node import Node, ddp_wrappers
 from .._comm.parameters import reshard
 from .._comm.serialization import deep_copy, dumps, encode
 from .._comm.tensors import float_chunks, is_sharded
-from .._core import Options, ScriptApi, StateSource
+from .._core import ErrorCode, Options, ScriptApi, StateSource
 from .._optim.copies import WeightCopies
 from .._optim.estimators import Estimators
 from .._optim.optimizer_set import OptimizerSet
 from .._optim.optimizers import unwrap_optimizers
 from .._runtime import rng
-from .._runtime.errors import ConfigError, Error, SourceLostError
+from .._runtime.errors import ConfigError, Error, QueueFullError, SourceLostError
 from .._runtime.loop import check_count
 from .._runtime.peer import Ending, StrPath, make_options
-from .._runtime.topology import Links, measure_links, to_native
+from .._runtime.topology import Links, Neighbours, measure_links, to_native
 from .._runtime.versions import check_version
 from .._state.epochs import EpochBatches
 from .._state.loads import WeightLoadTracker
@@ -45,6 +46,8 @@ from .buffers import BufferSync
 from .evaluation import EvaluationFunction
 from .losses import to_float
 from .steps import StepBoundaries
+
+_MAX_TIMEOUT_S = 1e9  # a longer one would overflow the runtime's clock, and is as good as none
 
 
 def join(
@@ -108,11 +111,13 @@ class Gossip:
         optimizer: One or more optimizers. Others are attached automatically at their first step.
         algorithm: An algorithm listed by ``gossamer algorithms``. The default, ``"auto"``, is one-bit
             gossip that overlaps with the next step, after initial steps that average gradients as DDP does
-            (``exact_steps``). It also applies to your own ``topology``.
+            (``exact_steps``). It also applies to your own ``topology``. With ``"custom"``, your script mixes
+            the models, using ``neighbours()`` and ``exchange()``, or ``send()`` and ``receive()``. Pass
+            ``name`` to name its rule in the results, and ``synchronization="async"`` if the peers step at
+            their own pace.
         topology: A ``Topology``, or anything that it accepts: a family (``"ring"``), a file, a networkx
             graph, a mixing matrix or a config section. A function is called with the number of each round,
-            and must return the same graph on all peers. With ``"empty"``, models are mixed only by
-            ``finish()``.
+            and must return the same graph on all peers.
         compression: A codec (``"sign"``), a config section such as ``{"codec": "qsgd", "bits": 4}``, None
             for no compression, or ``"auto"`` for the algorithm's default.
         config: Path to a YAML config file. Arguments override it.
@@ -133,6 +138,9 @@ class Gossip:
         broadcast_buffers: Whether all-reduce and the exact start copy rank 0's buffers to all peers before
             the forward pass that follows a reduction, like DDP. They do by default, unless the run is
             elastic. Under gossip, buffers stay local until the model is averaged.
+        init_sync: Whether to copy rank 0's parameters and buffers to all peers. With False, each peer keeps
+            its own. Algorithms that need a common start then refuse unequal parameters: the default,
+            all-reduce, those with replicas such as CHOCO-SGD, and any with exact steps or an outer optimizer.
         check_overflow: Whether to check local gradients for NaN and infinity, so that a peer keeps
             communicating when the loop skips its step. On a GPU this makes ``backward()`` wait, so by default
             it is done there only once a GradScaler has scaled a loss. Pass True if a loop without ``steps()``
@@ -186,6 +194,7 @@ class Gossip:
         evaluate_every: int | None = None,
         gradient_accumulation_steps: int = 1,
         broadcast_buffers: bool | None = None,
+        init_sync: bool = True,
         check_overflow: bool | None = None,
         node_group: torch.distributed.ProcessGroup | bool | None = None,
         resizable: Sequence[str] = (),
@@ -209,6 +218,7 @@ class Gossip:
             compression=compression,
             **settings,
         )
+        options.init_sync = init_sync
         if evaluate_every:
             options.consistency = [("evaluate_every", str(evaluate_every))]
 
@@ -267,7 +277,7 @@ class Gossip:
             )
             self._step = self._steps.step
             self._loop = self._steps.loop
-            self._start()
+            self._start(init_sync)
             if self._keeps_weights:
                 self._keep_weights_on_stop(self.output_dir)
 
@@ -310,8 +320,8 @@ class Gossip:
         usage = "call safetensors.torch.load_model(model, path, strict=False)"  # a frozen base is left out
         self._loop.keep_weights_on_stop(directory, usage, remedy)
 
-    def _start(self) -> None:
-        """Collective: gives all processes rank 0's model, or gives this one the state of a running job."""
+    def _start(self, init_sync: bool) -> None:
+        """Collective: gives all processes their first model, or gives this one the state of a running job."""
         flat, node = self._comm.flat, self._comm.node
         flat.bind()
         if node and not node.sharded:
@@ -320,7 +330,10 @@ class Gossip:
             flat.write()
         with self._comm.updating_model() as worker:
             worker.start(self._state)
-        self._replica.broadcast_initial_state(self._syncs_initial_buffers)
+        if init_sync:
+            self._replica.broadcast_initial_state(self._syncs_initial_buffers)
+        else:
+            self._replica.keep_initial_state()
         self._comm.accept_model()
         self._loads.mark(verify=not self._comm.progress.rejoined)
         if self._comm.progress.rejoined:
@@ -785,6 +798,26 @@ class Gossip:
             worker.check_model()
             self._comm.exchange.set_topology(graph)
 
+    def neighbours(self, round: int) -> Neighbours:
+        """Returns this peer's edges and mixing weights in a round of the current topology.
+
+        It does not communicate. With ``algorithm="custom"``, your script counts the rounds::
+
+            edges = gossip.neighbours(step)
+            received = gossip.exchange(x, edges.send_to, edges.receive_from)
+            x = edges.self_weight * x + sum(weight * received[j] for j, weight in edges.receive_from.items())
+
+        Args:
+            round: The number of the round, from 0. A static graph is the same in all of them.
+
+        Raises:
+            ConfigError: The run is elastic, or its algorithm uses no graph.
+        """
+        round = operator.index(round)
+        check_count("round", round, minimum=0)
+        with self._comm.guard():
+            return Neighbours(*self._comm.exchange.neighbours(round))
+
     def exchange(
         self, value: Any, send_to: Iterable[int], receive_from: Iterable[int] | None = None
     ) -> dict[int, Any]:
@@ -807,18 +840,9 @@ class Gossip:
             ConfigError: A rank is invalid, or the run is elastic. If the lists of two peers do not match,
                 this call or a later one fails, at the latest ``finish()``.
         """
-        targets = [operator.index(rank) for rank in send_to]
-        sources = targets
+        targets = sources = self._check_peers(send_to, "neighbours")
         if receive_from is not None:
-            sources = [operator.index(rank) for rank in receive_from]
-        invalid = [rank for rank in targets + sources if not 0 <= rank < self.num_nodes]
-        if invalid:
-            remedy = ""
-            if self._comm.node:
-                remedy = "; the peers are nodes, so use node_rank or pass node_group=False"
-            raise ConfigError(
-                f"neighbours must be ranks from 0 to {self.num_nodes - 1}, got {invalid[0]}{remedy}"
-            )
+            sources = self._check_peers(receive_from, "neighbours")
         message = b""
         if targets:
             message = dumps(value)
@@ -830,6 +854,138 @@ class Gossip:
             rank: tree_map_only(Tensor, lambda t: t.to(device), receive(data))
             for rank, data in received.items()
         }
+
+    def send(self, value: Any, to: int) -> None:
+        """Sends a copy of a value to one peer, without waiting for it. Requires ``algorithm="custom"``.
+
+        The message travels while both peers compute, and waits until the receiver calls ``receive()``. The
+        messages from one peer to another arrive exactly once, and in order. They count as traffic in
+        ``stats()`` and the report. The guide to extending says what checkpoints and ``finish()`` do to them.
+
+        Args:
+            value: Dense tensors, NumPy arrays, numbers, strings, bytes and None, nested in lists, tuples and
+                dicts.
+            to: The rank of any other peer, which need not be a neighbour.
+
+        Raises:
+            QueueFullError: That peer has yet to receive 1,024 earlier messages of this one, or the new one
+                would bring them to more than 64 MiB and more than 16 float32 models. Nothing is sent.
+            ConfigError: The rank or the value is invalid, the algorithm is not custom, or nodes are peers.
+        """
+        self._reject_nodes("send()")
+        (to,) = self._check_peers([to], "receivers")
+        message = messages.pack(value)
+        with self._comm.guard():
+            try:
+                self._comm.exchange.send(to, message)
+            except Error as error:
+                if error.code == ErrorCode.WOULD_BLOCK:
+                    raise QueueFullError(*error.args) from None
+                raise
+        self._step.script_exchanged()
+
+    def receive(
+        self, timeout: float = 0, *, source: int | None = None, like: Any = None
+    ) -> list[tuple[int, Any]]:
+        """Returns the messages of ``send()`` that have arrived, and removes them from the queue.
+
+        For example::
+
+            for sender, theirs in gossip.receive(like=x):
+                x = (x + theirs) / 2
+
+        Args:
+            timeout: If no message has arrived, the seconds to wait for the first one. It may be ``math.inf``.
+                The wait also ends once all peers that could send one have called ``finish()``.
+            source: Takes only the messages of this rank, and leaves the others in the queue.
+            like: An example of the expected value. Each message must have the same containers, keys, dtypes
+                and shapes. By default, it may be anything that ``send()`` accepts. Whether a tensor or number
+                is finite is not checked.
+
+        Returns:
+            The sender's rank and the value of each message, in the order of arrival. The list may be empty.
+            Tensors are on the model's device.
+
+        Raises:
+            ConfigError: An argument is invalid, the algorithm is not custom, or nodes are peers.
+            Error: A message is malformed or not ``like`` the example. This ends the run.
+        """
+        self._reject_nodes("receive()")
+        if not timeout >= 0:
+            raise ConfigError(f"timeout must be a number of seconds from 0 to math.inf, got {timeout}")
+        if source is not None:
+            (source,) = self._check_peers([source], "sources")
+        form = None if like is None else messages.form_of(like)
+        with self._comm.guard():
+            arrived = self._comm.exchange.receive(
+                source, None if timeout > _MAX_TIMEOUT_S else float(timeout)
+            )
+            values = [(sender, messages.unpack(data, sender, form)) for sender, data in arrived]
+        if values:
+            self._step.script_exchanged()
+        device = self._comm.flat.device
+        return [(sender, tree_map_only(Tensor, lambda t: t.to(device), value)) for sender, value in values]
+
+    def time(self) -> float:
+        """Returns the seconds for which this peer has trained. In ``simulate()``, they are virtual.
+
+        This is the clock of the column ``seconds`` in the results. It stands still during evaluations. A
+        simulated step takes its ``compute`` time inside ``optimizer.step()``, ``end_step()`` or
+        ``skip_step()``.
+        """
+        with self._comm.guard():
+            return self._peer.reporter.seconds()
+
+    def exclude(self, ranks: Iterable[int]) -> None:
+        """Leaves peers out of the averaged model, the metrics and the checks for divergence.
+
+        Use it for attackers, or for peers that are idle. They still mix with their neighbours, make all
+        collective calls and get the averaged model, and their time and traffic still count. Their weights may
+        become infinite or NaN without an error. Collectives such as ``all_reduce()`` include them.
+
+        All peers must make each call with the same ranks, and after the same step unless the run is
+        asynchronous. The call does not wait for the others, so it is cheap enough for every step. A step's
+        metrics follow the last call in its iteration. Checkpoints include the ranks.
+
+        Args:
+            ranks: The peers to leave out from now on, in place of those of the previous call. It may be
+                empty. If nodes are peers, these are node ranks.
+
+        Raises:
+            ConfigError: A rank is invalid, no peer would remain, the run is elastic, or the algorithm has no
+                averaged model, as with all-reduce. If the peers disagree, a later call fails, at the latest
+                ``finish()``.
+        """
+        peers = self._check_peers(ranks, "excluded peers")
+        if self._replica.is_averaged:
+            raise ConfigError("exclude() is not allowed inside averaged_model(); call it before the block")
+        with self._comm.guard():
+            self._comm.exchange.exclude(peers)
+        self._step.script_exchanged()
+
+    @property
+    def excluded(self) -> list[int]:
+        """The sorted ranks of the last ``exclude()``, which may precede the checkpoint of a resumed run."""
+        return self._peer.exchange.excluded
+
+    def _check_peers(self, ranks: Iterable[int], role: str) -> list[int]:
+        peers = [operator.index(rank) for rank in ranks]
+        invalid = [rank for rank in peers if not 0 <= rank < self.num_nodes]
+        if invalid:
+            remedy = ""
+            if self._comm.node:
+                remedy = "; the peers are nodes, so use node_rank or pass node_group=False"
+            raise ConfigError(
+                f"{role} must be ranks from 0 to {self.num_nodes - 1}, got {invalid[0]}{remedy}"
+            )
+        return peers
+
+    def _reject_nodes(self, call: str) -> None:
+        if self._comm.node_size > 1:
+            raise ConfigError(
+                f"{call} needs one process per peer, because those of a node would get its messages at "
+                "different steps; pass node_group=False, or use exchange()"
+            )
 
     def links(self) -> Links:
         """Collective: measures the latency and throughput between all pairs of peers.

@@ -115,6 +115,7 @@ class Snapshots:
         self._step: int | None = None
         self._passed = -1  # it adds to no mean up to this step
         self._has_finished = False
+        self._counts = True
         self._pending: collections.deque[Snapshot] = collections.deque()
         self._used_modules: weakref.WeakSet[nn.Module] = weakref.WeakSet()
 
@@ -132,6 +133,7 @@ class Snapshots:
     def take(self, step: int) -> bool:
         """Call at each step boundary. Returns whether the model became part of a mean."""
         self._step, members = step, self._members()
+        self._note_exclusion()
         due = step
         if self.asynchronous:
             progress = statistics.fmean(peer._step for peer in members if peer._step is not None)
@@ -154,6 +156,7 @@ class Snapshots:
     def finish(self) -> None:
         """Call after the last step. An asynchronous peer's model remains part of the later means."""
         self._has_finished = True
+        self._note_exclusion()
         if self.asynchronous:
             self._add(max(self._means, default=-1))
 
@@ -166,7 +169,7 @@ class Snapshots:
             if awaited and is_whole and not (run_has_ended or mean.is_closed):
                 return
             mean.is_closed = True
-            yield self._pending.popleft(), is_whole
+            yield self._pending.popleft(), is_whole and bool(mean.steps)
 
     @contextlib.contextmanager
     def restored(self, snapshot: Snapshot) -> Iterator[None]:
@@ -179,6 +182,10 @@ class Snapshots:
         finally:
             self._comm.peer.earlier_step = None
 
+    def _note_exclusion(self) -> None:
+        """Other peers may add this one's model, but their threads cannot ask its runtime."""
+        self._counts = self._comm.rank not in self._comm.excluded_ranks()
+
     def _members(self) -> list[Snapshots]:
         return [peer for peer in self._all if peer is self or not peer._host.crashed]
 
@@ -188,9 +195,10 @@ class Snapshots:
         if not self.asynchronous:  # its model belongs only to the mean of its own step
             first = max(first, due)
         means = [mean for step, mean in self._means.items() if first <= step <= due and not mean.is_closed]
-        for mean in means:
-            with self._replica.in_training_mode():
-                mean.add(self._replica, self._step or 0, self._priority, self._averages)
+        if self._counts:
+            for mean in means:
+                with self._replica.in_training_mode():
+                    mean.add(self._replica, self._step or 0, self._priority, self._averages)
         self._passed = max(self._passed, due)
         return means
 

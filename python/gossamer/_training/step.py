@@ -636,7 +636,7 @@ class TrainingStep:
         self.losses.add(loss, position)
 
     def script_exchanged(self) -> None:
-        """Call after the script has exchanged values with its neighbours."""
+        """Call after the script has exchanged values with other peers, or has changed which ones count."""
         if self._loop.in_iteration or self.state.phase is Phase.COUNTED:
             self._script_mixed = True
 

@@ -5,6 +5,7 @@ checkpoint if there are any. The table compares the others' rates during that ti
 """
 
 import argparse
+import functools
 import os
 import subprocess
 import tempfile
@@ -55,7 +56,7 @@ def rates(rows: numpy.ndarray, start: float, end: float) -> numpy.ndarray:
 def measure(args: argparse.Namespace, frozen: int, saves: bool) -> str:
     """Returns a row of the table."""
     with tempfile.TemporaryDirectory() as directory:
-        others = gossamer.launch(train, args.peers, args, frozen, directory, saves)
+        others = gossamer.launch(functools.partial(train, args, frozen, directory, saves), args.peers).values
     start, end = others.pop(frozen)
     before = numpy.array([rates(rows, rows[0, 0], start) for rows in others])
     during = numpy.array([rates(rows, start, end) for rows in others])

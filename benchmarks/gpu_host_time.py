@@ -6,6 +6,7 @@ thread, without that of emulating the kernels.
 """
 
 import argparse
+import functools
 import os
 import statistics
 from contextlib import AbstractContextManager
@@ -77,7 +78,8 @@ def main() -> None:
     parser.add_argument("--fsdp", action="store_true", help="shard the model over nodes of two processes")
     args = parser.parse_args()
     os.environ.setdefault("GOSSAMER_LOG", "error")
-    before, after = gossamer.launch(run_rank, 4 if args.fsdp else 2, args.tensors, args.steps, args.fsdp)[0]
+    run = functools.partial(run_rank, args.tensors, args.steps, args.fsdp)
+    before, after = gossamer.launch(run, 4 if args.fsdp else 2).values[0]
     print(f"{1000 * before:.1f} ms before the optimizer's kernel, and {1000 * after:.1f} ms after it")
 
 

@@ -7,6 +7,7 @@ limit.
 """
 
 import argparse
+import functools
 import os
 import sys
 import time
@@ -72,7 +73,7 @@ def main() -> int:
     print("| Method | Step, ms | Relative to DDP |\n|---|---|---|")
     seconds = {}
     for method, settings in METHODS.items():
-        seconds[method] = max(gossamer.launch(run_rank, args.peers, settings, args))
+        seconds[method] = max(gossamer.launch(functools.partial(run_rank, settings, args), args.peers).values)
         print(
             f"| {method} | {1000 * seconds[method]:.0f} | {seconds[method] / seconds['DDP']:.2f} |",
             flush=True,

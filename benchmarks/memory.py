@@ -8,6 +8,7 @@ case exceeds its limit.
 
 import argparse
 import ctypes
+import functools
 import os
 import re
 import sys
@@ -67,7 +68,7 @@ def take_peak() -> int:
     return int(kib) << 10
 
 
-def run_peer(case: Case, elements: int, steps: int, out: str) -> list[int]:
+def run_peer(case: Case, elements: int, steps: int) -> list[int]:
     """Returns the extra bytes at the peaks of joining, training and finishing."""
     # Make the allocator behave as it does for a large model: no cached blocks, no rounding to huge pages.
     libc = ctypes.CDLL(None)
@@ -85,7 +86,7 @@ def run_peer(case: Case, elements: int, steps: int, out: str) -> list[int]:
     }
     settings["timeouts"] = {"heartbeat": "120 s"}  # there may be many more peers than cores
     settings["report"] = {"interval_steps": steps}
-    session = gossamer.Session(model, algorithm=case.algorithm, out=out, **settings)
+    session = gossamer.Session(model, algorithm=case.algorithm, **settings)
     peaks = [take_peak()]
     for _ in range(steps):
         gradient.fill(0.01 * session.rank)
@@ -100,12 +101,14 @@ def run_peer(case: Case, elements: int, steps: int, out: str) -> list[int]:
 
 def measure(case: Case, peers: int, mib: int, steps: int) -> list[float]:
     """Returns the peaks of joining, training and finishing, in model sizes."""
-    with tempfile.TemporaryDirectory() as out:
-        baseline = np.array(
-            gossamer.launch(run_peer, peers, case, BASELINE_ELEMENTS, steps, f"{out}/baseline")
-        )
-        full = np.array(gossamer.launch(run_peer, peers, case, mib << 18, steps, f"{out}/full"))
-    return list((full - baseline).max(axis=0) / (mib << 20))
+
+    def peaks(elements: int) -> np.ndarray:
+        with tempfile.TemporaryDirectory() as out:  # so that writing the models counts too
+            run = functools.partial(run_peer, case, elements, steps)
+            return np.array(gossamer.launch(run, peers, out=out).values)
+
+    baseline = peaks(BASELINE_ELEMENTS)
+    return list((peaks(mib << 18) - baseline).max(axis=0) / (mib << 20))
 
 
 def main() -> int:

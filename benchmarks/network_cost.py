@@ -9,6 +9,7 @@ AdamW, and exits with status 1 if the default exceeds a limit.
 """
 
 import argparse
+import functools
 import gc
 import os
 import sys
@@ -189,7 +190,8 @@ def main() -> None:
     for method in args.methods:
         network = Network(args.hosts, args.megabits, prefix=f"gsn{os.getpid()}", offload=True)
         try:
-            costs = gossamer.launch(run_rank, args.hosts * args.ranks, method, args, network)
+            run = functools.partial(run_rank, method, args, network)
+            costs = gossamer.launch(run, args.hosts * args.ranks).values
         finally:
             network.close()
         gigabytes = sum(cost.sent for cost in costs) / args.ranks / 1e9

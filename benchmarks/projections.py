@@ -293,7 +293,7 @@ def measure_host_seconds() -> float:
         session.finish(model)
         return statistics.median(times) / chunks / hops
 
-    return max(gossamer.launch(run_peer, 2))
+    return max(gossamer.launch(run_peer, 2).values)
 
 
 def measure_barrier_seconds() -> float:

@@ -11,6 +11,7 @@ from another one.
 import argparse
 import contextlib
 import ctypes
+import functools
 import itertools
 import math
 import re
@@ -137,7 +138,6 @@ def run_job(settings: Settings, args: argparse.Namespace, mesh: Any, directory: 
         gossip = gossamer.join(
             model,
             optimizer,
-            out=f"{directory}/out",
             node_group=group,
             transport={"backend": "ucx", "ucx_tls": "tcp,self"},  # so that the peers share no pages
             timeouts={"join": "10 min", "stall": "10 min"},
@@ -237,7 +237,9 @@ def main() -> int:
     baseline, exceeded = 0.0, False
     for name in "pytorch", *args.cases:
         with tempfile.TemporaryDirectory() as directory:
-            results = gossamer.launch(run_process, args.peers * args.processes, CASES[name], args, directory)
+            run = functools.partial(run_process, CASES[name], args, directory)
+            processes = args.peers * args.processes
+            results = gossamer.launch(run, processes, out=f"{directory}/out", force=True).values
         peaks = [max(phase) for phase in zip(*(result.peaks for result in results), strict=True)]
         seconds = [max(phase) for phase in zip(*(result.seconds for result in results), strict=True)]
         baseline = baseline or max(peaks)

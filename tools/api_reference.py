@@ -27,10 +27,10 @@ SECTIONS = {
         "integrations.torchtitan.GossipTrainer",
     ],
     "NumPy": ["Session"],
-    "Topologies": ["Topology", "Links"],
+    "Topologies": ["Topology", "Links", "Neighbours"],
     "Utilities": ["launch", "simulate", "sweep", "partition", "results", "Results"],
     "Figures and tables": ["plot"],
-    "Exceptions": ["Error", "ConfigError", "PeerLostError", "SourceLostError"],
+    "Exceptions": ["Error", "ConfigError", "PeerLostError", "QueueFullError", "SourceLostError"],
 }
 # Users cannot import these names, so the page shows what they stand for. `Source` contains `StrPath`.
 ALIASES = ["_experiments.statistics.Source", "_runtime.peer.StrPath", "_experiments.results.PROGRESS"]

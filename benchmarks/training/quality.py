@@ -184,7 +184,7 @@ def train(method: str, case: Case, lr: float, seed: int, settings: dict[str, Any
         # With a bound method, each peer would get its own copy of the run and its data.
         vectors = list(gossamer.simulate(lambda: run.train(), run.ranks, seed=seed).peers.value)
     else:
-        vectors = gossamer.launch(run.train, run.ranks)
+        vectors = gossamer.launch(run.train, run.ranks).values
     torch.manual_seed(seed)
     workload, model = run.workload, run.workload.make_model().eval()
     initial_loss = workload.validate(workload.loss, model) if method == "ddp" else None

@@ -287,7 +287,7 @@ def _evaluate(workload: Workload, vectors: dict[int, Tensor]) -> dict[int, float
             losses[key] = workload.validate(workload.loss, model)
         return losses
 
-    shares = gossamer.launch(evaluate_share, processes) if vectors else []
+    shares = gossamer.launch(evaluate_share, processes).values if vectors else []
     return {key: loss for share in shares for key, loss in share.items()}
 
 

@@ -106,7 +106,7 @@ def launch_on_hosts(
     gc.freeze()  # a collection would copy the pages of forked ranks
     network = Network(hosts, megabits, prefix=f"gsb{os.getpid()}", delay=round_trip_ms / 2000, offload=True)
     try:
-        return gossamer.launch(run_rank, hosts)
+        return gossamer.launch(run_rank, hosts).values
     finally:
         network.close()
 

@@ -70,10 +70,10 @@ def main():
         "DDP": transformers.Trainer,
         args.algorithm: partial(GossipTrainer, gossip={"algorithm": args.algorithm, "lr_scale": "auto"}),
     }
-    results = {
-        name: gossamer.launch(fine_tune, args.peers, name, trainer_class, model, tokenizer, args)[0]
-        for name, trainer_class in trainers.items()
-    }
+    results = {}
+    for name, trainer_class in trainers.items():
+        run = partial(fine_tune, name, trainer_class, model, tokenizer, args)
+        results[name] = gossamer.launch(run, args.peers).values[0]
     print(f"\n{'validation loss':16}{'before':>8}{'after':>8}")
     for name, (before, after) in results.items():
         print(f"{name:16}{before:8.3f}{after:8.3f}")

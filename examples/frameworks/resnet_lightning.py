@@ -7,6 +7,7 @@ The model learns to classify handwritten digits. Requires lightning and timm. Ru
 
 import argparse
 import gzip
+from functools import partial
 from pathlib import Path
 
 import lightning
@@ -82,7 +83,7 @@ def main():
     model = Classifier()  # peers are forked, so both runs start from these weights
     strategies = {"DDP": "ddp", args.algorithm: GossipStrategy(algorithm=args.algorithm, lr_scale="auto")}
     results = {
-        name: gossamer.launch(fine_tune, args.peers, model, strategy, args)[0]
+        name: gossamer.launch(partial(fine_tune, model, strategy, args), args.peers).values[0]
         for name, strategy in strategies.items()
     }
     print(f"\n{'validation':16}{'loss':>8}{'accuracy':>10}")

@@ -13,12 +13,12 @@ import importlib
 from typing import TYPE_CHECKING, Any
 
 from ._core import version
+from ._experiments.launch import launch
 from ._experiments.results import Results, results
 from ._experiments.results import require_pandas as _require_pandas
 from ._experiments.simulate import simulate
 from ._runtime import signals as _signals  # noqa: F401 (a peer's forkserver workers rely on importing _signals)
-from ._runtime.errors import ConfigError, Error, PeerLostError, SourceLostError
-from ._runtime.launch import launch
+from ._runtime.errors import ConfigError, Error, PeerLostError, QueueFullError, SourceLostError
 
 if TYPE_CHECKING:
     from . import plot
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from ._optim.optimizers import register_optimizer
     from ._runtime.partition import partition
     from ._runtime.session import Session
-    from ._runtime.topology import Links, Topology
+    from ._runtime.topology import Links, Neighbours, Topology
     from ._training.gossip import Gossip, join
     from ._training.parallel import GossipDataParallel
 
@@ -39,7 +39,9 @@ __all__ = [
     "Gossip",
     "GossipDataParallel",
     "Links",
+    "Neighbours",
     "PeerLostError",
+    "QueueFullError",
     "Results",
     "Session",
     "SourceLostError",
@@ -62,6 +64,7 @@ _LAZY_MODULES = {
     "Gossip": "._training.gossip",
     "GossipDataParallel": "._training.parallel",
     "Links": "._runtime.topology",
+    "Neighbours": "._runtime.topology",
     "partition": "._runtime.partition",
     "Session": "._runtime.session",
     "Topology": "._runtime.topology",

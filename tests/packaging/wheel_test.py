@@ -46,7 +46,7 @@ def train():
     ssl.create_default_context()  # Python's OpenSSL must coexist with the bundled one.
     return model.weight.tolist()
 
-first, second = gossamer.launch(train, 2)
+first, second = gossamer.launch(train, 2).values
 assert first == second != model.weight.tolist()
 """
 

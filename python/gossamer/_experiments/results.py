@@ -26,6 +26,8 @@ METRICS = ("loss", "test_loss", "accuracy", "local_test_loss", "local_accuracy",
 COLUMNS = ("seed", *PROGRESS, *METRICS, "final", "tuned", "error", "directory")
 
 _BATCH_SHARE = "batch_share"  # with `balance`: the weight of a peer's loss in the mean
+_EXCLUDED = "excluded"
+_TOPOLOGY_CHANGED = "topology_changed"  # logged in each step that has replaced the graph
 _LOCAL = {"test_loss": "local_test_loss", "accuracy": "local_accuracy"}
 _AVERAGED = {f"{AVERAGED_PREFIX}{name}": name for name in _LOCAL}
 _COUNTERS = ("round", "epoch", "bytes_received")
@@ -58,7 +60,7 @@ _JOB_COLUMNS = {
 
 @dataclasses.dataclass(frozen=True, eq=False, repr=False)
 class Results:
-    """The results of one or more runs, returned by ``simulate()`` and ``results()``.
+    """The results of one or more runs, returned by ``simulate()``, ``launch()`` and ``results()``.
 
     All three data frames start with the label columns, which identify a run: ``run``, ``algorithm``,
     ``topology``, ``compression``, ``peers``, ``seed`` and whatever was passed to ``simulate()``. A label with
@@ -66,6 +68,11 @@ class Results:
     are in seconds, and are virtual for simulated runs. Times and traffic are those of training, and include
     the attempts from which the run has resumed. Columns with the prefix ``job_`` also include the start,
     evaluations, absences and the finish.
+
+    With ``algorithm="custom"``, the label ``algorithm`` is the run's ``name``. If the script has called
+    ``set_topology()``, the label ``topology`` ends with ``(changed)``. Means over the peers leave out those
+    of ``Gossip.exclude()``, except for times and traffic. The column ``excluded`` of ``peers`` and
+    ``metrics`` marks them.
 
     Attributes:
         runs: One row per run: ``steps``, ``seconds``, ``bytes_sent`` (mean per peer), the ``test_loss`` and
@@ -87,17 +94,16 @@ class Results:
             with the name of another column gets the suffix ``_logged``. Values of the averaged model have the
             prefix ``averaged_``. A step in which a name was logged several times has a row for each value.
         labels: The names of the label columns.
+        values: The return values of the function, by run and by the rank of its process. A crashed peer has
+            None, and so do the runs of ``results()``. If a peer is a node of several processes, ``peers`` has
+            no ``value``.
     """
 
     runs: pandas.DataFrame
     peers: pandas.DataFrame
     metrics: pandas.DataFrame
     labels: tuple[str, ...] = ()
-
-    @property
-    def values(self) -> list[Any]:
-        """The return values of a simulated function, by run and rank. A crashed peer has None."""
-        return list(self.peers["value"])
+    values: list[Any] = dataclasses.field(default_factory=list)
 
     @property
     def curves(self) -> pandas.DataFrame:
@@ -117,7 +123,7 @@ class Results:
         measured = {name for frame in frames for name in frame.columns} - set(self.labels)
         labels = {unique_name(name, measured, "_setting"): value for name, value in labels.items()}
         runs, peers, metrics = (frame.assign(**labels) for frame in frames)
-        return Results(runs, peers, metrics, (*self.labels, *labels))._with_labels_first()
+        return Results(runs, peers, metrics, (*self.labels, *labels), self.values)._with_labels_first()
 
     @staticmethod
     def concat(results: Iterable[Results]) -> Results:
@@ -129,7 +135,8 @@ class Results:
         peers = pandas.concat([part.peers for part in parts], ignore_index=True)
         metrics = pandas.concat([part.metrics for part in parts], ignore_index=True)
         labels = tuple(label for part in parts for label in part.labels)
-        return Results(runs, peers, metrics, labels)._with_labels_first()
+        values = [value for part in parts for value in part.values]
+        return Results(runs, peers, metrics, labels, values)._with_labels_first()
 
     def _with_labels_first(self) -> Results:
         labels = tuple(dict.fromkeys(self.labels))
@@ -137,7 +144,7 @@ class Results:
             frame[list(dict.fromkeys([*labels, *frame.columns]))]
             for frame in (self.runs, self.peers, self.metrics)
         )
-        return Results(runs, peers, metrics, labels)
+        return Results(runs, peers, metrics, labels, self.values)
 
     def __repr__(self) -> str:
         return str(self.runs.drop(columns="config").to_string(index=False, max_rows=60, line_width=120))
@@ -208,9 +215,11 @@ def read_run(directory: Path, name: str, values: Mapping[int, Any] | None = None
         "seed": summary["seed"],
     }
     run = _run_totals(summary, config)
-    peers = _peer_totals(summary, size, values or {})
+    values = values or {}
+    processes = max(size, max(values, default=-1) + 1)
+    peers = _peer_totals(summary, size, values if processes == size else {})
 
-    reserved = {*labels, *_LOCAL.values(), "final"}  # columns of the curves
+    reserved = {*labels, *_LOCAL.values(), "final", _EXCLUDED}  # columns of the curves
     rows: list[dict[str, Any]] = []
     for rank in range(size):
         rows += _read_rows(directory / f"peer-{rank}.jsonl", reserved)
@@ -223,10 +232,29 @@ def read_run(directory: Path, name: str, values: Mapping[int, Any] | None = None
     taken = {*reserved, *peers.columns, *COLUMNS, *_COUNTERS}
     finals = pandas.DataFrame([by_rank.get(rank, {}).get("scalars", {}) for rank in range(size)])
     peers = peers.join(finals.rename(columns=lambda column: unique_name(column, taken, "_logged")))
-    run |= {column: finals[column].mean() for column in finals if column.startswith(AVERAGED_PREFIX)}
+    counted = finals[~peers[_EXCLUDED]]
+    run |= {column: counted[column].mean() for column in finals if column.startswith(AVERAGED_PREFIX)}
 
-    labels |= json.loads(_read_text(directory / LABELS_FILE) or "{}")
-    return Results(pandas.DataFrame([run]), peers, metrics).assign(**labels)
+    arguments = json.loads(_read_text(directory / LABELS_FILE) or "{}")
+    if "topology" in arguments and _TOPOLOGY_CHANGED in metrics:  # the summary's own label says so already
+        arguments["topology"] = f"{arguments['topology']} (changed)"
+    by_process = [values.get(rank) for rank in range(processes)]
+    return Results(pandas.DataFrame([run]), peers, metrics, values=by_process).assign(**labels | arguments)
+
+
+def without_run(values: Mapping[int, Any]) -> Results:
+    """Returns the results of a function that has not joined a run. ``values`` are those of all ranks."""
+    import pandas
+
+    peers = _peer_totals({"peers": []}, len(values), values).assign(finished=True)
+    runs = pandas.DataFrame([{"finished": True, "config": {}}])
+    by_process = [values[rank] for rank in range(len(values))]
+    return Results(runs, peers, pandas.DataFrame(), values=by_process).assign(peers=len(values))
+
+
+def has_records(directory: Path) -> bool:
+    """Returns whether the run in an output directory has recorded a step."""
+    return any(file.stat().st_size for file in directory.glob("peer-*.jsonl"))
 
 
 def _run_totals(summary: dict[str, Any], config: dict[str, Any]) -> dict[str, Any]:
@@ -265,7 +293,9 @@ def _peer_totals(summary: dict[str, Any], size: int, values: Mapping[int, Any]) 
         machine = machines.get(rank, {})
         columns = {column: reported.get(key, math.nan) for column, key in _PEER_COLUMNS.items()}
         columns |= {column: machine.get(key, math.nan) for column, key in _JOB_COLUMNS.items()}
-        records.append({"peer": rank, **columns, "finished": has_ended and rank in by_rank})
+        columns["finished"] = has_ended and rank in by_rank
+        columns[_EXCLUDED] = reported.get(_EXCLUDED, False)
+        records.append({"peer": rank, **columns})
 
     peers = pandas.DataFrame(records)
     peers["value"] = pandas.Series([None] * size, dtype=object)
@@ -291,7 +321,7 @@ def _count_peers(config: dict[str, Any], ranks: Iterable[int]) -> int:
 def _find_runs(directory: Path) -> Iterator[Path]:
     """Does not look inside a run, whose subdirectories hold its checkpoints and earlier attempts."""
     files = list(directory.glob("peer-*.jsonl"))
-    if (files and (directory / "summary.json").exists()) or any(file.stat().st_size for file in files):
+    if (files and (directory / "summary.json").exists()) or has_records(directory):
         yield directory
     elif not files:
         for child in sorted(directory.iterdir()):
@@ -307,10 +337,11 @@ def _read_rows(file: Path, reserved: set[str]) -> Iterator[dict[str, Any]]:
     for line in _read_text(file).split("\n")[:-1]:  # a live run may be writing the last line
         row = json.loads(line, object_hook=_decode_numbers)
         row.pop("logged_only", None)
+        row.setdefault(_EXCLUDED, False)
         scalars, earlier = row.pop("scalars", {}), row.pop("earlier", {})
         taken = reserved.union(row)
         columns = {name: unique_name(name, taken, "_logged") for name in scalars}
-        counters = {key: row[key] for key in ("peer", *PROGRESS, *_COUNTERS) if key in row}
+        counters = {key: row[key] for key in ("peer", *PROGRESS, *_COUNTERS, _EXCLUDED) if key in row}
         for values in itertools.zip_longest(*earlier.values(), fillvalue=math.nan):
             yield counters | {columns.get(name, name): float(value) for name, value in zip(earlier, values)}
         yield row | {columns[name]: value for name, value in scalars.items()}
@@ -394,13 +425,14 @@ def _reaches_end(rows: pandas.DataFrame, final: dict[str, Any], is_async: bool) 
 def _final_results(
     run: dict[str, Any], peers: pandas.DataFrame, records: pandas.DataFrame | None
 ) -> dict[str, Any]:
-    others = peers.drop(
-        columns=[*_PEER_COLUMNS, *_JOB_COLUMNS, "peer", "finished", "value", *_EVALUATION_COSTS]
+    counted = peers[~peers[_EXCLUDED]]
+    others = counted.drop(
+        columns=[*_PEER_COLUMNS, *_JOB_COLUMNS, "peer", "finished", _EXCLUDED, "value", *_EVALUATION_COSTS]
     )
     final = others.mean().dropna().drop(list(_AVERAGED), errors="ignore").to_dict()
     for name in "seconds", "bytes_sent", "test_loss", "accuracy", "consensus_distance":
         final[name] = run[name]
-    final |= peers[list(_LOCAL)].mean().rename(_LOCAL).to_dict()
+    final |= counted[list(_LOCAL)].mean().rename(_LOCAL).to_dict()
     final["step"] = _final_step(run, peers, records)
     return final
 
@@ -423,6 +455,10 @@ def _mean_records(
 ) -> pandas.DataFrame:
     metrics = records.select_dtypes("number").drop(columns=_EVALUATION_COSTS, errors="ignore")
     metrics = metrics.rename(columns=_LOCAL).rename(columns=_AVERAGED)
+    is_excluded = records[_EXCLUDED].astype(bool)
+    for name in metrics.columns.difference(["peer", *PROGRESS, *_COUNTERS, "consensus_distance"]):
+        metrics[name] = metrics[name].mask(is_excluded)
+    metrics[_EXCLUDED] = is_excluded.astype(float)
     finished = peers.query("finished").set_index("peer")
     if _is_asynchronous(run["config"]):
         return _mean_by_time(metrics, set(finished.index))
@@ -433,11 +469,13 @@ def _mean_of_peers(records: pandas.DataFrame, finished: set[int]) -> pandas.Data
     """Averages records whose index is a position and a peer.
 
     Peers may log at different positions, and a mean of only some would jump with their choice. A measurement
-    of a local model therefore counts until its peer has the next one, or has left without finishing.
+    of a local model therefore counts until its peer has the next one, is excluded, or has left without
+    finishing.
     """
-    rows = records.groupby(level=0).mean()
+    rows = records.groupby(level=0).mean().drop(columns=_EXCLUDED)
     has_left = records["seconds"].unstack().bfill().isna()
     has_left.loc[:, has_left.columns.isin(finished)] = False
+    has_left |= records[_EXCLUDED].unstack().ffill() > 0
     common = {*PROGRESS, *_COUNTERS, *_AVERAGED.values(), "consensus_distance"}
     for name in rows:
         if name not in common and not name.startswith(AVERAGED_PREFIX):

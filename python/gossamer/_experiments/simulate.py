@@ -6,15 +6,9 @@ import collections
 import contextlib
 import ctypes
 import gc
-import importlib
-import importlib.util
-import inspect
-import json
-import numbers
 import os
 import signal
 import sys
-import tempfile
 import threading
 import time
 import traceback
@@ -29,15 +23,13 @@ from .._core import SimulatedProcess as NativeSimulatedProcess
 from .._runtime import rng
 from .._runtime.errors import ConfigError, Error, PeerLostError, to_core
 from .._runtime.peer import StrPath, WorkerHandle, close_at_exit, reject_in_simulation
-from .._runtime.validate import load_network, to_plain
+from .._runtime.validate import load_network
 from .arguments import PrivateCall
-from .results import LABELS_FILE, Results, read_run, require_pandas
+from .results import Results, require_pandas
+from .run import Run, import_generators, shows_progress
 
-_DEFAULT_SEED = 1  # that of the config key `seed`
-_DEFAULT_PEERS = 4
 _POLL_INTERVAL_S = 0.2
 _SHUTDOWN_GRACE_S = 5
-_MAX_LABEL_LENGTH = 80
 
 _one_simulation = threading.Lock()
 
@@ -88,40 +80,26 @@ def simulate(
 
     Raises:
         ConfigError: An argument or setting is invalid, or the function needs separate processes.
-        Error: A peer failed, in which case its exception is the cause, or the peers are deadlocked.
+        Error: A peer failed, in which case its exception is the cause, or the peers are deadlocked. If
+            training has diverged, its attribute ``results`` has the metrics until then.
         ImportError: pandas or PyYAML is not installed.
     """
-    from .._runtime.topology import size_of  # imports NumPy, which the `gossamer` command does not need
-
     reject_in_simulation("simulate()", "start one simulation after the other")
     require_pandas("simulate()")
-    settings = to_plain(settings)
-    peers = _count_peers(peers, settings.get("topology.peers") or size_of(settings.get("topology")))
-    if seed is not None and not (isinstance(seed, numbers.Integral) and 0 <= seed < 2**63):
-        raise ConfigError(f"seed must be a non-negative integer, got {seed!r}")
-    params = dict(params or {})
-    name = getattr(function, "__name__", type(function).__name__)
-    labels = _label_run(network, faults, config, params, settings)
-    if seed is not None:
-        settings["seed"] = int(seed)
-        labels["seed"] = int(seed)
-    if out is None:
-        settings["report.save_models"] = False
-    core = Simulation.create(peers, load_network(network, faults))
-    if progress is None:
-        progress = sys.stderr.isatty() or "ipykernel" in sys.modules
-    with (
-        directory_or_temporary(out) as path,
-        contextlib.closing(PrivateCall(function, params)) as call,
-    ):
-        directory = Path(path).absolute()
-        with _ignore_repeated_interrupts(), _isolate(peers, settings):
-            status = _StatusLine(core, peers, sys.stderr if progress else None)
-            values = _Simulation(core, function, call, name, config, directory, force, settings).run(status)
+    conditions = {"network": network or "default", "faults": faults}
+    run = Run(function, peers, params, seed, config, out, force, settings, conditions)
+    core = Simulation.create(run.peers, load_network(network, faults))
+
+    def train(directory: Path) -> dict[int, Any]:
+        with contextlib.closing(PrivateCall(function, run.params)) as call:
+            with _ignore_repeated_interrupts(), _isolate(run):
+                status = _StatusLine(core, run.peers, sys.stderr if shows_progress(progress) else None)
+                values = _Simulation(core, run, call, directory).run(status)
         # A process releases its memory when it exits, even if its models are part of reference cycles.
         gc.collect()
-        (directory / LABELS_FILE).write_text(json.dumps(labels))
-        results = read_run(directory, name if out is None else directory.name, values)
+        return values
+
+    results = run.collect(train)
     if network and _has_interruptions(results):
         warnings.warn(
             "the simulated times are approximate\n"
@@ -134,30 +112,12 @@ def simulate(
     return results
 
 
-def directory_or_temporary(out: StrPath | None) -> contextlib.AbstractContextManager[StrPath]:
-    """Provides ``out``, or else a directory that is removed afterwards."""
-    if out is None:
-        return tempfile.TemporaryDirectory()
-    return contextlib.nullcontext(out)
-
-
 def _has_interruptions(results: Results) -> bool:
     """Returns whether an evaluation took virtual time before the last step."""
     rows = results.metrics
     if "evaluation_seconds" not in rows:
         return False
     return bool(((rows.evaluation_seconds > 0) & (rows.step < rows.step.max())).any())
-
-
-def _count_peers(peers: int | None, size: int | None) -> int:
-    """Returns the number of peers, from the argument ``peers`` and the ``size`` that the topology states."""
-    if peers is None:
-        peers = size or _DEFAULT_PEERS
-    if not isinstance(peers, numbers.Integral) or peers < 1:
-        raise ConfigError(f"peers must be a positive integer, got {peers!r}")
-    if size not in (None, peers):
-        raise ConfigError(f"the topology has {size} nodes, but the run has {peers} peers; omit `peers`")
-    return int(peers)
 
 
 class SimulatedProcess:
@@ -205,16 +165,13 @@ class SimulatedProcess:
         simulation = self._simulation
         if _has_process_group():
             _reject_process_group()
-        if simulation.config is not None:
-            config, settings = simulation.config, {"topology": None, "compression": "auto"}
-        replaced = tuple(f"{key}." for key in simulation.settings)
-        kept = {key: value for key, value in settings.items() if not f"{key}.".startswith(replaced)}
+        config, settings = simulation.arguments.override(config, settings)
         is_restarted = self.core.index != self.core.rank  # it must not overwrite the results of this run
-        return config, simulation.directory, simulation.force and not is_restarted, kept | simulation.settings
+        return config, simulation.directory, simulation.arguments.force and not is_restarted, settings
 
     def configure(self, options: Options) -> None:
         """Makes ``options`` join the simulated run."""
-        options.name = self._simulation.name
+        options.name = self._simulation.arguments.name
         self.core.host(options)
 
     def claim(self, parameters: Iterable[object]) -> None:
@@ -270,19 +227,8 @@ class SimulatedProcess:
 class _Simulation:
     """The arguments and the threads of one call of ``simulate()``."""
 
-    def __init__(
-        self,
-        core: Simulation,
-        function: Callable[..., Any],
-        call: Callable[[], Any],
-        name: str,
-        config: StrPath | None,
-        directory: Path,
-        force: bool,
-        settings: dict[str, Any],
-    ) -> None:
-        self.core, self.function, self.call, self.name = core, function, call, name
-        self.config, self.directory, self.force, self.settings = config, directory, force, settings
+    def __init__(self, core: Simulation, arguments: Run, call: Callable[[], Any], directory: Path) -> None:
+        self.core, self.arguments, self.call, self.directory = core, arguments, call, directory
         self.owners: dict[int, tuple[SimulatedProcess, object]] = {}  # the object keeps its id in use
         self.shared: dict[type, Any] = {}
         self.late_values: list[tuple[int, int, str, float]] = []  # each with its rank, step and name
@@ -292,7 +238,7 @@ class _Simulation:
 
     def run(self, status: _StatusLine) -> dict[int, Any]:
         """Returns the function's values by rank. The caller's thread only waits, so that it sees Ctrl-C."""
-        rng.seed(self.settings.get("seed", _DEFAULT_SEED))
+        rng.seed(self.arguments.seed)
         self.initial_state = rng.get_state(), None, sys.stdout, sys.stderr
         scheduler = threading.Thread(target=self._schedule, name="gossamer simulator", daemon=True)
         try:
@@ -370,27 +316,13 @@ class _Simulation:
             raise self._error
 
     def _failure_of(self, rank: int, error: BaseException) -> Error:
-        remedy = self._misplaced_parameters(error)
+        remedy = self.arguments.misplaced_parameters(error)
         if not isinstance(error, Error):
             _, message = to_core(error)
             return Error(f"peer {rank} failed: {message.decode()}{remedy}")
         failure = type(error)(f"peer {rank} failed: {error}{remedy}")
         failure.code = error.code
         return failure
-
-    def _misplaced_parameters(self, error: BaseException) -> str:
-        """Returns a remedy if a setting that may have caused ``error`` is a parameter of the function."""
-        if not isinstance(error, ConfigError | TypeError):
-            return ""
-        try:
-            parameters = inspect.signature(self.function).parameters
-        except ValueError:  # built-in functions have no signature
-            return ""
-        names = self.settings.keys() & parameters.keys()
-        if not names:
-            return ""
-        name = min(names)
-        return f"; to pass {name} to the function, use params={{{name!r}: ...}}"
 
 
 class _StatusLine:
@@ -450,12 +382,9 @@ def _ignore_repeated_interrupts() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _isolate(peers: int, settings: Iterable[str]) -> Iterator[None]:
+def _isolate(run: Run) -> Iterator[None]:
     """Gives the block the environment of a launched peer, and then restores the caller's global state."""
-    import numpy.random  # noqa: F401 (seeded below)
-
-    # If the function were the first to import PyTorch, its generator would not be seeded.
-    torch = importlib.import_module("torch") if importlib.util.find_spec("torch") else None
+    torch = import_generators()
     if not _one_simulation.acquire(blocking=False):
         raise ConfigError("another thread is running a simulation; use one process per simulation")
     with contextlib.ExitStack() as restore:
@@ -469,7 +398,7 @@ def _isolate(peers: int, settings: Iterable[str]) -> Iterator[None]:
         ):
             restore.callback(setattr, owner, name, getattr(owner, name))
 
-        environment = _peer_environment(peers, settings)
+        environment = _peer_environment(run)
         restore.callback(_set_environment, {name: os.environ.get(name) for name in environment})
         _set_environment(environment)
         if torch:
@@ -483,15 +412,12 @@ def _isolate(peers: int, settings: Iterable[str]) -> Iterator[None]:
         yield
 
 
-def _peer_environment(peers: int, settings: Iterable[str]) -> dict[str, str | None]:
+def _peer_environment(run: Run) -> dict[str, str | None]:
     """Returns the changes to the environment that a simulated peer needs. None removes a variable."""
-    # Hides the variables of the caller's launcher, and those that would override the settings.
-    hidden = ["RUN", "OUT", "FORCE", *(key.upper().replace(".", "_") for key in settings)]
-    prefixes = tuple(f"GOSSAMER_{name}_" for name in hidden)
     return {
-        **dict.fromkeys(name for name in os.environ if f"{name}_".startswith(prefixes)),
+        **dict.fromkeys(run.hidden_variables()),
         **dict.fromkeys(["RANK", "GOSSAMER_RANK", "LOCAL_RANK", "GOSSAMER_LOCAL_RANK"], "0"),
-        **dict.fromkeys(["WORLD_SIZE", "GOSSAMER_PEERS"], str(peers)),
+        **dict.fromkeys(["WORLD_SIZE", "GOSSAMER_PEERS"], str(run.peers)),
         "LOCAL_WORLD_SIZE": "1",  # every peer is a host
         # Frameworks ask for these before they call init_process_group(), which explains the problem.
         "MASTER_ADDR": "127.0.0.1",
@@ -536,37 +462,3 @@ def _user_location(error: BaseException) -> str:
     frames = traceback.extract_tb(error.__traceback__)
     own = [frame for frame in frames if not frame.filename.startswith((package, *libraries))] or frames
     return f"{own[-1].filename}:{own[-1].lineno}: {own[-1].line}"
-
-
-def _label_run(
-    network: StrPath | Mapping[str, Any] | None,
-    faults: StrPath | Mapping[str, Any] | None,
-    config: StrPath | None,
-    params: dict[str, Any],
-    settings: dict[str, Any],
-) -> dict[str, Any]:
-    """Returns the labels that tell a run from those with other arguments of ``simulate()``."""
-    from .._runtime.topology import topology_label
-
-    files = {"network": network or "default", "faults": faults, "config": config}
-    labels = _labels(files | params | settings)
-    if settings.get("topology") is not None:  # the run's summary has one name for all custom graphs
-        labels["topology"] = topology_label(settings["topology"])
-    return labels
-
-
-def _labels(arguments: dict[str, Any]) -> dict[str, Any]:
-    """Describes each argument with a scalar. The run's summary already names a graph or codec."""
-    labels: dict[str, Any] = {}
-    for name, value in arguments.items():
-        if isinstance(value, str | bool):
-            labels[name] = value
-        elif isinstance(value, numbers.Integral):
-            labels[name] = int(value)
-        elif isinstance(value, numbers.Real):
-            labels[name] = float(value)
-        elif value is not None and name not in ("topology", "compression"):
-            text = str(getattr(value, "__name__", value))
-            is_readable = isinstance(value, os.PathLike | Mapping) or len(text) <= _MAX_LABEL_LENGTH
-            labels[name] = text if is_readable else type(value).__name__
-    return labels

@@ -1,4 +1,4 @@
-"""Starts peers by forking, for notebooks and tests."""
+"""Starts peers by forking."""
 
 import contextlib
 import ctypes
@@ -18,9 +18,9 @@ from typing import Any, NoReturn, TypeVar
 
 from .._core import ErrorCode, exit_code
 from . import rng
-from .errors import ConfigError, Error, PeerLostError
+from .errors import Error, PeerLostError
 from .forks import by_value, forks_suffice, in_new_interpreter
-from .peer import WorkerHandle, close_at_exit, reject_in_simulation
+from .peer import WorkerHandle, close_at_exit
 
 T = TypeVar("T")
 
@@ -39,6 +39,7 @@ class _Outcome:
     value: Any = None
     failed: bool = False
     traceback: str = ""
+    cause: Exception | None = None  # stands for the exception, which may not be picklable
     lost_peer: bool = False
     stopped: bool = False
     saved: bool = False
@@ -53,37 +54,14 @@ class _Pipe:
     buffer: bytearray = dataclasses.field(default_factory=bytearray)
 
 
-def launch(function: Callable[..., T], peers: int = 4, *args: Any, **kwargs: Any) -> list[T]:
-    """Calls ``function(*args, **kwargs)`` in several processes on this machine.
+def run_processes(function: Callable[[], T], peers: int) -> list[T]:
+    """Calls a function in several processes on this machine, and returns its values in rank order.
 
-    The function may be defined in a notebook cell. Each process gets torchrun's environment variables, one
-    PyTorch thread and different random numbers. Its output is forwarded to ``sys.stdout``.
-
-    On a host with GPUs, PyTorch does not work in a fork. Each process is then a new interpreter, which
-    receives the function, its arguments and the global variables that it uses through cloudpickle.
-
-    Args:
-        function: Trains one peer, using ``join()``, ``GossipDataParallel`` or ``Session``.
-        peers: Number of processes.
-        *args: Positional arguments for ``function``.
-        **kwargs: Keyword arguments for ``function``.
-
-    Returns:
-        The function's return values in rank order. They must be picklable. A peer that has exited with
-        code 0, or has stopped on request while the others finished, yields None.
-
-    Raises:
-        Error: A peer failed. The message contains its traceback, and the other peers are stopped with
-            SIGTERM, so that they can save.
-        ConfigError: The host has GPUs, and the function or its arguments cannot be pickled.
-        SystemExit: With code 130, if all peers have saved and stopped on request, as after SIGTERM.
-            With code 143, if they have stopped without a checkpoint.
+    ``launch()`` describes the processes and the errors. Unlike it, this leaves the arguments of ``join()``
+    alone, and the processes derive their random numbers from the state of the caller's generators.
     """
-    reject_in_simulation("launch()", "pass the training function to simulate() directly")
-    if peers < 1:
-        raise ConfigError(f"peers must be at least 1, got {peers}")
     prepare_to_fork()
-    task: Callable[[], Any] = functools.partial(function, *args, **kwargs)
+    task: Callable[[], Any] = function
     serialize: Callable[[Any], bytes] = pickle.dumps
     forks = forks_suffice()
     if not forks:
@@ -146,13 +124,34 @@ def _raise_unless_finished(outcomes: dict[int, _Outcome], exit_codes: list[int])
     """Raises the root cause of a failure, or SystemExit if all peers have stopped on request."""
     for rank, outcome in sorted(outcomes.items(), key=lambda item: item[1].lost_peer):
         if outcome.traceback:
-            raise Error(f"peer {rank} failed:\n{outcome.traceback}")
+            raise _failure_of(rank, outcome) from outcome.cause
         if outcome.failed:
             raise Error(f"peer {rank} exited without a result (exit code {exit_codes[rank]})")
     if all(outcome.stopped for outcome in outcomes.values()):
         if any(outcome.saved for outcome in outcomes.values()):
             raise SystemExit(_SAVED)
         raise SystemExit(_UNSAVED)
+
+
+def _failure_of(rank: int, outcome: _Outcome) -> Error:
+    message = f"peer {rank} failed:\n{outcome.traceback}"
+    if not isinstance(outcome.cause, Error):
+        return Error(message)
+    failure = type(outcome.cause)(message)
+    failure.code = outcome.cause.code
+    return failure
+
+
+def _summarize(error: BaseException) -> Exception:
+    """Returns a picklable exception with the message of ``error``, and its nearest known type."""
+    if isinstance(error, Error):
+        kind = next(kind for kind in type(error).__mro__ if kind.__module__ == "gossamer")
+        summary = kind(str(error))
+        summary.code = error.code
+        return summary
+    if isinstance(error, TypeError):
+        return TypeError(str(error))
+    return RuntimeError(f"{type(error).__name__}: {error}")
 
 
 def prepare_to_fork() -> None:
@@ -299,7 +298,9 @@ def _run_child(
                 outcome = _Outcome(stopped=bool(error.code), saved=error.code == _SAVED)
             else:
                 lost = isinstance(error, PeerLostError)
-                outcome = _Outcome(failed=True, traceback=traceback.format_exc(), lost_peer=lost)
+                outcome = _Outcome(
+                    failed=True, traceback=traceback.format_exc(), cause=_summarize(error), lost_peer=lost
+                )
             result = pickle.dumps(outcome)
         sys.stdout.flush()
         with os.fdopen(result_fd, "wb") as pipe:

@@ -38,7 +38,7 @@ from .._core import (
     exit_with_failure_later,
     set_topology_function,
 )
-from .errors import ConfigError, Error, PeerLostError, SourceLostError, from_core, to_core
+from .errors import RECOVERABLE, ConfigError, Error, PeerLostError, from_core, to_core
 from .validate import dump_setting
 
 logger = logging.getLogger("gossamer")
@@ -84,7 +84,19 @@ class PeerGroup(Protocol):
         """Identifies the exited process, if any, that may have caused ``error``."""
 
 
-class SimulatedHost(Protocol):
+class Host(Protocol):
+    """Adapts a peer's ``join()`` to the arguments of ``simulate()`` or ``launch()``."""
+
+    def override(
+        self, config: StrPath | None, settings: dict[str, Any]
+    ) -> tuple[StrPath | None, StrPath, bool, dict[str, Any]]:
+        """Returns the config file, ``out``, ``force`` and settings that replace those of ``join()``."""
+
+    def configure(self, options: Options) -> None:
+        """Makes ``options`` join that run."""
+
+
+class SimulatedHost(Host, Protocol):
     """Takes the place of a peer's process in ``simulate()``."""
 
     @property
@@ -97,14 +109,6 @@ class SimulatedHost(Protocol):
 
     def log_late(self, step: int, name: str, value: float) -> None:
         """Adds a value to the record of an earlier step, without sending a message."""
-
-    def override(
-        self, config: StrPath | None, settings: dict[str, Any]
-    ) -> tuple[StrPath | None, StrPath, bool, dict[str, Any]]:
-        """Returns the config file, ``out``, ``force`` and settings that replace those of ``join()``."""
-
-    def configure(self, options: Options) -> None:
-        """Makes ``options`` join the simulated run."""
 
     def claim(self, parameters: Iterable[Any]) -> None:
         """Raises ConfigError if another peer trains one of these tensors or arrays."""
@@ -198,9 +202,10 @@ def make_options(
             "this process has already joined a run; call finish() first, or combine several models in one "
             "torch.nn.ModuleList"
         )
-    if WorkerHandle.simulated:
-        config, out, force, settings = WorkerHandle.simulated.override(config, settings)
-    elif not isinstance(sys.excepthook, _ExceptHook):
+    host = WorkerHandle.simulated or WorkerHandle.launched
+    if host:
+        config, out, force, settings = host.override(config, settings)
+    if not WorkerHandle.simulated and not isinstance(sys.excepthook, _ExceptHook):
         sys.excepthook = _ExceptHook()
     topology = settings["topology"]
     settings["topology"] = to_config(topology)
@@ -223,8 +228,8 @@ def make_options(
     options.arguments = [(key, dump_setting(key, settings[key])) for key in keys if settings[key] is not None]
     options.output_dir = None if out is None else os.fspath(out)
     options.force = force
-    if WorkerHandle.simulated:
-        WorkerHandle.simulated.configure(options)
+    if host:
+        host.configure(options)
     return options
 
 
@@ -290,11 +295,13 @@ class WorkerHandle:
         cleanup: Callbacks that run when the peer leaves the run for any reason.
         earlier_step: While a simulated peer evaluates the averaged model of an earlier step: that step.
         simulated: During ``simulate()``, the simulated process whose turn it is.
+        launched: In a process of ``launch()``, the arguments of that call.
         checkpoint_root: In a run of a sweep, the directory that contains all of its checkpoint directories.
     """
 
     checkpoint_root: ClassVar[Path | None] = None
     simulated: ClassVar[SimulatedHost | None] = None
+    launched: ClassVar[Host | None] = None
     _current: ClassVar[WorkerHandle | None] = None
 
     def __init__(self, options: Options, node: PeerGroup | None = None) -> None:
@@ -361,7 +368,7 @@ class WorkerHandle:
         """Returns a context manager that yields the worker, and aborts the run if the block fails.
 
         Args:
-            recoverable: Whether the peer remains usable after a ``ConfigError`` or ``SourceLostError``.
+            recoverable: Whether the peer remains usable after an error of a ``RECOVERABLE`` type.
         """
         return Guard(self, recoverable)
 
@@ -373,7 +380,7 @@ class WorkerHandle:
         if self._node and self.active and isinstance(error, PeerLostError):
             error.args = (f"{error} ({self._node.describe_peers()})",)
         unsaved = self.loss_remedy and self.active and not self.checkpointer.directory
-        if not (recoverable and isinstance(error, ConfigError | SourceLostError)):
+        if not (recoverable and isinstance(error, RECOVERABLE)):
             self.abort(error)
         if self.has_stopped and isinstance(error, Error):
             raise SystemExit(exit_code(ErrorCode.INTERRUPTED, self.saved_for_exit)) from error

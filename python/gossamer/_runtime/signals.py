@@ -125,7 +125,7 @@ def _place_of(frame: FrameType | None) -> Place:
     """
     while frame:
         module = frame.f_globals.get("__name__", "")
-        if module == f"{__package__}.launch":
+        if module in ("gossamer._runtime.launch", "gossamer._experiments.launch"):
             break
         if module.startswith("gossamer."):
             return Place.PACKAGE

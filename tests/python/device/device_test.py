@@ -912,7 +912,7 @@ def test_launch_and_sweep_work_after_cuda_was_used(tmp_path, monkeypatch):
 
     torch.ones((), device="cuda", requires_grad=True).exp().backward()
     monkeypatch.chdir(tmp_path)
-    assert all(loss.is_cuda for loss in launcher.launch(run, 2))
+    assert all(loss.is_cuda for loss in launcher.run_processes(run, 2))
     grid = {"algorithm": ["d-psgd"]}
     rows = gossamer.sweep(lambda: {"value": run().item()}, grid=grid, peers=2, seeds=1, progress=False)
     assert rows.value.notna().any()

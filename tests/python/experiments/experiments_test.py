@@ -403,8 +403,8 @@ def test_python_rule_equals_the_built_in_one(family, peers, optimizer, settings,
             return flat(model)
 
     built_in, ours = (
-        gossamer.simulate(run, peers, params={"in_python": flag}, topology=graph, **settings)
-        for flag, graph in ((False, family), (True, "empty"))
+        gossamer.simulate(run, peers, params={"in_python": flag}, algorithm=name, topology=family, **settings)
+        for flag, name in ((False, "d-psgd"), (True, "custom"))
     )
     assert_close(ours.values, built_in.values, atol=1e-5)
     assert (

@@ -289,24 +289,24 @@ class TestExchange:
         assert_identical(start(lambda: run(True), PEERS), simulate(lambda: run(False)))
 
     def test_replaces_the_built_in_mixing(self):
-        def run(topology):
+        def run(algorithm):
             model = mlp()
             optimizer = sgd(model)
-            with join(model, optimizer, "d-psgd", topology) as gossip:
+            with join(model, optimizer, algorithm, "ring") as gossip:
                 neighbours = np.array([gossip.rank - 1, gossip.rank + 1]) % PEERS
                 for step in range(3):
                     train(model, optimizer, 1, step)
-                    if topology == "empty":
+                    if algorithm == "custom":
                         mean = (flat(model) + sum(gossip.exchange(flat(model), neighbours).values())) / 3
                         torch.nn.utils.vector_to_parameters(mean, model.parameters())
                 return flat(model)
 
-        torch.testing.assert_close(simulate(lambda: run("empty")), simulate(lambda: run("ring")))
+        torch.testing.assert_close(simulate(lambda: run("custom")), simulate(lambda: run("d-psgd")))
 
     def test_takes_virtual_time_and_counts_as_traffic(self):
         def run():
             model = torch.nn.Linear(500, 100)
-            with join(model, algorithm="d-psgd", topology="empty") as gossip:
+            with join(model, algorithm="custom") as gossip:
                 before = gossip.stats()
                 gossip.exchange(
                     torch.zeros(50_000), [1] if gossip.rank == 0 else [], [0] if gossip.rank == 1 else []
@@ -334,7 +334,7 @@ class TestExchange:
     )
     def test_mismatch(self, lists, message):
         def run():
-            with join(mlp(), algorithm="d-psgd", topology="empty") as gossip:
+            with join(mlp(), algorithm="custom") as gossip:
                 for call in range(3):
                     if arguments := lists.get(gossip.rank, ([], [])) if call == 2 else ([], []):
                         gossip.exchange(1, *arguments)
@@ -369,7 +369,7 @@ def test_own_rule_takes_one_network_trip_per_step(inputs):
 
     network = {"latency": "50 ms"}
     built_in = gossamer.simulate(train, 4, params={"own": False}, topology="ring", network=network)
-    own = gossamer.simulate(train, 4, params={"own": True}, topology="empty", network=network)
+    own = gossamer.simulate(train, 4, params={"own": True}, algorithm="custom", network=network)
     torch.testing.assert_close(own.values, built_in.values)
     assert own.runs.seconds.item() < 1.15 * built_in.runs.seconds.item()
 
@@ -401,11 +401,12 @@ def trips_per_call(call, size, **settings):
     return (seconds[7] - seconds[4]) / 3 / 0.05
 
 
-@pytest.mark.long_except("200000-empty-0")
-@pytest.mark.parametrize(("topology", "for_the_model"), [("empty", 0), ("ring", 1)])
+@pytest.mark.long_except("200000-custom-0")
+@pytest.mark.parametrize(("algorithm", "for_the_model"), [("custom", 0), ("d-psgd", 1)])
 @pytest.mark.parametrize("size", [1, 200_000, 3_000_000])
-def test_value_of_any_size_takes_one_network_trip(size, topology, for_the_model):
-    assert trips_per_call("exchange", size, topology=topology) == pytest.approx(1 + for_the_model, abs=0.1)
+def test_value_of_any_size_takes_one_network_trip(size, algorithm, for_the_model):
+    trips = trips_per_call("exchange", size, algorithm=algorithm, topology="ring")
+    assert trips == pytest.approx(1 + for_the_model, abs=0.1)
 
 
 @pytest.mark.long_except("mean")

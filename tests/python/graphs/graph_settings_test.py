@@ -207,7 +207,7 @@ def with_a_python_rule(peers, section, graph, directory):
     params = {"steps": [4] * peers, "evaluates": True}
     built_in = gossamer.simulate(train_shard, peers, params=params, topology=section)
     ours = gossamer.simulate(
-        train_shard, peers, params=params | {"matrices": graph.matrices(4)}, topology="empty"
+        train_shard, peers, params=params | {"matrices": graph.matrices(4)}, algorithm="custom"
     )
     assert_close(ours.values, built_in.values, atol=1e-5)
     columns = ["step", "test_loss", "local_test_loss", "consensus_distance"]

@@ -72,7 +72,7 @@ class ForkServer:
 
     def launch(self, function, peers=4, *args, **kwargs):
         task = by_value(functools.partial(function, *args, **kwargs))
-        results = self.call(launcher.launch, _run_peer, peers, task)
+        results = self.call(launcher.run_processes, functools.partial(_run_peer, task), peers)
         return [result and pickle.loads(result) for result in results]
 
     def call(self, function, *args):

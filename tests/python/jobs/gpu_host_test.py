@@ -25,12 +25,11 @@ def test_launch_starts_new_interpreters(host_with_gpus):
             self.values = os.environ["RANK"], torch.rand(()).item() * scale
             self.gpus = torch.cuda.device_count()
 
-    torch.manual_seed(1)
-    (result,) = gossamer.launch(Result, 1, scale=2)
+    (result,) = gossamer.launch(Result, 1, params={"scale": 2}).values
     assert isinstance(result, Result) and result.gpus == 0
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(torch.cuda, "device_count", lambda: 0)
-        assert gossamer.launch(lambda: Result(2).values, 1) == [result.values]
+        assert gossamer.launch(lambda: Result(2).values, 1).values == [result.values]
 
 
 def test_unpicklable_function_is_explained(host_with_gpus):

@@ -18,7 +18,7 @@ from ..._runtime.errors import ConfigError, Error
 from ..._runtime.peer import StrPath
 from ..._runtime.validate import check_count, check_names
 from ..results import METRICS, PROGRESS, unique_name
-from ..simulate import directory_or_temporary
+from ..run import directory_or_temporary
 from .grid import PARAMETER, Cell, Keys, as_list, expand, read_axis
 from .runner import Outcome, Runner, Trial, claim_directory
 from .tuning import Tuning, describe
@@ -50,17 +50,19 @@ def sweep(
     progress: bool = True,
     **settings: Any,
 ) -> pandas.DataFrame:
-    """Runs a training function in ``simulate()`` for every combination of settings and seeds.
+    """Runs a training function for every combination of settings and seeds.
 
     For example::
 
         rows = gossamer.sweep(train, peers=16, grid={"topology": ["ring", "torus"], "lr": [0.03, 0.1]})
         gossamer.plot.lines(rows, "local_accuracy", line="topology")
 
-    Each run has its own process, which starts like those of ``launch()``, so the function may be defined in a
-    notebook. A name in ``grid``, ``tune`` or ``settings`` that is a parameter of the function is passed
-    to it. Any other name is a config key, ``peers``, ``network`` or ``faults``. The function also receives
-    ``seed`` and ``peers`` if it has these parameters.
+    Each run is a call of ``simulate()``, or of ``launch()`` with ``engine="run"``. It has its own process,
+    which starts like those of ``launch()``, so the function may be defined in a notebook.
+
+    A name in ``grid``, ``tune`` or ``settings`` that is a parameter of the function is passed to it. Any
+    other name is a config key, ``peers``, ``network`` or ``faults``. The function also receives ``seed`` and
+    ``peers`` if it has these parameters.
 
     Args:
         function: Trains one peer. If it returns a number or a dict of numbers, they join the final results.
@@ -79,7 +81,7 @@ def sweep(
 
     Returns:
         A table like ``Results.curves``, with one column per axis, the ``tuned`` values, and the ``error`` of
-        runs that diverged or had incompatible settings.
+        runs that diverged or had incompatible settings. A diverged run keeps its rows until then.
 
     Raises:
         ConfigError: A name or value is invalid.
@@ -356,13 +358,10 @@ def _choose_workload(
             "`points` and budgets of bytes or time apply only to the simulated built-in trainer; remove "
             "them, and compare the runs at equal cost with a table's `at`"
         )
-    if function and (command or engine == "run" or options.base):
-        raise ConfigError(
-            "a function is simulated and takes its settings from the sweep; remove `command`, `engine` and "
-            "`base`"
-        )
+    if function and (command or options.base):
+        raise ConfigError("a function takes its settings from the sweep; remove `command` and `base`")
     if function:
-        return Function(options, function)
+        return Function(options, function, simulated=engine == "simulate")
     if engine != "run":
         raise ConfigError("a command cannot be simulated; add engine: run, or sweep a `function`")
     return Processes(options, command, grid, str(resources.files("gossamer") / "bin" / "gossamer"))

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import functools
-import importlib.util
 import inspect
 import json
 import math
@@ -27,7 +26,9 @@ from ..._runtime.errors import ConfigError, Error
 from ..._runtime.launch import die_with_parent, prepare_to_fork
 from ..._runtime.peer import WorkerHandle
 from ..._runtime.validate import dump_setting, load_network
-from ..results import curves, results
+from ..launch import launch
+from ..results import Results, curves, has_records, results
+from ..run import import_generators
 from ..simulate import simulate
 from .fingerprint import UnknownCodeError, fingerprint, named_files, runtime
 from .grid import PARAMETER, SIMULATOR_KEYS, Cell, Keys, Settings, has_peers, substitute
@@ -261,11 +262,7 @@ class Processes(Workload):
             self._check_budget("add the placeholder {steps} to the command")
 
     def rejection(self, cell: Cell) -> str:
-        if any(key in cell.settings() for key in SIMULATOR_KEYS):
-            raise ConfigError(
-                "real processes use this machine's network; remove `network` and `faults`, or sweep a "
-                "`function`"
-            )
+        _reject_simulated_conditions(cell)
         return super().rejection(cell)
 
     def processes(self, cell: Cell) -> int:
@@ -313,15 +310,17 @@ class Processes(Workload):
 
         if subprocess.run(command, stdin=subprocess.DEVNULL, preexec_fn=prepare).returncode != 0:
             lines = out.with_name("log").read_text(errors="replace").splitlines()
-            return Outcome(error=lines[-1] if lines else "`gossamer run` failed")
+            rows = _rows_of(results(out)) if has_records(out) else []
+            return Outcome(rows, error=lines[-1] if lines else "`gossamer run` failed")
         return _read_run(out)
 
 
 class Function(Workload):
-    """A Python function in the simulator."""
+    """A Python function, in ``simulate()`` or in ``launch()``."""
 
-    def __init__(self, options: SweepOptions, function: Callable[..., Any]) -> None:
+    def __init__(self, options: SweepOptions, function: Callable[..., Any], simulated: bool) -> None:
         super().__init__(options)
+        self.simulated = simulated
         self._function, self._signature = function, inspect.signature(function)
         self._defaults = {
             name: parameter.default
@@ -334,7 +333,15 @@ class Function(Workload):
     def rejection(self, cell: Cell) -> str:
         # The function's own arguments to join() are not known yet, so the run itself checks the combination.
         check_values(cell)
+        if not self.simulated:
+            _reject_simulated_conditions(cell)
         return ""
+
+    def processes(self, cell: Cell) -> int:
+        if self.simulated:
+            return 1
+        peers, _ = self._settings_for(cell)
+        return peers
 
     def period(self, cell: Cell) -> int:
         settings = cell.settings()
@@ -347,7 +354,7 @@ class Function(Workload):
             raise ConfigError("tune: `steps` and `halving` need a parameter `steps` in the function")
 
     def _settings_for(self, cell: Cell) -> tuple[int, Settings]:
-        """Returns the number of peers, and the other settings to pass to ``simulate()``."""
+        """Returns the number of peers, and the other settings to pass to ``simulate()`` or ``launch()``."""
         settings = {key: value for key, value in cell.settings().items() if not key.startswith(PARAMETER)}
         settings.setdefault("report.save_models", False)  # the averaged model is still saved
         settings.setdefault("report.interval_steps", 1)  # a longer one would average logged values
@@ -386,17 +393,32 @@ class Function(Workload):
         # Different objects can have the same source, such as two lambdas on one line, but not the same label.
         names = [str(each) for each in cell.variants if any(map(callable, each.settings.values()))]
         names += [str(id(value)) for value in cell.tuned.values() if callable(value)]
-        inputs = [cell.seed, peers, settings, arguments, _config_variables()]
+        inputs = [cell.seed, peers, settings, arguments, _config_variables(), self.simulated]
         key, reuse = self._user_key(cell, shortening, self._function, names, inputs, named_files(inputs))
 
         function = functools.partial(self._function, **arguments)
+        function.__name__ = getattr(self._function, "__name__", "function")  # type: ignore[attr-defined]
+        start = simulate if self.simulated else launch
 
         def run(out: Path) -> Outcome:
             WorkerHandle.checkpoint_root = out.resolve()
-            values = simulate(function, peers, seed=cell.seed, out=out, progress=False, **settings).values
-            return _read_run(out, values)
+            try:
+                finished = start(function, peers, seed=cell.seed, out=out, progress=False, **settings)
+            except Error as error:
+                if error.results is None:
+                    raise
+                return Outcome(_rows_of(error.results), error=str(error.__cause__ or error))
+            return _read_run(out, _counted_values(finished))
 
         return Trial(_label(cell), key, run, before_fork=_import_torch, reuse=reuse, uses_torch=True)
+
+
+def _reject_simulated_conditions(cell: Cell) -> None:
+    if any(key in cell.settings() for key in SIMULATOR_KEYS):
+        raise ConfigError(
+            "real processes use this machine's network; remove `network` and `faults`, or sweep a `function` "
+            "with engine: simulate"
+        )
 
 
 def check_values(cell: Cell) -> None:
@@ -505,9 +527,19 @@ def _read_run(out: Path, values: Sequence[Any] = ()) -> Outcome:
     """Reads a run's output directory. The means of the peers' return ``values`` join its final results."""
     if not (out / "summary.json").exists():
         return Outcome(error="the training code wrote no results; it must join the run and call finish()")
-    rows = curves(results(out)).loc[:, "step":].drop(columns="final").to_dict("records")
+    rows = _rows_of(results(out))
     rows[-1] |= _mean_values(values)
     return Outcome(rows)
+
+
+def _rows_of(run: Results) -> list[dict[str, float]]:
+    return curves(run).loc[:, "step":].drop(columns="final").to_dict("records")
+
+
+def _counted_values(run: Results) -> list[Any]:
+    """Returns the function's values, without those of the processes of excluded peers."""
+    per_peer = len(run.values) // len(run.peers)
+    return [value for value, excluded in zip(run.values, run.peers.excluded.repeat(per_peer)) if not excluded]
 
 
 def _mean_values(values: Sequence[Any]) -> dict[str, float]:
@@ -523,6 +555,5 @@ def _mean_values(values: Sequence[Any]) -> dict[str, float]:
 
 
 def _import_torch() -> None:
-    if importlib.util.find_spec("torch"):
-        importlib.import_module("torch")
+    import_generators()
     prepare_to_fork()

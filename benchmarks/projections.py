@@ -316,7 +316,7 @@ def measure_barrier_seconds() -> float:
         dist.destroy_process_group()
         return statistics.median(times)
 
-    return max(gossamer.launch(run_process, GPUS))
+    return max(gossamer.launch(run_process, GPUS).values)
 
 
 def print_node_costs(nodes: int) -> None:

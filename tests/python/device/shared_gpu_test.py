@@ -6,6 +6,7 @@ import torch.distributed as dist
 from helpers.devices import needs_gpus
 from helpers.hosts import on_hosts
 from helpers.training import join, mlp, rank
+from launching import launch
 
 import gossamer
 
@@ -29,7 +30,7 @@ def join_on(gpus, **settings):
 
 @pytest.mark.parametrize(("gpus", "warnings"), [([0, 1, 2], 0), ([1, 1, 1], 1), ([0, 1, 1, 0], 2)], ids=str)
 def test_each_shared_gpu_causes_one_warning(gpus, warnings, capfd):
-    gossamer.launch(join_on, len(gpus), gpus)
+    launch(join_on, len(gpus), gpus)
     assert "".join(capfd.readouterr()).count(SHARED) == warnings
 
 
@@ -50,6 +51,6 @@ def test_gloo_group_of_the_script_causes_a_warning(capfd):
         dist.init_process_group("gloo")
         join_on(range(4), node_group=gossamer.node_group(2))
 
-    gossamer.launch(run, 4)
+    launch(run, 4)
     log = "".join(capfd.readouterr())
     assert log.count(FALLBACK) == 2 and 'init_process_group("nccl")' in log and NCCL not in log, log

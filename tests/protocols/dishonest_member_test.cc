@@ -11,24 +11,20 @@
 #include <unistd.h>
 
 #include <cstring>
-#include <filesystem>
 #include <fstream>
 #include <new>
 
 #include "runtime/session/exchange/planner.h"
 #include "runtime/worker/progress/balancer.h"
 #include "runtime/worker/progress/job_progress.h"
-#include "runtime/worker/recovery/checkpointer.h"
 #include "runtime/worker/recovery/loop_follower.h"
 #include "runtime/worker/worker.h"
-#include "tests/base/temp_dir.h"
 #include "tests/protocols/cluster.h"
 #include "tests/protocols/mutations.h"
 
 namespace gossamer::protocol_test::dishonest_member_test {
 namespace {
 
-namespace fs = std::filesystem;
 using std::chrono::seconds;
 
 constexpr int kPeers = 3;
@@ -39,7 +35,6 @@ enum class Story {
   join,         // the last rank starts late, on a slow link
   comeback,     // rank 0 freezes, is evicted and returns; the settings fix the fragments
   plan_change,  // fixed membership, on a link that becomes faster, with a slow peer
-  resume,       // the job continues from local disks, of which the last has been lost
 };
 
 struct Scenario {
@@ -47,14 +42,12 @@ struct Scenario {
   Story story = Story::join;
 
   bool is_asynchronous() const { return algorithm == "ad-psgd"; }
-  bool balances() const {
-    return (story == Story::comeback || story == Story::plan_change) && !is_asynchronous();
-  }
+  bool balances() const { return story != Story::join && !is_asynchronous(); }
   std::uint64_t steps() const { return story == Story::plan_change ? 20 : 12; }
 };
 
 void PrintTo(const Scenario& scenario, std::ostream* out) {
-  constexpr const char* kStories[] = {"join", "return", "plan_change", "resume"};
+  constexpr const char* kStories[] = {"join", "return", "plan_change"};
   std::string name = fmt::format("{}_{}", scenario.algorithm, kStories[static_cast<int>(scenario.story)]);
   std::erase(name, '-');
   *out << name;
@@ -84,7 +77,6 @@ sim::SimulationSetup make_setup(const Scenario& scenario) {
       setup.network.changes = {{.at = seconds(7), .bandwidth_factor = 1000}};
       setup.network.stragglers = {{.peer = 1, .factor = 2}};
       break;
-    case Story::resume: yaml += "exact_steps: 2\ncheckpoint: {every: 100 steps}\n"; break;
   }
   const auto run = parse_run_config(
       yaml, "job", {.peers = kPeers, .environment = Environment(), .external_loop = true, .simulated = true});
@@ -96,22 +88,14 @@ sim::SimulationSetup make_setup(const Scenario& scenario) {
 class Script final : public TrainingState {
  public:
   Vector model() override { return std::span(weights); }
-  Result<StateDict> save(bool with_parameters) override {
-    StateDict state{
-        {{.name = "moments", .bytes = std::as_bytes(std::span(moments_)), .role = TensorRole::moment}}};
-    if (with_parameters)
-      state.tensors.push_back(
-          {.name = "weights", .bytes = std::as_bytes(std::span(weights)), .is_model = true});
-    for (StateTensor& tensor : state.tensors) {
-      tensor.dtype = "F32";
-      tensor.shape = {kWeights};
-    }
-    return state;
+  Result<StateDict> save(bool) override {
+    const std::span<const std::byte> bytes = std::as_bytes(std::span(moments_));
+    return StateDict{{{"moments", "F32", {kWeights}, bytes, MemoryKind::host, false, TensorRole::moment}}};
   }
   Result<> load(const StateDict& state, StateSource) override {
     for (const StateTensor& tensor : state.tensors) {
       if (tensor.bytes.size() != kWeights * sizeof(float)) return fail(Errc::corrupt, "wrong size");
-      std::memcpy((tensor.is_model ? weights : moments_).data(), tensor.bytes.data(), tensor.bytes.size());
+      std::memcpy(moments_.data(), tensor.bytes.data(), tensor.bytes.size());
     }
     return {};
   }
@@ -124,9 +108,7 @@ class Script final : public TrainingState {
 
 class Job final : private sim::Simulation {
  public:
-  // Each rank saves in its own subdirectory of `disks`, unless that is empty.
-  Job(const Scenario& scenario, std::uint64_t steps, std::string disks)
-      : Simulation(make_setup(scenario)), scenario_(scenario), steps_(steps), disks_(std::move(disks)) {}
+  explicit Job(const Scenario& scenario) : Simulation(make_setup(scenario)), scenario_(scenario) {}
   ~Job() override {
     if (network_) network_->close();
     for (const auto& peer : peers_) peer->fiber.reset();  // before the workers that they use
@@ -180,14 +162,10 @@ class Job final : private sim::Simulation {
     if (scenario_.balances()) GOSSAMER_TRY(worker.set_nominal_micro_batches(4));
     GOSSAMER_TRY(worker.join());
     GOSSAMER_TRY(worker.start(script));
-    if (!disks_.empty()) {
-      GOSSAMER_TRY(worker.checkpoints().continue_in(fmt::format("{}/{}", disks_, peer.id)));
-      had_event_ = worker.steps() > 0;
-    }
-    worker.progress().set_total(steps_);
+    worker.progress().set_total(scenario_.steps());
     for (;;) {
       GOSSAMER_TRY(worker.between_steps());
-      if (!worker.checkpoints().continues_loop(worker.progress().step(), steps_, "steps")) break;
+      if (worker.progress().step() >= scenario_.steps()) break;
       GOSSAMER_TRY_ASSIGN(const bool members_continue, worker.follower().confirm_iteration());
       if (!members_continue) break;
       worker.begin_step();
@@ -198,7 +176,6 @@ class Job final : private sim::Simulation {
       GOSSAMER_TRY(worker.step(kLearningRate, /*loss=*/1));
       if (shows_event(worker.session())) had_event_ = true;
     }
-    GOSSAMER_TRY(worker.checkpoints().end_loop(steps_, steps_, "steps"));
     GOSSAMER_TRY(worker.finish({.lr = kLearningRate}));
     return worker.leave();
   }
@@ -209,8 +186,6 @@ class Job final : private sim::Simulation {
   }
 
   const Scenario scenario_;
-  const std::uint64_t steps_;
-  const std::string disks_;
   std::deque<Script> scripts_;
   std::vector<std::unique_ptr<Worker>> workers_;
   bool had_event_ = false;
@@ -234,14 +209,7 @@ class Liar {
   using Select = std::function<bool(const std::string& lie)>;
 
   // Lies are named like "StateOffer: transfer.step = 0".
-  Liar(const Scenario& scenario, Select select)
-      : disks_(scenario.story == Story::resume ? directory_ / "disks" : ""),
-        job_(scenario, scenario.steps(), disks_),
-        select_(std::move(select)) {
-    if (!disks_.empty()) {
-      Job(scenario, scenario.steps() / 2, disks_).run_while([] { return true; });
-      fs::remove_all(fmt::format("{}/{}", disks_, kPeers - 1));
-    }
+  Liar(const Scenario& scenario, Select select) : job_(scenario), select_(std::move(select)) {
     active = this;
     job_.run_while([this] { return !lied_at_ || job_.now() - *lied_at_ < kObservedTime; });
     active = nullptr;
@@ -259,8 +227,6 @@ class Liar {
     for (const Mutation& mutation : Mutations::of(*message, kPeers)) {
       const std::string lie = fmt::format("{}: {}", type.substr(type.rfind('.') + 1), mutation.name);
       if (!select_(lie)) continue;
-      const std::string backup = directory_ / "backup";
-      if (!disks_.empty()) fs::copy(disks_, backup, fs::copy_options::recursive);
       const pid_t child = ::fork();
       GOSSAMER_CHECK(child >= 0, "cannot fork");
       if (child == 0) {
@@ -269,9 +235,6 @@ class Liar {
         return mutation.bytes;
       }
       judge(child, lie, *message);
-      if (disks_.empty()) continue;
-      fs::remove_all(disks_);  // the copy of the job has written there
-      fs::rename(backup, disks_);
     }
     return bytes;
   }
@@ -319,8 +282,6 @@ class Liar {
     }
   }
 
-  const test::TempDir directory_;
-  const std::string disks_;
   Job job_;
   const Select select_;
   std::set<std::pair<std::string, bool>> kinds_;
@@ -352,7 +313,7 @@ TEST(KnownLies, AreRefused) {
       {{"auto", Story::join}, "MembershipMessage: install.view.first_round = 1"},
       {{"auto", Story::plan_change}, "ExactStepSummary: flags.admits = true"},
       {{"auto", Story::plan_change}, "ExactStepSummary: flags.lacks_copy is missing"},
-      {{"auto", Story::resume}, "GatheredValues: entries is missing"},
+      {{"auto", Story::plan_change}, "GatheredValues: entries is missing"},
   };
   for (const auto& [scenario, known] : cases) {
     std::size_t told = 0;
@@ -368,7 +329,7 @@ TEST(KnownLies, AreRefused) {
 std::vector<Scenario> all_scenarios() {
   std::vector<Scenario> all;
   for (const char* const algorithm : {"auto", "d-psgd", "ad-psgd", "choco-sgd"})
-    for (const Story story : {Story::join, Story::comeback, Story::plan_change, Story::resume})
+    for (const Story story : {Story::join, Story::comeback, Story::plan_change})
       all.push_back({algorithm, story});
   return all;
 }

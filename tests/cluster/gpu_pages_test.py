@@ -9,6 +9,7 @@ import re
 import shutil
 
 import pytest
+from conda_packages import install, ucx_of_environment
 from gpu_pages import command, script
 from gpu_runs import BUILD, BatchJob, run_script
 from hosts import require, wait_until
@@ -111,6 +112,31 @@ def test_readme_job(gpus):
     log = BatchJob(command("README job").replace(ALL_GPUS, gpus)).wait()
     assert_own_gpus(log)
     assert log.count(NCCL) == 1, log
+
+
+@pytest.fixture
+def without_system_cuda():
+    """The hosts' loader finds no CUDA runtime without its cache, because none is in a default directory."""
+    for host in cluster().hosts:
+        host.run("mount", "--bind", "/dev/null", "/etc/ld.so.cache")
+    yield
+    for host in cluster().hosts:
+        host.run("umount", "/etc/ld.so.cache")
+
+
+@pytest.mark.long
+def test_readme_with_the_ucx_of_the_conda_environment(without_system_cuda):
+    """UCX must register GPU memory. The only reason to stage messages is then that the hosts lack RDMA."""
+    libraries = f"{os.environ['LD_LIBRARY_PATH']}:{install(ucx_of_environment())}"
+    with pytest.raises(AssertionError, match="libcudart.so: cannot open"):
+        run_script("""srun --nodes=1 python -c 'import ctypes; ctypes.CDLL("libcudart.so")'""")
+    check = run_script(command("README check"), LD_LIBRARY_PATH=libraries)
+    assert "Ready" in check, check
+    log = BatchJob(command("README job"), LD_LIBRARY_PATH=libraries).wait()
+    assert_own_gpus(log)
+    for output in check, log:
+        reasons = re.findall(r"staged through host memory because ([^,\n]*)", output)
+        assert set(reasons) == {"UCX connects over tcp"}, output
 
 
 @pytest.mark.long

@@ -2,32 +2,17 @@
 
 import os
 import re
-import shutil
 import subprocess
 from pathlib import Path
 
 import pytest
+from conda_packages import install, ucx_of_environment
 
 pytestmark = pytest.mark.long
 
 ROOT = Path(__file__).resolve().parents[2]
-PACKAGES = ROOT / "build" / "packages"
 # The package, its library, and the prefix of its backends in backends.cc.
 RELEASES = [("ucx=1.22.0", "libucp.so.0", "ucx"), ("libfabric1=2.6.0", "libfabric.so.1", "libfabric")]
-
-
-def install(package: str) -> Path:
-    """Installs a package into its own environment unless it is there, and returns its library path."""
-    prefix = PACKAGES / f"conda-forge-{package.replace('=', '-')}"
-    complete = prefix / "complete"  # an environment cannot be renamed, because its files contain its path
-    if not complete.exists():
-        if not shutil.which("micromamba"):
-            pytest.skip("needs micromamba")
-        shutil.rmtree(prefix, ignore_errors=True)
-        channel = ["--override-channels", "--channel", "conda-forge"]
-        subprocess.run(["micromamba", "create", "--yes", "--prefix", prefix, *channel, package], check=True)
-        complete.touch()
-    return prefix / "lib"
 
 
 @pytest.mark.parametrize("program", ["fabric_test", "channel_test"])
@@ -59,7 +44,7 @@ def run_without_toolkit(build_dir: Path, libraries: Path, *command, **variables:
 
 
 def test_ucx_of_the_environment_registers_gpu_memory(build_dir, tmp_path):
-    [package] = re.findall(r"^  - (ucx\S*)", (ROOT / "environment.yml").read_text(), re.M)
+    package = ucx_of_environment()
     assert f" {package} " in (ROOT / "Dockerfile").read_text()
     libraries = install(package)
     cases = (

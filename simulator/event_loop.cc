@@ -354,6 +354,10 @@ bool Simulation::made_progress() {
   }
   for (const PartitionFault& cut : setup_.faults.partitions)
     if (EventQueue::kStart + cut.until > queue_.now()) busy = true;
+  // As in a real run, timeouts.hang limits the wait for a broken link.
+  const Duration now = queue_.now() - EventQueue::kStart;
+  for (const LinkFault& link : setup_.faults.broken_links)
+    if (link.from <= now && now < link.until) busy = true;
   return std::exchange(work_, work) != work || busy;
 }
 

@@ -531,8 +531,12 @@ void Network::leave(const std::shared_ptr<Transfer>& transfer) {
 void Network::reach(const std::shared_ptr<Transfer>& transfer) {
   const Duration needed = time_for(transfer->burst, options_.nic_bandwidth);
   Time& nic = transfer->to->nic_receive_idle;
-  nic = std::max(queue_.now(), nic + needed);
-  if (nic == queue_.now()) return land(transfer);
+  nic = nic + needed;
+  // A burst counts only when its last byte arrives, so the NIC may seem idle while it receives one. If a
+  // notification declared that time lost, it would delay the data by up to a whole burst.
+  const bool is_between_bursts = !transfer->is_put && transfer->to->moving_puts > 0;
+  if (!is_between_bursts) nic = std::max(queue_.now(), nic);
+  if (nic <= queue_.now()) return land(transfer);
   queue_.at(nic, [this, transfer] { land(transfer); });
 }
 

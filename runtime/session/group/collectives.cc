@@ -18,7 +18,7 @@ namespace gossamer {
 namespace {
 
 constexpr std::size_t kHashChunkSize = std::size_t{1} << 20;
-constexpr std::size_t kInlineSizeMax = std::size_t{16} << 10;  // larger all_gather() inputs are broadcast
+constexpr std::size_t kInlineSizeMax = std::size_t{16} << 10;  // of the control plane's part in all_gather()
 // Up to this many weights are summed in fp64, which rounds only once. Their time is mostly latency.
 constexpr double kFewWeights = 1 << 16;
 
@@ -93,15 +93,12 @@ Result<std::string> hashes_are_equal(const Collectives::Contributions& statuses)
   return encode_condition(hashes.size() <= 1);
 }
 
-Result<std::string> concatenate_entries(const Collectives::Contributions& values) {
-  wire::GatheredValues all;
-  for (const auto& [peer, bytes] : values) {
-    const auto one = parse_message<wire::GatheredValues>(bytes);
-    if (!one || one->entries_size() != 1 || one->entries(0).rank() != peer)
-      return malformed_contribution(peer);
-    all.MergeFrom(*one);
-  }
-  return all.SerializeAsString();
+// Returns the non-empty buffers among `count` consecutive ones from `first` on, wrapping around at the end.
+Transfers::Buffers cyclic_range(const Transfers::Buffers& all, std::size_t first, std::size_t count) {
+  Transfers::Buffers range;
+  for (std::size_t index = first; index < first + count; ++index)
+    if (const MemoryView& buffer = all[index % all.size()]; buffer.size > 0) range.push_back(buffer);
+  return range;
 }
 
 // The order changes the rounding of a sum. Training would amplify that in a gradient, and so depend on the
@@ -284,16 +281,7 @@ Result<bool> Collectives::relay(const Transfers::Buffers& buffers, const std::ve
   LockedEngine engine = data_.lock();
   Transfers& transfers = engine->transfers();
   for (const PeerId peer : neighbours) GOSSAMER_TRY(connect(peer));
-  Channels& channels = data_.transport();
-  const std::size_t model_bytes = engine->vector_size() * sizeof(float);
-  if (source)
-    transfers.receive(*source, tag, [&](std::size_t size) {
-      // The mailboxes are planned for the model. No other message follows at once, so this one may take the
-      // room of two.
-      if (size > model_bytes && position_.has_started())
-        channels.enlarge_mailbox(*source, channels.payload_size_for((size + 1) / 2));
-      return buffers;
-    });
+  if (source) receive_into(*engine, *source, tag, buffers);
   for (const PeerId peer : neighbours)
     if (peer != source) transfers.send(peer, tag, buffers, source);
   // All peers learn of a new view, or of a failure anywhere in the chain, so the attempt ends on all of them.
@@ -307,6 +295,20 @@ Result<bool> Collectives::relay(const Transfers::Buffers& buffers, const std::ve
   }
   engine = data_.lock();
   return !source || transfers.receive_status(*source) == Errc::ok;
+}
+
+// Starts to receive a message of a collective. Requires the lock.
+void Collectives::receive_into(Engine& engine, PeerId from, Transfers::Tag tag,
+                               const Transfers::Buffers& buffers) {
+  const std::size_t model_bytes = engine.vector_size() * sizeof(float);
+  engine.transfers().receive(from, tag, [this, from, model_bytes, buffers](std::size_t size) {
+    // The mailboxes are planned for the model. No other message follows at once, so this one may take the
+    // room of two.
+    Channels& channels = data_.transport();
+    if (size > model_bytes && position_.has_started())
+      channels.enlarge_mailbox(from, channels.payload_size_for((size + 1) / 2));
+    return buffers;
+  });
 }
 
 Result<std::map<PeerId, std::string>> Collectives::send_receive(std::string_view bytes,
@@ -381,37 +383,135 @@ Result<> Collectives::wait_for_transfers(LockedEngine engine, const std::vector<
   return Failure(peers_.diagnose({Errc::peer_gone, "lost the connection to a peer in " + calls_.name()}));
 }
 
+// Runs on the coordinator. Lists all values, and chooses how the large ones travel.
+Result<std::string> Collectives::plan_gather(const Contributions& values) const {
+  // Each sender needs a connection and a mailbox, which may be in the memory of a GPU.
+  constexpr std::size_t kMaxRadix = 64;
+  constexpr std::size_t kMailboxBytesPerStep = std::size_t{64} << 20;
+  wire::GatheredValues all;
+  for (const auto& [peer, bytes] : values) {
+    const auto one = parse_message<wire::GatheredValues>(bytes);
+    if (!one || one->entries_size() != 1 || one->entries(0).rank() != peer)
+      return malformed_contribution(peer);
+    *all.add_entries() = one->entries(0);
+  }
+  const View view = peers_.participants();
+  all.set_view(view.number);
+  if (view.broken.empty()) {
+    const Channels& channels = data_.transport();
+    const std::size_t senders = kMailboxBytesPerStep / (channels.window() * channels.payload_size_max());
+    all.set_radix(static_cast<std::uint32_t>(std::clamp<std::size_t>(senders + 1, 2, kMaxRadix)));
+  }
+  return all.SerializeAsString();
+}
+
+// The all-gather of Bruck et al., "Efficient Algorithms for All-to-All Communications in Multiport
+// Message-Passing Systems" (1997). Each step multiplies the number of values that a peer holds by `radix`,
+// and each value reaches each peer once. Up to `radix` peers therefore send directly to each other.
+//
+// values[i] belongs to ranks[i]. Returns whether this peer has all of them, which can be false only if an
+// elastic run leaves `view` or loses a member.
+Result<bool> Collectives::disseminate(const std::vector<PeerId>& ranks, const Transfers::Buffers& values,
+                                      std::size_t radix, std::uint32_t view) {
+  const Transfers::Tag tag = tag_of(peers_.all_reduce_id(), 0);
+  const Elastic* const elastic = peers_.elastic();
+  if (elastic) GOSSAMER_TRY(wait_.for_control([&] { return elastic->view().number >= view; }));
+  const View participants = peers_.participants();
+  // All peers learn of either event, so the attempt ends on all of them.
+  const auto is_interrupted = [&] {
+    return participants.number != view || (elastic && elastic->view().number != view) ||
+           !std::ranges::all_of(ranks, [&](PeerId peer) { return is_present(participants, peer); });
+  };
+  const std::size_t count = ranks.size();
+  const auto self = static_cast<std::size_t>(std::ranges::find(ranks, peers_.rank()) - ranks.begin());
+  // A peer holds its own value and those of the following peers.
+  for (std::size_t held = 1; held < count; held *= radix) {
+    if (is_interrupted()) return false;
+    std::vector<PeerId> senders;
+    std::vector<PeerId> partners;
+    LockedEngine engine = data_.lock();
+    for (std::size_t distance = held; distance < std::min(count, held * radix); distance += held) {
+      const std::size_t length = std::min(held, count - distance);
+      if (const auto incoming = cyclic_range(values, self + distance, length); !incoming.empty()) {
+        const PeerId from = ranks[(self + distance) % count];
+        GOSSAMER_TRY(connect(from));
+        receive_into(*engine, from, tag, incoming);
+        senders.push_back(from);
+        partners.push_back(from);
+      }
+      if (const auto outgoing = cyclic_range(values, self, length); !outgoing.empty()) {
+        const PeerId to = ranks[(self + count - distance) % count];
+        GOSSAMER_TRY(connect(to));
+        engine->transfers().send(to, tag, outgoing);
+        partners.push_back(to);
+      }
+    }
+    GOSSAMER_TRY(wait_for_transfers(std::move(engine), partners, is_interrupted));
+    engine = data_.lock();
+    for (const PeerId from : senders)
+      if (engine->transfers().receive_status(from) != Errc::ok) return false;
+  }
+  if (!position_.has_started()) {  // statistics cover only the traffic of training
+    GOSSAMER_TRY(wait_.for_delivery());
+    data_.reset_traffic();
+  }
+  return true;
+}
+
 Result<std::vector<std::string>> Collectives::all_gather(std::string_view bytes) {
   wire::GatheredValues own;
   wire::GatheredValues::Entry& own_entry = *own.add_entries();
   own_entry.set_rank(peers_.rank());
   own_entry.set_size(bytes.size());
   if (bytes.size() <= kInlineSizeMax) own_entry.set_value(std::string(bytes));
-  GOSSAMER_TRY_ASSIGN(const std::string result, all_reduce(own.SerializeAsString(), concatenate_entries));
+  const auto make_plan = [this](const Contributions& values) { return plan_gather(values); };
+  GOSSAMER_TRY_ASSIGN(const std::string result, all_reduce(own.SerializeAsString(), make_plan));
   const auto table = parse_message<wire::GatheredValues>(result);
-  if (!table) return malformed_result();
+  if (!table || table->radix() == 1) return malformed_result();
   if (std::ranges::count(table->entries(), peers_.rank(), &wire::GatheredValues::Entry::rank) == 0)
     return result_omits_this_peer(peers_.is_elastic());
 
   std::vector<std::string> gathered(peers_.size());
+  std::vector<PeerId> ranks;
+  Transfers::Buffers large_values;  // of `ranks`; empty where the table has the value
   for (const wire::GatheredValues::Entry& entry : table->entries()) {
     const PeerId peer = entry.rank();
-    if (peer >= gathered.size()) return malformed_result();
+    if (peer >= gathered.size() || (!ranks.empty() && peer <= ranks.back())) return malformed_result();
     // Callers rely on their own value, which has passed through the coordinator.
     if (peer == peers_.rank() && (entry.size() != own_entry.size() || entry.value() != own_entry.value()))
       return malformed_result();
+    ranks.push_back(peer);
     std::string& value = gathered[peer];
     if (entry.size() <= kInlineSizeMax) {
       if (entry.value().size() != entry.size()) return malformed_contribution(peer);
       value = entry.value();
+      large_values.emplace_back();
       continue;
     }
     GOSSAMER_TRY(check_announced_size(entry.size(), fmt::format("the value of peer {}", peer)));
     if (peer == peers_.rank()) value = bytes;
     value.resize(entry.size());
-    const Result<> status = broadcast({view_of(value)}, peer);
+    large_values.push_back(view_of(value));
+  }
+  if (std::ranges::all_of(large_values, [](const MemoryView& value) { return value.size == 0; }))
+    return gathered;
+
+  if (table->radix() > 0) {
+    GOSSAMER_TRY_ASSIGN(const bool is_complete,
+                        disseminate(ranks, large_values, table->radix(), table->view()));
+    if (!peers_.is_elastic()) {
+      if (!is_complete) return fail(Errc::peer_gone, "lost the connection to a peer in " + calls_.name());
+      return gathered;
+    }
+    GOSSAMER_TRY_ASSIGN(const bool any_lacks_values, any(!is_complete));
+    if (!any_lacks_values) return gathered;
+  }
+  // A broadcast avoids broken links and failed peers, and skips those that already have the value.
+  for (std::size_t index = 0; index < ranks.size(); ++index) {
+    if (large_values[index].size == 0) continue;
+    const Result<> status = broadcast({large_values[index]}, ranks[index]);
     if (!status && status.error().code != Errc::not_found) return Failure(status.error());
-    if (!status && peer != peers_.rank()) value.clear();
+    if (!status && ranks[index] != peers_.rank()) gathered[ranks[index]].clear();
   }
   return gathered;
 }

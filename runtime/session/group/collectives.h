@@ -3,8 +3,8 @@
 //
 // Each collective on bytes starts with a round trip to a coordinator on the control plane, which checks that
 // all peers are in the same call. Bulk data is then relayed on the data transport without extra memory:
-// along a chain, or a binary tree if there are many receivers. Averages use the engine
-// (gossip/collectives/pipelined_all_reduce.h).
+// a broadcast along a chain, or a binary tree if there are many receivers, and an all-gather by Bruck's
+// algorithm. Averages use the engine (gossip/collectives/pipelined_all_reduce.h).
 //
 // Name the call with a CallChecker::Scope first. The methods block, and fail if a required peer is lost. Call
 // them from the training thread, without the engine's lock.
@@ -111,6 +111,10 @@ class Collectives {
   std::uint64_t hash(const Transfers::Buffers& buffers);
   Result<std::string> plan_broadcast(const Contributions& statuses, PeerId root) const;
   Result<bool> relay(const Transfers::Buffers& buffers, const std::vector<PeerId>& chain, std::uint32_t view);
+  Result<std::string> plan_gather(const Contributions& values) const;
+  Result<bool> disseminate(const std::vector<PeerId>& ranks, const Transfers::Buffers& values,
+                           std::size_t radix, std::uint32_t view);
+  void receive_into(Engine& engine, PeerId from, Transfers::Tag tag, const Transfers::Buffers& buffers);
   bool is_present(const View& participants, PeerId peer) const;
   Result<> connect(PeerId peer);
   Result<> wait_for_transfers(LockedEngine engine, const std::vector<PeerId>& peers,

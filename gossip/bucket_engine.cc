@@ -50,6 +50,9 @@ BucketEngine::BucketEngine(const EngineSetup& setup, std::uint32_t bucket, std::
     slots += AsyncRounds::kMaxSetAside;
   }
   for (std::size_t slot = slots; slot > 0; --slot) free_slots_.push_back(slot - 1);
+  if (setup.follows_schedule && bucket == 0) edge_opener_.emplace(views_, traits_.hops, channels);
+  if (setup.follows_schedule && setup.trainer_waits && setup.max_open_rounds == 1)
+    pacer_.emplace(clock, channels);
 }
 
 // --- Membership ---
@@ -195,6 +198,7 @@ void BucketEngine::publish(VectorView vector, double learning_rate) {
   OpenRound& round = open_round(learning_rate);
   begin_hops(round, 0, vector);
   if (is_first && async_) serve_early_requests();
+  if (edge_opener_) edge_opener_->open_from(next_round_);
 }
 
 // Creates the next round and chooses its edges.
@@ -423,6 +427,7 @@ Result<> BucketEngine::take(const Arrival& arrival) {
 Result<> BucketEngine::advance(std::size_t& window) {
   if (failed_) return Failure(*failed_);
   unreached_ = kNoMark;
+  if (pacer_) pacer_->observe();
   GOSSAMER_TRY(release_consumed());
   for (ChunkExchange& reply : replies_) {
     for (const PeerId peer : gone_) drop_receiver(reply, peer);
@@ -585,6 +590,7 @@ Result<> BucketEngine::send(ChunkExchange& exchange) {
     for (const PeerId to : payload.what.to) {
       if (gone_.contains(to)) continue;
       GOSSAMER_TRY(channels_.open(to, /*receive=*/false));
+      if (pacer_ && pacer_->holds(exchange.info.round, to)) continue;
       if (channels_.has_credit(to) && !(setup_.prioritize_first_buckets && channels_.busy(to)))
         ready.push_back(to);
     }
@@ -606,6 +612,7 @@ Result<> BucketEngine::send(ChunkExchange& exchange) {
     channels_.send(*payload.buffer, payload.header, ready, payload.what.to.empty(), hop);
     if (payload.what.to.empty()) payload.buffer.reset();
     stats_.payloads_sent += ready.size();
+    if (pacer_) pacer_->count_send(exchange.info.round, ready);
   }
   std::erase_if(exchange.sends, [](const UnsentPayload& payload) { return payload.what.to.empty(); });
   return {};
@@ -794,6 +801,7 @@ void BucketEngine::add_progress(TransferProgress& progress) const {
 
 Time BucketEngine::next_deadline() const {
   Time next{std::numeric_limits<std::int64_t>::max()};
+  if (pacer_) next = pacer_->deadline().value_or(next);
   for (const auto& [number, round] : open_) {
     // With backup workers, the first chunk is the only one.
     const Time timeout = round.opened + setup_.round_timeout;

@@ -35,6 +35,8 @@
 //   CorrectionNorms  how large those corrections are
 //   AsyncRounds      when an asynchronous algorithm opens a round
 //   BackupWorkers    when a round stops waiting for its slowest senders
+//   EdgeOpener       which edges of coming rounds are open
+//   RoundPacer       when a round's first payload may follow those of the previous round
 //
 // Errors. The caller must treat every returned error as fatal, even though later calls do not always repeat
 // it. Methods that allocate memory, including the constructor, may throw std::bad_alloc.
@@ -58,10 +60,12 @@
 #include "gossip/backup_workers.h"
 #include "gossip/collectives/transfer_progress.h"
 #include "gossip/correction_norms.h"
+#include "gossip/edge_opener.h"
 #include "gossip/engine_setup.h"
 #include "gossip/inbox.h"
 #include "gossip/mixer.h"
 #include "gossip/open_round.h"
+#include "gossip/round_pacer.h"
 #include "gossip/snapshot_store.h"
 #include "gossip/view_schedule.h"
 #include "transports/channel.h"
@@ -307,6 +311,8 @@ class BucketEngine {
   CorrectionNorms norms_;
   std::optional<AsyncRounds> async_;  // set if the algorithm is asynchronous
   BackupWorkers backup_workers_;
+  std::optional<EdgeOpener> edge_opener_;  // of the first bucket, with EngineSetup::follows_schedule
+  std::optional<RoundPacer> pacer_;        // the same, if the trainer waits for each round
   Inbox inbox_;
 
   bool entered_ = false;    // enter() has been called

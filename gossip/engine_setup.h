@@ -49,6 +49,9 @@ struct EngineSetup {
   // Lets the channels hold a hop back until the previous one has arrived. That can outlast the round, so
   // step() must also be called between rounds.
   bool orders_hops = false;
+  // All peers exchange along the edges that the topology has for each round. If these vary, the engine then
+  // opens them ahead of time (edge_opener.h), and sends one round after the other (round_pacer.h).
+  bool follows_schedule = false;
   // step() fails with timed_out if a round stays open for this long.
   Duration round_timeout = std::chrono::seconds(60);
   bool elastic = false;       // a lost peer is not an error; rounds wait for the next view

@@ -206,7 +206,7 @@ class Channels {
   bool shares_mailboxes() const { return setup_.mailboxes_max < setup_.peers - 1; }
 
   // Declares the peers that are sending now or will send next. If the pool is running out, the mailboxes of
-  // all others are revoked. Active senders whose mailbox was revoked get a new one as soon as one is free.
+  // all others are revoked. Active senders that open() has connected get a mailbox as soon as one is free.
   void set_active_senders(const std::set<PeerId>& senders);
 
   // The payload size with which consecutive messages of this many bytes do not wait for credit, as far as

@@ -40,7 +40,7 @@ Result<> MailboxPool::grant(Peer& peer) {
   // The first mailbox, which the hello grants, always has the ordinary size.
   const bool is_first = !mailbox.region && !mailbox.grant.revoked();
   if (mailbox.is_too_small() && !is_first) return replace_small_mailbox(peer);
-  if (mailbox.region && !mailbox.grant.revoked()) return {};
+  if (mailbox.is_granted()) return {};
   if (!mailbox.region) {
     GOSSAMER_TRY_ASSIGN(mailbox.region, take(mailbox.payload_size));
   }
@@ -97,8 +97,8 @@ void MailboxPool::set_active_senders(const std::set<PeerId>& senders) {
   for (const auto& [id, peer] : peers_) {
     LocalMailbox& mailbox = peer->mailbox;
     if (senders.contains(id)) {
-      if (mailbox.grant.revoked()) awaiting_mailbox_.push_back(id);
-    } else if (is_scarce && mailbox.region && peer->hello.confirmed && !mailbox.grant.revoked()) {
+      if (peer->link && !mailbox.is_granted()) awaiting_mailbox_.push_back(id);
+    } else if (is_scarce && mailbox.is_granted() && peer->hello.confirmed) {
       mailbox.is_wanted = false;
       mailbox.grant.advance();
     }
@@ -120,7 +120,7 @@ void MailboxPool::reassign() {
   for (const auto& [id, peer] : peers_) take_back_if_unused(*peer);
   std::erase_if(awaiting_mailbox_, [&](PeerId id) {
     Peer* const peer = peers_.find(id);
-    if (!peer || peer->gone || !peer->mailbox.grant.revoked()) return true;
+    if (!peer || peer->gone || !peer->link || peer->mailbox.is_granted()) return true;
     if (!peer->mailbox.region && count_assigned() >= environment_.setup.mailboxes_max) return false;
     return grant(*peer).has_value();
   });

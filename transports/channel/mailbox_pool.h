@@ -49,7 +49,7 @@ class MailboxPool {
   const Environment& environment_;
   const PeerTable& peers_;
   std::vector<std::unique_ptr<Region>> free_;  // all of the ordinary size
-  std::vector<PeerId> awaiting_mailbox_;       // active senders whose mailbox was revoked
+  std::vector<PeerId> awaiting_mailbox_;       // active senders that have a link, but no mailbox
 };
 
 }  // namespace gossamer::channel

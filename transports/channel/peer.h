@@ -122,6 +122,7 @@ struct LocalMailbox {
   // Smaller predecessors of `region`, which may contain payloads that have not been released.
   std::vector<std::unique_ptr<Region>> replaced;
 
+  bool is_granted() const { return region && !grant.revoked(); }
   bool is_too_small() const { return wanted_payload_size > payload_size; }
 };
 

@@ -30,6 +30,12 @@ bool is_memory_bound(const ExchangeOptions& exchange, const Roster& roster) {
          !self.address.empty() && std::ranges::all_of(roster.peers, is_local);
 }
 
+// If every round is an exact average, none uses the graph.
+bool follows_schedule(const ExchangeOptions& exchange) {
+  const Algorithm& algorithm = *find_algorithm(exchange.algorithm);
+  return algorithm.uses_graph && !algorithm.asynchronous && exchange.synchronization.average_every != 1;
+}
+
 }  // namespace
 
 bool is_free_running(const ExchangeOptions& options) {
@@ -137,6 +143,7 @@ Result<> DataPlane::open(const Layout& layout, const Roster& roster) {
                   .fragment_momentum = supports_fragment_momentum(exchange),
                   .prioritize_first_buckets = exchange.priority_scheduling,
                   .orders_hops = background,
+                  .follows_schedule = follows_schedule(exchange),
                   .round_timeout = std::chrono::hours(100'000),  // only a peer failure ends a wait
                   .elastic = elastic,
                   .has_messages = is_custom(exchange),

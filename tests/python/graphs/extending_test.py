@@ -82,11 +82,15 @@ class TestFunction:
         ids=lambda settings: "-".join(map(str, settings.values())),
     )
     def test_equals_a_precomputed_schedule(self, settings):
+        # The others keep serving the last peer. Stale rounds then overlap, so their result depends on the
+        # timing, which is better with a schedule.
+        extra_steps = 0 if "synchronization" in settings else 1
+
         def run(topology):
             model = mlp()
             optimizer = sgd(model)
             with join(model, optimizer, topology=topology, **settings) as gossip:
-                train(model, optimizer, 4 + gossip.rank)  # the others keep serving the last peer
+                train(model, optimizer, 4 + extra_steps * gossip.rank)
             return flat(model)
 
         schedule = [matching(round) for round in range(9)]

@@ -15,13 +15,13 @@ jobs:
     if: github.event_name == 'push'
     runs-on: ubuntu-24.04
     timeout-minutes: 5
+    outputs:  # unlike an artifact, an output cannot be replaced by another job
+      text: ${{ steps.notes.outputs.text }}
     steps:
       - uses: actions/checkout@11d5960a326750d5838078e36cf38b85af677262  # v4.4.0
       - run: tools/release-notes "$GITHUB_REF_NAME" > notes.md  # fails if the tag is not the version
-      - uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02  # v4.6.2
-        with:
-          name: notes
-          path: notes.md
+      - id: notes
+        run: echo "text=$(base64 --wrap=0 notes.md)" >> "$GITHUB_OUTPUT"
 
   tests:
     uses: ./.github/workflows/tests.yml
@@ -107,7 +107,7 @@ jobs:
             ${{ needs.wheel.outputs.cp310 }}
             ${{ needs.wheel.outputs.cp311 }}
             ${{ needs.wheel.outputs.cp312 }}
-        run: diff <(sha256sum wheelhouse/*) <(printf %s "$CHECKSUMS")
+        run: diff <(find wheelhouse ! -type d -exec sha256sum {} + | sort) <(printf %s "$CHECKSUMS" | sort)
       - uses: actions/attest-build-provenance@977bb373ede98d70efdf65b84cb5f73e068dcc2a  # v3.0.0
         with:
           subject-path: wheelhouse/*.whl
@@ -118,7 +118,7 @@ jobs:
           skip-existing: true  # lets a second attempt complete an interrupted upload
 
   github:
-    needs: [wheel, pypi]
+    needs: [notes, wheel, pypi]
     runs-on: ubuntu-24.04
     timeout-minutes: 10
     permissions:
@@ -127,9 +127,6 @@ jobs:
       GH_TOKEN: ${{ github.token }}
       GH_REPO: ${{ github.repository }}
     steps:
-      - uses: actions/download-artifact@d3f86a106a0bac45b974a628896c90dbdf5c8093  # v4.3.0
-        with:
-          name: notes
       - uses: actions/download-artifact@d3f86a106a0bac45b974a628896c90dbdf5c8093  # v4.3.0
         with:
           name: wheel-3.10
@@ -148,7 +145,10 @@ jobs:
             ${{ needs.wheel.outputs.cp310 }}
             ${{ needs.wheel.outputs.cp311 }}
             ${{ needs.wheel.outputs.cp312 }}
-        run: diff <(sha256sum wheelhouse/*) <(printf %s "$CHECKSUMS")
+        run: diff <(find wheelhouse ! -type d -exec sha256sum {} + | sort) <(printf %s "$CHECKSUMS" | sort)
+      - env:
+          NOTES: ${{ needs.notes.outputs.text }}
+        run: base64 --decode <<< "$NOTES" > notes.md
       - run: gh release create "$GITHUB_REF_NAME" wheelhouse/*.whl --verify-tag --notes-file notes.md
 
   pages:

@@ -1,8 +1,12 @@
 """Only the project's own build may touch a wheel before it is published."""
 
+import hashlib
+import os
 import re
+import subprocess
 from pathlib import Path
 
+import pytest
 import yaml
 
 WORKFLOWS = Path(__file__).resolve().parents[2] / ".github/workflows"
@@ -31,8 +35,26 @@ def test_only_the_built_wheels_are_published():
         downloads = [step for step in job["steps"] if "download-artifact" in step.get("uses", "")]
         assert downloads == job["steps"][:check]
         names = {step["with"]["name"] for step in downloads}
-        assert names - {"notes"} == {f"wheel-{version}" for version in versions}
+        assert names == {f"wheel-{version}" for version in versions}
         for version in versions:
             output = f"cp{version.replace('.', '')}"
             assert output in JOBS["wheel"]["outputs"]
             assert f"needs.wheel.outputs.{output}" in job["steps"][check]["env"]["CHECKSUMS"]
+
+
+@pytest.mark.parametrize("job", ["pypi", "github"])
+@pytest.mark.parametrize("forged", [None, "a.whl", "c.whl", ".hidden.whl", "directory.whl/c.whl"])
+def test_check_rejects_any_other_file(job, forged, tmp_path):
+    """The patterns of the action that attests the wheels also match hidden files and directories."""
+    [check] = [step["run"] for step in JOBS[job]["steps"] if "sha256sum" in step.get("run", "")]
+    built = {"a.whl": b"first", "b.whl": b"second"}
+    checksums = "".join(
+        f"{hashlib.sha256(data).hexdigest()}  wheelhouse/{name}\n" for name, data in built.items()
+    )
+    downloaded = {**built, forged: b"forged"} if forged else built
+    for name, data in downloaded.items():
+        path = tmp_path / "wheelhouse" / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(data)
+    result = subprocess.run(["bash", "-ec", check], cwd=tmp_path, env={**os.environ, "CHECKSUMS": checksums})
+    assert result.returncode == (1 if forged else 0)

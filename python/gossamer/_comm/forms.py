@@ -4,6 +4,7 @@ Native kernels, even PyTorch's own, trust the class, type and shape of a tensor,
 that is too short. Received data is therefore compared with the receiver's own value for the same place.
 """
 
+import dataclasses
 import fnmatch
 import glob
 import numbers
@@ -38,6 +39,13 @@ _KINDS: dict[str, Any] = {
 }
 
 
+@dataclasses.dataclass(frozen=True)
+class Kept:
+    """Marks an own value that stays, whatever the sender has in its place."""
+
+    value: Any
+
+
 def is_scalar(tensor: Tensor) -> bool:
     """Returns whether a tensor is just another way to store a number."""
     return is_dense(tensor) and not is_sharded(tensor) and tensor.shape in ((), (1,))
@@ -70,6 +78,8 @@ class Forms:
         """
         if own is UNCHECKED or value is own:
             return value
+        if isinstance(own, Kept):
+            return own.value
         if isinstance(own, Tensor):
             return self._conform_tensor(value, own, name)
         if isinstance(own, pathlib.PurePath):  # the sender's refers to its own machine

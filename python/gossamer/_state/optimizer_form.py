@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 from torch.optim import SGD, Adagrad, Adam, AdamW, Optimizer
 
-from .._comm.forms import UNCHECKED, Forms, is_scalar
+from .._comm.forms import UNCHECKED, Forms, Kept, is_scalar
 from .._comm.serialization import MalformedError
 from .._comm.tensors import is_dense, is_sharded, local, sharding_of
 from .._core import has_foreign_members
@@ -87,6 +87,8 @@ def _own_state_dict(owner: Any) -> Any:
         marked = {key: mark(item) for key, item in value.items()}
         if "param_groups" in value and any(value["param_groups"] is groups for groups in packed_groups):
             marked.update(state=UNCHECKED, param_groups=UNCHECKED)
+        elif isinstance(marked.get("param_groups"), list):  # the optimizer is hidden deeper in the owner
+            marked["param_groups"] = [_keep_structure(group) for group in marked["param_groups"]]
         return marked
 
     with contextlib.ExitStack() as hooks:
@@ -94,6 +96,14 @@ def _own_state_dict(owner: Any) -> Any:
             if hasattr(optimizer, "_optimizer_state_dict_post_hooks"):  # not all call Optimizer.__init__()
                 hooks.enter_context(optimizer.register_state_dict_post_hook(record))
         return mark(owner.state_dict())
+
+
+def _keep_structure(group: Any) -> Any:
+    """Keeps the entries of a saved group that select the kernels, and assign each state to a parameter."""
+    if not isinstance(group, Mapping):
+        return group
+    kept = {key: Kept(group[key]) for key in ("params", *IMPLEMENTATION_OPTIONS) if key in group}
+    return {**group, **kept}
 
 
 class _Snapshot:

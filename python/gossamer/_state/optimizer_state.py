@@ -146,10 +146,11 @@ def state_checksums(optimizer: Optimizer) -> list[int]:
 def _copy_values(group: Mapping[str, Any]) -> dict[str, Any]:
     values = {}
     for key, value in group.items():
+        if key == "params":
+            continue
         if isinstance(value, Tensor):  # schedulers change a learning rate of this type in place
-            values[key] = value.clone()
-        elif key != "params":
-            values[key] = value
+            value = value.clone()
+        values[key] = value
     return values
 
 

@@ -422,10 +422,11 @@ class TrainingState:
         if source == StateSource.WEIGHTS:  # start_from() begins a new run
             return
 
-        self._optimizer_states.pending = dict(state["optimizers"])
-        if is_foreign:
-            for entry in self._optimizer_states.pending.values():
+        optimizers = dict(state["optimizers"])
+        if is_foreign:  # a malformed entry must not leave the others pending without this mark
+            for entry in optimizers.values():
                 entry["is_foreign"] = True
+        self._optimizer_states.pending = optimizers
         saved_rank, self._saved_processes = state["epochs"]["process"]
         is_of_rank = source != StateSource.PEER and not is_foreign and saved_rank == self._comm.rank
         self._resumed_step = None if source == StateSource.PEER else int(state["schedulers"]["step"])

@@ -335,6 +335,58 @@ def test_scalar_does_not_reach_an_optimizer_that_is_hidden_in_an_object():
         load_foreign(holder, state, "holder", Forms())
 
 
+@pytest.mark.parametrize("fused", [None, True])
+def test_hidden_optimizer_keeps_its_kernels_and_the_state_of_each_parameter(fused):
+    reference, optimizer = [create("torch.optim.AdamW", fused=fused) for _ in range(2)]
+    step(reference)
+    step(optimizer)
+    holder = types.SimpleNamespace(state_dict=optimizer.state_dict, load_state_dict=optimizer.load_state_dict)
+    state = sent(reference.state_dict())
+    state["param_groups"][0].update(params=[1, 0], fused=True)  # gives the large parameter the small moments
+    load_foreign(holder, state, "holder", Forms())
+    assert optimizer.param_groups[0]["fused"] is fused
+    assert_identical(optimizer.state_dict()["state"], reference.state_dict()["state"])
+    assert_identical(step(optimizer), step(reference))
+
+
+def forge_optimizers(monkeypatch, forge):
+    """Changes the optimizers' entries in foreign states. Returns a list for those that remain pending."""
+
+    def restore(self, state, source, read, is_foreign, is_partial, restore=TrainingState.restore):
+        if is_foreign:
+            state["optimizers"] = forge(state["optimizers"])
+        try:
+            restore(self, state, source, read, is_foreign, is_partial)
+        finally:
+            pending.extend(self._optimizer_states.pending.values())
+
+    pending = []
+    monkeypatch.setattr(TrainingState, "restore", restore)
+    return pending
+
+
+def test_groups_without_state_do_not_replace_the_parameters(monkeypatch):
+    def forge(entries):
+        for entry in entries.values():
+            optimizer_state.keep_only_groups(entry)
+            entry["param_groups"][0]["params"] = torch.zeros(2, 2)
+        return entries
+
+    expected, _ = resume_as_foreign(with_object, 1, 1)  # SGD has no state to lose
+    for disk in "ab":
+        shutil.rmtree(disk)
+    forge_optimizers(monkeypatch, forge)
+    model, _ = resume_as_foreign(with_object, 1, 1)
+    assert_identical(model.state_dict(), expected.state_dict())
+
+
+def test_malformed_optimizer_leaves_no_other_pending_as_the_receivers_own(monkeypatch):
+    pending = forge_optimizers(monkeypatch, lambda entries: {"malformed": None, **entries})
+    with raises("cannot load the state that another member has sent"):
+        resume_as_foreign(with_object, 1, 1)
+    assert pending == []
+
+
 def test_paths_are_the_receivers():
     assert Forms().conform({"log": Path("/etc")}, {"log": Path("log")}, "box") == {"log": Path("log")}
     with raises("'box.log' is a path"):

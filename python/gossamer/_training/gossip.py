@@ -152,7 +152,7 @@ class Gossip:
             each process a peer, and True always groups them. For DDP or FSDP2 within the node, pass the
             result of ``gossamer.node_group()``.
         resizable: The state that the script creates or resizes during training, as names or patterns, such
-            as ``["*.min_val", "*.max_val"]``. In a job with an invitation, another member may choose its
+            as ``["*.history"]``. In a job with an invitation, another member may choose its
             shapes, so list only what no kernel uses unchecked. Any other buffer, optimizer state or
             registered state must have the form that it has in this process, or that its parameter implies.
             The error for such state gives its name. Other jobs accept any shape.

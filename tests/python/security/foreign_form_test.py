@@ -11,8 +11,9 @@ import numpy
 import pytest
 import torch
 from helpers.nodes import needs_fsdp, on_nodes, shard
-from helpers.training import adamw, assert_identical, join, long, mlp, raises, rank, sgd, train
+from helpers.training import adamw, assert_identical, join, long, loss_of, mlp, raises, rank, sgd, train
 from torch import nn
+from torch.ao import quantization
 
 import gossamer
 from gossamer._comm.forms import Forms, receive
@@ -308,6 +309,19 @@ def test_buffers_of_every_kind_arrive():
 
     model, _ = resume_as_foreign(build, 1, 0)
     assert_identical(dict(model.named_buffers()), dict(build(1)[0].named_buffers()))
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore:Please use quant_min")
+def test_observers_need_no_opting_in_after_a_forward_pass():
+    def build(_):
+        model = mlp()
+        model.qconfig = quantization.get_default_qat_qconfig("x86")
+        model = quantization.prepare_qat(model)
+        loss_of(model, 0)
+        return model, {}
+
+    model, _ = resume_as_foreign(build, None, None)
+    assert model[0].weight_fake_quant.activation_post_process.min_val.shape == model[0].bias.shape
 
 
 def test_pending_state_stays_foreign_in_the_receivers_own_checkpoint():

@@ -284,7 +284,7 @@ Result<> Finalizer::leave_stopped() {
   CheckpointCoordinator& coordinator = saver_.coordinator();
   const bool stopping = checkpoints_.stopping();
   const bool logs = stopping && checkpoints_.enabled() && env_.node.is_leader() &&
-                    (connection_.is_aggregator() || has_foreign_members());
+                    (connection_.is_aggregator() || reporter_.status().has_own_output());
   const Error reason{Errc::interrupted, "asked to stop"};
 
   // The other members of an elastic run must not wait for this peer's disk, so it leaves first.

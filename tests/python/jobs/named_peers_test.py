@@ -27,12 +27,14 @@ def named_ring(tmp_path, monkeypatch):
     edges = [[name, NAMES[index - 1]] for index, name in enumerate(NAMES)]
     Path("ring.yaml").write_text(json.dumps({"peers": peers, "edges": edges}))
     Path("train.py").write_text(
-        "import os, sys, numpy, gossamer\n"
+        "import os, signal, sys, numpy, gossamer\n"
         "model = numpy.zeros(10, 'float32')\n"
         "with gossamer.Session(model, algorithm='d-psgd') as session:\n"
         "    for step in session.steps(40):\n"
         "        if step == 35 and sys.argv[1:] == [str(session.rank)]:\n"
         "            os._exit(3)\n"
+        "        if step == 5 and sys.argv[1:] == ['stop'] and session.rank == 1:\n"
+        "            os.kill(os.getpid(), signal.SIGTERM)\n"
         "        session.log(loss=1 / (1 + step))\n"
         "        session.exchange(model, 0.1)\n"
         "    session.finish(model)\n"
@@ -76,11 +78,15 @@ def test_failure_names_the_peer(named_ring):
     assert not NUMBERED_PEER.search(log + Path("run/incidents.jsonl").read_text()), log
 
 
-def test_peers_that_are_started_by_hand_say_what_happens(named_ring):
-    environment = os.environ | {"GOSSAMER_TOPOLOGY": named_ring}
+@pytest.mark.parametrize(
+    ("argument", "exit_code", "ending"),
+    [("finish", 0, "the job has finished at step 40"), ("stop", 130, "stopped after saving a checkpoint")],
+)
+def test_peers_that_are_started_by_hand_say_what_happens(named_ring, argument, exit_code, ending):
+    environment = os.environ | {"GOSSAMER_TOPOLOGY": named_ring, "GOSSAMER_OUT": "run"}
     peers = {
         name: subprocess.Popen(
-            [sys.executable, "train.py"],
+            [sys.executable, "train.py", argument],
             env=environment | {"GOSSAMER_RANK": name},
             stderr=subprocess.PIPE,
             text=True,
@@ -89,7 +95,7 @@ def test_peers_that_are_started_by_hand_say_what_happens(named_ring):
     }
     for name, peer in peers.items():
         log = peer.communicate()[1]
-        assert peer.returncode == 0, log
+        assert peer.returncode == exit_code, log
         assert f"joined the job as peer {name}" in log
-        assert "the job has finished at step 40" in log
+        assert ending in log
         assert not NUMBERED_PEER.search(log), log

@@ -18,6 +18,8 @@
 
 #include "base/peer_names.h"
 #include "base/text.h"
+#include "base/yaml.h"
+#include "runtime/config/placement.h"
 #include "runtime/monitoring/report/chart.h"
 #include "runtime/monitoring/report/chart_style.h"
 
@@ -45,15 +47,16 @@ constexpr std::size_t kCompareLines = 2 * kColours;  // the number of distinct l
 
 std::string name_of(const std::string& name) { return escape_html(clip(name, kMaxNameLength)); }
 
-PeerNames names_in(const RunSummary& summary) {
-  constexpr PeerId kMaxNamedRank = 1'000'000;  // the summary may come from any file
-  std::vector<std::string> names;
-  for (const PeerSummary& peer : summary.peers) {
-    if (peer.name.empty() || peer.peer > kMaxNamedRank) continue;
-    names.resize(std::max<std::size_t>(names.size(), peer.peer + 1));
-    names[peer.peer] = clip(peer.name, kMaxNameLength);
-  }
-  return PeerNames(std::move(names));
+// The summary lacks the peers that have failed, so the names come from the config.
+PeerNames names_in(const ReportRun& run) {
+  Result<YamlDocument> config = YamlDocument::parse(run.run_yaml, "run.yaml");
+  if (!config) return {};
+  const YamlValue peers = config->root().map("topology").find("peers");
+  if (!peers.is_list()) return {};
+  TopologySpec topology;
+  for (const YamlValue& peer : peers.items())
+    topology.members.push_back({.name = clip(peer.map().text("name", ""), kMaxNameLength)});
+  return given_names(topology);
 }
 
 // A cell and the heading of its column.
@@ -167,7 +170,7 @@ std::string tiles(const ReportRun& run) {
     out += fmt::format("<div class=\"tile\"><b>{}</b><span>{}</span></div>", value, escape_html(description));
   };
   std::string model = "the averaged model";
-  if (s.hub) model = fmt::format("the parameter server (peer {})", names_in(s).label(*s.hub));
+  if (s.hub) model = fmt::format("the parameter server (peer {})", names_in(run).label(*s.hub));
   tile(format_percent(s.mean_model_accuracy), "accuracy of " + model);
   tile(format_number(s.mean_model_loss), "loss of " + model);
   for (const auto& [name, value] : final_values(s))
@@ -290,7 +293,7 @@ std::string run_charts(const ReportRun& run, const Detail& detail) {
   add_logged_names(run.records, logged);
   std::vector<ChartStyle> styles = chart_styles(logged);
   std::string notes = limit_charts(styles, detail);
-  const PeerNames names = names_in(run.summary);
+  const PeerNames names = names_in(run);
   const auto peer_name = [&](PeerId peer) { return "peer " + names.label(peer); };
   bool banded = false;
   bool averaged = false;
@@ -410,11 +413,12 @@ std::string job_section(const ReportRun& run, const Detail& detail) {
   const JobSummary& job = run.summary.job;
   if (job.machines.empty() || !(job.wall_s > 0)) return "";
   const std::size_t shown = std::min(job.machines.size(), detail.peer_rows);
+  const PeerNames names = names_in(run);
   std::vector<std::vector<TableCell>> rows;
   for (const Account& machine : std::span(job.machines).first(shown)) {
     const auto peer = std::ranges::find(run.summary.peers, machine.peer, &PeerSummary::peer);
-    std::string name;
-    if (peer != run.summary.peers.end()) name = peer->name.empty() ? peer->host : peer->name;
+    std::string name = names.name(machine.peer);
+    if (name.empty() && peer != run.summary.peers.end()) name = peer->host;
     std::string bar = "<span class=\"meter whole\">";
     for (std::size_t use = 0; use < machine.seconds.size(); ++use)
       bar += fmt::format("<i class=\"u{}\" style=\"width:{:.2f}%\"></i>", use,
@@ -433,7 +437,7 @@ std::string job_section(const ReportRun& run, const Detail& detail) {
   constexpr std::size_t kMaxLength = 800;
   std::string out = "<ul class=\"differences\">";
   for (const std::string& message : describe_job(job))
-    out += list_items(split_lines(clip(names_in(run.summary).apply(message), kMaxLength)));
+    out += list_items(split_lines(clip(names.apply(message), kMaxLength)));
   std::string legend = "Wall time:";
   for (std::size_t use = 0; use < kTimeUseNames.size(); ++use)
     legend += fmt::format("<span class=\"key u{}\"></span>{}", use, kTimeUseNames[use]);
@@ -495,7 +499,7 @@ std::string speedup_section(const std::string& estimate) {
   constexpr std::size_t kMaxLength = 1600;
   if (estimate.empty()) return "";
   const std::string items = list_items(split_lines(clip(estimate, kMaxLength)));
-  return fold("Speed of the steps", "an estimate, compared with all-reduce on the same machines",
+  return fold("Speed of the steps", "any gain is an estimate, compared with all-reduce on the same machines",
               "<ul class=\"differences\">" + items + "</ul>", /*open=*/true);
 }
 

@@ -239,7 +239,8 @@ TEST(Report, BoundsTheChartsOfAPeerThatLogsManyNames) {
 
 TEST(Report, CallsPeersByTheirNames) {
   ReportRun run = sample_run("run", 2, 5);
-  run.summary.peers[1].name = "office";
+  run.run_yaml = "topology: {peers: [{name: peer-0}, {name: office}]}";
+  run.summary.peers.pop_back();  // it has failed
   run.summary.job = summarize_job({400,
                                    {{.peer = 0, .seconds = {400}, .micro_batches = 100},
                                     {.peer = 1, .seconds = {100, 300}, .micro_batches = 100}}});

@@ -121,6 +121,19 @@ void append_band(std::string& out, const Line& low, const Line& high, const Box&
                  lower_path, back);
 }
 
+// The range of an axis, or a mean over the peers, would overflow near the largest numbers. A script may well
+// log one, as the initial value of its best loss.
+Plot without_huge_values(Plot plot) {
+  const auto is_huge = [](const Point& point) {
+    constexpr double kLargest = 1e100;
+    return !(std::abs(point.x) <= kLargest && std::abs(point.y) <= kLargest);
+  };
+  for (ChartLine& line : plot.lines) std::erase_if(line.line, is_huge);
+  if (std::ranges::any_of(plot.low, is_huge) || std::ranges::any_of(plot.high, is_huge))
+    plot.low = plot.high = {};
+  return plot;
+}
+
 std::string draw(const Chart& chart, const Plot& plot, const XAxisStyle& axis, std::size_t points) {
   Range xs;
   Range ys;
@@ -176,7 +189,7 @@ std::string chart_figure(const Chart& chart, std::size_t points) {
   std::string out = fmt::format("<figure class=\"chart\"><figcaption><b>{}</b> <span>{}</span></figcaption>",
                                 escape_html(chart.title), escape_html(chart.explanation));
   for (std::size_t i = 0; i < chart.plots.size(); ++i)
-    out += draw(chart, chart.plots[i], kXAxisStyles[i], points);
+    out += draw(chart, without_huge_values(chart.plots[i]), kXAxisStyles[i], points);
   if (!chart.note.empty()) out += fmt::format("<p class=\"note\">{}</p>", escape_html(chart.note));
   return out + "</figure>\n";
 }

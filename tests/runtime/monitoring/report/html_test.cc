@@ -237,6 +237,17 @@ TEST(Report, BoundsTheChartsOfAPeerThatLogsManyNames) {
   EXPECT_THAT(page, HasSubstr("Showing 64 of 1002 charts"));
 }
 
+TEST(Report, SurvivesAnyLoggedValue) {
+  constexpr double kLargest = std::numeric_limits<double>::max();
+  for (const std::size_t peers : {1u, 2u, 20u})
+    for (const double first : {kLargest, -kLargest, 1e-320, 0.0})
+      for (const double later : {kLargest, 1.0}) {
+        ReportRun run = sample_run("run", peers, 3);
+        for (IntervalRecord& record : run.records) record.scalars["best"] = record.step == 10 ? first : later;
+        EXPECT_THAT(report_html({"", {run}}), HasSubstr("<b>best</b>"));
+      }
+}
+
 TEST(Report, CallsPeersByTheirNames) {
   ReportRun run = sample_run("run", 2, 5);
   run.run_yaml = "topology: {peers: [{name: peer-0}, {name: office}]}";

@@ -60,7 +60,7 @@ def read_pieces(path: Path) -> Iterator[str]:
     A piece ends before a space between two words, where a tokenizer would split the text anyway.
     """
     rest = ""
-    with path.open(encoding="utf-8") as file:
+    with path.open(encoding="utf-8-sig") as file:
         while more := file.read(PIECE_CHARACTERS):
             piece = rest + more
             before_last_space = re.match(r"(?s).*\S(?= \S)", piece)
@@ -184,8 +184,16 @@ def main() -> None:
     optimizer = torch.optim.AdamW(model.parameters(), lr=args.lr, fused=True)
     scheduler = transformers.get_cosine_schedule_with_warmup(optimizer, args.steps // 20, args.steps)
 
+    def validation_loss() -> float:
+        return summed_loss(model, validation) / len(validation)
+
     with gossamer.join(
-        model, optimizer, gradient_accumulation_steps=args.micro_batches, balance="auto", out=args.out
+        model,
+        optimizer,
+        gradient_accumulation_steps=args.micro_batches,
+        balance="auto" if args.micro_batches > 1 else "off",  # a single micro-batch cannot be divided
+        evaluate=validation_loss,  # gives the report the loss of the final model
+        out=args.out,
     ) as gossip:
         gossip.register_state(scheduler=scheduler)
         torch.manual_seed(args.seed + gossip.rank)  # for dropout
@@ -207,7 +215,7 @@ def main() -> None:
         directory = Path(gossip.output_dir) / "model"
         save_pretrained(model, tokenizer, directory)
         print(f"saved the model in {os.path.relpath(directory)}", flush=True)
-        print(f"step {args.steps}: validation loss {summed_loss(model, validation) / len(validation):.4f}")
+        print(f"step {args.steps}: validation loss {validation_loss():.4f}")
 
 
 if __name__ == "__main__":

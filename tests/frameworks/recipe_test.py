@@ -83,6 +83,8 @@ def test_leaves_the_model_whose_loss_it_reports(home, launcher, out):
     assert losses[0] == pytest.approx(validation_loss("base"), abs=1e-4)
     assert losses[60] == pytest.approx(validation_loss(f"{out}/model"), abs=1e-4)
     assert losses[60] < losses[0] / 4
+    headline = re.search(r"with a validation loss of ([\d.]+),", Path(out, "report.html").read_text())
+    assert float(headline[1]) == pytest.approx(losses[60], abs=1e-3)
 
 
 @pytest.mark.long

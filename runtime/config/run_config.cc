@@ -483,7 +483,8 @@ RunConfig read(YamlDocument& document, const Paths& paths, const ConfigSources& 
         "describe the model and data there, or train with your own program: gossamer run FILE -- PROGRAM");
   const Algorithm& algorithm = *find_algorithm(run.algorithm);
   if (!algorithm.uses_graph) drop_unused_graph(top, run, ineffective);
-  if (algorithm.weights == Weights::any) drop_unused_weights(run.topology, ineffective);
+  // A script's own rule accepts any weights too, but reads them.
+  if (algorithm.weights == Weights::any && !is_custom(run)) drop_unused_weights(run.topology, ineffective);
 
   read_other_options(top, paths, options, ineffective);
   if (!top.has("balance")) run.balance.proportions = shares_of(run.topology);

@@ -60,6 +60,26 @@ def test_rule_on_the_neighbours_equals_the_built_in_one(topology):
     assert ours.runs.topology.item() == built_in.runs.topology.item()
 
 
+@pytest.mark.parametrize(
+    ("matrix", "kind"),
+    [
+        ([[0.9, 0.1, 0], [0.1, 0.7, 0.2], [0, 0.2, 0.8]], "explicit"),
+        ([[-0.2, 0.6, 0.6], [0.6, -0.2, 0.6], [0.6, 0.6, -0.2]], "explicit"),
+        ([[0, 1, 0], [0, 0, 1], [1, 0, 0]], "explicit"),
+        ([[0.5, 0.5, 0], [0, 0.25, 0.75], [0.125, 0, 0.875]], "row-stochastic"),
+        ([[0.5, 0, 0.125], [0.5, 0.25, 0], [0, 0.75, 0.875]], "column-stochastic"),
+    ],
+)
+def test_neighbours_have_the_weights_of_the_matrix(matrix, kind):
+    def row(gossip):
+        edges = gossip.neighbours(0)
+        weights = edges.receive_from | {gossip.rank: edges.self_weight}
+        return [weights.get(peer, 0) for peer in range(3)]
+
+    results = run(row, 3, topology=Topology(np.array(matrix), weights=kind))
+    np.testing.assert_allclose(results.values, matrix, atol=1e-7)
+
+
 def test_neighbours_follow_set_topology():
     def script(gossip):
         before = gossip.neighbours(0).receive_from

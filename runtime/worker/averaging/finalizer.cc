@@ -9,6 +9,7 @@
 #include "runtime/launcher/exit_code.h"
 #include "runtime/launcher/restart_policy.h"
 #include "runtime/monitoring/collector/output_dir.h"
+#include "runtime/options/composition.h"
 #include "runtime/statistics/sample_exchange.h"
 #include "runtime/worker/averaging/combine_models.h"
 #include "runtime/worker/averaging/model_export.h"
@@ -458,7 +459,10 @@ Error Finalizer::abort(const Error& cause) {
   reporter_.incidents().failed(error);
   if (!connection_.is_open()) return error;
 
-  if (saves_after(error)) saver_.save_emergency();
+  // The state of a script's own rule fits only the messages and the other peers' states of the same moment,
+  // which only a common checkpoint has.
+  const bool needs_common_checkpoint = is_custom(env_.config) && !life_.finished();
+  if (saves_after(error) && !needs_common_checkpoint) saver_.save_emergency();
   // Whatever has failed during a stop, such as a collective of another library, the weights are worth
   // keeping.
   if (life_.stop_requested() || saver_.coordinator().stops_alone()) save_weights();

@@ -290,6 +290,36 @@ def test_checkpoint_keeps_unread_messages(synchronization, tmp_path):
         assert_identical(second, torch.full([20_000], 1 - rank))
 
 
+class PushSumWeight:
+    value = 1.0
+
+    def state_dict(self):
+        return {"value": self.value}
+
+    def load_state_dict(self, state):
+        self.value = state["value"]
+
+
+@pytest.mark.parametrize("crash_seconds", [2.5, 7.5, 19.5])
+@pytest.mark.parametrize("synchronization", ["sync", "async"])
+def test_resume_after_a_crash_conserves_what_the_messages_carry(synchronization, crash_seconds, tmp_path):
+    def push_sum(gossip):
+        gossip.register_state(owner="rank", weight=(weight := PushSumWeight()))
+        gossip.resume(tmp_path)
+        for _ in gossip.steps(30):
+            gossip.end_step(0.1)
+            weight.value = (weight.value + sum(value for _, value in gossip.receive())) / 2
+            gossip.send(weight.value, (gossip.rank + 1) % 4)
+        gossip.barrier()
+        return weight.value + sum(value for _, value in gossip.receive())
+
+    settings = {"synchronization": synchronization, "checkpoint.every": "5 steps"}
+    settings["network"] = {"compute": "1 s", "latency": "50 ms"}
+    with pytest.raises(gossamer.Error):
+        run(push_sum, 4, faults={"crashes": [{"peer": 2, "at": f"{crash_seconds} s"}]}, **settings)
+    assert sum(run(push_sum, 4, **settings).values) == pytest.approx(4)
+
+
 @pytest.mark.parametrize(
     "value",
     [torch.zeros(4), torch.zeros(3).double(), np.zeros(3, "float32"), [torch.zeros(3)], None, {"x": 1}],

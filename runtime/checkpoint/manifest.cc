@@ -202,6 +202,7 @@ std::string to_json(const Manifest& manifest) {
                            {"files", files}};
   if (!manifest.replaces.empty()) object["replaces"] = manifest.replaces;
   if (!manifest.training.empty()) object["training"] = manifest.training;
+  if (!manifest.excluded.empty()) object["excluded"] = manifest.excluded;
   if (manifest.exact_steps != 0) object["exact_steps"] = manifest.exact_steps;
   if (manifest.healthy_step) object["healthy_step"] = *manifest.healthy_step;
   if (manifest.spare_ranks != 0) object["spare_ranks"] = manifest.spare_ranks;
@@ -223,9 +224,13 @@ Result<Manifest> parse_manifest(std::string_view json) {
   if (const auto* const replaced = reader.array("replaces"))
     for (const nlohmann::json& run : *replaced)
       if (run.is_string()) manifest.replaces.insert(run.get<std::string>());
-  if (const auto* const training = reader.array("training"))
-    for (const nlohmann::json& rank : *training)
-      if (rank.is_number_unsigned()) manifest.training.insert(rank.get<PeerId>());
+  const auto read_ranks = [&](const char* key, std::set<PeerId>& ranks) {
+    if (const auto* const list = reader.array(key))
+      for (const nlohmann::json& rank : *list)
+        if (rank.is_number_unsigned()) ranks.insert(rank.get<PeerId>());
+  };
+  read_ranks("training", manifest.training);
+  read_ranks("excluded", manifest.excluded);
   reader("step", manifest.step);
   reader("sequence", manifest.sequence);
   reader("attempt", manifest.attempt);

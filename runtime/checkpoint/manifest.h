@@ -66,6 +66,8 @@ struct Manifest {
   std::optional<std::uint64_t> healthy_step = {};
   // How many of the `peers` are kept for machines that join later. They are the highest ranks.
   std::uint32_t spare_ranks = 0;
+  // The ranks of ExchangeSession::exclude(). An average of the saved models leaves them out.
+  std::set<PeerId> excluded = {};
 
   // The number of peers that the user has asked for.
   std::uint32_t regular_peers() const { return peers - spare_ranks; }

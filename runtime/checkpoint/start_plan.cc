@@ -430,7 +430,7 @@ class StartPlanner {
 
   void choose_average(CheckpointGroups groups, const CheckpointGroup& group) {
     const std::vector<SavedReplica> replicas = locate(group);
-    if (replicas.empty()) return;
+    if (without_excluded(replicas, group.front()).empty()) return;
     const Manifest& newest = *std::ranges::find(group, replicas.front().step, &Manifest::step);
     // Schedulers and counters must match the step that the run resumes from.
     std::vector<SavedReplica> sources = replicas;
@@ -465,7 +465,7 @@ class StartPlanner {
       const auto lists_it = [&](const Manifest& saved) { return saved.find(each.peer, 0) != nullptr; };
       return std::ranges::find_if(manifests, lists_it)->step != each.step;
     });
-    if (replicas.empty()) return {};
+    if (without_excluded(replicas, newest).empty()) return {};
     std::ranges::stable_sort(replicas, {}, &SavedReplica::job_step);
 
     const SavedPosition slowest = complete ? replicas.front().position : SavedPosition();
@@ -531,10 +531,27 @@ class StartPlanner {
         first, last, repeated);
   }
 
+  static std::vector<SavedReplica> without_excluded(std::span<const SavedReplica> replicas,
+                                                    const Manifest& saved) {
+    std::vector<SavedReplica> counted;
+    for (const SavedReplica& replica : replicas)
+      if (!saved.excluded.contains(replica.peer)) counted.push_back(replica);
+    return counted;
+  }
+
+  // Leaves out the excluded peers, unless there are no others.
+  static std::vector<SavedReplica> counted_if_any(std::span<const SavedReplica> replicas,
+                                                  const Manifest& saved) {
+    std::vector<SavedReplica> counted = without_excluded(replicas, saved);
+    if (counted.empty()) counted.assign(replicas.begin(), replicas.end());
+    return counted;
+  }
+
   // All ranks get the step of `newest`, the mean of `models`, and the remaining state of one of `sources`.
   void start_from_average(const Manifest& newest, std::vector<SavedReplica> models,
                           std::span<const SavedReplica> sources) {
     warn_about_absent_disks(newest, models);
+    models = counted_if_any(models, newest);
     // An earlier checkpoint only provides the position of a peer that could not save again.
     const std::uint64_t sequence = std::ranges::max(models, {}, &SavedReplica::sequence).sequence;
     std::erase_if(models, [&](const SavedReplica& each) { return each.sequence != sequence; });
@@ -543,8 +560,10 @@ class StartPlanner {
     if (const PeerId reader = models.front().reader; job_.elastic && newest.elastic)
       std::erase_if(models, [&](const SavedReplica& each) { return each.reader != reader; });
     plan_.resume = ResumePlan{.manifest = newest, .same_config = same_config(newest), .averaged = models};
+    const std::vector<SavedReplica> counted_sources = counted_if_any(sources, newest);
     for (const PeerId rank : living_) {
-      const SavedReplica& source = source_for(rank, sources);
+      const bool has_own = std::ranges::count(sources, rank, &SavedReplica::peer) > 0;
+      const SavedReplica& source = source_for(rank, has_own ? sources : std::span(counted_sources));
       plan_.resume->ranks[rank] = {source, !can_read(rank, source), newest.step, newest.epoch};
     }
     if (!only_model()) describe_average(newest, models.size());

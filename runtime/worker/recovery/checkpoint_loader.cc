@@ -187,6 +187,9 @@ Result<> CheckpointLoader::restart_algorithm(const ResumePoint& point, const Sta
   if (point.own.own_position) position = saved;
   model_.restore_step(position.own_step);
   GOSSAMER_TRY(connection_.session().algorithm_state().reset(model_.slice(), position.own_step));
+  // In another job, the same ranks may be other peers.
+  if (const std::set<PeerId>& ranks = point.manifest.excluded; point.same_config && !ranks.empty())
+    GOSSAMER_TRY(connection_.session().exclude({ranks.begin(), ranks.end()}));
   progress_.set_step(position.job_step);
   return progress_.resume();
 }

@@ -79,6 +79,7 @@ Manifest CheckpointSaver::describe_run() const {
   settings.push_back(
       {"batch size", std::to_string(trainer.batch_size * trainer.gradient_accumulation_steps)});
   const TopologySpec& graph = env_.config.topology;
+  const std::vector<PeerId>& excluded = connection_.group().excluded();
   return {.run = identity_.run_id(),
           .step = progress_.step(),
           .sequence = identity_.sequence(),
@@ -94,7 +95,8 @@ Manifest CheckpointSaver::describe_run() const {
           .job = identity_.job_id(),
           .exact_steps = connection_.session().schedule().exact_steps,
           .healthy_step = healthy_step(),
-          .spare_ranks = static_cast<std::uint32_t>(graph.peers - graph.regular_peers())};
+          .spare_ranks = static_cast<std::uint32_t>(graph.peers - graph.regular_peers()),
+          .excluded = {excluded.begin(), excluded.end()}};
 }
 
 std::optional<std::uint64_t> CheckpointSaver::healthy_step() const {

@@ -176,6 +176,35 @@ def test_checkpoint_keeps_the_exclusion(tmp_path):
         assert gossamer.simulate(peer, 3, params={"steps": steps}).values == [([0], 1.5)] * 3
 
 
+def attacked_job(directory, steps, load="resume", algorithm="custom"):
+    """Rank 0 is excluded and has a huge weight. Returns the weight and the exclusion after loading."""
+    with join(model := scalar_model(), None, algorithm, **{"checkpoint.every": "4 steps"}) as gossip:
+        fill(model, 1)
+        getattr(gossip, load)(directory)
+        loaded = model.weight.item(), gossip.excluded
+        gossip.exclude([0])
+        for _ in gossip.steps(steps):
+            gossip.end_step(0.1)
+            fill(model, 1 if gossip.rank else 1000)
+    return loaded
+
+
+@pytest.mark.parametrize(("load", "peers"), [("start_from", 4), ("resume", 3), ("resume", 5)])
+def test_average_of_a_checkpoint_leaves_out_the_excluded(load, peers, tmp_path):
+    gossamer.simulate(attacked_job, 4, params={"directory": str(tmp_path / "saved"), "steps": 6})
+    params = {"directory": str(tmp_path / "saved"), "steps": 8, "load": load}
+    assert gossamer.simulate(attacked_job, peers, params=params).values == [(1, [])] * peers
+
+
+def test_resume_after_a_crash_keeps_the_exclusion(tmp_path):
+    params = {"directory": str(tmp_path / "saved"), "steps": 10, "algorithm": "clipped-gossip"}
+    faults = {"crashes": [{"peer": 2, "at": "6.5 s"}]}
+    with pytest.raises(gossamer.Error):
+        gossamer.simulate(attacked_job, 4, params=params, network={"compute": "1 s"}, faults=faults)
+    for weight, excluded in gossamer.simulate(attacked_job, 4, params=params).values:
+        assert weight < 10 and excluded == [0]
+
+
 def from_own_weights(rank_of_seed=True, **settings):
     model = mlp(seed=rank() if rank_of_seed else 0)
     with join(model, init_sync=False, topology="ring", **settings) as gossip:

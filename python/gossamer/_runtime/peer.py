@@ -208,7 +208,7 @@ def make_options(
     if not WorkerHandle.simulated and not isinstance(sys.excepthook, _ExceptHook):
         sys.excepthook = _ExceptHook()
     topology = settings["topology"]
-    settings["topology"] = to_config(topology)
+    settings["topology"] = to_config(topology, settings.get("topology.weights"))
     if settings["compression"] is None:
         settings["compression"] = "none"
     elif settings["compression"] == "auto":

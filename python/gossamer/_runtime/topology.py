@@ -333,8 +333,11 @@ def size_of(topology: Any) -> int | None:
     return size and int(size)
 
 
-def to_config(topology: Any) -> Any:
-    """Converts anything that is accepted as a topology to the value of the config key."""
+def to_config(topology: Any, weights: str | None = None) -> Any:
+    """Converts anything that is accepted as a topology to the value of the config key.
+
+    ``weights`` is the value of the key ``topology.weights``, which decides what a matrix means.
+    """
     if isinstance(topology, Topology):
         return topology.to_config()
     if callable(topology):
@@ -342,7 +345,7 @@ def to_config(topology: Any) -> Any:
     is_file = isinstance(topology, str | os.PathLike)
     if topology is None or isinstance(topology, Mapping) or (is_file and Path(topology).suffix != ".npy"):
         return topology
-    return _to_section(topology)
+    return _to_section(topology, weights)
 
 
 def topology_label(topology: Any) -> str:

@@ -80,6 +80,11 @@ def test_neighbours_have_the_weights_of_the_matrix(matrix, kind):
     np.testing.assert_allclose(results.values, matrix, atol=1e-7)
 
 
+def test_separate_key_declares_a_matrix_too():
+    with pytest.raises(ConfigError, match="weights"):
+        run(lambda _: None, 3, topology=1 - np.eye(3), **{"topology.weights": "row-stochastic"})
+
+
 def test_neighbours_follow_set_topology():
     def script(gossip):
         before = gossip.neighbours(0).receive_from

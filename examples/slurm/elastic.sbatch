@@ -6,6 +6,8 @@
 #SBATCH --nodes=8 --ntasks-per-node=1
 #SBATCH --gpus-per-node=8
 #SBATCH --exclusive --time=08:00:00
+# Even an exclusive job gets only the default amount of memory, unless it asks for all.
+#SBATCH --mem=0
 # The allocation outlives a host that goes down.
 #SBATCH --no-kill
 # RDMA pins memory, so do not inherit the login node's locked-memory limit.

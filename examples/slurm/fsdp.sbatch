@@ -8,6 +8,8 @@
 # Launching kernels, the exchange and the data loaders each need a core, but Slurm's default is one per task.
 #SBATCH --cpus-per-task=4
 #SBATCH --exclusive --time=08:00:00
+# Even an exclusive job gets only the default amount of memory, unless it asks for all.
+#SBATCH --mem=0
 #SBATCH --signal=USR1@300
 #SBATCH --requeue --open-mode=append
 # RDMA pins memory, so do not inherit the login node's locked-memory limit.

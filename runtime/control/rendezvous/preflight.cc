@@ -113,7 +113,8 @@ std::string check_open_files(std::size_t peers) {
 }
 
 std::string check_locked_memory(std::size_t bytes) {
-  const rlim_t allowed = raise_limit(RLIMIT_MEMLOCK, bytes);
+  // `bytes` lacks the pools of the RDMA library, so the limit is always raised as far as possible.
+  const rlim_t allowed = raise_limit(RLIMIT_MEMLOCK, RLIM_INFINITY);
   if (allowed >= bytes) return {};
   return "this process may lock " + std::to_string(allowed >> 20) + " MiB of memory, but RDMA needs about " +
          std::to_string((bytes >> 20) + 1) +

@@ -78,6 +78,10 @@ bool has_separate_output(const Environment& environment) {
   if (local_rank(environment).value_or(0) != 0) return false;
   if (environment.contains(kInvitedVariable)) return true;
   if (environment.contains(kLauncherPipeVariable)) return false;
+  // gossamer.launch() has no pipe, but also shows the output of all peers.
+  const std::string_view peers = value_of(environment, "GOSSAMER_PEERS");
+  const std::string_view processes = value_of(environment, "LOCAL_WORLD_SIZE");
+  if (!peers.empty() && peers == processes && environment.contains("GOSSAMER_LOCAL_RANK")) return false;
   for (const char* const variable : {"SLURM_PROCID", "OMPI_COMM_WORLD_RANK", "PMI_RANK"}) {
     const std::string_view task = value_of(environment, variable);
     if (!task.empty() && task != "0") return false;

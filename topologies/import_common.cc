@@ -59,7 +59,9 @@ bool is_also_stochastic(const GraphSpec& graph, std::size_t peers) {
 Result<> interpret_weights(GraphSpec* graph, std::size_t peers, RequestedRule rule) {
   if (rule && declares_weights(*rule)) return {};
   if (!rule || !replaces_weights(*rule)) {
-    if (!has_only_zeros_and_ones(*graph)) return {};
+    const bool has_weights = std::any_of(graph->edges.begin(), graph->edges.end(),
+                                         [](const EdgeSpec& edge) { return edge.weight.has_value(); });
+    if (!has_weights || !has_only_zeros_and_ones(*graph)) return {};
     if (!rule && is_also_stochastic(*graph, peers))
       return fail(Errc::invalid_argument,
                   "a matrix of zeros and ones whose rows or columns sum to 1 could hold mixing weights, or "

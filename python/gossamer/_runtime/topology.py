@@ -74,7 +74,9 @@ class Topology:
         self, source: Any, peers: int | None = None, *, rounds: int | None = None, **options: Any
     ) -> None:
         if callable(source):
-            of_schedule = {key: options.pop(key) for key in ("name", "allow_disconnected") if key in options}
+            of_schedule: dict[str, Any] = {
+                key: options.pop(key) for key in ("name", "allow_disconnected") if key in options
+            }
             section = _evaluate(source, peers, rounds, options)
             options = of_schedule
         elif rounds is not None:

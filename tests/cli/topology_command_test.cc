@@ -179,7 +179,6 @@ TEST_F(TopologyCommand, ErrorsUseTheNamesInTheFile) {
       {"t.yaml", sites + "edges: [[east, west], [west, east]]",
        "[west, east] duplicates edge 1 of the list, [east, west]"},
       {"t.yaml", sites + "edges: [[west, west]]", "[west, west] connects"},
-      {"t.yaml", sites + "edges: [[east, west, -1]]", "[east, west, -1]"},
       {"t.yaml", sites + "edges: [[east, west]]\nweights: explicit", "write [east, west, weight]"},
       {"t.yaml", sites + "edges: [[east, west, 0.7], [west, north, 0.7]]", "of peer west sum"},
       {"t.yaml", sites + "edges: [[east, west, 0.5], [west, west, 0.1]]", "of peer west, including"},

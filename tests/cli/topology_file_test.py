@@ -283,8 +283,8 @@ def test_peers_listen_on_their_ports(ports):
     with socket.create_server(("127.0.0.1", b)):
         assert str(b) in gossamer("run", "config.yaml", "--topology", "ports.yaml", status=8).stderr
     log = gossamer("run", "config.yaml", "--topology", "ports.yaml", "--verbose").stderr
-    listening = re.findall(r"\[peer (\d)\].*listening on 127.0.0.1:(\d+)", log)
-    assert sorted(listening) == [("0", str(a)), ("1", str(b))], log
+    listening = re.findall(r"\[peer (\w)\].*listening on 127.0.0.1:(\d+)", log)
+    assert sorted(listening) == [("a", str(a)), ("b", str(b))], log
     assert (
         "control.port conflicts"
         in gossamer("run", "ports.yaml", "--set", f"control.port={a}", status=2).stderr

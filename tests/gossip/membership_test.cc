@@ -349,7 +349,7 @@ TEST(Membership, EveryMessageValidatesItsView) {
 }
 
 // The peer would otherwise become a member with its own initial model.
-TEST(Membership, InviteRequiresRequest) {
+TEST(Membership, InvitationNeedsRequest) {
   wire::MembershipMessage invite = messages_with(View::first(3)).back();
   invite.mutable_invite()->mutable_view()->set_number(1);
   invite.set_version(10);

@@ -83,7 +83,8 @@ def test_job_resumes_exactly_in_another_order_and_keeps_its_key_secret(internet,
     assert [terminal.output.count(key) for terminal in second.values()] == [1, 0, 0]
     for name, terminal in second.items():
         disk = internet.disk(name)
-        assert re.findall(r"step (\d+)$", terminal.output, re.M)[-5:] == ["10", "11", "12", "13", "14"]
+        printed = re.findall(r"(?<!finished at )step (\d+)$", terminal.output, re.M)
+        assert printed[-5:] == ["10", "11", "12", "13", "14"]
         assert "step 9\n" not in terminal.output
         assert (numpy.load(disk / "result.npy") == numpy.load(internet.disk("vm") / "result.npy")).all()
         assert list(disk.parent.iterdir()) == [disk], "it has used the path of another machine"

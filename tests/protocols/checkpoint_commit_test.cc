@@ -42,6 +42,7 @@ class Case {
         .kind = sim::Delay::Kind::uniform, .base = milliseconds(100), .spread = milliseconds(50)};
     setup_.network.control = sim::Delay{.kind = sim::Delay::Kind::uniform, .spread = milliseconds(60)};
     config_.algorithm = "ad-psgd";
+    config_.synchronization.mode = Synchronization::async;
     config_.checkpoint.every = kInterval;
     config_.timeouts.stall = kStall;
   }

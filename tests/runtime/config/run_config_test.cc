@@ -348,7 +348,7 @@ TEST_P(BadRunConfig, IsRejected) {
     std::string names;
     for (const Algorithm& algorithm : algorithms())
       names += (names.empty() ? "" : ", ") + std::string(algorithm.name);
-    expected.replace(at, std::string("{algorithms}").size(), names + ", auto");
+    expected.replace(at, std::string("{algorithms}").size(), names + ", custom, auto");
   }
   EXPECT_EQ(rejection(std::string(GetParam().text) + "\n"), expected);
 }

@@ -110,7 +110,7 @@ TEST(RendezvousState, RejectsLoopbackOnlyPeerInMultiHostRun) {
   const auto roster = state.roster(7);
   ASSERT_FALSE(roster);
   EXPECT_EQ(roster.error().code, Errc::unsupported);
-  EXPECT_NE(roster.error().message.find("rank 1"), std::string::npos) << roster.error().message;
+  EXPECT_NE(roster.error().message.find("peer 1"), std::string::npos) << roster.error().message;
 }
 
 TEST(RendezvousState, ListsMissingAndRejectedPeers) {

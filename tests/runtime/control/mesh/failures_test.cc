@@ -70,7 +70,7 @@ TEST_F(Failures, ElasticRunWaitsForReplacement) {
 TEST(ConfigMismatch, WithinOneJobFailsAllPeers) {
   // Compiling a pattern fills a cache of libstdc++ without a lock, so the threads must not do it.
   const std::regex expected(
-      "^rank [12] \\(host .*\\) is incompatible with the run: steps is 2[01] on the joining");
+      "^peer [12] \\(host .*\\) is incompatible with the run: steps is 2[01] on the joining");
   for (const PeerId different : {2, 0}) {
     TestLog log;
     std::vector<std::unique_ptr<Control>> controls;
@@ -89,7 +89,7 @@ TEST(ConfigMismatch, WithinOneJobFailsAllPeers) {
         stray.run_hash = 2;
         EXPECT_FALSE((*Control::start(stray, log))->join(""));
       }
-      if (i == 2) log.wait_for("rejected rank 1");
+      if (i == 2) log.wait_for("rejected peer 1");
       const auto roster = controls[i]->join("");
       controls[i].reset();
       ASSERT_FALSE(roster);

@@ -62,7 +62,7 @@ TEST(RestartAfterSuspend, EvictsPreviousProcess) {
   for (ssize_t got; (got = ::read(reports, buffer, sizeof buffer)) > 0;)
     output.append(buffer, static_cast<std::size_t>(got));
   ::close(reports);
-  EXPECT_NE(output.find("evicted rank "), std::string::npos) << output;
+  EXPECT_NE(output.find("evicted peer "), std::string::npos) << output;
   EXPECT_NE(output.find("declared this peer dead: heartbeat timeout"), std::string::npos) << output;
   int status = 0;
   ::waitpid(before, &status, 0);

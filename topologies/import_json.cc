@@ -102,17 +102,26 @@ class NodeLinkReader {
     if (json_.contains("graph") && json_["graph"].is_object() && json_["graph"].contains("name") &&
         json_["graph"]["name"].is_string())
       spec_.name = json_["graph"]["name"].get<std::string>();
-    return finish_import(std::move(spec_), edge_offsets_, text_, origin_, rule ? rule : rule_of_graph());
+    if (!rule) {
+      GOSSAMER_TRY_ASSIGN(rule, rule_of_graph());
+    }
+    return finish_import(std::move(spec_), edge_offsets_, text_, origin_, rule);
   }
 
  private:
-  // The graph's attribute `weights`, if it names a rule.
-  RequestedRule rule_of_graph() const {
+  // The rule that the graph's attribute `weights` names, if it has one.
+  Result<RequestedRule> rule_of_graph() const {
     const auto graph = json_.find("graph");
-    if (graph == json_.end() || !graph->is_object()) return std::nullopt;
+    if (graph == json_.end() || !graph->is_object()) return RequestedRule{};
     const auto weights = graph->find("weights");
-    if (weights == graph->end() || !weights->is_string()) return std::nullopt;
-    return weight_rule(weights->get<std::string>());
+    if (weights == graph->end() || !weights->is_string()) return RequestedRule{};
+    const RequestedRule rule = weight_rule(weights->get<std::string>());
+    if (!rule)
+      return fail(Errc::invalid_argument,
+                  fmt::format("{}: the graph's attribute `weights` is {}, which is not a weight rule; use a "
+                              "rule such as metropolis, or remove the attribute",
+                              origin_, weights->dump()));
+    return rule;
   }
 
   std::string edge_list_key() const { return json_.contains("links") ? "links" : "edges"; }

@@ -423,8 +423,14 @@ def _evaluate(
 
 def _rule_of_graphs(graphs: list[Any]) -> str | None:
     """Returns the weight rule that networkx graphs have as their attribute ``weights``, if any."""
-    attributes = {str(graph.graph.get("weights")) for graph in graphs}
-    rules = sorted(attributes.intersection(WEIGHT_RULES))
+    attributes = [graph.graph.get("weights") for graph in graphs]
+    rules = sorted({attribute for attribute in attributes if isinstance(attribute, str)})
+    for rule in rules:
+        if rule not in WEIGHT_RULES:
+            raise ConfigError(
+                f"the graph's attribute `weights` is {rule!r}, which is not a weight rule; use one of "
+                f"{', '.join(WEIGHT_RULES)}, or remove the attribute"
+            )
     if len(rules) > 1:
         raise ConfigError(
             f"the rounds differ in their attribute `weights`: {rules}; pass `weights` to choose"

@@ -250,6 +250,24 @@ def test_every_matrix_loads_again(kind, tmp_path):
     assert "nan" not in static._repr_svg_().replace("dominant", "")
 
 
+@pytest.mark.parametrize("suffix", [None, "json", "gml", "graphml"])
+def test_misspelt_rule_of_a_graph_is_refused(suffix, tmp_path):
+    graph = nx.cycle_graph(PEERS)
+    graph.graph["weights"] = "metropolos"
+    writers = {
+        "json": lambda graph, path: path.write_text(json.dumps(nx.node_link_data(graph))),
+        "gml": nx.write_gml,
+        "graphml": nx.write_graphml,
+    }
+    source = graph
+    if suffix:
+        source = tmp_path / f"graph.{suffix}"
+        writers[suffix](graph, source)
+    with pytest.raises(ConfigError, match=r"metropolos.*not a weight rule"):
+        Topology(source)
+    assert Topology(source, weights="metropolis").peers == PEERS
+
+
 @pytest.mark.parametrize("dtype", [np.float64, np.float32])
 def test_chebyshev_schedule(dtype):
     ring = Topology("ring", 16).matrices()[0]

@@ -111,7 +111,8 @@ def encode(value: Any, path: str, tensors: dict[str, Tensor]) -> Any:
     if isinstance(value, Tensor) and str(value.layout) in _SPARSE_LAYOUTS:
         coo = value.detach().to_sparse_coo().coalesce()
         return ["sparse", str(value.layout), encode([coo.indices(), coo.values(), coo.shape], path, tensors)]
-    if isinstance(value, numpy.ndarray) and value.dtype.kind in "biufc":
+    is_array = isinstance(value, numpy.ndarray) and not isinstance(value, numpy.ma.MaskedArray)
+    if is_array and value.dtype.kind in "biufc":
         return ["ndarray", encode(torch.from_numpy(value.copy()), path, tensors)]
     if isinstance(value, bytes):
         return ["bytes", base64.b64encode(value).decode()]

@@ -369,6 +369,7 @@ def test_invalid_calls_leave_the_run_usable():
             (lambda: gossip.send(1, 2), "ranks from 0 to 1"),
             (lambda: gossip.send(torch.zeros(3).to_sparse(), other), "only dense tensors"),
             (lambda: gossip.send(object(), other), "object"),
+            (lambda: gossip.send(np.ma.array([1, 2], mask=[0, 1]), other), "MaskedArray"),
             (lambda: gossip.receive(-1), "timeout"),
             (lambda: gossip.receive(math.nan), "timeout"),
             (lambda: gossip.receive(source=gossip.rank), "another peer"),

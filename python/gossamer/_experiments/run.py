@@ -58,6 +58,11 @@ class Run:
         self.peers = _count_peers(peers, stated)
         if seed is not None and not (isinstance(seed, numbers.Integral) and 0 <= seed < 2**63):
             raise ConfigError(f"seed must be a non-negative integer, got {seed!r}")
+        if out is not None and _has_unfinished_run(Path(out)):
+            # join() would resume it, and steps with other arguments would get this call's labels.
+            raise ConfigError(
+                f"{out} has the checkpoints of an unfinished run; choose another directory, or remove them"
+            )
         self.function = function
         self.params = dict(params or {})
         self.name: str = getattr(function, "__name__", type(function).__name__)
@@ -141,6 +146,11 @@ def shows_progress(progress: bool | None) -> bool:
     if progress is None:
         return sys.stderr.isatty() or "ipykernel" in sys.modules
     return progress
+
+
+def _has_unfinished_run(out: Path) -> bool:
+    """Returns whether ``out`` has checkpoints, but not the summary that a run writes at its end."""
+    return any(out.glob("checkpoints/*/manifest*.json")) and not (out / "summary.json").exists()
 
 
 def _count_peers(peers: int | None, size: int | None) -> int:

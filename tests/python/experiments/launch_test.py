@@ -65,6 +65,24 @@ def test_out_keeps_the_results():
     gossamer.launch(train, 3, out="run", force=True)
 
 
+@pytest.mark.parametrize("start", [gossamer.simulate, gossamer.launch])
+def test_failed_run_is_not_continued_under_other_labels(start):
+    def fail_late():
+        model = torch.nn.Linear(1, 1)
+        with gossamer.join(model, None, "d-psgd", checkpoint={"every": "2 steps"}) as gossip:
+            for step in gossip.steps(8):
+                if step == 6:
+                    raise ValueError("out of data")
+                gossip.end_step(0.1)
+
+    with raises("out of data"):
+        start(fail_late, 2, out="run")
+    for force in False, True:
+        with raises("unfinished run", kind=ConfigError):
+            start(train, 2, out="run", force=force)
+    assert any(Path("run/checkpoints").glob("*/manifest*.json"))
+
+
 def test_function_need_not_join():
     assert gossamer.launch(lambda: os.environ["RANK"], 3).values == ["0", "1", "2"]
 

@@ -61,7 +61,9 @@ class Run:
         if out is not None and _has_unfinished_run(Path(out)):
             # join() would resume it, and steps with other arguments would get this call's labels.
             raise ConfigError(
-                f"{out} has the checkpoints of an unfinished run; choose another directory, or remove them"
+                f"{out} has the checkpoints of an unfinished run; choose another directory, or remove "
+                "them\nto continue that run, choose another `out`, and let the function call "
+                f"gossip.resume({str(Path(out, 'checkpoints'))!r})"
             )
         self.function = function
         self.params = dict(params or {})

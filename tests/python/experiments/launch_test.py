@@ -67,20 +67,24 @@ def test_out_keeps_the_results():
 
 @pytest.mark.parametrize("start", [gossamer.simulate, gossamer.launch])
 def test_failed_run_is_not_continued_under_other_labels(start):
-    def fail_late():
+    def count(checkpoints=None):
         model = torch.nn.Linear(1, 1)
         with gossamer.join(model, None, "d-psgd", checkpoint={"every": "2 steps"}) as gossip:
+            if checkpoints:
+                gossip.resume(checkpoints)
+            first_step = gossip.step
             for step in gossip.steps(8):
-                if step == 6:
+                if step == 7 and not checkpoints:
                     raise ValueError("out of data")
                 gossip.end_step(0.1)
+        return first_step
 
     with raises("out of data"):
-        start(fail_late, 2, out="run")
+        start(count, 2, out="run")
     for force in False, True:
         with raises("unfinished run", kind=ConfigError):
             start(train, 2, out="run", force=force)
-    assert any(Path("run/checkpoints").glob("*/manifest*.json"))
+    assert min(start(count, 2, params={"checkpoints": "run/checkpoints"}).values) >= 2
 
 
 def test_function_need_not_join():

@@ -13,7 +13,7 @@ from .._runtime.errors import ConfigError, Error
 from .._runtime.launch import run_processes
 from .._runtime.peer import StrPath, WorkerHandle, reject_in_simulation
 from .results import Results, require_pandas
-from .run import Run, import_generators, shows_progress
+from .run import OWN_OUT_LINK, Run, import_generators, reject_unfinished_run, shows_progress
 
 
 def launch(
@@ -49,7 +49,8 @@ def launch(
         params: Keyword arguments for ``function``.
         seed: Seeds the peers' generators, each differently, and sets the config key ``seed``.
         config: A config file that replaces all settings of the function's ``join()`` call.
-        out: Directory that keeps the report and the models. The function's own ``out`` is not used.
+        out: Directory that keeps the report and the models. By default, it is the ``out`` that the
+            function passes to ``join()``, if any.
         force: Whether to overwrite existing results in ``out``, or those of an earlier run of the function.
         progress: Whether to show the run's log and status line, in addition to its warnings. By default, they
             are shown in terminals and notebooks.
@@ -74,9 +75,8 @@ def launch(
     for name in "network", "faults":
         if name in settings:
             raise ConfigError(f"launch() uses this machine's network; remove `{name}`, or call simulate()")
-    if out is not None and not force and Path(out, "summary.json").exists():
-        # join() would resume the finished run, and its old results would get this call's labels.
-        raise ConfigError(f"{out} has the results of a run; choose another, or overwrite it with force=True")
+    if out is not None and not force:
+        _reject_finished_run(out)
     run = Run(function, peers, params, seed, config, out, force, settings, conditions={})
     import_generators()
 
@@ -90,6 +90,12 @@ def launch(
         return dict(enumerate(values))
 
     return run.collect(train)
+
+
+def _reject_finished_run(out: StrPath) -> None:
+    """``join()`` would resume a finished run, and its old results would get this call's labels."""
+    if Path(out, "summary.json").exists():
+        raise ConfigError(f"{out} has the results of a run; choose another, or overwrite it with force=True")
 
 
 class _LaunchedProcess:
@@ -117,7 +123,7 @@ class _LaunchedProcess:
         return self._run.function(**self._run.params)
 
     def override(
-        self, config: StrPath | None, settings: dict[str, Any]
+        self, config: StrPath | None, out: StrPath | None, force: bool, settings: dict[str, Any]
     ) -> tuple[StrPath | None, StrPath, bool, dict[str, Any]]:
         """Takes the arguments of ``join()``, and returns the config file, ``out``, ``force`` and settings."""
         if self._has_joined and not self._run.force:
@@ -126,8 +132,25 @@ class _LaunchedProcess:
                 "launch() for each run, or pass force=True"
             )
         self._has_joined = True
-        config, settings = self._run.override(config, settings)
-        return config, self._directory, self._run.force, settings
+        if out and self._run.out is None:
+            force = force or self._run.force
+            self._use_own_directory(out, force)
+            is_temporary = False
+        else:
+            out, force = self._directory, self._run.force
+            is_temporary = self._run.out is None
+        config, settings = self._run.override(config, settings, is_temporary)
+        return config, out, force, settings
+
+    def _use_own_directory(self, out: StrPath, force: bool) -> None:
+        """Checks the function's directory like that of ``launch()``, and tells the caller where it is."""
+        reject_unfinished_run(out)
+        if not force:
+            _reject_finished_run(out)
+        if os.environ["RANK"] == "0":
+            link = self._directory / OWN_OUT_LINK
+            link.unlink(missing_ok=True)
+            link.symlink_to(Path(out).absolute())
 
     def configure(self, options: Options) -> None:
         """Names the run after the function."""

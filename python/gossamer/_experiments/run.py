@@ -26,6 +26,9 @@ _DEFAULT_SEED = 1  # that of the config key `seed`
 _DEFAULT_PEERS = 4
 _MAX_LABEL_LENGTH = 80
 
+# A launched function that names its own output directory leaves this link to it in the temporary one.
+OWN_OUT_LINK = "own-out"
+
 
 class Run:
     """The validated arguments of one call. ``simulate()`` describes them.
@@ -58,35 +61,34 @@ class Run:
         self.peers = _count_peers(peers, stated)
         if seed is not None and not (isinstance(seed, numbers.Integral) and 0 <= seed < 2**63):
             raise ConfigError(f"seed must be a non-negative integer, got {seed!r}")
-        if out is not None and _has_unfinished_run(Path(out)):
-            # join() would resume it, and steps with other arguments would get this call's labels.
-            raise ConfigError(
-                f"{out} has the checkpoints of an unfinished run; choose another directory, or remove "
-                "them\nto continue that run, choose another `out`, and let the function call "
-                f"gossip.resume({str(Path(out, 'checkpoints'))!r})"
-            )
+        if out is not None:
+            reject_unfinished_run(out)
         self.function = function
         self.params = dict(params or {})
         self.name: str = getattr(function, "__name__", type(function).__name__)
         self.config = config
         self.force = force
-        self._out = out
+        self.out = out
         self._labels = _label_run({**conditions, "config": config}, self.params, self.settings)
         self.seed = _DEFAULT_SEED
         if seed is not None:
             self.seed = self.settings["seed"] = self._labels["seed"] = int(seed)
-        if out is None:
-            self.settings["report.save_models"] = False
 
     def override(
-        self, config: StrPath | None, settings: dict[str, Any]
+        self, config: StrPath | None, settings: dict[str, Any], is_temporary: bool
     ) -> tuple[StrPath | None, dict[str, Any]]:
-        """Takes the config file and the settings of ``join()``, and returns those to use."""
+        """Takes the config file and the settings of ``join()``, and returns those to use.
+
+        A run whose output directory ``is_temporary`` does not spend time on saving its models.
+        """
+        overrides = dict(self.settings)
+        if is_temporary:
+            overrides["report.save_models"] = False
         if self.config is not None:
             config, settings = self.config, {"topology": None, "compression": "auto"}
-        replaced = tuple(f"{key}." for key in self.settings)
+        replaced = tuple(f"{key}." for key in overrides)
         kept = {key: value for key, value in settings.items() if not f"{key}.".startswith(replaced)}
-        return config, kept | self.settings
+        return config, kept | overrides
 
     def hidden_variables(self) -> list[str]:
         """Returns the environment variables of the caller's launcher, and those that override a setting."""
@@ -96,21 +98,23 @@ class Run:
 
     def collect(self, train: Callable[[Path], Mapping[int, Any]]) -> Results:
         """Calls ``train`` with the output directory. It returns the function's values by rank."""
-        with directory_or_temporary(self._out) as path:
+        with directory_or_temporary(self.out) as path:
             directory = Path(path).absolute()
             try:
                 values = train(directory)
             except Error as error:
+                directory = _follow_link(directory)
                 if error.code == ErrorCode.DIVERGED and has_records(directory):
                     error.results = self._read(directory, {})
                 raise
+            directory = _follow_link(directory)
             if (directory / "summary.json").exists() or has_records(directory):
                 return self._read(directory, values)
         return without_run(values).assign(run=self.name, **self._labels)
 
     def _read(self, directory: Path, values: Mapping[int, Any]) -> Results:
         (directory / LABELS_FILE).write_text(json.dumps(self._labels))
-        return read_run(directory, self.name if self._out is None else directory.name, values)
+        return read_run(directory, self.name if self.out is None else directory.name, values)
 
     def misplaced_parameters(self, error: BaseException) -> str:
         """Returns a remedy if a setting that may have caused ``error`` is a parameter of the function."""
@@ -125,6 +129,12 @@ class Run:
             return ""
         name = min(names)
         return f"; to pass {name} to the function, use params={{{name!r}: ...}}"
+
+
+def _follow_link(directory: Path) -> Path:
+    """Returns where the results of a run that was offered ``directory`` are."""
+    link = directory / OWN_OUT_LINK
+    return link.readlink() if link.is_symlink() else directory
 
 
 def directory_or_temporary(out: StrPath | None) -> contextlib.AbstractContextManager[StrPath]:
@@ -150,9 +160,18 @@ def shows_progress(progress: bool | None) -> bool:
     return progress
 
 
-def _has_unfinished_run(out: Path) -> bool:
-    """Returns whether ``out`` has checkpoints, but not the summary that a run writes at its end."""
-    return any(out.glob("checkpoints/*/manifest*.json")) and not (out / "summary.json").exists()
+def reject_unfinished_run(out: StrPath) -> None:
+    """Raises ConfigError if ``out`` has checkpoints, but not the summary that a run writes at its end.
+
+    ``join()`` would resume that run, and steps with other arguments would get this call's labels.
+    """
+    checkpoints = Path(out, "checkpoints")
+    if any(checkpoints.glob("*/manifest*.json")) and not Path(out, "summary.json").exists():
+        raise ConfigError(
+            f"{out} has the checkpoints of an unfinished run; choose another directory, or remove them\n"
+            "to continue that run, choose another `out`, and let the function call "
+            f"gossip.resume({str(checkpoints)!r})"
+        )
 
 
 def _count_peers(peers: int | None, size: int | None) -> int:

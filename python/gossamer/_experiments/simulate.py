@@ -156,16 +156,17 @@ class SimulatedProcess:
         self._simulation.late_values.append((self.core.rank, step, name, value))
 
     def override(
-        self, config: StrPath | None, settings: dict[str, Any]
+        self, config: StrPath | None, out: StrPath | None, force: bool, settings: dict[str, Any]
     ) -> tuple[StrPath | None, StrPath, bool, dict[str, Any]]:
         """Takes the arguments of ``join()``.
 
-        Returns the config file, ``out``, ``force`` and settings to use.
+        Returns the config file, ``out``, ``force`` and settings to use. The function's directory is meant for
+        a real run, so a simulation never writes to it.
         """
         simulation = self._simulation
         if _has_process_group():
             _reject_process_group()
-        config, settings = simulation.arguments.override(config, settings)
+        config, settings = simulation.arguments.override(config, settings, simulation.arguments.out is None)
         is_restarted = self.core.index != self.core.rank  # it must not overwrite the results of this run
         return config, simulation.directory, simulation.arguments.force and not is_restarted, settings
 

@@ -88,7 +88,7 @@ class Host(Protocol):
     """Adapts a peer's ``join()`` to the arguments of ``simulate()`` or ``launch()``."""
 
     def override(
-        self, config: StrPath | None, settings: dict[str, Any]
+        self, config: StrPath | None, out: StrPath | None, force: bool, settings: dict[str, Any]
     ) -> tuple[StrPath | None, StrPath, bool, dict[str, Any]]:
         """Returns the config file, ``out``, ``force`` and settings that replace those of ``join()``."""
 
@@ -204,7 +204,7 @@ def make_options(
         )
     host = WorkerHandle.simulated or WorkerHandle.launched
     if host:
-        config, out, force, settings = host.override(config, settings)
+        config, out, force, settings = host.override(config, out, force, settings)
     if not WorkerHandle.simulated and not isinstance(sys.excepthook, _ExceptHook):
         sys.excepthook = _ExceptHook()
     topology = settings["topology"]

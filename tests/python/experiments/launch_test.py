@@ -18,11 +18,11 @@ def in_empty_directory(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-def train(lr=0.1, steps=6):
+def train(lr=0.1, steps=6, out=""):
     """Draws from every global generator, and seeds none."""
     model = torch.nn.Linear(4, 2)
     optimizer = torch.optim.SGD(model.parameters(), lr=lr)
-    with gossamer.join(model, optimizer, "d-psgd", "complete", out="ignored") as gossip:
+    with gossamer.join(model, optimizer, "d-psgd", "complete", out=out) as gossip:
         for _ in gossip.steps(steps):
             optimizer.zero_grad()
             loss = (model(torch.randn(8, 4)) - numpy.random.rand() - random.random()).square().mean()
@@ -48,7 +48,6 @@ def test_same_call_gives_the_same_results(arguments):
     assert set(simulated.labels) - set(real.labels) == {"network"}
     columns = ["algorithm", "topology", "compression", "seed", "step", "loss"]
     assert real.curves[columns].equals(simulated.curves[columns])
-    assert not Path("ignored").exists()
 
 
 def test_seed_selects_the_run():
@@ -63,6 +62,20 @@ def test_out_keeps_the_results():
     with raises("force"):
         gossamer.launch(train, 3, out="run")
     gossamer.launch(train, 3, out="run", force=True)
+
+
+def test_function_keeps_its_own_directory():
+    params = {"out": "own"}
+    gossamer.simulate(train, 2, params=params)
+    gossamer.launch(train, 2, params=params, out="other")
+    assert not Path("own").exists()
+
+    results = gossamer.launch(train, 2, params=params)
+    assert Path("own/model.safetensors").exists()
+    assert gossamer.results("own").curves.loss.equals(results.curves.loss)
+    with raises("own has the results", "force=True"):
+        gossamer.launch(train, 2, params=params)
+    assert gossamer.launch(train, 2, params=params | {"steps": 3}, force=True).runs.steps.item() == 3
 
 
 @pytest.mark.parametrize("start", [gossamer.simulate, gossamer.launch])

@@ -41,7 +41,7 @@ def long_transfer_megabits(network):
 
     with ThreadPoolExecutor(1) as other_thread:  # a thread stays in the namespace that it has entered
         listener = other_thread.submit(listen).result()
-    sender = threading.Thread(target=send, args=[listener.getsockname()])
+    sender = threading.Thread(target=send, args=[listener.getsockname()], daemon=True)
     sender.start()
     with listener, listener.accept()[0] as connection:
         for _ in "warm-up", "timed":

@@ -34,10 +34,11 @@ def read_gml(data: bytes) -> "nx.Graph":
 
 def to_node_link(graph: "nx.Graph") -> dict:
     default = graph.graph.get("edge_default", {}).get("weight")
+    rule = graph.graph.get("weights")
     return {
         "directed": graph.is_directed(),
         "multigraph": graph.is_multigraph(),
-        "graph": {"name": graph.name, "weights": str(graph.graph.get("weights"))},
+        "graph": {"name": graph.name, "weights": rule if isinstance(rule, str) else None},
         "nodes": [
             {"id": node} | {key: data[key] for key in ("host", "port", "gpu", "env", "slots") if key in data}
             for node, data in graph.nodes(data=True)

@@ -151,12 +151,14 @@ std::map<std::string, double> final_values(const RunSummary& summary) {
   constexpr std::size_t kMaxValues = 24;
   std::map<std::string, double> sums;
   std::map<std::string, double> counts;
-  for (const PeerSummary& peer : summary.peers)
+  for (const PeerSummary& peer : summary.peers) {
+    if (peer.excluded) continue;
     for (const auto& [name, value] : peer.scalars) {
       if (sums.size() == kMaxValues && !sums.contains(name)) continue;
       sums[name] += value;
       ++counts[name];
     }
+  }
   for (auto& [name, sum] : sums) sum /= counts[name];
   return sums;
 }

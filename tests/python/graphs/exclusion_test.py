@@ -1,6 +1,7 @@
 """Who counts in an experiment: exclude(), init_sync=False, and the results of a diverged run."""
 
 import math
+import re
 
 import numpy as np
 import pytest
@@ -265,3 +266,18 @@ def test_sweep_keeps_the_curve_of_a_diverged_run():
     diverged = rows[rows.lr == 1.5]
     assert diverged.error.str.contains("diverged").any()
     np.testing.assert_allclose(diverged.set_index("step").loss.loc[1:10], 4 ** np.arange(10))
+
+
+def test_report_leaves_out_the_final_values_of_excluded_peers(tmp_path):
+    def peer():
+        def evaluate(model):
+            return {"score": 900.0 if gossip.rank == 0 else 3.0}
+
+        with gossamer.join(scalar_model(), None, "d-psgd", evaluate=evaluate) as gossip:
+            gossip.exclude([0])
+            for _ in gossip.steps(4):
+                gossip.end_step(0.1)
+
+    gossamer.simulate(peer, 3, out=tmp_path / "run")
+    report = re.sub(r"<[^>]*>", " ", (tmp_path / "run/report.html").read_text())
+    assert re.findall(r"(\S+) +final score", report) == ["3"]

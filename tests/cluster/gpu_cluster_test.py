@@ -24,6 +24,7 @@ def stuck():
     time.sleep(1000)
 if sys.orig_argv[2:] == ["nccl"]:
     print(os.environ, pathlib.Path(os.environ["GOSSAMER_KEY_FILE"]).read_text())
+    print(*[os.environ["HF_TOKEN"], os.environ["ftp_proxy"]] * 500)  # wherever a long line may be cut
     os._exit(3 * int(os.environ["SLURM_PROCID"]))
 if sys.orig_argv[2:] == ["ddp"]:
     stuck()
@@ -62,6 +63,7 @@ def test_reports_failure_and_interruption_without_secrets(tmp_path):
     assert report.startswith("host: passed\nfabric: passed\nresume: FAILED; exit code 0 instead of 130\n")
     assert "n2: task 1: Exited with exit code 3" in report, report
     assert "ddp: FAILED; interrupted" in report and "about to hang" in report, report
+    assert report.count("[removed] http://[removed]@proxy") == 2 * 500
     assert "'HF_TOKEN': '[removed]'" in report and "hush" not in report and KEY not in report
     wait_until(lambda: not any(host.processes("gpu_training") for host in cluster().hosts), "the ranks' exit")
 

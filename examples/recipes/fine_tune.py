@@ -75,10 +75,13 @@ class Corpus:
     """The tokens of a text file, whose end is held out for validation."""
 
     def __init__(self, args: argparse.Namespace, tokenizer: transformers.PreTrainedTokenizerBase) -> None:
-        pieces = [
-            torch.tensor(tokenizer.encode(piece, add_special_tokens=False, verbose=False), dtype=torch.int32)
-            for piece in read_pieces(args.text)
-        ]
+        pieces = []
+        try:
+            for piece in read_pieces(args.text):
+                tokens = tokenizer.encode(piece, add_special_tokens=False, verbose=False)
+                pieces.append(torch.tensor(tokens, dtype=torch.int32))
+        except UnicodeDecodeError:
+            raise SystemExit(f"{args.text} is not UTF-8 text; convert it, for example with iconv") from None
         count = sum(len(piece) for piece in pieces)
         needed = 2 * args.validation_size * args.context
         if count < needed:

@@ -148,6 +148,12 @@ def test_no_piece_is_long(tmp_path, text):
     assert "".join(pieces) == text and max(map(len, pieces)) <= 200
 
 
+def test_refuses_text_in_another_encoding(tmp_path):
+    (tmp_path / "book.txt").write_text("déjà vu", encoding="latin-1")
+    with pytest.raises(SystemExit, match="book.txt is not UTF-8 text"):
+        load_corpus(tmp_path / "book.txt", tokenizer=None, piece_characters=100)
+
+
 def test_points_to_the_example_for_chats(monkeypatch, capsys):
     monkeypatch.setattr(sys, "argv", ["fine_tune.py", "chats.jsonl"])
     with pytest.raises(SystemExit):

@@ -157,6 +157,13 @@ Result<> check_run_flags(const RunArguments& arguments, const Environment& envir
   if (arguments.node_size && arguments.command.empty())
     return fail(Errc::invalid_argument,
                 "--nproc-per-node needs a command after --, such as `python train.py`");
+  const bool starts_all_peers = !uses_invitation(arguments, environment) && !arguments.node_size;
+  if (starts_all_peers && !value_of(environment, "GOSSAMER_RANK").empty())
+    return fail(
+        Errc::invalid_argument,
+        fmt::format(
+            "GOSSAMER_RANK selects one peer, whereas this command starts all; unset it, or {}",
+            arguments.command.empty() ? "use `gossamer peer`" : "start the command after -- by itself"));
   return {};
 }
 

@@ -255,7 +255,8 @@ std::string metrics_text(const LiveRun& run, Time now) {
   const auto each = [&](std::string_view name, std::string_view type, std::string_view help, auto value) {
     describe(name, type, help);
     for (std::size_t peer = 0; peer < peers.size(); ++peer)
-      fmt::format_to(to, "gossamer_{}{{peer=\"{}\",host=\"{}\"}} {}\n", name, peer, label(peers[peer].host),
+      fmt::format_to(to, "gossamer_{}{{peer=\"{}\",host=\"{}\",name=\"{}\"}} {}\n", name, peer,
+                     label(peers[peer].host), label(info.names.name(peer)),
                      metric_value(static_cast<double>(value(peers[peer]))));
   };
   using Peer = const LivePeer&;

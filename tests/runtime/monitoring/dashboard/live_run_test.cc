@@ -133,7 +133,8 @@ TEST_F(LiveRunTest, UpdatesHostOnRejoin) {
   until(60, 1);
   EXPECT_EQ(state()["peers"][1]["state"], "joining") << "it reports nothing while it downloads the state";
   until(61);
-  EXPECT_THAT(metrics_text(run_, now()), testing::HasSubstr("gossamer_peer_up{peer=\"1\",host=\"n5\"} 1"));
+  EXPECT_THAT(metrics_text(run_, now()),
+              testing::HasSubstr("gossamer_peer_up{peer=\"1\",host=\"n5\",name=\"\"} 1"));
 }
 
 TEST_F(LiveRunTest, SumsBytesOverIncarnations) {

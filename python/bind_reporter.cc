@@ -2,6 +2,7 @@
 #include <cmath>
 
 #include "python/python_worker.h"
+#include "runtime/monitoring/metrics/logged_names.h"
 #include "runtime/worker/averaging/evaluator.h"
 #include "runtime/worker/progress/job_progress.h"
 
@@ -47,11 +48,26 @@ void bind_reporter(nb::module_& module) {
       .value("REQUIRED", Attendance::required)
       .value("OPTIONAL", Attendance::optional);
 
+  module.def(
+      "recorded_name", [](std::string_view name) { return recorded_name(name); }, "name"_a,
+      "Returns the name for a script's value, which differs from those of the runtime's measurements.");
+
+  nb::class_<PeerNames>(module, "PeerNames", "The names that a topology file gives the peers.")
+      .def(nb::init<>())
+      .def(
+          "apply",
+          [](const PeerNames& self, const nb::bytes& message) {
+            const std::string named = self.apply(std::string_view(message.c_str(), message.size()));
+            return nb::bytes(named.data(), named.size());
+          },
+          "message"_a, "Replaces the ranks after the words `peer` and `peers` with names.");
+
   auto type =
       bind_worker_part<PythonReporter>(module, "Reporter", "The metrics of training and of evaluations.");
   type.def_prop_ro(
       "output_dir", [](PythonReporter& self) { return self.owner.worker().output_dir(); },
       "The directory of the report, or an empty string.");
+  type.def_prop_ro("peer_names", [](PythonReporter& self) { return self.owner.script().log->peer_names(); });
   type.def(
       "log",
       [](PythonReporter& self, std::string_view name, double value) { self.owner.worker().log(name, value); },

@@ -294,8 +294,8 @@ class GOSSAMER_EXPORT Peer {
   /// @name Metrics
   /// @{
 
-  /// Records a value for the last step. The report plots `test_loss` and `accuracy`; all names appear in the
-  /// metrics files.
+  /// Records a value for the last step. The report plots every name, beginning with `test_loss`. The name
+  /// of one of Gossamer's own measurements, such as `lr_scale`, gets the suffix `_logged`.
   void log(std::string_view name, double value);
 
   /// Returns this peer's counters without communicating. They remain available after it has left the run.

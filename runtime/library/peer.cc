@@ -11,6 +11,7 @@
 #include "runtime/library/gradient_reducer.h"
 #include "runtime/library/model_adapter.h"
 #include "runtime/library/signal_handler.h"
+#include "runtime/monitoring/metrics/logged_names.h"
 #include "runtime/worker/jobs/script.h"
 #include "runtime/worker/progress/job_progress.h"
 #include "runtime/worker/recovery/checkpointer.h"
@@ -528,7 +529,7 @@ void Peer::average(float* values, std::size_t count) {
   });
 }
 
-void Peer::log(std::string_view name, double value) { impl_->worker().log(name, value); }
+void Peer::log(std::string_view name, double value) { impl_->worker().log(recorded_name(name), value); }
 
 Metrics Peer::metrics() const {
   impl_->update_status();

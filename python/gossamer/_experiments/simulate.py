@@ -18,10 +18,10 @@ from pathlib import Path
 from types import FrameType
 from typing import Any, NoReturn, TextIO
 
-from .._core import ErrorCode, Options, Simulation, Terminated, add_late_values
+from .._core import ErrorCode, Options, PeerNames, Simulation, Terminated, add_late_values
 from .._core import SimulatedProcess as NativeSimulatedProcess
 from .._runtime import rng
-from .._runtime.errors import ConfigError, Error, PeerLostError, to_core
+from .._runtime.errors import ConfigError, Error, PeerLostError, to_core, use_peer_names
 from .._runtime.peer import StrPath, WorkerHandle, close_at_exit, reject_in_simulation
 from .._runtime.validate import load_network
 from .arguments import PrivateCall
@@ -256,13 +256,14 @@ class _Simulation:
             status.clear()
             if self._done.is_set():
                 scheduler.join()
+            names = self.shared.get(PeerNames, PeerNames())
             self.owners.clear()
             self.shared.clear()
         try:
             if self.late_values:
                 add_late_values(str(self.directory), self.late_values)
         finally:
-            self._raise_failure()
+            self._raise_failure(names)
         return {
             process.core.rank: process.value
             for process in self._processes.values()
@@ -298,21 +299,22 @@ class _Simulation:
         self._done.wait()
         return process.location and f"peer {process.core.rank} was at {process.location}"
 
-    def _raise_failure(self) -> None:
+    def _raise_failure(self, names: PeerNames) -> None:
         processes = [process for process in self._processes.values() if not process.core.crashed]
         failures = [(process.core.rank, process.error) for process in processes if process.error]
         if failures:
             # The loss of a peer is only the effect of another failure, if there is one.
             rank, error = min(failures, key=lambda failure: isinstance(failure[1], PeerLostError))
-            raise self._failure_of(rank, error) from error
+            raise use_peer_names(self._failure_of(rank, error), names) from error
         if isinstance(self._error, Error) and self._error.code == ErrorCode.TIMED_OUT:  # a deadlock
             ranks = collections.defaultdict(list)
             for process in processes:
                 ranks[process.location or "the end of the function"].append(process.core.rank)
             places = (f"\n  peers {', '.join(map(str, group))} at {where}" for where, group in ranks.items())
-            raise Error(
-                f"{self._error}; check that all peers make the same collective calls{''.join(places)}"
-            )
+            remedy = "check that all peers make the same collective calls"
+            raise use_peer_names(Error(f"{self._error}; {remedy}{''.join(places)}"), names)
+        if isinstance(self._error, Error):
+            raise use_peer_names(self._error, names)
         if self._error:
             raise self._error
 

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from .._core import ErrorCode, exit_code
+from .._core import ErrorCode, PeerNames, exit_code
 
 _ESCAPES = {code: f"\\x{code:02x}" for code in [*range(0x20), *range(0x7F, 0xA0)] if chr(code) not in "\n\t"}
 
@@ -79,6 +79,12 @@ def from_core(code: ErrorCode, message: bytes) -> Error:
         text = f"training diverged: {text}"
     error = _TYPES.get(code, Error)(text)
     error.code = code
+    return error
+
+
+def use_peer_names(error: Error, names: PeerNames) -> Error:
+    """Makes the message of ``error`` call the peers by their names, and returns ``error``."""
+    error.args = (names.apply(str(error).encode(errors="replace")).decode(errors="replace"),)
     return error
 
 

@@ -26,6 +26,7 @@ from .._core import (
     Exchange,
     Group,
     Options,
+    PeerNames,
     Progress,
     Reporter,
     RunSettings,
@@ -36,9 +37,10 @@ from .._core import (
     Worker,
     exit_code,
     exit_with_failure_later,
+    recorded_name,
     set_topology_function,
 )
-from .errors import RECOVERABLE, ConfigError, Error, PeerLostError, from_core, to_core
+from .errors import RECOVERABLE, ConfigError, Error, PeerLostError, from_core, to_core, use_peer_names
 from .validate import dump_setting
 
 logger = logging.getLogger("gossamer")
@@ -334,6 +336,9 @@ class WorkerHandle:
         self.progress = Progress(worker)
         self.checkpointer = Checkpointer(worker)
         self.reporter = Reporter(worker)
+        self._peer_names = self.reporter.peer_names
+        if WorkerHandle.simulated:
+            WorkerHandle.simulated.shared[PeerNames] = self._peer_names
         WorkerHandle._current = self
         atexit.register(close_at_exit)
         if self.run.standalone:
@@ -374,6 +379,8 @@ class WorkerHandle:
 
     def fail(self, error: BaseException, recoverable: bool) -> NoReturn:
         """Handles an error inside ``guard()``. Raises it, or the exit that it stands for."""
+        if isinstance(error, Error):
+            use_peer_names(error, self._peer_names)
         for call, remedy in self.mismatch_remedies.items():
             if isinstance(error, Error) and call in str(error) and remedy not in str(error):
                 error.args = (f"{error}; {remedy}",)
@@ -431,14 +438,16 @@ class WorkerHandle:
                 self.worker.extend_hang_timeout(previous)
 
     def log(self, name: str, value: float, averaged: bool = False) -> None:
-        """Records a value of the local model, or of the ``averaged`` one, at the last step."""
+        """Records the script's value for the local model, or for the ``averaged`` one, at the last step."""
+        self.log_measurement(recorded_name(AVERAGED_PREFIX + name if averaged else name), value)
+
+    def log_measurement(self, name: str, value: float) -> None:
+        """Records a value at the last step, under exactly this name."""
         if not self.active:
             raise Error(
                 f"{self._closed_message}, so log() cannot add to its report; log before finish(), or pass "
                 "`evaluate` to join() to test the final model"
             )
-        if averaged:
-            name = AVERAGED_PREFIX + name
         if WorkerHandle.simulated and self.earlier_step is not None:
             WorkerHandle.simulated.log_late(self.earlier_step, name, value)
         else:

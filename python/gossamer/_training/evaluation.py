@@ -200,7 +200,7 @@ class Evaluations:
                 return False
         if snapshots.take(self._peer.progress.job_step) and snapshots.asynchronous:
             with self._peer.evaluation(Attendance.ALONE):  # gives the step a record for the later results
-                self._peer.log("evaluation_seconds", 0)
+                self._peer.log_measurement("evaluation_seconds", 0)
         self._evaluate_snapshots(run_has_ended=False)
         return True
 
@@ -219,7 +219,7 @@ class Evaluations:
                 ):
                     self._log(self._call(self._function), averaged=True)
                     if self._snapshots.asynchronous:
-                        self._log({"step": statistics.fmean(snapshot.mean.steps)}, averaged=True)
+                        self._peer.log_measurement("averaged_step", statistics.fmean(snapshot.mean.steps))
             except IsolatedError:
                 raise ConfigError(
                     "in simulate(), `evaluate` must make collective calls either every time or never; remove "

@@ -1019,6 +1019,8 @@ class Gossip:
                 or, for ``test_loss`` and ``accuracy``, its last value. Otherwise all values are kept, even
                 several of one step.
                 Inside ``averaged_model()``, every value is kept, and its name gets the prefix ``averaged_``.
+                The name of one of Gossamer's own measurements, such as ``lr_scale``, gets the suffix
+                ``_logged``.
         """
         averaged = self._replica.is_averaged or self._steps.evaluations.is_final
         if averaged or not self.active:  # these values belong to no training step

@@ -5,6 +5,7 @@ metrics_sources = files(
   'bottleneck.cc',
   'incidents.cc',
   'jsonl.cc',
+  'logged_names.cc',
   'messages.cc',
   'speedup_estimate.cc',
   'stalls.cc',

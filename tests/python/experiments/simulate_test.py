@@ -457,7 +457,12 @@ def test_peers_have_their_own_default_arguments():
     assert gossamer.simulate(run, 3).values == [([peer], [peer]) for peer in range(3)]
 
 
-@pytest.mark.parametrize("name", ["local_accuracy", "local_test_loss", "final"])
+MEASUREMENTS = (
+    "agreement averaged_step batch_share evaluation_bytes evaluation_seconds lr_scale topology_changed"
+)
+
+
+@pytest.mark.parametrize("name", ["local_accuracy", "local_test_loss", "final", *MEASUREMENTS.split()])
 def test_logged_value_may_have_the_name_of_a_column(name):
     def run():
         model = numpy.zeros(2, numpy.float32)

@@ -78,6 +78,45 @@ def test_failure_names_the_peer(named_ring):
     assert not NUMBERED_PEER.search(log + Path("run/incidents.jsonl").read_text()), log
 
 
+def test_simulated_failure_names_the_peer(named_ring):
+    def train():
+        with gossamer.Session(numpy.ones(10, "float32")) as session:
+            for _ in session.steps(5):
+                if session.rank == 2:
+                    raise ValueError("no data")
+                session.exchange(numpy.ones(10, "float32"), 0.1)
+
+    with pytest.raises(gossamer.Error, match="^peer carol failed: ValueError: no data"):
+        gossamer.simulate(train, len(NAMES), topology={"file": named_ring})
+
+
+def test_error_about_a_message_names_its_sender(named_ring):
+    torch = pytest.importorskip("torch")
+
+    def train():
+        gossip = gossamer.join(torch.nn.Linear(1, 1), algorithm="custom")
+        if gossip.rank == 1:
+            gossip.send("text", 0)
+        if gossip.rank == 0:
+            with pytest.raises(gossamer.Error, match="^peer bob sent str"):
+                gossip.receive(timeout=10, like=1.0)
+            raise ValueError("the end")
+        gossip.finish()
+
+    with pytest.raises(gossamer.Error, match="^peer alice failed: ValueError: the end"):
+        gossamer.simulate(train, len(NAMES), topology={"file": named_ring})
+
+
+@pytest.mark.parametrize(
+    ("command", "remedy"), [([], "`gossamer peer`"), (["--", sys.executable, "train.py"], "by itself")]
+)
+def test_run_refuses_to_start_all_peers_if_one_is_named(named_ring, command, remedy):
+    environment = os.environ | {"GOSSAMER_RANK": "bob"}
+    command = ["gossamer", "run", named_ring, *command]
+    result = subprocess.run(command, env=environment, stderr=subprocess.PIPE, text=True)
+    assert result.returncode == 2 and remedy in result.stderr, result.stderr
+
+
 @pytest.mark.parametrize(
     ("argument", "exit_code", "ending"),
     [("finish", 0, "the job has finished at step 40"), ("stop", 130, "stopped after saving a checkpoint")],

@@ -24,11 +24,6 @@ esac
 
 srun gossamer doctor --fabric --collect "doctor-$SLURM_JOB_ID.json" || exit
 
-# The topology assumes that the nodes follow the order of the node list.
-srun --distribution=block python examples/slurm/fsdp.py --checkpoints "checkpoints-$SLURM_JOB_ID" "$@"
-status=$?
-case $status in
-  5 | 6 | 130 | 137 | 138 | 143)  # stopped by a signal, or a process or node failed
-    if [ "${SLURM_RESTART_COUNT:-0}" -lt 20 ]; then scontrol requeue "$SLURM_JOB_ID"; fi ;;
-esac
-exit $status
+# That script starts the tasks, and requeues the job after a signal or a failure.
+exec bash examples/slurm/train.sbatch \
+  python examples/slurm/fsdp.py --checkpoints "checkpoints-$SLURM_JOB_ID" "$@"

@@ -21,12 +21,24 @@ esac
 
 if [ $# -eq 0 ]; then set -- gossamer peer examples/slurm/config.yaml; fi
 
+# If a task fails before it has joined, the others cannot notice, so Slurm must end them.
+export SLURM_KILL_BAD_EXIT=${SLURM_KILL_BAD_EXIT:-1}
+messages=$(mktemp) || exit
+trap 'rm -f "$messages"' EXIT
+
 # The topology assumes that ranks follow the order of the node list.
-srun --distribution=block "$@"
-status=$?
+{ srun --distribution=block "$@" 2>&1 >&3 | tee "$messages" >&2; } 3>&1
+status=${PIPESTATUS[0]}
+# srun returns 143 if Slurm's SIGTERM has ended a task. The highest other exit code is then the cause.
+if [ "$status" = 143 ]; then
+  codes=$(sed -n 's/.*srun: error: .*: Exited with exit code //p' "$messages")
+  cause=$(grep -vx 143 <<< "$codes" | sort -n | tail -n 1)
+  status=${cause:-143}
+fi
+
 case $status in
   130 | 138) scontrol requeue "$SLURM_JOB_ID" ;;  # stopped by a signal
   5 | 6 | 137 | 143)                              # a peer or node failed
     if [ "${SLURM_RESTART_COUNT:-0}" -lt 20 ]; then scontrol requeue "$SLURM_JOB_ID"; fi ;;
 esac
-exit $status
+exit "$status"

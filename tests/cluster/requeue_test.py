@@ -1,4 +1,4 @@
-"""Runs the documented recipe for preemption under Slurm."""
+"""Runs the documented recipe for preemption, and the batch script of the InfiniBand guide, under Slurm."""
 
 import re
 import subprocess
@@ -13,10 +13,50 @@ pytestmark = [pytest.mark.full, pytest.mark.timeout(900)]
 HOST_COUNT = 2
 EXACT_STEPS = 25  # the default
 RECIPE, SCRIPT = ROOT / "examples/slurm/requeue.sbatch", ROOT / "examples/torch/resumable.py"
+BATCH_SCRIPT = ROOT / "examples/slurm/train.sbatch"
 
 
 def test_guide_shows_the_recipe():
     assert RECIPE.read_text() in (ROOT / "docs/guides/unreliable-machines.md").read_text()
+
+
+@pytest.mark.long_except("error at the start")
+@pytest.mark.parametrize(
+    ("failure", "reaction_to_sigterm", "state", "exit_code"),
+    [
+        ("exit 1", "-", "FAILED", 1),
+        ("kill -KILL $$", "-", "PENDING", None),
+        ("exit 130", "-", "PENDING", None),
+        ("exit 1", "exit 5", "PENDING", None),
+        ("exit 2", "exit 143", "FAILED", 2),
+    ],
+    ids=["error at the start", "killed", "stopped", "lost peer", "interrupted join"],
+)
+def test_batch_script_ends_other_tasks(tmp_path, failure, reaction_to_sigterm, state, exit_code):
+    """Slurm's SIGTERM must not decide whether the job is requeued."""
+    task = f"""
+        if [ "$SLURM_PROCID" = 1 ]; then
+          until grep -q waiting err; do sleep 0.1; done
+          {failure}
+        fi
+        trap '{reaction_to_sigterm}' TERM
+        echo waiting >&2
+        while :; do sleep 0.1; done
+    """
+    options = "--parsable", "--nodes=2", f"--chdir={tmp_path}", "--output=out", "--error=err"
+    job = slurm().run("sbatch", *options, str(BATCH_SCRIPT), "bash", "-c", task).strip()
+
+    def fields():
+        return slurm().run("scontrol", "show", "job", job)
+
+    try:
+        ended = re.compile("JobState=(COMPLETED|FAILED|PENDING Reason=BeginTime)")
+        wait_until(lambda: ended.search(fields()), "the end of the job")
+        assert f"JobState={state}" in fields()
+        assert exit_code is None or f" ExitCode={exit_code}:0" in fields()
+        assert not (tmp_path / "out").read_text()
+    finally:
+        slurm().run("scancel", job, check=False)
 
 
 @pytest.mark.long

@@ -17,6 +17,7 @@ RUN = {
     "built-in trainer": ("docs/guides/infiniband.md", "'n[1-8]' examples/slurm/train.sbatch"),
     "FSDP2 job": ("docs/guides/infiniband.md", "'n[1-8]' examples/slurm/fsdp.sbatch"),
     "elastic job": ("docs/guides/infiniband.md", "sbatch examples/slurm/elastic.sbatch"),
+    "start without torchrun": ("docs/guides/migrating-from-ddp.md", "gossamer.node_group()"),
     "Trainer job": ("docs/guides/frameworks.md", "train.sbatch python with_trainer.py"),
     "with_trainer.py": ("docs/guides/frameworks.md", "# with_trainer.py"),
     "with_accelerate.py": ("docs/guides/frameworks.md", "# with_accelerate.py"),

@@ -57,6 +57,31 @@ for step in gossip.steps(40):
 assert gossip.stats()["rounds"] > 0 and loss < 0.1, loss
 gossip.finish()
 """
+FAIL_BEFORE_JOINING = """
+import os, time
+if os.environ["SLURM_PROCID"] == "3":
+    while not os.path.exists("fail now"):
+        time.sleep(0.1)
+    import absent
+"""
+MIGRATED = """
+from torch.utils.data import DataLoader, DistributedSampler
+torch.manual_seed(0)
+data = torch.randn(1280, 8)
+model = gossamer.GossipDataParallel(torch.nn.Linear(8, 4).to(device), device_ids=[local_rank])
+optimizer = torch.optim.AdamW(model.parameters(), lr=0.05)
+loader = DataLoader(data, batch_size=8, sampler=DistributedSampler(data))
+assert len(loader) == 40 and rank == model.gossip.rank
+for x in loader:
+    x = x.to(local_rank)
+    loss = (model(x) - x[:, :4]).square().mean()
+    optimizer.zero_grad()
+    loss.backward()
+    optimizer.step()
+assert loss < 0.1, loss
+model.finish()
+torch.distributed.destroy_process_group()
+"""
 
 
 @pytest.fixture(autouse=True)
@@ -145,6 +170,26 @@ def test_shared_gpu_is_reported():
     assert used_gpus(log) == ["n1:0", "n1:0", "n2:0", "n2:0"], log
     assert sorted(re.findall(rf"{SHARED} on (n\d)", log)) == ["n1", "n2"], log
     assert log.count("Gloo instead of NCCL") == 2 and "ranks 2 and 3 share a GPU" in log and NCCL not in log
+
+
+@pytest.mark.long
+def test_ddp_script(directory):
+    """The script is written for torchrun, and then changed as the migration guide says."""
+    (directory / "train.py").write_text(script("start without torchrun") + MIGRATED)
+    log = BatchJob(command("README job")).wait()
+    assert_own_gpus(log)
+    assert NCCL in log and "the exact start has ended" in log, log
+
+
+@pytest.mark.long
+def test_task_that_fails_before_joining(directory):
+    """The other tasks already wait in join(). A retry would fail again, so the job must not be requeued."""
+    (directory / "train.py").write_text(FAIL_BEFORE_JOINING + TRAIN)
+    job = BatchJob(command("README job"))
+    job.wait_for_line("rendezvous for 4 peers")
+    (directory / "fail now").touch()
+    assert "No module named 'absent'" in job.wait("FAILED")
+    assert " ExitCode=1:0" in slurm().run("scontrol", "show", "job", job.id), job.log()
 
 
 @pytest.mark.long

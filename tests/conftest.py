@@ -74,6 +74,13 @@ def apply_long_except(cases):
             case.add_marker("long")
 
 
+def check_expected_failures(items):
+    """Without `raises`, an expected failure would also hide a crash, a timeout or a broken test."""
+    for item in items:
+        if any(not mark.kwargs.get("raises") for mark in item.iter_markers("xfail")):
+            raise pytest.UsageError(f"{item.nodeid}: name the expected exception with xfail(raises=...)")
+
+
 def suits_device(item):
     markers = {marker.name for marker in item.iter_markers()}
     if os.environ.get("TEST_DEVICE") == "cuda":
@@ -84,6 +91,7 @@ def suits_device(item):
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config, items):
     """Runs before `-m` selects cases."""
+    check_expected_failures(items)
     for cases in cases_by_test(items, "sampled"):
         apply_sampled(cases)
     for cases in cases_by_test(items, "long_except"):

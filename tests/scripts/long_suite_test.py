@@ -2,6 +2,7 @@
 
 import json
 import re
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -81,3 +82,10 @@ def test_no_test_module_imports_another():
     for path in TEST_FILES:
         imported = re.findall(r"^\s*(?:from|import) ([\w.]+_test)\b", path.read_text(), re.M)
         assert set(imported) <= {path.stem}, f"move what {path} imports into a helper module"
+
+
+def test_plain_pytest_can_import_every_module():
+    """pytest imports a file outside of a package by its name alone, so it cannot collect two of one name."""
+    modules = [path for path in TESTS.rglob("*.py") if not path.with_name("__init__.py").exists()]
+    counts = Counter(path.name for path in modules if path.name not in ("conftest.py", "sitecustomize.py"))
+    assert [name for name, count in counts.items() if count > 1] == []

@@ -136,7 +136,7 @@ const Sets kRealOnly = {{"trainer.device", "cuda"},
 // Keys whose effect a fault-free simulation cannot show, by the file in tests/ that covers them.
 const std::map<std::string, std::set<std::string>> kTestedElsewhere = {
     {"cli/topology_file_test.py", {"topology.allow_disconnected", "control.port"}},
-    {"cluster/launchers_test.py", {"control.interface", "transport.interface"}},
+    {"cluster/real_launchers_test.py", {"control.interface", "transport.interface"}},
     {"cuda/worker_test.cc", {"outer.offload", "transport.gpu_memory"}},
     {"e2e/accuracy_test.cc", {"report.evaluate_every_epochs"}},
     {"e2e/any_command_test.cc", {"timeouts.stop", "membership.restarts", "membership.restart_after"}},

@@ -39,13 +39,18 @@ KNOWN_MISSES = {
 }
 
 
+class CostTooHigh(AssertionError):
+    """The only way in which the known misses may fail."""
+
+
 def generate_cases():
     """The ports take turns, so that each of their values meets every pair of the other factors' values."""
     for numbered in itertools.product(enumerate(FRAGMENTS), enumerate(PEERS), enumerate(KINDS)):
         numbers, values = zip(*numbered, strict=True)
         case = *values, list(CLOSED_SHARES)[sum(numbers) % len(CLOSED_SHARES)]
-        is_known = case in KNOWN_MISSES
-        yield pytest.param(*case, marks=pytest.mark.xfail(is_known, reason=KNOWN_MISSES.get(case, "")))
+        reason = KNOWN_MISSES.get(case)
+        marks = [pytest.mark.xfail(reason=reason, raises=CostTooHigh)] if reason else []
+        yield pytest.param(*case, marks=marks)
 
 
 def seconds_by_step(algorithm, peers, steps, faults, min_peers):
@@ -148,4 +153,5 @@ def test_fault_costs_the_survivors_its_detection_and_twenty_steps(algorithm, pee
     allowed = detection + 20 * usual
     if usual > 1.01 and kind != "suspension":  # the links limit the steps
         allowed += STATE_SECONDS
-    assert lost <= allowed
+    if not lost <= allowed:
+        raise CostTooHigh(f"the survivors lose {lost:.1f} s, but {allowed:.1f} s are allowed")

@@ -77,7 +77,8 @@ def changed_and_fresh(algorithm, key, factor):
 
 LASTING_CHANGES = list(itertools.product(SYNCHRONOUS, ["bandwidth_factor", "compute_factor"], [0.25, 4]))
 OUT_OF_PHASE = pytest.mark.xfail(
-    reason="the fresh run's peers get out of phase on a link that is nearly full, so it doubles once more"
+    reason="the fresh run's peers get out of phase on a link that is nearly full, so it doubles once more",
+    raises=AssertionError,
 )
 
 

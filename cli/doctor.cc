@@ -207,11 +207,11 @@ AdapterChoice worst_adapter_choice(std::vector<Gpu> gpus, const std::string& cla
   return choice;
 }
 
-// Working ports are of no use unless UCX or libfabric can drive them.
+// Working ports are of no use unless a backend can drive them.
 void check_rdma_libraries(Finding& rdma) {
   std::vector<std::string> causes;
-  for (const char* backend : {"ucx", "libfabric"}) {
-    const auto fabric = make_fabric({.kind = backend});
+  for (const std::string& backend : rdma_backends()) {
+    const auto fabric = make_fabric({.backend = backend});
     causes.push_back(fabric ? (*fabric)->tcp_fallback_cause() : fabric.error().message);
     if (causes.back().empty()) return;
   }
@@ -301,10 +301,18 @@ Diagnosis diagnose() {
   if (const auto hidden = environment.find("CUDA_VISIBLE_DEVICES");
       hidden != environment.end() && hidden->second.empty())
     gpus.state = State::missing;  // the user has hidden them, so this is no problem
-  return {{find_build(), find_kernel(), find_cores(), find_cpu_kernels(),
-           find_locked_memory(!rdma.items.empty()), find_open_files(), find_shared_memory(),
-           find_interfaces(), rdma, find_tcp(), find_ucx(), find_libfabric(), driver, gpus,
-           find_cuda_toolkit(), find_nccl()}};
+  std::vector<Finding> findings{find_build(),
+                                find_kernel(),
+                                find_cores(),
+                                find_cpu_kernels(),
+                                find_locked_memory(!rdma.items.empty()),
+                                find_open_files(),
+                                find_shared_memory(),
+                                find_interfaces(),
+                                rdma};
+  for (const TransportBackend& backend : transport_backends()) findings.push_back(find_backend(backend));
+  findings.insert(findings.end(), {driver, gpus, find_cuda_toolkit(), find_nccl()});
+  return {std::move(findings)};
 }
 
 Environment config_variables(const Environment& environment) {

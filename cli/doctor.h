@@ -15,6 +15,8 @@
 
 namespace gossamer {
 
+struct TransportBackend;  // transports/factory/transports.h
+
 struct Finding {
   enum class State {
     found,
@@ -51,9 +53,7 @@ Finding find_rdma(const std::vector<Gpu>& gpus, const std::string& classes = "/s
                   const std::string& devices = "/dev");
 
 // Checks that load libraries (doctor_libraries.cc).
-Finding find_tcp();
-Finding find_ucx();
-Finding find_libfabric();
+Finding find_backend(const TransportBackend& backend);
 Finding find_cuda_driver(std::vector<Gpu>* gpus);
 Finding find_cuda_toolkit();
 Finding find_nccl();

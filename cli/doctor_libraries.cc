@@ -18,8 +18,8 @@
 #include "kernels/cuda/cuda.h"
 #include "runtime/config/launch_info.h"
 #include "transports/device_memory.h"
+#include "transports/factory/transports.h"
 #include "transports/libfabric/ofi.h"
-#include "transports/tcp/tcp.h"
 #include "transports/ucx/ucx.h"
 
 namespace gossamer {
@@ -62,27 +62,17 @@ Result<> test_kernels(int gpu) {
                                               round.error().message, kBrokenGpuRemedy));
 }
 
-}  // namespace
-
-Finding find_tcp() {
-  const auto fabric = make_tcp({.key = "any"});
-  if (!fabric)
-    return {
-        .name = "TCP", .state = State::problem, .detail = "unavailable", .remedy = fabric.error().message};
-  return {.name = "TCP", .detail = "built in, with TLS 1.3; the default without RDMA"};
-}
-
-Finding find_ucx() {
+Finding find_ucx(const TransportBackend& backend) {
   const auto path = load_ucx();
   if (!path)
-    return {.name = "UCX",
+    return {.name = std::string(backend.title),
             .state = State::missing,
-            .detail = "needed only for RDMA and direct GPU transfers",
+            .detail = std::string(backend.summary),
             .remedy = path.error().message};
   const auto [transports, has_verbs] = ucx_resources();
   const bool supports_cuda = ucx_supports_cuda();
   Finding finding{
-      .name = "UCX",
+      .name = std::string(backend.title),
       .detail =
           fmt::format("{} ({}{}), host memory{}", ucx_version(), *path,
                       has_verbs ? "" : ", no InfiniBand support", supports_cuda ? " and CUDA memory" : ""),
@@ -103,15 +93,17 @@ Finding find_ucx() {
   return finding;
 }
 
-Finding find_libfabric() {
+Finding find_libfabric(const TransportBackend& backend) {
   if (ofi_version().empty())
-    return {.name = "libfabric",
+    return {.name = std::string(backend.title),
             .state = State::missing,
             .detail = "not installed, or not included in this build",
             .remedy =
                 "for fabrics that UCX does not support, install libfabric 1.17 or later (libfabric1); a "
                 "build from source also needs its headers (libfabric-dev)"};
-  Finding finding{.name = "libfabric", .detail = ofi_version() + ", host memory", .items = ofi_providers()};
+  Finding finding{.name = std::string(backend.title),
+                  .detail = ofi_version() + ", host memory",
+                  .items = ofi_providers()};
   // GPU memory support depends on how libfabric was built, and only registering memory reveals it.
   if (const auto device = make_cuda_memory()) {
     const auto direct = make_ofi({.device = {*device, DevicePath::direct}});
@@ -129,6 +121,22 @@ Finding find_libfabric() {
         "no provider supports reliable datagrams (FI_EP_RDM) on this machine; `fi_info -l` lists the "
         "providers";
   }
+  return finding;
+}
+
+}  // namespace
+
+Finding find_backend(const TransportBackend& backend) {
+  // These libraries can also list their versions, devices and plugins.
+  if (backend.name == "ucx") return find_ucx(backend);
+  if (backend.name == "libfabric") return find_libfabric(backend);
+
+  Finding finding{.name = std::string(backend.title), .detail = std::string(backend.summary)};
+  const auto fabric = backend.make({.tcp = {.key = "any"}});
+  if (fabric) return finding;
+  finding.state = fabric.error().code == Errc::unsupported ? State::missing : State::problem;
+  finding.detail = "unavailable";
+  finding.remedy = fabric.error().message;
   return finding;
 }
 

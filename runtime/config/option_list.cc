@@ -13,6 +13,7 @@
 #include "runtime/options/presets.h"
 #include "topologies/family.h"
 #include "topologies/topology_file.h"
+#include "transports/factory/transports.h"
 
 namespace gossamer {
 namespace {
@@ -155,6 +156,13 @@ OptionValue balance_value(ExchangeOptions& run) {
           [&run] {
             return run.balance.enabled() || !shares_of(run.topology).empty() ? to_yaml(run.balance) : "";
           }};
+}
+
+OptionValue backend_value(std::string& field) {
+  std::vector<std::pair<std::string_view, std::string>> choices{{"auto", "auto"}};
+  for (const TransportBackend& backend : transport_backends())
+    choices.emplace_back(backend.name, backend.name);
+  return choice(field, std::move(choices));
 }
 
 void add_run(RunConfig& run, Options& options) {
@@ -615,7 +623,7 @@ void add_process(RunConfig& run, Options& options) {
   MembershipOptions& membership = run.membership;
   const Condition elastic = when("membership.mode", "elastic");
   options.add(
-      "transport.backend", choice(transport.backend, {"auto", "tcp", "ucx", "libfabric"}),
+      "transport.backend", backend_value(transport.backend),
       "`auto` selects `ucx` or `libfabric` if all hosts have RDMA, and otherwise the built-in, encrypted "
       "`tcp` (see [transports](../reference/transports.md))",
       {real});

@@ -3,9 +3,7 @@
 #include <fmt/ranges.h>
 
 #include <algorithm>
-#include <array>
 #include <cstdlib>
-#include <filesystem>
 #include <mutex>
 #include <set>
 #include <thread>
@@ -26,9 +24,9 @@
 #include "runtime/session/partial_start.h"
 #include "runtime/session/process_discovery.h"
 #include "runtime/session/session.h"
-#include "transports/common/wire.h"
 #include "transports/factory/transports.h"
 #include "transports/gpu_affinity.h"
+#include "transports/ucx/ucx.h"
 
 namespace gossamer {
 namespace {
@@ -45,11 +43,6 @@ bool uses_library_selection(const TransportOptions& transport) {
   const auto rdma = [&](std::string_view name) { return tls.find(name) != std::string::npos; };
   return std::getenv("UCX_NET_DEVICES") || std::getenv("FI_TCP_IFACE") || rdma("ib") || rdma("rc") ||
          rdma("ud") || rdma("dc") || (!provider.empty() && provider.find("tcp") == std::string::npos);
-}
-
-bool has_slingshot() {
-  std::error_code error;
-  return !std::filesystem::is_empty("/sys/class/cxi", error) && !error;
 }
 
 bool has_rdma_adapter() { return !rdma_devices().empty(); }
@@ -245,20 +238,19 @@ std::string rdma_failure_of(const Result<std::unique_ptr<Fabric>>& made) {
 
 // Narrows the RDMA adapters that the user allows down to this GPU's share of the closest ones.
 Result<std::unique_ptr<Fabric>> make_fabric_near(int gpu, const FabricOptions& fabric, Log& log) {
-  const bool is_ucx = fabric.kind == "ucx";
-  if (!is_ucx && fabric.kind != "libfabric") return make_fabric(fabric);
-  // Unlike the other two variables, this one names a network interface and not RDMA adapters.
-  if (!is_ucx && std::getenv("FI_VERBS_IFACE")) {
+  const TransportBackend* backend = find_transport_backend(fabric.backend);
+  if (backend == nullptr || !backend->uses_rdma) return make_fabric(fabric);
+  // Unlike TransportBackend::adapter_variable, this one names a network interface and not RDMA adapters.
+  if (backend->name == "libfabric" && std::getenv("FI_VERBS_IFACE")) {
     log.warn(
         "FI_VERBS_IFACE keeps GPU {} from choosing its closest adapters; unset it, and list the adapters in "
         "transport.interface",
         gpu);
     return make_fabric(fabric);
   }
-  const char* const libfabric_variable = has_slingshot() ? "FI_CXI_DEVICE_NAME" : "FI_EFA_IFACE";
-  const char* const variable = std::getenv(is_ucx ? "UCX_NET_DEVICES" : libfabric_variable);
-  std::string allowed = fabric.ucx.interface;
-  if (allowed.empty() && variable) allowed = variable;
+  std::string allowed = fabric.interface;
+  if (allowed.empty() && backend->adapter_variable != nullptr)
+    allowed = value_of(process_environment(), backend->adapter_variable());
   GOSSAMER_TRY_ASSIGN(const auto context, cuda::PrimaryContext::open(gpu));
   const std::size_t position = local_rank(process_environment()).value_or(static_cast<std::size_t>(gpu));
   AdapterChoice choice =
@@ -266,26 +258,16 @@ Result<std::unique_ptr<Fabric>> make_fabric_near(int gpu, const FabricOptions& f
   if (choice.ports.empty()) return make_fabric(fabric);
   if (!choice.doubt.empty() && position == 0) log.warn("{}", choice.doubt);
   FabricOptions near = fabric;
-  near.ucx.interface = fmt::format("{}", fmt::join(choice.ports, ","));
-  std::vector<std::string> adapters;
-  for (const std::string& port : choice.ports)
-    if (adapters.size() < wire::kRailsMax) adapters.push_back(port.substr(0, port.find(':')));
-  near.ofi.interface = fmt::format("{}", fmt::join(adapters, ","));
+  near.adapter_ports = choice.ports;
   auto made = make_fabric(near);
   if (const std::string cause = rdma_failure_of(made); !cause.empty()) {
     made = make_fabric(fabric);
     if (!made || !(*made)->tcp_fallback_cause().empty()) return made;  // see TransportLog
     choice.warning = fmt::format("GPU {} cannot use its closest adapters ({}), so {} chooses others: {}",
-                                 context.pci_bus_id(), near.ucx.interface, fabric.kind, cause);
+                                 context.pci_bus_id(), fmt::join(choice.ports, ","), fabric.backend, cause);
   }
   if (!choice.warning.empty()) log.warn("{}", choice.warning);
   return made;
-}
-
-// The backends that can use RDMA, best first. libfabric is the native library of EFA and Slingshot.
-std::array<const char*, 2> rdma_backends() {
-  if (has_efa() || has_slingshot()) return {"libfabric", "ucx"};
-  return {"ucx", "libfabric"};
 }
 
 // Resolves `auto` to tcp, unless another option needs a network library.
@@ -321,7 +303,10 @@ Result<> check_ports_of_invited_job(const SessionOptions& options) {
   }
 
   const std::string backend = backend_of(options);
-  if (backend == "tcp" || value_of(environment, kInvitedVariable) == kAllowsUnencrypted) return {};
+  const TransportBackend* registered = find_transport_backend(backend);
+  if ((registered != nullptr && registered->is_secure) ||
+      value_of(environment, kInvitedVariable) == kAllowsUnencrypted)
+    return {};
   return fail(Errc::invalid_argument,
               fmt::format("the transport settings select {}, which does not encrypt models and opens ports "
                           "without a key; remove those settings and any GOSSAMER_TRANSPORT_* variables or, "
@@ -340,14 +325,15 @@ bool spans_sites(const SessionOptions& options) {
 // Returns the backend that `auto` prefers to tcp, or an empty string. If RDMA is unusable, sets the reason in
 // `fabric.tcp`.
 std::string preferred_backend(const SessionOptions& options, FabricOptions& fabric) {
-  if (options.exchange.transport.backend != "auto" || fabric.kind != "tcp" || spans_sites(options)) return {};
+  if (options.exchange.transport.backend != "auto" || fabric.backend != "tcp" || spans_sites(options))
+    return {};
   if (!single_host_address(options).empty())
     return options.device && ucx_supports_cuda() ? "ucx" : "";  // for CUDA IPC
   if (!has_rdma_adapter()) return {};
   std::string causes;
-  for (const char* backend : rdma_backends()) {
+  for (const std::string& backend : rdma_backends()) {
     FabricOptions candidate = fabric;
-    candidate.kind = backend;
+    candidate.backend = backend;
     const std::string cause = rdma_failure_of(make_fabric(candidate));
     if (cause.empty()) {
       fabric.tcp.fallback_cause =
@@ -359,7 +345,7 @@ std::string preferred_backend(const SessionOptions& options, FabricOptions& fabr
     causes += cause;
     // libfabric would use adapters that the site has excluded.
     if (const char* devices = std::getenv("UCX_NET_DEVICES");
-        devices && candidate.kind == "ucx" && std::string_view(devices) != "all")
+        devices && candidate.backend == "ucx" && std::string_view(devices) != "all")
       break;
   }
   fabric.tcp.fallback_cause = causes;
@@ -406,11 +392,8 @@ Result<> add_fabrics(const SessionOptions& options, FabricOptions fabric, const 
   const DeviceScope scope(device);  // probing a backend also initializes its CUDA support
   const auto make = [&](const std::string& backend) {
     FabricOptions selected = fabric;
-    selected.kind = backend;
-    selected.tcp.device = device;
-    selected.ucx.device = device;
-    selected.ofi.device = device;
-    selected.loopback.device = device;
+    selected.backend = backend;
+    selected.device = device;
     if (!device.memory) return make_fabric(selected);
     return make_fabric_near(device.memory->device(), selected, log_of(options));
   };
@@ -423,7 +406,7 @@ Result<> add_fabrics(const SessionOptions& options, FabricOptions fabric, const 
       world.preferred_fabric = std::move(made);
   }
   if (!world.fabric) {
-    GOSSAMER_TRY_ASSIGN(world.fabric, make(fabric.kind));
+    GOSSAMER_TRY_ASSIGN(world.fabric, make(fabric.backend));
   }
   const Fabric& best = world.preferred_fabric ? *world.preferred_fabric : *world.fabric;
   log_of(options).debug("transport: {}", best.description());
@@ -486,10 +469,10 @@ Result<SessionWorld> make_world(const SessionOptions& options, const Layout& lay
     else if (exchange.transport.gpu_memory != "direct")
       device.path = DevicePath::automatic;
   }
-  FabricOptions fabric{.kind = backend_of(options),
-                       .ucx = {.tls = tls, .interface = interface},
-                       .ofi = {.provider = exchange.transport.provider, .interface = interface},
-                       .loopback = {},
+  FabricOptions fabric{.backend = backend_of(options),
+                       .interface = interface,
+                       .ucx_tls = tls,
+                       .provider = exchange.transport.provider,
                        .hub = options.hub};
   ControlOptions control_plane = rendezvous_options(options, layout, std::move(key));
   control_plane.data_port = std::make_shared<SharedPort>();

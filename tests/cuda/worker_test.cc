@@ -15,7 +15,8 @@
 #include "runtime/worker/jobs/script.h"
 #include "tests/base/timeout_scale.h"
 #include "tests/cuda/fake_cuda.h"
-#include "transports/factory/transports.h"
+#include "transports/libfabric/ofi.h"
+#include "transports/ucx/ucx.h"
 
 namespace gossamer::testing::worker_test {
 namespace {

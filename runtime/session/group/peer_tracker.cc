@@ -16,6 +16,7 @@
 #include "runtime/session/data_plane/handshake.h"
 #include "runtime/session/group/failure_report.h"
 #include "runtime/session/group/watchdog.h"
+#include "transports/factory/transports.h"
 
 namespace gossamer {
 namespace {
@@ -489,7 +490,8 @@ Result<> PeerTracker::handle_outages() {
     if (elastic_) elastic_->set_reachable(outage.peer, outage.incarnation, outage.restored);
     if (outage.restored) continue;
     std::string problem = "cannot restore " + details + ", although the peer is running; ";
-    if (world_.fabric->name() == "ucx" || world_.fabric->name() == "libfabric")
+    if (const TransportBackend* backend = find_transport_backend(world_.fabric->name());
+        backend && backend->uses_rdma)
       problem += "set transport.backend to tcp if the hosts are in different clusters; ";
     if (!elastic_)
       return fail(is_elastic() ? Errc::evicted : Errc::peer_gone,

@@ -3,7 +3,11 @@
 
 #include <gtest/gtest.h>
 
+#include <algorithm>
+
+#include "runtime/config/run_config.h"
 #include "tests/runtime/control/fixture.h"
+#include "transports/factory/transports.h"
 #include "transports/loopback.h"
 #include "transports/tcp/tcp.h"
 
@@ -80,6 +84,29 @@ TEST_F(FabricSelection, RejectsDifferentBackends) {
   const auto selected = select_fabric(worlds_[0], roster_, nullptr);
   ASSERT_FALSE(selected);
   EXPECT_EQ(selected.error().code, Errc::version);
+}
+
+TEST(TransportRegistry, EachBackendIsASettingAndNamesItsFabrics) {
+  for (const TransportBackend& backend : transport_backends()) {
+    const std::string name(backend.name);
+    const auto run = parse_run_config(
+        "", "run.yaml",
+        {.sets = {{"transport.backend", name}}, .environment = Environment(), .external_loop = true});
+    ASSERT_TRUE(run) << run.error().message;
+    const auto fabric = make_fabric({.backend = run->transport.backend, .interface = "lo"});
+    if (fabric)
+      EXPECT_EQ((*fabric)->name(), name);
+    else
+      EXPECT_EQ(fabric.error().code, Errc::unsupported) << fabric.error().message;
+    EXPECT_EQ(std::ranges::count(rdma_backends(), name), backend.uses_rdma ? 1 : 0) << name;
+  }
+}
+
+TEST(TransportRegistry, UnknownNameListsTheBackends) {
+  const auto fabric = make_fabric({.backend = "tpc"});
+  ASSERT_FALSE(fabric);
+  for (const TransportBackend& backend : transport_backends())
+    EXPECT_NE(fabric.error().message.find(backend.name), std::string::npos) << fabric.error().message;
 }
 
 }  // namespace

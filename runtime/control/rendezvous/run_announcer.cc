@@ -15,11 +15,18 @@ RunAnnouncer::RunAnnouncer(boost::asio::io_context& io, const ControlOptions& op
     if (auto address = parse_host_port(text)) targets_.push_back({std::move(*address)});
 }
 
-// Whether the rendezvous address, which has this port, is known to be in other hands.
-bool RunAnnouncer::has_owner(std::uint16_t port) const {
-  // A host can have many addresses, so the port identifies rank 0 as the owner. Any other rank with this port
-  // may be on another host. If it does own the address, it ignores the announcement.
-  if (members_.alive(0) && !members_[0].outbound_only() && members_[0].control_port() == port) return true;
+// Whether the rendezvous address is known to be taken. If a member has it after all, that one ignores the
+// announcement.
+bool RunAnnouncer::has_owner(const Tcp::endpoint& rendezvous) const {
+  const std::uint16_t port = rendezvous.port();
+  // The port alone does not tell: other hosts may use the same number, and the processes of one host may
+  // share it. The address then leads to whichever of them has the first slot.
+  const wire::Member& first = members_[0];
+  if (members_.alive(0) && !first.outbound_only() && first.control_port() == port &&
+      first.place().slot() <= 1) {
+    const IpAddress address = unmap_v4(rendezvous.address());
+    if (first.address() == address.to_string() || (members_.self() == 0 && is_local(address))) return true;
+  }
   // If the owner has left at the end of the run, the address belongs to its script's next run.
   for (PeerId rank = 0; rank < members_.size(); ++rank)
     if (members_.ends_run(rank) && members_[rank].control_port() == port) return true;
@@ -31,7 +38,7 @@ void RunAnnouncer::tick(const std::optional<Tcp::endpoint>& rendezvous) {
   if (members_.local().outbound_only() && !members_.run_is_ending()) {
     // Then no member accepts connections, so a process at any address depends on being called.
     for (Target& target : targets_) call(target, target.address);
-  } else if (rendezvous && !has_owner(rendezvous->port())) {
+  } else if (rendezvous && !has_owner(*rendezvous)) {
     call(targets_.front(), {rendezvous->address().to_string(), rendezvous->port()});
   }
 }

@@ -39,7 +39,7 @@ class RunAnnouncer final : private ControlLink::Handler {
   void on_frame(ControlLink& link, wire::Frame& frame, std::string& payload) override;
   void on_closed(ControlLink& link, ControlLink::CloseReason) override { release(link); }
 
-  bool has_owner(std::uint16_t port) const;
+  bool has_owner(const Tcp::endpoint& rendezvous) const;
   void call(Target& target, const HostPort& address);
   void release(const ControlLink& link);
 

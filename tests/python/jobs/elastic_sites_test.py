@@ -43,8 +43,12 @@ class Sites:
         self.launchers = {}
         Path("train.py").write_text(SCRIPT)
 
+    def share_port(self):
+        """Makes the machines processes of the first one."""
+        self._ports = dict.fromkeys(self._ports, self._ports["a"])
+
     def start(self, names, flags, rank=None):
-        addresses = ",".join(f"127.0.0.1:{port}" for port in self._ports.values())
+        addresses = ",".join(f"127.0.0.1:{port}" for port in dict.fromkeys(self._ports.values()))
         for name in names:
             Path(name).mkdir(exist_ok=True)
             variables = {
@@ -246,3 +250,21 @@ def test_stop_without_a_job_fails_and_leaves_nothing(tmp_path):
     result = stop(tmp_path)
     assert result.returncode == 3 and "no peer of an elastic job" in result.stderr
     assert not list(tmp_path.iterdir())
+
+
+def test_peer_that_has_the_address_returns_although_rank_0_shares_its_port(sites, monkeypatch):
+    """Rank 1 is the first to listen, so the invitation's address leads to it."""
+    monkeypatch.setenv("GOSSAMER_LOG", "debug")
+    sites.share_port()
+    sites.start("b", "--peers 3", rank=1)
+    sites.expect("b", "control: rendezvous for 3 peers", since=0)
+    sites.start("a", "--peers 3")
+    sites.start("c", "--peers 3", rank=2)
+    sites.expect("b", "of [0, 1, 2]")
+    sites.launchers["b"].terminate()
+    assert sites.exit_codes("b") == [130]
+
+    sites.start("b", "--peers 3", rank=1)
+    sites.expect("b", "of [0, 1, 2]")
+    Path("done").touch()
+    assert sites.exit_codes("abc") == [0, 0, 0]

@@ -154,6 +154,9 @@ void bind_end(nb::class_<PythonWorker>& type) {
   type.def_prop_ro(
       "stops_alone", [](PythonWorker& self) { return self.script().worker->stops_alone(); },
       "Whether a stop has interrupted this process at a point that the others of its node do not know.");
+  type.def_prop_ro(
+      "is_out_of_step", [](PythonWorker& self) { return self.script().worker->is_out_of_step(); },
+      "Whether peers with ``balance`` have reached a collective in different steps.");
   type.def("finish", &finish, "lr"_a, "ending"_a, "saves_replicas"_a,
            nb::sig("def finish(self, lr: float, ending: gossamer._runtime.peer.Ending, "
                    "saves_replicas: bool) -> None"),

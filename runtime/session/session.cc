@@ -113,6 +113,7 @@ Result<> ExchangeSession::connect() {
   GOSSAMER_TRY(topology_->check_function());
   GOSSAMER_TRY(peers_->rendezvous());
   calls_->set_rank(group_->rank(), group_->size());
+  calls_->set_balanced(options_.exchange.balance.enabled());
   NetworkFacts& network = options_.exchange.network;
   if (peers_->roster().shares_hosts) network.shares_hosts = true;
   network.bandwidth_delay =

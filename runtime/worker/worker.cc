@@ -638,6 +638,8 @@ void Worker::keep_weights_on_stop(WeightsOnStop weights) {
 
 bool Worker::stops_alone() const { return saver_->attached() && saver_->coordinator().stops_alone(); }
 
+bool Worker::is_out_of_step() const { return finalizer_->is_out_of_step(); }
+
 Result<FinalModel> Worker::finish(const FinishOptions& options) {
   Result<FinalModel> model = finalizer_->finish(options);
   if (!model) return Failure(saver_->with_way_back(model.error()));

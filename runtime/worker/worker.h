@@ -353,6 +353,10 @@ class Worker {
   void keep_weights_on_stop(WeightsOnStop weights);
   // Returns whether a stop has interrupted this process at a point that the others of its node do not know.
   bool stops_alone() const;
+  // Returns whether a call has failed because peers with `balance` have reached a collective in different
+  // steps. A program that counts its batches may train for a long time before that happens, and its state is
+  // intact. abort() therefore saves as after a stop request.
+  bool is_out_of_step() const;
 
   // Collective; call it after the last step. Keeps exchanging until all peers have finished, computes the
   // final model, and writes the report. The final model is normally the average of the members' models. With

@@ -298,6 +298,60 @@ def test_accelerate_rejects_a_loop_that_assumes_equal_counts(loop):
         launch(lambda: accumulate(loop, gathers=loop == "gathering"))
 
 
+def gather_after_every_48th_batch(settings, collective, has_checkpoints):
+    """Under DDP, that is always the end of a step. With these shares, it is that of step 8 or 24."""
+    settings = {"balance": [3, 1], "timeouts": {"stall": "200 ms"}, **settings}
+    if has_checkpoints:
+        settings["checkpoint_dir"] = "checkpoints"
+    accelerator = GossipAccelerator(cpu=True, gradient_accumulation_steps=NOMINAL, gossip=settings)
+    module = Model()
+    model, optimizer, loader = accelerator.prepare(
+        module, torch.optim.SGD(module.parameters(), LR), DataLoader(DATA * 10, BATCH)
+    )
+    batches = loader
+    if has_checkpoints:
+        batches = (batch for _, epoch in accelerator.gossip.epochs(loader, 1) for batch in epoch)
+    for count, batch in enumerate(batches, 1):
+        with accelerator.accumulate(model):
+            loss = model(**batch)["loss"]
+            accelerator.backward(loss)
+            optimizer.step()
+            optimizer.zero_grad()
+        if count % 48 == 0:
+            COLLECTIVES[collective](accelerator, loss.detach())
+    accelerator.end_training()
+
+
+COLLECTIVES = {
+    "gather": lambda accelerator, loss: accelerator.gather(loss),
+    "wait": lambda accelerator, _: accelerator.wait_for_everyone(),
+    "torch": lambda _, loss: torch.distributed.all_reduce(loss),
+    "save": lambda accelerator, _: accelerator.save_state("state"),
+    "gossamer": lambda accelerator, loss: accelerator.gossip.all_reduce(loss),
+}
+
+
+@pytest.mark.long_except("gather-gossip-False", "torch-exact-True")
+@pytest.mark.parametrize("has_checkpoints", [False, True])
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {},
+        {"exact_steps": 2},
+        {"algorithm": "choco-sgd", "preset": "tuned", "exact_steps": 2},
+        {"algorithm": "all-reduce"},
+    ],
+    ids=["exact", "gossip", "choco-sgd", "all-reduce"],
+)
+@pytest.mark.parametrize("collective", COLLECTIVES)
+def test_collective_in_different_steps_fails_and_saves(collective, settings, has_checkpoints):
+    if collective == "save" and settings.get("algorithm") == "all-reduce":
+        collective = "wait"  # as under DDP, that save_state() does not communicate
+    with pytest.raises(gossamer.Error, match="With balance, the peers take different numbers of batches"):
+        launch(lambda: gather_after_every_48th_batch(settings, collective, has_checkpoints))
+    assert list(Path().glob("checkpoints/*/manifest*.json" if has_checkpoints else "out/model-*-step-*"))
+
+
 def test_lightning_rejects_balance(tmp_path):
     with pytest.raises(gossamer.Error, match="balance is not supported here, because Lightning"):
         run(Job("lightning", tmp_path, {"balance": "auto"}, accumulation=NOMINAL))

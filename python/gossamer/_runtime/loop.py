@@ -291,7 +291,8 @@ class ExplicitLoop:
                 lost = peer.find_lost_peer(error)
             peer.abort(lost or error)
             saved = peer.saved_for_exit
-            if self._has_framework_loop and (peer.has_stopped or isinstance(peer.failure, PeerLostError)):
+            is_intact = peer.has_stopped or peer.was_out_of_step or isinstance(peer.failure, PeerLostError)
+            if self._has_framework_loop and is_intact:
                 saved = save() or saved
             if peer.has_stopped:
                 code = exit_code(ErrorCode.INTERRUPTED, saved)

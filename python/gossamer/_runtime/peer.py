@@ -290,6 +290,7 @@ class WorkerHandle:
         aborting: Whether ``abort()`` has been called.
         failure: The error that ``abort()`` has reported.
         has_stopped: Whether that error means that this peer or another one has stopped on request.
+        was_out_of_step: Whether it means that balanced peers made a collective call in different steps.
         saved_for_exit: Whether ``abort()`` has left a checkpoint from which the job can resume.
         loss_remedy: Added to a PeerLostError if this peer has no checkpoint directory to save to.
         mismatch_remedies: For the names in ``calling()``: what to add to an error that mentions the call,
@@ -318,6 +319,7 @@ class WorkerHandle:
         self._node = node
         self._has_caller = False
         self.has_stopped = False
+        self.was_out_of_step = False
         self.saved_for_exit = False
         self._is_interrupted = False
         self._pid = os.getpid()
@@ -387,7 +389,9 @@ class WorkerHandle:
         if self._node and self.active and isinstance(error, PeerLostError):
             error.args = (f"{error} ({self._node.describe_peers()})",)
         unsaved = self.loss_remedy and self.active and not self.checkpointer.directory
-        if not (recoverable and isinstance(error, RECOVERABLE)):
+        if not (recoverable and isinstance(error, RECOVERABLE)) or (
+            self.active and self.worker.is_out_of_step
+        ):
             self.abort(error)
         if self.has_stopped and isinstance(error, Error):
             raise SystemExit(exit_code(ErrorCode.INTERRUPTED, self.saved_for_exit)) from error
@@ -543,6 +547,7 @@ class WorkerHandle:
             return
         self._begin_leaving()
         self.aborting, self.failure = True, error
+        self.was_out_of_step = self.worker.is_out_of_step
         try:
             if self._node and self._node.other_has_stopped:
                 self.worker.request_stop()

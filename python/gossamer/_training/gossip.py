@@ -44,6 +44,7 @@ from .._state.replica import ModelReplica
 from .._state.state import Stateful, StatePart, TrainingState
 from .buffers import BufferSync
 from .evaluation import EvaluationFunction
+from .foreign_collectives import checking_collectives
 from .losses import to_float
 from .steps import StepBoundaries
 
@@ -280,6 +281,8 @@ class Gossip:
             self._start(init_sync)
             if self._keeps_weights:
                 self._keep_weights_on_stop(self.output_dir)
+            if self._peer.worker.balanced():
+                self._peer.cleanup.enter_context(checking_collectives(comm))
 
     def _describe_run(self) -> None:
         """Sets the public attributes that tell the script its place in the run."""

@@ -169,12 +169,26 @@ Result<> CallChecker::check() {
                         .label = call->label()};
   }
   for (const auto& [peer, call] : announced_)
-    if (const std::string conflict = describe_conflict(call); !conflict.empty())
-      return fail(Errc::invalid_argument,
-                  fmt::format("peer {} called {} at step {}, but this peer {}; all peers must make the same "
-                              "collective calls at the same step. {}",
-                              peer, call.label, call.position.step, conflict, advice_for_conflicts()));
+    if (const std::string conflict = describe_conflict(call); !conflict.empty()) {
+      std::string description = fmt::format(
+          "peer {} called {} at step {}, but this peer {}; all peers must make the same collective calls at "
+          "the "
+          "same step",
+          peer, call.label, call.position.step, conflict);
+      if (!balanced_) description += fmt::format(". {}", advice_for_conflicts());
+      return report_mismatch(std::move(description));
+    }
   return {};
+}
+
+Failure CallChecker::report_mismatch(std::string description) {
+  has_mismatch_ = true;
+  if (balanced_ && position_.has_started())
+    description +=
+        ". With balance, the peers take different numbers of batches in a step, so a count of batches "
+        "differs "
+        "between them. Choose the moment of a collective call by the step number, such as gossip.step";
+  return fail(Errc::invalid_argument, std::move(description));
 }
 
 }  // namespace gossamer

@@ -71,6 +71,12 @@ class CallChecker {
   }
   // Call while blocked. Errors: invalid_argument for a mismatch; corrupt for a malformed message.
   Result<> check();
+  // Records that the peers have made different calls, and returns the error with that description.
+  Failure report_mismatch(std::string description);
+  // Whether check() or a collective has done so.
+  bool has_mismatch() const { return has_mismatch_; }
+  // Declares that the peers take different numbers of micro-batches, which is then the likely cause of that.
+  void set_balanced(bool balanced) { balanced_ = balanced; }
 
   // Record this peer's choices for check() to compare.
   void record_graph(Round round, std::uint64_t hash);
@@ -104,6 +110,8 @@ class CallChecker {
   std::uint64_t count_ = 0;
   std::string caller_;
   bool active_ = false;
+  bool balanced_ = false;
+  bool has_mismatch_ = false;
   std::map<PeerId, Call> announced_;
   std::map<PeerId, CallId> blocked_;  // the latest call of each peer at the time when it waited for this one
   CallId could_reply_;                // the latest call in or after which this peer could reply

@@ -128,7 +128,9 @@ Result<std::string> Collectives::all_reduce(std::string_view value, const Reduce
     peers_.flush_all_reduce();
     return reduction.result().has_value();
   }));
-  return decode_outcome(*reduction.result());
+  Result<std::string> outcome = decode_outcome(*reduction.result());
+  if (outcome || outcome.error().code != Errc::invalid_argument) return outcome;
+  return calls_.report_mismatch(outcome.error().message);
 }
 
 // Runs on the coordinator. Checks that all peers are in the same call, and reduces their values.

@@ -25,7 +25,7 @@ class Collectives {
  public:
   // The references must outlive this object. See SessionWorld for `size_multiplier`.
   Collectives(const SessionPosition& position, DataPlane& data, PeerTracker& peers, WaitLoop& wait,
-              const CallChecker& calls, double size_multiplier)
+              CallChecker& calls, double size_multiplier)
       : position_(position),
         data_(data),
         peers_(peers),
@@ -124,7 +124,7 @@ class Collectives {
   DataPlane& data_;
   PeerTracker& peers_;
   WaitLoop& wait_;
-  const CallChecker& calls_;
+  CallChecker& calls_;
   const double size_multiplier_;
   std::vector<PeerId> order_;
   // The numbers of the latest average that all peers took part in, and of the latest speculative one. They

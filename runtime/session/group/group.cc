@@ -204,6 +204,8 @@ Result<> Group::require_fixed(std::string_view operation, Errc code) const {
               fmt::format("{} is not supported in an elastic run; use membership.mode: fixed", operation));
 }
 
+bool Group::has_mismatched_calls() const { return calls_.has_mismatch(); }
+
 bool Group::ended_by_divergence() const {
   const auto turn = peers_.exclude_background();
   return peers_.ended_by_divergence();

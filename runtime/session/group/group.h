@@ -85,6 +85,8 @@ class Group {
   Result<> leave_if_run_missed();
   // Whether the run has failed because the training of another peer has diverged.
   bool ended_by_divergence() const;
+  // Whether a call has failed because the peers have made different collective calls.
+  bool has_mismatched_calls() const;
 
   bool member(PeerId peer) const;  // whether the peer is currently a member
   std::vector<PeerId> members() const;

@@ -381,6 +381,10 @@ void Finalizer::report_saved_stop() const {
 }
 
 // Whether a process that fails with `error` should try to save an emergency checkpoint.
+bool Finalizer::is_out_of_step() const {
+  return env_.config.balance.enabled() && connection_.is_open() && connection_.group().has_mismatched_calls();
+}
+
 bool Finalizer::saves_after(const Error& error) const {
   // An elastic node gets this error when it has lost a process. The other members would then wait for a
   // checkpoint that lacks the shard of that process.
@@ -388,6 +392,7 @@ bool Finalizer::saves_after(const Error& error) const {
   if (life_.finished()) return true;
   // An asynchronous peer has not saved at the end of its loop.
   if (env_.config.synchronization.mode == Synchronization::async && checkpoints_.is_after_loop()) return true;
+  if (is_out_of_step()) return true;
   // If the cause lies with other peers, the state of this one is intact.
   if (is_secondary_failure(error.code) || error.code == Errc::evicted) return true;
   // A stop request has interrupted a call before the final checkpoint was saved.
@@ -465,7 +470,7 @@ Error Finalizer::abort(const Error& cause) {
   if (saves_after(error) && !needs_common_checkpoint) saver_.save_emergency();
   // Whatever has failed during a stop, such as a collective of another library, the weights are worth
   // keeping.
-  if (life_.stop_requested() || saver_.coordinator().stops_alone()) save_weights();
+  if (life_.stop_requested() || saver_.coordinator().stops_alone() || is_out_of_step()) save_weights();
   if (error.code == Errc::interrupted && life_.stage() != PeerStage::left) report_saved_stop();
 
   // The members count the failures of their program. Those of another job's program must not add to that.

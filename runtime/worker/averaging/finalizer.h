@@ -51,6 +51,7 @@ class Finalizer {
   Result<> leave();
   Error abort(const Error& cause);
   void wait_for_node_checkpoint();
+  bool is_out_of_step() const;
   void keep_weights_on_stop(WeightsOnStop weights) { weights_on_stop_ = std::move(weights); }
   bool keeps_weights_on_stop() const { return weights_on_stop_.has_value(); }
 

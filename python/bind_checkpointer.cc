@@ -99,11 +99,7 @@ void bind_resuming(nb::class_<PythonCheckpointer>& type) {
 
 void bind_loop_totals(nb::class_<PythonCheckpointer>& type) {
   type.def(
-      "continues_loop",
-      [](PythonCheckpointer& self, std::uint64_t completed, std::uint64_t total, std::string_view unit) {
-        return self.checkpoints().continues_loop(completed, total, unit);
-      },
-      "completed"_a, "total"_a, "unit"_a,
+      "continues_loop", blocking(&Checkpointer::continues_loop), "completed"_a, "total"_a, "unit"_a,
       "Whether a loop goes on. It does not if the resumed job had left it early, and had then finished.");
   type.def(
       "interrupt_loop", [](PythonCheckpointer& self) { self.checkpoints().interrupt_loop(); },

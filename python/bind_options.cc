@@ -55,8 +55,7 @@ void bind_options(nb::module_& module) {
       .def_ro("root_prefix", &HostDiscovery::root_prefix);
   nb::class_<Fingerprints>(module, "Fingerprints", "See runtime/control/control.h.")
       .def_rw("script_name", &Fingerprints::script_name)
-      .def_rw("script", &Fingerprints::script)
-      .def_rw("tokenizer", &Fingerprints::tokenizer);
+      .def_rw("script", &Fingerprints::script);
   nb::enum_<ScriptApi>(module, "ScriptApi", "The front end, which determines the supported settings.")
       .value("PYTORCH", ScriptApi::pytorch)
       .value("NUMPY", ScriptApi::numpy);
@@ -68,6 +67,7 @@ void bind_options(nb::module_& module) {
       .def_rw("arguments", &Options::arguments)
       .def_rw("consistency", &Options::consistency)
       .def_rw("fingerprints", &Options::fingerprints)
+      .def_rw("job", &Options::job)
       .def_rw("output_dir", &Options::output_dir, nb::for_setter(nb::arg().none()))
       .def_rw("force", &Options::force)
       .def_rw("continues", &Options::continues)

@@ -1,6 +1,7 @@
 // Binds _core.Progress: how far this process and its job have come.
 #include "python/python_worker.h"
 #include "runtime/worker/progress/job_progress.h"
+#include "runtime/worker/recovery/job_checker.h"
 #include "runtime/worker/recovery/loop_follower.h"
 
 namespace gossamer {
@@ -12,11 +13,38 @@ struct PythonProgress {
   Worker& worker() const { return owner.worker(); }
 };
 
+void bind_job(nb::class_<PythonProgress>& type) {
+  using Count = std::optional<std::uint64_t>;
+  type.def(
+      "declare_job",
+      [](PythonProgress& self, const JobFacts& facts) {
+        return self.owner.call([&](Worker& worker) { return worker.job().declare(facts); });
+      },
+      "facts"_a, "Adds to ``Options.job``. See runtime/worker/recovery/job_checker.h.");
+  type.def(
+      "declare_data",
+      [](PythonProgress& self, Count samples, Count size, std::uint64_t count) {
+        return self.owner.call([&](Worker& worker) {
+          return worker.job().declare_data({samples, size, count});
+        });
+      },
+      "shared_samples"_a.none(), "micro_batch_size"_a.none(), "micro_batches"_a,
+      "Describes the training data of the whole job.");
+  type.def(
+      "set_loop_data",
+      [](PythonProgress& self, Count samples, Count size, std::uint64_t count) {
+        self.worker().job().set_loop_data({samples, size, count});
+      },
+      "shared_samples"_a.none(), "micro_batch_size"_a.none(), "micro_batches"_a,
+      "Describes the training data of the next loop.");
+}
+
 }  // namespace
 
 void bind_progress(nb::module_& module) {
   auto type =
       bind_worker_part<PythonProgress>(module, "Progress", "How far this process and its job have come.");
+  bind_job(type);
   type.def_prop_ro(
       "steps", [](PythonProgress& self) { return self.worker().steps(); }, "This peer's own count of steps.");
   type.def_prop_ro(

@@ -11,6 +11,7 @@
 #include "runtime/worker/progress/balancer.h"
 #include "runtime/worker/progress/job_progress.h"
 #include "runtime/worker/recovery/checkpointer.h"
+#include "runtime/worker/recovery/job_checker.h"
 #include "topologies/topology_spec.h"
 #include "trainer/trainer_state.pb.h"
 
@@ -115,9 +116,10 @@ Result<> TrainingPeer::run(SessionOptions options, const Join& join) {
                    .observe = setup_.observe},
       .choose_output_dir = setup_.choose_out,
       .synchronous_checkpoints = setup_.synchronous_checkpoints,
-      .data_fingerprint = data,
       .caller_rejoins = true};
   GOSSAMER_TRY_ASSIGN(worker_, Worker::create(run_, std::move(worker), clock_, log_));
+  // With another split, training samples would leak into the test set.
+  GOSSAMER_TRY(worker_->job().declare({{"the checksum of the dataset and its train/test split", data}}));
   GOSSAMER_TRY(worker_->set_nominal_micro_batches(run_.trainer.gradient_accumulation_steps));
 
   Result<> status = worker_->join();

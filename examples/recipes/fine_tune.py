@@ -10,11 +10,12 @@ In the end, each machine has a directory `model` for `from_pretrained()` in its 
 """
 
 import argparse
+import hashlib
 import os
 import re
 import tempfile
 import warnings
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 import numpy
@@ -26,6 +27,7 @@ from torch.nn import functional
 import gossamer
 
 PIECE_CHARACTERS = 50_000
+CHECKED_WEIGHTS = 65_536  # of each tensor; enough to tell two models apart
 
 
 def parse_args() -> argparse.Namespace:
@@ -71,6 +73,14 @@ def read_pieces(path: Path) -> Iterator[str]:
         yield rest
 
 
+def checksum(tensors: Iterable[Tensor]) -> str:
+    """Identifies CPU tensors. In `job`, Gossamer compares this and not the path that precedes it."""
+    digest = hashlib.sha256()
+    for tensor in tensors:
+        digest.update(tensor.detach().contiguous().numpy())
+    return f"sha256:{digest.hexdigest()[:16]}"
+
+
 class Corpus:
     """The tokens of a text file, whose end is held out for validation."""
 
@@ -97,6 +107,7 @@ class Corpus:
         self._length = args.context - len(self._start)  # the tokens of the text in each sequence
 
         self._tokens = torch.cat(pieces)
+        self.checksum = checksum([self._tokens])
         first_held_out = count - args.validation_size * self._length
         self.training_offsets = first_held_out - self._length + 1  # any smaller offset is a training sequence
         self.validation = self.sequences(torch.arange(first_held_out, count, self._length))
@@ -175,6 +186,7 @@ def main() -> None:
     tokenizer = transformers.AutoTokenizer.from_pretrained(args.model)
     corpus = Corpus(args, tokenizer)
     validation = corpus.validation
+    torch.manual_seed(args.seed)  # for any weights that the model's files lack
     # Small updates would be rounded away in the bfloat16 in which many models are published.
     # On a GPU, Transformers would fetch kernels from the Hub, which fails on a node without internet.
     model = transformers.AutoModelForCausalLM.from_pretrained(
@@ -183,6 +195,16 @@ def main() -> None:
     positions = getattr(model.config, "max_position_embeddings", args.context)
     if args.context > positions:
         raise SystemExit(f"{args.model} has only {positions} positions; lower --context")
+    # Gossamer refuses a machine or a checkpoint that differs in any of these. Only `steps` may change later.
+    weights = checksum(parameter.flatten()[:CHECKED_WEIGHTS] for parameter in model.parameters())
+    job = {
+        "model": f"{Path(args.model).name} {weights}",
+        "text": f"{args.text.name} {corpus.checksum}",
+        "--context": args.context,
+        "--micro-batch-size": args.micro_batch_size,
+        "--validation-size": args.validation_size,
+        "steps": args.steps,
+    }
     model.to(gossamer.local_device()).train()
     optimizer = torch.optim.AdamW(model.parameters(), lr=args.lr, fused=True)
     scheduler = transformers.get_cosine_schedule_with_warmup(optimizer, args.steps // 20, args.steps)
@@ -197,6 +219,7 @@ def main() -> None:
         balance="auto" if args.micro_batches > 1 else "off",  # a single micro-batch cannot be divided
         evaluate=validation_loss,  # gives the report the loss of the final model
         out=args.out,
+        job=job,
     ) as gossip:
         gossip.register_state(scheduler=scheduler)
         torch.manual_seed(args.seed + gossip.rank)  # for dropout

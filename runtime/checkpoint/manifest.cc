@@ -198,8 +198,14 @@ std::string to_json(const Manifest& manifest) {
                            {"sharded", manifest.sharded},
                            {"elastic", manifest.elastic},
                            {"algorithm_settings", manifest.settings},
-                           {"data", manifest.data},
                            {"files", files}};
+  const auto& [facts, loop] = manifest.description;
+  if (!facts.empty()) object["facts"] = facts;
+  if (!loop.unit.empty()) {
+    object["loop_unit"] = loop.unit;
+    object["loop_total"] = loop.total;
+    object["loop_data"] = loop.data;
+  }
   if (!manifest.replaces.empty()) object["replaces"] = manifest.replaces;
   if (!manifest.training.empty()) object["training"] = manifest.training;
   if (!manifest.excluded.empty()) object["excluded"] = manifest.excluded;
@@ -242,13 +248,20 @@ Result<Manifest> parse_manifest(std::string_view json) {
   reader("local_world_size", manifest.local_world_size);
   reader("sharded", manifest.sharded);
   reader("elastic", manifest.elastic);
-  if (const auto* const settings = reader.object("algorithm_settings")) {
-    for (const auto& [name, value] : settings->items()) {
-      if (!value.is_string()) return fail(Errc::corrupt, "'algorithm_settings' must contain strings");
-      manifest.settings[name] = value.get<std::string>();
+  const auto read_strings = [&](const char* key, std::map<std::string, std::string>& to) -> Result<> {
+    const auto* const strings = reader.object(key);
+    if (strings == nullptr) return {};
+    for (const auto& [name, value] : strings->items()) {
+      if (!value.is_string()) return fail(Errc::corrupt, fmt::format("'{}' must contain strings", key));
+      to[name] = value.get<std::string>();
     }
-  }
-  reader("data", manifest.data);
+    return {};
+  };
+  GOSSAMER_TRY(read_strings("algorithm_settings", manifest.settings));
+  GOSSAMER_TRY(read_strings("facts", manifest.description.facts));
+  reader("loop_unit", manifest.description.loop.unit);
+  reader("loop_total", manifest.description.loop.total);
+  GOSSAMER_TRY(read_strings("loop_data", manifest.description.loop.data));
   if (object.contains("healthy_step")) reader("healthy_step", manifest.healthy_step.emplace());
   if (object.contains("independent_since")) reader("independent_since", manifest.independent_since.emplace());
   const auto* const files = reader.array("files");

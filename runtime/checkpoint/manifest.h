@@ -21,6 +21,7 @@
 
 #include "base/ids.h"
 #include "base/result.h"
+#include "runtime/checkpoint/job_description.h"
 
 namespace gossamer {
 
@@ -52,7 +53,7 @@ struct Manifest {
   bool elastic = false;  // of the algorithm state, elastic runs save only the outer momentum
   // Those that the algorithm state depends on, by name. Compare them with find_changed_setting().
   std::map<std::string, std::string> settings;
-  std::string data;  // fingerprint of the dataset
+  JobDescription description = {};
   std::vector<CheckpointFile> files;
   // Set if one peer saved independently. The state may be averaged with others saved after this step.
   std::optional<std::uint64_t> independent_since;

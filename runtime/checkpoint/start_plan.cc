@@ -363,12 +363,6 @@ class StartPlanner {
   }
 
   Result<> check_compatible(const Manifest& saved) const {
-    if (!only_model() && !saved.data.empty() && saved.data != job_.data)
-      return fail(Errc::invalid_argument,
-                  fmt::format("the checkpoint in {} used a different dataset or train/test split, so "
-                              "training samples could leak into the test set; restore trainer.data and "
-                              "seeds.split (or seed), or use another output directory",
-                              root_));
     const auto shards = [](const Manifest& manifest) {
       return manifest.sharded ? manifest.local_world_size : 1;
     };

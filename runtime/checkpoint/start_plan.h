@@ -85,7 +85,7 @@ struct StartPlan {
   // final: the ranks must verify them, and answer again.
   std::map<PeerId, std::map<std::uint64_t, SavedReplica>> unverified;
   // Why the job must not start:
-  //   invalid_argument  there are files of several runs, or the dataset or the sharding differs
+  //   invalid_argument  there are files of several runs, or the sharding differs
   //   corrupt           the newest checkpoint is unusable
   //   peer_gone         an absent peer may still be training, or a missing disk may have newer state
   std::optional<Error> refusal;

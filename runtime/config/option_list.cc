@@ -718,6 +718,10 @@ void add_process(RunConfig& run, Options& options) {
               {saves, {{"checkpoint.every"}, "if checkpoints are saved", [&run] {
                          return run.external_loop || run.checkpoint.enabled();
                        }}});
+  options.add("checkpoint.accept_changed_job", flag(run.checkpoint.accept_changed_job),
+              "resume even if the dataset, the batch or what the script declares as its `job` "
+              "[differs from the checkpoint's](../reference/checkpoints.md#another-job)",
+              {saves});
   options.add("report.interval_steps", count(run.report.interval_steps),
               "steps between metrics records; 0 selects 1% of the run, with shorter intervals at the start");
   options.add("report.evaluate_every_epochs", number(run.report.evaluate_every_epochs, kNonNegative),

@@ -110,16 +110,13 @@ void ControlAgent::compare_fingerprints(PeerId rank) {
   const std::optional<PeerId> leader = members_.leader();
   if (!members_.alive(rank) || (leader != rank && leader != members_.self())) return;
   const wire::Member& member = members_[rank];
-  const auto compare = [&](std::string_view name, std::uint32_t own, std::uint32_t theirs) {
-    if (own == 0 || theirs == 0 || own == theirs) return;
-    log_.warn(
-        "{} differs between this peer and peer {} (host {}, address {}), so they may train different models; "
-        "use the same on all machines",
-        name, rank, member.host(), member.address());
-  };
   const Fingerprints& own = options_.fingerprints;
-  compare(own.script_name, own.script, member.fingerprints().script());
-  compare("the tokenizer", own.tokenizer, member.fingerprints().tokenizer());
+  const std::uint32_t theirs = member.fingerprints().script();
+  if (own.script == 0 || theirs == 0 || own.script == theirs) return;
+  log_.warn(
+      "{} differs between this peer and peer {} (host {}, address {}), so they may train different models; "
+      "use the same on all machines",
+      own.script_name, rank, member.host(), member.address());
 }
 
 void ControlAgent::leave(wire::Departure::Kind kind, Duration timeout, Callback done) {

@@ -67,7 +67,6 @@ inline constexpr std::string_view kRegularPeersField = "the job's --peers";
 struct Fingerprints {
   std::string script_name;  // for the warning; it is not sent
   std::uint32_t script = 0;
-  std::uint32_t tokenizer = 0;
 };
 
 // What a process remembers about an elastic run of which it is no longer a member. It needs this to rejoin

@@ -336,7 +336,7 @@ bool Peer::next_step(std::uint64_t total_steps) {
     impl_->leave();
     throw Exception(ErrorCode::interrupted, fmt::format("stopped on request after step {}", steps()), true);
   }
-  if (!worker.checkpoints().continues_loop(steps(), total_steps, "steps")) {
+  if (!impl_->call([&] { return worker.checkpoints().continues_loop(steps(), total_steps, "steps"); })) {
     impl_->call([&] { return worker.checkpoints().end_loop(steps(), total_steps, "steps"); });
     return false;
   }

@@ -28,6 +28,7 @@ worker_sources = files(
   'recovery/checkpoint_loader.cc',
   'recovery/checkpoint_saver.cc',
   'recovery/checkpointer.cc',
+  'recovery/job_checker.cc',
   'recovery/loop_follower.cc',
   'recovery/recovery.cc',
   'recovery/run_identity.cc',

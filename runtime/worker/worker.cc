@@ -124,7 +124,6 @@ Worker::Worker(const RunConfig& config, WorkerOptions options, std::unique_ptr<T
   identity_ = std::make_unique<RunIdentity>(env_, *life_, *connection_, *directory_);
   loops_ = std::make_unique<LoopTotals>();
   const CheckpointSaver::Options saving{.full_layout = full_layout_,
-                                        .data_fingerprint = options_.data_fingerprint,
                                         .synchronous = options_.synchronous_checkpoints};
   saver_ = std::make_unique<CheckpointSaver>(env_, saving, *life_, *connection_, *model_, *progress_,
                                              *reporter_, *metrics_, *directory_, *identity_);
@@ -255,6 +254,7 @@ Result<> Worker::start(TrainingState& state, const std::string& resume_from) {
   if (options_.node) GOSSAMER_TRY(options_.node->share(state.model()));
   if (const Result<> started = env_.node.agree(start_session(resumes)); !started)
     return rejoin_during_start(started.error(), resume_from);
+  GOSSAMER_TRY(job().poll());
   report_to_launcher(connection_->in_dry_run() ? PeerState::dry_run : PeerState::member);
   if (resumes && session().group().joining())
     GOSSAMER_TRY(identity_->check_joiner_directory(resume_from, progress_->step()));
@@ -301,6 +301,8 @@ Result<> Worker::rejoin_during_start(const Error& error, const std::string& resu
 bool Worker::joined() const { return connection_->is_open(); }
 
 ExchangeSession& Worker::session() const { return connection_->session(); }
+
+JobChecker& Worker::job() const { return identity_->job(); }
 
 Stream* Worker::device() const { return model_->device(); }
 
@@ -423,6 +425,7 @@ Result<> Worker::step(double lr, double loss, const StepOptions& options) {
     return fail(Errc::invalid_argument,
                 fmt::format("{} takes effect between steps; call between_steps() before every step",
                             loop_requirement()));
+  GOSSAMER_TRY(job().poll());
   GOSSAMER_TRY(progress_->balancer().check_nominal());
   if (connection_->in_dry_run()) {  // the next boundary keeps or discards the update
     life_->mark_training();

@@ -74,6 +74,7 @@ class EvaluationObserver;
 class Evaluator;
 class Finalizer;
 class GpuClaim;
+class JobChecker;
 class JobProgress;
 class JobStop;
 class LifeCycle;
@@ -112,8 +113,6 @@ struct WorkerOptions {
   // If true, checkpoint calls wait for the disk activity that they start, so that simulations are
   // deterministic.
   bool synchronous_checkpoints = false;
-  // Identifies the dataset. Resuming fails if the checkpoint has a different, non-empty fingerprint.
-  std::string data_fingerprint = {};
   // By default, step(), check_model(), save_checkpoint() and finish() rejoin as described below. If true,
   // they return the error instead, and the caller calls rejoin(). start() and between_steps() rejoin
   // regardless of this option.
@@ -182,6 +181,8 @@ class Worker {
   Evaluator& evaluator() const { return *evaluator_; }
   // Returns the object that ends the loop of a joining peer together with those of the members.
   LoopFollower& follower() const { return *follower_; }
+  // Returns the object to which the program declares what its peers and checkpoints must have in common.
+  JobChecker& job() const;
   JobProgress& progress() const { return *progress_; }
   const Reporter& reporter() const { return *reporter_; }
   // See StatusPublisher::set_planned_steps().

@@ -246,7 +246,7 @@ TEST_F(Resuming, RejectsDifferentDataSplit) {
     const ProcessResult resumed = gossamer(
         {"run", scratch_ / "out", "--resume", "--set", "trainer.epochs=3", "--set", other}, scratch_);
     EXPECT_EQ(resumed.code, 2) << resumed.err;
-    EXPECT_NE(resumed.err.find("different dataset or train/test split"), std::string::npos) << resumed.err;
+    EXPECT_NE(resumed.err.find("dataset and its train/test split"), std::string::npos) << resumed.err;
   }
   const ProcessResult resumed =
       gossamer({"run", scratch_ / "out", "--resume", "--set", "trainer.epochs=3"}, scratch_);

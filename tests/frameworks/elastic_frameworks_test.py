@@ -4,7 +4,6 @@ import itertools
 import json
 import multiprocessing
 import os
-import re
 import signal
 import time
 import types
@@ -711,16 +710,43 @@ def test_invited_lightning_member_keeps_its_store_on_loopback(tmp_path, monkeypa
     assert "listens on all addresses" not in "".join(capfd.readouterr())
 
 
-def test_member_with_another_tokenizer_is_named(tmp_path, monkeypatch, capfd):
+def with_vocabulary(vocabulary):
+    tokenizer = types.SimpleNamespace(get_vocab=lambda: vocabulary)
+    return {"processor": types.SimpleNamespace(tokenizer=tokenizer)}
+
+
+@pytest.mark.long_except("tokenizer", "accelerate-data")
+@pytest.mark.parametrize(
+    ("train", "common", "odd", "words"),
+    [
+        pytest.param(
+            with_trainer,
+            with_vocabulary({"a": 0, "b": 1}),
+            with_vocabulary({"a": 1, "b": 0}),
+            "tokenizer is '2 tokens",
+            id="tokenizer",
+        ),
+        pytest.param(with_trainer, {}, {"per_device_train_batch_size": 4}, "'4' here, but '8'", id="batch"),
+        *(
+            pytest.param(train, {}, odd, words, id=f"{train.__name__.removeprefix('with_')}-{name}")
+            for train in (with_trainer, with_accelerate, with_lightning)
+            for name, odd, words in [
+                ("data", {"data": SAMPLES[3:]}, "dataset is '53' here, but '56'"),
+                ("steps", {"max_steps": 9}, "steps is '9' here, but '6'"),
+            ]
+        ),
+    ],
+)
+def test_member_with_another_job_is_refused(train, common, odd, words, tmp_path, monkeypatch):
     def run():
-        vocabulary = [{"a": 0, "b": 1}, {"b": 1, "a": 0}, {"a": 1, "b": 0}][int(os.environ["RANK"])]
-        tokenizer = types.SimpleNamespace(get_vocab=lambda: vocabulary)
-        run_member(with_trainer, {}, processor=types.SimpleNamespace(tokenizer=tokenizer), max_steps=2)
+        try:
+            run_member(train, {}, **{"max_steps": 6, **(odd if os.environ["RANK"] == "2" else common)})
+        except gossamer.ConfigError as error:
+            return str(error)
 
     monkeypatch.chdir(tmp_path)
     monkeypatch.setitem(SETTINGS, "membership", {"mode": "elastic"})
-    launch(run, 3)
-    pairs = re.findall(
-        r"peer (\d)\].*tokenizer differs between this peer and peer (\d)", capfd.readouterr().out
-    )
-    assert sorted(pairs) == [("0", "2"), ("2", "0")]
+    *members, refusal = launch(run, 3)
+    assert members == [None, None] and words in refusal
+    records = [json.loads(line) for line in Path("log.jsonl").read_text().splitlines()]
+    assert {record["member"] for record in records if record["step"] == 5 and "lr" in record} == {0, 1}

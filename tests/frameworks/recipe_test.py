@@ -6,6 +6,7 @@ import json
 import os
 import re
 import runpy
+import shutil
 import signal
 import subprocess
 import sys
@@ -85,6 +86,25 @@ def test_leaves_the_model_whose_loss_it_reports(home, launcher, out):
     assert losses[60] < losses[0] / 4
     headline = re.search(r"with a validation loss of ([\d.]+),", Path(out, "report.html").read_text())
     assert float(headline[1]) == pytest.approx(losses[60], abs=1e-3)
+
+
+@pytest.mark.long
+def test_does_not_resume_another_job(home):
+    finish(start("", steps=2))
+    shutil.copytree("base", "moved")
+    shutil.copytree("base", "other")
+    transformers.GPT2LMHeadModel(transformers.GPT2Config.from_pretrained("base")).save_pretrained("other")
+    Path("other.txt").write_text(" ".join(WORDS[::-1] * 100))
+
+    def run(text, *flags):
+        command = [sys.executable, RECIPE, text, *OPTIONS.split(), "--steps", "4", *flags]
+        return subprocess.run(command, capture_output=True, text=True)
+
+    refused = run("other.txt", "--model", "other", "--context", "8")
+    assert refused.returncode == 1
+    for words in "model is 'other ", "but 'base ", "text is 'other.txt", "'8' here", "accept_changed_job":
+        assert words in refused.stderr
+    assert run("book.txt", "--model", "moved").returncode == 0
 
 
 @pytest.mark.long

@@ -17,6 +17,8 @@
 #include "runtime/session/exchange/planner.h"
 #include "runtime/worker/progress/balancer.h"
 #include "runtime/worker/progress/job_progress.h"
+#include "runtime/worker/recovery/checkpointer.h"
+#include "runtime/worker/recovery/job_checker.h"
 #include "runtime/worker/recovery/loop_follower.h"
 #include "runtime/worker/worker.h"
 #include "tests/protocols/cluster.h"
@@ -160,12 +162,16 @@ class Job final : private sim::Simulation {
   Result<> train(sim::Peer& peer, Worker& worker, Script& script) {
     constexpr double kLearningRate = 0.001;
     if (scenario_.balances()) GOSSAMER_TRY(worker.set_nominal_micro_batches(4));
+    GOSSAMER_TRY(worker.job().declare({{"model", "small"}}));
+    worker.job().set_loop_data({.shared_samples = 1000, .micro_batch_size = 2});
     GOSSAMER_TRY(worker.join());
     GOSSAMER_TRY(worker.start(script));
     worker.progress().set_total(scenario_.steps());
     for (;;) {
       GOSSAMER_TRY(worker.between_steps());
-      if (worker.progress().step() >= scenario_.steps()) break;
+      GOSSAMER_TRY_ASSIGN(const bool iterates, worker.checkpoints().continues_loop(
+                                                   worker.progress().step(), scenario_.steps(), "steps"));
+      if (!iterates) break;
       GOSSAMER_TRY_ASSIGN(const bool members_continue, worker.follower().confirm_iteration());
       if (!members_continue) break;
       worker.begin_step();

@@ -240,7 +240,8 @@ class Job final : private sim::Simulation {
         record.final_checkpoint = checkpoints.wait().value_or(CheckpointStatus()).step;
       if (!proceeds) return {};
       if (!is_stopping_) record.longest_hold = std::max(record.longest_hold, queue_.now() - arrived);
-      if (!checkpoints.continues_loop(step, total, "steps")) break;
+      GOSSAMER_TRY_ASSIGN(const bool iterates, checkpoints.continues_loop(step, total, "steps"));
+      if (!iterates) break;
       GOSSAMER_TRY_ASSIGN(const bool members_continue, worker.follower().confirm_iteration());
       if (!members_continue) break;
       worker.begin_step();

@@ -150,6 +150,7 @@ const std::map<std::string, std::set<std::string>> kTestedElsewhere = {
     {"runtime/monitoring/dashboard/watch_test.py", {"report.watch"}},
     {"python/faults/containment_test.py", {"max_weight_growth"}},
     {"python/jobs/launchers_test.py", {"timeouts.heartbeat", "timeouts.heartbeat_interval"}},
+    {"python/checkpoints/job_test.py", {"checkpoint.accept_changed_job"}},
     {"python/checkpoints/loop_test.py", {"checkpoint.keep"}},
     {"python/faults/membership_test.py",
      {"membership.min_peers", "membership.max_peers", "membership.last_call", "membership.force_restart",

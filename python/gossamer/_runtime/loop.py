@@ -310,10 +310,19 @@ class ExplicitLoop:
         raise SystemExit(exit_code(ErrorCode.INTERRUPTED, saved=True))
 
     def continues(self, completed: int, total: int, unit: str) -> bool:
-        """Returns whether the loop goes on. If not, call ``end()``."""
+        """Returns whether the loop goes on. If not, call ``end()``.
+
+        Raises:
+            ConfigError: The loop differs from that of the other members, or of the resumed checkpoint.
+        """
         if not self._continues:
             return completed < total
-        return self._checkpointer.continues_loop(completed, min(total, sys.maxsize), unit)
+        with self._peer.guard(recoverable=False):
+            return self._checkpointer.continues_loop(completed, min(total, sys.maxsize), unit)
+
+    def declare_data(self, shared_samples: int, micro_batch_size: int | None, micro_batches: int) -> None:
+        """Describes the shared dataset of the next loop, for ``continues()`` to compare."""
+        self._progress.set_loop_data(shared_samples, micro_batch_size, micro_batches)
 
     def end(self, completed: int, total: int, unit: str) -> None:
         """Saves the checkpoint of a loop that has reached its total. Call it after ``between_steps()``."""

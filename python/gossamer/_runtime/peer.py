@@ -8,13 +8,14 @@ import dataclasses
 import faulthandler
 import logging
 import math
+import numbers
 import os
 import signal
 import sys
 import tempfile
 import time
 import zlib
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from types import TracebackType
 from typing import Any, ClassVar, NoReturn, Protocol
@@ -46,6 +47,7 @@ from .validate import dump_setting
 logger = logging.getLogger("gossamer")
 
 StrPath = str | os.PathLike[str]
+JobValue = str | float | None
 
 # All ranks usually hit the same ConfigError. This delay lets the launcher stop them after rank 0's traceback.
 _DUPLICATE_ERROR_DELAY_S = 2
@@ -57,8 +59,6 @@ _MAX_TIMEOUT_S = 365 * 24 * 3600
 AVERAGED_PREFIX = "averaged_"
 # The private setting with which an integration says that its framework has resumed the run.
 CONTINUES = "_continues"
-# The private setting with which an integration passes the checksum of its tokenizer.
-TOKENIZER = "_tokenizer"
 
 
 class PeerGroup(Protocol):
@@ -218,7 +218,6 @@ def make_options(
     options = Options()
     options.api = api
     options.continues = settings.pop(CONTINUES, False)
-    options.fingerprints.tokenizer = settings.pop(TOKENIZER, 0)
     if callable(topology):
         set_topology_function(options, lambda round, peers: to_native(topology(round), peers))
     script = getattr(sys.modules["__main__"], "__file__", None)
@@ -233,6 +232,26 @@ def make_options(
     if host:
         host.configure(options)
     return options
+
+
+def job_facts(job: Mapping[str, JobValue] | None) -> dict[str, str]:
+    """Converts the argument ``job`` to text. Entries that are None are left out."""
+    if job is None:
+        return {}
+    if not isinstance(job, Mapping):
+        raise ConfigError(f"job must be a dict, such as {{'context': 512}}, got {job!r:.80}")
+    for name, value in job.items():
+        # The text of any other object may differ between equal ones, or hide how they differ.
+        if not (isinstance(name, str) and isinstance(value, str | numbers.Real | None)):
+            raise ConfigError(
+                f"job must map names to strings or numbers, got {name!r:.80}: {value!r:.80}; declare a "
+                "checksum of a file or another object"
+            )
+    return {
+        name: str(value).encode(errors="backslashreplace").decode()  # a file name need not be UTF-8
+        for name, value in job.items()
+        if value is not None
+    }
 
 
 def reject_in_simulation(feature: str, remedy: str) -> None:

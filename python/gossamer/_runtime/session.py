@@ -28,7 +28,7 @@ from .._core import (
 from . import rng
 from .errors import ConfigError
 from .loop import ExplicitLoop, check_count
-from .peer import Ending, StrPath, WorkerHandle, make_options
+from .peer import Ending, JobValue, StrPath, WorkerHandle, job_facts, make_options
 from .topology import Links, measure_links, to_native
 
 Array = NDArray[numpy.float32]
@@ -76,6 +76,7 @@ class Session:
         config: StrPath | None = None,
         out: StrPath | None = "",
         force: bool = False,
+        job: Mapping[str, JobValue] | None = None,
         **settings: Any,
     ) -> None:
         self._shape = _check_array(model).shape
@@ -92,6 +93,7 @@ class Session:
             compression=compression,
             **settings,
         )
+        options.job = job_facts(job)
         if WorkerHandle.simulated:
             WorkerHandle.simulated.claim([model])
 

@@ -20,6 +20,7 @@ from .._runtime.errors import ConfigError
 from .._runtime.loop import ExplicitLoop, check_total
 from .._runtime.peer import logger
 from . import later_share
+from .data_shape import data_shape
 from .shared_pass import SamplerTap, SharedPass
 
 _END = object()
@@ -234,6 +235,9 @@ class Epochs:
             self._loader, self._served = loader, None
             later_share.adapt(_distributed_sampler(loader), self._rank, self._world_size)
             self._shares_steps = loop.asynchronous and not _communicates(loader) and reshuffles(loader)
+        samples, batch_size = data_shape(loader)
+        if samples is not None and shares_dataset(loader, self._world_size):
+            loop.declare_data(samples, batch_size, group or 1)
         if loop.asynchronous:
             loop.set_shares_dataset(shares_dataset(loader, self._world_size))
             if is_first_loop and self._is_at_start and not loop.rejoined:

@@ -35,7 +35,7 @@ from .._optim.optimizers import unwrap_optimizers
 from .._runtime import rng
 from .._runtime.errors import ConfigError, Error, QueueFullError, SourceLostError
 from .._runtime.loop import check_count
-from .._runtime.peer import Ending, StrPath, make_options
+from .._runtime.peer import Ending, JobValue, StrPath, job_facts, make_options
 from .._runtime.topology import Links, Neighbours, measure_links, to_native
 from .._runtime.versions import check_version
 from .._state.epochs import EpochBatches
@@ -157,6 +157,10 @@ class Gossip:
             shapes, so list only what no kernel uses unchecked. Any other buffer, optimizer state or
             registered state must have the form that it has in this process, or that its parameter implies.
             The error for such state gives its name. Other jobs accept any shape.
+        job: Strings and numbers that say what this job trains, such as ``{"model": name, "context": 512}``.
+            A peer whose values differ from rank 0's, or from those of the checkpoint that it resumes, raises
+            ConfigError with both. Only ``"steps"`` and ``"epochs"`` may change on a resume. A value that
+            contains ``sha256:`` is compared from there on, so it may begin with a local path.
         **settings: Any other config key, such as ``balance="auto"`` or ``mixing={"step_size": 0.4}``.
 
     Attributes:
@@ -199,6 +203,7 @@ class Gossip:
         check_overflow: bool | None = None,
         node_group: torch.distributed.ProcessGroup | bool | None = None,
         resizable: Sequence[str] = (),
+        job: Mapping[str, JobValue] | None = None,
         **settings: Any,
     ) -> None:
         check_version(torch)
@@ -220,6 +225,7 @@ class Gossip:
             **settings,
         )
         options.init_sync = init_sync
+        options.job = job_facts(job)
         if evaluate_every:
             options.consistency = [("evaluate_every", str(evaluate_every))]
 
@@ -425,7 +431,7 @@ class Gossip:
         Raises:
             SystemExit: With code 130, after the final checkpoint of a stop request.
             ConfigError: An iteration took two steps or left gradients without a step, or an earlier loop has
-                already run to ``total``.
+                already run to ``total``. Also if the other members of an elastic job have another ``total``.
         """
         check_count("total", total, minimum=0)
         return self._steps.watch_loop(self._loop.steps(total))
@@ -478,7 +484,8 @@ class Gossip:
             The number of completed epochs, and the remaining batches of the next one.
 
         Raises:
-            ConfigError: Resuming would skip or repeat samples. It is raised before the first step.
+            ConfigError: Resuming would skip or repeat samples. It is raised before the first step. Also if
+                the length of a shared dataset or the batch differs from the other peers' or the checkpoint's.
         """
         check_count("total", total, minimum=0)
         if batches_per_step is not None:

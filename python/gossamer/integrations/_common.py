@@ -26,8 +26,9 @@ from .._optim.hyperparameters import reporting_replaced
 from .._runtime import rng
 from .._runtime.classes import is_instance
 from .._runtime.errors import ConfigError, PeerLostError
-from .._runtime.peer import reject_in_simulation
-from .._state.epochs import samplers_of
+from .._runtime.peer import JobValue, job_facts, reject_in_simulation
+from .._state.data_shape import data_shape
+from .._state.epochs import samplers_of, shares_dataset
 from .._state.rank_state import RankFile
 from .._training.ddp import DdpGossip
 from .._training.gossip import Gossip
@@ -169,6 +170,28 @@ class FrameworkGossip(DdpGossip):
             self._state.guard_progress()
         rng.branch(self.data_seed())
         self._initial_ranks = [] if self.rejoined else self.all_gather(self.rank)
+
+    def declare_job(self, **facts: JobValue) -> None:
+        """Adds entries to the argument ``job``, except for those that the script has set.
+
+        Raises:
+            ConfigError: One differs from the other machines', or from that of the resumed checkpoint. If that
+                is not known yet, a later step raises the error.
+        """
+        with self._comm.guard(recoverable=False):
+            self._peer.progress.declare_job(job_facts(facts))
+
+    def declare_data(self, loader: Any, batches_per_step: int) -> None:
+        """Like ``declare_job()``, for the batch and the length of a shared dataset. The first call counts.
+
+        Args:
+            loader: The training data, as the framework has prepared it.
+            batches_per_step: The nominal number of micro-batches.
+        """
+        samples, batch_size = data_shape(loader)
+        is_shared = self.shard_data if self.standalone else shares_dataset(loader, self.world_size)
+        with self._comm.guard(recoverable=False):
+            self._peer.progress.declare_data(samples if is_shared else None, batch_size, batches_per_step)
 
     def steps(self, total: int) -> Iterator[int]:
         """Like ``Gossip.steps()``."""

@@ -1,17 +1,17 @@
-"""Identifies a tokenizer, so that the runtime can name peers whose token IDs mean different things."""
+"""Identifies a tokenizer, so that the runtime can refuse peers whose token IDs mean different things."""
 
+import hashlib
 import json
-import zlib
 from typing import Any
 
 
-def vocabulary_checksum(tokenizer: Any) -> int:
-    """Returns a checksum of the vocabulary, or 0 for an object that has none, such as None."""
+def describe_vocabulary(tokenizer: Any) -> str | None:
+    """Returns the size and a checksum of the vocabulary, or None for an object that has none."""
     if not hasattr(tokenizer, "get_vocab"):
-        return 0
+        return None
     try:
         vocabulary = tokenizer.get_vocab()
     except NotImplementedError:  # from the base class in Transformers
-        return 0
+        return None
     entries = sorted((int(index), str(token)) for token, index in vocabulary.items())
-    return zlib.crc32(json.dumps(entries).encode())
+    return f"{len(entries)} tokens, sha256:{hashlib.sha256(json.dumps(entries).encode()).hexdigest()[:16]}"

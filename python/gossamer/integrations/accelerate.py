@@ -64,6 +64,7 @@ class GossipAccelerator(Accelerator):
         self._joined_models = 0
         self._preparing = False
         self._has_loaded = False
+        self._has_trained = False
         self._saved_to: set[Path] = set()
         self._training_loaders: list[Any] = []
         self._divided_loaders = 0  # how many of those have been divided between the members
@@ -138,11 +139,14 @@ class GossipAccelerator(Accelerator):
         self.gossip.wrap_epochs = self._windows.epochs
         self._windows.balanced = self.gossip if self.gossip.shares else None
         self._joined_models = len(models)
+        self._has_trained = False
 
     def _prepare_loaders(self) -> None:
         gossip = self.gossip
         if not (gossip and gossip.active):
             return
+        if self._training_loaders:
+            gossip.declare_data(self._training_loaders[0], self.gradient_accumulation_steps)
         if gossip.standalone:
             self._prepare_standalone(gossip)
             return
@@ -282,6 +286,10 @@ class GossipAccelerator(Accelerator):
                     "checkpoint_dir has no effect in this training loop; iterate with "
                     "accelerator.gossip.steps() or accelerator.gossip.epochs()"
                 )
+            loader = self.gradient_state.active_dataloader
+            if not self._has_trained and isinstance(loader, DataLoader):  # only now is its purpose known
+                gossip.declare_data(loader, self.gradient_accumulation_steps)
+            self._has_trained = True
             gossip.attach(*self._optimizers)
             gossip.log_loss(loss)
             if gossip.shares:

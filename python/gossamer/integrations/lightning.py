@@ -449,7 +449,12 @@ class GossipStrategy(DDPStrategy):
         """Gives a standalone member its own part of the training data."""
         gossip = self._running
         trainer: Any = gossip and gossip.model.trainer
-        if not (gossip and gossip.standalone and trainer.training):
+        if not (gossip and trainer.training):
+            return dataloader
+        # A loader that is replaced during training need not be the one with which the job has begun.
+        if not trainer.reload_dataloaders_every_n_epochs:
+            gossip.declare_data(dataloader, trainer.accumulate_grad_batches)
+        if not gossip.standalone:
             return dataloader
         seed = self.distributed_sampler_kwargs["seed"]
         distributed = [item for item in samplers_of(dataloader) if isinstance(item, DistributedSampler)]
@@ -488,6 +493,7 @@ class GossipStrategy(DDPStrategy):
         if gossip:
             trainer: Any = gossip.model.trainer
             gossip.set_remaining_steps(trainer.estimated_stepping_batches - trainer.global_step)
+            gossip.declare_job(steps=trainer.max_steps, epochs=trainer.max_epochs)
         if gossip and gossip.standalone:
             _next_step(gossip)
             if gossip.loop_has_ended:

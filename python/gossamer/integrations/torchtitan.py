@@ -18,10 +18,10 @@ from torchtitan.trainer import Trainer
 from torchtitan.training_engine import ForwardBackwardResult, TrainingEngine
 
 from .._runtime.errors import ConfigError
-from .._runtime.peer import CONTINUES, TOKENIZER
+from .._runtime.peer import CONTINUES
 from .._runtime.versions import check_version
 from ._common import FrameworkGossip, averaged
-from ._tokenizer import vocabulary_checksum
+from ._tokenizer import describe_vocabulary
 from ._torchtitan_state import Checkpoints
 
 __all__ = ["GossipTrainer", "with_gossip"]
@@ -168,7 +168,6 @@ class GossipTrainer(Trainer):
     def _join(self) -> FrameworkGossip:
         # Like FSDP2's own replication, this copies no buffers in each step.
         settings = {"broadcast_buffers": False, **self.config.gossip, "node_group": dist.group.WORLD}
-        settings[TOKENIZER] = vocabulary_checksum(self.tokenizer)
         if self.engine.num_completed_steps:
             settings[CONTINUES] = True
         gossip = FrameworkGossip(
@@ -186,6 +185,12 @@ class GossipTrainer(Trainer):
                 "torchtitan shards the model over its whole torch.distributed world, so this job has only "
                 "one peer; start the nodes with `gossamer run --peers NODES --nproc-per-node GPUS`"
             )
+        training = self.config.training
+        gossip.declare_job(
+            tokenizer=describe_vocabulary(self.tokenizer),
+            context=training.max_context_length,
+            steps=training.steps,
+        )
         remedy = "increase timeouts.stop" if self.config.checkpointer else "configure a checkpointer"
         gossip.keep_weights_on_stop(self.config.dump_folder, remedy)
         gossip.attach(self.engine.optim.optimizers)

@@ -20,7 +20,7 @@ from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, get_last_checkpoin
 
 from .._core import JOURNAL_NAME
 from .._runtime.errors import ConfigError
-from .._runtime.peer import TOKENIZER, logger
+from .._runtime.peer import logger
 from .._runtime.versions import check_version
 from ._balanced_steps import BalancedSteps, check_unbalanced_resume, save_position, saved_position
 from ._common import (
@@ -38,7 +38,7 @@ from ._job import Job, continued, has_own_checkpoints
 from ._launcher import sharding_remedy
 from ._shared_steps import SharedSteps, can_share_steps
 from ._token_loss import TokenLoss, loss_correction
-from ._tokenizer import vocabulary_checksum
+from ._tokenizer import describe_vocabulary
 from .accelerate import clip_grad_norm, divide_data, settings_for
 
 __all__ = ["GossipTrainer"]
@@ -527,6 +527,14 @@ class GossipTrainer(Trainer):
         super()._load_best_model()
 
 
+def _name_of(model: nn.Module) -> str | None:
+    """Returns the name of the pretrained model, without the directory, which may differ between machines."""
+    path = Path(getattr(getattr(model, "config", None), "name_or_path", None) or "")
+    if (path / TRAINER_STATE_NAME).exists():  # a checkpoint, whose name says nothing about the model
+        return None
+    return path.name or None
+
+
 def _tokenizer_of(trainer: Trainer) -> Any:
     """Returns the tokenizer, or None. A multimodal processor contains one, as do the collators that pad."""
     processor = trainer.processing_class
@@ -546,13 +554,20 @@ class _RunCallback(TrainerCallback):
         with continued(trainer._gossip_settings, trainer._job) as settings:
             trainer.gossip = gossip = FrameworkGossip(
                 objects["model"],
-                {**settings, TOKENIZER: vocabulary_checksum(_tokenizer_of(trainer))},
+                settings,
                 args.world_size,
                 sharding_remedy("use_cpu=True to TrainingArguments"),
                 trainer._collectives_remedy(),
                 shards_model=trainer.is_fsdp_enabled,
                 accumulation_steps=args.gradient_accumulation_steps,
             )
+        gossip.declare_job(
+            model=_name_of(objects["model"]),
+            tokenizer=describe_vocabulary(_tokenizer_of(trainer)),
+        )
+        if gossip.standalone or not args.ignore_data_skip:  # which is Trainer's way to resume with other data
+            gossip.declare_data(objects["train_dataloader"], args.gradient_accumulation_steps)
+        gossip.declare_job(steps=state.max_steps)  # last, because it may follow from the data
         if not trainer._can_save_alone():
             remedy = "increase timeouts.stop" if trainer._job else "set save_strategy in TrainingArguments"
             gossip.keep_weights_on_stop(args.output_dir, remedy)

@@ -34,7 +34,6 @@ wire::Join make_request(const ControlOptions& options) {
   join.set_launch(options.launch);
   join.set_bandwidth(static_cast<std::uint64_t>(options.bandwidth));
   join.mutable_fingerprints()->set_script(options.fingerprints.script);
-  join.mutable_fingerprints()->set_tokenizer(options.fingerprints.tokenizer);
   join.set_rejoin(options.former_run.has_value());
   if (options.former_run) join.set_progress(options.former_run->progress);
   if (const auto former = former_address(options); former && !options.former_run->outbound_only)

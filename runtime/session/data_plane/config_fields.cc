@@ -40,6 +40,7 @@ std::vector<ConfigField> settings_of(RunConfig run) {
   run.membership.max_peers = 0;  // topology.peers has its effect
   // These concern one start, and must not keep out a peer that returns with its earlier command.
   run.membership.force_restart = false;
+  run.checkpoint.accept_changed_job = false;
   run.membership.last_call = MembershipOptions{}.last_call;
   for (PeerSpec& peer : run.topology.members) peer = {peer.name};  // a replacement may run elsewhere
   run.trainer.device = TrainerOptions{}.device;

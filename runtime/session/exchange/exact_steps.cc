@@ -157,8 +157,9 @@ Failure ExactSteps::diverged(std::uint64_t step, std::string_view difference) co
   return fail(Errc::invalid_argument,
               fmt::format("the replicas have diverged by step {} ({}), but the first {} steps average the "
                           "gradients and require identical models, as DDP does; the peers use different "
-                          "optimizer settings, or modify their weights or reduced gradients on their own, as "
-                          "Opacus does; if that is intended, pass exact_steps=0",
+                          "optimizer settings, such as schedules for different numbers of steps, or modify "
+                          "their weights or reduced gradients on their own, as Opacus does; if that is "
+                          "intended, pass exact_steps=0",
                           step, difference, length()));
 }
 

@@ -93,6 +93,7 @@ Result<FinalModel> Finalizer::reach_final_model(const FinishOptions& options, Ev
 // Tells every protocol that this peer has taken its last step, so that no other peer waits for a further one.
 Result<> Finalizer::end_training(double lr) {
   GOSSAMER_TRY(follower_.finish());
+  GOSSAMER_TRY(identity_.job().finish());
   if (env_.node.elastic) GOSSAMER_TRY(connection_.poll());
   SampleExchange& samples = connection_.samples();
   GOSSAMER_TRY(samples.norms().finish());

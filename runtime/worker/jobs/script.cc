@@ -21,6 +21,7 @@
 #include "runtime/monitoring/metrics/jsonl.h"
 #include "runtime/session/data_plane/config_fields.h"
 #include "runtime/worker/jobs/restartable_job.h"
+#include "runtime/worker/recovery/job_checker.h"
 
 namespace gossamer {
 namespace {
@@ -314,7 +315,8 @@ Result<> join_script(ScriptWorker& script, const ScriptOptions& options, Layout 
   }
   GOSSAMER_TRY_ASSIGN(script.worker, Worker::create(config, std::move(worker), *clock, *script.log));
   if (script.host) script.host->attach(*script.worker);
-  Result<> status = script.worker->join();
+  Result<> status = script.worker->job().declare(options.job);
+  if (status) status = script.worker->join();
   if (status && script.launch.rank != 0) {  // rank 0 has done so before it joined, unless it is absent
     const Group& group = script.worker->session().group();
     if (group.root() != 0 && group.rank() == group.aggregator()) warn_about_unused_settings(script);

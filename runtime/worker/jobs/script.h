@@ -9,6 +9,7 @@
 // thread-safe.
 #pragma once
 
+#include "runtime/checkpoint/job_description.h"
 #include "runtime/config/launch_info.h"
 #include "runtime/node/node.h"
 #include "runtime/worker/worker.h"
@@ -62,6 +63,7 @@ struct ScriptOptions {
   // Further names and values that must be equal on all peers.
   std::vector<std::pair<std::string, std::string>> consistency = {};
   Fingerprints fingerprints = {};
+  JobFacts job = {};  // see JobChecker::declare()
   // Empty string: a new directory in out/. No value: no output. GOSSAMER_OUT overrides it.
   std::optional<std::string> output_dir = {};
   bool force = false;       // overwrite results in the output directory

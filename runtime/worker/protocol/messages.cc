@@ -35,8 +35,18 @@ bool is_valid(const wire::StepCountTable& table, std::size_t peers) {
          std::ranges::all_of(table.step_times(), is_step_time);
 }
 
+bool is_valid(const wire::JobDescription& job) {
+  const auto is_short = [](const wire::JobFact& fact) {
+    return fact.name().size() <= kMaxJobFactBytes && fact.value().size() <= kMaxJobFactBytes;
+  };
+  const auto is_small = [&](const auto& facts) {
+    return static_cast<std::size_t>(facts.size()) <= kMaxJobFacts && std::ranges::all_of(facts, is_short);
+  };
+  return is_small(job.facts()) && is_small(job.data()) && job.unit().size() <= kMaxJobFactBytes;
+}
+
 bool is_valid(const wire::TrainingStateHeader& header, std::size_t peers) {
-  if (header.training_members() > peers) return false;
+  if (header.training_members() > peers || !is_valid(header.job())) return false;
   if (header.directory_ranks_size() != header.directories_size()) return false;
   for (const PeerId rank : header.directory_ranks())
     if (rank >= peers) return false;
@@ -67,6 +77,7 @@ bool is_valid(const Message& message, std::size_t length) {
     case Message::BODY_NOT_SET: return false;
     case Message::kStepCounts: return is_valid(message.step_counts(), length);
     case Message::kStepTimes: return is_valid(message.step_times());
+    case Message::kJob: return is_valid(message.job());
     case Message::kStateHeader: return is_valid(message.state_header(), length);
     case Message::kBoundaryReport: return is_valid(message.boundary_report(), length);
     case Message::kRoute: return is_valid(message.route(), length);

@@ -29,6 +29,10 @@ struct LocalGroup;
 
 namespace worker_messages {
 
+// The limits of a wire::JobDescription, which has to fit into a message to all peers.
+inline constexpr std::size_t kMaxJobFacts = 32;
+inline constexpr std::size_t kMaxJobFactBytes = 512;  // of a name or a value
+
 using Kind = wire::WorkerMessage::BodyCase;
 
 // The range of the times in a StepTimes message.

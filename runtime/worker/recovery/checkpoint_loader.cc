@@ -52,7 +52,10 @@ Result<std::optional<ResumePoint>> CheckpointLoader::load(const std::string& dir
   CheckpointSource from{directory};
   if (mode == StartMode::reads) from = CheckpointSource::locate(directory);
   GOSSAMER_TRY_ASSIGN(PreparedStart start, prepare(from, mode));
-  if (start.point) GOSSAMER_TRY(load_training_state(from, *start.point));
+  if (start.point) {
+    GOSSAMER_TRY(identity_.job().resume(start.point->manifest.description, from.path));
+    GOSSAMER_TRY(load_training_state(from, *start.point));
+  }
   if (mode == StartMode::reads) return std::move(start.point);
   // Up to here, neither the identity nor any checkpoint has changed, so a failed start does no harm.
   GOSSAMER_TRY(take_over_run(directory, start.plan));

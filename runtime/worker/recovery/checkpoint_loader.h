@@ -40,7 +40,7 @@ class CheckpointLoader {
   // Chooses the newest usable checkpoint in `directory`, and loads the TrainingState from it. Returns nullopt
   // if there is nothing to resume. Unless `mode` is `reads`, this job becomes the run that saves there.
   // Errors: those of prepare_start() and TrainingState::load(); invalid_argument if the checkpoint is beyond
-  // the end of this job.
+  // the end of this job, or from another job (job_checker.h).
   Result<std::optional<ResumePoint>> load(const std::string& directory, StartMode mode);
   // Loads the algorithm state of `point` if it fits this job, and otherwise resets the algorithm.
   Result<> restore_algorithm(const ResumePoint& point);

@@ -38,7 +38,7 @@ CheckpointSaver::CheckpointSaver(WorkerEnv env, Options options, LifeCycle& life
                                  const JobProgress& progress, Reporter& reporter, MetricsRecorder& metrics,
                                  const CheckpointDirectory& directory, const RunIdentity& identity)
     : env_(env),
-      options_(std::move(options)),
+      options_(options),
       life_(life),
       connection_(connection),
       model_(model),
@@ -91,7 +91,7 @@ Manifest CheckpointSaver::describe_run() const {
           .sharded = env_.node.sharded,
           .elastic = env_.elastic(),
           .settings = by_name(settings),
-          .data = options_.data_fingerprint,
+          .description = identity_.job().describe(),
           .job = identity_.job_id(),
           .exact_steps = connection_.session().schedule().exact_steps,
           .healthy_step = healthy_step(),

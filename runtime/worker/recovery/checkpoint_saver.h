@@ -31,9 +31,8 @@ class RunIdentity;
 class CheckpointSaver {
  public:
   struct Options {
-    const Layout& full_layout;     // of the whole model, even if this process exchanges only a slice
-    std::string data_fingerprint;  // identifies the dataset
-    bool synchronous = false;      // see CheckpointCommitter::make_synchronous()
+    const Layout& full_layout;  // of the whole model, even if this process exchanges only a slice
+    bool synchronous = false;   // see CheckpointCommitter::make_synchronous()
   };
 
   // The references must outlive this object.

@@ -196,8 +196,11 @@ Result<> Checkpointer::compare_start_steps(std::uint64_t step) {
   return {};
 }
 
-bool Checkpointer::continues_loop(std::uint64_t completed, std::uint64_t total, std::string_view unit) {
-  return loops_.continues(completed, total, unit, life_.has_stepped());
+Result<bool> Checkpointer::continues_loop(std::uint64_t completed, std::uint64_t total,
+                                          std::string_view unit) {
+  const bool continues = loops_.continues(completed, total, unit, life_.has_stepped());
+  GOSSAMER_TRY(identity_.job().enter_loop(completed, total, unit, continues));
+  return continues;
 }
 
 Result<> Checkpointer::end_loop(std::uint64_t completed, std::uint64_t total, std::string_view unit) {

@@ -9,7 +9,7 @@
 //   checkpoints.resume(directory);  // also restores the step count
 //   for (;;) {
 //     if (!*worker.between_steps()) return worker.leave();  // saves if due; false if stopped on request
-//     if (!checkpoints.continues_loop(worker.progress().step(), total, "steps")) break;
+//     if (!*checkpoints.continues_loop(worker.progress().step(), total, "steps")) break;
 //     ...  // one training step; see worker.h
 //   }
 //   checkpoints.end_loop(worker.progress().step(), total, "steps");
@@ -168,7 +168,9 @@ class Checkpointer {
   // Until this process takes a step, it also returns false if the job that it continues had left a loop early
   // that had the same unit and at least this total. Launching a finished program again therefore does not
   // undo early stopping, unless the total is raised.
-  bool continues_loop(std::uint64_t completed, std::uint64_t total, std::string_view unit);
+  //
+  // Errors: those of JobChecker, if the loop differs from that of the members or of the checkpoint.
+  Result<bool> continues_loop(std::uint64_t completed, std::uint64_t total, std::string_view unit);
   // Collective. Call when continues_loop() has returned false. Records the end of the loop. If enabled(),
   // saves any unsaved steps and waits for the commit. A disk error does not fail this call; see wait().
   // Saving is left to Worker::finish() if the algorithm is asynchronous, or if the membership is fixed and

@@ -61,6 +61,7 @@ void RunIdentity::save(wire::TrainingStateHeader& header) const {
   header.set_run_id(std::strtoull(run_id_.c_str(), nullptr, 16));
   header.set_sequence(sequence_);
   header.set_attempt(attempt_);
+  job_.save(header);
   for (const auto& [rank, path] : member_directories_.paths()) {
     header.add_directory_ranks(rank);
     header.add_directories(path);
@@ -78,6 +79,7 @@ Result<> RunIdentity::load(const wire::TrainingStateHeader& header) {
   run_id_ = run_id;
   sequence_ = header.sequence();
   attempt_ = header.attempt();
+  job_.load(header);
   std::map<PeerId, std::string> directories;
   for (int i = 0; i < header.directories_size(); ++i)
     directories[header.directory_ranks(i)] = header.directories(i);
@@ -94,6 +96,7 @@ Result<> RunIdentity::share_directory() {
 }
 
 Result<> RunIdentity::check_job() {
+  GOSSAMER_TRY(job_.poll());
   GOSSAMER_TRY(member_directories_.check_joiner(connection_.group(), directory_.path(), run_id_));
   mark_disk(directory_.path());
   return {};

@@ -21,6 +21,7 @@
 #include "runtime/checkpoint/member_directories.h"
 #include "runtime/checkpoint/start_plan.h"
 #include "runtime/worker/connection/worker_env.h"
+#include "runtime/worker/recovery/job_checker.h"
 
 namespace gossamer {
 
@@ -37,8 +38,11 @@ class RunIdentity {
   // The references must outlive this object.
   RunIdentity(WorkerEnv env, const LifeCycle& life, const RunConnection& connection,
               const CheckpointDirectory& directory)
-      : env_(env), life_(life), connection_(connection), directory_(directory) {}
+      : env_(env), life_(life), connection_(connection), directory_(directory), job_(env, life, connection) {}
 
+  // Knows what the run trains, and on which data.
+  JobChecker& job() { return job_; }
+  const JobChecker& job() const { return job_; }
   const std::string& run_id() const { return run_id_; }
   const std::string& job_id() const { return job_id_; }
   std::uint64_t attempt() const { return attempt_; }
@@ -69,7 +73,7 @@ class RunIdentity {
   // theirs, because two jobs may differ in nothing else.
   Result<> share_directory();
   // Call once the checkpoint directory is final. Errors: version if this process has joined a run in which
-  // its rank saves elsewhere, and so belongs to another job.
+  // its rank saves elsewhere, and so belongs to another job; those of JobChecker::poll().
   Result<> check_job();
   // Whether this process has yet to pass check_job(), or has failed it.
   bool may_be_foreign() const;
@@ -101,6 +105,7 @@ class RunIdentity {
   const RunConnection& connection_;
   const CheckpointDirectory& directory_;
 
+  JobChecker job_;
   std::string run_id_;
   std::string job_id_;
   std::uint64_t attempt_ = 0;

@@ -221,7 +221,8 @@ def test_resumed_job_may_divide_the_rest_in_another_way(change):
     assert 0 < uses().total() < 120
     balance = {"shares": [1, 3], "processes": [1, 2, 3], "turned off": "off"}.get(change, [3, 1])
     options = {"batch_size": 3} if change == "batch size" else {}
-    launch(train, 3 if change == "processes" else 2, "sampler", 120, balance, options=options)
+    settings = {"options": options, "checkpoint": {"accept_changed_job": change == "batch size"}}
+    launch(train, 3 if change == "processes" else 2, "sampler", 120, balance, **settings)
     assert uses() == each_once(120)
 
 

@@ -56,6 +56,7 @@ def newest_step():
     [
         pytest.param(case, id="-".join(case), marks=() if case in CHEAP else pytest.mark.long)
         for case in dict.fromkeys(CHEAP + pairwise(FACTORS, is_possible))
+        if (case.membership, case.moment) != ("elastic", "uneven")  # members must have the same total
     ],
 )
 def test_same_command_continues_the_job(case, build_dir, tmp_path, monkeypatch):

@@ -125,6 +125,8 @@ class Script:
             "membership": {"mode": case.membership},
             "checkpoint": {"every": "5 steps"},
         }
+        if case.moment == "uneven":  # elastic members would otherwise compare the totals of their loops
+            settings["job"] = {"steps": EPOCHS * EPOCH_STEPS, "epochs": EPOCHS}
         if case.front_end == "session":
             self.array = numpy.zeros(SAMPLES, "float32")
             self.handle = gossamer.Session(self.array, **settings)

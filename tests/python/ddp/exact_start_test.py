@@ -92,7 +92,8 @@ def test_finished_peers_contribute_zeros(steps, mode):
     def run():
         model = scalar_model()
         optimizer = sgd(model, lr=1)
-        with join(model, optimizer, "d-psgd", exact_steps=4, membership={"mode": mode}) as gossip:
+        settings = {"membership": {"mode": mode}, "job": {"steps": max(steps)}}
+        with join(model, optimizer, "d-psgd", exact_steps=4, **settings) as gossip:
             for _ in gossip.steps(steps[rank()]):
                 optimizer.zero_grad()
                 (-3 * model.weight).sum().backward()

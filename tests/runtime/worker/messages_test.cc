@@ -57,6 +57,24 @@ TEST(WorkerMessages, RejectsOtherKindsAndTruncatedMessages) {
   }
 }
 
+TEST(WorkerMessages, LimitsTheSizeOfAJob) {
+  wire::JobDescription largest;
+  const std::string longest(worker_messages::kMaxJobFactBytes, 'x');
+  for (std::size_t i = 0; i < worker_messages::kMaxJobFacts; ++i) largest.add_facts()->set_value(longest);
+  std::vector<wire::JobDescription> jobs(5, largest);
+  jobs[1].add_facts();
+  jobs[2].add_data()->set_name(longest + "x");
+  jobs[3].add_data()->set_value(longest + "x");
+  jobs[4].set_unit(longest + "x");
+  for (std::size_t i = 0; i < jobs.size(); ++i) {
+    Message announcement;
+    Message state;
+    *announcement.mutable_job() = *state.mutable_state_header()->mutable_job() = jobs[i];
+    EXPECT_EQ(is_accepted(announcement), i == 0) << i;
+    EXPECT_EQ(is_accepted(state), i == 0) << i;
+  }
+}
+
 TEST(WorkerMessages, RejectsValuesOutOfRange) {
   std::vector<Message> messages(7);
   messages[0].mutable_route()->set_kind(static_cast<wire::NodeRoute::Kind>(3));

@@ -1,0 +1,219 @@
+"""Machines that run different jobs, and jobs that find the checkpoints of another one."""
+
+import contextlib
+import multiprocessing
+import signal
+import time
+from pathlib import Path
+
+import numpy
+import pytest
+import torch
+from helpers.processes import run_peers
+from helpers.training import mlp, raises, rank, sgd
+from launching import launch
+from torch.utils.data import DataLoader, DistributedSampler
+
+import gossamer
+
+ALGORITHMS = ["auto", "ad-psgd", "choco-sgd"]
+ELASTIC = {"membership": {"mode": "elastic"}}
+ACCEPTS = {"checkpoint.accept_changed_job": True}
+
+# The arguments of train() in the job and on the odd machine, and the words of the error.
+DIFFERENCES = {
+    "text": ({"job": {"text": "a.txt"}}, {"job": {"text": "b.txt"}}, "text is 'b.txt' here, but 'a.txt'"),
+    "samples": ({}, {"samples": 46}, "shared dataset is '46' here, but '48'"),
+    "batch": ({}, {"batch": 4}, "is '4' here, but '2'"),
+    "accumulation": ({}, {"group": 2}, "is '2' here, but '1'"),
+    "more epochs": ({}, {"epochs": 9}, "epochs is '9' here, but '2'"),
+}
+
+
+@pytest.fixture(autouse=True)
+def directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def train(samples=48, batch=2, group=1, epochs=2, datasets=None, stop_at=None, **settings):
+    """Runs one loop for each pair of samples and epochs. Returns the steps that this process has taken."""
+    model = mlp(device="cpu")
+    optimizer = sgd(model)
+    taken = []
+    with (
+        contextlib.suppress(SystemExit),
+        gossamer.join(model, optimizer, out="out", exact_steps=2, **settings) as gossip,
+    ):
+        for length, total in datasets or [(samples, epochs)]:
+            sampler = DistributedSampler(range(length), gossip.world_size, gossip.rank)
+            loader = DataLoader(range(length), batch, sampler=sampler)
+            for _, lists in gossip.epochs(loader, total, batches_per_step=group):
+                for batches in lists:
+                    taken.append(gossip.step)
+                    optimizer.zero_grad()
+                    for indices in batches:
+                        (
+                            sum(each.sum() for each in model.parameters()) * indices.float().mean() / 1e4
+                        ).backward()
+                    optimizer.step()
+                    if gossip.step == stop_at:
+                        gossip.request_stop()
+    return taken
+
+
+def refusal_or(function, **arguments):
+    try:
+        return function(**arguments)
+    except gossamer.ConfigError as error:
+        return str(error)
+
+
+@pytest.mark.long_except("samples-auto", "more epochs-ad-psgd", "text-choco-sgd")
+@pytest.mark.parametrize("algorithm", ALGORITHMS)
+@pytest.mark.parametrize("difference", DIFFERENCES)
+def test_members_train_on_without_a_machine_that_differs(difference, algorithm):
+    common, odd, words = DIFFERENCES[difference]
+
+    def run(peer):
+        result = refusal_or(train, algorithm=algorithm, **ELASTIC, **(odd if peer == 1 else common))
+        Path(f"result-{peer}").write_text(str(result))
+
+    assert run_peers(run, 3) == [0, 0, 0]
+    assert words in Path("result-1").read_text()
+    for peer in 0, 2:
+        assert Path(f"result-{peer}").read_text().endswith(" 15]")
+    assert Path("out/model.safetensors").exists()
+
+
+@pytest.mark.long_except("samples-False")
+@pytest.mark.parametrize("in_nodes", [False, True])
+@pytest.mark.parametrize("difference", ["text", "samples", "batch"])
+def test_fixed_job_fails_with_both_values(difference, in_nodes):
+    common, odd, words = DIFFERENCES[difference]
+
+    def run():
+        is_odd = rank() >= (2 if in_nodes else 1)
+        train(node_group=in_nodes and gossamer.node_group(2), **(odd if is_odd else common))
+
+    with raises(words):
+        launch(run, 4 if in_nodes else 2)
+
+
+def descend(total, until=lambda session: True, **settings):
+    """Takes its last step only once ``until`` holds."""
+    model = numpy.zeros(4, "float32")
+    with gossamer.Session(model, out="out", exact_steps=2, **settings) as session:
+        for step in session.steps(total):
+            if not until(session):
+                time.sleep(0.01)
+            model += 0.01 * session.rank
+            session.exchange(model, 0.1)
+            if session.rank == 1 and step >= 10 and not session.rejoined:
+                signal.raise_signal(signal.SIGTERM)
+        session.finish(model)
+
+
+@pytest.mark.long_except("more steps-auto")
+@pytest.mark.parametrize("algorithm", ALGORITHMS)
+@pytest.mark.parametrize(
+    ("arguments", "words"),
+    [
+        ({"total": 9000}, "steps is '9000' here, but '1500'"),
+        ({"total": 1400}, "steps is '1400' here, but '1500'"),
+        ({"total": 5}, "steps is '5' here, but '1500'"),
+        ({"job": {"model": "large"}}, "model is 'large' here, but 'small'"),
+    ],
+    ids=["more steps", "fewer steps", "past steps", "model"],
+)
+def test_returning_machine_is_refused(arguments, words, algorithm):
+    common = {"total": 1500, "job": {"model": "small"}, "algorithm": algorithm, **ELASTIC}
+    refusal = Path("refusal")
+
+    def run(peer):
+        if peer != 1:
+            return descend(until=lambda _: refusal.exists(), **common)
+        first = multiprocessing.get_context("fork").Process(target=descend, kwargs=common)
+        first.start()
+        first.join()
+        refusal.write_text(str(refusal_or(descend, **{**common, **arguments})))
+
+    assert run_peers(run, 3) == [0, 0, 0]
+    assert words in refusal.read_text()
+    assert Path("out/model.safetensors").exists()
+
+
+def files():
+    return {path: path.read_bytes() for path in Path("out/checkpoints").glob("[0-9]*/*")}
+
+
+@pytest.mark.long_except("text-fixed-None", "samples-elastic-5")
+@pytest.mark.parametrize("stop_at", [5, None])
+@pytest.mark.parametrize("mode", ["fixed", "elastic"])
+@pytest.mark.parametrize("difference", ["text", "samples", "batch", "accumulation"])
+def test_resume_that_differs_names_the_setting_that_allows_it(difference, mode, stop_at):
+    common, odd, words = DIFFERENCES[difference]
+    launch(lambda: train(stop_at=stop_at, membership={"mode": mode}, **common), 2)
+    before = files()
+    changed = {"epochs": 3, "membership": {"mode": mode}, **odd}
+    with raises(words, "checkpoint.accept_changed_job"):
+        launch(lambda: train(**changed), 2)
+    assert files() == before
+    if stop_at is None:  # epochs() has its own rules for the rest of an interrupted epoch
+        assert launch(lambda: train(**changed, **ACCEPTS), 2)[0][0] == 24
+        assert launch(lambda: train(**{**changed, "epochs": 4}), 2)[0]  # the checkpoints now have the new job
+
+
+@pytest.mark.long_except("24")
+@pytest.mark.parametrize("stop_at", [5, 24, 26, 32])
+def test_each_loop_is_compared_with_its_own_data(stop_at):
+    datasets = [(48, 2), (16, 4)]
+    first = launch(lambda: train(datasets=datasets, stop_at=stop_at), 2)[0]
+    second = launch(lambda: train(datasets=datasets), 2)[0]
+    assert first + second == list(range(32))
+    with raises("'20' here, but '16'"):
+        launch(lambda: train(datasets=[(48, 2), (20, 5)]), 2)
+
+
+def test_resume_may_change_the_length_and_the_division_of_a_step():
+    launch(lambda: train(batch=4, job={"steps": 12, "text": "here sha256:ab"}), 2)
+    job = {"steps": 18, "text": "there sha256:ab", "added": 1}
+    assert launch(lambda: train(batch=2, group=2, epochs=3, job=job), 2)[0] == list(range(12, 18))
+
+
+def simulate(job_of_rank, **settings):
+    def run():
+        model = numpy.zeros(4, "float32")
+        with gossamer.Session(model, job=job_of_rank(next(ranks))) as session:
+            for _ in range(30):
+                session.exchange(model, 0.1)
+            session.finish(model)
+
+    ranks = iter(range(3))
+    return gossamer.simulate(run, 3, **settings)
+
+
+@pytest.mark.parametrize("algorithm", ALGORITHMS)
+def test_plain_loop_is_compared(algorithm):
+    simulate(lambda _: {"context": 512, "unknown": None}, algorithm=algorithm)
+    with raises("context is '256' here, but '512'"):
+        simulate(lambda peer: {"context": 256 if peer == 2 else 512}, algorithm=algorithm)
+
+
+def test_value_of_another_peer_is_escaped():
+    with raises(r"but '\x1b[2J\x0aforged'"):
+        simulate(lambda peer: {"text": "a" if peer else "\x1b[2J\nforged"})
+
+
+@pytest.mark.parametrize(
+    ("job", "words"),
+    [
+        ("model", "must be a dict"),
+        ({"data": torch.zeros(1)}, "strings or numbers"),
+        ({"text": "x" * 513}, "longer than 512 bytes"),
+        ({str(index): index for index in range(33)}, "the limit is 32"),
+    ],
+    ids=["string", "tensor", "long", "many"],
+)
+def test_invalid_job_is_rejected(job, words):
+    with raises(words):
+        simulate(lambda _: job)

@@ -35,8 +35,8 @@ std::array<unsigned char, 32> hmac(std::string_view secret, std::string_view mes
 // - io: $GOSSAMER_KEY_FILE cannot be read.
 Result<Key> load_key();
 
-// Like load_key(), but creates a missing key at the default path. Concurrent callers get the same key. Call
-// it on only one host of a run, because hosts with separate home directories would create different keys.
+// Like load_key(), but creates a missing key at the default path. Concurrent callers that share the home
+// directory get the same key, also on different hosts. The rendezvous reports those that do not share it.
 Result<Key> load_or_create_key();
 
 }  // namespace gossamer

@@ -6,7 +6,6 @@
 #include <cstdlib>
 #include <mutex>
 #include <set>
-#include <thread>
 
 #include "base/input_limits.h"
 #include "base/interfaces.h"
@@ -102,24 +101,14 @@ std::string fastest_interface_of(const SessionOptions& options) {
   return fastest_interface(control_address);
 }
 
-// Peers on one host share the key file, and run without a key if it cannot be created. With several hosts,
-// only rank 0 creates it.
+// Any peer may be the first to start, so each creates the key if it is missing. Peers on one host run without
+// a key if that is impossible.
 Result<Key> key_for(const SessionOptions& options) {
-  const bool single_host = !single_host_address(options).empty();
-  if (single_host || options.rank.value_or(0) == 0) {
-    auto key = load_or_create_key();
-    if (key || !single_host || key.error().code != Errc::unsupported) return key;
-    log_of(options).info("control: no key is available, so other users of this host could join the run: {}",
-                         key.error().message);
-    return Key();
-  }
-  constexpr Duration kTimeout = std::chrono::seconds(5);  // time for rank 0 to create a shared key file
-  const SteadyClock clock;
-  const Time end = clock.now() + kTimeout;
-  auto key = load_key();
-  for (; !key && key.error().code == Errc::not_found && clock.now() < end; key = load_key())
-    std::this_thread::sleep_for(std::chrono::milliseconds(50));
-  return key;
+  auto key = load_or_create_key();
+  if (key || single_host_address(options).empty() || key.error().code != Errc::unsupported) return key;
+  log_of(options).info("control: no key is available, so other users of this host could join the run: {}",
+                       key.error().message);
+  return Key();
 }
 
 // Returns this peer's port in the topology, or 0.

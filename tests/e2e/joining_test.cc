@@ -276,27 +276,25 @@ TEST_F(Joining, ConfigMismatchUnderLauncherFailsAllPeers) {
 }
 
 // A non-loopback rendezvous address implies a multi-host run, which needs a key.
-TEST_F(Joining, OtherRanksWaitForKeyOfRank0) {
+TEST_F(Joining, AnyRankCreatesTheKey) {
   const Port port(false);
-  const std::string home = scratch_ / "home", directory = home + "/.config/gossamer";
-  const auto begin = [&] {
+  const auto begin = [&](int rank, const std::string& home) {
     return std::make_unique<Process>(
-        peer(1, "0.0.0.0:" + std::to_string(port.number()), {"timeouts.join=3 s"}), scratch_,
-        Process::Variables{{"HOME", home}, {"XDG_CONFIG_HOME", ""}});
+        peer(rank, "0.0.0.0:" + std::to_string(port.number()), {"timeouts.join=60 min"}), scratch_,
+        Process::Variables{{"HOME", scratch_ / home}, {"XDG_CONFIG_HOME", ""}});
   };
-  const ProcessResult without = begin()->wait();
-  EXPECT_EQ(without.code, 3) << without.err;
-  EXPECT_NE(without.err.find("no key file at " + directory + "/key: copy it from the host of rank 0"),
-            std::string::npos)
-      << without.err;
-  EXPECT_FALSE(std::filesystem::exists(home));
-  const auto late = begin();
-  ::usleep(500'000);
-  std::filesystem::create_directories(directory);
-  const std::string made = scratch_.file("key", std::string(64, 'a'));
-  std::filesystem::permissions(made, std::filesystem::perms::owner_read);
-  std::filesystem::rename(made, directory + "/key");
-  EXPECT_NE(late->wait().err.find("found no run at"), std::string::npos) << late->err();
+  std::vector<std::unique_ptr<Process>> peers;
+  peers.push_back(begin(1, "shared"));
+  const auto has_key = [&] { return std::filesystem::exists(scratch_ / "shared/.config/gossamer/key"); };
+  ASSERT_TRUE(eventually(std::chrono::seconds(60), has_key));
+  peers.push_back(begin(0, "shared"));
+
+  const ProcessResult separate = begin(2, "separate")->wait();
+  EXPECT_EQ(separate.code, 9) << separate.err;
+  EXPECT_NE(separate.err.find("copy the file to every host"), std::string::npos) << separate.err;
+
+  for (const int rank : {2, 3}) peers.push_back(begin(rank, "shared"));
+  for (auto& process : peers) EXPECT_EQ(process->wait().code, 0) << process->err();
 }
 
 TEST_F(Joining, RejectsWorldSizeMismatch) {

@@ -216,6 +216,7 @@ void check_rdma_libraries(Finding& rdma) {
     if (causes.back().empty()) return;
   }
   rdma.state = State::problem;
+  rdma.only_slows_links = false;
   rdma.remedy = fmt::format("no library can use them: {}", fmt::join(causes, "; "));
 }
 
@@ -281,6 +282,7 @@ Finding find_rdma(const std::vector<Gpu>& gpus, const std::string& classes, cons
         "cannot open /dev/infiniband/uverbs*; load ib_uverbs, or pass /dev/infiniband to the container";
   } else if (!choice.warning.empty()) {
     finding.remedy = choice.warning;
+    finding.only_slows_links = true;
   } else {
     finding.state = State::found;
     finding.remedy = choice.doubt;
@@ -296,7 +298,7 @@ Diagnosis diagnose() {
   std::vector<Gpu> in_use = on_bus.value_or(std::vector<Gpu>());
   std::erase_if(in_use, [&](const Gpu& gpu) { return std::ranges::count(visible, gpu.bus, &Gpu::bus) == 0; });
   Finding rdma = find_rdma(in_use);
-  if (rdma.state == State::found) check_rdma_libraries(rdma);
+  if (rdma.state == State::found || rdma.only_slows_links) check_rdma_libraries(rdma);
   Finding gpus = describe_gpus(visible, on_bus, local_rank(environment).value_or(0));
   if (const auto hidden = environment.find("CUDA_VISIBLE_DEVICES");
       hidden != environment.end() && hidden->second.empty())

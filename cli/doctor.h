@@ -28,6 +28,7 @@ struct Finding {
   std::string detail;              // version or value
   std::vector<std::string> items;  // transports, devices, interfaces
   std::string remedy;              // empty if there is nothing to do
+  bool only_slows_links = false;   // a run merely warns about this problem, and --fabric measures its effect
 };
 
 struct Diagnosis {

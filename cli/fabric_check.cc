@@ -80,7 +80,9 @@ DoctorReply describe_host() {
       reply.mutable_ports()->Assign(finding.items.begin(), finding.items.end());
       if (finding.state == Finding::State::found && !finding.remedy.empty()) reply.add_notes(finding.remedy);
     }
-    if (finding.state == Finding::State::problem)
+    if (finding.only_slows_links)
+      reply.add_notes(finding.remedy);
+    else if (finding.state == Finding::State::problem)
       reply.add_problems(fmt::format("{}: {}; {}", finding.name, finding.detail, finding.remedy));
   }
   Json host = {{"diagnosis", Json::parse(to_json(diagnosis))},

@@ -114,6 +114,7 @@ TEST(DoctorRdma, RejectsUnusablePorts) {
   write("/class/infiniband/mlx5_1/ports/1/state", "4: ACTIVE");
   write("/class/infiniband/mlx5_1/ports/1/rate", "400 Gb/sec (4X NDR)");
   EXPECT_THAT(find().remedy, HasSubstr("uverbs"));
+  EXPECT_FALSE(find().only_slows_links);
   write("/dev/infiniband/uverbs1", "");
   EXPECT_EQ(find().state, Finding::State::found);
   EXPECT_THAT(find().items, ElementsAre("mlx5_0:1, INIT", "mlx5_1:1, ACTIVE, 400 Gb/sec (4X NDR)"));
@@ -135,6 +136,7 @@ TEST(DoctorRdma, RejectsUnusablePorts) {
   EXPECT_EQ(find({gpus.at(1)}).state, Finding::State::found);
   EXPECT_EQ(find({gpus.at(1), gpus.at(0)}).state, Finding::State::problem);
   EXPECT_THAT(find({gpus.at(0)}).remedy, HasSubstr("mlx5_0:1 is down"));
+  EXPECT_TRUE(find({gpus.at(0)}).only_slows_links);
   ::unsetenv("HWLOC_XMLFILE");
 }
 

@@ -18,6 +18,9 @@ namespace {
 
 constexpr std::size_t kTestPayloadSize = std::size_t{1} << 20;
 static_assert(kTestPayloadSize >= kTrialPayloadSize);
+// A credit returns only after both ranks have woken up, which can take a few hundred microseconds. This
+// window lasts for 670 us at 400 Gbit/s.
+constexpr std::uint32_t kTestWindow = 32;
 
 // Values of PayloadHeader::kind. A burst ends with a payload whose contents follow from the seed in
 // PayloadHeader::count. The reply to it, or to a model, repeats the seed.
@@ -48,7 +51,7 @@ LinkTester::LinkTester(const SessionWorld& world, const Roster& roster, const Ex
       transport_({.self = roster.self,
                   .peers = roster.peers.size(),
                   .payload_size_max = kTestPayloadSize,
-                  .window = 8,
+                  .window = kTestWindow,
                   .mailboxes_max = 3,
                   .zero_copy_min_bytes = kZeroCopyDisabled,  // would move no data for unread payloads
                   .reconnect_timeout = options.timeouts.heartbeat,

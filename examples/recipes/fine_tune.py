@@ -201,7 +201,7 @@ def main() -> None:
         "model": f"{Path(args.model).name} {weights}",
         "text": f"{args.text.name} {corpus.checksum}",
         "--context": args.context,
-        "--micro-batch-size": args.micro_batch_size,
+        "--micro-batch-size times --micro-batches": args.micro_batch_size * args.micro_batches,
         "--validation-size": args.validation_size,
         "steps": args.steps,
     }

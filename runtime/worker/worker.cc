@@ -254,7 +254,9 @@ Result<> Worker::start(TrainingState& state, const std::string& resume_from) {
   if (options_.node) GOSSAMER_TRY(options_.node->share(state.model()));
   if (const Result<> started = env_.node.agree(start_session(resumes)); !started)
     return rejoin_during_start(started.error(), resume_from);
-  GOSSAMER_TRY(job().poll());
+  // The other initial members wait until their first step, because the start of a run needs all of them.
+  const bool polls_job = session().group().joining() || connection_->is_aggregator();
+  GOSSAMER_TRY(env_.node.agree(polls_job ? job().poll() : Result<>()));
   report_to_launcher(connection_->in_dry_run() ? PeerState::dry_run : PeerState::member);
   if (resumes && session().group().joining())
     GOSSAMER_TRY(identity_->check_joiner_directory(resume_from, progress_->step()));
@@ -395,6 +397,7 @@ Result<> Worker::poll() {
   GOSSAMER_TRY(metrics_->report_own_sketches(/*wait=*/false));
   GOSSAMER_TRY(connection_->poll());
   identity_->poll();
+  GOSSAMER_TRY(job().poll());
   saver_->record_members();
   GOSSAMER_TRY(recovery_->require_min_peers());
   GOSSAMER_TRY(reporter_->waiting());
@@ -425,7 +428,6 @@ Result<> Worker::step(double lr, double loss, const StepOptions& options) {
     return fail(Errc::invalid_argument,
                 fmt::format("{} takes effect between steps; call between_steps() before every step",
                             loop_requirement()));
-  GOSSAMER_TRY(job().poll());
   GOSSAMER_TRY(progress_->balancer().check_nominal());
   if (connection_->in_dry_run()) {  // the next boundary keeps or discards the update
     life_->mark_training();
@@ -444,6 +446,7 @@ Result<> Worker::step(double lr, double loss, const StepOptions& options) {
 
   // Exchange the model. From here on, an error skips the remaining stages, and is repaired at the end.
   Result<> status = std::exchange(update_status_, {});
+  if (status) status = job().poll();
   // An evicted process has kept its own gradient, so no process of its node may compare the update with those
   // of the other peers.
   if (env_.node.elastic && session().exact_steps().in_exact_start()) {

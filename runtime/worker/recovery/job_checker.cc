@@ -68,6 +68,12 @@ bool is_same_loop(const JobLoop& one, const JobLoop& other) {
   return one.unit == other.unit && std::max(one.begin, other.begin) < std::min(one.total, other.total);
 }
 
+// An announcement reaches the processes of an elastic node at different times. They compare it within a step
+// or at its boundary, where an error of one becomes that of all.
+bool compares_at_once(const WorkerEnv& env, const RunConnection& connection) {
+  return !env.node.elastic || !connection.is_open() || connection.in_dry_run() || connection.is_aggregator();
+}
+
 void encode_facts(const JobFacts& facts, google::protobuf::RepeatedPtrField<wire::JobFact>& to) {
   for (const auto& [name, value] : facts) {
     wire::JobFact& fact = *to.Add();
@@ -113,7 +119,7 @@ Result<> JobChecker::declare(const JobFacts& facts) {
   GOSSAMER_TRY(compare_with_checkpoint(all, saved_.facts));
   own_.facts = std::move(all);
   needs_announcement_ = needs_comparison_ = true;
-  return poll();
+  return compares_at_once(env_, connection_) ? poll() : Result<>();
 }
 
 Result<> JobChecker::declare_data(const DataShape& shape) { return declare(facts_of(shape)); }
@@ -158,7 +164,7 @@ Result<> JobChecker::enter_loop(std::uint64_t completed, std::uint64_t total, st
   own_.loop = last_loop_;
   needs_comparison_ = true;
   if (!loop_data_.empty() || compares_totals(own_.loop.unit)) needs_announcement_ = true;
-  return poll();
+  return compares_at_once(env_, connection_) ? poll() : Result<>();
 }
 
 Result<> JobChecker::poll() {

@@ -96,7 +96,6 @@ Result<> RunIdentity::share_directory() {
 }
 
 Result<> RunIdentity::check_job() {
-  GOSSAMER_TRY(job_.poll());
   GOSSAMER_TRY(member_directories_.check_joiner(connection_.group(), directory_.path(), run_id_));
   mark_disk(directory_.path());
   return {};

@@ -73,7 +73,7 @@ class RunIdentity {
   // theirs, because two jobs may differ in nothing else.
   Result<> share_directory();
   // Call once the checkpoint directory is final. Errors: version if this process has joined a run in which
-  // its rank saves elsewhere, and so belongs to another job; those of JobChecker::poll().
+  // its rank saves elsewhere, and so belongs to another job.
   Result<> check_job();
   // Whether this process has yet to pass check_job(), or has failed it.
   bool may_be_foreign() const;

@@ -1,7 +1,7 @@
 """Machines that run different jobs, and jobs that find the checkpoints of another one."""
 
 import contextlib
-import multiprocessing
+import os
 import signal
 import time
 from pathlib import Path
@@ -9,12 +9,13 @@ from pathlib import Path
 import numpy
 import pytest
 import torch
-from helpers.processes import run_peers
+from helpers.processes import FORK, run_peers
 from helpers.training import mlp, raises, rank, sgd
 from launching import launch
 from torch.utils.data import DataLoader, DistributedSampler
 
 import gossamer
+from gossamer._runtime.launch import reserve_port
 
 ALGORITHMS = ["auto", "ad-psgd", "choco-sgd"]
 ELASTIC = {"membership": {"mode": "elastic"}}
@@ -25,7 +26,7 @@ DIFFERENCES = {
     "text": ({"job": {"text": "a.txt"}}, {"job": {"text": "b.txt"}}, "text is 'b.txt' here, but 'a.txt'"),
     "samples": ({}, {"samples": 46}, "shared dataset is '46' here, but '48'"),
     "batch": ({}, {"batch": 4}, "is '4' here, but '2'"),
-    "accumulation": ({}, {"group": 2}, "is '2' here, but '1'"),
+    "accumulation": ({}, {"group": 3}, "is '6' here, but '2'"),
     "more epochs": ({}, {"epochs": 9}, "epochs is '9' here, but '2'"),
 }
 
@@ -99,6 +100,35 @@ def test_fixed_job_fails_with_both_values(difference, in_nodes):
         launch(run, 4 if in_nodes else 2)
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("difference", ["text", "more epochs"])
+def test_all_processes_of_an_elastic_node_are_refused(difference):
+    common, odd, words = DIFFERENCES[difference]
+
+    def run_process(node, local_rank, port):
+        os.environ.update(
+            RANK=str(local_rank), LOCAL_RANK=str(local_rank), WORLD_SIZE="2", LOCAL_WORLD_SIZE="2"
+        )
+        os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port))
+        result = refusal_or(train, node_group=True, **ELASTIC, **(odd if node == 2 else common))
+        Path(f"result-{node}.{local_rank}").write_text(str(result))
+
+    def run_node(node):
+        with reserve_port() as store:
+            port = store.getsockname()[1]
+            processes = [FORK.Process(target=run_process, args=[node, index, port]) for index in range(2)]
+            for process in processes:
+                process.start()
+            for process in processes:
+                process.join()
+
+    assert run_peers(run_node, 3) == [0, 0, 0]
+    for index in range(2):
+        assert words in Path(f"result-2.{index}").read_text()
+        for node in 0, 1:
+            assert Path(f"result-{node}.{index}").read_text() == str(list(range(8)))
+
+
 def descend(total, until=lambda session: True, **settings):
     """Takes its last step only once ``until`` holds."""
     model = numpy.zeros(4, "float32")
@@ -132,7 +162,7 @@ def test_returning_machine_is_refused(arguments, words, algorithm):
     def run(peer):
         if peer != 1:
             return descend(until=lambda _: refusal.exists(), **common)
-        first = multiprocessing.get_context("fork").Process(target=descend, kwargs=common)
+        first = FORK.Process(target=descend, kwargs=common)
         first.start()
         first.join()
         refusal.write_text(str(refusal_or(descend, **{**common, **arguments})))

@@ -1,29 +1,127 @@
 #!/usr/bin/env python3
-"""Measures the CPU time and memory of gossamer.simulate() with a small CNN on 28 x 28 images.
+"""Measures the CPU time and the peak memory of three ways to train many small models with D-PSGD on a ring.
 
-The baseline trains the same models one after another without communication. Both times include creating the
-models, and the simulation's also includes joining, the final average, the report and loading the results.
+    task      gossamer.simulate() with a gossamer.Task
+    function  gossamer.simulate() with a training function
+    stacked   vmap on stacked weights, and averages of neighbours, without network or metrics
+
+All use one thread and batches of 16, and test each peer's final model. Each measurement has its own process.
+It covers the whole call, including the start of the peers, the report and loading the results.
+
+The case `overhead` instead compares a function with training the same models without communication.
 Exits with status 1 if a limit is exceeded.
 """
 
 import argparse
+import dataclasses
+import functools
+import multiprocessing
 import resource
 import sys
 import time
 from collections.abc import Callable
+from concurrent.futures import ProcessPoolExecutor
 
 import torch
 from torch import Tensor, nn
+from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, TensorDataset
 
 import gossamer
 
-MAX_RATIO = 1.3
-MAX_MEMORY = 1.5e9  # bytes, for up to 64 peers
-BATCH_SIZE = 32
+BATCH_SIZE = 16
+LEARNING_RATE = 0.1
+TRAIN = torch.randn(32768, 196), torch.randint(10, (32768,))
+TEST = torch.randn(256, 196), torch.randint(10, (256,))
+SETTINGS = {"algorithm": "d-psgd", "topology": "ring"}
+SLOW_LINKS = {"nic_bandwidth": "10 Mbit/s", "latency": "20 ms"}
+
+# The case `overhead`.
+IMAGES_PER_BATCH = 32
+MAX_OVERHEAD = 1.3
+MAX_MEMORY = 1.5e9  # bytes
 
 
-def train(images: Tensor, labels: Tensor, steps: int, communicate: bool) -> None:
+def mlp() -> nn.Module:
+    """Has 6,634 parameters."""
+    return nn.Sequential(nn.Linear(196, 32), nn.ReLU(), nn.Linear(32, 10))
+
+
+def cnn() -> nn.Module:
+    """Has 56,714 parameters."""
+    return nn.Sequential(
+        *(nn.Unflatten(1, (1, 14, 14)), nn.Conv2d(1, 16, 3), nn.ReLU()),
+        *(nn.Conv2d(16, 32, 3), nn.ReLU(), nn.MaxPool2d(2)),
+        *(nn.Flatten(), nn.Linear(800, 64), nn.ReLU(), nn.Linear(64, 10)),
+    )
+
+
+@dataclasses.dataclass(frozen=True)
+class Case:
+    """The task may need at most `limit` times the CPU time of the method `baseline`."""
+
+    build: Callable[[], nn.Module]
+    peers: int
+    steps: int
+    baseline: str
+    limit: float
+    network: dict[str, str] | None = None
+
+
+CASES = {
+    "mlp-128": Case(mlp, 128, 100, "function", 1 / 4),
+    "mlp-128-slow": Case(mlp, 128, 100, "function", 1 / 3, SLOW_LINKS),
+    "mlp-1024": Case(mlp, 1024, 40, "function", 1 / 4),
+    "mlp-1024-slow": Case(mlp, 1024, 40, "function", 1 / 3, SLOW_LINKS),
+    "cnn-16": Case(cnn, 16, 100, "stacked", 1.5),
+}
+
+
+def run_task(case: Case) -> None:
+    task = gossamer.Task(case.build(), cross_entropy, TRAIN, TEST)
+    trainer = {"steps": case.steps, "batch_size": BATCH_SIZE, "optimizer": {"learning_rate": LEARNING_RATE}}
+    report = {"evaluate_every_epochs": 0}
+    gossamer.simulate(task, case.peers, network=case.network, trainer=trainer, report=report, **SETTINGS)
+
+
+def run_function(case: Case) -> None:
+    def evaluate(model: nn.Module) -> dict[str, Tensor]:
+        return {"loss": cross_entropy(model(TEST[0]), TEST[1])}
+
+    def train() -> None:
+        model = case.build()
+        optimizer = torch.optim.SGD(model.parameters(), lr=LEARNING_RATE)
+        with gossamer.join(model, optimizer, evaluate=evaluate) as gossip:
+            for _ in gossip.steps(case.steps):
+                batch = torch.randint(len(TRAIN[0]), (BATCH_SIZE,))
+                optimizer.zero_grad()
+                cross_entropy(model(TRAIN[0][batch]), TRAIN[1][batch]).backward()
+                optimizer.step()
+
+    gossamer.simulate(train, case.peers, network=case.network, **SETTINGS)
+
+
+def run_stacked(case: Case) -> None:
+    model = case.build()
+    weights = {name: each.detach().expand(case.peers, *each.shape) for name, each in model.named_parameters()}
+
+    def loss(own: dict[str, Tensor], inputs: Tensor, labels: Tensor) -> Tensor:
+        return cross_entropy(torch.func.functional_call(model, own, inputs), labels)
+
+    for _ in range(case.steps):
+        batches = torch.randint(len(TRAIN[0]), (case.peers, BATCH_SIZE))
+        gradients = torch.vmap(torch.func.grad(loss))(weights, TRAIN[0][batches], TRAIN[1][batches])
+        for name, gradient in gradients.items():
+            moved = weights[name] - LEARNING_RATE * gradient
+            weights[name] = (moved + moved.roll(1, 0) + moved.roll(-1, 0)) / 3
+    for peer in range(case.peers):
+        loss({name: each[peer] for name, each in weights.items()}, *TEST)
+
+
+METHODS = {"task": run_task, "function": run_function, "stacked": run_stacked}
+
+
+def train_on_images(images: Tensor, labels: Tensor, steps: int, communicate: bool) -> None:
     model = nn.Sequential(
         *(nn.Conv2d(1, 8, 5), nn.ReLU(), nn.MaxPool2d(2)),
         *(nn.Conv2d(8, 16, 5), nn.ReLU(), nn.MaxPool2d(2)),
@@ -31,7 +129,7 @@ def train(images: Tensor, labels: Tensor, steps: int, communicate: bool) -> None
     )
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
     gossip = gossamer.join(model, optimizer) if communicate else None
-    loader = DataLoader(TensorDataset(images, labels), BATCH_SIZE, shuffle=True)
+    loader = DataLoader(TensorDataset(images, labels), IMAGES_PER_BATCH, shuffle=True)
     for _, (x, y) in zip(range(steps), loader, strict=False):
         optimizer.zero_grad()
         loss = nn.functional.cross_entropy(model(x), y)
@@ -49,36 +147,73 @@ def cpu_seconds(work: Callable[[], object]) -> float:
     return time.process_time() - started
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--peers", type=int, default=64)
-    parser.add_argument("--steps", type=int, default=50)
-    parser.add_argument("--algorithm", default="d-psgd")
-    parser.add_argument("--topology", default="ring")
-    args = parser.parse_args()
-    torch.set_num_threads(1)
-    samples = args.steps * BATCH_SIZE
-    data = {"images": torch.randn(samples, 1, 28, 28), "labels": torch.randint(10, (samples,))}
+def measure_here(work: Callable[[], object]) -> tuple[float, int]:
+    return cpu_seconds(work), resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
 
-    def simulate(peers: int, steps: int) -> None:
-        params = {**data, "steps": steps, "communicate": True}
-        gossamer.simulate(train, peers, params=params, algorithm=args.algorithm, topology=args.topology)
 
-    def train_alone(models: int) -> None:
-        for _ in range(models):
-            train(**data, steps=args.steps, communicate=False)
+def measure(work: Callable[[], object]) -> tuple[float, int]:
+    """Returns the CPU seconds, and the peak resident bytes of the process, which include PyTorch's own."""
+    with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as process:
+        return process.submit(measure_here, work).result()
 
-    simulate(4, 2)  # imports
+
+def compare_methods(name: str) -> bool:
+    """Prints the costs of a case, and returns whether they are within its limits."""
+    case = CASES[name]
+    seconds, memory = {}, {}
+    print(f"{name}: {case.peers} peers, {case.steps} steps")
+    for method, run in METHODS.items():
+        seconds[method], memory[method] = measure(functools.partial(run, case))
+        per_step = 1e6 * seconds[method] / (case.peers * case.steps)
+        print(
+            f"  {method:8} {seconds[method]:6.1f} CPU-s, {per_step:5.0f} us per peer and step, "
+            f"{memory[method] / 1e9:.2f} GB"
+        )
+    ratio = seconds["task"] / seconds[case.baseline]
+    print(f"  task / {case.baseline}: {ratio:.2f}, limit {case.limit:.2f}", flush=True)
+    return ratio <= case.limit and (case.baseline != "function" or memory["task"] <= memory["function"])
+
+
+def measure_overhead(peers: int = 64, steps: int = 50) -> bool:
+    """Prints the cost of a function with a larger step, and returns whether it is within the limits."""
+    samples = steps * IMAGES_PER_BATCH
+    data = {
+        "images": torch.randn(samples, 1, 28, 28),
+        "labels": torch.randint(10, (samples,)),
+        "steps": steps,
+    }
+
+    def train_alone() -> None:
+        for _ in range(peers // 2):
+            train_on_images(**data, communicate=False)
+
     # The baseline surrounds the simulation, so that a change in the machine's load affects both.
-    baseline = cpu_seconds(lambda: train_alone(args.peers // 2))
-    simulated = cpu_seconds(lambda: simulate(args.peers, args.steps))
-    baseline += cpu_seconds(lambda: train_alone(args.peers - args.peers // 2))
-    memory = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
-    print(f"{args.peers} peers, {args.steps} steps, {args.algorithm}, {args.topology}")
-    print(f"without communication  {baseline:6.1f} CPU-s")
-    print(f"simulate()             {simulated:6.1f} CPU-s, {simulated / baseline:.2f} times as much")
-    print(f"peak resident memory   {memory / 1e9:6.2f} GB")
-    return int(simulated > MAX_RATIO * baseline or memory > MAX_MEMORY * max(1, args.peers / 64))
+    baseline = cpu_seconds(train_alone)
+    simulated, memory = measure_here(
+        lambda: gossamer.simulate(train_on_images, peers, params=data | {"communicate": True}, **SETTINGS)
+    )
+    baseline += cpu_seconds(train_alone)
+    print(f"overhead: {peers} peers, {steps} steps")
+    print(f"  without communication {baseline:6.1f} CPU-s")
+    print(f"  function              {simulated:6.1f} CPU-s, {memory / 1e9:.2f} GB")
+    print(f"  ratio: {simulated / baseline:.2f}, limit {MAX_OVERHEAD:.2f}")
+    return simulated <= MAX_OVERHEAD * baseline and memory <= MAX_MEMORY
+
+
+def main() -> int:
+    names = [*CASES, "overhead"]
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("--cases", nargs="+", choices=names, default=names)
+    chosen = parser.parse_args().cases
+    torch.set_num_threads(1)
+    for run in METHODS.values():  # imports everything before the measurements
+        run(dataclasses.replace(CASES["cnn-16"], peers=4, steps=2))
+    passed = [compare_methods(name) for name in CASES if name in chosen]
+    if "overhead" in chosen:  # last, because it runs in this process
+        passed.append(measure_overhead())
+    return int(not all(passed))
 
 
 if __name__ == "__main__":

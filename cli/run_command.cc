@@ -21,6 +21,7 @@
 #include "runtime/plan/plan_table.h"
 #include "runtime/session/session.h"
 #include "topologies/topology_file.h"
+#include "trainer/tasks.h"
 
 namespace gossamer {
 namespace {
@@ -233,17 +234,6 @@ Result<> configure_peer(PeerArguments& arguments, const Environment& environment
   return {};
 }
 
-// The launcher must have started as many peers as the config has. An elastic run may start with fewer, and
-// keeps the other ranks for peers that join later.
-Result<> match_peer_count(PeerProcess& process) {
-  if (process.launch.peers < process.run.membership.max_peers) {
-    process.run.membership.initial_peers = process.launch.peers;
-    process.launch.peers = process.run.topology.peers;
-  }
-  if (process.run.topology.peers == process.launch.peers) return {};
-  return wrong_peer_count(process.run.topology.peers, process.launch.peers, process.launch.source);
-}
-
 // Creates the directory of --out, or else lets rank 0 choose one when the peers have met. `previous_out` is
 // the directory of this job's earlier attempts.
 Result<> set_peer_output(const PeerArguments& arguments, const std::string& previous_out,
@@ -372,7 +362,11 @@ Result<> recognize_topology_file(std::string* file, Overrides* overrides) {
 }
 
 Result<RunConfig> load_trainer_config(const std::string& file, const Overrides& overrides) {
-  if (!file.empty()) return load_run_config(file, overrides);
+  if (!file.empty()) {
+    GOSSAMER_TRY_ASSIGN(RunConfig run, load_run_config(file, overrides));
+    if (is_pytorch(run.trainer.task)) return missing_torch_model();
+    return run;
+  }
   if (overrides.topology.empty())
     return fail(
         Errc::invalid_argument,

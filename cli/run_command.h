@@ -16,10 +16,9 @@
 #include "kernels/cuda/cuda.h"
 #include "runtime/config/launch_info.h"
 #include "runtime/config/run_config.h"
+#include "trainer/peer_process.h"
 
 namespace gossamer {
-
-class DirectoryLock;
 
 // Appends --topology, --set, --peers and --transport, which store into `overrides`, to `others`.
 std::vector<Argument> with_overrides(Overrides& overrides, std::vector<Argument> others);
@@ -64,28 +63,7 @@ struct PeerArguments {
   bool verbose = false;
 };
 
-// The inputs of one process of the built-in trainer.
-struct PeerProcess {
-  LaunchInfo launch;  // counts processes, not node groups
-  RunConfig run;      // topology.peers * local_world_size == launch.peers
-  std::string out;    // an existing directory; if empty, rank 0 chooses it
-  std::function<Result<>(const DirectoryLock&)> prepare_out;  // see TrainingSetup
-  std::function<Result<std::string>()> choose_out;
-  bool resume = false;
-  LogLevel log = LogLevel::info;
-  const std::atomic<bool>* stop = nullptr;  // set when a stop is requested
-  bool status_line = true;                  // rank 0 prints progress to stdout
-  std::atomic<bool>* saved = nullptr;  // the peer sets it if it has committed a checkpoint for an early exit
-};
-
 using PeerMain = std::function<Result<>(const PeerProcess&)>;
-
-// Runs the built-in trainer. On success, the metrics aggregator has written the results. Errors include
-// peer_gone and timed_out (both name the peers), diverged and interrupted.
-Result<> run_peer(const PeerProcess& process);
-
-// Returns the visible GPUs for `trainer.device: cuda`. Fails if there are none.
-Result<std::vector<CudaDevice>> training_gpus();
 
 // Both functions print errors to stderr and return the exit code.
 //

@@ -11,6 +11,7 @@
 #include "runtime/config/option_list.h"
 #include "runtime/config/shorthands.h"
 #include "simulator/simulation.h"
+#include "trainer/tasks.h"
 
 namespace gossamer {
 namespace {
@@ -84,8 +85,8 @@ void make_probe(TrialConfig& config) {
   if (needs_data(trainer.task)) trainer.data.validation_fraction = 0.001;
   trainer.partition = {};
   trainer.time = {};
-  trainer.batch_size = 1;
-  trainer.optimizer.learning_rate = 1e-9;  // cannot diverge
+  trainer.batch_size = is_pytorch(trainer.task) ? 2 : 1;  // BatchNorm needs two samples
+  trainer.optimizer.learning_rate = 1e-9;                 // cannot diverge
 }
 
 // Returns the data of a run. The last two datasets are kept, so that forked runs share their memory.
@@ -98,7 +99,7 @@ Result<Split> cached_data(const RunConfig& run, const std::string& contents) {
     Split data;
   };
   static std::vector<Loaded> loaded;
-  if (!needs_data(run.trainer.task)) return Split{};
+  if (!needs_data(run.trainer.task) || is_pytorch(run.trainer.task)) return Split{};
   for (const Loaded& one : loaded)
     if (one.contents == contents && one.seed == run.seeds.split && one.options == run.trainer.data)
       return one.data;
@@ -150,7 +151,7 @@ std::vector<Row> to_rows(const sim::SimulationOutcome& outcome) {
 Result<std::pair<std::vector<Row>, std::string>> simulate_trial(const TrialConfig& config,
                                                                 const NetworkModel& network,
                                                                 std::size_t points, bool evaluate,
-                                                                const std::string& out) {
+                                                                const std::string& out, TorchModel* torch) {
   sim::SimulationSetup setup{.run = config.run,
                              .network = network.options,
                              .faults = network.faults,
@@ -159,6 +160,7 @@ Result<std::pair<std::vector<Row>, std::string>> simulate_trial(const TrialConfi
                              .curve_points = points,
                              .evaluate_curve = evaluate};
   setup.data = config.data;
+  setup.torch = torch;
   // The curve has the evaluations, so the peers' own records can be few.
   constexpr std::uint64_t kNever = 1'000'000'000'000;
   setup.run.report.evaluate_every_epochs = 0;
@@ -183,6 +185,7 @@ void bind_trial_config(nb::module_& module) {
   type.def_prop_ro(
       "exact_steps", [](const Config& self) { return self.run.synchronization.exact_steps; },
       "The length of the exact start, unless the run shortens it on a slow link.");
+  type.def_prop_ro("unused_warning", [](const Config& self) { return self.run.unused_warning; });
   type.def("to_yaml", [](const Config& self) { return to_yaml(self.run); });
   type.def("set_seed", &set_seed, "stream"_a, "seed"_a);
   type.def("make_probe", &make_probe, "Keeps the communication, and minimizes the computation.");
@@ -202,10 +205,10 @@ void bind_trial_config(nb::module_& module) {
   type.def(
       "simulate",
       [](const Config& self, const NetworkModel& network, std::size_t points, bool evaluate,
-         const std::string& out) {
-        return call_runtime([&] { return simulate_trial(self, network, points, evaluate, out); });
+         const std::string& out, TorchModel* torch) {
+        return call_runtime([&] { return simulate_trial(self, network, points, evaluate, out, torch); });
       },
-      "network"_a, "points"_a, "evaluate"_a, "out"_a,
+      "network"_a, "points"_a, "evaluate"_a, "out"_a, "torch"_a.none() = nb::none(),
       "Runs the built-in trainer. Returns its curve, and its error or an empty string.");
   type.def_prop_rw(
       "steps", [](const Config& self) { return self.run.trainer.steps; },

@@ -150,6 +150,7 @@ NB_MODULE(_core, module) {
   bind_reporter(module);
   bind_run_settings(module);
   bind_simulation(module);
+  bind_task(module);
   bind_sweep(module);
   bind_tensors(module);
   bind_topology(module);

@@ -131,6 +131,7 @@ void bind_reporter(nb::module_& module);
 void bind_run_settings(nb::module_& module);
 void bind_simulation(nb::module_& module);
 void bind_sweep(nb::module_& module);
+void bind_task(nb::module_& module);
 void bind_tensors(nb::module_& module);
 void bind_topology(nb::module_& module);
 void bind_update_rule(nb::module_& module);

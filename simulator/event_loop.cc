@@ -16,6 +16,8 @@ constexpr Duration kDisconnectDelay = std::chrono::milliseconds(10);
 // they last seconds.
 constexpr Duration kIdleTurnInterval = std::chrono::seconds(1);
 
+constexpr std::uint64_t kEventsPerProgressReport = 4096;
+
 // The next time after `now` at which the background thread wakes by itself.
 Time next_tick(Time now) {
   return now + (kBackgroundInterval - (now - EventQueue::kStart) % kBackgroundInterval);
@@ -75,8 +77,32 @@ void Simulation::run_background_thread(Peer& peer) {
 }
 
 void Simulation::resume(Peer& peer) {
-  peer.fiber->resume();
+  while (true) {
+    running_ = &peer;
+    peer.fiber->resume();
+    running_ = nullptr;
+    if (!main_stack_call_) break;
+    std::exchange(main_stack_call_, nullptr)();
+  }
   if (peer.fiber->ended() && peer.state != Peer::State::ended) stop(peer);
+}
+
+// Python and PyTorch need more stack than a fiber has, and rely on the thread's own. No virtual time passes.
+Result<> Simulation::call_on_main_stack(const std::function<Result<>()>& work) {
+  if (!status_) return status_;
+  if (running_ == nullptr) {
+    status_ = work();
+  } else {
+    main_stack_call_ = [&] { status_ = work(); };
+    running_->fiber->pause();
+  }
+  return status_;
+}
+
+void Simulation::report_progress() {
+  std::uint64_t steps = 0;
+  for (const auto& peer : peers_) steps += peer->begun;
+  status_ = setup_.on_progress(steps, queue_.now() - EventQueue::kStart);
 }
 
 // Suspends the peer until an event wakes it or virtual time reaches `until`.
@@ -386,7 +412,10 @@ void Simulation::simulate() {
   schedule_faults();
   for (auto& peer : peers_) wake(peer->id);
   run_watchdog();
-  while (!queue_.empty() && continues()) queue_.step();
+  while (!queue_.empty() && continues() && status_) {
+    queue_.step();
+    if (setup_.on_progress && status_ && queue_.executed() % kEventsPerProgressReport == 0) report_progress();
+  }
   fail_unless_completed();
 }
 

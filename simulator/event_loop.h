@@ -19,7 +19,7 @@
 #include "simulator/fiber.h"
 #include "simulator/network.h"
 #include "simulator/simulation.h"
-#include "trainer/data.h"
+#include "trainer/task_factory.h"
 #include "trainer/training.h"
 
 namespace gossamer::sim {
@@ -77,7 +77,7 @@ struct Peer {
 
 class Simulation {
  public:
-  explicit Simulation(const SimulationSetup& setup) : setup_(setup), run_(setup.run), log_(Log::silent()) {}
+  explicit Simulation(const SimulationSetup& setup) : setup_(setup), run_(setup.run) {}
   virtual ~Simulation();
 
   Result<> compose();
@@ -117,6 +117,8 @@ class Simulation {
   void run_background_thread(Peer& peer);
   void occupy(Peer& peer, Peer::State state, Time until);
   void resume(Peer& peer);
+  Result<> call_on_main_stack(const std::function<Result<>()>& work);
+  void report_progress();
   void ended(Peer& peer, const Result<>& result);
   void disconnect(Peer& peer);
   void stop(Peer& peer);
@@ -132,6 +134,10 @@ class Simulation {
   bool continues() const;
   void fail_unless_completed();
   std::vector<const Peer*> present() const;
+  bool is_present(const Peer& peer) const;
+  bool holds_back_sample(const Peer& peer) const;
+  Evaluation evaluate_local(const Peer& peer, std::uint64_t max_samples);
+  void average_buffers(const std::vector<const Peer*>& peers);
   bool reached_sample(const std::vector<const Peer*>& peers);
   bool others_finished(const Peer& peer) const;
   void run_watchdog();
@@ -142,7 +148,8 @@ class Simulation {
   Observer no_observer_;
   Observer& observer_ = setup_.observer ? *setup_.observer : no_observer_;
   std::uint64_t run_id_ = mix_seed(setup_.seed, run_.seeds.model);
-  Log log_;
+  Log silent_log_ = Log::silent();
+  Log& log_ = setup_.log ? *setup_.log : silent_log_;
   Stream stream_;
   std::unique_ptr<Topology> topology_;
   EventQueue queue_;
@@ -150,9 +157,12 @@ class Simulation {
   std::unique_ptr<SimControlBus> bus_;
   std::vector<std::unique_ptr<Peer>> peers_;
   std::vector<std::unique_ptr<Peer>> past_;  // earlier incarnations, still referenced by events
-  Split data_;
-  std::unique_ptr<Task> evaluator_;  // evaluates models without disturbing the peers' tasks
-  std::vector<std::vector<std::uint32_t>> shards_;
+  std::optional<TaskFactory> tasks_;
+  std::unique_ptr<Task> evaluator_;              // evaluates models without disturbing the peers' tasks
+  Peer* running_ = nullptr;                      // whose coroutine is running
+  std::function<void()> main_stack_call_;        // for which that coroutine has paused
+  Result<> status_;                              // the failure of such a call, which ends the simulation
+  PeerId slowest_ = 0;                           // the peer that last held back a curve point
   Duration round_trip_{};                        // see Roster
   double enlarged_ = 1;                          // simulated parameters per trained parameter
   std::uint64_t sample_every_ = 0;               // steps between curve points; 0 samples by time

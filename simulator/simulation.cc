@@ -20,7 +20,6 @@
 #include "runtime/session/partial_start.h"
 #include "simulator/event_loop.h"
 #include "topologies/topology_spec.h"
-#include "trainer/partition.h"
 
 namespace gossamer::sim {
 namespace {
@@ -190,16 +189,13 @@ Result<> Simulation::compose() {
   GOSSAMER_TRY(check_run(run_));
   GOSSAMER_TRY(build_network());
   const std::size_t n = topology_->peer_count();
-  shards_.resize(n);
-  if (needs_data(run_.trainer.task)) {
-    data_ = setup_.data;
-    if (!data_.train) {
-      GOSSAMER_TRY_ASSIGN(data_, load_data(run_.trainer.data, run_.seeds.split));
-    }
-    GOSSAMER_TRY_ASSIGN(shards_, partition(*data_.train, run_.trainer.partition, n, run_.seeds.partition));
+  TaskFactory::Inputs inputs{.data = setup_.data};
+  if (setup_.torch) {
+    const auto caller = [this](const std::function<Result<>()>& work) { return call_on_main_stack(work); };
+    inputs.torch = std::make_shared<TorchPeers>(*setup_.torch, caller);
   }
-  GOSSAMER_TRY_ASSIGN(evaluator_, make_task(run_.trainer.task, data_, shards_.front(),
-                                            run_.trainer.batch_size, 0, n, run_.seeds.batches));
+  GOSSAMER_TRY_ASSIGN(tasks_, TaskFactory::create(run_, n, std::move(inputs)));
+  GOSSAMER_TRY_ASSIGN(evaluator_, tasks_->make(0));
   for (PeerId id = 0; id < n; ++id) {
     peers_.push_back(std::make_unique<Peer>(id, 1));
     GOSSAMER_TRY(begin(*peers_.back()));
@@ -225,14 +221,15 @@ void Simulation::build_host(Peer& peer) {
 Result<> Simulation::begin(Peer& peer) {
   build_host(peer);
   const TrainerOptions& training = run_.trainer;
-  TrainingSetup setup{.samples = data_.train ? data_.train->samples : 0,
+  const Split& data = tasks_->data();
+  TrainingSetup setup{.samples = data.train ? data.train->samples : 0,
                       .checkpoints = !setup_.disks.empty(),
                       .resume = !setup_.disks.empty(),
                       .synchronous_checkpoints = true,
                       .out = setup_.disks.empty() ? setup_.out : setup_.disks.at(peer.id),
-                      .throttle = std::make_unique<SimThrottle>(*this, peer)};
-  GOSSAMER_TRY_ASSIGN(setup.task, make_task(training.task, data_, shards_[peer.id], training.batch_size,
-                                            peer.id, topology_->peer_count(), run_.seeds.batches));
+                      .throttle = std::make_unique<SimThrottle>(*this, peer),
+                      .defers_gradients = setup_.torch != nullptr};
+  GOSSAMER_TRY_ASSIGN(setup.task, tasks_->make(peer.id));
   if (peers_.size() == 1) GOSSAMER_TRY(emulate(setup.task->layout()));
   if (peers_.size() == 1 && past_.empty())
     GOSSAMER_TRY(
@@ -350,16 +347,49 @@ Duration Simulation::progress_bound() const {
   return setup_.progress_bound > Duration{} ? setup_.progress_bound : Duration(std::chrono::minutes(2));
 }
 
-// Returns the peers included in the metrics.
+// Whether the peer is included in the metrics.
+bool Simulation::is_present(const Peer& peer) const {
+  const bool gone = peer.outcome.crashed || peer.outcome.error || peer.outcome.evicted;
+  return peer.training->session() &&
+         (run_.membership.mode == MembershipMode::fixed || (!gone && peer.trains));
+}
+
 std::vector<const Peer*> Simulation::present() const {
   std::vector<const Peer*> peers;
-  for (const auto& peer : peers_) {
-    const bool gone = peer->outcome.crashed || peer->outcome.error || peer->outcome.evicted;
-    if (peer->training->session() &&
-        (run_.membership.mode == MembershipMode::fixed || (!gone && peer->trains)))
-      peers.push_back(peer.get());
-  }
+  for (const auto& peer : peers_)
+    if (is_present(*peer)) peers.push_back(peer.get());
   return peers;
+}
+
+// Whether this peer alone shows that no curve point is due, which spares most steps a look at all peers.
+bool Simulation::holds_back_sample(const Peer& peer) const {
+  if (!is_present(peer)) return false;
+  if (!peer.trains) return true;
+  const bool follows_slowest = sample_every_ > 0 && run_.synchronization.mode != Synchronization::async;
+  return started_ && follows_slowest && peer.begun / sample_every_ < samples_;
+}
+
+// Only a PyTorch task has buffers, and it can evaluate in the middle of a step.
+Evaluation Simulation::evaluate_local(const Peer& peer, std::uint64_t max_samples) {
+  Task& task = setup_.torch ? peer.training->task() : *evaluator_;
+  return task.evaluate(stream_, peer.model(), max_samples);
+}
+
+// Gives the evaluator the buffers that belong to the average of these peers' models.
+void Simulation::average_buffers(const std::vector<const Peer*>& peers) {
+  const std::vector<UntrainedTensor> first = peers.front()->training->task().untrained_tensors();
+  const std::vector<UntrainedTensor> own = evaluator_->untrained_tensors();
+  for (std::size_t i = 0; i < own.size(); ++i)
+    if (own[i].kind != UntrainedTensor::Kind::frozen) std::ranges::copy(first[i].bytes, own[i].bytes.begin());
+
+  const std::span<float> mean = evaluator_->float_buffers();
+  std::vector<double> sums(mean.size());
+  for (const Peer* peer : peers) {
+    const std::span<const float> values = peer->training->task().float_buffers();
+    for (std::size_t i = 0; i < sums.size(); ++i) sums[i] += values[i];
+  }
+  for (std::size_t i = 0; i < sums.size(); ++i)
+    mean[i] = static_cast<float>(sums[i] / static_cast<double>(peers.size()));
 }
 
 // Whether a curve point is due: at the start, then every sample_every_ steps of the slowest peer or of an
@@ -367,7 +397,7 @@ std::vector<const Peer*> Simulation::present() const {
 // step.
 bool Simulation::reached_sample(const std::vector<const Peer*>& peers) {
   const auto trains = [](const Peer* peer) { return peer->trains; };
-  if (setup_.curve_points == 0 || !std::ranges::all_of(peers, trains)) return false;
+  if (!std::ranges::all_of(peers, trains)) return false;
   if (!started_) started_ = queue_.now();
   std::uint64_t smallest = std::numeric_limits<std::uint64_t>::max();
   std::uint64_t sum = 0;
@@ -406,8 +436,13 @@ void Simulation::sample(Peer& sampling) {
   if (run_.priority_scheduling && setup_.evaluate_curve &&
       (sample_every_ == 0 || sampling.begun % sample_every_ == 0))
     sampling.whole.assign(sampling.training->local_model().begin(), sampling.training->local_model().end());
+  if (setup_.curve_points == 0 || holds_back_sample(*peers_[slowest_])) return;
   const std::vector<const Peer*> peers = present();
-  if (!reached_sample(peers)) return;
+  if (!reached_sample(peers)) {
+    for (const Peer* peer : peers)
+      if (holds_back_sample(*peer)) slowest_ = peer->id;
+    return;
+  }
   CurvePoint point{.step = sampled_, .seconds = seconds(queue_.now() - *started_)};
   const double share = 1 / static_cast<double>(peers.size());
   for (const Peer* peer : peers)
@@ -415,17 +450,19 @@ void Simulation::sample(Peer& sampling) {
   if (!setup_.evaluate_curve) return curve_.push_back(point);
   if (sampled_ == 0) point.loss = kUnknown;
   // Evaluating all local models should cost about as much as evaluating the averaged model.
+  const Split& data = tasks_->data();
   const std::uint64_t eval_samples =
-      data_.test ? std::max<std::uint64_t>(data_.test->samples / peers.size(), kMinEvalSamples) : 0;
+      data.test ? std::max<std::uint64_t>(data.test->samples / peers.size(), kMinEvalSamples) : 0;
   double loss_weights = 0;
   for (const Peer* peer : peers) loss_weights += peer->training->last_weight();
   for (const Peer* peer : peers) {
-    point.local_accuracy += evaluator_->evaluate(stream_, peer->model(), eval_samples).accuracy * share;
+    point.local_accuracy += evaluate_local(*peer, eval_samples).accuracy * share;
     point.loss += peer->training->last_loss() * (peer->training->last_weight() / loss_weights);
   }
   std::vector<double> mean;
   point.consensus_distance = consensus(peers, &mean);
   const std::vector<float> model(mean.begin(), mean.end());
+  average_buffers(peers);
   const Evaluation evaluation = evaluator_->evaluate(stream_, model, 0);
   point.test_loss = evaluation.loss;
   point.accuracy = evaluation.accuracy;
@@ -454,7 +491,8 @@ void Simulation::collect_peer(Peer& peer, bool is_at_rest, SimulationOutcome& ou
     outcome.view = std::max(outcome.view, session->group().view());
   }
   const std::span<const float> model = peer.training->local_model();
-  const Evaluation evaluation = evaluator_->evaluate(stream_, model, 0);
+  const std::optional<Evaluation>& known = peer.training->final_evaluation();
+  const Evaluation evaluation = known ? *known : evaluate_local(peer, 0);
   result.loss = evaluation.loss;
   result.accuracy = evaluation.accuracy;
   result.peak_memory = network_->peak_memory(peer.id);
@@ -464,6 +502,7 @@ void Simulation::collect_peer(Peer& peer, bool is_at_rest, SimulationOutcome& ou
 }
 
 Result<SimulationOutcome> Simulation::collect_results() {
+  GOSSAMER_TRY(status_);
   SimulationOutcome outcome;
   for (auto& peer : peers_) peer->whole.clear();
   outcome.events = queue_.executed();
@@ -491,8 +530,14 @@ Result<SimulationOutcome> Simulation::collect_results() {
     outcome.train_loss += peer->training->last_loss() / static_cast<double>(peers.size());
   outcome.consensus_distance = consensus(peers, &mean);
   std::vector<float> result(mean.begin(), mean.end());
-  if (const auto hub = peers.front()->training->session()->group().server()) result = outcome.models[*hub];
+  if (const auto hub = peers.front()->training->session()->group().server()) {
+    result = outcome.models[*hub];
+    average_buffers({peers_[*hub].get()});
+  } else {
+    average_buffers(peers);
+  }
   const Evaluation evaluation = evaluator_->evaluate(stream_, result, 0);
+  GOSSAMER_TRY(status_);
   outcome.loss = evaluation.loss;
   outcome.accuracy = evaluation.accuracy;
   outcome.summary = summarize(outcome, result);

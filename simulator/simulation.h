@@ -16,6 +16,7 @@
 #include <string>
 #include <vector>
 
+#include "base/log.h"
 #include "base/result.h"
 #include "gossip/mixer.h"
 #include "runtime/config/run_config.h"
@@ -24,6 +25,7 @@
 #include "simulator/network_options.h"
 #include "simulator/observer.h"
 #include "trainer/data.h"
+#include "trainer/torch_task.h"
 
 namespace gossamer::sim {
 
@@ -47,6 +49,12 @@ struct SimulationSetup {
   std::size_t curve_points = 20;  // number of samples of the training curve
   bool evaluate_curve = true;     // if false, the curve has only times and bytes
   Split data;                     // optional preloaded result of load_data()
+  // The model of the task `pytorch`; not owned. It is only called on the stack of simulate()'s caller.
+  TorchModel* torch = nullptr;
+  Log* log = nullptr;  // optional; receives the messages of all peers
+  // Optional. Called every few thousand events on that stack, with the steps of all peers together and the
+  // virtual time. A failure ends the simulation.
+  std::function<Result<>(std::uint64_t steps, Duration elapsed)> on_progress = {};
   // Test hook that replaces `out`: each rank's output directory, where it saves and resumes checkpoints.
   std::vector<std::string> disks = {};
   std::vector<ExportFault> export_faults = {};
@@ -107,8 +115,8 @@ struct SimulationOutcome {
   std::vector<std::vector<float>> models;  // final models
 };
 
-// Runs the simulation. Fails on an invalid configuration or unreadable input; failures during the run are
-// reported in the outcome.
+// Runs the simulation. Fails on an invalid configuration or unreadable input, and if `torch` or `on_progress`
+// fails. Other failures during the run are reported in the outcome.
 Result<SimulationOutcome> simulate(const SimulationSetup& setup);
 
 }  // namespace gossamer::sim

@@ -28,7 +28,7 @@ SECTIONS = {
     ],
     "NumPy": ["Session"],
     "Topologies": ["Topology", "Links", "Neighbours"],
-    "Utilities": ["launch", "simulate", "sweep", "partition", "results", "Results"],
+    "Utilities": ["launch", "simulate", "sweep", "Task", "partition", "results", "Results"],
     "Figures and tables": ["plot"],
     "Exceptions": ["Error", "ConfigError", "PeerLostError", "QueueFullError", "SourceLostError"],
 }

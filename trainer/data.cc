@@ -92,6 +92,7 @@ Dataset subset(const Dataset& all, const std::vector<std::uint32_t>& rows) {
       const auto begin = all.x.begin() + static_cast<std::ptrdiff_t>(row * all.features);
       part.x.insert(part.x.end(), begin, begin + static_cast<std::ptrdiff_t>(all.features));
     }
+    if (!all.rows.empty()) part.rows.push_back(all.rows[row]);
     if (!all.labels.empty()) part.labels.push_back(all.labels[row]);
     if (!all.targets.empty()) part.targets.push_back(all.targets[row]);
   }

@@ -37,6 +37,9 @@ struct Dataset {
   std::vector<double> label_values;  // original label of each class, sorted; for example -1 and +1
   std::vector<float> targets;        // empty for classification
 
+  // Only if the samples are stored elsewhere, as those of a PyTorch task: the index of each of them there.
+  std::vector<std::uint32_t> rows;
+
   bool sparse() const { return !row_begin.empty(); }
 
   // Writes sample i to `to`, as `features` floats.

@@ -83,16 +83,14 @@ double Network::loss_and_gradient(Stream& stream, std::span<const float> model, 
 Evaluation Network::evaluate(Stream& stream, std::span<const float> model, std::uint64_t max_samples) {
   check_call(stream, model);
   const Dataset& test = *data_.test;
-  const std::size_t count =
-      max_samples == 0 ? test.samples
-                       : static_cast<std::size_t>(std::min<std::uint64_t>(max_samples, test.samples));
+  const std::size_t count = evaluation_size(test.samples, max_samples);
   for (std::size_t l = 0; l < shapes_.size(); ++l) prepare(l, model);
   BatchLoss total;
   for (std::size_t begin = 0; begin < count; begin += kEvaluationRows) {
     const std::size_t rows = std::min(kEvaluationRows, count - begin);
-    // Use evenly spaced samples, which remain representative if the file is sorted by class.
     for (std::size_t r = 0; r < rows; ++r)
-      samples_[r] = static_cast<std::uint32_t>((begin + r) * test.samples / count);
+      samples_[r] =
+          static_cast<std::uint32_t>(evaluation_sample(begin + r, count, test.samples, batches_.peer()));
     fetch(test, rows);
     for (std::size_t l = 0; l < shapes_.size(); ++l) forward(l, test, model, rows);
     compute_loss(test, rows, 0);

@@ -7,7 +7,9 @@
 
 #include <cstdint>
 #include <span>
+#include <string>
 #include <string_view>
+#include <vector>
 
 #include "base/layout.h"
 #include "base/memory.h"
@@ -26,6 +28,21 @@ class StepObserver {
   // the gradient or model again in this step, so both may be modified immediately. Called once per tensor, in
   // reverse layer order. The memory stays valid until the step ends.
   virtual void ready(std::size_t offset, std::size_t count) = 0;
+};
+
+// A tensor of a model that the optimizer does not change, and that the peers do not exchange.
+struct UntrainedTensor {
+  enum class Kind : std::uint8_t {
+    buffer,            // each peer has its own, such as BatchNorm's statistics
+    temporary_buffer,  // the same, but model files omit it
+    frozen,            // a parameter that all peers share, and that nothing may write
+  };
+
+  std::string name;
+  std::string dtype;  // as in safetensors
+  std::vector<std::size_t> shape;
+  Kind kind = Kind::buffer;
+  std::span<std::byte> bytes;  // in host memory
 };
 
 class Task {
@@ -50,9 +67,22 @@ class Task {
   virtual double loss_and_gradient(Stream& stream, std::span<const float> model, std::uint64_t step,
                                    std::span<float> gradient, StepObserver* observer) = 0;
 
+  // Optional. Announces the arguments of the next loss_and_gradient(), which the task may then compute at any
+  // time, together with those of other peers. Both vectors must be left alone until that call.
+  virtual void request_gradient(std::span<const float> /*model*/, std::uint64_t /*step*/,
+                                std::span<float> /*gradient*/) {}
+
   // Evaluates the model on at most `max_samples` test samples, or on all if it is 0.
   virtual Evaluation evaluate(Stream& stream, std::span<const float> model,
                               std::uint64_t max_samples = 0) = 0;
+
+  // Why a loss or an evaluation was NaN, if the task could not compute it.
+  virtual Result<> status() const { return {}; }
+
+  // The rest of the model, which evaluate() uses too. The views are valid as long as the task.
+  virtual std::vector<UntrainedTensor> untrained_tensors() { return {}; }
+  // The values of all its F32 buffers. An average of several peers' models averages them too.
+  virtual std::span<float> float_buffers() { return {}; }
 };
 
 }  // namespace gossamer

@@ -37,10 +37,17 @@ Result<> check_data(const TaskOptions& options, const Split& data) {
 
 }  // namespace
 
+Failure missing_torch_model() {
+  return invalid_task(
+      "trainer.task: pytorch has no model outside of Python; pass a gossamer.Task to gossamer.simulate(), "
+      "launch() or sweep()");
+}
+
 Result<std::unique_ptr<Task>> make_task(const TaskOptions& options, const Split& data,
                                         std::vector<std::uint32_t> shard, std::size_t batch_size, PeerId peer,
                                         std::size_t peers, std::uint64_t seed, DeviceStream* device) {
   GOSSAMER_TRY(validate(options));
+  if (is_pytorch(options)) return missing_torch_model();
   if (device && !needs_data(options))
     return fail(Errc::unsupported,
                 fmt::format("task {} runs only on the CPU; set trainer.device: cpu", options.kind));

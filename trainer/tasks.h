@@ -20,7 +20,12 @@ namespace gossamer {
 
 class DeviceStream;
 
-// Creates the task for one peer.
+// Whether the model and the data are a user's (trainer/torch_task.h).
+inline bool is_pytorch(const TaskOptions& options) { return options.kind == "pytorch"; }
+// The error for such a task outside of the Python package.
+Failure missing_torch_model();
+
+// Creates the task for one peer. It cannot create the task `pytorch`, for which there is a TaskFactory.
 //
 // `shard` holds the distinct indices of the peer's samples in *data.train (trainer/partition.h). `data` and
 // `shard` are ignored unless needs_data(). If the shard is smaller than batch_size, every batch is the whole
@@ -40,6 +45,9 @@ class QuadraticTask : public Task {
   virtual std::span<const float> optimum() const = 0;
   // Minimizer of this peer's local objective, c_i.
   virtual std::span<const float> local_optimum() const = 0;
+  // Returns another peer's task of the same problem. Unlike make_quadratic(), it does not draw the optima of
+  // all peers.
+  virtual std::unique_ptr<QuadraticTask> for_peer(PeerId peer) const = 0;
 };
 
 Result<std::unique_ptr<QuadraticTask>> make_quadratic(const TaskOptions& options, std::size_t batch_size,

@@ -27,12 +27,20 @@ double Trainer::compute_gradient(StepObserver* observer) {
   return task_.loss_and_gradient(stream_, model_, step_, gradient_.span(), observer);
 }
 
-double Trainer::accumulate_gradient(std::uint64_t first, std::uint32_t count, std::uint32_t divisor) {
+double Trainer::accumulate_gradient(std::uint64_t first, std::uint32_t count, std::uint32_t divisor,
+                                    const std::function<void(double share)>& wait) {
   pending_ = true;
   if (count > 1 && batch_gradient_.size() == 0) batch_gradient_ = Buffer<float>(&stream_, gradient_.size());
-  double losses = task_.loss_and_gradient(stream_, model_, first, gradient_.span(), nullptr);
-  for (std::uint64_t batch = first + 1; batch < first + count; ++batch) {
-    losses += task_.loss_and_gradient(stream_, model_, batch, batch_gradient_.span(), nullptr);
+  const auto compute = [&](std::uint32_t index, std::span<float> gradient) {
+    if (wait) {
+      task_.request_gradient(model_, first + index, gradient);
+      wait(static_cast<double>(index + 1) / count);
+    }
+    return task_.loss_and_gradient(stream_, model_, first + index, gradient, nullptr);
+  };
+  double losses = compute(0, gradient_.span());
+  for (std::uint32_t index = 1; index < count; ++index) {
+    losses += compute(index, batch_gradient_.span());
     axpy(stream_, 1, batch_gradient_.span(), gradient_.span());
   }
   if (divisor > 1) scale(stream_, 1 / static_cast<float>(divisor), gradient_.span());

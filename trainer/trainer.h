@@ -7,6 +7,7 @@
 #pragma once
 
 #include <cstdint>
+#include <functional>
 #include <span>
 
 #include "base/memory.h"
@@ -29,7 +30,11 @@ class Trainer {
   double compute_gradient(StepObserver* observer = nullptr);
   // The same for `count` successive batches, of which `first` is the first. Returns their mean loss, and
   // stores the sum of their gradients divided by `divisor`.
-  double accumulate_gradient(std::uint64_t first, std::uint32_t count, std::uint32_t divisor);
+  //
+  // If `wait` is set, each batch is first announced with Task::request_gradient(). Its result is fetched
+  // after a call of `wait` with the share of the batches that is then complete.
+  double accumulate_gradient(std::uint64_t first, std::uint32_t count, std::uint32_t divisor,
+                             const std::function<void(double share)>& wait = {});
   // May be modified before apply_gradient(), for example to average it across peers.
   std::span<float> gradient() { return gradient_.span(); }
   // Runs the optimizer and finishes the step. REQUIRES: compute_gradient() was called.

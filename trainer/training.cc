@@ -18,7 +18,12 @@
 namespace gossamer {
 namespace {
 
-constexpr std::uint64_t kLiveSamples = 2000;  // test samples per evaluation during training
+// The number of test samples on which each peer evaluates during training. Many peers have short epochs, and
+// would otherwise spend most of their time on that.
+std::uint64_t live_samples(std::size_t peers) {
+  constexpr std::uint64_t kOfAllPeers = 64'000, kMin = 64, kMax = 2000;
+  return std::clamp<std::uint64_t>(kOfAllPeers / peers, kMin, kMax);
+}
 
 // The fraction of a step that has elapsed at a point of the forward or backward pass. Assumes equal cost per
 // element, and a backward pass that takes twice as long as the forward pass.
@@ -224,6 +229,21 @@ Result<> TrainingPeer::load_moments(const StateDict& state) {
   return stream_.finish();
 }
 
+Result<> TrainingPeer::load_buffers(const StateDict& state) {
+  for (const UntrainedTensor& own : task().untrained_tensors()) {
+    if (own.kind == UntrainedTensor::Kind::frozen) continue;
+    const auto saved = std::ranges::find(state.tensors, own.name, &StateTensor::name);
+    const bool is_missing = saved == state.tensors.end();
+    if (is_missing && own.kind == UntrainedTensor::Kind::temporary_buffer) continue;
+    if (is_missing || saved->dtype != own.dtype || saved->bytes.size() != own.bytes.size())
+      return fail(Errc::invalid_argument,
+                  fmt::format("the loaded state has no buffer {} of this type and size; use the same model",
+                              own.name));
+    std::ranges::copy(saved->bytes, own.bytes.begin());
+  }
+  return {};
+}
+
 Result<StateDict> TrainingPeer::save(bool with_parameters) {
   saved_ = {};
   const StateWriter archive(saved_);
@@ -234,10 +254,13 @@ Result<StateDict> TrainingPeer::save(bool with_parameters) {
   archive.message("adaptive_local_steps", losses);
   trainer_->save(archive, /*with_moments=*/with_parameters);
   StateDict state{.metadata = saved_.view()};
-  if (!with_parameters) {
-    state.tensors = moment_tensors();
-    return state;
+  if (!with_parameters) state.tensors = moment_tensors();
+  for (const UntrainedTensor& tensor : task().untrained_tensors()) {
+    if (tensor.kind != UntrainedTensor::Kind::frozen)
+      state.tensors.push_back(
+          {tensor.name, tensor.dtype, tensor.shape, tensor.bytes, MemoryKind::host, true});
   }
+  if (!with_parameters) return state;
   for (const Tensor& tensor : task().layout().tensors())
     state.tensors.push_back({tensor.name, "F32", tensor.shape,
                              std::as_bytes(trainer_->model().subspan(tensor.offset, tensor.count)),
@@ -259,6 +282,7 @@ Result<> TrainingPeer::load(const StateDict& state, StateSource source) {
     if (setup_.device) from_host<float>(&stream_, staging, trainer_->model());
     GOSSAMER_TRY(stream_.finish());
   }
+  if (!state.is_outline) GOSSAMER_TRY(load_buffers(state));
   if (source == StateSource::weights) return {};
   GOSSAMER_TRY_ASSIGN(const StateReader reader, StateReader::open(state.metadata));
   GOSSAMER_TRY(trainer_->load(reader, /*with_moments=*/source != StateSource::peer));
@@ -286,6 +310,7 @@ Result<> TrainingPeer::between_steps() {
 }
 
 Result<> TrainingPeer::train() {
+  final_evaluation_.reset();
   update_.emplace(*worker_, statistics_, task().layout(),
                   ClippingOptions{.clips_sent_gradients_locally = true});
   if (length_.steps > 0) worker_->progress().set_total(length_.steps);
@@ -302,8 +327,8 @@ Result<> TrainingPeer::train() {
     if (worker_->session().layerwise().active())
       GOSSAMER_TRY(compute_bucketed());
     else
-      last_loss_ =
-          trainer_->accumulate_gradient(balancer.count_before(), balancer.count(), balancer.nominal());
+      compute_batches();
+    GOSSAMER_TRY(task().status());
     if (!std::isfinite(last_loss_)) GOSSAMER_TRY(stream_.finish());  // report a device error first
     if (!std::isfinite(last_loss_))
       return fail(Errc::diverged,
@@ -318,6 +343,14 @@ Result<> TrainingPeer::train() {
   GOSSAMER_TRY(wait_pending_buckets());
   if (setup_.throttle) setup_.throttle->end();
   return worker_->checkpoints().end_loop(steps(), steps(), "steps");
+}
+
+void TrainingPeer::compute_batches() {
+  const Balancer& balancer = worker_->progress().balancer();
+  std::function<void(double)> wait;
+  if (setup_.defers_gradients) wait = [this](double share) { setup_.throttle->reach(share); };
+  last_loss_ =
+      trainer_->accumulate_gradient(balancer.count_before(), balancer.count(), balancer.nominal(), wait);
 }
 
 // Whether training is complete. With a time budget, also fits the learning-rate schedule to the budget.
@@ -374,14 +407,22 @@ bool TrainingPeer::evaluation_due() const {
          evaluations(worker_->progress().step()) > evaluations(worker_->reporter().records().last_row());
 }
 
-void TrainingPeer::log_evaluation() {
-  const Evaluation evaluation = setup_.task->evaluate(stream_, trainer_->model(), kLiveSamples);
+Result<Evaluation> TrainingPeer::evaluate(std::span<const float> model, std::uint64_t max_samples) {
+  const Evaluation evaluation = task().evaluate(stream_, model, max_samples);
+  GOSSAMER_TRY(task().status());
+  return evaluation;
+}
+
+Result<> TrainingPeer::log_evaluation() {
+  const std::uint64_t samples = live_samples(worker_->session().group().size());
+  GOSSAMER_TRY_ASSIGN(const Evaluation evaluation, evaluate(trainer_->model(), samples));
   worker_->log("test_loss", evaluation.loss);
   worker_->log("accuracy", evaluation.accuracy);
+  return {};
 }
 
 Result<> TrainingPeer::record() {
-  if (evaluation_due()) log_evaluation();
+  if (evaluation_due()) GOSSAMER_TRY(log_evaluation());
   return worker_->record(trainer_->learning_rate());
 }
 
@@ -397,11 +438,31 @@ Result<TensorSource> TrainingPeer::tensors(std::span<const float> model, ModelKi
   const auto values = std::make_shared<const OnHost<float>>(&stream_, model);
   GOSSAMER_TRY(stream_.finish());
   TensorSource source = tensors_of(values->span(), task().layout());
-  source.read = [this, kind, values, read = std::move(source.read)](std::size_t index) {
+  std::vector<std::span<const std::byte>> untrained;
+  for (const UntrainedTensor& tensor : task().untrained_tensors()) {
+    if (tensor.kind == UntrainedTensor::Kind::temporary_buffer) continue;
+    source.tensors.push_back({tensor.name, tensor.dtype, tensor.shape});
+    untrained.push_back(tensor.bytes);
+  }
+  source.read = [this, kind, values, untrained,
+                 read = std::move(source.read)](std::size_t index) -> Result<std::span<const std::byte>> {
     if (setup_.throttle && index == 0) setup_.throttle->writing_model(kind == ModelKind::final);
+    const std::size_t trained = task().layout().tensors().size();
+    if (index >= trained) return untrained[index - trained];
     return read(index);
   };
   return source;
+}
+
+// Gives the task the buffers of the final model. Those that are not F32, such as counters, have no useful
+// mean.
+Result<> TrainingPeer::combine_buffers() {
+  const std::span<float> values = task().float_buffers();
+  if (values.empty()) return {};
+  Group& group = worker_->session().group();
+  if (const std::optional<PeerId> server = group.server())
+    return group.broadcast(std::as_writable_bytes(values), *server);
+  return average(values);
 }
 
 // The final model reuses the gradient buffer.
@@ -415,10 +476,14 @@ Result<> TrainingPeer::finish() {
                         .evaluates_everywhere = false,
                         .saves_replicas = true};
   options.after_rounds = [this] {
-    if (run_.report.evaluate_every_epochs > 0) log_evaluation();
-    return Result<>();
+    return run_.report.evaluate_every_epochs > 0 ? log_evaluation() : Result<>();
   };
-  options.evaluate = [&](ModelKind kind) -> Result<Evaluation> { return evaluate(model_of(kind)); };
+  options.evaluate = [&](ModelKind kind) -> Result<Evaluation> {
+    GOSSAMER_TRY_ASSIGN(const Evaluation evaluation, evaluate(model_of(kind), 0));
+    if (kind == ModelKind::local) final_evaluation_ = evaluation;
+    return evaluation;
+  };
+  options.combine_buffers = [this](std::optional<PeerId>) { return combine_buffers(); };
   options.tensors = [&](ModelKind kind) { return tensors(model_of(kind), kind); };
   GOSSAMER_TRY(worker_->finish(options));
   return {};

@@ -62,6 +62,8 @@ struct TrainingSetup {
   MakeObservers observe = {};
   // Optional. Slows down steps to emulate other hardware.
   std::unique_ptr<StepThrottle> throttle;
+  // Lets the throttle's time pass between requesting a gradient and fetching it. Only for virtual time.
+  bool defers_gradients = false;
   std::function<std::unique_ptr<Optimizer>(std::unique_ptr<Optimizer>)> wrap_optimizer;  // optional
 };
 
@@ -88,10 +90,12 @@ class TrainingPeer final : private TrainingState {
   double last_loss() const { return last_loss_; }
   double last_weight() const { return last_weight_; }  // of that loss in a mean over the peers
   bool saved_for_exit() const;                         // see Checkpointer
-  const Task& task() const { return *setup_.task; }
+  Task& task() const { return *setup_.task; }
+  // The evaluation of local_model() on the whole test set, if the end of the run has needed one.
+  const std::optional<Evaluation>& final_evaluation() const { return final_evaluation_; }
 
  private:
-  Evaluation evaluate(std::span<const float> model) { return setup_.task->evaluate(stream_, model, 0); }
+  Result<Evaluation> evaluate(std::span<const float> model, std::uint64_t max_samples);
   // TrainingState
   Vector model() override { return vector(trainer_->model()); }
   void step_restored(std::uint64_t step) override { trainer_->set_step(step); }
@@ -104,6 +108,7 @@ class TrainingPeer final : private TrainingState {
   Result<> load(const StateDict& state, StateSource source) override;
   std::vector<StateTensor> moment_tensors();
   Result<> load_moments(const StateDict& state);
+  Result<> load_buffers(const StateDict& state);
 
   // Wraps `floats` in a Vector with the memory kind and stream of the training device.
   Vector vector(std::span<float> floats) const {
@@ -120,6 +125,7 @@ class TrainingPeer final : private TrainingState {
   ParameterGroup describe_optimizer(double lr) const;
   Result<> clip_gradient();
   Result<> reduce_and_apply_gradient(double lr);
+  void compute_batches();
   Result<> compute_bucketed();
   Result<> wait_next_bucket();
   Result<> wait_pending_buckets();
@@ -129,10 +135,11 @@ class TrainingPeer final : private TrainingState {
   Result<> average_optimizer_state();
 
   bool evaluation_due() const;
-  void log_evaluation();
+  Result<> log_evaluation();
   Result<> record();
   Result<> record_or_defer();
   Result<TensorSource> tensors(std::span<const float> model, ModelKind kind);
+  Result<> combine_buffers();
   Result<> finish();
 
   const RunConfig& run_;
@@ -152,6 +159,7 @@ class TrainingPeer final : private TrainingState {
   std::unique_ptr<Worker> worker_;
   Writer saved_;  // backs the result of save()
   std::optional<Time> stop_requested_;
+  std::optional<Evaluation> final_evaluation_;
   double last_loss_ = 0;
   double last_weight_ = 1;
   std::size_t pending_buckets_ = 0;  // unfinished buckets of the last step; see BucketExchange::wait_bucket()

@@ -17,6 +17,7 @@ from ._experiments.launch import launch
 from ._experiments.results import Results, results
 from ._experiments.results import require_pandas as _require_pandas
 from ._experiments.simulate import simulate
+from ._experiments.task import Task
 from ._runtime import signals as _signals  # noqa: F401 (a peer's forkserver workers rely on importing _signals)
 from ._runtime.errors import ConfigError, Error, PeerLostError, QueueFullError, SourceLostError
 
@@ -45,6 +46,7 @@ __all__ = [
     "Results",
     "Session",
     "SourceLostError",
+    "Task",
     "Topology",
     "join",
     "launch",

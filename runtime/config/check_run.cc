@@ -539,7 +539,36 @@ std::optional<Conflict> accumulation_conflict(const RunConfig& run) {
   return std::nullopt;
 }
 
+// Python's simulate() takes the number of peers as an argument.
+std::optional<Conflict> simulated_spares_conflict(const RunConfig& run) {
+  if (run.simulated && run.initial_peers() < run.topology.peers)
+    return Conflict{
+        fmt::format("membership.max_peers is {}, but {} peers are simulated", run.topology.peers,
+                    run.initial_peers()),
+        {remove_key("membership.max_peers")},
+        fmt::format("simulate {} peers, and delay some with the fault `late_starts`", run.topology.peers)};
+  return std::nullopt;
+}
+
+std::optional<Conflict> torch_task_conflict(const RunConfig& run) {
+  if (run.trainer.task.kind != "pytorch") return std::nullopt;
+  const auto needs_function = [](std::string_view setting, std::string_view reason,
+                                 std::vector<Remedy> remedies) {
+    Conflict conflict = cannot_use(setting, "a PyTorch task", reason, std::move(remedies));
+    conflict.advice = "pass a training function instead of the task";
+    return conflict;
+  };
+  if (is_custom(run))
+    return needs_function("algorithm: custom", "it leaves the mixing to your code",
+                          {use_algorithm("d-psgd")});
+  if (run.overlap == Overlap::layerwise || run.overlap == Overlap::backward)
+    return needs_function(run.overlap == Overlap::layerwise ? "overlap: layerwise" : "overlap: backward",
+                          "it needs the backward pass layer by layer", other_overlaps(run));
+  return simulated_spares_conflict(run);
+}
+
 std::optional<Conflict> trainer_conflict(const RunConfig& run, const Algorithm& algorithm) {
+  if (auto conflict = torch_task_conflict(run)) return conflict;
   if (is_custom(run))
     return cannot_use("algorithm: custom", "the built-in trainer", "it leaves the mixing to a PyTorch script",
                       {use_algorithm("d-psgd")});
@@ -616,12 +645,7 @@ std::optional<Conflict> script_conflict(const RunConfig& run, const Algorithm& a
             "overlap: layerwise sends gradients during the backward pass, but {} exchanges parameters",
             run.algorithm),
         other_overlaps(run)};
-  if (run.simulated && run.initial_peers() < run.topology.peers)
-    return Conflict{
-        fmt::format("membership.max_peers is {}, but {} peers are simulated", run.topology.peers,
-                    run.initial_peers()),
-        {remove_key("membership.max_peers")},
-        fmt::format("simulate {} peers, and delay some with the fault `late_starts`", run.topology.peers)};
+  if (auto conflict = simulated_spares_conflict(run)) return conflict;
   if (run.script.api == ScriptApi::numpy) return numpy_conflict(run);
   return std::nullopt;
 }

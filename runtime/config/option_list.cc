@@ -61,7 +61,8 @@ Condition has_moments(const RunConfig& run) {
           }};
 }
 
-Condition with_dataset() { return when("trainer.task", "linear, logistic, mlp"); }
+Condition with_dataset() { return when("trainer.task", "linear, logistic, mlp, pytorch"); }
+Condition with_data_files() { return when("trainer.task", "linear, logistic, mlp"); }
 
 // The device of a user's model is not known until it joins.
 Condition on_gpu(const RunConfig& run) {
@@ -264,7 +265,10 @@ void add_run(RunConfig& run, Options& options) {
            {with_dataset(),
             {{"trainer.data.test_file", "trainer.data.test_images", "trainer.data.validation_fraction"},
              "if samples are held out",
-             [&trainer] { return !has_test_file(trainer.data) || trainer.data.validation_fraction > 0; }}});
+             [&trainer] {
+               const bool has_test_set = has_test_file(trainer.data) || trainer.task.kind == "pytorch";
+               return !has_test_set || trainer.data.validation_fraction > 0;
+             }}});
   add_seed("seeds.partition", seeds.partition, "assignment of samples to peers", {with_dataset()});
   add_seed("seeds.model", seeds.model, "model initialization", {when("trainer.task", "mlp")});
   add_seed("seeds.batches", seeds.batches, "sample order, or the quadratic problem and its noise",
@@ -489,14 +493,15 @@ void add_trainer(RunConfig& run, Options& options) {
   ScheduleOptions& schedule = trainer.schedule;
   const std::vector<Condition> built_in{built_in_trainer(run)};
   const std::vector<Condition> with_data{with_dataset()};
+  const std::vector<Condition> with_files{with_data_files()};
   const std::vector<Condition> quadratic{when("trainer.task", "quadratic")};
   const std::vector<Condition> idx{when("trainer.data.format", "idx")};
   const std::vector<Condition> csv{when("trainer.data.format", "csv")};
   const std::vector<Condition> table{when("trainer.data.format", "csv, libsvm")};
   const std::vector<Condition> sgd{when("trainer.optimizer.name", "sgd")};
   const std::vector<Condition> step{when("trainer.schedule.kind", "step")};
-  options.add("trainer.task", choice(task.kind, {"quadratic", "linear", "logistic", "mlp"}), "model and loss",
-              built_in);
+  options.add("trainer.task", choice(task.kind, {"quadratic", "linear", "logistic", "mlp", "pytorch"}),
+              "model and loss; passing a `gossamer.Task` selects `pytorch`", built_in);
   options.add("trainer.hidden", list(task.hidden, "list of widths"), "hidden layer sizes",
               {when("trainer.task", "mlp")});
   options.add("trainer.dimension", count(task.dimension, {.min = 1, .max = 1'000'000'000}),
@@ -531,18 +536,22 @@ void add_trainer(RunConfig& run, Options& options) {
   options.add("trainer.device", choice(trainer.device, {"cpu", "cuda"}),
               "training device; with `cuda`, each peer selects a GPU by its local rank (see [tasks and "
               "data](../reference/tasks-and-data.md))",
-              {with_dataset(), in_real_runs(run)});
+              {with_data_files(), in_real_runs(run)});
   options.add("trainer.start_from", directory(trainer.start_from),
               "checkpoint directory of another run; a run that has no checkpoint of its own begins at step 0 "
               "with the weights of its "
               "latest one (see [checkpoints](../reference/checkpoints.md#start-from-another-runs-weights))",
-              {built_in_trainer(run), in_real_runs(run)});
+              {built_in_trainer(run),
+               {{},
+                "in real runs, or with a PyTorch task",
+                [&run] { return !run.simulated || run.trainer.task.kind == "pytorch"; },
+                true}});
   options.add("trainer.min_step_time", duration(trainer.min_step_time, {.min = 0, .max = 3600}),
               "minimum duration of a step, enforced by sleeping; emulates the compute time of a larger model",
               built_in);
 
   options.add("trainer.data.format", choice(data.format, {"idx", "csv", "libsvm"}),
-              "file format; files may be gzipped", with_data, "required");
+              "file format; files may be gzipped", with_files, "required");
   options.add("trainer.data.images", path(data.images), "training images", idx, "required");
   options.add("trainer.data.labels", path(data.labels), "training labels", idx, "required");
   options.add("trainer.data.test_images", path(data.test_images), "test images", idx);
@@ -553,7 +562,7 @@ void add_trainer(RunConfig& run, Options& options) {
               number(data.test_fraction, {.min = 0, .max = 1, .exclusive_min = true, .exclusive_max = true}),
               "fraction held out for testing; stratified by class and shuffled with "
               "`seeds.split`",
-              {with_dataset(),
+              {with_data_files(),
                {{"trainer.data.test_file", "trainer.data.test_images"}, "without a test file", [&data] {
                   return !has_test_file(data);
                 }}});
@@ -565,9 +574,9 @@ void add_trainer(RunConfig& run, Options& options) {
   options.add("trainer.data.scale", number(data.scale),
               "multiplier for all features; 0 divides by the largest absolute value (idx, csv) or disables "
               "scaling (libsvm)",
-              with_data);
+              with_files);
   options.add("trainer.data.regression", flag(data.regression), "treat labels as regression targets",
-              with_data);
+              with_files);
   options.add("trainer.data.label_column", choice(data.label_column, {"first", "last"}),
               "position of the label column", csv);
   options.add("trainer.data.header", flag(data.header), "the first line is a header", csv);

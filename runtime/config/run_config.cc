@@ -134,6 +134,8 @@ class IneffectiveKeys {
     if (section_of(owner.key) == section_of(option.key)) owner_name = leaf_of(owner.key);
     std::vector<std::string_view> accepted;
     for (const std::string_view candidate : unmet.values()) {
+      // No setting can supply or replace a PyTorch model.
+      if (owner.key == "trainer.task" && (candidate == "pytorch" || owner_value == "pytorch")) continue;
       if (is_accepted(set_key(owner.key, candidate))) accepted.push_back(candidate);
     }
     if (accepted.empty())

@@ -16,9 +16,11 @@ Failure out_of_range(std::string_view option, double value, std::string_view ran
 }  // namespace
 
 Result<> validate(const TaskOptions& o) {
-  if (o.kind != "quadratic" && o.kind != "linear" && o.kind != "logistic" && o.kind != "mlp")
-    return fail(Errc::invalid_argument,
-                fmt::format("unknown task '{}'; choose one of: quadratic, linear, logistic, mlp", o.kind));
+  if (o.kind != "quadratic" && o.kind != "linear" && o.kind != "logistic" && o.kind != "mlp" &&
+      o.kind != "pytorch")
+    return fail(
+        Errc::invalid_argument,
+        fmt::format("unknown task '{}'; choose one of: quadratic, linear, logistic, mlp, pytorch", o.kind));
   constexpr std::size_t kWidthMax = 1 << 20;  // sanity limit
   for (const std::size_t width : o.hidden)
     if (width == 0 || width > kWidthMax)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -14,10 +15,12 @@ from .._runtime.launch import run_processes
 from .._runtime.peer import StrPath, WorkerHandle, reject_in_simulation
 from .results import Results, require_pandas
 from .run import OWN_OUT_LINK, Run, import_generators, reject_unfinished_run, shows_progress
+from .task import Task
+from .task_run import TaskRun
 
 
 def launch(
-    function: Callable[..., Any],
+    function: Callable[..., Any] | Task,
     peers: int | None = None,
     *,
     params: Mapping[str, Any] | None = None,
@@ -28,10 +31,11 @@ def launch(
     progress: bool | None = None,
     **settings: Any,
 ) -> Results:
-    """Runs a training function in one process per peer, on this machine.
+    """Runs a training function or a ``Task`` in one process per peer, on this machine.
 
     It takes the arguments of ``simulate()``, except for ``network`` and ``faults``. With the same arguments,
-    a synchronous run gives bitwise the same weights in both::
+    a synchronous run of a function gives bitwise the same weights in both. A task agrees within
+    rounding::
 
         results = gossamer.launch(train, peers=4, params={"lr": 0.1}, topology="ring", seed=2)
 
@@ -44,6 +48,7 @@ def launch(
     Args:
         function: Trains one peer, using ``join()``, ``GossipDataParallel``, ``Session`` or an integration
             once. It may also use none of them, as a DDP baseline does. The results then have only its values.
+            Or a ``Task``.
         peers: Number of processes. The default is the size of the ``topology`` argument if it has one, or
             else 4.
         params: Keyword arguments for ``function``.
@@ -81,8 +86,16 @@ def launch(
     import_generators()
 
     def train(directory: Path) -> dict[int, Any]:
+        if isinstance(function, Task):
+            task = TaskRun(function, run, simulated=False)
+            task.prepare(directory)
+            call = functools.partial(task.run_peer, directory)
+        else:
+            call = functools.partial(function, **run.params)
         try:
-            values = run_processes(_LaunchedProcess(run, directory, shows_progress(progress)), run.peers)
+            values = run_processes(
+                _LaunchedProcess(call, run, directory, shows_progress(progress)), run.peers
+            )
         except Error as error:
             if error.__cause__:
                 error.args = (error.args[0].rstrip() + run.misplaced_parameters(error.__cause__),)
@@ -101,7 +114,8 @@ def _reject_finished_run(out: StrPath) -> None:
 class _LaunchedProcess:
     """Calls the function in a new process, and adapts its ``join()`` to the arguments of ``launch()``."""
 
-    def __init__(self, run: Run, directory: Path, progress: bool) -> None:
+    def __init__(self, call: Callable[[], Any], run: Run, directory: Path, progress: bool) -> None:
+        self._call = call
         self._run = run
         self._directory = directory
         self._progress = progress
@@ -120,7 +134,7 @@ class _LaunchedProcess:
             torch.set_num_threads(1)
         rng.seed(self._run.seed)
         rng.branch(int(os.environ["RANK"]))  # as in simulate()
-        return self._run.function(**self._run.params)
+        return self._call()
 
     def override(
         self, config: StrPath | None, out: StrPath | None, force: bool, settings: dict[str, Any]

@@ -21,6 +21,7 @@ from .._runtime.errors import ConfigError, Error
 from .._runtime.peer import StrPath
 from .._runtime.validate import to_plain
 from .results import LABELS_FILE, Results, has_records, read_run, without_run
+from .task import Task
 
 _DEFAULT_SEED = 1  # that of the config key `seed`
 _DEFAULT_PEERS = 4
@@ -44,7 +45,7 @@ class Run:
 
     def __init__(
         self,
-        function: Callable[..., Any],
+        function: Callable[..., Any] | Task,
         peers: int | None,
         params: Mapping[str, Any] | None,
         seed: int | None,
@@ -62,7 +63,7 @@ class Run:
         if seed is not None and not (isinstance(seed, numbers.Integral) and 0 <= seed < 2**63):
             raise ConfigError(f"seed must be a non-negative integer, got {seed!r}")
         if out is not None:
-            reject_unfinished_run(out)
+            reject_unfinished_run(out, is_task=isinstance(function, Task))
         self.function = function
         self.params = dict(params or {})
         self.name: str = getattr(function, "__name__", type(function).__name__)
@@ -118,7 +119,7 @@ class Run:
 
     def misplaced_parameters(self, error: BaseException) -> str:
         """Returns a remedy if a setting that may have caused ``error`` is a parameter of the function."""
-        if not isinstance(error, ConfigError | TypeError):
+        if not isinstance(error, ConfigError | TypeError) or isinstance(self.function, Task):
             return ""
         try:
             parameters = inspect.signature(self.function).parameters
@@ -160,17 +161,22 @@ def shows_progress(progress: bool | None) -> bool:
     return progress
 
 
-def reject_unfinished_run(out: StrPath) -> None:
+def reject_unfinished_run(out: StrPath, is_task: bool = False) -> None:
     """Raises ConfigError if ``out`` has checkpoints, but not the summary that a run writes at its end.
 
     ``join()`` would resume that run, and steps with other arguments would get this call's labels.
     """
     checkpoints = Path(out, "checkpoints")
     if any(checkpoints.glob("*/manifest*.json")) and not Path(out, "summary.json").exists():
-        raise ConfigError(
-            f"{out} has the checkpoints of an unfinished run; choose another directory, or remove them\n"
+        remedy = (
             "to continue that run, choose another `out`, and let the function call "
             f"gossip.resume({str(checkpoints)!r})"
+        )
+        if is_task:
+            remedy = f"to start from its weights in another `out`, set trainer.start_from: {checkpoints}"
+        raise ConfigError(
+            f"{out} has the checkpoints of an unfinished run; choose another directory, or remove them\n"
+            f"{remedy}"
         )
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import collections
 import contextlib
 import ctypes
+import functools
 import gc
 import os
 import signal
@@ -18,7 +19,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any, NoReturn, TextIO
 
-from .._core import ErrorCode, Options, PeerNames, Simulation, Terminated, add_late_values
+from .._core import ErrorCode, Network, Options, PeerNames, Simulation, Terminated, add_late_values
 from .._core import SimulatedProcess as NativeSimulatedProcess
 from .._runtime import rng
 from .._runtime.errors import ConfigError, Error, PeerLostError, to_core, use_peer_names
@@ -27,6 +28,8 @@ from .._runtime.validate import load_network
 from .arguments import PrivateCall
 from .results import Results, require_pandas
 from .run import Run, import_generators, shows_progress
+from .task import Task
+from .task_run import TaskRun
 
 _POLL_INTERVAL_S = 0.2
 _SHUTDOWN_GRACE_S = 5
@@ -35,7 +38,7 @@ _one_simulation = threading.Lock()
 
 
 def simulate(
-    function: Callable[..., Any],
+    function: Callable[..., Any] | Task,
     peers: int | None = None,
     *,
     params: Mapping[str, Any] | None = None,
@@ -48,7 +51,7 @@ def simulate(
     progress: bool | None = None,
     **settings: Any,
 ) -> Results:
-    """Runs a training function as several peers in this process, over a simulated network.
+    """Runs a training function or a ``Task`` as several peers in this process, over a simulated network.
 
     The function is the same that ``launch()`` or a cluster would run, and synchronous runs produce bitwise
     the same weights. Each step takes the network's ``compute`` time, and equal calls give equal results::
@@ -60,8 +63,12 @@ def simulate(
     own global random number generators of Python, NumPy and PyTorch. Global variables and closures are
     shared. torch.distributed is not available.
 
+    A ``Task`` is several times faster, because one call computes the gradients of many peers. Its settings
+    include the section ``trainer``.
+
     Args:
-        function: Trains one peer, using ``join()``, ``GossipDataParallel`` or ``Session`` once.
+        function: Trains one peer, using ``join()``, ``GossipDataParallel`` or ``Session`` once. Or a
+            ``Task``.
         peers: Number of peers. The default is the size of the ``topology`` argument if it has one, or else 4.
         params: Keyword arguments for ``function``. The peers' copies of an array or CPU tensor share its
             memory until they modify it.
@@ -88,12 +95,17 @@ def simulate(
     require_pandas("simulate()")
     conditions = {"network": network or "default", "faults": faults}
     run = Run(function, peers, params, seed, config, out, force, settings, conditions)
+    status = _StatusLine(run.peers, sys.stderr if shows_progress(progress) else None)
+    if isinstance(function, Task):
+        task = TaskRun(function, run, simulated=True)
+        return run.collect(
+            functools.partial(_simulate_task, task, run, load_network(network, faults), status)
+        )
     core = Simulation.create(run.peers, load_network(network, faults))
 
     def train(directory: Path) -> dict[int, Any]:
         with contextlib.closing(PrivateCall(function, run.params)) as call:
             with _ignore_repeated_interrupts(), _isolate(run):
-                status = _StatusLine(core, run.peers, sys.stderr if shows_progress(progress) else None)
                 values = _Simulation(core, run, call, directory).run(status)
         # A process releases its memory when it exits, even if its models are part of reference cycles.
         gc.collect()
@@ -110,6 +122,15 @@ def simulate(
             stacklevel=2,
         )
     return results
+
+
+def _simulate_task(
+    task: TaskRun, run: Run, network: Network, status: _StatusLine, directory: Path
+) -> dict[int, Any]:
+    with _isolate(run), contextlib.closing(status):
+        task.prepare(directory)
+        task.simulate(network, directory, status.update)
+    return {}
 
 
 def _has_interruptions(results: Results) -> bool:
@@ -245,7 +266,7 @@ class _Simulation:
         try:
             scheduler.start()
             while not self._done.wait(_POLL_INTERVAL_S):
-                status.update()
+                status.update(self.core.steps, self.core.seconds)
         except BaseException as interrupt:
             if scheduler.ident:  # it has started
                 location = self._interrupt()
@@ -253,7 +274,7 @@ class _Simulation:
                     raise interrupt from Error(location)
             raise
         finally:
-            status.clear()
+            status.close()
             if self._done.is_set():
                 scheduler.join()
             names = self.shared.get(PeerNames, PeerNames())
@@ -331,18 +352,23 @@ class _Simulation:
 class _StatusLine:
     """Shows the progress on one line, which terminals and notebooks overwrite after a carriage return."""
 
-    def __init__(self, core: Simulation, peers: int, stream: TextIO | None) -> None:
-        self._core, self._peers, self._stream = core, peers, stream
-        self._started = time.monotonic()
+    def __init__(self, peers: int, stream: TextIO | None) -> None:
+        self._peers, self._stream = peers, stream
+        self._started = self._updated = time.monotonic()
         self._width = 0
 
-    def update(self) -> None:
+    def update(self, steps: int, seconds: float) -> None:
+        """Takes the steps of all peers together, and the virtual time."""
+        now = time.monotonic()
+        if now - self._updated < _POLL_INTERVAL_S:
+            return
+        self._updated = now
         self._write(
-            f"simulating {self._peers} peers: step {self._core.steps // self._peers}, "
-            f"{self._core.seconds:.4g} s of virtual time in {time.monotonic() - self._started:.0f} s"
+            f"simulating {self._peers} peers: step {steps // self._peers}, "
+            f"{seconds:.4g} s of virtual time in {now - self._started:.0f} s"
         )
 
-    def clear(self) -> None:
+    def close(self) -> None:
         if self._width:
             self._write("")
 

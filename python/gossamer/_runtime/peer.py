@@ -197,7 +197,7 @@ def make_options(
 
     This is the first stage of joining, so it also installs the exception hook.
     """
-    from .topology import to_config, to_native  # imports NumPy, which the `gossamer` command does not need
+    from .topology import to_native  # imports NumPy, which the `gossamer` command does not need
 
     if WorkerHandle.current():
         raise ConfigError(
@@ -210,11 +210,6 @@ def make_options(
     if not WorkerHandle.simulated and not isinstance(sys.excepthook, _ExceptHook):
         sys.excepthook = _ExceptHook()
     topology = settings["topology"]
-    settings["topology"] = to_config(topology, settings.get("topology.weights"))
-    if settings["compression"] is None:
-        settings["compression"] = "none"
-    elif settings["compression"] == "auto":
-        del settings["compression"]
     options = Options()
     options.api = api
     options.continues = settings.pop(CONTINUES, False)
@@ -225,8 +220,7 @@ def make_options(
     if script and os.path.isfile(script):
         options.fingerprints.script = zlib.crc32(b"\n".join(Path(script).read_bytes().splitlines()))
     options.config_file = os.fspath(config or "")
-    keys = sorted(settings, key=lambda key: key.count("."))  # a section would replace the keys before it
-    options.arguments = [(key, dump_setting(key, settings[key])) for key in keys if settings[key] is not None]
+    options.arguments = to_arguments(settings)
     options.output_dir = None if out is None else os.fspath(out)
     options.force = force
     if host:
@@ -252,6 +246,21 @@ def job_facts(job: Mapping[str, JobValue] | None) -> dict[str, str]:
         for name, value in job.items()
         if value is not None
     }
+
+
+def to_arguments(settings: Mapping[str, Any]) -> list[tuple[str, str]]:
+    """Converts keyword arguments to config keys with JSON values."""
+    from .topology import to_config
+
+    settings = dict(settings)
+    settings["topology"] = to_config(settings.get("topology"), settings.get("topology.weights"))
+    compression = settings.get("compression", "auto")
+    if compression is None:
+        settings["compression"] = "none"
+    elif compression == "auto":
+        settings["compression"] = None
+    keys = sorted(settings, key=lambda key: key.count("."))  # a section would replace the keys before it
+    return [(key, dump_setting(key, settings[key])) for key in keys if settings[key] is not None]
 
 
 def reject_in_simulation(feature: str, remedy: str) -> None:

@@ -53,7 +53,7 @@ _SAFETENSORS_DTYPES = {
     torch.int8: "I8",
     torch.bool: "BOOL",
 }
-_MODEL_FILE_DTYPES = _SAFETENSORS_DTYPES | {
+MODEL_FILE_DTYPES = _SAFETENSORS_DTYPES | {
     torch.complex64: "C64",
     torch.float8_e4m3fn: "F8_E4M3",
     torch.float8_e5m2: "F8_E5M2",
@@ -716,8 +716,8 @@ class TrainingState:
             if not isinstance(value, Tensor) or id(value) in seen:
                 continue
             seen.add(id(value))
-            if is_dense(local(value)) and value.dtype in _MODEL_FILE_DTYPES:
-                headers.append((clean_name(name), _MODEL_FILE_DTYPES[value.dtype], list(value.shape)))
+            if is_dense(local(value)) and value.dtype in MODEL_FILE_DTYPES:
+                headers.append((clean_name(name), MODEL_FILE_DTYPES[value.dtype], list(value.shape)))
                 tensors.append(value.detach())
             elif self._comm.is_main:
                 warnings.warn(

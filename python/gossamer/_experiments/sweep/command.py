@@ -22,6 +22,7 @@ from .. import plot
 from ..results import PROGRESS
 from ..statistics import Runs, label, one_or_more, read_target
 from ..table import Table, summary
+from ..task import Task
 from .driver import Sweep, log
 from .grid import Variant, read_yaml
 
@@ -127,7 +128,7 @@ def _read_file(file: str) -> dict[str, Any]:
     return dict(keys)
 
 
-def _import_function(name: Any) -> Callable[..., Any]:
+def _import_function(name: Any) -> Callable[..., Any] | Task:
     file, _, function = str(name).rpartition(":")
     spec = importlib.util.spec_from_file_location(Path(file).stem, os.path.abspath(file))
     if not (spec and spec.loader and os.path.isfile(file)):
@@ -137,7 +138,8 @@ def _import_function(name: Any) -> Callable[..., Any]:
     sys.path.insert(0, os.path.dirname(os.path.abspath(file)))
     module = sys.modules[spec.name] = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
-    check_names([function], [key for key, value in vars(module).items() if callable(value)], "function")
+    known = [key for key, value in vars(module).items() if callable(value) or isinstance(value, Task)]
+    check_names([function], known, "function")
     return getattr(module, function)
 
 

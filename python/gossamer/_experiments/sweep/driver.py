@@ -19,6 +19,7 @@ from ..._runtime.peer import StrPath
 from ..._runtime.validate import check_count, check_names
 from ..results import METRICS, PROGRESS, unique_name
 from ..run import directory_or_temporary
+from ..task import Task
 from .grid import PARAMETER, Cell, Keys, as_list, expand, read_axis
 from .runner import Outcome, Runner, Trial, claim_directory
 from .tuning import Tuning, describe
@@ -26,6 +27,7 @@ from .workloads import (
     STREAMS,
     Budget,
     Function,
+    LaunchedTask,
     Processes,
     Shortening,
     SimulatedTrainer,
@@ -38,7 +40,7 @@ _LENGTH_KEYS = ("trainer.steps", "trainer.epochs", "trainer.time", PARAMETER + "
 
 
 def sweep(
-    function: Callable[..., Any] | None = None,
+    function: Callable[..., Any] | Task | None = None,
     *,
     grid: Mapping[str, Any] | None = None,
     seeds: int | Mapping[str, Any] = 3,
@@ -50,7 +52,7 @@ def sweep(
     progress: bool = True,
     **settings: Any,
 ) -> pandas.DataFrame:
-    """Runs a training function for every combination of settings and seeds.
+    """Runs a training function or a ``Task`` for every combination of settings and seeds.
 
     For example::
 
@@ -62,11 +64,12 @@ def sweep(
 
     A name in ``grid``, ``tune`` or ``settings`` that is a parameter of the function is passed to it. Any
     other name is a config key, ``peers``, ``network`` or ``faults``. The function also receives ``seed`` and
-    ``peers`` if it has these parameters.
+    ``peers`` if it has these parameters. A task has the keys of the section ``trainer`` instead, which may be
+    shortened, as in ``steps=100`` or ``learning_rate=0.1``.
 
     Args:
         function: Trains one peer. If it returns a number or a dict of numbers, they join the final results.
-            None selects the built-in trainer, with the config file ``base``.
+            Or a ``Task``. None selects a built-in model, with the config file ``base``.
         grid: For each axis, a list of values or a dict of named values.
         seeds: Repetitions of each combination, with the seeds 1, 2, and so on.
         tune: The candidate values of each key to tune, and the metric to ``"maximize"`` or ``"minimize"``.
@@ -115,7 +118,7 @@ class Sweep:
 
     def __init__(
         self,
-        function: Callable[..., Any] | None = None,
+        function: Callable[..., Any] | Task | None = None,
         *,
         grid: Mapping[str, Any] | None = None,
         seeds: int | Mapping[str, Any] = 3,
@@ -132,7 +135,7 @@ class Sweep:
             if not isinstance(value, Mapping | None):
                 raise ConfigError(f"{name} must be a mapping, got {value!r}")
         grid = grid or {}
-        numbers, vary = _read_seeds(seeds, can_choose=function is None)
+        numbers, vary = _read_seeds(seeds, function)
         options = SweepOptions(os.fspath(base), _read_budget(budget or {}), vary, depends)
         self.workload = _choose_workload(options, function, command, engine, points, grid)
         keys = Keys(self.workload.parameters, self.workload.built_in)
@@ -186,7 +189,8 @@ class Sweep:
 
     def select_shard(self, index: int, count: int) -> None:
         """Keeps one of ``count`` parts. Cells that share a hyperparameter search stay together."""
-        if not self.workload.built_in and self.workload.options.depends is None:
+        has_user_code = not self.workload.built_in or self.workload.task is not None
+        if has_user_code and self.workload.options.depends is None:
             raise ConfigError(
                 "shards share their results through the cache; add `depends`, which may be empty"
             )
@@ -301,23 +305,32 @@ class Sweep:
         late = []
         if self._ranked:
             late = self._runner.warnings() + self.tuning.warnings(ranked=True)
-        return list(dict.fromkeys([*self._early_warnings, *late, *self.workload.warnings]))
+        return list(
+            dict.fromkeys(
+                [*self._early_warnings, *self.workload.setting_warnings, *late, *self.workload.warnings]
+            )
+        )
 
     def check_any_succeeded(self, rows: pandas.DataFrame) -> None:
         if rows.error.notna().all():
             raise Error(f"every run failed; {self.cells[0]}: {rows.error.iloc[0]}")
 
 
-def _read_seeds(seeds: int | Mapping[str, Any], can_choose: bool) -> tuple[range, list[str]]:
+def _read_seeds(
+    seeds: int | Mapping[str, Any], function: Callable[..., Any] | Task | None
+) -> tuple[range, list[str]]:
     if not isinstance(seeds, Mapping):
         seeds = {"count": seeds}
     known = ["count", "first"]
-    if can_choose:
+    if not callable(function):
         known.append("vary")
+    streams = list(STREAMS)
+    if isinstance(function, Task):
+        streams.remove("model")  # a task brings its initial weights
     check_names(seeds, known, "seeds")
     first = check_count(seeds.get("first", 1), "seeds.first", minimum=0)
-    vary = as_list(seeds.get("vary", [name for name in STREAMS if name != "split"]), "seeds.vary")
-    check_names(vary, STREAMS, "seeds.vary")
+    vary = as_list(seeds.get("vary", [name for name in streams if name != "split"]), "seeds.vary")
+    check_names(vary, streams, "seeds.vary")
     return range(first, first + check_count(seeds.get("count", 3), "seeds")), vary
 
 
@@ -335,7 +348,7 @@ def _read_budget(budget: Mapping[str, Any]) -> Budget:
 
 def _choose_workload(
     options: SweepOptions,
-    function: Callable[..., Any] | None,
+    function: Callable[..., Any] | Task | None,
     command: Sequence[str],
     engine: str,
     points: int | None,
@@ -344,23 +357,28 @@ def _choose_workload(
     check_names([engine], ("simulate", "run"), "engine")
     if not isinstance(options.depends, list | tuple | None) or isinstance(command, str):
         raise ConfigError("`depends` and `command` must be lists")
+    task = function if isinstance(function, Task) else None
+    if task and command:
+        raise ConfigError("a sweep trains either a task or a `command`; remove one of them")
     if not function and not command:
         if not options.base:
             raise ConfigError("nothing to train; set `function`, `command`, or the config file `base`")
         if options.depends:
             raise ConfigError("`depends` applies only to a `function` or `command`; remove it")
-        if engine == "simulate":
-            if points is None:
-                points = 20
-            return SimulatedTrainer(options, check_count(points, "points"))
+    if not callable(function) and not command and engine == "simulate":
+        if points is None:
+            points = 20
+        return SimulatedTrainer(options, check_count(points, "points"), task)
     if points is not None or options.budget.bytes or options.budget.seconds:
         raise ConfigError(
             "`points` and budgets of bytes or time apply only to the simulated built-in trainer; remove "
             "them, and compare the runs at equal cost with a table's `at`"
         )
+    if task:
+        return LaunchedTask(options, task)
     if function and (command or options.base):
         raise ConfigError("a function takes its settings from the sweep; remove `command` and `base`")
-    if function:
+    if callable(function):
         return Function(options, function, simulated=engine == "simulate")
     if engine != "run":
         raise ConfigError("a command cannot be simulated; add engine: run, or sweep a `function`")

@@ -1,4 +1,4 @@
-"""What a sweep can train: the built-in models, a Python function, or a command."""
+"""What a sweep can train: the built-in models, a PyTorch task, a Python function, or a command."""
 
 from __future__ import annotations
 
@@ -30,6 +30,8 @@ from ..launch import launch
 from ..results import Results, curves, has_records, results
 from ..run import import_generators
 from ..simulate import simulate
+from ..task import Task
+from ..task_run import check_task_settings
 from .fingerprint import UnknownCodeError, fingerprint, named_files, runtime
 from .grid import PARAMETER, SIMULATOR_KEYS, Cell, Keys, Settings, has_peers, substitute
 from .runner import Outcome, Runner, Trial
@@ -84,11 +86,13 @@ class Workload:
 
     built_in = False
     simulated = True
+    task: Task | None = None  # for the built-in trainer
     parameters: Collection[str] = ()
 
     def __init__(self, options: SweepOptions) -> None:
         self.options = options
         self.warnings: list[str] = []
+        self.setting_warnings: dict[str, None] = {}  # an ordered set; unlike `warnings`, not about the cache
         self._runtime = runtime()
         self._unique = uuid.uuid4().hex
 
@@ -124,11 +128,19 @@ class Workload:
     def _config(self, cell: Cell) -> TrialConfig:
         settings = cell.settings()
         layers = [(origin, _to_sets(layer)) for origin, layer in cell.layers()]
+        task_layers = []
+        if self.task is not None:
+            check_task_settings(settings)
+            task_layers = [("task", [("trainer.task", "pytorch")])]
         load = functools.partial(TrialConfig.load, self.options.base)
         if "topology" in settings and not has_peers(settings["topology"]):
-            peers = settings.get("topology.peers") or load([], not self.built_in, self.simulated).peers
+            peers = (
+                settings.get("topology.peers") or load(task_layers, not self.built_in, self.simulated).peers
+            )
             layers.append(("peers", [("topology.peers", json.dumps(peers))]))
-        config = load(layers, not self.built_in, self.simulated)
+        config = load(task_layers + layers, not self.built_in, self.simulated)
+        if self.task is not None and config.unused_warning:
+            self.setting_warnings[config.unused_warning] = None
         for stream in self.options.vary:
             if not _sets(settings, STREAMS[stream]):
                 config.set_seed(stream, cell.seed)
@@ -142,13 +154,22 @@ class Workload:
 
     def _user_key(self, cell: Cell, shortening: Shortening | None, *parts: Any) -> tuple[str, bool]:
         """Returns the key of a trial of the user's code, and whether earlier results can be reused."""
+        return self._code_key([_label(cell), repr(cell.tuned), repr(shortening)], parts)
+
+    @functools.cached_property
+    def _task_key(self) -> tuple[str, bool]:
+        """The same for the task, whose data is hashed only once."""
+        return self._code_key([], (self.task,))
+
+    def _code_key(self, names: list[str], parts: tuple[Any, ...]) -> tuple[str, bool]:
+        """``names`` tell the keys of this sweep apart if ``parts`` cannot be hashed."""
         try:
             key = fingerprint([self._runtime, self.options.depends or [], parts])
             reason = "the sweep does not state what else the code `depends` on (an empty list for nothing)"
             if self.options.depends is not None:
                 return key, True
         except UnknownCodeError as error:
-            key = fingerprint([self._unique, _label(cell), repr(cell.tuned), repr(shortening)])
+            key = fingerprint([self._unique, *names])
             reason = str(error)
         warning = f"results of earlier sweeps are not reused, because {reason}"
         if warning not in self.warnings:
@@ -161,8 +182,9 @@ class SimulatedTrainer(Workload):
 
     built_in = True
 
-    def __init__(self, options: SweepOptions, points: int) -> None:
+    def __init__(self, options: SweepOptions, points: int, task: Task | None) -> None:
         super().__init__(options)
+        self.task = task
         self._points = points
 
     def trials(self, cells: Sequence[tuple[Cell, Shortening | None]], runner: Runner) -> list[Trial]:
@@ -223,17 +245,45 @@ class SimulatedTrainer(Workload):
         inputs = [settings.get(key) for key in SIMULATOR_KEYS]
         text, files = _describe(config)
         key = fingerprint([self._runtime, text, files, inputs, named_files(inputs), points, evaluate, keep])
+        if self.task is not None:
+            task_key, reuse = self._task_key
+            work = functools.partial(_simulate_task, self.task, text, inputs, points, evaluate, keep)
+            key = fingerprint([key, task_key])
+            return Trial(label, key, work, _import_torch, reuse, keep_failure=True, uses_torch=True)
         load = functools.partial(config.with_data, fingerprint(files))
 
         def run(out: Path) -> Outcome:
-            directory = ""
-            if keep:
-                out.mkdir()
-                (out / "run.yaml").write_text(text)
-                directory = str(out)
-            return Outcome(*load().simulate(network, points, evaluate, directory))
+            return Outcome(*load().simulate(network, points, evaluate, _kept_directory(out, text, keep)))
 
         return Trial(label, key, run, before_fork=load, keep_failure=True)
+
+
+class LaunchedTask(Workload):
+    """A PyTorch task in ``launch()``."""
+
+    built_in = True
+    simulated = False
+
+    def __init__(self, options: SweepOptions, task: Task) -> None:
+        super().__init__(options)
+        self.task: Task = task
+
+    def rejection(self, cell: Cell) -> str:
+        _reject_simulated_conditions(cell)
+        return super().rejection(cell)
+
+    def processes(self, cell: Cell) -> int:
+        return self._config(cell).peers
+
+    def _trial(self, cell: Cell, shortening: Shortening | None) -> Trial:
+        config = self._config(cell)
+        if shortening:
+            _shorten(config, shortening)
+        text, files = _describe(config)
+        task_key, reuse = self._task_key
+        key = fingerprint([task_key, "run", text, files])
+        work = functools.partial(_launch_task, self.task, text, config.peers)
+        return Trial(_label(cell), key, work, _import_torch, reuse, uses_torch=True)
 
 
 class Processes(Workload):
@@ -296,10 +346,7 @@ class Processes(Workload):
         return Trial(_label(cell), key, functools.partial(self._run, config, words), reuse=reuse)
 
     def _run(self, config: TrialConfig, words: list[str], out: Path) -> Outcome:
-        file = out.with_name("config.yaml")
-        file.write_text(config.to_yaml())
-        for name in _config_variables():  # the file contains their values, unless the grid overrides them
-            del os.environ[name]
+        file = _write_config(config.to_yaml(), out)
         command = [self._executable, "run", str(file), "--out", str(out), "--quiet"]
         if words:
             command += ["--", *words]
@@ -411,6 +458,46 @@ class Function(Workload):
             return _read_run(out, _counted_values(finished))
 
         return Trial(_label(cell), key, run, before_fork=_import_torch, reuse=reuse, uses_torch=True)
+
+
+def _kept_directory(out: Path, config: str, keep: bool) -> str:
+    """Returns the output directory of a simulation, or an empty string unless it is to ``keep`` its files."""
+    if not keep:
+        return ""
+    out.mkdir()
+    (out / "run.yaml").write_text(config)
+    return str(out)
+
+
+def _write_config(text: str, out: Path) -> Path:
+    """Returns a file with the config of the trial that runs in this process."""
+    file = out.with_name("config.yaml")
+    file.write_text(text)
+    for name in _config_variables():  # the file contains their values, unless the grid overrides them
+        del os.environ[name]
+    return file
+
+
+# On a host with GPUs, the next two functions run in a new interpreter, so their arguments can be pickled.
+def _simulate_task(
+    task: Task, text: str, conditions: list[Any], points: int, evaluate: bool, keep: bool, out: Path
+) -> Outcome:
+    from ..task_model import open_task  # imports PyTorch
+
+    config = TrialConfig.load(str(_write_config(text, out)), [], False, True)
+    directory = _kept_directory(out, text, keep)
+    with open_task(task) as model:
+        return Outcome(*config.simulate(load_network(*conditions), points, evaluate, directory, model))
+
+
+def _launch_task(task: Task, text: str, peers: int, out: Path) -> Outcome:
+    try:
+        launch(task, peers, config=_write_config(text, out), out=out, progress=False)
+    except Error as error:
+        if error.results is None:
+            raise
+        return Outcome(_rows_of(error.results), error=str(error.__cause__ or error))
+    return _read_run(out)
 
 
 def _reject_simulated_conditions(cell: Cell) -> None:

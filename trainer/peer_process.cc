@@ -1,15 +1,15 @@
-// One process of the built-in trainer: loads its task, and trains it with the other peers.
+#include "trainer/peer_process.h"
+
 #include <fmt/format.h>
 
 #include <algorithm>
 #include <thread>
 #include <utility>
 
-#include "cli/run_command.h"
 #include "runtime/config/placement.h"
 #include "runtime/launcher/restart_policy.h"
 #include "runtime/monitoring/dashboard/watch.h"
-#include "trainer/partition.h"
+#include "trainer/task_factory.h"
 #include "trainer/training.h"
 
 namespace gossamer {
@@ -77,27 +77,22 @@ Result<> select_gpu(const LaunchInfo& launch, TrainingSetup* setup, Log& log) {
   return {};
 }
 
-Result<> load_task(const RunConfig& run, const LaunchInfo& launch, TrainingSetup* setup, Log& log) {
-  const TrainerOptions& training = run.trainer;
-  if (training.device == "cuda") GOSSAMER_TRY(select_gpu(launch, setup, log));
-  Split data;
-  std::vector<std::uint32_t> shard;
-  if (needs_data(training.task)) {
-    GOSSAMER_TRY_ASSIGN(data, load_data(training.data, run.seeds.split));
-    GOSSAMER_TRY_ASSIGN(auto shards,
-                        partition(*data.train, training.partition, launch.peers, run.seeds.partition));
-    shard = std::move(shards[launch.rank]);
+Result<> load_task(const PeerProcess& process, TrainingSetup* setup, Log& log) {
+  if (process.run.trainer.device == "cuda") GOSSAMER_TRY(select_gpu(process.launch, setup, log));
+  TaskFactory::Inputs inputs;
+  if (process.torch) inputs.torch = std::make_shared<TorchPeers>(*process.torch, nullptr);
+  GOSSAMER_TRY_ASSIGN(const TaskFactory tasks,
+                      TaskFactory::create(process.run, process.launch.peers, inputs));
+  if (const Split& data = tasks.data(); data.train) {
     setup->samples = data.train->samples;
     setup->data = hash_of(data);
   }
-  GOSSAMER_TRY_ASSIGN(setup->task,
-                      make_task(training.task, data, std::move(shard), training.batch_size, launch.rank,
-                                launch.peers, run.seeds.batches,
-                                setup->device ? static_cast<DeviceStream*>(setup->stream.get()) : nullptr));
+  DeviceStream* const device = setup->device ? static_cast<DeviceStream*>(setup->stream.get()) : nullptr;
+  GOSSAMER_TRY_ASSIGN(setup->task, tasks.make(process.launch.rank, device));
   return {};
 }
 
-Result<> train(const PeerProcess& process, Log& log) {
+Result<> train_in_process(const PeerProcess& process, Log& log) {
   const RunConfig& run = process.run;
   const SteadyClock clock;
   TrainingSetup setup{.checkpoints = true,
@@ -109,7 +104,7 @@ Result<> train(const PeerProcess& process, Log& log) {
                       .interrupted = [&process] { return process.stop && *process.stop; },
                       .observe = dashboard_observers(run.report.watch, log)};
   SessionOptions options = session_options_for(process.launch);
-  const auto loaded = with_memory_remedy([&] { return load_task(run, process.launch, &setup, log); });
+  const auto loaded = with_memory_remedy([&] { return load_task(process, &setup, log); });
   if (!loaded) {
     options.exchange = run;
     options.log = &log;
@@ -134,6 +129,15 @@ Result<std::vector<CudaDevice>> training_gpus() {
   return devices;
 }
 
+Result<> match_peer_count(PeerProcess& process) {
+  if (process.launch.peers < process.run.membership.max_peers) {
+    process.run.membership.initial_peers = process.launch.peers;
+    process.launch.peers = process.run.topology.peers;
+  }
+  if (process.run.topology.peers == process.launch.peers) return {};
+  return wrong_peer_count(process.run.topology.peers, process.launch.peers, process.launch.source);
+}
+
 Result<> run_peer(const PeerProcess& process) {
   PeerNames names = given_names(process.run.topology);
   Log log("peer " + names.label(process.launch.rank), process.log);
@@ -142,7 +146,7 @@ Result<> run_peer(const PeerProcess& process) {
   report_to_launcher(PeerState::starting,
                      {membership.mode == MembershipMode::elastic, membership.restarts,
                       membership.restart_after, process.run.timeouts.stop, process.run.timeouts.heartbeat});
-  return train(process, log);
+  return train_in_process(process, log);
 }
 
 }  // namespace gossamer

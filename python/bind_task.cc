@@ -1,0 +1,237 @@
+// Binds the built-in trainer with a PyTorch task. gossamer/_experiments/task_model.py is the other side.
+#include <fmt/format.h>
+
+#include <numeric>
+
+#include "base/file.h"
+#include "python/binding.h"
+#include "runtime/config/check_run.h"
+#include "runtime/launcher/exit_code.h"
+#include "runtime/launcher/stop_signals.h"
+#include "runtime/monitoring/collector/output_dir.h"
+#include "runtime/monitoring/dashboard/watch.h"
+#include "simulator/simulation.h"
+#include "trainer/peer_process.h"
+#include "trainer/tasks.h"
+#include "trainer/torch_task.h"
+
+namespace gossamer {
+namespace {
+
+// Python gets copies, because a traceback may keep the arguments of a call for any time.
+template <class T>
+nb::bytearray to_bytearray(std::span<const T> values) {
+  return nb::bytearray(values.data(), values.size_bytes());
+}
+
+// Calls the methods of a TaskModel. Create and destroy it with the GIL.
+class PythonTorchModel final : public TorchModel {
+ public:
+  explicit PythonTorchModel(nb::object model) : model_(std::move(model)) {}
+
+  Result<> compute_gradients(std::span<GradientRequest* const> requests) override {
+    return call_python([&] {
+      using Matrix = nb::ndarray<float, nb::ndim<2>, nb::c_contig, nb::device::cpu>;
+      const auto workspace = nb::cast<Matrix>(model_.attr("workspace")(requests.size()), /*convert=*/false);
+      GOSSAMER_CHECK(workspace.size() == requests.size() * layout.size(), "the workspace has the wrong size");
+      std::vector<std::byte> buffers;
+      std::vector<std::int64_t> rows;
+      float* values = workspace.data();
+      for (const GradientRequest* request : requests) {
+        values = std::ranges::copy(request->model, values).out;
+        buffers.insert(buffers.end(), request->buffers.begin(), request->buffers.end());
+        rows.insert(rows.end(), request->rows.begin(), request->rows.end());
+      }
+
+      const nb::bytearray updated = to_bytearray<std::byte>(buffers);
+      const auto losses = nb::cast<std::vector<double>>(model_.attr("compute_gradients")(
+          requests.size(), updated, to_bytearray<std::int64_t>(rows), requests.front()->seed));
+
+      const auto* const new_buffers = reinterpret_cast<const std::byte*>(updated.c_str());
+      for (std::size_t i = 0; i < requests.size(); ++i) {
+        GradientRequest& request = *requests[i];
+        std::copy_n(workspace.data() + i * layout.size(), layout.size(), request.gradient.begin());
+        std::copy_n(new_buffers + i * request.buffers.size(), request.buffers.size(),
+                    request.buffers.begin());
+        request.loss = losses.at(i);
+      }
+    });
+  }
+
+  Result<Evaluation> evaluate(const EvaluationRequest& request) override {
+    std::pair<double, double> result;
+    const std::vector<std::int64_t> rows(request.rows.begin(), request.rows.end());
+    GOSSAMER_TRY(call_python([&] {
+      result = nb::cast<decltype(result)>(
+          model_.attr("evaluate")(to_bytearray(request.model), to_bytearray(request.buffers),
+                                  to_bytearray<std::int64_t>(rows), request.uses_training_set, request.seed));
+    }));
+    return Evaluation{result.first, result.second};
+  }
+
+ private:
+  nb::object model_;
+};
+
+// `labels` is empty, or numbers the classes from 0.
+std::shared_ptr<const Dataset> describe_samples(std::string name, std::size_t samples,
+                                                std::vector<std::int32_t> labels) {
+  Dataset data;
+  data.name = std::move(name);
+  data.samples = samples;
+  data.classes = labels.empty() ? 0 : static_cast<std::uint32_t>(std::ranges::max(labels)) + 1;
+  data.labels = std::move(labels);
+  data.rows.resize(samples);
+  std::iota(data.rows.begin(), data.rows.end(), 0u);
+  return std::make_shared<const Dataset>(std::move(data));
+}
+
+void bind_torch_model(nb::module_& module) {
+  using Kind = UntrainedTensor::Kind;
+  nb::enum_<Kind>(module, "UntrainedKind", "See trainer/task.h.")
+      .value("BUFFER", Kind::buffer)
+      .value("TEMPORARY_BUFFER", Kind::temporary_buffer)
+      .value("FROZEN", Kind::frozen);
+  nb::class_<TorchModel>(module, "TorchModel", "See trainer/torch_task.h.")
+      .def_static(
+          "create",
+          [](nb::object model) -> std::shared_ptr<TorchModel> {
+            return std::make_shared<PythonTorchModel>(std::move(model));
+          },
+          "model"_a, "Takes the TaskModel that computes.")
+      .def(
+          "add_parameter",
+          [](TorchModel& self, const std::string& name, const TensorShape& shape, const nb::bytes& values) {
+            self.layout.add(name, shape);
+            GOSSAMER_CHECK(values.size() == self.layout.tensors().back().count * sizeof(float),
+                           "the values must be float32, and match the shape");
+            const std::size_t offset = self.weights.size();
+            self.weights.resize(self.layout.size());
+            std::copy_n(values.c_str(), values.size(), reinterpret_cast<char*>(self.weights.data() + offset));
+          },
+          "name"_a, "shape"_a, "values"_a)
+      .def(
+          "add_untrained",
+          [](TorchModel& self, const std::string& name, const std::string& dtype, const TensorShape& shape,
+             Kind kind, const nb::bytes& values) {
+            const auto* const bytes = reinterpret_cast<const std::byte*>(values.c_str());
+            self.untrained.push_back({name, dtype, shape, kind, {bytes, bytes + values.size()}});
+          },
+          "name"_a, "dtype"_a, "shape"_a, "kind"_a, "values"_a)
+      .def(
+          "set_data",
+          [](TorchModel& self, std::size_t train_samples, std::vector<std::int32_t> labels,
+             std::size_t test_samples) {
+            self.data = {describe_samples("the task's training set", train_samples, std::move(labels)),
+                         describe_samples("the task's test set", test_samples, {})};
+          },
+          "train_samples"_a, "labels"_a, "test_samples"_a,
+          "``labels`` is empty, or numbers the classes of the training samples from 0.");
+}
+
+// The config of a run with a PyTorch task.
+struct TaskConfig {
+  RunConfig run;
+};
+
+Result<TaskConfig> load_task_config(const std::string& file,
+                                    std::vector<std::pair<std::string, std::string>> arguments,
+                                    std::size_t peers, bool simulated) {
+  arguments.emplace_back("trainer.task", "pytorch");
+  const Overrides overrides{.peers = peers, .arguments = std::move(arguments), .simulated = simulated};
+  GOSSAMER_TRY_ASSIGN(RunConfig run, file.empty() ? parse_run_config("", "task", overrides)
+                                                  : load_run_config(file, overrides));
+  if (!is_pytorch(run.trainer.task))
+    return fail(Errc::invalid_argument,
+                "an environment variable replaces the task; unset GOSSAMER_TRAINER_TASK");
+  GOSSAMER_TRY(check_run(run));
+  if (!simulated) GOSSAMER_TRY(check_dashboard_setting(run.report.watch));
+  return TaskConfig{std::move(run)};
+}
+
+Result<> prepare_task_output(const TaskConfig& config, const std::string& out, bool force) {
+  GOSSAMER_TRY_ASSIGN(const DirectoryLock lock, DirectoryLock::take(out));
+  GOSSAMER_TRY(clear_results(lock, force, "force=True"));
+  return prepare_directory(lock, config.run, /*resume=*/false, /*force=*/true);
+}
+
+Result<> simulate_task(const TaskConfig& config, TorchModel& model, const NetworkModel& network,
+                       const std::string& out, const nb::callable& on_progress) {
+  // All peers share one terminal.
+  const Environment environment = process_environment();
+  GOSSAMER_TRY_ASSIGN(const LogLevel level, log_level(environment));
+  Log log("simulation", value_of(environment, "GOSSAMER_LOG").empty() ? LogLevel::warn : level);
+  sim::SimulationSetup setup{.run = config.run,
+                             .network = network.options,
+                             .faults = network.faults,
+                             .seed = config.run.seeds.network,
+                             .out = out,
+                             .curve_points = 0};
+  setup.torch = &model;
+  setup.log = &log;
+  setup.on_progress = [&](std::uint64_t steps, Duration elapsed) {
+    return call_python([&] { on_progress(steps, seconds(elapsed)); });  // also runs the signal handlers
+  };
+  GOSSAMER_TRY_ASSIGN(const sim::SimulationOutcome outcome, sim::simulate(setup));
+  if (outcome.error) return Failure(*outcome.error);
+  return {};
+}
+
+// Returns the exit code if the peer has stopped on request, and otherwise 0.
+Result<int> run_task_peer(const TaskConfig& config, TorchModel& model, const std::string& out) {
+  const Environment environment = process_environment();
+  PeerProcess process;
+  process.run = config.run;
+  process.out = out;
+  process.torch = &model;
+  GOSSAMER_TRY_ASSIGN(process.launch, detect_launch_info({}, environment, launch_defaults(config.run)));
+  GOSSAMER_TRY(match_peer_count(process));
+  GOSSAMER_TRY_ASSIGN(process.log, log_level(environment));
+  process.status_line = process.log <= LogLevel::info;
+  std::atomic<bool> saved = false;
+  process.saved = &saved;
+  const StopSignals signals;
+  process.stop = &signals.stop();
+  const Result<> status = run_peer(process);
+  if (!status && status.error().code == Errc::interrupted) return exit_code(Errc::interrupted, saved);
+  GOSSAMER_TRY(status);
+  return 0;
+}
+
+}  // namespace
+
+void bind_task(nb::module_& module) {
+  bind_torch_model(module);
+  nb::class_<TaskConfig>(module, "TaskConfig", "The config of a run with a PyTorch task.")
+      .def_static(
+          "load",
+          [](const std::string& file, std::vector<std::pair<std::string, std::string>> arguments,
+             std::size_t peers, bool simulated) {
+            return value_or_raise(load_task_config(file, std::move(arguments), peers, simulated));
+          },
+          "file"_a, "arguments"_a, "peers"_a, "simulated"_a)
+      .def_prop_ro("unused_warning", [](const TaskConfig& self) { return self.run.unused_warning; })
+      .def(
+          "prepare_output",
+          [](const TaskConfig& self, const std::string& out, bool force) {
+            call_runtime([&] { return prepare_task_output(self, out, force); });
+          },
+          "out"_a, "force"_a, "Call it once before ``simulate()``, or before the peers' ``run_peer()``.")
+      .def(
+          "simulate",
+          [](const TaskConfig& self, TorchModel& model, const NetworkModel& network, const std::string& out,
+             const Callback<void(std::uint64_t, double)>& on_progress) {
+            call_runtime([&] { return simulate_task(self, model, network, out, on_progress); });
+          },
+          "model"_a, "network"_a, "out"_a, "on_progress"_a,
+          "Often calls ``on_progress`` with the steps of all peers together, and the virtual seconds.")
+      .def(
+          "run_peer",
+          [](const TaskConfig& self, TorchModel& model, const std::string& out) {
+            return call_runtime([&] { return run_task_peer(self, model, out); });
+          },
+          "model"_a, "out"_a,
+          "Trains as the peer that the environment names. Returns 0, or the exit code after a stop request.");
+}
+
+}  // namespace gossamer

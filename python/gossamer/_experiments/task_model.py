@@ -1,0 +1,306 @@
+"""Computes the gradients and evaluations of a ``Task`` for the built-in trainer. See trainer/torch_task.h."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import math
+import random
+from collections.abc import Iterator
+from typing import Any, NoReturn
+
+import numpy
+import torch
+from torch import Tensor, nn
+
+from .._core import TorchModel, UntrainedKind
+from .._runtime.errors import ConfigError, Error
+from .._state.state import MODEL_FILE_DTYPES
+from .task import Task
+
+_USE_FUNCTION = "pass a training function instead of the task"
+_EVALUATION_BATCH_SIZE = 1024
+
+Tensors = dict[str, Tensor]
+
+
+@contextlib.contextmanager
+def open_task(task: Task) -> Iterator[TorchModel]:
+    """Provides the task to the C++ trainer, and afterwards restores the global state of PyTorch.
+
+    Raises:
+        ConfigError: The model has tensors that the trainer does not support.
+    """
+    device = _check_model(task)
+    accelerators = (
+        {"devices": []} if device.type == "cpu" else {"devices": [device], "device_type": device.type}
+    )
+    with contextlib.ExitStack() as restore:
+        restore.enter_context(torch.random.fork_rng(**accelerators))
+        restore.enter_context(torch.inference_mode(False))
+        restore.enter_context(torch.enable_grad())
+        # Equal calls must give equal results, also in the processes of a sweep, which have one thread each.
+        restore.callback(torch.set_num_threads, torch.get_num_threads())
+        torch.set_num_threads(1)
+        for name, value in ("deterministic", True), ("benchmark", False):
+            restore.callback(setattr, torch.backends.cudnn, name, getattr(torch.backends.cudnn, name))
+            setattr(torch.backends.cudnn, name, value)
+        yield TaskModel(task, device).to_native()
+
+
+class TaskModel:
+    """Two copies of a task's model, for training and for testing, into which each call puts a peer's values.
+
+    The trainer passes the weights as flat float32 vectors, the buffers as their concatenated bytes, and the
+    samples as int64 indices. python/bind_task.cc makes these calls.
+    """
+
+    def __init__(self, task: Task, device: torch.device) -> None:
+        self._task = task
+        self._device = device
+        self._train = [tensor.detach().to(device) for tensor in task.train]
+        self._test = [tensor.detach().to(device) for tensor in task.test]
+        self._model = copy.deepcopy(task.model).train()
+        self._parameters = {
+            name: value for name, value in self._model.named_parameters() if value.requires_grad
+        }
+        # The trainer averages the float32 buffers, and expects them first.
+        buffers = sorted(self._model.named_buffers(), key=lambda item: item[1].dtype != torch.float32)
+        self._buffers = dict(buffers)
+        self._size = sum(value.numel() for value in self._parameters.values())
+        self._workspace = torch.empty(0, self._size, dtype=torch.float32, device="cpu")
+        self._has_computed = False
+
+        self._tested_model = copy.deepcopy(task.model).eval()
+        self._tested_weights = torch.empty(1, self._size, dtype=torch.float32, device=device)
+        for name, view in self._split_weights(self._tested_weights).items():
+            self._tested_model.get_parameter(name).data = view[0]
+
+    def to_native(self) -> TorchModel:
+        """Returns the object through which the trainer calls this one."""
+        native = TorchModel.create(self)
+        for name, value in self._parameters.items():
+            native.add_parameter(name, list(value.shape), _to_bytes(value))
+
+        untrained: list[tuple[str, Tensor, UntrainedKind]] = []
+        saved = self._model.state_dict().keys()
+        for name, buffer in self._buffers.items():
+            kind = UntrainedKind.BUFFER if name in saved else UntrainedKind.TEMPORARY_BUFFER
+            untrained.append((name, buffer, kind))
+        for name, value in self._model.named_parameters():
+            if not value.requires_grad:
+                untrained.append((name, value, UntrainedKind.FROZEN))
+        for name, tensor, kind in untrained:
+            native.add_untrained(
+                name, MODEL_FILE_DTYPES[tensor.dtype], list(tensor.shape), kind, _to_bytes(tensor)
+            )
+
+        targets = self._task.train[1]
+        labels = targets.cpu().long().unique(return_inverse=True)[1].tolist() if _are_labels(targets) else []
+        native.set_data(len(targets), labels, len(self._task.test[1]))
+        return native
+
+    def workspace(self, peers: int) -> numpy.ndarray:
+        """Returns the matrix with one row per peer in which ``compute_gradients()`` finds the weights."""
+        if len(self._workspace) < peers:
+            self._workspace = self._workspace.new_empty(peers, self._size)
+        return self._workspace[:peers].numpy()
+
+    def compute_gradients(self, peers: int, buffers: bytearray, rows: bytearray, seed: int) -> list[float]:
+        """Returns the losses. Replaces the workspace's weights with gradients, and updates ``buffers``."""
+        host_weights = self._workspace[:peers]
+        weights = host_weights.to(self._device)
+        views = self._split_weights(weights)
+        parameters = {name: view.detach().requires_grad_() for name, view in views.items()}
+        indices = torch.frombuffer(rows, dtype=torch.int64).to(self._device)
+        inputs, targets = [
+            tensor.index_select(0, indices).unflatten(0, (peers, -1)) for tensor in self._train
+        ]
+        arguments = parameters, self._split_buffers(buffers, peers), inputs, targets
+
+        self._seed(seed)
+        version = weights._version
+        with self._checking_generators():
+            try:
+                losses, new_buffers = torch.vmap(self._forward, randomness="different")(*arguments)
+                gradients = torch.autograd.grad(losses.sum(), list(parameters.values()), allow_unused=True)
+            except ConfigError:
+                raise
+            except Exception as error:
+                self._explain(error, inputs, targets)
+        if weights._version != version:
+            raise ConfigError(f"the forward pass of the task's model changes its parameters; {_USE_FUNCTION}")
+
+        values: list[float] = losses.tolist()
+        for view, gradient in zip(views.values(), gradients, strict=True):
+            if gradient is None:
+                view.zero_()
+            else:
+                view.copy_(gradient)
+        if weights is not host_weights:
+            host_weights.copy_(weights)
+        if buffers:
+            self._join_buffers(new_buffers, buffers, peers)
+        return values
+
+    @torch.no_grad()
+    def evaluate(
+        self, weights: bytearray, buffers: bytearray, rows: bytearray, uses_training_set: bool, seed: int
+    ) -> tuple[float, float]:
+        """Returns the mean loss and the accuracy, or NaN for it. No ``rows`` stand for the whole test set."""
+        self._tested_weights.copy_(torch.frombuffer(weights, dtype=torch.float32))
+        for name, values in self._split_buffers(buffers, 1).items():
+            self._tested_model.get_buffer(name).copy_(values[0])
+        inputs, targets = self._train if uses_training_set else self._test
+        if rows:
+            indices = torch.frombuffer(rows, dtype=torch.int64).to(self._device)
+        else:
+            indices = torch.arange(len(inputs), device=self._device)
+
+        self._seed(seed)
+        loss = correct = 0.0
+        for batch in indices.split(_EVALUATION_BATCH_SIZE):
+            try:
+                batch_loss, batch_correct = self._test_batch(
+                    inputs.index_select(0, batch), targets.index_select(0, batch)
+                )
+            except Exception as error:
+                raise Error(f"the task failed on a test batch: {_describe(error)}") from error
+            loss += batch_loss * len(batch)
+            correct += batch_correct
+        return loss / len(indices), correct / len(indices)
+
+    def _test_batch(self, inputs: Tensor, targets: Tensor) -> tuple[float, float]:
+        """Returns the mean loss and the number of correct predictions, or NaN if there are no classes."""
+        if self._task.transform is not None:
+            inputs = self._task.transform(inputs, False)
+        outputs = self._tested_model(inputs)
+        correct = math.nan
+        has_scores = isinstance(outputs, Tensor) and outputs.ndim == 2 and outputs.shape[1] > 1
+        if has_scores and _are_labels(targets):
+            correct = (outputs.argmax(1) == targets).sum().item()
+        return self._task.loss(outputs, targets).item(), correct
+
+    def _forward(
+        self, parameters: Tensors, buffers: Tensors, inputs: Tensor, targets: Tensor
+    ) -> tuple[Tensor, Tensors]:
+        """Returns the loss of one peer's batch, and its buffers afterwards."""
+        if self._task.transform is not None:
+            inputs = self._task.transform(inputs, True)
+        state = parameters | buffers  # functional_call() stores the buffers that the model replaces here
+        loss = self._task.loss(torch.func.functional_call(self._model, state, (inputs,)), targets)
+        if not isinstance(loss, Tensor) or loss.ndim != 0:
+            found = (
+                f"the shape {tuple(loss.shape)}" if isinstance(loss, Tensor) else f"a {type(loss).__name__}"
+            )
+            raise ConfigError(f"the task's loss must return the batch's mean as a scalar tensor, not {found}")
+        return loss, {name: state[name].detach() for name in buffers}
+
+    def _explain(self, error: Exception, inputs: Tensor, targets: Tensor) -> NoReturn:
+        """Repeats the first peer's pass in plain PyTorch, to tell a bug from a limit of vmap."""
+        try:
+            model = copy.deepcopy(self._task.model).train()
+            batch = inputs[0] if self._task.transform is None else self._task.transform(inputs[0], True)
+            self._task.loss(model(batch), targets[0]).backward()
+        except Exception as own_error:
+            raise Error(
+                f"the task failed on a training batch of size {inputs.shape[1]}: {_describe(own_error)}"
+            ) from own_error
+        raise ConfigError(
+            f"torch.vmap cannot run the task for {len(inputs)} peers at once; {_USE_FUNCTION}\n"
+            f"{_describe(error)}"
+        ) from error
+
+    @contextlib.contextmanager
+    def _checking_generators(self) -> Iterator[None]:
+        """Rejects a first pass that draws random numbers which vmap does not see."""
+        if self._has_computed:
+            yield
+            return
+        before = _foreign_generators()
+        yield
+        if _foreign_generators() != before:
+            raise ConfigError(
+                "the task draws random numbers from `random` or NumPy, which the peers would share; "
+                f"use PyTorch's functions such as torch.rand(), or {_USE_FUNCTION}"
+            )
+        self._has_computed = True
+
+    def _seed(self, seed: int) -> None:
+        if self._device.type == "cpu":
+            torch.default_generator.manual_seed(seed)  # much faster than seeding all devices
+        else:
+            torch.manual_seed(seed)
+
+    def _split_weights(self, weights: Tensor) -> Tensors:
+        """Returns views of a matrix with one row per peer, with the shapes ``(peers, *parameter.shape)``."""
+        parts = weights.split([value.numel() for value in self._parameters.values()], dim=1)
+        return {
+            name: part.view(len(weights), *value.shape)
+            for (name, value), part in zip(self._parameters.items(), parts, strict=True)
+        }
+
+    def _split_buffers(self, data: bytearray, peers: int) -> Tensors:
+        """Returns copies of the buffers, with the shapes ``(peers, *buffer.shape)``."""
+        if not data:
+            return {}
+        matrix = torch.frombuffer(data, dtype=torch.uint8).view(peers, -1).to(self._device)
+        parts = matrix.split([value.nbytes for value in self._buffers.values()], dim=1)
+        return {
+            name: part.flatten().clone().view(value.dtype).view(peers, *value.shape)
+            for (name, value), part in zip(self._buffers.items(), parts, strict=True)
+        }
+
+    def _join_buffers(self, buffers: Tensors, data: bytearray, peers: int) -> None:
+        """The inverse of ``_split_buffers()``."""
+        parts = []
+        for name, value in self._buffers.items():
+            if buffers[name].shape[1:] != value.shape or buffers[name].dtype != value.dtype:
+                raise ConfigError(f"the task's model changes the shape or type of {name}; {_USE_FUNCTION}")
+            parts.append(_as_bytes(buffers[name]).view(peers, value.nbytes))
+        torch.frombuffer(data, dtype=torch.uint8).view(peers, -1).copy_(torch.cat(parts, dim=1))
+
+
+def _check_model(task: Task) -> torch.device:
+    """Returns the device of the task's model."""
+    parameters, buffers = dict(task.model.named_parameters()), dict(task.model.named_buffers())
+    if not any(value.requires_grad for value in parameters.values()):
+        raise ConfigError("the task's model has no trainable parameters; set requires_grad on some")
+    if isinstance(task.loss, nn.Module) and any(value.requires_grad for value in task.loss.parameters()):
+        raise ConfigError(
+            "the task's loss has trainable parameters; move them into the model, or freeze them"
+        )
+    for name, value in (parameters | buffers).items():
+        if nn.parameter.is_lazy(value) or value.is_meta:
+            raise ConfigError(f"{name} of the task's model has no values yet; initialize the model first")
+        is_averaged = value.requires_grad or (name in buffers and value.is_floating_point())
+        if value.dtype != torch.float32 and (is_averaged or value.dtype not in MODEL_FILE_DTYPES):
+            raise ConfigError(
+                f"{name} of the task's model has the type {value.dtype}; use float32, or {_USE_FUNCTION}"
+            )
+    devices = {value.device for value in parameters.values()}
+    if len(devices) > 1:
+        raise ConfigError(f"the task's model is on several devices; move it to one, or {_USE_FUNCTION}")
+    return devices.pop()
+
+
+def _are_labels(targets: Tensor) -> bool:
+    return targets.ndim == 1 and not targets.is_floating_point() and not targets.is_complex()
+
+
+def _as_bytes(tensor: Tensor) -> Tensor:
+    return tensor.detach().clone(memory_format=torch.contiguous_format).view(-1).view(torch.uint8)
+
+
+def _to_bytes(tensor: Tensor) -> bytes:
+    return _as_bytes(tensor.cpu()).numpy().tobytes()
+
+
+def _foreign_generators() -> tuple[Any, ...]:
+    """Returns the states of the global generators of Python and NumPy."""
+    _, keys, *position = numpy.random.get_state()
+    return random.getstate(), numpy.asarray(keys).tobytes(), *position
+
+
+def _describe(error: Exception) -> str:
+    return f"{type(error).__name__}: {error}"

@@ -1,0 +1,74 @@
+"""One run of a ``Task``, in the simulator or in real processes."""
+
+from __future__ import annotations
+
+import os
+import warnings
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+from .._core import Network, TaskConfig
+from .._runtime.errors import ConfigError
+from .._runtime.peer import to_arguments
+from .run import Run
+from .task import Task
+
+
+def check_task_settings(settings: Mapping[str, Any]) -> None:
+    """Raises ConfigError for the settings that a task rules out, and that a config cannot express."""
+    trainer = settings.get("trainer")
+    if "trainer.task" in settings or (isinstance(trainer, Mapping) and "task" in trainer):
+        raise ConfigError("trainer.task selects a built-in model, but the task has its own; remove it")
+    if callable(settings.get("topology")):
+        raise ConfigError(
+            "a task cannot use a topology function; list its graphs as a schedule, or pass a training "
+            "function instead of the task"
+        )
+
+
+class TaskRun:
+    """The task and the settings of a call of ``simulate()`` or ``launch()``.
+
+    Raises:
+        ConfigError: An argument does not apply to a task.
+    """
+
+    def __init__(self, task: Task, run: Run, simulated: bool) -> None:
+        if run.params:
+            raise ConfigError(
+                "`params` are the arguments of a function; for a task, use settings such as "
+                "trainer={'optimizer': {'learning_rate': 0.1}}"
+            )
+        check_task_settings(run.settings)
+        _, settings = run.override(None, {}, is_temporary=run.out is None)
+        self._arguments = to_arguments(settings)
+        self._task, self._run, self._simulated = task, run, simulated
+
+    def prepare(self, directory: Path) -> None:
+        """Validates the settings, and writes them to the output directory. Call it first."""
+        config = self._load_config()
+        if config.unused_warning:
+            warnings.warn(config.unused_warning, stacklevel=5)
+        config.prepare_output(str(directory), self._run.force)
+
+    def simulate(self, network: Network, directory: Path, on_progress: Callable[[int, float], None]) -> None:
+        """Trains all peers. ``on_progress`` gets their total steps and the virtual seconds."""
+        from .task_model import open_task  # imports PyTorch
+
+        with open_task(self._task) as model:
+            self._load_config().simulate(model, network, str(directory), on_progress)
+
+    def run_peer(self, directory: Path) -> None:
+        """Trains the peer of this process. Raises SystemExit if it has stopped on request."""
+        from .task_model import open_task
+
+        with open_task(self._task) as model:
+            exit_code = self._load_config().run_peer(model, str(directory))
+        if exit_code:
+            raise SystemExit(exit_code)
+
+    def _load_config(self) -> TaskConfig:
+        """The result is not kept, because ``launch()`` may have to pickle this object."""
+        file = os.fspath(self._run.config or "")
+        return TaskConfig.load(file, self._arguments, self._run.peers, self._simulated)

@@ -1,0 +1,638 @@
+"""A gossamer.Task trains like plain PyTorch, like a function, and like the built-in trainer's own models."""
+
+import copy
+import itertools
+import json
+import os
+import random
+import signal
+import subprocess
+import warnings
+from pathlib import Path
+
+import numpy
+import pytest
+import torch
+from helpers.training import raises
+from safetensors.torch import load_file
+from torch import nn
+from torch.nn.functional import cross_entropy, mse_loss
+
+import gossamer
+from gossamer import ConfigError, Task, _core
+from gossamer._experiments.task_model import TaskModel
+
+FEATURES, CLASSES = 6, 3
+SLOW = {"nic_bandwidth": "1 Mbit/s", "latency": "20 ms"}
+UNEVEN = SLOW | {"compute": {"lognormal": "10 ms", "sigma": 0.5}, "stragglers": [{"peer": 1, "factor": 3}]}
+D_PSGD = {"algorithm": "d-psgd", "topology": "ring"}
+
+
+def samples(count, seed):
+    labels = torch.arange(count) % CLASSES
+    noise = torch.randn(count, FEATURES, generator=torch.Generator().manual_seed(seed))
+    return torch.eye(CLASSES, FEATURES)[labels] * 2 + noise, labels
+
+
+TRAIN, TEST = samples(96, 1), samples(30, 2)
+
+
+@pytest.fixture(autouse=True)
+def in_empty_directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    torch.manual_seed(0)
+
+
+@pytest.fixture
+def calls(monkeypatch):
+    """Records the batches of each call of vmap, as a matrix with one row of sample indices per peer."""
+    recorded = []
+    compute = TaskModel.compute_gradients
+
+    def record(self, peers, buffers, rows, seed):
+        recorded.append(torch.frombuffer(rows, dtype=torch.int64).view(peers, -1).clone())
+        return compute(self, peers, buffers, rows, seed)
+
+    monkeypatch.setattr(TaskModel, "compute_gradients", record)
+    return recorded
+
+
+def mlp(*middle):
+    return nn.Sequential(nn.Linear(FEATURES, 8), *middle, nn.Tanh(), nn.Linear(8, CLASSES))
+
+
+def task_of(model, **changes):
+    return Task(**{"model": model, "loss": cross_entropy, "train": TRAIN, "test": TEST} | changes)
+
+
+class Apply(nn.Module):
+    def __init__(self, function):
+        super().__init__()
+        self.function = function
+
+    def forward(self, inputs):
+        return self.function(inputs)
+
+
+def saved_models(out):
+    """Returns the tensors of each model file."""
+    return {file.stem: load_file(file) for file in sorted(Path(out).glob("*.safetensors"))}
+
+
+def train(task, peers=4, start=gossamer.simulate, **arguments):
+    """Returns the results and the saved models."""
+    return start(task, peers, out="run", force=True, **arguments), saved_models("run")
+
+
+def local_models(models):
+    return [tensors for name, tensors in models.items() if name != "model"]
+
+
+def assert_close(actual, expected):
+    torch.testing.assert_close(actual, expected, rtol=1e-4, atol=2e-5)
+
+
+def batches_by_peer(calls, peers):
+    """Assigns the recorded batches to the peers of an IID partition."""
+    shards = gossamer.partition(range(len(TRAIN[0])), peers)
+    owners = {index: rank for rank, shard in enumerate(shards) for index in shard.indices}
+    batches = [[] for _ in range(peers)]
+    for batch in itertools.chain(*calls):
+        batches[owners[int(batch[0])]].append(batch)
+    return batches
+
+
+# Plain PyTorch.
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(
+    "optimizer, make_optimizer",
+    [
+        ({"learning_rate": 0.2}, lambda each: torch.optim.SGD(each, 0.2)),
+        (
+            {"learning_rate": 0.1, "momentum": 0.8, "nesterov": True, "weight_decay": 0.01},
+            lambda each: torch.optim.SGD(each, 0.1, 0.8, nesterov=True, weight_decay=0.01),
+        ),
+        (
+            {"name": "adamw", "learning_rate": 0.01, "weight_decay": 0.1},
+            lambda each: torch.optim.AdamW(each, 0.01, weight_decay=0.1),
+        ),
+    ],
+    ids=["sgd", "nesterov", "adamw"],
+)
+def test_ring_equals_plain_pytorch(optimizer, make_optimizer, calls):
+    """With BatchNorm, a frozen parameter, a transform, accumulation and a schedule."""
+    peers, steps = 4, 7
+    model = nn.Sequential(
+        nn.Linear(FEATURES, 8, bias=False), nn.BatchNorm1d(8), nn.Tanh(), nn.Linear(8, CLASSES)
+    )
+    model[3].bias.requires_grad_(False)
+    task = task_of(model, transform=lambda inputs, training: inputs * (2 if training else 3))
+    trainer = {"steps": steps, "batch_size": 5, "gradient_accumulation_steps": 2, "optimizer": optimizer}
+    results, saved = train(task, peers, trainer=trainer | {"schedule": {"kind": "cosine"}}, **D_PSGD)
+
+    batches = batches_by_peer(calls, peers)
+    replicas = [copy.deepcopy(model) for _ in range(peers)]
+    optimizers = [make_optimizer(replica.parameters()) for replica in replicas]
+    schedules = [torch.optim.lr_scheduler.CosineAnnealingLR(each, steps) for each in optimizers]
+    for step in range(steps):
+        for replica, own, each, schedule in zip(replicas, batches, optimizers, schedules, strict=True):
+            each.zero_grad()
+            for batch in own[2 * step : 2 * step + 2]:
+                (cross_entropy(replica(TRAIN[0][batch] * 2), TRAIN[1][batch]) / 2).backward()
+            each.step()
+            schedule.step()
+        for copies in zip(*(replica.parameters() for replica in replicas), strict=True):
+            stacked = torch.stack(copies).detach()
+            for parameter, mixed in zip(copies, (stacked + stacked.roll(1, 0) + stacked.roll(-1, 0)) / 3):
+                parameter.data = mixed
+
+    states = [dict(replica.state_dict()) for replica in replicas]
+    assert_close(local_models(saved), states)
+    mean = {name: (sum(state[name] for state in states) / peers).to(states[0][name]) for name in states[0]}
+    assert_close(saved["model"], mean)
+    model.load_state_dict(mean)
+    for tested, row in [(model, results.runs.iloc[0]), *zip(replicas, results.peers.iloc)]:
+        outputs = tested.eval()(TEST[0] * 3)
+        assert row.test_loss == pytest.approx(cross_entropy(outputs, TEST[1]).item(), rel=1e-4)
+        assert row.accuracy == pytest.approx((outputs.argmax(1) == TEST[1]).float().mean().item())
+
+
+class Unusual(nn.Module):
+    """Has tied and unused parameters, and buffers of several types, of which it replaces one."""
+
+    def __init__(self):
+        super().__init__()
+        self.first, self.second = nn.Linear(FEATURES, FEATURES), nn.Linear(FEATURES, FEATURES)
+        self.second.weight = self.first.weight
+        self.unused = nn.Parameter(torch.ones(()))
+        self.register_buffer("mask", torch.tensor([True, False, True]))
+        self.register_buffer("seen", torch.zeros((), dtype=torch.int64))
+        self.register_buffer("scale", torch.ones(1), persistent=False)
+
+    def forward(self, inputs):
+        if self.training:
+            self.seen = self.seen + len(inputs)
+            self.scale.mul_(0.9)
+        return self.second(self.first(inputs.relu_()))[:, :CLASSES] * self.mask * self.scale
+
+
+def test_unusual_model_and_regression_equal_plain_pytorch(calls):
+    model, inputs = Unusual(), TRAIN[0].clone()
+    data = inputs, TRAIN[0][:, :CLASSES].clone()
+    results, saved = train(
+        Task(model, mse_loss, data, data), 3, algorithm="all-reduce", trainer={"steps": 5, "batch_size": 4}
+    )
+    assert torch.equal(inputs, TRAIN[0]), "the model has changed the data"
+
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    for batch in calls:
+        optimizer.zero_grad()
+        mse_loss(model(inputs[batch.flatten()]), data[1][batch.flatten()]).backward()
+        optimizer.step()
+    expected = dict(model.state_dict()) | {"seen": torch.tensor(5 * 4)}
+    del expected["second.weight"]
+    assert_close(saved["model"], expected)
+    assert results.runs.test_loss[0] == pytest.approx(
+        mse_loss(model.eval()(inputs), data[1]).item(), rel=1e-4
+    )
+    assert results.runs.accuracy.isna().all()
+
+
+# The function form.
+
+
+@pytest.mark.long_except("d-psgd-uneven", "ad-psgd-uneven", "choco-sgd-default", "gradient-tracking-default")
+@pytest.mark.parametrize("network", [{}, UNEVEN], ids=["default", "uneven"])
+@pytest.mark.parametrize(
+    "settings",
+    [
+        D_PSGD,
+        {"algorithm": "ad-psgd", "topology": "ring"},
+        {"algorithm": "choco-sgd", "topology": "ring", "compression": {"codec": "random-k", "ratio": 0.5}},
+        {"algorithm": "gradient-tracking", "topology": "ring"},
+    ],
+    ids=lambda settings: settings["algorithm"],
+)
+def test_ends_within_rounding_of_a_function(settings, network, calls):
+    peers, steps, initial = 6, 20, mlp()
+    _, saved = train(
+        task_of(initial), peers, network=network, trainer={"steps": steps, "batch_size": 4}, **settings
+    )
+    batches = batches_by_peer(calls, peers)
+
+    def function():
+        model = copy.deepcopy(initial)
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        with gossamer.join(model, optimizer) as gossip:
+            for _, batch in zip(gossip.steps(steps), itertools.cycle(batches[gossip.rank])):
+                optimizer.zero_grad()
+                cross_entropy(model(TRAIN[0][batch]), TRAIN[1][batch]).backward()
+                optimizer.step()
+
+    assert_close(saved, train(function, peers, network=network, **settings)[1])
+
+
+# The built-in softmax regression computes the same gradients in C++, one peer after the other.
+
+ELASTIC = {"membership.mode": "elastic"}
+CONDITIONS = {
+    "default": ({}, {}, {}),
+    "uneven": (UNEVEN, {}, {}),
+    "lossy": (SLOW, {"loss": 0.05, "pauses": [{"every": "200 ms", "length": "50 ms"}]}, {}),
+    "crashes": (
+        {},
+        {"crashes": [{"peer": 2, "at": "55 ms", "restart_after": "30 ms"}, {"peer": 1, "at": "165 ms"}]},
+        ELASTIC,
+    ),
+}
+GRAPHS = ["ring", "one-peer-exponential", "random-matching", "star", "complete"]
+CODECS = ["bf16", "fp16", "qsgd", "sign", "top-k", "random-k", "low-rank"]
+TRAINER = {"steps": 24, "batch_size": 4, "optimizer": {"learning_rate": 0.05}}
+
+
+def is_valid(settings):
+    sets = [(key, json.dumps(value)) for key, value in settings.items()]
+    try:
+        _core.TaskConfig.load("", [("trainer", json.dumps(TRAINER)), *sets], 4, True)
+    except gossamer.Error:
+        return False
+    return True
+
+
+def compare_with_built_in_model(cli, settings, network, faults):
+    """Returns the saved models and the results of the task and of the built-in model."""
+    for name, (inputs, labels) in ("train.csv", TRAIN), ("test.csv", TEST):
+        numpy.savetxt(name, torch.column_stack([inputs, labels]), "%.9g", ",")
+    data = {"format": "csv", "file": "train.csv", "test_file": "test.csv", "scale": 1}
+    trainer = TRAINER | settings.get("trainer", {})
+    config = {"trainer": trainer | {"task": "logistic", "data": data}}
+    for name, value in ("config", config), ("network", network), ("faults", faults):
+        Path(f"{name}.yaml").write_text(json.dumps(value))
+    command = [cli, "simulate", "config.yaml", "--peers=4", "--out=built-in", "--force"]
+    command += ["--network=network.yaml", "--faults=faults.yaml"]
+    command += [f"--set={key}={json.dumps(value)}" for key, value in settings.items() if key != "trainer"]
+    subprocess.run(command, check=True, capture_output=True)
+
+    model = nn.Linear(FEATURES, CLASSES)
+    for parameter in model.parameters():
+        nn.init.zeros_(parameter)
+    results, saved = train(task_of(model), network=network, faults=faults, **settings | {"trainer": trainer})
+    expected = gossamer.results("built-in")
+    columns = ["steps", "rounds", "seconds", "bytes_sent"]
+    numpy.testing.assert_allclose(results.peers[columns], expected.peers[columns], err_msg=str(settings))
+    return saved, saved_models("built-in"), results, expected
+
+
+@pytest.mark.long_except("main-crashes")
+@pytest.mark.parametrize("condition", CONDITIONS)
+@pytest.mark.parametrize("which", ["main", "others"])
+def test_every_algorithm_equals_the_built_in_model(which, condition, gossamer_cli):
+    network, faults, shared = CONDITIONS[condition]
+    names = main = ["auto", "d-psgd", "ad-psgd", "choco-sgd"]
+    if which == "others":
+        listed = subprocess.check_output([gossamer_cli, "algorithms"], text=True).splitlines()
+        names = [line for line in listed if line and " " not in line and line not in (*main, "custom")]
+        assert len(names) > 20
+    compared = set()
+    for index, algorithm in enumerate(names):
+        graph = {"topology": GRAPHS[(index + len(condition)) % len(GRAPHS)]}
+        plain = {"algorithm": algorithm} | shared | ({"exact_steps": 4} if algorithm == "auto" else {})
+        settings = next(filter(is_valid, [plain | graph, plain]), None)
+        if settings is None:
+            continue
+        compared.add(algorithm)
+        saved, expected, results, reference = compare_with_built_in_model(
+            gossamer_cli, settings, network, faults
+        )
+        if results.runs.compression[0] == "none" and algorithm not in ("one-bit-gossip", "moniqua"):
+            torch.testing.assert_close(saved, expected, rtol=1e-4, atol=2e-5, msg=str(settings))
+        # A rounding error can change what a quantizer sends.
+        assert results.runs.test_loss[0] == pytest.approx(reference.runs.test_loss[0], rel=0.02), settings
+    if which == "main" or not shared:  # some of the others need fixed membership
+        assert compared == set(names)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("condition", CONDITIONS)
+@pytest.mark.parametrize("codec", CODECS)
+def test_every_codec_equals_the_built_in_model(codec, condition, gossamer_cli):
+    network, faults, shared = CONDITIONS[condition]
+    settings = {"algorithm": "choco-sgd", "compression": codec} | shared
+    _, _, results, expected = compare_with_built_in_model(gossamer_cli, settings, network, faults)
+    assert results.runs.test_loss[0] == pytest.approx(expected.runs.test_loss[0], rel=0.02)
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"trainer": {"partition": {"scheme": "dirichlet", "alpha": 0.1}, "batch_size": 20}},
+        {"trainer": {"partition": {"scheme": "by-label", "shards": 1}}, "seeds.partition": 5},
+        {"trainer": {"partition": {"scheme": "equal-dirichlet"}}, "seeds.batches": 5},
+        {
+            "trainer": {
+                "steps": 0,
+                "epochs": 3,
+                "schedule": {"kind": "step", "milestones": [1], "factor": 0.5},
+            }
+        },
+        {"trainer": {"optimizer": {"clip": 0.1}}},
+        {"trainer": {"optimizer": {"name": "adamw", "learning_rate": 0.01}}, "preset": "tuned"},
+        {"trainer": {"min_step_time": "30 ms", "straggler": {"peer": 2, "factor": 2}}},
+        {"trainer": {"steps": 0, "time": "200 ms"}, "algorithm": "ad-psgd"},
+        {"trainer": {"adapt_every": 8}, "synchronization.local_steps": 4},
+        {"trainer": {"gradient_accumulation_steps": 2}, "balance": [3, 1, 2, 2], "preset": "tuned"},
+        {"overlap": "delayed"},
+    ],
+    ids=str,
+)
+def test_trainer_settings_act_as_on_the_built_in_model(settings, gossamer_cli):
+    saved, expected, *_ = compare_with_built_in_model(gossamer_cli, D_PSGD | settings, SLOW, {})
+    assert_close(saved, expected)
+
+
+def test_every_trainer_key_acts_or_is_refused():
+    acting = ["batch_size", "gradient_accumulation_steps", "steps", "time", "epochs", "adapt_every"]
+    acting += ["min_step_time", "start_from", "data.validation_fraction"]
+    sections = "partition.", "optimizer.", "schedule.", "straggler."
+    for key in _core.config_keys():
+        section, _, name = key.partition(".")
+        if section == "trainer" and name not in acting and not name.startswith(sections):
+            for start in gossamer.simulate, gossamer.launch:
+                with pytest.raises(ConfigError, match="remove it$"):
+                    start(task_of(mlp()), **{"trainer.steps": 1, key: 1})
+
+
+def test_validation_samples_replace_the_test_set(calls):
+    model = mlp()
+    trainer = {"epochs": 2, "batch_size": 6, "data": {"validation_fraction": 0.25}}
+    results, saved = train(task_of(model), trainer=trainer, **D_PSGD)
+    held_out = sorted(set(range(96)) - set(torch.cat(calls).flatten().tolist()))
+    assert len(held_out) == 24
+    model.load_state_dict(saved["model"])
+    expected = cross_entropy(model(TRAIN[0][held_out]), TRAIN[1][held_out]).item()
+    assert results.runs.test_loss[0] == pytest.approx(expected, rel=1e-5)
+
+
+# One call for all peers.
+
+
+@pytest.mark.parametrize("accumulation", [1, 3])
+@pytest.mark.parametrize("algorithm", ["auto", "d-psgd", "choco-sgd"])
+def test_one_call_computes_the_gradients_of_all_peers(algorithm, accumulation, calls):
+    trainer = {"steps": 6, "batch_size": 2, "gradient_accumulation_steps": accumulation}
+    exact_start = {"exact_steps": 0} if algorithm == "auto" else {}
+    gossamer.simulate(task_of(mlp()), 16, algorithm=algorithm, trainer=trainer, **exact_start)
+    assert [len(call) for call in calls] == [16] * 6 * accumulation
+
+
+@pytest.mark.parametrize("algorithm", ["d-psgd", "ad-psgd"])
+def test_calls_stay_large_with_slow_links_and_a_straggler(algorithm, calls):
+    network = SLOW | {"stragglers": [{"peer": 3, "factor": 3}]}
+    trainer = {"steps": 10, "batch_size": 2}
+    gossamer.simulate(
+        task_of(mlp()), 32, algorithm=algorithm, topology="ring", network=network, trainer=trainer
+    )
+    assert sum(map(len, calls)) / len(calls) > 4
+
+
+# Random numbers, buffers and the caller's state.
+
+
+def test_equal_calls_give_equal_results_and_leave_the_caller_alone():
+    model = mlp(nn.BatchNorm1d(8), nn.Dropout()).eval()
+    before = copy.deepcopy(model.state_dict())
+    task = task_of(model, transform=lambda inputs, training: inputs + training * torch.randn_like(inputs))
+    arguments = {"algorithm": "ad-psgd", "network": UNEVEN, "trainer": {"steps": 8, "batch_size": 4}}
+    generator = torch.get_rng_state()
+    first, first_models = train(task, **arguments)
+    assert torch.equal(torch.get_rng_state(), generator) and not model.training
+    torch.testing.assert_close(model.state_dict(), before, rtol=0, atol=0)
+
+    torch.manual_seed(5)
+    with torch.inference_mode():
+        second, second_models = train(task, **arguments)
+    torch.testing.assert_close(second_models, first_models, rtol=0, atol=0)
+    assert second.curves.equals(first.curves)
+    assert not train(task, seed=2, **arguments)[0].curves.loss.equals(first.curves.loss)
+
+
+@pytest.mark.parametrize("start", [gossamer.simulate, gossamer.launch])
+@pytest.mark.parametrize("place", ["model", "transform"])
+def test_dropout_is_independent_between_peers_and_steps(place, start):
+    """Each step subtracts its mask from the weights."""
+    size, dropout = 2000, nn.functional.dropout
+    data = torch.ones(4, size), torch.zeros(4)
+    linear = nn.Linear(size, 1, bias=False)
+    nn.init.zeros_(linear.weight)
+    model = nn.Sequential(nn.Dropout(0.5 if place == "model" else 0), linear)
+    transform = (lambda inputs, training: dropout(inputs, 0.5, training)) if place == "transform" else None
+    task = Task(model, lambda outputs, targets: outputs.mean(), data, data, transform)
+    trainer = {"steps": 2, "batch_size": 1, "optimizer": {"learning_rate": 0.5}}
+    _, saved = train(task, start=start, algorithm="d-psgd", topology="empty", trainer=trainer)
+    counts = -torch.cat([tensors["1.weight"] for tensors in local_models(saved)])
+    assert_close(torch.corrcoef(counts).sub(torch.eye(4)).abs().clamp(min=0.12), torch.full((4, 4), 0.12))
+    assert (counts == 1).float().mean().item() == pytest.approx(0.5, abs=0.03)
+
+
+def test_returning_peer_gets_the_buffers_of_a_member():
+    faults = {"crashes": [{"peer": 2, "at": "105 ms", "restart_after": "30 ms"}]}
+    trainer = {"steps": 30, "batch_size": 4}
+    _, saved = train(task_of(mlp(nn.BatchNorm1d(8))), faults=faults, trainer=trainer, **D_PSGD, **ELASTIC)
+    counts = [tensors["1.num_batches_tracked"].item() for tensors in local_models(saved)]
+    assert counts == pytest.approx([30] * 4, abs=2)
+
+
+# Real processes.
+
+
+@pytest.mark.long_except("auto")
+@pytest.mark.parametrize("algorithm", ["auto", "d-psgd", "gradient-tracking", "parameter-server"])
+def test_launch_agrees_within_rounding(algorithm):
+    task = task_of(mlp(nn.BatchNorm1d(8)))
+    arguments = {"algorithm": algorithm, "seed": 3, "trainer": {"steps": 10, "batch_size": 8}}
+    if algorithm == "auto":
+        arguments["exact_steps"] = 4
+    simulated, simulated_models = train(task, **arguments)
+    real, real_models = train(task, start=gossamer.launch, **arguments)
+    if algorithm != "auto":  # a rounding error can flip a sign that it sends
+        assert_close(real_models, simulated_models)
+    assert real.runs.test_loss[0] == pytest.approx(simulated.runs.test_loss[0], rel=0.02)
+    assert real.peers.rounds.equals(simulated.peers.rounds)
+
+
+@pytest.mark.parametrize("start", [gossamer.simulate, gossamer.launch])
+def test_starts_from_the_checkpoint_of_a_stopped_launch(start):
+    steps = itertools.count(1)
+
+    def stop_in_fifth_step(inputs, training):
+        if training and next(steps) == 5:
+            os.kill(os.getpid(), signal.SIGTERM)
+        return inputs
+
+    model = mlp(nn.BatchNorm1d(8))
+    with pytest.raises(SystemExit, match="130"):
+        task = task_of(model, transform=stop_in_fifth_step)
+        gossamer.launch(task, 2, out="stopped", trainer={"steps": 10**6}, algorithm="d-psgd")
+    with raises("unfinished run", "trainer.start_from"):
+        start(task, 2, out="stopped")
+
+    (checkpoint,) = Path("stopped/checkpoints").glob("*/manifest.json")
+    peers = list(saved_models(checkpoint.parent).values())
+    trainer = {"steps": 1, "start_from": "stopped/checkpoints", "optimizer": {"learning_rate": 1e-9}}
+    _, saved = train(task_of(model), 2, start, algorithm="d-psgd", trainer=trainer)
+    assert_close(saved["model"]["0.weight"], (peers[0]["0.weight"] + peers[1]["0.weight"]) / 2)
+    assert saved["model"]["1.num_batches_tracked"] == peers[0]["1.num_batches_tracked"] + 1 > 5
+
+
+# Sweeps.
+
+
+@pytest.mark.parametrize("engine", ["simulate", pytest.param("run", marks=pytest.mark.long)])
+def test_sweep_equals_single_runs(engine):
+    task = task_of(mlp(nn.BatchNorm1d(8)))
+    grid = {"topology": ["ring", "star"], "learning_rate": [0.3]}
+    rows = gossamer.sweep(
+        task, peers=4, algorithm="d-psgd", steps=8, seeds=2, grid=grid, engine=engine, jobs=1
+    )
+    assert rows.final.sum() == 4
+    for row in rows[rows.final].itertuples():
+        trainer = {"steps": 8, "optimizer": {"learning_rate": 0.3}}
+        single = gossamer.simulate(
+            task, 4, algorithm="d-psgd", topology=row.topology, seed=row.seed, trainer=trainer
+        ).curves.iloc[-1]
+        for name in "test_loss", "local_test_loss", "accuracy", "local_accuracy":
+            assert getattr(row, name) == pytest.approx(single[name], rel=1e-4), name
+
+
+def test_sweep_tunes_and_reuses_runs_only_for_the_same_task(capfd):
+    def runs_done(task):
+        tune = {"learning_rate": [1e-6, 0.3], "minimize": "test_loss"}
+        rows = gossamer.sweep(
+            task,
+            peers=4,
+            algorithm="d-psgd",
+            seeds=1,
+            budget={"time": "100 ms"},
+            tune=tune,
+            out="o",
+            depends=[],
+        )
+        assert set(rows.tuned) == {"learning_rate 0.3"}
+        return capfd.readouterr().err.count("seed 1")
+
+    model = mlp(nn.BatchNorm1d(8))
+    count = runs_done(task_of(model))
+    assert count > 0 == runs_done(task_of(copy.deepcopy(model)))
+    assert runs_done(task_of(model, test=samples(30, 3))) == count
+    nn.init.ones_(model[0].bias)
+    assert runs_done(task_of(model)) == count
+
+
+# Errors.
+
+
+class Recurrent(nn.LSTM):
+    def forward(self, inputs):
+        return super().forward(inputs[None])[0][0]
+
+
+def checkpointed(inputs):
+    return torch.utils.checkpoint.checkpoint(torch.sin, inputs, use_reentrant=False)
+
+
+@pytest.mark.parametrize(
+    "layer",
+    [
+        Apply(lambda inputs: inputs * inputs.max().item()),
+        Apply(lambda inputs: inputs if inputs.sum() > 0 else -inputs),
+        Apply(lambda inputs: inputs * random.random()),
+        Apply(lambda inputs: inputs * numpy.random.rand()),
+        Apply(checkpointed),
+        nn.BatchNorm1d(8, momentum=None),
+        nn.Linear(8, 8).double(),
+        Recurrent(8, 8),
+    ],
+    ids=["item", "branch", "random", "numpy", "checkpoint", "cumulative", "float64", "lstm"],
+)
+def test_model_that_vmap_cannot_run_points_to_a_function(layer):
+    with raises("pass a training function"):
+        gossamer.simulate(task_of(mlp(layer)), **D_PSGD)
+
+
+@pytest.mark.parametrize("start", [gossamer.simulate, gossamer.launch])
+@pytest.mark.parametrize(
+    "settings, message",
+    [
+        ({"algorithm": "all-reduce", "overlap": "layerwise"}, "layer by layer; pass a training function"),
+        ({"algorithm": "all-reduce", "overlap": "backward"}, "layer by layer; pass a training function"),
+        ({"algorithm": "custom"}, "pass a training function"),
+        ({"topology": lambda round, peers: "ring"}, "pass a training function"),
+        ({"params": {"lr": 1}}, "arguments of a function"),
+        ({"trainer": {"task": "mlp"}}, "has its own"),
+        ({"seeds.model": 3}, "remove it"),
+        ({"seeds.split": 3}, "remove it"),
+    ],
+    ids=["layerwise", "backward", "custom", "graph", "params", "task", "model-seed", "split-seed"],
+)
+def test_settings_that_do_not_suit_a_task(settings, message, start):
+    with raises(message):
+        start(task_of(mlp()), **settings)
+
+
+@pytest.mark.parametrize(
+    "changes, message",
+    [
+        ({"model": mlp}, "must be a torch.nn.Module"),
+        ({"model": mlp().requires_grad_(False)}, "no trainable parameters"),
+        ({"model": nn.LazyLinear(3)}, "initialize the model"),
+        ({"loss": nn.CrossEntropyLoss}, "must be a function"),
+        ({"loss": nn.CrossEntropyLoss(reduction="none")}, "as a scalar tensor"),
+        ({"train": torch.utils.data.TensorDataset(*TRAIN)}, "pair of tensors"),
+        ({"test": (TEST[0], TRAIN[1])}, "30 inputs and 96 targets"),
+        ({"train": samples(3, 1)}, "too few for 4 peers"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_invalid_task(changes, message):
+    with raises(message):
+        gossamer.simulate(task_of(**{"model": mlp()} | changes))
+
+
+@pytest.mark.parametrize("start", [gossamer.simulate, gossamer.launch])
+@pytest.mark.parametrize("settings", [{}, ELASTIC], ids=["fixed", "elastic"])
+@pytest.mark.parametrize("part", ["train", "test"])
+def test_bug_in_the_task_is_reported_as_such(part, settings, start):
+    task = task_of(mlp(), **{part: (TRAIN[0][:, :2], TRAIN[1])})
+    with pytest.raises(gossamer.Error, match=f"the task failed on a {part}.* cannot be multiplied") as caught:
+        start(task, 2, algorithm="d-psgd", **settings)
+    assert not isinstance(caught.value, ConfigError | gossamer.PeerLostError)
+
+
+def test_diverged_run_keeps_its_results():
+    data = TRAIN[0], TRAIN[0][:, :1]
+    task = Task(nn.Linear(FEATURES, 1), mse_loss, data, data)
+    with pytest.raises(gossamer.Error, match="diverged") as caught:
+        gossamer.simulate(task, trainer={"steps": 200, "optimizer": {"learning_rate": 3}}, **D_PSGD)
+    assert len(caught.value.results.metrics) > 0
+
+
+def test_ctrl_c_ends_the_simulation(calls):
+    def interrupt(inputs, training):
+        if len(calls) == 3:
+            signal.raise_signal(signal.SIGINT)
+        return inputs
+
+    with pytest.raises(KeyboardInterrupt):
+        gossamer.simulate(task_of(mlp(), transform=interrupt), trainer={"steps": 10**6}, **D_PSGD, **ELASTIC)
+    assert len(calls) == 3
+
+
+def test_config_of_a_task_needs_python(gossamer_cli):
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        train(task_of(mlp()), trainer={"steps": 2}, **D_PSGD)
+    for command in "simulate", "run":
+        ended = subprocess.run([gossamer_cli, command, "run/run.yaml"], capture_output=True, text=True)
+        assert ended.returncode == 2 and "pass a gossamer.Task" in ended.stderr

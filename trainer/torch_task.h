@@ -1,0 +1,103 @@
+// The task `pytorch`: a user's model, loss function and data, which stay in the Python package.
+//
+// The weights, the optimizer and the exchange are those of the built-in trainer, in host memory. PyTorch only
+// computes gradients and evaluations, on the model's device. One call of it serves all peers of this process
+// that have announced a gradient with Task::request_gradient().
+//
+// Not thread-safe.
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+#include <functional>
+#include <memory>
+#include <span>
+#include <string>
+#include <vector>
+
+#include "base/ids.h"
+#include "base/result.h"
+#include "trainer/data.h"
+#include "trainer/task.h"
+
+namespace gossamer {
+
+// One peer's forward and backward pass.
+struct GradientRequest {
+  std::span<const float> model;
+  std::span<std::byte> buffers;     // the forward pass updates them
+  std::vector<std::uint32_t> rows;  // the batch, as indices into the user's training set
+  std::uint64_t seed = 0;           // differs between all peers and batches
+  std::span<float> gradient;        // result
+  double loss = 0;                  // result
+};
+
+struct EvaluationRequest {
+  std::span<const float> model;
+  std::span<const std::byte> buffers;
+  bool uses_training_set = false;   // `rows` were held out from the user's training set
+  std::vector<std::uint32_t> rows;  // empty for the whole test set
+  std::uint64_t seed = 0;
+};
+
+// What the trainer knows of the user's task, and the calls into PyTorch. python/bind_task.cc implements them.
+class TorchModel {
+ public:
+  struct UntrainedValues {
+    std::string name;
+    std::string dtype;  // as in safetensors
+    std::vector<std::size_t> shape;
+    UntrainedTensor::Kind kind = UntrainedTensor::Kind::buffer;
+    std::vector<std::byte> bytes;
+  };
+
+  virtual ~TorchModel() = default;
+
+  // Sets the results of all `requests`, whose batches have the same size.
+  virtual Result<> compute_gradients(std::span<GradientRequest* const> requests) = 0;
+  virtual Result<Evaluation> evaluate(const EvaluationRequest& request) = 0;
+
+  Layout layout;               // the trainable parameters
+  std::vector<float> weights;  // their initial values
+  // The `buffers` of a request are the bytes of these tensors in this order, without the frozen parameters.
+  // Those of type F32 must precede the others.
+  std::vector<UntrainedValues> untrained;
+  Split data;  // has no features, only Dataset::rows and any class labels
+};
+
+// The state that the tasks of all peers in one process share.
+class TorchPeers {
+ public:
+  // Calls its argument, and returns the result.
+  using Caller = std::function<Result<>(const std::function<Result<>()>&)>;
+
+  // `model` must outlive this object. All calls of its methods go through `caller`, if that is set.
+  TorchPeers(TorchModel& model, Caller caller) : model_(model), caller_(std::move(caller)) {}
+
+  TorchModel& model() const { return model_; }
+  // The first failure of the model, which is not called again. All later results are NaN.
+  const Result<>& status() const { return status_; }
+
+  // `request` must stay valid until complete() or withdraw().
+  void post(GradientRequest& request) { pending_.push_back(&request); }
+  void withdraw(const GradientRequest& request) { std::erase(pending_, &request); }
+  // If `request` is still pending, computes all pending gradients, in one call for each batch size.
+  void complete(const GradientRequest& request);
+  Evaluation evaluate(const EvaluationRequest& request);
+
+ private:
+  void call(const std::function<Result<>()>& work);
+
+  TorchModel& model_;
+  Caller caller_;
+  std::vector<GradientRequest*> pending_;
+  Result<> status_;
+};
+
+// Creates the task of one peer. `data` is the model's, or a split of its training set. The other arguments
+// are as for make_task(). The task does not support a StepObserver.
+std::unique_ptr<Task> make_torch_task(std::shared_ptr<TorchPeers> peers, Split data,
+                                      std::vector<std::uint32_t> shard, std::size_t batch_size, PeerId peer,
+                                      std::uint64_t seed);
+
+}  // namespace gossamer

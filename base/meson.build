@@ -1,8 +1,9 @@
 base_lib = static_library('gossamer_base',
   'check.cc', 'clock.cc', 'file.cc', 'layout.cc', 'log.cc', 'memory.cc', 'payload.cc', 'nearest.cc',
-  'reserved_port.cc', 'result.cc', 'yaml.cc', 'yaml_node.cc', 'cuda_driver.cc', 'dynamic_library.cc',
-  'environment.cc', 'host_memory.cc', 'input_limits.cc', 'interfaces.cc', 'interpreter.cc',
-  'peer_names.cc', 'process_watcher.cc', 'shell.cc', 'state_archive.cc', 'text.cc', 'version.cc',
+  'reserved_port.cc', 'result.cc', 'yaml.cc', 'yaml_node.cc', 'yaml_writer.cc', 'cuda_driver.cc',
+  'dynamic_library.cc', 'environment.cc', 'host_memory.cc', 'input_limits.cc', 'interfaces.cc',
+  'interpreter.cc', 'peer_names.cc', 'process_watcher.cc', 'shell.cc', 'state_archive.cc', 'text.cc',
+  'version.cc',
   cpp_args: '-DGOSSAMER_VERSION="@0@"'.format(meson.project_version()),
   include_directories: root_inc, dependencies: [fmt_dep, protobuf_dep, spdlog_dep, threads_dep, yaml_dep],
   override_options: control_code)

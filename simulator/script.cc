@@ -116,9 +116,7 @@ class ThreadCoroutine final : public Coroutine {
 
 // The settings that the rendezvous of a real run compares.
 std::vector<ConfigField> fields_to_compare(const RunConfig& config, const WorkerOptions& options) {
-  RunConfig exchange;
-  static_cast<ExchangeOptions&>(exchange) = config;
-  std::vector<ConfigField> fields = settings_of(exchange);
+  std::vector<ConfigField> fields = exchange_settings(config);
   fields.insert(fields.end(), options.session.config_fields.begin(), options.session.config_fields.end());
   fields.push_back({"number of parameters", std::to_string(options.layout.size())});
   return fields;

@@ -311,30 +311,53 @@ std::string flow(const GraphSpec& graph, const Family& family) {
   return text;
 }
 
-void write_graph(const GraphSpec& graph, const std::string& indent, std::string* text) {
-  if (!graph.family.empty()) {
-    *text += flow(graph, *find_family(graph.family));
-    if (graph.matcha != 0) *text += ", matcha: " + yaml_number(graph.matcha);
-    if (graph.rounds != 0) *text += fmt::format(", rounds: {}", graph.rounds);
-    *text += "}\n";
-    return;
+std::string family_yaml(const GraphSpec& graph) {
+  std::string text = flow(graph, *find_family(graph.family));
+  if (graph.matcha != 0) text += ", matcha: " + yaml_number(graph.matcha);
+  if (graph.rounds != 0) text += fmt::format(", rounds: {}", graph.rounds);
+  return text + "}";
+}
+
+std::vector<YamlEntry> edge_list_entries(const GraphSpec& graph) {
+  std::vector<YamlEntry> entries;
+  if (graph.directed) entries.push_back({"directed", "true"});
+  if (graph.matcha != 0) entries.push_back({"matcha", yaml_number(graph.matcha)});
+  if (graph.rounds != 0) entries.push_back({"rounds", std::to_string(graph.rounds)});
+  std::string edges;
+  for (const EdgeSpec& edge : graph.edges) {
+    const std::string weight = edge.weight ? ", " + yaml_number(*edge.weight) : "";
+    edges += yaml_list_item(fmt::format("[{}, {}{}]", edge.from, edge.to, weight));
   }
-  // After a dash, the mapping begins on the same line; after a key, on the next line.
-  const bool item = text->ends_with("- ");
-  if (!item) *text += "\n";
-  bool first = item;
-  const auto key = [&](std::string_view line) {
-    *text += (first ? "" : indent) + std::string(line) + "\n";
-    first = false;
-  };
-  if (graph.directed) key("directed: true");
-  if (graph.matcha != 0) key("matcha: " + yaml_number(graph.matcha));
-  if (graph.rounds != 0) key(fmt::format("rounds: {}", graph.rounds));
-  if (graph.edges.empty()) key("edges: []");
-  if (!graph.edges.empty()) key("edges:");
-  for (const auto& edge : graph.edges)
-    *text += fmt::format("{}  - [{}, {}{}]\n", indent, edge.from, edge.to,
-                         edge.weight ? ", " + yaml_number(*edge.weight) : "");
+  entries.push_back({"edges", graph.edges.empty() ? "[]" : edges});
+  return entries;
+}
+
+std::string schedule_yaml(std::span<const GraphSpec> schedule) {
+  std::string items;
+  for (const GraphSpec& graph : schedule)
+    items +=
+        yaml_list_item(graph.family.empty() ? yaml_mapping(edge_list_entries(graph)) : family_yaml(graph));
+  return items;
+}
+
+std::string peer_yaml(const PeerSpec& peer) {
+  std::string text = fmt::format("{{name: {}", yaml_text(peer.name));
+  if (!peer.host.empty()) text += fmt::format(", host: {}", yaml_text(peer.host));
+  if (peer.port != 0) text += fmt::format(", port: {}", peer.port);
+  std::vector<std::string> gpus;
+  std::vector<std::string> env;
+  for (const std::string& gpu : peer.gpus) gpus.push_back(is_numeric(gpu) ? gpu : yaml_text(gpu));
+  for (const auto& [variable, value] : peer.env) env.push_back(yaml_text(variable) + ": " + yaml_text(value));
+  if (!gpus.empty()) text += fmt::format(", gpu: [{}]", fmt::join(gpus, ", "));
+  if (!env.empty()) text += fmt::format(", env: {{{}}}", fmt::join(env, ", "));
+  if (peer.share) text += fmt::format(", share: {}", yaml_number(*peer.share));
+  return text + "}";
+}
+
+YamlEntry peer_list_entry(std::span<const PeerSpec> members) {
+  YamlEntry entry{.key = "peers"};
+  for (const PeerSpec& peer : members) entry.value += yaml_list_item(peer_yaml(peer));
+  return entry;
 }
 
 }  // namespace
@@ -383,22 +406,7 @@ void read_peer_list(const YamlValue& value, TopologySpec* spec) {
 }
 
 std::string peer_list_yaml(std::span<const PeerSpec> members) {
-  std::string text = "peers:\n";
-  for (const PeerSpec& peer : members) {
-    text += fmt::format("  - {{name: {}", yaml_text(peer.name));
-    if (!peer.host.empty()) text += fmt::format(", host: {}", yaml_text(peer.host));
-    if (peer.port != 0) text += fmt::format(", port: {}", peer.port);
-    std::vector<std::string> gpus;
-    std::vector<std::string> env;
-    for (const std::string& gpu : peer.gpus) gpus.push_back(is_numeric(gpu) ? gpu : yaml_text(gpu));
-    for (const auto& [variable, value] : peer.env)
-      env.push_back(yaml_text(variable) + ": " + yaml_text(value));
-    if (!gpus.empty()) text += fmt::format(", gpu: [{}]", fmt::join(gpus, ", "));
-    if (!env.empty()) text += fmt::format(", env: {{{}}}", fmt::join(env, ", "));
-    if (peer.share) text += fmt::format(", share: {}", yaml_number(*peer.share));
-    text += "}\n";
-  }
-  return text;
+  return yaml_mapping(std::array{peer_list_entry(members)});
 }
 
 std::vector<double> shares_of(const TopologySpec& spec) {
@@ -492,29 +500,31 @@ bool is_topology_file(const std::string& path) {
          document->root().has(extension == ".json" ? "nodes" : "peers");
 }
 
-Result<std::string> to_yaml(const TopologySpec& spec) {
+Result<std::vector<YamlEntry>> yaml_entries(const TopologySpec& spec) {
   GOSSAMER_TRY(make_topology(spec));
-  std::string text;
-  if (!spec.name.empty()) text += fmt::format("name: {}\n", yaml_text(spec.name));
-  if (spec.members.empty()) {
-    text += fmt::format("peers: {}\n", spec.peers);
+  std::vector<YamlEntry> entries;
+  if (!spec.name.empty()) entries.push_back({"name", yaml_text(spec.name)});
+  if (spec.members.empty())
+    entries.push_back({"peers", std::to_string(spec.peers)});
+  else
+    entries.push_back(peer_list_entry(spec.members));
+  if (spec.schedule.size() != 1 || spec.schedule[0].rounds != 0) {
+    entries.push_back({"schedule", schedule_yaml(spec.schedule)});
+  } else if (!spec.schedule[0].family.empty()) {
+    entries.push_back({"graph", family_yaml(spec.schedule[0])});
   } else {
-    text += peer_list_yaml(spec.members);
+    for (YamlEntry& entry : edge_list_entries(spec.schedule[0]))
+      entries.push_back({"graph." + entry.key, std::move(entry.value)});
   }
-  if (spec.schedule.size() == 1 && spec.schedule[0].rounds == 0) {
-    text += spec.schedule[0].family.empty() ? "graph:" : "graph: ";
-    write_graph(spec.schedule[0], "  ", &text);
-  } else {
-    text += "schedule:\n";
-    for (const auto& graph : spec.schedule) {
-      text += "  - ";
-      write_graph(graph, "    ", &text);
-    }
-  }
-  if (spec.weights != WeightRule::standard) text += fmt::format("weights: {}\n", name(spec.weights));
-  if (spec.allow_disconnected) text += "allow_disconnected: true\n";
-  if (uses_seed(spec)) text += fmt::format("seed: {}\n", spec.seed);
-  return text;
+  if (spec.weights != WeightRule::standard) entries.push_back({"weights", std::string(name(spec.weights))});
+  if (spec.allow_disconnected) entries.push_back({"allow_disconnected", "true"});
+  if (uses_seed(spec)) entries.push_back({"seed", std::to_string(spec.seed)});
+  return entries;
+}
+
+Result<std::string> to_yaml(const TopologySpec& spec) {
+  GOSSAMER_TRY_ASSIGN(const std::vector<YamlEntry> entries, yaml_entries(spec));
+  return yaml_mapping(entries);
 }
 
 }  // namespace gossamer

@@ -11,6 +11,7 @@
 
 #include "base/result.h"
 #include "base/yaml.h"
+#include "base/yaml_writer.h"
 #include "topologies/topology_spec.h"
 
 namespace gossamer {
@@ -50,6 +51,8 @@ std::vector<double> shares_of(const TopologySpec& spec);
 
 // Serializes `spec` as YAML that load_topology() reads back unchanged. Fails if the spec is invalid.
 Result<std::string> to_yaml(const TopologySpec& spec);
+// Likewise, but returns the keys of that text with their values.
+Result<std::vector<YamlEntry>> yaml_entries(const TopologySpec& spec);
 
 // The attributes of a graph's node that say where its peer runs.
 inline constexpr std::array kPlacementKeys = {"host", "port", "gpu", "env", "slots", "share"};

@@ -4,6 +4,7 @@
 
 #include <algorithm>
 #include <bit>
+#include <iterator>
 #include <set>
 
 #include "base/check.h"
@@ -28,12 +29,16 @@ constexpr NumberRange kDecay{.min = 0, .max = 1, .exclusive_max = true};
 // At most one year, so that sums of timeouts cannot overflow.
 constexpr NumberRange kTimeoutRange{.min = 0, .max = 31'536'000, .exclusive_min = true};
 
+constexpr OptionScope kProcess = OptionScope::process;
+constexpr OptionScope kJob = OptionScope::job;
+constexpr OptionScope kCheckpoint = OptionScope::checkpoint;
+
 struct Options {
   std::vector<Option> all;
 
-  void add(std::string key, OptionValue value, std::string_view help, std::vector<Condition> conditions = {},
-           std::string_view default_text = {}) {
-    all.push_back({std::move(key), std::move(value), help, std::move(conditions), default_text});
+  void add(OptionScope scope, std::string key, OptionValue value, std::string_view help,
+           std::vector<Condition> conditions = {}, std::string_view default_text = {}) {
+    all.push_back({scope, std::move(key), std::move(value), help, std::move(conditions), default_text});
   }
 };
 
@@ -169,29 +174,30 @@ OptionValue backend_value(std::string& field) {
 void add_run(RunConfig& run, Options& options) {
   Seeds& seeds = run.seeds;
   // Handled by add_bases() before any other key is read.
-  options.add("base", {"path", {}, {}},
+  options.add(kProcess, "base", {"path", {}, {}},
               "config file to inherit from. Selecting a graph or codec replaces that whole section of the "
               "base, except for the number of peers",
               {}, "none");
+  // The rendezvous compares the name on its own, as a part of the job's identity.
   options.add(
-      "name", text(run.name, "text without /"),
+      kProcess, "name", text(run.name, "text without /"),
       "prefix of the output directory name, and the name of a `custom` algorithm in the results; must "
       "be equal on all peers",
       {}, "the config file's name");
   options.add(
-      "algorithm", algorithm(run.algorithm),
+      kCheckpoint, "algorithm", algorithm(run.algorithm),
       "training algorithm; also selects its preset. `auto` is "
       "[the default](../concepts/how-the-default-works.md), which is tuned one-bit gossip on most graphs. "
       "`custom` [leaves the mixing to a PyTorch script](../guides/extending.md#write-a-mixing-rule)",
       {}, "auto");
-  options.add("preset", choice<bool>(run.tuned, {{"paper", false}, {"tuned", true}}),
+  options.add(kJob, "preset", choice<bool>(run.tuned, {{"paper", false}, {"tuned", true}}),
               "`paper` is the algorithm as published; `tuned` selects "
               "[settings](../concepts/algorithms.md#tuned-presets) "
               "that come close to DDP's quality with little traffic",
               {when_algorithm([](const Algorithm& each) { return each.tuned.has_value(); })},
               "`tuned` with `algorithm: auto`, otherwise `paper`");
   options.add(
-      "exact_steps",
+      kCheckpoint, "exact_steps",
       planned_or(count(run.synchronization.exact_steps, {.min = 0, .max = kStepsMax}), run.open.exact_steps),
       "number of initial steps that [average gradients](../concepts/algorithms.md#the-exact-start), as DDP "
       "does. With `algorithm: auto` or `preset: tuned`, there are 25, or as few as possible on a "
@@ -200,13 +206,13 @@ void add_run(RunConfig& run, Options& options) {
           const Algorithm* algorithm = find_algorithm(run.algorithm);
           return !algorithm || algorithm->exchanges == Exchanges::model;
         }}});
-  options.add("exact_dtype", choice(run.exact_dtype, {"fp32", "bf16"}),
+  options.add(kJob, "exact_dtype", choice(run.exact_dtype, {"fp32", "bf16"}),
               "the type in which the exact start sends gradients; those in bf16 always travel as they are",
               {{{"exact_steps", "algorithm", "preset"},
                 "with an exact start",
                 [&run] { return run.synchronization.exact_steps > 0 || run.topology.peers == 1; }}},
               "`fp32`, or `bf16` if the [plan](../concepts/slow-links.md) finds the link slow");
-  options.add("lr_scale", number_or_auto(run.trainer.optimizer.lr_scale, kPositive),
+  options.add(kJob, "lr_scale", number_or_auto(run.trainer.optimizer.lr_scale, kPositive),
               "[learning-rate multiplier](../reference/optimizers.md#the-learning-rate-multiplier) that "
               "compensates for "
               "the small per-peer batch; `auto` measures it for each tensor",
@@ -215,16 +221,16 @@ void add_run(RunConfig& run, Options& options) {
                 [&run] { return run.external_loop || run.trainer.optimizer.name == "adamw"; }}},
               "`auto` with `algorithm: auto` or `preset: tuned`, otherwise 1");
   options.add(
-      "balance", balance_value(run),
+      kJob, "balance", balance_value(run),
       "[divide the micro-batches](../guides/unequal-machines.md) of each step by the peers' measured speeds "
       "(`auto`), or by a list with one proportion per peer. A list of steps and counts replays an "
       "earlier run",
       {}, "the `share`s of the topology's peers, or `off`");
-  options.add("seed",
+  options.add(kJob, "seed",
               {"integer", [&seeds](const YamlValue& value, const Paths&) { seeds = Seeds(value.count()); },
                [&seeds] { return fmt::format("{}", seeds.exchange); }},
               "default for all `seeds`; does not affect `topology.seed`");
-  options.add("overlap", choice(run.overlap),
+  options.add(kCheckpoint, "overlap", choice(run.overlap),
               "overlap of communication and computation. `delayed` applies each result one exchange late; "
               "`layerwise` sends each bucket during the backward pass, as soon as its gradients are ready; "
               "`backward` [does that](../concepts/algorithms.md#overlap-with-the-backward-pass) for any "
@@ -232,25 +238,27 @@ void add_run(RunConfig& run, Options& options) {
               "the default of a script's plain `all-reduce`; `none` makes each step wait for its exchange",
               {}, "`delayed` with `algorithm: auto` or tuned `d-psgd`, otherwise `none`");
   options.add(
-      "bucket_mib", number_or_auto(run.bucket_mib, {.min = 0, .max = 65536, .exclusive_min = true}),
+      kCheckpoint, "bucket_mib",
+      number_or_auto(run.bucket_mib, {.min = 0, .max = 65536, .exclusive_min = true}),
       "minimum bucket size in MiB. Tensors are not split, there are at most 32 buckets, and all "
       "buffers have the size of the largest. Small buckets are sent earlier, large ones have less "
       "overhead; `auto` [tunes the size](../concepts/algorithms.md#tensor-fusion) in the first rounds",
       {when("overlap", "layerwise")});
   options.add(
-      "buffer_mib", number_or_auto(run.buffer_mib, {.min = 0, .max = 65536, .exclusive_min = true}),
+      kCheckpoint, "buffer_mib",
+      number_or_auto(run.buffer_mib, {.min = 0, .max = 65536, .exclusive_min = true}),
       "size in MiB of the receive buffers that all neighbours share; `auto` is a quarter of the fp32 model, "
       "between 16 and 256, and up to four times that on links with high latency "
       "([details](../concepts/memory.md))");
-  options.add("check_memory", flag(run.check_memory),
+  options.add(kJob, "check_memory", flag(run.check_memory),
               "fail at start-up if the exchange [would not fit](../concepts/memory.md#start-up-check) into "
               "host memory");
-  options.add("priority_scheduling", flag(run.priority_scheduling),
+  options.add(kCheckpoint, "priority_scheduling", flag(run.priority_scheduling),
               "send queued buckets of the first layers first, and [start the next forward "
               "pass](../concepts/algorithms.md#priority-scheduling) as soon as they are exchanged",
               {when("overlap", "layerwise")});
   options.add(
-      "max_weight_growth", count(run.max_weight_growth, {.min = 0, .max = 1'000'000'000}),
+      kJob, "max_weight_growth", count(run.max_weight_growth, {.min = 0, .max = 1'000'000'000}),
       "an update is [rejected](../concepts/fault-tolerance.md#bad-updates) if it makes a weight this many "
       "times larger "
       "than the "
@@ -258,7 +266,7 @@ void add_run(RunConfig& run, Options& options) {
       "NaN and infinite weights");
   const auto add_seed = [&](std::string key, std::uint64_t& field, std::string_view help,
                             std::vector<Condition> conditions = {}) {
-    options.add(std::move(key), seed(field, seeds.exchange), help, std::move(conditions), "`seed`");
+    options.add(kJob, std::move(key), seed(field, seeds.exchange), help, std::move(conditions), "`seed`");
   };
   const TrainerOptions& trainer = run.trainer;
   add_seed("seeds.split", seeds.split, "train/test split",
@@ -278,39 +286,41 @@ void add_run(RunConfig& run, Options& options) {
            {{{}, "in simulations", [&run] { return run.simulated; }, true}});
 }
 
-// These entries only document the keys; read_topology() parses them.
+// These entries only document the keys and declare their scopes. read_topology() parses them, and
+// yaml_entries() formats them.
 void add_topology(Options& options) {
-  const auto add_key = [&](std::string key, std::string_view type, std::string_view default_text,
-                           std::string_view help) {
-    options.add(std::move(key), {std::string(type), {}, {}}, help, {}, default_text);
+  const auto add_key = [&](OptionScope scope, std::string key, std::string_view type,
+                           std::string_view default_text, std::string_view help) {
+    options.add(scope, std::move(key), {std::string(type), {}, {}}, help, {}, default_text);
   };
-  add_key("topology.file", "path", "",
+  add_key(kCheckpoint, "topology.file", "path", "",
           "topology file; a graph next to it replaces the file's graph and keeps its peers");
-  add_key("topology.family", "a family of [topologies](../reference/topologies.md)",
+  add_key(kCheckpoint, "topology.family", "a family of [topologies](../reference/topologies.md)",
           "`matchings` with `algorithm: auto`, otherwise from the preset",
           "graph or schedule family; its options go in this section");
-  add_key("topology.peers", "integer, or a list of peers", "the number that was launched, or else 4",
+  add_key(kJob, "topology.peers", "integer, or a list of peers", "the number that was launched, or else 4",
           "number of peers; `--peers` overrides it");
-  add_key("topology.name", "text", "the family name", "display name");
-  add_key("topology.edges", "list", "", "explicit edge list");
-  add_key("topology.graph", "mapping", "", "nested mapping that contains `family` or `edges`");
-  add_key("topology.schedule", "list of graphs", "", "graphs to cycle through, one per round");
-  add_key("topology.weights", "rule name", "standard",
+  add_key(kCheckpoint, "topology.name", "text", "the family name", "display name");
+  add_key(kCheckpoint, "topology.edges", "list", "", "explicit edge list");
+  add_key(kCheckpoint, "topology.graph", "mapping", "", "nested mapping that contains `family` or `edges`");
+  add_key(kCheckpoint, "topology.schedule", "list of graphs", "", "graphs to cycle through, one per round");
+  add_key(kCheckpoint, "topology.weights", "rule name", "standard",
           "rule that derives the mixing matrix W from the graph");
-  add_key("topology.allow_disconnected", "true, false", "false",
+  add_key(kCheckpoint, "topology.allow_disconnected", "true, false", "false",
           "run even if the models of some peers never reach each other");
-  add_key("topology.seed", "integer", "1",
+  add_key(kCheckpoint, "topology.seed", "integer", "1",
           "seed for random families; independent of `seed`, so that the graph can stay fixed across runs");
-  add_key("topology.directed", "true, false", "false", "`edges`, ring, circulant: make the edges one-way");
-  add_key("topology.matcha", "number", "",
+  add_key(kCheckpoint, "topology.directed", "true, false", "false",
+          "`edges`, ring, circulant: make the edges one-way");
+  add_key(kCheckpoint, "topology.matcha", "number", "",
           "MATCHA: fraction of the edges that is active in each round, in (0, 1]");
   constexpr std::string_view kTypes[] = {"true, false", "integer", "number", "list of integers"};
   std::set<std::string_view> known{"directed"};
   for (const Family& family : families())
     for (const FamilyOption& option : family.options)
       if (known.insert(option.key).second)
-        add_key(fmt::format("topology.{}", option.key), kTypes[static_cast<std::size_t>(option.kind)], "",
-                option.help);
+        add_key(kCheckpoint, fmt::format("topology.{}", option.key),
+                kTypes[static_cast<std::size_t>(option.kind)], "", option.help);
 }
 
 // Adds one key for each name that algorithms declare.
@@ -330,7 +340,7 @@ void add_algorithm_options(RunConfig& run, Options& options) {
                                   const auto topology = make_topology(run.topology);
                                   return !topology || own->applies(common_setup(run, **topology));
                                 }});
-      options.add(fmt::format("mixing.{}", option.name), algorithm_option(run, option), "",
+      options.add(kCheckpoint, fmt::format("mixing.{}", option.name), algorithm_option(run, option), "",
                   std::move(conditions));
     }
 }
@@ -343,37 +353,37 @@ void add_exchange(RunConfig& run, Options& options) {
                                  CodecId::int8, CodecId::int4, CodecId::natural};
   std::vector<std::pair<std::string_view, CodecId>> values;
   for (const CodecId each : kValues) values.emplace_back(name(each), each);
-  options.add("synchronization.mode", choice(synchronization.mode),
+  options.add(kCheckpoint, "synchronization.mode", choice(synchronization.mode),
               "`sync` waits for the current round's neighbours (there is no global barrier) and is bitwise "
               "reproducible; `stale` allows bounded staleness; `async` only waits when an exchange exceeds "
               "`max_skips`",
               {}, "`sync`, or `async` for an asynchronous algorithm");
-  options.add("synchronization.stale", count(synchronization.stale, kUpToMillion),
+  options.add(kCheckpoint, "synchronization.stale", count(synchronization.stale, kUpToMillion),
               "number of rounds by which a neighbour may lag. Larger values reduce the mixing step of "
               "`d-psgd` ([details](../concepts/algorithms.md#implementation-notes))",
               {when("synchronization.mode", "stale")});
   options.add(
-      "synchronization.max_skips", count(synchronization.max_skips, kUpToMillion),
+      kCheckpoint, "synchronization.max_skips", count(synchronization.max_skips, kUpToMillion),
       "number of consecutive exchanges that a peer may skip while the previous one is in flight. This bounds "
       "staleness and keeps peers mixing on slow networks; the default hides most round trips",
       {when("synchronization.mode", "async")});
-  options.add("synchronization.backup_workers",
+  options.add(kCheckpoint, "synchronization.backup_workers",
               count(synchronization.backup_workers, {.min = 0, .max = 1'000'000}),
               "number of neighbours that a round does not wait for; it always waits for at least one. Late "
               "payloads are dropped, so transient stragglers do not delay other peers "
               "([details](../concepts/algorithms.md#backup-workers))");
   options.add(
-      "synchronization.max_lag", count(synchronization.max_lag, {.min = 1, .max = 62}),
+      kCheckpoint, "synchronization.max_lag", count(synchronization.max_lag, {.min = 1, .max = 62}),
       "rounds by which a neighbour may lag before peers wait for it; each costs a model-sized buffer per "
       "neighbour",
       {{{"synchronization.backup_workers"}, "with `synchronization.backup_workers`", [&synchronization] {
           return synchronization.backup_workers > 0;
         }}});
-  options.add("synchronization.local_steps", count(synchronization.local_steps, kUpToMillion),
+  options.add(kCheckpoint, "synchronization.local_steps", count(synchronization.local_steps, kUpToMillion),
               "optimizer steps per gossip round; larger values reduce traffic, and let the models drift "
               "further apart",
               {}, "1, or 12 for `diloco`");
-  options.add("synchronization.fragments",
+  options.add(kCheckpoint, "synchronization.fragments",
               or_fragment_history(
                   planned_or(count(synchronization.fragments, kUpToMillion), run.open.fragments), run),
               "split the model into this many [parts](../concepts/update-rule.md#fragments), which take "
@@ -386,51 +396,52 @@ void add_exchange(RunConfig& run, Options& options) {
                   return run.tuned || run.algorithm == kDefaultAlgorithm ||
                          find_algorithm(run.algorithm)->own_outer_optimizer;
                 }}});
-  options.add("synchronization.mixing_steps", count(synchronization.mixing_steps, kUpToMillion),
+  options.add(kCheckpoint, "synchronization.mixing_steps", count(synchronization.mixing_steps, kUpToMillion),
               "number of consecutive steps with an exchange after `local_steps` - 1 steps without one (I2 "
               "and I1 in PD-SGD and LD-SGD)");
-  options.add("synchronization.local_sgd_start_step",
+  options.add(kCheckpoint, "synchronization.local_sgd_start_step",
               count(synchronization.local_sgd_start_step, {.min = 0, .max = kStepsMax}),
               "exchange after every step up to this one, then apply `local_steps`. Post-local SGD switches "
               "at the first learning-rate decay");
-  options.add("synchronization.average_every",
+  options.add(kCheckpoint, "synchronization.average_every",
               count(synchronization.average_every, {.min = 0, .max = 1'000'000}),
               "replace every Nth round with an exact, uncompressed global average (Gossip-PGA); 0 disables "
               "it ([details](../concepts/algorithms.md#local-steps-and-exact-averages))");
 
-  options.add("compression.codec", choice(codec.codec),
+  options.add(kCheckpoint, "compression.codec", choice(codec.codec),
               "how the exchanged values are [compressed](../concepts/compression.md)", {},
               "`sign` with `algorithm: auto`, otherwise from the preset");
-  options.add("compression.scope", choice(codec.scope),
+  options.add(kCheckpoint, "compression.scope", choice(codec.scope),
               "whether each tensor is compressed separately, or the whole model as one vector",
               {when("compression.codec",
                     "fp16, fp8, int8, int4, qsgd, sign, terngrad, natural, top-k, threshold, random-k")});
-  options.add("compression.ratio", number(codec.ratio, kPositiveFraction), "fraction of the elements to send",
-              {when("compression.codec", "top-k, random-k")});
-  options.add("compression.warmup", count(run.ratio_warmup, {.min = 0, .max = 1'000'000}),
+  options.add(kCheckpoint, "compression.ratio", number(codec.ratio, kPositiveFraction),
+              "fraction of the elements to send", {when("compression.codec", "top-k, random-k")});
+  options.add(kCheckpoint, "compression.warmup", count(run.ratio_warmup, {.min = 0, .max = 1'000'000}),
               "number of warm-up rounds, during which the ratio decays through 1/4, 1/16, 1/64 and 1/256 "
               "(Deep Gradient Compression uses four epochs). Receive buffers are sized for 1/4",
               {when("compression.codec", "top-k, random-k"),
                {{"compression.ratio"}, "with a ratio below 1/4", [&codec] { return codec.ratio < 0.25; }}});
-  options.add("compression.threshold",
+  options.add(kCheckpoint, "compression.threshold",
               number(codec.threshold, {.min = 0x1p-80, .max = 0x1p120}, "2^-80 to 2^120"),
               "smallest magnitude to send", {when("compression.codec", "threshold")});
-  options.add("compression.values", choice(codec.values, std::move(values)),
+  options.add(kCheckpoint, "compression.values", choice(codec.values, std::move(values)),
               "encoding of the selected values; `none` is float32",
               {when("compression.codec", "top-k, threshold, random-k")});
-  options.add("compression.rank", count(codec.rank, {.min = 1, .max = 4}),
+  options.add(kCheckpoint, "compression.rank", count(codec.rank, {.min = 1, .max = 4}),
               "rank of the approximation; the payload size is proportional to it",
               {when("compression.codec", "low-rank")});
-  options.add("compression.bits", bits(codec.levels), "bits per element, including the sign",
+  options.add(kCheckpoint, "compression.bits", bits(codec.levels), "bits per element, including the sign",
               {when("compression.codec", "qsgd")});
-  options.add("compression.norm", choice(codec.norm),
+  options.add(kCheckpoint, "compression.norm", choice(codec.norm),
               "normalize by the largest magnitude or, as in the QSGD paper, by the 2-norm",
               {when("compression.codec", "qsgd")});
-  options.add("compression.scales", choice<bool>(codec.one_scale, {{"per-block", false}, {"single", true}}),
+  options.add(kCheckpoint, "compression.scales",
+              choice<bool>(codec.one_scale, {{"per-block", false}, {"single", true}}),
               "one scale per 256 elements or, as in the papers, one per scope; `single` needs an extra pass "
               "over the model",
               {when("compression.codec", "qsgd, sign")});
-  options.add("compression.unbiased", flag(codec.unbiased),
+  options.add(kCheckpoint, "compression.unbiased", flag(codec.unbiased),
               "scale the output to be unbiased; CHOCO-SGD needs a contractive codec instead",
               {when("compression.codec", "random-k, qsgd, terngrad"),
                {{"algorithm"}, "if the algorithm permits biased codecs", [&run] {
@@ -438,20 +449,20 @@ void add_exchange(RunConfig& run, Options& options) {
                   return !algorithm || !algorithm->unbiased_codec;
                 }}});
 
-  options.add("mixing.order", choice(mixing.order),
+  options.add(kCheckpoint, "mixing.order", choice(mixing.order),
               "whether the optimizer step (adapt) comes before or after mixing (combine)");
-  options.add("mixing.optimizer_state_every",
+  options.add(kJob, "mixing.optimizer_state_every",
               count(mixing.optimizer_state_every, {.min = 0, .max = 1'000'000}),
               "average the optimizer's moments over all peers every N steps; 0 keeps them local "
               "([details](../reference/optimizers.md#optimizer-state))",
               {has_moments(run)});
   add_algorithm_options(run, options);
-  options.add("mixing.blocking_hops", count(mixing.blocking_hops, {.min = 0, .max = 7}),
+  options.add(kCheckpoint, "mixing.blocking_hops", count(mixing.blocking_hops, {.min = 0, .max = 7}),
               "how many of `mixing.hops` a step waits for; the others overlap with the next step. Tuned "
               "`d-psgd` waits for one if it has more than eight peers",
               {when_algorithm([](const Algorithm& each) { return each.find_option("hops") != nullptr; }),
                when("overlap", "delayed")});
-  options.add("mixing.lookahead", flag(mixing.lookahead),
+  options.add(kJob, "mixing.lookahead", flag(mixing.lookahead),
               "send the model that the optimizer's momentum [predicts](../concepts/algorithms.md#lookahead) "
               "for the next step",
               {when_algorithm([](const Algorithm& each) { return each.looks_ahead; }),
@@ -463,19 +474,19 @@ void add_exchange(RunConfig& run, Options& options) {
                has_moments(run)},
               "true with `algorithm: auto` or `preset: tuned`, otherwise false");
 
-  options.add("outer.lr", number(run.outer.lr, {.min = 0, .max = 10, .exclusive_min = true}),
+  options.add(kCheckpoint, "outer.lr", number(run.outer.lr, {.min = 0, .max = 10, .exclusive_min = true}),
               "learning rate of the outer optimizer, applied to the model's change since the previous round. "
               "DiLoCo and NoLoCo use 0.7, SlowMo 1");
-  options.add("outer.momentum", number(run.outer.momentum, kDecay),
+  options.add(kCheckpoint, "outer.momentum", number(run.outer.momentum, kDecay),
               "momentum of the outer optimizer. DiLoCo uses 0.9, NoLoCo and SlowMo 0.5");
-  options.add("outer.nesterov", flag(run.outer.nesterov),
+  options.add(kCheckpoint, "outer.nesterov", flag(run.outer.nesterov),
               "use Nesterov momentum, as in DiLoCo and GASLoC; requires `outer.momentum`");
-  options.add("outer.warmup", count(run.outer.warmup, {.min = 0, .max = 1'000'000}),
+  options.add(kCheckpoint, "outer.warmup", count(run.outer.warmup, {.min = 0, .max = 1'000'000}),
               "exchanges of the whole model over which the momentum rises linearly",
               {{{"outer.momentum"}, "with `outer.momentum`", [&run] { return run.outer.momentum > 0; }}});
-  options.add("outer.pull", number(run.outer.pull, kPositiveFraction),
+  options.add(kCheckpoint, "outer.pull", number(run.outer.pull, kPositiveFraction),
               "step size towards the neighbours' average; NoLoCo sets it to `outer.lr`");
-  options.add("outer.offload", flag(run.outer.offload),
+  options.add(kProcess, "outer.offload", flag(run.outer.offload),
               "keep the outer optimizer's state in pinned host memory",
               {on_gpu(run),
                {{"algorithm", "outer.lr", "outer.momentum", "outer.pull"}, "with an outer optimizer", [&run] {
@@ -500,44 +511,44 @@ void add_trainer(RunConfig& run, Options& options) {
   const std::vector<Condition> table{when("trainer.data.format", "csv, libsvm")};
   const std::vector<Condition> sgd{when("trainer.optimizer.name", "sgd")};
   const std::vector<Condition> step{when("trainer.schedule.kind", "step")};
-  options.add("trainer.task", choice(task.kind, {"quadratic", "linear", "logistic", "mlp", "pytorch"}),
+  options.add(kJob, "trainer.task", choice(task.kind, {"quadratic", "linear", "logistic", "mlp", "pytorch"}),
               "model and loss; passing a `gossamer.Task` selects `pytorch`", built_in);
-  options.add("trainer.hidden", list(task.hidden, "list of widths"), "hidden layer sizes",
+  options.add(kJob, "trainer.hidden", list(task.hidden, "list of widths"), "hidden layer sizes",
               {when("trainer.task", "mlp")});
-  options.add("trainer.dimension", count(task.dimension, {.min = 1, .max = 1'000'000'000}),
+  options.add(kJob, "trainer.dimension", count(task.dimension, {.min = 1, .max = 1'000'000'000}),
               "number of parameters", quadratic);
-  options.add("trainer.tensors", count(task.tensors, {.min = 1, .max = 10'000}),
+  options.add(kJob, "trainer.tensors", count(task.tensors, {.min = 1, .max = 10'000}),
               "number of tensors that the parameters are split into", quadratic);
-  options.add("trainer.condition", number(task.condition, {.min = 1}), "condition number", quadratic);
-  options.add("trainer.heterogeneity", number(task.heterogeneity, kNonNegative),
+  options.add(kJob, "trainer.condition", number(task.condition, {.min = 1}), "condition number", quadratic);
+  options.add(kJob, "trainer.heterogeneity", number(task.heterogeneity, kNonNegative),
               "spread of the peers' local optima", quadratic);
-  options.add("trainer.noise", number(task.noise, kNonNegative),
+  options.add(kJob, "trainer.noise", number(task.noise, kNonNegative),
               "standard deviation of the per-sample gradient noise", quadratic);
-  options.add("trainer.batch_size", count(trainer.batch_size, {.min = 1, .max = 1'000'000'000}),
+  options.add(kJob, "trainer.batch_size", count(trainer.batch_size, {.min = 1, .max = 1'000'000'000}),
               "batch size per peer", built_in);
-  options.add("trainer.gradient_accumulation_steps",
+  options.add(kJob, "trainer.gradient_accumulation_steps",
               count(trainer.gradient_accumulation_steps, {.min = 1, .max = BalanceOptions::kMaxNominalCount}),
               "number of batches per peer whose gradients a step averages", built_in);
-  options.add("trainer.steps", count(trainer.steps), "number of steps per peer; 0 uses `trainer.epochs`",
-              built_in);
-  options.add("trainer.time", duration(trainer.time, {.min = 0, .max = 1e9}),
+  options.add(kJob, "trainer.steps", count(trainer.steps),
+              "number of steps per peer; 0 uses `trainer.epochs`", built_in);
+  options.add(kJob, "trainer.time", duration(trainer.time, {.min = 0, .max = 1e9}),
               "async: train for this duration, so that fast peers take more steps than slow ones; "
               "`trainer.steps`, if set, remains an upper limit",
               built_in);
-  options.add("trainer.epochs", number(trainer.epochs, kPositive),
+  options.add(kJob, "trainer.epochs", number(trainer.epochs, kPositive),
               "number of passes over the training set by all peers combined",
               {when("trainer.steps", "0"), {{"trainer.time"}, "without `trainer.time`", [&trainer] {
                                               return trainer.time == Duration::zero();
                                             }}});
-  options.add("trainer.adapt_every", count(trainer.adapt_every, {.min = 0, .max = kStepsMax}),
+  options.add(kJob, "trainer.adapt_every", count(trainer.adapt_every, {.min = 0, .max = kStepsMax}),
               "AdaComm: every N steps, set `synchronization.local_steps` to its initial value times "
               "sqrt(loss / initial loss), using the mean loss of all peers in that interval; 0 disables it",
               built_in);
-  options.add("trainer.device", choice(trainer.device, {"cpu", "cuda"}),
+  options.add(kProcess, "trainer.device", choice(trainer.device, {"cpu", "cuda"}),
               "training device; with `cuda`, each peer selects a GPU by its local rank (see [tasks and "
               "data](../reference/tasks-and-data.md))",
               {with_data_files(), in_real_runs(run)});
-  options.add("trainer.start_from", directory(trainer.start_from),
+  options.add(kJob, "trainer.start_from", directory(trainer.start_from),
               "checkpoint directory of another run; a run that has no checkpoint of its own begins at step 0 "
               "with the weights of its "
               "latest one (see [checkpoints](../reference/checkpoints.md#start-from-another-runs-weights))",
@@ -546,19 +557,20 @@ void add_trainer(RunConfig& run, Options& options) {
                 "in real runs, or with a PyTorch task",
                 [&run] { return !run.simulated || run.trainer.task.kind == "pytorch"; },
                 true}});
-  options.add("trainer.min_step_time", duration(trainer.min_step_time, {.min = 0, .max = 3600}),
+  options.add(kJob, "trainer.min_step_time", duration(trainer.min_step_time, {.min = 0, .max = 3600}),
               "minimum duration of a step, enforced by sleeping; emulates the compute time of a larger model",
               built_in);
 
-  options.add("trainer.data.format", choice(data.format, {"idx", "csv", "libsvm"}),
+  options.add(kJob, "trainer.data.format", choice(data.format, {"idx", "csv", "libsvm"}),
               "file format; files may be gzipped", with_files, "required");
-  options.add("trainer.data.images", path(data.images), "training images", idx, "required");
-  options.add("trainer.data.labels", path(data.labels), "training labels", idx, "required");
-  options.add("trainer.data.test_images", path(data.test_images), "test images", idx);
-  options.add("trainer.data.test_labels", path(data.test_labels), "test labels", idx);
-  options.add("trainer.data.file", path(data.file), "training samples and labels", table, "required");
-  options.add("trainer.data.test_file", path(data.test_file), "test samples and labels", table);
-  options.add("trainer.data.test_fraction",
+  options.add(kProcess, "trainer.data.images", path(data.images), "training images", idx, "required");
+  options.add(kProcess, "trainer.data.labels", path(data.labels), "training labels", idx, "required");
+  options.add(kProcess, "trainer.data.test_images", path(data.test_images), "test images", idx);
+  options.add(kProcess, "trainer.data.test_labels", path(data.test_labels), "test labels", idx);
+  options.add(kProcess, "trainer.data.file", path(data.file), "training samples and labels", table,
+              "required");
+  options.add(kProcess, "trainer.data.test_file", path(data.test_file), "test samples and labels", table);
+  options.add(kJob, "trainer.data.test_fraction",
               number(data.test_fraction, {.min = 0, .max = 1, .exclusive_min = true, .exclusive_max = true}),
               "fraction held out for testing; stratified by class and shuffled with "
               "`seeds.split`",
@@ -566,61 +578,62 @@ void add_trainer(RunConfig& run, Options& options) {
                {{"trainer.data.test_file", "trainer.data.test_images"}, "without a test file", [&data] {
                   return !has_test_file(data);
                 }}});
-  options.add("trainer.data.validation_fraction",
+  options.add(kJob, "trainer.data.validation_fraction",
               number(data.validation_fraction, {.min = 0, .max = 1, .exclusive_max = true}),
               "fraction of the training set to hold out and evaluate on instead of the test set, for "
               "hyperparameter tuning",
               with_data);
-  options.add("trainer.data.scale", number(data.scale),
+  options.add(kJob, "trainer.data.scale", number(data.scale),
               "multiplier for all features; 0 divides by the largest absolute value (idx, csv) or disables "
               "scaling (libsvm)",
               with_files);
-  options.add("trainer.data.regression", flag(data.regression), "treat labels as regression targets",
+  options.add(kJob, "trainer.data.regression", flag(data.regression), "treat labels as regression targets",
               with_files);
-  options.add("trainer.data.label_column", choice(data.label_column, {"first", "last"}),
+  options.add(kJob, "trainer.data.label_column", choice(data.label_column, {"first", "last"}),
               "position of the label column", csv);
-  options.add("trainer.data.header", flag(data.header), "the first line is a header", csv);
-  options.add("trainer.data.separator", text(data.separator, "one character, or tab"), "column separator",
-              csv, ",");
-  options.add("trainer.data.features", count(data.features, {.min = 0, .max = 0xffffffff}),
+  options.add(kJob, "trainer.data.header", flag(data.header), "the first line is a header", csv);
+  options.add(kJob, "trainer.data.separator", text(data.separator, "one character, or tab"),
+              "column separator", csv, ",");
+  options.add(kJob, "trainer.data.features", count(data.features, {.min = 0, .max = 0xffffffff}),
               "number of features; 0 infers it from the largest index",
               {when("trainer.data.format", "libsvm")});
 
-  options.add("trainer.partition.scheme",
+  options.add(kJob, "trainer.partition.scheme",
               choice(partition.scheme, {"iid", "by-label", "dirichlet", "equal-dirichlet"}),
               "how samples are divided among peers", with_data);
-  options.add("trainer.partition.alpha", number(partition.alpha, kPositive),
+  options.add(kJob, "trainer.partition.alpha", number(partition.alpha, kPositive),
               "concentration parameter; smaller values give more label skew",
               {when("trainer.partition.scheme", "dirichlet, equal-dirichlet")});
-  options.add("trainer.partition.shards", count(partition.shards, kAtLeastOne),
+  options.add(kJob, "trainer.partition.shards", count(partition.shards, kAtLeastOne),
               "number of label-sorted shards per peer", {when("trainer.partition.scheme", "by-label")});
 
-  options.add("trainer.optimizer.name", choice(optimizer.name, {"sgd", "adamw"}), "local optimizer",
+  options.add(kJob, "trainer.optimizer.name", choice(optimizer.name, {"sgd", "adamw"}), "local optimizer",
               built_in);
-  options.add("trainer.optimizer.learning_rate", number(optimizer.learning_rate, kPositive),
+  options.add(kJob, "trainer.optimizer.learning_rate", number(optimizer.learning_rate, kPositive),
               "peak learning rate of the schedule", built_in);
-  options.add("trainer.optimizer.weight_decay", number(optimizer.weight_decay, kNonNegative),
+  options.add(kJob, "trainer.optimizer.weight_decay", number(optimizer.weight_decay, kNonNegative),
               "sgd: added to the gradient; adamw: decoupled", built_in);
-  options.add("trainer.optimizer.clip", number(optimizer.clip, kNonNegative),
+  options.add(kJob, "trainer.optimizer.clip", number(optimizer.clip, kNonNegative),
               "maximum norm of the averaged gradient, which gossip estimates; 0 disables clipping. Gradients "
               "that are sent with error feedback or a delay are each clipped to this divided by sqrt(peers)",
               built_in);
-  options.add("trainer.optimizer.momentum", number(optimizer.momentum, kDecay), "heavy-ball momentum", sgd);
-  options.add("trainer.optimizer.nesterov", flag(optimizer.nesterov),
+  options.add(kJob, "trainer.optimizer.momentum", number(optimizer.momentum, kDecay), "heavy-ball momentum",
+              sgd);
+  options.add(kJob, "trainer.optimizer.nesterov", flag(optimizer.nesterov),
               "use Nesterov momentum; requires `momentum`", sgd);
 
-  options.add("trainer.schedule.kind", choice(schedule.kind, {"constant", "step", "cosine"}),
+  options.add(kJob, "trainer.schedule.kind", choice(schedule.kind, {"constant", "step", "cosine"}),
               "learning-rate schedule", built_in);
-  options.add("trainer.schedule.milestones", list(schedule.milestones, "ascending epochs"),
+  options.add(kJob, "trainer.schedule.milestones", list(schedule.milestones, "ascending epochs"),
               "epochs at which the learning rate is multiplied by `factor`", step, "required");
-  options.add("trainer.schedule.factor", number(schedule.factor, kPositiveFraction),
+  options.add(kJob, "trainer.schedule.factor", number(schedule.factor, kPositiveFraction),
               "learning-rate multiplier at each milestone", step);
 
   options.add(
-      "trainer.straggler.peer",
+      kJob, "trainer.straggler.peer",
       straggler_value(count(trainer.straggler.peer, {.min = 0, .max = 0xffffffff}), trainer.straggler),
       "rank of an artificial straggler", built_in, "required in `straggler`");
-  options.add("trainer.straggler.factor",
+  options.add(kJob, "trainer.straggler.factor",
               straggler_value(number(trainer.straggler.factor, {.min = 1, .max = 1e6}), trainer.straggler),
               "slowdown of the straggler's steps", built_in, "required in `straggler`");
 }
@@ -632,115 +645,134 @@ void add_process(RunConfig& run, Options& options) {
   MembershipOptions& membership = run.membership;
   const Condition elastic = when("membership.mode", "elastic");
   options.add(
-      "transport.backend", backend_value(transport.backend),
+      kJob, "transport.backend", backend_value(transport.backend),
       "`auto` selects `ucx` or `libfabric` if all hosts have RDMA, and otherwise the built-in, encrypted "
       "`tcp` (see [transports](../reference/transports.md))",
       {real});
-  options.add("transport.interface", text(transport.interface, "interface, subnet or address"),
+  options.add(kProcess, "transport.interface", text(transport.interface, "interface, subnet or address"),
               "network for model traffic, e.g. `eth0`, `10.1.0.0/16`, or a device name such as `mlx5_0:1`",
               {real}, "the fastest (see [clusters](../reference/clusters.md))");
-  options.add("transport.ucx_tls", text(transport.ucx_tls), "UCX transport list (UCX_TLS), e.g. `tcp,self`",
-              {when("transport.backend", "ucx, auto")}, "chosen by UCX");
+  options.add(kJob, "transport.ucx_tls", text(transport.ucx_tls),
+              "UCX transport list (UCX_TLS), e.g. `tcp,self`", {when("transport.backend", "ucx, auto")},
+              "chosen by UCX");
   options.add(
-      "transport.provider", text(transport.provider),
+      kJob, "transport.provider", text(transport.provider),
       "provider, e.g. `tcp`, `verbs;ofi_rxm`, `efa` or `cxi`; `gossamer doctor` lists the available ones",
       {when("transport.backend", "libfabric, auto")}, "chosen by libfabric");
-  options.add("transport.gpu_memory", choice(transport.gpu_memory, {"auto", "direct", "staged"}),
+  options.add(kProcess, "transport.gpu_memory", choice(transport.gpu_memory, {"auto", "direct", "staged"}),
               "`direct` transfers payloads straight from GPU memory; `staged` copies them through host "
               "memory; `auto` uses `direct` if supported (see [GPUs](../reference/gpu.md))",
               {real, on_gpu(run)});
 
-  options.add("control.interface", text(run.control_interface, "interface, subnet or address"),
+  options.add(kProcess, "control.interface", text(run.control_interface, "interface, subnet or address"),
               "network for the [control plane](../development/control-plane.md)", {real},
               "the rendezvous network");
   options.add(
-      "control.port", count(run.control_port, {.min = 0, .max = 65535}),
+      kProcess, "control.port", count(run.control_port, {.min = 0, .max = 65535}),
       "TCP port for the control plane and the `tcp` backend; 0 selects a free port. The processes of a "
       "host share it (see [firewalls and NAT](../reference/clusters.md#firewalls-and-nat))",
       {real});
-  options.add("control.advertise", text(run.control_advertise, "host or host:port"),
+  options.add(kProcess, "control.advertise", text(run.control_advertise, "host or host:port"),
               "address at which the other peers reach this one, e.g. a forwarded port of a NAT gateway",
               {real}, "the listening address");
 
-  options.add("membership.mode", choice(membership.mode),
+  options.add(kJob, "membership.mode", choice(membership.mode),
               "`fixed`: a peer failure ends the run (exit code 5). `elastic`: the other peers continue, and "
               "a restarted peer rejoins ([details](../concepts/algorithms.md#elastic-membership))");
-  options.add("membership.min_peers", count(membership.min_peers, {.min = 0, .max = 100'000}),
+  options.add(kJob, "membership.min_peers", count(membership.min_peers, {.min = 0, .max = 100'000}),
               "the run can start with this many peers, and pauses while it has fewer. With 0, it starts with "
               "all launched peers and never pauses",
               {elastic});
-  options.add("membership.max_peers", count(membership.max_peers, {.min = 0, .max = 100'000}),
+  // The peers compare its effect on topology.peers.
+  options.add(kProcess, "membership.max_peers", count(membership.max_peers, {.min = 0, .max = 100'000}),
               "the run can grow to this many peers ([details](../concepts/fault-tolerance.md#membership)); 0 "
               "means the "
               "number of launched peers",
               {elastic}, "0, or twice `--peers` with an invitation");
-  options.add("membership.last_call", duration(membership.last_call, {.min = 0, .max = 86'400}),
+  // The next two concern one start, and must not keep out a peer that returns with its earlier command.
+  options.add(kProcess, "membership.last_call", duration(membership.last_call, {.min = 0, .max = 86'400}),
               "how long to wait for the remaining peers once `min_peers` have joined",
               {elastic, {{"membership.min_peers"}, "with `membership.min_peers`", [&membership] {
                            return membership.min_peers > 0;
                          }}});
-  options.add("membership.force_restart", flag(membership.force_restart),
+  options.add(kProcess, "membership.force_restart", flag(membership.force_restart),
               "start even if the newest checkpoint is damaged, or if missing former members could still "
               "be training or have newer state "
               "([details](../concepts/fault-tolerance.md#restarts-with-missing-members))");
-  options.add("membership.restarts", count(membership.restarts, {.min = 0, .max = 1'000'000}),
+  options.add(kJob, "membership.restarts", count(membership.restarts, {.min = 0, .max = 1'000'000}),
               "maximum number of times that `gossamer run` restarts each peer", {real, elastic});
-  options.add("membership.restart_after", duration(membership.restart_after, {.min = 0, .max = 86'400}),
+  options.add(kJob, "membership.restart_after", duration(membership.restart_after, {.min = 0, .max = 86'400}),
               "delay before a restart",
               {real, elastic, {{"membership.restarts"}, "with `membership.restarts`", [&membership] {
                                  return membership.restarts > 0;
                                }}});
 
-  options.add("timeouts.join", duration(timeouts.join, kTimeoutRange),
+  options.add(kJob, "timeouts.join", duration(timeouts.join, kTimeoutRange),
               "how long to wait for the next peer to join. Unless it is set, the rendezvous of a script with "
               "fixed membership or of invited machines waits 30 min");
-  options.add("timeouts.heartbeat_interval", duration(timeouts.heartbeat_interval, kTimeoutRange),
+  options.add(kJob, "timeouts.heartbeat_interval", duration(timeouts.heartbeat_interval, kTimeoutRange),
               "time between heartbeats");
   options.add(
-      "timeouts.heartbeat", duration(timeouts.heartbeat, kTimeoutRange),
+      kJob, "timeouts.heartbeat", duration(timeouts.heartbeat, kTimeoutRange),
       "a peer is declared dead after this long without a heartbeat; at least 3 times `heartbeat_interval`",
       {}, "10 min, or 10 s if elastic");
-  options.add("timeouts.stall", duration(timeouts.stall, kTimeoutRange),
+  options.add(kJob, "timeouts.stall", duration(timeouts.stall, kTimeoutRange),
               "after this long, log which peer the others are waiting for");
-  options.add("timeouts.hang", duration(timeouts.hang, kTimeoutRange),
+  options.add(kJob, "timeouts.hang", duration(timeouts.hang, kTimeoutRange),
               "a peer whose training thread makes no progress for this long, while other peers are waiting "
               "or training, reports its stack and exits ([details](../concepts/fault-tolerance.md#hangs)). "
               "Also limits how "
               "long all peers may wait for each other");
-  options.add("timeouts.rejoin", duration(timeouts.rejoin, kTimeoutRange),
+  options.add(kJob, "timeouts.rejoin", duration(timeouts.rejoin, kTimeoutRange),
               "how long a peer waits for a network partition to end, or for the run to have a quorum or "
               "`membership.min_peers` members again",
               {elastic});
-  options.add("timeouts.stop", duration(timeouts.stop, kTimeoutRange),
+  options.add(kJob, "timeouts.stop", duration(timeouts.stop, kTimeoutRange),
               "time allowed to checkpoint and exit after a stop request, before `gossamer run` kills the "
               "peer. Slurm (`KillWait`) and Kubernetes have their own limits, also 30 s by default");
 
   const Condition saves{
       {}, "in real runs and simulated scripts", [&run] { return !run.simulated || run.external_loop; }, true};
-  options.add("checkpoint.every", checkpoint_interval(run.checkpoint),
+  options.add(kJob, "checkpoint.every", checkpoint_interval(run.checkpoint),
               "checkpoint interval; `auto` is 10 min, except in a plain training loop. Unless it is `never`, "
               "a stop request also saves one (see "
               "[checkpoints](../reference/checkpoints.md))",
               {saves});
-  options.add("checkpoint.keep", count(run.checkpoint.keep, {.min = 1, .max = 1'000'000}),
+  options.add(kJob, "checkpoint.keep", count(run.checkpoint.keep, {.min = 1, .max = 1'000'000}),
               "number of recent checkpoints to keep",
               {saves, {{"checkpoint.every"}, "if checkpoints are saved", [&run] {
                          return run.external_loop || run.checkpoint.enabled();
                        }}});
-  options.add("checkpoint.accept_changed_job", flag(run.checkpoint.accept_changed_job),
+  options.add(kProcess, "checkpoint.accept_changed_job", flag(run.checkpoint.accept_changed_job),
               "resume even if the dataset, the batch or what the script declares as its `job` "
               "[differs from the checkpoint's](../reference/checkpoints.md#another-job)",
               {saves});
-  options.add("report.interval_steps", count(run.report.interval_steps),
+  options.add(kJob, "report.interval_steps", count(run.report.interval_steps),
               "steps between metrics records; 0 selects 1% of the run, with shorter intervals at the start");
-  options.add("report.evaluate_every_epochs", number(run.report.evaluate_every_epochs, kNonNegative),
+  options.add(kJob, "report.evaluate_every_epochs", number(run.report.evaluate_every_epochs, kNonNegative),
               "epochs between test-set evaluations of each local model; 0 disables them",
               {built_in_trainer(run)});
-  options.add("report.save_models", flag(run.report.save_models),
+  options.add(kJob, "report.save_models", flag(run.report.save_models),
               "save each peer's local model in addition to the final one");
-  options.add("report.watch", text(run.report.watch, "off, port, or address:port"),
+  options.add(kJob, "report.watch", text(run.report.watch, "off, port, or address:port"),
               "address of the live dashboard (see [monitoring](../reference/monitoring.md))", {real},
               "a free port on 127.0.0.1");
+}
+
+// Returns the keys of the section `topology` that have at least the given scope.
+std::vector<YamlEntry> topology_entries(TopologySpec topology, OptionScope scope,
+                                        const std::vector<Option>& all) {
+  // Where a peer runs concerns only its process, because a replacement may run elsewhere.
+  if (scope > OptionScope::process)
+    for (PeerSpec& peer : topology.members) peer = {peer.name};
+  auto written = yaml_entries(topology);
+  GOSSAMER_CHECK(written, "the config contains an invalid topology");
+  std::vector<YamlEntry> entries;
+  for (YamlEntry& entry : *written) {
+    const Option& option = option_for("topology." + entry.key.substr(0, entry.key.find('.')), all);
+    if (option.scope >= scope) entries.push_back({"topology." + entry.key, std::move(entry.value)});
+  }
+  return entries;
 }
 
 }  // namespace
@@ -769,7 +801,7 @@ std::vector<Option> options_of(RunConfig& run) {
 
 const Option& option_for(std::string_view key, const std::vector<Option>& all) {
   const auto found = std::ranges::find(all, key, &Option::key);
-  GOSSAMER_CHECK(found != all.end(), "a condition refers to an unknown key");
+  GOSSAMER_CHECK(found != all.end(), "the registry lacks a key");
   return *found;
 }
 
@@ -784,6 +816,21 @@ const Condition* unmet_condition(const Option& option, const std::vector<Option>
     if (std::ranges::count(condition.values(), owner.value.text()) == 0) return &condition;
   }
   return nullptr;
+}
+
+std::vector<YamlEntry> entries_in_scope(RunConfig run, OptionScope scope) {
+  const std::vector<Option> all = options_of(run);
+  std::vector<YamlEntry> entries;
+  for (const Option& option : all) {
+    // This key stands for its whole section, which the loader has replaced with the file's contents.
+    if (option.key == "topology.file")
+      std::ranges::move(topology_entries(run.topology, scope, all), std::back_inserter(entries));
+    if (option.scope < scope || !option.value.text) continue;
+    std::string value = option.value.text();
+    if (!value.empty() && unmet_condition(option, all) == nullptr)
+      entries.push_back({option.key, std::move(value)});
+  }
+  return entries;
 }
 
 }  // namespace gossamer

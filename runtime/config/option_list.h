@@ -1,8 +1,9 @@
 // The registry of config options.
 //
-// The parser, the YAML writer, the reference page and the environment variables are all derived from this
-// list. To add an option, add a struct field and one entry in options_of(), with the conditions under which
-// it has an effect. Options of individual algorithms are declared by them (gossip/algorithm_option.h).
+// The parser, the YAML writer, the reference page, the environment variables, the comparison between peers
+// and the settings in a checkpoint are all derived from this list. To add an option, add a struct field and
+// one entry in options_of(), with its scope and the conditions under which it has an effect. Options of
+// individual algorithms are declared by them (gossip/algorithm_option.h).
 #pragma once
 
 #include <cstdint>
@@ -12,6 +13,7 @@
 #include <vector>
 
 #include "base/yaml.h"
+#include "base/yaml_writer.h"
 #include "runtime/config/run_config.h"
 
 namespace gossamer {
@@ -47,7 +49,21 @@ struct Condition {
   std::vector<std::string_view> values() const;
 };
 
+// Where an option must have the same value. Each scope includes the ones before it.
+enum class OptionScope : std::uint8_t {
+  // Each process may have its own value, such as a path, a network interface or a flag for one start.
+  process,
+  // The peers compare their values when they meet. A job that resumes may have another value. The peers of a
+  // training script compare only the fields of ExchangeOptions.
+  job,
+  // The saved state of the algorithm depends on the value, so checkpoints record it. A job that resumes with
+  // another value starts from the averaged model. The field must be one of ExchangeOptions, and its default
+  // must keep the behaviour of the releases before it.
+  checkpoint,
+};
+
 struct Option {
+  OptionScope scope;
   std::string key;        // dotted path, e.g. "trainer.optimizer.momentum"
   OptionValue value;      // `set` and `text` are empty for topology keys, which read_topology() parses
   std::string_view help;  // empty for an option that algorithms declare and describe
@@ -64,6 +80,10 @@ const Option& option_for(std::string_view key, const std::vector<Option>& all);
 
 // Returns a condition that prevents `option` from having an effect, or null.
 const Condition* unmet_condition(const Option& option, const std::vector<Option>& all);
+
+// Returns the keys that have an effect in `run` and at least the given scope, with their values, in output
+// order. REQUIRES: the topology is valid.
+std::vector<YamlEntry> entries_in_scope(RunConfig run, OptionScope scope);
 
 // Validates each value in isolation. Does not build topologies.
 Result<> check_values(const OverrideLayer& layer);

@@ -503,16 +503,6 @@ RunConfig read(YamlDocument& document, const Paths& paths, const ConfigSources& 
   return run;
 }
 
-std::string indented(std::string_view lines) {
-  std::string text;
-  while (!lines.empty()) {
-    const std::string_view line = lines.substr(0, lines.find('\n'));
-    if (!line.empty()) text += fmt::format("  {}\n", line);
-    lines.remove_prefix(std::min(line.size() + 1, lines.size()));
-  }
-  return text;
-}
-
 // Merges the chain of `base` files. A file that selects a graph, codec or run length replaces all related
 // keys of its bases, which would no longer apply. The peers are still inherited.
 Result<> add_bases(std::string_view text, const std::string& origin, YamlDocument& document) {
@@ -822,29 +812,7 @@ Result<> check_values(const OverrideLayer& layer) {
 }
 
 std::string to_yaml(const RunConfig& run) {
-  const auto graph = to_yaml(run.topology);
-  GOSSAMER_CHECK(graph, "the config contains an invalid topology");
-  std::string topology = "topology:\n" + indented(*graph);
-  RunConfig copy = run;  // options_of() needs a mutable config
-  const std::vector<Option> options = options_of(copy);
-  std::string text;
-  const auto line = [&](std::string_view key, std::string_view value) {
-    const auto depth = std::count(key.begin(), key.end(), '.');
-    text += fmt::format("{:{}}{}:{}{}\n", "", 2 * depth, leaf_of(key), value.empty() ? "" : " ", value);
-  };
-  std::string last;  // section of the previous line, e.g. "trainer.optimizer."
-  for (const Option& option : options) {
-    const std::string_view section = section_of(option.key);
-    if (section == "topology") text += std::exchange(topology, "");
-    const std::string value = option.value.text ? option.value.text() : "";
-    if (value.empty() || unmet_condition(option, options) != nullptr) continue;
-    for (std::size_t dot = option.key.find('.'); dot != std::string::npos;
-         dot = option.key.find('.', dot + 1))
-      if (!last.starts_with(option.key.substr(0, dot + 1))) line(option.key.substr(0, dot), "");
-    last = option.key.substr(0, section.empty() ? 0 : section.size() + 1);
-    line(option.key, value);
-  }
-  return text;
+  return yaml_mapping(entries_in_scope(run, OptionScope::process));
 }
 
 std::vector<std::string> run_config_keys() {

@@ -193,9 +193,7 @@ ControlOptions control_options(const SessionOptions& options, Key key) {
 
 std::vector<ConfigField> consistency_fields_of(const SessionOptions& options, const Layout& layout) {
   std::vector<ConfigField> fields = options.config_fields;
-  RunConfig run;
-  static_cast<ExchangeOptions&>(run) = options.exchange;
-  for (ConfigField& field : settings_of(run)) {
+  for (ConfigField& field : exchange_settings(options.exchange)) {
     const auto known = [&](const ConfigField& other) { return other.name == field.name; };
     if (std::ranges::none_of(fields, known)) fields.push_back(std::move(field));
   }

@@ -4,8 +4,6 @@
 #include <xxhash.h>
 
 #include <fmt/ranges.h>
-#include <algorithm>
-#include <sstream>
 
 #include "gossip/fragment_schedule.h"
 #include "runtime/config/option_list.h"
@@ -29,60 +27,44 @@ std::string value_of_setting(const SavedSettings& settings, const std::string& n
   return found->second;
 }
 
-}  // namespace
+// A fingerprint outlasts the release that saved it, so it must not depend on the layout of the text.
+std::string without_indentation(std::string_view block) {
+  std::string text;
+  for (const char c : block)
+    if (c != ' ' || !text.ends_with('\n')) text += c;
+  return text;
+}
 
-std::vector<ConfigField> settings_of(RunConfig run) {
-  run.name.clear();
-  run.transport.interface.clear();
-  run.control_interface.clear();
-  run.control_port = 0;
-  run.control_advertise.clear();
-  run.membership.max_peers = 0;  // topology.peers has its effect
-  // These concern one start, and must not keep out a peer that returns with its earlier command.
-  run.membership.force_restart = false;
-  run.checkpoint.accept_changed_job = false;
-  run.membership.last_call = MembershipOptions{}.last_call;
-  for (PeerSpec& peer : run.topology.members) peer = {peer.name};  // a replacement may run elsewhere
-  run.trainer.device = TrainerOptions{}.device;
-  DataOptions& data = run.trainer.data;
-  for (std::string* path :
-       {&data.file, &data.images, &data.labels, &data.test_file, &data.test_images, &data.test_labels})
-    path->clear();
-  std::vector<ConfigField> fields;
-  std::vector<std::string> path;  // dotted names of the enclosing keys
-  std::istringstream lines(to_yaml(run));
-  for (std::string line; std::getline(lines, line);) {
-    const std::size_t indent = std::min(line.find_first_not_of(' '), line.size());
-    const std::size_t colon = line.find(':');
-    if (line.substr(indent, 1) == "-" || colon == line.npos || indent / 2 > path.size()) {  // list item
-      if (!fields.empty()) fields.back().value += line.substr(indent) + "\n";
-      continue;
-    }
-    path.resize(indent / 2);
-    std::string key = line.substr(indent, colon - indent);
-    if (!path.empty()) key = path.back() + "." + key;
-    path.push_back(std::move(key));
-    fields.push_back({path.back(), line.substr(std::min(colon + 2, line.size()))});
-  }
-  std::erase_if(fields, [](const ConfigField& field) { return field.value.empty(); });
+std::vector<ConfigField> fields_in_scope(const RunConfig& run, OptionScope scope) {
   constexpr std::size_t kDisplayedMax = 80;
-  for (ConfigField& field : fields)
-    if (field.value.size() > kDisplayedMax || field.value.ends_with('\n'))
-      field = fingerprint(field.name, field.value);
+  std::vector<ConfigField> fields;
+  for (const YamlEntry& entry : entries_in_scope(run, scope)) {
+    if (entry.is_block() || entry.value.size() > kDisplayedMax)
+      fields.push_back(fingerprint(entry.key, without_indentation(entry.value)));
+    else
+      fields.push_back({entry.key, entry.value});
+  }
   return fields;
 }
 
+// A session does not know its training loop. With a script, no key is ruled out by the built-in trainer's.
+RunConfig config_of_session(const ExchangeOptions& options) {
+  RunConfig run;
+  static_cast<ExchangeOptions&>(run) = options;
+  run.external_loop = true;
+  return run;
+}
+
+}  // namespace
+
+std::vector<ConfigField> settings_of(const RunConfig& run) { return fields_in_scope(run, OptionScope::job); }
+
+std::vector<ConfigField> exchange_settings(const ExchangeOptions& options) {
+  return settings_of(config_of_session(options));
+}
+
 std::vector<ConfigField> algorithm_settings(const ExchangeOptions& options, const Layout& layout) {
-  constexpr std::string_view kSections[] = {
-      "algorithm",           "topology",   "mixing",     "compression", "synchronization", "outer", "overlap",
-      "priority_scheduling", "bucket_mib", "buffer_mib", "exact_steps"};
-  RunConfig config;
-  static_cast<ExchangeOptions&>(config) = options;
-  std::vector<ConfigField> fields = settings_of(config);
-  std::erase_if(fields, [&](const ConfigField& field) {
-    return field.name == "topology.peers" || field.name == "outer.offload" ||
-           std::ranges::count(kSections, field.name.substr(0, field.name.find('.'))) == 0;
-  });
+  std::vector<ConfigField> fields = fields_in_scope(config_of_session(options), OptionScope::checkpoint);
   std::string shapes;
   for (const Tensor& tensor : layout.tensors()) shapes += fmt::format("[{}]", fmt::join(tensor.shape, ","));
   fields.push_back(fingerprint("tensor shapes", shapes));

@@ -13,11 +13,13 @@
 
 namespace gossamer {
 
-// Returns fields such as {"trainer.steps", "20"}. Omits host-specific values such as paths and interfaces.
-std::vector<ConfigField> settings_of(RunConfig run);
+// Returns the settings on which the peers must agree (OptionScope::job), such as {"trainer.steps", "20"}.
+std::vector<ConfigField> settings_of(const RunConfig& run);
+// Likewise for the part of a config that a session knows.
+std::vector<ConfigField> exchange_settings(const ExchangeOptions& options);
 
-// Returns the settings that saved algorithm state depends on, apart from the rank and the number of peers.
-// Those that are left to the run's plan are `auto`.
+// Returns the settings that saved algorithm state depends on (OptionScope::checkpoint), and the model's
+// shapes. Those that are left to the run's plan are `auto`.
 std::vector<ConfigField> algorithm_settings(const ExchangeOptions& options, const Layout& layout);
 // Likewise with the values in use, for the options of a session that has applied its plan.
 std::vector<ConfigField> algorithm_fields(ExchangeOptions options, const Layout& layout);

@@ -6,9 +6,11 @@
 #include <cmath>
 #include <functional>
 #include <mutex>
+#include <set>
 
 #include "gossip/algorithms.h"
 #include "runtime/config/check_run.h"
+#include "runtime/config/option_list.h"
 #include "runtime/config/run_config.h"
 #include "runtime/options/composition.h"
 #include "runtime/session/data_plane/config_fields.h"
@@ -358,6 +360,86 @@ TEST(SavedSettings, KeyThatTheCheckpointLacksHadItsDefault) {
   EXPECT_EQ(changed->name, "synchronization.local_steps");
   EXPECT_TRUE(find_changed_setting(saved, {{"algorithm", "sgp"}}));
   EXPECT_TRUE(find_changed_setting(saved, {}));
+}
+
+RunConfig script_config(const std::string& yaml) {
+  return parse_run_config(yaml, "run.yaml", {.environment = Environment(), .external_loop = true}).value();
+}
+
+SavedSettings recorded_settings(const RunConfig& run) {
+  return by_name(algorithm_settings(run, Layout::flat(kFloats)));
+}
+
+// A checkpoint sees only ExchangeOptions, so it would record the default of a field outside of them.
+TEST(SavedSettings, EveryKeyOfTheirScopeIsAnExchangeOption) {
+  const Paths paths;
+  RunConfig keys;
+  for (const Option& declared : options_of(keys)) {
+    if (declared.scope != OptionScope::checkpoint || !declared.value.set) continue;
+    std::vector<std::string> values{"true", "false", "2", "4", "0.25", "0.5", "d-psgd", "sgp"};
+    const Condition choices{.where = declared.value.type};
+    for (const std::string_view choice : choices.values()) values.emplace_back(choice);
+    std::set<std::string> seen;
+    for (const std::string& value : values) {
+      RunConfig run;
+      const auto document = YamlDocument::parse(value, "value");
+      if (!document) continue;  // a part of a range, such as "1]"
+      option_for(declared.key, options_of(run)).value.set(document->top(), paths);
+      if (!document->finish()) continue;
+      RunConfig exchange;
+      static_cast<ExchangeOptions&>(exchange) = run;
+      seen.insert(option_for(declared.key, options_of(exchange)).value.text());
+    }
+    EXPECT_GE(seen.size(), 2u) << declared.key << " must be a field of ExchangeOptions, or needs values here";
+  }
+}
+
+TEST(SavedSettings, ScopeDecidesWhoNoticesAChange) {
+  const std::string common = "algorithm: d-psgd\noverlap: delayed\nmembership: {mode: elastic}\n";
+  const RunConfig plain = script_config(common);
+  const std::pair<const char*, OptionScope> changes[] = {
+      {"name: other", OptionScope::process},
+      {"control: {port: 29400, interface: eth1}", OptionScope::process},
+      {"transport: {gpu_memory: staged}", OptionScope::process},
+      {"seed: 2", OptionScope::job},
+      {"timeouts: {stall: 1 min}", OptionScope::job},
+      {"topology: {peers: 5}", OptionScope::job},
+      {"mixing: {lookahead: true}", OptionScope::job},
+      {"mixing: {optimizer_state_every: 5}", OptionScope::job},
+      {"mixing: {hops: 2}", OptionScope::checkpoint},
+      {"compression: {codec: bf16}", OptionScope::checkpoint},
+      {"topology: {family: star}", OptionScope::checkpoint},
+      {"topology: {weights: lazy}", OptionScope::checkpoint}};
+  for (const auto& [change, scope] : changes) {
+    const RunConfig run = script_config(common + change);
+    EXPECT_NE(to_yaml(run), to_yaml(plain)) << change;
+    EXPECT_EQ(hash_of(exchange_settings(run)) != hash_of(exchange_settings(plain)), scope >= OptionScope::job)
+        << change;
+    EXPECT_EQ(find_changed_setting(recorded_settings(plain), recorded_settings(run)).has_value(),
+              scope == OptionScope::checkpoint)
+        << change;
+  }
+}
+
+TEST(SavedSettings, PeersCompareTheirNamesButNotTheirPlaces) {
+  const auto hash = [](std::string_view peers) {
+    return hash_of(exchange_settings(script_config(fmt::format("topology: {{peers: [{}]}}", peers))));
+  };
+  EXPECT_EQ(hash("{name: a, host: x}, {name: b, host: y}"), hash("{name: a, host: x}, {name: b, host: z}"));
+  EXPECT_NE(hash("{name: a}, {name: b}"), hash("{name: a}, {name: c}"));
+}
+
+// Existing checkpoints contain the hashes of these texts.
+TEST(SavedSettings, GraphsKeepTheirFingerprints) {
+  const auto recorded = [](std::string_view graph, const std::string& key) {
+    return recorded_settings(
+        script_config(fmt::format("algorithm: sgp\ntopology: {{peers: 2, {}}}", graph)))[key];
+  };
+  const std::string_view edges = "directed: true, edges: [[0, 1], [1, 0]]";
+  EXPECT_EQ(recorded(edges, "topology.graph.directed"), "true");
+  EXPECT_EQ(recorded(edges, "topology.graph.edges"), fingerprint("", "- [0, 1]\n- [1, 0]\n").value);
+  EXPECT_EQ(recorded(fmt::format("schedule: [{{family: ring}}, {{{}}}]", edges), "topology.schedule"),
+            fingerprint("", "- {family: ring}\n- directed: true\nedges:\n- [0, 1]\n- [1, 0]\n").value);
 }
 
 }  // namespace

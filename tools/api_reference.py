@@ -18,7 +18,15 @@ INTRODUCTION = """# Python API
 `tools/api_reference.py` generates this page from the docstrings in `python/gossamer`. For an introduction,
 see [Training with PyTorch](python.md). [Configuration](configuration.md) lists the keys of `**settings`."""
 SECTIONS = {
-    "PyTorch": ["join", "Gossip", "GossipDataParallel", "local_device", "node_group", "register_optimizer"],
+    "PyTorch": [
+        "join",
+        "Gossip",
+        "GossipDataParallel",
+        "DealtSampler",
+        "local_device",
+        "node_group",
+        "register_optimizer",
+    ],
     "Framework integrations": [
         "integrations.transformers.GossipTrainer",
         "integrations.accelerate.GossipAccelerator",

@@ -32,10 +32,12 @@ if TYPE_CHECKING:
     from ._runtime.topology import Links, Neighbours, Topology
     from ._training.gossip import Gossip, join
     from ._training.parallel import GossipDataParallel
+    from ._training.sampler import DealtSampler
 
 __version__ = version()
 __all__ = [
     "ConfigError",
+    "DealtSampler",
     "Error",
     "Gossip",
     "GossipDataParallel",
@@ -63,6 +65,7 @@ __all__ = [
 
 # These are imported on first use, because importing PyTorch or pandas takes seconds.
 _LAZY_MODULES = {
+    "DealtSampler": "._training.sampler",
     "Gossip": "._training.gossip",
     "GossipDataParallel": "._training.parallel",
     "Links": "._runtime.topology",

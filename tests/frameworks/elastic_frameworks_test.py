@@ -21,7 +21,6 @@ from transformers import TrainerCallback, TrainingArguments
 
 import gossamer
 from gossamer._runtime.launch import reserve_port
-from gossamer.integrations._data import Shard, ShardedBatches
 from gossamer.integrations.accelerate import GossipAccelerator
 from gossamer.integrations.lightning import GossipStrategy
 from gossamer.integrations.transformers import GossipTrainer
@@ -35,6 +34,7 @@ SETTINGS = {
     "checkpoint_dir": "checkpoints",
 }
 SAMPLES = [{"labels": torch.tensor([index / 100])} for index in range(7 * BATCH_SIZE)]
+UNPADDED = [{"labels": torch.tensor([index / 100])} for index in range(8 * BATCH_SIZE)]  # for two members
 
 
 class Model(lightning.LightningModule):
@@ -102,7 +102,9 @@ def with_lightning(model, shuffle=True, data=SAMPLES, loader=None, **options):
 
 
 def with_accelerate(model, shuffle=True, data=SAMPLES, max_steps=STEPS):
-    model.owner = accelerator = GossipAccelerator(cpu=True, gossip=SETTINGS)
+    model.owner = accelerator = GossipAccelerator(
+        cpu=True, step_scheduler_with_optimizer=False, gossip=SETTINGS
+    )
     model, optimizer, scheduler = accelerator.prepare(model, model.optimizer, model.scheduler)
     loader = accelerator.prepare_training_data(DataLoader(data, BATCH_SIZE, shuffle=shuffle))
     batches = itertools.chain.from_iterable(itertools.repeat(loader))
@@ -131,7 +133,9 @@ def test_survives_crash_and_preemption(train, tmp_path, monkeypatch):
     def supervise(faults_by_rank):
         codes = []
         for faults in faults_by_rank[int(os.environ["RANK"])]:
-            process = multiprocessing.get_context("fork").Process(target=run_member, args=[train, faults])
+            process = multiprocessing.get_context("fork").Process(
+                target=run_member, args=[train, faults], kwargs={"data": UNPADDED}
+            )
             process.start()
             process.join()
             codes.append(process.exitcode)
@@ -165,7 +169,7 @@ def test_fixed_members_may_be_separate_jobs(train, algorithm, tmp_path, monkeypa
     """The job is stopped, continued, and started once more after its end."""
 
     def train_and_save(model):
-        train(model, max_steps=12)
+        train(model, data=UNPADDED, max_steps=12)
         torch.save(model.linear.weight, f"weight-{model.owner.gossip.rank}")
 
     def attempt(faults):
@@ -194,6 +198,7 @@ def test_fixed_members_may_be_separate_jobs(train, algorithm, tmp_path, monkeypa
 @pytest.mark.parametrize("train", [with_trainer, with_lightning])
 def test_requires_max_steps(train, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setitem(SETTINGS, "shard_data", False)  # otherwise, the Trainer's epochs are those of DDP
     with pytest.raises(gossamer.Error, match=r"ConfigError: .*use max_steps"):
         launch(run_member, 2, train, {}, max_steps=-1)
 
@@ -214,12 +219,12 @@ def test_resuming_at_max_steps_does_not_train(train, tmp_path, monkeypatch):
     [
         (with_trainer, {}, True),
         (with_trainer, {"train_sampling_strategy": "sequential"}, False),
-        (with_lightning, {}, True),
+        (with_lightning, {"use_distributed_sampler": False}, True),
         (with_accelerate, {}, True),
         (with_accelerate, {"shuffle": False}, False),
     ],
 )
-def test_warns_if_resuming_shuffles_anew(train, options, warns, tmp_path, monkeypatch):
+def test_warns_if_resuming_shuffles_private_data_anew(train, options, warns, tmp_path, monkeypatch):
     def count_warnings(max_steps):
         with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always")
@@ -227,6 +232,7 @@ def test_warns_if_resuming_shuffles_anew(train, options, warns, tmp_path, monkey
         return sum("shuffles its data anew" in str(item.message) for item in caught)
 
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setitem(SETTINGS, "shard_data", False)
     assert launch(count_warnings, 2, 2) == [0, 0]
     assert launch(count_warnings, 2, 4) == [warns, 0]
 
@@ -251,7 +257,7 @@ def test_rejects_schedules_that_members_could_disagree_on(kind, tmp_path, monkey
 def test_trainer_continues_epoch_after_resuming(tmp_path, monkeypatch):
     def train(model, steps):
         with_trainer(model, max_steps=steps, per_device_train_batch_size=BATCH_SIZE)
-        assert model.owner.state.epoch == pytest.approx(steps * BATCH_SIZE / len(SAMPLES))
+        assert model.owner.state.epoch == steps / 4  # each of the two members has 4 batches
 
     monkeypatch.chdir(tmp_path)
     monkeypatch.setitem(SETTINGS, "checkpoint", {"every": "3 steps"})
@@ -298,12 +304,19 @@ def test_shards_ordered_data_and_continues_after_restart(train, options, tmp_pat
     monkeypatch.chdir(tmp_path)
     monkeypatch.setitem(SETTINGS, "checkpoint", {"every": "5 steps"})
     per_step = options.get("gradient_accumulation_steps") or options.get("accumulate_grad_batches", 1)
-    # What Accelerate gives two DDP processes, for several epochs in a row.
-    epochs = BatchSampler(list(range(len(SAMPLES))) * 40, BATCH_SIZE, drop_last=False)
+    # What Accelerate gives two DDP processes. Each epoch of a dataset is padded, and ends its last step.
+    is_dealt = "data" not in options and "loader" not in options
+    indices = list(range(len(SAMPLES)))
+    batches = BatchSampler(indices if is_dealt else indices * 40, BATCH_SIZE, drop_last=False)
     shards = [
-        [str(torch.stack([SAMPLES[i]["labels"] for i in batch])) for batch in BatchSamplerShard(epochs, 2, r)]
+        [
+            str(torch.stack([SAMPLES[i]["labels"] for i in batch]))
+            for batch in BatchSamplerShard(batches, 2, r)
+        ]
         for r in range(2)
     ]
+    if is_dealt:
+        per_step, shards = min(per_step, len(shards[0])), [shard * 14 for shard in shards]
     for first, last in (0, 5), (5, 14):
         launch(run_member, 2, train, {}, max_steps=last, **options)
         assert batches_by_member() == [shard[first * per_step : last * per_step] for shard in shards]
@@ -430,7 +443,7 @@ def test_balanced_members_of_an_invited_job_ignore_its_spare_ranks(tmp_path, mon
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("GOSSAMER_INVITED", "1")
     monkeypatch.setitem(SETTINGS, "balance", [[0, [3, 1, 0, 0]]])
-    launch(run_member, 2, with_trainer, {}, max_steps=5, gradient_accumulation_steps=2)
+    launch(run_member, 2, with_trainer, {}, data=UNPADDED, max_steps=5, gradient_accumulation_steps=2)
     assert [len(batches) for batches in batches_by_member()] == [15, 5]
 
 
@@ -529,8 +542,7 @@ def test_custom_samplers(kind, tmp_path, monkeypatch):
         for epoch in range(2):
             getattr(loader.sampler, "set_epoch", int)(epoch)
             expected += [str(batch["labels"]) for batch in loader]
-        rotated = expected[member:14:2] + expected[15 - member :: 2]
-        assert batches[member] == (rotated if kind == "workers" else expected[:14])
+        assert batches[member] == (expected[member::2] if kind == "workers" else expected[:14])
 
 
 def test_accelerate_shards_only_the_stated_training_data(tmp_path, monkeypatch):
@@ -543,7 +555,7 @@ def test_accelerate_shards_only_the_stated_training_data(tmp_path, monkeypatch):
         assert accelerator.prepare_training_data(training) is training
         for mode in True, False:
             model.train(mode)
-            assert [int(x) for x in training] == [[0, 2, 1, 3], [1, 3, 0, 2]][accelerator.gossip.rank]
+            assert [int(x) for x in training] == [[0, 2], [1, 3]][accelerator.gossip.rank]
             assert [int(x) for x in validation] == [0, 1, 2, 3]
         accelerator.end_training()
 
@@ -551,17 +563,40 @@ def test_accelerate_shards_only_the_stated_training_data(tmp_path, monkeypatch):
     launch(run_member, 2, train, {})
 
 
-@pytest.mark.parametrize("exact_length", [False, True])
-def test_every_batch_reaches_every_member(exact_length):
-    def batches(start, members, length):
-        return list(ShardedBatches(range(length), lambda: Shard(start, members), [], exact_length))
+def test_member_may_prepare_further_data_by_itself(tmp_path, monkeypatch):
+    """Inside their loops, the members cannot wait for each other to agree on a seed."""
 
-    for members, length in itertools.product(range(1, 7), range(1, 17)):
-        shards = [batches(member, members, length) for member in range(members)]
-        assert all(sorted(shard) == list(range(length)) for shard in shards)
-        for step, group in enumerate(zip(*shards, strict=True)):
-            assert sorted(group) == sorted((step * members + i) % length for i in range(members))
-            assert batches(step * members, members, length)[: length - step] == shards[0][step:]
+    def train(model):
+        torch.seed()
+        accelerator, _ = prepare(model, DataLoader(range(8), shuffle=True))
+        gossip = accelerator.gossip
+        for step in gossip.steps(4):
+            if step == 2 * gossip.rank:
+                loader = accelerator.prepare_training_data(DataLoader(range(8), 4, shuffle=True))
+            if step == 3:
+                samples = next(iter(loader)).tolist()
+            accelerator.backward(model(**SAMPLES[0])["loss"])
+            model.optimizer.step()
+        assert sorted(itertools.chain(*gossip.all_gather(samples))) == list(range(8))
+        accelerator.end_training()
+
+    monkeypatch.chdir(tmp_path)
+    launch(run_member, 2, train, {})
+
+
+def test_warns_if_a_schedule_may_count_only_the_processes_of_a_member(tmp_path, monkeypatch):
+    def train(model):
+        accelerator = GossipAccelerator(cpu=True, gossip=SETTINGS)
+        total = STEPS * accelerator.num_processes
+        scheduler = torch.optim.lr_scheduler.LinearLR(model.optimizer, total_iters=total)
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            accelerator.prepare(model, model.optimizer, scheduler)
+        assert sum("job's 2 processes" in str(w.message) for w in caught) == (accelerator.gossip.rank == 0)
+        accelerator.end_training()
+
+    monkeypatch.chdir(tmp_path)
+    launch(run_member, 2, train, {})
 
 
 def prepare(model, *loaders):
@@ -570,21 +605,22 @@ def prepare(model, *loaders):
     return accelerator, *map(accelerator.prepare_training_data, loaders)
 
 
-@pytest.mark.long_except("4-False-True")
+@pytest.mark.long_except("4-auto-False", "4-off-True")
 @pytest.mark.parametrize(
-    ("max_peers", "shuffle", "warns"), [(4, False, True), (2, False, False), (4, True, False)]
+    ("max_peers", "balance", "warns"), [(4, "off", True), (2, "off", False), (4, "auto", False)]
 )
-def test_warns_about_absent_members(max_peers, shuffle, warns, tmp_path, monkeypatch):
+def test_warns_about_absent_members(max_peers, balance, warns, tmp_path, monkeypatch):
     def train(model):
         with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always")
-            accelerator, _ = prepare(model, DataLoader(range(8), shuffle=shuffle))
+            accelerator, _ = prepare(model, DataLoader(range(8), shuffle=True))
         assert any("started with 2" in str(w.message) for w in caught) == (
             warns and accelerator.gossip.rank == 0
         )
         accelerator.end_training()
 
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setitem(SETTINGS, "balance", balance)
     monkeypatch.setitem(
         SETTINGS, "membership", {**SETTINGS["membership"], "max_peers": max_peers, "last_call": "1s"}
     )
@@ -595,7 +631,7 @@ def test_shuffled_loaders_are_independent_unless_seeded_alike(tmp_path, monkeypa
     def train(model):
         generators = [None, None, torch.Generator().manual_seed(1), torch.Generator().manual_seed(1)]
         accelerator, *loaders = prepare(
-            model, *(DataLoader(range(32), 32, shuffle=True, generator=g) for g in generators)
+            model, *(DataLoader(range(32), 16, shuffle=True, generator=g) for g in generators)
         )
         orders = [next(iter(loader)).tolist() for loader in loaders]
         assert orders[0] != orders[1] and orders[2] == orders[3]

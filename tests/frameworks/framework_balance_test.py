@@ -189,9 +189,9 @@ def test_trainer_resumes_at_the_position_of_the_job(algorithm, stop_at):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("counts", "steps"), [([15, 4], 22), ([17, 4], 20)])
-def test_trainers_epochs_end_with_their_samples(counts, steps):
-    """The Trainer expects 22 steps of 20 batches in the second case, and 20 in the first."""
+@pytest.mark.parametrize(("counts", "steps"), [([15, 4], 20), ([17, 4], 22)])
+def test_trainers_epochs_have_the_steps_of_ddp(counts, steps):
+    """The shares add up to 19 and to 21 batches, whereas DDP's steps have 20."""
     samples = 200 if counts[0] == 15 else 210
     data = [sample(index) for index in range(samples)]
     options = {"per_device_train_batch_size": 1, "gradient_accumulation_steps": 10}

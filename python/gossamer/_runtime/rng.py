@@ -67,15 +67,17 @@ def _check_position(position: int) -> None:
         raise from_core(ErrorCode.CORRUPT, b"the loaded state of a random number generator is corrupt")
 
 
-def seed(value: int) -> None:
-    """Seeds each imported generator."""
+def seed(value: int, *, with_gpus: bool = True) -> None:
+    """Seeds each imported generator, with or without those of the GPUs."""
     random.seed(value)
     numpy = sys.modules.get("numpy")
     if numpy:
         numpy.random.seed(value % 2**32)
     torch = sys.modules.get("torch")
-    if torch:
+    if torch and with_gpus:
         torch.manual_seed(value)
+    elif torch:
+        torch.default_generator.manual_seed(value)
 
 
 def branch(key: int) -> None:

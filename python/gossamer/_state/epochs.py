@@ -1,34 +1,28 @@
 """Iterates over a data loader in epochs, and continues at the right batch after resuming or rejoining."""
 
-import collections
-import contextlib
-import copy
-import itertools
 import math
-import pickle
-import zlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any
 
-import numpy as np
-import torch
-from torch.utils.data import BatchSampler, DataLoader, Dataset, DistributedSampler, IterableDataset
+from torch.utils.data import DataLoader
 
-from .._comm.serialization import check_counts, encode
-from .._runtime import rng
+from .._comm.serialization import check_counts
+from .._data.dealt import Dealer, DealtLoader, Position, StepSampler
+from .._data.loaders import (
+    RandomStart,
+    can_skip_indices,
+    data_shape,
+    exact_length,
+    samplers_of,
+    shares_dataset,
+    with_batch_sampler,
+)
+from .._data.orders import SampleOrder, sample_order_of
+from .._data.own_pace import OwnPaceLoader, reshuffles
+from .._data.shares import Shares
 from .._runtime.errors import ConfigError
 from .._runtime.loop import ExplicitLoop, check_total
 from .._runtime.peer import logger
-from . import later_share
-from .data_shape import data_shape
-from .shared_pass import SamplerTap, SharedPass
-
-_END = object()
-# Checksums of the discrete values of batches, such as labels and tokens, and of the floating-point values.
-_Digest = tuple[int, int]
-_DIGEST_ELEMENTS = 256  # per tensor; hashing whole images would slow down the steps
-_COMPARED_BATCHES = 64  # per epoch, to find out whether a loader's order is fixed
-_MAX_READ_BATCHES = 1 << 15
 
 
 class EpochBatches:
@@ -50,53 +44,20 @@ class EpochBatches:
         return self.remaining
 
 
-class _Order:
-    """Takes the place of a DataLoader's batch sampler, to compute checksums of the indices that it serves."""
-
-    def __init__(self, loader: Any) -> None:
-        self._loader, self._source = loader, loader.batch_sampler
-        self._drawn: collections.deque[_Digest] = collections.deque()  # workers load batches in advance
-
-    def __iter__(self) -> Iterator[Any]:
-        self._drawn.clear()
-        return map(self._draw, self._source)
-
-    def __len__(self) -> int:
-        return len(self._source)
-
-    def _draw(self, indices: Any) -> Any:
-        self._drawn.append(_digest(indices, (0, 0)))
-        return indices
-
-    @contextlib.contextmanager
-    def installed(self) -> Iterator[None]:
-        """Observes the iterator that the block creates or, with persistent workers, resets."""
-        vars(self._loader)["batch_sampler"] = self
-        if self._loader._iterator is not None:
-            self._loader._iterator._index_sampler = self
-        try:
-            yield
-        finally:
-            vars(self._loader)["batch_sampler"] = self._source
-
-    def digest(self, count: int, digest: _Digest) -> _Digest:
-        """Extends the checksums by the next ``count`` batches."""
-        return _digest([self._drawn.popleft() for _ in range(min(count, len(self._drawn)))], digest)
-
-
 class Epochs:
     """The position of an epoch loop, which is part of the training state.
 
-    The batch follows from the number of steps since the epoch began. A joining peer's step count can lie
+    The loop deals a common dataset out, and reads any other loader at this peer's own pace. In both cases, an
+    epoch has as many steps as under DDP, so that all peers end it together. With ``balance``, a fast peer
+    therefore begins a loader of its own again, and a slow one continues it in the next epoch. The epoch of a
+    stream ends with the stream.
+
+    The batches follow from the number of steps since the epoch began. A joining peer's step count can lie
     beyond the epoch of its state. It then passes through empty epochs, so that their final code runs once.
     If that code has a collective, in which the peer would be alone, it skips those epochs instead.
 
-    A loader that has a state finds that batch itself. For any other, the earlier batches are skipped.
-    Their indices or, without a sampler, their contents show whether the script has used those batches.
-
     Args:
-        rank: Index of this process.
-        world_size: Number of processes, without those of later machines, whose ranks follow.
+        shares: Those of the run.
         elastic: Whether the run is elastic.
         registered: A view of the objects of ``register_state()``.
         all_gather: Collective: returns a value of each process, by rank.
@@ -110,152 +71,161 @@ class Epochs:
 
     def __init__(
         self,
-        rank: int,
-        world_size: int,
+        shares: Shares,
         elastic: bool,
         registered: Collection[Any],
         all_gather: Callable[[int], Mapping[int, int]],
     ) -> None:
-        self._rank, self._world_size, self._elastic, self._registered = rank, world_size, elastic, registered
-        self._epoch = 0  # the number of completed epochs
-        self._first_step: int | None = None  # of that epoch; None until there is an epoch loop
-        self._length = 0  # its number of steps, if it has begun and that is known
-        # The random state at the start of the epoch: the loader's `own` and, once it has begun, the `global`.
-        self._random: dict[str, Any] = {}
-        self._division: dict[str, Any] = {}  # how the epoch was divided between the processes when it began
-        self._offset = 0  # the samples that all processes had used by `_first_step`, if it was divided again
-        # The batches that the loader has served in this epoch, and whether it has reported its end.
-        self._served: int | None = None
-        self._exhausted = False
-        self._initial: Any = None  # its state when the epoch began
-        # These and the loader's state, until the loader receives them.
-        self._saved_loader: dict[str, Any] = {}
-        self._loaded_boundary = False  # the loader has received a state from between two epochs
-        # Checksums of the epoch's first N steps, for the last two N, since a step may be interrupted.
-        self._digests: dict[int, _Digest] = {}
-        self._order: _Order | None = None  # the source of these checksums, if there is a sampler
+        self._shares, self._registered, self._all_gather = shares, registered, all_gather
         self.ending: int | None = None
         self.left_at: dict[str, Any] = {}
         self.skip_schedules: Callable[[int], bool] = lambda epoch: False
         self.declare_batches: Callable[[int, int], None] = lambda count, per_step: None
-        self._open: int | None = None  # the epoch whose batches the script is reading
-        self._in_batch = False
-        self._loader: Any = None
-        self._shares_steps = False  # whether fast peers may take over the steps of slow ones with this loader
-        self._tap: SamplerTap | None = None  # of the latest pass with shared steps
-        self._all_gather = all_gather
-        self._is_at_start = True  # this process has neither taken a step nor loaded the shards' lengths
+
+        # The job's position.
+        self._epoch = 0  # the number of completed epochs
+        self._first_step: int | None = None  # of that epoch; None until there is an epoch loop
+        self._length = 0  # its number of steps, if it has begun and that is known
+        self._division: dict[str, Any] = {}  # how the epoch was divided between the processes when it began
+        self._counted = Position.first(0, 0)  # the step up to which the data is counted, and the dealt items
+        self._read: dict[int, int] = {}  # with balance, the batches that each peer has read at its own pace
         self._short_length = 0  # the steps per epoch of the processes that have one less than the others
         self._regular_steps = 0  # per epoch on the first machines, until a later one has compared its own
+
+        # The two ways to read the script's loader.
+        self._loader: Any = None
+        self._nominal = 1  # its batches per step under DDP
+        self._random = RandomStart()
+        self._dealt: DealtLoader | None = None
+        self._own = OwnPaceLoader(shares.rank, elastic, self._random)  # unless it is dealt
+        self._own_length = 0  # its batches per pass, or 0
+        self._shares_steps = False  # whether fast peers may take over the steps of slow ones with it
+
+        # The script's place in the loop.
+        self._open: int | None = None  # the epoch whose batches it is reading
+        self._batches_in_step = 0  # 0 between the iterations
+        self._is_at_start = True  # this process has neither taken a step nor loaded the shards' lengths
         self._completed = 0  # the largest total that run() has reached
 
     @property
     def in_use(self) -> bool:
         return self._first_step is not None
 
-    def end_step(self) -> None:
-        """A step that the script takes outside of the batches does not advance the epoch."""
-        self._is_at_start = False
-        if self._first_step is not None and not self._in_batch:
-            self._first_step += 1
-
-    def state_dict(self) -> dict[str, Any]:
-        random = self._random or {"own": _generator_states(self._loader)}
-        return {
-            "epoch": self._epoch,
-            "first_step": self._first_step,
-            "length": self._length,
-            "short_length": self._short_length,
-            "regular_steps": self._regular_steps,
-            "random": random,
-            "process": [self._rank, self._world_size],
-            "division": self._division,
-            "offset": self._offset,
-            "digests": list(self._digests.items()),
-            "loader": self._saved_loader or self._loader_state(),
-        }
-
-    def position(self, step: int) -> dict[str, Any]:
-        """Returns where a stateful loader is within its epoch at this step, and nothing between epochs."""
-        if self._served != step - (self._first_step or 0) or not _is_stateful(self._loader):
-            return self.left_at
-        return {"epoch": self._epoch, "division": self._division, **self._loader_state()}
-
-    def _take_saved_loader(self, position: int) -> tuple[dict[str, Any], bool]:
-        """Returns the loader's saved state, and whether it can reach ``position`` from there."""
-        saved, self._saved_loader = self._saved_loader, {}
-        left_at, self.left_at = self.left_at, {}
-        is_same_pass = (left_at.get("epoch"), left_at.get("division")) == (self._epoch, self._division)
-        if not saved and is_same_pass and position > 0:
-            return left_at, 0 < left_at["served"] <= position
-        return saved, position > 0 and saved.get("served") == position
-
-    def _loader_state(self) -> dict[str, Any]:
-        if self._served is None or not _is_stateful(self._loader):
-            return {}
-        return {
-            "state": self._loader.state_dict(),
-            "served": self._served,
-            "exhausted": self._exhausted,
-            "initial": self._initial,
-        }
-
-    def load_state_dict(self, state: Mapping[str, Any], *, own: bool) -> None:
-        """Loads random and loader state only if it is this rank's ``own``.
-
-        Two ranks would otherwise draw the same batches, and a loader may unpickle its state.
-        """
-        check_counts(state["epoch"], state["offset"])
-        self._epoch, self._first_step, self._length = state["epoch"], state["first_step"], state["length"]
-        self._division, self._offset, self._served = state["division"], state["offset"], None
-        self._short_length, self._regular_steps = state["short_length"], state["regular_steps"]
-        if state["process"][1] == self._world_size:
-            self._is_at_start = False
-        self._random, self._saved_loader, self._digests = {}, {}, {}
-        if own and state["process"][1] == self._world_size:
-            self._random, self._saved_loader = state["random"], state["loader"]
-            self._digests = {count: (pair[0], pair[1]) for count, pair in state["digests"]}
-
     @property
     def is_leaving_epoch(self) -> bool:
         """Whether a rejoin has moved to another epoch, while the script has yet to end the current one."""
         return self._open not in (None, self._epoch)
 
+    def owns(self, value: Any) -> bool:
+        """Returns whether an object's state is part of this one's, even if the script has registered it."""
+        return value is self._loader
+
+    def end_step(self) -> None:
+        """A step that the script takes outside of the batches does not advance the epoch."""
+        self._is_at_start = False
+        self._shares.end_step()
+        if self._batches_in_step:
+            if self._dealt is not None and self._counted.step == self._shares.step - 1:  # or it has rejoined
+                self._dealt.dealer.note_absences(self._counted)
+            self._count_until(self._shares.step)
+            self._own.end_step()
+        elif self._first_step is not None:
+            self._first_step += 1
+            self._counted = self._counted.moved_to(self._counted.step + 1)
+
+    # The state
+
+    def state_dict(self) -> dict[str, Any]:
+        shares, counted, own = self._shares, self._counted, self._own.state_dict()
+        state = {
+            **own,
+            "epoch": self._epoch,
+            "first_step": self._first_step,
+            "length": self._length,
+            "short_length": self._short_length,
+            "regular_steps": self._regular_steps,
+            "process": [shares.rank, shares.processes],
+            "division": self._division,
+            "offset": counted.origin[1],  # the items before `first_step`, if the epoch was divided again
+            "seeds": list(shares.seeds),
+        }
+        if shares.balanced:
+            # A job without balance continues in the epoch's plain order.
+            state.update(offset=max(counted.used - counted.repeated, 0), digests=[], loader={})
+            read = list(self._read.items())
+            state["balance"] = {**counted.state_dict(), "counted": counted.step, "read": read, "reader": own}
+        return state
+
+    def load_state_dict(self, state: Mapping[str, Any], *, own: bool) -> None:
+        """Loads the job's position and, if the state is this rank's ``own``, that of its loader."""
+        seeds = state.get("seeds", [])
+        check_counts(state["epoch"], state["offset"], *seeds)
+        self._epoch, self._first_step, self._length = state["epoch"], state["first_step"], state["length"]
+        self._division, self._read = state["division"], {}
+        self._short_length, self._regular_steps = state["short_length"], state["regular_steps"]
+        self._shares.seeds[: len(seeds)] = seeds
+        self._counted = Position.first(self._epoch, self._first_step or 0, state["offset"])
+        has_same_processes = state["process"][1] == self._shares.processes
+        if has_same_processes:
+            self._is_at_start = False
+        reader = state
+        if self._shares.balanced and (saved := state.get("balance")):
+            self._counted, reader = Position.load(self._epoch, saved["counted"], saved), saved["reader"]
+            if has_same_processes:
+                self._read = dict(saved["read"])
+        elif self._shares.balanced:
+            self._counted = self._counted.moved_to(max(self._counted.step, 0))
+        self._own.load_state_dict(reader, own=own and has_same_processes)
+
+    def position(self, step: int) -> dict[str, Any]:
+        """Returns where a stateful loader is within its epoch at this step, and nothing between epochs."""
+        if self._dealt is None:
+            index = self._own_index(step)
+            if position := self._own.position(index % self._own_length if self._spans_passes else index):
+                return {**position, "division": self._division}
+        return self.left_at or self._own.left_at
+
+    # The loop
+
     def run(
         self, loop: ExplicitLoop, loader: Iterable[Any], total: int, group: int | None, repeat: bool
     ) -> Iterator[tuple[int, EpochBatches]]:
         """Implements ``Gossip.epochs()``."""
+        if self._shares.balanced and group is None:
+            raise ConfigError(
+                "with balance, each peer has its own number of batches per step; pass their mean to epochs() "
+                "as batches_per_step, and accumulate the gradients of each list"
+            )
         check_total("epochs", total, min(self._completed, self._epoch))
         self._check_owner(loader)
         is_first_loop = not loop.has_started
         loop.start()
         if self._first_step is None:
             self._start_at(loop.step)
+        self._nominal = group or 1
         if loader is not self._loader:
-            self._loader, self._served = loader, None
-            later_share.adapt(_distributed_sampler(loader), self._rank, self._world_size)
-            self._shares_steps = loop.asynchronous and not _communicates(loader) and reshuffles(loader)
-        samples, batch_size = data_shape(loader)
-        if samples is not None and shares_dataset(loader, self._world_size):
-            loop.declare_data(samples, batch_size, group or 1)
+            self._choose_way(loader)
+        if self._dealt is not None:
+            self._dealt.dealer.nominal = self._nominal
+        self._declare_data(loop)
+        if loop.asynchronous and is_first_loop and self._is_at_start and not loop.rejoined:
+            self._compare_lengths()
         if loop.asynchronous:
-            loop.set_shares_dataset(shares_dataset(loader, self._world_size))
-            if is_first_loop and self._is_at_start and not loop.rejoined:
-                self._compare_lengths(group or 1)
+            loop.set_shares_dataset(shares_dataset(self._own.loader, self._shares.processes))
         # A peer knows which epochs it has missed only once it is admitted, so it cannot seek before then.
-        skips_epochs = loop.skips_missed_epochs and exact_length(loader) > 0
-        if not skips_epochs and not _can_skip_indices(loader):
+        skips_epochs = loop.skips_missed_epochs and self._own_length > 0
+        if self._dealt is None and not skips_epochs and not can_skip_indices(loader):
             loop.begin_seeking()
         while True:
             self._open = self.ending = None
             loop.between_steps()
             if loop.skips_missed_epochs:
-                self._skip_missed_epochs(loop, total, group or 1)
-            if self._random and self._epoch <= total:
-                self._restore_loader()
+                self._skip_missed_epochs(loop, total)
+            if self._epoch <= total:
+                self._restore_generators()
             if not loop.continues(self._epoch, total, "epochs"):
                 self._completed = max(self._completed, total)
-                loop.end(self._epoch + (self._position(loop) > 0), total, "epochs")
+                loop.end(self._epoch + (self._steps_done(loop.step) > 0), total, "epochs")
                 return
             if not loop.confirm_epoch():
                 return
@@ -266,51 +236,6 @@ class Epochs:
             if self._open == self._epoch:  # the script has left the epoch early
                 loop.set_total(None)
                 self._end(loop.step)
-                self._served = None  # the loader's state would continue the abandoned epoch
-
-    def _start_at(self, step: int) -> None:
-        """Makes the epoch, or its rest after ``_offset``, begin at this step."""
-        self._first_step = step
-
-    def _compare_lengths(self, group: int) -> None:
-        """Finds out whether the shards differ by one step, as those of an even split can.
-
-        Collective. Only at the start are all asynchronous peers at the same place, so one that resumes or
-        joins later loads the result.
-        """
-        lengths = self._all_gather(math.ceil(exact_length(self._loader) / group)).values()
-        self._short_length = min(lengths) if max(lengths) == min(lengths) + 1 else 0
-
-    def _steps_of(self, loader: Any, group: int) -> int:
-        """Returns the steps of an epoch, or 0. A short shard is padded if the peers share the steps."""
-        steps = math.ceil(exact_length(loader) / group)
-        if self._shares_steps and 0 < steps == self._short_length:
-            return steps + 1
-        return steps
-
-    def _skip_missed_epochs(self, loop: ExplicitLoop, total: int, group: int) -> None:
-        while self._epoch < total:
-            length = self._steps_of(self._remaining_loader(), group)
-            if not 0 < length <= self._position(loop) or not self.skip_schedules(self._epoch):
-                return
-            logger.warning(
-                "epoch %d ended while rank %d was joining; it advances its registered schedulers, but skips "
-                "the script's code for the end of that epoch, which makes a collective call",
-                self._epoch,
-                self._rank,
-            )
-            self._end((self._first_step or 0) + length)
-
-    def _planned_steps(self, total: int) -> int:
-        """Returns the step at which ``total`` epochs will end, or 0 if the loader has no exact length."""
-        if not self._length:
-            return 0
-        later_steps: int = (total - self._epoch - 1) * self._division["steps"]
-        return (self._first_step or 0) + self._length + later_steps
-
-    def owns(self, value: Any) -> bool:
-        """Returns whether an object's state is part of this one's, even if the script has registered it."""
-        return value is self._loader
 
     def _check_owner(self, loader: Any) -> None:
         """Raises ConfigError if something else would restore the position too."""
@@ -322,554 +247,331 @@ class Epochs:
                     "as torchdata's StatefulDataLoader"
                 )
 
-    def _restore_loader(self) -> None:
-        loader = self._loader
-        if self._epoch > 0 and getattr(loader, "persistent_workers", False):
-            with rng.preserved():  # only the first iter() of such a loader draws a seed for the workers
-                iter(loader)
-        _set_generator_states(loader, self._random["own"])
-        if "global" not in self._random:
-            self._random = {}
+    def _choose_way(self, loader: Any) -> None:
+        """Decides whether a loader is dealt, or read at this peer's own pace."""
+        shares = self._shares
+        if self._loader is not None and self._spans_passes:
+            self._read = {}
+            self._own.move_to_pass(0)
+        self._loader, self._dealt = loader, None
+        if isinstance(loader, DealtLoader):  # from an integration
+            self._dealt = loader
+        elif common := _common_dataset(loader, shares):
+            order, place = common
+            if not shares.asynchronous:
+                self._dealt = DealtLoader(loader, Dealer(order, shares, self._nominal, place))
+            elif place is None:  # the script's sampler does not yield this process's share as it is
+                loader = with_batch_sampler(loader, order.share_of(shares.rank, shares.processes))
+
+        shares.has_common_data, shares.count_dealt_batches = self._dealt is not None, None
+        if self._dealt is not None:
+            self._dealt.random, loader = self._random, self._dealt.source
+        else:
+            shares.warn_about_own_pace("pass a DataLoader with a DistributedSampler to epochs()")
+        self._own.use(loader)
+        self._own_length = exact_length(loader)
+        self._shares_steps = shares.asynchronous and not _communicates(loader) and reshuffles(loader)
+
+    def _declare_data(self, loop: ExplicitLoop) -> None:
+        """Lets the run compare the sizes of a dataset that all processes share."""
+        samples, batch_size = data_shape(self._own.loader)
+        is_dealt_to_all = self._dealt is not None and self._dealt.dealer.spans_job
+        if samples is not None and (
+            is_dealt_to_all or shares_dataset(self._own.loader, self._shares.processes)
+        ):
+            loop.declare_data(samples, batch_size, self._nominal)
+
+    @property
+    def _spans_passes(self) -> bool:
+        """Whether this peer's passes over its loader are independent of the job's epochs."""
+        return self._shares.balanced and self._dealt is None and self._own_length > 0
+
+    def _restore_generators(self) -> None:
+        if self._dealt is not None:
+            self._dealt.restore_generators(self._epoch)
+        else:
+            self._own.restore_generators()
+
+    def _start_at(self, step: int, used: int = 0) -> None:
+        """Makes the epoch, or its rest after ``used`` dealt items, begin at this step."""
+        self._first_step, self._counted = step, Position.first(self._epoch, step, used)
+
+    def _steps_done(self, step: int) -> int:
+        """Returns the epoch's steps before this one."""
+        return step - (self._first_step or 0)
+
+    def _compare_lengths(self) -> None:
+        """Finds out whether the shards differ by one step, as those of an even split can.
+
+        Collective. Only at the start are all asynchronous peers at the same place, so one that resumes or
+        joins later loads the result.
+        """
+        lengths = self._all_gather(math.ceil(self._own_length / self._nominal)).values()
+        self._short_length = min(lengths) if max(lengths) == min(lengths) + 1 else 0
+
+    def _whole_steps(self) -> int:
+        """Returns the steps of a whole epoch, or 0. A short shard is padded if the peers share the steps."""
+        batches = exact_length(self._own.loader) if self._dealt is None else len(self._dealt)
+        steps = math.ceil(batches / self._nominal)
+        if self._shares_steps and 0 < steps == self._short_length:
+            return steps + 1
+        return steps
+
+    def _steps_of_epoch(self) -> int:
+        """Returns the steps from ``_first_step`` to the end of the epoch, or 0 if that is unknown."""
+        if self._dealt is None:
+            return self._whole_steps()
+        return self._steps_done(self._counted.step) + self._dealt.dealer.remaining_steps(self._counted)
+
+    def _planned_steps(self, total: int) -> int:
+        """Returns the step at which ``total`` epochs will end, or 0 if the loader has no exact length."""
+        if not self._length:
+            return 0
+        later_steps: int = (total - self._epoch - 1) * self._division["steps"]
+        return (self._first_step or 0) + self._length + later_steps
+
+    def _skip_missed_epochs(self, loop: ExplicitLoop, total: int) -> None:
+        while self._epoch < total:
+            if self._dealt is not None:
+                self._count_until(loop.step)
+            length = self._steps_of_epoch()
+            if not 0 < length <= self._steps_done(loop.step) or not self.skip_schedules(self._epoch):
+                return
+            logger.warning(
+                "epoch %d ended while rank %d was joining; it advances its registered schedulers, but skips "
+                "the script's code for the end of that epoch, which makes a collective call",
+                self._epoch,
+                self._shares.rank,
+            )
+            self._end((self._first_step or 0) + length)
 
     def _begin(self, loop: ExplicitLoop, group: int | None, repeat: bool) -> EpochBatches:
-        loader, epoch = self._loader, self._epoch
-        if self._saved_loader and not self._position(loop) and _is_stateful(loader):
-            if self._division:  # the epoch had begun, but it was interrupted before its first step
-                loader.load_state_dict(self._saved_loader["initial"])
-            else:
-                loader.load_state_dict(self._saved_loader["state"])
-            self._saved_loader, self._loaded_boundary = {}, True
-        set_epoch(loader, epoch)
-        self._divide(loop, group or 1, repeat)
-        self._length = length = self._steps_of(self._remaining_loader(), group or 1)
+        epoch = self._epoch
+        self._own_length = exact_length(self._own.loader)
+        if self._dealt is not None:
+            self._dealt.begin(epoch)
+        elif not self._spans_passes:
+            self._own.begin_pass(self._own_index(loop.step))
+            self._own_length = exact_length(self._own.loader)  # it may depend on the epoch
+        self._divide(loop.step, repeat)
+        left_at, self.left_at = self.left_at, {}
+        if left_at.get("division") == self._division:
+            self._own.left_at = left_at
+
+        self._length = length = self._steps_of_epoch()
         remaining = None
-        if length:
-            remaining = max(length - self._position(loop), 0)
-        if length and self._shares_steps:
-            return EpochBatches(lambda: self._iterate_shared(loop, epoch, length, group), remaining)
-        loop.set_total(None)
+        if length or self._dealt is not None:
+            remaining = max(length - self._steps_done(loop.step), 0)
+        if not (length and self._shares_steps):
+            loop.set_total(None)
         return EpochBatches(lambda: self._iterate(loop, epoch, length, group, repeat), remaining)
 
-    def _divide(self, loop: ExplicitLoop, group: int, repeat: bool) -> None:
+    def _end(self, next_step: int) -> None:
+        if self._dealt is not None:
+            self._dealt.dealer.report_skipped()
+        elif self._shares.balanced:
+            self._count_until(next_step)  # a peer that has joined may skip the epoch
+        self._epoch, self._length, self._division, self._open = self._epoch + 1, 0, {}, None
+        self._start_at(next_step)
+        if not self._spans_passes:
+            self._read = {}
+            self._own.move_to_pass(self._epoch)
+
+    # A job that resumes with other processes or batches
+
+    def _describe_division(self) -> dict[str, Any]:
+        division = {
+            "processes": self._shares.processes,
+            "steps": self._whole_steps(),
+            "batches": [getattr(self._own.loader, "batch_size", None), self._nominal],
+            "order": None,
+            "samples_per_step": None,
+        }
+        if self._shares.balanced:
+            division["balanced"] = True
+        if self._dealt is not None:  # only then is it known which samples the other processes have used
+            dealer = self._dealt.dealer
+            division["order"] = dealer.order.describe()
+            # With balance, the saved offset has those of all steps.
+            division["samples_per_step"] = 0 if self._shares.balanced else dealer.nominal_items(self._counted)
+        return division
+
+    def _divide(self, step: int, repeat: bool) -> None:
         """Finds the rest of an interrupted epoch if the number of processes or of batches has changed."""
-        loader, old, position = self._loader, self._division, self._position(loop)
-        self._division = new = self._describe_division(group)
-        if self._rank >= self._world_size:
-            later_share.check_length(new["steps"], self._regular_steps)
-        self._regular_steps = new["steps"] if self._rank < self._world_size else 0
-        if not old or old == new or not (position or self._offset):
+        old, done = self._division, self._steps_done(step)
+        self._division = new = self._describe_division()
+        self._check_later_machine(new["steps"])
+        if not old or old == new or not (done or self._counted.used):
             return
-        if new["order"] and new["order"] == old["order"]:
+        has_same_processes = old["processes"] == new["processes"]
+        both_balanced = old.get("balanced") and new.get("balanced")
+        if both_balanced and has_same_processes and old["order"] == new["order"]:
+            if self._dealt is not None:  # the position holds, but the history no longer leads to it
+                self._counted = self._counted.moved_to(self._counted.step)
+        elif new["order"] and new["order"] == old["order"]:
             # All processes read one sequence of samples, so the new ones can divide the rest of it.
-            self._offset += position * old["samples_per_step"]
-            self._first_step, self._random = loop.step, {}
-            self._offset -= _uneven_samples(loader, self._offset)
-        elif old["processes"] == new["processes"] and not self._random and not old.get("balanced"):
+            used = self._counted.used - self._counted.repeated
+            if not old.get("balanced"):
+                used = self._counted.origin[1] + done * old["samples_per_step"]
+            self._start_at(step, max(used, 0))
+            self._random.states = {}
+        elif has_same_processes and not (self._random.states or old.get("balanced") or new.get("balanced")):
             # The position is that of another peer, whose shard has another size. All began the first epoch
             # at the same step, so there it is this peer's too. Otherwise, it gives an estimate.
             is_common = self._epoch == 0 and old["batches"] == new["batches"]
             if not is_common and old["steps"] and new["steps"]:
-                self._first_step = loop.step - round(position * new["steps"] / old["steps"])
+                self._start_at(step - round(done * new["steps"] / old["steps"]))
         elif repeat:
-            self._repeat(loop)
+            self._repeat(step)
         else:
-            raise self._cannot_divide(old)
+            raise ConfigError(
+                f"epoch {self._epoch} was interrupted with {old['processes']} processes and "
+                f"{old['steps'] or 'an unknown number of'} steps per epoch, and this loader cannot divide "
+                "its remaining samples in another way, as a DataLoader with a DistributedSampler can; resume "
+                f"with the same processes and batch size, {'with' if old.get('balanced') else 'without'} "
+                "balance, or pass repeat_epoch=True to epochs()"
+            )
 
-    def _cannot_divide(self, old: Mapping[str, Any]) -> ConfigError:
-        return ConfigError(
-            f"epoch {self._epoch} was interrupted with {old['processes']} processes and "
-            f"{old['steps'] or 'an unknown number of'} steps per epoch, and this loader cannot divide its "
-            "remaining samples in another way, as a DataLoader with a DistributedSampler can; resume with "
-            f"the same processes and batch size, {'with' if old.get('balanced') else 'without'} balance, or "
-            "pass repeat_epoch=True to epochs()"
-        )
+    def _check_later_machine(self, steps: int) -> None:
+        """A machine with a spare rank must not reach the end of an epoch, and its collectives, by itself."""
+        is_later = self._shares.rank >= self._shares.processes
+        regular, self._regular_steps = self._regular_steps, 0 if is_later else steps
+        if is_later and steps and regular and steps != regular:
+            raise ConfigError(
+                f"this machine has joined after the others divided the data, so its epochs have {steps} "
+                f"steps and theirs {regular}; use a DataLoader with a DistributedSampler, iterate with "
+                "steps(), or restart the job with more --peers"
+            )
 
-    def _describe_division(self, group: int) -> dict[str, Any]:
-        loader = self._loader
-        division = {
-            "processes": self._world_size,
-            "steps": self._steps_of(loader, group),
-            "batches": [getattr(loader, "batch_size", None), group],
-            "order": None,
-            "samples_per_step": None,
-        }
-        sampler = _distributed_sampler(loader)
-        if sampler is not None:  # only then is it known which samples the other processes have used
-            division["order"] = [len(loader.dataset), *later_share.order_of(sampler)]
-            division["samples_per_step"] = sampler.num_replicas * loader.batch_size * group
-        return division
+    def _repeat(self, step: int) -> None:
+        self._start_at(step)
+        self._read = {}
+        self._own.restart_at_pass(0 if self._spans_passes else self._epoch)
 
-    def _repeat(self, loop: ExplicitLoop) -> None:
-        self._start_at(loop.step)
-        self._offset = 0
-        self._random, self._saved_loader, self._digests = {}, {}, {}
-
-    def _remaining_loader(self) -> Any:
-        if self._offset:
-            return _without_samples(self._loader, self._offset)
-        return self._loader
-
-    def _position(self, loop: ExplicitLoop) -> int:
-        return loop.step - (self._first_step or 0)
-
-    def _end(self, next_step: int) -> None:
-        self._epoch, self._first_step, self._length, self._random = self._epoch + 1, next_step, 0, {}
-        self._open, self._division, self._offset, self._digests = None, {}, 0, {}
-
-    def _iterate_shared(
-        self, loop: ExplicitLoop, epoch: int, length: int, group: int | None
-    ) -> Iterator[Any]:
-        """Serves batches until the asynchronous peers have taken ``length`` steps each on average.
-
-        A slow peer leaves some of its batches out, and a fast one begins them again.
-        """
-        first: SharedPass | None = None
-        current: SharedPass | None = None
-        while self._open == self._epoch == epoch:
-            end = (self._first_step or 0) + length
-            loop.set_total(end)
-            if loop.step < end:  # the boundary after the last batch follows the script's end-of-epoch code
-                loop.between_steps()
-                if self._epoch != epoch:
-                    return
-            if loop.step >= end:
-                if first is not None and first is current:
-                    first.finish()
-                self._leave_shared_pass()
-                self._end(end)
-                self.ending = epoch
-                return
-            if current is None:
-                first = current = self._begin_shared_pass(
-                    max(self._position(loop), 0), group, range(loop.step, end)
-                )
-            if loop.end_seeking():
-                continue
-            if not loop.confirm_iteration():
-                return
-            batches = current.take(loop.step)
-            if not batches:
-                current = self._begin_further_pass(current, group, range(loop.step, end))
-                batches = current.take(loop.step)
-            if not batches:  # len() is too high, as for packed batches, so that pass has skipped all of them
-                current = self._begin_further_pass(current, group, range(loop.step, loop.step + length))
-                batches = current.take(loop.step)
-            if not batches:
-                raise ConfigError(
-                    "the data loader has fewer batches than its len(); correct or remove __len__"
-                )
-            yield from self._serve(loop, batches if group else batches[0], group)
-
-    def _serve(self, loop: ExplicitLoop, item: Any, group: int | None) -> Iterator[Any]:
-        """Runs the iteration of a batch or, with a ``group``, of a list of batches."""
-        if group:
-            self.declare_batches(len(item), group)
-        self._in_batch = True
-        try:
-            yield from loop.iteration(item)
-        finally:
-            self._in_batch = False
-
-    def _begin_shared_pass(self, position: int, group: int | None, steps: range) -> SharedPass:
-        batches, skipped, _ = self._batches_from(position, group or 1)
-        assert self._tap is not None
-        count = exact_length(self._remaining_loader()) - skipped
-        return SharedPass(batches, self._tap, count, group or 1, steps)
-
-    def _begin_further_pass(self, previous: SharedPass, group: int | None, steps: range) -> SharedPass:
-        previous.finish()
-        at_start = self._random
-        further = self._begin_shared_pass(0, group, steps)
-        self._random = at_start
-        return further
-
-    def _leave_shared_pass(self) -> None:
-        """Makes the next epoch's order independent of how many batches this peer has read.
-
-        Peers that divide one permutation among them, as Accelerate's do, must keep equal generators.
-        """
-        self._served = None  # the loader's state would continue an unfinished pass
-        _set_generator_states(self._loader, self._random.get("own", []))
-        for generator in _generators(self._loader):
-            generator.manual_seed(int(torch.randint(2**62, (), generator=generator, device=generator.device)))
+    # The steps of an epoch
 
     def _iterate(
         self, loop: ExplicitLoop, epoch: int, length: int, group: int | None, repeat: bool
     ) -> Iterator[Any]:
-        items: Iterator[Any] = iter(())
-        served, random = -1, self._random
         while self._open == self._epoch == epoch:
+            if length and self._shares_steps:
+                loop.set_total((self._first_step or 0) + length)
             # The boundary after the last batch follows the script's end-of-epoch code.
-            complete = 0 < length <= self._position(loop)
-            if not complete:
+            if not self._is_complete(loop.step, length):
                 loop.between_steps()
                 if self._epoch != epoch:
                     return
-            if self._elastic and 0 <= served <= self._position(loop) and not _can_skip_indices(self._loader):
-                # After a rejoin, the members must not wait while a stream is read again from its beginning.
-                served += _drop(items, self._position(loop) - served)
-                self._random = random
-            elif served != self._position(loop):  # at the start, and whenever the step count has jumped
-                items, served, digest = self._items_from(self._position(loop), group)
-                if digest and self._must_repeat(self._position(loop), digest, repeat):
-                    self._repeat(loop)
-                    items, served, digest = self._items_from(0, group)
-                self._digests, random = {}, self._random
-                if digest is not None:
-                    self._digests[served] = digest
+            self._count_until(loop.step)
+            if self._dealt is None:
+                self._seek_own(loop.step, length, repeat)
             if loop.end_seeking():
                 continue
-            item: Any = next(items, _END)
-            if item is _END:
-                if served == 0 and isinstance(self._loader, Iterator):
-                    raise ConfigError(
-                        f"epoch {epoch} is empty, because this iterator can be read only once; pass the data "
-                        "loader itself, or use steps()"
-                    )
-                self._end((self._first_step or 0) + served)
+            batches = self._take(loop.step, length, repeat)
+            if not batches:
+                self._end(self._last_step(length))
                 self.ending = epoch
-            elif complete:
-                raise ConfigError(
-                    "the data loader has more batches than its len(); correct or remove __len__"
-                )
             elif not loop.confirm_iteration():
                 return
             else:
-                self._record_served(item, served, group)
-                yield from self._serve(loop, item, group)
-                served += 1
+                yield from self._serve(loop, batches, group)
 
-    def _record_served(self, item: Any, served: int, group: int | None) -> None:
-        """Notes that the script is about to receive the item after the first ``served`` ones."""
-        size = 1
+    def _serve(self, loop: ExplicitLoop, batches: list[Any], group: int | None) -> Iterator[Any]:
+        """Runs the iteration of a batch or, with a ``group``, of a list of batches."""
         if group:
-            size = len(item)
-        self._served, self._exhausted = served + 1, size < (group or 1)
-        if served not in self._digests:
-            return
-        digest = self._digests[served]
-        if self._order is not None:
-            following = self._order.digest(size, digest)
-        else:
-            following = _digest(item, digest)
-        self._digests = {served: digest, served + 1: following}
+            self.declare_batches(len(batches), group)
+        self._batches_in_step = len(batches)
+        try:
+            yield from loop.iteration(batches if group else batches.pop())
+        finally:
+            self._batches_in_step = 0
 
-    def _must_repeat(self, position: int, skipped: _Digest, repeat: bool) -> bool:
-        """Compares the skipped batches with the used ones. Raises ConfigError if they have other samples."""
-        used = self._digests.get(position, skipped)
-        if used == skipped or repeat:
-            return used != skipped
-        problem = f"epoch {self._epoch} was interrupted, and the data loader now begins it with other"
-        remedy = (
-            "derive its random seeds in set_epoch(), use a loader with state_dict(), such as torchdata's "
-            "StatefulDataLoader, or pass repeat_epoch=True to epochs()"
-        )
-        if used[0] != skipped[0]:
-            raise ConfigError(f"{problem} batches, so skipping them would miss samples; {remedy}")
-        logger.warning(
-            "%s floating-point values; unless random transforms explain this, it misses samples, so %s",
-            problem,
-            remedy,
-        )
-        return False
+    def _is_complete(self, step: int, length: int) -> bool:
+        """Returns whether the epoch is known to have ended before this step."""
+        if self._dealt is not None:
+            return not self._dealt.dealer.remaining_steps(self._counted)
+        return 0 < length <= self._steps_done(step)
 
-    def _items_from(self, position: int, group: int | None) -> tuple[Iterator[Any], int, _Digest | None]:
-        """Returns the items from ``position`` on, the number of skipped ones, and their checksum.
+    def _last_step(self, length: int) -> int:
+        """Returns the step with which the next epoch begins, once the batches have run out."""
+        if self._dealt is not None or self._shares.balanced:
+            return self._counted.step
+        if length and self._shares_steps:
+            return (self._first_step or 0) + length
+        return (self._first_step or 0) + math.ceil(self._own.reached / self._nominal)
 
-        The number is less at the end of the data. The checksum is None if the order is known to repeat, or
-        cannot be observed.
-        """
-        batches, skipped, digest = self._batches_from(position, group or 1)
-        if group is None:
-            return batches, skipped, digest
-        groups = iter(lambda: list(itertools.islice(batches, group)), [])
-        return groups, math.ceil(skipped / group), digest
+    def _count_until(self, step: int) -> None:
+        """Counts the data of the epoch's steps before this one, including those that this peer has missed."""
+        if self._dealt is not None:
+            self._counted = self._dealt.dealer.advance(self._counted, step)
+        elif self._shares.balanced:
+            while self._counted.step < step and not self._is_complete(self._counted.step, self._length):
+                counts = self._shares.counts(self._counted.step)
+                if self._batches_in_step and self._counted.step == step - 1:
+                    counts[self._shares.peer] = self._batches_in_step
+                for peer, count in enumerate(counts):
+                    self._read[peer] = self._read.get(peer, 0) + count
+                self._counted = self._counted.moved_to(self._counted.step + 1)
 
-    def _batches_from(self, position: int, size: int) -> tuple[Iterator[Any], int, _Digest | None]:
-        """Like ``_items_from()``, but returns and counts single batches, of which a step has ``size``."""
-        loader = self._remaining_loader()
-        self._served, self._exhausted = position, False
-        saved, is_reachable = self._take_saved_loader(position)
-        restores = is_reachable and _is_stateful(loader)
-        if position and not self._random and not self._elastic and _distributed_sampler(self._loader) is None:
-            logger.warning(
-                "the checkpoint has no data position of rank %d, which skips %d batches\n"
-                "if the loader shuffles, this epoch repeats some samples and misses others, which a "
-                "DistributedSampler would avoid",
-                self._rank,
-                position * size,
-            )
-        if _is_stateful(loader):
-            self._record_initial_state(loader, saved, position, restores)
+    def _own_index(self, step: int) -> int:
+        """Returns how many batches of its own this peer has used before this step."""
+        if self._shares.balanced:
+            return self._read.get(self._shares.peer, 0)
+        return max(self._steps_done(step), 0) * self._nominal
 
-        # With the random state of the epoch's start, the loader draws the same batches again.
-        repeats = position > 0 and "global" in self._random
-        self._order = self._tap = None
-        if self._shares_steps:
-            self._tap = SamplerTap(loader)
-        elif _can_skip_indices(loader) and _distributed_sampler(self._loader) is None:
-            self._order = _Order(loader)
-        with contextlib.ExitStack() as scope:
-            if repeats:
-                scope.enter_context(rng.preserved())
-                rng.set_state(self._random["global"])
-                _set_generator_states(loader, self._random["own"])
-            else:
-                self._random = {"own": _generator_states(loader), "global": rng.get_state()}
-            if self._order is not None:
-                scope.enter_context(self._order.installed())
-            if self._tap is not None:
-                scope.enter_context(self._tap.installed())
+    def _seek_own(self, step: int, length: int, repeat: bool) -> None:
+        """Skips the used batches, which may take long."""
+        index = self._own_index(step)
+        if self._spans_passes:
+            self._own.seek_across_passes(index, repeat)
+        elif length and self._shares_steps:
+            if not self._is_complete(step, length):
+                self._own.seek_shared(index, self._nominal, range(step, (self._first_step or 0) + length))
+        elif not self._own.seek(index, may_differ=repeat):
+            self._repeat(step)
+            self._own.seek(0, may_differ=repeat)
 
-            digest = None
-            if restores:
-                batches, skipped = _continue_from(loader, saved), saved["served"] * size
-                skipped += _drop(batches, position * size - skipped)
-            elif position and _can_skip_indices(loader) and not (repeats and loader.num_workers):
-                batches, skipped = _skip_indices(loader, position * size)
-            else:  # random transforms in workers repeat only if those load the same batches again
-                batches, skipped, digest = self._skip_batches(loader, position * size)
-        if self._order is not None:
-            digest = self._order.digest(skipped, (0, 0))
-        self._loaded_boundary = False
-        return batches, skipped, digest
-
-    def _record_initial_state(
-        self, loader: Any, saved: dict[str, Any], position: int, restores: bool
-    ) -> None:
-        """Keeps a stateful loader's state from the start of the epoch, to which it can always return."""
-        if restores:
-            self._initial = saved["initial"]
-        else:
-            if saved and position:  # it was saved during a step, so its state is one batch ahead
-                loader.load_state_dict(saved["initial"])
-                self._loaded_boundary = True
-            self._initial = copy.deepcopy(loader.state_dict())
-        encode(self._initial, "the state of the data loader", {})  # fail now rather than at a checkpoint
-
-    def _skip_batches(self, loader: Any, count: int) -> tuple[Iterator[Any], int, _Digest | None]:
-        """Loads and drops up to ``count`` batches. Returns the others, that number and their checksum."""
-        digest: _Digest | None = (0, 0)
-        if samplers_of(loader):  # the contents may include random transforms, so only indices are compared
-            digest = None
-        if self._loaded_boundary:
-            batches = _next_epoch(loader)
-        else:
-            batches = _read(loader)
-        skipped = 0
-        for batch in itertools.islice(batches, count):
-            skipped += 1
-            if digest is not None:
-                digest = _digest(batch, digest)
-        return batches, skipped, digest
+    def _take(self, step: int, length: int, repeat: bool) -> list[Any]:
+        """Returns the batches of this step, or none at the end of the epoch."""
+        shares, is_complete = self._shares, self._is_complete(step, length)
+        if self._dealt is not None:
+            return [] if is_complete else list(self._dealt.load(self._counted, replays=not shares.balanced))
+        count = shares.own(step) if shares.balanced else self._nominal
+        if self._spans_passes:
+            if is_complete:
+                return []
+            return self._own.take_across_passes(self._own_index(step), count, repeat)
+        if length and self._shares_steps:
+            if is_complete:
+                self._own.end_shared()
+                return []
+            return self._own.take_shared(count, range(step, (self._first_step or 0) + length), length)
+        if is_complete:
+            self._own.expect_end()
+            return []
+        return self._own.take(count)
 
 
-def _read(loader: Any) -> Iterator[Any]:
-    """Begins a pass. A loader may be its own iterator, which every further ``iter()`` would rewind."""
-    return map(next, itertools.repeat(iter(loader)))
+def _common_dataset(loader: Any, shares: Shares) -> tuple[SampleOrder, tuple[int, int] | None] | None:
+    """Returns the order of a loader whose processes take turns in reading one sequence of samples.
 
-
-def _drop(items: Iterator[Any], count: int) -> int:
-    """Skips up to ``count`` items, and returns their number."""
-    return sum(1 for _ in itertools.islice(items, count))
-
-
-def _continue_from(loader: Any, saved: dict[str, Any]) -> Iterator[Any]:
-    """Returns the batches that follow a stateful loader's saved position."""
-    loader.load_state_dict(saved["state"])
-    if saved["exhausted"]:  # iter() would begin the next epoch
-        return iter(())
-    return _read(loader)
-
-
-def samplers_of(loader: Any) -> list[Any]:
-    """Returns a data loader's nested samplers, from the outermost to the one that determines the order."""
-    if not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
-        return []
-    samplers: list[Any] = [loader]
-    while True:
-        nested = (getattr(samplers[-1], name, None) for name in ("batch_sampler", "sampler"))
-        if (inner := next((value for value in nested if value is not None), None)) is None:
-            return samplers[1:]
-        samplers.append(inner)
-
-
-def set_epoch(loader: Any, epoch: int) -> None:
-    """Calls ``set_epoch()`` on a data loader, its samplers and its dataset, where they have it."""
-    for owner in loader, *samplers_of(loader), getattr(loader, "dataset", None):
-        if owner is not None and hasattr(owner, "set_epoch"):
-            owner.set_epoch(epoch)
-
-
-def reshuffles(loader: Any) -> bool:
-    """Returns whether a data loader is seen to change its order between epochs.
-
-    A script with a fixed order gets exactly those batches. Any change suffices, because ``SharedPass`` does
-    not rely on a random order. The function draws indices from a copy of the sampler. It loads no data, and
-    keeps all random states.
+    Returns:
+        That order and the ``place`` for its ``Dealer``, or None for any other loader.
     """
-    samplers = samplers_of(loader)
-    length = exact_length(loader)
-    if not samplers or not length:
-        return False
-    too_large = [loader, loader.dataset]
-    for sampler in samplers:
-        attributes = getattr(sampler, "__dict__", {}).values()
-        too_large += [value for value in attributes if isinstance(value, Dataset | torch.nn.Module)]
-    try:
-        copies = copy.deepcopy(samplers, {id(value): value for value in too_large})
-    except (TypeError, RuntimeError, pickle.PickleError) as error:
-        logger.warning("cannot tell whether the sampler shuffles, because it cannot be copied: %s", error)
-        return False
-
-    orders = set()
-    with rng.preserved():
-        for epoch in range(3 + _COMPARED_BATCHES // length):  # a short epoch may repeat by chance
-            for sampler in copies:
-                if hasattr(sampler, "set_epoch"):
-                    sampler.set_epoch(epoch)
-            indices = iter(copies[0])
-            orders.add(_digest(list(itertools.islice(indices, _COMPARED_BATCHES)), (0, 0)))
-            if len(orders) > 1:
-                return True
-            # Most samplers differ in their second pass. Only the others are read to their end.
-            if epoch > 0 and length <= _MAX_READ_BATCHES:
-                _drop(indices, length + 1)  # it may count its epochs by itself, at their ends
-    return False
-
-
-def shares_dataset(loader: Any, world_size: int) -> bool:
-    """Returns whether a loader's sampler or stream declares that it deals its samples out to all processes.
-
-    PyTorch's convention for that is ``num_replicas``, and Accelerate's is ``num_processes``.
-    """
-    parts = [*samplers_of(loader), getattr(loader, "dataset", None)]
-    names = "num_replicas", "num_processes"
-    return any(getattr(part, name, None) == world_size for part in parts for name in names)
+    sampler = getattr(loader, "batch_sampler", None)
+    if isinstance(sampler, StepSampler) and isinstance(sampler.dealer.order, SampleOrder):
+        return sampler.dealer.order, None
+    order = sample_order_of(loader)
+    # A subclass may have a state, which includes that of its dataset. Only unequal shares make that useless.
+    if order is None or not (shares.balanced or type(loader) is DataLoader):
+        return None
+    rank, replicas = order.sampler.rank, order.sampler.num_replicas
+    if shares.rank >= shares.processes and replicas > shares.processes:  # a later machine counts itself
+        return order, None
+    if shares.balanced:
+        return (order, None) if replicas == shares.processes else None
+    return order, (rank, replicas)
 
 
 def _communicates(loader: Any) -> bool:
     """Whether all processes must read the loader together. Accelerate's may broadcast seeds or batches."""
     return bool(getattr(loader, "rng_types", None)) or hasattr(loader, "_fetch_batches")
-
-
-def _is_stateful(loader: Any) -> bool:
-    # Accelerate's loaders always have these methods, but support them only on request.
-    enabled = getattr(loader, "use_stateful_dataloader", True)
-    return enabled and hasattr(loader, "state_dict") and hasattr(loader, "load_state_dict")
-
-
-def _next_epoch(loader: Any) -> Iterator[Any]:
-    """Begins an epoch of a loader that has received the state from the end of the previous one.
-
-    Some loaders and samplers begin the next epoch at once. Others first serve the empty rest of the old one.
-    """
-    shared, own = rng.get_state(), _generator_states(loader)
-    batches = _read(loader)
-    if (first := next(batches, _END)) is not _END:
-        return itertools.chain([first], batches)
-    rng.set_state(shared)
-    _set_generator_states(loader, own)
-    return _read(loader)
-
-
-def _digest(batch: Any, digest: _Digest) -> _Digest:
-    """Extends the checksums by a batch. Tensors on a GPU are left out, to avoid a synchronization."""
-    if isinstance(batch, Mapping):
-        batch = list(batch.values())
-    if isinstance(batch, list | tuple):
-        for part in batch:
-            digest = _digest(part, digest)
-        return digest
-    if isinstance(batch, str | bytes | int | float):
-        values = [batch]
-    elif isinstance(batch, np.ndarray | np.generic) and not batch.dtype.hasobject:
-        values = np.asarray(batch).flat[_spread(batch.size)].tolist()
-    elif isinstance(batch, torch.Tensor) and batch.is_cpu and batch.layout == torch.strided:
-        values = []
-        if not batch.is_nested:
-            values = batch.reshape(-1)[_spread(batch.numel())].tolist()
-    else:
-        return digest
-    data = repr(values).encode()
-    if values and isinstance(values[0], float | complex):
-        return digest[0], zlib.crc32(data, digest[1])
-    return zlib.crc32(data, digest[0]), digest[1]
-
-
-def _spread(count: int) -> list[int]:
-    """Returns indices that are not evenly spaced, as those could all fall on the padding of the rows."""
-    if count <= _DIGEST_ELEMENTS:
-        return list(range(count))
-    return [index * 2654435761 % count for index in range(_DIGEST_ELEMENTS)]
-
-
-def _distributed_sampler(loader: Any) -> DistributedSampler[Any] | None:
-    """Returns the sampler of a loader whose processes take turns in reading one sequence of samples."""
-    # A subclass of any of these might serve the samples in another order.
-    if type(loader) is not DataLoader or not loader.batch_size:
-        return None
-    samplers = samplers_of(loader)
-    if list(map(type, samplers)) != [BatchSampler, DistributedSampler]:
-        return None
-    return samplers[-1]
-
-
-def _uneven_samples(loader: Any, used: int) -> int:
-    """Returns how many used samples must be repeated, so that all processes have equally many batches."""
-    per_process, rest = divmod(used, loader.sampler.num_replicas)
-    left = len(loader.sampler) - per_process
-    counts = {
-        len(BatchSampler(range(size), loader.batch_size, loader.drop_last)) for size in (left, left - 1)
-    }
-    if len(counts) == 1:  # one sample more or less makes no difference
-        return 0
-    return rest
-
-
-def _without_samples(loader: Any, used: int) -> Any:
-    """Returns a copy of the loader that omits this process's part of the first samples of all processes."""
-    own = len(range(loader.sampler.rank, used, loader.sampler.num_replicas))
-    batches = BatchSampler(list(loader.sampler)[own:], loader.batch_size, loader.drop_last)
-    rest = copy.copy(loader)
-    vars(rest).update(batch_sampler=batches, persistent_workers=False, _iterator=None)
-    return rest
-
-
-def exact_length(loader: Any) -> int:
-    """Returns the number of batches, or 0 if it is unknown. The length of a stream is only an estimate."""
-    if isinstance(getattr(loader, "dataset", loader), IterableDataset):
-        return 0
-    try:
-        return len(loader)
-    except (TypeError, NotImplementedError):
-        return 0
-
-
-def _generators(loader: Any) -> list[torch.Generator]:
-    found = (getattr(owner, "generator", None) for owner in (loader, *samplers_of(loader)))
-    return [generator for generator in found if isinstance(generator, torch.Generator)]
-
-
-def _generator_states(loader: Any) -> list[torch.Tensor]:
-    return [generator.get_state() for generator in _generators(loader)]
-
-
-def _set_generator_states(loader: Any, states: list[torch.Tensor]) -> None:
-    for generator, state in zip(_generators(loader), states, strict=False):
-        generator.set_state(state)
-
-
-def _can_skip_indices(loader: Any) -> bool:
-    return type(loader) is DataLoader and bool(samplers_of(loader)) and loader.batch_sampler is not None
-
-
-def _skip_indices(loader: Any, count: int) -> tuple[Iterator[Any], int]:
-    """Skips batches without loading them, and draws the same random numbers as ``iter(loader)``."""
-    seed = int(torch.empty((), dtype=torch.int64).random_(generator=loader.generator))  # for the workers
-    indices = iter(loader.batch_sampler)
-    skipped = _drop(indices, count)
-    rest = copy.copy(loader)
-    generator = torch.Generator().manual_seed(seed)
-    vars(rest).update(batch_sampler=indices, generator=generator, persistent_workers=False, _iterator=None)
-    return iter(rest), skipped

@@ -26,6 +26,7 @@ from .._comm.tensors import (
     unshard,
 )
 from .._core import STATE_CHECK_INTERVAL, Checkpointer, StateSource, TensorRole
+from .._data.shares import Shares
 from .._optim.hyperparameters import reporting_replaced
 from .._optim.moments import known_moments, known_momentum
 from .._optim.optimizer_set import OptimizerSet
@@ -33,8 +34,6 @@ from .._optim.schedulers import SchedulerSync
 from .._runtime import rng
 from .._runtime.errors import ConfigError, printable
 from . import extra_state
-from .balanced_epochs import BalancedEpochs
-from .dealing import Shares
 from .epochs import Epochs
 from .optimizer_form import load_foreign
 from .optimizer_state import OptimizerStates, keep_only_groups, state_checksums
@@ -100,7 +99,7 @@ class TrainingState:
         user_values: The keyword arguments of the last ``save()``, or those that were loaded.
         reports_changes: Whether to warn if loaded hyperparameters replace those of the script.
         epochs: The position of the epoch loop.
-        shares: The peers' numbers of micro-batches, or None unless ``balance`` has several peers.
+        shares: The peers' numbers of micro-batches.
         last_step_was_dry_run: Whether the only step of this process so far was a dry run.
         is_outline: Whether this process has only a member's small state, for a dry run on its own weights.
         loop_total: Returns the total of the ``steps()`` loop that is running, or 0.
@@ -148,9 +147,8 @@ class TrainingState:
         self._guarded: dict[Optimizer | None, list[int]] = {}
         self._measurement: Callable[[], list[tuple[str, float, bool]]] | None = None  # in flight on a GPU
         self._elastic = comm.run.elastic
-        self.shares = Shares(comm) if comm.peer.worker.balanced() and comm.group.size > 1 else None
-        place = comm.rank, comm.regular_size, self._elastic, self._objects.values(), comm.all_gather
-        self.epochs = BalancedEpochs(self.shares, *place) if self.shares else Epochs(*place)
+        self.shares = Shares(comm)
+        self.epochs = Epochs(self.shares, self._elastic, self._objects.values(), comm.all_gather)
         self._schedulers = SchedulerSync(self._elastic, comm.run.asynchronous)
         self.epochs.skip_schedules = lambda epoch: self._schedulers.skip_epoch(self._objects, epoch)
         optimizers.on_attach = self._load_pending

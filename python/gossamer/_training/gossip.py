@@ -370,7 +370,8 @@ class Gossip:
         """Number of micro-batches that this process takes in the current step, which is at least 1.
 
         It is ``gradient_accumulation_steps``, unless the setting ``balance`` gives faster peers more and
-        slower ones fewer. Divide each loss by ``gradient_accumulation_steps`` in both cases. For example::
+        slower ones fewer, or a ``DealtSampler`` has fewer left in its epoch. Always divide each loss by
+        ``gradient_accumulation_steps``. For example::
 
             for _ in range(gossip.micro_batches):
                 (loss_of(next(batches)) / 8).backward()
@@ -463,8 +464,8 @@ class Gossip:
         processes or the batch size has changed.
 
         With the setting ``balance``, each peer gets lists of its own length. The peers divide the order of a
-        ``DistributedSampler`` by their shares, so that an epoch uses each sample once. Each reads any other
-        loader at its own pace.
+        ``DistributedSampler`` or a ``DealtSampler`` by their shares, so that an epoch uses each sample once,
+        in as many steps as under DDP. Each reads any other loader at its own pace.
 
         If the loader shuffles, the peers of an asynchronous algorithm share the work: an epoch ends when
         they have used as many batches as all of their loaders have. A slow peer leaves some of its samples

@@ -104,7 +104,19 @@ class TrainingStep:
     def micro_batches(self) -> int:
         """Implements ``Gossip.micro_batches``."""
         self._asked_for_count_in = self.taken
-        return self.state.batches or self._comm.peer.worker.micro_batches()
+        return self.state.batches or self._planned_batches()
+
+    @property
+    def nominal_batches(self) -> int:
+        """The ``gradient_accumulation_steps`` of ``join()``."""
+        return self._joined_with
+
+    def _planned_batches(self) -> int:
+        """A dealt dataset deviates from this peer's share so that its epochs keep their number of steps."""
+        count_dealt_batches = self._saved_state.shares.count_dealt_batches
+        if count_dealt_batches is not None:
+            return count_dealt_batches()
+        return self._comm.peer.worker.micro_batches()
 
     def set_batches_per_step(self, count: int) -> None:
         """With ``balance``, makes ``count`` the nominal one. Raises ConfigError if ``join()`` had another."""
@@ -129,7 +141,7 @@ class TrainingStep:
         """A loop that ignores its count would get the weight and the time of another batch."""
         if not self._balanced or self.state.batches:
             return
-        passes, count = self.state.passes, self._comm.peer.worker.micro_batches()
+        passes, count = self.state.passes, self._planned_batches()
         if self._asked_for_count_in is not None and passes == count:
             return
         # The script may have combined the micro-batches into one pass, or may assign its gradients.
@@ -159,7 +171,7 @@ class TrainingStep:
         if not is_nested:
             self._notice_discarded_gradients(first)
         if self._balanced:
-            self.state.accumulation_steps = self._comm.peer.worker.micro_batches()
+            self.state.accumulation_steps = self._planned_batches()
         if not (self.sync.needs_all_gradients or self._checks.per_gradient):
             return False
         self.sync.begin_backward(is_last)

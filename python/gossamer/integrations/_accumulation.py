@@ -1,17 +1,20 @@
-"""Lets Accelerate's ``accumulate()`` work in ``Gossip.epochs()``, and with ``balance``."""
+"""Lets Accelerate's ``accumulate()`` work in ``Gossip.epochs()``, and with a dealt dataset."""
 
 import dataclasses
 import functools
+import itertools
 from collections.abc import Callable, Iterator
 from typing import Any
 
 from accelerate import Accelerator
 from accelerate.data_loader import DataLoaderShard
 
+from .._data.dealt import DealtLoader
+from .._data.loaders import exact_length
 from .._runtime.errors import ConfigError
-from .._state.epochs import EpochBatches, exact_length
+from .._state.epochs import EpochBatches
 from ._common import FrameworkGossip
-from ._dealing import DealtBatches, can_deal, prepare_own_pace, reject_dispatcher
+from ._dealing import prepare_own_pace, reject_dispatcher
 
 _Epochs = Iterator[tuple[int, EpochBatches]]
 _USE_EPOCHS = (
@@ -33,33 +36,57 @@ class _Window:
         return self.is_last and max(self.begun, 1) >= self.size
 
 
-class _SharedLoader(DataLoaderShard):
-    """The class of a prepared loader whose batches ``balance`` deals out, if the script trains on them.
+class PreparedLoader(DataLoaderShard):
+    """What ``prepare()`` returns. It is Accelerate's loader until the run deals its dataset out.
 
-    Any other pass, such as one for evaluation, is divided evenly.
+    A standalone member then always gets its own batches. With ``balance`` in a common job, a pass is dealt
+    only if the script trains on it. Any other pass, such as one for evaluation, is divided evenly.
 
     Attributes:
-        gossip: The run.
-        dealt: Loads those batches.
-        serve: Is ``AccumulationWindows.deal()``.
+        seed: The one that Accelerate would give a random sampler if it knew of several processes.
+        windows: Those of the accelerator.
+        dealt: Loads the dealt batches.
         is_declared: Whether the script has declared that every pass is for training.
         has_trained: Whether the script has trained in the current pass.
         has_served_one: Whether the even division has served only its first batch so far.
     """
 
-    gossip: FrameworkGossip
     iteration: int
-    dealt: DealtBatches
-    serve: Callable[["_SharedLoader", int, int], Iterator[Any]]
+    seed: int
+    windows: "AccumulationWindows | None" = None
+    dealt: DealtLoader | None = None
     is_declared = has_trained = has_served_one = False
 
+    @classmethod
+    def replacing(cls, loader: DataLoaderShard, seed: int) -> "PreparedLoader":
+        """Returns a new loader with the attributes of one that the script has not seen yet."""
+        result = object.__new__(cls)
+        result.__dict__.update(vars(loader), seed=seed)
+        return result
+
+    def __len__(self) -> int:
+        return super().__len__() if self.dealt is None else len(self.dealt)
+
     def __iter__(self) -> Iterator[Any]:
-        epoch, step, served = self.iteration, self.gossip.step, 0
-        self.has_trained = self.is_declared and self.gossip.active
+        gossip = self.windows and self.windows.gossip
+        if not (self.windows and gossip and gossip.active and self.dealt is not None):
+            return super().__iter__()
+        if gossip.standalone:
+            return self.windows.follow_steps(self.dealt)
+        return self._deal_if_training(self.windows, gossip, self.dealt)
+
+    def _deal_if_training(
+        self, windows: "AccumulationWindows", gossip: FrameworkGossip, dealt: DealtLoader
+    ) -> Iterator[Any]:
+        epoch, step, served = self.iteration, gossip.step, 0
+        self.has_trained = self.is_declared
         if not self.has_trained:
             # A process gets the same first batch in both divisions, so the script's use of it can decide.
-            self.dealt.seed_sampler(epoch)
-            for served, batch in enumerate(super().__iter__(), 1):
+            even = super().__iter__()
+            dealt.begin(epoch)
+            with dealt.dealer.order.seeding_samplers():
+                first = list(itertools.islice(even, 1))
+            for served, batch in enumerate(itertools.chain(first, even), 1):
                 self.has_served_one = served == 1
                 yield batch
                 if self.has_trained:
@@ -67,8 +94,9 @@ class _SharedLoader(DataLoaderShard):
             else:
                 return
             self.end()
-        self.dealt.begin(epoch)
-        yield from self.serve(self, step, served)
+        if self.use_stateful_dataloader:
+            raise ConfigError(f"with balance, the state of this loader is not its position; {_USE_EPOCHS}")
+        yield from windows.deal_epoch(dealt, epoch, step, served)
         self.iteration = epoch + 1
 
 
@@ -79,12 +107,12 @@ class AccumulationWindows:
     batches of a step at once, so the loader itself is ahead of the script.
 
     Attributes:
-        balanced: The handle if its run has ``balance``.
+        gossip: The handle of the latest run.
     """
 
     def __init__(self, accelerator: Accelerator) -> None:
         self._accelerator = accelerator
-        self.balanced: FrameworkGossip | None = None
+        self.gossip: FrameworkGossip | None = None
 
     def epochs(
         self,
@@ -100,17 +128,26 @@ class AccumulationWindows:
         Without ``batches_per_step``, the script receives single batches, as from the loader itself, and each
         step consists of the accelerator's ``gradient_accumulation_steps``.
         """
+        gossip = self.gossip
+        assert gossip
+        dealt = loader.dealt if isinstance(loader, PreparedLoader) else None
+        can_follow = dealt is not None and not gossip.asynchronous
+        gossip.require_for_standalone({"steps() instead of epochs()": can_follow or not gossip.standalone})
+        if dealt is not None:
+            loader = dealt
+        elif gossip.balanced:
+            prepare_own_pace(loader)
         size = batches_per_step
         if size is None:
             size = self._accelerator.gradient_accumulation_steps
             if size == 1:
                 return run(loader, total, **kwargs)
-        if isinstance(loader, _SharedLoader):
-            loader = loader.dealt
-        elif self.balanced:
-            prepare_own_pace(loader)
         epochs = run(loader, total, batches_per_step=size, **kwargs)
         return self._adapt(epochs, loader, size, yields_lists=batches_per_step is not None)
+
+    @property
+    def _is_balanced(self) -> bool:
+        return bool(self.gossip and self.gossip.balanced)
 
     def begin_batch(self) -> None:
         """Call before Accelerate decides whether a batch ends the step."""
@@ -123,7 +160,7 @@ class AccumulationWindows:
             remaining = steps.remaining
             if remaining and not yields_lists:
                 missing_in_last_step = -len(loader) % size
-                remaining = None if self.balanced else remaining * size - missing_in_last_step
+                remaining = None if self._is_balanced else remaining * size - missing_in_last_step
             yield (
                 epoch,
                 EpochBatches(functools.partial(self._serve, steps, loader, size, yields_lists), remaining),
@@ -132,7 +169,9 @@ class AccumulationWindows:
     def _serve(self, steps: EpochBatches, loader: Any, size: int, yields_lists: bool) -> Iterator[Any]:
         for batches in steps:
             is_last = len(batches) < size or getattr(loader, "end_of_dataloader", False)
-            window = _Window(len(batches), is_last and not self.balanced, getattr(loader, "remainder", -1))
+            window = _Window(
+                len(batches), is_last and not self._is_balanced, getattr(loader, "remainder", -1)
+            )
             self._accelerator.step = 0  # the script may have left the previous window early
             yield from self._show(window, [batches] if yields_lists else batches)
 
@@ -144,39 +183,32 @@ class AccumulationWindows:
         finally:
             state._remove_dataloader(window)
 
+    def follow_steps(self, dealt: DealtLoader) -> Iterator[Any]:
+        """Yields a standalone member's batches from the job's current step to the end of its epoch."""
+        for position in dealt.dealer.steps_of_pass(reads_ahead=False):
+            batches = list(dealt.load(position))
+            window = _Window(len(batches), dealt.dealer.divide(position).is_last, remainder=-1)
+            yield from self._show(window, batches)
+
     # With balance
 
-    def adopt(self, loader: Any, is_declared: bool) -> None:
-        """Collective: takes a prepared loader, and whether the script has declared it as training data."""
-        gossip = self.balanced
-        if not (gossip and gossip.shares and can_deal(loader, gossip.world_size)):
-            return
-        if not (isinstance(loader, _SharedLoader) and loader.gossip is gossip):
-            generator = loader.synchronized_generator
-            seed = gossip.broadcast(generator.initial_seed() % 2**62) if generator else 0
-            vars(object)["__class__"].__set__(loader, _SharedLoader)  # Accelerate hides that attribute
-            loader.gossip, loader.serve = gossip, self.deal
-            loader.dealt = DealtBatches(loader, gossip.shares, seed)
-        loader.is_declared = is_declared
-        gossip.shares.has_common_data |= is_declared
-
-    def deal(self, loader: _SharedLoader, first_step: int, served: int) -> Iterator[Any]:
+    def deal_epoch(self, dealt: DealtLoader, epoch: int, first_step: int, served: int) -> Iterator[Any]:
         """Yields this process's batches of an epoch, except for the first ``served`` ones."""
-        if loader.use_stateful_dataloader:
-            raise ConfigError(f"with balance, the state of this loader is not its position; {_USE_EPOCHS}")
-        dealt = loader.dealt
-        used, step = 0, first_step
-        while dealt.deal.remaining(used):
-            batches = list(dealt.load(used, step))
-            used = dealt.advance(used, step)
+        gossip, dealer = self.gossip, dealt.dealer
+        assert gossip
+        dealer.nominal = self._accelerator.gradient_accumulation_steps  # the script may have changed it
+        dealer.require_batches()
+        position = dealer.position_at(epoch, first_step)
+        while position.epoch == epoch:
+            batches = list(dealt.load(position))
             if not served:
                 self._accelerator.step = 0
-            window = _Window(len(batches), not dealt.deal.remaining(used), remainder=-1, begun=served)
+            window = _Window(len(batches), dealer.divide(position).is_last, remainder=-1, begun=served)
             if served < window.size:
-                loader.gossip.declare_micro_batches(window.size)
+                gossip.declare_micro_batches(window.size)
                 yield from self._show(window, batches[served:])
-            step, served = step + 1, 0
-            if loader.gossip.step != step:
+            position, served = dealer.following(position), 0
+            if gossip.step != position.step:
                 raise ConfigError(
                     f"with balance, this step has {window.size} batches on this peer, but the loop has not "
                     "called optimizer.step() once for them; process each batch in accelerator.accumulate(), "
@@ -185,25 +217,27 @@ class AccumulationWindows:
 
     def declare_count(self) -> int:
         """For ``accumulate()``, which follows the result: this process's batches in the current step."""
-        gossip = self.balanced
+        gossip = self.gossip
         assert gossip
         self.note_training()
         count = gossip.micro_batches
         active = self._accelerator.gradient_state.active_dataloader
-        if isinstance(active, _SharedLoader):  # its first step may also be its last
-            count = len(active.dealt.positions(0, gossip.step))
+        if isinstance(active, PreparedLoader) and active.dealt is not None:  # this is its first step
+            dealer = active.dealt.dealer
+            dealer.nominal = self._accelerator.gradient_accumulation_steps
+            count = len(dealer.places(dealer.position_at(active.iteration, gossip.step)))
         gossip.declare_micro_batches(count)
         return count
 
     def note_training(self) -> None:
         """Call when the script trains on a batch. Raises ConfigError if its loader does not suit that."""
-        gossip = self.balanced
-        assert gossip and gossip.shares
+        gossip = self.gossip
+        assert gossip
         nominal = self._accelerator.gradient_accumulation_steps  # the script may have changed it
         if nominal > 1:
             gossip.set_batches_per_step(nominal)
         active = self._accelerator.gradient_state.active_dataloader
-        if isinstance(active, _SharedLoader):
+        if isinstance(active, PreparedLoader) and active.dealt is not None:
             if not active.has_served_one:
                 raise ConfigError(
                     "with balance, a loop that reads ahead must declare its training data; pass the loader "
@@ -218,3 +252,4 @@ class AccumulationWindows:
                     "with balance, the peers would reach the end of this loader at different steps, as with "
                     f"split_batches or skip_first_batches(); {_USE_EPOCHS}"
                 )
+            gossip.shares.warn_about_own_pace("train on a dataset with a length")

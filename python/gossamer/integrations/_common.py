@@ -1,6 +1,7 @@
 """Behaviour that all framework integrations share."""
 
 import contextlib
+import copy
 import functools
 import itertools
 import math
@@ -15,28 +16,31 @@ from typing import Any
 
 from torch import Tensor, nn
 from torch.optim.lr_scheduler import ReduceLROnPlateau
-from torch.utils.data import DistributedSampler
 
 from .._comm.deferred_sums import DeferredSums
 from .._comm.hosts import shares_rank_with_siblings
 from .._comm.node import ddp_wrappers
 from .._comm.tensors import is_sharded, local
 from .._core import StateSource
+from .._data import loaders, own_pace
+from .._data.dealt import Dealer, DealtLoader
+from .._data.orders import BatchOrder, Order, SampleOrder, are_distributed, is_plain_loader, seed_of
 from .._optim.hyperparameters import reporting_replaced
 from .._runtime import rng
 from .._runtime.classes import is_instance
 from .._runtime.errors import ConfigError, PeerLostError
 from .._runtime.peer import JobValue, job_facts, reject_in_simulation
-from .._state.data_shape import data_shape
-from .._state.epochs import samplers_of, shares_dataset
 from .._state.rank_state import RankFile
 from .._training.ddp import DdpGossip
 from .._training.gossip import Gossip
-from ._data import Shard, reseed
 
 # Names the per-peer state in a framework's checkpoint.
 PEER_STATE = "gossamer_peer_state"
 _SHARDING = "sharding"  # a file in that directory, if the model is sharded
+_COMMON_DATASET = (
+    "give all peers the same dataset with a length and a plain sampler, without shard_data=False, "
+    "dispatch_batches or split_batches"
+)
 
 
 class FrameworkGossip(DdpGossip):
@@ -57,13 +61,14 @@ class FrameworkGossip(DdpGossip):
         balance_obstacle: Why the framework cannot give its peers different numbers of them, if that is so.
 
     Attributes:
-        shares: The peers' numbers of micro-batches, or None if ``balance`` does not divide them.
+        balanced: Whether ``balance`` divides the steps among several peers.
+        shares: The peers' numbers of micro-batches.
         elastic: Whether members may join and leave.
         standalone: Whether each member is a separate framework job, whose checkpoints Gossamer manages. That
             is so in an elastic run, and if no launcher spans the machines.
         has_begun_loop: Whether ``steps()`` or ``epochs()`` has been called.
         wrap_epochs: Lets an integration adapt ``epochs()``. It takes that method and its arguments.
-        shard_data: Whether such a member must skip the batches of the others.
+        shard_data: Whether the members have the same data, which must be divided among them.
         asynchronous: Whether the algorithm lets each peer train at its own pace.
     """
 
@@ -107,6 +112,7 @@ class FrameworkGossip(DdpGossip):
         self.on_loop: Callable[[], None] = lambda: None
         self.wrap_epochs: Callable[..., Any] = lambda epochs, *args, **kwargs: epochs(*args, **kwargs)
         self._loader_indices = itertools.count()
+        self._seed_indices = itertools.count()
         self._collectives_remedy = collectives_remedy
         self._script_uses_estimates = False
         super().__init__(model, arguments)
@@ -116,6 +122,7 @@ class FrameworkGossip(DdpGossip):
                 "accelerator.gossip.steps() or epochs(), and add the setting checkpoint_dir"
             )
         self.shares = self._state.shares
+        self.balanced = self.shares.balanced
         with self._comm.guard(recoverable=False):
             if balance_obstacle and self._peer.worker.balanced():
                 raise ConfigError(
@@ -168,7 +175,7 @@ class FrameworkGossip(DdpGossip):
             raise ConfigError("this run saves its own checkpoints; add the setting checkpoint_dir")
         if self.step and not self.rejoined:  # the script did not ask to resume, so its setup assumes step 0
             self._state.guard_progress()
-        rng.branch(self.data_seed())
+        rng.branch(self._data_seed())
         self._initial_ranks = [] if self.rejoined else self.all_gather(self.rank)
 
     def declare_job(self, **facts: JobValue) -> None:
@@ -188,8 +195,8 @@ class FrameworkGossip(DdpGossip):
             loader: The training data, as the framework has prepared it.
             batches_per_step: The nominal number of micro-batches.
         """
-        samples, batch_size = data_shape(loader)
-        is_shared = self.shard_data if self.standalone else shares_dataset(loader, self.world_size)
+        samples, batch_size = loaders.data_shape(loader)
+        is_shared = self.shard_data if self.standalone else loaders.shares_dataset(loader, self.world_size)
         with self._comm.guard(recoverable=False):
             self._peer.progress.declare_data(samples if is_shared else None, batch_size, batches_per_step)
 
@@ -348,8 +355,7 @@ class FrameworkGossip(DdpGossip):
                 has_written = True
 
     def epochs(self, *args: Any, **kwargs: Any) -> Any:
-        """Like ``Gossip.epochs()``, but not for a standalone member."""
-        self.require_for_standalone({"steps() instead of epochs()": not self.standalone})
+        """Like ``Gossip.epochs()``."""
         self._begin_loop()
         return self.wrap_epochs(super().epochs, *args, **kwargs)
 
@@ -360,7 +366,7 @@ class FrameworkGossip(DdpGossip):
             for rank in range(self.world_size)
         ]
 
-    def data_seed(self) -> int:
+    def _data_seed(self) -> int:
         """Returns a seed offset that gives each standalone member a new data order whenever it starts."""
         return zlib.crc32(f"{self.node_rank} {self.step}".encode())
 
@@ -372,53 +378,125 @@ class FrameworkGossip(DdpGossip):
         """With ``balance``: the integration gives this process ``count`` micro-batches in this step."""
         self._step.declare_batches(count, count)
 
-    @property
-    def steps_of_process(self) -> int:
-        """The steps that this process has ended, including that of a dry run."""
-        return self._step.taken
-
     def batches_before(self, batches_per_step: int) -> int:
         """Returns this process's micro-batches in all earlier steps, given the nominal count."""
-        return self.shares.own_before(self.step) if self.shares else self.step * batches_per_step
+        return self.shares.own_before(self.step) if self.balanced else self.step * batches_per_step
 
-    def divide_data(self, loader: Any, used_batches: Callable[[], int]) -> Callable[[], Shard] | None:
-        """Gives this standalone member its own part of a data loader. Call it once per loader.
+    @staticmethod
+    def samplers_of(loader: Any) -> list[Any]:
+        """Returns a DataLoader's nested samplers, from the outermost to the one that determines the order."""
+        return loaders.samplers_of(loader)
+
+    def deal(
+        self, loader: Any, samplers: Sequence[Any], nominal: int, seed: int, distributed: type | None = None
+    ) -> DealtLoader | None:
+        """Collective: deals a dataset out to all processes, in the order that they would have under DDP.
+
+        The job keeps the seed that rank 0 has at its first start, whatever a restarted process has.
+
+        Args:
+            loader: The training data, which is not modified.
+            samplers: Its ``samplers_of()``, without one that the framework has put around them.
+            nominal: The framework's batches per step.
+            seed: For a random sampler that has none of its own.
+            distributed: A subclass of DistributedSampler that divides its samples in the same way.
+
+        Returns:
+            None if each process has to read the loader at its own pace.
+        """
+        if not (self.shard_data and samplers and is_plain_loader(loader) and loaders.exact_length(loader)):
+            return None
+        order: Order
+        replicas = max(getattr(sampler, "num_replicas", 1) for sampler in samplers)
+        if loader.batch_sampler is not None and are_distributed(samplers, distributed):
+            if not self.standalone and replicas != self.world_size:
+                return None
+            batches = copy.copy(samplers[0])
+            batches.sampler = copy.copy(samplers[1])
+            if not self._is_in_own_loop:
+                batches.sampler.seed = self.shares.seeds[self._agree_on_seed(samplers[1].seed)]
+            order = SampleOrder(batches)
+        elif replicas > 1:
+            return None
+        else:
+            own = seed_of(samplers[-1])
+            index = self._agree_on_seed(seed if own is None else own)
+            order = BatchOrder(loader, samplers, self.shares.seeds, index)
+        dealer = Dealer(order, self.shares, nominal)
+        if self.standalone:
+            dealer.require_batches()
+            self._warn_about_absent_members()
+        return DealtLoader(loader, dealer)
+
+    @property
+    def _is_in_own_loop(self) -> bool:
+        """Whether the members may be at different places of their scripts, as after a return."""
+        return self.standalone and self._loop.has_started
+
+    def _agree_on_seed(self, own: int) -> int:
+        """Collective: makes sure that the job has a seed for the next loader, and returns its index."""
+        if self._is_in_own_loop:  # nobody can be asked, so the loader gets the job's first seed
+            self.shares.seeds[:] = self.shares.seeds or [0]
+            return 0
+        seeds, index = self.shares.seeds, next(self._seed_indices)
+        if self.standalone and index < len(seeds):  # it has loaded the job's state
+            own = seeds[index]
+        seed = own if self.rejoined else self.all_gather(own)[0]
+        seeds[index : index + 1] = [seed % 2**63]
+        return index
+
+    def read_as_member(self, loader: Any, used_batches: Callable[[], int]) -> Any:
+        """Returns this standalone member's part of a loader that cannot be dealt. Call it once per loader.
 
         Args:
             loader: Any iterable of batches. If it samples at random, it is reseeded.
             used_batches: Returns how many of its batches this member has consumed; see ``batches_before()``.
-
-        Returns:
-            For a loader that must be sharded, a function that returns the batches from the current step on.
         """
-        samplers = samplers_of(loader)
-        sampler = samplers[-1] if samplers else None
-        if reseed(sampler, self.data_seed(), next(self._loader_indices)):
-            self.warn_about_reshuffling()
-            return None
+        self.shares.warn_about_own_pace(_COMMON_DATASET)
+        samplers = loaders.samplers_of(loader)
+        if samplers and own_pace.reseed(samplers[-1], self._data_seed(), next(self._loader_indices)):
+            self._warn_about_reshuffling()
+            return loader
         if not self.shard_data:
-            return None
+            return loader
         index, count = self.node_rank, self.num_nodes
-        if isinstance(sampler, DistributedSampler) and sampler.num_replicas > self.world_size // count:
+        if any(getattr(sampler, "num_replicas", 1) > self.world_size // count for sampler in samplers):
             index, count = 0, 1  # the script has sharded it, so only the position is missing
-        elif len(self._initial_ranks) < self.world_size and self._initial_ranks[:1] == [self.rank]:
+        else:
+            self._warn_about_absent_members()
+        return own_pace.MemberPasses(loader, lambda: used_batches() * count + index, count)
+
+    def read_at_own_pace(self, loader: Any, position: int) -> Iterator[Any]:
+        """With ``balance``: yields a loader's batches from this one on, and begins it again when it ends."""
+        self.shares.warn_about_own_pace(_COMMON_DATASET)
+        return (batch for _, batch in own_pace.cycle_from(loader, position, stride=1))
+
+    def _warn_about_absent_members(self) -> None:
+        present, processes = len(self._initial_ranks), self.shares.processes
+        if present < processes and self._initial_ranks[:1] == [self.rank] and not self.shares.follow_members:
+            node_size = self.world_size // self.num_nodes
             warnings.warn(
-                f"the data is sharded for {count} members, but the run started with "
-                f"{len(self._initial_ranks) * count // self.world_size}\n"
+                f"the data is sharded for {processes // node_size} members, but the run started with "
+                f"{present // node_size}\n"
                 "each pass skips the batches of the absent ones\n"
-                "shuffle the data, or lower membership.max_peers",
+                "use `balance: auto`, or lower membership.max_peers",
                 stacklevel=2,
             )
-        return lambda: Shard(used_batches() * count + index, count)
 
-    def warn_about_reshuffling(self) -> None:
-        """Call for a standalone member whose sampler gets a new seed whenever it starts."""
-        if self.step and (self.rejoined or self._initial_ranks[:1] == [self.rank]):
+    def _warn_about_reshuffling(self) -> None:
+        if not (self.rejoined or self._initial_ranks[:1] == [self.rank]):
+            return
+        if self.shard_data and self.num_nodes > 1:
+            warnings.warn(
+                "each member shuffles the whole dataset by itself, so an epoch repeats some samples and "
+                f"misses others\nto use each sample once per epoch, {_COMMON_DATASET}",
+                stacklevel=2,
+            )
+        elif self.step:
             warnings.warn(
                 "each member shuffles its data anew when it starts\n"
                 f"continuing at step {self.step} repeats some samples of the epoch and misses others\n"
-                "to keep the position, shuffle the data set once and read it in order\n"
-                "use shuffle=False or Trainer's train_sampling_strategy='sequential'",
+                f"to keep the position, {_COMMON_DATASET}",
                 stacklevel=2,
             )
 

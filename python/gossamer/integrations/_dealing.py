@@ -1,69 +1,60 @@
-"""Adapts Accelerate's data loaders, which Trainer uses too, to ``balance``."""
+"""Adapts Accelerate's data loaders, which Trainer uses too, to standalone members and to ``balance``."""
 
-from collections.abc import Iterator
+from collections.abc import Callable
 from typing import Any
 
-import torch
-from accelerate.data_loader import BatchSamplerShard, DataLoaderDispatcher, DataLoaderShard
+from accelerate import Accelerator
+from accelerate.data_loader import BatchSamplerShard, DataLoaderAdapter, DataLoaderDispatcher
 from accelerate.utils import send_to_device, synchronize_rng_states
+from torch.utils.data import DistributedSampler
 
+from .._data.dealt import DealtLoader
 from .._runtime.errors import ConfigError
-from .._state.dealing import Deal, DealtLoader, Shares
-from .._state.epochs import samplers_of
+from ._common import FrameworkGossip
 
 
-class DealtBatches(DealtLoader):
-    """Deals out whole batches, as Accelerate does, so that any batch sampler keeps its meaning.
-
-    Args:
-        loader: One for which ``can_deal()`` holds.
-        shares: Those of the run.
-        seed: For a sampler that draws from a generator. It must be the same in all processes.
-    """
-
-    def __init__(self, loader: Any, shares: Shares, seed: int) -> None:
-        shard, *self._samplers = samplers_of(loader)
-        items = min(len(shard.batch_sampler), len(shard) * shard.num_processes)  # without its padding
-        super().__init__(loader, Deal(items, 1, False, shares.ranks_by_peer), shares)
-        self.seed = seed
-
-    def describe_order(self) -> list[Any]:
-        source = self._source
-        own_seed = getattr(self._samplers[-1], "initial_seed", None)
-        return [len(source.dataset), source.batch_sampler.batch_size, own_seed]
-
-    def seed_sampler(self, epoch: int) -> None:
-        """Makes the next order a function of the epoch. Accelerate would broadcast a generator's state."""
-        sampler = self._samplers[-1]
-        if isinstance(getattr(sampler, "generator", None), torch.Generator):
-            sampler.generator = torch.Generator(sampler.generator.device).manual_seed(self.seed + epoch)
-
-    def _draw_order(self, epoch: int) -> list[Any]:
-        self.seed_sampler(epoch)
-        return list(self._samplers[0])
-
-    def _indices(self, places: list[int]) -> list[Any]:
-        return super()._indices(places)[0]
-
-    def load(self, used: int, step: int) -> Iterator[Any]:
-        return on_device(super().load(used, step), self._source)
+def deal(
+    gossip: FrameworkGossip, accelerator: Accelerator, loader: Any, nominal: int, seed: int
+) -> DealtLoader | None:
+    """Collective: like ``FrameworkGossip.deal()``, for a loader that Accelerate may have prepared."""
+    base = getattr(loader, "base_dataloader", loader)
+    samplers = gossip.samplers_of(base)
+    if not samplers or isinstance(loader, DataLoaderDispatcher):
+        return None
+    if isinstance(samplers[0], BatchSamplerShard):
+        if samplers[0].split_batches or samplers[0].num_processes != accelerator.state.num_processes:
+            return None
+        samplers = samplers[1:]
+    elif not (gossip.standalone or isinstance(samplers[-1], DistributedSampler)):
+        return None  # nothing says that the processes have the same data
+    dealt = gossip.deal(base, samplers, nominal, seed)
+    if dealt is not None and isinstance(loader, DataLoaderAdapter) and loader.device is not None:
+        dealt.to_device = lambda batch: send_to_device(
+            batch, loader.device, non_blocking=loader._non_blocking
+        )
+    return dealt
 
 
-def on_device(batches: Iterator[Any], loader: Any) -> Iterator[Any]:
-    """Moves batches to where a prepared loader would."""
-    for batch in batches:
-        if loader.device is None:
-            yield batch
-        else:
-            yield send_to_device(batch, loader.device, non_blocking=loader._non_blocking)
+def read_as_member(
+    gossip: FrameworkGossip, accelerator: Accelerator, loader: Any, used_batches: Callable[[], int]
+) -> Any:
+    """Like ``FrameworkGossip.read_as_member()``. A prepared loader stays the same object."""
+    if not isinstance(loader, DataLoaderAdapter):
+        return gossip.read_as_member(loader, used_batches)
+    # A dispatcher fetches the batches of all processes from one loader.
+    dispatches = isinstance(loader, DataLoaderDispatcher) and not loader.split_batches
+    fetches = accelerator.state.num_processes if dispatches else 1
+    loader.base_dataloader = gossip.read_as_member(loader.base_dataloader, lambda: fetches * used_batches())
+    return loader
 
 
-def can_deal(loader: Any, world_size: int) -> bool:
-    """Returns whether Accelerate gives the batches of a loader to all processes of the run in turn."""
-    shard = loader.batch_sampler if isinstance(loader, DataLoaderShard) else None
-    return (
-        isinstance(shard, BatchSamplerShard) and shard.num_processes == world_size and not shard.split_batches
-    )
+def warn_about_split_batches(gossip: FrameworkGossip, accelerator: Accelerator) -> None:
+    """Call for a standalone member."""
+    if accelerator.split_batches and gossip.num_nodes > 1:
+        gossip.warn(
+            "split_batches divides a batch only within each member, so a step has more samples than under "
+            "DDP; turn it off, and divide the batch size by the number of processes"
+        )
 
 
 def prepare_own_pace(loader: Any) -> None:

@@ -16,9 +16,10 @@ from torch.optim.lr_scheduler import LRScheduler
 from transformers import Trainer
 from transformers.trainer_utils import has_length
 
+from .._data.loaders import shares_dataset
+from .._data.own_pace import reshuffles
+from .._data.shared_pass import SamplerTap, SharedPass
 from .._runtime.errors import ConfigError
-from .._state.epochs import reshuffles, shares_dataset
-from .._state.shared_pass import SamplerTap, SharedPass
 from ._common import FrameworkGossip
 
 

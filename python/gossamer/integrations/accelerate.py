@@ -1,6 +1,7 @@
 """Decentralized training with Hugging Face Accelerate."""
 
 import contextlib
+import functools
 import os
 import shutil
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -8,15 +9,17 @@ from pathlib import Path
 from typing import Any
 
 import accelerate
+import torch
 from accelerate import Accelerator
-from accelerate.data_loader import DataLoaderDispatcher
+from accelerate.data_loader import DataLoaderShard
+from accelerate.scheduler import AcceleratedScheduler
 from accelerate.utils import DDPCommunicationHookType, synchronize_rng_states
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
 from .._runtime.errors import ConfigError, PeerLostError
 from .._runtime.versions import check_version
-from ._accumulation import AccumulationWindows
+from ._accumulation import AccumulationWindows, PreparedLoader
 from ._common import (
     PEER_STATE,
     FrameworkGossip,
@@ -26,10 +29,8 @@ from ._common import (
     reporting_replaced_settings,
     training_passes,
 )
-from ._data import shard_in_place
-from ._dealing import collective_in_micro_batch
+from ._dealing import collective_in_micro_batch, deal, read_as_member, warn_about_split_batches
 from ._launcher import export_torchrun_variables, sharding_remedy
-from ._member_batches import deal_to_members
 
 __all__ = ["GossipAccelerator"]
 
@@ -42,7 +43,8 @@ class GossipAccelerator(Accelerator):
     """An ``Accelerator`` that trains the prepared models with Gossamer instead of DDP.
 
     Evaluate and export inside ``averaged_model()``, and call ``end_training()`` at the end. An elastic run
-    iterates over ``gossip.steps()``, and passes its training data to ``prepare_training_data()``.
+    iterates over ``gossip.steps()`` or ``gossip.epochs()``, and passes its training data to
+    ``prepare_training_data()``.
 
     Args:
         *args: Arguments of ``Accelerator``.
@@ -67,9 +69,11 @@ class GossipAccelerator(Accelerator):
         self._has_trained = False
         self._saved_to: set[Path] = set()
         self._training_loaders: list[Any] = []
-        self._divided_loaders = 0  # how many of those have been divided between the members
-        self._dealt_loaders = 0  # and of those, how many by their shares
+        self._divided_loaders: list[Any] = []  # those that the current run has divided among its peers
+        self._loader_seeds: torch.Generator | None = None
+        self._has_told_num_processes = False
         super().__init__(*args, **kwargs)
+        self._has_told_num_processes = False  # only the script's use of the number matters
         self._gossip_settings = settings_for(self, gossip)
         self._windows = AccumulationWindows(self)
 
@@ -101,6 +105,43 @@ class GossipAccelerator(Accelerator):
         self._prepare_loaders()
         return prepared
 
+    def prepare_data_loader(self, *args: Any, **kwargs: Any) -> Any:
+        """Like ``Accelerator.prepare_data_loader()``."""
+        told, count = self._has_told_num_processes, len(self._dataloaders)
+        seeds = self._seed_generator()
+        prepared = super().prepare_data_loader(*args, **kwargs)
+        self._has_told_num_processes = told
+        is_new = len(self._dataloaders) > count and not getattr(prepared, "_is_accelerate_prepared", False)
+        if is_new and type(prepared) is DataLoaderShard:
+            seed = int(torch.empty((), dtype=torch.int64, device="cpu").random_(generator=seeds))
+            prepared = self._dataloaders[-1] = PreparedLoader.replacing(prepared, seed)
+        return prepared
+
+    def _seed_generator(self) -> torch.Generator:
+        """Returns a copy of the global generator, from which Accelerate seeds its samplers under DDP.
+
+        It is made before joining, which gives each standalone member other random numbers.
+        """
+        if self._loader_seeds is None:
+            self._loader_seeds = torch.Generator().set_state(torch.get_rng_state())
+        return self._loader_seeds
+
+    def prepare_scheduler(self, scheduler: Any) -> Any:
+        """Like ``Accelerator.prepare_scheduler()``. It advances once for each process of the whole job."""
+        count = len(self._schedulers)
+        prepared = super().prepare_scheduler(scheduler)
+        if len(self._schedulers) > count and prepared is not scheduler:
+            prepared = self._schedulers[-1] = _JobScheduler(prepared, self._has_told_num_processes)
+            if not self._preparing:
+                self._prepare_loaders()
+        return prepared
+
+    @property
+    def num_processes(self) -> int:
+        """The processes of Accelerate's job. In an elastic run or across sites, only this member's."""
+        self._has_told_num_processes |= not self._preparing
+        return super().num_processes
+
     def prepare_model(
         self, model: nn.Module, device_placement: bool | None = None, evaluation_mode: bool = False
     ) -> nn.Module:
@@ -122,10 +163,12 @@ class GossipAccelerator(Accelerator):
             if self.gossip.step == 0:
                 settings = {**settings, "force": True}
             self.gossip.finish()
+        self._seed_generator()
+        self._divided_loaders = []
         self.gossip = FrameworkGossip(
             models[0] if len(models) == 1 else nn.ModuleList(models),
             settings,
-            self.num_processes,
+            self.state.num_processes,
             sharding_remedy("cpu=True to GossipAccelerator"),
             "gather and log less often, and set dispatch_batches=False for iterable datasets",
             has_loop=True,
@@ -136,8 +179,8 @@ class GossipAccelerator(Accelerator):
             "iterate with accelerator.gossip.steps() or epochs(), and add the setting checkpoint_dir",
         )
         self.gossip.on_loop = self._register_for_loop
-        self.gossip.wrap_epochs = self._windows.epochs
-        self._windows.balanced = self.gossip if self.gossip.shares else None
+        self.gossip.wrap_epochs = self._epochs
+        self._windows.gossip = self.gossip
         self._joined_models = len(models)
         self._has_trained = False
 
@@ -149,26 +192,47 @@ class GossipAccelerator(Accelerator):
             gossip.declare_data(self._training_loaders[0], self.gradient_accumulation_steps)
         if gossip.standalone:
             self._prepare_standalone(gossip)
-            return
-        for loader in self._dataloaders:
-            self._windows.adopt(loader, loader in self._training_loaders)
+        elif gossip.balanced:
+            for loader in self._dataloaders:
+                if isinstance(loader, PreparedLoader):
+                    if loader not in self._divided_loaders:
+                        self._deal(gossip, loader)
+                    loader.is_declared = loader in self._training_loaders
+                    gossip.shares.has_common_data |= loader.is_declared and loader.dealt is not None
 
     def _prepare_standalone(self, gossip: FrameworkGossip) -> None:
-        # Accelerate would step a scheduler once per process, which a joining node could not catch up with.
-        repeats = self.num_processes > 1 and self.step_scheduler_with_optimizer and not self.split_batches
-        gossip.require_for_standalone(
-            {"step_scheduler_with_optimizer=False": not (repeats and self._schedulers)}
-        )
+        for scheduler in self._schedulers:
+            if isinstance(scheduler, _JobScheduler):
+                scheduler.span_members(gossip, gossip.shares.processes // self.state.num_processes)
         self._register_state(gossip)
-        for loader in self._training_loaders[self._divided_loaders :]:
-            if batches := deal_to_members(gossip, loader, self._dealt_loaders):
-                batches.take_over()
-                self._dealt_loaders += 1
+        for loader in self._training_loaders:
+            if loader in self._divided_loaders:
+                continue
+            warn_about_split_batches(gossip, self)
+            if dealt := self._deal(gossip, loader):
+                dealt.dealer.follow_steps()
             else:
-                divide_data(
-                    gossip, self, loader, lambda: gossip.batches_before(self.gradient_accumulation_steps)
-                )
-        self._divided_loaders = len(self._training_loaders)
+                used_batches = functools.partial(gossip.batches_before, self.gradient_accumulation_steps)
+                if read_as_member(gossip, self, loader, used_batches) is not loader:
+                    raise ConfigError(
+                        f"cannot shard a {type(loader).__name__} between the members; use a DataLoader, or "
+                        "give each member its own data and add the setting shard_data=False"
+                    )
+
+    def _deal(self, gossip: FrameworkGossip, loader: Any) -> Any:
+        """Collective: returns the dealt dataset that the loader serves from now on, or None."""
+        self._divided_loaders.append(loader)
+        if not isinstance(loader, PreparedLoader):
+            return None
+        loader.windows = self._windows
+        loader.dealt = deal(gossip, self, loader, self.gradient_accumulation_steps, loader.seed)
+        return loader.dealt
+
+    def _epochs(self, run: Callable[..., Any], loader: Any, *args: Any, **kwargs: Any) -> Any:
+        """Adapts ``Gossip.epochs()``, whose loader is training data."""
+        if self.gossip and self.gossip.standalone and loader in self._dataloaders:
+            self.prepare_training_data(loader)
+        return self._windows.epochs(run, loader, *args, **kwargs)
 
     def _register_state(self, gossip: FrameworkGossip) -> None:
         gossip.attach(*self._optimizers)
@@ -236,7 +300,7 @@ class GossipAccelerator(Accelerator):
 
     @property
     def _is_balanced(self) -> bool:
-        return bool(self.gossip and self.gossip.active and self.gossip.shares)
+        return bool(self.gossip and self.gossip.active and self.gossip.balanced)
 
     def _do_sync(self) -> None:
         """Decides whether the batch of ``accumulate()`` ends its step."""
@@ -292,7 +356,7 @@ class GossipAccelerator(Accelerator):
             self._has_trained = True
             gossip.attach(*self._optimizers)
             gossip.log_loss(loss)
-            if gossip.shares:
+            if gossip.balanced:
                 self._windows.note_training()
         with training_passes(gossip), one_backward_pass(gossip):
             super().backward(loss, **kwargs)
@@ -360,7 +424,7 @@ class GossipAccelerator(Accelerator):
         """Collective: finishes the run and releases the prepared objects."""
         self._finish()
         self.gossip = None
-        self._training_loaders, self._divided_loaders, self._dealt_loaders = [], 0, 0
+        self._training_loaders, self._divided_loaders = [], []
         return super().free_memory(*objects)
 
     def end_training(self) -> None:
@@ -372,6 +436,40 @@ class GossipAccelerator(Accelerator):
         if self.gossip:
             self.gossip.finish()
         self._trained_models, self._joined_models = [], 0
+
+
+class _JobScheduler(AcceleratedScheduler):
+    """Advances once per process of the job, as under DDP. Accelerate counts only this member's.
+
+    Args:
+        prepared: Accelerate's wrapper, which it replaces.
+        may_count_processes: Whether the script has read ``num_processes``, perhaps to size the schedule.
+    """
+
+    def __init__(self, prepared: AcceleratedScheduler, may_count_processes: bool) -> None:
+        super().__init__(
+            prepared.scheduler, prepared.optimizers, prepared.step_with_optimizer, prepared.split_batches
+        )
+        self._may_count_processes = may_count_processes
+        self._members = 1
+
+    def span_members(self, gossip: FrameworkGossip, members: int) -> None:
+        """Makes each step count for that many standalone members."""
+        if not self.step_with_optimizer or self.split_batches or members == self._members:
+            return
+        self._members = members
+        if self._may_count_processes:
+            gossip.warn(
+                "as under DDP, a prepared scheduler advances once for each of the job's "
+                f"{gossip.shares.processes} processes, but accelerator.num_processes counts only those of "
+                "this member\n"
+                "if the schedule is sized by that number, count it in optimizer steps instead, and pass "
+                "step_scheduler_with_optimizer=False"
+            )
+
+    def step(self, *args: Any, **kwargs: Any) -> None:
+        for _ in range(self._members if self.gradient_state.sync_gradients else 1):
+            super().step(*args, **kwargs)
 
 
 def settings_for(
@@ -412,24 +510,3 @@ def clip_grad_norm(
         return Accelerator.clip_grad_norm_(accelerator, parameters, max_norm, norm_type)
     accelerator.unscale_gradients()
     return gossip.clip_grad_norm_(max_norm, norm_type, parameters=parameters)
-
-
-def divide_data(
-    gossip: FrameworkGossip,
-    accelerator: Accelerator,
-    loader: Any,
-    used_batches: Callable[[], int],
-) -> None:
-    """Gives a standalone member its own part of a data loader."""
-    base = getattr(loader, "base_dataloader", loader)
-    # A dispatcher fetches the batches of all processes from one loader.
-    dispatches = isinstance(loader, DataLoaderDispatcher) and not loader.split_batches
-    fetches = accelerator.num_processes if dispatches else 1
-    if not (shard := gossip.divide_data(base, lambda: fetches * used_batches())):
-        return
-    if not isinstance(base, DataLoader):
-        raise ConfigError(
-            f"cannot shard a {type(base).__name__} between the members; use a DataLoader, or give each "
-            "member its own data and add the setting shard_data=False"
-        )
-    shard_in_place(base, shard)

@@ -2,7 +2,6 @@
 
 import atexit
 import contextlib
-import copy
 import functools
 import inspect
 import itertools
@@ -11,12 +10,13 @@ import shutil
 import signal
 import socket
 import uuid
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
 import lightning
 import torch.distributed as dist
+from lightning.fabric.utilities.data import _auto_add_worker_init_fn
 from lightning.fabric.utilities.distributed import DistributedSamplerWrapper, _destroy_dist_connection
 from lightning.pytorch import Callback, Trainer
 from lightning.pytorch.callbacks import BatchSizeFinder, LearningRateFinder, ModelCheckpoint
@@ -24,7 +24,6 @@ from lightning.pytorch.plugins.environments import SLURMEnvironment
 from lightning.pytorch.plugins.io import AsyncCheckpointIO
 from lightning.pytorch.strategies import DDPStrategy
 from lightning.pytorch.strategies.launchers import _SubprocessScriptLauncher
-from torch.utils.data import DataLoader, DistributedSampler
 
 from .._comm.store import CONNECT_TIMEOUT, serve_store
 from .._core import JOURNAL_NAME, has_foreign_members
@@ -33,7 +32,6 @@ from .._runtime.classes import is_instance
 from .._runtime.errors import ConfigError
 from .._runtime.peer import StrPath, logger, reject_in_simulation
 from .._runtime.versions import check_version
-from .._state.epochs import samplers_of
 from ._common import (
     PEER_STATE,
     FrameworkGossip,
@@ -42,7 +40,6 @@ from ._common import (
     reporting_replaced_settings,
     training_passes,
 )
-from ._data import ShardedBatches, shard_in_place
 from ._job import Job, continued, default_directory, has_own_checkpoints
 
 __all__ = ["GossipStrategy"]
@@ -84,6 +81,37 @@ class _Boundary:
         for state, groups in zip(checkpoint["optimizer_states"], self._groups, strict=False):
             for saved, group in zip(state["param_groups"], groups, strict=False):
                 saved.update(group, params=saved["params"])
+
+
+class _DealtPasses:
+    """The training data of a standalone member. A pass goes from the job's step to the end of its epoch.
+
+    Args:
+        dealt: The result of ``FrameworkGossip.deal()``, whose loader's attributes remain accessible.
+
+    Attributes:
+        is_at_end: Whether the latest batch is the epoch's last. Lightning cannot tell after a resume.
+    """
+
+    def __init__(self, dealt: Any) -> None:
+        self._dealt = dealt
+        self.is_at_end = False
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_") or name in ("state_dict", "load_state_dict"):
+            raise AttributeError(name)
+        return getattr(self._dealt.source, name)
+
+    def __len__(self) -> int:
+        return len(self._dealt)
+
+    def __iter__(self) -> Iterator[Any]:
+        dealer = self._dealt.dealer
+        for position in dealer.steps_of_pass(reads_ahead=False):
+            last = len(dealer.places(position)) if dealer.divide(position).is_last else 0
+            for count, batch in enumerate(self._dealt.load(position), 1):
+                self.is_at_end = count == last
+                yield batch
 
 
 class GossipStrategy(DDPStrategy):
@@ -436,15 +464,6 @@ class GossipStrategy(DDPStrategy):
         gossip.register_schedulers([config.scheduler for config in self.lr_scheduler_configs])
         _set_global_step(trainer, gossip.step)
 
-    @property
-    def distributed_sampler_kwargs(self) -> dict[str, Any]:
-        """Arguments of the sampler. Standalone members each shuffle the whole data set differently."""
-        arguments = super().distributed_sampler_kwargs
-        gossip = self._running
-        if gossip and gossip.standalone:
-            arguments["seed"] = int(os.environ.get("PL_GLOBAL_SEED", 0)) + gossip.data_seed()
-        return arguments
-
     def process_dataloader(self, dataloader: Any) -> Any:
         """Gives a standalone member its own part of the training data."""
         gossip = self._running
@@ -456,19 +475,13 @@ class GossipStrategy(DDPStrategy):
             gossip.declare_data(dataloader, trainer.accumulate_grad_batches)
         if not gossip.standalone:
             return dataloader
-        seed = self.distributed_sampler_kwargs["seed"]
-        distributed = [item for item in samplers_of(dataloader) if isinstance(item, DistributedSampler)]
-        if any(sampler.shuffle and sampler.seed == seed for sampler in distributed):
-            gossip.warn_about_reshuffling()
-            return dataloader
-        shard = gossip.divide_data(dataloader, lambda: gossip.batches_before(trainer.accumulate_grad_batches))
-        if not shard:
-            return dataloader
-        if not isinstance(dataloader, DataLoader):
-            return ShardedBatches(dataloader, shard, [dataloader])
-        dataloader = copy.copy(dataloader)  # the script may also validate with it
-        shard_in_place(dataloader, shard)
-        return dataloader
+        _auto_add_worker_init_fn(dataloader, gossip.rank)  # Lightning would add it only to the result
+        samplers, nominal = gossip.samplers_of(dataloader), trainer.accumulate_grad_batches
+        seed = int(os.environ.get("PL_GLOBAL_SEED", 0))
+        dealt = gossip.deal(dataloader, samplers, nominal, seed, DistributedSamplerWrapper)
+        if dealt is not None:
+            return _DealtPasses(dealt)
+        return gossip.read_as_member(dataloader, lambda: gossip.batches_before(nominal))
 
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
         """Runs the module's training step, with rank 0's buffers while gradients are averaged."""
@@ -633,6 +646,8 @@ class _RunCallback(Callback):
 
     def on_train_batch_start(self, trainer: Trainer, pl_module: Any, batch: Any, batch_idx: int) -> None:
         gossip = self._strategy._running
+        if gossip and gossip.standalone:
+            _mark_last_batch(trainer)
         begins_step = batch_idx % trainer.accumulate_grad_batches == 0
         if gossip and gossip.standalone and begins_step and not gossip.confirm_step():
             trainer.should_stop = True
@@ -654,7 +669,7 @@ def _averages_weights(callback: Callback) -> bool:
 
 def _shuffles_anew(loader: Any) -> bool:
     """Returns whether each pass draws its order from a random number generator."""
-    for sampler in samplers_of(loader):
+    for sampler in FrameworkGossip.samplers_of(loader):
         if isinstance(sampler, DistributedSamplerWrapper):  # in which Lightning shards the script's sampler
             sampler = sampler.dataset._sampler  # type: ignore[attr-defined]
         if hasattr(sampler, "generator"):
@@ -669,6 +684,13 @@ def _epochs_done(trainer: Any) -> float:
     if batches.is_last_batch:
         return epochs.processed + 1.0
     return epochs.processed + batches.current.processed / trainer.num_training_batches
+
+
+def _mark_last_batch(trainer: Any) -> None:
+    """Makes Lightning end its step and its epoch with the job's epoch."""
+    loaders = trainer.fit_loop._combined_loader.flattened
+    if all(isinstance(loader, _DealtPasses) for loader in loaders) and max(loaders, key=len).is_at_end:
+        trainer.fit_loop.epoch_loop.batch_progress.is_last_batch = True
 
 
 def _next_step(gossip: FrameworkGossip) -> None:

@@ -22,7 +22,7 @@ from .._core import JOURNAL_NAME
 from .._runtime.errors import ConfigError
 from .._runtime.peer import logger
 from .._runtime.versions import check_version
-from ._balanced_steps import BalancedSteps, check_unbalanced_resume, save_position, saved_position
+from ._balanced_steps import BalancedSteps
 from ._common import (
     PEER_STATE,
     FrameworkGossip,
@@ -32,6 +32,8 @@ from ._common import (
     reporting_replaced_settings,
     training_passes,
 )
+from ._dealing import deal, read_as_member, warn_about_split_batches
+from ._dealt_epochs import DealtEpochs, data_seed, reject_position, save_position, saved_position
 from ._deferred_logs import DeferredLogs, can_defer_logs
 from ._fsdp import saving_from_first_node, shard_within, sharding_group
 from ._job import Job, continued, has_own_checkpoints
@@ -39,7 +41,7 @@ from ._launcher import sharding_remedy
 from ._shared_steps import SharedSteps, can_share_steps
 from ._token_loss import TokenLoss, loss_correction
 from ._tokenizer import describe_vocabulary
-from .accelerate import clip_grad_norm, divide_data, settings_for
+from .accelerate import clip_grad_norm, settings_for
 
 __all__ = ["GossipTrainer"]
 
@@ -83,6 +85,9 @@ class GossipTrainer(Trainer):
         self._job: Job | None = None
         self._shared: SharedSteps | None = None
         self._balanced: BalancedSteps | None = None
+        self._dealt: DealtEpochs | None = None
+        self._member_loader: Any = None  # the training data of a standalone member, unless it is dealt
+        self._creates_scheduler = False
         self._saved_position: dict[str, Any] = {}  # of the checkpoint that the latest train() call resumed
         self._deferred_logs: DeferredLogs | None = None
         if local_metrics not in (False, True, "gather"):
@@ -136,7 +141,9 @@ class GossipTrainer(Trainer):
 
         A job that saves checkpoints continues from the newest one in ``output_dir``.
         """
-        self._job = self._shared = self._balanced = self._deferred_logs = None
+        self._job = self._shared = self._balanced = self._dealt = self._deferred_logs = None
+        self._member_loader = None
+        self._creates_scheduler = self.lr_scheduler is None or self._created_lr_scheduler
         self._token_loss = TokenLoss(keeps_steps=self.args.logging_strategy != "no")
         if (
             self.args.save_strategy != "no"
@@ -353,15 +360,10 @@ class GossipTrainer(Trainer):
 
     # Trainer has no public hooks for the following methods.
 
-    def _init_training_state(self, *args: Any, **kwargs: Any) -> tuple[int, int]:
-        epochs, batches = super()._init_training_state(*args, **kwargs)
-        if self.args.max_steps <= 0:  # with balance, the epochs may have had more steps than Trainer assumes
-            epochs = min(epochs, self._saved_position.get("epoch", epochs))
-        return epochs, batches
-
     def _run_epoch(self, *args: Any, **kwargs: Any) -> None:
         self._run_one_epoch(args, kwargs)
-        while self._balanced and self._balanced.decides_epochs and not self.control.should_training_stop:
+        # A dealt dataset has its own position, whatever number of epochs the Trainer has planned.
+        while self._dealt and not self.control.should_training_stop:
             self.control = self.callback_handler.on_epoch_begin(self.args, self.state, self.control)
             self._run_one_epoch(args, kwargs)
 
@@ -370,7 +372,9 @@ class GossipTrainer(Trainer):
         if self._had_finished:  # Trainer checks for the end only after a step
             self.control.should_training_stop = True
             return
-        if steps := self._shared or self._balanced:
+        if self._member_loader is not None:
+            kwargs["train_dataloader"] = self._member_loader
+        if steps := self._shared or self._balanced or self._dealt:
             steps.run_epoch(functools.partial(super()._run_epoch, *args), kwargs)
         else:
             super()._run_epoch(*args, **kwargs)
@@ -483,6 +487,9 @@ class GossipTrainer(Trainer):
             )
         return False
 
+    def _data_position(self) -> dict[str, Any]:
+        return self._balanced.state_dict() if self._balanced else {}
+
     def _write_alone(self, directory: str) -> None:
         """Does what ``_save_checkpoint()`` does on rank 0, without its collectives and its deletions."""
         assert self.model is not None
@@ -499,7 +506,7 @@ class GossipTrainer(Trainer):
                     states[name].append(callback.state())
                 else:
                     states[name] = callback.state()
-        save_position(Path(directory), self._balanced)
+        save_position(Path(directory), self._data_position())
         self.state.save_to_json(str(Path(directory, TRAINER_STATE_NAME)))
 
     def _save_checkpoint(self, model: nn.Module, trial: Any) -> None:
@@ -507,7 +514,7 @@ class GossipTrainer(Trainer):
         # The new checkpoint must be complete by the time that Trainer deletes older ones.
         checkpoint = Path(self._get_output_dir(trial), f"{PREFIX_CHECKPOINT_DIR}-{self.state.global_step}")
         if self.args.should_save:
-            save_position(checkpoint, self._balanced)
+            save_position(checkpoint, self._data_position())
         if self.gossip and not self.args.save_only_model:
             self.gossip.save_peer_state(checkpoint / PEER_STATE)
         else:
@@ -567,29 +574,31 @@ class _RunCallback(TrainerCallback):
         )
         if gossip.standalone or not args.ignore_data_skip:  # which is Trainer's way to resume with other data
             gossip.declare_data(objects["train_dataloader"], args.gradient_accumulation_steps)
+        loader, dealt = objects["train_dataloader"], None
+        if gossip.standalone:
+            dealt = self._divide_among_members(gossip, loader)
         gossip.declare_job(steps=state.max_steps)  # last, because it may follow from the data
         if not trainer._can_save_alone():
             remedy = "increase timeouts.stop" if trainer._job else "set save_strategy in TrainingArguments"
             gossip.keep_weights_on_stop(args.output_dir, remedy)
         gossip.attach(objects["optimizer"])
-        gossip.register_scaler(trainer.accelerator.scaler, [objects["lr_scheduler"]])
-        shares_steps = can_share_steps(trainer, gossip, objects["train_dataloader"])
+        gossip.register_scaler(trainer.accelerator.scaler, [trainer.lr_scheduler])
+        shares_steps = can_share_steps(trainer, gossip, loader)
         if shares_steps:
             gossip.register_state(scheduler_0=objects["lr_scheduler"])
             trainer._token_loss = TokenLoss(keeps_steps=False)  # the peers have no common steps
         if self._checkpoint:
             gossip.resume_on_any_mesh(Path(self._checkpoint, PEER_STATE), state.global_step)
-        if gossip.shares and state.global_step and not gossip.has_peer_state:
+        if gossip.balanced and state.global_step and not gossip.has_peer_state:
             gossip.continue_at(state.global_step)  # a replayed history of shares names the job's steps
         gossip.set_remaining_steps(state.max_steps - state.global_step)
         if shares_steps:
-            trainer._shared = SharedSteps(trainer, gossip, objects["train_dataloader"])
-        if gossip.shares:
-            trainer._balanced = BalancedSteps(
-                trainer, gossip, objects["train_dataloader"], trainer._saved_position
+            trainer._shared = SharedSteps(trainer, gossip, loader)
+        if gossip.balanced and not gossip.standalone:
+            dealt = deal(
+                gossip, trainer.accelerator, loader, args.gradient_accumulation_steps, data_seed(args)
             )
-        else:
-            check_unbalanced_resume(args, trainer._saved_position)
+        self._choose_epochs(gossip, loader, dealt)
         if can_defer_logs(trainer, gossip, bool(trainer._local_metrics)):
             trainer._deferred_logs = DeferredLogs(trainer, gossip)
         if trainer._job and not trainer._job.complete:
@@ -598,18 +607,50 @@ class _RunCallback(TrainerCallback):
         if gossip.standalone:
             gossip.require_for_standalone(
                 {
-                    "max_steps": args.max_steps > 0,
+                    "max_steps": args.max_steps > 0 or dealt is not None,
                     "save_strategy='no'": args.save_strategy == "no",
                     "eval_strategy='steps'": args.eval_strategy != "epoch",
                     "sync_ref_model=False": not getattr(args, "sync_ref_model", False),
                 }
             )
-            gossip.register_schedulers([objects["lr_scheduler"]])
-            loader = objects["train_dataloader"]
-            if not trainer._balanced or trainer._balanced.has_own_pace:
-                divide_data(gossip, trainer.accelerator, loader, lambda: self._used_batches(gossip))
+            gossip.register_schedulers([trainer.lr_scheduler])
             self._follow_job(args, state, loader)
+            if trainer._dealt:
+                trainer._dealt.follow_job(state, control)
             trainer._had_finished = gossip.loop_has_ended
+
+    def _divide_among_members(self, gossip: FrameworkGossip, loader: Any) -> Any:
+        """Collective: returns a standalone member's dealt dataset, or None if it reads at its own pace."""
+        trainer = self._trainer
+        args, state = trainer.args, trainer.state
+        warn_about_split_batches(gossip, trainer.accelerator)
+        dealt = deal(gossip, trainer.accelerator, loader, args.gradient_accumulation_steps, data_seed(args))
+        if dealt is None:
+            used_batches = functools.partial(self._used_batches, gossip)
+            trainer._member_loader = read_as_member(gossip, trainer.accelerator, loader, used_batches)
+        elif args.max_steps <= 0:  # the Trainer has planned as if this member read the whole dataset
+            state.max_steps = math.ceil(args.num_train_epochs * _steps_per_epoch(args, dealt))
+            state.compute_steps(args, state.max_steps)
+            if trainer._creates_scheduler:
+                trainer.lr_scheduler = None
+                trainer.create_scheduler(num_training_steps=state.max_steps)
+                trainer.callback_handler.lr_scheduler = trainer.lr_scheduler
+        else:
+            state.num_train_epochs = math.ceil(args.max_steps / _steps_per_epoch(args, dealt))
+        return dealt
+
+    def _choose_epochs(self, gossip: FrameworkGossip, loader: Any, dealt: Any) -> None:
+        """Collective: replaces the Trainer's passes over its loader where they would not be DDP's."""
+        trainer, saved = self._trainer, self._trainer._saved_position
+        if dealt is not None:
+            gossip.shares.has_common_data = True
+            trainer._dealt = DealtEpochs(trainer, gossip, dealt, saved)
+        elif trainer._member_loader is not None:
+            loader = trainer._member_loader
+        if gossip.balanced:
+            trainer._balanced = BalancedSteps(trainer, gossip, trainer._dealt or loader, saved)
+        else:
+            reject_position(trainer.args, saved)
 
     def _used_batches(self, gossip: FrameworkGossip) -> int:
         trainer = self._trainer
@@ -623,8 +664,10 @@ class _RunCallback(TrainerCallback):
 
     def on_step_end(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
         if self._trainer._balanced:
-            self._trainer._balanced.data.end_step(state, control)
+            self._trainer._balanced.end_step()
         self._follow_job(args, state, objects["train_dataloader"])
+        if self._trainer._dealt:
+            self._trainer._dealt.follow_job(state, control)
 
     def _follow_job(self, args: Any, state: Any, loader: Any) -> None:
         trainer = self._trainer

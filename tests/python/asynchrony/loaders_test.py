@@ -15,8 +15,8 @@ from torch.utils.data import (
 )
 
 import gossamer
-from gossamer._state.epochs import reshuffles
-from gossamer._state.shared_pass import SamplerTap, SharedPass
+from gossamer._data.own_pace import reshuffles
+from gossamer._data.shared_pass import SamplerTap, SharedPass
 
 DATA = range(80)
 

@@ -4,7 +4,9 @@ import collections
 import contextlib
 import itertools
 import json
+import math
 import multiprocessing
+import operator
 import os
 import random
 import re
@@ -17,12 +19,13 @@ from helpers.training import assert_close, flat, raises, sgd
 from launching import launch
 from pairwise import pairwise
 from torch import nn
-from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
+from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 from torchdata.stateful_dataloader import StatefulDataLoader
 from torchdata.stateful_dataloader.sampler import StatefulDistributedSampler
 
 import gossamer
-from gossamer._state.dealing import Deal
+from gossamer._data.deal import Deal
+from gossamer._data.orders import SampleOrder
 
 NOMINAL, EPOCHS, BATCH = 4, 2, 2
 FIXED = [[0, [6, 2]]]
@@ -38,34 +41,60 @@ def counts_in(history, step):
     return [counts for first, counts in history if first <= step][-1]
 
 
+def draw_shares(generator, peers, nominal):
+    """Returns any counts whose total is within 5 % of the nominal one."""
+    total = peers * nominal + generator.randint(-(peers * nominal // 20), peers * nominal // 20)
+    bounds = [0, *sorted(generator.sample(range(1, total), peers - 1)), total]
+    return [end - begin for begin, end in itertools.pairwise(bounds)]
+
+
 @pytest.mark.quick
-def test_dealing_uses_each_item_once_whatever_the_counts():
+def test_dealing_uses_each_item_once_in_the_steps_of_ddp():
     generator = random.Random(0)
-    for _ in range(500):
-        peers, node_size, size = (generator.randint(1, limit) for limit in (4, 3, 3))
-        drop_last = generator.random() < 0.5
+    for _ in range(300):
+        peers, node_size, size = (generator.randint(1, limit) for limit in (5, 3, 3))
+        nominal, drop_last = generator.randint(2, 12), generator.random() < 0.5
         ranks = generator.sample(range(peers * node_size), peers * node_size)
         nodes = [ranks[peer::peers] for peer in range(peers)]
-        deal = Deal(generator.randint(len(ranks) * size, 150), size, drop_last, nodes)
-        used, dealt = 0, []
+        samples = range(generator.randint(len(ranks) * size, 1000))
+        of_ddp = BatchSampler(DistributedSampler(samples, len(ranks), 0), size, drop_last)
+        items = SampleOrder(of_ddp).count_items(len(ranks), padded=False)
+        deal = Deal(items, size, drop_last, nominal, False, nodes)
+        used = due = steps = 0
         while deal.remaining(used):
-            counts = [generator.randint(peer == 0, 6) for peer in range(peers)]
-            following = used + deal.divide(used, counts)[1]
-            step = []
+            if not steps or generator.random() < 0.2:
+                shares = draw_shares(generator, peers, nominal)
+            division, step = deal.divide(used, due, shares), []
             for peer, node in enumerate(nodes):
-                lists = [deal.batches(used, counts, peer, rank) for rank in node]
+                lists = [deal.batches(used, division, peer, rank) for rank in node]
                 [length] = set(map(len, lists))  # FSDP2 needs that within a node
                 sizes = {len(batch) for batches in lists for batch in batches}
-                assert bool(length) == bool(counts[peer]) and sizes <= set(range(1, size + 1))
-                assert length == counts[peer] or not deal.remaining(following)
-                assert sizes <= {size} or not (drop_last or deal.remaining(following))
+                assert length and sizes <= set(range(1, size + 1))
+                assert sizes == {size} or (division.is_last and not drop_last)
                 step += [position for batches in lists for batch in batches for position in batch]
-            assert sorted(step) == list(range(used, following))
-            used, dealt = following, dealt + step
+            assert sorted(step) == list(range(used, used + division.items))
+            used, due, steps = used + division.items, due + deal.nominal_items(shares), steps + 1
+        assert steps == math.ceil(len(of_ddp) / nominal)
         if drop_last:
-            assert 0 <= deal.items - len(dealt) < size * node_size
+            assert (
+                used <= len(samples)
+                and 0 <= len(of_ddp) * size * len(ranks) - used < len(ranks) + size * node_size
+            )
         else:
-            assert 0 <= len(dealt) - deal.items < node_size
+            assert 0 <= used - len(samples) < node_size
+
+
+def test_keeping_pace_wastes_little_time():
+    """One of 16 nodes is 2.26 times slower, so its share is 1 and each step lacks 3 of 64 batches."""
+    shares, seconds_per_batch = [4] * 15 + [1], [1] * 15 + [2.26]
+    deal = Deal(64 * 500, 1, False, 4, False, [[rank] for rank in range(16)])
+    used = seconds = 0
+    for step in range(500):
+        division = deal.divide(used, 64 * step, shares)
+        used += division.items
+        seconds += max(map(operator.mul, division.counts, seconds_per_batch))
+    assert used == deal.items
+    assert used / seconds > 0.99 * sum(shares) / 4
 
 
 class Stream(IterableDataset):

@@ -3,19 +3,24 @@
 import contextlib
 import itertools
 import random
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from torch.utils.data import DataLoader
 
 
 class SamplerTap:
-    """Takes the place of a data loader's sampler, so that batches can be left out without loading them.
+    """Takes the place of a data loader's sampler, to see its indices and to skip them without loading.
 
     It has no effect on a subclass of DataLoader, such as a stateful one, which may count its batches.
+
+    Args:
+        loader: The data loader.
+        observe: Receives the indices of each batch when the loader draws them.
     """
 
-    def __init__(self, loader: Any) -> None:
+    def __init__(self, loader: Any, observe: Callable[[Any], None] = lambda indices: None) -> None:
+        self._observe = observe
         self._loader = getattr(loader, "base_dataloader", loader)  # Accelerate's loaders wrap another
         self._name = "sampler" if getattr(self._loader, "batch_sampler", None) is None else "batch_sampler"
         self._source: Any = getattr(self._loader, self._name, None)
@@ -30,6 +35,7 @@ class SamplerTap:
 
     def _draw(self, indices: Any) -> Any:
         self._drawn += 1
+        self._observe(indices)
         return indices
 
     def count_prefetched(self, remaining: int) -> int:

@@ -1,0 +1,149 @@
+"""Inspects data loaders, and repeats the random numbers with which they begin a pass."""
+
+import contextlib
+import copy
+from collections.abc import Iterable, Iterator, Sized
+from typing import Any
+
+import torch
+from torch.utils.data import DataLoader, IterableDataset
+
+from .._runtime import rng
+
+
+def samplers_of(loader: Any) -> list[Any]:
+    """Returns a data loader's nested samplers, from the outermost to the one that determines the order."""
+    if not isinstance(loader, DataLoader) or isinstance(loader.dataset, IterableDataset):
+        return []
+    samplers: list[Any] = [loader]
+    while True:
+        nested = (getattr(samplers[-1], name, None) for name in ("batch_sampler", "sampler"))
+        if (inner := next((value for value in nested if value is not None), None)) is None:
+            return samplers[1:]
+        samplers.append(inner)
+
+
+def set_epoch(loader: Any, epoch: int) -> None:
+    """Calls ``set_epoch()`` on a data loader, its samplers and its dataset, where they have it."""
+    for owner in loader, *samplers_of(loader), getattr(loader, "dataset", None):
+        if owner is not None and hasattr(owner, "set_epoch"):
+            owner.set_epoch(epoch)
+
+
+def stated_length(loader: Any) -> int:
+    """Returns ``len(loader)``, or 0 if it has none."""
+    try:
+        return len(loader)
+    except (TypeError, NotImplementedError):
+        return 0
+
+
+def exact_length(loader: Any) -> int:
+    """Returns the number of batches, or 0 if it is unknown. The length of a stream is only an estimate."""
+    if isinstance(getattr(loader, "dataset", loader), IterableDataset):
+        return 0
+    return stated_length(loader)
+
+
+def data_shape(loader: Any) -> tuple[int | None, int | None]:
+    """Returns the length of a loader's dataset and its batch size, or None for what it does not tell.
+
+    A stream has no such length, because its ``len()`` may count only the samples of this process.
+    """
+    dataset = getattr(loader, "dataset", None)
+    samples = (
+        len(dataset) if isinstance(dataset, Sized) and not isinstance(dataset, IterableDataset) else None
+    )
+    for part in getattr(loader, "batch_sampler", None), loader, dataset:
+        batch_size = getattr(part, "batch_size", None)
+        if isinstance(batch_size, int):
+            return samples, batch_size
+    return samples, None
+
+
+def shares_dataset(loader: Any, world_size: int) -> bool:
+    """Returns whether a loader's sampler or stream declares that it deals its samples out to all processes.
+
+    PyTorch's convention for that is ``num_replicas``, and Accelerate's is ``num_processes``.
+    """
+    parts = [*samplers_of(loader), getattr(loader, "dataset", None)]
+    names = "num_replicas", "num_processes"
+    return any(getattr(part, name, None) == world_size for part in parts for name in names)
+
+
+def is_stateful(loader: Any) -> bool:
+    """Returns whether a loader can save and restore its position."""
+    # Accelerate's loaders always have these methods, but support them only on request.
+    enabled = getattr(loader, "use_stateful_dataloader", True)
+    return enabled and hasattr(loader, "state_dict") and hasattr(loader, "load_state_dict")
+
+
+def can_skip_indices(loader: Any) -> bool:
+    """Returns whether a loader's batches can be skipped without loading them."""
+    return type(loader) is DataLoader and bool(samplers_of(loader)) and loader.batch_sampler is not None
+
+
+def with_batch_sampler(loader: DataLoader[Any], batch_sampler: Iterable[Any]) -> DataLoader[Any]:
+    """Returns a copy of a plain DataLoader that loads other batches."""
+    result = copy.copy(loader)
+    vars(result).update(batch_sampler=batch_sampler, _iterator=None)
+    return result
+
+
+def generators_of(loader: Any) -> list[torch.Generator]:
+    """Returns the generators that belong to a loader and its samplers."""
+    found = (getattr(owner, "generator", None) for owner in (loader, *samplers_of(loader)))
+    return [generator for generator in found if isinstance(generator, torch.Generator)]
+
+
+def generator_states(loader: Any) -> list[torch.Tensor]:
+    """Returns the states of ``generators_of(loader)``."""
+    return [generator.get_state() for generator in generators_of(loader)]
+
+
+def set_generator_states(loader: Any, states: list[torch.Tensor]) -> None:
+    """Restores the result of ``generator_states()``."""
+    for generator, state in zip(generators_of(loader), states, strict=False):
+        generator.set_state(state)
+
+
+class RandomStart:
+    """The random state with which a pass over a loader begins. With it, the loader repeats that pass.
+
+    Attributes:
+        states: Those of the loader's ``own`` generators and, once the pass has begun, the ``global`` ones.
+            Checkpoints must keep them.
+    """
+
+    def __init__(self) -> None:
+        self.states: dict[str, Any] = {}
+
+    @property
+    def has_begun(self) -> bool:
+        return "global" in self.states
+
+    def state_dict(self, loader: Any) -> dict[str, Any]:
+        return self.states or {"own": generator_states(loader)}
+
+    def restore(self, loader: Any, is_first_pass: bool) -> None:
+        """Gives a loader the ``states`` that a checkpoint has provided, if any."""
+        if not self.states:
+            return
+        if not is_first_pass and getattr(loader, "persistent_workers", False):
+            with rng.preserved():  # only the first iter() of such a loader draws a seed for the workers
+                iter(loader)
+        set_generator_states(loader, self.states["own"])
+        if not self.has_begun:
+            self.states = {}
+
+    @contextlib.contextmanager
+    def beginning_pass(self, loader: Any, repeats: bool) -> Iterator[None]:
+        """Records the state for the block's ``iter(loader)`` or, if the block ``repeats`` one, applies it."""
+        if not repeats:
+            self.states = {"own": generator_states(loader), "global": rng.get_state()}
+            yield
+            return
+        with rng.preserved():
+            rng.set_state(self.states["global"])
+            set_generator_states(loader, self.states["own"])
+            yield

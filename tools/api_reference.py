@@ -42,7 +42,7 @@ SECTIONS = {
 }
 # Users cannot import these names, so the page shows what they stand for. `Source` contains `StrPath`.
 ALIASES = ["_experiments.statistics.Source", "_runtime.peer.StrPath", "_experiments.results.PROGRESS"]
-OTHER_TYPES = ["_state.epochs.EpochBatches", "integrations._common.FrameworkGossip", "_state.state.Stateful"]
+OTHER_TYPES = ["_state.epochs.EpochBatches", "_framework.gossip.FrameworkGossip", "_state.state.Stateful"]
 # Docstrings cannot contain links, so they name the guides.
 GUIDES = {
     "fault tolerance guide": "../guides/unreliable-machines.md",

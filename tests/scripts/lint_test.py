@@ -62,6 +62,13 @@ def test_python_layers(monkeypatch):
     check("lint-imports", "--no-cache")
 
 
+def test_integrations_do_not_import_the_binding():
+    """The import linter enforces the rest of their interface, but does not see extension modules."""
+    sources = list(ROOT.glob("python/gossamer/integrations/*.py"))
+    assert sources
+    assert not [path.name for path in sources if re.search(r"\b_core\b", path.read_text())]
+
+
 def test_workflows_call_existing_scripts():
     workflows = "".join(path.read_text() for path in ROOT.glob(".github/workflows/*.yml"))
     scripts = re.findall(r"- run: (\S+/\S+)", workflows)

@@ -9,14 +9,11 @@ from typing import Any
 from accelerate import Accelerator
 from accelerate.data_loader import DataLoaderShard
 
-from .._data.dealt import DealtLoader
-from .._data.loaders import exact_length
-from .._runtime.errors import ConfigError
-from .._state.epochs import EpochBatches
-from ._common import FrameworkGossip
+from .. import ConfigError
+from .._framework import FrameworkGossip
 from ._dealing import prepare_own_pace, reject_dispatcher
 
-_Epochs = Iterator[tuple[int, EpochBatches]]
+_Epochs = Iterator[tuple[int, FrameworkGossip.EpochBatches]]
 _USE_EPOCHS = (
     "iterate with accelerator.gossip.epochs(), which resumes by itself with the setting checkpoint_dir"
 )
@@ -54,7 +51,7 @@ class PreparedLoader(DataLoaderShard):
     iteration: int
     seed: int
     windows: "AccumulationWindows | None" = None
-    dealt: DealtLoader | None = None
+    dealt: FrameworkGossip.DealtLoader | None = None
     is_declared = has_trained = has_served_one = False
 
     @classmethod
@@ -76,7 +73,7 @@ class PreparedLoader(DataLoaderShard):
         return self._deal_if_training(self.windows, gossip, self.dealt)
 
     def _deal_if_training(
-        self, windows: "AccumulationWindows", gossip: FrameworkGossip, dealt: DealtLoader
+        self, windows: "AccumulationWindows", gossip: FrameworkGossip, dealt: FrameworkGossip.DealtLoader
     ) -> Iterator[Any]:
         epoch, step, served = self.iteration, gossip.step, 0
         self.has_trained = self.is_declared
@@ -163,10 +160,14 @@ class AccumulationWindows:
                 remaining = None if self._is_balanced else remaining * size - missing_in_last_step
             yield (
                 epoch,
-                EpochBatches(functools.partial(self._serve, steps, loader, size, yields_lists), remaining),
+                FrameworkGossip.EpochBatches(
+                    functools.partial(self._serve, steps, loader, size, yields_lists), remaining
+                ),
             )
 
-    def _serve(self, steps: EpochBatches, loader: Any, size: int, yields_lists: bool) -> Iterator[Any]:
+    def _serve(
+        self, steps: FrameworkGossip.EpochBatches, loader: Any, size: int, yields_lists: bool
+    ) -> Iterator[Any]:
         for batches in steps:
             is_last = len(batches) < size or getattr(loader, "end_of_dataloader", False)
             window = _Window(
@@ -183,7 +184,7 @@ class AccumulationWindows:
         finally:
             state._remove_dataloader(window)
 
-    def follow_steps(self, dealt: DealtLoader) -> Iterator[Any]:
+    def follow_steps(self, dealt: FrameworkGossip.DealtLoader) -> Iterator[Any]:
         """Yields a standalone member's batches from the job's current step to the end of its epoch."""
         for position in dealt.dealer.steps_of_pass(reads_ahead=False):
             batches = list(dealt.load(position))
@@ -192,7 +193,9 @@ class AccumulationWindows:
 
     # With balance
 
-    def deal_epoch(self, dealt: DealtLoader, epoch: int, first_step: int, served: int) -> Iterator[Any]:
+    def deal_epoch(
+        self, dealt: FrameworkGossip.DealtLoader, epoch: int, first_step: int, served: int
+    ) -> Iterator[Any]:
         """Yields this process's batches of an epoch, except for the first ``served`` ones."""
         gossip, dealer = self.gossip, dealt.dealer
         assert gossip
@@ -247,7 +250,7 @@ class AccumulationWindows:
         elif not (active is None or isinstance(active, _Window) or gossip.standalone):
             reject_dispatcher(active)
             active.rng_types = None  # this pass has broadcast them, and the peers begin later ones alone
-            if exact_length(active):
+            if FrameworkGossip.exact_length(active):
                 raise ConfigError(
                     "with balance, the peers would reach the end of this loader at different steps, as with "
                     f"split_batches or skip_first_batches(); {_USE_EPOCHS}"

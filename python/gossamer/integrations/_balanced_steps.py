@@ -11,8 +11,9 @@ from typing import Any, NoReturn
 import torch
 from torch import Tensor, nn
 
-from .._runtime.errors import ConfigError
-from ._common import FrameworkGossip, wrapping
+from .. import ConfigError
+from .._framework import FrameworkGossip
+from ._common import wrapping
 from ._dealing import collective_in_micro_batch, prepare_own_pace
 from ._dealt_epochs import DealtEpochs, reject_position
 

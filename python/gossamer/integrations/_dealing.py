@@ -8,14 +8,13 @@ from accelerate.data_loader import BatchSamplerShard, DataLoaderAdapter, DataLoa
 from accelerate.utils import send_to_device, synchronize_rng_states
 from torch.utils.data import DistributedSampler
 
-from .._data.dealt import DealtLoader
-from .._runtime.errors import ConfigError
-from ._common import FrameworkGossip
+from .. import ConfigError
+from .._framework import FrameworkGossip
 
 
 def deal(
     gossip: FrameworkGossip, accelerator: Accelerator, loader: Any, nominal: int, seed: int
-) -> DealtLoader | None:
+) -> FrameworkGossip.DealtLoader | None:
     """Collective: like ``FrameworkGossip.deal()``, for a loader that Accelerate may have prepared."""
     base = getattr(loader, "base_dataloader", loader)
     samplers = gossip.samplers_of(base)

@@ -8,9 +8,9 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from .._data.dealt import DealtLoader, Position
-from .._runtime.errors import ConfigError
-from ._common import FrameworkGossip, wrapping
+from .. import ConfigError
+from .._framework import FrameworkGossip
+from ._common import wrapping
 
 _POSITION = "gossamer_data_position.json"
 
@@ -61,14 +61,14 @@ class DealtEpochs:
     """
 
     def __init__(
-        self, trainer: Any, gossip: FrameworkGossip, dealt: DealtLoader, saved: dict[str, Any]
+        self, trainer: Any, gossip: FrameworkGossip, dealt: FrameworkGossip.DealtLoader, saved: dict[str, Any]
     ) -> None:
         self._trainer, self._gossip, self._dealt, self._dealer = trainer, gossip, dealt, dealt.dealer
         self._order = [*self._dealer.order.describe(), data_seed(trainer.args)]
         self._has_run = False
         self._position = self._dealer.current() if gossip.standalone else self._resumed_position(saved)
 
-    def _resumed_position(self, saved: dict[str, Any]) -> Position:
+    def _resumed_position(self, saved: dict[str, Any]) -> FrameworkGossip.Position:
         args, dealer = self._trainer.args, self._dealer
         # Without a saved position, the earlier steps have had equal shares.
         epoch, steps = divmod(self._trainer.state.global_step, math.ceil(len(self._dealt) / dealer.nominal))

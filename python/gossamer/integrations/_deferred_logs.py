@@ -13,7 +13,8 @@ import torch
 from torch import Tensor
 from transformers import Trainer
 
-from ._common import FrameworkGossip, wrapping
+from .._framework import FrameworkGossip
+from ._common import wrapping
 from ._token_loss import loss_correction
 
 # It covers the way to peer 0 and back, even from an asynchronous peer that is a few times slower.

@@ -10,8 +10,7 @@ from torch import nn
 from torch.distributed.checkpoint import default_planner
 from torch.distributed.device_mesh import DeviceMesh
 
-from .._comm.node import node_group
-from .._runtime.errors import ConfigError
+from .. import ConfigError, node_group
 
 
 def sharding_group(accelerator: Accelerator, requested: Any) -> dist.ProcessGroup:

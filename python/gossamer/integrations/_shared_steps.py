@@ -16,11 +16,8 @@ from torch.optim.lr_scheduler import LRScheduler
 from transformers import Trainer
 from transformers.trainer_utils import has_length
 
-from .._data.loaders import shares_dataset
-from .._data.own_pace import reshuffles
-from .._data.shared_pass import SamplerTap, SharedPass
-from .._runtime.errors import ConfigError
-from ._common import FrameworkGossip
+from .. import ConfigError
+from .._framework import FrameworkGossip
 
 
 def can_share_steps(trainer: Trainer, gossip: FrameworkGossip, loader: Any) -> bool:
@@ -28,7 +25,7 @@ def can_share_steps(trainer: Trainer, gossip: FrameworkGossip, loader: Any) -> b
     if not gossip.asynchronous or gossip.standalone or not isinstance(trainer.lr_scheduler, LRScheduler):
         return False
     if has_length(loader):
-        return reshuffles(loader)
+        return FrameworkGossip.reshuffles(loader)
     args = trainer.args  # the peers reach the ends of their streams at different steps
     return "epoch" not in (args.logging_strategy, args.eval_strategy, args.save_strategy)
 
@@ -60,9 +57,9 @@ class SharedSteps:
         self._is_extra_pass = False
         self._pass_steps = 0  # this peer's steps in the current pass over its data
         self._unlogged_steps = 0  # and since the last log
-        self._pass: SharedPass | None = None  # from its first step on; a stream has none
+        self._pass: FrameworkGossip.SharedPass | None = None  # from its first step on; a stream has none
         self._pass_loader = loader
-        gossip.set_shares_dataset(shares_dataset(loader, gossip.world_size))
+        gossip.note_shared_dataset(loader)
 
     @property
     def _end(self) -> int:
@@ -112,7 +109,7 @@ class SharedSteps:
             remaining = self._batches
             if not self._is_extra_pass:  # a resumed epoch has fewer
                 remaining = min(remaining, len(steps) * group)
-            self._pass = SharedPass(batches, SamplerTap(self._pass_loader), remaining, group, steps)
+            self._pass = self._gossip.begin_shared_pass(self._pass_loader, batches, remaining, group, steps)
         selected = self._pass.take(step)
         if not selected and not self._pass_steps:  # len() is too high, so the pass has skipped all batches
             selected = list(itertools.islice(self._loader, count))

@@ -11,11 +11,9 @@ import torch.distributed.checkpoint as dcp
 from torchtitan.components.checkpointer import DATALOADER
 from torchtitan.tools import filesystem
 
-from .._core import has_foreign_members
-from .._runtime.errors import ConfigError
-from .._runtime.peer import logger
-from .._state.rank_state import RankFile
-from ._common import PEER_STATE, FrameworkGossip
+from .. import ConfigError
+from .._framework import FrameworkGossip
+from ._common import PEER_STATE, logger
 
 # What from_pretrained() reads besides the weights, which are all that torchtitan exports.
 _HUGGING_FACE_FILES = [
@@ -135,7 +133,7 @@ class Checkpoints:
         # torchtitan's metadata marks the checkpoint as complete, so it must come last.
         if not filesystem.is_remote(manager.folder):
             gossip.save_peer_state(Path(manager._create_checkpoint_id(step), PEER_STATE))
-        if has_foreign_members():
+        if FrameworkGossip.has_foreign_members():
             self._keep_own_data_position()
         else:
             self._gather_data_positions()
@@ -159,7 +157,7 @@ class Checkpoints:
             return
         positions, files = {}, gossip.rank_files()
         if not manager.last_save_model_only:
-            if has_foreign_members():
+            if FrameworkGossip.has_foreign_members():
                 self._keep_own_data_position()
             else:
                 positions = dict(gossip.all_gather((gossip.rank, self._loader.state_dict())))
@@ -169,7 +167,9 @@ class Checkpoints:
             write = functools.partial(self._save_last, positions, files)
         gossip.finish_and_export(write)
 
-    def _with_absent_nodes(self, positions: dict[int, Any], files: list[RankFile]) -> list[Any]:
+    def _with_absent_nodes(
+        self, positions: dict[int, Any], files: list[FrameworkGossip.RankFile]
+    ) -> list[Any]:
         """Takes the members' data positions by rank, and adds those from which the others would continue."""
         states, missing = list(positions.values()), []
         for rank in sorted(set(range(self._gossip.world_size)) - positions.keys()):
@@ -188,7 +188,7 @@ class Checkpoints:
             )
         return states
 
-    def _save_last(self, positions: dict[int, Any], files: list[RankFile]) -> None:
+    def _save_last(self, positions: dict[int, Any], files: list[FrameworkGossip.RankFile]) -> None:
         manager, config, step = self._manager, self._engine.config, self._engine.num_completed_steps
         if positions:
             manager.states[DATALOADER] = _merge(self._with_absent_nodes(positions, files))
@@ -200,8 +200,9 @@ class Checkpoints:
                     shutil.copyfile(source, Path(manager._create_checkpoint_id(step), name))
 
 
-def _position_file(directory: str, rank: int) -> RankFile:
-    return RankFile(directory, run="", rank=rank)  # the checkpoint's directory identifies the run
+def _position_file(directory: str, rank: int) -> FrameworkGossip.RankFile:
+    # The checkpoint's directory identifies the run.
+    return FrameworkGossip.RankFile(directory, run="", rank=rank)
 
 
 def _load_data_position(loader: Any, directory: str, rank: int) -> None:

@@ -17,26 +17,17 @@ from accelerate.utils import DDPCommunicationHookType, synchronize_rng_states
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
-from .._runtime.errors import ConfigError, PeerLostError
-from .._runtime.versions import check_version
+from .. import ConfigError, PeerLostError
+from .._framework import FrameworkGossip
 from ._accumulation import AccumulationWindows, PreparedLoader
-from ._common import (
-    PEER_STATE,
-    FrameworkGossip,
-    averaged,
-    no_sync,
-    one_backward_pass,
-    reporting_replaced_settings,
-    training_passes,
-)
+from ._common import PEER_STATE, averaged, no_sync, one_backward_pass, sharding_remedy, training_passes
 from ._dealing import collective_in_micro_batch, deal, read_as_member, warn_about_split_batches
-from ._launcher import export_torchrun_variables, sharding_remedy
 
 __all__ = ["GossipAccelerator"]
 
-check_version(accelerate)
+FrameworkGossip.check_version(accelerate)
 # TrainingArguments sets up the device and the process group, before a script calls any code of Gossamer.
-export_torchrun_variables()
+FrameworkGossip.export_torchrun_variables()
 
 
 class GossipAccelerator(Accelerator):
@@ -413,7 +404,9 @@ class GossipAccelerator(Accelerator):
         directories: list[str] = []  # Accelerate may choose the directory itself
         with (
             self.register_load_state_pre_hook(lambda _, directory: directories.append(directory)),
-            reporting_replaced_settings([*self._optimizers, *self._schedulers], self.is_main_process),
+            FrameworkGossip.reporting_replaced_settings(
+                [*self._optimizers, *self._schedulers], self.is_main_process
+            ),
         ):
             super().load_state(*args, **kwargs)
         if self.gossip and self.gossip.active:

@@ -8,7 +8,6 @@ import itertools
 import os
 import shutil
 import signal
-import socket
 import uuid
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
@@ -25,26 +24,15 @@ from lightning.pytorch.plugins.io import AsyncCheckpointIO
 from lightning.pytorch.strategies import DDPStrategy
 from lightning.pytorch.strategies.launchers import _SubprocessScriptLauncher
 
-from .._comm.store import CONNECT_TIMEOUT, serve_store
-from .._core import JOURNAL_NAME, has_foreign_members
-from .._runtime import rng
-from .._runtime.classes import is_instance
-from .._runtime.errors import ConfigError
-from .._runtime.peer import StrPath, logger, reject_in_simulation
-from .._runtime.versions import check_version
-from ._common import (
-    PEER_STATE,
-    FrameworkGossip,
-    averaged,
-    no_sync,
-    reporting_replaced_settings,
-    training_passes,
-)
-from ._job import Job, continued, default_directory, has_own_checkpoints
+from .. import ConfigError
+from .._framework import FrameworkGossip
+from ._common import PEER_STATE, averaged, has_own_checkpoints, logger, no_sync, training_passes
 
 __all__ = ["GossipStrategy"]
 
-check_version(lightning)
+FrameworkGossip.check_version(lightning)
+
+StrPath = str | os.PathLike[str]
 
 _AVERAGING_CALLBACKS = ("StochasticWeightAveraging", "WeightAveraging")
 _LOADER_STATES = "gossamer_loader_states"
@@ -132,7 +120,9 @@ class GossipStrategy(DDPStrategy):
     """
 
     def __init__(self, **kwargs: Any) -> None:
-        reject_in_simulation("Lightning", "use launch(), or write the training loop with gossamer.join()")
+        FrameworkGossip.reject_in_simulation(
+            "Lightning", "use launch(), or write the training loop with gossamer.join()"
+        )
         for name in _DDP_HOOK_OPTIONS:
             if kwargs.get(name) is not None:
                 raise ConfigError(f"{name} requires DDP; use the 'compression' setting instead")
@@ -143,7 +133,7 @@ class GossipStrategy(DDPStrategy):
         self._validation = contextlib.ExitStack()
         self._loaded_path: StrPath = ""
         self._in_signal_handler = False
-        self._job: Job | None = None
+        self._job: FrameworkGossip.Job | None = None
         self._unnamed: list[ModelCheckpoint] = []  # the callbacks that the script has given no dirpath
         self._has_directory = False  # whether they have been given one, which a later fit() keeps
         self._resumed_random: tuple[int, dict[str, Any]] | None = None  # a resumed epoch and its generators
@@ -169,7 +159,7 @@ class GossipStrategy(DDPStrategy):
     def setup_distributed(self) -> None:
         """Starts the process group. In an invited job, its store listens only on loopback."""
         has_store = dist.is_initialized() or dist.is_torchelastic_launched()
-        if has_foreign_members() and self.num_nodes == 1 and not has_store:
+        if FrameworkGossip.has_foreign_members() and self.num_nodes == 1 and not has_store:
             self._connect_over_loopback()
         super().setup_distributed()
 
@@ -177,11 +167,7 @@ class GossipStrategy(DDPStrategy):
         """Lightning's own store would listen on all addresses, even for a single process."""
         assert self.cluster_environment is not None
         self.set_world_ranks()
-        address = "127.0.0.1", self.cluster_environment.main_port
-        if self.global_rank == 0:
-            store = serve_store(socket.create_server(address))
-        else:
-            store = dist.TCPStore(*address, timeout=CONNECT_TIMEOUT)
+        store = FrameworkGossip.open_loopback_store(self.cluster_environment.main_port, self.global_rank == 0)
         backend = self._get_process_group_backend()
         dist.init_process_group(
             backend,
@@ -251,7 +237,7 @@ class GossipStrategy(DDPStrategy):
 
     def _open_job(
         self, trainer: Any, named: StrPath | None, savers: list[Any], requested: StrPath | None
-    ) -> Job:
+    ) -> FrameworkGossip.Job:
         epochs, force = trainer.max_epochs or 0, bool(self._settings.get("force"))
         # Lightning has already replaced ckpt_path="last" and "hpc" with one of these files.
         newest = [path for saver in savers for path in saver._find_last_checkpoints(trainer)]
@@ -260,13 +246,20 @@ class GossipStrategy(DDPStrategy):
         place, has_versions = Path(savers[0].dirpath), not named and trainer.loggers
         if has_versions and not self._has_directory:  # a restarted job gets another logger version
             self._has_directory = True
-            place = Path(default_directory(place, place.parent.parent.glob("*/checkpoints")))
+            place = Path(
+                FrameworkGossip.Job.default_directory(place, place.parent.parent.glob("*/checkpoints"))
+            )
             for saver in self._unnamed:
                 saver.dirpath = str(place)
-        job = Job(named or place, trainer.max_steps, epochs, requested, latest, place.glob("*.ckpt"), force)
+        job = FrameworkGossip.Job(
+            named or place, trainer.max_steps, epochs, requested, latest, place.glob("*.ckpt"), force
+        )
         if has_versions:
             job.repeatable = False
-            versions = {path.parent for path in place.parent.parent.glob(f"*/checkpoints/{JOURNAL_NAME}")}
+            versions = {
+                path.parent
+                for path in place.parent.parent.glob(f"*/checkpoints/{FrameworkGossip.Job.JOURNAL_NAME}")
+            }
             if versions - {place} and not (job.checkpoint or trainer.global_step) and self.is_global_zero:
                 logger.warning(
                     "gossamer: starting at step 0 in %s, because each logger version is a new job\n"
@@ -278,7 +271,9 @@ class GossipStrategy(DDPStrategy):
 
     def _restore_optimizers(self, original: Any) -> None:
         schedulers = [config.scheduler for config in self.lr_scheduler_configs]
-        with reporting_replaced_settings([*self.optimizers, *schedulers], self.is_global_zero):
+        with FrameworkGossip.reporting_replaced_settings(
+            [*self.optimizers, *schedulers], self.is_global_zero
+        ):
             original()
 
     def _restore_callbacks(self, original: Any) -> None:
@@ -295,7 +290,12 @@ class GossipStrategy(DDPStrategy):
         original()
 
     def _run_job(
-        self, job: Job, trainer: Any, train: Callable[[], None], result: Path, epochs: int | None
+        self,
+        job: FrameworkGossip.Job,
+        trainer: Any,
+        train: Callable[[], None],
+        result: Path,
+        epochs: int | None,
     ) -> None:
         """Runs the loop and saves the weights that it leaves, or loads those if the job is complete.
 
@@ -349,7 +349,7 @@ class GossipStrategy(DDPStrategy):
                         "the sampler shuffles the interrupted epoch anew, which repeats some samples and "
                         "misses others; use a DistributedSampler"
                     )
-                with rng.preserved():
+                with FrameworkGossip.preserving_random_state():
                     iter(fetcher)  # the first iterator precedes set_epoch()
                     for _ in itertools.islice(iter(fetcher.__next__, None), used):
                         pass
@@ -357,7 +357,7 @@ class GossipStrategy(DDPStrategy):
         original(fetcher)
         resumed, self._resumed_random = self._resumed_random, None
         if resumed and resumed[0] == trainer.current_epoch:  # its first iterator had drawn a seed already
-            rng.set_state(resumed[1])
+            FrameworkGossip.set_random_state(resumed[1])
 
     def _record(self, path: StrPath) -> None:
         assert self._job and self.lightning_module is not None
@@ -405,7 +405,7 @@ class GossipStrategy(DDPStrategy):
         """Joins the run instead of wrapping the model."""
         assert self.lightning_module is not None
         trainer: Any = self.lightning_module.trainer
-        with continued(self._settings, self._job) as settings:
+        with FrameworkGossip.continued(self._settings, self._job) as settings:
             self.gossip = FrameworkGossip(
                 self.lightning_module,
                 settings,
@@ -592,7 +592,7 @@ class GossipStrategy(DDPStrategy):
             trainer: Any = gossip.model.trainer
             epochs = trainer.fit_loop.epoch_progress.current
             if self._job and PEER_STATE in checkpoint and epochs.started > epochs.processed:
-                self._resumed_random = trainer.current_epoch, rng.get_state()
+                self._resumed_random = trainer.current_epoch, FrameworkGossip.get_random_state()
 
     def teardown(self) -> None:
         """Finishes the run if the training loop was skipped."""
@@ -664,7 +664,10 @@ class _RunCallback(Callback):
 
 
 def _averages_weights(callback: Callback) -> bool:
-    return any(is_instance(callback, f"lightning.pytorch.callbacks.{name}") for name in _AVERAGING_CALLBACKS)
+    # Older releases lack WeightAveraging.
+    return any(
+        isinstance(callback, getattr(lightning.pytorch.callbacks, name, ())) for name in _AVERAGING_CALLBACKS
+    )
 
 
 def _shuffles_anew(loader: Any) -> bool:

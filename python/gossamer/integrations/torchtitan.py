@@ -17,16 +17,15 @@ from torchtitan.tools import filesystem
 from torchtitan.trainer import Trainer
 from torchtitan.training_engine import ForwardBackwardResult, TrainingEngine
 
-from .._runtime.errors import ConfigError
-from .._runtime.peer import CONTINUES
-from .._runtime.versions import check_version
-from ._common import FrameworkGossip, averaged
+from .. import ConfigError
+from .._framework import FrameworkGossip
+from ._common import averaged
 from ._tokenizer import describe_vocabulary
 from ._torchtitan_state import Checkpoints
 
 __all__ = ["GossipTrainer", "with_gossip"]
 
-check_version(torchtitan)
+FrameworkGossip.check_version(torchtitan)
 
 
 def with_gossip(config: Trainer.Config, **settings: Any) -> "GossipTrainer.Config":
@@ -169,7 +168,7 @@ class GossipTrainer(Trainer):
         # Like FSDP2's own replication, this copies no buffers in each step.
         settings = {"broadcast_buffers": False, **self.config.gossip, "node_group": dist.group.WORLD}
         if self.engine.num_completed_steps:
-            settings[CONTINUES] = True
+            settings = FrameworkGossip.as_continuation(settings)
         gossip = FrameworkGossip(
             self.engine.model_parts[0],
             settings,

@@ -18,26 +18,23 @@ from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_callback import ExportableState
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, get_last_checkpoint, has_length
 
-from .._core import JOURNAL_NAME
-from .._runtime.errors import ConfigError
-from .._runtime.peer import logger
-from .._runtime.versions import check_version
+from .. import ConfigError
+from .._framework import FrameworkGossip
 from ._balanced_steps import BalancedSteps
 from ._common import (
     PEER_STATE,
-    FrameworkGossip,
     averaged,
+    has_own_checkpoints,
+    logger,
     no_sync,
     one_backward_pass,
-    reporting_replaced_settings,
+    sharding_remedy,
     training_passes,
 )
 from ._dealing import deal, read_as_member, warn_about_split_batches
 from ._dealt_epochs import DealtEpochs, data_seed, reject_position, save_position, saved_position
 from ._deferred_logs import DeferredLogs, can_defer_logs
 from ._fsdp import saving_from_first_node, shard_within, sharding_group
-from ._job import Job, continued, has_own_checkpoints
-from ._launcher import sharding_remedy
 from ._shared_steps import SharedSteps, can_share_steps
 from ._token_loss import TokenLoss, loss_correction
 from ._tokenizer import describe_vocabulary
@@ -45,7 +42,7 @@ from .accelerate import clip_grad_norm, settings_for
 
 __all__ = ["GossipTrainer"]
 
-check_version(transformers)
+FrameworkGossip.check_version(transformers)
 
 
 class GossipTrainer(Trainer):
@@ -82,7 +79,7 @@ class GossipTrainer(Trainer):
         **kwargs: Any,
     ) -> None:
         self.gossip: FrameworkGossip | None = None
-        self._job: Job | None = None
+        self._job: FrameworkGossip.Job | None = None
         self._shared: SharedSteps | None = None
         self._balanced: BalancedSteps | None = None
         self._dealt: DealtEpochs | None = None
@@ -167,17 +164,19 @@ class GossipTrainer(Trainer):
             self.remove_callback(callback)
             self._deferred_logs = None  # after an error, its entries can no longer be completed
 
-    def _open_job(self, requested: Any) -> Job:
+    def _open_job(self, requested: Any) -> FrameworkGossip.Job:
         args = self.args
         directory = Path(args.output_dir or "")
         existing = sorted(directory.glob(f"{PREFIX_CHECKPOINT_DIR}-[0-9]*"))
         last = get_last_checkpoint(directory) if existing else None
         if requested is True:  # the journal knows whether the newest checkpoint is complete
-            requested = None if (directory / JOURNAL_NAME).exists() else last
+            requested = None if (directory / FrameworkGossip.Job.JOURNAL_NAME).exists() else last
         latest = bool(requested and last and Path(requested).resolve() == Path(last).resolve())
         epochs = 0 if args.max_steps > 0 else args.num_train_epochs
         force = bool(self._gossip_settings.get("force"))
-        job = Job(directory, args.max_steps, epochs, requested or None, latest, existing, force)
+        job = FrameworkGossip.Job(
+            directory, args.max_steps, epochs, requested or None, latest, existing, force
+        )
         job.repeatable &= not args.save_only_model
         if job.checkpoint and args.save_only_model and not (job.complete or requested):
             raise ConfigError(
@@ -385,7 +384,9 @@ class GossipTrainer(Trainer):
             self.gossip.stop_if_requested(self._save_to_stop)
 
     def _load_optimizer_and_scheduler(self, *args: Any, **kwargs: Any) -> None:
-        with reporting_replaced_settings([self.optimizer, self.lr_scheduler], self.is_world_process_zero()):
+        with FrameworkGossip.reporting_replaced_settings(
+            [self.optimizer, self.lr_scheduler], self.is_world_process_zero()
+        ):
             super()._load_optimizer_and_scheduler(*args, **kwargs)
 
     def _average_reference_model(self) -> None:
@@ -558,7 +559,7 @@ class _RunCallback(TrainerCallback):
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
         trainer = self._trainer
-        with continued(trainer._gossip_settings, trainer._job) as settings:
+        with FrameworkGossip.continued(trainer._gossip_settings, trainer._job) as settings:
             trainer.gossip = gossip = FrameworkGossip(
                 objects["model"],
                 settings,

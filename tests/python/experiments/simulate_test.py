@@ -35,7 +35,7 @@ from torch.optim.optimizer import _global_optimizer_post_hooks
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 import gossamer
-from gossamer.integrations._common import FrameworkGossip
+from gossamer._framework import FrameworkGossip
 
 ELASTIC = {"algorithm": "d-psgd", "membership": {"mode": "elastic"}}
 

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 import gossamer
-from gossamer.integrations._launcher import export_torchrun_variables
+from gossamer._framework.launcher import export_torchrun_variables
 
 # Each describes rank 11 of 16, which is the fourth of eight processes on the second host.
 SRUN = {

@@ -1,10 +1,13 @@
-"""Lets Accelerate, and with it Trainer, run directly under srun and mpirun."""
+"""Prepares a process for the process group of its framework."""
 
 import os
+import socket
 
 import torch
+import torch.distributed as dist
 
 from .._comm.device import gpu_index
+from .._comm.store import CONNECT_TIMEOUT, serve_store
 from .._core import cluster_launch
 
 
@@ -34,15 +37,9 @@ def export_torchrun_variables() -> None:
     )
 
 
-def sharding_remedy(cpu_option: str) -> str:
-    """Returns what to do if Accelerate has overlooked the other processes of the run.
-
-    Args:
-        cpu_option: How the framework is told to train on CPUs, as in "cpu=True to GossipAccelerator".
-    """
-    if not torch.cuda.is_available():
-        return f"pass {cpu_option} when training without GPUs"
-    return (
-        "Accelerate needs torchrun's variables, such as LOCAL_RANK; under srun or mpirun, import Gossamer's "
-        "integration before you create TrainingArguments or any object of Accelerate"
-    )
+def open_loopback_store(port: int, serves: bool) -> "dist.TCPStore":
+    """Returns a store for ``init_process_group()`` on the loopback address. One process serves it."""
+    address = "127.0.0.1", port
+    if serves:
+        return serve_store(socket.create_server(address))
+    return dist.TCPStore(*address, timeout=CONNECT_TIMEOUT)

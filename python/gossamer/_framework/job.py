@@ -31,6 +31,8 @@ class Job:
         saved_step: The step of the last checkpoint of this loop.
     """
 
+    JOURNAL_NAME = JOURNAL_NAME  # the file in ``directory``
+
     def __init__(
         self,
         directory: StrPath,
@@ -109,11 +111,11 @@ class Job:
             return "the same command continues"
         return f"to continue, resume from {path}"
 
-
-def default_directory(fresh: StrPath, earlier: Iterable[StrPath]) -> str:
-    """Collective: returns ``fresh``, unless a launcher has restarted a job that used one of ``earlier``."""
-    paths = (os.fspath(path) for path in earlier)  # only rank 0 reads them
-    return str(_decide(lambda: FrameworkJob.default_directory(os.fspath(fresh), list(paths))))
+    @staticmethod
+    def default_directory(fresh: StrPath, earlier: Iterable[StrPath]) -> str:
+        """Collective: returns ``fresh``, unless a launcher has restarted a job of one of the ``earlier``."""
+        paths = (os.fspath(path) for path in earlier)  # only rank 0 reads them
+        return str(_decide(lambda: FrameworkJob.default_directory(os.fspath(fresh), list(paths))))
 
 
 def _is_root() -> bool:
@@ -137,11 +139,6 @@ def _decide(function: Callable[[], Any]) -> Any:
     if is_config_error:
         raise ConfigError(message)
     raise Error(message)
-
-
-def has_own_checkpoints(settings: dict[str, Any]) -> bool:
-    """Returns whether Gossamer's checkpoints replace the framework's, as in a standalone member."""
-    return bool(settings.get("checkpoint_dir"))
 
 
 @contextlib.contextmanager

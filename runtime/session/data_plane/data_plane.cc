@@ -14,6 +14,7 @@
 #include "topologies/broken_links.h"
 #include "topologies/family.h"
 #include "topologies/topology_spec.h"
+#include "transports/factory/transports.h"
 
 namespace gossamer {
 namespace {
@@ -122,7 +123,10 @@ Result<> DataPlane::open(const Layout& layout, const Roster& roster) {
   }
   create_channels(layout, roster, limits);
   update_guard_ = std::make_unique<UpdateGuard>(layout, stream(), exchange.max_weight_growth);
-  if (const BufferPlan& plan = mixers_->buffers(); plan.preallocates(stream().kind())) {
+  // With RDMA, a pool that starts empty would register memory in any step in which a send completes late.
+  const TransportBackend* const backend = find_transport_backend(world_.fabric->name());
+  const bool registers_buffers = backend != nullptr && backend->uses_rdma && roster.peers.size() > 1;
+  if (const BufferPlan& plan = mixers_->buffers(); registers_buffers || plan.preallocates(stream().kind())) {
     const auto reserved = transport_->reserve(plan.mailboxes(limits, roster.self), limits.send_buffers);
     if (!reserved && stream().kind() != MemoryKind::host) throw DeviceOutOfMemory(reserved.error().message);
     GOSSAMER_TRY(reserved);

@@ -10,6 +10,7 @@ import signal
 import subprocess
 import sys
 import time
+from pathlib import Path
 
 OUT = "/run/vm"
 TRACING = "/sys/kernel/tracing"
@@ -17,6 +18,8 @@ ADDRESS = "10.66.0.1"
 # Settings that Soft-RoCE needs; docs/reference/transports.md explains them.
 os.environ.update({"UCX_UD_VERBS_ETH_DGID_CHECK": "n", "UCX_RC_RETRY_COUNT": "6", "FI_UNIVERSE_SIZE": "16"})
 PEERS = 4
+WARM_UP_STEPS = 20
+STEADY_STEPS = 200
 TRANSPORTS = {  # the transport config, and the arguments for fabric_process
     "tcp": ('{backend: ucx, ucx_tls: "tcp,self", interface: lo}', ("ucx", "tcp,self", "lo")),
     "rc": ('{backend: ucx, ucx_tls: "rc_v,self", interface: "rxe0:1"}', ("ucx", "rc_v,self", "rxe0:1")),
@@ -157,7 +160,7 @@ def device():
         raise Failed("the device is not active")
     run_checked("mount", "-t", "tracefs", "none", TRACING)
     with open(f"{TRACING}/kprobe_events", "w") as file:
-        file.write("p:registration rdma_rxe:rxe_reg_user_mr\n")
+        file.write("p:registration rdma_rxe:rxe_reg_user_mr bytes=$arg3:u64\n")
     with open(f"{TRACING}/events/kprobes/registration/enable", "w") as file:
         file.write("1")
 
@@ -180,6 +183,13 @@ def versions():
         ["fi_info", "-p", "verbs;ofi_rxm"],
     ):
         run_checked(*args, log="versions")
+
+
+def check_ucx_path():
+    command = settings["gossamer"], "doctor"
+    report = subprocess.run(command, capture_output=True, text=True, timeout=minutes(1)).stdout
+    if f"{settings['ucx_libraries']}/libucp.so" not in report:
+        raise Failed(f"another UCX, or none, was loaded\n{report}")
 
 
 def suite(binary):
@@ -321,36 +331,47 @@ def doctor(wire):
     return report
 
 
+def completed_steps(out):
+    """Returns how many steps each peer of a running job has reported."""
+    steps = []
+    for rank in range(PEERS):
+        path = Path(out, f"peer-{rank}.jsonl")
+        records = path.read_text().split("\n")[:-1] if path.exists() else []  # the last may be incomplete
+        steps.append(json.loads(records[-1])["step"] if records else 0)
+    return steps
+
+
 def steady(wire, dimension):
-    """Counts the registrations of a job before and after it has warmed up."""
+    """After a fixed warm-up, the kernel must see no registration while every peer takes many more steps."""
     log = f"steady-{wire}-{dimension}"
-    transport = TRANSPORTS[wire][0]
-    with open(f"/tmp/{log}.yaml", "w") as file:
+    transport, out = TRANSPORTS[wire][0], f"/tmp/{log}"
+    with open(f"{out}.yaml", "w") as file:
         file.write(
             ENDLESS.format(peers=PEERS, dimension=dimension, heartbeat=minutes(1), transport=transport)
         )
     deadline = time.monotonic() + minutes(4)
-    # Each peer sends its model to two neighbours, and each message needs a few more packets.
-    packets_per_step = PEERS * 2 * (4 * dimension // 4096 + 8)
     at_start = registrations()
     with ProcessGroup() as group:
-        all_peers = peers(group, log, f"/tmp/{log}.yaml", "--out", f"/tmp/{log}")
+        all_peers = peers(group, log, f"{out}.yaml", "--out", out, "--set", "report.interval_steps=1")
 
-        def registrations_after(steps):
-            target = packets() + steps * packets_per_step
-            while packets() < target:
+        def wait_for_step(step):
+            while min(completed_steps(out)) < step:
                 if time.monotonic() > deadline or any(process.poll() is not None for process in all_peers):
                     raise Failed(f"training does not progress\n{read_log(f'{log}-0')[-3000:]}")
-                time.sleep(0.2)
-            return registrations()
+                time.sleep(0.5)
 
-        # The libraries' buffer pools grow for a while, but a registration per message would never end.
-        counts = [registrations_after(20)]
-        for _ in range(4):
-            counts.append(registrations_after(30))
-            if counts[-1] == counts[-2] > at_start:
-                return f"{counts[-1] - at_start} registrations at the start, and then none"
-    raise Failed(f"after every 30 steps, the registrations totalled {[count - at_start for count in counts]}")
+        wait_for_step(WARM_UP_STEPS)
+        Path(TRACING, "trace").write_text("")
+        when_warm, packets_before = registrations(), packets()
+        wait_for_step(max(completed_steps(out)) + STEADY_STEPS)
+        late, sent = registrations() - when_warm, packets() - packets_before
+    if when_warm == at_start:
+        raise Failed("the probe counts nothing")
+    if sent * 4096 < STEADY_STEPS * PEERS * 4 * dimension:
+        raise Failed(f"the models did not go over the device: it sent {sent} packets")
+    if late:
+        raise Failed(f"{late} registrations after the warm-up\n{Path(TRACING, 'trace').read_text()}")
+    return f"{when_warm - at_start} registrations at the start, and none in {STEADY_STEPS} further steps"
 
 
 def kill_one(wire):
@@ -398,8 +419,6 @@ def main():
         settings.update(json.load(file))
     os.chdir(settings["root"])
     os.environ["TEST_TIMEOUT_SCALE"] = str(settings["timeout_scale"])
-    if settings["libraries"]:
-        os.environ["LD_LIBRARY_PATH"] = settings["libraries"]
     sys.path.insert(0, os.path.join(settings["root"], "tests/network"))
     wanted = settings["parts"].__contains__
     if not case("device", "a Soft-RoCE device comes up", device):
@@ -414,18 +433,23 @@ def main():
             ["ibv_rc_pingpong", "-d", "rxe0", "-g", "1", "-n", "50"],
             ["ibv_rc_pingpong", "-d", "rxe0", "-g", "1", "-n", "50", ADDRESS],
         )
-    for wire in OVER_RDMA if wanted("stress") else ():
+    wires = OVER_RDMA
+    if settings["ucx_libraries"]:
+        os.environ["LD_LIBRARY_PATH"] = settings["ucx_libraries"]
+        wires = ("rc",)
+        case("device", "Gossamer loads the selected UCX", check_ucx_path)
+    for wire in wires if wanted("stress") else ():
         case("puts of all sizes between two processes", wire, stress, wire)
     for method in DIGITS if wanted("training") else ():
         results = {}
-        for wire in TRANSPORTS:
+        for wire in ("tcp", *wires):
             case(f"{method} of {PEERS} peers", wire, train, method, wire, results)
-    for wire in OVER_RDMA if wanted("steady") else ():
+    for wire in wires if wanted("steady") else ():
         for dimension in (3000, 50000):  # messages, and one-sided writes
             case(f"steady steps of {dimension} weights register no memory", wire, steady, wire, dimension)
-    for wire in OVER_RDMA if wanted("doctor") else ():
+    for wire in wires if wanted("doctor") else ():
         case("gossamer doctor --fabric", wire, doctor, wire)
-    for wire in OVER_RDMA if wanted("killed") else ():
+    for wire in wires if wanted("killed") else ():
         case("a peer is killed", wire, kill_one, wire)
     for binary in settings["suites"] if wanted("conformance") else ():
         suite(binary)

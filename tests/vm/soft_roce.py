@@ -1,15 +1,17 @@
-#!/usr/bin/python3
+#!/usr/bin/env python3
 """Tests the transports over verbs without RDMA hardware, using Soft-RoCE in a QEMU virtual machine.
 
 Runs these stages over UCX rc and libfabric verbs:
 
     stress       two processes exchange puts of varying sizes and verify every byte
     training     four peers train on digits; the result must be bitwise identical to TCP
-    steady       once a job has warmed up, its steps must register no memory
+    steady       after 20 steps of a job, the kernel must see no registration in the next 200
     doctor       `gossamer doctor --fabric` must find no problem
     killed       a peer is killed, and the others must report it
     conformance  the RDMA variants of each GoogleTest suite
     device       prints device information and runs ibv_rc_pingpong
+
+With --conda-ucx, it tests only UCX, in the version of environment.yml instead of the system's.
 
 Installs missing packages with `tools/setup vm`, caches the kernel in build/vm, and writes logs to --out.
 Skips everything if the virtual machine cannot start. Exits with 0 only if no test failed.
@@ -30,7 +32,12 @@ from machine import EXITED, Kernel, Machine, Unavailable
 
 HERE = os.path.dirname(os.path.abspath(__file__))
 ROOT = os.path.dirname(os.path.dirname(HERE))
+sys.path.append(os.path.dirname(HERE))
+
+import conda_packages  # noqa: E402
+
 STAGES = ["device", "stress", "training", "steady", "doctor", "killed", "conformance"]
+UCX_CASES = "*/ucx_rc:*/ucx_rc_staged:*/ucx_ud:*/rc-*Long.*"
 EMULATION_SLOWDOWN = 8  # how much slower an emulated machine is
 MIN_RUN_SECONDS = 120  # reserved for the tests when waiting for the boot
 
@@ -43,6 +50,13 @@ def setup():
         raise Unavailable(
             f"cannot install the virtual machine packages: {' '.join(done.stdout.split())[-400:]}"
         )
+
+
+def install_conda_ucx():
+    """Returns the directory of its libraries."""
+    if shutil.which("micromamba") is None:
+        raise Unavailable("needs micromamba")
+    return str(conda_packages.install(conda_packages.ucx_of_environment()))
 
 
 def read_gtest_cases(path):
@@ -77,9 +91,9 @@ def boot_and_watch(options, out, report):
         "root": ROOT,
         "kernel_tree": kernel.tree,
         "parts": options.only,
-        "filter": options.filter,
+        "filter": options.filter or (UCX_CASES if options.conda_ucx else f"*verbs*:{UCX_CASES}"),
         "epochs": options.epochs,
-        "libraries": options.libraries and os.path.abspath(options.libraries),
+        "ucx_libraries": install_conda_ucx() if options.conda_ucx else None,
         "gossamer": os.path.abspath(options.gossamer),
         "fabric_process": os.path.abspath(options.fabric_process),
         "suites": [os.path.abspath(suite) for suite in options.suites],
@@ -153,11 +167,10 @@ def main():
     )
     parser.add_argument(
         "--filter",
-        default="*verbs*:*/ucx_rc:*/ucx_rc_staged:*/ucx_ud:*/rc-*Long.*",
-        help="GoogleTest filter",
+        help="GoogleTest filter (default: the cases over RDMA, except for the long ones)",
     )
     parser.add_argument("--epochs", type=int, default=2, help="training epochs")
-    parser.add_argument("--libraries", help="directory of another UCX or libfabric than the system's")
+    parser.add_argument("--conda-ucx", action="store_true", help="test only the UCX of environment.yml")
     parser.add_argument("--out", default=os.path.join(ROOT, "build/vm/out"))
     parser.add_argument("--deadline", type=int, default=5400, help="overall timeout in seconds")
     parser.add_argument(

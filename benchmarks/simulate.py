@@ -8,7 +8,8 @@
 All use one thread and batches of 16, and test each peer's final model. Each measurement has its own process.
 It covers the whole call, including the start of the peers, the report and loading the results.
 
-The case `overhead` instead compares a function with training the same models without communication.
+The case `start` compares the cost per peer of two steps on 1,024 and on 128 peers.
+The case `overhead` compares a function with training the same models without communication.
 Exits with status 1 if a limit is exceeded.
 """
 
@@ -35,6 +36,8 @@ TRAIN = torch.randn(32768, 196), torch.randint(10, (32768,))
 TEST = torch.randn(256, 196), torch.randint(10, (256,))
 SETTINGS = {"algorithm": "d-psgd", "topology": "ring"}
 SLOW_LINKS = {"nic_bandwidth": "10 Mbit/s", "latency": "20 ms"}
+
+MAX_GROWTH = 2  # of the cost per peer, in the case `start`
 
 # The case `overhead`.
 IMAGES_PER_BATCH = 32
@@ -174,6 +177,21 @@ def compare_methods(name: str) -> bool:
     return ratio <= case.limit and (case.baseline != "function" or memory["task"] <= memory["function"])
 
 
+def measure_start() -> bool:
+    """Prints the cost of starting and ending, and returns whether it is about linear in the peers."""
+    print("start: CPU-ms per peer for two steps")
+    growths = []
+    for method in "task", "function":
+        costs = []
+        for peers in 128, 1024:
+            case = dataclasses.replace(CASES["mlp-128"], peers=peers, steps=2)
+            seconds, _ = measure(functools.partial(METHODS[method], case))
+            costs.append(1e3 * seconds / peers)
+        growths.append(costs[1] / costs[0])
+        print(f"  {method:8} {costs[0]:5.1f} on 128 peers, {costs[1]:5.1f} on 1,024", flush=True)
+    return max(growths) <= MAX_GROWTH
+
+
 def measure_overhead(peers: int = 64, steps: int = 50) -> bool:
     """Prints the cost of a function with a larger step, and returns whether it is within the limits."""
     samples = steps * IMAGES_PER_BATCH
@@ -201,7 +219,7 @@ def measure_overhead(peers: int = 64, steps: int = 50) -> bool:
 
 
 def main() -> int:
-    names = [*CASES, "overhead"]
+    names = [*CASES, "start", "overhead"]
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
@@ -211,6 +229,8 @@ def main() -> int:
     for run in METHODS.values():  # imports everything before the measurements
         run(dataclasses.replace(CASES["cnn-16"], peers=4, steps=2))
     passed = [compare_methods(name) for name in CASES if name in chosen]
+    if "start" in chosen:
+        passed.append(measure_start())
     if "overhead" in chosen:  # last, because it runs in this process
         passed.append(measure_overhead())
     return int(not all(passed))

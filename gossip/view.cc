@@ -22,6 +22,11 @@ std::vector<PeerId> disconnected(const View& before, const View& after, PeerId s
 std::optional<std::vector<std::size_t>> spanning_tree(const View& view, std::span<const PeerId> peers,
                                                       std::size_t fanout) {
   std::vector<std::size_t> parents(peers.size());
+  if (view.broken
+          .empty()) {  // the search below would find this tree, but every peer runs it in every average
+    for (std::size_t child = 1; child < peers.size(); ++child) parents[child] = (child - 1) / fanout;
+    return parents;
+  }
   std::vector<std::size_t> children(peers.size());
   std::vector<std::size_t> attached{0};
   std::list<std::size_t> waiting(peers.size() - 1);

@@ -6,6 +6,7 @@
 #include "base/file.h"
 #include "python/binding.h"
 #include "runtime/config/check_run.h"
+#include "runtime/config/placement.h"
 #include "runtime/launcher/exit_code.h"
 #include "runtime/launcher/stop_signals.h"
 #include "runtime/monitoring/collector/output_dir.h"
@@ -161,6 +162,7 @@ Result<> simulate_task(const TaskConfig& config, TorchModel& model, const Networ
   const Environment environment = process_environment();
   GOSSAMER_TRY_ASSIGN(const LogLevel level, log_level(environment));
   Log log("simulation", value_of(environment, "GOSSAMER_LOG").empty() ? LogLevel::warn : level);
+  log.set_peer_names(given_names(config.run.topology));
   sim::SimulationSetup setup{.run = config.run,
                              .network = network.options,
                              .faults = network.faults,
@@ -173,7 +175,7 @@ Result<> simulate_task(const TaskConfig& config, TorchModel& model, const Networ
     return call_python([&] { on_progress(steps, seconds(elapsed)); });  // also runs the signal handlers
   };
   GOSSAMER_TRY_ASSIGN(const sim::SimulationOutcome outcome, sim::simulate(setup));
-  if (outcome.error) return Failure(*outcome.error);
+  if (outcome.error) return log.peer_names().apply(Result<>(Failure(*outcome.error)));
   return {};
 }
 
@@ -194,7 +196,7 @@ Result<int> run_task_peer(const TaskConfig& config, TorchModel& model, const std
   process.stop = &signals.stop();
   const Result<> status = run_peer(process);
   if (!status && status.error().code == Errc::interrupted) return exit_code(Errc::interrupted, saved);
-  GOSSAMER_TRY(status);
+  GOSSAMER_TRY(given_names(config.run.topology).apply(status));
   return 0;
 }
 

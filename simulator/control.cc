@@ -111,6 +111,7 @@ Roster SimControlBus::form_run(PeerId peer) {
 Roster SimControlBus::roster(PeerId peer, bool started) {
   arrived_[peer].reset();
   Roster roster{.self = peer, .started = started, .round_trip = round_trip_, .bandwidth = bandwidth_};
+  roster.peers.reserve(now_.size());
   for (PeerId other = 0; other < now_.size(); ++other)
     roster.peers.push_back(
         entry(other, peer_states_[peer].known[other].incarnation, peer_states_[peer].known[other].alive));
@@ -137,9 +138,12 @@ SimControlBus::Wire& SimControlBus::wire(PeerId from, Incarnation incarnation, P
       .first->second;
 }
 
+Random SimControlBus::update_stream(PeerId about, PeerId to) const {
+  return Random(seed_, Purpose::link, about, kUpdates + to);
+}
+
 SimControlBus::Wire& SimControlBus::update_wire(PeerId about, PeerId to) {
-  return update_wires_.try_emplace({about, to}, Random(seed_, Purpose::link, about, kUpdates + to))
-      .first->second;
+  return update_wires_.try_emplace({about, to}, update_stream(about, to)).first->second;
 }
 
 // Samples an arrival time that preserves FIFO order.
@@ -168,10 +172,12 @@ void SimControlBus::end(const MembershipUpdate& update, Duration after) {
   PeerState& inbox = peer_states_[update.peer];
   inbox.updates.clear();
   inbox.messages.clear();
-  for (auto& [ends, wire] : wires_) {
-    const auto& [from, incarnation, to] = ends;
-    if (update.what == UpdateKind::died && from == update.peer && incarnation == update.incarnation)
-      wire.cut = wire.arrived + random_.below(wire.sent - wire.arrived + 1);
+  if (update.what == UpdateKind::died) {
+    for (auto& [ends, wire] : wires_) {
+      const auto& [from, incarnation, to] = ends;
+      if (from == update.peer && incarnation == update.incarnation)
+        wire.cut = wire.arrived + random_.below(wire.sent - wire.arrived + 1);
+    }
   }
   announce(update, after);
 }
@@ -247,9 +253,29 @@ void SimControlBus::admit(PeerId peer) {
 }
 
 // Notifies each peer in order, after an independent delay.
+// Every peer announces the end of the run to all others. Consecutive arrivals at the same time therefore
+// share an event, and no wire is kept for an announcement that is the last.
 void SimControlBus::announce(const MembershipUpdate& update, Duration after) {
-  for (PeerId to = 0; to < now_.size(); ++to)
-    if (to != update.peer && now_[to].alive) notify_after(to, update, after);
+  const bool is_last = run_ended_ && update.what == UpdateKind::left;
+  std::vector<std::pair<PeerId, Incarnation>> receivers;
+  Time due;
+  const auto deliver = [&] {
+    if (receivers.empty()) return;
+    deliver_at(due, [this, update, receivers = std::exchange(receivers, {})] {
+      for (const auto& [to, incarnation] : receivers)
+        if (now_[to].alive && now_[to].incarnation == incarnation) notify(to, update);
+    });
+  };
+  for (PeerId to = 0; to < now_.size(); ++to) {
+    if (to == update.peer || !now_[to].alive) continue;
+    Wire unkept(update_stream(update.peer, to));
+    const bool keeps_wire = !is_last || update_wires_.contains({update.peer, to});
+    const Time when = arrival(keeps_wire ? update_wire(update.peer, to) : unkept, after);
+    if (when != due) deliver();
+    due = when;
+    receivers.emplace_back(to, now_[to].incarnation);
+  }
+  deliver();
 }
 
 void SimControlBus::notify_after(PeerId to, const MembershipUpdate& update, Duration after) {

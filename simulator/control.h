@@ -136,6 +136,7 @@ class SimControlBus {
   void deliver_at(Time when, std::function<void()> deliver);
   bool transmit(PeerId from, PeerId to, std::string topic, std::string bytes);
   Wire& wire(PeerId from, Incarnation incarnation, PeerId to);
+  Random update_stream(PeerId about, PeerId to) const;
   Wire& update_wire(PeerId about, PeerId to);
   Time arrival(Wire& wire, Duration after);
   bool has_member_with_open_port() const;

@@ -55,6 +55,14 @@ std::vector<RunConfig> sync_runs() {
   return runs;
 }
 
+TEST(Simulation, EventsOfStartAndEndAreLinearInThePeers) {
+  const auto events_per_peer = [](std::size_t peers) {
+    const auto outcome = sim::simulate({.run = small_run("d-psgd", "ring", peers, 1)}).value();
+    return static_cast<double>(outcome.events) / static_cast<double>(peers);
+  };
+  EXPECT_LT(events_per_peer(256), 1.2 * events_per_peer(32));
+}
+
 TEST(Simulation, MatchesLoopbackBitwise) {
   for (const RunConfig& run : sync_runs()) {
     const CheckedOutcome outcome = must_simulate({.run = run});

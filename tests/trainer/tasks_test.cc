@@ -210,6 +210,19 @@ TEST(Quadratic, MeanGradientVanishesAtOptimum) {
   for (const double s : sum) EXPECT_NEAR(s, 0, 1e-5);
 }
 
+TEST(Quadratic, PeersShareOneProblem) {
+  const TaskOptions options = quadratic(10, 1, 0.5);
+  const auto first = make_quadratic(options, 2, 0, 5, 4).value();
+  const auto shared = first->for_peer(3), separate = make_quadratic(options, 2, 3, 5, 4).value();
+  EXPECT_EQ(shared->optimum().data(), first->optimum().data());
+
+  Stream stream;
+  std::vector<float> model(30, 1), actual(30), expected(30);
+  EXPECT_EQ(shared->loss_and_gradient(stream, model, 7, actual, nullptr),
+            separate->loss_and_gradient(stream, model, 7, expected, nullptr));
+  EXPECT_EQ(actual, expected);
+}
+
 TEST(Quadratic, OptimaCoincideWithoutHeterogeneity) {
   const auto a = make_quadratic(quadratic(10, 0), 1, 0, 3, 4),
              b = make_quadratic(quadratic(10, 0), 1, 2, 3, 4);

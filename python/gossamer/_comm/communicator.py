@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+import itertools
 import math
 import os
 import warnings
@@ -171,7 +172,7 @@ class Communicator:
             self.ranks_by_node: list[list[int]] = node.ranks_by_node
             self.rank: int = node.ranks_by_node[self.group.rank][node.local_rank]
         else:
-            self.ranks_by_node = [[rank] for rank in range(self.group.size)]
+            self.ranks_by_node = _one_rank_per_node(self.group.size)
             self.rank = self.group.rank
         self.world_size = sum(map(len, self.ranks_by_node))
         self.node_size = node.size if node else 1
@@ -472,28 +473,35 @@ class Communicator:
                 message = self.node.all_gather(message)[local_rank]
         return loads(message)
 
-    def all_gather(self, value: Any, *, copies: bool = False) -> dict[int, Any]:
+    def all_gather(self, value: Any, *, copies: bool = False, omits_repeats: bool = False) -> dict[int, Any]:
         """Returns every process's value, ordered by rank. Absent members of an elastic run are omitted.
 
         Equal values are one object unless ``copies`` is set, because decoding dominates with many peers.
+        ``omits_repeats`` allows it to leave out the values that a lower rank has too, which is cheaper still.
         """
         message = dumps(value)
         with self.guard():
-            messages = self.group.all_gather(message)
-            by_local_rank = [messages]
-            if self.node:  # each process has heard only from those with its own local rank
-                self.group.share_eviction()
-                by_local_rank = self.node.all_gather(messages)
-        by_rank: list[tuple[int, bytes]] = []
-        for node, ranks in enumerate(self.ranks_by_node):
-            of_node = [heard[node] for heard in by_local_rank]
-            if all(of_node):  # a node that fails is absent as a whole
-                by_rank.extend(zip(ranks, of_node))
-        by_rank.sort()
+            if self.node:
+                by_rank = self._gather_from_nodes(self.node, message)
+            else:
+                messages = self.group.all_gather(message, omits_repeats)
+                by_rank = list(itertools.compress(enumerate(messages), messages))
         decode: Callable[[bytes], Any] = receive
         if not copies:
             decode = functools.cache(receive)
         return {rank: decode(message) for rank, message in by_rank}
+
+    def _gather_from_nodes(self, node: Node, message: bytes) -> list[tuple[int, bytes]]:
+        """Returns the messages of all processes, with their ranks and ordered by them."""
+        messages = self.group.all_gather(message)  # from the processes that have this one's local rank
+        self.group.share_eviction()
+        by_local_rank = node.all_gather(messages)
+        by_rank: list[tuple[int, bytes]] = []
+        for index, ranks in enumerate(self.ranks_by_node):
+            of_node = [heard[index] for heard in by_local_rank]
+            if all(of_node):  # a node that fails is absent as a whole
+                by_rank.extend(zip(ranks, of_node))
+        return sorted(by_rank)
 
     def excluded_ranks(self) -> set[int]:
         """Returns the ranks of the processes that the averaged model leaves out."""
@@ -582,3 +590,9 @@ def _current_stream(device: int) -> int:
             "no_sync(), and call optimizer.step() outside the graph"
         )
     return torch.cuda.current_stream(device).cuda_stream
+
+
+@functools.lru_cache(maxsize=1)
+def _one_rank_per_node(peers: int) -> list[list[int]]:
+    """Simulated peers share the result, which would otherwise be most of the garbage collector's work."""
+    return [[rank] for rank in range(peers)]

@@ -233,21 +233,25 @@ class TensorCombiner:
     def _gather_summaries(
         self, tensors: dict[str, Tensor]
     ) -> tuple[dict[int, dict[str, str]], dict[int, dict[str, str]]]:
-        """Returns the tensors' types and shapes, and the digests of their values, by rank and name."""
+        """Returns the tensors' types and shapes, and the digests of their values, by rank and name.
+
+        A rank may be missing if a lower one has the same, unless it belongs to a node.
+        """
         # Large messages take one broadcast per process, so names and types are sent only if they differ.
         layout = {name: f"{tensor.dtype} {list(tensor.shape)}" for name, tensor in tensors.items()}
         fingerprint = hashlib.sha256(repr(layout).encode()).hexdigest()
-        gathered = self._comm.all_gather((fingerprint, " ".join(map(_digest, tensors.values()))))
-        layouts = dict.fromkeys(gathered, layout)
-        if any(theirs != fingerprint for theirs, _ in gathered.values()):
-            layouts = self._comm.all_gather(layout)
+        own_digests = " ".join(map(_digest, tensors.values()))
+        gathered = self._comm.all_gather((fingerprint, own_digests), omits_repeats=True)
+        if all(theirs == fingerprint for theirs, _ in gathered.values()):
+            summaries = {rank: (layout, text) for rank, (_, text) in gathered.items()}
+        else:
+            summaries = self._comm.all_gather((layout, own_digests), omits_repeats=True)
 
-        ranks = gathered.keys() & layouts.keys()  # a peer may have failed between the two collectives
-        digests = {}
-        for rank in ranks:
-            _, text = gathered[rank]
-            digests[rank] = dict(zip(layouts[rank], text.split(), strict=True))
-        return {rank: layouts[rank] for rank in ranks}, digests
+        layouts, digests = {}, {}
+        for rank, (theirs, text) in summaries.items():
+            layouts[rank] = theirs
+            digests[rank] = dict(zip(theirs, text.split(), strict=True))
+        return layouts, digests
 
     def _values_differ(self, name: str, sharded: bool, digests: Mapping[int, dict[str, str]]) -> bool:
         groups = [tuple(digests)]

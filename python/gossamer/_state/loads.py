@@ -96,7 +96,7 @@ class WeightLoadTracker:
         with contextlib.ExitStack() as call:
             if self._loads:  # if only some processes have loaded weights, the error names this call
                 call.enter_context(self._comm.peer.calling("load_state_dict()"))
-            return any(self._comm.all_gather(changed).values())
+            return any(self._comm.all_gather(changed, omits_repeats=True).values())
 
     def reset(self) -> None:
         """Collective: restarts the algorithm from the current weights, or makes them the final ones."""

@@ -93,6 +93,17 @@ Result<std::string> hashes_are_equal(const Collectives::Contributions& statuses)
   return encode_condition(hashes.size() <= 1);
 }
 
+// Keeps the first entry of each value. Large values are not in the table, and all peers help to pass them on.
+void remove_repeated_values(wire::GatheredValues& table) {
+  const auto is_large = [](const auto& entry) { return entry.size() > kInlineSizeMax; };
+  if (std::ranges::any_of(table.entries(), is_large)) return;
+  std::set<std::string_view> seen;
+  wire::GatheredValues distinct;
+  for (const wire::GatheredValues::Entry& entry : table.entries())
+    if (seen.insert(entry.value()).second) *distinct.add_entries() = entry;
+  table = std::move(distinct);
+}
+
 // Returns the non-empty buffers among `count` consecutive ones from `first` on, wrapping around at the end.
 Transfers::Buffers cyclic_range(const Transfers::Buffers& all, std::size_t first, std::size_t count) {
   Transfers::Buffers range;
@@ -386,7 +397,7 @@ Result<> Collectives::wait_for_transfers(LockedEngine engine, const std::vector<
 }
 
 // Runs on the coordinator. Lists all values, and chooses how the large ones travel.
-Result<std::string> Collectives::plan_gather(const Contributions& values) const {
+Result<std::string> Collectives::plan_gather(const Contributions& values, bool omits_repeats) const {
   // Each sender needs a connection and a mailbox, which may be in the memory of a GPU.
   constexpr std::size_t kMaxRadix = 64;
   constexpr std::size_t kMailboxBytesPerStep = std::size_t{64} << 20;
@@ -397,6 +408,7 @@ Result<std::string> Collectives::plan_gather(const Contributions& values) const 
       return malformed_contribution(peer);
     *all.add_entries() = one->entries(0);
   }
+  if (omits_repeats) remove_repeated_values(all);
   const View view = peers_.participants();
   all.set_view(view.number);
   if (view.broken.empty()) {
@@ -460,17 +472,22 @@ Result<bool> Collectives::disseminate(const std::vector<PeerId>& ranks, const Tr
   return true;
 }
 
-Result<std::vector<std::string>> Collectives::all_gather(std::string_view bytes) {
+Result<std::vector<std::string>> Collectives::all_gather(std::string_view bytes, bool omits_repeats) {
   wire::GatheredValues own;
   wire::GatheredValues::Entry& own_entry = *own.add_entries();
   own_entry.set_rank(peers_.rank());
   own_entry.set_size(bytes.size());
   if (bytes.size() <= kInlineSizeMax) own_entry.set_value(std::string(bytes));
-  const auto make_plan = [this](const Contributions& values) { return plan_gather(values); };
+  const auto make_plan = [&](const Contributions& values) { return plan_gather(values, omits_repeats); };
   GOSSAMER_TRY_ASSIGN(const std::string result, all_reduce(own.SerializeAsString(), make_plan));
   const auto table = parse_message<wire::GatheredValues>(result);
   if (!table || table->radix() == 1) return malformed_result();
-  if (std::ranges::count(table->entries(), peers_.rank(), &wire::GatheredValues::Entry::rank) == 0)
+  const auto is_own = [&](const wire::GatheredValues::Entry& entry) { return entry.rank() == peers_.rank(); };
+  const auto is_repeated_here = [&](const wire::GatheredValues::Entry& entry) {
+    return entry.rank() < peers_.rank() && entry.size() == bytes.size() && entry.value() == bytes;
+  };
+  const bool is_listed = std::ranges::any_of(table->entries(), is_own);
+  if (!is_listed && !(omits_repeats && std::ranges::any_of(table->entries(), is_repeated_here)))
     return result_omits_this_peer(peers_.is_elastic());
 
   std::vector<std::string> gathered(peers_.size());
@@ -497,6 +514,7 @@ Result<std::vector<std::string>> Collectives::all_gather(std::string_view bytes)
   }
   if (std::ranges::all_of(large_values, [](const MemoryView& value) { return value.size == 0; }))
     return gathered;
+  if (!is_listed) return malformed_result();
 
   if (table->radix() > 0) {
     GOSSAMER_TRY_ASSIGN(const bool is_complete,

@@ -40,7 +40,7 @@ class Collectives {
   // See the Group and ExchangeSession methods of the same names.
   Result<> barrier();
   Result<> broadcast(const Transfers::Buffers& buffers, PeerId root);
-  Result<std::vector<std::string>> all_gather(std::string_view bytes);
+  Result<std::vector<std::string>> all_gather(std::string_view bytes, bool omits_repeats = false);
   Result<> average(std::span<const float> input, std::span<float> mean);
   // Like average(), with at most the bytes of an fp32 all-reduce, unless the vector is too small for that to
   // matter. All peers must pass `means`, or none.
@@ -111,7 +111,7 @@ class Collectives {
   std::uint64_t hash(const Transfers::Buffers& buffers);
   Result<std::string> plan_broadcast(const Contributions& statuses, PeerId root) const;
   Result<bool> relay(const Transfers::Buffers& buffers, const std::vector<PeerId>& chain, std::uint32_t view);
-  Result<std::string> plan_gather(const Contributions& values) const;
+  Result<std::string> plan_gather(const Contributions& values, bool omits_repeats) const;
   Result<bool> disseminate(const std::vector<PeerId>& ranks, const Transfers::Buffers& values,
                            std::size_t radix, std::uint32_t view);
   void receive_into(Engine& engine, PeerId from, Transfers::Tag tag, const Transfers::Buffers& buffers);

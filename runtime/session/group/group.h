@@ -134,7 +134,10 @@ class Group {
   Result<> broadcast(std::span<std::byte> bytes, PeerId root);
   // Returns every peer's bytes, indexed by rank. Sizes may differ. The entries of peers that did not
   // participate are empty.
-  Result<std::vector<std::string>> all_gather(std::string_view bytes);
+  //
+  // With `omits_repeats`, which all peers must pass or none, an entry may also be empty because a lower rank
+  // has the same bytes. Where most peers agree, each then receives few entries, however many peers there are.
+  Result<std::vector<std::string>> all_gather(std::string_view bytes, bool omits_repeats = false);
 
   // Holds an Errc::evicted error once a collective has found that this peer was evicted during training, or
   // isolate() has been called. It is never cleared. Such a collective succeeds without the other peers,

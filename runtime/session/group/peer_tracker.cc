@@ -119,6 +119,11 @@ const std::vector<Incarnation>& PeerTracker::member_incarnations() const {
 }
 
 void PeerTracker::update_known() {
+  known_.view = view();
+  known_.aggregator = aggregator_;
+  // This runs after every message. With fixed membership, only the presence of a peer can change.
+  if (!is_elastic() && known_presence_ == presence_) return;
+  known_presence_ = presence_;
   known_.peers.resize(size());
   for (PeerId rank = 0; rank < size(); ++rank) {
     const Roster::Entry& peer = roster_.peers[rank];
@@ -126,8 +131,6 @@ void PeerTracker::update_known() {
     if (is_member(rank)) admitted = member_incarnations()[rank];
     known_.peers[rank] = {peer.host, peer.incarnation, admitted, is_alive(rank)};
   }
-  known_.view = view();
-  known_.aggregator = aggregator_;
 }
 
 void PeerTracker::start_background() {

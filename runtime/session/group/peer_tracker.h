@@ -173,7 +173,8 @@ class PeerTracker {
   bool shutting_down_ = false;     // a peer has left after the final barrier
   bool ended_by_divergence_ = false;
 
-  Known known_;  // only the caller's thread uses it
+  Known known_;                           // only the caller's thread uses it
+  std::vector<Presence> known_presence_;  // from which `known_` was derived
   mutable std::recursive_mutex turn_;
   bool publishing_ = false;
   bool is_ahead_ = false;

@@ -171,7 +171,7 @@ Result<std::optional<PeerId>> Finalizer::final_source() {
   // As with DDP's join(), that is the replica that had the most data.
   wire::WorkerMessage own;
   own.set_own_steps(life_.steps());
-  GOSSAMER_TRY_ASSIGN(const auto all, worker_messages::gather_from_peers(group, own));
+  GOSSAMER_TRY_ASSIGN(const auto all, worker_messages::gather_distinct(group, own));
   std::optional<PeerId> source;
   std::uint64_t most_steps = 0;
   for (const auto& [peer, message] : all) {

@@ -142,7 +142,7 @@ Result<> ModelExport::find_writer() {
     if (writer == peers_.rank()) try_to_write();
     wire::WorkerMessage own;
     own.mutable_export_progress()->set_state(state);
-    const auto reports = worker_messages::gather_from_peers(peers_, own);
+    const auto reports = worker_messages::gather_distinct(peers_, own);
     if (!reports) {
       connection_ = Failure(reports.error());
       if (state == ExportProgress::UNTRIED) try_to_write();

@@ -36,7 +36,7 @@ Result<> PrunedWeights::restore(ExchangeSession& session, Vector mean) const {
   // A weight that needs to be restored is zero on all members, so all of them must have lost one.
   wire::WorkerMessage own;
   own.set_lost_pruned_weight(has_lost_zero(mean));
-  GOSSAMER_TRY_ASSIGN(const auto all, worker_messages::gather_from_peers(session.group(), own));
+  GOSSAMER_TRY_ASSIGN(const auto all, worker_messages::gather_distinct(session.group(), own));
   for (const auto& [peer, message] : all)
     if (!message.lost_pruned_weight()) return {};
 

@@ -120,8 +120,10 @@ Result<std::vector<Received>> receive(Group& group, std::string_view topic, Kind
   return received;
 }
 
-Result<std::vector<Received>> gather_from_peers(Group& group, const Message& own) {
-  GOSSAMER_TRY_ASSIGN(const auto entries, group.all_gather(own.SerializeAsString()));
+namespace {
+
+Result<std::vector<Received>> gather_messages(Group& group, const Message& own, bool omits_repeats) {
+  GOSSAMER_TRY_ASSIGN(const auto entries, group.all_gather(own.SerializeAsString(), omits_repeats));
   std::vector<Received> received;
   for (PeerId peer = 0; peer < entries.size(); ++peer) {
     if (entries[peer].empty()) continue;
@@ -135,6 +137,16 @@ Result<std::vector<Received>> gather_from_peers(Group& group, const Message& own
     received.push_back({peer, std::move(*message)});
   }
   return received;
+}
+
+}  // namespace
+
+Result<std::vector<Received>> gather_from_peers(Group& group, const Message& own) {
+  return gather_messages(group, own, /*omits_repeats=*/false);
+}
+
+Result<std::vector<Received>> gather_distinct(Group& group, const Message& own) {
+  return gather_messages(group, own, /*omits_repeats=*/true);
 }
 
 Result<std::vector<Message>> gather_in_node(const LocalGroup& node, const Message& own, std::size_t length) {

@@ -54,6 +54,9 @@ Result<std::vector<Received>> receive(Group& group, std::string_view topic, Kind
 // Collective among the peers. Returns their messages in rank order, including `own`. Absent peers are left
 // out. Errors: invalid_argument if a peer has sent anything else; those of Group::all_gather().
 Result<std::vector<Received>> gather_from_peers(Group& group, const wire::WorkerMessage& own);
+// The same, but a message may be left out if a lower rank has sent an equal one. Prefer it for questions such
+// as "has any peer ...", whose cost then does not grow with the peers.
+Result<std::vector<Received>> gather_distinct(Group& group, const wire::WorkerMessage& own);
 
 // Collective among the processes of a node. Returns their messages by local rank. Errors: invalid_argument if
 // a process has sent anything else; those of LocalGroup::all_gather().

@@ -85,7 +85,7 @@ Result<bool> Checkpointer::names_step(const std::string& path) {
   if (connection_.group().joining()) return is_step_here;
   wire::WorkerMessage own;
   own.set_source_is_step(is_step_here);
-  GOSSAMER_TRY_ASSIGN(const auto all, worker_messages::gather_from_peers(connection_.group(), own));
+  GOSSAMER_TRY_ASSIGN(const auto all, worker_messages::gather_distinct(connection_.group(), own));
   return std::ranges::any_of(all, [](const auto& each) { return each.message.source_is_step(); });
 }
 
@@ -185,7 +185,7 @@ Result<> Checkpointer::compare_start_steps(std::uint64_t step) {
   wire::WorkerMessage own;
   own.set_start_step(step);
   GOSSAMER_TRY_ASSIGN(auto all, worker_messages::gather_in_node(env_.node, own));
-  GOSSAMER_TRY_ASSIGN(const auto of_peers, worker_messages::gather_from_peers(connection_.group(), own));
+  GOSSAMER_TRY_ASSIGN(const auto of_peers, worker_messages::gather_distinct(connection_.group(), own));
   for (const auto& [peer, message] : of_peers) all.push_back(message);
   for (const wire::WorkerMessage& other : all)
     if (other.start_step() != step)

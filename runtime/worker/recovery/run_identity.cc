@@ -40,7 +40,7 @@ Result<> RunIdentity::begin_attempt() {
   Group& group = connection_.group();
   wire::WorkerMessage latest;
   latest.set_attempt(Duration(env_.clock.calendar().ns) / std::chrono::milliseconds(1));
-  GOSSAMER_TRY_ASSIGN(const auto times, worker_messages::gather_from_peers(group, latest));
+  GOSSAMER_TRY_ASSIGN(const auto times, worker_messages::gather_distinct(group, latest));
   if (const auto& eviction = group.isolation()) return Failure(*eviction);
   for (const auto& [peer, message] : times) latest.set_attempt(std::max(latest.attempt(), message.attempt()));
   GOSSAMER_TRY_ASSIGN(const auto leader, worker_messages::from_leader(env_.node, latest));

@@ -35,6 +35,7 @@ from torch.optim.optimizer import _global_optimizer_post_hooks
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 import gossamer
+from gossamer._comm.communicator import Communicator
 from gossamer._framework import FrameworkGossip
 
 ELASTIC = {"algorithm": "d-psgd", "membership": {"mode": "elastic"}}
@@ -416,6 +417,25 @@ def test_rejects(function, arguments, fragments):
 def test_256_peers():
     results = gossamer.simulate(average, 256, params={"steps": 8}, topology="one-peer-exponential")
     assert list(results.metrics.query("step == 8")["first"]) == [127.5] * 256  # exact after log2(n) rounds
+
+
+def test_peers_receive_as_many_values_at_start_and_end_however_many_they_are(monkeypatch):
+    sizes = []
+    all_gather = Communicator.all_gather
+
+    def count_values(*arguments, **options):
+        values = all_gather(*arguments, **options)
+        sizes.append(len(values))
+        return values
+
+    def run():
+        model = torch.nn.Linear(2, 1)
+        with gossamer.join(model, torch.optim.SGD(model.parameters(), lr=0.1)):
+            pass
+
+    monkeypatch.setattr(Communicator, "all_gather", count_values)
+    gossamer.simulate(run, 8)
+    assert set(sizes) == {1}
 
 
 @pytest.mark.long

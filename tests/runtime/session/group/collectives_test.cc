@@ -68,6 +68,24 @@ TEST(Collectives, GathersDifferentSizes) {
   });
 }
 
+TEST(Collectives, GatherCanOmitRepeatedValues) {
+  using Values = std::vector<std::string>;
+  const std::string large = pattern(20'000, 3);
+  const std::pair<Values, Values> cases[] = {{{"a", "a", "a", "a"}, {"a", "", "", ""}},
+                                             {{"b", "a", "b", "a"}, {"b", "a", "", ""}},
+                                             {{"", "a", "", "c"}, {"", "a", "", "c"}},
+                                             {{"a", large, "a", large}, {"a", large, "a", large}}};
+  run_in_every_stage([&](ExchangeSession& session) -> Result<> {
+    for (const auto& [inputs, expected] : cases) {
+      Group& group = session.group();
+      GOSSAMER_TRY_ASSIGN(const Values gathered,
+                          group.all_gather(inputs[group.rank()], /*omits_repeats=*/true));
+      EXPECT_TRUE(gathered == expected);
+    }
+    return {};
+  });
+}
+
 // Broadcasts share their channels with rounds that are open, or that only the sender has opened.
 TEST(Collectives, BroadcastsWhileRoundsAreOpen) {
   constexpr std::size_t kFloats = 4000;

@@ -30,8 +30,9 @@ class Task:
 
     Each peer has its own random numbers and its own buffers, such as BatchNorm's statistics. The model, the
     loss and the transform must therefore take random numbers from PyTorch's global generator, and keep any
-    state in buffers. Code that ``torch.vmap`` cannot run, such as ``Tensor.item()`` or a branch on the
-    value of a tensor, makes the run raise ``ConfigError``.
+    state in buffers. They must reach parameters only through the modules of the running model, which is a
+    copy. Otherwise the run raises ``ConfigError``, as it does for code that ``torch.vmap`` cannot run, such
+    as ``Tensor.item()`` or a branch on the value of a tensor.
 
     Args:
         model: Maps a batch of inputs to outputs. All peers start from a copy of its weights at the time of

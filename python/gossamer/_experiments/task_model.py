@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import copy
 import math
-import random
 from collections.abc import Iterator
 from typing import Any, NoReturn
 
@@ -17,6 +16,7 @@ from .._core import TorchModel, UntrainedKind
 from .._runtime.errors import ConfigError, Error
 from .._state.state import MODEL_FILE_DTYPES
 from .task import Task
+from .task_state import SharedState
 
 _USE_FUNCTION = "pass a training function instead of the task"
 _EVALUATION_BATCH_SIZE = 1024
@@ -60,18 +60,20 @@ class TaskModel:
         self._device = device
         self._train = [tensor.detach().to(device) for tensor in task.train]
         self._test = [tensor.detach().to(device) for tensor in task.test]
-        self._model = copy.deepcopy(task.model).train()
+        self._model = _copy_model(task).train()
         self._parameters = {
             name: value for name, value in self._model.named_parameters() if value.requires_grad
         }
         # The trainer averages the float32 buffers, and expects them first.
         buffers = sorted(self._model.named_buffers(), key=lambda item: item[1].dtype != torch.float32)
         self._buffers = dict(buffers)
+        self._ties = _find_ties(self._model)
         self._size = sum(value.numel() for value in self._parameters.values())
         self._workspace = torch.empty(0, self._size, dtype=torch.float32, device="cpu")
         self._has_computed = False
 
-        self._tested_model = copy.deepcopy(task.model).eval()
+        # With requires_grad, an enclosing torch.autocast would keep the weights of the first evaluation.
+        self._tested_model = _copy_model(task).eval().requires_grad_(False)
         self._tested_weights = torch.empty(1, self._size, dtype=torch.float32, device=device)
         for name, view in self._split_weights(self._tested_weights).items():
             self._tested_model.get_parameter(name).data = view[0]
@@ -111,32 +113,33 @@ class TaskModel:
         host_weights = self._workspace[:peers]
         weights = host_weights.to(self._device)
         views = self._split_weights(weights)
-        parameters = {name: view.detach().requires_grad_() for name, view in views.items()}
         indices = torch.frombuffer(rows, dtype=torch.int64).to(self._device)
         inputs, targets = [
             tensor.index_select(0, indices).unflatten(0, (peers, -1)) for tensor in self._train
         ]
-        arguments = parameters, self._split_buffers(buffers, peers), inputs, targets
+        arguments = views, self._split_buffers(buffers, peers), inputs, targets
 
         self._seed(seed)
         version = weights._version
-        with self._checking_generators():
+        with self._checking_shared_state():
             try:
-                losses, new_buffers = torch.vmap(self._forward, randomness="different")(*arguments)
-                gradients = torch.autograd.grad(losses.sum(), list(parameters.values()), allow_unused=True)
+                losses, gradients, new_buffers = torch.vmap(self._pass, randomness="different")(*arguments)
             except ConfigError:
                 raise
             except Exception as error:
                 self._explain(error, inputs, targets)
         if weights._version != version:
             raise ConfigError(f"the forward pass of the task's model changes its parameters; {_USE_FUNCTION}")
+        if losses.requires_grad:
+            raise ConfigError(
+                "the task uses a trainable tensor that is not the peer's own, as when the loss reads "
+                "model.parameters(); use parameters only in forward() and through their modules, freeze "
+                f"the tensors that are not to be trained, or {_USE_FUNCTION}"
+            )
 
         values: list[float] = losses.tolist()
         for view, gradient in zip(views.values(), gradients, strict=True):
-            if gradient is None:
-                view.zero_()
-            else:
-                view.copy_(gradient)
+            view.copy_(gradient)
         if weights is not host_weights:
             host_weights.copy_(weights)
         if buffers:
@@ -158,28 +161,51 @@ class TaskModel:
             indices = torch.arange(len(inputs), device=self._device)
 
         self._seed(seed)
-        loss = correct = 0.0
+        loss, correct, labelled = 0.0, 0, 0
         for batch in indices.split(_EVALUATION_BATCH_SIZE):
             try:
-                batch_loss, batch_correct = self._test_batch(
+                batch_loss, hits = self._test_batch(
                     inputs.index_select(0, batch), targets.index_select(0, batch)
                 )
             except Exception as error:
                 raise Error(f"the task failed on a test batch: {_describe(error)}") from error
             loss += batch_loss * len(batch)
-            correct += batch_correct
-        return loss / len(indices), correct / len(indices)
+            correct += int(hits.sum())
+            labelled += len(hits)
+        return loss / len(indices), correct / labelled if labelled else math.nan
 
-    def _test_batch(self, inputs: Tensor, targets: Tensor) -> tuple[float, float]:
-        """Returns the mean loss and the number of correct predictions, or NaN if there are no classes."""
+    def _test_batch(self, inputs: Tensor, targets: Tensor) -> tuple[float, Tensor]:
+        """Returns the mean loss, and for each sample that has a class, whether the prediction is correct."""
         if self._task.transform is not None:
             inputs = self._task.transform(inputs, False)
         outputs = self._tested_model(inputs)
-        correct = math.nan
+        hits = torch.empty(0)
         has_scores = isinstance(outputs, Tensor) and outputs.ndim == 2 and outputs.shape[1] > 1
         if has_scores and _are_labels(targets):
-            correct = (outputs.argmax(1) == targets).sum().item()
-        return self._task.loss(outputs, targets).item(), correct
+            hits = (outputs.argmax(1) == targets).cpu()[targets.cpu() >= 0]  # `ignore_index` is negative
+        return self._task.loss(outputs, targets).item(), hits
+
+    def _pass(
+        self, parameters: Tensors, buffers: Tensors, inputs: Tensor, targets: Tensor
+    ) -> tuple[Tensor, tuple[Tensor, ...], Tensors]:
+        """Returns the loss of one peer's batch, its gradients, and the buffers afterwards.
+
+        The backward pass must run inside of vmap. Outside, it would skip the model's backward hooks, and
+        respect an embedding's ``padding_idx`` only for the first peer.
+        """
+
+        def differentiate(parameters: Tensors) -> tuple[Tensor, tuple[tuple[Tensor, ...], Tensors]]:
+            # The model may change these tensors in place, which vjp() forbids for those from outside.
+            own_buffers = {name: buffer.clone() for name, buffer in buffers.items()}
+            loss, new_buffers = self._forward(parameters, own_buffers, inputs.clone(), targets.clone())
+            gradients = torch.autograd.grad(loss, list(parameters.values()), materialize_grads=True)
+            return loss, (gradients, new_buffers)
+
+        # vjp() only enables autograd here. The backward pass of torch.func would import torch._dynamo, which
+        # takes longer than many simulations.
+        result: tuple[Any, ...] = torch.func.vjp(differentiate, parameters, has_aux=True)
+        loss, _, (gradients, new_buffers) = result
+        return loss, gradients, new_buffers
 
     def _forward(
         self, parameters: Tensors, buffers: Tensors, inputs: Tensor, targets: Tensor
@@ -188,7 +214,9 @@ class TaskModel:
         if self._task.transform is not None:
             inputs = self._task.transform(inputs, True)
         state = parameters | buffers  # functional_call() stores the buffers that the model replaces here
-        loss = self._task.loss(torch.func.functional_call(self._model, state, (inputs,)), targets)
+        state |= {name: state[first] for name, first in self._ties.items() if first in state}
+        outputs = torch.func.functional_call(self._model, state, (inputs,), tie_weights=False)
+        loss = self._task.loss(outputs, targets)
         if not isinstance(loss, Tensor) or loss.ndim != 0:
             found = (
                 f"the shape {tuple(loss.shape)}" if isinstance(loss, Tensor) else f"a {type(loss).__name__}"
@@ -197,11 +225,16 @@ class TaskModel:
         return loss, {name: state[name].detach() for name in buffers}
 
     def _explain(self, error: Exception, inputs: Tensor, targets: Tensor) -> NoReturn:
-        """Repeats the first peer's pass in plain PyTorch, to tell a bug from a limit of vmap."""
+        """Repeats the peers' passes in plain PyTorch, to tell a bug from a limit of vmap."""
+        model = _copy_model(self._task).train()
         try:
-            model = copy.deepcopy(self._task.model).train()
-            batch = inputs[0] if self._task.transform is None else self._task.transform(inputs[0], True)
-            self._task.loss(model(batch), targets[0]).backward()
+            for batch, batch_targets in zip(inputs, targets, strict=True):
+                batch = batch.clone()  # the views share one version counter
+                if self._task.transform is not None:
+                    batch = self._task.transform(batch, True)
+                loss = self._task.loss(model(batch), batch_targets)
+                trainable = [value for value in model.parameters() if value.requires_grad]
+                torch.autograd.grad(loss, trainable, allow_unused=True)
         except Exception as own_error:
             raise Error(
                 f"the task failed on a training batch of size {inputs.shape[1]}: {_describe(own_error)}"
@@ -212,17 +245,22 @@ class TaskModel:
         ) from error
 
     @contextlib.contextmanager
-    def _checking_generators(self) -> Iterator[None]:
-        """Rejects a first pass that draws random numbers which vmap does not see."""
+    def _checking_shared_state(self) -> Iterator[None]:
+        """Rejects a first pass that changes state which vmap does not separate between the peers."""
         if self._has_computed:
             yield
             return
-        before = _foreign_generators()
+        state = SharedState(model=self._model, loss=self._task.loss, transform=self._task.transform)
         yield
-        if _foreign_generators() != before:
+        if name := state.changed_generator():
             raise ConfigError(
-                "the task draws random numbers from `random` or NumPy, which the peers would share; "
-                f"use PyTorch's functions such as torch.rand(), or {_USE_FUNCTION}"
+                f"the task draws random numbers from {name}, which the peers would share; use PyTorch's "
+                f"global generator, as in torch.rand(), or {_USE_FUNCTION}"
+            )
+        if name := state.changed_attribute():
+            raise ConfigError(
+                f"a training pass of the task changes {name}, which the peers would share; keep such state "
+                f"in a buffer of the model that has an initial value, or {_USE_FUNCTION}"
             )
         self._has_computed = True
 
@@ -266,13 +304,13 @@ def _check_model(task: Task) -> torch.device:
     parameters, buffers = dict(task.model.named_parameters()), dict(task.model.named_buffers())
     if not any(value.requires_grad for value in parameters.values()):
         raise ConfigError("the task's model has no trainable parameters; set requires_grad on some")
-    if isinstance(task.loss, nn.Module) and any(value.requires_grad for value in task.loss.parameters()):
-        raise ConfigError(
-            "the task's loss has trainable parameters; move them into the model, or freeze them"
-        )
     for name, value in (parameters | buffers).items():
         if nn.parameter.is_lazy(value) or value.is_meta:
             raise ConfigError(f"{name} of the task's model has no values yet; initialize the model first")
+        if value._backward_hooks or value._post_accumulate_grad_hooks:
+            raise ConfigError(
+                f"{name} of the task's model has a hook, which its copies would lose; {_USE_FUNCTION}"
+            )
         is_averaged = value.requires_grad or (name in buffers and value.is_floating_point())
         if value.dtype != torch.float32 and (is_averaged or value.dtype not in MODEL_FILE_DTYPES):
             raise ConfigError(
@@ -282,6 +320,30 @@ def _check_model(task: Task) -> torch.device:
     if len(devices) > 1:
         raise ConfigError(f"the task's model is on several devices; move it to one, or {_USE_FUNCTION}")
     return devices.pop()
+
+
+def _copy_model(task: Task) -> nn.Module:
+    try:
+        return copy.deepcopy(task.model)
+    except Exception as error:
+        raise ConfigError(
+            f"copy.deepcopy() cannot copy the task's model; {_USE_FUNCTION}\n{_describe(error)}"
+        ) from error
+
+
+def _find_ties(model: nn.Module) -> dict[str, str]:
+    """Returns the first name of each tied tensor, by its other names.
+
+    functional_call() can find them too, but then fails to restore a module that has several parents.
+    """
+    first = {tensor: name for name, tensor in (*model.named_parameters(), *model.named_buffers())}
+    ties = {}
+    for prefix, module in model.named_modules():
+        for members in module.named_parameters, module.named_buffers:
+            for name, tensor in members(prefix, recurse=False, remove_duplicate=False):
+                if name != first[tensor]:
+                    ties[name] = first[tensor]
+    return ties
 
 
 def _are_labels(targets: Tensor) -> bool:
@@ -294,12 +356,6 @@ def _as_bytes(tensor: Tensor) -> Tensor:
 
 def _to_bytes(tensor: Tensor) -> bytes:
     return _as_bytes(tensor.cpu()).numpy().tobytes()
-
-
-def _foreign_generators() -> tuple[Any, ...]:
-    """Returns the states of the global generators of Python and NumPy."""
-    _, keys, *position = numpy.random.get_state()
-    return random.getstate(), numpy.asarray(keys).tobytes(), *position
 
 
 def _describe(error: Exception) -> str:

@@ -17,6 +17,7 @@ from helpers.training import raises
 from safetensors.torch import load_file
 from torch import nn
 from torch.nn.functional import cross_entropy, mse_loss
+from torch.nn.utils import prune
 
 import gossamer
 from gossamer import ConfigError, Task, _core
@@ -198,6 +199,60 @@ def test_unusual_model_and_regression_equal_plain_pytorch(calls):
         mse_loss(model.eval()(inputs), data[1]).item(), rel=1e-4
     )
     assert results.runs.accuracy.isna().all()
+
+
+def reverse_gradient(inputs):
+    if inputs.requires_grad:
+        inputs.register_hook(torch.neg)
+    return inputs
+
+
+def with_shared_modules():
+    linear, norm = nn.Linear(FEATURES, FEATURES, bias=False), nn.BatchNorm1d(FEATURES)
+    return nn.Sequential(linear, norm, nn.Tanh(), linear, norm, nn.Linear(FEATURES, CLASSES))
+
+
+def with_padding():
+    tokenize = Apply(lambda inputs: inputs.long().clamp(0, 2))
+    embedding = nn.Embedding(3, 2, padding_idx=0)
+    return nn.Sequential(tokenize, embedding, nn.Flatten(), nn.Linear(2 * FEATURES, CLASSES))
+
+
+@pytest.mark.parametrize(
+    "build",
+    [with_padding, with_shared_modules, lambda: mlp(Apply(reverse_gradient))],
+    ids=["padding", "shared", "hook"],
+)
+def test_backward_pass_of_every_peer_equals_plain_pytorch(build, calls):
+    model, trainer = build(), {"steps": 3, "batch_size": 8}
+    _, saved = train(task_of(model), 3, algorithm="d-psgd", topology="empty", trainer=trainer)
+    for batches, tensors in zip(batches_by_peer(calls, 3), local_models(saved), strict=True):
+        replica = copy.deepcopy(model)
+        optimizer = torch.optim.SGD(replica.parameters(), 0.1)
+        for batch in batches:
+            optimizer.zero_grad()
+            cross_entropy(replica(TRAIN[0][batch]), TRAIN[1][batch]).backward()
+            optimizer.step()
+        assert_close(tensors, dict(replica.named_parameters()) | dict(replica.named_buffers()))
+
+
+def test_evaluations_under_autocast_use_the_current_weights():
+    model = mlp()
+    with torch.autocast("cpu"):
+        results, saved = train(task_of(model), trainer={"steps": 20, "batch_size": 8}, **D_PSGD)
+    model.load_state_dict(saved["model"])
+    with torch.autocast("cpu"):
+        expected = cross_entropy(model(TEST[0]), TEST[1]).item()
+    assert results.runs.test_loss[0] == pytest.approx(expected, rel=1e-4)
+
+
+def test_accuracy_omits_ignored_samples():
+    model, labels = mlp(), TEST[1].clone()
+    labels[::2] = -100
+    results, saved = train(task_of(model, test=(TEST[0], labels)), trainer={"steps": 5}, **D_PSGD)
+    model.load_state_dict(saved["model"])
+    expected = (model(TEST[0]).argmax(1) == labels)[1::2].float().mean().item()
+    assert results.runs.accuracy[0] == pytest.approx(expected) != 0
 
 
 # The function form.
@@ -559,6 +614,81 @@ def checkpointed(inputs):
 def test_model_that_vmap_cannot_run_points_to_a_function(layer):
     with raises("pass a training function"):
         gossamer.simulate(task_of(mlp(layer)), **D_PSGD)
+
+
+class Stateful(nn.Module):
+    """Calls ``update`` with itself and the inputs in each pass."""
+
+    def __init__(self, update):
+        super().__init__()
+        self.update, self.count, self.history, self.total = update, 0, [], torch.zeros(())
+        self.generator = numpy.random.default_rng(0)
+        self.register_buffer("mean", None)
+
+    def forward(self, inputs):
+        self.update(self, inputs)
+        return inputs
+
+
+@pytest.mark.parametrize(
+    "update, message",
+    [
+        (lambda self, inputs: setattr(self, "count", self.count + 1), "changes model.1.count"),
+        (lambda self, inputs: setattr(self, "last", inputs), "changes model.1.last"),
+        (lambda self, inputs: setattr(self, "mean", inputs.mean(0)), "changes model.1.mean"),
+        (lambda self, inputs: self.history.append(1), "changes model.1.history"),
+        (lambda self, inputs: self.total.add_(1), "torch.vmap cannot run"),
+        (lambda self, inputs: self.generator.random(), "random numbers from model.1.generator"),
+    ],
+    ids=["number", "new", "empty-buffer", "list", "tensor", "generator"],
+)
+def test_state_that_the_peers_would_share_is_refused(update, message):
+    with raises(message, "pass a training function"):
+        gossamer.simulate(task_of(mlp(Stateful(update))), **D_PSGD)
+
+
+@pytest.mark.parametrize(
+    "generator, draw",
+    [
+        (numpy.random.default_rng(0), lambda generator: generator.random()),
+        (numpy.random.RandomState(0), lambda generator: generator.rand()),
+        (random.Random(0), lambda generator: generator.random()),
+        (torch.Generator(), lambda generator: torch.rand((), generator=generator)),
+    ],
+    ids=["numpy", "legacy-numpy", "random", "torch"],
+)
+def test_generator_of_a_transform_is_refused(generator, draw):
+    task = task_of(mlp(), transform=lambda inputs, training: inputs * draw(generator))
+    with raises("random numbers from `generator` in transform"):
+        gossamer.simulate(task, **D_PSGD)
+
+
+def test_parameters_that_the_copies_would_not_train_are_refused():
+    model, listed, hooked = mlp(), mlp(), mlp()
+
+    def with_penalty(outputs, targets):
+        return cross_entropy(outputs, targets) + sum(each.square().sum() for each in model.parameters())
+
+    listed.biases = [listed[-1].bias]
+    listed.register_forward_hook(lambda self, inputs, outputs: outputs + self.biases[0])
+    hooked[0].weight.register_hook(torch.zeros_like)
+    for task, message in [
+        (task_of(model, loss=with_penalty), "not the peer's own"),
+        (task_of(listed), "not the peer's own"),
+        (task_of(model, transform=lambda inputs, training: inputs * model[0].bias[0]), "not the peer's own"),
+        (task_of(hooked), "0.weight of the task's model has a hook"),
+        (task_of(prune.l1_unstructured(nn.Linear(FEATURES, CLASSES), "weight", 0.5)), "cannot copy"),
+    ]:
+        with raises(message, "pass a training function"):
+            gossamer.simulate(task, **D_PSGD)
+
+
+@pytest.mark.parametrize("peer", range(3))
+def test_invalid_label_of_any_peer_is_not_blamed_on_vmap(peer):
+    labels = TRAIN[1].clone()
+    labels[gossamer.partition(range(len(labels)), 3)[peer].indices[0]] = CLASSES
+    with raises("the task failed on a training batch", "out of bounds"):
+        gossamer.simulate(task_of(mlp(), train=(TRAIN[0], labels)), 3, trainer={"batch_size": 32}, **D_PSGD)
 
 
 @pytest.mark.parametrize("start", [gossamer.simulate, gossamer.launch])

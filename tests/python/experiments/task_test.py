@@ -585,6 +585,22 @@ def test_sweep_tunes_and_reuses_runs_only_for_the_same_task(capfd):
     assert runs_done(task_of(model)) == count
 
 
+def test_sweep_tells_apart_tasks_with_equal_weights_and_data():
+    model = mlp(nn.Linear(8, 8), nn.Linear(8, 8))
+    model[2].load_state_dict(model[1].state_dict())
+    frozen, tied = copy.deepcopy(model), copy.deepcopy(model)
+    frozen[0].requires_grad_(False)
+    tied[2].weight = tied[1].weight
+    transforms = lambda inputs, training: inputs * 2, lambda inputs, training: inputs * 3
+    tasks = [task_of(each) for each in (model, frozen, tied)]
+    tasks += [task_of(model, transform=each) for each in transforms]
+    losses = set()
+    for task in tasks:
+        rows = gossamer.sweep(task, peers=2, algorithm="d-psgd", steps=2, seeds=1, out="o", depends=[])
+        losses.add(rows[rows.final].test_loss.item())
+    assert len(losses) == len(tasks)
+
+
 # Errors.
 
 

@@ -13,7 +13,7 @@ import sys
 import time
 from collections.abc import Mapping
 from pathlib import Path
-from types import FunctionType, ModuleType
+from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
 from ..._core import __file__ as native_file
@@ -63,6 +63,7 @@ class _Pickler(pickle.Pickler):
         super().__init__(file, protocol=4)
         self.fast = True  # the output must not depend on which objects are identical
         self._visiting: list[Any] = []
+        self._parameters: dict[Any, int] = {}  # numbered in order of appearance, which shows tied weights
 
     def persistent_id(self, value: Any) -> str | None:
         if isinstance(value, Path):
@@ -75,7 +76,12 @@ class _Pickler(pickle.Pickler):
         torch = sys.modules.get("torch")
         if torch and isinstance(value, torch.Tensor):
             data = value.detach().cpu().contiguous().flatten().view(torch.uint8).numpy()
-            return f"{value.dtype} {value.shape} {hashlib.sha256(data).hexdigest()}"
+            traits = [value.dtype, value.shape, value.device.type, value.requires_grad]
+            if isinstance(value, torch.nn.Parameter):
+                traits.append(self._parameters.setdefault(value, len(self._parameters)))
+            return f"{traits} {hashlib.sha256(data).hexdigest()}"
+        if isinstance(value, CodeType):
+            return fingerprint([value.co_code, value.co_names, value.co_consts])
         if isinstance(value, FunctionType | type | ModuleType):
             if any(value is each for each in self._visiting):
                 return "recursive"
@@ -94,6 +100,7 @@ def _describe_code(code: Any) -> list[Any]:
     parts: list[Any] = [name]
     if isinstance(code, FunctionType):
         parts += [
+            code.__code__,  # lambdas have the same name, and may share their file or line
             code.__defaults__,
             code.__kwdefaults__,
             [cell.cell_contents for cell in code.__closure__ or ()],

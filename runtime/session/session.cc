@@ -13,6 +13,7 @@
 #include "runtime/session/data_plane/memory_check.h"
 #include "runtime/session/data_plane/stream_guard.h"
 #include "runtime/session/data_plane/transport_log.h"
+#include "runtime/session/exchange/agenda_driver.h"
 #include "runtime/session/exchange/bucket_tuner.h"
 #include "runtime/session/exchange/momentum_checkpoint.h"
 #include "runtime/session/exchange/planner.h"
@@ -75,8 +76,10 @@ ExchangeSession::ExchangeSession(SessionOptions options, Layout layout, SessionW
       collectives_(std::make_unique<Collectives>(position_, *data_, *peers_, *wait_, *calls_,
                                                  world_->size_multiplier)),
       topology_(std::make_unique<TopologyUpdater>(options_, *data_, *peers_, *collectives_, *calls_)),
-      planner_(std::make_unique<Planner>(options_, *world_, layout_, position_, *messenger_, *data_, *peers_,
-                                         *calls_, *wait_, *collectives_, *topology_)),
+      agenda_(std::make_unique<AgendaDriver>(options_.leads_node, position_, *messenger_, *data_, *peers_,
+                                             *wait_)),
+      planner_(std::make_unique<Planner>(options_, *world_, layout_, position_, *data_, *peers_, *calls_,
+                                         *wait_, *collectives_, *topology_, *agenda_)),
       exact_(std::make_unique<ExactSteps>(options_.exchange, layout_, position_, *data_, *peers_, *calls_,
                                           *wait_, *collectives_, *planner_)),
       exchange_(std::make_unique<VectorExchange>(options_, *world_->clock, position_, *data_, *wait_)),

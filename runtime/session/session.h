@@ -89,6 +89,7 @@
 
 namespace gossamer {
 
+class AgendaDriver;    // runtime/session/exchange/agenda_driver.h
 class AverageBase;     // runtime/session/group/average_base.h
 class Planner;         // runtime/session/exchange/planner.h
 class ScriptMessages;  // runtime/session/exchange/script_messages.h
@@ -131,6 +132,8 @@ class ExchangeSession {
   // Measures the network and the computation, and adapts a tuned preset to a slow link. Its choices
   // are called the plan. There is no plan unless the caller requests one from the planner.
   Planner& planner() const { return *planner_; }
+  // Agrees with the other peers on the step at which the fragments or the shares change.
+  AgendaDriver& agenda() const { return *agenda_; }
   // Detects weights that are non-finite or have exploded.
   ModelGuard& model_guard() const { return *model_guard_; }
   // Sends and receives the messages of an algorithm that the program implements (`algorithm: custom`).
@@ -337,6 +340,7 @@ class ExchangeSession {
   const std::unique_ptr<WaitLoop> wait_;
   const std::unique_ptr<Collectives> collectives_;
   const std::unique_ptr<TopologyUpdater> topology_;
+  const std::unique_ptr<AgendaDriver> agenda_;
   const std::unique_ptr<Planner> planner_;
   const std::unique_ptr<ExactSteps> exact_;
   const std::unique_ptr<VectorExchange> exchange_;

@@ -282,8 +282,8 @@ Result<> Worker::start_session(bool resumes) {
   GOSSAMER_TRY(model_->gather());
   GOSSAMER_TRY(begin_plan(env_.node, session(), proposal, [this] { return model_->slice(); }));
   if (session().group().joining() && !connection_->in_dry_run()) {
-    GOSSAMER_TRY(share_fragments(env_.node, session()));
-    GOSSAMER_TRY(progress_->balancer().admitted());
+    GOSSAMER_TRY(share_agenda(env_.node, session(), steps()));
+    GOSSAMER_TRY(progress_->balancer().read_agenda());
   }
   session().reset_model_base(model_->slice());
   reporter_->device_timer().set_stream(model_->slice().stream);
@@ -494,18 +494,22 @@ Result<> Worker::exchange(double lr, Duration compute_time) {
   const bool is_planning = session().exact_steps().in_exact_start() && session().planner().plan().has_links();
   GOSSAMER_TRY(session().exchange(model_->slice(), lr));
   if (is_planning) GOSSAMER_TRY(confirm_plan(env_.node, session()));
-  GOSSAMER_TRY(share_fragments(env_.node, session()));
+  GOSSAMER_TRY_ASSIGN(const auto own_seconds, seconds_for_balancer(compute_time));
+  GOSSAMER_TRY_ASSIGN(const auto node_seconds, share_agenda(env_.node, session(), step, own_seconds));
   if (session().exchanged()) GOSSAMER_TRY(model_->gather());
   if (statistics) GOSSAMER_TRY(connection_->samples().after_exchange(*statistics, step));
+  return progress_->balancer().end_step(node_seconds);
+}
 
+// Returns this process's time for a recent step with the current number of micro-batches, if it knows one.
+Result<std::optional<double>> Worker::seconds_for_balancer(Duration compute_time) {
   DeviceTimer& device_timer = reporter_->device_timer();
-  if (!device_timer.enabled()) return progress_->balancer().end_step(compute_time);
+  if (!device_timer.enabled()) return std::optional(seconds(compute_time));
   device_timer.set_stream(model_->slice().stream);
   GOSSAMER_TRY(device_timer.status());
   const std::optional<ComputedStep>& latest = device_timer.latest();
-  if (!latest || latest->micro_batches != micro_batches())
-    return progress_->balancer().end_step(std::nullopt);
-  return progress_->balancer().end_step(latest->computed);
+  if (!latest || latest->micro_batches != micro_batches()) return std::optional<double>();
+  return std::optional(seconds(latest->computed));
 }
 
 // Fails unless all processes of the node have got here. It also shares their stop requests, because the

@@ -404,6 +404,7 @@ class Worker {
 
   // The stages of step().
   Result<> exchange(double lr, Duration compute_time);
+  Result<std::optional<double>> seconds_for_balancer(Duration compute_time);
   Result<> confirm_step_in_node(bool& stop_requested);
   Result<> count_step(double loss, Duration compute_time, bool in_loop);
   void log_plan();

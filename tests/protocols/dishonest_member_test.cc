@@ -319,6 +319,10 @@ TEST(KnownLies, AreRefused) {
       {{"auto", Story::join}, "MembershipMessage: install.view.first_round = 1"},
       {{"auto", Story::plan_change}, "ExactStepSummary: flags.admits = true"},
       {{"auto", Story::plan_change}, "ExactStepSummary: flags.lacks_copy is missing"},
+      {{"auto", Story::plan_change}, "AgendaVote: promise.round = 1"},
+      {{"auto", Story::plan_change}, "AgendaEntries: entries[0].shares.step = 1"},
+      {{"auto", Story::plan_change}, "TimingReport: block.waiting is shorter"},
+      {{"auto", Story::plan_change}, "TimingReport: speed.seconds[0] = -1"},
       {{"auto", Story::plan_change}, "GatheredValues: entries is missing"},
   };
   for (const auto& [scenario, known] : cases) {

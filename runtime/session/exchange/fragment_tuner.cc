@@ -1,58 +1,26 @@
 #include "runtime/session/exchange/fragment_tuner.h"
 
 #include <algorithm>
-#include <cmath>
+#include <functional>
+#include <utility>
 
-#include "base/message.h"
 #include "runtime/options/composition.h"
-#include "runtime/session/exchange/exchange.pb.h"
 
 namespace gossamer {
-namespace {
 
-constexpr std::string_view kBlockReportTopic = "step-times";
-
-std::string encode_block_report(Round round, const BlockReport& report) {
-  wire::BlockTimes message;
-  message.set_round(round);
-  for (std::size_t i = 0; i < BlockReport::kSteps; ++i) {
-    message.add_computing(report.computing[i]);
-    message.add_waiting(report.waiting[i]);
-    message.add_sending(report.sending[i]);
-  }
-  message.set_latency(report.latency);
-  message.set_distance(report.distance);
-  message.set_sent_state(report.sent_state);
-  return message.SerializeAsString();
-}
-
-std::optional<BlockReport> read_block_report(const wire::BlockTimes& message) {
-  const auto is_time = [](double value) { return std::isfinite(value) && value >= 0; };
-  const auto read = [&](const auto& from, BlockReport::Times& to) {
-    if (std::cmp_not_equal(from.size(), to.size())) return false;
-    std::copy(from.begin(), from.end(), to.begin());
-    return std::ranges::all_of(to, is_time);
-  };
-  BlockReport report{
-      .latency = message.latency(), .distance = message.distance(), .sent_state = message.sent_state()};
-  const bool has_times = read(message.computing(), report.computing) &&
-                         read(message.waiting(), report.waiting) && read(message.sending(), report.sending);
-  if (!has_times || !is_time(report.latency) || !(report.distance >= 0)) return std::nullopt;
-  return report;
-}
-
-}  // namespace
-
-FragmentTuner::FragmentTuner(const ExchangeOptions& options, const Clock& clock, Messenger& messenger,
-                             DataPlane& data, PeerTracker& peers, WaitLoop& wait, bool is_joining)
+FragmentTuner::FragmentTuner(const ExchangeOptions& options, const Clock& clock, DataPlane& data,
+                             PeerTracker& peers, WaitLoop& wait, AgendaDriver& agenda)
     : options_(options),
       clock_(clock),
-      messenger_(messenger),
       data_(data),
       peers_(peers),
       wait_(wait),
-      agreement_(peers.is_elastic(), is_joining),
-      policy_(options) {}
+      agenda_(agenda),
+      policy_(options) {
+  agenda_.follow_fragments(std::bind_front(&FragmentTuner::receive_report, this));
+}
+
+FragmentTuner::~FragmentTuner() { agenda_.follow_fragments(nullptr); }
 
 bool FragmentTuner::times_step() const { return counters_.has_value(); }
 
@@ -86,54 +54,22 @@ void FragmentTuner::end_step(double latency, double distance) {
     distance *= growth * growth;
   }
   own_.distance = distance;
-  messenger_.send(engine->view().aggregator, kBlockReportTopic, encode_block_report(round, own_));
+  agenda_.report({.block = {{round, own_}}});
 }
 
-Result<> FragmentTuner::poll() {
-  if (status_) status_ = handle_messages();
-  return status_;
-}
-
-Result<> FragmentTuner::handle_messages() {
-  const LockedEngine engine = data_.lock();
-  if (peers_.is_elastic() && !(peers_.elastic() && peers_.elastic()->member())) return {};
-  // This must be the engine's view, because that discards what a failed peer has sent under a lost commit.
-  const View& view = engine->view();
-  agreement_.advance(view, engine->next_round());
-  for (const auto& [peer, bytes] : messenger_.take(FragmentAgreement::kTopic))
-    GOSSAMER_TRY(agreement_.receive(peer, bytes));
-  for (const auto& [peer, bytes] : messenger_.take(kBlockReportTopic))
-    GOSSAMER_TRY(receive_report(peer, bytes, view));
-  for (auto& [peer, bytes] : agreement_.take_messages())
-    messenger_.send(peer, FragmentAgreement::kTopic, std::move(bytes));
-  return {};
-}
-
-Result<> FragmentTuner::receive_report(PeerId from, std::string_view bytes, const View& view) {
-  const auto message = parse_message<wire::BlockTimes>(bytes);
-  if (!message) return malformed_topic(from, kBlockReportTopic);
-  const std::optional<BlockReport> report = read_block_report(*message);
-  if (!report) return malformed_topic(from, kBlockReportTopic);
-  const Round round = message->round();
-  reports_[from] = {round, *report};
-
+void FragmentTuner::receive_report(PeerId from, const TimingReport::Block& report, const View& view,
+                                   Agenda& agenda) {
+  reports_[from] = report;
   std::vector<BlockReport> all;
   for (const auto& [peer, latest] : reports_)
-    if (view.has(peer) && latest.first == round) all.push_back(latest.second);
-  if (all.size() < view.members() || view.aggregator != peers_.rank()) return {};
+    if (view.has(peer) && latest.round == report.round) all.push_back(latest.times);
+  if (all.size() < view.members() || view.aggregator != peers_.rank()) return;
   reports_.clear();
   // A lone member exchanges nothing, and a change that is still to come makes these times obsolete.
-  const std::vector<FragmentChange>& changes = agreement_.changes();
-  if (all.size() == 1 || (!changes.empty() && changes.back().round > round)) return {};
-  if (const auto change = policy_.decide(fragment_schedule(options_), round, all))
-    agreement_.propose(*change);
-  return {};
-}
-
-Result<> FragmentTuner::await_decision(Round round) {
-  GOSSAMER_TRY(poll());
-  if (agreement_.is_decided(round)) return {};
-  return wait_.for_control([&] { return agreement_.is_decided(round); });
+  const std::vector<FragmentChange> changes = entries_of<FragmentChange>(agenda.entries());
+  if (all.size() == 1 || (!changes.empty() && changes.back().round > report.round)) return;
+  if (const auto change = policy_.decide(fragment_schedule(options_), report.round, all))
+    agenda.propose(*change);
 }
 
 // An exchange that outlasts its step makes the peer skip the next one instead of waiting. The times therefore

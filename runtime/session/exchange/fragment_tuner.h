@@ -1,7 +1,7 @@
 // The parts of the Planner that keep measuring after the exact start.
 //
 // In a synchronous run, each peer times a few steps of every block of rounds, and reports them to the
-// aggregator. That peer asks its FragmentPolicy, and proposes any change through the FragmentAgreement.
+// aggregator. That peer asks its FragmentPolicy, and proposes any change for the agenda (agenda_driver.h).
 // Nobody waits for a report: if one is missing, as that of a peer which has finished, the block changes
 // nothing.
 //
@@ -11,31 +11,27 @@
 #pragma once
 
 #include <map>
-#include <utility>
 
 #include "runtime/plan/fragment_policy.h"
-#include "runtime/session/exchange/change_agreement.h"
+#include "runtime/session/exchange/agenda_driver.h"
 #include "runtime/session/group/wait_loop.h"
 
 namespace gossamer {
 
 class FragmentTuner {
  public:
-  // The references must outlive this object. `options` are those in force. See FragmentAgreement for
-  // `is_joining`.
-  FragmentTuner(const ExchangeOptions& options, const Clock& clock, Messenger& messenger, DataPlane& data,
-                PeerTracker& peers, WaitLoop& wait, bool is_joining);
+  // The references must outlive this object. `options` are those in force. While it exists, the `agenda`
+  // follows the fragments.
+  FragmentTuner(const ExchangeOptions& options, const Clock& clock, DataPlane& data, PeerTracker& peers,
+                WaitLoop& wait, AgendaDriver& agenda);
+  ~FragmentTuner();
+  FragmentTuner(const FragmentTuner&) = delete;
+  FragmentTuner& operator=(const FragmentTuner&) = delete;
 
   // Whether the current step is one of those that are timed.
   bool times_step() const;
   // Call after the round of each step has begun. See BlockReport; `distance` is the current one.
   void end_step(double latency, double distance);
-  // Handles the messages that have arrived. Errors: corrupt, which all later calls repeat.
-  Result<> poll();
-  // Blocks until agreement().is_decided(round), which it nearly always is. Errors: those of the WaitLoop.
-  Result<> await_decision(Round round);
-
-  FragmentAgreement& agreement() { return agreement_; }
 
  private:
   // Running totals at the end of a step.
@@ -45,17 +41,14 @@ class FragmentTuner {
     Duration sending = {};
   };
 
-  Result<> handle_messages();
-  Result<> receive_report(PeerId from, std::string_view bytes, const View& view);
+  void receive_report(PeerId from, const TimingReport::Block& report, const View& view, Agenda& agenda);
 
   const ExchangeOptions& options_;
   const Clock& clock_;
-  Messenger& messenger_;
   DataPlane& data_;
   PeerTracker& peers_;
   WaitLoop& wait_;
-  FragmentAgreement agreement_;
-  Result<> status_;
+  AgendaDriver& agenda_;
 
   std::optional<Counters> counters_;  // set if this peer has seen all timed steps of the block so far
   BlockReport own_;
@@ -63,7 +56,7 @@ class FragmentTuner {
 
   // Used on the aggregator.
   FragmentPolicy policy_;
-  std::map<PeerId, std::pair<Round, BlockReport>> reports_;  // the latest of each peer
+  std::map<PeerId, TimingReport::Block> reports_;  // the latest of each peer
 };
 
 class AsyncFragmentTuner {

@@ -39,41 +39,56 @@ bool is_valid_plan(const ExchangePlan& plan) {
   return choices.exact_steps.value_or(0) <= kTunedExactSteps && is_valid_count(choices.fragments);
 }
 
-}  // namespace
-
-void write_changes(const std::vector<FragmentChange>& changes, wire::FragmentChanges& to) {
-  for (const FragmentChange& change : changes) {
-    wire::FragmentChanges::Change& added = *to.add_entries();
-    added.set_round(change.round);
-    added.set_count(change.count);
-    added.set_cause(static_cast<std::uint32_t>(change.cause));
-  }
-}
-
 std::optional<std::vector<FragmentChange>> read_changes(const wire::FragmentChanges& from) {
   std::vector<FragmentChange> changes;
   for (const wire::FragmentChanges::Change& entry : from.entries()) {
-    const Round previous = changes.empty() ? 0 : changes.back().round;
-    if (entry.round() <= previous || entry.round() % FragmentSchedule::kRoundsPerDoubling != 0)
-      return std::nullopt;
-    if (!is_valid_count(entry.count()) ||
-        entry.cause() > static_cast<std::uint32_t>(FragmentChange::Cause::replay))
-      return std::nullopt;
-    changes.push_back({entry.round(), entry.count(), static_cast<FragmentChange::Cause>(entry.cause())});
+    const std::optional<FragmentChange> change = read_change(entry);
+    if (!change || (!changes.empty() && change->round <= changes.back().round)) return std::nullopt;
+    changes.push_back(*change);
   }
   return changes;
 }
 
+}  // namespace
+
+void write_change(const FragmentChange& change, wire::FragmentChanges::Change& to) {
+  to.set_round(change.round);
+  to.set_count(change.count);
+  to.set_cause(static_cast<std::uint32_t>(change.cause));
+}
+
+void write_change(const ShareChange& change, wire::ShareChanges::Change& to) {
+  to.set_step(change.step);
+  to.set_nominal(change.nominal);
+  to.mutable_counts()->Add(change.counts.begin(), change.counts.end());
+  if (change.missed_since) to.set_missed_since(*change.missed_since);
+  to.set_cause(static_cast<std::uint32_t>(change.cause));
+}
+
+std::optional<FragmentChange> read_change(const wire::FragmentChanges::Change& from) {
+  if (from.round() == 0 || from.round() % FragmentSchedule::kRoundsPerDoubling != 0) return std::nullopt;
+  if (!is_valid_count(from.count()) ||
+      from.cause() > static_cast<std::uint32_t>(FragmentChange::Cause::replay))
+    return std::nullopt;
+  return FragmentChange{from.round(), from.count(), static_cast<FragmentChange::Cause>(from.cause())};
+}
+
+std::optional<ShareChange> read_change(const wire::ShareChanges::Change& from) {
+  if (from.nominal() > BalanceOptions::kMaxNominalCount || from.missed_since() > from.step() ||
+      from.cause() > static_cast<std::uint32_t>(ShareChange::Cause::membership))
+    return std::nullopt;
+  ShareChange change{.step = from.step(),
+                     .nominal = from.nominal(),
+                     .counts = {from.counts().begin(), from.counts().end()},
+                     .cause = static_cast<ShareChange::Cause>(from.cause())};
+  if (from.has_missed_since()) change.missed_since = from.missed_since();
+  if (change.total() == 0 || change.total() > 2 * change.counts.size() * change.nominal) return std::nullopt;
+  return change;
+}
+
 std::string encode_shares(const std::vector<ShareChange>& changes) {
   wire::ShareChanges message;
-  for (const ShareChange& change : changes) {
-    wire::ShareChanges::Change& added = *message.add_entries();
-    added.set_step(change.step);
-    added.set_nominal(change.nominal);
-    added.mutable_counts()->Add(change.counts.begin(), change.counts.end());
-    if (change.missed_since) added.set_missed_since(*change.missed_since);
-    added.set_cause(static_cast<std::uint32_t>(change.cause));
-  }
+  for (const ShareChange& change : changes) write_change(change, *message.add_entries());
   return message.SerializeAsString();
 }
 
@@ -82,18 +97,9 @@ std::optional<std::vector<ShareChange>> decode_shares(std::string_view bytes) {
   if (!message) return std::nullopt;
   std::vector<ShareChange> changes;
   for (const wire::ShareChanges::Change& entry : message->entries()) {
-    if (!changes.empty() && entry.step() <= changes.back().step) return std::nullopt;
-    if (entry.nominal() > BalanceOptions::kMaxNominalCount ||
-        entry.cause() > static_cast<std::uint32_t>(ShareChange::Cause::membership))
-      return std::nullopt;
-    changes.push_back({entry.step(),
-                       entry.nominal(),
-                       {entry.counts().begin(), entry.counts().end()},
-                       static_cast<ShareChange::Cause>(entry.cause())});
-    if (entry.missed_since() > entry.step()) return std::nullopt;
-    if (entry.has_missed_since()) changes.back().missed_since = entry.missed_since();
-    const std::uint64_t total = changes.back().total();
-    if (total == 0 || total > 2 * changes.back().counts.size() * entry.nominal()) return std::nullopt;
+    std::optional<ShareChange> change = read_change(entry);
+    if (!change || (!changes.empty() && change->step <= changes.back().step)) return std::nullopt;
+    changes.push_back(std::move(*change));
   }
   return changes;
 }
@@ -127,7 +133,8 @@ std::string encode_plan(const ExchangePlan& plan) {
   for (const PeerId rank : choices.order) message.add_order(rank);
   if (choices.fragments > 1) message.set_fragments(choices.fragments);
   if (choices.max_fragments) message.set_max_fragments(*choices.max_fragments);
-  if (!plan.changes.empty()) write_changes(plan.changes, *message.mutable_changes());
+  for (const FragmentChange& change : plan.changes)
+    write_change(change, *message.mutable_changes()->add_entries());
   message.set_is_final(plan.is_final);
   return message.SerializeAsString();
 }

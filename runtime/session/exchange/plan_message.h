@@ -10,12 +10,15 @@
 namespace gossamer {
 
 namespace wire {
-class FragmentChanges;
-}
+class FragmentChanges_Change;
+class ShareChanges_Change;
+}  // namespace wire
 
-void write_changes(const std::vector<FragmentChange>& changes, wire::FragmentChanges& to);
-// Returns nullopt if the changes are malformed.
-std::optional<std::vector<FragmentChange>> read_changes(const wire::FragmentChanges& from);
+// Convert a single change. Reading returns nullopt if it is malformed.
+void write_change(const FragmentChange& change, wire::FragmentChanges_Change& to);
+void write_change(const ShareChange& change, wire::ShareChanges_Change& to);
+std::optional<FragmentChange> read_change(const wire::FragmentChanges_Change& from);
+std::optional<ShareChange> read_change(const wire::ShareChanges_Change& from);
 
 // Converts to and from a ShareChanges message. Returns nullopt if it is malformed.
 std::string encode_shares(const std::vector<ShareChange>& changes);

@@ -8,11 +8,10 @@
 #include <thread>
 #include <utility>
 
-#include "base/message.h"
 #include "gossip/view_schedule.h"
 #include "kernels/device/stream.h"
 #include "runtime/options/composition.h"
-#include "runtime/session/exchange/exchange.pb.h"
+#include "runtime/session/exchange/agenda_driver.h"
 #include "runtime/session/exchange/fragment_tuner.h"
 #include "runtime/session/exchange/plan_message.h"
 #include "runtime/session/exchange/stability.h"
@@ -87,22 +86,20 @@ void restart_ramp(ExchangePlan& plan) {
 }  // namespace
 
 Planner::Planner(SessionOptions& options, const SessionWorld& world, const Layout& layout,
-                 const SessionPosition& position, Messenger& messenger, DataPlane& data, PeerTracker& peers,
-                 CallChecker& calls, WaitLoop& wait, Collectives& collectives, TopologyUpdater& topology)
+                 const SessionPosition& position, DataPlane& data, PeerTracker& peers, CallChecker& calls,
+                 WaitLoop& wait, Collectives& collectives, TopologyUpdater& topology, AgendaDriver& agenda)
     : settings_(options.exchange),
       options_(options),
       world_(world),
       layout_(layout),
       position_(position),
-      messenger_(messenger),
       data_(data),
       peers_(peers),
       calls_(calls),
       wait_(wait),
       collectives_(collectives),
-      topology_(topology) {
-  peers_.set_listener([this] { return tuner_ ? tuner_->poll() : Result<>(); });
-}
+      topology_(topology),
+      agenda_(agenda) {}
 
 Planner::~Planner() = default;
 
@@ -327,19 +324,26 @@ void Planner::start_following() {
   } else if (is_asynchronous()) {
     if (!async_tuner_)
       async_tuner_ = std::make_unique<AsyncFragmentTuner>(exchange, *world_.clock, data_, wait_);
-  } else if (options_.leads_node) {
-    if (!tuner_) {
-      const bool is_joining = peers_.roster().started && !position_.has_started();
-      tuner_ = std::make_unique<FragmentTuner>(exchange, *world_.clock, messenger_, data_, peers_, wait_,
-                                               is_joining);
-    }
+  } else {
+    if (!tuner_ && options_.leads_node)
+      tuner_ = std::make_unique<FragmentTuner>(exchange, *world_.clock, data_, peers_, wait_, agenda_);
     // An elastic run starts without changes, and the donor of a joining peer may know one that gets lost.
-    if (!peers_.is_elastic()) tuner_->agreement().restore(plan_.changes);
+    if (!peers_.is_elastic()) restored_ = plan_.changes;
   }
 }
 
-const std::vector<FragmentChange>& Planner::decided_changes() const {
-  return tuner_ ? tuner_->agreement().changes() : decided_;
+// On the leader of a node: makes `decided_` final up to and including `round`.
+Result<> Planner::await_agenda(Round round) {
+  if (!tuner_) return {};
+  GOSSAMER_TRY(agenda_.await_round(round));
+  read_agenda();
+  return {};
+}
+
+void Planner::read_agenda() {
+  decided_ = restored_;
+  for (const FragmentChange& change : entries_of<FragmentChange>(agenda_.entries()))
+    if (decided_.empty() || decided_.back().round < change.round) decided_.push_back(change);
 }
 
 // Passes the plan's changes on to the engine and the update rule. Requires the engine's lock.
@@ -382,10 +386,10 @@ Result<> Planner::end_gossip_step(const Stability& stability) {
 Result<> Planner::prepare_round() {
   if (!history_) return {};
   const Round round = data_.lock()->next_round();
-  if (tuner_) GOSSAMER_TRY(tuner_->await_decision(round));
+  GOSSAMER_TRY(await_agenda(round));
   // Later changes have not reached all members yet, so they do not belong in a checkpoint.
-  const std::vector<FragmentChange>& agreed = decided_changes();
-  const std::span due(agreed.begin(), std::ranges::upper_bound(agreed, round, {}, &FragmentChange::round));
+  const std::span due(decided_.begin(),
+                      std::ranges::upper_bound(decided_, round, {}, &FragmentChange::round));
   if (std::ranges::equal(due, plan_.changes)) return {};
   for (const FragmentChange& change : due)
     if (change.count > history_->limit)
@@ -401,54 +405,36 @@ Result<> Planner::prepare_round() {
   return {};
 }
 
-bool Planner::shares_changes() const {
+bool Planner::follows_agenda() const {
   return history_ && !is_asynchronous() && !settings_.replays_fragments();
 }
 
-std::string Planner::report_to_node() const {
-  const auto turn = peers_.exclude_background();
-  wire::SliceFragments message;
-  message.set_distance(own_distance_);
-  message.set_first_count(plan_.choices.fragments);
-  write_changes(decided_changes(), *message.mutable_changes());
-  return message.SerializeAsString();
-}
-
-Result<> Planner::follow_node(std::span<const std::string> reports) {
-  constexpr const char* kMalformed = "a process of this node has sent a malformed plan";
-  std::vector<wire::SliceFragments> slices;
-  for (const std::string& bytes : reports) {
-    auto message = parse_message<wire::SliceFragments>(bytes);
-    if (!message) return fail(Errc::corrupt, kMalformed);
-    // The processes of a node that has formed the run again continue from their own last plans.
-    if (message->first_count() != plan_.choices.fragments)
+Result<> Planner::follow_node(std::span<const SliceReport> reports) {
+  // The processes of a node that has formed the run again continue from their own last plans.
+  for (const SliceReport& report : reports)
+    if (report.first_fragments != plan_.choices.fragments)
       return fail(Errc::invalid_argument,
                   "the run failed while it was changing its fragments; start it again");
-    slices.push_back(std::move(*message));
-  }
-  node_distance_ = std::ranges::max(slices, {}, &wire::SliceFragments::distance).distance();
+  node_distance_ = std::ranges::max(reports, {}, &SliceReport::distance).distance;
   if (options_.leads_node) return {};
-
-  auto changes = read_changes(slices.front().changes());
-  if (!changes) return fail(Errc::corrupt, kMalformed);
   const auto turn = peers_.exclude_background();
-  decided_ = std::move(*changes);
+  read_agenda();
   return prepare_round();
 }
 
 Result<> Planner::stop_changes() {
   if (!tuner_) return {};
   const auto turn = peers_.exclude_background();
-  GOSSAMER_TRY(tuner_->await_decision(std::numeric_limits<Round>::max()));
-  tuner_->agreement().refuse_changes();
+  GOSSAMER_TRY(await_agenda(std::numeric_limits<Round>::max()));
+  agenda_.refuse_fragments();
   return {};
 }
 
 Result<bool> Planner::keep_whole_exchanges() {
   if (has_gossip_fragments(options_.exchange)) return false;
   const auto turn = peers_.exclude_background();
-  if (tuner_) GOSSAMER_TRY(tuner_->await_decision(std::numeric_limits<Round>::max()));
-  if (decided_changes() != plan_.changes) return false;
+  GOSSAMER_TRY(await_agenda(std::numeric_limits<Round>::max()));
+  if (decided_ != plan_.changes) return false;
   GOSSAMER_TRY(stop_changes());
   return true;
 }

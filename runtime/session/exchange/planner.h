@@ -5,15 +5,15 @@
 // - Before the first step, a provisional order of the peers.
 // - Before the first transfer of each timed step, the length and the type of the exact start.
 // - When the exact start ends, the order and the fragments, which need new mixers.
-// - At later rounds, other numbers of fragments (fragment_tuner.h). Synchronous members agree on them, unless
-//   the settings replay those of an earlier run.
+// - At later rounds, other numbers of fragments (fragment_tuner.h). Synchronous members take them from
+//   their agenda, unless the settings replay those of an earlier run.
 //
 // The sessions of a node must have the same plan too, so the Worker passes values between its processes:
 //
 //   planner.attach(loop);                // after ExchangeSession::start()
 //   if (planner.needs_proposal()) planner.adopt(leader's planner.propose());
 //   ...                                  // after each step:
-//   if (planner.shares_changes()) planner.follow_node(every process's planner.report_to_node());
+//   if (planner.follows_agenda()) planner.follow_node(every process's planner.report_to_node());
 //
 // Without these calls, the session runs as configured. A joining peer receives the plan with the training
 // state.
@@ -39,12 +39,12 @@
 
 namespace gossamer {
 
+class AgendaDriver;
 class AsyncFragmentTuner;
 class CallChecker;
 class Collectives;
 class DataPlane;
 class FragmentTuner;
-class Messenger;
 class PeerTracker;
 class Stability;
 class TopologyUpdater;
@@ -59,12 +59,18 @@ struct PlannedLoop {
   std::function<Vector()> model;
 };
 
+// What a process tells the others of its node about its slice of the model.
+struct SliceReport {
+  double distance = 0;                // as in BlockReport, but the current one
+  std::uint32_t first_fragments = 1;  // their number until the first change
+};
+
 class Planner {
  public:
   // The references must outlive this object. It writes its choices to `options`.
   Planner(SessionOptions& options, const SessionWorld& world, const Layout& layout,
-          const SessionPosition& position, Messenger& messenger, DataPlane& data, PeerTracker& peers,
-          CallChecker& calls, WaitLoop& wait, Collectives& collectives, TopologyUpdater& topology);
+          const SessionPosition& position, DataPlane& data, PeerTracker& peers, CallChecker& calls,
+          WaitLoop& wait, Collectives& collectives, TopologyUpdater& topology, AgendaDriver& agenda);
   ~Planner();
   Planner(const Planner&) = delete;
   Planner& operator=(const Planner&) = delete;
@@ -79,13 +85,13 @@ class Planner {
   // Collective, before the first step. Errors: corrupt.
   Result<> adopt(std::string_view proposal);
 
-  // Whether the processes of a node must tell each other about changes of the fragments. They apply one
-  // update rule, which depends on the fragments, so only the sessions of the leaders decide.
-  bool shares_changes() const;
-  std::string report_to_node() const;
-  // Takes these reports, by local rank, before the next round. Errors: corrupt; invalid_argument if the
-  // processes have different plans.
-  Result<> follow_node(std::span<const std::string> reports);
+  // Whether the fragments change as the agenda says. The processes of a node apply one update rule, which
+  // depends on the fragments, so they must then exchange their reports after each step.
+  bool follows_agenda() const;
+  SliceReport report_to_node() const { return {own_distance_, plan_.choices.fragments}; }
+  // Takes these reports before the next round, and after the leader's agenda has reached this process.
+  // Errors: corrupt; invalid_argument if the processes have different plans.
+  Result<> follow_node(std::span<const SliceReport> reports);
   // Waits for the outcome of an agreement in progress, and refuses all further changes.
   Result<> stop_changes();
 
@@ -177,7 +183,8 @@ class Planner {
   SynchronizationOptions schedule() const { return position_.schedule(options_.exchange.synchronization); }
   bool is_asynchronous() const { return settings_.synchronization.mode == Synchronization::async; }
   void start_following();
-  const std::vector<FragmentChange>& decided_changes() const;
+  Result<> await_agenda(Round round);
+  void read_agenda();
   void use_fragments();
   bool keeps_measuring() const;
 
@@ -186,13 +193,13 @@ class Planner {
   const SessionWorld& world_;
   const Layout& layout_;
   const SessionPosition& position_;
-  Messenger& messenger_;
   DataPlane& data_;
   PeerTracker& peers_;
   CallChecker& calls_;
   WaitLoop& wait_;
   Collectives& collectives_;
   TopologyUpdater& topology_;
+  AgendaDriver& agenda_;
   PlannedLoop loop_;
 
   ExchangePlan plan_;
@@ -202,7 +209,8 @@ class Planner {
   // At most one of these exists. A replay has neither, and nor has a session that follows its node's leader.
   std::unique_ptr<FragmentTuner> tuner_;
   std::unique_ptr<AsyncFragmentTuner> async_tuner_;
-  std::vector<FragmentChange> decided_;  // including future changes; `tuner_` has its own list
+  std::vector<FragmentChange> decided_;   // including future changes
+  std::vector<FragmentChange> restored_;  // the first of those, which precede the agenda of this session
   // As in BlockReport: that of this process's slice, and the largest in its node after the previous step.
   double own_distance_ = 0;
   double node_distance_ = 0;

@@ -65,12 +65,6 @@ bool Group::alive(PeerId peer) const { return peers_.known().peers[peer].alive; 
 
 std::uint32_t Group::view() const { return peers_.known().view; }
 
-std::optional<View> Group::latest_view() const {
-  if (!peers_.is_elastic()) return View::first(size());
-  if (!peers_.elastic() || !peers_.elastic()->member()) return std::nullopt;
-  return peers_.elastic()->view();
-}
-
 std::optional<PeerId> Group::aggregator() const { return peers_.known().aggregator; }
 
 std::string Group::address(PeerId peer) const {

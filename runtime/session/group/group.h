@@ -103,9 +103,6 @@ class Group {
   // The number of the latest view, which is the list of members that the peers have agreed on. It increases
   // when the members or the usable links between them change. Always 0 with fixed membership.
   std::uint32_t view() const;
-  // The latest view itself, even if only the background thread has seen it so far. Empty until this peer is a
-  // member. Requires exclude_background(), and background handlers may call it.
-  std::optional<View> latest_view() const;
   // The peer that aggregates metrics, normally rank 0. If it ceases to be a member, the remaining member with
   // the lowest rank takes over. Empty on a joining peer before start().
   std::optional<PeerId> aggregator() const;

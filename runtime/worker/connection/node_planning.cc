@@ -2,6 +2,7 @@
 
 #include <algorithm>
 
+#include "runtime/session/exchange/agenda_driver.h"
 #include "runtime/session/exchange/plan_message.h"
 #include "runtime/session/exchange/planner.h"
 #include "runtime/session/session.h"
@@ -30,6 +31,32 @@ Result<std::string> propose_in_node(const LocalGroup& node, Planner& planner) {
   }
   GOSSAMER_TRY_ASSIGN(const auto leader, worker_messages::from_leader(node, own));
   return leader.plan();
+}
+
+// Returns the shortest `seconds` of all processes, as in shortest_time_in_node(), or 0 if one has none.
+Result<double> relay_agenda(const LocalGroup& node, ExchangeSession& session, double seconds) {
+  Planner& planner = session.planner();
+  wire::WorkerMessage own;
+  wire::NodeStep& step = *own.mutable_node_step();
+  step.set_seconds(seconds);
+  const SliceReport slice = planner.report_to_node();
+  step.set_distance(slice.distance);
+  step.set_first_fragments(slice.first_fragments);
+  if (node.is_leader()) {
+    if (const std::optional<std::string> news = session.agenda().take_news_for_node()) step.set_agenda(*news);
+  }
+  GOSSAMER_TRY_ASSIGN(const auto all, worker_messages::gather_in_node(node, own));
+
+  const wire::NodeStep& of_leader = all.front().node_step();
+  if (!node.is_leader() && of_leader.has_agenda())
+    GOSSAMER_TRY(session.agenda().follow_leader(of_leader.agenda()));
+  std::vector<SliceReport> slices;
+  for (const wire::WorkerMessage& message : all) {
+    slices.push_back({message.node_step().distance(), message.node_step().first_fragments()});
+    seconds = std::min(seconds, message.node_step().seconds());
+  }
+  if (planner.follows_agenda()) GOSSAMER_TRY(planner.follow_node(slices));
+  return seconds;
 }
 
 }  // namespace
@@ -77,21 +104,20 @@ Result<> confirm_plan(const LocalGroup& node, const ExchangeSession& session) {
   return {};
 }
 
-Result<> share_fragments(const LocalGroup& node, ExchangeSession& session) {
-  Planner& planner = session.planner();
-  if (node.size == 1 || !planner.shares_changes()) return {};
-  wire::WorkerMessage own;
-  own.set_plan(planner.report_to_node());
-  GOSSAMER_TRY_ASSIGN(const auto all, worker_messages::gather_in_node(node, own));
-  std::vector<std::string> reports;
-  for (const wire::WorkerMessage& message : all) reports.push_back(message.plan());
-  return planner.follow_node(reports);
+Result<std::optional<double>> share_agenda(const LocalGroup& node, ExchangeSession& session,
+                                           std::uint64_t next_step, std::optional<double> seconds) {
+  GOSSAMER_TRY(session.agenda().begin_step(next_step));
+  const bool has_agenda = session.planner().follows_agenda() || session.agenda().follows_shares();
+  if (node.size == 1 || !has_agenda) return seconds;
+  GOSSAMER_TRY_ASSIGN(const double shortest, relay_agenda(node, session, seconds.value_or(0)));
+  return shortest > 0 ? std::optional(shortest) : std::nullopt;
 }
 
 Result<> share_last_fragments(const LocalGroup& node, ExchangeSession& session) {
-  if (node.size == 1 || !session.planner().shares_changes()) return {};
+  if (node.size == 1 || !session.planner().follows_agenda()) return {};
   GOSSAMER_TRY(node.agree(session.planner().stop_changes()));
-  return share_fragments(node, session);
+  GOSSAMER_TRY(relay_agenda(node, session, /*seconds=*/0));
+  return {};
 }
 
 }  // namespace gossamer

@@ -1,8 +1,9 @@
-// Gives the sessions of a node one plan (runtime/session/exchange/planner.h). Its processes share a link and
-// apply one update rule, so they must not decide separately. All functions are collective in the node, which
-// may consist of a single process.
+// Gives the sessions of a node one plan (runtime/session/exchange/planner.h) and one agenda. Its processes
+// share a link and apply one update rule, so they must not decide separately. All functions are collective in
+// the node, which may consist of a single process.
 #pragma once
 
+#include <cstdint>
 #include <functional>
 #include <optional>
 #include <string>
@@ -29,9 +30,14 @@ Result<> begin_plan(const LocalGroup& node, ExchangeSession& session, EarlyPropo
 // have made different choices.
 Result<> confirm_plan(const LocalGroup& node, const ExchangeSession& session);
 
-// Call after each exchange, and when the node has joined a run. If the fragments follow the run, this passes
-// on the changes on which the leaders have agreed. Errors: those of Planner::follow_node().
-Result<> share_fragments(const LocalGroup& node, ExchangeSession& session);
+// Call after each exchange, and when the node has joined a run. Makes the agenda final as far as `next_step`
+// needs it, passes it from the leader to the other processes, and applies its fragments. Errors: those of
+// AgendaDriver::begin_step() and Planner::follow_node().
+//
+// The same message carries `seconds`, the time of this process's computation in a step, if it is known. If
+// the shares follow the agenda, the result is that time for the node.
+Result<std::optional<double>> share_agenda(const LocalGroup& node, ExchangeSession& session,
+                                           std::uint64_t next_step, std::optional<double> seconds = {});
 // Call before ExchangeSession::finish(). The processes then serve the rounds of slower peers on their own, so
 // this also makes the leader refuse further changes.
 Result<> share_last_fragments(const LocalGroup& node, ExchangeSession& session);

@@ -7,6 +7,7 @@
 #include <limits>
 #include <utility>
 
+#include "runtime/session/exchange/agenda_driver.h"
 #include "runtime/session/exchange/plan_message.h"
 #include "runtime/session/exchange/planner.h"
 #include "runtime/worker/connection/life_cycle.h"
@@ -16,7 +17,6 @@
 namespace gossamer {
 namespace {
 
-constexpr std::string_view kSpeedTopic = "speeds";
 constexpr const char* kMalformedShares = "the shares of a peer or a checkpoint are malformed";
 
 Result<EarlierShares> read_earlier_shares(const wire::ShareState& state) {
@@ -99,19 +99,18 @@ Result<> Balancer::adopt(std::vector<ShareChange> agreed) {
 
 void Balancer::session_opened() {
   group_ = &connection_.group();
+  agenda_ = &connection_.session().agenda();
   rank_ = group_->rank();
   has_ended_step_ = false;
   // A run that forms again begins with one member, but keeps its shares for those that are about to follow.
   ranks_.present.clear();
   if (enabled()) connection_.session().planner().show_shares(history_);
-  if (!is_automatic() || !env_.node.is_leader()) return;
+  if (!is_automatic()) return;
+  agenda_->follow_shares();
   unreported_ = {};
   policy_.emplace(ranks_.size);
   missed_since_.clear();
   revised_view_.reset();
-  agreement_.emplace(env_.elastic(), group_->joining());
-  vote_status_ = {};
-  group_->serve_in_background([this] { (void)poll().has_value(); });  // the next call repeats an error
 }
 
 void Balancer::set_first_members(std::vector<PeerId> ranks) {
@@ -148,8 +147,7 @@ Result<> Balancer::restore(const StateReader& from) {
 }
 
 void Balancer::step_restored() {
-  const auto turn = group_->exclude_background();
-  next_step_ = life_.steps();
+  agenda_->set_step(life_.steps());
   if (has_ended_step_ || !is_restored_) return;
   earlier_.resumed_step = life_.steps();
   rebuild();
@@ -176,100 +174,37 @@ Result<> Balancer::load(const wire::TrainingStateHeader& header) {
   return adopt(std::move(*agreed));
 }
 
-Result<> Balancer::admitted() {
+// Within a session, the agenda only grows. A joining peer's first list is that of its donor.
+Result<> Balancer::read_agenda() {
   if (!is_automatic()) return {};
-  step_restored();
-  GOSSAMER_TRY(await_announcement());
-  // The processes may have received their states at different times.
-  GOSSAMER_TRY(share_with_node(/*has_news=*/true, std::nullopt));
-  return {};
-}
-
-Result<> Balancer::poll() {
-  if (!agreement_) return {};
-  const auto turn = group_->exclude_background();
-  if (vote_status_) vote_status_ = handle_votes();
-  return vote_status_;
-}
-
-Result<> Balancer::handle_votes() {
-  const std::optional<View> view = group_->latest_view();
-  if (!view) return {};
-  agreement_->advance(*view, next_step_);
-  for (const auto& [peer, bytes] : group_->receive(ShareAgreement::kTopic))
-    GOSSAMER_TRY(agreement_->receive(peer, bytes));
-  for (auto& [peer, bytes] : agreement_->take_messages())
-    GOSSAMER_TRY(group_->send(peer, ShareAgreement::kTopic, std::move(bytes)));
-  return {};
-}
-
-// Makes the history final as far as the next step announces it. Returns whether it has changed.
-Result<bool> Balancer::await_announcement() {
-  if (!agreement_) return false;
-  const auto turn = group_->exclude_background();
-  const auto is_settled = [this] { return !poll() || agreement_->is_decided(next_step_ + kAnnouncedSteps); };
-  if (!is_settled()) GOSSAMER_TRY(group_->wait(is_settled));
-  GOSSAMER_TRY(vote_status_);
-  // Within a session, the members only ever add changes. A joining peer's first list is that of its donor.
-  if (has_ended_step_ ? agreement_->changes().size() == agreed_.size() : agreement_->changes() == agreed_)
-    return false;
-  GOSSAMER_TRY(adopt(agreement_->changes()));
-  return true;
-}
-
-// Gives all processes the leader's changes if it has news. Returns the node's time for the step.
-Result<std::optional<double>> Balancer::share_with_node(bool has_news, std::optional<double> seconds) {
-  if (env_.node.size == 1) return seconds;
-  wire::WorkerMessage own;
-  wire::NodeShares& body = *own.mutable_node_shares();
-  body.set_seconds(seconds.value_or(0));
-  if (has_news && env_.node.is_leader()) body.set_agreed(encode_shares(agreed_));
-  GOSSAMER_TRY_ASSIGN(const auto all, worker_messages::gather_in_node(env_.node, own));
-
-  if (const wire::NodeShares& leader = all.front().node_shares(); leader.has_agreed()) {
-    std::optional<std::vector<ShareChange>> agreed = decode_shares(leader.agreed());
-    if (!agreed) return fail(Errc::corrupt, kMalformedShares);
-    GOSSAMER_TRY(adopt(std::move(*agreed)));
-  }
-  // A process whose slice arrives early waits for the others, which looks like computation. The shortest time
-  // is therefore the true one.
-  double shortest = body.seconds();
-  for (const wire::WorkerMessage& message : all)
-    shortest = std::min(shortest, message.node_shares().seconds());
-  return shortest > 0 ? std::optional(shortest) : std::nullopt;
+  const std::vector<AgendaEntry>& entries = agenda_->entries();
+  const bool has_grown = std::exchange(entries_read_, entries.size()) != entries.size();
+  if (has_ended_step_ && !has_grown) return {};
+  return adopt(entries_of<ShareChange>(entries));
 }
 
 // Every peer of a new job also sends an empty report after its first step, so that its nominal count is
 // checked.
-Result<> Balancer::report(std::optional<double> seconds) {
+void Balancer::report(std::optional<double> seconds) {
   if (unreported_.count != count()) unreported_ = {.count = count()};
   // The first step includes allocations and compilation. As an outlier, it would hide how fast this peer is.
-  if (has_ended_step_ && seconds && *seconds >= worker_messages::kShortestStepSeconds)
+  if (is_automatic() && has_ended_step_ && seconds && *seconds >= TimingReport::kShortestStepSeconds)
     unreported_.seconds.push_back(*seconds);
   const bool is_complete = unreported_.seconds.size() == SpeedReport::kSteps;
   const bool introduces = !has_ended_step_ && !group_->joining();
-  if (!is_complete && !introduces) return {};
-
-  wire::WorkerMessage message;
-  wire::StepTimes& times = *message.mutable_step_times();
-  times.set_nominal(nominal_);
-  times.set_count(unreported_.count);
-  if (is_complete)
-    for (const double each : std::exchange(unreported_.seconds, {})) times.add_seconds(each);
-  return group_->send(group_->aggregator().value_or(rank_), kSpeedTopic, message.SerializeAsString());
+  if (!is_complete && !introduces) return;
+  agenda_->report({.speed = {{nominal_, unreported_}}});
+  unreported_.seconds.clear();
 }
 
 // Returns whether the policy has new times.
 Result<bool> Balancer::receive_reports() {
-  GOSSAMER_TRY_ASSIGN(const auto reports,
-                      worker_messages::receive(*group_, kSpeedTopic, wire::WorkerMessage::kStepTimes));
   bool has_times = false;
-  for (const auto& [sender, message] : reports) {
-    const wire::StepTimes& times = message.step_times();
-    if (times.nominal() != nominal_)
-      return nominal_counts_differ(nominal_, times.nominal(), fmt::format("peer {}", sender));
-    if (!policy_ || times.seconds().empty()) continue;
-    policy_->add(sender, {times.count(), {times.seconds().begin(), times.seconds().end()}});
+  for (const auto& [sender, speed] : agenda_->take_speeds()) {
+    if (speed.nominal != nominal_)
+      return nominal_counts_differ(nominal_, speed.nominal, fmt::format("peer {}", sender));
+    if (!policy_ || speed.times.seconds.empty()) continue;
+    policy_->add(sender, speed.times);
     has_times = true;
   }
   return has_times;
@@ -302,7 +237,6 @@ std::optional<std::uint64_t> Balancer::first_missed_step(const ShareChange& chan
 // until it is content with the members.
 Result<> Balancer::revise_shares(bool has_reports) {
   if (group_->aggregator() != rank_ || (!has_reports && revised_view_ == group_->view())) return {};
-  const auto turn = group_->exclude_background();
   std::optional<ShareChange> change = policy_->decide(history_.changes().back(), group_->members());
   if (!change) {
     revised_view_ = group_->view();
@@ -310,9 +244,7 @@ Result<> Balancer::revise_shares(bool has_reports) {
   }
   change->missed_since = first_missed_step(*change);
   revised_view_.reset();
-  // The background thread may have received a change that the history lacks.
-  if (agreement_->changes().size() == agreed_.size()) agreement_->propose(*change);
-  return poll();
+  return agenda_->propose(*change);
 }
 
 void Balancer::log_change() {
@@ -324,21 +256,12 @@ void Balancer::log_change() {
                 life_.steps(), count(), change.total(), explain_change(change));
 }
 
-Result<> Balancer::end_step(std::optional<Duration> compute_time) {
+Result<> Balancer::end_step(std::optional<double> seconds) {
   if (!enabled()) return {};
-  std::optional<double> step_seconds;
-  if (is_automatic()) {
-    if (compute_time) step_seconds = seconds(*compute_time);
-    {
-      const auto turn = group_->exclude_background();
-      next_step_ = life_.steps() + 1;
-    }
-    GOSSAMER_TRY_ASSIGN(const bool has_news, await_announcement());
-    GOSSAMER_TRY_ASSIGN(step_seconds, share_with_node(has_news, step_seconds));
-  }
+  GOSSAMER_TRY(read_agenda());
   if (env_.node.is_leader()) {
     log_change();
-    GOSSAMER_TRY(report(step_seconds));
+    report(seconds);
     GOSSAMER_TRY_ASSIGN(const bool has_reports, receive_reports());
     if (is_automatic()) {
       note_absences();

@@ -1,10 +1,8 @@
 // Keeps the history of shares (runtime/plan/shares.h), which says how many micro-batches each peer takes.
 //
 // Fixed shares follow from the settings. With `balance: auto`, each peer times its computation and reports it
-// to the aggregator, which asks its SharePolicy and proposes any change through a ShareAgreement. Nobody
-// waits for a report. A step waits only if the members are still agreeing on the counts of a step that is
-// about to be announced. In a node, only the leader takes part in that, and tells the other processes after
-// each step.
+// to the aggregator, which asks its SharePolicy and proposes any change for the session's agenda
+// (runtime/session/exchange/agenda_driver.h). In a node, only the leader reports and proposes.
 //
 // The history outlives the session: it is a part of checkpoints, and of the state that a joining peer
 // receives.
@@ -20,11 +18,11 @@
 
 #include "base/state_archive.h"
 #include "runtime/plan/share_policy.h"
-#include "runtime/session/exchange/change_agreement.h"
 #include "runtime/worker/connection/worker_env.h"
 
 namespace gossamer {
 
+class AgendaDriver;
 class Group;
 class LifeCycle;
 class RunConnection;
@@ -69,29 +67,23 @@ class Balancer {
   // These transfer the history from a member to a joining peer.
   void save(wire::TrainingStateHeader& header) const;
   Result<> load(const wire::TrainingStateHeader& header);
-  // Collective in the node. Call on a joining peer once it is a member. Waits for the members' latest
-  // changes.
-  Result<> admitted();
+  // Takes the changes on the session's agenda. Call it after share_agenda() on a peer that has joined.
+  Result<> read_agenda();
 
   // For each step.
 
   // Fails with invalid_argument if the nominal count does not suit the settings or the other peers.
   Result<> check_nominal() const;
-  // Collective in the node. Call after the exchange, and before the step is counted. `compute_time` is that
-  // of a recent step with the current count(), without waits. A GPU may not have completed one yet. Errors:
-  // as above; invalid_argument if a peer has another nominal count.
-  Result<> end_step(std::optional<Duration> compute_time);
-  // Answers the other peers. Call it periodically while the session blocks.
-  Result<> poll();
+  // Call after share_agenda(), and before the step is counted. `seconds` is the node's time for a recent step
+  // with the current count(), without waits. A GPU may not have completed one yet. Errors: as above;
+  // invalid_argument if a peer has another nominal count.
+  Result<> end_step(std::optional<double> seconds);
 
  private:
   bool is_automatic() const { return env_.config.balance.automatic; }
   void rebuild();
   Result<> adopt(std::vector<ShareChange> agreed);
-  Result<> handle_votes();
-  Result<bool> await_announcement();
-  Result<std::optional<double>> share_with_node(bool has_news, std::optional<double> seconds);
-  Result<> report(std::optional<double> seconds);
+  void report(std::optional<double> seconds);
   Result<bool> receive_reports();
   void note_absences();
   std::optional<std::uint64_t> first_missed_step(const ShareChange& change) const;
@@ -115,16 +107,14 @@ class Balancer {
 
   // Of the current session.
   Group* group_ = nullptr;
+  AgendaDriver* agenda_ = nullptr;
   PeerId rank_ = 0;
   bool has_ended_step_ = false;
+  std::size_t entries_read_ = 0;  // of the agenda
   SpeedReport unreported_;
   std::optional<SharePolicy> policy_;
   std::map<PeerId, std::uint64_t> missed_since_;  // for each absent rank; see ShareChange
   std::optional<std::uint32_t> revised_view_;     // the shares are known to suit its members
-  // The background thread uses these too, so they require Group::exclude_background().
-  std::optional<ShareAgreement> agreement_;  // only in the leader of an automatic run
-  std::uint64_t next_step_ = 0;
-  Result<> vote_status_;
 };
 
 }  // namespace gossamer

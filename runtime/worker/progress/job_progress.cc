@@ -326,7 +326,6 @@ std::uint64_t JobProgress::step_in_lockstep() {
 }
 
 Result<> JobProgress::waiting() {
-  GOSSAMER_TRY(balancer_->poll());
   GOSSAMER_TRY(compare_loops());
   if (!exchanges_counts()) return {};
   check_for_collective();

@@ -7,7 +7,6 @@
 
 #include "base/message.h"
 #include "runtime/node/local_group.h"
-#include "runtime/plan/share_policy.h"
 #include "runtime/session/group/group.h"
 #include "runtime/worker/protocol/step_counts.h"
 
@@ -63,20 +62,10 @@ bool is_valid(const wire::NodeRoute& route, std::size_t processes) {
   return route.kind() == wire::NodeRoute::FORMS_AGAIN || has_length(route.addresses(), processes);
 }
 
-bool is_valid(const wire::StepTimes& times) {
-  const auto is_time = [](double time) {
-    return time >= kShortestStepSeconds && time <= kLongestStepSeconds;
-  };
-  if (times.seconds().empty()) return true;
-  return times.count() > 0 && has_length(times.seconds(), SpeedReport::kSteps) &&
-         std::ranges::all_of(times.seconds(), is_time);
-}
-
 bool is_valid(const Message& message, std::size_t length) {
   switch (message.body_case()) {
     case Message::BODY_NOT_SET: return false;
     case Message::kStepCounts: return is_valid(message.step_counts(), length);
-    case Message::kStepTimes: return is_valid(message.step_times());
     case Message::kJob: return is_valid(message.job());
     case Message::kStateHeader: return is_valid(message.state_header(), length);
     case Message::kBoundaryReport: return is_valid(message.boundary_report(), length);

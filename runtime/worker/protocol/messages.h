@@ -35,10 +35,6 @@ inline constexpr std::size_t kMaxJobFactBytes = 512;  // of a name or a value
 
 using Kind = wire::WorkerMessage::BodyCase;
 
-// The range of the times in a StepTimes message.
-inline constexpr double kShortestStepSeconds = 1e-9;
-inline constexpr double kLongestStepSeconds = 1e9;
-
 struct Received {
   PeerId sender = 0;
   wire::WorkerMessage message;

@@ -1,4 +1,4 @@
-// `gossamer stop`: makes all peers of an elastic job save and exit.
+// `gossamer stop`: makes all peers of a job save and exit.
 #include <fmt/format.h>
 
 #include <memory>
@@ -11,7 +11,7 @@ namespace gossamer {
 Command stop_command() {
   const auto directory = std::make_shared<std::string>();
   return {.name = "stop",
-          .help = "Make all peers of an elastic job save and exit",
+          .help = "Make all peers of a job save and exit",
           .arguments = {{"DIR", directory.get(), "Output directory of the job on this machine", "", true}},
           .run = [directory] {
             const Result<> requested = request_job_stop(*directory, SteadyClock());

@@ -228,7 +228,7 @@ Result<> Worker::connect() {
     update_status_ = {};
     saver_->attach();
     Group& group = connection_->group();
-    if (env_.elastic()) group.serve_in_background([this, &group] { job_stop_->poll(group); });
+    group.serve_in_background([this, &group] { job_stop_->poll(group); });
     identity_->session_opened();
     follower_->session_opened();
     progress_->balancer().session_opened();
@@ -481,6 +481,7 @@ Result<> Worker::step(double lr, double loss, const StepOptions& options) {
   life_->set_step_started(reporter_->compute_clock());
   in_step_since_.reset();
   if (!status) return Failure(saver_->with_way_back(status.error()));
+  job_stop_->step_ended();
   return {};
 }
 

@@ -8,6 +8,7 @@ import os
 import signal
 import subprocess
 import sys
+import time
 import warnings
 from pathlib import Path
 
@@ -15,7 +16,7 @@ import pytest
 import stopped_job
 from launching import launch
 from safetensors.torch import load_file
-from stopped_job import LR, SIGNAL_AFTER, TOTAL, Job
+from stopped_job import LR, SIGNAL_AFTER, STOP_COMMAND, TOTAL, Job
 
 for name in "accelerate", "lightning", "transformers":  # once, and not in every fork
     importlib.import_module(f"gossamer.integrations.{name}")
@@ -94,6 +95,24 @@ def test_signal_keeps_the_work(loop, phase, number, capsys):
     if 143 in codes:
         output = capsys.readouterr().out
         assert "load_model(" in output and "for full checkpoints" in output
+
+
+@pytest.mark.long_except("pytorch steps-auto", "pytorch plain-ad-psgd")
+@pytest.mark.parametrize("algorithm", ALGORITHMS)
+@pytest.mark.parametrize("loop", LOOPS)
+def test_stop_command_keeps_the_work(loop, algorithm):
+    job = Job(loop, algorithm, "gossip", STOP_COMMAND)
+    check_outcome(job, launch(exit_code, 2, job))
+
+
+@pytest.mark.long_except("lightning checkpoints")
+@pytest.mark.parametrize("loop", LOOPS)
+def test_stop_command_ends_a_job_that_is_starting(loop):
+    Path("out").mkdir()
+    request = Path("out/.gossamer-stop")
+    request.touch()
+    os.utime(request, (time.time() + 3600,) * 2)  # it must not expire, however slowly the job starts
+    assert launch(exit_code, 2, Job(loop, "auto")) == [143 if loop.endswith("plain") else 130] * 2
 
 
 @pytest.mark.long

@@ -22,6 +22,7 @@ from gossamer._runtime.peer import WorkerHandle
 EXACT_STEPS, TOTAL = 4, 16
 SIGNAL_AFTER = {"exact start": 2, "gossip": 7, "finish": TOTAL}  # steps
 LR = 0.125
+STOP_COMMAND = 0  # in place of a signal's number
 DATA = [{"inputs": torch.zeros(1)}] * 2 * TOTAL
 
 
@@ -73,6 +74,9 @@ class Job:
     def send_signal(self):
         barrier()  # or an asynchronous peer could have finished by now
         if os.environ["RANK"] != "1":
+            return
+        if self.number == STOP_COMMAND:
+            subprocess.run(["gossamer", "stop", "out"], check=True)
             return
         if self.slow_link:
             subprocess.run("tc qdisc add dev lo root tbf rate 1mbit burst 8kb limit 1mb".split(), check=True)

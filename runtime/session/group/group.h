@@ -209,8 +209,8 @@ class Group {
   // session. Call it before start(). The handler may call receive(), send() and the accessors from rank() to
   // address(). Whatever it refers to must remain valid as long as the session.
   //
-  // Handlers do not run while the session waits, as in wait() or barrier(). They never run in simulations, or
-  // with fixed membership and a single peer. The program must therefore also handle the messages itself.
+  // Handlers do not run while the session waits, as in wait() or barrier(). The program must therefore also
+  // handle the messages itself.
   void serve_in_background(std::function<void()> handler);
   // Returns a recursive lock that keeps the background thread from running handlers and handling membership
   // changes. Hold it to access data shared with a handler, but not across start(). If there is no background

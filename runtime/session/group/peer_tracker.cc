@@ -134,8 +134,7 @@ void PeerTracker::update_known() {
 }
 
 void PeerTracker::start_background() {
-  const bool has_work = elastic_ || (!handlers_.empty() && size() > 1);
-  if (!has_work) return;
+  if (!elastic_ && handlers_.empty()) return;
   if (world_.replace_background_thread)
     return world_.replace_background_thread([this] { return take_background_turn(); });
   stop_fd_ = eventfd(0, EFD_CLOEXEC);

@@ -6,7 +6,6 @@
 #include <algorithm>
 #include <filesystem>
 #include <thread>
-#include <utility>
 
 #include "base/file.h"
 #include "runtime/monitoring/collector/output_dir.h"
@@ -17,15 +16,26 @@ namespace {
 constexpr std::string_view kJobStopTopic = "job-stop";
 // All peers may look at the same file system.
 constexpr Duration kStopFileInterval = std::chrono::seconds(2);
+// For how long the command waits until a peer takes its request.
+constexpr Duration kStopRequestLifetime = 5 * kStopFileInterval;
 
 std::string stop_file_in(const std::string& directory) { return directory + "/" + kStopRequestFile; }
+
+// An interrupted command may have left its file. A recent one stays, because its command would take the
+// removal for a confirmation.
+void remove_expired_request(const std::string& file) {
+  std::error_code error;
+  const auto written = std::filesystem::last_write_time(file, error);
+  if (!error && std::filesystem::file_time_type::clock::now() - written > kStopRequestLifetime)
+    ::unlink(file.c_str());
+}
 
 }  // namespace
 
 void JobStop::watch(const std::string& directory, const Group& group) {
-  if (!env_.elastic() || env_.config.simulated || directory.empty()) return;
+  if (env_.config.simulated || directory.empty() || !env_.node.is_leader()) return;
   file_ = stop_file_in(directory);
-  if (!group.joining()) ::unlink(file_.c_str());  // an interrupted command may have left it
+  if (!group.joining()) remove_expired_request(file_);
 }
 
 bool JobStop::takes_request() {
@@ -35,17 +45,24 @@ bool JobStop::takes_request() {
 }
 
 void JobStop::poll(Group& group) {
-  if (!env_.elastic()) return;
   const auto lock = group.exclude_background();
   for (const auto& [peer, bytes] : group.receive(kJobStopTopic)) confirmed_.insert(peer);
   const bool has_request = takes_request();
-  if ((confirmed_.empty() && !has_request) || std::exchange(is_stopping_, true)) return;
+  if ((confirmed_.empty() && !has_request) || is_stopping_.exchange(true)) return;
   if (has_request || is_spare(group.rank()))
     (void)group.send(kAllPeers, kJobStopTopic, "stop").has_value();  // it is small enough
   env_.log.info("the whole job was asked to stop");
   // A peer that a launcher restarts while this one completes its step must not continue the job.
   group.greet_joiners(kJobStopTopic, "stop");
-  life_.request_stop(env_.clock.now());
+  request_own_stop();
+}
+
+void JobStop::step_ended() {
+  if (!has_ended_step_.exchange(true)) request_own_stop();
+}
+
+void JobStop::request_own_stop() {
+  if (is_stopping_ && (env_.elastic() || has_ended_step_)) life_.request_stop(env_.clock.now());
 }
 
 void JobStop::wait_for_confirmations(Group& group) {
@@ -74,16 +91,15 @@ Result<> request_job_stop(const std::string& directory, const Clock& clock) {
     return fail(Errc::not_found, fmt::format("{} is not a directory; name the job's --out", directory));
   const std::string file = stop_file_in(directory);
   GOSSAMER_TRY(write_file_atomically(file, std::string_view()));
-  const Time deadline = clock.now() + 5 * kStopFileInterval;
+  const Time deadline = clock.now() + kStopRequestLifetime;
   while (clock.now() < deadline && std::filesystem::exists(file, ignored))
     std::this_thread::sleep_for(std::chrono::milliseconds(50));
   // Whoever removes the file decides, so a request that has failed cannot take effect later.
   if (!std::filesystem::remove(file, ignored)) return {};
-  return fail(
-      Errc::not_found,
-      fmt::format("no peer of an elastic job is training in {}; run this command on a machine that is "
-                  "in the job, or stop a job with fixed membership with Ctrl-C or SIGTERM",
-                  directory));
+  return fail(Errc::not_found,
+              fmt::format("no job is training in {}; name the job's --out, and run this command on a machine "
+                          "that is in the job",
+                          directory));
 }
 
 }  // namespace gossamer

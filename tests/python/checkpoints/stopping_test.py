@@ -382,3 +382,78 @@ def test_nodes_save_during_a_long_forward_pass(wrap, place):
 
     trained = on_nodes(lambda node: run(node, stops=True))
     torch.testing.assert_close(on_nodes(lambda node: run(node, stops=False)), trained)
+
+
+def stop_command():
+    subprocess.run(["gossamer", "stop", "out"], check=True)
+
+
+def saved_steps():
+    return [int(path.parent.name) for path in Path("out").glob("checkpoints/*/manifest*")]
+
+
+@pytest.mark.parametrize("peers", [1, 3])
+def test_stop_command_takes_effect_after_the_step_in_progress(peers):
+    def run():
+        model = numpy.zeros(8, "float32")
+        with pytest.raises(SystemExit) as stop, gossamer.Session(model, out="out") as session:
+            for step in session.steps(100):
+                session.average(model)
+                if (step, session.rank) == (5, 0):
+                    stop_command()
+                session.average(model)  # no peer leaves the step before the command has returned
+                session.exchange(model, 1.0)
+        return stop.value.code
+
+    assert launch(run, peers) == [130] * peers
+    assert saved_steps() == [6]
+
+
+def test_stop_command_reaches_all_processes_of_the_nodes():
+    def run(node):
+        model = mlp()
+        optimizer = sgd(model)
+        with pytest.raises(SystemExit) as stop, join(model, optimizer, node_group=node, out="out") as gossip:
+            for step in gossip.steps(100):
+                if (step, gossip.rank) == (3, 3):
+                    stop_command()
+                optimizer.zero_grad()
+                loss_of(model, step).backward()
+                optimizer.step()
+        return stop.value.code
+
+    assert on_nodes(run) == [130] * 4
+    assert saved_steps() in ([3], [4], [5])
+
+
+def test_request_of_an_interrupted_stop_command_does_not_end_a_later_job():
+    Path("out").mkdir()
+    request = Path("out/.gossamer-stop")
+    request.touch()
+    os.utime(request, (time.time() - 3600,) * 2)
+
+    def run():
+        model = numpy.zeros(8, "float32")
+        with gossamer.Session(model, out="out") as session:
+            for _ in session.steps(3):
+                session.exchange(model, 1.0)
+            session.finish(model)
+
+    launch(run, 2)
+    assert Path("out/model.safetensors").exists() and not request.exists()
+
+
+@pytest.mark.long_except("d-psgd")
+@pytest.mark.parametrize("algorithm", ["d-psgd", "ad-psgd"])
+def test_stop_command_ends_the_built_in_trainer(algorithm):
+    Path("job.yaml").write_text(
+        f"{{algorithm: {algorithm}, topology: {{peers: 2}}, trainer: {{task: quadratic, steps: 1000000000}}}}"
+    )
+    with subprocess.Popen(["gossamer", "run", "job.yaml", "--out=out"]) as job:
+        try:
+            wait_until(Path("out/peer-0.jsonl").exists)
+            stop_command()
+            assert job.wait(TIMEOUT_S) == 130
+        finally:
+            job.kill()
+    assert saved_steps()

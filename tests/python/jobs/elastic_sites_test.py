@@ -248,7 +248,7 @@ def test_every_machine_logs_the_results(sites):
 @pytest.mark.long
 def test_stop_without_a_job_fails_and_leaves_nothing(tmp_path):
     result = stop(tmp_path)
-    assert result.returncode == 3 and "no peer of an elastic job" in result.stderr
+    assert result.returncode == 3 and "no job is training" in result.stderr
     assert not list(tmp_path.iterdir())
 
 

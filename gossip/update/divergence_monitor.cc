@@ -1,6 +1,7 @@
 #include "gossip/update/divergence_monitor.h"
 
 #include <algorithm>
+#include <cmath>
 #include <utility>
 
 #include "gossip/update/stored_values.h"
@@ -12,6 +13,8 @@ namespace {
 constexpr double kPeakDecay = 0.9;
 // Momentum spreads a sudden rise of the gradients over up to four doublings.
 constexpr std::size_t kSteadyDoublings = 5;
+// Doublings that are spaced very unevenly have separate causes, such as a warm-up and a later jump.
+constexpr double kMaxSpread = 5;
 
 constexpr std::uint64_t kFirstWindowSteps = 16;
 constexpr std::uint64_t kWindowSteps = 32;
@@ -52,8 +55,6 @@ bool Doublings::observe(double value, std::uint64_t step) {
 bool Doublings::are_steady() const {
   // Two doublings of t^p take 4^(1/p) times as long as the two before, which is 1.6 even for p = 3.
   constexpr double kMaxSlowdown = 1.25;
-  // Doublings that are spaced very unevenly have separate causes, such as a warm-up and a later jump.
-  constexpr double kMaxSpread = 5;
   if (recent_.size() < kSteadyDoublings) return false;
   double gaps[kSteadyDoublings - 1];
   for (std::size_t i = 0; i + 1 < kSteadyDoublings; ++i)
@@ -66,6 +67,27 @@ std::optional<std::uint64_t> Doublings::first_above(double value) const {
   for (const Doubling& doubling : recent_)
     if (doubling.value > value) return doubling.step;
   return std::nullopt;
+}
+
+std::vector<std::uint64_t> Doublings::unsettled(std::uint64_t after, std::uint64_t now) const {
+  if (recent_.empty()) return {};
+  // Extend the series backwards from the last doubling, and leave room for the next one.
+  const std::size_t last = recent_.size() - 1;
+  std::size_t first = last;
+  double shortest = HUGE_VAL;
+  double longest = static_cast<double>(now) - static_cast<double>(recent_[last].step);
+  for (; first > 0 && last - first + 2 < kSteadyDoublings; --first) {
+    const double gap =
+        static_cast<double>(recent_[first].step) - static_cast<double>(recent_[first - 1].step);
+    shortest = std::min(shortest, gap);
+    longest = std::max(longest, gap);
+    if (longest > kMaxSpread * shortest) break;
+  }
+
+  std::vector<std::uint64_t> steps;
+  for (std::size_t i = 0; i <= last; ++i)
+    if (recent_[i].step > after || (first < last && i >= first)) steps.push_back(recent_[i].step);
+  return steps;
 }
 
 void Doublings::save(stored::DoublingsState& to) const {
@@ -91,6 +113,8 @@ void DivergenceMonitor::observe(const Round& round, bool has_remedies, const Mea
   // A job may begin at any step, and count its steps differently after a restart.
   const std::uint64_t steps = step_ > 0 && round.step > step_ ? round.step - step_ : 1;
   step_ = round.step;
+  round_steps_ = steps;
+  fragments_ = round.fragments;
   distance_ = std::max(kPeakDecay * distance_, round.distance);
   window_.steps += steps;
   ++window_.rounds;
@@ -107,11 +131,9 @@ void DivergenceMonitor::observe(const Round& round, bool has_remedies, const Mea
     take_size(model);
     is_growing_ = is_suspicious && distance_ > kNegligibleShare * norm_;
     if (is_growing_) {
-      // Steady doublings all belong to the divergence, but others may be those of a warm-up. The damage has
-      // begun up to one turn of the fragments before it showed.
+      // Steady doublings all belong to the divergence, but others may be those of a warm-up.
       const double harmless = doublings_.are_steady() ? 0 : kFarShare * candidate_.norm / round.fragments;
-      const std::uint64_t shown = doublings_.first_above(harmless).value_or(step_);
-      raise_alarm(shown - std::min(shown, steps * round.fragments), model);
+      raise_alarm(last_step_before(doublings_.first_above(harmless).value_or(step_)), model);
     }
     if (weight_growth_ > kExplosion) raise_alarm(reference_.step, model);
     if (ends_window) end_window(model, round.fragments > 1);
@@ -153,6 +175,24 @@ bool DivergenceMonitor::has_outgrown_model() const {
   // A model that starts at zero is no larger than its distance at first.
   constexpr double kMinGrowth = 8;
   return reference_.norm > 0 && distance_ > candidate_.norm && distance_ > kMinGrowth * candidate_.distance;
+}
+
+// The damage has begun up to one turn of the fragments before it showed.
+std::uint64_t DivergenceMonitor::last_step_before(std::uint64_t doubling) const {
+  return doubling - std::min(doubling, round_steps_ * fragments_);
+}
+
+std::set<std::uint64_t> DivergenceMonitor::possible_healthy_steps() const {
+  if (!awaits_alarm()) return {};
+  std::set<std::uint64_t> steps;
+  for (const std::uint64_t doubling : doublings_.unsettled(reference_.step, step_))
+    steps.insert(last_step_before(doubling));
+  return steps;
+}
+
+std::optional<std::uint64_t> DivergenceMonitor::judged_step() const {
+  if (!awaits_alarm() || fragments_ == 1) return std::nullopt;
+  return last_step_before(step_ + round_steps_);
 }
 
 void DivergenceMonitor::raise_alarm(std::uint64_t healthy_step, const ModelSize& model) {

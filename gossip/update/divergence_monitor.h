@@ -20,6 +20,7 @@
 #include <cstdint>
 #include <functional>
 #include <optional>
+#include <set>
 #include <vector>
 
 #include "base/state_archive.h"
@@ -39,6 +40,9 @@ class Doublings {
   bool are_steady() const;
   // The step of the first of the last five that has exceeded `value`.
   std::optional<std::uint64_t> first_above(double value) const;
+  // The steps of those that are later than `after`, or can still become a part of five steady ones although
+  // no further one has come until `now`. A single doubling has no pace, so it does not count as such a part.
+  std::vector<std::uint64_t> unsettled(std::uint64_t after, std::uint64_t now) const;
 
   void save(stored::DoublingsState& to) const;
   // Returns nullopt if the state is invalid.
@@ -92,6 +96,13 @@ class DivergenceMonitor {
 
   // Set during an alarm: the last step at which the model is taken to have been intact.
   std::optional<std::uint64_t> healthy_step() const { return healthy_step_; }
+  // An alarm dates the damage back to one of the doublings that have led to it. Returns the values that
+  // healthy_step() may take if the recent doublings continue. Empty during an alarm, and in the first 16
+  // steps, in which the distance builds up from zero.
+  std::set<std::uint64_t> possible_healthy_steps() const;
+  // A fragment shows a growth only at its next turn. Returns the healthy_step() of a growth that begins to
+  // show in the next round. Empty without fragments, and at the same times as possible_healthy_steps().
+  std::optional<std::uint64_t> judged_step() const;
   // Whether the last round has doubled the distance in one of the ways that raise an alarm.
   bool is_growing() const { return is_growing_; }
   // Whether the distance is comparable to the model during an alarm, so that all models may be damaged.
@@ -124,10 +135,16 @@ class DivergenceMonitor {
   void take_size(const ModelSize& model);
   void end_window(const ModelSize& model, bool has_fragments);
   bool has_outgrown_model() const;
+  bool awaits_alarm() const { return !healthy_step_ && reference_.norm > 0; }
+  std::uint64_t last_step_before(std::uint64_t doubling) const;
   void raise_alarm(std::uint64_t healthy_step, const ModelSize& model);
   void follow_alarm(std::uint64_t steps, bool has_remedies);
 
-  std::uint64_t step_ = 0;  // of the last round
+  // Of the last round.
+  std::uint64_t step_ = 0;
+  std::uint64_t round_steps_ = 1;  // since the round before
+  std::uint32_t fragments_ = 1;
+
   double distance_ = 0;
   double consensus_distance_ = 0;
   double norm_ = 0;

@@ -169,6 +169,8 @@ void remove_files_if(const std::string& root, std::uint64_t step, const std::set
 
 void Manifest::merge_healthy_step(const Manifest& other) {
   if (other.healthy_step) healthy_step = std::min(*other.healthy_step, healthy_step.value_or(UINT64_MAX));
+  if (other.judged_step) judged_step = std::min(*other.judged_step, judged_step.value_or(UINT64_MAX));
+  possible_healthy_steps.insert(other.possible_healthy_steps.begin(), other.possible_healthy_steps.end());
 }
 
 const CheckpointFile* Manifest::find(PeerId peer, std::size_t local_rank) const {
@@ -211,6 +213,9 @@ std::string to_json(const Manifest& manifest) {
   if (!manifest.excluded.empty()) object["excluded"] = manifest.excluded;
   if (manifest.exact_steps != 0) object["exact_steps"] = manifest.exact_steps;
   if (manifest.healthy_step) object["healthy_step"] = *manifest.healthy_step;
+  if (!manifest.possible_healthy_steps.empty())
+    object["possible_healthy_steps"] = manifest.possible_healthy_steps;
+  if (manifest.judged_step) object["judged_step"] = *manifest.judged_step;
   if (manifest.spare_ranks != 0) object["spare_ranks"] = manifest.spare_ranks;
   if (manifest.attempt != 0) object["attempt"] = manifest.attempt;
   if (manifest.independent_since) object["independent_since"] = *manifest.independent_since;
@@ -263,6 +268,10 @@ Result<Manifest> parse_manifest(std::string_view json) {
   reader("loop_total", manifest.description.loop.total);
   GOSSAMER_TRY(read_strings("loop_data", manifest.description.loop.data));
   if (object.contains("healthy_step")) reader("healthy_step", manifest.healthy_step.emplace());
+  if (const auto* const steps = reader.array("possible_healthy_steps"))
+    for (const nlohmann::json& step : *steps)
+      if (step.is_number_unsigned()) manifest.possible_healthy_steps.insert(step.get<std::uint64_t>());
+  if (object.contains("judged_step")) reader("judged_step", manifest.judged_step.emplace());
   if (object.contains("independent_since")) reader("independent_since", manifest.independent_since.emplace());
   const auto* const files = reader.array("files");
   GOSSAMER_TRY(reader.done());
@@ -393,8 +402,10 @@ void prune_checkpoints(const std::string& root, std::size_t keep, std::uint64_t 
   if (own != listing.manifests.end())
     std::erase_if(candidates, [&](const Manifest& other) { return is_newer_with_fewer_steps(other, *own); });
   const std::vector<CheckpointGroup> groups = order_checkpoints(std::move(candidates));
-  if (keep > 0)
+  if (keep > 0) {
     for (const Manifest& manifest : last_positions(groups)) kept.insert(manifest.step);
+    kept.merge(needed_for_alarm(groups));
+  }
   for (const CheckpointGroup& group : groups) {
     if (keep == 0) break;
     for (const Manifest& manifest : group) {

@@ -65,6 +65,11 @@ struct Manifest {
   std::uint64_t exact_steps = 0;
   // Set if the run seemed to be diverging: the last step at which its model is taken to have been intact.
   std::optional<std::uint64_t> healthy_step = {};
+  // Set if the distances between the models were growing without an alarm so far: the values that the
+  // `healthy_step` of a later checkpoint may take.
+  std::set<std::uint64_t> possible_healthy_steps = {};
+  // Set in a run with fragments: the last step whose damage would have shown by now.
+  std::optional<std::uint64_t> judged_step = {};
   // How many of the `peers` are kept for machines that join later. They are the highest ranks.
   std::uint32_t spare_ranks = 0;
   // The ranks of ExchangeSession::exclude(). An average of the saved models leaves them out.
@@ -72,7 +77,7 @@ struct Manifest {
 
   // The number of peers that the user has asked for.
   std::uint32_t regular_peers() const { return peers - spare_ranks; }
-  // Takes the healthy step of another part of the checkpoint, if that is earlier.
+  // Adds what another part of the checkpoint says about a divergence. The earlier steps prevail.
   void merge_healthy_step(const Manifest& other);
   const CheckpointFile* find(PeerId peer, std::size_t local_rank) const;
   friend bool operator==(const Manifest&, const Manifest&) = default;
@@ -142,6 +147,7 @@ struct PendingFiles {
 // Removes old checkpoints after the one at `step` has been committed. It keeps:
 //   - the newest `keep` checkpoints, and the last file of each asynchronous peer (see last_positions());
 //   - if one of those has a `healthy_step`, the checkpoint to go back to (see last_healthy());
+//   - those that a later alarm may name (see needed_for_alarm());
 //   - uncommitted files from `step` on, which may still be in progress, and the `pending` files;
 //   - if `independent_peer` has saved alone: all uncommitted files of other peers, and all checkpoints after
 //     `step`, which do not count towards `keep`.

@@ -1,6 +1,7 @@
 #include "runtime/checkpoint/order.h"
 
 #include <algorithm>
+#include <iterator>
 #include <tuple>
 #include <utility>
 
@@ -81,6 +82,27 @@ std::optional<std::uint64_t> last_healthy(std::span<const Manifest> manifests, c
     }
   }
   return from_earlier_alarm ? from_earlier_alarm : oldest;
+}
+
+std::set<std::uint64_t> needed_for_alarm(std::span<const CheckpointGroup> groups) {
+  if (groups.empty()) return {};
+  Manifest newest = groups[0][0];
+  for (const Manifest& part : groups[0]) newest.merge_healthy_step(part);
+  std::set<std::uint64_t> saved;
+  for (const CheckpointGroup& group : groups)
+    for (const Manifest& manifest : group)
+      if (manifest.run == newest.run) saved.insert(manifest.step);
+
+  std::set<std::uint64_t> needed;
+  const auto possible = newest.possible_healthy_steps.lower_bound(*saved.begin());
+  if (possible != newest.possible_healthy_steps.end())
+    needed.insert(*std::prev(saved.upper_bound(*possible)));
+  if (newest.judged_step) {
+    const auto next = saved.upper_bound(*newest.judged_step);
+    if (next != saved.begin()) needed.insert(*std::prev(next));
+    if (next != saved.end()) needed.insert(*next);
+  }
+  return needed;
 }
 
 std::uint64_t next_sequence(std::vector<Manifest> existing, const Manifest& next) {

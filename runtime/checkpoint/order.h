@@ -2,6 +2,7 @@
 #pragma once
 
 #include <cstdint>
+#include <set>
 #include <span>
 #include <vector>
 
@@ -29,6 +30,12 @@ std::vector<Manifest> comparable_checkpoints(std::span<const CheckpointGroup> gr
 // It passes over those that were saved during an earlier alarm. `manifests` are ordered newest first.
 std::optional<std::uint64_t> last_healthy(std::span<const Manifest> manifests, const std::string& run,
                                           std::uint64_t healthy_step);
+
+// An alarm comes long after the damage, so the checkpoint that it will name has to be kept in advance.
+// Returns the steps of up to three, according to the newest checkpoint:
+//   - the last one up to the first of its `possible_healthy_steps` that has any;
+//   - the last one up to its `judged_step`, and the next one, which is going to take that place.
+std::set<std::uint64_t> needed_for_alarm(std::span<const CheckpointGroup> groups);
 
 // The sequence number that makes `next` the newest checkpoint. The independent checkpoints of one attempt
 // share a number.

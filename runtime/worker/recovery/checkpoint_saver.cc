@@ -80,6 +80,7 @@ Manifest CheckpointSaver::describe_run() const {
       {"batch size", std::to_string(trainer.batch_size * trainer.gradient_accumulation_steps)});
   const TopologySpec& graph = env_.config.topology;
   const std::vector<PeerId>& excluded = connection_.group().excluded();
+  const DivergenceMonitor& monitor = connection_.session().algorithm_state().stability().monitor();
   return {.run = identity_.run_id(),
           .step = progress_.step(),
           .sequence = identity_.sequence(),
@@ -95,6 +96,8 @@ Manifest CheckpointSaver::describe_run() const {
           .job = identity_.job_id(),
           .exact_steps = connection_.session().schedule().exact_steps,
           .healthy_step = healthy_step(),
+          .possible_healthy_steps = monitor.possible_healthy_steps(),
+          .judged_step = monitor.judged_step(),
           .spare_ranks = static_cast<std::uint32_t>(graph.peers - graph.regular_peers()),
           .excluded = {excluded.begin(), excluded.end()}};
 }

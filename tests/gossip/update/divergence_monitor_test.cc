@@ -4,6 +4,7 @@
 
 #include <algorithm>
 #include <cmath>
+#include <map>
 #include <random>
 
 namespace gossamer::divergence_monitor_test {
@@ -92,6 +93,38 @@ TEST(DivergenceMonitor, ExplosionOfOneFragmentFailsWheneverTheRunEnds) {
         EXPECT_LE(*peer.monitor.healthy_step(), start + 5);  // the distance is then a third of the model
         EXPECT_GE(*peer.monitor.healthy_step(), start - 64);
       }
+}
+
+TEST(DivergenceMonitor, AnnouncesTheHealthyStepFromTheFirstDoublingOn) {
+  for (const std::uint32_t fragments : {1, 16})
+    for (const double steps_per_doubling : {2., 10., 30., 300.}) {
+      SCOPED_TRACE(testing::Message() << fragments << " fragments, doubling in " << steps_per_doubling);
+      Peer peer{.fragments = fragments};
+      peer.stay(200, 0.001);
+      EXPECT_TRUE(peer.monitor.possible_healthy_steps().empty());
+      EXPECT_EQ(peer.monitor.judged_step().value_or(200), 201 - fragments);
+
+      std::map<std::uint64_t, std::set<std::uint64_t>> announced;  // by step
+      while (!peer.had_alarm) {
+        announced[peer.step] = peer.monitor.possible_healthy_steps();
+        peer.round(0.001 * std::exp2(static_cast<double>(peer.step - 200) / steps_per_doubling));
+      }
+      const std::uint64_t healthy = *peer.monitor.healthy_step();
+      // A very slow growth looks like a single jump until its second doubling.
+      const auto unsure_steps =
+          static_cast<std::uint64_t>(steps_per_doubling > 30 ? steps_per_doubling + 1 : 0);
+      for (std::uint64_t step = healthy + fragments + unsure_steps; step < peer.step; ++step)
+        ASSERT_TRUE(announced[step].contains(healthy)) << step;
+    }
+}
+
+TEST(DivergenceMonitor, SoonStopsAnnouncingAHealthyStepAfterAJump) {
+  Peer peer;
+  peer.stay(200, 0.001);
+  peer.stay(1, 0.01);
+  EXPECT_EQ(peer.monitor.possible_healthy_steps(), std::set<std::uint64_t>{200});
+  peer.stay(64, 0.01);
+  EXPECT_TRUE(peer.monitor.possible_healthy_steps().empty());
 }
 
 TEST(DivergenceMonitor, NoticesSlowGrowthOfTheWholeModelUnderACyclicSchedule) {

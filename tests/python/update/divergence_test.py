@@ -32,7 +32,7 @@ def train(directory, steps, late_lr, settings, read_only=False):
     curvatures[3, :16] = 1
     optimizer = torch.optim.SGD(model.parameters(), 0.3, momentum=0.9)
     if not read_only:
-        settings = settings | {"checkpoint": {"every": "20 steps"}}
+        settings = {"checkpoint": {"every": "20 steps"}} | settings
     with gossamer.join(model, optimizer, exact_steps=3, **settings) as gossip:
         gossip.resume(directory, read_only=read_only)
         for step in gossip.steps(steps):
@@ -59,6 +59,20 @@ def test_ruined_run_fails_and_names_an_intact_checkpoint(run, steps, tmp_path):
     saved = [load_file(path)["3"] for path in source.glob("*.safetensors")]
     assert max((weights - 1).abs().max() for weights in saved) < 2
     assert gossamer.simulate(lambda: train(source, 200, 0.3, settings, read_only=True), 4).values[0] < 0.1
+
+
+@pytest.mark.long_except("paper", "fragments")
+@pytest.mark.parametrize("run", RUNS)
+def test_healthy_checkpoint_outlasts_those_before_the_alarm(run, tmp_path):
+    """Several checkpoints are saved between the beginning of the divergence and the alarm."""
+    settings = RUNS[run] | {"checkpoint": {"every": "5 steps"}}
+    late_lr = 3 if "fragments" in run else 3.82
+    with pytest.raises(gossamer.Error, match="diverged") as failure:
+        gossamer.simulate(lambda: train(tmp_path, 260, late_lr, settings), 4)
+    assert "may be damaged" not in str(failure.value)
+    healthy, named = map(int, re.search(r"until step (\d+).*from step (\d+)", str(failure.value)).groups())
+    assert healthy - 16 <= named <= healthy
+    assert len(list(tmp_path.glob(f"{named}/*.safetensors"))) == 4
 
 
 def test_restarts_after_a_rejected_update_keep_the_checkpoint_that_the_error_has_named(tmp_path):

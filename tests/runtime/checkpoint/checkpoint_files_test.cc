@@ -135,6 +135,34 @@ TEST_F(CheckpointFiles, RejectInconsistentTensor) {
   EXPECT_FALSE(StateFileWriter(root_, 1, 0, 0).write(state_, {}, nullptr));
 }
 
+TEST_F(CheckpointFiles, PruningKeepsOneCheckpointThatAnAlarmMayName) {
+  const auto save = [this](std::uint64_t step, std::set<std::uint64_t> possible_healthy_steps) {
+    Manifest manifest = write(step);
+    manifest.possible_healthy_steps = std::move(possible_healthy_steps);
+    EXPECT_TRUE(write_manifest(root_, manifest));
+    prune_checkpoints(root_, 2, step);
+    return steps();
+  };
+  for (const std::uint64_t step : {10, 20}) save(step, {});
+  EXPECT_THAT(save(30, {5, 24}), ElementsAre(30, 20));  // no checkpoint is as old as step 5
+  EXPECT_THAT(save(40, {5, 24, 33}), ElementsAre(40, 30, 20));
+  EXPECT_THAT(save(50, {24, 33, 42}), ElementsAre(50, 40, 20));
+  EXPECT_THAT(save(60, {}), ElementsAre(60, 50));
+}
+
+TEST_F(CheckpointFiles, PruningKeepsARecentCheckpointFromBeforeTheLastSweep) {
+  constexpr std::uint64_t kSweep = 16;
+  for (std::uint64_t step = 20; step < 120; step += 3) {
+    Manifest manifest = write(step);
+    manifest.judged_step = step - kSweep;
+    ASSERT_TRUE(write_manifest(root_, manifest));
+    prune_checkpoints(root_, 2, step);
+    EXPECT_LE(steps().size(), 4u);
+    EXPECT_LE(steps().back(), std::max<std::uint64_t>(step - kSweep, 20));
+    EXPECT_GT(steps().back() + 2 * kSweep, step);
+  }
+}
+
 TEST_F(CheckpointFiles, PruningKeepsNewestAndUnrelatedFiles) {
   for (const std::uint64_t step : {1, 9, 2, 4}) write(step);  // the run went back to step 1 after step 9
   std::filesystem::create_directory(dir_ / "notes");

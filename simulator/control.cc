@@ -311,6 +311,7 @@ void SimControlBus::notify(PeerId to, const MembershipUpdate& update) {
 }
 
 bool SimControlBus::send(PeerId from, PeerId to, std::string topic, std::string bytes) {
+  ++messages_sent_[topic];
   if (to == kAllPeers) {
     for (PeerId other = 0; other < now_.size(); ++other)
       if (other != from) transmit(from, other, topic, bytes);

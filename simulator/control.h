@@ -85,6 +85,8 @@ class SimControlBus {
   // The number of ranks to or from which `peer` has had a direct message, each of which needs a connection.
   // Broadcasts and membership changes do not count, because they use the overlay.
   std::size_t connections(PeerId peer) const { return peer_states_[peer].connected.size(); }
+  // The number of calls of send() so far, by topic.
+  const std::map<std::string, std::uint64_t>& messages_sent() const { return messages_sent_; }
 
   // Call these in the order declared.
   std::vector<Death> take_deaths(PeerId peer);
@@ -168,6 +170,7 @@ class SimControlBus {
   bool begun_ = false;
   bool run_ended_ = false;
   std::uint64_t relaunches_ = 0;
+  std::map<std::string, std::uint64_t> messages_sent_;
   std::vector<std::optional<std::string>> arrived_;                  // addresses of peers waiting to join
   std::vector<std::optional<FormerRun>> former_;                     // of their latest requests
   std::map<std::pair<PeerId, Incarnation>, std::string> addresses_;  // transport addresses

@@ -371,10 +371,11 @@ Result<bool> Worker::between_steps() {
     GOSSAMER_TRY(recovery_->repair(saver_->save_if_due()));
   } else {
     bool stops = false;
-    if (!is_fixed_node || !finalizer_->keeps_weights_on_stop())
+    if (!is_fixed_node || !finalizer_->keeps_weights_on_stop()) {
       stops = connection_->acts_on_stop();
-    else if (!is_repeated)
-      GOSSAMER_TRY(confirm_step_in_node(stops));
+    } else if (!is_repeated) {
+      GOSSAMER_TRY_ASSIGN(stops, confirm_step_in_node());
+    }
     const bool framework_saves = saver_->coordinator().stops_only();
     if (stops && !framework_saves) return fail(Errc::interrupted, "asked to stop");
   }
@@ -429,10 +430,8 @@ Result<> Worker::step(double lr, double loss, const StepOptions& options) {
                 fmt::format("{} takes effect between steps; call between_steps() before every step",
                             loop_requirement()));
   GOSSAMER_TRY(progress_->balancer().check_nominal());
-  if (connection_->in_dry_run()) {  // the next boundary keeps or discards the update
-    life_->mark_training();
-    life_->count_step();
-    life_->set_step_started(reporter_->compute_clock());
+  if (connection_->in_dry_run()) {
+    count_dry_run_step();
     return {};
   }
   in_step_since_ = env_.clock.now();
@@ -444,39 +443,7 @@ Result<> Worker::step(double lr, double loss, const StepOptions& options) {
   // A GPU is still busy with this step, so an earlier one stands in for it.
   if (device_timer.latest()) compute_time = device_timer.latest()->computed;
 
-  // Exchange the model. From here on, an error skips the remaining stages, and is repaired at the end.
-  Result<> status = std::exchange(update_status_, {});
-  if (status) status = job().poll();
-  // An evicted process has kept its own gradient, so no process of its node may compare the update with those
-  // of the other peers.
-  if (env_.node.elastic && session().exact_steps().in_exact_start()) {
-    if (status) status = session().poll();
-    status = env_.node.agree(std::move(status));
-  }
-  if (status) status = connection_->samples().norms().end_step(steps() + 1, compute_time);
-  if (status) status = exchange(lr, compute_time);
-  status = env_.node.agree(std::move(status));
-
-  // Count the step. The files that a node saves after a failure form a checkpoint only if they have the same
-  // step, so a process must not count one whose exchange has failed in another. An elastic node has just
-  // agreed on that.
-  const bool saves = saver_->saves_between_steps() || finalizer_->keeps_weights_on_stop();
-  const bool confirms = status && !env_.elastic() && saves;
-  bool stop_requested = false;
-  if (confirms) status = confirm_step_in_node(stop_requested);
-  recovery_->exchanged(status);
-  if (status) status = count_step(loss, compute_time, in_loop);
-
-  // Do the periodic work. It may fail in only some processes of a node, which voids the confirmation.
-  const bool checks = optimizer_average_due() || steps() % StateGuard::kInterval == 0;
-  node_confirmed_step_ = confirms && in_loop && !checks && !reporter_->records().due(progress_->step());
-  if (status && options.after_exchange) status = options.after_exchange();
-  if (status) status = check_and_record(lr, options);
-  if (status && !in_loop) status = poll();
-  // A plain loop has no step boundary at which it could stop.
-  if (status && stop_requested && !in_loop && !saver_->coordinator().stops_only())
-    status = fail(Errc::interrupted, "asked to stop");
-
+  Result<> status = run_phases({lr, loss, compute_time, in_loop}, options);
   if (!options_.caller_rejoins) status = recovery_->repair_during_step(std::move(status));
   life_->set_step_started(reporter_->compute_clock());
   in_step_since_.reset();
@@ -485,7 +452,61 @@ Result<> Worker::step(double lr, double loss, const StepOptions& options) {
   return {};
 }
 
+// The next boundary keeps or discards the update.
+void Worker::count_dry_run_step() {
+  life_->mark_training();
+  life_->count_step();
+  life_->set_step_started(reporter_->compute_clock());
+}
+
+// An error skips the remaining phases, and the caller repairs it.
+Result<> Worker::run_phases(const Step& step, const StepOptions& options) {
+  node_confirmed_step_ = false;
+  const Result<Confirmation> confirmation = exchange_and_confirm(step);
+  recovery_->exchanged(confirmation.map([](const Confirmation&) {}));
+  GOSSAMER_TRY(confirmation);
+  GOSSAMER_TRY(count_step(step));
+
+  // The periodic work may fail in only some processes of a node, which voids the confirmation.
+  node_confirmed_step_ = confirmation->is_given && step.in_loop && !has_periodic_work();
+  if (options.after_exchange) GOSSAMER_TRY(options.after_exchange());
+  GOSSAMER_TRY(check_and_record(step.lr, options));
+  if (step.in_loop) return {};
+  return end_plain_step(confirmation->stop_requested);
+}
+
+// The files that a node saves after a failure form a checkpoint only if they have the same step, so a process
+// must not count one whose exchange has failed in another. In an elastic node, agree() ensures that.
+Result<Worker::Confirmation> Worker::exchange_and_confirm(const Step& step) {
+  Result<> status = check_update();
+  if (status) status = exchange(step.lr, step.compute_time);
+  GOSSAMER_TRY(env_.node.agree(std::move(status)));
+
+  const bool saves = saver_->saves_between_steps() || finalizer_->keeps_weights_on_stop();
+  if (env_.elastic() || !saves) return Confirmation();
+  GOSSAMER_TRY_ASSIGN(const bool stop_requested, confirm_step_in_node());
+  return Confirmation{.is_given = true, .stop_requested = stop_requested};
+}
+
+// Returns the error of a wait during the update, or of a comparison with the other peers' job. An evicted
+// process has kept its own gradient, so no process of its node may compare an exact update with theirs.
+Result<> Worker::check_update() {
+  Result<> status = std::exchange(update_status_, {});
+  if (status) status = job().poll();
+  if (!env_.node.elastic || !session().exact_steps().in_exact_start()) return status;
+  if (status) status = session().poll();
+  return env_.node.agree(std::move(status));
+}
+
+// A plain loop has no step boundary at which it could handle events or stop.
+Result<> Worker::end_plain_step(bool stop_requested) {
+  GOSSAMER_TRY(poll());
+  if (stop_requested && !saver_->coordinator().stops_only()) return fail(Errc::interrupted, "asked to stop");
+  return {};
+}
+
 Result<> Worker::exchange(double lr, Duration compute_time) {
+  GOSSAMER_TRY(connection_->samples().norms().end_step(steps() + 1, compute_time));
   life_->mark_training();
   life_->set_last_lr(lr);
   GOSSAMER_TRY(metrics_->report_node_sketches());
@@ -514,25 +535,25 @@ Result<std::optional<double>> Worker::seconds_for_balancer(Duration compute_time
 }
 
 // Fails unless all processes of the node have got here. It also shares their stop requests, because the
-// leader has to know of one before it reaches the step boundary. All get the same `stop_requested`.
-Result<> Worker::confirm_step_in_node(bool& stop_requested) {
-  stop_requested = life_->stop_requested();
-  if (env_.node.size == 1) return {};
+// leader has to know of one before it reaches the step boundary. Returns whether any has one.
+Result<bool> Worker::confirm_step_in_node() {
+  if (env_.node.size == 1) return life_->stop_requested();
   wire::WorkerMessage own;
-  own.set_stop_requested(stop_requested);
+  own.set_stop_requested(life_->stop_requested());
   GOSSAMER_TRY_ASSIGN(const auto all, worker_messages::gather_in_node(env_.node, own));
-  stop_requested = std::ranges::any_of(all, &wire::WorkerMessage::stop_requested);
+  const bool stop_requested = std::ranges::any_of(all, &wire::WorkerMessage::stop_requested);
   if (stop_requested) request_stop();
-  return {};
+  return stop_requested;
 }
 
-Result<> Worker::count_step(double loss, Duration compute_time, bool in_loop) {
+Result<> Worker::count_step(const Step& step) {
   const double batch_share = progress_->balancer().weight();
   const std::uint32_t own_micro_batches = micro_batches();
   const std::uint64_t shares_since = progress_->balancer().history().at(steps()).step;
   life_->count_step();
-  const Result<> status = progress_->count_step(compute_time, in_loop);
-  reporter_->count_step(progress_->step(), progress_->steps_taken(), loss, compute_time, own_micro_batches);
+  const Result<> status = progress_->count_step(step.compute_time, step.in_loop);
+  reporter_->count_step(progress_->step(), progress_->steps_taken(), step.loss, step.compute_time,
+                        own_micro_batches);
   if (balanced()) reporter_->records().log(kBatchShareMetric, batch_share);
   const std::uint64_t exact_steps = session().schedule().exact_steps;
   const bool logs_plan = !has_logged_plan_ && steps() >= exact_steps;
@@ -562,6 +583,11 @@ void Worker::log_plan() {
     else
       env_.log.info("plan: {}", line);
   }
+}
+
+bool Worker::has_periodic_work() const {
+  const bool checks = optimizer_average_due() || steps() % StateGuard::kInterval == 0;
+  return checks || reporter_->records().due(progress_->step());
 }
 
 Result<> Worker::check_and_record(double lr, const StepOptions& options) {

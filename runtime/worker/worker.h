@@ -388,6 +388,19 @@ class Worker {
   void wait_for_node_checkpoint();
 
  private:
+  // The step in progress.
+  struct Step {
+    double lr = 0;
+    double loss = 0;
+    Duration compute_time = {};
+    bool in_loop = false;  // between_steps() has preceded it
+  };
+  // What the processes of a node have told each other after the exchange.
+  struct Confirmation {
+    bool is_given = false;  // only with fixed membership, and if the run may have to save
+    bool stop_requested = false;
+  };
+
   Worker(const RunConfig& config, WorkerOptions options, std::unique_ptr<Topology> topology,
          const Clock& clock, Log& log);
   ReporterSetup reporter_setup();
@@ -402,13 +415,19 @@ class Worker {
   Result<> start_session(bool resumes);
   Result<> rejoin_during_start(const Error& error, const std::string& resume_from);
 
-  // The stages of step().
+  // The phases of step(), in their order.
+  void count_dry_run_step();
+  Result<> run_phases(const Step& step, const StepOptions& options);
+  Result<Confirmation> exchange_and_confirm(const Step& step);
+  Result<> check_update();
   Result<> exchange(double lr, Duration compute_time);
   Result<std::optional<double>> seconds_for_balancer(Duration compute_time);
-  Result<> confirm_step_in_node(bool& stop_requested);
-  Result<> count_step(double loss, Duration compute_time, bool in_loop);
+  Result<bool> confirm_step_in_node();
+  Result<> count_step(const Step& step);
   void log_plan();
+  bool has_periodic_work() const;
   Result<> check_and_record(double lr, const StepOptions& options);
+  Result<> end_plain_step(bool stop_requested);
   Result<> poll();
 
   WorkerOptions options_;

@@ -1,6 +1,7 @@
 #include "runtime/plan/share_policy.h"
 
 #include <algorithm>
+#include <array>
 #include <cmath>
 
 namespace gossamer {
@@ -20,18 +21,40 @@ struct MeasuredSpeed {
   double high = 0;
 };
 
-// The bounds are a confidence interval of the median, of about three standard errors. It holds for any
-// distribution, so rare long steps, as those with a checkpoint or an evaluation, do not matter.
+// The range of 8 values misses their median with a probability of 1/128. Fewer values reach that confidence
+// if their range is extended on both sides by these multiples of itself, as in a t-test that uses the range
+// (Lord, Biometrika 34, 1947). The table assumes a normal distribution, and begins with
+// SpeedReport::kFewestSteps.
+constexpr std::array<double, SpeedReport::kSteps - SpeedReport::kFewestSteps> kRangeExtensions = {
+    40.2, 2.95, 0.95, 0.43, 0.2, 0.08};
+
+// The bounds are a confidence interval of the median, of about three standard errors. From
+// SpeedReport::kSteps times on, it holds for any distribution, so rare long steps, as those with a checkpoint
+// or an evaluation, do not matter.
 MeasuredSpeed measure_speed(const SpeedReport& recent) {
   std::vector<double> speeds;
   for (const double seconds : recent.seconds) speeds.push_back(recent.count / seconds);
   std::ranges::sort(speeds);
   const auto size = static_cast<double>(speeds.size());
   const auto outliers = static_cast<std::size_t>(std::max(size / 2 - 1.5 * std::sqrt(size), 0.));
-  return {speeds[outliers], median_of_sorted(speeds), speeds[speeds.size() - 1 - outliers]};
+  const double low = speeds[outliers];
+  const double high = speeds[speeds.size() - 1 - outliers];
+  double margin = 1;
+  if (speeds.size() < SpeedReport::kSteps)
+    margin = std::pow(high / low, kRangeExtensions[speeds.size() - SpeedReport::kFewestSteps]);
+  return {low / margin, median_of_sorted(speeds), high * margin};
 }
 
 }  // namespace
+
+bool SpeedReport::suffices() const {
+  // Between the bounds. A full report is no more precise if its times have a jitter of 6 %.
+  constexpr double kWidestFactor = 1.2;
+  if (seconds.size() < kFewestSteps) return false;
+  if (seconds.size() >= kSteps) return true;
+  const MeasuredSpeed speed = measure_speed(*this);
+  return speed.high <= kWidestFactor * speed.low;
+}
 
 // A step also has costs that do not grow with its count, so the times of another count are not comparable.
 void SharePolicy::add(PeerId peer, const SpeedReport& report) {
@@ -75,7 +98,7 @@ void SharePolicy::revise_speeds(std::span<const PeerId> members) {
 std::optional<ShareChange> SharePolicy::decide(const ShareChange& latest, std::span<const PeerId> members) {
   assume_unknown_speeds(latest, members);
   const auto is_measured = [&](PeerId member) {
-    return !recent_[member].seconds.empty() && recent_[member].count == latest.counts[member];
+    return recent_[member].suffices() && recent_[member].count == latest.counts[member];
   };
   if (std::ranges::all_of(members, is_measured)) revise_speeds(members);
 

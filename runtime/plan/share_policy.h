@@ -18,17 +18,22 @@ namespace gossamer {
 
 // The times of a peer's computation in successive steps with the same count.
 struct SpeedReport {
+  static constexpr std::size_t kFewestSteps = 2;
   static constexpr std::size_t kSteps = 8;
 
   std::uint32_t count = 0;
   std::vector<double> seconds = {};  // per step; positive and finite
+
+  // Whether the times determine the speed well enough for a decision. kSteps always do, and fewer do if they
+  // vary little.
+  bool suffices() const;
 };
 
 class SharePolicy {
  public:
   explicit SharePolicy(std::size_t ranks) : recent_(ranks), speeds_(ranks) {}
 
-  // REQUIRES: `peer` is a valid rank, and the report has a positive count and SpeedReport::kSteps times.
+  // REQUIRES: `peer` is a valid rank, and the report has a positive count and at least kFewestSteps times.
   void add(PeerId peer, const SpeedReport& report);
   // Returns a change without a step, unless `latest` still suits the `members`.
   // REQUIRES: `latest` has a count for each rank, and `members` are distinct ranks, at least one.

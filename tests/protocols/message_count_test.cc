@@ -60,7 +60,9 @@ TEST_F(ControlMessages, StepsWithoutRequestsNeedNone) {
 TEST_F(ControlMessages, SharesThatSuitNeedOnlyReports) {
   const CountedRun run(make_setup("balance: auto"));
   EXPECT_EQ(run.sent(Agenda::kTopic), 0u);
-  EXPECT_EQ(run.sent(TimingReport::kTopic), kPeers * (1 + (kSteps - 1) / SpeedReport::kSteps));
+  // After the first step, as soon as the times suffice, and then at the regular interval.
+  const std::uint64_t later_steps = kSteps - 1 - SpeedReport::kFewestSteps;
+  EXPECT_EQ(run.sent(TimingReport::kTopic), kPeers * (2 + later_steps / SpeedReport::kSteps));
 }
 
 TEST_F(ControlMessages, ChangeNeedsThreeForEachPeer) {

@@ -47,8 +47,10 @@ std::optional<TimingReport::Speed> read_timings(const wire::TimingReport::Speed&
     return time >= TimingReport::kShortestStepSeconds && time <= TimingReport::kLongestStepSeconds;
   };
   SpeedReport times{speed.count(), {speed.seconds().begin(), speed.seconds().end()}};
-  const bool is_complete = times.count > 0 && times.seconds.size() == SpeedReport::kSteps;
-  if (!times.seconds.empty() && !is_complete) return std::nullopt;
+  const std::size_t steps = times.seconds.size();
+  const bool has_times =
+      times.count > 0 && steps >= SpeedReport::kFewestSteps && steps <= SpeedReport::kSteps;
+  if (steps > 0 && !has_times) return std::nullopt;
   if (!std::ranges::all_of(times.seconds, is_time)) return std::nullopt;
   return TimingReport::Speed{speed.nominal(), std::move(times)};
 }

@@ -108,6 +108,7 @@ void Balancer::session_opened() {
   if (!is_automatic()) return;
   agenda_->follow_shares();
   unreported_ = {};
+  reported_count_.reset();
   policy_.emplace(ranks_.size);
   missed_since_.clear();
   revised_view_.reset();
@@ -190,11 +191,15 @@ void Balancer::report(std::optional<double> seconds) {
   // The first step includes allocations and compilation. As an outlier, it would hide how fast this peer is.
   if (is_automatic() && has_ended_step_ && seconds && *seconds >= TimingReport::kShortestStepSeconds)
     unreported_.seconds.push_back(*seconds);
-  const bool is_complete = unreported_.seconds.size() == SpeedReport::kSteps;
+  // The aggregator cannot decide without a first report for this count. Later ones only refine that.
+  const bool is_first = reported_count_ != unreported_.count;
+  const bool is_complete =
+      is_first ? unreported_.suffices() : unreported_.seconds.size() == SpeedReport::kSteps;
   const bool introduces = !has_ended_step_ && !group_->joining();
   if (!is_complete && !introduces) return;
   agenda_->report({.speed = {{nominal_, unreported_}}});
   unreported_.seconds.clear();
+  if (is_complete) reported_count_ = unreported_.count;
 }
 
 // Returns whether the policy has new times.

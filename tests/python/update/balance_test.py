@@ -191,7 +191,7 @@ def test_auto_follows_the_speeds_and_can_be_replayed(algorithm):
         settings["preset"] = "tuned"
     peers = simulate(32, network=SLOW_PEERS, balance="auto", **settings)
     assert all(peer["history"] == peers[0]["history"] for peer in peers)
-    assert peers[0]["history"][0] == [7, 7, 7] and peers[0]["history"][20:] == [[12, 6, 3]] * 12
+    assert peers[0]["history"][0] == [7, 7, 7] and peers[0]["history"][12:] == [[12, 6, 3]] * 20
     assert all_indices(peers) == list(range(32 * 21))
     assert "12 : 6 : 3" in peers[0]["plan"]
 

@@ -169,6 +169,46 @@ TEST(SharePolicy, IgnoresJitterAndWhatSlowsDownAllPeers) {
   }
 }
 
+// Returns the first report of a peer whose steps have lognormal noise.
+SpeedReport first_report(Random& random, std::uint32_t count, double seconds, double sigma) {
+  SpeedReport report{.count = count};
+  while (!report.suffices()) report.seconds.push_back(seconds * std::exp(sigma * random.normal()));
+  return report;
+}
+
+TEST(SharePolicy, NeedsFewerStepsTheLessTheyVary) {
+  Random random(1, Purpose::test);
+  const auto mean_steps = [&](double sigma) {
+    double total = 0;
+    for (int trial = 0; trial < 200; ++trial)
+      total += static_cast<double>(first_report(random, 8, 1, sigma).seconds.size());
+    return total / 200;
+  };
+  EXPECT_EQ(mean_steps(0), 2);
+  EXPECT_LT(mean_steps(0.02), 4);
+  EXPECT_GT(mean_steps(0.2), 7.5);
+}
+
+TEST(SharePolicy, FirstReportsFindUnequalSpeedsAndRarelyMistakeJitter) {
+  const std::vector<PeerId> members = {0, 1, 2};
+  const ShareChange equal{0, 28, {28, 28, 28}};
+  Random random(1, Purpose::test);
+  const auto decide = [&](const Speeds& speeds, double sigma) {
+    SharePolicy policy(members.size());
+    for (const PeerId peer : members) policy.add(peer, first_report(random, 28, 1 / speeds[peer], sigma));
+    return policy.decide(equal, members);
+  };
+  for (const double sigma : {0., 0.01, 0.03, 0.1}) {
+    int mistakes = 0;
+    for (int trial = 0; trial < 300; ++trial) {
+      if (decide({1, 1, 1}, sigma)) ++mistakes;
+      const Speeds speeds = {4, 2, 1};
+      ASSERT_GT(throughput_of(decide(speeds, sigma).value().counts, speeds), 0.75 * 7) << sigma;
+    }
+    EXPECT_LE(mistakes, 6) << sigma;
+  }
+}
+
 TEST(SharePolicy, IgnoresABriefSlowdownAndFollowsALastingOne) {
   Job job{.speeds = {1, 1, 1, 1}, .nominal = 16};
   job.run(4);

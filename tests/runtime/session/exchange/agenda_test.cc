@@ -195,12 +195,13 @@ TEST(TimingReports, AreValidatedWhenTheyArrive) {
   EXPECT_EQ(received->block.value().times.latency, 0.1);
   EXPECT_EQ(received->speed.value().times.seconds, seconds);
 
-  std::vector<TimingReport> invalid(5, valid);
+  std::vector<TimingReport> invalid(6, valid);
   invalid[0].block->times.waiting[3] = -1;
   invalid[1].block->times.distance = NAN;
   invalid[2].speed->times.count = 0;
   invalid[3].speed->times.seconds[3] = 0;
   invalid[4].speed->times.seconds.push_back(0.5);
+  invalid[5].speed->times.seconds.resize(1);
   for (const TimingReport& report : invalid) EXPECT_FALSE(decode_timings(encode_timings(report)));
 }
 

@@ -152,7 +152,8 @@ Result<TaskConfig> load_task_config(const std::string& file,
 
 Result<> prepare_task_output(const TaskConfig& config, const std::string& out, bool force) {
   GOSSAMER_TRY_ASSIGN(const DirectoryLock lock, DirectoryLock::take(out));
-  GOSSAMER_TRY(clear_results(lock, force, "force=True"));
+  // Only for its error message. Without the summary, a finished run would look unfinished.
+  if (!force) GOSSAMER_TRY(clear_results(lock, /*force=*/false, "force=True"));
   return prepare_directory(lock, config.run, /*resume=*/false, /*force=*/true);
 }
 

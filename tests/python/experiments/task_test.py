@@ -541,6 +541,13 @@ def test_starts_from_the_checkpoint_of_a_stopped_launch(start):
     assert saved["model"]["1.num_batches_tracked"] == peers[0]["1.num_batches_tracked"] + 1 > 5
 
 
+@pytest.mark.parametrize("start", [gossamer.simulate, gossamer.launch])
+def test_force_replaces_a_finished_launch(start):
+    train(task_of(mlp()), 2, gossamer.launch, algorithm="d-psgd", trainer={"steps": 2})
+    results, _ = train(task_of(mlp()), 2, start, algorithm="d-psgd", trainer={"steps": 3})
+    assert results.peers.steps.tolist() == [3, 3]
+
+
 # Sweeps.
 
 

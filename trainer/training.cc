@@ -72,9 +72,10 @@ class BucketHooks final : public StepObserver {
 RunLength run_length(const TrainerOptions& options, std::size_t peers, std::uint64_t samples,
                      std::uint64_t task_steps_per_epoch) {
   RunLength length;
-  length.steps_per_epoch =
-      samples ? static_cast<double>(samples) / static_cast<double>(peers * options.batch_size)
-              : static_cast<double>(task_steps_per_epoch);
+  // A batch is never larger than its peer's shard.
+  const std::uint64_t samples_per_step = std::min<std::uint64_t>(samples, peers * options.batch_size);
+  length.steps_per_epoch = samples ? static_cast<double>(samples) / static_cast<double>(samples_per_step)
+                                   : static_cast<double>(task_steps_per_epoch);
   length.steps_per_epoch /= options.gradient_accumulation_steps;
   if (options.time > Duration::zero() && options.steps == 0) return length;
   length.steps =

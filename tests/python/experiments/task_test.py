@@ -419,6 +419,12 @@ def test_every_trainer_key_acts_or_is_refused():
                     start(task_of(mlp()), **{"trainer.steps": 1, key: 1})
 
 
+@pytest.mark.parametrize("batch_size", [8, 24, 100])
+def test_epochs_are_passes_over_the_data_also_if_a_batch_exceeds_the_shards(batch_size, calls):
+    gossamer.simulate(task_of(mlp()), 4, trainer={"epochs": 5, "batch_size": batch_size}, **D_PSGD)
+    assert torch.cat(calls).flatten().bincount().tolist() == [5] * len(TRAIN[0])
+
+
 def test_validation_samples_replace_the_test_set(calls):
     model = mlp()
     trainer = {"epochs": 2, "batch_size": 6, "data": {"validation_fraction": 0.25}}

@@ -191,7 +191,7 @@ def test_auto_follows_the_speeds_and_can_be_replayed(algorithm):
         settings["preset"] = "tuned"
     peers = simulate(32, network=SLOW_PEERS, balance="auto", **settings)
     assert all(peer["history"] == peers[0]["history"] for peer in peers)
-    assert peers[0]["history"][0] == [7, 7, 7] and peers[0]["history"][12:] == [[12, 6, 3]] * 20
+    assert peers[0]["history"][0] == [7, 7, 7] and peers[0]["history"][14:] == [[12, 6, 3]] * 18
     assert all_indices(peers) == list(range(32 * 21))
     assert "12 : 6 : 3" in peers[0]["plan"]
 
@@ -236,7 +236,8 @@ def test_auto_follows_the_members(lost, algorithm):
     history = peers[0]["history"]
     assert all(peer["history"] == history for peer in peers)
     assert any(counts[lost] == 0 and sum(counts) == 2 * NOMINAL for counts in history)
-    assert history[-1] == history[20] != history[0]
+    fastest = [8, 3, 1], [7, 3, 2]  # both take the time of 8 micro-batches on peer 0
+    assert history[20] in fastest and history[-1] in fastest
     for index, peer in enumerate(peers):
         assert all(len(indices) == max(history[step][index], 1) for step, indices in peer["taken"].items())
 

@@ -14,7 +14,7 @@
 #include "base/nearest.h"
 #include "cli/commands.h"
 #include "runtime/config/combinations.h"
-#include "runtime/options/presets.h"
+#include "runtime/config/presets.h"
 
 namespace gossamer {
 namespace {

@@ -23,8 +23,8 @@
 #include "runtime/config/launch_info.h"
 #include "runtime/config/run_config.h"
 #include "runtime/control/rendezvous/preflight.h"
-#include "runtime/session/data_plane/session_options.h"
-#include "runtime/session/data_plane/world.h"
+#include "runtime/group/data_plane/session_env.h"
+#include "runtime/group/data_plane/session_options.h"
 #include "transports/factory/transports.h"
 
 namespace gossamer {
@@ -226,8 +226,8 @@ Result<std::string> open_transport(const ExchangeOptions& exchange, const Enviro
   options.exchange = exchange;
   // Under a launcher, the processes of a host take the GPUs that their peers would.
   options.device = gpu_of(local_rank(environment).value_or(0));
-  GOSSAMER_TRY_ASSIGN(const SessionWorld world, open_world(options, Layout::flat(1024)));
-  const Fabric& fabric = world.preferred_fabric ? *world.preferred_fabric : *world.fabric;
+  GOSSAMER_TRY_ASSIGN(const SessionEnv env, open_session_env(options, Layout::flat(1024)));
+  const Fabric& fabric = env.preferred_fabric ? *env.preferred_fabric : *env.fabric;
   const std::string description = fabric.description();
   return description.substr(0, description.find("; "));
 }

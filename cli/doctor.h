@@ -10,7 +10,7 @@
 
 #include "base/environment.h"
 #include "base/result.h"
-#include "runtime/options/options.h"
+#include "runtime/config/options.h"
 #include "transports/gpu_affinity.h"
 
 namespace gossamer {

@@ -23,12 +23,12 @@
 #include "kernels/cuda/cuda.h"
 #include "runtime/control/net/addresses.h"
 #include "runtime/control/rendezvous/join_query.h"
+#include "runtime/group/data_plane/handshake.h"
 #include "runtime/launcher/exit_code.h"
 #include "runtime/launcher/launch_request.h"
 #include "runtime/launcher/stop_signals.h"
 #include "runtime/node/nccl.h"
 #include "runtime/node/node_group.h"
-#include "runtime/session/data_plane/handshake.h"
 #include "runtime/session/session.h"
 #include "transports/route.h"
 
@@ -165,19 +165,19 @@ bool is_path_fault(const Result<>& path) {
 }
 
 // Joins the other ranks. If that takes long, one rank of each host looks for the cause.
-Result<Roster> join_or_explain(SessionWorld& world, const LaunchInfo& launch, const std::atomic<bool>& stop) {
+Result<Roster> join_or_explain(SessionEnv& env, const LaunchInfo& launch, const std::atomic<bool>& stop) {
   constexpr Duration kPatience = std::chrono::seconds(5);
   const bool examines = launch.rank != 0 && launch.local_rank == 0;
   Result<> path = fail(Errc::would_block, "not examined");
-  Time next = world.clock->now() + kPatience;
+  Time next = env.clock->now() + kPatience;
   const auto gives_up = [&] {
-    if (examines && !path && world.clock->now() >= next) {
+    if (examines && !path && env.clock->now() >= next) {
       path = check_path(launch.rendezvous, load_key().value_or(Key()));
-      next = world.clock->now() + kPatience;
+      next = env.clock->now() + kPatience;
     }
     return stop || (!path && path.error().code == Errc::unsupported);
   };
-  Result<Roster> roster = world.control->join(make_session_handshake(world), gives_up);
+  Result<Roster> roster = env.control->join(make_session_handshake(env), gives_up);
   if (roster || stop || !is_path_fault(path)) return roster;
   if (roster.error().code == Errc::interrupted) return Failure(path.error());
   if (roster.error().code == Errc::timed_out) roster.error().message += "; " + path.error().message;
@@ -187,10 +187,10 @@ Result<Roster> join_or_explain(SessionWorld& world, const LaunchInfo& launch, co
 // Executes the commands of rank 0.
 class FabricAgent {
  public:
-  FabricAgent(const SessionOptions& options, SessionWorld world, Roster roster, std::string log_file,
+  FabricAgent(const SessionOptions& options, SessionEnv env, Roster roster, std::string log_file,
               const std::atomic<bool>& stop)
       : options_(options),
-        world_(std::move(world)),
+        env_(std::move(env)),
         roster_(std::move(roster)),
         log_file_(std::move(log_file)),
         stop_(stop) {}
@@ -224,14 +224,14 @@ class FabricAgent {
     }
     replies[0] = execute(commands[0]);
     const auto complete = [&] {
-      for (const Message& message : world_.control->receive()) {
+      for (const Message& message : env_.control->receive()) {
         if (message.topic != kDoctorTopic || pending.erase(message.from) == 0) continue;
         if (const auto reply = parse_message<DoctorReply>(message.bytes))
           replies[message.from] = *reply;
         else
           lost_.emplace(message.from, "sent a malformed reply");
       }
-      for (const Death& death : world_.control->deaths()) {
+      for (const Death& death : env_.control->deaths()) {
         lost_.emplace(death.rank, "exited");
         pending.erase(death.rank);
       }
@@ -262,11 +262,11 @@ class FabricAgent {
     std::vector<Message> messages;
     bool lost = false;
     const auto has_command = [&] {
-      for (const Death& death : world_.control->deaths())
+      for (const Death& death : env_.control->deaths())
         if (death.rank == 0) lost = true;
-      messages = world_.control->receive();
+      messages = env_.control->receive();
       std::erase_if(messages, [](const Message& message) { return message.topic != kDoctorTopic; });
-      return lost || !messages.empty() || !world_.control->membership_status();
+      return lost || !messages.empty() || !env_.control->membership_status();
     };
     wait(has_command, 2 * step_timeout());
     std::vector<DoctorCommand> commands;
@@ -285,7 +285,7 @@ class FabricAgent {
       fmt::print(stderr, "gossamer: the check has failed; see the report of rank 0 on {}\n",
                  roster_.peers[0].host);
     // Times out if a link is broken, which has been reported.
-    (void)world_.control->leave(std::chrono::seconds(3)).has_value();
+    (void)env_.control->leave(std::chrono::seconds(3)).has_value();
     return code;
   }
 
@@ -300,12 +300,12 @@ class FabricAgent {
 
   void wait(const std::function<bool()>& done, Duration timeout) {
     exit_if_stuck_for(timeout + step_timeout());
-    tester_.serve([&] { return done() || stop_; }, world_.clock->now() + timeout, world_.control->wake_fd());
+    tester_.serve([&] { return done() || stop_; }, env_.clock->now() + timeout, env_.control->wake_fd());
   }
 
   // A message that cannot be sent shows up as a missing reply.
   void send(PeerId to, const google::protobuf::MessageLite& message) {
-    (void)world_.control->send(to, kDoctorTopic, message.SerializeAsString()).has_value();
+    (void)env_.control->send(to, kDoctorTopic, message.SerializeAsString()).has_value();
   }
 
   bool is_valid(const DoctorCommand& command) const {
@@ -333,11 +333,11 @@ class FabricAgent {
   DoctorReply describe_rank() {
     DoctorReply reply;
     if (is_first_on_host()) reply = describe_host();
-    if (const auto reached = check_connectivity(world_, roster_, options_.log); !reached)
+    if (const auto reached = check_connectivity(env_, roster_, options_.log); !reached)
       reply.add_problems(reached.error().message);
     if (!options_.device) return reply;
     if (const auto gpu = cuda::PrimaryContext::open(*options_.device)) reply.set_gpu(gpu->pci_bus_id());
-    if (const Result<> round = run_local_trial_round(*world_.stream); !round) {
+    if (const Result<> round = run_local_trial_round(*env_.stream); !round) {
       reply.set_has_broken_gpu(true);
       reply.add_problems(fmt::format("GPU {} cannot run the kernels: {}; {}", reply.gpu(),
                                      round.error().message, kBrokenGpuRemedy));
@@ -356,12 +356,12 @@ class FabricAgent {
     if (!to) return 0;
     if (command.action() == DoctorCommand::LATENCY) return tester_.latency(*to);
     if (command.action() == DoctorCommand::GOSSIP) return tester_.gossip(*to).map([] { return 1.0; });
-    const Time start = world_.clock->now();
+    const Time start = env_.clock->now();
     const double waited = cpu_wait_seconds();
     const Result<double> bandwidth =
         tester_.bandwidth(*to, command.latency(), command.burst_length(), command.estimate());
     cpu_wait_s_ += cpu_wait_seconds() - waited;
-    sending_s_ += seconds(world_.clock->now() - start);
+    sending_s_ += seconds(env_.clock->now() - start);
     return bandwidth;
   }
 
@@ -372,7 +372,7 @@ class FabricAgent {
                                 .size = command.group_size(),
                                 .timeout = options_.exchange.timeouts.heartbeat};
     return catch_out_of_memory([&] {
-      return time_all_reduce(position, *options_.device, static_cast<DeviceStream&>(*world_.stream));
+      return time_all_reduce(position, *options_.device, static_cast<DeviceStream&>(*env_.stream));
     });
   }
 
@@ -394,11 +394,11 @@ class FabricAgent {
     const bool expects_rdma = !rdma_devices().empty() && transport.backend != "tcp" &&
                               std::ranges::any_of(roster_.peers, is_remote);
     if (!expects_rdma) return "";
-    if (const std::string cause = world_.fabric->tcp_fallback_cause(); !cause.empty())
+    if (const std::string cause = env_.fabric->tcp_fallback_cause(); !cause.empty())
       return "uses TCP although it has RDMA devices: " + cause;
     if (!options_.device || transport.gpu_memory != "auto") return "";
     std::string problem;
-    for (const FabricRoute& route : world_.fabric->routes())
+    for (const FabricRoute& route : env_.fabric->routes())
       if (!route.direct)
         problem = fmt::format("no GPUDirect RDMA: {}; to accept that, set transport.gpu_memory to staged",
                               route.staging_cause);
@@ -406,7 +406,7 @@ class FabricAgent {
   }
 
   DoctorReply summarize() const {
-    const Fabric& fabric = *world_.fabric;
+    const Fabric& fabric = *env_.fabric;
     const std::string description = fabric.description();
     DoctorReply reply;
     reply.set_fabric(description);
@@ -434,11 +434,11 @@ class FabricAgent {
   }
 
   const SessionOptions& options_;
-  const SessionWorld world_;
+  const SessionEnv env_;
   const Roster roster_;
   const std::string log_file_;
   const std::atomic<bool>& stop_;
-  LinkTester tester_{world_, roster_, options_.exchange};
+  LinkTester tester_{env_, roster_, options_.exchange};
   std::map<PeerId, std::string> lost_;
   double sending_s_ = 0;   // the duration of all bandwidth tests
   double cpu_wait_s_ = 0;  // the part of it in which this thread waited for a core
@@ -753,11 +753,11 @@ Result<int> check_fabric(const LaunchInfo& launch, const ExchangeOptions& exchan
 
   const auto join = [&]() -> Result<std::unique_ptr<FabricAgent>> {
     exit_if_stuck_for(3 * exchange.timeouts.rendezvous() + std::chrono::minutes(1));
-    GOSSAMER_TRY_ASSIGN(SessionWorld world, open_world(patient, Layout::flat(std::size_t{4} << 20)));
-    GOSSAMER_TRY_ASSIGN(Roster roster, join_or_explain(world, launch, signals.stop()));
-    GOSSAMER_TRY(select_fabric(world, roster, &log));
+    GOSSAMER_TRY_ASSIGN(SessionEnv env, open_session_env(patient, Layout::flat(std::size_t{4} << 20)));
+    GOSSAMER_TRY_ASSIGN(Roster roster, join_or_explain(env, launch, signals.stop()));
+    GOSSAMER_TRY(select_fabric(env, roster, &log));
     number_equal_host_names(roster);
-    return std::make_unique<FabricAgent>(options, std::move(world), std::move(roster), log_file.path(),
+    return std::make_unique<FabricAgent>(options, std::move(env), std::move(roster), log_file.path(),
                                          signals.stop());
   };
   const auto agent = join();

@@ -11,7 +11,7 @@
 
 #include "cli/fabric_report.h"
 #include "runtime/config/launch_info.h"
-#include "runtime/options/options.h"
+#include "runtime/config/options.h"
 
 namespace gossamer {
 

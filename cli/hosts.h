@@ -12,9 +12,9 @@
 #include "base/environment.h"
 #include "base/reserved_port.h"
 #include "base/result.h"
+#include "runtime/config/options.h"
 #include "runtime/launcher/launch.h"
 #include "runtime/launcher/launch_request.h"
-#include "runtime/options/options.h"
 
 namespace gossamer {
 

@@ -10,7 +10,7 @@
 
 #include "base/random.h"
 #include "cli/trial_round.h"
-#include "runtime/session/data_plane/handshake.h"
+#include "runtime/group/data_plane/handshake.h"
 #include "transports/device_memory.h"
 
 namespace gossamer {
@@ -44,8 +44,8 @@ bool matches_pattern(const Arrival& arrival) {
 
 }  // namespace
 
-LinkTester::LinkTester(const SessionWorld& world, const Roster& roster, const ExchangeOptions& options)
-    : world_(world),
+LinkTester::LinkTester(const SessionEnv& env, const Roster& roster, const ExchangeOptions& options)
+    : env_(env),
       roster_(roster),
       options_(options),
       transport_({.self = roster.self,
@@ -56,8 +56,8 @@ LinkTester::LinkTester(const SessionWorld& world, const Roster& roster, const Ex
                   .zero_copy_min_bytes = kZeroCopyDisabled,  // would move no data for unread payloads
                   .reconnect_timeout = options.timeouts.heartbeat,
                   .checksum = options.transport.checksum,
-                  .memory = world.stream ? world.stream->kind() : MemoryKind::host},
-                 *world.fabric, *world.clock) {}
+                  .memory = env.stream ? env.stream->kind() : MemoryKind::host},
+                 *env.fabric, *env.clock) {}
 
 Result<> LinkTester::connect(std::optional<PeerId> to, std::optional<PeerId> from) {
   std::set<PeerId> partners;
@@ -67,7 +67,7 @@ Result<> LinkTester::connect(std::optional<PeerId> to, std::optional<PeerId> fro
   for (const PeerId partner : partners) {
     const auto open = [&]() -> Result<> {
       const Roster::Entry& entry = roster_.peers[partner];
-      GOSSAMER_TRY_ASSIGN(std::string address, fabric_address_of(entry, *world_.fabric));
+      GOSSAMER_TRY_ASSIGN(std::string address, fabric_address_of(entry, *env_.fabric));
       GOSSAMER_TRY(transport_.set_peer(partner, std::move(address), entry.incarnation));
       return transport_.open(partner, true);
     };
@@ -125,7 +125,7 @@ Result<> LinkTester::gossip(PeerId to) {
 // Returns the seconds from the first payload until the reply.
 Result<double> LinkTester::time_burst(PeerId to, std::size_t bytes) {
   const std::uint64_t seed = mix_seed(roster_.self, ++bursts_);
-  const Time start = world_.clock->now();
+  const Time start = env_.clock->now();
   const auto send_burst = [&]() -> Result<bool> {
     do {
       // The remainder goes first, so that the verified payload is a full one.
@@ -139,7 +139,7 @@ Result<double> LinkTester::time_burst(PeerId to, std::size_t bytes) {
     return true;
   };
   GOSSAMER_TRY_ASSIGN(const bool has_arrived, await_verdict(to, seed, send_burst));
-  if (has_arrived) return seconds(world_.clock->now() - start);
+  if (has_arrived) return seconds(env_.clock->now() - start);
   return fail(Errc::corrupt, "the received data differs from the data that was sent");
 }
 
@@ -156,8 +156,8 @@ Result<bool> LinkTester::await_verdict(PeerId to, std::uint64_t seed,
     }
     return faults_.contains(to) || (replies_.contains(to) && replies_.at(to).count == seed);
   };
-  if (!serve(advance, world_.clock->now() + options_.timeouts.heartbeat)) {
-    const std::string cause = world_.fabric->last_error();
+  if (!serve(advance, env_.clock->now() + options_.timeouts.heartbeat)) {
+    const std::string cause = env_.fabric->last_error();
     faults_[to] = {Errc::timed_out,
                    fmt::format("no reply within {:g} s{}", seconds(options_.timeouts.heartbeat),
                                cause.empty() ? "" : " (" + cause + ")")};
@@ -218,7 +218,7 @@ bool LinkTester::poll() {
                 [&](const auto& reply) { return try_send(reply.first, reply.second).value_or(true); });
   for (const Fault& fault : events.faults) faults_.emplace(fault.peer, fault.error);
   for (const PeerId peer : events.gone)
-    faults_.emplace(peer, Error{Errc::peer_gone, "the connection failed: " + world_.fabric->last_error()});
+    faults_.emplace(peer, Error{Errc::peer_gone, "the connection failed: " + env_.fabric->last_error()});
   return !events.arrivals.empty() || !events.deliveries.empty();
 }
 
@@ -227,12 +227,12 @@ bool LinkTester::serve(const std::function<bool()>& done, Time deadline, int wak
   for (;;) {
     const bool progress = poll();
     if (done()) return true;
-    const Time now = world_.clock->now();
+    const Time now = env_.clock->now();
     if (now >= deadline) return false;
-    if (progress || !world_.fabric->arm()) continue;
+    if (progress || !env_.fabric->arm()) continue;
     const Duration left = std::min(transport_.next_deadline(), now + kLongestSleep) - now;
     const auto milliseconds = std::chrono::ceil<std::chrono::milliseconds>(left).count();
-    pollfd descriptors[] = {{world_.fabric->wait_fd(), POLLIN, 0}, {wake_fd, POLLIN, 0}};
+    pollfd descriptors[] = {{env_.fabric->wait_fd(), POLLIN, 0}, {wake_fd, POLLIN, 0}};
     ::poll(descriptors, 2, std::max(1, static_cast<int>(milliseconds)));
   }
 }

@@ -7,8 +7,8 @@
 #include <optional>
 #include <string>
 
-#include "runtime/options/options.h"
-#include "runtime/session/data_plane/world.h"
+#include "runtime/config/options.h"
+#include "runtime/group/data_plane/session_env.h"
 #include "transports/channel.h"
 
 namespace gossamer {
@@ -16,7 +16,7 @@ namespace gossamer {
 class LinkTester {
  public:
   // The references must outlive this object. A transfer fails after `options.timeouts.heartbeat`.
-  LinkTester(const SessionWorld& world, const Roster& roster, const ExchangeOptions& options);
+  LinkTester(const SessionEnv& env, const Roster& roster, const ExchangeOptions& options);
 
   // Connects to the rank that this one tests, and to the rank that tests this one. Both are optional.
   Result<> connect(std::optional<PeerId> to, std::optional<PeerId> from);
@@ -43,10 +43,10 @@ class LinkTester {
   Result<bool> try_send(PeerId to, PayloadHeader header);
   Result<> fill(const SendBuffer& buffer, PayloadHeader& header);
   bool is_intact(const Arrival& arrival);
-  Stream& stream() { return world_.stream ? *world_.stream : host_stream_; }
+  Stream& stream() { return env_.stream ? *env_.stream : host_stream_; }
   bool poll();
 
-  const SessionWorld& world_;
+  const SessionEnv& env_;
   const Roster& roster_;
   const ExchangeOptions& options_;
   Stream host_stream_;

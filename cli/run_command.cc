@@ -11,7 +11,6 @@
 #include "cli/site.h"
 #include "cli/start_command.h"
 #include "cli/topology_variables.h"
-#include "runtime/checkpoint/manifest.h"
 #include "runtime/config/check_run.h"
 #include "runtime/config/placement.h"
 #include "runtime/launcher/exit_code.h"
@@ -20,6 +19,7 @@
 #include "runtime/monitoring/dashboard/watch.h"
 #include "runtime/plan/plan_table.h"
 #include "runtime/session/session.h"
+#include "runtime/storage/manifest.h"
 #include "topologies/topology_file.h"
 #include "trainer/tasks.h"
 

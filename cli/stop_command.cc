@@ -4,7 +4,7 @@
 #include <memory>
 
 #include "cli/commands.h"
-#include "runtime/worker/connection/job_stop.h"
+#include "runtime/coordination/job_stop.h"
 
 namespace gossamer {
 

@@ -21,7 +21,7 @@
 #include "runtime/config/buffer_plan.h"
 #include "runtime/config/check_run.h"
 #include "runtime/config/exchange_profile.h"
-#include "runtime/options/presets.h"
+#include "runtime/config/presets.h"
 #include "runtime/plan/plan_table.h"
 #include "topologies/analysis/check.h"
 #include "topologies/analysis/draw.h"

@@ -57,7 +57,7 @@
 // that allocate memory, including the constructors, may throw std::bad_alloc.
 //
 // Threading. The engine owns no thread and never waits for the network: step() does a bounded amount of work.
-// It is not thread-safe. In production, EngineDriver (runtime/session/data_plane/engine_driver.h) calls
+// It is not thread-safe. In production, EngineDriver (runtime/group/data_plane/engine_driver.h) calls
 // step() and serializes access, and in the simulator the event queue does.
 #pragma once
 

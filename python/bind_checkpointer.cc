@@ -1,7 +1,7 @@
-// Binds _core.Checkpointer: saving and resuming. runtime/worker/recovery/checkpointer.h lists the errors of
+// Binds _core.Checkpointer: saving and resuming. runtime/checkpoint/checkpointer.h lists the errors of
 // each call.
 #include "python/python_worker.h"
-#include "runtime/worker/recovery/checkpointer.h"
+#include "runtime/checkpoint/checkpointer.h"
 
 namespace gossamer {
 namespace {

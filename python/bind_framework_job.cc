@@ -1,6 +1,6 @@
-// Binds _core.FrameworkJob. runtime/worker/jobs/framework_job.h describes each call.
+// Binds _core.FrameworkJob. runtime/checkpoint/framework_job.h describes each call.
 #include "python/binding.h"
-#include "runtime/worker/jobs/framework_job.h"
+#include "runtime/checkpoint/framework_job.h"
 
 namespace gossamer {
 

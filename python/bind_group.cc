@@ -2,7 +2,7 @@
 #include <algorithm>
 
 #include "python/python_worker.h"
-#include "runtime/session/group/average_base.h"
+#include "runtime/group/average_base.h"
 #include "runtime/worker/averaging/combine_models.h"
 
 namespace gossamer {

@@ -8,7 +8,7 @@
 #include "base/thread.h"
 #include "kernels/cuda/cuda.h"
 #include "python/python_worker.h"
-#include "runtime/options/composition.h"
+#include "runtime/config/composition.h"
 #include "runtime/worker/jobs/host_discovery.h"
 
 namespace gossamer {

@@ -1,8 +1,8 @@
 // Binds _core.Progress: how far this process and its job have come.
 #include "python/python_worker.h"
-#include "runtime/worker/progress/job_progress.h"
-#include "runtime/worker/recovery/job_checker.h"
-#include "runtime/worker/recovery/loop_follower.h"
+#include "runtime/checkpoint/job_checker.h"
+#include "runtime/checkpoint/rejoin/loop_follower.h"
+#include "runtime/coordination/progress/job_progress.h"
 
 namespace gossamer {
 namespace {
@@ -20,7 +20,7 @@ void bind_job(nb::class_<PythonProgress>& type) {
       [](PythonProgress& self, const JobFacts& facts) {
         return self.owner.call([&](Worker& worker) { return worker.job().declare(facts); });
       },
-      "facts"_a, "Adds to ``Options.job``. See runtime/worker/recovery/job_checker.h.");
+      "facts"_a, "Adds to ``Options.job``. See runtime/checkpoint/job_checker.h.");
   type.def(
       "declare_data",
       [](PythonProgress& self, Count samples, Count size, std::uint64_t count) {

@@ -2,9 +2,9 @@
 #include <cmath>
 
 #include "python/python_worker.h"
+#include "runtime/coordination/progress/job_progress.h"
 #include "runtime/monitoring/metrics/logged_names.h"
 #include "runtime/worker/averaging/evaluator.h"
-#include "runtime/worker/progress/job_progress.h"
 
 namespace gossamer {
 namespace {

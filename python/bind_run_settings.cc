@@ -2,7 +2,7 @@
 #include "gossip/algorithms.h"
 #include "python/python_worker.h"
 #include "runtime/config/check_run.h"
-#include "runtime/options/composition.h"
+#include "runtime/config/composition.h"
 
 namespace gossamer {
 namespace {

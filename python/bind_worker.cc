@@ -1,9 +1,9 @@
 // Binds _core.Worker: the life cycle of a training process. runtime/worker/worker.h describes each call.
 #include "python/python_worker.h"
-#include "runtime/worker/progress/balancer.h"
-#include "runtime/worker/progress/job_progress.h"
-#include "runtime/worker/recovery/checkpointer.h"
-#include "runtime/worker/state/state_guard.h"
+#include "runtime/checkpoint/checkpointer.h"
+#include "runtime/coordination/progress/balancer.h"
+#include "runtime/coordination/progress/job_progress.h"
+#include "runtime/state/state_guard.h"
 
 namespace gossamer {
 namespace {

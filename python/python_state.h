@@ -6,8 +6,8 @@
 #include "gossip/update/update_statistics.h"
 #include "kernels/buffer.h"
 #include "python/binding.h"
-#include "runtime/checkpoint/safetensors.h"
-#include "runtime/worker/state/training_state.h"
+#include "runtime/state/training_state.h"
+#include "runtime/storage/safetensors.h"
 
 namespace gossamer {
 

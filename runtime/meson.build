@@ -4,24 +4,27 @@
 # templates again.
 subdir('control')
 
-subdir('options')
-subdir('plan')
 subdir('config')
+subdir('group')
+subdir('plan')
 subdir('session')
 subdir('node')
 session_deps = [control_dep, gossip_dep, cuda_dep]
 session_lib = static_library('gossamer_session',
-  option_sources, plan_sources, config_sources, session_sources, node_sources,
+  config_sources, group_sources, plan_sources, session_sources, node_sources,
   dependencies: [session_deps, xxhash_dep], override_options: control_code)
 session_dep = declare_dependency(link_with: session_lib, dependencies: session_deps)
 
-subdir('checkpoint')
+subdir('storage')
 subdir('launcher')
-subdir('statistics')
 subdir('monitoring')
+subdir('coordination')
+subdir('state')
+subdir('checkpoint')
 subdir('worker')
 runtime_lib = static_library('gossamer_runtime',
-  checkpoint_sources, launcher_sources, statistics_sources, monitoring_sources, worker_sources,
+  storage_sources, launcher_sources, monitoring_sources, coordination_sources, state_sources,
+  checkpoint_sources, worker_sources,
   cpp_args: asio_args, dependencies: [session_dep, boost_dep, json_dep, openssl_dep, xxhash_dep],
   override_options: control_code)
 runtime_dep = declare_dependency(link_with: runtime_lib, dependencies: session_dep)

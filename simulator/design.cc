@@ -8,9 +8,9 @@
 
 #include "runtime/config/buffer_plan.h"
 #include "runtime/config/check_run.h"
+#include "runtime/config/composition.h"
 #include "runtime/config/exchange_profile.h"
-#include "runtime/options/composition.h"
-#include "runtime/options/presets.h"
+#include "runtime/config/presets.h"
 #include "runtime/plan/plan.h"
 #include "simulator/routing.h"
 #include "simulator/step_prediction.h"

@@ -9,8 +9,8 @@
 #include "gossip/engine.h"
 #include "gossip/inbox.h"
 #include "runtime/config/buffer_plan.h"
+#include "runtime/config/composition.h"
 #include "runtime/config/exchange_profile.h"
-#include "runtime/options/composition.h"
 #include "simulator/routing.h"
 #include "simulator/step_prediction.h"
 

@@ -12,7 +12,7 @@
 #include "base/layout.h"
 #include "base/payload.h"
 #include "base/result.h"
-#include "runtime/options/options.h"
+#include "runtime/config/options.h"
 #include "simulator/network_options.h"
 
 namespace gossamer::sim {

@@ -8,7 +8,7 @@
 namespace gossamer::sim {
 namespace {
 
-// Minimum sleep, as in runtime/session/data_plane/engine_driver.cc.
+// Minimum sleep, as in runtime/group/data_plane/engine_driver.cc.
 constexpr Duration kMinSleep = std::chrono::milliseconds(1);
 // Delay until other peers see the connections of an exited process close.
 constexpr Duration kDisconnectDelay = std::chrono::milliseconds(10);

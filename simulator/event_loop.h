@@ -13,7 +13,7 @@
 #include "base/log.h"
 #include "base/random.h"
 #include "gossip/engine.h"
-#include "runtime/session/data_plane/world.h"
+#include "runtime/group/data_plane/session_env.h"
 #include "simulator/control.h"
 #include "simulator/events.h"
 #include "simulator/fiber.h"
@@ -26,7 +26,7 @@ namespace gossamer::sim {
 
 class Simulation;
 
-// Returns SessionWorld::min_window_bytes for a model that stands for one `enlarged` times its size. As in a
+// Returns SessionEnv::min_window_bytes for a model that stands for one `enlarged` times its size. As in a
 // real run, it keeps the small payloads of a codec from slowing down exact averages. One process holds the
 // buffers of all peers, so they are enlarged only with a codec, and to at most two models.
 std::size_t min_window_bytes(const ExchangeOptions& run, const Topology& topology, const Layout& model,

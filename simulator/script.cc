@@ -13,10 +13,10 @@
 #include <random>
 #include <utility>
 
-#include "runtime/session/data_plane/config_fields.h"
+#include "runtime/coordination/progress/balancer.h"
+#include "runtime/coordination/progress/job_progress.h"
+#include "runtime/group/data_plane/config_fields.h"
 #include "runtime/worker/averaging/evaluator.h"
-#include "runtime/worker/progress/balancer.h"
-#include "runtime/worker/progress/job_progress.h"
 #include "simulator/event_loop.h"
 
 namespace gossamer::sim {

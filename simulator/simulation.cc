@@ -11,12 +11,12 @@
 #include "gossip/fusion.h"
 #include "runtime/config/buffer_plan.h"
 #include "runtime/config/check_run.h"
+#include "runtime/config/composition.h"
+#include "runtime/group/data_plane/driver.h"
+#include "runtime/group/data_plane/session_env.h"
 #include "runtime/monitoring/collector/aggregator.h"
 #include "runtime/monitoring/metrics/summary.h"
-#include "runtime/options/composition.h"
 #include "runtime/plan/plan.h"
-#include "runtime/session/data_plane/driver.h"
-#include "runtime/session/data_plane/world.h"
 #include "runtime/session/partial_start.h"
 #include "simulator/event_loop.h"
 #include "topologies/topology_spec.h"
@@ -149,7 +149,7 @@ bool has_low_bandwidth(const NetworkOptions& network, double elements) {
 std::size_t min_window_bytes(const ExchangeOptions& run, const Topology& topology, const Layout& model,
                              double enlarged) {
   if (run.compression.codec == CodecId::none && !traffic(run, topology).equivalent_codec) return 0;
-  const double real = static_cast<double>(SessionWorld{}.min_window_bytes) / enlarged;
+  const double real = static_cast<double>(SessionEnv{}.min_window_bytes) / enlarged;
   return std::min(static_cast<std::size_t>(real), 2 * sizeof(float) * model.size());
 }
 
@@ -292,21 +292,21 @@ void Simulation::on_view(Peer& peer, const View& view) {
 // Joins the run with a production session, whose clock, network and threads are simulated.
 Result<std::unique_ptr<ExchangeSession>> Simulation::join(Peer& peer, SessionOptions options, Layout layout) {
   options.exchange.emulated_model = run_.emulated_model;
-  SessionWorld world{.clock = peer.clock,
-                     .fabric = network_->make_fabric(peer.id),
-                     .resend_after = setup_.network.resend_after,
-                     .min_window_bytes = min_window_bytes(run_, *topology_, layout, enlarged_),
-                     .size_multiplier = enlarged_,
-                     .verify_replicas = setup_.verify_replicas,
-                     .may_have_slow_links =
-                         has_low_bandwidth(setup_.network, enlarged_ * static_cast<double>(layout.size()))};
-  peer.fabric = world.fabric.get();
+  SessionEnv env{.clock = peer.clock,
+                 .fabric = network_->make_fabric(peer.id),
+                 .resend_after = setup_.network.resend_after,
+                 .min_window_bytes = min_window_bytes(run_, *topology_, layout, enlarged_),
+                 .size_multiplier = enlarged_,
+                 .verify_replicas = setup_.verify_replicas,
+                 .may_have_slow_links =
+                     has_low_bandwidth(setup_.network, enlarged_ * static_cast<double>(layout.size()))};
+  peer.fabric = env.fabric.get();
   for (const LateStart& late : setup_.faults.late_starts)
     if (const Time start = EventQueue::kStart + late.at; late.peer == peer.id && queue_.now() < start)
       sleep(peer, start - queue_.now());
-  world.control = make_control(peer, options.former_run);
-  world.replace_background_thread = [&peer](BackgroundTurn turn) { peer.background_turn = std::move(turn); };
-  world.make_driver = [this, &peer](const DriverSetup& setup) {
+  env.control = make_control(peer, options.former_run);
+  env.replace_background_thread = [&peer](BackgroundTurn turn) { peer.background_turn = std::move(turn); };
+  env.make_driver = [this, &peer](const DriverSetup& setup) {
     peer.engine = &setup.engine;
     setup.engine.transfers().set_size_multiplier(enlarged_);
     observer_.engine_created(peer);
@@ -314,13 +314,13 @@ Result<std::unique_ptr<ExchangeSession>> Simulation::join(Peer& peer, SessionOpt
     const bool elastic = run_.membership.mode == MembershipMode::elastic;
     return std::make_unique<SimDriver>(*this, peer, elastic ? kWaitMaxElastic : kWaitMax);
   };
-  world.wrap_mixer = [this, &peer](std::unique_ptr<Mixer> mixer, const Bucket& of, std::size_t chunk) {
+  env.wrap_mixer = [this, &peer](std::unique_ptr<Mixer> mixer, const Bucket& of, std::size_t chunk) {
     if (setup_.wrap) mixer = setup_.wrap(peer.id, std::move(mixer));
     return observer_.wrap_mixer(peer, std::move(mixer), of, chunk);
   };
-  world.on_view = [this, &peer](const View& view) { on_view(peer, view); };
+  env.on_view = [this, &peer](const View& view) { on_view(peer, view); };
   const bool rejoins = options.former_run.has_value();
-  auto session = ExchangeSession::join(std::move(options), std::move(layout), std::move(world));
+  auto session = ExchangeSession::join(std::move(options), std::move(layout), std::move(env));
   if (!session) {
     peer.fabric = nullptr;  // destroyed with the session
     return session;

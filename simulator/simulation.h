@@ -1,8 +1,8 @@
 // Discrete-event simulation of a complete run. Every peer uses the production session, trainer and metrics
 // code over a simulated network and control plane.
 //
-// While a peer computes, it answers control messages (runtime/session/group/peer_tracker.h), but moves
-// payloads only if the run overlaps the two (runtime/session/data_plane/engine_driver.h). A paused peer is
+// While a peer computes, it answers control messages (runtime/group/peer_tracker.h), but moves
+// payloads only if the run overlaps the two (runtime/group/data_plane/engine_driver.h). A paused peer is
 // frozen, and so is its step. A crashed or evicted peer may rejoin an elastic run as a new incarnation.
 // Gradients are computed for real, but step times are sampled from the network options.
 //

@@ -6,12 +6,12 @@
 #include <utility>
 
 #include "kernels/vector.h"
-#include "runtime/session/data_plane/config_fields.h"
-#include "runtime/session/data_plane/update_guard.h"
-#include "runtime/worker/progress/balancer.h"
-#include "runtime/worker/progress/job_progress.h"
-#include "runtime/worker/recovery/checkpointer.h"
-#include "runtime/worker/recovery/job_checker.h"
+#include "runtime/checkpoint/checkpointer.h"
+#include "runtime/checkpoint/job_checker.h"
+#include "runtime/coordination/progress/balancer.h"
+#include "runtime/coordination/progress/job_progress.h"
+#include "runtime/group/data_plane/config_fields.h"
+#include "runtime/group/data_plane/update_guard.h"
 #include "topologies/topology_spec.h"
 #include "trainer/trainer_state.pb.h"
 

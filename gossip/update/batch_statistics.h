@@ -14,7 +14,7 @@
 // The peer's own latest norms tell how far the others' have risen or fallen since that step.
 //
 // Earlier steps cannot tell whether the others share a spike. A peer whose gradient exceeds spike_limit()
-// therefore waits for their sketches of the current step (runtime/statistics/norm_exchange.h).
+// therefore waits for their sketches of the current step (runtime/coordination/statistics/norm_exchange.h).
 //
 // In each step, a caller gets an Estimate from mean() or squared_norm(), evaluates it at its own value, and
 // passes that value to observe(). Each quantity has a name, which must be the same on all peers.

@@ -3,8 +3,8 @@
 // (MomentSharing).
 //
 // The update rule calls observe() for each update. With each exchange of the model, SampleExchange
-// (runtime/statistics/sample_exchange.h) calls publish(), compare() and update(), and delivers the messages.
-// This class does no I/O. Not thread-safe.
+// (runtime/coordination/statistics/sample_exchange.h) calls publish(), compare() and update(), and delivers
+// the messages. This class does no I/O. Not thread-safe.
 #pragma once
 
 #include <cstdint>

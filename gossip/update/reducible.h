@@ -2,7 +2,7 @@
 //
 // An implementation encodes its values of a step as a message, and keeps that message until the sum of the
 // other peers' messages arrives, usually a few steps later. It does no I/O: an AsyncAllReduce
-// (runtime/statistics/async_all_reduce.h) calls these methods, on the training thread.
+// (runtime/coordination/statistics/async_all_reduce.h) calls these methods, on the training thread.
 #pragma once
 
 #include <cstddef>

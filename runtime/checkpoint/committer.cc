@@ -10,7 +10,7 @@
 
 #include "base/message.h"
 #include "runtime/checkpoint/checkpoint.pb.h"
-#include "runtime/checkpoint/identity.h"
+#include "runtime/storage/identity.h"
 
 namespace gossamer {
 namespace {

@@ -24,9 +24,9 @@
 #include <memory>
 
 #include "base/log.h"
-#include "runtime/checkpoint/state_file.h"
+#include "runtime/group/group.h"
 #include "runtime/node/local_group.h"
-#include "runtime/session/group/group.h"
+#include "runtime/storage/state_file.h"
 
 namespace gossamer {
 

@@ -8,8 +8,8 @@
 #include "base/message.h"
 #include "kernels/buffer.h"
 #include "runtime/checkpoint/checkpoint.pb.h"
-#include "runtime/checkpoint/identity.h"
-#include "runtime/checkpoint/order.h"
+#include "runtime/storage/identity.h"
+#include "runtime/storage/order.h"
 
 namespace gossamer {
 namespace {

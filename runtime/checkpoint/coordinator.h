@@ -33,10 +33,10 @@
 #include <set>
 
 #include "runtime/checkpoint/committer.h"
-#include "runtime/checkpoint/member_list.h"
-#include "runtime/checkpoint/safepoint_coordinator.h"
 #include "runtime/config/run_config.h"
+#include "runtime/coordination/safepoint_coordinator.h"
 #include "runtime/session/session.h"
+#include "runtime/storage/member_list.h"
 
 namespace gossamer {
 

@@ -9,7 +9,7 @@
 #include "base/message.h"
 #include "base/text.h"
 #include "runtime/checkpoint/checkpoint.pb.h"
-#include "runtime/checkpoint/manifest.h"
+#include "runtime/storage/manifest.h"
 
 namespace gossamer {
 namespace {

@@ -12,7 +12,7 @@
 #include <string>
 
 #include "base/log.h"
-#include "runtime/session/group/group.h"
+#include "runtime/group/group.h"
 
 namespace gossamer {
 

@@ -1,19 +1,21 @@
-# Checkpoint files, commit protocol and resume.
+# Saving and resuming, and the return of an elastic peer.
 checkpoint_proto = custom_target(input: 'checkpoint.proto', kwargs: compile_proto)
-worker_state_proto = custom_target(input: 'worker_state.proto', kwargs: compile_proto)
 checkpoint_sources = files(
+  'checkpoint_directory.cc',
+  'checkpoint_loader.cc',
+  'checkpoint_saver.cc',
+  'checkpointer.cc',
   'committer.cc',
   'coordinator.cc',
-  'identity.cc',
-  'inventory.cc',
-  'manifest.cc',
+  'framework_job.cc',
+  'job_checker.cc',
   'member_directories.cc',
-  'member_list.cc',
-  'order.cc',
+  'restartable_job.cc',
   'resume.cc',
-  'safepoint_coordinator.cc',
-  'safetensors.cc',
+  'run_identity.cc',
   'start_plan.cc',
-  'state_file.cc',
+  'storage_check.cc',
+  'rejoin/loop_follower.cc',
+  'rejoin/recovery.cc',
 )
-checkpoint_sources += [checkpoint_proto, worker_state_proto]
+checkpoint_sources += checkpoint_proto

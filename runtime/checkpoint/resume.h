@@ -2,9 +2,9 @@
 #pragma once
 
 #include "runtime/checkpoint/start_plan.h"
-#include "runtime/checkpoint/state_file.h"
 #include "runtime/node/local_group.h"
 #include "runtime/session/session.h"
+#include "runtime/storage/state_file.h"
 
 namespace gossamer {
 

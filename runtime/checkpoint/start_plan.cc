@@ -10,8 +10,8 @@
 #include "base/random.h"
 #include "base/text.h"
 #include "gossip/algorithms.h"
-#include "runtime/checkpoint/order.h"
-#include "runtime/session/data_plane/config_fields.h"
+#include "runtime/group/data_plane/config_fields.h"
+#include "runtime/storage/order.h"
 
 namespace gossamer {
 namespace {

@@ -17,7 +17,7 @@
 // damaged, or when an elastic run lacks the disk of one of its last members (member_list.h).
 #pragma once
 
-#include "runtime/checkpoint/inventory.h"
+#include "runtime/storage/inventory.h"
 
 namespace gossamer {
 

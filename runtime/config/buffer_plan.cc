@@ -10,8 +10,8 @@
 #include "gossip/collectives/direct_all_reduce.h"
 #include "gossip/collectives/pipelined_all_reduce.h"
 #include "gossip/snapshot_store.h"
-#include "runtime/options/composition.h"
-#include "runtime/options/presets.h"
+#include "runtime/config/composition.h"
+#include "runtime/config/presets.h"
 #include "topologies/topology_spec.h"
 
 namespace gossamer {

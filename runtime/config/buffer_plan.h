@@ -35,7 +35,7 @@
 #include "base/memory.h"
 #include "base/result.h"
 #include "gossip/algorithms.h"
-#include "runtime/options/options.h"
+#include "runtime/config/options.h"
 #include "topologies/topology.h"
 
 namespace gossamer {
@@ -89,7 +89,7 @@ class BufferPlan {
   // The size in bytes of the largest payload after any such change, or 0 if the run does not support one.
   std::size_t largest_fragment_payload(const Layout& model, const Compressor& codec) const;
 
-  // `payload_bytes` is the largest payload capacity of any mixer. See SessionWorld::min_window_bytes.
+  // `payload_bytes` is the largest payload capacity of any mixer. See SessionEnv::min_window_bytes.
   BufferLimits limits(std::size_t payload_bytes, std::size_t min_window_bytes = 0) const;
   // The limits for the payloads that the algorithm declares, if no mixers exist. Errors: those of
   // compose_codec().

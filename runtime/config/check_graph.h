@@ -7,7 +7,7 @@
 #include <optional>
 
 #include "gossip/conflict.h"
-#include "runtime/options/options.h"
+#include "runtime/config/options.h"
 #include "topologies/topology.h"
 
 namespace gossamer {

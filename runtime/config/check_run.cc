@@ -11,10 +11,10 @@
 #include "gossip/algorithms.h"
 #include "gossip/requirements.h"
 #include "runtime/config/check_graph.h"
+#include "runtime/config/composition.h"
 #include "runtime/config/placement.h"
+#include "runtime/config/presets.h"
 #include "runtime/config/remedies.h"
-#include "runtime/options/composition.h"
-#include "runtime/options/presets.h"
 #include "topologies/family.h"
 #include "topologies/topology_spec.h"
 

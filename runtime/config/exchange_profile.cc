@@ -4,7 +4,7 @@
 #include <cmath>
 
 #include "runtime/config/buffer_plan.h"
-#include "runtime/options/composition.h"
+#include "runtime/config/composition.h"
 
 namespace gossamer {
 namespace {

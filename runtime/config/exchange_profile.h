@@ -5,7 +5,7 @@
 
 #include "base/layout.h"
 #include "base/result.h"
-#include "runtime/options/options.h"
+#include "runtime/config/options.h"
 #include "topologies/analysis/step_time.h"
 
 namespace gossamer {

@@ -20,10 +20,10 @@
 #include "base/interfaces.h"
 #include "base/nearest.h"
 #include "base/shell.h"
+#include "runtime/config/options.h"
 #include "runtime/config/placement.h"
 #include "runtime/control/control.h"
 #include "runtime/control/net/addresses.h"
-#include "runtime/options/options.h"
 
 namespace gossamer {
 namespace {

@@ -1,13 +1,17 @@
-# The config file's parser, and the validation of settings.
+# The settings: their structs and defaults, the parser, and validation.
 config_sources = files(
   'buffer_plan.cc',
   'check_graph.cc',
   'check_run.cc',
   'combinations.cc',
+  'composition.cc',
+  'defaults.cc',
   'exchange_profile.cc',
   'launch_info.cc',
   'option_list.cc',
+  'options.cc',
   'placement.cc',
+  'presets.cc',
   'reference.cc',
   'remedies.cc',
   'run_config.cc',

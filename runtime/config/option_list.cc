@@ -9,9 +9,9 @@
 
 #include "base/check.h"
 #include "kernels/quantizer.h"
+#include "runtime/config/composition.h"
 #include "runtime/config/option_values.h"
-#include "runtime/options/composition.h"
-#include "runtime/options/presets.h"
+#include "runtime/config/presets.h"
 #include "topologies/family.h"
 #include "topologies/topology_file.h"
 #include "transports/factory/transports.h"

@@ -8,8 +8,8 @@
 #include <sstream>
 
 #include "runtime/config/launch_info.h"
+#include "runtime/config/options.h"
 #include "runtime/control/net/addresses.h"
-#include "runtime/options/options.h"
 
 namespace gossamer {
 namespace {

@@ -43,7 +43,7 @@ std::string key_table(bool trainer) {
   return text;
 }
 
-// Most tuned presets leave an option at its default, but some choose their hops (runtime/plan/settings.cc).
+// Most tuned presets leave an option at its default, but some choose their hops (runtime/config/defaults.cc).
 std::string algorithm_default_text(const Algorithm& algorithm, const AlgorithmOption& option) {
   if (option.name != "hops" || !algorithm.tuned || !algorithm.tuned->adapts_to_peers)
     return option.default_text();

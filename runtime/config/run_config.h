@@ -21,8 +21,8 @@
 #include "base/ids.h"
 #include "base/result.h"
 #include "gossip/conflict.h"
+#include "runtime/config/options.h"
 #include "runtime/config/trainer_options.h"
-#include "runtime/options/options.h"
 
 namespace gossamer {
 
@@ -63,7 +63,7 @@ struct CheckpointOptions {
   std::uint32_t keep = 2;                     // number of recent checkpoints to keep
   // The user has set no interval. It is then not an error if the training loop cannot save checkpoints.
   bool automatic = true;
-  bool accept_changed_job = false;  // see runtime/worker/recovery/job_checker.h
+  bool accept_changed_job = false;  // see runtime/checkpoint/job_checker.h
 
   bool enabled() const { return every > Duration::zero() || every_steps > 0; }
 };

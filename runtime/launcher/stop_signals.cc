@@ -9,8 +9,8 @@
 #include <cstdint>
 
 #include "base/check.h"
-#include "runtime/checkpoint/stop_policy.h"
 #include "runtime/launcher/launch.h"
+#include "runtime/launcher/stop_policy.h"
 
 namespace gossamer {
 namespace {

@@ -2,8 +2,8 @@
 
 #include <algorithm>
 
+#include "runtime/config/composition.h"
 #include "runtime/node/node.h"
-#include "runtime/options/composition.h"
 
 namespace gossamer {
 

@@ -7,10 +7,10 @@
 #include <map>
 #include <set>
 
-#include "runtime/checkpoint/safetensors.h"
+#include "runtime/config/composition.h"
+#include "runtime/group/data_plane/update_guard.h"
 #include "runtime/node/node.h"
-#include "runtime/options/composition.h"
-#include "runtime/session/data_plane/update_guard.h"
+#include "runtime/storage/safetensors.h"
 #include "runtime/worker/averaging/combine_models.h"
 
 namespace gossamer {

@@ -7,15 +7,15 @@
 
 #include "base/version.h"
 #include "gossip/algorithms.h"
+#include "runtime/checkpoint/checkpointer.h"
+#include "runtime/checkpoint/rejoin/loop_follower.h"
+#include "runtime/coordination/progress/job_progress.h"
 #include "runtime/library/exception.h"
 #include "runtime/library/gradient_reducer.h"
 #include "runtime/library/model_adapter.h"
 #include "runtime/library/signal_handler.h"
 #include "runtime/monitoring/metrics/logged_names.h"
 #include "runtime/worker/jobs/script.h"
-#include "runtime/worker/progress/job_progress.h"
-#include "runtime/worker/recovery/checkpointer.h"
-#include "runtime/worker/recovery/loop_follower.h"
 #include "runtime/worker/update/vector_update.h"
 
 namespace gossamer {

@@ -4,7 +4,7 @@
 #include <csignal>
 #include <mutex>
 
-#include "runtime/checkpoint/stop_policy.h"
+#include "runtime/launcher/stop_policy.h"
 
 namespace gossamer {
 namespace {

@@ -13,7 +13,7 @@
 #include <span>
 
 #include "gossip/fragment_schedule.h"
-#include "runtime/options/options.h"
+#include "runtime/config/options.h"
 
 namespace gossamer {
 

@@ -3,7 +3,7 @@
 #include <algorithm>
 #include <utility>
 
-#include "runtime/options/composition.h"
+#include "runtime/config/composition.h"
 #include "topologies/family.h"
 
 namespace gossamer {

@@ -1,7 +1,7 @@
 // Fits a run to its links and its computation.
 //
 //   Settings ── resolve() ──▶ ExchangeOptions ──┐
-//               (settings.h)                    ├── resolve() ──▶ PlanChoices
+//               (defaults.h)                    ├── resolve() ──▶ PlanChoices
 //                                Measurements ──┘
 //
 // A link is slow only in relation to a job, so resolve() compares the times of transfers with that of a step.
@@ -9,7 +9,7 @@
 // to which no choices have been applied.
 //
 // All functions are pure, so peers with equal measurements make equal choices. The Planner
-// (runtime/session/exchange/planner.h) measures, and installs the result.
+// (runtime/plan/planner.h) measures, and installs the result.
 #pragma once
 
 #include <cstdint>
@@ -19,8 +19,8 @@
 #include "base/layout.h"
 #include "base/result.h"
 #include "gossip/fragment_schedule.h"
-#include "runtime/options/options.h"
-#include "runtime/plan/link_model.h"
+#include "runtime/config/options.h"
+#include "runtime/group/link_model.h"
 
 namespace gossamer {
 

@@ -7,9 +7,9 @@
 #include <bit>
 
 #include "base/text.h"
-#include "runtime/options/composition.h"
-#include "runtime/options/presets.h"
-#include "runtime/plan/settings.h"
+#include "runtime/config/composition.h"
+#include "runtime/config/defaults.h"
+#include "runtime/config/presets.h"
 
 namespace gossamer {
 namespace {

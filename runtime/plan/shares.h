@@ -15,7 +15,7 @@
 
 #include "base/ids.h"
 #include "base/result.h"
-#include "runtime/options/options.h"
+#include "runtime/config/options.h"
 
 namespace gossamer {
 

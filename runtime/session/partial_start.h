@@ -1,8 +1,8 @@
 // When an elastic run may start although peers are missing. Real and simulated peers share this rule.
 #pragma once
 
+#include "runtime/config/options.h"
 #include "runtime/control/control.h"
-#include "runtime/options/options.h"
 
 namespace gossamer {
 

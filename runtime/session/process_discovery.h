@@ -5,7 +5,7 @@
 #include <string>
 
 #include "base/layout.h"
-#include "runtime/session/data_plane/session_options.h"
+#include "runtime/group/data_plane/session_options.h"
 
 namespace gossamer {
 

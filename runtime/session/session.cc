@@ -7,21 +7,21 @@
 #include "base/random.h"
 #include "kernels/buffer.h"
 #include "kernels/vector.h"
+#include "runtime/config/composition.h"
 #include "runtime/control/rendezvous/preflight.h"
-#include "runtime/options/composition.h"
-#include "runtime/session/data_plane/handshake.h"
-#include "runtime/session/data_plane/memory_check.h"
-#include "runtime/session/data_plane/stream_guard.h"
-#include "runtime/session/data_plane/transport_log.h"
-#include "runtime/session/exchange/agenda_driver.h"
+#include "runtime/group/average_base.h"
+#include "runtime/group/data_plane/handshake.h"
+#include "runtime/group/data_plane/memory_check.h"
+#include "runtime/group/data_plane/stream_guard.h"
+#include "runtime/group/data_plane/transport_log.h"
+#include "runtime/group/state_transfer.h"
+#include "runtime/group/topology_updater.h"
+#include "runtime/group/watchdog.h"
+#include "runtime/plan/agenda/agenda_driver.h"
+#include "runtime/plan/planner.h"
 #include "runtime/session/exchange/bucket_tuner.h"
 #include "runtime/session/exchange/momentum_checkpoint.h"
-#include "runtime/session/exchange/planner.h"
 #include "runtime/session/exchange/script_messages.h"
-#include "runtime/session/exchange/topology_updater.h"
-#include "runtime/session/group/average_base.h"
-#include "runtime/session/group/state_transfer.h"
-#include "runtime/session/group/watchdog.h"
 
 namespace gossamer {
 namespace {
@@ -62,51 +62,51 @@ struct TrainingEnd {
 
 }  // namespace
 
-ExchangeSession::ExchangeSession(SessionOptions options, Layout layout, SessionWorld world)
+ExchangeSession::ExchangeSession(SessionOptions options, Layout layout, SessionEnv env)
     : options_(std::move(options)),
       layout_(std::move(layout)),
-      world_(std::make_unique<SessionWorld>(std::move(world))),
-      messenger_(std::make_unique<Messenger>(*world_->control)),
-      data_(std::make_unique<DataPlane>(options_, *world_)),
-      peers_(std::make_unique<PeerTracker>(options_, *world_, position_, *messenger_, *data_)),
+      env_(std::make_unique<SessionEnv>(std::move(env))),
+      messenger_(std::make_unique<Messenger>(*env_->control)),
+      data_(std::make_unique<DataPlane>(options_, *env_)),
+      peers_(std::make_unique<PeerTracker>(options_, *env_, position_, *messenger_, *data_)),
       calls_(std::make_unique<CallChecker>(position_, *messenger_,
                                            options_.exchange.synchronization.mode != Synchronization::async,
                                            peers_->is_elastic())),
-      wait_(std::make_unique<WaitLoop>(options_, *world_->clock, *data_, *peers_, *calls_)),
-      collectives_(std::make_unique<Collectives>(position_, *data_, *peers_, *wait_, *calls_,
-                                                 world_->size_multiplier)),
+      wait_(std::make_unique<WaitLoop>(options_, *env_->clock, *data_, *peers_, *calls_)),
+      collectives_(
+          std::make_unique<Collectives>(position_, *data_, *peers_, *wait_, *calls_, env_->size_multiplier)),
       topology_(std::make_unique<TopologyUpdater>(options_, *data_, *peers_, *collectives_, *calls_)),
       agenda_(std::make_unique<AgendaDriver>(options_.leads_node, position_, *messenger_, *data_, *peers_,
                                              *wait_)),
-      planner_(std::make_unique<Planner>(options_, *world_, layout_, position_, *data_, *peers_, *calls_,
+      planner_(std::make_unique<Planner>(options_, *env_, layout_, position_, *data_, *peers_, *calls_,
                                          *wait_, *collectives_, *topology_, *agenda_)),
       exact_(std::make_unique<ExactSteps>(options_.exchange, layout_, position_, *data_, *peers_, *calls_,
                                           *wait_, *collectives_, *planner_)),
-      exchange_(std::make_unique<VectorExchange>(options_, *world_->clock, position_, *data_, *wait_)),
+      exchange_(std::make_unique<VectorExchange>(options_, *env_->clock, position_, *data_, *wait_)),
       layerwise_(std::make_unique<BucketExchange>(options_.exchange, position_, *data_, *peers_, *wait_,
                                                   *topology_)),
-      group_(std::make_unique<Group>(*world_, position_, *messenger_, *data_, *peers_, *calls_, *wait_,
+      group_(std::make_unique<Group>(*env_, position_, *messenger_, *data_, *peers_, *calls_, *wait_,
                                      *collectives_)),
-      admission_(std::make_unique<Admission>(options_, *world_->clock, position_, *data_, *peers_, *wait_,
-                                             *group_, world_->size_multiplier)),
+      admission_(std::make_unique<Admission>(options_, *env_->clock, position_, *data_, *peers_, *wait_,
+                                             *group_, env_->size_multiplier)),
       state_(std::make_unique<AlgorithmState>(
           options_.exchange, layout_,
           AlgorithmState::Parts{position_, *data_, *exact_, *exchange_, *layerwise_, *topology_}, *group_,
           *peers_, *calls_, *wait_, *collectives_)),
       model_guard_(std::make_unique<ModelGuard>(layout_, position_, *data_)),
       messages_(
-          std::make_unique<ScriptMessages>(*world_->clock, position_, *messenger_, *data_, *peers_, *wait_)),
+          std::make_unique<ScriptMessages>(*env_->clock, position_, *messenger_, *data_, *peers_, *wait_)),
       model_base_(std::make_unique<AverageBase>()) {}
 
 ExchangeSession::~ExchangeSession() { peers_->stop_background(); }
 
 Result<std::unique_ptr<ExchangeSession>> ExchangeSession::join(SessionOptions options, Layout layout,
-                                                               SessionWorld world) {
-  if (!world.stream) world.stream = std::make_unique<Stream>();
+                                                               SessionEnv env) {
+  if (!env.stream) env.stream = std::make_unique<Stream>();
   constexpr std::uint64_t kEndless = 1'000'000'000'000;
   if (is_elastic_all_reduce(options.exchange)) options.exchange.synchronization.exact_steps = kEndless;
   std::unique_ptr<ExchangeSession> session(
-      new ExchangeSession(std::move(options), std::move(layout), std::move(world)));
+      new ExchangeSession(std::move(options), std::move(layout), std::move(env)));
   GOSSAMER_TRY(session->connect());
   return session;
 }
@@ -121,16 +121,16 @@ Result<> ExchangeSession::connect() {
   if (peers_->roster().shares_hosts) network.shares_hosts = true;
   network.bandwidth_delay =
       bandwidth_delay(options_.exchange, peers_->roster().round_trip, peers_->roster().bandwidth);
-  auto status = select_fabric(*world_, peers_->roster(), options_.log, messenger_.get());
+  auto status = select_fabric(*env_, peers_->roster(), options_.log, messenger_.get());
   if (options_.log && !options_.hub)
-    transport_log_ = std::make_unique<TransportLog>(*world_->fabric, rdma_devices(), *options_.log);
-  if (status) status = check_connectivity(*world_, peers_->roster(), options_.log);
+    transport_log_ = std::make_unique<TransportLog>(*env_->fabric, rdma_devices(), *options_.log);
+  if (status) status = check_connectivity(*env_, peers_->roster(), options_.log);
   if (status) status = allocate();
   if (status) status = planner_->connected();
   if (!status) abort(status.error());  // the other peers are already waiting for this one
   GOSSAMER_TRY(status);
   if (data_->mixers().auto_tuned())
-    tuner_ = std::make_unique<BucketTuner>(*world_, *data_, *exchange_, *collectives_,
+    tuner_ = std::make_unique<BucketTuner>(*env_, *data_, *exchange_, *collectives_,
                                            group_->rank() == 0 ? options_.log : nullptr);
   layerwise_->set_tuner(tuner_.get());
   return {};
@@ -543,9 +543,9 @@ Result<> ExchangeSession::leave() {
   GOSSAMER_TRY(peers_->poll());
   GOSSAMER_TRY(wait_->for_control([this] { return peers_->may_leave() && messenger_->flushed(); }));
   position_.stage = SessionStage::left;
-  if (world_->watchdog) world_->watchdog->stop();
+  if (env_->watchdog) env_->watchdog->stop();
   // All members have finished, so a late confirmation does not fail the run. The control plane logs it.
-  const Result<> left = world_->control->leave(std::chrono::seconds(10));
+  const Result<> left = env_->control->leave(std::chrono::seconds(10));
   if (!left && left.error().code == Errc::timed_out) return {};
   return left;
 }
@@ -556,7 +556,7 @@ void ExchangeSession::abort(const Error& error) {
 }
 
 Result<> ExchangeSession::allocate() {
-  const MemoryCheck memory(options_, *world_, data_->topology(), layout_, peers_->roster());
+  const MemoryCheck memory(options_, *env_, data_->topology(), layout_, peers_->roster());
   return memory.allocate([this]() -> Result<> {
     GOSSAMER_TRY(data_->open(layout_, peers_->roster()));
     exchange_->reserve(layout_);
@@ -605,7 +605,7 @@ Result<> ExchangeSession::start(Vector model, ModelState* state) {
       GOSSAMER_TRY(state_->keep_initial_model());
     if (options_.former_run) GOSSAMER_TRY(admission_->wait_for_former_members());
   }
-  world_->probe_listener = {};  // all peers have finished their connectivity checks
+  env_->probe_listener = {};  // all peers have finished their connectivity checks
   position_.stage = SessionStage::training;
   position_.step = state ? state->step() : 0;
   // A dry run may have set these.
@@ -666,7 +666,7 @@ Result<> ExchangeSession::serve_remaining_rounds(double lr) {
     }));
     if (!needed) break;
     VectorView vector = exchanges_gradients() ? VectorView(no_gradient) : data_->model();
-    if (exchanges_gradients() && (!supports_segments(options_.exchange) || world_->wrap_mixer)) {
+    if (exchanges_gradients() && (!supports_segments(options_.exchange) || env_->wrap_mixer)) {
       if (zeros.size() == 0) zeros = Buffer<float>(&data_->stream(), layout_.size());
       clear(data_->stream(), zeros.span());
       vector = zeros.span();

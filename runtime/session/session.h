@@ -75,27 +75,27 @@
 #include "base/vector_view.h"
 #include "gossip/update/lookahead.h"
 #include "gossip/update/tensor_update.h"
+#include "runtime/config/options.h"
 #include "runtime/control/control.h"
-#include "runtime/options/options.h"
-#include "runtime/session/data_plane/model_guard.h"
-#include "runtime/session/data_plane/position.h"
-#include "runtime/session/data_plane/session_options.h"
-#include "runtime/session/data_plane/vector.h"
+#include "runtime/group/admission.h"
+#include "runtime/group/data_plane/model_guard.h"
+#include "runtime/group/data_plane/position.h"
+#include "runtime/group/data_plane/session_options.h"
+#include "runtime/group/data_plane/vector.h"
+#include "runtime/group/group.h"
 #include "runtime/session/exchange/algorithm_state.h"
 #include "runtime/session/exchange/bucket_exchange.h"
 #include "runtime/session/exchange/exact_steps.h"
-#include "runtime/session/group/admission.h"
-#include "runtime/session/group/group.h"
 
 namespace gossamer {
 
-class AgendaDriver;    // runtime/session/exchange/agenda_driver.h
-class AverageBase;     // runtime/session/group/average_base.h
-class Planner;         // runtime/session/exchange/planner.h
+class AgendaDriver;    // runtime/plan/agenda/agenda_driver.h
+class AverageBase;     // runtime/group/average_base.h
+class Planner;         // runtime/plan/planner.h
 class ScriptMessages;  // runtime/session/exchange/script_messages.h
-class TransportLog;    // runtime/session/data_plane/transport_log.h
+class TransportLog;    // runtime/group/data_plane/transport_log.h
 class VectorExchange;
-struct SessionWorld;  // runtime/session/data_plane/world.h
+struct SessionEnv;  // runtime/group/data_plane/session_env.h
 
 class ExchangeSession {
  public:
@@ -109,8 +109,7 @@ class ExchangeSession {
   static void decline(const SessionOptions& options, const Error& error,
                       const std::function<bool()>& interrupted = {});
   // Joins with injected dependencies, for the simulator and tests.
-  static Result<std::unique_ptr<ExchangeSession>> join(SessionOptions options, Layout layout,
-                                                       SessionWorld world);
+  static Result<std::unique_ptr<ExchangeSession>> join(SessionOptions options, Layout layout, SessionEnv env);
   // Without a prior leave(), the other peers treat this as a failure.
   ~ExchangeSession();
   ExchangeSession(const ExchangeSession&) = delete;
@@ -306,7 +305,7 @@ class ExchangeSession {
   void abort(const Error& error);
 
  private:
-  ExchangeSession(SessionOptions options, Layout layout, SessionWorld world);
+  ExchangeSession(SessionOptions options, Layout layout, SessionEnv env);
 
   Result<> connect();
   Result<> allocate();
@@ -330,7 +329,7 @@ class ExchangeSession {
   // Each component may refer to those declared before it, which outlive it. The exception is tuner_, which
   // chooses the bucket size. It refers to later components, but must outlive data_, which may use its
   // objects.
-  const std::unique_ptr<SessionWorld> world_;
+  const std::unique_ptr<SessionEnv> env_;
   std::unique_ptr<BucketTuner> tuner_;           // null unless bucket_mib is `auto`
   std::unique_ptr<TransportLog> transport_log_;  // null without a log
   const std::unique_ptr<Messenger> messenger_;

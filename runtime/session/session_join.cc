@@ -16,10 +16,10 @@
 #include "runtime/config/launch_info.h"
 #include "runtime/config/placement.h"
 #include "runtime/control/net/addresses.h"
-#include "runtime/session/data_plane/config_fields.h"
-#include "runtime/session/data_plane/engine_driver.h"
-#include "runtime/session/data_plane/world.h"
-#include "runtime/session/group/watchdog.h"
+#include "runtime/group/data_plane/config_fields.h"
+#include "runtime/group/data_plane/engine_driver.h"
+#include "runtime/group/data_plane/session_env.h"
+#include "runtime/group/watchdog.h"
 #include "runtime/session/partial_start.h"
 #include "runtime/session/process_discovery.h"
 #include "runtime/session/session.h"
@@ -373,9 +373,9 @@ Result<TcpOptions> tcp_options(const ControlOptions& control, const std::string&
                     .use_shared_memory = !has_foreign_members()};
 }
 
-// Creates world.fabric and, if `auto` has a choice, world.preferred_fabric.
+// Creates env.fabric and, if `auto` has a choice, env.preferred_fabric.
 Result<> add_fabrics(const SessionOptions& options, FabricOptions fabric, const Device& device,
-                     SessionWorld& world) {
+                     SessionEnv& env) {
   const DeviceScope scope(device);  // probing a backend also initializes its CUDA support
   const auto make = [&](const std::string& backend) {
     FabricOptions selected = fabric;
@@ -388,14 +388,14 @@ Result<> add_fabrics(const SessionOptions& options, FabricOptions fabric, const 
     GOSSAMER_TRY_ASSIGN(auto made, make(preferred));
     // The members of an elastic run change, so its backend cannot depend on them.
     if (options.exchange.membership.mode == MembershipMode::elastic)
-      world.fabric = std::move(made);
+      env.fabric = std::move(made);
     else
-      world.preferred_fabric = std::move(made);
+      env.preferred_fabric = std::move(made);
   }
-  if (!world.fabric) {
-    GOSSAMER_TRY_ASSIGN(world.fabric, make(fabric.backend));
+  if (!env.fabric) {
+    GOSSAMER_TRY_ASSIGN(env.fabric, make(fabric.backend));
   }
-  const Fabric& best = world.preferred_fabric ? *world.preferred_fabric : *world.fabric;
+  const Fabric& best = env.preferred_fabric ? *env.preferred_fabric : *env.fabric;
   log_of(options).debug("transport: {}", best.description());
   return {};
 }
@@ -420,7 +420,7 @@ double nominal_bandwidth(const std::string& interface, bool over_ip) {
   return fastest;
 }
 
-Result<SessionWorld> make_world(const SessionOptions& options, const Layout& layout, Key key) {
+Result<SessionEnv> make_session_env(const SessionOptions& options, const Layout& layout, Key key) {
   const ExchangeOptions& exchange = options.exchange;
   GOSSAMER_TRY(check_exchange(exchange));  // fail before other peers wait for this one
   if (options.rank)
@@ -469,28 +469,28 @@ Result<SessionWorld> make_world(const SessionOptions& options, const Layout& lay
   GOSSAMER_TRY_ASSIGN(fabric.tcp, tcp_options(control_plane, control->address(), host));
   fabric.tcp.requires_host = !exchange.transport.interface.empty() || !fabric.tcp.shared_port;
   auto watchdog = std::make_shared<Watchdog>(options, *control, log);
-  SessionWorld world{
+  SessionEnv env{
       .clock = std::make_shared<SteadyClock>(),
       .control = std::move(control),
       .make_driver = [](const DriverSetup& setup) { return std::make_unique<EngineDriver>(setup); },
       .stream = std::move(stream),
       .watchdog = std::move(watchdog)};
-  world.is_launched = !options.launch.empty();
-  GOSSAMER_TRY(add_fabrics(options, fabric, device, world));
-  if (!single_host && options.rank.value_or(0) == 0) warn(check_ucx_over_tcp(*world.fabric));
-  const bool uses_tcp = world.fabric->name() == "tcp";
-  world.checks_connectivity = !single_host && (over_ip || uses_tcp);
+  env.is_launched = !options.launch.empty();
+  GOSSAMER_TRY(add_fabrics(options, fabric, device, env));
+  if (!single_host && options.rank.value_or(0) == 0) warn(check_ucx_over_tcp(*env.fabric));
+  const bool uses_tcp = env.fabric->name() == "tcp";
+  env.checks_connectivity = !single_host && (over_ip || uses_tcp);
   if (uses_tcp) {
-    world.dialer = control_plane.data_port;
-    if (fabric.tcp.requires_host) world.host = host;
+    env.dialer = control_plane.data_port;
+    if (fabric.tcp.requires_host) env.host = host;
   } else if (configured_port(options) == 0) {
-    world.host = host;
+    env.host = host;
   }
   // A backend that selects its own port needs all ports to be open.
-  if (world.checks_connectivity && configured_port(options) == 0 && !(uses_tcp && fabric.tcp.shared_port)) {
-    GOSSAMER_TRY_ASSIGN(world.probe_listener, ProbeListener::open(world.host));
+  if (env.checks_connectivity && configured_port(options) == 0 && !(uses_tcp && fabric.tcp.shared_port)) {
+    GOSSAMER_TRY_ASSIGN(env.probe_listener, ProbeListener::open(env.host));
   }
-  return world;
+  return env;
 }
 
 }  // namespace
@@ -541,23 +541,23 @@ Result<Roster> discover_processes(const SessionOptions& options, const Layout& l
   return roster;
 }
 
-Result<SessionWorld> open_world(const SessionOptions& options, const Layout& layout) {
+Result<SessionEnv> open_session_env(const SessionOptions& options, const Layout& layout) {
   // Without decline(), so that the other machines keep waiting for a corrected command.
   GOSSAMER_TRY(check_ports_of_invited_job(options));
   GOSSAMER_TRY_ASSIGN(Key key, key_for(options));  // decline() needs the key as well
-  auto world = make_world(options, layout, std::move(key));
-  if (!world) {
+  auto env = make_session_env(options, layout, std::move(key));
+  if (!env) {
     const auto interrupted = [&] { return options.observer && options.observer->interrupted(); };
-    ExchangeSession::decline(options, world.error(), interrupted);
-    return Failure(world.error());
+    ExchangeSession::decline(options, env.error(), interrupted);
+    return Failure(env.error());
   }
-  if (options.exchange.check_memory) world->memory_limits = host_memory_limits();
-  return world;
+  if (options.exchange.check_memory) env->memory_limits = host_memory_limits();
+  return env;
 }
 
 Result<std::unique_ptr<ExchangeSession>> ExchangeSession::join(SessionOptions options, Layout layout) {
-  GOSSAMER_TRY_ASSIGN(SessionWorld world, open_world(options, layout));
-  return join(std::move(options), std::move(layout), std::move(world));
+  GOSSAMER_TRY_ASSIGN(SessionEnv env, open_session_env(options, layout));
+  return join(std::move(options), std::move(layout), std::move(env));
 }
 
 void ExchangeSession::decline(const SessionOptions& options, const Error& error,

@@ -57,12 +57,12 @@
 #include <vector>
 
 #include "runtime/config/run_config.h"
+#include "runtime/coordination/worker_env.h"
 #include "runtime/monitoring/collector/reporter.h"
 #include "runtime/node/local_group.h"
 #include "runtime/session/session.h"
+#include "runtime/state/training_state.h"
 #include "runtime/worker/averaging/finish_options.h"
-#include "runtime/worker/connection/worker_env.h"
-#include "runtime/worker/state/training_state.h"
 
 namespace gossamer {
 

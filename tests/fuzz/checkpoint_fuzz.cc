@@ -4,7 +4,7 @@
 #include <string_view>
 #include <vector>
 
-#include "runtime/checkpoint/safetensors.h"
+#include "runtime/storage/safetensors.h"
 
 using namespace gossamer;
 

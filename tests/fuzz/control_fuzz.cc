@@ -16,11 +16,11 @@
 #include "runtime/control/net/addresses.h"
 #include "runtime/control/net/port_multiplexer.h"
 #include "runtime/control/rendezvous/invitation.h"
+#include "runtime/group/data_plane/handshake.h"
+#include "runtime/group/failure_report.h"
 #include "runtime/monitoring/metrics/messages.h"
-#include "runtime/session/data_plane/handshake.h"
+#include "runtime/plan/plan_message.h"
 #include "runtime/session/exchange/exact_step_status.h"
-#include "runtime/session/exchange/plan_message.h"
-#include "runtime/session/group/failure_report.h"
 
 using namespace gossamer;
 

@@ -18,9 +18,9 @@ fuzz_deps = {
   'wire': [transports_dep, xxhash_dep],
 }
 fuzz_sources = {'agent': control_proto[1],
-  'checkpoint': files('../../runtime/checkpoint/safetensors.cc'),
+  'checkpoint': files('../../runtime/storage/safetensors.cc'),
   'progress': worker_proto[1],
-  'control': [control_proto[1], exchange_proto[1]]}
+  'control': [control_proto[1], exchange_proto[1], group_proto[1], plan_proto[1]]}
 fuzz_replay = static_library('fuzz_replay', 'replay.cc', override_options: unoptimized,
   dependencies: base_dep)
 foreach name, deps : fuzz_deps

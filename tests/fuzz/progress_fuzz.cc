@@ -1,4 +1,4 @@
-// Parses the messages of runtime/worker/protocol/worker.proto, and those with which peers commit their
+// Parses the messages of runtime/coordination/worker.proto, and those with which peers commit their
 // checkpoints.
 //
 // Input: pairs of a position and a byte, which overwrite valid step counts and a valid commit report. The
@@ -8,8 +8,8 @@
 
 #include "base/message.h"
 #include "runtime/checkpoint/committer.h"
-#include "runtime/worker/protocol/messages.h"
-#include "runtime/worker/protocol/step_counts.h"
+#include "runtime/coordination/messages.h"
+#include "runtime/coordination/progress/step_counts.h"
 
 using namespace gossamer;
 

@@ -6,7 +6,7 @@
 #include <map>
 
 #include "base/serial.h"
-#include "runtime/checkpoint/safepoint_coordinator.h"
+#include "runtime/coordination/safepoint_coordinator.h"
 
 using namespace gossamer;
 

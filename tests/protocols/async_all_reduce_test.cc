@@ -1,10 +1,10 @@
-#include "runtime/statistics/async_all_reduce.h"
+#include "runtime/coordination/statistics/async_all_reduce.h"
 
 #include <cmath>
 
 #include "base/message.h"
 #include "gossip/update/batch_statistics.h"
-#include "runtime/statistics/statistics.pb.h"
+#include "runtime/coordination/statistics/statistics.pb.h"
 #include "tests/protocols/cluster.h"
 
 namespace gossamer::protocol_test::async_all_reduce_test {

@@ -1,6 +1,6 @@
 // Asynchronous peers save periodic checkpoints while some of them freeze between gathering and committing.
 #include "runtime/checkpoint/coordinator.h"
-#include "runtime/checkpoint/order.h"
+#include "runtime/storage/order.h"
 #include "tests/base/temp_dir.h"
 #include "tests/protocols/cluster.h"
 

@@ -1,5 +1,5 @@
 // The safepoints of asynchronous peers, in virtual time.
-#include "runtime/checkpoint/safepoint_coordinator.h"
+#include "runtime/coordination/safepoint_coordinator.h"
 #include "tests/protocols/cluster.h"
 
 namespace gossamer::protocol_test::cut_test {

@@ -14,12 +14,12 @@
 #include <fstream>
 #include <new>
 
-#include "runtime/session/exchange/planner.h"
-#include "runtime/worker/progress/balancer.h"
-#include "runtime/worker/progress/job_progress.h"
-#include "runtime/worker/recovery/checkpointer.h"
-#include "runtime/worker/recovery/job_checker.h"
-#include "runtime/worker/recovery/loop_follower.h"
+#include "runtime/checkpoint/checkpointer.h"
+#include "runtime/checkpoint/job_checker.h"
+#include "runtime/checkpoint/rejoin/loop_follower.h"
+#include "runtime/coordination/progress/balancer.h"
+#include "runtime/coordination/progress/job_progress.h"
+#include "runtime/plan/planner.h"
 #include "runtime/worker/worker.h"
 #include "tests/protocols/cluster.h"
 #include "tests/protocols/mutations.h"

@@ -6,9 +6,9 @@
 #include <cstring>
 #include <filesystem>
 
-#include "runtime/worker/progress/job_progress.h"
-#include "runtime/worker/recovery/checkpointer.h"
-#include "runtime/worker/recovery/loop_follower.h"
+#include "runtime/checkpoint/checkpointer.h"
+#include "runtime/checkpoint/rejoin/loop_follower.h"
+#include "runtime/coordination/progress/job_progress.h"
 #include "runtime/worker/worker.h"
 #include "tests/base/temp_dir.h"
 #include "tests/protocols/cluster.h"

@@ -1,8 +1,8 @@
 // A run pays for an agreement only when somebody asks for one.
 #include <map>
 
-#include "runtime/session/exchange/agenda.h"
-#include "runtime/session/exchange/timing_report.h"
+#include "runtime/plan/agenda/agenda.h"
+#include "runtime/plan/timing_report.h"
 #include "tests/base/temp_dir.h"
 #include "tests/protocols/cluster.h"
 

@@ -1,10 +1,10 @@
-#include "runtime/statistics/norm_exchange.h"
+#include "runtime/coordination/statistics/norm_exchange.h"
 
 #include <cmath>
 
 #include "base/message.h"
 #include "gossip/update/batch_statistics.h"
-#include "runtime/statistics/statistics.pb.h"
+#include "runtime/coordination/statistics/statistics.pb.h"
 #include "tests/protocols/cluster.h"
 
 namespace gossamer::protocol_test::norm_exchange_test {

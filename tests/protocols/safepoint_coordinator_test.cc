@@ -1,5 +1,5 @@
 // Interleaves the training threads, the background threads and the messages of a safepoint at random.
-#include "runtime/checkpoint/safepoint_coordinator.h"
+#include "runtime/coordination/safepoint_coordinator.h"
 
 #include <deque>
 

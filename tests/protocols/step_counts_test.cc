@@ -1,8 +1,8 @@
-#include "runtime/worker/protocol/step_counts.h"
+#include "runtime/coordination/progress/step_counts.h"
 
 #include <cmath>
 
-#include "runtime/worker/protocol/messages.h"
+#include "runtime/coordination/messages.h"
 #include "tests/protocols/cluster.h"
 
 namespace gossamer::protocol_test::step_counts_test {

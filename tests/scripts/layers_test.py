@@ -11,24 +11,8 @@ ROOT = Path(__file__).resolve().parents[2]
 ARCHITECTURE = (ROOT / "docs/development/architecture.md").read_text()
 DIRECTORY_ROW = re.compile(r"^\| `([\w/]+)/` \|", re.M)
 
-# A directory may include itself and the directories before it.
+# A layer may include itself and the layers before it.
 LAYERS = DIRECTORY_ROW.findall(ARCHITECTURE.partition("### Other directories")[0])
-# These interface headers lie below their users, so each belongs to an earlier layer than its directory.
-INTERFACE_HEADERS = {
-    "gossip/vector_io.h": "gossip/update",
-    "gossip/algorithm_option.h": "gossip/collectives",
-    "gossip/algorithms.h": "gossip/collectives",
-    "gossip/conflict.h": "gossip/collectives",
-    "gossip/mixer.h": "gossip/collectives",
-    "gossip/mixers/mixers.h": "gossip/collectives",
-    "gossip/outer_options.h": "gossip/collectives",
-    "gossip/scratch.h": "gossip/collectives",
-    "gossip/view.h": "gossip/collectives",
-    "gossip/mixers/list.inc": "gossip",
-    "runtime/control/control.h": "runtime/control/net",
-    "runtime/control/control.pb.h": "runtime/control/net",
-    "runtime/control/key.h": "runtime/control/net",
-}
 # These components are restricted further, to keep them independent of each other.
 ALLOWED_COMPONENTS = {
     "kernels": {"base"},
@@ -45,6 +29,8 @@ STANDARD_TERMS = {
     "census": "safepoint",
     "rehears": "dry run",
     "meeting": "node barrier",
+    "sessionworld": "SessionEnv",
+    "recordkeeper": "MetricsLogger",
 }
 
 INCLUDE = re.compile(r'^\s*#\s*include\s*(["<])([^">]+)', re.M)
@@ -70,10 +56,7 @@ def headers(sources):
 
 
 def layer_of(path: str) -> int | None:
-    if path in INTERFACE_HEADERS:
-        return LAYERS.index(INTERFACE_HEADERS[path])
-    matches = [layer for layer in LAYERS if path.startswith(f"{layer}/")]
-    return LAYERS.index(max(matches, key=len)) if matches else None
+    return next((index for index, layer in enumerate(LAYERS) if path.startswith(f"{layer}/")), None)
 
 
 def layering_violations(sources):
@@ -147,11 +130,11 @@ def test_accepts_valid_tree(rule):
         (layering_violations, "base/c.cc", '  # include "gossip/b.h"'),
         (layering_violations, "transports/c.cc", "#include <kernels/vector.h>"),
         (layering_violations, "runtime/worker/c.cc", '#include "trainer/task.h"'),
-        (layering_violations, "gossip/update/c.cc", '#include "gossip/b.h"'),
-        (layering_violations, "runtime/control/net/c.cc", '#include "runtime/control/mesh/relay.h"'),
-        (layering_violations, "runtime/control/control.h", '#include "runtime/control/agent.h"'),
-        (layering_violations, "runtime/session/group/c.cc", '#include "runtime/session/session.h"'),
-        (layering_violations, "transports/c.cc", '#include "transports/ucx/ucx.h"'),
+        (layering_violations, "runtime/control/net/c.cc", '#include "runtime/config/options.h"'),
+        (layering_violations, "runtime/group/data_plane/c.cc", '#include "runtime/plan/planner.h"'),
+        (layering_violations, "runtime/plan/c.cc", '#include "runtime/session/session.h"'),
+        (layering_violations, "runtime/coordination/c.cc", '#include "runtime/checkpoint/checkpointer.h"'),
+        (layering_violations, "runtime/checkpoint/c.cc", '#include "runtime/worker/worker.h"'),
         (layering_violations, "runtime/config/c.cc", '#include "runtime/session/session.h"'),
         (layering_violations, "examples/c.cc", '#include "tests/support.h"'),
         (layering_violations, "examples/c.cc", '#include "base/a.h"'),
@@ -178,6 +161,7 @@ def test_each_source_directory_has_one_row():
         files += [path.relative_to(ROOT) for path in (ROOT / directory).rglob("*.py")]
     described_as_a_whole = {"examples", "include", "tests"}
     directories = {path.parent.as_posix() for path in files if path.parts[0] not in described_as_a_whole}
+    directories |= {layer for layer in LAYERS if any(path.is_relative_to(layer) for path in files)}
     assert sorted(DIRECTORY_ROW.findall(ARCHITECTURE)) == sorted(directories | described_as_a_whole)
 
 

@@ -6,7 +6,7 @@
 
 #include "gossip/fusion.h"
 #include "runtime/config/buffer_plan.h"
-#include "runtime/options/composition.h"
+#include "runtime/config/composition.h"
 #include "simulator/event_loop.h"
 
 namespace gossamer::sim {

@@ -5,8 +5,8 @@
 #include "kernels/vector.h"
 #include "runtime/config/buffer_plan.h"
 #include "runtime/config/check_run.h"
-#include "runtime/options/composition.h"
-#include "runtime/options/presets.h"
+#include "runtime/config/composition.h"
+#include "runtime/config/presets.h"
 #include "runtime/plan/plan_table.h"
 #include "tests/simulator/runs.h"
 

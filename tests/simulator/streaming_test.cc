@@ -6,7 +6,7 @@
 #include <set>
 
 #include "runtime/config/buffer_plan.h"
-#include "runtime/options/composition.h"
+#include "runtime/config/composition.h"
 #include "tests/simulator/runs.h"
 #include "tests/simulator/wrong_mixer.h"
 

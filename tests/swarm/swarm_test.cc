@@ -39,9 +39,9 @@
 
 #include "base/file.h"
 #include "base/random.h"
-#include "runtime/checkpoint/manifest.h"
-#include "runtime/checkpoint/safetensors.h"
 #include "runtime/config/check_run.h"
+#include "runtime/storage/manifest.h"
+#include "runtime/storage/safetensors.h"
 #include "tests/base/temp_dir.h"
 #include "tests/cpu_time.h"
 #include "tests/simulator/checked_run.h"

@@ -2,7 +2,7 @@
 
 The processes of a node hold the same model, or shards of it. Each exchanges one slice with the processes that
 have the same local rank on the other nodes. torch.distributed may span the whole job, or only one node. See
-docs/reference/gpu.md and docs/guides/large-models.md. runtime/worker/connection/node_membership.h explains
+docs/reference/gpu.md and docs/guides/large-models.md. runtime/coordination/node_membership.h explains
 how a node enters an elastic run.
 """
 

@@ -593,7 +593,7 @@ class TrainingState:
         copies = {local(tensor).data_ptr() for _, tensor in self._replica.copies.pairs()}
         in_model.update(name for name, tensor in tensors.items() if local(tensor).data_ptr() in copies)
         copied = self._replica.copied_tensors(model)
-        if copied:  # see StateTensor in runtime/checkpoint/state_dict.h
+        if copied:  # see StateTensor in runtime/storage/state_dict.h
             names = bytearray("\n".join(copied).encode())
             tensors["copied_tensors"] = torch.frombuffer(names, dtype=torch.uint8)
 

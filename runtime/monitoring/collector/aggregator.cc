@@ -7,11 +7,11 @@
 
 #include "base/file.h"
 #include "gossip/algorithms.h"
+#include "runtime/config/presets.h"
 #include "runtime/monitoring/collector/output_dir.h"
 #include "runtime/monitoring/metrics/summary.h"
 #include "runtime/monitoring/report/html.h"
 #include "runtime/monitoring/report/series.h"
-#include "runtime/options/presets.h"
 #include "topologies/analysis/draw.h"
 
 namespace gossamer {

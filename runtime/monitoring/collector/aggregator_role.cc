@@ -8,11 +8,11 @@
 #include <utility>
 
 #include "base/text.h"
+#include "runtime/group/data_plane/stability.h"
+#include "runtime/group/group.h"
 #include "runtime/monitoring/collector/aggregator.h"
 #include "runtime/monitoring/metrics/wording.h"
 #include "runtime/monitoring/report/table.h"
-#include "runtime/session/exchange/stability.h"
-#include "runtime/session/group/group.h"
 
 namespace gossamer {
 namespace {

@@ -4,7 +4,7 @@
 #include <bit>
 #include <utility>
 
-#include "runtime/checkpoint/worker_state.pb.h"
+#include "runtime/storage/worker_state.pb.h"
 
 namespace gossamer {
 namespace {

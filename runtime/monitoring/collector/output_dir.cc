@@ -19,13 +19,13 @@
 #include <thread>
 
 #include "base/file.h"
-#include "runtime/checkpoint/identity.h"
-#include "runtime/checkpoint/member_list.h"
 #include "runtime/control/net/addresses.h"
 #include "runtime/monitoring/collector/accountant.h"
 #include "runtime/monitoring/collector/aggregator.h"
 #include "runtime/monitoring/metrics/jsonl.h"
 #include "runtime/monitoring/metrics/summary.h"
+#include "runtime/storage/identity.h"
+#include "runtime/storage/member_list.h"
 
 namespace gossamer {
 namespace {

@@ -2,7 +2,7 @@
 
 #include <utility>
 
-#include "runtime/options/composition.h"
+#include "runtime/config/composition.h"
 
 namespace gossamer {
 

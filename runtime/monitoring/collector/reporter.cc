@@ -2,7 +2,7 @@
 
 #include <utility>
 
-#include "runtime/session/exchange/planner.h"
+#include "runtime/plan/planner.h"
 
 namespace gossamer {
 namespace {

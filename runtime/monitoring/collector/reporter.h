@@ -45,7 +45,7 @@
 // `taken` is the number of steps that this peer has completed, and `step` is the progress of the whole run.
 // They are equal unless the run is asynchronous. There, `step` may follow the mean count of all peers, so
 // that a fast peer repeats some values and a slow peer skips some. See
-// runtime/worker/progress/job_progress.h.
+// runtime/coordination/progress/job_progress.h.
 //
 // Not thread-safe. The session calls waiting() and event() on the thread that is inside a session call.
 #pragma once
@@ -66,11 +66,11 @@
 #include "runtime/monitoring/collector/incident_reporter.h"
 #include "runtime/monitoring/collector/interval_metrics.h"
 #include "runtime/monitoring/collector/metrics_delivery.h"
+#include "runtime/monitoring/collector/metrics_logger.h"
 #include "runtime/monitoring/collector/output_location.h"
 #include "runtime/monitoring/collector/peer_totals.h"
 #include "runtime/monitoring/collector/phase_tracker.h"
 #include "runtime/monitoring/collector/progress_tracker.h"
-#include "runtime/monitoring/collector/record_keeper.h"
 #include "runtime/monitoring/collector/reporter_setup.h"
 #include "runtime/monitoring/collector/results_writer.h"
 #include "runtime/monitoring/collector/speed_advisor.h"
@@ -99,8 +99,8 @@ class Reporter final : public SessionObserver {
   IncidentReporter& incidents() { return incidents_; }
   SpeedAdvisor& advisor() { return advisor_; }
   const SpeedAdvisor& advisor() const { return advisor_; }
-  RecordKeeper& records() { return records_; }
-  const RecordKeeper& records() const { return records_; }
+  MetricsLogger& records() { return records_; }
+  const MetricsLogger& records() const { return records_; }
   ResultsWriter& results() { return results_; }
   const ResultsWriter& results() const { return results_; }
 
@@ -205,7 +205,7 @@ class Reporter final : public SessionObserver {
   IncidentReporter incidents_;  // logs and records events
   StatusReceiver receiver_;     // detects stalls
   SpeedAdvisor advisor_;        // estimates the speedup, and names the bottleneck
-  RecordKeeper records_;        // takes the logged values
+  MetricsLogger records_;       // takes the logged values
   ResultsWriter results_;       // sends the summary, and has the results written
 };
 

@@ -4,7 +4,7 @@
 
 #include "base/input_limits.h"
 #include "runtime/monitoring/metrics/messages.h"
-#include "runtime/session/exchange/planner.h"
+#include "runtime/plan/planner.h"
 
 namespace gossamer {
 
@@ -12,7 +12,7 @@ ResultsWriter::ResultsWriter(const RunConfig& run, const ReporterSetup& setup, c
                              const Accountant& accountant, PeerTotals& totals,
                              const IntervalMetrics& intervals, const ProgressTracker& progress,
                              MetricsDelivery& delivery, AggregatorRole& aggregator, StatusPublisher& status,
-                             const SpeedAdvisor& advisor, RecordKeeper& records, Log& log)
+                             const SpeedAdvisor& advisor, MetricsLogger& records, Log& log)
     : run_(run),
       setup_(setup),
       session_(session),

@@ -6,8 +6,8 @@
 
 #include <string>
 
+#include "runtime/monitoring/collector/metrics_logger.h"
 #include "runtime/monitoring/collector/peer_totals.h"
-#include "runtime/monitoring/collector/record_keeper.h"
 #include "runtime/monitoring/collector/speed_advisor.h"
 #include "runtime/monitoring/collector/status_publisher.h"
 
@@ -19,7 +19,7 @@ class ResultsWriter {
   ResultsWriter(const RunConfig& run, const ReporterSetup& setup, const AttachedSession& session,
                 const Accountant& accountant, PeerTotals& totals, const IntervalMetrics& intervals,
                 const ProgressTracker& progress, MetricsDelivery& delivery, AggregatorRole& aggregator,
-                StatusPublisher& status, const SpeedAdvisor& advisor, RecordKeeper& records, Log& log);
+                StatusPublisher& status, const SpeedAdvisor& advisor, MetricsLogger& records, Log& log);
 
   // Declares whether one dataset is dealt out to all peers. Unequal numbers of steps then deserve no warning.
   void set_shares_dataset(bool shares) { shares_dataset_ = shares; }
@@ -62,7 +62,7 @@ class ResultsWriter {
   AggregatorRole& aggregator_;
   StatusPublisher& status_;
   const SpeedAdvisor& advisor_;
-  RecordKeeper& records_;
+  MetricsLogger& records_;
   Log& log_;
 
   bool shares_dataset_ = false;

@@ -5,7 +5,7 @@
 #include "gossip/algorithms.h"
 #include "runtime/config/check_run.h"
 #include "runtime/monitoring/metrics/bottleneck.h"
-#include "runtime/session/exchange/planner.h"
+#include "runtime/plan/planner.h"
 
 namespace gossamer {
 

@@ -6,7 +6,7 @@
 #include <cmath>
 #include <utility>
 
-#include "runtime/session/exchange/planner.h"
+#include "runtime/plan/planner.h"
 
 namespace gossamer {
 namespace {

@@ -3,7 +3,7 @@
 #include <algorithm>
 #include <utility>
 
-#include "runtime/checkpoint/worker_state.pb.h"
+#include "runtime/storage/worker_state.pb.h"
 
 namespace gossamer {
 

@@ -16,8 +16,8 @@
 #include "base/clock.h"
 #include "base/result.h"
 #include "base/state_archive.h"
+#include "runtime/group/data_plane/session_options.h"
 #include "runtime/monitoring/collector/device_timer.h"
-#include "runtime/session/data_plane/session_options.h"
 
 namespace gossamer {
 

@@ -13,8 +13,8 @@
 #include <vector>
 
 #include "base/ids.h"
+#include "runtime/group/data_plane/transfer_status.h"
 #include "runtime/monitoring/metrics/accounts.h"
-#include "runtime/session/data_plane/transfer_status.h"
 
 namespace gossamer {
 

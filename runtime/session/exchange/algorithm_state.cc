@@ -6,19 +6,19 @@
 
 #include "kernels/convert.h"
 #include "kernels/vector.h"
-#include "runtime/options/composition.h"
-#include "runtime/session/data_plane/config_fields.h"
-#include "runtime/session/data_plane/stream_guard.h"
+#include "runtime/config/composition.h"
+#include "runtime/group/data_plane/config_fields.h"
+#include "runtime/group/data_plane/stream_guard.h"
+#include "runtime/group/group.h"
+#include "runtime/group/state_transfer.h"
+#include "runtime/group/topology_updater.h"
 #include "runtime/session/exchange/bucket_exchange.h"
 #include "runtime/session/exchange/exact_steps.h"
 #include "runtime/session/exchange/exchange.pb.h"
 #include "runtime/session/exchange/momentum_checkpoint.h"
 #include "runtime/session/exchange/script_messages.h"
 #include "runtime/session/exchange/stored_settings.h"
-#include "runtime/session/exchange/topology_updater.h"
 #include "runtime/session/exchange/vector_exchange.h"
-#include "runtime/session/group/group.h"
-#include "runtime/session/group/state_transfer.h"
 
 namespace gossamer {
 

@@ -23,8 +23,8 @@
 
 #include "base/layout.h"
 #include "base/state_archive.h"
-#include "runtime/session/data_plane/position.h"
-#include "runtime/session/data_plane/session_options.h"
+#include "runtime/group/data_plane/position.h"
+#include "runtime/group/data_plane/session_options.h"
 
 namespace gossamer {
 

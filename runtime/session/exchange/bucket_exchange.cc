@@ -2,9 +2,9 @@
 
 #include <fmt/format.h>
 
-#include "runtime/session/data_plane/stream_guard.h"
+#include "runtime/group/data_plane/stream_guard.h"
+#include "runtime/group/topology_updater.h"
 #include "runtime/session/exchange/bucket_tuner.h"
-#include "runtime/session/exchange/topology_updater.h"
 
 namespace gossamer {
 

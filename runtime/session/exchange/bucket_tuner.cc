@@ -29,7 +29,7 @@ Result<> BucketTuner::gradient_ready(std::size_t bucket, bool first_of_step) {
   if (rounds_ >= kWarmupRounds) return {};
   const auto guard = data_.lock();
   GOSSAMER_TRY(data_.stream().finish());  // a device may still be computing the gradient
-  const Time now = world_.clock->now();
+  const Time now = env_.clock->now();
   if (first_of_step) first_ready_ = now;
   ready_[bucket] = static_cast<float>(seconds(now - first_ready_));
   return {};
@@ -51,7 +51,7 @@ Result<> BucketTuner::switch_groups(std::span<const EngineBucket> groups, Round 
 
 // Returns the duration in seconds of a round that exchanges `vectors` vectors concurrently.
 Result<float> BucketTuner::time_round(std::size_t vectors, std::size_t elements, const EngineStats& stats) {
-  const double scaled = std::max(1., static_cast<double>(elements) / world_.size_multiplier);
+  const double scaled = std::max(1., static_cast<double>(elements) / env_.size_multiplier);
   const std::size_t size = std::min(static_cast<std::size_t>(scaled), data_.model().size());
   Probe& probe = *probes_.emplace_back(std::make_unique<Probe>(Probe{Layout::flat(size), {}}));
   Buffer<float> values(&data_.stream(), vectors * size);
@@ -66,10 +66,10 @@ Result<float> BucketTuner::time_round(std::size_t vectors, std::size_t elements,
   static_assert(kTimedRounds < kWarmupRounds);
   GOSSAMER_TRY(switch_groups(groups, 0, stats));
   GOSSAMER_TRY(exchange_.blocking_round(values.span(), 1));  // untimed round that synchronizes the peers
-  const Time start = world_.clock->now();
+  const Time start = env_.clock->now();
   for (Round round = 0; round < kTimedRounds; ++round)
     GOSSAMER_TRY(exchange_.blocking_round(values.span(), 1));
-  return static_cast<float>(seconds(world_.clock->now() - start) / kTimedRounds);
+  return static_cast<float>(seconds(env_.clock->now() - start) / kTimedRounds);
 }
 
 Result<> BucketTuner::tune() {

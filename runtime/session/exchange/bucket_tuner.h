@@ -7,17 +7,17 @@
 #include <memory>
 #include <vector>
 
+#include "runtime/group/collectives.h"
 #include "runtime/session/exchange/vector_exchange.h"
-#include "runtime/session/group/collectives.h"
 
 namespace gossamer {
 
 class BucketTuner {
  public:
   // The references must outlive this object. `log` may be null.
-  BucketTuner(const SessionWorld& world, DataPlane& data, VectorExchange& exchange, Collectives& collectives,
+  BucketTuner(const SessionEnv& env, DataPlane& data, VectorExchange& exchange, Collectives& collectives,
               Log* log)
-      : world_(world),
+      : env_(env),
         data_(data),
         exchange_(exchange),
         collectives_(collectives),
@@ -38,7 +38,7 @@ class BucketTuner {
   Result<float> time_round(std::size_t vectors, std::size_t elements, const EngineStats& stats);
   Result<> switch_groups(std::span<const EngineBucket> groups, Round next_round, const EngineStats& stats);
 
-  const SessionWorld& world_;
+  const SessionEnv& env_;
   DataPlane& data_;
   VectorExchange& exchange_;
   Collectives& collectives_;

@@ -15,13 +15,13 @@
 #include "kernels/buffer.h"
 #include "kernels/convert.h"
 #include "kernels/vector.h"
-#include "runtime/options/composition.h"
+#include "runtime/config/composition.h"
+#include "runtime/group/collectives.h"
+#include "runtime/group/state_transfer.h"
+#include "runtime/plan/planner.h"
 #include "runtime/session/exchange/exact_step_status.h"
 #include "runtime/session/exchange/gradient_copy.h"
-#include "runtime/session/exchange/planner.h"
 #include "runtime/session/exchange/replica_check.h"
-#include "runtime/session/group/collectives.h"
-#include "runtime/session/group/state_transfer.h"
 
 namespace gossamer {
 namespace {

@@ -54,9 +54,9 @@
 
 #include "base/ids.h"
 #include "base/layout.h"
-#include "runtime/options/options.h"
-#include "runtime/session/data_plane/position.h"
-#include "runtime/session/data_plane/vector.h"
+#include "runtime/config/options.h"
+#include "runtime/group/data_plane/position.h"
+#include "runtime/group/data_plane/vector.h"
 
 namespace gossamer {
 

@@ -7,7 +7,7 @@
 #include <vector>
 
 #include "kernels/buffer.h"
-#include "runtime/session/data_plane/data_plane.h"
+#include "runtime/group/data_plane/data_plane.h"
 
 namespace gossamer {
 

@@ -6,7 +6,7 @@
 
 #include "gossip/vector_io.h"
 #include "kernels/vector.h"
-#include "runtime/session/data_plane/config_fields.h"
+#include "runtime/group/data_plane/config_fields.h"
 #include "runtime/session/exchange/exchange.pb.h"
 #include "runtime/session/exchange/stored_settings.h"
 

@@ -5,7 +5,7 @@
 #pragma once
 
 #include "base/state_archive.h"
-#include "runtime/session/group/collectives.h"
+#include "runtime/group/collectives.h"
 
 namespace gossamer {
 

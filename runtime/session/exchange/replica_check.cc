@@ -9,8 +9,8 @@
 #include "base/message.h"
 #include "kernels/buffer.h"
 #include "kernels/convert.h"
+#include "runtime/group/state_transfer.h"
 #include "runtime/session/exchange/exchange.pb.h"
-#include "runtime/session/group/state_transfer.h"
 
 namespace gossamer {
 namespace {

@@ -20,7 +20,7 @@
 #include <string>
 #include <vector>
 
-#include "runtime/session/group/collectives.h"
+#include "runtime/group/collectives.h"
 
 namespace gossamer {
 

@@ -2,7 +2,7 @@
 
 #include <fmt/format.h>
 
-#include "runtime/session/data_plane/session_state.pb.h"
+#include "runtime/group/data_plane/session_state.pb.h"
 
 namespace gossamer {
 namespace {

@@ -14,7 +14,7 @@
 
 #include "base/state_archive.h"
 #include "gossip/collectives/message_queues.h"
-#include "runtime/session/group/wait_loop.h"
+#include "runtime/group/wait_loop.h"
 
 namespace gossamer {
 

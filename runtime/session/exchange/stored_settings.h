@@ -5,8 +5,8 @@
 
 #include <vector>
 
-#include "runtime/session/data_plane/config_fields.h"
-#include "runtime/session/data_plane/session_state.pb.h"
+#include "runtime/group/data_plane/config_fields.h"
+#include "runtime/group/data_plane/session_state.pb.h"
 
 namespace gossamer {
 

@@ -9,8 +9,8 @@
 #include "kernels/convert.h"
 #include "kernels/device/stream.h"
 #include "kernels/vector.h"
-#include "runtime/options/composition.h"
-#include "runtime/session/data_plane/session_state.pb.h"
+#include "runtime/config/composition.h"
+#include "runtime/group/data_plane/session_state.pb.h"
 
 namespace gossamer {
 namespace {

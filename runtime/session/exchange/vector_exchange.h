@@ -21,8 +21,8 @@
 #include "gossip/chunk_store.h"
 #include "gossip/update/damping.h"
 #include "kernels/buffer.h"
-#include "runtime/session/exchange/stability.h"
-#include "runtime/session/group/wait_loop.h"
+#include "runtime/group/data_plane/stability.h"
+#include "runtime/group/wait_loop.h"
 
 namespace gossamer {
 

@@ -10,7 +10,7 @@
 #include "gossip/collectives/difference_format.h"
 #include "kernels/convert.h"
 #include "kernels/vector.h"
-#include "runtime/session/group/average_base.h"
+#include "runtime/group/average_base.h"
 
 namespace gossamer {
 namespace {

@@ -2,10 +2,10 @@
 
 #include <algorithm>
 
+#include "runtime/checkpoint/checkpoint_saver.h"
+#include "runtime/coordination/messages.h"
 #include "runtime/monitoring/collector/reporter.h"
-#include "runtime/worker/protocol/messages.h"
-#include "runtime/worker/recovery/checkpoint_saver.h"
-#include "runtime/worker/state/local_model.h"
+#include "runtime/state/local_model.h"
 
 namespace gossamer {
 namespace {

@@ -15,7 +15,7 @@
 
 #include "base/ids.h"
 #include "base/result.h"
-#include "runtime/worker/connection/worker_env.h"
+#include "runtime/coordination/worker_env.h"
 
 namespace gossamer {
 

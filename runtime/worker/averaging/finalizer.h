@@ -15,9 +15,9 @@
 
 #include <optional>
 
+#include "runtime/coordination/worker_env.h"
 #include "runtime/worker/averaging/finish_options.h"
 #include "runtime/worker/averaging/pruned_weights.h"
-#include "runtime/worker/connection/worker_env.h"
 
 namespace gossamer {
 

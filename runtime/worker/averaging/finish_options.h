@@ -6,9 +6,9 @@
 #include <optional>
 #include <string>
 
-#include "runtime/checkpoint/safetensors.h"
+#include "runtime/group/data_plane/vector.h"
 #include "runtime/monitoring/collector/reporter.h"
-#include "runtime/session/data_plane/vector.h"
+#include "runtime/storage/safetensors.h"
 
 namespace gossamer {
 

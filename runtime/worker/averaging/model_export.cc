@@ -7,8 +7,8 @@
 
 #include "base/file.h"
 #include "base/input_limits.h"
+#include "runtime/coordination/messages.h"
 #include "runtime/monitoring/collector/output_dir.h"
-#include "runtime/worker/protocol/messages.h"
 
 namespace gossamer {
 namespace {

@@ -16,10 +16,10 @@
 #include <string>
 
 #include "base/log.h"
-#include "runtime/checkpoint/safetensors.h"
 #include "runtime/config/run_config.h"
+#include "runtime/group/group.h"
 #include "runtime/node/local_group.h"
-#include "runtime/session/group/group.h"
+#include "runtime/storage/safetensors.h"
 
 namespace gossamer {
 

@@ -3,7 +3,7 @@
 #include <algorithm>
 
 #include "kernels/convert.h"
-#include "runtime/worker/protocol/messages.h"
+#include "runtime/coordination/messages.h"
 
 namespace gossamer {
 namespace {

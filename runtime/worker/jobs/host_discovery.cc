@@ -3,8 +3,8 @@
 #include "gossip/algorithms.h"
 #include "gossip/view.h"
 #include "runtime/config/check_run.h"
+#include "runtime/config/composition.h"
 #include "runtime/config/run_config.h"
-#include "runtime/options/composition.h"
 #include "runtime/session/process_discovery.h"
 
 namespace gossamer {

@@ -10,18 +10,18 @@
 #include "base/environment.h"
 #include "base/file.h"
 #include "base/reserved_port.h"
-#include "runtime/checkpoint/identity.h"
+#include "runtime/checkpoint/job_checker.h"
+#include "runtime/checkpoint/restartable_job.h"
 #include "runtime/config/check_run.h"
 #include "runtime/config/placement.h"
 #include "runtime/control/rendezvous/node_size.h"
+#include "runtime/group/data_plane/config_fields.h"
 #include "runtime/launcher/restart_policy.h"
 #include "runtime/monitoring/collector/output_dir.h"
 #include "runtime/monitoring/dashboard/watch.h"
 #include "runtime/monitoring/metrics/incidents.h"
 #include "runtime/monitoring/metrics/jsonl.h"
-#include "runtime/session/data_plane/config_fields.h"
-#include "runtime/worker/jobs/restartable_job.h"
-#include "runtime/worker/recovery/job_checker.h"
+#include "runtime/storage/identity.h"
 
 namespace gossamer {
 namespace {

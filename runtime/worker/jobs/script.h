@@ -9,9 +9,9 @@
 // thread-safe.
 #pragma once
 
-#include "runtime/checkpoint/job_description.h"
 #include "runtime/config/launch_info.h"
 #include "runtime/node/node.h"
+#include "runtime/storage/job_description.h"
 #include "runtime/worker/worker.h"
 
 namespace gossamer {

@@ -9,12 +9,12 @@
 
 #include "base/message.h"
 #include "base/random.h"
-#include "runtime/options/composition.h"
-#include "runtime/statistics/async_all_reduce.h"
-#include "runtime/statistics/norm_exchange.h"
-#include "runtime/statistics/statistics.pb.h"
-#include "runtime/worker/progress/balancer.h"
-#include "runtime/worker/progress/job_progress.h"
+#include "runtime/config/composition.h"
+#include "runtime/coordination/progress/balancer.h"
+#include "runtime/coordination/progress/job_progress.h"
+#include "runtime/coordination/statistics/async_all_reduce.h"
+#include "runtime/coordination/statistics/norm_exchange.h"
+#include "runtime/coordination/statistics/statistics.pb.h"
 #include "runtime/worker/worker.h"
 
 namespace gossamer {

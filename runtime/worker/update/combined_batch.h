@@ -3,8 +3,8 @@
 //
 // Under gossip no peer has the mean gradient, so its norm is estimated from earlier steps
 // (gossip/update/batch_statistics.h). Only a peer with a spike, which is an unusually large gradient, waits
-// for the others' current values (runtime/statistics/norm_exchange.h). The front end does all work on
-// tensors:
+// for the others' current values (runtime/coordination/statistics/norm_exchange.h). The front end does all
+// work on tensors:
 //
 //   const ClippingCall call = batch.begin_clipping(tensors, max_norm);
 //   HostValues sketch = ...;  // from sketch_gradient() in kernels/gradient_sketch.h

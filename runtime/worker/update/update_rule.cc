@@ -6,11 +6,11 @@
 
 #include "gossip/algorithms.h"
 #include "runtime/config/check_run.h"
+#include "runtime/config/composition.h"
+#include "runtime/coordination/progress/balancer.h"
+#include "runtime/coordination/progress/job_progress.h"
+#include "runtime/coordination/statistics/async_all_reduce.h"
 #include "runtime/node/node_group.h"
-#include "runtime/options/composition.h"
-#include "runtime/statistics/async_all_reduce.h"
-#include "runtime/worker/progress/balancer.h"
-#include "runtime/worker/progress/job_progress.h"
 #include "runtime/worker/worker.h"
 
 namespace gossamer {

@@ -1,9 +1,10 @@
-// The conversions to and from checkpoint.proto. Literal messages are encoded by hand from that schema.
+// The conversions to and from the messages about checkpoints. Literal ones are encoded by hand from their
+// schemas.
 #include <gtest/gtest.h>
 
 #include "runtime/checkpoint/committer.h"
-#include "runtime/checkpoint/inventory.h"
-#include "runtime/checkpoint/safepoint_coordinator.h"
+#include "runtime/coordination/safepoint_coordinator.h"
+#include "runtime/storage/inventory.h"
 
 namespace gossamer::checkpoint_messages_test {
 namespace {

@@ -5,8 +5,8 @@
 
 #include "base/random.h"
 #include "gossip/algorithms.h"
+#include "runtime/config/presets.h"
 #include "runtime/config/run_config.h"
-#include "runtime/options/presets.h"
 #include "topologies/family.h"
 
 namespace gossamer::round_trip_test {

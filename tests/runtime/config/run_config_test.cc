@@ -10,8 +10,8 @@
 #include "base/file.h"
 #include "gossip/algorithms.h"
 #include "runtime/config/check_run.h"
-#include "runtime/options/composition.h"
-#include "runtime/options/presets.h"
+#include "runtime/config/composition.h"
+#include "runtime/config/presets.h"
 
 namespace gossamer::run_config_test {
 namespace {

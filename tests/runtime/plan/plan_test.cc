@@ -7,9 +7,9 @@
 
 #include "base/random.h"
 #include "runtime/config/check_run.h"
-#include "runtime/options/composition.h"
-#include "runtime/session/exchange/plan_message.h"
-#include "runtime/session/group/link_probe.h"
+#include "runtime/config/composition.h"
+#include "runtime/group/link_probe.h"
+#include "runtime/plan/plan_message.h"
 #include "topologies/repair.h"
 
 namespace gossamer::plan_test {

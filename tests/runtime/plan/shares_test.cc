@@ -9,8 +9,8 @@
 #include <numeric>
 
 #include "base/random.h"
+#include "runtime/plan/plan_message.h"
 #include "runtime/plan/share_policy.h"
-#include "runtime/session/exchange/plan_message.h"
 
 namespace gossamer::shares_test {
 namespace {

@@ -11,7 +11,7 @@
 #include <vector>
 
 #include "base/random.h"
-#include "runtime/session/data_plane/engine_driver.h"
+#include "runtime/group/data_plane/engine_driver.h"
 #include "tests/gossip/network.h"
 #include "tests/simulator/wrong_mixer.h"
 #include "topologies/topology_spec.h"

@@ -6,11 +6,11 @@
 #include <string>
 #include <vector>
 
-#include "runtime/session/data_plane/data_plane.pb.h"
-#include "runtime/session/data_plane/handshake.h"
+#include "runtime/group/data_plane/data_plane.pb.h"
+#include "runtime/group/data_plane/handshake.h"
+#include "runtime/group/failure_report.h"
+#include "runtime/group/group.pb.h"
 #include "runtime/session/exchange/exact_step_status.h"
-#include "runtime/session/group/failure_report.h"
-#include "runtime/session/group/group.pb.h"
 
 namespace gossamer::session_messages_test {
 namespace {

@@ -10,7 +10,7 @@
 
 #include "base/host_memory.h"
 #include "base/reserved_port.h"
-#include "runtime/worker/recovery/checkpointer.h"
+#include "runtime/checkpoint/checkpointer.h"
 #include "runtime/worker/worker.h"
 #include "tests/base/temp_dir.h"
 

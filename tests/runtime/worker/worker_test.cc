@@ -11,8 +11,8 @@
 #include <thread>
 
 #include "base/reserved_port.h"
+#include "runtime/checkpoint/checkpointer.h"
 #include "runtime/monitoring/metrics/jsonl.h"
-#include "runtime/worker/recovery/checkpointer.h"
 #include "runtime/worker/worker.h"
 #include "tests/base/temp_dir.h"
 #include "transports/loopback.h"

@@ -3,11 +3,11 @@
 #include <gtest/gtest.h>
 
 #include "runtime/config/launch_info.h"
+#include "runtime/group/data_plane/transfer_tracker.h"
 #include "runtime/launcher/restart_policy.h"
 #include "runtime/monitoring/collector/progress_tracker.h"
 #include "runtime/monitoring/metrics/bottleneck.h"
 #include "runtime/monitoring/report/progress_display.h"
-#include "runtime/session/data_plane/transfer_tracker.h"
 
 namespace gossamer::progress_test {
 namespace {

@@ -10,10 +10,10 @@
 
 #include "gossip/algorithms.h"
 #include "runtime/config/check_run.h"
+#include "runtime/config/composition.h"
 #include "runtime/config/option_list.h"
 #include "runtime/config/run_config.h"
-#include "runtime/options/composition.h"
-#include "runtime/session/data_plane/config_fields.h"
+#include "runtime/group/data_plane/config_fields.h"
 #include "tests/base/saved_state.h"
 #include "tests/runtime/session/sessions.h"
 

@@ -1,0 +1,105 @@
+#include "runtime/coordination/job_stop.h"
+
+#include <fmt/format.h>
+#include <unistd.h>
+
+#include <algorithm>
+#include <filesystem>
+#include <thread>
+
+#include "base/file.h"
+#include "runtime/monitoring/collector/output_dir.h"
+
+namespace gossamer {
+namespace {
+
+constexpr std::string_view kJobStopTopic = "job-stop";
+// All peers may look at the same file system.
+constexpr Duration kStopFileInterval = std::chrono::seconds(2);
+// For how long the command waits until a peer takes its request.
+constexpr Duration kStopRequestLifetime = 5 * kStopFileInterval;
+
+std::string stop_file_in(const std::string& directory) { return directory + "/" + kStopRequestFile; }
+
+// An interrupted command may have left its file. A recent one stays, because its command would take the
+// removal for a confirmation.
+void remove_expired_request(const std::string& file) {
+  std::error_code error;
+  const auto written = std::filesystem::last_write_time(file, error);
+  if (!error && std::filesystem::file_time_type::clock::now() - written > kStopRequestLifetime)
+    ::unlink(file.c_str());
+}
+
+}  // namespace
+
+void JobStop::watch(const std::string& directory, const Group& group) {
+  if (env_.config.simulated || directory.empty() || !env_.node.is_leader()) return;
+  file_ = stop_file_in(directory);
+  if (!group.joining()) remove_expired_request(file_);
+}
+
+bool JobStop::takes_request() {
+  if (file_.empty() || env_.clock.now() < next_look_) return false;
+  next_look_ = env_.clock.now() + kStopFileInterval;
+  return ::access(file_.c_str(), F_OK) == 0 && ::unlink(file_.c_str()) == 0;
+}
+
+void JobStop::poll(Group& group) {
+  const auto lock = group.exclude_background();
+  for (const auto& [peer, bytes] : group.receive(kJobStopTopic)) confirmed_.insert(peer);
+  const bool has_request = takes_request();
+  if ((confirmed_.empty() && !has_request) || is_stopping_.exchange(true)) return;
+  if (has_request || is_spare(group.rank()))
+    (void)group.send(kAllPeers, kJobStopTopic, "stop").has_value();  // it is small enough
+  env_.log.info("the whole job was asked to stop");
+  // A peer that a launcher restarts while this one completes its step must not continue the job.
+  group.greet_joiners(kJobStopTopic, "stop");
+  request_own_stop();
+}
+
+void JobStop::step_ended() {
+  if (!has_ended_step_.exchange(true)) request_own_stop();
+}
+
+void JobStop::request_own_stop() {
+  if (is_stopping_ && (env_.elastic() || has_ended_step_)) life_.request_stop(env_.clock.now());
+}
+
+void JobStop::wait_for_confirmations(Group& group) {
+  const auto has_all = [&] {
+    const auto lock = group.exclude_background();
+    poll(group);
+    const auto is_awaited = [&](PeerId peer) {
+      return is_spare(peer) && peer != group.rank() && !confirmed_.contains(peer);
+    };
+    return !is_stopping_ || std::ranges::none_of(group.members(), is_awaited);
+  };
+  if (has_all()) return;
+  // This peer is about to leave, so an error only means that a restart needs those machines.
+  const TimeoutOptions& timeouts = env_.config.timeouts;
+  (void)group.wait(has_all, env_.clock.now() + std::min(timeouts.stall, timeouts.stop / 4)).has_value();
+}
+
+std::set<PeerId> JobStop::confirmed(const Group& group) const {
+  const auto lock = group.exclude_background();
+  return confirmed_;
+}
+
+Result<> request_job_stop(const std::string& directory, const Clock& clock) {
+  std::error_code ignored;
+  if (!std::filesystem::is_directory(directory, ignored))
+    return fail(Errc::not_found, fmt::format("{} is not a directory; name the job's --out", directory));
+  const std::string file = stop_file_in(directory);
+  GOSSAMER_TRY(write_file_atomically(file, std::string_view()));
+  const Time deadline = clock.now() + kStopRequestLifetime;
+  while (clock.now() < deadline && std::filesystem::exists(file, ignored))
+    std::this_thread::sleep_for(std::chrono::milliseconds(50));
+  // Whoever removes the file decides, so a request that has failed cannot take effect later.
+  if (!std::filesystem::remove(file, ignored)) return {};
+  return fail(Errc::not_found,
+              fmt::format("no job is training in {}; name the job's --out, and run this command on a machine "
+                          "that is in the job",
+                          directory));
+}
+
+}  // namespace gossamer

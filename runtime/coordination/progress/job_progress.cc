@@ -1,0 +1,351 @@
+#include "runtime/coordination/progress/job_progress.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <cmath>
+#include <utility>
+
+#include "runtime/coordination/messages.h"
+#include "runtime/coordination/progress/balancer.h"
+#include "runtime/coordination/run_connection.h"
+#include "runtime/monitoring/collector/reporter.h"
+
+namespace gossamer {
+namespace {
+
+constexpr std::string_view kFirstCollectiveTopic = "loop-call";
+constexpr std::string_view kLoopTopic = "loop-range";
+constexpr std::string_view kLoopsDifferTopic = "loops-differ";
+
+// How many steps a count may differ from the mean before a peer follows the mean. This is about the
+// error of the estimated mean, which equally fast peers must not mistake for a difference in speed.
+constexpr double kToleratedLead = 4;
+
+// Returns this peer's own rank if it is the only member.
+PeerId member_after_self(const Group& group) {
+  for (std::size_t distance = 1; distance < group.size(); ++distance) {
+    const auto peer = static_cast<PeerId>((group.rank() + distance) % group.size());
+    if (group.member(peer)) return peer;
+  }
+  return group.rank();
+}
+
+}  // namespace
+
+bool JobProgress::Loop::conflicts_with(const Loop& other) const {
+  const bool overlaps = std::max(begin, other.begin) < std::min(end, other.end);
+  return overlaps && end != other.end;
+}
+
+JobProgress::JobProgress(WorkerEnv env, std::size_t peers, const LifeCycle& life,
+                         const RunConnection& connection, Reporter& reporter)
+    : env_(env),
+      life_(life),
+      connection_(connection),
+      reporter_(reporter),
+      balancer_(std::make_unique<Balancer>(env, peers, life, connection)),
+      counts_(env.clock, peers - env.config.topology.regular_peers()) {
+  counts_.reset(std::vector<std::uint64_t>(peers));
+}
+
+JobProgress::~JobProgress() = default;
+
+std::uint64_t JobProgress::step() const { return life_.steps() + static_cast<std::uint64_t>(offset_); }
+
+std::uint64_t JobProgress::steps_taken() const {
+  if (!shares_work()) return life_.steps();
+  return counts_.steps_of(connection_.group().rank());
+}
+
+bool JobProgress::shares_work() const { return env_.config.synchronization.mode == Synchronization::async; }
+
+// The peers take the steps of the exact start together, and local rank 0 speaks for its node.
+bool JobProgress::exchanges_counts() const {
+  return shares_work() && env_.node.is_leader() && !life_.finished() && connection_.is_open() &&
+         life_.steps() >= connection_.session().schedule().exact_steps;
+}
+
+// These settings make collective calls after a fixed number of the peer's own steps.
+bool JobProgress::has_periodic_collectives() const {
+  return env_.config.mixing.optimizer_state_every > 0 || env_.config.trainer.adapt_every > 0;
+}
+
+void JobProgress::set_total(std::optional<std::uint64_t> total) {
+  const bool is_unlimited = total && *total >= std::uint64_t{INT64_MAX};
+  if (is_unlimited || has_periodic_collectives()) total.reset();
+  if (total != total_) needs_update_ = false;
+  total_ = total;
+  if (total) begin_loop(*total);
+}
+
+void JobProgress::begin_loop(std::uint64_t end) {
+  if (loop_ && end == loop_->end) return;
+  std::uint64_t begin = step();
+  // If the program has left the previous loop early, other peers may still be in it. The two loops must not
+  // overlap, or they would look like a conflict.
+  if (loop_) begin = std::max({begin, loop_->begin, loop_->end});
+  loop_ = Loop{begin, end};
+  has_new_loop_ = true;
+}
+
+Result<> JobProgress::send_new_loop() {
+  if (!has_new_loop_) return {};
+  Group& group = connection_.group();
+  const PeerId next = member_after_self(group);
+  if (next == group.rank()) return {};
+  has_new_loop_ = false;
+  wire::WorkerMessage message;
+  message.mutable_loop_range()->set_begin(loop_->begin);
+  message.mutable_loop_range()->set_end(loop_->end);
+  return group.send(next, kLoopTopic, message.SerializeAsString());
+}
+
+// Each member compares its loop with that of the member before it, and tells all peers if they conflict.
+Result<> JobProgress::compare_loops() {
+  if (!shares_work() || !env_.node.is_leader() || life_.finished()) return {};
+  // The built-in trainer derives its total from settings that all peers have in common.
+  if (!env_.config.external_loop) return {};
+  GOSSAMER_TRY(send_new_loop());
+
+  Group& group = connection_.group();
+  const Loop own = loop_.value_or(Loop());
+  bool conflicts = neighbours_loop_.conflicts_with(own);
+  GOSSAMER_TRY_ASSIGN(const auto loops,
+                      worker_messages::receive(group, kLoopTopic, wire::WorkerMessage::kLoopRange));
+  for (const auto& [sender, message] : loops) {
+    neighbours_loop_ = {message.loop_range().begin(), message.loop_range().end()};
+    if (neighbours_loop_.conflicts_with(own)) conflicts = true;
+  }
+
+  GOSSAMER_TRY_ASSIGN(const auto notices,
+                      worker_messages::receive(group, kLoopsDifferTopic, wire::WorkerMessage::kLoopsDiffer));
+  if (!notices.empty()) loops_differ_ = true;
+  if (conflicts && !loops_differ_) {
+    loops_differ_ = true;
+    wire::WorkerMessage notice;
+    notice.set_loops_differ(true);
+    GOSSAMER_TRY(group.send(kAllPeers, kLoopsDifferTopic, notice.SerializeAsString()));
+  }
+  if (loops_differ_)
+    warn_not_shared(
+        "the peers' loops have different lengths, so each peer counts its own steps",
+        "to let fast peers take over, give all peers the same total and equally many batches per epoch");
+  return {};
+}
+
+void JobProgress::session_started() {
+  if (shares_work()) connection_.group().set_step_offset(offset_);
+}
+
+void JobProgress::set_step(std::uint64_t step) {
+  offset_ = static_cast<std::int64_t>(step - life_.steps());
+  balancer_->step_restored();
+  if (!shares_work()) return;  // synchronous peers can compare their own counts
+  if (offset_ != 0 && !first_collective_) follows_mean_ = true;
+  connection_.group().set_step_offset(offset_);
+}
+
+Result<> JobProgress::resume() {
+  balancer_->step_restored();
+  if (!shares_work() || life_.has_stepped()) return {};
+  Group& group = connection_.group();
+  // The members of an elastic run resume at a common step, which also stands for the absent ranks.
+  std::vector<std::uint64_t> steps(env_.config.topology.regular_peers(), step());
+  steps.resize(group.size());  // that step includes the work of the spare ranks
+  if (!env_.elastic()) {
+    wire::WorkerMessage own;
+    own.set_own_steps(life_.steps());
+    GOSSAMER_TRY_ASSIGN(const auto all, worker_messages::gather_from_peers(group, own));
+    for (const auto& [peer, message] : all) steps[peer] = message.own_steps();
+  }
+  counts_.reset(steps);
+  return {};
+}
+
+void JobProgress::save(wire::TrainingStateHeader& header) const {
+  balancer_->save(header);
+  if (!shares_work()) return;
+  counts_.save(*header.mutable_counts());
+  header.set_offset(offset_);
+  header.set_follows_mean(follows_mean_);
+  header.set_loops_differ(loops_differ_);
+  header.set_has_fixed_steps(has_fixed_steps_);
+  if (own_first_collective_) header.set_own_first_collective(*own_first_collective_);
+  if (first_collective_) header.set_first_collective(*first_collective_);
+}
+
+Result<> JobProgress::load(const wire::TrainingStateHeader& header) {
+  GOSSAMER_TRY(balancer_->load(header));
+  if (!shares_work()) return {};
+  if (!header.has_counts()) return fail(Errc::corrupt, "received a training state without step counts");
+  counts_.load(header.counts());
+  offset_ = header.offset();
+  follows_mean_ = header.follows_mean();
+  loops_differ_ = header.loops_differ();
+  has_fixed_steps_ = header.has_fixed_steps();
+  own_first_collective_.reset();
+  if (header.has_own_first_collective()) own_first_collective_ = header.own_first_collective();
+  first_collective_.reset();
+  if (header.has_first_collective()) first_collective_ = header.first_collective();
+  needs_update_ = false;
+  iteration_.reset();
+  return {};
+}
+
+void JobProgress::begin_iteration() {
+  if (total_ && exchanges_counts()) iteration_ = Iteration{step(), connection_.group().collectives_begun()};
+}
+
+void JobProgress::end_iteration() {
+  check_for_collective();
+  iteration_.reset();
+}
+
+void JobProgress::check_for_collective() {
+  if (!iteration_ || own_first_collective_ || !connection_.is_open()) return;
+  if (connection_.group().collectives_begun() > iteration_->collectives_before)
+    own_first_collective_ = iteration_->step;
+}
+
+Result<> JobProgress::count_step(Duration compute_time, bool in_loop) {
+  if (!shares_work()) return {};
+  has_fixed_steps_ = !total_ || !in_loop;
+  if (life_.steps() <= connection_.session().schedule().exact_steps) {
+    count_exact_step();
+    return {};
+  }
+  Group& group = connection_.group();
+  needs_update_ = true;
+  counts_.count_step(group, compute_time);
+  if (has_periodic_collectives())
+    warn_not_shared("the settings average over all peers at fixed steps",
+                    "remove mixing.optimizer_state_every and trainer.adapt_every");
+  else if (has_fixed_steps_ && env_.config.external_loop)
+    warn_not_shared("this loop gives each peer a fixed number of steps",
+                    "to let fast peers take over, iterate with steps(N), or give epochs() or Trainer a data "
+                    "loader that shuffles in every epoch");
+  if (!exchanges_counts()) return {};
+  GOSSAMER_TRY(exchange_messages());
+  return counts_.send(group);
+}
+
+// A step of the exact start is an all-reduce, so all members have taken it.
+void JobProgress::count_exact_step() {
+  const Group& group = connection_.group();
+  std::vector<std::uint64_t> steps(group.size());
+  for (PeerId peer = 0; peer < group.size(); ++peer) {
+    steps[peer] = counts_.steps_of(peer);
+    if (group.member(peer)) ++steps[peer];
+  }
+  counts_.reset(steps);
+}
+
+Result<> JobProgress::exchange_messages() {
+  Group& group = connection_.group();
+  const auto is_earliest = [this](std::uint64_t call) {
+    return !first_collective_ || call < *first_collective_;
+  };
+  GOSSAMER_TRY_ASSIGN(const auto calls, worker_messages::receive(group, kFirstCollectiveTopic,
+                                                                 wire::WorkerMessage::kFirstCollectiveStep));
+  for (const auto& [sender, message] : calls)
+    if (is_earliest(message.first_collective_step())) first_collective_ = message.first_collective_step();
+  if (own_first_collective_ && is_earliest(*own_first_collective_)) {
+    first_collective_ = own_first_collective_;
+    wire::WorkerMessage message;
+    message.set_first_collective_step(*first_collective_);
+    GOSSAMER_TRY(group.send(kAllPeers, kFirstCollectiveTopic, message.SerializeAsString()));
+  }
+  if (first_collective_)
+    warn_not_shared(
+        fmt::format("the loop makes a collective call in step {}, so all peers take every later step",
+                    *first_collective_),
+        "to let fast peers take over, make such calls between loops, as in steps(100), steps(200), ...");
+  return counts_.receive(group);
+}
+
+Result<> JobProgress::wait_for_recent_counts() {
+  GOSSAMER_TRY(compare_loops());
+  const bool has_steps_left = total_ && step() < *total_;
+  const bool counts_own_steps = first_collective_ || loops_differ_;
+  if (!needs_update_ || !has_steps_left || counts_own_steps || !exchanges_counts()) return {};
+  GOSSAMER_TRY(exchange_messages());
+  return counts_.wait_until_recent(connection_.group(), *total_);
+}
+
+Result<> JobProgress::update() {
+  if (!needs_update_) return {};
+  needs_update_ = false;
+  if (!total_) return {};
+
+  wire::WorkerMessage own;
+  own.set_job_step(step());
+  if (exchanges_counts()) {
+    GOSSAMER_TRY(exchange_messages());
+    own.set_job_step(first_collective_ ? step_in_lockstep() : step_from_mean());
+  }
+  GOSSAMER_TRY_ASSIGN(const auto leader, worker_messages::from_leader(env_.node, own));
+  set_step(leader.job_step());
+  reporter_.records().advance_to(step());
+
+  if (!exchanges_counts() || step() < *total_) return {};
+  Group& group = connection_.group();
+  const auto mean = static_cast<std::uint64_t>(counts_.mean(group));
+  return counts_.stop(group, std::min(mean, *total_));
+}
+
+std::uint64_t JobProgress::step_from_mean() {
+  if (step() >= *total_ || loops_differ_) return step();
+  const Group& group = connection_.group();
+  const double mean = counts_.mean(group);
+  // One slow peer among many hardly moves the mean. If the others went by their own counts, they would end
+  // the loop without its steps, and it would have to take all of those by itself.
+  const double difference =
+      std::max(std::abs(mean - static_cast<double>(step())), counts_.largest_lag(group));
+  if (difference > kToleratedLead) follows_mean_ = true;
+  if (!follows_mean_) return step();
+  // The next iteration may repeat the number of the previous one, and must not skip that of the final one.
+  const std::uint64_t previous_iteration = step() - 1;
+  const std::uint64_t final_iteration = *total_ - 1;
+  return std::clamp(static_cast<std::uint64_t>(mean), previous_iteration, final_iteration);
+}
+
+// Aligns this peer with the first collective call of any peer.
+std::uint64_t JobProgress::step_in_lockstep() {
+  const bool may_have_skipped_call = follows_mean_;
+  follows_mean_ = false;
+  // The members make the calls of the steps before this peer's admission without it.
+  const std::uint64_t admitted_at = connection_.session().admission().admitted_at().value_or(0);
+  if (!own_first_collective_)
+    return may_have_skipped_call ? std::max(*first_collective_, admitted_at) : step();
+  if (*first_collective_ < admitted_at) return step();
+  // This peer has made the matching call, but maybe in an iteration with a higher number.
+  const std::uint64_t lead = *own_first_collective_ - *first_collective_;
+  own_first_collective_ = first_collective_;
+  return step() - lead;
+}
+
+Result<> JobProgress::waiting() {
+  GOSSAMER_TRY(compare_loops());
+  if (!exchanges_counts()) return {};
+  check_for_collective();
+  return exchange_messages();
+}
+
+Result<> JobProgress::finish() {
+  iteration_.reset();
+  // This peer takes no part in any later loop of the others. An endless loop conflicts with all of those.
+  if (loop_) begin_loop(UINT64_MAX);
+  GOSSAMER_TRY(compare_loops());
+  if (!exchanges_counts()) return {};
+  return counts_.stop(connection_.group(), /*reached=*/0);
+}
+
+void JobProgress::warn_not_shared(std::string_view cause, std::string_view remedy) {
+  if (has_warned_ || !connection_.is_root() || connection_.group().size() == 1) return;
+  has_warned_ = true;
+  env_.log.warn("the slowest peer will decide the duration of the job and dominate the model\n{}\n{}", cause,
+                remedy);
+}
+
+}  // namespace gossamer

@@ -1,0 +1,153 @@
+// Tracks the "step of the job": the step number that training loops, learning-rate schedules, checkpoints and
+// metrics go by.
+//
+// Unless the run is asynchronous, that is simply the number of steps that this peer has taken, its "own
+// count". Asynchronous peers share the work instead, so that fast peers take over from slow ones: a loop of N
+// steps ends when the peers have taken N steps each on average. A peer uses its own count for as long as that
+// is within a few steps of the mean count of all peers, and no member is far behind. From then on it follows
+// the mean, so a fast peer repeats a step number now and then, and a slow one skips some. Every peer runs
+// exactly one iteration with the number N - 1, and ends at N.
+//
+// In two cases, the peers cannot share the work. They then log a warning, and count their own steps:
+//
+//   - The loop makes a collective call, as in `if (step % 100 == 0) barrier()`, which needs all peers to see
+//     the same step numbers. The first peer to make such a call announces its step, and any peer that may
+//     have skipped that number goes back to it.
+//   - The peers' loops have different totals, as with uneven data. The mean would reach the largest total
+//     only after one peer had made up for the steps that all others lack.
+//
+// A training loop gets this object from Worker::progress(), calls set_total(), and reads step(). The Worker
+// makes the other calls. Not thread-safe.
+#pragma once
+
+#include <cstdint>
+#include <memory>
+#include <optional>
+#include <string_view>
+
+#include "runtime/coordination/progress/step_counts.h"
+#include "runtime/coordination/worker_env.h"
+
+namespace gossamer {
+
+class Balancer;
+class LifeCycle;
+class Reporter;
+class RunConnection;
+
+namespace wire {
+class TrainingStateHeader;
+}
+
+class JobProgress {
+ public:
+  // `peers` is the number of ranks, including absent ones. The references must outlive this object.
+  JobProgress(WorkerEnv env, std::size_t peers, const LifeCycle& life, const RunConnection& connection,
+              Reporter& reporter);
+  ~JobProgress();
+
+  // Says how the peers divide the micro-batches of each step.
+  Balancer& balancer() const { return *balancer_; }
+
+  // For the training loop.
+
+  // The number of completed steps of the job. Worker::step() adds one. In an asynchronous run, the following
+  // Worker::between_steps() may move it to the mean.
+  std::uint64_t step() const;
+  // The steps that this rank has taken. In an asynchronous run, that includes those of earlier processes with
+  // this rank.
+  std::uint64_t steps_taken() const;
+  // Call before the first Worker::between_steps() of a loop that runs until step() reaches `total`, whichever
+  // batches it gets. Pass no value for a loop that decides by itself when to end. A total of INT64_MAX or
+  // more means the same.
+  void set_total(std::optional<std::uint64_t> total);
+  // Whether the loop has such a total, and step() has reached it.
+  bool has_reached_total() const { return total_ && step() >= *total_; }
+  // Optional. Call when the program has left the body of its loop, as by `break`. Later collective calls then
+  // do not count as calls of the loop.
+  void end_iteration();
+
+  // For starting and resuming.
+
+  // Call after every ExchangeSession::start().
+  void session_started();
+  // Whether the loop of this asynchronous run is known to give each peer its own steps, so that no other peer
+  // would make up for one that is skipped.
+  bool assigns_steps_to_peers() const { return has_fixed_steps_ || loops_differ_; }
+  // Sets step(). Call it after this peer's own count has been restored.
+  void set_step(std::uint64_t step);
+  // Collective. Continues from the counts that the peers have restored.
+  Result<> resume();
+  // These transfer the progress from a member to a joining peer. Errors: corrupt.
+  void save(wire::TrainingStateHeader& header) const;
+  Result<> load(const wire::TrainingStateHeader& header);
+
+  // For each iteration, in this order. Errors: corrupt for a malformed message; those of the session.
+
+  void begin_iteration();
+  // Call after the step. `in_loop` is false if no Worker::between_steps() has preceded it.
+  Result<> count_step(Duration compute_time, bool in_loop);
+  // Blocks while the known counts of the other peers are too old to tell whether the loop has ended.
+  Result<> wait_for_recent_counts();
+  // Decides on step() for the next iteration. All processes of a node must call it.
+  Result<> update();
+
+  // Answers the other peers. Call it periodically while the session blocks.
+  Result<> waiting();
+  // Tells the other peers that this one has taken its last step.
+  Result<> finish();
+
+ private:
+  // The iteration in progress.
+  struct Iteration {
+    std::uint64_t step = 0;
+    std::uint64_t collectives_before = 0;  // Group::collectives_begun() at its start
+  };
+
+  // The steps of the job that a loop covers. If all peers run the same loops, any two of those either have
+  // the same end or are disjoint, however far apart the peers are.
+  struct Loop {
+    std::uint64_t begin = 0;
+    std::uint64_t end = 0;
+
+    bool conflicts_with(const Loop& other) const;
+  };
+
+  bool shares_work() const;
+  bool exchanges_counts() const;
+  bool has_periodic_collectives() const;
+  void check_for_collective();
+  void begin_loop(std::uint64_t end);
+  Result<> send_new_loop();
+  Result<> compare_loops();
+  void count_exact_step();
+  Result<> exchange_messages();
+  std::uint64_t step_from_mean();
+  std::uint64_t step_in_lockstep();
+  void warn_not_shared(std::string_view cause, std::string_view remedy);
+
+  const WorkerEnv env_;
+  const LifeCycle& life_;
+  const RunConnection& connection_;
+  Reporter& reporter_;
+
+  const std::unique_ptr<Balancer> balancer_;
+  StepCounts counts_;
+  std::optional<std::uint64_t> total_;
+  std::int64_t offset_ = 0;       // step() minus this peer's own count
+  bool follows_mean_ = false;     // step() no longer goes by the own count
+  bool needs_update_ = false;     // a step has been counted since the last update()
+  bool has_fixed_steps_ = false;  // the latest step was not one of a loop with a total
+
+  std::optional<Iteration> iteration_;
+  std::optional<std::uint64_t> own_first_collective_;  // the step of this peer's first call within the loop
+  std::optional<std::uint64_t> first_collective_;      // the earliest such step of any peer
+
+  std::optional<Loop> loop_;   // the latest one that had a total
+  Loop neighbours_loop_;       // likewise, of the member before this one
+  bool has_new_loop_ = false;  // `loop_` has yet to be sent to the next member
+  bool loops_differ_ = false;  // between any two peers
+  bool has_warned_ = false;
+};
+
+}  // namespace gossamer

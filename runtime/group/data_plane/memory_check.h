@@ -1,0 +1,42 @@
+// Rejects a configuration at start-up if its memory does not fit, and suggests cheaper ones.
+#pragma once
+
+#include <functional>
+#include <string>
+
+#include "runtime/config/buffer_plan.h"
+#include "runtime/group/data_plane/session_env.h"
+#include "runtime/group/data_plane/session_options.h"
+
+namespace gossamer {
+
+class MemoryCheck {
+ public:
+  // The references must outlive this object.
+  MemoryCheck(const SessionOptions& options, const SessionEnv& env, const Topology& topology,
+              const Layout& layout, const Roster& roster)
+      : options_(options),
+        env_(env),
+        topology_(topology),
+        layout_(layout),
+        roster_(roster),
+        plan_(options.exchange, topology, layout) {}
+
+  // Logs the estimate on rank 0 and calls `reserve`. Linux overcommits host memory, so the estimate is first
+  // compared with the host's limits. Device memory is checked by allocating it.
+  // Errors: unsupported if memory is insufficient; any error of `reserve`.
+  Result<> allocate(const std::function<Result<>()>& reserve) const;
+
+ private:
+  Result<> check(const MemoryLimit& limit) const;
+  Result<> out_of_memory(const std::string& cause) const;
+
+  const SessionOptions& options_;
+  const SessionEnv& env_;
+  const Topology& topology_;
+  const Layout& layout_;
+  const Roster& roster_;
+  const BufferPlan plan_;
+};
+
+}  // namespace gossamer

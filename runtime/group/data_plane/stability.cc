@@ -1,0 +1,269 @@
+#include "runtime/group/data_plane/stability.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <cmath>
+#include <limits>
+#include <utility>
+#include <vector>
+
+#include "kernels/convert.h"
+#include "runtime/config/composition.h"
+#include "runtime/group/data_plane/data_plane.h"
+#include "runtime/group/data_plane/session_state.pb.h"
+
+namespace gossamer {
+namespace {
+
+constexpr std::size_t kSampleRunLength = 256;
+constexpr std::size_t kSampleRuns = 32;
+constexpr std::uint64_t kStepsPerSample = 16;
+
+// Copies evenly spaced runs of weights, or all weights of a small model.
+void sample_weights(Stream& stream, VectorView model, std::span<float> sample) {
+  if (sample.size() == model.size()) return read_view(stream, model, sample);
+  const std::size_t stride = model.size() / kSampleRuns;
+  for (std::size_t run = 0; run < kSampleRuns; ++run)
+    read_view(stream, model.subspan(run * stride, kSampleRunLength),
+              sample.subspan(run * kSampleRunLength, kSampleRunLength));
+}
+
+// Equals the root mean square for normally distributed weights. Unlike that, it ignores a few huge constants,
+// such as a mask, and it also ignores the zeros of unused or pruned weights.
+double typical_magnitude(std::vector<float> weights) {
+  constexpr double kShareWithinOneSigma = 0.68;
+  std::erase_if(weights, [](float weight) { return weight == 0 || !std::isfinite(weight); });
+  if (weights.empty()) return 0;
+  const auto rank = static_cast<std::ptrdiff_t>(kShareWithinOneSigma * static_cast<double>(weights.size()));
+  const auto quantile = weights.begin() + rank;
+  std::ranges::nth_element(weights, quantile, {}, [](float weight) { return std::abs(weight); });
+  return std::abs(*quantile);
+}
+
+// Names the learning rates that need no remedy.
+std::string describe_stable_lr(const Stabilizer& stabilizer) {
+  if (stabilizer.stable_lr() == 0) return "a much lower learning rate";
+  return fmt::format("a learning rate below {:.2g}", stabilizer.stable_lr());
+}
+
+}  // namespace
+
+std::string Stability::recommend_lower_lr_or(const Remedy& candidate) const {
+  return recommend_("lower the learning rate", {candidate});
+}
+
+// Names the changes that keep the models closer together.
+std::string Stability::advice_against_distance() const {
+  if (has_gossip_fragments(options_))
+    return "fragments raise the distance, above all with skewed shards, so lower "
+           "`synchronization.fragments`, "
+           "give every peer a random sample of all data, or lower the learning rate";
+  if (options_.synchronization.local_steps > 1)
+    return "lower synchronization.local_steps or the learning rate";
+  if (options_.synchronization.mode == Synchronization::stale)
+    return recommend_lower_lr_or(set_key("synchronization.mode", "sync"));
+  if (is_free_running(options_)) return recommend_lower_lr_or(set_key("algorithm", "auto"));
+  if (options_.tuned) return recommend_lower_lr_or(set_key("algorithm", "all-reduce"));
+  const Algorithm* const algorithm = find_algorithm(options_.algorithm);
+  if (algorithm && algorithm->lossy_codecs && algorithm->find_option("step_size")) {
+    if (options_.mixing.options.contains("step_size"))
+      return "set mixing.step_size to auto, or compress less";
+    return "compress less, or lower the learning rate";
+  }
+  return "lower the learning rate, or use a topology that mixes faster";
+}
+
+void Stability::reserve(std::size_t size) {
+  if (data_.exchanges_gradients()) return;
+  sample_ =
+      Buffer<float>(&data_.stream(), std::min(size, kSampleRuns * kSampleRunLength), Placement::pinned_host);
+}
+
+// A fragment waits for its turn much longer than for its round, so blocking would not help it.
+bool Stability::has_remedies() const {
+  if (is_free_running(options_) || has_gossip_fragments(options_)) return false;
+  return damps_updates(options_) || (options_.tuned && applies_late(options_) && !options_.outer.active());
+}
+
+Stabilizer::Remedy Stability::remedy() const {
+  if (stabilizer_.stage() == 0 || !has_remedies()) return Stabilizer::Remedy::none;
+  return stabilizer_.remedy();
+}
+
+DivergenceMonitor::ModelSize Stability::measure_model() const {
+  DivergenceMonitor::ModelSize size{.norm = model_norm_, .magnitudes = data_.checked_magnitudes()};
+  const auto guard = data_.lock();
+  if (options_.max_weight_growth > 0) size.scales = data_.update_guard().scales();
+  return size;
+}
+
+Result<> Stability::begin_round(double lr) {
+  if (data_.is_excluded()) return {};
+  judge_round();
+  if (monitor_.has_diverged()) return divergence();
+  const LockedEngine engine = data_.lock();
+  if (stabilizer_.stage() > 0) engine->announce_stage(stabilizer_.stage());
+  if (position_.step >= next_sample_step_ && !rounds_before_sample_) {
+    sample_weights(data_.stream(), data_.model(), sample_.span());
+    rounds_before_sample_ = engine->rounds_closed();
+    next_sample_step_ = (position_.step / kStepsPerSample + 1) * kStepsPerSample;
+  }
+  const std::uint32_t fragments = fragment_schedule(options_).count_in(engine->next_round());
+  pending_ = PendingRound{.round = {.step = position_.job_step(), .fragments = fragments}, .lr = lr};
+  return {};
+}
+
+void Stability::read_round() {
+  if (!pending_ || pending_->is_read) return;
+  const LockedEngine engine = data_.lock();
+  pending_->round.distance = engine->stats().correction_norm;
+  pending_->heard_stage = engine->heard_stage();
+  pending_->is_read = true;
+  if (!rounds_before_sample_ || engine->rounds_closed() == *rounds_before_sample_) return;
+  rounds_before_sample_.reset();
+  const double magnitude = typical_magnitude({sample_.span().begin(), sample_.span().end()});
+  model_norm_ = magnitude * std::sqrt(static_cast<double>(data_.model().size()));
+}
+
+void Stability::judge_round() {
+  if (!pending_) return;
+  read_round();
+  const PendingRound last = *std::exchange(pending_, std::nullopt);
+  const bool reacts = has_remedies();
+  monitor_.observe(last.round, reacts, [this] { return measure_model(); });
+  if (reacts) {
+    const std::uint8_t stage_before = stabilizer_.stage();
+    stabilizer_.react(monitor_, last.lr, last.heard_stage);
+    if (log_ && stabilizer_.stage() != stage_before) report_remedy();
+  } else if (log_ && monitor_.is_growing() && !std::exchange(reported_alarm_, true)) {
+    log_->warn("the distances between the peers' models keep growing, so training may diverge; {}",
+               advice_against_distance());
+  }
+}
+
+void Stability::report_remedy() const {
+  switch (stabilizer_.chosen_remedy()) {
+    case Stabilizer::Remedy::none: break;
+    case Stabilizer::Remedy::waiting:
+      if (applies_late(options_))
+        log_->warn(
+            "the distances between the peers' models keep growing, so each step now waits for its "
+            "exchange\n"
+            "normalized inputs or {} would let it overlap with the computation",
+            describe_stable_lr(stabilizer_));
+      else
+        log_->warn("the distances between the peers' models keep growing, so training may diverge; {}",
+                   recommend_lower_lr_or(set_key("algorithm", "auto")));
+      break;
+    case Stabilizer::Remedy::midpoints:
+      log_->warn(
+          "the peers' models stay far apart although each step waits for its exchange\n"
+          "the result may be much worse than DDP's; lower the learning rate");
+      break;
+    case Stabilizer::Remedy::waiting_again:
+      log_->warn(
+          "the peers' models are still far apart, and the run fails if their distances keep growing; {}",
+          recommend_lower_lr_or(set_key("algorithm", "all-reduce")));
+      break;
+  }
+}
+
+std::optional<std::string> Stability::take_drift_warning(double consensus_distance, std::size_t parameters) {
+  const double slice_share = static_cast<double>(data_.model().size()) / static_cast<double>(parameters);
+  monitor_.observe_consensus(consensus_distance * std::sqrt(slice_share));
+  if (!monitor_.is_drifting() || std::exchange(reported_drift_, true)) return std::nullopt;
+  return fmt::format(
+      "the local models are drifting apart, which costs quality\n"
+      "up to step {}, their distance has stayed above a fifth of the model's norm\n{}",
+      position_.job_step(), advice_against_distance());
+}
+
+std::optional<std::uint64_t> Stability::judge_final_model() {
+  monitor_.finish([this] { return measure_model(); });
+  if (!monitor_.has_diverged()) return std::nullopt;
+  return monitor_.healthy_step();
+}
+
+Failure Stability::give_up(std::uint64_t healthy_step) {
+  monitor_.give_up(healthy_step);
+  return divergence();
+}
+
+Failure Stability::divergence() const {
+  const std::string_view finding = monitor_.is_far_apart()
+                                       ? "the peers' models are far apart, and their distances keep growing"
+                                       : "the weights have exploded";
+  return fail(Errc::diverged, fmt::format("{}; {}", finding, advice_against_distance()));
+}
+
+void Stability::forget_model() {
+  monitor_ = {};
+  next_sample_step_ = 0;
+  pending_.reset();
+}
+
+void Stability::save(const StateWriter& to) const {
+  monitor_.save(to);
+  stabilizer_.save(to);
+  stored::StabilityState state;
+  state.set_next_sample_step(next_sample_step_);
+  state.set_model_norm(model_norm_);
+  if (pending_ && pending_->is_read) {
+    stored::StabilityState::Round& round = *state.mutable_pending_round();
+    round.set_step(pending_->round.step);
+    round.set_distance(pending_->round.distance);
+    round.set_fragments(pending_->round.fragments);
+    round.set_learning_rate(pending_->lr);
+    round.set_heard_stage(pending_->heard_stage);
+  }
+  to.message("stability", state);
+}
+
+Result<> Stability::load(const StateReader& from) {
+  GOSSAMER_TRY(monitor_.load(from));
+  GOSSAMER_TRY(stabilizer_.load(from));
+  GOSSAMER_TRY_ASSIGN(const auto state, from.message<stored::StabilityState>("stability"));
+  next_sample_step_ = state.next_sample_step();
+  model_norm_ = state.model_norm();
+  pending_.reset();
+  if (!state.has_pending_round()) return {};
+  const stored::StabilityState::Round& round = state.pending_round();
+  if (round.heard_stage() > std::numeric_limits<std::uint8_t>::max()) return from.invalid("stability");
+  pending_ = PendingRound{
+      .round = {.step = round.step(), .distance = round.distance(), .fragments = round.fragments()},
+      .lr = round.learning_rate(),
+      .heard_stage = static_cast<std::uint8_t>(round.heard_stage()),
+      .is_read = true};
+  return {};
+}
+
+void Stability::save_history(const StateWriter& to) const {
+  stored::StabilityHistory history;
+  history.set_model_size(data_.model().size());
+  to.message("stability_history", history);
+  monitor_.save(to);
+  stabilizer_.save(to);
+}
+
+Result<> Stability::load_history(const StateReader& from, bool same_algorithm) {
+  GOSSAMER_TRY_ASSIGN(const auto history, from.message<stored::StabilityHistory>("stability_history"));
+  const bool same_slice = history.model_size() == data_.model().size();
+  GOSSAMER_TRY(monitor_.load(from));
+  GOSSAMER_TRY(stabilizer_.load(from));
+  if (!same_algorithm) stabilizer_ = {};
+  if (log_ && is_damaged())
+    log_->warn("this checkpoint was saved while the run was diverging; prefer one from step {} or earlier",
+               *monitor_.healthy_step());
+  // Another algorithm has other distances, but it does not repair a damaged model.
+  const bool sizes_apply = same_slice && !data_.exchanges_gradients() && (same_algorithm || is_damaged());
+  if (!sizes_apply) monitor_ = {};
+  if (log_ && remedy() != Stabilizer::Remedy::none)
+    log_->warn(
+        "the run was unstable when it saved, so each step waits for its exchange; {} would let it overlap "
+        "with the computation",
+        describe_stable_lr(stabilizer_));
+  return {};
+}
+
+}  // namespace gossamer

@@ -1,0 +1,108 @@
+// Connects a session to its DivergenceMonitor and Stabilizer (gossip/update/): measures the rounds and the
+// model for them, and turns their findings into warnings and errors.
+//
+// Every run that mixes models is monitored. Only tuned ones get remedies, so that an algorithm as published
+// stays as published.
+//
+// Not thread-safe. The methods acquire the engine's lock themselves, unless their comment requires it.
+#pragma once
+
+#include <cstdint>
+#include <optional>
+#include <string>
+
+#include "base/state_archive.h"
+#include "gossip/update/stabilizer.h"
+#include "kernels/buffer.h"
+#include "runtime/group/data_plane/position.h"
+#include "runtime/group/data_plane/session_options.h"
+
+namespace gossamer {
+
+class DataPlane;
+
+class Stability {
+ public:
+  // The arguments must outlive this object.
+  Stability(const SessionOptions& session, const SessionPosition& position, DataPlane& data)
+      : options_(session.exchange),
+        position_(position),
+        data_(data),
+        log_(session.log),
+        recommend_(session.recommend) {}
+
+  // Allocates the sample of a model with `size` elements. REQUIRES: the engine's lock is held.
+  void reserve(std::size_t size);
+
+  const DivergenceMonitor& monitor() const { return monitor_; }
+  // The remedy for the next round.
+  Stabilizer::Remedy remedy() const;
+  // Whether an instability may have damaged this peer's model. Unlike a bad update, it affects the models of
+  // all peers, so none of them can repair another.
+  bool is_damaged() const { return monitor_.is_far_apart() || monitor_.is_ruined(); }
+  // Returns a warning with remedies, once, if the models stay far apart. `consensus_distance` is the latest
+  // in the metrics, or NaN, and covers `parameters` weights.
+  std::optional<std::string> take_drift_warning(double consensus_distance, std::size_t parameters);
+
+  // Judges the previous round, and notes that another begins. Errors: diverged.
+  Result<> begin_round(double lr);
+  // The first part of that, for a caller that needs remedy() earlier in the step. A synchronous run calls
+  // these two only while no round is open, so that the results do not depend on timing.
+  void judge_round();
+  // Only reads the results of the previous round, which a resumed engine would not know. Judging it depends
+  // on the model, and so must not depend on when the run saves.
+  void read_round();
+  // Judges the final model. Returns the last healthy step if it is ruined.
+  std::optional<std::uint64_t> judge_final_model();
+  // Returns the error for a run in which some peer has found that.
+  Failure give_up(std::uint64_t healthy_step);
+  // Call when the program replaces the weights, which makes their earlier sizes meaningless.
+  void forget_model();
+  // Continues with the output of another member's DivergenceMonitor::save(). A joining peer would otherwise
+  // take weights that are already ruined for healthy ones. Does not take the lock. Errors: corrupt.
+  Result<> adopt_monitor(const StateReader& from) { return monitor_.load(from); }
+
+  // The whole state, for a run that continues exactly. These four do not take the lock.
+  void save(const StateWriter& to) const;
+  Result<> load(const StateReader& from);
+  // What also holds for a run that restarts from averaged models.
+  void save_history(const StateWriter& to) const;
+  Result<> load_history(const StateReader& from, bool same_algorithm);
+
+ private:
+  // The last round, until it has been judged.
+  struct PendingRound {
+    DivergenceMonitor::Round round;
+    double lr = 0;
+    std::uint8_t heard_stage = 0;
+    bool is_read = false;
+  };
+
+  bool has_remedies() const;
+  DivergenceMonitor::ModelSize measure_model() const;
+  std::string advice_against_distance() const;
+  std::string recommend_lower_lr_or(const Remedy& candidate) const;
+  void report_remedy() const;
+  Failure divergence() const;
+
+  const ExchangeOptions& options_;
+  const SessionPosition& position_;
+  DataPlane& data_;
+  Log* const log_;
+  const Recommend& recommend_;
+  DivergenceMonitor monitor_;
+  Stabilizer stabilizer_;
+  std::optional<PendingRound> pending_;
+
+  // The model's norm comes from a sample. A round waits for the device when it closes, so a sample that is
+  // taken before the round can be read after it without another wait.
+  Buffer<float> sample_;
+  std::optional<Round> rounds_before_sample_;  // Engine::rounds_closed(), until the sample has been read
+  std::uint64_t next_sample_step_ = 0;
+  double model_norm_ = 0;
+
+  bool reported_alarm_ = false;
+  bool reported_drift_ = false;
+};
+
+}  // namespace gossamer

@@ -1,0 +1,36 @@
+# A peer's connections to the others: its data plane, ranks, collectives and membership.
+group_proto = custom_target(input: 'group.proto', kwargs: compile_proto)
+subdir('data_plane')
+group_sources = files(
+  'admission.cc',
+  'average_base.cc',
+  'barrier.cc',
+  'call_checker.cc',
+  'choice_checker.cc',
+  'collectives.cc',
+  'control_all_reduce.cc',
+  'elastic.cc',
+  'failure_report.cc',
+  'group.cc',
+  'link_model.cc',
+  'link_probe.cc',
+  'peer_tracker.cc',
+  'spill_buffer.cc',
+  'state_transfer.cc',
+  'topology_updater.cc',
+  'wait_loop.cc',
+  'watchdog.cc',
+  'data_plane/bucket_mixers.cc',
+  'data_plane/config_fields.cc',
+  'data_plane/data_plane.cc',
+  'data_plane/engine_driver.cc',
+  'data_plane/handshake.cc',
+  'data_plane/memory_check.cc',
+  'data_plane/messenger.cc',
+  'data_plane/model_guard.cc',
+  'data_plane/stability.cc',
+  'data_plane/transfer_tracker.cc',
+  'data_plane/transport_log.cc',
+  'data_plane/update_guard.cc',
+)
+group_sources += [group_proto, data_plane_proto, session_state_proto]

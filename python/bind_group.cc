@@ -92,8 +92,11 @@ void bind_byte_collectives(nb::class_<PythonGroup>& type) {
       "set_caller", [](PythonGroup& self, std::string name) { self.group().set_caller(std::move(name)); },
       "name"_a, "Names the script's call in errors about mismatched collectives. An empty name resets it.");
   type.def(
-      "barrier", [](PythonGroup& self) { self.call([](Group& group) { return group.barrier(); }); },
-      "Collective: waits for all members.");
+      "barrier",
+      [](PythonGroup& self, const std::string& name) {
+        self.call([&](Group& group) { return group.barrier(name); });
+      },
+      "name"_a = "barrier()", "Collective: waits for all members, which must pass the same ``name``.");
   type.def(
       "broadcast",
       [](PythonGroup& self, const HostBytes& data, PeerId root) {

@@ -94,10 +94,10 @@ std::uint64_t Group::collectives_begun() const { return calls_.count(); }
 
 void Group::set_caller(std::string name) { calls_.set_caller(std::move(name)); }
 
-Result<> Group::barrier() {
+Result<> Group::barrier(std::string name) {
   const auto turn = peers_.exclude_background();
   GOSSAMER_TRY(check_collective("barrier()"));
-  const CallChecker::Scope call(calls_, "barrier()");
+  const CallChecker::Scope call(calls_, std::move(name));
   const bool has_messages = data_.lock()->messages() != nullptr;
   if (has_messages) GOSSAMER_TRY(wait_.for_delivery());
   const Result<> status = collectives_.barrier();

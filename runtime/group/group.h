@@ -123,8 +123,9 @@ class Group {
   // peer that joins a run in progress is the only participant in its own calls until its first step begins.
   // The same holds for a peer that is evicted during training; see isolation().
 
-  // Blocks until all participants have called it, and their earlier ScriptMessages have arrived.
-  Result<> barrier();
+  // Blocks until all participants have called it, and their earlier ScriptMessages have arrived. It
+  // matches only a barrier with the same `name`.
+  Result<> barrier(std::string name = "barrier()");
   // Copies the bytes of peer `root` into the equally sized buffers of all other participants, using constant
   // extra memory. In an elastic run, fails with not_found if the root is not a participant, or fails before
   // all have the data. The session then remains usable, but `bytes` may have been partly overwritten.

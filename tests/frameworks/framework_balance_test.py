@@ -352,6 +352,42 @@ def test_collective_in_different_steps_fails_and_saves(collective, settings, has
     assert list(Path().glob("checkpoints/*/manifest*.json" if has_checkpoints else "out/model-*-step-*"))
 
 
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "settings", [{"exact_steps": 2}, {"algorithm": "all-reduce"}], ids=["gossip", "exact"]
+)
+@pytest.mark.parametrize("place", ["callback", "forward"])
+def test_trainer_resumes_after_a_collective_in_different_steps(place, settings):
+    """Under DDP, the 12th batch ends the third step. With these shares, it ends the second or the sixth."""
+
+    class Counting(Model):
+        batches = 0
+
+        def forward(self, index, labels):
+            Counting.batches += 1
+            if place == "forward":
+                synchronize()
+            return super().forward(index, labels)
+
+    def synchronize(*_, **__):
+        if Counting.batches == 12:
+            torch.distributed.barrier()
+
+    def fit_and_synchronize():
+        if place == "callback":
+            TrainerCallback.on_step_end = synchronize
+        fit(settings, Counting, DATA * 3, save_strategy="steps", num_train_epochs=1)
+
+    settings = {"balance": [3, 1], "timeouts": {"stall": "200 ms"}, **settings}
+    with pytest.raises(gossamer.Error, match="With balance, the peers take different numbers of batches"):
+        launch(fit_and_synchronize)
+    for peer in range(PEERS):
+        Path(f"batches-{peer}").unlink()
+    launch(lambda: fit(settings, Model, DATA * 3, save_strategy="steps", num_train_epochs=1))
+    steps = list(batches_of(0))
+    assert 0 < steps[0] < 6 and steps[-1] == 10
+
+
 def test_lightning_rejects_balance(tmp_path):
     with pytest.raises(gossamer.Error, match="balance is not supported here, because Lightning"):
         run(Job("lightning", tmp_path, {"balance": "auto"}, accumulation=NOMINAL))

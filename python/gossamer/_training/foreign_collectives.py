@@ -33,8 +33,10 @@ def checking_collectives(comm: Communicator) -> Iterator[None]:
             peer = comm.peer
             is_training = WorkerHandle.current() is peer and not (peer.finishing or peer.aborting)
             if is_training and threading.get_ident() == thread and group.size() == comm.world_size:
-                with peer.calling(f"torch.distributed's {name}()"), peer.guard():
-                    peer.group.barrier()
+                # Any other barrier would let this peer go on to wait for a collective that nobody has called.
+                call = f"torch.distributed's {name}()"
+                with peer.calling(call), peer.guard():
+                    peer.group.barrier(f"{call} at step {peer.progress.job_step}")
             return method(group, *args, **kwargs)
 
         return check_and_call

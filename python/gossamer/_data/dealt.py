@@ -93,6 +93,10 @@ class Dealer:
         nominal: The batches per process and step under DDP.
         place: Without ``balance``, the index of this process and the number of all that divide the dataset.
             The default is the job's.
+
+    Attributes:
+        is_compared: Whether a resumed job must divide this dataset as before, if it counts only steps. That
+            applies to a script's first dataset. Asynchronous peers have no common position to keep.
     """
 
     def __init__(
@@ -106,6 +110,8 @@ class Dealer:
             self._ranks_by_peer = [[index] for index in range(self._processes)]
             self._turn, self._rank = divmod(rank, self._processes)
             self._peer = self._rank
+        self.is_compared = not (shares.has_dealer or shares.asynchronous)
+        shares.has_dealer = True
         self._epoch: int | None = None
         self._items: list[Any] | None = None  # of that epoch
         self._skipped: collections.Counter[int] = collections.Counter()  # unreported items, by absent peer
@@ -290,6 +296,8 @@ class Dealer:
         self.require_batches()
         if position is not None and position.step == step:
             return position
+        if position is None and self.is_compared:
+            self._declare_division()
         if position is None or position.step > step:
             position = Position.first(0, 0)
         if not self._shares.balanced:
@@ -301,6 +309,15 @@ class Dealer:
             self._current = position
             self.note_absences(position)
         return position
+
+    def _declare_division(self) -> None:
+        """Refuses a resume with which the same step would lead to another place in the data."""
+        shares, size = self._shares, self.order.batch_size * self.order.samples_per_item
+        facts = {"the batch of the whole job": str(self._processes * self.nominal * size)}
+        if shares.balanced:  # the history of the shares counts the batches of each peer
+            peers = self._processes // len(self._ranks_by_peer[0])
+            facts["the balanced step"] = f"{peers} peers with {self.nominal} batches of {size}"
+        shares.declare_job(facts)
 
     def steps_of_pass(self, reads_ahead: bool) -> Iterator[Position]:
         """Yields the positions from the current step to the end of its epoch, and follows a rejoin.

@@ -20,6 +20,7 @@ class Shares:
         follow_members: Whether the others take over the share of an absent peer.
         steps_of_process: The steps that this process has ended, including that of a dry run.
         seeds: Those of the loaders that a framework deals out. They are part of the training state.
+        has_dealer: Whether this process has prepared any dataset for dealing.
         has_common_data: Whether a sample's weight is independent of the shares, as in a dealt dataset.
         count_dealt_batches: Returns this process's batches in the current step, if a dealt dataset follows
             the job's steps outside of ``epochs()``.
@@ -34,7 +35,7 @@ class Shares:
         self.follow_members = self._worker.shares_follow_members()
         self.steps_of_process = 0
         self.seeds: list[int] = []
-        self.has_common_data = False
+        self.has_dealer = self.has_common_data = False
         self.count_dealt_batches: Callable[[], int] | None = None
         self._has_warned = False
 
@@ -73,6 +74,11 @@ class Shares:
             return []
         members = set(self._comm.group.members)
         return [peer for peer in range(len(self.ranks_by_peer)) if peer not in members]
+
+    def declare_job(self, facts: dict[str, str]) -> None:
+        """Raises ConfigError if the other peers or the resumed checkpoint have other values."""
+        with self._comm.guard(recoverable=False):
+            self._progress.declare_job(facts)
 
     def warn_in_main_process(self, message: str) -> None:
         """Logs what concerns the whole job."""

@@ -42,9 +42,10 @@ class DealtSampler(StepSampler):
         drop_last: Whether to leave out the samples that would not fill a batch on every process.
 
     Raises:
-        ConfigError: ``batch_size`` is not positive, or it or the dataset's length differs from the other
-            peers' or the checkpoint's. During a pass: the dataset has no whole step, or the loader has read
-            further ahead than the shares are known.
+        ConfigError: ``batch_size`` is not positive, or it, the order or the dataset's length differs from the
+            other peers' or the checkpoint's. During a pass: the dataset has no whole step, the checkpoint's
+            steps had another number of samples, or the loader has read further ahead than the shares are
+            known.
     """
 
     def __init__(
@@ -65,3 +66,4 @@ class DealtSampler(StepSampler):
         super().__init__(Dealer(order, gossip._state.shares, nominal))
         with gossip._comm.guard(recoverable=False):
             gossip._peer.progress.declare_data(len(dataset), batch_size, nominal)
+        gossip._state.shares.declare_job({"the order of the data": f"seed {seed}" if shuffle else "fixed"})

@@ -1,6 +1,7 @@
 """Machines that run different jobs, and jobs that find the checkpoints of another one."""
 
 import contextlib
+import itertools
 import os
 import signal
 import time
@@ -208,6 +209,57 @@ def test_resume_may_change_the_length_and_the_division_of_a_step():
     launch(lambda: train(batch=4, job={"steps": 12, "text": "here sha256:ab"}), 2)
     job = {"steps": 18, "text": "there sha256:ab", "added": 1}
     assert launch(lambda: train(batch=2, group=2, epochs=3, job=job), 2)[0] == list(range(12, 18))
+
+
+def read_sampler(total, batch=2, group=2, seed=0, **settings):
+    """Returns the samples that this process has used up to that step. An epoch has 96."""
+    model = mlp(device="cpu")
+    optimizer = sgd(model)
+    used = []
+    with gossamer.join(
+        model, optimizer, out="out", exact_steps=2, gradient_accumulation_steps=group, **settings
+    ) as gossip:
+        sampler = gossamer.DealtSampler(gossip, range(96), batch, seed=seed)
+        batches = itertools.chain.from_iterable(itertools.repeat(sampler))
+        for _ in gossip.steps(total):
+            optimizer.zero_grad()
+            for indices in itertools.islice(batches, gossip.micro_batches):
+                used += indices
+                (sum(each.sum() for each in model.parameters()) / 1e4).backward()
+            optimizer.step()
+    return used
+
+
+@pytest.mark.long_except("more peers")
+@pytest.mark.parametrize(
+    ("first", "peers", "second", "words"),
+    [
+        ({}, 3, {}, "the batch of the whole job is '12' here, but '8'"),
+        ({}, 2, {"seed": 1}, "'seed 1' here, but 'seed 0'"),
+        ({"balance": [3, 1]}, 4, {"balance": "auto", "batch": 1}, "'4 peers with 2 batches of 1' here"),
+    ],
+    ids=["more peers", "seed", "balanced"],
+)
+def test_sampler_refuses_a_resume_that_would_lose_its_position(first, peers, second, words):
+    launch(lambda: read_sampler(5, **first), 2)
+    with raises(words, "checkpoint.accept_changed_job"):
+        launch(lambda: read_sampler(12, **second), peers)
+    assert all(launch(lambda: read_sampler(6, **second, **ACCEPTS), peers))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("peers", "second"), [(4, {"batch": 1}), (2, {"batch": 1, "group": 4}), (2, {"balance": [3, 1]})]
+)
+def test_sampler_completes_its_epoch_if_the_steps_keep_their_samples(peers, second):
+    used = launch(lambda: read_sampler(5), 2) + launch(lambda: read_sampler(12, **second), peers)
+    assert sorted(itertools.chain(*used)) == list(range(96))
+
+
+@pytest.mark.long
+def test_sampler_refuses_peers_with_different_orders():
+    with raises("'seed 1' here, but 'seed 0'"):
+        launch(lambda: read_sampler(12, seed=rank()), 2)
 
 
 def simulate(job_of_rank, **settings):

@@ -599,6 +599,66 @@ def test_warns_if_a_schedule_may_count_only_the_processes_of_a_member(tmp_path, 
     launch(run_member, 2, train, {})
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("is_early", [True, False])
+def test_warns_if_a_schedule_may_count_the_undivided_loader(is_early, tmp_path, monkeypatch):
+    def train(model):
+        accelerator = GossipAccelerator(cpu=True, gossip=SETTINGS)
+        _, _, loader = accelerator.prepare(model, model.optimizer, DataLoader(range(8)))
+        assert not is_early or len(loader) == 8
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            assert len(accelerator.prepare_training_data(loader)) == 4
+        count = sum("as 8, but an epoch has 4 batches" in str(w.message) for w in caught)
+        assert count == (is_early and accelerator.gossip.rank == 0)
+        accelerator.end_training()
+
+    monkeypatch.chdir(tmp_path)
+    launch(run_member, 2, train, {})
+
+
+class GrowingBatches:
+    """Like a sampler that packs its samples, it has another number of batches in each epoch."""
+
+    epoch = 0
+
+    def set_epoch(self, epoch):
+        self.epoch = epoch
+
+    def __len__(self):
+        return 4 + 2 * self.epoch
+
+    def __iter__(self):
+        return ([10 * self.epoch + index] for index in range(len(self)))
+
+
+@pytest.mark.long
+def test_members_keep_the_planned_epochs_of_a_sampler_and_say_so(tmp_path, monkeypatch):
+    def train(model):
+        accelerator, loader = prepare(model, DataLoader(range(30), batch_sampler=GrowingBatches()))
+        gossip, used = accelerator.gossip, []
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            for _ in gossip.steps(6):
+                used.append(int(next(iter(loader))))
+                accelerator.backward(model(**SAMPLES[0])["loss"])
+                model.optimizer.step()
+        assert used == [index + gossip.rank for index in (0, 2, 10, 12, 20, 22)]
+        assert sum("so the epoch misses some samples" in str(w.message) for w in caught) == 2
+        accelerator.end_training()
+
+    monkeypatch.chdir(tmp_path)
+    launch(run_member, 2, train, {})
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("options", [{"limit_train_batches": 1}, {"overfit_batches": 0.5}])
+def test_lightning_member_cannot_ignore_a_limit_of_its_batches(options, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(gossamer.Error, match=r"ConfigError: .*a Subset instead of limit_train_batches"):
+        launch(run_member, 2, with_lightning, {}, **options)
+
+
 def prepare(model, *loaders):
     model.owner = accelerator = GossipAccelerator(cpu=True, gossip=SETTINGS)
     accelerator.prepare(model, model.optimizer)

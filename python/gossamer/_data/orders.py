@@ -8,6 +8,7 @@ import contextlib
 import copy
 import itertools
 import math
+import warnings
 from collections.abc import Iterator, Sequence
 from typing import Any, Protocol
 
@@ -157,13 +158,18 @@ class BatchOrder:
         samplers: Its nested samplers, from the one that yields the batches of all processes.
         seeds: The job's seeds, which a checkpoint may replace.
         index: The place of this order's seed among them.
+        keeps_length: Whether all epochs must be as long as the first, as for a position that follows from the
+            job's step.
     """
 
     batch_size = 1
     drop_last = False
 
-    def __init__(self, loader: Any, samplers: Sequence[Any], seeds: Sequence[int], index: int) -> None:
+    def __init__(
+        self, loader: Any, samplers: Sequence[Any], seeds: Sequence[int], index: int, keeps_length: bool
+    ) -> None:
         self._samplers, self._seeds, self._index = samplers, seeds, index
+        self._kept_length = len(samplers[0]) if keeps_length else None
         self._dataset = loader.dataset
         self._epoch = 0
         self._latest_start: tuple[int, int, torch.Tensor] | None = None  # a seed, an epoch and its state
@@ -179,8 +185,12 @@ class BatchOrder:
     def samples_per_item(self) -> int:
         return self._samples_per_batch or 1
 
+    @property
+    def _length(self) -> int:
+        return self._kept_length or len(self._samplers[0])
+
     def count_items(self, processes: int, padded: bool) -> int:
-        count = len(self._samplers[0])
+        count = self._length
         if getattr(self._samplers[0], "drop_last", False):
             return count - count % processes
         return count + -count % processes if padded else count
@@ -195,6 +205,14 @@ class BatchOrder:
     def draw(self, processes: int, padded: bool) -> list[Any]:
         with self.seeding_samplers():
             batches = list(self._samplers[0])
+        if len(batches) != self._length:
+            warnings.warn(
+                f"the sampler has {len(batches)} batches in epoch {self._epoch}, but the job has planned "
+                f"{self._length} from its len(), so the epoch "
+                f"{'misses' if len(batches) > self._length else 'repeats'} some samples\n"
+                "to use each sample once, give it an exact __len__ that is the same in all epochs",
+                stacklevel=1,
+            )
         size = self._samples_per_batch
         if not (padded and size and batches) or getattr(self._samplers[0], "drop_last", False):
             return batches

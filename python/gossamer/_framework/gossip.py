@@ -412,7 +412,7 @@ class FrameworkGossip(DdpGossip, FrameworkServices):
         else:
             own = seed_of(samplers[-1])
             index = self._agree_on_seed(seed if own is None else own)
-            order = BatchOrder(loader, samplers, self.shares.seeds, index)
+            order = BatchOrder(loader, samplers, self.shares.seeds, index, keeps_length=self.standalone)
         dealer = Dealer(order, self.shares, nominal)
         if self.standalone:
             dealer.require_batches()

@@ -43,6 +43,7 @@ class PreparedLoader(DataLoaderShard):
         seed: The one that Accelerate would give a random sampler if it knew of several processes.
         windows: Those of the accelerator.
         dealt: Loads the dealt batches.
+        told_length: The result of ``len()``, if the script has asked for it before the dataset was dealt.
         is_declared: Whether the script has declared that every pass is for training.
         has_trained: Whether the script has trained in the current pass.
         has_served_one: Whether the even division has served only its first batch so far.
@@ -52,6 +53,7 @@ class PreparedLoader(DataLoaderShard):
     seed: int
     windows: "AccumulationWindows | None" = None
     dealt: FrameworkGossip.DealtLoader | None = None
+    told_length: int | None = None
     is_declared = has_trained = has_served_one = False
 
     @classmethod
@@ -62,7 +64,10 @@ class PreparedLoader(DataLoaderShard):
         return result
 
     def __len__(self) -> int:
-        return super().__len__() if self.dealt is None else len(self.dealt)
+        if self.dealt is not None:
+            return len(self.dealt)
+        self.told_length = super().__len__()
+        return self.told_length
 
     def __iter__(self) -> Iterator[Any]:
         gossip = self.windows and self.windows.gossip

@@ -202,6 +202,13 @@ class GossipAccelerator(Accelerator):
             warn_about_split_batches(gossip, self)
             if dealt := self._deal(gossip, loader):
                 dealt.dealer.follow_steps()
+                if loader.told_length not in (None, len(dealt)):
+                    gossip.warn(
+                        f"the script has read the length of its training loader as {loader.told_length}, but "
+                        f"an epoch has {len(dealt)} batches per process, as under DDP\n"
+                        "if a schedule or the number of steps depends on it, first prepare the model and "
+                        "call accelerator.prepare_training_data(loader)"
+                    )
             else:
                 used_batches = functools.partial(gossip.batches_before, self.gradient_accumulation_steps)
                 if read_as_member(gossip, self, loader, used_batches) is not loader:

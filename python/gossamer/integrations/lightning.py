@@ -480,6 +480,10 @@ class GossipStrategy(DDPStrategy):
         seed = int(os.environ.get("PL_GLOBAL_SEED", 0))
         dealt = gossip.deal(dataloader, samplers, nominal, seed, DistributedSamplerWrapper)
         if dealt is not None:
+            limit = trainer.limit_train_batches
+            uses_all = isinstance(limit, float) and limit == 1  # an integer counts batches
+            gossip.require_for_standalone({"a Subset instead of limit_train_batches": uses_all})
+            dealt.dealer.is_compared &= not trainer.reload_dataloaders_every_n_epochs
             return _DealtPasses(dealt)
         return gossip.read_as_member(dataloader, lambda: gossip.batches_before(nominal))
 

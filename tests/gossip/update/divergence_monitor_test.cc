@@ -98,7 +98,7 @@ TEST(DivergenceMonitor, ExplosionOfOneFragmentFailsWheneverTheRunEnds) {
 TEST(DivergenceMonitor, AnnouncesTheHealthyStepFromTheFirstDoublingOn) {
   for (const std::uint32_t fragments : {1, 16})
     for (const double steps_per_doubling : {2., 10., 30., 300.}) {
-      SCOPED_TRACE(testing::Message() << fragments << " fragments, doubling in " << steps_per_doubling);
+      SCOPED_TRACE(::testing::Message() << fragments << " fragments, doubling in " << steps_per_doubling);
       Peer peer{.fragments = fragments};
       peer.stay(200, 0.001);
       EXPECT_TRUE(peer.monitor.possible_healthy_steps().empty());

@@ -1,5 +1,7 @@
 """After the exact start, the frameworks clip and count tokens as they do with DDP."""
 
+import itertools
+
 import pytest
 import torch
 from entry_points import FRAMEWORKS, Job, launch, rank, train, training_arguments
@@ -57,6 +59,25 @@ def test_trainer_counts_the_tokens_of_all_peers(tmp_path):
     for expected, actual in launch(lambda: (fit(Trainer), fit(GossipTrainer, gossip={"exact_steps": 5}))):
         assert actual[0] == pytest.approx(expected[0]) and expected[0] == [4 * 17] * 12
         assert actual[1] == pytest.approx(expected[1], rel=0.01)
+
+
+@pytest.mark.long_except("False")
+@pytest.mark.parametrize("is_balanced", [False, True])
+def test_trainer_counts_the_tokens_of_a_short_last_step(tmp_path, is_balanced):
+    """An epoch has two steps of four micro-batches, and one of two, which the shares can divide."""
+
+    def fit(trainer_class, **settings):
+        model = TokenModel(1, 1)
+        model.counts = []
+        data = [{"labels": torch.ones(16, dtype=torch.int64)}] * 80
+        job = Job("trainer", tmp_path, None, accumulation=4, epochs=3)
+        trainer_class(model, training_arguments(job), train_dataset=data, **settings).train()
+        return [round(count) for count, _ in itertools.groupby(model.counts)]
+
+    settings = {"exact_steps": 2, "balance": [3, 1]} if is_balanced else {"exact_steps": 2}
+    for expected, actual in launch(lambda: (fit(Trainer), fit(GossipTrainer, gossip=settings))):
+        assert expected == [512, 256] * 3
+        assert actual == expected
 
 
 class VaryingLoss(torch.nn.Linear):

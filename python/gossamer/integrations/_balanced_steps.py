@@ -30,6 +30,7 @@ class BalancedSteps:
 
     Attributes:
         fetched: How many batches of the current step such a loader has served.
+        mean_of_job: The mean number of batches of all present peers in the current step.
 
     Raises:
         ConfigError: A training argument needs equal numbers of micro-batches, or the position does not apply.
@@ -46,6 +47,7 @@ class BalancedSteps:
         self._trainer, self._gossip = trainer, gossip
         self._dealt = data if isinstance(data, DealtEpochs) else None
         self.fetched = 0
+        self.mean_of_job = 0.0
         self._read: list[int] = []  # the batches that each peer has read at its own pace
         self._counts: list[int] = []  # and those of the current step
         if self._dealt is None:
@@ -105,11 +107,11 @@ class BalancedSteps:
         self, get_batch_samples: Callable[..., Any], _: Iterator[Any], count: int, *args: Any
     ) -> tuple[list[Any], Any]:
         batches, counts, is_last = self._take()
-        mean_of_job = sum(counts) / sum(count > 0 for count in counts)
-        self._mean_count = len(batches) if self._gossip.standalone else mean_of_job
+        self.mean_of_job = sum(counts) / sum(count > 0 for count in counts)
+        self._mean_count = len(batches) if self._gossip.standalone else self.mean_of_job
         self._divisor = self._trainer.args.gradient_accumulation_steps
         if is_last:  # like the Trainer, average over the rest of an epoch
-            self._divisor = mean_of_job
+            self._divisor = self.mean_of_job
         self._batches, labels = get_batch_samples(iter(batches), len(batches), *args)
         return [{} for _ in range(count)], labels
 

@@ -226,7 +226,10 @@ class GossipTrainer(Trainer):
             return batches, None
         # Trainer multiplies the loss by the size of its process group, which covers only one member.
         count = torch.as_tensor(count)
-        estimate = gossip.estimate_mean(count.sum(), "labels")
+        # The estimate uses the others' counts from earlier steps, which an epoch's short last step lacks.
+        micro_batches = self._balanced.mean_of_job if self._balanced else len(batches)
+        part_of_step = micro_batches / self.args.gradient_accumulation_steps
+        estimate = gossip.estimate_mean(count.sum() / part_of_step, "labels") * part_of_step
         return batches, self._token_loss.begin_step(count, estimate, self.accelerator.num_processes)
 
     def training_step(self, *args: Any, **kwargs: Any) -> Tensor:

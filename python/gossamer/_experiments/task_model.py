@@ -237,7 +237,9 @@ class TaskModel:
                 torch.autograd.grad(loss, trainable, allow_unused=True)
         except Exception as own_error:
             raise Error(
-                f"the task failed on a training batch of size {inputs.shape[1]}: {_describe(own_error)}"
+                f"the task failed on a training batch of size {inputs.shape[1]}: {_describe(own_error)}\n"
+                "a peer with fewer samples than trainer.batch_size has smaller batches; the partitions `iid` "
+                "and `equal-dirichlet` give all peers equally many"
             ) from own_error
         raise ConfigError(
             f"torch.vmap cannot run the task for {len(inputs)} peers at once; {_USE_FUNCTION}\n"

@@ -846,3 +846,47 @@ def test_member_with_another_job_is_refused(train, common, odd, words, tmp_path,
     assert members == [None, None] and words in refusal
     records = [json.loads(line) for line in Path("log.jsonl").read_text().splitlines()]
     assert {record["member"] for record in records if record["step"] == 5 and "lr" in record} == {0, 1}
+
+
+def read_in_steps(model, data, total, reads=None):
+    """Returns the warnings of a loop that takes ``reads`` batches per step, or else its share."""
+    accelerator = GossipAccelerator(cpu=True, gradient_accumulation_steps=2, gossip=SETTINGS)
+    model, optimizer = accelerator.prepare(model, model.optimizer)
+    gossip = accelerator.gossip
+    batches = iter(accelerator.prepare_training_data(DataLoader(data)))
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        for _ in gossip.steps(total):
+            for _ in itertools.islice(batches, reads or gossip.micro_batches):
+                accelerator.backward(model.linear(torch.ones(1)).sum())
+            optimizer.step()
+            optimizer.zero_grad()
+    accelerator.end_training()
+    return [str(item.message) for item in caught]
+
+
+@pytest.mark.long
+def test_warns_if_members_read_more_batches_than_they_declare(tmp_path, monkeypatch):
+    def train(model):
+        if any("at 3 batches per step" in text for text in read_in_steps(model, range(64), 5, reads=3)):
+            Path("warned").touch()
+
+    monkeypatch.chdir(tmp_path)
+    launch(run_member, 2, train, {})
+    assert Path("warned").exists()
+
+
+class Numbers(torch.utils.data.IterableDataset):
+    def __iter__(self):
+        return iter(range(64))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("data", [range(64), Numbers()], ids=["dataset", "stream"])
+def test_members_refuse_to_turn_balance_off_after_unequal_shares(data, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setitem(SETTINGS, "balance", [3, 1])
+    launch(run_member, 2, read_in_steps, {}, data=data, total=3)
+    monkeypatch.setitem(SETTINGS, "balance", "off")
+    with pytest.raises(gossamer.Error, match="balance is 'off' here, but 'on'"):
+        launch(run_member, 2, read_in_steps, {}, data=data, total=5)

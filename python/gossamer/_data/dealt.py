@@ -8,7 +8,7 @@ import collections
 import dataclasses
 import itertools
 import random
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 from torch.utils.data import DataLoader, Sampler
@@ -121,6 +121,7 @@ class Dealer:
         self._next_pass: tuple[Position, int, int] | None = (
             None  # with the lead and the steps of the last one
         )
+        self._pace: int | None = None  # the batches that the script has read in the last measured step
 
     def __len__(self) -> int:
         """Returns the batches per epoch of a process under DDP."""
@@ -298,6 +299,8 @@ class Dealer:
             return position
         if position is None and self.is_compared:
             self._declare_division()
+        if self.is_compared:
+            self._shares.declare_balance()
         if position is None or position.step > step:
             position = Position.first(0, 0)
         if not self._shares.balanced:
@@ -348,6 +351,31 @@ class Dealer:
             if shares.balanced and position.step > shares.step:
                 self._check_reading_ahead(position.step, reads_ahead)
 
+    def checking_pace(self, batches: Iterable[Any]) -> Iterator[Any]:
+        """Yields the batches of a pass, and warns if the script's steps do not have ``nominal`` of them.
+
+        A loader that prefetches fills its queue in the first step of a pass. From then on, it asks for as
+        many batches as the script takes. Backward passes would not tell, because a batch may have several.
+        """
+        first = step = self._shares.steps_of_process
+        count = 0
+        for batch in batches:
+            if step != self._shares.steps_of_process:
+                if step != first:
+                    self._note_pace(count)
+                step, count = self._shares.steps_of_process, 0
+            count += 1
+            yield batch
+        if step != first and count > self.nominal:  # the last step of a pass may have fewer
+            self._note_pace(count)
+
+    def _note_pace(self, count: int) -> None:
+        """One step is not enough, because a thread that prefetches may be early or late at its boundary."""
+        previous, self._pace = self._pace, count
+        # With balance, each step compares its backward passes with the peer's share.
+        if count == previous != self.nominal and not self._shares.balanced:
+            self._shares.warn_about_pace(count, self.nominal)
+
     @property
     def _lead(self) -> int:
         """The steps that the job has taken without this process. It changes with a rejoin."""
@@ -388,6 +416,9 @@ class StepSampler(Sampler[list[int]]):
         return len(self.dealer)
 
     def __iter__(self) -> Iterator[list[int]]:
+        return self.dealer.checking_pace(self._batches_of_pass())
+
+    def _batches_of_pass(self) -> Iterator[list[int]]:
         for position in self.dealer.steps_of_pass(reads_ahead=True):
             for places in self.dealer.places(position):
                 yield self.dealer.indices(position.epoch, places)

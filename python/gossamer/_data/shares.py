@@ -37,7 +37,8 @@ class Shares:
         self.seeds: list[int] = []
         self.has_dealer = self.has_common_data = False
         self.count_dealt_batches: Callable[[], int] | None = None
-        self._has_warned = False
+        self._has_warned = self._has_warned_about_pace = self._has_declared_balance = False
+        self._equal_steps = 0  # the job's first steps, which are known to have had equal shares
 
     @property
     def step(self) -> int:
@@ -79,6 +80,41 @@ class Shares:
         """Raises ConfigError if the other peers or the resumed checkpoint have other values."""
         with self._comm.guard(recoverable=False):
             self._progress.declare_job(facts)
+
+    def declare_balance(self) -> None:
+        """Call before computing a data position from the step, which needs ``balance`` after unequal shares.
+
+        A job without it declares nothing as long as all shares have been equal, so it may turn it on later.
+
+        Raises:
+            ConfigError: The resumed checkpoint has had unequal shares, and this job has no ``balance``.
+        """
+        if not self._has_declared_balance and (self.balanced or self._has_had_unequal_shares()):
+            self.declare_job({"the setting balance": "on" if self.balanced else "off"})
+            self._has_declared_balance = True
+
+    def _has_had_unequal_shares(self) -> bool:
+        has_share = [count > 0 for count in self.counts(self.step)]
+        while self._equal_steps < self.step:
+            counts = self.counts(self._equal_steps)
+            if len(set(counts) - {0}) > 1 or [count > 0 for count in counts] != has_share:
+                return True
+            self._equal_steps += 1
+        return False
+
+    def warn_about_pace(self, count: int, nominal: int) -> None:
+        """Says once, in the main process, that the script reads ``count`` batches per step."""
+        if self._has_warned_about_pace or not self._comm.is_main:
+            return
+        self._has_warned_about_pace = True
+        warnings.warn(
+            f"the script reads its training data at {count} batches per step, but "
+            f"gradient_accumulation_steps is {nominal}\n"
+            "the place in the data follows from the step, so a job that resumes or a member that returns "
+            f"would {'repeat' if count > nominal else 'skip'} samples\n"
+            f"set gradient_accumulation_steps={count}, and read gossip.micro_batches batches in each step",
+            stacklevel=1,
+        )
 
     def warn_in_main_process(self, message: str) -> None:
         """Logs what concerns the whole job."""

@@ -376,6 +376,7 @@ class FrameworkGossip(DdpGossip, FrameworkServices):
 
     def batches_before(self, batches_per_step: int) -> int:
         """Returns this process's micro-batches in all earlier steps, given the nominal count."""
+        self.shares.declare_balance()
         return self.shares.own_before(self.step) if self.balanced else self.step * batches_per_step
 
     def deal(

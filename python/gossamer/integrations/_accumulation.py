@@ -74,7 +74,7 @@ class PreparedLoader(DataLoaderShard):
         if not (self.windows and gossip and gossip.active and self.dealt is not None):
             return super().__iter__()
         if gossip.standalone:
-            return self.windows.follow_steps(self.dealt)
+            return self.dealt.dealer.checking_pace(self.windows.follow_steps(self.dealt))
         return self._deal_if_training(self.windows, gossip, self.dealt)
 
     def _deal_if_training(

@@ -5,6 +5,7 @@ import itertools
 import os
 import signal
 import time
+import warnings
 from pathlib import Path
 
 import numpy
@@ -299,3 +300,62 @@ def test_value_of_another_peer_is_escaped():
 def test_invalid_job_is_rejected(job, words):
     with raises(words):
         simulate(lambda _: job)
+
+
+def simulate_sampler(nominal, reads, passes, ahead):
+    """Like a DataLoader with workers, each pass reads ``ahead``."""
+
+    def prefetch(sampler):
+        source = iter(sampler)
+        queue = list(itertools.islice(source, ahead))
+        for indices in source:
+            queue.append(indices)
+            yield queue.pop(0)
+        yield from queue
+
+    def run():
+        model = mlp(device="cpu")
+        optimizer = sgd(model)
+        with gossamer.join(model, optimizer, gradient_accumulation_steps=nominal) as gossip:
+            sampler = gossamer.DealtSampler(gossip, range(96), 2)
+            batches = itertools.chain.from_iterable(map(prefetch, itertools.repeat(sampler)))
+            for _ in gossip.steps(12):
+                optimizer.zero_grad()
+                for _ in itertools.islice(batches, reads or gossip.micro_batches):
+                    for _ in range(passes):
+                        (sum(each.sum() for each in model.parameters()) / 1e4).backward()
+                optimizer.step()
+
+    gossamer.simulate(run, 2, exact_steps=0)
+
+
+@pytest.mark.parametrize("ahead", [0, 5])
+@pytest.mark.parametrize(
+    ("nominal", "reads", "passes", "words"),
+    [(1, 3, 1, "would repeat"), (4, 1, 1, "would skip"), (1, 1, 2, None), (5, None, 1, None)],
+)
+def test_sampler_warns_if_steps_read_another_number_of_batches(nominal, reads, passes, words, ahead):
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        simulate_sampler(nominal, reads, passes, ahead)
+    messages = [str(item.message) for item in caught if "batches per step" in str(item.message)]
+    assert [words in message for message in messages] == [True] * bool(words)
+
+
+@pytest.mark.long_except("counts0")
+@pytest.mark.parametrize("counts", [[15, 4], [17, 4]])
+def test_sampler_refuses_to_turn_balance_off_after_unequal_shares(counts):
+    launch(lambda: read_sampler(1, batch=1, group=10, balance=[[0, counts]]), 2)
+    with raises("balance is 'off' here, but 'on'", "checkpoint.accept_changed_job"):
+        launch(lambda: read_sampler(5, batch=1, group=10), 2)
+    assert all(launch(lambda: read_sampler(2, batch=1, group=10, **ACCEPTS), 2))
+    assert all(launch(lambda: read_sampler(3, batch=1, group=10), 2))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("stop_at", [1, 2, 4])
+@pytest.mark.parametrize(("first", "second"), [("off", [[0, [15, 4]]]), ([1, 1], "off")], ids=["on", "off"])
+def test_sampler_may_switch_balance_after_equal_shares(first, second, stop_at):
+    used = launch(lambda: read_sampler(stop_at, batch=1, group=10, balance=first), 2)
+    used += launch(lambda: read_sampler(5, batch=1, group=10, balance=second), 2)
+    assert sorted(itertools.chain(*used)) == list(range(96))

@@ -320,8 +320,10 @@ class ExplicitLoop:
         with self._peer.guard(recoverable=False):
             return self._checkpointer.continues_loop(completed, min(total, sys.maxsize), unit)
 
-    def declare_data(self, shared_samples: int, micro_batch_size: int | None, micro_batches: int) -> None:
-        """Describes the shared dataset of the next loop, for ``continues()`` to compare."""
+    def declare_data(
+        self, shared_samples: int | None, micro_batch_size: int | None, micro_batches: int
+    ) -> None:
+        """Describes the data of the next loop, for ``continues()`` to compare."""
         self._progress.set_loop_data(shared_samples, micro_batch_size, micro_batches)
 
     def end(self, completed: int, total: int, unit: str) -> None:

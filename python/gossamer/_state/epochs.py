@@ -77,6 +77,7 @@ class Epochs:
         all_gather: Callable[[int], Mapping[int, int]],
     ) -> None:
         self._shares, self._registered, self._all_gather = shares, registered, all_gather
+        self._elastic = elastic
         self.ending: int | None = None
         self.left_at: dict[str, Any] = {}
         self.skip_schedules: Callable[[int], bool] = lambda epoch: False
@@ -273,13 +274,16 @@ class Epochs:
         self._shares_steps = shares.asynchronous and not _communicates(loader) and reshuffles(loader)
 
     def _declare_data(self, loop: ExplicitLoop) -> None:
-        """Lets the run compare the sizes of a dataset that all processes share."""
+        """Lets the run compare the batch, and the length of a dataset that all processes share.
+
+        As under DDP, the processes of a fixed job may have their own batch sizes for their own data. Members
+        are started separately, so a difference between them is more likely a mistake.
+        """
         samples, batch_size = data_shape(self._own.loader)
         is_dealt_to_all = self._dealt is not None and self._dealt.dealer.spans_job
-        if samples is not None and (
-            is_dealt_to_all or shares_dataset(self._own.loader, self._shares.processes)
-        ):
-            loop.declare_data(samples, batch_size, self._nominal)
+        is_shared = is_dealt_to_all or shares_dataset(self._own.loader, self._shares.processes)
+        if is_shared or self._elastic:
+            loop.declare_data(samples if is_shared else None, batch_size, self._nominal)
 
     @property
     def _spans_passes(self) -> bool:

@@ -14,7 +14,7 @@ import torch
 from helpers.processes import FORK, run_peers
 from helpers.training import mlp, raises, rank, sgd
 from launching import launch
-from torch.utils.data import DataLoader, DistributedSampler
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 import gossamer
 from gossamer._runtime.launch import reserve_port
@@ -359,3 +359,38 @@ def test_sampler_may_switch_balance_after_equal_shares(first, second, stop_at):
     used = launch(lambda: read_sampler(stop_at, batch=1, group=10, balance=first), 2)
     used += launch(lambda: read_sampler(5, batch=1, group=10, balance=second), 2)
     assert sorted(itertools.chain(*used)) == list(range(96))
+
+
+class Stream(IterableDataset):
+    def __init__(self, num_replicas=None):
+        self.num_replicas = num_replicas
+
+    def __iter__(self):
+        return iter(range(96))
+
+
+@pytest.mark.long_except("shard", "elastic stream")
+@pytest.mark.parametrize(
+    ("data", "mode", "is_refused"),
+    [
+        (range(96), "fixed", False),
+        (Stream(), "fixed", False),
+        (Stream(num_replicas=2), "fixed", True),
+        (range(96), "elastic", True),
+        (Stream(), "elastic", True),
+    ],
+    ids=["shard", "stream", "divided stream", "elastic shard", "elastic stream"],
+)
+def test_only_private_data_of_a_fixed_job_may_have_its_own_batch(data, mode, is_refused):
+    def run():
+        model = mlp(device="cpu")
+        optimizer = sgd(model)
+        with gossamer.join(model, optimizer, out="out", exact_steps=2, membership={"mode": mode}) as gossip:
+            for _, batches in gossip.epochs(DataLoader(data, 2 + 2 * gossip.rank), 1):
+                for _ in itertools.islice(batches, 12):
+                    optimizer.zero_grad()
+                    (sum(each.sum() for each in model.parameters()) / 1e4).backward()
+                    optimizer.step()
+
+    with raises("is '4' here, but '2'") if is_refused else contextlib.nullcontext():
+        launch(run, 2)

@@ -4,6 +4,7 @@ import collections
 import contextlib
 import itertools
 import json
+import logging
 import os
 import warnings
 from pathlib import Path
@@ -374,6 +375,7 @@ def test_trainer_resumes_after_a_collective_in_different_steps(place, settings):
             torch.distributed.barrier()
 
     def fit_and_synchronize():
+        logging.getLogger("gossamer").addHandler(logging.FileHandler("log"))
         if place == "callback":
             TrainerCallback.on_step_end = synchronize
         fit(settings, Counting, DATA * 3, save_strategy="steps", num_train_epochs=1)
@@ -381,6 +383,7 @@ def test_trainer_resumes_after_a_collective_in_different_steps(place, settings):
     settings = {"balance": [3, 1], "timeouts": {"stall": "200 ms"}, **settings}
     with pytest.raises(gossamer.Error, match="With balance, the peers take different numbers of batches"):
         launch(fit_and_synchronize)
+    assert "the resumed job skips its batches" in Path("log").read_text()
     for peer in range(PEERS):
         Path(f"batches-{peer}").unlink()
     launch(lambda: fit(settings, Model, DATA * 3, save_strategy="steps", num_train_epochs=1))

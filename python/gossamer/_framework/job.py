@@ -89,7 +89,12 @@ class Job:
                 complete = True
             finally:
                 self._core.end_alone(complete)
-            logger.warning("gossamer: saved step %d alone; %s", step, self._advice(path))
+            logger.warning(
+                "gossamer: saved step %d alone; %s; if another peer had not reached that step, the resumed "
+                "job skips its batches in between",
+                step,
+                self._advice(path),
+            )
         except Exception as error:
             logger.warning("gossamer: cannot save step %d alone: %s", step, error)
             return False

@@ -21,7 +21,9 @@ def programs(build_dir, *selection):
     direct = targets(build_dir, *selection)
     graph = subprocess.check_output(["ninja", "-C", build_dir, "-t", "graph", *direct], text=True)
     tests = json.loads((build_dir / "meson-info/intro-tests.json").read_text())
-    names = {Path(test["cmd"][0]).name for test in tests if test["protocol"] == "gtest"}
+    commands = [Path(test["cmd"][0]) for test in tests if test["protocol"] == "gtest"]
+    # The tests in virtual machines report in GoogleTest's format too, but their command is Python.
+    names = {command.name for command in commands if command.is_relative_to(build_dir)}
     return {name for name in names if f'/{name}"' in graph}
 
 

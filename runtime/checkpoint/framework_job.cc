@@ -170,7 +170,8 @@ Result<FrameworkJob::Start> FrameworkJob::resume(const Journal& saved, const Ent
   if (entry.path.starts_with(kSurvivorsDirectory))
     start.warning +=
         "; a peer saved that checkpoint alone after another one had failed, so all peers get its model and "
-        "optimizer state; remove it to resume from the last common checkpoint";
+        "optimizer state, and those that were behind skip the batches in between; remove it to resume from "
+        "the last common checkpoint";
   journal_.entries.assign(saved.entries.data(), &entry + 1);
   if (start.complete) return start;
   GOSSAMER_TRY(check_storage(directory_));
